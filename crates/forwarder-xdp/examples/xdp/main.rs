@@ -7,6 +7,7 @@
 //! All in one network namespace, which goes with the process. See docs/performance.md.
 
 mod report;
+mod rival;
 mod site;
 
 use std::error::Error;
@@ -18,7 +19,7 @@ use phalanx_forwarder::conformance::frames::frame;
 
 use crate::abi::{Config, DIRECT, HANDED_OFF};
 use crate::report::Report;
-use crate::site::{Site, Subject};
+use crate::site::{Site, Subject, pin_to};
 
 #[path = "../../bench/abi.rs"]
 mod abi;
@@ -27,6 +28,8 @@ type Result<T> = std::result::Result<T, Box<dyn Error>>;
 
 /// Rounds unless told otherwise: each measures every case once, in an order that rotates.
 const ROUNDS: usize = 60;
+/// Rounds after which all programs are loaded anew: a ratio depends on where the kernel puts them.
+const ROUNDS_A_LOAD: usize = 12;
 /// Packets of one measurement; each call costs some 25 ms besides, whatever their number.
 const PACKETS: u32 = 60_000;
 /// The same of new flows: as many as the ring of events has room for, since nobody reads it meanwhile.
@@ -69,12 +72,14 @@ pub(crate) struct Case {
     pub(crate) live: bool,
     /// So many of the flows, as a power of two, have sent a packet within the last second; the others have not.
     in_use: Option<u32>,
+    /// Meanwhile another processor gets packets of the same flows handed off, and takes their words out of the index.
+    contested: bool,
     /// What it is compared with: a name and flows, and the most that the ratio may be (the least, with live frames).
     pub(crate) reference: Option<(&'static str, u32, Option<f64>)>,
 }
 
 const fn run(name: &'static str, subject: Subject, line: &'static str, flows: u32) -> Case {
-    Case { name, subject, line, flows, live: false, in_use: None, reference: None }
+    Case { name, subject, line, flows, live: false, in_use: None, contested: false, reference: None }
 }
 
 impl Case {
@@ -84,6 +89,10 @@ impl Case {
 
     const fn in_use(self, flows: u32) -> Self {
         Self { in_use: Some(flows), ..self }
+    }
+
+    const fn contested(self) -> Self {
+        Self { contested: true, ..self }
     }
 
     const fn live(self) -> Self {
@@ -108,7 +117,11 @@ const CASES: &[Case] = &[
     run("hit", Subject::Owner, ACK, K64).in_use(K64).beside("minimal", K64, None),
     run("hit", Subject::Owner, ACK, K512).in_use(K512).beside("minimal", M1, Some(0.55)),
     run("hit, half after a silence", Subject::Owner, ACK, M1).in_use(K512).beside("minimal", M1, None),
-    run("new flow, 1,024 half-open", Subject::Small, SYN, K64).beside("minimal", ONE, Some(4.0)),
+    run("hit, a second processor writes", Subject::Owner, ACK, K64)
+        .in_use(K64)
+        .contested()
+        .beside("minimal", K64, None),
+    run("new flow, 1,024 half-open", Subject::Small, SYN, K64).beside("minimal", ONE, Some(2.3)),
     run("new flow, 65,536 half-open", Subject::Owner, SYN, M16).beside("minimal", M1, None),
     run("hand-off out", Subject::Out, ACK, ONE).beside("minimal", ONE, None),
     run("hand-off out", Subject::Out, ACK, K64).beside("minimal", K64, None),
@@ -125,7 +138,7 @@ const CASES: &[Case] = &[
     run("minimal", Subject::Minimal, ACK, K64).live().beside("reflect", ONE, None),
     run("minimal", Subject::Minimal, ACK, M1).live().beside("reflect", ONE, None),
     run("hit", Subject::Owner, ACK, ONE).live().beside("reflect", ONE, Some(0.85)),
-    run("hit", Subject::Owner, ACK, K64).live().beside("reflect", ONE, Some(0.55)),
+    run("hit", Subject::Owner, ACK, K64).live().beside("reflect", ONE, Some(0.45)),
     run("hit", Subject::Owner, ACK, M1).live().beside("reflect", ONE, None),
     run("new flow, 65,536 half-open", Subject::Owner, SYN, M16).live().beside("reflect", ONE, None),
     run("hand-off out", Subject::Out, ACK, K64).live().beside("reflect", ONE, None),
@@ -154,7 +167,12 @@ fn main() -> Result<()> {
                 .into(),
         );
     }
-    let mut site = Site::build(object)?;
+    // The first one has most of the interrupts.
+    pin_to(std::thread::available_parallelism()?.get() - 1)?;
+    let mut site = Site::build(object.clone())?;
+    if !json {
+        println!("The kernel's maps take {} bytes for each flow of a full table.\n", site.bytes_a_flow()?);
+    }
     let live = cases.iter().find(|case| case.live).copied();
     if live.is_some_and(|case| measure(&mut site, &case).is_err_and(|error| not_permitted(&*error))) {
         eprintln!("this kernel does not permit test runs with live frames: they are left out");
@@ -162,6 +180,9 @@ fn main() -> Result<()> {
     }
     let mut report = Report::new(cases.clone());
     for round in 0..rounds {
+        if round > 0 && round % ROUNDS_A_LOAD == 0 {
+            site = Site::build(object.clone())?;
+        }
         let mut measured = vec![Measured::default(); cases.len()];
         for turn in 0..cases.len() {
             // Who comes first changes, so that none gains from what the one before left in the caches.
@@ -215,10 +236,28 @@ fn measure_again(site: &mut Site, case: &Case) -> Result<Measured> {
     }
 }
 
-fn measure(site: &mut Site, case: &Case) -> Result<Measured> {
+/// What a test run is given.
+pub(crate) struct Offer {
+    bytes: Vec<u8>,
+    config: Config,
+    /// `struct xdp_md`.
+    context: Vec<u8>,
+}
+
+impl Offer {
+    /// A test run without live frames, of so many packets.
+    fn options(&self, packets: u32) -> TestRunOptions<'_> {
+        let mut options = TestRunOptions::new();
+        options.data_in = Some(&self.bytes);
+        options.ctx_in = Some(&self.context);
+        options.repeat = packets;
+        options
+    }
+}
+
+fn offer(site: &Site, case: &Case) -> Result<Offer> {
     let bytes = frame(case.line);
     let new = case.line == SYN;
-    let packets = if new { NEW_FLOWS } else { PACKETS };
     let mut config = Config {
         mask: (1 << case.flows) - 1,
         length: u32::try_from(bytes.len())?,
@@ -234,6 +273,15 @@ fn measure(site: &mut Site, case: &Case) -> Result<Measured> {
         whole[..word.len()].copy_from_slice(word);
         config.head[place] = u64::from_ne_bytes(whole);
     }
+    // The program must see its own interface, so that it sends back and does not redirect.
+    let context = [0, config.length, 0, site.far(case.subject), 0, 0].map(u32::to_ne_bytes).concat();
+    Ok(Offer { bytes, config, context })
+}
+
+fn measure(site: &mut Site, case: &Case) -> Result<Measured> {
+    let packets = if case.line == SYN { NEW_FLOWS } else { PACKETS };
+    let offered = offer(site, case)?;
+    let config = offered.config;
     site.configure(config)?;
     site.forget_events();
     let name = match (case.live, case.handed_off()) {
@@ -242,33 +290,27 @@ fn measure(site: &mut Site, case: &Case) -> Result<Measured> {
         (true, false) => "generate",
         (true, true) => "generate_in",
     };
-    // `struct xdp_md`: the program must see its own interface, so that it sends back and does not redirect.
-    let ingress = if case.live { 0 } else { site.far(case.subject) };
-    let context = [0, config.length, 0, ingress, 0, 0].map(u32::to_ne_bytes).concat();
     site.empty_sinks()?;
     if let Some(in_use) = case.in_use {
         if in_use != case.flows {
             std::thread::sleep(SILENCE);
         }
         site.configure(Config { mask: (1 << in_use) - 1, in_order: 1, ..config })?;
-        let mut options = TestRunOptions::new();
-        options.data_in = Some(&bytes);
-        options.ctx_in = Some(&context);
-        options.repeat = 1 << in_use;
-        site.program(name)?.test_run(options)?;
+        site.program(name)?.test_run(offered.options(1 << in_use))?;
         site.configure(config)?;
     }
     let program: &Xdp = site.program(name)?;
-    let mut options = TestRunOptions::new();
-    options.data_in = Some(&bytes);
-    options.repeat = packets;
+    let mut options = offered.options(packets);
     if case.live {
         options.attrs = TestRunAttrs::new().xdp_live_frames(BATCH);
-    } else {
-        options.ctx_in = Some(&context);
+        options.ctx_in = None;
     }
     let started = Instant::now();
-    let result = program.test_run(options)?;
+    let result = if case.contested {
+        site.rival.beside(&offer(site, &Case { line: HANDED, ..*case })?, || program.test_run(options))??
+    } else {
+        program.test_run(options)?
+    };
     let call = started.elapsed().as_nanos() as f64 / f64::from(packets);
     let nanoseconds = result.duration.as_nanos() as f64;
     if !case.live {

@@ -3,12 +3,13 @@
 use std::collections::HashMap;
 use std::fs::File;
 use std::net::IpAddr;
+use std::os::fd::{AsFd as _, AsRawFd as _};
 use std::path::PathBuf;
 use std::time::Duration;
 
-use aya::maps::{Array, HashMap as BpfHashMap, MapData, PerCpuArray, PerCpuValues, ProgramArray};
+use aya::maps::{Array, HashMap as BpfHashMap, MapData, MapInfo, PerCpuArray, PerCpuValues, ProgramArray};
 use aya::programs::xdp::XdpMode;
-use aya::programs::{ProgramFd, Xdp};
+use aya::programs::{ProgramFd, ProgramInfo, Xdp};
 use aya::{Ebpf, Pod};
 use phalanx_flow::member::Liveness;
 use phalanx_flow::{FlowFlags, FlowKey, FlowState, MemberId, MemberSlot, Record, Row};
@@ -21,9 +22,10 @@ use phalanx_netlink::{Mac, Netlink, Veth};
 
 use crate::Result;
 use crate::abi::{Config, Key, Sunk, Value};
+use crate::rival::Rival;
 
 /// The programs that are compared with (`crates/forwarder-xdp/bench`).
-static OBJECT: &[u8] = aya::include_bytes_aligned!("../../phalanx-xdp-bench.o");
+pub(crate) static OBJECT: &[u8] = aya::include_bytes_aligned!("../../phalanx-xdp-bench.o");
 
 /// Source addresses of the flows that are recorded, and of others.
 pub(crate) const CLIENTS: u32 = 0x0a80_0000;
@@ -76,6 +78,7 @@ unsafe impl Pod for Sunk {}
 
 /// Everything that is measured, loaded and attached.
 pub(crate) struct Site {
+    pub(crate) rival: Rival,
     ebpf: Ebpf,
     config: Array<MapData, Config>,
     sunk: PerCpuArray<MapData, Sunk>,
@@ -94,7 +97,6 @@ impl Site {
             return Err(std::io::Error::last_os_error().into());
         }
         let namespace = File::open("/proc/thread-self/ns/net")?;
-        pin_to_last_cpu()?;
         let pairs = lay_pairs()?;
         let mut ebpf = Ebpf::load(OBJECT)?;
         for name in
@@ -126,6 +128,7 @@ impl Site {
             targets.set(subject as u32, &fd, 0)?;
         }
         Ok(Self {
+            rival: Rival::load(Subject::Owner, &program_fd(&forwarders[&Subject::Owner])?)?,
             config: Array::try_from(take(&mut ebpf, "CONFIG")?)?,
             sunk: PerCpuArray::try_from(take(&mut ebpf, "SUNK")?)?,
             ebpf,
@@ -142,6 +145,21 @@ impl Site {
         let before = self.config.get(&0, 0)?.state;
         config.state = if before == 0 { self.state } else { before };
         Ok(self.config.set(0, config, 0)?)
+    }
+
+    /// What the kernel says that the large table and its index take.
+    pub(crate) fn bytes_a_flow(&self) -> Result<u64> {
+        let mut bytes = 0;
+        for id in program_info(&self.forwarders[&Subject::Owner])?.map_ids()?.unwrap_or_default() {
+            let map = MapInfo::from_id(id)?;
+            if matches!(map.name_as_str(), Some("FLOWS4" | "INDEX")) {
+                let fd = map.fd()?;
+                let said = std::fs::read_to_string(format!("/proc/self/fdinfo/{}", fd.as_fd().as_raw_fd()))?;
+                let locked = said.lines().find_map(|line| line.strip_prefix("memlock:"));
+                bytes += locked.ok_or("the kernel does not say what a map takes")?.trim().parse::<u64>()?;
+            }
+        }
+        Ok(bytes / u64::from(MANY))
     }
 
     pub(crate) fn near(&self, subject: Subject) -> u32 {
@@ -193,36 +211,35 @@ fn reference(subject: Subject) -> Option<&'static str> {
     }
 }
 
-fn take(ebpf: &mut Ebpf, name: &str) -> Result<aya::maps::Map> {
+pub(crate) fn take(ebpf: &mut Ebpf, name: &str) -> Result<aya::maps::Map> {
     Ok(ebpf.take_map(name).ok_or("the object has no such map")?)
 }
 
-fn program_mut<'e>(ebpf: &'e mut Ebpf, name: &str) -> Result<&'e mut Xdp> {
+pub(crate) fn program_mut<'e>(ebpf: &'e mut Ebpf, name: &str) -> Result<&'e mut Xdp> {
     Ok(ebpf.program_mut(name).ok_or("the object has no such program")?.try_into()?)
 }
 
 fn program_fd(forwarder: &XdpForwarder) -> Result<ProgramFd> {
     // `aya` makes descriptors of programs only from its own: by way of the program's number.
-    let wanted = forwarder.program_id()?;
-    for info in aya::programs::loaded_programs() {
-        let info = info?;
-        if info.id() == wanted {
-            return Ok(info.fd()?);
-        }
-    }
-    Err("the program is not among those that are loaded".into())
+    Ok(program_info(forwarder)?.fd()?)
 }
 
-/// On the last CPU: the first one has most of the interrupts.
-fn pin_to_last_cpu() -> Result<()> {
-    let last = std::thread::available_parallelism()?.get() - 1;
+fn program_info(forwarder: &XdpForwarder) -> Result<ProgramInfo> {
+    let wanted = forwarder.program_id()?;
+    // Those of an earlier load may go while they are listed.
+    let found = aya::programs::loaded_programs().flatten().find(|info| info.id() == wanted);
+    Ok(found.ok_or("the program is not among those that are loaded")?)
+}
+
+/// This thread runs on that processor alone.
+pub(crate) fn pin_to(cpu: usize) -> std::io::Result<()> {
     // SAFETY: a set of CPUs is plain bits, and lives through the call.
     let result = unsafe {
         let mut set: libc::cpu_set_t = std::mem::zeroed();
-        libc::CPU_SET(last, &mut set);
+        libc::CPU_SET(cpu, &mut set);
         libc::sched_setaffinity(0, size_of_val(&set), &raw const set)
     };
-    if result == 0 { Ok(()) } else { Err(std::io::Error::last_os_error().into()) }
+    if result == 0 { Ok(()) } else { Err(std::io::Error::last_os_error()) }
 }
 
 fn lay_pairs() -> Result<Vec<(u32, u32)>> {

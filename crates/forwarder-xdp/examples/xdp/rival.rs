@@ -1,0 +1,53 @@
+//! A second processor that gives packets to a program while that is measured.
+
+use std::cell::RefCell;
+use std::thread;
+use std::time::Duration;
+
+use aya::Ebpf;
+use aya::maps::{Array, MapData, ProgramArray};
+use aya::programs::{ProgramFd, TestRun as _, Xdp};
+
+use crate::abi::Config;
+use crate::site::{OBJECT, Subject, pin_to, program_mut, take};
+use crate::{Offer, Result};
+
+const HARNESS: &str = "harness_in";
+/// So many that they outlast a measurement.
+const PACKETS: u32 = 5 * crate::PACKETS;
+
+/// A harness of its own, so that the two processors share nothing but what is measured.
+pub(crate) struct Rival {
+    ebpf: Ebpf,
+    config: RefCell<Array<MapData, Config>>,
+    _targets: ProgramArray<MapData>,
+}
+
+impl Rival {
+    pub(crate) fn load(subject: Subject, program: &ProgramFd) -> Result<Self> {
+        let mut ebpf = Ebpf::load(OBJECT)?;
+        program_mut(&mut ebpf, HARNESS)?.load()?;
+        let mut targets = ProgramArray::try_from(take(&mut ebpf, "TARGETS")?)?;
+        targets.set(subject as u32, program, 0)?;
+        let config = RefCell::new(Array::try_from(take(&mut ebpf, "CONFIG")?)?);
+        Ok(Self { ebpf, config, _targets: targets })
+    }
+
+    /// Does `measure` while the first processor hands these packets off.
+    pub(crate) fn beside<T>(&self, offer: &Offer, measure: impl FnOnce() -> T) -> Result<T> {
+        let harness: &Xdp = self.ebpf.program(HARNESS).ok_or("it was loaded")?.try_into()?;
+        let mut config = self.config.borrow_mut();
+        config.set(0, Config { state: 1, ..offer.config }, 0)?;
+        thread::scope(|scope| {
+            let rival =
+                scope.spawn(|| pin_to(0).map(|()| harness.test_run(offer.options(PACKETS)).map(drop)));
+            while config.get(&0, 0)?.state == 1 && !rival.is_finished() {
+                thread::sleep(Duration::from_millis(1));
+            }
+            let measured = measure();
+            let was_beside = !rival.is_finished();
+            rival.join().map_err(|_| "the second processor's thread has panicked")???;
+            if was_beside { Ok(measured) } else { Err("the second processor was done too soon".into()) }
+        })
+    }
+}

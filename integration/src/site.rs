@@ -13,6 +13,7 @@ pub const fn hosts(members: u32, backends: u32) -> WorldOptions {
         topology: Topology::Lan,
         sites: 1,
         site_delay: Duration::ZERO,
+        site_loss: 0,
         site_mtu: INNER_MTU,
         reserve_site: None,
         members,

@@ -384,7 +384,13 @@ impl Iterator for Schedule {
         if few && self.dice.between(0, 1) == 0 {
             self.due.extend([Kind::Join, Kind::Undrain]);
         }
-        let first = match self.draw(|_| true) {
+        // More members go in a round than come, and several sites would soon be one.
+        let is_thin = self.site.sites > 1 && self.running.len() * 3 <= self.site.members as usize * 2;
+        let refills = is_thin && self.dice.between(0, 3) != 0;
+        if refills {
+            self.due.push(Kind::Join);
+        }
+        let first = match self.draw(|kind| !refills || kind == Kind::Join) {
             Some(action) => action,
             None => {
                 // Whatever of the last round could not be done yet is the likelier in the next.
@@ -420,7 +426,7 @@ pub const fn is_backend_change(action: Action) -> bool {
 
 /// SplitMix64 (Steele, Lea and Flood, OOPSLA 2014): the same numbers on every platform and in every version.
 #[derive(Clone, Debug)]
-struct Dice(u64);
+pub(crate) struct Dice(pub(crate) u64);
 
 impl Dice {
     const fn next(&mut self) -> u64 {
@@ -430,7 +436,7 @@ impl Dice {
         value ^ (value >> 31)
     }
 
-    const fn between(&mut self, from: u64, to: u64) -> u64 {
+    pub(crate) const fn between(&mut self, from: u64, to: u64) -> u64 {
         from + self.next() % (to - from + 1)
     }
 
@@ -484,6 +490,17 @@ mod tests {
                 steps.iter().flat_map(|step| &step.actions).map(Action::kind).collect();
             assert_eq!(kinds.len(), KINDS.len() + KINDS_OF_SITES.len(), "seed {seed}: only {kinds:?}");
         }
+    }
+
+    #[test]
+    fn most_of_the_time_all_sites_have_members() {
+        let site = ChaosSite { members: 9, ..SITES };
+        let mut schedule = Schedule::new(1, site);
+        let whole = (0..1000).filter(|_| {
+            schedule.next();
+            schedule.running.iter().map(|id| site.site_of(*id)).collect::<BTreeSet<_>>().len() == 3
+        });
+        assert!(whole.count() > 700);
     }
 
     /// Follows a schedule by the rules of the promise, without the schedule's own book.

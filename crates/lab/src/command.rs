@@ -28,6 +28,9 @@ pub struct LabArgs {
     /// How long packets take from one site to another.
     #[arg(long, default_value = "20ms", value_parser = humantime::parse_duration)]
     site_delay: Duration,
+    /// How many of 100 packets are lost on their way from one site to another.
+    #[arg(long, default_value_t = 0, value_name = "PERCENT", value_parser = clap::value_parser!(u32).range(0..100))]
+    site_loss: u32,
     /// MTU of the links between sites; default: that of --mtu. 1420 is what WireGuard has.
     #[arg(long, value_parser = clap::value_parser!(u32).range(1280..=9000))]
     site_mtu: Option<u32>,
@@ -40,7 +43,7 @@ pub struct LabArgs {
     /// How members reach backends; default: l2 for lan, ipip for routed.
     #[arg(long, value_parser = parse_method, value_name = "l2|ipip|gue")]
     method: Option<Method>,
-    /// Members at the start; default: 3 a site, with --chaos 4.
+    /// Members at the start; default: 3 a site, with --chaos 4 at the least.
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..=99))]
     members: Option<u32>,
     /// Backends at the start.
@@ -158,8 +161,7 @@ fn parse_method(text: &str) -> Result<Method, String> {
 impl LabArgs {
     /// What the command line asks for.
     pub fn options(&self) -> Result<LabOptions> {
-        let members =
-            self.members.unwrap_or(if self.chaos.is_some() { CHAOS_MEMBERS } else { 3 * self.sites });
+        let members = self.members.unwrap_or((3 * self.sites).max(self.chaos.map_or(0, |_| CHAOS_MEMBERS)));
         let events = match &self.scenario {
             Some(file) => scenario::read(file)?,
             None => match self.events.events()? {
@@ -189,6 +191,7 @@ impl LabArgs {
             },
             sites: self.sites,
             site_delay: self.site_delay,
+            site_loss: self.site_loss,
             site_mtu: self.site_mtu,
             reserve_site: self.reserve_site,
             forwarder: self.forwarder,

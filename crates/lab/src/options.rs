@@ -32,6 +32,8 @@ pub struct LabOptions {
     pub sites: u32,
     /// How long packets take from one site to another.
     pub site_delay: Duration,
+    /// How many of 100 packets are lost on that way.
+    pub site_loss: u32,
     /// MTU of the links between sites, in bytes; `None`: as between members.
     pub site_mtu: Option<u32>,
     /// The number of a site whose clients enter at others while these serve.
@@ -116,6 +118,7 @@ impl Default for LabOptions {
             topology: Topology::Lan,
             sites: 1,
             site_delay: Duration::from_millis(20),
+            site_loss: 0,
             site_mtu: None,
             reserve_site: None,
             forwarder: ForwarderKind::Rawsock,

@@ -22,6 +22,8 @@ pub struct Report {
     /// Packets of clients that went from one site to another, each time that they did.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub crossed: Option<u64>,
+    /// Of these, the ones that begin a connection.
+    pub syns_crossed: Option<u64>,
     /// Which forwarder members had.
     pub forwarder: String,
     /// The versions that members ran, by their own word.
@@ -191,8 +193,8 @@ impl fmt::Display for Report {
         writeln!(f, "packets by verdict:   {}", list(&self.verdicts))?;
         writeln!(f, "packets dropped:      {}", list(&self.drops))?;
         writeln!(f, "packets handed off:   {}", self.handed_off)?;
-        if let (Some(crossed), Some(each)) = (self.crossed, self.crossings()) {
-            writeln!(f, "crossed between sites: {crossed}, {each:.2} a packet")?;
+        if let (Some(crossed), Some(syns), Some(each)) = (self.crossed, self.syns_crossed, self.crossings()) {
+            writeln!(f, "crossed between sites: {crossed}, {each:.2} a packet; SYNs: {syns}")?;
         }
         writeln!(f, "packets recovered:    {}", self.recovered)?;
         writeln!(f, "bytes checked:        {}", self.bytes)?;

@@ -124,6 +124,7 @@ impl Lab {
             topology: options.topology,
             sites: options.sites,
             site_delay: options.site_delay,
+            site_loss: options.site_loss,
             site_mtu: options.site_mtu.unwrap_or(options.mtu),
             reserve_site: options.reserve_site,
             members: if options.direct { 0 } else { highest.0 },

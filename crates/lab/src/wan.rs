@@ -19,8 +19,10 @@ use std::time::{Duration, Instant};
 use anyhow::Result;
 use phalanx_flow::encap::{GENEVE_LENGTH, GENEVE_PORT};
 use phalanx_flow::key::UDP;
+use phalanx_flow::packet::{Link, PacketKind, parse};
 use phalanx_netlink::Tun;
 
+use super::chaos::Dice;
 use super::netns::Netns;
 use super::site::GUE_PORT;
 
@@ -50,6 +52,7 @@ struct Shared {
     /// A bit for each site that others' packets do not reach.
     deaf: AtomicU64,
     crossed: AtomicU64,
+    syns_crossed: AtomicU64,
 }
 
 /// One end of a link: what the router of site `from` sends to site `to`, by their places.
@@ -68,13 +71,13 @@ impl End {
 }
 
 impl Wan {
-    /// Carries packets from each end to its other one, after `delay`.
-    pub(crate) fn start(ends: Vec<End>, service: IpAddr, delay: Duration) -> Result<Self> {
+    /// Carries packets from each end to its other one, after `delay`; `loss` of 100 never arrive.
+    pub(crate) fn start(ends: Vec<End>, service: IpAddr, delay: Duration, loss: u32) -> Result<Self> {
         let shared = Arc::new(Shared::default());
         let own = Arc::clone(&shared);
         let relay = thread::Builder::new()
             .name("lab-wan".to_owned())
-            .spawn(move || relay(&ends, service, delay, &own))?;
+            .spawn(move || relay(&ends, service, delay, loss, &own))?;
         Ok(Self { shared, relay: Some(relay) })
     }
 
@@ -89,6 +92,11 @@ impl Wan {
     pub fn crossed(&self) -> u64 {
         self.shared.crossed.load(Ordering::Relaxed)
     }
+
+    /// Of these, the ones that begin a connection.
+    pub fn syns_crossed(&self) -> u64 {
+        self.shared.syns_crossed.load(Ordering::Relaxed)
+    }
 }
 
 impl Drop for Wan {
@@ -100,7 +108,7 @@ impl Drop for Wan {
     }
 }
 
-fn relay(ends: &[End], service: IpAddr, delay: Duration, shared: &Shared) {
+fn relay(ends: &[End], service: IpAddr, delay: Duration, loss: u32, shared: &Shared) {
     let others: Vec<usize> = ends
         .iter()
         .map(|end| {
@@ -110,6 +118,7 @@ fn relay(ends: &[End], service: IpAddr, delay: Duration, shared: &Shared) {
     // All wait equally long: what came first goes first.
     let mut waiting: VecDeque<(Instant, usize, Vec<u8>)> = VecDeque::new();
     let mut buffer = vec![0; usize::from(u16::MAX)];
+    let mut dice = Dice(0);
     while !shared.stop.load(Ordering::Relaxed) {
         while let Some((_, to, packet)) = waiting.pop_front_if(|(due, ..)| *due <= Instant::now()) {
             // A link that is full loses packets.
@@ -121,10 +130,11 @@ fn relay(ends: &[End], service: IpAddr, delay: Duration, shared: &Shared) {
             for _ in 0..TURN {
                 let Ok(length) = end.device.receive(&mut buffer) else { break };
                 let (mute, deaf) = (shared.mute.load(Ordering::Relaxed), shared.deaf.load(Ordering::Relaxed));
-                if (mute >> end.from | deaf >> end.to) & 1 != 0 {
+                if (mute >> end.from | deaf >> end.to) & 1 != 0 || dice.between(1, 100) <= loss.into() {
                     continue;
                 }
-                if is_clients(&buffer[..length], service) {
+                if let Some(packet) = clients(&buffer[..length], service) {
+                    shared.syns_crossed.fetch_add(is_syn(packet).into(), Ordering::Relaxed);
                     shared.crossed.fetch_add(1, Ordering::Relaxed);
                 }
                 waiting.push_back((Instant::now() + delay, others[place], buffer[..length].to_vec()));
@@ -145,23 +155,35 @@ fn wait(ends: &[End], length: Duration) {
     };
 }
 
-/// Whether an IP packet is a client's, on its way to a member or a backend.
-fn is_clients(packet: &[u8], service: IpAddr) -> bool {
+/// The client's packet that an IP packet is or carries, on its way to a member or a backend.
+fn clients(packet: &[u8], service: IpAddr) -> Option<&[u8]> {
     let (protocol, destination, length) = match packet.first().map(|byte| byte >> 4) {
         Some(4) if packet.len() >= 20 => (packet[9], &packet[16..20], usize::from(packet[0] & 15) * 4),
         Some(6) if packet.len() >= 40 => (packet[6], &packet[24..40], 40),
-        _ => return false,
+        _ => return None,
     };
     let is_service = match service {
         IpAddr::V4(address) => destination == address.octets(),
         IpAddr::V6(address) => destination == address.octets(),
     };
-    if is_service || IP_IN_IP.contains(&protocol) {
-        return true;
+    if is_service {
+        return Some(packet);
     }
-    let Some(&[_, _, a, b, c, d]) = packet.get(length..length + 6) else { return false };
-    let (port, length) = (u16::from_be_bytes([a, b]), u16::from_be_bytes([c, d]));
-    protocol == UDP && (port == GUE_PORT || port == GENEVE_PORT && usize::from(length) >= LEAST_HAND_OFF)
+    if IP_IN_IP.contains(&protocol) {
+        return packet.get(length..);
+    }
+    let (&[_, _, a, b, c, d, ..], inner) = packet.get(length..)?.split_first_chunk::<8>()?;
+    match (protocol, u16::from_be_bytes([a, b])) {
+        (UDP, GUE_PORT) => Some(inner),
+        (UDP, GENEVE_PORT) if usize::from(u16::from_be_bytes([c, d])) >= LEAST_HAND_OFF => {
+            inner.get(GENEVE_LENGTH..)
+        }
+        _ => None,
+    }
+}
+
+fn is_syn(packet: &[u8]) -> bool {
+    parse(packet, Link::Ip).is_ok_and(|packet| packet.kind == PacketKind::TcpSyn)
 }
 
 #[cfg(test)]
@@ -172,7 +194,7 @@ mod tests {
     fn packets_of_clients_are_told_from_what_members_and_servers_say() {
         let service: IpAddr = "192.0.2.1".parse().unwrap();
         let packet = |protocol: u8, destination: [u8; 4], port: u16, length: u16| {
-            let mut packet = vec![0; 48];
+            let mut packet = vec![0; 128];
             (packet[0], packet[9]) = (0x45, protocol);
             packet[16..20].copy_from_slice(&destination);
             packet[22..24].copy_from_slice(&port.to_be_bytes());
@@ -189,8 +211,12 @@ mod tests {
             (UDP, member, 7946, 1000, false),
             (6, [198, 18, 0, 2], 80, 0, false),
         ] {
-            assert_eq!(is_clients(&packet(protocol, destination, port, length), service), expected, "{port}");
+            assert_eq!(
+                clients(&packet(protocol, destination, port, length), service).is_some(),
+                expected,
+                "{port}"
+            );
         }
-        assert!(!is_clients(&[], service) && !is_clients(&[0x45; 12], service));
+        assert!(clients(&[], service).is_none() && clients(&[0x45; 12], service).is_none());
     }
 }

@@ -73,6 +73,8 @@ pub struct WorldOptions {
     pub sites: u32,
     /// How long packets take from one site to another.
     pub site_delay: Duration,
+    /// How many of 100 packets are lost on that way.
+    pub site_loss: u32,
     /// MTU of the links between sites, in bytes.
     pub site_mtu: u32,
     /// The number of a site whose members announce a longer way than others; with BGP only.

@@ -60,10 +60,23 @@ fn while_routes_stay_packets_stay_in_their_site() {
             cluster_lines: cluster_lines.to_owned(),
             ..quiet()
         };
-        lossless(options).crossings().expect("several sites")
+        let report = lossless(options);
+        report.crossings().zip(report.syns_crossed).expect("several sites")
     };
-    let (at_entry, anywhere) = (crossings(""), crossings("backup_site = \"other\""));
+    let ((at_entry, syns_at_entry), (anywhere, syns_anywhere)) =
+        (crossings(""), crossings("backup_site = \"other\""));
     assert!(at_entry <= 0.06 && anywhere > 0.4, "{at_entry} {anywhere}");
+    // One crosses only on a tuple that was used before, or while its owner is suspected.
+    assert!(syns_at_entry * 10 < syns_anywhere, "SYNs: {syns_at_entry} {syns_anywhere}");
+}
+
+#[test]
+fn links_that_lose_packets_make_connections_from_elsewhere_wait_and_break_none() {
+    let options = sites(2, &[at(1.0, Action::Reroute(1, Duration::from_secs(3)))]);
+    let report = lossless(LabOptions { site_loss: 3, duration: Some(Duration::from_secs(5)), ..options });
+    let rerouted = report.events.iter().find(|event| event.what.starts_with("reroute")).expect("the event");
+    // Linux sends a segment again after 200 ms at the earliest.
+    assert!(rerouted.stall_max_ms >= Some(200.0), "{:?}", rerouted.stall_max_ms);
 }
 
 #[test]

@@ -31,6 +31,7 @@ impl Lab {
             topology: self.options.topology,
             sites: self.options.sites,
             crossed: self.world.wan.as_ref().map(Wan::crossed),
+            syns_crossed: self.world.wan.as_ref().map(Wan::syns_crossed),
             method: if self.options.direct { "direct" } else { method_name(self.options.method()) }
                 .to_owned(),
             members: if self.options.direct { 0 } else { self.options.members },

@@ -41,7 +41,9 @@ pub(super) fn connect<'a>(
         ways.push(ways_from);
     }
     let service = service_address(options.ipv6);
-    let wan = (sites.len() > 1).then(|| Wan::start(ends, service, options.site_delay)).transpose()?;
+    let wan = (sites.len() > 1)
+        .then(|| Wan::start(ends, service, options.site_delay, options.site_loss))
+        .transpose()?;
     Ok((ways, wan))
 }
 

@@ -105,6 +105,8 @@ fn build(root: &Path, object: &Object) -> Result<Vec<u8>> {
         "-Ctarget-cpu=v3".to_owned(),
         "-Cdebuginfo=2".to_owned(),
         "-Clink-arg=--btf".to_owned(),
+        // Else what is cleared or moved is left to a function that does so byte by byte.
+        "-Clink-arg=--disable-expand-memcpy-in-order".to_owned(),
         "-Clinker=bpf-linker".to_owned(),
         format!("--remap-path-prefix={}=.", root.display()),
         format!("--remap-path-prefix={}=registry", registry.display()),

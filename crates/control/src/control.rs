@@ -256,14 +256,14 @@ impl Control {
         let complete = !self.transferring && self.everybody_switched();
         let dropped = self.view.pending.is_some() && view.pending != self.view.pending;
         let planned_before = self.planner.rows.pending();
-        let suspected = std::mem::replace(&mut self.view, Arc::clone(&view));
+        let before = std::mem::replace(&mut self.view, Arc::clone(&view));
         let has_gone = |member: &MemberView| view.get(member.id).is_none();
-        if view.ranked().next().is_none() && suspected.members.iter().any(has_gone) {
+        if view.ranked().next().is_none() && before.members.iter().any(has_gone) {
             // It may have owned all there is, and no other table will say so.
             self.count_anew(&RowSet::All);
         }
-        self.note_lists(now, &suspected);
-        let suspected = suspects(&suspected);
+        self.note_lists(now, &before);
+        let suspected = suspects(&before);
         let resumed = self.resumed.take();
         let own = view.get(self.settings.local);
         if let Some(backends) = own.map(|own| own.metadata.backends)
@@ -302,7 +302,7 @@ impl Control {
             };
             let agreed = self.backends.1.filter(|_| !still.is_empty() && still.iter().all(agree));
             self.planner.note_missing(now, newly, agreed);
-            self.planner.note_lost_site(&view, &still);
+            self.planner.note_lost_site(&before, &view);
         }
         if digest_changed || change.is_some() {
             self.view_changes += 1;

@@ -1,11 +1,12 @@
 //! From views, configuration and health to the [`Plan`] in force.
 
-use std::collections::{BTreeSet, HashMap, HashSet};
+use std::collections::{HashMap, HashSet};
 use std::hash::Hasher as _;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use phalanx_flow::member::Liveness;
 use phalanx_flow::row_table::{RankingError, SiteRule};
 use phalanx_flow::score::Scoring;
 use phalanx_flow::slots::RankedBackend;
@@ -196,14 +197,17 @@ impl Planner {
         self.services.set_usable_elsewhere(usable);
     }
 
-    /// After [`Self::note_missing`]: if these members were the last ones of another site, its clients come to us, and what nobody knows of their
-    /// connections goes by the backends that it preferred.
-    pub fn note_lost_site(&mut self, view: &View, missing: &BTreeSet<MemberId>) {
+    /// After [`Self::note_missing`]: if the last owners of another site are suspected, gone or back without their flows, its connections come
+    /// to us. What nobody knows of them goes by the backends that it preferred.
+    pub fn note_lost_site(&mut self, before: &View, view: &View) {
         let site_of = |member: &MemberView| rows::site_number(&self.fixed.sites, &member.metadata.site);
-        let lives = |site: u8| {
-            view.members.iter().any(|member| !missing.contains(&member.id) && site_of(member) == site)
+        let goes_on = |was: &MemberView| {
+            view.get(was.id).is_some_and(|is| is.boot == was.boot && is.liveness == Liveness::Alive)
         };
-        let mut sites = missing.iter().filter_map(|id| view.get(*id)).map(site_of);
+        let (living, missing): (Vec<_>, Vec<_>) =
+            before.ranked().map(|(owner, _)| owner).partition(|owner| goes_on(owner));
+        let lives = |site: u8| living.iter().any(|owner| site_of(owner) == site);
+        let mut sites = missing.into_iter().map(site_of);
         if let Some(site) = sites.find(|site| *site != 0 && *site != self.site() && !lives(*site)) {
             self.services.lose_site(site, &self.backends);
         }

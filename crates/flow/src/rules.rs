@@ -243,15 +243,16 @@ impl<T: Tables> Rules<'_, T> {
         let case = &*self.case;
         let is_datagram = self.packet.key.protocol == UDP && !self.is_error();
         if case.newest.is_some() {
+            let is_right = self.is_right();
             if case.is_gone && is_datagram {
                 if self.is_ours() {
-                    return Step::ChooseAnew;
+                    // Who knows better may have chosen already.
+                    return if is_right || !case.next.is_some() { Step::ChooseAnew } else { Step::HandOn };
                 }
                 if case.acting.is_some() && self.arrival.hops < MAX_HAND_OFFS {
                     return Step::Refer;
                 }
             }
-            let is_right = self.is_right();
             if is_right && !self.is_error() && self.is_due() {
                 return Step::Report;
             }
@@ -278,7 +279,7 @@ impl<T: Tables> Rules<'_, T> {
     fn is_right(&self) -> bool {
         let (case, met) = (&*self.case, &self.case.newest);
         if !met.is_live() {
-            return self.is_ours() && met.is_fresh();
+            return self.is_ours() && met.is_fresh() && self.hears_of_entry();
         }
         let is_told = met.source == Source::Flow && case.holds && !self.is_former_entry(met);
         (met.is_fresh() || is_told && case.local.leased) && (self.is_ours() || !self.ends())

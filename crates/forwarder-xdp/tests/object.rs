@@ -119,3 +119,11 @@ fn the_object_is_little_endian_and_names_no_place_of_the_machine_that_built_it()
         assert!(!OBJECT.windows(place.len()).any(|bytes| bytes == place.as_bytes()), "{place}");
     }
 }
+
+/// Those that the compiler makes for itself clear and copy byte by byte.
+#[test]
+fn no_program_calls_a_function() {
+    // `BPF_CALL` with `BPF_PSEUDO_CALL`, whose target the loader fills in (RFC 9669 §4.3.2).
+    const CALL: [u8; 8] = [0x85, 0x10, 0, 0, 0xff, 0xff, 0xff, 0xff];
+    assert_eq!(OBJECT.chunks(CALL.len()).filter(|instruction| *instruction == CALL).count(), 0);
+}

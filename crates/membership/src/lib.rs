@@ -9,6 +9,7 @@
 #![forbid(unsafe_code)]
 
 pub mod config;
+pub mod echoes;
 pub mod event;
 pub mod harness;
 pub mod identity;
@@ -21,6 +22,7 @@ pub mod view;
 pub mod wire;
 
 pub use config::{Config, ConfigError, Digest, Shared, SharedField, Timing};
+pub use echoes::Echoes;
 pub use event::{Counters, DownReason, Event, Transmit, Warning};
 pub use identity::Identity;
 pub use item::{MAX_EXCEPTIONS, MemberState, Metadata, Wish};

@@ -13,6 +13,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     config::{Config, ConfigError, Digest, Shared, SharedField, timing_digest},
+    echoes::ECHO_LOSSES,
     event::{Counters, Event, Transmit, Warning},
     identity::Identity,
     item::{Board, MemberState, Metadata, Wish},
@@ -28,6 +29,7 @@ mod proof;
 mod publish;
 mod receive;
 mod refresh;
+mod sites;
 mod swim;
 mod tasks;
 
@@ -56,12 +58,9 @@ const LEAVE_AHEAD: u32 = 5;
 /// Datagrams that repeat the news of our leaving, one a gossip interval.
 const LEAVE_REPEATS: u8 = 4;
 
-/// Echoes lost in a row that make a path suspect: one may be lost by chance.
-const ECHO_LOSSES: u8 = 3;
-
-/// Probe periods in which the others are heard again, all of them, by who could hear none: each says within a few gossip intervals that it
-/// lives, and answers an echo a period.
-const RECOVERY: u32 = 8;
+/// Gossip intervals in which the others are heard again, all of them, by who could hear none: each says within a few that it lives, and answers
+/// the next echo.
+const RECOVERY: u32 = 16;
 
 /// Who has had no answer for so many probe periods is not heard, or so few hear it that it makes no difference.
 const HEARD: u32 = 3;
@@ -392,6 +391,7 @@ impl Membership {
             self.rebuild = true;
             if !failing {
                 self.events.push_back(Event::Warning(Warning::EchoFails(peer)));
+                self.report_neighbour(now, peer);
             }
         }
         self.update(now);

@@ -60,6 +60,11 @@ pub struct MemberView {
 }
 
 impl MemberView {
+    /// Its site, if it names one.
+    pub(crate) fn site(&self) -> Option<&str> {
+        Some(&*self.metadata.site).filter(|site| !site.is_empty())
+    }
+
     /// Whether its probes or its echoes fail.
     pub fn is_doubted(&self) -> bool {
         self.suspected || self.echo_failing
@@ -139,9 +144,10 @@ impl View {
     /// Decides as the member called `own` whether to believe the suspicions: sets each [`MemberView::liveness`].
     pub fn judge(&mut self, own: MemberId) {
         let is_doubted = |member: &MemberView| member.id != own && member.is_doubted();
-        let others = self.members.iter().filter(|member| member.id != own).count();
-        let doubted = self.members.iter().filter(|member| is_doubted(member)).count();
-        self.distrusts_itself = distrusts_itself(others, doubted);
+        // Neighbours that answer show that our own link is sound, whatever has become of those to other sites.
+        let (neighbours, doubted) = self.count(own, |member| self.are_neighbours(own, member.id));
+        let hears_site = doubted < neighbours && !distrusts_itself(neighbours, doubted);
+        self.distrusts_itself = self.doubts_half(own) && !hears_site;
         for member in &mut self.members {
             member.liveness = if is_doubted(member) && !self.distrusts_itself {
                 Liveness::Suspect
@@ -149,6 +155,28 @@ impl View {
                 Liveness::Alive
             };
         }
+    }
+
+    /// Whether the member called `own` doubts so many that rather it is cut off, alone or with its site.
+    pub fn doubts_half(&self, own: MemberId) -> bool {
+        let (others, doubted) = self.count(own, |_| true);
+        distrusts_itself(others, doubted)
+    }
+
+    /// How many of the others are such, and how many of those are doubted.
+    fn count(&self, own: MemberId, is_such: impl Fn(&MemberView) -> bool) -> (usize, usize) {
+        let such = self.members.iter().filter(|member| member.id != own && is_such(member));
+        such.fold((0, 0), |(all, doubted), member| (all + 1, doubted + usize::from(member.is_doubted())))
+    }
+
+    /// The site of a member, if it names one.
+    pub(crate) fn site_of(&self, id: MemberId) -> Option<&str> {
+        self.get(id)?.site()
+    }
+
+    /// Whether both name the same site.
+    pub(crate) fn are_neighbours(&self, one: MemberId, other: MemberId) -> bool {
+        self.site_of(one).is_some_and(|site| self.site_of(other) == Some(site))
     }
 
     /// Goes on as if too many were doubted to believe it, if any is.
@@ -203,7 +231,7 @@ fn digest(members: &[MemberView], ranked: impl Fn(&MemberView) -> Option<(u32, u
 }
 
 #[cfg(test)]
-mod tests {
+pub(crate) mod tests {
     use super::*;
 
     fn member(id: u32) -> MemberView {
@@ -224,6 +252,16 @@ mod tests {
             suspected: false,
             echo_failing: false,
         }
+    }
+
+    /// The view of member 1, with a member for each letter, which names its site.
+    pub(crate) fn over_sites(sites: &str, suspects: &[u32]) -> View {
+        let of = |(id, site): (u32, char)| MemberView {
+            metadata: Arc::new(Metadata { site: site.to_string(), ..Metadata::default() }),
+            suspected: suspects.contains(&id),
+            ..member(id)
+        };
+        View::new((1..).zip(sites.chars()).map(of).collect(), MemberId(1))
     }
 
     #[test]
@@ -322,5 +360,14 @@ mod tests {
         assert!(view.distrusts_itself);
         assert!(view.members.iter().all(|m| m.liveness == Liveness::Alive));
         assert!(!doubt(&[2, 3], 6).distrusts_itself);
+    }
+
+    #[test]
+    fn who_hears_its_own_site_believes_that_others_are_gone() {
+        assert!(!over_sites("aabbc", &[3, 4, 5]).distrusts_itself);
+        assert!(!over_sites("aaabbb", &[3, 4, 5, 6]).distrusts_itself, "and one neighbour");
+        assert!(over_sites("aaaab", &[2, 3]).distrusts_itself, "half of its own");
+        assert!(over_sites("aabbb", &[2, 3]).distrusts_itself, "its only neighbour");
+        assert!(over_sites("abbb", &[2, 3]).distrusts_itself, "it has none");
     }
 }

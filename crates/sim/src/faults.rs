@@ -57,11 +57,25 @@ pub enum Fault {
     RecordNotForgotten,
     /// Other sites are not asked.
     SitesNotAsked,
+    /// The last place goes by the table of backends, though it has a record.
+    LastPlacePicks,
+    /// An acting owner that does not know a connection picks, and asks nobody.
+    PickedUnasked,
+    /// A connection begins where its SYN enters, and not at its acting owner.
+    SynTakenAnywhere,
+    /// The SYN of a used tuple goes straight to its backend.
+    SynNotPassedOn,
+    /// Flows are taught whose packets come by several ways.
+    SpreadTaught,
+    /// Every member forwards by its record of an ended connection.
+    EndedUsedAnywhere,
+    /// A member forwards what it does not hold, and never says so.
+    NoReports,
 }
 
 impl Fault {
     /// All of them.
-    pub const ALL: [Self; 21] = [
+    pub const ALL: [Self; 28] = [
         Self::WrongTieBreak,
         Self::DroppedAck,
         Self::ForgottenBackup,
@@ -83,6 +97,13 @@ impl Fault {
         Self::RecordNotCarried,
         Self::RecordNotForgotten,
         Self::SitesNotAsked,
+        Self::LastPlacePicks,
+        Self::PickedUnasked,
+        Self::SynTakenAnywhere,
+        Self::SynNotPassedOn,
+        Self::SpreadTaught,
+        Self::EndedUsedAnywhere,
+        Self::NoReports,
     ];
 
     /// What it is called in tables and on the command line.
@@ -109,6 +130,13 @@ impl Fault {
             Self::RecordNotCarried => "record-not-carried",
             Self::RecordNotForgotten => "record-not-forgotten",
             Self::SitesNotAsked => "sites-not-asked",
+            Self::LastPlacePicks => "last-place-picks",
+            Self::PickedUnasked => "picked-unasked",
+            Self::SynTakenAnywhere => "syn-taken-anywhere",
+            Self::SynNotPassedOn => "syn-not-passed-on",
+            Self::SpreadTaught => "spread-taught",
+            Self::EndedUsedAnywhere => "ended-used-anywhere",
+            Self::NoReports => "no-reports",
         }
     }
 
@@ -159,7 +187,9 @@ pub(crate) fn frame(fault: Fault, local: MemberId, frame: Frame) -> (Option<Fram
         Some(Fault::ForgottenBackup) => {
             (Some(keep(frame, |item| !matches!(item, Item::Associate { cache: false, .. }))), None)
         }
-        Some(Fault::NoTouches) => (Some(keep(frame, |item| !matches!(item, Item::Touch { .. }))), None),
+        Some(Fault::NoTouches | Fault::NoReports) => {
+            (Some(keep(frame, |item| !matches!(item, Item::Touch { .. }))), None)
+        }
         Some(Fault::IdleNotAsked) => {
             let Frame::Batch { seq, items } = frame else { return (Some(frame), None) };
             let items = items.into_iter().map(|item| match item {

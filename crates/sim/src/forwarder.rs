@@ -7,7 +7,9 @@ use std::time::Duration;
 
 use phalanx_flow::decide::Decision;
 use phalanx_flow::packet::Packet;
-use phalanx_flow::{Arrival, BackendId, FlowEvent, FlowFlags, FlowKey, MemberId, MemberSlot, Record};
+use phalanx_flow::{
+    Arrival, BackendId, FlowEvent, FlowEventKind, FlowFlags, FlowKey, MemberId, MemberSlot, Record,
+};
 use phalanx_forwarder::engine::{Clock, CompiledPlan, Engine, Reading, TableLimits};
 use phalanx_forwarder::{
     Counters, FlowTable, Forwarder, InstallError, NextHops, Plan, RowSet, SendError, Upserted,
@@ -64,7 +66,9 @@ impl SimForwarder {
     pub(crate) fn rule(&self, packet: &Packet, arrival: &Arrival) -> Decision {
         let mut arrival = *arrival;
         decision::seen(self.fault, &mut arrival);
-        decision::ruled(self.fault, &self.engine, packet, || self.index.rule(&self.engine, packet, &arrival))
+        decision::ruled(self.fault, &self.engine, packet, &arrival, |arrival| {
+            self.index.rule(&self.engine, packet, arrival)
+        })
     }
 
     /// The backend of a cached flow, where [`Fault::CacheUsedForSyn`] is planted.
@@ -258,7 +262,13 @@ impl Forwarder for SimForwarder {
     }
 
     fn poll_events(&self, events: &mut Vec<FlowEvent>, limit: usize) -> bool {
-        self.engine.poll_events(events, limit)
+        let has_more = self.engine.poll_events(events, limit);
+        if self.fault == Some(Fault::SpreadTaught) {
+            for event in events.iter_mut().filter(|event| event.kind == FlowEventKind::Taught) {
+                event.at_once = false;
+            }
+        }
+        has_more
     }
 
     fn send_echo(&self, _: MemberSlot, _: u64) -> Result<(), SendError> {

@@ -24,4 +24,5 @@ pub mod runner;
 pub mod schedule;
 pub mod settings;
 pub mod shrink;
+pub mod sites;
 pub mod world;

@@ -7,9 +7,12 @@ use std::time::Duration;
 use clap::Parser;
 use phalanx_sim::faults::Fault;
 use phalanx_sim::runner::{self, Options};
-use phalanx_sim::schedule::{ROUND, generate};
+use phalanx_sim::schedule::ROUND;
+use phalanx_sim::settings::Settings;
 use phalanx_sim::shrink::shrink;
-use phalanx_sim::{consistency, losses, planted};
+use phalanx_sim::sites::Toll;
+use phalanx_sim::world::Report;
+use phalanx_sim::{consistency, losses, planted, sites};
 
 /// Runs a whole site in virtual time, from seeds.
 #[derive(Debug, Parser)]
@@ -66,6 +69,12 @@ struct Cli {
     /// Make the table of owner and backup lost at once, in docs/consistency.md.
     #[arg(long)]
     losses: bool,
+    /// Let each thing that may happen to a site happen alone, and count what breaks, excused or not.
+    #[arg(long, requires = "sites")]
+    incidents: bool,
+    /// Let only this one happen, as that table calls it.
+    #[arg(long, requires = "sites", value_parser = |name: &str| sites::Incident::named(name).ok_or("no such incident"))]
+    incident: Option<sites::Incident>,
     /// Backups of every flow, 1 or 2.
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u8).range(1..=2))]
     backups: u8,
@@ -97,6 +106,7 @@ fn main() -> ExitCode {
         watched: cli.flow,
         until: cli.until,
         twice: cli.twice,
+        incident: cli.incident,
     };
     if let Some(seed) = cli.trace {
         return trace(seed, options);
@@ -113,6 +123,10 @@ fn main() -> ExitCode {
     }
     if cli.losses {
         print_losses(&cli);
+        return ExitCode::SUCCESS;
+    }
+    if cli.incidents {
+        print_incidents(&cli);
         return ExitCode::SUCCESS;
     }
     let mut by_checker: BTreeMap<&'static str, (u64, u64)> = BTreeMap::new();
@@ -163,7 +177,7 @@ fn main() -> ExitCode {
 fn trace(seed: u64, options: Options) -> ExitCode {
     let settings = options.settings(seed);
     println!("{settings:#?}");
-    for (at, change) in generate(&settings) {
+    for (at, change) in options.schedule(&settings) {
         println!("{:>9.3} {change}", at.as_secs_f64());
     }
     let report = runner::run(seed, options);
@@ -182,6 +196,12 @@ fn again(options: &Options) -> String {
     let mut words = String::new();
     if let Some(members) = options.members {
         words += &format!(" --members {members}");
+    }
+    if options.sites > 1 {
+        words += &format!(" --sites {}", options.sites);
+    }
+    if let Some(incident) = options.incident {
+        words += &format!(" --incident {incident}");
     }
     if options.more_backups > 0 {
         words += &format!(" --backups {}", 1 + options.more_backups);
@@ -215,7 +235,7 @@ fn shortened(seed: u64, options: Options) -> ExitCode {
         println!("seed {seed} does not fail");
         return ExitCode::SUCCESS;
     };
-    let schedule = shrink(&settings, generate(&settings), first.checker);
+    let schedule = shrink(&settings, options.schedule(&settings), first.checker);
     for (at, change) in &schedule {
         println!("{:>9.3} {change}", at.as_secs_f64());
     }
@@ -284,5 +304,23 @@ fn print_losses(cli: &Cli) {
             100.0 * saved as f64 / loss.orphans.max(1) as f64,
             loss.broken
         );
+    }
+}
+
+fn print_incidents(cli: &Cli) {
+    let settings = || (cli.from..cli.from + cli.seeds).map(|seed| sites::settings(seed, cli.sites.into()));
+    let print = |name: &str, run: &dyn Fn(Settings) -> Report| {
+        let Toll { opened, broken, longest_stall, neighbours_suspected } =
+            sites::toll(cli.sites.into(), settings().map(run));
+        println!("| {name} | {broken} of {opened} | {longest_stall:.1?} | {neighbours_suspected} |");
+    };
+    println!("| what happens | broken | longest stall | neighbours suspected |\n|---|---|---|---|");
+    for incident in sites::Incident::all() {
+        print(&incident.to_string(), &|settings| incident.run(settings));
+    }
+    for (near, backends) in [(true, "backends with a site"), (false, "backends without")] {
+        print(&format!("every SYN is sent again by way of another site, {backends}"), &|settings| {
+            sites::detour(settings, near)
+        });
     }
 }

@@ -8,6 +8,7 @@ use crate::checks::Violation;
 use crate::faults::Fault;
 use crate::schedule::{Schedule, generate};
 use crate::settings::Settings;
+use crate::sites::{self, Incident};
 use crate::world::{Report, World};
 
 /// What is asked of each run.
@@ -19,6 +20,8 @@ pub struct Options {
     pub more_backups: usize,
     /// Sites.
     pub sites: usize,
+    /// Only this happens, to the first of them.
+    pub incident: Option<Incident>,
     /// Replication is switched off: the twin.
     pub twin: bool,
     /// Broken on purpose.
@@ -44,6 +47,17 @@ pub struct Options {
 }
 
 impl Options {
+    /// What happens under these options; a run of days lays out each round when it begins.
+    pub fn schedule(&self, settings: &Settings) -> Schedule {
+        let mut schedule = match self.incident {
+            Some(incident) => incident.schedule(settings),
+            None if self.rounds.is_some() => Schedule::new(),
+            None => generate(settings),
+        };
+        schedule.retain(|(at, _)| self.until.is_none_or(|until| at.as_secs_f64() < until));
+        schedule
+    }
+
     /// The settings of a seed under these options.
     pub fn settings(&self, seed: u64) -> Settings {
         let settings = Settings::from_seed(seed, self.members);
@@ -51,7 +65,11 @@ impl Options {
             Some(rounds) => settings.for_days(rounds),
             None => settings,
         };
-        let settings = settings.over_sites(self.sites);
+        let settings = if self.incident.is_some() {
+            sites::settings(seed, self.sites)
+        } else {
+            settings.over_sites(self.sites)
+        };
         let settings = if self.mixed { settings.mixed() } else { settings };
         let settings = if self.harsh { settings.harsh() } else { settings };
         Settings {
@@ -76,8 +94,7 @@ fn epoch() -> Instant {
 /// Runs one seed.
 pub fn run(seed: u64, options: Options) -> Report {
     let settings = options.settings(seed);
-    let mut schedule = if options.rounds.is_some() { Schedule::new() } else { generate(&settings) };
-    schedule.retain(|(at, _)| options.until.is_none_or(|until| at.as_secs_f64() < until));
+    let schedule = options.schedule(&settings);
     let started = epoch();
     let mut world = World::new(settings, schedule, started, options.story);
     world.watched = options.watched;

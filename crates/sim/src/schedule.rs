@@ -34,6 +34,10 @@ pub enum Change {
     Cut(usize, usize),
     /// Nothing one member sends reaches the other, but it hears it.
     CutOneWay(usize, usize),
+    /// Nothing that these members send reaches the others, but they hear them.
+    Mute(Vec<usize>),
+    /// Packets between sites take so long from now on.
+    SiteDelay(Duration),
     /// A share of all datagrams among members is lost for so long.
     Loss(f64, Duration),
     /// Streams of a member deliver late for so long.
@@ -66,7 +70,8 @@ impl Change {
             Self::Partition(_) => "partition",
             Self::Heal => "heal",
             Self::Cut(..) => "cut link",
-            Self::CutOneWay(..) => "cut one way",
+            Self::CutOneWay(..) | Self::Mute(_) => "cut one way",
+            Self::SiteDelay(_) => "slow link",
             Self::Loss(..) => "packet loss",
             Self::Slow(..) => "slow peer",
             Self::BackendAdd(_) => "backend added",
@@ -82,6 +87,7 @@ impl Change {
 impl fmt::Display for Change {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let name = |node: &usize| format!("m{}", node + 1);
+        let names = |nodes: &[usize]| nodes.iter().map(name).collect::<Vec<_>>().join(", ");
         match self {
             Self::Crash(node) => write!(f, "{} crashes", name(node)),
             Self::CrashDaemon(node) => {
@@ -92,13 +98,12 @@ impl fmt::Display for Change {
             Self::Leave(node) => write!(f, "{} is told to leave", name(node)),
             Self::Reweight(node, weight) => write!(f, "{} gets weight {weight}", name(node)),
             Self::Stall(node, time) => write!(f, "{} stands still for {time:?}", name(node)),
-            Self::Partition(nodes) => {
-                let names: Vec<_> = nodes.iter().map(name).collect();
-                write!(f, "{} are cut off from the others", names.join(", "))
-            }
+            Self::Partition(nodes) => write!(f, "{} are cut off from the others", names(nodes)),
+            Self::Mute(nodes) => write!(f, "{} do not reach the others", names(nodes)),
             Self::Heal => write!(f, "all hear each other again"),
             Self::Cut(a, b) => write!(f, "{} and {} do not hear each other", name(a), name(b)),
             Self::CutOneWay(a, b) => write!(f, "{} does not reach {}", name(a), name(b)),
+            Self::SiteDelay(delay) => write!(f, "sites are {delay:?} apart"),
             Self::Loss(share, time) => write!(f, "{:.0} % of datagrams are lost for {time:?}", share * 100.0),
             Self::Slow(node, late, time) => {
                 write!(f, "streams of {} are {late:?} late for {time:?}", name(node))
@@ -341,13 +346,19 @@ impl Maker {
         }
     }
 
-    /// A whole site dies, and comes back or not; or it is cut off from the others for a while.
+    /// A whole site dies, and comes back or not; or it is cut off from the others for a while, both ways or one.
     fn site(&mut self, rng: &mut StdRng, at: Duration, site: usize) {
         let mut there = self.having(Belief::Up);
         there.retain(|node| node % self.sites == site);
         let back = at + Duration::from_millis(rng.random_range(300..9_000));
         if rng.random_bool(0.5) {
-            self.add(at, Change::Partition(there));
+            let others = (0..self.members.len()).filter(|node| node % self.sites != site);
+            let cut = match rng.random_range(0..4) {
+                0 => Change::Mute(there),
+                1 => Change::Mute(others.collect()),
+                _ => Change::Partition(there),
+            };
+            self.add(at, cut);
             self.add(back, Change::Heal);
             return;
         }

@@ -15,6 +15,11 @@ use crate::faults::Fault;
 /// Members of a site that starts by itself before anything else happens, however long that takes.
 pub const LARGE: usize = 64;
 
+/// Lives of records in a run of a minute: short, so that records come and go in it.
+const IDLE: Duration = Duration::from_secs(12);
+const LINGER: Duration = Duration::from_secs(6);
+const HALF_OPEN: Duration = Duration::from_secs(5);
+
 /// A generator of its own for each use, so that a shortened schedule does not change what else is random.
 pub fn stream(seed: u64, use_of_it: u64) -> StdRng {
     StdRng::seed_from_u64(
@@ -61,6 +66,10 @@ pub struct Settings {
     pub site_rule: SiteRule,
     /// Sites, with clients in each; 1: nobody cares where packets enter.
     pub sites: usize,
+    /// What a packet takes longer from one site to another.
+    pub site_delay: Duration,
+    /// All clients speak TCP, lose the first answer, and enter at the next site from then on.
+    pub detours: bool,
     /// Members prefer the backends of their own site.
     pub near: bool,
     /// Backups of every flow.
@@ -156,15 +165,17 @@ impl Settings {
             hash_seed,
             site_rule: if rng.random_bool(0.15) { SiteRule::Other } else { SiteRule::Any },
             sites: 1,
+            site_delay: Duration::ZERO,
+            detours: false,
             near: false,
             backups: 1,
             timing: Timing::lan(),
             backends: [rng.random_range(3..=6), 3],
             flows: if members > 20 { 400 } else { rng.random_range(60..=140) },
-            idle: Duration::from_secs(12),
-            linger: Duration::from_secs(6),
+            idle: IDLE,
+            linger: LINGER,
             reset_linger: Duration::from_secs(1),
-            half_open: Duration::from_secs(5),
+            half_open: HALF_OPEN,
             latency: [
                 Duration::from_micros(100),
                 Duration::from_micros(*pick(&mut rng, &[400, 2_000, 6_000])),
@@ -202,13 +213,13 @@ impl Settings {
         Self { reuse: 0.7, changes: 3, ..self }
     }
 
-    /// Several sites, where owners stand at that of entry, and routes between them change.
+    /// Several sites, where owners stand at that of entry, and routes between them change. Of three seeds one has them far apart.
     #[must_use]
     pub fn over_sites(self, sites: usize) -> Self {
         if sites < 2 {
             return self;
         }
-        Self {
+        let close = Self {
             sites,
             near: self.seed % 2 == 1,
             site_rule: SiteRule::Entry,
@@ -217,7 +228,26 @@ impl Settings {
             members: self.members.max(2 * sites),
             cramped: None,
             ..self
+        };
+        let delay = Duration::from_millis(*pick(&mut stream(close.seed, 23), &[10, 20, 70]));
+        if close.seed % 3 == 2 { close.far_apart(delay) } else { close }
+    }
+
+    /// The same sites with this delay between them, the timing for that, and timeouts that outlast its confirmations as others do a LAN's.
+    #[must_use]
+    pub fn far_apart(self, site_delay: Duration) -> Self {
+        let far = Self { site_delay, timing: Timing::wan(), ..self };
+        Self {
+            idle: far.idle.max(IDLE * far.slowness()),
+            linger: far.linger.max(LINGER * far.slowness()),
+            half_open: HALF_OPEN * far.slowness(),
+            ..far
         }
+    }
+
+    /// Whether the cluster starts by itself before anything else happens, however long that takes.
+    pub(crate) fn starts_slowly(&self) -> bool {
+        self.members > LARGE || !self.site_delay.is_zero()
     }
 
     /// The names of the sites, if it counts where packets enter.
@@ -261,7 +291,7 @@ impl Settings {
 
     /// How much longer clients pause than in a run of a minute.
     pub(crate) fn sparseness(&self) -> u32 {
-        (self.idle.as_secs() / 12) as u32
+        (self.idle.as_secs() / IDLE.as_secs()) as u32
     }
 }
 

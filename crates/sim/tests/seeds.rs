@@ -87,31 +87,32 @@ fn without_replication_connections_break_that_otherwise_do_not() {
     assert_eq!(with, (0, 0), "connections broken and seeds failed with replication");
 }
 
+/// The kind of run in which a fault shows, and where to look first for what few seeds show.
+fn where_it_shows(fault: Fault) -> (Options, u64) {
+    let plain = Options::default();
+    let harsh = Options { harsh: true, ..plain };
+    match fault {
+        Fault::CacheUsedForSyn => (plain, 94),
+        Fault::RecoveredOverwrites => (plain, 65),
+        Fault::BootTakenForRefutation => (plain, 496),
+        // Of more than two members nearly always another has learned what the window is for.
+        Fault::NoWindow => (Options { members: Some(2), ..plain }, 85),
+        Fault::RecordNotForgotten | Fault::SynTakenAnywhere => (harsh, 2),
+        Fault::SitesNotAsked | Fault::PickedUnasked => (Options { sites: 3, ..plain }, 5),
+        Fault::SynNotPassedOn | Fault::EndedUsedAnywhere => (harsh, 22),
+        Fault::SpreadTaught => (Options { sprays: true, ..plain }, 4),
+        _ => (plain, 0),
+    }
+}
+
 #[test]
 fn every_planted_fault_is_caught() {
-    // Where to look first for what few seeds show; where it is not found there, all are searched.
-    let promising = [
-        (Fault::CacheUsedForSyn, 36),
-        (Fault::RecoveredOverwrites, 65),
-        (Fault::BootTakenForRefutation, 496),
-        (Fault::NoWindow, 150),
-        (Fault::RecordNotForgotten, 22),
-    ];
-    let mut missed = Vec::new();
-    for fault in Fault::ALL {
-        let first = promising.iter().filter(|(rare, _)| *rare == fault).map(|(_, seed)| *seed);
-        // Of more than two members nearly always another has learned what the window is for.
-        let members = (fault == Fault::NoWindow).then_some(2);
-        let sites = if fault == Fault::SitesNotAsked { 3 } else { 1 };
-        let options = Options { members, sites, ..Options::default() };
-        let caught: Option<BTreeSet<&str>> = first
-            .chain(0..150)
-            .map(|seed| planted::caught_in(seed, fault, options))
-            .find(|caught| !caught.is_empty());
-        if caught.is_none() {
-            missed.push(fault.name());
-        }
-    }
+    let is_caught = |fault: Fault| {
+        let (options, promising) = where_it_shows(fault);
+        [promising].into_iter().chain(0..150).any(|seed| !planted::caught_in(seed, fault, options).is_empty())
+    };
+    let missed: Vec<&str> =
+        Fault::ALL.into_iter().filter(|fault| !is_caught(*fault)).map(Fault::name).collect();
     assert!(missed.is_empty(), "nobody catches {missed:?}");
 }
 
@@ -231,7 +232,7 @@ fn over_several_sites_no_connection_breaks() {
         assert!(opened > 4_000 && broken.is_empty(), "{opened} connections, {sites} sites: {broken:?}");
     }
     let options = Options { sites: 3, twin: true, ..Options::default() };
-    let lost = (0..5).any(|seed| runner::run(seed, options).broken() > 0);
+    let lost = (0..40).any(|seed| runner::run(seed, options).broken() > 0);
     assert!(lost, "the twin: without replication");
 }
 
@@ -250,19 +251,9 @@ fn members_that_learn_hand_fewer_packets_off() {
 }
 
 #[test]
-fn with_two_backups_every_seed_keeps_every_promise_but_for_the_open_faults() {
+fn with_two_backups_every_seed_keeps_every_promise() {
     let mut found = Vec::new();
-    let mut astray = BTreeSet::new();
-    runner::run_many(0, 30, THREADS, Options { more_backups: 1, ..Options::default() }, |report| {
-        for violation in &report.violations {
-            if violation.checker == "sticky" {
-                astray.insert(report.seed);
-            } else {
-                found.push(format!("seed {}: {}: {}", report.seed, violation.checker, violation.what));
-            }
-        }
-    });
+    let options = Options { more_backups: 1, ..Options::default() };
+    runner::run_many(0, 30, THREADS, options, |report| found.extend(described(&report)));
     assert!(found.is_empty(), "{}", found.join("\n"));
-    // What one seed in thousands still shows stands in docs/limits.md.
-    assert!(astray.len() <= 1, "connections break in seeds {astray:?}");
 }

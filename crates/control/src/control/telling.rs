@@ -17,6 +17,13 @@ impl Control {
             self.busy = Some(now);
         }
         for event in events {
+            // What we begin in a suspected owner's place is its holders' to keep.
+            if event.kind == FlowEventKind::New
+                && event.record.flags.has(FlowFlags::FORMER)
+                && !self.is_ours(&event.record)
+            {
+                self.aftermath.note_strangers(now);
+            }
             self.tell(now, event);
         }
     }

@@ -64,6 +64,8 @@ pub struct Rows {
     view_digest: u64,
     /// Whether members of version 0.1 are in the view.
     has_first: bool,
+    /// Half of the others are suspected, and that is believed: rather our site is cut off.
+    is_cut_off: bool,
 }
 
 impl Rows {
@@ -92,6 +94,7 @@ impl Rows {
             boots: BTreeMap::new(),
             view_digest: 0,
             has_first: false,
+            is_cut_off: false,
         })
     }
 
@@ -126,6 +129,8 @@ impl Rows {
         {
             previous = Some(&met.rows);
         }
+        // Suspected holders of before are asked for what nobody else knows. So a connection that began elsewhere waits for the link.
+        let previous = previous.or(self.is_cut_off.then_some(&self.rows));
         (members, previous.map(Arc::clone))
     }
 
@@ -194,6 +199,7 @@ impl Rows {
             }
         }
         self.has_first = view.members.iter().any(versions::is_first);
+        self.is_cut_off = !view.distrusts_itself && view.doubts_half(self.local);
         self.view_digest = view.digest.0;
         self.lost.remove(|id| view.get(id).is_some_and(|member| member.known));
         self.meet(view)?;

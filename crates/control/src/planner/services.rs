@@ -107,6 +107,8 @@ impl ServicePlan {
 
     /// The site is lost whose new flows went to these backends; `None`: no site is.
     fn lose_site(&mut self, usable: Option<&[RankedBackend]>, backends: &Backends) {
+        // An unknown datagram rather begins a flow of our own clients, and the link to those backends may be what is lost.
+        let usable = usable.filter(|_| self.config.protocol == phalanx_flow::key::TCP);
         self.lost_slots = usable.and_then(|usable| self.slots_of(usable, backends)).map(Arc::new);
     }
 

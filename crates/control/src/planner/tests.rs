@@ -1,6 +1,7 @@
 use std::collections::BTreeSet;
 
 use phalanx_flow::Method;
+use phalanx_flow::key::{TCP, UDP};
 use phalanx_membership::{Digest, MemberState, MemberView, Metadata, View, Wish};
 
 use phalanx_flow::member::Liveness;
@@ -220,7 +221,7 @@ fn asked_in(plan: &Plan, row: usize) -> Vec<Option<MemberId>> {
 }
 
 #[test]
-fn who_came_back_without_its_flows_is_not_asked_for_them_and_the_next_of_the_row_is() {
+fn who_came_back_without_its_flows_is_not_asked_for_them_and_the_others_keep_their_places() {
     let back = |boot| {
         let mut planner = of_three();
         let restarted = member(2, boot, MemberState::Joining, Liveness::Alive);
@@ -235,8 +236,26 @@ fn who_came_back_without_its_flows_is_not_asked_for_them_and_the_next_of_the_row
         first += usize::from(before[0] == Some(MemberId(2)));
         before.retain(|id| *id != Some(MemberId(2)));
         assert_eq!(asked_in(&reborn, row), before);
+        let [was, is] = [&same, &reborn].map(|plan| plan.previous.as_ref().unwrap()[row]);
+        assert!(was.ranks.iter().zip(is.ranks).all(|(was, is)| *was == is || !is.is_some()));
+        assert_eq!(was.name(), is.name());
     }
     assert!(first > 100);
+}
+
+#[test]
+fn where_half_are_believed_to_be_out_of_reach_they_are_still_asked_for_what_nobody_else_knows() {
+    let asks = |third| {
+        let mut planner = of_three();
+        planner.rows.close_window();
+        let of = |id, liveness| member(id, 1, MemberState::Active, liveness);
+        planner
+            .rows
+            .set_view(&view(1, vec![active(1), of(2, Liveness::Suspect), of(3, third)]), true)
+            .unwrap();
+        planner.plan().previous.is_some()
+    };
+    assert!(asks(Liveness::Suspect) && !asks(Liveness::Alive));
 }
 
 #[test]
@@ -304,7 +323,7 @@ fn service(backends: &[u8]) -> Service {
     Service {
         address: IpAddr::from([192, 0, 2, 1]),
         port: 80,
-        protocol: phalanx_flow::key::TCP,
+        protocol: TCP,
         backends: backends
             .iter()
             .map(|last| BackendId::new([10, 0, 1, *last].into(), Method::IpIp, 0))
@@ -415,23 +434,31 @@ fn what_began_at_a_site_that_was_lost_goes_by_the_backends_that_it_preferred() {
         metadata: Arc::new(Metadata { weight: 100, site: site.to_owned(), ..Metadata::default() }),
         ..member(id, 1, MemberState::Active, liveness)
     };
-    let earlier = |last_of_b: Liveness| {
+    let earlier = |protocol: u8, last_of_b: MemberView| {
         let fixed = Fixed { sites: sites.clone().into(), site: "a".to_owned(), ..fixed(1) };
         let mut planner = Planner::new(fixed).unwrap();
-        planner.set_services(std::slice::from_ref(&both));
+        planner.set_services(&[Service { protocol, ..both.clone() }]);
         planner.set_usable(0, &prefers(1)[0], now);
         planner.set_usable_elsewhere(vec![prefers(1), prefers(2)]);
-        let view =
-            view(1, vec![of(1, "a", Liveness::Alive), of(2, "b", Liveness::Suspect), of(3, "b", last_of_b)]);
-        let missing = view.members.iter().filter(|member| member.liveness != Liveness::Alive);
-        let missing = missing.map(|member| member.id).collect();
+        let with = |last| view(1, vec![of(1, "a", Liveness::Alive), of(2, "b", Liveness::Suspect), last]);
         planner.note_missing(now, true, None);
-        planner.note_lost_site(&view, &missing);
+        let was = MemberView { boot: 1, liveness: Liveness::Alive, ..last_of_b.clone() };
+        planner.note_lost_site(&with(was), &with(last_of_b));
         let plan = planner.plan();
         plan.services[0].earlier.as_ref().map(|slots| plan.backends[slots.get(7).0 as usize].id)
     };
-    assert_eq!(earlier(Liveness::Suspect), Some(both.backends[1]));
-    assert_eq!(earlier(Liveness::Alive), None, "the twin: one of its members lives");
+    assert_eq!(earlier(TCP, of(3, "b", Liveness::Suspect)), Some(both.backends[1]));
+    let restarted = MemberView { boot: 2, ..of(3, "b", Liveness::Alive) };
+    assert_eq!(earlier(TCP, restarted), Some(both.backends[1]));
+    let mut drained = of(3, "b", Liveness::Alive);
+    Arc::make_mut(&mut drained.metadata).weight = 0;
+    assert_eq!(earlier(TCP, drained), Some(both.backends[1]), "it lives and decides nothing");
+    assert_eq!(
+        earlier(UDP, of(3, "b", Liveness::Suspect)),
+        None,
+        "flows of our own clients would begin there"
+    );
+    assert_eq!(earlier(TCP, of(3, "b", Liveness::Alive)), None, "the twin: one of its members lives");
 }
 
 #[test]

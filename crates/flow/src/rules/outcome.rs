@@ -112,6 +112,8 @@ impl<T: Tables> Rules<'_, T> {
         let (last_reported_ms, last_passed_ms) = (low(now_ms), low(now_ms));
         decision.entry = FlowEntry { last_seen_ms: now_ms, last_reported_ms, last_passed_ms, ..entry };
         decision.action = if source == Source::Flow { Action::Update } else { Action::UpdateCache };
+        // The packet may be lost, and the daemon may be dead: one of the two arrives.
+        decision.event = Some(FlowEventKind::Touched);
     }
 
     /// Rule 7, at who hands on.

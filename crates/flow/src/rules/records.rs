@@ -122,11 +122,11 @@ impl<T: Tables> Rules<'_, T> {
         (self.case.own, self.case.newest, self.case.is_strange) = (own, own, false);
     }
 
-    /// Whether what a holder has learned says that its own record is right still.
+    /// Whether what a member has learned says that its own record is right still.
     #[inline(always)]
     const fn is_confirmed(&self, own: &Met, learned: &FlowEntry) -> bool {
         own.is_some()
-            && !own.entry.flags.has(FlowFlags::FORMER)
+            && own.entry.update >= learned.update
             && own.entry.birth == learned.birth
             && own.entry.backend.0 == learned.backend.0
     }

@@ -64,11 +64,21 @@ impl<T: Tables> Rules<'_, T> {
     fn is_answered(&self) -> bool {
         let case = &*self.case;
         let [owner, backup, _] = case.row.ranks;
-        let has_said = |slot: MemberSlot| {
-            slot == case.local.slot && case.local.leased
-                || self.is_among(slot, case.carried.asked) && !self.is_among(slot, case.carried.unable)
-        };
-        !case.in_change && has_said(owner) && has_said(backup)
+        !case.in_change && self.has_said(owner) && self.has_said(backup)
+    }
+
+    /// Whether the packet has come by this place, which could decide.
+    #[inline(always)]
+    fn has_said(&self, slot: MemberSlot) -> bool {
+        let case = &*self.case;
+        slot == case.local.slot && case.local.leased
+            || self.is_among(slot, case.carried.asked & !case.carried.unable)
+    }
+
+    /// Whether we would know of a later connection of the tuple that began where the packet entered.
+    #[inline(always)]
+    pub(super) const fn hears_of_entry(&self) -> bool {
+        self.case.hears_all || self.case.site == self.case.local.site
     }
 
     /// While the owner is suspected connections begin at its heir, who chooses among the same backends: after the backup, who may know an earlier
@@ -124,7 +134,10 @@ impl<T: Tables> Rules<'_, T> {
                 self.case.next = heir;
             }
         } else if self.may_be_abroad() && self.case.site != self.case.local.site {
-            let home = if heir.is_some() { heir } else { self.case.acting };
+            // An owner that has just handed us the packet lives, whatever we suspect: the link may carry one way only.
+            let owner = self.case.row.owner();
+            let stand_in = if heir.is_some() { heir } else { self.case.acting };
+            let home = if self.has_said(owner) { owner } else { stand_in };
             if home != local {
                 self.case.carries.update = SITES as u8;
                 self.case.next = home;

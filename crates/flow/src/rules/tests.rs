@@ -335,7 +335,13 @@ fn rule_7_who_held_a_connection_before_learns_it_like_any_other() {
     let asks = before.hears(ACK);
     assert_eq!((handed_to(&asks), asks.action), (Some(OWNER), Action::Await));
     let learned = World { cached: silent(0), ..before.clone() }.hears(ACK);
-    assert_eq!((learned.verdict, learned.action), (FORWARDED, Action::UpdateCache));
+    assert_eq!(
+        (learned.verdict, learned.action),
+        (FORWARDED, Action::Update),
+        "its own record is right still"
+    );
+    let later = silent(0).map(|entry| FlowEntry { update: 2, ..entry });
+    assert_eq!(World { cached: later, ..before.clone() }.hears(ACK).action, Action::UpdateCache);
     let silent_since = World { cached: silent(SILENCE_MS), ..before }.hears(ACK);
     assert_eq!(handed_to(&silent_since), Some(OWNER), "the twin");
 }
@@ -428,6 +434,7 @@ fn rule_12_the_owner_hears_once_in_a_quarter_of_the_idle_timeout_that_the_connec
     assert_eq!(reported(15_000).hears(ACK).verdict, FORWARDED);
     let due = reported(15_001).hears(ACK);
     assert_eq!((handed_to(&due), due.action), (Some(OWNER), Action::UpdateCache));
+    assert_eq!(due.event, Some(FlowEventKind::Touched), "the packet may be lost");
     assert_eq!(World { cached: Some(due.entry), ..World::of(THIRD) }.hears(ACK).verdict, FORWARDED);
     // The owner alone does not believe it after a silence, and hears of it by the packet.
     let decision = World { flow: silent(SILENCE_MS), ..World::of(OWNER) }.is_asked(&reported(15_001), ACK);

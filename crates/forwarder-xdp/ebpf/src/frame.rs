@@ -75,11 +75,6 @@ impl XdpFrame<'_> {
 /// They are there, in a packet or a map, and the verifier knows it.
 #[inline(always)]
 pub(crate) unsafe fn load<const N: usize>(place: *const [u8; N]) -> [u8; N] {
-    if N >= 40 {
-        // Only the daemon's changes of flows are so long.
-        // SAFETY: as the caller promises.
-        return unsafe { *place };
-    }
     let mut bytes = [0; N];
     macro_rules! word {
         ($type:ty, $read:literal, $at:expr) => {{
@@ -91,18 +86,13 @@ pub(crate) unsafe fn load<const N: usize>(place: *const [u8; N]) -> [u8; N] {
             }
         }};
     }
-    if N >= 8 {
-        word!(u64, "{0} = *(u64 *)({1} + {2})", 0);
+    macro_rules! words {
+        ($($at:literal)*) => { $(if N >= $at + 8 {
+            word!(u64, "{0} = *(u64 *)({1} + {2})", $at);
+        })* };
     }
-    if N >= 16 {
-        word!(u64, "{0} = *(u64 *)({1} + {2})", 8);
-    }
-    if N >= 24 {
-        word!(u64, "{0} = *(u64 *)({1} + {2})", 16);
-    }
-    if N >= 32 {
-        word!(u64, "{0} = *(u64 *)({1} + {2})", 24);
-    }
+    const { assert!(N < 104) };
+    words!(0 8 16 24 32 40 48 56 64 72 80 88);
     if N & 4 != 0 {
         word!(u32, "{0} = *(u32 *)({1} + {2})", const { N / 8 * 8 });
     }

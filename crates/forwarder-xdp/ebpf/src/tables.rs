@@ -49,7 +49,7 @@ pub(crate) struct View<const FAST: bool> {
     pub(crate) passed_ms: Cell<u32>,
 }
 
-/// Where a map's key stands. A key is put together in words: for bytes the compiler would call functions, and read what is in
+/// Where a map's key stands. A key is put together in words: for bytes the compiler would read what is in
 /// registers from memory.
 #[repr(C, align(8))]
 pub(crate) struct Aligned<T>(pub(crate) T);
@@ -233,9 +233,6 @@ impl<const FAST: bool> Tables for View<FAST> {
     #[inline(always)]
     fn local(&self) -> Local {
         let until_ms = LEASE.get(0).copied().unwrap_or(0);
-        let [first, second] = &self.header.seed;
-        // SAFETY: they are references. Volatile, because the compiler would call a function that copies them byte by byte.
-        let seed = unsafe { [core::ptr::read_volatile(first), core::ptr::read_volatile(second)] };
         Local {
             slot: MemberSlot(self.header.local_slot),
             leased: self.now_ms < until_ms,
@@ -243,7 +240,7 @@ impl<const FAST: bool> Tables for View<FAST> {
                 CRC8_ROWS => 0,
                 word => (word >> SITE_FROM) as u8,
             },
-            seed: FlowSeed(seed),
+            seed: FlowSeed(self.header.seed),
             now_ms: self.now_ms,
             learns: self.header.learns != 0,
         }

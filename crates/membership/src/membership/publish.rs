@@ -94,9 +94,13 @@ impl Membership {
         if self.frozen.is_some() || self.departed || message.from.id == self.config.id {
             return Ok(());
         }
-        let members = message.members.into_iter().filter(|member| member.state() != foca::State::Down);
-        let members = members.chain([foca::Member::alive(message.from)]);
-        self.drive(now, |swim, io| swim.apply_many(members, true, io));
+        let members = message.members.into_iter().filter(|member| match member.state() {
+            foca::State::Alive => true,
+            foca::State::Suspect => !self.knows_better(message.from.id, member.id().id),
+            foca::State::Down => false,
+        });
+        let members: Vec<_> = members.chain([foca::Member::alive(message.from)]).collect();
+        self.drive(now, |swim, io| swim.apply_many(members.into_iter(), true, io));
         let mut items = self.board.lock();
         // One that does not decode is left out; the others stand for themselves.
         let bad = message.items.iter().filter(|item| items.receive(item, false).is_err()).count();

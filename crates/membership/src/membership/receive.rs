@@ -161,14 +161,19 @@ impl Membership {
             let about = *news.id();
             let leaves =
                 || self.view.get(about.id).is_some_and(|member| member.state == MemberState::Leaving);
-            if news.state() != State::Down || about.id == sender || leaves() {
+            if news.state() == State::Alive || about.id == sender || leaves() {
                 return Credit::Believed;
+            }
+            let suspicion =
+                |credit| if self.knows_better(sender, about.id) { Credit::Denied } else { credit };
+            if news.state() == State::Suspect {
+                return suspicion(Credit::Believed);
             }
             if self.heard.get(&about.id).is_some_and(|(identity, at)| *identity == about && lately(*at)) {
                 return Credit::Denied;
             }
             match self.swim.0.iter_membership_state().find(|member| *member.id() == about) {
-                Some(member) if member.state() == State::Alive => Credit::Suspected,
+                Some(member) if member.state() == State::Alive => suspicion(Credit::Suspected),
                 Some(member)
                     if member.state() == State::Suspect
                         && self.suspected_since.get(&about.id).is_none_or(|since| lately(*since)) =>

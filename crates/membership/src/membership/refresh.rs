@@ -114,7 +114,7 @@ impl Membership {
             Links::Doubtful if !self.view.members.iter().any(|old| old.is_doubted() && is_heard(old.id)) => {
                 Links::Sound
             }
-            Links::Doubtful => Links::Recovering(now + self.config.timing.probe_period * RECOVERY),
+            Links::Doubtful => Links::Recovering(now + self.config.timing.gossip_interval * RECOVERY),
             Links::Recovering(until) if until <= now => Links::Sound,
             links => links,
         };

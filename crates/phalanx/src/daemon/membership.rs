@@ -8,7 +8,7 @@
 //! ```
 //! A thread of its own, so that nothing the runtime does delays a probe: a member that answers late is suspected.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::HashMap;
 use std::net::{SocketAddr, UdpSocket};
 use std::sync::Arc;
 use std::sync::mpsc as std_mpsc;
@@ -19,8 +19,8 @@ use anyhow::Context as _;
 use phalanx_flow::{MemberId, MemberSlot};
 use phalanx_forwarder::Forwarder;
 use phalanx_membership::{
-    Config, Counters, Digest, Event, KeyRing, MemberView, Membership, Metadata, PushPullError, Refusal,
-    Shared, View, Warning,
+    Config, Counters, Digest, Echoes, Event, KeyRing, Membership, Metadata, PushPullError, Refusal, Shared,
+    View, Warning,
 };
 use tokio::sync::{mpsc, oneshot};
 
@@ -42,16 +42,6 @@ const LATE: Duration = Duration::from_millis(500);
 
 /// A forwarder that has shown no sign of life for this long does not carry packets: its threads wake ten times a second.
 const FORWARDER_DEAD: Duration = Duration::from_millis(500);
-
-/// Echoes to at most this many peers a probe period, in turn, so that the cost stays the same in a large cluster.
-const ECHOES_A_PERIOD: usize = 4;
-
-/// How often members of our own site get their echoes, however slow the others' links make the gossip: a neighbour that dies is suspected as in
-/// a cluster of one site. So do members of a site where one has not answered: all of them may be gone.
-const CLOSE_PERIOD: Duration = Duration::from_millis(100);
-
-/// An echo that has not come back after this long is lost.
-const ECHO_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// The thread does little, and all others wait for it.
 const MEMBERSHIP_NICE: i32 = -15;
@@ -138,7 +128,6 @@ impl MembershipDriver {
             .context("start the membership")?;
         let (commands, inbox) = std_mpsc::channel();
         let mut worker = Worker {
-            local,
             membership,
             socket,
             forwarder,
@@ -148,7 +137,8 @@ impl MembershipDriver {
             inbox,
             last_view: Arc::default(),
             slots: HashMap::new(),
-            echoes: Echoes::new(echo_period),
+            echoes: Echoes::new(local, echo_period, Instant::now()),
+            echoes_lost: HashMap::new(),
             strangers: StrangersWatch::new(local, notices),
             alive: true,
         };
@@ -172,7 +162,6 @@ impl Drop for MembershipDriver {
 }
 
 struct Worker {
-    local: MemberId,
     membership: Membership,
     socket: UdpSocket,
     forwarder: Arc<dyn Forwarder>,
@@ -183,6 +172,7 @@ struct Worker {
     last_view: Arc<View>,
     slots: HashMap<MemberId, MemberSlot>,
     echoes: Echoes,
+    echoes_lost: HashMap<MemberId, u64>,
     strangers: StrangersWatch,
     alive: bool,
 }
@@ -224,7 +214,7 @@ impl Worker {
             if report_at <= now {
                 report_at = now + Duration::from_secs(1);
                 let counters = *self.membership.counters();
-                self.tell(MembershipEvent::Counters(counters, self.echoes.lost.clone()));
+                self.tell(MembershipEvent::Counters(counters, self.echoes_lost.clone()));
                 self.strangers.look(&self.membership, now);
             }
         }
@@ -322,38 +312,19 @@ impl Worker {
         let mut tokens = Vec::new();
         self.forwarder.poll_echoes(&mut tokens);
         for token in tokens {
-            if let Some(peer) = self.echoes.answered(token) {
+            if let Some(peer) = self.echoes.handle_answer(now, token) {
                 self.membership.handle_echo_result(now, peer, true);
             }
         }
-        for peer in self.echoes.overdue(now) {
+        while let Some(peer) = self.echoes.poll_lost(now) {
+            *self.echoes_lost.entry(peer).or_default() += 1;
             self.membership.handle_echo_result(now, peer, false);
         }
-        for whom in [Whom::Close, Whom::Others] {
-            if self.echoes.is_due(now, whom) {
-                let peers = self.peers(whom);
-                for (peer, slot) in self.echoes.turn(now, whom, &peers) {
-                    let token = self.echoes.token(now, peer);
-                    // What has no next hop yet counts as lost: nothing could be handed off either.
-                    let _ = self.forwarder.send_echo(slot, token);
-                }
-            }
+        for (peer, token) in self.echoes.poll_due(now, &self.last_view, |peer| self.slots.contains_key(&peer))
+        {
+            // What has no next hop yet counts as lost: nothing could be handed off either.
+            let _ = self.forwarder.send_echo(self.slots[&peer], token);
         }
-    }
-
-    fn peers(&self, whom: Whom) -> Vec<(MemberId, MemberSlot)> {
-        let view = &self.last_view;
-        let is_silent = |member: &MemberView| self.echoes.silent.contains(&member.id);
-        let close = view.members.iter().filter(|member| member.id == self.local || is_silent(member));
-        let sites: HashSet<&str> =
-            close.map(|member| &*member.metadata.site).filter(|site| !site.is_empty()).collect();
-        let is_close = |member: &MemberView| sites.contains(&*member.metadata.site) || is_silent(member);
-        view.members
-            .iter()
-            .filter(|member| member.id != self.local && member.known)
-            .filter(|member| is_close(member) == (whom == Whom::Close))
-            .filter_map(|member| Some((member.id, *self.slots.get(&member.id)?)))
-            .collect()
     }
 
     fn drain(&mut self) {
@@ -421,110 +392,9 @@ fn run_first() {
     }
 }
 
-/// Who gets echoes at a pace of its own.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Whom {
-    /// Members of our site, and of sites where one did not answer.
-    Close,
-    /// All others.
-    Others,
-}
-
-struct Turn {
-    period: Duration,
-    due: Instant,
-    next_peer: usize,
-}
-
-/// Echoes under way.
-struct Echoes {
-    /// By [`Whom`].
-    turns: [Turn; 2],
-    next_token: u64,
-    sent: HashMap<u64, (MemberId, Instant)>,
-    lost: HashMap<MemberId, u64>,
-    /// Who has not answered the latest echo.
-    silent: HashSet<MemberId>,
-}
-
-impl Echoes {
-    fn new(period: Duration) -> Self {
-        Self {
-            turns: [period.min(CLOSE_PERIOD), period].map(|period| Turn {
-                period,
-                due: Instant::now(),
-                next_peer: 0,
-            }),
-            next_token: 1,
-            sent: HashMap::new(),
-            lost: HashMap::new(),
-            silent: HashSet::new(),
-        }
-    }
-
-    fn answered(&mut self, token: u64) -> Option<MemberId> {
-        let (peer, _) = self.sent.remove(&token)?;
-        self.silent.remove(&peer);
-        Some(peer)
-    }
-
-    fn overdue(&mut self, now: Instant) -> Vec<MemberId> {
-        let late: Vec<u64> = self
-            .sent
-            .iter()
-            .filter(|(_, (_, at))| now.duration_since(*at) >= ECHO_TIMEOUT)
-            .map(|(token, _)| *token)
-            .collect();
-        let peers: Vec<MemberId> =
-            late.iter().filter_map(|token| self.sent.remove(token)).map(|(peer, _)| peer).collect();
-        for peer in &peers {
-            *self.lost.entry(*peer).or_default() += 1;
-            self.silent.insert(*peer);
-        }
-        peers
-    }
-
-    fn is_due(&self, now: Instant, whom: Whom) -> bool {
-        self.turns[whom as usize].due <= now
-    }
-
-    /// Whose turn it is in this period.
-    fn turn(
-        &mut self,
-        now: Instant,
-        whom: Whom,
-        peers: &[(MemberId, MemberSlot)],
-    ) -> Vec<(MemberId, MemberSlot)> {
-        let turn = &mut self.turns[whom as usize];
-        turn.due = now + turn.period;
-        let count = peers.len().min(ECHOES_A_PERIOD);
-        let next = (0..count).map(|at| peers[(turn.next_peer + at) % peers.len()]).collect();
-        turn.next_peer = turn.next_peer.wrapping_add(count);
-        next
-    }
-
-    fn token(&mut self, now: Instant, peer: MemberId) -> u64 {
-        let token = self.next_token;
-        self.next_token += 1;
-        self.sent.insert(token, (peer, now));
-        token
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn members_of_our_site_get_echoes_as_often_as_in_a_lan_whatever_the_others_get() {
-        let mut echoes = Echoes::new(Duration::from_millis(600));
-        let start = Instant::now();
-        let mut count = |whom| {
-            let steps = (0..60).map(|step| start + step * Duration::from_millis(100));
-            steps.filter(|now| echoes.is_due(*now, whom) && echoes.turn(*now, whom, &[]).is_empty()).count()
-        };
-        assert_eq!([count(Whom::Close), count(Whom::Others)], [60, 10]);
-    }
 
     #[test]
     fn a_flood_of_datagrams_is_handled_in_bounded_portions() {

@@ -103,10 +103,10 @@ impl Replicator {
         if !flows.remove(&key, birth, record.idle_ms) {
             return;
         }
+        // Whichever record was counted: of datagrams an earlier one may have taken its place.
+        self.unprotected.remove(&key);
         if announce {
             self.announce_end(key, birth, self.seen(record.idle_ms, at));
-        } else {
-            self.forget_unprotected(&key, birth);
         }
     }
 

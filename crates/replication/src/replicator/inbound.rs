@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Instant;
 
+use phalanx_flow::key::UDP;
 use phalanx_flow::{FlowFlags, FlowKey, FlowState, MemberId, Record};
 
 use super::ending::IDLE_SLACK_MS;
@@ -234,9 +235,10 @@ impl Replicator {
     }
 
     /// While we could not be reached another member has recovered a flow that we know from its SYN, and the client's answer came to it alone:
-    /// ours is open too, or would end as one that was never answered.
+    /// ours is open too, or would end as one that was never answered. The same if it has taken the second datagram for a first one.
     fn open_by(&mut self, flows: &mut dyn Flows, theirs: &Record) {
-        if !theirs.flags.has(FlowFlags::RECOVERED) {
+        let went_on = theirs.key.protocol == UDP && theirs.state == FlowState::Established;
+        if !theirs.flags.has(FlowFlags::RECOVERED) && !went_on {
             return;
         }
         let is_asked_for = |ours: &Record| {

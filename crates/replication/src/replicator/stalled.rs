@@ -44,8 +44,10 @@ impl Replicator {
     pub fn tell_stalled(&mut self, flows: &dyn Flows, limit: usize) {
         for key in self.stalled(limit) {
             let record = flows.get(&key).filter(|record| record.birth != 0 && self.is_worth_telling(record));
-            let has_no_backup =
-                |record: &Record| self.backups_of_own(&key, record.birth).iter().all(Option::is_none);
+            let has_no_backup = |record: &Record| {
+                self.is_own(&key, record.birth)
+                    && self.backups_of_own(&key, record.birth).iter().all(Option::is_none)
+            };
             if record.as_ref().is_some_and(has_no_backup) {
                 continue;
             }

@@ -1,8 +1,9 @@
 //! Faults of the packet decision, planted around it.
 
-use phalanx_flow::decide::Decision;
-use phalanx_flow::packet::Packet;
-use phalanx_flow::{Arrival, Record};
+use phalanx_flow::decide::{Began, Decision, Outcome, Tables as _};
+use phalanx_flow::packet::{Packet, PacketKind};
+use phalanx_flow::rules::{Case, MAX_HAND_OFFS, decide_into};
+use phalanx_flow::{Arrival, Record, Verdict};
 use phalanx_forwarder::engine::Engine;
 
 use super::Fault;
@@ -27,14 +28,39 @@ pub(crate) fn ruled(
     fault: Option<Fault>,
     engine: &Engine,
     packet: &Packet,
-    rule: impl FnOnce() -> Decision,
+    arrival: &Arrival,
+    rule: impl FnOnce(&Arrival) -> Decision,
 ) -> Decision {
-    if fault != Some(Fault::RecordNotForgotten) {
-        return rule();
+    let Some(fault) = fault else { return rule(arrival) };
+    let key = &packet.key;
+    let own = engine.get(key);
+    let (mut case, mut sound) = (Case::NEW, Decision::PASS);
+    decide_into(&mut case, &mut sound, packet, arrival, &engine.reading(key));
+    let to = |backend| Decision { verdict: Verdict::Forward(backend), ..sound };
+    let last = Arrival { hops: MAX_HAND_OFFS, ..*arrival };
+    match (fault, case.rule()) {
+        (Fault::LastPlacePicks, 3) => {
+            to(engine.reading(key).consistent(sound.service, sound.hash as u16, Began::Now).backend)
+        }
+        (Fault::PickedUnasked, 2) if own.is_none() && sound.outcome == Outcome::Asked => rule(&last),
+        (Fault::SynTakenAnywhere, 2) if packet.kind == PacketKind::TcpSyn => rule(&last),
+        (Fault::SynNotPassedOn, 5) | (Fault::NoReports, 12) => {
+            rule(arrival);
+            to(sound.entry.backend)
+        }
+        (Fault::EndedUsedAnywhere, 2) if packet.kind != PacketKind::TcpSyn => {
+            let ended = own.filter(|own| !own.state.is_live());
+            let backend = ended.and_then(|ended| engine.plan().backend_index(&ended.backend));
+            let decision = rule(arrival);
+            backend.map_or(decision, to)
+        }
+        (Fault::RecordNotForgotten, _) => {
+            let learned: Vec<Record> =
+                engine.cached().into_iter().filter(|record| record.key == *key).collect();
+            let decision = rule(arrival);
+            engine.upsert_cache(&learned);
+            decision
+        }
+        _ => rule(arrival),
     }
-    let learned = engine.cached().into_iter().filter(|record| record.key == packet.key);
-    let learned: Vec<Record> = learned.collect();
-    let decision = rule();
-    engine.upsert_cache(&learned);
-    decision
 }

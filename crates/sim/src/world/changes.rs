@@ -80,6 +80,12 @@ impl World {
             Change::CutOneWay(a, b) => {
                 self.cuts.insert((a, b));
             }
+            Change::Mute(ref nodes) => {
+                for to in (0..self.nodes.len()).filter(|to| !nodes.contains(to)) {
+                    self.cuts.extend(nodes.iter().map(|from| (*from, to)));
+                }
+            }
+            Change::SiteDelay(delay) => self.settings.site_delay = delay,
             Change::Loss(share, length) => {
                 self.extra_loss = share;
                 self.push_in(length, Event::Calm(None));

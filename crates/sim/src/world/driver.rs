@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use phalanx_control::Event as ControlEvent;
+use phalanx_flow::member::Liveness;
 use phalanx_forwarder::Forwarder as _;
 use phalanx_membership::{Event as MemberEvent, Membership, View};
 use phalanx_replication::Ranking as _;
@@ -18,10 +19,6 @@ use crate::settings::Balancer;
 
 /// The daemon's control task looks at its forwarder this often; here only when something waits there, and else every [`idle_tick`](crate::settings::Settings::idle_tick).
 const TICK: Duration = Duration::from_millis(2);
-
-/// As in the daemon's membership driver.
-const ECHOES_A_PERIOD: usize = 4;
-const ECHO_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// From `Left` to the end of the process, and to the router's knowing it.
 const ROUTE_WITHDRAWN: Duration = Duration::from_millis(200);
@@ -112,7 +109,7 @@ impl World {
         if let Some(Ok(bytes)) = reply
             && self.linked(from, at)
         {
-            let late = self.latency() * 3 + self.nodes[at].slow;
+            let late = self.latency_between(at, from) * 3 + self.nodes[at].slow;
             self.push_in(late, Event::PushPullBack { to: from, bytes });
         }
     }
@@ -140,39 +137,13 @@ impl World {
     // Hand-off echoes.
 
     pub(super) fn echo_turn(&mut self, at: usize, life: u64) {
-        let now = self.now;
-        let id = self.nodes[at].id;
         let entry = &mut self.nodes[at];
+        let clock = entry.clock(self.epoch, self.now);
         let Some(process) = entry.process.as_mut().filter(|_| entry.life == life) else { return };
-        let overdue: Vec<u64> = process
-            .echoes
-            .sent
-            .iter()
-            .filter(|(_, (_, sent))| now - *sent >= ECHO_TIMEOUT)
-            .map(|(token, _)| *token)
-            .collect();
-        let mut lost = Vec::new();
-        for token in overdue {
-            lost.extend(process.echoes.sent.remove(&token).map(|(peer, _)| peer));
-        }
-        let peers: Vec<_> = process
-            .last_view
-            .members
-            .iter()
-            .filter(|member| member.id != id && member.known && process.slots.contains_key(&member.id))
-            .map(|member| member.id)
-            .collect();
-        let count = peers.len().min(ECHOES_A_PERIOD);
-        let turn: Vec<_> =
-            (0..count).map(|turn| peers[(process.echoes.next_peer + turn) % peers.len()]).collect();
-        process.echoes.next_peer = process.echoes.next_peer.wrapping_add(count);
-        let mut sent = Vec::new();
-        for peer in turn {
-            process.echoes.next_token += 1;
-            let token = process.echoes.next_token;
-            process.echoes.sent.insert(token, (peer, now));
-            sent.push((peer, token));
-        }
+        let lost: Vec<_> = std::iter::from_fn(|| process.echoes.poll_lost(clock)).collect();
+        let sent =
+            process.echoes.poll_due(clock, &process.last_view, |peer| process.slots.contains_key(&peer));
+        let next = process.echoes.poll_timeout();
         for peer in lost {
             self.with_membership(at, |membership, clock| membership.handle_echo_result(clock, peer, false));
         }
@@ -180,24 +151,25 @@ impl World {
             if let Some(to) = self.node_of(peer)
                 && self.delivers(at, to)
             {
-                let late = self.latency();
+                let late = self.latency_between(at, to);
                 self.push_in(late, Event::Echo { from: at, to, token });
             }
         }
-        self.push_in(self.settings.timing.probe_period, Event::EchoTurn { node: at, life });
+        self.push(self.nodes[at].when(self.epoch, next), Event::EchoTurn { node: at, life });
     }
 
     /// An echo has come to the forwarder of `at`, which answers without its daemon.
     pub(super) fn echo(&mut self, from: usize, at: usize, token: u64) {
         if self.nodes[at].forwarder.is_some() && self.delivers(at, from) {
-            let late = self.latency();
+            let late = self.latency_between(at, from);
             self.push_in(late, Event::EchoBack { to: from, token });
         }
     }
 
     pub(super) fn echo_back(&mut self, at: usize, token: u64) {
+        let clock = self.nodes[at].clock(self.epoch, self.now);
         let Some(process) = self.nodes[at].process.as_mut() else { return };
-        let Some((peer, _)) = process.echoes.sent.remove(&token) else { return };
+        let Some(peer) = process.echoes.handle_answer(clock, token) else { return };
         self.with_membership(at, |membership, clock| membership.handle_echo_result(clock, peer, true));
     }
 
@@ -245,7 +217,7 @@ impl World {
             let Some(to) = self.node_at(transmit.to) else { continue };
             for _ in 0..if self.network.random_bool(self.settings.duplicates) { 2 } else { 1 } {
                 if self.delivers(at, to) {
-                    let late = self.latency();
+                    let late = self.latency_between(at, to);
                     self.push_in(late, Event::Datagram { from, to, bytes: transmit.payload.clone() });
                 }
             }
@@ -280,7 +252,7 @@ impl World {
                 let Some(to) = self.node_of(with).filter(|to| self.linked(at, *to)) else { return };
                 let Some(process) = &self.nodes[at].process else { return };
                 let bytes = process.membership.push_pull_request();
-                let late = self.latency() * 3 + self.nodes[at].slow;
+                let late = self.latency_between(at, to) * 3 + self.nodes[at].slow;
                 self.push_in(late, Event::PushPull { from: at, to, bytes });
             }
             MemberEvent::Left => {
@@ -319,6 +291,9 @@ impl World {
                 self.tell(|| format!("m{name} sees m{id} go: {reason:?}"));
             }
             MemberEvent::Liveness { id, liveness } => {
+                if liveness == Liveness::Suspect {
+                    self.suspicions.extend(self.node_of(id).map(|whom| (self.now, at, whom)));
+                }
                 self.tell(|| format!("m{name} holds m{id} to be {liveness:?}"));
             }
             MemberEvent::StateChanged(state) => {
@@ -361,7 +336,7 @@ impl World {
             self.hang_up(at, peer);
         }
         for peer in new {
-            let late = self.latency() * 2;
+            let late = self.latency_between(at, peer) * 2;
             self.push_in(late, Event::Dial { node: at, peer });
         }
         self.after_control(at);

@@ -8,6 +8,7 @@ mod router;
 mod run;
 mod streams;
 pub mod traffic;
+mod watch;
 
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
 use std::hash::{DefaultHasher, Hash as _};
@@ -22,7 +23,7 @@ use rand::rngs::StdRng;
 
 use crate::checks::{self, Checker, Findings};
 use crate::schedule::Schedule;
-use crate::settings::{Balancer, LARGE, Settings, stream};
+use crate::settings::{Balancer, Settings, stream};
 use event::{Event, Packet, Timed};
 use node::Node;
 pub use run::Report;
@@ -85,6 +86,8 @@ pub struct World {
     last_change: &'static str,
     broken_by: BTreeMap<&'static str, [u64; 2]>,
     broken_at: Vec<Duration>,
+    suspicions: Vec<(Duration, usize, usize)>,
+    longest_stall: Duration,
     /// Flows whose owner and backup died before anybody had noticed.
     orphans: BTreeSet<usize>,
     checkers: Vec<Box<dyn Checker>>,
@@ -180,6 +183,8 @@ impl World {
             last_change: "start",
             broken_by: BTreeMap::new(),
             broken_at: Vec::new(),
+            suspicions: Vec::new(),
+            longest_stall: Duration::ZERO,
             orphans: BTreeSet::new(),
             findings: Findings::default(),
             story: told.then(Vec::new),
@@ -190,7 +195,7 @@ impl World {
             errors: [0; 2],
             settings,
         };
-        if world.settings.members <= LARGE {
+        if !world.settings.starts_slowly() {
             world.plan_changes(Duration::ZERO);
         }
         for node in 0..world.settings.members {
@@ -290,6 +295,12 @@ impl World {
         self.network.random_range(least..=most)
     }
 
+    /// The same from a member to another one, or to a backend: both are dealt out to the sites in turn.
+    pub(super) fn latency_between(&mut self, from: usize, to: usize) -> Duration {
+        let crosses = from % self.settings.sites != to % self.settings.sites;
+        self.latency() + if crosses { self.settings.site_delay } else { Duration::ZERO }
+    }
+
     pub(super) fn tell(&mut self, line: impl FnOnce() -> String) {
         if let Some(story) = &mut self.story {
             story.push((self.now, line()));
@@ -361,28 +372,6 @@ impl World {
         }
     }
 
-    /// Tells of the watched flow whenever somebody's record of it has changed.
-    fn watch(&mut self) {
-        let Some(flow) = self.watched.and_then(|flow| self.flows.get(flow)) else { return };
-        let mut held = String::new();
-        for node in &self.nodes {
-            let Some(forwarder) = &node.forwarder else { continue };
-            if let Some(record) = phalanx_forwarder::FlowTable::get(&**forwarder, &flow.key) {
-                let backend = node::backend_number(&record.backend);
-                let (birth, update) = (record.birth >> 10, record.update);
-                held += &format!(
-                    " m{}: b{backend} {:?} {birth}/{update} {:?};",
-                    node.id, record.state, record.flags.0
-                );
-            }
-        }
-        if held != self.watched_was {
-            let line = format!("held by{held}");
-            self.watched_was = held;
-            self.tell(|| line);
-        }
-    }
-
     // Packets at members.
 
     fn at_member(&mut self, node: usize, mut packet: Packet, arrival: &Arrival) {
@@ -432,17 +421,7 @@ impl World {
             _ => {}
         }
         if self.watched == Some(packet.flow) {
-            let line = format!(
-                "m{} rules on {:?} {} by {:?}: {:?} {:?}, {:?}",
-                node + 1,
-                packet.kind,
-                packet.sequence,
-                packet.path,
-                decision.outcome,
-                decision.verdict,
-                decision.event
-            );
-            self.tell(|| line);
+            self.tell_ruling(node, &packet, &decision, &forwarder.plan());
         }
         let ruling = Ruling { node, packet: &packet, arrival, decision: &decision };
         self.check(|checker, world, findings| checker.ruled(world, &ruling, findings));
@@ -451,7 +430,7 @@ impl World {
             Verdict::Forward(index) => {
                 if let Some(backend) = plan.backend(index) {
                     let backend = node::backend_number(&backend.id);
-                    let late = self.latency();
+                    let late = self.latency_between(node, backend);
                     self.push_in(late, Event::AtBackend { backend, packet });
                 }
             }
@@ -472,7 +451,7 @@ impl World {
                     learner: Learner { member: self.nodes[node].id, token: hand_off.token },
                 };
                 if self.delivers(node, to) {
-                    let late = self.latency();
+                    let late = self.latency_between(node, to);
                     self.push_in(late, Event::AtMember { node: to, packet, arrival });
                 }
             }

@@ -14,7 +14,7 @@ use phalanx_control::{
 use phalanx_flow::slots::RankedBackend;
 use phalanx_flow::{BackendId, MemberId, MemberSlot, Method};
 use phalanx_forwarder::Handoff;
-use phalanx_membership::{Config, Digest, KeyRing, Membership, Metadata, Shared, View};
+use phalanx_membership::{Config, Digest, Echoes, KeyRing, Membership, Metadata, Shared, View};
 use phalanx_replication::{Policy, Replicator};
 
 use super::event::Event;
@@ -36,7 +36,7 @@ pub const UDP_PORT: u16 = 4433;
 const SEEDS: usize = 16;
 
 /// Wall-clock time when virtual time starts.
-const WALL_MS: u64 = 1_800_000_000_000;
+pub(super) const WALL_MS: u64 = 1_800_000_000_000;
 
 /// Boots and sessions are times of day in microseconds: a process that goes on under later sessions does not come up to the next one's.
 const STARTS_APART: u64 = 1 << 20;
@@ -59,14 +59,6 @@ pub struct Process {
     /// Whether its view will be looked at.
     pub(super) view_due: bool,
     pub(super) metadata: Metadata,
-}
-
-/// Hand-off echoes under way, as the daemon's driver sends them.
-#[derive(Default)]
-pub(super) struct Echoes {
-    pub(super) next_token: u64,
-    pub(super) next_peer: usize,
-    pub(super) sent: BTreeMap<u64, (MemberId, Duration)>,
 }
 
 /// One member's machine.
@@ -366,7 +358,7 @@ pub(super) fn start(
         },
         last_view: Arc::default(),
         slots: BTreeMap::new(),
-        echoes: Echoes::default(),
+        echoes: Echoes::new(node.id, settings.timing.probe_period, clock),
         links: BTreeMap::new(),
         dialling: BTreeSet::new(),
         wake: None,

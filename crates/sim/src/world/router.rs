@@ -8,6 +8,7 @@ use rand::RngExt as _;
 
 use super::World;
 use super::event::{Event, Kind, Packet};
+use super::traffic::Flow;
 use crate::settings::{Balancer, Rehash};
 
 /// A router finds out within this that a next hop does not answer.
@@ -77,14 +78,14 @@ impl World {
 
     /// The members of the site where a client's packets enter: its own, or for one in four another one until routes change again. If that has
     /// no member, the next one.
-    fn next_hops_of(&self, key: &FlowKey) -> Cow<'_, [usize]> {
+    fn next_hops_of(&self, Flow { key, detoured, .. }: &Flow) -> Cow<'_, [usize]> {
         let sites = self.settings.sites as u64;
         if sites == 1 {
             return Cow::Borrowed(&self.next_hops);
         }
         let route = mix(key, !self.salt);
         let moved = if route.is_multiple_of(4) { 1 + (route >> 2) % (sites - 1) } else { 0 };
-        let site = (mix(key, 0) + moved) % sites;
+        let site = (mix(key, 0) + moved + u64::from(*detoured)) % sites;
         let there = |site: u64| {
             self.next_hops.iter().copied().filter(move |hop| *hop as u64 % sites == site).collect::<Vec<_>>()
         };
@@ -117,7 +118,7 @@ impl World {
             _ if self.settings.sprays => self.salt ^ self.network.random::<u64>(),
             _ => self.salt,
         };
-        let next_hops = self.next_hops_of(&key);
+        let next_hops = self.next_hops_of(&self.flows[packet.flow]);
         let hop = match self.settings.rehash {
             _ if next_hops.is_empty() => None,
             Rehash::Modulo => {

@@ -14,14 +14,14 @@ use super::event::Event;
 use super::traffic::Phase;
 use super::{SAMPLE, World};
 use crate::checks::Violation;
-use crate::schedule::{self, Change, FLOWS_FROM, ROUND, ROUND_FROM};
-use crate::settings::{Balancer, LARGE};
+use crate::schedule::{self, Change, FLOWS_FROM, ROUND, ROUND_FROM, Schedule};
+use crate::settings::Balancer;
 
 /// How long a site may take after the last change until all members agree, all is transferred and every window is closed; see
 /// `docs/testing.md`.
 pub(crate) const CONVERGES: Duration = Duration::from_secs(45);
 
-/// How long a large site has for its start.
+/// How long a cluster that starts slowly has for that.
 const STARTS: Duration = Duration::from_secs(120);
 
 /// How long it is left alone after that before what is held is looked at.
@@ -43,6 +43,12 @@ pub struct Report {
     pub broken_by: BTreeMap<&'static str, [u64; 2]>,
     /// When each connection was broken.
     pub broken_at: Vec<Duration>,
+    /// What happened, and when.
+    pub schedule: Schedule,
+    /// When a member began to send packets past another one; both by their places.
+    pub suspicions: Vec<(Duration, usize, usize)>,
+    /// The longest that a client of TCP waited for an answer.
+    pub longest_stall: Duration,
     /// Flows whose owner and first backup died before anybody had noticed, and those of them that broke.
     pub orphans: [u64; 2],
     /// Live flows when the changes under test began, and those off the consistent choice.
@@ -90,7 +96,7 @@ impl World {
         let mut report = Report { seed: self.settings.seed, ..Report::default() };
         self.push(SAMPLE, Event::Sample);
         self.run_for(FLOWS_FROM);
-        if self.settings.members > LARGE {
+        if self.settings.starts_slowly() {
             while self.now < STARTS && self.disagreement().is_some() {
                 self.run_for(SAMPLE);
             }
@@ -110,6 +116,9 @@ impl World {
         report.violations = std::mem::take(&mut self.findings.violations);
         report.opened = self.opened;
         report.broken_by = self.broken_by;
+        report.schedule = self.schedule;
+        report.suspicions = self.suspicions;
+        report.longest_stall = self.longest_stall;
         report.broken_at = self.broken_at;
         let broken = self.orphans.iter().filter(|flow| self.flows[**flow].broken).count();
         report.orphans = [self.orphans.len() as u64, broken as u64];

@@ -59,7 +59,7 @@ impl World {
             }
             let link = self.next_link;
             self.next_link += 1;
-            let late = [self.latency(), self.latency()];
+            let late = [self.latency_between(peer, at), self.latency_between(at, peer)];
             self.links.insert(
                 link,
                 Link {
@@ -181,7 +181,7 @@ impl World {
     }
 
     fn transmit(&mut self, link: u64, from: usize, to: usize, bytes: &[u8]) {
-        let late = self.latency() + self.nodes[from].slow + self.nodes[to].slow;
+        let late = self.latency_between(from, to) + self.nodes[from].slow + self.nodes[to].slow;
         // Streams are cut anywhere.
         let cut = if self.network.random_bool(0.1) { self.network.random_range(1..bytes.len()) } else { 0 };
         let Some(state) = self.links.get_mut(&link) else { return };
@@ -243,7 +243,7 @@ impl World {
                     state.blocked = false;
                 }
                 // Until then what comes waits behind what is held.
-                let late = self.latency();
+                let late = self.latency_between(a, b);
                 self.push_in(late, Event::Flush { link });
             }
         }

@@ -97,6 +97,8 @@ pub struct Flow {
     pub last_sent: Duration,
     /// Backends that were asked for this connection.
     pub asked: BTreeSet<usize>,
+    /// Its packets enter one site further on.
+    pub(super) detoured: bool,
     /// Datagrams that came to backends.
     heard: u32,
     sequence: u32,
@@ -183,6 +185,7 @@ impl World {
                 waiting_since: None,
                 last_sent: self.now,
                 asked: BTreeSet::new(),
+                detoured: false,
                 heard: 0,
                 sequence: 0,
                 unanswered: None,
@@ -202,6 +205,9 @@ impl World {
         let sparse = self.settings.sparseness();
         let half_closed = (self.settings.linger.as_secs() / 6) as u32;
         let pause = |milliseconds: u64| Duration::from_millis(milliseconds) * sparse;
+        if self.settings.detours {
+            return Profile::Steady(pause(150));
+        }
         let rng = &mut self.traffic;
         let seldom = idle.mul_f64(rng.random_range(0.3..0.75));
         if self.settings.reuse > 0.0 && rng.random_bool(self.settings.reuse) {
@@ -410,6 +416,8 @@ impl World {
                 None
             }
             Kind::IcmpError => None,
+            // Who was asked too, and whose answer the client did not take, expects other numbers.
+            _ if current && entry.backend.is_some_and(|taken| taken != backend) => Some(Reply::Reset),
             _ if known => {
                 let entry = &mut self.flows[packet.flow];
                 if current && entry.backend == Some(backend) && entry.established.is_none() {
@@ -466,9 +474,15 @@ impl World {
         if entry.life != life || entry.broken {
             return;
         }
+        if self.settings.detours && !std::mem::replace(&mut entry.detoured, true) {
+            return;
+        }
         let is_dead = self.backends.get(backend).is_some_and(|server| !server.alive);
         if is_dead && matches!(entry.profile, Profile::Datagrams(_)) {
             return;
+        }
+        if let Some(since) = entry.waiting_since.filter(|_| entry.unanswered.is_some()) {
+            self.longest_stall = self.longest_stall.max(self.now - since);
         }
         // It answered and died.
         entry.orphaned |= entry.phase == Phase::Opening && reply != Reply::Reset && is_dead;

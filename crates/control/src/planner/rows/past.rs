@@ -4,7 +4,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use phalanx_flow::member::Liveness;
-use phalanx_flow::row::RANKS;
 use phalanx_flow::{MemberId, MemberSlot, Row};
 use phalanx_forwarder::PlanMember;
 use phalanx_membership::View;
@@ -25,7 +24,7 @@ pub(super) struct Past {
 }
 
 impl Past {
-    /// Who has come back without its flow table has nothing of this table's flows, and is not asked for any: the next of the row is.
+    /// Who has come back without its flow table has nothing of this table's flows, and is not asked for any.
     fn leave_out_reborn(&mut self, view: &View, slot_of: impl Fn(MemberId) -> MemberSlot) {
         let is_reborn = |id: &MemberId, boot: &u64| view.get(*id).is_some_and(|now| now.boot != *boot);
         let reborn: Vec<MemberSlot> =
@@ -33,15 +32,9 @@ impl Past {
         if reborn.is_empty() {
             return;
         }
-        let rows = self.rows.iter().map(|row| {
-            let mut ranks = [MemberSlot::NONE; RANKS];
-            let left = row.ranks.iter().filter(|slot| !reborn.contains(slot));
-            for (place, slot) in ranks.iter_mut().zip(left) {
-                *place = *slot;
-            }
-            // The places are others then, and have no name.
-            Row { ranks, flags: if ranks == row.ranks { row.flags } else { 0 } }
-        });
+        // The others keep their places, by which members that still go by this table say who was asked.
+        let left = |slot: MemberSlot| if reborn.contains(&slot) { MemberSlot::NONE } else { slot };
+        let rows = self.rows.iter().map(|row| Row { ranks: row.ranks.map(left), ..*row });
         self.rows = rows.collect();
     }
 }

@@ -106,3 +106,23 @@ fn while_an_owner_is_suspected_connections_begin_at_its_heir_in_the_same_site() 
     assert!(began.entry.birth > earlier.birth && handed_to(&began) == Some(BACKUP));
     assert_eq!(at(BACKUP, 0).hears(tcp_flags::SYN).verdict, Verdict::Forward(CONSISTENT), "the twin");
 }
+
+#[test]
+fn what_nobody_knows_goes_back_to_a_suspected_owner_that_it_came_from() {
+    let deaf = World { suspect: Some(SITE_3), ..member(SITE_1) };
+    assert_eq!(passed_on(&[member(SITE_3), deaf, member(SITE_3)], None).outcome, Outcome::New);
+}
+
+#[test]
+fn an_ended_connection_says_nothing_of_packets_that_enter_at_another_site() {
+    let owner = World { flow: began_at(2, ended(silent(0))), ..member(SITE_2) };
+    let knew = World { flow: began_at(2, ended(silent(SILENCE_MS))), ..member(SITE_3) };
+    assert_eq!(handed_to(&owner.is_asked(&knew, ACK)), Some(SITE_1));
+    assert_eq!(owner.hears(ACK).verdict, FORWARDED, "the twin");
+}
+
+#[test]
+fn an_owner_asks_the_best_member_before_a_silent_flow_gets_another_backend() {
+    let at = |local| World { flow: began_at(2, silent(SILENCE_MS)), failed: Some(RECORDED), ..member(local) };
+    assert_eq!(passed_on(&[at(SITE_2), at(SITE_1), at(SITE_2)], None).verdict, Verdict::Forward(CONSISTENT));
+}

@@ -56,7 +56,7 @@ pub(super) fn start_work(plans: u32) -> Option<&'static mut Work> {
     work.plans = plans;
     work.bare = 0;
     work.echo = 0;
-    // As `Arrival::WIRE`, field by field, and none left out: the compiler would call a function that writes bytes.
+    // As `Arrival::WIRE`, field by field, and none left out.
     let Arrival { hops, bypassed, known, vintage, told, rows, ports, learner } = &mut work.arrival;
     *hops = 0;
     *bypassed = None;

@@ -172,7 +172,7 @@ pub(super) fn tell(
 
 const _: () = assert!(core::mem::offset_of!(RawEvent, kind) == 80);
 
-/// Copies in words: the compiler would call a function that copies bytes.
+/// Copies word by word, so that none of them waits on the stack.
 ///
 /// # Safety
 /// `to` may be written.

@@ -1,0 +1,62 @@
+//! What the story says of the one flow that is watched.
+
+use phalanx_flow::decide::Decision;
+use phalanx_flow::entry::site_of;
+use phalanx_flow::{BIRTH_MS_BITS, FlowFlags, Record, Verdict};
+use phalanx_forwarder::FlowTable as _;
+use phalanx_forwarder::engine::CompiledPlan;
+
+use super::World;
+use super::event::Packet;
+use super::node::{WALL_MS, backend_number};
+
+impl World {
+    /// Tells of the watched flow whenever somebody's record of it has changed.
+    pub(super) fn watch(&mut self) {
+        let Some(flow) = self.watched.and_then(|flow| self.flows.get(flow)) else { return };
+        let held = self.nodes.iter().filter_map(|node| {
+            let record = node.forwarder.as_ref()?.get(&flow.key)?;
+            Some(format!(" m{}: {};", node.id, described(&record)))
+        });
+        let held: String = held.collect();
+        if held != self.watched_was {
+            self.tell(|| format!("held by{held}"));
+            self.watched_was = held;
+        }
+    }
+
+    /// Tells what `node` does with one of its packets.
+    pub(super) fn tell_ruling(
+        &mut self,
+        node: usize,
+        packet: &Packet,
+        decision: &Decision,
+        plan: &CompiledPlan,
+    ) {
+        let to = match decision.verdict {
+            Verdict::Forward(index) => {
+                plan.backend(index).map(|to| format!("to b{}", backend_number(&to.id)))
+            }
+            Verdict::HandOff(hand_off) => plan.member(hand_off.to).map(|to| format!("to m{}", to.id)),
+            _ => None,
+        };
+        let to = to.unwrap_or_else(|| format!("{:?}", decision.verdict));
+        let event = decision.event.map(|event| format!(", says {event:?}")).unwrap_or_default();
+        let (kind, sequence, outcome) = (packet.kind, packet.sequence, decision.outcome);
+        self.tell(|| format!("m{} rules on {kind:?} {sequence}: {outcome:?} {to}{event}", node + 1));
+    }
+}
+
+/// Backend, state, birth in milliseconds of the run, site and marks.
+fn described(record: &Record) -> String {
+    let born = (record.birth >> BIRTH_MS_BITS).wrapping_sub(WALL_MS).cast_signed();
+    let marks = [
+        (FlowFlags::RECOVERED, " guessed"),
+        (FlowFlags::FORMER, " former"),
+        (FlowFlags::PROTECTED, " protected"),
+    ];
+    let marks: String =
+        marks.iter().filter(|(flag, _)| record.flags.has(*flag)).map(|(_, word)| *word).collect();
+    let (backend, site) = (backend_number(&record.backend), site_of(record.birth));
+    format!("b{backend} {:?} {born}/{} s{site}{marks}", record.state, record.update)
+}

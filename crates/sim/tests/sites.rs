@@ -1,0 +1,73 @@
+//! What is promised of several sites, one incident at a time and without any excuse.
+
+use std::time::Duration;
+
+use phalanx_membership::Timing;
+use phalanx_sim::runner::{self, Options};
+use phalanx_sim::schedule::Change;
+use phalanx_sim::settings::Settings;
+use phalanx_sim::sites::{Incident, detour, settings, toll};
+
+/// In these sites prefer their own backends.
+const SEEDS: [u64; 2] = [1, 3];
+
+#[test]
+fn no_incident_breaks_a_connection_or_keeps_it_waiting_for_a_confirmation_or_makes_a_neighbour_suspect() {
+    for (sites, incident) in [2, 3].into_iter().flat_map(|sites| Incident::all().map(move |it| (sites, it))) {
+        let toll = toll(sites, SEEDS.into_iter().map(|seed| incident.run(settings(seed, sites))));
+        let what = format!("{incident} of {sites} sites: {toll:?}");
+        assert!(toll.opened > 300 && toll.broken == 0, "{what}");
+        assert!(toll.longest_stall < Timing::wan().confirm_after, "{what}");
+        assert_eq!(toll.neighbours_suspected > 0, incident == Incident::LosesMember, "{what}");
+    }
+}
+
+#[test]
+fn without_replication_a_site_that_dies_breaks_connections() {
+    let report = Incident::Dies.run(Settings { replication: false, ..settings(1, 3) });
+    assert!(toll(3, [report].into_iter()).broken > 10);
+}
+
+/// From a member's crash until all others send packets past it, on average.
+fn suspected_after(settings: impl Fn(u64) -> Settings) -> Duration {
+    const RUNS: u32 = 6;
+    let took = (0..RUNS.into()).map(|seed| {
+        let report = Incident::LosesMember.run(settings(seed));
+        let (crash, _) = report.schedule.iter().find(|(_, change)| *change == Change::Crash(0)).expect("one");
+        let first_by = |member| report.suspicions.iter().find(|(_, by, whom)| (*by, *whom) == (member, 0));
+        let times = (1..settings(seed).members).map(|member| first_by(member).expect("a suspicion").0);
+        times.max().expect("others") - *crash
+    });
+    took.sum::<Duration>() / RUNS
+}
+
+#[test]
+fn a_dead_member_is_suspected_in_the_time_of_a_lan_if_it_has_neighbours() {
+    let lan = suspected_after(|seed| Settings { timing: Timing::lan(), members: 9, ..settings(seed, 1) });
+    let with_neighbours = suspected_after(|seed| settings(seed, 3));
+    let alone = suspected_after(|seed| Settings { members: 9, ..settings(seed, 9) });
+    println!("LAN {lan:?}, with neighbours {with_neighbours:?}, alone in its site {alone:?}");
+    assert!(with_neighbours < lan + Duration::from_millis(300) && alone > with_neighbours * 2);
+}
+
+#[test]
+fn a_syn_by_way_of_another_site_costs_connections_only_where_sites_prefer_their_backends() {
+    let [near, alike] = [true, false].map(|near| toll(3, [detour(settings(0, 3), near)].into_iter()));
+    assert!(near.broken > 0 && near.broken * 2 < near.opened, "{near:?}");
+    assert!(alike.broken == 0 && alike.opened > 100, "{alike:?}");
+}
+
+#[test]
+fn rare_courses_keep_every_promise() {
+    for (sites, seed, course) in [
+        (2, 1337, "an owner that doubts its record learns the same one"),
+        (2, 1418, "a connection begins at an heir whose owner comes back"),
+        (2, 3704, "two members that start each take a datagram for the first"),
+        (2, 4838, "a flow ends at the last member under another birth than was counted"),
+        (3, 913, "an unprotected guess gives way to another site's record"),
+        (5, 131, "the best member of all restarts while routes change"),
+    ] {
+        let report = runner::run(seed, Options { sites, ..Options::default() });
+        assert!(report.violations.is_empty(), "{course}: {:?}", report.violations);
+    }
+}

@@ -262,7 +262,9 @@ fn the_socket_obeys_no_web_page_but_the_members_own() {
         let body = format!("{{\"backend\": \"{backend}\"}}");
         let mut stream = UnixStream::connect(site.members[0].socket()).expect("connects");
         let head = format!("POST /v1/drain HTTP/1.1\r\n{headers}connection: close\r\n");
-        write!(stream, "{head}content-length: {}\r\n\r\n{body}", body.len()).expect("writes");
+        // In one piece: who refuses a head does not wait for the body.
+        let request = format!("{head}content-length: {}\r\n\r\n{body}", body.len());
+        stream.write_all(request.as_bytes()).expect("writes");
         let mut answer = String::new();
         stream.read_to_string(&mut answer).expect("an answer");
         answer.split(' ').nth(1).and_then(|status| status.parse().ok()).unwrap_or(0)

@@ -65,6 +65,8 @@ fn rare_courses_keep_every_promise() {
         (2, 3704, "two members that start each take a datagram for the first"),
         (2, 4838, "a flow ends at the last member under another birth than was counted"),
         (3, 913, "an unprotected guess gives way to another site's record"),
+        (5, 4533, "a dead site's backup is the owner of a site that is asked anyway"),
+        (5, 3904, "a site that was cut off has guessed right"),
         (5, 131, "the best member of all restarts while routes change"),
     ] {
         let report = runner::run(seed, Options { sites, ..Options::default() });

@@ -104,18 +104,21 @@ impl<T: Tables> Rules<'_, T> {
             && self.arrival.hops < MAX_HAND_OFFS
     }
 
-    /// Rule 13: the acting owner of the next site that was not asked yet.
+    /// Rule 13: the owner of the next site that was not asked yet. Each backup is some site's owner, and has its turn as that.
     #[inline(always)]
     pub(super) fn find_next_abroad(&mut self, key: &FlowKey, hash: u64) {
+        let asked = if self.case.carried.backend == 0 { self.case.carried.update } else { 0 };
+        // Wherever the packet goes next, no site is asked twice.
+        self.case.carries.update = asked;
         if !self.may_be_abroad() || self.is_answered() {
             return;
         }
         let case = &*self.case;
-        let asked = if case.carried.backend == 0 { case.carried.update } else { 0 };
         for site in 1..=SITES as u8 {
             if site > asked && site != case.site {
-                let slot = self.acting(&self.tables.row(self.tables.row_of(key, hash, site)));
-                if slot.is_some() && slot != case.local.slot && !self.is_among(slot, case.carried.asked) {
+                let slot = self.tables.row(self.tables.row_of(key, hash, site)).owner();
+                if self.is_alive(slot) && slot != case.local.slot && !self.is_among(slot, case.carried.asked)
+                {
                     self.case.carries.update = site;
                     self.case.next = slot;
                     return;

@@ -223,6 +223,7 @@ impl Replicator {
             Upserted::Applied => None,
             Upserted::Stale => {
                 self.open_by(flows, record);
+                self.correct_guess(flows, from, record);
                 // What our backup sends it holds, and we may have heard of it from elsewhere.
                 if self.backups_of_own(&record.key, record.birth).contains(&Some(from)) {
                     self.note_held(flows, from, version(record));
@@ -255,6 +256,17 @@ impl Replicator {
         if flows.upsert(&[record]) == [Upserted::Applied] {
             self.idle.remove(&record.key);
             self.replicate(record);
+        }
+    }
+
+    /// A peer has guessed right what began at another site. No comparison of its rows would give it our record, whose holders it must tell that
+    /// the connection lives.
+    fn correct_guess(&mut self, flows: &dyn Flows, peer: MemberId, theirs: &Record) {
+        if theirs.flags.has(FlowFlags::RECOVERED)
+            && let Some(ours) = flows.get(&theirs.key).filter(|ours| ours.backend == theirs.backend)
+            && self.row_of(&ours.key, ours.birth) != self.row_of(&theirs.key, theirs.birth)
+        {
+            self.push(peer, Item::Associate { record: ours, cache: false });
         }
     }
 

@@ -23,7 +23,7 @@ pub(super) struct Unprotected {
     /// While a switch is under way: who has acknowledged this version ahead of it.
     ahead: [Option<MemberId>; MAX_HOLDERS - 1],
     /// Since when the flow has been unprotected, whatever its version was.
-    since: Instant,
+    pub(super) since: Instant,
 }
 
 impl Unprotected {

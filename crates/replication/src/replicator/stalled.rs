@@ -3,27 +3,34 @@
 //! A peer refused them; or, after members had been cut off from each other, what it acknowledged was another record of the flow than
 //! the one that was counted. Nobody would ever protect them.
 
+use std::time::{Duration, Instant};
+
 use phalanx_flow::{FlowKey, MemberId, Record};
 
 use super::{Flows, Replicator, Unprotected};
 
+/// A record is sent within this, unless its peer is overrun: then to tell it again only takes the place of what waits.
+const SENT_WITHIN: Duration = Duration::from_secs(1);
+
 impl Replicator {
     /// Some of them, at most `limit`: those of which a backup that has not acknowledged them is connected and has acknowledged all it was
-    /// sent, and those that have no backup. In the order of their keys: in what order a full peer is told decides what it takes, and a run must be
+    /// sent at that time, and those that have no backup. In the order of their keys: in what order a full peer is told decides what it takes, and a run must be
     /// one that can be repeated. If there are more, the next call goes on where this one ends.
     pub(super) fn stalled(&mut self, limit: usize) -> Vec<FlowKey> {
-        let is_quiet = |backup: MemberId| {
+        let is_quiet = |backup: MemberId, since: Instant| {
             self.peers.get(&backup).is_some_and(|peer| {
-                peer.connected
-                    && peer.outbox.len() == 0
-                    && peer.inflight.is_empty()
-                    && peer.transfer.is_none()
+                // To a busy peer far away something is always on its way.
+                let is_past = match peer.inflight.values().next() {
+                    Some((oldest, _)) => *oldest > since + SENT_WITHIN,
+                    None => peer.outbox.len() == 0,
+                };
+                peer.connected && is_past && peer.transfer.is_none()
             })
         };
         // Where there is no backup nothing is on its way, and what is gone from the table would count for good.
         let waits = |flow: &Unprotected| {
             let mut missing = flow.missing.into_iter().flatten().peekable();
-            missing.peek().is_none() || missing.any(is_quiet)
+            missing.peek().is_none() || missing.any(|backup| is_quiet(backup, flow.since))
         };
         let waiting = self.unprotected.iter().filter(|(_, flow)| waits(flow)).map(|(key, _)| *key);
         let mut stalled: Vec<FlowKey> = waiting.collect();

@@ -1074,6 +1074,18 @@ fn each_stalled_flow_has_its_turn() {
     assert_eq!(replicator.stalled(count).len(), count, "all at once, if they may be");
 }
 
+#[test]
+fn a_flow_is_found_to_be_stalled_though_later_ones_are_on_their_way() {
+    let mut world = World::new(&[1, 2]);
+    let own: Vec<u16> = (0..40).filter(|n| world.holders(*n)[0] == 1).collect();
+    world.node(1).replicator.note_missing(key(own[0]), (1, 0), MemberId(2));
+    world.advance(Duration::from_secs(2));
+    world.syn(1, own[1], 1, true);
+    let replicator = &mut world.node(1).replicator;
+    assert!(replicator.poll_message().is_some() && replicator.unprotected() == 2);
+    assert_eq!(replicator.stalled(10), [key(own[0])]);
+}
+
 /// A SYN takes out what has ended, and records nothing where there is no lease: the daemon hears of neither.
 #[test]
 fn where_there_is_no_backup_only_what_is_still_there_counts_as_unprotected() {

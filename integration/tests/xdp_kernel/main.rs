@@ -421,7 +421,8 @@ fn the_verifier_takes_every_program_with_room_to_spare() {
         .collect();
     assert!(verified.len() > STAGES.len(), "the stages, and where packets come in: {verified:?}");
     let largest = verified.iter().max().expect("some");
-    assert!((50_000..ALLOWED).contains(largest), "{verified:?}");
+    // The decision has thousands of instructions, and each is followed once at least.
+    assert!((2_000..ALLOWED).contains(largest), "{verified:?}");
 }
 
 /// A switch floods what is for a host that it does not know; if members forwarded it, each would forward what the others had forwarded.

@@ -322,7 +322,8 @@ impl Control {
             self.send_ahead(now, &planned);
         }
         if resumed.is_some() {
-            // The earlier process may have died before it told anybody.
+            // The earlier process may have died before it told anybody, or dropped what it held no more.
+            self.aftermath.note_strangers(now);
             self.to_tell_seen = true;
             self.find_missed(now);
         }
@@ -576,7 +577,7 @@ impl Control {
     }
 }
 
-/// Empties a forwarder's tables. What it presumes of used tuples, which nobody is told of, goes by itself in the time of a half-open flow.
+/// Empties a forwarder's tables.
 pub fn forget_flows(forwarder: &dyn Forwarder) {
     let mut keys = Vec::new();
     forwarder.visit(&RowSet::All, &mut |record| keys.push(record.key));

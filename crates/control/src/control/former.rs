@@ -9,7 +9,7 @@ use phalanx_forwarder::{Forwarder, RowSet};
 use phalanx_membership::MemberView;
 use phalanx_replication::Ranking as _;
 
-use super::Control;
+use super::{Control, Event};
 use crate::planner::TableRanking;
 
 /// Others may suspect a member that has done nothing for so long, and act for it (LAN 0.8 s at the earliest).
@@ -72,6 +72,14 @@ impl Control {
     /// end flows that we have, and use their tuples again. So what we have is asked for until its other holders have told us of it.
     pub(super) fn doubt_if_back(&mut self, now: Instant, resumed: bool) {
         let generation = self.view.get(self.settings.local).map_or(self.generation, |own| own.generation);
+        // Sides that were apart have tables of their own; who did not run has not.
+        if generation > self.generation && (resumed || self.aftermath.doubts()) {
+            match self.planner.rows.note_absence() {
+                Ok(true) => self.aftermath.begin(now, true),
+                Ok(false) => {}
+                Err(error) => self.events.push_back(Event::Unranked(error)),
+            }
+        }
         if resumed || generation > self.generation {
             self.generation = generation;
             self.doubt(now);

@@ -234,9 +234,7 @@ impl Rows {
 
         let old = if first {
             // We have just come: what was before us is everybody else's table.
-            let others: Vec<RankedMember> =
-                ranked.iter().copied().filter(|member| member.id != self.local).collect();
-            self.rank(self.row_table(&others)?)
+            self.without_us(&ranked)?
         } else {
             Arc::clone(&self.current)
         };
@@ -261,6 +259,24 @@ impl Rows {
             if first { Survivors { blank: BTreeSet::from([self.local]), ..survivors } } else { survivors };
         let new = Arc::clone(&self.current);
         Ok(Some(TableChange { old, new, survivors, departed, was_planned, ahead }))
+    }
+
+    /// The table of the others among these.
+    fn without_us(&self, ranked: &[RankedMember]) -> Result<Arc<TableRanking>, RankingError> {
+        let others: Vec<RankedMember> =
+            ranked.iter().copied().filter(|member| member.id != self.local).collect();
+        Ok(self.rank(self.row_table(&others)?))
+    }
+
+    /// The others have gone on without us while our table stood: theirs is the one before. Whether that opens the handover window.
+    pub fn note_absence(&mut self) -> Result<bool, RankingError> {
+        if self.previous().next().is_some() || !self.boots.contains_key(&self.local) || self.boots.len() < 2 {
+            return Ok(false);
+        }
+        let ranking = self.without_us(&self.current.table.members())?;
+        let rows = ranking.table.to_rows(|id| self.slot_of(id)).into();
+        self.past.add(Past { ranking, rows, was_complete: true, boots: self.boots.clone() });
+        Ok(true)
     }
 
     /// Takes note of another side's members.

@@ -330,8 +330,8 @@ impl Membership {
         let own = self.config.id;
         let others = || self.view.members.iter().filter(|member| member.id != own);
         let all_known = others().all(|member| member.known);
-        // Who has not said yet may be active: it is given as long again.
-        let lowest = others().all(|member| member.id > own);
+        // Of joiners the lowest begins. But all of them wait for one that resumes, which they know as active.
+        let begins = self.is_resuming() || others().all(|member| member.id > own);
         if others().any(|member| member.known && member.state != MemberState::Joining) {
             if self.joining.met_active.is_none() {
                 self.joining.met_active = Some(now);
@@ -367,7 +367,8 @@ impl Membership {
             .joining
             .answered
             .is_some_and(|at| now.saturating_duration_since(at) < ANSWER_HOLDS.max(wait));
-        if answered || waited < wait || !all_known && waited < wait * 2 || !lowest {
+        // Who has not said yet may be active: it is given as long again.
+        if answered || waited < wait || !all_known && waited < wait * 2 || !begins {
             return false;
         }
         self.activate_alone(now);

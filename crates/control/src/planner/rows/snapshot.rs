@@ -26,7 +26,7 @@ pub struct Snapshot {
 impl Rows {
     /// What is in force, for [`Self::restore`]. `None` while the local member does not rank: then nothing of it is worth going on with.
     ///
-    /// The table before is not in it: a restart within a handover window does without step 5's first question.
+    /// The table before is not in it: a restart within a handover window does not ask its holders.
     pub fn snapshot(&self) -> Option<Snapshot> {
         if !self.boots.contains_key(&self.local) {
             return None;

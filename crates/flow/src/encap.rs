@@ -16,8 +16,8 @@ pub use hand_off::{
 pub use icmp::{IcmpError, ReplyError, echo_reply, icmp_error, tcp_reset, too_big};
 pub use open::{OpenError, open};
 
+use crate::Method;
 use crate::checksum;
-use crate::entry::Method;
 use crate::key::UDP;
 use crate::packet::{Frame, Packet};
 

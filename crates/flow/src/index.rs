@@ -11,8 +11,9 @@
 //! What begins or ends a connection, or was handed off, takes its word away. Tags are bits of a keyed hash: one new connection in 6 × 10¹¹
 //! meets another's word.
 
+use crate::BackendIndex;
 use crate::decide::{Action, Arrival, Decision, Outcome};
-use crate::entry::{BackendIndex, FlowState};
+use crate::entry::FlowState;
 use crate::packet::{Fragment, Packet, PacketKind, tcp_flags};
 
 /// Words of a line.

@@ -7,11 +7,12 @@
 //! ```
 //! A SYN, FIN or RST takes the token back, so that an answer that was on its way says nothing of the tuple's next use.
 
-use crate::entry::{BackendIndex, FlowEntry};
+use crate::BackendIndex;
+use crate::entry::FlowEntry;
 use crate::member::MemberId;
 
 /// What was learned of a flow counts for this long after the last packet that passed here: clients take longer to use a tuple again, and
-/// who has learned is not told of that.
+/// who has learned is told of that only if it happens sooner.
 pub const SILENCE_MS: u64 = 2_000;
 
 /// What was not answered for this long is asked for anew.
@@ -60,6 +61,12 @@ impl FlowEntry {
     #[inline(always)]
     pub const fn is_known(&self) -> bool {
         self.backend.0 != BackendIndex::NONE.0
+    }
+
+    /// Whether it has a record, with another backend than this one.
+    #[inline(always)]
+    pub const fn is_other_than(&self, backend: BackendIndex) -> bool {
+        self.is_known() && self.backend.0 != backend.0
     }
 
     /// Whether what was learned still counts.

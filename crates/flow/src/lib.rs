@@ -25,11 +25,13 @@ extern crate alloc;
 #[cfg(test)]
 extern crate std;
 
+mod backend;
 pub mod checksum;
 pub mod crc8;
 pub mod decide;
 pub mod encap;
 pub mod entry;
+mod event;
 pub mod hash;
 pub mod index;
 pub mod key;
@@ -40,6 +42,7 @@ pub mod offload;
 pub mod packet;
 #[cfg(feature = "alloc")]
 mod ranking;
+mod record;
 pub mod row;
 #[cfg(feature = "alloc")]
 pub mod row_table;
@@ -50,16 +53,17 @@ pub mod score;
 pub mod siphash;
 #[cfg(feature = "alloc")]
 pub mod slots;
+mod vintage;
 
+pub use backend::{BackendId, BackendIndex, Method};
 pub use decide::{Arrival, Decision, Verdict};
-pub use entry::{
-    BIRTH_MS_BITS, BackendId, BackendIndex, FlowEntry, FlowEvent, FlowEventKind, FlowFlags, FlowState,
-    Method, Record, Upserted, Version, Vintage,
-};
+pub use entry::{BIRTH_MS_BITS, FlowEntry, FlowFlags, FlowState};
+pub use event::{FlowEvent, FlowEventKind};
 pub use hash::{FlowSeed, RowFunction, flow_hash};
 pub use key::FlowKey;
 pub use learn::Learner;
 pub use member::{MemberId, MemberSlot};
+pub use record::{Record, Upserted, Version};
 pub use row::Row;
 #[cfg(feature = "alloc")]
 pub use row_table::{RankedMember, RankingError, RowTable, SiteRule};
@@ -68,3 +72,4 @@ pub use rules::{decide, decide_into};
 pub use score::{Best, Score, Scoring};
 #[cfg(feature = "alloc")]
 pub use slots::{BackendList, BackendTable, RankedBackend};
+pub use vintage::Vintage;

@@ -9,12 +9,10 @@ pub use self::case::Case;
 use self::case::Step;
 use self::records::Source;
 use crate::decide::{Arrival, Decision, DropReason, Outcome, ServiceMatch, Tables, Verdict, is_unreported};
-use crate::entry::FlowEventKind;
 use crate::hash::flow_hash;
-use crate::key::{FlowKey, UDP};
-use crate::member::MemberSlot;
+use crate::key::UDP;
 use crate::packet::{Fragment, Packet, PacketKind, tcp_flags};
-use crate::row::Row;
+use crate::{FlowEventKind, FlowFlags};
 
 mod carried;
 mod case;
@@ -67,43 +65,29 @@ pub fn decide_into<T: Tables>(
     if !matches!(packet.fragment, Fragment::Whole) && !rules.is_error() && !rules.find_ports(decision) {
         return rules.tell(decision);
     }
-    rules.case = black_box(rules.case);
-    if !rules.find_service(decision) {
+    if !rules.anew().find_service(decision) {
         return;
     }
-    rules.case = black_box(rules.case);
-    decision.hash = flow_hash(rules.case.local.seed, &decision.key);
-    rules.find_best(&decision.key, decision.hash);
-    rules.find_own(&decision.key);
-    rules.case = black_box(rules.case);
-    rules.find_newest(&decision.key);
-    rules.case = black_box(rules.case);
-    rules.find_members(&decision.key, decision.hash, rules.site_of_row());
-    rules.case = black_box(rules.case);
-    rules.find_heir();
-    rules.case = black_box(rules.case);
-    rules.find_backend();
-    rules.case = black_box(rules.case);
-    rules.find_next();
-    rules.case = black_box(rules.case);
-    rules.find_next_abroad(&decision.key, decision.hash);
-    rules.case = black_box(rules.case);
-    rules.find_next_suspect();
-    rules.case = black_box(rules.case);
-    rules.find_way_home();
-    rules.case = black_box(rules.case);
-    rules.stand_in();
-    rules.case.step = match rules.step_for_elders() {
-        Some(step) => step,
-        None if rules.case.is_strange && rules.case.next.is_some() => Step::GiveBack,
-        None if rules.case.is_strange => Step::Refuse,
-        None if rules.is_syn() => rules.step_of_syn(),
-        None => rules.step_of_other(),
-    };
-    rules.case = black_box(rules.case);
-    rules.carry_out(decision);
-    rules.case = black_box(rules.case);
-    rules.tell(decision);
+    decision.hash = flow_hash(rules.anew().case.local.seed, &decision.key);
+    let (key, hash) = (&decision.key, decision.hash);
+    // What is known of the connection, and who holds it.
+    rules.find_best(key, hash);
+    rules.find_own(key);
+    rules.anew().find_newest(key);
+    let site = rules.anew().site_of_row();
+    rules.anew().find_members(key, hash, site);
+    rules.anew().find_heir();
+    rules.anew().find_backend();
+    // Who could be asked next.
+    rules.anew().find_next();
+    rules.anew().find_next_abroad(key, hash);
+    rules.anew().find_next_suspect();
+    rules.anew().find_way_home();
+    rules.anew().find_next_at_home(key, hash);
+    // What is done.
+    rules.anew().find_step();
+    rules.anew().carry_out(decision);
+    rules.anew().tell(decision);
 }
 
 /// The birth of a connection whose tuple nobody has used before.
@@ -113,6 +97,12 @@ pub(crate) fn first_birth<T: Tables>(tables: &T) -> u64 {
 }
 
 impl<T: Tables> Rules<'_, T> {
+    /// The same, of whose [`Case`] the compiler remembers nothing.
+    #[inline(always)]
+    fn anew(&mut self) -> Rules<'_, T> {
+        Rules { case: black_box(self.case), ..*self }
+    }
+
     #[inline(always)]
     const fn is_syn(&self) -> bool {
         matches!(self.packet.kind, PacketKind::TcpSyn)
@@ -157,10 +147,10 @@ impl<T: Tables> Rules<'_, T> {
         !self.case.holds || !self.case.local.leased
     }
 
-    /// What others hear of a connection that begins: without a lease they are told nothing.
+    /// What others hear of what we record: without a lease they are told nothing.
     #[inline(always)]
-    const fn announced(&self) -> Option<FlowEventKind> {
-        if self.case.local.leased { Some(FlowEventKind::New) } else { None }
+    const fn announced(&self, kind: FlowEventKind) -> Option<FlowEventKind> {
+        if self.case.local.leased { Some(kind) } else { None }
     }
 
     /// Whether the packet goes to a service; if not, the decision is made.
@@ -187,36 +177,16 @@ impl<T: Tables> Rules<'_, T> {
         false
     }
 
-    /// Who is whom for the row of `key`.
     #[inline(always)]
-    fn find_members(&mut self, key: &FlowKey, hash: u64, site: u8) {
-        let number = self.tables.row_of(key, hash, site);
-        let case = &mut *self.case;
-        case.carries.site = site;
-        case.row = self.tables.row(number);
-        (case.before, case.in_change) = match self.tables.previous_row(number) {
-            Some(before) => (before, true),
-            None => (Row::EMPTY, false),
+    fn find_step(&mut self) {
+        self.stand_in();
+        self.case.step = match self.step_for_elders() {
+            Some(step) => step,
+            None if self.case.is_strange && self.case.next.is_some() => Step::GiveBack,
+            None if self.case.is_strange => Step::Refuse,
+            None if self.is_syn() => self.step_of_syn(),
+            None => self.step_of_other(),
         };
-        let [owner, backup, _] = case.row.ranks;
-        case.holds = owner == case.local.slot || backup == case.local.slot;
-        if self.arrival.hops > 1 || self.case.carried.asked != 0 {
-            self.find_asked(site);
-        }
-        self.case.acting = self.acting(&self.case.row);
-    }
-
-    /// The acting owner of a row.
-    #[inline(always)]
-    fn acting(&self, row: &Row) -> MemberSlot {
-        let [owner, backup, _] = row.ranks;
-        if self.is_alive(owner) {
-            owner
-        } else if self.is_alive(backup) {
-            backup
-        } else {
-            MemberSlot::NONE
-        }
     }
 
     #[inline(always)]
@@ -244,12 +214,12 @@ impl<T: Tables> Rules<'_, T> {
         let is_datagram = self.packet.key.protocol == UDP && !self.is_error();
         if case.newest.is_some() {
             let is_right = self.is_right();
-            if case.is_gone && is_datagram {
-                if self.is_ours() {
+            if case.is_gone && self.packet.key.protocol == UDP {
+                if self.is_ours() && is_datagram {
                     // Who knows better may have chosen already.
                     return if is_right || !case.next.is_some() { Step::ChooseAnew } else { Step::HandOn };
                 }
-                if case.acting.is_some() && self.arrival.hops < MAX_HAND_OFFS {
+                if !self.is_ours() && case.acting.is_some() && self.arrival.hops < MAX_HAND_OFFS {
                     return Step::Refer;
                 }
             }
@@ -282,7 +252,10 @@ impl<T: Tables> Rules<'_, T> {
             return self.is_ours() && met.is_fresh() && self.hears_of_entry();
         }
         let is_told = met.source == Source::Flow && case.holds && !self.is_former_entry(met);
-        (met.is_fresh() || is_told && case.local.leased) && (self.is_ours() || !self.ends())
+        // Another site may have the record that somebody has guessed.
+        let is_hearsay =
+            met.source == Source::Carried && met.entry.flags.has(FlowFlags::RECOVERED) && !case.hears_all;
+        (met.is_fresh() && !is_hearsay || is_told && case.local.leased) && (self.is_ours() || !self.ends())
     }
 
     /// Whether the owner has long heard nothing of a connection that we forward and do not hold.
@@ -293,43 +266,5 @@ impl<T: Tables> Rules<'_, T> {
             && case.acting.is_some()
             && self.arrival.hops == 0
             && is_unreported(&case.newest.entry, &case.service, case.local.now_ms)
-    }
-
-    #[inline(always)]
-    fn carry_out(&mut self, decision: &mut Decision) {
-        match self.case.step {
-            Step::Refuse => decision.end(Verdict::Drop(DropReason::NotJoined), Outcome::Dropped),
-            Step::Nothing => {}
-            Step::Use | Step::Decide => self.forward(decision),
-            Step::Lend => {
-                let outcome = if self.is_error() { Outcome::IcmpSteered } else { Outcome::Hit };
-                decision.end(Verdict::Forward(self.case.newest.entry.backend), outcome);
-            }
-            Step::HandOn => self.go_on(decision),
-            Step::GiveBack => self.give_back(decision),
-            Step::Refer => self.hand_on(decision, self.case.acting, Outcome::HandedOff),
-            Step::ChooseAnew => self.choose_anew(decision),
-            Step::Report => self.report(decision),
-            Step::Pick => self.pick(decision, false),
-            Step::PickFirst => self.pick(decision, true),
-            Step::Begin => self.begin(decision),
-            Step::TakeOver => self.take_over(decision),
-        }
-    }
-
-    #[inline(always)]
-    fn go_on(&mut self, decision: &mut Decision) {
-        let is_asked = self.case.acting.is_some() && self.case.next != self.case.acting && !self.is_syn();
-        let outcome = if is_asked { Outcome::Asked } else { Outcome::HandedOff };
-        self.hand_on(decision, self.case.next, outcome);
-        if self.is_syn() || self.ends() {
-            self.forget(decision);
-        } else if !self.is_error()
-            && self.case.local.learns
-            && self.arrival.hops == 0
-            && (self.case.own.source != Source::Flow || self.is_left_behind(&self.case.own))
-        {
-            self.ask_to_learn(decision);
-        }
     }
 }

@@ -7,10 +7,10 @@ mod list;
 
 use alloc::vec::Vec;
 
-use crate::entry::{BackendId, BackendIndex};
 use crate::ranking::{Candidate, Ranking};
 use crate::score::Scorer;
 use crate::siphash::siphash;
+use crate::{BackendId, BackendIndex};
 pub use list::BackendList;
 
 /// Slots of every service: the low 16 bits of the flow hash, the same bits as the rendezvous row.

@@ -60,6 +60,7 @@ pub(crate) fn kind_of(number: u8) -> Option<FlowEventKind> {
         FlowEventKind::Cached,
         FlowEventKind::Expired,
         FlowEventKind::Taught,
+        FlowEventKind::Moved,
     ]
     .into_iter()
     .find(|kind| *kind as u8 == number)

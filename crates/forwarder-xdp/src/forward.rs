@@ -174,6 +174,7 @@ impl FlowTable for XdpForwarder {
         }
         let now_ms = now_ms();
         let names = read(&self.names);
+        let mut replaced = Vec::new();
         for record in records {
             let Some(backend) = names.number(&record.backend) else { continue };
             if self.maps.entry(&record.key).is_some() {
@@ -182,11 +183,14 @@ impl FlowTable for XdpForwarder {
             let current = self.maps.cache.get(&record.key).ok().flatten();
             if current.is_none_or(|current| is_replaced(&current, names.name(current.backend), record)) {
                 let _ = self.maps.cache.put(&record.key, &entry_of(record, backend, now_ms));
+                replaced.extend(current.filter(|old| old.is_other_than(backend)).map(|_| record.key));
             }
         }
+        self.maps.unindex(&replaced);
     }
 
     fn learn(&self, lessons: &[(Record, u16)]) {
+        let mut replaced = Vec::new();
         let now_ms = now_ms();
         let names = read(&self.names);
         for (record, token) in lessons {
@@ -196,8 +200,10 @@ impl FlowTable for XdpForwarder {
                 let entry = FlowEntry { token: *token, ..entry_of(record, backend, now_ms) };
                 // A SYN that came meanwhile has taken the entry away, and it stays away.
                 let _ = self.maps.cache.table.replace(&record.key, &entry);
+                replaced.extend(known.filter(|old| old.is_other_than(backend)).map(|_| record.key));
             }
         }
+        self.maps.unindex(&replaced);
     }
 
     fn remove_cache(&self, keys: &[FlowKey]) {
@@ -394,7 +400,7 @@ impl Forwarder for XdpForwarder {
                 *sum += value;
             }
             counters.handoffs_in += cpu.handoffs_in;
-            counters.handoffs_abroad += cpu.handoffs_abroad;
+            counters.handoffs_abroad += cpu.outcomes[abi::HANDOFFS_ABROAD];
             counters.table_full += cpu.table_full;
             counters.events_lost += cpu.events_lost;
             counters.fib_lookups += cpu.fib_lookups;

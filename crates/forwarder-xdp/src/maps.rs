@@ -17,8 +17,9 @@ use crate::map::{Map, data};
 use crate::tables::{AnyFlows, Flows, Writes};
 use crate::tallies::Tallies;
 
-/// The one of [`KEPT`] that may be made anew alone.
+/// Those of [`KEPT`] that may be made anew alone.
 pub(crate) const CACHE: &str = "CACHE";
+pub(crate) const COUNTERS: &str = "COUNTERS";
 
 /// The maps that a restart of the daemon adopts. The others belong to one load: what stages tell each other has the layout of its programs,
 /// and what hand-offs call backends follows from `BACKENDS`.
@@ -41,8 +42,15 @@ pub(crate) const KEPT: [&str; 19] = [
     "FRAGMENTS",
     "EVENTS",
     "PUNTS",
-    "COUNTERS",
+    COUNTERS,
 ];
+
+// Keys and values of those in layout 7, as far as their types do not say so themselves. With another size no earlier release's tables open.
+const _: () = {
+    assert!(size_of::<CpuCounters>() == 344 && size_of::<ServiceValue>() == 28 && size_of::<Ports>() == 16);
+    assert!(size_of::<FailedKey>() == 12 && size_of::<MemberKey>() == 8 && size_of::<Row>() == 8);
+};
+
 #[derive(Debug)]
 pub(crate) struct Maps {
     pub(crate) active: Map<u32, u32>,

@@ -16,12 +16,12 @@ use std::os::unix::ffi::OsStrExt as _;
 use std::path::{Path, PathBuf};
 
 use aya::Ebpf;
-use aya::maps::{MapData, ProgramArray};
+use aya::maps::{MapData, MapInfo, ProgramArray};
 use aya::programs::Xdp;
 
-use crate::abi::{ENTRY, VERSION};
+use crate::abi::{CpuCounters, ENTRY, VERSION};
 use crate::attach::Attachments;
-use crate::maps::{CACHE, KEPT};
+use crate::maps::{CACHE, COUNTERS, KEPT};
 use crate::object::Loaded;
 use crate::{Config, StartError, map, note};
 
@@ -133,10 +133,14 @@ pub(crate) fn prepare(directory: &Path, sizes: &[(&str, u32)]) -> Result<bool, S
             wanted.is_none_or(|wanted| entries == wanted || name == "SLOT_TABLE" && entries > wanted)
         })
     };
-    if KEPT.iter().filter(|name| **name != CACHE).all(|name| fits(name)) {
+    if KEPT.iter().filter(|name| ![CACHE, COUNTERS].contains(name)).all(|name| fits(name)) {
         if !fits(CACHE) {
             // Nobody misses what stands in it.
             let _ = std::fs::remove_file(directory.join(CACHE));
+        }
+        let counters = directory.join(COUNTERS);
+        if info(&counters).is_some_and(|info| info.value_size() as usize != size_of::<CpuCounters>()) {
+            std::fs::remove_file(counters).map_err(failed)?;
         }
         return Ok(true);
     }
@@ -153,7 +157,11 @@ pub(crate) fn prepare(directory: &Path, sizes: &[(&str, u32)]) -> Result<bool, S
 
 /// For how many entries the kernel made the map that is pinned there.
 fn max_entries(pin: &Path) -> Option<u32> {
-    MapData::from_pin(pin).ok()?.info().ok().map(|info| info.max_entries())
+    info(pin).map(|info| info.max_entries())
+}
+
+fn info(pin: &Path) -> Option<MapInfo> {
+    MapData::from_pin(pin).ok()?.info().ok()
 }
 
 /// For how many entries the kernel made a map of the forwarder that pins in `pins`; `None`: it has none of that name there.

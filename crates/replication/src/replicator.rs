@@ -254,10 +254,13 @@ impl Replicator {
         self.advance(now);
         let mut record = event.record;
         match event.kind {
-            FlowEventKind::New => {
+            FlowEventKind::New | FlowEventKind::Moved => {
                 self.idle.remove(&record.key);
                 if record.birth == 0 {
                     record.birth = self.stamp(flows, &record.key);
+                }
+                if event.kind == FlowEventKind::Moved {
+                    self.unteach(&record);
                 }
                 if event.at_once || self.is_worth_telling(&record) {
                     self.replicate(record);

@@ -13,12 +13,16 @@ impl Control {
     pub(super) fn take_events(&mut self, now: Instant) {
         let mut events = Vec::new();
         self.forwarder.poll_events(&mut events, EVENTS_AT_ONCE);
+        if self.resumed.is_some() {
+            // Before the first view nobody can be asked whether a flow lives. It expires again.
+            events.retain(|event| event.kind != FlowEventKind::Expired);
+        }
         if !events.is_empty() {
             self.busy = Some(now);
         }
         for event in events {
             // What we begin in a suspected owner's place is its holders' to keep.
-            if event.kind == FlowEventKind::New
+            if matches!(event.kind, FlowEventKind::New | FlowEventKind::Moved)
                 && event.record.flags.has(FlowFlags::FORMER)
                 && !self.is_ours(&event.record)
             {

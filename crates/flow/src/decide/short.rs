@@ -2,8 +2,9 @@
 //!
 //! Each says the same as the whole, or nothing; then the whole is asked.
 
-use super::{Began, ServiceMatch, Tables, advance, is_gone, is_unreported, picked};
-use crate::entry::{BackendIndex, FlowEntry, FlowFlags, FlowState, low, site_of};
+use super::{Began, ServiceMatch, Tables, is_gone, is_unreported};
+use crate::BackendIndex;
+use crate::entry::{FlowEntry, FlowFlags, FlowState, advance, low, picked, site_of};
 use crate::hash::flow_hash;
 use crate::learn::SILENCE_MS;
 use crate::packet::{Fragment, Packet, PacketKind};

@@ -17,7 +17,7 @@
 //! +-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+
 //! ```
 
-use crate::entry::Vintage;
+use crate::Vintage;
 use crate::learn::Learner;
 use crate::member::MemberId;
 use crate::packet::{ETHERTYPE_IPV4, ETHERTYPE_IPV6, Reader};

@@ -8,8 +8,10 @@
 //! The last two are sites: where the packet entered, and the one whose row the connection has: the record's.
 //! Without a record the update says which sites were asked.
 
+use super::records::Met;
+use crate::Vintage;
 use crate::decide::Arrival;
-use crate::entry::{BIRTH_MS_BITS, FlowState, Vintage};
+use crate::entry::{BIRTH_MS_BITS, FlowFlags, FlowState};
 use crate::learn::SILENCE_MS;
 
 /// Births are given in steps of 2 ms: a header has so many bits for them.
@@ -52,18 +54,6 @@ pub(super) struct Carried {
     pub(super) entry: u8,
     /// The site whose row its sender went by: where the record's connection began.
     pub(super) site: u8,
-}
-
-/// A record in a hand-off.
-#[derive(Clone, Copy)]
-pub(super) struct Told {
-    pub(super) backend: u32,
-    /// Without the site.
-    pub(super) birth: u64,
-    pub(super) state: FlowState,
-    pub(super) update: u32,
-    pub(super) guessed: bool,
-    pub(super) silence_ms: u64,
 }
 
 impl Carried {
@@ -129,38 +119,32 @@ impl Carried {
         (told, Vintage(self.birth | guessed | ended))
     }
 
+    /// The same with a record, whose backend has this name.
     #[inline(always)]
-    pub(super) fn with_record(self, told: &Told) -> Self {
-        let sixteenths = told.silence_ms.div_ceil(SIXTEENTH_MS);
+    pub(super) fn with_record(self, backend: u32, met: &Met) -> Self {
         #[expect(clippy::cast_possible_truncation, reason = "cut to what there is room for")]
         Self {
-            backend: told.backend,
-            birth: (told.birth / STEP % STEPS) as u32,
-            state: told.state as u8,
-            update: told.update.min(MAX_UPDATE) as u8,
-            silence: sixteenths.min(u64::from(SILENT)) as u8,
-            guessed: told.guessed,
+            backend,
+            birth: (met.entry.birth / STEP % STEPS) as u32,
+            state: met.entry.flow_state() as u8,
+            update: told_update(met.entry.update) as u8,
+            silence: met.silence_ms.div_ceil(SIXTEENTH_MS).min(u64::from(SILENT)) as u8,
+            guessed: met.entry.flags.has(FlowFlags::RECOVERED),
             ..self
         }
     }
 
-    /// The record; it means nothing if it has no backend. `now` is the birth of what begins now.
+    /// The birth of its record, without the site. `now` is that of what begins now.
     #[inline(always)]
-    pub(super) fn record(&self, now: u64) -> Told {
+    pub(super) fn born(&self, now: u64) -> u64 {
         let now = (now / STEP).wrapping_add(AHEAD);
-        let age = now.wrapping_sub(u64::from(self.birth)) % STEPS;
-        Told {
-            backend: self.backend,
-            birth: now.saturating_sub(age).wrapping_mul(STEP),
-            state: FlowState::from_u8(self.state).unwrap_or(FlowState::HalfOpen),
-            update: u32::from(self.update),
-            guessed: self.guessed,
-            silence_ms: if self.silence == SILENT {
-                u64::MAX
-            } else {
-                u64::from(self.silence).wrapping_mul(SIXTEENTH_MS)
-            },
-        }
+        now.saturating_sub(now.wrapping_sub(u64::from(self.birth)) % STEPS).wrapping_mul(STEP)
+    }
+
+    /// The silence of its record.
+    #[inline(always)]
+    pub(super) fn silence_ms(&self) -> u64 {
+        if self.silence == SILENT { u64::MAX } else { u64::from(self.silence).wrapping_mul(SIXTEENTH_MS) }
     }
 }
 
@@ -195,22 +179,20 @@ mod tests {
     const NOW: u64 = 1_700_000_000_000 << BIRTH_MS_BITS;
     const MS: u64 = 1 << BIRTH_MS_BITS;
 
-    fn told(birth: u64, silence_ms: u64) -> Told {
-        Told { backend: 7, birth, state: FlowState::Established, update: 3, guessed: false, silence_ms }
-    }
-
-    fn told_again(told: &Told) -> Told {
-        let (told, vintage) = Carried::NOTHING.with_record(told).told();
-        Carried::of(&Arrival { told, vintage, ..Arrival::WIRE }).record(NOW)
+    fn arrived(birth: u64, silence_ms: u64) -> Carried {
+        let mut met = Met::NOTHING;
+        (met.entry.birth, met.silence_ms) = (birth, silence_ms);
+        let (told, vintage) = Carried::NOTHING.with_record(7, &met).told();
+        Carried::of(&Arrival { told, vintage, ..Arrival::WIRE })
     }
 
     #[test]
     fn a_birth_arrives_as_it_was_for_23_days_and_from_clocks_that_are_ahead() {
         let day = 86_400_000 * MS;
         for birth in [NOW, NOW - 2 * MS, NOW - day, NOW - 23 * day, NOW + 1_000 * MS, NOW + day / 2] {
-            assert_eq!(told_again(&told(birth, 0)).birth, whole(birth));
+            assert_eq!(arrived(birth, 0).born(NOW), whole(birth));
         }
-        assert_ne!(told_again(&told(NOW - 25 * day, 0)).birth, whole(NOW - 25 * day));
+        assert_ne!(arrived(NOW - 25 * day, 0).born(NOW), whole(NOW - 25 * day));
     }
 
     #[test]
@@ -240,11 +222,11 @@ mod tests {
     #[test]
     fn a_silence_never_arrives_shorter_than_it_was() {
         for silence_ms in [0, 1, 125, 126, 1_750] {
-            let arrived = told_again(&told(NOW, silence_ms)).silence_ms;
+            let arrived = arrived(NOW, silence_ms).silence_ms();
             assert!((silence_ms..silence_ms + SIXTEENTH_MS).contains(&arrived), "{silence_ms}: {arrived}");
         }
         for silence_ms in [1_751, SILENCE_MS, 1 << 40] {
-            assert_eq!(told_again(&told(NOW, silence_ms)).silence_ms, u64::MAX);
+            assert_eq!(arrived(NOW, silence_ms).silence_ms(), u64::MAX);
         }
     }
 

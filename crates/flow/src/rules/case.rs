@@ -2,8 +2,8 @@
 
 use super::carried::Carried;
 use super::records::Met;
-use crate::decide::{Local, NO_ENTRY, Service};
-use crate::entry::FlowEntry;
+use crate::decide::{Local, Service};
+use crate::entry::{FlowEntry, NO_ENTRY};
 use crate::member::MemberSlot;
 use crate::row::Row;
 

@@ -3,8 +3,8 @@
 
 use super::records::Source;
 use super::{MAX_HAND_OFFS, Rules, Step};
+use crate::Vintage;
 use crate::decide::{HandOff, Tables};
-use crate::entry::Vintage;
 use crate::member::MemberSlot;
 
 /// So often at the most they hand a packet on.

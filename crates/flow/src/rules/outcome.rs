@@ -4,18 +4,54 @@ use super::carried::{earlier_birth, later_birth};
 use super::case::Step;
 use super::records::{Met, Source};
 use super::{MAX_HAND_OFFS, Rules, first_birth};
-use crate::decide::{
-    Action, Began, Choice, Decision, DropReason, Outcome, Tables, Verdict, advance, is_to_be_reset,
-    is_unreported, picked,
-};
-use crate::entry::{BackendIndex, FlowEntry, FlowEventKind, FlowFlags, FlowState, long_ago, low};
+use crate::decide::{Action, Began, Choice, Decision, DropReason, Outcome, Tables, Verdict, is_unreported};
+use crate::entry::{FlowEntry, FlowFlags, FlowState, advance, long_ago, low, picked};
 use crate::learn::Learner;
-use crate::packet::tcp_flags;
+use crate::packet::{Packet, PacketKind, tcp_flags};
+use crate::{BackendIndex, FlowEventKind};
 
 impl<T: Tables> Rules<'_, T> {
+    #[inline(always)]
+    pub(super) fn carry_out(&mut self, decision: &mut Decision) {
+        match self.case.step {
+            Step::Refuse => decision.end(Verdict::Drop(DropReason::NotJoined), Outcome::Dropped),
+            Step::Nothing => {}
+            Step::Use | Step::Decide => self.forward(decision),
+            Step::Lend => {
+                let outcome = if self.is_error() { Outcome::IcmpSteered } else { Outcome::Hit };
+                decision.end(Verdict::Forward(self.case.newest.entry.backend), outcome);
+            }
+            Step::HandOn => self.go_on(decision),
+            Step::GiveBack => self.give_back(decision),
+            Step::Refer => self.hand_on(decision, self.case.acting, Outcome::HandedOff),
+            Step::ChooseAnew => self.choose_anew(decision),
+            Step::Report => self.report(decision),
+            Step::Pick => self.pick(decision, false),
+            Step::PickFirst => self.pick(decision, true),
+            Step::Begin => self.begin(decision),
+            Step::TakeOver => self.take_over(decision),
+        }
+    }
+
+    #[inline(always)]
+    fn go_on(&mut self, decision: &mut Decision) {
+        let is_asked = self.case.acting.is_some() && self.case.next != self.case.acting && !self.is_syn();
+        let outcome = if is_asked { Outcome::Asked } else { Outcome::HandedOff };
+        self.hand_on(decision, self.case.next, outcome);
+        if self.is_syn() || self.ends() {
+            self.forget(decision);
+        } else if !self.is_error()
+            && self.case.local.learns
+            && self.arrival.hops == 0
+            && (self.case.own.source != Source::Flow || self.is_left_behind(&self.case.own))
+        {
+            self.ask_to_learn(decision);
+        }
+    }
+
     /// Rule 9.
     #[inline(always)]
-    pub(super) fn forget(&self, decision: &mut Decision) {
+    fn forget(&self, decision: &mut Decision) {
         let own = &self.case.own;
         decision.erase_cache = true;
         if own.source == Source::Flow {
@@ -28,36 +64,34 @@ impl<T: Tables> Rules<'_, T> {
 
     /// Rule 6, at the other holder. If that has a record which seems to be later, by a clock that is ahead, the new one is born again.
     #[inline(always)]
-    pub(super) fn take_over(&self, decision: &mut Decision) {
+    fn take_over(&self, decision: &mut Decision) {
         let newest = &self.case.newest;
-        let told = self.case.carried.record(self.tables.birth());
+        let told = &self.case.carried;
         let backend = self.tables.named(told.backend);
         let is_later = newest.source != Source::Carried;
         if is_later && (newest.is_begun() || backend == BackendIndex::NONE) {
             return decision.end(Verdict::Forward(newest.entry.backend), Outcome::Hit);
         }
         let birth = if is_later {
-            later_birth(told.birth, newest.entry.birth) | u64::from(self.case.carried.site)
+            later_birth(told.born(self.tables.birth()), newest.entry.birth) | u64::from(told.site)
         } else {
             newest.entry.birth
         };
         decision.end(Verdict::Forward(backend), Outcome::Hit);
-        decision.entry = FlowEntry {
+        decision.insert(FlowEntry {
             flags: FlowFlags(0).with(FlowFlags::FORMER, !self.case.holds),
             birth,
-            state: told.state as u8,
+            state: told.state,
             ..picked(backend, self.case.local.now_ms)
-        };
-        decision.action = Action::Insert;
-        decision.erase_cache = true;
+        });
         if is_later {
-            decision.event = self.announced();
+            decision.event = self.announced(FlowEventKind::New);
             decision.at_once = true;
         }
     }
 
     #[inline(always)]
-    pub(super) fn begin(&mut self, decision: &mut Decision) {
+    fn begin(&mut self, decision: &mut Decision) {
         let newest = self.case.newest;
         let choice = self.consistent(decision.hash, Began::Now);
         let backend = if newest.is_live() { newest.entry.backend } else { choice.backend };
@@ -72,10 +106,9 @@ impl<T: Tables> Rules<'_, T> {
         // That of nothing is 0.
         entry.birth = later_birth(self.tables.birth(), newest.entry.birth) | u64::from(self.case.site);
         entry.flags = FlowFlags(0).with(FlowFlags::FORMER, self.is_former());
-        decision.entry = entry;
-        decision.action = Action::Insert;
-        decision.erase_cache = true;
-        decision.event = self.announced();
+        decision.insert(entry);
+        let has_moved = newest.entry.is_other_than(backend) && newest.entry.is_recent(self.case.local.now_ms);
+        decision.event = self.announced(if has_moved { FlowEventKind::Moved } else { FlowEventKind::New });
         decision.at_once =
             choice.unsettled || newest.is_some() || !self.case.holds || self.case.service.replicate_syn;
         let [owner, backup, _] = self.case.row.ranks;
@@ -105,7 +138,7 @@ impl<T: Tables> Rules<'_, T> {
 
     /// The owner hears that the connection lives, and decides by what it has itself if that is newer.
     #[inline(always)]
-    pub(super) fn report(&mut self, decision: &mut Decision) {
+    fn report(&mut self, decision: &mut Decision) {
         let now_ms = self.case.local.now_ms;
         self.hand_on(decision, self.case.acting, Outcome::HandedOff);
         let Met { entry, source, .. } = self.case.newest;
@@ -118,7 +151,7 @@ impl<T: Tables> Rules<'_, T> {
 
     /// Rule 7, at who hands on.
     #[inline(always)]
-    pub(super) fn ask_to_learn(&self, decision: &mut Decision) {
+    fn ask_to_learn(&self, decision: &mut Decision) {
         let Verdict::HandOff(hand_off) = &mut decision.verdict else { return };
         let now_ms = self.case.local.now_ms;
         let mut entry = self.case.cached;
@@ -131,9 +164,9 @@ impl<T: Tables> Rules<'_, T> {
     }
 
     #[inline(always)]
-    pub(super) fn pick(&self, decision: &mut Decision, is_first: bool) {
+    fn pick(&self, decision: &mut Decision, is_first: bool) {
         let may_lend = self.is_error() && self.case.row.owner().is_some();
-        if !may_lend && !self.may_pick() {
+        if !may_lend && !self.may_pick() || self.is_deserted() {
             return decision.end(Verdict::Drop(DropReason::NotJoined), Outcome::Dropped);
         }
         let choice = self.consistent(decision.hash, if is_first { Began::Now } else { Began::Earlier });
@@ -154,16 +187,14 @@ impl<T: Tables> Rules<'_, T> {
         entry.birth = first_birth(self.tables) | u64::from(self.case.site);
         let made = if is_first { 0 } else { FlowFlags::RECOVERED };
         entry.flags = FlowFlags(made).with(FlowFlags::FORMER, self.is_former());
-        decision.entry = entry;
-        decision.action = Action::Insert;
-        decision.erase_cache = true;
-        decision.event = self.announced();
+        decision.insert(entry);
+        decision.event = self.announced(FlowEventKind::New);
         decision.at_once = choice.unsettled || !is_first || self.case.service.replicate_syn;
     }
 
     /// Of two records of datagrams the earlier stays, so that two members that do this make the same.
     #[inline(always)]
-    pub(super) fn choose_anew(&self, decision: &mut Decision) {
+    fn choose_anew(&self, decision: &mut Decision) {
         let gone = &self.case.newest.entry;
         self.pick(decision, true);
         decision.entry.birth = earlier_birth(gone.birth) | u64::from(self.site_of(gone.birth));
@@ -172,7 +203,7 @@ impl<T: Tables> Rules<'_, T> {
     }
 
     #[inline(always)]
-    pub(super) fn forward(&self, decision: &mut Decision) {
+    fn forward(&self, decision: &mut Decision) {
         let case = &*self.case;
         let Met { entry, source, .. } = case.newest;
         let now_ms = case.local.now_ms;
@@ -209,9 +240,8 @@ impl<T: Tables> Rules<'_, T> {
             self.teach(decision, &mut entry, !changed && case.own.is_fresh());
         } else if case.holds {
             // Rules 3 and 11.
-            decision.action = Action::Insert;
-            decision.erase_cache = true;
-            decision.event = if case.local.leased { Some(FlowEventKind::Changed) } else { None };
+            decision.insert(entry);
+            decision.event = self.announced(FlowEventKind::Changed);
             decision.at_once = true;
         } else if source == Source::Cache {
             decision.action = Action::UpdateCache;
@@ -236,4 +266,13 @@ impl<T: Tables> Rules<'_, T> {
             }
         }
     }
+}
+
+/// Whether a segment to a backend that is gone is to be answered with a RST.
+///
+/// Only what acknowledges something can be answered exactly and without memory: the RST's sequence number is the segment's
+/// acknowledgment number (RFC 9293 §3.10.7.1). A RST is never answered.
+#[inline(always)]
+const fn is_to_be_reset(packet: &Packet) -> bool {
+    matches!(packet.kind, PacketKind::Tcp { flags } if flags & (tcp_flags::ACK | tcp_flags::RST) == tcp_flags::ACK)
 }

@@ -1,17 +1,50 @@
 //! Who is asked, and in which order.
 
-use super::carried::{Carried, Told};
+use super::carried::Carried;
 use super::elders::HOPS_OF_ELDERS;
 use super::{MAX_HAND_OFFS, Rules};
 use crate::decide::{Decision, HandOff, Outcome, Tables, Verdict};
-use crate::entry::{FlowFlags, Vintage};
-use crate::key::UDP;
+use crate::key::{FlowKey, UDP};
 use crate::member::{Liveness, MemberSlot};
+use crate::row::Row;
+use crate::{FlowFlags, Vintage};
 
 /// Bits of a row's name.
 const ROW_NAME: u32 = 12;
 
 impl<T: Tables> Rules<'_, T> {
+    /// Who is whom for the row of `key`.
+    #[inline(always)]
+    pub(super) fn find_members(&mut self, key: &FlowKey, hash: u64, site: u8) {
+        let number = self.tables.row_of(key, hash, site);
+        let case = &mut *self.case;
+        case.carries.site = site;
+        case.row = self.tables.row(number);
+        (case.before, case.in_change) = match self.tables.previous_row(number) {
+            Some(before) => (before, true),
+            None => (Row::EMPTY, false),
+        };
+        let [owner, backup, _] = case.row.ranks;
+        case.holds = owner == case.local.slot || backup == case.local.slot;
+        if self.arrival.hops > 1 || self.case.carried.asked != 0 {
+            self.find_asked(site);
+        }
+        self.case.acting = self.acting(&self.case.row);
+    }
+
+    /// The acting owner of a row.
+    #[inline(always)]
+    pub(super) fn acting(&self, row: &Row) -> MemberSlot {
+        let [owner, backup, _] = row.ranks;
+        if self.is_alive(owner) {
+            owner
+        } else if self.is_alive(backup) {
+            backup
+        } else {
+            MemberSlot::NONE
+        }
+    }
+
     #[inline(always)]
     pub(super) fn is_alive(&self, slot: MemberSlot) -> bool {
         slot.is_some()
@@ -102,6 +135,13 @@ impl<T: Tables> Rules<'_, T> {
         if self.case.acting == backup { [backup, owner] } else { [owner, backup] }
     }
 
+    /// Rule 4: all holders of the row have gone, and there is no table without them. The last members are leaving.
+    #[inline(always)]
+    pub(super) fn is_deserted(&self) -> bool {
+        let is_gone = |slot: MemberSlot| !slot.is_some() || self.tables.liveness(slot) == Liveness::Down;
+        !self.case.holds && self.holders().into_iter().all(is_gone)
+    }
+
     /// Rule 10.
     #[inline(always)]
     pub(super) fn stand_in(&mut self) {
@@ -110,65 +150,57 @@ impl<T: Tables> Rules<'_, T> {
         }
     }
 
+    /// The first of these two, ourselves aside, that is thought to be like this and has none of the places `but`.
     #[inline(always)]
-    fn next_alive(&self) -> MemberSlot {
-        let case = &*self.case;
-        // Whoever knows the record's backend can say more than we.
-        let can_say = case.local.leased && !case.is_strange;
-        let knows = !self.is_syn() && case.newest.is_some();
-        let places = self.holders();
-        let is_other = |slot: MemberSlot| slot.is_some() && slot != case.local.slot;
-        let asked = |slot: MemberSlot| self.is_among(slot, case.carried.asked);
-        let unable = |slot: MemberSlot| self.is_among(slot, case.carried.unable);
-        for slot in places {
-            if is_other(slot) && self.is_alive(slot) && !asked(slot) {
+    fn first(&self, members: [MemberSlot; 2], liveness: Liveness, but: u8) -> MemberSlot {
+        for slot in members {
+            let is_other = slot.is_some() && slot != self.case.local.slot;
+            if is_other && self.tables.liveness(slot) == liveness && !self.is_among(slot, but) {
                 return slot;
-            }
-        }
-        if !can_say {
-            for slot in places {
-                if is_other(slot) && self.is_alive(slot) && !unable(slot) {
-                    return slot;
-                }
-            }
-        }
-        if !knows || !can_say {
-            let [first, second, _] = case.before.ranks;
-            for slot in [first, second] {
-                if is_other(slot) && self.is_alive(slot) && !asked(slot) {
-                    return slot;
-                }
             }
         }
         MemberSlot::NONE
     }
 
+    /// Whether a record of the packet's connection was met. Data after an end are rather of the tuple's next use.
+    #[inline(always)]
+    fn knows(&self) -> bool {
+        self.case.newest.is_live() || self.case.newest.is_some() && self.packet.payload_length == 0
+    }
+
+    #[inline(always)]
+    fn next_alive(&self) -> MemberSlot {
+        let case = &*self.case;
+        // Whoever knows the record's backend can say more than we.
+        let can_say = case.local.leased && !case.is_strange;
+        let mut next = self.first(self.holders(), Liveness::Alive, case.carried.asked);
+        if !next.is_some() && !can_say {
+            next = self.first(self.holders(), Liveness::Alive, case.carried.unable);
+        }
+        // A holder that was away does not decide on its own word alone.
+        let is_unsure =
+            case.holds && case.newest.entry.flags.has(FlowFlags::FORMER) && case.carried.asked == 0;
+        if !next.is_some() && (self.is_syn() || !self.knows() || !can_say || is_unsure) {
+            next =
+                self.first([case.before.owner(), case.before.backup()], Liveness::Alive, case.carried.asked);
+        }
+        next
+    }
+
     #[inline(always)]
     fn next_suspect(&self) -> MemberSlot {
-        let case = &*self.case;
-        let knows = !self.is_syn() && case.newest.is_some();
-        let places = self.holders();
-        let is_other = |slot: MemberSlot| slot.is_some() && slot != case.local.slot;
-        let asked = |slot: MemberSlot| self.is_among(slot, case.carried.asked);
-        // Nobody else can say: a segment that is lost comes again.
-        let none_asked = places.into_iter().all(|slot| !slot.is_some() || !asked(slot));
-        if !case.holds && none_asked {
-            for slot in places {
-                if is_other(slot) && matches!(self.tables.liveness(slot), Liveness::Suspect) {
-                    return slot;
-                }
-            }
+        let (case, asked) = (&*self.case, self.case.carried.asked);
+        let mut next = MemberSlot::NONE;
+        if !case.holds
+            && self.holders().into_iter().all(|slot| !slot.is_some() || !self.is_among(slot, asked))
+        {
+            next = self.first(self.holders(), Liveness::Suspect, 0);
         }
-        // A datagram that is lost does not.
-        if !knows && self.packet.key.protocol != UDP {
-            let [first, second, _] = case.before.ranks;
-            for slot in [first, second] {
-                if is_other(slot) && !asked(slot) && matches!(self.tables.liveness(slot), Liveness::Suspect) {
-                    return slot;
-                }
-            }
+        // A segment that is lost comes again; a datagram does not.
+        if !next.is_some() && !self.knows() && self.packet.key.protocol != UDP {
+            next = self.first([case.before.owner(), case.before.backup()], Liveness::Suspect, asked);
         }
-        MemberSlot::NONE
+        next
     }
 
     /// Hands the packet to `to`, with the newest record.
@@ -190,15 +222,8 @@ impl<T: Tables> Rules<'_, T> {
         self.mark(self.case.local.leased);
         let newest = &self.case.newest;
         if newest.is_some() {
-            let entry = &newest.entry;
-            self.case.carries = self.case.carries.with_record(&Told {
-                backend: self.tables.name_of(entry.backend),
-                birth: entry.birth,
-                state: entry.flow_state(),
-                update: entry.update,
-                guessed: entry.flags.has(FlowFlags::RECOVERED),
-                silence_ms: newest.silence_ms,
-            });
+            self.case.carries =
+                self.case.carries.with_record(self.tables.name_of(newest.entry.backend), newest);
         }
     }
 

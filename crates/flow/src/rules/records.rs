@@ -3,11 +3,12 @@
 use core::cmp::Ordering;
 
 use super::Rules;
-use super::carried::{Told, earlier_birth, told_update, whole};
-use crate::decide::{NO_ENTRY, Tables, is_gone, picked};
-use crate::entry::{BackendIndex, FlowEntry, FlowFlags, FlowState, Version, low};
-use crate::key::{FlowKey, TCP, UDP};
+use super::carried::{earlier_birth, told_update, whole};
+use crate::decide::{Tables, is_gone};
+use crate::entry::{FlowEntry, FlowFlags, FlowState, NO_ENTRY, low, picked};
+use crate::key::{FlowKey, UDP};
 use crate::learn::SILENCE_MS;
+use crate::{BackendIndex, Version};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
@@ -67,30 +68,22 @@ impl<T: Tables> Rules<'_, T> {
         self.is_former_entry(met) && !met.is_fresh()
     }
 
-    /// Whether a record of `other` takes the place of ours.
+    /// Whether the record that a packet carries takes the place of ours.
     #[inline(always)]
-    fn is_replaced(&self, key: &FlowKey, own: &Met, other: &Told, backend: BackendIndex) -> bool {
-        let entry = &own.entry;
-        let is_used = other.silence_ms < SILENCE_MS;
-        if key.protocol == UDP && entry.backend != backend && own.is_fresh() != is_used {
+    fn is_replaced(&self, key: &FlowKey, own: &Met, told: &Met) -> bool {
+        let (ours, theirs) = (&own.entry, &told.entry);
+        if key.protocol == UDP && ours.backend != theirs.backend && own.is_fresh() != told.is_fresh() {
             // Datagrams have no beginning that would tell: what is used counts.
-            return is_used;
+            return told.is_fresh();
         }
-        let tcp = key.protocol == TCP;
-        let version = Version {
-            tcp,
-            recovered: entry.flags.has(FlowFlags::RECOVERED),
-            state: entry.flow_state(),
-            birth: whole(entry.birth),
-            update: told_update(entry.update),
-        };
-        let Told { guessed: recovered, state, birth, update, .. } = *other;
-        let backends = if backend == BackendIndex::NONE {
-            Ordering::Greater
+        let backends = if theirs.is_known() {
+            self.tables.compare(ours.backend, theirs.backend)
         } else {
-            self.tables.compare(entry.backend, backend)
+            Ordering::Greater
         };
-        version.is_replaced_by(Version { tcp, recovered, state, birth, update }, backends)
+        let version =
+            Version { birth: whole(ours.birth), update: told_update(ours.update), ..Version::of(key, ours) };
+        version.is_replaced_by(Version::of(key, theirs), backends)
     }
 
     /// Looks into the flow table, and into the cache if that has nothing to go by.
@@ -140,32 +133,27 @@ impl<T: Tables> Rules<'_, T> {
     /// Of what is known here and what the packet carries the newer one counts.
     #[inline(always)]
     pub(super) fn find_newest(&mut self, key: &FlowKey) {
-        if self.case.carried.backend == 0 {
+        let (carried, own) = (&self.case.carried, &self.case.own);
+        if carried.backend == 0 {
             return;
         }
-        let own = self.case.own;
-        let told = self.case.carried.record(self.tables.birth());
-        let backend = self.tables.named(told.backend);
-        if own.is_some() && !self.is_replaced(key, &own, &told, backend) {
-            return;
-        }
-        if backend == BackendIndex::NONE {
-            self.case.is_strange = true;
+        let silence_ms = carried.silence_ms();
+        let entry = FlowEntry {
+            birth: carried.born(self.tables.birth()),
+            state: carried.state,
+            update: carried.update.into(),
+            flags: FlowFlags(0).with(FlowFlags::RECOVERED, carried.guessed),
+            ..picked(self.tables.named(carried.backend), self.case.local.now_ms.saturating_sub(silence_ms))
+        };
+        let mut told = Met { entry, source: Source::Carried, silence_ms };
+        if own.is_some() && !self.is_replaced(key, own, &told) {
             return;
         }
         // Of two records of datagrams the earlier stays, here and at the other holder.
-        let birth = if own.is_some() && key.protocol == UDP && own.entry.backend != backend {
-            told.birth.min(earlier_birth(own.entry.birth))
-        } else {
-            told.birth
-        };
-        let entry = FlowEntry {
-            birth: birth | u64::from(self.case.carried.site),
-            state: told.state as u8,
-            update: told.update,
-            flags: FlowFlags(if told.guessed { FlowFlags::RECOVERED } else { 0 }),
-            ..picked(backend, self.case.local.now_ms.saturating_sub(told.silence_ms))
-        };
-        self.case.newest = Met { entry, source: Source::Carried, silence_ms: told.silence_ms };
+        if own.is_some() && key.protocol == UDP && own.entry.backend != entry.backend {
+            told.entry.birth = entry.birth.min(earlier_birth(own.entry.birth));
+        }
+        told.entry.birth |= u64::from(carried.site);
+        if entry.is_known() { self.case.newest = told } else { self.case.is_strange = true }
     }
 }

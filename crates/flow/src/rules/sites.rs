@@ -127,6 +127,18 @@ impl<T: Tables> Rules<'_, T> {
         }
     }
 
+    /// Rule 8: where a packet enters, the end of another site's connection does not say whether the next one has begun here.
+    #[inline(always)]
+    pub(super) fn find_next_at_home(&mut self, key: &FlowKey, hash: u64) {
+        let case = &*self.case;
+        if self.arrival.hops == 0 && case.carries.site != case.site && !case.newest.is_live() {
+            let owner = self.tables.row(self.tables.row_of(key, hash, case.site)).owner();
+            if owner != case.local.slot && self.is_alive(owner) {
+                self.case.next = owner;
+            }
+        }
+    }
+
     /// What nobody knows goes back to the site where it entered, and a SYN to the heir that acts there.
     #[inline(always)]
     pub(super) fn find_way_home(&mut self) {

@@ -3,12 +3,12 @@
 use super::*;
 use core::cmp::Ordering;
 
-use crate::decide::{Action, Began, Choice, HandOff, Local, Service, picked};
-use crate::entry::{BIRTH_MS_BITS, BackendIndex, FlowEntry, FlowState, Vintage, low};
+use crate::decide::{Action, Began, Choice, HandOff, Local, Service};
+use crate::entry::{BIRTH_MS_BITS, FlowEntry, FlowState, low, picked};
 use crate::learn::SILENCE_MS;
 use crate::member::{Liveness, MemberId};
 use crate::packet::{Link, parse, samples};
-use crate::{FlowFlags, FlowSeed, Learner};
+use crate::{BackendIndex, FlowKey, FlowSeed, Learner, MemberSlot, Row, Vintage};
 
 mod claims;
 mod short;
@@ -38,6 +38,7 @@ struct World {
     leased: bool,
     stands_in: bool,
     suspect: Option<MemberSlot>,
+    down: &'static [MemberSlot],
     flow: Option<FlowEntry>,
     cached: Option<FlowEntry>,
     /// The row before a change.
@@ -92,7 +93,13 @@ impl Tables for World {
         self.before.map(|ranks| self.name(Row { ranks, flags: 0 }))
     }
     fn liveness(&self, slot: MemberSlot) -> Liveness {
-        if self.suspect == Some(slot) { Liveness::Suspect } else { Liveness::Alive }
+        if self.down.contains(&slot) {
+            Liveness::Down
+        } else if self.suspect == Some(slot) {
+            Liveness::Suspect
+        } else {
+            Liveness::Alive
+        }
     }
     fn slot_of(&self, id: MemberId) -> MemberSlot {
         MemberSlot(id.0 as u16)
@@ -135,6 +142,7 @@ impl World {
             leased: true,
             stands_in: false,
             suspect: None,
+            down: &[],
             flow: None,
             cached: None,
             before: None,
@@ -490,4 +498,14 @@ fn an_elder_that_knows_better_gets_its_packet_back_and_hears_when_we_do() {
         (hand_off.bypassed, hand_off.known, hand_off.vintage),
         (THIRD, true, Vintage::of(&born(BEGAN)))
     );
+}
+
+#[test]
+fn rule_9_all_hear_of_a_tuple_that_gets_another_backend_while_its_last_connection_is_fresh() {
+    let event = |flow| World { flow: ended(flow), ..World::of(OWNER) }.hears(tcp_flags::SYN).event;
+    assert_eq!(event(silent(SILENCE_MS - 1)), Some(FlowEventKind::Moved));
+    let same = silent(0).map(|entry| FlowEntry { backend: CONSISTENT, ..entry });
+    for twin in [silent(SILENCE_MS), same, None] {
+        assert_eq!(event(twin), Some(FlowEventKind::New));
+    }
 }

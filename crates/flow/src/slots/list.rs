@@ -3,7 +3,7 @@
 use alloc::vec::Vec;
 
 use super::{RankedBackend, by_id, candidate};
-use crate::entry::BackendId;
+use crate::BackendId;
 use crate::ranking::Field;
 use crate::score::Scorer;
 

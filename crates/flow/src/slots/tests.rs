@@ -3,7 +3,7 @@ use std::collections::BTreeMap;
 use std::vec::Vec;
 
 use super::*;
-use crate::entry::Method;
+use crate::Method;
 
 const KEY: [u64; 2] = [3, 4];
 

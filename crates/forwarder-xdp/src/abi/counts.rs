@@ -4,7 +4,9 @@ use phalanx_flow::decide::OUTCOMES;
 
 /// Counters by outcome; a power of two, so that a mask keeps an index within.
 pub const OUTCOME_COUNTERS: usize = 16;
-const _: () = assert!(OUTCOMES <= OUTCOME_COUNTERS);
+/// The last of them, which no outcome has, counts hand-offs to members of other sites: [`CpuCounters`] is pinned, and cannot grow.
+pub const HANDOFFS_ABROAD: usize = OUTCOME_COUNTERS - 1;
+const _: () = assert!(OUTCOMES <= HANDOFFS_ABROAD);
 /// Counters by reason for a drop, as the loader's `Drop` numbers them.
 pub const DROP_REASONS: usize = 16;
 
@@ -18,8 +20,6 @@ pub struct CpuCounters {
     pub drops: [u64; DROP_REASONS],
     /// Hand-offs received.
     pub handoffs_in: u64,
-    /// Hand-offs sent to members of other sites.
-    pub handoffs_abroad: u64,
     /// Flows not recorded because the table was full.
     pub table_full: u64,
     /// Events that found the ring full.

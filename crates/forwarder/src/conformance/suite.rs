@@ -380,6 +380,9 @@ fn cache(start: &mut Start<'_>) {
     assert_eq!(harness.forwarder().get(&flow), None);
     assert_eq!(destination(&mut *harness, ACK), ip("10.0.1.2"));
     assert_eq!(harness.forwarder().counters().outcome(Outcome::CacheHit), 1);
+    // The tuple's next use counts from its next packet on.
+    harness.forwarder().upsert_cache(&[Record { birth: 200, ..record(flow, 2, FlowState::Established) }]);
+    assert_eq!(destination(&mut *harness, ACK), ip("10.0.1.3"));
     // The table goes before the cache, and empties it of the flow.
     harness.forwarder().upsert(&[record(flow, 2, FlowState::Established)]);
     assert_eq!(harness.forwarder().counters().cached, 0);

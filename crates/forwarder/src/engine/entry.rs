@@ -46,7 +46,7 @@ pub fn record_of(key: &FlowKey, entry: &FlowEntry, backend: BackendId, now_ms: u
     }
 }
 
-/// Whether the daemon is told of an entry when it asks: what is presumed is the packet path's alone.
+/// Whether the daemon is told of an entry when it asks: not of a guess that version 0.1 has left in pinned tables.
 pub fn is_told(entry: &FlowEntry) -> bool {
     !entry.flags.has(FlowFlags::PRESUMED)
 }
@@ -57,13 +57,7 @@ pub fn is_replaced(entry: &FlowEntry, backend: Option<BackendId>, record: &Recor
         // Its birth is that of the connection before the presumed one.
         return record.birth > entry.birth;
     }
-    let version = Version {
-        tcp: record.key.protocol == phalanx_flow::key::TCP,
-        recovered: entry.flags.has(FlowFlags::RECOVERED),
-        state: entry.flow_state(),
-        birth: entry.birth,
-        update: entry.update,
-    };
+    let version = Version::of(&record.key, entry);
     let backends = backend.map_or(Ordering::Greater, |backend| backend.cmp(&record.backend));
     version.is_replaced_by(record.version(), backends)
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use phalanx_flow::{BackendId, BackendIndex, FlowEntry, FlowFlags, FlowKey, Record, flow_hash};
 
-use super::entry::{entry_of, is_replaced, is_told};
+use super::entry::{entry_of, is_replaced};
 use super::table::{ByShare, Put, Shard};
 use super::{CompiledPlan, Engine, GROUP, record};
 use crate::{RowSet, Upserted};
@@ -221,7 +221,7 @@ impl Engine {
     /// See [`crate::FlowTable::get`].
     pub fn get(&self, key: &FlowKey) -> Option<Record> {
         let hash = self.hash(key);
-        let entry = self.table.shard(hash).get(hash, key).copied().filter(is_told)?;
+        let entry = self.table.shard(hash).get(hash, key).copied()?;
         record(&self.plan(), key, &entry, self.now_ms())
     }
 
@@ -231,8 +231,7 @@ impl Engine {
         let now_ms = self.now_ms();
         for shard in self.table.shards() {
             for (key, hash, entry) in shard.iter() {
-                if is_told(entry)
-                    && rows.contains(plan.row_of(key, hash, entry.birth as u8))
+                if rows.contains(plan.row_of(key, hash, entry.birth as u8))
                     && let Some(record) = record(&plan, key, entry, now_ms)
                 {
                     show(&record);

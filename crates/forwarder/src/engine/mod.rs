@@ -35,7 +35,7 @@ pub use ahead::{Ahead, GROUP};
 use clock::BirthClock;
 pub use clock::{Clock, wall_ms};
 pub use compiled::CompiledPlan;
-use entry::{is_told, life, record_of};
+use entry::{life, record_of};
 pub use held::{HeldFrame, WaitingFrames};
 use per_second::PerSecond;
 use questions::QUESTIONS_PER_SECOND;
@@ -269,25 +269,16 @@ impl Engine {
                 continue;
             }
             shard.next_scan_ms = now_ms + SCAN_EVERY_MS;
-            let mut presumed = Vec::new();
-            for (key, hash, entry) in shard.iter_mut() {
+            for (key, _, entry) in shard.iter_mut() {
                 let idle_ms = now_ms.saturating_sub(entry.last_seen_ms);
                 // Nearly all: their service need not be looked for.
                 if idle_ms <= plan.shortest_life_ms[entry.flow_state() as usize] {
                     continue;
                 }
                 let life = life(&plan, key, entry);
-                if idle_ms <= life.as_millis() as u64 {
-                    continue;
-                }
-                if is_told(entry) {
+                if idle_ms > life.as_millis() as u64 {
                     expired.extend(record(&plan, key, entry, now_ms));
-                } else {
-                    presumed.push((hash, *key));
                 }
-            }
-            for (hash, key) in presumed {
-                shard.remove(hash, &key);
             }
             let life_ms =
                 |key: &FlowKey| plan.service_of(key).map_or(0, |service| service.idle.as_millis() as u64);

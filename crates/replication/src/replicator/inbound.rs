@@ -152,7 +152,10 @@ impl Replicator {
                 // A later birth is another life of the tuple: of the one asked for we have nothing.
                 let alive = flows.get(&key).filter(|record| record.birth != 0 && record.birth <= birth);
                 let idle_ms = alive.map(|record| record.idle_ms);
-                self.push(from, Item::IdleReply { key, birth, idle_ms });
+                // That we have nothing of a row that is not ours says nothing: we may have started anew.
+                if alive.is_some() || self.holders(&key, birth).contains(&Some(self.config.local)) {
+                    self.push(from, Item::IdleReply { key, birth, idle_ms });
+                }
             }
             Item::IdleReply { key, birth, idle_ms } => {
                 self.handle_idle_reply(flows, from, &key, birth, idle_ms);

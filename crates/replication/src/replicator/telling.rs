@@ -26,6 +26,19 @@ impl Replicator {
         }
     }
 
+    /// Rule 9: all who are not told of this connection forget the tuple's earlier ones. Nobody remembers who has learned them.
+    pub(super) fn unteach(&mut self, record: &Record) {
+        if !self.may_tell(record) {
+            return;
+        }
+        let (holders, caches) = self.audience(&record.key, record.birth);
+        let live = self.view.iter().flat_map(|view| view.live.iter().copied());
+        let others: Vec<MemberId> = live.filter(|to| !holders.contains(to) && !caches.contains(to)).collect();
+        for to in others {
+            self.push_end(to, record.key, record.birth.saturating_sub(1), self.now, true);
+        }
+    }
+
     /// The other holders of a flow under the table in force, the pending one and the earlier ones, and the other members with a cache: all who are told of the flow.
     pub(super) fn audience(&self, key: &FlowKey, birth: u64) -> (Vec<MemberId>, Vec<MemberId>) {
         let Some(view) = &self.view else { return Default::default() };

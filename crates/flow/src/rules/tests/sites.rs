@@ -126,3 +126,10 @@ fn an_owner_asks_the_best_member_before_a_silent_flow_gets_another_backend() {
     let at = |local| World { flow: began_at(2, silent(SILENCE_MS)), failed: Some(RECORDED), ..member(local) };
     assert_eq!(passed_on(&[at(SITE_2), at(SITE_1), at(SITE_2)], None).verdict, Verdict::Forward(CONSISTENT));
 }
+
+#[test]
+fn after_the_end_of_another_sites_connection_the_owner_at_home_is_asked_first() {
+    let neighbour = |flow| World { site: 3, flow: former(began_at(2, flow)), ..World::of(MemberSlot(3)) };
+    assert_eq!(handed_to(&neighbour(ended(silent(SILENCE_MS))).hears(ACK)), Some(SITE_3));
+    assert_eq!(handed_to(&neighbour(silent(SILENCE_MS)).hears(ACK)), Some(SITE_2), "the twin");
+}

@@ -41,3 +41,19 @@ fn who_handed_a_packet_on_is_not_asked_again_though_its_own_table_gives_it_no_pl
     assert_eq!(handed_to(&at_owner(sender)), Some(BACKUP));
     assert_eq!(handed_to(&at_owner(Learner::NONE)), Some(NEWCOMER), "the twin");
 }
+
+#[test]
+fn rule_4_nobody_guesses_in_a_row_whose_holders_have_all_gone() {
+    let last = |down| World { down, ..World::of(THIRD) }.decide(&hops(MAX_HAND_OFFS), ACK).verdict;
+    assert_eq!(last(&[OWNER, BACKUP]), Verdict::Drop(DropReason::NotJoined));
+    assert_eq!(last(&[OWNER]), Verdict::Forward(CONSISTENT), "the twin");
+}
+
+#[test]
+fn data_after_an_end_ask_the_holders_of_before_since_the_tuple_may_be_in_use_again() {
+    let asked = |flags| {
+        let owner = World { flow: ended(silent(SILENCE_MS)), ..ahead(OWNER) };
+        handed_to(&owner.is_asked(&ahead(NEWCOMER), flags))
+    };
+    assert_eq!((asked(ACK), asked(FIN)), (Some(BACKUP), None));
+}

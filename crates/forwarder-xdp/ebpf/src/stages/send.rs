@@ -79,7 +79,8 @@ pub fn phalanx_hand_off(ctx: XdpContext) -> u32 {
     let wrapped = hand_off(&mut frame, &work.packet, &geneve, &outer, hop.mtu, &link(&hop));
     // As above.
     if wrapped.is_ok() {
-        counters.handoffs_abroad = counters.handoffs_abroad.wrapping_add(member.abroad.into());
+        let abroad = &mut counters.outcomes[crate::abi::HANDOFFS_ABROAD];
+        *abroad = abroad.wrapping_add(member.abroad.into());
     }
     sent(&ctx, counters, work, &hop, wrapped)
 }

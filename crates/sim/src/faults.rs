@@ -71,11 +71,15 @@ pub enum Fault {
     EndedUsedAnywhere,
     /// A member forwards what it does not hold, and never says so.
     NoReports,
+    /// What a member has learned stays in its cache when the holders are lost.
+    NotInherited,
+    /// Who has learned a connection is not told that its tuple has another backend now.
+    NotUntaught,
 }
 
 impl Fault {
     /// All of them.
-    pub const ALL: [Self; 28] = [
+    pub const ALL: [Self; 30] = [
         Self::WrongTieBreak,
         Self::DroppedAck,
         Self::ForgottenBackup,
@@ -104,6 +108,8 @@ impl Fault {
         Self::SpreadTaught,
         Self::EndedUsedAnywhere,
         Self::NoReports,
+        Self::NotInherited,
+        Self::NotUntaught,
     ];
 
     /// What it is called in tables and on the command line.
@@ -137,6 +143,8 @@ impl Fault {
             Self::SpreadTaught => "spread-taught",
             Self::EndedUsedAnywhere => "ended-used-anywhere",
             Self::NoReports => "no-reports",
+            Self::NotInherited => "not-inherited",
+            Self::NotUntaught => "not-untaught",
         }
     }
 

@@ -71,6 +71,16 @@ impl SimForwarder {
         })
     }
 
+    /// The index forgets a flow to which `change` gives another backend.
+    fn change_cache(&self, key: &FlowKey, change: impl FnOnce()) {
+        let cached = || self.engine.reading(key).cached;
+        let before = cached();
+        change();
+        if before.zip(cached()).is_some_and(|(old, new)| old.is_other_than(new.backend)) {
+            self.index.forget(&self.engine, key);
+        }
+    }
+
     /// The backend of a cached flow, where [`Fault::CacheUsedForSyn`] is planted.
     pub(crate) fn cached_for_syn(&self, key: &FlowKey) -> Option<BackendId> {
         (self.fault == Some(Fault::CacheUsedForSyn)).then(|| lock(&self.cached).get(key).copied()).flatten()
@@ -185,7 +195,9 @@ impl FlowTable for SimForwarder {
         if self.fault == Some(Fault::CacheUsedForSyn) {
             lock(&self.cached).extend(records.iter().map(|record| (record.key, record.backend)));
         }
-        self.engine.upsert_cache(records);
+        for record in records {
+            self.change_cache(&record.key, || self.engine.upsert_cache(&[*record]));
+        }
     }
 
     fn remove_cache(&self, keys: &[FlowKey]) {
@@ -196,11 +208,13 @@ impl FlowTable for SimForwarder {
     }
 
     fn learn(&self, lessons: &[(Record, u16)]) {
-        self.engine.learn(lessons);
+        for lesson in lessons {
+            self.change_cache(&lesson.0.key, || self.engine.learn(&[*lesson]));
+        }
     }
 
     fn cached(&self) -> Vec<Record> {
-        self.engine.cached()
+        if self.fault == Some(Fault::NotInherited) { Vec::new() } else { self.engine.cached() }
     }
 
     fn flush_cache(&self) -> Vec<Record> {
@@ -263,6 +277,11 @@ impl Forwarder for SimForwarder {
 
     fn poll_events(&self, events: &mut Vec<FlowEvent>, limit: usize) -> bool {
         let has_more = self.engine.poll_events(events, limit);
+        if self.fault == Some(Fault::NotUntaught) {
+            for event in events.iter_mut().filter(|event| event.kind == FlowEventKind::Moved) {
+                event.kind = FlowEventKind::New;
+            }
+        }
         if self.fault == Some(Fault::SpreadTaught) {
             for event in events.iter_mut().filter(|event| event.kind == FlowEventKind::Taught) {
                 event.at_once = false;

@@ -93,14 +93,17 @@ fn where_it_shows(fault: Fault) -> (Options, u64) {
     let harsh = Options { harsh: true, ..plain };
     match fault {
         Fault::CacheUsedForSyn => (plain, 94),
+        Fault::NotUntaught => (harsh, 219),
+        Fault::NotInherited => (plain, 56),
         Fault::RecoveredOverwrites => (plain, 65),
         Fault::BootTakenForRefutation => (plain, 496),
         // Of more than two members nearly always another has learned what the window is for.
         Fault::NoWindow => (Options { members: Some(2), ..plain }, 85),
-        Fault::RecordNotForgotten | Fault::SynTakenAnywhere => (harsh, 2),
+        Fault::RecordNotForgotten => (harsh, 4),
+        Fault::SynTakenAnywhere => (harsh, 0),
         Fault::SitesNotAsked | Fault::PickedUnasked => (Options { sites: 3, ..plain }, 5),
         Fault::SynNotPassedOn | Fault::EndedUsedAnywhere => (harsh, 22),
-        Fault::SpreadTaught => (Options { sprays: true, ..plain }, 4),
+        Fault::SpreadTaught => (Options { sprays: true, ..plain }, 41),
         _ => (plain, 0),
     }
 }
@@ -109,7 +112,9 @@ fn where_it_shows(fault: Fault) -> (Options, u64) {
 fn every_planted_fault_is_caught() {
     let is_caught = |fault: Fault| {
         let (options, promising) = where_it_shows(fault);
-        [promising].into_iter().chain(0..150).any(|seed| !planted::caught_in(seed, fault, options).is_empty())
+        let is_sound = |seed| runner::run(seed, options).violations.is_empty();
+        let shows = |seed| !planted::caught_in(seed, fault, options).is_empty() && is_sound(seed);
+        [promising].into_iter().chain(0..150).any(shows)
     };
     let missed: Vec<&str> =
         Fault::ALL.into_iter().filter(|fault| !is_caught(*fault)).map(Fault::name).collect();
@@ -256,4 +261,22 @@ fn with_two_backups_every_seed_keeps_every_promise() {
     let options = Options { more_backups: 1, ..Options::default() };
     runner::run_many(0, 30, THREADS, options, |report| found.extend(described(&report)));
     assert!(found.is_empty(), "{}", found.join("\n"));
+}
+
+#[test]
+fn rare_courses_keep_every_promise() {
+    let plain = Options::default();
+    let (sprays, mixed) = (Options { sprays: true, ..plain }, Options { mixed: true, ..plain });
+    for (options, seed, course) in [
+        (plain, 231, "a backup's records are idle while its daemon starts over pinned tables"),
+        (plain, 640, "a daemon starts again before it has dropped what it holds no more"),
+        (plain, 3818, "a daemon starts over pinned tables, and all others have lost theirs"),
+        (plain, 3698, "a member that was taken out comes back as the other holder dies"),
+        (plain, 3917, "the last members leave"),
+        (sprays, 111, "a cache hears of a tuple's next use while the index has the last one"),
+        (mixed, 2097, "an ICMP error is about datagrams that have left a failed backend"),
+    ] {
+        let report = runner::run(seed, options);
+        assert!(report.violations.is_empty(), "{course}: {:?}", report.violations);
+    }
 }

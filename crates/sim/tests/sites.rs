@@ -67,6 +67,11 @@ fn rare_courses_keep_every_promise() {
         (3, 913, "an unprotected guess gives way to another site's record"),
         (5, 4533, "a dead site's backup is the owner of a site that is asked anyway"),
         (5, 3904, "a site that was cut off has guessed right"),
+        (2, 225, "a SYN that has met a record waits for no lost member"),
+        (2, 1043, "the last members leave"),
+        (3, 2533, "a tuple is used again as its site dies"),
+        (3, 3645, "a backup asks an owner that has started anew whether a flow is over"),
+        (5, 2323, "a member reports a guess that its holders have given up"),
         (5, 131, "the best member of all restarts while routes change"),
     ] {
         let report = runner::run(seed, Options { sites, ..Options::default() });

@@ -63,7 +63,9 @@ impl Checker for Held {
                     Some((node, phalanx_forwarder::FlowTable::get(&**forwarder, &flow.key)?))
                 })
                 .collect();
-            if !(held.is_empty() && flow.lost) {
+            // Rule 11: what somebody still forwards by a record is not lost.
+            let is_lost = flow.lost && world.now.saturating_sub(flow.forwarded) > REPLICATED;
+            if !(held.is_empty() && is_lost) {
                 check(world, &table, number, &held, findings);
             }
         }

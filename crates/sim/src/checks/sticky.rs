@@ -1,6 +1,8 @@
-//! *Sticky*: no packet of an open connection reaches another backend while one holder lives.
+//! *Sticky*: the promise of docs/design/decision.md, and that no record is lost without need.
 //!
-//! A connection that goes astray is excused only if its state was lost through no fault of the members: at the moment of some change
+//! In one site nothing but a full table excuses a packet that goes astray while a holder within reach has its record, unless all holders
+//! were lost before.
+//! Else it is excused only if its record was lost through no fault of the members: at the moment of some change
 //! no running member that holds it could be reached any more, and either more than one member was lost at once, or the last trouble (or
 //! the connection's opening) was so recent that its second holder could not have it yet.
 
@@ -97,7 +99,7 @@ fn found_no_room(world: &World, node: usize, key: &FlowKey, backend: Option<usiz
 fn last_heard_of(world: &World, packet: &Packet) -> Duration {
     let flow = &world.flows[packet.flow];
     let told = flow.unheard.iter().filter(|(node, (life, _))| {
-        let may_tell = |by: &u16| world.linked(usize::from(*by), **node);
+        let may_tell = |by: &u16| world.can_tell(**node, usize::from(*by));
         world.nodes[**node].runs() && world.nodes[**node].life() == *life && packet.path.iter().any(may_tell)
     });
     told.map(|(_, (_, at))| *at).fold(flow.forwarded, Duration::max)
@@ -117,6 +119,23 @@ fn reach(world: &World, apart: bool) -> Vec<BTreeSet<usize>> {
             world.running().filter(|to| world.linked(from, *to) && knows(to)).chain([from]).collect()
         })
         .collect()
+}
+
+/// Whether the member that forwarded the packet could have asked one that has its record and holds it by both their tables: the two
+/// are linked, and believe in each other.
+fn is_within_reach(world: &World, packet: &Packet) -> bool {
+    let believes = |node: usize, other: usize| {
+        let view = world.nodes[node].process.as_ref().map(|process| &process.last_view);
+        view.and_then(|view| view.get(world.nodes[other].id))
+            .is_some_and(|it| it.is_in_force() && !it.is_doubted())
+    };
+    let Some(last) = packet.path.last().copied().map(usize::from) else { return false };
+    let is_reached =
+        |holder: usize| world.linked(last, holder) && believes(last, holder) && believes(holder, last);
+    let Some(process) = &world.nodes[last].process else { return false };
+    let key = &world.flows[packet.flow].key;
+    let is_place = |holder: &usize| process.control.planner().rows.gives_now(world.nodes[*holder].id, key, 0);
+    holders(world, packet.flow).into_iter().filter(is_place).any(is_reached)
 }
 
 fn is_trouble(change: &Change) -> bool {
@@ -272,7 +291,10 @@ impl Checker for Sticky {
         let over = world.now.saturating_sub(last_heard_of(world, packet)) > life;
         let no_room = self.roomless.get(&packet.flow) == Some(&packet.life)
             || (0..world.nodes.len()).any(|node| found_no_room(world, node, &flow.key, flow.backend));
-        if excused || no_room || over || self.is_unheard_of(world, packet) {
+        // Of several sites in trouble at once four hand-offs do not reach all.
+        let is_promised =
+            world.settings.sites == 1 && !flow.lost && !flow.excused && is_within_reach(world, packet);
+        if no_room || !is_promised && (excused || over || self.is_unheard_of(world, packet)) {
             return findings.excused.push(packet.flow);
         }
         let held: Vec<usize> = holders(world, packet.flow).into_iter().map(|node| node + 1).collect();

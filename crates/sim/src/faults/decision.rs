@@ -1,6 +1,6 @@
 //! Faults of the packet decision, planted around it.
 
-use phalanx_flow::decide::{Began, Decision, Outcome, Tables as _};
+use phalanx_flow::decide::{Action, Began, Decision, Outcome, Tables as _};
 use phalanx_flow::packet::{Packet, PacketKind};
 use phalanx_flow::rules::{Case, MAX_HAND_OFFS, decide_into};
 use phalanx_flow::{Arrival, Record, Verdict};
@@ -38,6 +38,7 @@ pub(crate) fn ruled(
     decide_into(&mut case, &mut sound, packet, arrival, &engine.reading(key));
     let to = |backend| Decision { verdict: Verdict::Forward(backend), ..sound };
     let last = Arrival { hops: MAX_HAND_OFFS, ..*arrival };
+    let learned = || engine.cached().into_iter().filter(|record| record.key == *key);
     match (fault, case.rule()) {
         (Fault::LastPlacePicks, 3) => {
             to(engine.reading(key).consistent(sound.service, sound.hash as u16, Began::Now).backend)
@@ -54,9 +55,14 @@ pub(crate) fn ruled(
             let decision = rule(arrival);
             backend.map_or(decision, to)
         }
+        (Fault::NotInherited, _) if sound.outcome == Outcome::CacheHit && sound.action == Action::Insert => {
+            let used: Vec<Record> = learned().map(|record| Record { idle_ms: 0, ..record }).collect();
+            engine.remove_cache(&[*key]);
+            engine.upsert_cache(&used);
+            Decision { action: Action::UpdateCache, event: None, ..sound }
+        }
         (Fault::RecordNotForgotten, _) => {
-            let learned: Vec<Record> =
-                engine.cached().into_iter().filter(|record| record.key == *key).collect();
+            let learned: Vec<Record> = learned().collect();
             let decision = rule(arrival);
             engine.upsert_cache(&learned);
             decision

@@ -69,6 +69,7 @@ impl World {
                 }
             }
             Change::Heal => {
+                self.is_meeting |= !self.all_linked();
                 self.cuts.clear();
                 self.nodes.iter_mut().for_each(|node| node.group = 0);
                 self.unblock();
@@ -120,8 +121,19 @@ impl World {
         }
     }
 
-    /// What members saw while they were cut off is known to the others from now on.
-    fn hear_from_who_was_apart(&mut self) {
+    /// Whether `to` can be told anything by `from`. Members that were apart have no stream until they have met again.
+    pub fn can_tell(&self, from: usize, to: usize) -> bool {
+        let process = self.nodes[to].process.as_ref();
+        let has_met = || process.is_none_or(|process| process.last_view.get(self.nodes[from].id).is_some());
+        self.linked(from, to) && (!self.is_meeting || has_met())
+    }
+
+    /// What members saw while they were cut off is known to the others once all have met again.
+    pub(super) fn hear_from_who_was_apart(&mut self) {
+        if !self.is_meeting || !self.running().all(|from| self.running().all(|to| self.can_tell(from, to))) {
+            return;
+        }
+        self.is_meeting = false;
         for flow in &mut self.flows {
             for (node, (life, at)) in std::mem::take(&mut flow.unheard) {
                 if self.nodes[node].process.is_some() && self.nodes[node].life == life {
@@ -137,8 +149,9 @@ impl World {
             // What changes together reaches a member together.
             let mut lag = stream(self.settings.seed ^ self.now.as_secs(), 16 + node as u64);
             let mut late = lag.random_range(least..=most);
-            // It stays behind for as long as its configuration is not that of the others.
-            if !self.nodes[node].lacks.is_empty() {
+            // It stays behind for as long as its configuration is not that of the others. Its own checks see a failure all the same.
+            let lacks = &self.nodes[node].lacks;
+            if lacks.contains(&backend) || !lacks.is_empty() && self.backends[backend].alive {
                 late += self.settings.laggard.unwrap_or_default();
             }
             self.push_in(late, Event::Health { node, backend, usable });

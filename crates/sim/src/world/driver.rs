@@ -481,8 +481,9 @@ impl World {
         let clock = self.nodes[at].clock(self.epoch, self.now);
         let dead = self.backends.get(backend).is_some_and(|backend| !backend.alive);
         let entry = &mut self.nodes[at];
+        let usable = usable && !dead;
         let Some(known) = entry.usable.get(backend) else { return };
-        if (*known, entry.dead[backend]) == (usable, dead) {
+        if (*known, entry.dead[backend]) == (usable, dead) && !entry.lacks.contains(&backend) {
             return;
         }
         entry.usable[backend] = usable;
@@ -509,7 +510,7 @@ impl World {
 /// The view, if it is not the one that is acted by.
 fn changed_view(process: &mut node::Process) -> Option<Arc<View>> {
     let view = process.membership.view();
-    if *view == *process.last_view {
+    if process.membership.is_resuming() || *view == *process.last_view {
         return None;
     }
     process.last_view = Arc::new(view.clone());

@@ -70,6 +70,8 @@ pub struct World {
     /// From whom nothing reaches whom, beside what groups say.
     cuts: BTreeSet<(usize, usize)>,
     extra_loss: f64,
+    /// Links were healed, and not all members have met again.
+    is_meeting: bool,
     links: BTreeMap<u64, streams::Link>,
     pairs: BTreeMap<(usize, usize), u64>,
     next_link: u64,
@@ -172,6 +174,7 @@ impl World {
             by_key: BTreeMap::new(),
             cuts: BTreeSet::new(),
             extra_loss: 0.0,
+            is_meeting: false,
             links: BTreeMap::new(),
             pairs: BTreeMap::new(),
             next_link: 1,
@@ -336,6 +339,7 @@ impl World {
             Event::Calm(None) => self.extra_loss = 0.0,
             Event::Calm(Some(node)) => self.nodes[node].slow = Duration::ZERO,
             Event::Sample => {
+                self.hear_from_who_was_apart();
                 self.check(|checker, world, findings| checker.sampled(world, findings));
                 self.push_in(SAMPLE, Event::Sample);
             }
@@ -394,12 +398,15 @@ impl World {
         if decision.event.is_some() {
             self.tick_soon(node);
         }
-        if matches!(decision.event, Some(FlowEventKind::New | FlowEventKind::Changed | FlowEventKind::Cached))
-        {
+        if matches!(
+            decision.event,
+            Some(FlowEventKind::New | FlowEventKind::Moved | FlowEventKind::Changed | FlowEventKind::Cached)
+        ) {
             self.flows[packet.flow].changed = self.now;
         }
         let in_time = self.nodes.iter().all(|node| node.slow.is_zero());
-        let apart = self.is_noisy() && self.running().any(|other| !self.linked(node, other));
+        let apart =
+            (self.is_meeting || self.is_noisy()) && self.running().any(|other| !self.can_tell(node, other));
         match decision.outcome {
             Outcome::Recovered => self.flows[packet.flow].guessed = true,
             // A datagram of a flow that was known.

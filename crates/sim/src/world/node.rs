@@ -311,6 +311,9 @@ pub(super) fn start(
     };
     node.forwarder = Some(Arc::clone(&forwarder));
     node.tell_time(now);
+    if resumed.is_some() {
+        phalanx_control::doubt_all(&*forwarder);
+    }
     let metadata = Metadata {
         weight: node.weight,
         site: node.site.clone(),
@@ -322,7 +325,8 @@ pub(super) fn start(
         ..Metadata::default()
     };
     let keys = KeyRing::new(vec![[7; 32]]).map_err(|error| error.to_string())?;
-    let config = Config {
+    let mut config = Config {
+        resume: resumed.is_some(),
         boot: node.boot * STARTS_APART,
         session: node.life * STARTS_APART,
         seeds: (0..(settings.members + settings.spares).min(SEEDS)).map(address).collect(),
@@ -332,6 +336,9 @@ pub(super) fn start(
         waits_for_room: true,
         ..Config::new(node.id, node.address, keys)
     };
+    if resumed.is_some() && node.note.as_ref().is_some_and(|note| note.ranked.len() == 1) {
+        config.bootstrap_wait = Duration::ZERO;
+    }
     let membership = Membership::new(config, rng_seed, clock).map_err(|error| error.to_string())?;
     let wall_ms = (WALL_MS + now.as_millis() as u64).saturating_add_signed(node.skew_ms);
     let replicator = Replicator::new(

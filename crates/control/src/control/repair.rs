@@ -40,6 +40,8 @@ pub(super) struct Repair {
     pub(super) round: u64,
     asked: Vec<(MemberId, Digests)>,
     differing: Vec<(MemberId, BTreeSet<u32>)>,
+    /// The round of the latest comparison with our backups; a farewell may follow before they answer.
+    compared: u64,
     /// Flows of the comparison under way that we do not know to be protected: by backup, with the row.
     doubtful: BTreeMap<MemberId, Vec<(u32, FlowVersion)>>,
     /// The handover window is about to close: its round, the answers that are missing, and since when.
@@ -81,7 +83,7 @@ impl Control {
         }
         let rows: BTreeSet<u32> = rows.into_iter().collect();
         // A backup that holds the same of a row has acknowledged it, whoever told it.
-        if round == self.repair.round
+        if round == self.repair.compared
             && rows.len() < phalanx_replication::codec::MAX_ROWS
             && let Some(doubtful) = self.repair.doubtful.get(&from)
         {
@@ -136,6 +138,7 @@ impl Control {
         });
         self.repair.doubtful = doubtful;
         self.repair.round += 1;
+        self.repair.compared = self.repair.round;
         for (backup, records) in held {
             let digests = row_digests(&*table, &records);
             self.replicator.compare(backup, self.repair.round, false, [0, last], &digests);

@@ -16,7 +16,7 @@ const AT_A_TIME: usize = 4;
 pub(crate) const QUICK: Duration = Duration::from_millis(100);
 
 /// An echo that has not come back after this long is lost.
-const TIMEOUT: Duration = Duration::from_millis(250);
+pub(crate) const TIMEOUT: Duration = Duration::from_millis(250);
 
 /// The same of a neighbour that has just answered sooner, where gossip is too slow to find its death in a LAN's time.
 const SHORT_TIMEOUT: Duration = Duration::from_millis(75);

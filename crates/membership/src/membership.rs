@@ -384,6 +384,9 @@ impl Membership {
         if !self.is_member(peer) {
             return;
         }
+        if ok {
+            self.echoed(now, peer);
+        }
         let losses = self.echo_losses.entry(peer).or_default();
         let failing = *losses >= ECHO_LOSSES;
         *losses = if ok { 0 } else { losses.saturating_add(1) };

@@ -310,11 +310,14 @@ fn print_losses(cli: &Cli) {
 fn print_incidents(cli: &Cli) {
     let settings = || (cli.from..cli.from + cli.seeds).map(|seed| sites::settings(seed, cli.sites.into()));
     let print = |name: &str, run: &dyn Fn(Settings) -> Report| {
-        let Toll { opened, broken, longest_stall, neighbours_suspected } =
+        let Toll { opened, broken, longest_stall, neighbours_suspected, undecided } =
             sites::toll(cli.sites.into(), settings().map(run));
-        println!("| {name} | {broken} of {opened} | {longest_stall:.1?} | {neighbours_suspected} |");
+        println!(
+            "| {name} | {broken} of {opened} | {longest_stall:.1?} | {neighbours_suspected} | {undecided} |"
+        );
     };
-    println!("| what happens | broken | longest stall | neighbours suspected |\n|---|---|---|---|");
+    println!("| what happens | broken | longest stall | neighbours suspected | packets undecided |");
+    println!("|---|---|---|---|---|");
     for incident in sites::Incident::all() {
         print(&incident.to_string(), &|settings| incident.run(settings));
     }

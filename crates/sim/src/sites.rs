@@ -129,6 +129,8 @@ pub struct Toll {
     pub longest_stall: Duration,
     /// How often a member suspected one of its own site.
     pub neighbours_suspected: usize,
+    /// Packets of [`Report::undecided_at`], from the incident on.
+    pub undecided: usize,
 }
 
 /// Of runs with so many sites.
@@ -138,6 +140,7 @@ pub fn toll(sites: usize, reports: impl Iterator<Item = Report>) -> Toll {
         toll.opened += report.opened;
         toll.broken += report.broken() + report.lost();
         toll.longest_stall = toll.longest_stall.max(report.longest_stall);
+        toll.undecided += report.undecided_at.iter().filter(|at| **at >= AT_REST).count();
         toll.neighbours_suspected +=
             report.suspicions.iter().filter(|(_, by, whom)| by % sites == whom % sites).count();
     }

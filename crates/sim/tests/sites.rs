@@ -22,6 +22,19 @@ fn no_incident_breaks_a_connection_or_keeps_it_waiting_for_a_confirmation_or_mak
     }
 }
 
+/// Of its 14 probes in turn 12 go to waste.
+#[test]
+fn one_site_of_five_that_is_cut_off_keeps_its_leases() {
+    let cut_off = |members| {
+        toll(
+            5,
+            SEEDS.into_iter().map(|seed| Incident::Cut(12).run(Settings { members, ..settings(seed, 5) })),
+        )
+    };
+    assert_eq!(cut_off(15).undecided, 0);
+    assert!(cut_off(5).undecided > 0, "the twin: a member without neighbours");
+}
+
 #[test]
 fn without_replication_a_site_that_dies_breaks_connections() {
     let report = Incident::Dies.run(Settings { replication: false, ..settings(1, 3) });

@@ -6,6 +6,7 @@ use phalanx_flow::MemberId;
 use rand::RngExt;
 
 use super::{HEARD, Membership, SLOW_ANSWERS};
+use crate::echoes;
 use crate::event::{Event, Warning};
 
 impl Membership {
@@ -52,6 +53,19 @@ impl Membership {
                     profile: self.config.timing.name.clone(),
                 }));
             }
+        }
+    }
+
+    /// An echo was answered. In a site that is cut off most probes go to waste, so that a neighbour's echo keeps the lease going.
+    /// It begins none: forwarders answer members that are held to be down, too.
+    pub(super) fn echoed(&mut self, now: Instant, by: MemberId) {
+        let (own, view) = (self.config.id, &self.view);
+        if let Some(until) = self.lease.as_mut().filter(|until| now < **until)
+            && view.are_neighbours(own, by)
+            && !view.distrusts_itself
+            && view.doubts_half(own)
+        {
+            *until = (*until).max(now + self.config.timing.lease.saturating_sub(echoes::TIMEOUT));
         }
     }
 

@@ -16,6 +16,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use phalanx_control::SharedTables;
+use phalanx_flow::decide::DropReason;
 use phalanx_flow::decide::{Decision, Outcome};
 use phalanx_flow::{Arrival, FlowEventKind, FlowKey, Learner, MemberId, Verdict};
 use rand::RngExt as _;
@@ -100,6 +101,7 @@ pub struct World {
     watched_was: String,
     packets: u64,
     hand_offs: u64,
+    undecided_at: Vec<Duration>,
     /// ICMP errors that came to their connection's backend, and to another.
     errors: [u64; 2],
 }
@@ -195,6 +197,7 @@ impl World {
             watched_was: String::new(),
             packets: 0,
             hand_offs: 0,
+            undecided_at: Vec::new(),
             errors: [0; 2],
             settings,
         };
@@ -441,6 +444,7 @@ impl World {
                     self.push_in(late, Event::AtBackend { backend, packet });
                 }
             }
+            Verdict::Drop(DropReason::NotJoined) => self.undecided_at.push(self.now),
             Verdict::HandOff(hand_off) => {
                 let Some(to) = plan.member(hand_off.to).and_then(|member| self.node_of(member.id)) else {
                     return;

@@ -43,6 +43,8 @@ pub struct Report {
     pub broken_by: BTreeMap<&'static str, [u64; 2]>,
     /// When each connection was broken.
     pub broken_at: Vec<Duration>,
+    /// When a member dropped a packet that it might not decide on, as without a lease.
+    pub undecided_at: Vec<Duration>,
     /// What happened, and when.
     pub schedule: Schedule,
     /// When a member began to send packets past another one; both by their places.
@@ -123,6 +125,7 @@ impl World {
         let broken = self.orphans.iter().filter(|flow| self.flows[**flow].broken).count();
         report.orphans = [self.orphans.len() as u64, broken as u64];
         report.packets = self.packets;
+        report.undecided_at = self.undecided_at;
         report.hand_offs = self.hand_offs;
         report.errors = self.errors;
         report.story = self.story.unwrap_or_default();

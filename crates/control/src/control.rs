@@ -442,8 +442,8 @@ impl Control {
     }
 
     /// See [`Planner::set_usable_elsewhere`].
-    pub fn set_usable_elsewhere(&mut self, usable: Vec<Vec<Vec<RankedBackend>>>) {
-        self.planner.set_usable_elsewhere(usable);
+    pub fn set_usable_elsewhere(&mut self, now: Instant, usable: &[Vec<Vec<RankedBackend>>]) {
+        self.planner.set_usable_elsewhere(usable, now);
     }
 
     /// Makes these the backends that have failed and whose flows are to leave them, one list a service in their order: those of TCP are

@@ -18,6 +18,7 @@ use siphasher::sip::SipHasher24;
 use crate::shared::SharedTables;
 
 mod backends;
+mod preferences;
 mod rows;
 mod services;
 mod table;
@@ -193,12 +194,12 @@ impl Planner {
     }
 
     /// What new flows go to that enter at other sites: for each site of the cluster, in its order, a list for each service.
-    pub fn set_usable_elsewhere(&mut self, usable: Vec<Vec<Vec<RankedBackend>>>) {
-        self.services.set_usable_elsewhere(usable);
+    pub fn set_usable_elsewhere(&mut self, usable: &[Vec<Vec<RankedBackend>>], now: Instant) {
+        self.services.set_usable_elsewhere(usable, now);
     }
 
     /// After [`Self::note_missing`]: if the last owners of another site are suspected, gone or back without their flows, its connections come
-    /// to us. What nobody knows of them goes by the backends that it preferred.
+    /// to us. What nobody knows of them goes by the backends that it preferred when it was last heard.
     pub fn note_lost_site(&mut self, before: &View, view: &View) {
         let site_of = |member: &MemberView| rows::site_number(&self.fixed.sites, &member.metadata.site);
         let goes_on = |was: &MemberView| {

@@ -10,6 +10,7 @@ use phalanx_flow::{BackendId, BackendIndex, BackendList, FlowKey, FlowSeed};
 use phalanx_forwarder::{PlanService, SlotSet, Slots};
 
 use super::backends::Backends;
+use super::preferences::Preferences;
 use super::{UNSETTLED, service_key};
 
 /// Before a member is suspected it was last heard this long ago, and may not have heard of a change of backends that was made as long before.
@@ -68,6 +69,7 @@ pub(super) struct ServicePlan {
     pub(super) slots: Arc<Slots>,
     /// What `slots` was, and until when, oldest first: for as long as a member may have been lost that went by it.
     former_slots: VecDeque<(Arc<Slots>, Instant)>,
+    preferences: Preferences,
     /// What `slots` is at the site that was lost.
     lost_slots: Option<Arc<Slots>>,
     unsettled: Option<Unsettled>,
@@ -92,6 +94,7 @@ impl ServicePlan {
             usable: Vec::new(),
             slots: Arc::new(Slots::new(BackendList::new(key, &[]), |_| BackendIndex::NONE)),
             former_slots: VecDeque::new(),
+            preferences: Preferences::default(),
             lost_slots: None,
             unsettled: None,
             failed: Vec::new(),
@@ -105,10 +108,11 @@ impl ServicePlan {
         (self.usable != usable).then(|| Slots::new(BackendList::new(self.key, usable), index_of))
     }
 
-    /// The site is lost whose new flows went to these backends; `None`: no site is.
-    fn lose_site(&mut self, usable: Option<&[RankedBackend]>, backends: &Backends) {
+    /// The site with this number is lost.
+    fn lose_site(&mut self, site: u8, last_heard: Instant, backends: &Backends) {
         // An unknown datagram rather begins a flow of our own clients, and the link to those backends may be what is lost.
-        let usable = usable.filter(|_| self.config.protocol == phalanx_flow::key::TCP);
+        let usable =
+            self.preferences.at(last_heard, site).filter(|_| self.config.protocol == phalanx_flow::key::TCP);
         self.lost_slots = usable.and_then(|usable| self.slots_of(usable, backends)).map(Arc::new);
     }
 
@@ -176,8 +180,6 @@ pub(super) struct Services {
     backends: HashSet<BackendId>,
     /// When the member that was suspected or lost last was last heard, and until when that counts.
     last_heard: Option<(Instant, Instant)>,
-    /// What new flows of each service go to that enter at other sites, by the site's number from 1 on.
-    elsewhere: Vec<Vec<Vec<RankedBackend>>>,
 }
 
 impl Services {
@@ -231,15 +233,18 @@ impl Services {
     }
 
     /// See [`Planner::set_usable_elsewhere`](super::Planner::set_usable_elsewhere).
-    pub(super) fn set_usable_elsewhere(&mut self, usable: Vec<Vec<Vec<RankedBackend>>>) {
-        self.elsewhere = usable;
+    pub(super) fn set_usable_elsewhere(&mut self, usable: &[Vec<Vec<RankedBackend>>], now: Instant) {
+        for (place, plan) in self.plans.iter_mut().enumerate() {
+            let lists = usable.iter().map(|of_site| of_site.get(place).cloned().unwrap_or_default());
+            plan.preferences.set(now, lists.collect());
+        }
     }
 
     /// See [`Planner::note_lost_site`](super::Planner::note_lost_site).
     pub(super) fn lose_site(&mut self, site: u8, backends: &Backends) {
-        let usable = self.elsewhere.get(usize::from(site).wrapping_sub(1));
-        for (place, plan) in self.plans.iter_mut().enumerate() {
-            plan.lose_site(usable.and_then(|lists| lists.get(place)).map(Vec::as_slice), backends);
+        let Some((last_heard, _)) = self.last_heard else { return };
+        for plan in &mut self.plans {
+            plan.lose_site(site, last_heard, backends);
         }
     }
 
@@ -259,10 +264,11 @@ impl Services {
             self.plans.iter_mut().for_each(|plan| plan.lost_slots = None);
         }
         let counts_from = self.last_heard.map(|(at, _)| at);
+        let counts =
+            |until: Instant| until + LAST_HEARD > now || counts_from.is_some_and(|from| until > from);
         for plan in &mut self.plans {
-            plan.former_slots.retain(|(_, until)| {
-                *until + LAST_HEARD > now || counts_from.is_some_and(|from| *until > from)
-            });
+            plan.former_slots.retain(|(_, until)| counts(*until));
+            plan.preferences.expire(counts);
             changed |= plan.unsettled.take_if(|unsettled| unsettled.until <= now).is_some();
         }
         changed

@@ -439,7 +439,12 @@ fn what_began_at_a_site_that_was_lost_goes_by_the_backends_that_it_preferred() {
         let mut planner = Planner::new(fixed).unwrap();
         planner.set_services(&[Service { protocol, ..both.clone() }]);
         planner.set_usable(0, &prefers(1)[0], now);
-        planner.set_usable_elsewhere(vec![prefers(1), prefers(2)]);
+        planner.set_usable_elsewhere(&[prefers(1), prefers(1)], now);
+        planner.set_usable_elsewhere(&[prefers(1), prefers(2)], now + Duration::from_secs(5));
+        // Of this change it has not heard any more.
+        let now = now + Duration::from_secs(10);
+        planner.set_usable_elsewhere(&[prefers(1), prefers(1)], now);
+        let _ = planner.expire(now);
         let with = |last| view(1, vec![of(1, "a", Liveness::Alive), of(2, "b", Liveness::Suspect), last]);
         planner.note_missing(now, true, None);
         let was = MemberView { boot: 1, liveness: Liveness::Alive, ..last_of_b.clone() };

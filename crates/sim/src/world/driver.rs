@@ -501,7 +501,7 @@ impl World {
             process.control.set_services(&services);
         }
         process.control.set_usable(clock, &lists);
-        process.control.set_usable_elsewhere(elsewhere);
+        process.control.set_usable_elsewhere(clock, &elsewhere);
         process.control.set_failed(&failed);
         self.after_control(at);
     }

@@ -285,7 +285,7 @@ pub(super) fn start(
     for (service, usable) in usable_lists(settings, node).iter().enumerate() {
         planner.set_usable(service, usable, clock);
     }
-    planner.set_usable_elsewhere(usable_elsewhere(settings, node));
+    planner.set_usable_elsewhere(&usable_elsewhere(settings, node), clock);
     for (service, failed) in failed_lists(settings, node).iter().enumerate() {
         planner.set_failed(service, failed);
     }

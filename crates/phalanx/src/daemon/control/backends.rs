@@ -147,7 +147,7 @@ impl ControlDriver {
         let (usable, open): (Vec<Vec<RankedBackend>>, Vec<bool>) =
             self.config.services.iter().map(|service| self.usable(service)).unzip();
         self.core.set_usable(now, &usable);
-        self.core.set_usable_elsewhere(self.usable_elsewhere());
+        self.core.set_usable_elsewhere(now, &self.usable_elsewhere());
         let failed: Vec<Vec<BackendId>> =
             self.config.services.iter().map(|service| self.failed(service)).collect();
         self.core.set_failed(&failed);

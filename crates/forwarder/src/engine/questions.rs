@@ -2,8 +2,8 @@
 //!
 //! Such a packet crosses three members before it is forwarded, and costs four times what any other does. A flood of packets of flows that do
 //! not exist must not take that from the connections that do. So beyond a number a second a member decides as if it could ask nobody:
-//! a datagram begins a flow, and a segment goes by the service's table of backends. Only while rows change hands may others know of a segment's
-//! connection what this member was not told; then it is dropped, and the client sends it again.
+//! a datagram begins a flow, and a segment goes by the service's table of backends. Only while rows change hands, or at other sites, may others
+//! know of a segment's connection what this member was not told; then it is dropped, and the client sends it again.
 
 use phalanx_flow::decide::{DropReason, Outcome};
 use phalanx_flow::packet::{Packet, PacketKind};
@@ -31,7 +31,8 @@ pub(super) fn answer(
     arrival: &Arrival,
     view: &View<'_, '_>,
 ) {
-    if matches!(packet.kind, PacketKind::Tcp { .. }) && view.plan().plan.previous.is_some() {
+    let plan = &view.plan().plan;
+    if matches!(packet.kind, PacketKind::Tcp { .. }) && (plan.previous.is_some() || plan.site != 0) {
         decision.verdict = Verdict::Drop(DropReason::NotJoined);
         decision.outcome = Outcome::Dropped;
         return;

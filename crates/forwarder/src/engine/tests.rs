@@ -234,9 +234,9 @@ fn no_entry_lives_shorter_than_the_shortest_life_of_its_state() {
 }
 
 /// Rules on packets of one kind, each of another flow, in one second; how many had each outcome.
-fn flood(world: &World, kind: &str, packets: u32) -> [u64; OUTCOMES] {
+fn flood(plan: &Plan, kind: &str, packets: u32) -> [u64; OUTCOMES] {
     let clock = Clock::Told(Arc::default());
-    let engine = Engine::with_clock(world.plan(), TableLimits::default(), clock).expect("a plan");
+    let engine = Engine::with_clock(plan.clone(), TableLimits::default(), clock).expect("a plan");
     engine.renew_lease(Duration::from_secs(60));
     for n in 0..packets {
         let (host, port) = (1 + (n >> 14), 1024 + (n & 0x3fff));
@@ -247,16 +247,18 @@ fn flood(world: &World, kind: &str, packets: u32) -> [u64; OUTCOMES] {
 
 #[test]
 fn other_members_are_asked_about_so_many_unknown_flows_a_second_and_no_more() {
-    let rest = World::default();
-    let moving = World { previous: Some(vec![2, 1]), ..World::default() };
+    let rest = World::default().plan();
+    let moving = World { previous: Some(vec![2, 1]), ..World::default() }.plan();
+    let of_sites = Plan { site: 1, ..rest.clone() };
     let (few, many) = (QUESTIONS_PER_SECOND, QUESTIONS_PER_SECOND + 500);
-    for (world, kind, beyond) in [
+    for (plan, kind, beyond) in [
         (&rest, "tcp ?>80 A", Outcome::Recovered),
         (&moving, "tcp ?>80 A", Outcome::Dropped),
+        (&of_sites, "tcp ?>80 A", Outcome::Dropped),
         (&moving, "udp ?>53 len=4", Outcome::New),
     ] {
         for (packets, over) in [(few, 0), (many, 500)] {
-            let outcomes = flood(world, kind, packets);
+            let outcomes = flood(plan, kind, packets);
             assert_eq!(outcomes[Outcome::Asked as usize], u64::from(few), "{kind}");
             assert_eq!(outcomes[beyond as usize], over, "{kind}");
         }

@@ -25,7 +25,7 @@ mod sites;
 #[cfg(test)]
 mod tests;
 
-/// A packet is handed on so often at the most.
+/// A packet is handed on so often at the most, and once more if that takes it back to the site where it entered.
 pub const MAX_HAND_OFFS: u8 = 4;
 
 struct Rules<'t, T> {
@@ -249,7 +249,8 @@ impl<T: Tables> Rules<'_, T> {
     fn is_right(&self) -> bool {
         let (case, met) = (&*self.case, &self.case.newest);
         if !met.is_live() {
-            return self.is_ours() && met.is_fresh() && self.hears_of_entry();
+            let hears_of_next = self.hears_of_entry() && !met.entry.flags.has(FlowFlags::FORMER);
+            return self.is_ours() && met.is_fresh() && hears_of_next;
         }
         let is_told = met.source == Source::Flow && case.holds && !self.is_former_entry(met);
         // Another site may have the record that somebody has guessed.

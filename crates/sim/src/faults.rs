@@ -75,10 +75,12 @@ pub enum Fault {
     NotInherited,
     /// Who has learned a connection is not told that its tuple has another backend now.
     NotUntaught,
+    /// A holder uses its records after any silence, even if it was away or had lost their rows. It takes a course of its own to show.
+    AbsenceIgnored,
 }
 
 impl Fault {
-    /// All of them.
+    /// Those that drawn schedules show.
     pub const ALL: [Self; 30] = [
         Self::WrongTieBreak,
         Self::DroppedAck,
@@ -145,6 +147,7 @@ impl Fault {
             Self::NoReports => "no-reports",
             Self::NotInherited => "not-inherited",
             Self::NotUntaught => "not-untaught",
+            Self::AbsenceIgnored => "absence-ignored",
         }
     }
 

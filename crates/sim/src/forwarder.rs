@@ -184,7 +184,9 @@ impl FlowTable for SimForwarder {
     }
 
     fn set_former(&self, keys: &[FlowKey], former: bool) {
-        self.engine.set_former(keys, former);
+        if !former || self.fault != Some(Fault::AbsenceIgnored) {
+            self.engine.set_former(keys, former);
+        }
     }
 
     fn touch(&self, flows: &[(FlowKey, u32)]) {

@@ -70,6 +70,22 @@ fn while_routes_stay_packets_stay_in_their_site() {
     assert!(syns_at_entry * 10 < syns_anywhere, "SYNs: {syns_at_entry} {syns_anywhere}");
 }
 
+/// One pause in 14 is longer than two seconds. Were the way abroad kept after it, a packet would cross 0.7 times.
+#[test]
+fn after_a_silence_packets_stay_in_their_site_again() {
+    let report = lossless(LabOptions {
+        members: 9,
+        backends: 6,
+        connections: 150,
+        short_rate: 0,
+        interval: Duration::from_millis(1_400),
+        duration: Some(Duration::from_secs(40)),
+        events: Vec::new(),
+        ..sites(3, &[])
+    });
+    assert!(report.crossings().is_some_and(|crossings| crossings < 0.45), "{:?}", report.crossings());
+}
+
 #[test]
 fn links_that_lose_packets_make_connections_from_elsewhere_wait_and_break_none() {
     let options = sites(2, &[at(1.0, Action::Reroute(1, Duration::from_secs(3)))]);

@@ -42,7 +42,7 @@ impl<T: Tables> Rules<'_, T> {
             self.forget(decision);
         } else if !self.is_error()
             && self.case.local.learns
-            && self.arrival.hops == 0
+            && self.is_at_entry()
             && (self.case.own.source != Source::Flow || self.is_left_behind(&self.case.own))
         {
             self.ask_to_learn(decision);
@@ -113,7 +113,8 @@ impl<T: Tables> Rules<'_, T> {
             choice.unsettled || newest.is_some() || !self.case.holds || self.case.service.replicate_syn;
         let [owner, backup, _] = self.case.row.ranks;
         let other = if owner == self.case.local.slot || !self.is_alive(owner) { backup } else { owner };
-        if newest.is_some()
+        // An heir is no place: the client's next packet comes to the backup.
+        if (newest.is_some() || self.case.heir == self.case.local.slot)
             && other != self.case.local.slot
             && self.is_alive(other)
             && self.arrival.hops < MAX_HAND_OFFS

@@ -196,8 +196,8 @@ impl<T: Tables> Rules<'_, T> {
         {
             next = self.first(self.holders(), Liveness::Suspect, 0);
         }
-        // A segment that is lost comes again; a datagram does not.
-        if !next.is_some() && !self.knows() && self.packet.key.protocol != UDP {
+        // A segment that is lost comes again; a datagram does not. A SYN has nothing to lose.
+        if !next.is_some() && !self.knows() && !self.is_syn() && self.packet.key.protocol != UDP {
             next = self.first([case.before.owner(), case.before.backup()], Liveness::Suspect, asked);
         }
         next

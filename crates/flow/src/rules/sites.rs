@@ -8,7 +8,7 @@
 use super::{MAX_HAND_OFFS, Rules};
 use crate::decide::Tables;
 use crate::entry::{SITES, site_of};
-use crate::key::FlowKey;
+use crate::key::{FlowKey, UDP};
 use crate::member::MemberSlot;
 use crate::row::Row;
 
@@ -81,6 +81,12 @@ impl<T: Tables> Rules<'_, T> {
         self.case.hears_all || self.case.site == self.case.local.site
     }
 
+    /// Rule 7: whether the packet entered here, or at our site. A token goes one hand-off far, so a site's owner that asks abroad learns first.
+    #[inline(always)]
+    pub(super) const fn is_at_entry(&self) -> bool {
+        self.arrival.hops == 0 || self.case.site != 0 && self.case.site == self.case.local.site
+    }
+
     /// While the owner is suspected connections begin at its heir, who chooses among the same backends: after the backup, who may know an earlier
     /// connection of the tuple.
     #[inline(always)]
@@ -99,9 +105,7 @@ impl<T: Tables> Rules<'_, T> {
     fn may_be_abroad(&self) -> bool {
         let case = &*self.case;
         let is_known = case.newest.is_some() || case.is_strange;
-        case.local.site != 0
-            && !(case.next.is_some() || is_known || self.is_syn() || self.is_error())
-            && self.arrival.hops < MAX_HAND_OFFS
+        case.local.site != 0 && !(case.next.is_some() || is_known || self.is_syn() || self.is_error())
     }
 
     /// Rule 13: the owner of the next site that was not asked yet. Each backup is some site's owner, and has its turn as that.
@@ -110,7 +114,7 @@ impl<T: Tables> Rules<'_, T> {
         let asked = if self.case.carried.backend == 0 { self.case.carried.update } else { 0 };
         // Wherever the packet goes next, no site is asked twice.
         self.case.carries.update = asked;
-        if !self.may_be_abroad() || self.is_answered() {
+        if !self.may_be_abroad() || self.arrival.hops >= MAX_HAND_OFFS || self.is_answered() {
             return;
         }
         let case = &*self.case;
@@ -139,7 +143,8 @@ impl<T: Tables> Rules<'_, T> {
         }
     }
 
-    /// What nobody knows goes back to the site where it entered, and a SYN to the heir that acts there.
+    /// What nobody knows goes back to the site where it entered, however far it has gone: others would guess among other backends. A SYN
+    /// goes to the heir that acts there.
     #[inline(always)]
     pub(super) fn find_way_home(&mut self) {
         let (heir, local) = (self.case.heir, self.case.local.slot);
@@ -149,11 +154,13 @@ impl<T: Tables> Rules<'_, T> {
                 self.case.next = heir;
             }
         } else if self.may_be_abroad() && self.case.site != self.case.local.site {
-            // An owner that has just handed us the packet lives, whatever we suspect: the link may carry one way only.
             let owner = self.case.row.owner();
-            let stand_in = if heir.is_some() { heir } else { self.case.acting };
+            // A segment that is lost comes again, and a wrong guess ends its connection.
+            let last_resort = if self.packet.key.protocol == UDP { self.case.acting } else { owner };
+            let stand_in = if heir.is_some() { heir } else { last_resort };
+            // An owner that has just handed us the packet lives, whatever we suspect: the link may carry one way only.
             let home = if self.has_said(owner) { owner } else { stand_in };
-            if home != local {
+            if home != local && self.arrival.hops <= MAX_HAND_OFFS {
                 self.case.carries.update = SITES as u8;
                 self.case.next = home;
             }

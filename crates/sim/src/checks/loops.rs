@@ -1,4 +1,4 @@
-//! *No loop*: a packet is handed off [`MAX_HAND_OFFS`] times at the most, whatever the views.
+//! *No loop*: a packet is handed off [`MAX_HAND_OFFS`] times at the most, whatever the views; with several sites once more.
 
 use phalanx_flow::Verdict;
 use phalanx_flow::rules::MAX_HAND_OFFS;
@@ -15,9 +15,10 @@ impl Checker for NoLoop {
         "no-loop"
     }
 
-    fn ruled(&mut self, _: &World, ruling: &Ruling<'_>, findings: &mut Findings) {
+    fn ruled(&mut self, world: &World, ruling: &Ruling<'_>, findings: &mut Findings) {
         let hand_offs = ruling.packet.path.len() - 1;
-        if matches!(ruling.decision.verdict, Verdict::HandOff(_)) && hand_offs >= usize::from(MAX_HAND_OFFS) {
+        let most = usize::from(MAX_HAND_OFFS) + usize::from(world.settings.sites > 1);
+        if matches!(ruling.decision.verdict, Verdict::HandOff(_)) && hand_offs >= most {
             findings.violate(format!("flow {} by {:?}", ruling.packet.flow, ruling.packet.path));
         }
     }

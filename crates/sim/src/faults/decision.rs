@@ -37,7 +37,7 @@ pub(crate) fn ruled(
     let (mut case, mut sound) = (Case::NEW, Decision::PASS);
     decide_into(&mut case, &mut sound, packet, arrival, &engine.reading(key));
     let to = |backend| Decision { verdict: Verdict::Forward(backend), ..sound };
-    let last = Arrival { hops: MAX_HAND_OFFS, ..*arrival };
+    let last = Arrival { hops: MAX_HAND_OFFS + 1, ..*arrival };
     let learned = || engine.cached().into_iter().filter(|record| record.key == *key);
     match (fault, case.rule()) {
         (Fault::LastPlacePicks, 3) => {

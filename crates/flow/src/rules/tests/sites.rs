@@ -94,7 +94,9 @@ fn while_an_owner_is_suspected_connections_begin_at_its_heir_in_the_same_site() 
     let at = |local, flags| World { flags, site: 1, suspect: Some(OWNER), ..World::of(local) };
     let (heir, backup) = (at(THIRD, Row::HEIR), at(BACKUP, Row::HEIR));
     let began = passed_on(&[heir.clone(), backup.clone(), heir.clone()], Some(tcp_flags::SYN));
-    assert_eq!((began.verdict, began.at_once), (Verdict::Forward(CONSISTENT), true));
+    assert_eq!((handed_to(&began), began.at_once), (Some(BACKUP), true));
+    let told = backup.decide(&arrival(&began), tcp_flags::SYN);
+    assert_eq!((told.verdict, told.entry.birth), (Verdict::Forward(CONSISTENT), began.entry.birth));
     // The backup knows the connection before this one, by a clock that is ahead.
     let earlier = FlowEntry {
         birth: (NOW + (1000 << BIRTH_MS_BITS)) | 1,
@@ -132,4 +134,28 @@ fn after_the_end_of_another_sites_connection_the_owner_at_home_is_asked_first() 
     let neighbour = |flow| World { site: 3, flow: former(began_at(2, flow)), ..World::of(MemberSlot(3)) };
     assert_eq!(handed_to(&neighbour(ended(silent(SILENCE_MS))).hears(ACK)), Some(SITE_3));
     assert_eq!(handed_to(&neighbour(silent(SILENCE_MS)).hears(ACK)), Some(SITE_2), "the twin");
+}
+
+#[test]
+fn what_nobody_knows_goes_home_after_its_last_question_too() {
+    let from_site_3 = arrival(&member(SITE_3).hears(ACK));
+    let after = |hops| handed_to(&member(SITE_1).decide(&Arrival { hops, ..from_site_3 }, ACK));
+    assert_eq!([after(MAX_HAND_OFFS), after(MAX_HAND_OFFS + 1)], [Some(SITE_3), None]);
+}
+
+#[test]
+fn rule_7_an_owner_that_asks_abroad_learns_whichever_member_of_its_site_got_the_packet() {
+    let owner = World { flow: began_at(2, silent(SILENCE_MS)), ..member(SITE_2) };
+    let neighbour = World { site: 2, ..World::of(MemberSlot(3)) };
+    assert_eq!(owner.is_asked(&neighbour, ACK).action, Action::Await);
+    let abroad = World { cached: owner.flow, ..member(SITE_3) };
+    assert_eq!(owner.is_asked(&abroad, ACK).action, Action::Keep, "the twin");
+}
+
+#[test]
+fn a_segment_that_nobody_knows_waits_for_the_suspected_owner_of_its_site_and_a_datagram_does_not() {
+    let without = |local| World { suspect: Some(SITE_3), down: &[SITE_2], ..member(local) };
+    let path = [World { site: 3, ..without(MemberSlot(3)) }, without(SITE_1)];
+    assert_eq!(handed_to(&passed_on(&path, Some(ACK))), Some(SITE_3));
+    assert_eq!(passed_on(&path, None).outcome, Outcome::New);
 }

@@ -84,6 +84,7 @@ fn rare_courses_keep_every_promise() {
         (2, 1043, "the last members leave"),
         (3, 2533, "a tuple is used again as its site dies"),
         (3, 3645, "a backup asks an owner that has started anew whether a flow is over"),
+        (3, 2806, "an heir's record comes to the backup before its SYN"),
         (5, 2323, "a member reports a guess that its holders have given up"),
         (5, 131, "the best member of all restarts while routes change"),
     ] {

@@ -1,6 +1,6 @@
 //! What comes of a packet: where it goes, and what is recorded of its connection.
 
-use super::carried::{earlier_birth, later_birth};
+use super::carried::{earlier_birth, later_birth, whole};
 use super::case::Step;
 use super::records::{Met, Source};
 use super::{MAX_HAND_OFFS, Rules, first_birth};
@@ -69,11 +69,14 @@ impl<T: Tables> Rules<'_, T> {
         let told = &self.case.carried;
         let backend = self.tables.named(told.backend);
         let is_later = newest.source != Source::Carried;
-        if is_later && (newest.is_begun() || backend == BackendIndex::NONE) {
+        let born = told.born(self.tables.birth());
+        // Its daemon's word may have overtaken the SYN.
+        let is_same = newest.is_live() && whole(newest.entry.birth) == born;
+        if is_later && (newest.is_begun() || is_same || backend == BackendIndex::NONE) {
             return decision.end(Verdict::Forward(newest.entry.backend), Outcome::Hit);
         }
         let birth = if is_later {
-            later_birth(told.born(self.tables.birth()), newest.entry.birth) | u64::from(told.site)
+            later_birth(born, newest.entry.birth) | u64::from(told.site)
         } else {
             newest.entry.birth
         };

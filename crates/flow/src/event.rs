@@ -40,6 +40,6 @@ pub enum FlowEventKind {
     Expired = 5,
     /// We forwarded what a member had handed off that wants to learn the record.
     Taught = 6,
-    /// As [`Self::New`], on a tuple that went to another backend so lately that somebody may still go by that.
+    /// As [`Self::New`], on a tuple that went to another backend so lately that somebody may still go by that, or that began at another site.
     Moved = 7,
 }

@@ -82,6 +82,7 @@ pub fn decide_into<T: Tables>(
     rules.anew().find_next();
     rules.anew().find_next_abroad(key, hash);
     rules.anew().find_next_suspect();
+    rules.anew().find_suspect_abroad(key, hash);
     rules.anew().find_way_home();
     rules.anew().find_next_at_home(key, hash);
     // What is done.
@@ -199,7 +200,7 @@ impl<T: Tables> Rules<'_, T> {
         } else if case.newest.source == Source::Flow && case.newest.is_begun() && self.is_right() {
             // Sent again.
             Step::Use
-        } else if self.may_pick() {
+        } else if self.may_pick() && !self.is_stranded() {
             Step::Begin
         } else if case.newest.is_live() {
             Step::Lend
@@ -242,6 +243,12 @@ impl<T: Tables> Rules<'_, T> {
             return Step::PickFirst;
         }
         if case.next.is_some() { Step::HandOn } else { Step::Pick }
+    }
+
+    /// Rule 6: whether a SYN that has met a record can reach no holder any more. They would answer the client's next packet by that record.
+    #[inline(always)]
+    const fn is_stranded(&self) -> bool {
+        self.case.newest.is_some() && !self.case.holds && self.arrival.hops >= MAX_HAND_OFFS
     }
 
     /// Rules 1, 8 and 10.

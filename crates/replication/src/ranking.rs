@@ -22,6 +22,11 @@ pub trait Ranking: Send + Sync {
 
     /// How many rows there are, the same for all rankings of one cluster.
     fn row_count(&self) -> u32;
+
+    /// Whether a flow's row depends on the site where it began, so that two connections of one tuple may have different holders.
+    fn is_by_site(&self) -> bool {
+        false
+    }
 }
 
 /// The members of one row that hold its flows: owner first.

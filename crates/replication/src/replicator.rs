@@ -20,6 +20,7 @@ mod first;
 mod idle;
 mod inbound;
 mod lessons;
+mod moved;
 mod outbox;
 mod peer;
 mod protection;

@@ -3,6 +3,7 @@
 use std::net::{IpAddr, Ipv4Addr};
 use std::time::Instant;
 
+use phalanx_flow::entry::site_of;
 use phalanx_flow::{BackendId, FlowFlags, FlowKey, FlowState, MemberId, Method, Record};
 
 use crate::ranking::{Holders, MAX_HOLDERS, Ranking};
@@ -13,6 +14,8 @@ pub(crate) struct TestRanking {
     rows: Vec<Holders>,
     /// How many of each row's hold its flows.
     holders: usize,
+    /// A flow's row is the number of the site where it began.
+    by_site: bool,
 }
 
 impl TestRanking {
@@ -35,7 +38,7 @@ impl TestRanking {
             ranked.sort_by(|a, b| a.0.total_cmp(&b.0).then(b.1.cmp(&a.1)));
             std::array::from_fn(|rank| ranked.get(rank).map(|r| r.1))
         };
-        Self { rows: (0..rows).map(row).collect(), holders: 2 }
+        Self { rows: (0..rows).map(row).collect(), holders: 2, by_site: false }
     }
 
     /// The same members with so many backups a row; otherwise it is one.
@@ -53,12 +56,20 @@ impl TestRanking {
     pub(crate) fn by_hand<const HOLDERS: usize>(rows: &[[u32; HOLDERS]]) -> Self {
         let id = |id: &u32| (*id != 0).then_some(MemberId(*id));
         let row = |row: &[u32; HOLDERS]| std::array::from_fn(|rank| row.get(rank).and_then(id));
-        Self { rows: rows.iter().map(row).collect(), holders: HOLDERS }
+        Self { rows: rows.iter().map(row).collect(), holders: HOLDERS, by_site: false }
+    }
+
+    /// The same with a row for each site.
+    pub(crate) fn by_site(self) -> Self {
+        Self { by_site: true, ..self }
     }
 }
 
 impl Ranking for TestRanking {
-    fn row_of(&self, key: &FlowKey, _: u64) -> u32 {
+    fn row_of(&self, key: &FlowKey, birth: u64) -> u32 {
+        if self.by_site {
+            return site_of(birth).into();
+        }
         let port = u32::from(u16::from_be_bytes(key.source_port));
         (mix(u64::from(port)) % self.rows.len() as u64) as u32
     }
@@ -71,6 +82,10 @@ impl Ranking for TestRanking {
 
     fn row_count(&self) -> u32 {
         self.rows.len() as u32
+    }
+
+    fn is_by_site(&self) -> bool {
+        self.by_site
     }
 }
 

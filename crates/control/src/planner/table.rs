@@ -41,7 +41,7 @@ impl TableRanking {
 
     /// The rows that flows can have: where each is a site's, those of sites with members.
     pub fn used_rows(&self) -> impl Iterator<Item = u32> {
-        let by_site = self.table.site_rule() == SiteRule::Entry;
+        let by_site = self.is_by_site();
         let sites: BTreeSet<u32> = self.table.members().iter().map(|member| member.site).collect();
         (0..self.row_count()).filter(move |row| !by_site || sites.contains(&(row & SITES)))
     }
@@ -65,6 +65,10 @@ impl Ranking for TableRanking {
 
     fn row_count(&self) -> u32 {
         self.table.row_count() as u32
+    }
+
+    fn is_by_site(&self) -> bool {
+        self.table.site_rule() == SiteRule::Entry
     }
 }
 

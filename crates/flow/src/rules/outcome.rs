@@ -91,6 +91,9 @@ impl<T: Tables> Rules<'_, T> {
             decision.event = self.announced(FlowEventKind::New);
             decision.at_once = true;
         }
+        if self.began_elsewhere(&self.case.own) {
+            decision.event = self.announced(FlowEventKind::Moved);
+        }
     }
 
     #[inline(always)]
@@ -110,7 +113,8 @@ impl<T: Tables> Rules<'_, T> {
         entry.birth = later_birth(self.tables.birth(), newest.entry.birth) | u64::from(self.case.site);
         entry.flags = FlowFlags(0).with(FlowFlags::FORMER, self.is_former());
         decision.insert(entry);
-        let has_moved = newest.entry.is_other_than(backend) && newest.entry.is_recent(self.case.local.now_ms);
+        let has_moved = newest.entry.is_other_than(backend) && newest.entry.is_recent(self.case.local.now_ms)
+            || self.began_elsewhere(&newest);
         decision.event = self.announced(if has_moved { FlowEventKind::Moved } else { FlowEventKind::New });
         decision.at_once =
             choice.unsettled || newest.is_some() || !self.case.holds || self.case.service.replicate_syn;

@@ -12,6 +12,10 @@ use crate::{FlowFlags, Vintage};
 /// Bits of a row's name.
 const ROW_NAME: u32 = 12;
 
+/// Places as bits: the owner's, and those of both holders.
+const OWNER: u8 = 0b01;
+const HOLDERS: u8 = 0b11;
+
 impl<T: Tables> Rules<'_, T> {
     /// Who is whom for the row of `key`.
     #[inline(always)]
@@ -30,6 +34,10 @@ impl<T: Tables> Rules<'_, T> {
             self.find_asked(site);
         }
         self.case.acting = self.acting(&self.case.row);
+        // Rule 10: the packet may be the first to say that the owner has no lease.
+        if self.case.carried.unable & OWNER != 0 && owner != self.case.local.slot && self.is_alive(backup) {
+            self.case.acting = backup;
+        }
     }
 
     /// The acting owner of a row.
@@ -174,12 +182,18 @@ impl<T: Tables> Rules<'_, T> {
         // Whoever knows the record's backend can say more than we.
         let can_say = case.local.leased && !case.is_strange;
         let mut next = self.first(self.holders(), Liveness::Alive, case.carried.asked);
+        // A connection may just have begun at our site's owner of before, and the backup abroad know only the tuple's last use.
+        if case.local.site != 0 && self.is_ours() && !case.newest.is_some() {
+            let before =
+                self.first([case.before.owner(), MemberSlot::NONE], Liveness::Alive, case.carried.asked);
+            next = if before.is_some() { before } else { next };
+        }
         if !next.is_some() && !can_say {
             next = self.first(self.holders(), Liveness::Alive, case.carried.unable);
         }
-        // A holder that was away does not decide on its own word alone.
-        let is_unsure =
-            case.holds && case.newest.entry.flags.has(FlowFlags::FORMER) && case.carried.asked == 0;
+        // A marked record does not decide on its own word alone.
+        let is_heard = case.carried.asked & !case.carried.unable & HOLDERS != 0;
+        let is_unsure = case.newest.entry.flags.has(FlowFlags::FORMER) && !is_heard;
         if !next.is_some() && (self.is_syn() || !self.knows() || !can_say || is_unsure) {
             next =
                 self.first([case.before.owner(), case.before.backup()], Liveness::Alive, case.carried.asked);
@@ -227,14 +241,15 @@ impl<T: Tables> Rules<'_, T> {
         }
     }
 
-    /// Says that we were asked.
+    /// Says that we were asked; and the same of holders of before that have started anew, to who does not know that yet.
     #[inline(always)]
     fn mark(&mut self, can_say: bool) {
         let us = self.places(self.case.local.slot);
         self.case.carries.said = true;
         self.case.carries.entry = self.case.site;
-        self.case.carries.asked = self.case.carried.asked | us;
-        self.case.carries.unable = self.case.carried.unable | if can_say { 0 } else { us };
+        let reborn = if self.case.in_change { self.places(MemberSlot::NONE) & HOLDERS << 3 } else { 0 };
+        self.case.carries.asked = self.case.carried.asked | reborn | us;
+        self.case.carries.unable = self.case.carried.unable | reborn | if can_say { 0 } else { us };
     }
 
     /// The packet goes on with its record as it came.

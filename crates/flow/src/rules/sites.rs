@@ -5,11 +5,12 @@
 //!   row of site 2: best of site 2, best of the others        and hears of every connection: the row of site 0 names it.
 //! ```
 
+use super::records::Met;
 use super::{MAX_HAND_OFFS, Rules};
 use crate::decide::Tables;
-use crate::entry::{SITES, site_of};
+use crate::entry::{FlowFlags, SITES, site_of};
 use crate::key::{FlowKey, UDP};
-use crate::member::MemberSlot;
+use crate::member::{Liveness, MemberSlot};
 use crate::row::Row;
 
 impl<T: Tables> Rules<'_, T> {
@@ -120,7 +121,7 @@ impl<T: Tables> Rules<'_, T> {
         let case = &*self.case;
         for site in 1..=SITES as u8 {
             if site > asked && site != case.site {
-                let slot = self.tables.row(self.tables.row_of(key, hash, site)).owner();
+                let slot = self.owner_at(key, hash, site);
                 if self.is_alive(slot) && slot != case.local.slot && !self.is_among(slot, case.carried.asked)
                 {
                     self.case.carries.update = site;
@@ -131,15 +132,64 @@ impl<T: Tables> Rules<'_, T> {
         }
     }
 
-    /// Rule 8: where a packet enters, the end of another site's connection does not say whether the next one has begun here.
+    /// Rule 13: while the best member of all and the owner of another site are both suspected, they may be the two that have the record. A
+    /// segment that is lost comes again.
+    #[inline(always)]
+    pub(super) fn find_suspect_abroad(&mut self, key: &FlowKey, hash: u64) {
+        let (case, newest) = (&*self.case, &self.case.newest);
+        // Who may have missed what followed an end knows no more than who has no record.
+        let is_known = newest.is_live() || newest.is_some() && !newest.entry.flags.has(FlowFlags::FORMER);
+        let is_segment = key.protocol != UDP && !self.is_syn() && !self.is_error();
+        if case.local.site == 0
+            || case.next.is_some()
+            || is_known
+            || !is_segment
+            || self.arrival.hops >= MAX_HAND_OFFS
+        {
+            return;
+        }
+        let is_suspected = |slot| self.tables.liveness(slot) == Liveness::Suspect;
+        let best = self.owner_at(key, hash, 0);
+        if !is_suspected(best) || self.has_said(best) {
+            return;
+        }
+        for site in 1..=SITES as u8 {
+            let slot = self.owner_at(key, hash, site);
+            if slot != best && is_suspected(slot) {
+                self.case.next = best;
+                return;
+            }
+        }
+    }
+
+    /// Who owns the connection if it begins at this site; at site 0 the best member of all.
+    #[inline(always)]
+    fn owner_at(&self, key: &FlowKey, hash: u64, site: u8) -> MemberSlot {
+        self.tables.row(self.tables.row_of(key, hash, site)).owner()
+    }
+
+    /// Rule 9: whether this is a record of the tuple's use by way of another site, whose holders hear nothing of the SYN.
+    #[inline(always)]
+    pub(super) const fn began_elsewhere(&self, met: &Met) -> bool {
+        met.is_some() && self.site_of(met.entry.birth) != self.case.site
+    }
+
+    /// Rule 2: where a packet enters, a record of another site's connection does not say whether the next one has begun here. The owner here
+    /// knows that; its backup does if it was away.
     #[inline(always)]
     pub(super) fn find_next_at_home(&mut self, key: &FlowKey, hash: u64) {
         let case = &*self.case;
-        if self.arrival.hops == 0 && case.carries.site != case.site && !case.newest.is_live() {
-            let owner = self.tables.row(self.tables.row_of(key, hash, case.site)).owner();
-            if owner != case.local.slot && self.is_alive(owner) {
-                self.case.next = owner;
-            }
+        if self.arrival.hops > 1 || case.carries.site == case.site || case.local.site != case.site {
+            return;
+        }
+        let home = self.tables.row(self.tables.row_of(key, hash, case.site));
+        let was_away = home.owner() == case.local.slot && case.own.entry.flags.has(FlowFlags::FORMER);
+        let next = if was_away && self.is_alive(home.backup()) { home.backup() } else { self.acting(&home) };
+        if next.is_some()
+            && next != case.local.slot
+            && (self.arrival.hops == 0 || home.owner() == case.local.slot)
+        {
+            self.case.next = next;
         }
     }
 

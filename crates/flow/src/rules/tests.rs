@@ -38,11 +38,14 @@ struct World {
     leased: bool,
     stands_in: bool,
     suspect: Option<MemberSlot>,
+    also_suspect: Option<MemberSlot>,
     down: &'static [MemberSlot],
     flow: Option<FlowEntry>,
     cached: Option<FlowEntry>,
     /// The row before a change.
     before: Option<[MemberSlot; 3]>,
+    /// Who is left out of it, having started anew.
+    reborn: Option<MemberSlot>,
     /// Whether rows have names.
     named: bool,
     /// A backend that is gone, and one that this member does not know.
@@ -90,12 +93,13 @@ impl Tables for World {
         self.name(Row { ranks, flags: self.flags })
     }
     fn previous_row(&self, _: u32) -> Option<Row> {
-        self.before.map(|ranks| self.name(Row { ranks, flags: 0 }))
+        let left = |slot| if self.reborn == Some(slot) { MemberSlot::NONE } else { slot };
+        self.before.map(|ranks| Row { ranks: ranks.map(left), ..self.name(Row { ranks, flags: 0 }) })
     }
     fn liveness(&self, slot: MemberSlot) -> Liveness {
         if self.down.contains(&slot) {
             Liveness::Down
-        } else if self.suspect == Some(slot) {
+        } else if [self.suspect, self.also_suspect].contains(&Some(slot)) {
             Liveness::Suspect
         } else {
             Liveness::Alive
@@ -142,10 +146,12 @@ impl World {
             leased: true,
             stands_in: false,
             suspect: None,
+            also_suspect: None,
             down: &[],
             flow: None,
             cached: None,
             before: None,
+            reborn: None,
             named: false,
             failed: None,
             unknown: None,

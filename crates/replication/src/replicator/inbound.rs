@@ -119,6 +119,9 @@ impl Replicator {
                         self.push_end(from, record.key, record.birth, seen, false);
                     }
                 } else {
+                    if !record.flags.has(FlowFlags::RECOVERED) {
+                        self.forget_earlier(flows, &record.key, record.birth);
+                    }
                     flows.cache(&record);
                 }
             }
@@ -139,7 +142,13 @@ impl Replicator {
                 if is_over {
                     self.note_end(&key, birth, self.seen(idle_ms, self.now));
                 }
-                if cache || self.view.as_ref().is_some_and(|view| view.caches.contains(&self.config.local)) {
+                let has_cache =
+                    self.view.as_ref().is_some_and(|view| view.caches.contains(&self.config.local));
+                // Who has no cache of everything is told this only when the tuple is used again.
+                if cache && !has_cache {
+                    self.forget_earlier(flows, &key, birth);
+                }
+                if cache || has_cache {
                     flows.uncache(&key, min_idle_ms);
                 }
             }
@@ -203,6 +212,7 @@ impl Replicator {
         if records.is_empty() {
             return;
         }
+        self.note_moved(flows, records);
         let answers = flows.upsert(records).into_iter().chain(std::iter::repeat(Upserted::Full));
         for ((record, place), answer) in records.iter().zip(places).zip(answers) {
             if answer == Upserted::Applied {

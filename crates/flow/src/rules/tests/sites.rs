@@ -130,10 +130,17 @@ fn an_owner_asks_the_best_member_before_a_silent_flow_gets_another_backend() {
 }
 
 #[test]
-fn after_the_end_of_another_sites_connection_the_owner_at_home_is_asked_first() {
+fn before_a_record_of_another_sites_connection_the_acting_owner_at_home_is_asked_first() {
     let neighbour = |flow| World { site: 3, flow: former(began_at(2, flow)), ..World::of(MemberSlot(3)) };
     assert_eq!(handed_to(&neighbour(ended(silent(SILENCE_MS))).hears(ACK)), Some(SITE_3));
-    assert_eq!(handed_to(&neighbour(silent(SILENCE_MS)).hears(ACK)), Some(SITE_2), "the twin");
+    assert_eq!(
+        handed_to(&neighbour(silent(SILENCE_MS)).hears(ACK)),
+        Some(SITE_3),
+        "it may have missed the end"
+    );
+    let without_owner = World { suspect: Some(SITE_3), ..neighbour(silent(SILENCE_MS)) };
+    assert_eq!(handed_to(&without_owner.hears(ACK)), Some(SITE_1));
+    assert_eq!(neighbour(silent(0)).hears(ACK).verdict, FORWARDED, "the twin");
 }
 
 #[test]
@@ -158,4 +165,43 @@ fn a_segment_that_nobody_knows_waits_for_the_suspected_owner_of_its_site_and_a_d
     let path = [World { site: 3, ..without(MemberSlot(3)) }, without(SITE_1)];
     assert_eq!(handed_to(&passed_on(&path, Some(ACK))), Some(SITE_3));
     assert_eq!(passed_on(&path, None).outcome, Outcome::New);
+}
+
+#[test]
+fn rule_13_a_segment_waits_while_the_two_members_are_suspected_that_may_have_its_record() {
+    let cut_off = World { suspect: Some(SITE_1), also_suspect: Some(SITE_2), ..member(SITE_3) };
+    assert_eq!(handed_to(&cut_off.hears(ACK)), Some(SITE_1));
+    assert_eq!(passed_on(core::slice::from_ref(&cut_off), None).outcome, Outcome::New, "a datagram does not");
+    let by = |flow| World { flow: began_at(3, flow), ..cut_off.clone() }.hears(ACK);
+    assert_eq!(handed_to(&by(former(ended(silent(SILENCE_MS))))), Some(SITE_1));
+    assert_eq!(by(ended(silent(SILENCE_MS))).verdict, FORWARDED);
+    let one = World { also_suspect: None, down: &[SITE_2], ..cut_off };
+    assert_eq!(one.hears(ACK).outcome, Outcome::Recovered, "the twin: the other one would have said");
+}
+
+#[test]
+fn rule_9_who_meets_the_tuples_use_at_another_site_has_all_members_forget_it() {
+    let knew = |site, local| World { flow: began_at(site, ended(silent(SILENCE_MS))), ..member(local) };
+    assert_eq!(knew(3, SITE_2).hears(tcp_flags::SYN).event, Some(FlowEventKind::Moved));
+    assert_eq!(knew(2, SITE_2).hears(tcp_flags::SYN).event, Some(FlowEventKind::New), "the twin");
+    let at_backup = |site| knew(site, SITE_1).is_asked(&knew(2, SITE_2), tcp_flags::SYN).event;
+    assert_eq!([at_backup(3), at_backup(2)], [Some(FlowEventKind::Moved), None]);
+}
+
+#[test]
+fn an_owner_that_was_away_asks_its_backup_before_it_goes_by_another_sites_record() {
+    let neighbour = World { site: 3, ..World::of(MemberSlot(3)) };
+    let knew = began_at(2, ended(silent(SILENCE_MS)));
+    let asked = |flow| handed_to(&World { flow, ..member(SITE_3) }.is_asked(&neighbour, ACK));
+    assert_eq!([asked(former(knew)), asked(knew)], [Some(SITE_1), Some(SITE_2)]);
+}
+
+#[test]
+fn a_new_owner_asks_the_one_before_ahead_of_its_backup_abroad() {
+    let before = MemberSlot(3);
+    let asked = |site| {
+        let owner = World { site, before: Some([before, BACKUP, MemberSlot::NONE]), ..World::of(OWNER) };
+        handed_to(&owner.hears(ACK))
+    };
+    assert_eq!([asked(1), asked(0)], [Some(before), Some(BACKUP)]);
 }

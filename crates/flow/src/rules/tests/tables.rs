@@ -57,3 +57,38 @@ fn data_after_an_end_ask_the_holders_of_before_since_the_tuple_may_be_in_use_aga
     };
     assert_eq!((asked(ACK), asked(FIN)), (Some(BACKUP), None));
 }
+
+#[test]
+fn rule_6_a_syn_that_has_met_a_record_does_not_begin_where_it_reaches_no_holder() {
+    let last = |flow| World { flow, ..World::of(THIRD) }.decide(&hops(MAX_HAND_OFFS), tcp_flags::SYN).verdict;
+    assert_eq!(last(former(ended(silent(SILENCE_MS)))), Verdict::Drop(DropReason::NotJoined));
+    assert_eq!(last(None), Verdict::Forward(CONSISTENT), "the twin");
+}
+
+#[test]
+fn rule_10_a_backup_acts_for_an_owner_whose_hand_off_says_that_it_has_no_lease() {
+    let changing = |local| World { before: Some([THIRD, OWNER, BACKUP]), ..World::of(local) };
+    let asks = World { leased: false, ..changing(OWNER) }.hears(tcp_flags::SYN);
+    assert_eq!(changing(BACKUP).decide(&arrival(&asks), tcp_flags::SYN).outcome, Outcome::New);
+    assert_eq!(handed_to(&changing(BACKUP).hears(tcp_flags::SYN)), Some(OWNER), "the twin");
+}
+
+#[test]
+fn a_marked_record_asks_the_holders_of_before_if_no_holder_could_say_anything() {
+    let last = |flow| {
+        let world = World { flow, suspect: Some(NEWCOMER), down: &[OWNER], ..ahead(THIRD) };
+        handed_to(&world.hears(FIN))
+    };
+    assert_eq!(last(former(ended(silent(SILENCE_MS)))), Some(BACKUP));
+    assert_eq!(last(ended(silent(SILENCE_MS))), Some(NEWCOMER), "the twin");
+}
+
+#[test]
+fn who_knows_that_an_owner_has_started_anew_spares_the_next_place_the_question() {
+    let ranks = [NEWCOMER, BACKUP, THIRD];
+    let asked = |reborn| {
+        let knows = World { ranks: [THIRD, BACKUP, OWNER], before: Some(ranks), reborn, ..behind(THIRD) };
+        handed_to(&World { ranks, ..behind(BACKUP) }.is_asked(&knows, ACK))
+    };
+    assert_eq!([asked(Some(NEWCOMER)), asked(None)], [None, Some(NEWCOMER)]);
+}

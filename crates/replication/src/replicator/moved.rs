@@ -1,0 +1,45 @@
+//! Tuples that are used again by way of another site (rule 9 of docs/design/decision.md).
+//!
+//! The next connection has other holders than the one before, and only the best member of all is among both. If that one is lost, the others
+//! would go by the record of before. So whoever meets the two has them forget it.
+
+use phalanx_flow::key::TCP;
+use phalanx_flow::learn::SILENCE_MS;
+use phalanx_flow::{FlowFlags, FlowKey, Record};
+
+use super::{Flows, Replicator};
+
+impl Replicator {
+    /// These records are about to meet those of the flow table.
+    pub(super) fn note_moved(&mut self, flows: &dyn Flows, records: &[Record]) {
+        if !self.is_by_site() {
+            return;
+        }
+        for theirs in records.iter().filter(|record| record.key.protocol == TCP) {
+            let Some(ours) = flows.get(&theirs.key) else { continue };
+            let (earlier, later) = if ours.birth < theirs.birth { (&ours, theirs) } else { (theirs, &ours) };
+            if !later.flags.has(FlowFlags::RECOVERED)
+                && self.row_of(&earlier.key, earlier.birth) != self.row_of(&later.key, later.birth)
+            {
+                self.unteach(later);
+            }
+        }
+    }
+
+    /// A SYN has begun a connection at `birth`: an earlier one is over, whoever holds it. One that is in use stays, since it may be the
+    /// same, whose SYN was sent twice.
+    pub(super) fn forget_earlier(&mut self, flows: &mut dyn Flows, key: &FlowKey, birth: u64) {
+        if !self.is_by_site() || key.protocol != TCP {
+            return;
+        }
+        let Some(ours) = flows.get(key).filter(|ours| ours.birth < birth) else { return };
+        let silence_ms = if ours.state.is_live() { SILENCE_MS as u32 } else { 0 };
+        if flows.remove(key, ours.birth, silence_ms) {
+            self.note_end(key, ours.birth, self.now);
+        }
+    }
+
+    fn is_by_site(&self) -> bool {
+        self.view.as_ref().is_some_and(|view| view.ranking.is_by_site())
+    }
+}

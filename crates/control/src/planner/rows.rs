@@ -228,7 +228,8 @@ impl Rows {
             .map(|member| member.id);
         let survivors = Survivors { live, blank: blank.collect() };
         let gone = old_members.iter().map(|member| member.id).filter(|id| view.get(*id).is_none());
-        let rows = self.past.asked_rows().unwrap_or(&self.rows);
+        // The last table whose holders have got all there is.
+        let rows = self.past.asked_rows().filter(|_| !complete).unwrap_or(&self.rows);
         self.lost.add(gone, (Arc::clone(rows), old_members.len()));
         let departed = old_members.iter().any(|old| !ranked.iter().any(|member| member.id == old.id));
 

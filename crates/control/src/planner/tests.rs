@@ -657,6 +657,17 @@ fn the_lost_are_doubted_until_they_have_said_that_they_are_back() {
     assert_eq!(suspects(&planner), 1);
 }
 
+#[test]
+fn the_lost_are_asked_by_the_last_table_whose_holders_had_got_everything() {
+    let asks_the_joiner = |complete| {
+        let mut planner = of_three();
+        planner.rows.set_view(&view(2, [1, 2, 3, 4].map(active).to_vec()), true).unwrap();
+        planner.rows.set_view(&view(3, vec![active(1)]), complete).unwrap();
+        holders_before(&planner.plan()).iter().flatten().any(|asked| *asked == Some(MemberId(4)))
+    };
+    assert_eq!([true, false].map(asks_the_joiner), [true, false]);
+}
+
 /// Chaos broke a connection of a row whose owner was about to leave: with the one that had died half a minute before, half were gone, and
 /// the table that had that one was asked in the place of the last.
 #[test]

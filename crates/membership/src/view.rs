@@ -147,7 +147,7 @@ impl View {
         // Neighbours that answer show that our own link is sound, whatever has become of those to other sites.
         let (neighbours, doubted) = self.count(own, |member| self.are_neighbours(own, member.id));
         let hears_site = doubted < neighbours && !distrusts_itself(neighbours, doubted);
-        self.distrusts_itself = self.doubts_half(own) && !hears_site;
+        self.distrusts_itself = self.doubts_half(own) && !hears_site && !self.misses_one_site(own);
         for member in &mut self.members {
             member.liveness = if is_doubted(member) && !self.distrusts_itself {
                 Liveness::Suspect
@@ -161,6 +161,17 @@ impl View {
     pub fn doubts_half(&self, own: MemberId) -> bool {
         let (others, doubted) = self.count(own, |_| true);
         distrusts_itself(others, doubted)
+    }
+
+    /// Whether all whom the member called `own` doubts are of one other site, and a third site answers: its own link would fail them alike.
+    fn misses_one_site(&self, own: MemberId) -> bool {
+        let others = || self.members.iter().filter(move |member| member.id != own);
+        let missed = others().find(|member| member.is_doubted()).and_then(MemberView::site);
+        let is_elsewhere = |member: &&MemberView| member.site() != missed;
+        missed.is_some()
+            && missed != self.site_of(own)
+            && others().filter(is_elsewhere).all(|member| !member.is_doubted())
+            && others().any(|member| is_elsewhere(&member))
     }
 
     /// How many of the others are such, and how many of those are doubted.
@@ -369,5 +380,11 @@ pub(crate) mod tests {
         assert!(over_sites("aaaab", &[2, 3]).distrusts_itself, "half of its own");
         assert!(over_sites("aabbb", &[2, 3]).distrusts_itself, "its only neighbour");
         assert!(over_sites("abbb", &[2, 3]).distrusts_itself, "it has none");
+    }
+
+    #[test]
+    fn who_has_no_neighbour_believes_that_one_site_is_gone_if_it_hears_a_third() {
+        assert!(!over_sites("abbc", &[2, 3]).distrusts_itself);
+        assert!(over_sites("abbcc", &[2, 3, 4]).distrusts_itself, "some of the third are silent too");
     }
 }

@@ -25,17 +25,22 @@ const MAX_ANSWER_BYTES: u64 = 16 << 20;
 
 /// Asks the daemon in `netns`; returns status and body.
 pub fn get(netns: &Netns, path: &str) -> Result<(u16, String)> {
-    exchange(netns.connect(ADMIN, TIMEOUT)?, path)
+    exchange(netns.connect(ADMIN, TIMEOUT)?, path, TIMEOUT)
 }
 
 /// As [`get`], for an answer in JSON; `None` if there is none, or one that is not what was asked for.
 pub fn ask<T: DeserializeOwned>(netns: &Netns, path: &str) -> Option<T> {
-    let (status, body) = get(netns, path).ok()?;
+    ask_within(netns, path, TIMEOUT)
+}
+
+/// The same for what the daemon has to ask others for.
+pub(crate) fn ask_within<T: DeserializeOwned>(netns: &Netns, path: &str, timeout: Duration) -> Option<T> {
+    let (status, body) = exchange(netns.connect(ADMIN, TIMEOUT).ok()?, path, timeout).ok()?;
     (status == 200).then(|| serde_json::from_str(&body).ok())?
 }
 
-fn exchange(mut stream: TcpStream, path: &str) -> Result<(u16, String)> {
-    stream.set_read_timeout(Some(TIMEOUT))?;
+fn exchange(mut stream: TcpStream, path: &str, timeout: Duration) -> Result<(u16, String)> {
+    stream.set_read_timeout(Some(timeout))?;
     stream.set_write_timeout(Some(TIMEOUT))?;
     write!(stream, "GET {path} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n")?;
     let mut answer = Vec::new();

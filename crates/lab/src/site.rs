@@ -91,6 +91,7 @@ pub struct Lab {
     last_event: String,
     /// The connections that were said to be broken.
     told_broken: HashSet<u64>,
+    questions: Vec<broken::Question>,
 }
 
 impl Lab {
@@ -190,6 +191,7 @@ impl Lab {
             shown: None,
             last_event: String::new(),
             told_broken: HashSet::new(),
+            questions: Vec::new(),
             options,
         };
         lab.backends = (1..=lab.options.backends).map(|number| lab.backend_line(number)).collect();

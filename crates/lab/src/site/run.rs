@@ -139,6 +139,7 @@ impl Lab {
             }
             self.step()?;
         }
+        self.tell_last_answers();
         self.scraper.refresh();
         self.clear_line();
         let report = self.report(duration, at_end)?;

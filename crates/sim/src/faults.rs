@@ -153,7 +153,7 @@ impl Fault {
 
     /// The fault of that name.
     pub fn named(name: &str) -> Option<Self> {
-        Self::ALL.into_iter().find(|fault| fault.name() == name)
+        Self::ALL.into_iter().chain([Self::AbsenceIgnored]).find(|fault| fault.name() == name)
     }
 
     /// Whether only one member has it: the second, which every cluster has.

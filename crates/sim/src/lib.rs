@@ -13,6 +13,7 @@
 //! Invariant: one thread, one queue, generators that follow from the seed: the same seed gives the same run.
 //! Invariant: members see the world only through the cores' own inputs; checkers see all of it and change nothing.
 
+mod chaos;
 pub mod checks;
 pub mod consistency;
 pub mod faults;

@@ -39,6 +39,9 @@ struct Cli {
     /// Instead of a minute or two, let so many days pass, with few packets and a change every quarter of an hour.
     #[arg(long)]
     days: Option<f64>,
+    /// Instead of a few changes at any time, one after the other for so many minutes, as in the lab's chaos. Nothing that breaks is excused.
+    #[arg(long, value_name = "MINUTES", conflicts_with_all = ["days", "incident", "incidents", "shrink", "until"], value_parser = clap::value_parser!(u32).range(1..))]
+    chaos: Option<u32>,
     /// Connections of both families, ICMP errors about them, and in half of the seeds a member whose list of backends is not the others'.
     #[arg(long)]
     mixed: bool,
@@ -101,6 +104,7 @@ fn main() -> ExitCode {
         unlearned: cli.unlearned,
         twin: cli.twin,
         rounds: cli.days.map(|days| (days * 86_400.0 / ROUND.as_secs_f64()).ceil().max(2.0) as u32),
+        chaos: cli.chaos.map(|minutes| Duration::from_secs(60) * minutes),
         fault: cli.fault,
         story: cli.trace.is_some(),
         watched: cli.flow,
@@ -134,6 +138,7 @@ fn main() -> ExitCode {
     let (mut opened, mut broken, mut lost, mut live, mut off, mut packets, mut hand_offs) =
         (0, 0, 0, 0, 0, 0, 0);
     let mut slowest = Duration::ZERO;
+    let (mut changes, mut longest_stall) = (0, (Duration::ZERO, 0));
     let mut failed = Vec::new();
     runner::run_many(cli.from, cli.seeds, cli.threads, options, |report| {
         opened += report.opened;
@@ -145,6 +150,8 @@ fn main() -> ExitCode {
         hand_offs += report.hand_offs;
         errors = [errors[0] + report.errors[0], errors[1] + report.errors[1]];
         slowest = slowest.max(report.converged_in.unwrap_or_default());
+        changes += report.schedule.len();
+        longest_stall = longest_stall.max((report.longest_stall, report.seed));
         let mut seen = std::collections::BTreeSet::new();
         for violation in &report.violations {
             let (seeds, first) = by_checker.entry(violation.checker).or_insert((0, report.seed));
@@ -165,6 +172,12 @@ fn main() -> ExitCode {
         cli.seeds,
         failed.len()
     );
+    if options.chaos.is_some() {
+        println!(
+            "  {changes} changes; the longest stall is {:.1?}, in seed {}",
+            longest_stall.0, longest_stall.1
+        );
+    }
     if options.mixed {
         println!("  {} ICMP errors came to their connection's backend, {} to another", errors[0], errors[1]);
     }
@@ -208,6 +221,9 @@ fn again(options: &Options) -> String {
     }
     if let Some(rounds) = options.rounds {
         words += &format!(" --days {}", (ROUND * rounds).as_secs_f64() / 86_400.0);
+    }
+    if let Some(length) = options.chaos {
+        words += &format!(" --chaos {}", length.as_secs() / 60);
     }
     if options.mixed {
         words += " --mixed";

@@ -2,9 +2,10 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, PoisonError};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use crate::checks::Violation;
+use crate::consistency;
 use crate::faults::Fault;
 use crate::schedule::{Schedule, generate};
 use crate::settings::Settings;
@@ -28,6 +29,8 @@ pub struct Options {
     pub fault: Option<Fault>,
     /// Instead of a minute or two, so many rounds of four hours each.
     pub rounds: Option<u32>,
+    /// Instead of a few changes at any time, one after the other for so long, each once all connections have their backup.
+    pub chaos: Option<Duration>,
     /// Both families, ICMP errors, a member with another list of backends.
     pub mixed: bool,
     /// Most tuples are used again and again, and many changes come.
@@ -52,6 +55,7 @@ impl Options {
         let mut schedule = match self.incident {
             Some(incident) => incident.schedule(settings),
             None if self.rounds.is_some() => Schedule::new(),
+            None if self.chaos.is_some() => consistency::schedule(settings, Vec::new()),
             None => generate(settings),
         };
         schedule.retain(|(at, _)| self.until.is_none_or(|until| at.as_secs_f64() < until));
@@ -60,7 +64,9 @@ impl Options {
 
     /// The settings of a seed under these options.
     pub fn settings(&self, seed: u64) -> Settings {
-        let settings = Settings::from_seed(seed, self.members);
+        // As in the lab.
+        let members = self.members.or(self.chaos.map(|_| (3 * self.sites).max(4)));
+        let settings = Settings::from_seed(seed, members);
         let settings = match self.rounds {
             Some(rounds) => settings.for_days(rounds),
             None => settings,
@@ -69,6 +75,10 @@ impl Options {
             sites::settings(seed, self.sites)
         } else {
             settings.over_sites(self.sites)
+        };
+        let settings = match self.chaos {
+            Some(length) => settings.for_chaos(length),
+            None => settings,
         };
         let settings = if self.mixed { settings.mixed() } else { settings };
         let settings = if self.harsh { settings.harsh() } else { settings };

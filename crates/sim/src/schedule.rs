@@ -26,6 +26,10 @@ pub enum Change {
     Reweight(usize, u32),
     /// A member does not run for so long.
     Stall(usize, Duration),
+    /// Only its daemon does not; the program in its kernel goes on forwarding.
+    StallDaemon(usize, Duration),
+    /// Nothing reaches a member and nothing leaves it, until all hear each other again.
+    Unplug(usize),
     /// These members and the others do not hear each other.
     Partition(Vec<usize>),
     /// All hear each other again.
@@ -57,6 +61,17 @@ pub enum Change {
 }
 
 impl Change {
+    /// How long it goes on by itself.
+    pub const fn length(&self) -> Duration {
+        match self {
+            Self::Stall(_, length)
+            | Self::StallDaemon(_, length)
+            | Self::Loss(_, length)
+            | Self::Slow(_, _, length) => *length,
+            _ => Duration::ZERO,
+        }
+    }
+
     /// The kind of change, for tables.
     pub fn kind(&self) -> &'static str {
         match self {
@@ -67,7 +82,8 @@ impl Change {
             Self::Leave(_) => "leave",
             Self::Reweight(..) => "reweight",
             Self::Stall(..) => "stall",
-            Self::Partition(_) => "partition",
+            Self::StallDaemon(..) => "daemon stall",
+            Self::Partition(_) | Self::Unplug(_) => "partition",
             Self::Heal => "heal",
             Self::Cut(..) => "cut link",
             Self::CutOneWay(..) | Self::Mute(_) => "cut one way",
@@ -98,6 +114,10 @@ impl fmt::Display for Change {
             Self::Leave(node) => write!(f, "{} is told to leave", name(node)),
             Self::Reweight(node, weight) => write!(f, "{} gets weight {weight}", name(node)),
             Self::Stall(node, time) => write!(f, "{} stands still for {time:?}", name(node)),
+            Self::StallDaemon(node, time) => {
+                write!(f, "the daemon of {} stands still for {time:?}", name(node))
+            }
+            Self::Unplug(node) => write!(f, "{} is unplugged", name(node)),
             Self::Partition(nodes) => write!(f, "{} are cut off from the others", names(nodes)),
             Self::Mute(nodes) => write!(f, "{} do not reach the others", names(nodes)),
             Self::Heal => write!(f, "all hear each other again"),

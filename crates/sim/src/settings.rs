@@ -140,6 +140,8 @@ pub struct Settings {
     /// Rounds of traffic, changes, rest and silence, each [`schedule::ROUND`](crate::schedule::ROUND) long; one in a common run, which does
     /// not wait for the end of it.
     pub rounds: u32,
+    /// For so long one change follows the other, each once all connections have their backup. The router asks daemons whether they live.
+    pub chaos: Option<Duration>,
 }
 
 impl Settings {
@@ -204,6 +206,7 @@ impl Settings {
             changes: 1,
             sprays: false,
             rounds: 1,
+            chaos: None,
         }
     }
 
@@ -283,6 +286,24 @@ impl Settings {
         }
     }
 
+    /// The same sites for chaos: members alike, links that lose nothing unless told to, and the daemon's lingers.
+    #[must_use]
+    pub fn for_chaos(self, length: Duration) -> Self {
+        Self {
+            chaos: Some(length),
+            backends: [6, 4],
+            flows: 400,
+            idle: Duration::from_secs(90),
+            linger: Duration::from_secs(60),
+            reset_linger: Duration::from_secs(5),
+            half_open: Duration::from_secs(10),
+            loss: [0.0, 0.0],
+            cramped: None,
+            weights: 1,
+            ..self
+        }
+    }
+
     /// How much longer detection and what depends on it may take than among members of one network.
     pub fn slowness(&self) -> u32 {
         let lan = Timing::lan().confirm_after.as_millis();
@@ -291,7 +312,7 @@ impl Settings {
 
     /// How much longer clients pause than in a run of a minute.
     pub(crate) fn sparseness(&self) -> u32 {
-        (self.idle.as_secs() / IDLE.as_secs()) as u32
+        if self.chaos.is_some() { 1 } else { (self.idle.as_secs() / IDLE.as_secs()) as u32 }
     }
 }
 

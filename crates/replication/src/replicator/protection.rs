@@ -36,10 +36,13 @@ impl Unprotected {
     }
 }
 
+/// New flows are protected within milliseconds: so long they say nothing of how safe the member is to lose, of which a busy one always has some.
+pub(super) const PROTECTED_WITHIN: Duration = Duration::from_millis(250);
+
 impl Replicator {
-    /// Whether a flow of ours has been unprotected for this long. New ones come all the time, and are protected within milliseconds.
-    pub fn is_unprotected_for(&self, now: Instant, time: Duration) -> bool {
-        self.unprotected.values().any(|flow| now.saturating_duration_since(flow.since) >= time)
+    /// Whether a flow of ours has been unprotected for longer than new ones are.
+    pub fn lacks_backups(&self, now: Instant) -> bool {
+        self.unprotected.values().any(|flow| now.saturating_duration_since(flow.since) >= PROTECTED_WITHIN)
     }
 
     /// A version of a flow of ours that these backups have not acknowledged.

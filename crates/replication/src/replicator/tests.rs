@@ -126,14 +126,14 @@ fn a_flow_counts_as_unprotected_since_its_first_version_was() {
     world.open(n, 1);
     world.advance(SECOND);
     world.change(1, n, FlowState::Closing);
-    let since = |world: &mut World, time| {
-        let now = world.now;
-        world.node(1).replicator.is_unprotected_for(now, time)
+    let lacks = |world: &mut World, ago| {
+        let then = world.now - ago;
+        world.node(1).replicator.lacks_backups(then)
     };
-    assert!(since(&mut world, SECOND) && !since(&mut world, 2 * SECOND));
+    assert!(lacks(&mut world, SECOND - protection::PROTECTED_WITHIN) && !lacks(&mut world, SECOND));
     world.connect(1, 2);
     world.exchange();
-    assert!(!since(&mut world, Duration::ZERO));
+    assert!(!lacks(&mut world, Duration::ZERO));
 }
 
 #[test]

@@ -5,10 +5,12 @@
 //! Else it is excused only if its record was lost through no fault of the members: at the moment of some change
 //! no running member that holds it could be reached any more, and either more than one member was lost at once, or the last trouble (or
 //! the connection's opening) was so recent that its second holder could not have it yet.
+//! In chaos neither happens, and neither excuses.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use phalanx_flow::key::TCP;
 use phalanx_flow::{FlowKey, FlowState, Record};
 use phalanx_membership::MemberView;
 
@@ -138,6 +140,17 @@ fn is_within_reach(world: &World, packet: &Packet) -> bool {
     holders(world, packet.flow).into_iter().filter(is_place).any(is_reached)
 }
 
+/// Whether the one member that knew the connection was lost before it could tell anybody, and the packet went by a record of the tuple's last
+/// use (docs/limits.md).
+fn is_mistaken_for_last_use(world: &World, packet: &Packet) -> bool {
+    let flow = &world.flows[packet.flow];
+    let knows = |node| {
+        record(world, node, &flow.key)
+            .is_some_and(|record| Some(backend_number(&record.backend)) == flow.backend)
+    };
+    flow.life > 0 && !flow.guessed && !world.running().any(knows)
+}
+
 fn is_trouble(change: &Change) -> bool {
     !matches!(change, Change::Rehash | Change::Burst(_))
 }
@@ -244,7 +257,7 @@ impl Checker for Sticky {
             }
         }
         if is_trouble(change) {
-            self.trouble = world.now + duration(change);
+            self.trouble = world.now + change.length();
         }
     }
 
@@ -281,6 +294,9 @@ impl Checker for Sticky {
                 });
             loss.life == packet.life && now && here
         });
+        if world.settings.chaos.is_some() && is_mistaken_for_last_use(world, packet) {
+            return findings.excused.push(packet.flow);
+        }
         // What no member has seen a packet of for so long is over, as far as members can know.
         let life = match flow.phase {
             // Its client has answered, and nobody has heard that yet.
@@ -292,8 +308,8 @@ impl Checker for Sticky {
         let no_room = self.roomless.get(&packet.flow) == Some(&packet.life)
             || (0..world.nodes.len()).any(|node| found_no_room(world, node, &flow.key, flow.backend));
         // Of several sites in trouble at once four hand-offs do not reach all.
-        let is_promised =
-            world.settings.sites == 1 && !flow.lost && !flow.excused && is_within_reach(world, packet);
+        let is_promised = world.settings.chaos.is_some() && flow.key.protocol == TCP
+            || world.settings.sites == 1 && !flow.lost && !flow.excused && is_within_reach(world, packet);
         if no_room || !is_promised && (excused || over || self.is_unheard_of(world, packet)) {
             return findings.excused.push(packet.flow);
         }
@@ -303,13 +319,5 @@ impl Checker for Sticky {
             "flow {} ({}) of b{:?} came to b{backend} by {path:?} ({:?}); held by {held:?}; last forwarded at {:?}",
             packet.flow, flow.key, flow.backend, packet.kind, flow.forwarded
         ));
-    }
-}
-
-/// How long a change itself goes on.
-fn duration(change: &Change) -> Duration {
-    match change {
-        Change::Stall(_, length) | Change::Loss(_, length) | Change::Slow(_, _, length) => *length,
-        _ => Duration::ZERO,
     }
 }

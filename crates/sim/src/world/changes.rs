@@ -37,6 +37,9 @@ impl World {
             Change::CrashDaemon(node) => {
                 if self.nodes[node].process.is_some() && self.settings.balancer == Balancer::Phalanx {
                     self.end_daemon(node, false);
+                    if self.settings.chaos.is_some() {
+                        self.announce_to_router(node, false, self.nodes[node].life);
+                    }
                 }
             }
             Change::Start(node) => {
@@ -63,6 +66,16 @@ impl World {
             }
             Change::Reweight(node, weight) => self.nodes[node].weight = weight,
             Change::Stall(node, length) => self.stall(node, length),
+            Change::StallDaemon(node, length) => {
+                self.nodes[node].tell_time(self.now);
+                self.stall(node, length);
+                self.leave_forwarder_alone(node);
+                (self.nodes[node].forwards_on, self.nodes[node].silent_since) = (true, None);
+            }
+            Change::Unplug(node) => {
+                (self.nodes[node].group, self.nodes[node].is_unplugged) = (1, true);
+                self.announce_to_router(node, false, self.nodes[node].life);
+            }
             Change::Partition(ref nodes) => {
                 for node in nodes {
                     self.nodes[*node].group = 1;
@@ -72,6 +85,11 @@ impl World {
                 self.is_meeting |= !self.all_linked();
                 self.cuts.clear();
                 self.nodes.iter_mut().for_each(|node| node.group = 0);
+                for node in 0..self.nodes.len() {
+                    if std::mem::take(&mut self.nodes[node].is_unplugged) {
+                        self.announce_to_router(node, true, self.nodes[node].life);
+                    }
+                }
                 self.unblock();
                 self.hear_from_who_was_apart();
             }
@@ -173,14 +191,9 @@ impl World {
 
     /// The daemon of `node` ends without a word; its forwarder too, or not.
     pub(super) fn end_daemon(&mut self, node: usize, forwarder: bool) {
-        let (epoch, now) = (self.epoch, self.now);
-        let entry = &mut self.nodes[node];
-        let clock = entry.clock(epoch, now);
+        self.leave_forwarder_alone(node);
+        let (now, entry) = (self.now, &mut self.nodes[node]);
         if let Some(process) = entry.process.take() {
-            if let Some(forwarder) = &entry.forwarder {
-                forwarder.renew_lease(process.lease_left(clock).min(ALONE));
-                forwarder.stand_in(process.lease_left(clock).min(LATE));
-            }
             entry.note = process.control.planner().rows.snapshot();
         }
         entry.stalled = None;
@@ -190,6 +203,16 @@ impl World {
             entry.silent_since.get_or_insert(now);
         }
         self.orphan_links(node);
+    }
+
+    /// The daemon of `node` renews the lease no more.
+    fn leave_forwarder_alone(&self, node: usize) {
+        let entry = &self.nodes[node];
+        if let (Some(process), Some(forwarder)) = (&entry.process, &entry.forwarder) {
+            let left = process.lease_left(entry.clock(self.epoch, self.now));
+            forwarder.renew_lease(left.min(ALONE));
+            forwarder.stand_in(left.min(LATE));
+        }
     }
 
     fn stall(&mut self, node: usize, length: Duration) {
@@ -218,6 +241,7 @@ impl World {
         }
         let Some(mut waiting) = self.nodes[node].stalled.take() else { return };
         self.nodes[node].steady_since = self.now;
+        self.nodes[node].forwards_on = false;
         self.nodes[node].silent_since = None;
         self.nodes[node].tell_time(self.now);
         self.tell(|| format!("m{} runs again", node + 1));

@@ -1,6 +1,7 @@
 //! A site in virtual time: one thread, one ordered queue, generators that follow from one seed.
 
 mod changes;
+mod chaos;
 mod driver;
 pub mod event;
 pub mod node;
@@ -126,6 +127,8 @@ impl World {
             boot: 0,
             stalled: None,
             stalls: 0,
+            forwards_on: false,
+            is_unplugged: false,
             group: 0,
             slow: Duration::ZERO,
             weight: rng.random_range(1..=settings.weights),
@@ -328,6 +331,7 @@ impl World {
 
     pub(super) fn happen(&mut self, event: Event) {
         if let Some(node) = event.node()
+            && !(self.nodes[node].forwards_on && matches!(event, Event::AtMember { .. } | Event::Echo { .. }))
             && let Some(waiting) = &mut self.nodes[node].stalled
         {
             waiting.push(event);

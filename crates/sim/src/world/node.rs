@@ -76,10 +76,14 @@ pub struct Node {
     pub boot: u64,
     pub(super) stalled: Option<Vec<Event>>,
     pub(super) stalls: u64,
+    /// What stands still is its daemon alone.
+    pub(super) forwards_on: bool,
+    /// The router does not reach it.
+    pub(super) is_unplugged: bool,
     /// Members hear each other within a group only.
     pub group: u32,
     pub(super) slow: Duration,
-    pub(super) weight: u32,
+    pub(crate) weight: u32,
     pub(super) site: String,
     pub(super) cache: bool,
     pub(super) cramped: Option<usize>,

@@ -73,6 +73,9 @@ impl World {
         if self.settings.balancer != Balancer::Phalanx {
             return entry.life > 1 && !entry.leaving && entry.stalled.is_none();
         }
+        if self.settings.chaos.is_some() {
+            return entry.runs() && !entry.is_unplugged;
+        }
         entry.forwarder.is_some() && entry.stalled.is_none()
     }
 
@@ -127,7 +130,7 @@ impl World {
             }
             Rehash::Resilient => best(&key, salt, next_hops.iter().copied()),
         };
-        if let Some(node) = hop {
+        if let Some(node) = hop.filter(|node| !self.nodes[*node].is_unplugged) {
             self.pass_to_member(node, packet);
         }
     }

@@ -11,6 +11,7 @@ use phalanx_replication::Ranking as _;
 use rand::RngExt as _;
 
 use super::event::Event;
+use super::node::Node;
 use super::traffic::Phase;
 use super::{SAMPLE, World};
 use crate::checks::Violation;
@@ -137,7 +138,12 @@ impl World {
         self.ending = false;
         let up: Vec<bool> = self.nodes.iter().map(|node| node.process.is_some()).collect();
         let usable: Vec<bool> = self.backends.iter().map(|backend| backend.usable && backend.alive).collect();
-        for (after, change) in schedule::round(&self.settings, round, &up, &usable) {
+        self.plan_from_now(schedule::round(&self.settings, round, &up, &usable));
+    }
+
+    /// Adds these changes to the schedule, their times counted from now.
+    pub(super) fn plan_from_now(&mut self, changes: Schedule) {
+        for (after, change) in changes {
             self.push(self.now + after, Event::Change(self.schedule.len()));
             self.schedule.push((self.now + after, change));
         }
@@ -160,12 +166,18 @@ impl World {
         (report.live, report.off_choice) = self.off_choice();
         let last = self.schedule.last().map(|(at, _)| *at).unwrap_or_default();
         self.run_until(last);
+        if let Some(length) = self.settings.chaos {
+            self.run_chaos(length);
+            (report.live, report.off_choice) = self.off_choice();
+        }
         self.mend();
         if self.settings.balancer != Balancer::Phalanx {
             return self.run_for(Duration::from_secs(10));
         }
         let from = self.now;
-        let bound = CONVERGES * self.settings.slowness();
+        // Chaos has the daemon's linger, for which windows stay open.
+        let bound = CONVERGES * self.settings.slowness()
+            + self.settings.chaos.map_or(Duration::ZERO, |_| self.settings.linger);
         while self.now < from + bound && self.disagreement().is_some() {
             self.run_for(SAMPLE);
         }
@@ -251,6 +263,19 @@ impl World {
 
     /// Why the site is not at rest yet.
     pub fn disagreement(&self) -> Option<String> {
+        let is_busy = |node: &Node| {
+            let (name, control) = (node.id, &node.process.as_ref()?.control);
+            // While nobody ranks none closes.
+            if control.window_open() && self.ranked() > 0 {
+                return Some(format!("m{name} has its handover window open"));
+            }
+            control.is_sweeping().then(|| format!("m{name} has entries to sweep"))
+        };
+        self.why_not_protected().or_else(|| self.nodes.iter().find_map(is_busy))
+    }
+
+    /// Why no member may go yet.
+    pub(super) fn why_not_protected(&self) -> Option<String> {
         let mut digest = None;
         let count = self.nodes.iter().filter(|node| node.process.is_some()).count();
         for (at, node) in self.nodes.iter().enumerate() {
@@ -277,24 +302,19 @@ impl World {
             if view.pending.is_some() {
                 return Some(format!("m{name} knows of a change that is planned"));
             }
-            // While nobody ranks none closes.
-            if process.control.window_open() && self.ranked() > 0 {
-                return Some(format!("m{name} has its handover window open"));
-            }
-            if process.control.is_sweeping() {
-                return Some(format!("m{name} has entries to sweep"));
-            }
             if process.control.replicator().transfers().next().is_some() {
                 return Some(format!("m{name} is sending transfer tables"));
             }
             if count > 1 && process.links.len() + 1 < count {
                 return Some(format!("m{name} is not connected with all"));
             }
-            if self.settings.cramped.is_none()
-                && process.control.replicator().unprotected() > 0
-                && self.ranked() > 1
-            {
-                let replicator = process.control.replicator();
+            let replicator = process.control.replicator();
+            // In chaos so many connections begin that some always wait for their backup's answer.
+            let is_unprotected = match self.settings.chaos {
+                Some(_) => replicator.lacks_backups(node.clock(self.epoch, self.now)),
+                None => replicator.unprotected() > 0,
+            };
+            if self.settings.cramped.is_none() && is_unprotected && self.ranked() > 1 {
                 let first = self.flows.iter().position(|flow| replicator.is_unprotected(&flow.key));
                 let record = first.zip(node.forwarder.as_ref()).and_then(|(flow, forwarder)| {
                     phalanx_forwarder::FlowTable::get(&**forwarder, &self.flows[flow].key)

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::time::Duration;
 
+use phalanx_flow::learn::SILENCE_MS;
 use phalanx_flow::{Arrival, FlowKey};
 use rand::RngExt as _;
 
@@ -24,6 +25,9 @@ const SYNS: u32 = 6;
 /// SYN-ACKs that a backend sends again, doubling from [`SYN_AGAIN`] (Linux: `tcp_synack_retries`).
 const SYN_ACKS: u32 = 5;
 
+/// Between two acknowledgements of a download.
+const PIECE: Duration = Duration::from_millis(200);
+
 /// How a client behaves.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Profile {
@@ -33,6 +37,8 @@ pub enum Profile {
     Short(u32),
     /// A FIN early, then acknowledgements and no data, as in a half-closed download.
     HalfClosed(Duration),
+    /// As [`Self::HalfClosed`] for so many acknowledgements, and then again and again on the same tuple.
+    Downloading(u32),
     /// A few packets, then a RST.
     Resetting(u32),
     /// As [`Self::Short`], and then again and again on the same tuple.
@@ -210,6 +216,11 @@ impl World {
         }
         let rng = &mut self.traffic;
         let seldom = idle.mul_f64(rng.random_range(0.3..0.75));
+        // In a long run connections must come and go all the time.
+        if self.settings.chaos.is_some() && rng.random_bool(0.6) {
+            let count = rng.random_range(1..30);
+            return if rng.random() { Profile::Downloading(count) } else { Profile::Reusing(count / 4) };
+        }
         if self.settings.reuse > 0.0 && rng.random_bool(self.settings.reuse) {
             return Profile::Reusing(rng.random_range(1..12));
         }
@@ -269,7 +280,7 @@ impl World {
                 self.flows[flow].unanswered = None;
                 self.flows[flow].waiting_since = None;
             }
-            (Phase::Open, Profile::HalfClosed(_)) if entry.sent > 3 => {
+            (Phase::Open, Profile::HalfClosed(_) | Profile::Downloading(_)) if entry.sent > 3 => {
                 entry.phase = Phase::HalfClosed;
                 self.say(flow, Kind::Fin);
             }
@@ -281,7 +292,14 @@ impl World {
                 self.send(flow, Kind::Ack, sequence);
                 self.client_timer(flow, every);
             }
-            (Phase::Over, Profile::Reusing(_)) if !self.ending => {
+            (Phase::HalfClosed, Profile::Downloading(count)) if entry.sent > 4 + count => self.close(flow),
+            (Phase::HalfClosed, Profile::Downloading(_)) => {
+                entry.sent += 1;
+                let sequence = entry.sequence;
+                self.send(flow, Kind::Ack, sequence);
+                self.client_timer(flow, PIECE);
+            }
+            (Phase::Over, Profile::Reusing(_) | Profile::Downloading(_)) if !self.ending => {
                 entry.life += 1;
                 entry.phase = Phase::Opening;
                 entry.backend = None;
@@ -481,9 +499,12 @@ impl World {
         if is_dead && matches!(entry.profile, Profile::Datagrams(_)) {
             return;
         }
-        if let Some(since) = entry.waiting_since.filter(|_| entry.unanswered.is_some()) {
-            self.longest_stall = self.longest_stall.max(self.now - since);
+        let stall = entry.waiting_since.filter(|_| entry.unanswered.is_some()).map(|since| self.now - since);
+        if let Some(stall) = stall.filter(|stall| *stall > self.longest_stall) {
+            self.longest_stall = stall;
+            self.tell(|| format!("flow {flow} has waited for {stall:.3?}, longer than any before"));
         }
+        let entry = &mut self.flows[flow];
         // It answered and died.
         entry.orphaned |= entry.phase == Phase::Opening && reply != Reply::Reset && is_dead;
         match reply {
@@ -529,15 +550,7 @@ impl World {
                 entry.unanswered = None;
                 entry.waiting_since = None;
                 if entry.phase == Phase::Closing {
-                    entry.phase = Phase::Over;
-                    let backend = entry.backend;
-                    let key = entry.key;
-                    if let Some(server) = backend.and_then(|backend| self.backends.get_mut(backend)) {
-                        server.connections.remove(&key);
-                    }
-                    let gap = Duration::from_millis(self.traffic.random_range(5..6_000));
-                    let gap = gap * self.settings.sparseness();
-                    return self.client_timer(flow, gap);
+                    return self.close(flow);
                 }
                 let pause = self.pause(flow);
                 self.client_timer(flow, pause);
@@ -550,6 +563,21 @@ impl World {
                 Phase::Opening | Phase::Over => {}
             },
         }
+    }
+
+    /// Both ends are done. After a while the client may use the tuple again.
+    fn close(&mut self, flow: usize) {
+        let entry = &mut self.flows[flow];
+        entry.phase = Phase::Over;
+        if let Some(server) = entry.backend.and_then(|backend| self.backends.get_mut(backend)) {
+            server.connections.remove(&entry.key);
+        }
+        let mut gap = Duration::from_millis(self.traffic.random_range(5..6_000)) * self.settings.sparseness();
+        if self.settings.chaos.is_some() {
+            // Never sooner than the rules count on, and now and then when the last record is gone.
+            gap = Duration::from_millis(SILENCE_MS) + gap * *pick(&mut self.traffic, &[1, 1, 1, 4, 20]);
+        }
+        self.client_timer(flow, gap);
     }
 
     /// How long a client waits before it sends the next thing.

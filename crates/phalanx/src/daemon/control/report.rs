@@ -23,9 +23,6 @@ const CLIENT_MTU: u16 = 1500;
 /// after the other.
 const STANDS_AFTER: Duration = Duration::from_secs(5);
 
-/// New flows are protected within milliseconds: so long they say nothing of how safe the member is to lose, of which a busy one always has some.
-const PROTECTED_WITHIN: Duration = Duration::from_millis(250);
-
 impl ControlDriver {
     pub(super) fn publish_metadata(&mut self) {
         let counters = self.forwarder.counters();
@@ -127,7 +124,7 @@ impl ControlDriver {
             unresolved: self.next_hops.unresolved(),
             table: self.core.planner().rows.current(),
             unprotected: self.core.replicator().unprotected() as u64,
-            lacks_backups: self.core.replicator().is_unprotected_for(now, PROTECTED_WITHIN),
+            lacks_backups: self.core.replicator().lacks_backups(now),
             repair: *self.core.repair_counters(),
             replication: *self.core.replicator().counters(),
             replication_pending: self.core.replicator().pending() as u64,

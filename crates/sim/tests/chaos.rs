@@ -1,0 +1,31 @@
+//! One change after the other, with tuples that are used again all the time.
+
+use std::time::Duration;
+
+use phalanx_sim::runner::{self, Options};
+
+fn chaos(sites: usize) -> Options {
+    Options { sites, chaos: Some(Duration::from_secs(180)), ..Options::default() }
+}
+
+#[test]
+fn no_change_breaks_a_connection_while_the_windows_of_those_before_are_open() {
+    for sites in 1..=3 {
+        runner::run_many(0, 2, 2, chaos(sites), |report| {
+            let (changes, opened) = (report.schedule.len(), report.opened);
+            assert!(changes > 40 && opened > 2_000, "{changes} changes, {opened} connections");
+            assert!(
+                report.violations.is_empty(),
+                "{sites} sites, seed {}: {:?}",
+                report.seed,
+                report.violations
+            );
+        });
+    }
+}
+
+#[test]
+fn without_replication_chaos_breaks_connections() {
+    let report = runner::run(0, Options { twin: true, ..chaos(3) });
+    assert!(report.broken() > 10, "{}", report.broken());
+}

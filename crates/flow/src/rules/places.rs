@@ -210,8 +210,15 @@ impl<T: Tables> Rules<'_, T> {
         {
             next = self.first(self.holders(), Liveness::Suspect, 0);
         }
+        // Who has lost all others may have been cut off, and have missed the end of what is silent here.
+        let is_marked = case.newest.entry.flags.has(FlowFlags::FORMER);
+        let is_unsure = is_marked && !case.newest.is_fresh() && !case.row.backup().is_some();
         // A segment that is lost comes again; a datagram does not. A SYN has nothing to lose.
-        if !next.is_some() && !self.knows() && !self.is_syn() && self.packet.key.protocol != UDP {
+        if !next.is_some()
+            && (!self.knows() || is_unsure)
+            && !self.is_syn()
+            && self.packet.key.protocol != UDP
+        {
             next = self.first([case.before.owner(), case.before.backup()], Liveness::Suspect, asked);
         }
         next

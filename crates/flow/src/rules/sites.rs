@@ -132,33 +132,32 @@ impl<T: Tables> Rules<'_, T> {
         }
     }
 
-    /// Rule 13: while the best member of all and the owner of another site are both suspected, they may be the two that have the record. A
-    /// segment that is lost comes again.
+    /// Rule 13: while the best member of all and the owner of another site are both suspected, they may be the two that have the record.
     #[inline(always)]
     pub(super) fn find_suspect_abroad(&mut self, key: &FlowKey, hash: u64) {
         let (case, newest) = (&*self.case, &self.case.newest);
         // Who may have missed what followed an end knows no more than who has no record.
         let is_known = newest.is_live() || newest.is_some() && !newest.entry.flags.has(FlowFlags::FORMER);
-        let is_segment = key.protocol != UDP && !self.is_syn() && !self.is_error();
-        if case.local.site == 0
-            || case.next.is_some()
-            || is_known
-            || !is_segment
-            || self.arrival.hops >= MAX_HAND_OFFS
-        {
+        if case.local.site == 0 || case.next.is_some() || is_known || self.is_syn() || self.is_error() {
             return;
         }
         let is_suspected = |slot| self.tables.liveness(slot) == Liveness::Suspect;
         let best = self.owner_at(key, hash, 0);
-        if !is_suspected(best) || self.has_said(best) {
+        if !is_suspected(best) || self.has_said(best) || self.arrival.hops >= MAX_HAND_OFFS {
             return;
         }
+        // A segment that is lost comes again. A datagram may be a first one, which a site that is cut off must take: it is not, if it hears a
+        // suspect's neighbour.
+        let (mut is_second, mut may_wait) = (false, key.protocol != UDP);
         for site in 1..=SITES as u8 {
-            let slot = self.owner_at(key, hash, site);
-            if slot != best && is_suspected(slot) {
-                self.case.next = best;
-                return;
+            let row = self.tables.row(self.tables.row_of(key, hash, site));
+            if is_suspected(row.owner()) {
+                is_second |= row.owner() != best;
+                may_wait |= self.is_alive(row.heir());
             }
+        }
+        if is_second && may_wait {
+            self.case.next = best;
         }
     }
 

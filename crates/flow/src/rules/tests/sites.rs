@@ -205,3 +205,11 @@ fn a_new_owner_asks_the_one_before_ahead_of_its_backup_abroad() {
     };
     assert_eq!([asked(1), asked(0)], [Some(before), Some(BACKUP)]);
 }
+
+#[test]
+fn rule_13_a_datagram_waits_too_where_a_neighbour_of_a_suspect_is_heard() {
+    // The third of each row is its owner's heir: that of sites 1 and 2 answers.
+    let heard =
+        World { flags: Row::HEIR, suspect: Some(SITE_1), also_suspect: Some(SITE_2), ..member(SITE_3) };
+    assert_eq!(handed_to(&passed_on(&[heard], None)), Some(SITE_1));
+}

@@ -92,3 +92,15 @@ fn who_knows_that_an_owner_has_started_anew_spares_the_next_place_the_question()
     };
     assert_eq!([asked(Some(NEWCOMER)), asked(None)], [None, Some(NEWCOMER)]);
 }
+
+#[test]
+fn who_has_lost_all_others_asks_them_before_it_goes_by_a_silent_record() {
+    let alone = |flow| {
+        let (ranks, before) = ([OWNER, MemberSlot::NONE, MemberSlot::NONE], Some([OWNER, BACKUP, THIRD]));
+        World { ranks, before, suspect: Some(BACKUP), flow, ..World::of(OWNER) }.hears(ACK)
+    };
+    assert_eq!(handed_to(&alone(former(silent(SILENCE_MS)))), Some(BACKUP));
+    for twin in [former(silent(0)), silent(SILENCE_MS)] {
+        assert_eq!(alone(twin).verdict, FORWARDED);
+    }
+}

@@ -1,6 +1,6 @@
 //! Chaos, as the lab has it: one change after the other, each as soon as the members say that one of them may go.
 //!
-//! Nothing of it is more than the promise covers, so no connection that breaks is excused. Handover windows stay open and tables of before
+//! Nothing of it is more than the promise covers, so hardly a connection that breaks is [excused](crate::checks::sticky). Handover windows stay open and tables of before
 //! pile up, which a run of a minute hardly comes to.
 
 use std::time::Duration;

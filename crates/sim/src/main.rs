@@ -39,7 +39,7 @@ struct Cli {
     /// Instead of a minute or two, let so many days pass, with few packets and a change every quarter of an hour.
     #[arg(long)]
     days: Option<f64>,
-    /// Instead of a few changes at any time, one after the other for so many minutes, as in the lab's chaos. Nothing that breaks is excused.
+    /// Instead of a few changes at any time, one after the other for so many minutes, as in the lab's chaos.
     #[arg(long, value_name = "MINUTES", conflicts_with_all = ["days", "incident", "incidents", "shrink", "until"], value_parser = clap::value_parser!(u32).range(1..))]
     chaos: Option<u32>,
     /// Connections of both families, ICMP errors about them, and in half of the seeds a member whose list of backends is not the others'.

@@ -5,7 +5,7 @@
 //! Else it is excused only if its record was lost through no fault of the members: at the moment of some change
 //! no running member that holds it could be reached any more, and either more than one member was lost at once, or the last trouble (or
 //! the connection's opening) was so recent that its second holder could not have it yet.
-//! In chaos neither happens, and neither excuses.
+//! In chaos neither excuses a connection of TCP, but one that was opened as its owner was lost and is taken for its tuple's last use.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -148,7 +148,16 @@ fn is_mistaken_for_last_use(world: &World, packet: &Packet) -> bool {
         record(world, node, &flow.key)
             .is_some_and(|record| Some(backend_number(&record.backend)) == flow.backend)
     };
-    flow.life > 0 && !flow.guessed && !world.running().any(knows)
+    let is_loss = |change: &Change| {
+        matches!(
+            change,
+            Change::Crash(_) | Change::CrashDaemon(_) | Change::Stall(..) | Change::StallDaemon(..)
+        )
+    };
+    let opened = flow.established.unwrap_or(world.now);
+    let was_new =
+        world.schedule.iter().any(|(at, change)| is_loss(change) && at.abs_diff(opened) <= REPLICATED);
+    was_new && flow.life > 0 && !flow.guessed && !world.running().any(knows)
 }
 
 fn is_trouble(change: &Change) -> bool {

@@ -311,7 +311,9 @@ impl World {
             let replicator = process.control.replicator();
             // In chaos so many connections begin that some always wait for their backup's answer.
             let is_unprotected = match self.settings.chaos {
-                Some(_) => replicator.lacks_backups(node.clock(self.epoch, self.now)),
+                Some(_) => {
+                    self.settings.replication && replicator.lacks_backups(node.clock(self.epoch, self.now))
+                }
                 None => replicator.unprotected() > 0,
             };
             if self.settings.cramped.is_none() && is_unprotected && self.ranked() > 1 {

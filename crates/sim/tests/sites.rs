@@ -85,6 +85,10 @@ fn rare_courses_keep_every_promise() {
         (3, 2533, "a tuple is used again as its site dies"),
         (3, 3645, "a backup asks an owner that has started anew whether a flow is over"),
         (3, 2806, "an heir's record comes to the backup before its SYN"),
+        (3, 967, "a datagram comes while one holder is dead and the other suspected by mistake"),
+        (3, 3481, "a segment does"),
+        (2, 4289, "a SYN passes the last member with a record of its tuple, which leaves"),
+        (3, 4134, "a member that is cut off asks the lost for longer than its record of an end would stay"),
         (5, 2323, "a member reports a guess that its holders have given up"),
         (5, 131, "the best member of all restarts while routes change"),
     ] {

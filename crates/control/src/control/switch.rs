@@ -36,6 +36,8 @@ impl Control {
         let rows = self.meanings(table_change, &change, planned_before);
         let concerned = (0_u32..).zip(&rows).filter(|(_, meaning)| **meaning != Meaning::default());
         let concerned = RowSet::from_rows(concerned.map(|(row, _)| row));
+        // Then nobody has told us of half-closed connections for a while, and their packets go to the lost for a while longer.
+        let is_alone = self.planner.rows.lost_half() && table_change.new.table.members().len() == 1;
         let (mut lost, mut anew) = (Vec::new(), Vec::new());
         let (mut moving, mut ahead): (Vec<Record>, Vec<FlowVersion>) = Default::default();
         self.forwarder.visit(&concerned, &mut |record| {
@@ -46,7 +48,9 @@ impl Control {
             if meaning.is_lost && !record.flags.has(FlowFlags::FORMER) {
                 lost.push(record.key);
             }
-            if meaning.begins_anew && record.state == FlowState::Established {
+            let may_live =
+                record.state == FlowState::Established || is_alone && record.state == FlowState::Closing;
+            if meaning.begins_anew && may_live {
                 record.idle_ms = 0;
                 anew.push((record.key, 0));
             }

@@ -9,7 +9,7 @@ use phalanx_flow::row_table::RankingError;
 use phalanx_flow::slots::RankedBackend;
 use phalanx_flow::{BackendId, FlowEvent, FlowEventKind, FlowKey, FlowState, MemberId, MemberSlot, Record};
 use phalanx_forwarder::{Forwarder, InstallError, RowSet};
-use phalanx_membership::{Digest, KeyRing, MemberView, View};
+use phalanx_membership::{Digest, KeyRing, MemberState, MemberView, View};
 use phalanx_replication::{Event as ReplicationEvent, PeerError, Policy, Ranking, Replicator, ViewInput};
 
 use crate::change::{Consequence, Happening, Phase};
@@ -257,11 +257,7 @@ impl Control {
         let dropped = self.view.pending.is_some() && view.pending != self.view.pending;
         let planned_before = self.planner.rows.pending();
         let before = std::mem::replace(&mut self.view, Arc::clone(&view));
-        let has_gone = |member: &MemberView| view.get(member.id).is_none();
-        if view.ranked().next().is_none() && before.members.iter().any(has_gone) {
-            // It may have owned all there is, and no other table will say so.
-            self.count_anew(&RowSet::All);
-        }
+        self.count_anew_if_unranked(&before);
         self.note_lists(now, &before);
         let suspected = suspects(&before);
         let resumed = self.resumed.take();
@@ -504,10 +500,16 @@ impl Control {
         }
     }
 
-    /// The time of live flows in these rows begins now.
-    fn count_anew(&self, rows: &RowSet) {
+    /// The time of live flows begins anew if an owner has gone of whom no other table will say so: the last one, or one of a side that we had
+    /// only just met again.
+    fn count_anew_if_unranked(&self, before: &View) {
+        let is_last = self.view.ranked().next().is_none();
+        let mut gone = before.members.iter().filter(|member| self.view.get(member.id).is_none());
+        if !gone.any(|member| is_last || member.state == MemberState::Active && !member.admitted) {
+            return;
+        }
         let mut flows = Vec::new();
-        self.forwarder.visit(rows, &mut |record| {
+        self.forwarder.visit(&RowSet::All, &mut |record| {
             if record.state == FlowState::Established {
                 flows.push((record.key, 0));
             }

@@ -507,3 +507,20 @@ fn when_the_last_owner_goes_the_time_of_its_flows_begins_anew() {
     site.show(view);
     assert_eq!(idle_ms(&site), 0);
 }
+
+#[test]
+fn when_a_side_goes_that_was_only_just_met_the_time_of_all_flows_begins_anew() {
+    let idle_ms_after_loss = |state| {
+        let mut site = Site::new(&[1, 2]);
+        site.see(&[1, 2], &[], 1, None);
+        site.open_long_ago();
+        let ours = View::clone(site.members[&1].0.view());
+        let mut met = ours.clone();
+        met.members.push(MemberView { id: MemberId(3), state, admitted: false, ..ours.members[0].clone() });
+        site.show(met);
+        site.show(ours);
+        site.idle_ms(1, 0)
+    };
+    assert_eq!(idle_ms_after_loss(MemberState::Active), Some(0));
+    assert_eq!(idle_ms_after_loss(MemberState::Joining), Some(LONG_MS), "the twin: it has owned nothing");
+}

@@ -248,11 +248,19 @@ impl Services {
         }
     }
 
+    /// A site's preference counts for as long as its loss is the last one.
+    fn forget_lost_site(&mut self) {
+        self.plans.iter_mut().for_each(|plan| plan.lost_slots = None);
+    }
+
     /// See [`Planner::note_missing`](super::Planner::note_missing).
     pub(super) fn note_missing(&mut self, now: Instant, newly: bool, agreed: Option<Instant>) {
         let last_heard = match self.last_heard {
             Some((at, _)) if !newly => at,
-            _ => agreed.max(now.checked_sub(LAST_HEARD)).unwrap_or(now),
+            _ => {
+                self.forget_lost_site();
+                agreed.max(now.checked_sub(LAST_HEARD)).unwrap_or(now)
+            }
         };
         self.last_heard = Some((last_heard, now + UNSETTLED));
     }
@@ -261,7 +269,7 @@ impl Services {
     pub(super) fn expire(&mut self, now: Instant) -> bool {
         let mut changed = self.last_heard.take_if(|(_, until)| *until <= now).is_some();
         if changed {
-            self.plans.iter_mut().for_each(|plan| plan.lost_slots = None);
+            self.forget_lost_site();
         }
         let counts_from = self.last_heard.map(|(at, _)| at);
         let counts =

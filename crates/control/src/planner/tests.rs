@@ -434,7 +434,7 @@ fn what_began_at_a_site_that_was_lost_goes_by_the_backends_that_it_preferred() {
         metadata: Arc::new(Metadata { weight: 100, site: site.to_owned(), ..Metadata::default() }),
         ..member(id, 1, MemberState::Active, liveness)
     };
-    let earlier = |protocol: u8, last_of_b: MemberView| {
+    let lost = |protocol: u8, last_of_b: MemberView| {
         let fixed = Fixed { sites: sites.clone().into(), site: "a".to_owned(), ..fixed(1) };
         let mut planner = Planner::new(fixed).unwrap();
         planner.set_services(&[Service { protocol, ..both.clone() }]);
@@ -449,9 +449,13 @@ fn what_began_at_a_site_that_was_lost_goes_by_the_backends_that_it_preferred() {
         planner.note_missing(now, true, None);
         let was = MemberView { boot: 1, liveness: Liveness::Alive, ..last_of_b.clone() };
         planner.note_lost_site(&with(was), &with(last_of_b));
+        planner
+    };
+    let earlier_of = |planner: &Planner| {
         let plan = planner.plan();
         plan.services[0].earlier.as_ref().map(|slots| plan.backends[slots.get(7).0 as usize].id)
     };
+    let earlier = |protocol, last_of_b| earlier_of(&lost(protocol, last_of_b));
     assert_eq!(earlier(TCP, of(3, "b", Liveness::Suspect)), Some(both.backends[1]));
     let restarted = MemberView { boot: 2, ..of(3, "b", Liveness::Alive) };
     assert_eq!(earlier(TCP, restarted), Some(both.backends[1]));
@@ -464,6 +468,11 @@ fn what_began_at_a_site_that_was_lost_goes_by_the_backends_that_it_preferred() {
         "flows of our own clients would begin there"
     );
     assert_eq!(earlier(TCP, of(3, "b", Liveness::Alive)), None, "the twin: one of its members lives");
+    for (newly, expected) in [(false, Some(both.backends[1])), (true, None)] {
+        let mut planner = lost(TCP, of(3, "b", Liveness::Suspect));
+        planner.note_missing(now + Duration::from_secs(15), newly, None);
+        assert_eq!(earlier_of(&planner), expected, "the last loss counts");
+    }
 }
 
 #[test]

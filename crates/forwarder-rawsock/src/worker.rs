@@ -11,11 +11,12 @@ use std::os::fd::{AsRawFd, RawFd};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::mpsc::{Receiver, Sender};
+use std::time::Duration;
 
 use phalanx_flow::packet::{FrameBuf, HEADROOM, Link};
-use phalanx_forwarder::Drop as Reason;
 use phalanx_forwarder::engine::{Ahead, Engine};
 use phalanx_forwarder::rewrite::{self, Offload, Scratch, Sink};
+use phalanx_forwarder::{Drop as Reason, STALE_AFTER};
 use socket2::{Domain, Protocol, Socket, Type};
 
 use crate::interfaces::NewRing;
@@ -29,8 +30,13 @@ const WAKE_MS: i32 = 100;
 /// Frames worked off under one reading of plan, clock and lease.
 const BATCH: usize = 64;
 
-/// A thread that could not run for longer than this, and than its lease, was stopped: what waits for it is stale.
-const STALL_MS: u64 = 250;
+/// A thread that could not run for less than this was not stopped, however short its lease.
+const STALL: Duration = Duration::from_millis(250);
+
+/// Whether what waits for a thread is stale that has not run for so long.
+fn is_stale(away: Duration, lease: Duration) -> bool {
+    away > lease.clamp(STALL, STALE_AFTER)
+}
 
 /// What the threads share with the forwarder.
 #[derive(Debug)]
@@ -48,8 +54,7 @@ impl Shared {
     fn beat(&self, thread: usize) -> bool {
         let now_ms = self.engine.now_ms();
         let before_ms = self.heartbeats[thread].swap(now_ms, Ordering::Relaxed);
-        let lease_ms = self.engine.lease_term().as_millis() as u64;
-        now_ms.saturating_sub(before_ms) > STALL_MS.max(lease_ms)
+        is_stale(Duration::from_millis(now_ms.saturating_sub(before_ms)), self.engine.lease_term())
     }
 }
 
@@ -152,7 +157,7 @@ impl Worker {
             for fd in &polled {
                 take_error(fd.fd);
             }
-            std::thread::sleep(std::time::Duration::from_millis(1));
+            std::thread::sleep(Duration::from_millis(1));
         }
     }
 }
@@ -269,6 +274,19 @@ impl ToClients {
         if let (Some(socket), Some(destination)) = (socket, destination) {
             // A courtesy to the client: if it cannot be sent now, the next packet brings the next chance.
             let _ = socket.send_to(packet, &SocketAddr::new(destination, 0).into());
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn packets_are_stale_after_the_lease_or_after_a_second() {
+        for (lease_ms, fresh_ms) in [(0, 250), (600, 600), (4_500, 1_000)] {
+            let is_stale = |ms| is_stale(Duration::from_millis(ms), Duration::from_millis(lease_ms));
+            assert!(!is_stale(fresh_ms) && is_stale(fresh_ms + 1), "a lease of {lease_ms} ms");
         }
     }
 }

@@ -29,6 +29,10 @@ pub use kind::ForwarderKind;
 pub use plan::{Handoff, NextHop, NextHops, Plan, PlanBackend, PlanMember, PlanService, SlotSet, Slots};
 pub use traffic::{Route, Totals, Traffic};
 
+/// Packets that have waited for longer are thrown away. By then a client has sent its SYN again, perhaps by way of another member: the first
+/// one would begin the connection a second time, and later.
+pub const STALE_AFTER: Duration = Duration::from_secs(1);
+
 /// Why a plan was refused. The plan in force before goes on.
 #[derive(Debug, thiserror::Error)]
 pub enum InstallError {

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use phalanx_forwarder::Forwarder as _;
+use phalanx_forwarder::{Forwarder as _, STALE_AFTER};
 use rand::RngExt as _;
 
 use super::World;
@@ -242,11 +242,12 @@ impl World {
         let Some(mut waiting) = self.nodes[node].stalled.take() else { return };
         self.nodes[node].steady_since = self.now;
         self.nodes[node].forwards_on = false;
-        self.nodes[node].silent_since = None;
+        let is_late =
+            self.nodes[node].silent_since.take().is_some_and(|since| self.now > since + STALE_AFTER);
         self.nodes[node].tell_time(self.now);
         self.tell(|| format!("m{} runs again", node + 1));
-        // What has waited for longer than its lease is stale, and forwarders throw it away.
-        if self.nodes[node].forwarder.as_ref().is_some_and(|forwarder| !forwarder.is_leased()) {
+        // What has waited for so long, or for longer than its lease, forwarders throw away.
+        if is_late || self.nodes[node].forwarder.as_ref().is_some_and(|forwarder| !forwarder.is_leased()) {
             waiting.retain(|event| !matches!(event, Event::AtMember { .. }));
         }
         // A driver may look at its timers or at its sockets first; both must do.

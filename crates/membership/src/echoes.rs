@@ -21,6 +21,9 @@ pub(crate) const TIMEOUT: Duration = Duration::from_millis(250);
 /// The same of a neighbour that has just answered sooner, where gossip is too slow to find its death in a LAN's time.
 const SHORT_TIMEOUT: Duration = Duration::from_millis(75);
 
+/// An answer is prompt within this. Where that of a prompt neighbour is not, the next echo does not wait for its turn.
+const PROMPT: Duration = Duration::from_millis(37);
+
 /// Echoes lost in a row that make a path suspect: one may be lost by chance.
 pub(crate) const ECHO_LOSSES: u8 = 3;
 
@@ -47,7 +50,16 @@ struct Turn {
 struct Sent {
     to: MemberId,
     at: Instant,
-    timeout: Duration,
+    /// It goes to a neighbour that has just answered promptly.
+    is_urgent: bool,
+    /// When another one follows, unless this one is back.
+    again: Option<Instant>,
+}
+
+impl Sent {
+    fn lost_at(&self) -> Instant {
+        self.at + if self.is_urgent { SHORT_TIMEOUT } else { TIMEOUT }
+    }
 }
 
 /// Echoes under way, sans-io.
@@ -89,7 +101,7 @@ impl Echoes {
     /// Who has answered, if it is in time.
     pub fn handle_answer(&mut self, now: Instant, token: u64) -> Option<MemberId> {
         let Sent { to: peer, at, .. } = self.sent.remove(&token)?;
-        if self.gossip_is_slow && now < at + SHORT_TIMEOUT / 2 {
+        if self.gossip_is_slow && now < at + PROMPT {
             self.prompt.insert(peer, ECHO_LOSSES);
         }
         self.silent.remove(&peer);
@@ -98,8 +110,7 @@ impl Echoes {
 
     /// The next member whose echo is lost.
     pub fn poll_lost(&mut self, now: Instant) -> Option<MemberId> {
-        let (_, Sent { to: peer, .. }) =
-            self.sent.extract_if(.., |_, sent| now >= sent.at + sent.timeout).next()?;
+        let (_, Sent { to: peer, .. }) = self.sent.extract_if(.., |_, sent| now >= sent.lost_at()).next()?;
         self.silent.insert(peer);
         Some(peer)
     }
@@ -111,9 +122,8 @@ impl Echoes {
         view: &View,
         has: impl Fn(MemberId) -> bool,
     ) -> Vec<(MemberId, u64)> {
-        let mut due = Vec::new();
         if now < self.poll_timeout() {
-            return due;
+            return Vec::new();
         }
         self.silent.retain(|id| view.get(*id).is_some());
         self.prompt.retain(|id, left| *left > 0 && view.are_neighbours(self.local, *id));
@@ -128,28 +138,40 @@ impl Echoes {
         let peers =
             view.members.iter().filter(|member| member.id != self.local && member.known && has(member.id));
         let peers: Vec<(MemberId, Circle)> = peers.map(|member| (member.id, circle(member))).collect();
+        let overdue =
+            self.sent.values_mut().filter_map(|sent| sent.again.take_if(|at| *at <= now).map(|_| sent.to));
+        let mut due: Vec<MemberId> =
+            overdue.filter(|peer| self.prompt.contains_key(peer) && has(*peer)).collect();
         for turn in self.turns.iter_mut().filter(|turn| turn.due <= now) {
             turn.due = now + turn.period;
             let among = peers.iter().filter(|(_, circle)| *circle == turn.circle);
             let count = among.clone().count();
             for (peer, _) in among.cycle().skip(turn.next % count.max(1)).take(count.min(AT_A_TIME)) {
                 turn.next = turn.next.wrapping_add(1);
-                self.last_token += 1;
-                let timeout = self.prompt.get_mut(peer).map_or(TIMEOUT, |left| {
-                    *left -= 1;
-                    SHORT_TIMEOUT
-                });
-                self.sent.insert(self.last_token, Sent { to: *peer, at: now, timeout });
-                due.push((*peer, self.last_token));
+                if !due.contains(peer) {
+                    due.push(*peer);
+                }
             }
         }
-        due
+        due.into_iter().map(|peer| (peer, self.send(now, peer))).collect()
     }
 
-    /// When the next turn is.
+    /// Notes an echo to `to`; its token.
+    fn send(&mut self, now: Instant, to: MemberId) -> u64 {
+        let left = self.prompt.get_mut(&to).filter(|left| **left > 0);
+        let is_urgent = left.map(|left| *left -= 1).is_some();
+        self.last_token += 1;
+        self.sent
+            .insert(self.last_token, Sent { to, at: now, is_urgent, again: is_urgent.then(|| now + PROMPT) });
+        self.last_token
+    }
+
+    /// When the next turn is, or an urgent echo is overdue or lost.
     pub fn poll_timeout(&self) -> Instant {
         let [neighbours, doubtful, distant] = &self.turns;
-        neighbours.due.min(doubtful.due).min(distant.due)
+        let urgent = self.sent.values().filter(|sent| sent.is_urgent);
+        let urgent = urgent.map(|sent| sent.again.unwrap_or_else(|| sent.lost_at()));
+        urgent.fold(neighbours.due.min(doubtful.due).min(distant.due), Instant::min)
     }
 }
 
@@ -198,6 +220,25 @@ mod tests {
     #[test]
     fn a_silent_site_takes_no_echoes_from_our_neighbours() {
         assert_eq!(echoes("aaabbbbbb", &[4, 5, 6, 7, 8, 9])[..2], [60, 60]);
+    }
+
+    #[test]
+    fn a_prompt_neighbour_that_dies_has_lost_three_echoes_before_two_more_turns_have_come() {
+        let third_lost_after = |sites: &str| {
+            let (start, view) = (epoch(), over_sites(sites, &[]));
+            let mut echoes = Echoes::new(MemberId(1), Timing::wan().probe_period, start);
+            let (_, token) = echoes.poll_due(start, &view, |_| true)[0];
+            echoes.handle_answer(start, token);
+            let (mut now, mut lost) = (start, 0);
+            while lost < usize::from(ECHO_LOSSES) {
+                now = echoes.poll_timeout();
+                lost += std::iter::from_fn(|| echoes.poll_lost(now)).count();
+                echoes.poll_due(now, &view, |_| true);
+            }
+            now - (start + QUICK)
+        };
+        assert!(third_lost_after("aa") < 2 * QUICK);
+        assert!(third_lost_after("ab") > 4 * QUICK, "the twin: it is no neighbour");
     }
 
     #[test]

@@ -41,14 +41,15 @@ fn without_replication_a_site_that_dies_breaks_connections() {
     assert!(toll(3, [report].into_iter()).broken > 10);
 }
 
-/// From a member's crash until all others send packets past it, on average.
-fn suspected_after(settings: impl Fn(u64) -> Settings) -> Duration {
+/// From a member's crash until all others send packets past it, or each `nth` of them, on average.
+fn suspected_after(nth: usize, settings: impl Fn(u64) -> Settings) -> Duration {
     const RUNS: u32 = 6;
     let took = (0..RUNS.into()).map(|seed| {
         let report = Incident::LosesMember.run(settings(seed));
         let (crash, _) = report.schedule.iter().find(|(_, change)| *change == Change::Crash(0)).expect("one");
         let first_by = |member| report.suspicions.iter().find(|(_, by, whom)| (*by, *whom) == (member, 0));
-        let times = (1..settings(seed).members).map(|member| first_by(member).expect("a suspicion").0);
+        let times =
+            (nth..settings(seed).members).step_by(nth).map(|member| first_by(member).expect("a suspicion").0);
         times.max().expect("others") - *crash
     });
     took.sum::<Duration>() / RUNS
@@ -56,11 +57,12 @@ fn suspected_after(settings: impl Fn(u64) -> Settings) -> Duration {
 
 #[test]
 fn a_dead_member_is_suspected_in_the_time_of_a_lan_if_it_has_neighbours() {
-    let lan = suspected_after(|seed| Settings { timing: Timing::lan(), members: 9, ..settings(seed, 1) });
-    let with_neighbours = suspected_after(|seed| settings(seed, 3));
-    let alone = suspected_after(|seed| Settings { members: 9, ..settings(seed, 9) });
-    println!("LAN {lan:?}, with neighbours {with_neighbours:?}, alone in its site {alone:?}");
-    assert!(with_neighbours < lan + Duration::from_millis(300) && alone > with_neighbours * 2);
+    let lan = suspected_after(1, |seed| Settings { timing: Timing::lan(), members: 9, ..settings(seed, 1) });
+    // Members go round the sites.
+    let [by_neighbours, by_all] = [3, 1].map(|nth| suspected_after(nth, |seed| settings(seed, 3)));
+    let alone = suspected_after(1, |seed| Settings { members: 9, ..settings(seed, 9) });
+    println!("LAN {lan:?}, by neighbours {by_neighbours:?}, by all {by_all:?}, alone in its site {alone:?}");
+    assert!(by_neighbours <= lan && by_all < lan + Duration::from_millis(150) && alone > by_all * 2);
 }
 
 #[test]
@@ -89,6 +91,7 @@ fn rare_courses_keep_every_promise() {
         (3, 3481, "a segment does"),
         (2, 4289, "a SYN passes the last member with a record of its tuple, which leaves"),
         (3, 4134, "a member that is cut off asks the lost for longer than its record of an end would stay"),
+        (2, 4942, "a site is cut off again as it is met, and dies"),
         (5, 2323, "a member reports a guess that its holders have given up"),
         (5, 131, "the best member of all restarts while routes change"),
     ] {

@@ -276,6 +276,7 @@ fn rare_courses_keep_every_promise() {
         (sprays, 111, "a cache hears of a tuple's next use while the index has the last one"),
         (Options { more_backups: 1, ..plain }, 952, "a window closes while backups answer a comparison"),
         (mixed, 414, "a SYN comes to a backup that has lost most of the others"),
+        (mixed, 1135, "one holder is dead and the other suspected by mistake"),
         (mixed, 2097, "an ICMP error is about datagrams that have left a failed backend"),
     ] {
         let report = runner::run(seed, options);

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use phalanx_flow::decide::Outcome;
 use phalanx_flow::entry::site_of;
+use phalanx_flow::member::Liveness;
 use phalanx_flow::{MemberSlot, Verdict};
 use phalanx_membership::View;
 
@@ -20,6 +21,8 @@ pub struct Diverts {
     /// Since when members distrust themselves, by their place, and then since when they do so though they doubt few: they hear others
     /// again, and wait for the last.
     distrusting: BTreeMap<(usize, bool), Duration>,
+    /// When a member first handed a packet to one that is silent since this time, because it suspected the other holder too.
+    mistaken: BTreeMap<(usize, Duration), Duration>,
 }
 
 /// From a member's last sign of life until all others suspect it and send its packets to the next in their rows.
@@ -108,6 +111,16 @@ impl Checker for Diverts {
         let next = [row.owner(), row.backup()].into_iter().filter_map(node_of).find(|node| *node != to);
         // Who hands off is no other holder while it has no lease.
         let lives = next.is_some_and(|node| lives(node) && (node != ruling.node || forwarder.is_leased()));
+        // The other holder may be the one that has lost a probe.
+        let is_suspected =
+            |slot| plan.member(slot).is_some_and(|member| member.liveness == Liveness::Suspect);
+        if lives && is_suspected(row.owner()) && is_suspected(row.backup()) {
+            let first =
+                self.mistaken.entry((ruling.node, world.now.saturating_sub(silent))).or_insert(world.now);
+            if world.now.saturating_sub(*first) < diverted {
+                return;
+            }
+        }
         if lives && dead * 2 < count.saturating_sub(1) {
             findings.violate(format!(
                 "m{} hands flow {} off to m{}, which is silent for {silent:?}",

@@ -27,7 +27,7 @@ impl FlowEvent {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[repr(u8)]
 pub enum FlowEventKind {
-    /// The acting owner recorded a flow (half-open, or recovered); its birth is 0 until the daemon stamps it.
+    /// The acting owner recorded a flow (half-open, or recovered).
     New = 0,
     /// The state changed: established, closing, reset, or live again.
     Changed = 1,
@@ -42,4 +42,13 @@ pub enum FlowEventKind {
     Taught = 6,
     /// As [`Self::New`], on a tuple that went to another backend so lately that somebody may still go by that, or that began at another site.
     Moved = 7,
+}
+
+impl FlowEventKind {
+    /// Whether a forwarder tells its daemon. Nothing follows from a first packet of which no other member is to hear, so a flood of SYNs costs
+    /// the daemon nothing, and pushes no other event out of the queue.
+    #[inline(always)]
+    pub const fn is_queued(self, at_once: bool) -> bool {
+        at_once || !matches!(self, Self::New)
+    }
 }

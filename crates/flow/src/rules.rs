@@ -256,7 +256,7 @@ impl<T: Tables> Rules<'_, T> {
     fn is_right(&self) -> bool {
         let (case, met) = (&*self.case, &self.case.newest);
         if !met.is_live() {
-            let hears_of_next = self.hears_of_entry() && !met.entry.flags.has(FlowFlags::FORMER);
+            let hears_of_next = self.hears_of_entry() && !met.is_marked();
             return self.is_ours() && met.is_fresh() && hears_of_next;
         }
         let is_told = met.source == Source::Flow && case.holds && !self.is_former_entry(met);

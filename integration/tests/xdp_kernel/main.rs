@@ -151,6 +151,11 @@ impl Site {
         self.process(numbers.map(syn));
     }
 
+    /// From now on each SYN makes an event.
+    fn tell_of_syns(&self) {
+        self.forwarder.install(World { replicate_syn: true, ..World::default() }.plan()).expect("a plan");
+    }
+
     /// Has the program process these frames there.
     fn process(&self, frames: impl Iterator<Item = Vec<u8>> + Send) {
         self.netns
@@ -364,6 +369,7 @@ fn half_open_flows_outlive_their_daemon_and_are_told_apart_from_established_ones
     let pins = file_system.of(1);
     let limits = TableLimits { flows: 1024, half_open: 1024, cached: 1024 };
     let mut site = start_pinned(limits, Some(pins.clone()));
+    site.tell_of_syns();
     site.forwarder.set_next_hops(World::default().next_hops(site.interface));
     site.open(0..20);
     site.forwarder.leave_attached();
@@ -455,6 +461,7 @@ fn a_full_ring_loses_events_which_is_counted_and_a_scan_finds_every_flow() {
     const FLOWS: u32 = 60_000;
     // With less room some sets would be full.
     let site = start(TableLimits { flows: 1024, half_open: 1 << 19, ..TableLimits::default() });
+    site.tell_of_syns();
     site.forwarder.set_next_hops(World::default().next_hops(site.interface));
     site.open(0..FLOWS);
     assert_eq!(site.forwarder.counters().half_open_evicted, 0);

@@ -74,7 +74,7 @@ fn of_a_known_flow_no_packet_goes_to_user_space_nor_makes_an_event() {
         events.len()
     };
     // The twin: what is new is told, in batches.
-    assert_eq!(told(), 2, "new, and established");
+    assert_eq!(told(), 1, "that it is established");
     site.process((0..PACKETS).map(|_| ack(0)));
     let counters = site.forwarder.counters();
     assert_eq!((told(), counters.punted, counters.events_lost), (0, 0, 0));

@@ -3,11 +3,11 @@
 use super::carried::Carried;
 use super::elders::HOPS_OF_ELDERS;
 use super::{MAX_HAND_OFFS, Rules};
+use crate::Vintage;
 use crate::decide::{Decision, HandOff, Outcome, Tables, Verdict};
 use crate::key::{FlowKey, UDP};
 use crate::member::{Liveness, MemberSlot};
 use crate::row::Row;
-use crate::{FlowFlags, Vintage};
 
 /// Bits of a row's name.
 const ROW_NAME: u32 = 12;
@@ -193,7 +193,7 @@ impl<T: Tables> Rules<'_, T> {
         }
         // A marked record does not decide on its own word alone.
         let is_heard = case.carried.asked & !case.carried.unable & HOLDERS != 0;
-        let is_unsure = case.newest.entry.flags.has(FlowFlags::FORMER) && !is_heard;
+        let is_unsure = case.newest.is_marked() && !is_heard;
         if !next.is_some() && (self.is_syn() || !self.knows() || !can_say || is_unsure) {
             next =
                 self.first([case.before.owner(), case.before.backup()], Liveness::Alive, case.carried.asked);
@@ -211,8 +211,7 @@ impl<T: Tables> Rules<'_, T> {
             next = self.first(self.holders(), Liveness::Suspect, 0);
         }
         // Who has lost all others may have been cut off, and have missed the end of what is silent here.
-        let is_marked = case.newest.entry.flags.has(FlowFlags::FORMER);
-        let is_unsure = is_marked && !case.newest.is_fresh() && !case.row.backup().is_some();
+        let is_unsure = case.newest.is_marked() && !case.newest.is_fresh() && !case.row.backup().is_some();
         // A segment that is lost comes again; a datagram does not. A SYN has nothing to lose.
         if !next.is_some()
             && (!self.knows() || is_unsure)

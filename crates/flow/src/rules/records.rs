@@ -42,6 +42,12 @@ impl Met {
         self.is_some() && self.entry.flow_state().is_live()
     }
 
+    /// Its member may have missed what became of the connection.
+    #[inline(always)]
+    pub(super) const fn is_marked(&self) -> bool {
+        self.entry.flags.has(FlowFlags::FORMER)
+    }
+
     /// Its connection has just begun.
     #[inline(always)]
     pub(super) const fn is_begun(&self) -> bool {
@@ -59,7 +65,7 @@ impl<T: Tables> Rules<'_, T> {
     /// Whether others may know better what becomes of the connection.
     #[inline(always)]
     pub(super) const fn is_former_entry(&self, met: &Met) -> bool {
-        met.entry.flags.has(FlowFlags::FORMER) || !self.case.hears_all
+        met.is_marked() || !self.case.hears_all
     }
 
     /// It says nothing that others do not know better, and its member has not forwarded the connection of late.

@@ -8,7 +8,7 @@
 use super::records::Met;
 use super::{MAX_HAND_OFFS, Rules};
 use crate::decide::Tables;
-use crate::entry::{FlowFlags, SITES, site_of};
+use crate::entry::{SITES, site_of};
 use crate::key::{FlowKey, UDP};
 use crate::member::{Liveness, MemberSlot};
 use crate::row::Row;
@@ -137,7 +137,7 @@ impl<T: Tables> Rules<'_, T> {
     pub(super) fn find_suspect_abroad(&mut self, key: &FlowKey, hash: u64) {
         let (case, newest) = (&*self.case, &self.case.newest);
         // Who may have missed what followed an end knows no more than who has no record.
-        let is_known = newest.is_live() || newest.is_some() && !newest.entry.flags.has(FlowFlags::FORMER);
+        let is_known = newest.is_live() || newest.is_some() && !newest.is_marked();
         if case.local.site == 0 || case.next.is_some() || is_known || self.is_syn() || self.is_error() {
             return;
         }
@@ -182,7 +182,7 @@ impl<T: Tables> Rules<'_, T> {
             return;
         }
         let home = self.tables.row(self.tables.row_of(key, hash, case.site));
-        let was_away = home.owner() == case.local.slot && case.own.entry.flags.has(FlowFlags::FORMER);
+        let was_away = home.owner() == case.local.slot && case.own.is_marked();
         let next = if was_away && self.is_alive(home.backup()) { home.backup() } else { self.acting(&home) };
         if next.is_some()
             && next != case.local.slot

@@ -32,7 +32,7 @@ const ROUNDS: usize = 60;
 const ROUNDS_A_LOAD: usize = 12;
 /// Packets of one measurement; each call costs some 25 ms besides, whatever their number.
 const PACKETS: u32 = 60_000;
-/// The same of new flows: as many as the ring of events has room for, since nobody reads it meanwhile.
+/// The same of new flows. The ring of events has room for as many, should an object under comparison tell of each.
 const NEW_FLOWS: u32 = 40_000;
 /// Tries of a measurement. On a busy machine the kernel may leave received frames to a thread, which this process keeps from running
 /// until the ring is full: then frames are missing at the sink, and what was measured says nothing.

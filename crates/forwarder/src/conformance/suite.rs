@@ -242,7 +242,7 @@ fn events(start: &mut Start<'_>) {
         events.iter().map(|event| (event.kind, event.record.state, event.at_once)).collect()
     };
     one(&mut *harness, SYN);
-    assert_eq!(kinds(&*harness), [(FlowEventKind::New, FlowState::HalfOpen, false)]);
+    assert_eq!(kinds(&*harness), [], "nobody is to hear of it yet");
     one(&mut *harness, ACK);
     assert_eq!(kinds(&*harness), [(FlowEventKind::Changed, FlowState::Established, false)]);
     one(&mut *harness, ACK);

@@ -416,6 +416,7 @@ impl Engine {
             }
         }
         if let Some(kind) = decision.event
+            && kind.is_queued(decision.at_once)
             && !lost
             && let Some(record) = record(plan, &decision.key, &decision.entry, now_ms)
         {

@@ -81,7 +81,6 @@ fn a_half_open_flow_that_finds_the_table_full_stays_half_open() {
     engine.upsert(&lines.map(|line| record(&line, FlowState::Established, 0)).collect::<Vec<_>>());
     let before = engine.read_counters();
     rule(&engine, "ip4 10.9.0.1>192.0.2.1 tcp 40000>80 S");
-    assert_eq!(events(&engine).iter().map(|event| event.kind).collect::<Vec<_>>(), [FlowEventKind::New]);
     assert_eq!(rule(&engine, ACK).outcome, Outcome::Hit);
     let after = engine.read_counters();
     assert_eq!((after.flows, after.half_open), (before.flows, 1));

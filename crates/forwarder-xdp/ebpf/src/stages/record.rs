@@ -153,6 +153,9 @@ pub(super) fn tell(
     key: &FlowKey,
     entry: &FlowEntry,
 ) {
+    if !kind.is_queued(at_once) {
+        return;
+    }
     let Some(mut event) = EVENTS.reserve::<RawEvent>(0) else {
         counters.events_lost = counters.events_lost.wrapping_add(1);
         return;

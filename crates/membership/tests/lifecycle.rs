@@ -163,6 +163,19 @@ fn a_joiner_does_not_make_a_cluster_of_its_own_where_many_datagrams_are_lost() {
     }
 }
 
+#[test]
+fn joiners_that_meet_each_other_first_do_not_make_a_cluster_of_their_own_where_most_seeds_are_down() {
+    for seed in 0..30 {
+        let mut cluster = started(1, seed);
+        cluster.network = Network::lan(0.2);
+        let of = |id| Config { seeds: (1..=12).map(address).collect(), ..lan(id) };
+        let [first, _] = [3, 4].map(|id| cluster.add(of(id)).unwrap());
+        let active = |cluster: &Cluster| cluster.membership(first).unwrap().state() == MemberState::Active;
+        cluster.run_until(20 * SECOND, active).expect("it joins");
+        assert!(cluster.membership(first).unwrap().view().get(MemberId(1)).is_some(), "seed {seed}");
+    }
+}
+
 /// The twin: where nobody answers, a starved member turns active too, after it has tried for `bootstrap_wait` of its own time.
 #[test]
 fn a_starved_member_that_is_alone_turns_active_all_the_same() {

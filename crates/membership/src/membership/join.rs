@@ -24,7 +24,7 @@ use crate::{
 /// Hellos whose answers are believed: an answer comes within a round trip, and a hello goes out ten times a second at most.
 const NONCES_KEPT: usize = 32;
 
-/// A joiner whose first hello met nobody says it so many times as often as a member that is alone: it has `bootstrap_wait` to meet somebody,
+/// A joiner whose first hello met no cluster says it so many times as often as a member that is alone: it has `bootstrap_wait` to meet somebody,
 /// also where many datagrams are lost.
 const JOINER_HURRIES: u32 = 5;
 
@@ -176,6 +176,8 @@ impl Membership {
             .filter(|seed| **seed != own && (alone || !member_at(seed)))
             .copied()
             .collect();
+        // Joiners that have met each other are no nearer to the cluster than one that is alone: a whole site may have started at once.
+        let seeks = joining && (alone || self.joining.met_active.is_none() && !targets.is_empty());
         let pick = |rng: &mut rand::rngs::StdRng, from: &[SocketAddr]| match from.len() {
             0 => None,
             length => Some(from[rng.random_range(0..length)]),
@@ -186,8 +188,10 @@ impl Membership {
                 targets.extend(pick(&mut self.rng, &former));
             }
         } else {
-            // Not alone: one absent seed is enough at a time; a joiner also asks a member, for the items it lacks.
-            targets = pick(&mut self.rng, &targets).into_iter().collect();
+            // In a cluster one absent seed is enough at a time; a joiner also asks a member, for the items it lacks.
+            if !seeks {
+                targets = pick(&mut self.rng, &targets).into_iter().collect();
+            }
             if joining || targets.is_empty() {
                 let members: Vec<_> =
                     self.view.members.iter().map(|member| member.address).filter(|at| *at != own).collect();
@@ -215,12 +219,12 @@ impl Membership {
             self.send_contact(target, &hello);
         }
         let timing = &self.config.timing;
-        let interval = match (alone, joining) {
-            (true, true) if now.saturating_duration_since(self.started) >= timing.hello_alone / 2 => {
-                timing.hello_alone / JOINER_HURRIES
-            }
-            (false, false) => timing.hello_others,
-            _ => timing.hello_alone,
+        let interval = if seeks && now.saturating_duration_since(self.started) >= timing.hello_alone / 2 {
+            timing.hello_alone / JOINER_HURRIES
+        } else if alone || joining {
+            timing.hello_alone
+        } else {
+            timing.hello_others
         };
         let next = self.jitter(interval);
         self.schedule(now + next, Task::Hello);

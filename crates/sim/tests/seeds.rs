@@ -97,8 +97,8 @@ fn where_it_shows(fault: Fault) -> (Options, u64) {
         Fault::NotInherited => (plain, 56),
         Fault::RecoveredOverwrites => (plain, 65),
         Fault::BootTakenForRefutation => (plain, 496),
-        // Of more than two members nearly always another has learned what the window is for.
-        Fault::NoWindow => (Options { members: Some(2), ..plain }, 85),
+        // Nearly always the records have come before a packet needs the window.
+        Fault::NoWindow => (plain, 393),
         Fault::RecordNotForgotten => (harsh, 4),
         Fault::SynTakenAnywhere => (harsh, 0),
         Fault::SitesNotAsked | Fault::PickedUnasked => (Options { sites: 3, ..plain }, 5),

@@ -17,9 +17,12 @@ fn a_member_is_asked_for_due_work_often_while_flows_come_and_seldom_else() {
     assert_eq!(rest(&site), IDLE_REST);
     site.forwarder(1).renew_lease(Duration::from_secs(60));
     let syn = (0..FLOWS).find(|n| site.holders(*n)[0] == 1).expect("a flow of its own");
-    let line = format!("ip4 198.51.100.7>192.0.2.1 tcp {}>80 S", 1024 + syn);
-    site.forwarder(1).inject(&frame(&line), Link::Ethernet, 1);
-    site.pass(TICK);
+    for flags in ["S", "A"] {
+        let line = format!("ip4 198.51.100.7>192.0.2.1 tcp {}>80 {flags}", 1024 + syn);
+        assert_eq!(rest(&site), IDLE_REST, "a SYN alone is no work");
+        site.forwarder(1).inject(&frame(&line), Link::Ethernet, 1);
+        site.pass(TICK);
+    }
     assert_eq!(rest(&site), BUSY_REST);
     site.pass(2 * TICK);
     assert_eq!(rest(&site), IDLE_REST);

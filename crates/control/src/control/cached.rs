@@ -1,7 +1,7 @@
 //! What a cache has to offer when members are lost (claim 20, \[750\]).
 //!
-//! Owner and backup that are lost in one moment are confirmed down one after the other, and what the first owned is flushed from the cache
-//! by then: what stood in it is kept for a while, and offered again when the next one is confirmed, by the table that counted before the
+//! Owner and backup that are lost in one moment are confirmed down one after the other, and what the first owned may be flushed from the
+//! cache by then: what stood in it is kept for a while, and offered again when the next one is confirmed, by the table that counted before the
 //! first.
 
 use std::collections::HashMap;
@@ -10,9 +10,12 @@ use std::time::{Duration, Instant};
 
 use phalanx_flow::learn::SILENCE_MS;
 use phalanx_flow::{FlowKey, Record};
-use phalanx_replication::{Change, Flows as _, aged, cache_entries_of_departed, plan_cache_offers};
+use phalanx_replication::{
+    Change, Flows as _, Ranking as _, aged, cache_entries_of_departed, plan_cache_offers,
+};
 
 use super::Control;
+use super::former::is_doubted;
 use crate::planner::TableRanking;
 
 /// Members that are lost in one moment are confirmed down within this of each other: some probe rounds, also under load. Far shorter than
@@ -28,6 +31,10 @@ pub(super) struct Kept {
     records: HashMap<FlowKey, Record>,
 }
 
+fn is_silent(record: &Record) -> bool {
+    u64::from(record.idle_ms) >= SILENCE_MS
+}
+
 impl Control {
     /// Members are gone: offers what the cache has of flows all of whose holders are, and flushes what the departed owned.
     pub(super) fn offer_cached(&mut self, now: Instant, old: &Arc<TableRanking>, change: &Change<'_>) {
@@ -40,12 +47,10 @@ impl Control {
             record.idle_ms = aged(record.idle_ms, kept.at, now);
         }
         kept.at = now;
-        let cached = self.flush_departed(change);
+        let cached = self.flush_departed(change, &kept.base);
         // Nobody tells a cache that a tuple is used again: where a connection has ended there, whoever recovers the next one knows
         // better. What was only learned may have ended unheard if it was silent.
-        let counts = |record: &Record| {
-            record.state.is_live() && (self.settings.cache || u64::from(record.idle_ms) < SILENCE_MS)
-        };
+        let counts = |record: &Record| record.state.is_live() && (self.settings.cache || !is_silent(record));
         kept.records.extend(cached.into_iter().map(|record| (record.key, record)));
         kept.records.retain(|_, record| counts(record));
         let change = Change { old: &*kept.base, ..*change };
@@ -64,12 +69,18 @@ impl Control {
         self.kept_cached = Some(kept);
     }
 
-    /// Flushes what the departed owned from the cache, where `flush_on_leave` is set, and returns all that stood in it. What the others
-    /// own stays: nobody would send it again. So does what was learned: its packets go on by it.
-    fn flush_departed(&self, change: &Change<'_>) -> Vec<Record> {
+    /// Flushes what the departed owned from the cache, where `flush_on_leave` is set, and returns all that stood in it. What packets go by
+    /// stays (rule 1), and what nobody would send again: the others own it, or no holder by `base` is heard.
+    fn flush_departed(&self, change: &Change<'_>, base: &TableRanking) -> Vec<Record> {
         let cached = self.forwarder.cached();
         if self.settings.flush_on_leave && self.settings.cache {
-            let departed: Vec<FlowKey> = cache_entries_of_departed(change, cached.iter().copied()).collect();
+            let is_heard = |id| change.survivors.keeps_state(id) && !self.view.get(id).is_none_or(is_doubted);
+            let is_spare = |record: &Record| {
+                let holders = base.holders(base.row_of(&record.key, record.birth));
+                is_silent(record) && holders.into_iter().flatten().any(is_heard)
+            };
+            let spare = cached.iter().copied().filter(is_spare);
+            let departed: Vec<FlowKey> = cache_entries_of_departed(change, spare).collect();
             self.forwarder.remove_cache(&departed);
         }
         cached

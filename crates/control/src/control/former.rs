@@ -34,7 +34,7 @@ fn set_former(forwarder: &dyn Forwarder, rows: &RowSet, former: bool) {
 
 /// Whether `member` is suspected, even by somebody who suspects so many that packets rather believe in them
 /// ([`View::distrusts_itself`](phalanx_membership::View::distrusts_itself)).
-fn is_doubted(member: &MemberView) -> bool {
+pub(super) fn is_doubted(member: &MemberView) -> bool {
     member.suspected || member.liveness == Liveness::Suspect
 }
 

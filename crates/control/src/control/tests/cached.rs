@@ -1,5 +1,6 @@
 //! What caches save when owner and backup are lost in one moment.
 
+use phalanx_flow::learn::SILENCE_MS;
 use phalanx_replication::Flows as _;
 
 use super::*;
@@ -15,7 +16,9 @@ fn saved(between: Duration, state: FlowState, all: bool) -> (usize, usize) {
     let lost: Vec<u16> =
         (0..FLOWS).filter(|n| site.holders(*n).iter().all(|id| [2, 3].contains(id))).collect();
     let owners: BTreeMap<u16, u32> = lost.iter().map(|n| (*n, site.holders(*n)[0])).collect();
-    site.forwarder(5).upsert_cache(&lost.iter().map(|n| Record { state, ..record(*n) }).collect::<Vec<_>>());
+    let idle_ms = if all { SILENCE_MS as u32 } else { 0 };
+    let cached: Vec<Record> = lost.iter().map(|n| Record { state, idle_ms, ..record(*n) }).collect();
+    site.forwarder(5).upsert_cache(&cached);
     site.cut = [1, 2, 3, 4, 5].iter().flat_map(|&id| [(2, id), (3, id)]).collect();
     site.see(&[1, 3, 4, 5], &[], 2, None);
     site.pass(between);
@@ -41,6 +44,27 @@ fn a_cache_gives_the_flows_of_owner_and_backup_that_are_lost_in_one_moment_to_th
     // The twin: what is lost later has been held by somebody else meanwhile, and nothing is kept for long.
     let (count, all) = saved(Duration::from_secs(11), FlowState::Established, true);
     assert!(count < all, "{count} of {all}");
+}
+
+/// Whether the cache of member 4 keeps a flow of members 2 and 3 that was silent for so long, when its owner is confirmed down.
+fn outlasts_its_owner(idle_ms: u64, is_backup_suspected: bool) -> bool {
+    let mut site = Site::new(&[1, 2, 3, 4]);
+    site.see(&[1, 2, 3, 4], &[], 1, None);
+    site.members.get_mut(&4).expect("there").0.settings.cache = true;
+    let n = (0..FLOWS).find(|n| site.holders(*n) == [2, 3]).expect("one of 60");
+    site.forwarder(4).upsert_cache(&[Record { idle_ms: idle_ms as u32, ..record(n) }]);
+    site.suspect(3, is_backup_suspected);
+    let mut view = View::clone(site.members[&4].0.view());
+    view.members.retain(|member| member.id != MemberId(2));
+    site.show(view);
+    !site.forwarder(4).cached().is_empty()
+}
+
+#[test]
+fn a_cache_keeps_of_what_the_departed_owned_what_is_in_use_and_what_may_be_the_last_record() {
+    assert!(outlasts_its_owner(0, false));
+    assert!(outlasts_its_owner(SILENCE_MS, true));
+    assert!(!outlasts_its_owner(SILENCE_MS, false), "the twin");
 }
 
 #[test]

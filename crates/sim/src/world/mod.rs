@@ -525,7 +525,9 @@ impl World {
             return;
         }
         self.check(|checker, world, findings| checker.astray(world, packet, backend, findings));
-        if packet.kind == event::Kind::Datagram {
+        // Nobody answers these with a RST.
+        let is_dead = self.backends.get(backend).is_some_and(|server| !server.alive);
+        if packet.kind == event::Kind::Datagram || is_dead && packet.kind != event::Kind::IcmpError {
             self.break_flow(packet.flow, Some(backend));
         }
     }

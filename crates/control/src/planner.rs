@@ -33,6 +33,9 @@ pub use table::{SentAhead, TableChange, TableRanking};
 /// before it gives the connection up for the application to see.
 pub const UNSETTLED: Duration = Duration::from_secs(10);
 
+/// So long a suspicion is new. One that comes of lost datagrams is mostly refuted by then, even if four in ten are lost.
+const SUSPICION_IS_NEW: Duration = Duration::from_millis(500);
+
 /// What does not change while the daemon runs.
 #[derive(Clone, Debug)]
 pub struct Fixed {
@@ -98,6 +101,8 @@ pub struct Planner {
     backends: Backends,
     /// See [`Self::fragmenting`].
     fragments: bool,
+    /// Until when the last suspicion is new.
+    new_suspect: Option<Instant>,
 }
 
 impl Planner {
@@ -109,6 +114,7 @@ impl Planner {
             backends: Backends::new(fixed.address),
             fixed,
             fragments: false,
+            new_suspect: None,
         })
     }
 
@@ -191,6 +197,9 @@ impl Planner {
     /// `agreed`: since when those that are missing are known to have had our lists of backends, if they have said so.
     pub fn note_missing(&mut self, now: Instant, newly: bool, agreed: Option<Instant>) {
         self.services.note_missing(now, newly, agreed);
+        if newly {
+            self.new_suspect = Some(now + SUSPICION_IS_NEW);
+        }
     }
 
     /// What new flows go to that enter at other sites: for each site of the cluster, in its order, a list for each service.
@@ -214,9 +223,10 @@ impl Planner {
         }
     }
 
-    /// Forgets unsettled slots and what they were before whose time is over; whether that changes the plan.
+    /// Forgets what has had its time: unsettled slots, what they were before, that a suspicion is new. Whether that changes the plan.
     pub fn expire(&mut self, now: Instant) -> bool {
-        self.services.expire(now)
+        let has_aged = self.new_suspect.take_if(|until| *until <= now).is_some();
+        self.services.expire(now) || has_aged
     }
 
     /// Gives a backend a position, ours or another member's; whether it is new.
@@ -268,6 +278,7 @@ impl Planner {
             seed: self.fixed.seed,
             row_function: self.rows.current().table.row_function(),
             members,
+            has_new_suspect: self.new_suspect.is_some(),
             rows: Arc::clone(self.rows.in_force()),
             previous,
             handoff: Handoff {

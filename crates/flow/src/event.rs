@@ -45,8 +45,8 @@ pub enum FlowEventKind {
 }
 
 impl FlowEventKind {
-    /// Whether a forwarder tells its daemon. Nothing follows from a first packet of which no other member is to hear, so a flood of SYNs costs
-    /// the daemon nothing, and pushes no other event out of the queue.
+    /// Whether a forwarder tells its daemon. Nothing follows from a first packet of which no other member is to hear, so it takes no place in
+    /// the queue from other events.
     #[inline(always)]
     pub const fn is_queued(self, at_once: bool) -> bool {
         at_once || !matches!(self, Self::New)

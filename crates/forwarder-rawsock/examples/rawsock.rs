@@ -317,6 +317,7 @@ fn start_forwarder(path: &Path) -> Result<RawsockForwarder> {
             liveness: Liveness::Alive,
             is_abroad: false,
         }],
+        has_new_suspect: false,
         rows: vec![Row { ranks, flags: 0 }; row_function.row_count() as usize].into(),
         previous: None,
         handoff: Handoff { port: HANDOFF_PORT, cookie: 1, old_cookie: None, fragment: false, learns: false },

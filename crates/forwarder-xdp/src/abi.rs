@@ -41,6 +41,10 @@ pub const CRC8_ROWS: u32 = u32::MAX;
 pub const SITES_FROM: u32 = 16;
 /// And where which number ours has.
 pub const SITE_FROM: u32 = 24;
+/// In [`Header::flags`]: what becomes of packets that are handed off is learned.
+pub const LEARNS: u8 = 1;
+/// In [`Header::flags`]: a suspicion is new.
+pub const NEW_SUSPECT: u8 = 2;
 /// In a slot's value: the slot is unsettled. The other bits are the backend's index, all of them set for none.
 pub const UNSETTLED: u32 = 1 << 31;
 
@@ -75,8 +79,8 @@ pub struct Header {
     pub local_family: u8,
     /// 1: there may be something in the cache.
     pub caching: u8,
-    /// 1: what becomes of packets that are handed off is learned.
-    pub learns: u8,
+    /// [`LEARNS`] and [`NEW_SUSPECT`].
+    pub flags: u8,
     /// The index has `1 << index_bits` lines.
     pub index_bits: u8,
     /// Sets in the table of half-open flows.

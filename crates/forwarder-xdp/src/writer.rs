@@ -17,9 +17,9 @@ use phalanx_forwarder::engine::{CompiledPlan, wall_ms};
 use phalanx_forwarder::{InstallError, NextHop, NextHops, Plan, SlotSet, Slots};
 
 use crate::abi::{
-    BY_DAEMON, Backend, BackendName, CRC8_ROWS, FRONT, FailedKey, FrontService, Header, Hop, MAX_BACKENDS,
-    MAX_MACS, MAX_MEMBERS, Member, MemberKey, NO_BLOCK, NamedKey, ROW_BLOCKS, ROWS, SITE_FROM, SITES_FROM,
-    SLOTS, ServiceKey, ServiceValue, UNSETTLED, front_place,
+    BY_DAEMON, Backend, BackendName, CRC8_ROWS, FRONT, FailedKey, FrontService, Header, Hop, LEARNS,
+    MAX_BACKENDS, MAX_MACS, MAX_MEMBERS, Member, MemberKey, NEW_SUSPECT, NO_BLOCK, NamedKey, ROW_BLOCKS,
+    ROWS, SITE_FROM, SITES_FROM, SLOTS, ServiceKey, ServiceValue, UNSETTLED, front_place,
 };
 use crate::attach::Egresses;
 use crate::lock;
@@ -250,7 +250,8 @@ impl Writer {
             handoff_port_be: plan.handoff.port.to_be_bytes(),
             local_family,
             caching: u8::from(caching || plan.handoff.learns),
-            learns: u8::from(plan.handoff.learns),
+            flags: if plan.handoff.learns { LEARNS } else { 0 }
+                | if plan.has_new_suspect { NEW_SUSPECT } else { 0 },
             index_bits: maps.index_bits,
             half_open_sets: maps.half_open.table.sets(),
             macs,

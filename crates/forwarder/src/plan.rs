@@ -27,6 +27,8 @@ pub struct Plan {
     pub row_function: RowFunction,
     /// The members known to any table of this plan; a position is a [`MemberSlot`].
     pub members: Vec<PlanMember>,
+    /// See [`Tables::has_new_suspect`](phalanx_flow::decide::Tables::has_new_suspect).
+    pub has_new_suspect: bool,
     /// The current table.
     pub rows: Arc<[Row]>,
     /// The table before, while the handover window is open; same length as `rows`.

@@ -113,6 +113,10 @@ pub trait Tables {
     fn stands_in(&self) -> bool {
         false
     }
+    /// Whether somebody has been suspected for so short a time that it may well be a mistake.
+    fn has_new_suspect(&self) -> bool {
+        false
+    }
     /// What `destination`, port and protocol of the key are to us.
     fn service(&self, key: &FlowKey) -> ServiceMatch;
     /// The row of a flow that entered at this site.

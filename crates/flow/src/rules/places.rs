@@ -212,15 +212,18 @@ impl<T: Tables> Rules<'_, T> {
         }
         // Who has lost all others may have been cut off, and have missed the end of what is silent here.
         let is_unsure = case.newest.is_marked() && !case.newest.is_fresh() && !case.row.backup().is_some();
-        // A segment that is lost comes again; a datagram does not. A SYN has nothing to lose.
-        if !next.is_some()
-            && (!self.knows() || is_unsure)
-            && !self.is_syn()
-            && self.packet.key.protocol != UDP
-        {
+        // A SYN has nothing to lose.
+        if !next.is_some() && (!self.knows() || is_unsure) && !self.is_syn() && self.may_wait() {
             next = self.first([case.before.owner(), case.before.backup()], Liveness::Suspect, asked);
         }
         next
+    }
+
+    /// Whether the packet goes to a suspect rather than by a guess. A segment that is lost comes again. A datagram does not, and may be a first
+    /// one: it waits only for a suspicion that is new.
+    #[inline(always)]
+    pub(super) fn may_wait(&self) -> bool {
+        self.packet.key.protocol != UDP || self.tables.has_new_suspect()
     }
 
     /// Hands the packet to `to`, with the newest record.

@@ -158,6 +158,9 @@ impl<T: Tables> Rules<'_, T> {
         // Of two records of datagrams the earlier stays, here and at the other holder.
         if own.is_some() && key.protocol == UDP && own.entry.backend != entry.backend {
             told.entry.birth = entry.birth.min(earlier_birth(own.entry.birth));
+            // As a guess it would yield to ours, however early it is.
+            let is_guess = carried.guessed && own.entry.flags.has(FlowFlags::RECOVERED);
+            told.entry.flags = entry.flags.with(FlowFlags::RECOVERED, is_guess);
         }
         told.entry.birth |= u64::from(carried.site);
         if entry.is_known() { self.case.newest = told } else { self.case.is_strange = true }

@@ -9,7 +9,7 @@ use super::records::Met;
 use super::{MAX_HAND_OFFS, Rules};
 use crate::decide::Tables;
 use crate::entry::{SITES, site_of};
-use crate::key::{FlowKey, UDP};
+use crate::key::FlowKey;
 use crate::member::{Liveness, MemberSlot};
 use crate::row::Row;
 
@@ -146,9 +146,8 @@ impl<T: Tables> Rules<'_, T> {
         if !is_suspected(best) || self.has_said(best) || self.arrival.hops >= MAX_HAND_OFFS {
             return;
         }
-        // A segment that is lost comes again. A datagram may be a first one, which a site that is cut off must take: it is not, if it hears a
-        // suspect's neighbour.
-        let (mut is_second, mut may_wait) = (false, key.protocol != UDP);
+        // A site that is cut off must take first datagrams: it is not, if it hears a suspect's neighbour.
+        let (mut is_second, mut may_wait) = (false, self.may_wait());
         for site in 1..=SITES as u8 {
             let row = self.tables.row(self.tables.row_of(key, hash, site));
             if is_suspected(row.owner()) {
@@ -204,8 +203,7 @@ impl<T: Tables> Rules<'_, T> {
             }
         } else if self.may_be_abroad() && self.case.site != self.case.local.site {
             let owner = self.case.row.owner();
-            // A segment that is lost comes again, and a wrong guess ends its connection.
-            let last_resort = if self.packet.key.protocol == UDP { self.case.acting } else { owner };
+            let last_resort = if self.may_wait() { owner } else { self.case.acting };
             let stand_in = if heir.is_some() { heir } else { last_resort };
             // An owner that has just handed us the packet lives, whatever we suspect: the link may carry one way only.
             let home = if self.has_said(owner) { owner } else { stand_in };

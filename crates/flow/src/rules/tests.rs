@@ -11,6 +11,7 @@ use crate::packet::{Link, parse, samples};
 use crate::{BackendIndex, FlowKey, FlowSeed, Learner, MemberSlot, Row, Vintage};
 
 mod claims;
+mod datagrams;
 mod short;
 mod sites;
 mod tables;
@@ -39,6 +40,7 @@ struct World {
     stands_in: bool,
     suspect: Option<MemberSlot>,
     also_suspect: Option<MemberSlot>,
+    has_new_suspect: bool,
     down: &'static [MemberSlot],
     flow: Option<FlowEntry>,
     cached: Option<FlowEntry>,
@@ -71,6 +73,9 @@ impl Tables for World {
     }
     fn stands_in(&self) -> bool {
         self.stands_in
+    }
+    fn has_new_suspect(&self) -> bool {
+        self.has_new_suspect
     }
     fn service(&self, _: &FlowKey) -> ServiceMatch {
         ServiceMatch::Service(Service {
@@ -147,6 +152,7 @@ impl World {
             stands_in: false,
             suspect: None,
             also_suspect: None,
+            has_new_suspect: false,
             down: &[],
             flow: None,
             cached: None,
@@ -169,6 +175,10 @@ impl World {
         let payload: &[u8] = if flags == ACK { b"data" } else { b"" };
         let packet = parse(samples::tcp(4, flags, payload).as_slice(), Link::Ip).unwrap();
         decide(&packet, arrival, self)
+    }
+
+    fn decide_datagram(&self, arrival: &Arrival) -> Decision {
+        decide(&parse(samples::udp(4, b"data").as_slice(), Link::Ip).unwrap(), arrival, self)
     }
 
     /// Of a packet from the wire.
@@ -472,8 +482,7 @@ fn what_a_gone_backend_has_is_reset_or_gets_another() {
     let reset = owner.hears(ACK);
     assert_eq!((reset.verdict, reset.entry.flow_state()), (Verdict::Reset, FlowState::Reset));
     assert_eq!(World { failed: Some(CONSISTENT), ..owner.clone() }.hears(ACK).verdict, FORWARDED, "the twin");
-    let datagram = parse(samples::udp(4, b"data").as_slice(), Link::Ip).unwrap();
-    let hears = |world: &World| decide(&datagram, &Arrival::WIRE, world);
+    let hears = |world: &World| world.decide_datagram(&Arrival::WIRE);
     let anew = hears(&owner);
     assert_eq!(anew.verdict, Verdict::Forward(CONSISTENT));
     assert!(anew.entry.birth < BEGAN, "of two the earlier stays");

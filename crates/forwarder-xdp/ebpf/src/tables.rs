@@ -12,8 +12,8 @@ use phalanx_flow::member::Liveness;
 use phalanx_flow::{BIRTH_MS_BITS, BackendIndex, FlowEntry, FlowKey, FlowSeed, MemberId, MemberSlot, Row, flow_hash};
 
 use crate::abi::{
-    BackendName, CRC8_ROWS, CpuCounters, FRONT, FailedKey, Header, MAX_BACKENDS, MAX_MEMBERS, MemberKey, NO_BLOCK, SITE_FROM, SITES_FROM,
-    NamedKey, ROWS, SLOTS, ServiceKey, ServiceValue, UNSETTLED, front_place,
+    BackendName, CRC8_ROWS, CpuCounters, FRONT, FailedKey, Header, LEARNS, MAX_BACKENDS, MAX_MEMBERS, MemberKey, NEW_SUSPECT, NO_BLOCK,
+    SITE_FROM, SITES_FROM, NamedKey, ROWS, SLOTS, ServiceKey, ServiceValue, UNSETTLED, front_place,
 };
 use crate::flows;
 use crate::frame::read;
@@ -242,8 +242,13 @@ impl<const FAST: bool> Tables for View<FAST> {
             },
             seed: FlowSeed(self.header.seed),
             now_ms: self.now_ms,
-            learns: self.header.learns != 0,
+            learns: self.header.flags & LEARNS != 0,
         }
+    }
+
+    #[inline(always)]
+    fn has_new_suspect(&self) -> bool {
+        self.header.flags & NEW_SUSPECT != 0
     }
 
     #[inline(always)]

@@ -46,6 +46,8 @@ pub struct World {
     pub fragment_hand_offs: bool,
     /// Learn the records of what is handed off.
     pub learns: bool,
+    /// See [`Plan::has_new_suspect`].
+    pub has_new_suspect: bool,
     /// The path's MTU, to members and backends alike.
     pub mtu: u16,
     /// Whether next hops are resolved.
@@ -65,6 +67,7 @@ impl Default for World {
             replicate_syn: false,
             fragment_hand_offs: false,
             learns: false,
+            has_new_suspect: false,
             mtu: 1500,
             resolved: true,
         }
@@ -149,6 +152,7 @@ impl World {
                     liveness: liveness(id),
                 })
                 .collect(),
+            has_new_suspect: self.has_new_suspect,
             rows: rows(&self.row),
             previous: self.previous.as_deref().map(rows),
             handoff: Handoff {

@@ -39,6 +39,10 @@ impl Tables for Reading {
         }
     }
 
+    fn has_new_suspect(&self) -> bool {
+        self.plan.plan.has_new_suspect
+    }
+
     fn stands_in(&self) -> bool {
         self.stands_in
     }

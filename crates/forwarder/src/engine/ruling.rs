@@ -141,6 +141,10 @@ impl Tables for View<'_, '_> {
         }
     }
 
+    fn has_new_suspect(&self) -> bool {
+        self.plan().plan.has_new_suspect
+    }
+
     fn stands_in(&self) -> bool {
         self.batch.engine.stands_in()
     }

@@ -56,3 +56,18 @@ fn who_is_lost_without_having_been_suspected_is_missing_too() {
     site.see(&[1, 2], &[], 2, None);
     assert!(site.goes_by_earlier());
 }
+
+#[test]
+fn a_suspicion_is_new_for_half_a_second_and_the_next_one_again() {
+    let mut site = site();
+    let is_new = |site: &Site| site.forwarder(1).engine().plan().plan.has_new_suspect;
+    assert!(!is_new(&site));
+    for _ in 0..2 {
+        site.suspect(3, true);
+        assert!(is_new(&site));
+        site.pass(TICK);
+        site.suspect(3, true);
+        assert!(!is_new(&site));
+        site.suspect(3, false);
+    }
+}

@@ -52,10 +52,9 @@ fn after_a_silence_an_owner_asks_the_best_member_whether_the_tuple_was_used_agai
 
 /// `packet` from one member to the next, until one of these says something else.
 fn passed_on(members: &[World], flags: Option<u8>) -> Decision {
-    let udp = parse(samples::udp(4, b"data").as_slice(), Link::Ip).unwrap();
     let decide = |member: &World, arrival: &Arrival| match flags {
         Some(flags) => member.decide(arrival, flags),
-        None => decide(&udp, arrival, member),
+        None => member.decide_datagram(arrival),
     };
     let mut decision = decide(&members[0], &Arrival::WIRE);
     for member in &members[1..] {
@@ -165,6 +164,8 @@ fn a_segment_that_nobody_knows_waits_for_the_suspected_owner_of_its_site_and_a_d
     let path = [World { site: 3, ..without(MemberSlot(3)) }, without(SITE_1)];
     assert_eq!(handed_to(&passed_on(&path, Some(ACK))), Some(SITE_3));
     assert_eq!(passed_on(&path, None).outcome, Outcome::New);
+    let path = path.map(|member| World { has_new_suspect: true, ..member });
+    assert_eq!(handed_to(&passed_on(&path, None)), Some(SITE_3), "but while that is new");
 }
 
 #[test]
@@ -172,6 +173,8 @@ fn rule_13_a_segment_waits_while_the_two_members_are_suspected_that_may_have_its
     let cut_off = World { suspect: Some(SITE_1), also_suspect: Some(SITE_2), ..member(SITE_3) };
     assert_eq!(handed_to(&cut_off.hears(ACK)), Some(SITE_1));
     assert_eq!(passed_on(core::slice::from_ref(&cut_off), None).outcome, Outcome::New, "a datagram does not");
+    let just_now = World { has_new_suspect: true, ..cut_off.clone() };
+    assert_eq!(handed_to(&passed_on(&[just_now], None)), Some(SITE_1), "but while that is new");
     let by = |flow| World { flow: began_at(3, flow), ..cut_off.clone() }.hears(ACK);
     assert_eq!(handed_to(&by(former(ended(silent(SILENCE_MS))))), Some(SITE_1));
     assert_eq!(by(ended(silent(SILENCE_MS))).verdict, FORWARDED);

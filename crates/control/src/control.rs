@@ -340,6 +340,7 @@ impl Control {
     /// A stream to `peer` is open.
     pub fn handle_connected(&mut self, now: Instant, peer: MemberId) {
         self.replicator.handle_connected(now, peer);
+        self.replicator.tell_time(peer, self.forwarder.birth());
     }
 
     /// The stream to `peer` is gone.

@@ -97,15 +97,6 @@ impl XdpForwarder {
         changed
     }
 
-    /// Has connections born later than what others have told of.
-    fn follow_births(&self, records: &[Record]) {
-        if let Some(ahead_ms) = self.engine.follow_births(records)
-            && let Err(error) = lock(&self.writer).set_ahead(&self.maps, ahead_ms)
-        {
-            tracing::warn!(%error, "connections are born by our clock, though others are ahead of it");
-        }
-    }
-
     /// Writes the plan in force with what has changed around it.
     fn write_again(&self) {
         if let Err(error) = self.write() {
@@ -115,8 +106,20 @@ impl XdpForwarder {
 }
 
 impl FlowTable for XdpForwarder {
+    fn birth(&self) -> u64 {
+        self.engine.birth()
+    }
+
+    fn follow_birth(&self, birth: u64) {
+        if let Some(ahead_ms) = self.engine.follow_birth(birth)
+            && let Err(error) = lock(&self.writer).set_ahead(&self.maps, ahead_ms)
+        {
+            tracing::warn!(%error, "connections are born by our clock, though others are ahead of it");
+        }
+    }
+
     fn upsert(&self, records: &[Record]) -> Vec<Upserted> {
-        self.follow_births(records);
+        self.follow_birth(records.iter().map(|record| record.birth).max().unwrap_or_default());
         let now_ms = now_ms();
         let names = read(&self.names);
         let mut replaced = Vec::new();

@@ -108,6 +108,12 @@ pub trait FlowTable: Send + Sync {
     /// One answer a record, in order. Of an unknown backend: the daemon adds it to the plan and tries again.
     fn upsert(&self, records: &[Record]) -> Vec<Upserted>;
 
+    /// The birth that a connection would get now.
+    fn birth(&self) -> u64;
+
+    /// Connections are born later than this from now on, as after the [`upsert`](Self::upsert) of a record with it.
+    fn follow_birth(&self, birth: u64);
+
     /// So many records more may come soon: makes room for them ahead where the table grows as they come, which
     /// [`has_room`](Self::has_room) says the end of. A hint.
     fn make_room(&self, _records: usize) {}

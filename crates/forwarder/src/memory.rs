@@ -144,6 +144,14 @@ macro_rules! flows_of_engine {
             self.$engine.upsert(records)
         }
 
+        fn birth(&self) -> u64 {
+            self.$engine.birth()
+        }
+
+        fn follow_birth(&self, birth: u64) {
+            self.$engine.follow_birth(birth);
+        }
+
         fn make_room(&self, records: usize) {
             self.$engine.make_room(records);
         }

@@ -121,6 +121,14 @@ impl SimForwarder {
 }
 
 impl FlowTable for SimForwarder {
+    fn birth(&self) -> u64 {
+        self.engine.birth()
+    }
+
+    fn follow_birth(&self, birth: u64) {
+        self.engine.follow_birth(birth);
+    }
+
     fn upsert(&self, records: &[Record]) -> Vec<Upserted> {
         match self.fault {
             Some(Fault::RecoveredOverwrites) => {

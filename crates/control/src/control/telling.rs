@@ -125,6 +125,7 @@ impl Control {
     pub(super) fn handle_replication(&mut self, event: ReplicationEvent, now: Instant) {
         match event {
             ReplicationEvent::AllDone => self.transferring = false,
+            ReplicationEvent::Time(birth) => return self.forwarder.follow_birth(birth),
             ReplicationEvent::Digests { from, digests } => return self.handle_digests(from, digests),
             ReplicationEvent::Differing { from, round, rows } => {
                 return self.handle_differing(now, from, round, rows);

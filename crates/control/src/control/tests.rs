@@ -24,6 +24,7 @@ use crate::planner::Fixed;
 
 mod aging;
 mod cached;
+mod clocks;
 mod doubts;
 mod floods;
 mod load;

@@ -17,6 +17,7 @@ use phalanx_flow::decide::Outcome;
 
 mod learning;
 mod traffic;
+mod unknown;
 
 type Test = fn(&mut Start<'_>);
 
@@ -41,6 +42,8 @@ pub(super) const ALL: &[(&str, Test)] = &[
     ("who hands a flow off for a while is taught it", learning::teaches),
     ("a hand-off goes to the acting owner, and comes out of it to a backend", hand_off),
     ("a hand-off with a wrong cookie is dropped, one with the old cookie is taken", cookies),
+    ("an unknown datagram waits for a suspect while the suspicion is new", unknown::datagrams),
+    ("a connection is born later than the time that another member has told", unknown::births),
     ("a packet handed off as often as allowed stays", hops),
     ("an echo is answered, and its answer reaches the daemon", echoes),
     ("a probe goes the way flows go", probes),

@@ -15,7 +15,7 @@ impl Engine {
     pub fn upsert(&self, records: &[Record]) -> Vec<Upserted> {
         let plan = self.plan();
         let now_ms = self.now_ms();
-        self.follow_births(records);
+        self.follow_birth(records.iter().map(|record| record.birth).max().unwrap_or_default());
         let mut results = vec![Upserted::UnknownBackend; records.len()];
         let mut last: Option<(BackendId, BackendIndex)> = None;
         // By share: each is locked once, and between locks memory answers for several records at once. Records of one flow stay in order.

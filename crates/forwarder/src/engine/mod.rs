@@ -26,7 +26,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
-use phalanx_flow::{FlowEntry, FlowEvent, FlowEventKind, FlowKey, Record};
+use phalanx_flow::{BIRTH_MS_BITS, FlowEntry, FlowEvent, FlowEventKind, FlowKey, Record};
 
 use crate::counters::SharedCounters;
 use crate::plan::{NextHops, Plan};
@@ -136,11 +136,14 @@ impl Engine {
         self.births.start_at(wall_ms);
     }
 
-    /// Takes note of when these records' connections were born: ours are born later. So many milliseconds births are ahead of the time of day
-    /// from now on, if they were less before.
-    pub fn follow_births(&self, records: &[Record]) -> Option<u64> {
-        let latest = records.iter().map(|record| record.birth).max()?;
-        self.births.follow(latest, self.clock.elapsed_ms())
+    /// See [`crate::FlowTable::birth`].
+    pub fn birth(&self) -> u64 {
+        self.births.now_ms(self.clock.elapsed_ms()) << BIRTH_MS_BITS
+    }
+
+    /// See [`crate::FlowTable::follow_birth`]. So many milliseconds births are ahead of the time of day from now on, if they were less before.
+    pub fn follow_birth(&self, birth: u64) -> Option<u64> {
+        self.births.follow(birth, self.clock.elapsed_ms())
     }
 
     /// The plan in force.

@@ -7,6 +7,7 @@ use phalanx_flow::key::UDP;
 use phalanx_flow::{FlowFlags, FlowKey, FlowState, MemberId, Record};
 
 use super::ending::IDLE_SLACK_MS;
+use super::telling::TIME;
 use super::{
     Event, FlowVersion, Flows, Frame, Holders, Item, Refusal, Replicator, Signal, Unprotected, Upserted,
 };
@@ -152,6 +153,7 @@ impl Replicator {
                     flows.uncache(&key, min_idle_ms);
                 }
             }
+            Item::Touch { key: TIME, birth, .. } => self.events.push_back(Event::Time(birth)),
             Item::Touch { key, birth, idle_ms } => {
                 if self.bars(&key, birth, idle_ms).is_none() {
                     flows.touch(&key, idle_ms);
@@ -236,7 +238,7 @@ impl Replicator {
             Upserted::Applied => None,
             Upserted::Stale => {
                 self.open_by(flows, record);
-                self.correct_guess(flows, from, record);
+                self.correct(flows, from, record);
                 // What our backup sends it holds, and we may have heard of it from elsewhere.
                 if self.backups_of_own(&record.key, record.birth).contains(&Some(from)) {
                     self.note_held(flows, from, version(record));
@@ -272,12 +274,13 @@ impl Replicator {
         }
     }
 
-    /// A peer has guessed right what began at another site. No comparison of its rows would give it our record, whose holders it must tell that
-    /// the connection lives.
-    fn correct_guess(&mut self, flows: &dyn Flows, peer: MemberId, theirs: &Record) {
-        if theirs.flags.has(FlowFlags::RECOVERED)
-            && let Some(ours) = flows.get(&theirs.key).filter(|ours| ours.backend == theirs.backend)
-            && self.row_of(&ours.key, ours.birth) != self.row_of(&theirs.key, theirs.birth)
+    /// A holder that tells of an older record with the same backend is told ours. Else it would wait for the next comparison; and none would
+    /// help one that has guessed right what began at another site, and holds it in another row.
+    fn correct(&mut self, flows: &dyn Flows, peer: MemberId, theirs: &Record) {
+        let is_better = |ours: &Record| ours.backend == theirs.backend && theirs.is_replaced_by(ours);
+        if let Some(ours) = flows.get(&theirs.key).filter(is_better)
+            && ours.birth != 0
+            && self.holders(&theirs.key, theirs.birth).contains(&Some(peer))
         {
             self.push(peer, Item::Associate { record: ours, cache: false });
         }

@@ -5,7 +5,20 @@ use phalanx_flow::{FlowFlags, FlowKey, FlowState, MemberId, Record};
 use super::{Event, Item, Peer, Policy, Replicator};
 use crate::ranking::holders_of;
 
+/// No flow's key. A touch of it tells the time, and means nothing to earlier releases.
+pub(super) const TIME: FlowKey = FlowKey { family: 6, ..FlowKey::NONE };
+
 impl Replicator {
+    /// Tells a peer that has just connected which `birth` a connection would get here. Its clock may be behind, and its first SYN may be of a
+    /// tuple whose last record it does not meet.
+    pub fn tell_time(&mut self, to: MemberId, birth: u64) {
+        if self.is_enabled()
+            && let Some(peer) = self.peers.get_mut(&to)
+        {
+            peer.asks.push_back(Item::Touch { key: TIME, birth, idle_ms: 0 });
+        }
+    }
+
     /// Tells all who should know of the flow, and counts it as unprotected if it is ours.
     pub(super) fn replicate(&mut self, record: Record) {
         if !self.may_tell(&record) {

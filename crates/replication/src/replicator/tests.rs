@@ -13,6 +13,7 @@ use crate::codec::CodecError;
 use crate::testing::{TestRanking, backend, epoch, key, record};
 
 mod backups;
+mod corrections;
 mod moved;
 mod world;
 use world::{Node, World};

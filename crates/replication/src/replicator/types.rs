@@ -60,6 +60,8 @@ impl ViewInput {
 /// What a driver may want to know or act on.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Event {
+    /// A peer would give this birth to a connection now: let ours be born later.
+    Time(u64),
     /// A peer refused records: its table is full or it cannot reach their backend. The flows stay unprotected.
     PeerFull {
         /// The peer.

@@ -209,6 +209,7 @@ impl ControlDriver {
             // `Refilled` says so, and the core answers digests itself.
             ReplicationEvent::Overflow { .. }
             | ReplicationEvent::Digests { .. }
+            | ReplicationEvent::Time(_)
             | ReplicationEvent::Differing { .. } => {}
         }
     }

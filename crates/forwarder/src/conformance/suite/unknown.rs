@@ -1,0 +1,30 @@
+//! Packets that meet no record.
+
+use phalanx_flow::BIRTH_MS_BITS;
+use phalanx_flow::member::Liveness;
+
+use super::{FLOW, SYN, begin, destination, one};
+use crate::conformance::Start;
+use crate::conformance::world::{World, ip, key};
+
+pub(super) fn datagrams(start: &mut Start<'_>) {
+    let liveness = vec![(2, Liveness::Suspect), (3, Liveness::Down)];
+    let world = World { previous: Some(vec![3, 2, 1]), liveness, backend: 1, ..World::default() };
+    let mut harness = begin(start, &World { has_new_suspect: true, ..world.clone() });
+    let datagram = "ip4 10.9.0.1>192.0.2.1 udp 40000>53 len=4";
+    assert_eq!(destination(&mut *harness, datagram), ip("10.0.0.2"));
+    harness.forwarder().install(world.plan()).expect("a good plan");
+    assert_eq!(destination(&mut *harness, datagram), ip("10.0.1.2"));
+}
+
+pub(super) fn births(start: &mut Start<'_>) {
+    let mut harness = begin(start, &World::default());
+    let second = 1_000 << BIRTH_MS_BITS;
+    let told = harness.forwarder().birth() + 50 * second;
+    harness.forwarder().follow_birth(told);
+    assert!(harness.forwarder().birth() >= told);
+    one(&mut *harness, SYN);
+    let born = harness.forwarder().get(&key(FLOW)).expect("recorded").birth;
+    // The kernel's clock is coarse.
+    assert!(born + second > told, "{born} after {told}");
+}

@@ -42,10 +42,10 @@ impl Met {
         self.is_some() && self.entry.flow_state().is_live()
     }
 
-    /// Its member may have missed what became of the connection.
+    /// Its member may have missed what became of the connection: whatever is cached counts as marked.
     #[inline(always)]
     pub(super) const fn is_marked(&self) -> bool {
-        self.entry.flags.has(FlowFlags::FORMER)
+        self.entry.flags.has(FlowFlags::FORMER) || matches!(self.source, Source::Cache)
     }
 
     /// Its connection has just begun.

@@ -8,7 +8,7 @@
 use super::records::Met;
 use super::{MAX_HAND_OFFS, Rules};
 use crate::decide::Tables;
-use crate::entry::{SITES, site_of};
+use crate::entry::{FlowFlags, SITES, site_of};
 use crate::key::FlowKey;
 use crate::member::{Liveness, MemberSlot};
 use crate::row::Row;
@@ -181,7 +181,7 @@ impl<T: Tables> Rules<'_, T> {
             return;
         }
         let home = self.tables.row(self.tables.row_of(key, hash, case.site));
-        let was_away = home.owner() == case.local.slot && case.own.is_marked();
+        let was_away = home.owner() == case.local.slot && case.own.entry.flags.has(FlowFlags::FORMER);
         let next = if was_away && self.is_alive(home.backup()) { home.backup() } else { self.acting(&home) };
         if next.is_some()
             && next != case.local.slot

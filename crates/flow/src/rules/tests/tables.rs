@@ -94,6 +94,16 @@ fn who_knows_that_an_owner_has_started_anew_spares_the_next_place_the_question()
 }
 
 #[test]
+fn what_is_only_cached_decides_as_little_as_what_is_marked() {
+    let hears = |world: World| World { cached: ended(silent(SILENCE_MS)), ..world }.hears(FIN);
+    let changed = World { before: Some([BACKUP, THIRD, OWNER]), ..World::of(OWNER) };
+    let alone = World { ranks: [OWNER, MemberSlot::NONE, MemberSlot::NONE], down: &[THIRD], ..changed };
+    assert_eq!(handed_to(&hears(World { suspect: Some(BACKUP), ..alone.clone() })), Some(BACKUP));
+    assert_eq!(handed_to(&hears(alone.clone())), Some(BACKUP));
+    assert_eq!(hears(World { before: None, ..alone }).verdict, FORWARDED, "the twin: there is nobody to ask");
+}
+
+#[test]
 fn who_has_lost_all_others_asks_them_before_it_goes_by_a_silent_record() {
     let alone = |flow| {
         let (ranks, before) = ([OWNER, MemberSlot::NONE, MemberSlot::NONE], Some([OWNER, BACKUP, THIRD]));

@@ -274,13 +274,16 @@ impl Control {
                 self.events.push_back(Event::Unranked(error));
             }
         }
-        self.doubt_if_back(now, resumed.is_some());
+        let was_absent = self.doubt_if_back(now, resumed.is_some());
         let tables = self.planner.rows.set_view(&view, complete);
         let (change, planned) =
             match tables.and_then(|change| Ok((change, self.planner.rows.set_pending(&view)?))) {
                 Ok(tables) => tables,
                 Err(error) => return self.events.push_back(Event::Unranked(error)),
             };
+        if was_absent {
+            self.note_absence(now);
+        }
         if let Some(planned) = &planned {
             // First, because it takes as long as the others take to plan what they send.
             self.make_room(&*planned.old, &*planned.new);

@@ -70,21 +70,25 @@ impl Control {
 
     /// We are back, in another process (`resumed`) or after a time in which we and the others did not hear of each other: meanwhile they
     /// end flows that we have, and use their tuples again. So what we have is asked for until its other holders have told us of it.
-    pub(super) fn doubt_if_back(&mut self, now: Instant, resumed: bool) {
+    /// Whether they have held us to be down.
+    pub(super) fn doubt_if_back(&mut self, now: Instant, resumed: bool) -> bool {
         let generation = self.view.get(self.settings.local).map_or(self.generation, |own| own.generation);
-        // Sides that were apart have tables of their own; who did not run has not.
-        if generation > self.generation && (resumed || self.aftermath.doubts()) {
-            match self.planner.rows.note_absence() {
-                Ok(true) => self.aftermath.begin(now, true),
-                Ok(false) => {}
-                Err(error) => self.events.push_back(Event::Unranked(error)),
-            }
-        }
+        let was_absent = generation > self.generation && (resumed || self.aftermath.doubts());
         if resumed || generation > self.generation {
             self.generation = generation;
             self.doubt(now);
         } else if self.aftermath.doubts() && self.is_alone() {
             self.aftermath.doubt(now);
+        }
+        was_absent
+    }
+
+    /// Those who had our rows meanwhile are asked as holders of before.
+    pub(super) fn note_absence(&mut self, now: Instant) {
+        match self.planner.rows.note_absence() {
+            Ok(true) => self.aftermath.begin(now, true),
+            Ok(false) => {}
+            Err(error) => self.events.push_back(Event::Unranked(error)),
         }
     }
 

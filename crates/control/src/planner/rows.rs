@@ -269,14 +269,17 @@ impl Rows {
         Ok(self.rank(self.row_table(&others)?))
     }
 
-    /// The others have gone on without us while our table stood: theirs is the one before. Whether that opens the handover window.
+    /// The others have gone on without us: theirs is the one before, whatever ours were. Whether it was taken note of.
     pub fn note_absence(&mut self) -> Result<bool, RankingError> {
-        if self.previous().next().is_some() || !self.boots.contains_key(&self.local) || self.boots.len() < 2 {
+        // Sides that were apart have tables of their own.
+        let were_apart = self.lost_half() || self.met.is_some();
+        if were_apart || !self.boots.contains_key(&self.local) || self.boots.len() < 2 {
             return Ok(false);
         }
         let ranking = self.without_us(&self.current.table.members())?;
         let rows = ranking.table.to_rows(|id| self.slot_of(id)).into();
         self.past.add(Past { ranking, rows, was_complete: true, boots: self.boots.clone() });
+        self.past.ask_who_lives(&self.members, &self.rows);
         Ok(true)
     }
 

@@ -172,3 +172,18 @@ fn who_comes_back_compares_what_it_has_with_who_took_its_rows() {
         assert_eq!(known, if generation > 0 { owned.len() } else { 0 }, "the twin: at the next comparison");
     }
 }
+
+#[test]
+fn who_was_held_to_be_down_asks_those_that_had_its_rows_though_its_own_window_is_open() {
+    let asked = |generation| {
+        let mut site = Site::new(&[1, 2, 3, 4]);
+        site.see(&[1, 2, 3], &[], 1, None);
+        site.see(&[1, 2, 3, 4], &[], 2, None);
+        site.members.get_mut(&1).expect("there").0.handle_unheard(site.now);
+        site.renew(generation);
+        let asked = site.members[&1].0.planner().rows.asked().expect("a window is open");
+        asked.table.members().iter().map(|member| member.id.0).collect::<BTreeSet<u32>>()
+    };
+    assert_eq!(asked(1), [2, 3, 4].into());
+    assert!(!asked(0).contains(&4), "the twin");
+}

@@ -219,6 +219,7 @@ impl Control {
     }
 
     /// Whether the new holders have all that we are about to drop: asks them first, and sends what they lack (case \[656\]).
+    /// A peer that is late is asked too: it may have begun flows for us, of which only the open window has us ask it.
     pub(super) fn took_leave(&mut self, now: Instant) -> bool {
         if let Some((_, missing, since)) = self.repair.farewell {
             let answered = missing == 0 && self.repair.differing.is_empty() && !self.transferring;
@@ -229,7 +230,8 @@ impl Control {
             return false;
         }
         let (local, table) = (self.settings.local, self.planner.rows.current());
-        let mut lost: BTreeMap<MemberId, Vec<Record>> = BTreeMap::new();
+        let mut lost: BTreeMap<MemberId, Vec<Record>> =
+            self.replicator.late_peers(now).map(|peer| (peer, Vec::new())).collect();
         self.forwarder.visit(&RowSet::All, &mut |record| {
             let holders = table.holders(table.row_of(&record.key, record.birth));
             if counts(record) && !holders.contains(&Some(local)) {

@@ -29,6 +29,7 @@ mod doubts;
 mod floods;
 mod load;
 mod missing;
+mod window;
 
 const FLOWS: u16 = 60;
 /// What a member's flow table takes.

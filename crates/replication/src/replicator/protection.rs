@@ -45,6 +45,13 @@ impl Replicator {
         self.unprotected.values().any(|flow| now.saturating_duration_since(flow.since) >= PROTECTED_WITHIN)
     }
 
+    /// The peers whose acknowledgements are late. What they tell us is late too, then.
+    pub fn late_peers(&self, now: Instant) -> impl Iterator<Item = MemberId> {
+        let is_late =
+            move |(sent, _): &(Instant, _)| now.saturating_duration_since(*sent) >= PROTECTED_WITHIN;
+        self.peers.iter().filter(move |(_, peer)| peer.inflight.values().any(is_late)).map(|(id, _)| *id)
+    }
+
     /// A version of a flow of ours that these backups have not acknowledged.
     pub(super) fn note_unprotected(
         &mut self,

@@ -263,7 +263,9 @@ impl<T: Tables> Rules<'_, T> {
         // Another site may have the record that somebody has guessed.
         let is_hearsay =
             met.source == Source::Carried && met.entry.flags.has(FlowFlags::RECOVERED) && !case.hears_all;
-        (met.is_fresh() && !is_hearsay || is_told && case.local.leased) && (self.is_ours() || !self.ends())
+        (met.is_fresh() && !is_hearsay || is_told && case.local.leased)
+            && (self.is_ours() || !self.ends())
+            && !self.may_be_overtaken()
     }
 
     /// Whether the owner has long heard nothing of a connection that we forward and do not hold.

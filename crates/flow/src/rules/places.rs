@@ -207,8 +207,9 @@ impl<T: Tables> Rules<'_, T> {
         let mut next = MemberSlot::NONE;
         if !case.holds
             && self.holders().into_iter().all(|slot| !slot.is_some() || !self.is_among(slot, asked))
+            || self.may_be_overtaken()
         {
-            next = self.first(self.holders(), Liveness::Suspect, 0);
+            next = self.first(self.holders(), Liveness::Suspect, asked);
         }
         // Who has lost all others may have been cut off, and have missed the end of what is silent here.
         let is_unsure = case.newest.is_marked() && !case.newest.is_fresh() && !case.row.backup().is_some();

@@ -216,3 +216,21 @@ fn rule_13_a_datagram_waits_too_where_a_neighbour_of_a_suspect_is_heard() {
         World { flags: Row::HEIR, suspect: Some(SITE_1), also_suspect: Some(SITE_2), ..member(SITE_3) };
     assert_eq!(handed_to(&passed_on(&[heard], None)), Some(SITE_1));
 }
+
+#[test]
+fn an_owner_asks_its_backup_whether_a_syn_from_abroad_was_sent_again() {
+    let half_open = |ms| silent(ms).map(|entry| FlowEntry { state: FlowState::HalfOpen as u8, ..entry });
+    // Site 3 has a member that owns nothing.
+    let from_abroad = |owner: World| {
+        let entry = World { site: 3, cached: None, ..member(MemberSlot(3)) }.hears(ACK);
+        owner.decide(&arrival(&entry), ACK)
+    };
+    let owner = |flow| World { flow: began_at(1, flow), ..member(SITE_1) };
+    for suspect in [None, Some(SITE_2)] {
+        assert_eq!(handed_to(&from_abroad(World { suspect, ..owner(half_open(1_000)) })), Some(SITE_2));
+    }
+    for twin in [half_open(999), silent(SILENCE_MS)] {
+        assert_eq!(from_abroad(owner(twin)).verdict, FORWARDED);
+    }
+    assert_eq!(owner(half_open(1_000)).hears(ACK).verdict, FORWARDED, "its own site would have sent it here");
+}

@@ -116,6 +116,11 @@ impl Case {
         step: Step::Nothing,
     };
 
+    /// The acting owner of the last packet's row; nobody if it went to no service, or no holder answers.
+    pub const fn acting_owner(&self) -> MemberSlot {
+        self.acting
+    }
+
     /// The rule that the last packet went by; 0: none of them.
     pub const fn rule(&self) -> u8 {
         match self.step {

@@ -9,7 +9,7 @@ use super::records::Met;
 use super::{MAX_HAND_OFFS, Rules};
 use crate::decide::Tables;
 use crate::entry::{FlowFlags, FlowState, SITES, site_of};
-use crate::key::FlowKey;
+use crate::key::{FlowKey, UDP};
 use crate::member::{Liveness, MemberSlot};
 use crate::packet::PacketKind;
 use crate::row::Row;
@@ -63,13 +63,13 @@ impl<T: Tables> Rules<'_, T> {
         if self.case.local.site == 0 { self.is_ours() } else { !self.case.next.is_some() && self.case.holds }
     }
 
-    /// Whether the holders of the row have both said that they do not know the connection. One of them would, wherever it entered, unless it has
-    /// just become a holder.
+    /// Whether a datagram is taken for a first one, since both holders have said that they do not know its flow. A segment is never a first
+    /// one, and may be faster than the word of its SYN.
     #[inline(always)]
     fn is_answered(&self) -> bool {
         let case = &*self.case;
         let [owner, backup, _] = case.row.ranks;
-        !case.in_change && self.has_said(owner) && self.has_said(backup)
+        self.packet.key.protocol == UDP && !case.in_change && self.has_said(owner) && self.has_said(backup)
     }
 
     /// Whether the packet has come by this place, which could decide.
@@ -105,8 +105,8 @@ impl<T: Tables> Rules<'_, T> {
         self.arrival.hops == 0 || self.case.site != 0 && self.case.site == self.case.local.site
     }
 
-    /// While the owner is suspected connections begin at its heir, who chooses among the same backends: after the backup, who may know an earlier
-    /// connection of the tuple.
+    /// Connections begin at the site where they enter, whose members choose among the same backends. While the owner is suspected that is at its
+    /// heir: after the backup, who may know an earlier connection of the tuple. If the owner passes a SYN on, by another table, it is here.
     #[inline(always)]
     pub(super) fn find_heir(&mut self) {
         let (row, heir, acting) = (&self.case.row, self.case.row.heir(), self.case.acting);
@@ -115,6 +115,15 @@ impl<T: Tables> Rules<'_, T> {
         let is_asked = acting == self.case.local.slot || self.is_among(acting, self.case.carried.asked);
         if acts && self.is_syn() && (is_asked || !acting.is_some()) {
             self.case.acting = heir;
+        }
+        let (local, owner) = (&self.case.local, self.case.row.owner());
+        if self.is_syn()
+            && local.site != 0
+            && local.site == self.case.site
+            && local.leased
+            && self.has_said(owner)
+        {
+            self.case.acting = local.slot;
         }
     }
 

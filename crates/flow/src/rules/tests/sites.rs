@@ -74,11 +74,8 @@ fn rule_13_while_the_best_member_cannot_say_the_owners_of_the_other_sites_are_as
 #[test]
 fn what_nobody_knows_is_decided_at_the_site_where_it_entered_since_others_prefer_other_backends() {
     let without = |local| World { suspect: Some(SITE_1), ..member(local) };
-    for path in [
-        [member(SITE_3), member(SITE_1), member(SITE_3)],
-        [without(SITE_3), without(SITE_2), without(SITE_3)],
-    ] {
-        let guessed = passed_on(&path, Some(ACK));
+    for path in [&[SITE_3, SITE_1, SITE_2, SITE_3].map(member)[..], &[SITE_3, SITE_2, SITE_3].map(without)] {
+        let guessed = passed_on(path, Some(ACK));
         assert_eq!((guessed.verdict, guessed.outcome), (Verdict::Forward(CONSISTENT), Outcome::Recovered));
         assert_eq!(guessed.entry.birth & 15, 3);
     }

@@ -10,166 +10,19 @@
     reason = "tests run on the host and may fail loudly"
 )]
 
-use std::cmp::Ordering;
-
-use phalanx_flow::decide::{
-    Action, Began, Choice, DropReason, Local, Service, ServiceMatch, Tables, Verdict,
-};
+use phalanx_flow::decide::{DropReason, ServiceMatch, Verdict};
 use phalanx_flow::entry::low;
 use phalanx_flow::member::Liveness;
 use phalanx_flow::packet::{Fragment, Packet, PacketKind, tcp_flags};
 use phalanx_flow::rules::MAX_HAND_OFFS;
 use phalanx_flow::{
-    Arrival, BIRTH_MS_BITS, BackendIndex, FlowEntry, FlowFlags, FlowKey, FlowSeed, FlowState, Learner,
-    MemberId, MemberSlot, Row, Vintage, decide,
+    Arrival, BackendIndex, FlowEntry, FlowKey, FlowState, Learner, MemberId, MemberSlot, Row, Vintage, decide,
 };
 
-const SEED: FlowSeed = FlowSeed([1, 2]);
-const NOW_MS: u64 = 1 << 32;
-const NOW: u64 = 1_700_000_000_000 << BIRTH_MS_BITS;
+use self::member::{DATA, Dice, FLOW_PORTS, Member, NOW_MS, SERVICE, SYN, entry, follow, packet, tcp};
 
-/// SplitMix64 (Steele and others 2014): a case from a number.
-struct Dice(u64);
-
-impl Dice {
-    fn roll(&mut self) -> u64 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut z = self.0;
-        z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        z ^ (z >> 31)
-    }
-
-    /// A number below `bound`.
-    fn below(&mut self, bound: usize) -> usize {
-        (self.roll() % bound as u64) as usize
-    }
-
-    fn one_in(&mut self, n: usize) -> bool {
-        self.below(n) == 0
-    }
-}
-
-/// What one member believes.
-#[derive(Clone, Debug)]
-struct Member {
-    /// Its list of members: the position is the slot.
-    slots: Vec<MemberId>,
-    local: MemberSlot,
-    leased: bool,
-    rows: [Row; 2],
-    previous: Option<[Row; 2]>,
-    liveness: Vec<Liveness>,
-    service: ServiceMatch,
-    consistent: BackendIndex,
-    flow: Option<(FlowKey, FlowEntry)>,
-    cached: Option<(FlowKey, FlowEntry)>,
-    ports: Option<[[u8; 2]; 2]>,
-    learns: bool,
-    /// A backend that is gone.
-    failed: Option<BackendIndex>,
-    /// The name of one that this member does not know.
-    unknown: Option<u32>,
-}
-
-impl Tables for Member {
-    fn has_failed(&self, _: u32, backend: BackendIndex) -> bool {
-        self.failed == Some(backend)
-    }
-    fn local(&self) -> Local {
-        Local {
-            slot: self.local,
-            leased: self.leased,
-            site: 0,
-            seed: SEED,
-            now_ms: NOW_MS,
-            learns: self.learns,
-        }
-    }
-    fn service(&self, _: &FlowKey) -> ServiceMatch {
-        self.service
-    }
-    fn row_of(&self, key: &FlowKey, _: u64, _: u8) -> u32 {
-        // A flow's row is one, that of its fragments another.
-        u32::from(key.source_port != FLOW_PORTS[0])
-    }
-    fn row(&self, row: u32) -> Row {
-        self.rows[row as usize]
-    }
-    fn previous_row(&self, row: u32) -> Option<Row> {
-        self.previous.map(|previous| previous[row as usize])
-    }
-    fn liveness(&self, slot: MemberSlot) -> Liveness {
-        self.liveness[usize::from(slot.0)]
-    }
-    fn slot_of(&self, id: MemberId) -> MemberSlot {
-        let found = self.slots.iter().position(|known| *known == id);
-        found.map_or(MemberSlot::NONE, |at| MemberSlot(at as u16))
-    }
-    fn flow(&self, key: &FlowKey) -> Option<FlowEntry> {
-        self.flow.filter(|(known, _)| known == key).map(|(_, entry)| entry)
-    }
-    fn cached(&self, key: &FlowKey) -> Option<FlowEntry> {
-        self.cached.filter(|(known, _)| known == key).map(|(_, entry)| entry)
-    }
-    fn consistent(&self, _: u32, _: u16, _: Began) -> Choice {
-        Choice { backend: self.consistent, unsettled: false }
-    }
-    fn fragment_ports(&self, _: &FlowKey) -> Option<[[u8; 2]; 2]> {
-        self.ports
-    }
-    fn birth(&self) -> u64 {
-        NOW
-    }
-    fn name_of(&self, backend: BackendIndex) -> u32 {
-        backend.0 + 1
-    }
-    fn named(&self, name: u32) -> BackendIndex {
-        if self.unknown == Some(name) { BackendIndex::NONE } else { BackendIndex(name.wrapping_sub(1)) }
-    }
-    fn compare(&self, one: BackendIndex, other: BackendIndex) -> Ordering {
-        one.cmp(&other)
-    }
-}
-
-const FLOW_PORTS: [[u8; 2]; 2] = [[0x9c, 0x40], [0, 80]];
-
-const fn flow_key(protocol: u8) -> FlowKey {
-    FlowKey {
-        source: [1; 16],
-        destination: [2; 16],
-        source_port: FLOW_PORTS[0],
-        destination_port: FLOW_PORTS[1],
-        protocol,
-        family: 4,
-        reserved: [0; 2],
-    }
-}
-
-const fn packet(kind: PacketKind, fragment: Fragment) -> Packet {
-    let (protocol, payload_length) = match kind {
-        PacketKind::Tcp { flags } if flags & tcp_flags::PSH == 0 => (6, 0),
-        PacketKind::TcpSyn => (6, 0),
-        PacketKind::Tcp { .. } | PacketKind::IcmpError => (6, 10),
-        _ => (17, 10),
-    };
-    Packet {
-        fragment,
-        l3_offset: 14,
-        l3_length: 50,
-        l4_offset: 34,
-        l4_length: 30,
-        payload_length,
-        ..Packet::bare(flow_key(protocol), kind)
-    }
-}
-
-const fn tcp(flags: u8) -> Packet {
-    packet(PacketKind::Tcp { flags }, Fragment::Whole)
-}
-
-const SYN: Packet = packet(PacketKind::TcpSyn, Fragment::Whole);
-const DATA: Packet = tcp(tcp_flags::ACK | tcp_flags::PSH);
+mod handshakes;
+mod member;
 
 /// Every kind of packet that a chain may begin with.
 fn any_packet(dice: &mut Dice) -> Packet {
@@ -186,21 +39,6 @@ fn any_packet(dice: &mut Dice) -> Packet {
         packet(PacketKind::EchoRequest, Fragment::Whole),
     ];
     all[dice.below(all.len())]
-}
-
-fn entry(backend: u32, state: FlowState) -> FlowEntry {
-    FlowEntry {
-        birth: NOW - (60_000 << BIRTH_MS_BITS),
-        last_seen_ms: NOW_MS - 1,
-        last_reported_ms: low(NOW_MS - 1),
-        last_passed_ms: low(NOW_MS - 1),
-        update: 0,
-        backend: BackendIndex(backend),
-        state: state as u8,
-        flags: FlowFlags(0),
-        token: 0,
-        learner: MemberId(0),
-    }
 }
 
 fn any_entry(dice: &mut Dice, key: FlowKey) -> Option<(FlowKey, FlowEntry)> {
@@ -235,10 +73,11 @@ fn any_member(dice: &mut Dice, id: MemberId, members: usize, key: FlowKey) -> Me
     }
     let local = slots.iter().position(|known| *known == id).expect("we know ourselves");
     let liveness = [Liveness::Alive, Liveness::Alive, Liveness::Suspect, Liveness::Down];
-    let any_rows = |dice: &mut Dice| [any_row(dice, members), any_row(dice, members)];
+    let any_rows = |dice: &mut Dice| vec![any_row(dice, members), any_row(dice, members)];
     Member {
         local: MemberSlot(local as u16),
         leased: !dice.one_in(4),
+        site: 0,
         rows: any_rows(dice),
         previous: if dice.one_in(2) { Some(any_rows(dice)) } else { None },
         liveness: (0..members).map(|_| liveness[dice.below(4)]).collect(),
@@ -256,67 +95,6 @@ fn any_member(dice: &mut Dice, id: MemberId, members: usize, key: FlowKey) -> Me
         unknown: dice.one_in(4).then(|| 1 + dice.below(5) as u32),
         slots,
     }
-}
-
-const SERVICE: ServiceMatch = ServiceMatch::Service(Service {
-    index: 0,
-    idle_ms: 60_000,
-    linger_ms: 6_000,
-    replicate_syn: false,
-    leaves: true,
-});
-
-/// Who gets a packet, one after the other, and what becomes of it in the end. A chain of more than 32 hand-offs ends as it is.
-struct Chain {
-    path: Vec<usize>,
-    last: Verdict,
-}
-
-/// Lets `members` hand a packet to each other. `count_hops` off is the twin: nobody says how often it was handed off.
-fn follow(
-    members: &mut [Member],
-    packet: &Packet,
-    mut arrival: Arrival,
-    at: usize,
-    count_hops: bool,
-) -> Chain {
-    let mut chain = Chain { path: vec![at], last: Verdict::Pass };
-    let mut at = at;
-    while chain.path.len() <= 32 {
-        let member = &mut members[at];
-        let decision = decide(packet, &arrival, member);
-        match decision.action {
-            Action::Keep => {}
-            Action::Insert | Action::Update => member.flow = Some((decision.key, decision.entry)),
-            Action::UpdateCache | Action::Await => member.cached = Some((decision.key, decision.entry)),
-        }
-        if decision.erase_cache {
-            member.cached = None;
-        }
-        if decision.learn_fragment {
-            member.ports = Some([decision.key.source_port, decision.key.destination_port]);
-        }
-        chain.last = decision.verdict;
-        let Verdict::HandOff(hand_off) = decision.verdict else { break };
-        assert!(hand_off.to.is_some() && hand_off.to != member.local, "handed to itself or to nobody");
-        assert_eq!(hand_off.hops, arrival.hops + 1, "every hop is counted");
-        let id = member.slots[usize::from(hand_off.to.0)];
-        let bypassed = member.slots.get(usize::from(hand_off.bypassed.0)).copied();
-        let hops = if count_hops { hand_off.hops } else { 0 };
-        arrival = Arrival {
-            hops,
-            bypassed,
-            known: hand_off.known,
-            vintage: hand_off.vintage,
-            told: hand_off.told,
-            rows: hand_off.rows,
-            ports: hand_off.ports,
-            learner: Learner { member: member.slots[usize::from(member.local.0)], token: hand_off.token },
-        };
-        at = id.0 as usize;
-        chain.path.push(at);
-    }
-    chain
 }
 
 /// A case: members, a packet, and how and where it comes.
@@ -403,7 +181,8 @@ fn agreeing(dice: &mut Dice) -> (Vec<Member>, Vec<usize>) {
         slots: (0..members as u32).map(MemberId).collect(),
         local: MemberSlot(member as u16),
         leased: liveness(member) == Liveness::Alive,
-        rows: [row, row],
+        site: 0,
+        rows: vec![row, row],
         previous: None,
         liveness: (0..members).map(liveness).collect(),
         service: SERVICE,
@@ -526,7 +305,7 @@ fn who_has_no_lease_guesses_only_where_there_is_nobody_else() {
         (other, true, guess),
         (other, false, drop),
     ] {
-        member.rows = [row; 2];
+        member.rows = vec![row; 2];
         member.leased = leased;
         for packet in [SYN, DATA, packet(PacketKind::Datagram, Fragment::Whole)] {
             let verdict = decide(&packet, &last_hop, member).verdict;

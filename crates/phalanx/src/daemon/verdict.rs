@@ -11,8 +11,8 @@ use phalanx_flow::rules::Case;
 use phalanx_flow::{Arrival, BackendIndex, Decision, FlowKey, MemberId, MemberSlot, Verdict, decide_into};
 use phalanx_forwarder::engine::Reading;
 
-/// The decision on the flow's next packet, as it would come from a router, or on its first one; and the rule that it goes by, or 0.
-fn decision(reading: &Reading, key: &FlowKey, first: bool) -> (Decision, u8) {
+/// The decision on the flow's next packet, as it would come from a router, or on its first one; and how it came about.
+fn decision(reading: &Reading, key: &FlowKey, first: bool) -> (Decision, Case) {
     let kind = match (key.protocol, first) {
         (TCP, true) => PacketKind::TcpSyn,
         (TCP, false) => PacketKind::Tcp { flags: tcp_flags::ACK },
@@ -21,18 +21,13 @@ fn decision(reading: &Reading, key: &FlowKey, first: bool) -> (Decision, u8) {
     let packet = Packet::bare(*key, kind);
     let (mut case, mut decision) = (Case::NEW, Decision::PASS);
     decide_into(&mut case, &mut decision, &packet, &Arrival::WIRE, reading);
-    (decision, case.rule())
+    (decision, case)
 }
 
-/// Who records the flow's connection, were it new; nobody if it goes to no service.
+/// Who acts in the flow's row: that of the site where it began, if this member has its record.
 pub(super) fn acting_owner(reading: &Reading, key: &FlowKey) -> Option<MemberId> {
-    let unknown = Reading { flow: None, cached: None, ..reading.clone() };
-    let slot = match decision(&unknown, key, true).0.verdict {
-        Verdict::HandOff(hand_off) => hand_off.to,
-        Verdict::Forward(_) | Verdict::Drop(DropReason::NoBackend) => reading.plan.plan.local,
-        _ => return None,
-    };
-    reading.plan.member(slot).map(|member| member.id)
+    let (_, case) = decision(reading, key, false);
+    reading.plan.member(case.acting_owner()).map(|member| member.id)
 }
 
 /// Says what happens to the flow's next packet, and why; of a flow that nobody has (`known`: somebody has it) to its first one.
@@ -55,9 +50,9 @@ pub(super) fn sentence(reading: &Reading, key: &FlowKey, known: bool) -> String 
     format!("nobody has the flow: {happens}{older}")
 }
 
-fn of(reading: &Reading, (decision, rule): &(Decision, u8)) -> String {
-    let happens = happens(reading, decision);
-    if *rule == 0 { happens } else { format!("{happens} (rule {rule})") }
+fn of(reading: &Reading, (decision, case): &(Decision, Case)) -> String {
+    let (happens, rule) = (happens(reading, decision), case.rule());
+    if rule == 0 { happens } else { format!("{happens} (rule {rule})") }
 }
 
 fn happens(reading: &Reading, decision: &Decision) -> String {
@@ -117,7 +112,7 @@ fn happens(reading: &Reading, decision: &Decision) -> String {
 mod tests {
     use std::sync::Arc;
 
-    use phalanx_flow::{FlowEntry, FlowFlags};
+    use phalanx_flow::{FlowEntry, FlowFlags, Row, RowFunction};
     use phalanx_forwarder::conformance::world::{World, key};
     use phalanx_forwarder::engine::CompiledPlan;
 
@@ -215,6 +210,23 @@ mod tests {
             [Some(1), Some(2), Some(3)]
         );
         assert_eq!(acting(&owner, "tcp 10.9.0.1 40000 203.0.113.1 80"), None);
+    }
+
+    #[test]
+    fn the_acting_owner_of_a_connection_that_began_at_another_site_is_of_that_site() {
+        let mut plan = World::default().plan();
+        (plan.site, plan.row_function) = (1, RowFunction::Rendezvous { mask: 0xffff, sites: 15 });
+        let of_site = |(row, number): (&Row, u32)| {
+            let [ours, theirs, third] = row.ranks;
+            if number & 15 == 2 { Row { ranks: [theirs, ours, third], ..*row } } else { *row }
+        };
+        plan.rows = plan.rows.iter().zip(0..).map(of_site).collect();
+        let plan = Arc::new(CompiledPlan::new(plan).expect("a plan"));
+        let acting = |flow| {
+            acting_owner(&Reading { plan: Arc::clone(&plan), flow, ..reading(&World::default()) }, &key(FLOW))
+        };
+        assert_eq!(acting(Some(FlowEntry { birth: 2, ..entry(0) })), Some(MemberId(2)));
+        assert_eq!(acting(None), Some(MemberId(1)), "a new one would begin here");
     }
 
     #[test]

@@ -77,6 +77,7 @@ pub fn decide_into<T: Tables>(
     let site = rules.anew().site_of_row();
     rules.anew().find_members(key, hash, site);
     rules.anew().find_heir();
+    rules.anew().take_syn_of_owner();
     rules.anew().find_backend();
     // Who could be asked next.
     rules.anew().find_next();

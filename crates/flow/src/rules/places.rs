@@ -117,6 +117,24 @@ impl<T: Tables> Rules<'_, T> {
         places != 0 && self.places(slot) & places != 0
     }
 
+    /// Whether the packet has come by this place, which could decide.
+    #[inline(always)]
+    pub(super) fn has_said(&self, slot: MemberSlot) -> bool {
+        let case = &*self.case;
+        slot == case.local.slot && case.local.leased
+            || self.is_among(slot, case.carried.asked & !case.carried.unable)
+    }
+
+    /// Rule 5: an owner that passes a SYN on goes by a table that makes us the owner. Further on the SYN would begin where the next packet
+    /// may not look, or among another site's backends.
+    #[inline(always)]
+    pub(super) fn take_syn_of_owner(&mut self) {
+        let (local, owner) = (&self.case.local, self.case.row.owner());
+        if self.is_syn() && local.leased && local.site == self.case.site && self.has_said(owner) {
+            self.case.acting = local.slot;
+        }
+    }
+
     /// Who is asked next: who answers, here and then in other sites, before who may be dead.
     #[inline(always)]
     pub(super) fn find_next(&mut self) {

@@ -72,14 +72,6 @@ impl<T: Tables> Rules<'_, T> {
         self.packet.key.protocol == UDP && !case.in_change && self.has_said(owner) && self.has_said(backup)
     }
 
-    /// Whether the packet has come by this place, which could decide.
-    #[inline(always)]
-    fn has_said(&self, slot: MemberSlot) -> bool {
-        let case = &*self.case;
-        slot == case.local.slot && case.local.leased
-            || self.is_among(slot, case.carried.asked & !case.carried.unable)
-    }
-
     /// Whether we would know of a later connection of the tuple that began where the packet entered.
     #[inline(always)]
     pub(super) const fn hears_of_entry(&self) -> bool {
@@ -105,8 +97,8 @@ impl<T: Tables> Rules<'_, T> {
         self.arrival.hops == 0 || self.case.site != 0 && self.case.site == self.case.local.site
     }
 
-    /// Connections begin at the site where they enter, whose members choose among the same backends. While the owner is suspected that is at its
-    /// heir: after the backup, who may know an earlier connection of the tuple. If the owner passes a SYN on, by another table, it is here.
+    /// While the owner is suspected connections begin at its heir, who chooses among the same backends: after the backup, who may know an earlier
+    /// connection of the tuple.
     #[inline(always)]
     pub(super) fn find_heir(&mut self) {
         let (row, heir, acting) = (&self.case.row, self.case.row.heir(), self.case.acting);
@@ -115,15 +107,6 @@ impl<T: Tables> Rules<'_, T> {
         let is_asked = acting == self.case.local.slot || self.is_among(acting, self.case.carried.asked);
         if acts && self.is_syn() && (is_asked || !acting.is_some()) {
             self.case.acting = heir;
-        }
-        let (local, owner) = (&self.case.local, self.case.row.owner());
-        if self.is_syn()
-            && local.site != 0
-            && local.site == self.case.site
-            && local.leased
-            && self.has_said(owner)
-        {
-            self.case.acting = local.slot;
         }
     }
 
@@ -217,8 +200,8 @@ impl<T: Tables> Rules<'_, T> {
         }
     }
 
-    /// What nobody knows goes back to the site where it entered, however far it has gone: others would guess among other backends. A SYN
-    /// goes to the heir that acts there.
+    /// What nobody knows goes back to the site where it entered, however far it has gone: others would guess among other backends. There it
+    /// is known which sites were asked, since one that we suspect may not count as lost there yet. A SYN goes to the heir that acts there.
     #[inline(always)]
     pub(super) fn find_way_home(&mut self) {
         let (heir, local) = (self.case.heir, self.case.local.slot);
@@ -234,7 +217,6 @@ impl<T: Tables> Rules<'_, T> {
             // An owner that has just handed us the packet lives, whatever we suspect: the link may carry one way only.
             let home = if self.has_said(owner) { owner } else { stand_in };
             if home != local && self.arrival.hops <= MAX_HAND_OFFS {
-                self.case.carries.update = SITES as u8;
                 self.case.next = home;
             }
         }

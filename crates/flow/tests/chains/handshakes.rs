@@ -1,4 +1,4 @@
-//! A connection begins while the members of several sites go over to another table, each in its own time, and no daemon says a word.
+//! A connection begins while members go over to another table, each in its own time, and no daemon says a word.
 //!
 //! Each site prefers its own backend, so that whoever guesses at another site than the SYN's guesses wrong.
 
@@ -16,7 +16,7 @@ use crate::member::{Chain, DATA, Dice, Member, NOW_MS, SERVICE, SYN, entry, foll
 const CASES: u64 = 5_000;
 
 /// Members of a site. They are dealt out to the sites in turn.
-const MEMBERS: usize = 3;
+const MEMBERS: usize = 4;
 
 /// One row for each site that there can be.
 const ROWS: usize = 16;
@@ -38,7 +38,8 @@ impl Cluster {
             ranks[sites + dice.below(sites * (MEMBERS - 1))] ^= changes;
             let ranked = |at: usize| RankedMember { id: id(at), weight: 1, site: site_of(at, sites).into() };
             let members: Vec<_> = (0..ranks.len()).filter(|at| ranks[*at]).map(ranked).collect();
-            let table = RowTable::new(scoring, ROWS, SiteRule::Entry, &members).expect("a table");
+            let rule = if sites == 1 { SiteRule::Any } else { SiteRule::Entry };
+            let table = RowTable::new(scoring, ROWS, rule, &members).expect("a table");
             table.to_rows(|id| MemberSlot(id.0 as u16 - 1))
         });
         Self { sites, tables }
@@ -51,12 +52,13 @@ impl Cluster {
             slots: (0..members).map(id).collect(),
             local: MemberSlot(at as u16),
             leased: true,
-            site,
+            site: if self.sites == 1 { 0 } else { site },
             rows: self.tables[1].clone(),
             previous: dice.one_in(2).then(|| self.tables[0].clone()),
             liveness: vec![Liveness::Alive; members],
             service: SERVICE,
             consistent: BackendIndex(site.into()),
+            earlier: None,
             flow: None,
             cached: None,
             ports: None,
@@ -68,18 +70,19 @@ impl Cluster {
 
     /// The tuple's last connection began at this site, and ended a while ago. Whoever holds its row by any table has the record.
     fn leave_record(&self, members: &mut [Member], site: u8) {
+        let site = if self.sites == 1 { 0 } else { site };
         let mut ended = entry(0, FlowState::Closing);
         ended.birth |= u64::from(site);
         ended.last_passed_ms = low(NOW_MS - 2 * SILENCE_MS);
-        for holder in self.tables.iter().flat_map(|rows| &rows[usize::from(site)].ranks[..2]) {
+        let holders = self.tables.iter().flat_map(|rows| &rows[usize::from(site)].ranks[..2]);
+        for holder in holders.filter(|holder| holder.is_some()) {
             members[usize::from(holder.0)].flow = Some((SYN.key, ended));
         }
     }
 
-    /// The member goes by the third table. It asks by the first, if the second has not been complete.
-    fn switch(&self, dice: &mut Dice, member: &mut Member) {
-        let before = std::mem::replace(&mut member.rows, self.tables[2].clone());
-        member.previous = member.previous.take().filter(|_| dice.one_in(2)).or(Some(before));
+    /// The member goes by the third table, and asks by the second.
+    fn switch(&self, member: &mut Member) {
+        member.previous = Some(std::mem::replace(&mut member.rows, self.tables[2].clone()));
     }
 }
 
@@ -101,6 +104,8 @@ struct Course {
     used_at: Option<u8>,
     /// The packets after the SYN enter at site 2.
     reroutes: bool,
+    /// Backends have changed since a member was missed, so that every guess is wrong.
+    misleads: bool,
 }
 
 /// The ways of the first packets of a connection.
@@ -108,6 +113,9 @@ fn handshake(seed: u64, sites: usize, course: Course) -> Vec<Chain> {
     let mut dice = Dice(seed);
     let cluster = Cluster::any(&mut dice, sites, course.changes);
     let mut members: Vec<Member> = (0..sites * MEMBERS).map(|at| cluster.member(&mut dice, at)).collect();
+    if course.misleads {
+        members.iter_mut().for_each(|member| member.earlier = Some(BackendIndex(0)));
+    }
     if let Some(site) = course.used_at {
         cluster.leave_record(&mut members, site);
     }
@@ -115,7 +123,7 @@ fn handshake(seed: u64, sites: usize, course: Course) -> Vec<Chain> {
     let switches: Vec<usize> = members.iter().map(|_| dice.below(packets.len())).collect();
     let play = |(turn, packet)| {
         for (member, _) in members.iter_mut().zip(&switches).filter(|(_, at)| **at == turn) {
-            cluster.switch(&mut dice, member);
+            cluster.switch(member);
         }
         let first = dice.below(MEMBERS) * sites + usize::from(course.reroutes && turn > 0);
         follow(&mut members, packet, Arrival::WIRE, first, true)
@@ -132,13 +140,27 @@ fn astray(sites: usize, course: Course) -> impl Iterator<Item = (u64, Vec<Chain>
 
 #[test]
 fn a_connection_begins_at_the_site_where_it_enters_and_goes_on_while_members_change_their_tables() {
-    for sites in [2, 3, 5] {
+    for sites in [1, 2, 3, 5] {
         for used_at in [None, Some(1)] {
-            let course = Course { changes: true, used_at, reroutes: false };
+            let course = Course { changes: true, used_at, ..Course::default() };
             let first = astray(sites, course).next();
             assert!(first.is_none(), "{sites} sites, {course:?}: {first:?}");
         }
     }
+}
+
+/// Who has not heard of a new owner yet does not ask it: there the guess must be right.
+#[test]
+fn where_an_owner_gives_its_row_to_its_backup_no_packet_is_guessed() {
+    let is_given_up = |seed: &u64| {
+        let [_, old, new] = Cluster::any(&mut Dice(*seed), 1, true).tables.map(|rows| rows[0]);
+        new.owner() == old.backup()
+    };
+    assert!((0..CASES).filter(is_given_up).count() > 100);
+    let course = Course { changes: true, misleads: true, ..Course::default() };
+    let (given_up, others): (Vec<_>, Vec<_>) = astray(1, course).partition(|(seed, _)| is_given_up(seed));
+    assert!(given_up.is_empty(), "{:?}", given_up[0]);
+    assert!(!others.is_empty(), "the twin");
 }
 
 #[test]
@@ -153,7 +175,7 @@ fn the_syn_of_a_new_tuple_crosses_to_no_other_site_whichever_tables_its_members_
 fn segments_that_enter_at_another_site_than_their_syn_find_its_record() {
     for sites in 2..=4 {
         for used_at in [None, Some(1)] {
-            let course = Course { changes: false, used_at, reroutes: true };
+            let course = Course { used_at, reroutes: true, ..Course::default() };
             let first = astray(sites, course).next();
             assert!(first.is_none(), "{sites} sites, {course:?}: {first:?}");
         }
@@ -163,6 +185,6 @@ fn segments_that_enter_at_another_site_than_their_syn_find_its_record() {
 /// The twin, and a limit: these segments look like those of the connection before.
 #[test]
 fn segments_that_enter_where_the_tuple_was_used_last_need_the_word_of_the_syn() {
-    let course = Course { changes: false, used_at: Some(2), reroutes: true };
+    let course = Course { used_at: Some(2), reroutes: true, ..Course::default() };
     assert!(astray(3, course).next().is_some());
 }

@@ -51,6 +51,8 @@ pub(crate) struct Member {
     pub(crate) liveness: Vec<Liveness>,
     pub(crate) service: ServiceMatch,
     pub(crate) consistent: BackendIndex,
+    /// What it guesses instead, since backends have changed after a member was last heard.
+    pub(crate) earlier: Option<BackendIndex>,
     pub(crate) flow: Option<(FlowKey, FlowEntry)>,
     pub(crate) cached: Option<(FlowKey, FlowEntry)>,
     pub(crate) ports: Option<[[u8; 2]; 2]>,
@@ -101,8 +103,9 @@ impl Tables for Member {
     fn cached(&self, key: &FlowKey) -> Option<FlowEntry> {
         self.cached.filter(|(known, _)| known == key).map(|(_, entry)| entry)
     }
-    fn consistent(&self, _: u32, _: u16, _: Began) -> Choice {
-        Choice { backend: self.consistent, unsettled: false }
+    fn consistent(&self, _: u32, _: u16, began: Began) -> Choice {
+        let earlier = self.earlier.filter(|_| began == Began::Earlier);
+        Choice { backend: earlier.unwrap_or(self.consistent), unsettled: false }
     }
     fn fragment_ports(&self, _: &FlowKey) -> Option<[[u8; 2]; 2]> {
         self.ports

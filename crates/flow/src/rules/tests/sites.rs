@@ -72,6 +72,14 @@ fn rule_13_while_the_best_member_cannot_say_the_owners_of_the_other_sites_are_as
 }
 
 #[test]
+fn rule_13_a_site_that_only_the_backup_suspects_is_asked_from_where_the_packet_entered() {
+    let best = World { suspect: Some(SITE_2), ..member(SITE_1) };
+    let owner = World { flow: began_at(2, silent(0)), leased: false, ..member(SITE_2) };
+    let path = [member(SITE_3), best, member(SITE_3), owner];
+    assert_eq!(passed_on(&path, Some(ACK)).verdict, FORWARDED);
+}
+
+#[test]
 fn what_nobody_knows_is_decided_at_the_site_where_it_entered_since_others_prefer_other_backends() {
     let without = |local| World { suspect: Some(SITE_1), ..member(local) };
     for path in [&[SITE_3, SITE_1, SITE_2, SITE_3].map(member)[..], &[SITE_3, SITE_2, SITE_3].map(without)] {

@@ -191,7 +191,8 @@ fn a_way_without_ethernet_gets_packets_without_its_header() {
     let start = Instant::now();
     loop {
         assert!(start.elapsed() < PATIENCE, "nothing of the service came through the device");
-        assert!(!connects(&lab), "the device leads nowhere");
+        // This succeeds until the daemon has heard of the route.
+        connects(&lab);
         let found = packets.try_iter().any(|packet| {
             // IPv4 without options, protocol IP in IP (RFC 2003), to the backend; within, a packet to the service.
             let IpAddr::V4(service) = target.ip() else { panic!("an IPv4 service") };
@@ -204,4 +205,5 @@ fn a_way_without_ethernet_gets_packets_without_its_header() {
             break;
         }
     }
+    assert!(!connects(&lab), "the device leads nowhere");
 }

@@ -94,6 +94,7 @@ fn rare_courses_keep_every_promise() {
         (2, 4942, "a site is cut off again as it is met, and dies"),
         (5, 2323, "a member reports a guess that its holders have given up"),
         (5, 131, "the best member of all restarts while routes change"),
+        (5, 3534, "a cache abroad is the last to know a half-closed connection"),
     ] {
         let report = runner::run(seed, Options { sites, ..Options::default() });
         assert!(report.violations.is_empty(), "{course}: {:?}", report.violations);

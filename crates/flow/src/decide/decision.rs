@@ -1,8 +1,9 @@
 //! What a decision says.
 
+use super::Arrival;
 use crate::entry::NO_ENTRY;
 use crate::packet::{Packet, PacketKind};
-use crate::{BackendIndex, FlowEntry, FlowEventKind, FlowKey, MemberSlot, Vintage};
+use crate::{BackendIndex, FlowEntry, FlowEventKind, FlowKey, Learner, MemberId, MemberSlot, Vintage};
 
 /// Where a packet goes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -44,6 +45,15 @@ pub struct HandOff {
     pub ports: Option<[[u8; 2]; 2]>,
     /// With what we ask to learn the flow's record; 0: we do not.
     pub token: u16,
+}
+
+impl HandOff {
+    /// How its packet arrives. Slots mean nothing to others: the sender says who it is, and who has the slot `bypassed`.
+    pub const fn arrival(&self, sender: MemberId, bypassed: Option<MemberId>) -> Arrival {
+        let Self { hops, known, vintage, told, rows, ports, token, .. } = *self;
+        let learner = Learner { member: sender, token };
+        Arrival { hops, bypassed, known, vintage, ports, told, rows, learner }
+    }
 }
 
 /// Why the decision itself drops a packet.

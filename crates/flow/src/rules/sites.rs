@@ -5,7 +5,7 @@
 //!   row of site 2: best of site 2, best of the others        and hears of every connection: the row of site 0 names it.
 //! ```
 
-use super::records::Met;
+use super::records::{Met, Source};
 use super::{MAX_HAND_OFFS, Rules};
 use crate::decide::Tables;
 use crate::entry::{FlowFlags, FlowState, SITES, site_of};
@@ -200,8 +200,15 @@ impl<T: Tables> Rules<'_, T> {
         }
     }
 
-    /// What nobody knows goes back to the site where it entered, however far it has gone: others would guess among other backends. There it
-    /// is known which sites were asked, since one that we suspect may not count as lost there yet. A SYN goes to the heir that acts there.
+    /// Whether our cache is all that is left of the record: the holders were asked, and would go on without it.
+    #[inline(always)]
+    fn is_last_copy(&self) -> bool {
+        let case = &*self.case;
+        case.local.site != 0 && !case.next.is_some() && !case.holds && case.newest.source == Source::Cache
+    }
+
+    /// What nobody knows goes back to the site where it entered, however far it has gone: others would guess among other backends. That site
+    /// then asks those that we suspect and it does not. A SYN goes to the heir that acts there, and a record's last copy to its acting owner.
     #[inline(always)]
     pub(super) fn find_way_home(&mut self) {
         let (heir, local) = (self.case.heir, self.case.local.slot);
@@ -219,6 +226,8 @@ impl<T: Tables> Rules<'_, T> {
             if home != local && self.arrival.hops <= MAX_HAND_OFFS {
                 self.case.next = home;
             }
+        } else if self.is_last_copy() && self.arrival.hops < MAX_HAND_OFFS {
+            self.case.next = self.case.acting;
         }
     }
 }

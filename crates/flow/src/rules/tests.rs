@@ -3,7 +3,7 @@
 use super::*;
 use core::cmp::Ordering;
 
-use crate::decide::{Action, Began, Choice, HandOff, Local, Service};
+use crate::decide::{Action, Began, Choice, Local, Service};
 use crate::entry::{BIRTH_MS_BITS, FlowEntry, FlowState, low, picked};
 use crate::learn::SILENCE_MS;
 use crate::member::{Liveness, MemberId};
@@ -196,15 +196,9 @@ impl World {
 
 /// How a packet arrives that was handed on like this.
 fn arrival(decision: &Decision) -> Arrival {
-    let Verdict::HandOff(HandOff { hops, bypassed, known, vintage, told, rows, ports, token, .. }) =
-        decision.verdict
-    else {
-        panic!("{decision:?}")
-    };
-    let bypassed = bypassed.is_some().then_some(MemberId(u32::from(bypassed.0)));
-    // Of a stranger.
-    let learner = Learner { member: MemberId(u32::MAX), token };
-    Arrival { hops, bypassed, known, vintage, told, rows, ports, learner }
+    let Verdict::HandOff(hand_off) = decision.verdict else { panic!("{decision:?}") };
+    let (stranger, bypassed) = (MemberId(u32::MAX), hand_off.bypassed);
+    hand_off.arrival(stranger, bypassed.is_some().then_some(MemberId(u32::from(bypassed.0))))
 }
 
 fn hops(hops: u8) -> Arrival {

@@ -7,8 +7,8 @@ use phalanx_flow::entry::low;
 use phalanx_flow::member::Liveness;
 use phalanx_flow::packet::{Fragment, Packet, PacketKind, tcp_flags};
 use phalanx_flow::{
-    Arrival, BIRTH_MS_BITS, BackendIndex, FlowEntry, FlowFlags, FlowKey, FlowSeed, FlowState, Learner,
-    MemberId, MemberSlot, Row, decide,
+    Arrival, BIRTH_MS_BITS, BackendIndex, FlowEntry, FlowFlags, FlowKey, FlowSeed, FlowState, MemberId,
+    MemberSlot, Row, decide,
 };
 
 const SEED: FlowSeed = FlowSeed([1, 2]);
@@ -224,16 +224,7 @@ pub(crate) fn follow(
         let id = member.slots[usize::from(hand_off.to.0)];
         let bypassed = member.slots.get(usize::from(hand_off.bypassed.0)).copied();
         let hops = if count_hops { hand_off.hops } else { 0 };
-        arrival = Arrival {
-            hops,
-            bypassed,
-            known: hand_off.known,
-            vintage: hand_off.vintage,
-            told: hand_off.told,
-            rows: hand_off.rows,
-            ports: hand_off.ports,
-            learner: Learner { member: member.slots[usize::from(member.local.0)], token: hand_off.token },
-        };
+        arrival = Arrival { hops, ..hand_off.arrival(member.slots[usize::from(member.local.0)], bypassed) };
         at =
             members.iter().position(|other| other.slots[usize::from(other.local.0)] == id).expect("a member");
         chain.path.push(at);

@@ -19,7 +19,7 @@ use std::time::{Duration, Instant};
 use phalanx_control::SharedTables;
 use phalanx_flow::decide::DropReason;
 use phalanx_flow::decide::{Decision, Outcome};
-use phalanx_flow::{Arrival, FlowEventKind, FlowKey, Learner, MemberId, Verdict};
+use phalanx_flow::{Arrival, FlowEventKind, FlowKey, MemberId, Verdict};
 use rand::RngExt as _;
 use rand::rngs::StdRng;
 
@@ -455,16 +455,7 @@ impl World {
                 };
                 self.hand_offs += 1;
                 let bypassed = plan.member(hand_off.bypassed).map(|member| member.id);
-                let arrival = Arrival {
-                    hops: hand_off.hops,
-                    bypassed,
-                    known: hand_off.known,
-                    vintage: hand_off.vintage,
-                    told: hand_off.told,
-                    rows: hand_off.rows,
-                    ports: hand_off.ports,
-                    learner: Learner { member: self.nodes[node].id, token: hand_off.token },
-                };
+                let arrival = hand_off.arrival(self.nodes[node].id, bypassed);
                 if self.delivers(node, to) {
                     let late = self.latency_between(node, to);
                     self.push_in(late, Event::AtMember { node: to, packet, arrival });

@@ -80,6 +80,13 @@ fn rule_13_a_site_that_only_the_backup_suspects_is_asked_from_where_the_packet_e
 }
 
 #[test]
+fn rule_13_a_record_that_only_a_cache_abroad_has_goes_back_to_its_holders() {
+    let last = World { cached: began_at(3, ended(silent(SILENCE_MS))), ..member(SITE_2) };
+    let stored = passed_on(&[member(SITE_3), member(SITE_1), last, member(SITE_3)], Some(ACK));
+    assert_eq!((stored.verdict, stored.action), (FORWARDED, Action::Insert));
+}
+
+#[test]
 fn what_nobody_knows_is_decided_at_the_site_where_it_entered_since_others_prefer_other_backends() {
     let without = |local| World { suspect: Some(SITE_1), ..member(local) };
     for path in [&[SITE_3, SITE_1, SITE_2, SITE_3].map(member)[..], &[SITE_3, SITE_2, SITE_3].map(without)] {

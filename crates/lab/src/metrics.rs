@@ -17,6 +17,8 @@ use super::netns::Netns;
 pub const ADMIN: SocketAddr = SocketAddr::new(std::net::IpAddr::V4(Ipv4Addr::LOCALHOST), 7980);
 /// A daemon on this machine that takes longer is stopped or dead.
 const TIMEOUT: Duration = Duration::from_millis(500);
+/// For the counters of a report, which no later answer makes up for.
+const LAST_TIMEOUT: Duration = Duration::from_secs(3);
 /// How often a starting member is asked whether it is ready, and a ready one for its counters.
 const READY_PERIOD: Duration = Duration::from_millis(50);
 const SCRAPE_PERIOD: Duration = Duration::from_secs(1);
@@ -25,7 +27,11 @@ const MAX_ANSWER_BYTES: u64 = 16 << 20;
 
 /// Asks the daemon in `netns`; returns status and body.
 pub fn get(netns: &Netns, path: &str) -> Result<(u16, String)> {
-    exchange(netns.connect(ADMIN, TIMEOUT)?, path, TIMEOUT)
+    get_within(netns, path, TIMEOUT)
+}
+
+fn get_within(netns: &Netns, path: &str, timeout: Duration) -> Result<(u16, String)> {
+    exchange(netns.connect(ADMIN, TIMEOUT)?, path, timeout)
 }
 
 /// As [`get`], for an answer in JSON; `None` if there is none, or one that is not what was asked for.
@@ -35,7 +41,7 @@ pub fn ask<T: DeserializeOwned>(netns: &Netns, path: &str) -> Option<T> {
 
 /// The same for what the daemon has to ask others for.
 pub(crate) fn ask_within<T: DeserializeOwned>(netns: &Netns, path: &str, timeout: Duration) -> Option<T> {
-    let (status, body) = exchange(netns.connect(ADMIN, TIMEOUT).ok()?, path, timeout).ok()?;
+    let (status, body) = get_within(netns, path, timeout).ok()?;
     (status == 200).then(|| serde_json::from_str(&body).ok())?
 }
 
@@ -123,6 +129,8 @@ pub struct Scraper {
     targets: Arc<Mutex<Vec<Target>>>,
     /// Milliseconds between two looks at a member's counters.
     period_ms: Arc<AtomicU64>,
+    /// Held for a round. Beside another one it would miss the answers that this waits for, or take a late one for a member's new start.
+    turn: Arc<Mutex<()>>,
 }
 
 impl Scraper {
@@ -138,15 +146,19 @@ impl Scraper {
             .collect();
         let targets = Arc::new(Mutex::new(targets));
         let period_ms = Arc::new(AtomicU64::new(SCRAPE_PERIOD.as_millis() as u64));
-        let (weak, period) = (Arc::downgrade(&targets), Arc::clone(&period_ms));
+        let scraper = Self { targets, period_ms, turn: Arc::default() };
+        let Self { targets, period_ms, turn } = scraper.clone();
+        let weak = Arc::downgrade(&targets);
         thread::Builder::new().name("lab-scraper".to_owned()).spawn(move || {
             // The thread ends when the last handle has gone.
             while let Some(targets) = weak.upgrade() {
-                Self { targets, period_ms: Arc::clone(&period) }.round();
+                let period = Duration::from_millis(period_ms.load(Ordering::Relaxed));
+                Self { targets, period_ms: Arc::clone(&period_ms), turn: Arc::clone(&turn) }
+                    .round(period, TIMEOUT);
                 thread::sleep(READY_PERIOD);
             }
         })?;
-        Ok(Self { targets, period_ms })
+        Ok(scraper)
     }
 
     /// Says how often ready members are asked for their counters.
@@ -158,9 +170,10 @@ impl Scraper {
         self.targets.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn round(&self) {
+    /// Asks for counters that are `period` old, and waits `timeout` for each member's.
+    fn round(&self, period: Duration, timeout: Duration) {
+        let _turn = self.turn.lock().unwrap_or_else(PoisonError::into_inner);
         let count = self.targets().len();
-        let period = Duration::from_millis(self.period_ms.load(Ordering::Relaxed));
         for index in 0..count {
             let (netns, interest) = {
                 let mut targets = self.targets();
@@ -183,13 +196,13 @@ impl Scraper {
                         }
                     }
                 }
-                _ => self.scrape(index, &netns),
+                _ => self.scrape(index, &netns, timeout),
             }
         }
     }
 
-    fn scrape(&self, index: usize, netns: &Netns) {
-        if let Ok((200, text)) = get(netns, "/metrics") {
+    fn scrape(&self, index: usize, netns: &Netns, timeout: Duration) {
+        if let Ok((200, text)) = get_within(netns, "/metrics", timeout) {
             let mut targets = self.targets();
             for (name, value) in samples(&text) {
                 targets[index].counters.handle_sample(name, value);
@@ -214,10 +227,7 @@ impl Scraper {
 
     /// Asks every running member once more, now.
     pub fn refresh(&self) {
-        for target in self.targets().iter_mut() {
-            target.scraped = None;
-        }
-        self.round();
+        self.round(Duration::ZERO, LAST_TIMEOUT);
     }
 
     /// Counters by name and labels, summed over members and their starts.

@@ -265,7 +265,7 @@ impl<T: Tables> Rules<'_, T> {
         let is_hearsay =
             met.source == Source::Carried && met.entry.flags.has(FlowFlags::RECOVERED) && !case.hears_all;
         (met.is_fresh() && !is_hearsay || is_told && case.local.leased)
-            && (self.is_ours() || !self.ends())
+            && (self.is_ours() || !self.ends() && !self.may_have_begun_anew())
             && !self.may_be_overtaken()
     }
 

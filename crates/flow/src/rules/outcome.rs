@@ -23,7 +23,11 @@ impl<T: Tables> Rules<'_, T> {
             }
             Step::HandOn => self.go_on(decision),
             Step::GiveBack => self.give_back(decision),
-            Step::Refer => self.hand_on(decision, self.case.acting, Outcome::HandedOff),
+            Step::Refer => {
+                self.hand_on(decision, self.case.acting, Outcome::HandedOff);
+                // The backend may be back while our copy is fresh.
+                decision.erase_cache = !self.is_error();
+            }
             Step::ChooseAnew => self.choose_anew(decision),
             Step::Report => self.report(decision),
             Step::Pick => self.pick(decision, false),
@@ -173,8 +177,7 @@ impl<T: Tables> Rules<'_, T> {
 
     #[inline(always)]
     fn pick(&self, decision: &mut Decision, is_first: bool) {
-        let may_lend = self.is_error() && self.case.row.owner().is_some();
-        if !may_lend && !self.may_pick() || self.is_deserted() {
+        if !self.may_pick() || self.is_deserted() {
             return decision.end(Verdict::Drop(DropReason::NotJoined), Outcome::Dropped);
         }
         let choice = self.consistent(decision.hash, if is_first { Began::Now } else { Began::Earlier });

@@ -188,10 +188,11 @@ impl<T: Tables> Rules<'_, T> {
         MemberSlot::NONE
     }
 
-    /// Whether a record of the packet's connection was met. Data after an end are rather of the tuple's next use.
+    /// Whether a record of the packet's connection was met. After an end, data and another end are rather of the tuple's next use.
     #[inline(always)]
     fn knows(&self) -> bool {
-        self.case.newest.is_live() || self.case.newest.is_some() && self.packet.payload_length == 0
+        self.case.newest.is_live()
+            || self.case.newest.is_some() && self.packet.payload_length == 0 && !self.ends()
     }
 
     #[inline(always)]
@@ -209,9 +210,9 @@ impl<T: Tables> Rules<'_, T> {
         if !next.is_some() && !can_say {
             next = self.first(self.holders(), Liveness::Alive, case.carried.unable);
         }
-        // A marked record does not decide on its own word alone.
+        // A marked record does not decide on its own word alone, nor a silent end.
         let is_heard = case.carried.asked & !case.carried.unable & HOLDERS != 0;
-        let is_unsure = case.newest.is_marked() && !is_heard;
+        let is_unsure = case.newest.is_marked() && !is_heard || case.newest.is_over();
         if !next.is_some() && (self.is_syn() || !self.knows() || !can_say || is_unsure) {
             next =
                 self.first([case.before.owner(), case.before.backup()], Liveness::Alive, case.carried.asked);

@@ -8,7 +8,11 @@ use crate::decide::{Tables, is_gone};
 use crate::entry::{FlowEntry, FlowFlags, FlowState, NO_ENTRY, low, picked};
 use crate::key::{FlowKey, UDP};
 use crate::learn::SILENCE_MS;
+use crate::packet::PacketKind;
 use crate::{BackendIndex, Version};
+
+/// Clients send a SYN again that has had no answer for so long (RFC 6298 §2.1).
+const SYN_AGAIN_MS: u64 = 1_000;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
@@ -48,6 +52,12 @@ impl Met {
         self.entry.flags.has(FlowFlags::FORMER) || matches!(self.source, Source::Cache)
     }
 
+    /// Its connection has ended and is silent: the tuple may be in use again.
+    #[inline(always)]
+    pub(super) const fn is_over(&self) -> bool {
+        self.is_some() && !self.is_live() && !self.is_fresh()
+    }
+
     /// Its connection has just begun.
     #[inline(always)]
     pub(super) const fn is_begun(&self) -> bool {
@@ -72,6 +82,16 @@ impl<T: Tables> Rules<'_, T> {
     #[inline(always)]
     pub(super) const fn is_left_behind(&self, met: &Met) -> bool {
         self.is_former_entry(met) && !met.is_fresh()
+    }
+
+    /// Whether a segment may follow a later SYN than the record's, which has long had no answer. That one went to whoever acted then.
+    #[inline(always)]
+    pub(super) const fn may_have_begun_anew(&self) -> bool {
+        let met = &self.case.newest;
+        matches!(self.packet.kind, PacketKind::Tcp { .. })
+            && met.is_some()
+            && matches!(met.entry.flow_state(), FlowState::HalfOpen)
+            && met.silence_ms >= SYN_AGAIN_MS
     }
 
     /// Whether the record that a packet carries takes the place of ours.

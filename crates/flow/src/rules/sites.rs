@@ -8,14 +8,10 @@
 use super::records::{Met, Source};
 use super::{MAX_HAND_OFFS, Rules};
 use crate::decide::Tables;
-use crate::entry::{FlowFlags, FlowState, SITES, site_of};
+use crate::entry::{FlowFlags, SITES, site_of};
 use crate::key::{FlowKey, UDP};
 use crate::member::{Liveness, MemberSlot};
-use crate::packet::PacketKind;
 use crate::row::Row;
-
-/// Clients send a SYN again that has had no answer for so long (RFC 6298 §2.1).
-const SYN_AGAIN_MS: u64 = 1_000;
 
 impl<T: Tables> Rules<'_, T> {
     /// Where the connection of this birth entered; 0 if sites do not count.
@@ -82,13 +78,8 @@ impl<T: Tables> Rules<'_, T> {
     /// there if it hears ours no more. We keep our lease meanwhile.
     #[inline(always)]
     pub(super) fn may_be_overtaken(&self) -> bool {
-        let (case, met) = (&*self.case, &self.case.newest);
-        case.site != case.local.site
-            && case.row.owner() == case.local.slot
-            && matches!(self.packet.kind, PacketKind::Tcp { .. })
-            && met.is_live()
-            && matches!(met.entry.flow_state(), FlowState::HalfOpen)
-            && met.silence_ms >= SYN_AGAIN_MS
+        let case = &*self.case;
+        case.site != case.local.site && case.row.owner() == case.local.slot && self.may_have_begun_anew()
     }
 
     /// Rule 7: whether the packet entered here, or at our site. A token goes one hand-off far, so a site's owner that asks abroad learns first.

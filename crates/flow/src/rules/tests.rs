@@ -305,6 +305,16 @@ fn rule_5_the_acting_owner_records_a_syn_and_keeps_the_backend_of_a_live_record(
 }
 
 #[test]
+fn rule_5_a_handshake_whose_syn_may_have_been_sent_again_ends_at_the_acting_owner() {
+    let hears = |local, ms| {
+        let flow = silent(ms).map(|entry| FlowEntry { state: FlowState::HalfOpen as u8, ..entry });
+        World { flow, ..World::of(local) }.hears(ACK)
+    };
+    assert_eq!(handed_to(&hears(BACKUP, 1_000)), Some(OWNER));
+    assert_eq!([hears(BACKUP, 999).verdict, hears(OWNER, 1_000).verdict], [FORWARDED; 2], "the twins");
+}
+
+#[test]
 fn rule_6_on_a_used_tuple_the_other_holder_hears_of_the_new_record_by_the_syn_itself() {
     let before = World { flow: ended(silent(50_000)), ..World::of(BACKUP) };
     let owner = World { flow: ended(silent(50_000)), ..World::of(OWNER) };
@@ -481,7 +491,7 @@ fn what_a_gone_backend_has_is_reset_or_gets_another() {
     assert_eq!(anew.verdict, Verdict::Forward(CONSISTENT));
     assert!(anew.entry.birth < BEGAN, "of two the earlier stays");
     let third = World { flow: None, cached: silent(0), local: THIRD, ..owner };
-    assert_eq!(handed_to(&hears(&third)), Some(OWNER));
+    assert_eq!((handed_to(&hears(&third)), hears(&third).erase_cache), (Some(OWNER), true));
 }
 
 /// Members of the version before tell less: of a record no more than when its connection began.

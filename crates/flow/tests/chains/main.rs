@@ -309,7 +309,9 @@ fn who_has_no_lease_guesses_only_where_there_is_nobody_else() {
     ] {
         member.rows = vec![row; 2];
         member.leased = leased;
-        for packet in [SYN, DATA, packet(PacketKind::Datagram, Fragment::Whole)] {
+        let [datagram, error] =
+            [PacketKind::Datagram, PacketKind::IcmpError].map(|kind| packet(kind, Fragment::Whole));
+        for packet in [SYN, DATA, datagram, error] {
             let verdict = decide(&packet, &last_hop, member).verdict;
             assert_eq!(verdict, expected, "{row:?}, leased: {leased}, {packet:?}");
         }

@@ -4,6 +4,9 @@ use super::*;
 
 const NEWCOMER: MemberSlot = MemberSlot(3);
 
+/// An acknowledgement alone: [`ACK`] comes with data.
+const NO_DATA: u8 = ACK | tcp_flags::PSH;
+
 /// What a hand-off tells that says nothing of the flow.
 const SAID: u64 = 1 << 16;
 
@@ -50,12 +53,13 @@ fn rule_4_nobody_guesses_in_a_row_whose_holders_have_all_gone() {
 }
 
 #[test]
-fn data_after_an_end_ask_the_holders_of_before_since_the_tuple_may_be_in_use_again() {
-    let asked = |flags| {
-        let owner = World { flow: ended(silent(SILENCE_MS)), ..ahead(OWNER) };
-        handed_to(&owner.is_asked(&ahead(NEWCOMER), flags))
+fn after_an_end_the_holders_of_before_are_asked_but_an_acknowledgement_waits_for_no_suspect() {
+    let asked = |suspect| {
+        let owner = World { flow: ended(silent(SILENCE_MS)), suspect, ..ahead(OWNER) };
+        [ACK, FIN, NO_DATA].map(|flags| handed_to(&owner.is_asked(&ahead(NEWCOMER), flags)))
     };
-    assert_eq!((asked(ACK), asked(FIN)), (Some(BACKUP), None));
+    assert_eq!(asked(None), [Some(BACKUP); 3]);
+    assert_eq!(asked(Some(BACKUP)), [Some(BACKUP), Some(BACKUP), None]);
 }
 
 #[test]
@@ -79,8 +83,8 @@ fn a_marked_record_asks_the_holders_of_before_if_no_holder_could_say_anything() 
         let world = World { flow, suspect: Some(NEWCOMER), down: &[OWNER], ..ahead(THIRD) };
         handed_to(&world.hears(FIN))
     };
-    assert_eq!(last(former(ended(silent(SILENCE_MS)))), Some(BACKUP));
-    assert_eq!(last(ended(silent(SILENCE_MS))), Some(NEWCOMER), "the twin");
+    assert_eq!(last(former(silent(SILENCE_MS))), Some(BACKUP));
+    assert_eq!(last(silent(SILENCE_MS)), Some(NEWCOMER), "the twin");
 }
 
 #[test]
@@ -101,6 +105,15 @@ fn what_is_only_cached_decides_as_little_as_what_is_marked() {
     assert_eq!(handed_to(&hears(World { suspect: Some(BACKUP), ..alone.clone() })), Some(BACKUP));
     assert_eq!(handed_to(&hears(alone.clone())), Some(BACKUP));
     assert_eq!(hears(World { before: None, ..alone }).verdict, FORWARDED, "the twin: there is nobody to ask");
+}
+
+#[test]
+fn who_is_alone_in_its_table_asks_the_other_side_before_it_goes_by_a_silent_end() {
+    let (ranks, before) =
+        ([OWNER, MemberSlot::NONE, MemberSlot::NONE], Some([BACKUP, THIRD, MemberSlot::NONE]));
+    let alone = World { ranks, before, flow: ended(silent(SILENCE_MS)), ..World::of(OWNER) };
+    assert_eq!(handed_to(&alone.hears(NO_DATA)), Some(BACKUP));
+    assert_eq!(World { flow: ended(silent(0)), ..alone }.hears(NO_DATA).verdict, FORWARDED, "the twin");
 }
 
 #[test]

@@ -8,7 +8,7 @@ use phalanx_flow::{
     BackendId, FlowEntry, FlowEvent, FlowFlags, FlowKey, Learner, MemberId, MemberSlot, Record, flow_hash,
 };
 use phalanx_forwarder::engine::Reading;
-use phalanx_forwarder::engine::entry::{entry_of, is_replaced, is_told, record_of};
+use phalanx_forwarder::engine::entry::{entry_of, is_replaced, is_told, outdates_index, record_of};
 use phalanx_forwarder::{
     Counters, Deaf, Drop as Reason, FlowTable, Forwarder, InstallError, NextHops, Plan, RowSet, SendError,
     Slow, Totals, Upserted, rewrite,
@@ -57,9 +57,9 @@ impl XdpForwarder {
                 entry.last_passed_ms = current.last_passed_ms;
             }
         }
-        let is_other = known.as_ref().is_some_and(|(current, _)| current.backend != backend);
+        let is_outdated = known.as_ref().is_some_and(|(current, _)| outdates_index(current, &entry));
         let was_cached = self.maps.delete(Kind::Cached, &record.key);
-        if is_other || was_cached {
+        if is_outdated || was_cached {
             replaced.push(record.key);
         }
         if self.maps.put(&record.key, &entry, known.map(|(_, kind)| kind)) {
@@ -185,8 +185,9 @@ impl FlowTable for XdpForwarder {
             }
             let current = self.maps.cache.get(&record.key).ok().flatten();
             if current.is_none_or(|current| is_replaced(&current, names.name(current.backend), record)) {
-                let _ = self.maps.cache.put(&record.key, &entry_of(record, backend, now_ms));
-                replaced.extend(current.filter(|old| old.is_other_than(backend)).map(|_| record.key));
+                let entry = entry_of(record, backend, now_ms);
+                let _ = self.maps.cache.put(&record.key, &entry);
+                replaced.extend(current.filter(|old| outdates_index(old, &entry)).map(|_| record.key));
             }
         }
         self.maps.unindex(&replaced);
@@ -203,7 +204,7 @@ impl FlowTable for XdpForwarder {
                 let entry = FlowEntry { token: *token, ..entry_of(record, backend, now_ms) };
                 // A SYN that came meanwhile has taken the entry away, and it stays away.
                 let _ = self.maps.cache.table.replace(&record.key, &entry);
-                replaced.extend(known.filter(|old| old.is_other_than(backend)).map(|_| record.key));
+                replaced.extend(known.filter(|old| outdates_index(old, &entry)).map(|_| record.key));
             }
         }
         self.maps.unindex(&replaced);

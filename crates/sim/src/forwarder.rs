@@ -10,6 +10,7 @@ use phalanx_flow::packet::Packet;
 use phalanx_flow::{
     Arrival, BackendId, FlowEvent, FlowEventKind, FlowFlags, FlowKey, MemberId, MemberSlot, Record,
 };
+use phalanx_forwarder::engine::entry::outdates_index;
 use phalanx_forwarder::engine::{Clock, CompiledPlan, Engine, Reading, TableLimits};
 use phalanx_forwarder::{
     Counters, FlowTable, Forwarder, InstallError, NextHops, Plan, RowSet, SendError, Upserted,
@@ -71,12 +72,12 @@ impl SimForwarder {
         })
     }
 
-    /// The index forgets a flow to which `change` gives another backend.
+    /// The index forgets a flow that `change` ends or gives another backend.
     fn change_cache(&self, key: &FlowKey, change: impl FnOnce()) {
         let cached = || self.engine.reading(key).cached;
         let before = cached();
         change();
-        if before.zip(cached()).is_some_and(|(old, new)| old.is_other_than(new.backend)) {
+        if before.zip(cached()).is_some_and(|(old, new)| outdates_index(&old, &new)) {
             self.index.forget(&self.engine, key);
         }
     }
@@ -155,9 +156,9 @@ impl FlowTable for SimForwarder {
                     records.iter().map(|record| self.engine.reading(&record.key)).collect();
                 let upserted = self.engine.upsert(records);
                 for (record, before) in records.iter().zip(before) {
-                    let is_other = before.flow.map(|entry| entry.backend)
-                        != self.engine.reading(&record.key).flow.map(|entry| entry.backend);
-                    if before.cached.is_some() || before.flow.is_some() && is_other {
+                    let entries = before.flow.zip(self.engine.reading(&record.key).flow);
+                    if before.cached.is_some() || entries.is_some_and(|(old, new)| outdates_index(&old, &new))
+                    {
                         self.index.forget(&self.engine, &record.key);
                     }
                 }

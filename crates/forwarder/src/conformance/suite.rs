@@ -35,6 +35,7 @@ pub(super) const ALL: &[(&str, Test)] = &[
     ("birth is stamped once, protection holds for one version only", stamps),
     ("a flow that is not idle enough, or younger, is not removed", removal),
     ("a cached flow is forwarded, a flow of the table goes before it, and a flush returns it", cache),
+    ("the end of a connection in use counts from its next packet on", told_ends),
     (
         "what becomes of a packet that was handed off is learned, until its tuple is used again",
         learning::learns,
@@ -402,6 +403,23 @@ fn cache(start: &mut Start<'_>) {
     harness.forwarder().upsert_cache(&[record(flow, 1, FlowState::Established)]);
     assert_eq!(destination(&mut *harness, SYN), ip("10.0.0.2"));
     assert_eq!(harness.forwarder().counters().cached, 0);
+}
+
+fn told_ends(start: &mut Start<'_>) {
+    for (is_cached, row) in [(true, vec![2, 3, 4]), (false, vec![2, 1, 3])] {
+        let mut harness = begin(start, &World { row, ..World::default() });
+        for (update, state, next) in
+            [(1, FlowState::Established, "10.0.1.2"), (2, FlowState::Closing, "10.0.0.2")]
+        {
+            let told = [Record { update, ..record(key(FLOW), 1, state) }];
+            if is_cached {
+                harness.forwarder().upsert_cache(&told);
+            } else {
+                harness.forwarder().upsert(&told);
+            }
+            assert_eq!(destination(&mut *harness, ACK), ip(next), "{state:?}, cached: {is_cached}");
+        }
+    }
 }
 
 fn hand_off(start: &mut Start<'_>) {

@@ -12,8 +12,7 @@ use crate::plan::PlanService;
 /// How long a flow is kept after its last packet when its service has gone from the configuration.
 const ORPHAN_LIFE: Duration = Duration::from_secs(60);
 
-/// How long a report that a flow lives is on its way at the most. Whoever forwards what has ended says so to all its holders each quarter of
-/// the linger, so that each knows its last packet as well as that, whoever is lost.
+/// How long a report that a flow lives is on its way at the most.
 const LATE_REPORT: Duration = Duration::from_secs(1);
 
 /// The entry of a record whose backend has the position `backend`.
@@ -62,6 +61,12 @@ pub fn is_replaced(entry: &FlowEntry, backend: Option<BackendId>, record: &Recor
     version.is_replaced_by(record.version(), backends)
 }
 
+/// Whether an index must forget a flow whose entry the daemon changes: it may have a word for what is established no more, or elsewhere.
+pub fn outdates_index(before: &FlowEntry, after: &FlowEntry) -> bool {
+    let is_established = |entry: &FlowEntry| entry.flow_state() == FlowState::Established;
+    before.is_other_than(after.backend) || is_established(before) && !is_established(after)
+}
+
 /// How many states a flow may be in.
 pub(super) const FLOW_STATES: usize = 4;
 
@@ -78,10 +83,12 @@ pub(super) fn shortest_lives(services: &[PlanService]) -> [u64; FLOW_STATES] {
 }
 
 fn life_in(service: &PlanService, state: FlowState) -> Duration {
+    // Rule 12: who forwards a flow says so once in a quarter of its timeout, so its last packet may be as much later than a holder knows.
+    let reported = |timeout: Duration| timeout + timeout / 4 + LATE_REPORT;
     match state {
         FlowState::HalfOpen => service.half_open,
-        FlowState::Established => service.idle,
-        FlowState::Closing => service.linger + service.linger / 4 + LATE_REPORT,
+        FlowState::Established => reported(service.idle),
+        FlowState::Closing => reported(service.linger),
         FlowState::Reset => service.reset_linger,
     }
 }

@@ -117,10 +117,10 @@ fn a_flow_that_stays_half_open_lives_by_its_packets_and_tells_nothing() {
 
 #[test]
 fn flows_expire_by_their_state() {
-    // The world's service: idle 60 s, linger 10 s (and a quarter, and a second: reports are late), reset linger 1 s, half-open 5 s.
+    // The world's service: idle 60 s and linger 10 s (each with a quarter and a second: reports are late), reset linger 1 s, half-open 5 s.
     let cases = [
         (FlowState::HalfOpen, 4_000, 5_500),
-        (FlowState::Established, 59_000, 60_500),
+        (FlowState::Established, 75_500, 76_500),
         (FlowState::Closing, 13_000, 14_000),
         (FlowState::Reset, 500, 1_500),
     ];
@@ -228,8 +228,8 @@ fn no_entry_lives_shorter_than_the_shortest_life_of_its_state() {
             assert!(life(&compiled, &key(line), &entry).as_millis() as u64 >= shortest, "{line} {state:?}");
         }
     }
-    plan.services[0].idle = Duration::from_millis(7);
-    assert_eq!(shortest_lives(&plan.services)[FlowState::Established as usize], 7);
+    plan.services[0].idle = Duration::from_millis(8);
+    assert_eq!(shortest_lives(&plan.services)[FlowState::Established as usize], 8 + 2 + 1_000);
 }
 
 /// Rules on packets of one kind, each of another flow, in one second; how many had each outcome.

@@ -17,9 +17,9 @@ use crate::world::traffic::Phase;
 #[derive(Debug)]
 pub struct Held;
 
-/// A holder that sees no packets of a live flow asks, once its entry is idle, and is told; it looks for idle entries once a second, and
-/// question and answer are up to 2 s late each where a peer is slow.
-const IDLE_SLACK: Duration = Duration::from_millis(5_500);
+/// A holder that sees no packets of a live flow asks, once its entry has been idle for a quarter and a second more than the timeout, and is
+/// told; it looks for idle entries once a second, and question and answer are up to 2 s late each where a peer is slow.
+const IDLE_SLACK: Duration = Duration::from_millis(6_500);
 
 impl Checker for Held {
     fn name(&self) -> &'static str {
@@ -110,7 +110,7 @@ fn check(
         if same(record) != same(first) {
             return findings.violate(format!("{who}: m{} has {record:?}, the owner {first:?}", node + 1));
         }
-        let idle_ms = (world.settings.idle + IDLE_SLACK).as_millis();
+        let idle_ms = (world.settings.idle * 5 / 4 + IDLE_SLACK).as_millis();
         if u128::from(record.idle_ms) > idle_ms {
             return findings.violate(format!("{who}: m{} saw it {} ms ago", node + 1, record.idle_ms));
         }

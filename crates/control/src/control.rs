@@ -4,11 +4,10 @@ use std::collections::{BTreeSet, HashMap, VecDeque};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use phalanx_flow::member::Liveness;
 use phalanx_flow::row_table::RankingError;
 use phalanx_flow::slots::RankedBackend;
 use phalanx_flow::{BackendId, FlowEvent, FlowEventKind, FlowKey, FlowState, MemberId, MemberSlot, Record};
-use phalanx_forwarder::{Forwarder, InstallError, RowSet};
+use phalanx_forwarder::{Forwarder, InstallError, RowSet, STALE_AFTER};
 use phalanx_membership::{Digest, KeyRing, MemberState, MemberView, View};
 use phalanx_replication::{Event as ReplicationEvent, PeerError, Policy, Ranking, Replicator, ViewInput};
 
@@ -33,7 +32,6 @@ mod telling;
 use aftermath::Aftermath;
 use cached::Kept;
 use every::Every;
-use former::SUSPECTED_AFTER;
 pub use former::doubt_all;
 use leave::Leave;
 use repair::Repair;
@@ -153,6 +151,8 @@ pub struct Control {
     tell_again: Every,
     /// When flows are to be looked for whose backends the configuration has no more.
     left_behind_at: Option<Instant>,
+    /// Until when the list of backends counts that only a lost member had.
+    lost_list_until: Option<Instant>,
     forget_backends: Every,
     view_changes: u64,
     /// Counts calls of [`Self::do_what_is_due`].
@@ -194,6 +194,7 @@ impl Control {
             busy: None,
             tell_again: Every::default(),
             left_behind_at: None,
+            lost_list_until: None,
             forget_backends: Every::default(),
             view_changes: 0,
             turn: 0,
@@ -259,7 +260,7 @@ impl Control {
         let before = std::mem::replace(&mut self.view, Arc::clone(&view));
         self.count_anew_if_unranked(&before);
         self.note_lists(now, &before);
-        let suspected = suspects(&before);
+        let suspected = before.suspects();
         let resumed = self.resumed.take();
         let own = view.get(self.settings.local);
         if let Some(backends) = own.map(|own| own.metadata.backends)
@@ -293,7 +294,7 @@ impl Control {
             self.traffic.begin();
         }
         let lost = change.as_ref().is_some_and(loses_members);
-        let still = suspects(&view);
+        let still = view.suspects();
         if lost || !still.is_empty() {
             let newly = !still.is_subset(&suspected) || lost && suspected.is_empty();
             let agree = |id: &MemberId| {
@@ -365,7 +366,7 @@ impl Control {
         if still >= STOOD_STILL {
             self.stood_still(still);
         }
-        if still >= SUSPECTED_AFTER {
+        if still >= STALE_AFTER {
             self.doubt(now);
         }
         self.take_events(now);
@@ -497,7 +498,7 @@ impl Control {
             previous: self.planner.rows.previous().map(|table| table as Arc<dyn Ranking>).collect(),
             pending: self.planner.rows.pending().map(|table| table as Arc<dyn Ranking>),
             live: of(&|_| true),
-            suspects: suspects(&self.view),
+            suspects: self.view.suspects(),
             caches: self.caches(),
             policy: self.settings.policy,
             enabled: self.settings.replication,
@@ -591,11 +592,6 @@ pub fn forget_flows(forwarder: &dyn Forwarder) {
         forwarder.remove(&key, 0, Duration::ZERO);
     }
     forwarder.flush_cache();
-}
-
-/// Whom the view suspects.
-fn suspects(view: &View) -> BTreeSet<MemberId> {
-    view.members.iter().filter(|member| member.liveness != Liveness::Alive).map(|member| member.id).collect()
 }
 
 /// Whether members have gone with what they held.

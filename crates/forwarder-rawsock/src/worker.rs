@@ -283,8 +283,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn packets_are_stale_after_the_lease_or_after_a_second() {
-        for (lease_ms, fresh_ms) in [(0, 250), (600, 600), (4_500, 1_000)] {
+    fn packets_are_stale_after_the_lease_or_once_others_may_have_acted() {
+        for (lease_ms, fresh_ms) in [(0, 250), (600, 600), (4_500, 800)] {
             let is_stale = |ms| is_stale(Duration::from_millis(ms), Duration::from_millis(lease_ms));
             assert!(!is_stale(fresh_ms) && is_stale(fresh_ms + 1), "a lease of {lease_ms} ms");
         }

@@ -29,9 +29,9 @@ pub use kind::ForwarderKind;
 pub use plan::{Handoff, NextHop, NextHops, Plan, PlanBackend, PlanMember, PlanService, SlotSet, Slots};
 pub use traffic::{Route, Totals, Traffic};
 
-/// Packets that have waited for longer are thrown away. By then a client has sent its SYN again, perhaps by way of another member: the first
-/// one would begin the connection a second time, and later.
-pub const STALE_AFTER: Duration = Duration::from_secs(1);
+/// Others may have acted for a member that has done nothing for longer, so it doubts its records and throws away the packets that waited.
+/// A SYN or a first datagram among them would begin its connection a second time, and later.
+pub const STALE_AFTER: Duration = Duration::from_millis(800);
 
 /// Why a plan was refused. The plan in force before goes on.
 #[derive(Debug, thiserror::Error)]

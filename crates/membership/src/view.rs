@@ -1,6 +1,6 @@
 //! The set of members, as this member sees it.
 
-use std::{net::SocketAddr, sync::Arc};
+use std::{collections::BTreeSet, net::SocketAddr, sync::Arc};
 
 use phalanx_flow::{MemberId, member::Liveness};
 
@@ -103,6 +103,15 @@ impl View {
     /// The member called `id`.
     pub fn get(&self, id: MemberId) -> Option<&MemberView> {
         self.members.binary_search_by_key(&id, |member| member.id).ok().and_then(|at| self.members.get(at))
+    }
+
+    /// The members that packets go past.
+    pub fn suspects(&self) -> BTreeSet<MemberId> {
+        self.members
+            .iter()
+            .filter(|member| member.liveness != Liveness::Alive)
+            .map(|member| member.id)
+            .collect()
     }
 
     /// The members that own rows, with their weights.

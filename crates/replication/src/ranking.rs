@@ -41,12 +41,14 @@ pub struct Survivors {
     pub live: BTreeSet<MemberId>,
     /// Those of `live` whose flow table is empty because they are new or started again (a new boot number).
     pub blank: BTreeSet<MemberId>,
+    /// Those of `live` that are suspected, and may send nothing any more.
+    pub suspects: BTreeSet<MemberId>,
 }
 
 impl Survivors {
     /// The survivors when nobody lost a flow table and still lives.
     pub fn all(live: impl IntoIterator<Item = MemberId>) -> Self {
-        Self { live: live.into_iter().collect(), blank: BTreeSet::new() }
+        Self { live: live.into_iter().collect(), ..Self::default() }
     }
 
     /// Whether `member` lives and has kept its flow table.

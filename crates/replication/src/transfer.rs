@@ -3,7 +3,7 @@
 //! *For each flow, if the old owner lives it sends to the new holders that are not old holders, else the old backup does.*
 //! With two backups, the first of the old holders that lives.
 //!
-//! Every member applies the rule by itself to the records it holds, and exactly one member sends each flow;
+//! Every member applies the rule by itself to the records it holds, and exactly one member sends each flow, or the next one too if it suspects that one;
 //! but where no old holder is left, whoever still has one of an earlier table sends it, as a cache would (claim 20, \[750\]).
 //! A member that started again without its flow table counts as dead in the old table and as new in the new one.
 //! The cases of the founding document follow from it, where M is the member that computes, N joined and F left:
@@ -109,6 +109,14 @@ impl Change<'_> {
         holders_of(self.old, row).find(|&member| self.survivors.keeps_state(member))
     }
 
+    /// Whether we send the flows of `row`: as [`Self::sender`], or in the place of suspects.
+    fn sends(&self, row: u32) -> bool {
+        let is_counted_on =
+            |member: &MemberId| *member == self.local || !self.survivors.suspects.contains(member);
+        let mut holders = holders_of(self.old, row).filter(|&member| self.survivors.keeps_state(member));
+        self.sender(row).is_none() || holders.find(is_counted_on) == Some(self.local)
+    }
+
     /// Who must be sent the flows of `row`: the new holders that have not held it, or have forgotten it, and were not sent it ahead.
     pub fn receivers(&self, row: u32) -> impl Iterator<Item = MemberId> {
         let old = self.old.holders(row);
@@ -179,7 +187,7 @@ pub fn plan(change: &Change<'_>, records: impl IntoIterator<Item = Record>) -> T
         }
         plan.local.push((record.key, change.local_action(row)));
         let [owner, backups @ ..] = change.new.holders(row);
-        if change.sender(row).is_none_or(|sender| sender == change.local) {
+        if change.sends(row) {
             for to in change.receivers(row).filter(|&to| to != change.local) {
                 plan.holders.entry(to).or_default().push(record);
             }

@@ -12,9 +12,6 @@ use phalanx_replication::Ranking as _;
 use super::{Control, Event};
 use crate::planner::TableRanking;
 
-/// Others may suspect a member that has done nothing for so long, and act for it (LAN 0.8 s at the earliest).
-pub(super) const SUSPECTED_AFTER: Duration = Duration::from_millis(800);
-
 /// Marks all that `forwarder` has: what an earlier process has left is asked for until the others have told us theirs. To be called before
 /// anything renews the lease: until then nothing of it is believed anyway.
 pub fn doubt_all(forwarder: &dyn Forwarder) {

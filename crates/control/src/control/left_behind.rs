@@ -1,7 +1,8 @@
 //! Flows of datagrams whose backend is in the configuration no more leave it.
 //!
 //! Nobody ends such a flow, so that it would stay for as long as its client goes on. But a backend that this member does not have may as
-//! well be one that it has not heard of yet, with the others' new configuration. So nothing is done while members' lists differ.
+//! well be one that it has not heard of yet, with the others' new configuration. So nothing is done while members' lists differ, and the list
+//! of a member that is gone counts for a while.
 
 use std::collections::{BTreeSet, HashMap};
 use std::time::{Duration, Instant};
@@ -13,10 +14,13 @@ use phalanx_membership::{Digest, View};
 use super::Control;
 
 /// Members' lists seldom change alone: a configuration goes from one to the next.
-const AFTER_CHANGE: Duration = Duration::from_secs(2);
+pub(super) const AFTER_CHANGE: Duration = Duration::from_secs(2);
 
 /// Where such flows were found they are looked for again, until there are none.
 const AGAIN: Duration = Duration::from_secs(10);
+
+/// A member that alone had its list comes back within this, or the others get that list: its loss is no reason to move flows.
+pub(super) const LOST_LIST: Duration = Duration::from_secs(60);
 
 /// What members say of their lists of backends.
 fn lists(view: &View) -> impl Iterator<Item = Digest> + '_ {
@@ -29,15 +33,20 @@ impl Control {
         if !lists(before).eq(lists(&self.view)) {
             self.left_behind_at = Some(now + AFTER_CHANGE);
         }
+        let mut gone =
+            before.members.iter().filter(|member| member.known && self.view.get(member.id).is_none());
+        if gone.any(|member| lists(&self.view).all(|list| list != member.metadata.backends)) {
+            self.lost_list_until = Some(now + LOST_LIST);
+        }
     }
 
     pub(super) fn find_left_behind_if_due(&mut self, now: Instant) {
         if self.left_behind_at.is_none_or(|due| now < due) {
             return;
         }
-        self.left_behind_at = None;
+        self.left_behind_at = self.lost_list_until.filter(|until| now < *until);
         let first = lists(&self.view).next();
-        let agreed = lists(&self.view).all(|list| Some(list) == first);
+        let agreed = self.left_behind_at.is_none() && lists(&self.view).all(|list| Some(list) == first);
         let found = if agreed { self.left_behind() } else { HashMap::new() };
         if !found.is_empty() {
             self.left_behind_at = Some(now + AGAIN);

@@ -6,6 +6,7 @@ use std::num::NonZeroU32;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use phalanx_flow::decide::Outcome;
+use phalanx_flow::member::Liveness;
 use phalanx_flow::packet::Link;
 use phalanx_flow::row_table::SiteRule;
 use phalanx_flow::score::Scoring;
@@ -27,6 +28,7 @@ mod cached;
 mod clocks;
 mod doubts;
 mod floods;
+mod left_behind;
 mod load;
 mod missing;
 mod window;

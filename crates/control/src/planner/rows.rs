@@ -226,7 +226,7 @@ impl Rows {
             .iter()
             .filter(|member| self.boots.get(&member.id) != Some(&member.boot))
             .map(|member| member.id);
-        let survivors = Survivors { live, blank: blank.collect() };
+        let survivors = Survivors { live, blank: blank.collect(), suspects: view.suspects() };
         let gone = old_members.iter().map(|member| member.id).filter(|id| view.get(*id).is_none());
         // The last table whose holders have got all there is.
         let rows = self.past.asked_rows().filter(|_| !complete).unwrap_or(&self.rows);
@@ -326,6 +326,7 @@ impl Rows {
             survivors: Survivors {
                 live: view.members.iter().map(|member| member.id).collect(),
                 blank: blank.map(|member| member.id).collect(),
+                suspects: view.suspects(),
             },
             departed: false,
             was_planned: false,

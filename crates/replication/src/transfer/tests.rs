@@ -151,6 +151,27 @@ fn a_cache_offers_what_no_surviving_holder_can_send() {
 }
 
 #[test]
+fn the_backup_sends_in_the_place_of_an_owner_that_it_suspects() {
+    let (old, new) = (TestRanking::by_hand(&[[X, M]]), TestRanking::by_hand(&[[X, N]]));
+    let caches = BTreeSet::new();
+    let sent = |suspect: u32| {
+        let mut survivors = Survivors::all([M, X, Y, N].map(MemberId));
+        survivors.suspects.insert(MemberId(suspect));
+        let change = Change {
+            local: MemberId(M),
+            old: &old,
+            new: &new,
+            survivors: &survivors,
+            caches: &caches,
+            ahead: None,
+        };
+        plan(&change, [record(1, 1)]).holders.into_keys().map(|id| id.0).collect::<Vec<_>>()
+    };
+    assert_eq!(sent(X), [N]);
+    assert_eq!(sent(Y), [0; 0], "the twin");
+}
+
+#[test]
 fn a_member_that_started_again_is_sent_everything_it_held() {
     let ranking = TestRanking::by_hand(&[[M, X], [X, M], [M, Y]]);
     let caches = BTreeSet::new();

@@ -4,7 +4,7 @@ use phalanx_flow::FlowFlags;
 
 use super::*;
 use crate::control::aftermath::DOUBTS_LAST;
-use crate::control::former::{SUSPECTED_AFTER, doubt_all};
+use crate::control::former::doubt_all;
 
 impl Site {
     /// Member 1 renews its identity: the others held it to be down, or it them.
@@ -90,7 +90,7 @@ fn who_is_heard_by_nobody_doubts_what_it_has_for_as_long_as_it_suspects_anybody(
 
 #[test]
 fn who_stood_still_for_as_long_as_others_take_to_suspect_it_doubts_what_it_has() {
-    for (still, doubts) in [(TICK, 0), (SUSPECTED_AFTER, usize::from(FLOWS))] {
+    for (still, doubts) in [(TICK, 0), (STALE_AFTER, usize::from(FLOWS))] {
         let mut site = site();
         site.now += still - TICK;
         site.pass(TICK);

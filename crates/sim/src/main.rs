@@ -51,6 +51,9 @@ struct Cli {
     /// The router spreads each packet anew, not each connection.
     #[arg(long)]
     sprays: bool,
+    /// Busy clients fall silent now and then, for nearly the idle timeout.
+    #[arg(long)]
+    pauses: bool,
     /// Members learn nothing of what they hand off (`cache = "off"`).
     #[arg(long)]
     unlearned: bool,
@@ -101,6 +104,7 @@ fn main() -> ExitCode {
         mixed: cli.mixed,
         harsh: cli.harsh,
         sprays: cli.sprays,
+        pauses: cli.pauses,
         unlearned: cli.unlearned,
         twin: cli.twin,
         rounds: cli.days.map(|days| (days * 86_400.0 / ROUND.as_secs_f64()).ceil().max(2.0) as u32),
@@ -228,9 +232,12 @@ fn again(options: &Options) -> String {
     if options.mixed {
         words += " --mixed";
     }
-    for (given, word) in
-        [(options.harsh, " --harsh"), (options.sprays, " --sprays"), (options.unlearned, " --unlearned")]
-    {
+    for (given, word) in [
+        (options.harsh, " --harsh"),
+        (options.sprays, " --sprays"),
+        (options.pauses, " --pauses"),
+        (options.unlearned, " --unlearned"),
+    ] {
         if given {
             words += word;
         }

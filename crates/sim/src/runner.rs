@@ -37,6 +37,8 @@ pub struct Options {
     pub harsh: bool,
     /// The router spreads each packet anew.
     pub sprays: bool,
+    /// Busy clients fall silent for nearly the idle timeout.
+    pub pauses: bool,
     /// Members learn nothing of what they hand off.
     pub unlearned: bool,
     /// Tell the story.
@@ -87,6 +89,7 @@ impl Options {
             backups: 1 + self.more_backups,
             fault: self.fault,
             sprays: self.sprays,
+            pauses: self.pauses,
             learns: !self.unlearned,
             ..settings
         }

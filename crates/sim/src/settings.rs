@@ -137,6 +137,8 @@ pub struct Settings {
     pub changes: u32,
     /// The router spreads each packet anew, not each connection.
     pub sprays: bool,
+    /// Busy clients fall silent now and then, for nearly the idle timeout; and the cluster rests for two of those.
+    pub pauses: bool,
     /// Rounds of traffic, changes, rest and silence, each [`schedule::ROUND`](crate::schedule::ROUND) long; one in a common run, which does
     /// not wait for the end of it.
     pub rounds: u32,
@@ -205,6 +207,7 @@ impl Settings {
             reuse: 0.0,
             changes: 1,
             sprays: false,
+            pauses: false,
             rounds: 1,
             chaos: None,
         }

@@ -103,6 +103,8 @@ fn where_it_shows(fault: Fault) -> (Options, u64) {
         Fault::SynTakenAnywhere => (harsh, 0),
         Fault::SitesNotAsked | Fault::PickedUnasked => (Options { sites: 3, ..plain }, 5),
         Fault::SynNotPassedOn | Fault::EndedUsedAnywhere => (harsh, 22),
+        // A change empties the index.
+        Fault::IndexNeverEnds => (Options { pauses: true, ..plain }, 0),
         Fault::SpreadTaught => (Options { sprays: true, ..plain }, 41),
         _ => (plain, 0),
     }
@@ -225,6 +227,15 @@ fn a_router_that_spreads_the_packets_of_each_connection_breaks_none() {
     assert!(opened > 5_000 && broken.is_empty(), "{opened} connections: {broken:?}");
 }
 
+/// Who has learned a connection tells its owner of few packets, and the last ones before a pause may not be among them.
+#[test]
+fn a_busy_connection_outlives_a_pause_of_nearly_the_idle_timeout() {
+    let mut found = Vec::new();
+    let options = Options { pauses: true, ..Options::default() };
+    runner::run_many(0, 20, THREADS, options, |report| found.extend(described(&report)));
+    assert!(found.is_empty(), "{}", found.join("\n"));
+}
+
 /// Whole sites die and are cut off, and clients' packets enter at others.
 #[test]
 fn over_several_sites_no_connection_breaks() {
@@ -275,6 +286,15 @@ fn rare_courses_keep_every_promise() {
         (plain, 3917, "the last members leave"),
         (sprays, 111, "a cache hears of a tuple's next use while the index has the last one"),
         (Options { more_backups: 1, ..plain }, 952, "a window closes while backups answer a comparison"),
+        (Options { more_backups: 1, ..plain }, 6670, "a row gets a new backup while its owner is suspected"),
+        (Options { more_backups: 1, ..plain }, 9803, "a cache uses a record that was long on its way"),
+        (Options { more_backups: 1, ..plain }, 7252, "a FIN meets the end of the tuple's last use"),
+        (sprays, 6197, "a tuple is used again as two sides meet"),
+        (sprays, 873, "a segment waits at a member that stands still while the other holder goes"),
+        (sprays, 1201, "a tuple is used again while an index has what a cache knows to have ended"),
+        (sprays, 4717, "a SYN is sent again to a new owner, and its ACK comes to the one of before"),
+        (mixed, 2123, "a backend fails and is back while a cache still names it"),
+        (mixed, 8125, "the only member that has a backend in its list leaves"),
         (mixed, 414, "a SYN comes to a backup that has lost most of the others"),
         (mixed, 1135, "one holder is dead and the other suspected by mistake"),
         (mixed, 2097, "an ICMP error is about datagrams that have left a failed backend"),

@@ -16,10 +16,10 @@ use phalanx_membership::MemberView;
 
 use super::{Checker, Findings};
 use crate::schedule::Change;
-use crate::world::World;
 use crate::world::event::Packet;
 use crate::world::node::backend_number;
 use crate::world::traffic::Phase;
+use crate::world::{Ruling, World};
 
 /// How long replication of one flow may take where all is well.
 pub(super) const REPLICATED: Duration = Duration::from_millis(500);
@@ -44,6 +44,15 @@ pub struct Sticky {
     roomless: BTreeMap<usize, u32>,
     /// Since when, and until when, what some members learn may not be known to others.
     apart: Option<(Duration, Duration)>,
+    /// Of packets on their way to another backend: whether a holder was within reach when they were sent there.
+    sent_astray: BTreeMap<PacketName, bool>,
+}
+
+/// Flow, life, number and path.
+type PacketName = (usize, u32, u32, Vec<u16>);
+
+fn name(packet: &Packet) -> PacketName {
+    (packet.flow, packet.life, packet.sequence, packet.path.clone())
 }
 
 #[derive(Clone, Debug)]
@@ -216,6 +225,13 @@ impl Checker for Sticky {
         "sticky"
     }
 
+    fn ruled(&mut self, world: &World, ruling: &Ruling<'_>, _: &mut Findings) {
+        let Ruling { packet, backend, .. } = *ruling;
+        if backend.zip(world.flows[packet.flow].backend).is_some_and(|(to, own)| to != own) {
+            self.sent_astray.insert(name(packet), is_within_reach(world, packet));
+        }
+    }
+
     fn changing(&mut self, world: &World, _: &Change, _: &mut Findings) {
         self.reach = reach(world, self.were_apart(world));
         if world.settings.cramped.is_some() {
@@ -316,9 +332,11 @@ impl Checker for Sticky {
         let over = world.now.saturating_sub(last_heard_of(world, packet)) > life;
         let no_room = self.roomless.get(&packet.flow) == Some(&packet.life)
             || (0..world.nodes.len()).any(|node| found_no_room(world, node, &flow.key, flow.backend));
+        let was_within_reach =
+            self.sent_astray.get(&name(packet)).copied().unwrap_or_else(|| is_within_reach(world, packet));
         // Of several sites in trouble at once four hand-offs do not reach all.
         let is_promised = world.settings.chaos.is_some() && flow.key.protocol == TCP
-            || world.settings.sites == 1 && !flow.lost && !flow.excused && is_within_reach(world, packet);
+            || world.settings.sites == 1 && !flow.lost && !flow.excused && was_within_reach;
         if no_room || !is_promised && (excused || over || self.is_unheard_of(world, packet)) {
             return findings.excused.push(packet.flow);
         }

@@ -41,6 +41,8 @@ pub struct Ruling<'a> {
     pub arrival: &'a Arrival,
     /// What was decided.
     pub decision: &'a Decision,
+    /// The backend to which it goes, if to one.
+    pub backend: Option<usize>,
 }
 
 /// See the module's doc.
@@ -437,13 +439,16 @@ impl World {
         if self.watched == Some(packet.flow) {
             self.tell_ruling(node, &packet, &decision, &forwarder.plan());
         }
-        let ruling = Ruling { node, packet: &packet, arrival, decision: &decision };
-        self.check(|checker, world, findings| checker.ruled(world, &ruling, findings));
         let plan = forwarder.plan();
+        let backend = match decision.verdict {
+            Verdict::Forward(index) => plan.backend(index).map(|backend| node::backend_number(&backend.id)),
+            _ => None,
+        };
+        let ruling = Ruling { node, packet: &packet, arrival, decision: &decision, backend };
+        self.check(|checker, world, findings| checker.ruled(world, &ruling, findings));
         match decision.verdict {
-            Verdict::Forward(index) => {
-                if let Some(backend) = plan.backend(index) {
-                    let backend = node::backend_number(&backend.id);
+            Verdict::Forward(_) => {
+                if let Some(backend) = backend {
                     let late = self.latency_between(node, backend);
                     self.push_in(late, Event::AtBackend { backend, packet });
                 }

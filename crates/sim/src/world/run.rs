@@ -189,7 +189,7 @@ impl World {
                 self.findings.violate_as("converges", self.now, format!("after {bound:?}: {reason}"));
             }
         }
-        self.run_for(REST);
+        self.run_for(if self.settings.pauses { self.settings.idle * 2 } else { REST });
         self.check(|checker, world, findings| checker.at_rest(world, findings));
         self.end_traffic();
         let end = self.now + self.settings.idle * FORGOTTEN_AFTER;

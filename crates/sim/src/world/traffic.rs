@@ -583,6 +583,9 @@ impl World {
     /// How long a client waits before it sends the next thing.
     fn pause(&mut self, flow: usize) -> Duration {
         match self.flows[flow].profile {
+            Profile::Steady(_) if self.settings.pauses && self.traffic.random_ratio(1, 16) => {
+                self.settings.idle.mul_f64(self.traffic.random_range(0.75..0.98))
+            }
             Profile::Steady(every) | Profile::HalfClosed(every) | Profile::Datagrams(every) => {
                 every.mul_f64(self.traffic.random_range(0.7..1.05))
             }

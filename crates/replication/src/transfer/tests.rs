@@ -10,17 +10,13 @@ const N: u32 = 9;
 
 /// One row before and after; what M sends, to whom, and what it does locally.
 fn one_row(old: [u32; 2], new: [u32; 2], live: &[u32]) -> (Vec<u32>, LocalAction) {
+    one_row_among(old, new, &Survivors::all(live.iter().map(|&id| MemberId(id))))
+}
+
+fn one_row_among(old: [u32; 2], new: [u32; 2], survivors: &Survivors) -> (Vec<u32>, LocalAction) {
     let (old, new) = (TestRanking::by_hand(&[old]), TestRanking::by_hand(&[new]));
-    let survivors = Survivors::all(live.iter().map(|&id| MemberId(id)));
     let caches = BTreeSet::new();
-    let change = Change {
-        local: MemberId(M),
-        old: &old,
-        new: &new,
-        survivors: &survivors,
-        caches: &caches,
-        ahead: None,
-    };
+    let change = Change { local: MemberId(M), old: &old, new: &new, survivors, caches: &caches, ahead: None };
     let plan = plan(&change, [record(1, 1)]);
     assert!(plan.holders.values().all(|records| *records == [record(1, 1)]));
     (plan.holders.keys().map(|id| id.0).collect(), plan.local[0].1)
@@ -152,20 +148,10 @@ fn a_cache_offers_what_no_surviving_holder_can_send() {
 
 #[test]
 fn the_backup_sends_in_the_place_of_an_owner_that_it_suspects() {
-    let (old, new) = (TestRanking::by_hand(&[[X, M]]), TestRanking::by_hand(&[[X, N]]));
-    let caches = BTreeSet::new();
     let sent = |suspect: u32| {
         let mut survivors = Survivors::all([M, X, Y, N].map(MemberId));
         survivors.suspects.insert(MemberId(suspect));
-        let change = Change {
-            local: MemberId(M),
-            old: &old,
-            new: &new,
-            survivors: &survivors,
-            caches: &caches,
-            ahead: None,
-        };
-        plan(&change, [record(1, 1)]).holders.into_keys().map(|id| id.0).collect::<Vec<_>>()
+        one_row_among([X, M], [X, N], &survivors).0
     };
     assert_eq!(sent(X), [N]);
     assert_eq!(sent(Y), [0; 0], "the twin");

@@ -4,7 +4,7 @@
 //!  test runs    BPF_PROG_TEST_RUN ─► harness ─► tail call ─► one program              ns a packet
 //!  live frames  generate ─► near0 ══ far0: reflect, minimal or phalanx ─► XDP_TX ─► near0: sink   packets/s
 //! ```
-//! All in one network namespace, which goes with the process. See docs/performance.md.
+//! All in a network namespace for each object, which goes with the process. See docs/performance.md.
 
 mod report;
 mod rival;
@@ -12,6 +12,7 @@ mod site;
 
 use std::error::Error;
 use std::io::ErrorKind;
+use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use aya::programs::{ProgramError, TestRun, TestRunAttrs, TestRunOptions, Xdp};
@@ -146,13 +147,13 @@ const CASES: &[Case] = &[
 ];
 
 fn main() -> Result<()> {
-    let (mut rounds, mut json, mut object, mut cases) = (ROUNDS, false, None, CASES.to_vec());
+    let (mut rounds, mut json, mut objects, mut cases) = (ROUNDS, false, Vec::new(), CASES.to_vec());
     let mut arguments = std::env::args().skip(1);
     while let Some(argument) = arguments.next() {
         match argument.as_str() {
             "--json" => json = true,
             "--only" => cases = only(&arguments.next().ok_or("--only needs the name of a case")?),
-            "--object" => object = Some(arguments.next().ok_or("--object needs a path")?.into()),
+            "--object" => objects.push(Some(arguments.next().ok_or("--object needs a path")?.into())),
             number => {
                 rounds = number.parse().map_err(|_| {
                     format!("a number of rounds, --json, --only NAME or --object PATH, not {number}")
@@ -169,34 +170,56 @@ fn main() -> Result<()> {
     }
     // The first one has most of the interrupts.
     pin_to(std::thread::available_parallelism()?.get() - 1)?;
-    let mut site = Site::build(object.clone())?;
+    if objects.is_empty() {
+        objects.push(None);
+    }
+    let mut sites = load(&objects)?;
     if !json {
-        println!("The kernel's maps take {} bytes for each flow of a full table.\n", site.bytes_a_flow()?);
+        println!(
+            "The kernel's maps take {} bytes for each flow of a full table.\n",
+            sites[0].bytes_a_flow()?
+        );
     }
     let live = cases.iter().find(|case| case.live).copied();
-    if live.is_some_and(|case| measure(&mut site, &case).is_err_and(|error| not_permitted(&*error))) {
+    if live.is_some_and(|case| measure(&mut sites[0], &case).is_err_and(|error| not_permitted(&*error))) {
         eprintln!("this kernel does not permit test runs with live frames: they are left out");
         cases.retain(|case| !case.live);
     }
-    let mut report = Report::new(cases.clone());
+    let mut reports: Vec<Report> = sites.iter().map(|_| Report::new(cases.clone())).collect();
     for round in 0..rounds {
         if round > 0 && round % ROUNDS_A_LOAD == 0 {
-            site = Site::build(object.clone())?;
+            sites = load(&objects)?;
         }
-        let mut measured = vec![Measured::default(); cases.len()];
-        for turn in 0..cases.len() {
-            // Who comes first changes, so that none gains from what the one before left in the caches.
-            let place = (turn + round * 7) % cases.len();
-            measured[place] = measure_again(&mut site, &cases[place])?;
+        for (site, report) in sites.iter_mut().zip(&mut reports) {
+            report.add(&measure_round(site, &cases, round)?);
         }
-        report.add(&measured);
     }
-    if json {
-        report.print_json()?
-    } else {
-        report.print()
+    for (object, report) in objects.iter().zip(reports) {
+        if json {
+            report.print_json()?;
+            continue;
+        }
+        if let Some(path) = object {
+            println!("{}", path.display());
+        }
+        report.print();
     }
     Ok(())
+}
+
+/// A site for each object; `None` is the one that is built in. Several take turns in each round, so that the machine's noise hits them alike.
+fn load(objects: &[Option<PathBuf>]) -> Result<Vec<Site>> {
+    objects.iter().cloned().map(Site::build).collect()
+}
+
+fn measure_round(site: &mut Site, cases: &[Case], round: usize) -> Result<Vec<Measured>> {
+    let mut measured = vec![Measured::default(); cases.len()];
+    for turn in 0..cases.len() {
+        // Who comes first changes, so that none gains from what the one before left in the caches.
+        let place = (turn + round * 7) % cases.len();
+        measured[place] = measure_again(site, &cases[place])?;
+    }
+    Ok(measured)
 }
 
 /// Whether the kernel forbids what was asked of it, to root too.
@@ -204,7 +227,7 @@ fn not_permitted(error: &(dyn Error + 'static)) -> bool {
     matches!(error.downcast_ref(), Some(ProgramError::SyscallError(call)) if call.io_error.kind() == ErrorKind::PermissionDenied)
 }
 
-/// The test runs of this name and what they are compared with: so that two objects can be compared in short runs by turns.
+/// The test runs of this name and what they are compared with.
 fn only(name: &str) -> Vec<Case> {
     let of_name = || CASES.iter().filter(|case| case.name == name && !case.live);
     let needed = |case: &Case| {
@@ -282,6 +305,7 @@ fn measure(site: &mut Site, case: &Case) -> Result<Measured> {
     let packets = if case.line == SYN { NEW_FLOWS } else { PACKETS };
     let offered = offer(site, case)?;
     let config = offered.config;
+    site.enter()?;
     site.configure(config)?;
     site.forget_events();
     let name = match (case.live, case.handed_off()) {
@@ -292,9 +316,8 @@ fn measure(site: &mut Site, case: &Case) -> Result<Measured> {
     };
     site.empty_sinks()?;
     if let Some(in_use) = case.in_use {
-        if in_use != case.flows {
-            std::thread::sleep(SILENCE);
-        }
+        // Else words of an earlier case would stay in the index as they are, and end during this one.
+        std::thread::sleep(SILENCE);
         site.configure(Config { mask: (1 << in_use) - 1, in_order: 1, ..config })?;
         site.program(name)?.test_run(offered.options(1 << in_use))?;
         site.configure(config)?;

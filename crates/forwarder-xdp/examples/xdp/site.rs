@@ -87,7 +87,7 @@ pub(crate) struct Site {
     /// Interfaces by subject: the generator's end, and the one with the program.
     pairs: Vec<(u32, u32)>,
     state: u64,
-    _namespace: File,
+    namespace: File,
 }
 
 impl Site {
@@ -136,8 +136,17 @@ impl Site {
             forwarders,
             pairs,
             state: 0x9e37_79b9_7f4a_7c15,
-            _namespace: namespace,
+            namespace,
         })
+    }
+
+    /// Test runs look for their interfaces in the namespace of the thread.
+    pub(crate) fn enter(&self) -> Result<()> {
+        // SAFETY: setns changes only the calling thread's namespaces.
+        if unsafe { libc::setns(self.namespace.as_raw_fd(), libc::CLONE_NEWNET) } != 0 {
+            return Err(std::io::Error::last_os_error().into());
+        }
+        Ok(())
     }
 
     pub(crate) fn configure(&mut self, mut config: Config) -> Result<()> {
@@ -350,7 +359,7 @@ fn record(number: u32) -> Record {
 
 /// The plan of the first of `members`; it owns every row, or the others do.
 fn plan(members: u32, ours: bool) -> Plan {
-    let mut plan = World { backend: 1, ..World::default() }.plan();
+    let mut plan = World { backend: 1, learns: true, ..World::default() }.plan();
     plan.members = (1..=members)
         .map(|id| PlanMember {
             is_abroad: false,

@@ -21,6 +21,9 @@ impl Row {
     /// The third stands in the owner's site, and the backup does not: the third is the next owner.
     pub const HEIR: u16 = 1;
 
+    /// The third holds the row's records too (`backups = 2`).
+    pub const THIRD_HOLDS: u16 = 2;
+
     /// The name stands in the upper bits.
     const NAME: u32 = 4;
 
@@ -65,5 +68,11 @@ impl Row {
     #[inline(always)]
     pub const fn backup(&self) -> MemberSlot {
         self.ranks[1]
+    }
+
+    /// The third of the ranking, if it is a holder.
+    #[inline(always)]
+    pub const fn second_backup(&self) -> MemberSlot {
+        if self.flags & Self::THIRD_HOLDS == 0 { MemberSlot::NONE } else { self.ranks[2] }
     }
 }

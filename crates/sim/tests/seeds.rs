@@ -1,6 +1,7 @@
 //! Runs of the simulator: that it can be trusted, and what it finds.
 
 use std::collections::BTreeSet;
+use std::ops::Range;
 
 use phalanx_sim::checks::Violation;
 use phalanx_sim::consistency;
@@ -42,11 +43,23 @@ fn described(report: &Report) -> Vec<String> {
     report.violations.iter().map(words).collect()
 }
 
+/// Runs these seeds, none of which may break a promise.
+#[track_caller]
+fn sound(seeds: Range<u64>, options: Options) -> Vec<Report> {
+    let mut reports = Vec::new();
+    runner::run_many(seeds.start, seeds.end - seeds.start, THREADS, options, |report| reports.push(report));
+    let found: Vec<String> = reports.iter().flat_map(described).collect();
+    assert!(found.is_empty(), "{options:?}\n{}", found.join("\n"));
+    reports
+}
+
+fn opened(reports: &[Report]) -> u64 {
+    reports.iter().map(|report| report.opened).sum()
+}
+
 #[test]
 fn every_seed_keeps_every_promise() {
-    let mut found = Vec::new();
-    let (mut live, mut off) = (0, 0);
-    runner::run_many(0, SEEDS, THREADS, Options::default(), |report| {
+    for report in sound(0..SEEDS, Options::default()) {
         assert!(
             report.off_choice * 3 >= report.live && report.live > 20,
             "seed {}: {} of {} off the consistent choice",
@@ -54,20 +67,13 @@ fn every_seed_keeps_every_promise() {
             report.off_choice,
             report.live
         );
-        live += report.live;
-        off += report.off_choice;
-        found.extend(described(&report));
-    });
-    assert!(found.is_empty(), "{off} of {live} off the consistent choice\n{}", found.join("\n"));
+    }
 }
 
 /// Where one leaves while the other restarts, nobody has the flows for a moment but who leaves.
 #[test]
 fn two_members_keep_every_promise() {
-    let mut found = Vec::new();
-    let options = Options { members: Some(2), ..Options::default() };
-    runner::run_many(100, 100, THREADS, options, |report| found.extend(described(&report)));
-    assert!(found.is_empty(), "{}", found.join("\n"));
+    sound(100..200, Options { members: Some(2), ..Options::default() });
 }
 
 /// One owner and loops aside, the simulator must find what is known to be missing: without replication connections break.
@@ -138,14 +144,8 @@ fn what_leases_and_suspicion_are_for_has_a_checker() {
 
 #[test]
 fn both_families_icmp_errors_and_other_lists_of_backends_keep_every_promise() {
-    let mut found = Vec::new();
-    let mut errors = [0, 0];
-    runner::run_many(0, 60, THREADS, Options { mixed: true, ..Options::default() }, |report| {
-        errors = [errors[0] + report.errors[0], errors[1] + report.errors[1]];
-        found.extend(described(&report));
-    });
-    assert!(found.is_empty(), "{}", found.join("\n"));
-    let [right, _] = errors;
+    let reports = sound(0..60, Options { mixed: true, ..Options::default() });
+    let right: u64 = reports.iter().map(|report| report.errors[0]).sum();
     assert!(right > 10_000, "only {right} ICMP errors came to their connection's backend");
 }
 
@@ -219,33 +219,22 @@ fn owner_and_backup_lost_at_once_break_connections_with_one_backup_and_none_with
 /// Nobody learns what the tuple's next use would make wrong.
 #[test]
 fn a_router_that_spreads_the_packets_of_each_connection_breaks_none() {
-    let (mut opened, mut broken) = (0, Vec::new());
-    runner::run_many(0, 60, THREADS, Options { sprays: true, ..Options::default() }, |report| {
-        opened += report.opened;
-        broken.extend(report.violations.iter().map(|found| format!("seed {}: {}", report.seed, found.what)));
-    });
-    assert!(opened > 5_000 && broken.is_empty(), "{opened} connections: {broken:?}");
+    let opened = opened(&sound(0..60, Options { sprays: true, ..Options::default() }));
+    assert!(opened > 5_000, "{opened} connections");
 }
 
 /// Who has learned a connection tells its owner of few packets, and the last ones before a pause may not be among them.
 #[test]
 fn a_busy_connection_outlives_a_pause_of_nearly_the_idle_timeout() {
-    let mut found = Vec::new();
-    let options = Options { pauses: true, ..Options::default() };
-    runner::run_many(0, 20, THREADS, options, |report| found.extend(described(&report)));
-    assert!(found.is_empty(), "{}", found.join("\n"));
+    sound(0..20, Options { pauses: true, ..Options::default() });
 }
 
 /// Whole sites die and are cut off, and clients' packets enter at others.
 #[test]
 fn over_several_sites_no_connection_breaks() {
     for sites in [2, 3] {
-        let (mut opened, mut broken) = (0, Vec::new());
-        runner::run_many(0, 40, THREADS, Options { sites, ..Options::default() }, |report| {
-            opened += report.opened;
-            broken.extend(report.violations.iter().map(|found| format!("{}: {}", report.seed, found.what)));
-        });
-        assert!(opened > 4_000 && broken.is_empty(), "{opened} connections, {sites} sites: {broken:?}");
+        let opened = opened(&sound(0..40, Options { sites, ..Options::default() }));
+        assert!(opened > 4_000, "{opened} connections, {sites} sites");
     }
     let options = Options { sites: 3, twin: true, ..Options::default() };
     let lost = (0..40).any(|seed| runner::run(seed, options).broken() > 0);
@@ -268,16 +257,14 @@ fn members_that_learn_hand_fewer_packets_off() {
 
 #[test]
 fn with_two_backups_every_seed_keeps_every_promise() {
-    let mut found = Vec::new();
-    let options = Options { more_backups: 1, ..Options::default() };
-    runner::run_many(0, 30, THREADS, options, |report| found.extend(described(&report)));
-    assert!(found.is_empty(), "{}", found.join("\n"));
+    sound(0..30, Options { more_backups: 1, ..Options::default() });
 }
 
 #[test]
 fn rare_courses_keep_every_promise() {
     let plain = Options::default();
     let (sprays, mixed) = (Options { sprays: true, ..plain }, Options { mixed: true, ..plain });
+    let two_backups = Options { more_backups: 1, ..plain };
     for (options, seed, course) in [
         (plain, 231, "a backup's records are idle while its daemon starts over pinned tables"),
         (plain, 640, "a daemon starts again before it has dropped what it holds no more"),
@@ -285,10 +272,12 @@ fn rare_courses_keep_every_promise() {
         (plain, 3698, "a member that was taken out comes back as the other holder dies"),
         (plain, 3917, "the last members leave"),
         (sprays, 111, "a cache hears of a tuple's next use while the index has the last one"),
-        (Options { more_backups: 1, ..plain }, 952, "a window closes while backups answer a comparison"),
-        (Options { more_backups: 1, ..plain }, 6670, "a row gets a new backup while its owner is suspected"),
-        (Options { more_backups: 1, ..plain }, 9803, "a cache uses a record that was long on its way"),
-        (Options { more_backups: 1, ..plain }, 7252, "a FIN meets the end of the tuple's last use"),
+        (two_backups, 952, "a window closes while backups answer a comparison"),
+        (two_backups, 6670, "a row gets a new backup while its owner is suspected"),
+        (two_backups, 9803, "a cache uses a record that was long on its way"),
+        (two_backups, 7252, "a FIN meets the end of the tuple's last use"),
+        (two_backups, 1967, "the owner dies, and only the second backup knows of the tuple's next use"),
+        (two_backups, 1455, "on one side of a cut only a second backup has the record"),
         (sprays, 6197, "a tuple is used again as two sides meet"),
         (sprays, 873, "a segment waits at a member that stands still while the other holder goes"),
         (sprays, 1201, "a tuple is used again while an index has what a cache knows to have ended"),

@@ -246,9 +246,9 @@ impl Rows {
         let ahead = self.ahead(view);
         let before = std::mem::replace(&mut self.boots, boots);
         self.current = self.rank(table);
-        self.rows = self.current.table.to_rows(|id| self.slot_of(id)).into();
+        self.rows = self.current.to_rows(|id| self.slot_of(id));
         if !old.table.members().is_empty() {
-            let rows = old.table.to_rows(|id| self.slot_of(id)).into();
+            let rows = old.to_rows(|id| self.slot_of(id));
             let was_complete = complete || first;
             let boots = if first { self.boots.clone() } else { before };
             self.past.add(Past { ranking: Arc::clone(&old), rows, was_complete, boots });
@@ -277,7 +277,7 @@ impl Rows {
             return Ok(false);
         }
         let ranking = self.without_us(&self.current.table.members())?;
-        let rows = ranking.table.to_rows(|id| self.slot_of(id)).into();
+        let rows = ranking.to_rows(|id| self.slot_of(id));
         self.past.add(Past { ranking, rows, was_complete: true, boots: self.boots.clone() });
         self.past.ask_who_lives(&self.members, &self.rows);
         Ok(true)

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use phalanx_flow::entry::SITES;
 use phalanx_flow::row_table::{RowTable, SiteRule};
-use phalanx_flow::{FlowKey, FlowSeed, MemberId, flow_hash};
+use phalanx_flow::{FlowKey, FlowSeed, MemberId, MemberSlot, Row, flow_hash};
 use phalanx_replication::{Ahead, Change, Holders, MAX_HOLDERS, Ranking, Survivors};
 
 /// A row table as the replicator asks for it.
@@ -44,6 +44,17 @@ impl TableRanking {
         let by_site = self.is_by_site();
         let sites: BTreeSet<u32> = self.table.members().iter().map(|member| member.site).collect();
         (0..self.row_count()).filter(move |row| !by_site || sites.contains(&(row & SITES)))
+    }
+
+    /// The rows as a forwarder reads them. Rows of sites do not name a second backup: it does not hear of all that the first one does.
+    pub(super) fn to_rows(&self, slot_of: impl Fn(MemberId) -> MemberSlot) -> Arc<[Row]> {
+        let mut rows = self.table.to_rows(slot_of);
+        for (row, [.., third]) in rows.iter_mut().zip(&self.holders) {
+            if *third != NOBODY && !self.is_by_site() {
+                row.flags |= Row::THIRD_HOLDS;
+            }
+        }
+        rows.into()
     }
 
     /// Whether `member` is to hold the flows of `row`.

@@ -121,6 +121,21 @@ fn rotated_keys_reach_the_next_plan() {
 }
 
 #[test]
+fn rows_name_their_third_as_a_holder_with_two_backups_unless_they_are_of_sites() {
+    for (backups, site_rule, holds) in
+        [(2, SiteRule::Any, true), (1, SiteRule::Any, false), (2, SiteRule::Entry, false)]
+    {
+        let mut planner = Planner::new(Fixed { backups, site_rule, ..fixed(1) }).unwrap();
+        planner.rows.set_view(&view(1, vec![active(1), active(2), active(3)]), true).unwrap().unwrap();
+        let plan = planner.plan();
+        assert!(
+            plan.rows.iter().all(|row| row.second_backup().is_some() == holds),
+            "{backups} {site_rule:?}"
+        );
+    }
+}
+
+#[test]
 fn a_member_alone_has_nobody_before_it() {
     let mut planner = Planner::new(fixed(1)).unwrap();
     planner.rows.set_view(&view(1, vec![active(1)]), true).unwrap().unwrap();

@@ -80,17 +80,14 @@ pub fn new_flow<T: Tables>(packet: &Packet, tables: &T) -> Option<NewFlow> {
     let hash = flow_hash(local.seed, &packet.key);
     let row = tables.row(tables.row_of(&packet.key, hash, local.site));
     // Then we are the acting owner, too.
-    if row.owner() != local.slot
-        || !local.slot.is_some()
-        || !local.leased
-        || tables.flow(&packet.key).is_some()
-        || tables.cached(&packet.key).is_some()
-    {
+    if row.owner() != local.slot || !local.slot.is_some() || !local.leased {
         return None;
     }
+    // Read before it is needed: row, slot and the table of flows then come from memory at the same time.
     #[expect(clippy::cast_possible_truncation, reason = "the slot is the low 16 bits of the hash")]
     let choice = tables.consistent(service.index, hash as u16, Began::Now);
-    if choice.backend == BackendIndex::NONE {
+    let is_used = tables.flow(&packet.key).is_some() || tables.cached(&packet.key).is_some();
+    if is_used || choice.backend == BackendIndex::NONE {
         return None;
     }
     let at_once = choice.unsettled || service.replicate_syn;

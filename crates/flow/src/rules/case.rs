@@ -64,7 +64,9 @@ pub struct Case {
     pub(super) in_change: bool,
     /// Nobody at another site hears of a flow that we do not hear of.
     pub(super) hears_all: bool,
-    /// The owner, or the backup while the owner is suspected or has no lease.
+    /// The two holders that are asked: owner and backup, or a second backup after the one of them that is alive.
+    pub(super) pair: [MemberSlot; 2],
+    /// The first of them that is not suspected and has its lease.
     pub(super) acting: MemberSlot,
     /// Who acts for the owner where connections begin, if that is not the backup.
     pub(super) heir: MemberSlot,
@@ -104,6 +106,7 @@ impl Case {
         before: Row::EMPTY,
         in_change: false,
         hears_all: true,
+        pair: [MemberSlot::NONE; 2],
         acting: MemberSlot::NONE,
         heir: MemberSlot::NONE,
         holds: false,

@@ -122,8 +122,8 @@ impl<T: Tables> Rules<'_, T> {
         decision.event = self.announced(if has_moved { FlowEventKind::Moved } else { FlowEventKind::New });
         decision.at_once =
             choice.unsettled || newest.is_some() || !self.case.holds || self.case.service.replicate_syn;
-        let [owner, backup, _] = self.case.row.ranks;
-        let other = if owner == self.case.local.slot || !self.is_alive(owner) { backup } else { owner };
+        let [first, second] = self.case.pair;
+        let other = if first == self.case.local.slot || !self.is_alive(first) { second } else { first };
         // An heir is no place: the client's next packet comes to the backup.
         if (newest.is_some() || self.case.heir == self.case.local.slot)
             && other != self.case.local.slot

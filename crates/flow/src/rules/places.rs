@@ -29,25 +29,29 @@ impl<T: Tables> Rules<'_, T> {
             None => (Row::EMPTY, false),
         };
         let [owner, backup, _] = case.row.ranks;
-        case.holds = owner == case.local.slot || backup == case.local.slot;
+        let (us, second) = (case.local.slot, case.row.second_backup());
+        case.holds = owner == us || backup == us || second.is_some() && second == us;
         if self.arrival.hops > 1 || self.case.carried.asked != 0 {
             self.find_asked(site);
         }
-        self.case.acting = self.acting(&self.case.row);
+        self.case.pair = match self.is_alive(second) {
+            true if !self.is_alive(owner) => [backup, second],
+            true if !self.is_alive(backup) => [owner, second],
+            _ => [owner, backup],
+        };
+        self.case.acting = self.first_alive(self.case.pair);
         // Rule 10: the packet may be the first to say that the owner has no lease.
         if self.case.carried.unable & OWNER != 0 && owner != self.case.local.slot && self.is_alive(backup) {
             self.case.acting = backup;
         }
     }
 
-    /// The acting owner of a row.
     #[inline(always)]
-    pub(super) fn acting(&self, row: &Row) -> MemberSlot {
-        let [owner, backup, _] = row.ranks;
-        if self.is_alive(owner) {
-            owner
-        } else if self.is_alive(backup) {
-            backup
+    pub(super) fn first_alive(&self, [first, second]: [MemberSlot; 2]) -> MemberSlot {
+        if self.is_alive(first) {
+            first
+        } else if self.is_alive(second) {
+            second
         } else {
             MemberSlot::NONE
         }
@@ -157,8 +161,8 @@ impl<T: Tables> Rules<'_, T> {
     /// The holders of the row, the acting one first.
     #[inline(always)]
     fn holders(&self) -> [MemberSlot; 2] {
-        let [owner, backup, _] = self.case.row.ranks;
-        if self.case.acting == backup { [backup, owner] } else { [owner, backup] }
+        let [first, second] = self.case.pair;
+        if self.case.acting == second { [second, first] } else { [first, second] }
     }
 
     /// Rule 4: all holders of the row have gone, and there is no table without them. The last members are leaving.
@@ -176,9 +180,9 @@ impl<T: Tables> Rules<'_, T> {
         }
     }
 
-    /// The first of these two, ourselves aside, that is thought to be like this and has none of the places `but`.
+    /// The first of these, ourselves aside, that is thought to be like this and has none of the places `but`.
     #[inline(always)]
-    fn first(&self, members: [MemberSlot; 2], liveness: Liveness, but: u8) -> MemberSlot {
+    fn first<const N: usize>(&self, members: [MemberSlot; N], liveness: Liveness, but: u8) -> MemberSlot {
         for slot in members {
             let is_other = slot.is_some() && slot != self.case.local.slot;
             if is_other && self.tables.liveness(slot) == liveness && !self.is_among(slot, but) {
@@ -203,8 +207,7 @@ impl<T: Tables> Rules<'_, T> {
         let mut next = self.first(self.holders(), Liveness::Alive, case.carried.asked);
         // A connection may just have begun at our site's owner of before, and the backup abroad know only the tuple's last use.
         if case.local.site != 0 && self.is_ours() && !case.newest.is_some() {
-            let before =
-                self.first([case.before.owner(), MemberSlot::NONE], Liveness::Alive, case.carried.asked);
+            let before = self.first([case.before.owner()], Liveness::Alive, case.carried.asked);
             next = if before.is_some() { before } else { next };
         }
         if !next.is_some() && !can_say {
@@ -214,8 +217,10 @@ impl<T: Tables> Rules<'_, T> {
         let is_heard = case.carried.asked & !case.carried.unable & HOLDERS != 0;
         let is_unsure = case.newest.is_marked() && !is_heard || case.newest.is_over();
         if !next.is_some() && (self.is_syn() || !self.knows() || !can_say || is_unsure) {
-            next =
-                self.first([case.before.owner(), case.before.backup()], Liveness::Alive, case.carried.asked);
+            // A SYN goes no further than the two that rule 6 names.
+            let second = if self.is_syn() { MemberSlot::NONE } else { case.row.second_backup() };
+            let others = [case.before.owner(), case.before.backup(), second];
+            next = self.first(others, Liveness::Alive, case.carried.asked);
         }
         next
     }

@@ -53,6 +53,12 @@ impl<T: Tables> Rules<'_, T> {
         }
     }
 
+    /// The acting owner of a site's row.
+    #[inline(always)]
+    fn acting(&self, row: &Row) -> MemberSlot {
+        self.first_alive([row.owner(), row.backup()])
+    }
+
     /// Whether we are where an unknown datagram begins a flow. It may have entered at another site before: then that is the last place.
     #[inline(always)]
     pub(super) fn is_first_at_last(&self) -> bool {

@@ -10,6 +10,7 @@ use crate::member::{Liveness, MemberId};
 use crate::packet::{Link, parse, samples};
 use crate::{BackendIndex, FlowKey, FlowSeed, Learner, MemberSlot, Row, Vintage};
 
+mod backups;
 mod claims;
 mod datagrams;
 mod short;

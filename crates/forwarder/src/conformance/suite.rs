@@ -44,6 +44,7 @@ pub(super) const ALL: &[(&str, Test)] = &[
     ("a hand-off goes to the acting owner, and comes out of it to a backend", hand_off),
     ("a hand-off with a wrong cookie is dropped, one with the old cookie is taken", cookies),
     ("an unknown datagram waits for a suspect while the suspicion is new", unknown::datagrams),
+    ("a second backup is asked in the place of a suspect", unknown::second_backup),
     ("a connection is born later than the time that another member has told", unknown::births),
     ("a packet handed off as often as allowed stays", hops),
     ("an echo is answered, and its answer reaches the daemon", echoes),

@@ -28,7 +28,9 @@ pub const OUR_ADDRESS: &str = "10.0.0.1";
 pub struct World {
     /// The ranking of every row, by member id.
     pub row: Vec<u32>,
-    /// The same of the table before, while a handover window is open.
+    /// Of every row, like [`Row::THIRD_HOLDS`].
+    pub row_flags: u16,
+    /// The ranking of the table before, while a handover window is open.
     pub previous: Option<Vec<u32>>,
     /// What we believe of members that are not alive.
     pub liveness: Vec<(u32, Liveness)>,
@@ -58,6 +60,7 @@ impl Default for World {
     fn default() -> Self {
         Self {
             row: vec![1, 2, 3],
+            row_flags: 0,
             previous: None,
             liveness: Vec::new(),
             backend: 0,
@@ -111,7 +114,7 @@ impl World {
     pub fn plan(&self) -> Plan {
         let slot = |id: u32| MemberSlot(id as u16 - 1);
         let row = |ids: &[u32]| {
-            let mut row = Row::EMPTY;
+            let mut row = Row { flags: self.row_flags, ..Row::EMPTY };
             for (place, id) in row.ranks.iter_mut().zip(ids) {
                 *place = slot(*id);
             }

@@ -74,7 +74,7 @@ impl Rows {
         self.boots = snapshot.ranked.iter().map(|&(id, _, _, boot)| (MemberId(id), boot)).collect();
         self.view_digest = snapshot.view_digest;
         self.current = self.rank(Arc::new(table));
-        self.rows = self.current.table.to_rows(|id| self.slot_of(id)).into();
+        self.rows = self.current.to_rows(|id| self.slot_of(id));
         self.past = PastTables::default();
         self.pending = None;
         self.lost = Lost::default();

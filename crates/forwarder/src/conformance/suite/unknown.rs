@@ -1,7 +1,7 @@
 //! Packets that meet no record.
 
-use phalanx_flow::BIRTH_MS_BITS;
 use phalanx_flow::member::Liveness;
+use phalanx_flow::{BIRTH_MS_BITS, Row};
 
 use super::{FLOW, SYN, begin, destination, one};
 use crate::conformance::Start;
@@ -15,6 +15,15 @@ pub(super) fn datagrams(start: &mut Start<'_>) {
     assert_eq!(destination(&mut *harness, datagram), ip("10.0.0.2"));
     harness.forwarder().install(world.plan()).expect("a good plan");
     assert_eq!(destination(&mut *harness, datagram), ip("10.0.1.2"));
+}
+
+pub(super) fn second_backup(start: &mut Start<'_>) {
+    let world = World { liveness: vec![(2, Liveness::Suspect)], backend: 1, ..World::default() };
+    let mut harness = begin(start, &World { row_flags: Row::THIRD_HOLDS, ..world.clone() });
+    let segment = "ip4 10.9.0.1>192.0.2.1 tcp 40000>80 A";
+    assert_eq!(destination(&mut *harness, segment), ip("10.0.0.3"));
+    harness.forwarder().install(world.plan()).expect("a good plan");
+    assert_eq!(destination(&mut *harness, segment), ip("10.0.1.2"));
 }
 
 pub(super) fn births(start: &mut Start<'_>) {

@@ -94,9 +94,9 @@ pub struct LabArgs {
     /// What members keep of each other's flows; without a value, all of them.
     #[arg(long, default_value = member::CACHE, default_missing_value = "all", num_args = 0..=1, value_parser = ["learned", "off", "all"])]
     cache: String,
-    /// Members beside the owner that hold each connection.
-    #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=2))]
-    backups: u32,
+    /// Members beside the owner that hold each connection; default: 1.
+    #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..=2))]
+    backups: Option<u32>,
     /// Read the events from a file.
     #[arg(long, value_name = "FILE", conflicts_with = "ScenarioArgs")]
     scenario: Option<PathBuf>,
@@ -219,7 +219,7 @@ impl LabArgs {
             scoring: self.scoring.clone(),
             cache: self.cache.clone(),
             service_lines: if fragment { "fragment = true".to_owned() } else { String::new() },
-            cluster_lines: format!("backups = {}", self.backups),
+            cluster_lines: self.backups.map(|backups| format!("backups = {backups}")).unwrap_or_default(),
             forwarder_lines: String::new(),
             udp: false,
             log_level: self.log_level.clone(),
@@ -312,6 +312,11 @@ mod tests {
             format!("{library:?}"),
             "but for progress"
         );
+    }
+
+    #[test]
+    fn the_number_of_backups_reaches_the_members() {
+        assert_eq!(options(&["--backups", "2"]).unwrap().cluster_lines(), "backups = 2");
     }
 
     #[test]

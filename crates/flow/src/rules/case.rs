@@ -64,7 +64,7 @@ pub struct Case {
     pub(super) in_change: bool,
     /// Nobody at another site hears of a flow that we do not hear of.
     pub(super) hears_all: bool,
-    /// The two holders that are asked: owner and backup, or a second backup after the one of them that is alive.
+    /// The two holders that are asked: owner and backup, but a second backup in the place of one that is not alive.
     pub(super) pair: [MemberSlot; 2],
     /// The first of them that is not suspected and has its lease.
     pub(super) acting: MemberSlot,

@@ -285,6 +285,7 @@ impl<const FAST: bool> Tables for View<FAST> {
     #[inline(always)]
     fn row_of(&self, key: &FlowKey, hash: u64, site: u8) -> u32 {
         match self.header.row_mask {
+            // Of a key of its own: else every packet's would be taken apart into the bytes that this one needs.
             CRC8_ROWS if FAST => RowFunction::Crc8.row_of(&self.key(key.family), hash, site),
             CRC8_ROWS => RowFunction::Crc8.row_of(key, hash, site),
             word => {

@@ -5,6 +5,7 @@
 //!  live frames  generate ─► near0 ══ far0: reflect, minimal or phalanx ─► XDP_TX ─► near0: sink   packets/s
 //! ```
 //! All in a network namespace for each object, which goes with the process. See docs/performance.md.
+//! `--only NAME --object ONE --object OTHER` compares builds of the program in one run.
 
 mod report;
 mod rival;

@@ -76,8 +76,7 @@ fn two_of_five_killed_at_once(backups: u32) -> LabOptions {
         // While the cluster forms, who held a row a moment before is told of its flows too, and keeps them for one linger: that must
         // be over, or these copies would save what a third holder is to save.
         service_lines: "linger = \"2s\"".to_owned(),
-        // With one backup nobody answers these clients until both are confirmed down (2 s); then they send again after 3.2 or 6.4 s
-        // (RFC 6298 §5.5).
+        // Nobody answers these clients until both are confirmed down (2 s); then they send again after 3.2 or 6.4 s (RFC 6298 §5.5).
         duration: options.duration.map(|duration| duration + Duration::from_secs(3)),
         ..options
     }

@@ -122,8 +122,6 @@ pub(crate) fn run(root: &Path) -> Result<()> {
         ("links between documents resolve", links::check(&sources, &paths)),
         ("every claim is shown by tests", claims::check(claims)),
         ("tests and files that pages name exist", pages::named(&sources)),
-        ("the pages are a short manual", pages::length(&sources)),
-        ("sentences are short", pages::sentences(&sources)),
         ("operators find every page of theirs in their index", pages::indexed(&sources)),
         ("the README shows what the lab prints", pages::sample(text_of("README.md")?)),
         ("every drop reason and verdict is documented", documented(counters)),

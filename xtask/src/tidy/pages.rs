@@ -1,4 +1,4 @@
-//! What the pages promise a reader: they are few words, each is found, what they name exists, and samples look like what is printed.
+//! Checks of the manual: every page is indexed, the files and tests it names exist, and samples match real output.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -7,74 +7,11 @@ use phalanx::lab::report::{EventReport, Report};
 
 use super::{Problems, Source, links, normalize};
 
-/// Words that all pages may have together, beside tables and code blocks: what a new reader gets through in an hour.
-const WORDS: usize = 14_000;
-
-/// Words that a sentence may have.
-const SENTENCE: usize = 25;
-
 /// How far above a test's function its attribute may stand, in lines.
 const REACH: usize = 6;
 
 fn pages(sources: &[Source]) -> impl Iterator<Item = &Source> {
     sources.iter().filter(|source| source.has_extension("md"))
-}
-
-/// The pages have no more than [`WORDS`] words; the longest are named.
-pub(super) fn length(sources: &[Source]) -> Problems {
-    let mut counts: Vec<(usize, &Path)> =
-        pages(sources).map(|page| (words(&page.text), page.path.as_path())).collect();
-    let total: usize = counts.iter().map(|(count, _)| count).sum();
-    if total <= WORDS {
-        return Problems::new();
-    }
-    counts.sort_unstable_by(|a, b| b.cmp(a));
-    let longest: Vec<String> =
-        counts.iter().take(5).map(|(count, path)| format!("{} {count}", path.display())).collect();
-    vec![format!("the pages have {total} words of {WORDS}: shorten some, such as {}", longest.join(", "))]
-}
-
-/// Words beside tables and code blocks.
-fn words(text: &str) -> usize {
-    links::prose(text)
-        .filter(|(_, line)| !line.trim_start().starts_with('|'))
-        .map(|(_, line)| line.split_whitespace().count())
-        .sum()
-}
-
-/// Sentences are short enough to be read once.
-pub(super) fn sentences(sources: &[Source]) -> Problems {
-    let mut problems = Problems::new();
-    for page in pages(sources) {
-        let lines = links::prose(&page.text)
-            .filter(|(_, line)| !line.starts_with('#') && !line.trim_start().starts_with(['|', '!', '<']));
-        for (number, line) in lines {
-            for (sentence, count) in long_sentences(line) {
-                let start: String = sentence.chars().take(60).collect();
-                problems.push(format!(
-                    "{}:{number}: {count} words in one sentence, of {SENTENCE}: {start}..",
-                    page.path.display()
-                ));
-            }
-        }
-    }
-    problems
-}
-
-/// The sentences of a line that are too long, and their words. A colon or semicolon is as good a rest as a full stop.
-fn long_sentences(line: &str) -> impl Iterator<Item = (String, usize)> {
-    let mut sentences = vec![(String::new(), 0_usize)];
-    for word in line.split_whitespace() {
-        if let Some((text, count)) = sentences.last_mut() {
-            text.push_str(word);
-            text.push(' ');
-            *count += usize::from(word.contains(char::is_alphanumeric));
-        }
-        if word.trim_end_matches([')', '*', '"', '_']).ends_with(['.', ':', ';', '?', '!']) {
-            sentences.push((String::new(), 0));
-        }
-    }
-    sentences.into_iter().filter(|(_, count)| *count > SENTENCE)
 }
 
 /// Every page for operators is one step from their index.
@@ -198,24 +135,6 @@ mod tests {
 
     fn page(path: &str, text: &str) -> Source {
         Source { path: path.into(), text: text.to_owned() }
-    }
-
-    #[test]
-    fn only_words_beside_tables_and_code_count() {
-        assert_eq!(words("# A title\n| a | table |\n```sh\nsome code\n```\nTwo words\n"), 5);
-        let long = "word ".repeat(WORDS);
-        assert!(length(&[page("a.md", &long), page("b.rs", &long)]).is_empty());
-        assert_eq!(length(&[page("a.md", &long), page("b.md", "more")]).len(), 1);
-    }
-
-    #[test]
-    fn a_sentence_with_too_many_words_is_found() {
-        let of = |count: usize| "word ".repeat(count);
-        let found = |text: &str| sentences(&[page("a.md", text)]).len();
-        assert_eq!(found(&format!("{}end. {}end.", of(24), of(24))), 0);
-        assert_eq!(found(&format!("{}end: {}end", of(24), of(24))), 0);
-        assert_eq!(found(&format!("A line.\n- {}end.", of(25))), 1);
-        assert_eq!(found(&format!("| {} |\n```\n{}\n```\n", of(30), of(30))), 0);
     }
 
     #[test]

@@ -5,7 +5,7 @@ use std::process::Command;
 
 use phalanx::lab::metrics;
 
-use crate::site::{Site, output};
+use super::site::{Site, output};
 
 /// Runs what must go well.
 fn run(site: &Site, command: &mut Command) {

@@ -197,8 +197,8 @@ fn a_reload_leaves_what_waits_for_a_restart_as_it_is() {
 
 /// `name{label="value"}` for every value that the pages give a label of a metric, and `name` where there is none.
 fn promised() -> BTreeSet<String> {
-    let admin = include_str!("../../../docs/operating/admin.md");
-    let counters = include_str!("../../../docs/operating/counters.md");
+    let admin = include_str!("../../../../docs/operating/admin.md");
+    let counters = include_str!("../../../../docs/operating/counters.md");
     let cells = |line: &str| -> Vec<String> {
         line.split(" | ").map(|cell| cell.trim_matches(['|', ' ']).to_owned()).collect()
     };

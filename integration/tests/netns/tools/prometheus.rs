@@ -6,15 +6,15 @@ use std::process::{Child, Command, Stdio};
 use phalanx_integration::until;
 use serde_json::Value;
 
-use crate::site::{COUNT, Site, output};
+use super::site::{COUNT, Site, output};
 
 /// Where it answers, in the router's network.
 const ADDRESS: &str = "127.0.0.1:9090";
 
 /// What an operator copies into Prometheus' configuration.
-const MANUAL: &str = include_str!("../../../docs/operating/monitoring.md");
-const ALERTS: &str = include_str!("../../../packaging/monitoring/alerts.yml");
-const DASHBOARD: &str = include_str!("../../../packaging/monitoring/dashboard.json");
+const MANUAL: &str = include_str!("../../../../docs/operating/monitoring.md");
+const ALERTS: &str = include_str!("../../../../packaging/monitoring/alerts.yml");
+const DASHBOARD: &str = include_str!("../../../../packaging/monitoring/dashboard.json");
 
 /// Prometheus (Debian's package has it and promtool), which ends with this.
 struct Prometheus(Child);

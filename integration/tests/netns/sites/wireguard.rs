@@ -11,7 +11,7 @@ use phalanx::lab::{Lab, LabOptions};
 use phalanx_integration::{assert_lossless, until};
 use phalanx_netlink::{NextHop, Route};
 
-const PAGE: &str = include_str!("../../../docs/operating/sites.md");
+const PAGE: &str = include_str!("../../../../docs/operating/sites.md");
 
 /// WireGuard in user space, on each site's router. It ends with the thread that started it.
 struct Tunnels(Vec<Child>);

@@ -1,0 +1,10 @@
+//! Tests that need a distribution kernel with its modules: tunnels, bonds, VLANs and an older BPF verifier.
+//!
+//! They load modules and change global settings, so they run only in a throwaway guest:
+//!
+//! ```sh
+//! integration/guest/test 6.1 [FILTER]
+//! ```
+
+mod site;
+mod smoke;

@@ -1,0 +1,23 @@
+//! Tests that run real processes and real traffic in network namespaces. They need root; see the library for the rest.
+
+mod actions;
+mod announcing;
+mod chaos;
+mod cluster;
+mod decap;
+mod health;
+mod hosts;
+mod lab_counters;
+mod lab_instrument;
+mod lan;
+mod netlink;
+mod rawsock;
+mod sites;
+mod supervisor;
+mod tools;
+mod xdp;
+mod xdp_adoption;
+mod xdp_generic;
+mod xdp_kernel;
+mod xdp_next_hops;
+mod xdp_refusals;

@@ -60,6 +60,9 @@ struct Cli {
     /// Run each seed twice, and say which take another course the second time.
     #[arg(long)]
     twice: bool,
+    /// Print a digest of each seed's event trace. Equal digests from two builds show that a refactoring changed no behaviour.
+    #[arg(long)]
+    digests: bool,
     /// Switch replication off.
     #[arg(long)]
     twin: bool,
@@ -147,6 +150,9 @@ fn main() -> ExitCode {
     runner::run_many(cli.from, cli.seeds, cli.threads, options, |report| {
         opened += report.opened;
         broken += report.broken();
+        if cli.digests {
+            println!("seed {}: trace {:016x}", report.seed, report.trace);
+        }
         lost += report.lost();
         live += report.live;
         off += report.off_choice;

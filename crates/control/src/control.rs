@@ -344,7 +344,7 @@ impl Control {
     /// A stream to `peer` is open.
     pub fn handle_connected(&mut self, now: Instant, peer: MemberId) {
         self.replicator.handle_connected(now, peer);
-        self.replicator.tell_time(peer, self.forwarder.birth());
+        self.replicator.tell_time(peer, self.forwarder.timestamp());
     }
 
     /// The stream to `peer` is gone.
@@ -567,12 +567,12 @@ impl Control {
 
     /// When a flow began, as far as we know; else what a birth would say of one that enters here.
     pub fn birth_of(&self, key: &FlowKey) -> u64 {
-        self.forwarder.get(key).map_or(self.planner.site().into(), |record| record.birth)
+        self.forwarder.get(key).map_or(self.planner.site().into(), |record| record.created_at)
     }
 
     /// Whether any table that counts gives us the flow.
     fn is_ours(&self, record: &Record) -> bool {
-        self.planner.rows.gives_or_will(self.settings.local, &record.key, record.birth)
+        self.planner.rows.gives_or_will(self.settings.local, &record.key, record.created_at)
     }
 
     fn everybody_switched(&self) -> bool {

@@ -31,7 +31,7 @@ pub use table::{SentAhead, TableChange, TableRanking};
 
 /// SYNs in slots that changed are replicated at once for this long: as long as a client goes on repeating its SYN
 /// before it gives the connection up for the application to see.
-pub const UNSETTLED: Duration = Duration::from_secs(10);
+pub const REMAPPED: Duration = Duration::from_secs(10);
 
 /// So long a suspicion is new. One that comes of lost datagrams is mostly refuted by then, even if four in ten are lost.
 const SUSPICION_IS_NEW: Duration = Duration::from_millis(500);
@@ -162,7 +162,7 @@ impl Planner {
         ChangedSlots { planner: self, changed }
     }
 
-    /// Makes these the backends that new flows of a service go to. Slots that change are unsettled for [`UNSETTLED`] from `now`.
+    /// Makes these the backends that new flows of a service go to. Slots that change are unsettled for [`REMAPPED`] from `now`.
     pub fn set_usable(&mut self, service: usize, usable: &[RankedBackend], now: Instant) {
         for backend in usable {
             self.backends.register(backend.id);
@@ -191,7 +191,7 @@ impl Planner {
 
     /// Members are suspected, or lost; `newly`: one of them was not before.
     ///
-    /// For [`UNSETTLED`] from `now` what nobody knows goes by the backends of the time when that one was last heard
+    /// For [`REMAPPED`] from `now` what nobody knows goes by the backends of the time when that one was last heard
     /// ([`PlanService::earlier`](phalanx_forwarder::PlanService::earlier)): what it forwarded and told nobody, it forwarded by those.
     ///
     /// `agreed`: since when those that are missing are known to have had our lists of backends, if they have said so.

@@ -61,11 +61,11 @@ impl FlowFlags {
     /// The backup has acknowledged the record in its present version.
     pub const PROTECTED: u8 = 4;
     /// No table gives us the flow any more, so that nobody tells us what becomes of it: it counts only while it is fresh.
-    pub const FORMER: u8 = 8;
+    pub const STALE: u8 = 8;
     /// In tables that version 0.1 has left: a guess of its packet path that nobody is told of, and that counts for nothing.
     pub const PRESUMED: u8 = 16;
     /// What says something of one member's entry, not of the flow: it is not sent, and ignored from the wire.
-    pub const LOCAL: u8 = Self::PROTECTED | Self::FORMER | Self::PRESUMED;
+    pub const LOCAL: u8 = Self::PROTECTED | Self::STALE | Self::PRESUMED;
 
     /// Whether every bit of `bits` is set.
     #[inline(always)]
@@ -82,7 +82,7 @@ impl FlowFlags {
 }
 
 /// Above so many bits of a birth its milliseconds begin.
-pub const BIRTH_MS_BITS: u32 = 22;
+pub const TIMESTAMP_MS_BITS: u32 = 22;
 
 /// The low bits of a birth say at which site the connection entered, 1 to 15, where owners stand there
 /// ([`SiteRule::Entry`](crate::SiteRule::Entry)). Elsewhere nobody looks at them.
@@ -91,8 +91,8 @@ pub const SITES: u32 = 15;
 /// Where the connection of this birth entered.
 #[inline(always)]
 #[expect(clippy::cast_possible_truncation, reason = "four bits are what is wanted")]
-pub const fn site_of(birth: u64) -> u8 {
-    birth as u8 & SITES as u8
+pub const fn site_of(created_at: u64) -> u8 {
+    created_at as u8 & SITES as u8
 }
 
 /// The bits of a clock that are kept where only differences count. They wrap after 49 days.
@@ -113,7 +113,7 @@ pub const fn long_ago(now_ms: u64) -> u32 {
 #[repr(C)]
 pub struct FlowEntry {
     /// Hybrid logical clock of the record's making, stamped by the daemon; 0: not stamped yet, newer than any stamp.
-    pub birth: u64,
+    pub created_at: u64,
     /// When a packet of the flow was last seen here, in milliseconds of the forwarder's monotonic clock.
     pub last_seen_ms: u64,
     /// When it was last reported to the owner that the flow lives, as [`low`] bits of the same clock; the owner itself brings it up to date as
@@ -122,7 +122,7 @@ pub struct FlowEntry {
     /// When a packet of this record last passed here, likewise: unlike `last_seen_ms` it says nothing of what others have seen. The packet
     /// path alone writes it.
     pub last_passed_ms: u32,
-    /// Counts changes of state since `birth`.
+    /// Counts changes of state since `created_at`.
     pub update: u32,
     /// The backend that has the connection.
     pub backend: BackendIndex,
@@ -151,7 +151,7 @@ impl FlowEntry {
 }
 
 pub(crate) const NO_ENTRY: FlowEntry = FlowEntry {
-    birth: 0,
+    created_at: 0,
     last_seen_ms: 0,
     last_reported_ms: 0,
     last_passed_ms: 0,

@@ -8,11 +8,11 @@ pub struct FlowEvent {
     /// What happened.
     pub kind: FlowEventKind,
     /// Replicate without waiting for the client's ACK: the backend deviates, the slot is about to change, or the entry replaced another.
-    /// Of [`FlowEventKind::Taught`]: several members hand the flow off.
+    /// Of [`FlowEventKind::CacheFill`]: several members hand the flow off.
     pub at_once: bool,
     /// The flow as it is after it happened.
     pub record: Record,
-    /// Of [`FlowEventKind::Taught`]: who learns it.
+    /// Of [`FlowEventKind::CacheFill`]: who learns it.
     pub learner: Learner,
 }
 
@@ -39,7 +39,7 @@ pub enum FlowEventKind {
     /// The entry is idle beyond its timeout, its linger is over, or a half-open one was pushed out: it waits for the daemon's word.
     Expired = 5,
     /// We forwarded what a member had handed off that wants to learn the record.
-    Taught = 6,
+    CacheFill = 6,
     /// As [`Self::New`], on a tuple that went to another backend so lately that somebody may still go by that, or that began at another site.
     Moved = 7,
 }

@@ -13,13 +13,13 @@ use crate::member::MemberId;
 
 /// What was learned of a flow counts for this long after the last packet that passed here: clients take longer to use a tuple again, and
 /// who has learned is told of that only if it happens sooner.
-pub const SILENCE_MS: u64 = 2_000;
+pub const FRESH_MS: u64 = 2_000;
 
 /// What was not answered for this long is asked for anew.
 const ASK_AGAIN_MS: u16 = 1_000;
 
 /// A member is taught a flow that it has handed off for this long: shorter ones are over before that is worth it.
-const TEACH_AFTER_MS: u16 = 100;
+const CACHE_FILL_AFTER_MS: u16 = 100;
 
 /// A member that has handed a packet off and wants to learn its flow's record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -72,7 +72,7 @@ impl FlowEntry {
     /// Whether what was learned still counts.
     #[inline(always)]
     pub const fn is_recent(&self, now_ms: u64) -> bool {
-        now_ms.saturating_sub(self.last_seen_ms) < SILENCE_MS
+        now_ms.saturating_sub(self.last_seen_ms) < FRESH_MS
     }
 
     /// Awaits the flow's record with a new token, unless an answer to the last one may still come; whether it is a new one.
@@ -98,13 +98,13 @@ impl FlowEntry {
     pub const fn note_learner(&mut self, learner: Learner, is_used: bool, now_ms: u64) -> (bool, bool) {
         let now = stamp(now_ms);
         let since_ms = now.wrapping_sub(self.token);
-        if self.token == 0 || since_ms as u64 > SILENCE_MS {
+        if self.token == 0 || since_ms as u64 > FRESH_MS {
             self.token = now;
             self.learner = if is_used { Learner::SEVERAL } else { learner.member };
             return (false, false);
         }
         let is_spread = self.learner.0 != learner.member.0;
-        if since_ms < TEACH_AFTER_MS {
+        if since_ms < CACHE_FILL_AFTER_MS {
             if is_spread {
                 self.learner = Learner::SEVERAL;
             }
@@ -139,8 +139,8 @@ mod tests {
     #[test]
     fn what_was_learned_counts_while_the_flow_is_not_silent() {
         let entry = FlowEntry { last_seen_ms: 10_000, ..ENTRY };
-        assert!(entry.is_recent(10_000 + SILENCE_MS - 1));
-        assert!(!entry.is_recent(10_000 + SILENCE_MS));
+        assert!(entry.is_recent(10_000 + FRESH_MS - 1));
+        assert!(!entry.is_recent(10_000 + FRESH_MS));
     }
 
     fn by(member: u32) -> Learner {

@@ -53,11 +53,11 @@ pub mod score;
 pub mod siphash;
 #[cfg(feature = "alloc")]
 pub mod slots;
-mod vintage;
+mod wire_version;
 
 pub use backend::{BackendId, BackendIndex, Method};
 pub use decide::{Arrival, Decision, Verdict};
-pub use entry::{BIRTH_MS_BITS, FlowEntry, FlowFlags, FlowState};
+pub use entry::{FlowEntry, FlowFlags, FlowState, TIMESTAMP_MS_BITS};
 pub use event::{FlowEvent, FlowEventKind};
 pub use hash::{FlowSeed, RowFunction, flow_hash};
 pub use key::FlowKey;
@@ -72,4 +72,4 @@ pub use rules::{decide, decide_into};
 pub use score::{Best, Score, Scoring};
 #[cfg(feature = "alloc")]
 pub use slots::{BackendList, BackendTable, RankedBackend};
-pub use vintage::Vintage;
+pub use wire_version::WireVersion;

@@ -12,8 +12,8 @@ pub struct Record {
     pub key: FlowKey,
     /// Who has the connection.
     pub backend: BackendId,
-    /// As [`FlowEntry::birth`].
-    pub birth: u64,
+    /// As [`FlowEntry::created_at`].
+    pub created_at: u64,
     /// As [`FlowEntry::update`].
     pub update: u32,
     /// How far the flow has come.
@@ -31,7 +31,7 @@ impl Record {
             tcp: self.key.protocol == TCP,
             recovered: self.flags.has(FlowFlags::RECOVERED),
             state: self.state,
-            birth: self.birth,
+            created_at: self.created_at,
             update: self.update,
         }
     }
@@ -65,7 +65,7 @@ pub struct Version {
     /// How far the flow has come.
     pub state: FlowState,
     /// Hybrid logical clock; 0: not stamped yet.
-    pub birth: u64,
+    pub created_at: u64,
     /// Changes since birth.
     pub update: u32,
 }
@@ -75,7 +75,13 @@ impl Version {
     #[inline(always)]
     pub const fn of(key: &FlowKey, entry: &FlowEntry) -> Self {
         let (recovered, state) = (entry.flags.has(FlowFlags::RECOVERED), entry.flow_state());
-        Self { tcp: key.protocol == TCP, recovered, state, birth: entry.birth, update: entry.update }
+        Self {
+            tcp: key.protocol == TCP,
+            recovered,
+            state,
+            created_at: entry.created_at,
+            update: entry.update,
+        }
     }
 
     /// Whether `incoming` replaces this one, when both are of one flow, from wherever they came.
@@ -91,7 +97,7 @@ impl Version {
     /// `backends` is this record's [`BackendId`] compared with the incoming one's, because indexes are local.
     pub fn is_replaced_by(self, incoming: Self, backends: Ordering) -> bool {
         // An unstamped record (0) is the newest of all: wrapping makes it the largest.
-        let births = incoming.birth.wrapping_sub(1).cmp(&self.birth.wrapping_sub(1));
+        let births = incoming.created_at.wrapping_sub(1).cmp(&self.created_at.wrapping_sub(1));
         let has_ended = |record: Self| record.tcp && !record.state.is_live();
         match (self.recovered, incoming.recovered) {
             (false, true) => return has_ended(self) && births == Ordering::Greater,

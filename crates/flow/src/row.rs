@@ -11,7 +11,7 @@ pub const RANKS: usize = 3;
 pub struct Row {
     /// Best first; [`MemberSlot::NONE`] where there are fewer members.
     pub ranks: [MemberSlot; RANKS],
-    /// Bits, like [`Row::HEIR`], and the [name](Row::named).
+    /// Bits, like [`Row::SITE_STANDBY`], and the [name](Row::named).
     pub flags: u16,
 }
 
@@ -19,7 +19,7 @@ const _: () = assert!(size_of::<Row>() == 8);
 
 impl Row {
     /// The third stands in the owner's site, and the backup does not: the third is the next owner.
-    pub const HEIR: u16 = 1;
+    pub const SITE_STANDBY: u16 = 1;
 
     /// The third holds the row's records too (`backups = 2`).
     pub const THIRD_HOLDS: u16 = 2;
@@ -60,8 +60,8 @@ impl Row {
 
     /// Who owns the row when the first has gone, if that is not the backup.
     #[inline(always)]
-    pub const fn heir(&self) -> MemberSlot {
-        if self.flags & Self::HEIR == 0 { MemberSlot::NONE } else { self.ranks[2] }
+    pub const fn site_standby(&self) -> MemberSlot {
+        if self.flags & Self::SITE_STANDBY == 0 { MemberSlot::NONE } else { self.ranks[2] }
     }
 
     /// The second of the ranking, who is the owner when the first has gone.

@@ -245,7 +245,10 @@ impl RowTable {
                     .map(|position| slots.get(position as usize).copied().unwrap_or(MemberSlot::NONE));
                 let [owner, _, third] = positions.map(|position| sites.get(position as usize).copied());
                 let is_home = |site: Option<u32>| site == Some(row as u32 & homes) && site != Some(0);
-                let row = Row { ranks, flags: if is_home(owner) && is_home(third) { Row::HEIR } else { 0 } };
+                let row = Row {
+                    ranks,
+                    flags: if is_home(owner) && is_home(third) { Row::SITE_STANDBY } else { 0 },
+                };
                 row.named(
                     positions.map(|position| ids.get(position as usize).copied().unwrap_or(MemberId(0))),
                 )

@@ -4,7 +4,7 @@
 
 use core::hint::black_box;
 
-use self::carried::{Carried, later_birth};
+use self::carried::{Carried, later_timestamp};
 pub use self::case::Case;
 use self::case::Step;
 use self::records::Source;
@@ -94,8 +94,8 @@ pub fn decide_into<T: Tables>(
 
 /// The birth of a connection whose tuple nobody has used before.
 #[inline(always)]
-pub(crate) fn first_birth<T: Tables>(tables: &T) -> u64 {
-    later_birth(tables.birth(), 0)
+pub(crate) fn first_timestamp<T: Tables>(tables: &T) -> u64 {
+    later_timestamp(tables.timestamp(), 0)
 }
 
 impl<T: Tables> Rules<'_, T> {
@@ -124,7 +124,7 @@ impl<T: Tables> Rules<'_, T> {
     #[inline(always)]
     const fn tell(&self, decision: &mut Decision) {
         if let Verdict::HandOff(hand_off) = &mut decision.verdict {
-            (hand_off.told, hand_off.vintage) = self.case.carries.told();
+            (hand_off.meta, hand_off.wire_version) = self.case.carries.told();
             hand_off.rows = self.names_of_rows();
         }
     }

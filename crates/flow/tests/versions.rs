@@ -6,18 +6,26 @@ use core::net::IpAddr;
 
 use phalanx_flow::key::{TCP, UDP};
 use phalanx_flow::{
-    BIRTH_MS_BITS, BackendId, BackendIndex, FlowEntry, FlowFlags, FlowKey, FlowState, Method, Record, Vintage,
+    BackendId, BackendIndex, FlowEntry, FlowFlags, FlowKey, FlowState, Method, Record, TIMESTAMP_MS_BITS,
+    WireVersion,
 };
 
 const STATES: [FlowState; 4] =
     [FlowState::HalfOpen, FlowState::Established, FlowState::Closing, FlowState::Reset];
 
-fn record(protocol: u8, recovered: bool, state: FlowState, birth: u64, update: u32, backend: u8) -> Record {
+fn record(
+    protocol: u8,
+    recovered: bool,
+    state: FlowState,
+    created_at: u64,
+    update: u32,
+    backend: u8,
+) -> Record {
     let address = |last: u8| IpAddr::from([192, 0, 2, last]);
     Record {
         key: FlowKey::new(protocol, (address(1), 4000), (address(2), 443)).expect("of one family"),
         backend: BackendId::new(address(backend), Method::L2, 0),
-        birth,
+        created_at,
         update,
         state,
         flags: FlowFlags(if recovered { FlowFlags::RECOVERED } else { 0 }),
@@ -29,10 +37,10 @@ fn all(protocol: u8) -> Vec<Record> {
     let mut records = Vec::new();
     for recovered in [false, true] {
         for state in STATES {
-            for birth in [0, 10, 20, 30] {
+            for created_at in [0, 10, 20, 30] {
                 for update in [0, 1] {
                     for backend in [5, 6] {
-                        records.push(record(protocol, recovered, state, birth, update, backend));
+                        records.push(record(protocol, recovered, state, created_at, update, backend));
                     }
                 }
             }
@@ -58,8 +66,8 @@ fn two_records_of_one_flow_are_ordered_the_same_way_everywhere() {
         for a in &records {
             for b in &records {
                 assert_eq!(order(a, b), order(b, a).reverse());
-                let same = (a.backend, a.birth, a.update, a.state, a.flags)
-                    == (b.backend, b.birth, b.update, b.state, b.flags);
+                let same = (a.backend, a.created_at, a.update, a.state, a.flags)
+                    == (b.backend, b.created_at, b.update, b.state, b.flags);
                 assert_eq!(order(a, b) == Ordering::Equal, same, "{a:?} {b:?}");
             }
         }
@@ -81,15 +89,15 @@ fn the_order_has_no_other_circle_than_that_of_a_guess_after_an_end() {
                     }
                     circles += 1;
                     // An unstamped birth is the latest.
-                    let birth = |record: &Record| record.birth.wrapping_sub(1);
+                    let created_at = |record: &Record| record.created_at.wrapping_sub(1);
                     let is_circle =
                         [[a, b, c], [b, c, a], [c, a, b]].into_iter().any(|[guess, ended, before]| {
                             !made(guess)
                                 && made(ended)
                                 && !ended.state.is_live()
-                                && birth(guess) > birth(ended)
+                                && created_at(guess) > created_at(ended)
                                 && (!made(before) || before.state.is_live())
-                                && birth(before) <= birth(ended)
+                                && created_at(before) <= created_at(ended)
                         });
                     assert!(is_circle, "{a:?} {b:?} {c:?}");
                 }
@@ -110,7 +118,7 @@ fn a_connection_that_uses_a_tuple_again_takes_the_place_of_the_one_before_howeve
     }
     // The twin: datagrams say nothing of a new beginning.
     let [old, new] =
-        [(10, 5), (20, 6)].map(|(birth, backend)| record(UDP, false, STATES[1], birth, 0, backend));
+        [(10, 5), (20, 6)].map(|(created_at, backend)| record(UDP, false, STATES[1], created_at, 0, backend));
     assert_eq!(order(&new, &old), Ordering::Less);
 }
 
@@ -136,7 +144,7 @@ fn a_guess_after_a_connections_end_is_of_the_tuples_next_use() {
             assert_eq!(order(&record(TCP, true, guessed, 5, 0, 5), &ended), Ordering::Less);
         }
         // Datagrams have no end.
-        let datagram = |recovered, birth| record(UDP, recovered, state, birth, 0, 5);
+        let datagram = |recovered, created_at| record(UDP, recovered, state, created_at, 0, 5);
         assert_eq!(order(&datagram(true, 20), &datagram(false, 10)), Ordering::Less);
     }
 }
@@ -144,7 +152,7 @@ fn a_guess_after_a_connections_end_is_of_the_tuples_next_use() {
 /// The same as an entry.
 fn entry(record: &Record) -> FlowEntry {
     FlowEntry {
-        birth: record.birth,
+        created_at: record.created_at,
         last_seen_ms: 0,
         last_reported_ms: 0,
         last_passed_ms: 0,
@@ -163,27 +171,28 @@ fn the_vintage_in_a_hand_off_orders_connections_as_their_records_are_ordered() {
     const DAY_MS: u64 = 24 * 60 * 60 * 1_000;
     // Also where 30 bits of 2 ms wrap. (The very step of it counts as the next one.)
     for begin in [2, 1_800_000_000_000, (1 << 31) - 10, (1 << 31) + 2] {
-        let births = [0, 2, 4, 18, 2_000, DAY_MS, 12 * DAY_MS].map(|later| (begin + later) << BIRTH_MS_BITS);
+        let births =
+            [0, 2, 4, 18, 2_000, DAY_MS, 12 * DAY_MS].map(|later| (begin + later) << TIMESTAMP_MS_BITS);
         let kinds = [false, true].into_iter().flat_map(|recovered| STATES.map(|state| (recovered, state)));
         let records: Vec<Record> = kinds
             .flat_map(|(recovered, state)| {
-                let of = move |birth| record(TCP, recovered, state, birth, 0, 5);
+                let of = move |created_at| record(TCP, recovered, state, created_at, 0, 5);
                 births.into_iter().chain([0]).map(of)
             })
             .collect();
         for a in &records {
             for b in &records {
                 // One use of the tuple, which a vintage does not tell apart by what came later.
-                if a.birth == b.birth && a.flags == b.flags {
+                if a.created_at == b.created_at && a.flags == b.flags {
                     continue;
                 }
-                let replaced = Vintage::of(&entry(a)).is_replaced_by(Vintage::of(&entry(b)));
+                let replaced = WireVersion::of(&entry(a)).is_replaced_by(WireVersion::of(&entry(b)));
                 assert_eq!(replaced, a.is_replaced_by(b), "{a:?} {b:?}");
             }
         }
     }
     // Made within 2 ms: one use of the tuple.
-    let [a, b] =
-        [1, 2].map(|counter| record(TCP, false, FlowState::Established, 6 << BIRTH_MS_BITS | counter, 0, 5));
-    assert!(!Vintage::of(&entry(&a)).is_replaced_by(Vintage::of(&entry(&b))));
+    let [a, b] = [1, 2]
+        .map(|counter| record(TCP, false, FlowState::Established, 6 << TIMESTAMP_MS_BITS | counter, 0, 5));
+    assert!(!WireVersion::of(&entry(&a)).is_replaced_by(WireVersion::of(&entry(&b))));
 }

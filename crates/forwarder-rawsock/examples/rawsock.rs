@@ -327,7 +327,7 @@ fn start_forwarder(path: &Path) -> Result<RawsockForwarder> {
             protocol: 17,
             slots: Arc::new(Slots::all(BackendIndex(0))),
             earlier: None,
-            unsettled: None,
+            remapped: None,
             failed: [].into(),
             idle: life,
             linger: life,

@@ -46,7 +46,7 @@ pub const LEARNS: u8 = 1;
 /// In [`Header::flags`]: a suspicion is new.
 pub const NEW_SUSPECT: u8 = 2;
 /// In a slot's value: the slot is unsettled. The other bits are the backend's index, all of them set for none.
-pub const UNSETTLED: u32 = 1 << 31;
+pub const REMAPPED: u32 = 1 << 31;
 
 /// MAC addresses of ours at most: one for each interface that is received on.
 pub const MAX_MACS: usize = 8;

@@ -58,7 +58,7 @@ impl Again {
         let done = if held.link == Link::Ip {
             let plan = self.engine.plan();
             let mut header =
-                HandOffHeader::new(held.arrival.hops, held.arrival.told, plan.plan.handoff.cookie)
+                HandOffHeader::new(held.arrival.hops, held.arrival.meta, plan.plan.handoff.cookie)
                     .with_ports(ports[0], ports[1]);
             if let Some(bypassed) = held.arrival.bypassed {
                 header = header.bypassing(bypassed).with_known(held.arrival.known);

@@ -34,7 +34,7 @@ impl Events {
     fn read(&mut self, echoes: &mut Vec<u64>) -> Option<RawEvent> {
         while let Some(item) = self.ring.next() {
             match RawEvent::from_bytes(&item) {
-                Some(event) if event.kind == EVENT_ECHO => echoes.push(event.entry.birth),
+                Some(event) if event.kind == EVENT_ECHO => echoes.push(event.entry.created_at),
                 Some(event) => return Some(event),
                 None => {}
             }
@@ -59,7 +59,7 @@ pub(crate) fn kind_of(number: u8) -> Option<FlowEventKind> {
         FlowEventKind::Touched,
         FlowEventKind::Cached,
         FlowEventKind::Expired,
-        FlowEventKind::Taught,
+        FlowEventKind::CacheFill,
         FlowEventKind::Moved,
     ]
     .into_iter()

@@ -46,14 +46,14 @@ impl XdpForwarder {
         let known = self.maps.entry(&record.key);
         if let Some((current, _)) = &known {
             if !is_replaced(current, names.name(current.backend), record) {
-                if current.flags.has(FlowFlags::FORMER) {
+                if current.flags.has(FlowFlags::STALE) {
                     // Whoever sent this counts us among the holders, and knows of nothing newer.
                     self.set_former(&[record.key], false);
                 }
                 return Upserted::Stale;
             }
             entry.last_seen_ms = entry.last_seen_ms.max(current.last_seen_ms);
-            if entry.birth == current.birth {
+            if entry.created_at == current.created_at {
                 entry.last_passed_ms = current.last_passed_ms;
             }
         }
@@ -106,12 +106,12 @@ impl XdpForwarder {
 }
 
 impl FlowTable for XdpForwarder {
-    fn birth(&self) -> u64 {
-        self.engine.birth()
+    fn timestamp(&self) -> u64 {
+        self.engine.timestamp()
     }
 
-    fn follow_birth(&self, birth: u64) {
-        if let Some(ahead_ms) = self.engine.follow_birth(birth)
+    fn follow_timestamp(&self, created_at: u64) {
+        if let Some(ahead_ms) = self.engine.follow_timestamp(created_at)
             && let Err(error) = lock(&self.writer).set_ahead(&self.maps, ahead_ms)
         {
             tracing::warn!(%error, "connections are born by our clock, though others are ahead of it");
@@ -119,7 +119,7 @@ impl FlowTable for XdpForwarder {
     }
 
     fn upsert(&self, records: &[Record]) -> Vec<Upserted> {
-        self.follow_birth(records.iter().map(|record| record.birth).max().unwrap_or_default());
+        self.follow_timestamp(records.iter().map(|record| record.created_at).max().unwrap_or_default());
         let now_ms = now_ms();
         let names = read(&self.names);
         let mut replaced = Vec::new();
@@ -129,23 +129,23 @@ impl FlowTable for XdpForwarder {
         upserted
     }
 
-    fn remove(&self, key: &FlowKey, birth: u64, min_idle: Duration) -> bool {
+    fn remove(&self, key: &FlowKey, created_at: u64, min_idle: Duration) -> bool {
         let seen_ms = now_ms().saturating_sub(min_idle.as_millis() as u64);
-        self.maps.apply.make(&[Change { birth, seen_ms, ..Change::new(change::REMOVE, key) }]) == [true]
+        self.maps.apply.make(&[Change { created_at, seen_ms, ..Change::new(change::REMOVE, key) }]) == [true]
     }
 
-    fn stamp(&self, key: &FlowKey, birth: u64) -> bool {
-        self.maps.apply.make(&[Change { birth, ..Change::new(change::STAMP, key) }]) == [true]
+    fn stamp(&self, key: &FlowKey, created_at: u64) -> bool {
+        self.maps.apply.make(&[Change { created_at, ..Change::new(change::STAMP, key) }]) == [true]
     }
 
-    fn protect(&self, key: &FlowKey, birth: u64, update: u32) {
-        self.maps.apply.make(&[Change { update, birth, ..Change::new(change::PROTECT, key) }]);
+    fn protect(&self, key: &FlowKey, created_at: u64, update: u32) {
+        self.maps.apply.make(&[Change { update, created_at, ..Change::new(change::PROTECT, key) }]);
     }
 
     fn set_former(&self, keys: &[FlowKey], former: bool) {
         let changes: Vec<Change> = keys
             .iter()
-            .map(|key| Change { update: u32::from(former), ..Change::new(change::FORMER, key) })
+            .map(|key| Change { update: u32::from(former), ..Change::new(change::STALE, key) })
             .collect();
         self.maps.apply.make(&changes);
     }
@@ -244,8 +244,11 @@ impl FlowTable for XdpForwarder {
         let now_ms = now_ms();
         for (_, table) in self.maps.tables().into_iter().filter(|(kind, _)| *kind != Kind::Cached) {
             let read = table.each(&mut |key, entry| {
-                let row =
-                    plan.plan.row_function.row_of(key, flow_hash(plan.plan.seed, key), entry.birth as u8);
+                let row = plan.plan.row_function.row_of(
+                    key,
+                    flow_hash(plan.plan.seed, key),
+                    entry.created_at as u8,
+                );
                 if is_told(entry)
                     && rows.contains(row)
                     && let Some(record) = self.record(&names, key, entry, now_ms)

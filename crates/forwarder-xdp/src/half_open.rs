@@ -132,7 +132,7 @@ impl Table for HalfOpen {
     fn put(&self, key: &FlowKey, entry: &FlowEntry) -> io::Result<()> {
         let put = Change {
             update: entry.update,
-            birth: entry.birth,
+            created_at: entry.created_at,
             seen_ms: entry.last_seen_ms,
             reported_ms: entry.last_reported_ms,
             passed_ms: entry.last_passed_ms,

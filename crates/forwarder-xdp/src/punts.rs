@@ -17,7 +17,7 @@ use aya::maps::{MapData, RingBuf};
 use phalanx_flow::decide::HandOff;
 use phalanx_flow::packet::{FrameBuf, HEADROOM, Link, parse};
 use phalanx_flow::{
-    Arrival, BackendIndex, Decision, FlowKey, Learner, MemberId, MemberSlot, Verdict, Vintage,
+    Arrival, BackendIndex, Decision, FlowKey, Learner, MemberId, MemberSlot, Verdict, WireVersion,
 };
 use phalanx_forwarder::Drop as Reason;
 use phalanx_forwarder::engine::{Engine, HeldFrame, WaitingFrames};
@@ -164,8 +164,8 @@ impl Desk {
             hops: head.hops,
             bypassed: (head.rows_or_bypassed != 0).then_some(MemberId(head.rows_or_bypassed)),
             known: head.known != 0,
-            vintage: Vintage(head.vintage),
-            told: head.told,
+            wire_version: WireVersion(head.wire_version),
+            meta: head.meta,
             rows: 0,
             ports: None,
             learner: Learner::NONE,
@@ -212,8 +212,8 @@ impl Desk {
                 hops: head.hops,
                 bypassed: MemberSlot(head.bypassed),
                 known: head.known != 0,
-                vintage: Vintage(head.vintage),
-                told: head.told,
+                wire_version: WireVersion(head.wire_version),
+                meta: head.meta,
                 rows: head.rows_or_bypassed,
                 ports: (head.has_ports != 0).then_some(head.ports),
                 token: head.token,

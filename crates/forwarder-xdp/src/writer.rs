@@ -18,8 +18,8 @@ use phalanx_forwarder::{InstallError, NextHop, NextHops, Plan, SlotSet, Slots};
 
 use crate::abi::{
     BY_DAEMON, Backend, BackendName, CRC8_ROWS, FRONT, FailedKey, FrontService, Header, Hop, LEARNS,
-    MAX_BACKENDS, MAX_MACS, MAX_MEMBERS, Member, MemberKey, NEW_SUSPECT, NO_BLOCK, NamedKey, ROW_BLOCKS,
-    ROWS, SITE_FROM, SITES_FROM, SLOTS, ServiceKey, ServiceValue, UNSETTLED, front_place,
+    MAX_BACKENDS, MAX_MACS, MAX_MEMBERS, Member, MemberKey, NEW_SUSPECT, NO_BLOCK, NamedKey, REMAPPED,
+    ROW_BLOCKS, ROWS, SITE_FROM, SITES_FROM, SLOTS, ServiceKey, ServiceValue, front_place,
 };
 use crate::attach::Egresses;
 use crate::lock;
@@ -325,7 +325,7 @@ impl Writer {
         let mut unused = None;
         for (index, backend) in plan.backends.iter().enumerate() {
             if backend.is_vacant() {
-                numbers.push(!UNSETTLED);
+                numbers.push(!REMAPPED);
                 continue;
             }
             let number = match names.add(backend.id) {
@@ -471,7 +471,7 @@ impl Writer {
         let mut blocks = Vec::with_capacity(2 * plan.services.len());
         for service in &plan.services {
             let block =
-                self.slots_block(maps, &service.slots, service.unsettled.as_ref(), numbers, &blocks)?;
+                self.slots_block(maps, &service.slots, service.remapped.as_ref(), numbers, &blocks)?;
             blocks.push(block.ok_or_else(|| {
                 InstallError::Inconsistent(
                     "more services than the tables were made for; they need a restart".to_owned(),
@@ -530,14 +530,14 @@ impl Writer {
         &mut self,
         maps: &Maps,
         slots: &Arc<Slots>,
-        unsettled: Option<&Arc<SlotSet>>,
+        remapped: Option<&Arc<SlotSet>>,
         numbers: &[u32],
         taken: &[u32],
     ) -> Result<Option<u32>, InstallError> {
         let held = |block: &Block<SlotsKey>| match block {
             Block::Holds((table, set)) => {
                 Arc::ptr_eq(table, slots)
-                    && match (set, unsettled) {
+                    && match (set, remapped) {
                         (Some(a), Some(b)) => Arc::ptr_eq(a, b),
                         (None, None) => true,
                         _ => false,
@@ -553,15 +553,15 @@ impl Writer {
         let values: Vec<u32> = (0..=u16::MAX)
             .zip(slots.iter())
             .map(|(slot, index)| {
-                let number = numbers.get(index.0 as usize).copied().unwrap_or(!UNSETTLED);
-                let mark = unsettled.is_some_and(|set| set.contains(slot));
-                number | if mark { UNSETTLED } else { 0 }
+                let number = numbers.get(index.0 as usize).copied().unwrap_or(!REMAPPED);
+                let mark = remapped.is_some_and(|set| set.contains(slot));
+                number | if mark { REMAPPED } else { 0 }
             })
             .collect();
         let keys: Vec<u32> = (at * SLOTS..).take(values.len()).collect();
         self.slots[at as usize] = Block::Free;
         maps.slots.put_all(&keys, &values).map_err(refused("SLOT_TABLE"))?;
-        self.slots[at as usize] = Block::Holds((Arc::clone(slots), unsettled.cloned()));
+        self.slots[at as usize] = Block::Holds((Arc::clone(slots), remapped.cloned()));
         Ok(Some(at))
     }
 }

@@ -109,10 +109,10 @@ pub trait FlowTable: Send + Sync {
     fn upsert(&self, records: &[Record]) -> Vec<Upserted>;
 
     /// The birth that a connection would get now.
-    fn birth(&self) -> u64;
+    fn timestamp(&self) -> u64;
 
     /// Connections are born later than this from now on, as after the [`upsert`](Self::upsert) of a record with it.
-    fn follow_birth(&self, birth: u64);
+    fn follow_timestamp(&self, created_at: u64);
 
     /// So many records more may come soon: makes room for them ahead where the table grows as they come, which
     /// [`has_room`](Self::has_room) says the end of. A hint.
@@ -125,15 +125,15 @@ pub trait FlowTable: Send + Sync {
 
     /// Removes a flow if its entry has this birth (any birth if it is 0) and no packet of it was seen for `min_idle`.
     /// Whether it was removed.
-    fn remove(&self, key: &FlowKey, birth: u64, min_idle: Duration) -> bool;
+    fn remove(&self, key: &FlowKey, created_at: u64, min_idle: Duration) -> bool;
 
     /// Gives an entry that has no birth yet its birth. Whether there was one.
-    fn stamp(&self, key: &FlowKey, birth: u64) -> bool;
+    fn stamp(&self, key: &FlowKey, created_at: u64) -> bool;
 
     /// Marks the entry as acknowledged by the backup, if it still has this birth and update.
-    fn protect(&self, key: &FlowKey, birth: u64, update: u32);
+    fn protect(&self, key: &FlowKey, created_at: u64, update: u32);
 
-    /// Sets or clears [`FORMER`](phalanx_flow::FlowFlags::FORMER) in the flows' entries. An upsert clears it too, of an older record as well.
+    /// Sets or clears [`STALE`](phalanx_flow::FlowFlags::STALE) in the flows' entries. An upsert clears it too, of an older record as well.
     fn set_former(&self, keys: &[FlowKey], former: bool);
 
     /// Another holder saw the flow this many milliseconds ago: an entry that saw it longer ago is refreshed.

@@ -144,12 +144,12 @@ macro_rules! flows_of_engine {
             self.$engine.upsert(records)
         }
 
-        fn birth(&self) -> u64 {
-            self.$engine.birth()
+        fn timestamp(&self) -> u64 {
+            self.$engine.timestamp()
         }
 
-        fn follow_birth(&self, birth: u64) {
-            self.$engine.follow_birth(birth);
+        fn follow_timestamp(&self, created_at: u64) {
+            self.$engine.follow_timestamp(created_at);
         }
 
         fn make_room(&self, records: usize) {
@@ -160,16 +160,21 @@ macro_rules! flows_of_engine {
             self.$engine.has_room()
         }
 
-        fn remove(&self, key: &phalanx_flow::FlowKey, birth: u64, min_idle: std::time::Duration) -> bool {
-            self.$engine.remove(key, birth, min_idle)
+        fn remove(
+            &self,
+            key: &phalanx_flow::FlowKey,
+            created_at: u64,
+            min_idle: std::time::Duration,
+        ) -> bool {
+            self.$engine.remove(key, created_at, min_idle)
         }
 
-        fn stamp(&self, key: &phalanx_flow::FlowKey, birth: u64) -> bool {
-            self.$engine.stamp(key, birth)
+        fn stamp(&self, key: &phalanx_flow::FlowKey, created_at: u64) -> bool {
+            self.$engine.stamp(key, created_at)
         }
 
-        fn protect(&self, key: &phalanx_flow::FlowKey, birth: u64, update: u32) {
-            self.$engine.protect(key, birth, update);
+        fn protect(&self, key: &phalanx_flow::FlowKey, created_at: u64, update: u32) {
+            self.$engine.protect(key, created_at, update);
         }
 
         fn set_former(&self, keys: &[phalanx_flow::FlowKey], former: bool) {

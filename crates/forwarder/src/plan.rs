@@ -85,7 +85,7 @@ pub struct PlanService {
     /// by this goes what nobody knows any more.
     pub earlier: Option<Arc<Slots>>,
     /// Slots that change or changed just now; flows recorded in them are replicated at once.
-    pub unsettled: Option<Arc<SlotSet>>,
+    pub remapped: Option<Arc<SlotSet>>,
     /// Backends that have failed and whose TCP flows are to be reset (`on_failure = "reset"`); few, in no order.
     pub failed: Arc<[BackendIndex]>,
     /// A flow that no holder has seen for this long is idle.

@@ -269,8 +269,8 @@ impl<S: Sink> Work<'_, '_, S> {
             hops: header.hops,
             bypassed: header.bypassed(),
             known: header.known(),
-            vintage: header.vintage(),
-            told: header.told,
+            wire_version: header.wire_version(),
+            meta: header.meta,
             rows: header.rows,
             ports: header.ports().map(|(source, destination)| [source, destination]),
             learner: header.learner(),
@@ -335,8 +335,8 @@ impl<S: Sink> Work<'_, '_, S> {
                     self.batch.engine().counters.handoffs_abroad.fetch_add(packets, Ordering::Relaxed);
                 }
                 let plan = &self.batch.plan().plan;
-                let mut header = HandOffHeader::new(hand_off.hops, hand_off.told, plan.handoff.cookie)
-                    .with_vintage(hand_off.vintage)
+                let mut header = HandOffHeader::new(hand_off.hops, hand_off.meta, plan.handoff.cookie)
+                    .with_wire_version(hand_off.wire_version)
                     .with_rows(hand_off.rows);
                 if let Some(local) = self.batch.plan().member(plan.local) {
                     header = header.with_sender(Learner { member: local.id, token: hand_off.token });

@@ -78,7 +78,7 @@ pub enum Item {
         /// The flow.
         key: FlowKey,
         /// Births up to this one have ended.
-        birth: u64,
+        created_at: u64,
         /// Milliseconds since the sender, or whoever told it, saw a packet: whoever has seen one since knows that the flow lives.
         idle_ms: u32,
         /// The receiver has it in its cache, not in its flow table.
@@ -89,7 +89,7 @@ pub enum Item {
         /// The flow.
         key: FlowKey,
         /// Its birth as the sender knows it.
-        birth: u64,
+        created_at: u64,
         /// Milliseconds since.
         idle_ms: u32,
     },
@@ -111,14 +111,14 @@ pub enum Item {
         /// The flow.
         key: FlowKey,
         /// Its birth as the sender knows it.
-        birth: u64,
+        created_at: u64,
     },
     /// The answer to [`Item::IdleQuery`].
     IdleReply {
         /// The flow.
         key: FlowKey,
         /// The birth that was asked for.
-        birth: u64,
+        created_at: u64,
         /// Milliseconds since the answering member saw a packet; `None`: it has no entry for the flow.
         idle_ms: Option<u32>,
     },

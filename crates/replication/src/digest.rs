@@ -43,7 +43,7 @@ pub fn row_digests<'a>(
 ) -> BTreeMap<u32, RowDigest> {
     let mut digests = BTreeMap::<u32, RowDigest>::new();
     for record in records {
-        digests.entry(ranking.row_of(&record.key, record.birth)).or_default().add(record);
+        digests.entry(ranking.row_of(&record.key, record.created_at)).or_default().add(record);
     }
     digests
 }
@@ -69,7 +69,7 @@ fn record_hash(record: &Record) -> u64 {
     hasher.write(&record.backend.address);
     hasher.write(&record.backend.port);
     hasher.write(&[record.backend.method, record.backend.family]);
-    hasher.write(&record.birth.to_le_bytes());
+    hasher.write(&record.created_at.to_le_bytes());
     hasher.write(&record.update.to_le_bytes());
     hasher.finish()
 }
@@ -93,12 +93,12 @@ mod tests {
         let base = record(7, 1);
         let mut backend = base;
         backend.backend = record(7, 2).backend;
-        let mut birth = base;
-        birth.birth += 1;
+        let mut created_at = base;
+        created_at.created_at += 1;
         let mut update = base;
         update.update += 1;
         let of = |record: Record| row_digests(&ranking, &[record]);
-        for other in [backend, birth, update] {
+        for other in [backend, created_at, update] {
             assert_eq!(differing_rows(&of(base), &of(other)), [ranking.row_of(&base.key, 0)]);
         }
         // The twin: what is not identity changes nothing.

@@ -15,13 +15,13 @@ pub trait Flows {
     fn upsert(&mut self, records: &[Record]) -> Vec<Upserted>;
 
     /// Removes the entry if it has this birth and no packet of it was seen for `min_idle_ms`. Whether it was removed.
-    fn remove(&mut self, key: &FlowKey, birth: u64, min_idle_ms: u32) -> bool;
+    fn remove(&mut self, key: &FlowKey, created_at: u64, min_idle_ms: u32) -> bool;
 
     /// A packet of the flow was seen elsewhere this long ago; never makes an entry look older.
     fn touch(&mut self, key: &FlowKey, idle_ms: u32);
 
     /// Gives the entry this birth if it has none yet (0).
-    fn stamp(&mut self, key: &FlowKey, birth: u64);
+    fn stamp(&mut self, key: &FlowKey, created_at: u64);
 
     /// Marks the entry as acknowledged by its backups, if it still has this version.
     fn protect(&mut self, held: &FlowVersion);

@@ -17,7 +17,7 @@ const COUNTER_BITS: u32 = 12;
 /// Bits of the mixed member id.
 const MEMBER_BITS: u32 = 10;
 /// What reads a birth's time (hand-offs do) reads it where it is.
-const _: () = assert!(COUNTER_BITS + MEMBER_BITS == phalanx_flow::BIRTH_MS_BITS);
+const _: () = assert!(COUNTER_BITS + MEMBER_BITS == phalanx_flow::TIMESTAMP_MS_BITS);
 /// How far ahead of our clock a birth may be and still be followed; a clock further off is broken, and following it would spread.
 pub const MAX_AHEAD_MS: u64 = 24 * 3600 * 1000;
 
@@ -44,8 +44,8 @@ impl Hlc {
     }
 
     /// Takes note of a birth another member stamped. `false`: it is more than [`MAX_AHEAD_MS`] ahead and was not followed.
-    pub fn observe(&mut self, wall_ms: u64, birth: u64) -> bool {
-        let seen = birth >> MEMBER_BITS;
+    pub fn observe(&mut self, wall_ms: u64, created_at: u64) -> bool {
+        let seen = created_at >> MEMBER_BITS;
         if seen >> COUNTER_BITS > wall_ms.saturating_add(MAX_AHEAD_MS) {
             return false;
         }
@@ -65,9 +65,9 @@ mod tests {
         let mut clock = Hlc::new(MemberId(1));
         let mut last = clock.stamp(NOW);
         for step in 0..10_000 {
-            let birth = clock.stamp(NOW - step);
-            assert!(birth > last);
-            last = birth;
+            let created_at = clock.stamp(NOW - step);
+            assert!(created_at > last);
+            last = created_at;
         }
     }
 
@@ -75,10 +75,10 @@ mod tests {
     fn a_stamp_is_later_than_every_birth_seen() {
         let mut ahead = Hlc::new(MemberId(1));
         let mut behind = Hlc::new(MemberId(2));
-        let birth = ahead.stamp(NOW + 5_000);
-        assert!(behind.stamp(NOW) < birth, "the twin: without observing it is earlier");
-        assert!(behind.observe(NOW, birth));
-        assert!(behind.stamp(NOW) > birth);
+        let created_at = ahead.stamp(NOW + 5_000);
+        assert!(behind.stamp(NOW) < created_at, "the twin: without observing it is earlier");
+        assert!(behind.observe(NOW, created_at));
+        assert!(behind.stamp(NOW) > created_at);
     }
 
     #[test]

@@ -15,7 +15,7 @@ pub type Holders = [Option<MemberId>; MAX_HOLDERS];
 /// The daemon, the simulator and the tests each bring one; it never changes once it is handed over.
 pub trait Ranking: Send + Sync {
     /// The row of the flow `key` of this birth, below [`Ranking::row_count`].
-    fn row_of(&self, key: &FlowKey, birth: u64) -> u32;
+    fn row_of(&self, key: &FlowKey, created_at: u64) -> u32;
 
     /// Who holds the flows of `row`; nobody, for a row that does not exist. Where there are fewer members than a row wants, all of them.
     fn holders(&self, row: u32) -> Holders;

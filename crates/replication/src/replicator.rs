@@ -236,7 +236,9 @@ impl Replicator {
         if switched {
             // Of the same table we own the same rows.
             let local = Some(self.config.local);
-            let owner = |key: &FlowKey, birth: u64| view.ranking.holders(view.ranking.row_of(key, birth))[0];
+            let owner = |key: &FlowKey, created_at: u64| {
+                view.ranking.holders(view.ranking.row_of(key, created_at))[0]
+            };
             self.unprotected.retain(|key, flow| owner(key, flow.version.0) == local);
         }
         let old = self.view.replace(view);
@@ -257,8 +259,8 @@ impl Replicator {
         match event.kind {
             FlowEventKind::New | FlowEventKind::Moved => {
                 self.idle.remove(&record.key);
-                if record.birth == 0 {
-                    record.birth = self.stamp(flows, &record.key);
+                if record.created_at == 0 {
+                    record.created_at = self.stamp(flows, &record.key);
                 }
                 if event.kind == FlowEventKind::Moved {
                     self.unteach(&record);
@@ -278,17 +280,17 @@ impl Replicator {
                 self.date(flows, &mut record);
                 self.touch(&record);
             }
-            FlowEventKind::Taught => {
+            FlowEventKind::CacheFill => {
                 self.date(flows, &mut record);
                 let Learner { member, token } = event.learner;
                 if self.lessons.admit(self.now, event.at_once) {
                     self.push(member, Item::Lesson { record, token });
                 }
             }
-            FlowEventKind::Cached if record.birth == 0 => self.counters.misplaced += 1,
+            FlowEventKind::Cached if record.created_at == 0 => self.counters.misplaced += 1,
             // Whose row it is knows the flow by its cache alone: now it holds it.
             FlowEventKind::Cached
-                if self.holders(&record.key, record.birth).contains(&Some(self.config.local)) =>
+                if self.holders(&record.key, record.created_at).contains(&Some(self.config.local)) =>
             {
                 if flows.upsert(&[record]) == [Upserted::Applied] {
                     self.replicate(record);
@@ -365,12 +367,12 @@ impl Replicator {
                 records.retain_mut(|record| {
                     self.date(flows, record);
                     if !self.is_worth_telling(record)
-                        || self.bars(&record.key, record.birth, record.idle_ms).is_some()
+                        || self.bars(&record.key, record.created_at, record.idle_ms).is_some()
                     {
                         return false;
                     }
-                    if !cache && self.backups_of_own(&record.key, record.birth).contains(&Some(to)) {
-                        self.note_missing(record.key, (record.birth, record.update), to);
+                    if !cache && self.backups_of_own(&record.key, record.created_at).contains(&Some(to)) {
+                        self.note_missing(record.key, (record.created_at, record.update), to);
                         is_ahead = false;
                     }
                     true
@@ -523,8 +525,8 @@ impl Replicator {
         self.view.as_ref().is_some_and(|view| view.live.contains(&member))
     }
 
-    fn holders(&self, key: &FlowKey, birth: u64) -> Holders {
-        self.holders_in(self.row_of(key, birth))
+    fn holders(&self, key: &FlowKey, created_at: u64) -> Holders {
+        self.holders_in(self.row_of(key, created_at))
     }
 
     fn holders_in(&self, row: u32) -> Holders {
@@ -538,17 +540,17 @@ impl Replicator {
     }
 
     /// The row of a flow, in every table: all of a cluster have the same rows.
-    fn row_of(&self, key: &FlowKey, birth: u64) -> u32 {
-        self.view.as_ref().map_or(0, |view| view.ranking.row_of(key, birth))
+    fn row_of(&self, key: &FlowKey, created_at: u64) -> u32 {
+        self.view.as_ref().map_or(0, |view| view.ranking.row_of(key, created_at))
     }
 
-    fn is_own(&self, key: &FlowKey, birth: u64) -> bool {
-        self.holders(key, birth)[0] == Some(self.config.local)
+    fn is_own(&self, key: &FlowKey, created_at: u64) -> bool {
+        self.holders(key, created_at)[0] == Some(self.config.local)
     }
 
     /// The backups of a flow if we own it.
-    fn backups_of_own(&self, key: &FlowKey, birth: u64) -> [Option<MemberId>; MAX_HOLDERS - 1] {
-        self.backups_in_own(self.row_of(key, birth))
+    fn backups_of_own(&self, key: &FlowKey, created_at: u64) -> [Option<MemberId>; MAX_HOLDERS - 1] {
+        self.backups_in_own(self.row_of(key, created_at))
     }
 
     /// The backups of `row` if we own it.
@@ -559,17 +561,17 @@ impl Replicator {
 
     /// A birth for a flow the forwarder has just made.
     fn stamp(&mut self, flows: &mut dyn Flows, key: &FlowKey) -> u64 {
-        let birth = self.clock.stamp(self.wall_ms());
-        self.stamps.insert(self.now, *key, birth, self.now);
-        flows.stamp(key, birth);
-        birth
+        let created_at = self.clock.stamp(self.wall_ms());
+        self.stamps.insert(self.now, *key, created_at, self.now);
+        flows.stamp(key, created_at);
+        created_at
     }
 
     /// Gives a record its birth if the forwarder made the event before it knew.
     fn date(&mut self, flows: &mut dyn Flows, record: &mut Record) {
-        if record.birth == 0 {
-            record.birth = match self.stamps.get(&record.key) {
-                Some(birth) => birth,
+        if record.created_at == 0 {
+            record.created_at = match self.stamps.get(&record.key) {
+                Some(created_at) => created_at,
                 None => self.stamp(flows, &record.key),
             };
         }

@@ -66,9 +66,9 @@ impl TestRanking {
 }
 
 impl Ranking for TestRanking {
-    fn row_of(&self, key: &FlowKey, birth: u64) -> u32 {
+    fn row_of(&self, key: &FlowKey, created_at: u64) -> u32 {
         if self.by_site {
-            return site_of(birth).into();
+            return site_of(created_at).into();
         }
         let port = u32::from(u16::from_be_bytes(key.source_port));
         (mix(u64::from(port)) % self.rows.len() as u64) as u32
@@ -113,7 +113,7 @@ pub(crate) fn record(n: u16, to: u8) -> Record {
     Record {
         key: key(n),
         backend: backend(to),
-        birth: 1_000,
+        created_at: 1_000,
         update: 1,
         state: FlowState::Established,
         flags: FlowFlags(0),

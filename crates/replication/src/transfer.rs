@@ -181,7 +181,7 @@ pub fn changed_rows(change: &Change<'_>) -> impl Iterator<Item = u32> {
 pub fn plan(change: &Change<'_>, records: impl IntoIterator<Item = Record>) -> TransferPlan {
     let mut plan = TransferPlan::default();
     for record in records {
-        let row = change.new.row_of(&record.key, record.birth);
+        let row = change.new.row_of(&record.key, record.created_at);
         if !change.affects(row) {
             continue;
         }
@@ -217,7 +217,7 @@ pub fn plan_refill(
 ) -> TransferPlan {
     let missing: Vec<Record> = records
         .into_iter()
-        .filter(|record| ranking.holders(ranking.row_of(&record.key, record.birth)).contains(&Some(to)))
+        .filter(|record| ranking.holders(ranking.row_of(&record.key, record.created_at)).contains(&Some(to)))
         .collect();
     let holders = if missing.is_empty() { BTreeMap::new() } else { BTreeMap::from([(to, missing)]) };
     TransferPlan { holders, ..TransferPlan::default() }
@@ -230,7 +230,7 @@ pub fn plan_refill(
 pub fn plan_cache_offers(change: &Change<'_>, cached: impl IntoIterator<Item = Record>) -> TransferPlan {
     let mut plan = TransferPlan::default();
     for record in cached {
-        let row = change.new.row_of(&record.key, record.birth);
+        let row = change.new.row_of(&record.key, record.created_at);
         if change.sender(row).is_some() {
             continue;
         }
@@ -247,7 +247,7 @@ pub fn cache_entries_of_departed(
     cached: impl IntoIterator<Item = Record>,
 ) -> impl Iterator<Item = FlowKey> {
     let departed = cached.into_iter().filter(|record| {
-        let [owner, ..] = change.old.holders(change.old.row_of(&record.key, record.birth));
+        let [owner, ..] = change.old.holders(change.old.row_of(&record.key, record.created_at));
         owner.is_some_and(|owner| !change.survivors.keeps_state(owner))
     });
     departed.map(|record| record.key)
@@ -259,9 +259,10 @@ pub fn former_entries(
     ranking: &dyn Ranking,
     flows: impl IntoIterator<Item = (FlowKey, u64)>,
 ) -> impl Iterator<Item = FlowKey> {
-    let holds =
-        move |key: &FlowKey, birth: u64| ranking.holders(ranking.row_of(key, birth)).contains(&Some(local));
-    flows.into_iter().filter(move |(key, birth)| !holds(key, *birth)).map(|(key, _)| key)
+    let holds = move |key: &FlowKey, created_at: u64| {
+        ranking.holders(ranking.row_of(key, created_at)).contains(&Some(local))
+    };
+    flows.into_iter().filter(move |(key, created_at)| !holds(key, *created_at)).map(|(key, _)| key)
 }
 
 #[cfg(test)]

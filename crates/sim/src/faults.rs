@@ -204,7 +204,7 @@ pub(crate) fn frame(fault: Fault, local: MemberId, frame: Frame) -> (Option<Fram
         Some(Fault::IdleNotAsked) => {
             let Frame::Batch { seq, items } = frame else { return (Some(frame), None) };
             let items = items.into_iter().map(|item| match item {
-                Item::IdleReply { key, birth, .. } => Item::IdleReply { key, birth, idle_ms: None },
+                Item::IdleReply { key, created_at, .. } => Item::IdleReply { key, created_at, idle_ms: None },
                 other => other,
             });
             (Some(Frame::Batch { seq, items: items.collect() }), None)

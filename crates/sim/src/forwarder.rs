@@ -122,12 +122,12 @@ impl SimForwarder {
 }
 
 impl FlowTable for SimForwarder {
-    fn birth(&self) -> u64 {
-        self.engine.birth()
+    fn timestamp(&self) -> u64 {
+        self.engine.timestamp()
     }
 
-    fn follow_birth(&self, birth: u64) {
-        self.engine.follow_birth(birth);
+    fn follow_timestamp(&self, created_at: u64) {
+        self.engine.follow_timestamp(created_at);
     }
 
     fn upsert(&self, records: &[Record]) -> Vec<Upserted> {
@@ -167,13 +167,13 @@ impl FlowTable for SimForwarder {
         }
     }
 
-    fn remove(&self, key: &FlowKey, birth: u64, min_idle: Duration) -> bool {
+    fn remove(&self, key: &FlowKey, created_at: u64, min_idle: Duration) -> bool {
         // Only what is dropped as a former holder's goes without having been idle; the end of a flow that another member announces
         // does too, so those are told apart by the row.
         if self.fault == Some(Fault::FormerKept) && min_idle.is_zero() && !self.holds(key) {
             return false;
         }
-        let removed = self.engine.remove(key, birth, min_idle);
+        let removed = self.engine.remove(key, created_at, min_idle);
         if removed {
             self.index.forget(&self.engine, key);
         }
@@ -184,12 +184,12 @@ impl FlowTable for SimForwarder {
         self.engine.named_backends()
     }
 
-    fn stamp(&self, key: &FlowKey, birth: u64) -> bool {
-        self.engine.stamp(key, birth)
+    fn stamp(&self, key: &FlowKey, created_at: u64) -> bool {
+        self.engine.stamp(key, created_at)
     }
 
-    fn protect(&self, key: &FlowKey, birth: u64, update: u32) {
-        self.engine.protect(key, birth, update);
+    fn protect(&self, key: &FlowKey, created_at: u64, update: u32) {
+        self.engine.protect(key, created_at, update);
     }
 
     fn set_former(&self, keys: &[FlowKey], former: bool) {
@@ -294,7 +294,7 @@ impl Forwarder for SimForwarder {
             }
         }
         if self.fault == Some(Fault::SpreadTaught) {
-            for event in events.iter_mut().filter(|event| event.kind == FlowEventKind::Taught) {
+            for event in events.iter_mut().filter(|event| event.kind == FlowEventKind::CacheFill) {
                 event.at_once = false;
             }
         }

@@ -8,7 +8,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use phalanx_flow::learn::SILENCE_MS;
+use phalanx_flow::learn::FRESH_MS;
 use phalanx_flow::{FlowKey, Record};
 use phalanx_replication::{
     Change, Flows as _, Ranking as _, aged, cache_entries_of_departed, plan_cache_offers,
@@ -32,7 +32,7 @@ pub(super) struct Kept {
 }
 
 fn is_silent(record: &Record) -> bool {
-    u64::from(record.idle_ms) >= SILENCE_MS
+    u64::from(record.idle_ms) >= FRESH_MS
 }
 
 impl Control {
@@ -59,7 +59,7 @@ impl Control {
         let offers = plan_cache_offers(&change, records.iter().copied());
         // What is ours from now on nobody else need send us.
         let is_ours = |record: &Record| {
-            let row = change.new.row_of(&record.key, record.birth);
+            let row = change.new.row_of(&record.key, record.created_at);
             change.sender(row).is_none() && change.receivers(row).any(|member| member == change.local)
         };
         records.retain(is_ours);
@@ -76,7 +76,7 @@ impl Control {
         if self.settings.flush_on_leave && self.settings.cache {
             let is_heard = |id| change.survivors.keeps_state(id) && !self.view.get(id).is_none_or(is_doubted);
             let is_spare = |record: &Record| {
-                let holders = base.holders(base.row_of(&record.key, record.birth));
+                let holders = base.holders(base.row_of(&record.key, record.created_at));
                 is_silent(record) && holders.into_iter().flatten().any(is_heard)
             };
             let spare = cached.iter().copied().filter(is_spare);

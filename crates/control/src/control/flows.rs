@@ -75,10 +75,10 @@ impl OwnFlows<'_> {
     fn mark_strangers(&mut self, records: &[Record]) {
         let mut former = Vec::new();
         let mut has_strangers = false;
-        for Record { key, birth, .. } in records {
-            if !self.planner.rows.gives_from_now_on(self.local, key, *birth) {
+        for Record { key, created_at, .. } in records {
+            if !self.planner.rows.gives_from_now_on(self.local, key, *created_at) {
                 former.push(*key);
-                has_strangers |= !self.planner.rows.gives(self.local, key, *birth);
+                has_strangers |= !self.planner.rows.gives(self.local, key, *created_at);
             }
         }
         if !former.is_empty() {
@@ -93,11 +93,11 @@ impl OwnFlows<'_> {
     /// take the place of what the cache knows.
     fn forget_former(&self, key: &FlowKey, is_over: impl FnOnce(&Record) -> bool) {
         if let Some(former) = self.forwarder.get(key)
-            && former.flags.has(FlowFlags::FORMER)
-            && !self.planner.rows.gives_from_now_on(self.local, key, former.birth)
+            && former.flags.has(FlowFlags::STALE)
+            && !self.planner.rows.gives_from_now_on(self.local, key, former.created_at)
             && is_over(&former)
         {
-            self.forwarder.remove(key, former.birth, Duration::ZERO);
+            self.forwarder.remove(key, former.created_at, Duration::ZERO);
         }
     }
 }
@@ -130,20 +130,20 @@ impl Flows for OwnFlows<'_> {
         answers
     }
 
-    fn remove(&mut self, key: &FlowKey, birth: u64, min_idle_ms: u32) -> bool {
-        self.change().remove(key, birth, Duration::from_millis(min_idle_ms.into()))
+    fn remove(&mut self, key: &FlowKey, created_at: u64, min_idle_ms: u32) -> bool {
+        self.change().remove(key, created_at, Duration::from_millis(min_idle_ms.into()))
     }
 
     fn touch(&mut self, key: &FlowKey, idle_ms: u32) {
         self.change().touch(&[(*key, idle_ms)]);
     }
 
-    fn stamp(&mut self, key: &FlowKey, birth: u64) {
-        self.change().stamp(key, birth);
+    fn stamp(&mut self, key: &FlowKey, created_at: u64) {
+        self.change().stamp(key, created_at);
     }
 
-    fn protect(&mut self, (key, birth, update): &FlowVersion) {
-        self.change().protect(key, *birth, *update);
+    fn protect(&mut self, (key, created_at, update): &FlowVersion) {
+        self.change().protect(key, *created_at, *update);
     }
 
     fn cache(&mut self, record: &Record) {

@@ -22,7 +22,7 @@ pub fn doubt_all(forwarder: &dyn Forwarder) {
 fn set_former(forwarder: &dyn Forwarder, rows: &RowSet, former: bool) {
     let mut keys = Vec::new();
     forwarder.visit(rows, &mut |record| {
-        if record.flags.has(FlowFlags::FORMER) != former {
+        if record.flags.has(FlowFlags::STALE) != former {
             keys.push(record.key);
         }
     });
@@ -131,8 +131,8 @@ impl Control {
         let mut cached = Vec::new();
         self.forwarder.visit(&RowSet::All, &mut |record| {
             if !self.is_ours(record) {
-                former.push((record.key, record.birth));
-                if self.settings.cache && record.birth != 0 && record.state == FlowState::Established {
+                former.push((record.key, record.created_at));
+                if self.settings.cache && record.created_at != 0 && record.state == FlowState::Established {
                     cached.push(*record);
                 }
             }
@@ -143,8 +143,8 @@ impl Control {
             self.forwarder.set_former(&keys, true);
             return 0;
         }
-        for (key, birth) in &former {
-            self.forwarder.remove(key, *birth, Duration::ZERO);
+        for (key, created_at) in &former {
+            self.forwarder.remove(key, *created_at, Duration::ZERO);
         }
         self.forwarder.upsert_cache(&cached);
         former.len()

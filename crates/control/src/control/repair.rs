@@ -62,7 +62,7 @@ pub struct RepairCounters {
 
 /// Half-open and reset flows come and go faster than they could be compared.
 fn counts(record: &Record) -> bool {
-    record.birth != 0 && matches!(record.state, FlowState::Established | FlowState::Closing)
+    record.created_at != 0 && matches!(record.state, FlowState::Established | FlowState::Closing)
 }
 
 impl Control {
@@ -122,14 +122,14 @@ impl Control {
         let mut held: BTreeMap<MemberId, Vec<Record>> = backups.iter().map(|&id| (id, Vec::new())).collect();
         let mut doubtful: BTreeMap<MemberId, Vec<(u32, FlowVersion)>> = BTreeMap::new();
         self.forwarder.visit(&RowSet::All, &mut |record| {
-            let row = table.row_of(&record.key, record.birth);
+            let row = table.row_of(&record.key, record.created_at);
             let [owner, backups @ ..] = table.holders(row);
             if owner == Some(local) && counts(record) {
                 let doubted =
                     !record.flags.has(FlowFlags::PROTECTED) || self.replicator.is_unprotected(&record.key);
                 for backup in backups.into_iter().flatten() {
                     if doubted {
-                        let version = (record.key, record.birth, record.update);
+                        let version = (record.key, record.created_at, record.update);
                         doubtful.entry(backup).or_default().push((row, version));
                     }
                     held.entry(backup).or_default().push(*record);
@@ -168,7 +168,7 @@ impl Control {
         let mut ours: Vec<BTreeMap<u32, RowDigest>> = vec![BTreeMap::new(); asked.len()];
         self.forwarder.visit(&RowSet::All, &mut |record| {
             if counts(record) {
-                let row = table.row_of(&record.key, record.birth);
+                let row = table.row_of(&record.key, record.created_at);
                 for (place, ours) in ours.iter_mut().enumerate() {
                     if concerns(place, row) {
                         ours.entry(row).or_default().add(record);
@@ -204,7 +204,7 @@ impl Control {
         let table = self.planner.rows.current();
         let mut holders: BTreeMap<MemberId, Vec<Record>> = BTreeMap::new();
         self.forwarder.visit(&RowSet::All, &mut |record| {
-            let row = table.row_of(&record.key, record.birth);
+            let row = table.row_of(&record.key, record.created_at);
             for (to, rows) in &differing {
                 // A peer that holds the row no more has no use for it.
                 if counts(record) && rows.contains(&row) && table.holders(row).contains(&Some(*to)) {
@@ -233,7 +233,7 @@ impl Control {
         let mut lost: BTreeMap<MemberId, Vec<Record>> =
             self.replicator.late_peers(now).map(|peer| (peer, Vec::new())).collect();
         self.forwarder.visit(&RowSet::All, &mut |record| {
-            let holders = table.holders(table.row_of(&record.key, record.birth));
+            let holders = table.holders(table.row_of(&record.key, record.created_at));
             if counts(record) && !holders.contains(&Some(local)) {
                 for holder in holders.into_iter().flatten() {
                     lost.entry(holder).or_default().push(*record);

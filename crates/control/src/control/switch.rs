@@ -41,11 +41,11 @@ impl Control {
         let (mut lost, mut anew) = (Vec::new(), Vec::new());
         let (mut moving, mut ahead): (Vec<Record>, Vec<FlowVersion>) = Default::default();
         self.forwarder.visit(&concerned, &mut |record| {
-            let Some(meaning) = rows.get(change.new.row_of(&record.key, record.birth) as usize) else {
+            let Some(meaning) = rows.get(change.new.row_of(&record.key, record.created_at) as usize) else {
                 return;
             };
             let mut record = *record;
-            if meaning.is_lost && !record.flags.has(FlowFlags::FORMER) {
+            if meaning.is_lost && !record.flags.has(FlowFlags::STALE) {
                 lost.push(record.key);
             }
             let may_live =
@@ -58,8 +58,8 @@ impl Control {
                 moving.push(record);
             }
             let is_told = !record.flags.has(FlowFlags::PROTECTED) && record.state != FlowState::HalfOpen;
-            if meaning.came_ahead && is_told && record.birth != 0 {
-                ahead.push((record.key, record.birth, record.update));
+            if meaning.came_ahead && is_told && record.created_at != 0 {
+                ahead.push((record.key, record.created_at, record.update));
             }
         });
         self.forwarder.set_former(&lost, true);
@@ -67,9 +67,9 @@ impl Control {
         if !table_change.was_planned {
             self.send_moving(now, &change, moving);
         }
-        for (key, birth, update) in ahead {
+        for (key, created_at, update) in ahead {
             if !self.replicator.is_unprotected(&key) {
-                self.forwarder.protect(&key, birth, update);
+                self.forwarder.protect(&key, created_at, update);
             }
         }
         if table_change.departed && (self.settings.cache || self.planner.learns()) {

@@ -23,7 +23,7 @@ impl Control {
         for event in events {
             // What we begin in a suspected owner's place is its holders' to keep.
             if matches!(event.kind, FlowEventKind::New | FlowEventKind::Moved)
-                && event.record.flags.has(FlowFlags::FORMER)
+                && event.record.flags.has(FlowFlags::STALE)
                 && !self.is_ours(&event.record)
             {
                 self.aftermath.note_strangers(now);
@@ -93,7 +93,7 @@ impl Control {
         self.find_missed(now);
         let mut seen = Vec::new();
         self.forwarder.visit(&RowSet::All, &mut |record| {
-            if record.birth != 0 && matches!(record.state, FlowState::Established | FlowState::Closing) {
+            if record.created_at != 0 && matches!(record.state, FlowState::Established | FlowState::Closing) {
                 seen.push(*record);
             }
         });
@@ -125,7 +125,7 @@ impl Control {
     pub(super) fn handle_replication(&mut self, event: ReplicationEvent, now: Instant) {
         match event {
             ReplicationEvent::AllDone => self.transferring = false,
-            ReplicationEvent::Time(birth) => return self.forwarder.follow_birth(birth),
+            ReplicationEvent::Time(created_at) => return self.forwarder.follow_timestamp(created_at),
             ReplicationEvent::Digests { from, digests } => return self.handle_digests(from, digests),
             ReplicationEvent::Differing { from, round, rows } => {
                 return self.handle_differing(now, from, round, rows);

@@ -70,7 +70,7 @@ fn record(n: u16) -> Record {
         backend: backend(),
         state: FlowState::Established,
         flags: FlowFlags::default(),
-        birth: (1 << 30) + u64::from(n),
+        created_at: (1 << 30) + u64::from(n),
         update: 1,
         idle_ms: 0,
     }
@@ -496,7 +496,7 @@ fn flows_that_the_backup_refused_are_told_again_and_protected_once_there_is_room
     site.pass(2 * TELL_AGAIN_EVERY);
     assert!(unprotected(&site) > 0, "there is no room");
     for record in &filler {
-        site.forwarder(2).remove(&record.key, record.birth, Duration::ZERO);
+        site.forwarder(2).remove(&record.key, record.created_at, Duration::ZERO);
     }
     site.pass(TELL_AGAIN_EVERY + 2 * TICK);
     assert_eq!(unprotected(&site), 0);

@@ -385,27 +385,27 @@ impl Rows {
     }
 
     /// Whether the table in force gives `member` the flow.
-    pub fn gives_now(&self, member: MemberId, key: &FlowKey, birth: u64) -> bool {
-        self.current.gives(member, self.current.row_of(key, birth))
+    pub fn gives_now(&self, member: MemberId, key: &FlowKey, created_at: u64) -> bool {
+        self.current.gives(member, self.current.row_of(key, created_at))
     }
 
     /// Whether the table in force gives `member` the flow, or one before it that still counts.
-    pub fn gives(&self, member: MemberId, key: &FlowKey, birth: u64) -> bool {
+    pub fn gives(&self, member: MemberId, key: &FlowKey, created_at: u64) -> bool {
         // All tables have the same rows.
-        let row = self.current.row_of(key, birth);
+        let row = self.current.row_of(key, created_at);
         self.current.gives(member, row) || self.past.rankings().any(|table| table.gives(member, row))
     }
 
     /// Whether the table in force gives `member` the flow, or that of the pending view.
-    pub fn gives_from_now_on(&self, member: MemberId, key: &FlowKey, birth: u64) -> bool {
-        let row = self.current.row_of(key, birth);
+    pub fn gives_from_now_on(&self, member: MemberId, key: &FlowKey, created_at: u64) -> bool {
+        let row = self.current.row_of(key, created_at);
         let pending = self.pending.as_ref().map(|pending| &pending.ranking);
         [&self.current].into_iter().chain(pending).any(|table| table.gives(member, row))
     }
 
     /// Whether any table that counts gives `member` the flow: as [`Self::gives`], or that of the pending view.
-    pub fn gives_or_will(&self, member: MemberId, key: &FlowKey, birth: u64) -> bool {
-        self.gives(member, key, birth) || self.gives_from_now_on(member, key, birth)
+    pub fn gives_or_will(&self, member: MemberId, key: &FlowKey, created_at: u64) -> bool {
+        self.gives(member, key, created_at) || self.gives_from_now_on(member, key, created_at)
     }
 
     /// The table of the pending view, while a change is planned.

@@ -11,7 +11,7 @@ use phalanx_forwarder::{PlanService, SlotSet, Slots};
 
 use super::backends::Backends;
 use super::preferences::Preferences;
-use super::{UNSETTLED, service_key};
+use super::{REMAPPED, service_key};
 
 /// Before a member is suspected it was last heard this long ago, and may not have heard of a change of backends that was made as long before.
 const LAST_HEARD: Duration = Duration::from_secs(1);
@@ -72,14 +72,14 @@ pub(super) struct ServicePlan {
     preferences: Preferences,
     /// What `slots` is at the site that was lost.
     lost_slots: Option<Arc<Slots>>,
-    unsettled: Option<Unsettled>,
+    remapped: Option<Remapped>,
     pub(super) failed: Vec<BackendId>,
     /// Backends that flows still name and the configuration does not.
     pub(super) left_behind: Vec<BackendId>,
 }
 
 /// Slots that have changed not long ago.
-struct Unsettled {
+struct Remapped {
     between: VecDeque<Arc<Slots>>,
     set: Arc<SlotSet>,
     until: Instant,
@@ -96,7 +96,7 @@ impl ServicePlan {
             former_slots: VecDeque::new(),
             preferences: Preferences::default(),
             lost_slots: None,
-            unsettled: None,
+            remapped: None,
             failed: Vec::new(),
             left_behind: Vec::new(),
         }
@@ -126,7 +126,7 @@ impl ServicePlan {
         self.usable = usable.to_vec();
         let slots = Arc::new(slots);
         let former = std::mem::replace(&mut self.slots, Arc::clone(&slots));
-        let mut between = match self.unsettled.take() {
+        let mut between = match self.remapped.take() {
             Some(still) if still.until > now => still.between,
             _ => VecDeque::from([Arc::clone(&former)]),
         };
@@ -135,7 +135,7 @@ impl ServicePlan {
             between.pop_front();
         }
         let set = Arc::new(SlotSet::differing(between.iter().cloned()));
-        self.unsettled = Some(Unsettled { between, set, until: now + UNSETTLED });
+        self.remapped = Some(Remapped { between, set, until: now + REMAPPED });
         // A service without backends says nothing.
         if !former.is_empty() {
             self.former_slots.push_back((former, now));
@@ -159,7 +159,7 @@ impl ServicePlan {
             protocol: config.protocol,
             slots: Arc::clone(&self.slots),
             earlier: self.lost_slots.as_ref().or_else(|| self.slots_at(last_heard?)).map(Arc::clone),
-            unsettled: self.unsettled.as_ref().map(|unsettled| Arc::clone(&unsettled.set)),
+            remapped: self.remapped.as_ref().map(|remapped| Arc::clone(&remapped.set)),
             failed: self.failed.iter().chain(&self.left_behind).filter_map(|id| backends.index(id)).collect(),
             idle: config.idle,
             linger: config.linger,
@@ -262,7 +262,7 @@ impl Services {
                 agreed.max(now.checked_sub(LAST_HEARD)).unwrap_or(now)
             }
         };
-        self.last_heard = Some((last_heard, now + UNSETTLED));
+        self.last_heard = Some((last_heard, now + REMAPPED));
     }
 
     /// See [`Planner::expire`](super::Planner::expire).
@@ -277,7 +277,7 @@ impl Services {
         for plan in &mut self.plans {
             plan.former_slots.retain(|(_, until)| counts(*until));
             plan.preferences.expire(counts);
-            changed |= plan.unsettled.take_if(|unsettled| unsettled.until <= now).is_some();
+            changed |= plan.remapped.take_if(|remapped| remapped.until <= now).is_some();
         }
         changed
     }

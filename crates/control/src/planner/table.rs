@@ -65,8 +65,8 @@ impl TableRanking {
 }
 
 impl Ranking for TableRanking {
-    fn row_of(&self, key: &FlowKey, birth: u64) -> u32 {
-        self.table.row_function().row_of(key, flow_hash(self.seed, key), birth as u8)
+    fn row_of(&self, key: &FlowKey, created_at: u64) -> u32 {
+        self.table.row_function().row_of(key, flow_hash(self.seed, key), created_at as u8)
     }
 
     fn holders(&self, row: u32) -> Holders {

@@ -369,7 +369,7 @@ fn slots_that_change_are_unsettled_for_a_while_and_no_others() {
     let two = service(&[1, 2]);
     planner.set_services(std::slice::from_ref(&two));
     planner.set_usable(0, &ranked(&two), now);
-    assert!(planner.expire(now + UNSETTLED));
+    assert!(planner.expire(now + REMAPPED));
     let before = planner.plan().services[0].slots.clone();
 
     let three = service(&[1, 2, 3]);
@@ -377,16 +377,16 @@ fn slots_that_change_are_unsettled_for_a_while_and_no_others() {
     assert!(planner.slots_that_would_change(&[ranked(&two)]).is_empty());
     planner.set_usable(0, &ranked(&three), now);
     let plan = planner.plan();
-    let unsettled = plan.services[0].unsettled.clone().expect("slots changed");
+    let remapped = plan.services[0].remapped.clone().expect("slots changed");
     let mut changed = 0;
     for (slot, (old, new)) in before.iter().zip(plan.services[0].slots.iter()).enumerate() {
-        assert_eq!(old != new, unsettled.contains(slot as u16), "slot {slot}");
+        assert_eq!(old != new, remapped.contains(slot as u16), "slot {slot}");
         changed += usize::from(old != new);
     }
     assert!((18_000..26_000).contains(&changed), "a third of 65,536 moves to the third backend: {changed}");
-    assert!(!planner.expire(now + UNSETTLED / 2));
-    assert!(planner.expire(now + UNSETTLED));
-    assert!(planner.plan().services[0].unsettled.is_none());
+    assert!(!planner.expire(now + REMAPPED / 2));
+    assert!(planner.expire(now + REMAPPED));
+    assert!(planner.plan().services[0].remapped.is_none());
 }
 
 #[test]
@@ -527,7 +527,7 @@ fn the_position_of_a_backend_that_left_is_given_away_once_no_flow_names_it() {
     assert!(planner.has_strays());
     // A member that is missing may have gone by the slots of before.
     assert_eq!(planner.forget_backends(&HashSet::new()), 0);
-    let _ = planner.expire(now + UNSETTLED);
+    let _ = planner.expire(now + REMAPPED);
     assert_eq!(planner.forget_backends(&HashSet::from([left])), 0, "a flow names it");
     assert_eq!(planner.forget_backends(&HashSet::new()), 1);
     assert!(!planner.has_strays());

@@ -3,7 +3,7 @@
 use super::Arrival;
 use crate::entry::NO_ENTRY;
 use crate::packet::{Packet, PacketKind};
-use crate::{BackendIndex, FlowEntry, FlowEventKind, FlowKey, Learner, MemberId, MemberSlot, Vintage};
+use crate::{BackendIndex, FlowEntry, FlowEventKind, FlowKey, Learner, MemberId, MemberSlot, WireVersion};
 
 /// Where a packet goes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -35,10 +35,10 @@ pub struct HandOff {
     pub bypassed: MemberSlot,
     /// As [`Arrival::known`](super::Arrival::known).
     pub known: bool,
-    /// As [`Arrival::vintage`](super::Arrival::vintage).
-    pub vintage: Vintage,
-    /// As [`Arrival::told`](super::Arrival::told).
-    pub told: u64,
+    /// As [`Arrival::wire_version`](super::Arrival::wire_version).
+    pub wire_version: WireVersion,
+    /// As [`Arrival::meta`](super::Arrival::meta).
+    pub meta: u64,
     /// As [`Arrival::rows`](super::Arrival::rows).
     pub rows: u32,
     /// The ports of a fragment, if known.
@@ -50,9 +50,9 @@ pub struct HandOff {
 impl HandOff {
     /// How its packet arrives. Slots mean nothing to others: the sender says who it is, and who has the slot `bypassed`.
     pub const fn arrival(&self, sender: MemberId, bypassed: Option<MemberId>) -> Arrival {
-        let Self { hops, known, vintage, told, rows, ports, token, .. } = *self;
+        let Self { hops, known, wire_version, meta, rows, ports, token, .. } = *self;
         let learner = Learner { member: sender, token };
-        Arrival { hops, bypassed, known, vintage, ports, told, rows, learner }
+        Arrival { hops, bypassed, known, wire_version, ports, meta, rows, learner }
     }
 }
 

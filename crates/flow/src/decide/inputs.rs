@@ -5,7 +5,7 @@ use core::cmp::Ordering;
 use crate::entry::low;
 use crate::member::Liveness;
 use crate::{
-    BackendIndex, FlowEntry, FlowKey, FlowSeed, Learner, MemberId, MemberSlot, Row, Vintage, flow_hash,
+    BackendIndex, FlowEntry, FlowKey, FlowSeed, Learner, MemberId, MemberSlot, Row, WireVersion, flow_hash,
 };
 
 /// How a packet came to us.
@@ -18,12 +18,12 @@ pub struct Arrival {
     /// Who was passed over handed the packet off itself: it has the flow, but only from former times.
     pub known: bool,
     /// Of what it has, if `known` and not a fragment.
-    pub vintage: Vintage,
+    pub wire_version: WireVersion,
     /// Source and destination port of a fragment, as a member that saw the first one tells us.
     pub ports: Option<[[u8; 2]; 2]>,
     /// What its sender tells of the packet's way and of its flow's record; 0: nothing.
-    pub told: u64,
-    /// Of which rows `told` speaks: the [names](crate::Row::named) of the sender's, in the table in force and in the one before; 0: it says none.
+    pub meta: u64,
+    /// Of which rows `meta` speaks: the [names](crate::Row::named) of the sender's, in the table in force and in the one before; 0: it says none.
     pub rows: u32,
     /// Who handed the packet off, with a token if it wants to learn the flow's record.
     pub learner: Learner,
@@ -35,9 +35,9 @@ impl Arrival {
         hops: 0,
         bypassed: None,
         known: false,
-        vintage: Vintage(0),
+        wire_version: WireVersion(0),
         ports: None,
-        told: 0,
+        meta: 0,
         rows: 0,
         learner: Learner::NONE,
     };
@@ -84,7 +84,7 @@ pub struct Service {
     pub replicate_syn: bool,
     /// Flows leave backends that have failed or are no more, those of TCP by a RST (`on_failure = "reset"`), and there is one:
     /// [`Tables::has_failed`] says which.
-    pub leaves: bool,
+    pub evict_failed: bool,
 }
 
 /// Which connections the consistent table is asked about.
@@ -102,7 +102,7 @@ pub struct Choice {
     /// The best backend; [`BackendIndex::NONE`] if the service has none.
     pub backend: BackendIndex,
     /// The slot changes now or changed within the last 10 s: flows in it are replicated at once.
-    pub unsettled: bool,
+    pub remapped: bool,
 }
 
 /// The tables a decision reads, one snapshot of them for the whole of a packet.
@@ -138,7 +138,7 @@ pub trait Tables {
     fn flow(&self, key: &FlowKey) -> Option<FlowEntry>;
     /// The cache.
     fn cached(&self, key: &FlowKey) -> Option<FlowEntry>;
-    /// Whether flows of this service are to leave this backend; asked only if [`Service::leaves`].
+    /// Whether flows of this service are to leave this backend; asked only if [`Service::evict_failed`].
     fn has_failed(&self, service: u32, backend: BackendIndex) -> bool;
     /// The consistent table of a service.
     fn consistent(&self, service: u32, slot: u16, began: Began) -> Choice;
@@ -149,8 +149,8 @@ pub trait Tables {
     fn is_changing(&self) -> bool {
         self.previous_row(0).is_some()
     }
-    /// The time of day, as [`FlowEntry::birth`] has it.
-    fn birth(&self) -> u64;
+    /// The time of day, as [`FlowEntry::created_at`] has it.
+    fn timestamp(&self) -> u64;
     /// What hand-offs call a backend ([`BackendId::short_name`](crate::BackendId::short_name)); 0 if they cannot name it.
     fn name_of(&self, backend: BackendIndex) -> u32;
     /// The backend with this name; [`BackendIndex::NONE`] if we do not know it.
@@ -169,5 +169,5 @@ pub(crate) const fn is_unreported(entry: &FlowEntry, service: &Service, now_ms: 
 /// Whether the flow's backend has failed or left, and its service does not keep such flows.
 #[inline(always)]
 pub(crate) fn is_gone<T: Tables>(entry: &FlowEntry, tables: &T, service: &Service) -> bool {
-    service.leaves && tables.has_failed(service.index, entry.backend)
+    service.evict_failed && tables.has_failed(service.index, entry.backend)
 }

@@ -6,9 +6,9 @@ use super::{Began, ServiceMatch, Tables, is_gone, is_unreported};
 use crate::BackendIndex;
 use crate::entry::{FlowEntry, FlowFlags, FlowState, advance, low, picked, site_of};
 use crate::hash::flow_hash;
-use crate::learn::SILENCE_MS;
+use crate::learn::FRESH_MS;
 use crate::packet::{Fragment, Packet, PacketKind};
-use crate::rules::first_birth;
+use crate::rules::first_timestamp;
 
 /// The way of most packets: an established flow of the flow table, whose packet changes nothing but when it was last seen.
 ///
@@ -31,10 +31,10 @@ pub fn hit<T: Tables>(packet: &Packet, tables: &T) -> Option<Hit> {
         return None;
     }
     // Rule 1. Who holds a row may have changed since the entry was last marked.
-    let silence_ms = low(local.now_ms).wrapping_sub(entry.last_passed_ms);
+    let idle_time_ms = low(local.now_ms).wrapping_sub(entry.last_passed_ms);
     let is_told =
-        local.leased && local.site == 0 && !entry.flags.has(FlowFlags::FORMER) && !tables.is_changing();
-    if !is_told && u64::from(silence_ms) >= SILENCE_MS {
+        local.leased && local.site == 0 && !entry.flags.has(FlowFlags::STALE) && !tables.is_changing();
+    if !is_told && u64::from(idle_time_ms) >= FRESH_MS {
         return None;
     }
     let (entry, changed) = advance(entry, packet, false);
@@ -43,7 +43,7 @@ pub fn hit<T: Tables>(packet: &Packet, tables: &T) -> Option<Hit> {
     }
     let is_known_to_owner = is_unreported(&entry, &service, local.now_ms);
     if is_known_to_owner {
-        let row = tables.row(tables.hashed_row_of(&packet.key, local.seed, site_of(entry.birth)));
+        let row = tables.row(tables.hashed_row_of(&packet.key, local.seed, site_of(entry.created_at)));
         if row.owner() != local.slot {
             return None;
         }
@@ -90,9 +90,9 @@ pub fn new_flow<T: Tables>(packet: &Packet, tables: &T) -> Option<NewFlow> {
     if is_used || choice.backend == BackendIndex::NONE {
         return None;
     }
-    let at_once = choice.unsettled || service.replicate_syn;
+    let at_once = choice.remapped || service.replicate_syn;
     let entry = FlowEntry {
-        birth: first_birth(tables) | u64::from(local.site),
+        created_at: first_timestamp(tables) | u64::from(local.site),
         ..picked(choice.backend, local.now_ms)
     };
     Some(NewFlow { entry, at_once, hash })

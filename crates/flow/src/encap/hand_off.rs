@@ -17,7 +17,7 @@
 //! +-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+
 //! ```
 
-use crate::Vintage;
+use crate::WireVersion;
 use crate::learn::Learner;
 use crate::member::MemberId;
 use crate::packet::{ETHERTYPE_IPV4, ETHERTYPE_IPV6, Reader};
@@ -56,7 +56,7 @@ impl HandOffFlags {
     /// The member bypassed is the one that handed the packet off first: it has the flow, but only from former times.
     pub const KNOWN: u8 = 16;
     /// The sender tells something of the flow. Version 0.1 does not, and has another number in that place.
-    pub const TOLD: u8 = 32;
+    pub const META: u8 = 32;
 
     /// Whether every bit of `bits` is set.
     #[inline(always)]
@@ -77,12 +77,12 @@ impl HandOffFlags {
 pub struct HandOffHeader {
     /// Derived from the cluster key: whoever does not know it is no member.
     pub cookie: u64,
-    /// What the sender tells of the packet's way and of its flow's record ([`crate::rules`]), with [`HandOffFlags::TOLD`]; else 0.
-    pub told: u64,
+    /// What the sender tells of the packet's way and of its flow's record ([`crate::rules`]), with [`HandOffFlags::META`]; else 0.
+    pub meta: u64,
     /// The sender. Of version 0.1 a member that should have had the packet but is suspected, with [`HandOffFlags::BYPASSED`].
     pub bypassed: MemberId,
     /// Ports of a fragment's datagram, network byte order; they count with [`HandOffFlags::PORTS`]. Without it both together are the
-    /// [`Vintage`] of the record that is told, or with [`HandOffFlags::KNOWN`] of what the member bypassed has.
+    /// [`WireVersion`] of the record that is told, or with [`HandOffFlags::KNOWN`] of what the member bypassed has.
     pub source_port: [u8; 2],
     /// See `source_port`.
     pub destination_port: [u8; 2],
@@ -101,15 +101,15 @@ const _: () = assert!(size_of::<HandOffHeader>() == 32);
 impl HandOffHeader {
     /// A plain hand-off: nobody bypassed, no ports.
     #[inline(always)]
-    pub const fn new(hops: u8, told: u64, cookie: u64) -> Self {
+    pub const fn new(hops: u8, meta: u64, cookie: u64) -> Self {
         Self {
             cookie,
-            told,
+            meta,
             bypassed: MemberId(0),
             source_port: [0; 2],
             destination_port: [0; 2],
             hops,
-            flags: HandOffFlags(if told == 0 { 0 } else { HandOffFlags::TOLD }),
+            flags: HandOffFlags(if meta == 0 { 0 } else { HandOffFlags::META }),
             token: 0,
             rows: 0,
         }
@@ -152,16 +152,16 @@ impl HandOffHeader {
     /// The header with the vintage of the record that the one bypassed has; [`Self::with_ports`] leaves no room for it.
     #[inline(always)]
     #[must_use]
-    pub const fn with_vintage(self, vintage: Vintage) -> Self {
-        let [a, b, c, d] = vintage.0.to_be_bytes();
+    pub const fn with_wire_version(self, wire_version: WireVersion) -> Self {
+        let [a, b, c, d] = wire_version.0.to_be_bytes();
         Self { source_port: [a, b], destination_port: [c, d], ..self }
     }
 
     /// The vintage of the record that the one bypassed has. It counts with [`Self::known`] and without ports.
     #[inline(always)]
-    pub const fn vintage(&self) -> Vintage {
+    pub const fn wire_version(&self) -> WireVersion {
         let ([a, b], [c, d]) = (self.source_port, self.destination_port);
-        Vintage(u32::from_be_bytes([a, b, c, d]))
+        WireVersion(u32::from_be_bytes([a, b, c, d]))
     }
 
     /// The header with the ports of the fragment's datagram, network byte order.
@@ -269,7 +269,7 @@ pub const fn hand_off_bytes(header: &HandOffHeader, family: u8) -> [u8; GENEVE_L
     .to_be_bytes();
     let control = if header.flags.is_echo() { CONTROL } else { 0 };
     let [class0, class1] = CLASS.to_be_bytes();
-    let d = header.told.to_be_bytes();
+    let d = header.meta.to_be_bytes();
     let b = header.bypassed.0.to_be_bytes();
     let c = header.cookie.to_be_bytes();
     let t = header.token.to_be_bytes();
@@ -368,10 +368,10 @@ pub fn parse_hand_off<R: Reader + ?Sized>(
         return Err(HandOffError::Cookie);
     }
     let flags = HandOffFlags(o[1]);
-    let told = u64::from_be_bytes([o[8], o[9], o[10], o[11], o[12], o[13], o[14], o[15]]);
+    let meta = u64::from_be_bytes([o[8], o[9], o[10], o[11], o[12], o[13], o[14], o[15]]);
     let header = HandOffHeader {
         cookie,
-        told: if flags.has(HandOffFlags::TOLD) { told } else { 0 },
+        meta: if flags.has(HandOffFlags::META) { meta } else { 0 },
         bypassed: MemberId(u32::from_be_bytes([o[16], o[17], o[18], o[19]])),
         source_port: [o[4], o[5]],
         destination_port: [o[6], o[7]],

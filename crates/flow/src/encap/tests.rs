@@ -311,9 +311,9 @@ fn options_of_others_are_stepped_over_unless_critical() {
 fn nothing_is_told_by_who_does_not_say_so() {
     let with = |flags| {
         let header = HandOffHeader { flags: HandOffFlags(flags), ..HandOffHeader::new(1, 9, COOKIE) };
-        parse_hand_off(&hand_off_bytes(&header, 4)[..], 0, [COOKIE; 2]).unwrap().0.told
+        parse_hand_off(&hand_off_bytes(&header, 4)[..], 0, [COOKIE; 2]).unwrap().0.meta
     };
-    assert_eq!((with(HandOffFlags::TOLD), with(0)), (9, 0));
+    assert_eq!((with(HandOffFlags::META), with(0)), (9, 0));
 }
 
 #[test]

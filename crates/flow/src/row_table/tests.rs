@@ -323,7 +323,7 @@ fn rows_name_members_by_slot() {
         let [owner, backup, third] = table.ranking(row);
         assert_eq!(found.owner().0, owner.unwrap().0 as u16 + 10);
         assert_eq!(found.backup().0, backup.unwrap().0 as u16 + 10);
-        assert_eq!((third, found.ranks[2], found.heir()), (None, MemberSlot::NONE, MemberSlot::NONE));
+        assert_eq!((third, found.ranks[2], found.site_standby()), (None, MemberSlot::NONE, MemberSlot::NONE));
         // Whatever slots another member gives them.
         assert!(found.name() != 0 && elsewhere[row as usize].name() == found.name());
     }

@@ -69,7 +69,7 @@ pub struct Case {
     /// The first of them that is not suspected and has its lease.
     pub(super) acting: MemberSlot,
     /// Who acts for the owner where connections begin, if that is not the backup.
-    pub(super) heir: MemberSlot,
+    pub(super) site_standby: MemberSlot,
     /// We hold the row.
     pub(super) holds: bool,
     /// What is known here, and the newest of that and what the packet carries.
@@ -101,14 +101,14 @@ impl Case {
             learns: false,
         },
         site: 0,
-        service: Service { index: 0, idle_ms: 0, linger_ms: 0, replicate_syn: false, leaves: false },
+        service: Service { index: 0, idle_ms: 0, linger_ms: 0, replicate_syn: false, evict_failed: false },
         row: Row::EMPTY,
         before: Row::EMPTY,
         in_change: false,
         hears_all: true,
         pair: [MemberSlot::NONE; 2],
         acting: MemberSlot::NONE,
-        heir: MemberSlot::NONE,
+        site_standby: MemberSlot::NONE,
         holds: false,
         own: Met::NOTHING,
         newest: Met::NOTHING,

@@ -3,7 +3,7 @@
 
 use super::records::Source;
 use super::{MAX_HAND_OFFS, Rules, Step};
-use crate::Vintage;
+use crate::WireVersion;
 use crate::decide::{HandOff, Tables};
 use crate::member::MemberSlot;
 
@@ -42,8 +42,9 @@ impl<T: Tables> Rules<'_, T> {
             Some(asker) if arrival.known => self.tables.slot_of(asker),
             _ => MemberSlot::NONE,
         };
-        let is_newer =
-            self.is_syn() || !own.is_some() || Vintage::of(&own.entry).is_replaced_by(arrival.vintage);
+        let is_newer = self.is_syn()
+            || !own.is_some()
+            || WireVersion::of(&own.entry).is_replaced_by(arrival.wire_version);
         if is_newer && asker.is_some() && asker != self.case.local.slot {
             self.case.next = asker;
             return Some(Step::HandOn);

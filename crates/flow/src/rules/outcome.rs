@@ -1,9 +1,9 @@
 //! What comes of a packet: where it goes, and what is recorded of its connection.
 
-use super::carried::{earlier_birth, later_birth, whole};
+use super::carried::{earlier_timestamp, later_timestamp, whole};
 use super::case::Step;
 use super::records::{Met, Source};
-use super::{MAX_HAND_OFFS, Rules, first_birth};
+use super::{MAX_HAND_OFFS, Rules, first_timestamp};
 use crate::decide::{Action, Began, Choice, Decision, DropReason, Outcome, Tables, Verdict, is_unreported};
 use crate::entry::{FlowEntry, FlowFlags, FlowState, advance, long_ago, low, picked};
 use crate::learn::Learner;
@@ -59,7 +59,7 @@ impl<T: Tables> Rules<'_, T> {
         let own = &self.case.own;
         decision.erase_cache = true;
         if own.source == Source::Flow {
-            let flags = own.entry.flags.with(FlowFlags::FORMER, true);
+            let flags = own.entry.flags.with(FlowFlags::STALE, true);
             let last_passed_ms = long_ago(self.case.local.now_ms);
             decision.entry = FlowEntry { flags, last_passed_ms, ..own.entry };
             decision.action = Action::Update;
@@ -73,21 +73,21 @@ impl<T: Tables> Rules<'_, T> {
         let told = &self.case.carried;
         let backend = self.tables.named(told.backend);
         let is_later = newest.source != Source::Carried;
-        let born = told.born(self.tables.birth());
+        let born = told.born(self.tables.timestamp());
         // Its daemon's word may have overtaken the SYN.
-        let is_same = newest.is_live() && whole(newest.entry.birth) == born;
+        let is_same = newest.is_live() && whole(newest.entry.created_at) == born;
         if is_later && (newest.is_begun() || is_same || backend == BackendIndex::NONE) {
             return decision.end(Verdict::Forward(newest.entry.backend), Outcome::Hit);
         }
-        let birth = if is_later {
-            later_birth(born, newest.entry.birth) | u64::from(told.site)
+        let created_at = if is_later {
+            later_timestamp(born, newest.entry.created_at) | u64::from(told.site)
         } else {
-            newest.entry.birth
+            newest.entry.created_at
         };
         decision.end(Verdict::Forward(backend), Outcome::Hit);
         decision.insert(FlowEntry {
-            flags: FlowFlags(0).with(FlowFlags::FORMER, !self.case.holds),
-            birth,
+            flags: FlowFlags(0).with(FlowFlags::STALE, !self.case.holds),
+            created_at,
             state: told.state,
             ..picked(backend, self.case.local.now_ms)
         });
@@ -114,23 +114,24 @@ impl<T: Tables> Rules<'_, T> {
             entry.update = newest.entry.update;
         }
         // That of nothing is 0.
-        entry.birth = later_birth(self.tables.birth(), newest.entry.birth) | u64::from(self.case.site);
-        entry.flags = FlowFlags(0).with(FlowFlags::FORMER, self.is_former());
+        entry.created_at =
+            later_timestamp(self.tables.timestamp(), newest.entry.created_at) | u64::from(self.case.site);
+        entry.flags = FlowFlags(0).with(FlowFlags::STALE, self.is_former());
         decision.insert(entry);
         let has_moved = newest.entry.is_other_than(backend) && newest.entry.is_recent(self.case.local.now_ms)
             || self.began_elsewhere(&newest);
         decision.event = self.announced(if has_moved { FlowEventKind::Moved } else { FlowEventKind::New });
         decision.at_once =
-            choice.unsettled || newest.is_some() || !self.case.holds || self.case.service.replicate_syn;
+            choice.remapped || newest.is_some() || !self.case.holds || self.case.service.replicate_syn;
         let [first, second] = self.case.pair;
         let other = if first == self.case.local.slot || !self.is_alive(first) { second } else { first };
         // An heir is no place: the client's next packet comes to the backup.
-        if (newest.is_some() || self.case.heir == self.case.local.slot)
+        if (newest.is_some() || self.case.site_standby == self.case.local.slot)
             && other != self.case.local.slot
             && self.is_alive(other)
             && self.arrival.hops < MAX_HAND_OFFS
         {
-            self.case.newest = Met { entry, source: Source::Flow, silence_ms: 0 };
+            self.case.newest = Met { entry, source: Source::Flow, idle_time_ms: 0 };
             self.hand_on(decision, other, Outcome::New);
             self.case.carries.renewed = true;
             // One of version 0.1 gives it back.
@@ -195,12 +196,12 @@ impl<T: Tables> Rules<'_, T> {
             return;
         }
         let mut entry = picked(choice.backend, self.case.local.now_ms);
-        entry.birth = first_birth(self.tables) | u64::from(self.case.site);
+        entry.created_at = first_timestamp(self.tables) | u64::from(self.case.site);
         let made = if is_first { 0 } else { FlowFlags::RECOVERED };
-        entry.flags = FlowFlags(made).with(FlowFlags::FORMER, self.is_former());
+        entry.flags = FlowFlags(made).with(FlowFlags::STALE, self.is_former());
         decision.insert(entry);
         decision.event = self.announced(FlowEventKind::New);
-        decision.at_once = choice.unsettled || !is_first || self.case.service.replicate_syn;
+        decision.at_once = choice.remapped || !is_first || self.case.service.replicate_syn;
     }
 
     /// Of two records of datagrams the earlier stays, so that two members that do this make the same.
@@ -208,7 +209,8 @@ impl<T: Tables> Rules<'_, T> {
     fn choose_anew(&self, decision: &mut Decision) {
         let gone = &self.case.newest.entry;
         self.pick(decision, true);
-        decision.entry.birth = earlier_birth(gone.birth) | u64::from(self.site_of(gone.birth));
+        decision.entry.created_at =
+            earlier_timestamp(gone.created_at) | u64::from(self.site_of(gone.created_at));
         decision.entry.flags = gone.flags.with(FlowFlags::LOCAL, false);
         decision.at_once = true;
     }
@@ -230,7 +232,7 @@ impl<T: Tables> Rules<'_, T> {
         entry.last_passed_ms = low(now_ms);
         // What the last place decides is right from then on.
         if case.local.leased && matches!(case.step, Step::Decide) {
-            entry.flags = entry.flags.with(FlowFlags::FORMER, !case.holds);
+            entry.flags = entry.flags.with(FlowFlags::STALE, !case.holds);
         }
         if is_unreported(&entry, &case.service, now_ms) {
             entry.last_reported_ms = low(now_ms);
@@ -263,7 +265,7 @@ impl<T: Tables> Rules<'_, T> {
         decision.entry = entry;
     }
 
-    /// Rule 7, at who decides. If the connection `is_used`, its last packet came here within [`SILENCE_MS`](crate::learn::SILENCE_MS).
+    /// Rule 7, at who decides. If the connection `is_used`, its last packet came here within [`FRESH_MS`](crate::learn::FRESH_MS).
     #[inline(always)]
     fn teach(&self, decision: &mut Decision, entry: &mut FlowEntry, is_used: bool) {
         let learner = self.arrival.learner;
@@ -272,7 +274,7 @@ impl<T: Tables> Rules<'_, T> {
         } else if learner.is_some() && entry.state == FlowState::Established as u8 {
             let (is_due, is_spread) = entry.note_learner(learner, is_used, self.case.local.now_ms);
             if is_due && decision.event.is_none() {
-                decision.event = Some(FlowEventKind::Taught);
+                decision.event = Some(FlowEventKind::CacheFill);
                 decision.at_once = is_spread;
             }
         }

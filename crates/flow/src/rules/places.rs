@@ -3,7 +3,7 @@
 use super::carried::Carried;
 use super::elders::HOPS_OF_ELDERS;
 use super::{MAX_HAND_OFFS, Rules};
-use crate::Vintage;
+use crate::WireVersion;
 use crate::decide::{Decision, HandOff, Outcome, Tables, Verdict};
 use crate::key::{FlowKey, UDP};
 use crate::member::{Liveness, MemberSlot};
@@ -259,8 +259,8 @@ impl<T: Tables> Rules<'_, T> {
             hops: self.arrival.hops.wrapping_add(1),
             bypassed: MemberSlot::NONE,
             known: false,
-            vintage: Vintage(0),
-            told: 0,
+            wire_version: WireVersion(0),
+            meta: 0,
             rows: 0,
             ports: self.case.ports,
             token: 0,

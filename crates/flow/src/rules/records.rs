@@ -3,11 +3,11 @@
 use core::cmp::Ordering;
 
 use super::Rules;
-use super::carried::{earlier_birth, told_update, whole};
+use super::carried::{earlier_timestamp, told_update, whole};
 use crate::decide::{Tables, is_gone};
 use crate::entry::{FlowEntry, FlowFlags, FlowState, NO_ENTRY, low, picked};
 use crate::key::{FlowKey, UDP};
-use crate::learn::SILENCE_MS;
+use crate::learn::FRESH_MS;
 use crate::packet::PacketKind;
 use crate::{BackendIndex, Version};
 
@@ -30,11 +30,12 @@ pub(super) struct Met {
     pub(super) entry: FlowEntry,
     pub(super) source: Source,
     /// For how long none of its packets has passed here.
-    pub(super) silence_ms: u64,
+    pub(super) idle_time_ms: u64,
 }
 
 impl Met {
-    pub(super) const NOTHING: Self = Self { entry: NO_ENTRY, source: Source::Nowhere, silence_ms: u64::MAX };
+    pub(super) const NOTHING: Self =
+        Self { entry: NO_ENTRY, source: Source::Nowhere, idle_time_ms: u64::MAX };
 
     #[inline(always)]
     pub(super) const fn is_some(&self) -> bool {
@@ -49,7 +50,7 @@ impl Met {
     /// Its member may have missed what became of the connection: whatever is cached counts as marked.
     #[inline(always)]
     pub(super) const fn is_marked(&self) -> bool {
-        self.entry.flags.has(FlowFlags::FORMER) || matches!(self.source, Source::Cache)
+        self.entry.flags.has(FlowFlags::STALE) || matches!(self.source, Source::Cache)
     }
 
     /// Its connection has ended and is silent: the tuple may be in use again.
@@ -67,7 +68,7 @@ impl Met {
     /// Nobody has used the tuple again since its last packet.
     #[inline(always)]
     pub(super) const fn is_fresh(&self) -> bool {
-        self.silence_ms < SILENCE_MS
+        self.idle_time_ms < FRESH_MS
     }
 }
 
@@ -91,7 +92,7 @@ impl<T: Tables> Rules<'_, T> {
         matches!(self.packet.kind, PacketKind::Tcp { .. })
             && met.is_some()
             && matches!(met.entry.flow_state(), FlowState::HalfOpen)
-            && met.silence_ms >= SYN_AGAIN_MS
+            && met.idle_time_ms >= SYN_AGAIN_MS
     }
 
     /// Whether the record that a packet carries takes the place of ours.
@@ -107,8 +108,11 @@ impl<T: Tables> Rules<'_, T> {
         } else {
             Ordering::Greater
         };
-        let version =
-            Version { birth: whole(ours.birth), update: told_update(ours.update), ..Version::of(key, ours) };
+        let version = Version {
+            created_at: whole(ours.created_at),
+            update: told_update(ours.update),
+            ..Version::of(key, ours)
+        };
         version.is_replaced_by(Version::of(key, theirs), backends)
     }
 
@@ -120,8 +124,8 @@ impl<T: Tables> Rules<'_, T> {
         if let Some(entry) = self.tables.flow(key)
             && !entry.flags.has(FlowFlags::PRESUMED)
         {
-            let silence_ms = u64::from(low(now_ms).wrapping_sub(entry.last_passed_ms));
-            own = Met { entry, source: Source::Flow, silence_ms };
+            let idle_time_ms = u64::from(low(now_ms).wrapping_sub(entry.last_passed_ms));
+            own = Met { entry, source: Source::Flow, idle_time_ms };
         }
         if !own.is_some() || self.is_left_behind(&own) {
             self.case.cached = match self.tables.cached(key) {
@@ -129,11 +133,11 @@ impl<T: Tables> Rules<'_, T> {
                 None => picked(BackendIndex::NONE, now_ms),
             };
             let entry = self.case.cached;
-            let silence_ms = now_ms.saturating_sub(entry.last_seen_ms);
-            let learned = Met { entry, source: Source::Cache, silence_ms };
+            let idle_time_ms = now_ms.saturating_sub(entry.last_seen_ms);
+            let learned = Met { entry, source: Source::Cache, idle_time_ms };
             let is_known = entry.is_known() && (!own.is_some() || learned.is_fresh());
             if is_known && self.is_confirmed(&own, &entry) {
-                own.silence_ms = silence_ms;
+                own.idle_time_ms = idle_time_ms;
             } else if is_known {
                 own = learned;
             }
@@ -146,7 +150,7 @@ impl<T: Tables> Rules<'_, T> {
     const fn is_confirmed(&self, own: &Met, learned: &FlowEntry) -> bool {
         own.is_some()
             && own.entry.update >= learned.update
-            && own.entry.birth == learned.birth
+            && own.entry.created_at == learned.created_at
             && own.entry.backend.0 == learned.backend.0
     }
 
@@ -163,26 +167,26 @@ impl<T: Tables> Rules<'_, T> {
         if carried.backend == 0 {
             return;
         }
-        let silence_ms = carried.silence_ms();
+        let idle_time_ms = carried.idle_time_ms();
         let entry = FlowEntry {
-            birth: carried.born(self.tables.birth()),
+            created_at: carried.born(self.tables.timestamp()),
             state: carried.state,
             update: carried.update.into(),
             flags: FlowFlags(0).with(FlowFlags::RECOVERED, carried.guessed),
-            ..picked(self.tables.named(carried.backend), self.case.local.now_ms.saturating_sub(silence_ms))
+            ..picked(self.tables.named(carried.backend), self.case.local.now_ms.saturating_sub(idle_time_ms))
         };
-        let mut told = Met { entry, source: Source::Carried, silence_ms };
+        let mut told = Met { entry, source: Source::Carried, idle_time_ms };
         if own.is_some() && !self.is_replaced(key, own, &told) {
             return;
         }
         // Of two records of datagrams the earlier stays, here and at the other holder.
         if own.is_some() && key.protocol == UDP && own.entry.backend != entry.backend {
-            told.entry.birth = entry.birth.min(earlier_birth(own.entry.birth));
+            told.entry.created_at = entry.created_at.min(earlier_timestamp(own.entry.created_at));
             // As a guess it would yield to ours, however early it is.
             let is_guess = carried.guessed && own.entry.flags.has(FlowFlags::RECOVERED);
             told.entry.flags = entry.flags.with(FlowFlags::RECOVERED, is_guess);
         }
-        told.entry.birth |= u64::from(carried.site);
+        told.entry.created_at |= u64::from(carried.site);
         if entry.is_known() { self.case.newest = told } else { self.case.is_strange = true }
     }
 }

@@ -16,8 +16,8 @@ use crate::row::Row;
 impl<T: Tables> Rules<'_, T> {
     /// Where the connection of this birth entered; 0 if sites do not count.
     #[inline(always)]
-    pub(super) const fn site_of(&self, birth: u64) -> u8 {
-        if self.case.local.site == 0 { 0 } else { site_of(birth) }
+    pub(super) const fn site_of(&self, created_at: u64) -> u8 {
+        if self.case.local.site == 0 { 0 } else { site_of(created_at) }
     }
 
     /// The site whose row the connection has: that where it began; if it begins now, or nobody has said yet, that where the packet entered.
@@ -29,7 +29,7 @@ impl<T: Tables> Rules<'_, T> {
         } else if case.is_strange {
             case.carried.site
         } else if case.newest.is_some() {
-            self.site_of(case.newest.entry.birth)
+            self.site_of(case.newest.entry.created_at)
         } else {
             case.site
         }
@@ -98,12 +98,12 @@ impl<T: Tables> Rules<'_, T> {
     /// connection of the tuple.
     #[inline(always)]
     pub(super) fn find_heir(&mut self) {
-        let (row, heir, acting) = (&self.case.row, self.case.row.heir(), self.case.acting);
-        let acts = heir.is_some() && acting != row.owner() && self.is_alive(heir);
-        self.case.heir = if acts { heir } else { MemberSlot::NONE };
+        let (row, site_standby, acting) = (&self.case.row, self.case.row.site_standby(), self.case.acting);
+        let acts = site_standby.is_some() && acting != row.owner() && self.is_alive(site_standby);
+        self.case.site_standby = if acts { site_standby } else { MemberSlot::NONE };
         let is_asked = acting == self.case.local.slot || self.is_among(acting, self.case.carried.asked);
         if acts && self.is_syn() && (is_asked || !acting.is_some()) {
-            self.case.acting = heir;
+            self.case.acting = site_standby;
         }
     }
 
@@ -158,7 +158,7 @@ impl<T: Tables> Rules<'_, T> {
             let row = self.tables.row(self.tables.row_of(key, hash, site));
             if is_suspected(row.owner()) {
                 is_second |= row.owner() != best;
-                may_wait |= self.is_alive(row.heir());
+                may_wait |= self.is_alive(row.site_standby());
             }
         }
         if is_second && may_wait {
@@ -175,7 +175,7 @@ impl<T: Tables> Rules<'_, T> {
     /// Rule 9: whether this is a record of the tuple's use by way of another site, whose holders hear nothing of the SYN.
     #[inline(always)]
     pub(super) const fn began_elsewhere(&self, met: &Met) -> bool {
-        met.is_some() && self.site_of(met.entry.birth) != self.case.site
+        met.is_some() && self.site_of(met.entry.created_at) != self.case.site
     }
 
     /// Rule 2: where a packet enters, a record of another site's connection does not say whether the next one has begun here. The owner here
@@ -187,7 +187,7 @@ impl<T: Tables> Rules<'_, T> {
             return;
         }
         let home = self.tables.row(self.tables.row_of(key, hash, case.site));
-        let was_away = home.owner() == case.local.slot && case.own.entry.flags.has(FlowFlags::FORMER);
+        let was_away = home.owner() == case.local.slot && case.own.entry.flags.has(FlowFlags::STALE);
         let next = if was_away && self.is_alive(home.backup()) { home.backup() } else { self.acting(&home) };
         if next.is_some()
             && next != case.local.slot
@@ -208,16 +208,16 @@ impl<T: Tables> Rules<'_, T> {
     /// then asks those that we suspect and it does not. A SYN goes to the heir that acts there, and a record's last copy to its acting owner.
     #[inline(always)]
     pub(super) fn find_way_home(&mut self) {
-        let (heir, local) = (self.case.heir, self.case.local.slot);
+        let (site_standby, local) = (self.case.site_standby, self.case.local.slot);
         if self.is_syn() {
-            let acts = heir.is_some() && self.case.acting == heir;
-            if acts && heir != local && self.arrival.hops < MAX_HAND_OFFS {
-                self.case.next = heir;
+            let acts = site_standby.is_some() && self.case.acting == site_standby;
+            if acts && site_standby != local && self.arrival.hops < MAX_HAND_OFFS {
+                self.case.next = site_standby;
             }
         } else if self.may_be_abroad() && self.case.site != self.case.local.site {
             let owner = self.case.row.owner();
             let last_resort = if self.may_wait() { owner } else { self.case.acting };
-            let stand_in = if heir.is_some() { heir } else { last_resort };
+            let stand_in = if site_standby.is_some() { site_standby } else { last_resort };
             // An owner that has just handed us the packet lives, whatever we suspect: the link may carry one way only.
             let home = if self.has_said(owner) { owner } else { stand_in };
             if home != local && self.arrival.hops <= MAX_HAND_OFFS {

@@ -4,11 +4,11 @@ use super::*;
 use core::cmp::Ordering;
 
 use crate::decide::{Action, Began, Choice, Local, Service};
-use crate::entry::{BIRTH_MS_BITS, FlowEntry, FlowState, low, picked};
-use crate::learn::SILENCE_MS;
+use crate::entry::{FlowEntry, FlowState, TIMESTAMP_MS_BITS, low, picked};
+use crate::learn::FRESH_MS;
 use crate::member::{Liveness, MemberId};
 use crate::packet::{Link, parse, samples};
-use crate::{BackendIndex, FlowKey, FlowSeed, Learner, MemberSlot, Row, Vintage};
+use crate::{BackendIndex, FlowKey, FlowSeed, Learner, MemberSlot, Row, WireVersion};
 
 mod backups;
 mod claims;
@@ -26,8 +26,8 @@ const CONSISTENT: BackendIndex = BackendIndex(7);
 const RECORDED: BackendIndex = BackendIndex(3);
 
 const NOW_MS: u64 = 1 << 33;
-const NOW: u64 = 1_700_000_000_000 << BIRTH_MS_BITS;
-const BEGAN: u64 = NOW - (60_000 << BIRTH_MS_BITS);
+const NOW: u64 = 1_700_000_000_000 << TIMESTAMP_MS_BITS;
+const BEGAN: u64 = NOW - (60_000 << TIMESTAMP_MS_BITS);
 
 const ACK: u8 = tcp_flags::ACK;
 const FIN: u8 = tcp_flags::ACK | tcp_flags::FIN;
@@ -84,7 +84,7 @@ impl Tables for World {
             idle_ms: 60_000,
             linger_ms: 6_000,
             replicate_syn: false,
-            leaves: self.failed.is_some(),
+            evict_failed: self.failed.is_some(),
         })
     }
     fn row_of(&self, _: &FlowKey, _: u64, site: u8) -> u32 {
@@ -124,12 +124,12 @@ impl Tables for World {
         self.failed == Some(backend)
     }
     fn consistent(&self, _: u32, _: u16, _: Began) -> Choice {
-        Choice { backend: CONSISTENT, unsettled: false }
+        Choice { backend: CONSISTENT, remapped: false }
     }
     fn fragment_ports(&self, _: &FlowKey) -> Option<[[u8; 2]; 2]> {
         None
     }
-    fn birth(&self) -> u64 {
+    fn timestamp(&self) -> u64 {
         NOW
     }
     fn name_of(&self, backend: BackendIndex) -> u32 {
@@ -215,7 +215,7 @@ fn handed_to(decision: &Decision) -> Option<MemberSlot> {
 
 fn silent(ms: u64) -> Option<FlowEntry> {
     Some(FlowEntry {
-        birth: BEGAN,
+        created_at: BEGAN,
         state: FlowState::Established as u8,
         last_seen_ms: NOW_MS - ms,
         last_passed_ms: low(NOW_MS - ms),
@@ -228,14 +228,14 @@ fn ended(entry: Option<FlowEntry>) -> Option<FlowEntry> {
 }
 
 fn former(entry: Option<FlowEntry>) -> Option<FlowEntry> {
-    entry.map(|entry| FlowEntry { flags: FlowFlags(FlowFlags::FORMER), ..entry })
+    entry.map(|entry| FlowEntry { flags: FlowFlags(FlowFlags::STALE), ..entry })
 }
 
 const FORWARDED: Verdict = Verdict::Forward(RECORDED);
 
 #[test]
 fn rule_1_a_record_is_used_by_whoever_forwarded_by_it_just_now_and_by_holders_after_any_silence() {
-    for (ms, cached) in [(SILENCE_MS - 1, FORWARDED), (SILENCE_MS, Verdict::Pass)] {
+    for (ms, cached) in [(FRESH_MS - 1, FORWARDED), (FRESH_MS, Verdict::Pass)] {
         let third = World { cached: silent(ms), ..World::of(THIRD) }.hears(ACK);
         assert_eq!(third.verdict == FORWARDED, cached == FORWARDED, "{third:?}");
         for holder in [OWNER, BACKUP] {
@@ -250,7 +250,7 @@ fn rule_1_a_record_is_used_by_whoever_forwarded_by_it_just_now_and_by_holders_af
 
 #[test]
 fn rule_2_a_packet_goes_on_with_the_newest_record_until_it_has_gone_far_enough() {
-    let third = World { cached: silent(SILENCE_MS), ..World::of(THIRD) };
+    let third = World { cached: silent(FRESH_MS), ..World::of(THIRD) };
     let decision = World::of(OWNER).is_asked(&third, ACK);
     assert_eq!(handed_to(&decision), Some(BACKUP), "who may have a newer one");
     let decision = World::of(BACKUP).decide(&arrival(&decision), ACK);
@@ -261,11 +261,11 @@ fn rule_2_a_packet_goes_on_with_the_newest_record_until_it_has_gone_far_enough()
 
 #[test]
 fn rule_3_the_last_place_stores_what_it_decides() {
-    let third = World { cached: silent(SILENCE_MS), ..World::of(THIRD) };
+    let third = World { cached: silent(FRESH_MS), ..World::of(THIRD) };
     let backup = World { suspect: Some(OWNER), ..World::of(BACKUP) };
     let decision = backup.is_asked(&World { suspect: Some(OWNER), ..third }, ACK);
     assert_eq!((decision.verdict, decision.action), (FORWARDED, Action::Insert));
-    assert_eq!((decision.entry.birth, decision.event), (BEGAN, Some(FlowEventKind::Changed)));
+    assert_eq!((decision.entry.created_at, decision.event), (BEGAN, Some(FlowEventKind::Changed)));
 }
 
 #[test]
@@ -300,7 +300,7 @@ fn rule_5_the_acting_owner_records_a_syn_and_keeps_the_backend_of_a_live_record(
     // A challenge that the backend answers, or a new one.
     let again = World { flow: silent(0), ..World::of(OWNER) }.hears(tcp_flags::SYN);
     assert_eq!(again.entry.backend, RECORDED);
-    assert!(again.entry.birth > BEGAN);
+    assert!(again.entry.created_at > BEGAN);
     let next = World { flow: ended(silent(0)), ..World::of(OWNER) }.hears(tcp_flags::SYN);
     assert_eq!(next.entry.backend, CONSISTENT, "the twin: that one has ended");
 }
@@ -323,19 +323,19 @@ fn rule_6_on_a_used_tuple_the_other_holder_hears_of_the_new_record_by_the_syn_it
     assert_eq!((decision.verdict, decision.action), (Verdict::Forward(CONSISTENT), Action::Insert));
     assert_eq!(decision.event, None);
     let recorded = owner.hears(tcp_flags::SYN).entry;
-    assert_eq!((decision.entry.birth, decision.entry.backend), (recorded.birth, recorded.backend));
+    assert_eq!((decision.entry.created_at, decision.entry.backend), (recorded.created_at, recorded.backend));
     assert_eq!(World::of(OWNER).hears(tcp_flags::SYN).verdict, Verdict::Forward(CONSISTENT), "the twin");
 }
 
 #[test]
 fn rule_6_a_record_that_only_seems_to_be_later_by_a_clock_that_is_ahead_gives_way_to_the_syn() {
-    let ahead = NOW + (5_000 << BIRTH_MS_BITS);
-    let later = |ms| silent(ms).map(|entry| FlowEntry { birth: ahead, ..entry });
+    let ahead = NOW + (5_000 << TIMESTAMP_MS_BITS);
+    let later = |ms| silent(ms).map(|entry| FlowEntry { created_at: ahead, ..entry });
     let owner = World { flow: ended(silent(50_000)), ..World::of(OWNER) };
     let other = World { flow: later(50_000), ..World::of(BACKUP) };
     let decision = other.is_asked(&owner, tcp_flags::SYN);
     assert_eq!((decision.verdict, decision.event), (Verdict::Forward(CONSISTENT), Some(FlowEventKind::New)));
-    assert!(decision.entry.birth > ahead && decision.at_once, "the owner hears of it");
+    assert!(decision.entry.created_at > ahead && decision.at_once, "the owner hears of it");
 }
 
 #[test]
@@ -350,17 +350,17 @@ fn rule_7_who_hands_on_asks_to_learn_and_is_taught_an_established_connection() {
         let owner = World { flow: silent(0).map(known), ..World::of(OWNER) };
         owner.decide(&Arrival { learner, ..hops(1) }, ACK).event
     };
-    assert_eq!(asked(FlowState::Established), Some(FlowEventKind::Taught));
+    assert_eq!(asked(FlowState::Established), Some(FlowEventKind::CacheFill));
     assert_ne!(
         asked(FlowState::HalfOpen),
-        Some(FlowEventKind::Taught),
+        Some(FlowEventKind::CacheFill),
         "the twin: its holders may not know it"
     );
 }
 
 #[test]
 fn rule_7_who_held_a_connection_before_learns_it_like_any_other() {
-    let before = World { flow: former(silent(SILENCE_MS)), ..World::of(THIRD) };
+    let before = World { flow: former(silent(FRESH_MS)), ..World::of(THIRD) };
     let asks = before.hears(ACK);
     assert_eq!((handed_to(&asks), asks.action), (Some(OWNER), Action::Await));
     let learned = World { cached: silent(0), ..before.clone() }.hears(ACK);
@@ -371,7 +371,7 @@ fn rule_7_who_held_a_connection_before_learns_it_like_any_other() {
     );
     let later = silent(0).map(|entry| FlowEntry { update: 2, ..entry });
     assert_eq!(World { cached: later, ..before.clone() }.hears(ACK).action, Action::UpdateCache);
-    let silent_since = World { cached: silent(SILENCE_MS), ..before }.hears(ACK);
+    let silent_since = World { cached: silent(FRESH_MS), ..before }.hears(ACK);
     assert_eq!(handed_to(&silent_since), Some(OWNER), "the twin");
 }
 
@@ -384,7 +384,7 @@ fn rule_8_an_end_goes_to_the_owner_who_alone_uses_what_has_ended() {
     assert_eq!((owner.verdict, owner.entry.flow_state()), (FORWARDED, FlowState::Closing));
     assert_eq!(with(OWNER, ended(silent(0))).hears(ACK).verdict, FORWARDED);
     assert_eq!(
-        handed_to(&with(OWNER, ended(silent(SILENCE_MS))).hears(ACK)),
+        handed_to(&with(OWNER, ended(silent(FRESH_MS))).hears(ACK)),
         Some(BACKUP),
         "it was quiet since"
     );
@@ -407,15 +407,15 @@ fn rule_9_where_a_syn_or_an_end_has_passed_the_record_is_used_no_more() {
 fn rule_10_who_has_no_lease_uses_what_is_fresh_and_never_picks() {
     let without = |flow| World { flow, leased: false, ..World::of(OWNER) };
     assert_eq!(without(silent(0)).hears(ACK).verdict, FORWARDED);
-    assert_eq!(handed_to(&without(silent(SILENCE_MS)).hears(ACK)), Some(BACKUP));
+    assert_eq!(handed_to(&without(silent(FRESH_MS)).hears(ACK)), Some(BACKUP));
     let nobody = World { suspect: Some(BACKUP), ..without(None) };
     assert_eq!(nobody.hears(ACK).verdict, Verdict::Drop(DropReason::NotJoined));
     assert_eq!(nobody.hears(tcp_flags::SYN).verdict, Verdict::Drop(DropReason::NotJoined));
     // If none may decide, the last one does by the record.
-    let back = World { leased: false, ..World::of(BACKUP) }.is_asked(&without(silent(SILENCE_MS)), ACK);
+    let back = World { leased: false, ..World::of(BACKUP) }.is_asked(&without(silent(FRESH_MS)), ACK);
     assert_eq!(back.verdict, FORWARDED);
     // Not by that of a connection that has ended: the tuple may have been used again.
-    let ended = |local| World { leased: false, flow: ended(silent(SILENCE_MS)), ..World::of(local) };
+    let ended = |local| World { leased: false, flow: ended(silent(FRESH_MS)), ..World::of(local) };
     let refused = ended(BACKUP).is_asked(&ended(OWNER), ACK);
     assert_eq!(refused.verdict, Verdict::Drop(DropReason::NotJoined));
 }
@@ -428,7 +428,7 @@ fn rule_10_where_daemons_are_late_the_last_place_decides_all_the_same() {
         assert_eq!(handed_to(&owner.hears(flags)), Some(BACKUP), "who can be asked is asked");
         let last = late(BACKUP).is_asked(&owner, flags);
         assert_eq!((last.verdict, last.action), (Verdict::Forward(CONSISTENT), Action::Insert));
-        assert!(last.event.is_some() && !last.entry.flags.has(FlowFlags::FORMER), "the owner hears of it");
+        assert!(last.event.is_some() && !last.entry.flags.has(FlowFlags::STALE), "the owner hears of it");
     }
 }
 
@@ -436,10 +436,10 @@ fn rule_10_where_daemons_are_late_the_last_place_decides_all_the_same() {
 fn rule_10_the_only_holder_picks_without_a_lease_and_records_that_for_itself() {
     let alone =
         World { leased: false, ranks: [OWNER, MemberSlot::NONE, MemberSlot::NONE], ..World::of(OWNER) };
-    for flow in [None, ended(silent(SILENCE_MS))] {
+    for flow in [None, ended(silent(FRESH_MS))] {
         let began = World { flow, ..alone.clone() }.hears(tcp_flags::SYN);
         assert_eq!((began.verdict, began.action), (Verdict::Forward(CONSISTENT), Action::Insert));
-        assert!(began.event.is_none() && began.entry.flags.has(FlowFlags::FORMER), "others may have the row");
+        assert!(began.event.is_none() && began.entry.flags.has(FlowFlags::STALE), "others may have the row");
         let next = World { flow: Some(began.entry), ..alone.clone() }.hears(ACK);
         assert_eq!(next.verdict, Verdict::Forward(CONSISTENT));
     }
@@ -466,13 +466,13 @@ fn rule_12_the_owner_hears_once_in_a_quarter_of_the_idle_timeout_that_the_connec
     assert_eq!(due.event, Some(FlowEventKind::Touched), "the packet may be lost");
     assert_eq!(World { cached: Some(due.entry), ..World::of(THIRD) }.hears(ACK).verdict, FORWARDED);
     // The owner alone does not believe it after a silence, and hears of it by the packet.
-    let decision = World { flow: silent(SILENCE_MS), ..World::of(OWNER) }.is_asked(&reported(15_001), ACK);
+    let decision = World { flow: silent(FRESH_MS), ..World::of(OWNER) }.is_asked(&reported(15_001), ACK);
     assert_eq!((decision.verdict, decision.entry.last_seen_ms), (FORWARDED, NOW_MS));
 }
 
 #[test]
 fn a_record_of_a_backend_that_is_unknown_goes_back_as_it_came() {
-    let third = World { cached: silent(SILENCE_MS), ..World::of(THIRD) };
+    let third = World { cached: silent(FRESH_MS), ..World::of(THIRD) };
     let owner = World { unknown: Some(RECORDED), ..World::of(OWNER) };
     let decision = owner.is_asked(&third, ACK);
     assert_eq!(handed_to(&decision), Some(BACKUP));
@@ -490,7 +490,7 @@ fn what_a_gone_backend_has_is_reset_or_gets_another() {
     let hears = |world: &World| world.decide_datagram(&Arrival::WIRE);
     let anew = hears(&owner);
     assert_eq!(anew.verdict, Verdict::Forward(CONSISTENT));
-    assert!(anew.entry.birth < BEGAN, "of two the earlier stays");
+    assert!(anew.entry.created_at < BEGAN, "of two the earlier stays");
     let third = World { flow: None, cached: silent(0), local: THIRD, ..owner };
     assert_eq!((handed_to(&hears(&third)), hears(&third).erase_cache), (Some(OWNER), true));
 }
@@ -498,34 +498,35 @@ fn what_a_gone_backend_has_is_reset_or_gets_another() {
 /// Members of the version before tell less: of a record no more than when its connection began.
 #[test]
 fn an_elder_that_knows_better_gets_its_packet_back_and_hears_when_we_do() {
-    let of_elder = |vintage| Arrival { bypassed: Some(MemberId(0)), known: true, vintage, ..hops(1) };
-    let born = |birth| silent(0).map(|entry| FlowEntry { birth, ..entry }).unwrap();
+    let of_elder =
+        |wire_version| Arrival { bypassed: Some(MemberId(0)), known: true, wire_version, ..hops(1) };
+    let born = |created_at| silent(0).map(|entry| FlowEntry { created_at, ..entry }).unwrap();
     let backup = World { flow: silent(0), ..World::of(BACKUP) };
-    let asked = |vintage, flags| backup.decide(&of_elder(vintage), flags);
-    assert_eq!(handed_to(&asked(Vintage::of(&born(NOW)), ACK)), Some(OWNER));
-    assert_eq!(asked(Vintage::of(&born(BEGAN)), ACK).verdict, FORWARDED, "the twin: ours is as good");
+    let asked = |wire_version, flags| backup.decide(&of_elder(wire_version), flags);
+    assert_eq!(handed_to(&asked(WireVersion::of(&born(NOW)), ACK)), Some(OWNER));
+    assert_eq!(asked(WireVersion::of(&born(BEGAN)), ACK).verdict, FORWARDED, "the twin: ours is as good");
     // It has recorded the connection, and the SYN tells us.
-    let told = asked(Vintage(0), tcp_flags::SYN);
+    let told = asked(WireVersion(0), tcp_flags::SYN);
     assert_eq!((handed_to(&told), told.action), (Some(OWNER), Action::Update));
-    assert!(told.entry.flags.has(FlowFlags::FORMER), "what we have is of the connection before");
+    assert!(told.entry.flags.has(FlowFlags::STALE), "what we have is of the connection before");
     let back = World { flow: silent(0), ..World::of(OWNER) };
     let back = back.decide(&hops(2), tcp_flags::SYN);
     assert_eq!((back.verdict, back.action), (FORWARDED, Action::Keep), "our own comes back by an elder");
     // What we say to them.
-    let third = World { flow: former(silent(SILENCE_MS)), ..World::of(THIRD) }.hears(ACK);
+    let third = World { flow: former(silent(FRESH_MS)), ..World::of(THIRD) }.hears(ACK);
     let Verdict::HandOff(hand_off) = third.verdict else { panic!("{third:?}") };
     assert_eq!(
-        (hand_off.bypassed, hand_off.known, hand_off.vintage),
-        (THIRD, true, Vintage::of(&born(BEGAN)))
+        (hand_off.bypassed, hand_off.known, hand_off.wire_version),
+        (THIRD, true, WireVersion::of(&born(BEGAN)))
     );
 }
 
 #[test]
 fn rule_9_all_hear_of_a_tuple_that_gets_another_backend_while_its_last_connection_is_fresh() {
     let event = |flow| World { flow: ended(flow), ..World::of(OWNER) }.hears(tcp_flags::SYN).event;
-    assert_eq!(event(silent(SILENCE_MS - 1)), Some(FlowEventKind::Moved));
+    assert_eq!(event(silent(FRESH_MS - 1)), Some(FlowEventKind::Moved));
     let same = silent(0).map(|entry| FlowEntry { backend: CONSISTENT, ..entry });
-    for twin in [silent(SILENCE_MS), same, None] {
+    for twin in [silent(FRESH_MS), same, None] {
         assert_eq!(event(twin), Some(FlowEventKind::New));
     }
 }

@@ -4,7 +4,7 @@
 
 use phalanx_flow::decide::Verdict;
 use phalanx_flow::entry::low;
-use phalanx_flow::learn::SILENCE_MS;
+use phalanx_flow::learn::FRESH_MS;
 use phalanx_flow::member::Liveness;
 use phalanx_flow::packet::tcp_flags;
 use phalanx_flow::row_table::{RankedMember, RowTable, SiteRule};
@@ -72,8 +72,8 @@ impl Cluster {
     fn leave_record(&self, members: &mut [Member], site: u8) {
         let site = if self.sites == 1 { 0 } else { site };
         let mut ended = entry(0, FlowState::Closing);
-        ended.birth |= u64::from(site);
-        ended.last_passed_ms = low(NOW_MS - 2 * SILENCE_MS);
+        ended.created_at |= u64::from(site);
+        ended.last_passed_ms = low(NOW_MS - 2 * FRESH_MS);
         let holders = self.tables.iter().flat_map(|rows| &rows[usize::from(site)].ranks[..2]);
         for holder in holders.filter(|holder| holder.is_some()) {
             members[usize::from(holder.0)].flow = Some((SYN.key, ended));

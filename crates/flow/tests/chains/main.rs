@@ -16,7 +16,8 @@ use phalanx_flow::member::Liveness;
 use phalanx_flow::packet::{Fragment, Packet, PacketKind, tcp_flags};
 use phalanx_flow::rules::MAX_HAND_OFFS;
 use phalanx_flow::{
-    Arrival, BackendIndex, FlowEntry, FlowKey, FlowState, Learner, MemberId, MemberSlot, Row, Vintage, decide,
+    Arrival, BackendIndex, FlowEntry, FlowKey, FlowState, Learner, MemberId, MemberSlot, Row, WireVersion,
+    decide,
 };
 
 use self::member::{DATA, Dice, FLOW_PORTS, Member, NOW_MS, SERVICE, SYN, entry, follow, packet, tcp};
@@ -45,10 +46,10 @@ fn any_entry(dice: &mut Dice, key: FlowKey) -> Option<(FlowKey, FlowEntry)> {
     let states = [FlowState::HalfOpen, FlowState::Established, FlowState::Closing, FlowState::Reset];
     dice.one_in(3).then(|| {
         let mut entry = entry(dice.below(5) as u32, states[dice.below(4)]);
-        let silence_ms = [1, 5_000][dice.below(2)];
-        entry.last_seen_ms = NOW_MS - silence_ms;
-        entry.last_passed_ms = low(NOW_MS - silence_ms);
-        entry.birth -= (dice.below(3) as u64) << 30;
+        let idle_time_ms = [1, 5_000][dice.below(2)];
+        entry.last_seen_ms = NOW_MS - idle_time_ms;
+        entry.last_passed_ms = low(NOW_MS - idle_time_ms);
+        entry.created_at -= (dice.below(3) as u64) << 30;
         (key, entry)
     })
 }
@@ -115,8 +116,8 @@ fn any_case(seed: u64) -> (Vec<Member>, Packet, Arrival, usize) {
             hops,
             bypassed,
             known: dice.one_in(2),
-            vintage: Vintage(dice.roll() as u32),
-            told: if dice.one_in(2) { dice.roll() | 1 << 16 } else { 0 },
+            wire_version: WireVersion(dice.roll() as u32),
+            meta: if dice.one_in(2) { dice.roll() | 1 << 16 } else { 0 },
             rows: if dice.one_in(2) { dice.roll() as u32 } else { 0 },
             ports: dice.one_in(3).then_some(FLOW_PORTS),
             learner: Learner { member: MemberId(dice.below(7) as u32), token: dice.below(3) as u16 },

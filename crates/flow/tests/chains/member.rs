@@ -7,13 +7,13 @@ use phalanx_flow::entry::low;
 use phalanx_flow::member::Liveness;
 use phalanx_flow::packet::{Fragment, Packet, PacketKind, tcp_flags};
 use phalanx_flow::{
-    Arrival, BIRTH_MS_BITS, BackendIndex, FlowEntry, FlowFlags, FlowKey, FlowSeed, FlowState, MemberId,
-    MemberSlot, Row, decide,
+    Arrival, BackendIndex, FlowEntry, FlowFlags, FlowKey, FlowSeed, FlowState, MemberId, MemberSlot, Row,
+    TIMESTAMP_MS_BITS, decide,
 };
 
 const SEED: FlowSeed = FlowSeed([1, 2]);
 pub(crate) const NOW_MS: u64 = 1 << 32;
-pub(crate) const NOW: u64 = 1_700_000_000_000 << BIRTH_MS_BITS;
+pub(crate) const NOW: u64 = 1_700_000_000_000 << TIMESTAMP_MS_BITS;
 
 /// SplitMix64 (Steele and others 2014): a case from a number.
 pub(crate) struct Dice(pub(crate) u64);
@@ -105,12 +105,12 @@ impl Tables for Member {
     }
     fn consistent(&self, _: u32, _: u16, began: Began) -> Choice {
         let earlier = self.earlier.filter(|_| began == Began::Earlier);
-        Choice { backend: earlier.unwrap_or(self.consistent), unsettled: false }
+        Choice { backend: earlier.unwrap_or(self.consistent), remapped: false }
     }
     fn fragment_ports(&self, _: &FlowKey) -> Option<[[u8; 2]; 2]> {
         self.ports
     }
-    fn birth(&self) -> u64 {
+    fn timestamp(&self) -> u64 {
         NOW
     }
     fn name_of(&self, backend: BackendIndex) -> u32 {
@@ -165,7 +165,7 @@ pub(crate) const DATA: Packet = tcp(tcp_flags::ACK | tcp_flags::PSH);
 
 pub(crate) fn entry(backend: u32, state: FlowState) -> FlowEntry {
     FlowEntry {
-        birth: NOW - (60_000 << BIRTH_MS_BITS),
+        created_at: NOW - (60_000 << TIMESTAMP_MS_BITS),
         last_seen_ms: NOW_MS - 1,
         last_reported_ms: low(NOW_MS - 1),
         last_passed_ms: low(NOW_MS - 1),
@@ -183,7 +183,7 @@ pub(crate) const SERVICE: ServiceMatch = ServiceMatch::Service(Service {
     idle_ms: 60_000,
     linger_ms: 6_000,
     replicate_syn: false,
-    leaves: true,
+    evict_failed: true,
 });
 
 /// Who gets a packet, one after the other, and what becomes of it in the end. A chain of more than 32 hand-offs ends as it is.

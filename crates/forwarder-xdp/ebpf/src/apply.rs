@@ -56,7 +56,7 @@ fn apply(counters: &mut CpuCounters, header: &Header, plans: u32, change: &Chang
     }
     half_open::change(counters, header, &change.key, |known| match (change.what, known) {
         (change::PUT, _) => Changed::Anew(FlowEntry {
-            birth: change.birth,
+            created_at: change.created_at,
             last_seen_ms: change.seen_ms,
             last_reported_ms: change.reported_ms,
             last_passed_ms: change.passed_ms,
@@ -85,14 +85,14 @@ fn forget(counters: &mut CpuCounters, header: &Header, plans: u32, key: &FlowKey
 fn apply_to(entry: &mut FlowEntry, change: &Change) -> Changed {
     let changed = match change.what {
         change::STAMP => {
-            let unstamped = entry.birth == 0;
+            let unstamped = entry.created_at == 0;
             if unstamped {
-                entry.birth = change.birth;
+                entry.created_at = change.created_at;
             }
             unstamped
         }
         change::PROTECT => {
-            let same = entry.birth == change.birth && entry.update == change.update;
+            let same = entry.created_at == change.created_at && entry.update == change.update;
             if same {
                 entry.flags = entry.flags.with(FlowFlags::PROTECTED, true);
             }
@@ -105,14 +105,14 @@ fn apply_to(entry: &mut FlowEntry, change: &Change) -> Changed {
             true
         }
         change::REMOVE => {
-            if (change.birth == 0 || entry.birth == change.birth) && entry.last_seen_ms <= change.seen_ms {
+            if (change.created_at == 0 || entry.created_at == change.created_at) && entry.last_seen_ms <= change.seen_ms {
                 return Changed::Over;
             }
             false
         }
         change::TAKE_OUT => return Changed::Over,
-        change::FORMER => {
-            entry.flags = entry.flags.with(FlowFlags::FORMER, change.update != 0);
+        change::STALE => {
+            entry.flags = entry.flags.with(FlowFlags::STALE, change.update != 0);
             true
         }
         _ => false,

@@ -9,11 +9,11 @@ use phalanx_flow::decide::{Began, Choice, Local, Service, ServiceMatch, Tables};
 use phalanx_flow::entry::low;
 use phalanx_flow::hash::RowFunction;
 use phalanx_flow::member::Liveness;
-use phalanx_flow::{BIRTH_MS_BITS, BackendIndex, FlowEntry, FlowKey, FlowSeed, MemberId, MemberSlot, Row, flow_hash};
+use phalanx_flow::{TIMESTAMP_MS_BITS, BackendIndex, FlowEntry, FlowKey, FlowSeed, MemberId, MemberSlot, Row, flow_hash};
 
 use crate::abi::{
     BackendName, CRC8_ROWS, CpuCounters, FRONT, FailedKey, Header, LEARNS, MAX_BACKENDS, MAX_MEMBERS, MemberKey, NEW_SUSPECT, NO_BLOCK,
-    SITE_FROM, SITES_FROM, NamedKey, ROWS, SLOTS, ServiceKey, ServiceValue, UNSETTLED, front_place,
+    SITE_FROM, SITES_FROM, NamedKey, ROWS, SLOTS, ServiceKey, ServiceValue, REMAPPED, front_place,
 };
 use crate::flows;
 use crate::frame::read;
@@ -186,7 +186,7 @@ impl<const FAST: bool> View<FAST> {
             idle_ms: value.idle_ms,
             linger_ms: value.linger_ms,
             replicate_syn: value.replicate_syn != 0,
-            leaves: value.resets != 0,
+            evict_failed: value.resets != 0,
         })
     }
 
@@ -381,10 +381,10 @@ impl<const FAST: bool> Tables for View<FAST> {
         let block = if matches!(began, Began::Now) { self.block.get() } else { self.earlier.get() };
         let at = block.wrapping_mul(SLOTS).wrapping_add(u32::from(slot));
         match SLOT_TABLE.get(at) {
-            Some(&value) if value | UNSETTLED != u32::MAX => {
-                Choice { backend: BackendIndex(value & !UNSETTLED), unsettled: value & UNSETTLED != 0 }
+            Some(&value) if value | REMAPPED != u32::MAX => {
+                Choice { backend: BackendIndex(value & !REMAPPED), remapped: value & REMAPPED != 0 }
             }
-            _ => Choice { backend: BackendIndex::NONE, unsettled: false },
+            _ => Choice { backend: BackendIndex::NONE, remapped: false },
         }
     }
 
@@ -401,8 +401,8 @@ impl<const FAST: bool> Tables for View<FAST> {
     }
 
     #[inline(always)]
-    fn birth(&self) -> u64 {
-        self.header.wall_ms.wrapping_add(self.now_ms) << BIRTH_MS_BITS
+    fn timestamp(&self) -> u64 {
+        self.header.wall_ms.wrapping_add(self.now_ms) << TIMESTAMP_MS_BITS
     }
 
     #[inline(always)]

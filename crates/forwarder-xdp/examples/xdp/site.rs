@@ -349,7 +349,7 @@ fn record(number: u32) -> Record {
         key: key.expect("one family"),
         // By IP in IP, as the minimal program does it.
         backend: backends()[1],
-        birth: 1,
+        created_at: 1,
         update: 0,
         state: FlowState::Established,
         flags: FlowFlags(FlowFlags::PROTECTED),

@@ -74,7 +74,7 @@ pub const FRAGMENT_LIFE_MS: u64 = 2_000;
 pub struct RawEvent {
     /// The flow.
     pub key: FlowKey,
-    /// Its entry, after what happened; of an echo's answer `birth` is the token.
+    /// Its entry, after what happened; of an echo's answer `created_at` is the token.
     pub entry: FlowEntry,
     /// A `FlowEventKind`, or [`EVENT_ECHO`].
     pub kind: u8,
@@ -112,7 +112,7 @@ pub struct Change {
     /// Of PROTECT and PUT.
     pub update: u32,
     /// Of STAMP, PROTECT, REMOVE and PUT.
-    pub birth: u64,
+    pub created_at: u64,
     /// Of TOUCH, REMOVE and PUT, in milliseconds of the program's clock.
     pub seen_ms: u64,
     /// Of PUT, the entry's.
@@ -135,7 +135,7 @@ impl Change {
             key: *key,
             what,
             update: 0,
-            birth: 0,
+            created_at: 0,
             seen_ms: 0,
             reported_ms: 0,
             passed_ms: 0,
@@ -160,7 +160,7 @@ pub mod change {
     /// Take it out of the table of half-open flows.
     pub const TAKE_OUT: u32 = 6;
     /// Whether no table gives us the flow any more: if `update` is not 0.
-    pub const FORMER: u32 = 7;
+    pub const STALE: u32 = 7;
     /// Take it out of the index, whose word says what is no more.
     pub const UNINDEX: u32 = 8;
 }

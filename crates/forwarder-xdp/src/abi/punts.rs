@@ -38,8 +38,8 @@ pub struct Punt<const BYTES: usize> {
 pub struct PuntHead {
     /// The flow's hash.
     pub hash: u64,
-    /// As [`Arrival::told`](phalanx_flow::Arrival::told).
-    pub told: u64,
+    /// As [`Arrival::meta`](phalanx_flow::Arrival::meta).
+    pub meta: u64,
     /// Interface it came in on.
     pub ingress: u32,
     /// Bytes of the frame.
@@ -68,8 +68,8 @@ pub struct PuntHead {
     pub reserved: u8,
     /// As [`HandOff::token`](phalanx_flow::decide::HandOff::token).
     pub token: u16,
-    /// As [`Arrival::vintage`](phalanx_flow::Arrival::vintage).
-    pub vintage: u32,
+    /// As [`Arrival::wire_version`](phalanx_flow::Arrival::wire_version).
+    pub wire_version: u32,
     /// Of a hand-off to make: as [`HandOff::rows`](phalanx_flow::decide::HandOff::rows). Of a held fragment: whom its sender passed over; 0:
     /// nobody.
     pub rows_or_bypassed: u32,

@@ -127,7 +127,7 @@ pub fn play(case: &Case, start: &mut Start<'_>) -> Case {
             "earlier" => world.earlier = Some(value.parse().expect("a backend")),
             "failed" => world.failed = Some(value.parse().expect("a backend")),
             "mtu" => world.mtu = value.parse().expect("an MTU"),
-            "unsettled" => world.unsettled = true,
+            "unsettled" => world.remapped = true,
             "replicate-syn" => world.replicate_syn = true,
             "fragment-hand-offs" => world.fragment_hand_offs = true,
             "unresolved" => world.resolved = false,
@@ -175,10 +175,10 @@ fn without_times(mut frame: Vec<u8>) -> Vec<u8> {
         && packet.key.destination_port == HANDOFF_PORT.to_be_bytes()
         && let Ok((header, inner)) =
             parse_hand_off(&frame[..], usize::from(packet.payload_offset()), [COOKIE; 2])
-        && header.told != 0
+        && header.meta != 0
     {
         // Counted from the option's end: the cookie, a name, what is told, and the ports' place.
-        if header.told & BEGINS != 0 {
+        if header.meta & BEGINS != 0 {
             frame[inner - 24..inner - 20].fill(0);
         }
         if frame[inner - 14] >> 4 != SILENT {
@@ -216,7 +216,7 @@ fn record(key: FlowKey, text: &str) -> Record {
     let mut record = Record {
         key,
         backend: backends()[backend],
-        birth: 100,
+        created_at: 100,
         update: 0,
         state: match state {
             "half-open" => FlowState::HalfOpen,

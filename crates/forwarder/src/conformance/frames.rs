@@ -25,7 +25,7 @@ pub const OUR_MAC: [u8; 6] = [2, 0, 0, 0, 0, 1];
 pub const ROUTER_MAC: [u8; 6] = [2, 0, 0, 0, 0, 2];
 /// What hand-offs that are built here tell: that there is no record. Those of version 0.1, with `version=1`, `bypassed` or `knows`, have
 /// another number there.
-const TOLD: u64 = 0x1_f000;
+const META: u64 = 0x1_f000;
 const DIGEST: u64 = 0x1122_3344_5566_7788;
 /// With what a hand-off of these asks to learn.
 pub const TOKEN: u16 = 77;
@@ -283,7 +283,7 @@ fn filler(words: &mut Words<'_>) -> Vec<u8> {
 
 fn hand_off(words: &mut Words<'_>) -> Vec<u8> {
     let port = number(words.next()) as u16;
-    let mut header = HandOffHeader::new(1, TOLD, COOKIE);
+    let mut header = HandOffHeader::new(1, META, COOKIE);
     let mut inner = Vec::new();
     let mut family = 0;
     while let Some((name, value)) = words.option(&[
@@ -293,10 +293,10 @@ fn hand_off(words: &mut Words<'_>) -> Vec<u8> {
             "hops" => header.hops = number(value) as u8,
             "cookie" => header.cookie = number(value),
             // Places in the table, as bits.
-            "asked" => header.told |= number(value) << 26,
-            "version" => header = HandOffHeader { told: DIGEST, flags: HandOffFlags(0), ..header },
+            "asked" => header.meta |= number(value) << 26,
+            "version" => header = HandOffHeader { meta: DIGEST, flags: HandOffFlags(0), ..header },
             "bypassed" | "knows" => {
-                header = HandOffHeader { told: DIGEST, flags: HandOffFlags(0), ..header };
+                header = HandOffHeader { meta: DIGEST, flags: HandOffFlags(0), ..header };
                 header = header.bypassing(MemberId(number(value) as u32)).with_known(name == "knows");
             }
             "learner" => {

@@ -71,7 +71,7 @@ fn record(flow: FlowKey, backend: usize, state: FlowState) -> Record {
     Record {
         key: flow,
         backend: backends()[backend],
-        birth: 100,
+        created_at: 100,
         update: 0,
         state,
         flags: FlowFlags(0),
@@ -153,9 +153,9 @@ fn upserts(start: &mut Start<'_>) {
     );
     assert_eq!(forwarder.get(&key(FLOW)).map(|record| record.state), Some(FlowState::Closing));
     // The connection that uses the tuple again goes before the one that used it, made by a SYN before recovered.
-    let again = Record { birth: 200, backend: backends()[2], ..first };
-    let once_more = Record { birth: 250, backend: backends()[3], ..first };
-    let recovered = Record { flags: FlowFlags(FlowFlags::RECOVERED), birth: 300, ..first };
+    let again = Record { created_at: 200, backend: backends()[2], ..first };
+    let once_more = Record { created_at: 250, backend: backends()[3], ..first };
+    let recovered = Record { flags: FlowFlags(FlowFlags::RECOVERED), created_at: 300, ..first };
     assert_eq!(
         forwarder.upsert(&[again, once_more, again, recovered]),
         [Upserted::Applied, Upserted::Applied, Upserted::Stale, Upserted::Stale]
@@ -259,7 +259,7 @@ fn events(start: &mut Start<'_>) {
     assert_eq!(kinds(&*harness), [(FlowEventKind::Changed, FlowState::Established, false)]);
     one(&mut *harness, "ip4 10.9.0.1>192.0.2.1 tcp 40000>80 R");
     assert_eq!(kinds(&*harness), [(FlowEventKind::Changed, FlowState::Reset, false)]);
-    world.unsettled = true;
+    world.remapped = true;
     harness.forwarder().install(world.plan()).expect("a plan");
     one(&mut *harness, "ip4 10.9.0.1>192.0.2.1 tcp 40003>80 S");
     assert_eq!(kinds(&*harness), [(FlowEventKind::New, FlowState::HalfOpen, true)]);
@@ -305,21 +305,21 @@ fn stamps(start: &mut Start<'_>) {
     one(&mut *harness, SYN);
     let flow = key(FLOW);
     let forwarder = harness.forwarder();
-    let birth = forwarder.get(&flow).map_or(0, |record| record.birth);
+    let created_at = forwarder.get(&flow).map_or(0, |record| record.created_at);
     assert!(!forwarder.stamp(&flow, 8), "it has one since it began");
-    assert_eq!(forwarder.get(&flow).map(|record| record.birth), Some(birth));
+    assert_eq!(forwarder.get(&flow).map(|record| record.created_at), Some(created_at));
     let protected = |forwarder: &dyn Forwarder| {
         forwarder.get(&flow).is_some_and(|record| record.flags.has(FlowFlags::PROTECTED))
     };
-    forwarder.protect(&flow, birth - 1, 0);
-    forwarder.protect(&flow, birth, 1);
+    forwarder.protect(&flow, created_at - 1, 0);
+    forwarder.protect(&flow, created_at, 1);
     assert!(!protected(forwarder));
-    forwarder.protect(&flow, birth, 0);
+    forwarder.protect(&flow, created_at, 0);
     assert!(protected(forwarder));
     // Established: a version that the backup has not seen.
     one(&mut *harness, ACK);
     let forwarder = harness.forwarder();
-    assert_eq!(forwarder.get(&flow).map(|record| (record.birth, record.update)), Some((birth, 1)));
+    assert_eq!(forwarder.get(&flow).map(|record| (record.created_at, record.update)), Some((created_at, 1)));
     assert!(!protected(forwarder));
 }
 
@@ -330,7 +330,7 @@ fn former(start: &mut Start<'_>) {
     harness.forwarder().upsert(&[record(flow, 1, FlowState::Established)]);
     harness.forwarder().set_former(&[flow], true);
     let is_former = |forwarder: &dyn Forwarder| {
-        forwarder.get(&flow).is_some_and(|record| record.flags.has(FlowFlags::FORMER))
+        forwarder.get(&flow).is_some_and(|record| record.flags.has(FlowFlags::STALE))
     };
     assert!(is_former(harness.forwarder()));
     // The owner gets the packet with what we know of the flow.
@@ -342,7 +342,7 @@ fn former(start: &mut Start<'_>) {
         [frames::COOKIE; 2],
     )
     .expect("a hand-off");
-    assert_eq!(header.told >> 32, u64::from(backends()[1].short_name()));
+    assert_eq!(header.meta >> 32, u64::from(backends()[1].short_name()));
     assert_eq!(
         (header.known(), header.bypassed().map(|member| member.0)),
         (true, Some(1)),
@@ -386,7 +386,9 @@ fn cache(start: &mut Start<'_>) {
     assert_eq!(destination(&mut *harness, ACK), ip("10.0.1.2"));
     assert_eq!(harness.forwarder().counters().outcome(Outcome::CacheHit), 1);
     // The tuple's next use counts from its next packet on.
-    harness.forwarder().upsert_cache(&[Record { birth: 200, ..record(flow, 2, FlowState::Established) }]);
+    harness
+        .forwarder()
+        .upsert_cache(&[Record { created_at: 200, ..record(flow, 2, FlowState::Established) }]);
     assert_eq!(destination(&mut *harness, ACK), ip("10.0.1.3"));
     // The table goes before the cache, and empties it of the flow.
     harness.forwarder().upsert(&[record(flow, 2, FlowState::Established)]);
@@ -432,7 +434,7 @@ fn hand_off(start: &mut Start<'_>) {
     let (header, inner) =
         phalanx_flow::encap::parse_hand_off(&bytes[..], usize::from(outer.payload_offset()), cookies)
             .expect("a hand-off");
-    assert_eq!((header.hops, header.bypassed(), header.told >> 32), (1, None, 0));
+    assert_eq!((header.hops, header.bypassed(), header.meta >> 32), (1, None, 0));
     assert_eq!(bytes[inner..], frames::ip_packet(SYN), "the packet inside is as it came");
     // While the owner is suspected we act for it, or another does.
     let suspected = World { liveness: vec![(2, Liveness::Suspect)], ..world };

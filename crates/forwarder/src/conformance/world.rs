@@ -39,7 +39,7 @@ pub struct World {
     /// What that was in every slot before a member was lost.
     pub earlier: Option<u32>,
     /// Every slot changes just now.
-    pub unsettled: bool,
+    pub remapped: bool,
     /// A backend that has failed and whose flows are reset.
     pub failed: Option<u32>,
     /// Replicate on the first packet.
@@ -65,7 +65,7 @@ impl Default for World {
             liveness: Vec::new(),
             backend: 0,
             earlier: None,
-            unsettled: false,
+            remapped: false,
             failed: None,
             replicate_syn: false,
             fragment_hand_offs: false,
@@ -133,7 +133,7 @@ impl World {
             protocol,
             slots: slots(self.backend),
             earlier: self.earlier.map(slots),
-            unsettled: self.unsettled.then(|| Arc::new(SlotSet::differing([slots(0), slots(1)]))),
+            remapped: self.remapped.then(|| Arc::new(SlotSet::differing([slots(0), slots(1)]))),
             failed: self.failed.map(BackendIndex).into_iter().collect(),
             idle: Duration::from_secs(60),
             linger: Duration::from_secs(10),

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Instant, SystemTime, UNIX_EPOCH};
 
-use phalanx_flow::BIRTH_MS_BITS;
+use phalanx_flow::TIMESTAMP_MS_BITS;
 
 /// The time of day, in milliseconds since 1970; 0 before that.
 pub fn wall_ms() -> u64 {
@@ -42,13 +42,13 @@ const MAX_AHEAD_MS: u64 = 60_000;
 /// The time by which connections are born. It is the time of day, but never behind that of others, as their connections' births tell it:
 /// members' clocks may differ, and of two connections of one tuple the later one counts.
 #[derive(Debug)]
-pub(super) struct BirthClock {
+pub(super) struct TimestampClock {
     /// The time of day when the engine's clock stood at 0.
     wall_ms: AtomicU64,
     ahead_ms: AtomicU64,
 }
 
-impl BirthClock {
+impl TimestampClock {
     pub(super) fn started_now() -> Self {
         Self { wall_ms: AtomicU64::new(wall_ms()), ahead_ms: AtomicU64::new(0) }
     }
@@ -63,9 +63,10 @@ impl BirthClock {
     }
 
     /// Takes note of a birth that another member gave. How far ahead of our time of day we are then, if that has changed.
-    pub(super) fn follow(&self, birth: u64, elapsed_ms: u64) -> Option<u64> {
+    pub(super) fn follow(&self, created_at: u64, elapsed_ms: u64) -> Option<u64> {
         let ours = self.wall_ms.load(Ordering::Relaxed) + elapsed_ms;
-        let ahead_ms = (birth >> BIRTH_MS_BITS).checked_sub(ours).filter(|ahead| *ahead <= MAX_AHEAD_MS)?;
+        let ahead_ms =
+            (created_at >> TIMESTAMP_MS_BITS).checked_sub(ours).filter(|ahead| *ahead <= MAX_AHEAD_MS)?;
         (self.ahead_ms.fetch_max(ahead_ms, Ordering::Relaxed) < ahead_ms).then_some(ahead_ms)
     }
 }
@@ -76,9 +77,9 @@ mod tests {
 
     #[test]
     fn births_follow_a_clock_that_is_ahead_by_a_minute_at_the_most() {
-        let births = BirthClock::started_now();
+        let births = TimestampClock::started_now();
         births.start_at(1_000_000);
-        let born_at = |ms: u64| ms << BIRTH_MS_BITS;
+        let born_at = |ms: u64| ms << TIMESTAMP_MS_BITS;
         assert_eq!(births.follow(born_at(1_000_900), 1_000), None, "it is behind");
         assert_eq!(births.follow(born_at(1_006_000), 1_000), Some(5_000));
         assert_eq!(births.now_ms(1_000), 1_006_000);

@@ -54,7 +54,7 @@ impl CompiledPlan {
                 idle_ms: u32::try_from(service.idle.as_millis()).unwrap_or(u32::MAX),
                 linger_ms: u32::try_from(service.linger.as_millis()).unwrap_or(u32::MAX),
                 replicate_syn: service.replicate_syn,
-                leaves: !service.failed.is_empty(),
+                evict_failed: !service.failed.is_empty(),
             };
             services.insert((address, service.port.to_be_bytes(), service.protocol), read);
             addresses.insert(address, ());
@@ -174,7 +174,7 @@ impl CompiledPlan {
 
     pub(super) fn consistent(&self, service: u32, slot: u16, began: Began) -> Choice {
         let Some(service) = self.service(service) else {
-            return Choice { backend: BackendIndex::NONE, unsettled: false };
+            return Choice { backend: BackendIndex::NONE, remapped: false };
         };
         let slots = match (began, &service.earlier) {
             (Began::Earlier, Some(earlier)) => earlier,
@@ -182,7 +182,7 @@ impl CompiledPlan {
         };
         Choice {
             backend: slots.get(slot),
-            unsettled: service.unsettled.as_ref().is_some_and(|set| set.contains(slot)),
+            remapped: service.remapped.as_ref().is_some_and(|set| set.contains(slot)),
         }
     }
 }

@@ -19,7 +19,7 @@ const LATE_REPORT: Duration = Duration::from_secs(1);
 pub fn entry_of(record: &Record, backend: BackendIndex, now_ms: u64) -> FlowEntry {
     let seen_ms = now_ms.saturating_sub(u64::from(record.idle_ms));
     FlowEntry {
-        birth: record.birth,
+        created_at: record.created_at,
         last_seen_ms: seen_ms,
         last_reported_ms: low(seen_ms),
         last_passed_ms: long_ago(now_ms),
@@ -37,7 +37,7 @@ pub fn record_of(key: &FlowKey, entry: &FlowEntry, backend: BackendId, now_ms: u
     Record {
         key: *key,
         backend,
-        birth: entry.birth,
+        created_at: entry.created_at,
         update: entry.update,
         state: entry.flow_state(),
         flags: entry.flags,
@@ -54,7 +54,7 @@ pub fn is_told(entry: &FlowEntry) -> bool {
 pub fn is_replaced(entry: &FlowEntry, backend: Option<BackendId>, record: &Record) -> bool {
     if entry.flags.has(FlowFlags::PRESUMED) {
         // Its birth is that of the connection before the presumed one.
-        return record.birth > entry.birth;
+        return record.created_at > entry.created_at;
     }
     let version = Version::of(&record.key, entry);
     let backends = backend.map_or(Ordering::Greater, |backend| backend.cmp(&record.backend));

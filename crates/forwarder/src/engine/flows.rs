@@ -15,7 +15,7 @@ impl Engine {
     pub fn upsert(&self, records: &[Record]) -> Vec<Upserted> {
         let plan = self.plan();
         let now_ms = self.now_ms();
-        self.follow_birth(records.iter().map(|record| record.birth).max().unwrap_or_default());
+        self.follow_timestamp(records.iter().map(|record| record.created_at).max().unwrap_or_default());
         let mut results = vec![Upserted::UnknownBackend; records.len()];
         let mut last: Option<(BackendId, BackendIndex)> = None;
         // By share: each is locked once, and between locks memory answers for several records at once. Records of one flow stay in order.
@@ -55,11 +55,11 @@ impl Engine {
             let backend = plan.backend(current.backend).map(|backend| backend.id);
             if !is_replaced(current, backend, record) {
                 // Whoever sent this counts us among the holders, and knows of nothing newer.
-                current.flags = current.flags.with(FlowFlags::FORMER, false);
+                current.flags = current.flags.with(FlowFlags::STALE, false);
                 return Upserted::Stale;
             }
             entry.last_seen_ms = entry.last_seen_ms.max(current.last_seen_ms);
-            if entry.birth == current.birth {
+            if entry.created_at == current.created_at {
                 entry.last_passed_ms = current.last_passed_ms;
             }
             is_new = false;
@@ -94,12 +94,12 @@ impl Engine {
     }
 
     /// See [`crate::FlowTable::remove`].
-    pub fn remove(&self, key: &FlowKey, birth: u64, min_idle: Duration) -> bool {
+    pub fn remove(&self, key: &FlowKey, created_at: u64, min_idle: Duration) -> bool {
         let hash = self.hash(key);
         let seen_before_ms = self.now_ms().saturating_sub(min_idle.as_millis() as u64);
         let mut shard = self.table.shard(hash);
         let over = shard.get(hash, key).is_some_and(|entry| {
-            (birth == 0 || entry.birth == birth) && entry.last_seen_ms <= seen_before_ms
+            (created_at == 0 || entry.created_at == created_at) && entry.last_seen_ms <= seen_before_ms
         });
         if over {
             shard.remove(hash, key);
@@ -108,11 +108,11 @@ impl Engine {
     }
 
     /// See [`crate::FlowTable::stamp`].
-    pub fn stamp(&self, key: &FlowKey, birth: u64) -> bool {
+    pub fn stamp(&self, key: &FlowKey, created_at: u64) -> bool {
         self.with_entry(key, |entry| {
-            let unstamped = entry.birth == 0;
+            let unstamped = entry.created_at == 0;
             if unstamped {
-                entry.birth = birth;
+                entry.created_at = created_at;
             }
             unstamped
         })
@@ -120,9 +120,9 @@ impl Engine {
     }
 
     /// See [`crate::FlowTable::protect`].
-    pub fn protect(&self, key: &FlowKey, birth: u64, update: u32) {
+    pub fn protect(&self, key: &FlowKey, created_at: u64, update: u32) {
         self.with_entry(key, |entry| {
-            if entry.birth == birth && entry.update == update {
+            if entry.created_at == created_at && entry.update == update {
                 entry.flags = entry.flags.with(FlowFlags::PROTECTED, true);
             }
         });
@@ -131,7 +131,7 @@ impl Engine {
     /// See [`crate::FlowTable::set_former`].
     pub fn set_former(&self, keys: &[FlowKey], former: bool) {
         for key in keys {
-            self.with_entry(key, |entry| entry.flags = entry.flags.with(FlowFlags::FORMER, former));
+            self.with_entry(key, |entry| entry.flags = entry.flags.with(FlowFlags::STALE, former));
         }
     }
 
@@ -231,7 +231,7 @@ impl Engine {
         let now_ms = self.now_ms();
         for shard in self.table.shards() {
             for (key, hash, entry) in shard.iter() {
-                if rows.contains(plan.row_of(key, hash, entry.birth as u8))
+                if rows.contains(plan.row_of(key, hash, entry.created_at as u8))
                     && let Some(record) = record(&plan, key, entry, now_ms)
                 {
                     show(&record);

@@ -26,13 +26,13 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
-use phalanx_flow::{BIRTH_MS_BITS, FlowEntry, FlowEvent, FlowEventKind, FlowKey, Record};
+use phalanx_flow::{FlowEntry, FlowEvent, FlowEventKind, FlowKey, Record, TIMESTAMP_MS_BITS};
 
 use crate::counters::SharedCounters;
 use crate::plan::{NextHops, Plan};
 use crate::{Counters, Drop, InstallError};
 pub use ahead::{Ahead, GROUP};
-use clock::BirthClock;
+use clock::TimestampClock;
 pub use clock::{Clock, wall_ms};
 pub use compiled::CompiledPlan;
 use entry::{life, record_of};
@@ -69,7 +69,7 @@ pub struct Engine {
     events: Mutex<VecDeque<FlowEvent>>,
     echoes: Mutex<Vec<u64>>,
     clock: Clock,
-    births: BirthClock,
+    births: TimestampClock,
     lease_until_ms: AtomicU64,
     stands_in_until_ms: AtomicU64,
     lease_term_ms: AtomicU64,
@@ -114,7 +114,7 @@ impl Engine {
             events: Mutex::default(),
             echoes: Mutex::default(),
             clock,
-            births: BirthClock::started_now(),
+            births: TimestampClock::started_now(),
             lease_until_ms: AtomicU64::new(0),
             stands_in_until_ms: AtomicU64::new(0),
             lease_term_ms: AtomicU64::new(0),
@@ -136,14 +136,14 @@ impl Engine {
         self.births.start_at(wall_ms);
     }
 
-    /// See [`crate::FlowTable::birth`].
-    pub fn birth(&self) -> u64 {
-        self.births.now_ms(self.clock.elapsed_ms()) << BIRTH_MS_BITS
+    /// See [`crate::FlowTable::timestamp`].
+    pub fn timestamp(&self) -> u64 {
+        self.births.now_ms(self.clock.elapsed_ms()) << TIMESTAMP_MS_BITS
     }
 
-    /// See [`crate::FlowTable::follow_birth`]. So many milliseconds births are ahead of the time of day from now on, if they were less before.
-    pub fn follow_birth(&self, birth: u64) -> Option<u64> {
-        self.births.follow(birth, self.clock.elapsed_ms())
+    /// See [`crate::FlowTable::follow_timestamp`]. So many milliseconds births are ahead of the time of day from now on, if they were less before.
+    pub fn follow_timestamp(&self, created_at: u64) -> Option<u64> {
+        self.births.follow(created_at, self.clock.elapsed_ms())
     }
 
     /// The plan in force.

@@ -19,7 +19,7 @@ pub(super) const QUESTIONS_PER_SECOND: u32 = 16_384;
 #[inline]
 pub(super) fn is_question(decision: &Decision) -> bool {
     // With a record comes its backend's name.
-    matches!((decision.outcome, decision.verdict), (Outcome::Asked, Verdict::HandOff(to)) if to.told >> 32 == 0)
+    matches!((decision.outcome, decision.verdict), (Outcome::Asked, Verdict::HandOff(to)) if to.meta >> 32 == 0)
 }
 
 /// Decides without asking.

@@ -92,7 +92,7 @@ impl Tables for Reading {
     }
 
     /// Of what would happen no birth is told.
-    fn birth(&self) -> u64 {
+    fn timestamp(&self) -> u64 {
         0
     }
 

@@ -17,8 +17,8 @@ use phalanx_flow::member::Liveness;
 use phalanx_flow::packet::Packet;
 use phalanx_flow::rules::Case;
 use phalanx_flow::{
-    Arrival, BIRTH_MS_BITS, BackendIndex, FlowEntry, FlowEvent, FlowKey, Learner, MemberId, MemberSlot, Row,
-    Verdict, decide_into, flow_hash,
+    Arrival, BackendIndex, FlowEntry, FlowEvent, FlowKey, Learner, MemberId, MemberSlot, Row,
+    TIMESTAMP_MS_BITS, Verdict, decide_into, flow_hash,
 };
 
 use super::compiled::ServiceName;
@@ -219,9 +219,9 @@ impl Tables for View<'_, '_> {
         !self.alone.get() && self.plan().plan.previous.is_some()
     }
 
-    fn birth(&self) -> u64 {
+    fn timestamp(&self) -> u64 {
         let elapsed_ms = self.batch.now_ms - CLOCK_START_MS;
-        self.batch.engine.births.now_ms(elapsed_ms) << BIRTH_MS_BITS
+        self.batch.engine.births.now_ms(elapsed_ms) << TIMESTAMP_MS_BITS
     }
 
     fn name_of(&self, backend: BackendIndex) -> u32 {

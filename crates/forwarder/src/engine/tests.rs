@@ -27,7 +27,7 @@ fn record(line: &str, state: FlowState, idle_ms: u32) -> Record {
     Record {
         key: key(line),
         backend: backends()[1],
-        birth: 100,
+        created_at: 100,
         update: 0,
         state,
         flags: FlowFlags(0),
@@ -156,19 +156,19 @@ fn an_entry_is_as_old_as_its_last_sighting() {
 fn a_change_takes_the_protection_of_the_version_before() {
     let engine = engine(TableLimits::default());
     rule(&engine, "ip4 10.9.0.1>192.0.2.1 tcp 40000>80 S");
-    let birth = engine.get(&key(FLOW)).expect("the flow").birth;
+    let created_at = engine.get(&key(FLOW)).expect("the flow").created_at;
     assert!(!engine.stamp(&key(FLOW), 8), "a birth is given once");
     let protected = |engine: &Engine| {
         let record = engine.get(&key(FLOW)).expect("the flow");
         record.flags.has(FlowFlags::PROTECTED)
     };
-    engine.protect(&key(FLOW), birth, 0);
+    engine.protect(&key(FLOW), created_at, 0);
     assert!(protected(&engine));
     rule(&engine, ACK);
     assert!(!protected(&engine), "the backup has not seen it established");
-    engine.protect(&key(FLOW), birth, 0);
+    engine.protect(&key(FLOW), created_at, 0);
     assert!(!protected(&engine), "a late word on the version before");
-    engine.protect(&key(FLOW), birth, 1);
+    engine.protect(&key(FLOW), created_at, 1);
     assert!(protected(&engine));
     rule(&engine, ACK);
     assert!(protected(&engine), "nothing changed");
@@ -268,7 +268,7 @@ fn other_members_are_asked_about_so_many_unknown_flows_a_second_and_no_more() {
 fn what_somebody_has_of_a_flow_is_asked_about_however_many_questions_there_are() {
     let engine = engine(TableLimits::default());
     while engine.questions.admit(engine.now_ms()) {}
-    let former = Record { flags: FlowFlags(FlowFlags::FORMER), ..record(FLOW, FlowState::Established, 0) };
+    let former = Record { flags: FlowFlags(FlowFlags::STALE), ..record(FLOW, FlowState::Established, 0) };
     engine.upsert(&[former]);
     engine.set_former(&[former.key], true);
     assert_eq!(rule(&engine, ACK).outcome, Outcome::Asked);

@@ -167,7 +167,7 @@ async fn run_in_runtime(config: Config, clock: &Handle) -> anyhow::Result<Ended>
         planner.set_usable(index, &usable, now);
     }
     // There are no flows yet that the first tables could disturb.
-    planner.expire(now + phalanx_control::planner::UNSETTLED);
+    planner.expire(now + phalanx_control::planner::REMAPPED);
     let started = start_forwarder(&config, planner.plan())?;
     leaving::end_drop(&config);
     let adopted = started.adopted.is_some();

@@ -79,7 +79,7 @@ fn happens(reading: &Reading, decision: &Decision) -> String {
             format!("this member asks member {}, which may know more of the flow", member(hand_off.to))
         }
         (Verdict::HandOff(hand_off), _) => {
-            let owner = reading.row(reading.row_of(&decision.key, decision.hash, site_of(hand_off.told))).owner();
+            let owner = reading.row(reading.row_of(&decision.key, decision.hash, site_of(hand_off.meta))).owner();
             let instead = if owner == reading.plan.plan.local && !reading.leased {
                 ", since it has no lease itself".to_owned()
             } else if owner != hand_off.to && reading.liveness(owner) != Liveness::Alive {
@@ -160,7 +160,7 @@ mod tests {
             (
                 &owner,
                 FLOW,
-                Some(FlowFlags::FORMER),
+                Some(FlowFlags::STALE),
                 "this member asks member 2, which may know more of the flow (rule 2)",
             ),
             (
@@ -225,7 +225,7 @@ mod tests {
         let acting = |flow| {
             acting_owner(&Reading { plan: Arc::clone(&plan), flow, ..reading(&World::default()) }, &key(FLOW))
         };
-        assert_eq!(acting(Some(FlowEntry { birth: 2, ..entry(0) })), Some(MemberId(2)));
+        assert_eq!(acting(Some(FlowEntry { created_at: 2, ..entry(0) })), Some(MemberId(2)));
         assert_eq!(acting(None), Some(MemberId(1)), "a new one would begin here");
     }
 

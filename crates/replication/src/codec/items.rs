@@ -85,7 +85,7 @@ pub(super) struct Fields {
     backend: u16,
     /// Of a lesson.
     token: u16,
-    birth: u64,
+    created_at: u64,
     update: u32,
     idle_ms: u32,
 }
@@ -99,7 +99,7 @@ fn encode_item(item: &Item, place: u16) -> [u8; ITEM] {
         bits: 0,
         backend: NO_BACKEND,
         token: 0,
-        birth: 0,
+        created_at: 0,
         update: 0,
         idle_ms: 0,
     };
@@ -110,7 +110,7 @@ fn encode_item(item: &Item, place: u16) -> [u8; ITEM] {
         bits,
         backend: place,
         token: 0,
-        birth: record.birth,
+        created_at: record.created_at,
         update: record.update,
         idle_ms: record.idle_ms,
     };
@@ -120,16 +120,16 @@ fn encode_item(item: &Item, place: u16) -> [u8; ITEM] {
         }
         Item::Hint { ref record } => of_record(HINT, record, 0),
         Item::Lesson { ref record, token } => Fields { token, ..of_record(LESSON, record, 0) },
-        Item::End { birth, idle_ms, cache, .. } => {
-            Fields { kind: END, birth, idle_ms, bits: if cache { BIT_CACHE } else { 0 }, ..none }
+        Item::End { created_at, idle_ms, cache, .. } => {
+            Fields { kind: END, created_at, idle_ms, bits: if cache { BIT_CACHE } else { 0 }, ..none }
         }
-        Item::Touch { birth, idle_ms, .. } => Fields { kind: TOUCH, birth, idle_ms, ..none },
-        Item::IdleQuery { birth, .. } => Fields { kind: IDLE_QUERY, birth, ..none },
-        Item::IdleReply { birth, idle_ms: Some(idle_ms), .. } => {
-            Fields { kind: IDLE_REPLY, birth, idle_ms, ..none }
+        Item::Touch { created_at, idle_ms, .. } => Fields { kind: TOUCH, created_at, idle_ms, ..none },
+        Item::IdleQuery { created_at, .. } => Fields { kind: IDLE_QUERY, created_at, ..none },
+        Item::IdleReply { created_at, idle_ms: Some(idle_ms), .. } => {
+            Fields { kind: IDLE_REPLY, created_at, idle_ms, ..none }
         }
-        Item::IdleReply { birth, idle_ms: None, .. } => {
-            Fields { kind: IDLE_REPLY, birth, bits: BIT_ABSENT, ..none }
+        Item::IdleReply { created_at, idle_ms: None, .. } => {
+            Fields { kind: IDLE_REPLY, created_at, bits: BIT_ABSENT, ..none }
         }
     };
     let key = item.key();
@@ -140,7 +140,7 @@ fn encode_item(item: &Item, place: u16) -> [u8; ITEM] {
     bytes[3] = fields.bits;
     bytes[4..6].copy_from_slice(&fields.backend.to_le_bytes());
     bytes[6..8].copy_from_slice(&fields.token.to_le_bytes());
-    bytes[8..16].copy_from_slice(&fields.birth.to_le_bytes());
+    bytes[8..16].copy_from_slice(&fields.created_at.to_le_bytes());
     bytes[16..20].copy_from_slice(&fields.update.to_le_bytes());
     bytes[20..24].copy_from_slice(&fields.idle_ms.to_le_bytes());
     bytes[24..40].copy_from_slice(&key.source);
@@ -199,7 +199,7 @@ impl Fields {
         if token != 0 && kind != LESSON {
             return Err(CodecError::Unknown("item"));
         }
-        let birth = u64::from_le_bytes(reader.take()?);
+        let created_at = u64::from_le_bytes(reader.take()?);
         let update = u32::from_le_bytes(reader.take()?);
         let idle_ms = u32::from_le_bytes(reader.take()?);
         let allowed_bits = match kind {
@@ -210,7 +210,7 @@ impl Fields {
         if bits & !allowed_bits != 0 {
             return Err(CodecError::Unknown("item"));
         }
-        Ok(Self { kind, state, flags, bits, backend, token, birth, update, idle_ms })
+        Ok(Self { kind, state, flags, bits, backend, token, created_at, update, idle_ms })
     }
 
     #[inline]
@@ -218,7 +218,7 @@ impl Fields {
         Ok(Record {
             key,
             backend: *dictionary.get(usize::from(self.backend)).ok_or(CodecError::Unknown("backend"))?,
-            birth: self.birth,
+            created_at: self.created_at,
             update: self.update,
             state: FlowState::from_u8(self.state).ok_or(CodecError::Unknown("flow state"))?,
             flags: FlowFlags(self.flags & (FlowFlags::RECOVERED | FlowFlags::DEVIATES)),
@@ -251,17 +251,19 @@ pub(super) fn key_of(bytes: &[u8; ITEM]) -> Result<FlowKey, CodecError> {
 pub(super) fn decode_item(bytes: &[u8; ITEM], dictionary: &[BackendId]) -> Result<Item, CodecError> {
     let fields = Fields::decode(bytes)?;
     let key = key_of(bytes)?;
-    let Fields { bits, birth, idle_ms, .. } = fields;
+    let Fields { bits, created_at, idle_ms, .. } = fields;
     Ok(match fields.kind {
         ASSOCIATE => {
             Item::Associate { record: fields.record(key, dictionary)?, cache: bits & BIT_CACHE != 0 }
         }
         HINT => Item::Hint { record: fields.record(key, dictionary)? },
         LESSON => Item::Lesson { record: fields.record(key, dictionary)?, token: fields.token },
-        END => Item::End { key, birth, idle_ms, cache: bits & BIT_CACHE != 0 },
-        TOUCH => Item::Touch { key, birth, idle_ms },
-        IDLE_QUERY => Item::IdleQuery { key, birth },
-        IDLE_REPLY => Item::IdleReply { key, birth, idle_ms: (bits & BIT_ABSENT == 0).then_some(idle_ms) },
+        END => Item::End { key, created_at, idle_ms, cache: bits & BIT_CACHE != 0 },
+        TOUCH => Item::Touch { key, created_at, idle_ms },
+        IDLE_QUERY => Item::IdleQuery { key, created_at },
+        IDLE_REPLY => {
+            Item::IdleReply { key, created_at, idle_ms: (bits & BIT_ABSENT == 0).then_some(idle_ms) }
+        }
         _ => return Err(CodecError::Unknown("item")),
     })
 }

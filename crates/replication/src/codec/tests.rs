@@ -7,10 +7,10 @@ use crate::testing::{backend, key, record};
 
 fn any_record() -> impl Strategy<Value = Record> {
     (any::<(u16, u8, u64, u32, u32)>(), 0u8..4, 0u8..4).prop_map(
-        |((n, to, birth, update, idle_ms), state, flags)| Record {
+        |((n, to, created_at, update, idle_ms), state, flags)| Record {
             key: key(n),
             backend: backend(to),
-            birth,
+            created_at,
             update,
             state: FlowState::from_u8(state).unwrap(),
             flags: FlowFlags(flags),
@@ -23,17 +23,21 @@ fn any_item() -> impl Strategy<Value = Item> {
     prop_oneof![
         (any_record(), any::<bool>()).prop_map(|(record, cache)| Item::Associate { record, cache }),
         any_record().prop_map(|record| Item::Hint { record }),
-        any::<(u16, u64, u32, bool)>().prop_map(|(n, birth, idle_ms, cache)| Item::End {
+        any::<(u16, u64, u32, bool)>().prop_map(|(n, created_at, idle_ms, cache)| Item::End {
             key: key(n),
-            birth,
+            created_at,
             idle_ms,
             cache
         }),
-        any::<(u16, u64, u32)>().prop_map(|(n, birth, idle_ms)| Item::Touch { key: key(n), birth, idle_ms }),
-        any::<(u16, u64)>().prop_map(|(n, birth)| Item::IdleQuery { key: key(n), birth }),
-        any::<(u16, u64, Option<u32>)>().prop_map(|(n, birth, idle_ms)| Item::IdleReply {
+        any::<(u16, u64, u32)>().prop_map(|(n, created_at, idle_ms)| Item::Touch {
             key: key(n),
-            birth,
+            created_at,
+            idle_ms
+        }),
+        any::<(u16, u64)>().prop_map(|(n, created_at)| Item::IdleQuery { key: key(n), created_at }),
+        any::<(u16, u64, Option<u32>)>().prop_map(|(n, created_at, idle_ms)| Item::IdleReply {
+            key: key(n),
+            created_at,
             idle_ms
         }),
     ]
@@ -182,7 +186,7 @@ fn every_reserved_byte_and_number_is_checked() {
 
 #[test]
 fn a_transfer_table_carries_associations_only() {
-    let items = vec![Item::End { key: key(1), birth: 1, idle_ms: 0, cache: false }];
+    let items = vec![Item::End { key: key(1), created_at: 1, idle_ms: 0, cache: false }];
     let mut bytes = encode(&Frame::Batch { seq: 1, items });
     assert!(decode_all(&[&bytes]).is_ok());
     bytes[5] = KIND_CHUNK;

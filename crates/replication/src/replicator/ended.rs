@@ -35,13 +35,13 @@ impl Births {
         self.births.is_empty()
     }
 
-    /// Remembers `birth` unless a later one is known; `seen`: when a packet was last seen.
-    pub(super) fn insert(&mut self, now: Instant, key: FlowKey, birth: u64, seen: Instant) {
+    /// Remembers `created_at` unless a later one is known; `seen`: when a packet was last seen.
+    pub(super) fn insert(&mut self, now: Instant, key: FlowKey, created_at: u64, seen: Instant) {
         self.expire(now);
         let known = self.births.entry(key).or_insert((0, seen));
-        if known.0 < birth {
-            *known = (birth, seen);
-            self.order.push_back((now, key, birth));
+        if known.0 < created_at {
+            *known = (created_at, seen);
+            self.order.push_back((now, key, created_at));
             if self.order.len() > self.capacity {
                 self.forget_oldest();
             }
@@ -50,14 +50,14 @@ impl Births {
 
     /// The latest birth known of `key`.
     pub(super) fn get(&self, key: &FlowKey) -> Option<u64> {
-        self.births.get(key).map(|(birth, _)| *birth)
+        self.births.get(key).map(|(created_at, _)| *created_at)
     }
 
-    /// If a record of `key` with `birth`, of which a packet was seen at `seen`, is of a flow that has ended: when who ended it saw the last
+    /// If a record of `key` with `created_at`, of which a packet was seen at `seen`, is of a flow that has ended: when who ended it saw the last
     /// one.
-    pub(super) fn bars(&self, key: &FlowKey, birth: u64, seen: Instant) -> Option<Instant> {
+    pub(super) fn bars(&self, key: &FlowKey, created_at: u64, seen: Instant) -> Option<Instant> {
         let (ended, last) = self.births.get(key)?;
-        (birth != 0 && birth <= *ended && seen <= *last + SEEN_SLACK).then_some(*last)
+        (created_at != 0 && created_at <= *ended && seen <= *last + SEEN_SLACK).then_some(*last)
     }
 
     /// Forgets what is older than the lifetime.
@@ -68,8 +68,8 @@ impl Births {
     }
 
     fn forget_oldest(&mut self) {
-        if let Some((_, key, birth)) = self.order.pop_front()
-            && self.get(&key) == Some(birth)
+        if let Some((_, key, created_at)) = self.order.pop_front()
+            && self.get(&key) == Some(created_at)
         {
             self.births.remove(&key);
         }

@@ -16,8 +16,8 @@ impl Replicator {
         match record.state {
             // Half-open entries are many and worth little, and a reset flow has its answer: both go without asking.
             FlowState::HalfOpen | FlowState::Reset => {
-                let announce =
-                    self.is_own(&record.key, record.birth) && (at_once || self.is_worth_telling(&record));
+                let announce = self.is_own(&record.key, record.created_at)
+                    && (at_once || self.is_worth_telling(&record));
                 self.remove(flows, &record, self.now, announce);
             }
             FlowState::Established | FlowState::Closing => {
@@ -31,9 +31,9 @@ impl Replicator {
     /// Asks who else holds the waiting flow, or ends the waiting.
     pub(super) fn ask_again(&mut self, flows: &mut dyn Flows, key: &FlowKey) {
         let Some(waiting) = self.idle.get(key).cloned() else { return };
-        let own = self.is_own(key, waiting.record.birth);
+        let own = self.is_own(key, waiting.record.created_at);
         let waited = self.now.saturating_duration_since(waiting.since);
-        let holders = self.holders(key, waiting.record.birth);
+        let holders = self.holders(key, waiting.record.created_at);
         // An owner asks its backups, one after the other, and a backup the owner.
         let asked = if own { &holders[1..] } else { &holders[..1] };
         let other = asked.iter().copied().flatten().find(|member| {
@@ -54,7 +54,7 @@ impl Replicator {
                 self.remove(flows, &waiting.record, waiting.since, false);
             }
             Some(other) => {
-                self.push(other, Item::IdleQuery { key: *key, birth: waiting.record.birth });
+                self.push(other, Item::IdleQuery { key: *key, created_at: waiting.record.created_at });
                 self.idle.asked(self.now, key, Some(other));
             }
         }
@@ -65,11 +65,11 @@ impl Replicator {
         flows: &mut dyn Flows,
         from: MemberId,
         key: &FlowKey,
-        birth: u64,
+        created_at: u64,
         theirs: Option<u32>,
     ) {
         let Some(waiting) = self.idle.get(key).cloned() else { return };
-        if waiting.asked != Some(from) || waiting.record.birth != birth {
+        if waiting.asked != Some(from) || waiting.record.created_at != created_at {
             return;
         }
         let ours = aged(waiting.record.idle_ms, waiting.since, self.now);
@@ -79,9 +79,9 @@ impl Replicator {
                 flows.touch(key, theirs);
             }
             // The owner has it and will end it; it is asked again meanwhile, in case a packet passes there.
-            Some(_) if !self.is_own(key, birth) => {}
+            Some(_) if !self.is_own(key, created_at) => {}
             // Another backup may have seen it.
-            _ if self.is_own(key, birth) => {
+            _ if self.is_own(key, created_at) => {
                 self.idle.is_idle_at(key, from);
                 self.ask_again(flows, key);
             }
@@ -99,40 +99,47 @@ impl Replicator {
 
     /// Removes an entry here that was idle at `at`, unless it lives or is of another life by now.
     fn remove(&mut self, flows: &mut dyn Flows, record: &Record, at: Instant, announce: bool) {
-        let (key, birth) = (record.key, record.birth);
-        if !flows.remove(&key, birth, record.idle_ms) {
+        let (key, created_at) = (record.key, record.created_at);
+        if !flows.remove(&key, created_at, record.idle_ms) {
             return;
         }
         // Whichever record was counted: of datagrams an earlier one may have taken its place.
         self.unprotected.remove(&key);
         if announce {
-            self.announce_end(key, birth, self.seen(record.idle_ms, at));
+            self.announce_end(key, created_at, self.seen(record.idle_ms, at));
         }
     }
 
-    fn announce_end(&mut self, key: FlowKey, birth: u64, seen: Instant) {
-        let (holders, caches) = self.audience(&key, birth);
-        self.note_end(&key, birth, seen);
+    fn announce_end(&mut self, key: FlowKey, created_at: u64, seen: Instant) {
+        let (holders, caches) = self.audience(&key, created_at);
+        self.note_end(&key, created_at, seen);
         for to in holders {
-            self.push_end(to, key, birth, seen, false);
+            self.push_end(to, key, created_at, seen, false);
         }
         for to in caches {
-            self.push_end(to, key, birth, seen, true);
+            self.push_end(to, key, created_at, seen, true);
         }
     }
 
     /// Tells `to` that a flow of which a packet was last seen at `seen` has ended.
-    pub(super) fn push_end(&mut self, to: MemberId, key: FlowKey, birth: u64, seen: Instant, cache: bool) {
-        self.push(to, Item::End { key, birth, idle_ms: aged(0, seen, self.now), cache });
+    pub(super) fn push_end(
+        &mut self,
+        to: MemberId,
+        key: FlowKey,
+        created_at: u64,
+        seen: Instant,
+        cache: bool,
+    ) {
+        self.push(to, Item::End { key, created_at, idle_ms: aged(0, seen, self.now), cache });
     }
 
     /// The flow has ended, whoever said so: nothing older is to be told or taken any more, unless a packet was seen since.
-    pub(super) fn note_end(&mut self, key: &FlowKey, birth: u64, seen: Instant) {
-        self.ended.insert(self.now, *key, birth, seen);
-        self.idle.remove_life(key, birth);
-        self.forget_unprotected(key, birth);
+    pub(super) fn note_end(&mut self, key: &FlowKey, created_at: u64, seen: Instant) {
+        self.ended.insert(self.now, *key, created_at, seen);
+        self.idle.remove_life(key, created_at);
+        self.forget_unprotected(key, created_at);
         for peer in self.peers.values_mut() {
-            peer.outbox.forget(key, birth);
+            peer.outbox.forget(key, created_at);
         }
     }
 }

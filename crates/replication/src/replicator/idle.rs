@@ -53,7 +53,7 @@ impl IdleFlows {
 
     /// Takes an expired entry; `false` if this life of the flow is waiting already.
     pub(super) fn insert(&mut self, now: Instant, record: Record) -> bool {
-        if self.waiting.get(&record.key).is_some_and(|known| known.record.birth == record.birth) {
+        if self.waiting.get(&record.key).is_some_and(|known| known.record.created_at == record.created_at) {
             return false;
         }
         self.remove(&record.key);
@@ -75,9 +75,9 @@ impl IdleFlows {
         Some(waiting)
     }
 
-    /// Stops waiting for lives of `key` up to `birth`.
-    pub(super) fn remove_life(&mut self, key: &FlowKey, birth: u64) {
-        if self.waiting.get(key).is_some_and(|waiting| waiting.record.birth <= birth) {
+    /// Stops waiting for lives of `key` up to `created_at`.
+    pub(super) fn remove_life(&mut self, key: &FlowKey, created_at: u64) {
+        if self.waiting.get(key).is_some_and(|waiting| waiting.record.created_at <= created_at) {
             self.remove(key);
         }
     }

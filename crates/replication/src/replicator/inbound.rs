@@ -16,7 +16,7 @@ use super::{
 type Refused = Vec<(u16, Refusal)>;
 
 pub(super) fn version(record: &Record) -> FlowVersion {
-    (record.key, record.birth, record.update)
+    (record.key, record.created_at, record.update)
 }
 
 impl Replicator {
@@ -58,9 +58,9 @@ impl Replicator {
         cached: &[u16],
     ) -> Refused {
         let is_barred = |record: &Record| {
-            !self.ended.is_empty() && self.bars(&record.key, record.birth, record.idle_ms).is_some()
+            !self.ended.is_empty() && self.bars(&record.key, record.created_at, record.idle_ms).is_some()
         };
-        let is_plain = |record: &Record| record.birth != 0 && !is_barred(record);
+        let is_plain = |record: &Record| record.created_at != 0 && !is_barred(record);
         if !cached.is_empty() || !records.iter().all(is_plain) {
             let items = (0_u16..).zip(records).map(|(place, record)| Item::Associate {
                 record,
@@ -70,7 +70,7 @@ impl Replicator {
         }
         self.counters.items_received += records.len() as u64;
         for record in &records {
-            self.follow_clock(record.birth);
+            self.follow_clock(record.created_at);
         }
         let mut refused = Refused::new();
         self.hold(flows, from, &records, 0.., &mut refused);
@@ -84,10 +84,10 @@ impl Replicator {
         let (mut places, mut records) = (Vec::new(), Vec::new());
         for (place, item) in (0_u16..).zip(items) {
             if let Item::Associate { record, cache: false } = item
-                && record.birth != 0
-                && self.bars(&record.key, record.birth, record.idle_ms).is_none()
+                && record.created_at != 0
+                && self.bars(&record.key, record.created_at, record.idle_ms).is_none()
             {
-                self.follow_clock(record.birth);
+                self.follow_clock(record.created_at);
                 places.push(place);
                 records.push(record);
                 continue;
@@ -110,66 +110,70 @@ impl Replicator {
         refused: &mut Refused,
     ) {
         match item {
-            Item::Associate { record, .. } if record.birth == 0 => self.counters.misplaced += 1,
+            Item::Associate { record, .. } if record.created_at == 0 => self.counters.misplaced += 1,
             Item::Associate { record, cache } => {
-                self.follow_clock(record.birth);
-                if let Some(seen) = self.bars(&record.key, record.birth, record.idle_ms) {
+                self.follow_clock(record.created_at);
+                if let Some(seen) = self.bars(&record.key, record.created_at, record.idle_ms) {
                     self.counters.barred += 1;
                     // Who still tells of it has missed its end.
                     if !cache {
-                        self.push_end(from, record.key, record.birth, seen, false);
+                        self.push_end(from, record.key, record.created_at, seen, false);
                     }
                 } else {
                     if !record.flags.has(FlowFlags::RECOVERED) {
-                        self.forget_earlier(flows, &record.key, record.birth);
+                        self.forget_earlier(flows, &record.key, record.created_at);
                     }
                     flows.cache(&record);
                 }
             }
             Item::Lesson { record, token } => {
-                self.follow_clock(record.birth);
-                if record.birth != 0 && self.bars(&record.key, record.birth, record.idle_ms).is_none() {
+                self.follow_clock(record.created_at);
+                if record.created_at != 0
+                    && self.bars(&record.key, record.created_at, record.idle_ms).is_none()
+                {
                     flows.learn(&record, token);
                 }
             }
             Item::Hint { record } => self.take_hint(flows, from, place, record, refused),
-            Item::End { key, birth, idle_ms, cache } => {
-                self.follow_clock(birth);
+            Item::End { key, created_at, idle_ms, cache } => {
+                self.follow_clock(created_at);
                 let min_idle_ms = idle_ms.saturating_sub(IDLE_SLACK_MS);
                 // An entry that has seen a packet since lives.
                 let is_over = cache
-                    || flows.remove(&key, birth, min_idle_ms)
-                    || flows.get(&key).is_none_or(|record| record.birth != birth);
+                    || flows.remove(&key, created_at, min_idle_ms)
+                    || flows.get(&key).is_none_or(|record| record.created_at != created_at);
                 if is_over {
-                    self.note_end(&key, birth, self.seen(idle_ms, self.now));
+                    self.note_end(&key, created_at, self.seen(idle_ms, self.now));
                 }
                 let has_cache =
                     self.view.as_ref().is_some_and(|view| view.caches.contains(&self.config.local));
                 // Who has no cache of everything is told this only when the tuple is used again.
                 if cache && !has_cache {
-                    self.forget_earlier(flows, &key, birth);
+                    self.forget_earlier(flows, &key, created_at);
                 }
                 if cache || has_cache {
                     flows.uncache(&key, min_idle_ms);
                 }
             }
-            Item::Touch { key: TIME, birth, .. } => self.events.push_back(Event::Time(birth)),
-            Item::Touch { key, birth, idle_ms } => {
-                if self.bars(&key, birth, idle_ms).is_none() {
+            Item::Touch { key: TIME, created_at, .. } => self.events.push_back(Event::Time(created_at)),
+            Item::Touch { key, created_at, idle_ms } => {
+                if self.bars(&key, created_at, idle_ms).is_none() {
                     flows.touch(&key, idle_ms);
                 }
             }
-            Item::IdleQuery { key, birth } => {
+            Item::IdleQuery { key, created_at } => {
                 // A later birth is another life of the tuple: of the one asked for we have nothing.
-                let alive = flows.get(&key).filter(|record| record.birth != 0 && record.birth <= birth);
+                let alive = flows
+                    .get(&key)
+                    .filter(|record| record.created_at != 0 && record.created_at <= created_at);
                 let idle_ms = alive.map(|record| record.idle_ms);
                 // That we have nothing of a row that is not ours says nothing: we may have started anew.
-                if alive.is_some() || self.holders(&key, birth).contains(&Some(self.config.local)) {
-                    self.push(from, Item::IdleReply { key, birth, idle_ms });
+                if alive.is_some() || self.holders(&key, created_at).contains(&Some(self.config.local)) {
+                    self.push(from, Item::IdleReply { key, created_at, idle_ms });
                 }
             }
-            Item::IdleReply { key, birth, idle_ms } => {
-                self.handle_idle_reply(flows, from, &key, birth, idle_ms);
+            Item::IdleReply { key, created_at, idle_ms } => {
+                self.handle_idle_reply(flows, from, &key, created_at, idle_ms);
             }
         }
     }
@@ -183,12 +187,12 @@ impl Replicator {
         mut record: Record,
         refused: &mut Refused,
     ) {
-        if !self.holders(&record.key, record.birth).contains(&Some(self.config.local)) {
+        if !self.holders(&record.key, record.created_at).contains(&Some(self.config.local)) {
             self.counters.misplaced += 1;
             return;
         }
         record.flags = record.flags.with(FlowFlags::RECOVERED, true);
-        record.birth = self.clock.stamp(self.wall_ms());
+        record.created_at = self.clock.stamp(self.wall_ms());
         record.update = 0;
         match flows.upsert(&[record]).first() {
             Some(Upserted::Applied) => {
@@ -240,7 +244,7 @@ impl Replicator {
                 self.open_by(flows, record);
                 self.correct(flows, from, record);
                 // What our backup sends it holds, and we may have heard of it from elsewhere.
-                if self.backups_of_own(&record.key, record.birth).contains(&Some(from)) {
+                if self.backups_of_own(&record.key, record.created_at).contains(&Some(from)) {
                     self.note_held(flows, from, version(record));
                 }
                 None
@@ -258,7 +262,7 @@ impl Replicator {
             return;
         }
         let is_asked_for = |ours: &Record| {
-            ours.state == FlowState::HalfOpen && ours.birth != 0 && ours.backend == theirs.backend
+            ours.state == FlowState::HalfOpen && ours.created_at != 0 && ours.backend == theirs.backend
         };
         let Some(ours) = flows.get(&theirs.key).filter(is_asked_for) else { return };
         let record = Record {
@@ -279,23 +283,23 @@ impl Replicator {
     fn correct(&mut self, flows: &dyn Flows, peer: MemberId, theirs: &Record) {
         let is_better = |ours: &Record| ours.backend == theirs.backend && theirs.is_replaced_by(ours);
         if let Some(ours) = flows.get(&theirs.key).filter(is_better)
-            && ours.birth != 0
-            && self.holders(&theirs.key, theirs.birth).contains(&Some(peer))
+            && ours.created_at != 0
+            && self.holders(&theirs.key, theirs.created_at).contains(&Some(peer))
         {
             self.push(peer, Item::Associate { record: ours, cache: false });
         }
     }
 
     /// Births are given by many clocks, and ours is never behind one that it has heard of.
-    fn follow_clock(&mut self, birth: u64) {
-        if !self.clock.observe(self.wall_ms(), birth) {
+    fn follow_clock(&mut self, created_at: u64) {
+        if !self.clock.observe(self.wall_ms(), created_at) {
             self.counters.clock_ahead += 1;
         }
     }
 
     /// See [`Births::bars`](super::ended::Births::bars), of a packet that was seen this long ago.
-    pub(super) fn bars(&self, key: &FlowKey, birth: u64, idle_ms: u32) -> Option<Instant> {
-        self.ended.bars(key, birth, self.seen(idle_ms, self.now))
+    pub(super) fn bars(&self, key: &FlowKey, created_at: u64, idle_ms: u32) -> Option<Instant> {
+        self.ended.bars(key, created_at, self.seen(idle_ms, self.now))
     }
 
     fn acknowledge(&mut self, to: MemberId, acknowledgement: Signal) {
@@ -352,12 +356,16 @@ impl Replicator {
         held: &[FlowVersion],
     ) {
         self.advance(now);
-        for &(key, birth, update) in held {
-            let backups = self.backups_of_own(&key, birth);
+        for &(key, created_at, update) in held {
+            let backups = self.backups_of_own(&key, created_at);
             if backups.contains(&Some(peer)) {
                 // Another backup may still lack it.
-                self.unprotected.entry(key).or_insert(Unprotected::new(self.now, (birth, update), backups));
-                self.note_held(flows, peer, (key, birth, update));
+                self.unprotected.entry(key).or_insert(Unprotected::new(
+                    self.now,
+                    (created_at, update),
+                    backups,
+                ));
+                self.note_held(flows, peer, (key, created_at, update));
             }
         }
     }
@@ -368,12 +376,12 @@ impl Replicator {
     /// before its transfers were done: who receives a record late gives it to who should have it now. It ends, because what is no
     /// news goes no further. What comes ahead of a planned change is no news to the present holders: one of them sent it.
     fn pass_on(&mut self, flows: &mut dyn Flows, record: &Record, from: MemberId) {
-        if !self.is_own(&record.key, record.birth) {
+        if !self.is_own(&record.key, record.created_at) {
             // Its tuple was used again by way of another site: what we owned is over.
-            self.forget_unprotected(&record.key, record.birth);
+            self.forget_unprotected(&record.key, record.created_at);
         }
         let local = Some(self.config.local);
-        let row = self.row_of(&record.key, record.birth);
+        let row = self.row_of(&record.key, record.created_at);
         let holders = self.holders_in(row);
         if !holders.contains(&local) && self.pending_holders(row).contains(&local) {
             return;
@@ -383,14 +391,14 @@ impl Replicator {
         if at_rest && holders[0] == Some(from) && holders.contains(&local) {
             return;
         }
-        let backups = self.backups_of_own(&record.key, record.birth);
+        let backups = self.backups_of_own(&record.key, record.created_at);
         if let Some(flow) = self.unprotected.get_mut(&record.key) {
             // It has taken the place of what was counted.
-            flow.version = (record.birth, record.update);
+            flow.version = (record.created_at, record.update);
         }
         let missing = backups.map(|backup| backup.filter(|&to| to != from));
         if missing.iter().any(Option::is_some) {
-            let version = (record.birth, record.update);
+            let version = (record.created_at, record.update);
             self.note_unprotected(record.key, version, missing);
         } else if backups.contains(&Some(from)) {
             self.note_held(flows, from, version(record));

@@ -24,7 +24,7 @@ struct Slot {
 
 #[derive(Clone, Copy, Debug)]
 struct End {
-    birth: u64,
+    created_at: u64,
     /// When a packet was seen, as idle milliseconds at a time.
     idle_ms: u32,
     at: Instant,
@@ -109,10 +109,10 @@ impl Outbox {
         newer.for_each_item(*item.key(), |at, item| slot.merge(at, item));
     }
 
-    /// Drops what tells of a life of `key` up to `birth`: it has ended, and somebody else said so.
-    pub(super) fn forget(&mut self, key: &FlowKey, birth: u64) {
+    /// Drops what tells of a life of `key` up to `created_at`: it has ended, and somebody else said so.
+    pub(super) fn forget(&mut self, key: &FlowKey, created_at: u64) {
         if let Some(slot) = self.slots.get_mut(key) {
-            slot.drop_life(birth);
+            slot.drop_life(created_at);
         }
     }
 
@@ -140,24 +140,26 @@ impl Slot {
                     purpose: if cache { Purpose::Cache } else { Purpose::Hold },
                 });
             }
-            Item::End { birth, idle_ms, cache, .. } => {
-                self.drop_life(birth);
-                let new = End { birth, idle_ms, at, cache };
+            Item::End { created_at, idle_ms, cache, .. } => {
+                self.drop_life(created_at);
+                let new = End { created_at, idle_ms, at, cache };
                 self.end = Some(match self.end {
-                    Some(known) if known.birth > birth => End { cache: known.cache && cache, ..known },
+                    Some(known) if known.created_at > created_at => {
+                        End { cache: known.cache && cache, ..known }
+                    }
                     Some(known) => End { cache: known.cache && cache, ..new },
                     None => new,
                 });
             }
-            Item::Touch { birth, idle_ms, .. } => self.touch = Some((birth, idle_ms, at)),
+            Item::Touch { created_at, idle_ms, .. } => self.touch = Some((created_at, idle_ms, at)),
             // Questions and answers have a queue of their own: they are not worth repeating.
             Item::IdleQuery { .. } | Item::IdleReply { .. } | Item::Lesson { .. } | Item::Hint { .. } => {}
         }
     }
 
     fn associate(&mut self, new: Associate) {
-        let birth = new.record.birth;
-        if birth != 0 && self.end.is_some_and(|end| birth <= end.birth) {
+        let created_at = new.record.created_at;
+        if created_at != 0 && self.end.is_some_and(|end| created_at <= end.created_at) {
             return;
         }
         match &mut self.associate {
@@ -172,19 +174,19 @@ impl Slot {
         }
     }
 
-    fn drop_life(&mut self, birth: u64) {
-        if self.associate.is_some_and(|known| known.record.birth <= birth) {
+    fn drop_life(&mut self, created_at: u64) {
+        if self.associate.is_some_and(|known| known.record.created_at <= created_at) {
             self.associate = None;
         }
-        if self.touch.is_some_and(|(touched, ..)| touched <= birth) {
+        if self.touch.is_some_and(|(touched, ..)| touched <= created_at) {
             self.touch = None;
         }
     }
 
     /// The slot's items in the order in which they are to be applied, with the time of their idle times.
     fn for_each_item(self, key: FlowKey, mut f: impl FnMut(Instant, Item)) {
-        if let Some(End { birth, idle_ms, at, cache }) = self.end {
-            f(at, Item::End { key, birth, idle_ms, cache });
+        if let Some(End { created_at, idle_ms, at, cache }) = self.end {
+            f(at, Item::End { key, created_at, idle_ms, cache });
         }
         if let Some(Associate { record, at, purpose }) = self.associate {
             f(
@@ -195,8 +197,8 @@ impl Slot {
                 },
             );
         }
-        if let Some((birth, idle_ms, at)) = self.touch {
-            f(at, Item::Touch { key, birth, idle_ms });
+        if let Some((created_at, idle_ms, at)) = self.touch {
+            f(at, Item::Touch { key, created_at, idle_ms });
         }
     }
 }
@@ -220,14 +222,14 @@ mod tests {
     use super::*;
     use crate::testing::{epoch, key, record};
 
-    fn associate(n: u16, birth: u64, update: u32) -> Item {
+    fn associate(n: u16, created_at: u64, update: u32) -> Item {
         let mut record = record(n, 1);
-        (record.birth, record.update) = (birth, update);
+        (record.created_at, record.update) = (created_at, update);
         Item::Associate { record, cache: false }
     }
 
-    fn end(n: u16, birth: u64) -> Item {
-        Item::End { key: key(n), birth, idle_ms: 0, cache: false }
+    fn end(n: u16, created_at: u64) -> Item {
+        Item::End { key: key(n), created_at, idle_ms: 0, cache: false }
     }
 
     fn outbox(items: &[Item]) -> (Instant, Outbox) {
@@ -294,7 +296,7 @@ mod tests {
     #[test]
     fn records_age_while_they_wait() {
         let (now, mut outbox) =
-            outbox(&[associate(1, 5, 1), Item::Touch { key: key(2), birth: 5, idle_ms: 7 }]);
+            outbox(&[associate(1, 5, 1), Item::Touch { key: key(2), created_at: 5, idle_ms: 7 }]);
         let sent = outbox.take(now + Duration::from_millis(1_500), 100);
         assert!(matches!(sent[0], Item::Associate { record, .. } if record.idle_ms == 1_500));
         assert!(matches!(sent[1], Item::Touch { idle_ms: 1_507, .. }));

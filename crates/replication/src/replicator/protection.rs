@@ -73,11 +73,15 @@ impl Replicator {
         let of_chunks = chunks
             .iter()
             .flat_map(|(member, chunk)| chunk.records().map(|record| (*member, version(record))))
-            .filter(|(member, (key, birth, _))| self.backups_of_own(key, *birth).contains(&Some(*member)));
+            .filter(|(member, (key, created_at, _))| {
+                self.backups_of_own(key, *created_at).contains(&Some(*member))
+            });
         let of_chunks: Vec<_> = of_chunks.collect();
-        for (member, (key, birth, update)) in std::mem::take(&mut self.ahead).into_iter().chain(of_chunks) {
+        for (member, (key, created_at, update)) in
+            std::mem::take(&mut self.ahead).into_iter().chain(of_chunks)
+        {
             if let Some(flow) = self.unprotected.get_mut(&key)
-                && flow.version == (birth, update)
+                && flow.version == (created_at, update)
                 && !flow.ahead.contains(&Some(member))
                 && let Some(free) = flow.ahead.iter_mut().find(|ahead| ahead.is_none())
             {
@@ -86,10 +90,11 @@ impl Replicator {
         }
         let mut unprotected = std::mem::take(&mut self.unprotected);
         unprotected.retain(|&key, flow| {
-            let (birth, _) = flow.version;
-            let backups = self.backups_of_own(&key, birth);
-            let holders =
-                old.map_or_else(Holders::default, |old| old.ranking.holders(old.ranking.row_of(&key, birth)));
+            let (created_at, _) = flow.version;
+            let backups = self.backups_of_own(&key, created_at);
+            let holders = old.map_or_else(Holders::default, |old| {
+                old.ranking.holders(old.ranking.row_of(&key, created_at))
+            });
             // Who was no holder before is sent the flow now, unless it was ahead.
             let ahead = std::mem::take(&mut flow.ahead);
             flow.missing = backups.map(|backup| {
@@ -100,8 +105,8 @@ impl Replicator {
             });
             let is_held = flow.missing.iter().all(Option::is_none) && backups.iter().any(Option::is_some);
             if is_held {
-                let (birth, update) = flow.version;
-                flows.protect(&(key, birth, update));
+                let (created_at, update) = flow.version;
+                flows.protect(&(key, created_at, update));
             }
             !is_held
         });
@@ -117,8 +122,8 @@ impl Replicator {
                 sent.chain(peer.outbox.records()).chain(peer.transfer.iter().flat_map(Transfer::records));
             waiting.extend(
                 records
-                    .filter(|record| self.backups_of_own(&record.key, record.birth).contains(&Some(id)))
-                    .map(|record| (record.key, (record.birth, record.update), id)),
+                    .filter(|record| self.backups_of_own(&record.key, record.created_at).contains(&Some(id)))
+                    .map(|record| (record.key, (record.created_at, record.update), id)),
             );
         }
         for (key, version, backup) in waiting {
@@ -160,8 +165,8 @@ impl Replicator {
             chunks.iter().flat_map(|(peer, chunk)| chunk.records().map(|record| (*peer, version(record))));
         self.ahead.extend(of_chunks);
         let unprotected = &self.unprotected;
-        self.ahead.retain(|(_, (key, birth, update))| {
-            unprotected.get(key).is_some_and(|flow| flow.version == (*birth, *update))
+        self.ahead.retain(|(_, (key, created_at, update))| {
+            unprotected.get(key).is_some_and(|flow| flow.version == (*created_at, *update))
         });
     }
 
@@ -178,8 +183,8 @@ impl Replicator {
 
     /// `peer` holds this version: if it is the last backup of a flow of ours that had not said so, the flow is protected.
     pub(super) fn note_held(&mut self, flows: &mut dyn Flows, peer: MemberId, held: FlowVersion) {
-        let (key, birth, update) = held;
-        let row = self.row_of(&key, birth);
+        let (key, created_at, update) = held;
+        let row = self.row_of(&key, created_at);
         let backups = self.backups_in_own(row);
         if !backups.contains(&Some(peer)) {
             self.note_ahead(row, peer, held);
@@ -188,7 +193,7 @@ impl Replicator {
         match self.unprotected.get_mut(&key) {
             Some(flow) => {
                 // A later version that waits for its own acknowledgement stays unprotected.
-                if flow.version.0 != birth || flow.version.1 > update {
+                if flow.version.0 != created_at || flow.version.1 > update {
                     return;
                 }
                 for missing in flow.missing.iter_mut().filter(|missing| **missing == Some(peer)) {
@@ -206,8 +211,8 @@ impl Replicator {
         flows.protect(&held);
     }
 
-    pub(super) fn forget_unprotected(&mut self, key: &FlowKey, birth: u64) {
-        if self.unprotected.get(key).is_some_and(|flow| flow.version.0 <= birth) {
+    pub(super) fn forget_unprotected(&mut self, key: &FlowKey, created_at: u64) {
+        if self.unprotected.get(key).is_some_and(|flow| flow.version.0 <= created_at) {
             self.unprotected.remove(key);
         }
     }

@@ -173,7 +173,7 @@ impl Transfer {
                 let idle = Duration::from_millis(record.idle_ms.into());
                 table.at.checked_sub(idle).unwrap_or(table.at)
             };
-            if !ended.is_empty() && ended.bars(&record.key, record.birth, seen()).is_some() {
+            if !ended.is_empty() && ended.bars(&record.key, record.created_at, seen()).is_some() {
                 self.sent += 1;
                 self.acked += 1;
             } else {

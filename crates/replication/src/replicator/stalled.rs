@@ -50,10 +50,11 @@ impl Replicator {
     /// counted.
     pub fn tell_stalled(&mut self, flows: &dyn Flows, limit: usize) {
         for key in self.stalled(limit) {
-            let record = flows.get(&key).filter(|record| record.birth != 0 && self.is_worth_telling(record));
+            let record =
+                flows.get(&key).filter(|record| record.created_at != 0 && self.is_worth_telling(record));
             let has_no_backup = |record: &Record| {
-                self.is_own(&key, record.birth)
-                    && self.backups_of_own(&key, record.birth).iter().all(Option::is_none)
+                self.is_own(&key, record.created_at)
+                    && self.backups_of_own(&key, record.created_at).iter().all(Option::is_none)
             };
             if record.as_ref().is_some_and(has_no_backup) {
                 continue;

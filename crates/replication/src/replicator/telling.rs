@@ -9,13 +9,13 @@ use crate::ranking::holders_of;
 pub(super) const TIME: FlowKey = FlowKey { family: 6, ..FlowKey::NONE };
 
 impl Replicator {
-    /// Tells a peer that has just connected which `birth` a connection would get here. Its clock may be behind, and its first SYN may be of a
+    /// Tells a peer that has just connected which `created_at` a connection would get here. Its clock may be behind, and its first SYN may be of a
     /// tuple whose last record it does not meet.
-    pub fn tell_time(&mut self, to: MemberId, birth: u64) {
+    pub fn tell_time(&mut self, to: MemberId, created_at: u64) {
         if self.is_enabled()
             && let Some(peer) = self.peers.get_mut(&to)
         {
-            peer.asks.push_back(Item::Touch { key: TIME, birth, idle_ms: 0 });
+            peer.asks.push_back(Item::Touch { key: TIME, created_at, idle_ms: 0 });
         }
     }
 
@@ -24,12 +24,12 @@ impl Replicator {
         if !self.may_tell(&record) {
             return;
         }
-        let (holders, caches) = self.audience(&record.key, record.birth);
-        if self.is_own(&record.key, record.birth) {
-            let missing = self.backups_of_own(&record.key, record.birth);
-            self.note_unprotected(record.key, (record.birth, record.update), missing);
+        let (holders, caches) = self.audience(&record.key, record.created_at);
+        if self.is_own(&record.key, record.created_at) {
+            let missing = self.backups_of_own(&record.key, record.created_at);
+            self.note_unprotected(record.key, (record.created_at, record.update), missing);
         } else {
-            self.forget_unprotected(&record.key, record.birth);
+            self.forget_unprotected(&record.key, record.created_at);
         }
         for to in holders {
             self.push(to, Item::Associate { record, cache: false });
@@ -44,21 +44,21 @@ impl Replicator {
         if !self.may_tell(record) {
             return;
         }
-        let (holders, caches) = self.audience(&record.key, record.birth);
+        let (holders, caches) = self.audience(&record.key, record.created_at);
         let live = self.view.iter().flat_map(|view| view.live.iter().copied());
         let others: Vec<MemberId> = live.filter(|to| !holders.contains(to) && !caches.contains(to)).collect();
         for to in others {
-            self.push_end(to, record.key, record.birth.saturating_sub(1), self.now, true);
+            self.push_end(to, record.key, record.created_at.saturating_sub(1), self.now, true);
         }
     }
 
     /// The other holders of a flow under the table in force, the pending one and the earlier ones, and the other members with a cache: all who are told of the flow.
-    pub(super) fn audience(&self, key: &FlowKey, birth: u64) -> (Vec<MemberId>, Vec<MemberId>) {
+    pub(super) fn audience(&self, key: &FlowKey, created_at: u64) -> (Vec<MemberId>, Vec<MemberId>) {
         let Some(view) = &self.view else { return Default::default() };
         let reachable = |member: &MemberId| *member != self.config.local && view.live.contains(member);
         let mut holders: Vec<MemberId> = Vec::with_capacity(4);
         for ranking in view.tables() {
-            for member in holders_of(ranking, ranking.row_of(key, birth)).filter(reachable) {
+            for member in holders_of(ranking, ranking.row_of(key, created_at)).filter(reachable) {
                 if !holders.contains(&member) {
                     holders.push(member);
                 }
@@ -79,7 +79,7 @@ impl Replicator {
         let Some(view) = &self.view else { return };
         let mut holders: Vec<MemberId> = Vec::with_capacity(4);
         for ranking in view.tables() {
-            for holder in holders_of(ranking, ranking.row_of(&record.key, record.birth)) {
+            for holder in holders_of(ranking, ranking.row_of(&record.key, record.created_at)) {
                 if holder != self.config.local && !holders.contains(&holder) {
                     holders.push(holder);
                 }
@@ -88,9 +88,9 @@ impl Replicator {
                 }
             }
         }
-        let (key, birth, idle_ms) = (record.key, record.birth, record.idle_ms);
+        let (key, created_at, idle_ms) = (record.key, record.created_at, record.idle_ms);
         for holder in holders {
-            self.push(holder, Item::Touch { key, birth, idle_ms });
+            self.push(holder, Item::Touch { key, created_at, idle_ms });
         }
     }
 

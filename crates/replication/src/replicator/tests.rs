@@ -201,15 +201,15 @@ fn every_flow_gets_a_birth_and_events_made_before_the_stamp_get_the_same() {
     // `open` sends New and Changed before the forwarder has applied the stamp.
     world.open(n, 1);
     world.exchange();
-    let birth = world.record(1, n).unwrap().birth;
-    assert_ne!(birth, 0);
-    assert_eq!(world.record(2, n).unwrap().birth, birth);
+    let created_at = world.record(1, n).unwrap().created_at;
+    assert_ne!(created_at, 0);
+    assert_eq!(world.record(2, n).unwrap().created_at, created_at);
     let births: BTreeSet<_> = (0..50)
         .map(|n| {
             let [owner, _] = world.holders(n);
             world.syn(owner, n, 1, false);
             world.exchange();
-            world.record(owner, n).unwrap().birth
+            world.record(owner, n).unwrap().created_at
         })
         .collect();
     assert_eq!(births.len(), 50);
@@ -273,7 +273,7 @@ fn an_end_does_not_take_what_has_seen_a_packet_since() {
         assert_eq!(world.has(n), [2]);
         let end = Item::End {
             key: key(n),
-            birth: world.record(2, n).unwrap().birth,
+            created_at: world.record(2, n).unwrap().created_at,
             idle_ms: 61_000,
             cache: false,
         };
@@ -299,7 +299,7 @@ fn a_state_that_changed_on_a_cache_hit_of_a_holder_is_held_and_told() {
     let mut world = World::new(&[1, 2]);
     let n = world.flow_of(1, 2);
     let mut cached = record(n, 1);
-    (cached.birth, cached.update, cached.state) = (7, 3, FlowState::Established);
+    (cached.created_at, cached.update, cached.state) = (7, 3, FlowState::Established);
     world.event(1, FlowEventKind::Cached, false, cached);
     world.exchange();
     assert_eq!(world.has(n), [1, 2]);
@@ -337,7 +337,7 @@ fn stale_never_overwrites_and_recovered_never_overwrites_what_a_syn_made() {
 
     // A hint of a member of version 0.1, which does not hold it, with another backend.
     let mut hint = record(n, 9);
-    hint.birth = 0;
+    hint.created_at = 0;
     world.hint(1, hint);
     for id in [1, 2] {
         assert_eq!(world.record(id, n).unwrap().version(), made_by_syn.version());
@@ -706,7 +706,7 @@ fn a_guess_that_another_record_has_replaced_is_not_counted_for_ever() {
     let alone = [MemberId(1)].into();
     let view = world.view(None, &alone);
     world.set_view(1, view);
-    let guess = Record { birth: 0, flags: FlowFlags(FlowFlags::RECOVERED), ..record(1, 1) };
+    let guess = Record { created_at: 0, flags: FlowFlags(FlowFlags::RECOVERED), ..record(1, 1) };
     let now = world.now;
     world.node(1).table.flows.insert(guess.key, (guess, now));
     world.event(1, FlowEventKind::New, false, guess);
@@ -717,7 +717,7 @@ fn a_guess_that_another_record_has_replaced_is_not_counted_for_ever() {
     let sent = TransferPlan { holders: [(MemberId(1), vec![known])].into(), ..TransferPlan::default() };
     world.send(2, sent);
     world.exchange();
-    assert_eq!(world.record(1, 1).map(|held| held.birth), Some(known.birth));
+    assert_eq!(world.record(1, 1).map(|held| held.created_at), Some(known.created_at));
     world.advance(Duration::from_secs(900));
     world.expired(1, 1);
     world.exchange();
@@ -911,20 +911,29 @@ fn an_end_leaves_an_entry_that_has_seen_a_packet_since() {
     let mut world = World::new(&[1, 2]);
     let kept = Record { idle_ms: 10_000, ..record(1, 1) };
     let mut end = |of: &Record, idle_ms| {
-        let end = Item::End { key: of.key, birth: of.birth, idle_ms: idle_ms + IDLE_SLACK_MS, cache: false };
+        let end = Item::End {
+            key: of.key,
+            created_at: of.created_at,
+            idle_ms: idle_ms + IDLE_SLACK_MS,
+            cache: false,
+        };
         let bytes = codec::encode(&Frame::Batch { seq: 0, items: vec![end] });
         let now = world.now;
         let Node { replicator, table, .. } = world.node(1);
         replicator.ended = Births::new(10, SECOND);
         table.at(now).upsert(&[kept]);
         replicator.handle_data(now, &mut table.at(now), MemberId(2), &bytes).unwrap();
-        (replicator.ended.get(&of.key) == Some(of.birth), table.flows.contains_key(&kept.key))
+        (replicator.ended.get(&of.key) == Some(of.created_at), table.flows.contains_key(&kept.key))
     };
     assert_eq!(end(&kept, 10_001), (false, true), "it has seen a packet since");
     assert_eq!(end(&kept, 10_000), (true, false));
     assert_eq!(end(&kept, 0), (true, false), "whenever it was seen");
     // What is not there has ended.
-    assert_eq!(end(&Record { birth: kept.birth - 1, ..kept }, 0), (true, true), "the tuple's next life");
+    assert_eq!(
+        end(&Record { created_at: kept.created_at - 1, ..kept }, 0),
+        (true, true),
+        "the tuple's next life"
+    );
     assert_eq!(end(&record(2, 1), 10_001), (true, true));
 }
 
@@ -987,7 +996,7 @@ fn tombstones_are_bounded_in_number_and_time() {
     for n in 0..4 {
         ended.insert(start, key(n), 100, start - SECOND);
     }
-    let bars = |ended: &Births, n, birth, seen| ended.bars(&key(n), birth, seen).is_some();
+    let bars = |ended: &Births, n, created_at, seen| ended.bars(&key(n), created_at, seen).is_some();
     let seen = start - 2 * SECOND;
     assert!(!bars(&ended, 0, 100, seen), "the oldest made room");
     assert!(bars(&ended, 3, 100, seen) && bars(&ended, 3, 99, seen));

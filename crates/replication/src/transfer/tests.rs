@@ -237,7 +237,7 @@ proptest! {
         let mut tables: BTreeMap<MemberId, BTreeMap<FlowKey, Record>> =
             survivors.live.iter().map(|&member| (member, BTreeMap::new())).collect();
         for record in &records {
-            for holder in holders_of(&old, old.row_of(&record.key, record.birth)).filter(|&holder| survivors.keeps_state(holder)) {
+            for holder in holders_of(&old, old.row_of(&record.key, record.created_at)).filter(|&holder| survivors.keeps_state(holder)) {
                 tables.get_mut(&holder).unwrap().insert(record.key, *record);
             }
         }
@@ -255,7 +255,7 @@ proptest! {
         for &(to, record) in &sent {
             let twice = tables.get_mut(&to).unwrap().insert(record.key, record);
             // A backup that has it is sent it again only by who inherits the row from a dead owner, to hear that it has.
-            let row = new.row_of(&record.key, record.birth);
+            let row = new.row_of(&record.key, record.created_at);
             let inherited = old.holders(row)[0].is_some_and(|owner| !survivors.keeps_state(owner));
             prop_assert!(
                 twice.is_none() || backups == 2 && inherited,
@@ -273,7 +273,7 @@ proptest! {
             let should: BTreeSet<_> = if lost.contains(&record.key) {
                 BTreeSet::new()
             } else {
-                holders_of(&new, new.row_of(&record.key, record.birth)).collect()
+                holders_of(&new, new.row_of(&record.key, record.created_at)).collect()
             };
             prop_assert_eq!(has, should);
         }

@@ -106,7 +106,7 @@ impl Checker for Diverts {
             dead += usize::from(!lives(node));
         }
         let key = &ruling.decision.key;
-        let site = site_of(hand_off.told);
+        let site = site_of(hand_off.meta);
         let row = plan.plan.rows[plan.plan.row_function.row_of(key, ruling.decision.hash, site) as usize];
         let next = [row.owner(), row.backup()].into_iter().filter_map(node_of).find(|node| *node != to);
         // Who hands off is no other holder while it has no lease.

@@ -84,12 +84,13 @@ fn check(
     // of all has the one that counts.
     let best = table.holders(table.row_of(&flow.key, 0))[0].and_then(|id| world.node_of(id));
     let record = held.iter().find(|(node, _)| Some(*node) == best).or(held.first());
-    let birth = record.map_or(0, |(_, record)| record.birth);
-    let is_same = |record: &Record| world.settings.sites == 1 || site_of(record.birth) == site_of(birth);
+    let created_at = record.map_or(0, |(_, record)| record.created_at);
+    let is_same =
+        |record: &Record| world.settings.sites == 1 || site_of(record.created_at) == site_of(created_at);
     let held: Vec<(usize, Record)> = held.iter().filter(|(_, record)| is_same(record)).copied().collect();
     let held = &held[..];
     let holders: Vec<usize> = table
-        .holders(table.row_of(&flow.key, birth))
+        .holders(table.row_of(&flow.key, created_at))
         .into_iter()
         .flatten()
         .filter_map(|id| world.node_of(id))
@@ -106,7 +107,7 @@ fn check(
     }
     let Some((_, first)) = held.iter().find(|(node, _)| Some(node) == holders.first()) else { return };
     for (node, record) in held {
-        let same = |record: &Record| (record.backend, record.birth, record.update, record.state);
+        let same = |record: &Record| (record.backend, record.created_at, record.update, record.state);
         if same(record) != same(first) {
             return findings.violate(format!("{who}: m{} has {record:?}, the owner {first:?}", node + 1));
         }

@@ -73,7 +73,7 @@ fn holders(world: &World, flow: usize) -> BTreeSet<usize> {
         .filter(|node| {
             record(world, *node, &entry.key).is_some_and(|record| {
                 Some(backend_number(&record.backend)) == entry.backend
-                    && is_to_hold(world, *node, &entry.key, record.birth)
+                    && is_to_hold(world, *node, &entry.key, record.created_at)
             })
         })
         .collect()
@@ -85,9 +85,11 @@ fn record(world: &World, node: usize, key: &FlowKey) -> Option<Record> {
 }
 
 /// Whether the table that is in force at `node` gives it the flow.
-fn is_to_hold(world: &World, node: usize, key: &FlowKey, birth: u64) -> bool {
+fn is_to_hold(world: &World, node: usize, key: &FlowKey, created_at: u64) -> bool {
     let process = world.nodes[node].process.as_ref();
-    process.is_some_and(|process| process.control.planner().rows.gives_now(world.nodes[node].id, key, birth))
+    process.is_some_and(|process| {
+        process.control.planner().rows.gives_now(world.nodes[node].id, key, created_at)
+    })
 }
 
 /// Whether the flow is one that a full table could not take: it goes on by the consistent choice, and that is counted.

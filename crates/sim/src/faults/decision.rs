@@ -8,7 +8,7 @@ use phalanx_forwarder::engine::Engine;
 
 use super::Fault;
 
-/// Bits of [`Arrival::told`]: the record's backend; which sites were asked, or changes of the record; that something is told at all.
+/// Bits of [`Arrival::meta`]: the record's backend; which sites were asked, or changes of the record; that something is told at all.
 const BACKEND: u64 = 0xffff_ffff << 32;
 const ASKED: u64 = 15 << 8;
 const SAID: u64 = 1 << 16;
@@ -17,8 +17,8 @@ const SAID: u64 = 1 << 16;
 pub(crate) fn seen(fault: Option<Fault>, arrival: &mut Arrival) {
     match fault {
         Some(Fault::HopsNotCounted) => arrival.hops = 0,
-        Some(Fault::RecordNotCarried) if arrival.told & BACKEND != 0 => arrival.told &= !(BACKEND | ASKED),
-        Some(Fault::SitesNotAsked) if arrival.told & BACKEND == 0 => arrival.told |= ASKED | SAID,
+        Some(Fault::RecordNotCarried) if arrival.meta & BACKEND != 0 => arrival.meta &= !(BACKEND | ASKED),
+        Some(Fault::SitesNotAsked) if arrival.meta & BACKEND == 0 => arrival.meta |= ASKED | SAID,
         _ => {}
     }
 }

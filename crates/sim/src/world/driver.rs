@@ -350,7 +350,7 @@ impl World {
         };
         let table = process.control.planner().rows.current();
         for record in forwarder.flows() {
-            let [owner, backup, _] = table.holders(table.row_of(&record.key, record.birth));
+            let [owner, backup, _] = table.holders(table.row_of(&record.key, record.created_at));
             if backup == Some(id) && owner.is_some_and(|owner| view.get(owner).is_none()) {
                 phalanx_forwarder::FlowTable::remove(&**forwarder, &record.key, 0, Duration::ZERO);
             }

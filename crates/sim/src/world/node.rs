@@ -7,7 +7,7 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use phalanx_control::planner::UNSETTLED;
+use phalanx_control::planner::REMAPPED;
 use phalanx_control::{
     Control, Fixed, Planner, Service, Settings as ControlSettings, SharedTables, Snapshot,
 };
@@ -293,7 +293,7 @@ pub(super) fn start(
     for (service, failed) in failed_lists(settings, node).iter().enumerate() {
         planner.set_failed(service, failed);
     }
-    planner.expire(clock + UNSETTLED);
+    planner.expire(clock + REMAPPED);
     let resumed = match (&node.forwarder, &node.note) {
         (Some(_), Some(note)) => planner.rows.restore(note).map(|()| Some(node.boot * STARTS_APART)),
         _ => Ok(None),

@@ -206,7 +206,7 @@ impl World {
     pub(crate) fn birth_of(&self, key: &phalanx_flow::FlowKey) -> u64 {
         let records = self.nodes.iter().filter_map(|node| node.forwarder.as_ref());
         let births = records.filter_map(|forwarder| phalanx_forwarder::FlowTable::get(&**forwarder, key));
-        births.map(|record| record.birth).max().unwrap_or_default()
+        births.map(|record| record.created_at).max().unwrap_or_default()
     }
 
     /// Somebody has died: notes the live flows whose owner and first backup, by the table in force, are both gone.

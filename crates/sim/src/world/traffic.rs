@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::time::Duration;
 
-use phalanx_flow::learn::SILENCE_MS;
+use phalanx_flow::learn::FRESH_MS;
 use phalanx_flow::{Arrival, FlowKey};
 use rand::RngExt as _;
 
@@ -575,7 +575,7 @@ impl World {
         let mut gap = Duration::from_millis(self.traffic.random_range(5..6_000)) * self.settings.sparseness();
         if self.settings.chaos.is_some() {
             // Never sooner than the rules count on, and now and then when the last record is gone.
-            gap = Duration::from_millis(SILENCE_MS) + gap * *pick(&mut self.traffic, &[1, 1, 1, 4, 20]);
+            gap = Duration::from_millis(FRESH_MS) + gap * *pick(&mut self.traffic, &[1, 1, 1, 4, 20]);
         }
         self.client_timer(flow, gap);
     }

@@ -2,7 +2,7 @@
 
 use phalanx_flow::decide::Decision;
 use phalanx_flow::entry::site_of;
-use phalanx_flow::{BIRTH_MS_BITS, FlowFlags, Record, Verdict};
+use phalanx_flow::{FlowFlags, Record, TIMESTAMP_MS_BITS, Verdict};
 use phalanx_forwarder::FlowTable as _;
 use phalanx_forwarder::engine::CompiledPlan;
 
@@ -49,14 +49,14 @@ impl World {
 
 /// Backend, state, birth in milliseconds of the run, site and marks.
 fn described(record: &Record) -> String {
-    let born = (record.birth >> BIRTH_MS_BITS).wrapping_sub(WALL_MS).cast_signed();
+    let born = (record.created_at >> TIMESTAMP_MS_BITS).wrapping_sub(WALL_MS).cast_signed();
     let marks = [
         (FlowFlags::RECOVERED, " guessed"),
-        (FlowFlags::FORMER, " former"),
+        (FlowFlags::STALE, " former"),
         (FlowFlags::PROTECTED, " protected"),
     ];
     let marks: String =
         marks.iter().filter(|(flag, _)| record.flags.has(*flag)).map(|(_, word)| *word).collect();
-    let (backend, site) = (backend_number(&record.backend), site_of(record.birth));
+    let (backend, site) = (backend_number(&record.backend), site_of(record.created_at));
     format!("b{backend} {:?} {born}/{} s{site}{marks}", record.state, record.update)
 }

@@ -137,7 +137,7 @@ fn half_open(number: u32) -> Record {
     Record {
         key: key(number),
         backend: backends()[1],
-        birth: u64::from(number) + 1,
+        created_at: u64::from(number) + 1,
         update: number,
         state: FlowState::HalfOpen,
         flags: FlowFlags(0),
@@ -271,7 +271,7 @@ fn of_a_full_set_the_oldest_half_open_flow_gives_way_and_a_free_place_is_taken_b
     assert_eq!(site.forwarder.upsert(&[half_open(15)]), [Upserted::Applied]);
     assert_eq!((site.known(0..16), evicted()), (vec![5, 8, 9, 10, 11, 12, 13, 14, 15], 6));
     let told = site.forwarder.get(&key(15)).expect("it was just recorded");
-    assert_eq!((told.birth, told.update, told.state), (16, 15, FlowState::HalfOpen));
+    assert_eq!((told.created_at, told.update, told.state), (16, 15, FlowState::HalfOpen));
     assert_eq!(told.backend, half_open(15).backend);
 }
 
@@ -349,8 +349,8 @@ fn whoever_reads_the_table_while_it_changes_sees_no_record_that_is_of_two_flows(
             while !done.load(Ordering::Relaxed) {
                 site.forwarder.visit_half_open(&mut |key, entry| {
                     let port = 10_000 + entry.update as u16;
-                    let same =
-                        key.source_port == port.to_be_bytes() && entry.birth == u64::from(entry.update) + 1;
+                    let same = key.source_port == port.to_be_bytes()
+                        && entry.created_at == u64::from(entry.update) + 1;
                     *if same { &mut whole } else { &mut torn } += 1;
                 });
             }

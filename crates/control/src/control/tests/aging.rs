@@ -32,7 +32,7 @@ impl Site {
     }
 
     fn is_former(&self, id: u32, n: u16) -> bool {
-        self.forwarder(id).get(&key(n)).is_some_and(|record| record.flags.has(FlowFlags::FORMER))
+        self.forwarder(id).get(&key(n)).is_some_and(|record| record.flags.has(FlowFlags::STALE))
     }
 
     fn is_protected(&self, id: u32, n: u16) -> bool {
@@ -356,7 +356,7 @@ fn recovered_elsewhere(backend: BackendId, state: FlowState) -> [Record; 2] {
     site.control(2).planner.register(backend);
     site.control(2).install();
     let flags = FlowFlags(FlowFlags::RECOVERED);
-    let recovered = Record { birth: record(n).birth + 1_000, backend, flags, state, ..record(n) };
+    let recovered = Record { created_at: record(n).created_at + 1_000, backend, flags, state, ..record(n) };
     site.forwarder(2).upsert(&[recovered]);
     let sent = TransferPlan { holders: [(MemberId(1), vec![recovered])].into(), ..TransferPlan::default() };
     let now = site.now;
@@ -370,7 +370,7 @@ fn a_flow_that_another_member_recovered_is_open_at_its_owner_too() {
     // The client's answer alone has recovered it, or more has followed.
     for state in [FlowState::HalfOpen, FlowState::Established] {
         let [owner, backup] = recovered_elsewhere(backend(), state);
-        assert_eq!((owner.state, owner.birth), (FlowState::Established, backup.birth));
+        assert_eq!((owner.state, owner.created_at), (FlowState::Established, backup.created_at));
         assert_eq!((backup.state, backup.update), (FlowState::Established, owner.update));
         assert!(
             !backup.flags.has(FlowFlags::RECOVERED),

@@ -1,6 +1,6 @@
 //! What caches save when owner and backup are lost in one moment.
 
-use phalanx_flow::learn::SILENCE_MS;
+use phalanx_flow::learn::FRESH_MS;
 use phalanx_replication::Flows as _;
 
 use super::*;
@@ -16,7 +16,7 @@ fn saved(between: Duration, state: FlowState, all: bool) -> (usize, usize) {
     let lost: Vec<u16> =
         (0..FLOWS).filter(|n| site.holders(*n).iter().all(|id| [2, 3].contains(id))).collect();
     let owners: BTreeMap<u16, u32> = lost.iter().map(|n| (*n, site.holders(*n)[0])).collect();
-    let idle_ms = if all { SILENCE_MS as u32 } else { 0 };
+    let idle_ms = if all { FRESH_MS as u32 } else { 0 };
     let cached: Vec<Record> = lost.iter().map(|n| Record { state, idle_ms, ..record(*n) }).collect();
     site.forwarder(5).upsert_cache(&cached);
     site.cut = [1, 2, 3, 4, 5].iter().flat_map(|&id| [(2, id), (3, id)]).collect();
@@ -63,8 +63,8 @@ fn outlasts_its_owner(idle_ms: u64, is_backup_suspected: bool) -> bool {
 #[test]
 fn a_cache_keeps_of_what_the_departed_owned_what_is_in_use_and_what_may_be_the_last_record() {
     assert!(outlasts_its_owner(0, false));
-    assert!(outlasts_its_owner(SILENCE_MS, true));
-    assert!(!outlasts_its_owner(SILENCE_MS, false), "the twin");
+    assert!(outlasts_its_owner(FRESH_MS, true));
+    assert!(!outlasts_its_owner(FRESH_MS, false), "the twin");
 }
 
 #[test]
@@ -116,7 +116,7 @@ fn what_a_member_with_a_cache_holds_no_more_stays_there() {
 #[test]
 fn what_a_cache_is_told_of_a_flow_counts_for_what_is_held_from_former_times_too() {
     let (mut site, lost) = joined(true);
-    let used_again = Record { birth: record(lost[0]).birth + 1, ..record(lost[0]) };
+    let used_again = Record { created_at: record(lost[0]).created_at + 1, ..record(lost[0]) };
     let now = site.now;
     let (_, mut flows) = site.members.get_mut(&3).expect("there").0.with_flows(now);
     flows.cache(&used_again);
@@ -125,8 +125,8 @@ fn what_a_cache_is_told_of_a_flow_counts_for_what_is_held_from_former_times_too(
     flows.uncache(&key(lost[2]), 60_000);
     site.pass(LINGER + 4 * TICK);
     let cached = site.forwarder(3).flush_cache();
-    let born = |n: u16| cached.iter().find(|record| record.key == key(n)).map(|record| record.birth);
-    assert_eq!(born(lost[0]), Some(used_again.birth));
+    let born = |n: u16| cached.iter().find(|record| record.key == key(n)).map(|record| record.created_at);
+    assert_eq!(born(lost[0]), Some(used_again.created_at));
     assert_eq!(born(lost[1]), None);
-    assert_eq!(born(lost[2]), Some(record(lost[2]).birth), "the twin");
+    assert_eq!(born(lost[2]), Some(record(lost[2]).created_at), "the twin");
 }

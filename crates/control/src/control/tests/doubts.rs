@@ -20,7 +20,7 @@ impl Site {
 
     /// How many flows member 1 has, and does not believe.
     fn doubted(&self) -> usize {
-        let former = |record: Record| record.flags.has(FlowFlags::FORMER);
+        let former = |record: Record| record.flags.has(FlowFlags::STALE);
         (0..FLOWS).filter(|n| self.forwarder(1).get(&key(*n)).is_some_and(former)).count()
     }
 }
@@ -41,7 +41,7 @@ fn who_comes_back_doubts_all_it_has_and_nobody_else_does() {
     site.renew(1);
     assert_eq!(site.doubted(), usize::from(FLOWS));
     let others = (0..FLOWS).filter_map(|n| site.forwarder(2).get(&key(n)));
-    assert!(others.into_iter().all(|record| !record.flags.has(FlowFlags::FORMER)));
+    assert!(others.into_iter().all(|record| !record.flags.has(FlowFlags::STALE)));
     // What a holder sends is believed, though it is not newer.
     site.forwarder(1).upsert(&[record(0)]);
     assert_eq!(site.doubted(), usize::from(FLOWS) - 1);
@@ -157,7 +157,7 @@ fn who_comes_back_compares_what_it_has_with_who_took_its_rows() {
         assert!(owned.len() > 10);
         for &n in &owned {
             let guess = Record {
-                birth: record(n).birth + 1_000,
+                created_at: record(n).created_at + 1_000,
                 flags: FlowFlags(FlowFlags::RECOVERED),
                 ..record(n)
             };
@@ -166,8 +166,9 @@ fn who_comes_back_compares_what_it_has_with_who_took_its_rows() {
         }
         site.renew(generation);
         site.pass(Duration::from_secs(4));
-        let known =
-            |n: &&u16| site.forwarder(2).get(&key(**n)).is_some_and(|held| held.birth == record(**n).birth);
+        let known = |n: &&u16| {
+            site.forwarder(2).get(&key(**n)).is_some_and(|held| held.created_at == record(**n).created_at)
+        };
         let known = owned.iter().filter(known).count();
         assert_eq!(known, if generation > 0 { owned.len() } else { 0 }, "the twin: at the next comparison");
     }

@@ -19,7 +19,7 @@ fn claim_1_the_owner_processes_its_connections_and_all_others_hand_them_off_to_i
 #[test]
 fn claim_2_the_backup_processes_the_connection_while_the_owner_cannot() {
     let of = |slot| World { suspect: Some(OWNER), ..World::of(slot) };
-    let backup = World { flow: silent(SILENCE_MS), ..of(BACKUP) };
+    let backup = World { flow: silent(FRESH_MS), ..of(BACKUP) };
     assert_eq!(backup.is_asked(&of(THIRD), ACK).verdict, FORWARDED, "by the state it was sent");
     let new = of(BACKUP).is_asked(&of(THIRD), tcp_flags::SYN);
     assert_eq!((new.verdict, new.action), (Verdict::Forward(CONSISTENT), Action::Insert), "and new ones too");

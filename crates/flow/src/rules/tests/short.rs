@@ -40,11 +40,11 @@ fn what_is_a_hit_the_whole_decision_says_too_with_nothing_besides() {
     for state in [FlowState::HalfOpen, FlowState::Established, FlowState::Closing, FlowState::Reset] {
         // A quarter of the idle timeout is 15 s, of the linger 1.5 s.
         for reported_ms in [0, 1_501, 15_000, 15_001].map(|ago_ms| low(NOW_MS - ago_ms)) {
-            for silence_ms in [0, SILENCE_MS - 1, SILENCE_MS] {
+            for idle_time_ms in [0, FRESH_MS - 1, FRESH_MS] {
                 for (failed, flags) in
-                    [(None, 0), (Some(RECORDED), 0), (None, FlowFlags::FORMER), (None, FlowFlags::PROTECTED)]
+                    [(None, 0), (Some(RECORDED), 0), (None, FlowFlags::STALE), (None, FlowFlags::PROTECTED)]
                 {
-                    let flow = silent(silence_ms).map(|entry| FlowEntry {
+                    let flow = silent(idle_time_ms).map(|entry| FlowEntry {
                         state: state as u8,
                         last_reported_ms: reported_ms,
                         flags: FlowFlags(flags),
@@ -52,7 +52,7 @@ fn what_is_a_hit_the_whole_decision_says_too_with_nothing_besides() {
                     });
                     for world in worlds(flow, failed) {
                         // Who holds nothing has its entries marked.
-                        if world.local == THIRD && flags != FlowFlags::FORMER {
+                        if world.local == THIRD && flags != FlowFlags::STALE {
                             continue;
                         }
                         for packet in &packets {
@@ -83,7 +83,7 @@ fn is_the_whole_decision(packet: &Packet, world: &World, found: Hit) {
 
 #[test]
 fn data_of_an_established_connection_is_a_hit_and_whatever_changes_it_is_none() {
-    let world = World { flow: silent(SILENCE_MS), ..World::of(OWNER) };
+    let world = World { flow: silent(FRESH_MS), ..World::of(OWNER) };
     let backend_of = |flags, world: &World| {
         let packet = parse(samples::tcp(4, flags, b"data").as_slice(), Link::Ip).unwrap();
         hit(&packet, world).map(|found| found.backend)
@@ -96,7 +96,7 @@ fn data_of_an_established_connection_is_a_hit_and_whatever_changes_it_is_none() 
     assert_eq!(backend_of(ACK, &World { flow: half_open, ..world.clone() }), None);
     assert_eq!(backend_of(ACK, &World { failed: Some(RECORDED), ..world.clone() }), None);
     // After a silence only who is told what becomes of it.
-    assert_eq!(backend_of(ACK, &World { flow: former(silent(SILENCE_MS)), ..world.clone() }), None);
+    assert_eq!(backend_of(ACK, &World { flow: former(silent(FRESH_MS)), ..world.clone() }), None);
     assert_eq!(backend_of(ACK, &World { leased: false, ..world.clone() }), None);
     assert_eq!(backend_of(ACK, &World { leased: false, flow: silent(0), ..world }), Some(RECORDED));
     assert_eq!(backend_of(ACK, &World::of(OWNER)), None);

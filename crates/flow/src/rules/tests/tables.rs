@@ -40,7 +40,7 @@ fn places_that_were_asked_are_those_of_the_senders_rows() {
 #[test]
 fn who_handed_a_packet_on_is_not_asked_again_though_its_own_table_gives_it_no_place() {
     let sender = Learner { member: MemberId(NEWCOMER.0.into()), token: 0 };
-    let at_owner = |learner| ahead(OWNER).decide(&Arrival { learner, told: SAID, ..hops(2) }, ACK);
+    let at_owner = |learner| ahead(OWNER).decide(&Arrival { learner, meta: SAID, ..hops(2) }, ACK);
     assert_eq!(handed_to(&at_owner(sender)), Some(BACKUP));
     assert_eq!(handed_to(&at_owner(Learner::NONE)), Some(NEWCOMER), "the twin");
 }
@@ -55,7 +55,7 @@ fn rule_4_nobody_guesses_in_a_row_whose_holders_have_all_gone() {
 #[test]
 fn after_an_end_the_holders_of_before_are_asked_but_an_acknowledgement_waits_for_no_suspect() {
     let asked = |suspect| {
-        let owner = World { flow: ended(silent(SILENCE_MS)), suspect, ..ahead(OWNER) };
+        let owner = World { flow: ended(silent(FRESH_MS)), suspect, ..ahead(OWNER) };
         [ACK, FIN, NO_DATA].map(|flags| handed_to(&owner.is_asked(&ahead(NEWCOMER), flags)))
     };
     assert_eq!(asked(None), [Some(BACKUP); 3]);
@@ -65,7 +65,7 @@ fn after_an_end_the_holders_of_before_are_asked_but_an_acknowledgement_waits_for
 #[test]
 fn rule_6_a_syn_that_has_met_a_record_does_not_begin_where_it_reaches_no_holder() {
     let last = |flow| World { flow, ..World::of(THIRD) }.decide(&hops(MAX_HAND_OFFS), tcp_flags::SYN).verdict;
-    assert_eq!(last(former(ended(silent(SILENCE_MS)))), Verdict::Drop(DropReason::NotJoined));
+    assert_eq!(last(former(ended(silent(FRESH_MS)))), Verdict::Drop(DropReason::NotJoined));
     assert_eq!(last(None), Verdict::Forward(CONSISTENT), "the twin");
 }
 
@@ -83,8 +83,8 @@ fn a_marked_record_asks_the_holders_of_before_if_no_holder_could_say_anything() 
         let world = World { flow, suspect: Some(NEWCOMER), down: &[OWNER], ..ahead(THIRD) };
         handed_to(&world.hears(FIN))
     };
-    assert_eq!(last(former(silent(SILENCE_MS))), Some(BACKUP));
-    assert_eq!(last(silent(SILENCE_MS)), Some(NEWCOMER), "the twin");
+    assert_eq!(last(former(silent(FRESH_MS))), Some(BACKUP));
+    assert_eq!(last(silent(FRESH_MS)), Some(NEWCOMER), "the twin");
 }
 
 #[test]
@@ -99,7 +99,7 @@ fn who_knows_that_an_owner_has_started_anew_spares_the_next_place_the_question()
 
 #[test]
 fn what_is_only_cached_decides_as_little_as_what_is_marked() {
-    let hears = |world: World| World { cached: ended(silent(SILENCE_MS)), ..world }.hears(FIN);
+    let hears = |world: World| World { cached: ended(silent(FRESH_MS)), ..world }.hears(FIN);
     let changed = World { before: Some([BACKUP, THIRD, OWNER]), ..World::of(OWNER) };
     let alone = World { ranks: [OWNER, MemberSlot::NONE, MemberSlot::NONE], down: &[THIRD], ..changed };
     assert_eq!(handed_to(&hears(World { suspect: Some(BACKUP), ..alone.clone() })), Some(BACKUP));
@@ -111,7 +111,7 @@ fn what_is_only_cached_decides_as_little_as_what_is_marked() {
 fn who_is_alone_in_its_table_asks_the_other_side_before_it_goes_by_a_silent_end() {
     let (ranks, before) =
         ([OWNER, MemberSlot::NONE, MemberSlot::NONE], Some([BACKUP, THIRD, MemberSlot::NONE]));
-    let alone = World { ranks, before, flow: ended(silent(SILENCE_MS)), ..World::of(OWNER) };
+    let alone = World { ranks, before, flow: ended(silent(FRESH_MS)), ..World::of(OWNER) };
     assert_eq!(handed_to(&alone.hears(NO_DATA)), Some(BACKUP));
     assert_eq!(World { flow: ended(silent(0)), ..alone }.hears(NO_DATA).verdict, FORWARDED, "the twin");
 }
@@ -122,8 +122,8 @@ fn who_has_lost_all_others_asks_them_before_it_goes_by_a_silent_record() {
         let (ranks, before) = ([OWNER, MemberSlot::NONE, MemberSlot::NONE], Some([OWNER, BACKUP, THIRD]));
         World { ranks, before, suspect: Some(BACKUP), flow, ..World::of(OWNER) }.hears(ACK)
     };
-    assert_eq!(handed_to(&alone(former(silent(SILENCE_MS)))), Some(BACKUP));
-    for twin in [former(silent(0)), silent(SILENCE_MS)] {
+    assert_eq!(handed_to(&alone(former(silent(FRESH_MS)))), Some(BACKUP));
+    for twin in [former(silent(0)), silent(FRESH_MS)] {
         assert_eq!(alone(twin).verdict, FORWARDED);
     }
 }

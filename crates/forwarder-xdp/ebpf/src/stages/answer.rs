@@ -145,8 +145,8 @@ unsafe fn write_head(ctx: &XdpContext, work: &Work, length: usize, head: *mut Pu
         (*head).why = work.why;
         (*head).bare = work.bare as u8;
         let mut known = work.arrival.known;
-        let mut vintage = work.arrival.vintage;
-        let mut told = work.arrival.told;
+        let mut wire_version = work.arrival.wire_version;
+        let mut meta = work.arrival.meta;
         (*head).rows_or_bypassed = match work.arrival.bypassed {
             Some(id) => id.0,
             None => 0,
@@ -161,8 +161,8 @@ unsafe fn write_head(ctx: &XdpContext, work: &Work, length: usize, head: *mut Pu
                 (*head).hops = to.hops;
                 ports = to.ports;
                 known = to.known;
-                vintage = to.vintage;
-                told = to.told;
+                wire_version = to.wire_version;
+                meta = to.meta;
                 (*head).rows_or_bypassed = to.rows;
                 token = to.token;
             }
@@ -170,8 +170,8 @@ unsafe fn write_head(ctx: &XdpContext, work: &Work, length: usize, head: *mut Pu
         }
         (*head).has_ports = ports.is_some() as u8;
         (*head).known = known as u8;
-        (*head).vintage = vintage.0;
-        (*head).told = told;
+        (*head).wire_version = wire_version.0;
+        (*head).meta = meta;
         (*head).token = token;
         (*head).ports = ports.unwrap_or([[0; 2]; 2]);
     }

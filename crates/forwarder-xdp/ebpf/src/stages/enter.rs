@@ -57,12 +57,12 @@ pub(super) fn start_work(plans: u32) -> Option<&'static mut Work> {
     work.bare = 0;
     work.echo = 0;
     // As `Arrival::WIRE`, field by field, and none left out.
-    let Arrival { hops, bypassed, known, vintage, told, rows, ports, learner } = &mut work.arrival;
+    let Arrival { hops, bypassed, known, wire_version, meta, rows, ports, learner } = &mut work.arrival;
     *hops = 0;
     *bypassed = None;
     *known = false;
-    vintage.0 = 0;
-    *told = 0;
+    wire_version.0 = 0;
+    *meta = 0;
     *rows = 0;
     *ports = None;
     learner.token = 0;

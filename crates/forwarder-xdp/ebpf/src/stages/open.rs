@@ -29,8 +29,8 @@ pub fn phalanx_open(ctx: XdpContext) -> u32 {
                 hops: hand_off.hops,
                 bypassed: hand_off.bypassed(),
                 known: hand_off.known(),
-                vintage: hand_off.vintage(),
-                told: hand_off.told,
+                wire_version: hand_off.wire_version(),
+                meta: hand_off.meta,
                 rows: hand_off.rows,
                 ports: match hand_off.ports() {
                     Some((source, destination)) => Some([source, destination]),
@@ -91,7 +91,7 @@ fn echo_in(
         // SAFETY: the place was reserved, and every byte of it is written.
         unsafe {
             (*place).key = work.packet.key;
-            (*place).entry = FlowEntry { birth: u64::from_be_bytes(token), ..EMPTY };
+            (*place).entry = FlowEntry { created_at: u64::from_be_bytes(token), ..EMPTY };
             (*place).kind = EVENT_ECHO;
             (*place).at_once = 0;
             (*place).token = 0;
@@ -105,7 +105,7 @@ fn echo_in(
 }
 
 const EMPTY: FlowEntry = FlowEntry {
-    birth: 0,
+    created_at: 0,
     last_seen_ms: 0,
     last_reported_ms: 0,
     last_passed_ms: 0,

@@ -105,7 +105,7 @@ fn note(counters: &mut CpuCounters, header: &Header, work: &Work) {
 #[inline(always)]
 fn update(header: &Header, decision: &Decision, place: Place) {
     let FlowEntry { last_seen_ms, last_reported_ms, last_passed_ms, flags, .. } = decision.entry;
-    let is_former = flags.has(FlowFlags::FORMER);
+    let is_former = flags.has(FlowFlags::STALE);
     let found = match place {
         Place::Nowhere => None,
         Place::Flows => flows::find_in_map(&decision.key),
@@ -118,7 +118,7 @@ fn update(header: &Header, decision: &Decision, place: Place) {
                     (*entry).last_seen_ms = last_seen_ms;
                     (*entry).last_reported_ms = last_reported_ms;
                     (*entry).last_passed_ms = last_passed_ms;
-                    (*entry).flags = (*entry).flags.with(FlowFlags::FORMER, is_former);
+                    (*entry).flags = (*entry).flags.with(FlowFlags::STALE, is_former);
                 }
             }
             None
@@ -137,7 +137,7 @@ fn update(header: &Header, decision: &Decision, place: Place) {
                 (*entry).state = decision.entry.state;
                 (*entry).flags = flags;
             } else {
-                (*entry).flags = (*entry).flags.with(FlowFlags::FORMER, is_former);
+                (*entry).flags = (*entry).flags.with(FlowFlags::STALE, is_former);
             }
         }
     }

@@ -62,7 +62,7 @@ pub fn phalanx_hand_off(ctx: XdpContext) -> u32 {
         work.why = punt::NO_NEXT_HOP;
         return go(&ctx, stage::PUNT);
     }
-    let mut geneve = HandOffHeader::new(to.hops, to.told, header.cookies[0]).with_vintage(to.vintage).with_rows(to.rows);
+    let mut geneve = HandOffHeader::new(to.hops, to.meta, header.cookies[0]).with_wire_version(to.wire_version).with_rows(to.rows);
     if let Some(local) = self::member(work.plan, MemberSlot(header.local_slot)) {
         geneve = geneve.with_sender(Learner { member: MemberId(local.id), token: to.token });
     }

@@ -55,7 +55,7 @@ pub(super) fn teaches(start: &mut Start<'_>) {
     let [event] = &events[..] else { panic!("{events:?}") };
     assert_eq!(
         (event.kind, event.at_once, event.learner.member),
-        (FlowEventKind::Taught, false, MemberId(2))
+        (FlowEventKind::CacheFill, false, MemberId(2))
     );
     assert_eq!((event.learner.token, event.record.key), (frames::TOKEN, key(FLOW)));
     // A router spreads the flow's packets: the daemon hears that this is so.
@@ -65,7 +65,7 @@ pub(super) fn teaches(start: &mut Start<'_>) {
     assert_eq!(destination(&mut *harness, &from(2)), ip("10.0.1.2"));
     let events = take_events(harness.forwarder());
     assert!(
-        matches!(&events[..], [event] if event.at_once && event.kind == FlowEventKind::Taught),
+        matches!(&events[..], [event] if event.at_once && event.kind == FlowEventKind::CacheFill),
         "{events:?}"
     );
 }

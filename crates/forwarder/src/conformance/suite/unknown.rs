@@ -1,7 +1,7 @@
 //! Packets that meet no record.
 
 use phalanx_flow::member::Liveness;
-use phalanx_flow::{BIRTH_MS_BITS, Row};
+use phalanx_flow::{Row, TIMESTAMP_MS_BITS};
 
 use super::{FLOW, SYN, begin, destination, one};
 use crate::conformance::Start;
@@ -28,12 +28,12 @@ pub(super) fn second_backup(start: &mut Start<'_>) {
 
 pub(super) fn births(start: &mut Start<'_>) {
     let mut harness = begin(start, &World::default());
-    let second = 1_000 << BIRTH_MS_BITS;
-    let told = harness.forwarder().birth() + 50 * second;
-    harness.forwarder().follow_birth(told);
-    assert!(harness.forwarder().birth() >= told);
+    let second = 1_000 << TIMESTAMP_MS_BITS;
+    let told = harness.forwarder().timestamp() + 50 * second;
+    harness.forwarder().follow_timestamp(told);
+    assert!(harness.forwarder().timestamp() >= told);
     one(&mut *harness, SYN);
-    let born = harness.forwarder().get(&key(FLOW)).expect("recorded").birth;
+    let born = harness.forwarder().get(&key(FLOW)).expect("recorded").created_at;
     // The kernel's clock is coarse.
     assert!(born + second > told, "{born} after {told}");
 }

@@ -37,8 +37,8 @@ impl FlowFacts {
     pub fn of(control: &ControlDriver, key: &FlowKey) -> Self {
         let planner = control.core.planner();
         let table = planner.rows.current();
-        let birth = control.core.birth_of(key);
-        let row = table.row_of(key, birth);
+        let created_at = control.core.birth_of(key);
+        let row = table.row_of(key, created_at);
         let [owner, backup, second_backup] = table.holders(row);
         let liveness = |id: MemberId| control.view().get(id).map_or(Liveness::Down, |member| member.liveness);
         let ranked = table.table.members();

@@ -134,7 +134,7 @@ fn a_comparison_protects_once_both_backups_hold_the_same() {
         let n = world.flow_of(1, 2);
         // All hold it, and nobody has acknowledged it.
         let mut of_all = record(n, 1);
-        (of_all.birth, of_all.update) = (7, 3);
+        (of_all.created_at, of_all.update) = (7, 3);
         let now = world.now;
         for holder in world.sorted_holders(n) {
             world.node(holder).table.flows.insert(key(n), (of_all, now));
@@ -162,7 +162,7 @@ fn what_one_backup_sends_says_nothing_of_the_other() {
     let mut world = World::with_backups(&[1, 2, 3], 2);
     let n = world.flow_of(1, 2);
     let mut kept = record(n, 1);
-    (kept.birth, kept.update) = (7, 3);
+    (kept.created_at, kept.update) = (7, 3);
     let now = world.now;
     world.node(2).table.flows.insert(key(n), (kept, now));
     // The owner hears of a flow that it has forgotten; the second backup cannot be reached.
@@ -188,7 +188,7 @@ fn of_a_flow_that_nobody_has_acknowledged_one_of_two_backups_proves_nothing() {
         let mut world = World::with_backups(&[1, 2, 3], backups);
         let n = world.flow_of(1, 2);
         let mut kept = record(n, 1);
-        (kept.birth, kept.update) = (7, 3);
+        (kept.created_at, kept.update) = (7, 3);
         let now = world.now;
         for holder in [1, 2] {
             world.node(holder).table.flows.insert(key(n), (kept, now));

@@ -6,7 +6,11 @@ use crate::testing::{TestRanking, record};
 
 /// Of a connection that began at this site, in this millisecond.
 fn began(site: u64, at_ms: u64, state: FlowState) -> Record {
-    Record { birth: (WALL_MS + at_ms) << phalanx_flow::BIRTH_MS_BITS | site, state, ..record(1, site as u8) }
+    Record {
+        created_at: (WALL_MS + at_ms) << phalanx_flow::TIMESTAMP_MS_BITS | site,
+        state,
+        ..record(1, site as u8)
+    }
 }
 
 /// Whether the owner of `earlier`, at site 3, still has it when site 2 has told of `later`.

@@ -76,8 +76,8 @@ impl Flows for At<'_> {
         records.iter().map(|&record| self.table.upsert(self.now, record)).collect()
     }
 
-    fn remove(&mut self, key: &FlowKey, birth: u64, min_idle_ms: u32) -> bool {
-        let is_over = |record: Record| record.birth == birth && record.idle_ms >= min_idle_ms;
+    fn remove(&mut self, key: &FlowKey, created_at: u64, min_idle_ms: u32) -> bool {
+        let is_over = |record: Record| record.created_at == created_at && record.idle_ms >= min_idle_ms;
         self.get(key).is_some_and(is_over) && self.table.flows.remove(key).is_some()
     }
 
@@ -87,15 +87,16 @@ impl Flows for At<'_> {
         }
     }
 
-    fn stamp(&mut self, key: &FlowKey, birth: u64) {
-        if let Some((record, _)) = self.table.flows.get_mut(key).filter(|(record, _)| record.birth == 0) {
-            record.birth = birth;
+    fn stamp(&mut self, key: &FlowKey, created_at: u64) {
+        if let Some((record, _)) = self.table.flows.get_mut(key).filter(|(record, _)| record.created_at == 0)
+        {
+            record.created_at = created_at;
         }
     }
 
-    fn protect(&mut self, &(key, birth, update): &FlowVersion) {
+    fn protect(&mut self, &(key, created_at, update): &FlowVersion) {
         if let Some((record, _)) = self.table.flows.get_mut(&key)
-            && (record.birth, record.update) == (birth, update)
+            && (record.created_at, record.update) == (created_at, update)
         {
             record.flags = record.flags.with(FlowFlags::PROTECTED, true);
         }
@@ -388,7 +389,7 @@ impl World {
         let record = Record {
             key: key(n),
             backend: backend(to),
-            birth: 0,
+            created_at: 0,
             update: 0,
             state: FlowState::HalfOpen,
             flags: FlowFlags(0),

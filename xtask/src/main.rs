@@ -187,7 +187,8 @@ fn features(root: &Path) -> Result<()> {
 fn bench(root: &Path, which: Bench, arguments: &[String]) -> Result<()> {
     match which {
         Bench::Ranking => {
-            execute(cargo(root, &["bench", "-p", "phalanx-flow", "--bench", "ranking", "--"]).args(arguments))
+            let run = ["bench", "-p", "phalanx-integration", "--features", "criterion", "--bench", "ranking"];
+            execute(cargo(root, &run).arg("--").args(arguments))
         }
         Bench::Xdp => {
             let run = ["run", "--release", "-p", "phalanx-forwarder-xdp", "--example", "xdp", "--"];

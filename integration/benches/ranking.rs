@@ -1,8 +1,6 @@
-//! One change among 1,000 members or backends, beside the full rebuild: `cargo bench -p phalanx-flow --bench ranking`.
+//! One change among 1,000 members or backends, beside the full rebuild: `cargo xtask bench ranking`.
 //!
 //! The limit is 10 ms for a change.
-#![expect(clippy::expect_used, reason = "a benchmark runs on the host and may fail loudly")]
-#![expect(clippy::arithmetic_side_effects, reason = "a benchmark runs on the host and may fail loudly")]
 
 use std::hint::black_box;
 use std::net::{IpAddr, Ipv4Addr};

@@ -1,0 +1,7 @@
+//! Clusters of members on a simulated network, in virtual time. One binary links faster than several, and runs all tests in parallel.
+
+mod changes;
+mod datagrams;
+mod detection;
+mod lifecycle;
+mod strangers;

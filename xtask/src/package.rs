@@ -258,9 +258,12 @@ mod tests {
     #[test]
     fn every_command_has_a_man_page() {
         let pages = man_pages().expect("pages");
-        for (name, words) in
-            [("phalanx.1", "load balancer"), ("phalanx-run.1", "phalanx.toml"), ("phalanx-lab.1", "members")]
-        {
+        for (name, words) in [
+            ("phalanx.1", "load balancer"),
+            ("phalanx-backend-setup.1", "reboot"),
+            ("phalanx-run.1", "phalanx.toml"),
+            ("phalanx-lab.1", "members"),
+        ] {
             let page = pages.iter().find(|(page, _)| page == name).unwrap_or_else(|| panic!("no {name}"));
             assert!(String::from_utf8_lossy(&page.1).contains(words), "{name}");
         }

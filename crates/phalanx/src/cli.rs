@@ -12,7 +12,7 @@ use crate::config::{Config, ConfigError, printable, socket_meant};
 use crate::lab;
 use crate::output::{complain, print};
 use crate::sentences::causes;
-use crate::{act, check, daemon, decap, detach, keys, logging, query};
+use crate::{act, backend_setup, check, daemon, decap, detach, keys, logging, query};
 
 /// Exit status for a configuration or a machine that must be put right first.
 pub const EXIT_USAGE: u8 = 2;
@@ -106,6 +106,13 @@ pub enum Command {
     /// Build a site in network namespaces, run real connections through real members, do things to them, and count what breaks.
     #[cfg(feature = "lab")]
     Lab(Box<lab::LabArgs>),
+    /// Configure this server as a backend: VIPs, ARP settings, tunnel devices and the GUE port.
+    ///
+    /// Run it as root on each backend. It changes only what is missing, and records the previous values for --undo. The settings last
+    /// until the next reboot: run it from a systemd unit, or run the script of --print at boot.
+    ///
+    /// Exit status: 0 on success, 1 if --check finds something missing, 2 on an error.
+    BackendSetup(backend_setup::BackendSetupArgs),
     /// Take IP-in-IP and GUE apart on a backend whose kernel cannot.
     Decap(decap::DecapArgs),
 }
@@ -163,6 +170,7 @@ pub fn main() -> ExitCode {
         Command::Leave(order) => acted(act::leave(&order)),
         #[cfg(feature = "lab")]
         Command::Lab(args) => run_lab(&args),
+        Command::BackendSetup(args) => backend_setup::command(&args),
         Command::Decap(args) => match decap::run(&args) {
             Ok(()) => ExitCode::SUCCESS,
             Err(error) => fail(&causes(&error)),

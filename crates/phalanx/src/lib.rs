@@ -1,6 +1,7 @@
 //! Phalanx: a clustered L4 load balancer that breaks no connection.
 
 mod act;
+pub mod backend_setup;
 pub mod check;
 pub mod cli;
 pub mod config;

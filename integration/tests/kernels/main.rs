@@ -6,5 +6,6 @@
 //! integration/guest/test 6.1 [FILTER]
 //! ```
 
+mod backend_setup;
 mod site;
 mod smoke;

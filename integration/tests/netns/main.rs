@@ -2,6 +2,7 @@
 
 mod actions;
 mod announcing;
+mod backend_setup;
 mod chaos;
 mod cluster;
 mod decap;

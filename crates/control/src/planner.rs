@@ -1,6 +1,6 @@
 //! From views, configuration and health to the [`Plan`] in force.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeSet, HashMap, HashSet};
 use std::hash::Hasher as _;
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -70,6 +70,8 @@ pub struct Destinations {
     pub members: Vec<Destination>,
     /// The backends' addresses.
     pub backends: Vec<Destination>,
+    /// The VIPs, which must not become the source address of a tunnel.
+    pub vips: BTreeSet<IpAddr>,
 }
 
 /// An address to find the next hop to.
@@ -295,6 +297,7 @@ impl Planner {
         Destinations {
             members: self.rows.destinations(),
             backends: self.backends.destinations(|id| self.services.have(id)),
+            vips: self.services().map(|service| service.address).collect(),
         }
     }
 }

@@ -343,6 +343,7 @@ fn start_forwarder(path: &Path) -> Result<RawsockForwarder> {
     };
     let forwarder = RawsockForwarder::start(&Config::new(vec!["in1".to_owned()], MEMBER), plan)?;
     forwarder.set_next_hops(NextHops {
+        sources: Vec::new(),
         members: vec![None],
         backends: vec![Some(NextHop {
             interface: path.egress,

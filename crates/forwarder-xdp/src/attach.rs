@@ -58,7 +58,7 @@ impl Egresses {
 
     /// Whether one of these next hops is by an interface that was not there when the kernel was asked.
     pub(crate) fn are_outdated(&self, next_hops: &NextHops) -> bool {
-        let NextHops { members, backends } = next_hops;
+        let NextHops { members, backends, .. } = next_hops;
         let mut hops = members.iter().chain(backends).flatten();
         self.known.as_ref().is_some_and(|known| hops.any(|hop| !known.contains_key(&hop.interface)))
     }
@@ -305,8 +305,11 @@ mod tests {
     #[test]
     fn a_next_hop_by_a_new_interface_makes_what_is_known_outdated() {
         let egresses = Egresses { any: false, known: Some(HashMap::from([(3, true)])), only: None };
-        let next_hops =
-            |interface| NextHops { members: vec![None], backends: vec![Some(NextHop { interface, ..HOP })] };
+        let next_hops = |interface| NextHops {
+            members: vec![None],
+            backends: vec![Some(NextHop { interface, ..HOP })],
+            sources: Vec::new(),
+        };
         assert!(!egresses.are_outdated(&next_hops(3)));
         assert!(egresses.are_outdated(&next_hops(4)));
         assert!(!Egresses { known: None, ..egresses }.are_outdated(&next_hops(4)), "asking would not help");

@@ -345,15 +345,21 @@ impl Writer {
                 }
             };
             let mut hop = hop(next_hops.backends.get(index).copied().flatten(), site.egresses);
-            if hop.interface == 0
-                && site.keep_hops
-                && let Some(old) = table.get(number as usize)
-            {
-                hop = old.hop;
+            let outer_source = next_hops.with_source(index, backend).source;
+            let mut source = octets(outer_source).0;
+            if hop.interface == 0 {
+                match table.get(number as usize) {
+                    Some(old) if site.keep_hops && old.hop.interface != 0 => {
+                        (hop, source) = (old.hop, old.source)
+                    }
+                    // Otherwise the program would look up a route itself, and send from the unspecified address.
+                    _ if outer_source.is_unspecified() => hop.interface = BY_DAEMON,
+                    _ => {}
+                }
             }
             let written = Backend {
                 address: backend.id.address,
-                source: octets(backend.source).0,
+                source,
                 hop,
                 port_be: backend.id.port,
                 method: backend.id.method,

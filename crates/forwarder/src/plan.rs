@@ -107,7 +107,7 @@ pub struct PlanService {
 pub struct PlanBackend {
     /// Its name on all members.
     pub id: BackendId,
-    /// Our address in the outer header; of the family of the backend's.
+    /// The outer source address, unless [`NextHops::sources`] overrides it. Unspecified if the member's address is of another family.
     pub source: IpAddr,
 }
 
@@ -131,6 +131,18 @@ pub struct NextHops {
     pub members: Vec<Option<NextHop>>,
     /// Per [`BackendIndex`].
     pub backends: Vec<Option<NextHop>>,
+    /// Per [`BackendIndex`]: an outer source address that overrides [`PlanBackend::source`]. It depends on the route, so it changes
+    /// together with the next hop. The list may be shorter than `backends`.
+    pub sources: Vec<Option<IpAddr>>,
+}
+
+impl NextHops {
+    /// `backend`, which is at position `index` of the plan, with the outer source address in force.
+    #[inline]
+    pub fn with_source(&self, index: usize, backend: &PlanBackend) -> PlanBackend {
+        let source = self.sources.get(index).copied().flatten();
+        PlanBackend { source: source.unwrap_or(backend.source), ..*backend }
+    }
 }
 
 /// The egress of one destination.

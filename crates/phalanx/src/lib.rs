@@ -18,6 +18,7 @@ pub(crate) mod output;
 pub mod path_mtu;
 mod query;
 mod sentences;
+pub mod source_address;
 
 #[cfg(feature = "lab")]
 pub use phalanx_lab as lab;

@@ -6,6 +6,7 @@
 //! integration/guest/test 6.1 [FILTER]
 //! ```
 
+mod address_families;
 mod backend_setup;
 mod site;
 mod smoke;

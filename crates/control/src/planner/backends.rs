@@ -27,7 +27,7 @@ impl Backends {
         if self.indexes.contains_key(&id) {
             return false;
         }
-        // Of the other family there is no address of ours to name: the tunnel then has the unspecified one, which backends take.
+        // For a backend of the other address family, the next-hop driver supplies the source from the kernel's route.
         let source = match (id.ip(), self.address) {
             (IpAddr::V4(_), IpAddr::V4(_)) | (IpAddr::V6(_), IpAddr::V6(_)) => self.address,
             (IpAddr::V4(_), _) => IpAddr::V4(Ipv4Addr::UNSPECIFIED),

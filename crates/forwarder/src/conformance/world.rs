@@ -191,6 +191,6 @@ impl World {
             destination_mac: ROUTER_MAC,
             mtu: self.mtu,
         });
-        NextHops { members: vec![hop; 4], backends: vec![hop; backends().len()] }
+        NextHops { members: vec![hop; 4], backends: vec![hop; backends().len()], sources: Vec::new() }
     }
 }

@@ -180,7 +180,7 @@ impl Engine {
             let same = old.member(slot).is_some_and(|before| before.address == member.address);
             if same { *known.get(usize::from(slot.0))? } else { None }
         });
-        let next_hops = NextHops { members: members.collect(), backends: state.next_hops.backends.clone() };
+        let next_hops = NextHops { members: members.collect(), ..NextHops::clone(&state.next_hops) };
         self.state.store(Arc::new(State { plan: Arc::new(compiled), next_hops: Arc::new(next_hops) }));
         Ok(())
     }

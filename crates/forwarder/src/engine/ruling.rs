@@ -311,7 +311,7 @@ impl Batch<'_> {
             Verdict::Hold => return Target::Hold,
             Verdict::Forward(index) => (|| {
                 Some(Target::Backend {
-                    backend: *plan.backend(index)?,
+                    backend: next_hops.with_source(index.0 as usize, plan.backend(index)?),
                     next_hop: (*next_hops.backends.get(index.0 as usize)?)?,
                     fragment: plan.service(decision.service)?.fragment,
                 })

@@ -144,7 +144,7 @@ pub fn probe_frame(batch: &Batch<'_>, backend: &BackendId, ip_packet: &[u8]) -> 
         batch.next_hops().backends.get(index.0 as usize).copied().flatten().ok_or(SendError::NoNextHop)?;
     let method = Method::from_u8(backend.id.method).ok_or(SendError::Unknown)?;
     let packet = parse(ip_packet, Link::Ip).map_err(|_| SendError::Unknown)?;
-    let (source, family) = octets(backend.source);
+    let (source, family) = octets(batch.next_hops().with_source(index.0 as usize, backend).source);
     let hash = flow_hash(batch.plan().plan.seed, &packet.key);
     let port = u16::from_be_bytes(backend.id.port);
     let outer = Outer::new(method, family, source, backend.id.address, port, hash);

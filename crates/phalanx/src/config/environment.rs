@@ -26,8 +26,6 @@ pub trait Environment {
 pub trait Network {
     /// The way that packets from here to `destination` take; `None`: there is none.
     fn way(&self, destination: IpAddr) -> Option<Way>;
-    /// Whether every interface drops what comes from an address to which another one leads (RFC 3704 §2.2).
-    fn has_strict_reverse_path(&self) -> bool;
 }
 
 /// A way that packets take.
@@ -114,12 +112,6 @@ impl Network for Kernel {
             self.ways.borrow_mut().insert(destination, way.clone());
             way
         })
-    }
-
-    fn has_strict_reverse_path(&self) -> bool {
-        // 0 is off, 1 strict, 2 loose (Documentation/networking/ip-sysctl.rst, rp_filter).
-        std::fs::read_to_string("/proc/sys/net/ipv4/conf/all/rp_filter")
-            .is_ok_and(|value| value.trim() == "1")
     }
 }
 

@@ -52,6 +52,7 @@ pub(super) fn services(root: &mut Section<'_, '_>, site: &Site<'_>) -> Vec<Servi
         out.push(service);
     }
     site.circles(root, &out);
+    site.sources(root, &out);
     out
 }
 

@@ -5,7 +5,7 @@
 //! warning: a member must be able to start before its network is whole.
 
 use std::cell::RefCell;
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use phalanx_flow::Method;
@@ -16,12 +16,7 @@ use super::environment::{Environment, Network, Way};
 use super::error::ConfigErrorKind as Kind;
 use super::reader::{At, Section};
 use super::{BackendConfig, ServiceConfig};
-
-/// Addresses that stand for "somewhere outside" when the kernel is asked for its default way. Nothing is sent to them (RFC 5737, RFC 3849).
-const OUTSIDE: [IpAddr; 2] = [
-    IpAddr::V4(Ipv4Addr::new(203, 0, 113, 1)),
-    IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 0xffff, 0, 0, 0, 0, 1)),
-];
+use crate::source_address::{self, NoSource};
 
 /// The member and its machine.
 pub(super) struct Site<'a> {
@@ -97,8 +92,7 @@ impl<'a> Site<'a> {
         let At { value: address, line } = *address;
         let speaks_from = || {
             let network = self.network?;
-            let outside = OUTSIDE.into_iter().find(|outside| outside.is_ipv4() == address.is_ipv4())?;
-            let way = network.way(outside)?;
+            let way = network.way(source_address::outside(address))?;
             (way.source == Some(address)).then_some(way.interface)
         };
         if address.is_loopback() {
@@ -198,6 +192,49 @@ impl<'a> Site<'a> {
         }
     }
 
+    /// Warns about tunnels and health checks that need a source address of the other address family, and find none.
+    pub(super) fn sources(&self, root: &Section<'_, '_>, services: &[ServiceConfig]) {
+        let (Some(member), Some(network)) = (self.member, self.network) else { return };
+        let lines: HashMap<IpAddr, usize> = self.backends.borrow().iter().rev().copied().collect();
+        let warn = |backend: IpAddr, message: String| {
+            if let Some(line) = lines.get(&backend) {
+                root.warn(*line, "service.backend.address", message);
+            }
+        };
+        let vips: HashSet<IpAddr> = services.iter().map(|service| service.address).collect();
+        let mut seen = HashSet::new();
+        for service in services {
+            let backends = || service.backends.iter().map(|backend| backend.address);
+            let needs_source = |to: &IpAddr| service.method != Method::L2 && to.is_ipv4() != member.is_ipv4();
+            for backend in backends().filter(needs_source).filter(|backend| seen.insert(*backend)) {
+                let source = match network.way(backend) {
+                    Some(Way { kind: RouteKind::Local, .. }) => continue,
+                    Some(Way { kind: RouteKind::Unicast, source, .. }) => {
+                        source_address::for_tunnel(source, |source| vips.contains(source))
+                    }
+                    _ => Err(NoSource::NoRoute),
+                };
+                if let Err(why) = source {
+                    warn(backend, format!("{backend} cannot be reached: {}", why.explain()));
+                }
+            }
+            let is_unchecked = |backend: &IpAddr| {
+                let route_source = |to| network.way(to)?.source;
+                source_address::for_health_check(member, service.address, *backend, route_source).is_none()
+            };
+            if service.health.is_some()
+                && let Some(backend) = backends().find(is_unchecked)
+            {
+                let message = format!(
+                    "health checks of service {} cannot run: they need a source address of the VIP's address family, and \
+                     this host has no route that selects one",
+                    service.name
+                );
+                warn(backend, message);
+            }
+        }
+    }
+
     /// What is in the way of a backend that is a member, this one or another.
     fn member_as_backend(
         &self,
@@ -209,16 +246,10 @@ impl<'a> Site<'a> {
         if !is_own && !self.others.contains(&backend) {
             return None;
         }
-        if self.is_xdp && method == Some(Method::L2) {
-            return Some(format!(
+        (self.is_xdp && method == Some(Method::L2)).then(|| {
+            format!(
                 "{backend} is a member, and with forwarder.kind = \"xdp\" method \"l2\" does not reach a server there: \
                  use \"ipip\" or \"gue\""
-            ));
-        }
-        (is_own && network.has_strict_reverse_path()).then(|| {
-            format!(
-                "{backend} is this machine itself, and its strict reverse path filter throws away what clients send to \
-                 it: set net.ipv4.conf.all.rp_filter to 2 or 0"
             )
         })
     }
@@ -247,10 +278,8 @@ mod tests {
     use super::*;
     use crate::keys::{ClusterKey, KeyFileError};
 
-    /// A host 10.0.1.11 on eth0, whose default route leaves by 10.0.1.1, and eth1 with backends; filters as told.
-    struct Host {
-        strict: bool,
-    }
+    /// A host 10.0.1.11 on eth0, whose default route leaves by 10.0.1.1, and eth1 with backends. For its IPv6 routes see `way`.
+    struct Host;
 
     impl Environment for Host {
         fn interface_exists(&self, _: &str) -> bool {
@@ -269,6 +298,16 @@ mod tests {
     impl Network for Host {
         fn way(&self, destination: IpAddr) -> Option<Way> {
             let text = destination.to_string();
+            if destination.is_ipv6() {
+                let source = match text.as_str() {
+                    "fd00:1::21" => "fd00:1::11",
+                    "fd00:2::21" => "fe80::11",
+                    "fd00:3::21" => "2001:db8::1",
+                    _ => return None,
+                };
+                let (interface, kind) = ("eth0".to_owned(), RouteKind::Unicast);
+                return Some(Way { interface, gateway: None, source: source.parse().ok(), kind });
+            }
             let (interface, gateway, kind) = match text.as_str() {
                 "10.0.1.11" | "10.0.2.11" | "127.0.0.1" => ("lo", None, RouteKind::Local),
                 "10.0.9.9" => return None,
@@ -279,38 +318,32 @@ mod tests {
             let source = if interface == "eth1" { "10.0.2.11" } else { "10.0.1.11" };
             Some(Way { interface: interface.to_owned(), gateway, source: source.parse().ok(), kind })
         }
-
-        fn has_strict_reverse_path(&self) -> bool {
-            self.strict
-        }
     }
 
-    fn read(changes: &[(&str, &str)], strict: bool) -> Result<Config, Vec<ConfigError>> {
+    fn read(changes: &[(&str, &str)]) -> Result<Config, Vec<ConfigError>> {
         let mut text = SMALL.replace("00112233445566778899aabbccddeeff", "371d25bb72b81d4686db68c7e93c1128");
         for (from, to) in changes {
             assert!(text.contains(from), "{from} is not in the file");
             text = text.replacen(from, to, 1);
         }
-        Config::parse(Path::new("x.toml"), &text, &Host { strict })
+        Config::parse(Path::new("x.toml"), &text, &Host)
     }
 
     /// What is warned about, one after the other.
-    fn warned(changes: &[(&str, &str)], strict: bool) -> String {
-        let config = read(changes, strict).unwrap_or_else(|errors| panic!("{changes:?}: {errors:?}"));
+    fn warned(changes: &[(&str, &str)]) -> String {
+        let config = read(changes).unwrap_or_else(|errors| panic!("{changes:?}: {errors:?}"));
         config.warnings.iter().map(|warning| format!("{warning:#}")).collect::<Vec<_>>().join("\n")
     }
 
     fn refused(changes: &[(&str, &str)]) -> String {
-        let errors = read(changes, false).expect_err("it was accepted");
+        let errors = read(changes).expect_err("it was accepted");
         assert_eq!(errors.len(), 1, "{errors:?}");
         errors[0].to_string()
     }
 
     #[test]
     fn a_plain_site_gives_no_warning() {
-        assert_eq!(warned(&[], false), "");
-        // Answers of other machines are heard whatever the filter says.
-        assert_eq!(warned(&[], true), "");
+        assert_eq!(warned(&[]), "");
     }
 
     #[test]
@@ -326,7 +359,7 @@ mod tests {
             "{said}"
         );
         // On another segment it may be an address that the machine only holds for the cluster.
-        let said = warned(&[("192.0.2.1", "10.0.2.11")], false);
+        let said = warned(&[("192.0.2.1", "10.0.2.11")]);
         assert!(said.contains("this machine has 10.0.2.11 on eth1") && said.contains("SSH"), "{said}");
         let said = refused(&[("id = 1", "id = 1\nseeds = [\"10.0.1.12\"]"), ("192.0.2.1", "10.0.1.12")]);
         assert!(said.contains("10.0.1.12 is also a member"), "{said}");
@@ -342,7 +375,7 @@ mod tests {
         );
         let said = refused(&[("10.0.1.11", "127.0.0.1"), ("id = 1", "id = 1\nseeds = [\"10.0.1.12\"]")]);
         assert!(said.contains("member.address: 127.0.0.1") && said.contains("10.0.1.12"), "{said}");
-        let said = warned(&[("10.0.1.11", "127.0.0.1"), ("10.0.2.21", "127.0.0.1"), ("eth0", "lo")], false);
+        let said = warned(&[("10.0.1.11", "127.0.0.1"), ("10.0.2.21", "127.0.0.1"), ("eth0", "lo")]);
         assert_eq!(said.matches("warning").count(), 3, "{said}");
         assert!(said.contains("forwarder.interfaces: lo carries only"), "{said}");
     }
@@ -350,37 +383,60 @@ mod tests {
     #[test]
     fn an_l2_backend_must_be_on_a_segment_of_the_member() {
         let l2 = ("\"ipip\"", "\"l2\"");
-        let said = warned(&[l2, ("10.0.2.21", "10.0.3.21")], false);
+        let said = warned(&[l2, ("10.0.2.21", "10.0.3.21")]);
         assert!(
             said.contains(":16: warning: service.backend.address") && said.contains("router 10.0.1.1"),
             "{said}"
         );
-        assert!(warned(&[l2, ("10.0.2.21", "10.0.9.9")], false).contains("no way to 10.0.9.9"));
-        assert_eq!(warned(&[l2], false), "");
-        assert_eq!(warned(&[("10.0.2.21", "10.0.3.21")], false), "", "a tunnel goes by any router");
+        assert!(warned(&[l2, ("10.0.2.21", "10.0.9.9")]).contains("no way to 10.0.9.9"));
+        assert_eq!(warned(&[l2]), "");
+        assert_eq!(warned(&[("10.0.2.21", "10.0.3.21")]), "", "a tunnel goes by any router");
     }
 
     #[test]
     fn a_member_may_be_a_backend_where_its_machine_lets_it() {
         let own = ("10.0.2.21", "10.0.1.11");
-        assert_eq!(warned(&[own], false), "");
-        let said = warned(&[own], true);
-        assert!(said.contains("10.0.1.11 is this machine itself") && said.contains("rp_filter"), "{said}");
+        assert_eq!(warned(&[own]), "");
 
         let (xdp, l2) = (("interfaces", "kind = \"xdp\"\ninterfaces"), ("\"ipip\"", "\"l2\""));
         let other = [("id = 1", "id = 1\nseeds = [\"10.0.1.12\"]"), ("10.0.2.21", "10.0.1.12")];
-        assert!(warned(&[own, xdp, l2], false).contains("10.0.1.11 is a member, and with forwarder.kind"));
-        assert!(warned(&[other[0], other[1], xdp, l2], false).contains("10.0.1.12 is a member"));
+        assert!(warned(&[own, xdp, l2]).contains("10.0.1.11 is a member, and with forwarder.kind"));
+        assert!(warned(&[other[0], other[1], xdp, l2]).contains("10.0.1.12 is a member"));
         for plain in [&[own, xdp][..], &[own, l2], &[xdp, l2], &[other[0], other[1], l2]] {
-            assert_eq!(warned(plain, false), "", "{plain:?}");
+            assert_eq!(warned(plain), "", "{plain:?}");
         }
+    }
+
+    #[test]
+    fn tunnel_of_the_other_family_needs_a_usable_source() {
+        let with_backend = |backend| warned(&[("192.0.2.1", "2001:db8::1"), ("10.0.2.21", backend)]);
+        assert_eq!(with_backend("fd00:1::21"), "");
+        for (backend, cause) in [
+            ("fd00:2::21", "no routable address"),
+            ("fd00:3::21", "selects the VIP 2001:db8::1"),
+            ("fd00:4::21", "no route"),
+        ] {
+            let warning = with_backend(backend);
+            for part in [":16: warning: service.backend.address", backend, "address family", cause] {
+                assert!(warning.contains(part), "{part} is not in {warning}");
+            }
+        }
+    }
+
+    #[test]
+    fn health_check_of_the_other_family_needs_a_usable_source() {
+        let vip = ("192.0.2.1", "2001:db8::1");
+        let health = ("[[service.backend]]", "[service.health]\nkind = \"tcp\"\n[[service.backend]]");
+        assert!(warned(&[vip, health]).contains("health checks of service web cannot run"));
+        assert_eq!(warned(&[vip]), "");
+        assert_eq!(warned(&[vip, health, ("10.0.2.21", "fd00:1::21")]), "");
     }
 
     #[test]
     fn a_backend_that_is_another_service_is_named() {
         let more = "\n[[service]]\nname = \"b\"\naddress = \"192.0.2.2\"\nport = 80\nmethod = \"ipip\"\n\
                     [[service.backend]]\naddress = \"192.0.2.1\"";
-        let said = warned(&[("\"10.0.2.21\"", &format!("\"10.0.2.21\"{more}"))], false);
+        let said = warned(&[("\"10.0.2.21\"", &format!("\"10.0.2.21\"{more}"))]);
         assert!(
             said.contains(":23: warning: service.backend.address: 192.0.2.1 is the address of service web"),
             "{said}"
@@ -395,8 +451,7 @@ mod tests {
 
     #[test]
     fn a_file_for_another_machine_is_said_to_be_one() {
-        let said =
-            warned(&[("10.0.1.11", "10.0.1.99"), ("\"ipip\"", "\"l2\""), ("10.0.2.21", "10.0.3.21")], false);
+        let said = warned(&[("10.0.1.11", "10.0.1.99"), ("\"ipip\"", "\"l2\""), ("10.0.2.21", "10.0.3.21")]);
         assert!(
             said.contains("10.0.1.99 is not an address of this machine") && said.lines().count() == 1,
             "{said}"

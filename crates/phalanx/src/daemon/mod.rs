@@ -208,7 +208,7 @@ async fn run_member(
     )?;
     let path_mtus = Arc::default();
     let next_hops = NextHopDriver::start(Arc::clone(&forwarder), Arc::clone(&path_mtus), notices.clone())?;
-    let _path_mtus = PathMtuDriver::start(&config, &next_hops, path_mtus, &notices);
+    let _path_mtus = PathMtuDriver::start(&config, &next_hops, &path_mtus, &notices);
 
     let (peer_events, peers_inbox) = mpsc::unbounded_channel();
     let identity = Identity::generate()?;

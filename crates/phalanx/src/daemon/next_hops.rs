@@ -39,6 +39,7 @@ const IDLE_PAUSE: u32 = 500;
 /// The driver: owns the thread.
 pub struct NextHopDriver {
     wanted: Arc<Mutex<Destinations>>,
+    resolved: Arc<Mutex<Destinations>>,
     lost: Arc<Mutex<Lost>>,
     stop: Arc<AtomicBool>,
     waker: Waker,
@@ -57,6 +58,14 @@ fn lock<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
+fn with_sources(destinations: &Destinations, sources: &[Option<IpAddr>]) -> Destinations {
+    let mut destinations = destinations.clone();
+    for (backend, source) in destinations.backends.iter_mut().zip(sources) {
+        backend.source = source.or(backend.source);
+    }
+    destinations
+}
+
 impl NextHopDriver {
     /// Starts resolving for `forwarder`; paths are no wider than `path_mtus` says.
     pub fn start(
@@ -65,6 +74,7 @@ impl NextHopDriver {
         notices: Notices,
     ) -> anyhow::Result<Self> {
         let wanted = Arc::<Mutex<Destinations>>::default();
+        let resolved = Arc::<Mutex<Destinations>>::default();
         let lost = Arc::<Mutex<Lost>>::default();
         let stop = Arc::<AtomicBool>::default();
         let netlink = Netlink::open().context("open a netlink socket for routes and neighbours")?;
@@ -72,16 +82,17 @@ impl NextHopDriver {
         let waker = monitor.waker();
         let task = Task {
             monitor,
-            resolver: Resolver::new(netlink, Arc::clone(&path_mtus), notices.clone()),
+            resolver: Resolver::new(netlink, Arc::clone(&path_mtus)),
             path_mtus,
             forwarder,
             notices,
             wanted: Arc::clone(&wanted),
+            resolved: Arc::clone(&resolved),
             lost: Arc::clone(&lost),
             stop: Arc::clone(&stop),
         };
         let thread = std::thread::Builder::new().name("next-hops".to_owned()).spawn(move || task.run())?;
-        Ok(Self { wanted, lost, stop, waker, thread: Some(thread) })
+        Ok(Self { wanted, resolved, lost, stop, waker, thread: Some(thread) })
     }
 
     /// Says whom to resolve from now on.
@@ -90,9 +101,9 @@ impl NextHopDriver {
         self.waker.wake();
     }
 
-    /// Whom the driver resolves, as it changes.
-    pub fn wanted(&self) -> Arc<Mutex<Destinations>> {
-        Arc::clone(&self.wanted)
+    /// The current destinations, each with the source address that the forwarder uses for it.
+    pub fn resolved(&self) -> Arc<Mutex<Destinations>> {
+        Arc::clone(&self.resolved)
     }
 
     /// Has it look at once, for who has learned something of a path.
@@ -134,6 +145,7 @@ struct Task {
     forwarder: Arc<dyn Forwarder>,
     notices: Notices,
     wanted: Arc<Mutex<Destinations>>,
+    resolved: Arc<Mutex<Destinations>>,
     lost: Arc<Mutex<Lost>>,
     stop: Arc<AtomicBool>,
 }
@@ -181,6 +193,7 @@ impl Task {
             }
             if is_new {
                 let answer = self.resolver.answer(&destinations, now);
+                *lock(&self.resolved) = with_sources(&destinations, &answer.next_hops.sources);
                 self.forwarder.set_next_hops(answer.next_hops);
                 tell(&self.notices, &mut told, &answer.unreachable, answer.reachable);
                 self.tell_fellows(&answer.fellows);

@@ -13,7 +13,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use phalanx_control::Destinations;
-use phalanx_netlink::Waker;
+use phalanx_netlink::{Family, Waker};
 use socket2::{Domain, Protocol, Socket, Type};
 use tokio::net::UdpSocket;
 use tokio::task::JoinHandle;
@@ -39,51 +39,57 @@ const PAUSE: Duration = Duration::from_millis(10);
 /// As much of a message as counts: its headers, and the start of what it quotes.
 const MESSAGE_BYTES: usize = 2048;
 
-/// The driver: owns the task.
-pub(super) struct PathMtuDriver(Option<JoinHandle<()>>);
+/// The driver: owns one task per address family.
+pub(super) struct PathMtuDriver(Vec<JoinHandle<()>>);
 
 impl PathMtuDriver {
     /// Starts listening for messages about packets to whom `next_hops` resolves, and tells it what it learns.
     pub(super) fn start(
         config: &Config,
         next_hops: &NextHopDriver,
-        learned: Arc<PathMtus>,
+        learned: &Arc<PathMtus>,
         notices: &Notices,
     ) -> Self {
-        // All tunnels that have an address of ours in them have this one, so messages come by its family alone.
         let local = config.member.address;
-        let socket = match open(local) {
-            Ok(socket) => socket,
-            Err(error) => {
-                let sentence = format!(
-                    "routers that have a smaller MTU are not heard, so uploads through them hang: no raw ICMP socket: {error}"
-                );
-                notices.set("path MTU", Weight::Warning, &sentence);
-                return Self(None);
+        let mut tasks = Vec::new();
+        // Tunnels to backends may use either family, whichever `member.address` has.
+        for family in [Family::V4, Family::V6] {
+            match open(family) {
+                Ok(socket) => {
+                    let listener = Listener {
+                        socket,
+                        family,
+                        local,
+                        handoff_port: config.cluster.handoff_port,
+                        destinations: next_hops.resolved(),
+                        waker: next_hops.waker(),
+                        learned: Arc::clone(learned),
+                    };
+                    tasks.push(tokio::spawn(listener.run()));
+                }
+                // A kernel without IPv6 sends no tunnels over it.
+                Err(error) if error.raw_os_error() == Some(libc::EAFNOSUPPORT) => {}
+                Err(error) => {
+                    let sentence = format!(
+                        "routers that have a smaller MTU are not heard, so uploads through them hang: no raw ICMP socket: {error}"
+                    );
+                    notices.set("path MTU", Weight::Warning, &sentence);
+                }
             }
-        };
-        let listener = Listener {
-            socket,
-            local,
-            handoff_port: config.cluster.handoff_port,
-            destinations: next_hops.wanted(),
-            waker: next_hops.waker(),
-            learned,
-        };
-        Self(Some(tokio::spawn(listener.run())))
+        }
+        Self(tasks)
     }
 }
 
 impl Drop for PathMtuDriver {
     fn drop(&mut self) {
-        if let Some(task) = &self.0 {
-            task.abort();
-        }
+        self.0.iter().for_each(JoinHandle::abort);
     }
 }
 
 struct Listener {
     socket: UdpSocket,
+    family: Family,
     local: IpAddr,
     handoff_port: u16,
     destinations: Arc<Mutex<Destinations>>,
@@ -113,7 +119,7 @@ impl Listener {
     }
 
     fn hear(&self, message: &[u8]) {
-        let read = if self.local.is_ipv4() { TooBig::read_v4 } else { TooBig::read_v6 };
+        let read = if self.family == Family::V4 { TooBig::read_v4 } else { TooBig::read_v6 };
         let Some(report) = read(message) else { return };
         let is_ours = {
             let destinations = self.destinations.lock().unwrap_or_else(PoisonError::into_inner);
@@ -132,14 +138,14 @@ impl Listener {
     }
 }
 
-/// A raw socket that gets the messages of this address's family that may say that a packet was too big.
-fn open(local: IpAddr) -> io::Result<UdpSocket> {
-    let (domain, protocol) = match local {
-        IpAddr::V4(_) => (Domain::IPV4, Protocol::ICMPV4),
-        IpAddr::V6(_) => (Domain::IPV6, Protocol::ICMPV6),
+/// A raw socket that gets the messages of one address family that may say that a packet was too big.
+fn open(family: Family) -> io::Result<UdpSocket> {
+    let (domain, protocol) = match family {
+        Family::V4 => (Domain::IPV4, Protocol::ICMPV4),
+        Family::V6 => (Domain::IPV6, Protocol::ICMPV6),
     };
     let socket = Socket::new(domain, Type::RAW, Some(protocol))?;
-    if local.is_ipv4() {
+    if family == Family::V4 {
         set_option(&socket, SOL_RAW, ICMP_FILTER, &[!(1 << UNREACHABLE)])?;
     } else {
         let mut left_out = [u32::MAX; 8];

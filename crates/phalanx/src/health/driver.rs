@@ -22,6 +22,7 @@ use super::ports::Ports;
 use super::{Health, ProbeSender, lock, tap};
 use crate::config::{Config, HealthConfig, HealthKind};
 use crate::daemon::notices::Notices;
+use crate::source_address;
 
 /// Why checks cannot be made at all. Nothing is left behind.
 #[derive(Debug, thiserror::Error)]
@@ -277,21 +278,16 @@ fn targets(config: &Config) -> Vec<Target> {
     out
 }
 
-/// The address that checks of `service` come from: the member's own where that is of the same family, else the one that this host would
-/// use towards the backend.
+/// The source address of the next check of `service`, which follows the current routes.
 fn source(member: IpAddr, service: SocketAddr, backend: BackendId) -> io::Result<IpAddr> {
-    if member.is_ipv4() == service.is_ipv4() {
-        return Ok(member);
-    }
     let any = if service.is_ipv4() { IpAddr::from([0; 4]) } else { IpAddr::from([0_u16; 8]) };
-    let towards = [backend.ip(), service.ip()].into_iter().filter(|to| to.is_ipv4() == any.is_ipv4());
-    let own = towards.filter_map(|to| {
+    let route_source = |to: IpAddr| {
         // Nothing is sent: the kernel only looks for a route.
         let socket = UdpSocket::bind((any, 0)).ok()?;
         socket.connect((to, service.port())).ok()?;
         Some(socket.local_addr().ok()?.ip())
-    });
-    own.into_iter().find(|own| *own != service.ip()).ok_or_else(|| {
+    };
+    source_address::for_health_check(member, service.ip(), backend.ip(), route_source).ok_or_else(|| {
         io::Error::new(
             io::ErrorKind::AddrNotAvailable,
             format!("this host has no address from which it would reach {}", service.ip()),

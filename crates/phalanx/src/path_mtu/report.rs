@@ -105,14 +105,17 @@ impl TooBig {
     }
 
     /// Whether a member at `local`, which takes hand-offs on `handoff_port` as all do, sends such packets to one of these.
+    /// A destination's own source address takes precedence over `local`.
     pub fn is_of(&self, local: IpAddr, handoff_port: u16, destinations: &Destinations) -> bool {
         let carried = |to: &Destination| match to.backend {
             None => Some(Carried::Udp(handoff_port)),
             Some(backend) => carried_to(&backend),
         };
         let mut all = destinations.members.iter().chain(&destinations.backends);
-        self.source == local
-            && all.any(|to| to.address == self.destination && carried(to) == Some(self.carried))
+        all.any(|to| {
+            (to.source.unwrap_or(local), to.address) == (self.source, self.destination)
+                && carried(to) == Some(self.carried)
+        })
     }
 }
 

@@ -53,7 +53,12 @@ fn machines(members: u32, forwarder: ForwarderKind, keep: &std::path::Path, heal
     let target = lab.world().target();
     for host in &lab.world().members {
         host.netns
-            .sysctl(&[("net/ipv4/conf/all/arp_ignore", "1"), ("net/ipv4/conf/all/arp_announce", "2")])
+            .sysctl(&[
+                ("net/ipv4/conf/all/arp_ignore", "1"),
+                ("net/ipv4/conf/all/arp_announce", "2"),
+                // A strict reverse path filter must not drop what a member forwards to itself.
+                ("net/ipv4/conf/all/rp_filter", "1"),
+            ])
             .expect("sysctl");
         let mut netlink = host.netns.netlink().expect("netlink");
         let index = netlink.link("lo").expect("lo").index;

@@ -10,4 +10,5 @@ mod referee;
 mod strangers;
 mod tc;
 mod traffic;
+mod tunnel_source;
 mod xdp;

@@ -17,13 +17,13 @@ const WIDE: u32 = 1600;
 /// Enough for hundreds of full segments.
 const UPLOAD: usize = 500_000;
 /// A client sends again what is lost after 0.2 s, 0.4 s, ...; the machine may be busy.
-const PATIENCE: Duration = Duration::from_secs(20);
+pub(super) const PATIENCE: Duration = Duration::from_secs(20);
 /// The kernel verifies its programs anew at each start, which takes a busy machine long.
-const STARTS: Duration = Duration::from_secs(90);
+pub(super) const STARTS: Duration = Duration::from_secs(90);
 /// What hangs does so for longer than any of that takes.
 const HANGS: Duration = Duration::from_secs(4);
 
-fn options(forwarder: ForwarderKind, method: Method, ipv6: bool) -> LabOptions {
+pub(super) fn options(forwarder: ForwarderKind, method: Method, ipv6: bool) -> LabOptions {
     let small = if forwarder == ForwarderKind::Xdp { "max_flows = 65536" } else { "" };
     LabOptions {
         topology: Topology::Routed,
@@ -40,7 +40,7 @@ fn options(forwarder: ForwarderKind, method: Method, ipv6: bool) -> LabOptions {
 }
 
 /// Makes the link between the router and a host narrower, at both ends.
-fn narrow(lab: &Lab, host: &Host, mtu: u32) {
+pub(super) fn narrow(lab: &Lab, host: &Host, mtu: u32) {
     lab.world().router.netlink().expect("netlink").set_mtu(host.port, mtu).expect("set");
     let mut netlink = host.netns.netlink().expect("netlink");
     let index = netlink.link("eth0").expect("eth0").index;
@@ -48,7 +48,7 @@ fn narrow(lab: &Lab, host: &Host, mtu: u32) {
 }
 
 /// Uploads through the service; whether all of it arrives in this time.
-fn uploads(lab: &mut Lab, server: &TcpListener, within: Duration) -> bool {
+pub(super) fn uploads(lab: &mut Lab, server: &TcpListener, within: Duration) -> bool {
     let start = Instant::now();
     let target = lab.world().target();
     let mut client = loop {
@@ -91,7 +91,7 @@ fn uploads(lab: &mut Lab, server: &TcpListener, within: Duration) -> bool {
     arrived == UPLOAD
 }
 
-fn start(options: LabOptions) -> (Lab, TcpListener) {
+pub(super) fn start(options: LabOptions) -> (Lab, TcpListener) {
     let mut lab = Lab::new(options).expect("a lab");
     let server = lab.world().backends[0].netns.listen(lab.world().target(), 128).expect("a server");
     server.set_nonblocking(false).expect("blocking");

@@ -106,6 +106,7 @@ fn start(way: Way, member: u16, host: &Host, others: &[&Host], backend: &Host) -
         Some(NextHop { interface: host.index, source_mac: host.mac, destination_mac: other.mac, mtu: 1500 })
     };
     forwarder.set_next_hops(NextHops {
+        sources: Vec::new(),
         members: others.iter().map(|other| to(other)).chain([None, None]).collect(),
         backends: vec![to(backend)],
     });

@@ -56,7 +56,7 @@ impl Site {
             let plan = control.planner().plan();
             let members = plan.members.iter().map(|member| hop(member.id.0 as u8)).collect();
             let backends = plan.backends.iter().map(|_| hop(BACKENDS)).collect();
-            forwarder.set_next_hops(NextHops { members, backends });
+            forwarder.set_next_hops(NextHops { members, backends, sources: Vec::new() });
         }
     }
 

@@ -5,6 +5,7 @@ use std::fmt;
 use std::net::IpAddr;
 
 use super::super::notices::{Notices, Weight};
+use crate::source_address::NoSource;
 
 /// Addresses named in one sentence; of the others it says how many.
 const NAMED: usize = 5;
@@ -19,6 +20,8 @@ pub enum Obstacle {
     Asked,
     /// No route, or one that refuses.
     NoRoute,
+    /// A tunnel in another address family than `member.address` has no source address.
+    NoSource(NoSource),
     /// The interface that the route names has no carrier.
     NoCarrier(String),
     /// Method `l2`, and the route leads by a router: it would route the packet to the service, which is where it came from.
@@ -45,6 +48,7 @@ impl fmt::Display for Obstacle {
         match self {
             Self::Asked => write!(f, "the kernel is asking for the hardware address"),
             Self::NoRoute => write!(f, "this host has no route there"),
+            Self::NoSource(why) => f.write_str(&why.explain()),
             Self::NoCarrier(interface) => {
                 write!(f, "the way there is interface {interface}, which has no carrier")
             }

@@ -9,12 +9,13 @@
 //! ```
 
 use std::fs;
+use std::net::{IpAddr, Ipv6Addr};
 
 use anyhow::Context as _;
 use phalanx_forwarder::NextHop;
-use phalanx_netlink::{Netlink, Veth, merge_received};
+use phalanx_netlink::{Address, Netlink, Veth, merge_received};
 
-use crate::daemon::notices::{Notices, Weight};
+use crate::backend_setup::PLACEHOLDER_ADDRESS;
 
 /// The two ends.
 const OUT: &str = "phx-out";
@@ -23,31 +24,28 @@ const IN: &str = "phx-in";
 /// Nothing is too long for it: who came in by a network fits there already.
 const MTU: u16 = u16::MAX;
 
-const TOPIC: &str = "own backend";
+/// The outer source address of IPv6 tunnels to this host, from the discard prefix (RFC 6666). These packets never leave the host, and
+/// `ip6tnl0` drops packets from a local address (`ip6_tnl_rcv_ctl` in net/ipv6/ip6_tunnel.c).
+pub(super) const OWN_TUNNEL_SOURCE: IpAddr = IpAddr::V6(Ipv6Addr::new(0x100, 0, 0, 0, 0, 0, 0, 1));
 
 /// What the receiving end needs, below `/proc/sys/net`. Checks of our own come from an address of this host; clients' packets come in by
-/// another interface than their answers leave by; and nobody is to configure addresses there.
+/// another interface than their answers leave by; and nobody is to configure addresses there. The kernel uses the higher of
+/// `all.rp_filter` and the interface's value, so loose mode (2) holds whatever the host has set.
 const SETTINGS: [(&str, &str); 5] = [
     ("ipv4/conf/phx-in/accept_local", "1"),
-    ("ipv4/conf/phx-in/rp_filter", "0"),
+    ("ipv4/conf/phx-in/rp_filter", "2"),
     ("ipv6/conf/phx-in/addr_gen_mode", "1"),
     ("ipv6/conf/phx-in/accept_ra", "0"),
     ("ipv6/conf/phx-out/disable_ipv6", "1"),
 ];
 
 /// Makes the interfaces when a backend is this host, and removes them in the end.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct OwnBackend {
-    notices: Notices,
     is_made: bool,
 }
 
 impl OwnBackend {
-    /// Makes nothing yet.
-    pub fn new(notices: Notices) -> Self {
-        Self { notices, is_made: false }
-    }
-
     /// The next hop to this host.
     pub fn next_hop(&mut self, netlink: &mut Netlink) -> anyhow::Result<NextHop> {
         let (out, inward) = match (netlink.link(OUT), netlink.link(IN)) {
@@ -55,18 +53,6 @@ impl OwnBackend {
             _ => make(netlink)?,
         };
         self.is_made = true;
-        // The kernel takes the stricter one of this and the interface's own (Documentation/networking/ip-sysctl.rst).
-        if fs::read_to_string("/proc/sys/net/ipv4/conf/all/rp_filter").is_ok_and(|value| value.trim() == "1")
-        {
-            self.notices.set(
-                TOPIC,
-                Weight::Warning,
-                "this host is a backend, and its strict reverse path filter throws clients' packets away: \
-                 set net.ipv4.conf.all.rp_filter to 2 or 0",
-            );
-        } else {
-            self.notices.clear(TOPIC);
-        }
         let (source, destination) = out.mac.zip(inward.mac).context("interfaces without addresses")?;
         Ok(NextHop { interface: out.index, source_mac: source.0, destination_mac: destination.0, mtu: MTU })
     }
@@ -101,6 +87,8 @@ fn make(netlink: &mut Netlink) -> anyhow::Result<(phalanx_netlink::Link, phalanx
             fs::write(&path, value).with_context(|| format!("cannot set {path} to {value}"))?;
         }
     }
+    let index = netlink.link(IN)?.index;
+    netlink.add_address(&Address { index, address: PLACEHOLDER_ADDRESS.into(), prefix: 32 })?;
     merge_received(IN).with_context(|| format!("cannot switch GRO on for {IN}"))?;
     for name in [IN, OUT] {
         let index = netlink.link(name)?.index;

@@ -13,9 +13,9 @@ use phalanx_forwarder::{NextHop, NextHops};
 use phalanx_netlink::{Hop, Link, Lookup, Mac, Neighbour, Netlink, Reachability, RouteKind};
 
 use super::obstacle::{Obstacle, Role, Unreachable};
-use super::own_backend::OwnBackend;
-use crate::daemon::notices::Notices;
+use super::own_backend::{OWN_TUNNEL_SOURCE, OwnBackend};
 use crate::path_mtu::learned::PathMtus;
+use crate::source_address::{self, NoSource};
 
 /// Neighbours are confirmed this often, so that a MAC that moved is noticed though we never hear its owner's replies.
 const CONFIRM: Duration = Duration::from_secs(10);
@@ -105,6 +105,8 @@ pub(super) struct Resolver {
     /// What routers say of paths, which may be less than what the first interface takes.
     path_mtus: Arc<PathMtus>,
     found: HashMap<Destination, Found>,
+    /// Outer source addresses of the tunnels that do not use `member.address`.
+    sources: HashMap<Destination, IpAddr>,
     peers: HashMap<Place, Peer>,
     /// As they were when the routes were read.
     links: HashMap<u32, Link>,
@@ -112,14 +114,15 @@ pub(super) struct Resolver {
 }
 
 impl Resolver {
-    pub(super) fn new(netlink: Netlink, path_mtus: Arc<PathMtus>, notices: Notices) -> Self {
+    pub(super) fn new(netlink: Netlink, path_mtus: Arc<PathMtus>) -> Self {
         Self {
             netlink,
             path_mtus,
             found: HashMap::new(),
+            sources: HashMap::new(),
             peers: HashMap::new(),
             links: HashMap::new(),
-            own_backend: OwnBackend::new(notices),
+            own_backend: OwnBackend::default(),
         }
     }
 
@@ -129,10 +132,11 @@ impl Resolver {
         let before = std::mem::take(&mut self.found);
         for destination in destinations.members.iter().chain(&destinations.backends) {
             if !self.found.contains_key(destination) {
-                let found = self.find(destination, before.get(destination), now);
+                let found = self.find(destination, &destinations.vips, before.get(destination), now);
                 self.found.insert(*destination, found);
             }
         }
+        self.sources.retain(|destination, _| self.found.contains_key(destination));
         let ways = self.found.values().filter_map(|found| match found {
             Found::Ways(ways) => Some(ways),
             Found::Local | Found::Own(_) | Found::Nothing(_) => None,
@@ -145,7 +149,7 @@ impl Resolver {
     pub(super) fn read_new(&mut self, destinations: &Destinations, now: Instant) {
         for destination in destinations.members.iter().chain(&destinations.backends) {
             if !self.found.contains_key(destination) {
-                let found = self.find(destination, None, now);
+                let found = self.find(destination, &destinations.vips, None, now);
                 self.found.insert(*destination, found);
             }
         }
@@ -207,7 +211,10 @@ impl Resolver {
         let members = of(&destinations.members, Role::Member);
         let backends = of(&destinations.backends, Role::Backend);
         answer.fellows = self.fellows(destinations, &members);
-        answer.next_hops = NextHops { members, backends };
+        // The list stays empty where all tunnels use `member.address`, which saves the packet path a cache line.
+        let with_source = destinations.backends.iter().filter(|_| !self.sources.is_empty());
+        let sources = with_source.map(|backend| self.sources.get(backend).copied()).collect();
+        answer.next_hops = NextHops { members, backends, sources };
         answer
     }
 
@@ -257,16 +264,63 @@ impl Resolver {
         (last, obstacle)
     }
 
-    fn find(&mut self, destination: &Destination, before: Option<&Found>, now: Instant) -> Found {
+    /// Selects the outer source address of a tunnel that cannot use `member.address`. The outer error is a failed netlink request.
+    fn select_source(
+        &mut self,
+        backend: IpAddr,
+        vips: &BTreeSet<IpAddr>,
+    ) -> phalanx_netlink::Result<Result<IpAddr, NoSource>> {
+        match self.netlink.lookup(&Lookup::to(backend)) {
+            Ok(Hop { kind: RouteKind::Local, .. }) => Ok(Ok(backend)),
+            Ok(Hop { kind: RouteKind::Unicast, source, .. }) => {
+                Ok(source_address::for_tunnel(source, |source| vips.contains(source)))
+            }
+            Err(error) if !error.is_no_way() => Err(error),
+            Ok(_) | Err(_) => Ok(Err(NoSource::NoRoute)),
+        }
+    }
+
+    /// Looks up the route to a destination, and updates its entry in `sources`.
+    fn find(
+        &mut self,
+        destination: &Destination,
+        vips: &BTreeSet<IpAddr>,
+        before: Option<&Found>,
+        now: Instant,
+    ) -> Found {
+        // A failed request says nothing about the route, so the previous result stays.
+        let unchanged = |error: phalanx_netlink::Error| {
+            tracing::debug!(address = %destination.address, "next hop: {error}");
+            before.cloned().unwrap_or(Found::Nothing(Obstacle::NoRoute))
+        };
         // A packet that is not wrapped keeps its client's address, and rules about ours do not concern it.
         let is_said =
             |source: &IpAddr| !destination.is_on_link() && source.is_ipv4() == destination.address.is_ipv4();
-        let source = destination.source.filter(is_said);
+        let mut source = destination.source.filter(is_said);
+        let is_tunnel = destination.backend.is_some_and(|_| !destination.is_on_link());
+        if is_tunnel && source.is_none() {
+            match self.select_source(destination.address, vips) {
+                Ok(Ok(selected)) => source = Some(selected),
+                Ok(Err(why)) => {
+                    self.sources.remove(destination);
+                    return Found::Nothing(Obstacle::NoSource(why));
+                }
+                Err(error) => return unchanged(error),
+            }
+        }
         let lookup = Lookup { source, ..Lookup::to(destination.address) };
         let mut asked = self.netlink.lookup(&lookup);
         if lookup.source.is_some() && asked.as_ref().is_err_and(phalanx_netlink::Error::is_no_way) {
             // The kernel finds no way from an address that is on no interface at the moment.
             asked = self.netlink.lookup(&Lookup::to(destination.address));
+        }
+        if let Ok(hop) = &asked {
+            let is_own_ipv6 = is_tunnel && hop.kind == RouteKind::Local && destination.address.is_ipv6();
+            let outer = if is_own_ipv6 { Some(OWN_TUNNEL_SOURCE) } else { source };
+            match outer.filter(|_| outer != destination.source) {
+                Some(outer) => self.sources.insert(*destination, outer),
+                None => self.sources.remove(destination),
+            };
         }
         let hop = match asked {
             Ok(Hop { kind: RouteKind::Local, .. }) if destination.backend.is_none() => return Found::Local,
@@ -279,11 +333,7 @@ impl Resolver {
             Ok(hop) if hop.kind == RouteKind::Unicast => hop,
             Ok(_) => return Found::Nothing(Obstacle::NoRoute),
             Err(error) if error.is_no_way() => return Found::Nothing(Obstacle::NoRoute),
-            Err(error) => {
-                // The question failed, and says nothing of the way.
-                tracing::debug!(address = %destination.address, "next hop: {error}");
-                return before.cloned().unwrap_or(Found::Nothing(Obstacle::NoRoute));
-            }
+            Err(error) => return unchanged(error),
         };
         let first = self.way(destination, hop.index, hop.gateway, hop.mtu, now);
         let answers = first.as_ref().is_ok_and(|way| {
@@ -429,7 +479,7 @@ mod tests {
             backend: None,
             is_needed: true,
         };
-        let mut resolver = Resolver::new(Netlink::open().unwrap(), Arc::default(), Notices::default());
+        let mut resolver = Resolver::new(Netlink::open().unwrap(), Arc::default());
         resolver.found.insert(destination, Found::Ways(ways));
         for (address, mac, answers) in peers {
             let peer = Peer { mac: *mac, answers: *answers, ..Peer::NEW };

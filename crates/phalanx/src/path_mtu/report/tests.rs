@@ -26,6 +26,7 @@ fn destinations(family: u8, method: Method) -> Destinations {
     Destinations {
         members: vec![to(local, None), to(member, None)],
         backends: vec![to(backend, Some(BackendId::new(backend, method, 5555)))],
+        ..Destinations::default()
     }
 }
 
@@ -79,6 +80,17 @@ fn what_a_router_says_of_any_packet_of_ours_is_understood() {
             let known = destinations(family, method.unwrap_or(Method::L2));
             assert!(report.is_of(local, HANDOFF_PORT, &known), "{report:?}");
         }
+    }
+}
+
+#[test]
+fn report_about_a_tunnel_of_the_other_family_must_quote_its_source() {
+    for (family, other) in [(4, 6), (6, 4)] {
+        let report = read(family, &message(family, Some(Method::IpIp), 1400)).unwrap();
+        let (member_address, mut known) = (hosts(other)[0], destinations(family, Method::IpIp));
+        assert!(!report.is_of(member_address, HANDOFF_PORT, &known));
+        known.backends[0].source = Some(hosts(family)[0]);
+        assert!(report.is_of(member_address, HANDOFF_PORT, &known));
     }
 }
 

@@ -28,7 +28,7 @@ pub enum StartError {
         /// Its MTU in bytes.
         mtu: u32,
     },
-    /// The interface merges packets so that they cannot be taken apart again. Turn it off.
+    /// This NIC, which is one of the interfaces or lies below one, merges packets irreversibly (LRO).
     #[error("interfaces: {0} has large-receive-offload on; turn it off: ethtool -K {0} lro off")]
     LargeReceive(String),
     /// The local member's address in the plan is not the data address.

@@ -11,12 +11,11 @@ use std::sync::Arc;
 use std::sync::mpsc::{Receiver, Sender};
 
 use phalanx_forwarder::{Deaf, Deafness};
-use phalanx_netlink::{Link, Netlink};
+use phalanx_netlink::{Link, Netlink, has_lro, nics};
 
 use crate::error::StartError;
 use crate::filter::Selection;
 use crate::filter::ingress::Ingress;
-use crate::offloads;
 use crate::ring::{self, Ring};
 
 /// The least MTU of an interface: IPv6's (RFC 8200 §5).
@@ -224,8 +223,10 @@ fn usable(netlink: &mut Netlink, name: &str) -> Result<Link, StartError> {
     if link.mtu < LEAST_MTU {
         return Err(StartError::Mtu { name: name.to_owned(), mtu: link.mtu });
     }
-    if offloads::has_large_receive(name) {
-        return Err(StartError::LargeReceive(name.to_owned()));
+    // LRO does not record how it merged packets, so they cannot be segmented again as those of GRO can.
+    let links = netlink.links().unwrap_or_else(|_| vec![link.clone()]);
+    if let Some(nic) = nics(&links, link.index).into_iter().find(|nic| has_lro(&nic.name)) {
+        return Err(StartError::LargeReceive(nic.name.clone()));
     }
     Ok(link)
 }

@@ -9,9 +9,8 @@ use std::os::fd::{AsFd as _, OwnedFd};
 use std::path::{Path, PathBuf};
 
 use phalanx_forwarder::{Deaf, Deafness, NextHop, NextHops, Slow};
-use phalanx_netlink::{Link as Interface, Netdev, Netlink};
+use phalanx_netlink::{Link as Interface, Netdev, Netlink, merges_packets, nics};
 
-use crate::below::merging;
 use crate::link::{Link, Mode};
 use crate::{StartError, occupant};
 
@@ -248,6 +247,13 @@ impl Attachments {
             },
         }
     }
+}
+
+/// The NICs below the interface `index` that merge packets (GRO). The interface itself does not while a program is attached to it
+/// (`netif_elide_gro` in include/linux/netdevice.h).
+fn merging(links: &[Interface], index: u32) -> Vec<String> {
+    let below = nics(links, index).into_iter().filter(|nic| nic.index != index);
+    below.filter(|nic| merges_packets(&nic.name)).map(|nic| nic.name.clone()).collect()
 }
 
 /// The link that an earlier process pinned, if it is one to this interface: a name may have gone from one to another.

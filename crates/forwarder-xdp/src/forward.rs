@@ -303,13 +303,18 @@ impl Forwarder for XdpForwarder {
         if moved && installed {
             self.write_again();
         }
-        let deaf = lock(&self.attached).as_mut().map_or_else(Vec::new, |attached| {
+        let mut deaf = lock(&self.attached).as_mut().map_or_else(Vec::new, |attached| {
             let deaf = attached.interfaces.follow();
             attached.renew_pins();
             deaf
         });
         if self.ask_egresses() && installed {
             self.write_again();
+        }
+        for overflowing in lock(&self.links).overflowing() {
+            if deaf.iter().all(|known| known.interface != overflowing.interface) {
+                deaf.push(overflowing);
+            }
         }
         deaf
     }

@@ -15,7 +15,6 @@ pub mod abi;
 mod again;
 mod apply;
 mod attach;
-mod below;
 mod error;
 mod events;
 mod files;

@@ -1,6 +1,7 @@
 //! The interfaces that we receive on, as far as packets need to know them.
 
-use phalanx_netlink::Netlink;
+use phalanx_forwarder::{Deaf, Deafness};
+use phalanx_netlink::{Link, Netlink, stack};
 
 use crate::abi::{MAX_MACS, NO_MAC};
 use crate::error::StartError;
@@ -18,6 +19,8 @@ struct OwnLink {
     name: String,
     index: u32,
     mac: Option<[u8; 6]>,
+    /// See [`port_macs`].
+    port_macs: Vec<[u8; 6]>,
     mtu: u32,
 }
 
@@ -47,13 +50,18 @@ impl OwnLinks {
         self.macs() != before
     }
 
-    /// Their MAC addresses, as the program compares them with a frame's destination.
+    /// The MAC addresses that the program accepts as a frame's destination.
     pub(crate) fn macs(&self) -> [u64; MAX_MACS] {
         let mut words = [NO_MAC; MAX_MACS];
-        for (word, [a, b, c, d, e, f]) in words.iter_mut().zip(self.all.iter().filter_map(|link| link.mac)) {
+        for (word, [a, b, c, d, e, f]) in words.iter_mut().zip(distinct_macs(&self.all)) {
             *word = u64::from_le_bytes([a, b, c, d, e, f, 0, 0]);
         }
         words
+    }
+
+    /// The interfaces that would lose traffic because [`Self::macs`] has no room for some of their addresses.
+    pub(crate) fn overflowing(&self) -> Vec<Deaf> {
+        overflowing(&self.all)
     }
 
     /// One of them, for a frame that is to be taken for ours.
@@ -69,5 +77,73 @@ impl OwnLinks {
 
 fn read(netlink: &mut Netlink, name: &str) -> phalanx_netlink::Result<OwnLink> {
     let link = netlink.link(name)?;
-    Ok(OwnLink { name: name.to_owned(), index: link.index, mac: link.mac.map(|mac| mac.0), mtu: link.mtu })
+    // Neither a NIC nor a veth has a bond below it, and listing all links is slow on hosts with many containers.
+    let is_stacked = link.kind.as_deref().is_some_and(|kind| kind != "veth");
+    let port_macs = if is_stacked { port_macs(&netlink.links()?, link.index) } else { Vec::new() };
+    Ok(OwnLink {
+        name: name.to_owned(),
+        index: link.index,
+        mac: link.mac.map(|mac| mac.0),
+        port_macs,
+        mtu: link.mtu,
+    })
+}
+
+/// The MAC addresses of the ports of each `balance-alb` bond at or below the interface `index`. Such a bond rewrites ARP replies to
+/// spread its neighbours over its ports (`rlb_arp_xmit` in drivers/net/bonding/bond_alb.c). All other modes advertise one address.
+fn port_macs(links: &[Link], index: u32) -> Vec<[u8; 6]> {
+    let stack = stack(links, index);
+    let is_alb_port =
+        |port: &Link| stack.iter().any(|bond| bond.is_alb_bond && port.master == Some(bond.index));
+    stack.iter().filter(|link| is_alb_port(link)).filter_map(|port| Some(port.mac?.0)).collect()
+}
+
+/// All addresses, each once. The interfaces' own come first, so they always fit.
+fn distinct_macs(links: &[OwnLink]) -> Vec<[u8; 6]> {
+    let ports = links.iter().flat_map(|link| link.port_macs.iter().copied());
+    let mut distinct = Vec::new();
+    for mac in links.iter().filter_map(|link| link.mac).chain(ports) {
+        if !distinct.contains(&mac) {
+            distinct.push(mac);
+        }
+    }
+    distinct
+}
+
+fn overflowing(links: &[OwnLink]) -> Vec<Deaf> {
+    let all = distinct_macs(links);
+    let left_out = all.get(MAX_MACS..).unwrap_or_default();
+    let affected = links.iter().filter(|link| link.port_macs.iter().any(|mac| left_out.contains(mac)));
+    let why = format!(
+        "the interfaces and the ports of their balance-alb bonds have {} MAC addresses, and XDP accepts {MAX_MACS}; \
+         use fewer ports, another bond mode, or forwarder.kind = \"rawsock\"",
+        all.len()
+    );
+    affected.map(|link| Deaf { interface: link.name.clone(), why: Deafness::Unfit(why.clone()) }).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn link(name: &str, own: u8, ports: impl IntoIterator<Item = u8>) -> OwnLink {
+        let port_macs = ports.into_iter().map(|port| [port; 6]).collect();
+        OwnLink { name: name.to_owned(), index: own.into(), mac: Some([own; 6]), port_macs, mtu: 1500 }
+    }
+
+    #[test]
+    fn vlans_on_one_bond_share_its_addresses() {
+        let links = [link("bond0.5", 1, 1..=8), link("bond0.6", 1, 1..=8)];
+        assert_eq!(distinct_macs(&links).len(), MAX_MACS);
+        assert_eq!(overflowing(&links), []);
+    }
+
+    #[test]
+    fn only_the_bond_whose_ports_do_not_fit_is_reported() {
+        let links = [link("bond0", 1, 1..=8), link("eth0", 20, [])];
+        assert!(distinct_macs(&links)[..MAX_MACS].contains(&[20; 6]));
+        let [deaf] = &overflowing(&links)[..] else { panic!("expected one interface") };
+        assert_eq!(deaf.interface, "bond0");
+        assert!(deaf.to_string().contains("9 MAC addresses"), "{deaf}");
+    }
 }

@@ -6,7 +6,8 @@ use std::os::fd::{AsRawFd, BorrowedFd};
 use netlink_packet_core::{NLM_F_CREATE, NLM_F_EXCL};
 use netlink_packet_route::RouteNetlinkMessage;
 use netlink_packet_route::link::{
-    InfoData, InfoKind, InfoVeth, LinkAttribute, LinkFlags, LinkInfo, LinkLayerType, LinkMessage,
+    BondMode, InfoBond, InfoData, InfoKind, InfoVeth, LinkAttribute, LinkFlags, LinkInfo, LinkLayerType,
+    LinkMessage,
 };
 
 use crate::{Error, Netlink, Result};
@@ -44,9 +45,12 @@ pub struct Link {
     /// The bridge or bond it belongs to.
     pub master: Option<u32>,
     /// The interface that it names: for a VLAN or macvlan the one that it stands on, for a veth its other end, by that one's number.
+    /// `None` if that interface is in another network namespace, where numbers mean other interfaces.
     pub lower: Option<u32>,
     /// What kind of virtual interface it is ("veth", "bridge", "tun"); `None` for hardware.
     pub kind: Option<String>,
+    /// Whether it is a bond in mode `balance-alb`, which gives different neighbours the MAC addresses of different ports.
+    pub is_alb_bond: bool,
 }
 
 /// A pair of virtual Ethernet interfaces to make.
@@ -241,7 +245,9 @@ fn link_of(message: RouteNetlinkMessage) -> Option<Link> {
         master: None,
         lower: None,
         kind: None,
+        is_alb_bond: false,
     };
+    let mut lower_is_foreign = false;
     for attribute in message.attributes {
         match attribute {
             LinkAttribute::IfName(name) => link.name = name,
@@ -249,15 +255,22 @@ fn link_of(message: RouteNetlinkMessage) -> Option<Link> {
             LinkAttribute::Address(bytes) => link.mac = bytes.try_into().ok().map(Mac),
             LinkAttribute::Controller(master) => link.master = Some(master),
             LinkAttribute::Link(lower) => link.lower = Some(lower),
+            LinkAttribute::LinkNetNsId(_) => lower_is_foreign = true,
             LinkAttribute::LinkInfo(infos) => {
-                link.kind = infos.into_iter().find_map(|info| match info {
-                    LinkInfo::Kind(kind) => Some(kind.to_string()),
-                    _ => None,
-                });
+                for info in infos {
+                    match info {
+                        LinkInfo::Kind(kind) => link.kind = Some(kind.to_string()),
+                        LinkInfo::Data(InfoData::Bond(options)) => {
+                            link.is_alb_bond = options.contains(&InfoBond::Mode(BondMode::BalanceAlb));
+                        }
+                        _ => {}
+                    }
+                }
             }
             _ => {}
         }
     }
+    link.lower = link.lower.filter(|_| !lower_is_foreign);
     Some(link)
 }
 

@@ -5,13 +5,17 @@ use std::os::fd::AsRawFd as _;
 
 use socket2::{Domain, Socket, Type};
 
-/// Commands of include/uapi/linux/ethtool.h: one asks, the others switch on (1) or off (0).
+/// Commands of include/uapi/linux/ethtool.h: the first two query, the others switch on (1) or off (0).
+const GET_FLAGS: u32 = 0x25;
 const GET_GRO: u32 = 0x2b;
 const SET_RECEIVE_CHECKSUMS: u32 = 0x15;
 const SET_SEND_CHECKSUMS: u32 = 0x17;
 const SET_TSO: u32 = 0x1f;
 const SET_GSO: u32 = 0x24;
 const SET_GRO: u32 = 0x2c;
+
+/// `ETH_FLAG_LRO`, in the reply to [`GET_FLAGS`].
+const LRO: u32 = 1 << 15;
 
 /// `struct ethtool_value`.
 #[repr(C)]
@@ -23,6 +27,13 @@ struct Value {
 /// Whether an interface merges the packets of a connection that it receives (GRO); false where it cannot be asked.
 pub fn merges_packets(interface: &str) -> bool {
     ethtool(interface, GET_GRO, 0).is_ok_and(|merges| merges != 0)
+}
+
+/// Whether an interface reports large receive offload (LRO) as on; false if it cannot be queried.
+///
+/// Only the flag of a NIC means anything: a bond reports LRO even if none of its ports supports it.
+pub fn has_lro(interface: &str) -> bool {
+    ethtool(interface, GET_FLAGS, 0).is_ok_and(|flags| flags & LRO != 0)
 }
 
 /// Has an interface merge what it receives. Only then does a veth take what a program of XDP sends it by the other end (`veth_xdp_xmit`).
@@ -58,7 +69,7 @@ fn ethtool(interface: &str, command: u32, data: u32) -> io::Result<u32> {
     // One byte stays zero: the kernel wants the name terminated.
     let room = request.ifr_name.len() - 1;
     for (place, byte) in request.ifr_name[..room].iter_mut().zip(interface.bytes()) {
-        *place = byte.cast_signed();
+        *place = libc::c_char::from_ne_bytes([byte]);
     }
     request.ifr_ifru.ifru_data = (&raw mut value).cast();
     // SAFETY: the request names a structure of the size that these commands read and write, and it lives until the call returns.

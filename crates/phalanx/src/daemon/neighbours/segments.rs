@@ -87,6 +87,7 @@ mod tests {
             master: None,
             lower: None,
             kind: None,
+            is_alb_bond: false,
         };
         let own = [(1, 16), (2, 24), (3, 28)].map(|(index, prefix)| Address {
             index,

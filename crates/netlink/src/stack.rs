@@ -1,0 +1,91 @@
+//! Stacked interfaces: the devices that a frame passes before it reaches a bond, bridge or VLAN.
+
+use crate::Link;
+
+/// Kinds of interface that receive from the one interface they name.
+const ON_PARENT: [&str; 5] = ["vlan", "macvlan", "macvtap", "ipvlan", "ipvtap"];
+/// Kinds of interface that receive from their ports.
+const ON_PORTS: [&str; 3] = ["bond", "bridge", "team"];
+
+/// The interface `index` and all interfaces below it, each once, from the top down. Empty if `links` lacks it.
+pub fn stack(links: &[Link], index: u32) -> Vec<&Link> {
+    let mut found: Vec<&Link> = links.iter().filter(|link| link.index == index).collect();
+    let mut next = 0;
+    while let Some(&upper) = found.get(next) {
+        let parent = upper.lower.filter(|_| is_one_of(upper, &ON_PARENT));
+        for link in links {
+            let is_below = link.master == Some(upper.index) || parent == Some(link.index);
+            if is_below && found.iter().all(|known| known.index != link.index) {
+                found.push(link);
+            }
+        }
+        next += 1;
+    }
+    found
+}
+
+/// The devices of the [`stack`] that receive frames themselves: NICs and their virtual equivalents. Their offloads decide what the
+/// interface `index` receives.
+pub fn nics(links: &[Link], index: u32) -> Vec<&Link> {
+    let mut found = stack(links, index);
+    found.retain(|link| !is_one_of(link, &ON_PARENT) && !is_one_of(link, &ON_PORTS));
+    found
+}
+
+fn is_one_of(link: &Link, kinds: &[&str]) -> bool {
+    link.kind.as_deref().is_some_and(|kind| kinds.contains(&kind))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn link(index: u32, kind: Option<&str>, master: Option<u32>, lower: Option<u32>) -> Link {
+        Link {
+            index,
+            name: format!("link{index}"),
+            mac: None,
+            mtu: 1500,
+            up: true,
+            running: true,
+            loopback: false,
+            ethernet: true,
+            master,
+            lower,
+            kind: kind.map(str::to_owned),
+            is_alb_bond: false,
+        }
+    }
+
+    fn indexes(links: &[&Link]) -> Vec<u32> {
+        links.iter().map(|link| link.index).collect()
+    }
+
+    #[test]
+    fn nics_are_found_through_bridges_vlans_and_bonds() {
+        let links = [
+            link(1, Some("bridge"), None, None),
+            link(2, Some("vlan"), Some(1), Some(3)),
+            link(3, Some("bond"), None, None),
+            link(4, None, Some(3), None),
+            link(5, None, Some(3), None),
+            // A veth names its peer, which is not below it.
+            link(6, Some("veth"), Some(1), Some(7)),
+            link(7, Some("veth"), None, Some(6)),
+        ];
+        assert_eq!(indexes(&stack(&links, 1)), [1, 2, 6, 3, 4, 5]);
+        assert_eq!(indexes(&nics(&links, 1)), [6, 4, 5]);
+        assert_eq!(indexes(&nics(&links, 7)), [7]);
+    }
+
+    #[test]
+    fn bond_without_ports_has_no_nics() {
+        assert!(nics(&[link(1, Some("bond"), None, None)], 1).is_empty());
+    }
+
+    #[test]
+    fn walk_ends_at_a_cycle() {
+        let cycle = [link(1, Some("vlan"), None, Some(2)), link(2, Some("vlan"), None, Some(1))];
+        assert_eq!(indexes(&stack(&cycle, 1)), [1, 2]);
+    }
+}

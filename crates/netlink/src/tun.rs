@@ -32,14 +32,14 @@ impl Tun {
         // SAFETY: ifreq is plain old data, for which zero is a value.
         let mut request: libc::ifreq = unsafe { std::mem::zeroed() };
         for (to, from) in request.ifr_name.iter_mut().zip(name.bytes().take(libc::IFNAMSIZ - 1)) {
-            *to = from.cast_signed();
+            *to = libc::c_char::from_ne_bytes([from]);
         }
         request.ifr_ifru.ifru_flags = IFF_TUN | IFF_NO_PI;
         // SAFETY: TUNSETIFF reads and writes one ifreq, which is live and borrowed for the call.
         if unsafe { libc::ioctl(file.as_raw_fd(), TUNSETIFF as _, &raw mut request) } != 0 {
             return Err(Error::Tun(io::Error::last_os_error()));
         }
-        let bytes = request.ifr_name.iter().map(|byte| byte.cast_unsigned()).take_while(|byte| *byte != 0);
+        let bytes = request.ifr_name.iter().flat_map(|byte| byte.to_ne_bytes()).take_while(|byte| *byte != 0);
         let name = String::from_utf8_lossy(&bytes.collect::<Vec<u8>>()).into_owned();
         Ok(Self { file, name })
     }

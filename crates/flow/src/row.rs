@@ -52,6 +52,24 @@ impl Row {
         self.flags >> Self::NAME
     }
 
+    /// The ranks that `slot` has, as bits 0 to 2.
+    ///
+    /// It compares the three 16-bit lanes of one word without branching. BPF has no instruction that turns a comparison into a bit,
+    /// and with a branch for each rank the verifier would follow every possible result separately.
+    #[inline(always)]
+    pub const fn rank_mask(&self, slot: MemberSlot) -> u8 {
+        const LANES: u64 = 0x0001_0001_0001;
+        const LOW_BITS: u64 = LANES * 0x7fff;
+        /// Multiplying by this moves bits 0, 16 and 32 to bits 32, 33 and 34.
+        const GATHER: u64 = 1 << 32 | 1 << 17 | 1 << 2;
+        let [first, second, third] = self.ranks;
+        let ranks = first.0 as u64 | (second.0 as u64) << 16 | (third.0 as u64) << 32;
+        let difference = ranks ^ LANES.wrapping_mul(slot.0 as u64);
+        // The top bit of a lane is set if any bit of the lane is.
+        let differs = (difference & LOW_BITS).wrapping_add(LOW_BITS) | difference;
+        ((!differs >> 15 & LANES).wrapping_mul(GATHER) >> 32) as u8 & 0b111
+    }
+
     /// The first of the ranking.
     #[inline(always)]
     pub const fn owner(&self) -> MemberSlot {
@@ -74,5 +92,20 @@ impl Row {
     #[inline(always)]
     pub const fn second_backup(&self) -> MemberSlot {
         if self.flags & Self::THIRD_HOLDS == 0 { MemberSlot::NONE } else { self.ranks[2] }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_rank_mask_equals_a_comparison_of_each_rank() {
+        let slots = [0, 1, 0x7fff, 0x8000, 0x8001, u16::MAX].map(MemberSlot);
+        for n in 0..slots.len().pow(4) {
+            let [slot, ranks @ ..] = [1, 6, 36, 216].map(|unit| slots[n / unit % 6]);
+            let expected = (0..RANKS).map(|rank| u8::from(ranks[rank] == slot) << rank).sum::<u8>();
+            assert_eq!(Row { ranks, flags: u16::MAX }.rank_mask(slot), expected, "{slot:?} in {ranks:?}");
+        }
     }
 }

@@ -48,6 +48,13 @@ pub struct HandOff {
 }
 
 impl HandOff {
+    /// A hand-off without metadata.
+    #[inline(always)]
+    pub(crate) const fn new(to: MemberSlot, hops: u8, ports: Option<[[u8; 2]; 2]>) -> Self {
+        let (bypassed, wire_version) = (MemberSlot::NONE, WireVersion(0));
+        Self { to, hops, bypassed, known: false, wire_version, meta: 0, rows: 0, ports, token: 0 }
+    }
+
     /// How its packet arrives. Slots mean nothing to others: the sender says who it is, and who has the slot `bypassed`.
     pub const fn arrival(&self, sender: MemberId, bypassed: Option<MemberId>) -> Arrival {
         let Self { hops, known, wire_version, meta, rows, ports, token, .. } = *self;
@@ -188,6 +195,12 @@ impl Decision {
     pub(crate) const fn end(&mut self, verdict: Verdict, outcome: Outcome) {
         self.verdict = verdict;
         self.outcome = outcome;
+    }
+
+    /// Drops the packet.
+    #[inline(always)]
+    pub(crate) const fn refuse(&mut self, reason: DropReason) {
+        self.end(Verdict::Drop(reason), Outcome::Dropped);
     }
 
     /// Records `entry` in the place of whatever table and cache have.

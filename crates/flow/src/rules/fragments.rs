@@ -1,42 +1,58 @@
-//! All fragments of a packet meet at the owner of row hash(src, dst, protocol, id), who learns the ports from the first one.
+//! Finds the ports of a fragment.
+//!
+//! All fragments of a packet go to the acting owner of the row for hash(source, destination, protocol, id). That member learns the
+//! ports from the first fragment, and includes them in any further hand-off.
 
-use super::Rules;
-use super::records::Met;
-use crate::decide::{Decision, Outcome, ServiceMatch, Tables, Verdict};
+use super::context::Env;
+use super::holders::{acting_pair, row_names};
+use super::meta::HandOffMeta;
+use crate::decide::{Decision, HandOff, Outcome, ServiceMatch, Tables, Verdict};
 use crate::hash::flow_hash;
 use crate::packet::Fragment;
+use crate::{FlowKey, Row};
 
-impl<T: Tables> Rules<'_, T> {
-    /// Whether the ports are known, and stand in the decision's key; if not, the decision is made.
+impl<T: Tables> Env<'_, T> {
+    /// The source and destination ports. If this member does not know them, `decision` is complete.
     #[inline(always)]
-    pub(super) fn find_ports(&mut self, decision: &mut Decision) -> bool {
-        let Some(fragment_key) = self.packet.fragment_key() else { return true };
+    pub(super) fn fragment_ports(&self, decision: &mut Decision) -> Option<[[u8; 2]; 2]> {
+        let fragment_key = self.packet.fragment_key()?;
         if matches!(self.tables.service(&decision.key), ServiceMatch::Foreign) {
-            return false;
+            return None;
         }
-        if self.case.ports.is_none() {
-            self.find_members(&fragment_key, flow_hash(self.case.local.seed, &fragment_key), self.case.site);
-            if !self.is_ours() && self.case.acting.is_some() && self.arrival.hops == 0 {
-                self.case.newest = Met::NOTHING;
-                self.hand_on(decision, self.case.acting, Outcome::FragmentHandedOff);
-                // Its row is another: nobody who holds the flow was asked.
-                self.case.carries.asked = 0;
-                self.case.carries.unable = 0;
-                return false;
-            }
-            self.case.ports = if matches!(self.packet.fragment, Fragment::First { .. }) {
-                decision.learn_fragment = true;
-                Some([self.packet.key.source_port, self.packet.key.destination_port])
-            } else {
-                self.tables.fragment_ports(&fragment_key)
-            };
+        if self.arrival.ports.is_some() {
+            return self.arrival.ports;
         }
-        let Some([source, destination]) = self.case.ports else {
+        if self.arrival.hops == 0
+            && let Some(hand_off) = self.hand_off_to_collector(&fragment_key)
+        {
+            decision.end(Verdict::HandOff(hand_off), Outcome::FragmentHandedOff);
+            return None;
+        }
+        if matches!(self.packet.fragment, Fragment::First { .. }) {
+            decision.learn_fragment = true;
+            return Some([self.packet.key.source_port, self.packet.key.destination_port]);
+        }
+        let ports = self.tables.fragment_ports(&fragment_key);
+        if ports.is_none() {
             decision.end(Verdict::Hold, Outcome::Held);
-            return false;
-        };
-        decision.key.source_port = source;
-        decision.key.destination_port = destination;
-        true
+        }
+        ports
+    }
+
+    /// The hand-off to the member that collects the packet's fragments, unless that is this member.
+    #[inline(always)]
+    fn hand_off_to_collector(&self, fragment_key: &FlowKey) -> Option<HandOff> {
+        let site = self.input.entry_site;
+        let number = self.tables.row_of(fragment_key, flow_hash(self.input.local.seed, fragment_key), site);
+        let row = self.tables.row(number);
+        let collector = self.first_alive(acting_pair(self, &row));
+        if !collector.is_some() || self.is_local(collector) {
+            return None;
+        }
+        // This is not the flow's row, so no holder of the flow counts as visited.
+        let (meta, wire_version) =
+            HandOffMeta { is_present: true, entry_site: site, row_site: site, ..HandOffMeta::EMPTY }.encode();
+        let rows = row_names(&row, &self.tables.previous_row(number).unwrap_or(Row::EMPTY));
+        Some(HandOff { meta, wire_version, rows, ..HandOff::new(collector, 1, None) })
     }
 }

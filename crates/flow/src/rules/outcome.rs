@@ -1,242 +1,93 @@
-//! What comes of a packet: where it goes, and what is recorded of its connection.
+//! Stage 6: carries the step out. It sets the verdict, the change to the flow table or the cache, and the event for the daemon.
 
-use super::carried::{earlier_timestamp, later_timestamp, whole};
-use super::case::Step;
-use super::records::{Met, Source};
-use super::{MAX_HAND_OFFS, Rules, first_timestamp};
-use crate::decide::{Action, Began, Choice, Decision, DropReason, Outcome, Tables, Verdict, is_unreported};
+use super::context::{Env, Facts, PacketContext};
+use super::holders::origin_site;
+use super::records::{Candidate, Source};
+use super::route::Route;
+use super::step::Step;
+use super::timestamp::{self, earlier_timestamp, first_timestamp, later_timestamp};
+use crate::decide::{
+    Action, Arrival, Began, Choice, Decision, DropReason, HandOff, Outcome, Tables, Verdict, is_unreported,
+};
 use crate::entry::{FlowEntry, FlowFlags, FlowState, advance, long_ago, low, picked};
 use crate::learn::Learner;
+use crate::member::{Liveness, MemberSlot};
 use crate::packet::{Packet, PacketKind, tcp_flags};
 use crate::{BackendIndex, FlowEventKind};
 
-impl<T: Tables> Rules<'_, T> {
+/// The results of all stages that write the [`PacketContext`].
+pub(super) struct Resolution<'a, T> {
+    pub(super) facts: Facts<'a, T>,
+    pub(super) route: &'a Route,
+    pub(super) step: Step,
+}
+
+impl<'a, T: Tables> Resolution<'a, T> {
     #[inline(always)]
-    pub(super) fn carry_out(&mut self, decision: &mut Decision) {
-        match self.case.step {
-            Step::Refuse => decision.end(Verdict::Drop(DropReason::NotJoined), Outcome::Dropped),
-            Step::Nothing => {}
+    pub(super) const fn new(
+        context: &'a PacketContext,
+        packet: &'a Packet,
+        arrival: &'a Arrival,
+        tables: &'a T,
+    ) -> Self {
+        let PacketContext { input, records, holders, route, step } = context;
+        Self {
+            facts: Facts { env: Env { tables, packet, arrival, input }, records, holders },
+            route,
+            step: *step,
+        }
+    }
+
+    #[inline(always)]
+    pub(super) fn apply(&self, decision: &mut Decision) {
+        let Facts { env, records, holders } = &self.facts;
+        match self.step {
+            Step::None => {}
             Step::Use | Step::Decide => self.forward(decision),
-            Step::Lend => {
-                let outcome = if self.is_error() { Outcome::IcmpSteered } else { Outcome::Hit };
-                decision.end(Verdict::Forward(self.case.newest.entry.backend), outcome);
+            Step::ForwardStateless => {
+                let outcome = if env.is_icmp_error() { Outcome::IcmpSteered } else { Outcome::Hit };
+                decision.end(Verdict::Forward(records.newest.entry.backend), outcome);
             }
-            Step::HandOn => self.go_on(decision),
-            Step::GiveBack => self.give_back(decision),
-            Step::Refer => {
-                self.hand_on(decision, self.case.acting, Outcome::HandedOff);
-                // The backend may be back while our copy is fresh.
-                decision.erase_cache = !self.is_error();
-            }
-            Step::ChooseAnew => self.choose_anew(decision),
-            Step::Report => self.report(decision),
-            Step::Pick => self.pick(decision, false),
-            Step::PickFirst => self.pick(decision, true),
+            Step::HandOff => self.hand_off_to_next(decision),
+            Step::Return => self.hand_off(decision, self.route.next.to, Outcome::HandedOff),
+            Step::Pick => self.pick(decision, Began::Earlier),
+            Step::PickFirst => self.pick(decision, Began::Now),
             Step::Begin => self.begin(decision),
             Step::TakeOver => self.take_over(decision),
-        }
-    }
-
-    #[inline(always)]
-    fn go_on(&mut self, decision: &mut Decision) {
-        let is_asked = self.case.acting.is_some() && self.case.next != self.case.acting && !self.is_syn();
-        let outcome = if is_asked { Outcome::Asked } else { Outcome::HandedOff };
-        self.hand_on(decision, self.case.next, outcome);
-        if self.is_syn() || self.ends() {
-            self.forget(decision);
-        } else if !self.is_error()
-            && self.case.local.learns
-            && self.is_at_entry()
-            && (self.case.own.source != Source::Flow || self.is_left_behind(&self.case.own))
-        {
-            self.ask_to_learn(decision);
-        }
-    }
-
-    /// Rule 9.
-    #[inline(always)]
-    fn forget(&self, decision: &mut Decision) {
-        let own = &self.case.own;
-        decision.erase_cache = true;
-        if own.source == Source::Flow {
-            let flags = own.entry.flags.with(FlowFlags::STALE, true);
-            let last_passed_ms = long_ago(self.case.local.now_ms);
-            decision.entry = FlowEntry { flags, last_passed_ms, ..own.entry };
-            decision.action = Action::Update;
-        }
-    }
-
-    /// Rule 6, at the other holder. If that has a record which seems to be later, by a clock that is ahead, the new one is born again.
-    #[inline(always)]
-    fn take_over(&self, decision: &mut Decision) {
-        let newest = &self.case.newest;
-        let told = &self.case.carried;
-        let backend = self.tables.named(told.backend);
-        let is_later = newest.source != Source::Carried;
-        let born = told.born(self.tables.timestamp());
-        // Its daemon's word may have overtaken the SYN.
-        let is_same = newest.is_live() && whole(newest.entry.created_at) == born;
-        if is_later && (newest.is_begun() || is_same || backend == BackendIndex::NONE) {
-            return decision.end(Verdict::Forward(newest.entry.backend), Outcome::Hit);
-        }
-        let created_at = if is_later {
-            later_timestamp(born, newest.entry.created_at) | u64::from(told.site)
-        } else {
-            newest.entry.created_at
-        };
-        decision.end(Verdict::Forward(backend), Outcome::Hit);
-        decision.insert(FlowEntry {
-            flags: FlowFlags(0).with(FlowFlags::STALE, !self.case.holds),
-            created_at,
-            state: told.state,
-            ..picked(backend, self.case.local.now_ms)
-        });
-        if is_later {
-            decision.event = self.announced(FlowEventKind::New);
-            decision.at_once = true;
-        }
-        if self.began_elsewhere(&self.case.own) {
-            decision.event = self.announced(FlowEventKind::Moved);
-        }
-    }
-
-    #[inline(always)]
-    fn begin(&mut self, decision: &mut Decision) {
-        let newest = self.case.newest;
-        let choice = self.consistent(decision.hash, Began::Now);
-        let backend = if newest.is_live() { newest.entry.backend } else { choice.backend };
-        if backend == BackendIndex::NONE {
-            return decision.end(Verdict::Drop(DropReason::NoBackend), Outcome::Dropped);
-        }
-        let mut entry = picked(backend, self.case.local.now_ms);
-        if newest.is_live() {
-            entry.state = newest.entry.state;
-            entry.update = newest.entry.update;
-        }
-        // That of nothing is 0.
-        entry.created_at =
-            later_timestamp(self.tables.timestamp(), newest.entry.created_at) | u64::from(self.case.site);
-        entry.flags = FlowFlags(0).with(FlowFlags::STALE, self.is_former());
-        decision.insert(entry);
-        let has_moved = newest.entry.is_other_than(backend) && newest.entry.is_recent(self.case.local.now_ms)
-            || self.began_elsewhere(&newest);
-        decision.event = self.announced(if has_moved { FlowEventKind::Moved } else { FlowEventKind::New });
-        decision.at_once =
-            choice.remapped || newest.is_some() || !self.case.holds || self.case.service.replicate_syn;
-        let [first, second] = self.case.pair;
-        let other = if first == self.case.local.slot || !self.is_alive(first) { second } else { first };
-        // An heir is no place: the client's next packet comes to the backup.
-        if (newest.is_some() || self.case.site_standby == self.case.local.slot)
-            && other != self.case.local.slot
-            && self.is_alive(other)
-            && self.arrival.hops < MAX_HAND_OFFS
-        {
-            self.case.newest = Met { entry, source: Source::Flow, idle_time_ms: 0 };
-            self.hand_on(decision, other, Outcome::New);
-            self.case.carries.renewed = true;
-            // One of version 0.1 gives it back.
-            if let Verdict::HandOff(hand_off) = &mut decision.verdict {
-                (hand_off.bypassed, hand_off.known) = (self.case.local.slot, true);
+            Step::Refuse => decision.refuse(DropReason::NotJoined),
+            Step::Report => self.report(decision),
+            Step::ReferToOwner => {
+                self.hand_off(decision, holders.acting, Outcome::HandedOff);
+                // The failed backend may recover while the cache entry is still fresh.
+                decision.erase_cache = !env.is_icmp_error();
             }
-        } else {
-            decision.end(Verdict::Forward(backend), Outcome::New);
+            Step::Reselect => self.reselect(decision),
         }
     }
 
-    #[expect(clippy::cast_possible_truncation, reason = "the slot is the low 16 bits of the hash")]
-    #[inline(always)]
-    fn consistent(&self, hash: u64, began: Began) -> Choice {
-        self.tables.consistent(self.case.service.index, hash as u16, began)
-    }
-
-    /// The owner hears that the connection lives, and decides by what it has itself if that is newer.
-    #[inline(always)]
-    fn report(&mut self, decision: &mut Decision) {
-        let now_ms = self.case.local.now_ms;
-        self.hand_on(decision, self.case.acting, Outcome::HandedOff);
-        let Met { entry, source, .. } = self.case.newest;
-        let (last_reported_ms, last_passed_ms) = (low(now_ms), low(now_ms));
-        decision.entry = FlowEntry { last_seen_ms: now_ms, last_reported_ms, last_passed_ms, ..entry };
-        decision.action = if source == Source::Flow { Action::Update } else { Action::UpdateCache };
-        // The packet may be lost, and the daemon may be dead: one of the two arrives.
-        decision.event = Some(FlowEventKind::Touched);
-    }
-
-    /// Rule 7, at who hands on.
-    #[inline(always)]
-    fn ask_to_learn(&self, decision: &mut Decision) {
-        let Verdict::HandOff(hand_off) = &mut decision.verdict else { return };
-        let now_ms = self.case.local.now_ms;
-        let mut entry = self.case.cached;
-        let is_new = entry.await_record(now_ms);
-        hand_off.token = entry.token;
-        if is_new {
-            decision.action = Action::Await;
-            decision.entry = entry;
-        }
-    }
-
-    #[inline(always)]
-    fn pick(&self, decision: &mut Decision, is_first: bool) {
-        if !self.may_pick() || self.is_deserted() {
-            return decision.end(Verdict::Drop(DropReason::NotJoined), Outcome::Dropped);
-        }
-        let choice = self.consistent(decision.hash, if is_first { Began::Now } else { Began::Earlier });
-        if choice.backend == BackendIndex::NONE {
-            return decision.end(Verdict::Drop(DropReason::NoBackend), Outcome::Dropped);
-        }
-        let outcome = match () {
-            () if self.is_error() => Outcome::IcmpSteered,
-            () if is_first => Outcome::New,
-            () => Outcome::Recovered,
-        };
-        decision.end(Verdict::Forward(choice.backend), outcome);
-        // A connection that nobody knows and that ends here need not be known any more.
-        if self.is_error() || self.packet.tcp_flags() & tcp_flags::RST != 0 {
-            return;
-        }
-        let mut entry = picked(choice.backend, self.case.local.now_ms);
-        entry.created_at = first_timestamp(self.tables) | u64::from(self.case.site);
-        let made = if is_first { 0 } else { FlowFlags::RECOVERED };
-        entry.flags = FlowFlags(made).with(FlowFlags::STALE, self.is_former());
-        decision.insert(entry);
-        decision.event = self.announced(FlowEventKind::New);
-        decision.at_once = choice.remapped || !is_first || self.case.service.replicate_syn;
-    }
-
-    /// Of two records of datagrams the earlier stays, so that two members that do this make the same.
-    #[inline(always)]
-    fn choose_anew(&self, decision: &mut Decision) {
-        let gone = &self.case.newest.entry;
-        self.pick(decision, true);
-        decision.entry.created_at =
-            earlier_timestamp(gone.created_at) | u64::from(self.site_of(gone.created_at));
-        decision.entry.flags = gone.flags.with(FlowFlags::LOCAL, false);
-        decision.at_once = true;
-    }
-
+    /// Rules 1 and 3: forwards by the newest record, and advances the record's state.
     #[inline(always)]
     fn forward(&self, decision: &mut Decision) {
-        let case = &*self.case;
-        let Met { entry, source, .. } = case.newest;
-        let now_ms = case.local.now_ms;
-        let is_reset = case.is_gone && is_to_be_reset(self.packet);
-        let (mut entry, changed) = advance(entry, self.packet, is_reset);
-        let outcome = if source == Source::Cache { Outcome::CacheHit } else { Outcome::Hit };
+        let Facts { env, records, holders } = &self.facts;
+        let Candidate { entry, source, .. } = records.newest;
+        let now_ms = env.input.local.now_ms;
+        let is_reset = records.backend_failed && can_be_reset(env.packet);
+        let (mut entry, changed) = advance(entry, env.packet, is_reset);
         if is_reset {
             decision.end(Verdict::Reset, Outcome::Reset);
         } else {
+            let outcome = if source == Source::Cache { Outcome::CacheHit } else { Outcome::Hit };
             decision.end(Verdict::Forward(entry.backend), outcome);
         }
         entry.last_seen_ms = now_ms;
         entry.last_passed_ms = low(now_ms);
-        // What the last place decides is right from then on.
-        if case.local.leased && matches!(case.step, Step::Decide) {
-            entry.flags = entry.flags.with(FlowFlags::STALE, !case.holds);
+        // Rule 3: no member has a newer record, so a holder's record is current from now on.
+        if self.route.has_authority && self.step == Step::Decide {
+            entry.flags = entry.flags.with(FlowFlags::STALE, !holders.is_holder);
         }
-        if is_unreported(&entry, &case.service, now_ms) {
+        if is_unreported(&entry, &env.input.service, now_ms) {
             entry.last_reported_ms = low(now_ms);
-            if case.row.owner() != case.local.slot || !entry.flow_state().is_live() {
+            if !env.is_local(holders.row.owner()) || !entry.flow_state().is_live() {
                 decision.event = Some(FlowEventKind::Touched);
             }
         }
@@ -245,16 +96,16 @@ impl<T: Tables> Rules<'_, T> {
             entry.last_reported_ms = low(now_ms);
             entry.flags = entry.flags.with(FlowFlags::PROTECTED, false);
         }
-        if source == Source::Flow {
+        if source == Source::FlowTable {
             decision.action = Action::Update;
             if changed {
                 decision.event = Some(FlowEventKind::Changed);
             }
-            self.teach(decision, &mut entry, !changed && case.own.is_fresh());
-        } else if case.holds {
-            // Rules 3 and 11.
+            self.offer_cache_fill(decision, &mut entry, !changed && records.own.is_fresh());
+        } else if holders.is_holder {
+            // Rules 3 and 11: a holder stores a record that it got from the cache or from the hand-off.
             decision.insert(entry);
-            decision.event = self.announced(FlowEventKind::Changed);
+            decision.event = self.replicated(FlowEventKind::Changed);
             decision.at_once = true;
         } else if source == Source::Cache {
             decision.action = Action::UpdateCache;
@@ -265,27 +116,245 @@ impl<T: Tables> Rules<'_, T> {
         decision.entry = entry;
     }
 
-    /// Rule 7, at who decides. If the connection `is_used`, its last packet came here within [`FRESH_MS`](crate::learn::FRESH_MS).
+    /// Rule 7, at the member that has the record. `was_fresh`: the flow's previous packet also passed this member recently.
     #[inline(always)]
-    fn teach(&self, decision: &mut Decision, entry: &mut FlowEntry, is_used: bool) {
-        let learner = self.arrival.learner;
-        if self.arrival.hops == 0 && entry.has_learner() {
+    fn offer_cache_fill(&self, decision: &mut Decision, entry: &mut FlowEntry, was_fresh: bool) {
+        let env = &self.facts.env;
+        let learner = env.arrival.learner;
+        if env.arrival.hops == 0 && entry.has_learner() {
             entry.learner = Learner::SEVERAL;
         } else if learner.is_some() && entry.state == FlowState::Established as u8 {
-            let (is_due, is_spread) = entry.note_learner(learner, is_used, self.case.local.now_ms);
+            let (is_due, is_sprayed) = entry.note_learner(learner, was_fresh, env.input.local.now_ms);
             if is_due && decision.event.is_none() {
                 decision.event = Some(FlowEventKind::CacheFill);
-                decision.at_once = is_spread;
+                decision.at_once = is_sprayed;
             }
         }
     }
+
+    /// Rule 2.
+    #[inline(always)]
+    fn hand_off_to_next(&self, decision: &mut Decision) {
+        let Facts { env, records, holders } = &self.facts;
+        let next = self.route.next.to;
+        let is_second_chance = holders.acting.is_some() && next != holders.acting && !env.is_syn();
+        self.hand_off(decision, next, if is_second_chance { Outcome::Asked } else { Outcome::HandedOff });
+        // A token travels one hop only, so every member of the entry site asks for itself.
+        let is_at_entry = env.arrival.hops == 0
+            || env.input.entry_site != 0 && env.input.entry_site == env.input.local.site;
+        if env.is_syn() || env.is_fin_or_rst() {
+            self.invalidate_own_record(decision);
+        } else if !env.is_icmp_error()
+            && env.input.local.learns
+            && is_at_entry
+            && (records.own.source != Source::FlowTable || records.is_obsolete(&records.own))
+        {
+            self.request_cache_fill(decision);
+        }
+    }
+
+    /// Rule 9.
+    #[inline(always)]
+    fn invalidate_own_record(&self, decision: &mut Decision) {
+        let own = &self.facts.records.own;
+        decision.erase_cache = true;
+        if own.source == Source::FlowTable {
+            let flags = own.entry.flags.with(FlowFlags::STALE, true);
+            let last_passed_ms = long_ago(self.facts.env.input.local.now_ms);
+            decision.entry = FlowEntry { flags, last_passed_ms, ..own.entry };
+            decision.action = Action::Update;
+        }
+    }
+
+    /// Rule 7, at the member that hands the packet off.
+    #[inline(always)]
+    fn request_cache_fill(&self, decision: &mut Decision) {
+        let Verdict::HandOff(hand_off) = &mut decision.verdict else { return };
+        let mut entry = self.facts.records.cached;
+        let is_new_token = entry.await_record(self.facts.env.input.local.now_ms);
+        hand_off.token = entry.token;
+        if is_new_token {
+            decision.action = Action::Await;
+            decision.entry = entry;
+        }
+    }
+
+    /// Rule 4.
+    #[inline(always)]
+    fn pick(&self, decision: &mut Decision, began: Began) {
+        let env = &self.facts.env;
+        if !self.facts.may_pick(self.route) || self.all_holders_have_left() {
+            return decision.refuse(DropReason::NotJoined);
+        }
+        let choice = self.hashed_backend(began);
+        if choice.backend == BackendIndex::NONE {
+            return decision.refuse(DropReason::NoBackend);
+        }
+        let is_guess = began == Began::Earlier;
+        let outcome = match () {
+            () if env.is_icmp_error() => Outcome::IcmpSteered,
+            () if is_guess => Outcome::Recovered,
+            () => Outcome::New,
+        };
+        decision.end(Verdict::Forward(choice.backend), outcome);
+        // An unknown connection that ends with this packet needs no record.
+        if env.is_icmp_error() || env.packet.tcp_flags() & tcp_flags::RST != 0 {
+            return;
+        }
+        decision.insert(FlowEntry {
+            created_at: first_timestamp(env.tables) | u64::from(env.input.entry_site),
+            flags: self.new_record_flags().with(FlowFlags::RECOVERED, is_guess),
+            ..picked(choice.backend, env.input.local.now_ms)
+        });
+        decision.event = self.replicated(FlowEventKind::New);
+        decision.at_once = choice.remapped || is_guess || env.input.service.replicate_syn;
+    }
+
+    /// The new record is one tick older than the failed one. It therefore replaces that record, and two members that reselect at
+    /// the same time create equal records.
+    #[inline(always)]
+    fn reselect(&self, decision: &mut Decision) {
+        let failed = &self.facts.records.newest.entry;
+        self.pick(decision, Began::Now);
+        let site = origin_site(&self.facts.env, failed.created_at);
+        decision.entry.created_at = earlier_timestamp(failed.created_at) | u64::from(site);
+        decision.entry.flags = failed.flags.with(FlowFlags::LOCAL, false);
+        decision.at_once = true;
+    }
+
+    /// Rules 5 and 6, at the acting owner.
+    #[inline(always)]
+    fn begin(&self, decision: &mut Decision) {
+        let Facts { env, records, holders } = &self.facts;
+        let (newest, now_ms) = (&records.newest, env.input.local.now_ms);
+        let choice = self.hashed_backend(Began::Now);
+        let backend = if newest.is_live() { newest.entry.backend } else { choice.backend };
+        if backend == BackendIndex::NONE {
+            return decision.refuse(DropReason::NoBackend);
+        }
+        let mut entry = picked(backend, now_ms);
+        if newest.is_live() {
+            entry.state = newest.entry.state;
+            entry.update = newest.entry.update;
+        }
+        // Without a record, `newest.entry.created_at` is 0.
+        entry.created_at = later_timestamp(env.tables.timestamp(), newest.entry.created_at)
+            | u64::from(env.input.entry_site);
+        entry.flags = self.new_record_flags();
+        decision.insert(entry);
+        let has_moved = newest.entry.is_other_than(backend) && newest.entry.is_recent(now_ms)
+            || self.began_at_other_site(newest);
+        decision.event = self.replicated(if has_moved { FlowEventKind::Moved } else { FlowEventKind::New });
+        decision.at_once =
+            choice.remapped || newest.is_some() || !holders.is_holder || env.input.service.replicate_syn;
+
+        // A site standby is not a holder, so it always sends its record on: the client's next packet goes to the backup.
+        let other_needs_record = newest.is_some() || env.is_local(holders.site_standby);
+        let [first, second] = holders.pair;
+        let other = if env.is_local(first) || !env.is_alive(first) { second } else { first };
+        if other_needs_record && !env.is_local(other) && env.is_alive(other) && env.has_hops_left() {
+            self.hand_off(decision, other, Outcome::New);
+        } else {
+            decision.end(Verdict::Forward(backend), Outcome::New);
+        }
+    }
+
+    /// Rule 6, at the other holder. If its own record looks newer because a clock is ahead, the SYN's record gets a later timestamp.
+    #[inline(always)]
+    fn take_over(&self, decision: &mut Decision) {
+        let Facts { env, records, holders } = &self.facts;
+        let (newest, meta) = (&records.newest, &env.input.meta_in);
+        let backend = env.tables.named(meta.backend);
+        let received_at = timestamp::from_wire(meta.created_at, env.tables.timestamp());
+        let own_looks_newer = newest.source != Source::HandOff;
+        // Replication may have overtaken the SYN.
+        let is_same = newest.is_live() && timestamp::truncate(newest.entry.created_at) == received_at;
+        if own_looks_newer && (newest.is_opening() || is_same || backend == BackendIndex::NONE) {
+            return decision.end(Verdict::Forward(newest.entry.backend), Outcome::Hit);
+        }
+        let created_at = if own_looks_newer {
+            later_timestamp(received_at, newest.entry.created_at) | u64::from(meta.row_site)
+        } else {
+            newest.entry.created_at
+        };
+        decision.end(Verdict::Forward(backend), Outcome::Hit);
+        decision.insert(FlowEntry {
+            flags: FlowFlags(0).with(FlowFlags::STALE, !holders.is_holder),
+            created_at,
+            state: meta.state,
+            ..picked(backend, env.input.local.now_ms)
+        });
+        if own_looks_newer {
+            decision.event = self.replicated(FlowEventKind::New);
+            decision.at_once = true;
+        }
+        if self.began_at_other_site(&records.own) {
+            decision.event = self.replicated(FlowEventKind::Moved);
+        }
+    }
+
+    /// Rule 12. The owner forwards the packet by its own record if that is newer.
+    #[inline(always)]
+    fn report(&self, decision: &mut Decision) {
+        let now_ms = self.facts.env.input.local.now_ms;
+        self.hand_off(decision, self.facts.holders.acting, Outcome::HandedOff);
+        let Candidate { entry, source, .. } = self.facts.records.newest;
+        let (last_reported_ms, last_passed_ms) = (low(now_ms), low(now_ms));
+        decision.entry = FlowEntry { last_seen_ms: now_ms, last_reported_ms, last_passed_ms, ..entry };
+        decision.action = if source == Source::FlowTable { Action::Update } else { Action::UpdateCache };
+        // The daemon reports too, since the packet may be lost. The packet covers the case that the daemon is dead.
+        decision.event = Some(FlowEventKind::Touched);
+    }
+
+    /// Sets the verdict. The next stage fills in the hand-off's metadata.
+    #[inline(always)]
+    const fn hand_off(&self, decision: &mut Decision, to: MemberSlot, outcome: Outcome) {
+        let env = &self.facts.env;
+        let hand_off = HandOff::new(to, env.arrival.hops.wrapping_add(1), env.input.ports);
+        decision.end(Verdict::HandOff(hand_off), outcome);
+    }
+
+    #[expect(clippy::cast_possible_truncation, reason = "the slot is the low 16 bits of the hash")]
+    #[inline(always)]
+    fn hashed_backend(&self, began: Began) -> Choice {
+        let env = &self.facts.env;
+        env.tables.consistent(env.input.service.index, env.input.hash as u16, began)
+    }
+
+    /// A new record is stale from the start if another member holds the row, or may take it over.
+    #[inline(always)]
+    const fn new_record_flags(&self) -> FlowFlags {
+        FlowFlags(0).with(FlowFlags::STALE, !self.facts.holders.is_holder || !self.route.has_authority)
+    }
+
+    /// The event that makes the daemon replicate a record. Rule 10: a member without authority replicates nothing.
+    #[inline(always)]
+    const fn replicated(&self, kind: FlowEventKind) -> Option<FlowEventKind> {
+        if self.route.has_authority { Some(kind) } else { None }
+    }
+
+    /// Rule 4: the last members are leaving, so no table without the row's holders exists.
+    #[inline(always)]
+    fn all_holders_have_left(&self) -> bool {
+        let Facts { env, holders, .. } = &self.facts;
+        let has_left = |slot: MemberSlot| !slot.is_some() || env.tables.liveness(slot) == Liveness::Down;
+        let [first, second] = holders.pair;
+        !holders.is_holder && has_left(first) && has_left(second)
+    }
+
+    /// Rule 9: the record belongs to a use of the tuple through another site, whose holders do not see this SYN.
+    #[inline(always)]
+    const fn began_at_other_site(&self, candidate: &Candidate) -> bool {
+        let env = &self.facts.env;
+        candidate.is_some() && origin_site(env, candidate.entry.created_at) != env.input.entry_site
+    }
 }
 
-/// Whether a segment to a backend that is gone is to be answered with a RST.
+/// Whether a segment to a failed backend can be answered with a RST.
 ///
-/// Only what acknowledges something can be answered exactly and without memory: the RST's sequence number is the segment's
-/// acknowledgment number (RFC 9293 §3.10.7.1). A RST is never answered.
+/// Only a segment with an ACK can be answered without state: the RST's sequence number is the segment's acknowledgment number
+/// (RFC 9293 §3.10.7.1). A RST is never answered.
 #[inline(always)]
-const fn is_to_be_reset(packet: &Packet) -> bool {
+const fn can_be_reset(packet: &Packet) -> bool {
     matches!(packet.kind, PacketKind::Tcp { flags } if flags & (tcp_flags::ACK | tcp_flags::RST) == tcp_flags::ACK)
 }

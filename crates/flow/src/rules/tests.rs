@@ -1,18 +1,22 @@
 //! One test for each rule, with its twin.
 
+use super::meta::HandOffMeta;
 use super::*;
 use core::cmp::Ordering;
 
-use crate::decide::{Action, Began, Choice, Local, Service};
+use crate::decide::{Action, Began, Choice, DropReason, Local, Outcome, Service, ServiceMatch, Verdict};
 use crate::entry::{FlowEntry, FlowState, TIMESTAMP_MS_BITS, low, picked};
 use crate::learn::FRESH_MS;
 use crate::member::{Liveness, MemberId};
-use crate::packet::{Link, parse, samples};
-use crate::{BackendIndex, FlowKey, FlowSeed, Learner, MemberSlot, Row, WireVersion};
+use crate::packet::{Fragment, Link, parse, samples, tcp_flags};
+use crate::{
+    BackendIndex, FlowEventKind, FlowFlags, FlowKey, FlowSeed, Learner, MemberSlot, Row, WireVersion,
+};
 
 mod backups;
 mod claims;
 mod datagrams;
+mod route;
 mod short;
 mod sites;
 mod tables;
@@ -476,7 +480,8 @@ fn a_record_of_a_backend_that_is_unknown_goes_back_as_it_came() {
     let owner = World { unknown: Some(RECORDED), ..World::of(OWNER) };
     let decision = owner.is_asked(&third, ACK);
     assert_eq!(handed_to(&decision), Some(BACKUP));
-    let carried = |decision| Carried { asked: 0, unable: 0, ..Carried::of(&arrival(decision)) };
+    let carried =
+        |decision| HandOffMeta { visited: 0, abstained: 0, ..HandOffMeta::decode(&arrival(decision)) };
     assert_eq!(carried(&decision), carried(&third.hears(ACK)));
     assert_eq!(World::of(BACKUP).decide(&arrival(&decision), ACK).verdict, FORWARDED);
 }

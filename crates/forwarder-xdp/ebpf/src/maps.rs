@@ -5,7 +5,7 @@ use aya_ebpf::maps::{Array, HashMap, LruHashMap, PerCpuArray, ProgramArray, Ring
 use phalanx_flow::decide::Decision;
 use phalanx_flow::index::Line;
 use phalanx_flow::packet::Packet;
-use phalanx_flow::rules::Case;
+use phalanx_flow::rules::PacketContext;
 use phalanx_flow::{FlowEntry, FlowKey, Row};
 
 use crate::abi::{
@@ -13,7 +13,7 @@ use crate::abi::{
     Member, MemberKey, NamedKey, PLANS, Ports, ROW_BLOCKS, ROWS, SLOTS, ServiceKey, ServiceValue, Written, stage,
 };
 use crate::sets::HalfOpenSet;
-use crate::tables::Place;
+use crate::tables::Lookups;
 use crate::tally::{Starts, Tally};
 
 /// Which plan is in force: the one word that switches.
@@ -139,10 +139,11 @@ impl Work {
 pub(crate) struct Work {
     pub(crate) packet: Packet,
     pub(crate) arrival: phalanx_flow::Arrival,
-    pub(crate) case: Case,
+    pub(crate) context: PacketContext,
     pub(crate) decision: Decision,
-    /// Where the entry that the decision is about was found.
-    pub(crate) place: Place,
+    pub(crate) lookups: Lookups,
+    /// The clock reading that the whole decision uses.
+    pub(crate) now_ms: u64,
     /// The plan that the whole packet sees.
     pub(crate) plan: u32,
     /// How many there were.

@@ -33,20 +33,47 @@ pub(crate) enum Place {
     Cache,
 }
 
-/// The maps as one packet sees them. With `FAST` the flow table is that of flows which are not half-open, for the way of most packets.
-pub(crate) struct View<const FAST: bool> {
+/// What the lookups for one packet leave behind for later lookups, and for [`crate::stages`].
+///
+/// The full decision keeps it in a map. On the stack its values would be part of the verifier's state, and the verifier would follow
+/// each later stage of the decision once for each combination of them.
+#[repr(C)]
+pub(crate) struct Lookups {
+    /// The service's current block in the slot table.
+    block: Cell<u32>,
+    /// The service's block for flows that began earlier.
+    earlier: Cell<u32>,
+    /// The [`FlowEntry::last_passed_ms`] of the entry that was found.
+    pub(crate) passed_ms: Cell<u32>,
+    /// The table that has that entry.
+    pub(crate) place: Cell<Place>,
+}
+
+// SAFETY: each CPU has its own, and an XDP program runs to its end on the CPU where it began.
+unsafe impl Sync for Lookups {}
+
+impl Lookups {
+    #[inline(always)]
+    pub(crate) const fn new() -> Self {
+        Self {
+            block: Cell::new(NO_BLOCK),
+            earlier: Cell::new(NO_BLOCK),
+            passed_ms: Cell::new(0),
+            place: Cell::new(Place::Nowhere),
+        }
+    }
+}
+
+/// The maps as one packet sees them. `FAST` is for the fast paths, whose flow table leaves out half-open flows.
+pub(crate) struct View<'a, const FAST: bool> {
     pub(crate) header: &'static Header,
     pub(crate) plan: u32,
     pub(crate) now_ms: u64,
-    /// The packet's key, with `FAST`; else keys are read where they lie, in a map.
+    /// With `FAST`, the packet's key. Otherwise keys are read from the map that holds them.
     words: [u64; 5],
-    block: Cell<u32>,
-    earlier: Cell<u32>,
-    /// The entry that was found, with `FAST`, so that it can be written in place.
+    /// With `FAST`, the entry that was found, so that it can be updated in place.
     found: Cell<Option<*mut FlowEntry>>,
-    pub(crate) place: Cell<Place>,
-    /// Its time before ([`FlowEntry::last_passed_ms`]).
-    pub(crate) passed_ms: Cell<u32>,
+    lookups: &'a Lookups,
 }
 
 /// Where a map's key stands. A key is put together in words: for bytes the compiler would read what is in
@@ -137,20 +164,10 @@ pub(crate) fn coarse_ms(counters: &mut CpuCounters) -> u64 {
     counters.tick_ms
 }
 
-impl<const FAST: bool> View<FAST> {
+impl<'a, const FAST: bool> View<'a, FAST> {
     #[inline(always)]
-    pub(crate) fn new(header: &'static Header, plan: u32, now_ms: u64, words: [u64; 5]) -> Self {
-        Self {
-            header,
-            plan,
-            now_ms,
-            words,
-            block: Cell::new(NO_BLOCK),
-            earlier: Cell::new(NO_BLOCK),
-            found: Cell::new(None),
-            place: Cell::new(Place::Nowhere),
-            passed_ms: Cell::new(0),
-        }
+    pub(crate) fn new(header: &'static Header, plan: u32, now_ms: u64, words: [u64; 5], lookups: &'a Lookups) -> Self {
+        Self { header, plan, now_ms, words, found: Cell::new(None), lookups }
     }
 
     /// The packet's key, put together anew: the compiler would take it apart where the words come from, for a use that is rare.
@@ -179,8 +196,8 @@ impl<const FAST: bool> View<FAST> {
 
     #[inline(always)]
     fn found_service(&self, value: &ServiceValue) -> ServiceMatch {
-        self.block.set(value.block);
-        self.earlier.set(value.earlier);
+        self.lookups.block.set(value.block);
+        self.lookups.earlier.set(value.earlier);
         ServiceMatch::Service(Service {
             index: value.index,
             idle_ms: value.idle_ms,
@@ -194,8 +211,8 @@ impl<const FAST: bool> View<FAST> {
     #[inline(always)]
     fn read(&self, place: Place, entry: FlowEntry) -> Option<FlowEntry> {
         if !FAST {
-            self.place.set(place);
-            self.passed_ms.set(entry.last_passed_ms);
+            self.lookups.place.set(place);
+            self.lookups.passed_ms.set(entry.last_passed_ms);
         }
         Some(entry)
     }
@@ -229,7 +246,7 @@ pub(crate) fn is_service_address(address: &[u8; 16], plan: u32) -> bool {
     SERVICES.get_ptr(&key).is_some()
 }
 
-impl<const FAST: bool> Tables for View<FAST> {
+impl<const FAST: bool> Tables for View<'_, FAST> {
     #[inline(always)]
     fn local(&self) -> Local {
         let until_ms = LEASE.get(0).copied().unwrap_or(0);
@@ -364,7 +381,7 @@ impl<const FAST: bool> Tables for View<FAST> {
         // SAFETY: as above.
         let entry = unsafe { *CACHE.get_ptr_mut(key)? };
         // What a table of flows has is looked at before.
-        if !FAST && self.place.get() != Place::Nowhere {
+        if !FAST && self.lookups.place.get() != Place::Nowhere {
             return Some(entry);
         }
         self.read(Place::Cache, entry)
@@ -378,7 +395,7 @@ impl<const FAST: bool> Tables for View<FAST> {
     #[inline(always)]
     fn consistent(&self, _service: u32, slot: u16, began: Began) -> Choice {
         // The block is that of the service that was found last, which is the one meant.
-        let block = if matches!(began, Began::Now) { self.block.get() } else { self.earlier.get() };
+        let block = if matches!(began, Began::Now) { self.lookups.block.get() } else { self.lookups.earlier.get() };
         let at = block.wrapping_mul(SLOTS).wrapping_add(u32::from(slot));
         match SLOT_TABLE.get(at) {
             Some(&value) if value | REMAPPED != u32::MAX => {

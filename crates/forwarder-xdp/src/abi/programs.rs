@@ -2,8 +2,8 @@
 
 /// Where programs stand in the table of tail calls.
 pub mod stage {
-    /// Decides.
-    pub const DECIDE: u32 = 0;
+    /// The first half of the decision: looks up the flow's records and holders.
+    pub const GATHER: u32 = 0;
     /// Encapsulates towards a backend.
     pub const FORWARD: u32 = 1;
     /// Hands off to a member.
@@ -26,14 +26,16 @@ pub mod stage {
     pub const SYN6: u32 = 10;
     /// Records.
     pub const RECORD: u32 = 11;
+    /// The second half of the decision: chooses the next hop and applies a rule.
+    pub const RESOLVE: u32 = 12;
     /// How many there are.
-    pub const COUNT: u32 = 12;
+    pub const COUNT: u32 = 13;
 }
 
 /// Programs by their stage; the entry, which is attached, is [`ENTRY`].
 #[cfg(not(target_arch = "bpf"))]
 pub const STAGES: [&str; stage::COUNT as usize] = [
-    "phalanx_decide",
+    "phalanx_gather",
     "phalanx_forward",
     "phalanx_hand_off",
     "phalanx_open",
@@ -45,6 +47,7 @@ pub const STAGES: [&str; stage::COUNT as usize] = [
     "phalanx_syn4",
     "phalanx_syn6",
     "phalanx_record",
+    "phalanx_resolve",
 ];
 /// The program that is attached.
 #[cfg(not(target_arch = "bpf"))]

@@ -7,7 +7,7 @@
 
 use phalanx_flow::decide::{DropReason, Outcome};
 use phalanx_flow::packet::{Packet, PacketKind};
-use phalanx_flow::rules::Case;
+use phalanx_flow::rules::PacketContext;
 use phalanx_flow::{Arrival, Decision, Verdict, decide_into};
 
 use super::ruling::View;
@@ -25,7 +25,7 @@ pub(super) fn is_question(decision: &Decision) -> bool {
 /// Decides without asking.
 #[cold]
 pub(super) fn answer(
-    case: &mut Case,
+    context: &mut PacketContext,
     decision: &mut Decision,
     packet: &Packet,
     arrival: &Arrival,
@@ -38,5 +38,5 @@ pub(super) fn answer(
         return;
     }
     view.alone.set(true);
-    decide_into(case, decision, packet, arrival, view);
+    decide_into(context, decision, packet, arrival, view);
 }

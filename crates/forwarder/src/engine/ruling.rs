@@ -15,7 +15,7 @@ use phalanx_flow::decide::{
 use phalanx_flow::entry::low;
 use phalanx_flow::member::Liveness;
 use phalanx_flow::packet::Packet;
-use phalanx_flow::rules::Case;
+use phalanx_flow::rules::PacketContext;
 use phalanx_flow::{
     Arrival, BackendIndex, FlowEntry, FlowEvent, FlowKey, Learner, MemberId, MemberSlot, Row,
     TIMESTAMP_MS_BITS, Verdict, decide_into, flow_hash,
@@ -279,10 +279,10 @@ impl Batch<'_> {
         if arrival.hops == 0 && view.pass(decision, packet) {
             return self.count(Outcome::Hit);
         }
-        let mut case = Case::NEW;
-        decide_into(&mut case, decision, packet, arrival, &view);
+        let mut context = PacketContext::NEW;
+        decide_into(&mut context, decision, packet, arrival, &view);
         if questions::is_question(decision) && !self.engine.questions.admit(self.now_ms) {
-            questions::answer(&mut case, decision, packet, arrival, &view);
+            questions::answer(&mut context, decision, packet, arrival, &view);
         }
         self.engine.commit(
             packet,

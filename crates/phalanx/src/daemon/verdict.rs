@@ -7,27 +7,27 @@ use phalanx_flow::entry::site_of;
 use phalanx_flow::key::TCP;
 use phalanx_flow::member::Liveness;
 use phalanx_flow::packet::{Packet, PacketKind, tcp_flags};
-use phalanx_flow::rules::Case;
+use phalanx_flow::rules::{HopReason, PacketContext};
 use phalanx_flow::{Arrival, BackendIndex, Decision, FlowKey, MemberId, MemberSlot, Verdict, decide_into};
 use phalanx_forwarder::engine::Reading;
 
 /// The decision on the flow's next packet, as it would come from a router, or on its first one; and how it came about.
-fn decision(reading: &Reading, key: &FlowKey, first: bool) -> (Decision, Case) {
+fn decision(reading: &Reading, key: &FlowKey, first: bool) -> (Decision, PacketContext) {
     let kind = match (key.protocol, first) {
         (TCP, true) => PacketKind::TcpSyn,
         (TCP, false) => PacketKind::Tcp { flags: tcp_flags::ACK },
         _ => PacketKind::Datagram,
     };
     let packet = Packet::bare(*key, kind);
-    let (mut case, mut decision) = (Case::NEW, Decision::PASS);
-    decide_into(&mut case, &mut decision, &packet, &Arrival::WIRE, reading);
-    (decision, case)
+    let (mut context, mut decision) = (PacketContext::NEW, Decision::PASS);
+    decide_into(&mut context, &mut decision, &packet, &Arrival::WIRE, reading);
+    (decision, context)
 }
 
 /// Who acts in the flow's row: that of the site where it began, if this member has its record.
 pub(super) fn acting_owner(reading: &Reading, key: &FlowKey) -> Option<MemberId> {
-    let (_, case) = decision(reading, key, false);
-    reading.plan.member(case.acting_owner()).map(|member| member.id)
+    let (_, context) = decision(reading, key, false);
+    reading.plan.member(context.acting_owner()).map(|member| member.id)
 }
 
 /// Says what happens to the flow's next packet, and why; of a flow that nobody has (`known`: somebody has it) to its first one.
@@ -50,12 +50,29 @@ pub(super) fn sentence(reading: &Reading, key: &FlowKey, known: bool) -> String 
     format!("nobody has the flow: {happens}{older}")
 }
 
-fn of(reading: &Reading, (decision, case): &(Decision, Case)) -> String {
-    let (happens, rule) = (happens(reading, decision), case.rule());
+fn of(reading: &Reading, (decision, context): &(Decision, PacketContext)) -> String {
+    let (happens, rule) = (happens(reading, decision, context.hop_reason()), context.rule());
     if rule == 0 { happens } else { format!("{happens} (rule {rule})") }
 }
 
-fn happens(reading: &Reading, decision: &Decision) -> String {
+/// What the next hop is to the flow.
+const fn role(reason: HopReason) -> &'static str {
+    match reason {
+        HopReason::Holder => "a holder of the flow's row",
+        HopReason::PreviousHolder => "a holder of the flow's row in the previous table",
+        HopReason::SecondBackup => "the flow's second backup",
+        HopReason::SuspectedHolder => "a suspected holder",
+        HopReason::EntrySiteHolder => "a holder at this site",
+        HopReason::SiteStandby => "the standby of the flow's suspected owner",
+        HopReason::RemoteOwner => "the flow's owner at another site",
+        HopReason::SuspectedGlobalOwner => "the flow's suspected global owner",
+        HopReason::ReturnToEntrySite => "the flow's owner at the entry site",
+        HopReason::LastCopy => "the flow's acting owner, which lacks the record",
+        HopReason::NewerRecord => "which has a newer record",
+    }
+}
+
+fn happens(reading: &Reading, decision: &Decision, hop_reason: Option<HopReason>) -> String {
     let backend = |index: BackendIndex| -> IpAddr {
         let found = reading.plan.backend(index).map(|backend| backend.id.ip());
         found.unwrap_or(IpAddr::V4(std::net::Ipv4Addr::UNSPECIFIED))
@@ -76,7 +93,8 @@ fn happens(reading: &Reading, decision: &Decision) -> String {
             backend(to)
         ),
         (Verdict::HandOff(hand_off), Outcome::Asked) => {
-            format!("this member asks member {}, which may know more of the flow", member(hand_off.to))
+            let role = hop_reason.map_or("which may have the flow's record", role);
+            format!("this member asks member {}, {role}", member(hand_off.to))
         }
         (Verdict::HandOff(hand_off), _) => {
             let owner = reading.row(reading.row_of(&decision.key, decision.hash, site_of(hand_off.meta))).owner();
@@ -153,7 +171,7 @@ mod tests {
                 &owner,
                 FLOW,
                 None,
-                "nobody has the flow: this member, its owner, would send a new connection to 10.0.1.1 (rule 5); for a packet of an older connection this member asks member 2, which may know more of the flow (rule 2)",
+                "nobody has the flow: this member, its owner, would send a new connection to 10.0.1.1 (rule 5); for a packet of an older connection this member asks member 2, a holder of the flow's row (rule 2)",
             ),
             (&owner, FLOW, Some(0), "this member has the flow and forwards its packets to 10.0.1.2 (rule 1)"),
             // An entry of former times is not believed, whatever it says.
@@ -161,7 +179,7 @@ mod tests {
                 &owner,
                 FLOW,
                 Some(FlowFlags::STALE),
-                "this member asks member 2, which may know more of the flow (rule 2)",
+                "this member asks member 2, a holder of the flow's row (rule 2)",
             ),
             (
                 &backup,

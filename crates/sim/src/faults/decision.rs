@@ -2,7 +2,7 @@
 
 use phalanx_flow::decide::{Action, Began, Decision, Outcome, Tables as _};
 use phalanx_flow::packet::{Packet, PacketKind};
-use phalanx_flow::rules::{Case, MAX_HAND_OFFS, decide_into};
+use phalanx_flow::rules::{MAX_HAND_OFFS, PacketContext, decide_into};
 use phalanx_flow::{Arrival, Record, Verdict};
 use phalanx_forwarder::engine::Engine;
 
@@ -34,12 +34,12 @@ pub(crate) fn ruled(
     let Some(fault) = fault else { return rule(arrival) };
     let key = &packet.key;
     let own = engine.get(key);
-    let (mut case, mut sound) = (Case::NEW, Decision::PASS);
-    decide_into(&mut case, &mut sound, packet, arrival, &engine.reading(key));
+    let (mut context, mut sound) = (PacketContext::NEW, Decision::PASS);
+    decide_into(&mut context, &mut sound, packet, arrival, &engine.reading(key));
     let to = |backend| Decision { verdict: Verdict::Forward(backend), ..sound };
     let last = Arrival { hops: MAX_HAND_OFFS + 1, ..*arrival };
     let learned = || engine.cached().into_iter().filter(|record| record.key == *key);
-    match (fault, case.rule()) {
+    match (fault, context.rule()) {
         (Fault::LastPlacePicks, 3) => {
             to(engine.reading(key).consistent(sound.service, sound.hash as u16, Began::Now).backend)
         }

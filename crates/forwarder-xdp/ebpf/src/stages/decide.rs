@@ -1,39 +1,60 @@
-//! The decision.
+//! The full decision, as two programs.
 
 use aya_ebpf::bindings::xdp_action::{XDP_DROP, XDP_PASS};
 use aya_ebpf::macros::xdp;
 use aya_ebpf::programs::XdpContext;
 use phalanx_flow::decide::{Action, Decision, DropReason};
-use phalanx_flow::{Verdict, decide_into};
+use phalanx_flow::Verdict;
+use phalanx_flow::rules::{gather, resolve};
 
 use super::{count, counters, drop, go, header, work};
 use crate::abi::{CpuCounters, drops, punt, stage};
 use crate::maps::Work;
-use crate::tables::{View, coarse_ms};
+use crate::tables::{Lookups, View, coarse_ms};
 
-/// Decides. What is to be recorded, if anything, is [`super::record`]'s.
-// In line with what the macro makes of it: the kernel forbids tail calls in a subprogram without BTF.
+/// Runs the first half of the decision.
+// Inlined into the wrapper that the macro generates: without BTF the kernel forbids tail calls in a subprogram.
 #[xdp]
 #[inline(always)]
-pub fn phalanx_decide(ctx: XdpContext) -> u32 {
+pub fn phalanx_gather(ctx: XdpContext) -> u32 {
     let (Some(counters), Some(work)) = (counters(), work()) else { return XDP_DROP };
     let Some(header) = header(work.plan) else { return XDP_DROP };
-    let view = View::<false>::new(header, work.plan, coarse_ms(counters), [0; 5]);
-    decide_into(&mut work.case, &mut work.decision, &work.packet, &work.arrival, &view);
-    count(counters, work.decision.outcome);
-    work.place = view.place.get();
-    if is_to_be_recorded(&work.decision, &view) {
-        return go(&ctx, stage::RECORD);
+    work.lookups = Lookups::new();
+    work.now_ms = coarse_ms(counters);
+    let view = View::<false>::new(header, work.plan, work.now_ms, [0; 5], &work.lookups);
+    if gather(&mut work.context, &mut work.decision, &work.packet, &work.arrival, &view) {
+        return go(&ctx, stage::RESOLVE);
     }
-    carry_out(&ctx, counters, work)
+    finish(&ctx, counters, work)
+}
+
+/// Runs the second half, with the plan and the clock reading of the first.
+#[xdp]
+#[inline(always)]
+pub fn phalanx_resolve(ctx: XdpContext) -> u32 {
+    let (Some(counters), Some(work)) = (counters(), work()) else { return XDP_DROP };
+    let Some(header) = header(work.plan) else { return XDP_DROP };
+    let view = View::<false>::new(header, work.plan, work.now_ms, [0; 5], &work.lookups);
+    resolve(&mut work.context, &mut work.decision, &work.packet, &work.arrival, &view);
+    finish(&ctx, counters, work)
+}
+
+/// Counts a complete decision. [`super::record`] writes it to the tables if it changes them.
+#[inline(always)]
+fn finish(ctx: &XdpContext, counters: &mut CpuCounters, work: &mut Work) -> u32 {
+    count(counters, work.decision.outcome);
+    if is_to_be_recorded(&work.decision, &work.lookups) {
+        return go(ctx, stage::RECORD);
+    }
+    carry_out(ctx, counters, work)
 }
 
 /// Most packets of a flow come within the same tick of the clock as others of it, and change nothing.
 #[inline(always)]
-fn is_to_be_recorded(decision: &Decision, view: &View<false>) -> bool {
+fn is_to_be_recorded(decision: &Decision, lookups: &Lookups) -> bool {
     let acts = match decision.action {
         Action::Keep => false,
-        Action::Update | Action::UpdateCache => view.passed_ms.get() != decision.entry.last_passed_ms,
+        Action::Update | Action::UpdateCache => lookups.passed_ms.get() != decision.entry.last_passed_ms,
         Action::Insert | Action::Await => true,
     };
     acts || decision.event.is_some() || decision.learn_fragment || decision.erase_cache

@@ -14,7 +14,7 @@ use super::{count, count_hit, counters, drop, go, header, line, tally, work};
 use crate::abi::{CpuCounters, Header, MAC_BITS, MAC_GROUP, MAX_MACS, drops, stage};
 use crate::frame::{XdpFrame, read};
 use crate::maps::{ACTIVE, Work};
-use crate::tables::{View, coarse_ms, halves, in_words, is_service_address, of_words, opaque};
+use crate::tables::{Lookups, View, coarse_ms, halves, in_words, is_service_address, of_words, opaque};
 
 /// The program that is attached: reads the packet.
 #[xdp]
@@ -84,7 +84,8 @@ fn plain(
     let words = in_words(&packet.key);
     let packet = &Packet { key: of_words(words, packet.key.family), ..packet };
     let plan = plans & 1;
-    let view = View::<true>::new(header, plan, coarse_ms(counters), words);
+    let lookups = Lookups::new();
+    let view = View::<true>::new(header, plan, coarse_ms(counters), words, &lookups);
     let hash = flow_hash(FlowSeed(header.seed), &view.key(packet.key.family));
     let sought = Sought::new(hash, plans, view.now_ms);
     // An index of another size than the header says has no line for some: the tables answer for those.
@@ -136,7 +137,7 @@ fn plain(
     let Some(work) = start_work(plans) else { return XDP_DROP };
     work.keep(packet, words);
     // Two calls, because the kernel makes a plain jump of one whose stage is a constant.
-    if handed_off { go(ctx, stage::OPEN) } else { go(ctx, stage::DECIDE) }
+    if handed_off { go(ctx, stage::OPEN) } else { go(ctx, stage::GATHER) }
 }
 
 /// Reads packets that are not plain.
@@ -152,7 +153,7 @@ pub fn phalanx_parse(ctx: XdpContext) -> u32 {
             let handed_off = is_handed_off(&packet, words, header);
             work.keep(&packet, words);
             // Two calls, because the kernel makes a plain jump of one whose stage is a constant.
-            if handed_off { go(&ctx, stage::OPEN) } else { go(&ctx, stage::DECIDE) }
+            if handed_off { go(&ctx, stage::OPEN) } else { go(&ctx, stage::GATHER) }
         }
         Err(error) => {
             if error.family != 0 && is_service_address(&error.destination, plan) {

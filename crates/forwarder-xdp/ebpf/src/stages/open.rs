@@ -57,7 +57,7 @@ pub fn phalanx_inner(ctx: XdpContext) -> u32 {
             counters.handoffs_in = counters.handoffs_in.wrapping_add(1);
             work.packet = packet;
             work.bare = 1;
-            return go(&ctx, stage::DECIDE);
+            return go(&ctx, stage::GATHER);
         }
         Err(OpenError::Parse(_)) => drops::MALFORMED,
         Err(OpenError::NoRoom | OpenError::Congestion) => drops::BAD_HANDOFF,

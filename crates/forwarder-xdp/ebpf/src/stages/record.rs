@@ -21,7 +21,7 @@ use crate::tables::{Place, coarse_ms};
 /// Flags of an update: whatever is there.
 const ANY: u64 = 0;
 
-/// Records what was decided, and goes on as [`super::decide::phalanx_decide`] would.
+/// Writes the decision to the tables, and then carries out its verdict.
 #[xdp]
 #[inline(always)]
 pub fn phalanx_record(ctx: XdpContext) -> u32 {
@@ -55,14 +55,14 @@ fn record(counters: &mut CpuCounters, header: &Header, work: &Work) {
         }
         Action::Insert => {
             // What was recorded before is over: a new connection on an old tuple. Whoever looked into the cache has looked here before.
-            if matches!(work.place, Place::Flows | Place::Cache) {
+            if matches!(work.lookups.place.get(), Place::Flows | Place::Cache) {
                 flows::remove(&decision.key);
             }
             full = !half_open::put(counters, header, &decision.key, &decision.entry);
         }
         // Half-open no more. If there is no room it stays so, and nobody needs to hear of it.
         Action::Update
-            if matches!(work.place, Place::HalfOpen) && decision.entry.state != FlowState::HalfOpen as u8 =>
+            if matches!(work.lookups.place.get(), Place::HalfOpen) && decision.entry.state != FlowState::HalfOpen as u8 =>
         {
             moved_on = flows::insert(&decision.key, &decision.entry);
             full = !moved_on;
@@ -70,7 +70,7 @@ fn record(counters: &mut CpuCounters, header: &Header, work: &Work) {
                 update(header, decision, Place::HalfOpen);
             }
         }
-        Action::Update => update(header, decision, work.place),
+        Action::Update => update(header, decision, work.lookups.place.get()),
         Action::UpdateCache => update(header, decision, Place::Cache),
         Action::Await => flows::cache(&decision.key, &decision.entry),
     }

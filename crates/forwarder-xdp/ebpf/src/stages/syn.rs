@@ -16,7 +16,7 @@ use crate::abi::{CpuCounters, Header, drops, stage};
 use crate::frame::{XdpFrame, read};
 use crate::half_open::{self, Put};
 use crate::maps::ACTIVE;
-use crate::tables::{Aligned, View, coarse_ms, in_words, of_words};
+use crate::tables::{Aligned, Lookups, View, coarse_ms, in_words, of_words};
 
 /// A SYN of IPv4, which [`super::enter::phalanx`] has found to be for us.
 #[xdp]
@@ -43,7 +43,7 @@ fn syn<const FAMILY: u8>(ctx: &XdpContext) -> u32 {
     }
     let Some(work) = start_work(plans) else { return XDP_DROP };
     work.keep(&packet, words);
-    go(ctx, stage::DECIDE)
+    go(ctx, stage::GATHER)
 }
 
 /// `None`: nothing was done.
@@ -56,7 +56,8 @@ fn record_and_send(
     packet: &Packet,
     words: [u64; 5],
 ) -> Option<u32> {
-    let view = View::<true>::new(header, plan, coarse_ms(counters), words);
+    let lookups = Lookups::new();
+    let view = View::<true>::new(header, plan, coarse_ms(counters), words, &lookups);
     let new = new_flow(packet, &view)?;
     let backend = backend(plan, new.entry.backend)?;
     let method = Method::from_u8(backend.method)?;

@@ -1,0 +1,55 @@
+//! Stage 7: fills in the header of an outgoing hand-off.
+
+use super::holders::{OWNER_AND_BACKUP, PREVIOUS_SHIFT, row_names};
+use super::meta::HandOffMeta;
+use super::outcome::Resolution;
+use super::step::Step;
+use crate::decide::{Decision, Tables, Verdict};
+use crate::{FlowEntry, MemberSlot};
+
+impl<T: Tables> Resolution<'_, T> {
+    /// Does nothing unless the verdict is a hand-off.
+    #[inline(always)]
+    pub(super) fn complete_hand_off(&self, decision: &mut Decision) {
+        let Verdict::HandOff(hand_off) = &mut decision.verdict else { return };
+        let (input, holders) = (self.facts.env.input, self.facts.holders);
+
+        let local = holders.holder_mask(input.local.slot);
+        let abstains = self.step == Step::Return || !self.route.has_authority;
+        // A previous holder that has restarted has no records, and is missing from our row. The receiver may not know that yet.
+        let restarted = if holders.in_handover {
+            holders.holder_mask(MemberSlot::NONE) & OWNER_AND_BACKUP << PREVIOUS_SHIFT
+        } else {
+            0
+        };
+        let meta_out = HandOffMeta {
+            visited: holders.visited | restarted | local,
+            abstained: holders.abstained | restarted | if abstains { local } else { 0 },
+            entry_site: input.entry_site,
+            is_present: true,
+            ..self.outgoing_record(&decision.entry)
+        };
+        (hand_off.meta, hand_off.wire_version) = meta_out.encode();
+        hand_off.rows = row_names(&holders.row, &holders.previous);
+        // A legacy holder cannot store the record for a SYN, so it returns the packet.
+        if self.step == Step::Begin || self.facts.wants_packet_back() {
+            (hand_off.bypassed, hand_off.known) = (input.local.slot, true);
+        }
+    }
+
+    /// The record to send, or the site cursor if there is none. `created` is the record that [`Step::Begin`] has created.
+    #[inline(always)]
+    fn outgoing_record(&self, created: &FlowEntry) -> HandOffMeta {
+        let (env, newest) = (&self.facts.env, &self.facts.records.newest);
+        let (row_site, renewed) = (self.facts.holders.site, self.step == Step::Begin);
+        if self.step == Step::Return {
+            return env.input.meta_in;
+        }
+        if !renewed && !newest.is_some() {
+            return HandOffMeta { site_cursor: self.route.site_cursor, row_site, ..HandOffMeta::EMPTY };
+        }
+        let (entry, idle_time_ms) = if renewed { (created, 0) } else { (&newest.entry, newest.idle_time_ms) };
+        let record = HandOffMeta::from_record(env.tables.name_of(entry.backend), entry, idle_time_ms);
+        HandOffMeta { renewed, row_site, ..record }
+    }
+}

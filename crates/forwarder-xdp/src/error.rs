@@ -71,17 +71,23 @@ pub enum StartError {
         /// What is wrong.
         message: String,
     },
-    /// The kernel's verifier refused a program: a kernel older than 5.18, or a fault of ours.
-    #[error("the kernel refused the program {program} (Linux 5.18 or newer is needed): {message}")]
+    /// The kernel did not load one of the programs.
+    #[error(
+        "Linux {kernel} refused the XDP program {program}: {cause}; forwarder.kind = \"rawsock\" works without it"
+    )]
     Refused {
-        /// Which one.
+        /// The program's name.
         program: &'static str,
-        /// The verifier's last words.
-        message: String,
+        /// The running kernel's release.
+        kernel: String,
+        /// The cause, with the verifier's objection if it made one.
+        cause: String,
     },
     /// The kernel lacks something that the program needs.
-    #[error("this kernel is too old for XDP: it lacks {feature}, which Linux {since} and newer have")]
+    #[error("Linux {kernel} is too old for XDP: it lacks {feature}, which Linux {since} and newer have")]
     Kernel {
+        /// The running kernel's release.
+        kernel: String,
         /// What is missing.
         feature: &'static str,
         /// The first version that has it.

@@ -32,6 +32,8 @@ mod pass;
 mod pins;
 mod punts;
 mod readings;
+mod refusal;
+mod relink;
 mod run;
 mod scan;
 mod sender;

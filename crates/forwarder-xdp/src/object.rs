@@ -14,6 +14,7 @@ use phalanx_forwarder::engine::TableLimits;
 
 use crate::abi::{APPLY, ENTRY, SLOTS, STAGES};
 use crate::maps::KEPT;
+use crate::refusal::{kernel_release, refused};
 use crate::sets::SET_FLOWS;
 use crate::{Config, StartError, pins};
 
@@ -100,7 +101,7 @@ fn check_kernel(supports: impl Fn(BpfHelper) -> Result<bool, ProgramError>) -> R
     for (feature, helper, since) in NEEDED {
         match supports(helper) {
             Ok(true) => {}
-            Ok(false) => return Err(StartError::Kernel { feature, since }),
+            Ok(false) => return Err(StartError::Kernel { kernel: kernel_release(), feature, since }),
             Err(error) => {
                 let message = chain(&error);
                 return Err(if is_permission(&message) {
@@ -220,21 +221,6 @@ fn load_program(program: &mut Xdp, name: &'static str) -> Result<(), StartError>
     program.load().map_err(|error| refused(name, &error))
 }
 
-fn refused(program: &'static str, error: &ProgramError) -> StartError {
-    let message = match error {
-        ProgramError::LoadError { io_error, verifier_log } => {
-            if io_error.raw_os_error() == Some(libc::EPERM) {
-                return StartError::Permission(io_error.to_string());
-            }
-            let log = verifier_log.to_string();
-            let lines: Vec<&str> = log.lines().collect();
-            format!("{io_error}; {}", lines[lines.len().saturating_sub(6)..].join("; "))
-        }
-        other => chain(other),
-    };
-    StartError::Refused { program, message }
-}
-
 /// An error with its causes.
 pub(crate) fn chain(error: &dyn std::error::Error) -> String {
     let mut text = error.to_string();
@@ -259,6 +245,7 @@ mod tests {
         for (feature, helper, since) in NEEDED {
             let sentence = lacks(helper).unwrap_err();
             assert!(sentence.contains(feature) && sentence.contains(since), "{sentence}");
+            assert!(sentence.contains(&kernel_release()), "{sentence}");
         }
         assert_eq!(lacks(BpfHelper::BPF_FUNC_trace_printk), Ok(()), "which we do not need");
     }

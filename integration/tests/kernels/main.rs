@@ -10,3 +10,4 @@ mod address_families;
 mod backend_setup;
 mod site;
 mod smoke;
+mod verifier;

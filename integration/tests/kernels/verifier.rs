@@ -1,0 +1,68 @@
+//! The XDP object loads on this kernel within the verifier's budget, and a refusal names the kernel and the cause.
+
+use std::collections::BTreeMap;
+use std::fs;
+
+use aya::programs::{ProgramType, loaded_programs};
+use phalanx_forwarder_xdp::abi::STAGES;
+use phalanx_forwarder_xdp::object::OBJECT;
+
+use crate::site::{MEMBER, NEIGHBOUR4, NEIGHBOUR6, Site, VIP4, VIP6, service};
+
+/// The verifier refuses a program after 1,000,000 instructions (`BPF_COMPLEXITY_LIMIT_INSNS`). The margin is for other kernels.
+const BUDGET: u32 = 600_000;
+
+/// The loaded XDP programs by name, each with the number of instructions that the verifier followed. The guest has no other XDP users.
+fn verified_instructions() -> BTreeMap<String, u32> {
+    loaded_programs()
+        .flatten()
+        .filter(|program| program.program_type() == ProgramType::Xdp.into())
+        .filter_map(|program| {
+            Some((program.name_as_str()?.to_owned(), program.verified_instruction_count()?))
+        })
+        .collect()
+}
+
+#[test]
+fn every_xdp_program_loads_within_the_budget_and_forwards() {
+    let site = Site::with_veth();
+    let services = service(VIP4, "l2", &[NEIGHBOUR4]) + &service(VIP6, "l2", &[NEIGHBOUR6]);
+    let _member = site.start(&site.member, &site.config(MEMBER, "xdp", &["eth0"], &services));
+    let programs = verified_instructions();
+    // The stages, the entry program, and the program that applies the daemon's changes.
+    assert_eq!(programs.len(), STAGES.len() + 2, "{programs:?}");
+    for (name, instructions) in &programs {
+        println!("{name:16} {instructions:>7}");
+    }
+    assert!(programs.values().all(|instructions| (1..=BUDGET).contains(instructions)), "{programs:?}");
+    for vip in [VIP4, VIP6] {
+        site.client.upload(vip, 100_000, 20).unwrap_or_else(|error| panic!("upload to {vip}: {error}"));
+    }
+}
+
+#[test]
+fn a_refusal_names_the_running_kernel_and_the_verifiers_objection() {
+    /// `exit`, and an opcode that does not exist (RFC 9669 §7.4).
+    const EXIT: [u8; 8] = [0x95, 0, 0, 0, 0, 0, 0, 0];
+    const INVALID_OPCODE: u8 = 0xff;
+    let site = Site::with_veth();
+    let mut object = OBJECT.to_vec();
+    for instruction in object.chunks_exact_mut(EXIT.len()).filter(|instruction| **instruction == EXIT) {
+        instruction[0] = INVALID_OPCODE;
+    }
+    let path = site.path().join("damaged.o");
+    fs::write(&path, object).expect("write the object");
+    // These lines follow those of `[forwarder]`.
+    let rest = format!("bpf_object = {path:?}\n{}", service(VIP4, "l2", &[NEIGHBOUR4]));
+    let mut member = site.spawn(&site.member, &site.config(MEMBER, "xdp", &["eth0"], &rest));
+    member.wait_ready().expect_err("the member cannot start");
+
+    let (log, release) =
+        (member.log(), fs::read_to_string("/proc/sys/kernel/osrelease").expect("the release"));
+    let expected = format!(
+        "Linux {} refused the XDP program {}: the BPF verifier rejected it (",
+        release.trim(),
+        STAGES[0]
+    );
+    assert!(log.contains(&expected), "{log}");
+}

@@ -2,7 +2,7 @@
 //!
 //! Takes IP in IP (RFC 2003, RFC 2473, RFC 4213) and IP in UDP (GUE version 1: draft-ietf-intarea-gue-09 §3.2, no header of its own)
 //! and hands the inner packets to the kernel by a TUN device, or, where TUN may not be used (a user namespace), by one end of a veth pair.
-//! The host needs the service's address on loopback, and `rp_filter` off: replies leave by another way than requests come.
+//! The host needs the VIP on loopback, and a loose reverse path filter on that device (docs/operating/backends.md).
 //!
 //! What it does not do: copy the ECN field of the outer header (RFC 6040), reassemble what the kernel does not reassemble.
 

@@ -69,11 +69,13 @@ fn shell(host: &Host, script: &str) -> String {
 }
 
 /// Everything that `backend-setup` can change. The modules must be loaded.
+///
+/// `tunl0` has no IPv6 settings until it is first set up, so only those of `sit0` and `ip6tnl0` are compared.
 fn settings(host: &Host) -> String {
     shell(
         host,
         "set -e; ip -brief address; ip -6 tunnel show; ip fou show; cd /proc/sys/net
-         grep . ipv4/conf/*/rp_filter ipv4/conf/*/arp_* ipv4/conf/*/accept_local ipv6/conf/*/disable_ipv6",
+         grep . ipv4/conf/*/rp_filter ipv4/conf/*/arp_* ipv4/conf/*/accept_local ipv6/conf/[si]*/disable_ipv6",
     )
 }
 

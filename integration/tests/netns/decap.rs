@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use etherparse::PacketBuilder;
 use phalanx::decap::{self, DecapArgs, DeviceKind};
 use phalanx::lab::netns::Netns;
-use phalanx_netlink::{Address, Veth};
+use phalanx_netlink::{Address, Route, Veth};
 use socket2::{Domain, Protocol, Socket, Type};
 
 const GUE_PORT: u16 = 6080;
@@ -25,8 +25,8 @@ fn pair(kind: DeviceKind) -> (Netns, Netns) {
     for netns in [&sender, &backend] {
         netns
             .sysctl(&[
-                ("net/ipv4/conf/all/rp_filter", "0"),
-                ("net/ipv4/conf/default/rp_filter", "0"),
+                ("net/ipv4/conf/all/rp_filter", "1"),
+                ("net/ipv4/conf/default/rp_filter", "1"),
                 ("net/ipv6/conf/default/accept_dad", "0"),
             ])
             .expect("sysctl");
@@ -62,6 +62,12 @@ fn pair(kind: DeviceKind) -> (Netns, Netns) {
         assert!(start.elapsed() < Duration::from_secs(5), "the decapsulator makes no device");
         std::thread::sleep(Duration::from_millis(10));
     }
+    // The manual's recipe for a host with a strict reverse path filter. Loose mode needs a route to the client.
+    let index = netlink.link(&device).expect("the device").index;
+    netlink.add_address(&Address { index, address: ip("127.0.80.1"), prefix: 32 }).expect("an address");
+    backend.sysctl(&[("net/ipv4/conf/decap/rp_filter", "2")]).expect("sysctl");
+    let uplink = netlink.link("eth0").expect("eth0").index;
+    netlink.add_route(&Route::default_via(uplink, ip("10.0.0.1"))).expect("a default route");
     (sender, backend)
 }
 

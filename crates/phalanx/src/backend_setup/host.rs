@@ -140,12 +140,12 @@ pub(super) fn require_net_admin() -> Result<()> {
 pub(super) fn load_modules(modules: &[&str]) -> Result<Host> {
     for module in modules {
         let hint = match *module {
-            "ip6_tunnel" => "; if members reach this server over IPv4, use --outer ipv4",
-            _ => "",
+            "ip6_tunnel" => "--outer ipv4 and `phalanx decap` do not need it",
+            _ => "`phalanx decap` does not need it",
         };
-        run("modprobe", "kmod", module).with_context(|| {
-            format!("cannot load the kernel module {module} (install the kernel's modules, or run `phalanx decap`{hint})")
-        })?;
+        if let Err(error) = run("modprobe", "kmod", module) {
+            bail!("cannot load the kernel module {module}: {error:#} ({hint})");
+        }
     }
     // udev applies the distribution's sysctls to new devices, and would overwrite ours. Without udev there is nothing to wait for.
     if Path::new("/run/udev").is_dir() {

@@ -31,11 +31,12 @@ pub(super) const OWN_TUNNEL_SOURCE: IpAddr = IpAddr::V6(Ipv6Addr::new(0x100, 0, 
 /// What the receiving end needs, below `/proc/sys/net`. Checks of our own come from an address of this host; clients' packets come in by
 /// another interface than their answers leave by; and nobody is to configure addresses there. The kernel uses the higher of
 /// `all.rp_filter` and the interface's value, so loose mode (2) holds whatever the host has set.
-const SETTINGS: [(&str, &str); 5] = [
+const SETTINGS: [(&str, &str); 6] = [
     ("ipv4/conf/phx-in/accept_local", "1"),
     ("ipv4/conf/phx-in/rp_filter", "2"),
     ("ipv6/conf/phx-in/addr_gen_mode", "1"),
     ("ipv6/conf/phx-in/accept_ra", "0"),
+    ("ipv6/conf/phx-in/disable_ipv6", "0"),
     ("ipv6/conf/phx-out/disable_ipv6", "1"),
 ];
 

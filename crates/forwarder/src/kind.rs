@@ -1,5 +1,15 @@
 //! The forwarders that there are.
 
+use std::collections::HashSet;
+use std::net::IpAddr;
+
+use crate::InstallError;
+
+/// The most VIPs of a member. With this many unrelated IPv6 addresses, the jumps in its program on tc ingress still fit 16 bits.
+pub const MAX_VIPS: usize = 2048;
+/// The most services of a member with XDP. Their slot tables then take 3 GiB of kernel memory.
+pub const MAX_XDP_SERVICES: usize = 2048;
+
 /// Which forwarder a member has: `forwarder.kind` of its configuration.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum ForwarderKind {
@@ -16,6 +26,20 @@ impl ForwarderKind {
         match self {
             Self::Rawsock => "rawsock",
             Self::Xdp => "xdp",
+        }
+    }
+
+    /// Checks the number of services and VIPs against this forwarder's limits. `vips` has one item for each service.
+    pub fn check_limits(self, vips: impl ExactSizeIterator<Item = IpAddr>) -> Result<(), InstallError> {
+        let services = vips.len();
+        if self == Self::Xdp && services > MAX_XDP_SERVICES {
+            return Err(InstallError::Limit(format!(
+                "{services} services exceed XDP's limit of {MAX_XDP_SERVICES}"
+            )));
+        }
+        match vips.collect::<HashSet<_>>().len() {
+            0..=MAX_VIPS => Ok(()),
+            count => Err(InstallError::Limit(format!("{count} VIPs exceed the limit of {MAX_VIPS}"))),
         }
     }
 }

@@ -25,7 +25,7 @@ use phalanx_flow::{BackendId, FlowEvent, FlowKey, MemberSlot, Record};
 pub use counters::{Counters, Drop};
 pub use engine::Reading;
 pub use interface::{Deaf, Deafness, Slow};
-pub use kind::ForwarderKind;
+pub use kind::{ForwarderKind, MAX_VIPS, MAX_XDP_SERVICES};
 pub use plan::{Handoff, NextHop, NextHops, Plan, PlanBackend, PlanMember, PlanService, SlotSet, Slots};
 pub use traffic::{Route, Totals, Traffic};
 
@@ -39,6 +39,9 @@ pub enum InstallError {
     /// The plan contradicts itself; a fault of the daemon.
     #[error("the plan is wrong: {0}")]
     Inconsistent(String),
+    /// The plan exceeds a limit of the forwarder, which the message names.
+    #[error("{0}")]
+    Limit(String),
     /// The kernel refused a table; the operator finds the reason in the message.
     #[error("the kernel refused the plan's {table}: {source}")]
     Kernel {

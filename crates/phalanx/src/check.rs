@@ -159,6 +159,11 @@ fn machine_warnings(config: &Config) -> Vec<String> {
     if let Err(sentence) = permission(config) {
         out.push(format!("forwarder.kind: {sentence}"));
     }
+    if let Err(error) =
+        config.forwarder.kind.check_limits(config.services.iter().map(|service| service.address))
+    {
+        out.push(format!("a member would refuse this file: {error}"));
+    }
     if config.member.route_table.is_some()
         && let Err(error) = File::options().read(true).write(true).open("/dev/net/tun")
     {

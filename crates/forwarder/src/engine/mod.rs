@@ -160,6 +160,15 @@ impl Engine {
     ///
     /// A changed list of backends keeps positions, so entries stay right; a changed seed or row function would not, and is refused.
     pub fn install(&self, plan: Plan) -> Result<(), InstallError> {
+        self.install_with(plan, |_, _| Ok(()))
+    }
+
+    /// Like [`Self::install`], but calls `commit` once the plan is known to be valid, and keeps the previous plan if that fails.
+    pub fn install_with(
+        &self,
+        plan: Plan,
+        commit: impl FnOnce(&CompiledPlan, &NextHops) -> Result<(), InstallError>,
+    ) -> Result<(), InstallError> {
         let _one_at_a_time = lock(&self.installing);
         let state = self.state.load_full();
         let old = &state.plan;
@@ -181,6 +190,7 @@ impl Engine {
             if same { *known.get(usize::from(slot.0))? } else { None }
         });
         let next_hops = NextHops { members: members.collect(), ..NextHops::clone(&state.next_hops) };
+        commit(&compiled, &next_hops)?;
         self.state.store(Arc::new(State { plan: Arc::new(compiled), next_hops: Arc::new(next_hops) }));
         Ok(())
     }

@@ -87,6 +87,11 @@ impl Slots {
         &self.indexes
     }
 
+    /// The backend of every slot, if there are not several to choose from.
+    pub fn uniform(&self) -> Option<BackendIndex> {
+        (self.indexes.len() <= 1).then(|| self.get(0))
+    }
+
     /// Whether no slot has a backend.
     pub fn is_empty(&self) -> bool {
         self.indexes.is_empty()
@@ -101,6 +106,16 @@ impl SlotSet {
     /// The slots in which these differ.
     pub fn differing(slots: impl IntoIterator<Item = Arc<Slots>>) -> Self {
         Self(slots.into_iter().collect())
+    }
+
+    /// `Some(true)` if the set has every slot and `Some(false)` if it has none, where that is known without computing each.
+    pub fn uniform(&self) -> Option<bool> {
+        let is_full =
+            |slots: &Arc<Slots>| !slots.is_empty() && !slots.backends().contains(&BackendIndex::NONE);
+        if self.0.iter().any(|slots| slots.is_empty()) && self.0.iter().any(is_full) {
+            return Some(true);
+        }
+        self.0.iter().all(|slots| slots.uniform().is_some()).then(|| self.contains(0))
     }
 
     /// Whether `slot` is in the set.
@@ -156,6 +171,21 @@ mod tests {
     #[test]
     fn a_service_without_backends_has_none_in_any_slot() {
         assert!(slots(0).is_empty() && slots(0).iter().all(|backend| backend == BackendIndex::NONE));
+    }
+
+    #[test]
+    fn uniform_agrees_with_every_slot() {
+        assert_eq!(
+            [0, 1, 2].map(|count| slots(count).uniform()),
+            [Some(BackendIndex::NONE), Some(BackendIndex(100)), None]
+        );
+        for (counts, expected) in
+            [([0, 0], Some(false)), ([1, 1], Some(false)), ([0, 3], Some(true)), ([1, 2], None)]
+        {
+            let set = SlotSet::differing(counts.map(|count| Arc::new(slots(count))));
+            assert_eq!(set.uniform(), expected, "{counts:?}");
+            assert!(expected.is_none_or(|all| (0..=u16::MAX).all(|slot| set.contains(slot) == all)));
+        }
     }
 
     #[test]

@@ -44,15 +44,7 @@ pub enum StartError {
         /// What the kernel said.
         source: io::Error,
     },
-    /// More services than one filter takes.
-    #[error(
-        "services: {instructions} filter instructions are needed and the kernel takes 4096; use fewer addresses"
-    )]
-    TooManyServices {
-        /// How many instructions.
-        instructions: usize,
-    },
-    /// The plan is wrong.
+    /// The plan is wrong, or exceeds a limit.
     #[error(transparent)]
     Plan(#[from] phalanx_forwarder::InstallError),
     /// The kernel refused something else.

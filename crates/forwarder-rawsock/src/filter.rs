@@ -1,13 +1,17 @@
 //! The classic BPF programs that say which frames are ours.
 //!
-//! One description makes two programs: the packet socket's, which takes what is ours, and the one on tc ingress, which drops exactly
-//! that, so that every frame has one owner.
+//! One [`Selection`] compiles to two programs. The one on tc ingress drops exactly the member's frames, so the kernel never handles them.
+//! The packet socket's filter is charged to `net.core.optmem_max`, so its size is bounded: with many scattered VIPs it also accepts the
+//! addresses between them. The engine ignores those copies and the kernel keeps the originals, so every frame still has one owner.
 
 pub(crate) mod ingress;
+mod search;
 
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv6Addr};
 
 use phalanx_netlink::BpfInstruction;
+
+use search::{EXACT, Verdicts, search};
 
 /// Returned by a socket's program: the whole frame.
 const TAKE: u32 = u32::MAX;
@@ -22,6 +26,11 @@ const LD_H_ABS: u16 = 0x28;
 const LD_B_ABS: u16 = 0x30;
 const LD_W_ABS: u16 = 0x20;
 const LD_H_IND: u16 = 0x48;
+const LD_B_IND: u16 = 0x50;
+const LD_W_IND: u16 = 0x40;
+const LD_MEM: u16 = 0x60;
+const ST_MEM: u16 = 0x02;
+const LDX_IMM: u16 = 0x01;
 const LDX_MSH: u16 = 0xb1;
 const JEQ: u16 = 0x15;
 const JGE: u16 = 0x35;
@@ -53,8 +62,13 @@ const ICMPV6: u32 = 58;
 const FIRST_DISCOVERY: u32 = 133;
 const LAST_DISCOVERY: u32 = 137;
 
-/// The kernel takes no longer program (`BPF_MAXINSNS`).
-pub(crate) const MAX_INSTRUCTIONS: usize = 4096;
+/// The most address ranges, of IPv4 and of IPv6, that a socket's filter tells apart. It then takes less than 8 kB of `optmem_max`, whose
+/// default is 20,480 bytes before Linux 6.8. While one filter replaces another, both are charged.
+const SOCKET_RANGES: [usize; 2] = [32, 16];
+
+/// The most instructions of one classic tc filter, not counting fellows. The kernel describes a filter in a netlink message, for which
+/// it guarantees only a page (`NLMSG_GOODSIZE`).
+const PART_INSTRUCTIONS: usize = 400;
 
 /// Which frames are ours.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -91,146 +105,178 @@ impl Selection {
             .with_fellows(fellows.collect())
     }
 
-    /// The packet socket's program.
+    /// The packet socket's program. It accepts at least what [`Self::drop_program`] drops.
     pub(crate) fn socket_program(&self) -> Vec<BpfInstruction> {
-        self.program(TAKE, LEAVE)
+        self.program(&self.services, SOCKET_RANGES, Verdicts { hit: TAKE, miss: LEAVE })
     }
 
-    /// The program for tc ingress.
+    /// The program for tc ingress, to be translated to eBPF. It may be too long for a classic filter.
     pub(crate) fn drop_program(&self) -> Vec<BpfInstruction> {
-        self.program(TC_DROP, TC_NEXT)
+        self.drop_program_of(&self.services)
     }
 
-    /// Whether `program` is a drop of the member whose hand-offs go there.
+    /// The same as a chain of classic filters, each of which drops some of the VIPs. Any 32 VIPs fit one filter.
+    pub(crate) fn drop_filters(&self) -> Vec<Vec<BpfInstruction>> {
+        let (mut filters, mut pending) = (Vec::new(), vec![&self.services[..]]);
+        while let Some(vips) = pending.pop() {
+            let program = self.drop_program_of(vips);
+            if program.len() <= PART_INSTRUCTIONS + self.fellows.len() * FELLOW {
+                filters.push(program);
+            } else {
+                pending.extend(<[_; 2]>::from(vips.split_at(vips.len() / 2)));
+            }
+        }
+        filters
+    }
+
+    fn drop_program_of(&self, vips: &[IpAddr]) -> Vec<BpfInstruction> {
+        self.program(vips, [EXACT; 2], Verdicts { hit: TC_DROP, miss: TC_NEXT })
+    }
+
+    /// Whether `program` is a drop of the member whose hand-offs go there. Releases 0.1 and 0.2 have the same test for hand-offs, with
+    /// other jump offsets.
     fn hands_off_to(hand_off: (IpAddr, u16), program: &[BpfInstruction]) -> bool {
-        let alone = Self::new([], hand_off);
-        // Without what comes before the services.
-        let part = match hand_off.0 {
-            IpAddr::V4(_) => alone.ipv4(ETHERNET, TC_DROP, TC_NEXT).split_off(1),
-            IpAddr::V6(_) => alone.ipv6(ETHERNET, TC_DROP, TC_NEXT).split_off(6),
-        };
-        program.windows(part.len()).any(|window| window == part)
+        let test = hand_off_test(hand_off, Verdicts { hit: TC_DROP, miss: TC_NEXT });
+        let operation = |instruction: &BpfInstruction| (instruction.code, instruction.k);
+        program.windows(test.len()).any(|window| window.iter().map(operation).eq(test.iter().map(operation)))
     }
 
-    fn program(&self, ours: u32, others: u32) -> Vec<BpfInstruction> {
+    fn program(&self, vips: &[IpAddr], ranges: [usize; 2], verdicts: Verdicts) -> Vec<BpfInstruction> {
         // A switch floods frames to a station it has lost, and virtual and promiscuous interfaces deliver them. Every member would
         // forward every other member's again.
         let mut program =
-            vec![ins(LD_W_ABS, 0, 0, PACKET_TYPE), ins(JEQ, 1, 0, TO_US), ins(RET, 0, 0, others)];
-        let all = self.packets(ours, others);
-        for (fellow, left) in self.fellows.iter().zip((0..self.fellows.len()).rev()) {
-            let [a, b, c, d, e, f] = *fellow;
-            // Over the fellows that are left, and over what is for everybody else.
-            let alone = left * FELLOW + all.len();
-            program.extend([
-                ins(LD_W_ABS, 0, 0, 6),
-                ins(JEQ, 0, 3, u32::from_be_bytes([a, b, c, d])),
-                ins(LD_H_ABS, 0, 0, 10),
-                ins(JEQ, 0, 1, u32::from(u16::from_be_bytes([e, f]))),
-                ins(JUMP, 0, 0, alone as u32),
-            ]);
-        }
-        program.extend(all);
-        if !self.fellows.is_empty() {
-            program.extend(Self::new([], self.hand_off).packets(ours, others));
-        }
+            vec![ins(LD_W_ABS, 0, 0, PACKET_TYPE), ins(JEQ, 1, 0, TO_US), ins(RET, 0, 0, verdicts.miss)];
+        program.extend(own_address(self.hand_off, verdicts));
+        program.extend(from_fellows(&self.fellows, verdicts.miss));
+        program.extend(to_vips(vips, ranges, verdicts));
         program
     }
+}
 
-    /// The part that looks at the packet in a frame that is for us.
-    fn packets(&self, ours: u32, others: u32) -> Vec<BpfInstruction> {
-        let mut program = vec![ins(LD_H_ABS, 0, 0, 12)];
-        self.family(&mut program, ETHERNET, ours, others);
-        // Behind one more tag there are services, but no hand-offs: members address each other untagged or by a VLAN interface.
-        program.extend([
-            ins(JEQ, 2, 0, ETHERTYPE_VLAN),
-            ins(JEQ, 1, 0, ETHERTYPE_SERVICE_VLAN),
-            ins(RET, 0, 0, others),
-            ins(LD_H_ABS, 0, 0, 16),
-        ]);
-        self.family(&mut program, TAGGED, ours, others);
-        program.push(ins(RET, 0, 0, others));
-        program
-    }
+/// Decides on packets to the member's own address, which is never a VIP. Others fall through.
+///
+/// Members address each other untagged or by a VLAN interface, so there are no hand-offs behind a second tag.
+fn own_address(hand_off: (IpAddr, u16), verdicts: Verdicts) -> Vec<BpfInstruction> {
+    let (ethertype, mut body) = match hand_off.0 {
+        IpAddr::V4(_) => (ETHERTYPE_IPV4, vec![ins(LD_W_ABS, 0, 0, ETHERNET + 16)]),
+        IpAddr::V6(_) => (ETHERTYPE_IPV6, Vec::new()),
+    };
+    body.extend(hand_off_test(hand_off, verdicts));
+    let mut program = vec![ins(LD_H_ABS, 0, 0, 12)];
+    program.extend(when(JEQ, ethertype, body));
+    program
+}
 
-    /// With the ethertype loaded: decides if it is IPv4 or IPv6, else goes on with the ethertype still loaded.
-    fn family(&self, program: &mut Vec<BpfInstruction>, l3: u32, ours: u32, others: u32) {
-        for (ethertype, body) in
-            [(ETHERTYPE_IPV4, self.ipv4(l3, ours, others)), (ETHERTYPE_IPV6, self.ipv6(l3, ours, others))]
-        {
-            // Conditional jumps reach 255 instructions; an unconditional one reaches all.
-            program.push(ins(JEQ, 1, 0, ethertype));
-            program.push(ins(JUMP, 0, 0, body.len() as u32));
-            program.extend(body);
-        }
-    }
-
-    fn ipv4(&self, l3: u32, ours: u32, others: u32) -> Vec<BpfInstruction> {
-        let mut body = vec![ins(LD_W_ABS, 0, 0, l3 + 16)];
-        for address in &self.services {
-            if let IpAddr::V4(address) = address {
-                body.extend([ins(JEQ, 0, 1, u32::from(*address)), ins(RET, 0, 0, ours)]);
-            }
-        }
-        if let (IpAddr::V4(address), port) = self.hand_off
-            && l3 == ETHERNET
-        {
-            body.extend([
-                ins(JEQ, 0, 7, u32::from(address)),
-                ins(LD_B_ABS, 0, 0, l3 + 9),
-                ins(JEQ, 0, 5, UDP),
-                ins(LD_H_ABS, 0, 0, l3 + 6),
-                // Whole packets only: the kernel reassembles the others for the hand-off port's socket.
-                ins(JSET, 3, 0, 0x3fff),
-                ins(LDX_MSH, 0, 0, l3),
-                ins(LD_H_IND, 0, 0, l3 + 2),
-                ins(JEQ, 1, 0, u32::from(port)),
-                ins(RET, 0, 0, others),
-                ins(RET, 0, 0, ours),
-            ]);
-        } else {
-            body.push(ins(RET, 0, 0, others));
-        }
-        body
-    }
-
-    fn ipv6(&self, l3: u32, ours: u32, others: u32) -> Vec<BpfInstruction> {
-        let mut body = vec![
-            ins(LD_B_ABS, 0, 0, l3 + 6),
-            ins(JEQ, 0, 4, ICMPV6),
-            ins(LD_B_ABS, 0, 0, l3 + 40),
-            ins(JGE, 0, 2, FIRST_DISCOVERY),
-            ins(JGT, 1, 0, LAST_DISCOVERY),
-            ins(RET, 0, 0, others),
-        ];
-        let equal = |body: &mut Vec<BpfInstruction>, address: std::net::Ipv6Addr, after: u8| {
-            for (word, bytes) in (0_u32..).zip(address.octets().as_chunks::<4>().0) {
-                // From this comparison to the first instruction after the body of `after` instructions.
-                let miss = after + 2 * (3 - word as u8);
-                body.push(ins(LD_W_ABS, 0, 0, l3 + 24 + 4 * word));
-                body.push(ins(JEQ, 0, miss, u32::from_be_bytes(*bytes)));
-            }
-        };
-        for address in &self.services {
-            if let IpAddr::V6(address) = address {
-                equal(&mut body, *address, 1);
-                body.push(ins(RET, 0, 0, ours));
-            }
-        }
-        if let (IpAddr::V6(address), port) = self.hand_off
-            && l3 == ETHERNET
-        {
-            equal(&mut body, address, 5);
-            body.extend([
-                ins(LD_B_ABS, 0, 0, l3 + 6),
+/// Returns a hit for a hand-off and a miss for anything else to that address. Other addresses fall through. For IPv4 the destination
+/// must be loaded.
+fn hand_off_test((address, port): (IpAddr, u16), Verdicts { hit, miss }: Verdicts) -> Vec<BpfInstruction> {
+    match address {
+        IpAddr::V4(address) => vec![
+            ins(JEQ, 0, 9, u32::from(address)),
+            ins(LD_B_ABS, 0, 0, ETHERNET + 9),
+            ins(JEQ, 0, 5, UDP),
+            ins(LD_H_ABS, 0, 0, ETHERNET + 6),
+            // Whole packets only: the kernel reassembles the others for the hand-off port's socket.
+            ins(JSET, 3, 0, 0x3fff),
+            ins(LDX_MSH, 0, 0, ETHERNET),
+            ins(LD_H_IND, 0, 0, ETHERNET + 2),
+            ins(JEQ, 1, 0, u32::from(port)),
+            ins(RET, 0, 0, miss),
+            ins(RET, 0, 0, hit),
+        ],
+        IpAddr::V6(address) => {
+            let mut test = vec![
+                ins(LD_B_ABS, 0, 0, ETHERNET + 6),
                 ins(JEQ, 0, 3, UDP),
-                ins(LD_H_ABS, 0, 0, l3 + 42),
+                ins(LD_H_ABS, 0, 0, ETHERNET + 42),
                 ins(JEQ, 0, 1, u32::from(port)),
-                ins(RET, 0, 0, ours),
-            ]);
+                ins(RET, 0, 0, hit),
+                ins(RET, 0, 0, miss),
+            ];
+            for (index, word) in (0..4_u32).zip(words(address)).rev() {
+                test = when(JEQ, word, test);
+                test.insert(0, ins(LD_W_ABS, 0, 0, ETHERNET + 24 + 4 * index));
+            }
+            test
         }
-        body.push(ins(RET, 0, 0, others));
-        body
+    }
+}
+
+/// Returns `verdict` for frames from one of these MAC addresses. Others fall through.
+fn from_fellows(fellows: &[[u8; 6]], verdict: u32) -> Vec<BpfInstruction> {
+    if fellows.is_empty() {
+        return Vec::new();
+    }
+    // The kernel expands each load from the packet to a dozen instructions, and a load from scratch memory to one.
+    let mut program =
+        vec![ins(LD_W_ABS, 0, 0, 6), ins(ST_MEM, 0, 0, 0), ins(LD_H_ABS, 0, 0, 10), ins(ST_MEM, 0, 0, 1)];
+    for &[a, b, c, d, e, f] in fellows {
+        let test: [_; FELLOW] = [
+            ins(LD_MEM, 0, 0, 0),
+            ins(JEQ, 0, 3, u32::from_be_bytes([a, b, c, d])),
+            ins(LD_MEM, 0, 0, 1),
+            ins(JEQ, 0, 1, u32::from(u16::from_be_bytes([e, f]))),
+            ins(RET, 0, 0, verdict),
+        ];
+        program.extend(test);
+    }
+    program
+}
+
+/// Returns a hit for packets to these sorted VIPs, also behind one more VLAN tag, and a miss for all other frames.
+fn to_vips(vips: &[IpAddr], [ranges4, ranges6]: [usize; 2], verdicts: Verdicts) -> Vec<BpfInstruction> {
+    let (mut vips4, mut vips6) = (Vec::new(), Vec::new());
+    for vip in vips {
+        match vip {
+            IpAddr::V4(vip) => vips4.push([vip.to_bits()]),
+            IpAddr::V6(vip) => vips6.push(words(*vip)),
+        }
+    }
+    // Loads the ethertype, and puts the offset of the IP header into the index register.
+    let mut program = vec![
+        ins(LDX_IMM, 0, 0, ETHERNET),
+        ins(LD_H_ABS, 0, 0, 12),
+        ins(JEQ, 1, 0, ETHERTYPE_VLAN),
+        ins(JEQ, 0, 2, ETHERTYPE_SERVICE_VLAN),
+        ins(LDX_IMM, 0, 0, TAGGED),
+        ins(LD_H_ABS, 0, 0, 16),
+    ];
+    let mut ipv4 = vec![ins(LD_W_IND, 0, 0, 16), ins(ST_MEM, 0, 0, 0)];
+    ipv4.extend(search(&vips4, ranges4, verdicts));
+    program.extend(when(JEQ, ETHERTYPE_IPV4, ipv4));
+    program.extend([
+        ins(JEQ, 1, 0, ETHERTYPE_IPV6),
+        ins(RET, 0, 0, verdicts.miss),
+        ins(LD_B_IND, 0, 0, 6),
+        ins(JEQ, 0, 4, ICMPV6),
+        ins(LD_B_IND, 0, 0, 40),
+        ins(JGE, 0, 2, FIRST_DISCOVERY),
+        ins(JGT, 1, 0, LAST_DISCOVERY),
+        ins(RET, 0, 0, verdicts.miss),
+    ]);
+    for word in 0..4 {
+        program.extend([ins(LD_W_IND, 0, 0, 24 + 4 * word), ins(ST_MEM, 0, 0, word)]);
+    }
+    program.extend(search(&vips6, ranges6, verdicts));
+    program
+}
+
+fn words(address: Ipv6Addr) -> [u32; 4] {
+    [96, 64, 32, 0].map(|shift| (address.to_bits() >> shift) as u32)
+}
+
+/// Runs `body` if the comparison of the accumulator with `operand` is true, and skips it otherwise.
+fn when(comparison: u16, operand: u32, body: Vec<BpfInstruction>) -> Vec<BpfInstruction> {
+    let mut program = skip_unless(comparison, operand, body.len());
+    program.extend(body);
+    program
+}
+
+/// Skips `count` instructions unless the comparison is true. Conditional jumps reach 255 instructions; an unconditional one reaches all.
+fn skip_unless(comparison: u16, operand: u32, count: usize) -> Vec<BpfInstruction> {
+    match u8::try_from(count) {
+        Ok(count) => vec![ins(comparison, 0, count, operand)],
+        Err(_) => vec![ins(comparison, 1, 0, operand), ins(JUMP, 0, 0, count as u32)],
     }
 }
 

@@ -1,6 +1,6 @@
 //! A forwarder on `AF_PACKET` sockets: any Linux, no kernel feature beyond raw sockets.
 //!
-//! The sockets listen before tc ingress, and a program there drops exactly what they take, so that every frame has one
+//! The sockets listen before tc ingress, and a program there drops exactly what the member handles, so that every frame has one
 //! owner. After a SIGKILL the drop stays in place (nobody forwards meanwhile, and the kernel must not), and the next start adopts it.
 //!
 //! Invariant: this crate moves bytes; what happens to a packet is [`phalanx_forwarder::rewrite`]'s and the engine's business.
@@ -25,15 +25,15 @@ use std::time::Duration;
 use phalanx_flow::{BackendId, MemberSlot};
 use phalanx_forwarder::engine::{Engine, TableLimits};
 use phalanx_forwarder::{
-    Counters, Deaf, Drop as Reason, FlowTable, Forwarder, InstallError, Plan, SendError, flows_of_engine,
-    forward_to_engine, rewrite,
+    Counters, Deaf, Drop as Reason, FlowTable, Forwarder, ForwarderKind, InstallError, Plan, SendError,
+    flows_of_engine, forward_to_engine, rewrite,
 };
 use phalanx_netlink::FrameSender;
 
 pub use error::StartError;
+use filter::Selection;
 use filter::ingress::Ingress;
 pub use filter::ingress::{detach, drop_after_leaving, forget_leaving};
-use filter::{MAX_INSTRUCTIONS, Selection};
 use interfaces::Interfaces;
 use worker::{Shared, ToClients, Worker};
 
@@ -106,12 +106,8 @@ impl RawsockForwarder {
         if config.interfaces.is_empty() {
             return Err(StartError::NoInterfaces);
         }
-        let selection = select(&plan, config.data_address);
+        let selection = select(&plan, config.data_address)?;
         let handoff_port = plan.handoff.port;
-        let instructions = selection.socket_program().len();
-        if instructions > MAX_INSTRUCTIONS {
-            return Err(StartError::TooManyServices { instructions });
-        }
         let engine = Arc::new(Engine::new(plan, config.limits)?);
         let mut ingress = Ingress::open(selection.hand_off)
             .map_err(|error| StartError::system("open rtnetlink", io::Error::other(error)))?;
@@ -192,27 +188,42 @@ impl RawsockForwarder {
         let Reception { ingress, interfaces, .. } = &mut *lock(&self.reception);
         interfaces.pass_on_ingress(ingress);
     }
+}
 
-    /// Makes sockets and tc ingress agree on which frames are ours.
-    fn select(&self, reception: &mut Reception, selection: Selection) -> Result<(), InstallError> {
-        if selection == reception.selection {
+impl Reception {
+    /// Makes the sockets and tc ingress select other frames. On an error the previous selection stays in force.
+    fn select(&mut self, selection: Selection) -> Result<(), InstallError> {
+        if selection == self.selection {
             return Ok(());
         }
-        let sockets = reception.interfaces.sockets();
-        // While tc changes the sockets take what either of both drops, so that no frame is nobody's.
-        let attach = |selection: &Selection| {
-            let program = selection.socket_program();
-            sockets.iter().try_for_each(|socket| ring::attach_filter(socket, &program))
-        };
-        let refused = |source| InstallError::Kernel { table: "filter", source };
-        attach(&selection.union(&reception.selection)).map_err(refused)?;
-        reception
-            .interfaces
-            .drop_on_ingress(&mut reception.ingress, &selection)
-            .map_err(|(_, error)| refused(io::Error::other(error)))?;
-        attach(&selection).map_err(refused)?;
-        reception.selection = selection;
+        // While tc changes, the sockets accept what either selection drops, so that no frame is lost.
+        let changed = self.attach(&selection.union(&self.selection)).and_then(|()| {
+            let changed = self.set_drop(&selection).and_then(|()| self.attach(&selection));
+            if changed.is_err()
+                && let Err(error) = self.set_drop(&self.selection.clone())
+            {
+                tracing::error!(%error, "cannot restore the drop on tc ingress");
+            }
+            changed
+        });
+        if let Err(source) = changed {
+            // A socket that refuses this as well keeps the previous filter or the union, and both accept all that is needed.
+            let _ = self.attach(&self.selection);
+            return Err(InstallError::Kernel { table: "filter", source });
+        }
+        self.selection = selection;
         Ok(())
+    }
+
+    fn attach(&self, selection: &Selection) -> io::Result<()> {
+        let program = selection.socket_program();
+        self.interfaces.sockets().iter().try_for_each(|socket| ring::attach_filter(socket, &program))
+    }
+
+    fn set_drop(&mut self, selection: &Selection) -> io::Result<()> {
+        self.interfaces
+            .drop_on_ingress(&mut self.ingress, selection)
+            .map_err(|(_, error)| io::Error::other(error))
     }
 }
 
@@ -231,20 +242,20 @@ impl Forwarder for RawsockForwarder {
 
     fn install(&self, plan: Plan) -> Result<(), InstallError> {
         let mut reception = lock(&self.reception);
-        let selection = select(&plan, self.data_address).with_fellows(reception.selection.fellows.clone());
+        let selection = select(&plan, self.data_address)?.with_fellows(reception.selection.fellows.clone());
         if plan.handoff.port != reception.selection.hand_off.1 {
             return Err(InstallError::Inconsistent(
                 "the hand-off port changed; it needs a restart".to_owned(),
             ));
         }
-        let both = selection.union(&reception.selection).socket_program().len();
-        if both > MAX_INSTRUCTIONS {
-            return Err(InstallError::Inconsistent(format!(
-                "the services need a filter of {both} instructions and the kernel takes {MAX_INSTRUCTIONS}"
-            )));
-        }
-        self.engine.install(plan)?;
-        self.select(&mut reception, selection)
+        // The kernel goes first: its filters can be rolled back, and the engine's plan cannot.
+        let previous = reception.selection.clone();
+        reception.select(selection)?;
+        self.engine.install(plan).inspect_err(|_| {
+            if let Err(error) = reception.select(previous) {
+                tracing::error!(%error, "cannot restore the filters after a refused plan");
+            }
+        })
     }
 
     fn follow_interfaces(&self) -> Vec<Deaf> {
@@ -258,7 +269,7 @@ impl Forwarder for RawsockForwarder {
     fn set_fellows(&self, fellows: &[[u8; 6]]) -> bool {
         let mut reception = lock(&self.reception);
         let selection = reception.selection.clone().with_fellows(fellows.to_vec());
-        match self.select(&mut reception, selection) {
+        match reception.select(selection) {
             Ok(()) => true,
             Err(error) => {
                 tracing::warn!(%error, "packets that other members send to this host as a backend are taken for clients'");
@@ -300,8 +311,10 @@ impl Forwarder for RawsockForwarder {
 }
 
 /// What a plan's frames are selected by.
-fn select(plan: &Plan, data_address: IpAddr) -> Selection {
-    Selection::new(plan.services.iter().map(|service| service.address), (data_address, plan.handoff.port))
+fn select(plan: &Plan, data_address: IpAddr) -> Result<Selection, InstallError> {
+    let vips = plan.services.iter().map(|service| service.address);
+    ForwarderKind::Rawsock.check_limits(vips.clone())?;
+    Ok(Selection::new(vips, (data_address, plan.handoff.port)))
 }
 
 /// The socket that makes the kernel reassemble fragmented hand-offs for us, and keeps it from answering whole ones with

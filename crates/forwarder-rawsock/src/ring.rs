@@ -390,7 +390,15 @@ pub(crate) fn attach_filter(socket: &OwnedFd, program: &[BpfInstruction]) -> io:
         program.iter().map(|i| libc::sock_filter { code: i.code, jt: i.jt, jf: i.jf, k: i.k }).collect();
     let length = u16::try_from(program.len()).map_err(io::Error::other)?;
     let program = libc::sock_fprog { len: length, filter: program.as_mut_ptr() };
-    set_option_at(socket, libc::SOL_SOCKET, libc::SO_ATTACH_FILTER, &program)
+    set_option_at(socket, libc::SOL_SOCKET, libc::SO_ATTACH_FILTER, &program).map_err(|error| {
+        if error.kind() != io::ErrorKind::OutOfMemory {
+            return error;
+        }
+        io::Error::new(
+            error.kind(),
+            format!("no room for a socket filter, raise net.core.optmem_max: {error}"),
+        )
+    })
 }
 
 /// Joins the rings of one interface into a group that shares the flows, each flow at one of them.

@@ -234,7 +234,7 @@ impl Sink for Output<'_> {
     }
 
     fn pass(&mut self) {
-        // The filter takes only what is ours: this one was for a service that is no more, and the kernel must not route it.
+        // The socket received a copy. The kernel has the original, unless tc dropped it for a VIP that was being added or removed.
     }
 }
 

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use socket2::{Domain, SockFilter, Socket, Type};
 
+use crate::groups::Groups;
 use crate::monitor::Waker;
 use crate::{Family, Mac};
 
@@ -19,8 +20,9 @@ const RET: u16 = 0x06;
 /// A program's answer: the whole packet, or nothing.
 const TAKE: u32 = u32::MAX;
 const LEAVE: u32 = 0;
-/// The kernel takes no longer program (`BPF_MAXINSNS`).
-const MAX_INSTRUCTIONS: usize = 4096;
+/// The longest filter. Filters are charged to `net.core.optmem_max`, by default 20,480 bytes before Linux 6.8, at up to 16 bytes for each
+/// instruction; while one replaces another, both are.
+const MAX_INSTRUCTIONS: usize = 300;
 
 /// Where an ARP packet has its sender's and its target's IPv4 address (RFC 826).
 const ARP_SENDER: u32 = 14;
@@ -41,8 +43,7 @@ const TARGET_END: u32 = 60;
 pub struct DiscoverySocket {
     arp: Socket,
     ipv6: Socket,
-    /// Is in the multicast groups; `None` on a host without IPv6.
-    groups: Option<Socket>,
+    groups: Groups,
     wakes: Waker,
 }
 
@@ -62,14 +63,10 @@ pub struct Heard {
 impl DiscoverySocket {
     /// Opens it in the calling thread's network namespace. It hears nothing until [`Self::select`].
     pub fn open() -> io::Result<Self> {
-        let groups = match Socket::new(Domain::IPV6, Type::DGRAM, None) {
-            Err(error) if error.raw_os_error() == Some(libc::EAFNOSUPPORT) => None,
-            socket => Some(socket?),
-        };
         Ok(Self {
             arp: packet_socket(libc::ETH_P_ARP)?,
             ipv6: packet_socket(libc::ETH_P_IPV6)?,
-            groups,
+            groups: Groups::default(),
             wakes: Waker::new()?,
         })
     }
@@ -85,15 +82,13 @@ impl DiscoverySocket {
         attach(&self.ipv6, &ipv6_program(addresses))
     }
 
-    /// Joins the group that is asked for `address` (RFC 4291 §2.7.1): the interface lets its frames in, and switches that look at MLD send
-    /// them here.
-    pub fn join(&self, index: u32, address: Ipv6Addr) -> io::Result<()> {
-        let Some(groups) = &self.groups else { return Err(io::ErrorKind::Unsupported.into()) };
-        match groups.join_multicast_v6(&solicited_node(address), index) {
-            // Several addresses may share a group.
-            Err(error) if error.raw_os_error() == Some(libc::EADDRINUSE) => Ok(()),
-            joined => joined,
-        }
+    /// Joins the solicited-node group (RFC 4291 §2.7.1) of each address on the interface with that index, and leaves all others. NICs
+    /// then accept the solicitations, and switches with MLD snooping forward them here.
+    ///
+    /// Call it in the socket's network namespace. After an error, the next call retries the groups that are missing.
+    pub fn set_groups(&mut self, addresses: impl IntoIterator<Item = (u32, Ipv6Addr)>) -> io::Result<()> {
+        self.groups
+            .set(&addresses.into_iter().map(|(index, address)| (index, solicited_node(address))).collect())
     }
 
     /// Waits for packets or a waker, at most `timeout`.
@@ -213,7 +208,7 @@ fn ipv6_program(addresses: &BTreeSet<IpAddr>) -> Program {
     ended(program, ends.is_empty(), &is_discovery)
 }
 
-/// The program with its end. One that is too long for the kernel takes all that is `like` it: whoever hears it looks again.
+/// The program with its end. One that would be too long accepts every packet that matches `like`, and the reader filters.
 fn ended(mut program: Program, is_empty: bool, like: &[(u16, u8, u8, u32)]) -> Program {
     let mut last = LEAVE;
     if is_empty {
@@ -294,12 +289,12 @@ mod tests {
             let v4 = (0..count).map(|number| Ipv4Addr::from(number).into());
             v4.chain((0..count).map(|number| Ipv6Addr::from(u128::from(number)).into())).collect()
         };
-        assert!(run(&arp_program(&many(9000)), &[0xff; 28]) && !run(&arp_program(&many(900)), &[0xff; 28]));
+        assert!(run(&arp_program(&many(1000)), &[0xff; 28]) && !run(&arp_program(&many(64)), &[0xff; 28]));
         let mut packet = [0xff; 72];
         (packet[6], packet[40]) = (58, 135);
-        assert!(run(&ipv6_program(&many(9000)), &packet) && !run(&ipv6_program(&many(900)), &packet));
+        assert!(run(&ipv6_program(&many(1000)), &packet) && !run(&ipv6_program(&many(64)), &packet));
         packet[40] = 1;
-        assert!(!run(&ipv6_program(&many(9000)), &packet));
+        assert!(!run(&ipv6_program(&many(1000)), &packet));
     }
 
     #[test]

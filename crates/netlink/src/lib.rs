@@ -12,6 +12,7 @@ mod address;
 mod discovery;
 mod error;
 mod frame;
+mod groups;
 mod link;
 mod monitor;
 mod neighbour;

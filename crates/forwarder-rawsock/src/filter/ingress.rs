@@ -2,7 +2,7 @@
 //!
 //! It has to go first: whatever comes before it and says "accept" gives the packet to the kernel as well. From Linux 6.6 on it is a tcx
 //! program, which runs before all filters and can be put before all other programs. Where that cannot be had (older kernels, no
-//! `CAP_BPF`) it is a clsact filter with the least priority that is free.
+//! `CAP_BPF`) it is a chain of classic clsact filters with the least priority that is free.
 //!
 //! ```text
 //!  frame ─► packet sockets ─► tcx: [ours, others'] ─► clsact: [priority 1, …] ─► netfilter ─► the host
@@ -16,10 +16,14 @@ use phalanx_flow::key::octets;
 use phalanx_netlink::{BpfFilter, BpfInstruction, Filter, LoadedProgram, Netlink, Result, Tcx};
 use socket2::{Domain, Protocol, Socket, Type};
 
-use super::Selection;
+use super::{RET, Selection, TC_NEXT, ins};
 
 /// "PHLX", and the next number: a new filter is put beside the one before, so that there is no moment without.
 const HANDLES: [u32; 2] = [0x5048_4c58, 0x5048_4c59];
+/// The further filters of a chain have handles this far apart.
+const HANDLE_STEP: u32 = 0x100;
+/// The longest chain: twice what [`MAX_VIPS`](phalanx_forwarder::MAX_VIPS) unrelated IPv6 addresses need.
+const MAX_CHAIN: u32 = 128;
 /// The filter of a member that has left.
 const LEFT_HANDLE: u32 = 0x5048_4c5a;
 /// The last priority that is tried; 0.1 put its filter there.
@@ -27,6 +31,16 @@ const LAST_PRIORITY: u16 = 0x5048;
 
 /// What the kernel says of a priority that has filters of another kind or protocol.
 const TAKEN: [i32; 3] = [libc::EINVAL, libc::EEXIST, libc::EOPNOTSUPP];
+
+/// The handles of the chain that starts with `first`.
+fn chain(first: u32) -> impl Iterator<Item = u32> {
+    (0..MAX_CHAIN).map(move |part| first + part * HANDLE_STEP)
+}
+
+/// Whether a filter with this handle belongs to the drop of a member that runs, or was killed.
+fn is_member_handle(handle: u32) -> bool {
+    HANDLES.into_iter().flat_map(chain).any(|ours| ours == handle)
+}
 
 /// Whose drop it is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -63,11 +77,14 @@ impl Ingress {
         match self.put_program(index, Whose::Member, &program, None) {
             Ok(()) => {
                 // A filter of an earlier start that could not do better.
-                self.delete_filters(index, |handle| HANDLES.contains(&handle) || handle == LEFT_HANDLE)
+                self.delete_filters(index, |handle| is_member_handle(handle) || handle == LEFT_HANDLE)
             }
             Err(error) => {
                 tracing::debug!(index, %error, "no tcx program, but a clsact filter");
-                self.put_filter(index, program)
+                self.put_filters(index, selection.drop_filters())?;
+                // A program from an earlier call would go on dropping VIPs that have been removed.
+                self.detach_programs(index, &[Whose::Member]);
+                Ok(())
             }
         }
     }
@@ -90,7 +107,7 @@ impl Ingress {
     /// Takes away what [`Ingress::put`] has put there.
     pub(crate) fn take_away(&mut self, index: u32) -> Result<()> {
         self.detach_programs(index, &[Whose::Member]);
-        self.delete_filters(index, |handle| HANDLES.contains(&handle))
+        self.delete_filters(index, is_member_handle)
     }
 
     /// Who looks at the interface's packets before our drop, in words. `None` if there is no drop.
@@ -105,7 +122,7 @@ impl Ingress {
             before.push(format!("the tcx program {} (id {})", program.name, program.id));
         }
         for filter in self.filters(index)? {
-            if HANDLES.contains(&filter.handle) {
+            if is_member_handle(filter.handle) {
                 return Ok(Some(before));
             }
             before.push(format!("the tc filter of kind {} with priority {}", filter.kind, filter.priority));
@@ -135,15 +152,34 @@ impl Ingress {
         Ok(())
     }
 
-    /// Puts a clsact filter as far in front as there is room, then deletes ours of before.
-    fn put_filter(&mut self, index: u32, program: Vec<BpfInstruction>) -> Result<()> {
+    /// Adds a chain of clsact filters beside the previous one, then deletes that. On an error the previous one stays.
+    fn put_filters(&mut self, index: u32, programs: Vec<Vec<BpfInstruction>>) -> Result<()> {
         self.netlink.ensure_clsact(index)?;
-        let ours: Vec<Filter> =
-            self.filters(index)?.into_iter().filter(|filter| HANDLES.contains(&filter.handle)).collect();
-        let handle = HANDLES.into_iter().find(|handle| ours.iter().all(|filter| filter.handle != *handle));
-        let handle = handle.unwrap_or(HANDLES[0]);
-        // The kernel puts a new filter before the others of its priority (`cls_bpf_change` in net/sched/cls_bpf.c).
-        let mut filter = BpfFilter { index, priority: 1, handle, program };
+        let mut previous = self.filters(index)?;
+        previous.retain(|filter| is_member_handle(filter.handle));
+        let first = HANDLES.into_iter().find(|handle| previous.iter().all(|filter| filter.handle != *handle));
+        let (mut added, mut priority) = (Vec::new(), 1);
+        for (handle, program) in chain(first.unwrap_or(HANDLES[0])).zip(programs) {
+            match self.add_filter(BpfFilter { index, priority, handle, program }) {
+                Ok(taken) => priority = taken,
+                Err(error) => {
+                    for (priority, handle) in added {
+                        let _ = self.delete_filter(index, priority, handle);
+                    }
+                    return Err(error);
+                }
+            }
+            added.push((priority, handle));
+        }
+        for old in previous.iter().filter(|old| !added.contains(&(old.priority, old.handle))) {
+            self.delete_filter(index, old.priority, old.handle)?;
+        }
+        self.delete_filters(index, |handle| handle == LEFT_HANDLE)
+    }
+
+    /// Adds a filter at the first priority, from its own on, that is not taken by another kind, and returns that priority. The kernel puts
+    /// it before the others of that priority (`cls_bpf_change` in net/sched/cls_bpf.c).
+    fn add_filter(&mut self, mut filter: BpfFilter) -> Result<u16> {
         while let Err(error) = self.netlink.replace_bpf_filter(&filter) {
             let is_taken = error.errno().is_some_and(|number| TAKEN.contains(&number));
             if !is_taken || filter.priority == LAST_PRIORITY {
@@ -151,10 +187,20 @@ impl Ingress {
             }
             filter.priority += 1;
         }
-        for old in ours.iter().filter(|old| (old.priority, old.handle) != (filter.priority, handle)) {
-            self.netlink.delete_bpf_filter(index, old.priority, old.handle)?;
+        Ok(filter.priority)
+    }
+
+    fn delete_filter(&mut self, index: u32, priority: u16, handle: u32) -> Result<()> {
+        match self.netlink.delete_bpf_filter(index, priority, handle) {
+            // The kernel does not delete a filter that is too long for its notification (`tfilter_del_notify` in net/sched/cls_api.c),
+            // as those of earlier releases may be. It does replace one.
+            Err(error) if error.errno() == Some(libc::EINVAL) => {
+                let program = vec![ins(RET, 0, 0, TC_NEXT)];
+                self.netlink.replace_bpf_filter(&BpfFilter { index, priority, handle, program })?;
+                self.netlink.delete_bpf_filter(index, priority, handle)
+            }
+            result => result,
         }
-        self.delete_filters(index, |handle| handle == LEFT_HANDLE)
     }
 
     /// The filters of an interface, first to last, without the lines that stand for a whole priority.
@@ -176,7 +222,7 @@ impl Ingress {
         };
         let found: Vec<Filter> = self.filters(index)?.into_iter().filter(mine).collect();
         for filter in found {
-            match self.netlink.delete_bpf_filter(index, filter.priority, filter.handle) {
+            match self.delete_filter(index, filter.priority, filter.handle) {
                 Err(error) if !error.is_not_found() => return Err(error),
                 _ => {}
             }
@@ -273,9 +319,8 @@ fn clean(hand_off: (IpAddr, u16), whose: &[Whose]) -> Result<Vec<String>> {
     let mut cleaned = Vec::new();
     for link in ingress.netlink.links()? {
         let had_program = ingress.detach_programs(link.index, whose);
-        let is_ours = |handle: u32| {
-            handle == LEFT_HANDLE || whose.contains(&Whose::Member) && HANDLES.contains(&handle)
-        };
+        let is_ours =
+            |handle: u32| handle == LEFT_HANDLE || whose.contains(&Whose::Member) && is_member_handle(handle);
         let before = ingress.filters(link.index)?.len();
         ingress.delete_filters(link.index, is_ours)?;
         if had_program || ingress.filters(link.index)?.len() < before {

@@ -8,6 +8,7 @@ fn run(program: &[BpfInstruction], frame: &[u8]) -> u32 {
 /// Runs a program as the kernel does (net/core/filter.c); a load beyond the frame returns 0.
 fn run_on(program: &[BpfInstruction], frame: &[u8], packet_type: u32) -> u32 {
     let (mut a, mut x, mut at) = (0_u32, 0_u32, 0_usize);
+    let mut memory = [None; 16];
     let load = |offset: usize, length: usize| {
         let bytes = frame.get(offset..offset + length)?;
         Some(bytes.iter().fold(0_u32, |value, byte| value << 8 | u32::from(*byte)))
@@ -21,7 +22,9 @@ fn run_on(program: &[BpfInstruction], frame: &[u8], packet_type: u32) -> u32 {
             LD_W_ABS => Some(load(k as usize, 4)),
             LD_H_ABS => Some(load(k as usize, 2)),
             LD_B_ABS => Some(load(k as usize, 1)),
+            LD_W_IND => Some(load((x + k) as usize, 4)),
             LD_H_IND => Some(load((x + k) as usize, 2)),
+            LD_B_IND => Some(load((x + k) as usize, 1)),
             _ => None,
         };
         match (code, loaded) {
@@ -31,6 +34,9 @@ fn run_on(program: &[BpfInstruction], frame: &[u8], packet_type: u32) -> u32 {
                 Some(value) => x = (value & 0xf) * 4,
                 None => return 0,
             },
+            (LDX_IMM, _) => x = k,
+            (ST_MEM, _) => memory[k as usize] = Some(a),
+            (LD_MEM, _) => a = memory[k as usize].expect("stored before"),
             (JEQ, _) => jump(a == k),
             (JGE, _) => jump(a >= k),
             (JGT, _) => jump(a > k),
@@ -180,12 +186,90 @@ fn every_cut_of_a_frame_has_one_owner() {
 fn a_hundred_services_of_each_family_fit_and_are_told_apart() {
     let addresses = (0..100_u8).flat_map(|n| [ip(&format!("192.0.2.{n}")), ip(&format!("2001:db8::{n:x}"))]);
     let selection = Selection::new(addresses, (ip("10.0.0.1"), 6081));
-    assert!(selection.socket_program().len() < MAX_INSTRUCTIONS);
     check(&selection, &v4("192.0.2.0", 6, 80), true);
     check(&selection, &v4("192.0.2.99", 6, 80), true);
     check(&selection, &v4("192.0.2.100", 6, 80), false);
     check(&selection, &v6("2001:db8::63", 6, 80), true);
     check(&selection, &v6("2001:db8::64", 6, 80), false);
+}
+
+/// The most VIPs, with only the bits of `mask` differing. A mask of 32 bits or fewer makes IPv4 addresses.
+fn scattered(mask: u128) -> Vec<IpAddr> {
+    let step =
+        |state: &u128| Some(state.wrapping_mul(0x2360_ed05_1fc6_5da4_4385_df64_9fcc_f645).wrapping_add(1));
+    let random = std::iter::successors(Some(1_u128), step).map(|state| state.rotate_left(64) & mask);
+    let address = |bits: u128| match u32::try_from(mask) {
+        Ok(_) => IpAddr::from(std::net::Ipv4Addr::from_bits(bits as u32)),
+        Err(_) => Ipv6Addr::from_bits(bits).into(),
+    };
+    random.take(phalanx_forwarder::MAX_VIPS).map(address).collect()
+}
+
+#[test]
+fn many_vips_are_dropped_exactly_and_the_socket_accepts_them_all() {
+    let mixed = [&scattered(0xffff_ffff)[..1024], &scattered(u128::MAX)[..1024]].concat();
+    let masks = [0xfff, 0xffff_ffff, u128::MAX, 0xffff << 64, 3 << 96 | 1 << 64 | 1 << 32 | 0xfff];
+    for vips in masks.map(scattered).into_iter().chain([mixed]) {
+        let selection = Selection::new(vips.iter().copied(), (ip("10.0.0.1"), 6081));
+        let (socket, drop, filters) =
+            (selection.socket_program(), selection.drop_program(), selection.drop_filters());
+        assert!(socket.len() < 300, "{} instructions", socket.len());
+        assert!(filters.len() <= 64 && filters.iter().all(|filter| filter.len() <= PART_INSTRUCTIONS));
+        assert!(filters.iter().all(|filter| Selection::hands_off_to(selection.hand_off, filter)));
+        let nearby = |vip: &IpAddr| match *vip {
+            IpAddr::V4(vip) => {
+                [0, 1, 2, 1 << 8, 1 << 31].map(|flip| IpAddr::V4((vip.to_bits() ^ flip).into()))
+            }
+            IpAddr::V6(vip) => {
+                [0, 1, 1 << 32, 1 << 64, 1 << 96].map(|flip| IpAddr::V6((vip.to_bits() ^ flip).into()))
+            }
+        };
+        for address in vips.iter().flat_map(nearby) {
+            let frame = if address.is_ipv4() { v4 } else { v6 }(&address.to_string(), 6, 80);
+            let is_vip = selection.services.binary_search(&address).is_ok();
+            assert_eq!(run(&drop, &frame) == TC_DROP, is_vip, "{address}");
+            assert_eq!(filters.iter().any(|filter| run(filter, &frame) == TC_DROP), is_vip, "{address}");
+            assert!(!is_vip || run(&socket, &frame) == TAKE, "{address}");
+        }
+        // The host's own traffic is never copied.
+        check(&selection, &v4("10.0.0.1", 6, 22), false);
+    }
+}
+
+#[test]
+fn drop_of_release_0_2_is_recognised() {
+    let ipv4 = [
+        (JEQ, 0, 7, 0x0a00_0001),
+        (LD_B_ABS, 0, 0, 23),
+        (JEQ, 0, 5, 17),
+        (LD_H_ABS, 0, 0, 20),
+        (JSET, 3, 0, 0x3fff),
+        (LDX_MSH, 0, 0, 14),
+        (LD_H_IND, 0, 0, 16),
+        (JEQ, 1, 0, 6081),
+        (RET, 0, 0, TC_NEXT),
+        (RET, 0, 0, TC_DROP),
+    ];
+    let ipv6 = [
+        (LD_W_ABS, 0, 0, 38),
+        (JEQ, 0, 11, 0xfd00_0000),
+        (LD_W_ABS, 0, 0, 42),
+        (JEQ, 0, 9, 0),
+        (LD_W_ABS, 0, 0, 46),
+        (JEQ, 0, 7, 0),
+        (LD_W_ABS, 0, 0, 50),
+        (JEQ, 0, 5, 1),
+        (LD_B_ABS, 0, 0, 20),
+        (JEQ, 0, 3, 17),
+        (LD_H_ABS, 0, 0, 56),
+        (JEQ, 0, 1, 6081),
+        (RET, 0, 0, TC_DROP),
+        (RET, 0, 0, TC_NEXT),
+    ];
+    for (address, program) in [("10.0.0.1", &ipv4[..]), ("fd00::1", &ipv6[..])] {
+        let program: Vec<_> = program.iter().map(|&(code, jt, jf, k)| ins(code, jt, jf, k)).collect();
+        assert!(Selection::hands_off_to((ip(address), 6081), &program), "{address}");
+    }
 }
 
 #[test]

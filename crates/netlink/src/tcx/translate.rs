@@ -21,6 +21,10 @@ const SCRATCH: u8 = 1;
 const PACKET: u8 = 6;
 const X: u8 = 7;
 const SAVED: u8 = 8;
+/// The frame pointer, below which the scratch words of a classic program lie.
+const FRAME: u8 = 10;
+/// `BPF_MEMWORDS`: a classic program has this many scratch words.
+const SCRATCH_WORDS: u32 = 16;
 
 /// `SKF_AD_OFF + SKF_AD_PKTTYPE` (include/uapi/linux/filter.h), and where `struct __sk_buff` has it.
 const PACKET_TYPE: u32 = (-0x1000_i32 + 4) as u32;
@@ -90,11 +94,20 @@ pub(super) fn translate(program: &[BpfInstruction], end: Option<u64>) -> Option<
                 copy(A, SAVED),
             ]),
             0x05 => out.push(ins(0x05, 0, 0, jump(0, k as usize)?, 0)),
-            // Comparisons of 32 bits are of a class of their own, and have one target.
-            0x15 | 0x25 | 0x35 | 0x45 => out.extend([
-                ins(code as u8 & 0xf0 | 0x06, A, 0, jump(0, usize::from(jt))?, value),
-                ins(0x05, 0, 0, jump(1, usize::from(jf))?, 0),
-            ]),
+            0x01 => out.push(ins(0xb7, X, 0, 0, value)),
+            0x02 => out.push(ins(0x63, FRAME, A, scratch_word(k)?, 0)),
+            0x60 => out.push(ins(0x61, A, FRAME, scratch_word(k)?, 0)),
+            // Comparisons of 32 bits are of a class of their own, and have one target. A second jump is emitted only where it is
+            // needed: the verifier takes quadratic time to remove jumps that go nowhere.
+            0x15 | 0x25 | 0x35 | 0x45 => match negation(code).filter(|_| jt == 0) {
+                Some(negated) => out.push(ins(negated, A, 0, jump(0, usize::from(jf))?, value)),
+                None => {
+                    out.push(ins(code as u8 & 0xf0 | 0x06, A, 0, jump(0, usize::from(jt))?, value));
+                    if jf != 0 {
+                        out.push(ins(0x05, 0, 0, jump(1, usize::from(jf))?, 0));
+                    }
+                }
+            },
             0x06 => out.extend([ins(0xb7, A, 0, 0, value), EXIT]),
             _ => return None,
         }
@@ -102,11 +115,30 @@ pub(super) fn translate(program: &[BpfInstruction], end: Option<u64>) -> Option<
     Some(out)
 }
 
+/// The 32-bit eBPF jump that is taken when a classic comparison is false: `JNE`, `JLE` or `JLT`.
+const fn negation(code: u16) -> Option<u8> {
+    match code {
+        0x15 => Some(0x56),
+        0x25 => Some(0xb6),
+        0x35 => Some(0xa6),
+        _ => None,
+    }
+}
+
+/// The offset of a scratch word from the frame pointer.
+fn scratch_word(index: u32) -> Option<i16> {
+    (index < SCRATCH_WORDS).then(|| -4 * (index as i16 + 1))
+}
+
 /// How many instructions one becomes.
 const fn length(instruction: &BpfInstruction) -> Option<usize> {
     match instruction.code {
-        0x20 | 0x28 | 0x30 | 0x40 | 0x48 | 0x50 | 0x05 => Some(1),
-        0x15 | 0x25 | 0x35 | 0x45 | 0x06 => Some(2),
+        0x20 | 0x28 | 0x30 | 0x40 | 0x48 | 0x50 | 0x05 | 0x01 | 0x02 | 0x60 => Some(1),
+        0x15 | 0x25 | 0x35 | 0x45 => {
+            let is_negated = instruction.jt == 0 && negation(instruction.code).is_some();
+            Some(if is_negated || instruction.jf == 0 { 1 } else { 2 })
+        }
+        0x06 => Some(2),
         0xb1 => Some(6),
         _ => None,
     }
@@ -129,11 +161,22 @@ mod tests {
             classic(0x06, 0, 0, 2),
         ];
         let out = translate(&program, None).expect("a program");
-        // Two before the first; the comparison and its other branch; two for each answer.
-        assert_eq!(out.len(), 2 + 1 + 2 + 2 + 2);
-        assert_eq!((out[3].code, out[3].offset, out[3].value), (0x16, 3, 0x0800));
-        assert_eq!((out[4].code, out[4].offset), (0x05, 0));
-        assert_eq!((out[5].value, out[7].value), (NEXT, 2));
+        // A prologue of two, the load, the comparison, and two for each verdict.
+        assert_eq!(out.len(), 2 + 1 + 1 + 2 + 2);
+        assert_eq!((out[3].code, out[3].offset, out[3].value), (0x16, 2, 0x0800));
+        assert_eq!((out[4].value, out[6].value), (NEXT, 2));
+    }
+
+    #[test]
+    fn comparison_needs_a_second_jump_only_if_both_branches_skip() {
+        let jumps = |jt, jf| {
+            let verdict = classic(0x06, 0, 0, 0);
+            let out =
+                translate(&[classic(0x35, jt, jf, 7), verdict, verdict, verdict], None).expect("a program");
+            out[2..out.len() - 6].iter().map(|jump| (jump.code, jump.offset)).collect::<Vec<_>>()
+        };
+        assert_eq!(jumps(0, 1), [(0xa6, 2)]);
+        assert_eq!(jumps(1, 2), [(0x36, 3), (0x05, 4)]);
     }
 
     #[test]

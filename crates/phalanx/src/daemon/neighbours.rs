@@ -57,6 +57,7 @@ const BREATH: Duration = Duration::from_millis(5);
 const PACKET_BYTES: usize = 512;
 
 const TOPIC: &str = "member.answer_arp";
+const GROUPS: &str = "multicast groups";
 const RIVALS: &str = "other hosts that answer ARP";
 
 /// The driver: owns the thread.
@@ -214,12 +215,17 @@ impl Worker {
                 return;
             }
         };
-        for (address, segment) in &found {
-            let is_known = self.segments.get(address) == Some(segment);
-            if let (IpAddr::V6(address), false) = (address, is_known)
-                && let Err(error) = self.socket.join(segment.index, *address)
-            {
-                tracing::warn!("neighbours who ask for {address} may not be heard: {error}");
+        let ipv6 = found.iter().filter_map(|(address, segment)| match address {
+            IpAddr::V4(_) => None,
+            IpAddr::V6(address) => Some((segment.index, *address)),
+        });
+        match self.socket.set_groups(ipv6) {
+            Ok(()) => self.notices.clear(GROUPS),
+            Err(error) => {
+                let sentence = format!(
+                    "member.answer_arp: cannot join the multicast groups of all IPv6 VIPs, so neighbour solicitations may be missed: {error}"
+                );
+                self.notices.set(GROUPS, Weight::Warning, &sentence);
             }
         }
         if found != self.segments {

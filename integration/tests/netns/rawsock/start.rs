@@ -89,7 +89,7 @@ fn a_data_address_that_is_not_ours_or_taken_is_named() {
 }
 
 #[test]
-fn more_services_than_a_filter_takes_are_counted() {
+fn too_many_vips_are_refused_with_the_limit() {
     let wire = Wire::new();
     let mut plan = World::default().plan();
     let service = plan.services[0].clone();
@@ -98,7 +98,7 @@ fn more_services_than_a_filter_takes_are_counted() {
         ..service.clone()
     }));
     let sentence = refusal(&wire, &config(), plan);
-    assert!(sentence.contains("filter instructions are needed and the kernel takes 4096"), "{sentence}");
+    assert!(sentence.contains("VIPs exceed the limit of 2048"), "{sentence}");
 }
 
 /// Merged frames cannot be taken apart where the kernel does not say how they were put together.

@@ -81,6 +81,8 @@ fn add_sources(directory: &Path, files: &mut Vec<PathBuf>) -> io::Result<()> {
 /// Programs and maps in the kernel, not attached yet.
 pub(crate) struct Loaded {
     pub(crate) ebpf: Ebpf,
+    /// The object file that they came from.
+    pub(crate) bytes: Cow<'static, [u8]>,
     /// It forgets its programs with its last descriptor or pin.
     pub(crate) stages: ProgramArray<MapData>,
     /// The maps were pinned by an earlier process.
@@ -120,7 +122,7 @@ fn is_permission(message: &str) -> bool {
 }
 
 /// The maps whose size depends on the configuration, each with its `max_entries`.
-pub fn map_sizes(limits: &TableLimits, slot_blocks: u32) -> [(&'static str, u32); 5] {
+pub fn map_sizes(limits: &TableLimits, slot_blocks: u32) -> [(&'static str, u32); 6] {
     let limit = |number: usize| u32::try_from(number).unwrap_or(u32::MAX).max(1);
     [
         ("FLOWS4", limit(limits.flows)),
@@ -128,6 +130,8 @@ pub fn map_sizes(limits: &TableLimits, slot_blocks: u32) -> [(&'static str, u32)
         ("HALF_OPEN", limit(limits.half_open.div_ceil(SET_FLOWS))),
         ("CACHE", limit(limits.cached)),
         ("SLOT_TABLE", slot_blocks * SLOTS),
+        // In each plan, a service has one key of its own and one for its VIP.
+        ("SERVICES", crate::abi::PLANS * 2 * limit(phalanx_forwarder::MAX_XDP_SERVICES)),
     ]
 }
 
@@ -148,7 +152,7 @@ pub(crate) fn load(
     lock: Option<pins::Lock>,
 ) -> Result<Loaded, StartError> {
     check_kernel(|helper| is_helper_supported(ProgramType::Xdp, helper))?;
-    let (bytes, path): (Cow<'_, [u8]>, String) = match &config.object {
+    let (bytes, path): (Cow<'static, [u8]>, String) = match &config.object {
         None => (Cow::Borrowed(OBJECT), "that is compiled in".to_owned()),
         Some(path) => {
             let bytes = std::fs::read(path).map_err(|error| StartError::Object {
@@ -204,7 +208,7 @@ pub(crate) fn load(
     for name in [ENTRY, APPLY] {
         load_program(program(&mut ebpf, name, &path)?, name)?;
     }
-    Ok(Loaded { ebpf, stages, adopted, lock })
+    Ok(Loaded { ebpf, bytes, stages, adopted, lock })
 }
 
 fn program<'e>(ebpf: &'e mut Ebpf, name: &'static str, path: &str) -> Result<&'e mut Xdp, StartError> {

@@ -4,7 +4,7 @@ use std::io;
 
 use crate::StartError;
 
-/// Open files that a member with XDP needs: about 90 for programs, tables and sockets, and the rest for its peers, its health checks and who
+/// Open files that a member with XDP needs: about 125 for programs, tables and sockets, and the rest for its peers, its health checks and who
 /// asks its API.
 const NEEDED: libc::rlim_t = 256;
 

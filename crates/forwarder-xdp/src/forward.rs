@@ -20,7 +20,7 @@ use crate::map::Map;
 use crate::maps::{Kind, now_ms};
 use crate::tables::AnyFlows as _;
 use crate::writer::Names;
-use crate::{XdpForwarder, lock, read};
+use crate::{XdpForwarder, check_limits, lock, read};
 
 impl XdpForwarder {
     pub(crate) fn record(
@@ -268,17 +268,17 @@ impl Forwarder for XdpForwarder {
         if plan.members.len() > abi::MAX_MEMBERS as usize {
             return Err(InstallError::Inconsistent(format!("more than {} members", abi::MAX_MEMBERS)));
         }
-        let room = self.maps.slot_blocks as usize;
-        if plan.services.len() > room {
-            // Found out before anything is written.
-            return Err(InstallError::Inconsistent(format!(
-                "{} services, and the tables were made for {room}; more need a restart",
-                plan.services.len()
-            )));
+        check_limits(&plan)?;
+        // Held until the engine has the plan too, so that no other thread writes the previous one again.
+        let mut writer = lock(&self.writer);
+        if plan.services.len() > self.engine.plan().plan.services.len()
+            || !self.installed.load(Ordering::Relaxed)
+        {
+            self.make_room_for(&mut writer, plan.services.len())?;
         }
-        self.engine.install(plan)?;
+        self.engine.install_with(plan, |plan, next_hops| self.write_plan(&mut writer, plan, next_hops))?;
         self.installed.store(true, Ordering::Relaxed);
-        self.write()
+        Ok(())
     }
 
     fn set_next_hops(&self, next_hops: NextHops) {

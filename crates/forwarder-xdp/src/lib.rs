@@ -38,6 +38,7 @@ mod run;
 mod scan;
 mod sender;
 pub mod sets;
+mod slot_table;
 mod tables;
 mod tallies;
 pub mod tally;
@@ -53,8 +54,8 @@ use std::thread::JoinHandle;
 
 use phalanx_flow::decide::DropReason;
 use phalanx_flow::{BackendId, FlowEntry, FlowKey};
-use phalanx_forwarder::engine::{Engine, TableLimits};
-use phalanx_forwarder::{Drop as Reason, InstallError, Plan};
+use phalanx_forwarder::engine::{CompiledPlan, Engine, TableLimits};
+use phalanx_forwarder::{Drop as Reason, ForwarderKind, InstallError, NextHops, Plan};
 use phalanx_netlink::{FrameSender, tunnel_socket};
 
 use abi::drops;
@@ -67,14 +68,13 @@ use maps::{Kind, Maps, now_ms};
 pub use occupant::program_id as attached_program;
 pub use pass::attach_pass;
 pub use pins::{detach, pinned_entries, usual_directory};
+use relink::Relinker;
 use run::run;
 use scan::{Counted, Scan};
 use sender::Sender;
+use slot_table::SlotTable;
 use tables::AnyFlows;
 use writer::{Names, Site, Writer};
-
-/// Blocks of the table of slots beyond those of three times the services at the start (in force, as it was earlier, and next): room for services that a reload adds.
-const SPARE_SLOT_BLOCKS: u32 = 8;
 
 const _: () = assert!(
     drops::MALFORMED == Reason::Malformed as usize
@@ -178,8 +178,9 @@ impl XdpForwarder {
         if config.interfaces.len() > abi::MAX_MACS {
             return Err(StartError::TooManyInterfaces(config.interfaces.len()));
         }
+        check_limits(&plan)?;
         files::make_room()?;
-        let slot_blocks = plan.services.len() as u32 * 3 + SPARE_SLOT_BLOCKS;
+        let slot_blocks = slot_table::blocks_for(plan.services.len());
         let tallies = tallies::room(plan.services.len(), plan.backends.len());
         let engine = Arc::new(Engine::new(plan, config.limits)?);
         let claimed = config.pins.as_deref().map(pins::claim).transpose()?;
@@ -202,6 +203,9 @@ impl XdpForwarder {
         lock: Option<pins::Lock>,
     ) -> Result<Self, StartError> {
         let mut loaded = object::load(config, room, lock)?;
+        let relinker = config.pins.as_deref().map(|pins| Relinker::new(&loaded, pins));
+        let slots = SlotTable::open(&loaded.ebpf)
+            .map_err(|error| StartError::system("open the slot table", error))?;
         let seed = engine.plan().plan.seed;
         let maps = Maps::open(&loaded.ebpf, seed).map_err(|error| StartError::system("open maps", error))?;
         let note = match &config.pins {
@@ -213,12 +217,12 @@ impl XdpForwarder {
         };
         let links = OwnLinks::read(&config.interfaces)?;
         let (mut adopted, mut caching) = (None, false);
-        let (mut writer, mut names) = (Writer::new(&maps), Names::default());
-        if loaded.adopted {
-            let (old_writer, old_names, header) =
-                Writer::adopt(&maps).map_err(|error| StartError::system("adopt the tables", error))?;
+        let mut names = Names::default();
+        let mut writer = if loaded.adopted {
+            let (writer, old_names, header) =
+                Writer::adopt(&maps, slots).map_err(|error| StartError::system("adopt the tables", error))?;
             if header.seed == seed.0 {
-                (writer, names) = (old_writer, old_names);
+                names = old_names;
                 caching = header.caching != 0;
                 adopted = Some(Adopted {
                     note: note.as_ref().and_then(|note| note.read().ok()).unwrap_or_default(),
@@ -229,9 +233,11 @@ impl XdpForwarder {
                 for (kind, table) in maps.tables() {
                     clear(&maps, kind, table);
                 }
-                writer = old_writer;
             }
-        }
+            writer
+        } else {
+            Writer::new(slots)
+        };
         if adopted.is_none() {
             let site =
                 Site { macs: links.macs(), caching: false, keep_hops: false, egresses: &Egresses::default() };
@@ -249,7 +255,7 @@ impl XdpForwarder {
             port,
             source,
         })?;
-        let mut attached = pins::attach(config, loaded)?;
+        let mut attached = pins::attach(config, loaded, relinker)?;
         maps.writes.set_attached();
         let egresses = attached.interfaces.egresses();
         let maps = Arc::new(maps);
@@ -356,15 +362,52 @@ impl XdpForwarder {
         }
     }
 
+    /// Writes the plan in force again.
     fn write(&self) -> Result<(), InstallError> {
         let mut writer = lock(&self.writer);
+        self.write_plan(&mut writer, &self.engine.plan(), &self.engine.next_hops())
+    }
+
+    /// Enlarges the slot table for this many services. If that fails, they are accepted as long as each can have one block.
+    fn make_room_for(&self, writer: &mut Writer, services: usize) -> Result<(), InstallError> {
+        if writer.slots().has_room_for(services) {
+            return Ok(());
+        }
+        let blocks = slot_table::blocks_for(services);
+        let grown = if lock(&self.attached).as_ref().is_some_and(pins::Attached::is_pinned) {
+            writer.grow_slots(blocks, |table| {
+                lock(&self.attached).as_mut().ok_or(io::ErrorKind::NotConnected)?.switch_slot_table(table)
+            })
+        } else {
+            Err(io::Error::other("that needs a pin directory (forwarder.pin_dir), or a restart"))
+        };
+        match (grown, writer.slots().blocks()) {
+            (Ok(()), _) => tracing::info!(services, blocks, "slot table enlarged"),
+            (Err(error), room) if services <= room => {
+                tracing::warn!(services, %error, "cannot enlarge the slot table")
+            }
+            (Err(error), room) => {
+                return Err(InstallError::Limit(format!(
+                    "{services} services exceed the slot table's {room}, and it cannot be enlarged: {error}"
+                )));
+            }
+        }
+        Ok(())
+    }
+
+    fn write_plan(
+        &self,
+        writer: &mut Writer,
+        plan: &CompiledPlan,
+        next_hops: &NextHops,
+    ) -> Result<(), InstallError> {
         let mut names = self.names.write().unwrap_or_else(PoisonError::into_inner);
         let keep_hops = now_ms() < self.adopted_hops.until_ms;
         let caching = self.caching.load(Ordering::Relaxed);
         let egresses = lock(&self.egresses).clone();
         let macs = lock(&self.links).macs();
         let site = Site { macs, caching, keep_hops, egresses: &egresses };
-        writer.write(&self.maps, &mut names, &self.engine.plan(), &self.engine.next_hops(), site)
+        writer.write(&self.maps, &mut names, plan, next_hops, site)
     }
 }
 
@@ -372,6 +415,10 @@ impl Drop for XdpForwarder {
     fn drop(&mut self) {
         self.shutdown();
     }
+}
+
+fn check_limits(plan: &Plan) -> Result<(), InstallError> {
+    ForwarderKind::Xdp.check_limits(plan.services.iter().map(|service| service.address))
 }
 
 /// A descriptor of the program that is attached.

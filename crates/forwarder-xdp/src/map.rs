@@ -22,8 +22,11 @@ const MAP_CREATE: libc::c_int = 0;
 const OBJ_PIN: libc::c_int = 6;
 const OBJ_GET: libc::c_int = 7;
 const MAP_BY_ID: libc::c_int = 14;
-/// `BPF_MAP_TYPE_ARRAY`.
-const ARRAY: u32 = 2;
+/// `BPF_MAP_TYPE_HASH` and `BPF_MAP_TYPE_ARRAY`.
+pub(crate) const HASH: u32 = 1;
+pub(crate) const ARRAY: u32 = 2;
+/// `BPF_F_MMAPABLE`.
+pub(crate) const MMAPABLE: u32 = 1 << 10;
 const LOOKUP: libc::c_int = 1;
 const UPDATE: libc::c_int = 2;
 const DELETE: libc::c_int = 3;
@@ -134,8 +137,17 @@ pub(crate) fn pin(fd: &OwnedFd, path: &CStr) -> io::Result<()> {
 /// Pins the map that the kernel knows by this number.
 pub(crate) fn pin_by_id(id: u32, path: &Path) -> io::Result<()> {
     // The number, then `next_id` and `open_flags`.
-    let fd = open(MAP_BY_ID, &mut [id, 0, 0])?;
-    pin(&fd, &CString::new(path.as_os_str().as_bytes())?)
+    pin_at(&open(MAP_BY_ID, &mut [id, 0, 0])?, path)
+}
+
+/// [`pin`] for a [`Path`].
+pub(crate) fn pin_at(fd: &OwnedFd, path: &Path) -> io::Result<()> {
+    pin(fd, &CString::new(path.as_os_str().as_bytes())?)
+}
+
+/// [`open_pin`] for a [`Path`].
+pub(crate) fn open_path(path: &Path) -> io::Result<OwnedFd> {
+    open_pin(&CString::new(path.as_os_str().as_bytes())?)
 }
 
 fn address<T>(pointer: *const T) -> u64 {
@@ -168,6 +180,26 @@ impl<K: Plain, V: Plain> Map<K, V> {
     /// A map whose key and value the caller knows to have the sizes of `K` and `V`.
     pub(crate) fn from_fd(fd: OwnedFd) -> Self {
         Self { fd, types: PhantomData }
+    }
+
+    /// Creates an empty map of type [`HASH`] or [`ARRAY`]. The kernel keeps 15 bytes of `name`.
+    pub(crate) fn create(kind: u32, name: &str, entries: u32, flags: u32) -> io::Result<Self> {
+        #[repr(C)]
+        struct CreateAttr {
+            /// Type, key size, value size, entries, flags, inner map and NUMA node.
+            numbers: [u32; 7],
+            name: [u8; 16],
+        }
+        let numbers = [kind, size_of::<K>() as u32, size_of::<V>() as u32, entries, flags, 0, 0];
+        let mut attribute = CreateAttr { numbers, name: [0; 16] };
+        for (to, from) in attribute.name[..15].iter_mut().zip(name.bytes()) {
+            *to = from;
+        }
+        open(MAP_CREATE, &mut attribute).map(Self::from_fd)
+    }
+
+    pub(crate) const fn fd(&self) -> &OwnedFd {
+        &self.fd
     }
 
     /// The same as [`Self::get`] for a value that is too large for the stack.

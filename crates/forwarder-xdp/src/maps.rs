@@ -66,7 +66,6 @@ pub(crate) struct Maps {
     pub(crate) front_services: Map<u32, FrontService>,
     pub(crate) failed: Map<FailedKey, u32>,
     pub(crate) rows: Map<u32, Row>,
-    pub(crate) slots: Map<u32, u32>,
     flows4: Flows<Map<Key4, FlowEntry>>,
     flows6: Flows<Map<FlowKey, FlowEntry>>,
     pub(crate) half_open: Flows<HalfOpen>,
@@ -77,8 +76,6 @@ pub(crate) struct Maps {
     pub(crate) tallies: Mutex<Tallies>,
     /// Makes changes of flows.
     pub(crate) apply: Arc<Apply>,
-    /// Blocks of the table of slots.
-    pub(crate) slot_blocks: u32,
     /// See [`Header::index_bits`].
     pub(crate) index_bits: u8,
 }
@@ -95,9 +92,7 @@ impl Maps {
         };
         let apply = Arc::new(Apply::open(ebpf)?);
         let half_open = HalfOpen::open(map("HALF_OPEN")?, seed, Arc::clone(&apply))?;
-        let slots = map("SLOT_TABLE")?;
         let writes = Arc::new(Writes::new(Map::new(map("WRITTEN")?)?)?);
-        let slot_blocks = slots.info().map_err(io::Error::other)?.max_entries() / crate::abi::SLOTS;
         let tallies = map("TALLIES")?;
         let room = tallies.info().map_err(io::Error::other)?.max_entries();
         let tallies = Tallies::new(Map::new(tallies)?, room, Map::new(map("STARTS")?)?)?;
@@ -116,7 +111,6 @@ impl Maps {
             front_services: Map::new(map("FRONT_SERVICES")?)?,
             failed: Map::new(map("FAILED")?)?,
             rows: Map::new(map("ROW_TABLE")?)?,
-            slots: Map::new(slots)?,
             flows4: Flows::new(Map::new(map("FLOWS4")?)?, &writes, written::FLOWS4),
             flows6: Flows::new(Map::new(map("FLOWS6")?)?, &writes, written::FLOWS6),
             half_open: Flows::new(half_open, &writes, written::HALF_OPEN),
@@ -126,7 +120,6 @@ impl Maps {
             writes,
             tallies: Mutex::new(tallies),
             apply,
-            slot_blocks,
             index_bits,
         })
     }

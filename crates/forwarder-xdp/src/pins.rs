@@ -19,11 +19,16 @@ use aya::Ebpf;
 use aya::maps::{MapData, MapInfo, ProgramArray};
 use aya::programs::Xdp;
 
-use crate::abi::{CpuCounters, ENTRY, VERSION};
+use crate::abi::{CpuCounters, ENTRY, ServiceKey, ServiceValue, VERSION};
 use crate::attach::Attachments;
+use crate::map::Map;
 use crate::maps::{CACHE, COUNTERS, KEPT};
 use crate::object::Loaded;
-use crate::{Config, StartError, map, note};
+use crate::relink::Relinker;
+use crate::{Config, StartError, map, note, slot_table};
+
+/// The map of services, which has 1,024 entries in releases 0.1 and 0.2.
+const SERVICES: &str = "SERVICES";
 
 /// Where Linux distributions have the BPF file system.
 const BPF_FS: &str = "/sys/fs/bpf";
@@ -126,12 +131,12 @@ pub(crate) fn new_stages(pins: &Path) -> PathBuf {
 pub(crate) fn prepare(directory: &Path, sizes: &[(&str, u32)]) -> Result<bool, StartError> {
     let failed = |source| StartError::Pin { path: directory.to_owned(), source };
     std::fs::create_dir_all(directory).map_err(failed)?;
+    let wanted = |name: &str| sizes.iter().find(|(sized, _)| *sized == name).map(|(_, size)| *size);
     let fits = |name: &str| {
-        let wanted = sizes.iter().find(|(sized, _)| *sized == name).map(|(_, size)| *size);
-        // The table of slots may be larger than the services need now.
-        max_entries(&directory.join(name)).is_some_and(|entries| {
-            wanted.is_none_or(|wanted| entries == wanted || name == "SLOT_TABLE" && entries > wanted)
-        })
+        // These two can be enlarged: the services below, and the slots by the first plan.
+        let any_size = [SERVICES, slot_table::NAME].contains(&name);
+        max_entries(&directory.join(name))
+            .is_some_and(|entries| any_size || wanted(name).is_none_or(|wanted| entries == wanted))
     };
     if KEPT.iter().filter(|name| ![CACHE, COUNTERS].contains(name)).all(|name| fits(name)) {
         if !fits(CACHE) {
@@ -141,6 +146,9 @@ pub(crate) fn prepare(directory: &Path, sizes: &[(&str, u32)]) -> Result<bool, S
         let counters = directory.join(COUNTERS);
         if info(&counters).is_some_and(|info| info.value_size() as usize != size_of::<CpuCounters>()) {
             std::fs::remove_file(counters).map_err(failed)?;
+        }
+        if let Some(entries) = wanted(SERVICES) {
+            enlarge_services(directory, entries).map_err(failed)?;
         }
         return Ok(true);
     }
@@ -152,7 +160,32 @@ pub(crate) fn prepare(directory: &Path, sizes: &[(&str, u32)]) -> Result<bool, S
     for name in left {
         std::fs::remove_file(directory.join(name)).map_err(failed)?;
     }
+    // The object's own slot table cannot be memory-mapped. If this fails, the loader creates that one, or reports why it cannot.
+    if let Some(Ok(table)) = wanted(slot_table::NAME).map(slot_table::create) {
+        map::pin_at(table.fd(), &directory.join(slot_table::NAME)).map_err(failed)?;
+    }
     Ok(false)
+}
+
+/// Replaces the pin of the services by a copy with room for `entries`, if it has fewer. Programs that are still attached keep the original,
+/// and nobody writes to either map until they have been replaced.
+fn enlarge_services(directory: &Path, entries: u32) -> io::Result<()> {
+    let (path, staged) = (directory.join(SERVICES), directory.join("SERVICES-new"));
+    if max_entries(&path).is_some_and(|present| present >= entries) {
+        return Ok(());
+    }
+    let original =
+        Map::<ServiceKey, ServiceValue>::new(&MapData::from_pin(&path).map_err(io::Error::other)?)?;
+    let (mut keys, mut values) = (Vec::new(), Vec::new());
+    original.each(&mut |key, value| {
+        keys.push(*key);
+        values.push(*value);
+    })?;
+    let larger = Map::create(map::HASH, SERVICES, entries, 0)?;
+    larger.put_all(&keys, &values)?;
+    let _ = std::fs::remove_file(&staged);
+    map::pin_at(larger.fd(), &staged)?;
+    std::fs::rename(staged, path)
 }
 
 /// For how many entries the kernel made the map that is pinned there.
@@ -184,11 +217,29 @@ struct Pins {
     directory: PathBuf,
     /// The kernel's numbers of the maps, by their paths.
     maps: Vec<(PathBuf, u32)>,
+    /// The error is why this object cannot be relinked.
+    relinker: io::Result<Relinker>,
 }
 
 impl Attached {
     pub(crate) fn program(&self, name: &str) -> io::Result<&Xdp> {
         program(&self.ebpf, name)
+    }
+
+    /// Makes the programs read another slot table. On an error they keep the previous one.
+    pub(crate) fn switch_slot_table(&mut self, table: &Map<u32, u32>) -> io::Result<()> {
+        let pins = self.pins.as_mut().ok_or_else(|| io::Error::other("nothing is pinned"))?;
+        let relinker = pins.relinker.as_mut().map_err(|error| io::Error::other(error.to_string()))?;
+        relinker.switch(&mut self.ebpf, &pins.directory, table)?;
+        let path = tables(&pins.directory).join(slot_table::NAME);
+        pins.maps.retain(|(known, _)| *known != path);
+        pins.maps.extend(info(&path).map(|info| (path, info.id())));
+        Ok(())
+    }
+
+    /// Whether maps and links are pinned, without which the slot table cannot be switched.
+    pub(crate) const fn is_pinned(&self) -> bool {
+        self.pins.is_some()
     }
 
     /// Pins again what somebody has removed: without it a daemon that dies would take its flows along.
@@ -253,14 +304,18 @@ pub(crate) fn remove(pins: &Path) -> io::Result<()> {
 }
 
 /// Attaches the entry to the interfaces; where an earlier process's link is, the program in it is replaced atomically.
-pub(crate) fn attach(config: &Config, loaded: Loaded) -> Result<Attached, StartError> {
+pub(crate) fn attach(
+    config: &Config,
+    loaded: Loaded,
+    relinker: Option<io::Result<Relinker>>,
+) -> Result<Attached, StartError> {
     let Loaded { ebpf, stages, lock, .. } = loaded;
     let open = || program(&ebpf, ENTRY)?.fd().map_err(io::Error::other)?.as_fd().try_clone_to_owned();
     let entry = open().map_err(|error| StartError::system("find the program", error))?;
     let pin = |name: &str| config.pins.as_ref().map(|pins| link_pin(pins, name));
     let interfaces = Attachments::open(entry, &config.interfaces, pin)?;
     let mut pins = None;
-    if let Some(directory) = &config.pins {
+    if let Some((directory, relinker)) = config.pins.as_ref().zip(relinker) {
         // Only now: until here the programs that were attached used the old one.
         let failed = |path: PathBuf| move |source| StartError::Pin { path, source };
         let path = directory.join("stages");
@@ -282,7 +337,7 @@ pub(crate) fn attach(config: &Config, loaded: Loaded) -> Result<Attached, StartE
             let id = MapData::from_pin(&path).ok().and_then(|map| map.info().ok()).map(|info| info.id());
             id.map(|id| (path.clone(), id)).ok_or_else(|| failed(path)(io::ErrorKind::NotFound.into()))
         });
-        pins = Some(Pins { directory: directory.clone(), maps: maps.collect::<Result<_, _>>()? });
+        pins = Some(Pins { directory: directory.clone(), maps: maps.collect::<Result<_, _>>()?, relinker });
     }
     Ok(Attached { ebpf, stages, interfaces, pins, _lock: lock })
 }

@@ -137,21 +137,23 @@ impl Tallies {
 /// Rows of a `length` for services, among so many tallies: those that they have in the plan in force, and new ones where nobody counts. What
 /// finds no room has none.
 fn arrange(in_force: &[Row], services: &[Name], length: usize, room: usize) -> Vec<Row> {
-    let mut rows: Vec<Row> = Vec::with_capacity(services.len());
-    for service in services {
-        let same = in_force.iter().find(|row| row.service == *service && row.length == length);
-        let row = same.copied().or_else(|| {
-            let taken = || in_force.iter().chain(&rows);
-            let is_free = |start: &usize| {
-                start + length <= room
-                    && taken().all(|row| start + length <= row.start || row.start + row.length <= *start)
-            };
-            let starts = std::iter::once(0).chain(taken().map(|row| row.start + row.length));
-            Some(Row { service: *service, start: starts.filter(is_free).min()?, length })
-        });
-        rows.extend(row);
-    }
-    rows
+    let mut taken: Vec<&Row> = in_force.iter().collect();
+    taken.sort_unstable_by_key(|row| row.start);
+    let mut taken = taken.into_iter().peekable();
+    // All new rows have one length, so a gap that is too small for one is too small for the rest.
+    let mut next = 0;
+    let row_of = |service: &Name| {
+        if let Some(same) = in_force.iter().find(|row| row.service == *service && row.length == length) {
+            return Some(*same);
+        }
+        while let Some(row) = taken.next_if(|row| row.start < next + length) {
+            next = next.max(row.start + row.length);
+        }
+        let start = next;
+        next += length;
+        (next <= room).then_some(Row { service: *service, start, length })
+    };
+    services.iter().filter_map(row_of).collect()
 }
 
 /// Where the program finds the rows. Services that share a place are not counted: nobody could tell them apart.

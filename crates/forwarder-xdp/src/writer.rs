@@ -14,20 +14,25 @@ use phalanx_flow::key::octets;
 use phalanx_flow::member::Liveness;
 use phalanx_flow::{BackendId, BackendIndex, Row};
 use phalanx_forwarder::engine::{CompiledPlan, wall_ms};
-use phalanx_forwarder::{InstallError, NextHop, NextHops, Plan, SlotSet, Slots};
+use phalanx_forwarder::{InstallError, NextHop, NextHops, Plan};
 
 use crate::abi::{
     BY_DAEMON, Backend, BackendName, CRC8_ROWS, FRONT, FailedKey, FrontService, Header, Hop, LEARNS,
     MAX_BACKENDS, MAX_MACS, MAX_MEMBERS, Member, MemberKey, NEW_SUSPECT, NO_BLOCK, NamedKey, REMAPPED,
-    ROW_BLOCKS, ROWS, SITE_FROM, SITES_FROM, SLOTS, ServiceKey, ServiceValue, front_place,
+    ROW_BLOCKS, ROWS, SITE_FROM, SITES_FROM, ServiceKey, ServiceValue, front_place,
 };
 use crate::attach::Egresses;
 use crate::lock;
+use crate::map::Map;
 use crate::maps::{Maps, now_ms};
+use crate::slot_table::SlotTable;
 use crate::tallies::Name;
 
+/// The pairs of a service and a failed backend that `FAILED` holds for each plan.
+const MAX_FAILED: usize = MAX_BACKENDS as usize;
+
 /// Names of the kernel's backends by their numbers.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct Names {
     by_number: Vec<BackendId>,
     by_name: HashMap<BackendId, u32>,
@@ -77,8 +82,6 @@ impl Names {
     }
 }
 
-type SlotsKey = (Arc<Slots>, Option<Arc<SlotSet>>);
-
 /// What is in a block.
 #[derive(Debug)]
 enum Block<T> {
@@ -107,10 +110,9 @@ pub(crate) struct Writer {
     /// How many plans were in force; the last bit says which of the two is.
     plans: u32,
     rows: Vec<Block<Arc<[Row]>>>,
-    slots: Vec<Block<SlotsKey>>,
+    slots: SlotTable,
     /// Blocks that the plan in force reads.
     rows_in_force: Vec<u32>,
-    slots_in_force: Vec<u32>,
     /// Waits for the packets that read the plan before the one in force; none if nobody does.
     grace: Option<JoinHandle<()>>,
     /// So far connections are born ahead of the time of day.
@@ -129,13 +131,12 @@ fn refused(table: &'static str) -> impl FnOnce(io::Error) -> InstallError {
 
 impl Writer {
     /// For empty maps.
-    pub(crate) fn new(maps: &Maps) -> Self {
+    pub(crate) fn new(slots: SlotTable) -> Self {
         Self {
             plans: 0,
             rows: (0..ROW_BLOCKS).map(|_| Block::Free).collect(),
-            slots: (0..maps.slot_blocks).map(|_| Block::Free).collect(),
+            slots,
             rows_in_force: Vec::new(),
-            slots_in_force: Vec::new(),
             grace: None,
             ahead_ms: 0,
             services: [Vec::new(), Vec::new()],
@@ -146,8 +147,8 @@ impl Writer {
     }
 
     /// For maps that an earlier process left: what they say stays in force until the first plan.
-    pub(crate) fn adopt(maps: &Maps) -> io::Result<(Self, Names, Header)> {
-        let mut writer = Self::new(maps);
+    pub(crate) fn adopt(maps: &Maps, slots: SlotTable) -> io::Result<(Self, Names, Header)> {
+        let mut writer = Self::new(slots);
         // It may have switched a moment ago.
         wait_for_packets();
         writer.plans = maps.active.get(&0)?.unwrap_or(0);
@@ -156,17 +157,15 @@ impl Writer {
             [header.rows, header.previous].into_iter().filter(|block| *block < ROW_BLOCKS).collect();
         maps.services.each(&mut |key, value| {
             writer.services[usize::from(key.plan & 1)].push(*key);
-            if u32::from(key.plan) == writer.active() && value.block < maps.slot_blocks {
-                writer.slots_in_force.extend([value.block, value.earlier]);
+            if u32::from(key.plan) == writer.active() && value.block != NO_BLOCK {
+                writer.slots.adopt(value.block);
+                writer.slots.adopt(value.earlier);
             }
         })?;
         maps.failed.each(&mut |key, _| writer.failed[(key.plan & 1) as usize].push(*key))?;
         maps.member_slots.each(&mut |key, _| writer.members[(key.plan & 1) as usize].push(*key))?;
         for block in &writer.rows_in_force {
             writer.rows[*block as usize] = Block::Unknown;
-        }
-        for block in &writer.slots_in_force {
-            writer.slots[*block as usize] = Block::Unknown;
         }
         let mut names = Names::default();
         for index in 0..MAX_BACKENDS {
@@ -199,8 +198,42 @@ impl Writer {
         maps.headers.put(&self.active(), &Header { wall_ms: wall_at_zero_ms() + ahead_ms, ..header })
     }
 
-    /// Writes a plan and switches to it.
+    pub(crate) const fn slots(&self) -> &SlotTable {
+        &self.slots
+    }
+
+    /// See [`SlotTable::grow`].
+    pub(crate) fn grow_slots(
+        &mut self,
+        blocks: u32,
+        switch: impl FnOnce(&Map<u32, u32>) -> io::Result<()>,
+    ) -> io::Result<()> {
+        // Only the blocks in force are copied, so no packet may still follow the plan before.
+        self.end_grace();
+        self.slots.grow(blocks, switch)?;
+        // The next plan is written to the new table only, so no packet may still read the old one by then.
+        self.begin_grace();
+        Ok(())
+    }
+
+    /// Writes a plan and switches to it. On an error the plan in force stays, and so do the `names`.
     pub(crate) fn write(
+        &mut self,
+        maps: &Maps,
+        names: &mut Names,
+        compiled: &CompiledPlan,
+        next_hops: &NextHops,
+        site: Site<'_>,
+    ) -> Result<(), InstallError> {
+        let mut next_names = names.clone();
+        self.write_and_switch(maps, &mut next_names, compiled, next_hops, site)
+            .inspect_err(|_| self.slots.abort())?;
+        self.slots.commit();
+        *names = next_names;
+        Ok(())
+    }
+
+    fn write_and_switch(
         &mut self,
         maps: &Maps,
         names: &mut Names,
@@ -224,7 +257,7 @@ impl Writer {
         let numbers = self.write_backends(maps, names, plan, next_hops, next, site)?;
         self.write_names(maps, names, next).map_err(refused("BACKEND_NAMES"))?;
         self.write_members(maps, plan, next_hops, next, site)?;
-        let blocks = self.write_services(maps, plan, &numbers, next)?;
+        self.write_services(maps, plan, &numbers, next)?;
         let services: Vec<Name> = plan.services.iter().map(Name::from).collect();
         // Packets go on though they are not counted.
         if let Err(error) = read.and_then(|()| tallies.write(next, &services, names.by_number.len())) {
@@ -262,7 +295,6 @@ impl Writer {
         self.plans = plans;
         self.begin_grace();
         self.rows_in_force = [rows, previous].into_iter().filter(|block| *block != NO_BLOCK).collect();
-        self.slots_in_force = blocks;
         Ok(())
     }
 
@@ -336,7 +368,7 @@ impl Writer {
                         none => none.insert(names.unused(maps, plan).map_err(refused("FLOWS"))?),
                     };
                     let Some(number) = unused.pop() else {
-                        return Err(InstallError::Inconsistent(format!(
+                        return Err(InstallError::Limit(format!(
                             "the services and the flows have more than {MAX_BACKENDS} backends"
                         )));
                     };
@@ -460,39 +492,46 @@ impl Writer {
         Ok(old.filter(|old| old.address == *address).map(|old| old.hop).unwrap_or_default())
     }
 
-    /// Writes the services and those of their tables that are new; returns the blocks in use.
+    /// Writes the services and those of their tables that are new.
     fn write_services(
         &mut self,
         maps: &Maps,
         plan: &Plan,
         numbers: &[u32],
         next: u32,
-    ) -> Result<Vec<u32>, InstallError> {
+    ) -> Result<(), InstallError> {
         for key in std::mem::take(&mut self.services[next as usize]) {
             maps.services.delete(&key).map_err(refused("SERVICES"))?;
         }
         for key in std::mem::take(&mut self.failed[next as usize]) {
             maps.failed.delete(&key).map_err(refused("FAILED"))?;
         }
-        let mut blocks = Vec::with_capacity(2 * plan.services.len());
+        let mut blocks = Vec::with_capacity(plan.services.len());
         for service in &plan.services {
-            let block =
-                self.slots_block(maps, &service.slots, service.remapped.as_ref(), numbers, &blocks)?;
-            blocks.push(block.ok_or_else(|| {
-                InstallError::Inconsistent(
-                    "more services than the tables were made for; they need a restart".to_owned(),
-                )
+            let block = self.slots.place(&service.slots, service.remapped.as_ref(), numbers);
+            blocks.push(block.map_err(refused("SLOT_TABLE"))?.ok_or_else(|| {
+                InstallError::Limit("the slot table is full; restart the member to enlarge it".to_owned())
             })?);
+        }
+        let failed: usize = plan.services.iter().map(|service| service.failed.len()).sum();
+        if failed > MAX_FAILED {
+            // New flows avoid them all the same, which matters more.
+            tracing::warn!(
+                failed,
+                limit = MAX_FAILED,
+                "too many failed backends; flows on some are not reset or moved"
+            );
         }
         let mut front = vec![FrontService::EMPTY; FRONT as usize];
         for (index, service) in (0_u32..).zip(&plan.services) {
             let block = blocks[index as usize];
             let earlier = match &service.earlier {
                 // Without room for it what nobody knows goes by the slots in force.
-                Some(slots) => self.slots_block(maps, slots, None, numbers, &blocks)?.unwrap_or(block),
+                Some(slots) => {
+                    self.slots.place(slots, None, numbers).map_err(refused("SLOT_TABLE"))?.unwrap_or(block)
+                }
                 None => block,
             };
-            blocks.push(earlier);
             let (address, _) = octets(service.address);
             let key = ServiceKey {
                 address,
@@ -515,7 +554,9 @@ impl Writer {
                 let [port0, port1] = key.port_be;
                 *place = FrontService { address, rest: [port0, port1, key.protocol, key.plan], value };
             }
-            for backend in service.failed.iter().filter_map(|index| numbers.get(index.0 as usize)) {
+            let room = MAX_FAILED.saturating_sub(self.failed[next as usize].len());
+            for backend in service.failed.iter().filter_map(|index| numbers.get(index.0 as usize)).take(room)
+            {
                 let key = FailedKey { service: index, backend: *backend, plan: next };
                 maps.failed.put(&key, &1).map_err(refused("FAILED"))?;
                 self.failed[next as usize].push(key);
@@ -527,48 +568,7 @@ impl Writer {
             }
         }
         let keys: Vec<u32> = (next * FRONT..).take(front.len()).collect();
-        maps.front_services.put_all(&keys, &front).map_err(refused("FRONT_SERVICES"))?;
-        Ok(blocks)
-    }
-
-    /// The block that has these slots; written if none has. `None`: there is no room.
-    fn slots_block(
-        &mut self,
-        maps: &Maps,
-        slots: &Arc<Slots>,
-        remapped: Option<&Arc<SlotSet>>,
-        numbers: &[u32],
-        taken: &[u32],
-    ) -> Result<Option<u32>, InstallError> {
-        let held = |block: &Block<SlotsKey>| match block {
-            Block::Holds((table, set)) => {
-                Arc::ptr_eq(table, slots)
-                    && match (set, remapped) {
-                        (Some(a), Some(b)) => Arc::ptr_eq(a, b),
-                        (None, None) => true,
-                        _ => false,
-                    }
-            }
-            Block::Free | Block::Unknown => false,
-        };
-        if let Some(at) = self.slots.iter().position(held) {
-            return Ok(Some(at as u32));
-        }
-        let free = (0..maps.slot_blocks).find(|at| !self.slots_in_force.contains(at) && !taken.contains(at));
-        let Some(at) = free else { return Ok(None) };
-        let values: Vec<u32> = (0..=u16::MAX)
-            .zip(slots.iter())
-            .map(|(slot, index)| {
-                let number = numbers.get(index.0 as usize).copied().unwrap_or(!REMAPPED);
-                let mark = remapped.is_some_and(|set| set.contains(slot));
-                number | if mark { REMAPPED } else { 0 }
-            })
-            .collect();
-        let keys: Vec<u32> = (at * SLOTS..).take(values.len()).collect();
-        self.slots[at as usize] = Block::Free;
-        maps.slots.put_all(&keys, &values).map_err(refused("SLOT_TABLE"))?;
-        self.slots[at as usize] = Block::Holds((Arc::clone(slots), remapped.cloned()));
-        Ok(Some(at))
+        maps.front_services.put_all(&keys, &front).map_err(refused("FRONT_SERVICES"))
     }
 }
 

@@ -117,7 +117,7 @@ pub enum Event {
 /// [`handle_timeout`](Self::handle_timeout) whenever [`rest`](Self::rest) is over, because it takes the forwarder's events; `now` never goes back.
 /// **Outputs**, after every input until each returns `None`: [`poll_message`](Self::poll_message), then
 /// [`poll_event`](Self::poll_event).
-/// **Commands**: [`set_services`](Self::set_services), [`set_usable`](Self::set_usable), [`set_failed`](Self::set_failed), [`set_keys`](Self::set_keys),
+/// **Commands**: [`reconfigure`](Self::reconfigure), [`set_services`](Self::set_services), [`set_usable`](Self::set_usable), [`set_failed`](Self::set_failed), [`set_keys`](Self::set_keys),
 /// [`begin_leave`](Self::begin_leave).
 pub struct Control {
     settings: Settings,
@@ -402,6 +402,30 @@ impl Control {
     /// Takes over the services of a configuration. [`Self::set_usable`] must follow.
     pub fn set_services(&mut self, services: &[Service]) {
         self.planner.set_services(services);
+        self.note_new_services();
+    }
+
+    /// [`Self::set_services`] and [`Self::set_usable`] in one step, which changes nothing if the forwarder refuses the plan.
+    pub fn reconfigure(
+        &mut self,
+        now: Instant,
+        services: &[Service],
+        usable: &[Vec<RankedBackend>],
+    ) -> Result<(), InstallError> {
+        self.take_events(now);
+        let checkpoint = self.planner.checkpoint();
+        self.planner.set_services(services);
+        self.plan_usable(now, usable);
+        if let Err(error) = self.forwarder.install(self.planner.plan()) {
+            self.planner.roll_back(checkpoint);
+            return Err(error);
+        }
+        self.note_new_services();
+        self.events.push_back(Event::Installed(self.planner.destinations()));
+        Ok(())
+    }
+
+    fn note_new_services(&mut self) {
         self.linger = longest_linger(&self.planner);
         self.left_behind_at = self.ran;
     }
@@ -421,6 +445,11 @@ impl Control {
     /// replicated first.
     pub fn set_usable(&mut self, now: Instant, usable: &[Vec<RankedBackend>]) {
         self.take_events(now);
+        self.plan_usable(now, usable);
+        self.install();
+    }
+
+    fn plan_usable(&mut self, now: Instant, usable: &[Vec<RankedBackend>]) {
         let mut half_open = Vec::new();
         let changed = self.planner.slots_that_would_change(usable);
         if !changed.is_empty() {
@@ -439,7 +468,6 @@ impl Control {
         for (index, backends) in usable.iter().enumerate() {
             self.planner.set_usable(index, backends, now);
         }
-        self.install();
     }
 
     /// See [`Planner::set_usable_elsewhere`].

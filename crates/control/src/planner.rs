@@ -148,6 +148,16 @@ impl Planner {
         }
     }
 
+    /// Saves the services and backends, for [`Self::roll_back`].
+    pub(crate) fn checkpoint(&self) -> Checkpoint {
+        Checkpoint { services: self.services.clone(), backends: self.backends.clone() }
+    }
+
+    /// Undoes all changes of services and backends since the checkpoint. No plan may have been installed meanwhile.
+    pub(crate) fn roll_back(&mut self, checkpoint: Checkpoint) {
+        (self.services, self.backends) = (checkpoint.services, checkpoint.backends);
+    }
+
     /// The services in force.
     pub fn services(&self) -> impl Iterator<Item = &Service> {
         self.services.iter().map(|plan| &plan.config)
@@ -300,6 +310,12 @@ impl Planner {
             vips: self.services().map(|service| service.address).collect(),
         }
     }
+}
+
+/// See [`Planner::checkpoint`].
+pub(crate) struct Checkpoint {
+    services: Services,
+    backends: Backends,
 }
 
 /// Slots that change, by service.

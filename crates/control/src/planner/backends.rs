@@ -9,6 +9,7 @@ use phalanx_forwarder::PlanBackend;
 use super::Destination;
 
 /// All backends that the plan has a position for.
+#[derive(Clone)]
 pub(super) struct Backends {
     /// Our address, by which tunnels leave.
     address: IpAddr,

@@ -9,7 +9,7 @@ use phalanx_flow::RankedBackend;
 type BySite = Vec<Vec<RankedBackend>>;
 
 /// The oldest first, each with the time from which it counts.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub(super) struct Preferences(VecDeque<(Instant, BySite)>);
 
 impl Preferences {

@@ -61,6 +61,7 @@ impl Service {
 }
 
 /// One service.
+#[derive(Clone)]
 pub(super) struct ServicePlan {
     pub(super) config: Service,
     key: [u64; 2],
@@ -79,6 +80,7 @@ pub(super) struct ServicePlan {
 }
 
 /// Slots that have changed not long ago.
+#[derive(Clone)]
 struct Remapped {
     between: VecDeque<Arc<Slots>>,
     set: Arc<SlotSet>,
@@ -172,7 +174,7 @@ impl ServicePlan {
 }
 
 /// All services, in the order of the configuration.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub(super) struct Services {
     plans: Vec<ServicePlan>,
     places: HashMap<ServiceName, usize>,

@@ -160,6 +160,23 @@ impl HealthDriver {
         self.apply(config, Health::added)
     }
 
+    /// Does the part of [`Self::reload`] that can fail, without changing any check.
+    pub fn prepare(&mut self, config: &Config) -> Result<(), HealthError> {
+        let is_checked =
+            config.services.iter().any(|service| service.health.is_some() && !service.backends.is_empty());
+        if is_checked && self.hearing.is_empty() {
+            let register = |socket| {
+                // SAFETY: a `Socket` keeps its descriptor, and open, until it is dropped, and `AsyncFd` owns it.
+                unsafe { AsyncFd::register(socket) }.map_err(|error| HealthError(error.into()))
+            };
+            let sockets = tap::open().map_err(HealthError)?.into_iter().map(register);
+            for socket in sockets.collect::<Result<Vec<_>, _>>()? {
+                self.hearing.push(tokio::spawn(tap::carry(socket, Arc::clone(&self.ports))));
+            }
+        }
+        Ok(())
+    }
+
     /// What is known of each backend that is checked, in the order of the configuration. Backends that are not in it are not
     /// checked: take them for healthy.
     pub fn statuses(&self) -> Vec<BackendCheck> {
@@ -172,17 +189,9 @@ impl HealthDriver {
     }
 
     fn apply(&mut self, config: &Config, first: fn(u32, u32) -> Health) -> Result<(), HealthError> {
-        let targets = targets(config);
-        if !targets.is_empty() && self.hearing.is_empty() {
-            for socket in tap::open().map_err(HealthError)? {
-                // SAFETY: a `Socket` keeps its descriptor, and open, until it is dropped, and `AsyncFd` owns it.
-                let socket = unsafe { AsyncFd::register(socket) };
-                let socket = socket.map_err(|error| HealthError(error.into()))?;
-                self.hearing.push(tokio::spawn(tap::carry(socket, Arc::clone(&self.ports))));
-            }
-        }
+        self.prepare(config)?;
         let mut old: Vec<Running> = std::mem::take(&mut self.running);
-        for target in targets {
+        for target in targets(config) {
             let kept = old.iter().position(|running| running.target == target);
             let running = match kept {
                 Some(index) => old.swap_remove(index),

@@ -1,14 +1,16 @@
-//! Another configuration under a running member.
+//! Reloads the configuration of a running member: all of it, or nothing.
 
+use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::Instant;
 
+use anyhow::Context as _;
 use phalanx_admin::ChangeLevel;
 use phalanx_membership::KeyRing;
 
-use super::backends::services;
+use super::backends::{services, usable_of};
 use super::{ControlDriver, Written};
-use crate::config::{ClusterConfig, Config, MemberConfig};
+use crate::config::{ClusterConfig, Config, MemberConfig, ServiceConfig};
 use crate::daemon::membership::Command;
 
 /// What is in force once `new` has come in place of `old`: of what waits for a restart nothing reaches anybody.
@@ -23,39 +25,64 @@ fn reloaded(old: &Config, new: Config) -> Config {
 
 impl ControlDriver {
     pub(super) fn reload(&mut self, new: Config) {
+        let now = Instant::now();
         let waiting = self.config.needs_restart(&new);
+        let new = reloaded(&self.config, new);
+        let keys = match self.try_reload(now, &new) {
+            Ok(keys) => keys,
+            Err(error) => {
+                let error = format!("{error:#}");
+                self.state.counters.reloads_refused += 1;
+                tracing::error!(error, "reload refused; the previous configuration stays in force");
+                self.shared.notices.history().add(ChangeLevel::Error, &format!("reload refused: {error}"));
+                return;
+            }
+        };
         if !waiting.is_empty() {
             tracing::warn!(
                 "the new configuration changes {}: that takes a restart of this member; everything else is in force",
                 waiting.join(", ")
             );
         }
-        let old_keys = self.config.cluster.keys.clone();
-        self.config = reloaded(&self.config, new);
+        self.config = new;
         if let Err(error) = self.checks.reload(&self.config) {
-            tracing::error!("the health checks stay as they were: {error}");
+            tracing::error!(%error, "health checks not reloaded although they were prepared");
         }
         self.written = Arc::new(Written::of(&self.config));
-        self.apply_to_config(Instant::now());
-        self.core.set_services(&services(&self.config));
+        self.apply_to_config(now);
         self.update_backends();
         self.membership.command(Command::Shared(self.config.cluster_digests().shared()));
-        match KeyRing::new(self.config.cluster.keys.iter().map(|key| key.0).collect()) {
-            Ok(keys) => {
-                // Gossip first: it opens with every key of the file, so the order among members does not matter.
-                self.membership.command(Command::Keys(keys.clone()));
-                self.core.set_keys(&keys);
-            }
-            Err(error) => {
-                tracing::error!("the keys stay as they were: cluster.key_file: {error}");
-                self.config.cluster.keys = old_keys;
-            }
-        }
+        // Gossip first: it decrypts with every key of the file, so the order among members does not matter.
+        self.membership.command(Command::Keys(keys.clone()));
+        self.core.set_keys(&keys);
         self.publish_metadata();
         self.say_what_differs();
         self.state.counters.reloads += 1;
         tracing::info!(services = self.config.services.len(), "configuration reloaded");
         self.shared.notices.history().add(ChangeLevel::Info, "configuration reloaded");
+    }
+
+    /// Runs every step of a reload that can fail, and returns the new keys. Only the last step changes anything: it puts the new services
+    /// in force in the forwarder.
+    fn try_reload(&mut self, now: Instant, new: &Config) -> anyhow::Result<KeyRing> {
+        let keys =
+            KeyRing::new(new.cluster.keys.iter().map(|key| key.0).collect()).context("cluster.key_file")?;
+        self.checks.prepare(new)?;
+        let new = Config { services: self.state.exchange.overrides.apply(now, &new.services), ..new.clone() };
+        // As after `HealthDriver::reload`: checked backends keep their state, and added ones are unhealthy until they pass a check.
+        let checks = self.checks.statuses();
+        let healthy: HashSet<_> = checks
+            .iter()
+            .filter(|check| check.healthy)
+            .map(|check| (&check.service, check.backend))
+            .collect();
+        let usable = |service: &ServiceConfig| {
+            let is_healthy = |id: &_| service.health.is_none() || healthy.contains(&(&service.name, *id));
+            usable_of(&new, service, &new.member.site, is_healthy).0
+        };
+        let usable: Vec<_> = new.services.iter().map(usable).collect();
+        self.core.reconfigure(now, &services(&new), &usable)?;
+        Ok(keys)
     }
 }
 

@@ -78,6 +78,11 @@ pub(crate) fn service(vip: &str, method: &str, backends: &[&str]) -> String {
     text
 }
 
+/// A TCP service on [`PORT`] with method `l2` and no health check, as configuration text.
+pub(crate) fn unchecked_service(vip: &str, backends: &[&str]) -> String {
+    service(vip, "l2", backends).replace("[service.health]\nkind = \"tcp\"\nrise = 1\n", "")
+}
+
 /// The hosts of the diagram, and a directory for the members' files.
 pub(crate) struct Site {
     pub(crate) client: Host,

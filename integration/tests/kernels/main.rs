@@ -8,6 +8,11 @@
 
 mod address_families;
 mod backend_setup;
+mod failover;
+mod interfaces;
+mod lab;
+mod many_vips;
+mod reload;
 mod site;
 mod smoke;
 mod verifier;

@@ -51,12 +51,8 @@ enum Task {
         #[command(subcommand)]
         task: ebpf::Task,
     },
-    /// Upgrade a site member by member from version 0.1, built from the repository's history, with each forwarder. Needs root.
-    Upgrade {
-        /// Passed on to `phalanx lab`.
-        #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
-        arguments: Vec<String>,
-    },
+    /// Upgrade a cluster member by member from each earlier release, under traffic and with each forwarder. Needs root.
+    Upgrade(upgrade::Options),
     /// Make a .deb, an .rpm and the context of a container in target/package, from one release build, and check what is in them.
     Package {
         /// Package this program, and build none.
@@ -126,7 +122,7 @@ fn run(task: &Task) -> Result<()> {
         Task::Package { program } => package::run(&root, program.as_deref()),
         Task::Membership { long } => membership::run(&root, *long),
         Task::Sim { arguments } => sim::run(&root, arguments),
-        Task::Upgrade { arguments } => upgrade::run(&root, arguments),
+        Task::Upgrade(options) => upgrade::run(&root, options),
         Task::Page { browser, pictures } => page::run(&root, *browser, pictures.as_deref()),
         Task::Bench { which, arguments } => bench(&root, *which, arguments),
         Task::Picture { run, twin } => picture::run(&root, run.as_deref().zip(twin.as_deref())),

@@ -8,7 +8,7 @@ use std::time::Instant;
 
 use anyhow::{Context as _, Result, bail};
 
-use crate::{cargo, execute};
+use crate::{cargo, execute, target};
 
 /// What fits into six minutes of CI: mode, members, profile. The program itself compares with the targets of the LAN profile:
 /// suspected by all within 0.8 s and confirmed within 3 s (99th percentile of 100 trials, 1 % loss), no false confirmation in an hour
@@ -31,7 +31,9 @@ const LONG: &[[&str; 3]] = &[
 const AT_A_TIME: usize = 2;
 
 pub(crate) fn run(root: &Path, long: bool) -> Result<()> {
-    execute(&mut cargo(root, &["build", "--quiet", "-p", "phalanx-membership", "--example", "trials"]))?;
+    // Without `-p`, cargo resolves the features of the whole workspace and reuses what `cargo test` has built.
+    execute(&mut cargo(root, &["build", "--quiet", "--example", "trials"]))?;
+    let program = target(root).join("debug/examples/trials");
     let runs = SHORT.iter().chain(if long { LONG } else { &[] });
     let queue = Mutex::new(runs.copied().collect::<VecDeque<_>>());
     let missed = Mutex::new(Vec::new());
@@ -40,8 +42,7 @@ pub(crate) fn run(root: &Path, long: bool) -> Result<()> {
         loop {
             let next = queue.lock().unwrap_or_else(PoisonError::into_inner).pop_front();
             let Some(run) = next else { return Ok(()) };
-            let words = ["run", "--quiet", "-p", "phalanx-membership", "--example", "trials", "--"];
-            let good = trial(cargo(root, &words).args(run), &run.join(" "))?;
+            let good = trial(Command::new(&program).args(run), &run.join(" "))?;
             if !good {
                 missed.lock().unwrap_or_else(PoisonError::into_inner).push(run.join(" "));
             }

@@ -7,5 +7,5 @@ use anyhow::Result;
 use crate::{cargo, execute};
 
 pub(crate) fn run(root: &Path, arguments: &[String]) -> Result<()> {
-    execute(cargo(root, &["run", "--quiet", "-p", "phalanx-sim", "--"]).args(arguments))
+    execute(cargo(root, &["run", "--quiet", "--bin", "phalanx-sim", "--"]).args(arguments))
 }

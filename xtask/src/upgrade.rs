@@ -1,42 +1,97 @@
-//! `cargo xtask upgrade`: a site of the first release's members is upgraded under traffic.
+//! `cargo xtask upgrade`: upgrades a cluster from an earlier release under traffic, and takes one member back.
 
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context as _, Result};
+use clap::{Args, ValueEnum};
 
 use crate::{cargo, execute, target};
 
-/// Version 0.1, with which every later one works.
-const FIRST: &str = "c412739";
+/// The command line of the task.
+#[derive(Debug, Args)]
+pub(crate) struct Options {
+    /// Upgrade from this release only; default: from each.
+    #[arg(long, value_name = "VERSION")]
+    from: Option<Release>,
+    /// Use this program of that release, instead of building it from the repository's history.
+    #[arg(long, value_name = "FILE", requires = "from")]
+    old: Option<PathBuf>,
+    /// Upgrade to this program, instead of a release build of the checkout.
+    #[arg(long, value_name = "FILE")]
+    program: Option<PathBuf>,
+    /// Only build the earlier releases. They are kept in target/upgrade.
+    #[arg(long)]
+    build_only: bool,
+    /// Passed on to `phalanx lab`.
+    #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
+    arguments: Vec<String>,
+}
 
-/// Builds the old program once, and has the lab upgrade from it with each forwarder.
-pub(crate) fn run(root: &Path, arguments: &[String]) -> Result<()> {
-    let old = build_first(root)?;
-    execute(&mut cargo(root, &["build", "--release", "--bin", "phalanx"]))?;
-    for forwarder in ["rawsock", "xdp"] {
-        let mut lab = Command::new(target(root).join("release/phalanx"));
-        lab.args(["lab", "--forwarder", forwarder, "--upgrade-from"]).arg(&old);
-        execute(lab.args(arguments))?;
+/// The releases that the current version can share a cluster with.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+enum Release {
+    #[value(name = "0.1")]
+    V0_1,
+    #[value(name = "0.2")]
+    V0_2,
+}
+
+impl Release {
+    const fn commit(self) -> &'static str {
+        match self {
+            Self::V0_1 => "c412739",
+            Self::V0_2 => "c7b7256",
+        }
+    }
+}
+
+/// Runs the lab's upgrade scenario from each chosen release, with each forwarder.
+pub(crate) fn run(root: &Path, options: &Options) -> Result<()> {
+    let old_programs = Release::value_variants()
+        .iter()
+        .filter(|release| options.from.is_none_or(|from| from == **release))
+        .map(|release| options.old.clone().map_or_else(|| build(root, *release), Ok))
+        .collect::<Result<Vec<_>>>()?;
+    if options.build_only {
+        return Ok(());
+    }
+    let program = match &options.program {
+        Some(program) => std::path::absolute(program)?,
+        None => {
+            execute(&mut cargo(root, &["build", "--release", "--bin", "phalanx"]))?;
+            target(root).join("release/phalanx")
+        }
+    };
+    for old in &old_programs {
+        for forwarder in ["rawsock", "xdp"] {
+            let mut lab = Command::new(&program);
+            lab.args(["lab", "--forwarder", forwarder, "--upgrade-from"]).arg(old);
+            execute(lab.args(&options.arguments))?;
+        }
     }
     Ok(())
 }
 
-/// The first release's program, built from the repository's history.
-fn build_first(root: &Path) -> Result<PathBuf> {
-    let directory = target(root).join("upgrade").join(FIRST);
-    let source = directory.join("source");
-    if !source.exists() {
-        fs::create_dir_all(&directory).with_context(|| format!("cannot make {}", directory.display()))?;
-        let archive = directory.join("source.tar");
-        let mut git = Command::new("git");
-        // A shallow clone has no history: `git fetch --unshallow` brings it.
-        execute(git.current_dir(root).args(["archive", "--prefix=source/", "-o"]).arg(&archive).arg(FIRST))?;
-        execute(Command::new("tar").arg("-C").arg(&directory).arg("-xf").arg(&archive))?;
-        fs::remove_file(archive)?;
+/// Builds a release from the repository's history, unless an earlier run did. Only the program is kept.
+fn build(root: &Path, release: Release) -> Result<PathBuf> {
+    let directory = std::path::absolute(target(root))?.join("upgrade").join(release.commit());
+    let program = directory.join("phalanx");
+    if program.exists() {
+        return Ok(program);
     }
-    let build = ["build", "--release", "--locked", "--bin", "phalanx"];
-    execute(cargo(&source, &build).env("CARGO_TARGET_DIR", directory.join("target")))?;
-    Ok(directory.join("target/release/phalanx"))
+    let source = directory.join("source");
+    fs::create_dir_all(&source).with_context(|| format!("cannot create {}", source.display()))?;
+    let archive = source.join("source.tar");
+    execute(
+        Command::new("git").current_dir(root).args(["archive", "-o"]).arg(&archive).arg(release.commit()),
+    )
+    .context("a shallow clone lacks the release; run `git fetch --unshallow`")?;
+    execute(Command::new("tar").arg("-C").arg(&source).arg("-xf").arg(&archive))?;
+    let arguments = ["build", "--release", "--locked", "--bin", "phalanx"];
+    execute(cargo(&source, &arguments).env("CARGO_TARGET_DIR", source.join("target")))?;
+    fs::rename(source.join("target/release/phalanx"), &program)?;
+    fs::remove_dir_all(&source)?;
+    Ok(program)
 }

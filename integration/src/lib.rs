@@ -1,8 +1,8 @@
 //! Clusters in network namespaces: real processes, real clients and servers.
 //!
-//! The tests need root, the program (`cargo build --bin phalanx`), and one thread (`-- --test-threads=1`): they measure how long
-//! connections stall, and two sites at a time would measure each other. A test that fails shows how the members' logs end;
-//! `PHALANX_KEEP=DIR` leaves all of them and the configurations behind, a directory a test.
+//! The tests need root and the program (`cargo build --bin phalanx`). Run them with cargo-nextest, which keeps the timing-sensitive
+//! ones apart, or with `--test-threads=1`; `docs/testing.md` has the commands. A failing test prints the end of the members' logs,
+//! and `PHALANX_KEEP=DIR` keeps all logs and configurations, in one directory per test.
 
 pub mod site;
 pub mod wire;

@@ -6,6 +6,7 @@ mod backend_setup;
 mod chaos;
 mod cluster;
 mod decap;
+mod each_change;
 mod health;
 mod hosts;
 mod lab_counters;

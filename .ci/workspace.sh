@@ -1,0 +1,68 @@
+# shellcheck shell=bash
+# The build cache, package installation, and the build that the steps share. Sourced by `run` and `full`.
+
+export PHALANX_CACHE=${PHALANX_CACHE:-${XDG_CACHE_HOME:-$HOME/.cache}/phalanx}
+PHALANX_CACHE=$(realpath --canonicalize-missing "$PHALANX_CACHE")
+export PATH="${CARGO_HOME:-$HOME/.cargo}/bin:$PATH"
+# Either would make the steps test something other than what they have built.
+unset CARGO_TARGET_DIR PHALANX_PROGRAM
+
+# Copies of the built programs. Running them takes no cargo lock, so a step does not wait for a build in the background.
+readonly programs=$PWD/target/ci/bin
+# cargo never deletes outdated artifacts. A complete target directory is a fraction of this.
+readonly MAX_TARGET_GIB=25
+
+# enter_cache SCRIPT ARGUMENT...: copies the checkout into the cache and continues there.
+#
+# cargo decides what to rebuild by modification times, and tests embed the workspace's path, so two clones cannot safely
+# share a target directory. The copy has a fixed path. rsync compares contents and gives the current time to exactly the
+# files that differ, so cargo rebuilds what changed, however old or new the checkout's files are.
+enter_cache() {
+    local copy=$PHALANX_CACHE/checkout status=0
+    [[ $(pwd -P) != "$copy" ]] || return 0
+    if ((EUID != 0)); then
+        echo "$1 installs packages and creates network namespaces: run it as root" >&2
+        exit 2
+    fi
+    apt-get update -qq
+    install_packages rsync
+    mkdir -p "$copy/target"
+    exec 9>"$copy.lock"
+    flock --nonblock 9 || { echo "Waiting for another run that uses $copy." && flock 9; }
+
+    (($(du --summarize --block-size=1G "$copy/target" | cut -f 1) <= MAX_TARGET_GIB)) || rm -rf "$copy/target"
+    rsync --recursive --links --perms --checksum --delete --exclude=/.git --exclude=target/ --filter=':- .gitignore' ./ "$copy/"
+    # The upgrade test reads earlier releases from the checkout's history.
+    echo "gitdir: $(git rev-parse --absolute-git-dir)" >"$copy/.git"
+    bash "$copy/$1" "${@:2}" 9>&- || status=$?
+    exit "$status"
+}
+
+# install_packages PACKAGE...: installs those that are missing.
+install_packages() {
+    local package missing=()
+    for package; do
+        [[ $(dpkg-query --show --showformat='${db:Status-Status}' "$package" 2>/dev/null) == installed ]] || missing+=("$package")
+    done
+    ((${#missing[@]} > 0)) || return 0
+    echo "installing ${missing[*]}"
+    DEBIAN_FRONTEND=noninteractive apt-get install -qq --no-install-recommends -o DPkg::Lock::Timeout=600 "${missing[@]}" >/dev/null
+}
+
+# Builds the programs and the integration tests. After `cargo test`, only the integration tests are left to compile.
+step_build() {
+    local executable name
+    install_packages build-essential jq
+    rm -rf "$programs"
+    mkdir -p "$programs"
+    cargo build --workspace --locked --bins --test netns --test kernels --example transfer --example trials \
+        --message-format=json-render-diagnostics |
+        jq --raw-output 'select(.executable) | "\(.target.name) \(.executable)"' |
+        while read -r name executable; do cp "$executable" "$programs/$name"; done
+}
+
+# guest_tests KERNEL [FILTER]...
+guest_tests() {
+    needs build
+    PHALANX_PROGRAM=$programs/phalanx PHALANX_GUEST_TESTS=$programs/kernels integration/guest/test "$@"
+}

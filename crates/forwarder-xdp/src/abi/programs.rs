@@ -14,8 +14,8 @@ pub mod stage {
     pub const REPLY: u32 = 4;
     /// Gives the packet to user space.
     pub const PUNT: u32 = 5;
-    /// Reads what was inside a hand-off.
-    pub const INNER: u32 = 6;
+    /// The second half of the decision: chooses the next hop and applies a rule.
+    pub const RESOLVE: u32 = 6;
     /// Reads packets that are not plain.
     pub const PARSE: u32 = 7;
     /// Reads plain packets of IPv6.
@@ -26,10 +26,8 @@ pub mod stage {
     pub const SYN6: u32 = 10;
     /// Records.
     pub const RECORD: u32 = 11;
-    /// The second half of the decision: chooses the next hop and applies a rule.
-    pub const RESOLVE: u32 = 12;
     /// How many there are.
-    pub const COUNT: u32 = 13;
+    pub const COUNT: u32 = 12;
 }
 
 /// Programs by their stage; the entry, which is attached, is [`ENTRY`].
@@ -41,13 +39,12 @@ pub const STAGES: [&str; stage::COUNT as usize] = [
     "phalanx_open",
     "phalanx_reply",
     "phalanx_punt",
-    "phalanx_inner",
+    "phalanx_resolve",
     "phalanx_parse",
     "phalanx_v6",
     "phalanx_syn4",
     "phalanx_syn6",
     "phalanx_record",
-    "phalanx_resolve",
 ];
 /// The program that is attached.
 #[cfg(not(target_arch = "bpf"))]

@@ -1,4 +1,6 @@
-//! Hand-offs that come in.
+//! Receives hand-offs from other members.
+
+use core::hint::black_box;
 
 use aya_ebpf::bindings::xdp_action::XDP_DROP;
 use aya_ebpf::macros::xdp;
@@ -15,6 +17,7 @@ use crate::maps::{EVENTS, Work};
 
 /// Takes a packet out of its hand-off.
 #[xdp]
+#[inline(always)]
 pub fn phalanx_open(ctx: XdpContext) -> u32 {
     let (Some(counters), Some(work)) = (counters(), work()) else { return XDP_DROP };
     let Some(header) = header(work.plan) else { return XDP_DROP };
@@ -38,7 +41,8 @@ pub fn phalanx_open(ctx: XdpContext) -> u32 {
                 },
                 learner: hand_off.learner(),
             };
-            return go(&ctx, stage::INNER);
+            // The barrier lets the verifier merge the paths through the header's options.
+            return decapsulate(&ctx, counters, black_box(work));
         }
         Err(HandOffError::Cookie) => drops::BAD_COOKIE,
         Err(_) => drops::BAD_HANDOFF,
@@ -47,17 +51,16 @@ pub fn phalanx_open(ctx: XdpContext) -> u32 {
     drop(counters, reason)
 }
 
-/// Cuts the outer headers off, and reads the packet inside.
-#[xdp]
-pub fn phalanx_inner(ctx: XdpContext) -> u32 {
-    let (Some(counters), Some(work)) = (counters(), work()) else { return XDP_DROP };
-    let mut frame = XdpFrame { ctx: &ctx };
+/// Removes the outer headers, and parses the inner packet.
+#[inline(always)]
+fn decapsulate(ctx: &XdpContext, counters: &mut CpuCounters, work: &mut Work) -> u32 {
+    let mut frame = XdpFrame { ctx };
     let reason = match open(&mut frame, &work.packet, work.echo as usize) {
         Ok(packet) => {
             counters.handoffs_in = counters.handoffs_in.wrapping_add(1);
             work.packet = packet;
             work.bare = 1;
-            return go(&ctx, stage::GATHER);
+            return go(ctx, stage::GATHER);
         }
         Err(OpenError::Parse(_)) => drops::MALFORMED,
         Err(OpenError::NoRoom | OpenError::Congestion) => drops::BAD_HANDOFF,

@@ -1,6 +1,7 @@
-//! What an operator tells the cluster to do.
+//! The routes for operator actions: drain, undrain, weight and leave.
 //!
-//! Only who may open the daemon's Unix socket is obeyed ([`Door::Acts`]). Everywhere else the same routes say where that is.
+//! Only the daemon's Unix socket accepts actions ([`Door::Acts`]). On other listeners these routes refuse, and name
+//! that socket.
 
 use std::sync::Arc;
 
@@ -17,15 +18,16 @@ use crate::problem::{Failure, Problem};
 use crate::source::AdminSource;
 use crate::types::ErrorBody;
 
-/// Who comes in where a router answers.
+/// The rights of a listener's clients.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Door {
-    /// Everybody who reaches it: it tells, and refuses actions.
+    /// Clients can read the status, and actions are refused.
     Tells {
-        /// The Unix socket that takes them, if there is one.
+        /// The Unix socket that accepts actions, if there is one.
         socket: Option<String>,
     },
-    /// Who may open a Unix socket: it tells, and acts.
+    /// Clients can read the status and perform actions. This is for the Unix socket, whose file permissions restrict
+    /// access.
     Acts,
 }
 
@@ -38,27 +40,28 @@ impl Door {
     }
 }
 
-/// What the daemon is told to do.
+/// An action that an operator requests.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Action {
-    /// Give no new connections to a backend, or none at all to a member.
+    /// Stop sending new connections to a backend, or move all connections off a member.
     Drain(Order),
-    /// Have the files count again.
+    /// Clear a drain or weight override, so that the configuration files apply again.
     Undrain(Order),
-    /// Set a weight.
+    /// Override a weight.
     Weight(Order),
-    /// Leave the cluster, then end.
+    /// Leave the cluster, and then exit.
     Leave(LeaveOrder),
 }
 
-/// Why nothing was done. Nothing has changed.
+/// The reason why an action was refused. Nothing has changed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Refusal {
-    /// The order makes no sense; the field to blame and a sentence.
+    /// The request is invalid. Holds the offending field and a message.
     Wrong(&'static str, String),
-    /// There is no such thing; the field to blame and a sentence that lists what there is.
+    /// The backend, service or member does not exist. Holds the offending field and a message that lists the valid
+    /// values.
     Unknown(&'static str, String),
-    /// It would do harm, or cannot be done as things are.
+    /// The action is unsafe, or impossible in the current state.
     Harmful(String),
 }
 
@@ -73,7 +76,7 @@ impl From<Refusal> for Failure {
     }
 }
 
-/// The routes that act, as `door` wants them.
+/// Returns the action routes for a listener with these rights.
 pub(crate) fn routes<S: AdminSource>(door: &Door) -> Router<Arc<S>> {
     let actions: [(&str, MethodRouter<Arc<S>>); _] = [
         ("/v1/drain", post(drain::<S>)),
@@ -111,7 +114,7 @@ async fn only_post() -> Failure {
     Failure(StatusCode::METHOD_NOT_ALLOWED, ErrorBody { error: error.into(), parameter: None })
 }
 
-/// An order as JSON, whatever its media type is called; nothing at all means the defaults.
+/// Parses a request body as JSON, regardless of its media type. An empty body yields the defaults.
 fn read<T: DeserializeOwned + Default>(body: &Bytes) -> Result<T, Failure> {
     if body.is_empty() {
         return Ok(T::default());
@@ -124,13 +127,13 @@ fn read<T: DeserializeOwned + Default>(body: &Bytes) -> Result<T, Failure> {
     })
 }
 
-/// Whether actions are taken where this is asked, and where else.
+/// Reports whether this listener accepts actions, and otherwise which socket does.
 #[utoipa::path(get, tag = "actions", path = "/v1/actions", responses((status = 200, description = "Whether they are", body = Actions)))]
 pub(crate) async fn taken(Extension(actions): Extension<Actions>) -> Json<Actions> {
     Json(actions)
 }
 
-/// Gives no new connections to a backend, or none at all to a member.
+/// Drains a backend or a member. A drained backend gets no new connections, and a drained member owns none.
 #[utoipa::path(
     post,
     tag = "actions",
@@ -151,7 +154,7 @@ pub(crate) async fn drain<S: AdminSource>(
     Ok(Json(source.act(Action::Drain(read(&body)?)).await?))
 }
 
-/// Has the files count again.
+/// Clears a drain or weight override, so that the configuration files apply again.
 #[utoipa::path(
     post,
     tag = "actions",
@@ -172,7 +175,7 @@ pub(crate) async fn undrain<S: AdminSource>(
     Ok(Json(source.act(Action::Undrain(read(&body)?)).await?))
 }
 
-/// Sets a backend's weight, or a member's.
+/// Overrides the weight of a backend or a member.
 #[utoipa::path(
     post,
     tag = "actions",
@@ -193,7 +196,7 @@ pub(crate) async fn weight<S: AdminSource>(
     Ok(Json(source.act(Action::Weight(read(&body)?)).await?))
 }
 
-/// Has the member hand its connections over, leave the cluster and end, as SIGTERM does.
+/// Makes the member hand over its connections, leave the cluster and exit, as SIGTERM does.
 #[utoipa::path(
     post,
     tag = "actions",

@@ -1,21 +1,21 @@
 //! The admin API: routes, types and metrics.
 //!
-//! The daemon implements [`AdminSource`] and serves [`router`]; the command line reads the same types back.
+//! The daemon implements [`AdminSource`] and serves [`router`]. The CLI deserialises the same types.
 //!
-//! | route | answer |
+//! | route | response |
 //! |---|---|
 //! | `GET /v1/members` | [`Members`] |
 //! | `GET /v1/services` | [`Services`] |
 //! | `GET /v1/changes` | [`Changes`] |
 //! | `GET /v1/explain?src=IP:PORT&dst=IP:PORT&protocol=tcp` | [`Explain`] |
 //! | `GET /healthz` | [`Health`]; status 503 while the member is not ready |
-//! | `GET /metrics` | [`metrics::text`], in the [`metrics::Format`] asked for |
-//! | `GET /v1/actions` | [`Actions`]: whether the next ones are taken there |
-//! | `POST /v1/drain`, `/v1/undrain`, `/v1/weight`, `/v1/leave` | [`Done`]; only where the router is told that it [acts](Door::Acts) |
-//! | `GET /openapi.json` | all of this as an OpenAPI document, made from the code |
-//! | `GET /`, for a browser | the page (`page/`), which shows what the other routes say |
+//! | `GET /metrics` | [`metrics::text`], in the requested [`metrics::Format`] |
+//! | `GET /v1/actions` | [`Actions`]: whether this listener accepts the POST routes |
+//! | `POST /v1/drain`, `/v1/undrain`, `/v1/weight`, `/v1/leave` | [`Done`]; only with [`Door::Acts`] |
+//! | `GET /openapi.json` | an OpenAPI document of these routes, generated from the code |
+//! | `GET /`, for a browser | the web page (`page/`), which displays the other routes' data |
 //!
-//! Invariant: this crate reads no flow table and asks no peer; it shows what the source says.
+//! Invariant: this crate reads no flow table and contacts no peer. All its data comes from the [`AdminSource`].
 
 mod actions;
 pub mod metrics;

@@ -1,7 +1,7 @@
-//! Names, units and meanings of the metrics, and their Prometheus text.
+//! The metric definitions, and their encoding for Prometheus.
 //!
-//! The daemon hands out [`Sample`]s of the metrics named here; `docs/operating/admin.md` explains each of them, and a test keeps
-//! it complete.
+//! The daemon provides [`Sample`]s of the metrics defined here. `docs/operating/admin.md` explains each of them, and a
+//! test checks that it is complete.
 
 use std::fmt;
 
@@ -10,25 +10,25 @@ use prometheus_client::encoding::{DescriptorEncoder, MetricEncoder, NoLabelSet};
 use prometheus_client::metrics::MetricType;
 use prometheus_client::registry::Registry;
 
-/// Whether a metric only grows.
+/// The Prometheus type of a metric.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MetricKind {
-    /// Grows, and starts again at zero with the daemon. `_total` is put behind its name.
+    /// Only increases, and resets to zero when the daemon restarts. Its name gets the suffix `_total`.
     Counter,
     /// Goes up and down.
     Gauge,
 }
 
-/// A metric: its name (without `_total`), kind and meaning.
+/// The definition of a metric.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Metric {
-    /// Name, with the unit last where it has one.
+    /// The name without `_total`. It ends with the unit, if there is one.
     pub name: &'static str,
-    /// Kind.
+    /// The metric's type.
     pub kind: MetricKind,
-    /// Meaning, one sentence without the full stop.
+    /// The help text: one sentence without a full stop.
     pub help: &'static str,
-    /// Names of its labels, in order.
+    /// The label names, in order.
     pub labels: &'static [&'static str],
 }
 
@@ -39,7 +39,7 @@ macro_rules! metrics {
             pub static $id: Metric =
                 Metric { name: $name, kind: MetricKind::$kind, help: $help, labels: &[$($label),*] };
         )*
-        /// Every metric there is.
+        /// All metrics.
         pub static ALL: &[&Metric] = &[$(&$id),*];
     };
 }
@@ -92,33 +92,34 @@ metrics! {
 /// One value of a metric.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Sample {
-    /// Which metric.
+    /// The metric.
     pub metric: &'static Metric,
-    /// Values of its labels, in the metric's order.
+    /// The label values, in the order of [`Metric::labels`].
     pub labels: Vec<String>,
     /// The value.
     pub value: u64,
 }
 
 impl Sample {
-    /// A value of a metric; `labels` in the metric's order, as many as it has.
+    /// Creates a sample. `labels` must have one value for each of the metric's labels, in order.
     pub fn new(metric: &'static Metric, labels: &[&str], value: u64) -> Self {
         debug_assert_eq!(metric.labels.len(), labels.len(), "labels of {}", metric.name);
         Self { metric, labels: labels.iter().map(|&label| label.to_owned()).collect(), value }
     }
 }
 
-/// How metrics are written.
+/// An exposition format for metrics.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Format {
-    /// The text that everything reads that reads Prometheus.
+    /// The Prometheus text format, which every scraper supports.
     Prometheus,
-    /// Its successor, for who asks for it.
+    /// OpenMetrics, for clients that request it.
     OpenMetrics,
 }
 
 impl Format {
-    /// What a request with these `Accept` headers wants: the plain text, unless OpenMetrics is named and not liked less.
+    /// Negotiates the format from `Accept` headers. OpenMetrics is used only if it is listed with at least the weight
+    /// of plain text.
     pub fn wanted<'a>(accepted: impl Iterator<Item = &'a str>) -> Self {
         let (mut plain, mut open) = (0.0, 0.0);
         for range in accepted.flat_map(|value| value.split(',')) {
@@ -127,7 +128,7 @@ impl Format {
             let quality = parts
                 .filter_map(|part| part.split_once('='))
                 .find(|(name, _)| name.trim().eq_ignore_ascii_case("q"))
-                // RFC 9110 §12.4.2: without a weight it is 1. What cannot be read is not wanted.
+                // RFC 9110 §12.4.2: the default weight is 1. An unparsable weight counts as 0.
                 .map_or(1.0, |(_, quality)| quality.trim().parse::<f32>().unwrap_or_default());
             if name.eq_ignore_ascii_case("application/openmetrics-text") {
                 open = quality.max(open);
@@ -138,7 +139,7 @@ impl Format {
         if open > 0.0 && open >= plain { Self::OpenMetrics } else { Self::Prometheus }
     }
 
-    /// As the answer's `Content-Type` says it.
+    /// Returns the `Content-Type` of a response in this format.
     pub const fn content_type(self) -> &'static str {
         match self {
             Self::Prometheus => "text/plain; version=0.0.4; charset=utf-8",
@@ -147,7 +148,7 @@ impl Format {
     }
 }
 
-/// The samples as text. A metric without samples is left out.
+/// Encodes the samples. Metrics without samples are omitted.
 pub fn text(samples: Vec<Sample>, format: Format) -> Result<String, fmt::Error> {
     let mut registry = Registry::default();
     registry.register_collector(Box::new(Snapshot(samples)));
@@ -162,8 +163,9 @@ pub fn text(samples: Vec<Sample>, format: Format) -> Result<String, fmt::Error> 
     Ok(out)
 }
 
-/// OpenMetrics names the family of a counter without its `_total`; the older format knows no families, only the sample's own name.
-/// All else that we write is the same in both.
+/// Converts OpenMetrics to the Prometheus text format. OpenMetrics omits `_total` from a counter's `HELP` and `TYPE`
+/// lines, whereas the older format uses the sample's full name. Everything else that Phalanx writes is the same in
+/// both.
 fn plain(open: &str) -> String {
     let is_counter =
         |name: &str| ALL.iter().any(|metric| metric.kind == MetricKind::Counter && metric.name == name);
@@ -181,7 +183,7 @@ fn plain(open: &str) -> String {
     out
 }
 
-/// Samples of one moment.
+/// The samples of one scrape.
 #[derive(Debug)]
 struct Snapshot(Vec<Sample>);
 

@@ -1,7 +1,7 @@
-//! Whom the API answers while it listens on loopback.
+//! Protects a loopback listener against DNS rebinding.
 //!
-//! A web page can have a name of its own point at 127.0.0.1, and then read through its visitor's browser what listens there ("DNS
-//! rebinding"). The browser says the page's name in `Host`, so that name gives it away.
+//! A web page can point its own host name at 127.0.0.1, and then read from local listeners through its visitor's
+//! browser. The browser still sends that name in `Host`, so such requests can be rejected.
 
 use std::net::IpAddr;
 
@@ -15,14 +15,15 @@ use axum::response::{IntoResponse as _, Response};
 use crate::problem::{Failure, under_its_name};
 use crate::types::ErrorBody;
 
-/// Has `router` answer only who asks for an address or for `localhost`, or for no host at all, as HTTP/1.0 may.
+/// Makes `router` reject requests whose host is neither an IP address nor `localhost`. Requests without a host, which
+/// HTTP/1.0 allows, are accepted.
 pub fn local_names_only(router: Router) -> Router {
     router.layer(middleware::from_fn(check))
 }
 
 async fn check(request: Request, next: Next) -> Response {
     let headers = request.headers().get_all(header::HOST);
-    // An absolute target names the host, too (RFC 9112 §3.2.2).
+    // A request target in absolute form also names a host (RFC 9112 §3.2.2).
     let strange = request.uri().authority().is_some_and(|host| !is_local(host))
         || headers
             .iter()
@@ -33,7 +34,7 @@ async fn check(request: Request, next: Next) -> Response {
     }
     let error = "the Host of this request is neither an address nor localhost: ask by address, as in http://127.0.0.1:7980";
     let body = ErrorBody { error: error.into(), parameter: None };
-    // Version 0.1 had no such answer, so there is no client that wants it under another name.
+    // Version 0.1 never sent this error, so no client expects it as `application/json`.
     under_its_name(Failure(StatusCode::MISDIRECTED_REQUEST, body).into_response())
 }
 

@@ -1,4 +1,4 @@
-//! The API's description for programs, made of the routes and types themselves.
+//! The OpenAPI document, generated from the routes and types.
 
 use utoipa::openapi::schema::{ArrayItems, KnownFormat, Schema, SchemaFormat};
 use utoipa::openapi::{self, RefOr};
@@ -29,7 +29,8 @@ use crate::{actions, routes};
 )]
 pub(crate) struct Description;
 
-/// Names unsigned integers as the registry of formats does (`uint64`), by which generators pick a type. utoipa 6.0 writes `u-int64`.
+/// Renames the unsigned integer formats to their registered names (`uint64`), from which generators pick a type. utoipa
+/// 6.0 writes `u-int64`.
 struct FormatNames;
 
 impl Modify for FormatNames {
@@ -72,7 +73,7 @@ mod tests {
     use crate::actions::Door;
     use crate::tests::{ask, order};
 
-    /// Actions that are done, and such that are refused.
+    /// Action requests, some of which succeed and some of which are refused.
     const ORDERS: &[(&str, &str)] = &[
         ("/v1/drain", "{\"member\": 1}"),
         ("/v1/undrain", "{\"member\": 9}"),
@@ -81,13 +82,13 @@ mod tests {
         ("/v1/leave", ""),
     ];
 
-    /// What in `value` the schema does not have, by its path.
+    /// Adds to `found` the path of everything in `value` that does not match the schema.
     fn strange(all: &Value, schema: &Value, value: &Value, at: &str, found: &mut Vec<String>) {
         if let Some(name) = schema["$ref"].as_str() {
             let schema = all.pointer(name.trim_start_matches('#')).unwrap_or(&Value::Null);
             return strange(all, schema, value, at, found);
         }
-        // What may be missing is one of two: null, and what it is otherwise.
+        // An optional value is a `oneOf` of null and its type.
         if let Some(parts) = schema["oneOf"].as_array() {
             let fits = |part: &&Value| (part["type"] == "null") == value.is_null();
             let schema = parts.iter().find(fits).unwrap_or(&Value::Null);
@@ -161,11 +162,11 @@ mod tests {
         for path in &paths {
             assert!(said.contains(path.as_str()), "{path} is no route");
         }
-        // The description itself and the page are not described.
+        // The document describes neither itself nor the web page.
         assert_eq!(said.matches('/').count() - said.matches("/v1/").count() - 2, paths.len());
         let methods = paths.iter().filter_map(|path| description["paths"][path].as_object()).flatten();
         let answers = methods.filter_map(|(_, method)| method["responses"].as_object());
-        // Generators refuse an answer without one.
+        // Client generators reject a response without a description.
         assert!(answers.flatten().all(|(_, answer)| answer["description"].is_string()));
         let text = description.to_string();
         assert!(
@@ -194,7 +195,7 @@ mod tests {
             strange(&description, schema, &serde_json::from_str(&answer).expect("JSON"), path, &mut found);
         }
         assert!(found.is_empty(), "{found:#?}");
-        // The twin: what is not described is found.
+        // Negative control: an undocumented field and a wrong type are both detected.
         let members = &description["components"]["schemas"]["Members"];
         strange(&description, members, &serde_json::json!({ "cluster": 1, "news": 2 }), "", &mut found);
         assert!(found.contains(&".news".to_owned()) && found.contains(&".cluster is no integer".to_owned()));

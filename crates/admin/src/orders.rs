@@ -1,63 +1,64 @@
-//! The JSON of actions: what is told, and what is answered.
+//! The JSON requests and responses of the action routes.
 
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-/// The answer of `/v1/actions`.
+/// The response of `/v1/actions`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Actions {
-    /// Whether actions are taken where this was asked.
+    /// Whether this listener accepts actions.
     pub taken: bool,
-    /// If not: the Unix socket that takes them; none if the member has none.
+    /// If this listener does not accept actions, the Unix socket that does. Null if the member has none.
     pub socket: Option<String>,
 }
 
-/// What `/v1/drain`, `/v1/undrain` and `/v1/weight` are told: about a backend or a member, for the whole cluster.
+/// The request for `/v1/drain`, `/v1/undrain` and `/v1/weight`. It names a backend or a member, and applies to the
+/// whole cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct Order {
     /// The backend's address.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub backend: Option<String>,
-    /// The name of its service; needed where the address is a backend of several.
+    /// The name of the backend's service. Required if several services have a backend with this address.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub service: Option<String>,
-    /// A member's id, in place of a backend.
+    /// A member's id, instead of a backend.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub member: Option<u32>,
     /// The weight, for `/v1/weight`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub weight: Option<u32>,
-    /// After this time the connections that a drained backend still has are reset.
+    /// The time after which the remaining connections of a drained backend are reset.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub deadline_ms: Option<u64>,
-    /// After this time the files count again.
+    /// The time after which the override expires and the configuration files apply again.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub for_ms: Option<u64>,
-    /// Also where nobody is left to take new connections.
+    /// Proceed even if no backend or member would be left to take new connections.
     pub force: bool,
-    /// Who says so, for others to read.
+    /// The name of the operator, which is shown with the override.
     pub author: String,
 }
 
-/// What `/v1/leave` is told.
+/// The request for `/v1/leave`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct LeaveOrder {
-    /// Answer when the member has left, and say how many connections broke.
+    /// Respond only after the member has left, and report how many connections broke.
     pub wait: bool,
-    /// Leave also where no other member can take over the connections.
+    /// Leave even if no other member can take over the connections.
     pub force: bool,
 }
 
-/// What was done.
+/// The result of a successful action.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Done {
-    /// One sentence that says it.
+    /// A one-sentence summary of what was done.
     pub done: String,
-    /// What the operator should know beside it, one sentence each: members that cannot obey.
+    /// Warnings of one sentence each, for example about members that cannot apply the action.
     pub warnings: Vec<String>,
-    /// After a leave that was waited for: connections that had no protected record when the member ended.
+    /// After a leave with `wait`: the number of connections whose records were not replicated when the member exited.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub broken: Option<u64>,
 }

@@ -1,7 +1,7 @@
-//! Which web pages may act: the member's own, and no other that an operator has open.
+//! Protects the action routes against cross-site request forgery. Of all web pages, only the member's own may use them.
 //!
-//! Every page may have its visitor's browser send a POST to `localhost`, where a tunnel may lead to the socket that takes actions
-//! ("cross-site request forgery"). The browser says who sends it; the command line and curl say nothing.
+//! Any page can make its visitor's browser send a POST to `localhost`, where a tunnel may lead to the socket that
+//! accepts actions. Browsers identify the sending page in headers, whereas the CLI and curl send no such headers.
 
 use axum::extract::Request;
 use axum::http::uri::{Authority, Uri};
@@ -12,13 +12,14 @@ use axum::response::{IntoResponse as _, Response};
 use crate::problem::Failure;
 use crate::types::ErrorBody;
 
-/// What browsers say where they trust the connection, as on loopback (W3C Fetch Metadata §2.2).
+/// The header that browsers send to trustworthy origins, such as loopback (W3C Fetch Metadata §2.2).
 const SITE: &str = "sec-fetch-site";
 
-/// Refuses what another page sends.
+/// Rejects requests that another web page has sent.
 pub(crate) async fn own_page_only(request: Request, next: Next) -> Response {
     let headers = request.headers();
-    // `none` is the reader's own doing. Another port of this host is `same-site`, and another page.
+    // `none` means that the user initiated the request. `same-site` is rejected, because it includes other ports of
+    // this host.
     let says_so = headers.get_all(SITE).iter().any(|site| site != "same-origin" && site != "none");
     if !says_so && headers.get_all(header::ORIGIN).iter().all(|origin| is_asked(origin, headers)) {
         return next.run(request).await;
@@ -27,7 +28,8 @@ pub(crate) async fn own_page_only(request: Request, next: Next) -> Response {
     Failure(StatusCode::FORBIDDEN, ErrorBody { error: error.into(), parameter: None }).into_response()
 }
 
-/// Whether a page of this origin came from the host that is asked now. Browsers name it with every POST (RFC 6454 §7), some pages as `null`.
+/// Returns true if `origin` matches the request's `Host`. Browsers send `Origin` with every POST (RFC 6454 §7), as
+/// `null` for some pages.
 fn is_asked(origin: &HeaderValue, headers: &HeaderMap) -> bool {
     let Ok(origin) = Uri::try_from(origin.as_bytes()) else { return false };
     let host = headers.get(header::HOST).and_then(|host| Authority::try_from(host.as_bytes()).ok());
@@ -45,7 +47,7 @@ mod tests {
 
     use super::*;
 
-    /// What happens to a leave with these headers, at a host that is called `localhost:7980`.
+    /// Sends a leave request with these headers to the host `localhost:7980`.
     async fn leave(headers: &[(&str, &str)]) -> (StatusCode, String) {
         let request = Request::post("/v1/leave").header(header::HOST, "localhost:7980");
         let request = headers.iter().fold(request, |request, (name, value)| request.header(*name, *value));
@@ -62,7 +64,7 @@ mod tests {
             &[own, ("sec-fetch-site", "same-origin"), ("content-type", "application/json")],
             &[own],
             &[("sec-fetch-site", "none")],
-            // What curl -d says.
+            // The content type of `curl -d`.
             &[("content-type", "application/x-www-form-urlencoded")],
             &[("content-type", "text/plain")],
         ] {

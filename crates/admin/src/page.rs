@@ -1,23 +1,23 @@
-//! The page: what the other routes say, for people. Its source, in `page/`, is what the browser gets.
+//! The web page, which displays the data of the other routes. The files in `page/` are served as they are.
 
 use axum::http::header::{self, HeaderName};
 use axum::response::{IntoResponse as _, Response};
 
 /// A file of the page.
 pub(crate) struct File {
-    /// Where it is served. The paths are the page's own: only `/` is for others to name.
+    /// The URL path. Only `/` is stable, and the other paths are internal to the page.
     pub(crate) path: &'static str,
     kind: &'static str,
     text: &'static str,
 }
 
-/// What opens the page.
+/// The HTML document.
 pub(crate) const FRONT: File =
     File { path: "/", kind: "text/html; charset=utf-8", text: include_str!("../page/index.html") };
 
 const SCRIPT: &str = "text/javascript; charset=utf-8";
 
-/// What it loads.
+/// The files that the document loads.
 pub(crate) const FILES: &[File] = &[
     File { path: "/page/main.js", kind: SCRIPT, text: include_str!("../page/main.js") },
     File { path: "/page/ask.js", kind: SCRIPT, text: include_str!("../page/ask.js") },
@@ -38,7 +38,8 @@ pub(crate) const FILES: &[File] = &[
     File { path: "/page/icon.svg", kind: "image/svg+xml", text: include_str!("../page/icon.svg") },
 ];
 
-/// The page runs its own files and asks its own member; no text can become markup or script, and no other page can show it in a frame.
+/// The content security policy. The page loads only its own files and contacts only its own member. No text can become
+/// markup or script, and no other page can embed it in a frame.
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; \
      base-uri 'none'; form-action 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'; trusted-types 'none'";
 
@@ -46,7 +47,7 @@ const HEADERS: [(HeaderName, &str); 4] = [
     (header::CONTENT_SECURITY_POLICY, POLICY),
     (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
     (header::REFERRER_POLICY, "no-referrer"),
-    // After an upgrade the files come from another version.
+    // The files change with an upgrade.
     (header::CACHE_CONTROL, "no-cache"),
 ];
 

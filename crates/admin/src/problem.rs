@@ -1,4 +1,4 @@
-//! What a route answers when it cannot answer.
+//! Error responses.
 
 use axum::extract::Request;
 use axum::http::{HeaderValue, StatusCode, header};
@@ -11,24 +11,24 @@ use utoipa::ToSchema;
 use crate::routes::names;
 use crate::types::ErrorBody;
 
-/// A problem by RFC 9457, with what version 0.1 says of it.
+/// An error as RFC 9457 problem details, plus the fields of version 0.1.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct Problem {
-    /// `about:blank`: the title says as much as there is to say of its kind.
+    /// Always `about:blank`: the status code fully describes the type of problem.
     #[serde(rename = "type")]
     pub kind: String,
-    /// What the status means.
+    /// The reason phrase of the status code.
     pub title: String,
-    /// The answer's status.
+    /// The HTTP status code.
     pub status: u16,
-    /// One sentence: what is wrong and what to do.
+    /// One sentence that says what is wrong and what to do.
     pub detail: String,
-    /// The same, for clients of version 0.1.
+    /// The error in the format of version 0.1.
     #[serde(flatten)]
     pub body: ErrorBody,
 }
 
-/// An answer that is not what was asked for.
+/// An error response.
 pub(crate) struct Failure(pub(crate) StatusCode, pub(crate) ErrorBody);
 
 impl IntoResponse for Failure {
@@ -45,14 +45,15 @@ impl IntoResponse for Failure {
     }
 }
 
-/// Marks an answer that is a [`Problem`].
+/// Marks a response whose body is a [`Problem`].
 #[derive(Clone, Copy)]
 struct IsProblem;
 
-/// The media type of problems (RFC 9457 §6.1).
+/// The media type of problem details (RFC 9457 §6.1).
 const PROBLEM: &str = "application/problem+json";
 
-/// Who asks for problems by their media type gets them under it, others as plain JSON, as version 0.1 has it.
+/// Labels errors as `application/problem+json` for clients that list that type. Other clients get `application/json`,
+/// as in version 0.1.
 pub(crate) async fn name_problems(request: Request, next: Next) -> Response {
     let is_asked_for = names(request.headers(), PROBLEM);
     let answer = next.run(request).await;
@@ -60,7 +61,7 @@ pub(crate) async fn name_problems(request: Request, next: Next) -> Response {
     if is_asked_for && is_problem { under_its_name(answer) } else { answer }
 }
 
-/// A problem under its media type.
+/// Sets a response's content type to `application/problem+json`.
 pub(crate) fn under_its_name(mut answer: Response) -> Response {
     answer.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static(PROBLEM));
     answer

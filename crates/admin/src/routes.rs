@@ -1,4 +1,4 @@
-//! The routes.
+//! The router and the read-only routes.
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
@@ -21,7 +21,7 @@ use crate::problem::{Failure, Problem, name_problems};
 use crate::source::{AdminSource, FlowQuery};
 use crate::types::{Changes, ErrorBody, Explain, Health, Members, Services};
 
-/// The admin API over `source`, for who comes in by `door`.
+/// Returns the admin API for `source`, on a listener with the rights in `door`.
 pub fn router<S: AdminSource>(source: Arc<S>, door: &Door) -> Router {
     let page = page::FILES.iter().fold(Router::new(), |router, file| {
         router.route(file.path, get(move || std::future::ready(file.answer())))
@@ -43,35 +43,35 @@ pub fn router<S: AdminSource>(source: Arc<S>, door: &Door) -> Router {
         .with_state(source)
 }
 
-/// What a request accepts, as its headers say it.
+/// Returns the values of a request's `Accept` headers.
 fn accepted(headers: &HeaderMap) -> impl Iterator<Item = &str> {
     headers.get_all(header::ACCEPT).iter().filter_map(|value| value.to_str().ok())
 }
 
-/// Whether a request accepts this media type by its name.
+/// Returns true if a request's `Accept` headers list this media type explicitly.
 pub(crate) fn names(headers: &HeaderMap, kind: &str) -> bool {
     accepted(headers).flat_map(|value| value.split([',', ';'])).any(|named| named.trim() == kind)
 }
 
-/// The members as this one sees them.
+/// Lists the members as this member sees them.
 #[utoipa::path(get, tag = "member", path = "/v1/members", responses((status = 200, description = "The members", body = Members)))]
 pub(crate) async fn members<S: AdminSource>(State(source): State<Arc<S>>) -> Json<Members> {
     Json(source.members().await)
 }
 
-/// The services and their backends.
+/// Lists the services and their backends.
 #[utoipa::path(get, tag = "member", path = "/v1/services", responses((status = 200, description = "The services", body = Services)))]
 pub(crate) async fn services<S: AdminSource>(State(source): State<Arc<S>>) -> Json<Services> {
     Json(source.services().await)
 }
 
-/// The latest changes that this member noticed, oldest first.
+/// Lists the latest changes that this member noticed, oldest first.
 #[utoipa::path(get, tag = "member", path = "/v1/changes", responses((status = 200, description = "The changes", body = Changes)))]
 pub(crate) async fn changes<S: AdminSource>(State(source): State<Arc<S>>) -> Json<Changes> {
     Json(source.changes())
 }
 
-/// What happens to a flow, and by which rule.
+/// Explains where a flow's packets go, and by which rule.
 #[utoipa::path(
     get,
     tag = "member",
@@ -95,7 +95,7 @@ pub(crate) async fn explain<S: AdminSource>(
     Ok(Json(source.explain(flow).await))
 }
 
-/// Whether routers may send packets to this member.
+/// Reports whether routers may send packets to this member.
 #[utoipa::path(
     get,
     tag = "member",
@@ -111,7 +111,7 @@ pub(crate) async fn health<S: AdminSource>(State(source): State<Arc<S>>) -> (Sta
     (status, Json(health))
 }
 
-/// Metrics, in Prometheus' text format or in OpenMetrics.
+/// Returns the metrics, in the Prometheus text format or as OpenMetrics.
 #[utoipa::path(get, tag = "member", path = "/metrics", responses((status = 200, description = "The metrics", body = String, content_type = "text/plain")))]
 pub(crate) async fn metrics_text<S: AdminSource>(
     State(source): State<Arc<S>>,
@@ -119,7 +119,7 @@ pub(crate) async fn metrics_text<S: AdminSource>(
 ) -> Result<Response, Failure> {
     let format = Format::wanted(accepted(&headers));
     match metrics::text(source.metrics().await, format) {
-        // Caches on the way must not give one reader what another one asked for.
+        // `Vary` keeps HTTP caches from serving one format to a client that requested the other.
         Ok(text) => {
             let headers = [(header::CONTENT_TYPE, format.content_type()), (header::VARY, "accept")];
             Ok((headers, text).into_response())
@@ -138,7 +138,7 @@ async fn description() -> Json<utoipa::openapi::OpenApi> {
     Json(Description::openapi())
 }
 
-/// The page, for a browser. Whoever does not ask for HTML is told of the routes, as at every other path without one.
+/// Serves the web page to browsers. Clients that do not accept HTML get the list of routes, as for any unknown path.
 async fn front(headers: HeaderMap) -> Response {
     let mut answer =
         if names(&headers, "text/html") { page::FRONT.answer() } else { no_route().await.into_response() };

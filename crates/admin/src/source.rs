@@ -1,4 +1,4 @@
-//! What the daemon tells the admin API.
+//! The interface through which the admin API reaches the daemon.
 
 use std::future::Future;
 use std::net::SocketAddr;
@@ -9,12 +9,12 @@ use crate::metrics::Sample;
 use crate::orders::Done;
 use crate::types::{Changes, Explain, Health, Members, Services};
 
-/// A flow somebody asks about.
+/// The flow in an explain request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FlowQuery {
     /// The client.
     pub source: SocketAddr,
-    /// The service; of the same family as `source`.
+    /// The VIP and port, of the same address family as `source`.
     pub destination: SocketAddr,
     /// IP protocol number: 6 (TCP) or 17 (UDP).
     pub protocol: u8,
@@ -29,21 +29,21 @@ impl FlowQuery {
 
 /// The daemon, as the admin API sees it.
 ///
-/// [`AdminSource::health`] is asked by routers and supervisors, and answers at once from what is at hand: it waits for no lock and no
-/// file, and for none of the other answers. Those may take their time, and must not keep the runtime's threads meanwhile.
+/// Routers and supervisors poll [`AdminSource::health`], so it must return immediately, without waiting for a lock, a
+/// file or another request. The other methods may take longer, but must not block the runtime's threads.
 pub trait AdminSource: Send + Sync + 'static {
-    /// The members in this member's view, by id.
+    /// Returns the members in this member's view, sorted by id.
     fn members(self: Arc<Self>) -> impl Future<Output = Members> + Send;
-    /// The services in the order of the configuration.
+    /// Returns the services, in configuration order.
     fn services(self: Arc<Self>) -> impl Future<Output = Services> + Send;
-    /// The latest changes, oldest first. Answers at once.
+    /// Returns the latest changes, oldest first, without blocking.
     fn changes(&self) -> Changes;
-    /// What happens to a flow. May ask peers what they hold; must not take longer than a few seconds.
+    /// Explains a flow. It may query peers for their records, but must finish within a few seconds.
     fn explain(self: Arc<Self>, flow: FlowQuery) -> impl Future<Output = Explain> + Send;
-    /// Whether this member is ready, and safe to lose.
+    /// Returns whether this member is ready, and whether it is safe to lose.
     fn health(&self) -> Health;
-    /// Does what an operator tells it. May take as long as the action does.
+    /// Performs an operator's action, which may take a long time.
     fn act(self: Arc<Self>, action: Action) -> impl Future<Output = Result<Done, Refusal>> + Send;
-    /// All metrics, in any order.
+    /// Returns all metrics, in any order.
     fn metrics(self: Arc<Self>) -> impl Future<Output = Vec<Sample>> + Send;
 }

@@ -150,7 +150,7 @@ impl AdminSource for Fake {
     }
 }
 
-/// What a TCP socket gets.
+/// Returns the rights of a TCP listener.
 pub(crate) fn told() -> Door {
     Door::Tells { socket: Some("/run/phalanx/admin.sock".into()) }
 }
@@ -161,7 +161,7 @@ pub(crate) async fn ask(method: &str, uri: &str, ready: bool) -> (StatusCode, St
     (status, body)
 }
 
-/// Status, content type and body.
+/// Sends a request, and returns the response's status, content type and body.
 pub(crate) async fn answer(router: axum::Router, request: Request<Body>) -> (StatusCode, String, String) {
     let response = router.oneshot(request).await.unwrap();
     let status = response.status();
@@ -259,7 +259,7 @@ async fn only_the_unix_socket_acts_and_the_others_name_it() {
     let (status, said) = order(&Door::Tells { socket: None }, "/v1/leave", body).await;
     assert_eq!(status, StatusCode::FORBIDDEN);
     assert!(error_in(&said).contains("this member has none"), "{said}");
-    // It tells all the same.
+    // The Unix socket also serves the read-only routes.
     let request = Request::get("/v1/members").body(Body::empty()).unwrap();
     assert_eq!(answer(router(Arc::new(Fake { ready: true }), &Door::Acts), request).await.0, StatusCode::OK);
 }
@@ -282,7 +282,7 @@ async fn an_order_that_is_refused_or_not_understood_says_why() {
     assert_eq!((status, error_in(&said).contains("POST")), (StatusCode::METHOD_NOT_ALLOWED, true));
 }
 
-/// RFC 9457, whose media type would be news to clients of version 0.1.
+/// Clients of version 0.1 do not expect the media type of RFC 9457.
 #[tokio::test]
 async fn a_problem_says_what_it_is_under_the_name_that_is_asked_for() {
     let asked = async |accept: &str| {
@@ -331,7 +331,7 @@ async fn metrics_are_one_family_each_with_help_type_and_escaped_labels() {
 
 #[tokio::test]
 async fn who_asks_for_open_metrics_gets_them_and_nobody_else() {
-    // What Prometheus 2.42 and 3.0 send.
+    // The `Accept` headers of Prometheus 2.42 and 3.0.
     let two = "application/openmetrics-text;version=1.0.0,application/openmetrics-text;version=0.0.1;q=0.75,text/plain;version=0.0.4;q=0.5,*/*;q=0.1";
     let three = "application/openmetrics-text;version=1.0.0;escaping=allow-utf-8;q=0.5,text/plain;version=0.0.4;q=0.2,*/*;q=0.1";
     for accept in [two, three, "application/openmetrics-text"] {
@@ -369,20 +369,20 @@ async fn on_loopback_only_addresses_and_localhost_are_answered() {
         assert_eq!(status, StatusCode::MISDIRECTED_REQUEST, "{host}");
         assert_eq!(ask("/v1/members", Some(host), false).await, StatusCode::OK, "{host}");
     }
-    // As all problems, and always under their media type.
+    // The error has the usual fields, and always the media type of problem details.
     let strange = Request::get("/healthz").header(header::HOST, "example").body(Body::empty()).unwrap();
     let guarded = local_names_only(router(Arc::new(Fake { ready: true }), &told()));
     let (_, kind, body) = answer(guarded, strange).await;
     let problem: Problem = serde_json::from_str(&body).unwrap();
     assert_eq!((kind.as_str(), problem.status), ("application/problem+json", 421));
     assert_eq!(problem.detail, problem.body.error);
-    // Nor where there is no such route, and whatever the header says beside the target.
+    // The check also covers unknown routes, and an absolute target whatever the `Host` header is.
     assert_eq!(ask("/no", Some("example"), true).await, StatusCode::MISDIRECTED_REQUEST);
     let absolute = "http://phalanx.example/healthz";
     assert_eq!(ask(absolute, Some("127.0.0.1"), true).await, StatusCode::MISDIRECTED_REQUEST);
 }
 
-/// `name{label="value"}` in text, each with the labels in its braces.
+/// Finds each `name{label="value"}` in `text`, and returns the metric names with their label names.
 fn asked_for(text: &str) -> Vec<(&str, Vec<&str>)> {
     let is_part = |c: char| c.is_ascii_alphanumeric() || c == '_';
     let mut found = Vec::new();

@@ -1,29 +1,31 @@
-//! The JSON of the admin API. Units stand last in a name; 64-bit digests and scores are text, because JSON numbers lose bits.
+//! The JSON types of the admin API. A field's name ends with its unit. 64-bit digests and scores are strings, because
+//! JSON numbers lose precision.
 
 use std::net::{IpAddr, SocketAddr};
 
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-/// The answer of `/v1/members`.
+/// The response of `/v1/members`.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct Members {
     /// The cluster's name.
     pub cluster: String,
-    /// Id of the member that answers.
+    /// The id of the responding member.
     pub local: u32,
-    /// Digest of its view, 16 hexadecimal digits: members that agree show the same.
+    /// The digest of the responding member's view, as 16 hexadecimal digits. Members that agree have the same digest.
     pub view_digest: String,
-    /// While a change of members is planned: the digest the view will have then.
+    /// During a planned membership change, the digest that the view will have afterwards.
     pub pending_view: Option<String>,
-    /// Differences that are allowed and unwise, one sentence each: backend lists that differ, a profile that does not fit.
+    /// Settings that are allowed but unwise, one sentence each. Examples are differing backend lists and an unsuitable
+    /// profile.
     pub warnings: Vec<String>,
-    /// The members, by id.
+    /// The members, sorted by id.
     pub members: Vec<MemberStatus>,
-    /// Members that went without a word in the last 24 hours and have not come back, by id.
+    /// Members that disappeared without leaving in the last 24 hours and have not returned, sorted by id.
     #[serde(default)]
     pub lost: Vec<LostMember>,
-    /// The members' sites, by name.
+    /// The members' sites, sorted by name.
     #[serde(default)]
     pub sites: Vec<SiteStatus>,
 }
@@ -31,288 +33,291 @@ pub struct Members {
 /// A site with members.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct SiteStatus {
-    /// Its name.
+    /// The site's name.
     pub name: String,
-    /// Members that are there.
+    /// The number of members at the site.
     pub members: u32,
-    /// How many connections have all their holders there, about: they would break if these members died now.
+    /// The approximate number of connections whose holders are all at this site. They would break if the site failed
+    /// now.
     pub loss_breaks: u64,
 }
 
-/// A member that is gone without a word.
+/// A member that disappeared without leaving the cluster.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct LostMember {
-    /// Its id.
+    /// The member's id.
     pub id: u32,
-    /// Where it was.
+    /// The member's last known address.
     #[schema(value_type = Option<String>)]
     pub address: Option<IpAddr>,
-    /// Time since it was found dead.
+    /// The time since the member was declared dead.
     pub lost_ms: u64,
 }
 
 /// One member.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct MemberStatus {
-    /// Its id.
+    /// The member's id.
     pub id: u32,
-    /// Its data address.
+    /// The member's data address.
     #[schema(value_type = String)]
     pub address: IpAddr,
-    /// Its site, empty if it has none.
+    /// The member's site, or empty if it has none.
     pub site: String,
-    /// Its weight; 0 is a director.
+    /// The member's weight. A member with weight 0 is a director, which owns no flows.
     pub weight: u32,
-    /// What it says of itself: `joining`, `active` or `leaving`.
+    /// The state that the member reports: `joining`, `active` or `leaving`.
     pub state: String,
-    /// What the member that answers believes of it: `alive`, `suspect` or `down`.
+    /// The member's liveness as the responding member sees it: `alive`, `suspect` or `down`.
     pub liveness: String,
-    /// Its boot number: grows with every start that lost the flow table.
+    /// The boot number, which increases with every start that lost the flow table.
     pub boot: u64,
-    /// Its SWIM generation: grows whenever it had to prove that it lives.
+    /// The SWIM generation, which increases whenever the member has to refute a suspicion.
     pub generation: u32,
-    /// Whether it keeps a cache.
+    /// Whether the member caches other members' flows.
     pub cache: bool,
-    /// Its program's version.
+    /// The member's Phalanx version.
     pub version: String,
-    /// Where its admin API listens, if that can be reached from elsewhere.
+    /// The address of the member's admin API, if other hosts can reach it.
     #[schema(value_type = Option<String>)]
     pub admin_address: Option<SocketAddr>,
-    /// Digest of the view it has, as it last said; empty if not known.
+    /// The view digest that the member last reported, or empty if it is unknown.
     pub view_digest: String,
-    /// What it waits for: `to join`, `to leave`, `weight N`, or, of a member met after a partition, `to merge`.
+    /// The member's pending change: `to join`, `to leave`, `weight N`, or `to merge` after a partition.
     pub waits: Option<String>,
-    /// While a change is planned: whether it has sent all it has to send for it.
+    /// During a planned membership change, whether the member has sent all its records for that change.
     pub ready: bool,
-    /// Flows it holds, as it last said.
+    /// The number of flows that the member holds, as it last reported.
     pub flows: u64,
-    /// Flows whose backup has not acknowledged them, as it last said: what its death would lose.
+    /// The number of flows that the backup has not yet acknowledged, as the member last reported. They would be lost if
+    /// it failed.
     pub unprotected_flows: u64,
-    /// Rows it owns and rows it backs up, in the view of the member that answers.
+    /// The number of rows that the member owns, in the responding member's view.
     pub rows_owned: u32,
-    /// Rows it is the backup of.
+    /// The number of rows for which the member is the backup, in the responding member's view.
     pub rows_backed_up: u32,
-    /// Services' addresses for which it answers neighbours on its segment (`answer_arp`).
+    /// The VIPs for which the member answers ARP and NDP requests on its segment (`answer_arp`).
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schema(value_type = Vec<String>)]
     pub answers_for: Vec<IpAddr>,
-    /// What an operator has set over its file.
+    /// The operator's override of the member's configuration file, if any.
     #[serde(default)]
     pub overridden: Option<Override>,
 }
 
-/// What an operator has set for the whole cluster, in place of what the files say.
+/// A cluster-wide runtime setting by an operator, which takes precedence over the configuration files.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct Override {
-    /// What counts: `drain`, or `weight N`.
+    /// The override's value: `drain` or `weight N`.
     pub says: String,
-    /// What the file of the member that answers says; none if it says nothing of it.
+    /// The value in the responding member's configuration file, or null if the file has none.
     pub file: Option<String>,
-    /// Who has set it.
+    /// The operator who set the override.
     pub author: String,
-    /// The member that was told.
+    /// The member that received the request.
     pub member: u32,
-    /// When, by that member's clock, since 1970.
+    /// The time of the request by that member's clock, in milliseconds since the Unix epoch.
     pub at_ms: u64,
-    /// Time until the files count again; none: until an operator says so.
+    /// The time until the override expires, or null if it lasts until an operator clears it.
     pub ends_in_ms: Option<u64>,
-    /// Time until the connections that a drained backend still has are reset; none: they stay.
+    /// The time until a drained backend's remaining connections are reset, or null if they are kept.
     pub resets_in_ms: Option<u64>,
 }
 
-/// Whether routers hear of an address from the member that answers.
+/// The state of the responding member's route advertisement for a VIP.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct Announcement {
-    /// Whether its table has a route to the address now, for routing daemons to announce.
+    /// Whether the member's routing table currently has a route to the VIP, for a routing daemon to advertise.
     pub announced: bool,
-    /// If not: why.
+    /// The reason, if the VIP is not advertised.
     pub reason: Option<String>,
 }
 
-/// The answer of `/v1/services`.
+/// The response of `/v1/services`.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct Services {
-    /// The services, in the order of the configuration.
+    /// The services, in configuration order.
     pub services: Vec<ServiceStatus>,
 }
 
 /// One service.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct ServiceStatus {
-    /// Its name.
+    /// The service's name.
     pub name: String,
-    /// Its virtual address.
+    /// The VIP.
     #[schema(value_type = String)]
     pub address: IpAddr,
-    /// Its port.
+    /// The service's port.
     pub port: u16,
     /// `tcp` or `udp`.
     pub protocol: String,
     /// `l2`, `ipip` or `gue`.
     pub method: String,
-    /// No backend is healthy, so all of them are used.
+    /// True if no backend is healthy, so that all of them are used.
     pub fail_open: bool,
-    /// Whether this member announces the address to routers, if it does so at all (`route_table`).
+    /// Whether this member advertises the VIP to routers. Present only if `route_table` is configured.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub announcement: Option<Announcement>,
-    /// The member that answers neighbours who ask for the address, if one does (`answer_arp`).
+    /// The member that answers ARP and NDP requests for the VIP, if any (`answer_arp`).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub answered_by: Option<u32>,
-    /// What this member forwarded to its backends, those that were removed among them.
+    /// The traffic that this member forwarded to the service's backends, including removed ones.
     #[serde(default)]
     pub traffic: Option<Traffic>,
-    /// Its backends: those of the configuration in their order, then those that were removed and still have flows.
+    /// The configured backends in configuration order, followed by removed backends that still have flows.
     pub backends: Vec<BackendStatus>,
 }
 
-/// What a member forwarded to backends. The sum over the members is the cluster's, because only the one that forwards a packet to the backend
-/// counts it.
+/// The traffic that a member forwarded to backends. Only the member that sends a packet to the backend counts it, so
+/// the sum over all members is the cluster's traffic.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct Traffic {
-    /// Packets since the daemon's start.
+    /// Packets since the daemon started.
     pub packets: u64,
-    /// Bytes of these IP packets, as the clients sent them.
+    /// Bytes in those IP packets, as the clients sent them.
     pub bytes: u64,
-    /// Connections that began since then.
+    /// New connections since the daemon started.
     pub connections: u64,
-    /// Packets a second, over the last seconds.
+    /// Packets per second, averaged over the last few seconds.
     pub packets_per_second: f64,
-    /// Bytes a second, likewise.
+    /// Bytes per second, averaged over the last few seconds.
     pub bytes_per_second: f64,
-    /// New connections a second, likewise.
+    /// New connections per second, averaged over the last few seconds.
     pub connections_per_second: f64,
 }
 
 /// One backend of a service.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct BackendStatus {
-    /// Where packets are sent.
+    /// The backend's address.
     #[schema(value_type = String)]
     pub address: IpAddr,
-    /// Its weight: that of the configuration, or what an operator has set.
+    /// The effective weight, from the configuration or an override.
     pub weight: u32,
-    /// It takes no new flows: drained by the configuration or an operator, or removed from the configuration.
+    /// True if the backend gets no new flows, because it is drained by the configuration or an override, or was
+    /// removed.
     pub drain: bool,
-    /// What the checks of this member say.
+    /// The result of this member's health checks.
     pub health: BackendHealth,
-    /// While it is unhealthy: why its last bad check was bad.
+    /// The reason for the last failed check, while the backend is unhealthy.
     #[serde(default)]
     pub reason: Option<String>,
-    /// Flows to it in this member's flow table.
+    /// The number of flows to the backend in this member's flow table.
     pub flows: u64,
-    /// What this member forwarded to it for the service.
+    /// The service's traffic that this member forwarded to the backend.
     #[serde(default)]
     pub traffic: Option<Traffic>,
-    /// What an operator has set over the files.
+    /// The operator's override of the configuration files, if any.
     #[serde(default)]
     pub overridden: Option<Override>,
 }
 
-/// What health checks say of a backend.
+/// The result of a backend's health checks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum BackendHealth {
-    /// The service has no checks.
+    /// The service has no health checks.
     Unchecked,
-    /// It answers.
+    /// The backend passes its checks.
     Healthy,
-    /// It does not.
+    /// The backend fails its checks.
     Unhealthy,
 }
 
-/// The answer of `/v1/changes`.
+/// The response of `/v1/changes`.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct Changes {
     /// The latest changes that this member noticed since it started, oldest first.
     pub changes: Vec<Change>,
 }
 
-/// Something that has changed: a member, a backend, who shares the connections.
+/// An event, such as a change in a member, a backend or the distribution of connections.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct Change {
-    /// Counts all changes since the start from 1: who asks again knows what is new.
+    /// A sequence number that starts at 1 when the daemon starts. A polling client can use it to find new changes.
     pub number: u64,
-    /// When, by this member's clock, since 1970.
+    /// The time of the change by this member's clock, in milliseconds since the Unix epoch.
     pub at_ms: u64,
-    /// How much it matters.
+    /// The severity.
     pub level: ChangeLevel,
-    /// What has changed: the sentence that stands in the log.
+    /// A one-sentence description of the change.
     pub text: String,
 }
 
-/// How much a change matters.
+/// The severity of a change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum ChangeLevel {
-    /// All is well.
+    /// No action is needed.
     Info,
-    /// The operator should look.
+    /// The operator should investigate.
     Warning,
-    /// This member cannot serve.
+    /// This member cannot serve traffic.
     Error,
 }
 
-/// The answer of `/v1/explain`: what happens to a flow's packets, and why.
+/// The response of `/v1/explain`: where a flow's packets go, and why.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct Explain {
     /// The client.
     #[schema(value_type = String)]
     pub source: SocketAddr,
-    /// The service's address and port.
+    /// The VIP and port.
     #[schema(value_type = String)]
     pub destination: SocketAddr,
     /// `tcp` or `udp`.
     pub protocol: String,
-    /// The service's name; none if the flow goes to no service.
+    /// The service's name, or null if the flow matches no service.
     pub service: Option<String>,
-    /// The flow hash, 16 hexadecimal digits.
+    /// The flow hash, as 16 hexadecimal digits.
     pub hash: String,
-    /// The flow's row.
+    /// The flow's row: the hash bucket that determines its owner and backup.
     pub row: u32,
-    /// The site where the connection began, where owners stand there (`owner_site = "entry"`).
+    /// The site where the connection began. Present only with `owner_site = "entry"`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub site: Option<String>,
     /// The members of the row's ranking, best first.
     pub ranking: Vec<Ranked>,
-    /// First of the ranking.
+    /// The owner, which is the first member of the ranking.
     pub owner: Option<u32>,
-    /// Second of the ranking, or the best of another site.
+    /// The backup, which is the second member of the ranking or the best-ranked one at another site.
     pub backup: Option<u32>,
-    /// Third of the ranking, where it holds flows too (`backups = 2`).
+    /// The second backup, which is the third member of the ranking. Present only with `backups = 2`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub second_backup: Option<u32>,
-    /// Who handles the flow now: the owner, or the backup while the owner is suspected.
+    /// The member that currently handles the flow: the owner, or the backup while the owner is suspected.
     pub acting_owner: Option<u32>,
     /// The flow's slot in the backend table.
     pub slot: Option<u32>,
-    /// The backend that the consistent table gives.
+    /// The hashed backend, which consistent hashing selects for the flow.
     #[schema(value_type = Option<String>)]
     pub consistent_backend: Option<IpAddr>,
-    /// The backend that the holders have recorded: where the flow's packets go.
+    /// The backend in the holders' record, which receives the flow's packets.
     #[schema(value_type = Option<String>)]
     pub recorded_backend: Option<IpAddr>,
-    /// Whether the recorded backend is another one than the consistent table gives: only state keeps this flow alive.
+    /// True if the recorded backend is not the hashed backend, so that the flow depends on its record.
     pub deviates: bool,
-    /// Members whose flow table has the flow.
+    /// The members that have a record of the flow.
     pub holders: Vec<Holder>,
-    /// Members that were asked and did not answer in time: they may hold it too.
+    /// Members that did not answer the query in time, and may also have a record.
     pub silent: Vec<u32>,
-    /// What a packet of this flow that comes in here would meet, in a sentence.
+    /// One sentence that says what this member would do with a packet of the flow.
     pub verdict: String,
 }
 
 /// A member in a row's ranking.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct Ranked {
-    /// The member.
+    /// The member's id.
     pub member: u32,
-    /// Its score for the row, 16 hexadecimal digits before weighting.
+    /// The member's score for the row before weighting, as 16 hexadecimal digits.
     pub score: String,
-    /// Its weight.
+    /// The member's weight.
     pub weight: u32,
     /// `alive`, `suspect` or `down`.
     pub liveness: String,
-    /// Its site.
+    /// The member's site.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub site: Option<String>,
 }
@@ -320,43 +325,43 @@ pub struct Ranked {
 /// A member that holds a flow.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct Holder {
-    /// The member.
+    /// The member's id.
     pub member: u32,
-    /// `owner`, `backup`, `second backup`, `former` or `cache`.
+    /// `owner`, `backup`, `second backup`, `former` (a stale record) or `cache`.
     pub role: String,
-    /// The backend in its record.
+    /// The backend in the member's record.
     #[schema(value_type = String)]
     pub backend: IpAddr,
     /// `half-open`, `established`, `closing` or `reset`.
     pub state: String,
-    /// Nobody knew the flow, and the record is the consistent choice.
+    /// True if no member knew the flow, so that the record was recreated with the hashed backend.
     pub recovered: bool,
-    /// The backup has acknowledged the record.
+    /// True if the record is replicated: the backup has acknowledged it.
     pub protected: bool,
-    /// Time since it last saw a packet of the flow.
+    /// The time since the member last saw a packet of the flow.
     pub idle_ms: u64,
 }
 
-/// The answer of `/healthz`.
+/// The response of `/healthz`.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct Health {
-    /// Routers may send packets here: they are forwarded, or handed to a member that does.
+    /// True if routers may send packets here. The member forwards them, or hands them off to one that does.
     pub ready: bool,
-    /// No connection would break if this member died now.
+    /// True if no connection would break if this member failed now.
     pub safe_to_lose: bool,
-    /// What keeps the member from being ready, then what keeps it from being safe to lose: one sentence each.
+    /// The reasons why the member is not ready, followed by those why it is not safe to lose. Each is one sentence.
     pub reasons: Vec<String>,
-    /// What the operator may want to know, and neither answer depends on.
+    /// Further information that affects neither `ready` nor `safe_to_lose`.
     #[serde(default)]
     pub notes: Vec<String>,
 }
 
-/// What any route answers when it cannot answer.
+/// The body of an error response, on any route.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct ErrorBody {
-    /// One sentence: what is wrong and what to do.
+    /// One sentence that says what is wrong and what to do.
     pub error: String,
-    /// The query parameter to blame, if one is.
+    /// The offending parameter, if there is one.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub parameter: Option<String>,
 }

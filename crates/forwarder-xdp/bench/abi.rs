@@ -1,33 +1,34 @@
-//! What the benchmark's programs and the benchmark share. Both compile this file.
+//! The types that the benchmark's BPF programs and its driver share. Both compile this file.
 
-/// Bytes of the headers of a plain frame that the harness writes: up to the TCP header's sixteenth byte.
+/// The number of header bytes that the harness restores in a plain frame: everything up to the TCP header's sixteenth
+/// byte.
 pub(crate) const DIRECT: usize = 50;
-/// The same of a frame that is handed off: the outer headers, 68 bytes, more.
+/// The number of header bytes that the harness restores in a hand-off, which adds the outer headers.
 pub(crate) const HANDED_OFF: usize = 122;
 
-/// What the harness does.
+/// The harness's settings.
 #[derive(Clone, Copy, Debug, Default)]
 #[repr(C)]
 pub(crate) struct Config {
     /// The frame's first bytes.
     pub(crate) head: [u64; 16],
-    /// State of the random numbers; not zero.
+    /// The state of the random number generator. It must not be zero.
     pub(crate) state: u64,
-    /// Number of flows less one; the number is a power of two.
+    /// The number of flows minus one. The number of flows is a power of two.
     pub(crate) mask: u32,
-    /// Length of the frame in bytes.
+    /// The frame's length in bytes.
     pub(crate) length: u32,
     /// The first flow's source address.
     pub(crate) source: u32,
-    /// Which program to run.
+    /// The index of the program to run.
     pub(crate) target: u32,
-    /// Where generated frames leave.
+    /// The egress interface for generated frames.
     pub(crate) interface: u32,
-    /// 1: one flow after the other, and not by chance.
+    /// 1 to use the flows in sequence instead of at random.
     pub(crate) in_order: u32,
 }
 
-/// A flow of the minimal program, as it stands in the packet.
+/// A flow key of the minimal program, in network byte order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(C)]
 pub(crate) struct Key {
@@ -41,7 +42,7 @@ pub(crate) struct Key {
     pub(crate) protocol: u32,
 }
 
-/// Where it goes, as it stands in the packet.
+/// The outer headers for a flow of the minimal program, in network byte order.
 #[derive(Clone, Copy, Debug)]
 #[repr(C)]
 pub(crate) struct Value {
@@ -55,16 +56,16 @@ pub(crate) struct Value {
     pub(crate) reserved: u32,
 }
 
-/// What reached the sink on one CPU.
+/// The sink's counters on one CPU.
 #[derive(Clone, Copy, Debug, Default)]
 #[repr(C)]
 pub(crate) struct Sunk {
-    /// Frames.
+    /// The number of frames.
     pub(crate) count: u64,
-    /// When the first one came, in nanoseconds.
+    /// The arrival time of the first frame, in nanoseconds.
     pub(crate) first_ns: u64,
-    /// When the last one came that found the clock looked at.
+    /// The arrival time of the last frame for which the clock was read, in nanoseconds.
     pub(crate) last_ns: u64,
-    /// Frames before that one.
+    /// The value of `count` at `last_ns`.
     pub(crate) last_count: u64,
 }

@@ -1,9 +1,10 @@
-//! What the kernel's program and its loader share: maps' names, keys and values. Both compile this file and those in `abi/`.
+//! The keys, values and constants that the XDP program and its loader share. Both compile this file and those in
+//! `abi/`.
 //!
-//! Everything is `#[repr(C)]` with explicit padding and without `bool`, `enum` or `Option`; sizes are asserted.
-//! A change of anything here is a change of [`VERSION`]: pinned maps of another version are not adopted.
+//! Every type is `#[repr(C)]`, has explicit padding and contains no `bool`, `enum` or `Option`. Sizes are asserted. A
+//! layout change requires a new [`VERSION`], because the loader adopts pinned maps only if their version matches.
 
-// The paths are said because one crate has this file as its module, and the other one by its path.
+// The paths are explicit because the XDP program includes this file through `#[path]`.
 #[path = "abi/counts.rs"]
 mod counts;
 #[path = "abi/flows.rs"]
@@ -18,95 +19,97 @@ pub use flows::*;
 pub use programs::*;
 pub use punts::*;
 
-/// Version of these layouts.
+/// The version of these layouts.
 pub const VERSION: u32 = 7;
 
-/// Plans that exist at once: the one in force and the one being written.
+/// The number of plans in the maps: the active one, and the one being written.
 pub const PLANS: u32 = 2;
-/// Members of a plan at most.
+/// The maximum number of members in a plan.
 pub const MAX_MEMBERS: u32 = 1024;
-/// Backends of a plan at most.
+/// The maximum number of backends in a plan.
 pub const MAX_BACKENDS: u32 = 8192;
-/// Rows in a block of the table of rows.
+/// The number of rows in a block of `ROW_TABLE`.
 pub const ROWS: u32 = 65_536;
-/// Blocks of rows: the current and previous table of two plans.
+/// The number of blocks in `ROW_TABLE`: a current and a previous table for each of the two plans.
 pub const ROW_BLOCKS: u32 = 4;
-/// Slots in a block of the table of slots.
+/// The number of slots in a block of `SLOT_TABLE`.
 pub const SLOTS: u32 = 65_536;
-/// No block of that kind.
+/// A block number that means "none".
 pub const NO_BLOCK: u32 = u32::MAX;
-/// In [`Header::row_mask`]: rows are found by the CRC of the tuple.
+/// The value of [`Header::row_mask`] that selects rows by the CRC of the tuple.
 pub const CRC8_ROWS: u32 = u32::MAX;
-/// Where [`Header::row_mask`] says which bits of a row name a site.
+/// The bit offset in [`Header::row_mask`] of the mask that selects a row number's site bits.
 pub const SITES_FROM: u32 = 16;
-/// And where which number ours has.
+/// The bit offset in [`Header::row_mask`] of this member's site number.
 pub const SITE_FROM: u32 = 24;
-/// In [`Header::flags`]: what becomes of packets that are handed off is learned.
+/// A bit of [`Header::flags`]: cache fill is enabled for flows that this member hands off.
 pub const LEARNS: u8 = 1;
-/// In [`Header::flags`]: a suspicion is new.
+/// A bit of [`Header::flags`]: a member has only recently become suspected.
 pub const NEW_SUSPECT: u8 = 2;
-/// In a slot's value: the slot is unsettled. The other bits are the backend's index, all of them set for none.
+/// The bit that marks a remapped slot. The other bits of a slot hold the backend's index, or are all set if it has
+/// none.
 pub const REMAPPED: u32 = 1 << 31;
 
-/// MAC addresses of ours at most: one for each interface that is received on.
+/// The maximum number of local MAC addresses, and therefore of receiving interfaces.
 pub const MAX_MACS: usize = 8;
-/// No address, where there are fewer.
+/// An unused element of [`Header::macs`].
 pub const NO_MAC: u64 = u64::MAX;
-/// The bits of a frame's first eight bytes, read as a little-endian number, that are its destination address.
+/// Masks the destination MAC address in a frame's first eight bytes, read as a little-endian number.
 pub const MAC_BITS: u64 = 0xffff_ffff_ffff;
-/// The bit of such a number that says that the address is a group's: broadcast or multicast.
+/// The group bit of a MAC address in little-endian form. It is set for broadcast and multicast.
 pub const MAC_GROUP: u64 = 1;
 
-/// A plan's single values. What every packet reads comes first.
+/// The scalar settings of a plan. The fields that every packet reads come first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(C)]
 pub struct Header {
-    /// Seed of the flow hash.
+    /// The seed of the flow hash.
     pub seed: [u64; 2],
-    /// Our end of the hand-off tunnels, IPv4 as mapped.
+    /// The local end of the hand-off tunnels. An IPv4 address is IPv4-mapped.
     pub local_address: [u8; 16],
-    /// Block of the current rows.
+    /// The block that holds the current row table.
     pub rows: u32,
-    /// Block of the previous rows, or [`NO_BLOCK`].
+    /// The block that holds the previous row table, or [`NO_BLOCK`].
     pub previous: u32,
-    /// Number of rows less one, with [`SITES_FROM`] and [`SITE_FROM`]; or [`CRC8_ROWS`].
+    /// The number of rows minus one, combined with the fields at [`SITES_FROM`] and [`SITE_FROM`]; or [`CRC8_ROWS`].
     pub row_mask: u32,
-    /// Our slot.
+    /// This member's slot.
     pub local_slot: u16,
-    /// UDP port of hand-offs.
+    /// The UDP port for hand-offs.
     pub handoff_port_be: [u8; 2],
-    /// Family of `local_address`: 4 or 6.
+    /// The family of `local_address`: 4 or 6.
     pub local_family: u8,
-    /// 1: there may be something in the cache.
+    /// 1 if the cache may have entries. Otherwise the program skips the lookup.
     pub caching: u8,
     /// [`LEARNS`] and [`NEW_SUSPECT`].
     pub flags: u8,
-    /// The index has `1 << index_bits` lines.
+    /// The microflow cache has `1 << index_bits` lines.
     pub index_bits: u8,
-    /// Sets in the table of half-open flows.
+    /// The number of sets in the half-open table.
     pub half_open_sets: u32,
-    /// Our interfaces' addresses, little-endian, [`NO_MAC`] behind the last: frames for others are not ours to forward.
+    /// The local MAC addresses, little-endian and padded with [`NO_MAC`]. The program does not forward frames for other
+    /// addresses.
     pub macs: [u64; MAX_MACS],
-    /// The time of day when the program's clock stood at 0, in milliseconds: connections are born by it. Version 0.1 has another number
-    /// here, which nobody reads.
+    /// The wall-clock time at which the program's clock was 0, in milliseconds. Creation timestamps are derived from
+    /// it. Version 0.1 stores an unused value here.
     pub wall_ms: u64,
-    /// Cookies that hand-offs are accepted with; the first is the one we send.
+    /// The cookies accepted in hand-offs. Outgoing hand-offs carry the first.
     pub cookies: [u64; 2],
 }
 
 const _: () = assert!(size_of::<Header>() == 144);
 
-/// How to get somewhere.
+/// A resolved next hop.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[repr(C)]
 pub struct Hop {
-    /// Egress interface; 0: not known. With [`BY_DAEMON`] one that takes no frames of XDP programs.
+    /// The egress interface, or 0 if it is unknown. [`BY_DAEMON`] is set if XDP cannot transmit on it.
     pub interface: u32,
-    /// MAC of the next hop.
+    /// The MAC address of the next hop.
     pub destination_mac: [u8; 6],
-    /// MAC of the egress interface: it follows the other one as in a frame.
+    /// The MAC address of the egress interface. It follows the destination, as in an Ethernet header.
     pub source_mac: [u8; 6],
-    /// Largest IP packet, in bytes.
+    /// The largest IP packet, in bytes.
     pub mtu: u16,
     /// Zero.
     pub reserved: [u8; 2],
@@ -114,34 +117,35 @@ pub struct Hop {
 
 const _: () = assert!(size_of::<Hop>() == 20 && core::mem::offset_of!(Hop, destination_mac) == 4);
 
-/// The bit of [`Hop::interface`] that says that the daemon sends what leaves there.
+/// A bit of [`Hop::interface`]: the daemon must send the packets that leave through this interface.
 pub const BY_DAEMON: u32 = 1 << 31;
-/// Where frames come in that the daemon has the program process (`LOOPBACK_IFINDEX`, include/net/flow.h): it sends them itself.
+/// The ingress interface of frames that the daemon reinjects (`LOOPBACK_IFINDEX`, include/net/flow.h). The program
+/// decides these frames and the daemon sends them.
 pub const LOOPBACK: u32 = 1;
 
 impl Hop {
-    /// Whether the program can send there by itself.
+    /// Returns true if the program can send to this next hop without the daemon.
     #[inline(always)]
     pub const fn is_direct(&self) -> bool {
         self.interface.cast_signed() > 0
     }
 }
 
-/// A member, by plan and slot.
+/// A member. `MEMBERS` is indexed by plan and slot.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[repr(C)]
 pub struct Member {
-    /// Where hand-offs go to, IPv4 as mapped.
+    /// The destination address of hand-offs. An IPv4 address is IPv4-mapped.
     pub address: [u8; 16],
-    /// Its id.
+    /// The member's id.
     pub id: u32,
-    /// How to get there.
+    /// The next hop towards the member.
     pub hop: Hop,
-    /// A `Liveness`.
+    /// A `Liveness` as a number.
     pub liveness: u8,
-    /// 4 or 6.
+    /// The address family: 4 or 6.
     pub family: u8,
-    /// 1: in another site than we.
+    /// 1 if the member is at a remote site.
     pub abroad: u8,
     /// Zero.
     pub reserved: u8,
@@ -149,57 +153,57 @@ pub struct Member {
 
 const _: () = assert!(size_of::<Member>() == 44);
 
-/// A backend, by plan and index.
+/// A backend. `BACKENDS` is indexed by plan and backend index.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[repr(C)]
 pub struct Backend {
-    /// Where packets are sent.
+    /// The backend's address.
     pub address: [u8; 16],
-    /// Our address in the outer header.
+    /// The source address of the outer header.
     pub source: [u8; 16],
-    /// How to get there.
+    /// The next hop towards the backend.
     pub hop: Hop,
-    /// UDP port of the decapsulator.
+    /// The UDP port of the decapsulator.
     pub port_be: [u8; 2],
-    /// A `Method`.
+    /// A `Method` as a number.
     pub method: u8,
-    /// 4 or 6.
+    /// The address family: 4 or 6.
     pub family: u8,
 }
 
 const _: () = assert!(size_of::<Backend>() == 56);
 
-/// How a backend stands among all that the program knows, by plan and index.
+/// The cluster-wide name and rank of a backend. `BACKEND_NAMES` is indexed by plan and backend index.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[repr(C)]
 pub struct BackendName {
-    /// As hand-offs call it; 0: another one is called the same.
+    /// The short name that hand-offs carry, or 0 if it collides with another backend's.
     pub name: u32,
-    /// Its place in the order that all members have.
+    /// The backend's position in the sort order that all members share.
     pub rank: u32,
 }
 
-/// Key of the index of the backend that hand-offs call so.
+/// The key of `NAMED`, which maps a short name to a backend index.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(C)]
 pub struct NamedKey {
-    /// What they call it.
+    /// The backend's short name.
     pub name: u32,
-    /// Which of the two plans.
+    /// The plan: 0 or 1.
     pub plan: u32,
 }
 
-/// Key of a service, or with port and protocol zero of a service's address.
+/// The key of a service. With port and protocol zero, it is the key of a VIP.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(C)]
 pub struct ServiceKey {
-    /// Virtual address, IPv4 as mapped.
+    /// The VIP. An IPv4 address is IPv4-mapped.
     pub address: [u8; 16],
-    /// Port.
+    /// The port.
     pub port_be: [u8; 2],
-    /// Protocol.
+    /// The IP protocol number.
     pub protocol: u8,
-    /// Which of the two plans.
+    /// The plan: 0 or 1.
     pub plan: u8,
 }
 
@@ -209,30 +213,31 @@ const _: () = assert!(size_of::<ServiceKey>() == 20);
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[repr(C)]
 pub struct ServiceValue {
-    /// Block of its slots.
+    /// The service's block in `SLOT_TABLE`.
     pub block: u32,
-    /// Block of its slots as they were when a member was last heard that may have been lost since; the same if they have not changed.
+    /// The block with the service's slots as they were when a possibly lost member was last reachable. It equals
+    /// `block` if they have not changed since.
     pub earlier: u32,
-    /// Idle timeout in milliseconds.
+    /// The idle timeout in milliseconds.
     pub idle_ms: u32,
     /// How long a closing flow is kept after its last packet, in milliseconds.
     pub linger_ms: u32,
-    /// Its position in the plan.
+    /// The service's position in the plan.
     pub index: u32,
-    /// 1: replicate on the first packet.
+    /// 1 if flows are replicated at their first packet.
     pub replicate_syn: u32,
-    /// 1: flows at backends that are in the map of failed ones are reset.
+    /// 1 if the service has backends in `FAILED`, whose flows must be reset or moved.
     pub resets: u32,
 }
 
-/// A place in the table in front of the map of services, which does without the map's hash: each service has one place by
-/// [`front_place`], and is found in the map alone where another has it.
+/// An entry of the direct-mapped table in front of `SERVICES`, which saves the hash map lookup. [`front_place`] gives
+/// each service one entry. If two services collide, the second is found only in `SERVICES`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(C)]
 pub struct FrontService {
-    /// Virtual address, IPv4 as mapped.
+    /// The VIP. An IPv4 address is IPv4-mapped.
     pub address: [u8; 16],
-    /// [`ServiceKey`]'s port, protocol and plan.
+    /// The port, protocol and plan of the [`ServiceKey`].
     pub rest: [u8; 4],
     /// The service.
     pub value: ServiceValue,
@@ -241,7 +246,7 @@ pub struct FrontService {
 const _: () = assert!(size_of::<FrontService>() == 48);
 
 impl FrontService {
-    /// Nobody's: there are two plans only.
+    /// An entry that matches no service, because its plan number is invalid.
     pub const EMPTY: Self = Self {
         address: [0; 16],
         rest: [0, 0, 0, u8::MAX],
@@ -257,63 +262,64 @@ impl FrontService {
     };
 }
 
-/// Places of a plan.
+/// The number of entries per plan in `FRONT_SERVICES`.
 pub const FRONT: u32 = 256;
 
-/// Where a service stands among [`FRONT`] places; of its address, in words, and its port, as they stand in memory.
+/// Returns a service's position among the [`FRONT`] entries. The arguments are the two words of its VIP and its port,
+/// in memory order.
 #[inline(always)]
 pub fn front_place(first: u64, second: u64, port: u16) -> u32 {
     let mixed = (first ^ second ^ port as u64).wrapping_mul(0x9e37_79b9_7f4a_7c15);
     (mixed >> 56) as u32
 }
 
-/// Key of a backend of a service whose flows are reset.
+/// The key of `FAILED`: a failed backend of a service.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(C)]
 pub struct FailedKey {
     /// The service's position in the plan.
     pub service: u32,
-    /// The backend's number.
+    /// The backend's index.
     pub backend: u32,
-    /// Which of the two plans.
+    /// The plan: 0 or 1.
     pub plan: u32,
 }
 
-/// Key of a member's slot.
+/// The key of `MEMBER_SLOTS`, which maps a member's id to its slot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(C)]
 pub struct MemberKey {
-    /// Its id.
+    /// The member's id.
     pub id: u32,
-    /// Which of the two plans.
+    /// The plan: 0 or 1.
     pub plan: u32,
 }
 
-/// What `bpf_fib_lookup` is asked and answers: `struct bpf_fib_lookup` (`include/uapi/linux/bpf.h`).
+/// The input and output of `bpf_fib_lookup`: `struct bpf_fib_lookup` (`include/uapi/linux/bpf.h`).
 #[derive(Clone, Copy)]
 #[repr(C)]
 pub struct FibLookup {
     /// `AF_INET` or `AF_INET6`.
     pub family: u8,
-    /// Protocol; it does not count here.
+    /// The IP protocol number. The program leaves it zero.
     pub protocol: u8,
-    /// Ports; they do not count here.
+    /// The ports. The program leaves them zero.
     pub ports: [u16; 2],
-    /// In: length of the packet; out: largest packet the path takes.
+    /// In: the packet's length. Out: the path's MTU.
     pub length_mtu: u16,
-    /// In: interface the packet came in on; out: the one to send on.
+    /// In: the ingress interface. Out: the egress interface.
     pub interface: u32,
-    /// In: type of service; out: the route's metric.
+    /// In: the type of service. Out: the route's metric.
     pub tos_metric: u32,
-    /// Source address; an IPv4 address in its first four bytes.
+    /// The source address. An IPv4 address occupies the first four bytes.
     pub source: [u8; 16],
-    /// Destination address, likewise; out: the neighbour's.
+    /// In: the destination address, in the format of `source`. Out: the next hop's address.
     pub destination: [u8; 16],
-    /// Out: VLAN.
+    /// Out: the VLAN.
     pub vlan: u32,
-    /// Out: our MAC.
+    /// Out: the local MAC address.
     pub source_mac: [u8; 6],
-    /// Out: the neighbour's MAC.
+    /// Out: the next hop's MAC address.
     pub destination_mac: [u8; 6],
 }
 

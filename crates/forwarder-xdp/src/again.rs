@@ -1,11 +1,12 @@
-//! Packets that the program decides though they did not come by an interface: by `BPF_PROG_TEST_RUN`, as if they came now.
+//! Reinjects packets into the XDP program through `BPF_PROG_TEST_RUN`, so that it decides them as if they had just
+//! arrived.
 //!
 //! ```text
-//!  hand-offs that the kernel put together ──┬─► the program ─► ring for the daemon, with the decision ─► sent by a packet socket
-//!  fragments whose first one has come ──────┘       (it sends nothing that comes by the loopback)
+//!  hand-offs that the kernel reassembled ──┬─► XDP program ─► punt ring, with the decision ─► packet socket
+//!  fragments whose first one has arrived ──┘   (it never transmits a frame from the loopback interface)
 //! ```
-//! The kernel runs a program over no more than a page. Of a larger packet it gets the beginning, which is all that it decides by, and the
-//! daemon goes on with the whole.
+//! A test run is limited to one page. The program gets only the prefix of a larger packet, which contains all that the
+//! decision reads, and the daemon then continues with the whole packet.
 
 use std::collections::VecDeque;
 use std::io;
@@ -27,24 +28,26 @@ use crate::lock;
 use crate::run::run;
 use crate::sender::Sender;
 
-/// Largest frame that the program gets whole: a page less what the kernel keeps of it (`bpf_prog_test_run_xdp` in net/bpf/test_run.c), and
-/// less the headers of a hand-off.
+/// The largest frame that the program gets untruncated: a page, minus the kernel's overhead (`bpf_prog_test_run_xdp` in
+/// net/bpf/test_run.c) and the hand-off headers.
 const WHOLE: usize = 3_000;
-/// Bytes behind the IP headers in the beginning of a larger one: a multiple of eight, as of any fragment but the last.
+/// The bytes after the IP headers that a truncated packet keeps. It is a multiple of eight, as any fragment but the
+/// last must be.
 const BEGINNING: usize = 1_024;
-/// Larger ones that wait for their decision at the most: each has it when the program returns.
+/// The maximum number of truncated packets that wait for their decision. Each decision is in the ring when the program
+/// returns.
 const MAX_WAITING: usize = 64;
 
-/// `XDP_TX` (`enum xdp_action`): an answer, made in place.
+/// `XDP_TX` (`enum xdp_action`): the program has turned the frame into a reply.
 const XDP_TX: u32 = 3;
 
-/// What processes packets again.
+/// Runs the XDP program on packets that the daemon holds.
 pub(crate) struct Again {
-    /// The program that is attached.
+    /// The attached program.
     program: OwnedFd,
     engine: Arc<Engine>,
     links: Arc<Mutex<OwnLinks>>,
-    /// Larger packets, each behind its beginning.
+    /// Pairs of a truncated packet and its original.
     waiting: VecDeque<(Vec<u8>, Vec<u8>)>,
 }
 
@@ -53,7 +56,7 @@ impl Again {
         Self { program, engine, links, waiting: VecDeque::new() }
     }
 
-    /// Has the program decide a fragment whose first one had these ports.
+    /// Reinjects a held fragment. `ports` are those of the first fragment.
     pub(crate) fn fragment(&mut self, held: &HeldFrame, ports: [[u8; 2]; 2], sender: &mut Sender) {
         let done = if held.link == Link::Ip {
             let plan = self.engine.plan();
@@ -69,7 +72,7 @@ impl Again {
         };
         match done {
             Ok((XDP_TX, answer)) => sender.copy(held.ingress, &answer),
-            // Dropped and counted by the program, or given to us again with what was decided.
+            // The program has either dropped and counted the fragment, or punted it again with its decision.
             Ok(_) => {}
             Err(error) => {
                 tracing::debug!(%error, "a held fragment was not decided");
@@ -78,13 +81,13 @@ impl Again {
         }
     }
 
-    /// Has the program decide what a member handed off in fragments: `datagram` is what follows the UDP header.
+    /// Reinjects a hand-off that the kernel reassembled from fragments. `datagram` is the UDP payload.
     pub(crate) fn hand_off(&mut self, datagram: &[u8], from: IpAddr) {
         let plan = self.engine.plan();
         let handoff = &plan.plan.handoff;
         let cookies = [handoff.cookie, handoff.old_cookie.unwrap_or(handoff.cookie)];
         let reason = match parse_hand_off(datagram, 0, cookies) {
-            // Echoes are small: whoever sends one in fragments is no member.
+            // Echoes are small, so a fragmented one cannot come from a member.
             Ok((header, inner)) if !header.flags.is_echo() => {
                 match self.handed_off(datagram.get(inner..).unwrap_or_default(), &header) {
                     Ok(_) => return,
@@ -101,13 +104,13 @@ impl Again {
         self.engine.counters.count_drop(reason);
     }
 
-    /// The whole of a packet, if `seen` is the beginning that the program was given of it.
+    /// Returns the original packet, if `seen` is a truncated copy that was given to the program.
     pub(crate) fn whole(&mut self, seen: &[u8]) -> Option<Vec<u8>> {
         let place = self.waiting.iter().position(|(beginning, _)| beginning == seen)?;
         self.waiting.remove(place).map(|(_, whole)| whole)
     }
 
-    /// An IP packet comes in a hand-off, which says how it came: the program learns that from the same header as ever.
+    /// Reinjects an IP packet inside a hand-off, whose header tells the program how the packet arrived.
     fn handed_off(&mut self, packet: &[u8], header: &HandOffHeader) -> io::Result<(u32, Vec<u8>)> {
         self.decide(packet, Link::Ip, Some(header))
     }
@@ -132,7 +135,7 @@ impl Again {
         result
     }
 
-    /// The frame in which a member would hand the packet off to us.
+    /// Builds the frame in which another member would hand the packet off to this one.
     fn wrapped(&self, packet: &[u8], header: &HandOffHeader) -> io::Result<Vec<u8>> {
         let mut bytes = vec![0; HEADROOM];
         bytes.extend_from_slice(packet);
@@ -149,7 +152,7 @@ impl Again {
     }
 }
 
-/// The beginning of a packet, as a packet of its own: with lengths that are true of it.
+/// Truncates a packet, and corrects the length fields in its headers.
 fn beginning(packet: &[u8], link: Link) -> io::Result<Vec<u8>> {
     let read = parse(packet, link).map_err(io::Error::other)?;
     let (l3, l4) = (usize::from(read.l3_offset), usize::from(read.l4_offset));

@@ -1,4 +1,4 @@
-//! Changes of flows that the kernel makes for the daemon, by `phalanx_apply`.
+//! Changes flows inside the kernel, by running `phalanx_apply`.
 
 use std::io;
 use std::os::fd::{AsFd as _, OwnedFd};
@@ -9,7 +9,7 @@ use aya::programs::Xdp;
 use crate::abi::{APPLY, Change, MAX_CHANGES};
 use crate::run::run;
 
-/// The program, loaded.
+/// The loaded `phalanx_apply` program.
 #[derive(Debug)]
 pub(crate) struct Apply(OwnedFd);
 
@@ -20,7 +20,7 @@ impl Apply {
         Ok(Self(program.fd().map_err(io::Error::other)?.as_fd().try_clone_to_owned()?))
     }
 
-    /// Has the kernel make changes; which of them were made.
+    /// Applies the changes, and returns for each whether it took effect.
     pub(crate) fn make(&self, changes: &[Change]) -> Vec<bool> {
         let mut made = Vec::with_capacity(changes.len());
         for changes in changes.chunks(MAX_CHANGES) {

@@ -1,7 +1,8 @@
-//! The interfaces that the program is attached to: by name, so that one which is made again has the program again.
+//! Attaches the program to the configured interfaces, and reattaches it when necessary.
 //!
-//! The kernel attaches to an interface's number. Who restarts a bond, a VLAN or a driver gets a new interface of the old name, and no
-//! program on it. Somebody may detach the program, too, or remove its pin.
+//! The kernel attaches a program to an interface index. Restarting a bond, a VLAN or a driver creates a new interface
+//! with the old name and no program, so attachments are tracked by name. An operator may also detach the program or
+//! remove its pin.
 
 use std::collections::HashMap;
 use std::io;
@@ -14,12 +15,12 @@ use phalanx_netlink::{Link as Interface, Netdev, Netlink, merges_packets, nics};
 use crate::link::{Link, Mode};
 use crate::{StartError, occupant};
 
-/// All of them, in the order of the configuration.
+/// The attachments of all interfaces, in configuration order.
 #[derive(Debug)]
 pub(crate) struct Attachments {
     program: OwnedFd,
     netlink: Netlink,
-    /// `None`: the kernel is too old to say what interfaces take.
+    /// `None` if the kernel is too old to report XDP features.
     netdev: Option<Netdev>,
     all: Vec<Attachment>,
 }
@@ -29,33 +30,34 @@ pub(crate) struct Attachments {
 struct Attachment {
     name: String,
     pin: Option<PathBuf>,
-    /// The number that the interface had.
+    /// The interface's index when the program was attached.
     index: u32,
     mode: Mode,
-    /// `None`: nothing is attached.
+    /// `None` while the program is not attached.
     link: Option<Link>,
 }
 
-/// Which interfaces take what the program sends.
+/// The interfaces on which the program can transmit.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Egresses {
-    /// The program runs above the drivers, where every interface takes everything.
+    /// All attachments are in generic mode, which can transmit on any interface.
     any: bool,
-    /// By their numbers; `None`: the kernel does not say.
+    /// Support for XDP transmission, by interface index. `None` if the kernel does not report it.
     known: Option<HashMap<u32, bool>>,
-    /// The one interface that we receive on: what leaves there goes back where it came from, without a redirection.
+    /// The receiving interface, if there is only one. Packets that leave through it use `XDP_TX` and need no redirect.
     only: Option<u32>,
 }
 
 impl Egresses {
-    /// Whether the program can send there by itself. What it sends has an Ethernet header, which not every interface wants.
+    /// Returns true if the program can send to this next hop. It always writes an Ethernet header, which rules out some
+    /// interfaces.
     pub(crate) fn takes(&self, next_hop: &NextHop) -> bool {
         let interface = next_hop.interface;
         let takes = self.known.as_ref().and_then(|known| known.get(&interface)).copied();
         next_hop.is_ethernet() && (self.any || self.only == Some(interface) || takes.unwrap_or(false))
     }
 
-    /// Whether one of these next hops is by an interface that was not there when the kernel was asked.
+    /// Returns true if one of the next hops uses an interface that did not exist when the kernel was queried.
     pub(crate) fn are_outdated(&self, next_hops: &NextHops) -> bool {
         let NextHops { members, backends, .. } = next_hops;
         let mut hops = members.iter().chain(backends).flatten();
@@ -64,8 +66,8 @@ impl Egresses {
 }
 
 impl Attachments {
-    /// Attaches the program to every interface; where an earlier process's link is pinned, the program in it is replaced atomically.
-    /// `pin` says where.
+    /// Attaches the program to every interface. If an earlier process left a pinned link, its program is replaced
+    /// atomically. `pin` returns the pin path for an interface name.
     pub(crate) fn open(
         program: OwnedFd,
         names: &[String],
@@ -74,7 +76,7 @@ impl Attachments {
         let failed = |error| StartError::system("ask the kernel for interfaces", io::Error::other(error));
         let mut netlink = Netlink::open().map_err(failed)?;
         let netdev = Netdev::open().map_err(failed)?;
-        // First of all whether each of them can be had: a start that one of them refuses leaves the others to the program before.
+        // Check all interfaces first. If one is unusable, the previous program stays attached to the others.
         let mut free = Vec::new();
         for name in names {
             let link = netlink.link(name).map_err(|error| {
@@ -108,7 +110,7 @@ impl Attachments {
         Ok(opened)
     }
 
-    /// Attaches the program anew where it is not attached any more; and which interfaces nothing comes in by.
+    /// Reattaches the program wherever it was detached, and returns the interfaces that cannot receive packets.
     pub(crate) fn follow(&mut self) -> Vec<Deaf> {
         let mut deaf = Vec::new();
         for mut attachment in std::mem::take(&mut self.all) {
@@ -149,14 +151,14 @@ impl Attachments {
         }
     }
 
-    /// Attaches the program to the interface, in the place of what the attachment had.
+    /// Attaches the program to the interface, replacing the attachment's previous link.
     fn attach(&mut self, attachment: &mut Attachment, interface: &Interface) -> Result<(), StartError> {
         let Attachment { name, pin, index, mode, link } = attachment;
         *link = None;
         if let Some(pin) = pin
             && pin.exists()
         {
-            // Of an interface that is gone.
+            // The pin belongs to the previous link.
             std::fs::remove_file(&*pin).map_err(|source| StartError::Pin { path: pin.clone(), source })?;
         }
         refuse_if_occupied(name, interface.index)?;
@@ -189,20 +191,21 @@ impl Attachments {
         Ok(())
     }
 
-    /// Whether anything that a program in the driver sends back by the interface arrives. A veth's other end may take none of it, which the
-    /// kernel says in the veth's features (`veth_set_xdp_features` in drivers/net/veth.c); other drivers have a wire.
+    /// Returns true if frames sent with `XDP_TX` in native mode reach the other side. A veth's peer may drop all of
+    /// them, which the kernel reports in the veth's features (`veth_set_xdp_features` in drivers/net/veth.c). Other
+    /// drivers send to a wire.
     fn is_heard(&mut self, interface: &Interface) -> bool {
         interface.kind.as_deref() != Some("veth")
             || self.takes_frames().is_none_or(|known| known.get(&interface.index) == Some(&true))
     }
 
-    /// What the kernel says of interfaces; `None` if it says nothing.
+    /// Returns by index whether each interface supports XDP transmission, or `None` if the kernel does not report it.
     fn takes_frames(&mut self) -> Option<HashMap<u32, bool>> {
         let asked = self.netdev.as_mut()?.takes_frames();
         asked.inspect_err(|error| tracing::debug!(%error, "which interfaces take frames is not known")).ok()
     }
 
-    /// What makes packets slow that come in by ours, or leave by these next hops.
+    /// Returns the receiving interfaces, and the interfaces of these next hops, whose packets take a slow path.
     pub(crate) fn slow(&mut self, egresses: &Egresses, next_hops: &NextHops) -> Vec<Slow> {
         let links = self.netlink.links().unwrap_or_default();
         let mut slow = Vec::new();
@@ -236,7 +239,7 @@ impl Attachments {
         slow
     }
 
-    /// Asks which interfaces take what the program sends, from whichever of ours it comes.
+    /// Queries on which interfaces the program can transmit, whichever interface a packet arrives on.
     pub(crate) fn egresses(&mut self) -> Egresses {
         Egresses {
             any: self.all.iter().all(|attachment| attachment.mode == Mode::Generic),
@@ -256,7 +259,8 @@ fn merging(links: &[Interface], index: u32) -> Vec<String> {
     below.filter(|nic| merges_packets(&nic.name)).map(|nic| nic.name.clone()).collect()
 }
 
-/// The link that an earlier process pinned, if it is one to this interface: a name may have gone from one to another.
+/// Opens the link that an earlier process pinned, if it belongs to this interface. The name may have moved to another
+/// interface.
 fn pinned(pin: &Path, index: u32) -> Option<Link> {
     let link = Link::open(pin).ok()?;
     (link.interface().ok()? == Some(index)).then_some(link)
@@ -269,7 +273,7 @@ fn refuse_if_occupied(name: &str, index: u32) -> Result<(), StartError> {
     }
 }
 
-/// Why the kernel did not attach the program.
+/// Explains why the kernel did not attach the program.
 fn refusal(name: &str, index: u32, error: io::Error) -> StartError {
     let name = name.to_owned();
     match error.raw_os_error() {
@@ -278,7 +282,7 @@ fn refusal(name: &str, index: u32, error: io::Error) -> StartError {
             name,
             other: occupant::of(index).unwrap_or_else(|| "by its network card".to_owned()),
         },
-        // Native XDP wants a frame to fit a page; veth says ERANGE, most drivers EINVAL or EOPNOTSUPP.
+        // Native XDP needs a frame to fit in a page. veth returns ERANGE, and most drivers EINVAL or EOPNOTSUPP.
         Some(libc::ERANGE | libc::EINVAL) => StartError::Attach {
             name,
             source: io::Error::other(format!(
@@ -302,8 +306,8 @@ mod tests {
         assert!(takes(false, known(true), None, &HOP));
         assert!(!takes(false, known(false), None, &HOP));
         assert!(takes(true, known(false), None, &HOP), "generic mode sends by any interface");
-        assert!(takes(false, known(false), Some(3), &HOP), "what goes back needs no redirection");
-        assert!(!takes(false, None, None, &HOP), "a kernel that does not say is not trusted");
+        assert!(takes(false, known(false), Some(3), &HOP), "XDP_TX needs no redirect");
+        assert!(!takes(false, None, None, &HOP), "support is not assumed if the kernel does not report it");
         let tunnel = NextHop { source_mac: [0; 6], destination_mac: [0; 6], ..HOP };
         assert!(!takes(true, known(true), Some(3), &tunnel), "an interface without Ethernet takes no frames");
     }
@@ -318,6 +322,6 @@ mod tests {
         };
         assert!(!egresses.are_outdated(&next_hops(3)));
         assert!(egresses.are_outdated(&next_hops(4)));
-        assert!(!Egresses { known: None, ..egresses }.are_outdated(&next_hops(4)), "asking would not help");
+        assert!(!Egresses { known: None, ..egresses }.are_outdated(&next_hops(4)), "a new query would not help");
     }
 }

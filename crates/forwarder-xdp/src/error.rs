@@ -1,10 +1,11 @@
-//! Why a forwarder could not start.
+//! Startup errors.
 
 use std::io;
 use std::net::IpAddr;
 use std::path::PathBuf;
 
-/// Why [`XdpForwarder::start`](crate::XdpForwarder::start) failed. What was pinned before stays as it was, and goes on forwarding.
+/// An error from [`XdpForwarder::start`](crate::XdpForwarder::start). Previously pinned programs are unchanged and keep
+/// forwarding.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
     /// The process may not use `bpf(2)`. Run it as root, or with both capabilities.
@@ -12,35 +13,36 @@ pub enum StartError {
         "no permission for XDP: the process needs CAP_BPF and CAP_NET_ADMIN (run it as root or grant both): {0}"
     )]
     Permission(String),
-    /// No interface was named.
+    /// The configuration names no interface.
     #[error("interfaces: name at least one")]
     NoInterfaces,
-    /// More interfaces than the program compares addresses of.
+    /// There are more interfaces than the program has room for MAC addresses.
     #[error("interfaces: {0} are too many, XDP takes {max} at most", max = crate::abi::MAX_MACS)]
     TooManyInterfaces(usize),
     /// There is no interface of that name.
     #[error("interfaces: there is no interface {0}")]
     NoInterface(String),
-    /// Another XDP program is attached; it is never replaced unasked. Detach it (`ip link set NAME xdp off`, or
-    /// `phalanx detach` if a dead daemon of another configuration left it), or choose rawsock.
+    /// Another XDP program is attached, and Phalanx never replaces a foreign one. Detach it
+    /// (`ip link set NAME xdp off`, or `phalanx detach` if a dead daemon with another configuration left it), or use
+    /// the rawsock forwarder.
     #[error(
         "interfaces: {name} has another XDP program already: {other}; detach it or use another interface"
     )]
     Occupied {
         /// The interface.
         name: String,
-        /// Which program, by id and name where they are known.
+        /// The attached program's name and id, if they are known.
         other: String,
     },
-    /// The interface takes no XDP program, not even in generic mode.
+    /// The interface does not accept the program, even in generic mode.
     #[error("interfaces: {name} takes no XDP program: {source}")]
     Attach {
         /// The interface.
         name: String,
-        /// What the kernel said.
+        /// The kernel's error.
         source: io::Error,
     },
-    /// The plan given is not for this forwarder's data address. A fault of the caller.
+    /// The plan's local member does not have this forwarder's data address. This is a bug in the caller.
     #[error("{0} is not the address of the local member in the plan")]
     OtherAddress(IpAddr),
     /// The data address is not this host's, or the port is taken.
@@ -50,25 +52,25 @@ pub enum StartError {
         address: IpAddr,
         /// The hand-off port.
         port: u16,
-        /// What the kernel said.
+        /// The kernel's error.
         source: io::Error,
     },
-    /// The process may not open enough files. Nothing was changed.
+    /// The limit on open files is too low. Nothing was changed.
     #[error(
         "{limit} open files are too few for XDP, which needs {needed}: raise the limit (`ulimit -n 1024`, or `LimitNOFILE=` of a service)"
     )]
     OpenFiles {
-        /// How many it may open.
+        /// The current limit.
         limit: u64,
-        /// How many it needs.
+        /// The required limit.
         needed: u64,
     },
-    /// The object cannot be read or lacks something: another version's, or damaged.
+    /// The object cannot be read or is incomplete. It is damaged or belongs to another version.
     #[error("the XDP object {path}: {message}")]
     Object {
-        /// Where it came from.
+        /// The object's path.
         path: String,
-        /// What is wrong.
+        /// The problem.
         message: String,
     },
     /// The kernel did not load one of the programs.
@@ -88,31 +90,31 @@ pub enum StartError {
     Kernel {
         /// The running kernel's release.
         kernel: String,
-        /// What is missing.
+        /// The missing feature.
         feature: &'static str,
         /// The first version that has it.
         since: &'static str,
     },
-    /// Another daemon runs with these pins. One directory a member.
+    /// Another running daemon uses this pin directory. Each member needs its own.
     #[error("pin_dir: a running daemon uses {0}; stop it first, or give this member a directory of its own")]
     PinsInUse(PathBuf),
-    /// Nothing can be pinned there: it is no BPF file system.
+    /// Pinning failed, usually because the directory is not on a BPF file system.
     #[error("pin_dir: nothing can be pinned in {path}: {source}; mount one: mount -t bpf bpf /sys/fs/bpf")]
     Pin {
         /// The directory.
         path: PathBuf,
-        /// What the kernel said.
+        /// The kernel's error.
         source: io::Error,
     },
-    /// The first plan could not be carried out.
+    /// The first plan could not be installed.
     #[error(transparent)]
     Install(#[from] phalanx_forwarder::InstallError),
-    /// A call failed that should not.
+    /// A system call failed unexpectedly.
     #[error("{operation}: {source}")]
     System {
-        /// What was tried.
+        /// The operation that failed.
         operation: String,
-        /// What the kernel said.
+        /// The kernel's error.
         source: io::Error,
     },
 }

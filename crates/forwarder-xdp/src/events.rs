@@ -1,4 +1,4 @@
-//! What the kernel tells by its ring.
+//! Reads the program's event ring.
 
 use std::collections::VecDeque;
 
@@ -7,30 +7,31 @@ use phalanx_flow::FlowEventKind;
 
 use crate::abi::{EVENT_ECHO, RawEvent};
 
-/// Events of flows that are kept at the most while only echoes are asked for; what is beyond stays in the kernel's ring.
+/// The maximum number of flow events that are buffered while searching for echo replies. Further events stay in the
+/// ring.
 const MAX_WAITING: usize = 1 << 16;
 
-/// What the kernel tells: events of flows and echoes come by one ring.
+/// The reader of the ring, which carries both flow events and echo replies.
 pub(crate) struct Events {
     ring: RingBuf<MapData>,
-    /// Events of flows that were before an echo.
+    /// Flow events that were read while searching for echo replies.
     waiting: VecDeque<RawEvent>,
 }
 
 impl Events {
-    /// What is in a pinned ring already was told to a daemon that is gone, by now for who knows how long: it would be taken for news. What
-    /// nobody heard of it the control plane looks for in the table.
+    /// Discards the contents of an adopted ring. Those events were meant for the previous daemon and may be arbitrarily
+    /// old, but would be treated as new. The control plane scans the flow table for anything that was not replicated.
     pub(crate) fn new(mut ring: RingBuf<MapData>) -> Self {
         while ring.next().is_some() {}
         Self { ring, waiting: VecDeque::new() }
     }
 
-    /// The next event of a flow; what comes before it goes where it belongs.
+    /// Returns the next flow event, and adds the tokens of any echo replies before it to `echoes`.
     pub(crate) fn next(&mut self, echoes: &mut Vec<u64>) -> Option<RawEvent> {
         self.waiting.pop_front().or_else(|| self.read(echoes))
     }
 
-    /// The same out of the ring.
+    /// Returns the next flow event from the ring itself, bypassing the buffer.
     fn read(&mut self, echoes: &mut Vec<u64>) -> Option<RawEvent> {
         while let Some(item) = self.ring.next() {
             match RawEvent::from_bytes(&item) {
@@ -42,7 +43,7 @@ impl Events {
         None
     }
 
-    /// Goes through the ring for the echoes in it.
+    /// Collects the echo replies in the ring, and buffers the flow events between them.
     pub(crate) fn find_echoes(&mut self, echoes: &mut Vec<u64>) {
         while self.waiting.len() < MAX_WAITING
             && let Some(event) = self.read(echoes)

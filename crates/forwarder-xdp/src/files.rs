@@ -1,17 +1,17 @@
-//! Room for the descriptors of programs and tables.
+//! Raises the limit on open files, since every BPF program and map takes a descriptor.
 
 use std::io;
 
 use crate::StartError;
 
-/// Open files that a member with XDP needs: about 125 for programs, tables and sockets, and the rest for its peers, its health checks and who
-/// asks its API.
+/// The open files that an XDP member needs: about 125 for programs, maps and sockets, and the rest for peers, health
+/// checks and API clients.
 const NEEDED: libc::rlim_t = 256;
 
-/// Raises the limit of open files if it is too low; says so where that is not allowed.
+/// Raises the limit on open files if it is too low. Fails if the process is not allowed to.
 pub(crate) fn make_room() -> Result<(), StartError> {
     let mut limit = libc::rlimit { rlim_cur: 0, rlim_max: 0 };
-    // SAFETY: the structure lives through the call.
+    // SAFETY: `limit` is a valid `rlimit` that outlives the call.
     if unsafe { libc::getrlimit(libc::RLIMIT_NOFILE, &raw mut limit) } != 0 {
         return Err(StartError::system("read the limit of open files", io::Error::last_os_error()));
     }
@@ -19,7 +19,7 @@ pub(crate) fn make_room() -> Result<(), StartError> {
         return Ok(());
     }
     let wanted = libc::rlimit { rlim_cur: NEEDED, rlim_max: limit.rlim_max.max(NEEDED) };
-    // SAFETY: as above.
+    // SAFETY: `wanted` is a valid `rlimit` that outlives the call.
     if unsafe { libc::setrlimit(libc::RLIMIT_NOFILE, &raw const wanted) } == 0 {
         return Ok(());
     }

@@ -1,4 +1,4 @@
-//! What the rest of the daemon asks of a forwarder.
+//! The [`Forwarder`] and [`FlowTable`] implementations, which the rest of the daemon calls.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::atomic::Ordering;
@@ -33,7 +33,7 @@ impl XdpForwarder {
         Some(record_of(key, entry, names.name(entry.backend)?, now_ms))
     }
 
-    /// `replaced` gets the flow if the index may say what was true before.
+    /// Adds the flow to `replaced` if its microflow cache entry may now be outdated.
     fn upsert_one(
         &self,
         names: &Names,
@@ -47,7 +47,8 @@ impl XdpForwarder {
         if let Some((current, _)) = &known {
             if !is_replaced(current, names.name(current.backend), record) {
                 if current.flags.has(FlowFlags::STALE) {
-                    // Whoever sent this counts us among the holders, and knows of nothing newer.
+                    // The sender treats this member as a holder and has no newer record, so the local one is up to
+                    // date.
                     self.set_former(&[record.key], false);
                 }
                 return Upserted::Stale;
@@ -70,7 +71,7 @@ impl XdpForwarder {
         }
     }
 
-    /// All that stands in the cache, awaited records too.
+    /// Returns all cache entries, including those that still wait for a cache fill.
     fn cache_entries(&self) -> HashMap<FlowKey, FlowEntry> {
         let mut found = HashMap::new();
         let _ = self.maps.cache.each(&mut |key, entry| {
@@ -85,7 +86,7 @@ impl XdpForwarder {
         entries.iter().filter_map(|(key, entry)| self.record(&names, key, entry, now_ms)).collect()
     }
 
-    /// Asks the kernel which interfaces take what the program sends; whether that has changed.
+    /// Queries on which interfaces the program can transmit. Returns true if the answer has changed.
     fn ask_egresses(&self) -> bool {
         let Some(egresses) = lock(&self.attached).as_mut().map(|attached| attached.interfaces.egresses())
         else {
@@ -97,7 +98,7 @@ impl XdpForwarder {
         changed
     }
 
-    /// Writes the plan in force with what has changed around it.
+    /// Rewrites the active plan with the current next hops and interfaces.
     fn write_again(&self) {
         if let Err(error) = self.write() {
             tracing::error!(%error, "the kernel did not take the next hops");
@@ -165,7 +166,7 @@ impl FlowTable for XdpForwarder {
     fn upsert_cache(&self, records: &[Record]) {
         if !self.caching.load(Ordering::Relaxed) {
             if !self.installed.load(Ordering::Relaxed) {
-                // An adopted plan, which says that there is no cache, stays in force until the first of our own.
+                // The adopted plan, which has the cache disabled, stays active until this process installs its first.
                 return;
             }
             self.caching.store(true, Ordering::Relaxed);
@@ -202,7 +203,7 @@ impl FlowTable for XdpForwarder {
             let known = self.maps.cache.get(&record.key).ok().flatten();
             if known.is_some_and(|entry| entry.token == *token) {
                 let entry = FlowEntry { token: *token, ..entry_of(record, backend, now_ms) };
-                // A SYN that came meanwhile has taken the entry away, and it stays away.
+                // If a SYN has removed the entry in the meantime, it must not be recreated.
                 let _ = self.maps.cache.table.replace(&record.key, &entry);
                 replaced.extend(known.filter(|old| outdates_index(old, &entry)).map(|_| record.key));
             }
@@ -269,7 +270,7 @@ impl Forwarder for XdpForwarder {
             return Err(InstallError::Inconsistent(format!("more than {} members", abi::MAX_MEMBERS)));
         }
         check_limits(&plan)?;
-        // Held until the engine has the plan too, so that no other thread writes the previous one again.
+        // Hold the lock until the engine has the plan too, so that no other thread rewrites the previous one.
         let mut writer = lock(&self.writer);
         if plan.services.len() > self.engine.plan().plan.services.len()
             || !self.installed.load(Ordering::Relaxed)
@@ -284,7 +285,7 @@ impl Forwarder for XdpForwarder {
     fn set_next_hops(&self, next_hops: NextHops) {
         let hops = &self.adopted_hops;
         let over = now_ms() >= hops.until_ms && !hops.given_up.swap(true, Ordering::Relaxed);
-        // The daemon says this again whenever a link has changed.
+        // The daemon calls this again whenever a link changes.
         let moved = lock(&self.links).refresh();
         let outdated = lock(&self.egresses).are_outdated(&next_hops);
         let asked = outdated && self.ask_egresses();
@@ -296,9 +297,9 @@ impl Forwarder for XdpForwarder {
     }
 
     fn follow_interfaces(&self) -> Vec<Deaf> {
-        // The program knows the address of a new interface before anything comes in there.
+        // The program must know a new interface's MAC address before it receives packets there.
         let moved = lock(&self.links).refresh();
-        // An adopted plan stays in force until the first of our own.
+        // An adopted plan stays active until this process installs its first.
         let installed = self.installed.load(Ordering::Relaxed);
         if moved && installed {
             self.write_again();
@@ -380,10 +381,10 @@ impl Forwarder for XdpForwarder {
         Ok(self.frames.send(frame.interface, &frame.bytes)?)
     }
 
-    /// Nothing waits here: the kernel processes a packet when it comes.
+    /// There is no backlog, because the kernel processes each packet on arrival.
     fn discard_backlog(&self) {}
 
-    /// The program runs whenever a packet comes; whether packets come is for the echoes between members to show.
+    /// The program cannot stall, because it runs for each packet. Echoes between members show whether packets arrive.
     fn idle_for(&self) -> Duration {
         Duration::ZERO
     }
@@ -397,7 +398,7 @@ impl Forwarder for XdpForwarder {
                 Totals::default()
             }
         };
-        // What the program leaves to the daemon.
+        // Add the packets that the daemon sent for the program.
         traffic.add_all(&self.engine.traffic());
         traffic
     }
@@ -431,7 +432,7 @@ impl Forwarder for XdpForwarder {
     }
 }
 
-/// Lets the program do for `term` from now what it does until the time in `until`.
+/// Sets the deadline in `until` to `term` from now. A zero `term` ends it immediately.
 fn extend(until: &Map<u32, u64>, term: Duration) {
     let until_ms = if term.is_zero() { 0 } else { now_ms() + term.as_millis() as u64 };
     if let Err(error) = until.put(&0, &until_ms) {

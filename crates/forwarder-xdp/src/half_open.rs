@@ -1,6 +1,7 @@
-//! The table of half-open flows as user space has it: mapped into its memory to be read, and changed by the program alone.
+//! User space access to the half-open table. The daemon reads it through a memory mapping, and only the XDP program
+//! writes it.
 //!
-//! So a daemon that is killed leaves no lock behind, and a search of the table is no call of the kernel.
+//! A killed daemon therefore leaves no lock behind, and a lookup needs no system call.
 
 use std::io;
 use std::os::fd::{AsFd as _, AsRawFd as _};
@@ -16,13 +17,13 @@ use crate::apply::Apply;
 use crate::sets::{HalfOpenFlow, HalfOpenSet, SET_FLOWS, set_of, tag_of};
 use crate::tables::Table;
 
-/// Sets in one share of a search.
+/// The number of sets in one batch of a scan.
 const BATCH: u32 = 512;
-/// How often an entry is read that changes meanwhile: a packet takes less than a microsecond for a change, and a place has its turn only
-/// after seven others.
+/// The number of attempts to read an entry that changes concurrently. A change takes less than a microsecond, and a
+/// position is reused only after the seven others.
 const TRIES: u32 = 16;
 
-/// The table.
+/// The memory-mapped half-open table.
 #[derive(Debug)]
 pub(crate) struct HalfOpen {
     table: NonNull<HalfOpenSet>,
@@ -31,20 +32,20 @@ pub(crate) struct HalfOpen {
     apply: Arc<Apply>,
 }
 
-// SAFETY: it is memory that the kernel keeps, and every access to it is atomic.
+// SAFETY: the mapping is not tied to a thread, and stays valid until `drop`.
 unsafe impl Send for HalfOpen {}
-// SAFETY: as above.
+// SAFETY: every access to the mapping is an atomic load.
 unsafe impl Sync for HalfOpen {}
 
 impl HalfOpen {
-    /// Maps it. `seed` is that of the hash by which flows are found.
+    /// Maps the table into memory. `seed` is the seed of the flow hash.
     pub(crate) fn open(map: &MapData, seed: FlowSeed, apply: Arc<Apply>) -> io::Result<Self> {
         let info = map.info().map_err(io::Error::other)?;
         if info.key_size() != 4 || info.value_size() as usize != size_of::<HalfOpenSet>() {
             return Err(io::Error::new(io::ErrorKind::InvalidData, "keys or values of another size"));
         }
         let sets = info.max_entries();
-        // SAFETY: a mapping of a place that the kernel chooses touches nothing of ours.
+        // SAFETY: the kernel chooses an unused address, so the mapping replaces no existing memory.
         let table = unsafe {
             libc::mmap(
                 std::ptr::null_mut(),
@@ -62,21 +63,23 @@ impl HalfOpen {
         Ok(Self { table, sets, seed, apply })
     }
 
-    /// Sets of the table.
+    /// Returns the number of sets.
     pub(crate) fn sets(&self) -> u32 {
         self.sets
     }
 
     fn set(&self, number: u32) -> *mut HalfOpenSet {
         debug_assert!(number < self.sets);
-        // SAFETY: within the mapping.
+        // SAFETY: callers pass a number below `self.sets`, so the pointer is within the mapping.
         unsafe { self.table.as_ptr().add(number as usize) }
     }
 
-    /// What is at a place of a set, whole: its number is the same before and after.
+    /// Reads the flow at one position of a set. The read is consistent if its sequence number is the same before and
+    /// after.
     fn read(&self, set: *mut HalfOpenSet, place: usize) -> Option<HalfOpenFlow> {
         const { assert!(size_of::<HalfOpenFlow>() == 80 && align_of::<HalfOpenFlow>() == 8) };
-        // SAFETY: within the set, whose words the program writes one by one. Relaxed loads are allowed where nothing can be written.
+        // SAFETY: both pointers are within the set, which the program writes word by word. Relaxed atomic loads are
+        // allowed on read-only memory.
         let (number, words) = unsafe {
             let number = AtomicU32::from_ptr((&raw mut (*set).numbers).cast::<u32>().add(place));
             (number, (&raw mut (*set).flows).cast::<HalfOpenFlow>().add(place).cast::<u64>())
@@ -87,13 +90,14 @@ impl HalfOpen {
                 return None;
             }
             fence(Ordering::Acquire);
-            // SAFETY: as above.
+            // SAFETY: the ten words are aligned and within the set, and relaxed loads are allowed on read-only memory.
             let read: [u64; 10] = std::array::from_fn(|word| unsafe {
                 AtomicU64::from_ptr(words.add(word)).load(Ordering::Relaxed)
             });
             fence(Ordering::Acquire);
             if number.load(Ordering::Relaxed) == before {
-                // SAFETY: numbers, of which every pattern is a value, and as many bytes.
+                // SAFETY: `HalfOpenFlow` has the same size, and consists of integers that are valid for any bit
+                // pattern.
                 return Some(unsafe { std::mem::transmute::<[u64; 10], HalfOpenFlow>(read) });
             }
         }
@@ -107,7 +111,7 @@ impl HalfOpen {
 
 impl Drop for HalfOpen {
     fn drop(&mut self) {
-        // SAFETY: nobody has a reference into it.
+        // SAFETY: this is the mapping from `open`, and no reference to it outlives `self`.
         unsafe {
             libc::munmap(self.table.as_ptr().cast(), size_of::<HalfOpenSet>() * self.sets as usize);
         }
@@ -119,7 +123,7 @@ impl Table for HalfOpen {
         let hash = flow_hash(self.seed, key);
         let set = self.set(set_of(hash, self.sets));
         let found = (0..SET_FLOWS).find_map(|place| {
-            // SAFETY: as in `read`.
+            // SAFETY: the tag is aligned and within the set, and relaxed loads are allowed on read-only memory.
             let tag = unsafe { AtomicU16::from_ptr((&raw mut (*set).tags).cast::<u16>().add(place)) };
             if tag.load(Ordering::Relaxed) != tag_of(hash) {
                 return None;

@@ -1,15 +1,16 @@
-//! A forwarder in the kernel: the whole decision as an XDP program, for IPv4 and IPv6.
+//! The XDP forwarder: the whole packet decision runs in the kernel, for IPv4 and IPv6.
 //!
 //! ```text
-//!  daemon ── install, next hops ──► Writer ──► maps: two plans, one word says which ──┐
+//!  daemon ── install, next hops ──► Writer ──► maps: two plans, one of them active ───┐
 //!         ── lease, upsert, stamp ───────────► maps, phalanx_apply ──────────────────┐│
 //!         ◄─ events ─────────────────────────── ring ◄── phalanx_record ◄── phalanx ◄┴┴─ packets
-//!         ◄─ too big, TTL, no way by XDP ────── rings ◄── phalanx_punt
+//!         ◄─ too big, TTL, no next hop ──────── rings ◄── phalanx_punt
 //! ```
-//! The flow table is a map of the kernel's. With a pin directory it outlives the process, and so do the programs: a daemon that was
-//! killed and comes back adopts both.
+//! The flow table is a BPF map. With a pin directory the maps and programs outlive the process, and a restarted daemon
+//! adopts them.
 //!
-//! Invariant: `crates/flow` decides, in the kernel as everywhere; this crate puts tables where the program reads them.
+//! Invariant: `crates/flow` makes every decision, in the kernel too. This crate only maintains the tables that the
+//! program reads.
 
 pub mod abi;
 mod again;
@@ -91,22 +92,23 @@ const _: () = assert!(
         && drops::TRANSMIT == Reason::Transmit as usize
 );
 
-/// What an [`XdpForwarder`] needs to know before its first plan.
+/// The settings that an [`XdpForwarder`] needs before its first plan.
 #[derive(Clone, Debug)]
 pub struct Config {
-    /// The interfaces to receive on. It sends on whatever interface the next hops name.
+    /// The interfaces to receive on. The forwarder sends on whichever interfaces the next hops name.
     pub interfaces: Vec<String>,
-    /// Sizes of the tables. They are allocated at the start.
+    /// The sizes of the tables, which are fixed at startup.
     pub limits: TableLimits,
-    /// Our end of the hand-off tunnels: that of the local member in every plan.
+    /// The local end of the hand-off tunnels. It must be the local member's address in every plan.
     pub data_address: IpAddr,
-    /// Where link and maps are pinned, below a BPF file system; one directory a member. `None`: they end with the process.
+    /// The member's own directory on a BPF file system, for pinned links and maps. With `None` they end with the
+    /// process.
     pub pins: Option<PathBuf>,
-    /// Another object than the one compiled in.
+    /// An object file to load instead of the built-in one.
     pub object: Option<PathBuf>,
 }
 
-/// A running forwarder. It stops when it is dropped, unless it was told to [leave](Self::leave_attached) things as they are.
+/// A running forwarder. Dropping it detaches the programs, unless [`Self::leave_attached`] was called.
 pub struct XdpForwarder {
     engine: Arc<Engine>,
     maps: Arc<Maps>,
@@ -115,20 +117,20 @@ pub struct XdpForwarder {
     links: Arc<Mutex<OwnLinks>>,
     egresses: Mutex<Egresses>,
     frames: Arc<FrameSender>,
-    /// Whether anything was put into the cache, now or by an earlier process: the program does without looking while it is empty.
+    /// True once this or an earlier process has put anything into the cache. Until then the program skips the lookup.
     caching: AtomicBool,
-    /// A plan of ours is in force, and no adopted one.
+    /// True if the active plan was written by this process, and false while it is an adopted one.
     installed: AtomicBool,
     events: Mutex<Events>,
     echoes: Mutex<Vec<u64>>,
     scan: Mutex<Scan>,
-    /// Whether the tables are counted whenever somebody asks.
+    /// True if the tables are small enough to be counted on every request.
     is_small: bool,
     counted: Mutex<Counted>,
     cpus: usize,
     adopted: Option<Adopted>,
     note: Option<note::Note>,
-    /// Where the daemon does not know a next hop yet, the one that was adopted counts for a while.
+    /// Adopted next hops stay in use for a while, until the daemon has resolved its own.
     adopted_hops: AdoptedHops,
     stop: Arc<AtomicBool>,
     table_full: AtomicU64,
@@ -136,22 +138,22 @@ pub struct XdpForwarder {
     attached: Mutex<Option<pins::Attached>>,
 }
 
-/// What an earlier process left, and this one goes on with.
+/// The state that this process adopted from an earlier one.
 #[derive(Clone, Debug)]
 pub struct Adopted {
-    /// What it remembered last ([`phalanx_forwarder::Forwarder::remember`]); empty if nothing.
+    /// The last checkpoint ([`phalanx_forwarder::Forwarder::remember`]), or empty if there is none.
     pub note: Vec<u8>,
-    /// The backends that its flows may name.
+    /// The backends that the adopted flows may refer to.
     pub backends: Vec<BackendId>,
 }
 
-/// How long an adopted next hop counts that the daemon has not found yet: neighbours answer within milliseconds.
+/// How long an adopted next hop is used while the daemon has not resolved it. Neighbours reply within milliseconds.
 const ADOPTED_HOPS_MS: u64 = 2_000;
 
 #[derive(Debug)]
 struct AdoptedHops {
     until_ms: u64,
-    /// Those that were not found have been written as unknown.
+    /// True once the next hops that are still unresolved have been written as unknown.
     given_up: AtomicBool,
 }
 
@@ -164,9 +166,10 @@ fn read<T>(lock: &RwLock<T>) -> RwLockReadGuard<'_, T> {
 }
 
 impl XdpForwarder {
-    /// Loads the programs, or adopts what is pinned, and attaches them.
+    /// Loads the programs, adopts any pinned maps, and attaches to the interfaces.
     ///
-    /// What was adopted goes on by its old plan until the first [`phalanx_forwarder::Forwarder::install`]; else `plan` is in force from the start.
+    /// Adopted maps keep their plan until the first [`phalanx_forwarder::Forwarder::install`]. Otherwise `plan` is
+    /// active from the start.
     pub fn start(config: &Config, plan: Plan) -> Result<Self, StartError> {
         let local = plan.members.get(usize::from(plan.local.0));
         if local.is_some_and(|local| local.address != config.data_address) {
@@ -190,7 +193,7 @@ impl XdpForwarder {
             && !linked
             && let Some(pins) = &config.pins
         {
-            // Nothing forwards by what was pinned.
+            // No attached program uses these pins.
             let _ = pins::remove(pins);
         }
         started
@@ -310,19 +313,20 @@ impl XdpForwarder {
         })
     }
 
-    /// What was adopted of an earlier process; its plan stays in force until the first [`phalanx_forwarder::Forwarder::install`].
+    /// Returns the state adopted from an earlier process, whose plan stays active until the first
+    /// [`phalanx_forwarder::Forwarder::install`].
     pub fn adopted(&self) -> Option<&Adopted> {
         self.adopted.as_ref()
     }
 
-    /// Shows what the table of half-open flows has, in no order.
+    /// Calls `show` for each entry of the half-open table, in no particular order.
     pub fn visit_half_open(&self, show: &mut dyn FnMut(&FlowKey, &FlowEntry)) {
-        // Its flows are in memory: nothing can fail.
+        // The table is memory-mapped, so reading it cannot fail.
         let _ = self.maps.half_open.each(show);
     }
 
-    /// Runs the program that is attached by `BPF_PROG_TEST_RUN`, as for a frame that came in on `ingress`, one of our interfaces in the
-    /// calling thread's namespace: what it returns, and the frame then.
+    /// Runs the attached program on `frame` through `BPF_PROG_TEST_RUN`, and returns the XDP action and the resulting
+    /// frame. `ingress` must be one of the forwarder's interfaces, in the calling thread's network namespace.
     pub fn test_run(&self, ingress: u32, frame: &[u8]) -> io::Result<(u32, Vec<u8>)> {
         let program = match lock(&self.attached).as_ref() {
             Some(attached) => entry(attached)?,
@@ -333,19 +337,19 @@ impl XdpForwarder {
         run(program.as_fd(), frame, Some(&context))
     }
 
-    /// The kernel's number of the program that is attached, by which other programs and tools find it.
+    /// Returns the attached program's id, by which other programs and tools can find it.
     pub fn program_id(&self) -> io::Result<u32> {
         let attached = lock(&self.attached);
         let Some(attached) = attached.as_ref() else { return Err(io::ErrorKind::NotConnected.into()) };
         Ok(attached.program(abi::ENTRY)?.info().map_err(io::Error::other)?.id())
     }
 
-    /// Lets go of the programs, and leaves those that are pinned as they are, with their tables.
+    /// Stops the forwarder, but leaves pinned programs attached and their maps intact.
     pub fn leave_attached(&self) {
         self.end(pins::Attached::keep);
     }
 
-    /// Detaches the programs and forgets the tables. Again does nothing.
+    /// Detaches the programs and discards the tables. Further calls do nothing.
     pub fn shutdown(&self) {
         self.end(pins::Attached::remove);
     }
@@ -362,7 +366,7 @@ impl XdpForwarder {
         }
     }
 
-    /// Writes the plan in force again.
+    /// Rewrites the active plan.
     fn write(&self) -> Result<(), InstallError> {
         let mut writer = lock(&self.writer);
         self.write_plan(&mut writer, &self.engine.plan(), &self.engine.next_hops())
@@ -421,7 +425,7 @@ fn check_limits(plan: &Plan) -> Result<(), InstallError> {
     ForwarderKind::Xdp.check_limits(plan.services.iter().map(|service| service.address))
 }
 
-/// A descriptor of the program that is attached.
+/// Returns a new descriptor for the attached program.
 fn entry(attached: &pins::Attached) -> io::Result<OwnedFd> {
     attached.program(abi::ENTRY)?.fd().map_err(io::Error::other)?.as_fd().try_clone_to_owned()
 }

@@ -1,4 +1,4 @@
-//! Attachments of XDP programs, as the kernel has them: a `bpf_link` is attached for as long as a descriptor or a pin holds it.
+//! XDP attachments. A `bpf_link` stays attached for as long as a descriptor or a pin refers to it.
 
 use std::ffi::CString;
 use std::io;
@@ -15,17 +15,17 @@ const LINK_CREATE: libc::c_int = 28;
 const LINK_UPDATE: libc::c_int = 29;
 const ATTACH_TYPE_XDP: u32 = 37;
 
-/// Where a program stands (`XDP_FLAGS_*_MODE`, include/uapi/linux/if_link.h).
+/// The XDP mode (`XDP_FLAGS_*_MODE`, include/uapi/linux/if_link.h).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u32)]
 pub(crate) enum Mode {
-    /// Above the driver: any interface, and several times slower.
+    /// The program runs in the network stack. This works on any interface, and is several times slower.
     Generic = 2,
-    /// In the driver.
+    /// The program runs in the driver.
     Native = 4,
 }
 
-/// A program on an interface.
+/// The attachment of a program to an interface.
 #[derive(Debug)]
 pub(crate) struct Link(OwnedFd);
 
@@ -60,7 +60,7 @@ struct Info {
     id: u32,
     program: u32,
     pad: u32,
-    /// 0: the interface is gone, or the link was detached.
+    /// 0 if the interface is gone or the link was detached.
     interface: u32,
     rest: [u32; 11],
 }
@@ -86,24 +86,24 @@ impl Link {
         open(LINK_CREATE, &mut attribute).map(Self)
     }
 
-    /// One that was pinned.
+    /// Opens a pinned link.
     pub(crate) fn open(path: &Path) -> io::Result<Self> {
         open_pin(&CString::new(path.as_os_str().as_bytes())?).map(Self)
     }
 
-    /// Puts another program in the place of the one that is attached, without a packet in between.
+    /// Replaces the attached program atomically.
     pub(crate) fn replace(&self, program: BorrowedFd<'_>) -> io::Result<()> {
         let program = number(program);
         let link = self.0.as_raw_fd().cast_unsigned();
         bpf(LINK_UPDATE, &mut UpdateAttr { link, program, flags: 0, old_program: 0 })
     }
 
-    /// Has it outlive the process.
+    /// Pins the link, so that it outlives the process.
     pub(crate) fn pin(&self, path: &Path) -> io::Result<()> {
         pin(&self.0, &CString::new(path.as_os_str().as_bytes())?)
     }
 
-    /// The number of the interface; `None`: it is gone, or somebody has detached the program.
+    /// Returns the interface's index, or `None` if the interface is gone or the program was detached.
     pub(crate) fn interface(&self) -> io::Result<Option<u32>> {
         let mut info = Info::default();
         let fd = self.0.as_raw_fd().cast_unsigned();

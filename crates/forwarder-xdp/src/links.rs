@@ -1,4 +1,4 @@
-//! The interfaces that we receive on, as far as packets need to know them.
+//! The MAC addresses and MTUs of the receiving interfaces.
 
 use phalanx_forwarder::{Deaf, Deafness};
 use phalanx_netlink::{Link, Netlink, stack};
@@ -6,10 +6,10 @@ use phalanx_netlink::{Link, Netlink, stack};
 use crate::abi::{MAX_MACS, NO_MAC};
 use crate::error::StartError;
 
-/// What the kernel said of them last.
+/// The last known state of the receiving interfaces.
 #[derive(Debug)]
 pub(crate) struct OwnLinks {
-    /// Of the network namespace in which the forwarder was started, whichever thread asks.
+    /// Bound to the network namespace in which the forwarder was started, whichever thread uses it.
     netlink: Netlink,
     all: Vec<OwnLink>,
 }
@@ -25,7 +25,7 @@ struct OwnLink {
 }
 
 impl OwnLinks {
-    /// Of `interfaces`, in the calling thread's network namespace.
+    /// Reads `interfaces` in the calling thread's network namespace.
     pub(crate) fn read(interfaces: &[String]) -> Result<Self, StartError> {
         let failed = |error| StartError::system("read MAC addresses", std::io::Error::other(error));
         let mut netlink = Netlink::open().map_err(failed)?;
@@ -38,7 +38,8 @@ impl OwnLinks {
         Ok(Self { netlink, all })
     }
 
-    /// Asks again; whether the program has to hear of it. An interface that is away stays what it was.
+    /// Reads the interfaces again, and returns true if their MAC addresses have changed. A missing interface keeps its
+    /// last state.
     pub(crate) fn refresh(&mut self) -> bool {
         let before = self.macs();
         for link in &mut self.all {
@@ -64,12 +65,12 @@ impl OwnLinks {
         overflowing(&self.all)
     }
 
-    /// One of them, for a frame that is to be taken for ours.
+    /// Returns a local MAC address, for building a frame that the program will accept.
     pub(crate) fn any_mac(&self) -> [u8; 6] {
         self.all.iter().find_map(|link| link.mac).unwrap_or_default()
     }
 
-    /// The largest packet that came by this interface as one, in bytes; `None`: it is none of ours.
+    /// Returns the MTU of a receiving interface, or `None` for any other interface.
     pub(crate) fn mtu(&self, index: u32) -> Option<usize> {
         self.all.iter().find(|link| link.index == index).map(|link| link.mtu as usize)
     }

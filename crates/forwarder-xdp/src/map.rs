@@ -1,4 +1,4 @@
-//! Maps by `bpf(2)`: single elements, and batches, which `aya` has not.
+//! BPF map access through `bpf(2)`, including the batch operations that `aya` lacks.
 
 use std::ffi::{CStr, CString};
 use std::io;
@@ -35,26 +35,26 @@ const UPDATE_BATCH: libc::c_int = 26;
 /// `BPF_EXIST`.
 const EXIST: u64 = 2;
 
-/// Elements asked for by one batched look-up; a bucket of a hash map is never split, and has far fewer.
+/// The number of elements in one batch. A batch cannot split a hash bucket, but buckets are far smaller than this.
 const BATCH: usize = 4096;
 
-/// A key or value of a map: plain bytes.
+/// A map key or value that can be copied as raw bytes.
 ///
 /// # Safety
-/// `#[repr(C)]` or a number, without padding that is not written, and every bit pattern is a value.
+/// The type must be an integer or `#[repr(C)]`, have no implicit padding, and be valid for any bit pattern.
 pub(crate) unsafe trait Plain: Copy {}
 
-// SAFETY: numbers.
+// SAFETY: an integer has no padding and is valid for any bit pattern.
 unsafe impl Plain for u32 {}
-// SAFETY: as above.
+// SAFETY: an integer has no padding and is valid for any bit pattern.
 unsafe impl Plain for u64 {}
-// SAFETY: as above.
+// SAFETY: an array of integers has no padding and is valid for any bit pattern.
 unsafe impl Plain for Written {}
 
 macro_rules! plain {
     ($($name:ident)*) => {
         $(
-            // SAFETY: `#[repr(C)]` structures of numbers and arrays of them, padding explicit.
+            // SAFETY: these are `#[repr(C)]` structs of integers and integer arrays, with explicit padding.
             unsafe impl Plain for $name {}
         )*
     };
@@ -84,32 +84,32 @@ struct BatchAttr {
     flags: u64,
 }
 
-/// A map by its descriptor.
+/// A typed descriptor of a BPF map.
 #[derive(Debug)]
 pub(crate) struct Map<K, V> {
     fd: OwnedFd,
     types: PhantomData<fn() -> (K, V)>,
 }
 
-/// A command that returns nothing.
+/// Runs a `bpf(2)` command that returns nothing.
 pub(crate) fn bpf<T>(command: libc::c_int, attribute: &mut T) -> io::Result<()> {
     call(command, attribute).map(drop)
 }
 
 fn call<T>(command: libc::c_int, attribute: &mut T) -> io::Result<RawFd> {
-    // SAFETY: the attribute lives through the call, and what it points to is the callers' to answer for.
+    // SAFETY: `attribute` outlives the call. Callers are responsible for the pointers in it.
     let result =
         unsafe { libc::syscall(libc::SYS_bpf, command, std::ptr::from_mut(attribute), size_of::<T>()) };
     if result < 0 { Err(io::Error::last_os_error()) } else { Ok(result as RawFd) }
 }
 
-/// A command that returns a descriptor.
+/// Runs a `bpf(2)` command that returns a descriptor.
 pub(crate) fn open<T>(command: libc::c_int, attribute: &mut T) -> io::Result<OwnedFd> {
-    // SAFETY: the kernel made the descriptor for us.
+    // SAFETY: the kernel has just created the descriptor, so nothing else owns it.
     call(command, attribute).map(|fd| unsafe { OwnedFd::from_raw_fd(fd) })
 }
 
-/// Makes an array.
+/// Creates an array map.
 pub(crate) fn create_array(key_size: u32, value_size: u32, entries: u32) -> io::Result<OwnedFd> {
     let mut attribute = [ARRAY, key_size, value_size, entries, 0];
     open(MAP_CREATE, &mut attribute)
@@ -123,20 +123,20 @@ struct ObjectAttr {
     flags: u32,
 }
 
-/// Opens what is pinned at a path.
+/// Opens a pinned map or link.
 pub(crate) fn open_pin(path: &CStr) -> io::Result<OwnedFd> {
     open(OBJ_GET, &mut ObjectAttr { path: address(path.as_ptr()), ..ObjectAttr::default() })
 }
 
-/// Pins a map.
+/// Pins a map or link.
 pub(crate) fn pin(fd: &OwnedFd, path: &CStr) -> io::Result<()> {
     let fd = fd.as_raw_fd().cast_unsigned();
     bpf(OBJ_PIN, &mut ObjectAttr { path: address(path.as_ptr()), fd, flags: 0 })
 }
 
-/// Pins the map that the kernel knows by this number.
+/// Pins the map with this id.
 pub(crate) fn pin_by_id(id: u32, path: &Path) -> io::Result<()> {
-    // The number, then `next_id` and `open_flags`.
+    // The attribute is `map_id`, `next_id` and `open_flags`.
     pin_at(&open(MAP_BY_ID, &mut [id, 0, 0])?, path)
 }
 
@@ -154,7 +154,7 @@ fn address<T>(pointer: *const T) -> u64 {
     pointer as usize as u64
 }
 
-/// The data of a map of any of the kinds that we have.
+/// Returns the data of a map of any type that the program uses.
 pub(crate) fn data(map: &AyaMap) -> io::Result<&MapData> {
     match map {
         AyaMap::Array(data)
@@ -168,7 +168,7 @@ pub(crate) fn data(map: &AyaMap) -> io::Result<&MapData> {
 }
 
 impl<K: Plain, V: Plain> Map<K, V> {
-    /// Opens a map once more; its key and value must have the sizes of `K` and `V`.
+    /// Duplicates a map's descriptor. Fails unless its key and value have the sizes of `K` and `V`.
     pub(crate) fn new(map: &MapData) -> io::Result<Self> {
         let info = map.info().map_err(io::Error::other)?;
         if info.key_size() as usize != size_of::<K>() || info.value_size() as usize != size_of::<V>() {
@@ -177,7 +177,7 @@ impl<K: Plain, V: Plain> Map<K, V> {
         Ok(Self { fd: map.fd().as_fd().try_clone_to_owned()?, types: PhantomData })
     }
 
-    /// A map whose key and value the caller knows to have the sizes of `K` and `V`.
+    /// Wraps a descriptor. The caller must know that the key and value have the sizes of `K` and `V`.
     pub(crate) fn from_fd(fd: OwnedFd) -> Self {
         Self { fd, types: PhantomData }
     }
@@ -202,7 +202,7 @@ impl<K: Plain, V: Plain> Map<K, V> {
         &self.fd
     }
 
-    /// The same as [`Self::get`] for a value that is too large for the stack.
+    /// Looks up a value that is too large for the stack.
     pub(crate) fn get_boxed(&self, key: &K) -> io::Result<Option<Box<V>>> {
         let mut value = Box::<V>::new_uninit();
         let mut attribute = ElementAttr {
@@ -223,7 +223,7 @@ impl<K: Plain, V: Plain> Map<K, V> {
         self.fd.as_raw_fd().cast_unsigned()
     }
 
-    /// The value of a key.
+    /// Looks up a key.
     pub(crate) fn get(&self, key: &K) -> io::Result<Option<V>> {
         let mut value = MaybeUninit::<V>::uninit();
         let mut attribute = ElementAttr {
@@ -233,19 +233,19 @@ impl<K: Plain, V: Plain> Map<K, V> {
             ..ElementAttr::default()
         };
         match bpf(LOOKUP, &mut attribute) {
-            // SAFETY: the kernel wrote as many bytes as `new` compared.
+            // SAFETY: the kernel wrote the whole value, whose size `new` has checked.
             Ok(()) => Ok(Some(unsafe { value.assume_init() })),
             Err(error) if error.raw_os_error() == Some(libc::ENOENT) => Ok(None),
             Err(error) => Err(error),
         }
     }
 
-    /// Writes a value, whatever is there.
+    /// Inserts or overwrites a value.
     pub(crate) fn put(&self, key: &K, value: &V) -> io::Result<()> {
         self.update(key, value, 0)
     }
 
-    /// Writes a value where one is.
+    /// Overwrites a value. Fails if the key does not exist.
     pub(crate) fn replace(&self, key: &K, value: &V) -> io::Result<()> {
         self.update(key, value, EXIST)
     }
@@ -255,7 +255,7 @@ impl<K: Plain, V: Plain> Map<K, V> {
         bpf(UPDATE, &mut ElementAttr { map: self.number(), key, value, flags, ..ElementAttr::default() })
     }
 
-    /// Deletes a key; whether it was there.
+    /// Deletes a key, and returns true if it existed.
     pub(crate) fn delete(&self, key: &K) -> io::Result<bool> {
         let mut attribute = ElementAttr { map: self.number(), key: address(key), ..ElementAttr::default() };
         match bpf(DELETE, &mut attribute) {
@@ -265,7 +265,7 @@ impl<K: Plain, V: Plain> Map<K, V> {
         }
     }
 
-    /// Writes many elements.
+    /// Inserts or overwrites many elements.
     pub(crate) fn put_all(&self, keys: &[K], values: &[V]) -> io::Result<()> {
         let mut done = 0;
         while done < keys.len().min(values.len()) {
@@ -283,8 +283,8 @@ impl<K: Plain, V: Plain> Map<K, V> {
         Ok(())
     }
 
-    /// Reads a share of a hash map, from `cursor` on (`None`: from the start), and says where the next one begins (`None`: at the end).
-    /// What is inserted meanwhile may be missed, and what is moved may be seen twice.
+    /// Reads one batch of a hash map, starting at `cursor` or, with `None`, at the beginning. Returns the next cursor,
+    /// or `None` at the end. Elements that are inserted concurrently may be missed, and moved ones may be seen twice.
     pub(crate) fn batch(&self, cursor: Option<u32>, show: &mut dyn FnMut(&K, &V)) -> io::Result<Option<u32>> {
         let mut room = BATCH;
         loop {
@@ -311,7 +311,7 @@ impl<K: Plain, V: Plain> Map<K, V> {
                 Err(error) => return Err(error),
             };
             let count = (attribute.count as usize).min(room);
-            // SAFETY: the kernel wrote that many elements of the sizes that `new` compared.
+            // SAFETY: the kernel wrote `count` keys and values, whose sizes `new` has checked.
             unsafe {
                 keys.set_len(count);
                 values.set_len(count);
@@ -323,7 +323,7 @@ impl<K: Plain, V: Plain> Map<K, V> {
         }
     }
 
-    /// Reads a hash map.
+    /// Calls `show` for each element of a hash map.
     pub(crate) fn each(&self, show: &mut dyn FnMut(&K, &V)) -> io::Result<()> {
         let mut cursor = None;
         loop {
@@ -336,9 +336,9 @@ impl<K: Plain, V: Plain> Map<K, V> {
 }
 
 impl<V: Plain + Default> Map<u32, V> {
-    /// What all CPUs counted, of a map with a value for each.
+    /// Returns every CPU's value for key 0 of a per-CPU array.
     pub(crate) fn per_cpu(&self, cpus: usize) -> io::Result<Vec<V>> {
-        const { assert!(size_of::<V>().is_multiple_of(8), "the kernel rounds a CPU's value up to that") };
+        const { assert!(size_of::<V>().is_multiple_of(8), "the kernel pads per-CPU values to eight bytes") };
         let mut values = vec![V::default(); cpus];
         let key = 0_u32;
         let mut attribute = ElementAttr {
@@ -351,11 +351,11 @@ impl<V: Plain + Default> Map<u32, V> {
         Ok(values)
     }
 
-    /// The same of `count` keys of an array from `first` on: for each as many values as there are CPUs.
+    /// Reads `count` keys of a per-CPU array, starting at `first`. The result has `cpus` values for each key.
     pub(crate) fn per_cpu_range(&self, first: u32, count: usize, cpus: usize) -> io::Result<Vec<V>> {
         let mut values = vec![V::default(); count * cpus];
         let mut keys = vec![0_u32; count.min(BATCH)];
-        // The kernel goes on behind the key that it is given.
+        // The kernel continues after the key that it is given.
         let (mut last, mut done) = (first.wrapping_sub(1), 0);
         while done < count {
             let from = last;
@@ -370,7 +370,7 @@ impl<V: Plain + Default> Map<u32, V> {
             };
             match bpf(LOOKUP_BATCH, &mut attribute) {
                 Ok(()) => done += attribute.count as usize,
-                // It found the end.
+                // The end of the array.
                 Err(error) if error.raw_os_error() == Some(libc::ENOENT) => break,
                 Err(error) => return Err(error),
             }

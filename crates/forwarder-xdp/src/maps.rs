@@ -1,4 +1,4 @@
-//! The program's maps, opened, and what of them user space computes.
+//! Typed handles for the program's maps.
 
 use std::io;
 use std::sync::{Arc, Mutex};
@@ -17,12 +17,12 @@ use crate::map::{Map, data};
 use crate::tables::{AnyFlows, Flows, Writes};
 use crate::tallies::Tallies;
 
-/// Those of [`KEPT`] that may be made anew alone.
+/// The maps in [`KEPT`] that can be recreated without discarding the others.
 pub(crate) const CACHE: &str = "CACHE";
 pub(crate) const COUNTERS: &str = "COUNTERS";
 
-/// The maps that a restart of the daemon adopts. The others belong to one load: what stages tell each other has the layout of its programs,
-/// and what hand-offs call backends follows from `BACKENDS`.
+/// The pinned maps, which a restarted daemon adopts. The other maps belong to one load. For example, the layout of
+/// `WORK` depends on the programs, and the backends' short names are derived from `BACKENDS`.
 pub(crate) const KEPT: [&str; 19] = [
     "ACTIVE",
     "LEASE",
@@ -45,7 +45,8 @@ pub(crate) const KEPT: [&str; 19] = [
     COUNTERS,
 ];
 
-// Keys and values of those in layout 7, as far as their types do not say so themselves. With another size no earlier release's tables open.
+// The sizes in layout 7 that are not asserted beside their types. If one changes, the maps of earlier releases cannot
+// be opened.
 const _: () = {
     assert!(size_of::<CpuCounters>() == 344 && size_of::<ServiceValue>() == 28 && size_of::<Ports>() == 16);
     assert!(size_of::<FailedKey>() == 12 && size_of::<MemberKey>() == 8 && size_of::<Row>() == 8);
@@ -74,7 +75,7 @@ pub(crate) struct Maps {
     pub(crate) counters: Map<u32, CpuCounters>,
     pub(crate) writes: Arc<Writes>,
     pub(crate) tallies: Mutex<Tallies>,
-    /// Makes changes of flows.
+    /// The program that changes flows for the daemon.
     pub(crate) apply: Arc<Apply>,
     /// See [`Header::index_bits`].
     pub(crate) index_bits: u8,
@@ -85,7 +86,7 @@ fn missing(name: &str) -> io::Error {
 }
 
 impl Maps {
-    /// `seed` is that of the flow hash.
+    /// Opens the maps. `seed` is the seed of the flow hash.
     pub(crate) fn open(ebpf: &Ebpf, seed: FlowSeed) -> io::Result<Self> {
         let map = |name: &'static str| -> io::Result<&MapData> {
             data(ebpf.map(name).ok_or_else(|| missing(name))?)
@@ -124,7 +125,7 @@ impl Maps {
         })
     }
 
-    /// All maps of flows, in the order in which they are searched for what is over.
+    /// Returns all flow tables, in the order of the expiry scan.
     pub(crate) fn tables(&self) -> [(Kind, &dyn AnyFlows); 4] {
         [
             (Kind::Established, &self.flows4),
@@ -134,7 +135,7 @@ impl Maps {
         ]
     }
 
-    /// The map that has the flow if it has come so far.
+    /// Returns the table of this kind for the flow's address family.
     fn table(&self, kind: Kind, key: &FlowKey) -> &dyn AnyFlows {
         match (kind, key.family) {
             (Kind::Established, 4) => &self.flows4,
@@ -144,19 +145,20 @@ impl Maps {
         }
     }
 
-    /// The entry of a flow that we hold, and where it is.
+    /// Returns the entry of a held flow, and the kind of table that has it.
     pub(crate) fn entry(&self, key: &FlowKey) -> Option<(FlowEntry, Kind)> {
         [Kind::Established, Kind::HalfOpen]
             .into_iter()
             .find_map(|kind| Some((self.table(kind, key).get(key).ok().flatten()?, kind)))
     }
 
-    /// Whether the table of flows has it, whatever that of half-open ones has.
+    /// Returns true if the main flow table has the flow. The half-open table is not consulted.
     pub(crate) fn is_established(&self, key: &FlowKey) -> bool {
         self.table(Kind::Established, key).get(key).is_ok_and(|entry| entry.is_some())
     }
 
-    /// Writes an entry where its state belongs; false if the table is full. `known`: where one is already.
+    /// Writes an entry to the table for its state, and returns false if that is full. `known` is the table that has the
+    /// flow now.
     pub(crate) fn put(&self, key: &FlowKey, entry: &FlowEntry, known: Option<Kind>) -> bool {
         let kind = match entry.flow_state() {
             FlowState::HalfOpen => Kind::HalfOpen,
@@ -173,19 +175,19 @@ impl Maps {
         true
     }
 
-    /// Deletes an entry; whether it was there.
+    /// Deletes an entry, and returns true if it existed.
     pub(crate) fn delete(&self, kind: Kind, key: &FlowKey) -> bool {
         self.table(kind, key).delete(key).unwrap_or(false)
     }
 
-    /// Takes flows out of the index.
+    /// Removes flows from the microflow cache.
     pub(crate) fn unindex(&self, keys: &[FlowKey]) {
         let changes: Vec<Change> = keys.iter().map(|key| Change::new(change::UNINDEX, key)).collect();
         self.apply.make(&changes);
     }
 }
 
-/// What the entries of a map of flows are.
+/// The kind of flow that a table holds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Kind {
     /// Flows that are not half-open.
@@ -202,10 +204,10 @@ pub(crate) fn ring(ebpf: &mut Ebpf, name: &str) -> io::Result<RingBuf<MapData>> 
     RingBuf::try_from(map).map_err(io::Error::other)
 }
 
-/// The program's clock, `CLOCK_MONOTONIC_COARSE`, in milliseconds. It outlives the process.
+/// Reads the program's clock, `CLOCK_MONOTONIC_COARSE`, in milliseconds. It continues across restarts of the daemon.
 pub(crate) fn now_ms() -> u64 {
     let mut now = libc::timespec { tv_sec: 0, tv_nsec: 0 };
-    // SAFETY: `now` lives through the call.
+    // SAFETY: `now` is a valid `timespec` that outlives the call.
     unsafe { libc::clock_gettime(libc::CLOCK_MONOTONIC_COARSE, &raw mut now) };
     now.tv_sec.unsigned_abs() * 1_000 + now.tv_nsec.unsigned_abs() / 1_000_000
 }

@@ -1,8 +1,8 @@
-//! Frames as the kernel has them above a driver: merged by GRO, with checksums left to a card. Generic mode shows them so where the
-//! interface has others below it, and a sender on the same machine finishes none.
+//! Handles punted frames that GRO has merged, or whose checksum was left to a NIC. Generic mode sees merged frames on
+//! an interface that is stacked on others, and a sender on the same host leaves its checksums partial.
 //!
-//! The program sees neither how a merged frame was cut nor whether its checksum is finished (`struct xdp_md` says nothing of either), so
-//! that it leaves to us what does not fit as it is.
+//! `struct xdp_md` exposes neither the segment size nor the checksum state, so the program punts frames that exceed the
+//! MTU.
 
 use phalanx_flow::checksum;
 use phalanx_flow::encap::{hand_off_overhead, overhead};
@@ -12,13 +12,13 @@ use phalanx_flow::packet::{Fragment, HEADROOM, Link, Packet, parse};
 use phalanx_flow::{Decision, Method, Verdict};
 use phalanx_forwarder::engine::Batch;
 
-/// Where the checksum stands in a TCP and in a UDP header.
+/// The offset of the checksum in a TCP and in a UDP header.
 const TCP_CHECKSUM: usize = 16;
 const UDP_CHECKSUM: usize = 6;
 
-/// Finishes the frame's TCP or UDP checksum if it is a pseudo-header's sum, as it is where a network card was to finish it.
+/// Completes the frame's TCP or UDP checksum if it equals the pseudo-header's sum, as it does with checksum offload.
 ///
-/// One in 65,536 finished checksums looks the same; it comes out as it was.
+/// One in 65,536 complete checksums also equals that sum. Completing it again yields the same value.
 pub(crate) fn finish_checksum(frame: &mut [u8], link: Link) {
     let Ok(packet) = parse(&*frame, link) else { return };
     let place = match packet.key.protocol {
@@ -35,16 +35,17 @@ pub(crate) fn finish_checksum(frame: &mut [u8], link: Link) {
     if let Some(bytes) = frame.get_mut(..end).filter(|_| is_whole)
         && bytes.get(start + place..start + place + 2) == Some(&checksum::fold(sum).to_be_bytes())
     {
-        // The place was just read.
+        // This cannot fail, because the checksum field was just read.
         let _ = offload::finish_checksum(bytes, start, place);
     }
 }
 
-/// Cuts a packet that is larger than the link it came by, where it must have come as several, and shows each segment behind [`HEADROOM`]
-/// bytes. How many there were; 0, and nothing shown, for a packet that came as it is.
+/// Segments a packet that exceeds its ingress MTU and must therefore have been merged. Calls `show` with each segment,
+/// preceded by [`HEADROOM`] bytes. Returns the number of segments, or 0 without calling `show` if the packet was not
+/// merged.
 ///
-/// A segment is as large as the way there takes: how large they were nobody knows any more, and a client that was told of a smaller
-/// path could not be told from one that was not.
+/// The segments are as large as the path allows. Their original size is lost, so there is no way to tell whether the
+/// client has already learned of a smaller path MTU.
 pub(crate) fn cut(
     batch: &Batch<'_>,
     decision: &Decision,
@@ -58,7 +59,7 @@ pub(crate) fn cut(
         return Ok(0);
     }
     let Some(room) = room(batch, decision) else { return Ok(0) };
-    // How a merged datagram was cut, which its receiver would have to know, is lost.
+    // Merged UDP datagrams cannot be restored, because their boundaries are lost.
     let size = match packet.key.protocol {
         TCP => payload(&packet, mtu.min(usize::from(room))),
         _ => return Err(OffloadError::Unsupported),
@@ -67,13 +68,13 @@ pub(crate) fn cut(
     offload::segment(ip, size, HEADROOM, &mut Vec::new(), show)
 }
 
-/// The payload of a packet of this length with the headers of `packet`.
+/// Returns the payload size of a packet of `length` bytes that has the headers of `packet`.
 fn payload(packet: &Packet, length: usize) -> u16 {
     let headers = packet.payload_offset().saturating_sub(packet.l3_offset);
     u16::try_from(length).unwrap_or(u16::MAX).saturating_sub(headers)
 }
 
-/// The largest packet that can be sent as was decided, in bytes; `None`: there is no way.
+/// Returns the size of the largest packet that can be sent as decided, or `None` if there is no next hop.
 fn room(batch: &Batch<'_>, decision: &Decision) -> Option<u16> {
     let (plan, next_hops) = (batch.plan(), batch.next_hops());
     let (hop, added) = match decision.verdict {
@@ -121,7 +122,7 @@ mod tests {
             };
             assert_eq!(with(checksum::fold(sum).to_be_bytes()), right, "{line}");
             assert_eq!(with([right[place], right[place + 1]]), right, "{line}");
-            // The twin: what was damaged on its way stays visibly damaged.
+            // Negative control: a checksum that was corrupted in transit stays wrong.
             let damaged = [right[place] ^ 1, right[place + 1]];
             assert_eq!(with(damaged)[place..place + 2], damaged, "{line}");
         }

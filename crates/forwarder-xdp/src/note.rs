@@ -1,4 +1,4 @@
-//! What the daemon wants kept with the pinned tables, for as long as they live: bytes whose meaning is its own.
+//! The checkpoint: opaque bytes that the daemon stores beside the pinned maps, with the same lifetime.
 
 use std::ffi::CString;
 use std::io;
@@ -8,10 +8,10 @@ use std::path::Path;
 
 use crate::map::{self, Map, Plain};
 
-/// Longest note, in bytes: a cluster of [`crate::abi::MAX_MEMBERS`] members takes about half.
+/// The maximum size in bytes. A cluster of [`crate::abi::MAX_MEMBERS`] members needs about half of it.
 pub(crate) const NOTE_BYTES: usize = 65_528;
 
-/// Its name beside the maps of the program.
+/// The name of the checkpoint's pin.
 pub(crate) const NAME: &str = "NOTE";
 
 #[repr(C)]
@@ -21,15 +21,15 @@ struct Value {
     bytes: [u8; NOTE_BYTES],
 }
 
-// SAFETY: `#[repr(C)]` of a number and bytes without padding, and every bit pattern is a value.
+// SAFETY: `Value` is `#[repr(C)]`, consists of an integer and bytes without padding, and is valid for any bit pattern.
 unsafe impl Plain for Value {}
 
-/// A note in a map of its own, which no program reads.
+/// The map that holds the checkpoint. No BPF program reads it.
 #[derive(Debug)]
 pub(crate) struct Note(Map<u32, Value>);
 
 impl Note {
-    /// Opens the note that is pinned in `directory`, or pins an empty one.
+    /// Opens the checkpoint that is pinned in `directory`, or pins an empty one.
     pub(crate) fn open(directory: &Path) -> io::Result<Self> {
         let path = directory.join(NAME);
         let c_path = CString::new(path.as_os_str().as_bytes())?;
@@ -46,14 +46,14 @@ impl Note {
         Ok(Self(Map::from_fd(fd)))
     }
 
-    /// What was written last.
+    /// Returns the bytes that were written last.
     pub(crate) fn read(&self) -> io::Result<Vec<u8>> {
         let value = self.0.get_boxed(&0)?.ok_or(io::ErrorKind::NotFound)?;
         let length = usize::try_from(value.length).unwrap_or(NOTE_BYTES).min(NOTE_BYTES);
         Ok(value.bytes[..length].to_vec())
     }
 
-    /// Writes another; the kernel copies it whole, so that a process that dies leaves the one or the other.
+    /// Replaces the checkpoint in one system call, so a process that dies leaves either the old or the new one.
     pub(crate) fn write(&self, bytes: &[u8]) -> io::Result<()> {
         if bytes.len() > NOTE_BYTES {
             return Err(io::Error::new(io::ErrorKind::InvalidInput, "the note is too long"));

@@ -1,4 +1,4 @@
-//! The committed object, and how it gets into the kernel.
+//! The committed BPF object, and the code that loads it into the kernel.
 
 use std::borrow::Cow;
 use std::io;
@@ -8,7 +8,7 @@ use aya::maps::{MapData, ProgramArray};
 use aya::programs::{ProgramError, ProgramType, Xdp};
 use aya::sys::{BpfHelper, is_helper_supported};
 use aya::{Ebpf, EbpfLoader, VerifierLogLevel};
-use phalanx_flow::index;
+use phalanx_flow::microflow_cache;
 use phalanx_flow::siphash::siphash;
 use phalanx_forwarder::engine::TableLimits;
 
@@ -18,13 +18,14 @@ use crate::refusal::{kernel_release, refused};
 use crate::sets::SET_FLOWS;
 use crate::{Config, StartError, pins};
 
-/// The object: a plain blob, little-endian, made by `cargo xtask ebpf build`.
+/// The little-endian object file that `cargo xtask ebpf build` produces.
 pub static OBJECT: &[u8] = aya::include_bytes_aligned!("../phalanx-xdp.o");
 
-/// Digest of the sources that [`OBJECT`] was built from, in hexadecimal.
+/// The digest of the sources that [`OBJECT`] was built from, in hexadecimal.
 pub const OBJECT_SOURCES: &str = include_str!("../phalanx-xdp.sources");
 
-/// Digest of the program's sources below the repository's root, in hexadecimal: what [`OBJECT_SOURCES`] was when it was built.
+/// Computes the digest of the program's sources in the repository at `root`. It equals [`OBJECT_SOURCES`] if the object
+/// is current.
 pub fn source_digest(root: &Path) -> io::Result<String> {
     let ours = root.join("crates/forwarder-xdp");
     let mut files = vec![
@@ -41,7 +42,7 @@ pub fn source_digest(root: &Path) -> io::Result<String> {
     digest(root, files)
 }
 
-/// The same of the programs that the benchmark compares with.
+/// Computes the digest of the sources of the benchmark's reference programs.
 pub fn bench_source_digest(root: &Path) -> io::Result<String> {
     let bench = root.join("crates/forwarder-xdp/bench");
     let mut files = ["abi.rs", "Cargo.toml", "Cargo.lock"].map(|name| bench.join(name)).to_vec();
@@ -58,7 +59,7 @@ fn digest(root: &Path, mut files: Vec<PathBuf>) -> io::Result<String> {
         text.extend(std::fs::read(&file)?);
         text.push(0);
     }
-    // Against forgetting, not against malice.
+    // The digest detects a forgotten rebuild. It is no protection against tampering.
     Ok(format!("{:016x}{:016x}", siphash([1, 2], &text), siphash([3, 4], &text)))
 }
 
@@ -78,27 +79,28 @@ fn add_sources(directory: &Path, files: &mut Vec<PathBuf>) -> io::Result<()> {
     Ok(())
 }
 
-/// Programs and maps in the kernel, not attached yet.
+/// The programs and maps after loading, before they are attached.
 pub(crate) struct Loaded {
     pub(crate) ebpf: Ebpf,
     /// The object file that they came from.
     pub(crate) bytes: Cow<'static, [u8]>,
-    /// It forgets its programs with its last descriptor or pin.
+    /// The tail call table. The kernel clears it when its last descriptor or pin goes away.
     pub(crate) stages: ProgramArray<MapData>,
     /// The maps were pinned by an earlier process.
     pub(crate) adopted: bool,
-    /// On the directory of pins.
+    /// The lock on the pin directory.
     pub(crate) lock: Option<pins::Lock>,
 }
 
-/// What the program needs of the kernel, with the first version that has it. Everything else it uses is older.
+/// The kernel features that the program needs, each with the first version that has it. All its other requirements are
+/// older.
 const NEEDED: [(&str, BpfHelper, &str); 3] = [
     ("BPF ring buffers", BpfHelper::BPF_FUNC_ringbuf_reserve, "5.8"),
     ("the helper bpf_ktime_get_coarse_ns", BpfHelper::BPF_FUNC_ktime_get_coarse_ns, "5.11"),
     ("the helper bpf_xdp_load_bytes", BpfHelper::BPF_FUNC_xdp_load_bytes, "5.18"),
 ];
 
-/// Says what a kernel lacks that supports these helpers.
+/// Fails with the first required feature whose helper the kernel does not support.
 fn check_kernel(supports: impl Fn(BpfHelper) -> Result<bool, ProgramError>) -> Result<(), StartError> {
     for (feature, helper, since) in NEEDED {
         match supports(helper) {
@@ -135,17 +137,18 @@ pub fn map_sizes(limits: &TableLimits, slot_blocks: u32) -> [(&'static str, u32)
     ]
 }
 
-/// Lines of the index, a power of two: with two words for each flow that the table has room for, hardly any line is full.
+/// Returns the number of lines in the microflow cache, a power of two. With two entries for each flow that the flow
+/// table can hold, few lines are ever full.
 fn index_lines(limits: &TableLimits) -> u32 {
-    let lines = (2 * limits.flows).div_ceil(index::PLACES).next_power_of_two();
+    let lines = (2 * limits.flows).div_ceil(microflow_cache::PLACES).next_power_of_two();
     u32::try_from(lines).unwrap_or(MOST_INDEX_LINES).min(MOST_INDEX_LINES)
 }
 
-/// A GiB.
+/// Limits the microflow cache to 1 GiB.
 const MOST_INDEX_LINES: u32 = 1 << 24;
 
-/// Loads the object with tables of the sizes that the configuration names, or by those that are pinned, and with room for so many blocks of
-/// slots and tallies.
+/// Loads the object with the configured table sizes, and adopts pinned maps that fit. The array gives the number of
+/// slot blocks and of backend counters to allocate.
 pub(crate) fn load(
     config: &Config,
     [slot_blocks, tallies]: [u32; 2],
@@ -225,7 +228,7 @@ fn load_program(program: &mut Xdp, name: &'static str) -> Result<(), StartError>
     program.load().map_err(|error| refused(name, &error))
 }
 
-/// An error with its causes.
+/// Formats an error with all its causes.
 pub(crate) fn chain(error: &dyn std::error::Error) -> String {
     let mut text = error.to_string();
     let mut source = error.source();
@@ -251,6 +254,6 @@ mod tests {
             assert!(sentence.contains(feature) && sentence.contains(since), "{sentence}");
             assert!(sentence.contains(&kernel_release()), "{sentence}");
         }
-        assert_eq!(lacks(BpfHelper::BPF_FUNC_trace_printk), Ok(()), "which we do not need");
+        assert_eq!(lacks(BpfHelper::BPF_FUNC_trace_printk), Ok(()), "this helper is not required");
     }
 }

@@ -1,4 +1,4 @@
-//! Which XDP program an interface has already, and where it stands.
+//! Finds out which XDP program is attached to an interface, and in which mode.
 
 use std::io;
 use std::os::fd::AsRawFd as _;
@@ -10,21 +10,21 @@ use socket2::{Domain, Protocol, Socket, Type};
 use crate::abi::ENTRY;
 use crate::link::Mode;
 
-/// A link that was let go of just now ends when the kernel gets to it.
+/// The time to wait for a link that was just closed. The kernel detaches it asynchronously.
 const GRACE: Duration = Duration::from_millis(500);
 
-/// `IFLA_XDP` and what stands in it (`include/uapi/linux/if_link.h`).
+/// `IFLA_XDP` and its nested attributes (`include/uapi/linux/if_link.h`).
 const IFLA_XDP: u16 = 43;
 const PROGRAM_IDS: std::ops::RangeInclusive<u16> = 4..=7;
 const ATTACHED: u16 = 2;
-/// `XDP_ATTACHED_SKB`: above the driver.
+/// `XDP_ATTACHED_SKB`: generic mode.
 const ABOVE_DRIVER: u8 = 2;
-/// `struct nlmsghdr`, `struct ifinfomsg`, `struct rtattr` in bytes.
+/// The sizes of `struct nlmsghdr`, `struct ifinfomsg` and `struct rtattr`, in bytes.
 const HEADER: usize = 16;
 const LINK: usize = 16;
 const ATTRIBUTE: usize = 4;
 
-/// The program that is attached to an interface of the calling thread's namespace, in words; `None`: there is none.
+/// Describes the program that is attached to an interface of the calling thread's namespace, if there is one.
 pub(crate) fn of(index: u32) -> Option<String> {
     let start = Instant::now();
     loop {
@@ -43,15 +43,15 @@ fn name(id: u32) -> Option<String> {
     program.name_as_str().filter(|name| !name.is_empty()).map(str::to_owned)
 }
 
-/// The kernel's number of the XDP program that is attached to an interface of the calling thread's namespace, whoever attached it;
-/// `None`: there is none.
+/// Returns the id of the XDP program that is attached to an interface of the calling thread's namespace, if there is
+/// one. The program need not belong to Phalanx.
 pub fn program_id(index: u32) -> io::Result<Option<u32>> {
     let found = attributes_of_xdp(index)?;
     let ids = found.iter().filter(|(kind, _)| PROGRAM_IDS.contains(kind));
     Ok(ids.filter_map(|(_, value)| value.first_chunk()).map(|id| u32::from_ne_bytes(*id)).find(|id| *id != 0))
 }
 
-/// Where that program stands.
+/// Returns the mode of the program that is attached to an interface.
 pub(crate) fn mode(index: u32) -> io::Result<Mode> {
     let found = attributes_of_xdp(index)?;
     let is_above =
@@ -59,24 +59,23 @@ pub(crate) fn mode(index: u32) -> io::Result<Mode> {
     Ok(if is_above { Mode::Generic } else { Mode::Native })
 }
 
-/// What the kernel says of an interface's XDP programs.
+/// Queries rtnetlink for the attributes nested in an interface's `IFLA_XDP`.
 fn attributes_of_xdp(index: u32) -> io::Result<Vec<(u16, Vec<u8>)>> {
     let socket =
         Socket::new(Domain::from(libc::AF_NETLINK), Type::RAW, Some(Protocol::from(libc::NETLINK_ROUTE)))?;
     socket.set_read_timeout(Some(Duration::from_secs(1)))?;
-    // Asks rtnetlink.
     let mut request = Vec::with_capacity(HEADER + LINK);
     request.extend_from_slice(&((HEADER + LINK) as u32).to_ne_bytes());
     request.extend_from_slice(&libc::RTM_GETLINK.to_ne_bytes());
     request.extend_from_slice(&(libc::NLM_F_REQUEST as u16).to_ne_bytes());
     request.extend_from_slice(&[0; 8]);
-    // `struct ifinfomsg`: family and type do not count, then the index.
+    // `struct ifinfomsg`: the family and type are ignored, and the index follows them.
     request.extend_from_slice(&[0; 4]);
     request.extend_from_slice(&index.to_ne_bytes());
     request.extend_from_slice(&[0; 8]);
     socket.send(&request)?;
     let mut answer = vec![0_u8; 32 << 10];
-    // SAFETY: the buffer lives through the call, with its true length.
+    // SAFETY: the buffer outlives the call, and the length passed is its own.
     let length = unsafe { libc::recv(socket.as_raw_fd(), answer.as_mut_ptr().cast(), answer.len(), 0) };
     if length < 0 {
         return Err(io::Error::last_os_error());
@@ -92,7 +91,7 @@ fn attributes_of_xdp(index: u32) -> io::Result<Vec<(u16, Vec<u8>)>> {
     Ok(found.into_iter().map(|(kind, value)| (kind, value.to_vec())).collect())
 }
 
-/// A list of `struct rtattr`s: their types, without flags, and their values.
+/// Parses a list of `struct rtattr` into types, without their flags, and values.
 fn attributes(mut bytes: &[u8]) -> Vec<(u16, &[u8])> {
     let mut found = Vec::new();
     while let Some((head, _)) = bytes.split_first_chunk::<ATTRIBUTE>() {

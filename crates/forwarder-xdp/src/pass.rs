@@ -1,4 +1,4 @@
-//! A program that passes everything, for the other end of a veth pair.
+//! An XDP program that passes every packet, for the peer of a veth.
 
 use std::io;
 use std::os::fd::{AsFd as _, OwnedFd};
@@ -6,7 +6,7 @@ use std::os::fd::{AsFd as _, OwnedFd};
 use crate::link::{Link, Mode};
 use crate::map::open as bpf;
 
-/// A command of `bpf(2)`, and what it is told here (`include/uapi/linux/bpf.h`).
+/// The `bpf(2)` command and program type (`include/uapi/linux/bpf.h`).
 const PROG_LOAD: libc::c_int = 5;
 const PROG_TYPE_XDP: u32 = 6;
 
@@ -23,9 +23,11 @@ struct ProgramAttr {
     log: [u64; 5],
 }
 
-/// Attaches a program that passes everything to an interface of the calling thread's namespace, for as long as the descriptor is open.
+/// Attaches a program that passes every packet to an interface of the calling thread's namespace, until the descriptor
+/// is closed.
 ///
-/// A veth takes what its peer sends by `XDP_TX` only if it has a program itself (`veth_xdp_flush` in `drivers/net/veth.c`).
+/// A veth receives its peer's `XDP_TX` frames only if it has a program itself (`veth_xdp_flush` in
+/// `drivers/net/veth.c`).
 pub fn attach_pass(interface: u32) -> io::Result<OwnedFd> {
     let mut program = ProgramAttr {
         kind: PROG_TYPE_XDP,

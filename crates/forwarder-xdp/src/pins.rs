@@ -1,12 +1,12 @@
-//! What outlives the process: links and maps in a directory of a BPF file system.
+//! Pins links and maps in a directory of a BPF file system, so that they outlive the process.
 //!
 //! ```text
-//!  PINS/link-eth0      the attachment: as long as it stands, the kernel forwards
-//!  PINS/stages         the table of tail calls of the programs that are attached
-//!  PINS/v6/FLOWS4, …   the maps, by the version of their layout
-//!  PINS/v6/NOTE        what the daemon remembers with them
+//!  PINS/link-eth0      the attachment; the kernel forwards for as long as it exists
+//!  PINS/stages         the tail call table of the attached programs
+//!  PINS/v7/FLOWS4, …   the maps, by layout version
+//!  PINS/v7/NOTE        the daemon's checkpoint
 //! ```
-//! A running daemon holds a lock on the directory, so that nobody else takes over or removes what is in it.
+//! A running daemon locks the directory, so that no other process adopts or removes its contents.
 
 use std::ffi::CString;
 use std::fs::File;
@@ -30,17 +30,17 @@ use crate::{Config, StartError, map, note, slot_table};
 /// The map of services, which has 1,024 entries in releases 0.1 and 0.2.
 const SERVICES: &str = "SERVICES";
 
-/// Where Linux distributions have the BPF file system.
+/// The standard mount point of the BPF file system.
 const BPF_FS: &str = "/sys/fs/bpf";
 /// `BPF_FS_MAGIC` (`include/uapi/linux/magic.h`).
 const BPF_FS_MAGIC: i64 = 0xcafe_4a11;
 
-/// Where a member pins if nobody says otherwise: a directory of its own below `/sys/fs/bpf`, where the BPF file system is mounted if it is
-/// not there yet. `None`: there is none, and none can be mounted.
+/// Returns a member's default pin directory below `/sys/fs/bpf`, and mounts the BPF file system if necessary. Returns
+/// `None` if it cannot be mounted.
 pub fn usual_directory(name: &str) -> Option<PathBuf> {
     let root = Path::new(BPF_FS);
     if !is_bpf_fs(root) {
-        // SAFETY: strings that end with a zero, and no data.
+        // SAFETY: the strings are NUL-terminated, and the data argument may be null.
         let mounted = unsafe {
             libc::mount(c"bpf".as_ptr(), c"/sys/fs/bpf".as_ptr(), c"bpf".as_ptr(), 0, std::ptr::null())
         };
@@ -51,31 +51,31 @@ pub fn usual_directory(name: &str) -> Option<PathBuf> {
     Some(root.join("phalanx").join(file_name(name)))
 }
 
-/// A name as the BPF file system takes it: without dots (`bpf_lookup` in `kernel/bpf/inode.c`).
+/// Replaces slashes and dots, which the BPF file system forbids in names (`bpf_lookup` in `kernel/bpf/inode.c`).
 fn file_name(name: &str) -> String {
     name.replace(['.', '/'], ":")
 }
 
 fn is_bpf_fs(path: &Path) -> bool {
     let Ok(path) = CString::new(path.as_os_str().as_bytes()) else { return false };
-    // SAFETY: `statfs` is plain old data, for which zero is a value.
+    // SAFETY: `statfs` is plain old data, for which all zeros is a valid value.
     let mut status: libc::statfs = unsafe { std::mem::zeroed() };
-    // SAFETY: both pointers live through the call.
+    // SAFETY: both pointers are valid during the call.
     let done = unsafe { libc::statfs(path.as_ptr(), &raw mut status) };
     done == 0 && status.f_type as i64 == BPF_FS_MAGIC
 }
 
-/// Held by whoever may change what is in a directory; given back when it is dropped, or with the process.
+/// An exclusive lock on a pin directory. It is released on drop, or when the process ends.
 #[derive(Debug)]
 pub(crate) struct Lock {
     _directory: File,
 }
 
 impl Lock {
-    /// Takes it; `WouldBlock` if another process has it.
+    /// Takes the lock. Fails with `WouldBlock` if another process holds it.
     fn take(pins: &Path) -> io::Result<Self> {
         let directory = File::open(pins)?;
-        // SAFETY: the descriptor lives through the call.
+        // SAFETY: the descriptor is open during the call.
         if unsafe { libc::flock(directory.as_raw_fd(), libc::LOCK_EX | libc::LOCK_NB) } != 0 {
             return Err(io::Error::last_os_error());
         }
@@ -83,7 +83,7 @@ impl Lock {
     }
 }
 
-/// Makes a member's directory and takes its lock; whether something is attached by links in it.
+/// Creates and locks a member's pin directory. Also returns whether it contains pinned links.
 pub(crate) fn claim(pins: &Path) -> Result<(Lock, bool), StartError> {
     let failed = |source: io::Error| match source.kind() {
         io::ErrorKind::WouldBlock => StartError::PinsInUse(pins.to_owned()),
@@ -91,7 +91,7 @@ pub(crate) fn claim(pins: &Path) -> Result<(Lock, bool), StartError> {
     };
     std::fs::create_dir_all(pins).map_err(failed)?;
     if !is_bpf_fs(pins) {
-        // Only if it was made just now, and is empty.
+        // This removes the directory only if it is empty, as one that was just created is.
         let _ = std::fs::remove_dir(pins);
         let source = io::Error::new(io::ErrorKind::InvalidInput, "it is not on a BPF file system");
         return Err(StartError::Pin { path: pins.to_owned(), source });
@@ -101,7 +101,7 @@ pub(crate) fn claim(pins: &Path) -> Result<(Lock, bool), StartError> {
     Ok((lock, linked))
 }
 
-/// The pinned attachments.
+/// Returns the paths of the pinned links.
 fn pinned_links(pins: &Path) -> io::Result<Vec<PathBuf>> {
     let mut links = Vec::new();
     for entry in std::fs::read_dir(pins)? {
@@ -117,30 +117,31 @@ fn link_pin(pins: &Path, interface: &str) -> PathBuf {
     pins.join(format!("link-{}", file_name(interface)))
 }
 
-/// Where the maps of this version are.
+/// Returns the directory for the maps of this layout version.
 pub(crate) fn tables(pins: &Path) -> PathBuf {
     pins.join(format!("v{VERSION}"))
 }
 
-/// Where the table of stages is until its programs are attached.
+/// Returns the path at which the tail call table is pinned until its programs are attached.
 pub(crate) fn new_stages(pins: &Path) -> PathBuf {
     pins.join("stages-new")
 }
 
-/// Makes the directory; whether maps are in it that can be adopted. What cannot is removed.
+/// Creates the directory, and returns true if it contains maps that can be adopted. Removes maps that cannot.
 pub(crate) fn prepare(directory: &Path, sizes: &[(&str, u32)]) -> Result<bool, StartError> {
     let failed = |source| StartError::Pin { path: directory.to_owned(), source };
     std::fs::create_dir_all(directory).map_err(failed)?;
     let wanted = |name: &str| sizes.iter().find(|(sized, _)| *sized == name).map(|(_, size)| *size);
     let fits = |name: &str| {
-        // These two can be enlarged: the services below, and the slots by the first plan.
+        // These two can be enlarged: the services later in this function, and the slots when the first plan is
+        // installed.
         let any_size = [SERVICES, slot_table::NAME].contains(&name);
         max_entries(&directory.join(name))
             .is_some_and(|entries| any_size || wanted(name).is_none_or(|wanted| entries == wanted))
     };
     if KEPT.iter().filter(|name| ![CACHE, COUNTERS].contains(name)).all(|name| fits(name)) {
         if !fits(CACHE) {
-            // Nobody misses what stands in it.
+            // Losing the cache is harmless.
             let _ = std::fs::remove_file(directory.join(CACHE));
         }
         let counters = directory.join(COUNTERS);
@@ -167,8 +168,8 @@ pub(crate) fn prepare(directory: &Path, sizes: &[(&str, u32)]) -> Result<bool, S
     Ok(false)
 }
 
-/// Replaces the pin of the services by a copy with room for `entries`, if it has fewer. Programs that are still attached keep the original,
-/// and nobody writes to either map until they have been replaced.
+/// Replaces the pinned `SERVICES` with a copy that has room for `entries`, if it is smaller. Programs that are still
+/// attached keep the original, and neither map is written until they have been replaced.
 fn enlarge_services(directory: &Path, entries: u32) -> io::Result<()> {
     let (path, staged) = (directory.join(SERVICES), directory.join("SERVICES-new"));
     if max_entries(&path).is_some_and(|present| present >= entries) {
@@ -188,7 +189,7 @@ fn enlarge_services(directory: &Path, entries: u32) -> io::Result<()> {
     std::fs::rename(staged, path)
 }
 
-/// For how many entries the kernel made the map that is pinned there.
+/// Returns the capacity of a pinned map.
 fn max_entries(pin: &Path) -> Option<u32> {
     info(pin).map(|info| info.max_entries())
 }
@@ -197,25 +198,25 @@ fn info(pin: &Path) -> Option<MapInfo> {
     MapData::from_pin(pin).ok()?.info().ok()
 }
 
-/// For how many entries the kernel made a map of the forwarder that pins in `pins`; `None`: it has none of that name there.
+/// Returns the capacity of a map of the forwarder whose pin directory is `pins`, or `None` if no such map is pinned.
 pub fn pinned_entries(pins: &Path, map: &str) -> Option<u32> {
     max_entries(&tables(pins).join(map))
 }
 
-/// Programs that are attached.
+/// The attached programs.
 pub(crate) struct Attached {
     ebpf: Ebpf,
-    #[expect(dead_code, reason = "it forgets its programs with its last descriptor")]
+    #[expect(dead_code, reason = "the kernel clears the table when its last descriptor is closed")]
     stages: ProgramArray<MapData>,
     pub(crate) interfaces: Attachments,
     pins: Option<Pins>,
     _lock: Option<Lock>,
 }
 
-/// Where things are pinned, and what.
+/// The pin directory and the maps in it.
 struct Pins {
     directory: PathBuf,
-    /// The kernel's numbers of the maps, by their paths.
+    /// The path and id of each pinned map.
     maps: Vec<(PathBuf, u32)>,
     /// The error is why this object cannot be relinked.
     relinker: io::Result<Relinker>,
@@ -242,7 +243,7 @@ impl Attached {
         self.pins.is_some()
     }
 
-    /// Pins again what somebody has removed: without it a daemon that dies would take its flows along.
+    /// Restores pins that were removed. Without them, the flows would be lost if the daemon died.
     pub(crate) fn renew_pins(&self) {
         let Some(pins) = &self.pins else { return };
         let missing: Vec<_> = pins.maps.iter().filter(|(path, _)| !path.exists()).collect();
@@ -260,10 +261,10 @@ impl Attached {
         }
     }
 
-    /// Lets go; what is pinned stays.
+    /// Closes the descriptors and leaves the pins in place.
     pub(crate) fn keep(self) {}
 
-    /// Detaches, and removes what is pinned.
+    /// Detaches the programs and removes the pins.
     pub(crate) fn remove(self) {
         if let Some(pins) = &self.pins
             && let Err(error) = remove(&pins.directory)
@@ -278,9 +279,10 @@ fn program<'e>(ebpf: &'e Ebpf, name: &str) -> io::Result<&'e Xdp> {
     ebpf.program(name).ok_or(io::ErrorKind::NotFound)?.try_into().map_err(io::Error::other)
 }
 
-/// Removes what a dead daemon left pinned in `pins`: the kernel stops forwarding, and forgets the flows. Whether there was something.
+/// Removes the pins that a dead daemon left in `pins`. The kernel stops forwarding and discards the flows. Returns
+/// false if the directory does not exist.
 ///
-/// Refused with [`io::ErrorKind::WouldBlock`] while a daemon runs that uses them.
+/// Fails with [`io::ErrorKind::WouldBlock`] while a running daemon uses the directory.
 pub fn detach(pins: &Path) -> io::Result<bool> {
     let _lock = match Lock::take(pins) {
         Ok(lock) => lock,
@@ -294,16 +296,16 @@ pub fn detach(pins: &Path) -> io::Result<bool> {
     Ok(true)
 }
 
-/// Removes a directory of pins.
+/// Removes a pin directory.
 pub(crate) fn remove(pins: &Path) -> io::Result<()> {
-    // Links first: from then on nothing reads what is removed next.
+    // Remove the links first, so that no program is using the maps when they are removed.
     for link in pinned_links(pins)? {
         std::fs::remove_file(link)?;
     }
     std::fs::remove_dir_all(pins)
 }
 
-/// Attaches the entry to the interfaces; where an earlier process's link is, the program in it is replaced atomically.
+/// Attaches the entry program to the interfaces. If an earlier process left a link, its program is replaced atomically.
 pub(crate) fn attach(
     config: &Config,
     loaded: Loaded,
@@ -316,11 +318,11 @@ pub(crate) fn attach(
     let interfaces = Attachments::open(entry, &config.interfaces, pin)?;
     let mut pins = None;
     if let Some((directory, relinker)) = config.pins.as_ref().zip(relinker) {
-        // Only now: until here the programs that were attached used the old one.
+        // The old tail call table can be replaced only now, because the previous programs were still using it.
         let failed = |path: PathBuf| move |source| StartError::Pin { path, source };
         let path = directory.join("stages");
         std::fs::rename(new_stages(directory), &path).map_err(failed(path.clone()))?;
-        // Tables of other versions, and interfaces that are not in the configuration any more.
+        // Remove the maps of other layout versions, and the links of interfaces that are no longer configured.
         for entry in std::fs::read_dir(directory).map_err(failed(directory.clone()))?.flatten() {
             let path = entry.path();
             if path.is_dir() && path != tables(directory) {

@@ -1,10 +1,11 @@
-//! What the kernel's program leaves to user space: packets too big for the path, those whose time to live is over, handed-off pings,
-//! fragments that came before their first one, packets for interfaces that take none from XDP, and those that nobody knows the way for yet.
+//! Handles the packets that the XDP program punts to user space: packets that exceed the MTU or whose TTL has expired,
+//! handed-off pings, fragments that arrived before the first one, and packets whose next hop is unresolved or
+//! unreachable with XDP.
 //!
 //! ```text
-//!  ring, ring for large frames ──► Desk ──► merged? cut it ──► rewrite::carry_out ──► packet socket
-//!                                   └─► waits for a next hop, or for a first fragment ──► Again
-//!  UDP socket: hand-offs that came in fragments ─────────────────────────────────────────►┘
+//!  PUNTS, LARGE_PUNTS ──► PuntHandler ──► segment if merged ──► rewrite::carry_out ──► packet socket
+//!                          └─► waits for a next hop, or for a first fragment ──► Reinjector
+//!  UDP socket: reassembled hand-offs ────────────────────────────────────────────►┘
 //! ```
 
 use std::collections::VecDeque;
@@ -31,21 +32,22 @@ use crate::merged;
 use crate::sender::Sender;
 use crate::writer::Names;
 
-/// How long the thread waits for a packet before it looks whether it should end, and while packets wait for something.
+/// The poll timeouts. The first bounds the time to notice a shutdown, and the second applies while packets are queued.
 const WAIT_MS: i32 = 100;
 const BUSY_WAIT_MS: i32 = 5;
-/// What is taken from one source before the others have their turn.
+/// The maximum number of packets taken from one source before the others get a turn.
 const TURN: usize = 256;
 
-/// Packets without a next hop that wait for one at the most, and how long: neighbours answer within milliseconds, and clients repeat.
+/// The number of packets that may wait for a next hop, and for how long. Neighbours reply within milliseconds, and
+/// clients retransmit.
 const MAX_WAITING: usize = 256;
 const WAITING_MS: u64 = 1_000;
 
-/// The thread that carries out what the kernel's program decided and could not do.
+/// The thread that carries out the decisions that the XDP program could not.
 pub(crate) struct Worker {
-    /// For most frames, and for large ones.
+    /// `PUNTS` and `LARGE_PUNTS`.
     pub(crate) rings: [RingBuf<MapData>; 2],
-    /// Hand-offs that the kernel put together from fragments come here.
+    /// Receives the hand-offs that the kernel reassembled from fragments.
     pub(crate) hand_offs: UdpSocket,
     pub(crate) again: Again,
     pub(crate) maps: Arc<Maps>,
@@ -76,7 +78,7 @@ impl Worker {
             let sources = [rings[0].as_raw_fd(), rings[1].as_raw_fd(), hand_offs.as_raw_fd()];
             let mut ready = sources.map(|fd| libc::pollfd { fd, events: libc::POLLIN, revents: 0 });
             let wait = if idle { WAIT_MS } else { BUSY_WAIT_MS };
-            // SAFETY: as many descriptors as are said, which live.
+            // SAFETY: `ready` outlives the call, and the length passed is its own.
             unsafe { libc::poll(ready.as_mut_ptr(), ready.len() as libc::nfds_t, wait) };
             for ring in &mut rings {
                 for _ in 0..TURN {
@@ -96,7 +98,7 @@ impl Worker {
     }
 }
 
-/// Where packets are worked off, and wait.
+/// Processes punted packets, and queues those that must wait.
 struct Desk {
     again: Again,
     maps: Arc<Maps>,
@@ -105,14 +107,14 @@ struct Desk {
     links: Arc<Mutex<OwnLinks>>,
     sender: Sender,
     scratch: Scratch,
-    /// Later fragments, for their first one.
+    /// Later fragments that wait for the first one.
     fragments: WaitingFrames,
-    /// Packets, for a next hop; oldest first, with the time until they do.
+    /// Packets that wait for a next hop, oldest first, each with its deadline.
     packets: VecDeque<(u64, PuntHead, Vec<u8>)>,
 }
 
 impl Desk {
-    /// Works off one packet, or has it wait.
+    /// Processes or queues one packet.
     fn take(&mut self, head: PuntHead, frame: &[u8]) {
         if head.why == punt::HOLD {
             return self.hold(&head, frame);
@@ -129,7 +131,7 @@ impl Desk {
         self.packets.push_back((now_ms() + WAITING_MS, head, frame.to_vec()));
     }
 
-    /// Sends packets whose next hop is known now, and gives up old ones.
+    /// Sends the queued packets whose next hop is now known, and drops those that have expired.
     fn release_packets(&mut self) {
         for (until_ms, head, frame) in std::mem::take(&mut self.packets) {
             if self.is_reachable(&head) {
@@ -142,7 +144,7 @@ impl Desk {
         }
     }
 
-    /// Has fragments decided whose first one has come.
+    /// Reinjects the fragments whose first fragment has arrived.
     fn release_fragments(&mut self) {
         let now_ms = now_ms();
         self.engine.counters.add_drops(Reason::Fragment, self.fragments.expire(now_ms));
@@ -182,13 +184,13 @@ impl Desk {
         self.engine.counters.add_drops(Reason::Fragment, given_up);
     }
 
-    /// The backend of a packet in the daemon's plan.
+    /// Translates the packet's backend from the kernel's index to that of the daemon's plan.
     fn backend_of(&self, head: &PuntHead) -> Option<BackendIndex> {
         let names = self.names.read().unwrap_or_else(PoisonError::into_inner);
         self.engine.plan().backend_index(&names.name(BackendIndex(head.backend))?)
     }
 
-    /// Whether the packet can be sent now, or never: only one whose next hop is missing waits.
+    /// Returns false if the packet should wait for its next hop. Any other packet is sent or dropped immediately.
     fn is_reachable(&self, head: &PuntHead) -> bool {
         if head.why != punt::NO_NEXT_HOP {
             return true;
@@ -249,7 +251,7 @@ impl Desk {
     }
 }
 
-/// What the frame starts with.
+/// Returns the kind of header with which the frame starts.
 fn link(head: &PuntHead) -> Link {
     if head.bare != 0 { Link::Ip } else { Link::Ethernet }
 }

@@ -1,4 +1,4 @@
-//! What the daemon asks of the tables: which backends they name, and all that a decision on one flow would read.
+//! Read-only queries: the backends that flows refer to, and a snapshot of the inputs for one flow's decision.
 
 use std::collections::HashSet;
 
@@ -17,7 +17,7 @@ impl XdpForwarder {
         for (_, table) in self.maps.tables() {
             if let Err(error) = table.each(&mut |_, entry| named.extend([entry.backend])) {
                 tracing::error!(%error, "the flow table cannot be read");
-                // Nothing is known of it: all may be named.
+                // The table's contents are unknown, so any backend may be in use.
                 return read(&self.names).all().iter().copied().collect();
             }
         }
@@ -29,7 +29,7 @@ impl XdpForwarder {
     pub(crate) fn reading(&self, key: &FlowKey) -> Reading {
         let plan = self.engine.plan();
         let names = read(&self.names);
-        // The kernel has numbers of its own for backends.
+        // The kernel's backend indexes differ from the plan's.
         let by_plan = |entry: FlowEntry| {
             let index = names.name(entry.backend).and_then(|name| plan.backend_index(&name));
             FlowEntry { backend: index.unwrap_or(BackendIndex::NONE), ..entry }

@@ -1,8 +1,9 @@
 //! Makes the running programs read another slot table.
 //!
-//! A map cannot grow, and a program is bound to its maps when it is loaded. So the stages that read the slot table are loaded again, with
-//! the new table and all other maps as they are, and take their predecessors' places in the table of tail calls. Both slot tables hold
-//! the plan in force meanwhile, so it does not matter which one a packet reads. The attached program stays.
+//! A map cannot grow, and a program is bound to its maps when it is loaded. The stages that read the slot table are
+//! therefore reloaded with the new table and all other maps unchanged, and replace their predecessors in the tail call
+//! table. Both slot tables hold the active plan meanwhile, so it does not matter which one a packet reads. The attached
+//! program is not replaced.
 
 use std::borrow::Cow;
 use std::io;
@@ -17,7 +18,7 @@ use crate::map::{self, Map};
 use crate::object::{Loaded, chain};
 use crate::{pins, slot_table};
 
-/// What it takes to load stages again.
+/// The state needed to reload stages.
 pub(crate) struct Relinker {
     object: Cow<'static, [u8]>,
     /// Every map by name, except the slot table.
@@ -34,7 +35,7 @@ struct Stage {
 }
 
 impl Relinker {
-    /// Call it before any map is taken out of `loaded`, and before its table of stages is moved to its final pin.
+    /// Call this before any map is taken out of `loaded`, and before its tail call table is moved to its final pin.
     pub(crate) fn new(loaded: &Loaded, pins: &Path) -> io::Result<Self> {
         let stages = map::open_path(&pins::new_stages(pins))?;
         let mut maps = vec![("STAGES".to_owned(), stages.try_clone()?)];
@@ -63,8 +64,8 @@ impl Relinker {
         Ok(Self { object: loaded.bytes.clone(), maps, stages: Map::from_fd(stages), readers })
     }
 
-    /// Switches the stages and the pin in `pins` to `table`, and releases what `original` holds of the previous ones. On an error nothing
-    /// has changed.
+    /// Switches the stages and the pin in `pins` to `table`, and releases the previous table and stages from
+    /// `original`. On an error nothing has changed.
     pub(crate) fn switch(
         &mut self,
         original: &mut Ebpf,
@@ -111,7 +112,7 @@ impl Relinker {
         self.readers.iter().map(load).collect()
     }
 
-    /// Enters programs into the table of tail calls.
+    /// Installs programs in the tail call table.
     fn enter(&self, stages: &[Stage]) -> io::Result<()> {
         stages
             .iter()

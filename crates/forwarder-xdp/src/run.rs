@@ -1,4 +1,4 @@
-//! Runs a program once, by `BPF_PROG_TEST_RUN`.
+//! Runs a program once through `BPF_PROG_TEST_RUN`.
 
 use std::io;
 use std::os::fd::{AsRawFd as _, BorrowedFd};
@@ -7,10 +7,10 @@ use crate::map::bpf;
 
 /// `BPF_PROG_TEST_RUN`.
 const TEST_RUN: libc::c_int = 10;
-/// Room for what a program puts in front of a frame.
+/// Space for the headers that a program prepends to a frame.
 const ROOM: usize = 512;
 
-/// The member `test` of `union bpf_attr` (`include/uapi/linux/bpf.h`), as long as Linux 5.18 knows it.
+/// The `test` member of `union bpf_attr` (`include/uapi/linux/bpf.h`), with the fields that Linux 5.18 has.
 #[repr(C)]
 #[derive(Default)]
 struct TestAttr {
@@ -32,7 +32,8 @@ struct TestAttr {
     pad: u32,
 }
 
-/// What the program returns for `bytes`, and what it made of them. Without a `context` (`struct xdp_md`) they came in by the loopback.
+/// Runs the program on `bytes`, and returns its result and the modified bytes. Without a `context` (`struct xdp_md`),
+/// the ingress interface is the loopback.
 pub(crate) fn run(
     program: BorrowedFd<'_>,
     bytes: &[u8],

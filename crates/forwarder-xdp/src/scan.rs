@@ -1,4 +1,4 @@
-//! The search for entries whose time is over, and the count of those that are there.
+//! Scans the flow tables for expired entries, and counts the entries.
 
 use std::time::{Duration, Instant};
 
@@ -10,33 +10,33 @@ use crate::maps::{Kind, now_ms};
 use crate::tables::Walk;
 use crate::{XdpForwarder, lock, read};
 
-/// How often the tables are searched for entries whose time is over.
+/// The minimum interval between expiry scans.
 const SCAN_EVERY_MS: u64 = 1_000;
 
-/// To go through a table takes milliseconds where it is empty, by its size alone, and tenths of a second where it is full. Neither the
-/// search nor the count takes more than a three-hundredth of a processor for it, while that is soon enough.
+/// Walking a table takes milliseconds even if it is empty, and tenths of a second if it is full. The scan and the count
+/// each pause for 300 times as long as they worked, which limits their CPU use, but for no longer than `LONGEST_REST`.
 const REST_PER_WORK: u32 = 300;
 const LONGEST_REST: Duration = Duration::from_secs(3);
 
-/// Tables with room for fewer flows are counted whenever somebody asks.
+/// Tables with a smaller total capacity are counted on every request.
 const SMALL: usize = 1 << 16;
 
 pub(crate) const fn is_small(limits: &TableLimits) -> bool {
     limits.flows.saturating_add(limits.half_open).saturating_add(limits.cached) < SMALL
 }
 
-/// How long the work that took so long is not done again.
+/// Returns the pause after a scan or count that took `work`.
 fn rest_ms(work: Duration) -> u64 {
     (work * REST_PER_WORK).min(LONGEST_REST).as_millis() as u64
 }
 
-/// Where the search for entries whose time is over stands.
+/// The progress of the expiry scan.
 #[derive(Debug, Default)]
 pub(crate) struct Scan {
     table: usize,
     walk: Walk,
     next_ms: u64,
-    /// What this search has taken so far.
+    /// The time spent on the current scan.
     work: Duration,
 }
 
@@ -49,7 +49,7 @@ pub(crate) struct Counted {
 }
 
 impl XdpForwarder {
-    /// Searches a share of the tables for entries whose time is over.
+    /// Scans one batch of a table for expired entries.
     pub(crate) fn find_expired(&self, events: &mut Vec<FlowEvent>) {
         let mut scan = lock(&self.scan);
         let now_ms = now_ms();
@@ -72,7 +72,8 @@ impl XdpForwarder {
             }
         });
         for (key, entry) in over {
-            // One that became established while another CPU held its set for too long: the flow itself is not over.
+            // A flow that became established can leave its half-open entry behind, if another CPU held the set's lock
+            // for too long. Such a flow has not expired.
             let moved_on = kind == Kind::HalfOpen && self.maps.is_established(&key);
             match self.record(&names, &key, &entry, now_ms) {
                 Some(record) if kind != Kind::Cached && !moved_on && is_told(&entry) => {

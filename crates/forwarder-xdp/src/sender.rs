@@ -1,4 +1,4 @@
-//! Sends what the daemon makes of packets that the program left to it.
+//! Sends the packets that the daemon builds from punted ones.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -10,7 +10,7 @@ use phalanx_forwarder::rewrite::{Offload, Sink};
 use phalanx_netlink::FrameSender;
 use socket2::{Domain, Protocol, Socket, Type};
 
-/// By a packet socket on any interface, and to clients the way the kernel routes.
+/// Sends frames through a packet socket, and packets for clients through the kernel's routing.
 pub(crate) struct Sender {
     frames: Arc<FrameSender>,
     engine: Arc<Engine>,
@@ -20,7 +20,7 @@ pub(crate) struct Sender {
 
 impl Sender {
     pub(crate) fn open(frames: Arc<FrameSender>, engine: Arc<Engine>) -> Self {
-        // IPPROTO_RAW: the packet brings its own header (raw(7)). A host without one family does without.
+        // With IPPROTO_RAW the packet includes its IP header (raw(7)). A host may lack one of the families.
         let open = |domain| Socket::new(domain, Type::RAW, Some(Protocol::from(libc::IPPROTO_RAW))).ok();
         Self { frames, engine, v4: open(Domain::IPV4), v6: open(Domain::IPV6) }
     }
@@ -49,7 +49,7 @@ impl Sink for Sender {
             _ => return,
         };
         if let (Some(socket), Some(destination)) = (socket, destination) {
-            // A courtesy to the client: if it cannot be sent now, the next packet brings the next chance.
+            // This is best effort. If it fails, the client's next packet causes another attempt.
             let _ = socket.send_to(packet, &SocketAddr::new(destination, 0).into());
         }
     }

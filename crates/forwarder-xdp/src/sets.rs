@@ -1,90 +1,94 @@
-//! The table of half-open flows as the program and its loader share it: an array of sets of a few flows, each flow in the set that its
-//! hash chooses (docs/design/xdp.md). Both compile this file; a change of it is a change of the layouts' version.
+//! The layout of the half-open table, which is set-associative: a flow's hash selects a set of eight entries
+//! (docs/design/xdp.md). The XDP program and its loader both compile this file, and a layout change requires a new
+//! `abi::VERSION`.
 
 use phalanx_flow::{FlowEntry, FlowKey};
 
-/// Flows of a set.
+/// The number of flows in a set.
 pub const SET_FLOWS: usize = 8;
 
 /// A flow in the table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(C)]
 pub struct HalfOpenFlow {
-    /// The flow.
+    /// The flow's key.
     pub key: FlowKey,
-    /// What is known of it.
+    /// The flow's state.
     pub entry: FlowEntry,
 }
 
 const _: () = assert!(size_of::<HalfOpenFlow>() == 80);
 
-/// The half-open flows whose hashes choose this set. Zeroes are an empty one.
+/// The half-open flows whose hashes select one set. All zeros is an empty set.
 ///
-/// Only the program writes here, and only on the CPU that has the lock, but for when a flow was last seen and reported.
+/// Only the XDP program writes to a set. It holds the lock to do so, except when it updates a flow's timestamps or
+/// stale flag.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(C)]
 pub struct HalfOpenSet {
-    /// 1: a CPU is changing the set.
+    /// 1 while a CPU is changing the set.
     pub lock: u32,
-    /// The places' [`Order`], as its difference from [`Order::FIRST`].
+    /// The [`Order`] of the positions, XORed with [`Order::FIRST`].
     pub order: u32,
-    /// How many flows were put here; 0 is left out.
+    /// The number of insertions into this set. It skips 0 when it wraps around.
     pub count: u32,
     /// Zero.
     pub reserved: u32,
-    /// By place what `count` was when its flow was put there; 0: there is none, or it is being written. Whoever reads an entry finds the
-    /// same number before and after, or has read nothing.
+    /// The sequence number of each position: the value of `count` when its flow was inserted, or 0 while it is empty or
+    /// being written. A read is valid only if the number is the same before and after it.
     pub numbers: [u32; SET_FLOWS],
-    /// By place bits of the flow's hash, so that others' entries need not be read.
+    /// 16 bits of each flow's hash, so that a lookup need not read the other flows.
     pub tags: [u16; SET_FLOWS],
-    /// By place.
+    /// The flow at each position.
     pub flows: [HalfOpenFlow; SET_FLOWS],
 }
 
-// Eleven cache lines: all that a search reads of other flows is the first.
+// A set has eleven cache lines. A lookup reads only the first one to rule out the other flows.
 const _: () = assert!(size_of::<HalfOpenSet>() == 11 * 64);
 const _: () = assert!(core::mem::offset_of!(HalfOpenSet, flows) == 64);
 
-/// The set of the flow with this hash, of so many. By other bits than choose row and slot: a member's flows share those.
+/// Returns the set for a hash, out of `sets`. It uses other bits than the row and the slot, since a member's flows
+/// share those.
 #[inline(always)]
 pub const fn set_of(hash: u64, sets: u32) -> u32 {
     (((hash >> 32) * sets as u64) >> 32) as u32
 }
 
-/// The flow's tag.
+/// Returns the tag for a hash.
 #[inline(always)]
 pub const fn tag_of(hash: u64) -> u16 {
     (hash >> 16) as u16
 }
 
-/// The places of a set whose tags equal one tag, all of them and seldom one more, without a branch for each: the verifier would follow every
-/// one of them to the end of the program.
+/// The positions in a set whose tag matches, with an occasional false positive. They are computed without branches,
+/// because the verifier would follow each branch to the end of the program.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Candidates(u64);
 
 impl Candidates {
-    /// Of the tags, four to a word, the first one lowest.
+    /// Compares `tag` with a set's tags, which are packed four to a word with the first in the lowest bits.
     #[inline(always)]
     pub const fn new([first, second]: [u64; 2], tag: u16) -> Self {
         const ONES: u64 = 0x0001_0001_0001_0001;
         const fn zeroes(word: u64) -> u64 {
-            // A part less one has its highest bit where it was zero.
+            // Subtracting one from a 16-bit lane sets its highest bit if the lane was zero.
             word.wrapping_sub(ONES) & !word & (ONES << 15)
         }
         let all = (tag as u64).wrapping_mul(ONES);
         Self(zeroes(first ^ all) >> 15 | zeroes(second ^ all) >> 7)
     }
 
-    /// Whether there are none.
+    /// Returns true if there are no candidates.
     #[inline(always)]
     pub const fn is_empty(self) -> bool {
         self.0 == 0
     }
 
-    /// One of them. If there is none it is any place.
+    /// Returns the position of one candidate, or an arbitrary position if there is none.
     #[inline(always)]
     pub const fn first(self) -> usize {
-        // The bit of place `i` is 16 `i`, of place 4 + `i` 16 `i` + 8: shifted by so much, this has the place as its highest three bits.
+        // Position `i` has bit 16 `i`, and position 4 + `i` has bit 16 `i` + 8. Shifted left by that bit number, this
+        // constant has the position in its highest three bits.
         const PLACES: u64 = {
             let (mut places, mut place) = (0, 0);
             while place < 4 {
@@ -96,7 +100,7 @@ impl Candidates {
         ((self.0 & self.0.wrapping_neg()).wrapping_mul(PLACES) >> 61) as usize
     }
 
-    /// Those without the first.
+    /// Returns the candidates without [`Self::first`].
     #[inline(always)]
     #[must_use]
     pub const fn rest(self) -> Self {
@@ -104,32 +108,33 @@ impl Candidates {
     }
 }
 
-/// The places of a set in the order in which they are taken, four bits for each, the next one lowest: free ones first, then by age, the
-/// oldest first.
+/// The order in which a set's positions are reused: free ones first, then the oldest. Each position takes four bits,
+/// and the next one is in the lowest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Order(pub(crate) u32);
 
 impl Order {
-    /// Of an empty set.
+    /// The order of an empty set.
     pub const FIRST: u32 = 0x7654_3210;
 
-    /// The place that is taken next.
+    /// Returns the position to use next.
     #[inline(always)]
     pub const fn next(self) -> usize {
         (self.0 & 7) as usize
     }
 
-    /// The order after that.
+    /// Returns the order after [`Self::next`] has been used.
     #[inline(always)]
     pub const fn taken(self) -> Self {
         Self(self.0.rotate_right(4))
     }
 
-    /// The order after `place` has become free.
+    /// Returns the order after `place` has been freed.
     #[inline(always)]
     pub const fn freed(self, place: usize) -> Self {
         const ONES: u32 = 0x1111_1111;
-        // Where it stands: the lowest part that becomes zero, without a loop that the verifier would follow.
+        // Find the position as the lowest nibble that becomes zero. This avoids a loop, which the verifier would have
+        // to follow.
         let others = self.0 ^ (place as u32).wrapping_mul(ONES);
         let found = others.wrapping_sub(ONES) & !others & (ONES << 3);
         let unit = ((found & found.wrapping_neg()) >> 3) as u64;
@@ -146,7 +151,7 @@ mod tests {
 
     use super::*;
 
-    /// Against a queue, in every order of takings and releases that a mixed sequence makes.
+    /// Compares `Order` with a queue, over a pseudo-random sequence of insertions and removals.
     #[test]
     fn the_order_is_that_of_a_queue_whose_free_places_come_first() {
         let mut order = Order(Order::FIRST);
@@ -179,7 +184,8 @@ mod tests {
         let mut state = 1_u64;
         for _ in 0..10_000 {
             state = state.wrapping_mul(0x9e37_79b9_7f4a_7c15).wrapping_add(1);
-            // Tags that are often equal, or one more: there a borrow may make a candidate of a neighbour.
+            // Use tags that are often equal or differ by one, since a borrow can then turn a neighbour into a
+            // candidate.
             let tags: [u16; SET_FLOWS] = std::array::from_fn(|place| {
                 0xfffe_u16.wrapping_add(((state >> (20 + 2 * place)) & 3) as u16)
             });

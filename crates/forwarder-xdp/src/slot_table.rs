@@ -1,7 +1,7 @@
 //! `SLOT_TABLE`: blocks of 65,536 slots, each slot with the backend of its new flows.
 //!
-//! A service reads one block, or two while it remembers earlier backends. A new plan writes only the blocks that have changed, and never
-//! one that the plan in force reads.
+//! A service reads one block, or two while it remembers earlier backends. A new plan writes only the blocks that have
+//! changed, and never one that the active plan reads.
 
 mod block;
 
@@ -19,7 +19,8 @@ use crate::map::{self, Map};
 /// The map's name in the object, and of its pin.
 pub(crate) const NAME: &str = "SLOT_TABLE";
 
-/// Blocks that a service may need at once: in force, as it was earlier, and in the next plan.
+/// The blocks that a service may need at once: the active one, the one with its earlier backends, and one for the next
+/// plan.
 const BLOCKS_PER_SERVICE: u32 = 3;
 /// Further blocks, so that not every added service makes the table grow.
 const SPARE_BLOCKS: u32 = 8;
@@ -37,13 +38,13 @@ pub(crate) fn create(entries: u32) -> io::Result<Map<u32, u32>> {
     Map::create(map::ARRAY, NAME, entries, map::MMAPABLE)
 }
 
-/// The map, and what each of its blocks holds.
+/// The map, and the contents of each of its blocks.
 #[derive(Debug)]
 pub(crate) struct SlotTable {
     map: Map<u32, u32>,
-    /// `None`: free, or written by an earlier process.
+    /// `None` if the block is free, or was written by an earlier process.
     contents: Vec<Option<Content>>,
-    /// Blocks that the plan in force reads.
+    /// Blocks that the active plan reads.
     in_force: Vec<bool>,
     /// Blocks that the plan being written will read.
     taken: Vec<bool>,
@@ -94,8 +95,8 @@ impl SlotTable {
         }
     }
 
-    /// The block for these slots in the plan being written; `None` if the table is full. `numbers` are the kernel's numbers of the plan's
-    /// backends. [`Self::commit`] or [`Self::abort`] must end the plan.
+    /// Returns the block for these slots in the plan being written, or `None` if the table is full. `numbers` are the
+    /// kernel's indexes of the plan's backends. [`Self::commit`] or [`Self::abort`] must end the plan.
     pub(crate) fn place(
         &mut self,
         slots: &Arc<Slots>,
@@ -124,7 +125,7 @@ impl SlotTable {
         let has_same_slots = |held: &Option<Content>| matches!(held, Some(Content::Ranked(held, _)) if Arc::ptr_eq(held, slots));
         let values = match (&content, self.contents.iter().position(has_same_slots)) {
             (Content::Uniform(value), _) => vec![*value; SLOTS as usize],
-            // Only the marks have expired, so nothing has to be hashed again.
+            // Only the remapped flags have expired, so nothing has to be hashed again.
             (Content::Ranked(_, None), Some(marked)) => {
                 block::read(&self.map, marked)?.into_iter().map(|value| value & !REMAPPED).collect()
             }
@@ -137,19 +138,20 @@ impl SlotTable {
         Ok(Some(block as u32))
     }
 
-    /// The plan that was being written is now in force.
+    /// Records that the plan being written has become active.
     pub(crate) fn commit(&mut self) {
         self.in_force.copy_from_slice(&self.taken);
         self.taken.fill(false);
     }
 
-    /// The plan that was being written is refused. Its blocks are forgotten, since its backends lose their numbers.
+    /// Abandons the plan being written. Its blocks are discarded, because its new backends lose their indexes.
     pub(crate) fn abort(&mut self) {
         self.taken.fill(false);
         self.forget_unused();
     }
 
-    /// Moves to a larger map with the same blocks in force, if `switch` succeeds in making the programs read it.
+    /// Copies the active blocks to a larger map, and keeps that map if `switch` succeeds in making the programs read
+    /// it.
     pub(crate) fn grow(
         &mut self,
         blocks: u32,

@@ -1,4 +1,4 @@
-//! The tables of flows, of whatever kind their maps are, and how they are read.
+//! A common interface to the flow tables, whose maps have different types and keys.
 
 use std::io;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -10,18 +10,18 @@ use crate::abi::{Key4, Written};
 use crate::lock;
 use crate::map::Map;
 
-/// So many flows are looked up one by one sooner than a table is gone through, however few it has.
+/// Looking up this many flows individually is still faster than walking even an empty table.
 const FEW: usize = 1024;
 
-/// A map of flows, whatever its keys are.
+/// A map of flows, independent of its key type.
 pub(crate) trait Table {
-    /// The entry of a flow.
+    /// Looks up a flow.
     fn get(&self, key: &FlowKey) -> io::Result<Option<FlowEntry>>;
-    /// Writes an entry, whatever is there.
+    /// Inserts or overwrites an entry.
     fn put(&self, key: &FlowKey, entry: &FlowEntry) -> io::Result<()>;
-    /// Deletes an entry; whether it was there.
+    /// Deletes an entry, and returns true if it existed.
     fn delete(&self, key: &FlowKey) -> io::Result<bool>;
-    /// As [`Map::batch`].
+    /// See [`Map::batch`].
     fn batch(
         &self,
         cursor: Option<u32>,
@@ -73,12 +73,12 @@ impl Table for Map<Key4, FlowEntry> {
     }
 }
 
-/// How often the program of this load has written into the tables.
+/// The number of times that the currently loaded program has written to each table.
 #[derive(Debug)]
 pub(crate) struct Writes {
     map: Map<u32, Written>,
     cpus: usize,
-    /// Before it is attached an earlier one writes, and counts nothing here.
+    /// Until this program is attached, its predecessor writes to the tables and the counts are meaningless.
     attached: AtomicBool,
 }
 
@@ -101,28 +101,28 @@ impl Writes {
     }
 }
 
-/// A table of flows. To go through one takes milliseconds by its size alone, so the flows of a table that has few are looked up until
-/// somebody has written into it.
+/// A flow table. A walk takes milliseconds however few flows there are. The keys of a sparse table are therefore
+/// remembered and looked up individually, until the next write to the table.
 #[derive(Debug)]
 pub(crate) struct Flows<T> {
     pub(crate) table: T,
     writes: Arc<Writes>,
-    /// Where [`Written`] has what the program wrote into this table.
+    /// This table's index in [`Written`].
     place: usize,
-    /// How often we ourselves have.
+    /// The number of writes by the daemon.
     ours: AtomicU64,
     few: Mutex<Option<Few>>,
 }
 
-/// All flows of a table.
+/// All keys of a sparse table.
 #[derive(Clone, Debug)]
 struct Few {
-    /// How often had been written into it before they were looked for.
+    /// The table's write count before the keys were collected.
     writes: u64,
     keys: Vec<FlowKey>,
 }
 
-/// How far somebody who reads a table has come.
+/// The progress of a walk through a table.
 #[derive(Debug, Default)]
 pub(crate) struct Walk {
     cursor: Option<u32>,
@@ -140,19 +140,19 @@ impl<T: Table> Flows<T> {
     }
 }
 
-/// [`Flows`] of any table.
+/// The type-erased interface of [`Flows`].
 pub(crate) trait AnyFlows {
-    /// As [`Table::get`].
+    /// See [`Table::get`].
     fn get(&self, key: &FlowKey) -> io::Result<Option<FlowEntry>>;
-    /// As [`Table::put`].
+    /// See [`Table::put`].
     fn put(&self, key: &FlowKey, entry: &FlowEntry) -> io::Result<()>;
-    /// As [`Table::delete`].
+    /// See [`Table::delete`].
     fn delete(&self, key: &FlowKey) -> io::Result<bool>;
-    /// Shows the next share of the table, and says whether there is more. What is inserted meanwhile may be missed, and what is moved may be
-    /// seen twice.
+    /// Calls `show` for the next batch of entries, and returns true if more remain. Entries that are inserted
+    /// concurrently may be missed, and moved ones may be seen twice.
     fn go_on(&self, walk: &mut Walk, show: &mut dyn FnMut(&FlowKey, &FlowEntry)) -> io::Result<bool>;
 
-    /// Reads all of it.
+    /// Calls `show` for every entry.
     fn each(&self, show: &mut dyn FnMut(&FlowKey, &FlowEntry)) -> io::Result<()> {
         let mut walk = Walk::default();
         while self.go_on(&mut walk, show)? {}
@@ -167,7 +167,7 @@ impl<T: Table> AnyFlows for Flows<T> {
 
     fn put(&self, key: &FlowKey, entry: &FlowEntry) -> io::Result<()> {
         let put = self.table.put(key, entry);
-        // Afterwards: whoever reads the count finds the entry, or another count later.
+        // Count after the write, so that a reader of the count either finds the entry or sees a different count later.
         self.ours.fetch_add(1, Ordering::Release);
         put
     }

@@ -1,7 +1,8 @@
-//! What the program has counted of the packets that go to backends, added up.
+//! Allocates the program's per-backend counters, and sums them into traffic totals.
 //!
-//! Tallies only grow, and belong to this load of the program. Each reading adds what is new to the totals, by the names that service and
-//! backend have then; so nothing is lost or counted twice when a row of tallies becomes another service's.
+//! The counters only grow, and belong to one load of the program. Each read adds the increase to the totals of the
+//! service and backend that own the counter at that time. Nothing is lost or counted twice when a row of counters
+//! passes to another service.
 
 use std::io;
 use std::net::IpAddr;
@@ -14,23 +15,23 @@ use crate::abi::ServiceKey;
 use crate::map::Map;
 use crate::tally::{Starts, Tally, UNCOUNTED, place_of};
 
-/// Tallies at the most: 24 bytes on each CPU.
+/// The maximum number of counters. Each takes 24 bytes per CPU.
 const MOST: usize = 1 << 16;
-/// Services and backends that a reload may add before there is no room.
+/// The numbers of services and backends that reloads can add before the counters run out.
 const SPARE_SERVICES: usize = 8;
 const SPARE_BACKENDS: usize = 64;
-/// Rows grow by steps, so that a new backend seldom moves them.
+/// Row lengths are multiples of this, so that a new backend rarely moves the rows.
 const STEP: usize = 64;
-/// So often a service's place is looked for to find a multiplier: some ten milliseconds.
+/// The maximum number of hashes computed in the search for a multiplier. They take about ten milliseconds.
 const MOST_PLACES: usize = 1 << 19;
 
-/// How many tallies a member has room for that starts with so many services and backends.
+/// Returns the number of counters to allocate for a member that starts with this many services and backends.
 pub(crate) fn room(services: usize, backends: usize) -> u32 {
     let wanted = (services + SPARE_SERVICES) * (backends + backends / 2 + SPARE_BACKENDS);
     wanted.next_power_of_two().min(MOST) as u32
 }
 
-/// A service, as its packets name it.
+/// The fields by which packets identify a service.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Name {
     pub(crate) address: IpAddr,
@@ -45,7 +46,7 @@ impl From<&PlanService> for Name {
 }
 
 impl Name {
-    /// That of a key in the kernel; `None` for an address alone.
+    /// Converts a key of `SERVICES`. Returns `None` for the key of a bare VIP.
     pub(crate) fn of_key(key: &ServiceKey) -> Option<Self> {
         let family = if key.address == mapped(unmapped(key.address)) { 4 } else { 6 };
         let port = u16::from_be_bytes(key.port_be);
@@ -70,24 +71,24 @@ impl Name {
     }
 }
 
-/// The tallies of a service.
+/// The range of counters that belongs to a service.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Row {
     service: Name,
     start: usize,
-    /// One for each number that a backend may have.
+    /// The row has one counter for each possible backend index.
     length: usize,
 }
 
-/// All that was counted since the start.
+/// The counter maps, and the traffic totals since startup.
 #[derive(Debug)]
 pub(crate) struct Tallies {
     map: Map<u32, Tally>,
     starts: Map<u32, Starts>,
     cpus: usize,
-    /// What each tally was when it was read last.
+    /// The value of each counter at the last read.
     read: Vec<Traffic>,
-    /// Of each of the two plans.
+    /// The rows of each of the two plans.
     rows: [Vec<Row>; 2],
     multiplier: u64,
     totals: Totals,
@@ -101,7 +102,7 @@ impl Tallies {
         Ok(Self { map, starts, cpus, read, rows, multiplier: 1, totals: Totals::default() })
     }
 
-    /// Adds what is new. `backends` are those that the kernel's numbers mean.
+    /// Adds the increase since the last read to the totals. `backends` is indexed by the kernel's backend index.
     pub(crate) fn read(&mut self, backends: &[BackendId]) -> io::Result<&Totals> {
         let [one, other] = &self.rows;
         let only_one = one.iter().filter(|row| !other.contains(row));
@@ -122,8 +123,8 @@ impl Tallies {
         Ok(&self.totals)
     }
 
-    /// Gives the services of `plan`, which nobody reads yet, their tallies; `backends` have numbers. What was there must have been
-    /// [read](Self::read).
+    /// Assigns counters to the services of `plan`, which must not be active yet. `backends` is the number of backend
+    /// indexes in use. Call [`Self::read`] first, so that no counts are misattributed.
     pub(crate) fn write(&mut self, plan: u32, services: &[Name], backends: usize) -> io::Result<()> {
         let in_force = &self.rows[plan as usize ^ 1];
         let rows = arrange(in_force, services, backends.next_multiple_of(STEP), self.read.len());
@@ -134,13 +135,13 @@ impl Tallies {
     }
 }
 
-/// Rows of a `length` for services, among so many tallies: those that they have in the plan in force, and new ones where nobody counts. What
-/// finds no room has none.
+/// Allocates a row of `length` counters for each service, out of `room` counters. A service keeps its row in the active
+/// plan if the length is unchanged, and new rows avoid the active ones. A service that does not fit gets no row.
 fn arrange(in_force: &[Row], services: &[Name], length: usize, room: usize) -> Vec<Row> {
     let mut taken: Vec<&Row> = in_force.iter().collect();
     taken.sort_unstable_by_key(|row| row.start);
     let mut taken = taken.into_iter().peekable();
-    // All new rows have one length, so a gap that is too small for one is too small for the rest.
+    // All new rows have the same length, so a gap that is too small for one is too small for the rest.
     let mut next = 0;
     let row_of = |service: &Name| {
         if let Some(same) = in_force.iter().find(|row| row.service == *service && row.length == length) {
@@ -156,7 +157,8 @@ fn arrange(in_force: &[Row], services: &[Name], length: usize, room: usize) -> V
     services.iter().filter_map(row_of).collect()
 }
 
-/// Where the program finds the rows. Services that share a place are not counted: nobody could tell them apart.
+/// Builds the table in which the program finds the rows. Services that collide are not counted, since it cannot tell
+/// them apart.
 fn starts(multiplier: u64, rows: &[Row]) -> Box<Starts> {
     let mut starts = Box::new(Starts { multiplier, starts: [UNCOUNTED; _] });
     let mut shared = Vec::new();
@@ -173,7 +175,7 @@ fn starts(multiplier: u64, rows: &[Row]) -> Box<Starts> {
     starts
 }
 
-/// A multiplier by which no two services have one place, or as few as can be; the one `before` if it will do.
+/// Finds a multiplier with which no services collide, or as few as possible. Keeps `before` if it has no collisions.
 fn multiplier(before: u64, rows: &[Row]) -> u64 {
     let shared = |multiplier: u64| {
         let mut places: Vec<usize> = rows.iter().map(|row| row.service.place(multiplier)).collect();
@@ -186,7 +188,8 @@ fn multiplier(before: u64, rows: &[Row]) -> u64 {
         if fewest == 0 {
             break;
         }
-        // Knuth's (The Art of Computer Programming, volume 2, §3.3.4); it keeps odd numbers odd with an even increment.
+        // Knuth's linear congruential generator (The Art of Computer Programming, volume 2, §3.3.4). An even increment
+        // keeps the multiplier odd.
         next = next.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_406);
         let found = shared(next);
         if found < fewest {
@@ -217,11 +220,11 @@ mod tests {
         let all = services(5);
         let first = arrange(&[], &all[..3], 64, 320);
         assert!(first.len() == 3 && !overlap(&first));
-        // One goes, two come: its row is still counted in.
+        // One service is removed and two are added. The active plan still counts in the removed service's row.
         let second = arrange(&first, &all[1..], 64, 320);
         assert_eq!(second[..2], first[1..]);
         assert!(second.len() == 4 && !overlap(&[&first[..1], &second].concat()));
-        // Then it is free. Longer rows have to find room beside those in force.
+        // That row is free in the next plan. Longer rows must fit beside the active ones.
         assert_eq!(arrange(&second, &all, 64, 320).len(), 5);
         let longer = arrange(&second, &all, 128, 320);
         assert!(longer.is_empty() && arrange(&longer, &all, 128, 640).len() == 5);
@@ -238,7 +241,7 @@ mod tests {
             }
             assert_eq!(starts.starts.iter().filter(|start| **start != UNCOUNTED).count(), rows.len());
         }
-        // The twin: by this number all have one place.
+        // Negative control: with a multiplier of 0, all services collide.
         let rows = arrange(&[], &services(2), 64, 128);
         assert!(starts(0, &rows).starts.iter().all(|start| *start == UNCOUNTED));
     }

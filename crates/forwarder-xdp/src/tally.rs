@@ -1,21 +1,21 @@
-//! Where the program counts what goes to backends, as it shares it with its loader. Both compile this file.
+//! The layout of the per-backend traffic counters. The XDP program and its loader both compile this file.
 //!
 //! ```text
-//!  STARTS, by plan     a multiplier that puts each service into a place of its own, and by place where its tallies start
-//!  TALLIES, by CPU     of each service a row of tallies, one for each backend that the kernel has a number for
+//!  STARTS, per plan    a multiplier that hashes the services without collisions, and the start of each one's row
+//!  TALLIES, per CPU    a row of counters for each service, with one counter per backend index
 //! ```
-//! A packet that the index answers is known by its backend alone. Its service is found by a multiplication and one number, without a
-//! comparison: what is forwarded goes to a service.
+//! The microflow cache yields a packet's backend, but not its service. The program finds the service's row with one
+//! multiplication and one load. It need not compare keys, because every forwarded packet belongs to a service.
 
-/// What one CPU counted of one service and backend.
+/// One CPU's traffic counters for a service and backend.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[repr(C)]
 pub struct Tally {
-    /// Packets.
+    /// Forwarded packets.
     pub packets: u64,
-    /// Bytes in them.
+    /// Bytes in those packets.
     pub bytes: u64,
-    /// Connections that began.
+    /// New connections.
     pub connections: u64,
 }
 
@@ -28,23 +28,25 @@ impl Tally {
     }
 }
 
-/// Places of a plan's services, as a power of two: enough that a multiplier is soon found that has some 500 services apart.
+/// The hash table of services has `1 << PLACE_BITS` buckets: enough to quickly find a multiplier that separates about
+/// 500 services.
 const PLACE_BITS: u32 = 14;
 
-/// Where the tallies of a plan's services start.
+/// A perfect hash table from a plan's services to the start of their counters.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(C)]
 pub struct Starts {
-    /// An odd number.
+    /// The hash function's multiplier, an odd number.
     pub multiplier: u64,
-    /// By place; [`UNCOUNTED`] where no service is, or several.
+    /// The start of a row for each bucket, or [`UNCOUNTED`] if the bucket has no service or several.
     pub starts: [u32; 1 << PLACE_BITS],
 }
 
-/// Behind all tallies, with any backend added.
+/// A start that lies beyond all counters, whichever backend index is added to it.
 pub const UNCOUNTED: u32 = 1 << 31;
 
-/// The place of a service: of its address, in words, and of what follows the client's port in a flow's key, as they stand in memory.
+/// Returns a service's bucket. The arguments are the two words of its VIP and the part of a flow key after the source
+/// port, in memory order.
 #[inline(always)]
 pub const fn place_of(multiplier: u64, first: u64, second: u64, ends: u64) -> usize {
     ((first ^ second ^ ends).wrapping_mul(multiplier) >> (64 - PLACE_BITS)) as usize

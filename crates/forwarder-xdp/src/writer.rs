@@ -1,8 +1,8 @@
-//! Puts plans into the kernel: written beside the one in force, then switched to by one word.
+//! Installs plans in the kernel. A new plan is written beside the active one, and then activated by writing one word.
 //!
-//! Tables that have not changed are not written again: blocks of rows and slots are known by the plan's `Arc`s.
-//! Backends have numbers of the kernel's own, kept for as long as the tables live, so that flows that an earlier process recorded
-//! still mean what they meant.
+//! Unchanged blocks of rows and slots are recognised by the plan's `Arc` pointers, and are not written again. The
+//! kernel has its own backend indexes, which are stable for the lifetime of the maps, so that the flows of an earlier
+//! process keep their backends.
 
 use std::collections::{HashMap, HashSet};
 use std::io;
@@ -31,7 +31,7 @@ use crate::tallies::Name;
 /// The pairs of a service and a failed backend that `FAILED` holds for each plan.
 const MAX_FAILED: usize = MAX_BACKENDS as usize;
 
-/// Names of the kernel's backends by their numbers.
+/// The mapping between backends and their indexes in the kernel.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Names {
     by_number: Vec<BackendId>,
@@ -47,12 +47,12 @@ impl Names {
         self.by_name.get(name).copied().map(BackendIndex)
     }
 
-    /// All of them, by their numbers.
+    /// Returns all backends, in index order.
     pub(crate) fn all(&self) -> &[BackendId] {
         &self.by_number
     }
 
-    /// Gives the number of a name that means nothing any more to another one.
+    /// Reassigns an unused index to another backend.
     fn rename(&mut self, number: u32, name: BackendId) {
         if let Some(known) = self.by_number.get_mut(number as usize) {
             self.by_name.remove(known);
@@ -61,7 +61,7 @@ impl Names {
         }
     }
 
-    /// Numbers that neither the plan nor any flow names.
+    /// Returns the indexes that neither the plan nor any flow refers to.
     fn unused(&self, maps: &Maps, plan: &Plan) -> io::Result<Vec<u32>> {
         let mut used: HashSet<u32> =
             plan.backends.iter().filter_map(|backend| self.by_name.get(&backend.id).copied()).collect();
@@ -82,7 +82,7 @@ impl Names {
     }
 }
 
-/// What is in a block.
+/// The contents of a block.
 #[derive(Debug)]
 enum Block<T> {
     Free,
@@ -91,37 +91,37 @@ enum Block<T> {
     Holds(T),
 }
 
-/// What the program has to know beside the plan.
+/// The state of the host that is written together with a plan.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Site<'a> {
-    /// Our interfaces' addresses.
+    /// The local MAC addresses.
     pub(crate) macs: [u64; MAX_MACS],
-    /// Something was put into the cache.
+    /// The cache may have entries.
     pub(crate) caching: bool,
-    /// A next hop that is not known stays what it was.
+    /// Unresolved next hops keep their previous values.
     pub(crate) keep_hops: bool,
-    /// Where the program can send by itself.
+    /// The interfaces on which the program can transmit.
     pub(crate) egresses: &'a Egresses,
 }
 
-/// What is written where.
+/// Writes plans, and tracks the contents of the maps.
 #[derive(Debug)]
 pub(crate) struct Writer {
-    /// How many plans were in force; the last bit says which of the two is.
+    /// The number of plans activated so far. Its lowest bit selects the active plan.
     plans: u32,
     rows: Vec<Block<Arc<[Row]>>>,
     slots: SlotTable,
-    /// Blocks that the plan in force reads.
+    /// The row blocks that the active plan reads.
     rows_in_force: Vec<u32>,
-    /// Waits for the packets that read the plan before the one in force; none if nobody does.
+    /// The thread that waits until no packet is reading the previous plan. `None` if that is already certain.
     grace: Option<JoinHandle<()>>,
-    /// So far connections are born ahead of the time of day.
+    /// The amount by which creation timestamps are ahead of the wall clock.
     ahead_ms: u64,
-    /// Keys that each of the two plans has.
+    /// The keys that each of the two plans has in the hash maps.
     services: [Vec<ServiceKey>; 2],
     failed: [Vec<FailedKey>; 2],
     members: [Vec<MemberKey>; 2],
-    /// The backends whose names each has, by their numbers.
+    /// The backends whose short names each plan has, in index order.
     named: [Vec<BackendId>; 2],
 }
 
@@ -130,7 +130,7 @@ fn refused(table: &'static str) -> impl FnOnce(io::Error) -> InstallError {
 }
 
 impl Writer {
-    /// For empty maps.
+    /// Creates a writer for empty maps.
     pub(crate) fn new(slots: SlotTable) -> Self {
         Self {
             plans: 0,
@@ -146,10 +146,10 @@ impl Writer {
         }
     }
 
-    /// For maps that an earlier process left: what they say stays in force until the first plan.
+    /// Creates a writer for the maps of an earlier process, whose plan stays active until the first write.
     pub(crate) fn adopt(maps: &Maps, slots: SlotTable) -> io::Result<(Self, Names, Header)> {
         let mut writer = Self::new(slots);
-        // It may have switched a moment ago.
+        // The earlier process may have switched plans a moment ago.
         wait_for_packets();
         writer.plans = maps.active.get(&0)?.unwrap_or(0);
         let header = maps.headers.get(&writer.active())?.ok_or(io::ErrorKind::NotFound)?;
@@ -186,12 +186,12 @@ impl Writer {
         Ok((writer, names, header))
     }
 
-    /// Which of the two plans is in force.
+    /// Returns the active plan: 0 or 1.
     const fn active(&self) -> u32 {
         self.plans & 1
     }
 
-    /// Has connections born so far ahead of the time of day.
+    /// Makes the creation timestamps of new connections run `ahead_ms` ahead of the wall clock.
     pub(crate) fn set_ahead(&mut self, maps: &Maps, ahead_ms: u64) -> io::Result<()> {
         self.ahead_ms = ahead_ms;
         let header = maps.headers.get(&self.active())?.ok_or(io::ErrorKind::NotFound)?;
@@ -208,7 +208,7 @@ impl Writer {
         blocks: u32,
         switch: impl FnOnce(&Map<u32, u32>) -> io::Result<()>,
     ) -> io::Result<()> {
-        // Only the blocks in force are copied, so no packet may still follow the plan before.
+        // Only the active blocks are copied, so no packet may still be using the previous plan.
         self.end_grace();
         self.slots.grow(blocks, switch)?;
         // The next plan is written to the new table only, so no packet may still read the old one by then.
@@ -216,7 +216,7 @@ impl Writer {
         Ok(())
     }
 
-    /// Writes a plan and switches to it. On an error the plan in force stays, and so do the `names`.
+    /// Writes a plan and activates it. On an error, the active plan and `names` are unchanged.
     pub(crate) fn write(
         &mut self,
         maps: &Maps,
@@ -244,9 +244,9 @@ impl Writer {
         let Site { macs, caching, .. } = site;
         let plan = &compiled.plan;
         let next = self.active() ^ 1;
-        // Packets that still read what is overwritten now have ended then.
+        // Wait until no packet is reading the plan that is about to be overwritten.
         self.end_grace();
-        // What was counted belongs to the names of before.
+        // Read the counters first, because their values belong to the old assignment of backend indexes.
         let mut tallies = lock(&maps.tallies);
         let read = tallies.read(&names.by_number).map(drop);
         let rows = self.rows_block(maps, &plan.rows, &[])?;
@@ -259,7 +259,7 @@ impl Writer {
         self.write_members(maps, plan, next_hops, next, site)?;
         self.write_services(maps, plan, &numbers, next)?;
         let services: Vec<Name> = plan.services.iter().map(Name::from).collect();
-        // Packets go on though they are not counted.
+        // A failure of the statistics must not stop forwarding.
         if let Err(error) = read.and_then(|()| tallies.write(next, &services, names.by_number.len())) {
             tracing::error!(%error, "what goes to backends is not counted right");
         }
@@ -298,8 +298,9 @@ impl Writer {
         Ok(())
     }
 
-    /// From now on nobody begins to read the plan before. The next plan, which takes its place, is seldom there before nobody reads it at
-    /// all: whoever installs it does not wait for a grace period then, which takes seconds while the kernel verifies other programs.
+    /// Starts to wait for an RCU grace period in the background, after which no packet is reading the previous plan. It
+    /// has usually ended before the next plan overwrites that one. The wait can take seconds while the kernel verifies
+    /// other programs.
     fn begin_grace(&mut self) {
         let thread = std::thread::Builder::new().name("phalanx-grace".to_owned()).spawn(wait_for_packets);
         self.grace = match thread {
@@ -313,19 +314,19 @@ impl Writer {
 
     fn end_grace(&mut self) {
         if let Some(thread) = self.grace.take() {
-            // It cannot panic.
+            // The thread cannot panic.
             let _ = thread.join();
         }
     }
 
-    /// The block that has these rows; written if none has.
+    /// Returns the block that holds these rows, and writes them to a free block if none does.
     fn rows_block(&mut self, maps: &Maps, rows: &Arc<[Row]>, taken: &[u32]) -> Result<u32, InstallError> {
         let held = |block: &Block<Arc<[Row]>>| matches!(block, Block::Holds(held) if Arc::ptr_eq(held, rows));
         if let Some(at) = self.rows.iter().position(held) {
             return Ok(at as u32);
         }
         let free = (0..ROW_BLOCKS).find(|at| !self.rows_in_force.contains(at) && !taken.contains(at));
-        // Two are in force at the most, one is taken, and there are four.
+        // Of the four blocks, at most two are active and one is taken, so one is always free.
         let at = free.unwrap_or(ROW_BLOCKS - 1);
         let keys: Vec<u32> = (at * ROWS..).take(rows.len()).collect();
         self.rows[at as usize] = Block::Free;
@@ -334,7 +335,7 @@ impl Writer {
         Ok(at)
     }
 
-    /// Writes the backends, and says which number each of the plan's has.
+    /// Writes the backends, and returns the kernel's index for each backend of the plan.
     fn write_backends(
         &self,
         maps: &Maps,
@@ -344,7 +345,7 @@ impl Writer {
         next: u32,
         site: Site<'_>,
     ) -> Result<Vec<u32>, InstallError> {
-        // What the plan does not name keeps what it had: flows may still go there.
+        // Backends that the plan lacks keep their entries, because flows may still use them.
         let known = names.by_number.len() as u32;
         let mut table: Vec<Backend> = Vec::with_capacity(known as usize);
         for number in 0..known {
@@ -353,7 +354,7 @@ impl Writer {
             table.push(old.unwrap_or_default());
         }
         let mut numbers = Vec::with_capacity(plan.backends.len());
-        // Looked for when all numbers have been given.
+        // Unused indexes are searched for only when no new ones are left.
         let mut unused = None;
         for (index, backend) in plan.backends.iter().enumerate() {
             if backend.is_vacant() {
@@ -408,7 +409,7 @@ impl Writer {
         Ok(numbers)
     }
 
-    /// Writes what hand-offs call each backend, and how any two compare on all members.
+    /// Writes each backend's short name for hand-offs, and its rank in the order that all members share.
     fn write_names(&mut self, maps: &Maps, names: &Names, plan: u32) -> io::Result<()> {
         let place = plan as usize;
         if self.named[place] == names.by_number {
@@ -424,7 +425,7 @@ impl Writer {
         }
         let mut written = vec![BackendName::default(); names.by_number.len()];
         for (name, numbers) in numbers {
-            // Two of one name have none.
+            // Backends whose short names collide get none.
             if let [number] = numbers[..] {
                 written[number].name = name;
                 maps.named.put(&NamedKey { name, plan }, &(number as u32))?;
@@ -475,7 +476,7 @@ impl Writer {
             maps.member_slots.put(&key, &(slot as u32)).map_err(refused("MEMBER_SLOTS"))?;
             self.members[next as usize].push(key);
         }
-        // No row names a slot behind the last one; whatever stands there is down.
+        // No row refers to a slot after the last member. As a precaution, the next slot is marked as down.
         if table.len() < MAX_MEMBERS as usize {
             table.push(Member { liveness: Liveness::Down as u8, ..Member::default() });
         }
@@ -483,7 +484,7 @@ impl Writer {
         maps.members.put_all(&keys, &table).map_err(refused("MEMBERS"))
     }
 
-    /// The next hop that a member has in the plan in force.
+    /// Returns a member's next hop in the active plan.
     fn old_hop(&self, maps: &Maps, id: u32, address: &[u8; 16]) -> io::Result<Hop> {
         let Some(slot) = maps.member_slots.get(&MemberKey { id, plan: self.active() })? else {
             return Ok(Hop::default());
@@ -492,7 +493,7 @@ impl Writer {
         Ok(old.filter(|old| old.address == *address).map(|old| old.hop).unwrap_or_default())
     }
 
-    /// Writes the services and those of their tables that are new.
+    /// Writes the services, and those of their slot blocks that are new.
     fn write_services(
         &mut self,
         maps: &Maps,
@@ -515,7 +516,7 @@ impl Writer {
         }
         let failed: usize = plan.services.iter().map(|service| service.failed.len()).sum();
         if failed > MAX_FAILED {
-            // New flows avoid them all the same, which matters more.
+            // New flows still avoid these backends, which matters more.
             tracing::warn!(
                 failed,
                 limit = MAX_FAILED,
@@ -526,7 +527,7 @@ impl Writer {
         for (index, service) in (0_u32..).zip(&plan.services) {
             let block = blocks[index as usize];
             let earlier = match &service.earlier {
-                // Without room for it what nobody knows goes by the slots in force.
+                // If there is no room for the earlier slots, unknown flows use the current ones.
                 Some(slots) => {
                     self.slots.place(slots, None, numbers).map_err(refused("SLOT_TABLE"))?.unwrap_or(block)
                 }
@@ -572,7 +573,7 @@ impl Writer {
     }
 }
 
-/// The time of day when the program's clock stood at 0.
+/// Returns the wall-clock time at which the program's clock was 0.
 fn wall_at_zero_ms() -> u64 {
     wall_ms().saturating_sub(now_ms())
 }
@@ -596,14 +597,14 @@ fn hop(next_hop: Option<NextHop>, egresses: &Egresses) -> Hop {
     })
 }
 
-/// Returns when every packet that was being processed has been.
+/// Blocks until all packets that are currently being processed are finished.
 fn wait_for_packets() {
     // MEMBARRIER_CMD_GLOBAL waits for an RCU grace period (`kernel/sched/membarrier.c`), and a program runs within one.
     const GLOBAL: libc::c_int = 1;
-    // SAFETY: no pointers.
+    // SAFETY: the system call takes no pointers.
     let result = unsafe { libc::syscall(libc::SYS_membarrier, GLOBAL, 0, 0) };
     if result < 0 {
-        // Not to be had with `nohz_full`; a packet takes microseconds.
+        // The command is unavailable with `nohz_full`. A packet takes only microseconds, so a sleep is enough.
         std::thread::sleep(std::time::Duration::from_millis(50));
     }
 }

@@ -1,18 +1,18 @@
-//! What can be said of the committed object without privileges.
+//! Checks of the committed BPF object that need no privileges.
 
 use std::path::{Path, PathBuf};
 
 use phalanx_forwarder_xdp::abi::{APPLY, ENTRY, STAGES};
 use phalanx_forwarder_xdp::object::{OBJECT, OBJECT_SOURCES, bench_source_digest, source_digest};
 
-/// Digest of the sources of the programs that the benchmark compares with.
+/// The digest of the sources of the benchmark's reference programs.
 const BENCH_SOURCES: &str = include_str!("../phalanx-xdp-bench.sources");
 
 fn root() -> &'static Path {
     Path::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../.."))
 }
 
-/// Whether a name stands in the object's table of symbols, with zeroes around it.
+/// Returns true if the object contains `name` between NUL bytes, as its string table would.
 fn names(name: &str) -> bool {
     let wanted: Vec<u8> = [&[0], name.as_bytes(), &[0]].concat();
     OBJECT.windows(wanted.len()).any(|bytes| bytes == wanted)
@@ -24,7 +24,7 @@ fn the_objects_were_built_from_these_sources() {
     assert_eq!(bench_source_digest(root()).unwrap(), BENCH_SOURCES, "cargo xtask ebpf build");
 }
 
-/// A copy of what the digests are of, for one test.
+/// Copies the sources that the digests cover to a temporary directory.
 fn copied(name: &str) -> PathBuf {
     fn copy(from: &Path, to: &Path) {
         std::fs::create_dir_all(to).unwrap();
@@ -72,7 +72,7 @@ fn a_change_of_any_source_of_the_object_is_seen_and_one_of_a_test_is_not() {
     ] {
         assert_ne!(append(&format!("crates/{file}")), OBJECT_SOURCES, "{file}");
     }
-    for file in ["flow/src/rules/tests.rs", "flow/src/rules/tests/short.rs", "forwarder-xdp/src/lib.rs"] {
+    for file in ["flow/src/rules/tests.rs", "flow/src/rules/tests/fast_path.rs", "forwarder-xdp/src/lib.rs"] {
         assert_eq!(append(&format!("crates/{file}")), OBJECT_SOURCES, "{file}");
     }
     std::fs::remove_dir_all(copy).unwrap();
@@ -109,7 +109,7 @@ fn the_object_has_the_programs_and_maps_that_the_loader_looks_for() {
     ] {
         assert!(names(map), "map {map}");
     }
-    assert!(!names("phalanx_nothing"), "and a name that is not there is not found");
+    assert!(!names("phalanx_nothing"), "negative control: an absent name must not be found");
 }
 
 #[test]
@@ -120,7 +120,7 @@ fn the_object_is_little_endian_and_names_no_place_of_the_machine_that_built_it()
     }
 }
 
-/// Those that the compiler makes for itself clear and copy byte by byte.
+/// The functions that LLVM generates to clear and copy memory work byte by byte, which is slow.
 #[test]
 fn no_program_calls_a_function() {
     // `BPF_CALL` with `BPF_PSEUDO_CALL`, whose target the loader fills in (RFC 9669 §4.3.2).

@@ -8,10 +8,10 @@ use super::*;
 use crate::router;
 use crate::tests::{Fake, told};
 
-/// All that a browser loads may have this many bytes.
+/// The limit on the total size of the page's files.
 const MOST_BYTES: usize = 150_000;
 
-/// Answers `path` as to a client that accepts `accept`.
+/// Requests `path` with this `Accept` header.
 async fn get(path: &str, accept: Option<&str>) -> Response {
     let request =
         accept.iter().fold(Request::get(path), |request, kind| request.header(header::ACCEPT, *kind));
@@ -25,7 +25,7 @@ fn header_of(answer: &Response, name: HeaderName) -> &str {
     answer.headers().get(name).expect("the header").to_str().unwrap()
 }
 
-/// What browsers send for a page.
+/// The `Accept` header that browsers send for a page.
 const BROWSER: &str = "text/html,application/xhtml+xml,application/xml;q=0.9,*/*;q=0.8";
 
 #[tokio::test]
@@ -56,7 +56,7 @@ async fn every_file_has_its_type_and_a_policy_that_runs_nothing_else() {
     assert_eq!(get("/page/other.js", Some(BROWSER)).await.status(), StatusCode::NOT_FOUND);
 }
 
-/// What the policy would refuse in a file, or what would lead out of the member.
+/// Returns the patterns in a file that violate the content security policy or refer to other hosts.
 fn strange(text: &str) -> Vec<&'static str> {
     let text = text.replace("http://www.w3.org/2000/svg", "");
     let bad = [
@@ -90,16 +90,16 @@ fn the_page_is_small_and_needs_nothing_from_elsewhere() {
             file.text.split(['"', '\'']).filter(|path| path.starts_with("page/") || path.starts_with("./"));
         for path in loaded {
             let path = format!("/page/{}", path.trim_start_matches("page/").trim_start_matches("./"));
-            // Types are named in comments, and no browser asks for them.
+            // Only type annotations in comments import this path, so no browser requests it.
             assert!(path == "/page/api" || FILES.iter().any(|file| file.path == path), "{path}");
         }
     }
     assert_eq!(strange("<p style=\"x\"><script>a.innerHTML = b</script>").len(), 3);
 }
 
-/// The types that the page's source is checked with, made from those that the routes answer with.
+/// Checks that `api.d.ts`, against which the page is type-checked, matches the Rust types.
 ///
-/// Refresh them with `UPDATE_EXPECT=1 cargo test -p phalanx-admin`.
+/// Regenerate it with `UPDATE_EXPECT=1 cargo test -p phalanx-admin`.
 #[test]
 fn the_page_knows_the_types_of_every_answer() {
     let made = typescript(concat!(include_str!("../types.rs"), include_str!("../orders.rs")));
@@ -108,10 +108,10 @@ fn the_page_knows_the_types_of_every_answer() {
         std::fs::write(file, &made).unwrap();
     }
     let kept = std::fs::read_to_string(file).unwrap();
-    assert_eq!(kept, made, "{file} is old: UPDATE_EXPECT=1 cargo test -p phalanx-admin makes it anew");
+    assert_eq!(kept, made, "{file} is outdated: regenerate it with UPDATE_EXPECT=1 cargo test -p phalanx-admin");
 }
 
-/// The structures and enumerations of a file like `types.rs` in TypeScript.
+/// Translates the structs and enums of a file like `types.rs` to TypeScript.
 fn typescript(rust: &str) -> String {
     let mut out = "// The answers of the routes, made from crates/admin/src/{types,orders}.rs by their tests: see src/page/tests.rs.\n".to_owned();
     let (mut doc, mut absent, mut names) = (Vec::new(), false, None::<Vec<String>>);
@@ -153,7 +153,7 @@ fn typescript_of(rust: &str) -> String {
             .map(|kind| if kind.contains(' ') { format!("({kind})[]") } else { format!("{kind}[]") })
             .or_else(|| inside("Option").map(|kind| format!("{kind} | null")))
             .unwrap_or_else(|| {
-                assert!(rust.chars().all(char::is_alphanumeric), "say here what {rust} is in TypeScript");
+                assert!(rust.chars().all(char::is_alphanumeric), "add a TypeScript mapping for {rust}");
                 rust.to_owned()
             }),
     }

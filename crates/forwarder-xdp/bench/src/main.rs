@@ -1,10 +1,11 @@
-//! What the XDP program is compared with, and what drives it (`cargo xtask bench xdp`).
+//! The reference programs and the harness for the XDP benchmark (`cargo xtask bench xdp`).
 //!
 //! ```text
 //!  BPF_PROG_TEST_RUN ─► harness, harness_in ─► TARGETS: finish, reflect, minimal, or the program itself
 //!  live frames       ─► generate ─► veth ─► one of them ─► veth ─► sink
 //! ```
-//! A test run hands the same frame to the program again and again, changed as the last run left it: the harness undoes that.
+//! A test run passes the same frame to the program repeatedly, as the previous run left it. The harness restores it
+//! each time.
 #![no_std]
 #![no_main]
 #![feature(asm_experimental_arch)]
@@ -33,20 +34,21 @@ fn panic(_: &core::panic::PanicInfo<'_>) -> ! {
 #[unsafe(no_mangle)]
 static LICENSE: [u8; 4] = *b"GPL\0";
 
-/// What the harness does next.
+/// The harness's settings.
 #[map]
 static CONFIG: Array<Config> = Array::with_max_entries(1, 0);
-/// What is measured.
+/// The programs to measure.
 #[map]
 static TARGETS: ProgramArray = ProgramArray::with_max_entries(16, 0);
-/// Flows of [`minimal`].
+/// The flow table of [`minimal`].
 #[map]
 static FLOWS: HashMap<Key, Value> = HashMap::with_max_entries(1 << 20, 0);
-/// What reached the sink.
+/// The sink's counters.
 #[map]
 static SUNK: PerCpuArray<Sunk> = PerCpuArray::with_max_entries(1, 0);
 
-/// Where the frame starts and ends: in assembly, because the compiler computes with halves of what is a pointer to the verifier.
+/// Returns the frame's start and end. It uses assembly because LLVM would do 32-bit arithmetic on what the verifier
+/// treats as pointers.
 #[inline(always)]
 fn bounds(ctx: &XdpContext) -> (usize, usize) {
     let (data, end): (usize, usize);
@@ -69,12 +71,12 @@ fn at<T>(ctx: &XdpContext, offset: usize) -> Option<*mut T> {
     if place + size_of::<T>() > end { None } else { Some(place as *mut T) }
 }
 
-/// Makes the frame what it was at first, but for a pseudo-random source out of `mask + 1`. The headers have `8 * W + 2` bytes.
+/// Restores the frame, with one of `mask + 1` pseudo-random sources. The headers have `8 * W + 2` bytes.
 #[inline(always)]
 fn restore<const W: usize>(ctx: &XdpContext, config: &mut Config, address_at: usize) -> bool {
     let (data, end) = bounds(ctx);
     let grown = (end - data) as i32 - config.length as i32;
-    // SAFETY: the context is the kernel's.
+    // SAFETY: the context comes from the kernel.
     if grown != 0 && unsafe { bpf_xdp_adjust_head(ctx.ctx, grown) } != 0 {
         return false;
     }
@@ -84,7 +86,7 @@ fn restore<const W: usize>(ctx: &XdpContext, config: &mut Config, address_at: us
     else {
         return false;
     };
-    // Xorshift (Marsaglia 2003): what matters is that neither caches nor prefetchers foresee it.
+    // Xorshift (Marsaglia 2003). The sequence only has to defeat the CPU's caches and prefetchers.
     let mut state = config.state;
     if config.in_order != 0 {
         state = state.wrapping_add(1 << 16);
@@ -96,7 +98,7 @@ fn restore<const W: usize>(ctx: &XdpContext, config: &mut Config, address_at: us
     config.state = state;
     let flow = (state >> 16) as u32 & config.mask;
     let source = (config.source + (flow >> 8)).to_be();
-    // SAFETY: compared with the frame's end.
+    // SAFETY: `at` has checked the pointers against the frame's end.
     unsafe {
         let mut word = 0;
         while word < W {
@@ -117,11 +119,11 @@ fn config() -> Option<&'static mut Config> {
     CONFIG.get_ptr_mut(0).map(|config| unsafe { &mut *config })
 }
 
-/// Where the first source address is in a plain frame, and in one that is handed off.
+/// The offset of the client's address in a plain frame and in a hand-off.
 const ADDRESS: usize = 26;
 const ADDRESS_INSIDE: usize = 94;
 
-/// Restores the frame, then does the rest.
+/// Restores the frame, and then calls `rest`.
 #[inline(always)]
 fn restored<const W: usize>(
     ctx: &XdpContext,
@@ -134,25 +136,25 @@ fn restored<const W: usize>(
 
 #[inline(always)]
 fn run(ctx: &XdpContext, config: &Config) -> u32 {
-    // SAFETY: the context is the kernel's.
+    // SAFETY: the context comes from the kernel.
     unsafe { TARGETS.tail_call(ctx, config.target) };
     XDP_ABORTED
 }
 
 #[inline(always)]
 fn send(_: &XdpContext, config: &Config) -> u32 {
-    // SAFETY: plain numbers.
+    // SAFETY: the helper takes no pointers.
     let _ = unsafe { bpf_redirect(config.interface, 0) };
     XDP_REDIRECT
 }
 
-/// Undoes what the run before did to a plain frame, and runs what is measured.
+/// Restores a plain frame, and runs the program under test.
 #[xdp]
 pub fn harness(ctx: XdpContext) -> u32 {
     restored::<{ DIRECT / 8 }>(&ctx, ADDRESS, run)
 }
 
-/// The same for a frame that is handed off.
+/// Restores a hand-off frame, and runs the program under test.
 #[xdp]
 pub fn harness_in(ctx: XdpContext) -> u32 {
     restored::<{ HANDED_OFF / 8 }>(&ctx, ADDRESS_INSIDE, run)
@@ -170,14 +172,14 @@ pub fn generate_in(ctx: XdpContext) -> u32 {
     restored::<{ HANDED_OFF / 8 }>(&ctx, ADDRESS_INSIDE, send)
 }
 
-/// Counts and drops, and looks at the clock now and then.
+/// Counts and drops frames, and reads the clock for every 256th.
 #[xdp]
 pub fn sink(_: XdpContext) -> u32 {
     if let Some(sunk) = SUNK.get_ptr_mut(0) {
-        // SAFETY: each CPU has its own.
+        // SAFETY: the map is per-CPU.
         let sunk = unsafe { &mut *sunk };
         if sunk.count & 0xff == 0 {
-            // SAFETY: no arguments.
+            // SAFETY: the helper takes no arguments.
             sunk.last_ns = unsafe { bpf_ktime_get_ns() };
             sunk.last_count = sunk.count;
             if sunk.count == 0 {
@@ -189,17 +191,17 @@ pub fn sink(_: XdpContext) -> u32 {
     XDP_DROP
 }
 
-/// Nothing: what the harness alone costs.
+/// Does nothing, which measures the cost of the harness alone.
 #[xdp]
 pub fn finish(_: XdpContext) -> u32 {
     XDP_TX
 }
 
-/// The reference for live frames: swaps the MACs and sends the frame back.
+/// The reference for live frames: swaps the MAC addresses and sends the frame back.
 #[xdp]
 pub fn reflect(ctx: XdpContext) -> u32 {
     let Some(macs) = at::<[u16; 6]>(&ctx, 0) else { return XDP_ABORTED };
-    // SAFETY: compared with the frame's end.
+    // SAFETY: `at` has checked the pointers against the frame's end.
     unsafe {
         let [a, b, c, d, e, f] = *macs;
         *macs = [d, e, f, a, b, c];
@@ -207,14 +209,14 @@ pub fn reflect(ctx: XdpContext) -> u32 {
     XDP_TX
 }
 
-/// The reference for what a decision costs: parse, one hash lookup, IP in IP, send.
+/// The reference for the cost of a decision: parses, does one hash lookup, encapsulates in IPIP and sends.
 #[xdp]
 pub fn minimal(ctx: XdpContext) -> u32 {
     const ETHERNET: usize = 14;
     let Some(ethertype) = at::<u16>(&ctx, 12) else { return XDP_PASS };
     let Some(ip) = at::<[u16; 10]>(&ctx, ETHERNET) else { return XDP_PASS };
     let Some(ports) = at::<[u16; 2]>(&ctx, ETHERNET + 20) else { return XDP_PASS };
-    // SAFETY: compared with the frame's end.
+    // SAFETY: `at` has checked the pointers against the frame's end.
     let (ethertype, ip, ports) = unsafe { (*ethertype, &*ip, *ports) };
     let protocol = (ip[4] >> 8) as u8;
     if ethertype != 0x0800_u16.to_be()
@@ -231,9 +233,9 @@ pub fn minimal(ctx: XdpContext) -> u32 {
         ports,
         protocol: u32::from(protocol),
     };
-    // SAFETY: nobody changes entries while the benchmark runs.
+    // SAFETY: the entries do not change while the benchmark runs.
     let Some(value) = (unsafe { FLOWS.get(&key) }) else { return XDP_PASS };
-    // SAFETY: the context is the kernel's.
+    // SAFETY: the context comes from the kernel.
     if unsafe { bpf_xdp_adjust_head(ctx.ctx, -20) } != 0 {
         return XDP_DROP;
     }
@@ -249,7 +251,7 @@ pub fn minimal(ctx: XdpContext) -> u32 {
     sum = (sum & 0xffff) + (sum >> 16);
     sum = (sum & 0xffff) + (sum >> 16);
     let [m0, m1, m2, m3, m4, m5] = value.macs;
-    // SAFETY: compared with the frame's end.
+    // SAFETY: `at` has checked the pointers against the frame's end.
     unsafe {
         *head =
             [m0, m1, m2, m3, m4, m5, 0x0008, first, total, 0, fragment, ttl, !(sum as u16), s0, s1, d0, d1];

@@ -1,8 +1,9 @@
-//! Changes of flows that the daemon asks for: made here, field by field and in place, so that no packet's change is lost.
+//! Applies the daemon's changes to flows. They are made in place, field by field, so that no concurrent update by a
+//! packet is lost.
 
 use aya_ebpf::macros::xdp;
 use aya_ebpf::programs::XdpContext;
-use phalanx_flow::index::Sought;
+use phalanx_flow::microflow_cache::Sought;
 use phalanx_flow::packet::{Frame, Reader};
 use phalanx_flow::{BackendIndex, FlowEntry, FlowFlags, FlowKey, FlowSeed, FlowState, flow_hash};
 
@@ -14,7 +15,8 @@ use crate::maps::ACTIVE;
 use crate::stages::{counters, header, line};
 use crate::tables::coarse_ms;
 
-/// Run by `BPF_PROG_TEST_RUN` over up to [`MAX_CHANGES`] [`Change`]s. Each one's `what` becomes 1 if it was made, else 0.
+/// Applies up to [`MAX_CHANGES`] [`Change`]s, which the daemon passes through `BPF_PROG_TEST_RUN`. Sets each one's
+/// `what` to 1 if it took effect, or else to 0.
 #[xdp]
 pub fn phalanx_apply(ctx: XdpContext) -> u32 {
     let (Some(counters), Some(&plans)) = (counters(), ACTIVE.get(0)) else { return 0 };
@@ -23,7 +25,7 @@ pub fn phalanx_apply(ctx: XdpContext) -> u32 {
     let mut at = 0usize;
     for _ in 0..MAX_CHANGES {
         let Some(bytes) = frame.read::<{ size_of::<Change>() }>(at) else { break };
-        // SAFETY: any bytes are a `Change`.
+        // SAFETY: `Change` consists of integers and is valid for any bit pattern.
         let change: Change = unsafe { core::mem::transmute(bytes) };
         let made = u32::from(apply(counters, header, plans, &change));
         if !frame.write(at.wrapping_add(40), made.to_ne_bytes()) {
@@ -45,7 +47,8 @@ fn apply(counters: &mut CpuCounters, header: &Header, plans: u32, change: &Chang
     if !matches!(change.what, change::PUT | change::TAKE_OUT)
         && let Some(entry) = flows::find_in_map(&change.key)
     {
-        // SAFETY: the verifier knows where it points; other CPUs write fields of their own.
+        // SAFETY: the pointer comes from a map lookup, which the verifier checks. Other CPUs write only individual
+        // fields.
         return match apply_to(unsafe { &mut *entry }, change) {
             Changed::Over => {
                 forget(counters, header, plans, &change.key);
@@ -72,7 +75,8 @@ fn apply(counters: &mut CpuCounters, header: &Header, plans: u32, change: &Chang
     })
 }
 
-/// Takes a flow out of the index: its word goes with its record, so that a new connection, which has none, need not look for a word.
+/// Removes a flow from the microflow cache. This happens whenever its record is removed, so a new connection, which has
+/// no record, need not check the microflow cache.
 #[inline(always)]
 fn forget(counters: &mut CpuCounters, header: &Header, plans: u32, key: &FlowKey) {
     let hash = flow_hash(FlowSeed(header.seed), key);

@@ -1,4 +1,5 @@
-//! The table of flows that are not half-open, one map for each family; and the cache of other members' flows.
+//! The main flow tables, one per address family, and the cache of other members' flows. Half-open flows are in
+//! `half_open`.
 
 use core::arch::asm;
 
@@ -8,10 +9,10 @@ use crate::abi::{Key4, written};
 use crate::maps::{CACHE, FLOWS4, FLOWS6, WRITTEN};
 use crate::tables::{Aligned, in_map};
 
-/// Flags of an update: whatever is there.
+/// `BPF_ANY`: insert or overwrite.
 const ANY: u64 = 0;
 
-/// The key of a flow of IPv4, of the words of its [`FlowKey`]: the addresses are the last four bytes of mapped ones.
+/// Builds an IPv4 key from the words of a [`FlowKey`]. Each address is the last four bytes of its IPv4-mapped form.
 #[inline(always)]
 fn key4(words: [u64; 5]) -> Aligned<[u64; 2]> {
     let [_, source, _, destination, ends] = words;
@@ -20,28 +21,28 @@ fn key4(words: [u64; 5]) -> Aligned<[u64; 2]> {
 
 #[inline(always)]
 fn short(words: &Aligned<[u64; 2]>) -> &Key4 {
-    // SAFETY: as many bytes as a key has, and every pattern of them is one.
+    // SAFETY: the words have the size and alignment of a `Key4`, which is valid for any bit pattern.
     unsafe { &*core::ptr::from_ref(words).cast::<Key4>() }
 }
 
-/// Where the entry of a flow is, whose key is in registers.
+/// Looks up a flow whose key is in registers.
 #[inline(always)]
 pub(crate) fn find(family: u8, words: [u64; 5]) -> Option<*mut FlowEntry> {
     if family == 4 {
         return FLOWS4.get_ptr_mut(short(&key4(words)));
     }
     let aligned = Aligned(words);
-    // SAFETY: as many bytes as a key has.
+    // SAFETY: the words have the size and alignment of a `FlowKey`, which is valid for any bit pattern.
     FLOWS6.get_ptr_mut(unsafe { &*(&raw const aligned).cast::<FlowKey>() })
 }
 
-/// The same of a key that lies in a map.
+/// Looks up a flow whose key is in a map.
 #[inline(always)]
 pub(crate) fn find_in_map(key: &FlowKey) -> Option<*mut FlowEntry> {
     if key.family == 4 { FLOWS4.get_ptr_mut(short(&key4(in_map(key)))) } else { FLOWS6.get_ptr_mut(key) }
 }
 
-/// Records a flow, whose key is in a map; false: the table is full.
+/// Inserts a flow whose key is in a map. Returns false if the table is full.
 #[inline(always)]
 pub(crate) fn insert(key: &FlowKey, entry: &FlowEntry) -> bool {
     if key.family == 4 {
@@ -58,16 +59,18 @@ pub(crate) fn insert(key: &FlowKey, entry: &FlowEntry) -> bool {
 /// Caches another member's flow, whose key is in a map.
 #[inline(always)]
 pub(crate) fn cache(key: &FlowKey, entry: &FlowEntry) {
-    // If there is no room, one that was not used for long goes.
+    // If the cache is full, the kernel evicts a least recently used entry.
     let _ = CACHE.insert(key, entry, ANY);
     count_written(written::CACHE);
 }
 
-/// Says that a table was written into, once that is so: whoever reads the count has seen the entry, or finds another count later.
+/// Counts a write to a table. Call it after the write, so that a reader of the count either finds the entry or sees a
+/// different count later.
 #[inline(always)]
 pub(crate) fn count_written(table: usize) {
     if let Some(counts) = WRITTEN.get_ptr_mut(0) {
-        // SAFETY: the verifier knows where it points. Nothing is moved across the addition.
+        // SAFETY: the pointer comes from a map lookup, which the verifier checks. The atomic addition is a full memory
+        // barrier.
         unsafe {
             let count = (&raw mut (*counts)[table]).cast::<u64>();
             asm!("{0} = atomic_fetch_add((u64 *)({1} + 0), {0})", inout(reg) 1_u64 => _, in(reg) count, options(nostack));
@@ -75,7 +78,7 @@ pub(crate) fn count_written(table: usize) {
     }
 }
 
-/// Forgets a flow, whose key is in a map; whether it was there.
+/// Removes a flow whose key is in a map. Returns true if it existed.
 #[inline(always)]
 pub(crate) fn remove(key: &FlowKey) -> bool {
     if key.family == 4 {

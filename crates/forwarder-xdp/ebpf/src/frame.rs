@@ -1,4 +1,4 @@
-//! Bytes of the packet, as the verifier wants them read.
+//! Packet access in a form that the verifier accepts.
 
 use core::arch::asm;
 use core::intrinsics::is_val_statically_known;
@@ -7,39 +7,40 @@ use aya_ebpf::helpers::{bpf_xdp_adjust_head, bpf_xdp_adjust_tail};
 use aya_ebpf::programs::XdpContext;
 use phalanx_flow::packet::{Frame, Reader};
 
-/// Largest offset into a frame that is read: larger frames come in fragments that we do not read (no `xdp.frags`).
+/// The largest offset that is read. Larger frames are multi-buffer, which the program does not support (no
+/// `xdp.frags`).
 const MAX_OFFSET: usize = 0x3fff;
 
-/// The frame of a context.
+/// The frame of an XDP context.
 pub(crate) struct XdpFrame<'a> {
     pub(crate) ctx: &'a XdpContext,
 }
 
 impl XdpFrame<'_> {
-    /// Where the frame starts. In assembly, because the compiler widens the context's 32 bits by shifts, which the verifier
-    /// forbids on what is a pointer to it.
+    /// Returns the frame's start. It uses assembly because LLVM widens the 32-bit field with shifts, which the verifier
+    /// forbids on a pointer.
     #[inline(always)]
     fn data(&self) -> usize {
         let data: usize;
-        // SAFETY: reads `xdp_md::data`.
+        // SAFETY: the kernel's context is valid, and the instruction only reads one of its fields.
         unsafe {
             asm!("{0} = *(u32 *)({1} + 0)", out(reg) data, in(reg) self.ctx.ctx, options(pure, readonly, nostack, preserves_flags));
         }
         data
     }
 
-    /// Where it ends.
+    /// Returns the frame's end.
     #[inline(always)]
     fn end(&self) -> usize {
         let end: usize;
-        // SAFETY: reads `xdp_md::data_end`.
+        // SAFETY: the kernel's context is valid, and the instruction only reads one of its fields.
         unsafe {
             asm!("{0} = *(u32 *)({1} + 4)", out(reg) end, in(reg) self.ctx.ctx, options(pure, readonly, nostack, preserves_flags));
         }
         end
     }
 
-    /// A pointer to `N` bytes at `offset` that the verifier knows to be there.
+    /// Returns a pointer to `N` bytes at `offset`, with a bounds check that the verifier recognises.
     #[inline(always)]
     fn at<const N: usize>(&self, offset: usize) -> Option<*mut [u8; N]> {
         if offset > MAX_OFFSET {
@@ -47,12 +48,12 @@ impl XdpFrame<'_> {
         }
         let mut place = offset;
         if is_val_statically_known(offset) {
-            // The verifier follows a constant wherever it is added.
+            // The verifier tracks a constant offset without a mask.
             place = place.wrapping_add(self.data());
             return if place.wrapping_add(N) > self.end() { None } else { Some(place as *mut [u8; N]) };
         }
-        // SAFETY: plain arithmetic. In assembly, so that the compiler can neither drop the mask, which only the verifier
-        // needs, nor compute the address a second time, which the verifier would not know to be the one that was compared.
+        // SAFETY: the assembly only does arithmetic. It keeps LLVM from dropping the mask, which only the verifier
+        // needs, and from recomputing the address, which the verifier would not recognise as the one that was checked.
         unsafe {
             asm!(
                 "{place} &= 0x3fff",
@@ -69,17 +70,18 @@ impl XdpFrame<'_> {
     }
 }
 
-/// Reads `N` bytes in words: the compiler knows of no alignment and would read them one by one.
+/// Reads `N` bytes in words. LLVM cannot assume any alignment, and would read them one by one.
 ///
 /// # Safety
-/// They are there, in a packet or a map, and the verifier knows it.
+/// `place` must point to `N` bytes of a packet or map, whose bounds the verifier knows.
 #[inline(always)]
 pub(crate) unsafe fn load<const N: usize>(place: *const [u8; N]) -> [u8; N] {
     let mut bytes = [0; N];
     macro_rules! word {
         ($type:ty, $read:literal, $at:expr) => {{
             let word: u64;
-            // SAFETY: within the `N` bytes, as the caller of `load` promises; aligned or not is one to the processor.
+            // SAFETY: the word is within the `N` bytes that the caller of `load` guarantees, and the CPU allows
+            // unaligned access.
             unsafe {
                 asm!($read, out(reg) word, in(reg) place, const $at, options(pure, readonly, nostack, preserves_flags));
                 bytes.as_mut_ptr().add($at).cast::<[u8; size_of::<$type>()]>().write((word as $type).to_ne_bytes());
@@ -98,34 +100,34 @@ pub(crate) unsafe fn load<const N: usize>(place: *const [u8; N]) -> [u8; N] {
     }
     let mut at = N / 4 * 4;
     while at < N {
-        // SAFETY: as above.
+        // SAFETY: `at` is within the `N` bytes that the caller guarantees.
         unsafe { bytes.as_mut_ptr().add(at).write(*place.cast::<u8>().add(at)) };
         at += 1;
     }
     bytes
 }
 
-/// Bytes of a map's value, in words.
+/// Reads bytes of a map value in words.
 #[inline(always)]
 pub(crate) fn read<const N: usize>(bytes: &[u8; N]) -> [u8; N] {
-    // SAFETY: it is a reference.
+    // SAFETY: a reference is valid for its `N` bytes.
     unsafe { load(bytes) }
 }
 
 /// Writes `N` bytes in words, as [`load`] reads them.
 ///
 /// # Safety
-/// They are in the packet, and the verifier knows it.
+/// `place` must point to `N` bytes of the packet, whose bounds the verifier knows.
 #[inline(always)]
 unsafe fn store<const N: usize>(place: *mut [u8; N], bytes: [u8; N]) {
     if N >= 64 {
-        // SAFETY: as the caller promises.
+        // SAFETY: the caller guarantees that the `N` bytes are writable.
         unsafe { *place = bytes };
         return;
     }
     macro_rules! word {
         ($type:ty, $write:literal, $at:expr) => {{
-            // SAFETY: within the `N` bytes, as the caller of `store` promises.
+            // SAFETY: the word is within the `N` bytes that the caller of `store` guarantees.
             unsafe {
                 let word = <$type>::from_ne_bytes(bytes.as_ptr().add($at).cast::<[u8; size_of::<$type>()]>().read());
                 asm!($write, in(reg) place, const $at, in(reg) u64::from(word), options(nostack, preserves_flags));
@@ -142,7 +144,7 @@ unsafe fn store<const N: usize>(place: *mut [u8; N], bytes: [u8; N]) {
         word!(u64, "*(u64 *)({0} + {1}) = {2}", 16);
     }
     if N == 34 {
-        // Headers of Ethernet and IPv4: cut so that each address is a word, and none is taken apart.
+        // Ethernet and IPv4 headers: align the stores with the IP addresses, so that neither has to be split.
         word!(u16, "*(u16 *)({0} + {1}) = {2}", 24);
         word!(u32, "*(u32 *)({0} + {1}) = {2}", 26);
         word!(u32, "*(u32 *)({0} + {1}) = {2}", 30);
@@ -165,7 +167,7 @@ unsafe fn store<const N: usize>(place: *mut [u8; N], bytes: [u8; N]) {
     }
     let mut at = N / 2 * 2;
     while at < N {
-        // SAFETY: as above.
+        // SAFETY: `at` is within the `N` bytes that the caller guarantees.
         unsafe { place.cast::<u8>().add(at).write(*bytes.as_ptr().add(at)) };
         at += 1;
     }
@@ -180,7 +182,7 @@ impl Reader for XdpFrame<'_> {
     #[inline(always)]
     fn read<const N: usize>(&self, offset: usize) -> Option<[u8; N]> {
         let place = self.at::<N>(offset)?;
-        // SAFETY: `at` compared it with the end.
+        // SAFETY: `at` has checked the range against the frame's end.
         Some(unsafe { load(place) })
     }
 }
@@ -190,7 +192,7 @@ impl Frame for XdpFrame<'_> {
     fn write<const N: usize>(&mut self, offset: usize, bytes: [u8; N]) -> bool {
         match self.at::<N>(offset) {
             Some(place) => {
-                // SAFETY: `at` compared it with the end.
+                // SAFETY: `at` has checked the range against the frame's end.
                 unsafe { store(place, bytes) };
                 true
             }
@@ -200,7 +202,7 @@ impl Frame for XdpFrame<'_> {
 
     #[inline(always)]
     fn move_head(&mut self, delta: isize) -> bool {
-        // SAFETY: the context is the kernel's.
+        // SAFETY: the context pointer comes from the kernel.
         unsafe { bpf_xdp_adjust_head(self.ctx.ctx, delta as i32) == 0 }
     }
 
@@ -210,7 +212,7 @@ impl Frame for XdpFrame<'_> {
         if length > now {
             return false;
         }
-        // SAFETY: the context is the kernel's.
+        // SAFETY: the context pointer comes from the kernel.
         length == now
             || unsafe { bpf_xdp_adjust_tail(self.ctx.ctx, (length as i32).wrapping_sub(now as i32)) == 0 }
     }

@@ -1,6 +1,6 @@
-//! The table of half-open flows: sets of a few, chosen by the flow's hash, in which the oldest gives way to a new one.
+//! The half-open table. A flow's hash selects a set of eight entries, in which a new flow evicts the oldest.
 //!
-//! Whoever changes a set has its lock; whoever reads has none, and knows by an entry's number whether it is whole
+//! Writers take the set's lock. Readers take none, and detect a torn read by the entry's sequence number
 //! (docs/design/xdp.md).
 
 use core::arch::asm;
@@ -13,88 +13,89 @@ use crate::maps::HALF_OPEN;
 use crate::sets::{Candidates, HalfOpenFlow, HalfOpenSet, Order, SET_FLOWS, set_of, tag_of};
 use crate::tables::in_map;
 
-/// How often a lock is asked for that another CPU has: some microseconds, where a change takes less than a tenth of one. A CPU that is kept
-/// from running meanwhile, as virtual ones are, is not waited for; and the verifier follows each of the tries to the program's end.
+/// The number of attempts to take a lock. They last a few microseconds, while a change takes less than a tenth of one.
+/// The limit avoids waiting for a descheduled virtual CPU, and the verifier follows each attempt to the end of the
+/// program.
 const TRIES: u32 = 32;
 
-/// What came of a flow that was to be recorded.
+/// The result of inserting a flow.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Put {
-    /// It is recorded.
+    /// The flow was inserted.
     Done,
-    /// It was there already.
+    /// The flow was already in the table.
     Known,
-    /// Another CPU had the set for too long.
+    /// Another CPU held the set's lock for too long.
     Busy,
 }
 
-/// What a change of an entry came to.
+/// The result of changing an entry.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Changed {
     No,
     Yes,
-    /// The flow is to be forgotten.
+    /// The flow must be removed.
     Over,
-    /// It is to be recorded like this, as the youngest.
+    /// The flow must be inserted with this entry, as the newest in its set.
     Anew(FlowEntry),
 }
 
-/// A set as one flow sees it.
+/// A set, together with the tag and key of the flow to look for.
 struct Set {
     at: *mut HalfOpenSet,
     tag: u16,
     words: [u64; 5],
 }
 
-/// Writes a word, and says what was there. Nothing is moved across it, by the compiler or by the processor. In assembly, because Rust has
-/// atomics of 64 bits alone for this target.
+/// Atomically swaps a word, with a full compiler and CPU barrier. It uses assembly because Rust has only 64-bit atomics
+/// for this target.
 ///
 /// # Safety
-/// The word may be written.
+/// The pointer must be valid for writes.
 #[inline(always)]
 unsafe fn exchange(place: *mut u32, value: u32) -> u32 {
     let mut value = value;
-    // SAFETY: as the caller promises.
+    // SAFETY: the caller guarantees that the word is writable.
     unsafe { asm!("{0} = xchg32_32({1} + 0, {0})", inout(wreg) value, in(reg) place, options(nostack)) };
     value
 }
 
-/// Reads a word; nothing is moved across it either.
+/// Reads a word, with a full compiler and CPU barrier.
 ///
 /// # Safety
-/// The word is there, and may be written.
+/// The pointer must be valid for reads and writes.
 #[inline(always)]
 unsafe fn read(place: *mut u32) -> u32 {
     let mut value = 0;
-    // SAFETY: as the caller promises; nothing is added.
+    // SAFETY: the caller guarantees that the word is writable. Adding zero leaves it unchanged.
     unsafe {
         asm!("{0} = atomic_fetch_add((u32 *)({1} + 0), {0})", inout(wreg) value, in(reg) place, options(nostack));
     }
     value
 }
 
-/// The words of an entry, or of a key.
+/// Reads an entry or a key as five words.
 ///
 /// # Safety
-/// It is there.
+/// The pointer must be valid for reads.
 #[inline(always)]
 unsafe fn load<T>(from: *const T) -> [u64; 5] {
     const { assert!(size_of::<T>() == 40 && align_of::<T>() == 8) };
     let from = from.cast::<u64>();
-    // SAFETY: as the caller promises.
+    // SAFETY: the caller guarantees that the five words are readable.
     let word = |place| unsafe { from.add(place).read_volatile() };
     [word(0), word(1), word(2), word(3), word(4)]
 }
 
-/// Writes them.
+/// Writes an entry or a key as five words.
 ///
 /// # Safety
-/// It may be written.
+/// The pointer must be valid for writes.
 #[inline(always)]
 unsafe fn store<T>(to: *mut T, words: [u64; 5]) {
     const { assert!(size_of::<T>() == 40 && align_of::<T>() == 8) };
     for (place, word) in words.into_iter().enumerate() {
-        // SAFETY: as the caller promises.
+        // SAFETY: the caller guarantees that the five words are writable.
         unsafe { to.cast::<u64>().add(place).write_volatile(word) };
     }
 }
@@ -106,12 +107,12 @@ impl Set {
         Some(Self { at, tag: tag_of(hash), words })
     }
 
-    /// Takes the lock.
+    /// Takes the lock. Returns false if another CPU holds it for too long.
     #[inline(always)]
     fn lock(&self) -> bool {
         let mut tries = 0;
         while tries < TRIES {
-            // SAFETY: the verifier knows where it points, here and below.
+            // SAFETY: `self.at` comes from a map lookup, which the verifier checks.
             if unsafe { exchange(&raw mut (*self.at).lock, 1) } == 0 {
                 return true;
             }
@@ -120,56 +121,57 @@ impl Set {
         false
     }
 
-    /// Gives it back, after nothing was written or [`Self::put`], which ends with an [`exchange`], so that all that it wrote is there before.
+    /// Releases the lock without a barrier. Use it only if nothing was written, or after [`Self::put`], whose final
+    /// [`exchange`] has already published its writes.
     #[inline(always)]
     fn unlock(&self) {
-        // SAFETY: as above.
+        // SAFETY: `self.at` comes from a map lookup, which the verifier checks.
         unsafe { (&raw mut (*self.at).lock).write_volatile(0) };
     }
 
-    /// Gives it back, after all that was written.
+    /// Releases the lock with a barrier, which publishes all earlier writes.
     #[inline(always)]
     fn unlock_changed(&self) {
-        // SAFETY: as above.
+        // SAFETY: `self.at` comes from a map lookup, which the verifier checks.
         unsafe { exchange(&raw mut (*self.at).lock, 0) };
     }
 
     #[inline(always)]
     fn number(&self, place: usize) -> *mut u32 {
-        // SAFETY: within the set, as the callers see to.
+        // SAFETY: callers pass a position below `SET_FLOWS`, so the pointer is within the set.
         unsafe { (&raw mut (*self.at).numbers).cast::<u32>().add(place) }
     }
 
     #[inline(always)]
     fn flow(&self, place: usize) -> *mut HalfOpenFlow {
-        // SAFETY: as above.
+        // SAFETY: callers pass a position below `SET_FLOWS`, so the pointer is within the set.
         unsafe { (&raw mut (*self.at).flows).cast::<HalfOpenFlow>().add(place) }
     }
 
     #[inline(always)]
     fn order(&self) -> Order {
-        // SAFETY: as above.
+        // SAFETY: `self.at` comes from a map lookup, which the verifier checks.
         Order(unsafe { (*self.at).order } ^ Order::FIRST)
     }
 
     #[inline(always)]
     fn set_order(&self, order: Order) {
-        // SAFETY: as above.
+        // SAFETY: `self.at` comes from a map lookup, which the verifier checks.
         unsafe { (*self.at).order = order.0 ^ Order::FIRST };
     }
 
-    /// Where the flow may be.
+    /// Returns the positions whose tag matches the flow's.
     #[inline(always)]
     fn candidates(&self) -> Candidates {
-        // SAFETY: as above; they stand at a multiple of eight.
+        // SAFETY: `self.at` comes from a map lookup, and the tags are aligned to eight bytes.
         Candidates::new(unsafe { (&raw const (*self.at).tags).cast::<[u64; 2]>().read_volatile() }, self.tag)
     }
 
     #[inline(always)]
     fn has_key(&self, place: usize) -> bool {
-        // SAFETY: as above.
+        // SAFETY: `flow` returns a pointer into the set.
         let there = unsafe { load(&raw const (*self.flow(place)).key) };
-        // By hand: for arrays the compiler would call a function that compares bytes.
+        // Compare in a loop, because for arrays LLVM would call a function that compares bytes.
         let mut word = 0;
         while word < there.len() {
             if there[word] != self.words[word] {
@@ -180,14 +182,14 @@ impl Set {
         true
     }
 
-    /// The flow's place. Needs the lock.
+    /// Returns the flow's position. The caller must hold the lock.
     #[inline(always)]
     fn place(&self) -> Option<usize> {
         let mut candidates = self.candidates();
         let mut tried = 0;
         while !candidates.is_empty() && tried < SET_FLOWS {
             let place = candidates.first();
-            // SAFETY: as above.
+            // SAFETY: `number` returns a pointer into the set.
             if unsafe { *self.number(place) } != 0 && self.has_key(place) {
                 return Some(place);
             }
@@ -197,25 +199,25 @@ impl Set {
         None
     }
 
-    /// Makes the place free. Needs the lock.
+    /// Frees a position. The caller must hold the lock.
     #[inline(always)]
     fn take_out(&self, place: usize) {
         self.set_order(self.order().freed(place));
-        // SAFETY: as above.
+        // SAFETY: `number` returns a pointer into the set.
         unsafe { exchange(self.number(place), 0) };
     }
 
-    /// Puts the flow where it is its turn. Needs the lock.
+    /// Inserts the flow at a free position, or in place of the oldest flow. The caller must hold the lock.
     #[inline(always)]
     fn put(&self, counters: &mut CpuCounters, entry: &FlowEntry) {
         let order = self.order();
         let place = order.next();
         self.set_order(order.taken());
         let number = self.number(place);
-        // SAFETY: as above.
+        // SAFETY: all pointers are within the set, and the lock excludes other writers.
         unsafe {
             if *number != 0 {
-                // Before anything of it is overwritten.
+                // Invalidate the entry before overwriting any of it.
                 exchange(number, 0);
                 counters.half_open_evicted = counters.half_open_evicted.wrapping_add(1);
             }
@@ -228,14 +230,14 @@ impl Set {
                 count => count,
             };
             (*self.at).count = count;
-            // After everything is written.
+            // Publish the entry after all of it is written.
             exchange(number, count);
         }
         count_written(written::HALF_OPEN);
     }
 }
 
-/// Records a flow, whose key is `words`, if it is not there.
+/// Inserts the flow whose key is `words`, unless it is already in the table.
 #[inline(always)]
 pub(crate) fn put_new(
     counters: &mut CpuCounters,
@@ -258,7 +260,7 @@ pub(crate) fn put_new(
     put
 }
 
-/// What is known of a flow, whose key is in a map, and where that is.
+/// Looks up a flow whose key is in a map. Returns a copy of its entry and a pointer to the original.
 #[inline(always)]
 pub(crate) fn find(header: &Header, key: &FlowKey) -> Option<(FlowEntry, *mut FlowEntry)> {
     let set = Set::of(header, flow_hash(FlowSeed(header.seed), key), in_map(key))?;
@@ -266,17 +268,17 @@ pub(crate) fn find(header: &Header, key: &FlowKey) -> Option<(FlowEntry, *mut Fl
     let mut tried = 0;
     while !candidates.is_empty() && tried < SET_FLOWS {
         let place = candidates.first();
-        // SAFETY: the verifier knows where it points.
+        // SAFETY: all pointers are within the set, which comes from a map lookup.
         unsafe {
             let number = read(set.number(place));
             if number != 0 && set.has_key(place) {
                 let entry = &raw mut (*set.flow(place)).entry;
                 let words = load(entry);
-                // Else it was pushed out meanwhile, or is another already.
+                // The flow was evicted or replaced during the read.
                 if read(set.number(place)) != number {
                     return None;
                 }
-                // SAFETY: numbers, of which every pattern is a value.
+                // SAFETY: `FlowEntry` has the same size, and consists of integers that are valid for any bit pattern.
                 return Some((core::mem::transmute::<[u64; 5], FlowEntry>(words), entry));
             }
         }
@@ -286,8 +288,8 @@ pub(crate) fn find(header: &Header, key: &FlowKey) -> Option<(FlowEntry, *mut Fl
     None
 }
 
-/// Changes what is known of a flow, whose key is in memory, where no packet of another CPU can push it out meanwhile: `change` is given its
-/// entry if there is one. Whether it was changed.
+/// Calls `change` with the flow's entry, if it has one, while holding the lock so that no other CPU can evict it. The
+/// key must be in memory. Returns true if the table was changed.
 #[inline(always)]
 pub(crate) fn change(
     counters: &mut CpuCounters,
@@ -300,7 +302,7 @@ pub(crate) fn change(
         return false;
     }
     let place = set.place();
-    // SAFETY: the verifier knows where it points; other CPUs write clock readings alone.
+    // SAFETY: the pointer is within the set. Without the lock, other CPUs write only timestamps and the stale flag.
     let known = place.map(|place| unsafe { &mut (*set.flow(place)).entry });
     let seen_ms = known.as_ref().map_or(0, |entry| entry.last_seen_ms);
     let changed = change(known);
@@ -317,13 +319,13 @@ pub(crate) fn change(
     !matches!(changed, Changed::No)
 }
 
-/// Records a flow, whose key is in memory, whatever is there; false: another CPU had the set for too long.
+/// Inserts or replaces a flow whose key is in memory. Returns false if another CPU held the set's lock for too long.
 #[inline(always)]
 pub(crate) fn put(counters: &mut CpuCounters, header: &Header, key: &FlowKey, entry: &FlowEntry) -> bool {
     change(counters, header, key, |_| Changed::Anew(*entry))
 }
 
-/// Forgets a flow, whose key is in memory.
+/// Removes a flow whose key is in memory.
 #[inline(always)]
 pub(crate) fn remove(counters: &mut CpuCounters, header: &Header, key: &FlowKey) {
     change(counters, header, key, |known| if known.is_some() { Changed::Over } else { Changed::No });

@@ -1,4 +1,4 @@
-//! The XDP program: glue around `phalanx-flow`, which decides.
+//! The XDP program. It connects packets and maps to `phalanx-flow`, which makes the decisions.
 //!
 //! ```text
 //!  wire ─► phalanx: parse ─┬────────────────► gather ─► resolve ─┬──────────┬─► forward  ─► XDP_TX, redirect
@@ -6,15 +6,15 @@
 //!                                  └─► reply (echo)                         ├─► reply (ping)
 //!                                                                           └─► punt: too big, TTL, a fragment before its first
 //! ```
-//! Each stage is a program of its own, reached by a tail call, because the stack has 512 bytes; what a stage tells the next
-//! stands in [`Work`], one for each CPU: XDP runs to its end on the CPU where it began.
+//! Each stage is a separate program, reached by a tail call, because the stack is limited to 512 bytes. Stages pass
+//! data in the per-CPU [`Work`], which is safe because an XDP program runs to completion on one CPU.
 #![no_std]
 #![no_main]
 #![feature(asm_experimental_arch, core_intrinsics)]
 #![expect(internal_features, reason = "offsets that are constants need no mask: see `frame.rs`")]
 
 #[path = "../../src/abi.rs"]
-#[expect(dead_code, reason = "some of it is the loader's alone")]
+#[expect(dead_code, reason = "only the loader uses some items")]
 mod abi;
 mod apply;
 mod flows;
@@ -26,17 +26,17 @@ mod sets;
 mod stages;
 mod tables;
 #[path = "../../src/tally.rs"]
-#[expect(dead_code, reason = "as above")]
+#[expect(dead_code, reason = "only the loader uses some items")]
 mod tally;
 
 #[cfg(not(test))]
 #[panic_handler]
 fn panic(_: &core::panic::PanicInfo<'_>) -> ! {
-    // The verifier refuses a loop without an end: so a panic path never gets into the kernel.
+    // The verifier rejects an infinite loop, so a program that can panic never loads.
     loop {}
 }
 
-/// The ring buffer and `bpf_ktime_get_coarse_ns` are for programs under the GPL alone in some kernels.
+/// Some kernels offer the ring buffer and `bpf_ktime_get_coarse_ns` only to GPL programs.
 #[unsafe(link_section = "license")]
 #[unsafe(no_mangle)]
 static LICENSE: [u8; 4] = *b"GPL\0";

@@ -1,9 +1,9 @@
-//! The maps. Their sizes here are the smallest; the loader sets those that the configuration names.
+//! The BPF maps. The loader overrides the sizes that depend on the configuration.
 
 use aya_ebpf::macros::map;
 use aya_ebpf::maps::{Array, HashMap, LruHashMap, PerCpuArray, ProgramArray, RingBuf};
 use phalanx_flow::decide::Decision;
-use phalanx_flow::index::Line;
+use phalanx_flow::microflow_cache::Line;
 use phalanx_flow::packet::Packet;
 use phalanx_flow::rules::PacketContext;
 use phalanx_flow::{FlowEntry, FlowKey, Row};
@@ -16,70 +16,71 @@ use crate::sets::HalfOpenSet;
 use crate::tables::Lookups;
 use crate::tally::{Starts, Tally};
 
-/// Which plan is in force: the one word that switches.
+/// The number of plans activated so far. Its lowest bit selects the active plan.
 #[map]
 pub(crate) static ACTIVE: Array<u32> = Array::with_max_entries(1, 0);
-/// Until when we may own, in milliseconds of the program's clock.
+/// The end of this member's lease, in milliseconds of the program's clock.
 #[map]
 pub(crate) static LEASE: Array<u64> = Array::with_max_entries(1, 0);
-/// The same where nobody else can decide: our daemon may be late. It is not pinned.
+/// The time until which the program acts without a lease if no other member can decide, since the daemon may only be
+/// late (rule 10). Not pinned.
 #[map]
 pub(crate) static STANDS_IN: Array<u64> = Array::with_max_entries(1, 0);
-/// By plan.
+/// The header of each plan.
 #[map]
 pub(crate) static HEADERS: Array<Header> = Array::with_max_entries(PLANS, 0);
-/// By plan and slot.
+/// The members, by plan and slot.
 #[map]
 pub(crate) static MEMBERS: Array<Member> = Array::with_max_entries(PLANS * MAX_MEMBERS, 0);
-/// By plan and id.
+/// The members' slots, by plan and id.
 #[map]
 pub(crate) static MEMBER_SLOTS: HashMap<MemberKey, u32> = HashMap::with_max_entries(PLANS * MAX_MEMBERS, 0);
-/// By plan and index.
+/// The backends, by plan and index.
 #[map]
 pub(crate) static BACKENDS: Array<Backend> = Array::with_max_entries(PLANS * MAX_BACKENDS, 0);
-/// How they stand among each other, likewise. Neither this nor the next is pinned.
+/// The backends' short names and ranks, by plan and index. Not pinned.
 #[map]
 pub(crate) static BACKEND_NAMES: Array<BackendName> = Array::with_max_entries(PLANS * MAX_BACKENDS, 0);
-/// Their indexes by what hand-offs call them.
+/// The backends' indexes, by plan and short name. Not pinned.
 #[map]
 pub(crate) static NAMED: HashMap<NamedKey, u32> = HashMap::with_max_entries(PLANS * MAX_BACKENDS, 0);
-/// Services and their addresses.
+/// The services and their VIPs.
 #[map]
 pub(crate) static SERVICES: HashMap<ServiceKey, ServiceValue> = HashMap::with_max_entries(1024, 0);
-/// In front of it, by plan and place.
+/// A direct-mapped table in front of `SERVICES`, by plan and position.
 #[map]
 pub(crate) static FRONT_SERVICES: Array<FrontService> = Array::with_max_entries(PLANS * FRONT, 0);
-/// Backends whose flows are reset.
+/// The failed backends, whose flows are reset or moved.
 #[map]
 pub(crate) static FAILED: HashMap<FailedKey, u32> = HashMap::with_max_entries(PLANS * MAX_BACKENDS, 0);
-/// By block and row.
+/// The row tables, by block and row.
 #[map]
 pub(crate) static ROW_TABLE: Array<Row> = Array::with_max_entries(ROW_BLOCKS * ROWS, 0);
-/// By block and slot.
+/// The hashed backends, by block and slot.
 #[map]
 pub(crate) static SLOT_TABLE: Array<u32> = Array::with_max_entries(2 * SLOTS, 0);
-/// Entries are allocated one by one (`BPF_F_NO_PREALLOC`): one of IPv4 then lies in two neighbouring cache lines, in memory that the
-/// kernel maps by large pages, and a table that is hardly used takes hardly any.
+/// `BPF_F_NO_PREALLOC`: entries are allocated on demand. An IPv4 entry then occupies two adjacent cache lines in memory
+/// that the kernel maps with huge pages, and a nearly empty table uses little memory.
 const ONE_BY_ONE: u32 = 1;
-/// Flows of IPv4, half-open ones not among them.
+/// IPv4 flows that are not half-open.
 #[map]
 pub(crate) static FLOWS4: HashMap<Key4, FlowEntry> = HashMap::with_max_entries(1024, ONE_BY_ONE);
-/// The same of IPv6.
+/// IPv6 flows that are not half-open.
 #[map]
 pub(crate) static FLOWS6: HashMap<FlowKey, FlowEntry> = HashMap::with_max_entries(1024, ONE_BY_ONE);
-/// The daemon may have it in its memory (`BPF_F_MMAPABLE`).
+/// `BPF_F_MMAPABLE`: the daemon can map the array into its memory.
 const MAPPABLE: u32 = 1 << 10;
 /// Half-open flows: see [`crate::half_open`].
 #[map]
 pub(crate) static HALF_OPEN: Array<HalfOpenSet> = Array::with_max_entries(128, MAPPABLE);
-/// In front of both: see [`phalanx_flow::index`]. It may be mapped, so that the kernel lets it begin with a page, and each line is one cache
-/// line. It is not pinned.
+/// The [`phalanx_flow::microflow_cache`] in front of the flow tables. It is mappable so that the kernel aligns it to a
+/// page, which makes each line one CPU cache line. Not pinned.
 #[map]
 pub(crate) static INDEX: Array<Line> = Array::with_max_entries(1, MAPPABLE);
-/// Other members' flows.
+/// Cached flows of other members.
 #[map]
 pub(crate) static CACHE: LruHashMap<FlowKey, FlowEntry> = LruHashMap::with_max_entries(1024, 0);
-/// Ports of fragmented packets.
+/// The ports of fragmented packets.
 #[map]
 pub(crate) static FRAGMENTS: LruHashMap<FlowKey, Ports> = LruHashMap::with_max_entries(4096, 0);
 /// [`crate::abi::RawEvent`]s.
@@ -88,34 +89,35 @@ pub(crate) static EVENTS: RingBuf = RingBuf::with_byte_size(1 << 22, 0);
 /// [`crate::abi::Punt`]s.
 #[map]
 pub(crate) static PUNTS: RingBuf = RingBuf::with_byte_size(1 << 21, 0);
-/// The same for frames that have no room there. It is not pinned: each load has its own.
+/// Punts that are too large for `PUNTS`. Not pinned.
 #[map]
 pub(crate) static LARGE_PUNTS: RingBuf = RingBuf::with_byte_size(1 << 22, 0);
-/// What each CPU counted.
+/// The per-CPU counters.
 #[map]
 pub(crate) static COUNTERS: PerCpuArray<CpuCounters> = PerCpuArray::with_max_entries(1, 0);
-/// What each CPU has written into the tables of flows. It is not pinned.
+/// The per-CPU number of writes to each flow table. Not pinned.
 #[map]
 pub(crate) static WRITTEN: PerCpuArray<Written> = PerCpuArray::with_max_entries(1, 0);
-/// What each CPU counted by service and backend, and by plan where a service's tallies start: see [`crate::tally`]. Neither is pinned.
+/// The per-CPU traffic counters by service and backend, and in `STARTS` each service's row: see [`crate::tally`].
+/// Neither is pinned.
 #[map]
 pub(crate) static TALLIES: PerCpuArray<Tally> = PerCpuArray::with_max_entries(1, 0);
 #[map]
 pub(crate) static STARTS: Array<Starts> = Array::with_max_entries(PLANS, 0);
-/// What stages tell each other.
+/// The state that stages pass to each other.
 #[map]
 pub(crate) static WORK: PerCpuArray<Work> = PerCpuArray::with_max_entries(1, 0);
-/// The stages.
+/// The tail call table.
 #[map]
 pub(crate) static STAGES: ProgramArray = ProgramArray::with_max_entries(stage::COUNT, 0);
 
 impl Work {
-    /// Keeps the packet for the next stage; its key is that of `words`.
+    /// Saves the packet for the next stage, with `words` as its key.
     #[inline(always)]
     pub(crate) fn keep(&mut self, packet: &Packet, words: [u64; 5]) {
         let key = (&raw mut self.packet.key).cast::<u64>();
         for (place, word) in words.into_iter().enumerate() {
-            // SAFETY: a key is five words.
+            // SAFETY: a key consists of five aligned words.
             unsafe { key.add(place).write_volatile(word) };
         }
         let kept = &mut self.packet;
@@ -134,7 +136,7 @@ impl Work {
     }
 }
 
-/// What stages tell each other about one packet.
+/// The per-packet state that stages pass to each other.
 #[repr(C)]
 pub(crate) struct Work {
     pub(crate) packet: Packet,
@@ -144,14 +146,14 @@ pub(crate) struct Work {
     pub(crate) lookups: Lookups,
     /// The clock reading that the whole decision uses.
     pub(crate) now_ms: u64,
-    /// The plan that the whole packet sees.
+    /// The plan that all stages use for this packet: 0 or 1.
     pub(crate) plan: u32,
-    /// How many there were.
+    /// The value of `ACTIVE` when the packet arrived.
     pub(crate) plans: u32,
-    /// 1: the frame starts with the IP header.
+    /// 1 if the frame starts with the IP header.
     pub(crate) bare: u32,
-    /// Where in a hand-off the packet or the token is; 0 for a ping.
+    /// The offset of a hand-off's inner packet or echo token, or 0 for a ping.
     pub(crate) echo: u32,
-    /// See [`crate::abi::punt`].
+    /// The reason for a punt: see [`crate::abi::punt`].
     pub(crate) why: u8,
 }

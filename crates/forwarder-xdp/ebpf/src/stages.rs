@@ -1,4 +1,4 @@
-//! The stages: one program each. Here is what they share.
+//! The stages, each of which is a separate program, and their shared helpers.
 
 mod answer;
 mod decide;
@@ -14,24 +14,24 @@ use aya_ebpf::bindings::xdp_action::XDP_DROP;
 use aya_ebpf::programs::XdpContext;
 use phalanx_flow::BackendIndex;
 use phalanx_flow::decide::Outcome;
-use phalanx_flow::index::{Line, line_of};
+use phalanx_flow::microflow_cache::{Line, line_of};
 
 use crate::abi::{CpuCounters, DROP_REASONS, Header, OUTCOME_COUNTERS};
 use crate::maps::{COUNTERS, HEADERS, INDEX, STAGES, STARTS, TALLIES, WORK, Work};
 use crate::tally::{Tally, place_of};
 
-/// Flags of an event: the daemon polls, so that it need not be woken.
+/// `BPF_RB_NO_WAKEUP`: the daemon polls for events and need not be woken.
 const NO_WAKEUP: u64 = 1;
 
 #[inline(always)]
 pub(crate) fn counters() -> Option<&'static mut CpuCounters> {
-    // SAFETY: each CPU has its own, and XDP runs to its end where it began.
+    // SAFETY: the map is per-CPU, and an XDP program runs to completion on one CPU.
     COUNTERS.get_ptr_mut(0).map(|counters| unsafe { &mut *counters })
 }
 
 #[inline(always)]
 fn work() -> Option<&'static mut Work> {
-    // SAFETY: as above.
+    // SAFETY: the map is per-CPU, and an XDP program runs to completion on one CPU.
     WORK.get_ptr_mut(0).map(|work| unsafe { &mut *work })
 }
 
@@ -40,17 +40,17 @@ pub(crate) fn header(plan: u32) -> Option<&'static Header> {
     HEADERS.get(plan)
 }
 
-/// The line of the index that a connection with this hash has.
+/// Returns the microflow cache line for a flow hash.
 #[inline(always)]
 pub(crate) fn line(hash: u64, header: &Header) -> Option<&'static mut Line> {
-    // SAFETY: other CPUs read and write whole words, each of which counts by itself.
+    // SAFETY: other CPUs read and write whole words, each of which is a self-contained entry.
     INDEX.get_ptr_mut(line_of(hash, header.index_bits)).map(|line| unsafe { &mut *line })
 }
 
-/// Goes on with another stage.
+/// Tail-calls another stage. Returns only if the call fails.
 #[inline(always)]
 fn go(ctx: &XdpContext, stage: u32) -> u32 {
-    // SAFETY: the context is the kernel's.
+    // SAFETY: the context comes from the kernel.
     unsafe { STAGES.tail_call(ctx, stage) };
     if let Some(counters) = counters() {
         counters.faults = counters.faults.wrapping_add(1);
@@ -58,11 +58,12 @@ fn go(ctx: &XdpContext, stage: u32) -> u32 {
     XDP_DROP
 }
 
-/// `index` below 16, for the verifier: the compiler believes an enum's number to be small, and would drop a mask.
+/// Masks `index` to below 16 for the verifier. LLVM knows that an enum's discriminant is small, and would drop an
+/// ordinary mask.
 #[inline(always)]
 fn below_16(index: usize) -> usize {
     let mut index = index;
-    // SAFETY: plain arithmetic.
+    // SAFETY: the assembly only does arithmetic.
     unsafe {
         asm!("{0} &= 15", inout(reg) index, options(pure, nomem, nostack, preserves_flags));
     }
@@ -78,7 +79,7 @@ fn count(counters: &mut CpuCounters, outcome: Outcome) {
     }
 }
 
-/// [`count`] of one of two outcomes: then its place is known, too.
+/// Counts a hit or a cache hit. Unlike [`count`] it needs no mask, because both indexes are constants.
 #[inline(always)]
 fn count_hit(counters: &mut CpuCounters, is_learned: bool) {
     let outcome = if is_learned { Outcome::CacheHit } else { Outcome::Hit };
@@ -86,13 +87,13 @@ fn count_hit(counters: &mut CpuCounters, is_learned: bool) {
     *place = place.wrapping_add(1);
 }
 
-/// Where packets to a backend are counted; their flow's key is that of `words`.
+/// Returns the counters for a backend of the service in the flow key `words`.
 #[inline(always)]
 fn tally(plan: u32, words: [u64; 5], backend: BackendIndex) -> Option<&'static mut Tally> {
     let starts = STARTS.get(plan)?;
     let [_, _, first, second, ends] = words;
     let start = starts.starts.get(place_of(starts.multiplier, first, second, ends >> 16))?;
-    // SAFETY: each CPU has its own.
+    // SAFETY: the map is per-CPU, and an XDP program runs to completion on one CPU.
     TALLIES.get_ptr_mut(start.wrapping_add(backend.0)).map(|tally| unsafe { &mut *tally })
 }
 

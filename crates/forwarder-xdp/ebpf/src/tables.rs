@@ -1,4 +1,4 @@
-//! What `decide` reads, out of the maps.
+//! The [`Tables`] implementation over the BPF maps.
 
 use core::arch::asm;
 use core::cell::Cell;
@@ -23,7 +23,7 @@ use crate::maps::{
     STANDS_IN,
 };
 
-/// Where an entry was found.
+/// The table in which an entry was found.
 #[derive(Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
 pub(crate) enum Place {
@@ -33,7 +33,7 @@ pub(crate) enum Place {
     Cache,
 }
 
-/// What the lookups for one packet leave behind for later lookups, and for [`crate::stages`].
+/// The lookup results for one packet that later lookups and [`crate::stages`] need.
 ///
 /// The full decision keeps it in a map. On the stack its values would be part of the verifier's state, and the verifier would follow
 /// each later stage of the decision once for each combination of them.
@@ -76,12 +76,12 @@ pub(crate) struct View<'a, const FAST: bool> {
     lookups: &'a Lookups,
 }
 
-/// Where a map's key stands. A key is put together in words: for bytes the compiler would read what is in
-/// registers from memory.
+/// Aligns a map key. Keys are built from words, because with bytes LLVM would reload values that are already in
+/// registers.
 #[repr(C, align(8))]
 pub(crate) struct Aligned<T>(pub(crate) T);
 
-/// The words of a flow's key.
+/// Converts a flow key to five words.
 #[inline(always)]
 pub(crate) fn words(key: &FlowKey) -> [u64; 5] {
     let [s0, s1] = key.source_port;
@@ -91,35 +91,36 @@ pub(crate) fn words(key: &FlowKey) -> [u64; 5] {
     [a, b, c, d, u64::from_ne_bytes([s0, s1, d0, d1, key.protocol, key.family, 0, 0])]
 }
 
-/// The words of a key that lies in memory.
+/// Loads the words of a key that is in memory.
 #[inline(always)]
 pub(crate) fn in_map(key: &FlowKey) -> [u64; 5] {
     const { assert!(size_of::<FlowKey>() == 40 && align_of::<FlowKey>() == 8) };
-    // SAFETY: it is five words.
+    // SAFETY: a key consists of five aligned words, as asserted above.
     unsafe { core::ptr::from_ref(key).cast::<[u64; 5]>().read() }
 }
 
-/// The same in five registers. The compiler takes a key apart into bytes, and would keep each in a place of its own on the stack.
+/// Converts a key to five words that stay in registers. LLVM would otherwise split it into bytes, and spill each to the
+/// stack.
 #[inline(always)]
 pub(crate) fn in_words(key: &FlowKey) -> [u64; 5] {
     let [a, b, c, d, e] = words(key);
     if key.family == 4 {
-        // The rest is known: see `mapped`.
+        // The other two words are constants in IPv4-mapped addresses: see `mapped`.
         return [a, opaque(b), c, opaque(d), opaque(e)];
     }
     [opaque(a), opaque(b), opaque(c), opaque(d), opaque(e)]
 }
 
-/// The same number, which the compiler does not know to be the same.
+/// Returns `word` unchanged, but hides its value from the optimiser.
 #[inline(always)]
 pub(crate) fn opaque(word: u64) -> u64 {
     let mut word = word;
-    // SAFETY: no instruction.
+    // SAFETY: the assembly contains no instruction.
     unsafe { asm!("/* {0} */", inout(reg) word, options(pure, nomem, nostack, preserves_flags)) };
     word
 }
 
-/// The key of its words, of a family that the compiler knows.
+/// Builds a key from its words. `family` should be a compile-time constant.
 #[inline(always)]
 pub(crate) fn of_words(words: [u64; 5], family: u8) -> FlowKey {
     let [a, b, c, d, e] = words;
@@ -135,7 +136,7 @@ pub(crate) fn of_words(words: [u64; 5], family: u8) -> FlowKey {
     }
 }
 
-/// An address of its two words.
+/// Builds an address from its two words.
 #[inline(always)]
 fn join(first: u64, second: u64) -> [u8; 16] {
     let [a, b, c, d, e, f, g, h] = first.to_ne_bytes();
@@ -143,22 +144,22 @@ fn join(first: u64, second: u64) -> [u8; 16] {
     [a, b, c, d, e, f, g, h, i, j, k, l, m, n, o, p]
 }
 
-/// The two words of an address.
+/// Splits an address into two words.
 #[inline(always)]
 pub(crate) fn halves(address: &[u8; 16]) -> (u64, u64) {
     let [a, b, c, d, e, f, g, h, i, j, k, l, m, n, o, p] = *address;
     (u64::from_ne_bytes([a, b, c, d, e, f, g, h]), u64::from_ne_bytes([i, j, k, l, m, n, o, p]))
 }
 
-/// Milliseconds of the program's clock, `CLOCK_MONOTONIC_COARSE`: as fine as a tick. It is read once a tick of each CPU, because
-/// reading and dividing it costs more than finding out that there was none; so it may be two ticks old.
+/// Returns the program's clock, `CLOCK_MONOTONIC_COARSE`, in milliseconds. Each CPU reads it once per tick, because
+/// reading and dividing it costs more than checking the jiffies. The result may therefore be two ticks old.
 #[inline(always)]
 pub(crate) fn coarse_ms(counters: &mut CpuCounters) -> u64 {
-    // SAFETY: no arguments.
+    // SAFETY: the helper takes no arguments.
     let tick = unsafe { bpf_jiffies64() };
     if counters.tick != tick {
         counters.tick = tick;
-        // SAFETY: no arguments.
+        // SAFETY: the helper takes no arguments.
         counters.tick_ms = unsafe { bpf_ktime_get_coarse_ns() } / 1_000_000;
     }
     counters.tick_ms
@@ -170,18 +171,19 @@ impl<'a, const FAST: bool> View<'a, FAST> {
         Self { header, plan, now_ms, words, found: Cell::new(None), lookups }
     }
 
-    /// The packet's key, put together anew: the compiler would take it apart where the words come from, for a use that is rare.
+    /// Rebuilds the packet's key. With the original key, LLVM would split it into bytes early, for a use that is rare.
     #[inline(always)]
     pub(crate) fn key(&self, family: u8) -> FlowKey {
         let [a, b, c, d, e] = self.words;
         of_words([a, opaque(b), c, opaque(d), opaque(e)], family)
     }
 
-    /// The flow that was found was seen now. Written only if the clock has moved: other CPUs may have the line.
+    /// Updates the timestamps of the flow that was found. They are written only if the clock has advanced, because
+    /// other CPUs may share the cache line.
     #[inline(always)]
     pub(crate) fn touch(&self, reported: bool) {
         if let Some(entry) = self.found.get() {
-            // SAFETY: the verifier knows where it points.
+            // SAFETY: the pointer comes from a map lookup, which the verifier checks.
             unsafe {
                 if (*entry).last_passed_ms != low(self.now_ms) {
                     (*entry).last_seen_ms = self.now_ms;
@@ -207,7 +209,7 @@ impl<'a, const FAST: bool> View<'a, FAST> {
         })
     }
 
-    /// What was read, and where.
+    /// Remembers in which table an entry was found, and returns the entry.
     #[inline(always)]
     fn read(&self, place: Place, entry: FlowEntry) -> Option<FlowEntry> {
         if !FAST {
@@ -217,7 +219,7 @@ impl<'a, const FAST: bool> View<'a, FAST> {
         Some(entry)
     }
 
-    /// Of one that is not known it says that it gives way to any other.
+    /// Returns a backend's short name and rank. An unknown backend ranks after all others.
     #[inline(always)]
     fn name(&self, backend: BackendIndex) -> BackendName {
         let unknown = BackendName { name: 0, rank: u32::MAX };
@@ -239,7 +241,7 @@ impl<'a, const FAST: bool> View<'a, FAST> {
     }
 }
 
-/// Whether packets to this address are a service's.
+/// Returns true if the address is a VIP.
 #[inline(always)]
 pub(crate) fn is_service_address(address: &[u8; 16], plan: u32) -> bool {
     let key = ServiceKey { address: *address, port_be: [0; 2], protocol: 0, plan: plan as u8 };
@@ -286,7 +288,7 @@ impl<const FAST: bool> Tables for View<'_, FAST> {
             return self.found_service(&front.value);
         }
         let service = Aligned([a, b, u64::from(rest)]);
-        // SAFETY: entries of the plan in force are not changed; the words begin as a `ServiceKey`.
+        // SAFETY: the active plan's entries are never changed, and the words begin with the layout of a `ServiceKey`.
         if let Some(value) = unsafe { SERVICES.get(&*(&raw const service).cast::<ServiceKey>()) }
             && value.block != NO_BLOCK
         {
@@ -302,7 +304,8 @@ impl<const FAST: bool> Tables for View<'_, FAST> {
     #[inline(always)]
     fn row_of(&self, key: &FlowKey, hash: u64, site: u8) -> u32 {
         match self.header.row_mask {
-            // Of a key of its own: else every packet's would be taken apart into the bytes that this one needs.
+            // Rebuild the key here. Otherwise LLVM would split every packet's key into the bytes that only the CRC
+            // needs.
             CRC8_ROWS if FAST => RowFunction::Crc8.row_of(&self.key(key.family), hash, site),
             CRC8_ROWS => RowFunction::Crc8.row_of(key, hash, site),
             word => {
@@ -346,7 +349,7 @@ impl<const FAST: bool> Tables for View<'_, FAST> {
 
     #[inline(always)]
     fn slot_of(&self, id: MemberId) -> MemberSlot {
-        // SAFETY: entries of the plan in force are not changed.
+        // SAFETY: the active plan's entries are never changed.
         match unsafe { MEMBER_SLOTS.get(&MemberKey { id: id.0, plan: self.plan }) } {
             Some(slot) => MemberSlot(*slot as u16),
             None => MemberSlot::NONE,
@@ -366,7 +369,7 @@ impl<const FAST: bool> Tables for View<'_, FAST> {
         if FAST {
             self.found.set(Some(found));
         }
-        // SAFETY: the kernel keeps the element's memory; another CPU may write it meanwhile, each field by itself.
+        // SAFETY: the kernel keeps the element's memory valid. Other CPUs may write individual fields concurrently.
         self.read(Place::Flows, unsafe { *found })
     }
 
@@ -376,11 +379,11 @@ impl<const FAST: bool> Tables for View<'_, FAST> {
             return None;
         }
         let words = Aligned(self.words);
-        // SAFETY: as many bytes as a key has.
+        // SAFETY: the words have the size and alignment of a `FlowKey`, which is valid for any bit pattern.
         let key = if FAST { unsafe { &*(&raw const words).cast::<FlowKey>() } } else { key };
-        // SAFETY: as above.
+        // SAFETY: the pointer comes from a map lookup. Other CPUs may write individual fields concurrently.
         let entry = unsafe { *CACHE.get_ptr_mut(key)? };
-        // What a table of flows has is looked at before.
+        // An entry in a flow table takes precedence, so keep its lookup results.
         if !FAST && self.lookups.place.get() != Place::Nowhere {
             return Some(entry);
         }
@@ -394,7 +397,7 @@ impl<const FAST: bool> Tables for View<'_, FAST> {
 
     #[inline(always)]
     fn consistent(&self, _service: u32, slot: u16, began: Began) -> Choice {
-        // The block is that of the service that was found last, which is the one meant.
+        // The decision always asks about the service that it looked up last, whose blocks are in `lookups`.
         let block = if matches!(began, Began::Now) { self.lookups.block.get() } else { self.lookups.earlier.get() };
         let at = block.wrapping_mul(SLOTS).wrapping_add(u32::from(slot));
         match SLOT_TABLE.get(at) {
@@ -407,7 +410,7 @@ impl<const FAST: bool> Tables for View<'_, FAST> {
 
     #[inline(always)]
     fn fragment_ports(&self, key: &FlowKey) -> Option<[[u8; 2]; 2]> {
-        // SAFETY: a torn reading is a wrong port for one fragment.
+        // SAFETY: the entry may be replaced concurrently, but a torn read only gives one fragment a wrong port.
         let found = unsafe { FRAGMENTS.get(key) }?;
         if self.now_ms < found.until_ms { Some(found.ports) } else { None }
     }
@@ -429,7 +432,7 @@ impl<const FAST: bool> Tables for View<'_, FAST> {
 
     #[inline(always)]
     fn named(&self, name: u32) -> BackendIndex {
-        // SAFETY: entries of the plan in force are not changed.
+        // SAFETY: the active plan's entries are never changed.
         match unsafe { NAMED.get(&NamedKey { name, plan: self.plan }) } {
             Some(index) => BackendIndex(*index),
             None => BackendIndex::NONE,

@@ -1,10 +1,10 @@
-//! What the program in the kernel costs, beside programs written to be compared with, in the same run (`cargo xtask bench xdp`).
+//! Measures the XDP program against reference programs in the same run (`cargo xtask bench xdp`).
 //!
 //! ```text
-//!  test runs    BPF_PROG_TEST_RUN ─► harness ─► tail call ─► one program              ns a packet
+//!  test runs    BPF_PROG_TEST_RUN ─► harness ─► tail call ─► one program              ns/packet
 //!  live frames  generate ─► near0 ══ far0: reflect, minimal or phalanx ─► XDP_TX ─► near0: sink   packets/s
 //! ```
-//! All in a network namespace for each object, which goes with the process. See docs/performance.md.
+//! Each object runs in its own network namespace, which ends with the process. See docs/performance.md.
 //! `--only NAME --object ONE --object OTHER` compares builds of the program in one run.
 
 mod report;
@@ -28,55 +28,58 @@ mod abi;
 
 type Result<T> = std::result::Result<T, Box<dyn Error>>;
 
-/// Rounds unless told otherwise: each measures every case once, in an order that rotates.
+/// The default number of rounds. Each round measures every case once, in rotating order.
 const ROUNDS: usize = 60;
-/// Rounds after which all programs are loaded anew: a ratio depends on where the kernel puts them.
+/// All programs are reloaded after this many rounds, because the ratios depend on where the kernel places them in
+/// memory.
 const ROUNDS_A_LOAD: usize = 12;
-/// Packets of one measurement; each call costs some 25 ms besides, whatever their number.
+/// The number of packets in one measurement. Each call also has a fixed cost of about 25 ms.
 const PACKETS: u32 = 60_000;
-/// The same of new flows. The ring of events has room for as many, should an object under comparison tell of each.
+/// The number of packets in a measurement of new flows. The event ring has room for one event each, in case an object
+/// sends them.
 const NEW_FLOWS: u32 = 40_000;
-/// Tries of a measurement. On a busy machine the kernel may leave received frames to a thread, which this process keeps from running
-/// until the ring is full: then frames are missing at the sink, and what was measured says nothing.
+/// The number of attempts at a measurement. On a busy machine the kernel may defer received frames to a thread, which
+/// this process starves until the ring is full. Frames are then missing at the sink, and the measurement is invalid.
 const TRIES: u32 = 5;
-/// Longer than flows are found by the program's index.
+/// Longer than the lifetime of a microflow cache entry.
 const SILENCE: Duration = Duration::from_millis(1_100);
-/// Live frames that the kernel hands over at a time.
+/// The number of live frames that the kernel sends per batch.
 const BATCH: u32 = 64;
 
-/// The frames offered: 64 bytes, as short as Ethernet's (without FCS).
+/// The test frames have 64 bytes without the FCS, about Ethernet's minimum.
 const ACK: &str = "ip4 10.128.0.0>192.0.2.1 tcp 16384>80 A len=10";
 const SYN: &str = "ip4 10.128.0.0>192.0.2.1 tcp 16384>80 S len=10";
-/// The first of them as another member hands it off.
+/// The ACK inside a hand-off from another member.
 const HANDED: &str = "ip4 10.0.0.2>10.0.0.1 handoff 6081 {ip4 10.128.0.0>192.0.2.1 tcp 16384>80 A len=10}";
 
-/// Flows of a case, as powers of two.
+/// The numbers of flows in a case, as exponents of two.
 const ONE: u32 = 0;
 const K64: u32 = 16;
-/// As many as one processor can have sent a packet for within the last second.
+/// The most flows for which one CPU can send a packet each within a second.
 const K512: u32 = 19;
 const M1: u32 = 20;
-/// So many that hardly any comes twice while the table of half-open flows remembers it.
+/// Enough flows that hardly any repeats while it is in the half-open table.
 const M16: u32 = 24;
 
-/// What is measured.
+/// A benchmark case.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(crate) struct Case {
-    /// What happens.
+    /// The name in the report.
     pub(crate) name: &'static str,
-    /// What runs.
+    /// The program under test.
     pub(crate) subject: Subject,
-    /// The frame.
+    /// The frame, in the notation of [`frame`].
     line: &'static str,
-    /// Number of flows, as a power of two.
+    /// The number of flows, as an exponent of two.
     pub(crate) flows: u32,
-    /// With live frames.
+    /// True if the case uses live frames.
     pub(crate) live: bool,
-    /// So many of the flows, as a power of two, have sent a packet within the last second; the others have not.
+    /// The number of flows that have sent a packet within the last second, as an exponent of two. The others are idle.
     in_use: Option<u32>,
-    /// Meanwhile another processor gets packets of the same flows handed off, and takes their words out of the index.
+    /// True if another CPU concurrently receives hand-offs for the same flows, which evicts them from the microflow
+    /// cache.
     contested: bool,
-    /// What it is compared with: a name and flows, and the most that the ratio may be (the least, with live frames).
+    /// The name and flow count of the reference case, and the target ratio: a maximum, or with live frames a minimum.
     pub(crate) reference: Option<(&'static str, u32, Option<f64>)>,
 }
 
@@ -107,7 +110,7 @@ impl Case {
     }
 }
 
-/// The cases. The references come before what is compared with them.
+/// All cases. References come before the cases that are compared with them.
 const CASES: &[Case] = &[
     run("harness alone", Subject::Finish, ACK, ONE),
     run("harness alone, handed off", Subject::Finish, HANDED, ONE),
@@ -162,14 +165,14 @@ fn main() -> Result<()> {
             }
         }
     }
-    // SAFETY: no arguments.
+    // SAFETY: `geteuid` takes no arguments and cannot fail.
     if unsafe { libc::geteuid() } != 0 {
         return Err(
             "this benchmark needs root: it loads programs into the kernel and makes a network namespace"
                 .into(),
         );
     }
-    // The first one has most of the interrupts.
+    // Use the last CPU, because the first one handles most interrupts.
     pin_to(std::thread::available_parallelism()?.get() - 1)?;
     if objects.is_empty() {
         objects.push(None);
@@ -208,7 +211,8 @@ fn main() -> Result<()> {
     Ok(())
 }
 
-/// A site for each object; `None` is the one that is built in. Several take turns in each round, so that the machine's noise hits them alike.
+/// Builds a testbed for each object, where `None` is the built-in one. They take turns in each round, so that noise
+/// affects all alike.
 fn load(objects: &[Option<PathBuf>]) -> Result<Vec<Site>> {
     objects.iter().cloned().map(Site::build).collect()
 }
@@ -216,19 +220,19 @@ fn load(objects: &[Option<PathBuf>]) -> Result<Vec<Site>> {
 fn measure_round(site: &mut Site, cases: &[Case], round: usize) -> Result<Vec<Measured>> {
     let mut measured = vec![Measured::default(); cases.len()];
     for turn in 0..cases.len() {
-        // Who comes first changes, so that none gains from what the one before left in the caches.
+        // Rotate the order, so that no case consistently benefits from what its predecessor left in the CPU caches.
         let place = (turn + round * 7) % cases.len();
         measured[place] = measure_again(site, &cases[place])?;
     }
     Ok(measured)
 }
 
-/// Whether the kernel forbids what was asked of it, to root too.
+/// Returns true if the kernel denied the operation, even to root.
 fn not_permitted(error: &(dyn Error + 'static)) -> bool {
     matches!(error.downcast_ref(), Some(ProgramError::SyscallError(call)) if call.io_error.kind() == ErrorKind::PermissionDenied)
 }
 
-/// The test runs of this name and what they are compared with.
+/// Returns the test run cases with this name, and their references.
 fn only(name: &str) -> Vec<Case> {
     let of_name = || CASES.iter().filter(|case| case.name == name && !case.live);
     let needed = |case: &Case| {
@@ -239,16 +243,16 @@ fn only(name: &str) -> Vec<Case> {
     CASES.iter().copied().filter(|case| !case.live && needed(case)).collect()
 }
 
-/// What one case took in one round, in nanoseconds a packet.
+/// The result of one case in one round, in nanoseconds per packet.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Measured {
-    /// The packet; with live frames the time between two that reach the sink.
+    /// The time per packet. With live frames it is the interval between arrivals at the sink.
     pub(crate) packet: f64,
-    /// The whole call of `BPF_PROG_TEST_RUN`, which takes some 25 ms more than its packets.
+    /// The time including the fixed cost of the `BPF_PROG_TEST_RUN` call, which is about 25 ms.
     pub(crate) call: f64,
 }
 
-/// As [`measure`], and once more if that was disturbed.
+/// Calls [`measure`], and retries if the measurement was disturbed.
 fn measure_again(site: &mut Site, case: &Case) -> Result<Measured> {
     let mut tries = 0;
     loop {
@@ -260,7 +264,7 @@ fn measure_again(site: &mut Site, case: &Case) -> Result<Measured> {
     }
 }
 
-/// What a test run is given.
+/// The input of a test run.
 pub(crate) struct Offer {
     bytes: Vec<u8>,
     config: Config,
@@ -269,7 +273,7 @@ pub(crate) struct Offer {
 }
 
 impl Offer {
-    /// A test run without live frames, of so many packets.
+    /// Returns the options for a test run of `packets` packets, without live frames.
     fn options(&self, packets: u32) -> TestRunOptions<'_> {
         let mut options = TestRunOptions::new();
         options.data_in = Some(&self.bytes);
@@ -285,7 +289,7 @@ fn offer(site: &Site, case: &Case) -> Result<Offer> {
     let mut config = Config {
         mask: (1 << case.flows) - 1,
         length: u32::try_from(bytes.len())?,
-        // Flows that are recorded, or others.
+        // SYNs come from addresses that have no recorded flows.
         source: if new { site::STRANGERS } else { site::CLIENTS },
         target: case.subject as u32,
         interface: site.near(case.subject),
@@ -297,7 +301,7 @@ fn offer(site: &Site, case: &Case) -> Result<Offer> {
         whole[..word.len()].copy_from_slice(word);
         config.head[place] = u64::from_ne_bytes(whole);
     }
-    // The program must see its own interface, so that it sends back and does not redirect.
+    // The program must see its own interface as the ingress, so that it uses `XDP_TX` instead of a redirect.
     let context = [0, config.length, 0, site.far(case.subject), 0, 0].map(u32::to_ne_bytes).concat();
     Ok(Offer { bytes, config, context })
 }
@@ -317,7 +321,7 @@ fn measure(site: &mut Site, case: &Case) -> Result<Measured> {
     };
     site.empty_sinks()?;
     if let Some(in_use) = case.in_use {
-        // Else words of an earlier case would stay in the index as they are, and end during this one.
+        // Let the microflow cache entries of the previous case expire, or they would do so during this one.
         std::thread::sleep(SILENCE);
         site.configure(Config { mask: (1 << in_use) - 1, in_order: 1, ..config })?;
         site.program(name)?.test_run(offered.options(1 << in_use))?;
@@ -338,13 +342,13 @@ fn measure(site: &mut Site, case: &Case) -> Result<Measured> {
     let call = started.elapsed().as_nanos() as f64 / f64::from(packets);
     let nanoseconds = result.duration.as_nanos() as f64;
     if !case.live {
-        // XDP_TX: whatever else it did, it did not do what is measured.
+        // Any result but XDP_TX means that the program did not take the path to be measured.
         if result.return_value != 3 {
             return Err(format!("{} returned {}", case.name, result.return_value).into());
         }
         return Ok(Measured { packet: nanoseconds, call });
     }
-    // The last ones may still be on their way.
+    // The last frames may still be in flight.
     std::thread::sleep(Duration::from_millis(1));
     let (arrived, apart) = site.sunk()?;
     if arrived * 10 < u64::from(packets) * 9 {

@@ -1,16 +1,16 @@
-//! What came out, as a table or as JSON.
+//! Prints the results as a table or as JSON.
 
 use crate::{Case, Measured, Result};
 
-/// All rounds.
+/// The results of all rounds.
 pub(crate) struct Report {
     cases: Vec<Case>,
     rounds: Vec<Vec<f64>>,
-    /// The same of whole calls.
+    /// The times per packet including the fixed cost of each call, by round and case.
     calls: Vec<Vec<f64>>,
 }
 
-/// Median, and the quartiles around it.
+/// The median and the quartiles.
 #[derive(Clone, Copy, Debug)]
 struct Spread {
     median: f64,
@@ -55,7 +55,7 @@ impl Report {
         Spread::of(self.rounds.iter().map(|round| round[place]))
     }
 
-    /// What the harness alone costs, with a program that does nothing.
+    /// Returns the index of the case that measures the harness alone, with an empty program.
     fn harness(&self, case: &Case) -> usize {
         self.place(if case.handed_off() { "harness alone, handed off" } else { "harness alone" }, 0, false)
     }
@@ -65,7 +65,8 @@ impl Report {
         Spread::of(self.rounds.iter().map(|round| round[place] - round[harness]))
     }
 
-    /// By how much more time one takes than the other (with live frames, how many packets it passes), and the same without the harness.
+    /// Returns the case's time relative to its reference, with and without the cost of the harness. With live frames it
+    /// returns only the ratio of the packet rates.
     fn ratios(&self, place: usize) -> Option<(Spread, Option<Spread>)> {
         let case = &self.cases[place];
         let (name, flows, _) = case.reference?;
@@ -81,8 +82,8 @@ impl Report {
         Some((gross, Some(net)))
     }
 
-    /// With live frames: as [`Self::ratios`], where each frame has its share of the call that sent it; and as many times the frames of the
-    /// minimal program with as many flows.
+    /// Returns two packet rate ratios for live frames: to the reference, including the fixed cost of the call, and to
+    /// the minimal program with the same number of flows.
     fn live_ratios(&self, place: usize) -> (String, String) {
         let case = &self.cases[place];
         let ratio = |rounds: &[Vec<f64>], reference: usize| {
@@ -188,7 +189,7 @@ fn verdict(target: Option<f64>, met: impl Fn(f64) -> bool, word: &str) -> String
     })
 }
 
-/// A number of flows in words.
+/// Formats a number of flows that is given as an exponent of two.
 fn count(power: u32) -> String {
     match power {
         0 => "1".to_owned(),

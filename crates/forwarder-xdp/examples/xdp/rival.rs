@@ -1,4 +1,4 @@
-//! A second processor that gives packets to a program while that is measured.
+//! Feeds packets to a program from a second CPU while the program is being measured.
 
 use std::cell::RefCell;
 use std::thread;
@@ -13,10 +13,10 @@ use crate::site::{OBJECT, Subject, pin_to, program_mut, take};
 use crate::{Offer, Result};
 
 const HARNESS: &str = "harness_in";
-/// So many that they outlast a measurement.
+/// Enough packets to outlast a measurement.
 const PACKETS: u32 = 5 * crate::PACKETS;
 
-/// A harness of its own, so that the two processors share nothing but what is measured.
+/// A second harness, so that the two CPUs share nothing but the program under test.
 pub(crate) struct Rival {
     ebpf: Ebpf,
     config: RefCell<Array<MapData, Config>>,
@@ -33,7 +33,7 @@ impl Rival {
         Ok(Self { ebpf, config, _targets: targets })
     }
 
-    /// Does `measure` while the first processor hands these packets off.
+    /// Calls `measure` while CPU 0 feeds these hand-offs to the program.
     pub(crate) fn beside<T>(&self, offer: &Offer, measure: impl FnOnce() -> T) -> Result<T> {
         let harness: &Xdp = self.ebpf.program(HARNESS).ok_or("it was loaded")?.try_into()?;
         let mut config = self.config.borrow_mut();

@@ -1,4 +1,4 @@
-//! The namespace in which the benchmark runs: a veth pair for each program, and the forwarders.
+//! The benchmark's testbed: a network namespace with the forwarders, and a veth pair for each program.
 
 use std::collections::HashMap;
 use std::fs::File;
@@ -24,35 +24,35 @@ use crate::Result;
 use crate::abi::{Config, Key, Sunk, Value};
 use crate::rival::Rival;
 
-/// The programs that are compared with (`crates/forwarder-xdp/bench`).
+/// The reference programs and the harness (`crates/forwarder-xdp/bench`).
 pub(crate) static OBJECT: &[u8] = aya::include_bytes_aligned!("../../phalanx-xdp-bench.o");
 
-/// Source addresses of the flows that are recorded, and of others.
+/// The first source address of the recorded flows, and that of new flows.
 pub(crate) const CLIENTS: u32 = 0x0a80_0000;
 pub(crate) const STRANGERS: u32 = 0x0ac0_0000;
-/// Flows that the large table holds, and the minimal program's.
+/// The number of flows in the large table and in the minimal program's table.
 const MANY: u32 = 1 << 20;
-/// Flows that the small ones hold.
+/// The number of flows in the small tables.
 const FEW: u32 = 1 << 16;
-/// Room for a hand-off around the longest packet.
+/// Leaves room for the hand-off headers around the longest packet.
 const MTU: u32 = 2_000;
 
-/// What runs. The numbers are those of the table of tail calls, and of the veth pairs.
+/// A program under test. The discriminant indexes the tail call table and the veth pairs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[repr(u32)]
 pub(crate) enum Subject {
     Finish = 0,
     Reflect = 1,
     Minimal = 2,
-    /// Owns all flows and knows a million of them.
+    /// A member that owns all flows, and has records for a million.
     Owner = 3,
-    /// Owns all flows and knows none; few half-open ones have room.
+    /// A member that owns all flows, has no records, and has a small half-open table.
     Small = 4,
-    /// Owns none and knows none.
+    /// A member that owns no flows and has no records.
     Out = 5,
-    /// One of three members; the others own all flows.
+    /// One of three members. The others own all flows.
     Members3 = 6,
-    /// One of 64.
+    /// One of 64 members. The others own all flows.
     Members64 = 7,
 }
 
@@ -67,16 +67,16 @@ const SUBJECTS: [Subject; 8] = [
     Subject::Members64,
 ];
 
-// SAFETY: `#[repr(C)]` structures of numbers, without padding.
+// SAFETY: this is a `#[repr(C)]` struct of integers without padding.
 unsafe impl Pod for Config {}
-// SAFETY: as above.
+// SAFETY: this is a `#[repr(C)]` struct of integers without padding.
 unsafe impl Pod for Key {}
-// SAFETY: as above.
+// SAFETY: this is a `#[repr(C)]` struct of integers without padding.
 unsafe impl Pod for Value {}
-// SAFETY: as above.
+// SAFETY: this is a `#[repr(C)]` struct of integers without padding.
 unsafe impl Pod for Sunk {}
 
-/// Everything that is measured, loaded and attached.
+/// All programs under test, loaded and attached.
 pub(crate) struct Site {
     pub(crate) rival: Rival,
     ebpf: Ebpf,
@@ -84,7 +84,7 @@ pub(crate) struct Site {
     sunk: PerCpuArray<MapData, Sunk>,
     _targets: ProgramArray<MapData>,
     forwarders: HashMap<Subject, XdpForwarder>,
-    /// Interfaces by subject: the generator's end, and the one with the program.
+    /// The interfaces of each subject: the generator's end and the program's end.
     pairs: Vec<(u32, u32)>,
     state: u64,
     namespace: File,
@@ -140,7 +140,7 @@ impl Site {
         })
     }
 
-    /// Test runs look for their interfaces in the namespace of the thread.
+    /// Enters the testbed's namespace, because test runs look up interfaces in the calling thread's namespace.
     pub(crate) fn enter(&self) -> Result<()> {
         // SAFETY: setns changes only the calling thread's namespaces.
         if unsafe { libc::setns(self.namespace.as_raw_fd(), libc::CLONE_NEWNET) } != 0 {
@@ -150,13 +150,13 @@ impl Site {
     }
 
     pub(crate) fn configure(&mut self, mut config: Config) -> Result<()> {
-        // Random numbers go on where they stopped: no case meets flows that another has just brought into the caches.
+        // Continue the random sequence, so that no case uses flows that another has just loaded into the CPU caches.
         let before = self.config.get(&0, 0)?.state;
         config.state = if before == 0 { self.state } else { before };
         Ok(self.config.set(0, config, 0)?)
     }
 
-    /// What the kernel says that the large table and its index take.
+    /// Returns the bytes per flow that the kernel reports for the large flow table and its microflow cache.
     pub(crate) fn bytes_a_flow(&self) -> Result<u64> {
         let mut bytes = 0;
         for id in program_info(&self.forwarders[&Subject::Owner])?.map_ids()?.unwrap_or_default() {
@@ -183,13 +183,13 @@ impl Site {
         Ok(self.ebpf.program(name).ok_or("the object has no such program")?.try_into()?)
     }
 
-    /// Forgets what reached the sinks.
+    /// Resets the sinks' counters.
     pub(crate) fn empty_sinks(&mut self) -> Result<()> {
         let cpus = aya::util::nr_cpus().map_err(|(_, error)| error)?;
         Ok(self.sunk.set(0, PerCpuValues::try_from(vec![Sunk::default(); cpus])?, 0)?)
     }
 
-    /// Frames that reached the sinks since, and nanoseconds between two of them.
+    /// Returns the number of frames that reached the sinks since the reset, and their mean interval in nanoseconds.
     pub(crate) fn sunk(&self) -> Result<(u64, f64)> {
         let values = self.sunk.get(&0, 0)?;
         let arrived = values.iter().map(|sunk| sunk.count).sum();
@@ -198,7 +198,7 @@ impl Site {
         Ok((arrived, (most.last_ns - most.first_ns) as f64 / most.last_count as f64))
     }
 
-    /// Empties the rings of events, as the daemon would.
+    /// Drains the event rings, as the daemon would.
     pub(crate) fn forget_events(&self) {
         let mut events = Vec::new();
         for forwarder in self.forwarders.values() {
@@ -210,7 +210,7 @@ impl Site {
     }
 }
 
-/// The program of the benchmark's object that a subject is.
+/// Returns the name of the subject's reference program, or `None` if the subject is a forwarder.
 fn reference(subject: Subject) -> Option<&'static str> {
     match subject {
         Subject::Finish => Some("finish"),
@@ -229,20 +229,20 @@ pub(crate) fn program_mut<'e>(ebpf: &'e mut Ebpf, name: &str) -> Result<&'e mut 
 }
 
 fn program_fd(forwarder: &XdpForwarder) -> Result<ProgramFd> {
-    // `aya` makes descriptors of programs only from its own: by way of the program's number.
+    // `aya` cannot make a `ProgramFd` from a foreign descriptor, so look the program up by its id.
     Ok(program_info(forwarder)?.fd()?)
 }
 
 fn program_info(forwarder: &XdpForwarder) -> Result<ProgramInfo> {
     let wanted = forwarder.program_id()?;
-    // Those of an earlier load may go while they are listed.
+    // Ignore errors, because the programs of an earlier load may disappear during the listing.
     let found = aya::programs::loaded_programs().flatten().find(|info| info.id() == wanted);
     Ok(found.ok_or("the program is not among those that are loaded")?)
 }
 
-/// This thread runs on that processor alone.
+/// Pins the calling thread to a CPU.
 pub(crate) fn pin_to(cpu: usize) -> std::io::Result<()> {
-    // SAFETY: a set of CPUs is plain bits, and lives through the call.
+    // SAFETY: `cpu_set_t` is a plain bit set, for which zero is valid, and it outlives the call.
     let result = unsafe {
         let mut set: libc::cpu_set_t = std::mem::zeroed();
         libc::CPU_SET(cpu, &mut set);
@@ -274,7 +274,7 @@ fn lay_pairs() -> Result<Vec<(u32, u32)>> {
     Ok(pairs)
 }
 
-/// Where the `number`th of the clients' flows comes from: as the harness makes them.
+/// Returns the source address and port of a recorded flow, as the harness generates them.
 fn client(number: u32) -> (u32, u16) {
     (CLIENTS + (number >> 8), 0x4000 + (number & 0xff) as u16)
 }
@@ -318,7 +318,7 @@ fn forwarder(subject: Subject, interface: u32, object: Option<PathBuf>) -> Resul
         Subject::Members3 => (plan(3, false), few, FEW),
         _ => (plan(64, false), few, FEW),
     };
-    // All have one address, on which each takes hand-offs that come in fragments.
+    // All forwarders share one address, so each needs its own port for fragmented hand-offs.
     plan.handoff.port += subject as u16 - Subject::Owner as u16;
     let config = ForwarderConfig {
         interfaces: vec![format!("far{}", subject as u32)],
@@ -347,7 +347,7 @@ fn record(number: u32) -> Record {
     let key = FlowKey::new(6, (IpAddr::V4(address.into()), port), (IpAddr::V4(SERVICE.into()), 80));
     Record {
         key: key.expect("one family"),
-        // By IP in IP, as the minimal program does it.
+        // This backend uses IPIP, like the minimal program.
         backend: backends()[1],
         created_at: 1,
         update: 0,
@@ -357,7 +357,7 @@ fn record(number: u32) -> Record {
     }
 }
 
-/// The plan of the first of `members`; it owns every row, or the others do.
+/// Returns the plan of the first of `members`. It owns every row if `ours` is true, and none otherwise.
 fn plan(members: u32, ours: bool) -> Plan {
     let mut plan = World { backend: 1, learns: true, ..World::default() }.plan();
     plan.members = (1..=members)
@@ -369,13 +369,13 @@ fn plan(members: u32, ours: bool) -> Plan {
         })
         .collect();
     for service in &mut plan.services {
-        // However long the benchmark takes, nothing is due to be reported.
+        // With this timeout no flow is due for a report, however long the benchmark takes.
         service.idle = Duration::from_secs(86_400);
     }
     let others = members - 1;
     plan.rows = (0..plan.row_function.row_count())
         .map(|number| {
-            // Any mixing will do: neighbouring rows have other members.
+            // Any mixing function will do, as long as adjacent rows get different members.
             let mixed = number.wrapping_mul(0x9e37_79b9) >> 8;
             let other = |place: u32| MemberSlot(1 + ((mixed + place) % others) as u16);
             let mut row = Row::EMPTY;

@@ -1,78 +1,79 @@
-//! What the program counts.
+//! The program's counters.
 
 use phalanx_flow::decide::OUTCOMES;
 
-/// Counters by outcome; a power of two, so that a mask keeps an index within.
+/// The number of outcome counters. It is a power of two, so that a mask keeps an index in bounds.
 pub const OUTCOME_COUNTERS: usize = 16;
-/// The last of them, which no outcome has, counts hand-offs to members of other sites: [`CpuCounters`] is pinned, and cannot grow.
+/// The spare outcome counter that counts hand-offs to remote sites. [`CpuCounters`] is pinned and cannot gain a field.
 pub const HANDOFFS_ABROAD: usize = OUTCOME_COUNTERS - 1;
 const _: () = assert!(OUTCOMES <= HANDOFFS_ABROAD);
-/// Counters by reason for a drop, as the loader's `Drop` numbers them.
+/// The number of drop counters. They are indexed by `phalanx_forwarder::Drop`.
 pub const DROP_REASONS: usize = 16;
 
-/// What one CPU counted.
+/// The counters of one CPU.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[repr(C)]
 pub struct CpuCounters {
-    /// By outcome.
+    /// Packets by outcome.
     pub outcomes: [u64; OUTCOME_COUNTERS],
-    /// By reason.
+    /// Drops by reason.
     pub drops: [u64; DROP_REASONS],
     /// Hand-offs received.
     pub handoffs_in: u64,
     /// Flows not recorded because the table was full.
     pub table_full: u64,
-    /// Events that found the ring full.
+    /// Events lost because the ring was full.
     pub events_lost: u64,
-    /// Packets that were given to user space.
+    /// Packets punted to user space.
     pub punted: u64,
-    /// Packets that found no room on the way to user space.
+    /// Packets lost because a punt ring was full.
     pub punts_lost: u64,
-    /// A decision named what the plan has not, or a tail call failed: faults of ours.
+    /// Internal errors: tail calls that failed.
     pub faults: u64,
-    /// Packets whose next hop the plan did not know, so that the kernel's routes were asked.
+    /// Packets that needed a FIB lookup because the plan had no next hop.
     pub fib_lookups: u64,
-    /// Half-open flows that were pushed out by younger ones.
+    /// Half-open flows evicted by newer ones.
     pub half_open_evicted: u64,
-    /// The tick in which the CPU looked at the clock, and what the clock said, in milliseconds.
+    /// The jiffy in which this CPU last read the clock.
     pub tick: u64,
-    /// See `tick`.
+    /// The result of that clock reading, in milliseconds.
     pub tick_ms: u64,
     /// Frames for another host's MAC address.
     pub other_host: u64,
 }
 
-/// How often one CPU has written into the tables of flows, at the places that [`written`] names. It belongs to one load.
+/// The number of writes by one CPU to each flow table, indexed by the constants in [`written`]. Each load starts at
+/// zero.
 pub type Written = [u64; 4];
 
-/// Places in [`Written`].
+/// Indexes into [`Written`].
 pub mod written {
-    /// Flows of IPv4.
+    /// IPv4 flows.
     pub const FLOWS4: usize = 0;
-    /// Flows of IPv6.
+    /// IPv6 flows.
     pub const FLOWS6: usize = 1;
     /// Half-open flows.
     pub const HALF_OPEN: usize = 2;
-    /// Other members' flows.
+    /// Cached flows of other members.
     pub const CACHE: usize = 3;
 }
 
-/// Reasons for a drop as the program knows them: the numbers of the loader's `Drop`, asserted there.
+/// The program's drop reasons. The loader asserts that they match `phalanx_forwarder::Drop`.
 pub mod drops {
-    /// Malformed.
+    /// The packet is malformed.
     pub const MALFORMED: usize = 3;
-    /// No next hop.
+    /// There is no next hop.
     pub const NO_NEXT_HOP: usize = 5;
-    /// A wrong cookie.
+    /// A hand-off has a wrong cookie.
     pub const BAD_COOKIE: usize = 7;
-    /// A bad hand-off.
+    /// A hand-off is invalid.
     pub const BAD_HANDOFF: usize = 8;
-    /// A later fragment without its first.
+    /// A later fragment arrived without the first one.
     pub const FRAGMENT: usize = 9;
-    /// No service here. This and the next two have the numbers of `flow`'s reasons.
+    /// This member has no such service. This number and the next two equal those of `phalanx_flow`'s `DropReason`.
     pub const NO_SERVICE: usize = 0;
-    /// Nobody owns the row.
+    /// No member has the authority to decide in the flow's row.
     pub const NOT_JOINED: usize = 13;
-    /// No room in front of the packet, or the path to user space is full.
+    /// The frame has too little headroom for the outer headers.
     pub const TRANSMIT: usize = 10;
 }

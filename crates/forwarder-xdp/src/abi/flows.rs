@@ -1,23 +1,23 @@
-//! Flows: their keys, what the program tells of them, and what the daemon changes.
+//! Flow keys, the events that the program reports, and the changes that the daemon requests.
 
 #[cfg(not(target_arch = "bpf"))]
 use phalanx_flow::key::{mapped, unmapped};
 use phalanx_flow::{FlowEntry, FlowKey};
 
-/// A flow of IPv4 in the table of such flows: a [`FlowKey`] without what all of them have in common, because the kernel hashes and
-/// compares keys whole, and that is the largest part of what a lookup costs.
+/// The key of the IPv4 flow table: a [`FlowKey`] without the bytes that all IPv4 flows share. The kernel hashes and
+/// compares whole keys, which is most of the cost of a lookup.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(C, align(8))]
 pub struct Key4 {
     /// The client's address.
     pub source: [u8; 4],
-    /// The service's address.
+    /// The VIP.
     pub destination: [u8; 4],
     /// The client's port, in network byte order.
     pub source_port: [u8; 2],
     /// The service's port, in network byte order.
     pub destination_port: [u8; 2],
-    /// IP protocol number.
+    /// The IP protocol number.
     pub protocol: u8,
     /// Zero.
     pub reserved: [u8; 3],
@@ -27,7 +27,7 @@ const _: () = assert!(size_of::<Key4>() == 16);
 
 #[cfg(not(target_arch = "bpf"))]
 impl Key4 {
-    /// The key of a flow of family 4.
+    /// Shortens the key of an IPv4 flow.
     pub fn of(key: &FlowKey) -> Self {
         Self {
             source: unmapped(key.source),
@@ -39,7 +39,7 @@ impl Key4 {
         }
     }
 
-    /// The flow.
+    /// Returns the full key.
     pub fn flow(&self) -> FlowKey {
         FlowKey {
             source: mapped(self.source),
@@ -53,13 +53,13 @@ impl Key4 {
     }
 }
 
-/// Ports of a fragmented packet.
+/// The ports of a fragmented packet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(C)]
 pub struct Ports {
-    /// Until when they are remembered, in milliseconds of the program's clock.
+    /// The expiry time, in milliseconds of the program's clock.
     pub until_ms: u64,
-    /// Source and destination port, network byte order.
+    /// The source and destination port, in network byte order.
     pub ports: [[u8; 2]; 2],
     /// Zero.
     pub reserved: [u8; 4],
@@ -68,60 +68,60 @@ pub struct Ports {
 /// How long a fragmented packet's ports are remembered.
 pub const FRAGMENT_LIFE_MS: u64 = 2_000;
 
-/// An event in the ring.
+/// An event in the `EVENTS` ring.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(C)]
 pub struct RawEvent {
     /// The flow.
     pub key: FlowKey,
-    /// Its entry, after what happened; of an echo's answer `created_at` is the token.
+    /// The flow's entry after the event. For an echo reply, `created_at` holds the token.
     pub entry: FlowEntry,
     /// A `FlowEventKind`, or [`EVENT_ECHO`].
     pub kind: u8,
-    /// 1: replicate at once.
+    /// 1 if the daemon must replicate the record immediately.
     pub at_once: u8,
-    /// Of the [`Learner`](phalanx_flow::Learner) that is answered.
+    /// The cache fill token of the [`Learner`](phalanx_flow::Learner).
     pub token: u16,
-    /// Its id.
+    /// The id of the member that requested the cache fill.
     pub learner: u32,
 }
 
 const _: () = assert!(size_of::<RawEvent>() == 88);
 
-/// In [`RawEvent::kind`]: an echo of ours was answered.
+/// A value of [`RawEvent::kind`]: the reply to one of this member's echoes has arrived.
 pub const EVENT_ECHO: u8 = 255;
 
 #[cfg(not(target_arch = "bpf"))]
 impl RawEvent {
-    /// Reads one; `None` for a ring that is not ours.
+    /// Reads an event. Returns `None` if `bytes` is too short.
     pub fn from_bytes(bytes: &[u8]) -> Option<Self> {
         let bytes = bytes.get(..size_of::<Self>())?;
-        // SAFETY: as many bytes as it has, and every bit pattern of numbers is a value.
+        // SAFETY: `bytes` has the size of `Self`, which consists of integers and is valid for any bit pattern.
         Some(unsafe { core::ptr::read_unaligned(bytes.as_ptr().cast()) })
     }
 }
 
-/// A change of one flow that the daemon asks for.
+/// A change to one flow that the daemon requests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(C)]
 pub struct Change {
     /// The flow.
     pub key: FlowKey,
-    /// See [`change`].
+    /// The operation, one of the constants in [`change`].
     pub what: u32,
-    /// Of PROTECT and PUT.
+    /// The record's update counter for PROTECT and PUT, or the flag's new value for STALE.
     pub update: u32,
-    /// Of STAMP, PROTECT, REMOVE and PUT.
+    /// The creation time, for STAMP, PROTECT, REMOVE and PUT.
     pub created_at: u64,
-    /// Of TOUCH, REMOVE and PUT, in milliseconds of the program's clock.
+    /// The time of the last packet in milliseconds of the program's clock, for TOUCH, REMOVE and PUT.
     pub seen_ms: u64,
-    /// Of PUT, the entry's.
+    /// The entry's `last_reported_ms`, for PUT.
     pub reported_ms: u32,
-    /// Of PUT, the entry's.
+    /// The entry's `last_passed_ms`, for PUT.
     pub passed_ms: u32,
-    /// Of PUT.
+    /// The entry's backend, for PUT.
     pub backend: u32,
-    /// Of PUT.
+    /// The entry's flags, for PUT.
     pub flags: u32,
 }
 
@@ -129,7 +129,7 @@ const _: () = assert!(size_of::<Change>() == 80);
 
 #[cfg(not(target_arch = "bpf"))]
 impl Change {
-    /// A change that says nothing but what it is.
+    /// Creates a change whose arguments are all zero.
     pub fn new(what: u32, key: &FlowKey) -> Self {
         Self {
             key: *key,
@@ -145,34 +145,35 @@ impl Change {
     }
 }
 
-/// Kinds of [`Change`].
+/// The operations of a [`Change`].
 pub mod change {
-    /// Give the entry its birth if it has none.
+    /// Sets the entry's creation time if it has none.
     pub const STAMP: u32 = 1;
-    /// Mark it as acknowledged if birth and update are these.
+    /// Marks the entry as acknowledged if its creation time and update counter match.
     pub const PROTECT: u32 = 2;
-    /// It was seen then.
+    /// Advances the time of the flow's last packet to `seen_ms`.
     pub const TOUCH: u32 = 3;
-    /// Remove it if it has this birth (or any for 0) and was not seen since.
+    /// Removes the entry if its creation time matches (0 matches any) and it has had no packet after `seen_ms`.
     pub const REMOVE: u32 = 4;
-    /// Record it as half-open, whatever half-open one is there.
+    /// Inserts a half-open entry, replacing any half-open entry of the flow.
     pub const PUT: u32 = 5;
-    /// Take it out of the table of half-open flows.
+    /// Removes the flow from the half-open table.
     pub const TAKE_OUT: u32 = 6;
-    /// Whether no table gives us the flow any more: if `update` is not 0.
+    /// Marks the entry as stale if `update` is not 0, and clears the mark otherwise.
     pub const STALE: u32 = 7;
-    /// Take it out of the index, whose word says what is no more.
+    /// Removes the flow from the microflow cache.
     pub const UNINDEX: u32 = 8;
 }
 
-/// Changes in one run of [`APPLY`](super::APPLY).
+/// The maximum number of changes in one run of [`APPLY`](super::APPLY).
 pub const MAX_CHANGES: usize = 16;
 
 #[cfg(not(target_arch = "bpf"))]
 impl Change {
-    /// As bytes, in the kernel's order.
+    /// Returns the change as bytes, in native byte order.
     pub fn to_bytes(self) -> [u8; size_of::<Self>()] {
-        // SAFETY: `#[repr(C)]` of numbers without implicit padding: 40 + 2 × 4 + 3 × 8 + 2 × 4.
+        // SAFETY: `Self` is `#[repr(C)]` and consists of integers without implicit padding: 40 + 2 × 4 + 2 × 8 + 4 × 4
+        // bytes.
         unsafe { core::mem::transmute(self) }
     }
 }

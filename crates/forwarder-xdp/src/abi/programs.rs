@@ -1,6 +1,6 @@
-//! The programs of the object, by name and place.
+//! The names and tail call indexes of the programs in the object.
 
-/// Where programs stand in the table of tail calls.
+/// Indexes into the tail call table.
 pub mod stage {
     /// The first half of the decision: looks up the flow's records and holders.
     pub const GATHER: u32 = 0;
@@ -8,29 +8,29 @@ pub mod stage {
     pub const FORWARD: u32 = 1;
     /// Hands off to a member.
     pub const HAND_OFF: u32 = 2;
-    /// Opens a hand-off.
+    /// Decapsulates a hand-off.
     pub const OPEN: u32 = 3;
     /// Answers pings, and echoes of other members.
     pub const REPLY: u32 = 4;
-    /// Gives the packet to user space.
+    /// Punts the packet to user space.
     pub const PUNT: u32 = 5;
     /// The second half of the decision: chooses the next hop and applies a rule.
     pub const RESOLVE: u32 = 6;
-    /// Reads packets that are not plain.
+    /// Parses packets that the fast path cannot parse.
     pub const PARSE: u32 = 7;
-    /// Reads plain packets of IPv6.
+    /// The IPv6 fast path.
     pub const V6: u32 = 8;
-    /// The whole way of new connections of IPv4.
+    /// The fast path for new IPv4 connections.
     pub const SYN4: u32 = 9;
-    /// The same of IPv6.
+    /// The fast path for new IPv6 connections.
     pub const SYN6: u32 = 10;
-    /// Records.
+    /// Writes the decision to the tables.
     pub const RECORD: u32 = 11;
-    /// How many there are.
+    /// The number of stages.
     pub const COUNT: u32 = 12;
 }
 
-/// Programs by their stage; the entry, which is attached, is [`ENTRY`].
+/// The program names, indexed by stage. The attached program, [`ENTRY`], is not a stage.
 #[cfg(not(target_arch = "bpf"))]
 pub const STAGES: [&str; stage::COUNT as usize] = [
     "phalanx_gather",
@@ -46,9 +46,9 @@ pub const STAGES: [&str; stage::COUNT as usize] = [
     "phalanx_syn6",
     "phalanx_record",
 ];
-/// The program that is attached.
+/// The program that is attached to the interfaces.
 #[cfg(not(target_arch = "bpf"))]
 pub const ENTRY: &str = "phalanx";
-/// The program that changes flows for the daemon; run by `BPF_PROG_TEST_RUN`.
+/// The program that changes flows for the daemon, which runs it through `BPF_PROG_TEST_RUN`.
 #[cfg(not(target_arch = "bpf"))]
 pub const APPLY: &str = "phalanx_apply";

@@ -1,77 +1,77 @@
-//! Packets that the program leaves to the daemon.
+//! Packets that the program punts to the daemon.
 
-/// Why a packet goes to user space; in [`PuntHead::why`].
+/// The reasons for a punt, as stored in [`PuntHead::why`].
 pub mod punt {
-    /// It does not fit the path: fragment it or tell the client.
+    /// The packet exceeds the path MTU. The daemon fragments it or sends an ICMP error.
     pub const TOO_BIG: u8 = 1;
-    /// Its time to live is over: tell the client.
+    /// The packet's TTL has expired. The daemon sends an ICMP error.
     pub const TTL: u8 = 2;
-    /// A later fragment before its first.
+    /// A later fragment arrived before the first one.
     pub const HOLD: u8 = 3;
     /// A ping that was handed off.
     pub const ECHO: u8 = 4;
-    /// No way that the program can send by: no route or neighbour yet, or an interface that takes none of its frames.
+    /// The program cannot send the packet: there is no route or neighbour yet, or XDP cannot transmit on the interface.
     pub const NO_NEXT_HOP: u8 = 5;
-    /// A segment of a flow whose backend has failed: answer it with a RST.
+    /// The flow's backend has failed. The daemon answers the segment with a RST.
     pub const RESET: u8 = 6;
 }
 
-/// Bytes of a frame that goes to user space by the ring for most frames.
+/// The largest frame that fits the `PUNTS` ring, in bytes.
 pub const PUNT_BYTES: usize = 2048;
-/// Bytes of one that goes by the ring for large ones: jumbo frames, and the merged ones that generic mode shows, which have 64 kB and a
-/// link header.
+/// The largest frame that fits the `LARGE_PUNTS` ring, in bytes. That ring takes jumbo frames, and the GRO-merged
+/// frames of generic mode, which have up to 64 kB plus a link header.
 pub const LARGE_PUNT_BYTES: usize = PUNT_BYTES + (1 << 16);
 
-/// A packet for user space: what was decided, then the frame as it is now.
+/// A punted packet: the decision, followed by the frame in its current state.
 #[derive(Clone, Copy)]
 #[repr(C)]
 pub struct Punt<const BYTES: usize> {
-    /// What was decided.
+    /// The decision.
     pub head: PuntHead,
     /// The frame.
     pub frame: [u8; BYTES],
 }
 
-/// What was decided of a packet for user space.
+/// The decision for a punted packet.
 #[derive(Clone, Copy, Debug)]
 #[repr(C)]
 pub struct PuntHead {
     /// The flow's hash.
     pub hash: u64,
-    /// As [`Arrival::meta`](phalanx_flow::Arrival::meta).
+    /// See [`Arrival::meta`](phalanx_flow::Arrival::meta).
     pub meta: u64,
-    /// Interface it came in on.
+    /// The ingress interface.
     pub ingress: u32,
-    /// Bytes of the frame.
+    /// The frame's length in bytes.
     pub length: u32,
-    /// For a backend its index.
+    /// The backend's index, if the packet goes to a backend.
     pub backend: u32,
-    /// Position of the flow's service in its plan.
+    /// The position of the flow's service in the plan.
     pub service: u32,
-    /// For a member its slot; else 0xffff.
+    /// The slot of the member that gets the hand-off, or 0xffff.
     pub member: u16,
-    /// The member bypassed; else 0xffff.
+    /// The slot of the bypassed member, or 0xffff.
     pub bypassed: u16,
-    /// Hops: of the hand-off to make, or of a held fragment's arrival.
+    /// The hop count of the outgoing hand-off, or the one with which a held fragment arrived.
     pub hops: u8,
-    /// See [`punt`].
+    /// The reason, one of the constants in [`punt`].
     pub why: u8,
-    /// 1: the frame starts with the IP header.
+    /// 1 if the frame starts with the IP header.
     pub bare: u8,
-    /// 1: `ports` count.
+    /// 1 if `ports` is valid.
     pub has_ports: u8,
-    /// Ports of a fragment.
+    /// The ports of a fragment.
     pub ports: [[u8; 2]; 2],
-    /// 1: the member bypassed has the flow, as [`Arrival::known`](phalanx_flow::Arrival::known).
+    /// 1 if the bypassed member has the flow. See [`Arrival::known`](phalanx_flow::Arrival::known).
     pub known: u8,
     /// Zero.
     pub reserved: u8,
-    /// As [`HandOff::token`](phalanx_flow::decide::HandOff::token).
+    /// See [`HandOff::token`](phalanx_flow::decide::HandOff::token).
     pub token: u16,
-    /// As [`Arrival::wire_version`](phalanx_flow::Arrival::wire_version).
+    /// See [`Arrival::wire_version`](phalanx_flow::Arrival::wire_version).
     pub wire_version: u32,
-    /// Of a hand-off to make: as [`HandOff::rows`](phalanx_flow::decide::HandOff::rows). Of a held fragment: whom its sender passed over; 0:
-    /// nobody.
+    /// For an outgoing hand-off, [`HandOff::rows`](phalanx_flow::decide::HandOff::rows). For a held fragment, the id of
+    /// the member that its sender bypassed, or 0.
     pub rows_or_bypassed: u32,
 }
 
@@ -79,10 +79,10 @@ const _: () = assert!(size_of::<PuntHead>() == 56 && core::mem::offset_of!(Punt<
 
 #[cfg(not(target_arch = "bpf"))]
 impl PuntHead {
-    /// Reads a [`Punt`] of any size: what was decided, and the frame; `None` for a ring that is not ours.
+    /// Splits a [`Punt`] of any size into its header and its frame. Returns `None` if `bytes` is too short.
     pub fn from_bytes(bytes: &[u8]) -> Option<(Self, &[u8])> {
         let (head, frame) = bytes.split_at_checked(size_of::<Self>())?;
-        // SAFETY: as above.
+        // SAFETY: `head` has the size of `Self`, which consists of integers and is valid for any bit pattern.
         let head: Self = unsafe { core::ptr::read_unaligned(head.as_ptr().cast()) };
         Some((head, frame.get(..head.length as usize)?))
     }

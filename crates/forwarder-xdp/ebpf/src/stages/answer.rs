@@ -1,4 +1,4 @@
-//! What is answered here, and what user space has to do.
+//! The stages that reply to a packet or punt it to user space.
 
 use core::arch::asm;
 
@@ -15,7 +15,7 @@ use crate::abi::{LARGE_PUNT_BYTES, PUNT_BYTES, Punt, PuntHead, drops};
 use crate::frame::XdpFrame;
 use crate::maps::{LARGE_PUNTS, PUNTS, Work};
 
-/// Answers pings to a service's address, and other members' echoes: back the way they came.
+/// Answers pings to a VIP and echoes from other members, through the ingress interface.
 #[xdp]
 pub fn phalanx_reply(ctx: XdpContext) -> u32 {
     let (Some(counters), Some(work)) = (counters(), work()) else { return XDP_DROP };
@@ -34,7 +34,7 @@ pub fn phalanx_reply(ctx: XdpContext) -> u32 {
         return drop(counters, drops::BAD_HANDOFF);
     };
     let link = LinkHeader { source: [d0, d1, d2, d3, d4, d5], destination: [s0, s1, s2, s3, s4, s5] };
-    // The token stays where it is, because the kernel lets no frame be shorter than an Ethernet header.
+    // The token stays in place, because the kernel does not allow a frame to shrink below an Ethernet header.
     let packet = Packet { l3_offset: inner as u16, ..TOKEN };
     let mut geneve = HandOffHeader::new(1, 0, header.cookies[0]);
     geneve.flags = HandOffFlags(HandOffFlags::ECHO_REPLY);
@@ -48,10 +48,10 @@ pub fn phalanx_reply(ctx: XdpContext) -> u32 {
     }
 }
 
-/// An echo's token in the place of a packet; family 0 says in the header that there is none.
+/// A pseudo-packet for an echo's token. Family 0 marks the hand-off as having no inner packet.
 const TOKEN: Packet = Packet { l3_length: 8, ..Packet::bare(FlowKey::NONE, PacketKind::Other) };
 
-/// Gives the packet to user space, with what was decided.
+/// Punts the packet to user space, together with the decision.
 #[xdp]
 pub fn phalanx_punt(ctx: XdpContext) -> u32 {
     let (Some(counters), Some(work)) = (counters(), work()) else { return XDP_DROP };
@@ -66,7 +66,7 @@ pub fn phalanx_punt(ctx: XdpContext) -> u32 {
     XDP_DROP
 }
 
-/// By the ring for most frames; whether there was room.
+/// Copies the frame to `PUNTS`. Returns false if that fails, for example because the ring is full.
 #[inline(always)]
 fn give(ctx: &XdpContext, work: &Work, length: usize) -> bool {
     if length == 0 {
@@ -74,7 +74,7 @@ fn give(ctx: &XdpContext, work: &Work, length: usize) -> bool {
     }
     let Some(mut reserved) = PUNTS.reserve::<Punt<PUNT_BYTES>>(0) else { return false };
     let place = reserved.as_mut_ptr();
-    // SAFETY: the place was reserved, and has room for as much as is copied.
+    // SAFETY: the reservation has room for the header and for all the bytes that are copied.
     let copied = unsafe {
         write_head(ctx, work, length, &raw mut (*place).head);
         copy::<{ PUNT_BYTES as i32 - 1 }>(ctx, 0, length, (&raw mut (*place).frame).cast())
@@ -87,7 +87,7 @@ fn give(ctx: &XdpContext, work: &Work, length: usize) -> bool {
     copied
 }
 
-/// The same for a frame that is larger than [`PUNT_BYTES`].
+/// Copies a frame that exceeds [`PUNT_BYTES`] to `LARGE_PUNTS`. Returns false if that fails.
 #[inline(always)]
 fn give_large(ctx: &XdpContext, work: &Work, length: usize) -> bool {
     if length > LARGE_PUNT_BYTES {
@@ -95,11 +95,12 @@ fn give_large(ctx: &XdpContext, work: &Work, length: usize) -> bool {
     }
     let Some(mut reserved) = LARGE_PUNTS.reserve::<Punt<LARGE_PUNT_BYTES>>(0) else { return false };
     let place = reserved.as_mut_ptr();
-    // SAFETY: as above.
+    // SAFETY: the reservation has room for the header and for all the bytes that are copied.
     let copied = unsafe {
         write_head(ctx, work, length, &raw mut (*place).head);
         let frame = (&raw mut (*place).frame).cast::<u8>();
-        // In two parts, because the verifier knows bounds by masks, and a merged frame is a little longer than a power of two.
+        // Copy in two parts. Masks prove the bounds to the verifier, and a merged frame is slightly longer than a power
+        // of two.
         copy::<{ PUNT_BYTES as i32 - 1 }>(ctx, 0, PUNT_BYTES, frame)
             && copy::<0xffff>(ctx, PUNT_BYTES, length.wrapping_sub(PUNT_BYTES), frame.add(PUNT_BYTES))
     };
@@ -111,28 +112,28 @@ fn give_large(ctx: &XdpContext, work: &Work, length: usize) -> bool {
     copied
 }
 
-/// Copies `length` bytes of the frame, 1 to `MASK` + 1.
+/// Copies `length` bytes of the frame. `length` must be between 1 and `MASK` + 1.
 ///
 /// # Safety
-/// There is room for `MASK` + 1 bytes at `to`.
+/// `to` must have room for `MASK` + 1 bytes.
 #[inline(always)]
 unsafe fn copy<const MASK: i32>(ctx: &XdpContext, from: usize, length: usize, to: *mut u8) -> bool {
     let mut bounded = length.wrapping_sub(1);
-    // SAFETY: plain arithmetic; in assembly, because only the verifier needs the mask.
+    // SAFETY: the assembly only does arithmetic. It keeps LLVM from dropping the mask, which only the verifier needs.
     unsafe {
         asm!("{0} &= {1}", inout(reg) bounded, const MASK, options(pure, nomem, nostack, preserves_flags));
     }
-    // SAFETY: as the caller promises.
+    // SAFETY: at most `MASK` + 1 bytes are copied, for which the caller guarantees room.
     unsafe { bpf_xdp_load_bytes(ctx.ctx, from as u32, to.cast(), bounded.wrapping_add(1) as u32) == 0 }
 }
 
-/// Writes what was decided.
+/// Writes the decision to a punt's header.
 ///
 /// # Safety
-/// `head` may be written.
+/// `head` must be valid for writes.
 #[inline(always)]
 unsafe fn write_head(ctx: &XdpContext, work: &Work, length: usize, head: *mut PuntHead) {
-    // SAFETY: as the caller promises.
+    // SAFETY: the caller guarantees that `head` is writable.
     unsafe {
         (*head).hash = work.decision.hash;
         (*head).ingress = ctx.ingress_ifindex() as u32;

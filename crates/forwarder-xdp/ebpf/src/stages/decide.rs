@@ -49,7 +49,8 @@ fn finish(ctx: &XdpContext, counters: &mut CpuCounters, work: &mut Work) -> u32 
     carry_out(ctx, counters, work)
 }
 
-/// Most packets of a flow come within the same tick of the clock as others of it, and change nothing.
+/// Returns true if the decision changes a table. Most packets arrive in the same clock tick as an earlier packet of
+/// their flow, and change nothing.
 #[inline(always)]
 fn is_to_be_recorded(decision: &Decision, lookups: &Lookups) -> bool {
     let acts = match decision.action {
@@ -60,7 +61,7 @@ fn is_to_be_recorded(decision: &Decision, lookups: &Lookups) -> bool {
     acts || decision.event.is_some() || decision.learn_fragment || decision.erase_cache
 }
 
-/// Does with the packet what was decided.
+/// Carries out the decision's verdict.
 #[inline(always)]
 pub(super) fn carry_out(ctx: &XdpContext, counters: &mut CpuCounters, work: &mut Work) -> u32 {
     match work.decision.verdict {
@@ -71,7 +72,7 @@ pub(super) fn carry_out(ctx: &XdpContext, counters: &mut CpuCounters, work: &mut
             work.why = punt::ECHO;
             go(ctx, stage::PUNT)
         }
-        // Rare, and soon over: user space makes the answer.
+        // Resets are rare and short-lived, so user space builds them.
         Verdict::Reset => {
             work.why = punt::RESET;
             go(ctx, stage::PUNT)
@@ -81,7 +82,7 @@ pub(super) fn carry_out(ctx: &XdpContext, counters: &mut CpuCounters, work: &mut
             go(ctx, stage::PUNT)
         }
         Verdict::Pass if work.arrival.hops == 0 => XDP_PASS,
-        // A member whose configuration has a service that ours has not.
+        // The sender of the hand-off has a service that this member's configuration lacks.
         Verdict::Pass => drop(counters, drops::NO_SERVICE),
         Verdict::Drop(DropReason::NotJoined) => drop(counters, drops::NOT_JOINED),
         Verdict::Drop(reason) => drop(counters, reason as usize),

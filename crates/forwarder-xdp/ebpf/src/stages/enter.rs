@@ -1,11 +1,11 @@
-//! From the wire: what is plain goes the whole way here, the rest to its stages.
+//! The entry program and the fast path. Packets that the fast path cannot handle continue in other stages.
 
 use aya_ebpf::bindings::xdp_action::{XDP_DROP, XDP_PASS};
 use aya_ebpf::macros::xdp;
 use aya_ebpf::programs::XdpContext;
 use phalanx_flow::decide::{Outcome, hit};
 use phalanx_flow::encap::{EncapError, Outer, encapsulate};
-use phalanx_flow::index::{Found, Sought, answers};
+use phalanx_flow::microflow_cache::{Found, Sought, answers};
 use phalanx_flow::packet::{Fragment, Link, Packet, PacketKind, Reader as _, parse, parse_plain};
 use phalanx_flow::{Arrival, FlowSeed, Method, flow_hash};
 
@@ -16,11 +16,11 @@ use crate::frame::{XdpFrame, read};
 use crate::maps::{ACTIVE, Work};
 use crate::tables::{Lookups, View, coarse_ms, halves, in_words, is_service_address, of_words, opaque};
 
-/// The program that is attached: reads the packet.
+/// The attached program, which includes the IPv4 fast path.
 #[xdp]
 pub fn phalanx(ctx: XdpContext) -> u32 {
     let Some(counters) = counters() else { return XDP_DROP };
-    // Before there is a plan the kernel has everything.
+    // Without a plan, all packets go to the network stack.
     let Some(&plans) = ACTIVE.get(0) else { return XDP_PASS };
     let Some(header) = header(plans & 1) else { return XDP_PASS };
     let frame = XdpFrame { ctx: &ctx };
@@ -36,7 +36,7 @@ pub fn phalanx(ctx: XdpContext) -> u32 {
     }
 }
 
-/// The same for IPv6: a program of its own, because both are too much for one stack.
+/// The IPv6 fast path. It is a separate program because both families together exceed the stack limit.
 #[xdp]
 pub fn phalanx_v6(ctx: XdpContext) -> u32 {
     let (Some(counters), Some(work)) = (counters(), work()) else { return XDP_DROP };
@@ -48,7 +48,7 @@ pub fn phalanx_v6(ctx: XdpContext) -> u32 {
     }
 }
 
-/// What stages tell each other, for a packet from the wire.
+/// Initialises the per-packet state for a packet from the wire.
 #[inline(always)]
 pub(super) fn start_work(plans: u32) -> Option<&'static mut Work> {
     let work = work()?;
@@ -56,7 +56,7 @@ pub(super) fn start_work(plans: u32) -> Option<&'static mut Work> {
     work.plans = plans;
     work.bare = 0;
     work.echo = 0;
-    // As `Arrival::WIRE`, field by field, and none left out.
+    // This equals `Arrival::WIRE`. The exhaustive pattern ensures that no field is forgotten.
     let Arrival { hops, bypassed, known, wire_version, meta, rows, ports, learner } = &mut work.arrival;
     *hops = 0;
     *bypassed = None;
@@ -69,7 +69,8 @@ pub(super) fn start_work(plans: u32) -> Option<&'static mut Work> {
     Some(work)
 }
 
-/// The way of most packets, in one piece; the others go to their stages. Once for each family, whose number is then no question.
+/// Forwards a packet of a known flow without a tail call, and passes other packets to their stages. It is inlined once
+/// for each address family, which makes the family a constant.
 #[inline(always)]
 fn plain(
     ctx: &XdpContext,
@@ -88,7 +89,7 @@ fn plain(
     let view = View::<true>::new(header, plan, coarse_ms(counters), words, &lookups);
     let hash = flow_hash(FlowSeed(header.seed), &view.key(packet.key.family));
     let sought = Sought::new(hash, plans, view.now_ms);
-    // An index of another size than the header says has no line for some: the tables answer for those.
+    // If the microflow cache is smaller than the header says, some flows have no line and use the flow tables.
     let mut line = line(hash, header);
     let mut found = match &line {
         Some(line) if answers(packet) => sought.find(line),
@@ -130,17 +131,17 @@ fn plain(
                 count_hit(counters, false);
                 return drop(counters, drops::TRANSMIT);
             }
-            // Nothing was changed: the long way finds the same, and knows what to do.
+            // The frame is unchanged. The full decision reaches the same result, and handles these errors.
             Err(EncapError::TooBig { .. } | EncapError::TtlExpired) => {}
         }
     }
     let Some(work) = start_work(plans) else { return XDP_DROP };
     work.keep(packet, words);
-    // Two calls, because the kernel makes a plain jump of one whose stage is a constant.
+    // Two separate calls, because the kernel turns a tail call with a constant index into a direct jump.
     if handed_off { go(ctx, stage::OPEN) } else { go(ctx, stage::GATHER) }
 }
 
-/// Reads packets that are not plain.
+/// Parses the packets that the fast path cannot parse.
 #[xdp]
 pub fn phalanx_parse(ctx: XdpContext) -> u32 {
     let (Some(counters), Some(work)) = (counters(), work()) else { return XDP_DROP };
@@ -152,7 +153,7 @@ pub fn phalanx_parse(ctx: XdpContext) -> u32 {
             let words = in_words(&packet.key);
             let handed_off = is_handed_off(&packet, words, header);
             work.keep(&packet, words);
-            // Two calls, because the kernel makes a plain jump of one whose stage is a constant.
+            // Two separate calls, because the kernel turns a tail call with a constant index into a direct jump.
             if handed_off { go(&ctx, stage::OPEN) } else { go(&ctx, stage::GATHER) }
         }
         Err(error) => {
@@ -167,11 +168,11 @@ pub fn phalanx_parse(ctx: XdpContext) -> u32 {
     }
 }
 
-/// Whether the packet is for our end of the hand-off tunnels.
+/// Returns true if the packet is addressed to this member's hand-off address and port.
 #[inline(always)]
 fn is_handed_off(packet: &Packet, words: [u64; 5], header: &Header) -> bool {
     let [_, _, a, b, ends] = words;
-    // The compiler would keep apart what it knows of the kind by this from what it is, at a copy for each way out.
+    // Without `opaque`, LLVM would specialise the following code on the packet's kind, with a copy for each exit.
     opaque(u64::from(matches!(packet.kind, PacketKind::Datagram))) != 0
         && matches!(packet.fragment, Fragment::Whole)
         && (ends >> 16) as u16 == u16::from_ne_bytes(header.handoff_port_be)
@@ -179,8 +180,8 @@ fn is_handed_off(packet: &Packet, words: [u64; 5], header: &Header) -> bool {
         && (a, b) == halves(&read(&header.local_address))
 }
 
-/// Whether the frame was sent to one of our interfaces. A switch that has forgotten a host floods its frames to all, and a port may be
-/// promiscuous: if all members forwarded those, each would forward the others' again.
+/// Returns true if the frame's destination is a local MAC address. A switch floods frames for unknown addresses, and a
+/// port may be promiscuous. If members forwarded such frames, each would forward the others' copies again.
 #[inline(always)]
 fn is_for_us(frame: &XdpFrame<'_>, header: &Header, counters: &mut CpuCounters) -> bool {
     let Some(start) = frame.read::<8>(0) else { return false };

@@ -15,7 +15,7 @@ use crate::abi::{CpuCounters, EVENT_ECHO, RawEvent, drops, stage};
 use crate::frame::XdpFrame;
 use crate::maps::{EVENTS, Work};
 
-/// Takes a packet out of its hand-off.
+/// Validates and decapsulates a hand-off.
 #[xdp]
 #[inline(always)]
 pub fn phalanx_open(ctx: XdpContext) -> u32 {
@@ -69,7 +69,7 @@ fn decapsulate(ctx: &XdpContext, counters: &mut CpuCounters, work: &mut Work) ->
     drop(counters, reason)
 }
 
-/// An echo: a question is answered, an answer goes to the daemon.
+/// Handles an echo: answers a request, or reports a reply to the daemon.
 #[inline(always)]
 fn echo_in(
     ctx: &XdpContext,
@@ -85,13 +85,13 @@ fn echo_in(
     };
     count(counters, Outcome::Echo);
     if !flags.has(HandOffFlags::ECHO_REPLY) {
-        // Not zero: an Ethernet header at least is before it.
+        // The offset is never zero, because at least an Ethernet header precedes the token.
         work.echo = inner as u32;
         return go(ctx, stage::REPLY);
     }
     if let Some(mut event) = EVENTS.reserve::<RawEvent>(0) {
         let place = event.as_mut_ptr();
-        // SAFETY: the place was reserved, and every byte of it is written.
+        // SAFETY: the reservation has the size of a `RawEvent`, and every byte of it is written.
         unsafe {
             (*place).key = work.packet.key;
             (*place).entry = FlowEntry { created_at: u64::from_be_bytes(token), ..EMPTY };

@@ -1,13 +1,13 @@
-//! What is recorded of a decision.
+//! The stage that writes a decision to the tables.
 //!
-//! A program of its own, because the verifier follows each way through the decision, and each of those through the locks of the table of
-//! half-open flows.
+//! It is a separate program because the verifier would otherwise follow every path of the decision through the lock
+//! loop of the half-open table.
 
 use aya_ebpf::bindings::xdp_action::XDP_DROP;
 use aya_ebpf::macros::xdp;
 use aya_ebpf::programs::XdpContext;
 use phalanx_flow::decide::{Action, Decision, Outcome};
-use phalanx_flow::index::{Found, Sought, is_noted};
+use phalanx_flow::microflow_cache::{Found, Sought, is_noted};
 use phalanx_flow::{FlowEntry, FlowEventKind, FlowFlags, FlowKey, FlowState, Learner, Verdict};
 
 use super::decide::carry_out;
@@ -18,7 +18,7 @@ use crate::half_open;
 use crate::maps::{CACHE, EVENTS, FRAGMENTS, Work};
 use crate::tables::{Place, coarse_ms};
 
-/// Flags of an update: whatever is there.
+/// `BPF_ANY`: insert or overwrite.
 const ANY: u64 = 0;
 
 /// Writes the decision to the tables, and then carries out its verdict.
@@ -48,19 +48,21 @@ fn record(counters: &mut CpuCounters, header: &Header, work: &Work) {
     let (mut full, mut moved_on) = (false, false);
     match decision.action {
         Action::Keep => {}
-        // Taken over from another member.
+        // The record comes from another member.
         Action::Insert if decision.entry.state != FlowState::HalfOpen as u8 => {
             moved_on = flows::insert(&decision.key, &decision.entry);
             full = !moved_on;
         }
         Action::Insert => {
-            // What was recorded before is over: a new connection on an old tuple. Whoever looked into the cache has looked here before.
+            // A new connection reuses the tuple, so remove the old record. A hit in the cache implies a lookup in the
+            // flow table.
             if matches!(work.lookups.place.get(), Place::Flows | Place::Cache) {
                 flows::remove(&decision.key);
             }
             full = !half_open::put(counters, header, &decision.key, &decision.entry);
         }
-        // Half-open no more. If there is no room it stays so, and nobody needs to hear of it.
+        // The flow is no longer half-open. If the flow table is full, it stays in the half-open table and no event is
+        // sent.
         Action::Update
             if matches!(work.lookups.place.get(), Place::HalfOpen) && decision.entry.state != FlowState::HalfOpen as u8 =>
         {
@@ -86,7 +88,7 @@ fn record(counters: &mut CpuCounters, header: &Header, work: &Work) {
     }
 }
 
-/// Brings the index up to date.
+/// Updates the microflow cache.
 #[inline(always)]
 fn note(counters: &mut CpuCounters, header: &Header, work: &Work) {
     let decision = &work.decision;
@@ -100,8 +102,9 @@ fn note(counters: &mut CpuCounters, header: &Header, work: &Work) {
     }
 }
 
-/// Writes into the entry that the decision has read, which is looked for once more: with its place in hand the verifier would follow the
-/// whole decision once for each table. Birth and backend are left alone: the daemon may have written them meanwhile.
+/// Updates the entry that the decision read. It is looked up again, because with a saved pointer the verifier would
+/// follow the whole decision once for each table. The creation time and backend are left alone, since the daemon may
+/// have changed them.
 #[inline(always)]
 fn update(header: &Header, decision: &Decision, place: Place) {
     let FlowEntry { last_seen_ms, last_reported_ms, last_passed_ms, flags, .. } = decision.entry;
@@ -111,9 +114,9 @@ fn update(header: &Header, decision: &Decision, place: Place) {
         Place::Flows => flows::find_in_map(&decision.key),
         Place::Cache => CACHE.get_ptr_mut(&decision.key),
         Place::HalfOpen => {
-            // It may have made room for another since. Of one that stays half-open nothing else has changed.
+            // The entry may have been evicted since. For a flow that stays half-open, only these fields change.
             if let Some((_, entry)) = half_open::find(header, &decision.key) {
-                // SAFETY: the verifier knows where it points.
+                // SAFETY: the pointer comes from a map lookup, which the verifier checks.
                 unsafe {
                     (*entry).last_seen_ms = last_seen_ms;
                     (*entry).last_reported_ms = last_reported_ms;
@@ -125,7 +128,7 @@ fn update(header: &Header, decision: &Decision, place: Place) {
         }
     };
     if let Some(entry) = found {
-        // SAFETY: as above.
+        // SAFETY: the pointer comes from a map lookup, which the verifier checks.
         unsafe {
             (*entry).last_seen_ms = last_seen_ms;
             (*entry).last_reported_ms = last_reported_ms;
@@ -143,7 +146,7 @@ fn update(header: &Header, decision: &Decision, place: Place) {
     }
 }
 
-/// Tells the daemon of a flow.
+/// Reports a flow event to the daemon.
 #[inline(always)]
 pub(super) fn tell(
     counters: &mut CpuCounters,
@@ -161,11 +164,11 @@ pub(super) fn tell(
         return;
     };
     let place = event.as_mut_ptr();
-    // SAFETY: the place was reserved, and every byte of it is written.
+    // SAFETY: the reservation has the size of a `RawEvent`, and every byte of it is written.
     unsafe {
         copy(&raw mut (*place).key, key);
         copy(&raw mut (*place).entry, entry);
-        // The last eight bytes: kind, whether at once, who learns it.
+        // The last eight bytes: `kind`, `at_once`, `token` and `learner`.
         let told = kind as u64 | (at_once as u64) << 8;
         let rest = told | (learner.token as u64) << 16 | (learner.member.0 as u64) << 32;
         (&raw mut (*place).kind).cast::<u64>().write(rest);
@@ -175,17 +178,17 @@ pub(super) fn tell(
 
 const _: () = assert!(core::mem::offset_of!(RawEvent, kind) == 80);
 
-/// Copies word by word, so that none of them waits on the stack.
+/// Copies word by word, so that LLVM does not spill the words to the stack.
 ///
 /// # Safety
-/// `to` may be written.
+/// `to` must be valid for writes.
 #[inline(always)]
 unsafe fn copy<T>(to: *mut T, from: &T) {
     const { assert!(size_of::<T>() == 40 && align_of::<T>() == 8) };
     let (to, from) = (to.cast::<u64>(), core::ptr::from_ref(from).cast::<u64>());
     let mut word = 0;
     while word < 5 {
-        // SAFETY: within both.
+        // SAFETY: both values have five words, and the caller guarantees that `to` is writable.
         unsafe { to.add(word).write_volatile(from.add(word).read()) };
         word += 1;
     }

@@ -1,4 +1,4 @@
-//! To a backend, or to another member.
+//! The stages that send a packet to a backend or hand it off to another member.
 
 use aya_ebpf::bindings::xdp_action::{XDP_DROP, XDP_REDIRECT, XDP_TX};
 use aya_ebpf::helpers::bpf_redirect;
@@ -31,7 +31,8 @@ pub fn phalanx_forward(ctx: XdpContext) -> u32 {
     }
     let mut hop = backend.hop;
     let Some(method) = Method::from_u8(backend.method) else { return drop(counters, drops::NO_NEXT_HOP) };
-    // The kernel's routes may lead by a router, which would send an `l2` packet back: the daemon knows which backends have a way.
+    // A FIB lookup may return a router, which would send an `l2` packet back. Only the daemon knows which backends are
+    // on-link.
     let is_unknown = method == Method::L2 && hop.interface == 0;
     if is_unknown || !has_way(&ctx, counters, backend.family, &backend.source, &backend.address, &mut hop) {
         work.why = punt::NO_NEXT_HOP;
@@ -41,7 +42,7 @@ pub fn phalanx_forward(ctx: XdpContext) -> u32 {
     let outer = Outer::new(method, backend.family, backend.source, backend.address, port, work.decision.hash);
     let mut frame = XdpFrame { ctx: &ctx };
     let wrapped = encapsulate(&mut frame, &work.packet, &outer, hop.mtu, &link(&hop));
-    // The daemon counts what it sends.
+    // A punted packet is counted by the daemon.
     if let Some(tally) = tally
         && wrapped.is_ok()
     {
@@ -77,7 +78,7 @@ pub fn phalanx_hand_off(ctx: XdpContext) -> u32 {
     let outer = Outer::new(Method::Gue, member.family, header.local_address, member.address, port, hash);
     let mut frame = XdpFrame { ctx: &ctx };
     let wrapped = hand_off(&mut frame, &work.packet, &geneve, &outer, hop.mtu, &link(&hop));
-    // As above.
+    // A punted packet is counted by the daemon.
     if wrapped.is_ok() {
         let abroad = &mut counters.outcomes[crate::abi::HANDOFFS_ABROAD];
         *abroad = abroad.wrapping_add(member.abroad.into());
@@ -85,7 +86,8 @@ pub fn phalanx_hand_off(ctx: XdpContext) -> u32 {
     sent(&ctx, counters, work, &hop, wrapped)
 }
 
-/// Whether the program can send there by itself; else the daemon does, which has the whole kernel to send by.
+/// Resolves the next hop if necessary, and returns true if the program can send to it. Otherwise the daemon sends the
+/// packet.
 #[inline(always)]
 fn has_way(
     ctx: &XdpContext,
@@ -99,7 +101,7 @@ fn has_way(
     if ingress == LOOPBACK || hop.interface == 0 && !look_up(ctx, counters, family, source, destination, hop) {
         return false;
     }
-    // What goes back where it came from needs no redirection, which every driver can do.
+    // A packet that leaves through its ingress interface uses `XDP_TX`, which every driver supports.
     if hop.interface & !BY_DAEMON == ingress {
         hop.interface = ingress;
     }
@@ -109,7 +111,8 @@ fn has_way(
 /// `BPF_FIB_LKUP_RET_SUCCESS`.
 const FIB_SUCCESS: i64 = 0;
 
-/// Asks the kernel's routes for a next hop that the plan does not know; whether they do. Costs more than all the rest of a packet.
+/// Looks up a next hop that the plan lacks in the kernel's FIB, and returns true on success. This costs more than all
+/// other processing of a packet.
 #[inline(always)]
 fn look_up(
     ctx: &XdpContext,
@@ -144,15 +147,15 @@ fn look_up(
         asked.destination = *destination;
     }
     let size = size_of::<FibLookup>() as i32;
-    // On a host that forwards nothing by itself the kernel never answers, whatever the flags (`bpf_ipv4_fib_lookup` in
-    // net/core/filter.c, Linux 6.18): then user space resolves the next hop.
-    // SAFETY: the context is the kernel's, and the structure lives through the call.
+    // The lookup always fails on a host that has IP forwarding disabled, whatever the flags (`bpf_ipv4_fib_lookup` in
+    // net/core/filter.c, Linux 6.18). User space then resolves the next hop.
+    // SAFETY: the context comes from the kernel, and the structure outlives the call.
     let answer = unsafe { bpf_fib_lookup(ctx.ctx.cast(), (&raw mut asked).cast(), size, 0) };
     if answer != FIB_SUCCESS {
         return false;
     }
     *hop = Hop {
-        // Whether another interface takes our frames the daemon alone knows.
+        // Only the daemon knows whether another interface supports XDP transmission.
         interface: if asked.interface == ingress { ingress } else { asked.interface | BY_DAEMON },
         mtu: asked.length_mtu,
         source_mac: asked.source_mac,
@@ -184,11 +187,11 @@ fn link(hop: &Hop) -> LinkHeader {
     LinkHeader { source: hop.source_mac, destination: hop.destination_mac }
 }
 
-/// The same of a hop in a map.
+/// Builds the link header for a next hop in a map, reading the MAC addresses in words.
 #[inline(always)]
 pub(super) fn link_in_words(hop: &'static Hop) -> LinkHeader {
     let macs = (&raw const hop.destination_mac).cast::<[u8; 12]>();
-    // SAFETY: the source's address follows the destination's.
+    // SAFETY: `source_mac` directly follows `destination_mac`, so the twelve bytes are within the `Hop`.
     let [a, b, c, d, e, f, g, h, i, j, k, l] = unsafe { load(macs) };
     LinkHeader { destination: [a, b, c, d, e, f], source: [g, h, i, j, k, l] }
 }
@@ -199,12 +202,12 @@ pub(super) fn leave(ctx: &XdpContext, hop: &Hop) -> u32 {
     if hop.interface == ctx.ingress_ifindex() as u32 {
         return XDP_TX;
     }
-    // SAFETY: plain numbers.
+    // SAFETY: the helper takes no pointers.
     let _ = unsafe { bpf_redirect(hop.interface, 0) };
     XDP_REDIRECT
 }
 
-/// What becomes of a frame that was wrapped.
+/// Transmits an encapsulated frame, or punts or drops it if encapsulation failed.
 #[inline(always)]
 fn sent(
     ctx: &XdpContext,

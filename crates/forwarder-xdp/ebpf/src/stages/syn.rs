@@ -1,4 +1,4 @@
-//! New connections: the whole way in one program.
+//! The fast path for new connections, which records and forwards a SYN in one program.
 
 use aya_ebpf::bindings::xdp_action::XDP_DROP;
 use aya_ebpf::macros::xdp;
@@ -18,13 +18,13 @@ use crate::half_open::{self, Put};
 use crate::maps::ACTIVE;
 use crate::tables::{Aligned, Lookups, View, coarse_ms, in_words, of_words};
 
-/// A SYN of IPv4, which [`super::enter::phalanx`] has found to be for us.
+/// Handles an IPv4 SYN whose destination MAC address [`super::enter::phalanx`] has checked.
 #[xdp]
 pub fn phalanx_syn4(ctx: XdpContext) -> u32 {
     syn::<4>(&ctx)
 }
 
-/// The same of IPv6.
+/// Handles an IPv6 SYN whose destination MAC address [`super::enter::phalanx`] has checked.
 #[xdp]
 pub fn phalanx_syn6(ctx: XdpContext) -> u32 {
     syn::<6>(&ctx)
@@ -32,7 +32,7 @@ pub fn phalanx_syn6(ctx: XdpContext) -> u32 {
 
 #[inline(always)]
 fn syn<const FAMILY: u8>(ctx: &XdpContext) -> u32 {
-    // Nothing was decided yet: a plan that is new since the program before is as good.
+    // Nothing has been decided yet, so it does not matter if the plan has changed since the previous stage.
     let (Some(counters), Some(&plans)) = (counters(), ACTIVE.get(0)) else { return XDP_DROP };
     let Some(header) = header(plans & 1) else { return XDP_DROP };
     let Some(packet) = parse_plain::<_, FAMILY>(&XdpFrame { ctx }) else { return XDP_DROP };
@@ -46,7 +46,7 @@ fn syn<const FAMILY: u8>(ctx: &XdpContext) -> u32 {
     go(ctx, stage::GATHER)
 }
 
-/// `None`: nothing was done.
+/// Records and forwards a new flow. Returns `None`, having changed nothing, if the full decision is needed.
 #[inline(always)]
 fn record_and_send(
     ctx: &XdpContext,
@@ -66,9 +66,10 @@ fn record_and_send(
         return None;
     }
     let key = Aligned(words);
-    // SAFETY: as many bytes as a key has.
+    // SAFETY: the words have the size and alignment of a `FlowKey`, which is valid for any bit pattern.
     let key = unsafe { &*(&raw const key).cast::<FlowKey>() };
-    // The view looks into the table of flows alone: a half-open one is found out here, which spares a second search.
+    // The fast view reads only the main flow table. The insertion detects a half-open flow, which saves a second
+    // lookup.
     if half_open::put_new(counters, header, new.hash, words, &new.entry) != Put::Done {
         return None;
     }
@@ -78,7 +79,7 @@ fn record_and_send(
     let (source, destination) = (read(&backend.source), read(&backend.address));
     let outer = Outer::new(method, backend.family, source, destination, port, new.hash);
     let wrapped = encapsulate(&mut XdpFrame { ctx }, packet, &outer, hop.mtu, &link_in_words(hop));
-    // Only for want of room: it was looked at whether the packet can go.
+    // `is_forwardable` has ruled out every error except a lack of headroom.
     if wrapped.is_err() {
         return Some(drop(counters, drops::TRANSMIT));
     }

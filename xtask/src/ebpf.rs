@@ -1,8 +1,8 @@
-//! `cargo xtask ebpf`: builds, checks and shows the programs that the kernel runs.
+//! `cargo xtask ebpf`: builds, checks and disassembles the BPF objects.
 //!
-//! Its toolchain is one of its own, and stable cargo does without it because the object is committed:
-//! a compiler with the target's core library (Debian: `rustc-web`, `libstd-rust-web-dev-bpf`), `bpf-linker` 0.13 (feature `llvm-22`)
-//! and `llvm-objcopy` 22.
+//! The objects are committed, so a normal build needs only stable cargo. This task needs a separate toolchain: a
+//! compiler with the BPF target's core library (Debian: `rustc-web`, `libstd-rust-web-dev-bpf`), `bpf-linker` 0.13
+//! (feature `llvm-22`) and `llvm-objcopy` 22.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -12,36 +12,36 @@ use anyhow::{Context as _, Result, bail};
 use clap::Subcommand;
 use phalanx_forwarder_xdp::object::{bench_source_digest, source_digest};
 
-/// The target: little-endian.
+/// The little-endian BPF target.
 const TARGET: &str = "bpfel-unknown-none";
-/// Where the crate is, and the objects in it.
+/// The directory of the crate that contains the objects.
 const CRATE: &str = "crates/forwarder-xdp";
 
-/// An object: its name, its crate below [`CRATE`], and the digest of its sources.
+/// A BPF object: its name, its workspace below [`CRATE`], and the function that hashes its sources.
 struct Object {
     name: &'static str,
     workspace: &'static str,
     digest: fn(&Path) -> std::io::Result<String>,
 }
 
-/// The program, and those that its benchmark compares it with.
+/// The XDP program, and the reference programs of its benchmark.
 const OBJECTS: [Object; 2] = [
     Object { name: "phalanx-xdp", workspace: "ebpf", digest: source_digest },
     Object { name: "phalanx-xdp-bench", workspace: "bench", digest: bench_source_digest },
 ];
 
-/// What to do with the program.
+/// An operation on the BPF objects.
 #[derive(Clone, Copy, Debug, Subcommand)]
 pub(crate) enum Task {
-    /// Build the objects and put them in their places.
+    /// Build the objects and replace the committed ones.
     Build,
-    /// Build them, and say whether the committed ones are the same.
+    /// Build the objects and check that the committed ones are identical.
     Check,
-    /// Show the committed objects' instructions.
+    /// Disassemble the committed objects.
     Disasm,
 }
 
-/// Does it.
+/// Runs the task for every object.
 pub(crate) fn run(task: Task, root: &Path) -> Result<()> {
     for object in &OBJECTS {
         run_one(task, root, object)?;
@@ -84,7 +84,7 @@ fn run_one(task: Task, root: &Path, object: &Object) -> Result<()> {
     Ok(())
 }
 
-/// A tool: what the environment says, else where Debian has it, else wherever it is found.
+/// Finds a tool: by the environment variable, then at its Debian path, then in `PATH`.
 fn tool(variable: &str, usual: &str, name: &str) -> PathBuf {
     match std::env::var_os(variable) {
         Some(path) => path.into(),
@@ -99,13 +99,14 @@ fn build(root: &Path, object: &Object) -> Result<Vec<u8>> {
     let cargo_home = std::env::var_os("CARGO_HOME")
         .map(PathBuf::from)
         .or_else(|| std::env::var_os("HOME").map(|home| PathBuf::from(home).join(".cargo")));
-    // No path of this machine goes into the object. The flags of .cargo/config.toml do not count beside these.
+    // Remap paths, so that the object does not depend on the build machine. These flags override those of
+    // .cargo/config.toml.
     let registry = registry(cargo_home.as_deref().unwrap_or(Path::new("/")))?;
     let flags = [
         "-Ctarget-cpu=v3".to_owned(),
         "-Cdebuginfo=2".to_owned(),
         "-Clink-arg=--btf".to_owned(),
-        // Else what is cleared or moved is left to a function that does so byte by byte.
+        // Without this, memset and memcpy become calls to a function that works byte by byte.
         "-Clink-arg=--disable-expand-memcpy-in-order".to_owned(),
         "-Clinker=bpf-linker".to_owned(),
         format!("--remap-path-prefix={}=.", root.display()),
@@ -128,7 +129,7 @@ fn build(root: &Path, object: &Object) -> Result<Vec<u8>> {
     }
     let built = directory.join(TARGET).join("release").join(object.name);
     let stripped = directory.join(object.name).with_extension("o");
-    // DWARF is of no use to the kernel, and line information makes half of what is left.
+    // The kernel does not use DWARF, and line information would make up half of the rest.
     let status = Command::new(tool("PHALANX_OBJCOPY", "/usr/lib/llvm-22/bin/llvm-objcopy", "llvm-objcopy"))
         .args(["--strip-debug", "--remove-section=.BTF.ext", "--remove-section=.rel.BTF.ext"])
         .args([&built, &stripped])
@@ -140,7 +141,7 @@ fn build(root: &Path, object: &Object) -> Result<Vec<u8>> {
     Ok(fs::read(stripped)?)
 }
 
-/// Where cargo unpacks the registry's crates: the directory has a name of its own on every machine.
+/// The directory where cargo unpacks the registry's crates. Its name varies between machines.
 fn registry(cargo_home: &Path) -> Result<PathBuf> {
     let sources = cargo_home.join("registry/src");
     let mut directories =

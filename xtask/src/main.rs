@@ -1,4 +1,4 @@
-//! Checks, benchmarks and long runs that cargo cannot say.
+//! Development tasks that cargo does not cover: repository checks, benchmarks, simulations and packaging.
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode};
@@ -15,7 +15,7 @@ mod sim;
 mod tidy;
 mod upgrade;
 
-/// `cargo xtask`: what the project needs beside cargo.
+/// Development tasks for Phalanx.
 #[derive(Debug, Parser)]
 #[command(name = "cargo xtask", bin_name = "cargo xtask")]
 struct Cli {
@@ -25,64 +25,67 @@ struct Cli {
 
 #[derive(Debug, Subcommand)]
 enum Task {
-    /// Check what cargo cannot say: dependency arrows, links, claims, ignored tests, documented reasons, feature combinations.
+    /// Check the repository: crate layering, links, claims, ignored tests, documented counters and feature
+    /// combinations.
     Tidy {
-        /// Leave out the feature combinations, which compile.
+        /// Skip the feature combinations, which need compiling.
         #[arg(long)]
         no_features: bool,
     },
     /// Check that every combination of features compiles.
     Features,
-    /// Measure in virtual time how fast deaths are noticed and how seldom lives are doubted, and compare with the targets.
+    /// Measure failure detection time and false positives in virtual time, and compare them with the targets.
     Membership {
-        /// Also an hour of a hundred members, and the WAN profile: some 40 minutes.
+        /// Also simulate 100 members for an hour, and the WAN profile. Takes about 40 minutes.
         #[arg(long)]
         long: bool,
     },
-    /// Run a whole site in virtual time, from seeds, and look at it with checkers; `cargo xtask sim -- --help` says more.
+    /// Simulate a whole site in virtual time from random seeds, and check its invariants. See
+    /// `cargo xtask sim -- --help`.
     Sim {
-        /// Passed on to it: --seeds, --from, --members, --trace, ...
+        /// Arguments for the simulator: --seeds, --from, --members, --trace, ...
         #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
         arguments: Vec<String>,
     },
-    /// Build, check or show the program that the kernel runs.
+    /// Build, check or disassemble the BPF objects.
     Ebpf {
-        /// What to do.
+        /// The operation.
         #[command(subcommand)]
         task: ebpf::Task,
     },
     /// Upgrade a cluster member by member from each earlier release, under traffic and with each forwarder. Needs root.
     Upgrade(upgrade::Options),
-    /// Make a .deb, an .rpm and the context of a container in target/package, from one release build, and check what is in them.
+    /// Build a .deb, an .rpm and a container context in target/package from one release build, and verify their
+    /// contents.
     Package {
-        /// Package this program, and build none.
+        /// Package this binary instead of building one.
         #[arg(long, value_name = "FILE")]
         program: Option<PathBuf>,
     },
-    /// Check the types and the logic of the members' web page; needs node and tsc (Debian: node-typescript).
+    /// Type-check and test the members' web page. Needs node and tsc (Debian: node-typescript).
     Page {
-        /// Also look at it in Chromium, beside a lab: root, two minutes and more.
+        /// Also test the page in Chromium against a lab cluster. Needs root, and takes two minutes or more.
         #[arg(long, value_name = "WHAT", num_args = 0..=1, default_missing_value = "all")]
         browser: Option<page::Browser>,
-        /// Leave pictures of it in this directory.
+        /// Save screenshots in this directory.
         #[arg(long, requires = "browser", value_name = "DIR")]
         pictures: Option<PathBuf>,
     },
     /// Run a benchmark.
     Bench {
-        /// Which.
+        /// The benchmark to run.
         #[arg(value_enum)]
         which: Bench,
-        /// Passed on to it.
+        /// Arguments for the benchmark.
         #[arg(trailing_var_arg = true)]
         arguments: Vec<String>,
     },
-    /// Draw docs/images/lab.svg from two reports of `phalanx lab --json`; without files, run the lab twice first.
+    /// Draw docs/images/lab.svg from two reports of `phalanx lab --json`. Without files, run the lab twice first.
     Picture {
         /// The report of a run with replication.
         #[arg(long, requires = "twin")]
         run: Option<PathBuf>,
-        /// The report of the same run with --no-replication.
+        /// The report of the negative control: the same run with --no-replication.
         #[arg(long, requires = "run")]
         twin: Option<PathBuf>,
     },
@@ -90,13 +93,15 @@ enum Task {
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
 enum Bench {
-    /// Packets per second of the raw-socket forwarder against one that decides nothing. Needs root.
+    /// Packets per second of the raw-socket forwarder, compared with a reference that makes no decisions. Needs root.
     Rawsock,
-    /// What the kernel's program costs a packet, beside a reflector and a minimal program. Needs root. `-- --json` for machines.
+    /// Per-packet cost of the XDP program, compared with a reflector and a minimal program. Needs root. Add `-- --json`
+    /// for JSON.
     Xdp,
-    /// One change among 1,000 members or backends, beside the full rebuild.
+    /// Time to apply one change among 1,000 members or backends, compared with a full rebuild.
     Ranking,
-    /// A million flows to a joiner between real daemons, beside a plain QUIC stream, and packets forwarded meanwhile. Needs root.
+    /// Transfer of a million flows to a joining daemon, compared with a plain QUIC stream, and the packet rate
+    /// meanwhile. Needs root.
     Transfer,
 }
 
@@ -129,25 +134,25 @@ fn run(task: &Task) -> Result<()> {
     }
 }
 
-/// The workspace's directory: the parent of this package's.
+/// The workspace's root directory, which is the parent of this package's.
 fn root() -> Result<PathBuf> {
     let package = Path::new(env!("CARGO_MANIFEST_DIR"));
     Ok(package.parent().context("xtask is not in a workspace")?.to_owned())
 }
 
-/// Where cargo puts what it builds.
+/// Cargo's target directory.
 fn target(root: &Path) -> PathBuf {
     std::env::var_os("CARGO_TARGET_DIR").map_or_else(|| root.join("target"), PathBuf::from)
 }
 
-/// Cargo, in the workspace, with these arguments.
+/// A cargo command with these arguments that runs in the workspace.
 fn cargo(root: &Path, arguments: &[&str]) -> Command {
     let mut command = Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
     command.current_dir(root).args(arguments);
     command
 }
 
-/// Says what runs, runs it, and fails if it fails.
+/// Prints a command and runs it. Fails if the command fails.
 fn execute(command: &mut Command) -> Result<()> {
     let words: Vec<_> = std::iter::once(command.get_program())
         .map(|program| Path::new(program).file_name().unwrap_or(program))
@@ -163,7 +168,7 @@ fn execute(command: &mut Command) -> Result<()> {
     Ok(())
 }
 
-/// Every combination of features that the crates have.
+/// Checks that every supported combination of features compiles.
 fn features(root: &Path) -> Result<()> {
     const COMBINATIONS: &[&[&str]] = &[
         &["-p", "phalanx-flow", "--no-default-features"],

@@ -10,13 +10,17 @@ use anyhow::{Context as _, Result, bail};
 
 use crate::{cargo, execute, target};
 
-/// What fits into six minutes of CI: mode, members, profile. The program itself compares with the targets of the LAN profile:
-/// suspected by all within 0.8 s and confirmed within 3 s (99th percentile of 100 trials, 1 % loss), no false confirmation in an hour
-/// at 5 % loss, nobody confirmed down who stood still for half of the suspicion time.
+/// The runs that fit into six minutes of CI, as mode, members and profile. The `trials` program checks the targets of
+/// the LAN profile:
+///
+/// - All members suspect a killed one within 0.8 s, and confirm it within 3 s (99th percentile of 100 trials, 1 %
+///   loss).
+/// - No member is wrongly confirmed down in an hour at 5 % loss.
+/// - No member is confirmed down after a pause of half the suspicion time.
 const SHORT: &[[&str; 3]] =
     &[["kill", "100", "lan"], ["quiet", "10", "lan"], ["kill", "10", "lan"], ["stall", "10", "lan"]];
 
-/// What `--long` adds.
+/// The runs that `--long` adds.
 const LONG: &[[&str; 3]] = &[
     ["quiet", "100", "lan"],
     ["kill", "100", "wan"],
@@ -27,8 +31,8 @@ const LONG: &[[&str; 3]] = &[
     ["kill", "2", "lan"],
 ];
 
-/// The machines that run this have two cores.
-const AT_A_TIME: usize = 2;
+/// The number of parallel runs, chosen for CI runners with two CPUs.
+const PARALLEL_RUNS: usize = 2;
 
 pub(crate) fn run(root: &Path, long: bool) -> Result<()> {
     // Without `-p`, cargo resolves the features of the whole workspace and reuses what `cargo test` has built.
@@ -49,7 +53,7 @@ pub(crate) fn run(root: &Path, long: bool) -> Result<()> {
         }
     };
     std::thread::scope(|scope| {
-        let workers: Vec<_> = (0..AT_A_TIME).map(|_| scope.spawn(work)).collect();
+        let workers: Vec<_> = (0..PARALLEL_RUNS).map(|_| scope.spawn(work)).collect();
         workers.into_iter().try_for_each(|worker| match worker.join() {
             Ok(result) => result,
             Err(_) => bail!("a worker of the trials panicked"),
@@ -63,7 +67,7 @@ pub(crate) fn run(root: &Path, long: bool) -> Result<()> {
     Ok(())
 }
 
-/// Runs one, prints what it printed in one piece, and says whether it met its targets.
+/// Executes one run, prints its output in one piece, and returns whether it met its targets.
 fn trial(command: &mut Command, name: &str) -> Result<bool> {
     let started = Instant::now();
     let output = command

@@ -1,13 +1,14 @@
-//! `cargo xtask package`: what somebody installs who has no checkout.
+//! `cargo xtask package`: builds the packages for installing without a checkout.
 //!
-//! All packages hold the same files ([`FILES`] and what is made here: man pages, completions, licences), in a tree that is staged once:
+//! All packages contain the same files: [`FILES`], the binary, and generated man pages, completions and licences. They
+//! are staged once:
 //!
 //! ```text
 //!  cargo build --release ─► target/package/root/ ─┬─ dpkg-deb ─► phalanx_VERSION_ARCH.deb
 //!  packaging/, docs/     ─►                       ├─ rpmbuild ─► phalanx-VERSION-1.ARCH.rpm
 //!                                                 └─ as it is ─► container/
 //! ```
-//! Then each package is asked for its list of files, which must be the staged one: names, modes, owners, and which are configuration.
+//! The task then compares each package's file list with the staged one: names, modes, owners and configuration flags.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -31,10 +32,10 @@ mod licences;
 mod manifest;
 mod rpm;
 
-/// Files of the repository, where they are installed, and their modes.
+/// Files from the repository, with their installed paths and modes.
 const FILES: &[(&str, &str, u32)] = &[
     ("packaging/phalanx.service", "/usr/lib/systemd/system/phalanx.service", 0o644),
-    // The hash seed is in it, which is nobody's business.
+    // Not world-readable, because it contains the hash seed.
     ("packaging/phalanx.toml", "/etc/phalanx/phalanx.toml", 0o640),
     ("docs/operating/phalanx.toml", "/usr/share/doc/phalanx/phalanx.toml", 0o644),
     ("docs/operating/configuration.md", "/usr/share/doc/phalanx/configuration.md", 0o644),
@@ -45,7 +46,7 @@ const FILES: &[(&str, &str, u32)] = &[
 
 const PROGRAM: &str = "/usr/bin/phalanx";
 const MAN: &str = "/usr/share/man/man1";
-/// Each shell, and where the distributions look for its completions. Debian's zsh has a directory of its own.
+/// The path of each shell's completions. Debian's zsh uses a different directory from other distributions.
 const COMPLETIONS: &[(Shell, &str)] = &[
     (Shell::Bash, "/usr/share/bash-completion/completions/phalanx"),
     (Shell::Fish, "/usr/share/fish/vendor_completions.d/phalanx.fish"),
@@ -54,22 +55,22 @@ const COMPLETIONS: &[(Shell, &str)] = &[
 ];
 const LICENCES: &str = "/usr/share/doc/phalanx/licences-of-dependencies.gz";
 
-/// Everything below it belongs to the operator once it is installed.
+/// Files below this directory are configuration, which the operator may edit.
 const CONFIGURATION: &str = "/etc/";
 
 /// A file in a package.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Entry {
     path: String,
-    /// As `ls -l` shows it.
+    /// The mode as `ls -l` shows it.
     mode: String,
     /// `user/group`.
     owner: String,
-    /// An upgrade leaves it as the operator wrote it.
+    /// Whether an upgrade keeps the operator's changes to the file.
     is_configuration: bool,
 }
 
-/// Makes the packages. `program`: what to package, if not a release build.
+/// Builds the packages. `program` is the binary to package; the default is a new release build.
 pub(crate) fn run(root: &Path, program: Option<&Path>) -> Result<()> {
     let program = match program {
         Some(program) => program.to_owned(),
@@ -102,7 +103,7 @@ pub(crate) fn run(root: &Path, program: Option<&Path>) -> Result<()> {
     Ok(())
 }
 
-/// Puts all files where they would be below `/`, and lists them.
+/// Writes all files below `tree` as they will be installed, and returns their list.
 fn stage(root: &Path, program: &Path, manifest: &Manifest, tree: &Path) -> Result<Vec<Entry>> {
     let mut staged = Vec::new();
     let mut put = |path: &str, bytes: &[u8], mode: u32| -> Result<()> {
@@ -129,12 +130,17 @@ fn stage(root: &Path, program: &Path, manifest: &Manifest, tree: &Path) -> Resul
 impl Entry {
     fn new(path: &str, mode: u32) -> Self {
         let is_configuration = path.starts_with(CONFIGURATION);
-        Self { path: path.to_owned(), mode: shown(mode), owner: "root/root".to_owned(), is_configuration }
+        Self {
+            path: path.to_owned(),
+            mode: format_mode(mode),
+            owner: "root/root".to_owned(),
+            is_configuration,
+        }
     }
 }
 
-/// A regular file's mode as `ls -l` shows it.
-fn shown(mode: u32) -> String {
+/// Formats a regular file's mode as `ls -l` does.
+fn format_mode(mode: u32) -> String {
     let bits = (0..9).rev().zip("rwxrwxrwx".chars());
     std::iter::once('-')
         .chain(bits.map(|(bit, letter)| if mode >> bit & 1 == 1 { letter } else { '-' }))
@@ -151,7 +157,7 @@ fn write(tree: &Path, path: &str, bytes: &[u8], mode: u32) -> Result<()> {
             if !directory.exists() {
                 fs::create_dir(&directory)?;
             }
-            // Whatever this user's mask is.
+            // Set the mode explicitly, so that the umask has no effect.
             fs::set_permissions(&directory, PermissionsExt::from_mode(0o755))?;
         }
         fs::write(&file, bytes)?;
@@ -160,7 +166,7 @@ fn write(tree: &Path, path: &str, bytes: &[u8], mode: u32) -> Result<()> {
     written().with_context(|| format!("cannot write {}", file.display()))
 }
 
-/// The program without its symbols, which are most of it. They are taken away beside `tree`.
+/// Returns the binary without its symbols, which are most of its size. Uses a temporary file next to `tree`.
 fn strip(program: &Path, tree: &Path) -> Result<Vec<u8>> {
     let stripped = tree.with_extension("stripped");
     output(Command::new("strip").arg("--strip-all").arg("-o").arg(&stripped).arg(program), "binutils")?;
@@ -169,7 +175,7 @@ fn strip(program: &Path, tree: &Path) -> Result<Vec<u8>> {
     Ok(bytes)
 }
 
-/// One for the program, and one for each of its commands, by file name.
+/// The file names and contents of the man pages: one for the program, and one for each subcommand.
 fn man_pages() -> Result<Vec<(String, Vec<u8>)>> {
     let mut command = Cli::command().disable_help_subcommand(true);
     command.build();
@@ -185,7 +191,7 @@ fn man_pages() -> Result<Vec<(String, Vec<u8>)>> {
 }
 
 fn gzip(bytes: &[u8]) -> Result<Vec<u8>> {
-    // Without a name and a time, so that the same files make the same packages.
+    // Omit the name and timestamp, to keep the packages reproducible.
     let mut child = Command::new("gzip")
         .args(["-9", "--no-name"])
         .stdin(Stdio::piped())
@@ -204,7 +210,7 @@ fn gzip(bytes: &[u8]) -> Result<Vec<u8>> {
     })
 }
 
-/// What a command prints; `package` is where Debian has it.
+/// Runs a command and returns its standard output. `package` is the Debian package that provides the command.
 fn output(command: &mut Command, package: &str) -> Result<Vec<u8>> {
     let name = command.get_program().display().to_string();
     let done = command
@@ -244,7 +250,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_package_with_another_mode_or_without_its_configuration_is_found() {
+    fn wrong_mode_or_configuration_flag_is_reported() {
         let staged = [Entry::new(PROGRAM, 0o755), Entry::new("/etc/phalanx/phalanx.toml", 0o640)];
         assert_eq!((staged[0].mode.as_str(), staged[1].mode.as_str()), ("-rwxr-xr-x", "-rw-r-----"));
         assert_eq!(differences(&staged, &staged), [""; 0]);
@@ -270,14 +276,14 @@ mod tests {
     }
 
     #[test]
-    fn the_unit_runs_what_is_installed_with_the_file_that_is_installed() {
+    fn unit_uses_installed_binary_and_configuration() {
         let unit = include_str!("../../packaging/phalanx.service");
         let value = |name: &str| unit.lines().filter_map(|line| line.strip_prefix(name)).collect::<Vec<_>>();
         assert_eq!(value("ExecStart="), [format!("{PROGRAM} run")]);
         let configuration =
             FILES.iter().find(|(source, ..)| *source == "packaging/phalanx.toml").expect("it").1;
         assert_eq!(value("ExecReload=")[0], format!("{PROGRAM} check {configuration}"));
-        // What `phalanx run` reads when it is told nothing.
+        // `phalanx run` must read the installed file by default.
         let command = Cli::command();
         let run = command.find_subcommand("run").expect("a command");
         let file = run.get_arguments().find(|argument| argument.get_id() == "config").expect("an argument");

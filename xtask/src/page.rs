@@ -1,4 +1,4 @@
-//! `cargo xtask page`: what the web page's source needs beside cargo. Its tests stand beside it, in `crates/admin/page/test`.
+//! `cargo xtask page`: type-checks the web page, and runs its tests in `crates/admin/page/test`.
 
 use std::path::Path;
 use std::process::Command;
@@ -10,20 +10,20 @@ use crate::{cargo, execute, target};
 
 const PAGE: &str = "crates/admin/page";
 
-/// What to see in a browser.
+/// The browser scenario to run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Browser {
-    /// A backend is drained and a member leaves, by the page's controls: half a minute.
+    /// Drain a backend and make a member leave, using the page's controls. Takes half a minute.
     Steer,
-    /// A member dies; then a large cluster.
+    /// Show a member's failure, and then a large cluster.
     Story,
-    /// Both.
+    /// Run both scenarios.
     All,
 }
 
 pub(crate) fn run(root: &Path, browser: Option<Browser>, pictures: Option<&Path>) -> Result<()> {
     let page = root.join(PAGE);
-    // Strict, and with everything that it can find unused.
+    // The project's settings enable strict mode and the checks for unused code.
     execute(Command::new("tsc").arg("--project").arg(&page)).context("apt-get install node-typescript")?;
     execute(Command::new("node").arg("--test").arg(page.join("test/page.test.js")))?;
     let Some(browser) = browser else { return Ok(()) };

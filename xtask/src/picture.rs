@@ -1,6 +1,6 @@
 //! `cargo xtask picture`: draws the README's picture from two reports of `phalanx lab --json`.
 //!
-//! A lane for each run, on one axis of time: what was done, how long connections stood still, how many broke.
+//! Each run has a lane on a shared time axis, which shows the events, how long connections stalled, and how many broke.
 
 use std::path::Path;
 
@@ -14,13 +14,13 @@ const PICTURE: &str = "docs/images/lab.svg";
 
 const WIDTH: f64 = 960.0;
 const LEFT: f64 = 64.0;
-/// Where the axis of time ends and the totals begin.
+/// The x coordinate where the time axis ends and the totals begin.
 const RIGHT: f64 = 770.0;
 const LANE: f64 = 176.0;
 const LANE_GAP: f64 = 40.0;
 const TOP: f64 = 96.0;
 
-/// What stands in one window of time, from one event to the next.
+/// The measurements between one event and the next.
 struct Window {
     from_s: f64,
     to_s: f64,
@@ -42,11 +42,11 @@ struct Run {
 }
 
 pub(crate) fn run(root: &Path, files: Option<(&Path, &Path)>) -> Result<()> {
-    let (run, twin) = match files {
-        Some((run, twin)) => (read(run)?, read(twin)?),
+    let (run, control) = match files {
+        Some((run, control)) => (read(run)?, read(control)?),
         None => (lab(root, &[])?, lab(root, &["--no-replication"])?),
     };
-    let runs = [parse(&run, "replication on")?, parse(&twin, "the twin: replication off")?];
+    let runs = [parse(&run, "replication on")?, parse(&control, "the twin: replication off")?];
     let svg = draw(&runs);
     let path = root.join(PICTURE);
     std::fs::create_dir_all(path.parent().unwrap_or(root))?;
@@ -61,7 +61,7 @@ fn read(path: &Path) -> Result<Value> {
         .with_context(|| format!("{} is not a report of phalanx lab --json", path.display()))
 }
 
-/// Runs the lab; broken connections are a result and not a failure.
+/// Runs the lab and returns its report. Broken connections are a result, not a failure.
 fn lab(root: &Path, arguments: &[&str]) -> Result<Value> {
     execute(&mut cargo(root, &["build", "--release", "--bin", "phalanx"]))?;
     let words = ["run", "--quiet", "--release", "--bin", "phalanx", "--", "lab", "--quiet", "--json"];
@@ -105,7 +105,7 @@ fn draw(runs: &[Run; 2]) -> String {
     let windows = || runs.iter().flat_map(|run| &run.windows);
     let from = windows().map(|window| window.from_s).fold(0.0, f64::min);
     let to = windows().map(|window| window.to_s).fold(1.0, f64::max);
-    // Whole steps of 100 ms.
+    // Round the scale up to a multiple of 100 ms.
     let tallest = windows().map(|window| (window.stall_max_ms / 100.0).ceil() * 100.0).fold(100.0, f64::max);
     let x = |second: f64| LEFT + (second - from) / (to - from) * (RIGHT - LEFT);
     let height = TOP + 2.0 * LANE + LANE_GAP + 44.0;
@@ -138,7 +138,7 @@ fn draw(runs: &[Run; 2]) -> String {
         }
         for (index, window) in run.windows.iter().enumerate() {
             let (left, right) = (x(window.from_s), x(window.to_s));
-            // A narrow bar: a stall is not as long as its window.
+            // The bar is narrow, so that it does not suggest a stall as long as the window.
             for (ms, colour) in [(window.stall_max_ms, PALE), (window.stall_p99_ms, DARK)] {
                 svg.rect(left + 6.0, y(ms), BAR, base - y(ms), colour);
             }
@@ -168,7 +168,7 @@ fn draw(runs: &[Run; 2]) -> String {
         svg.text(middle, top + 150.0, "middle", GREY, 12, &deviating);
     }
     let base = TOP + 2.0 * LANE + LANE_GAP;
-    // Negative zero would be shown as such.
+    // Adding 0.0 turns negative zero, which would print as "-0", into zero.
     let mut second = (from / 5.0).ceil() * 5.0 + 0.0;
     while second <= to {
         svg.text(x(second), base + 18.0, "middle", AXIS, 11, &format!("{second} s"));
@@ -198,7 +198,7 @@ mod tests {
     }
 
     #[test]
-    fn the_picture_says_what_the_reports_say() {
+    fn picture_shows_the_reported_figures() {
         let runs = [parse(&report(0), "a").unwrap(), parse(&report(1341), "b").unwrap()];
         let svg = draw(&runs);
         for shown in [

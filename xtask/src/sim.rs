@@ -1,4 +1,4 @@
-//! `cargo xtask sim`: the simulator's own program, with what it is given.
+//! `cargo xtask sim`: runs the simulator with the given arguments.
 
 use std::path::Path;
 

@@ -1,6 +1,6 @@
-//! `cargo xtask tidy`: the rules of the house that cargo and clippy cannot check.
+//! `cargo xtask tidy`: checks the project rules that cargo and clippy cannot.
 //!
-//! Each check takes text and gives problems, one sentence each, so that a test can show it a twin that breaks the rule.
+//! Each check takes text and returns one sentence per problem, so that a test can give it input that breaks the rule.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Component, Path, PathBuf};
@@ -13,13 +13,14 @@ mod deny;
 mod links;
 mod pages;
 
-/// A problem: where, and what to do.
+/// Problem messages, each with the location and the remedy.
 type Problems = Vec<String>;
 
-/// Directories that hold nothing of ours.
+/// Directories without project sources.
 const SKIPPED: &[&str] = &["target", ".git", "corpus", "artifacts"];
 
-/// The crates of the workspace and which others each may name among its dependencies. Arrows point down only (docs/architecture.md).
+/// Each workspace crate, and the workspace crates that it may depend on. Dependencies point only down the layers
+/// (docs/architecture.md).
 const ARROWS: &[(&str, &[&str])] = &[
     ("phalanx-flow", &[]),
     ("phalanx-membership", &["phalanx-flow"]),
@@ -66,22 +67,23 @@ const ARROWS: &[(&str, &[&str])] = &[
             "phalanx-lab",
         ],
     ),
-    // Above everything.
+    // These crates may depend on any other.
     ("phalanx-integration", EVERYTHING),
     ("xtask", EVERYTHING),
 ];
 const EVERYTHING: &[&str] = &["*"];
 
-/// The crates that do no input or output; time and randomness are their arguments.
+/// The core crates, which do no I/O and take time and randomness as arguments.
 const CORES: &[&str] = &["phalanx-flow", "phalanx-membership", "phalanx-replication", "phalanx-control"];
 
-/// What cores never name, not even for their tests.
+/// Crates that a core crate must not depend on, even for tests.
 const NOT_IN_CORES: &[&str] = &["tokio", "quinn", "libc", "aya", "rustix", "socket2", "mio", "axum", "hyper"];
 
-/// What only these crates name: the program has the runtime and QUIC, and the lab needs the runtime for thousands of clients.
+/// Dependencies that only the listed crates may have. The program uses tokio and QUIC, and the lab needs tokio for
+/// thousands of clients.
 const ONLY_IN: &[(&str, &[&str])] = &[("tokio", &["phalanx", "phalanx-lab"]), ("quinn", &["phalanx"])];
 
-/// What the `clippy.toml` of a core bans.
+/// The methods that the `clippy.toml` of a core crate must ban.
 const BANNED_IN_CORES: &[&str] =
     &["std::time::Instant::now", "std::time::SystemTime::now", "std::thread::sleep"];
 
@@ -140,7 +142,7 @@ pub(crate) fn run(root: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Every text file of interest below `directory`.
+/// Reads every Rust, Markdown and TOML file below `directory`.
 fn read_all(root: &Path, directory: &Path, sources: &mut Vec<Source>) -> Result<()> {
     for path in all_paths(root, directory)? {
         if path.extension().is_some_and(|extension| ["rs", "md", "toml"].iter().any(|own| extension == *own))
@@ -171,7 +173,7 @@ fn all_paths(root: &Path, directory: &Path) -> Result<BTreeSet<PathBuf>> {
     Ok(paths)
 }
 
-/// Package name to its directory and manifest, for the packages of the workspace.
+/// The directory and manifest of each workspace package, by name.
 type Manifests = BTreeMap<String, (PathBuf, Table)>;
 
 fn manifests(sources: &[Source]) -> Result<Manifests> {
@@ -183,7 +185,7 @@ fn manifests(sources: &[Source]) -> Result<Manifests> {
             source.text.parse().with_context(|| format!("{} is not TOML", source.path.display()))?;
         let name =
             table.get("package").and_then(|package| package.get("name")).and_then(|name| name.as_str());
-        // A workspace of its own (fuzz, the kernel program) has rules of its own.
+        // Separate workspaces (fuzz, the BPF programs) are exempt from these rules.
         if let Some(name) = name
             && !table.contains_key("workspace")
         {
@@ -194,7 +196,7 @@ fn manifests(sources: &[Source]) -> Result<Manifests> {
     Ok(manifests)
 }
 
-/// The names in these tables of a manifest, those for single targets included.
+/// The dependency names in the `kinds` tables of a manifest, including target-specific ones.
 fn names<'a>(manifest: &'a Table, kinds: &[&str]) -> BTreeSet<&'a str> {
     let targets = manifest.get("target").and_then(|targets| targets.as_table());
     let tables = std::iter::once(manifest).chain(
@@ -300,7 +302,7 @@ fn ignored(sources: &[Source]) -> Problems {
     problems
 }
 
-/// Every name that `phalanx_drops_total` and `phalanx_packets_total` can have stands in the operator's page.
+/// Checks that the manual lists every label of `phalanx_drops_total` and `phalanx_packets_total`.
 fn documented(page: &str) -> Problems {
     let drops = phalanx_forwarder::Drop::ALL.iter().map(|drop| drop.name());
     drops
@@ -310,7 +312,7 @@ fn documented(page: &str) -> Problems {
         .collect()
 }
 
-/// `path` without `.` and `..`; `None` if it leaves the workspace.
+/// `path` without `.` and `..`, or `None` if it leaves the workspace.
 fn normalize(path: &Path) -> Option<PathBuf> {
     let mut normal = PathBuf::new();
     for component in path.components() {

@@ -1,4 +1,4 @@
-//! `cargo xtask upgrade`: upgrades a cluster from an earlier release under traffic, and takes one member back.
+//! `cargo xtask upgrade`: upgrades a cluster from an earlier release under traffic, and rolls one member back.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -15,10 +15,10 @@ pub(crate) struct Options {
     /// Upgrade from this release only; default: from each.
     #[arg(long, value_name = "VERSION")]
     from: Option<Release>,
-    /// Use this program of that release, instead of building it from the repository's history.
+    /// Use this binary of that release, instead of building it from the repository's history.
     #[arg(long, value_name = "FILE", requires = "from")]
     old: Option<PathBuf>,
-    /// Upgrade to this program, instead of a release build of the checkout.
+    /// Upgrade to this binary, instead of a release build of the checkout.
     #[arg(long, value_name = "FILE")]
     program: Option<PathBuf>,
     /// Only build the earlier releases. They are kept in target/upgrade.

@@ -1,17 +1,18 @@
-//! Packets per second of the raw-socket forwarder beside one that decides nothing, in the same run (`cargo xtask bench rawsock`).
+//! Compares the packet rate of the raw-socket forwarder with a reference that makes no decisions
+//! (`cargo xtask bench rawsock`).
 //!
 //! ```text
 //!   generator ─┬─ out0 ══ in0 ─ reference (rewrites MACs only) ─ to0 ══ sink0 ─┬─ counted and dropped
 //!    (CPU 0)   └─ out1 ══ in1 ─ RawsockForwarder ─────────────── to1 ══ sink1 ─┘
-//!                              (both on CPU 1, by turns)
+//!                              (both on CPU 1, alternately)
 //! ```
-//! Three network namespaces without names, which go with the process. Both forwarders have a `TPACKET_V3` ring of the same size, send
-//! by `sendmmsg` from where frames lie, and have a drop on tc ingress, so that the difference is what a decision costs.
-//! What arrives at the sink counts.
+//! The benchmark uses three anonymous network namespaces, which end with the process. Both forwarders have a
+//! `TPACKET_V3` ring of the same size, send in place with `sendmmsg`, and have a drop filter on tc ingress. The
+//! difference between them is therefore the cost of the decision. Packets are counted at the sink.
 //!
-//! Two processors are not enough to offer more than the reference takes: what sends and receives in the kernel costs the generator as
-//! much as the reference. So a gate (a thread of a higher class that spins on CPU 1) keeps the forwarder from running until its ring is
-//! full, and the ring does not run empty while packets are counted. The share of the window that the forwarding thread ran says so.
+//! With two CPUs the generator cannot outpace the reference, because the kernel's send and receive work costs both the
+//! same. A gate (a `SCHED_FIFO` thread that spins on CPU 1) therefore blocks the forwarder until its ring is full, so
+//! that the ring does not run empty during a measurement. The forwarding thread's share of CPU time confirms that.
 
 use std::error::Error;
 use std::fs::File;
@@ -35,32 +36,31 @@ use phalanx_netlink::{Address, BpfFilter, BpfInstruction, Mac, Netlink, Veth};
 
 type Result<T> = std::result::Result<T, Box<dyn Error + Send + Sync>>;
 
-/// The target of the ratio's median (design, "Measured bars").
+/// The target for the median ratio of the forwarder's rate to the reference's.
 const TARGET: f64 = 0.8;
 
-/// Rounds unless told otherwise; each measures both forwarders.
+/// The default number of rounds. Each round measures both forwarders.
 const ROUNDS: usize = 24;
 
-/// How long the generator has for filling a ring of 8 MB (50,000 frames of the reference), how long the forwarder runs before
-/// counting starts, and how long is counted.
+/// The phases of a measurement: filling the 8 MB ring (50,000 frames for the reference), warming up, and counting.
 const FILL: Duration = Duration::from_millis(200);
 const PAUSE: Duration = Duration::from_millis(5);
 const WINDOW: Duration = Duration::from_millis(150);
 
-/// A forwarding thread that ran for less than this share of the window had nothing to do for a while, or was kept from running.
+/// A forwarding thread that ran for less than this share of the window was idle or preempted for a while.
 const BUSY: f64 = 0.97;
 
 /// How long the flow table may take to fill.
-const PATIENCE: Duration = Duration::from_secs(30);
+const FILL_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Frames are as short as Ethernet's (without FCS), of this many flows.
+/// The size of a frame (Ethernet's minimum, without FCS), and the number of flows.
 const FRAME_BYTES: usize = 64;
 const FLOWS: usize = 1 << 16;
 
 /// Frames per `sendmmsg`.
 const BATCH: usize = 64;
 
-/// Blocks of the reference's ring, and their number: the same ring as the forwarder's.
+/// The block size and block count of the reference's ring, which match the forwarder's.
 const BLOCK_BYTES: usize = 256 << 10;
 const BLOCKS: usize = Config::DEFAULT_RING_BYTES / BLOCK_BYTES;
 
@@ -69,8 +69,8 @@ const PORT: u16 = 9;
 const MEMBER: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 0, 0, 1));
 const HANDOFF_PORT: u16 = 6081;
 
-/// The generator's choice: a path, or silence.
-const SILENT: usize = 2;
+/// The path number that makes the generator pause.
+const NO_PATH: usize = 2;
 
 fn main() -> Result<()> {
     let rounds = match std::env::args().nth(1) {
@@ -84,12 +84,15 @@ fn main() -> Result<()> {
 
     enter(&forwarding)?;
     let mut netlink = Netlink::open()?;
-    let paths = [lay(&mut netlink, 0, &offering, &sinking)?, lay(&mut netlink, 1, &offering, &sinking)?];
+    let paths = [
+        create_path(&mut netlink, 0, &offering, &sinking)?,
+        create_path(&mut netlink, 1, &offering, &sinking)?,
+    ];
     netlink.add_address(&Address { index: paths[1].ingress, address: MEMBER, prefix: 24 })?;
     drop_all(&mut netlink, paths[0].ingress)?;
 
     let load = Arc::new(Load {
-        path: AtomicUsize::new(SILENT),
+        path: AtomicUsize::new(NO_PATH),
         sent: AtomicU64::new(0),
         shut: AtomicBool::new(false),
         stop: AtomicBool::new(false),
@@ -104,7 +107,7 @@ fn main() -> Result<()> {
             generate(&load, interfaces, macs)
         })
     };
-    // Threads started from here on inherit the processor.
+    // Threads started from here on inherit this CPU affinity.
     pin(1)?;
     let forwarder = start_forwarder(&paths[1])?;
     let reference_thread = Arc::new(AtomicU32::new(0));
@@ -113,15 +116,15 @@ fn main() -> Result<()> {
         let (ingress, egress) = (paths[0].ingress, paths[0].egress);
         let macs = (paths[0].egress_mac, paths[0].sink_mac);
         thread::spawn(move || -> Result<()> {
-            number.store(thread_number(), Ordering::Release);
+            number.store(thread_id(), Ordering::Release);
             forward_without_deciding(&load, ingress, egress, macs)
         })
     };
     let gate = {
         let load = Arc::clone(&load);
-        thread::spawn(move || keep_gate(&load))
+        thread::spawn(move || run_gate(&load))
     };
-    // This thread only sleeps and reads: beside the generator, and in the namespace whose counters it reads.
+    // This thread only sleeps and reads counters. It shares the generator's CPU, and enters the sink's namespace.
     pin(0)?;
     enter(&sinking)?;
     let mut netlink = Netlink::open()?;
@@ -131,19 +134,19 @@ fn main() -> Result<()> {
     thread::sleep(Duration::from_millis(100));
     let clocks = [reference_thread.load(Ordering::Acquire), thread_named("phalanx-rx-0")?];
 
-    // Every flow is in the table before counting starts: a flow counts as one from its second packet on.
+    // Fill the flow table before measuring. The `flows` gauge includes a flow from its second packet on.
     let begin = Instant::now();
-    while forwarder.counters().flows < FLOWS as u64 && begin.elapsed() < PATIENCE {
+    while forwarder.counters().flows < FLOWS as u64 && begin.elapsed() < FILL_TIMEOUT {
         load.measure(1, clocks[1], WINDOW)?;
-        forget_events(&forwarder);
+        drain_events(&forwarder);
     }
     let mut measured = [Vec::new(), Vec::new()];
     for round in 0..rounds {
-        // Who goes first changes, so that neither gains from a drift.
+        // Alternate the order, so that neither forwarder benefits from a drift.
         for path in [round % 2, 1 - round % 2] {
             measured[path].push(load.measure(path, clocks[path], WINDOW)?);
         }
-        forget_events(&forwarder);
+        drain_events(&forwarder);
     }
     load.stop.store(true, Ordering::Relaxed);
     generator.join().map_err(|_| "the generator panicked")??;
@@ -156,10 +159,10 @@ fn main() -> Result<()> {
 /// One measurement of one forwarder.
 #[derive(Clone, Copy, Debug)]
 struct Measured {
-    /// Packets per second that arrived at the sink, and that the generator sent.
+    /// Packets per second that arrived at the sink (`forwarded`) and that the generator sent (`offered`).
     forwarded: f64,
     offered: f64,
-    /// Nanoseconds that the forwarding thread ran for each of the former, and its share of the time.
+    /// The forwarding thread's CPU time per forwarded packet, and as a share of the window (`busy`).
     nanoseconds: f64,
     busy: f64,
 }
@@ -191,7 +194,7 @@ fn report(measured: &[Vec<Measured>; 2], forwarder: &RawsockForwarder) {
     }
 }
 
-/// The median, and the range.
+/// Formats the median and the range.
 fn spread(values: impl Iterator<Item = f64>, digits: usize) -> String {
     let mut values: Vec<f64> = values.collect();
     values.sort_by(f64::total_cmp);
@@ -204,18 +207,18 @@ fn spread(values: impl Iterator<Item = f64>, digits: usize) -> String {
     }
 }
 
-/// What the generator is told, and what it did.
+/// The state shared with the generator and the gate.
 #[derive(Debug)]
 struct Load {
     path: AtomicUsize,
     sent: AtomicU64,
-    /// Forwarders do not run.
+    /// While set, the gate keeps the forwarders from running.
     shut: AtomicBool,
     stop: AtomicBool,
 }
 
 impl Load {
-    /// Loads one path for a while; `clock` is the number of its forwarding thread.
+    /// Measures one path. `clock` is the thread ID of its forwarder.
     fn measure(&self, path: usize, clock: u32, window: Duration) -> Result<Measured> {
         let sink = format!("sink{path}");
         self.shut.store(true, Ordering::Relaxed);
@@ -229,8 +232,8 @@ impl Load {
         let (t0, received0, sent0, ran0) = read()?;
         thread::sleep(window);
         let (t1, received1, sent1, ran1) = read()?;
-        self.path.store(SILENT, Ordering::Relaxed);
-        // The ring runs empty before the other one's turn.
+        self.path.store(NO_PATH, Ordering::Relaxed);
+        // Let the ring drain before the next measurement.
         thread::sleep(Duration::from_millis(60));
         let seconds = (t1 - t0).as_secs_f64();
         let arrived = (received1 - received0) as f64;
@@ -244,7 +247,7 @@ impl Load {
     }
 }
 
-/// One way from the generator to the sink.
+/// The interfaces of one path from the generator to the sink.
 #[derive(Debug)]
 struct Path {
     origin: u32,
@@ -256,8 +259,8 @@ struct Path {
     sink_mac: [u8; 6],
 }
 
-/// Lays a path through the calling thread's namespace.
-fn lay(netlink: &mut Netlink, number: u8, offering: &OwnedFd, sinking: &OwnedFd) -> Result<Path> {
+/// Creates the two veth pairs of a path through the calling thread's namespace.
+fn create_path(netlink: &mut Netlink, number: u8, offering: &OwnedFd, sinking: &OwnedFd) -> Result<Path> {
     let mac = |place| [2, 0, 0, 0, number, place];
     let names = ["in", "out", "to", "sink"].map(|name| format!("{name}{number}"));
     let [inside, outside, to, sink] = names.each_ref().map(String::as_str);
@@ -272,8 +275,8 @@ fn lay(netlink: &mut Netlink, number: u8, offering: &OwnedFd, sinking: &OwnedFd)
             peer_mac: Some(Mac(other)),
         })?;
     }
-    // The other ends are asked for where they are.
-    let up_there = |netns: &OwnedFd, name: &str| -> Result<u32> {
+    // The peer interfaces must be looked up and set up in their own namespaces.
+    let set_up_in = |netns: &OwnedFd, name: &str| -> Result<u32> {
         thread::scope(|scope| {
             let there = scope.spawn(|| -> Result<u32> {
                 enter(netns)?;
@@ -285,14 +288,14 @@ fn lay(netlink: &mut Netlink, number: u8, offering: &OwnedFd, sinking: &OwnedFd)
             there.join().map_err(|_| "a thread panicked")?
         })
     };
-    let (origin, sink) = (up_there(offering, outside)?, up_there(sinking, sink)?);
+    let (origin, sink) = (set_up_in(offering, outside)?, set_up_in(sinking, sink)?);
     let (ingress, egress) = (netlink.link(inside)?.index, netlink.link(to)?.index);
     netlink.set_up(ingress)?;
     netlink.set_up(egress)?;
     Ok(Path { origin, ingress, ingress_mac: mac(1), egress, egress_mac: mac(3), sink, sink_mac: mac(4) })
 }
 
-/// Drops all that an interface receives before the kernel's own stack works on it.
+/// Drops everything that an interface receives before it reaches the kernel's network stack.
 fn drop_all(netlink: &mut Netlink, index: u32) -> Result<()> {
     netlink.ensure_clsact(index)?;
     // `return TC_ACT_SHOT`.
@@ -300,7 +303,7 @@ fn drop_all(netlink: &mut Netlink, index: u32) -> Result<()> {
     Ok(netlink.add_bpf_filter(&BpfFilter { index, priority: 1, handle: 1, program })?)
 }
 
-/// The forwarder under test: one member, one service, one backend in its segment.
+/// Starts the forwarder under test, with one member, one service and one layer 2 backend.
 fn start_forwarder(path: &Path) -> Result<RawsockForwarder> {
     let row_function = RowFunction::Rendezvous { mask: 255, sites: 0 };
     let mut ranks = [MemberSlot::NONE; RANKS];
@@ -356,18 +359,18 @@ fn start_forwarder(path: &Path) -> Result<RawsockForwarder> {
     Ok(forwarder)
 }
 
-/// Takes what the daemon would take, so that events do not pile up.
-fn forget_events(forwarder: &RawsockForwarder) {
+/// Drains the event queue, as the daemon would.
+fn drain_events(forwarder: &RawsockForwarder) {
     let mut events = Vec::new();
     while forwarder.poll_events(&mut events, 1 << 16) {
         events.clear();
     }
 }
 
-/// Keeps the processor of the forwarders to itself while the gate is shut.
-fn keep_gate(load: &Load) -> Result<()> {
+/// Occupies the forwarders' CPU while the gate is shut.
+fn run_gate(load: &Load) -> Result<()> {
     let priority = libc::sched_param { sched_priority: 1 };
-    // SAFETY: the pointer is that of `priority`; 0 is the calling thread.
+    // SAFETY: the pointer refers to `priority`, and 0 selects the calling thread.
     succeeded(unsafe { libc::sched_setscheduler(0, libc::SCHED_FIFO, &raw const priority) })?;
     while !load.stop.load(Ordering::Relaxed) {
         if load.shut.load(Ordering::Relaxed) {
@@ -379,7 +382,7 @@ fn keep_gate(load: &Load) -> Result<()> {
     Ok(())
 }
 
-/// Sends frames of all flows, round and round, as fast as the kernel takes them.
+/// Sends frames of all flows in a loop, as fast as the kernel accepts them.
 fn generate(load: &Load, interfaces: [u32; 2], macs: [[u8; 6]; 2]) -> Result<()> {
     let frames = macs.map(|mac| (0..FLOWS).map(|flow| frame(flow, mac)).collect::<Vec<_>>());
     let sockets = [packet_socket(interfaces[0], 0)?, packet_socket(interfaces[1], 0)?];
@@ -387,7 +390,7 @@ fn generate(load: &Load, interfaces: [u32; 2], macs: [[u8; 6]; 2]) -> Result<()>
     let mut at = 0;
     while !load.stop.load(Ordering::Relaxed) {
         let path = load.path.load(Ordering::Relaxed);
-        if path == SILENT {
+        if path == NO_PATH {
             thread::sleep(Duration::from_millis(1));
             continue;
         }
@@ -402,7 +405,7 @@ fn generate(load: &Load, interfaces: [u32; 2], macs: [[u8; 6]; 2]) -> Result<()>
     Ok(())
 }
 
-/// A UDP datagram of one of the flows to the service. Neighbours in time differ in all bits of their source.
+/// Builds a UDP datagram of one flow. Consecutive flows have scattered source addresses.
 fn frame(flow: usize, to: [u8; 6]) -> [u8; FRAME_BYTES] {
     let mixed = (flow as u32).wrapping_mul(0x9e37_79b1);
     let length = (FRAME_BYTES - 14) as u16;
@@ -424,7 +427,7 @@ fn frame(flow: usize, to: [u8; 6]) -> [u8; FRAME_BYTES] {
     frame
 }
 
-/// The reference: takes frames from a ring, writes two MACs, sends them from where they lie.
+/// The reference forwarder: takes frames from a ring, rewrites both MAC addresses, and sends them in place.
 fn forward_without_deciding(
     load: &Load,
     ingress: u32,
@@ -445,7 +448,8 @@ fn forward_without_deciding(
         tp_feature_req_word: 0,
     };
     set_option(&receiver, libc::PACKET_RX_RING, &request)?;
-    // SAFETY: a fresh shared mapping of the ring, placed by the kernel; it goes with the process.
+    // SAFETY: this creates a new shared mapping of the ring at an address that the kernel chooses. It is never
+    // unmapped.
     let memory = unsafe {
         libc::mmap(
             std::ptr::null_mut(),
@@ -465,21 +469,21 @@ fn forward_without_deciding(
     while !load.stop.load(Ordering::Relaxed) {
         // SAFETY: `next` is below the number of blocks in the mapping, and each starts with a descriptor.
         let block = unsafe { memory.cast::<u8>().add(next * BLOCK_BYTES) };
-        // SAFETY: as above; the descriptor's union has this one variant.
+        // SAFETY: the block starts with a descriptor, whose union has only this variant.
         let header = unsafe { &raw mut (*block.cast::<libc::tpacket_block_desc>()).hdr.bh1 };
-        // SAFETY: an aligned word that both sides access atomically.
+        // SAFETY: the status is an aligned word that both the kernel and this thread access atomically.
         let status = unsafe { AtomicU32::from_ptr(&raw mut (*header).block_status) };
         if status.load(Ordering::Acquire) & libc::TP_STATUS_USER == 0 {
             let mut polled = libc::pollfd { fd: receiver.as_raw_fd(), events: libc::POLLIN, revents: 0 };
-            // SAFETY: one descriptor to poll.
+            // SAFETY: the pointer refers to exactly one `pollfd`.
             unsafe { libc::poll(&raw mut polled, 1, 10) };
             continue;
         }
-        // SAFETY: the block is ours until its status is written.
+        // SAFETY: user space owns the block until it writes the status.
         let (count, first) = unsafe { ((*header).num_pkts, (*header).offset_to_first_pkt as usize) };
         let mut offset = first;
         for _ in 0..count {
-            // SAFETY: the kernel's own chain of frames within the block.
+            // SAFETY: the offsets come from the kernel's chain of frames, and lie within the block.
             let (frame, length, onward) = unsafe {
                 let packet = block.add(offset).cast::<libc::tpacket3_hdr>();
                 let frame = block.add(offset + usize::from((*packet).tp_mac));
@@ -488,13 +492,13 @@ fn forward_without_deciding(
                 (frame, (*packet).tp_snaplen as usize, (*packet).tp_next_offset as usize)
             };
             if batch.is_full() {
-                // SAFETY: the frames lie in the block, which is still ours.
+                // SAFETY: the queued frames lie in the block, which user space still owns.
                 unsafe { batch.send(&sender) };
             }
             batch.push(frame, length);
             offset += onward;
         }
-        // SAFETY: as above.
+        // SAFETY: the queued frames lie in the block, which is returned to the kernel only afterwards.
         unsafe { batch.send(&sender) };
         status.store(libc::TP_STATUS_KERNEL, Ordering::Release);
         next = (next + 1) % BLOCKS;
@@ -511,9 +515,9 @@ struct Batch {
 
 impl Batch {
     fn new() -> Self {
-        // SAFETY: all-zero is a valid `iovec`: of length 0.
+        // SAFETY: all zeros is a valid, empty `iovec`.
         let mut vectors: Box<[libc::iovec; BATCH]> = Box::new(unsafe { std::mem::zeroed() });
-        // SAFETY: all-zero is a valid `mmsghdr`: without address, data and control.
+        // SAFETY: all zeros is a valid `mmsghdr` without address, data or control messages.
         let mut messages: Box<[libc::mmsghdr; BATCH]> = Box::new(unsafe { std::mem::zeroed() });
         for (message, vector) in messages.iter_mut().zip(vectors.iter_mut()) {
             message.msg_hdr.msg_iov = vector;
@@ -531,15 +535,15 @@ impl Batch {
         self.waiting += 1;
     }
 
-    /// Sends all and says how many were taken; one that is refused is skipped.
+    /// Sends all queued frames, and returns how many the kernel accepted. A refused frame is skipped.
     ///
     /// # Safety
-    /// What was pushed is still there.
+    /// The memory of every pushed frame must still be valid.
     unsafe fn send(&mut self, socket: &OwnedFd) -> u64 {
         let (mut at, mut taken) = (0, 0);
         while at < self.waiting {
             let left = &mut self.messages[at..self.waiting];
-            // SAFETY: every message points to its vector, and every vector to bytes that are still there.
+            // SAFETY: every message points to its `iovec`, and the caller guarantees that the frames are still valid.
             let sent = unsafe { libc::sendmmsg(socket.as_raw_fd(), left.as_mut_ptr(), left.len() as u32, 0) };
             match usize::try_from(sent) {
                 Ok(sent) => {
@@ -554,14 +558,14 @@ impl Batch {
     }
 }
 
-/// A packet socket on an interface; with protocol 0 it receives nothing.
+/// Opens a packet socket on an interface. With protocol 0 it receives nothing.
 fn packet_socket(interface: u32, protocol: u16) -> Result<OwnedFd> {
-    // SAFETY: no pointers.
+    // SAFETY: the call takes no pointers.
     let fd = unsafe { libc::socket(libc::AF_PACKET, libc::SOCK_RAW | libc::SOCK_CLOEXEC, 0) };
     if fd < 0 {
         return Err(io::Error::last_os_error().into());
     }
-    // SAFETY: a fresh descriptor that nobody else owns.
+    // SAFETY: the descriptor is new and has no other owner.
     let socket = unsafe { OwnedFd::from_raw_fd(fd) };
     bind(&socket, interface, protocol)?;
     Ok(socket)
@@ -581,7 +585,7 @@ fn bind(socket: &OwnedFd, interface: u32, protocol: u16) -> Result<()> {
 fn set_option<T>(socket: &OwnedFd, name: libc::c_int, value: &T) -> Result<()> {
     let length = size_of::<T>() as libc::socklen_t;
     let value = std::ptr::from_ref(value).cast();
-    // SAFETY: the pointer and length are those of `value`, a plain structure of the kernel's interface.
+    // SAFETY: the pointer and length are those of `value`, a plain C structure.
     succeeded(unsafe { libc::setsockopt(socket.as_raw_fd(), libc::SOL_PACKET, name, value, length) })
 }
 
@@ -589,7 +593,7 @@ fn succeeded(result: libc::c_int) -> Result<()> {
     if result < 0 { Err(io::Error::last_os_error().into()) } else { Ok(()) }
 }
 
-/// A network namespace without a name.
+/// Creates an anonymous network namespace.
 fn new_namespace() -> Result<OwnedFd> {
     let make = || -> Result<OwnedFd> {
         // SAFETY: unshare changes only the namespaces of this thread, which ends right after.
@@ -606,23 +610,23 @@ fn enter(netns: &OwnedFd) -> Result<()> {
     succeeded(unsafe { libc::setns(netns.as_raw_fd(), libc::CLONE_NEWNET) })
 }
 
-/// Keeps the calling thread on one processor.
-fn pin(processor: usize) -> Result<()> {
-    // SAFETY: all-zero is a valid `cpu_set_t`: the empty one.
+/// Pins the calling thread to one CPU.
+fn pin(cpu: usize) -> Result<()> {
+    // SAFETY: all zeros is a valid, empty `cpu_set_t`.
     let mut set: libc::cpu_set_t = unsafe { std::mem::zeroed() };
-    // SAFETY: the number is far below the size of the set.
-    unsafe { libc::CPU_SET(processor, &mut set) };
+    // SAFETY: the CPU number is far below the size of the set.
+    unsafe { libc::CPU_SET(cpu, &mut set) };
     // SAFETY: the pointer and length are those of `set`.
     succeeded(unsafe { libc::sched_setaffinity(0, size_of_val(&set), &raw const set) })
 }
 
-/// The kernel's number of the calling thread.
-fn thread_number() -> u32 {
-    // SAFETY: no arguments.
+/// The calling thread's ID.
+fn thread_id() -> u32 {
+    // SAFETY: the call takes no arguments and cannot fail.
     unsafe { libc::gettid() }.cast_unsigned()
 }
 
-/// The number of our thread of that name.
+/// The ID of this process's thread with the given name.
 fn thread_named(name: &str) -> Result<u32> {
     for task in std::fs::read_dir("/proc/self/task")? {
         let task = task?;
@@ -633,17 +637,17 @@ fn thread_named(name: &str) -> Result<u32> {
     Err(format!("there is no thread {name}").into())
 }
 
-/// How long one of our threads has run, in user and kernel.
+/// The CPU time of one of this process's threads, in user and kernel mode.
 fn thread_time(number: u32) -> Result<Duration> {
     // CPUCLOCK_PERTHREAD_MASK | CPUCLOCK_SCHED, include/linux/posix-timers_types.h.
     let clock = (!number.cast_signed()) << 3 | 4 | 2;
     let mut time = libc::timespec { tv_sec: 0, tv_nsec: 0 };
-    // SAFETY: the pointer is that of `time`.
+    // SAFETY: the pointer refers to `time`.
     succeeded(unsafe { libc::clock_gettime(clock, &raw mut time) })?;
     Ok(Duration::new(time.tv_sec as u64, time.tv_nsec as u32))
 }
 
-/// Frames that an interface in the calling thread's namespace received.
+/// The receive packet counter of an interface in the calling thread's namespace.
 fn received(interface: &str) -> Result<u64> {
     let table = std::fs::read_to_string("/proc/thread-self/net/dev")?;
     let row = table.lines().find_map(|line| line.trim().strip_prefix(interface)?.strip_prefix(':'));

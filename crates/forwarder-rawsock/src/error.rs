@@ -1,17 +1,18 @@
-//! Why a forwarder could not start.
+//! Errors at the start of the forwarder.
 
 use std::io;
 use std::net::IpAddr;
 
-/// Why [`RawsockForwarder::start`](crate::RawsockForwarder::start) failed. Nothing was changed that the next start does not put right.
+/// The reason why [`RawsockForwarder::start`](crate::RawsockForwarder::start) failed. The next start repairs any
+/// partial changes.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
-    /// The process may not open packet sockets. Run it as root, or with both capabilities.
+    /// The process may not open packet sockets. Run it as root, or with `CAP_NET_RAW` and `CAP_NET_ADMIN`.
     #[error(
         "no permission for raw sockets: the process needs CAP_NET_RAW and CAP_NET_ADMIN (run it as root or grant both)"
     )]
     Permission,
-    /// No interface was named, so that nothing could be received.
+    /// The configuration lists no interface.
     #[error("interfaces: name at least one")]
     NoInterfaces,
     /// There is no interface of that name. Check the spelling, and that it exists before the program starts.
@@ -20,7 +21,7 @@ pub enum StartError {
     /// The interface's frames have no Ethernet header (a TUN device, or a tunnel).
     #[error("interfaces: {0} is not an Ethernet interface")]
     NotEthernet(String),
-    /// The interface cannot carry IPv6's least MTU, and with it no tunnel either.
+    /// The interface's MTU is below the IPv6 minimum, which is too small for tunnels.
     #[error("interfaces: the MTU of {name} is {mtu}; it must be at least 1280")]
     Mtu {
         /// The interface.
@@ -31,28 +32,28 @@ pub enum StartError {
     /// This NIC, which is one of the interfaces or lies below one, merges packets irreversibly (LRO).
     #[error("interfaces: {0} has large-receive-offload on; turn it off: ethtool -K {0} lro off")]
     LargeReceive(String),
-    /// The local member's address in the plan is not the data address.
+    /// The plan gives the local member an address other than the data address.
     #[error("the data address {0} is not the one that the plan gives the local member")]
     OtherAddress(IpAddr),
-    /// The data address is not this host's, or the port is taken.
+    /// The data address does not belong to this host, or the port is in use.
     #[error("cannot receive hand-offs on {address} port {port}: {source}")]
     DataAddress {
         /// The data address.
         address: IpAddr,
         /// The hand-off port.
         port: u16,
-        /// What the kernel said.
+        /// The kernel's error.
         source: io::Error,
     },
-    /// The plan is wrong, or exceeds a limit.
+    /// The plan is inconsistent, or exceeds a limit.
     #[error(transparent)]
     Plan(#[from] phalanx_forwarder::InstallError),
-    /// The kernel refused something else.
+    /// Another system call failed.
     #[error("{operation}: {source}")]
     System {
-        /// What was tried.
+        /// The operation that failed.
         operation: String,
-        /// What the kernel said.
+        /// The kernel's error.
         source: io::Error,
     },
     /// The kernel refused the filter on tc ingress.
@@ -60,13 +61,13 @@ pub enum StartError {
     Ingress {
         /// The interface.
         name: String,
-        /// What the kernel said.
+        /// The kernel's error.
         source: phalanx_netlink::Error,
     },
 }
 
 impl StartError {
-    /// Names the missing permission where that is the reason.
+    /// Wraps the error of a system call. A permission error becomes [`Self::Permission`].
     pub(crate) fn system(operation: impl Into<String>, source: io::Error) -> Self {
         if source.kind() == io::ErrorKind::PermissionDenied {
             Self::Permission

@@ -1,4 +1,4 @@
-//! The classic BPF programs that say which frames are ours.
+//! The classic BPF programs that select the member's frames.
 //!
 //! One [`Selection`] compiles to two programs. The one on tc ingress drops exactly the member's frames, so the kernel never handles them.
 //! The packet socket's filter is charged to `net.core.optmem_max`, so its size is bounded: with many scattered VIPs it also accepts the
@@ -13,10 +13,10 @@ use phalanx_netlink::BpfInstruction;
 
 use search::{EXACT, Verdicts, search};
 
-/// Returned by a socket's program: the whole frame.
-const TAKE: u32 = u32::MAX;
-/// Returned by a socket's program: nothing.
-const LEAVE: u32 = 0;
+/// The socket filter's verdict that accepts the whole frame.
+const ACCEPT: u32 = u32::MAX;
+/// The socket filter's verdict that ignores the frame.
+const IGNORE: u32 = 0;
 /// `TC_ACT_SHOT` and `TC_ACT_UNSPEC`, include/uapi/linux/pkt_cls.h.
 const TC_DROP: u32 = 2;
 const TC_NEXT: u32 = u32::MAX;
@@ -39,17 +39,19 @@ const JSET: u16 = 0x45;
 const JUMP: u16 = 0x05;
 const RET: u16 = 0x06;
 
-/// Instructions by which one fellow is recognised.
-const FELLOW: usize = 5;
+/// The number of instructions that match one peer's MAC address.
+const PEER_INSTRUCTIONS: usize = 5;
 
-/// `SKF_AD_OFF + SKF_AD_PKTTYPE`, include/uapi/linux/filter.h: whose frame it is, by its destination MAC address.
+/// `SKF_AD_OFF + SKF_AD_PKTTYPE`, include/uapi/linux/filter.h: the packet type, which depends on the destination MAC
+/// address.
 const PACKET_TYPE: u32 = (-0x1000_i32 + 4) as u32;
-/// The interface's own (`PACKET_HOST`, include/uapi/linux/if_packet.h).
-const TO_US: u32 = 0;
+/// The type of frames for the interface's own MAC address, include/uapi/linux/if_packet.h.
+const PACKET_HOST: u32 = 0;
 
-/// Where the IP header starts in an untagged frame; the kernel takes the outermost VLAN tag off before either program runs.
+/// The offset of the IP header in an untagged frame. The kernel removes the outermost VLAN tag before either program
+/// runs.
 const ETHERNET: u32 = 14;
-/// The same behind one tag more.
+/// The offset of the IP header behind one remaining VLAN tag.
 const TAGGED: u32 = 18;
 
 const ETHERTYPE_IPV4: u32 = 0x0800;
@@ -58,28 +60,28 @@ const ETHERTYPE_VLAN: u32 = 0x8100;
 const ETHERTYPE_SERVICE_VLAN: u32 = 0x88a8;
 const UDP: u32 = 17;
 const ICMPV6: u32 = 58;
-/// Neighbour discovery (RFC 4861): the link's own business, whatever the address.
+/// The ICMPv6 types of neighbour discovery (RFC 4861). They are left to the kernel, even for a VIP.
 const FIRST_DISCOVERY: u32 = 133;
 const LAST_DISCOVERY: u32 = 137;
 
-/// The most address ranges, of IPv4 and of IPv6, that a socket's filter tells apart. It then takes less than 8 kB of `optmem_max`, whose
+/// The most IPv4 and IPv6 address ranges in a socket filter. It then takes less than 8 kB of `optmem_max`, whose
 /// default is 20,480 bytes before Linux 6.8. While one filter replaces another, both are charged.
 const SOCKET_RANGES: [usize; 2] = [32, 16];
 
-/// The most instructions of one classic tc filter, not counting fellows. The kernel describes a filter in a netlink message, for which
-/// it guarantees only a page (`NLMSG_GOODSIZE`).
+/// The most instructions of one classic tc filter, excluding those for peer MAC addresses. The kernel describes a
+/// filter in a netlink message, for which it guarantees only a page (`NLMSG_GOODSIZE`).
 const PART_INSTRUCTIONS: usize = 400;
 
-/// Which frames are ours.
+/// The frames that the member handles.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Selection {
-    /// Addresses of services, sorted, each once.
+    /// The VIPs, sorted and without duplicates.
     pub(crate) services: Vec<IpAddr>,
-    /// Where hand-offs go to: our address and port.
+    /// The address and port at which the member receives hand-offs.
     pub(crate) hand_off: (IpAddr, u16),
-    /// Members whose frames are for this host as a backend, sorted: they have chosen already, and the kernel gets what they send to
-    /// services.
-    pub(crate) fellows: Vec<[u8; 6]>,
+    /// The sorted MAC addresses of the members that use this host as a backend. Their frames to VIPs are already
+    /// balanced, and go to the kernel.
+    pub(crate) peer_macs: Vec<[u8; 6]>,
 }
 
 impl Selection {
@@ -87,27 +89,27 @@ impl Selection {
         let mut services: Vec<IpAddr> = services.into_iter().collect();
         services.sort();
         services.dedup();
-        Self { services, hand_off, fellows: Vec::new() }
+        Self { services, hand_off, peer_macs: Vec::new() }
     }
 
-    /// The same where this host is a backend of the members with these hardware addresses, too.
-    pub(crate) fn with_fellows(mut self, mut fellows: Vec<[u8; 6]>) -> Self {
-        fellows.sort_unstable();
-        fellows.dedup();
-        self.fellows = fellows;
+    /// Sets the MAC addresses of the members that use this host as a backend.
+    pub(crate) fn with_peer_macs(mut self, mut peer_macs: Vec<[u8; 6]>) -> Self {
+        peer_macs.sort_unstable();
+        peer_macs.dedup();
+        self.peer_macs = peer_macs;
         self
     }
 
-    /// What either selects.
+    /// The frames that either selection includes.
     pub(crate) fn union(&self, other: &Self) -> Self {
-        let fellows = self.fellows.iter().filter(|fellow| other.fellows.contains(*fellow)).copied();
+        let peer_macs = self.peer_macs.iter().filter(|peer| other.peer_macs.contains(*peer)).copied();
         Self::new(self.services.iter().chain(&other.services).copied(), other.hand_off)
-            .with_fellows(fellows.collect())
+            .with_peer_macs(peer_macs.collect())
     }
 
     /// The packet socket's program. It accepts at least what [`Self::drop_program`] drops.
     pub(crate) fn socket_program(&self) -> Vec<BpfInstruction> {
-        self.program(&self.services, SOCKET_RANGES, Verdicts { hit: TAKE, miss: LEAVE })
+        self.program(&self.services, SOCKET_RANGES, Verdicts { hit: ACCEPT, miss: IGNORE })
     }
 
     /// The program for tc ingress, to be translated to eBPF. It may be too long for a classic filter.
@@ -115,12 +117,13 @@ impl Selection {
         self.drop_program_of(&self.services)
     }
 
-    /// The same as a chain of classic filters, each of which drops some of the VIPs. Any 32 VIPs fit one filter.
+    /// [`Self::drop_program`] as a chain of classic filters, each of which drops some of the VIPs. Any 32 VIPs fit one
+    /// filter.
     pub(crate) fn drop_filters(&self) -> Vec<Vec<BpfInstruction>> {
         let (mut filters, mut pending) = (Vec::new(), vec![&self.services[..]]);
         while let Some(vips) = pending.pop() {
             let program = self.drop_program_of(vips);
-            if program.len() <= PART_INSTRUCTIONS + self.fellows.len() * FELLOW {
+            if program.len() <= PART_INSTRUCTIONS + self.peer_macs.len() * PEER_INSTRUCTIONS {
                 filters.push(program);
             } else {
                 pending.extend(<[_; 2]>::from(vips.split_at(vips.len() / 2)));
@@ -133,8 +136,8 @@ impl Selection {
         self.program(vips, [EXACT; 2], Verdicts { hit: TC_DROP, miss: TC_NEXT })
     }
 
-    /// Whether `program` is a drop of the member whose hand-offs go there. Releases 0.1 and 0.2 have the same test for hand-offs, with
-    /// other jump offsets.
+    /// Whether `program` is the drop filter of the member with this hand-off address. Releases 0.1 and 0.2 have the
+    /// same test for hand-offs, with other jump offsets.
     fn hands_off_to(hand_off: (IpAddr, u16), program: &[BpfInstruction]) -> bool {
         let test = hand_off_test(hand_off, Verdicts { hit: TC_DROP, miss: TC_NEXT });
         let operation = |instruction: &BpfInstruction| (instruction.code, instruction.k);
@@ -142,12 +145,15 @@ impl Selection {
     }
 
     fn program(&self, vips: &[IpAddr], ranges: [usize; 2], verdicts: Verdicts) -> Vec<BpfInstruction> {
-        // A switch floods frames to a station it has lost, and virtual and promiscuous interfaces deliver them. Every member would
-        // forward every other member's again.
-        let mut program =
-            vec![ins(LD_W_ABS, 0, 0, PACKET_TYPE), ins(JEQ, 1, 0, TO_US), ins(RET, 0, 0, verdicts.miss)];
+        // Ignore frames for other MAC addresses. A switch floods frames for unknown destinations, and virtual and
+        // promiscuous interfaces deliver them. Members would otherwise forward each other's frames again.
+        let mut program = vec![
+            ins(LD_W_ABS, 0, 0, PACKET_TYPE),
+            ins(JEQ, 1, 0, PACKET_HOST),
+            ins(RET, 0, 0, verdicts.miss),
+        ];
         program.extend(own_address(self.hand_off, verdicts));
-        program.extend(from_fellows(&self.fellows, verdicts.miss));
+        program.extend(from_peer_macs(&self.peer_macs, verdicts.miss));
         program.extend(to_vips(vips, ranges, verdicts));
         program
     }
@@ -176,7 +182,7 @@ fn hand_off_test((address, port): (IpAddr, u16), Verdicts { hit, miss }: Verdict
             ins(LD_B_ABS, 0, 0, ETHERNET + 9),
             ins(JEQ, 0, 5, UDP),
             ins(LD_H_ABS, 0, 0, ETHERNET + 6),
-            // Whole packets only: the kernel reassembles the others for the hand-off port's socket.
+            // Match only unfragmented packets. The kernel reassembles the others for the hand-off port's UDP socket.
             ins(JSET, 3, 0, 0x3fff),
             ins(LDX_MSH, 0, 0, ETHERNET),
             ins(LD_H_IND, 0, 0, ETHERNET + 2),
@@ -203,15 +209,15 @@ fn hand_off_test((address, port): (IpAddr, u16), Verdicts { hit, miss }: Verdict
 }
 
 /// Returns `verdict` for frames from one of these MAC addresses. Others fall through.
-fn from_fellows(fellows: &[[u8; 6]], verdict: u32) -> Vec<BpfInstruction> {
-    if fellows.is_empty() {
+fn from_peer_macs(peer_macs: &[[u8; 6]], verdict: u32) -> Vec<BpfInstruction> {
+    if peer_macs.is_empty() {
         return Vec::new();
     }
     // The kernel expands each load from the packet to a dozen instructions, and a load from scratch memory to one.
     let mut program =
         vec![ins(LD_W_ABS, 0, 0, 6), ins(ST_MEM, 0, 0, 0), ins(LD_H_ABS, 0, 0, 10), ins(ST_MEM, 0, 0, 1)];
-    for &[a, b, c, d, e, f] in fellows {
-        let test: [_; FELLOW] = [
+    for &[a, b, c, d, e, f] in peer_macs {
+        let test: [_; PEER_INSTRUCTIONS] = [
             ins(LD_MEM, 0, 0, 0),
             ins(JEQ, 0, 3, u32::from_be_bytes([a, b, c, d])),
             ins(LD_MEM, 0, 0, 1),

@@ -1,8 +1,8 @@
-//! The interfaces that we receive on: bound by name, so that one which is made again is bound to again.
+//! The ingress interfaces. They are tracked by name, so that the forwarder rebinds to one that is recreated.
 //!
-//! The kernel binds a packet socket to an interface's number. Who restarts a bond, a VLAN or a driver gets a new interface of the old
-//! name, and the sockets stay deaf. Members of a fan-out group cannot be bound anew (`packet_do_bind` in net/packet/af_packet.c), so the
-//! threads get new rings.
+//! The kernel binds a packet socket to an interface index. Restarting a bond, a VLAN or a driver creates a new
+//! interface with the old name, and the old sockets receive nothing. Sockets in a fanout group cannot be rebound
+//! (`packet_do_bind` in net/packet/af_packet.c), so the threads get new rings.
 
 use std::io;
 use std::num::NonZeroUsize;
@@ -18,15 +18,15 @@ use crate::filter::Selection;
 use crate::filter::ingress::Ingress;
 use crate::ring::{self, Ring};
 
-/// The least MTU of an interface: IPv6's (RFC 8200 §5).
-const LEAST_MTU: u32 = 1280;
+/// The minimum MTU of an interface, which is that of IPv6 (RFC 8200 §5).
+const MIN_MTU: u32 = 1280;
 
-/// The rings of one thread, each with its interface's number.
-type OfThread = Vec<(u32, Ring)>;
+/// The rings of one thread, each with its interface index.
+type ThreadRings = Vec<(u32, Ring)>;
 
-/// A ring that takes the place of a thread's ring at this position.
+/// A replacement for the ring at `position` in a thread's list.
 pub(crate) struct NewRing {
-    pub(crate) place: usize,
+    pub(crate) position: usize,
     pub(crate) interface: u32,
     pub(crate) ring: Ring,
 }
@@ -35,25 +35,26 @@ pub(crate) struct NewRing {
 #[derive(Debug)]
 struct Interface {
     name: String,
-    /// The number of the one that the rings are bound to.
+    /// The index of the interface that the rings are bound to.
     index: u32,
-    /// One socket a thread.
+    /// One socket per thread.
     sockets: Vec<Arc<OwnedFd>>,
 }
 
-/// All of them, in the order of the configuration; so are each thread's rings.
+/// All ingress interfaces, in the order of the configuration. Each thread's rings have the same order.
 #[derive(Debug)]
 pub(crate) struct Interfaces {
     all: Vec<Interface>,
     ring_bytes: usize,
-    /// To the threads.
-    fresh: Vec<Sender<NewRing>>,
-    /// What they have laid down. Closing a packet socket takes tens of milliseconds, which no thread has.
-    stale: Receiver<Ring>,
+    /// Sends replacement rings to each thread.
+    new_rings: Vec<Sender<NewRing>>,
+    /// Receives the replaced rings. Closing a packet socket takes tens of milliseconds, too long for a forwarding
+    /// thread.
+    old_rings: Receiver<Ring>,
 }
 
 impl Interfaces {
-    /// Binds to every interface; and the rings of each thread, with the interfaces' numbers.
+    /// Binds to every interface. Also returns the rings of each thread.
     pub(crate) fn open(
         netlink: &mut Netlink,
         names: &[String],
@@ -61,20 +62,20 @@ impl Interfaces {
         ring_bytes: usize,
         selection: &Selection,
         channels: (Vec<Sender<NewRing>>, Receiver<Ring>),
-    ) -> Result<(Self, Vec<OfThread>), StartError> {
+    ) -> Result<(Self, Vec<ThreadRings>), StartError> {
         let links = names.iter().map(|name| usable(netlink, name)).collect::<Result<Vec<_>, _>>()?;
-        let mut of_threads: Vec<OfThread> = (0..threads.get()).map(|_| Vec::new()).collect();
+        let mut thread_rings: Vec<ThreadRings> = (0..threads.get()).map(|_| Vec::new()).collect();
         let mut all = Vec::new();
         for link in links {
             let rings = open_rings(&link, threads.get(), ring_bytes, selection)?;
             let sockets = rings.iter().map(|ring| Arc::clone(ring.socket())).collect();
-            for (thread, ring) in of_threads.iter_mut().zip(rings) {
+            for (thread, ring) in thread_rings.iter_mut().zip(rings) {
                 thread.push((link.index, ring));
             }
             all.push(Interface { name: link.name, index: link.index, sockets });
         }
-        let (fresh, stale) = channels;
-        Ok((Self { all, ring_bytes, fresh, stale }, of_threads))
+        let (new_rings, old_rings) = channels;
+        Ok((Self { all, ring_bytes, new_rings, old_rings }, thread_rings))
     }
 
     /// All sockets.
@@ -82,15 +83,15 @@ impl Interfaces {
         self.all.iter().flat_map(|interface| &interface.sockets).cloned().collect()
     }
 
-    /// Puts the drop of what the sockets take on tc ingress of every interface that is there.
-    pub(crate) fn drop_on_ingress(
+    /// Installs the drop filter on tc ingress of every interface that exists.
+    pub(crate) fn install_drop_filters(
         &self,
         ingress: &mut Ingress,
         selection: &Selection,
     ) -> Result<(), (String, phalanx_netlink::Error)> {
         for interface in &self.all {
-            match ingress.put(interface.index, selection) {
-                // One that has gone gets it when it is back.
+            match ingress.install(interface.index, selection) {
+                // A missing interface gets the filter when it reappears.
                 Err(error) if error.is_not_found() => {}
                 done => done.map_err(|error| (interface.name.clone(), error))?,
             }
@@ -98,11 +99,11 @@ impl Interfaces {
         Ok(())
     }
 
-    /// Looks whether the drop is where it was put, and who comes before it all the same.
-    pub(crate) fn keep_drop(&self, ingress: &mut Ingress, selection: &Selection) -> Vec<String> {
+    /// Repairs the drop filter on every interface. Returns the programs that still run before it.
+    pub(crate) fn repair_drop_filters(&self, ingress: &mut Ingress, selection: &Selection) -> Vec<String> {
         let mut before = Vec::new();
         for Interface { name, index, .. } in &self.all {
-            match ingress.keep(*index, selection) {
+            match ingress.repair(*index, selection) {
                 Ok(others) => before.extend(others.into_iter().map(|other| format!("{other} on {name}"))),
                 Err(error) if error.is_not_found() => {}
                 Err(error) => tracing::warn!(interface = name, %error, "cannot look at tc ingress"),
@@ -111,49 +112,51 @@ impl Interfaces {
         before
     }
 
-    /// Takes the drop off tc ingress.
-    pub(crate) fn pass_on_ingress(&self, ingress: &mut Ingress) {
+    /// Removes the drop filter from every interface.
+    pub(crate) fn remove_drop_filters(&self, ingress: &mut Ingress) {
         for interface in &self.all {
-            pass_on_ingress(ingress, interface.index);
+            remove_drop_filter(ingress, interface.index);
         }
     }
 
-    /// Binds anew where there is another interface of the name than before; and who receives nothing.
+    /// Rebinds to interfaces that were recreated. Returns those on which the forwarder cannot receive.
     pub(crate) fn follow(&mut self, ingress: &mut Ingress, selection: &Selection) -> Vec<Deaf> {
-        // Closes them.
-        self.stale.try_iter().for_each(drop);
+        // Close the rings that the threads have replaced.
+        self.old_rings.try_iter().for_each(drop);
         let before: Vec<u32> = self.all.iter().map(|interface| interface.index).collect();
-        let mut deaf = Vec::new();
-        for place in 0..self.all.len() {
-            if let Err(why) = self.follow_one(place, ingress, selection) {
-                deaf.push(Deaf { interface: self.all[place].name.clone(), why });
+        let mut faults = Vec::new();
+        for position in 0..self.all.len() {
+            if let Err(why) = self.follow_one(position, ingress, selection) {
+                faults.push(Deaf { interface: self.all[position].name.clone(), why });
             }
         }
-        // One that was renamed is still there, and the kernel has its packets again.
+        // An interface that was renamed still exists. Remove its drop filter, so that the kernel gets its packets
+        // again.
         for index in before {
             if self.all.iter().all(|interface| interface.index != index) {
-                pass_on_ingress(ingress, index);
+                remove_drop_filter(ingress, index);
             }
         }
-        deaf
+        faults
     }
 
     fn follow_one(
         &mut self,
-        place: usize,
+        position: usize,
         ingress: &mut Ingress,
         selection: &Selection,
     ) -> Result<(), Deafness> {
-        let unfit = |error: StartError| match error {
+        let to_fault = |error: StartError| match error {
             StartError::NoInterface(_) => Deafness::Gone,
             other => Deafness::Unfit(other.to_string()),
         };
-        let link = usable(ingress.netlink(), &self.all[place].name).map_err(unfit)?;
-        // An interface that left for another namespace and came back has its old number, and the sockets have none.
+        let link = usable(ingress.netlink(), &self.all[position].name).map_err(to_fault)?;
+        // An interface that moved to another namespace and back has its old index, but the sockets are no longer bound
+        // to it.
         let is_bound =
-            self.all[place].sockets.iter().all(|socket| ring::interface_of(socket) == Some(link.index));
+            self.all[position].sockets.iter().all(|socket| ring::interface_of(socket) == Some(link.index));
         if !is_bound {
-            self.bind_anew(place, &link, ingress, selection).map_err(unfit)?;
+            self.rebind(position, &link, ingress, selection).map_err(to_fault)?;
             tracing::info!(
                 interface = link.name,
                 index = link.index,
@@ -167,28 +170,28 @@ impl Interfaces {
         }
     }
 
-    fn bind_anew(
+    fn rebind(
         &mut self,
-        place: usize,
+        position: usize,
         link: &Link,
         ingress: &mut Ingress,
         selection: &Selection,
     ) -> Result<(), StartError> {
-        let rings = open_rings(link, self.fresh.len(), self.ring_bytes, selection)?;
-        // The sockets listen by now: a frame may be seen twice for a moment, but none is lost.
-        ingress.put(link.index, selection).map_err(|source| ingress_error(&link.name, source))?;
-        let interface = &mut self.all[place];
+        let rings = open_rings(link, self.new_rings.len(), self.ring_bytes, selection)?;
+        // The sockets are already receiving. A frame may briefly reach both them and the kernel, but none is lost.
+        ingress.install(link.index, selection).map_err(|source| ingress_error(&link.name, source))?;
+        let interface = &mut self.all[position];
         interface.index = link.index;
         interface.sockets = rings.iter().map(|ring| Arc::clone(ring.socket())).collect();
-        for (thread, ring) in self.fresh.iter().zip(rings) {
-            // A thread that has ended takes nothing more.
-            let _ = thread.send(NewRing { place, interface: link.index, ring });
+        for (thread, ring) in self.new_rings.iter().zip(rings) {
+            // The send fails only if the thread has exited.
+            let _ = thread.send(NewRing { position, interface: link.index, ring });
         }
         Ok(())
     }
 }
 
-/// A ring for each thread on one interface, which share its flows.
+/// Opens one ring per thread on an interface, in a fanout group that distributes flows among them.
 fn open_rings(
     link: &Link,
     threads: usize,
@@ -206,7 +209,7 @@ fn open_rings(
     Ok(rings)
 }
 
-/// The interface of that name, if we can work with it.
+/// Looks up an interface by name, and checks that the forwarder can use it.
 fn usable(netlink: &mut Netlink, name: &str) -> Result<Link, StartError> {
     let link = netlink.link(name).map_err(|error| {
         if error.is_not_found() {
@@ -220,7 +223,7 @@ fn usable(netlink: &mut Netlink, name: &str) -> Result<Link, StartError> {
     if !link.ethernet {
         return Err(StartError::NotEthernet(name.to_owned()));
     }
-    if link.mtu < LEAST_MTU {
+    if link.mtu < MIN_MTU {
         return Err(StartError::Mtu { name: name.to_owned(), mtu: link.mtu });
     }
     // LRO does not record how it merged packets, so they cannot be segmented again as those of GRO can.
@@ -231,8 +234,8 @@ fn usable(netlink: &mut Netlink, name: &str) -> Result<Link, StartError> {
     Ok(link)
 }
 
-fn pass_on_ingress(ingress: &mut Ingress, index: u32) {
-    if let Err(error) = ingress.take_away(index)
+fn remove_drop_filter(ingress: &mut Ingress, index: u32) {
+    if let Err(error) = ingress.remove(index)
         && !error.is_not_found()
     {
         tracing::warn!(index, %error, "the drop on tc ingress stays");

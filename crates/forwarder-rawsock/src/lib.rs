@@ -1,9 +1,11 @@
-//! A forwarder on `AF_PACKET` sockets: any Linux, no kernel feature beyond raw sockets.
+//! A forwarder on `AF_PACKET` sockets. It runs on any Linux with raw sockets.
 //!
-//! The sockets listen before tc ingress, and a program there drops exactly what the member handles, so that every frame has one
-//! owner. After a SIGKILL the drop stays in place (nobody forwards meanwhile, and the kernel must not), and the next start adopts it.
+//! The sockets receive frames before tc ingress, where a filter drops exactly the frames that the member handles.
+//! Either the member or the kernel therefore handles each frame, never both. After a SIGKILL the filter stays in place,
+//! because the kernel must not handle these packets even while no member runs. The next start takes it over.
 //!
-//! Invariant: this crate moves bytes; what happens to a packet is [`phalanx_forwarder::rewrite`]'s and the engine's business.
+//! Invariant: this crate only moves bytes. [`phalanx_forwarder::rewrite`] and the engine determine what happens to a
+//! packet.
 
 mod error;
 mod filter;
@@ -26,7 +28,7 @@ use phalanx_flow::{BackendId, MemberSlot};
 use phalanx_forwarder::engine::{Engine, TableLimits};
 use phalanx_forwarder::{
     Counters, Deaf, Drop as Reason, FlowTable, Forwarder, ForwarderKind, InstallError, Plan, SendError,
-    flows_of_engine, forward_to_engine, rewrite,
+    delegate_flow_table, delegate_forwarder, rewrite,
 };
 use phalanx_netlink::FrameSender;
 
@@ -35,31 +37,33 @@ use filter::Selection;
 use filter::ingress::Ingress;
 pub use filter::ingress::{detach, drop_after_leaving, forget_leaving};
 use interfaces::Interfaces;
-use worker::{Shared, ToClients, Worker};
+use worker::{ClientSockets, Shared, Worker};
 
 /// include/uapi/linux/udp.h
 const UDP_NO_CHECK6_RX: libc::c_int = 102;
 
-/// What a [`RawsockForwarder`] needs to know before its first plan.
+/// The settings of a [`RawsockForwarder`] that are fixed at its start.
 #[derive(Clone, Debug)]
 pub struct Config {
-    /// The interfaces to receive on. It sends on whatever interface the next hops name.
+    /// The interfaces to receive on. The next hops determine the interfaces to send on.
     pub interfaces: Vec<String>,
-    /// Forwarding threads; each has a ring for each interface. More than cores are of no use.
+    /// The number of forwarding threads, each with one ring per interface. More threads than CPUs do not help.
     pub threads: NonZeroUsize,
     /// Sizes of the tables.
     pub limits: TableLimits,
-    /// Our end of the hand-off tunnels: an address of this host, that of the local member in every plan.
+    /// The local end of the hand-off tunnels. It must be an address of this host, and the local member's address in
+    /// every plan.
     pub data_address: IpAddr,
-    /// Bytes of each ring; rounded up to blocks of 256 kB, at least four of them. It must outlast a thread's longest pause.
+    /// The size of each ring, rounded up to at least four blocks of 256 kB. It must absorb the traffic of a thread's
+    /// longest pause.
     pub ring_bytes: usize,
 }
 
 impl Config {
-    /// 8 MB of ring: at a million packets a second and 200 bytes each, 40 ms.
+    /// 8 MB, which holds 40 ms of traffic at a million packets per second and 200 bytes each.
     pub const DEFAULT_RING_BYTES: usize = 8 << 20;
 
-    /// The defaults for `interfaces` with hand-offs at `data_address`: one thread.
+    /// A configuration with one thread and default sizes.
     pub fn new(interfaces: Vec<String>, data_address: IpAddr) -> Self {
         Self {
             interfaces,
@@ -71,20 +75,20 @@ impl Config {
     }
 }
 
-/// A running forwarder; it stops when it is dropped.
+/// A running raw-socket forwarder. Dropping it stops it.
 #[derive(Debug)]
 pub struct RawsockForwarder {
     engine: Arc<Engine>,
     shared: Arc<Shared>,
     data_address: IpAddr,
-    /// Those of `reception.interfaces`, for who must not wait while the kernel binds some anew.
+    /// A copy of the sockets of `reception.interfaces`, so that reading the counters does not wait for a slow rebind.
     sockets: Mutex<Vec<Arc<OwnedFd>>>,
     frames: FrameSender,
     reception: Mutex<Reception>,
     threads: Mutex<Vec<JoinHandle<()>>>,
 }
 
-/// What changes with plans and interfaces.
+/// The receive-side state that changes with the plan and the interfaces.
 #[derive(Debug)]
 struct Reception {
     ingress: Ingress,
@@ -97,7 +101,8 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 impl RawsockForwarder {
-    /// Opens sockets and rings, puts the drop on tc ingress and starts forwarding by `plan`, in the calling thread's network namespace.
+    /// Opens the sockets and rings, installs the drop filter on tc ingress, and starts forwarding by `plan`. It uses
+    /// the calling thread's network namespace.
     pub fn start(config: &Config, plan: Plan) -> Result<Self, StartError> {
         let local = plan.members.get(usize::from(plan.local.0));
         if local.is_some_and(|local| local.address != config.data_address) {
@@ -111,15 +116,16 @@ impl RawsockForwarder {
         let engine = Arc::new(Engine::new(plan, config.limits)?);
         let mut ingress = Ingress::open(selection.hand_off)
             .map_err(|error| StartError::system("open rtnetlink", io::Error::other(error)))?;
-        let (fresh, inboxes): (Vec<_>, Vec<_>) = (0..config.threads.get()).map(|_| mpsc::channel()).unzip();
-        let (outbox, stale) = mpsc::channel();
+        let (new_rings, inboxes): (Vec<_>, Vec<_>) =
+            (0..config.threads.get()).map(|_| mpsc::channel()).unzip();
+        let (outbox, old_rings) = mpsc::channel();
         let (interfaces, rings) = Interfaces::open(
             ingress.netlink(),
             &config.interfaces,
             config.threads,
             config.ring_bytes,
             &selection,
-            (fresh, stale),
+            (new_rings, old_rings),
         )?;
         let frames = FrameSender::open()
             .map_err(|error| StartError::system("open a packet socket to send on", error))?;
@@ -130,23 +136,24 @@ impl RawsockForwarder {
             heartbeats: (0..config.threads.get()).map(|_| AtomicU64::new(engine.now_ms())).collect(),
         });
         let mut workers = Vec::new();
-        for (index, (rings, fresh)) in rings.into_iter().zip(inboxes).enumerate() {
-            let clients = ToClients::open().map_err(|error| StartError::system("open raw sockets", error))?;
+        for (index, (rings, new_rings)) in rings.into_iter().zip(inboxes).enumerate() {
+            let clients =
+                ClientSockets::open().map_err(|error| StartError::system("open raw sockets", error))?;
             workers.push(Worker {
                 shared: Arc::clone(&shared),
                 index,
                 rings,
-                fresh,
-                stale: outbox.clone(),
+                new_rings,
+                old_rings: outbox.clone(),
                 reassembled: None,
                 clients,
             });
         }
         workers[0].reassembled = Some(hand_off_socket(config.data_address, handoff_port)?);
 
-        // The sockets listen by now: a frame may be seen twice for a moment, but none is lost.
+        // The sockets are already receiving. A frame may briefly reach both them and the kernel, but none is lost.
         interfaces
-            .drop_on_ingress(&mut ingress, &selection)
+            .install_drop_filters(&mut ingress, &selection)
             .map_err(|(name, source)| interfaces::ingress_error(&name, source))?;
         let mut threads = Vec::new();
         for worker in workers {
@@ -168,12 +175,13 @@ impl RawsockForwarder {
         })
     }
 
-    /// The engine inside.
+    /// The forwarder's engine.
     pub fn engine(&self) -> &Engine {
         &self.engine
     }
 
-    /// Stops forwarding and takes the drop off tc ingress: from now on the kernel has these packets. Again does nothing.
+    /// Stops forwarding and removes the drop filter, so that the kernel handles these packets again. Further calls do
+    /// nothing.
     pub fn shutdown(&self) {
         let mut threads = lock(&self.threads);
         if threads.is_empty() {
@@ -186,12 +194,12 @@ impl RawsockForwarder {
             }
         }
         let Reception { ingress, interfaces, .. } = &mut *lock(&self.reception);
-        interfaces.pass_on_ingress(ingress);
+        interfaces.remove_drop_filters(ingress);
     }
 }
 
 impl Reception {
-    /// Makes the sockets and tc ingress select other frames. On an error the previous selection stays in force.
+    /// Applies a new selection to the socket filters and tc ingress. On an error the previous selection stays in force.
     fn select(&mut self, selection: Selection) -> Result<(), InstallError> {
         if selection == self.selection {
             return Ok(());
@@ -222,7 +230,7 @@ impl Reception {
 
     fn set_drop(&mut self, selection: &Selection) -> io::Result<()> {
         self.interfaces
-            .drop_on_ingress(&mut self.ingress, selection)
+            .install_drop_filters(&mut self.ingress, selection)
             .map_err(|(_, error)| io::Error::other(error))
     }
 }
@@ -234,15 +242,16 @@ impl Drop for RawsockForwarder {
 }
 
 impl FlowTable for RawsockForwarder {
-    flows_of_engine!(engine);
+    delegate_flow_table!(engine);
 }
 
 impl Forwarder for RawsockForwarder {
-    forward_to_engine!(engine);
+    delegate_forwarder!(engine);
 
     fn install(&self, plan: Plan) -> Result<(), InstallError> {
         let mut reception = lock(&self.reception);
-        let selection = select(&plan, self.data_address)?.with_fellows(reception.selection.fellows.clone());
+        let selection =
+            select(&plan, self.data_address)?.with_peer_macs(reception.selection.peer_macs.clone());
         if plan.handoff.port != reception.selection.hand_off.1 {
             return Err(InstallError::Inconsistent(
                 "the hand-off port changed; it needs a restart".to_owned(),
@@ -261,14 +270,14 @@ impl Forwarder for RawsockForwarder {
     fn follow_interfaces(&self) -> Vec<Deaf> {
         let mut reception = lock(&self.reception);
         let Reception { ingress, selection, interfaces } = &mut *reception;
-        let deaf = interfaces.follow(ingress, selection);
+        let faults = interfaces.follow(ingress, selection);
         *lock(&self.sockets) = interfaces.sockets();
-        deaf
+        faults
     }
 
-    fn set_fellows(&self, fellows: &[[u8; 6]]) -> bool {
+    fn set_fellows(&self, peer_macs: &[[u8; 6]]) -> bool {
         let mut reception = lock(&self.reception);
-        let selection = reception.selection.clone().with_fellows(fellows.to_vec());
+        let selection = reception.selection.clone().with_peer_macs(peer_macs.to_vec());
         match reception.select(selection) {
             Ok(()) => true,
             Err(error) => {
@@ -280,7 +289,7 @@ impl Forwarder for RawsockForwarder {
 
     fn look_after_interfaces(&self) -> Vec<String> {
         let Reception { ingress, selection, interfaces } = &mut *lock(&self.reception);
-        interfaces.keep_drop(ingress, selection)
+        interfaces.repair_drop_filters(ingress, selection)
     }
 
     fn send_echo(&self, to: MemberSlot, token: u64) -> Result<(), SendError> {
@@ -310,20 +319,20 @@ impl Forwarder for RawsockForwarder {
     }
 }
 
-/// What a plan's frames are selected by.
+/// The selection of frames for a plan. Fails if the plan has too many VIPs.
 fn select(plan: &Plan, data_address: IpAddr) -> Result<Selection, InstallError> {
     let vips = plan.services.iter().map(|service| service.address);
     ForwarderKind::Rawsock.check_limits(vips.clone())?;
     Ok(Selection::new(vips, (data_address, plan.handoff.port)))
 }
 
-/// The socket that makes the kernel reassemble fragmented hand-offs for us, and keeps it from answering whole ones with
-/// "port unreachable".
+/// Opens the UDP socket of the hand-off port. It receives the fragmented hand-offs that the kernel reassembles, and
+/// keeps the kernel from answering others with "port unreachable".
 fn hand_off_socket(address: IpAddr, port: u16) -> Result<UdpSocket, StartError> {
     let open = || {
         let socket = UdpSocket::bind((address, port))?;
         if address.is_ipv6() {
-            // Hand-offs have no UDP checksum (RFC 6935 §5), which IPv6 sockets refuse unless told.
+            // Hand-offs have no UDP checksum (RFC 6935 §5), which IPv6 sockets reject by default.
             ring::set_option_at(&socket, libc::SOL_UDP, UDP_NO_CHECK6_RX, &1_i32)?;
         }
         socket.set_nonblocking(true)?;

@@ -1,3 +1,3 @@
 //! Receive offloads that change what the sockets see.
 
-pub(crate) mod big;
+pub(crate) mod big_tcp;

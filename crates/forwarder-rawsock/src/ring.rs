@@ -1,7 +1,7 @@
 //! A packet socket with a `TPACKET_V3` receive ring (packet(7), Documentation/networking/packet_mmap.rst).
 //!
-//! The kernel fills blocks of frames and hands them over one by one; a block is ours until [`Block`] is dropped.
-//! Frames are rewritten where they lie: `PACKET_RESERVE` leaves room in front of each.
+//! The kernel fills blocks of frames and passes them to user space one by one. Dropping a [`Block`] returns it. Frames
+//! are rewritten in place, in the headroom that `PACKET_RESERVE` provides.
 
 use std::io;
 use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
@@ -11,29 +11,29 @@ use std::sync::atomic::{AtomicU32, Ordering};
 
 use libc::{c_int, c_void, socklen_t};
 use phalanx_flow::packet::{FrameBuf, HEADROOM};
-use phalanx_forwarder::engine::{Ahead, GROUP};
+use phalanx_forwarder::engine::{GROUP, Prefetcher};
 use phalanx_forwarder::rewrite::{Merged, Offload};
 use phalanx_netlink::BpfInstruction;
 
-/// Bytes of a block: a merged frame of 64 kB must fit, and several of them should.
+/// The size of a block. It holds several merged frames of 64 kB.
 const BLOCK_BYTES: usize = 256 << 10;
 
-/// A block that is not full is handed over after so many milliseconds: the latency we add to a lonely packet.
-/// Kernels before 6.18 round it up to their timer tick.
+/// The kernel releases a partly filled block after this time, which is the latency added to an isolated packet. Kernels
+/// before 6.18 round it up to their timer tick.
 const BLOCK_TIMEOUT_MS: u32 = 1;
 
-/// Room in front of a frame: what encapsulation needs, and the virtio header that goes before it when it is sent.
+/// The headroom of a frame, for the encapsulation and the virtio header that precedes it when it is sent.
 const RESERVE: usize = HEADROOM + 32;
 
 /// `struct virtio_net_hdr` (virtio 1.2 §5.1.6), without `num_buffers`.
 pub(crate) const VNET_HEADER: usize = 10;
 const NEEDS_CHECKSUM: u8 = 1;
 
-/// Bytes of a VLAN tag (IEEE 802.1Q), which stands behind the two MAC addresses.
+/// The length of a VLAN tag (IEEE 802.1Q), which follows the two MAC addresses.
 const VLAN_TAG: usize = 4;
 const MAC_ADDRESSES: usize = 12;
 
-/// The packet header of V3, before the frame's reserve.
+/// The length of the `TPACKET_V3` header that precedes each frame's headroom.
 const FRAME_HEADER: usize = size_of::<libc::tpacket3_hdr>();
 
 /// A packet socket and its ring.
@@ -45,11 +45,11 @@ pub(crate) struct Ring {
     next: usize,
 }
 
-// SAFETY: the mapping belongs to the ring alone, and nothing in it is bound to a thread.
+// SAFETY: the ring owns its mapping exclusively, and holds no thread-local state.
 unsafe impl Send for Ring {}
 
 impl Ring {
-    /// Opens a socket that takes from the interface what `filter` says, into a ring of at least `bytes`.
+    /// Opens a socket that receives the frames that `filter` accepts, into a ring of at least `bytes`.
     pub(crate) fn open(interface: u32, bytes: usize, filter: &[BpfInstruction]) -> io::Result<Self> {
         let socket = packet_socket()?;
         let blocks = bytes.div_ceil(BLOCK_BYTES).max(4);
@@ -62,7 +62,7 @@ impl Ring {
         set_option(&socket, libc::PACKET_RESERVE, &(RESERVE as u32))?;
         set_option(&socket, libc::PACKET_IGNORE_OUTGOING, &1_i32)?;
         attach_filter(&socket, filter)?;
-        // V3 ignores the frame size but for its checks.
+        // `TPACKET_V3` validates the frame size, but does not use it.
         let frame_size = 2048;
         let request = libc::tpacket_req3 {
             tp_block_size: BLOCK_BYTES as u32,
@@ -74,7 +74,7 @@ impl Ring {
             tp_feature_req_word: 0,
         };
         set_option(&socket, libc::PACKET_RX_RING, &request)?;
-        // SAFETY: a fresh shared mapping of the ring, placed by the kernel.
+        // SAFETY: this creates a new shared mapping of the ring at an address that the kernel chooses.
         let memory = unsafe {
             libc::mmap(
                 std::ptr::null_mut(),
@@ -99,18 +99,18 @@ impl Ring {
         &self.socket
     }
 
-    /// How many blocks the ring has.
+    /// The number of blocks in the ring.
     pub(crate) fn blocks(&self) -> usize {
         self.blocks
     }
 
-    /// The next block, if the kernel is done with it.
+    /// The next block, if the kernel has released it.
     pub(crate) fn next_block(&mut self) -> Option<Block<'_>> {
         // SAFETY: `next` is below the number of blocks in the mapping.
         let start = unsafe { self.memory.add(self.next * BLOCK_BYTES) };
         let block = Block { start, ring: std::marker::PhantomData };
         if block.status().load(Ordering::Acquire) & libc::TP_STATUS_USER == 0 {
-            // Not ours: it must not be given back.
+            // The kernel still owns the block, so `Drop` must not write its status.
             std::mem::forget(block);
             return None;
         }
@@ -121,12 +121,12 @@ impl Ring {
 
 impl Drop for Ring {
     fn drop(&mut self) {
-        // SAFETY: the mapping made in `open`, of the same length; no block outlives its ring.
+        // SAFETY: `open` created the mapping with this length, and no `Block` outlives its ring.
         unsafe { libc::munmap(self.memory.as_ptr().cast(), BLOCK_BYTES * self.blocks) };
     }
 }
 
-/// A block of frames that is ours until it is dropped.
+/// A block of frames that user space owns until it is dropped.
 #[derive(Debug)]
 pub(crate) struct Block<'r> {
     start: NonNull<u8>,
@@ -142,42 +142,50 @@ pub(crate) struct Received<'b> {
 impl Block<'_> {
     fn header(&self) -> *mut libc::tpacket_hdr_v1 {
         let block = self.start.as_ptr().cast::<libc::tpacket_block_desc>();
-        // SAFETY: every block starts with a descriptor, whose union has this one variant.
+        // SAFETY: every block starts with a descriptor, whose union has only this variant.
         unsafe { &raw mut (*block).hdr.bh1 }
     }
 
     fn status(&self) -> &AtomicU32 {
-        // SAFETY: the status is an aligned 32-bit word of the mapping, which both sides access atomically only.
+        // SAFETY: the status is an aligned 32-bit word of the mapping, which the kernel and this thread access only
+        // atomically.
         unsafe { AtomicU32::from_ptr(&raw mut (*self.header()).block_status) }
     }
 
-    /// How many frames it has.
+    /// The number of frames in the block.
     pub(crate) fn len(&self) -> usize {
-        // SAFETY: the block is ours, so that the kernel does not write to it.
+        // SAFETY: user space owns the block, so the kernel does not write to it.
         unsafe { (*self.header()).num_pkts as usize }
     }
 
-    /// Shows every frame, in the order they came; `None` for one that did not fit. `ahead` sees each of them earlier, by one group to two.
-    pub(crate) fn for_each(&mut self, ahead: &mut Ahead<'_>, mut show: impl FnMut(Option<Received<'_>>)) {
-        // SAFETY: as in `len`.
+    /// Calls `visit` for every frame in arrival order, with `None` for a truncated one. `prefetcher` sees each frame
+    /// one or two groups earlier.
+    pub(crate) fn for_each(
+        &mut self,
+        prefetcher: &mut Prefetcher<'_>,
+        mut visit: impl FnMut(Option<Received<'_>>),
+    ) {
+        // SAFETY: user space owns the block, so the kernel does not write to it.
         let mut offset = unsafe { (*self.header()).offset_to_first_pkt as usize };
-        let mut unseen = self.look_at_group(Some(offset), ahead);
+        let mut next_group = self.prefetch_group(Some(offset), prefetcher);
         for at in 0..self.len() {
             if at % GROUP == 0 {
-                unseen = self.look_at_group(unseen, ahead);
+                next_group = self.prefetch_group(next_group, prefetcher);
             }
             if offset + FRAME_HEADER > BLOCK_BYTES {
                 return;
             }
-            // SAFETY: the header lies within the block, which is ours; the kernel aligns it to 16 bytes.
+            // SAFETY: the header lies within the block, which user space owns, and the kernel aligns it to 16 bytes.
             let header = unsafe { self.start.add(offset).cast::<libc::tpacket3_hdr>().read() };
             let mac = usize::from(header.tp_mac);
             let end = offset + mac + header.tp_snaplen as usize;
             if end > BLOCK_BYTES || mac < FRAME_HEADER + VNET_HEADER {
                 return;
             }
-            // Everything between the header and the frame is its headroom; the kernel's address record there is not needed.
-            // SAFETY: within the block, which is ours; frames do not overlap, and this is the only reference to these bytes.
+            // Everything between the header and the frame becomes headroom. The kernel's `sockaddr_ll` there is not
+            // needed.
+            // SAFETY: the range lies within the block, which user space owns. Frames do not overlap, so this is the
+            // only reference to it.
             let storage = unsafe {
                 std::slice::from_raw_parts_mut(
                     self.start.add(offset + FRAME_HEADER).as_ptr(),
@@ -188,13 +196,13 @@ impl Block<'_> {
             let mut offload =
                 storage[start - VNET_HEADER..].first_chunk::<VNET_HEADER>().map(read_vnet_header);
             if header.tp_status & libc::TP_STATUS_VLAN_VALID != 0 {
-                put_tag_back(storage, &mut start, &mut offload, &header);
+                restore_vlan_tag(storage, &mut start, &mut offload, &header);
             }
             let whole = header.tp_snaplen == header.tp_len;
             let length = storage.len() - start;
             match (FrameBuf::new(storage, start, length), offload) {
-                (Some(frame), Some(offload)) if whole => show(Some(Received { frame, offload })),
-                _ => show(None),
+                (Some(frame), Some(offload)) if whole => visit(Some(Received { frame, offload })),
+                _ => visit(None),
             }
             if header.tp_next_offset == 0 {
                 return;
@@ -205,33 +213,33 @@ impl Block<'_> {
 }
 
 impl Block<'_> {
-    /// Shows a group of frames that starts at `offset` to `ahead`, and says where the next one starts.
+    /// Prefetches for the group of frames that starts at `offset`. Returns the offset of the next group.
     #[inline]
-    fn look_at_group(&self, offset: Option<usize>, ahead: &mut Ahead<'_>) -> Option<usize> {
+    fn prefetch_group(&self, offset: Option<usize>, prefetcher: &mut Prefetcher<'_>) -> Option<usize> {
         let mut next = offset;
         for _ in 0..GROUP {
             let Some(offset) = next else { break };
-            next = self.look_at(offset, ahead);
+            next = self.prefetch_frame(offset, prefetcher);
         }
-        ahead.fetch();
+        prefetcher.fetch();
         next
     }
 
-    /// Shows the frame at `offset`, as it is, and says where the next one is.
+    /// Adds the frame at `offset` to the prefetcher's group. Returns the offset of the next frame.
     #[inline]
-    fn look_at(&self, offset: usize, ahead: &mut Ahead<'_>) -> Option<usize> {
+    fn prefetch_frame(&self, offset: usize, prefetcher: &mut Prefetcher<'_>) -> Option<usize> {
         if offset + FRAME_HEADER > BLOCK_BYTES {
             return None;
         }
-        // SAFETY: the header lies within the block, which is ours; the kernel aligns it to 16 bytes.
+        // SAFETY: the header lies within the block, which user space owns, and the kernel aligns it to 16 bytes.
         let header = unsafe { self.start.add(offset).cast::<libc::tpacket3_hdr>().read() };
         let start = offset + usize::from(header.tp_mac);
         let length = header.tp_snaplen as usize;
         if start + length > BLOCK_BYTES {
             return None;
         }
-        // SAFETY: within the block, which is ours; nobody else has a reference to this frame's bytes meanwhile.
-        ahead.note(unsafe { std::slice::from_raw_parts(self.start.add(start).as_ptr(), length) });
+        // SAFETY: the frame lies within the block, which user space owns, and no mutable reference to it exists yet.
+        prefetcher.note(unsafe { std::slice::from_raw_parts(self.start.add(start).as_ptr(), length) });
         (header.tp_next_offset != 0).then(|| offset + header.tp_next_offset as usize)
     }
 }
@@ -242,9 +250,9 @@ impl Drop for Block<'_> {
     }
 }
 
-/// Writes the VLAN tag, which the kernel took off and noted beside the frame, where it was: what answers a frame must have it.
+/// Reinserts the VLAN tag that the kernel moved into the frame's metadata. A reply to the frame must carry the tag.
 #[cold]
-fn put_tag_back(
+fn restore_vlan_tag(
     storage: &mut [u8],
     start: &mut usize,
     offload: &mut Option<Offload>,
@@ -281,7 +289,7 @@ fn read_vnet_header(header: &[u8; VNET_HEADER]) -> Offload {
     }
 }
 
-/// The virtio header that says `offload` to the kernel.
+/// Encodes `offload` as a virtio header for the kernel.
 #[inline]
 pub(crate) fn vnet_header(offload: Offload) -> [u8; VNET_HEADER] {
     let mut header = [0; VNET_HEADER];
@@ -298,18 +306,18 @@ pub(crate) fn vnet_header(offload: Offload) -> [u8; VNET_HEADER] {
     header
 }
 
-/// A packet socket that receives nothing yet.
+/// Opens an unbound packet socket, which receives nothing yet.
 pub(crate) fn packet_socket() -> io::Result<OwnedFd> {
-    // SAFETY: no pointers.
+    // SAFETY: the call takes no pointers.
     let fd = unsafe { libc::socket(libc::AF_PACKET, libc::SOCK_RAW | libc::SOCK_CLOEXEC, 0) };
     if fd < 0 {
         return Err(io::Error::last_os_error());
     }
-    // SAFETY: a fresh descriptor that nobody else owns.
+    // SAFETY: the descriptor is new and has no other owner.
     Ok(unsafe { OwnedFd::from_raw_fd(fd) })
 }
 
-/// Binds a packet socket to an interface; with protocol 0 it receives nothing.
+/// Binds a packet socket to an interface. With protocol 0 it receives nothing.
 pub(crate) fn bind(socket: &OwnedFd, interface: u32, protocol: u16) -> io::Result<()> {
     // SAFETY: all-zero is a valid `sockaddr_ll`.
     let mut address: libc::sockaddr_ll = unsafe { std::mem::zeroed() };
@@ -323,7 +331,7 @@ pub(crate) fn bind(socket: &OwnedFd, interface: u32, protocol: u16) -> io::Resul
     if result < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
 }
 
-/// What a packet socket is bound to. Nothing once its interface is gone, whatever comes in its place.
+/// The address that a packet socket is bound to. `None` once its interface has been removed, even if it was recreated.
 fn address_of(socket: &OwnedFd) -> Option<libc::sockaddr_ll> {
     // SAFETY: all-zero is a valid `sockaddr_ll`.
     let mut address: libc::sockaddr_ll = unsafe { std::mem::zeroed() };
@@ -344,7 +352,7 @@ pub(crate) fn is_ethernet(socket: &OwnedFd) -> bool {
         .is_some_and(|address| matches!(address.sll_hatype, libc::ARPHRD_ETHER | libc::ARPHRD_LOOPBACK))
 }
 
-/// Sets an option of packet sockets.
+/// Sets a `SOL_PACKET` option.
 pub(crate) fn set_option<T>(socket: &OwnedFd, name: c_int, value: &T) -> io::Result<()> {
     set_option_at(socket, libc::SOL_PACKET, name, value)
 }
@@ -355,7 +363,7 @@ pub(crate) fn set_option_at<T>(
     name: c_int,
     value: &T,
 ) -> io::Result<()> {
-    // SAFETY: the pointer and length are those of `value`, a plain structure of the kernel's interface.
+    // SAFETY: the pointer and length are those of `value`, a plain C structure.
     let result = unsafe {
         libc::setsockopt(
             socket.as_raw_fd(),
@@ -368,10 +376,10 @@ pub(crate) fn set_option_at<T>(
     if result < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
 }
 
-/// Reads an option of packet sockets.
+/// Reads a `SOL_PACKET` option.
 fn get_option<T: Copy>(socket: &OwnedFd, name: c_int, mut value: T) -> io::Result<T> {
     let mut length = size_of::<T>() as socklen_t;
-    // SAFETY: the pointer and length are those of `value`, a plain structure of the kernel's interface.
+    // SAFETY: the pointer and length are those of `value`, a plain C structure.
     let result = unsafe {
         libc::getsockopt(
             socket.as_raw_fd(),
@@ -384,7 +392,7 @@ fn get_option<T: Copy>(socket: &OwnedFd, name: c_int, mut value: T) -> io::Resul
     if result < 0 { Err(io::Error::last_os_error()) } else { Ok(value) }
 }
 
-/// Puts a filter in the place of the one before, without a gap.
+/// Atomically replaces the socket's filter.
 pub(crate) fn attach_filter(socket: &OwnedFd, program: &[BpfInstruction]) -> io::Result<()> {
     let mut program: Vec<libc::sock_filter> =
         program.iter().map(|i| libc::sock_filter { code: i.code, jt: i.jt, jf: i.jf, k: i.k }).collect();
@@ -401,14 +409,14 @@ pub(crate) fn attach_filter(socket: &OwnedFd, program: &[BpfInstruction]) -> io:
     })
 }
 
-/// Joins the rings of one interface into a group that shares the flows, each flow at one of them.
+/// Joins the rings of one interface into a fanout group, which delivers each flow to one of them.
 pub(crate) fn fan_out(rings: &[Ring]) -> io::Result<()> {
     let [first, others @ ..] = rings else { return Ok(()) };
     if others.is_empty() {
         return Ok(());
     }
     let flags = libc::PACKET_FANOUT_HASH | libc::PACKET_FANOUT_FLAG_IGNORE_OUTGOING;
-    // The kernel chooses a number that no other group has.
+    // The kernel chooses an unused group ID.
     set_option(&first.socket, libc::PACKET_FANOUT, &((flags | libc::PACKET_FANOUT_FLAG_UNIQUEID) << 16))?;
     let group = get_option(&first.socket, libc::PACKET_FANOUT, 0_u32)? & 0xffff;
     for ring in others {
@@ -417,7 +425,7 @@ pub(crate) fn fan_out(rings: &[Ring]) -> io::Result<()> {
     Ok(())
 }
 
-/// Frames that found the ring full since this was last asked.
+/// The number of frames dropped because the ring was full, since the last call.
 pub(crate) fn take_drops(socket: &OwnedFd) -> u64 {
     // SAFETY: all-zero is a valid `tpacket_stats_v3`.
     let mut statistics: libc::tpacket_stats_v3 = unsafe { std::mem::zeroed() };
@@ -440,7 +448,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_unfinished_survives_the_virtio_header() {
+    fn offload_round_trips_through_virtio_header() {
         let merged = Merged { kind: 1, size: 1448, header_length: 66 };
         for offload in [
             Offload::NONE,
@@ -450,7 +458,7 @@ mod tests {
         ] {
             assert_eq!(read_vnet_header(&vnet_header(offload)), offload);
         }
-        // A kind without a size, or the other way round, is a plain frame.
+        // A GSO type without a segment size means a plain frame.
         assert_eq!(read_vnet_header(&[0, 1, 0, 0, 0, 0, 0, 0, 0, 0]), Offload::NONE);
     }
 }

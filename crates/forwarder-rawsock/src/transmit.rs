@@ -1,9 +1,10 @@
-//! Batched sends: two packet sockets per egress interface, frames by `sendmmsg` from where they lie.
+//! Batched, in-place transmission with `sendmmsg`, on two packet sockets per egress interface.
 //!
-//! Merged frames and unfinished checksums need a virtio header, and every frame of a socket with such headers has one. The kernel copies
-//! and reads it by itself, which costs a small frame 70 ns, so that plain frames have a socket of their own.
-//! Frames leave in the order they came, whichever they are.
-//! Where an interface's packets have no Ethernet header (a TUN device, a tunnel) they leave without theirs.
+//! Merged frames and partial checksums need a virtio header, and a socket that uses such headers needs one on every
+//! frame. The kernel copies and parses it separately, which costs a small frame 70 ns, so plain frames have their own
+//! socket. Frames keep their order across both sockets.
+//!
+//! On an interface without Ethernet headers (a TUN device or a tunnel), the header is removed before sending.
 
 use std::io;
 use std::os::fd::{AsRawFd, OwnedFd};
@@ -18,19 +19,20 @@ use phalanx_forwarder::rewrite::{Merged, Offload};
 
 use crate::ring::{self, VNET_HEADER, vnet_header};
 
-/// Frames sent by one call at the most; more gain nothing, and hold up the first ones.
+/// The most frames per system call. Larger batches gain nothing, and delay their first frames.
 const BATCH: usize = 64;
 
-/// Room for frames that were built and do not lie in a ring: a merged frame of 64 kB in segments, each with its headers.
+/// The size of the buffer for copied frames. It holds the segments of a 64 kB merged frame, each with its headers.
 const ARENA_BYTES: usize = 192 << 10;
 
-/// What a socket may have queued in its interface; beyond, sending waits.
+/// The size of a socket's send buffer. Sending blocks when it is full.
 const SEND_BUFFER_BYTES: i32 = 4 << 20;
 
-/// How long sending waits for a full interface before it drops. Well below what would look like a stalled member.
+/// How long a send blocks on a full buffer before the frame is dropped. This is well below what would look like a
+/// paused member.
 const SEND_TIMEOUT: Duration = Duration::from_millis(20);
 
-/// An interface that could not be opened is tried again after this.
+/// The delay before another attempt to open an interface.
 const RETRY: Duration = Duration::from_secs(1);
 
 /// Length of an Ethernet header.
@@ -44,27 +46,28 @@ pub(crate) struct Transmit {
 
 struct Egress {
     interface: u32,
-    /// None if it could not be opened yet.
+    /// `None` until the sockets have been opened.
     queue: Option<Box<Queue>>,
-    /// While the interface is gone, or refuses: when to try again.
+    /// The time of the next attempt, while the interface is missing or cannot be opened.
     retry: Option<Instant>,
 }
 
 /// Frames that wait to be sent on one interface.
 struct Queue {
-    /// Takes plain frames.
+    /// The socket for plain frames.
     plain: OwnedFd,
-    /// Takes frames with a virtio header.
-    headed: OwnedFd,
-    /// Whether what waits has virtio headers.
+    /// The socket for frames with a virtio header.
+    with_vnet_header: OwnedFd,
+    /// Whether the queued frames have virtio headers.
     has_headers: bool,
     /// Whether the interface's packets have no Ethernet header.
     is_bare: bool,
-    /// What such packets are, which else their header says: IPv4, IPv6.
+    /// The destination addresses for IPv4 and IPv6, which give the kernel the protocol of a packet without an Ethernet
+    /// header.
     addresses: Box<[libc::sockaddr_ll; 2]>,
-    /// The sockets' interface is gone.
+    /// Whether the sockets' interface has been removed.
     is_lost: bool,
-    /// Where each frame lies, its virtio header included.
+    /// The memory of each queued frame, including its virtio header.
     vectors: Box<[libc::iovec; BATCH]>,
     messages: Box<[libc::mmsghdr; BATCH]>,
     waiting: usize,
@@ -72,7 +75,8 @@ struct Queue {
     arena_used: usize,
 }
 
-// SAFETY: the raw pointers are only read by `flush`, and the frames they point to are kept until then by whoever pushed them.
+// SAFETY: the raw pointers are read only when the queue is sent, and the caller of `push` keeps the frames valid until
+// then.
 unsafe impl Send for Queue {}
 
 impl Transmit {
@@ -80,10 +84,10 @@ impl Transmit {
         Self { engine, egresses: Vec::new() }
     }
 
-    /// Sends a frame from where it lies.
+    /// Queues a frame without copying it.
     ///
     /// # Safety
-    /// The frame's storage stays where it is, unchanged, until [`Self::flush`].
+    /// The frame's storage must stay valid and unchanged until [`Self::flush`].
     #[inline]
     pub(crate) unsafe fn push(&mut self, interface: u32, frame: &mut FrameBuf<'_>, mut offload: Offload) {
         let counters = &self.engine.counters;
@@ -103,11 +107,11 @@ impl Transmit {
             return counters.count_drop(Reason::Malformed);
         }
         let bytes = frame.bytes();
-        // SAFETY: promised by the caller.
+        // SAFETY: the caller keeps the frame valid until the next flush.
         unsafe { queue.push(counters, family, has_header, bytes.as_ptr(), bytes.len()) };
     }
 
-    /// Sends a copy of a frame.
+    /// Queues a copy of a frame.
     pub(crate) fn push_copy(&mut self, interface: u32, frame: &[u8]) {
         let counters = &self.engine.counters;
         match queue(&mut self.egresses, interface) {
@@ -116,7 +120,7 @@ impl Transmit {
         }
     }
 
-    /// Sends all that waits.
+    /// Sends all queued frames.
     pub(crate) fn flush(&mut self) {
         for egress in &mut self.egresses {
             let Some(queue) = &mut egress.queue else { continue };
@@ -142,12 +146,12 @@ fn queue(egresses: &mut Vec<Egress>, interface: u32) -> Option<&mut Queue> {
     if egress.retry.is_none() { egress.queue.as_deref_mut() } else { None }
 }
 
-/// A place for one interface more: that of one that is gone, if there is any, so that their number stays bounded and no socket is closed
-/// here, which takes long.
+/// Adds an egress for `interface`, and returns its position. It reuses the entry of a removed interface if possible.
+/// That bounds the list without closing a socket, which is slow.
 #[cold]
 fn add(egresses: &mut Vec<Egress>, interface: u32) -> usize {
     let now = Instant::now();
-    // One that was tried a moment ago is still asked for.
+    // An entry whose retry is not due yet was tried recently, so it is still in use.
     if let Some(at) = egresses.iter().position(|egress| egress.retry.is_some_and(|retry| retry <= now)) {
         egresses[at].interface = interface;
         return at;
@@ -157,7 +161,7 @@ fn add(egresses: &mut Vec<Egress>, interface: u32) -> usize {
 }
 
 impl Egress {
-    /// Binds its sockets, which are opened the first time.
+    /// Binds the sockets to the interface, and opens them first if necessary.
     #[cold]
     fn open(&mut self) {
         let opened = match &mut self.queue {
@@ -171,17 +175,17 @@ impl Egress {
     }
 }
 
-/// Which packet it is.
+/// The protocol of an outgoing packet.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Family {
-    /// Its Ethernet header says so.
+    /// The Ethernet header specifies it.
     InHeader,
     V4,
     V6,
 }
 
 impl Family {
-    /// That of a frame whose Ethernet header is taken off.
+    /// The IP version of a frame whose Ethernet header is about to be removed.
     fn of(frame: &[u8]) -> Self {
         match frame.get(ETHERNET_HEADER) {
             Some(first) if first >> 4 == 6 => Self::V6,
@@ -190,7 +194,7 @@ impl Family {
     }
 }
 
-/// Positions in a packet whose Ethernet header is taken off.
+/// Adjusts the offsets of `offload` for the removal of the Ethernet header.
 fn without_ethernet(offload: Offload) -> Offload {
     let less = |position: u16| position.saturating_sub(ETHERNET_HEADER as u16);
     Offload {
@@ -199,11 +203,11 @@ fn without_ethernet(offload: Offload) -> Offload {
     }
 }
 
-/// Opens a packet socket that only sends, frames with a virtio header or without.
+/// Opens a send-only packet socket, with or without virtio headers.
 fn sender(has_headers: bool) -> io::Result<OwnedFd> {
     let socket = ring::packet_socket()?;
     ring::set_option(&socket, libc::PACKET_VNET_HDR, &i32::from(has_headers))?;
-    // Beyond the system's limit only with CAP_NET_ADMIN in the first user namespace; without, the limit must do.
+    // Exceeding the system's limit needs CAP_NET_ADMIN in the initial user namespace. Without it, accept the limit.
     if ring::set_option_at(&socket, libc::SOL_SOCKET, libc::SO_SNDBUFFORCE, &SEND_BUFFER_BYTES).is_err() {
         ring::set_option_at(&socket, libc::SOL_SOCKET, libc::SO_SNDBUF, &SEND_BUFFER_BYTES)?;
     }
@@ -214,10 +218,10 @@ fn sender(has_headers: bool) -> io::Result<OwnedFd> {
 
 impl Queue {
     fn open(interface: u32) -> io::Result<Self> {
-        let (plain, headed) = (sender(false)?, sender(true)?);
-        // SAFETY: all-zero is a valid `iovec`: of length 0.
+        let (plain, with_vnet_header) = (sender(false)?, sender(true)?);
+        // SAFETY: all zeros is a valid, empty `iovec`.
         let mut vectors: Box<[libc::iovec; BATCH]> = Box::new(unsafe { std::mem::zeroed() });
-        // SAFETY: all-zero is a valid `mmsghdr`: without address, data and control.
+        // SAFETY: all zeros is a valid `mmsghdr` without address, data or control messages.
         let mut messages: Box<[libc::mmsghdr; BATCH]> = Box::new(unsafe { std::mem::zeroed() });
         for (message, vector) in messages.iter_mut().zip(vectors.iter_mut()) {
             message.msg_hdr.msg_iov = vector;
@@ -228,7 +232,7 @@ impl Queue {
         let addresses = Box::new(unsafe { std::mem::zeroed() });
         let mut queue = Self {
             plain,
-            headed,
+            with_vnet_header,
             has_headers: false,
             is_bare: false,
             addresses,
@@ -243,9 +247,9 @@ impl Queue {
         Ok(queue)
     }
 
-    /// Binds the sockets to an interface: to the first one, to another, or again to one that came back under its number.
+    /// Binds or rebinds the sockets to an interface.
     fn bind(&mut self, interface: u32) -> io::Result<()> {
-        for socket in [&self.plain, &self.headed] {
+        for socket in [&self.plain, &self.with_vnet_header] {
             ring::bind(socket, interface, 0)?;
         }
         self.is_bare = !ring::is_ethernet(&self.plain);
@@ -259,7 +263,7 @@ impl Queue {
     }
 
     /// # Safety
-    /// The `length` bytes at `start` stay there, unchanged, until [`Self::flush`].
+    /// The `length` bytes at `start` must stay valid and unchanged until [`Self::flush`].
     #[inline]
     unsafe fn push(
         &mut self,
@@ -270,7 +274,7 @@ impl Queue {
         length: usize,
     ) {
         if self.waiting == BATCH || self.has_headers != has_header {
-            // The arena is not wound back: the frame itself may lie there.
+            // Do not reset the arena here, because the new frame may lie in it.
             self.send(counters);
             self.has_headers = has_header;
         }
@@ -300,7 +304,7 @@ impl Queue {
         place.copy_from_slice(frame);
         let start = place.as_ptr();
         self.arena_used += frame.len();
-        // SAFETY: the arena stays where it is, and is written again only after a flush.
+        // SAFETY: the arena never moves, and this part of it is overwritten only after a flush.
         unsafe { self.push(counters, family, false, start, frame.len()) };
     }
 
@@ -310,11 +314,11 @@ impl Queue {
     }
 
     fn send(&mut self, counters: &SharedCounters) {
-        let socket = if self.has_headers { &self.headed } else { &self.plain };
+        let socket = if self.has_headers { &self.with_vnet_header } else { &self.plain };
         let mut sent = 0;
         while sent < self.waiting {
             let left = &mut self.messages[sent..self.waiting];
-            // SAFETY: every message points to its vector, and every vector to bytes that are kept until now.
+            // SAFETY: every message points to its `iovec`, and every `iovec` to a frame that is still valid.
             let result =
                 unsafe { libc::sendmmsg(socket.as_raw_fd(), left.as_mut_ptr(), left.len() as u32, 0) };
             match usize::try_from(result) {
@@ -326,7 +330,8 @@ impl Queue {
                         continue;
                     }
                     self.is_lost |= matches!(error.raw_os_error(), Some(libc::ENXIO | libc::ENODEV));
-                    // The first of those left was refused: too long for the interface, no room, interface down.
+                    // The first remaining frame was refused: it is too long, the buffer is full, or the interface is
+                    // down.
                     counters.count_drop(Reason::Transmit);
                     sent += 1;
                 }
@@ -341,7 +346,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn positions_move_with_the_header_that_is_taken_off() {
+    fn offsets_shift_when_ethernet_header_is_removed() {
         let merged = Merged { kind: 1, size: 1448, header_length: 86 };
         let offload = Offload { checksum: Some((54, 16)), merged: Some(merged) };
         assert_eq!(

@@ -1,4 +1,4 @@
-//! One forwarding thread: poll, rule, rewrite, send, block by block.
+//! One forwarding thread. It polls the rings, and decides, rewrites and sends their frames block by block.
 //!
 //! ```text
 //!  ring of each interface ──► blocks ──► 64 frames a batch: rewrite::process ──► Transmit ──► sendmmsg
@@ -14,43 +14,43 @@ use std::sync::mpsc::{Receiver, Sender};
 use std::time::Duration;
 
 use phalanx_flow::packet::{FrameBuf, HEADROOM, Link};
-use phalanx_forwarder::engine::{Ahead, Engine};
+use phalanx_forwarder::engine::{Engine, Prefetcher};
 use phalanx_forwarder::rewrite::{self, Offload, Scratch, Sink};
 use phalanx_forwarder::{Drop as Reason, STALE_AFTER};
 use socket2::{Domain, Protocol, Socket, Type};
 
 use crate::interfaces::NewRing;
-use crate::offloads::big::Big;
+use crate::offloads::big_tcp::BigTcp;
 use crate::ring::{Block, Ring};
 use crate::transmit::Transmit;
 
-/// A thread wakes this often though nothing comes, to show that it runs and to hear that it shall stop.
+/// An idle thread wakes at this interval to update its heartbeat and check the stop flag.
 const WAKE_MS: i32 = 100;
 
-/// Frames worked off under one reading of plan, clock and lease.
+/// The number of frames that share one reading of the plan, clock and lease.
 const BATCH: usize = 64;
 
-/// A thread that could not run for less than this was not stopped, however short its lease.
+/// A shorter delay never counts as a pause, however short the lease is.
 const STALL: Duration = Duration::from_millis(250);
 
-/// Whether what waits for a thread is stale that has not run for so long.
-fn is_stale(away: Duration, lease: Duration) -> bool {
-    away > lease.clamp(STALL, STALE_AFTER)
+/// Whether a thread's queued packets are stale after it has not run for `pause`.
+fn is_stale(pause: Duration, lease: Duration) -> bool {
+    pause > lease.clamp(STALL, STALE_AFTER)
 }
 
-/// What the threads share with the forwarder.
+/// The state that the threads share with the forwarder.
 #[derive(Debug)]
 pub(crate) struct Shared {
     pub(crate) engine: Arc<Engine>,
     pub(crate) stop: AtomicBool,
     /// Counts calls of `discard_backlog`.
     pub(crate) discards: AtomicU64,
-    /// When each thread last showed that it runs, by the engine's clock.
+    /// The time of each thread's last heartbeat, by the engine's clock.
     pub(crate) heartbeats: Vec<AtomicU64>,
 }
 
 impl Shared {
-    /// A thread's sign of life; whether its last one was so long ago that it was stopped meanwhile.
+    /// Updates a thread's heartbeat. Returns whether the previous one is so old that the thread must have been paused.
     fn beat(&self, thread: usize) -> bool {
         let now_ms = self.engine.now_ms();
         let before_ms = self.heartbeats[thread].swap(now_ms, Ordering::Relaxed);
@@ -58,21 +58,21 @@ impl Shared {
     }
 }
 
-/// A forwarding thread's own.
+/// The state of one forwarding thread.
 pub(crate) struct Worker {
     pub(crate) shared: Arc<Shared>,
     pub(crate) index: usize,
     pub(crate) rings: Vec<(u32, Ring)>,
-    /// Rings on interfaces that were made again come here, and those in whose place they are go there.
-    pub(crate) fresh: Receiver<NewRing>,
-    pub(crate) stale: Sender<Ring>,
-    /// Hand-offs that the kernel reassembled come here; one thread reads them.
+    /// `new_rings` delivers the rings of recreated interfaces, and `old_rings` returns the replaced ones to be closed.
+    pub(crate) new_rings: Receiver<NewRing>,
+    pub(crate) old_rings: Sender<Ring>,
+    /// Receives the hand-offs that the kernel reassembled. Only one thread has this socket.
     pub(crate) reassembled: Option<UdpSocket>,
-    pub(crate) clients: ToClients,
+    pub(crate) clients: ClientSockets,
 }
 
 impl Worker {
-    /// Forwards until told to stop.
+    /// Forwards packets until the stop flag is set.
     pub(crate) fn run(mut self) {
         let shared = Arc::clone(&self.shared);
         let mut transmit = Transmit::new(Arc::clone(&shared.engine));
@@ -87,20 +87,20 @@ impl Worker {
                 discards = wanted;
                 self.discard();
             }
-            while let Ok(NewRing { place, interface, ring }) = self.fresh.try_recv() {
-                let (_, old) = std::mem::replace(&mut self.rings[place], (interface, ring));
-                let _ = self.stale.send(old);
+            while let Ok(NewRing { position, interface, ring }) = self.new_rings.try_recv() {
+                let (_, old) = std::mem::replace(&mut self.rings[position], (interface, ring));
+                let _ = self.old_rings.send(old);
             }
             let mut idle = true;
             'rings: for (interface, ring) in &mut self.rings {
-                // One round of the ring at the most: other interfaces wait too.
+                // Limit the blocks per turn, so that other interfaces are not starved.
                 for _ in 0..8 {
                     let Some(mut block) = ring.next_block() else { break };
                     idle = false;
                     let output = Output { transmit: &mut transmit, clients: &self.clients };
-                    work_off(&shared.engine, &mut block, *interface, &mut scratch, output);
+                    process_block(&shared.engine, &mut block, *interface, &mut scratch, output);
                     transmit.flush();
-                    // Many frames are no stop: only a block that took too long is.
+                    // Check after each block, so that a long backlog is not mistaken for a pause.
                     stalled |= shared.beat(self.index);
                     if stalled {
                         break 'rings;
@@ -125,11 +125,11 @@ impl Worker {
         }
     }
 
-    /// Throws away what waits, as the kernel received it before now.
+    /// Discards the packets that are already queued.
     fn discard(&mut self) {
         let mut stale = 0;
         for (_, ring) in &mut self.rings {
-            // No more than there was room for: what comes meanwhile is fresh.
+            // Discard at most one ring's worth. Anything beyond that arrived after the pause.
             for _ in 0..ring.blocks() {
                 match ring.next_block() {
                     Some(block) => stale += block.len() as u64,
@@ -153,7 +153,8 @@ impl Worker {
         // SAFETY: the pointer and length are those of `polled`.
         let ready = unsafe { libc::poll(polled.as_mut_ptr(), polled.len() as libc::nfds_t, WAKE_MS) };
         if ready > 0 && polled.iter().any(|fd| fd.revents & (libc::POLLERR | libc::POLLNVAL) != 0) {
-            // An interface that went down says so once; one that is gone says so for ever, and must not keep us busy.
+            // An interface that went down reports an error once, but a removed one does so for ever. Sleep to avoid a
+            // busy loop.
             for fd in &polled {
                 take_error(fd.fd);
             }
@@ -162,7 +163,7 @@ impl Worker {
     }
 }
 
-/// Reads and forgets a socket's pending error.
+/// Clears a socket's pending error.
 fn take_error(fd: RawFd) {
     let mut error: libc::c_int = 0;
     let mut length = size_of_val(&error) as libc::socklen_t;
@@ -172,8 +173,8 @@ fn take_error(fd: RawFd) {
     };
 }
 
-/// Works off all frames of a block. They are sent from where they lie: the block is kept until the transmitter is flushed.
-fn work_off(
+/// Processes all frames of a block. They are sent in place, so the caller must keep the block until it has flushed.
+fn process_block(
     engine: &Engine,
     block: &mut Block<'_>,
     interface: u32,
@@ -181,17 +182,17 @@ fn work_off(
     mut output: Output<'_>,
 ) {
     let mut batch = engine.batch();
-    // Fixed for the life of a cluster.
-    let mut ahead = Ahead::new(engine, batch.plan().plan.seed);
-    let mut worked = 0;
-    block.for_each(&mut ahead, |received| {
-        if worked == BATCH {
+    // The seed never changes, so the prefetcher stays valid across batches.
+    let mut prefetcher = Prefetcher::new(engine, batch.plan().plan.seed);
+    let mut processed = 0;
+    block.for_each(&mut prefetcher, |received| {
+        if processed == BATCH {
             batch = engine.batch();
-            worked = 0;
+            processed = 0;
         }
-        worked += 1;
+        processed += 1;
         match received {
-            Some(mut received) => match Big::of(&received.frame, received.offload) {
+            Some(mut received) => match BigTcp::of(&received.frame, received.offload) {
                 None => rewrite::process(
                     &batch,
                     scratch,
@@ -201,9 +202,9 @@ fn work_off(
                     received.offload,
                     &mut output,
                 ),
-                Some(big) => big.cut(&mut received.frame, |part, offload| {
+                Some(big) => big.split(&mut received.frame, |part, offload| {
                     rewrite::process(&batch, scratch, part, Link::Ethernet, interface, offload, &mut output);
-                    // The next part writes over this one.
+                    // The next part's headers overwrite the end of this one.
                     output.transmit.flush();
                 }),
             },
@@ -212,16 +213,16 @@ fn work_off(
     });
 }
 
-/// Where one thread's frames go.
+/// The [`Sink`] of one thread.
 struct Output<'a> {
     transmit: &'a mut Transmit,
-    clients: &'a ToClients,
+    clients: &'a ClientSockets,
 }
 
 impl Sink for Output<'_> {
     #[inline]
     fn frame(&mut self, interface: u32, frame: &mut FrameBuf<'_>, offload: Offload) {
-        // SAFETY: frames lie in a ring's block or in the datagram's buffer, and both are used again only after a flush.
+        // SAFETY: frames lie in a ring's block or in the datagram buffer, and both are reused only after a flush.
         unsafe { self.transmit.push(interface, frame, offload) };
     }
 
@@ -238,18 +239,18 @@ impl Sink for Output<'_> {
     }
 }
 
-/// Raw IP sockets, by which the kernel routes ICMP errors of ours to clients, from the service's address.
+/// Raw IP sockets through which the kernel routes the member's ICMP errors, from a VIP to a client.
 #[derive(Debug)]
-pub(crate) struct ToClients {
+pub(crate) struct ClientSockets {
     v4: Option<Socket>,
     v6: Option<Socket>,
 }
 
-impl ToClients {
-    /// Opens both; a host without one family does without.
+impl ClientSockets {
+    /// Opens a socket for each address family that the host supports.
     pub(crate) fn open() -> io::Result<Self> {
         let open = |domain| {
-            // IPPROTO_RAW: the packet brings its own header (raw(7)).
+            // With IPPROTO_RAW the packet includes its own IP header (raw(7)).
             match Socket::new(domain, Type::RAW, Some(Protocol::from(libc::IPPROTO_RAW))) {
                 Ok(socket) => {
                     socket.set_nonblocking(true)?;
@@ -272,7 +273,7 @@ impl ToClients {
             _ => return,
         };
         if let (Some(socket), Some(destination)) = (socket, destination) {
-            // A courtesy to the client: if it cannot be sent now, the next packet brings the next chance.
+            // Best effort: if the send fails, the client's next packet triggers another one.
             let _ = socket.send_to(packet, &SocketAddr::new(destination, 0).into());
         }
     }
@@ -283,7 +284,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn packets_are_stale_after_the_lease_or_once_others_may_have_acted() {
+    fn staleness_threshold_is_the_clamped_lease() {
         for (lease_ms, fresh_ms) in [(0, 250), (600, 600), (4_500, 800)] {
             let is_stale = |ms| is_stale(Duration::from_millis(ms), Duration::from_millis(lease_ms));
             assert!(!is_stale(fresh_ms) && is_stale(fresh_ms + 1), "a lease of {lease_ms} ms");

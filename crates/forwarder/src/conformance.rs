@@ -1,6 +1,7 @@
-//! One suite for every forwarder: what it must do, said in terms of frames in and out and of the [`Forwarder`] trait only.
+//! The conformance suite that every forwarder must pass. It uses only input frames, output frames and the [`Forwarder`]
+//! trait.
 //!
-//! An implementation brings a [`Harness`] and calls [`run`]; [`fixtures`] is the table of packets that goes with it.
+//! An implementation provides a [`Harness`] and calls [`run`]. It must also pass the packet table of [`fixtures`].
 
 pub mod fixtures;
 pub mod frames;
@@ -10,32 +11,32 @@ pub mod world;
 use crate::engine::TableLimits;
 use crate::{Forwarder, Plan};
 
-/// What came out of a forwarder.
+/// A packet that the forwarder under test sent.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Emitted {
     /// An Ethernet frame towards the router.
     Frame(Vec<u8>),
-    /// An IP packet of the forwarder's own that the kernel routed to a client.
+    /// An IP packet that the forwarder generated and the kernel routed to a client.
     ToClient(Vec<u8>),
 }
 
-/// A forwarder with something at the other end of its interface.
+/// A forwarder under test, with the means to inject and capture frames on its interface.
 pub trait Harness {
-    /// The forwarder.
+    /// The forwarder under test.
     fn forwarder(&self) -> &dyn Forwarder;
 
     /// The interface's index, for next hops.
     fn interface(&self) -> u32;
 
-    /// Sends frames to the forwarder's interface and returns what comes out: at least `expected`, if they come at all, and whatever
-    /// comes with them.
+    /// Sends frames to the forwarder's interface and returns its output. Waits for `expected` packets, and also returns
+    /// any others that arrive with them.
     fn exchange(&mut self, frames: &[Vec<u8>], expected: usize) -> Vec<Emitted>;
 }
 
-/// Starts a fresh forwarder with a plan.
+/// Starts a new forwarder with a plan.
 pub type Start<'a> = dyn FnMut(Plan, TableLimits) -> Box<dyn Harness> + 'a;
 
-/// Runs the whole suite; prints each claim before it is tested.
+/// Runs the whole suite, and prints the name of each case before running it.
 ///
 /// # Panics
 /// If the forwarder does not conform.

@@ -1,40 +1,40 @@
-//! What forwarders count. Every packet is in exactly one outcome; every dropped one has a reason besides.
+//! Forwarder counters. Every packet is counted in exactly one outcome, and every dropped packet also has a reason.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use phalanx_flow::decide::{DropReason, OUTCOMES, Outcome};
 
-/// Why a packet went no further. Named as in `phalanx_drops_total{reason=..}`.
+/// The reason why a packet was dropped. Its name is the label of `phalanx_drops_total{reason=..}`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 #[repr(u8)]
 pub enum Drop {
-    /// To a service's address, but no service there.
+    /// The destination is a VIP, but no service has that port and protocol.
     NoService = 0,
     /// The service has no backend.
     NoBackend,
-    /// A protocol we do not balance, to a service's address.
+    /// The destination is a VIP, but the protocol is not one that Phalanx balances.
     Protocol,
-    /// Truncated, lying or odd headers.
+    /// The headers are truncated, inconsistent or unsupported.
     Malformed,
-    /// The time to live ran out here.
+    /// The TTL or hop limit expired at this member.
     TtlExpired,
-    /// No route or neighbour yet for the backend or member; the daemon asks for one.
+    /// The route or MAC address of the backend or member is not resolved yet. The daemon requests it.
     NoNextHop,
-    /// Too big for the path once encapsulated; the client was told (ICMP).
+    /// The encapsulated packet would exceed the path MTU. The client is sent an ICMP error.
     TooBig,
     /// A hand-off with a wrong cookie.
     BadCookie,
-    /// A hand-off that is not well-formed.
+    /// A malformed hand-off.
     BadHandoff,
-    /// A later fragment that came before its first one and found no room or no first one in time.
+    /// A non-first fragment arrived early, and the queue overflowed or the first fragment did not follow in time.
     Fragment,
-    /// The egress refused the packet.
+    /// The egress interface refused the packet.
     Transmit,
-    /// Received but not processed: the ring was full.
+    /// The receive ring was full.
     RingFull,
-    /// Thrown away unprocessed after the process was stopped.
+    /// The packet was queued while the process was paused, and was discarded unprocessed.
     Stale,
-    /// See [`DropReason::NotJoined`].
+    /// This member has no authority to decide, and cannot hand the packet off. See [`DropReason::NotJoined`].
     NotJoined,
 }
 
@@ -42,7 +42,7 @@ pub enum Drop {
 pub const DROPS: usize = 14;
 
 impl Drop {
-    /// All reasons, by number.
+    /// All reasons, in numeric order.
     pub const ALL: [Self; DROPS] = [
         Self::NoService,
         Self::NoBackend,
@@ -60,7 +60,7 @@ impl Drop {
         Self::NotJoined,
     ];
 
-    /// The name in metrics and documents.
+    /// The name used in metrics and in the manual.
     pub const fn name(self) -> &'static str {
         match self {
             Self::NoService => "no_service",
@@ -92,7 +92,10 @@ impl From<DropReason> for Drop {
     }
 }
 
-/// Names of [`Outcome`]s, by number, as in `phalanx_packets_total{verdict=..}`.
+/// The names of the [`Outcome`]s in numeric order, as in `phalanx_packets_total{verdict=..}`.
+///
+/// `recovered` counts packets that went to the hashed backend because no record was found. `asked` counts hand-offs to
+/// a member that may have the record.
 pub const OUTCOME_NAMES: [&str; OUTCOMES] = [
     "passed",
     "dropped",
@@ -109,7 +112,7 @@ pub const OUTCOME_NAMES: [&str; OUTCOMES] = [
     "reset",
 ];
 
-/// A reading of a forwarder's counters.
+/// The values of a forwarder's counters.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Counters {
     /// Packets by [`Outcome`].
@@ -122,24 +125,24 @@ pub struct Counters {
     pub handoffs_abroad: u64,
     /// Flows that were not recorded because the flow table was full.
     pub table_full: u64,
-    /// Half-open flows pushed out by younger ones.
+    /// Half-open flows evicted by newer ones.
     pub half_open_evicted: u64,
-    /// Events that found the queue full; a scan by the daemon finds what they were about.
+    /// Events dropped because the queue was full. The daemon finds their flows by scanning the table.
     pub events_lost: u64,
-    /// Merged frames (GRO, TSO) cut into segments.
+    /// Merged frames (GRO, TSO) that the forwarder segmented.
     pub segmented: u64,
     /// Packets sent in fragments, to backends and to members.
     pub fragmented: u64,
-    /// Of those, hand-offs to members.
+    /// The hand-offs among the [`fragmented`](Self::fragmented) packets.
     pub fragmented_handoffs: u64,
-    /// Packets whose next hop was not known, so that the kernel's routes were asked for each of them.
+    /// Packets that needed a lookup in the kernel's routing table (FIB), because their next hop was unknown.
     pub fib_lookups: u64,
-    /// Packets that a program in the kernel left to the daemon: too big, out of time, held fragments, without a next hop.
+    /// Packets that the XDP program passed to the daemon: too big, TTL expired, early fragments, or without a next hop.
     pub punted: u64,
-    /// Frames for another host's MAC address, as a switch floods them, left alone by a program in the kernel. In no outcome: the
-    /// packet is not ours.
+    /// Frames for another host's MAC address, as a switch floods them, that the XDP program ignored. They are not
+    /// counted in any outcome.
     pub other_host: u64,
-    /// Flows in the flow table, half-open ones not counted. A gauge.
+    /// Flows in the flow table, excluding half-open ones. A gauge.
     pub flows: u64,
     /// Half-open flows. A gauge.
     pub half_open: u64,
@@ -159,7 +162,7 @@ impl Counters {
     }
 }
 
-/// Counters that many threads add to. Relaxed: a reading is not a snapshot across counters.
+/// Counters shared between threads. They use relaxed ordering, so a read is not a consistent snapshot across counters.
 #[derive(Debug, Default)]
 pub struct SharedCounters {
     outcomes: [AtomicU64; OUTCOMES],
@@ -188,24 +191,24 @@ impl SharedCounters {
         self.outcomes[outcome as usize].fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Counts packets of the outcome with this number.
+    /// Adds `packets` to the outcome with this number.
     pub(crate) fn add_outcomes(&self, outcome: usize, packets: u64) {
         if let Some(counter) = self.outcomes.get(outcome) {
             counter.fetch_add(packets, Ordering::Relaxed);
         }
     }
 
-    /// Counts a packet dropped.
+    /// Counts one dropped packet.
     pub fn count_drop(&self, reason: Drop) {
         self.add_drops(reason, 1);
     }
 
-    /// Counts packets dropped.
+    /// Counts several dropped packets.
     pub fn add_drops(&self, reason: Drop, packets: u64) {
         self.drops[reason as usize].fetch_add(packets, Ordering::Relaxed);
     }
 
-    /// A reading, without the gauges.
+    /// Reads the counters. The gauges are left at zero.
     pub fn read(&self) -> Counters {
         let load = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
         Counters {

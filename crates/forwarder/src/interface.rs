@@ -1,35 +1,35 @@
-//! What a forwarder says of the interfaces that it receives on.
+//! Problems that a forwarder reports about its ingress interfaces.
 
 use std::fmt;
 
-/// An interface that a forwarder is to receive on, and receives nothing from.
+/// A configured interface on which the forwarder cannot receive.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Deaf {
-    /// Its name.
+    /// The interface's name.
     pub interface: String,
-    /// What stands in the way.
+    /// The cause.
     pub why: Deafness,
 }
 
-/// Why nothing is received on an interface.
+/// The reason why a forwarder cannot receive on an interface.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Deafness {
-    /// There is none of that name. It is bound to again when it comes back.
+    /// No interface has this name. The forwarder binds to it again when it reappears.
     Gone,
-    /// It was set down.
+    /// The interface is administratively down.
     Down,
-    /// It has no carrier: no cable, or nobody at its other end.
+    /// The interface has no carrier.
     NoCarrier,
-    /// It is there, and the forwarder cannot work with it; the sentence says why and what to do.
+    /// The interface exists, but the forwarder cannot use it. The message gives the cause and the remedy.
     Unfit(String),
 }
 
-/// An interface by which packets go more slowly than they could.
+/// An interface that forwards packets more slowly than it could.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Slow {
-    /// Its name.
+    /// The interface's name.
     pub interface: String,
-    /// Why, and what to do: a sentence for the operator.
+    /// A message for the operator, with the cause and the remedy.
     pub why: String,
 }
 

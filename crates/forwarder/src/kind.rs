@@ -1,4 +1,4 @@
-//! The forwarders that there are.
+//! The available forwarders and their limits.
 
 use std::collections::HashSet;
 use std::net::IpAddr;
@@ -10,18 +10,18 @@ pub const MAX_VIPS: usize = 2048;
 /// The most services of a member with XDP. Their slot tables then take 3 GiB of kernel memory.
 pub const MAX_XDP_SERVICES: usize = 2048;
 
-/// Which forwarder a member has: `forwarder.kind` of its configuration.
+/// A member's forwarder, as set by `forwarder.kind` in its configuration.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum ForwarderKind {
     /// `AF_PACKET` sockets.
     #[default]
     Rawsock,
-    /// A program in the kernel.
+    /// An XDP program in the kernel.
     Xdp,
 }
 
 impl ForwarderKind {
-    /// As it is written in the file.
+    /// The name used in the configuration file.
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::Rawsock => "rawsock",

@@ -1,10 +1,11 @@
-//! The [`Forwarder`] trait, the [`Plan`] it carries out, its counters, and what every forwarder on the host shares.
+//! The [`Forwarder`] trait, the [`Plan`] that it executes, its counters, and the user-space code that all forwarders
+//! share.
 //!
-//! A forwarder moves bytes and counts; it never decides: [`phalanx_flow::decide()`] does.
-//! The flow table lives in the forwarder and only there: the daemon reads it with [`FlowTable::visit`], changes it with
-//! [`FlowTable::upsert`] and its kin, and hears of changes by [`Forwarder::poll_events`].
+//! A forwarder moves bytes and counts. It never decides where a packet goes: [`phalanx_flow::decide()`] does. The
+//! forwarder has the only copy of the flow table. The daemon reads it with [`FlowTable::visit`], changes it with
+//! [`FlowTable::upsert`] and related methods, and receives changes from [`Forwarder::poll_events`].
 //!
-//! Invariant: this crate knows nothing of boots, views, peers or sockets.
+//! Invariant: this crate does not depend on boots, membership views, peer connections or sockets.
 
 pub mod conformance;
 pub mod counters;
@@ -29,42 +30,42 @@ pub use kind::{ForwarderKind, MAX_VIPS, MAX_XDP_SERVICES};
 pub use plan::{Handoff, NextHop, NextHops, Plan, PlanBackend, PlanMember, PlanService, SlotSet, Slots};
 pub use traffic::{Route, Totals, Traffic};
 
-/// Others may have acted for a member that has done nothing for longer, so it doubts its records and throws away the packets that waited.
-/// A SYN or a first datagram among them would begin its connection a second time, and later.
+/// After a longer pause, other members may have taken over. The member then marks its records as stale and discards
+/// queued packets, because a queued SYN or first datagram would start its flow a second time, with a later timestamp.
 pub const STALE_AFTER: Duration = Duration::from_millis(800);
 
-/// Why a plan was refused. The plan in force before goes on.
+/// The reason why a plan was refused. The previous plan stays in force.
 #[derive(Debug, thiserror::Error)]
 pub enum InstallError {
-    /// The plan contradicts itself; a fault of the daemon.
+    /// The plan is inconsistent, which is a bug in the daemon.
     #[error("the plan is wrong: {0}")]
     Inconsistent(String),
     /// The plan exceeds a limit of the forwarder, which the message names.
     #[error("{0}")]
     Limit(String),
-    /// The kernel refused a table; the operator finds the reason in the message.
+    /// The kernel refused a table. The message gives the reason.
     #[error("the kernel refused the plan's {table}: {source}")]
     Kernel {
-        /// Which table.
+        /// The name of the table.
         table: &'static str,
-        /// What the kernel said.
+        /// The kernel's error.
         source: std::io::Error,
     },
 }
 
-/// Why a packet of the daemon's own could not be sent.
+/// The reason why a probe or an echo could not be sent.
 #[derive(Debug, thiserror::Error)]
 pub enum SendError {
-    /// No such backend or member in the plan.
+    /// The backend or member is not in the plan.
     #[error("not in the plan")]
     Unknown,
     /// The next hop is not resolved yet; try again.
     #[error("no next hop yet")]
     NoNextHop,
-    /// The packet does not fit the path.
+    /// The packet exceeds the path MTU.
     #[error("too big for the path")]
     TooBig,
-    /// The socket refused it.
+    /// The socket returned an error.
     #[error("send: {0}")]
     Io(#[from] std::io::Error),
 }
@@ -74,7 +75,7 @@ pub enum SendError {
 pub enum RowSet {
     /// Every row.
     All,
-    /// One bit a row, row 0 first.
+    /// A bitmap with one bit per row, starting with row 0.
     Some(Vec<u64>),
 }
 
@@ -101,150 +102,159 @@ impl RowSet {
     }
 }
 
-/// The flow table and the cache of one member, wherever they are.
+/// The flow table and the cache of one member, in user space or in the kernel.
 ///
 /// - Commands: [`upsert`](Self::upsert), [`remove`](Self::remove), [`stamp`](Self::stamp), [`protect`](Self::protect),
 ///   [`touch`](Self::touch), [`set_former`](Self::set_former), and the cache's.
 /// - Queries: [`get`](Self::get), [`visit`](Self::visit), [`cached`](Self::cached), [`named_backends`](Self::named_backends).
 pub trait FlowTable: Send + Sync {
-    /// Puts records from other members or from the daemon into the flow table, each unless the table has a newer one.
-    /// One answer a record, in order. Of an unknown backend: the daemon adds it to the plan and tries again.
+    /// Writes records from other members or from the daemon to the flow table, unless it has newer ones.
+    ///
+    /// Returns one result per record, in order. If a backend is unknown, the daemon adds it to the plan and retries.
     fn upsert(&self, records: &[Record]) -> Vec<Upserted>;
 
-    /// The birth that a connection would get now.
+    /// The creation time that a new connection would get now.
     fn timestamp(&self) -> u64;
 
-    /// Connections are born later than this from now on, as after the [`upsert`](Self::upsert) of a record with it.
+    /// Ensures that new connections get a later creation time than `created_at`, as an [`upsert`](Self::upsert) of such
+    /// a record does.
     fn follow_timestamp(&self, created_at: u64);
 
-    /// So many records more may come soon: makes room for them ahead where the table grows as they come, which
-    /// [`has_room`](Self::has_room) says the end of. A hint.
+    /// Hints that this many records may arrive soon, so that a growable table can preallocate memory.
+    /// [`has_room`](Self::has_room) reports when that has finished.
     fn make_room(&self, _records: usize) {}
 
-    /// Whether all room that was asked for is made.
+    /// Whether all requested preallocation has finished.
     fn has_room(&self) -> bool {
         true
     }
 
-    /// Removes a flow if its entry has this birth (any birth if it is 0) and no packet of it was seen for `min_idle`.
-    /// Whether it was removed.
+    /// Removes a flow if it has this creation time (0 matches any) and has been idle for `min_idle`. Returns whether it
+    /// did.
     fn remove(&self, key: &FlowKey, created_at: u64, min_idle: Duration) -> bool;
 
-    /// Gives an entry that has no birth yet its birth. Whether there was one.
+    /// Sets the creation time of an entry that has none. Returns whether it did.
     fn stamp(&self, key: &FlowKey, created_at: u64) -> bool;
 
-    /// Marks the entry as acknowledged by the backup, if it still has this birth and update.
+    /// Marks the entry as acknowledged by the backup, if it still has this creation time and update number.
     fn protect(&self, key: &FlowKey, created_at: u64, update: u32);
 
-    /// Sets or clears [`STALE`](phalanx_flow::FlowFlags::STALE) in the flows' entries. An upsert clears it too, of an older record as well.
-    fn set_former(&self, keys: &[FlowKey], former: bool);
+    /// Sets or clears [`STALE`](phalanx_flow::FlowFlags::STALE) in the flows' entries. Any upsert clears it too, even
+    /// that of an older record.
+    fn set_former(&self, keys: &[FlowKey], stale: bool);
 
-    /// Another holder saw the flow this many milliseconds ago: an entry that saw it longer ago is refreshed.
+    /// Refreshes entries with the idle times, in milliseconds, that another holder reports. An entry's idle time never
+    /// grows.
     fn touch(&self, flows: &[(FlowKey, u32)]);
 
-    /// Puts records into the cache, each unless the flow table has the flow or the cache a newer record.
+    /// Writes records to the cache, unless the flow table has the flow or the cache has a newer record.
     fn upsert_cache(&self, records: &[Record]);
 
-    /// Puts records that were asked for into the cache, each with the token it was asked for with ([`phalanx_flow::learn`]): only where the
-    /// cache awaits it still.
-    fn learn(&self, lessons: &[(Record, u16)]);
+    /// Applies cache fills ([`phalanx_flow::cache_fill`]). Each record is stored only if the flow's cache entry still
+    /// has its token.
+    fn learn(&self, fills: &[(Record, u16)]);
 
     /// Removes flows from the cache.
     fn remove_cache(&self, keys: &[FlowKey]);
 
-    /// What is in the cache.
+    /// The records in the cache.
     fn cached(&self) -> Vec<Record>;
 
-    /// Empties the cache and returns what was in it.
+    /// Empties the cache and returns its records.
     fn flush_cache(&self) -> Vec<Record>;
 
     /// The flow table's record of a flow.
     fn get(&self, key: &FlowKey) -> Option<Record>;
 
-    /// The backends that any entry names, those of the cache too. The plan may give the positions of all others away.
+    /// The backends that the flow table or the cache refers to. The plan may reuse the indexes of all others.
     fn named_backends(&self) -> HashSet<BackendId>;
 
-    /// Shows every flow of the given rows, half-open ones included, in no order.
-    fn visit(&self, rows: &RowSet, show: &mut dyn FnMut(&Record));
+    /// Calls `visitor` for every flow of the given rows, including half-open ones, in no particular order.
+    fn visit(&self, rows: &RowSet, visitor: &mut dyn FnMut(&Record));
 }
 
-/// Something that carries packets as a plan says, and has a [`FlowTable`].
+/// Forwards packets according to a [`Plan`], and owns a [`FlowTable`].
 ///
 /// - Commands: [`install`](Self::install), [`set_next_hops`](Self::set_next_hops), [`follow_interfaces`](Self::follow_interfaces),
 ///   [`renew_lease`](Self::renew_lease), [`stand_in`](Self::stand_in), [`remember`](Self::remember).
 /// - Queries: [`read`](Self::read), [`counters`](Self::counters), [`traffic`](Self::traffic).
 /// - Outputs: [`poll_events`](Self::poll_events), [`poll_echoes`](Self::poll_echoes).
 ///
-/// All take `&self`: packets go on while the daemon calls. Each packet sees one plan whole.
+/// All methods take `&self`, because forwarding continues while the daemon calls them. Each packet sees exactly one
+/// plan.
 pub trait Forwarder: FlowTable {
-    /// Puts a plan in force, atomically per packet.
+    /// Installs a plan. The change is atomic for each packet.
     fn install(&self, plan: Plan) -> Result<(), InstallError>;
 
-    /// Says how to reach the plan's members and backends; positions are those of the plan in force.
+    /// Sets the next hops of the members and backends, by their indexes in the installed plan.
     fn set_next_hops(&self, next_hops: NextHops);
 
-    /// Looks after the interfaces that it receives on: binds anew where another one has the name now, and says where it receives nothing.
+    /// Rebinds to ingress interfaces that were recreated, and returns those on which the forwarder cannot receive.
     ///
-    /// The daemon calls this whenever links have changed, and now and then, in the network namespace in which the forwarder was started.
+    /// The daemon calls this after every link change and periodically, in the network namespace in which the forwarder
+    /// was started.
     fn follow_interfaces(&self) -> Vec<Deaf> {
         Vec::new()
     }
 
-    /// Interfaces by which packets go more slowly than they could.
+    /// The interfaces that forward packets more slowly than they could.
     fn slow_interfaces(&self) -> Vec<Slow> {
         Vec::new()
     }
 
-    /// Lets the local member own flows for `term` from now; zero ends the lease at once.
+    /// Lets the local member own flows for `term` from now. Zero ends the lease at once.
     fn renew_lease(&self, term: Duration);
 
-    /// Lets it do so for `term` from now where no other member can decide, though the lease has run out.
+    /// For `term` from now, lets the member decide without a lease where no other member can (rule 10).
     fn stand_in(&self, term: Duration);
 
-    /// Keeps bytes whose meaning is the daemon's for as long as the flow table lives, in place of those before.
-    /// Without effect where the table ends with the process.
-    fn remember(&self, _note: &[u8]) {}
+    /// Stores the daemon's opaque checkpoint for as long as the flow table exists, replacing the previous one. Does
+    /// nothing if the table ends with the process.
+    fn remember(&self, _checkpoint: &[u8]) {}
 
-    /// All that [`phalanx_flow::decide()`] reads for a packet of this flow: with it the daemon finds what would happen, without a packet.
+    /// A snapshot of everything that [`phalanx_flow::decide()`] reads for this flow, so that the daemon can predict a
+    /// decision without a packet.
     fn read(&self, key: &FlowKey) -> Reading;
 
-    /// Appends what happened since the last call, at most `limit` events; whether more wait.
+    /// Appends at most `limit` pending events, and returns whether more are waiting.
     ///
-    /// Entries that are idle or whose linger is over come as [`phalanx_flow::FlowEventKind::Expired`], again after a while if the daemon
-    /// has not removed or refreshed them.
+    /// An entry whose idle timeout or linger time has passed is reported as [`phalanx_flow::FlowEventKind::Expired`].
+    /// The event repeats until the daemon removes or refreshes the entry.
     fn poll_events(&self, events: &mut Vec<FlowEvent>, limit: usize) -> bool;
 
-    /// Sends a hand-off echo through the packet path of another member, which answers with the same token.
+    /// Sends an echo request through the hand-off tunnel. The other member's packet path replies with the same token.
     fn send_echo(&self, to: MemberSlot, token: u64) -> Result<(), SendError>;
 
-    /// Appends the tokens of echo answers that arrived.
+    /// Appends the tokens of the echo replies that have arrived.
     fn poll_echoes(&self, tokens: &mut Vec<u64>);
 
-    /// Sends an IP packet of the daemon's own to a backend, the way flows go.
+    /// Sends one of the daemon's IP packets to a backend, over the same path as client traffic.
     fn send_probe(&self, backend: &BackendId, ip_packet: &[u8]) -> Result<(), SendError>;
 
-    /// This host is a backend of the members with these hardware addresses, which send it clients' packets in plain frames: they have chosen
-    /// already, and the kernel gets them. False if the forwarder cannot tell such frames from a router's.
-    fn set_fellows(&self, fellows: &[[u8; 6]]) -> bool {
-        fellows.is_empty()
+    /// Sets the MAC addresses of the members that use this host as a layer 2 backend. Their frames are already
+    /// balanced, so the forwarder leaves them to the kernel.
+    ///
+    /// Returns false if the forwarder cannot distinguish such frames from a router's.
+    fn set_fellows(&self, peer_macs: &[[u8; 6]]) -> bool {
+        peer_macs.is_empty()
     }
 
-    /// Looks whether other programs on the interfaces let the kernel handle what the forwarder handles, and puts right what it can; who is
-    /// still in the way, in words. Called now and then.
+    /// Checks for other programs on the interfaces that could pass the forwarder's packets to the kernel as well, and
+    /// repairs what it can. Returns a description of each remaining conflict. The daemon calls this periodically.
     fn look_after_interfaces(&self) -> Vec<String> {
         Vec::new()
     }
 
-    /// Throws away packets that were received and not yet processed; used after the process was stopped.
+    /// Discards packets that were received but not yet processed. Used after the process was paused.
     fn discard_backlog(&self);
 
-    /// When the packet path last showed that it runs, as time before now.
+    /// The time since the packet path's last heartbeat.
     fn idle_for(&self) -> Duration;
 
-    /// What was counted so far.
+    /// The current counter values.
     fn counters(&self) -> Counters;
 
-    /// What went to each backend for each service since the start.
+    /// The traffic of each service and backend since the start.
     fn traffic(&self) -> Totals {
         Totals::default()
     }

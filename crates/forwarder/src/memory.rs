@@ -1,4 +1,4 @@
-//! A forwarder without sockets: frames go in and come out by calls. For tests and the simulator.
+//! A forwarder without sockets, for tests and the simulator. Frames go in and out through function calls.
 
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
@@ -8,28 +8,28 @@ use phalanx_flow::{BackendId, MemberSlot};
 
 use crate::engine::{Clock, Engine, TableLimits};
 use crate::plan::Plan;
-use crate::rewrite::{self, Offload, OwnFrame, Scratch, Sink};
+use crate::rewrite::{self, LocalFrame, Offload, Scratch, Sink};
 use crate::{Counters, FlowTable, Forwarder, InstallError, SendError};
 
-/// What came out of a forwarder for a frame that went in.
+/// An output of the forwarder for an injected frame.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Output {
     /// An Ethernet frame to send.
     Frame {
-        /// On which interface.
+        /// The index of the egress interface.
         interface: u32,
         /// The whole frame.
         bytes: Vec<u8>,
-        /// What is left to the network card.
+        /// The work that is left to the NIC.
         offload: Offload,
     },
     /// An IP packet to a client, for the kernel to route.
     ToClient(Vec<u8>),
-    /// The frame was not ours.
+    /// The frame is left to the kernel.
     Pass,
 }
 
-/// An [`Engine`] with its packets rewritten, and nothing else.
+/// An [`Engine`] with packet rewriting, and no I/O.
 #[derive(Debug)]
 pub struct MemoryForwarder {
     engine: Engine,
@@ -37,28 +37,34 @@ pub struct MemoryForwarder {
 }
 
 impl MemoryForwarder {
-    /// A forwarder that carries out `plan`, with empty tables and no lease.
+    /// Creates a forwarder for `plan`, with empty tables and no lease.
     pub fn new(plan: Plan, limits: TableLimits) -> Result<Self, InstallError> {
         Self::with_clock(plan, limits, Clock::started_now())
     }
 
-    /// The same, and `clock` says what time it is.
+    /// Like [`Self::new`], but with the given clock.
     pub fn with_clock(plan: Plan, limits: TableLimits, clock: Clock) -> Result<Self, InstallError> {
         Ok(Self { engine: Engine::with_clock(plan, limits, clock)?, sent: Mutex::default() })
     }
 
-    /// The engine inside.
+    /// The forwarder's engine.
     pub fn engine(&self) -> &Engine {
         &self.engine
     }
 
-    /// What comes out for a frame that comes in on the interface `ingress`.
+    /// Processes a frame as if it had arrived on the interface `ingress`, and returns the outputs.
     pub fn inject(&self, frame: &[u8], link: Link, ingress: u32) -> Vec<Output> {
-        self.inject_unfinished(frame, link, ingress, Offload::NONE)
+        self.inject_with_offload(frame, link, ingress, Offload::NONE)
     }
 
-    /// The same for a frame that is merged, or whose checksum is unfinished.
-    pub fn inject_unfinished(&self, frame: &[u8], link: Link, ingress: u32, offload: Offload) -> Vec<Output> {
+    /// Like [`Self::inject`], for a merged frame or one with a partial checksum.
+    pub fn inject_with_offload(
+        &self,
+        frame: &[u8],
+        link: Link,
+        ingress: u32,
+        offload: Offload,
+    ) -> Vec<Output> {
         let mut bytes = vec![0; HEADROOM];
         bytes.extend_from_slice(frame);
         let mut outputs = Outputs(Vec::new());
@@ -70,13 +76,13 @@ impl MemoryForwarder {
         outputs.0
     }
 
-    /// What [`Forwarder::send_echo`] and [`Forwarder::send_probe`] sent since the last call.
+    /// Takes the frames that [`Forwarder::send_echo`] and [`Forwarder::send_probe`] have sent since the last call.
     pub fn take_sent(&self) -> Vec<Output> {
         std::mem::take(&mut *self.sent.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
-    fn send(&self, frame: OwnFrame) {
-        let OwnFrame { interface, bytes } = frame;
+    fn send(&self, frame: LocalFrame) {
+        let LocalFrame { interface, bytes } = frame;
         let output = Output::Frame { interface, bytes, offload: Offload::NONE };
         self.sent.lock().unwrap_or_else(PoisonError::into_inner).push(output);
     }
@@ -102,9 +108,9 @@ impl Sink for Outputs {
     }
 }
 
-/// Implements what every forwarder on the host leaves to its engine.
+/// Implements the [`Forwarder`](crate::Forwarder) methods that a user-space forwarder delegates to its engine.
 #[macro_export]
-macro_rules! forward_to_engine {
+macro_rules! delegate_forwarder {
     ($engine:ident) => {
         fn set_next_hops(&self, next_hops: $crate::NextHops) {
             self.$engine.set_next_hops(next_hops);
@@ -136,9 +142,9 @@ macro_rules! forward_to_engine {
     };
 }
 
-/// The same of [`FlowTable`](crate::FlowTable).
+/// Implements all methods of [`FlowTable`](crate::FlowTable) by delegating to the engine.
 #[macro_export]
-macro_rules! flows_of_engine {
+macro_rules! delegate_flow_table {
     ($engine:ident) => {
         fn upsert(&self, records: &[phalanx_flow::Record]) -> Vec<$crate::Upserted> {
             self.$engine.upsert(records)
@@ -177,8 +183,8 @@ macro_rules! flows_of_engine {
             self.$engine.protect(key, created_at, update);
         }
 
-        fn set_former(&self, keys: &[phalanx_flow::FlowKey], former: bool) {
-            self.$engine.set_former(keys, former);
+        fn set_former(&self, keys: &[phalanx_flow::FlowKey], stale: bool) {
+            self.$engine.set_former(keys, stale);
         }
 
         fn touch(&self, flows: &[(phalanx_flow::FlowKey, u32)]) {
@@ -189,8 +195,8 @@ macro_rules! flows_of_engine {
             self.$engine.upsert_cache(records);
         }
 
-        fn learn(&self, lessons: &[(phalanx_flow::Record, u16)]) {
-            self.$engine.learn(lessons);
+        fn learn(&self, fills: &[(phalanx_flow::Record, u16)]) {
+            self.$engine.learn(fills);
         }
 
         fn remove_cache(&self, keys: &[phalanx_flow::FlowKey]) {
@@ -209,8 +215,8 @@ macro_rules! flows_of_engine {
             self.$engine.get(key)
         }
 
-        fn visit(&self, rows: &$crate::RowSet, show: &mut dyn FnMut(&phalanx_flow::Record)) {
-            self.$engine.visit(rows, show);
+        fn visit(&self, rows: &$crate::RowSet, visitor: &mut dyn FnMut(&phalanx_flow::Record)) {
+            self.$engine.visit(rows, visitor);
         }
 
         fn named_backends(&self) -> std::collections::HashSet<phalanx_flow::BackendId> {
@@ -220,11 +226,11 @@ macro_rules! flows_of_engine {
 }
 
 impl FlowTable for MemoryForwarder {
-    flows_of_engine!(engine);
+    delegate_flow_table!(engine);
 }
 
 impl Forwarder for MemoryForwarder {
-    forward_to_engine!(engine);
+    delegate_forwarder!(engine);
 
     fn install(&self, plan: Plan) -> Result<(), InstallError> {
         self.engine.install(plan)

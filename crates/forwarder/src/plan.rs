@@ -1,4 +1,4 @@
-//! What a forwarder needs to know, as one immutable whole.
+//! The plan: a forwarder's whole configuration as one immutable value.
 
 mod slots;
 
@@ -14,81 +14,85 @@ pub use slots::{SLOTS, SlotSet, Slots};
 
 /// Everything a forwarder needs to process packets.
 ///
-/// Tables that have not changed keep their [`Arc`] from one plan to the next, so that a forwarder can tell by pointer.
+/// An unchanged table keeps its [`Arc`] from one plan to the next, so a forwarder can detect changes by comparing
+/// pointers.
 #[derive(Clone, Debug)]
 pub struct Plan {
-    /// Which of `members` we are.
+    /// The local member's slot in `members`.
     pub local: MemberSlot,
-    /// The number of our site, where owners stand at the site of entry; else 0.
+    /// The number of the local site with `owner_site = "entry"`, or else 0.
     pub site: u8,
     /// Seed of the flow hash.
     pub seed: FlowSeed,
     /// How a flow maps to a row.
     pub row_function: RowFunction,
-    /// The members known to any table of this plan; a position is a [`MemberSlot`].
+    /// The members that any table of this plan refers to, indexed by [`MemberSlot`].
     pub members: Vec<PlanMember>,
     /// See [`Tables::has_new_suspect`](phalanx_flow::decide::Tables::has_new_suspect).
     pub has_new_suspect: bool,
     /// The current table.
     pub rows: Arc<[Row]>,
-    /// The table before, while the handover window is open; same length as `rows`.
+    /// The previous table, during a handover. It has the same length as `rows`.
     pub previous: Option<Arc<[Row]>>,
     /// How packets are handed off.
     pub handoff: Handoff,
     /// The services.
     pub services: Vec<PlanService>,
-    /// The backends of all services, draining and foreign ones included; a position is a [`BackendIndex`].
-    /// A backend keeps its position for as long as a flow may name it; then it is [`PlanBackend::VACANT`] until another one takes it.
+    /// The backends of all services, indexed by [`BackendIndex`]. They include draining backends, and those that only
+    /// other members configure.
+    ///
+    /// A backend keeps its index while a flow may refer to it. The index is then [`PlanBackend::VACANT`] until it is
+    /// reused.
     pub backends: Vec<PlanBackend>,
 }
 
-/// A member, as far as packets are concerned.
+/// A member, as the packet path sees it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PlanMember {
-    /// Its name.
+    /// The member's ID.
     pub id: MemberId,
-    /// Where hand-offs go to.
+    /// The address at which it receives hand-offs.
     pub address: IpAddr,
     /// Whether traffic may go to it.
     pub liveness: Liveness,
-    /// Whether it is in another site than we.
+    /// Whether it is at a remote site.
     pub is_abroad: bool,
 }
 
-/// How members hand packets to each other.
+/// The settings of the hand-off tunnel between members.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Handoff {
     /// UDP port of the Geneve tunnel, the same on all members.
     pub port: u16,
-    /// Derived from the cluster key; hand-offs with another are dropped and counted.
+    /// A value derived from the cluster key. Hand-offs with another cookie are dropped and counted.
     pub cookie: u64,
     /// A second cookie that is accepted while keys rotate.
     pub old_cookie: Option<u64>,
-    /// Fragment the outer packet where the path between members is too narrow, instead of telling the client to send less.
+    /// Fragment an outer packet that exceeds the path MTU between members, instead of sending the client an ICMP error.
     pub fragment: bool,
-    /// Learn the records of flows that are handed off, and forward their next packets by them.
+    /// Request a cache fill for flows that are handed off, so that this member can forward their later packets itself.
     pub learns: bool,
 }
 
-/// A service: one virtual address, protocol and port.
+/// A service: one VIP, protocol and port.
 #[derive(Clone, Debug)]
 pub struct PlanService {
-    /// Virtual address.
+    /// The VIP.
     pub address: IpAddr,
     /// Port.
     pub port: u16,
     /// IP protocol number: 6 or 17.
     pub protocol: u8,
-    /// The backend of each slot.
+    /// The hashed backend of each slot.
     pub slots: Arc<Slots>,
-    /// What `slots` was when a member was last heard that may have been lost since, if it has changed, or what it is at a site that was lost:
-    /// by this goes what nobody knows any more.
+    /// The slots by which a lost member picked backends: `slots` when that member was last reachable, if it has changed
+    /// since, or the slots of a lost site. Connections without a record use them.
     pub earlier: Option<Arc<Slots>>,
-    /// Slots that change or changed just now; flows recorded in them are replicated at once.
+    /// The slots whose backend is changing or has just changed. Their new flows are replicated at once.
     pub remapped: Option<Arc<SlotSet>>,
-    /// Backends that have failed and whose TCP flows are to be reset (`on_failure = "reset"`); few, in no order.
+    /// The failed backends whose TCP flows are reset (`on_failure = "reset"`). The list is short and unordered.
     pub failed: Arc<[BackendIndex]>,
-    /// A flow that no holder has seen for this long is idle.
+    /// The idle timeout: a flow expires when no holder has seen a packet for this long.
     pub idle: Duration,
     /// How long a closing flow is kept after its last packet.
     pub linger: Duration,
@@ -98,33 +102,33 @@ pub struct PlanService {
     pub half_open: Duration,
     /// Replicate on the first packet.
     pub replicate_syn: bool,
-    /// Fragment the outer packet where the path to the backend is too narrow, instead of telling the client to send less.
+    /// Fragment an outer packet that exceeds the path MTU to the backend, instead of sending the client an ICMP error.
     pub fragment: bool,
 }
 
-/// A backend, as far as packets are concerned.
+/// A backend, as the packet path sees it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PlanBackend {
-    /// Its name on all members.
+    /// The backend's ID, which is the same on all members.
     pub id: BackendId,
     /// The outer source address, unless [`NextHops::sources`] overrides it. Unspecified if the member's address is of another family.
     pub source: IpAddr,
 }
 
 impl PlanBackend {
-    /// A position that no flow names, and that has no backend.
+    /// The placeholder for an unused backend index.
     pub const VACANT: Self = Self {
         id: BackendId { address: [0; 16], port: [0; 2], method: 0, family: 0 },
         source: IpAddr::V4(std::net::Ipv4Addr::UNSPECIFIED),
     };
 
-    /// Whether nobody has this position.
+    /// Whether this is the placeholder for an unused index.
     pub fn is_vacant(&self) -> bool {
         *self == Self::VACANT
     }
 }
 
-/// How to reach the plan's members and backends; positions are those of the plan.
+/// The next hops of a plan's members and backends, by their indexes in that plan.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct NextHops {
     /// Per [`MemberSlot`].
@@ -145,21 +149,21 @@ impl NextHops {
     }
 }
 
-/// The egress of one destination.
+/// The egress interface, MAC addresses and MTU for one destination.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct NextHop {
     /// Index of the interface to send on.
     pub interface: u32,
-    /// That interface's MAC; zero where its packets have no Ethernet header (a TUN device, a tunnel).
+    /// That interface's MAC address, or zero if it has no Ethernet header (a TUN device or a tunnel).
     pub source_mac: [u8; 6],
-    /// The MAC of the router or neighbour; zero likewise.
+    /// The MAC address of the router or neighbour, or zero if the interface has no Ethernet header.
     pub destination_mac: [u8; 6],
-    /// Largest IP packet the path takes, in bytes.
+    /// The path MTU: the size of the largest IP packet, in bytes.
     pub mtu: u16,
 }
 
 impl NextHop {
-    /// Whether frames to it start with an Ethernet header when they are on the wire.
+    /// Whether frames to this next hop have an Ethernet header on the wire.
     pub fn is_ethernet(&self) -> bool {
         self.source_mac != [0; 6]
     }

@@ -1,18 +1,18 @@
-//! From a received frame to the frames to send: what every forwarder on the host does between its sockets.
+//! Turns a received frame into the frames to send. This is the whole user-space packet path between the sockets.
 //!
 //! ```text
-//!  frame ─► parse ─► a hand-off? open it ─► Batch::rule ─► Batch::target ─┬─► backend: TTL, encapsulate
-//!                      │                                                  ├─► member: hand-off header
-//!                      └─► echo: answer, or tell the daemon               ├─► ping: answer in place
-//!                                                                         └─► later fragment: keep a while
-//!  too big for the path ─► fragment it where that is allowed, else tell the client
-//!  merged or unfinished ─► l2 passes it on as it is, everything else cuts it and finishes its checksums first
+//!  frame ─► parse ─► decapsulate a hand-off ─► Batch::rule ─► Batch::target ─┬─► backend: TTL, encapsulate
+//!                      │                                                     ├─► member: hand-off header
+//!                      └─► echo: reply, or notify the daemon                 ├─► ping: reply in place
+//!                                                                            └─► early fragment: queue
+//!  larger than the path MTU ─► fragment if allowed, or else send the client an ICMP error
+//!  merged, or partial checksum ─► l2 forwards it as it is; tunnels segment it and finish its checksums first
 //! ```
 //!
-//! Bytes are rewritten where they lie; the caller's [`Sink`] sends them.
+//! Frames are rewritten in place, and the caller's [`Sink`] sends them.
 
-mod own;
-mod parts;
+mod oversize;
+mod probes;
 
 use std::sync::atomic::Ordering;
 
@@ -30,39 +30,41 @@ use crate::Drop;
 use crate::engine::{Batch, HeldFrame, Target, lock};
 use crate::plan::NextHop;
 use crate::traffic::Traffic;
-pub use own::{OwnFrame, echo_frame, probe_frame};
+pub use probes::{LocalFrame, echo_frame, probe_frame};
 
-/// Ethernet header in front of every frame that leaves.
+/// The length of the Ethernet header of every outgoing frame.
 const ETHERNET: usize = 14;
 
-/// What every link of IPv6 takes (RFC 8200 §5): no sender makes smaller packets, whatever it is told.
-const LEAST_MTU_V6: u16 = 1280;
+/// The minimum IPv6 MTU (RFC 8200 §5). Senders do not go below it, whatever an ICMP error reports.
+const MIN_MTU_V6: u16 = 1280;
 
-/// What the sender of a frame left to the network card, in the terms of `struct virtio_net_hdr` (virtio 1.2 §5.1.6).
+/// The work that a frame's sender left to the NIC, in the terms of `struct virtio_net_hdr` (virtio 1.2 §5.1.6).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Offload {
-    /// The checksum is a pseudo-header's sum: where what it covers starts, from the frame's start, and where in that its field is.
+    /// Set if the checksum is partial, which means that it holds only the pseudo-header sum. The values are
+    /// `csum_start`, from the start of the frame, and `csum_offset`, from there.
     pub checksum: Option<(u16, u16)>,
-    /// The frame is several segments in one.
+    /// Set if the frame contains several segments (GRO, GSO).
     pub merged: Option<Merged>,
 }
 
-/// Several segments in one frame.
+/// The GSO parameters of a frame that contains several segments.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Merged {
     /// `VIRTIO_NET_HDR_GSO_*`, with its ECN bit.
     pub kind: u8,
-    /// Payload of a segment in bytes; above 0.
+    /// The payload of one segment in bytes. Never 0.
     pub size: u16,
-    /// Length of all headers, Ethernet's included; a hint.
+    /// The length of all headers, including Ethernet. Only a hint.
     pub header_length: u16,
 }
 
 impl Offload {
-    /// A plain frame.
+    /// A plain frame that needs no offload.
     pub const NONE: Self = Self { checksum: None, merged: None };
 
-    /// The same after the frame's head moved by `delta` bytes (positive: bytes were cut).
+    /// Adjusts the offsets after the frame's head has moved by `delta` bytes. A positive `delta` means that bytes were
+    /// removed.
     fn moved(self, delta: isize) -> Self {
         let shift = |offset: u16| {
             u16::try_from(isize::try_from(offset).unwrap_or(0).saturating_sub(delta)).unwrap_or(0)
@@ -74,31 +76,31 @@ impl Offload {
     }
 }
 
-/// Where frames go.
+/// Receives the output of the packet path.
 pub trait Sink {
-    /// Sends an Ethernet frame that stays where it is until the caller's batch of frames is sent.
+    /// Sends an Ethernet frame without copying it. Its memory stays valid until the caller flushes its batch.
     fn frame(&mut self, interface: u32, frame: &mut FrameBuf<'_>, offload: Offload);
 
-    /// Sends an Ethernet frame whose bytes are gone after the call.
+    /// Sends an Ethernet frame whose memory is valid only during the call.
     fn copy(&mut self, interface: u32, frame: &[u8]);
 
-    /// Sends an IP packet of ours to a client, the way the kernel routes.
+    /// Sends a locally generated IP packet to a client, through the kernel's routing.
     fn to_client(&mut self, ip_packet: &[u8]);
 
-    /// The frame was not ours.
+    /// Leaves the frame to the kernel.
     fn pass(&mut self);
 }
 
-/// Memory that is used for one frame after the other.
+/// Buffers that are reused from frame to frame.
 #[derive(Debug, Default)]
 pub struct Scratch {
     segments: Vec<u8>,
     fragments: Vec<u8>,
 }
 
-/// Works off one frame that came in on the interface `ingress`.
+/// Processes one frame that arrived on the interface `ingress`.
 ///
-/// `frame` has [`HEADROOM`] bytes in front.
+/// `frame` must have [`HEADROOM`] bytes of headroom.
 #[inline]
 pub fn process<S: Sink>(
     batch: &Batch<'_>,
@@ -109,21 +111,21 @@ pub fn process<S: Sink>(
     offload: Offload,
     sink: &mut S,
 ) {
-    // Looked at where it is: what was just written byte by byte is slow to be moved on in larger pieces.
+    // Borrow the result instead of moving it: wide loads of bytes that were just stored one by one are slow.
     let parsed = parse(frame, link);
     let packet = match &parsed {
         Ok(packet) => packet,
         Err(error) => return malformed(batch, error, sink),
     };
-    let mut work = Work { batch, scratch, ingress, sink };
-    if work.is_hand_off(packet) {
-        work.hand_off_in(frame, packet, offload);
+    let mut processor = Processor { batch, scratch, ingress, sink };
+    if processor.is_hand_off(packet) {
+        processor.receive_hand_off(frame, packet, offload);
     } else {
-        work.rule(frame, packet, link, &Arrival::WIRE, offload);
+        processor.rule(frame, packet, link, &Arrival::WIRE, offload);
     }
 }
 
-/// Works off a hand-off that the kernel reassembled from fragments: `frame` is what follows the UDP header, sent by `from`.
+/// Processes a hand-off that the kernel reassembled from fragments. `frame` is the UDP payload, and `from` its sender.
 pub fn process_datagram<S: Sink>(
     batch: &Batch<'_>,
     scratch: &mut Scratch,
@@ -131,12 +133,12 @@ pub fn process_datagram<S: Sink>(
     from: std::net::IpAddr,
     sink: &mut S,
 ) {
-    let outer = own::datagram(frame, from);
-    Work { batch, scratch, ingress: 0, sink }.hand_off_in(frame, &outer, Offload::NONE);
+    let outer = probes::datagram(frame, from);
+    Processor { batch, scratch, ingress: 0, sink }.receive_hand_off(frame, &outer, Offload::NONE);
 }
 
-/// Carries out a decision that was made elsewhere, and recorded and counted there: what the kernel's program leaves to user space.
-/// Answers on Ethernet go out where the frame came in, by the interface `ingress`.
+/// Executes a decision that the XDP program has already made, recorded and counted, for a packet that it passed to user
+/// space. Replies to Ethernet frames leave by the interface `ingress`.
 pub fn carry_out<S: Sink>(
     batch: &Batch<'_>,
     scratch: &mut Scratch,
@@ -149,7 +151,7 @@ pub fn carry_out<S: Sink>(
     let Ok(packet) = parse(frame, link) else {
         return batch.engine().counters.count_drop(Drop::Malformed);
     };
-    Work { batch, scratch, ingress, sink }.carry_out(
+    Processor { batch, scratch, ingress, sink }.carry_out(
         frame,
         &packet,
         link,
@@ -159,7 +161,7 @@ pub fn carry_out<S: Sink>(
     );
 }
 
-/// A packet that cannot be read goes no further if it is for a service; otherwise it is none of our business.
+/// Drops an unparsable packet if it is for a VIP, and otherwise leaves it to the kernel.
 fn malformed<S: Sink>(batch: &Batch<'_>, error: &ParseError, sink: &mut S) {
     if error.family != 0 && batch.plan().is_service_address(&error.destination) {
         batch.count(Outcome::Dropped);
@@ -170,21 +172,21 @@ fn malformed<S: Sink>(batch: &Batch<'_>, error: &ParseError, sink: &mut S) {
     }
 }
 
-/// One frame being worked off.
-struct Work<'w, 'b, S> {
+/// The context in which one frame is processed.
+struct Processor<'w, 'b, S> {
     batch: &'w Batch<'b>,
     scratch: &'w mut Scratch,
     ingress: u32,
     sink: &'w mut S,
 }
 
-/// Where a packet leaves by, in what.
-enum Wrapping<'a> {
+/// The encapsulation of an outgoing packet.
+enum Encapsulation<'a> {
     Backend { outer: Outer, fragment: bool },
     Member { outer: Outer, header: &'a HandOffHeader, fragment: bool },
 }
 
-impl Wrapping<'_> {
+impl Encapsulation<'_> {
     #[inline]
     fn apply(
         &self,
@@ -205,18 +207,18 @@ impl Wrapping<'_> {
         }
     }
 
-    /// Rewriting the MAC leaves the packet whole, so that the kernel can cut it and finish its checksum.
+    /// Whether only the MAC addresses change, so that the kernel can still segment the packet and finish its checksum.
     fn keeps_packet(&self) -> bool {
         matches!(self, Self::Backend { outer: Outer { method: Method::L2, .. }, .. })
     }
 }
 
-impl<S: Sink> Work<'_, '_, S> {
+impl<S: Sink> Processor<'_, '_, S> {
     fn drop(&self, reason: Drop) {
         self.batch.engine().counters.count_drop(reason);
     }
 
-    /// Whether the packet is for our end of the hand-off tunnel.
+    /// Whether the packet is for this member's end of the hand-off tunnel.
     #[inline]
     fn is_hand_off(&self, packet: &Packet) -> bool {
         let plan = self.batch.plan();
@@ -228,20 +230,20 @@ impl<S: Sink> Work<'_, '_, S> {
             && packet.key.family == family
     }
 
-    fn hand_off_in(&mut self, frame: &mut FrameBuf<'_>, outer: &Packet, offload: Offload) {
+    fn receive_hand_off(&mut self, frame: &mut FrameBuf<'_>, outer: &Packet, offload: Offload) {
         if let Some(merged) = offload.merged {
-            // Datagrams merged by UDP GRO: each is a hand-off of its own.
+            // UDP GRO has merged several datagrams, each of which is a separate hand-off.
             let ip = ip_packet(frame, outer);
             let mut segments = std::mem::take(&mut self.scratch.segments);
             let (batch, scratch, ingress) = (self.batch, &mut *self.scratch, self.ingress);
             let mut copies = CopySink(&mut *self.sink);
-            let cut = offload::segment(ip, merged.size, HEADROOM, &mut segments, |bytes| {
+            let result = offload::segment(ip, merged.size, HEADROOM, &mut segments, |bytes| {
                 with_headroom(bytes, |segment| {
                     process(batch, scratch, segment, Link::Ip, ingress, Offload::NONE, &mut copies);
                 });
             });
             self.scratch.segments = segments;
-            match cut {
+            match result {
                 Ok(_) => {
                     self.batch.engine().counters.segmented.fetch_add(1, Ordering::Relaxed);
                 }
@@ -257,7 +259,7 @@ impl<S: Sink> Work<'_, '_, S> {
             Err(_) => return self.bad_hand_off(Drop::BadHandoff),
         };
         if header.flags.is_echo() {
-            return own::echo_in(self.batch, frame, outer, &header, inner, self.ingress, self.sink);
+            return probes::receive_echo(self.batch, frame, outer, &header, inner, self.ingress, self.sink);
         }
         let packet = match encap::open(frame, outer, inner) {
             Ok(packet) => packet,
@@ -326,8 +328,8 @@ impl<S: Sink> Work<'_, '_, S> {
                 let (source, family) = phalanx_flow::key::octets(backend.source);
                 let port = u16::from_be_bytes(backend.id.port);
                 let outer = Outer::new(method, family, source, backend.id.address, port, decision.hash);
-                let wrapping = Wrapping::Backend { outer, fragment };
-                self.send(frame, packet, wrapping, &next_hop, offload);
+                let encapsulation = Encapsulation::Backend { outer, fragment };
+                self.send(frame, packet, encapsulation, &next_hop, offload);
             }
             Target::Member { member, next_hop, hand_off, bypassed } => {
                 if member.is_abroad {
@@ -347,50 +349,49 @@ impl<S: Sink> Work<'_, '_, S> {
                 if let Some([source, destination]) = hand_off.ports {
                     header = header.with_ports(source, destination);
                 }
-                let outer = own::hand_off_outer(self.batch, &member, decision.hash);
-                let wrapping = Wrapping::Member { outer, header: &header, fragment: plan.handoff.fragment };
-                self.send(frame, packet, wrapping, &next_hop, offload);
+                let outer = probes::hand_off_outer(self.batch, &member, decision.hash);
+                let encapsulation =
+                    Encapsulation::Member { outer, header: &header, fragment: plan.handoff.fragment };
+                self.send(frame, packet, encapsulation, &next_hop, offload);
             }
             Target::EchoReply => {
-                self.answer(frame, packet, link, offload, |frame| encap::echo_reply(frame, packet, None));
+                self.reply(frame, packet, link, offload, |frame| encap::echo_reply(frame, packet, None));
             }
-            // Nothing of the segment but its headers counts, finished or not.
+            // A RST depends only on the segment's headers, so a partial checksum does not matter.
             Target::Reset => {
-                self.answer(frame, packet, link, Offload::NONE, |frame| {
-                    encap::tcp_reset(frame, packet, None)
-                });
+                self.reply(frame, packet, link, Offload::NONE, |frame| encap::tcp_reset(frame, packet, None));
             }
             Target::Hold => self.hold(frame, packet, link, arrival),
             Target::Pass if arrival.hops == 0 => self.sink.pass(),
-            // A member whose configuration has a service that ours has not.
+            // The member that handed the packet off has a service that this member's configuration lacks.
             Target::Pass => self.drop(Drop::NoService),
         }
     }
 
-    /// Sends a packet in its wrapping.
+    /// Encapsulates a packet and sends it.
     #[inline]
     fn send(
         &mut self,
         frame: &mut FrameBuf<'_>,
         packet: &Packet,
-        wrapping: Wrapping<'_>,
+        encapsulation: Encapsulation<'_>,
         next_hop: &NextHop,
         mut offload: Offload,
     ) {
         if offload.merged.is_some() || offload.checksum.is_some() {
             if let Some(merged) = offload.merged {
-                if !wrapping.keeps_packet() {
-                    return self.send_segments(frame, packet, wrapping, next_hop, merged);
+                if !encapsulation.keeps_packet() {
+                    return self.send_segments(frame, packet, encapsulation, next_hop, merged);
                 }
-                return self.send_merged(frame, packet, &wrapping, next_hop, offload, merged);
+                return self.send_merged(frame, packet, &encapsulation, next_hop, offload, merged);
             }
-            if !wrapping.keeps_packet() && !finish(frame, packet, &mut offload) {
+            if !encapsulation.keeps_packet() && !finish(frame, packet, &mut offload) {
                 return self.drop(Drop::Malformed);
             }
         }
         let link = link_header(next_hop);
         let start = frame.start();
-        match wrapping.apply(frame, packet, next_hop.mtu, &link) {
+        match encapsulation.apply(frame, packet, next_hop.mtu, &link) {
             Ok(()) => {
                 let offload = if offload == Offload::NONE {
                     offload
@@ -400,25 +401,26 @@ impl<S: Sink> Work<'_, '_, S> {
                 self.sink.frame(next_hop.interface, frame, offload);
             }
             Err(EncapError::TooBig { mtu }) => {
-                self.send_in_parts(frame, packet, wrapping, next_hop, mtu, offload);
+                self.send_oversize(frame, packet, encapsulation, next_hop, mtu, offload);
             }
             Err(EncapError::TtlExpired) => {
                 self.drop(Drop::TtlExpired);
-                self.tell(frame, packet, IcmpError::TimeExceeded);
+                self.send_icmp_error(frame, packet, IcmpError::TimeExceeded);
             }
             Err(EncapError::NoRoom) => self.drop(Drop::Malformed),
         }
     }
 
-    /// Tells the client, if it may be told and not too often, by a packet from the service's address. The frame is spent.
+    /// Sends the client an ICMP error from the VIP, if the packet permits one and the rate limit allows it. Overwrites
+    /// the frame.
     #[cold]
-    fn tell(&mut self, frame: &mut FrameBuf<'_>, packet: &Packet, error: IcmpError) {
+    fn send_icmp_error(&mut self, frame: &mut FrameBuf<'_>, packet: &Packet, error: IcmpError) {
         if !self.batch.engine().may_send_error() {
             return;
         }
         let error = match error {
             IcmpError::TooBig { mtu } if packet.key.family == 6 => {
-                IcmpError::TooBig { mtu: mtu.max(LEAST_MTU_V6) }
+                IcmpError::TooBig { mtu: mtu.max(MIN_MTU_V6) }
             }
             error => error,
         };
@@ -431,9 +433,9 @@ impl<S: Sink> Work<'_, '_, S> {
         }
     }
 
-    /// Sends an answer that is made in place back where the packet came from.
+    /// Builds a reply in place, and sends it back to the packet's source.
     #[cold]
-    fn answer(
+    fn reply(
         &mut self,
         frame: &mut FrameBuf<'_>,
         packet: &Packet,
@@ -462,11 +464,11 @@ impl<S: Sink> Work<'_, '_, S> {
             ingress: self.ingress,
             arrival: *arrival,
         };
-        let given_up = lock(&engine.held).push(held, self.batch.now_ms());
-        engine.counters.add_drops(Drop::Fragment, given_up);
+        let dropped = lock(&engine.held).push(held, self.batch.now_ms());
+        engine.counters.add_drops(Drop::Fragment, dropped);
     }
 
-    /// The first fragment has come: those that waited for it go on.
+    /// Processes the queued fragments that were waiting for this first fragment.
     #[cold]
     fn release(&mut self, packet: &Packet) {
         let Some(fragment) = packet.fragment_key() else { return };
@@ -477,7 +479,7 @@ impl<S: Sink> Work<'_, '_, S> {
             let mut copies = CopySink(&mut *self.sink);
             with_headroom(&mut bytes, |frame| {
                 if let Ok(packet) = parse(frame, held.link) {
-                    Work {
+                    Processor {
                         batch: self.batch,
                         scratch: &mut *self.scratch,
                         ingress: held.ingress,
@@ -490,7 +492,7 @@ impl<S: Sink> Work<'_, '_, S> {
     }
 }
 
-/// Sends frames that do not outlive the call.
+/// A sink for frames in temporary buffers. It copies every frame.
 struct CopySink<'a>(&'a mut dyn Sink);
 
 impl Sink for CopySink<'_> {
@@ -511,7 +513,7 @@ impl Sink for CopySink<'_> {
     }
 }
 
-/// The packets that a frame has, without connections: as many as were merged into it.
+/// The packets and bytes of a frame. A merged frame counts as its separate segments.
 #[inline]
 fn traffic_of(packet: &Packet, offload: Offload) -> Traffic {
     let length = u64::from(packet.l3_length);
@@ -527,7 +529,7 @@ fn link_header(next_hop: &NextHop) -> LinkHeader {
     LinkHeader { source: next_hop.source_mac, destination: next_hop.destination_mac }
 }
 
-/// The packet as it is described once its link header is cut off.
+/// The packet's description after its link header has been removed.
 fn without_link(packet: &Packet) -> Packet {
     Packet { l3_offset: 0, l4_offset: packet.l4_offset.saturating_sub(packet.l3_offset), ..*packet }
 }
@@ -538,15 +540,15 @@ fn ip_packet<'f>(frame: &'f FrameBuf<'_>, packet: &Packet) -> &'f [u8] {
     frame.bytes().get(start..start + usize::from(packet.l3_length)).unwrap_or_default()
 }
 
-/// Shows `bytes` as a frame behind [`HEADROOM`] bytes of headroom.
-fn with_headroom(bytes: &mut [u8], show: impl FnOnce(&mut FrameBuf<'_>)) {
+/// Calls `visit` with `bytes` as a frame whose first [`HEADROOM`] bytes are headroom.
+fn with_headroom(bytes: &mut [u8], visit: impl FnOnce(&mut FrameBuf<'_>)) {
     let length = bytes.len().saturating_sub(HEADROOM);
     if let Some(mut frame) = FrameBuf::new(bytes, HEADROOM, length) {
-        show(&mut frame);
+        visit(&mut frame);
     }
 }
 
-/// Finishes a checksum that is a pseudo-header's sum so far. False if it lies outside the packet.
+/// Finishes a partial checksum, if there is one. Returns false if its offsets lie outside the packet.
 fn finish(frame: &mut FrameBuf<'_>, packet: &Packet, offload: &mut Offload) -> bool {
     let Some((start, offset)) = offload.checksum.take() else { return true };
     let end = usize::from(packet.l3_offset) + usize::from(packet.l3_length);

@@ -1,4 +1,4 @@
-//! What went to backends, by service and backend.
+//! Traffic totals by service and backend.
 
 use std::collections::HashMap;
 use std::net::IpAddr;
@@ -6,12 +6,12 @@ use std::ops::{Add, AddAssign, Sub};
 
 use phalanx_flow::BackendId;
 
-/// Packets that were forwarded, the bytes in them as they came from the clients, and the connections that began.
+/// Counts of forwarded packets, bytes and new connections.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Traffic {
     /// IP packets.
     pub packets: u64,
-    /// Their bytes, without what is around them on the way to the backend.
+    /// The bytes of the clients' IP packets, without encapsulation.
     pub bytes: u64,
     /// New connections.
     pub connections: u64,
@@ -38,7 +38,7 @@ impl AddAssign for Traffic {
 impl Sub for Traffic {
     type Output = Self;
 
-    /// What came since `earlier`.
+    /// The increase since `earlier`.
     fn sub(self, earlier: Self) -> Self {
         Self {
             packets: self.packets.wrapping_sub(earlier.packets),
@@ -48,53 +48,53 @@ impl Sub for Traffic {
     }
 }
 
-/// A service and a backend that it sent packets to.
+/// A service and one of its backends: the key of the traffic totals.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Route {
-    /// The service's virtual address.
+    /// The service's VIP.
     pub address: IpAddr,
-    /// Its port.
+    /// The service's port.
     pub port: u16,
-    /// Its IP protocol number.
+    /// The service's IP protocol number.
     pub protocol: u8,
     /// The backend.
     pub backend: BackendId,
 }
 
-/// Pairs that are remembered at the most: eight times as many as there are backends in a plan. Backends that come and go would else
-/// take memory for ever.
-const MOST_ROUTES: usize = 1 << 16;
+/// The most service and backend pairs that are tracked: eight times the backends of a plan. Without a limit, backends
+/// that come and go would leak memory.
+const MAX_ROUTES: usize = 1 << 16;
 
-/// What was counted since the start.
+/// The traffic of each service and backend since the start.
 #[derive(Clone, Debug, Default)]
 pub struct Totals(HashMap<Route, Traffic>);
 
 impl Totals {
-    /// Adds what was counted of a pair. A new one finds no room among too many.
+    /// Adds traffic to a pair's total. A new pair is ignored once the limit is reached.
     pub fn add(&mut self, route: Route, traffic: Traffic) {
         if traffic == Traffic::default() {
             return;
         }
         if let Some(total) = self.0.get_mut(&route) {
             *total += traffic;
-        } else if self.0.len() < MOST_ROUTES {
+        } else if self.0.len() < MAX_ROUTES {
             self.0.insert(route, traffic);
         }
     }
 
-    /// Adds what others counted.
+    /// Adds all totals of `others`.
     pub fn add_all(&mut self, others: &Self) {
         for (route, traffic) in others.iter() {
             self.add(*route, *traffic);
         }
     }
 
-    /// What went there.
+    /// The total of one pair.
     pub fn get(&self, route: &Route) -> Traffic {
         self.0.get(route).copied().unwrap_or_default()
     }
 
-    /// All pairs that had packets, in no order.
+    /// All pairs that have had traffic, in no particular order.
     pub fn iter(&self) -> impl Iterator<Item = (&Route, &Traffic)> {
         self.0.iter()
     }

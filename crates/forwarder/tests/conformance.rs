@@ -1,4 +1,4 @@
-//! The forwarder in memory against the suite that every forwarder passes, and against the fixture table.
+//! Runs the conformance suite and the packet table against the in-memory forwarder.
 
 use phalanx_flow::packet::Link;
 use phalanx_forwarder::conformance::{self, Emitted, Harness, fixtures};
@@ -41,17 +41,17 @@ fn start(plan: Plan, limits: TableLimits) -> Box<dyn Harness> {
 }
 
 #[test]
-fn the_forwarder_in_memory_conforms() {
+fn memory_forwarder_conforms() {
     conformance::run(&mut start);
 }
 
 #[test]
-fn every_fixture_is_decided_and_rewritten_as_the_table_says() {
+fn memory_forwarder_matches_packet_table() {
     let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../flow/fixtures/packets.txt");
     let text = std::fs::read_to_string(path).expect("the table");
-    let (failures, right) = fixtures::run(&text, &mut start);
+    let (failures, actual) = fixtures::run(&text, &mut start);
     if std::env::var_os("UPDATE_EXPECT").is_some() {
-        std::fs::write(path, right).expect("the table is written");
+        std::fs::write(path, actual).expect("the table is written");
     } else {
         assert!(
             failures.is_empty(),
@@ -59,21 +59,21 @@ fn every_fixture_is_decided_and_rewritten_as_the_table_says() {
             failures.len(),
             failures.concat()
         );
-        assert_eq!(right, text, "the table is not written as it is read");
+        assert_eq!(actual, text, "the table changes when it is parsed and formatted again");
     }
     let (_, cases) = fixtures::read(&text);
     assert!(cases.len() >= 100, "{} cases", cases.len());
     let mut names: Vec<&str> = cases.iter().map(|case| case.name.as_str()).collect();
     names.sort_unstable();
     names.dedup();
-    assert_eq!(names.len(), cases.len(), "two cases of one name");
+    assert_eq!(names.len(), cases.len(), "duplicate case names");
 }
 
 #[test]
-fn a_fixture_that_is_wrong_fails() {
+fn wrong_fixture_fails() {
     let text = "# wrong\nframe: ip4 10.9.0.1>192.0.2.1 tcp 40000>80 S\nin: 00\nverdict: hit\n";
-    let (failures, right) = fixtures::run(text, &mut start);
+    let (failures, actual) = fixtures::run(text, &mut start);
     assert_eq!(failures.len(), 1);
-    let (failures, _) = fixtures::run(&right, &mut start);
+    let (failures, _) = fixtures::run(&actual, &mut start);
     assert!(failures.is_empty(), "{failures:?}");
 }

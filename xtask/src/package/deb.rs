@@ -1,4 +1,4 @@
-//! The Debian package, by dpkg's own tools.
+//! Builds the Debian package with dpkg's tools.
 
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
@@ -12,10 +12,10 @@ use anyhow::{Context as _, Result};
 use super::manifest::Manifest;
 use super::{Entry, PROGRAM, output, text};
 
-/// Who runs when the package comes and goes.
+/// The maintainer scripts, which run on installation and removal.
 const SCRIPTS: [&str; 3] = ["postinst", "prerm", "postrm"];
 
-/// Builds it from the staged tree.
+/// Builds the package from the staged tree.
 pub(super) fn build(
     root: &Path,
     manifest: &Manifest,
@@ -66,7 +66,7 @@ fn fields(manifest: &Manifest, architecture: &str, dependencies: &str, bytes: u6
         ("Section", "net"),
         ("Priority", "optional"),
         ("Depends", dependencies),
-        // In KiB: what `apt install` says that it takes.
+        // In KiB. `apt install` reports this size.
         ("Installed-Size", &bytes.div_ceil(1024).to_string()),
         ("Description", manifest.summary()),
     ] {
@@ -76,9 +76,9 @@ fn fields(manifest: &Manifest, architecture: &str, dependencies: &str, bytes: u6
     fields
 }
 
-/// The libraries that the program is linked with, and how new they must be.
+/// The shared libraries that the binary needs, with their minimum versions.
 fn dependencies(work: &Path, tree: &Path) -> Result<String> {
-    // The tool works where a source package is, and asks for no more of it than this.
+    // dpkg-shlibdeps must run in a source package, but needs only this control file.
     let source = work.join("debian");
     fs::create_dir(&source)?;
     fs::write(source.join("control"), "Source: phalanx\n\nPackage: phalanx\nArchitecture: any\n")?;
@@ -88,11 +88,11 @@ fn dependencies(work: &Path, tree: &Path) -> Result<String> {
     dependencies.map(str::to_owned).with_context(|| format!("dpkg-shlibdeps says {said:?}"))
 }
 
-/// The files in the package, as dpkg sees them.
+/// The files in the package, as dpkg lists them.
 pub(super) fn entries(package: &Path) -> Result<Vec<Entry>> {
     let conffiles = text(Command::new("dpkg-deb").arg("--info").arg(package).arg("conffiles"), "dpkg")?;
     let conffiles: BTreeSet<&str> = conffiles.lines().collect();
-    // Mode, owner, size, day, time, name.
+    // The columns are mode, owner, size, date, time and name.
     let list = text(Command::new("dpkg-deb").arg("--contents").arg(package), "dpkg")?;
     let files = list.lines().filter(|line| !line.starts_with('d')).map(|line| {
         let mut words = line.split_whitespace();

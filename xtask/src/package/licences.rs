@@ -1,4 +1,4 @@
-//! The licences of the crates that are linked into the program: most want to be handed on with it.
+//! Collects the licences of the crates that are linked into the binary. Most of them must be distributed with it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
@@ -11,10 +11,10 @@ use serde_json::Value;
 
 use super::{manifest, text};
 
-/// How the names of such files begin, in any case.
+/// The prefixes of licence file names, compared case-insensitively.
 const NAMES: [&str; 6] = ["license", "licence", "copying", "copyright", "notice", "unlicense"];
 
-/// A list of the crates with their licences, and then each text once.
+/// Returns a list of the crates with their licences, followed by each distinct licence text.
 pub(super) fn collect(root: &Path) -> Result<String> {
     let compiler = text(Command::new("rustc").arg("-vV"), "rustc")?;
     let host =
@@ -25,7 +25,7 @@ pub(super) fn collect(root: &Path) -> Result<String> {
     let mut texts: BTreeMap<String, Vec<String>> = BTreeMap::new();
     for package in metadata["packages"].as_array().into_iter().flatten() {
         let field = |name: &str| package[name].as_str().unwrap_or_default();
-        // Ours have the program's.
+        // Workspace crates have no `source`. The program's own licence covers them.
         if !linked.contains(field("id")) || package["source"].is_null() {
             continue;
         }
@@ -42,7 +42,7 @@ pub(super) fn collect(root: &Path) -> Result<String> {
     Ok(list)
 }
 
-/// Ids of what the program depends on, beside what only builds and tests need.
+/// The package IDs of the program's transitive dependencies, excluding build and dev dependencies.
 fn linked(metadata: &Value) -> Option<BTreeSet<&str>> {
     let nodes = metadata["resolve"]["nodes"].as_array()?;
     let nodes: BTreeMap<&str, &Value> =
@@ -84,7 +84,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_only_tests_and_builds_need_is_not_linked() {
+    fn dev_and_build_dependencies_are_excluded() {
         let dependency = |id: &str, kind: Value| json!({"pkg": id, "dep_kinds": [{"kind": kind}]});
         let metadata = json!({
             "packages": [{"name": "phalanx", "id": "p"}],

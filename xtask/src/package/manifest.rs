@@ -1,4 +1,4 @@
-//! What the packages say of themselves, from the program's Cargo.toml.
+//! Package metadata, taken from the program's Cargo.toml.
 
 use std::path::Path;
 
@@ -8,7 +8,7 @@ use serde_json::Value;
 use super::super::cargo;
 use super::text;
 
-/// The fields of a package that packages of distributions have too.
+/// The Cargo fields that distribution packages also have.
 #[derive(Debug)]
 pub(super) struct Manifest {
     pub(super) name: String,
@@ -19,7 +19,7 @@ pub(super) struct Manifest {
 }
 
 impl Manifest {
-    /// Reads those of the program.
+    /// Reads the fields of the `phalanx` package.
     pub(super) fn read(root: &Path) -> Result<Self> {
         let metadata = metadata(root, &["--no-deps"])?;
         let packages = metadata["packages"].as_array().context("cargo metadata names no packages")?;
@@ -39,14 +39,14 @@ impl Manifest {
         })
     }
 
-    /// The description as distributions like it: without the program's name and the full stop.
+    /// The description in the style of distributions: without the program's name and the full stop.
     pub(super) fn summary(&self) -> &str {
         let summary = self.description.strip_prefix("Phalanx: ").unwrap_or(&self.description);
         summary.trim_end_matches('.')
     }
 }
 
-/// What `cargo metadata` says.
+/// Runs `cargo metadata` and parses its output.
 pub(crate) fn metadata(root: &Path, arguments: &[&str]) -> Result<Value> {
     let mut command = cargo(root, &["metadata", "--format-version=1", "--locked"]);
     Ok(serde_json::from_str(&text(command.args(arguments), "cargo")?)?)

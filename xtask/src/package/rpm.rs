@@ -1,4 +1,4 @@
-//! The RPM package, by rpmbuild and `packaging/phalanx.spec`.
+//! Builds the RPM package with rpmbuild and `packaging/phalanx.spec`.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -10,10 +10,10 @@ use anyhow::{Context as _, Result};
 use super::manifest::Manifest;
 use super::{Entry, output, text};
 
-/// The Debian package that has `rpmbuild` and `rpm`.
+/// The Debian package that provides `rpmbuild` and `rpm`.
 const TOOLS: &str = "rpm";
 
-/// Builds it from the staged tree.
+/// Builds the package from the staged tree.
 pub(super) fn build(
     root: &Path,
     manifest: &Manifest,
@@ -50,7 +50,7 @@ pub(super) fn build(
     Ok(output_directory.join(format!("{}-{}-1.{architecture}.rpm", manifest.name, manifest.version)))
 }
 
-/// The files in the package, as rpm sees them.
+/// The files in the package, as rpm lists them.
 pub(super) fn entries(package: &Path) -> Result<Vec<Entry>> {
     let query = |arguments: &[&str]| text(Command::new("rpm").arg("-qp").args(arguments).arg(package), TOOLS);
     let configuration = query(&["--configfiles"])?;

@@ -1,9 +1,9 @@
-//! `docs/claims.md` names a test for each of the founding document's claims; `pages` looks whether it exists.
+//! Checks that `docs/claims.md` names a test for each claim. The `pages` module checks that those tests exist.
 
 use super::Problems;
 use super::pages::tests_named;
 
-/// Claims of the founding document.
+/// The number of claims.
 const CLAIMS: usize = 22;
 
 pub(super) fn check(page: &str) -> Problems {

@@ -1,6 +1,7 @@
-//! What `deny.toml` says of licences, sources and versions, checked over `cargo metadata`.
+//! Checks the output of `cargo metadata` against the rules of `deny.toml` for licences, sources and versions.
 //!
-//! cargo-deny reads the same file and knows advisories, too; but to build it takes longer than all other checks together.
+//! cargo-deny reads the same file and also checks advisories, but building it takes longer than all other checks
+//! together.
 
 use std::collections::BTreeSet;
 use std::iter::Peekable;
@@ -27,7 +28,7 @@ pub(super) fn check(metadata: &Value, deny: &str) -> Result<Problems> {
         match package["source"].as_str() {
             Some(CRATES_IO) => {}
             Some(source) => problems.push(format!("{name} comes from {source}: take it from crates.io")),
-            // Only what is ours can be put right here.
+            // Check for wildcard versions only in workspace packages, where they can be fixed.
             None => problems.extend(wildcards(package).map(|wild| {
                 format!("{name} takes any version of {wild}: name the one that it was written for")
             })),
@@ -42,7 +43,7 @@ fn wildcards(package: &Value) -> impl Iterator<Item = &str> {
     wild.filter_map(|dependency| dependency["name"].as_str())
 }
 
-/// Whether an SPDX expression can be met with these licences. Old crates write `/` for OR.
+/// Whether the allowed licences satisfy an SPDX expression. Old crates write `/` for OR.
 fn is_met(expression: &str, allowed: &BTreeSet<&str>) -> bool {
     let spaced = expression.replace('(', " ( ").replace(')', " ) ").replace('/', " OR ");
     any(&mut spaced.split_whitespace().peekable(), allowed)
@@ -87,7 +88,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_expression_is_met_by_one_of_each_or_and_all_of_each_and() {
+    fn spdx_expressions_are_evaluated() {
         let allowed = BTreeSet::from(["MIT", "ISC", "Apache-2.0 WITH LLVM-exception"]);
         for good in
             ["MIT", "GPL-3.0/MIT", "(GPL-3.0 OR MIT) AND ISC", "Apache-2.0 WITH LLVM-exception OR GPL-3.0"]
@@ -100,7 +101,7 @@ mod tests {
     }
 
     #[test]
-    fn a_licence_a_source_and_a_version_that_are_not_allowed_are_found() {
+    fn forbidden_licence_source_and_wildcard_are_reported() {
         let package = |licence: &str, source: Value, version: &str| {
             let dependency = json!({"name": "b", "req": version, "path": null});
             json!({"name": "a", "license": licence, "source": source, "dependencies": [dependency]})

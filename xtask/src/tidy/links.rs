@@ -1,4 +1,4 @@
-//! Relative links in Markdown lead to files that exist, and to headings that exist.
+//! Checks that relative links in Markdown point to existing files and headings.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -33,7 +33,7 @@ pub(super) fn check(sources: &[Source], paths: &BTreeSet<PathBuf>) -> Problems {
     problems
 }
 
-/// The lines that are not in a block of code, with their numbers.
+/// The lines outside code blocks, with their line numbers.
 pub(super) fn prose(text: &str) -> impl Iterator<Item = (usize, &str)> {
     let mut in_code = false;
     text.lines().enumerate().filter_map(move |(index, line)| {
@@ -49,7 +49,7 @@ pub(super) fn prose(text: &str) -> impl Iterator<Item = (usize, &str)> {
 pub(super) fn links(text: &str) -> Vec<(usize, String)> {
     let mut found = Vec::new();
     for (number, line) in prose(text) {
-        // Within backticks nothing is a link.
+        // Ignore code spans.
         let plain: String = line.split('`').step_by(2).collect::<Vec<_>>().join("``");
         for (opening, closing) in [("](", ')'), ("src=\"", '"')] {
             for rest in plain.split(opening).skip(1) {
@@ -62,7 +62,7 @@ pub(super) fn links(text: &str) -> Vec<(usize, String)> {
     found
 }
 
-/// The anchors that a forge makes of the headings.
+/// The anchors that a Git hosting site generates for the headings.
 fn headings(text: &str) -> BTreeSet<String> {
     prose(text)
         .filter(|(_, line)| line.starts_with('#'))

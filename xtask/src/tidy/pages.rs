@@ -7,14 +7,14 @@ use phalanx::lab::report::{EventReport, Report};
 
 use super::{Problems, Source, links, normalize};
 
-/// How far above a test's function its attribute may stand, in lines.
+/// The most lines between a `#[test]` attribute and its function.
 const REACH: usize = 6;
 
 fn pages(sources: &[Source]) -> impl Iterator<Item = &Source> {
     sources.iter().filter(|source| source.has_extension("md"))
 }
 
-/// Every page for operators is one step from their index.
+/// Checks that the operators' index links to every page in its directory.
 pub(super) fn indexed(sources: &[Source]) -> Problems {
     let directory = Path::new("docs/operating");
     let index = directory.join("README.md");
@@ -33,7 +33,7 @@ pub(super) fn indexed(sources: &[Source]) -> Problems {
         .collect()
 }
 
-/// Every file of source and every test that a page names exists.
+/// Checks that every source file and test that a page names exists.
 pub(super) fn named(sources: &[Source]) -> Problems {
     let mut problems = Problems::new();
     for page in pages(sources) {
@@ -76,7 +76,7 @@ fn is_test(path: &str, name: &str, sources: &[Source]) -> bool {
     })
 }
 
-/// The output that the README shows has only lines that the lab prints, whatever their figures.
+/// Checks that the lab prints every line of the README's sample output, ignoring the numbers.
 pub(super) fn sample(readme: &str) -> Problems {
     let Some(sample) = readme.split("```text\n").nth(1).and_then(|rest| rest.split("```").next()) else {
         return vec!["README.md: the lab's output is missing".to_owned()];
@@ -90,7 +90,7 @@ pub(super) fn sample(readme: &str) -> Problems {
         .collect()
 }
 
-/// What the lab prints of a run like the README's.
+/// The lab's output for a run like the README's.
 fn report() -> String {
     let measured = |what: &str| EventReport {
         what: what.to_owned(),
@@ -112,7 +112,7 @@ fn report() -> String {
     run.to_string()
 }
 
-/// A line with one space between words and 0 for every number.
+/// Normalises a line: one space between words, and 0 for every number.
 fn shape(line: &str) -> String {
     let mut shape = String::new();
     for word in line.split_whitespace() {
@@ -138,7 +138,7 @@ mod tests {
     }
 
     #[test]
-    fn a_page_that_the_operators_index_lacks_is_found() {
+    fn unindexed_page_is_reported() {
         let index = page("docs/operating/README.md", "[a](a.md#x) [b](../b.md)");
         assert!(indexed(&[index, page("docs/operating/a.md", ""), page("docs/c.md", "")]).is_empty());
         let index = page("docs/operating/README.md", "");
@@ -146,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn a_test_and_a_file_that_a_page_names_exist() {
+    fn missing_test_or_file_is_reported() {
         let code = "    #[test]\n    fn shown() {}\n\n\n\n\n\n\n\n    fn helper() {}\n";
         let found = |text: &str| named(&[page("a/b.rs", code), page("docs/x.md", text)]).len();
         assert_eq!(found("`a/b.rs::shown`, `a/b.rs`, `b.rs`, `b.rs::x` here: `gone.rs`"), 1);
@@ -157,7 +157,7 @@ mod tests {
     }
 
     #[test]
-    fn a_sample_has_the_lines_of_a_report_with_any_figures() {
+    fn sample_must_match_report_except_for_numbers() {
         let readme = |sample: &str| format!("```sh\nx\n```\n```text\n{sample}\n```\n");
         let good = "connections broken:    0\n  9.1 s  kill 2   1999  61.3 %  412.0 ms 415.5 ms 300 1020.1 ms 1024.0 ms 0";
         assert_eq!(sample(&readme(good)), [""; 0]);

@@ -1,4 +1,4 @@
-//! Each rule, kept and broken.
+//! Tests each check with valid and invalid input.
 use super::*;
 
 fn source(path: &str, text: &str) -> Source {
@@ -13,7 +13,7 @@ fn workspace(texts: &[(&str, &str)]) -> Manifests {
 const FLOW: (&str, &str) = ("crates/flow/Cargo.toml", "[package]\nname = \"phalanx-flow\"\n");
 
 #[test]
-fn an_arrow_that_points_up_is_found_and_one_that_points_down_is_not() {
+fn only_upward_dependency_is_reported() {
     let replication = |dependency: &str| {
         let text =
             format!("[package]\nname = \"phalanx-replication\"\n[dependencies]\n{dependency} = \"1\"\n");
@@ -26,12 +26,16 @@ fn an_arrow_that_points_up_is_found_and_one_that_points_down_is_not() {
     assert!(replication("phalanx-flow").is_empty());
     assert!(replication("serde").is_empty());
     assert_eq!(replication("phalanx-forwarder").len(), 1);
-    assert_eq!(replication("tokio").len(), 2, "a core that names what lives in the program only");
+    assert_eq!(
+        replication("tokio").len(),
+        2,
+        "tokio is both restricted to the program and banned in core crates"
+    );
     assert_eq!(replication("libc").len(), 1);
 }
 
 #[test]
-fn flow_has_no_dependencies_and_a_new_crate_needs_a_place() {
+fn dependency_of_flow_and_unlisted_crate_are_reported() {
     let flow = "[package]\nname = \"phalanx-flow\"\n[target.'cfg(unix)'.dependencies]\nserde = \"1\"\n";
     assert_eq!(dependencies(&workspace(&[("crates/flow/Cargo.toml", flow)])).len(), 1);
     let dev = "[package]\nname = \"phalanx-flow\"\n[dev-dependencies]\nproptest = \"1\"\n";
@@ -42,7 +46,7 @@ fn flow_has_no_dependencies_and_a_new_crate_needs_a_place() {
 }
 
 #[test]
-fn a_core_that_may_read_the_clock_is_found() {
+fn core_crate_without_clock_ban_is_reported() {
     let manifest = "[package]\nname = \"phalanx-membership\"\n[lints]\nworkspace = true\n";
     let manifests = workspace(&[("crates/membership/Cargo.toml", manifest)]);
     let bans: Vec<_> = BANNED_IN_CORES.iter().map(|path| format!("{{ path = \"{path}\" }}")).collect();
@@ -52,7 +56,7 @@ fn a_core_that_may_read_the_clock_is_found() {
 }
 
 #[test]
-fn a_crate_without_the_workspaces_lints_is_found() {
+fn crate_without_workspace_lints_is_reported() {
     let manifests = workspace(&[("crates/netlink/Cargo.toml", "[package]\nname = \"phalanx-netlink\"\n")]);
     assert_eq!(lints(&manifests, &[]).len(), 1);
     let safe = source("crates/netlink/src/lib.rs", "#![forbid(unsafe_code)]\n");
@@ -60,7 +64,7 @@ fn a_crate_without_the_workspaces_lints_is_found() {
 }
 
 #[test]
-fn an_ignored_test_is_found_and_a_word_is_not() {
+fn ignore_attribute_is_reported_only_in_code() {
     let attribute = format!("#[{}]\nfn f() {{}}", "ignore");
     assert_eq!(ignored(&[source("a.rs", &attribute)]).len(), 1);
     assert_eq!(ignored(&[source("a.rs", &attribute.replace(']', " = \"slow\"]"))]).len(), 1);
@@ -68,7 +72,7 @@ fn an_ignored_test_is_found_and_a_word_is_not() {
 }
 
 #[test]
-fn links_lead_somewhere() {
+fn broken_links_are_reported() {
     let paths: BTreeSet<PathBuf> = ["docs", "docs/a.md", "docs/b.md", "README.md"].map(PathBuf::from).into();
     let found = |text: &str| {
         links::check(
@@ -100,7 +104,7 @@ fn links_lead_somewhere() {
 }
 
 #[test]
-fn a_claim_without_a_test_is_found() {
+fn claim_without_test_is_reported() {
     let page: String = (1..=22).map(|claim| format!("## Claim {claim}: it\n- `a/b.rs::shown`\n")).collect();
     assert!(claims::check(&page).is_empty());
     assert_eq!(claims::check(&page.replacen("`a/b.rs::shown`", "", 1)).len(), 1);
@@ -108,7 +112,7 @@ fn a_claim_without_a_test_is_found() {
 }
 
 #[test]
-fn a_reason_that_is_not_documented_is_found() {
+fn undocumented_counter_is_reported() {
     let everything = documented("");
     assert_eq!(
         everything.len(),

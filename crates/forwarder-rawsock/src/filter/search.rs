@@ -13,14 +13,14 @@ pub(super) const EXACT: usize = usize::MAX;
 /// Up to this many cases are compared one by one, which takes fewer instructions than splitting them further.
 const LINEAR: usize = 4;
 
-/// What a program returns.
+/// A program's return values for a match and a mismatch.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Verdicts {
     pub(super) hit: u32,
     pub(super) miss: u32,
 }
 
-/// What follows from some values of one word.
+/// One branch of the search at one word of the key.
 enum Case {
     /// All keys whose word lies between these two, inclusive, are hits.
     Range(u32, u32),

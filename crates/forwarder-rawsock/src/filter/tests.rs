@@ -1,11 +1,11 @@
 use super::*;
 
-/// Runs a program on a frame to the interface's own address.
+/// Runs a program on a frame that is addressed to the interface's own MAC address.
 fn run(program: &[BpfInstruction], frame: &[u8]) -> u32 {
-    run_on(program, frame, TO_US)
+    run_on(program, frame, PACKET_HOST)
 }
 
-/// Runs a program as the kernel does (net/core/filter.c); a load beyond the frame returns 0.
+/// Interprets a program as the kernel does (net/core/filter.c). A load beyond the end of the frame returns 0.
 fn run_on(program: &[BpfInstruction], frame: &[u8], packet_type: u32) -> u32 {
     let (mut a, mut x, mut at) = (0_u32, 0_u32, 0_usize);
     let mut memory = [None; 16];
@@ -88,13 +88,13 @@ fn tagged(mut frame: Vec<u8>, ethertype: u16) -> Vec<u8> {
 #[track_caller]
 fn check(selection: &Selection, frame: &[u8], ours: bool) {
     let (socket, drop) = (selection.socket_program(), selection.drop_program());
-    assert_eq!(run(&socket, frame), if ours { TAKE } else { LEAVE });
-    // What the socket leaves, tc never drops.
+    assert_eq!(run(&socket, frame), if ours { ACCEPT } else { IGNORE });
+    // tc must never drop a frame that the socket ignores.
     assert_eq!(run(&drop, frame) == TC_DROP, ours);
 }
 
 #[test]
-fn packets_to_services_are_taken_and_others_are_left() {
+fn only_packets_to_vips_are_selected() {
     let selection = selection();
     for service in ["192.0.2.1", "192.0.2.2"] {
         check(&selection, &v4(service, 6, 80), true);
@@ -118,14 +118,14 @@ fn packets_to_services_are_taken_and_others_are_left() {
 }
 
 #[test]
-fn frames_to_other_stations_are_left() {
+fn frames_to_other_mac_addresses_are_ignored() {
     /// `PACKET_BROADCAST`, `PACKET_MULTICAST` and `PACKET_OTHERHOST`, include/uapi/linux/if_packet.h.
-    const NOT_TO_US: [u32; 3] = [1, 2, 3];
+    const OTHER_TYPES: [u32; 3] = [1, 2, 3];
     let selection = selection();
     for frame in [v4("192.0.2.1", 6, 80), v6("2001:db8::1", 6, 80), v4("10.0.0.1", 17, 6081)] {
         check(&selection, &frame, true);
-        for packet_type in NOT_TO_US {
-            assert_eq!(run_on(&selection.socket_program(), &frame, packet_type), LEAVE);
+        for packet_type in OTHER_TYPES {
+            assert_eq!(run_on(&selection.socket_program(), &frame, packet_type), IGNORE);
             assert_eq!(run_on(&selection.drop_program(), &frame, packet_type), TC_NEXT);
         }
     }
@@ -147,7 +147,7 @@ fn neighbour_discovery_for_a_service_is_left_to_the_kernel() {
 }
 
 #[test]
-fn whole_hand_offs_are_taken_and_fragmented_ones_are_left() {
+fn only_unfragmented_hand_offs_are_selected() {
     let selection = selection();
     check(&selection, &v4("10.0.0.1", 17, 6081), true);
     check(&selection, &v4("10.0.0.1", 17, 6082), false);
@@ -171,19 +171,19 @@ fn whole_hand_offs_are_taken_and_fragmented_ones_are_left() {
 }
 
 #[test]
-fn every_cut_of_a_frame_has_one_owner() {
+fn both_programs_agree_on_truncated_frames() {
     let selection = selection();
     for whole in [v4("192.0.2.2", 6, 80), v6("2001:db8::2", 58, 80), v4("10.0.0.1", 17, 6081)] {
         for length in 0..whole.len() {
             let frame = &whole[..length];
-            let taken = run(&selection.socket_program(), frame) == TAKE;
+            let taken = run(&selection.socket_program(), frame) == ACCEPT;
             assert_eq!(run(&selection.drop_program(), frame) == TC_DROP, taken, "cut to {length}");
         }
     }
 }
 
 #[test]
-fn a_hundred_services_of_each_family_fit_and_are_told_apart() {
+fn hundred_vips_per_family_are_matched_exactly() {
     let addresses = (0..100_u8).flat_map(|n| [ip(&format!("192.0.2.{n}")), ip(&format!("2001:db8::{n:x}"))]);
     let selection = Selection::new(addresses, (ip("10.0.0.1"), 6081));
     check(&selection, &v4("192.0.2.0", 6, 80), true);
@@ -193,7 +193,7 @@ fn a_hundred_services_of_each_family_fit_and_are_told_apart() {
     check(&selection, &v6("2001:db8::64", 6, 80), false);
 }
 
-/// The most VIPs, with only the bits of `mask` differing. A mask of 32 bits or fewer makes IPv4 addresses.
+/// The maximum number of VIPs, differing only in the bits of `mask`. A mask of 32 bits or fewer makes IPv4 addresses.
 fn scattered(mask: u128) -> Vec<IpAddr> {
     let step =
         |state: &u128| Some(state.wrapping_mul(0x2360_ed05_1fc6_5da4_4385_df64_9fcc_f645).wrapping_add(1));
@@ -229,7 +229,7 @@ fn many_vips_are_dropped_exactly_and_the_socket_accepts_them_all() {
             let is_vip = selection.services.binary_search(&address).is_ok();
             assert_eq!(run(&drop, &frame) == TC_DROP, is_vip, "{address}");
             assert_eq!(filters.iter().any(|filter| run(filter, &frame) == TC_DROP), is_vip, "{address}");
-            assert!(!is_vip || run(&socket, &frame) == TAKE, "{address}");
+            assert!(!is_vip || run(&socket, &frame) == ACCEPT, "{address}");
         }
         // The host's own traffic is never copied.
         check(&selection, &v4("10.0.0.1", 6, 22), false);
@@ -273,30 +273,30 @@ fn drop_of_release_0_2_is_recognised() {
 }
 
 #[test]
-fn what_a_fellow_sends_to_a_service_is_the_kernels_and_its_hand_offs_are_ours() {
+fn only_hand_offs_are_selected_from_peer_macs() {
     let from = |source: [u8; 6], mut frame: Vec<u8>| {
         frame[6..12].copy_from_slice(&source);
         frame
     };
-    let fellows = [[2, 0, 0, 0, 0, 2], [2, 0, 0, 0, 0, 3]];
-    let selection = selection().with_fellows(fellows.to_vec());
+    let peer_macs = [[2, 0, 0, 0, 0, 2], [2, 0, 0, 0, 0, 3]];
+    let selection = selection().with_peer_macs(peer_macs.to_vec());
     for (program, ours, others) in
-        [(selection.socket_program(), TAKE, LEAVE), (selection.drop_program(), TC_DROP, TC_NEXT)]
+        [(selection.socket_program(), ACCEPT, IGNORE), (selection.drop_program(), TC_DROP, TC_NEXT)]
     {
-        for fellow in fellows {
+        for peer in peer_macs {
             for service in [v4("192.0.2.1", 6, 80), v6("2001:db8::2", 6, 80)] {
-                assert_eq!(run(&program, &from(fellow, service.clone())), others);
+                assert_eq!(run(&program, &from(peer, service.clone())), others);
                 assert_eq!(run(&program, &from([2, 0, 0, 0, 0, 4], service.clone())), ours);
                 assert_eq!(run(&program, &from([2, 0, 0, 9, 0, 2], service)), ours);
             }
-            assert_eq!(run(&program, &from(fellow, v4("10.0.0.1", 17, 6081))), ours);
-            assert_eq!(run(&program, &from(fellow, v4("10.0.0.9", 6, 80))), others);
+            assert_eq!(run(&program, &from(peer, v4("10.0.0.1", 17, 6081))), ours);
+            assert_eq!(run(&program, &from(peer, v4("10.0.0.9", 6, 80))), others);
         }
     }
 }
 
 #[test]
-fn a_drop_is_known_by_where_its_member_takes_hand_offs() {
+fn drop_filter_is_identified_by_hand_off_address() {
     for address in ["10.0.0.1", "fd00::1"].map(ip) {
         let program = Selection { hand_off: (address, 6081), ..selection() }.drop_program();
         assert!(Selection::hands_off_to((address, 6081), &program));

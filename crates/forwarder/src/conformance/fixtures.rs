@@ -1,14 +1,15 @@
-//! The fixture table: cases as text, with the frames in and out as bytes, for every forwarder and for the object in the kernel.
+//! The packet table: test cases in text form, with their input and output frames. Every forwarder runs them, including
+//! the XDP program.
 //!
 //! ```text
-//! # a claim that names the case
-//! with: row=2,1,3 flow=established@1         what differs from the usual world; may be left out
-//! frame: ip4 10.9.0.1>192.0.2.1 tcp 40000>80 S        as frames::frame reads it; one or more
-//! in: 0200…                                  the same in bytes
-//! verdict: handed_off                        outcomes, drops, other counters, events and the flow's entry afterwards
-//! out: 0200…                                 frames, or "client " and an IP packet; none or more
+//! # the name of the case
+//! with: row=2,1,3 flow=established@1         differences from the default `World`; optional
+//! frame: ip4 10.9.0.1>192.0.2.1 tcp 40000>80 S        in the syntax of frames::frame; one or more
+//! in: 0200…                                  that frame in hexadecimal
+//! verdict: handed_off                        outcomes, drops, other counters, events and the flow's final entry
+//! out: 0200…                                 a frame, or "client " and an IP packet; zero or more
 //! ```
-//! `frame` and `with` are written by hand, the rest by `UPDATE_EXPECT=1`.
+//! `frame` and `with` are the source. `UPDATE_EXPECT=1` generates the other lines.
 
 use std::fmt::Write as _;
 use std::time::Duration;
@@ -24,27 +25,27 @@ use super::{Emitted, Harness, Start};
 use crate::counters::{Counters, Drop, OUTCOME_NAMES};
 use crate::engine::TableLimits;
 
-/// One case.
+/// One test case of the packet table.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Case {
-    /// The claim.
+    /// The behaviour that the case checks.
     pub name: String,
-    /// What differs from the usual world.
+    /// The differences from the default [`World`].
     pub with: String,
-    /// Frames as lines.
+    /// The input frames, in the syntax of [`frame`].
     pub frames: Vec<String>,
-    /// Frames as bytes.
+    /// The input frames as bytes.
     pub input: Vec<Vec<u8>>,
-    /// What is counted, told and recorded.
+    /// The expected counters, events and flow entry.
     pub verdict: String,
-    /// What comes out.
+    /// The expected output packets, in hexadecimal.
     pub output: Vec<String>,
 }
 
-/// Reads a table. Lines before the first case are its preface.
+/// Parses a packet table. Returns the lines before the first case as its preface.
 ///
 /// # Panics
-/// If it is not one.
+/// If the text is malformed.
 pub fn read(text: &str) -> (String, Vec<Case>) {
     let mut preface = String::new();
     let mut cases: Vec<Case> = Vec::new();
@@ -69,7 +70,7 @@ pub fn read(text: &str) -> (String, Vec<Case>) {
     (preface, cases)
 }
 
-/// Writes a table.
+/// Formats a packet table.
 pub fn write(preface: &str, cases: &[Case]) -> String {
     let mut text = preface.to_owned();
     for case in cases {
@@ -92,22 +93,22 @@ pub fn write(preface: &str, cases: &[Case]) -> String {
     text
 }
 
-/// Flows that leave no share of a table of one flow empty, however it is cut into shares.
+/// Enough flows to fill every shard of a table whose limit is one flow, however many shards it has.
 const FILL: u16 = 4096;
 
 fn other_flow(port: u16) -> FlowKey {
     FlowKey::new(6, (ip("10.9.0.77"), port), (ip("192.0.2.1"), 80)).expect("one family")
 }
 
-/// Runs a case on a forwarder, and returns it with what happened in the place of what was expected.
+/// Runs a case on a forwarder, and returns a copy with the actual results in place of the expected ones.
 ///
 /// # Panics
-/// If the case is written wrong.
+/// If the case is malformed.
 pub fn play(case: &Case, start: &mut Start<'_>) -> Case {
     let mut world = World::default();
     let mut records = Vec::new();
     let mut cached = Vec::new();
-    let mut former = Vec::new();
+    let mut stale = Vec::new();
     let (mut leased, mut stands_in) = (true, false);
     let mut limits = TableLimits { flows: 4096, half_open: 4096, cached: 4096 };
     let input: Vec<Vec<u8>> = case.frames.iter().map(|line| frame(line)).collect();
@@ -138,8 +139,8 @@ pub fn play(case: &Case, start: &mut Start<'_>) -> Case {
                 limits.flows = 1;
                 records.extend((1..=FILL).map(|port| record(other_flow(port), "established@0")));
             }
-            // The daemon marks what no table gives its member.
-            "former" => former.extend(subject),
+            // The daemon marks a record as stale when no table assigns its row to the member.
+            "former" => stale.extend(subject),
             "flow" => records.push(record(subject.expect("a flow"), value)),
             "cache" => cached.push(record(subject.expect("a flow"), value)),
             other => panic!("unknown condition {other:?}"),
@@ -150,7 +151,7 @@ pub fn play(case: &Case, start: &mut Start<'_>) -> Case {
     harness.forwarder().renew_lease(Duration::from_secs(if leased { 60 } else { 0 }));
     harness.forwarder().stand_in(Duration::from_secs(if stands_in { 60 } else { 0 }));
     harness.forwarder().upsert(&records);
-    harness.forwarder().set_former(&former, true);
+    harness.forwarder().set_former(&stale, true);
     harness.forwarder().upsert_cache(&cached);
     let before = harness.forwarder().counters();
     let emitted = harness.exchange(&input, case.output.len());
@@ -165,11 +166,11 @@ pub fn play(case: &Case, start: &mut Start<'_>) -> Case {
     Case { input, verdict, output, ..case.clone() }
 }
 
-/// A hand-off tells when a connection began that begins now, and how long ago the last packet of another came: the latter only as being
-/// more than two seconds or not.
+/// Masks the times in a hand-off, which vary between runs: the creation time of a new connection, and a record's idle
+/// time. Of the idle time it keeps only whether it exceeds two seconds.
 fn without_times(mut frame: Vec<u8>) -> Vec<u8> {
-    const BEGINS: u64 = 1 << 17;
-    const SILENT: u8 = 15;
+    const NEW_CONNECTION: u64 = 1 << 17;
+    const NOT_FRESH: u8 = 15;
     if let Ok(packet) = parse(&frame[..], Link::Ethernet)
         && packet.kind == PacketKind::Datagram
         && packet.key.destination_port == HANDOFF_PORT.to_be_bytes()
@@ -177,18 +178,20 @@ fn without_times(mut frame: Vec<u8>) -> Vec<u8> {
             parse_hand_off(&frame[..], usize::from(packet.payload_offset()), [COOKIE; 2])
         && header.meta != 0
     {
-        // Counted from the option's end: the cookie, a name, what is told, and the ports' place.
-        if header.meta & BEGINS != 0 {
+        // The offsets count back from the end of the Geneve option, over the cookie, the backend's short name, the
+        // metadata and the ports.
+        if header.meta & NEW_CONNECTION != 0 {
             frame[inner - 24..inner - 20].fill(0);
         }
-        if frame[inner - 14] >> 4 != SILENT {
+        if frame[inner - 14] >> 4 != NOT_FRESH {
             frame[inner - 14] &= 0x0f;
         }
     }
     frame
 }
 
-/// The kernel gives an IPv4 packet of ours an identification where it had none.
+/// Clears the identification and header checksum of an IPv4 packet, because the kernel fills in an identification of
+/// zero.
 fn without_identification(mut packet: Vec<u8>) -> Vec<u8> {
     if packet[0] >> 4 == 4 {
         packet[4..6].fill(0);
@@ -197,7 +200,7 @@ fn without_identification(mut packet: Vec<u8>) -> Vec<u8> {
     packet
 }
 
-/// The flow that a frame belongs to; what is inside, for a hand-off.
+/// The key of a frame's flow. For a hand-off, the key of the inner packet.
 fn flow_of(bytes: &[u8]) -> Option<FlowKey> {
     let packet = parse(bytes, Link::Ethernet).ok()?;
     if packet.kind == PacketKind::Datagram && packet.key.destination_port == HANDOFF_PORT.to_be_bytes() {
@@ -208,7 +211,7 @@ fn flow_of(bytes: &[u8]) -> Option<FlowKey> {
     Some(packet.key)
 }
 
-/// `STATE@BACKEND[,AGE_MS][,recovered]`.
+/// Parses `STATE@BACKEND[,AGE_MS][,recovered]`.
 fn record(key: FlowKey, text: &str) -> Record {
     let (state, rest) = text.split_once('@').expect("STATE@BACKEND");
     let mut words = rest.split(',');
@@ -237,14 +240,14 @@ fn record(key: FlowKey, text: &str) -> Record {
     record
 }
 
-/// What the forwarder counted and told since `before`, and what it knows of the flow now.
+/// Describes the counter changes since `before`, the pending events and the flow's current entry.
 fn verdict(harness: &dyn Harness, before: &Counters, subject: Option<&FlowKey>) -> String {
     let after = harness.forwarder().counters();
-    let mut said = Vec::new();
+    let mut parts = Vec::new();
     let mut count = |name: &str, before: u64, after: u64| match after.saturating_sub(before) {
         0 => {}
-        1 => said.push(name.to_owned()),
-        n => said.push(format!("{name}x{n}")),
+        1 => parts.push(name.to_owned()),
+        n => parts.push(format!("{name}x{n}")),
     };
     for (place, name) in OUTCOME_NAMES.iter().enumerate() {
         count(name, before.outcomes[place], after.outcomes[place]);
@@ -262,12 +265,12 @@ fn verdict(harness: &dyn Harness, before: &Counters, subject: Option<&FlowKey>) 
     while harness.forwarder().poll_events(&mut events, 1024) {}
     for event in events {
         let at_once = if event.at_once { ",at-once" } else { "" };
-        said.push(format!("event:{:?}({}{at_once})", event.kind, describe(&event.record)));
+        parts.push(format!("event:{:?}({}{at_once})", event.kind, describe(&event.record)));
     }
     if let Some(record) = subject.and_then(|key| harness.forwarder().get(key)) {
-        said.push(format!("entry({})", describe(&record)));
+        parts.push(format!("entry({})", describe(&record)));
     }
-    said.join(" ")
+    parts.join(" ")
 }
 
 fn describe(record: &Record) -> String {
@@ -282,7 +285,7 @@ fn describe(record: &Record) -> String {
     text
 }
 
-/// Runs every case of a table and says how those that failed did. The second is the table as it would be if all were right.
+/// Runs every case of a table. Returns a description of each failure, and the table with the actual results.
 pub fn run(text: &str, start: &mut Start<'_>) -> (Vec<String>, String) {
     let (preface, cases) = read(text);
     let played: Vec<Case> = cases.iter().map(|case| play(case, start)).collect();
@@ -291,11 +294,11 @@ pub fn run(text: &str, start: &mut Start<'_>) -> (Vec<String>, String) {
     (failures, write(&preface, &played))
 }
 
-/// How what happened differs from what was expected.
+/// Describes how the actual results of a case differ from the expected ones.
 pub fn difference(expected: &Case, played: &Case) -> String {
     let mut text = format!("# {}\n", expected.name);
     if expected.input != played.input {
-        text.push_str("  the frame in bytes is not the frame in words\n");
+        text.push_str("  the `in` line does not match the `frame` line\n");
     }
     if expected.verdict != played.verdict {
         let _ = writeln!(text, "  expected: {}\n  got:      {}", expected.verdict, played.verdict);

@@ -1,4 +1,4 @@
-//! Frames from one line of text, so that a table of cases can be read.
+//! Builds test frames from one line of text each, which keeps test cases readable.
 //!
 //! ```text
 //! [vlan=ID] [svlan=ID] ip4 SRC>DST [ttl=N] [tos=N] [id=N] [df] [opt=HEX] [at=BYTES] [more] TRANSPORT
@@ -7,7 +7,7 @@
 //!            udp SPORT>DPORT [len=N]
 //!            icmp TYPE CODE [rest=N] [len=N] [quote=BYTES] [{ip packet that is quoted}]
 //!            proto=N [len=N]
-//!            payload [len=N] [of=PROTOCOL]     what a later fragment has; of UDP unless it says otherwise
+//!            payload [len=N] [of=PROTOCOL]     the payload of a non-first fragment; UDP by default
 //!            handoff PORT [hops=N] [cookie=N] [bypassed=ID | knows=ID | learner=ID] [ports=S,D] [echo=TOKEN | reply=TOKEN] [{ip packet}]
 //! at the end: [cut=BYTES] [pad=BYTES] [poke=OFFSET:HEX] of the whole frame
 //! ```
@@ -19,23 +19,23 @@ use phalanx_flow::encap::{HandOffFlags, HandOffHeader, hand_off_bytes};
 use phalanx_flow::key::{ICMP, ICMPV6, TCP, UDP, octets};
 use phalanx_flow::{Learner, MemberId, offload};
 
-/// Our interface's MAC address.
+/// The MAC address of the forwarder's interface.
 pub const OUR_MAC: [u8; 6] = [2, 0, 0, 0, 0, 1];
-/// The router's, through which everything comes and goes.
+/// The MAC address of the router that all traffic passes through.
 pub const ROUTER_MAC: [u8; 6] = [2, 0, 0, 0, 0, 2];
-/// What hand-offs that are built here tell: that there is no record. Those of version 0.1, with `version=1`, `bypassed` or `knows`, have
-/// another number there.
+/// The metadata of a test hand-off, which means "no record". Legacy hand-offs (with `version=1`, `bypassed` or `knows`)
+/// have [`DIGEST`] in this field.
 const META: u64 = 0x1_f000;
 const DIGEST: u64 = 0x1122_3344_5566_7788;
-/// With what a hand-off of these asks to learn.
+/// The cache fill token of a test hand-off.
 pub const TOKEN: u16 = 77;
-/// The cookie in hand-offs that are built here, unless they say otherwise.
+/// The default cookie of a test hand-off.
 pub const COOKIE: u64 = 0x0c00_71e5;
 
-/// Builds an Ethernet frame from its line.
+/// Builds an Ethernet frame from its description.
 ///
 /// # Panics
-/// If the line is wrong: it is part of a test.
+/// If the line is malformed.
 pub fn frame(line: &str) -> Vec<u8> {
     let mut words = Words::new(line);
     let mut bytes = [OUR_MAC, ROUTER_MAC].concat();
@@ -64,10 +64,10 @@ pub fn frame(line: &str) -> Vec<u8> {
     bytes
 }
 
-/// Builds an IP packet from its line.
+/// Builds an IP packet from its description.
 ///
 /// # Panics
-/// If the line is wrong.
+/// If the line is malformed.
 pub fn ip_packet(line: &str) -> Vec<u8> {
     let mut words = Words::new(line);
     let packet = ip(&mut words);
@@ -75,12 +75,12 @@ pub fn ip_packet(line: &str) -> Vec<u8> {
     packet
 }
 
-/// Bytes as text.
+/// Encodes bytes as hexadecimal.
 pub fn hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-/// Text as bytes.
+/// Decodes hexadecimal text.
 ///
 /// # Panics
 /// If it is not hexadecimal.
@@ -103,7 +103,7 @@ fn addresses(words: &mut Words<'_>) -> (IpAddr, IpAddr) {
 }
 
 #[derive(Default)]
-struct Fragmenting {
+struct FragmentFields {
     id: u32,
     at: u16,
     more: bool,
@@ -113,7 +113,7 @@ struct Fragmenting {
 fn ip4(words: &mut Words<'_>) -> Vec<u8> {
     let (source, destination) = addresses(words);
     let (mut ttl, mut tos, mut dont, mut options) = (64, 0, false, Vec::new());
-    let mut fragment = Fragmenting::default();
+    let mut fragment = FragmentFields::default();
     loop {
         if words.flag("df") {
             dont = true;
@@ -153,7 +153,7 @@ fn ip6(words: &mut Words<'_>) -> Vec<u8> {
     let (source, destination) = addresses(words);
     let mut ttl = 64;
     let mut extensions: Vec<u8> = Vec::new();
-    let mut fragment = Fragmenting::default();
+    let mut fragment = FragmentFields::default();
     loop {
         let kinds = [("hbh", 0), ("route", 43), ("dst", 60)];
         if words.flag("more") {
@@ -183,7 +183,7 @@ fn ip6(words: &mut Words<'_>) -> Vec<u8> {
             rest.extend((fragment.at | u16::from(fragment.more)).to_be_bytes());
             rest.extend(fragment.id.to_be_bytes());
         } else {
-            // PadN of four bytes; for routing: type 0, no segments left.
+            // A PadN option with four bytes, or a routing header of type 0 with no segments left.
             rest.extend([
                 next,
                 0,
@@ -247,7 +247,7 @@ fn transport(words: &mut Words<'_>, source: IpAddr, destination: IpAddr) -> (u8,
             _ => panic!("a transport, not {word:?}"),
         },
     };
-    // A fragment's payload may be that of TCP: the line says so.
+    // `of=` overrides the protocol, for example for a fragment of a TCP segment.
     let protocol = match words.option(&["of"]) {
         Some((_, value)) => number(value) as u8,
         None => protocol,
@@ -292,7 +292,7 @@ fn hand_off(words: &mut Words<'_>) -> Vec<u8> {
         match name {
             "hops" => header.hops = number(value) as u8,
             "cookie" => header.cookie = number(value),
-            // Places in the table, as bits.
+            // The mask of visited holders.
             "asked" => header.meta |= number(value) << 26,
             "version" => header = HandOffHeader { meta: DIGEST, flags: HandOffFlags(0), ..header },
             "bypassed" | "knows" => {
@@ -329,7 +329,7 @@ fn hand_off(words: &mut Words<'_>) -> Vec<u8> {
     body
 }
 
-/// Decimal, or hexadecimal with `0x`.
+/// Parses a decimal number, or a hexadecimal one with `0x`.
 fn number(text: &str) -> u64 {
     match text.strip_prefix("0x") {
         Some(digits) => u64::from_str_radix(digits, 16),
@@ -338,8 +338,9 @@ fn number(text: &str) -> u64 {
     .unwrap_or_else(|_| panic!("a number, not {text:?}"))
 }
 
-/// Makes one merged TCP frame of what would be several: the checksum is the pseudo-header's sum, as the kernel leaves it.
-pub fn unfinished(mut frame: Vec<u8>) -> (Vec<u8>, (u16, u16)) {
+/// Replaces a frame's transport checksum with the pseudo-header sum, as the kernel leaves it for checksum offload. Also
+/// returns the checksum's start and the offset of its field.
+pub fn with_partial_checksum(mut frame: Vec<u8>) -> (Vec<u8>, (u16, u16)) {
     let packet =
         phalanx_flow::packet::parse(&frame[..], phalanx_flow::packet::Link::Ethernet).expect("a packet");
     let (key, at) = (packet.key, usize::from(packet.l4_offset));
@@ -355,8 +356,8 @@ pub fn unfinished(mut frame: Vec<u8>) -> (Vec<u8>, (u16, u16)) {
     (frame, (packet.l4_offset, field as u16))
 }
 
-/// Whether an IP packet's checksums are right.
-pub fn has_right_checksums(packet: &[u8]) -> bool {
+/// Whether an IP packet's checksums are valid.
+pub fn has_valid_checksums(packet: &[u8]) -> bool {
     let header = usize::from(packet[0] & 15) * 4;
     if packet[0] >> 4 == 4 && checksum::finish(checksum::of_slice(&packet[..header])) != 0 {
         return false;
@@ -401,7 +402,7 @@ impl<'a> Words<'a> {
         Some((name, value))
     }
 
-    /// What is between this brace and the one that closes it.
+    /// Consumes a `{...}` group and returns its content.
     fn nested(&mut self) -> Option<String> {
         let inside = self.rest.strip_prefix('{')?;
         let mut depth = 1;

@@ -1,4 +1,4 @@
-//! The suite's claims.
+//! The cases of the conformance suite.
 
 use std::time::{Duration, Instant};
 
@@ -15,42 +15,42 @@ use crate::engine::TableLimits;
 use crate::{Drop, Forwarder, InstallError, RowSet, SendError, Upserted};
 use phalanx_flow::decide::Outcome;
 
-mod learning;
+mod cache_fill;
 mod traffic;
-mod unknown;
+mod unknown_flows;
 
 type Test = fn(&mut Start<'_>);
 
-/// Every claim, with its test.
+/// The name and function of every case.
 pub(super) const ALL: &[(&str, Test)] = &[
-    ("a new plan is in force for the next packet, and the old one for the one before", plans_swap),
-    ("a plan that contradicts itself is refused, and the one before goes on", wrong_plans),
+    ("a new plan takes effect with the next packet", plans_swap),
+    ("an inconsistent plan is refused, and the previous one stays in force", inconsistent_plans),
     ("records are applied, refused as stale, and refused when the table is full", upserts),
-    ("an established flow is never pushed out by a new one", full_table),
+    ("a new flow never evicts an established one", full_table),
     ("a flow is owned only under a lease", lease),
-    ("visits show the flows of the rows asked for, and no others", visits),
-    ("events tell of new, established, closing and expired flows", events),
+    ("a visit returns exactly the flows of the requested rows", visits),
+    ("events report new, established, closing and expired flows", events),
     ("a holder that is not the owner reports flows it forwards", touches),
-    ("a former holder's entry is asked for, and not believed", former),
-    ("birth is stamped once, protection holds for one version only", stamps),
-    ("a flow that is not idle enough, or younger, is not removed", removal),
-    ("a cached flow is forwarded, a flow of the table goes before it, and a flush returns it", cache),
-    ("the end of a connection in use counts from its next packet on", told_ends),
+    ("a stale record is not used before the holders are asked", stale_records),
+    ("the creation time is set once, and an acknowledgement covers one version", stamps),
+    ("a flow is not removed if it is active or has another creation time", removal),
+    ("the cache forwards flows, yields to the flow table, and can be flushed", cache),
+    ("a replicated end takes effect with the flow's next packet", replicated_ends),
     (
-        "what becomes of a packet that was handed off is learned, until its tuple is used again",
-        learning::learns,
+        "a cache fill is accepted only with its token, and not after the tuple is reused",
+        cache_fill::accepts_matching_fill,
     ),
-    ("who hands a flow off for a while is taught it", learning::teaches),
-    ("a hand-off goes to the acting owner, and comes out of it to a backend", hand_off),
-    ("a hand-off with a wrong cookie is dropped, one with the old cookie is taken", cookies),
-    ("an unknown datagram waits for a suspect while the suspicion is new", unknown::datagrams),
-    ("a second backup is asked in the place of a suspect", unknown::second_backup),
-    ("a connection is born later than the time that another member has told", unknown::births),
-    ("a packet handed off as often as allowed stays", hops),
-    ("an echo is answered, and its answer reaches the daemon", echoes),
-    ("a probe goes the way flows go", probes),
+    ("a holder fills the cache of a member that keeps handing a flow off", cache_fill::holder_sends_fill),
+    ("a packet is handed to the acting owner, which forwards it to a backend", hand_off),
+    ("a hand-off with a wrong cookie is dropped, one with the old cookie is accepted", cookies),
+    ("an unknown datagram goes to a suspected member while the suspicion is new", unknown_flows::datagrams),
+    ("the second backup is asked instead of a suspected holder", unknown_flows::second_backup),
+    ("creation times follow a peer's clock that is ahead", unknown_flows::creation_times),
+    ("a packet at the hop limit is not handed off again", hops),
+    ("an echo request is answered, and an echo reply reaches the daemon", echoes),
+    ("a probe takes the same path as client traffic", probes),
     ("every packet is counted once", counting),
-    ("what goes to backends is counted by service and backend", traffic::by_service_and_backend),
+    ("forwarded traffic is counted by service and backend", traffic::by_service_and_backend),
 ];
 
 const FLOW: &str = "tcp 10.9.0.1 40000 192.0.2.1 80";
@@ -79,7 +79,7 @@ fn record(flow: FlowKey, backend: usize, state: FlowState) -> Record {
     }
 }
 
-/// Sends one frame and returns the one that comes out, with what is in it.
+/// Sends one frame, expects exactly one in return, and parses it.
 #[track_caller]
 fn one(harness: &mut dyn Harness, line: &str) -> (Vec<u8>, Packet) {
     let emitted = harness.exchange(&[frame(line)], 1);
@@ -94,7 +94,7 @@ fn destination(harness: &mut dyn Harness, line: &str) -> std::net::IpAddr {
 }
 
 #[track_caller]
-fn nothing(harness: &mut dyn Harness, line: &str) {
+fn assert_no_output(harness: &mut dyn Harness, line: &str) {
     assert_eq!(harness.exchange(&[frame(line)], 0), [], "{line}");
 }
 
@@ -109,20 +109,20 @@ fn plans_swap(start: &mut Start<'_>) {
     let mut harness = begin(start, &world);
     assert_eq!(destination(&mut *harness, SYN), ip("10.0.1.2"));
     harness.forwarder().install(World { backend: 2, ..world.clone() }.plan()).expect("a plan");
-    // A known flow stays; an unknown one goes by the new table.
+    // A known flow keeps its backend. A new flow uses the new plan.
     assert_eq!(destination(&mut *harness, ACK), ip("10.0.1.2"));
     assert_eq!(destination(&mut *harness, "ip4 10.9.0.1>192.0.2.1 tcp 40001>80 S"), ip("10.0.1.3"));
-    // A service that is no more.
+    // A packet for a removed service is dropped.
     let mut without = world.plan();
     without.services.retain(|service| service.port != 80);
     harness.forwarder().install(without).expect("a plan");
-    nothing(&mut *harness, ACK);
+    assert_no_output(&mut *harness, ACK);
     assert_eq!(harness.forwarder().counters().dropped(Drop::NoService), 1);
     harness.forwarder().install(world.plan()).expect("a plan");
     assert_eq!(destination(&mut *harness, ACK), ip("10.0.1.2"));
 }
 
-fn wrong_plans(start: &mut Start<'_>) {
+fn inconsistent_plans(start: &mut Start<'_>) {
     let world = World { backend: 1, ..World::default() };
     let mut harness = begin(start, &world);
     assert_eq!(destination(&mut *harness, SYN), ip("10.0.1.2"));
@@ -152,7 +152,7 @@ fn upserts(start: &mut Start<'_>) {
         [Upserted::Applied, Upserted::Stale, Upserted::UnknownBackend, Upserted::Applied, Upserted::Stale]
     );
     assert_eq!(forwarder.get(&key(FLOW)).map(|record| record.state), Some(FlowState::Closing));
-    // The connection that uses the tuple again goes before the one that used it, made by a SYN before recovered.
+    // A later connection of the tuple replaces an earlier one, and a record created by a SYN wins over a guess.
     let again = Record { created_at: 200, backend: backends()[2], ..first };
     let once_more = Record { created_at: 250, backend: backends()[3], ..first };
     let recovered = Record { flags: FlowFlags(FlowFlags::RECOVERED), created_at: 300, ..first };
@@ -171,16 +171,16 @@ fn full_table(start: &mut Start<'_>) {
     forwarder.renew_lease(Duration::from_secs(60));
     let flow = |port: u16| FlowKey::new(6, (ip("10.9.0.2"), port), (ip("192.0.2.1"), 80)).expect("a key");
     let records: Vec<Record> = (1..=1000).map(|n| record(flow(n), 2, FlowState::Established)).collect();
-    let answers = forwarder.upsert(&records);
-    let applied = answers.iter().filter(|answer| **answer == Upserted::Applied).count();
-    // A share of the table may have a little more room than its part.
+    let results = forwarder.upsert(&records);
+    let applied = results.iter().filter(|result| **result == Upserted::Applied).count();
+    // Each shard may hold a little more than its share of the limit.
     assert!((32..=128).contains(&applied), "{applied} of 1000 in a table of 64");
-    assert!(answers.iter().all(|answer| matches!(answer, Upserted::Applied | Upserted::Full)));
-    for (record, answer) in records.iter().zip(&answers) {
-        assert_eq!(forwarder.get(&record.key).is_some(), *answer == Upserted::Applied);
+    assert!(results.iter().all(|result| matches!(result, Upserted::Applied | Upserted::Full)));
+    for (record, result) in records.iter().zip(&results) {
+        assert_eq!(forwarder.get(&record.key).is_some(), *result == Upserted::Applied);
     }
     let before = forwarder.counters().flows;
-    // New flows go by the consistent table and push out nobody.
+    // New flows go to the hashed backend and evict nothing.
     for port in 50000..50200 {
         let lines = ["S", "A len=1"].map(|flags| format!("ip4 10.9.0.3>192.0.2.1 tcp {port}>80 {flags}"));
         for line in &lines {
@@ -188,8 +188,8 @@ fn full_table(start: &mut Start<'_>) {
         }
     }
     let forwarder = harness.forwarder();
-    for (record, answer) in records.iter().zip(&answers) {
-        assert_eq!(forwarder.get(&record.key).is_some(), *answer == Upserted::Applied);
+    for (record, result) in records.iter().zip(&results) {
+        assert_eq!(forwarder.get(&record.key).is_some(), *result == Upserted::Applied);
     }
     assert!(forwarder.counters().flows >= before);
     assert!(forwarder.counters().table_full > 0);
@@ -199,7 +199,8 @@ fn lease(start: &mut Start<'_>) {
     let mut harness = begin(start, &World { backend: 1, ..World::default() });
     harness.forwarder().upsert(&[record(key(FLOW), 2, FlowState::Established)]);
     harness.forwarder().renew_lease(Duration::ZERO);
-    // All goes to the next member, as if we suspected ourselves; what comes back to us goes by what we know.
+    // Without a lease the member hands everything off, as if it suspected itself. At the hop limit it uses its own
+    // record.
     assert_eq!(destination(&mut *harness, ACK), ip("10.0.0.2"));
     let back = format!("{HANDED} hops=4 {{{ACK}}}");
     assert_eq!(destination(&mut *harness, &back), ip("10.0.1.3"));
@@ -222,7 +223,7 @@ fn visits(start: &mut Start<'_>) {
     let row = |key: &FlowKey| plan.row_function.row_of(key, phalanx_flow::flow_hash(plan.seed, key), 0);
     let states = [FlowState::HalfOpen, FlowState::Established, FlowState::Closing];
     let records: Vec<Record> = (1..=90).map(|n| record(flow(n), 2, states[usize::from(n) % 3])).collect();
-    assert!(harness.forwarder().upsert(&records).iter().all(|answer| *answer == Upserted::Applied));
+    assert!(harness.forwarder().upsert(&records).iter().all(|result| *result == Upserted::Applied));
     let visited = |rows: &RowSet| {
         let mut found = Vec::new();
         harness.forwarder().visit(rows, &mut |record| found.push(record.key));
@@ -247,14 +248,14 @@ fn events(start: &mut Start<'_>) {
         events.iter().map(|event| (event.kind, event.record.state, event.at_once)).collect()
     };
     one(&mut *harness, SYN);
-    assert_eq!(kinds(&*harness), [], "nobody is to hear of it yet");
+    assert_eq!(kinds(&*harness), [], "a half-open flow is not reported");
     one(&mut *harness, ACK);
     assert_eq!(kinds(&*harness), [(FlowEventKind::Changed, FlowState::Established, false)]);
     one(&mut *harness, ACK);
     assert_eq!(kinds(&*harness), []);
     one(&mut *harness, FIN);
     assert_eq!(kinds(&*harness), [(FlowEventKind::Changed, FlowState::Closing, false)]);
-    // Data after a FIN: the flow lives again.
+    // Data after a FIN makes the flow established again.
     one(&mut *harness, ACK);
     assert_eq!(kinds(&*harness), [(FlowEventKind::Changed, FlowState::Established, false)]);
     one(&mut *harness, "ip4 10.9.0.1>192.0.2.1 tcp 40000>80 R");
@@ -263,7 +264,7 @@ fn events(start: &mut Start<'_>) {
     harness.forwarder().install(world.plan()).expect("a plan");
     one(&mut *harness, "ip4 10.9.0.1>192.0.2.1 tcp 40003>80 S");
     assert_eq!(kinds(&*harness), [(FlowEventKind::New, FlowState::HalfOpen, true)]);
-    // The reset flow's second is over: it waits for the daemon's word.
+    // After the reset linger time (1 s) the flow is reported as expired, but stays until the daemon removes it.
     let until = Instant::now() + Duration::from_secs(10);
     loop {
         let events = take_events(harness.forwarder());
@@ -282,10 +283,10 @@ fn touches(start: &mut Start<'_>) {
     harness.forwarder().upsert(&[seen(1_000)]);
     one(&mut *harness, ACK);
     assert_eq!(take_events(harness.forwarder()), []);
-    // An older sighting does not make the entry older.
+    // A record with a longer idle time does not make the entry older.
     harness.forwarder().upsert(&[Record { update: 1, ..seen(16_000) }]);
     assert!(harness.forwarder().get(&key(FLOW)).is_some_and(|record| record.idle_ms < 1_000));
-    // Beyond a quarter of the idle timeout of 60 s.
+    // This flow has been idle for more than a quarter of the idle timeout (60 s).
     let other = key("tcp 10.9.0.1 40009 192.0.2.1 80");
     harness.forwarder().upsert(&[Record { key: other, ..seen(16_000) }]);
     one(&mut *harness, "ip4 10.9.0.1>192.0.2.1 tcp 40009>80 A len=1");
@@ -306,7 +307,7 @@ fn stamps(start: &mut Start<'_>) {
     let flow = key(FLOW);
     let forwarder = harness.forwarder();
     let created_at = forwarder.get(&flow).map_or(0, |record| record.created_at);
-    assert!(!forwarder.stamp(&flow, 8), "it has one since it began");
+    assert!(!forwarder.stamp(&flow, 8), "the SYN has already set the creation time");
     assert_eq!(forwarder.get(&flow).map(|record| record.created_at), Some(created_at));
     let protected = |forwarder: &dyn Forwarder| {
         forwarder.get(&flow).is_some_and(|record| record.flags.has(FlowFlags::PROTECTED))
@@ -316,24 +317,24 @@ fn stamps(start: &mut Start<'_>) {
     assert!(!protected(forwarder));
     forwarder.protect(&flow, created_at, 0);
     assert!(protected(forwarder));
-    // Established: a version that the backup has not seen.
+    // The ACK establishes the flow, which is an update that the backup has not acknowledged.
     one(&mut *harness, ACK);
     let forwarder = harness.forwarder();
     assert_eq!(forwarder.get(&flow).map(|record| (record.created_at, record.update)), Some((created_at, 1)));
     assert!(!protected(forwarder));
 }
 
-fn former(start: &mut Start<'_>) {
+fn stale_records(start: &mut Start<'_>) {
     let world = World { row: vec![2, 1, 3], ..World::default() };
     let mut harness = begin(start, &world);
     let flow = key(FLOW);
     harness.forwarder().upsert(&[record(flow, 1, FlowState::Established)]);
     harness.forwarder().set_former(&[flow], true);
-    let is_former = |forwarder: &dyn Forwarder| {
+    let is_stale = |forwarder: &dyn Forwarder| {
         forwarder.get(&flow).is_some_and(|record| record.flags.has(FlowFlags::STALE))
     };
-    assert!(is_former(harness.forwarder()));
-    // The owner gets the packet with what we know of the flow.
+    assert!(is_stale(harness.forwarder()));
+    // The packet is handed to the owner together with the stale record.
     let (bytes, outer) = one(&mut *harness, ACK);
     assert_eq!(outer.key.destination_address(), ip("10.0.0.2"));
     let (header, _) = phalanx_flow::encap::parse_hand_off(
@@ -348,15 +349,16 @@ fn former(start: &mut Start<'_>) {
         (true, Some(1)),
         "for version 0.1"
     );
-    // Whoever sends the record again, the same or an older one, takes us for a holder.
+    // A member that sends the record again, even an equal or older one, considers this member a holder. That clears the
+    // flag.
     assert_eq!(harness.forwarder().upsert(&[record(flow, 1, FlowState::Established)]), [Upserted::Stale]);
-    assert!(!is_former(harness.forwarder()));
+    assert!(!is_stale(harness.forwarder()));
     assert_eq!(destination(&mut *harness, ACK), ip("10.0.1.2"));
-    // With no hand-off left we forward by what we have, too.
+    // At the hop limit the member forwards by its stale record.
     harness.forwarder().set_former(&[flow], true);
     let last = format!("{HANDED} hops=4 {{{ACK}}}");
     assert_eq!(destination(&mut *harness, &last), ip("10.0.1.2"));
-    // What a member of version 0.1 alone knows goes back to it.
+    // A packet returns to a legacy member that alone has its record.
     let owner = World { row: vec![1, 2, 3], ..world };
     harness.forwarder().install(owner.plan()).expect("a plan");
     let unknown = format!("{HANDED} hops=1 knows=3 {{ip4 10.9.0.1>192.0.2.1 tcp 40011>80 A}}");
@@ -385,12 +387,12 @@ fn cache(start: &mut Start<'_>) {
     assert_eq!(harness.forwarder().get(&flow), None);
     assert_eq!(destination(&mut *harness, ACK), ip("10.0.1.2"));
     assert_eq!(harness.forwarder().counters().outcome(Outcome::CacheHit), 1);
-    // The tuple's next use counts from its next packet on.
+    // A record of the tuple's next connection takes effect with the next packet.
     harness
         .forwarder()
         .upsert_cache(&[Record { created_at: 200, ..record(flow, 2, FlowState::Established) }]);
     assert_eq!(destination(&mut *harness, ACK), ip("10.0.1.3"));
-    // The table goes before the cache, and empties it of the flow.
+    // The flow table takes precedence, and an upsert removes the flow from the cache.
     harness.forwarder().upsert(&[record(flow, 2, FlowState::Established)]);
     assert_eq!(harness.forwarder().counters().cached, 0);
     assert!(harness.forwarder().remove(&flow, 0, Duration::ZERO));
@@ -402,23 +404,23 @@ fn cache(start: &mut Start<'_>) {
     assert_eq!(flushed.iter().map(|record| record.key).collect::<Vec<_>>(), [flow]);
     assert_eq!(harness.forwarder().counters().cached, 0);
     assert_eq!(destination(&mut *harness, ACK), ip("10.0.0.2"));
-    // A SYN erases what the cache has of its tuple.
+    // A SYN removes its tuple from the cache.
     harness.forwarder().upsert_cache(&[record(flow, 1, FlowState::Established)]);
     assert_eq!(destination(&mut *harness, SYN), ip("10.0.0.2"));
     assert_eq!(harness.forwarder().counters().cached, 0);
 }
 
-fn told_ends(start: &mut Start<'_>) {
+fn replicated_ends(start: &mut Start<'_>) {
     for (is_cached, row) in [(true, vec![2, 3, 4]), (false, vec![2, 1, 3])] {
         let mut harness = begin(start, &World { row, ..World::default() });
         for (update, state, next) in
             [(1, FlowState::Established, "10.0.1.2"), (2, FlowState::Closing, "10.0.0.2")]
         {
-            let told = [Record { update, ..record(key(FLOW), 1, state) }];
+            let replicated = [Record { update, ..record(key(FLOW), 1, state) }];
             if is_cached {
-                harness.forwarder().upsert_cache(&told);
+                harness.forwarder().upsert_cache(&replicated);
             } else {
-                harness.forwarder().upsert(&told);
+                harness.forwarder().upsert(&replicated);
             }
             assert_eq!(destination(&mut *harness, ACK), ip(next), "{state:?}, cached: {is_cached}");
         }
@@ -435,8 +437,8 @@ fn hand_off(start: &mut Start<'_>) {
         phalanx_flow::encap::parse_hand_off(&bytes[..], usize::from(outer.payload_offset()), cookies)
             .expect("a hand-off");
     assert_eq!((header.hops, header.bypassed(), header.meta >> 32), (1, None, 0));
-    assert_eq!(bytes[inner..], frames::ip_packet(SYN), "the packet inside is as it came");
-    // While the owner is suspected we act for it, or another does.
+    assert_eq!(bytes[inner..], frames::ip_packet(SYN), "the inner packet is unchanged");
+    // While the owner is suspected its backup acts for it: first this member, then member 3.
     let suspected = World { liveness: vec![(2, Liveness::Suspect)], ..world };
     harness.forwarder().install(suspected.plan()).expect("a plan");
     assert_eq!(destination(&mut *harness, SYN), ip("10.0.1.2"));
@@ -451,7 +453,7 @@ const INNER: &str = "{ip4 10.9.0.1>192.0.2.1 tcp 40000>80 S}";
 fn cookies(start: &mut Start<'_>) {
     let mut harness = begin(start, &World { backend: 1, ..World::default() });
     assert_eq!(destination(&mut *harness, &format!("{HANDED} {INNER}")), ip("10.0.1.2"));
-    nothing(&mut *harness, &format!("{HANDED} cookie=5 {INNER}"));
+    assert_no_output(&mut *harness, &format!("{HANDED} cookie=5 {INNER}"));
     let old = frames::COOKIE + 1;
     assert_eq!(destination(&mut *harness, &format!("{HANDED} cookie={old} {INNER}")), ip("10.0.1.2"));
     let counters = harness.forwarder().counters();
@@ -478,8 +480,8 @@ fn echoes(start: &mut Start<'_>) {
     let mut tokens = Vec::new();
     harness.forwarder().poll_echoes(&mut tokens);
     assert_eq!(tokens, []);
-    nothing(&mut *harness, "ip4 10.0.0.2>10.0.0.1 handoff 6081 reply=77");
-    nothing(&mut *harness, "ip4 10.0.0.2>10.0.0.1 handoff 6081 cookie=1 reply=78");
+    assert_no_output(&mut *harness, "ip4 10.0.0.2>10.0.0.1 handoff 6081 reply=77");
+    assert_no_output(&mut *harness, "ip4 10.0.0.2>10.0.0.1 handoff 6081 cookie=1 reply=78");
     harness.forwarder().poll_echoes(&mut tokens);
     assert_eq!(tokens, [77]);
     harness.forwarder().send_echo(MemberSlot(1), 0xabc).expect("sent");

@@ -1,4 +1,4 @@
-//! The cluster in which the conformance suite and the fixtures play: the same for every forwarder.
+//! The simulated cluster of the conformance suite and the packet table. The forwarder under test is member 1.
 //!
 //! ```text
 //!  clients 10.9.0.0/16, 2001:db8:9::/48 ── router ── us, member 1, 10.0.0.1; members 2 to 4 at 10.0.0.2 to .4
@@ -20,37 +20,37 @@ use crate::plan::{Handoff, NextHop, NextHops, Plan, PlanBackend, PlanMember, Pla
 
 /// The UDP port of the hand-off tunnel.
 pub const HANDOFF_PORT: u16 = 6081;
-/// Our data address.
+/// The data address of the member under test.
 pub const OUR_ADDRESS: &str = "10.0.0.1";
 
-/// What differs from one case to the next.
+/// The settings that vary between test cases.
 #[derive(Clone, Debug)]
 pub struct World {
     /// The ranking of every row, by member id.
     pub row: Vec<u32>,
-    /// Of every row, like [`Row::THIRD_HOLDS`].
+    /// The flags of every row, such as [`Row::THIRD_HOLDS`].
     pub row_flags: u16,
-    /// The ranking of the table before, while a handover window is open.
+    /// The ranking of every row of the previous table, during a handover.
     pub previous: Option<Vec<u32>>,
-    /// What we believe of members that are not alive.
+    /// The liveness of the members that are not alive.
     pub liveness: Vec<(u32, Liveness)>,
-    /// The consistent table's backend in every slot.
+    /// The hashed backend of every slot.
     pub backend: u32,
-    /// What that was in every slot before a member was lost.
+    /// The hashed backend of every slot before a member was lost.
     pub earlier: Option<u32>,
-    /// Every slot changes just now.
+    /// Marks every slot as remapped.
     pub remapped: bool,
     /// A backend that has failed and whose flows are reset.
     pub failed: Option<u32>,
     /// Replicate on the first packet.
     pub replicate_syn: bool,
-    /// Fragment hand-offs where the path is too narrow.
+    /// Fragment hand-offs that exceed the path MTU.
     pub fragment_hand_offs: bool,
-    /// Learn the records of what is handed off.
+    /// Request a cache fill for flows that are handed off.
     pub learns: bool,
     /// See [`Plan::has_new_suspect`].
     pub has_new_suspect: bool,
-    /// The path's MTU, to members and backends alike.
+    /// The path MTU to all members and backends.
     pub mtu: u16,
     /// Whether next hops are resolved.
     pub resolved: bool,
@@ -77,18 +77,18 @@ impl Default for World {
     }
 }
 
-/// An address.
+/// Parses an IP address.
 ///
 /// # Panics
-/// If it is none.
+/// If the text is not an address.
 pub fn ip(text: &str) -> IpAddr {
     text.parse().expect("an address")
 }
 
-/// The key of a flow from its line: `tcp 10.9.0.1 40000 192.0.2.1 80`.
+/// Parses a flow key such as `tcp 10.9.0.1 40000 192.0.2.1 80`.
 ///
 /// # Panics
-/// If the line is wrong.
+/// If the line is malformed.
 pub fn key(line: &str) -> FlowKey {
     let words: Vec<&str> = line.split(' ').collect();
     let port = |text: &str| text.parse::<u16>().expect("a port");
@@ -183,7 +183,7 @@ impl World {
         }
     }
 
-    /// Everything is behind the router on `interface`.
+    /// Next hops that reach all members and backends through the router on `interface`.
     pub fn next_hops(&self, interface: u32) -> NextHops {
         let hop = self.resolved.then_some(NextHop {
             interface,

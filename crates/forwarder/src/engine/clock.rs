@@ -1,4 +1,4 @@
-//! What the engine tells time by.
+//! The engine's monotonic clock, and the clock that provides creation times.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -6,22 +6,22 @@ use std::time::{Instant, SystemTime, UNIX_EPOCH};
 
 use phalanx_flow::TIMESTAMP_MS_BITS;
 
-/// The time of day, in milliseconds since 1970; 0 before that.
+/// The time of day in milliseconds since the Unix epoch, or 0 if it is earlier.
 pub fn wall_ms() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() as u64
 }
 
-/// A clock that counts milliseconds and never goes back. Read once a batch, so that the choice costs nothing a packet.
+/// A monotonic millisecond clock. It is read once per batch, so the dispatch adds no cost per packet.
 #[derive(Clone, Debug)]
 pub enum Clock {
-    /// The time since then, by the system's monotonic clock.
+    /// The time since this instant, by the system's monotonic clock.
     Since(Instant),
-    /// Whatever the owner of this counter says: virtual time.
+    /// Virtual time: the owner of the counter sets the elapsed milliseconds.
     Told(Arc<AtomicU64>),
 }
 
 impl Clock {
-    /// The system's clock, from now on.
+    /// The system's monotonic clock, starting now.
     pub fn started_now() -> Self {
         Self::Since(Instant::now())
     }
@@ -36,14 +36,15 @@ impl Clock {
     }
 }
 
-/// So far ahead of our time of day others are followed: a minute. Whoever is further ahead has a wrong clock.
+/// A peer's clock is followed up to one minute ahead of the local time of day. A clock that is further ahead is
+/// considered wrong.
 const MAX_AHEAD_MS: u64 = 60_000;
 
-/// The time by which connections are born. It is the time of day, but never behind that of others, as their connections' births tell it:
-/// members' clocks may differ, and of two connections of one tuple the later one counts.
+/// Provides the creation times of records: the time of day, but never behind the timestamps received from peers.
+/// Members' clocks may differ, and the later of two connections of one tuple must get the later timestamp.
 #[derive(Debug)]
 pub(super) struct TimestampClock {
-    /// The time of day when the engine's clock stood at 0.
+    /// The time of day at which the engine's clock started.
     wall_ms: AtomicU64,
     ahead_ms: AtomicU64,
 }
@@ -62,7 +63,7 @@ impl TimestampClock {
         self.wall_ms.load(Ordering::Relaxed) + self.ahead_ms.load(Ordering::Relaxed) + elapsed_ms
     }
 
-    /// Takes note of a birth that another member gave. How far ahead of our time of day we are then, if that has changed.
+    /// Advances the clock to a peer's timestamp. Returns the new lead over the local time of day, if it has grown.
     pub(super) fn follow(&self, created_at: u64, elapsed_ms: u64) -> Option<u64> {
         let ours = self.wall_ms.load(Ordering::Relaxed) + elapsed_ms;
         let ahead_ms =
@@ -76,15 +77,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn births_follow_a_clock_that_is_ahead_by_a_minute_at_the_most() {
-        let births = TimestampClock::started_now();
-        births.start_at(1_000_000);
-        let born_at = |ms: u64| ms << TIMESTAMP_MS_BITS;
-        assert_eq!(births.follow(born_at(1_000_900), 1_000), None, "it is behind");
-        assert_eq!(births.follow(born_at(1_006_000), 1_000), Some(5_000));
-        assert_eq!(births.now_ms(1_000), 1_006_000);
-        assert_eq!(births.follow(born_at(1_005_000), 1_000), None, "we are ahead already");
-        assert_eq!(births.follow(born_at(1_062_000), 1_000), None, "a wrong clock");
-        assert_eq!(births.now_ms(2_000), 1_007_000);
+    fn timestamps_follow_a_peer_up_to_a_minute_ahead() {
+        let clock = TimestampClock::started_now();
+        clock.start_at(1_000_000);
+        let timestamp = |ms: u64| ms << TIMESTAMP_MS_BITS;
+        assert_eq!(clock.follow(timestamp(1_000_900), 1_000), None, "the peer's clock is behind");
+        assert_eq!(clock.follow(timestamp(1_006_000), 1_000), Some(5_000));
+        assert_eq!(clock.now_ms(1_000), 1_006_000);
+        assert_eq!(clock.follow(timestamp(1_005_000), 1_000), None, "the clock is already further ahead");
+        assert_eq!(clock.follow(timestamp(1_062_000), 1_000), None, "more than a minute ahead");
+        assert_eq!(clock.now_ms(2_000), 1_007_000);
     }
 }

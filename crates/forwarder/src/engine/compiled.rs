@@ -1,4 +1,4 @@
-//! A plan with indexes, by which a host looks things up in it.
+//! A plan with hash maps for the lookups of the user-space packet path.
 
 use std::cmp::Ordering;
 use std::sync::OnceLock;
@@ -15,7 +15,7 @@ use crate::plan::{Plan, PlanBackend, PlanMember, PlanService};
 /// Address, port and protocol of a service.
 pub(super) type ServiceName = ([u8; 16], [u8; 2], u8);
 
-/// A plan with what a host needs to look things up in it.
+/// A validated plan with its lookup maps.
 #[derive(Debug)]
 pub struct CompiledPlan {
     /// The plan.
@@ -25,14 +25,15 @@ pub struct CompiledPlan {
     local_address: ([u8; 16], u8),
     slots: HashMap<MemberId, MemberSlot>,
     backends: HashMap<BackendId, BackendIndex>,
-    /// By the names that hand-offs have for them, found out when somebody asks; [`BackendIndex::NONE`] where several have one.
+    /// Backends by their short name in hand-offs, built on first use. A name that several backends share maps to
+    /// [`BackendIndex::NONE`].
     named: OnceLock<HashMap<u32, BackendIndex>>,
-    /// How long an entry in each state is kept at the least, by [`phalanx_flow::FlowState`].
+    /// The shortest lifetime of an entry in any service, indexed by [`phalanx_flow::FlowState`].
     pub(super) shortest_life_ms: [u64; FLOW_STATES],
 }
 
 impl CompiledPlan {
-    /// Checks a plan and indexes it.
+    /// Validates a plan and builds its lookup maps.
     pub fn new(plan: Plan) -> Result<Self, InstallError> {
         let wrong = |what: &str| Err(InstallError::Inconsistent(what.to_owned()));
         let Some(local) = plan.members.get(usize::from(plan.local.0)) else {
@@ -68,22 +69,22 @@ impl CompiledPlan {
         Ok(Self { plan, services, addresses, local_address, slots, backends, named, shortest_life_ms })
     }
 
-    /// The address that hand-offs to us are sent to, IPv4 as mapped, and its family.
+    /// The address at which this member receives hand-offs (IPv4-mapped for IPv4), and its family.
     pub fn local_address(&self) -> ([u8; 16], u8) {
         self.local_address
     }
 
-    /// Whether packets to this address are ours.
+    /// Whether `address` is a VIP.
     pub fn is_service_address(&self, address: &[u8; 16]) -> bool {
         self.addresses.contains_key(address)
     }
 
-    /// A backend's position.
+    /// A backend's index in the plan.
     pub fn backend_index(&self, id: &BackendId) -> Option<BackendIndex> {
         self.backends.get(id).copied()
     }
 
-    /// The backend that hand-offs call by this name; [`BackendIndex::NONE`] if there is none, or several.
+    /// The backend with this short name, as used in hand-offs. [`BackendIndex::NONE`] if there is none, or several.
     pub fn named(&self, name: u32) -> BackendIndex {
         let named = self.named.get_or_init(|| {
             let mut named = HashMap::new();
@@ -96,13 +97,13 @@ impl CompiledPlan {
         named.get(&name).copied().unwrap_or(BackendIndex::NONE)
     }
 
-    /// What hand-offs call a backend; 0 if another has the same name.
+    /// A backend's short name for hand-offs, or 0 if another backend has the same one.
     pub fn name_of(&self, index: BackendIndex) -> u32 {
         let name = self.backend(index).map_or(0, |backend| backend.id.short_name());
         if self.named(name) == index { name } else { 0 }
     }
 
-    /// How two backends compare on every member. One that is known no more gives way.
+    /// Orders two backends in the same way on every member. An unknown backend sorts last.
     pub(super) fn compare(&self, one: BackendIndex, other: BackendIndex) -> Ordering {
         let id = |index| self.backend(index).map(|backend| backend.id);
         match (id(one), id(other)) {
@@ -112,12 +113,12 @@ impl CompiledPlan {
         }
     }
 
-    /// A backend by its position.
+    /// A backend by its index.
     pub fn backend(&self, index: BackendIndex) -> Option<&PlanBackend> {
         self.plan.backends.get(index.0 as usize)
     }
 
-    /// A service by its position.
+    /// A service by its index.
     pub fn service(&self, index: u32) -> Option<&PlanService> {
         self.plan.services.get(index as usize)
     }
@@ -138,7 +139,7 @@ impl CompiledPlan {
         self.plan.row_function.row_of(key, hash, site)
     }
 
-    // What the decision reads of it: see [`phalanx_flow::decide::Tables`].
+    // The remaining methods serve the implementations of `phalanx_flow::decide::Tables`.
 
     #[inline]
     pub(super) fn match_service(&self, name: &ServiceName) -> ServiceMatch {

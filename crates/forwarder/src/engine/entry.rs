@@ -1,4 +1,4 @@
-//! From records to entries of a table and back, the same in every forwarder.
+//! Conversions between records and table entries, and the entry lifetimes. All forwarders share them.
 
 use std::cmp::Ordering;
 use std::time::Duration;
@@ -9,13 +9,13 @@ use phalanx_flow::{BackendId, BackendIndex, FlowEntry, FlowFlags, FlowKey, FlowS
 use super::CompiledPlan;
 use crate::plan::PlanService;
 
-/// How long a flow is kept after its last packet when its service has gone from the configuration.
+/// How long a flow is kept after its last packet if its service is no longer configured.
 const ORPHAN_LIFE: Duration = Duration::from_secs(60);
 
-/// How long a report that a flow lives is on its way at the most.
+/// The longest delay allowed for a report that a flow is still active.
 const LATE_REPORT: Duration = Duration::from_secs(1);
 
-/// The entry of a record whose backend has the position `backend`.
+/// Converts a record to an entry. `backend` is the index of the record's backend.
 pub fn entry_of(record: &Record, backend: BackendIndex, now_ms: u64) -> FlowEntry {
     let seen_ms = now_ms.saturating_sub(u64::from(record.idle_ms));
     FlowEntry {
@@ -32,7 +32,7 @@ pub fn entry_of(record: &Record, backend: BackendIndex, now_ms: u64) -> FlowEntr
     }
 }
 
-/// The record of an entry whose backend is `backend`.
+/// Converts an entry to a record. `backend` is the backend that the entry's index refers to.
 pub fn record_of(key: &FlowKey, entry: &FlowEntry, backend: BackendId, now_ms: u64) -> Record {
     Record {
         key: *key,
@@ -45,15 +45,15 @@ pub fn record_of(key: &FlowKey, entry: &FlowEntry, backend: BackendId, now_ms: u
     }
 }
 
-/// Whether the daemon is told of an entry when it asks: not of a guess that version 0.1 has left in pinned tables.
+/// Whether the daemon may see an entry. Guesses that version 0.1 left in pinned tables are hidden.
 pub fn is_told(entry: &FlowEntry) -> bool {
     !entry.flags.has(FlowFlags::PRESUMED)
 }
 
-/// Whether a record takes the place of an entry, whose backend is `backend` (`None`: nobody knows any more).
+/// Whether `record` replaces `entry`. `backend` is the entry's backend, or `None` if it is no longer known.
 pub fn is_replaced(entry: &FlowEntry, backend: Option<BackendId>, record: &Record) -> bool {
     if entry.flags.has(FlowFlags::PRESUMED) {
-        // Its birth is that of the connection before the presumed one.
+        // A presumed entry has the creation time of the tuple's previous connection.
         return record.created_at > entry.created_at;
     }
     let version = Version::of(&record.key, entry);
@@ -61,16 +61,17 @@ pub fn is_replaced(entry: &FlowEntry, backend: Option<BackendId>, record: &Recor
     version.is_replaced_by(record.version(), backends)
 }
 
-/// Whether an index must forget a flow whose entry the daemon changes: it may have a word for what is established no more, or elsewhere.
+/// Whether a change by the daemon invalidates the flow in the microflow cache: its backend has changed, or it is no
+/// longer established.
 pub fn outdates_index(before: &FlowEntry, after: &FlowEntry) -> bool {
     let is_established = |entry: &FlowEntry| entry.flow_state() == FlowState::Established;
     before.is_other_than(after.backend) || is_established(before) && !is_established(after)
 }
 
-/// How many states a flow may be in.
+/// The number of flow states.
 pub(super) const FLOW_STATES: usize = 4;
 
-/// How long an entry of the flow table is kept at the least, by state, whatever its service.
+/// The shortest lifetime of a flow table entry in any service, for each state.
 pub(super) fn shortest_lives(services: &[PlanService]) -> [u64; FLOW_STATES] {
     let mut lives = [ORPHAN_LIFE.as_millis() as u64; FLOW_STATES];
     for (number, shortest) in (0..).zip(&mut lives) {
@@ -83,7 +84,8 @@ pub(super) fn shortest_lives(services: &[PlanService]) -> [u64; FLOW_STATES] {
 }
 
 fn life_in(service: &PlanService, state: FlowState) -> Duration {
-    // Rule 12: who forwards a flow says so once in a quarter of its timeout, so its last packet may be as much later than a holder knows.
+    // Rule 12: a member reports a flow once per quarter of its timeout, so the last packet may be that much later than
+    // a holder knows.
     let reported = |timeout: Duration| timeout + timeout / 4 + LATE_REPORT;
     match state {
         FlowState::HalfOpen => service.half_open,

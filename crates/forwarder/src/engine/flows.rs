@@ -1,4 +1,4 @@
-//! What the daemon does with the flow table and the cache.
+//! The daemon's operations on the flow table and the cache.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -6,7 +6,7 @@ use std::time::Duration;
 use phalanx_flow::{BackendId, BackendIndex, FlowEntry, FlowFlags, FlowKey, Record, flow_hash};
 
 use super::entry::{entry_of, is_replaced};
-use super::table::{ByShare, Put, Shard};
+use super::table::{ByShard, Put, Shard};
 use super::{CompiledPlan, Engine, GROUP, record};
 use crate::{RowSet, Upserted};
 
@@ -18,13 +18,14 @@ impl Engine {
         self.follow_timestamp(records.iter().map(|record| record.created_at).max().unwrap_or_default());
         let mut results = vec![Upserted::UnknownBackend; records.len()];
         let mut last: Option<(BackendId, BackendIndex)> = None;
-        // By share: each is locked once, and between locks memory answers for several records at once. Records of one flow stay in order.
-        let mut shares = ByShare::new(records.iter().map(|record| flow_hash(plan.plan.seed, &record.key)));
-        while let Some((mut shard, places)) = shares.next_share(&self.table) {
-            for group in places.chunks(GROUP) {
+        // Grouping by shard takes each lock once, and lets the prefetches of several records overlap. The records of
+        // one flow keep their order.
+        let mut groups = ByShard::new(records.iter().map(|record| flow_hash(plan.plan.seed, &record.key)));
+        while let Some((mut shard, positions)) = groups.next_shard(&self.table) {
+            for group in positions.chunks(GROUP) {
                 shard.prefetch_for_writes(group.iter().map(|(_, hash)| *hash));
-                for &(place, hash) in group {
-                    let record = &records[place];
+                for &(position, hash) in group {
+                    let record = &records[position];
                     let index = match last {
                         Some((id, index)) if id == record.backend => index,
                         _ => {
@@ -33,7 +34,7 @@ impl Engine {
                             index
                         }
                     };
-                    results[place] = self.upsert_one(&plan, &mut shard, hash, record, index, now_ms);
+                    results[position] = self.upsert_one(&plan, &mut shard, hash, record, index, now_ms);
                 }
             }
         }
@@ -54,7 +55,7 @@ impl Engine {
         if let Some(current) = shard.get_mut(hash, &record.key) {
             let backend = plan.backend(current.backend).map(|backend| backend.id);
             if !is_replaced(current, backend, record) {
-                // Whoever sent this counts us among the holders, and knows of nothing newer.
+                // The sender considers this member a holder and has no newer record, so the entry is not stale.
                 current.flags = current.flags.with(FlowFlags::STALE, false);
                 return Upserted::Stale;
             }
@@ -64,7 +65,7 @@ impl Engine {
             }
             is_new = false;
         }
-        // Most members have none, and to ask costs a hash.
+        // The cache is usually empty, and a lookup would cost another hash.
         if !shard.cache.is_empty() {
             shard.cache.pop(&record.key);
         }
@@ -98,13 +99,13 @@ impl Engine {
         let hash = self.hash(key);
         let seen_before_ms = self.now_ms().saturating_sub(min_idle.as_millis() as u64);
         let mut shard = self.table.shard(hash);
-        let over = shard.get(hash, key).is_some_and(|entry| {
+        let is_removable = shard.get(hash, key).is_some_and(|entry| {
             (created_at == 0 || entry.created_at == created_at) && entry.last_seen_ms <= seen_before_ms
         });
-        if over {
+        if is_removable {
             shard.remove(hash, key);
         }
-        over
+        is_removable
     }
 
     /// See [`crate::FlowTable::stamp`].
@@ -129,9 +130,9 @@ impl Engine {
     }
 
     /// See [`crate::FlowTable::set_former`].
-    pub fn set_former(&self, keys: &[FlowKey], former: bool) {
+    pub fn set_former(&self, keys: &[FlowKey], stale: bool) {
         for key in keys {
-            self.with_entry(key, |entry| entry.flags = entry.flags.with(FlowFlags::STALE, former));
+            self.with_entry(key, |entry| entry.flags = entry.flags.with(FlowFlags::STALE, stale));
         }
     }
 
@@ -175,10 +176,10 @@ impl Engine {
     }
 
     /// See [`crate::FlowTable::learn`].
-    pub fn learn(&self, lessons: &[(Record, u16)]) {
+    pub fn learn(&self, fills: &[(Record, u16)]) {
         let plan = self.plan();
         let now_ms = self.now_ms();
-        for (record, token) in lessons {
+        for (record, token) in fills {
             let Some(index) = plan.backend_index(&record.backend) else { continue };
             let hash = flow_hash(plan.plan.seed, &record.key);
             if let Some(entry) = self.table.shard(hash).cache.peek_mut(&record.key)
@@ -206,7 +207,7 @@ impl Engine {
         self.read_cache(|shard| shard.cache.clear())
     }
 
-    /// Reads the cache, share by share, and does this with each before anything else can come into it.
+    /// Reads the cache shard by shard, and calls `then` on each shard while it is still locked.
     fn read_cache(&self, then: impl Fn(&mut Shard)) -> Vec<Record> {
         let plan = self.plan();
         let now_ms = self.now_ms();
@@ -226,7 +227,7 @@ impl Engine {
     }
 
     /// See [`crate::FlowTable::visit`].
-    pub fn visit(&self, rows: &RowSet, show: &mut dyn FnMut(&Record)) {
+    pub fn visit(&self, rows: &RowSet, visitor: &mut dyn FnMut(&Record)) {
         let plan = self.plan();
         let now_ms = self.now_ms();
         for shard in self.table.shards() {
@@ -234,7 +235,7 @@ impl Engine {
                 if rows.contains(plan.row_of(key, hash, entry.created_at as u8))
                     && let Some(record) = record(&plan, key, entry, now_ms)
                 {
-                    show(&record);
+                    visitor(&record);
                 }
             }
         }

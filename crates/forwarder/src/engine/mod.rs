@@ -1,20 +1,21 @@
-//! What every forwarder on the host shares: tables, plan lookup, events, and the ruling on one packet.
+//! The user-space state that all forwarders share: flow table, plan, events, and the decision for one packet.
 //!
-//! [`Batch::rule`] parses nothing and sends nothing: it asks [`decide_into`](phalanx_flow::decide_into) and carries the decision out on
-//! the flow table; [`Batch::target`] says where the packet goes, and [`crate::rewrite`] makes it go there.
+//! [`Batch::rule`] neither parses nor sends. It calls [`decide_into`](phalanx_flow::decide_into) and applies the
+//! decision to the flow table. [`Batch::target`] resolves the destination, and [`crate::rewrite`] builds the outgoing
+//! frame.
 
-mod ahead;
-mod backends;
+mod backend_refs;
+mod batch;
 mod clock;
 mod compiled;
 pub mod entry;
 mod flows;
-mod held;
-mod pages;
-mod per_second;
-mod questions;
-mod reading;
-mod ruling;
+mod fragment_queue;
+mod huge_pages;
+mod miss_rate_limit;
+mod prefetch;
+mod rate_limiter;
+mod snapshot;
 mod table;
 #[cfg(test)]
 mod tests;
@@ -31,36 +32,37 @@ use phalanx_flow::{FlowEntry, FlowEvent, FlowEventKind, FlowKey, Record, TIMESTA
 use crate::counters::SharedCounters;
 use crate::plan::{NextHops, Plan};
 use crate::{Counters, Drop, InstallError};
-pub use ahead::{Ahead, GROUP};
+use batch::Fragments;
+pub use batch::{Batch, Target};
 use clock::TimestampClock;
 pub use clock::{Clock, wall_ms};
 pub use compiled::CompiledPlan;
 use entry::{life, record_of};
-pub use held::{HeldFrame, WaitingFrames};
-use per_second::PerSecond;
-use questions::QUESTIONS_PER_SECOND;
-pub use reading::Reading;
-use ruling::Fragments;
-pub use ruling::{Batch, Target};
+pub use fragment_queue::{HeldFrame, WaitingFrames};
+use miss_rate_limit::MISSES_PER_SECOND;
+pub use prefetch::{GROUP, Prefetcher};
+use rate_limiter::RateLimiter;
+pub use snapshot::Reading;
 use table::FlowTable;
 pub use table::TableLimits;
 
-/// Events that wait for the daemon at the most; what comes then is counted and found by the daemon's scan.
+/// The capacity of the event queue. Further events are counted as lost, and the daemon's scan finds their flows.
 const MAX_EVENTS: usize = 1 << 18;
 
-/// Tokens of hand-off echoes that wait for the daemon at the most.
+/// The most echo replies that can wait for the daemon.
 const MAX_ECHOES: usize = 4096;
 
-/// Where the clock starts: a record's idle time has 32 bits.
+/// The clock's initial value. It is large enough to subtract any record's 32-bit idle time.
 const CLOCK_START_MS: u64 = 1 << 32;
 
-/// How often each share of the table is searched for expired entries, and how long the daemon has for its word on one.
+/// The interval at which each shard is scanned for expired entries. An entry is reported again unless the daemon has
+/// removed or refreshed it by then.
 const SCAN_EVERY_MS: u64 = 1_000;
 
-/// Tables, plan and events of one member on the host.
+/// The tables, plan and events of one member in user space.
 #[derive(Debug)]
 pub struct Engine {
-    /// Plan and next hops change as one, because positions in the one are positions in the other.
+    /// The plan and the next hops are swapped together, because the next hops use the plan's indexes.
     state: ArcSwap<State>,
     installing: Mutex<()>,
     table: FlowTable,
@@ -69,15 +71,15 @@ pub struct Engine {
     events: Mutex<VecDeque<FlowEvent>>,
     echoes: Mutex<Vec<u64>>,
     clock: Clock,
-    births: TimestampClock,
+    timestamps: TimestampClock,
     lease_until_ms: AtomicU64,
     stands_in_until_ms: AtomicU64,
     lease_term_ms: AtomicU64,
-    errors_sent: PerSecond,
-    questions: PerSecond,
+    icmp_limiter: RateLimiter,
+    miss_limiter: RateLimiter,
     next_identification: AtomicU64,
-    traffic: traffic::Counted,
-    /// Counters; the caller adds what only it sees.
+    traffic: traffic::TrafficCounters,
+    /// The counters. The forwarder adds the events that only it sees, such as a full ring.
     pub counters: SharedCounters,
 }
 
@@ -91,16 +93,16 @@ pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// At most so many ICMP errors a second (RFC 1812 §4.3.2.8, RFC 4443 §2.4 f).
+/// The rate limit of ICMP errors (RFC 1812 §4.3.2.8, RFC 4443 §2.4 f).
 const ERRORS_PER_SECOND: u32 = 1_000;
 
 impl Engine {
-    /// An engine that carries out `plan`, with empty tables and no lease.
+    /// Creates an engine for `plan`, with empty tables and no lease.
     pub fn new(plan: Plan, limits: TableLimits) -> Result<Self, InstallError> {
         Self::with_clock(plan, limits, Clock::started_now())
     }
 
-    /// The same by another clock.
+    /// Like [`Self::new`], but with the given clock.
     pub fn with_clock(plan: Plan, limits: TableLimits, clock: Clock) -> Result<Self, InstallError> {
         Ok(Self {
             state: ArcSwap::from_pointee(State {
@@ -114,36 +116,39 @@ impl Engine {
             events: Mutex::default(),
             echoes: Mutex::default(),
             clock,
-            births: TimestampClock::started_now(),
+            timestamps: TimestampClock::started_now(),
             lease_until_ms: AtomicU64::new(0),
             stands_in_until_ms: AtomicU64::new(0),
             lease_term_ms: AtomicU64::new(0),
-            errors_sent: PerSecond::new(ERRORS_PER_SECOND),
-            questions: PerSecond::new(QUESTIONS_PER_SECOND),
+            icmp_limiter: RateLimiter::new(ERRORS_PER_SECOND),
+            miss_limiter: RateLimiter::new(MISSES_PER_SECOND),
             next_identification: AtomicU64::new(0),
-            traffic: traffic::Counted::default(),
+            traffic: traffic::TrafficCounters::default(),
             counters: SharedCounters::default(),
         })
     }
 
-    /// The clock of the engine's entries, in milliseconds; monotonic, and so far from 0 that every idle time fits behind it.
+    /// The monotonic clock of the entries, in milliseconds. It starts high enough that any idle time can be subtracted
+    /// from it.
     pub fn now_ms(&self) -> u64 {
         CLOCK_START_MS + self.clock.elapsed_ms()
     }
 
-    /// Says what time of day it was when the engine's clock began, where that is not the host's: connections are born by it.
+    /// Sets the time of day at which the engine's clock started, in place of the host's. Creation times are based on
+    /// it.
     pub fn set_wall_ms(&self, wall_ms: u64) {
-        self.births.start_at(wall_ms);
+        self.timestamps.start_at(wall_ms);
     }
 
     /// See [`crate::FlowTable::timestamp`].
     pub fn timestamp(&self) -> u64 {
-        self.births.now_ms(self.clock.elapsed_ms()) << TIMESTAMP_MS_BITS
+        self.timestamps.now_ms(self.clock.elapsed_ms()) << TIMESTAMP_MS_BITS
     }
 
-    /// See [`crate::FlowTable::follow_timestamp`]. So many milliseconds births are ahead of the time of day from now on, if they were less before.
+    /// See [`crate::FlowTable::follow_timestamp`]. Returns the new lead over the time of day in milliseconds, if it has
+    /// grown.
     pub fn follow_timestamp(&self, created_at: u64) -> Option<u64> {
-        self.births.follow(created_at, self.clock.elapsed_ms())
+        self.timestamps.follow(created_at, self.clock.elapsed_ms())
     }
 
     /// The plan in force.
@@ -158,7 +163,8 @@ impl Engine {
 
     /// See [`crate::Forwarder::install`].
     ///
-    /// A changed list of backends keeps positions, so entries stay right; a changed seed or row function would not, and is refused.
+    /// Existing entries must stay valid. The engine therefore refuses a plan that changes the seed, the row function,
+    /// or the index of a backend in use.
     pub fn install(&self, plan: Plan) -> Result<(), InstallError> {
         self.install_with(plan, |_, _| Ok(()))
     }
@@ -182,7 +188,7 @@ impl Engine {
         if !self.keeps_backends(&old.plan.backends, &compiled.plan.backends) {
             return Err(InstallError::Inconsistent("a backend lost its position".to_owned()));
         }
-        // Members may have moved to other slots: their next hops go with them, until the daemon says better.
+        // Members may have moved to other slots. Their next hops move with them until the daemon sets new ones.
         let known = &state.next_hops.members;
         let members = compiled.plan.members.iter().map(|member| {
             let slot = old.slot_of(member.id);
@@ -214,19 +220,19 @@ impl Engine {
         self.stands_in_until_ms.store(until_ms, Ordering::Relaxed);
     }
 
-    /// Whether the member decides where nobody else can, though it has no lease.
+    /// Whether the member may decide without a lease where no other member can (rule 10).
     pub fn stands_in(&self) -> bool {
         self.now_ms() < self.stands_in_until_ms.load(Ordering::Relaxed)
     }
 
-    /// The term of the last lease; zero if there was none.
+    /// The term of the last lease, or zero if there was none.
     pub fn lease_term(&self) -> Duration {
         Duration::from_millis(self.lease_term_ms.load(Ordering::Relaxed))
     }
 
-    /// Whether one more ICMP error may be sent now; counts it.
+    /// Whether the rate limit allows another ICMP error. If so, the error is counted.
     pub fn may_send_error(&self) -> bool {
-        self.errors_sent.admit(self.now_ms())
+        self.icmp_limiter.admit(self.now_ms())
     }
 
     /// A new identification for an outer packet that is fragmented (RFC 6864).
@@ -234,7 +240,7 @@ impl Engine {
         self.next_identification.fetch_add(1, Ordering::Relaxed) as u32
     }
 
-    /// Takes the token of a hand-off echo that came back.
+    /// Queues the token of an echo reply for the daemon.
     pub fn push_echo(&self, token: u64) {
         let mut echoes = lock(&self.echoes);
         if echoes.len() < MAX_ECHOES {
@@ -247,7 +253,7 @@ impl Engine {
         tokens.append(&mut lock(&self.echoes));
     }
 
-    /// Whether the lease has not run out.
+    /// Whether the lease is valid.
     pub fn is_leased(&self) -> bool {
         self.now_ms() < self.lease_until_ms.load(Ordering::Relaxed)
     }
@@ -264,15 +270,15 @@ impl Engine {
     /// See [`crate::Forwarder::poll_events`].
     pub fn poll_events(&self, events: &mut Vec<FlowEvent>, limit: usize) -> bool {
         self.find_expired();
-        let forgotten = lock(&self.held).expire(self.now_ms());
-        self.counters.add_drops(Drop::Fragment, forgotten);
+        let dropped = lock(&self.held).expire(self.now_ms());
+        self.counters.add_drops(Drop::Fragment, dropped);
         let mut queue = lock(&self.events);
         let taken = queue.len().min(limit);
         events.extend(queue.drain(..taken));
         !queue.is_empty()
     }
 
-    /// Searches the shares whose turn it is for entries whose time is over.
+    /// Scans the shards that are due. Reports expired flows to the daemon, and removes expired cache entries.
     fn find_expired(&self) {
         let now_ms = self.now_ms();
         let plan = self.plan();
@@ -284,7 +290,7 @@ impl Engine {
             shard.next_scan_ms = now_ms + SCAN_EVERY_MS;
             for (key, _, entry) in shard.iter_mut() {
                 let idle_ms = now_ms.saturating_sub(entry.last_seen_ms);
-                // Nearly all: their service need not be looked for.
+                // Nearly all entries are younger than this, which saves the service lookup.
                 if idle_ms <= plan.shortest_life_ms[entry.flow_state() as usize] {
                     continue;
                 }
@@ -306,7 +312,7 @@ impl Engine {
         }
     }
 
-    /// A reading of the counters, gauges included.
+    /// Reads the counters, including the gauges.
     pub fn read_counters(&self) -> Counters {
         let mut counters = self.counters.read();
         for shard in self.table.shards() {

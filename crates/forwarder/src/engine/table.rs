@@ -1,4 +1,5 @@
-//! The host's flow table: sharded by flow hash, established flows bounded and never evicted, half-open ones in a table of their own.
+//! The user-space flow table, sharded by flow hash. Established flows are bounded in number and never evicted.
+//! Half-open flows have a table of their own.
 
 use std::collections::VecDeque;
 use std::num::NonZeroUsize;
@@ -10,23 +11,23 @@ use hashbrown::hash_table::Entry;
 use lru::LruCache;
 use phalanx_flow::{FlowEntry, FlowKey, FlowState};
 
-use super::ahead::GROUP;
-use super::pages::Pages;
+use super::huge_pages::Pages;
+use super::prefetch::GROUP;
 
-/// Shards of the table; a power of two, many more than forwarding threads, so that they seldom meet.
+/// The number of shards: a power of two, and far more than there are forwarding threads, to keep lock contention low.
 const SHARDS: usize = 64;
 
-/// Room for fewer flows than this is made at once: some milliseconds.
-const MUCH_ROOM: usize = 1 << 16;
+/// Preallocating for fewer flows than this takes only milliseconds, so the caller's thread does it.
+const BACKGROUND_THRESHOLD: usize = 1 << 16;
 
-/// Limits of a table of flows.
+/// The capacities of the flow table and the cache.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TableLimits {
-    /// Flows, half-open ones not counted.
+    /// The most flows, excluding half-open ones.
     pub flows: usize,
-    /// Half-open flows; the oldest give way.
+    /// The most half-open flows. The oldest are evicted.
     pub half_open: usize,
-    /// Cache entries; the least recently used give way.
+    /// The most cache entries. The least recently used are evicted.
     pub cached: usize,
 }
 
@@ -36,34 +37,34 @@ impl Default for TableLimits {
     }
 }
 
-/// Bytes that memory is asked for at once.
+/// The size of a CPU cache line, which one prefetch loads.
 const CACHE_LINE: usize = 64;
 
 type Slot = (FlowKey, u64, FlowEntry);
 
-/// One share of the table.
+/// One shard of the table.
 #[derive(Debug)]
 pub(crate) struct Shard {
     flows: HashTable<Slot, Pages>,
     half_open: HashTable<Slot, Pages>,
-    /// Half-open flows in the order of their making; keys that have moved on are skipped.
+    /// Half-open flows in order of creation. Keys that are no longer half-open are skipped.
     half_open_order: VecDeque<(FlowKey, u64)>,
     pub(crate) cache: LruCache<FlowKey, FlowEntry>,
     max_flows: usize,
     max_half_open: usize,
-    /// Where the next scan for expired entries goes on.
+    /// The time at which the next scan for expired entries is due.
     pub(crate) next_scan_ms: u64,
-    /// Flows for which there is to be room before the next is written.
-    wanted: usize,
-    /// What [`Self::tags`] said last, for hints; as many tags as there were then.
+    /// The number of flows to preallocate for before the next upsert.
+    pending_reserve: usize,
+    /// The last known address of the tags and number of buckets. Used only for prefetching.
     known_tags: (usize, usize),
 }
 
-/// What became of a write.
+/// The result of a write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Put {
     Done,
-    /// Done, and an older half-open flow gave way.
+    /// The entry was written, and an older half-open flow was evicted.
     Evicted,
     /// The table is full.
     Full,
@@ -78,18 +79,19 @@ impl Shard {
             half_open: HashTable::new_in(pages.clone()),
             half_open_order: VecDeque::new(),
             cache: LruCache::new(cached),
-            // A share may fill before the others: an eighth more room keeps the whole close to its limit.
+            // Shards fill unevenly. An extra eighth lets the whole table get close to its limit.
             max_flows: share(limits.flows) + share(limits.flows) / 8,
             max_half_open: share(limits.half_open),
             next_scan_ms: 0,
-            wanted: 0,
+            pending_reserve: 0,
             known_tags: (0, 0),
         }
     }
 
-    /// Makes the room that is wanted, if it is not made yet.
+    /// Performs the pending preallocation, if any.
     fn make_room(&mut self) {
-        let room = std::mem::take(&mut self.wanted).min(self.max_flows.saturating_sub(self.flows.len()));
+        let room =
+            std::mem::take(&mut self.pending_reserve).min(self.max_flows.saturating_sub(self.flows.len()));
         self.flows.reserve(room, |slot| slot.1);
     }
 
@@ -107,31 +109,31 @@ impl Shard {
         self.half_open.find_mut(hash, same).map(|slot| &mut slot.2)
     }
 
-    /// Notes which slots may be this flow's: only their tags are read.
+    /// Collects the slots that may hold this flow. It reads only their tags.
     #[inline]
-    fn locate(&self, hash: u64, found: &mut Whereabouts) {
+    fn locate(&self, hash: u64, found: &mut CandidateSlots) {
         let none = self.flows.find(hash, |slot| {
             found.push(slot);
             false
         });
-        debug_assert!(none.is_none(), "nothing was looked for");
+        debug_assert!(none.is_none(), "the predicate never matches");
     }
 
-    /// Where the tags of the table start, as an address, and how many there are less one.
+    /// The address of the table's tags (hashbrown's control bytes), and the bucket mask.
     #[cold]
     fn tags(&self) -> Option<(usize, usize)> {
         Some((self.tags_beside(self.flows.iter().next()?)?, self.flows.num_buckets() - 1))
     }
 
-    /// Where the tags start, by one slot of the table: slots lie in front of the tags, the first one last. Were the library to lay its
-    /// tables out in another way, memory would be asked for what nobody needs, and no more.
+    /// Derives the address of the tags from one slot. hashbrown stores the slots in reverse order directly before the
+    /// tags. If it changes that layout, prefetches become useless but do no harm.
     fn tags_beside(&self, slot: &Slot) -> Option<usize> {
         let index = self.flows.find_bucket_index(slot.1, |other| std::ptr::eq(slot, other))?;
         Some(std::ptr::from_ref(slot).addr() + (index + 1) * size_of::<Slot>())
     }
 
-    /// Asks for the memory that writes of these flows are about to need: the tags, and the slots where new ones will most likely be. Without
-    /// that each waits for it twice, one after the other.
+    /// Prefetches the memory that writing these flows will touch: the tags, and the most likely slots for new entries.
+    /// Each write would otherwise take two cache misses in a row.
     pub(crate) fn prefetch_for_writes(&mut self, hashes: impl Iterator<Item = u64>) {
         self.make_room();
         let buckets = self.flows.num_buckets();
@@ -143,7 +145,7 @@ impl Shard {
         for hash in hashes {
             let index = hash as usize & (buckets - 1);
             prefetch(tags.wrapping_add(index));
-            // The slot and the next one, which lies in front of it.
+            // Prefetch this slot and the next one, which precedes it in memory.
             let end = tags.wrapping_sub(index * size_of::<Slot>());
             for line in 0..=2 * size_of::<Slot>() / CACHE_LINE {
                 prefetch(end.wrapping_sub(1 + line * CACHE_LINE));
@@ -151,7 +153,7 @@ impl Shard {
         }
     }
 
-    /// Writes an entry where its state belongs.
+    /// Writes an entry to the table for its state, and removes it from the other one.
     pub(crate) fn put(&mut self, hash: u64, key: FlowKey, entry: FlowEntry) -> Put {
         let same = |slot: &Slot| slot.0 == key;
         if let Ok(found) = self.flows.find_entry(hash, same) {
@@ -170,13 +172,13 @@ impl Shard {
         self.insert(hash, key, entry)
     }
 
-    /// Writes the entry of a flow that has none, or a half-open one of a flow that stays so.
+    /// Writes the entry of a new flow, or of a half-open flow that stays half-open.
     pub(crate) fn insert(&mut self, hash: u64, key: FlowKey, entry: FlowEntry) -> Put {
         if entry.flow_state() == FlowState::HalfOpen {
             return self.put_half_open(hash, key, entry);
         }
         if self.flows.len() >= self.max_flows {
-            // What is half-open stays so: the flow goes on by the consistent choice.
+            // A half-open entry stays as it is. A flow without an entry keeps using the hashed backend.
             return Put::Full;
         }
         self.flows.insert_unique(hash, (key, hash, entry), |slot| slot.1);
@@ -244,79 +246,79 @@ impl Shard {
     }
 }
 
-/// The place of a flow in a list, and its hash.
-type Place = (usize, u64);
+/// A flow's position in a list, and its hash.
+type Position = (usize, u64);
 
-/// Places in a list of flows, share by share, in their order within each.
+/// The positions of a list of flows, grouped by shard and in list order within each group.
 #[derive(Debug)]
-pub(crate) struct ByShare {
-    places: Vec<Place>,
-    /// Where the places of each share end.
+pub(crate) struct ByShard {
+    positions: Vec<Position>,
+    /// The end of each shard's group.
     ends: [usize; SHARDS],
     next: usize,
 }
 
-impl ByShare {
-    /// Sorts flows by their hashes.
+impl ByShard {
+    /// Groups flows by shard with a counting sort.
     pub(crate) fn new(hashes: impl ExactSizeIterator<Item = u64>) -> Self {
         let hashes: Vec<u64> = hashes.collect();
         let mut counts = [0; SHARDS];
         for hash in &hashes {
-            counts[share_of(*hash)] += 1;
+            counts[shard_of(*hash)] += 1;
         }
         let mut ends = [0; SHARDS];
         let mut total = 0;
         for (end, count) in ends.iter_mut().zip(counts) {
-            // Where they begin, until they are put there.
+            // This is the group's start for now. The next loop advances it to the end.
             *end = total;
             total += count;
         }
-        let mut places = vec![(0, 0); hashes.len()];
-        for (place, hash) in hashes.into_iter().enumerate() {
-            let end = &mut ends[share_of(hash)];
-            places[*end] = (place, hash);
+        let mut positions = vec![(0, 0); hashes.len()];
+        for (position, hash) in hashes.into_iter().enumerate() {
+            let end = &mut ends[shard_of(hash)];
+            positions[*end] = (position, hash);
             *end += 1;
         }
-        Self { places, ends, next: 0 }
+        Self { positions, ends, next: 0 }
     }
 
-    /// The next share that has any, locked, with theirs.
-    pub(crate) fn next_share<'t>(
+    /// Locks the next shard that has flows, and returns it with their positions.
+    pub(crate) fn next_shard<'t>(
         &mut self,
         table: &'t FlowTable,
-    ) -> Option<(MutexGuard<'t, Shard>, &[Place])> {
+    ) -> Option<(MutexGuard<'t, Shard>, &[Position])> {
         let start = self.next.checked_sub(1).map_or(0, |before| self.ends[before]);
         self.next += 1 + self.ends[self.next..].iter().position(|end| *end > start)?;
-        let places = &self.places[start..self.ends[self.next - 1]];
-        Some((table.shard(places.first()?.1), places))
+        let positions = &self.positions[start..self.ends[self.next - 1]];
+        Some((table.shard(positions.first()?.1), positions))
     }
 }
 
-/// The low bits choose rows and slots; the share comes from others.
+/// The low bits of the hash select rows and slots, so the shard uses higher ones.
 #[inline]
-fn share_of(hash: u64) -> usize {
+fn shard_of(hash: u64) -> usize {
     (hash >> 24) as usize % SHARDS
 }
 
-/// Where entries that are needed soon may be.
+/// The slots that may hold the entries of upcoming packets.
 #[derive(Debug)]
-pub(crate) struct Whereabouts {
+pub(crate) struct CandidateSlots {
     slots: [*const Slot; 2 * GROUP],
     count: usize,
 }
 
-impl Default for Whereabouts {
+impl Default for CandidateSlots {
     fn default() -> Self {
         Self { slots: [std::ptr::null(); 2 * GROUP], count: 0 }
     }
 }
 
-impl Whereabouts {
-    /// One flow may have several tags like its own beside it, but not many flows do: what is too much is left out.
+impl CandidateSlots {
+    /// Adds a slot, unless the list is full. That is rare, because few flows share their tag with a nearby entry.
     #[inline]
     fn push(&mut self, slot: &Slot) {
-        if let Some(place) = self.slots.get_mut(self.count) {
-            *place = slot;
+        if let Some(position) = self.slots.get_mut(self.count) {
+            *position = slot;
             self.count += 1;
         }
     }
@@ -324,7 +326,7 @@ impl Whereabouts {
     #[inline]
     fn prefetch(&mut self) {
         for slot in &self.slots[..self.count] {
-            // The last byte may lie in one more.
+            // A slot may extend into a third cache line.
             for at in [0, CACHE_LINE, size_of::<Slot>() - 1] {
                 prefetch(slot.addr() + at);
             }
@@ -333,123 +335,125 @@ impl Whereabouts {
     }
 }
 
-/// Brings the cache line of an address into the caches. Does nothing where the standard library offers no stable way.
+/// Prefetches the cache line at `address`. Does nothing on architectures without a stable intrinsic.
 #[inline(always)]
 fn prefetch(address: usize) {
     #[cfg(target_arch = "x86_64")]
     {
         use std::arch::x86_64::{_MM_HINT_T0, _mm_prefetch};
-        // SAFETY: a hint, which reads nothing and cannot fault, whatever the address.
+        // SAFETY: a prefetch is only a hint, and cannot fault for any address.
         unsafe { _mm_prefetch::<_MM_HINT_T0>(std::ptr::without_provenance(address)) };
     }
     #[cfg(not(target_arch = "x86_64"))]
     let _ = address;
 }
 
-/// A shard, and what is known of its memory without the lock.
+/// A shard behind its lock, with prefetch hints that can be read without the lock.
 #[derive(Debug)]
-struct Share {
-    /// Address of the tags, and their number less one; as they were at some time, for hints.
+struct ShardCell {
+    /// The address of the tags, and the bucket mask. They may be outdated, and are used only for prefetching.
     tags: AtomicUsize,
     tag_mask: AtomicUsize,
     shard: Mutex<Shard>,
 }
 
-impl Share {
+impl ShardCell {
     fn lock(&self) -> MutexGuard<'_, Shard> {
         self.shard.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-/// Flow table, half-open table and cache of one member on the host.
+/// The flow table, half-open table and cache of one member in user space.
 #[derive(Debug)]
 pub(crate) struct FlowTable {
-    shards: Arc<[Share]>,
-    /// Threads that make room.
-    making_room: Arc<AtomicUsize>,
+    shards: Arc<[ShardCell]>,
+    /// The number of running preallocation threads.
+    preallocating: Arc<AtomicUsize>,
 }
 
 impl FlowTable {
     pub(crate) fn new(limits: TableLimits) -> Self {
         let pages = Pages::default();
-        let share = || Share {
+        let cell = || ShardCell {
             tags: AtomicUsize::new(0),
             tag_mask: AtomicUsize::new(0),
             shard: Mutex::new(Shard::new(limits, &pages)),
         };
-        Self { shards: (0..SHARDS).map(|_| share()).collect(), making_room: Arc::default() }
+        Self { shards: (0..SHARDS).map(|_| cell()).collect(), preallocating: Arc::default() }
     }
 
     #[inline]
-    fn share(&self, hash: u64) -> &Share {
-        &self.shards[share_of(hash)]
+    fn cell(&self, hash: u64) -> &ShardCell {
+        &self.shards[shard_of(hash)]
     }
 
-    /// The share of a flow.
+    /// Locks the shard of a flow.
     #[inline]
     pub(crate) fn shard(&self, hash: u64) -> MutexGuard<'_, Shard> {
-        self.share(hash).lock()
+        self.cell(hash).lock()
     }
 
-    /// Asks for the tags among which those of this flow are.
+    /// Prefetches the tags that a lookup of this flow will read.
     #[inline]
     pub(crate) fn prefetch_tags(&self, hash: u64) {
-        let share = self.share(hash);
-        let mask = share.tag_mask.load(Ordering::Relaxed);
-        prefetch(share.tags.load(Ordering::Relaxed).wrapping_add(hash as usize & mask));
+        let cell = self.cell(hash);
+        let mask = cell.tag_mask.load(Ordering::Relaxed);
+        prefetch(cell.tags.load(Ordering::Relaxed).wrapping_add(hash as usize & mask));
     }
 
-    /// Makes lookups of these flows soon after cheaper. Shares that are in use are left alone.
+    /// Prefetches the entries of these flows. Skips shards that are locked.
     #[inline]
-    pub(crate) fn prefetch_entries(&self, hashes: &[u64], found: &mut Whereabouts) {
+    pub(crate) fn prefetch_entries(&self, hashes: &[u64], found: &mut CandidateSlots) {
         for hash in hashes {
-            let share = self.share(*hash);
-            if let Ok(shard) = share.shard.try_lock() {
-                if shard.flows.num_buckets() != share.tag_mask.load(Ordering::Relaxed) + 1
+            let cell = self.cell(*hash);
+            if let Ok(shard) = cell.shard.try_lock() {
+                if shard.flows.num_buckets() != cell.tag_mask.load(Ordering::Relaxed) + 1
                     && let Some((tags, mask)) = shard.tags()
                 {
-                    share.tags.store(tags, Ordering::Relaxed);
-                    share.tag_mask.store(mask, Ordering::Relaxed);
+                    cell.tags.store(tags, Ordering::Relaxed);
+                    cell.tag_mask.store(mask, Ordering::Relaxed);
                 }
                 shard.locate(*hash, found);
             }
         }
-        // Only now: a lock makes the processor wait for what it asked for before.
+        // Prefetch only after the last lock operation, which would make the CPU wait for outstanding loads.
         found.prefetch();
     }
 
-    /// Makes room for so many flows more, in all shares together. Much of it is made by another thread, or share by share by whoever
-    /// writes to one first: the kernel clears some 190 MB for a million flows, and the caller has other things to do.
+    /// Preallocates memory for `flows` more flows, across all shards.
+    ///
+    /// The kernel has to clear about 190 MB for a million flows, which must not block the caller. A large request
+    /// therefore runs on another thread, and an upsert that reaches a shard first does that shard's part.
     pub(crate) fn make_room(&self, flows: usize) {
         let share = flows.div_ceil(SHARDS);
         for mut shard in self.shards() {
-            // No two get the same number.
-            shard.wanted = share + share / 16;
+            // Flows do not spread evenly, so add a margin.
+            shard.pending_reserve = share + share / 16;
         }
-        let shares = Arc::clone(&self.shards);
-        let make = move || shares.iter().for_each(|share| share.lock().make_room());
-        if flows < MUCH_ROOM {
+        let cells = Arc::clone(&self.shards);
+        let make = move || cells.iter().for_each(|cell| cell.lock().make_room());
+        if flows < BACKGROUND_THRESHOLD {
             return make();
         }
-        let making = Arc::clone(&self.making_room);
-        making.fetch_add(1, Ordering::Relaxed);
+        let running = Arc::clone(&self.preallocating);
+        running.fetch_add(1, Ordering::Relaxed);
         let thread = std::thread::Builder::new().name("make room".to_owned()).spawn(move || {
             make();
-            making.fetch_sub(1, Ordering::Release);
+            running.fetch_sub(1, Ordering::Release);
         });
         if thread.is_err() {
-            // Then it is made share by share.
-            self.making_room.fetch_sub(1, Ordering::Relaxed);
+            // Each shard then preallocates at its next upsert.
+            self.preallocating.fetch_sub(1, Ordering::Relaxed);
         }
     }
 
-    /// Whether no thread makes room.
+    /// Whether all preallocation threads have finished.
     pub(crate) fn has_room(&self) -> bool {
-        self.making_room.load(Ordering::Acquire) == 0
+        self.preallocating.load(Ordering::Acquire) == 0
     }
 
     pub(crate) fn shards(&self) -> impl Iterator<Item = MutexGuard<'_, Shard>> {
-        self.shards.iter().map(Share::lock)
+        self.shards.iter().map(ShardCell::lock)
     }
 }
 
@@ -461,7 +465,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_makes_room_needs_no_more_while_the_flows_come_and_no_more_than_the_limit() {
+    fn preallocation_avoids_growth_and_respects_the_limit() {
         let limits = TableLimits { flows: 64_000, ..TableLimits::default() };
         let table = FlowTable::new(limits);
         let room = || table.shards().map(|shard| shard.flows.capacity()).sum::<usize>();
@@ -480,18 +484,18 @@ mod tests {
             assert_eq!(table.shard(hash).put(hash, key, entry), Put::Done);
         }
         assert_eq!(room(), made);
-        // A word of others is no reason to take memory that would never be used.
+        // A flow count reported by peers must not allocate more than the limit can use.
         table.make_room(1 << 30);
         assert!(room() < 4 * limits.flows, "{}", room());
     }
 
     #[test]
-    fn much_room_is_made_by_somebody_else_or_with_the_first_write() {
+    fn large_preallocation_runs_in_background_or_on_first_write() {
         let limits = TableLimits { flows: 1 << 20, ..TableLimits::default() };
         let table = FlowTable::new(limits);
         assert!(table.has_room());
-        table.make_room(MUCH_ROOM);
-        let (share, hash) = (MUCH_ROOM / SHARDS, 5);
+        table.make_room(BACKGROUND_THRESHOLD);
+        let (share, hash) = (BACKGROUND_THRESHOLD / SHARDS, 5);
         let mut shard = table.shard(hash);
         shard.prefetch_for_writes(std::iter::once(hash));
         assert!(shard.flows.capacity() >= share, "{}", shard.flows.capacity());

@@ -1,10 +1,10 @@
-//! What the suite for every forwarder cannot see from outside: eviction, expiry and races.
+//! Engine behaviour that the conformance suite cannot observe: eviction, expiry and races.
 
 use phalanx_flow::FlowState;
 use phalanx_flow::packet::{Link, parse};
 
 use super::entry::shortest_lives;
-use super::questions::QUESTIONS_PER_SECOND;
+use super::miss_rate_limit::MISSES_PER_SECOND;
 use phalanx_flow::decide::{Decision, OUTCOMES, Outcome};
 use phalanx_flow::{Arrival, FlowFlags};
 
@@ -47,7 +47,7 @@ fn events(engine: &Engine) -> Vec<FlowEvent> {
 }
 
 #[test]
-fn a_flood_of_syns_pushes_out_older_half_open_flows_and_no_others() {
+fn syn_flood_evicts_only_half_open_flows() {
     let engine = engine(TableLimits { flows: 4096, half_open: 64, cached: 64 });
     let established = record(FLOW, FlowState::Established, 0);
     assert_eq!(engine.upsert(&[established]), [Upserted::Applied]);
@@ -65,7 +65,7 @@ fn a_flood_of_syns_pushes_out_older_half_open_flows_and_no_others() {
 }
 
 #[test]
-fn with_room_for_them_half_open_flows_stay() {
+fn half_open_flows_below_the_limit_are_kept() {
     let engine = engine(TableLimits { flows: 64, half_open: 1 << 16, cached: 64 });
     for port in 1..=500 {
         rule(&engine, &format!("ip4 10.9.0.2>192.0.2.1 tcp {port}>80 S"));
@@ -75,7 +75,7 @@ fn with_room_for_them_half_open_flows_stay() {
 }
 
 #[test]
-fn a_half_open_flow_that_finds_the_table_full_stays_half_open() {
+fn flow_stays_half_open_when_table_is_full() {
     let engine = engine(TableLimits { flows: 1, half_open: 4096, cached: 64 });
     let lines = (1..=2000).map(|port| format!("tcp 10.9.0.2 {port} 192.0.2.1 80"));
     engine.upsert(&lines.map(|line| record(&line, FlowState::Established, 0)).collect::<Vec<_>>());
@@ -89,11 +89,11 @@ fn a_half_open_flow_that_finds_the_table_full_stays_half_open() {
 }
 
 #[test]
-fn a_flow_that_stays_half_open_lives_by_its_packets_and_tells_nothing() {
+fn flow_stuck_half_open_is_refreshed_without_events() {
     let engine = engine(TableLimits { flows: 1, half_open: 4096, cached: 64 });
     let lines = (1..=2000).map(|port| format!("tcp 10.9.0.2 {port} 192.0.2.1 80"));
     engine.upsert(&lines.map(|line| record(&line, FlowState::Established, 0)).collect::<Vec<_>>());
-    // As old as the half-open flows that are about to expire.
+    // The entry is one second short of the half-open timeout.
     engine.upsert(&[record(FLOW, FlowState::HalfOpen, 4_000)]);
     for _ in 0..3 {
         assert_eq!(rule(&engine, ACK).outcome, Outcome::Hit);
@@ -102,10 +102,10 @@ fn a_flow_that_stays_half_open_lives_by_its_packets_and_tells_nothing() {
     let kept = engine.get(&key(FLOW)).expect("the flow");
     assert_eq!((kept.state, kept.update), (FlowState::HalfOpen, 0));
     assert!(kept.idle_ms < 4_000, "{} ms", kept.idle_ms);
-    // Its end is no news either: nobody was told of its beginning.
+    // The end is not reported either, because the start never was.
     rule(&engine, "ip4 10.9.0.1>192.0.2.1 tcp 40000>80 R");
     assert_eq!(events(&engine), []);
-    // The twin: with room again the next packet establishes it, and that is told, once.
+    // Negative control: once there is room, the next packet establishes the flow and produces one event.
     for port in 1..=2000 {
         engine.remove(&key(&format!("tcp 10.9.0.2 {port} 192.0.2.1 80")), 0, Duration::ZERO);
     }
@@ -117,7 +117,8 @@ fn a_flow_that_stays_half_open_lives_by_its_packets_and_tells_nothing() {
 
 #[test]
 fn flows_expire_by_their_state() {
-    // The world's service: idle 60 s and linger 10 s (each with a quarter and a second: reports are late), reset linger 1 s, half-open 5 s.
+    // The test service has an idle timeout of 60 s and a linger time of 10 s, each extended by a quarter plus 1 s for
+    // late reports. Its reset linger time is 1 s, and its half-open timeout 5 s.
     let cases = [
         (FlowState::HalfOpen, 4_000, 5_500),
         (FlowState::Established, 75_500, 76_500),
@@ -130,7 +131,7 @@ fn flows_expire_by_their_state() {
         let expired = events(&engine);
         assert_eq!(expired.len(), 1, "{state:?}: {expired:?}");
         assert_eq!((expired[0].kind, expired[0].record.key), (FlowEventKind::Expired, key(FLOW)));
-        // Only the daemon's word removes it, and it is not asked again at once.
+        // Only the daemon removes an expired entry, and the event is not repeated at once.
         assert!(engine.get(&key(FLOW)).is_some());
         assert_eq!(events(&engine), []);
         assert!(engine.remove(&key(FLOW), 100, Duration::from_millis(u64::from(old))));
@@ -139,7 +140,7 @@ fn flows_expire_by_their_state() {
 }
 
 #[test]
-fn an_entry_is_as_old_as_its_last_sighting() {
+fn touch_only_shortens_idle_time() {
     let engine = engine(TableLimits::default());
     engine.upsert(&[record(FLOW, FlowState::Established, 30_000)]);
     engine.touch(&[(key(FLOW), 40_000)]);
@@ -147,17 +148,17 @@ fn an_entry_is_as_old_as_its_last_sighting() {
     assert!((30_000..35_000).contains(&idle_ms(&engine)));
     engine.touch(&[(key(FLOW), 10_000)]);
     assert!((10_000..15_000).contains(&idle_ms(&engine)));
-    // Who is seen again in the meantime is not removed.
+    // A flow that has been active in the meantime is not removed.
     assert!(!engine.remove(&key(FLOW), 100, Duration::from_secs(20)));
     assert!(engine.get(&key(FLOW)).is_some());
 }
 
 #[test]
-fn a_change_takes_the_protection_of_the_version_before() {
+fn state_change_clears_the_acknowledgement() {
     let engine = engine(TableLimits::default());
     rule(&engine, "ip4 10.9.0.1>192.0.2.1 tcp 40000>80 S");
     let created_at = engine.get(&key(FLOW)).expect("the flow").created_at;
-    assert!(!engine.stamp(&key(FLOW), 8), "a birth is given once");
+    assert!(!engine.stamp(&key(FLOW), 8), "the creation time is set only once");
     let protected = |engine: &Engine| {
         let record = engine.get(&key(FLOW)).expect("the flow");
         record.flags.has(FlowFlags::PROTECTED)
@@ -167,14 +168,14 @@ fn a_change_takes_the_protection_of_the_version_before() {
     rule(&engine, ACK);
     assert!(!protected(&engine), "the backup has not seen it established");
     engine.protect(&key(FLOW), created_at, 0);
-    assert!(!protected(&engine), "a late word on the version before");
+    assert!(!protected(&engine), "the acknowledgement is for the previous version");
     engine.protect(&key(FLOW), created_at, 1);
     assert!(protected(&engine));
     rule(&engine, ACK);
     assert!(protected(&engine), "nothing changed");
 }
 
-/// The packet path reads an entry and writes it back; what the daemon writes in between must not be lost.
+/// The packet path reads an entry and writes it back. A concurrent write by the daemon must not be lost.
 #[test]
 fn packets_do_not_overwrite_a_newer_record() {
     let engine = engine(TableLimits::default());
@@ -197,12 +198,12 @@ fn packets_do_not_overwrite_a_newer_record() {
 }
 
 #[test]
-fn records_of_many_shares_are_answered_in_their_order_and_those_of_one_flow_taken_in_it() {
+fn upsert_preserves_order_across_shards() {
     let engine = engine(TableLimits::default());
     let flow = |port: u16| record(&format!("tcp 10.9.0.3 {port} 192.0.2.1 80"), FlowState::Established, 0);
     let mut records: Vec<Record> = (1..=500).map(flow).collect();
     records[7].backend.address[15] ^= 1;
-    // The same flow again: later, and then as it was.
+    // One flow appears twice more: with a newer update, and then with the original one.
     records.push(Record { update: 1, ..flow(100) });
     records.push(flow(100));
     let results = engine.upsert(&records);
@@ -217,7 +218,7 @@ fn records_of_many_shares_are_answered_in_their_order_and_those_of_one_flow_take
 }
 
 #[test]
-fn no_entry_lives_shorter_than_the_shortest_life_of_its_state() {
+fn shortest_lifetime_is_a_lower_bound() {
     let mut plan = World::default().plan();
     let shortest = shortest_lives(&plan.services);
     for (number, shortest) in (0..).zip(shortest) {
@@ -232,7 +233,7 @@ fn no_entry_lives_shorter_than_the_shortest_life_of_its_state() {
     assert_eq!(shortest_lives(&plan.services)[FlowState::Established as usize], 8 + 2 + 1_000);
 }
 
-/// Rules on packets of one kind, each of another flow, in one second; how many had each outcome.
+/// Decides `packets` packets of distinct flows within one second, and returns the count of each outcome.
 fn flood(plan: &Plan, kind: &str, packets: u32) -> [u64; OUTCOMES] {
     let clock = Clock::Told(Arc::default());
     let engine = Engine::with_clock(plan.clone(), TableLimits::default(), clock).expect("a plan");
@@ -245,16 +246,16 @@ fn flood(plan: &Plan, kind: &str, packets: u32) -> [u64; OUTCOMES] {
 }
 
 #[test]
-fn other_members_are_asked_about_so_many_unknown_flows_a_second_and_no_more() {
-    let rest = World::default().plan();
-    let moving = World { previous: Some(vec![2, 1]), ..World::default() }.plan();
-    let of_sites = Plan { site: 1, ..rest.clone() };
-    let (few, many) = (QUESTIONS_PER_SECOND, QUESTIONS_PER_SECOND + 500);
+fn hand_offs_of_unknown_flows_are_rate_limited() {
+    let stable = World::default().plan();
+    let handover = World { previous: Some(vec![2, 1]), ..World::default() }.plan();
+    let multi_site = Plan { site: 1, ..stable.clone() };
+    let (few, many) = (MISSES_PER_SECOND, MISSES_PER_SECOND + 500);
     for (plan, kind, beyond) in [
-        (&rest, "tcp ?>80 A", Outcome::Recovered),
-        (&moving, "tcp ?>80 A", Outcome::Dropped),
-        (&of_sites, "tcp ?>80 A", Outcome::Dropped),
-        (&moving, "udp ?>53 len=4", Outcome::New),
+        (&stable, "tcp ?>80 A", Outcome::Recovered),
+        (&handover, "tcp ?>80 A", Outcome::Dropped),
+        (&multi_site, "tcp ?>80 A", Outcome::Dropped),
+        (&handover, "udp ?>53 len=4", Outcome::New),
     ] {
         for (packets, over) in [(few, 0), (many, 500)] {
             let outcomes = flood(plan, kind, packets);
@@ -265,22 +266,22 @@ fn other_members_are_asked_about_so_many_unknown_flows_a_second_and_no_more() {
 }
 
 #[test]
-fn what_somebody_has_of_a_flow_is_asked_about_however_many_questions_there_are() {
+fn hand_offs_with_a_record_bypass_the_rate_limit() {
     let engine = engine(TableLimits::default());
-    while engine.questions.admit(engine.now_ms()) {}
-    let former = Record { flags: FlowFlags(FlowFlags::STALE), ..record(FLOW, FlowState::Established, 0) };
-    engine.upsert(&[former]);
-    engine.set_former(&[former.key], true);
+    while engine.miss_limiter.admit(engine.now_ms()) {}
+    let stale = Record { flags: FlowFlags(FlowFlags::STALE), ..record(FLOW, FlowState::Established, 0) };
+    engine.upsert(&[stale]);
+    engine.set_former(&[stale.key], true);
     assert_eq!(rule(&engine, ACK).outcome, Outcome::Asked);
     assert_eq!(
         rule(&engine, "ip4 10.9.0.1>192.0.2.1 tcp 40001>80 A").outcome,
         Outcome::Recovered,
-        "the twin"
+        "negative control"
     );
 }
 
 #[test]
-fn a_position_is_given_away_only_when_no_entry_names_it() {
+fn backend_index_is_freed_only_when_unreferenced() {
     let engine = engine(TableLimits::default());
     let mut plan = World::default().plan();
     plan.backends[1] = PlanBackend::VACANT;
@@ -288,6 +289,6 @@ fn a_position_is_given_away_only_when_no_entry_names_it() {
     assert_eq!(engine.named_backends(), [backends()[1]].into());
     assert!(matches!(engine.install(plan.clone()), Err(InstallError::Inconsistent(_))));
     engine.remove(&key(FLOW), 0, Duration::ZERO);
-    engine.install(plan).expect("nobody names it");
+    engine.install(plan).expect("no entry refers to the backend");
     assert_eq!(engine.upsert(&[record(FLOW, FlowState::Established, 0)]), [Upserted::UnknownBackend]);
 }

@@ -1,7 +1,8 @@
-//! Counts what goes to backends, for many threads at once.
+//! Counts traffic by service and backend, from many threads at once.
 //!
-//! Each thread counts in a share of its own, by positions in the plan, and holds it for a batch of packets. Whoever asks for the totals, and a
-//! batch that sees another plan, first adds up what is there by names: positions mean something in one plan only.
+//! Each thread counts in its own shard, which it locks for a batch of packets. A shard is keyed by indexes, which are
+//! valid for one plan only. It is therefore merged into the totals, by service address and backend ID, when the plan
+//! changes or the totals are read.
 
 use std::cell::{Cell, RefCell};
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -13,25 +14,25 @@ use phalanx_flow::BackendIndex;
 use super::{Batch, CompiledPlan, Engine, lock};
 use crate::traffic::{Route, Totals, Traffic};
 
-/// More than a member has forwarding threads, usually.
-const SHARES: usize = 16;
+/// Usually more than the number of forwarding threads.
+const SHARDS: usize = 16;
 
-/// What the engine's threads have counted.
+/// The traffic counters of all threads.
 #[derive(Debug, Default)]
-pub(super) struct Counted {
-    shares: [Mutex<Share>; SHARES],
+pub(super) struct TrafficCounters {
+    shards: [Mutex<Shard>; SHARDS],
     totals: Mutex<Totals>,
 }
 
-/// What one thread has counted under one plan.
+/// The counts of one thread under one plan.
 #[derive(Debug, Default)]
-pub(super) struct Share {
+pub(super) struct Shard {
     plan: Option<Arc<CompiledPlan>>,
-    /// By the positions of service and backend.
+    /// Keyed by service index and backend index.
     traffic: HashMap<(u32, BackendIndex), Traffic>,
 }
 
-impl Share {
+impl Shard {
     fn add_to(&mut self, totals: &mut Totals) {
         let Some(plan) = self.plan.take() else { return };
         for ((service, backend), traffic) in self.traffic.drain() {
@@ -42,23 +43,23 @@ impl Share {
     }
 }
 
-/// The names of two positions.
+/// Translates a service index and a backend index to a key that is independent of the plan.
 fn route(plan: &CompiledPlan, service: u32, backend: BackendIndex) -> Option<Route> {
     let (service, backend) = (plan.service(service)?, plan.backend(backend)?.id);
     Some(Route { address: service.address, port: service.port, protocol: service.protocol, backend })
 }
 
-/// The share that a batch holds, once it has counted something.
-pub(super) type Held<'a> = RefCell<Option<MutexGuard<'a, Share>>>;
+/// The shard that a batch locks when it counts its first packet.
+pub(super) type Held<'a> = RefCell<Option<MutexGuard<'a, Shard>>>;
 
-impl Counted {
-    /// The share of this thread, or any that is free: a thread may have two batches.
-    fn share(&self) -> Option<MutexGuard<'_, Share>> {
+impl TrafficCounters {
+    /// Locks this thread's shard, or else any free one, since a thread may have two batches.
+    fn shard(&self) -> Option<MutexGuard<'_, Shard>> {
         static THREADS: AtomicUsize = AtomicUsize::new(0);
-        thread_local!(static OURS: Cell<usize> = Cell::new(THREADS.fetch_add(1, Ordering::Relaxed)));
-        let first = OURS.get();
-        (0..SHARES).find_map(|next| match self.shares[(first + next) % SHARES].try_lock() {
-            Ok(share) => Some(share),
+        thread_local!(static THREAD_INDEX: Cell<usize> = Cell::new(THREADS.fetch_add(1, Ordering::Relaxed)));
+        let first = THREAD_INDEX.get();
+        (0..SHARDS).find_map(|next| match self.shards[(first + next) % SHARDS].try_lock() {
+            Ok(shard) => Some(shard),
             Err(TryLockError::Poisoned(poisoned)) => Some(poisoned.into_inner()),
             Err(TryLockError::WouldBlock) => None,
         })
@@ -66,15 +67,15 @@ impl Counted {
 }
 
 impl<'a> Batch<'a> {
-    /// Counts what goes to a backend; both by their positions.
+    /// Counts traffic to a backend. `service` and `backend` are indexes into the batch's plan.
     #[inline]
     pub(crate) fn count_traffic(&self, service: u32, backend: BackendIndex, traffic: Traffic) {
         let mut held = self.traffic.borrow_mut();
         if held.is_none() {
-            *held = self.hold_share();
+            *held = self.lock_shard();
         }
         match &mut *held {
-            Some(share) => *share.traffic.entry((service, backend)).or_default() += traffic,
+            Some(shard) => *shard.traffic.entry((service, backend)).or_default() += traffic,
             None => {
                 if let Some(route) = route(self.plan(), service, backend) {
                     lock(&self.engine.traffic.totals).add(route, traffic);
@@ -83,25 +84,25 @@ impl<'a> Batch<'a> {
         }
     }
 
-    fn hold_share(&self) -> Option<MutexGuard<'a, Share>> {
+    fn lock_shard(&self) -> Option<MutexGuard<'a, Shard>> {
         let counted = &self.engine.traffic;
-        let mut share = counted.share()?;
+        let mut shard = counted.shard()?;
         let plan = &self.state.plan;
-        if !share.plan.as_ref().is_some_and(|known| Arc::ptr_eq(known, plan)) {
-            share.add_to(&mut lock(&counted.totals));
-            share.plan = Some(Arc::clone(plan));
+        if !shard.plan.as_ref().is_some_and(|known| Arc::ptr_eq(known, plan)) {
+            shard.add_to(&mut lock(&counted.totals));
+            shard.plan = Some(Arc::clone(plan));
         }
-        Some(share)
+        Some(shard)
     }
 }
 
 impl Engine {
     /// See [`crate::Forwarder::traffic`].
     pub fn traffic(&self) -> Totals {
-        for share in &self.traffic.shares {
-            // The totals are locked last, as everywhere.
-            let mut share = lock(share);
-            share.add_to(&mut lock(&self.traffic.totals));
+        for shard in &self.traffic.shards {
+            // Lock order: a shard first, then the totals.
+            let mut shard = lock(shard);
+            shard.add_to(&mut lock(&self.traffic.totals));
         }
         lock(&self.traffic.totals).clone()
     }

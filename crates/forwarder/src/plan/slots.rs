@@ -1,7 +1,6 @@
-//! Which backend a new flow goes to: by its slot, the low 16 bits of its hash.
+//! Maps a new flow's slot, the low 16 bits of its hash, to its backend.
 //!
-//! Nothing is computed before it is asked for. A service that nobody uses costs next to nothing, and one that is used costs a new flow a
-//! hash for each backend.
+//! Slots are computed lazily. An unused service costs almost nothing, and a lookup costs at most one hash per backend.
 
 use std::array;
 use std::sync::atomic::{AtomicU16, Ordering};
@@ -9,29 +8,29 @@ use std::sync::{Arc, OnceLock};
 
 use phalanx_flow::{BackendId, BackendIndex, BackendList, Method, RankedBackend};
 
-/// Slots of every service (2^16): the low 16 bits of the flow hash.
+/// The number of slots of every service (2^16). A slot is the low 16 bits of the flow hash.
 pub const SLOTS: usize = 1 << 16;
 
-/// With fewer backends than this their hashes cost less than waiting for memory that says what they gave last time.
-const WORTH_REMEMBERING: usize = 16;
+/// With fewer backends, hashing them again is cheaper than a CPU cache miss on the stored result.
+const MIN_BACKENDS_TO_CACHE: usize = 16;
 
-/// Slots that get their memory together: 512 bytes.
+/// The number of slots that are allocated together (512 bytes).
 const CHUNK: usize = 256;
 
 /// The backend of every slot of a service.
 #[derive(Debug)]
 pub struct Slots {
     list: BackendList,
-    /// Where the plan has the list's backends.
+    /// The plan's index of each backend in `list`.
     indexes: Box<[BackendIndex]>,
-    known: Option<Box<Known>>,
+    cache: Option<Box<SlotCache>>,
 }
 
-/// What was found before, as the backend's place in the list plus one.
+/// The slots computed so far: each holds the backend's position in the list plus one, or 0.
 #[derive(Debug)]
-struct Known([OnceLock<Box<[AtomicU16; CHUNK]>>; SLOTS / CHUNK]);
+struct SlotCache([OnceLock<Box<[AtomicU16; CHUNK]>>; SLOTS / CHUNK]);
 
-impl Known {
+impl SlotCache {
     #[inline]
     fn of(&self, slot: u16) -> &AtomicU16 {
         let chunk =
@@ -41,43 +40,43 @@ impl Known {
 }
 
 impl Slots {
-    /// The slots of a service with these backends; `index_of` gives each its place in the plan.
+    /// Creates the slots of a service with these backends. `index_of` returns a backend's index in the plan.
     pub fn new(list: BackendList, index_of: impl Fn(&BackendId) -> BackendIndex) -> Self {
-        let places = list.ids().len();
-        let is_remembered = (WORTH_REMEMBERING..usize::from(u16::MAX)).contains(&places);
-        let known = is_remembered.then(|| Box::new(Known(array::from_fn(|_| OnceLock::new()))));
-        Self { indexes: list.ids().iter().map(index_of).collect(), list, known }
+        let count = list.ids().len();
+        let is_cached = (MIN_BACKENDS_TO_CACHE..usize::from(u16::MAX)).contains(&count);
+        let cache = is_cached.then(|| Box::new(SlotCache(array::from_fn(|_| OnceLock::new()))));
+        Self { indexes: list.ids().iter().map(index_of).collect(), list, cache }
     }
 
-    /// Every slot has this backend.
+    /// Creates slots that all map to `backend`.
     pub fn all(backend: BackendIndex) -> Self {
         let id = BackendId::new([0, 0, 0, 0].into(), Method::L2, 0);
         Self::new(BackendList::new([0; 2], &[RankedBackend { id, weight: 1 }]), |_| backend)
     }
 
-    /// The slot's backend; [`BackendIndex::NONE`] if the service has none.
+    /// The slot's backend, or [`BackendIndex::NONE`] if the service has none.
     #[inline]
     pub fn get(&self, slot: u16) -> BackendIndex {
-        let place = match &self.known {
+        let position = match &self.cache {
             None => self.list.best(slot),
-            Some(known) => {
-                let known = known.of(slot);
-                match usize::from(known.load(Ordering::Relaxed)).checked_sub(1) {
-                    Some(place) => Some(place),
+            Some(cache) => {
+                let cache = cache.of(slot);
+                match usize::from(cache.load(Ordering::Relaxed)).checked_sub(1) {
+                    Some(position) => Some(position),
                     None => {
-                        let place = self.list.best(slot);
-                        // Who asks at the same time finds the same.
-                        let found = place.and_then(|place| u16::try_from(place + 1).ok());
-                        known.store(found.unwrap_or(0), Ordering::Relaxed);
-                        place
+                        let position = self.list.best(slot);
+                        // The race is harmless: a concurrent lookup computes the same value.
+                        let found = position.and_then(|position| u16::try_from(position + 1).ok());
+                        cache.store(found.unwrap_or(0), Ordering::Relaxed);
+                        position
                     }
                 }
             }
         };
-        place.and_then(|place| self.indexes.get(place)).copied().unwrap_or(BackendIndex::NONE)
+        position.and_then(|position| self.indexes.get(position)).copied().unwrap_or(BackendIndex::NONE)
     }
 
-    /// The backends of all slots, in their order.
+    /// The backends of all slots, in slot order.
     pub fn iter(&self) -> impl Iterator<Item = BackendIndex> {
         (0..=u16::MAX).map(|slot| self.get(slot))
     }
@@ -87,7 +86,7 @@ impl Slots {
         &self.indexes
     }
 
-    /// The backend of every slot, if there are not several to choose from.
+    /// The backend that all slots share, if the service has at most one.
     pub fn uniform(&self) -> Option<BackendIndex> {
         (self.indexes.len() <= 1).then(|| self.get(0))
     }
@@ -98,17 +97,18 @@ impl Slots {
     }
 }
 
-/// The slots that have not the same backend in all of some [`Slots`] of one service.
+/// The slots whose backend differs between several [`Slots`] of one service.
 #[derive(Clone, Debug)]
 pub struct SlotSet(Box<[Arc<Slots>]>);
 
 impl SlotSet {
-    /// The slots in which these differ.
+    /// Creates the set of slots in which any two of `slots` differ.
     pub fn differing(slots: impl IntoIterator<Item = Arc<Slots>>) -> Self {
         Self(slots.into_iter().collect())
     }
 
-    /// `Some(true)` if the set has every slot and `Some(false)` if it has none, where that is known without computing each.
+    /// `Some(true)` if the set has every slot, `Some(false)` if it has none, and `None` if that is unknown without
+    /// computing each slot.
     pub fn uniform(&self) -> Option<bool> {
         let is_full =
             |slots: &Arc<Slots>| !slots.is_empty() && !slots.backends().contains(&BackendIndex::NONE);
@@ -145,21 +145,21 @@ mod tests {
     }
 
     #[test]
-    fn what_is_remembered_is_what_is_computed() {
-        let remembering = slots(WORTH_REMEMBERING + 4);
-        assert!(remembering.known.is_some() && slots(WORTH_REMEMBERING - 1).known.is_none());
+    fn cached_slots_equal_computed_slots() {
+        let cached = slots(MIN_BACKENDS_TO_CACHE + 4);
+        assert!(cached.cache.is_some() && slots(MIN_BACKENDS_TO_CACHE - 1).cache.is_none());
         let computed: Vec<BackendIndex> = (0..=u16::MAX)
-            .map(|slot| remembering.indexes[remembering.list.best(slot).expect("there are backends")])
+            .map(|slot| cached.indexes[cached.list.best(slot).expect("there are backends")])
             .collect();
-        assert!(remembering.iter().eq(computed.iter().copied()));
-        assert!(remembering.iter().eq(computed), "asked again");
+        assert!(cached.iter().eq(computed.iter().copied()));
+        assert!(cached.iter().eq(computed), "second lookup");
     }
 
     #[test]
-    fn nothing_is_kept_of_slots_that_nobody_asks_for() {
+    fn chunks_are_allocated_on_first_use() {
         let slots = slots(40);
         let made = |slots: &Slots| {
-            slots.known.as_ref().map(|known| known.0.iter().filter(|chunk| chunk.get().is_some()).count())
+            slots.cache.as_ref().map(|cache| cache.0.iter().filter(|chunk| chunk.get().is_some()).count())
         };
         assert_eq!(made(&slots), Some(0));
         for slot in 0..CHUNK as u16 {

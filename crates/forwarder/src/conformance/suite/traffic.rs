@@ -1,4 +1,4 @@
-//! What is counted of the packets that go to backends.
+//! Traffic counters by service and backend.
 
 use std::collections::HashMap;
 use std::net::IpAddr;
@@ -9,7 +9,7 @@ use super::{ACK, FIN, HANDED, Harness, SYN, Start, World, backends, begin, desti
 use crate::conformance::frames::ip_packet;
 use crate::{Forwarder, Traffic};
 
-/// By the service's address and port, and the backend's position.
+/// Keyed by the VIP, the port and the backend's index.
 type Counts = HashMap<(IpAddr, u16, usize), Traffic>;
 
 fn counted(forwarder: &dyn Forwarder) -> Counts {
@@ -21,20 +21,20 @@ fn counted(forwarder: &dyn Forwarder) -> Counts {
     counts.collect()
 }
 
-/// A forwarder, and what it was sent, added up in the same way.
+/// A forwarder, and the totals that it is expected to report.
 struct Clients {
     harness: Box<dyn Harness>,
     sent: Counts,
 }
 
 impl Clients {
-    /// Sends a packet that goes to this backend; how many connections begin with it.
+    /// Sends a packet that must reach `backend` and start `connections` new connections.
     fn send(&mut self, line: &str, backend: usize, connections: u64) {
         assert_eq!(destination(&mut *self.harness, line), backends()[backend].ip(), "{line}");
         self.add(line, backend, connections);
     }
 
-    /// The same of one that another member hands off.
+    /// Like [`Self::send`], but the packet arrives in a hand-off from another member.
     fn hand_off(&mut self, line: &str, backend: usize, connections: u64) {
         let handed = format!("{HANDED} hops=4 {{{line}}}");
         assert_eq!(destination(&mut *self.harness, &handed), backends()[backend].ip(), "{line}");
@@ -50,13 +50,13 @@ impl Clients {
     }
 }
 
-/// Services that share backends are told apart, whatever way a packet takes through the forwarder and whatever becomes of the plan.
+/// Services that share backends are counted separately, on every path through the forwarder and across plan changes.
 pub(super) fn by_service_and_backend(start: &mut Start<'_>) {
     let world = World { backend: 1, ..World::default() };
     let mut clients = Clients { harness: begin(start, &world), sent: Counts::new() };
     let secure = |rest: &str| format!("ip4 10.9.0.1>192.0.2.1 tcp 40000>443 {rest}");
     clients.send(SYN, 1, 1);
-    // Sent again: the connection is the same.
+    // A retransmitted SYN is not a new connection.
     clients.send(SYN, 1, 0);
     clients.send(&secure("S"), 1, 1);
     for length in [0, 1, 700, 3] {
@@ -69,11 +69,11 @@ pub(super) fn by_service_and_backend(start: &mut Start<'_>) {
         clients.send("ip6 2001:db8:9::1>2001:db8::1 tcp 40000>80 A len=9", 1, 0);
     }
     clients.hand_off(&secure("A len=5"), 1, 0);
-    // Nobody knows either, and only a datagram may be the first.
+    // Both flows are unknown, but only the datagram counts as a new connection.
     clients.hand_off("ip4 10.9.0.4>192.0.2.1 udp 40000>53 len=4", 1, 1);
     clients.hand_off("ip4 10.9.0.4>192.0.2.1 tcp 40000>80 A len=4", 1, 0);
     assert_eq!(counted(clients.harness.forwarder()), clients.sent);
-    // Every position in the plan means another service now, and new connections go to another backend.
+    // In this plan every service has another index, and new connections go to another backend.
     let mut other = World { backend: 2, ..world }.plan();
     other.services.reverse();
     clients.harness.forwarder().install(other.clone()).expect("a plan");
@@ -81,7 +81,7 @@ pub(super) fn by_service_and_backend(start: &mut Start<'_>) {
     clients.send(&secure("A len=2"), 1, 0);
     clients.send("ip4 10.9.0.2>192.0.2.1 tcp 40000>443 S", 2, 1);
     clients.hand_off("ip4 10.9.0.3>192.0.2.1 tcp 40000>443 S", 2, 1);
-    // What a service had is remembered while it is gone.
+    // A service keeps its totals while it is not in the plan.
     let mut without = other.clone();
     without.services.retain(|service| service.port != 443);
     clients.harness.forwarder().install(without).expect("a plan");

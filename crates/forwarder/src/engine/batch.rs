@@ -1,4 +1,5 @@
-//! The ruling on one packet: asks [`decide_into`], carries the decision out on the flow table, and says where the packet goes.
+//! Decides a batch of packets: calls [`decide_into`], applies each decision to the flow table, and resolves the
+//! destination.
 
 use std::cell::{Cell, RefCell};
 use std::cmp;
@@ -23,45 +24,46 @@ use phalanx_flow::{
 
 use super::compiled::ServiceName;
 use super::table::{Put, Shard};
-use super::{CLOCK_START_MS, CompiledPlan, Engine, State, lock, questions, record, traffic};
+use super::{CLOCK_START_MS, CompiledPlan, Engine, State, lock, miss_rate_limit, record, traffic};
 use crate::Drop;
 use crate::plan::{NextHop, NextHops, PlanBackend, PlanMember};
 
-/// Fragmented packets whose ports are known at the most, and for how long they are kept (RFC 791 reassembly is slower; senders are not).
+/// Limits on the number of fragmented packets whose ports are stored, and on how long. RFC 791 allows more time for
+/// reassembly, but senders need less.
 const MAX_FRAGMENTED: usize = 4096;
 const FRAGMENT_LIFE_MS: u64 = 2_000;
 
-/// Where a packet goes, with all that rewriting it needs.
+/// The destination of a packet, with everything needed to rewrite it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Target {
-    /// To the kernel.
+    /// Pass the packet to the kernel.
     Pass,
-    /// Nowhere; it has been counted.
+    /// Drop the packet. The drop has already been counted.
     Drop,
     /// Answer the ping in place.
     EchoReply,
     /// Answer the segment with a RST.
     Reset,
-    /// Keep it a little while: a later fragment.
+    /// Queue this non-first fragment until the first one arrives.
     Hold,
-    /// To a backend.
+    /// Forward the packet to a backend.
     Backend {
-        /// Which.
+        /// The backend.
         backend: PlanBackend,
-        /// By way of.
+        /// The next hop towards the backend.
         next_hop: NextHop,
-        /// Fragment the outer packet rather than tell the client.
+        /// Fragment an oversized outer packet instead of sending the client an ICMP error.
         fragment: bool,
     },
-    /// To another member.
+    /// Hand the packet to another member.
     Member {
-        /// Which.
+        /// The receiving member.
         member: PlanMember,
-        /// By way of.
+        /// The next hop towards the member.
         next_hop: NextHop,
         /// The hand-off to write.
         hand_off: HandOff,
-        /// The member passed over.
+        /// The member that the hand-off header names as bypassed.
         bypassed: Option<MemberId>,
     },
 }
@@ -72,44 +74,46 @@ pub(super) struct Fragments {
     order: VecDeque<FlowKey>,
 }
 
-/// What a forwarder reads while it works off a few packets: one plan, one moment, one lease.
+/// The state that a few consecutive packets share: one plan, one clock reading and one lease check.
 ///
-/// Short-lived: whoever holds it sees no newer plan. Outcomes are counted when it is dropped.
+/// Keep a batch briefly, because it never sees a newer plan. It adds its outcomes to the counters when it is dropped.
 pub struct Batch<'a> {
     pub(super) engine: &'a Engine,
     pub(super) state: Guard<Arc<State>>,
     now_ms: u64,
     leased: bool,
     outcomes: [Cell<u32>; OUTCOMES],
-    /// The service that was asked for last: the next packet's, more often than not.
+    /// The result of the last service lookup. The next packet is usually for the same service.
     last_service: Cell<Option<(ServiceName, Service)>>,
     pub(super) traffic: traffic::Held<'a>,
 }
 
-/// What [`decide_into`] reads for one packet. The flow's shard stays locked from reading to writing, so that nothing comes between.
+/// The [`Tables`] for one packet. The flow's shard stays locked from the read to the write, which makes the update
+/// atomic.
 pub(super) struct View<'a, 'b> {
     batch: &'b Batch<'a>,
     hash: Cell<u64>,
     shard: RefCell<Option<MutexGuard<'a, Shard>>>,
-    /// Nobody else can be asked: see [`questions`].
-    pub(super) alone: Cell<bool>,
+    /// Makes all members appear down. See [`miss_rate_limit`].
+    pub(super) is_isolated: Cell<bool>,
 }
 
 impl<'a> View<'a, '_> {
     #[inline]
-    fn with_shard<T>(&self, look: impl FnOnce(&mut Shard, u64) -> T) -> T {
+    fn with_shard<T>(&self, access: impl FnOnce(&mut Shard, u64) -> T) -> T {
         let hash = self.hash.get();
         let mut shard = self.shard.borrow_mut();
-        look(shard.get_or_insert_with(|| self.batch.engine.table.shard(hash)), hash)
+        access(shard.get_or_insert_with(|| self.batch.engine.table.shard(hash)), hash)
     }
 
     pub(super) fn plan(&self) -> &CompiledPlan {
         &self.batch.state.plan
     }
 
-    /// The way of most packets from the wire, whose flow goes on; false: nothing was done.
+    /// The fast path for a client's packet of an established flow. Returns false, and changes no entry, if it does not
+    /// apply.
     #[inline]
-    fn pass(&self, decision: &mut Decision, packet: &Packet) -> bool {
+    fn fast_path(&self, decision: &mut Decision, packet: &Packet) -> bool {
         self.hash.set(flow_hash(self.plan().plan.seed, &packet.key));
         let Some(Hit { backend, service, is_known_to_owner }) = hit(packet, self) else { return false };
         let now_ms = self.batch.now_ms;
@@ -166,7 +170,7 @@ impl Tables for View<'_, '_> {
 
     #[inline]
     fn row_of(&self, key: &FlowKey, hash: u64, site: u8) -> u32 {
-        // `decide_into` asks for a key's row before it looks the key up.
+        // `decide_into` calls `row_of` before it looks the key up, so the lookup can reuse this hash.
         self.hash.set(hash);
         self.plan().row_of(key, hash, site)
     }
@@ -178,12 +182,12 @@ impl Tables for View<'_, '_> {
 
     #[inline]
     fn previous_row(&self, row: u32) -> Option<Row> {
-        if self.alone.get() { None } else { self.plan().previous_row(row) }
+        if self.is_isolated.get() { None } else { self.plan().previous_row(row) }
     }
 
     #[inline]
     fn liveness(&self, slot: MemberSlot) -> Liveness {
-        if self.alone.get() { Liveness::Down } else { self.plan().liveness(slot) }
+        if self.is_isolated.get() { Liveness::Down } else { self.plan().liveness(slot) }
     }
 
     fn slot_of(&self, id: MemberId) -> MemberSlot {
@@ -216,12 +220,12 @@ impl Tables for View<'_, '_> {
     }
 
     fn is_changing(&self) -> bool {
-        !self.alone.get() && self.plan().plan.previous.is_some()
+        !self.is_isolated.get() && self.plan().plan.previous.is_some()
     }
 
     fn timestamp(&self) -> u64 {
         let elapsed_ms = self.batch.now_ms - CLOCK_START_MS;
-        self.batch.engine.births.now_ms(elapsed_ms) << TIMESTAMP_MS_BITS
+        self.batch.engine.timestamps.now_ms(elapsed_ms) << TIMESTAMP_MS_BITS
     }
 
     fn name_of(&self, backend: BackendIndex) -> u32 {
@@ -243,12 +247,12 @@ impl Batch<'_> {
         self.engine
     }
 
-    /// The plan that these packets see.
+    /// The plan of this batch.
     pub fn plan(&self) -> &CompiledPlan {
         &self.state.plan
     }
 
-    /// The next hops that these packets see.
+    /// The next hops of this batch.
     pub fn next_hops(&self) -> &NextHops {
         &self.state.next_hops
     }
@@ -264,25 +268,30 @@ impl Batch<'_> {
         count.set(count.get() + 1);
     }
 
-    /// Decides on one packet and carries the decision out on the tables.
+    /// Decides one packet, and applies the decision to the tables.
     pub fn rule(&self, packet: &Packet, arrival: &Arrival) -> Decision {
         let mut decision = Decision::PASS;
         self.rule_into(&mut decision, packet, arrival);
         decision
     }
 
-    /// [`Self::rule`] into memory of the caller's, whatever it held before: a decision is too large to be moved about for every packet.
+    /// Like [`Self::rule`], but overwrites the caller's `decision`. A [`Decision`] is too large to move for every
+    /// packet.
     #[inline]
     pub fn rule_into(&self, decision: &mut Decision, packet: &Packet, arrival: &Arrival) {
-        let view =
-            View { batch: self, hash: Cell::new(0), shard: RefCell::new(None), alone: Cell::new(false) };
-        if arrival.hops == 0 && view.pass(decision, packet) {
+        let view = View {
+            batch: self,
+            hash: Cell::new(0),
+            shard: RefCell::new(None),
+            is_isolated: Cell::new(false),
+        };
+        if arrival.hops == 0 && view.fast_path(decision, packet) {
             return self.count(Outcome::Hit);
         }
         let mut context = PacketContext::NEW;
         decide_into(&mut context, decision, packet, arrival, &view);
-        if questions::is_question(decision) && !self.engine.questions.admit(self.now_ms) {
-            questions::answer(&mut context, decision, packet, arrival, &view);
+        if miss_rate_limit::is_miss(decision) && !self.engine.miss_limiter.admit(self.now_ms) {
+            miss_rate_limit::decide_locally(&mut context, decision, packet, arrival, &view);
         }
         self.engine.commit(
             packet,
@@ -298,7 +307,7 @@ impl Batch<'_> {
         }
     }
 
-    /// Where a ruled packet goes. Counts what has no next hop.
+    /// Resolves a decision to its destination. Counts a drop if there is no next hop.
     #[inline]
     pub fn target(&self, decision: &Decision) -> Target {
         let plan = self.plan();
@@ -343,7 +352,7 @@ impl std::ops::Drop for Batch<'_> {
 }
 
 impl Engine {
-    /// What the next few packets see.
+    /// Starts a batch with the current plan, time and lease.
     pub fn batch(&self) -> Batch<'_> {
         let now_ms = self.now_ms();
         Batch {
@@ -386,11 +395,11 @@ impl Engine {
                     lost = put == Put::Full;
                     put
                 }
-                // The shard was locked all the while: what was read is still there.
+                // The shard has been locked since the read, so the entry still exists.
                 Action::Update => {
                     let put = shard.update(decision.hash, decision.key, decision.entry);
                     if put == Put::Full {
-                        // The flow stays half-open, and lives on as such: nothing changed that anybody must hear of.
+                        // The flow stays half-open and is kept alive in that state. There is no change to report.
                         lost = true;
                         if let Some(entry) = shard.get_mut(decision.hash, &decision.key) {
                             entry.last_seen_ms = decision.entry.last_seen_ms;

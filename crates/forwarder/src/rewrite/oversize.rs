@@ -1,4 +1,4 @@
-//! Frames that are too large to go as they are.
+//! Segmentation and fragmentation of frames that exceed the path MTU.
 
 use std::sync::atomic::Ordering;
 
@@ -7,20 +7,20 @@ use phalanx_flow::packet::{Frame as _, FrameBuf, HEADROOM, Packet, Reader as _};
 use phalanx_flow::{Method, offload};
 
 use super::{
-    ETHERNET, LEAST_MTU_V6, Merged, Offload, Sink, Work, Wrapping, finish, ip_packet, link_header,
+    ETHERNET, Encapsulation, MIN_MTU_V6, Merged, Offload, Processor, Sink, finish, ip_packet, link_header,
     with_headroom, without_link,
 };
 use crate::Drop;
 use crate::plan::NextHop;
 
-impl<S: Sink> Work<'_, '_, S> {
-    /// A merged frame that only changes MACs: the kernel cuts it.
+impl<S: Sink> Processor<'_, '_, S> {
+    /// Sends a merged frame whose MAC addresses are all that changes. The kernel segments it.
     #[cold]
     pub(super) fn send_merged(
         &mut self,
         frame: &mut FrameBuf<'_>,
         packet: &Packet,
-        wrapping: &Wrapping<'_>,
+        encapsulation: &Encapsulation<'_>,
         next_hop: &NextHop,
         offload: Offload,
         merged: Merged,
@@ -28,52 +28,59 @@ impl<S: Sink> Work<'_, '_, S> {
         let headers = packet.payload_offset().saturating_sub(packet.l3_offset);
         if headers.saturating_add(merged.size) > next_hop.mtu {
             self.drop(Drop::TooBig);
-            return self.tell(frame, packet, IcmpError::TooBig { mtu: next_hop.mtu });
+            return self.send_icmp_error(frame, packet, IcmpError::TooBig { mtu: next_hop.mtu });
         }
         let start = frame.start();
-        match wrapping.apply(frame, packet, u16::MAX, &link_header(next_hop)) {
+        match encapsulation.apply(frame, packet, u16::MAX, &link_header(next_hop)) {
             Ok(()) => {
                 let offload = offload.moved(frame.start().cast_signed() - start.cast_signed());
                 self.sink.frame(next_hop.interface, frame, offload);
             }
             Err(EncapError::TtlExpired) => {
                 self.drop(Drop::TtlExpired);
-                self.tell(frame, packet, IcmpError::TimeExceeded);
+                self.send_icmp_error(frame, packet, IcmpError::TimeExceeded);
             }
             Err(EncapError::TooBig { .. } | EncapError::NoRoom) => self.drop(Drop::Malformed),
         }
     }
 
-    /// A merged frame that goes into a tunnel: cut here, each segment wrapped by itself.
+    /// Sends a merged frame into a tunnel: segments it, and encapsulates each segment.
     #[cold]
     pub(super) fn send_segments(
         &mut self,
         frame: &mut FrameBuf<'_>,
         packet: &Packet,
-        mut wrapping: Wrapping<'_>,
+        mut encapsulation: Encapsulation<'_>,
         next_hop: &NextHop,
         merged: Merged,
     ) {
         let link = link_header(next_hop);
         let mut segments = std::mem::take(&mut self.scratch.segments);
         let mut failed = None;
-        let cut = offload::segment(ip_packet(frame, packet), merged.size, HEADROOM, &mut segments, |bytes| {
-            with_headroom(bytes, |segment| {
-                let length = segment.len() as u16;
-                let of_segment = Packet { l3_offset: 0, l3_length: length, ..*packet };
-                match wrapping.apply(segment, &of_segment, next_hop.mtu, &link) {
-                    Ok(()) => self.sink.copy(next_hop.interface, segment.bytes()),
-                    Err(EncapError::TooBig { mtu }) => {
-                        if !self.send_fragments(segment, &of_segment, &mut wrapping, next_hop, mtu) {
-                            failed = Some(EncapError::TooBig { mtu });
+        let result =
+            offload::segment(ip_packet(frame, packet), merged.size, HEADROOM, &mut segments, |bytes| {
+                with_headroom(bytes, |segment| {
+                    let length = segment.len() as u16;
+                    let segment_packet = Packet { l3_offset: 0, l3_length: length, ..*packet };
+                    match encapsulation.apply(segment, &segment_packet, next_hop.mtu, &link) {
+                        Ok(()) => self.sink.copy(next_hop.interface, segment.bytes()),
+                        Err(EncapError::TooBig { mtu }) => {
+                            if !self.send_fragments(
+                                segment,
+                                &segment_packet,
+                                &mut encapsulation,
+                                next_hop,
+                                mtu,
+                            ) {
+                                failed = Some(EncapError::TooBig { mtu });
+                            }
                         }
+                        Err(error) => failed = Some(error),
                     }
-                    Err(error) => failed = Some(error),
-                }
+                });
             });
-        });
         self.scratch.segments = segments;
-        if cut.is_err() {
+        if result.is_err() {
             return self.drop(Drop::Malformed);
         }
         self.batch.engine().counters.segmented.fetch_add(1, Ordering::Relaxed);
@@ -81,23 +88,23 @@ impl<S: Sink> Work<'_, '_, S> {
             None => {}
             Some(EncapError::TooBig { mtu }) => {
                 self.drop(Drop::TooBig);
-                self.tell(frame, packet, IcmpError::TooBig { mtu });
+                self.send_icmp_error(frame, packet, IcmpError::TooBig { mtu });
             }
             Some(EncapError::TtlExpired) => {
                 self.drop(Drop::TtlExpired);
-                self.tell(frame, packet, IcmpError::TimeExceeded);
+                self.send_icmp_error(frame, packet, IcmpError::TimeExceeded);
             }
             Some(EncapError::NoRoom) => self.drop(Drop::Malformed),
         }
     }
 
-    /// A packet that its wrapping makes too big for the path.
+    /// Fragments a packet that exceeds the path MTU once encapsulated, or else drops it with an ICMP error.
     #[cold]
-    pub(super) fn send_in_parts(
+    pub(super) fn send_oversize(
         &mut self,
         frame: &mut FrameBuf<'_>,
         packet: &Packet,
-        mut wrapping: Wrapping<'_>,
+        mut encapsulation: Encapsulation<'_>,
         next_hop: &NextHop,
         mtu: u16,
         mut offload: Offload,
@@ -109,59 +116,61 @@ impl<S: Sink> Work<'_, '_, S> {
         if !ready {
             return self.drop(Drop::Malformed);
         }
-        if !self.send_fragments(frame, &bare, &mut wrapping, next_hop, mtu) {
+        if !self.send_fragments(frame, &bare, &mut encapsulation, next_hop, mtu) {
             self.drop(Drop::TooBig);
-            self.tell(frame, &bare, IcmpError::TooBig { mtu });
+            self.send_icmp_error(frame, &bare, IcmpError::TooBig { mtu });
         }
     }
 
-    /// Sends an IP packet in fragments: the packet's own where it allows that and goes to a backend, else the outer packet's where the
-    /// configuration says so (or the packet's sender, who may not be told), or where IPv6 leaves nothing else (RFC 2473 §7.1 b). False,
-    /// and nothing sent, if neither.
+    /// Sends an IP packet in fragments. Returns false, and sends nothing, if that is not allowed.
+    ///
+    /// An IPv4 packet to a backend is fragmented itself if DF is clear. Otherwise a tunnel's outer packet is fragmented
+    /// if the configuration allows it, if a handed-off IPv4 packet has DF clear, or if an IPv6 packet is already within
+    /// the minimum MTU (RFC 2473 §7.1 b).
     pub(super) fn send_fragments(
         &mut self,
         frame: &mut FrameBuf<'_>,
         packet: &Packet,
-        wrapping: &mut Wrapping<'_>,
+        encapsulation: &mut Encapsulation<'_>,
         next_hop: &NextHop,
         mtu: u16,
     ) -> bool {
         let link = link_header(next_hop);
-        let may_cut = !packet.dont_fragment && packet.key.family == 4;
-        let is_least = packet.key.family == 6 && packet.l3_length <= LEAST_MTU_V6;
+        let may_fragment = !packet.dont_fragment && packet.key.family == 4;
+        let is_within_min_mtu = packet.key.family == 6 && packet.l3_length <= MIN_MTU_V6;
         let mut fragments = std::mem::take(&mut self.scratch.fragments);
         let sink = &mut *self.sink;
-        let cut = match wrapping {
-            Wrapping::Backend { .. } if may_cut => {
-                // As any router would: the backend puts the client's packet together again.
+        let result = match encapsulation {
+            Encapsulation::Backend { .. } if may_fragment => {
+                // Fragment the client's packet as a router would. The backend reassembles it.
                 offload::fragment(frame.bytes(), mtu, 0, HEADROOM, &mut fragments, |bytes| {
                     with_headroom(bytes, |part| {
-                        let of_part = Packet { l3_length: part.len() as u16, ..*packet };
-                        if wrapping.apply(part, &of_part, next_hop.mtu, &link).is_ok() {
+                        let part_packet = Packet { l3_length: part.len() as u16, ..*packet };
+                        if encapsulation.apply(part, &part_packet, next_hop.mtu, &link).is_ok() {
                             sink.copy(next_hop.interface, part.bytes());
                         }
                     });
                 })
                 .ok()
             }
-            Wrapping::Backend { outer: Outer { method: Method::L2, .. }, .. } => None,
-            _ if is_least => Some(0),
-            Wrapping::Backend { fragment: true, .. } => Some(0),
-            Wrapping::Member { fragment, .. } => (*fragment || may_cut).then_some(0),
-            Wrapping::Backend { .. } => None,
+            Encapsulation::Backend { outer: Outer { method: Method::L2, .. }, .. } => None,
+            _ if is_within_min_mtu => Some(0),
+            Encapsulation::Backend { fragment: true, .. } => Some(0),
+            Encapsulation::Member { fragment, .. } => (*fragment || may_fragment).then_some(0),
+            Encapsulation::Backend { .. } => None,
         };
-        let sent = match cut {
+        let sent = match result {
             None => false,
             Some(0) => {
                 let identification = self.batch.engine().next_identification();
-                let outer = wrapping.outer_mut();
+                let outer = encapsulation.outer_mut();
                 outer.dont_fragment = false;
                 outer.identification = identification as u16;
-                let wrapped = wrapping.apply(frame, packet, u16::MAX, &link);
+                let wrapped = encapsulation.apply(frame, packet, u16::MAX, &link);
                 if wrapped.is_ok()
                     && let Some((ethernet, ip)) = frame.bytes().split_first_chunk::<ETHERNET>()
                 {
-                    let cut = offload::fragment(
+                    let result = offload::fragment(
                         ip,
                         next_hop.mtu,
                         identification,
@@ -174,7 +183,7 @@ impl<S: Sink> Work<'_, '_, S> {
                             sink.copy(next_hop.interface, bytes);
                         },
                     );
-                    if cut.is_err() {
+                    if result.is_err() {
                         self.drop(Drop::TooBig);
                     }
                 }
@@ -186,7 +195,7 @@ impl<S: Sink> Work<'_, '_, S> {
         if sent {
             let counters = &self.batch.engine().counters;
             counters.fragmented.fetch_add(1, Ordering::Relaxed);
-            let handoffs = u64::from(matches!(wrapping, Wrapping::Member { .. }));
+            let handoffs = u64::from(matches!(encapsulation, Encapsulation::Member { .. }));
             counters.fragmented_handoffs.fetch_add(handoffs, Ordering::Relaxed);
         }
         sent

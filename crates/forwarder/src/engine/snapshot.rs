@@ -1,4 +1,4 @@
-//! All that a decision reads, for packets of one flow: by it the daemon says what would happen to them.
+//! A snapshot of everything that the decision reads for one flow. The daemon uses it for `phalanx explain`.
 
 use std::cmp::Ordering;
 use std::sync::Arc;
@@ -9,20 +9,21 @@ use phalanx_flow::{BackendIndex, FlowEntry, FlowKey, MemberId, MemberSlot, Row};
 
 use super::{CompiledPlan, Engine};
 
-/// The tables at one moment, as far as packets of one flow are concerned. No fragments: their ports are known to whoever asks.
+/// The tables at one moment, as far as they concern one flow. It has no fragment state, because the caller knows the
+/// ports.
 #[derive(Clone, Debug)]
 pub struct Reading {
     /// The plan in force.
     pub plan: Arc<CompiledPlan>,
-    /// Whether the lease has not run out.
+    /// Whether the lease is valid.
     pub leased: bool,
-    /// Whether the member decides where nobody else can, though it has none.
+    /// Whether the member may decide without a lease where no other member can (rule 10).
     pub stands_in: bool,
     /// The forwarder's clock.
     pub now_ms: u64,
-    /// The flow's entry in the flow table, with its backend's position in `plan`.
+    /// The flow's entry in the flow table. Its backend is an index into `plan`.
     pub flow: Option<FlowEntry>,
-    /// The same in the cache.
+    /// The flow's entry in the cache.
     pub cached: Option<FlowEntry>,
 }
 
@@ -91,7 +92,7 @@ impl Tables for Reading {
         None
     }
 
-    /// Of what would happen no birth is told.
+    /// A hypothetical decision never reports a creation time, so any value will do.
     fn timestamp(&self) -> u64 {
         0
     }

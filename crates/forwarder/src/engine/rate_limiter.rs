@@ -1,20 +1,20 @@
-//! So many a second and no more, counted by many threads.
+//! A per-second rate limiter that threads can share.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// The second in the upper half, how many were admitted in it in the lower.
+/// A fixed-window rate limiter. `state` has the current second in its upper half, and the count in its lower half.
 #[derive(Debug)]
-pub(super) struct PerSecond {
+pub(super) struct RateLimiter {
     limit: u32,
     state: AtomicU64,
 }
 
-impl PerSecond {
+impl RateLimiter {
     pub(super) fn new(limit: u32) -> Self {
         Self { limit, state: AtomicU64::new(0) }
     }
 
-    /// Whether there is room for one more in this second; takes it.
+    /// Whether the limit allows one more event in this second. If so, the event is counted.
     pub(super) fn admit(&self, now_ms: u64) -> bool {
         let second = now_ms / 1_000;
         let admitted = self.state.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |state| {

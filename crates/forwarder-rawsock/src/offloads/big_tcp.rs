@@ -1,44 +1,46 @@
-//! BIG TCP: merged frames that are longer than an IP packet can be.
+//! BIG TCP: merged frames that exceed the maximum length of an IP packet.
 //!
-//! Where an interface's `gro_max_size` allows it the kernel merges more than 64 kB. Such a packet says no length: IPv4's total length is 0,
-//! and so is IPv6's payload length, with or without a jumbo option (RFC 2675). Each is cut here into merged frames that do say theirs.
+//! If an interface's `gro_max_size` allows it, the kernel merges more than 64 kB. The IPv4 total length or IPv6 payload
+//! length of such a packet is 0, with or without a jumbo option (RFC 2675). This module splits it into merged frames
+//! with valid length fields.
 
 use phalanx_flow::checksum;
 use phalanx_flow::key::TCP;
 use phalanx_flow::packet::{Frame as _, FrameBuf, HEADROOM, Reader as _, tcp_flags};
 use phalanx_forwarder::rewrite::{Merged, Offload};
 
-/// The longest IP packet that can say its length.
-const LONGEST: usize = u16::MAX as usize;
+/// The largest value of an IP length field.
+const MAX_IP_LENGTH: usize = u16::MAX as usize;
 
-/// Room in front of each part: what encapsulation needs, and the virtio header.
-const ROOM: usize = HEADROOM + 32;
+/// The headroom of each part, for the encapsulation and the virtio header.
+const PART_HEADROOM: usize = HEADROOM + 32;
 
-/// The hop-by-hop header with the jumbo option, which some kernels put into a merged packet and none sends.
+/// The length of the hop-by-hop header with the jumbo option. Some kernels add it to a merged packet, but none sends
+/// it.
 const JUMBO_HEADER: usize = 8;
 const HOP_BY_HOP: u8 = 0;
 
-/// Where the headers of a merged frame are.
+/// The header offsets of a BIG TCP frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Big {
+pub(crate) struct BigTcp {
     is_v4: bool,
     l3: usize,
-    /// Bytes between the IP header and TCP's.
+    /// The number of bytes between the IP header and the TCP header.
     options: usize,
     l4: usize,
     payload: usize,
     merged: Merged,
 }
 
-impl Big {
-    /// `None` for every other frame.
+impl BigTcp {
+    /// Parses a BIG TCP frame. Returns `None` for any other frame.
     #[inline]
     pub(crate) fn of(frame: &FrameBuf<'_>, offload: Offload) -> Option<Self> {
-        if frame.len() > LONGEST { Self::of_long(frame, offload.merged?) } else { None }
+        if frame.len() > MAX_IP_LENGTH { Self::parse_headers(frame, offload.merged?) } else { None }
     }
 
     #[cold]
-    fn of_long(frame: &FrameBuf<'_>, merged: Merged) -> Option<Self> {
+    fn parse_headers(frame: &FrameBuf<'_>, merged: Merged) -> Option<Self> {
         let mut l3 = 14;
         let ethertype = loop {
             match u16::from_be_bytes(frame.read(l3 - 2)?) {
@@ -64,13 +66,13 @@ impl Big {
         Some(Self { is_v4, l3, options, l4, payload: l4 + usize::from(offset >> 4) * 4, merged })
     }
 
-    /// Shows the frame part by part, each where it lies, with headers of its own.
-    /// What was shown is overwritten by the next part's headers: it must have been sent by then.
-    pub(crate) fn cut(self, frame: &mut FrameBuf<'_>, mut show: impl FnMut(&mut FrameBuf<'_>, Offload)) {
-        let room = frame.start().min(ROOM);
+    /// Splits the frame in place, and calls `visit` for each part. The next part's headers overwrite the end of the
+    /// previous part, so `visit` must send it before returning.
+    pub(crate) fn split(self, frame: &mut FrameBuf<'_>, mut visit: impl FnMut(&mut FrameBuf<'_>, Offload)) {
+        let room = frame.start().min(PART_HEADROOM);
         let Some(headers) = self.headers(frame) else { return };
         let size = usize::from(self.merged.size);
-        let longest = (LONGEST - (headers.len() - self.l3)) / size * size;
+        let longest = (MAX_IP_LENGTH - (headers.len() - self.l3)) / size * size;
         let whole = frame.len() - self.payload;
         if !frame.move_head(-room.cast_signed()) {
             return;
@@ -85,7 +87,7 @@ impl Big {
             part[room..room + headers.len()].copy_from_slice(&headers);
             let Some(mut part) = FrameBuf::new(part, room, headers.len() + length) else { return };
             let offload = self.finish(&mut part, sent, sent + length == whole);
-            show(&mut part, offload);
+            visit(&mut part, offload);
             sent += length;
         }
     }
@@ -100,7 +102,7 @@ impl Big {
         Some(headers)
     }
 
-    /// Makes the headers true for the part whose payload is `before` bytes into the whole.
+    /// Updates the headers for the part whose payload starts `before` bytes into the original payload.
     fn finish(&self, part: &mut FrameBuf<'_>, before: usize, is_last: bool) -> Offload {
         let (l3, l4) = (self.l3, self.l4 - self.options);
         let headers = self.payload - self.options;
@@ -121,7 +123,7 @@ impl Big {
         };
         let sequence = part.read(l4 + 4).map_or(0, u32::from_be_bytes).wrapping_add(before as u32);
         part.write(l4 + 4, sequence.to_be_bytes());
-        // As the card would have it: the end is said by the last one only, and that the window was cut by the first (RFC 3168 §6.1.2).
+        // As in TSO, only the last part keeps PSH and FIN, and only the first keeps CWR (RFC 3168 §6.1.2).
         let [mut flags] = part.read(l4 + 13).unwrap_or_default();
         if !is_last {
             flags &= !(tcp_flags::PSH | tcp_flags::FIN);
@@ -157,7 +159,8 @@ mod tests {
         Offload { checksum: Some((34, 16)), merged: Some(merged) }
     }
 
-    /// A merged frame as the kernel shows it: Ethernet, tags, IP without a length, TCP with twelve bytes of options.
+    /// A BIG TCP frame as the kernel delivers it: Ethernet, an optional tag, IP with length 0, and TCP with 12 bytes of
+    /// options.
     fn frame(is_v4: bool, has_option: bool, is_tagged: bool) -> Vec<u8> {
         let mut frame = vec![2; 12];
         if is_tagged {
@@ -183,24 +186,25 @@ mod tests {
     }
 
     #[test]
-    fn the_parts_are_packets_that_carry_the_whole_payload_in_order() {
+    fn parts_are_valid_packets_with_the_payload_in_order() {
         for (is_v4, has_option, is_tagged) in
             [(true, false, false), (true, false, true), (false, false, false), (false, true, false)]
         {
-            let mut storage = vec![0; ROOM];
+            let mut storage = vec![0; PART_HEADROOM];
             storage.extend(frame(is_v4, has_option, is_tagged));
-            let length = storage.len() - ROOM;
-            let mut whole = FrameBuf::new(&mut storage, ROOM, length).unwrap();
-            let big = Big::of(&whole, merged()).expect("a big one");
+            let length = storage.len() - PART_HEADROOM;
+            let mut whole = FrameBuf::new(&mut storage, PART_HEADROOM, length).unwrap();
+            let big = BigTcp::of(&whole, merged()).expect("a BIG TCP frame");
             let (mut payload, mut have_cwr) = (Vec::new(), Vec::new());
-            big.cut(&mut whole, |part, offload| {
+            big.split(&mut whole, |part, offload| {
                 let packet = parse(part, Link::Ethernet).expect("a packet");
                 assert!(matches!(packet.kind, PacketKind::Tcp { .. }));
                 assert_eq!(packet.tcp_sequence, SEQUENCE.wrapping_add(payload.len() as u32));
                 assert_eq!(usize::from(packet.l3_offset) + usize::from(packet.l3_length), part.len());
-                let (start, field) = offload.checksum.expect("unfinished");
+                let (start, field) = offload.checksum.expect("a partial checksum");
                 assert_eq!((start, field), (packet.l4_offset, 16));
-                // What the card would put on the wire, by our own cutting, which computes checksums anew; finishing must agree with it.
+                // `segment` computes the checksum from scratch. Finishing the partial checksum must give the same
+                // packet.
                 let ip = part.bytes()[usize::from(packet.l3_offset)..].to_vec();
                 let mut finished = ip.clone();
                 let l4 = usize::from(packet.l4_offset - packet.l3_offset);
@@ -212,7 +216,7 @@ mod tests {
                 assert_eq!(packet.tcp_flags() & tcp_flags::FIN != 0, is_last);
                 assert!(is_last || packet.payload_length % SIZE == 0);
                 payload.extend_from_slice(&part.bytes()[usize::from(packet.payload_offset())..]);
-                // As when it was sent: the next part writes over it.
+                // Overwrite the part after use, as the next part's headers may.
                 part.bytes_mut().fill(0xee);
             });
             assert_eq!(have_cwr, [true, false, false]);
@@ -222,12 +226,15 @@ mod tests {
     }
 
     #[test]
-    fn a_frame_that_says_its_length_is_none() {
+    fn frame_with_a_length_is_not_big_tcp() {
         let mut storage = frame(true, false, false);
         storage[16..18].copy_from_slice(&1500_u16.to_be_bytes());
         let length = storage.len();
         let whole = FrameBuf::new(&mut storage, 0, length).unwrap();
-        assert_eq!(Big::of(&whole, merged()), None);
-        assert_eq!(Big::of(&FrameBuf::new(&mut frame(true, false, false), 0, 1500).unwrap(), merged()), None);
+        assert_eq!(BigTcp::of(&whole, merged()), None);
+        assert_eq!(
+            BigTcp::of(&FrameBuf::new(&mut frame(true, false, false), 0, 1500).unwrap(), merged()),
+            None
+        );
     }
 }

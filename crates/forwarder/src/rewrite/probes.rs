@@ -1,4 +1,4 @@
-//! Packets that the forwarder sends of itself: hand-off echoes and the daemon's probes.
+//! Packets that the forwarder originates: hand-off echoes and the daemon's probes.
 
 use std::net::IpAddr;
 
@@ -12,12 +12,12 @@ use crate::engine::Batch;
 use crate::plan::PlanMember;
 use crate::{Drop, SendError};
 
-/// Bytes of a token behind the hand-off header of an echo.
+/// The length of the token that follows an echo's hand-off header.
 const TOKEN: usize = 8;
 
-/// An Ethernet frame of ours, ready to be sent.
+/// A locally generated Ethernet frame, ready to be sent.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct OwnFrame {
+pub struct LocalFrame {
     /// The interface to send it on.
     pub interface: u32,
     /// The whole frame.
@@ -29,13 +29,13 @@ pub struct OwnFrame {
 pub(super) fn hand_off_outer(batch: &Batch<'_>, member: &PlanMember, hash: u64) -> Outer {
     let (destination, family) = octets(member.address);
     let (source, _) = batch.plan().local_address();
-    // Of no meaning in a hand-off, which is a method of its own.
+    // A hand-off is always Geneve, so the method is ignored.
     let method = Method::Gue;
     Outer::new(method, family, source, destination, batch.plan().plan.handoff.port, hash)
 }
 
-/// The echo to `to` that carries `token`.
-pub fn echo_frame(batch: &Batch<'_>, to: MemberSlot, token: u64) -> Result<OwnFrame, SendError> {
+/// Builds an echo request with `token` for the member `to`.
+pub fn echo_frame(batch: &Batch<'_>, to: MemberSlot, token: u64) -> Result<LocalFrame, SendError> {
     let member = batch.plan().member(to).ok_or(SendError::Unknown)?;
     let next_hop =
         batch.next_hops().members.get(usize::from(to.0)).copied().flatten().ok_or(SendError::NoNextHop)?;
@@ -53,13 +53,13 @@ pub fn echo_frame(batch: &Batch<'_>, to: MemberSlot, token: u64) -> Result<OwnFr
             &link_header(&next_hop),
         );
         if written.is_ok() {
-            sent = Ok(OwnFrame { interface: next_hop.interface, bytes: frame.bytes().to_vec() });
+            sent = Ok(LocalFrame { interface: next_hop.interface, bytes: frame.bytes().to_vec() });
         }
     });
     sent
 }
 
-/// Puts an echo's headers around the token that `frame` is.
+/// Adds an echo's headers to `frame`, which contains only the token.
 fn write_echo(
     batch: &Batch<'_>,
     frame: &mut FrameBuf<'_>,
@@ -74,14 +74,14 @@ fn write_echo(
     encap::hand_off(frame, &TOKEN_PACKET, &header, outer, mtu, link)
 }
 
-/// The token in the place of a packet; family 0 says in the header that there is none.
+/// Describes the token as the inner packet. Family 0 in the hand-off header means that there is no IP packet.
 const TOKEN_PACKET: Packet =
     Packet { l3_length: TOKEN as u16, ..Packet::bare(FlowKey::NONE, PacketKind::Other) };
 
-/// What the outer packet of a reassembled hand-off would have parsed to, as far as opening it goes.
+/// A substitute for the outer packet of a reassembled hand-off, with the fields that decapsulation needs.
 pub(super) fn datagram(frame: &FrameBuf<'_>, from: IpAddr) -> Packet {
     let (source, family) = octets(from);
-    // A datagram of UDP is never longer.
+    // A UDP datagram's length always fits 16 bits.
     let length = u16::try_from(frame.len()).unwrap_or(u16::MAX);
     Packet {
         key: FlowKey { source, family, ..TOKEN_PACKET.key },
@@ -92,9 +92,9 @@ pub(super) fn datagram(frame: &FrameBuf<'_>, from: IpAddr) -> Packet {
     }
 }
 
-/// An echo came in: its answer goes back the way it came, an answer to ours goes to the daemon.
+/// Handles a received echo: replies to a request, and passes the token of a reply to the daemon.
 #[cold]
-pub(super) fn echo_in<S: Sink>(
+pub(super) fn receive_echo<S: Sink>(
     batch: &Batch<'_>,
     frame: &mut FrameBuf<'_>,
     packet: &Packet,
@@ -115,14 +115,14 @@ pub(super) fn echo_in<S: Sink>(
     let plan = batch.plan();
     let (source, family) = plan.local_address();
     let port = plan.plan.handoff.port;
-    // The hash gives the source port; an answer need not spread over queues, so that any will do.
+    // The hash selects the source port. Replies need not spread over receive queues, so any value will do.
     let outer =
         Outer::new(Method::Gue, family, source, packet.key.source, port, u64::from_be_bytes(token) << 32);
     let member = plan.plan.members.iter().position(|member| octets(member.address).0 == packet.key.source);
     let next_hop = member.and_then(|slot| batch.next_hops().members.get(slot).copied().flatten());
     let (interface, link, mtu) = match (next_hop, frame.read::<12>(0)) {
         (Some(next_hop), _) => (next_hop.interface, link_header(&next_hop), next_hop.mtu),
-        // A member that we do not know yet: back to whom we have it from.
+        // The sender is not in the plan yet, or has no next hop. Reply to the frame's source MAC address.
         (None, Some([d0, d1, d2, d3, d4, d5, s0, s1, s2, s3, s4, s5])) if packet.l3_offset > 0 => (
             ingress,
             LinkHeader { source: [d0, d1, d2, d3, d4, d5], destination: [s0, s1, s2, s3, s4, s5] },
@@ -130,14 +130,18 @@ pub(super) fn echo_in<S: Sink>(
         ),
         (None, _) => return batch.engine().counters.count_drop(Drop::NoNextHop),
     };
-    let cut = frame.truncate(inner + TOKEN) && frame.move_head(inner.cast_signed());
-    if cut && write_echo(batch, frame, HandOffFlags::ECHO_REPLY, &outer, mtu, &link).is_ok() {
+    let trimmed = frame.truncate(inner + TOKEN) && frame.move_head(inner.cast_signed());
+    if trimmed && write_echo(batch, frame, HandOffFlags::ECHO_REPLY, &outer, mtu, &link).is_ok() {
         sink.frame(interface, frame, Offload::NONE);
     }
 }
 
-/// The frame that takes an IP packet of the daemon's own to a backend, the way flows go.
-pub fn probe_frame(batch: &Batch<'_>, backend: &BackendId, ip_packet: &[u8]) -> Result<OwnFrame, SendError> {
+/// Builds the frame that carries one of the daemon's IP packets to a backend, encapsulated like client traffic.
+pub fn probe_frame(
+    batch: &Batch<'_>,
+    backend: &BackendId,
+    ip_packet: &[u8],
+) -> Result<LocalFrame, SendError> {
     let index = batch.plan().backend_index(backend).ok_or(SendError::Unknown)?;
     let backend = batch.plan().backend(index).ok_or(SendError::Unknown)?;
     let next_hop =
@@ -153,7 +157,7 @@ pub fn probe_frame(batch: &Batch<'_>, backend: &BackendId, ip_packet: &[u8]) -> 
     let mut sent = Err(SendError::TooBig);
     with_headroom(&mut bytes, |frame| {
         if encap::encapsulate(frame, &packet, &outer, next_hop.mtu, &link_header(&next_hop)).is_ok() {
-            sent = Ok(OwnFrame { interface: next_hop.interface, bytes: frame.bytes().to_vec() });
+            sent = Ok(LocalFrame { interface: next_hop.interface, bytes: frame.bytes().to_vec() });
         }
     });
     sent

@@ -1,4 +1,4 @@
-//! Packets that meet no record.
+//! Packets of flows that have no record.
 
 use phalanx_flow::member::Liveness;
 use phalanx_flow::{Row, TIMESTAMP_MS_BITS};
@@ -26,14 +26,14 @@ pub(super) fn second_backup(start: &mut Start<'_>) {
     assert_eq!(destination(&mut *harness, segment), ip("10.0.1.2"));
 }
 
-pub(super) fn births(start: &mut Start<'_>) {
+pub(super) fn creation_times(start: &mut Start<'_>) {
     let mut harness = begin(start, &World::default());
     let second = 1_000 << TIMESTAMP_MS_BITS;
-    let told = harness.forwarder().timestamp() + 50 * second;
-    harness.forwarder().follow_timestamp(told);
-    assert!(harness.forwarder().timestamp() >= told);
+    let peer_time = harness.forwarder().timestamp() + 50 * second;
+    harness.forwarder().follow_timestamp(peer_time);
+    assert!(harness.forwarder().timestamp() >= peer_time);
     one(&mut *harness, SYN);
-    let born = harness.forwarder().get(&key(FLOW)).expect("recorded").created_at;
+    let created = harness.forwarder().get(&key(FLOW)).expect("recorded").created_at;
     // The kernel's clock is coarse.
-    assert!(born + second > told, "{born} after {told}");
+    assert!(created + second > peer_time, "{created} after {peer_time}");
 }

@@ -1,8 +1,8 @@
-//! Memory of the flow table, in huge pages where the kernel has some.
+//! An allocator that backs the flow table with transparent huge pages.
 //!
-//! Whoever looks up one of many flows waits for memory, and before that for the address: with pages of 4 kB the processor's table of
-//! addresses (some 2,000 entries) is full at 8 MB, and walking the page tables costs more than the entry itself, in a virtual machine
-//! twice as much. The shards' tables are smaller than a huge page, so that several share one.
+//! With 4 kB pages the TLB (about 2,000 entries) covers only 8 MB. In a larger table the page walk costs more than
+//! loading the entry, and twice as much in a virtual machine. A shard's table is often smaller than a huge page, so
+//! several share one.
 
 use std::alloc::Layout;
 use std::ptr::NonNull;
@@ -12,21 +12,21 @@ use allocator_api2::alloc::{AllocError, Allocator, Global};
 
 use super::lock;
 
-/// A huge page of x86-64, and of arm64 with pages of 4 kB.
+/// The size of a huge page on x86-64, and on arm64 with 4 kB pages.
 const HUGE_PAGE: usize = 2 << 20;
 
-/// Tables below this size lie anywhere: all shards' together fit the processor's table of addresses.
-const LEAST: usize = 32 << 10;
+/// Smaller tables use the global allocator, because those of all shards together fit the TLB.
+const MIN_BLOCK: usize = 32 << 10;
 
-/// Blocks start at cache lines.
+/// Blocks are aligned to cache lines.
 const BLOCK_ALIGN: usize = 64;
 
-/// Gives blocks out of huge pages. Clones share their pages.
+/// Allocates blocks from huge pages. Clones share their pages.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Pages(Arc<Mutex<Vec<Page>>>);
 
-/// A huge page cut into blocks of one size. Shards grow at about the same time, so that a page empties soon after the first of its blocks
-/// is given back.
+/// A huge page divided into blocks of one size. Shards grow at about the same time, so a page empties soon after its
+/// first block is freed.
 #[derive(Debug)]
 struct Page {
     start: NonNull<u8>,
@@ -34,11 +34,11 @@ struct Page {
     free: Vec<usize>,
 }
 
-// SAFETY: the memory belongs to the page alone, and nothing in it is bound to a thread.
+// SAFETY: the page owns its memory exclusively, and holds no thread-local state.
 unsafe impl Send for Page {}
 
 impl Page {
-    /// Memory of whole huge pages.
+    /// The layout of `bytes` rounded up to whole huge pages.
     fn layout(bytes: usize) -> Result<Layout, AllocError> {
         let bytes = bytes.checked_next_multiple_of(HUGE_PAGE).ok_or(AllocError)?;
         Layout::from_size_align(bytes, HUGE_PAGE).map_err(|_| AllocError)
@@ -46,12 +46,12 @@ impl Page {
 
     fn allocate(bytes: usize) -> Result<NonNull<u8>, AllocError> {
         let memory = Global.allocate(Self::layout(bytes)?)?;
-        // A kernel without huge pages says no, and gives small ones.
-        // SAFETY: the pointer and length are those of the memory just allocated, which the advice leaves as it is.
+        // A kernel without huge pages refuses the advice, and uses small pages.
+        // SAFETY: the pointer and length describe the new allocation, and the advice does not change its content.
         unsafe { libc::madvise(memory.as_ptr().cast(), memory.len(), libc::MADV_HUGEPAGE) };
-        // A table is written to all over from the start, so all of it is needed now: the kernel clears it at once, and not while records
-        // come. One before Linux 5.14 says no.
-        // SAFETY: as above; what it clears was never written to.
+        // A hash table touches all of its pages from the start. Populating them now keeps page faults out of the
+        // inserts. Kernels before Linux 5.14 refuse this advice.
+        // SAFETY: the pointer and length describe the new allocation, which holds no data yet.
         unsafe { libc::madvise(memory.as_ptr().cast(), memory.len(), libc::MADV_POPULATE_WRITE) };
         Ok(memory.cast())
     }
@@ -61,31 +61,31 @@ impl Page {
     }
 }
 
-/// Where a table of this layout belongs.
-enum Place {
-    Anywhere,
+/// The source of the memory for a table.
+enum Placement {
+    Heap,
     Block(usize),
-    Whole,
+    OwnPages,
 }
 
-fn place(layout: Layout) -> Place {
-    if layout.size() < LEAST || layout.align() > BLOCK_ALIGN {
-        Place::Anywhere
+fn placement(layout: Layout) -> Placement {
+    if layout.size() < MIN_BLOCK || layout.align() > BLOCK_ALIGN {
+        Placement::Heap
     } else if layout.size() > HUGE_PAGE / 2 {
-        Place::Whole
+        Placement::OwnPages
     } else {
-        Place::Block(layout.size().next_multiple_of(BLOCK_ALIGN))
+        Placement::Block(layout.size().next_multiple_of(BLOCK_ALIGN))
     }
 }
 
-// SAFETY: a block is given to nobody else until it is given back, stays where it is whatever becomes of the clones that share the
-// pages (each keeps them, and pages are freed only when all of their blocks have been given back), and is as large as was asked for.
+// SAFETY: a block has at least the requested size, and is not handed out again until it is freed. It stays valid when
+// the allocator is cloned or dropped, because a page is freed only after all of its blocks are.
 unsafe impl Allocator for Pages {
     fn allocate(&self, layout: Layout) -> Result<NonNull<[u8]>, AllocError> {
-        let start = match place(layout) {
-            Place::Anywhere => return Global.allocate(layout),
-            Place::Whole => Page::allocate(layout.size())?,
-            Place::Block(block) => {
+        let start = match placement(layout) {
+            Placement::Heap => return Global.allocate(layout),
+            Placement::OwnPages => Page::allocate(layout.size())?,
+            Placement::Block(block) => {
                 let mut pages = lock(&self.0);
                 let mut found = pages.iter().position(|page| page.block == block && !page.free.is_empty());
                 if found.is_none() {
@@ -95,7 +95,7 @@ unsafe impl Allocator for Pages {
                 }
                 let page = found.and_then(|at| pages.get_mut(at)).ok_or(AllocError)?;
                 let index = page.free.pop().ok_or(AllocError)?;
-                // SAFETY: a page has as many blocks as fit in it.
+                // SAFETY: `index` is below `Page::blocks(block)`, so the block lies within the page.
                 unsafe { page.start.add(index * block) }
             }
         };
@@ -103,16 +103,16 @@ unsafe impl Allocator for Pages {
     }
 
     unsafe fn deallocate(&self, start: NonNull<u8>, layout: Layout) {
-        match place(layout) {
-            // SAFETY: the caller says that it came from here, and then it came from there.
-            Place::Anywhere => unsafe { Global.deallocate(start, layout) },
-            Place::Whole => {
+        match placement(layout) {
+            // SAFETY: the caller guarantees that `allocate` returned this memory, and for this layout it used `Global`.
+            Placement::Heap => unsafe { Global.deallocate(start, layout) },
+            Placement::OwnPages => {
                 if let Ok(layout) = Page::layout(layout.size()) {
-                    // SAFETY: as above, with the layout it was allocated by.
+                    // SAFETY: `Page::allocate` took this memory from `Global` with the same layout.
                     unsafe { Global.deallocate(start, layout) };
                 }
             }
-            Place::Block(block) => {
+            Placement::Block(block) => {
                 let mut pages = lock(&self.0);
                 let within = |page: &Page| start.addr().get().checked_sub(page.start.addr().get());
                 let found = pages.iter().position(|page| within(page).is_some_and(|at| at < HUGE_PAGE));
@@ -122,7 +122,7 @@ unsafe impl Allocator for Pages {
                 if page.free.len() == Page::blocks(block) {
                     let page = pages.swap_remove(at);
                     if let Ok(layout) = Page::layout(HUGE_PAGE) {
-                        // SAFETY: allocated by this layout, and no block of it is in use.
+                        // SAFETY: `Global` allocated the page with this layout, and none of its blocks is in use.
                         unsafe { Global.deallocate(page.start, layout) };
                     }
                 }
@@ -140,27 +140,32 @@ mod tests {
     }
 
     #[test]
-    fn blocks_do_not_overlap_and_pages_go_when_they_are_empty() {
+    fn blocks_do_not_overlap_and_empty_pages_are_freed() {
         let pages = Pages::default();
         let clone = pages.clone();
         let mut blocks = Vec::new();
-        for (round, bytes) in [LEAST, 182_288, LEAST - 16, HUGE_PAGE / 2, HUGE_PAGE / 2 + 16, 3 * HUGE_PAGE]
-            .into_iter()
-            .cycle()
-            .take(120)
-            .enumerate()
+        for (round, bytes) in
+            [MIN_BLOCK, 182_288, MIN_BLOCK - 16, HUGE_PAGE / 2, HUGE_PAGE / 2 + 16, 3 * HUGE_PAGE]
+                .into_iter()
+                .cycle()
+                .take(120)
+                .enumerate()
         {
             let memory = pages.allocate(layout(bytes)).expect("memory");
-            // SAFETY: as many bytes as were asked for, and nobody else's.
+            // SAFETY: the new block has `bytes` bytes and is not aliased.
             unsafe { memory.cast::<u8>().write_bytes(round as u8, bytes) };
             blocks.push((memory.cast::<u8>(), bytes, round as u8));
         }
-        assert_eq!(lock(&pages.0).iter().filter(|page| page.block == LEAST).count(), 1, "many share a page");
+        assert_eq!(
+            lock(&pages.0).iter().filter(|page| page.block == MIN_BLOCK).count(),
+            1,
+            "many share a page"
+        );
         for (start, bytes, filling) in blocks {
-            // SAFETY: written above.
+            // SAFETY: the block is still allocated, and the first loop initialised it.
             let whole = unsafe { std::slice::from_raw_parts(start.as_ptr(), bytes) };
             assert!(whole.iter().all(|byte| *byte == filling), "{bytes} bytes were overwritten");
-            // SAFETY: it came from there, by this layout.
+            // SAFETY: the block came from a clone of this allocator, with the same layout.
             unsafe { clone.deallocate(start, layout(bytes)) };
         }
         assert!(lock(&pages.0).is_empty());

@@ -1,4 +1,4 @@
-//! Members learn what becomes of packets that they hand off.
+//! Cache fill (rule 7): a member that hands off a flow's packets receives the flow's record.
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use super::{
     ACK, FIN, FLOW, Harness, SYN, Start, World, begin, destination, frames, ip, key, one, record, take_events,
 };
 
-/// Sends a frame that is handed off; who then wants to learn.
+/// Sends a frame that is handed off, and returns the member and token that request the cache fill.
 #[track_caller]
 fn learner(harness: &mut dyn Harness, line: &str) -> Learner {
     let (bytes, outer) = one(harness, line);
@@ -19,36 +19,36 @@ fn learner(harness: &mut dyn Harness, line: &str) -> Learner {
     parsed.expect("a hand-off").0.learner()
 }
 
-pub(super) fn learns(start: &mut Start<'_>) {
+pub(super) fn accepts_matching_fill(start: &mut Start<'_>) {
     let mut harness = begin(start, &World { row: vec![2, 3, 4], learns: true, ..World::default() });
-    let asked = learner(&mut *harness, ACK);
-    assert!(asked.is_some() && asked.member == MemberId(1), "{asked:?}");
-    assert_eq!(learner(&mut *harness, ACK), asked, "until it is answered");
-    let lesson = record(key(FLOW), 1, FlowState::Established);
-    harness.forwarder().learn(&[(lesson, asked.token ^ 2)]);
-    assert_eq!(learner(&mut *harness, ACK), asked, "that was no answer to this");
-    harness.forwarder().learn(&[(lesson, asked.token)]);
+    let request = learner(&mut *harness, ACK);
+    assert!(request.is_some() && request.member == MemberId(1), "{request:?}");
+    assert_eq!(learner(&mut *harness, ACK), request, "the token stays the same until the fill arrives");
+    let fill = record(key(FLOW), 1, FlowState::Established);
+    harness.forwarder().learn(&[(fill, request.token ^ 2)]);
+    assert_eq!(learner(&mut *harness, ACK), request, "a fill with another token is ignored");
+    harness.forwarder().learn(&[(fill, request.token)]);
     assert_eq!(destination(&mut *harness, ACK), ip("10.0.1.2"));
     assert_eq!(harness.forwarder().counters().outcome(Outcome::CacheHit), 1);
-    // What was on its way when the tuple was used again says nothing of the next connection.
+    // A cache fill that was in flight when the tuple was reused must not apply to the next connection.
     for end in [SYN, FIN] {
         harness.forwarder().flush_cache();
-        let asked = learner(&mut *harness, ACK);
+        let request = learner(&mut *harness, ACK);
         assert!(!learner(&mut *harness, end).is_some(), "{end}");
-        harness.forwarder().learn(&[(lesson, asked.token)]);
+        harness.forwarder().learn(&[(fill, request.token)]);
         assert_eq!(destination(&mut *harness, ACK), ip("10.0.0.2"), "{end}");
     }
 }
 
-pub(super) fn teaches(start: &mut Start<'_>) {
+pub(super) fn holder_sends_fill(start: &mut Start<'_>) {
     let mut harness = begin(start, &World::default());
     harness.forwarder().upsert(&[record(key(FLOW), 1, FlowState::Established)]);
-    // The kernel's program writes an entry once in a tick of its clock.
+    // The XDP program writes an entry at most once per tick of its clock.
     let tick = || std::thread::sleep(Duration::from_millis(30));
     tick();
     let from = |member| format!("ip4 10.0.0.{member}>10.0.0.1 handoff 6081 learner={member} {{{ACK}}}");
     assert_eq!(destination(&mut *harness, &from(2)), ip("10.0.1.2"));
-    assert_eq!(take_events(harness.forwarder()), [], "it may be over soon");
+    assert_eq!(take_events(harness.forwarder()), [], "a short flow is not worth a cache fill");
     std::thread::sleep(Duration::from_millis(700));
     assert_eq!(destination(&mut *harness, &from(2)), ip("10.0.1.2"));
     let events = take_events(harness.forwarder());
@@ -58,7 +58,7 @@ pub(super) fn teaches(start: &mut Start<'_>) {
         (FlowEventKind::CacheFill, false, MemberId(2))
     );
     assert_eq!((event.learner.token, event.record.key), (frames::TOKEN, key(FLOW)));
-    // A router spreads the flow's packets: the daemon hears that this is so.
+    // The flow now arrives by two paths, as when a router sprays its packets. The event reports that with `at_once`.
     tick();
     assert_eq!(destination(&mut *harness, ACK), ip("10.0.1.2"));
     std::thread::sleep(Duration::from_millis(700));

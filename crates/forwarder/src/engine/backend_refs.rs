@@ -1,4 +1,4 @@
-//! Which backends flows still name, so that the positions of the others can be given away.
+//! Finds the backends that entries still refer to, so that the indexes of the others can be reused.
 
 use std::collections::HashSet;
 
@@ -8,23 +8,24 @@ use super::Engine;
 use crate::plan::PlanBackend;
 
 impl Engine {
-    /// The positions that any entry names, of whatever table.
-    fn named_positions(&self) -> HashSet<BackendIndex> {
-        let mut named = HashSet::new();
+    /// The backend indexes that the flow table or the cache refers to.
+    fn referenced_indexes(&self) -> HashSet<BackendIndex> {
+        let mut referenced = HashSet::new();
         for shard in self.table.shards() {
-            named.extend(shard.iter().map(|(_, _, entry)| entry.backend));
-            named.extend(shard.cache.iter().map(|(_, entry)| entry.backend));
+            referenced.extend(shard.iter().map(|(_, _, entry)| entry.backend));
+            referenced.extend(shard.cache.iter().map(|(_, entry)| entry.backend));
         }
-        named
+        referenced
     }
 
     /// See [`crate::FlowTable::named_backends`].
     pub fn named_backends(&self) -> HashSet<BackendId> {
         let plan = self.plan();
-        self.named_positions().into_iter().filter_map(|index| Some(plan.backend(index)?.id)).collect()
+        self.referenced_indexes().into_iter().filter_map(|index| Some(plan.backend(index)?.id)).collect()
     }
 
-    /// Whether every entry means the same backend by the `new` list as by the `old` one. Lists never get shorter.
+    /// Whether every entry refers to the same backend in the `new` list as in the `old` one. The list must never
+    /// shrink.
     pub(super) fn keeps_backends(&self, old: &[PlanBackend], new: &[PlanBackend]) -> bool {
         if new.len() < old.len() {
             return false;
@@ -37,7 +38,7 @@ impl Engine {
         if replaced.is_empty() {
             return true;
         }
-        let named = self.named_positions();
-        replaced.iter().all(|index| !named.contains(index))
+        let referenced = self.referenced_indexes();
+        replaced.iter().all(|index| !referenced.contains(index))
     }
 }

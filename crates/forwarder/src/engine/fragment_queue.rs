@@ -1,50 +1,51 @@
-//! Later fragments that came before their first one.
+//! A queue for non-first fragments that arrive before their first fragment.
 
 use std::collections::VecDeque;
 
 use phalanx_flow::packet::Link;
 use phalanx_flow::{Arrival, FlowKey};
 
-/// Frames held at the most, and how long: reordering on a path is shorter, and what is lost the client sends again.
+/// Limits on the number of queued frames and on their wait. Reordering on a path takes less time, and the client
+/// retransmits what is lost.
 const MAX_HELD: usize = 1024;
 const HOLD_MS: u64 = 200;
 
-/// A frame that waits.
+/// A fragment that waits for its first fragment.
 #[derive(Clone, Debug)]
 pub struct HeldFrame {
-    /// The packet that it is a fragment of.
+    /// The key of the fragmented packet.
     pub fragment: FlowKey,
-    /// Until when it waits; [`WaitingFrames::push`] says.
+    /// The deadline, which [`WaitingFrames::push`] sets.
     pub until_ms: u64,
     /// The frame.
     pub bytes: Vec<u8>,
-    /// What it starts with.
+    /// The frame's first header.
     pub link: Link,
-    /// The interface it came in on.
+    /// The index of the ingress interface.
     pub ingress: u32,
-    /// How it came.
+    /// The hand-off metadata with which the frame arrived, if any.
     pub arrival: Arrival,
 }
 
-/// The frames that wait, oldest first.
+/// The waiting fragments, oldest first.
 #[derive(Debug, Default)]
 pub struct WaitingFrames {
     frames: VecDeque<HeldFrame>,
 }
 
 impl WaitingFrames {
-    /// Keeps a frame for a while from `now_ms` on. Returns how many older ones were given up.
+    /// Queues a frame. Returns the number of older frames that expired or were evicted.
     pub fn push(&mut self, mut frame: HeldFrame, now_ms: u64) -> u64 {
-        let mut given_up = self.expire(now_ms);
+        let mut dropped = self.expire(now_ms);
         if self.frames.len() >= MAX_HELD && self.frames.pop_front().is_some() {
-            given_up += 1;
+            dropped += 1;
         }
         frame.until_ms = now_ms + HOLD_MS;
         self.frames.push_back(frame);
-        given_up
+        dropped
     }
 
-    /// Forgets frames that waited too long, and returns how many.
+    /// Drops the frames whose deadline has passed, and returns their number.
     pub fn expire(&mut self, now_ms: u64) -> u64 {
         let before = self.frames.len();
         while self.frames.front().is_some_and(|frame| frame.until_ms <= now_ms) {
@@ -53,12 +54,12 @@ impl WaitingFrames {
         (before - self.frames.len()) as u64
     }
 
-    /// Which packets' fragments wait, some named more than once.
+    /// The fragment key of each waiting frame. A key may appear more than once.
     pub fn waiting(&self) -> impl Iterator<Item = &FlowKey> {
         self.frames.iter().map(|frame| &frame.fragment)
     }
 
-    /// Takes out the frames that waited for this packet's first fragment, in their order.
+    /// Removes and returns the frames that wait for this packet's first fragment, in arrival order.
     pub fn release(&mut self, fragment: &FlowKey) -> Vec<HeldFrame> {
         if !self.frames.iter().any(|frame| frame.fragment == *fragment) {
             return Vec::new();
@@ -86,7 +87,7 @@ mod tests {
     }
 
     #[test]
-    fn frames_of_one_datagram_are_released_in_order_and_others_stay() {
+    fn release_returns_only_the_fragments_of_one_packet() {
         let mut held = WaitingFrames::default();
         for id in [1, 2, 1] {
             assert_eq!(held.push(frame(id), 10), 0);
@@ -97,7 +98,7 @@ mod tests {
     }
 
     #[test]
-    fn frames_are_given_up_after_a_while_and_when_there_are_too_many() {
+    fn frames_are_dropped_on_timeout_and_overflow() {
         let mut held = WaitingFrames::default();
         held.push(frame(1), 10);
         assert_eq!(held.expire(10 + HOLD_MS - 1), 0);

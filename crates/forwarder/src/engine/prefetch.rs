@@ -1,38 +1,39 @@
-//! A look ahead: the entries of flows are fetched from memory while packets before them are worked off.
+//! Prefetches the flow entries of upcoming frames while earlier frames are processed.
 //!
-//! With more flows than the caches hold, waiting for the entry is what a packet's decision costs most. Memory answers several
-//! questions at once if none has to wait for the one before, so that a group of frames is looked at in steps, and no step waits:
+//! When the flow table outgrows the CPU caches, the cache miss on the entry is the largest cost of a packet.
+//! Independent loads can overlap, so frames are prefetched in groups, in stages that do not wait for memory:
 //!
 //! ```text
-//!  note: hash each frame, ask for its tags ──► fetch: lock, read tags, note where the entries may be ──► ask for all of these
+//!  note: hash each frame, prefetch its tags ──► fetch: lock, read tags, collect candidate slots ──► prefetch them
 //! ```
 
 use phalanx_flow::key::{TCP, UDP, mapped};
 use phalanx_flow::{FlowKey, FlowSeed, flow_hash};
 
 use super::Engine;
-use super::table::Whereabouts;
+use super::table::CandidateSlots;
 
-/// Frames of a group: enough questions to keep memory busy, few enough entries to stay in the caches until they are used.
+/// Frames per group: enough loads to keep memory busy, and few enough entries to stay in the CPU caches until they are
+/// used.
 pub const GROUP: usize = 16;
 
-/// The frames that are ruled on soon. A hint: nothing changes but the time that ruling takes.
+/// Collects upcoming frames and prefetches their entries. It affects only speed, never a decision.
 #[derive(Debug)]
-pub struct Ahead<'e> {
+pub struct Prefetcher<'e> {
     engine: &'e Engine,
     seed: FlowSeed,
     hashes: [u64; GROUP],
     noted: usize,
-    found: Whereabouts,
+    found: CandidateSlots,
 }
 
-impl<'e> Ahead<'e> {
-    /// Looks ahead for `engine`, whose flows hash by `seed`.
+impl<'e> Prefetcher<'e> {
+    /// Creates a prefetcher for `engine`, whose flow hash uses `seed`.
     pub fn new(engine: &'e Engine, seed: FlowSeed) -> Self {
-        Self { engine, seed, hashes: [0; GROUP], noted: 0, found: Whereabouts::default() }
+        Self { engine, seed, hashes: [0; GROUP], noted: 0, found: CandidateSlots::default() }
     }
 
-    /// Notes a whole Ethernet frame; those beyond a group are left out.
+    /// Adds an Ethernet frame to the current group. Ignores it if the group is full.
     #[inline]
     pub fn note(&mut self, frame: &[u8]) {
         if let Some(place) = self.hashes.get_mut(self.noted)
@@ -44,7 +45,7 @@ impl<'e> Ahead<'e> {
         }
     }
 
-    /// Asks for the entries of all that was noted since the last time.
+    /// Prefetches the entries of the current group, and starts a new group.
     #[inline]
     pub fn fetch(&mut self) {
         self.engine.table.prefetch_entries(&self.hashes[..self.noted], &mut self.found);
@@ -52,7 +53,8 @@ impl<'e> Ahead<'e> {
     }
 }
 
-/// The flow of a frame of the most frequent form: untagged, no IPv4 options or IPv6 extension headers. May be wrong for others.
+/// The flow key of a common frame: untagged, without IPv4 options or IPv6 extension headers. It may be wrong for other
+/// frames.
 #[inline]
 fn probable_key(frame: &[u8]) -> Option<FlowKey> {
     let ip = frame.get(14..)?;
@@ -99,7 +101,7 @@ mod tests {
     }
 
     #[test]
-    fn the_key_is_the_flows() {
+    fn key_matches_the_flow() {
         let expected = |source: &str, destination: &str| {
             FlowKey::new(
                 TCP,
@@ -115,7 +117,7 @@ mod tests {
     }
 
     #[test]
-    fn other_frames_and_cut_ones_have_none() {
+    fn unusual_and_truncated_frames_have_no_key() {
         for other in [v4(0x46, TCP), v4(0x45, 1), frame([0x81, 0], &v4(0x45, TCP)[14..])] {
             assert_eq!(probable_key(&other), None);
         }

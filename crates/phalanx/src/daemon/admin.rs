@@ -1,10 +1,10 @@
-//! Serves the admin API, on a thread of its own.
+//! Serves the admin API on a dedicated thread.
 //!
-//! Routers take a member that does not answer `/healthz` out. So nothing that the member is busy with, a long reload or a walk over a
-//! million flows, keeps that answer waiting: this thread accepts, reads and answers it, and does nothing else.
-//! What takes longer runs beside it ([`Source`]).
+//! Routers stop using a member that does not answer `/healthz`, so that response must not wait for other work, such as
+//! a long reload or a scan of a million flows. This thread only accepts connections and answers requests. [`Source`]
+//! runs slow queries on the blocking pool.
 //!
-//! It listens twice: on TCP for who only asks, and on a Unix socket for who may also act.
+//! There are two listeners: a read-only one on TCP, and a Unix socket that also accepts actions.
 
 use std::collections::VecDeque;
 use std::io;
@@ -31,20 +31,21 @@ use crate::config::{ADMIN_SOCKET, AdminConfig, shown};
 
 mod socket;
 
-/// Connections at once. Supervisors, routers and a few people need less, and a member has more descriptors than this for them
-/// (the usual soft limit is 1,024). One more closes the oldest: a monitor that leaks connections loses them, and nobody else notices.
+/// The limit on concurrent connections. It is enough for supervisors, routers and a few operators, and well below the
+/// usual soft limit of 1,024 file descriptors. A further connection closes the oldest, so a monitor that leaks
+/// connections affects no other client.
 const MAX_CONNECTIONS: usize = 64;
 
-/// A connection that asks nothing for this long is closed.
-const SILENCE: Duration = Duration::from_secs(10);
+/// A connection that sends no request for this long is closed.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// When no connection can be accepted, for want of descriptors, it is tried again after this long.
-const RETRY: Duration = Duration::from_millis(100);
+/// The delay before `accept` is retried after it failed, usually for lack of file descriptors.
+const ACCEPT_RETRY: Duration = Duration::from_millis(100);
 
-/// When the member ends, what it is answering goes out within this time: who waited for its leave hears how it went.
-const LAST_WORDS: Duration = Duration::from_secs(1);
+/// How long in-flight responses may take at shutdown, so that a client waiting for `leave` receives the result.
+const SHUTDOWN_GRACE: Duration = Duration::from_secs(1);
 
-/// The server: ends when this is dropped.
+/// The admin server. Dropping it stops the server.
 pub(super) struct AdminServer {
     stop: Option<watch::Sender<()>>,
     thread: Option<JoinHandle<()>>,
@@ -52,7 +53,7 @@ pub(super) struct AdminServer {
 }
 
 impl AdminServer {
-    /// Listens where `config` says and answers from `source`.
+    /// Listens on the configured addresses and serves data from `source`.
     pub(super) fn start(config: &AdminConfig, source: Arc<Source>) -> anyhow::Result<Self> {
         let listen = config.listen;
         let listener = std::net::TcpListener::bind(listen)
@@ -62,22 +63,22 @@ impl AdminServer {
             })?;
         let (actions, file) = open_socket(config.socket.as_deref())?.unzip();
         let socket = config.socket.as_deref().filter(|_| actions.is_some());
-        let door = Door::Tells { socket: socket.map(|path| shown(&path.to_string_lossy())) };
-        let router = phalanx_admin::router(Arc::clone(&source), &door);
+        let access = Door::Tells { socket: socket.map(|path| shown(&path.to_string_lossy())) };
+        let router = phalanx_admin::router(Arc::clone(&source), &access);
         let router = if listen.ip().is_loopback() { phalanx_admin::local_names_only(router) } else { router };
-        // Browsers reach the socket by a tunnel that listens on loopback.
-        let acting = phalanx_admin::local_names_only(phalanx_admin::router(source, &Door::Acts));
+        // Browsers reach the Unix socket through a tunnel that listens on loopback.
+        let read_write = phalanx_admin::local_names_only(phalanx_admin::router(source, &Door::Acts));
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         let (stop, stopped) = watch::channel(());
         let thread = std::thread::Builder::new().name("admin".to_owned()).spawn(move || {
             let served = runtime.block_on(async {
                 let listener = TcpListener::from_std(listener)?;
                 let actions = actions.map(tokio::net::UnixListener::from_std).transpose()?;
-                let acting = async {
+                let read_write = async {
                     let Some(actions) = actions else { return };
-                    serve(actions, acting, SILENCE, stopped.clone()).await;
+                    serve(actions, read_write, IDLE_TIMEOUT, stopped.clone()).await;
                 };
-                tokio::join!(serve(listener, router, SILENCE, stopped.clone()), acting);
+                tokio::join!(serve(listener, router, IDLE_TIMEOUT, stopped.clone()), read_write);
                 io::Result::Ok(())
             });
             if let Err(error) = served {
@@ -89,7 +90,7 @@ impl AdminServer {
     }
 }
 
-/// The socket for actions. A member goes on without the one that nobody asked for, and says so.
+/// Opens the Unix socket for actions. Failure is only a warning at the default path, and an error at any other.
 fn open_socket(path: Option<&Path>) -> anyhow::Result<Option<(UnixListener, SocketFile)>> {
     let Some(path) = path else { return Ok(None) };
     match socket::listen(path) {
@@ -117,7 +118,7 @@ impl Drop for AdminServer {
     }
 }
 
-/// What clients connect to.
+/// A TCP or Unix listener.
 trait Listener: Send + Sync {
     type Stream: AsyncRead + AsyncWrite + Unpin + Send + 'static;
     fn next(&self) -> impl Future<Output = io::Result<Self::Stream>> + Send;
@@ -137,8 +138,13 @@ impl Listener for tokio::net::UnixListener {
     }
 }
 
-/// Serves until the sender of `stopped` is gone. Connections that ask nothing for as long as `silence` are closed.
-async fn serve(listener: impl Listener, router: Router, silence: Duration, mut stopped: watch::Receiver<()>) {
+/// Serves connections until the sender of `stopped` is dropped. Closes those that send no request for `idle_timeout`.
+async fn serve(
+    listener: impl Listener,
+    router: Router,
+    idle_timeout: Duration,
+    mut stopped: watch::Receiver<()>,
+) {
     let mut open: VecDeque<AbortHandle> = VecDeque::new();
     loop {
         let accepted = tokio::select! {
@@ -147,23 +153,23 @@ async fn serve(listener: impl Listener, router: Router, silence: Duration, mut s
         };
         open.retain(|connection| !connection.is_finished());
         if accepted.is_err() || open.len() >= MAX_CONNECTIONS {
-            // Ending its task closes it.
+            // Aborting the task closes its connection.
             if let Some(oldest) = open.pop_front() {
                 oldest.abort();
             }
         }
         let Ok(stream) = accepted else {
-            tokio::time::sleep(RETRY).await;
+            tokio::time::sleep(ACCEPT_RETRY).await;
             continue;
         };
         let connection = http1::Builder::new()
             .timer(TokioTimer::new())
-            .header_read_timeout(silence)
+            .header_read_timeout(idle_timeout)
             .serve_connection(TokioIo::new(stream), TowerToHyperService::new(router.clone()));
         let mut stopped = stopped.clone();
         let connection = async move {
             tokio::pin!(connection);
-            // Its errors are the client's: it left, or spoke no HTTP.
+            // Errors are ignored: the client disconnected or did not speak HTTP.
             tokio::select! {
                 _ = connection.as_mut() => return,
                 _ = stopped.changed() => connection.as_mut().graceful_shutdown(),
@@ -177,7 +183,7 @@ async fn serve(listener: impl Listener, router: Router, silence: Duration, mut s
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     };
-    let _ = tokio::time::timeout(LAST_WORDS, all_answered).await;
+    let _ = tokio::time::timeout(SHUTDOWN_GRACE, all_answered).await;
 }
 
 #[cfg(test)]
@@ -191,49 +197,49 @@ mod tests {
     use super::*;
     use crate::http;
 
-    const SOON: Duration = Duration::from_secs(30);
+    const TIMEOUT: Duration = Duration::from_secs(30);
 
-    /// A server that answers `/` at once and `/late` when it has ended, and what ends it.
-    async fn server(silence: Duration) -> (SocketAddr, watch::Sender<()>) {
+    /// Starts a server that answers `/` at once and `/late` at shutdown. Dropping the returned sender stops it.
+    async fn server(idle_timeout: Duration) -> (SocketAddr, watch::Sender<()>) {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let address = listener.local_addr().expect("an address");
         let (stop, stopped) = watch::channel(());
-        let mut ends = stopped.clone();
+        let mut shutdown = stopped.clone();
         let late = get(async move || {
-            let _ = ends.changed().await;
+            let _ = shutdown.changed().await;
             "late"
         });
         let router = Router::new().route("/", get(async || "good")).route("/late", late);
-        tokio::spawn(serve(listener, router, silence, stopped));
+        tokio::spawn(serve(listener, router, idle_timeout, stopped));
         (address, stop)
     }
 
     #[tokio::test]
-    async fn who_waits_for_the_end_hears_of_it() {
-        let (address, stop) = server(SOON).await;
-        let late = tokio::spawn(http::get_from(address, "/late", SOON));
-        // It is being answered once another one has been.
-        while http::get_from(address, "/", SOON).await.is_err() {}
+    async fn in_flight_request_is_answered_at_shutdown() {
+        let (address, stop) = server(TIMEOUT).await;
+        let late = tokio::spawn(http::get_from(address, "/late", TIMEOUT));
+        // Once a later request has been answered, the first one is in flight.
+        while http::get_from(address, "/", TIMEOUT).await.is_err() {}
         tokio::time::sleep(Duration::from_millis(50)).await;
         drop(stop);
-        let answer = late.await.expect("a task").expect("an answer");
-        assert_eq!(answer, (200, b"late".to_vec()));
+        let response = late.await.expect("a task").expect("an answer");
+        assert_eq!(response, (200, b"late".to_vec()));
     }
 
     #[tokio::test]
-    async fn who_keeps_many_silent_connections_loses_the_oldest_and_others_are_answered() {
-        let (address, _stop) = server(SOON).await;
-        let mut silent = Vec::new();
+    async fn connection_limit_closes_the_oldest_connection() {
+        let (address, _stop) = server(TIMEOUT).await;
+        let mut idle = Vec::new();
         for _ in 0..=MAX_CONNECTIONS {
-            silent.push(TcpStream::connect(address).await.expect("connects"));
+            idle.push(TcpStream::connect(address).await.expect("connects"));
         }
-        let answer = http::get_from(address, "/", SOON).await.expect("an answer");
-        assert_eq!(answer, (200, b"good".to_vec()));
+        let response = http::get_from(address, "/", TIMEOUT).await.expect("an answer");
+        assert_eq!(response, (200, b"good".to_vec()));
         let mut closed = [0];
-        let first = tokio::time::timeout(SOON, silent[0].read(&mut closed)).await.expect("it is closed");
+        let first = tokio::time::timeout(TIMEOUT, idle[0].read(&mut closed)).await.expect("it is closed");
         assert!(matches!(first, Ok(0) | Err(_)), "{first:?}");
-        // The youngest still serves.
-        let last = silent.last_mut().expect("one");
+        // The newest connection still works.
+        let last = idle.last_mut().expect("one");
         last.write_all(b"GET / HTTP/1.1\r\nhost: x\r\nconnection: close\r\n\r\n").await.expect("writes");
         let mut text = String::new();
         last.read_to_string(&mut text).await.expect("an answer");
@@ -241,15 +247,15 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_connection_that_says_nothing_is_closed_also_after_an_answer() {
-        let silence = Duration::from_millis(300);
-        let (address, _stop) = server(silence).await;
+    async fn idle_connection_is_closed_after_a_response() {
+        let idle_timeout = Duration::from_millis(300);
+        let (address, _stop) = server(idle_timeout).await;
         let mut stream = TcpStream::connect(address).await.expect("connects");
         stream.write_all(b"GET / HTTP/1.1\r\nhost: x\r\n\r\n").await.expect("writes");
         let mut buffer = [0; 1024];
         let length = stream.read(&mut buffer).await.expect("an answer");
         assert!(buffer[..length].starts_with(b"HTTP/1.1 200"));
-        let end = tokio::time::timeout(SOON, stream.read(&mut buffer)).await.expect("it is closed");
+        let end = tokio::time::timeout(TIMEOUT, stream.read(&mut buffer)).await.expect("it is closed");
         assert!(matches!(end, Ok(0) | Err(_)), "{end:?}");
     }
 }

@@ -1,27 +1,26 @@
-//! The time of day, which may be set while the daemon runs: by NTP after a start without a battery, or when a machine was put back.
+//! Detects steps of the wall clock, for example by NTP on a host without an RTC battery, or after a VM snapshot is restored.
 
 use std::time::{Duration, Instant, SystemTime};
 
-/// What is less than this in one look is a clock that is being steered, not set (adjtimex(2): 500 ppm at the most).
-const STEP: Duration = Duration::from_millis(500);
+/// A smaller deviation between two samples is slewing, not a step (at most 500 ppm, see adjtimex(2)).
+const MIN_STEP: Duration = Duration::from_millis(500);
 
-/// A clock further off than this says that a member started in the future: what connections were born after one another there and here
-/// cannot be told any more.
-const FAR: Duration = Duration::from_secs(24 * 3600);
+/// The largest tolerated clock error. Beyond it, the creation times of flows on two members can no longer be ordered.
+const MAX_SKEW: Duration = Duration::from_secs(24 * 3600);
 
-/// Which way the clock was set, and by how much.
+/// The direction and size of a clock step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Step {
     Forward(Duration),
     Back(Duration),
 }
 
-/// The system's clock beside one that is never set.
+/// Compares the wall clock with the monotonic clock.
 #[derive(Debug)]
 pub(super) struct WallClock {
     at: Instant,
     wall: SystemTime,
-    /// By how much it was set back since the start, and not forward again.
+    /// The net amount by which the clock has been set back since the process started.
     ahead_at_start: Duration,
 }
 
@@ -30,8 +29,8 @@ impl WallClock {
         Self { at, wall, ahead_at_start: Duration::ZERO }
     }
 
-    /// Whether the clock was set since the last look.
-    pub(super) fn look(&mut self, at: Instant, wall: SystemTime) -> Option<Step> {
+    /// Returns the step since the previous sample, if there was one.
+    pub(super) fn detect_step(&mut self, at: Instant, wall: SystemTime) -> Option<Step> {
         let expected = self.wall + at.saturating_duration_since(self.at);
         (self.at, self.wall) = (at, wall);
         let step = match wall.duration_since(expected) {
@@ -39,16 +38,16 @@ impl WallClock {
             Err(back) => Step::Back(back.duration()),
         };
         match step {
-            Step::Forward(by) | Step::Back(by) if by < STEP => return None,
+            Step::Forward(by) | Step::Back(by) if by < MIN_STEP => return None,
             Step::Forward(by) => self.ahead_at_start = self.ahead_at_start.saturating_sub(by),
             Step::Back(by) => self.ahead_at_start += by,
         }
         Some(step)
     }
 
-    /// What to do about a clock that was far ahead when this process started: births of its connections cannot be taken back.
+    /// Returns a warning if the clock was far ahead at startup. The creation times given to flows cannot be corrected.
     pub(super) fn warning(&self) -> Option<String> {
-        (self.ahead_at_start >= FAR).then(|| {
+        (self.ahead_at_start >= MAX_SKEW).then(|| {
             format!(
                 "this machine's clock was {} ahead when this member started, and other members do not follow the times it gave its \
                  connections: restart this member",
@@ -57,10 +56,10 @@ impl WallClock {
         })
     }
 
-    /// What to do about a member that says it started at `boot` (in microseconds since 1970), if that is far in the future.
+    /// Returns a warning if a member's start time `boot` (Unix time in microseconds) is far in the future.
     pub(super) fn warning_about(&self, member: impl std::fmt::Display, boot: u64) -> Option<String> {
         let started = SystemTime::UNIX_EPOCH + Duration::from_micros(boot);
-        let ahead = started.duration_since(self.wall).ok().filter(|ahead| *ahead >= FAR)?;
+        let ahead = started.duration_since(self.wall).ok().filter(|ahead| *ahead >= MAX_SKEW)?;
         Some(format!(
             "member {member} says that it started {} from now: the clock of its machine or of this one is wrong; set it (NTP does), then \
              restart the member there",
@@ -86,34 +85,34 @@ mod tests {
     }
 
     #[test]
-    fn a_clock_that_is_set_is_noticed_and_one_that_is_steered_is_not() {
+    fn clock_step_is_detected_but_slewing_is_not() {
         let (mut clock, at, wall) = clock();
-        assert_eq!(clock.look(at + SECOND, wall + SECOND + SECOND / 1000), None);
+        assert_eq!(clock.detect_step(at + SECOND, wall + SECOND + SECOND / 1000), None);
         assert_eq!(
-            clock.look(at + 2 * SECOND, wall + 2 * SECOND + DAY),
+            clock.detect_step(at + 2 * SECOND, wall + 2 * SECOND + DAY),
             Some(Step::Forward(DAY - SECOND / 1000))
         );
-        assert_eq!(clock.look(at + 3 * SECOND, wall + 3 * SECOND + DAY), None, "once");
-        assert_eq!(clock.look(at + 4 * SECOND, wall + 4 * SECOND), Some(Step::Back(DAY)));
+        assert_eq!(clock.detect_step(at + 3 * SECOND, wall + 3 * SECOND + DAY), None, "once");
+        assert_eq!(clock.detect_step(at + 4 * SECOND, wall + 4 * SECOND), Some(Step::Back(DAY)));
     }
 
     #[test]
-    fn who_started_far_in_the_future_is_told_to_restart() {
+    fn clock_far_ahead_at_start_advises_a_restart() {
         let (mut clock, at, wall) = clock();
-        clock.look(at, wall - 3 * DAY);
-        assert!(clock.warning().is_some_and(|sentence| sentence.contains("3 days ahead")));
-        // The twin: set forward again, as by somebody who tried it.
-        clock.look(at, wall);
+        clock.detect_step(at, wall - 3 * DAY);
+        assert!(clock.warning().is_some_and(|message| message.contains("3 days ahead")));
+        // Negative control: setting the clock forward again clears the warning.
+        clock.detect_step(at, wall);
         assert_eq!(clock.warning(), None);
     }
 
     #[test]
-    fn a_member_from_the_future_is_named() {
+    fn member_with_future_boot_time_is_reported() {
         let (clock, _, wall) = clock();
         let boot = |at: SystemTime| at.duration_since(SystemTime::UNIX_EPOCH).unwrap().as_micros() as u64;
         assert_eq!(clock.warning_about(2, boot(wall + DAY / 2)), None);
-        let sentence = clock.warning_about(2, boot(wall + 4000 * DAY)).unwrap();
-        assert!(sentence.contains("member 2") && sentence.contains("4000 days"), "{sentence}");
+        let message = clock.warning_about(2, boot(wall + 4000 * DAY)).unwrap();
+        assert!(message.contains("member 2") && message.contains("4000 days"), "{message}");
         assert_eq!(clock.warning_about(2, 1), None);
         assert!(clock.warning_about(2, u64::MAX).is_some());
     }

@@ -1,4 +1,4 @@
-//! The control task: drives [`phalanx_control::Control`] with what comes from membership, peers, health checks and the operator.
+//! The control task: drives [`phalanx_control::Control`] with events from membership, peers, health checks and the operator.
 //!
 //! ```text
 //!   MembershipEvent ─┐                        ┌─► forwarder: plans, tables (by the core itself)
@@ -6,8 +6,8 @@
 //!   HealthChange ────┤   (one task) owns      ├─► Peers: frames
 //!   Request ─────────┘   the Control core     └─► next hops, membership, status
 //! ```
-//! All channels are unbounded: their senders are few and slow (a view, a health change), or bounded by the replicator's windows (frames).
-//! Every arm of the select is cancel-safe: channel receives and a pause.
+//! All channels are unbounded. Their senders are either infrequent (views, health changes) or limited by the
+//! replicator's windows (frames). Every arm of the `select!` is cancel-safe: each is a channel receive or a sleep.
 
 use std::collections::{BTreeMap, HashMap};
 use std::net::IpAddr;
@@ -22,126 +22,126 @@ use phalanx_membership::{Digest, Metadata, View};
 use tokio::runtime::Handle;
 use tokio::sync::{mpsc, oneshot};
 
-use super::fullness::Fullness;
+use super::l2_announcer::L2Announcer;
 use super::membership::{Command, MembershipDriver, MembershipEvent};
-use super::neighbours::NeighbourDriver;
 use super::next_hops::NextHopDriver;
 use super::peers::{Link, Peer, PeerEvent, Peers};
 use super::resume;
 use super::routes::{Routes, WITHDRAWN_FOR};
 use super::status::Shared;
+use super::table_full::TableFullMonitor;
 use crate::config::{Config, ServiceConfig};
 use crate::health::{HealthChange, HealthDriver};
 
+mod actions;
 mod backends;
 mod events;
-mod orders;
 mod overrides;
-mod questions;
-mod reach;
+mod reachability;
 mod reload;
 mod report;
+mod rpc;
 
 pub use backends::{services, usable_of};
-use overrides::Exchange;
-pub use overrides::{Written, said};
-pub use questions::{HeldFlow, Question};
-use reach::Reach;
+use overrides::OverrideSync;
+pub use overrides::{FileConfig, format_value};
+use reachability::Reachability;
+pub use rpc::{HeldFlow, PeerRequest};
 
-/// The status for admin and the gossiped counters are made anew this often.
+/// The refresh intervals of the admin API's status and of the gossiped metadata.
 const STATUS_EVERY: Duration = Duration::from_millis(250);
 const METADATA_EVERY: Duration = Duration::from_secs(1);
 
-/// Where the answer to an action goes.
+/// The channel for the result of an action.
 pub type Reply = oneshot::Sender<Result<Done, Refusal>>;
 
-/// What the operator asks.
+/// A request from the operator.
 #[derive(Debug)]
 pub enum Request {
-    /// Take over this configuration (SIGHUP).
+    /// Apply this configuration (SIGHUP).
     Reload(Box<Config>),
-    /// The configuration has mistakes (which have been said): nothing changes.
+    /// The configuration file is invalid, so nothing changes. The errors have already been logged.
     ReloadRefused,
-    /// Leave the cluster, then end (SIGTERM).
+    /// Leave the cluster, then exit (SIGTERM).
     Leave,
-    /// Do this, and say what was done.
+    /// Perform an admin action and reply with its result.
     Act(Action, Reply),
-    /// What the tables say of a flow.
+    /// Look a flow up in the row and backend tables.
     Explain(FlowKey, oneshot::Sender<super::status::FlowFacts>),
 }
 
 /// Why the control task has ended.
 #[derive(Debug)]
 pub enum End {
-    /// It has left the cluster.
+    /// The member left the cluster.
     Left,
-    /// The cluster refuses it; the sentence says why.
+    /// The cluster refused this member, for the given reason.
     Refused(String),
 }
 
 /// Everything the control task owns.
 pub struct ControlDriver {
-    /// The configuration in force: what operators have set over the file is in it.
+    /// The effective configuration, with overrides applied.
     pub config: Config,
-    /// What the file says of the same.
-    pub written: Arc<Written>,
-    /// Decides what to do.
+    /// The file's values of the settings that overrides can change.
+    pub file_config: Arc<FileConfig>,
+    /// The sans-io control logic.
     pub core: Control,
-    /// Carries packets.
+    /// Forwards packets.
     pub forwarder: Arc<dyn Forwarder>,
     /// Resolves next hops.
     pub next_hops: NextHopDriver,
-    /// Talks to peers.
+    /// The QUIC connections to other members.
     pub peers: Peers,
     /// Drives the membership.
     pub membership: MembershipDriver,
-    /// Says what of itself.
+    /// The metadata that this member gossips about itself.
     pub metadata: Metadata,
-    /// What the admin API shows.
+    /// The state shared with the admin API.
     pub shared: Arc<Shared>,
-    /// Checks backends.
+    /// Runs the backend health checks.
     pub checks: HealthDriver,
-    /// The routes by which the services' addresses are announced, if they are.
+    /// The kernel routes that advertise the VIPs, if `member.route_table` is set.
     pub routes: Option<Routes>,
-    /// Answers neighbours who ask for the services' addresses, if it is to.
-    pub neighbours: Option<NeighbourDriver>,
-    /// Health by service (its name) and backend; absent: not checked, which counts as healthy.
+    /// The ARP and NDP responder for the VIPs, if `member.answer_arp` is set.
+    pub l2_announcer: Option<L2Announcer>,
+    /// Health by service name and backend. A backend without an entry is not checked, and counts as healthy.
     pub health: Arc<HashMap<(String, BackendId), bool>>,
-    /// What changes as the task runs.
+    /// The task's private state.
     pub state: State,
 }
 
-/// What changes as the task runs.
+/// The private state of the control task.
 #[derive(Default)]
 pub struct State {
     links: HashMap<MemberId, Link>,
-    /// Sentences that were said, and when.
+    /// Recent warnings, and when each last occurred.
     warnings: BTreeMap<String, Instant>,
-    /// What the view shows that the operator should mend, and since when.
-    stands: BTreeMap<String, Instant>,
-    /// What the forwarder was told to remember.
-    note: Vec<u8>,
+    /// Problems that the view currently shows, by notice topic, and when each began.
+    view_problems: BTreeMap<String, Instant>,
+    /// The checkpoint last stored with the forwarder.
+    checkpoint: Vec<u8>,
     counters: super::status::DriverCounters,
-    reach: Reach,
-    /// Members that have gone without a word, and when.
+    reach: Reachability,
+    /// Members that failed without leaving, and when they were confirmed dead.
     lost: BTreeMap<MemberId, Instant>,
-    /// Where members are, those that have gone included.
+    /// The addresses of all members seen, including those that are gone.
     addresses: HashMap<MemberId, IpAddr>,
-    /// Services of which no backend is healthy, by name.
+    /// By service name, whether the service fails open because none of its backends is healthy.
     fail_open: Arc<HashMap<String, bool>>,
-    /// What the admin API shows of the configuration, and the digest that others know it by; made anew after a reload.
-    shown: Option<Shown>,
-    fullness: Fullness,
-    /// The addresses are withdrawn, and then is when it begins to leave.
+    /// Values derived from the configuration. A reload or an override clears this cache.
+    config_summary: Option<ConfigSummary>,
+    table_full: TableFullMonitor,
+    /// When to begin leaving. It is set when the VIPs are withdrawn.
     leaves_at: Option<Instant>,
-    /// Who waits to hear how the leave has gone.
-    followers: Vec<Reply>,
-    exchange: Exchange,
+    /// Admin clients that wait for the result of the leave.
+    leave_waiters: Vec<Reply>,
+    exchange: OverrideSync,
 }
 
-/// See [`State::shown`].
+/// The services that the admin API shows, and the digest of their backends that this member gossips.
 #[derive(Clone)]
-struct Shown {
+struct ConfigSummary {
     services: Arc<Vec<ServiceConfig>>,
     backends: Digest,
 }
@@ -159,13 +159,13 @@ pub struct Inboxes {
 }
 
 impl ControlDriver {
-    /// Runs until the member has left or was refused. `clock` is of the runtime that the calling thread drives.
+    /// Runs until the member has left or is refused. `clock` is the runtime that the calling thread drives.
     pub async fn run(mut self, mut inboxes: Inboxes, clock: &Handle) -> End {
         let (reply_sender, mut replies) = mpsc::unbounded_channel();
         let mut status_at = Instant::now();
         let mut metadata_at = Instant::now();
         loop {
-            let rest = {
+            let sleep = {
                 let _clock = clock.enter();
                 tokio::time::sleep(self.core.rest())
             };
@@ -177,7 +177,7 @@ impl ControlDriver {
                 }
                 Some(event) = inboxes.peers.recv() => {
                     self.handle_peer(event);
-                    // Frames come in bunches: one round of the replicator serves many.
+                    // Frames arrive in bursts. Batching lets one round of the replicator serve many of them.
                     for _ in 0..256 {
                         match inboxes.peers.try_recv() {
                             Ok(event) => self.handle_peer(event),
@@ -188,17 +188,17 @@ impl ControlDriver {
                 Some(reply) = replies.recv() => self.membership.command(Command::PushPullReply(reply)),
                 Some(change) = inboxes.health.recv() => {
                     self.handle_health(change);
-                    // When many fail together the tables are made once.
+                    // Batch the changes, so that the tables are rebuilt once when many backends fail together.
                     while let Ok(change) = inboxes.health.try_recv() {
                         self.handle_health(change);
                     }
                     self.update_backends();
                 }
-                Some(answers) = self.state.exchange.inbox.recv() => self.handle_answers(answers),
+                Some(answers) = self.state.exchange.inbox.recv() => self.handle_sync_results(answers),
                 Some(request) = inboxes.requests.recv() => self.handle_request(request),
-                () = rest => {}
+                () = sleep => {}
             }
-            // What others wait for does not wait for what is due here, which may look at every flow.
+            // Send pending messages first, because the timers may scan every flow.
             self.drain(Instant::now());
             let now = Instant::now();
             self.core.handle_timeout(now);
@@ -208,7 +208,7 @@ impl ControlDriver {
             }
             if status_at <= now {
                 status_at = now + STATUS_EVERY;
-                self.look_at_reach(now);
+                self.update_reachability(now);
                 self.publish_status(now);
                 self.publish_offer();
             }
@@ -216,21 +216,21 @@ impl ControlDriver {
                 metadata_at = now + METADATA_EVERY;
                 self.publish_metadata();
                 self.check_paths(now);
-                self.say_what_stands(now);
+                self.report_view_problems(now);
                 self.forget_lost(now);
-                self.look_at_overrides(now);
+                self.poll_overrides(now);
             }
         }
     }
 
     async fn end(mut self, end: End) -> End {
-        let broken = self.breaks_with_us();
+        let broken = self.count_broken_on_exit();
         self.peers.shutdown().await;
         self.forwarder.renew_lease(Duration::ZERO);
         self.forwarder.stand_in(Duration::ZERO);
         if matches!(end, End::Left) {
-            super::leaving::drop_for_a_while(&self.config, self.next_hops.fellows());
-            self.tell_followers(broken);
+            super::leaving::install_drop_filter(&self.config, self.next_hops.peer_macs());
+            self.notify_leave_waiters(broken);
         }
         end
     }
@@ -247,8 +247,8 @@ impl ControlDriver {
             MembershipEvent::PushPull(with, request) => {
                 let (peers, replies) = (self.peers.clone(), replies.clone());
                 tokio::spawn(async move {
-                    let Ok(question) = postcard::to_stdvec(&Question::PushPull(request)) else { return };
-                    match peers.request(with, &question).await {
+                    let Ok(body) = postcard::to_stdvec(&PeerRequest::PushPull(request)) else { return };
+                    match peers.request(with, &body).await {
                         Ok(reply) => drop(replies.send(reply)),
                         Err(error) => tracing::debug!(%with, "push-pull: {error:#}"),
                     }
@@ -280,8 +280,8 @@ impl ControlDriver {
             .collect();
         self.peers.set_peers(&peers);
         self.state.addresses.extend(view.members.iter().map(|member| (member.id, member.address.ip())));
-        if let Some(neighbours) = &self.neighbours {
-            neighbours.see(Arc::clone(&view));
+        if let Some(l2_announcer) = &self.l2_announcer {
+            l2_announcer.set_view(Arc::clone(&view));
         }
         self.core.handle_view(Instant::now(), view);
     }
@@ -295,7 +295,7 @@ impl ControlDriver {
                 tracing::debug!(%peer, "connected");
                 self.state.links.insert(peer, link);
                 self.core.handle_connected(now, peer);
-                self.greet(now, peer);
+                self.sync_new_peer(now, peer);
             }
             PeerEvent::Disconnected(peer, link) => {
                 if self.state.links.get(&peer) == Some(&link) {
@@ -312,8 +312,10 @@ impl ControlDriver {
                 }
             }
             PeerEvent::Request { body, reply, .. } => match postcard::from_bytes(&body) {
-                Ok(Question::PushPull(request)) => self.membership.command(Command::PushPull(request, reply)),
-                Ok(Question::Flow { source, destination, protocol }) => {
+                Ok(PeerRequest::PushPull(request)) => {
+                    self.membership.command(Command::PushPull(request, reply))
+                }
+                Ok(PeerRequest::Flow { source, destination, protocol }) => {
                     let held = FlowKey::new(
                         protocol,
                         (source.ip(), source.port()),
@@ -325,12 +327,12 @@ impl ControlDriver {
                         let _ = reply.send(answer);
                     }
                 }
-                Ok(Question::Overrides(told)) => {
-                    if let Ok(answer) = postcard::to_stdvec(&self.hear_overrides(told)) {
+                Ok(PeerRequest::Overrides(records)) => {
+                    if let Ok(answer) = postcard::to_stdvec(&self.handle_peer_overrides(records)) {
                         let _ = reply.send(answer);
                     }
                 }
-                Ok(Question::Serves(services)) => {
+                Ok(PeerRequest::Serves(services)) => {
                     if let Ok(answer) = postcard::to_stdvec(&self.serves(&services)) {
                         let _ = reply.send(answer);
                     }
@@ -340,7 +342,7 @@ impl ControlDriver {
         }
     }
 
-    // The operator.
+    // Operator requests.
 
     fn handle_request(&mut self, request: Request) {
         match request {
@@ -355,10 +357,11 @@ impl ControlDriver {
         }
     }
 
-    /// Withdraws the addresses, and begins to leave when routers and neighbours send nothing more. Told twice, it does not wait.
+    /// Withdraws the VIPs, and begins to leave once routers and neighbours have had time to stop sending. A second
+    /// request skips all waiting.
     fn leave(&mut self) {
-        let is_told_again = self.core.leaving() || self.state.leaves_at.is_some();
-        if is_told_again {
+        let is_repeated = self.core.leaving() || self.state.leaves_at.is_some();
+        if is_repeated {
             tracing::warn!("told to leave again: going without waiting for transfers");
             if !self.core.leaving() {
                 self.begin_leave();
@@ -367,9 +370,9 @@ impl ControlDriver {
             return;
         }
         let is_announced = self.routes.as_ref().is_some_and(Routes::withdraw);
-        let is_asked_for = self.neighbours.as_ref().is_some_and(NeighbourDriver::give_up);
+        let holds_vips = self.l2_announcer.as_ref().is_some_and(L2Announcer::withdraw);
         self.publish_offer();
-        if is_announced || is_asked_for {
+        if is_announced || holds_vips {
             self.state.leaves_at = Some(Instant::now() + WITHDRAWN_FOR);
         } else {
             self.begin_leave();
@@ -383,7 +386,7 @@ impl ControlDriver {
         self.core.begin_leave(Instant::now());
     }
 
-    /// Sends what the core has for peers, and does what it asks.
+    /// Sends the core's pending messages to peers, and handles its events.
     fn drain(&mut self, now: Instant) {
         while let Some((to, frame)) = self.core.poll_message(now) {
             if let Some(link) = self.state.links.get(&to) {
@@ -395,17 +398,19 @@ impl ControlDriver {
         }
     }
 
-    /// Keeps what a restart needs with tables that outlive this process.
-    fn remember(&mut self) {
+    /// Stores the checkpoint that a restart needs in order to adopt the pinned tables.
+    fn store_checkpoint(&mut self) {
         let Some(own) = self.core.view().get(self.config.member.id) else { return };
-        let Some(note) = resume::note(&self.config, self.core.planner(), own.boot) else { return };
-        if note != self.state.note {
-            self.forwarder.remember(&note);
-            self.state.note = note;
+        let Some(checkpoint) = resume::checkpoint(&self.config, self.core.planner(), own.boot) else {
+            return;
+        };
+        if checkpoint != self.state.checkpoint {
+            self.forwarder.remember(&checkpoint);
+            self.state.checkpoint = checkpoint;
         }
     }
 
-    /// The view in force.
+    /// The current membership view.
     pub fn view(&self) -> &View {
         self.core.view()
     }

@@ -1,4 +1,4 @@
-//! What has changed of late, for who looks later: `/v1/changes` shows it.
+//! The history of recent changes, which `/v1/changes` serves.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -6,7 +6,7 @@ use std::time::SystemTime;
 
 use phalanx_admin::{Change, ChangeLevel};
 
-/// Changes kept: some for every member and backend of a large site, in a few tens of kilobytes.
+/// The number of changes kept: a few for every member and backend of a large site, in some tens of kilobytes.
 const KEPT: usize = 200;
 
 /// The latest changes. Clones share them.
@@ -14,7 +14,7 @@ const KEPT: usize = 200;
 pub struct History(Arc<Mutex<VecDeque<Change>>>);
 
 impl History {
-    /// Adds what has changed now.
+    /// Records a change with the current time.
     pub fn add(&self, level: ChangeLevel, text: &str) {
         let at = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
         let mut changes = self.0.lock().unwrap_or_else(PoisonError::into_inner);
@@ -36,7 +36,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_latest_changes_are_kept_under_their_numbers() {
+    fn history_keeps_the_latest_changes_and_their_numbers() {
         let history = History::default();
         assert_eq!(history.latest(), []);
         for number in 1..=KEPT + 3 {

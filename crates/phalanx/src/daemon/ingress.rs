@@ -1,4 +1,5 @@
-//! Looks now and then whether other programs on the interfaces let the kernel handle packets that are the member's.
+//! Periodically checks for other tc ingress programs that run before this member's drop filter, and so can pass its
+//! packets to the kernel.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -7,12 +8,12 @@ use phalanx_forwarder::Forwarder;
 
 use super::notices::{Notices, Weight};
 
-/// Agents that set their filters anew do so when they start, or every few minutes.
-const EVERY: Duration = Duration::from_secs(5);
+/// The check interval. Other agents reinstall their filters when they start, or every few minutes.
+const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 const TOPIC: &str = "tc ingress";
 
-/// Looks at once, and then for as long as the forwarder lives.
+/// Checks at once, and then periodically until the forwarder is dropped.
 pub(super) fn watch(forwarder: &Arc<dyn Forwarder>, notices: Notices) {
     let forwarder = Arc::downgrade(forwarder);
     tokio::spawn(async move {
@@ -25,14 +26,14 @@ pub(super) fn watch(forwarder: &Arc<dyn Forwarder>, notices: Notices) {
             if others.is_empty() {
                 notices.clear(TOPIC);
             } else {
-                let sentence = format!(
+                let message = format!(
                     "{} comes before the drop of this member: what it accepts the kernel handles as well, so that packets go twice. \
                      Remove it or move it behind; with CAP_BPF and CAP_SYS_ADMIN on Linux 6.6 or later the member goes first by itself",
                     others.join(", ")
                 );
-                notices.set(TOPIC, Weight::Warning, &sentence);
+                notices.set(TOPIC, Weight::Warning, &message);
             }
-            tokio::time::sleep(EVERY).await;
+            tokio::time::sleep(CHECK_INTERVAL).await;
         }
     });
 }

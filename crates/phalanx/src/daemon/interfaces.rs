@@ -1,7 +1,7 @@
-//! Follows the interfaces that the member receives on, and its own address: `/healthz` answers 503 while one of them is away.
+//! Monitors the forwarder's interfaces and `member.address`. `/healthz` returns 503 while one of them is unavailable.
 //!
-//! A thread of its own, because the forwarder binds to interfaces synchronously. It hears of links and addresses only, so that a host
-//! whose routes and neighbours change all the time does not wake it.
+//! This runs on a dedicated thread because the forwarder binds to interfaces synchronously. It subscribes only to link
+//! and address events, so frequent route and neighbour changes do not wake it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -16,21 +16,21 @@ use phalanx_netlink::{Lookup, Monitor, Netlink, RouteKind, Waker};
 
 use super::notices::{Notices, Weight};
 
-/// Everything is looked at this often though nothing was heard: offloads change without a word.
-const LOOK_AGAIN: Duration = Duration::from_secs(5);
-/// The same while something is amiss, and after the kernel refused an answer.
+/// The polling interval when no event arrives. Offload settings change without a notification.
+const POLL_INTERVAL: Duration = Duration::from_secs(5);
+/// The polling interval while there is a problem, and the delay after a netlink error.
 const RETRY: Duration = Duration::from_secs(1);
 
-/// After this long without its interface a member counts as cut off: the others have gone on without it.
-const CUT_OFF: Duration = Duration::from_secs(1);
-/// Routers may come back to such a member before it has met the others, and it would guess where their connections are. So it is ready so much
-/// later than its interface.
-const MEETS_OTHERS: Duration = Duration::from_secs(2);
+/// After this long without an interface, the member counts as partitioned: the others have failed over.
+const PARTITION_AFTER: Duration = Duration::from_secs(1);
+/// How long a partitioned member stays not ready after its interface returns. Otherwise routers could send it packets
+/// before it has rejoined, and it would guess the backends of existing connections.
+const REJOIN_DELAY: Duration = Duration::from_secs(2);
 
-/// The topic of the member's own address.
-const ADDRESS: &str = "member.address";
+/// The notice topic for the member's own address.
+const ADDRESS_TOPIC: &str = "member.address";
 
-/// The driver: owns the thread.
+/// Owns the monitoring thread.
 pub(super) struct InterfaceDriver {
     stop: Arc<AtomicBool>,
     waker: Waker,
@@ -38,7 +38,7 @@ pub(super) struct InterfaceDriver {
 }
 
 impl InterfaceDriver {
-    /// Starts following the `interfaces` of `forwarder`, and `address`, the member's own.
+    /// Starts monitoring the forwarder's interfaces and the member's `address`. `interfaces` is the number configured.
     pub(super) fn start(
         forwarder: Arc<dyn Forwarder>,
         interfaces: usize,
@@ -52,14 +52,20 @@ impl InterfaceDriver {
         let thread = std::thread::Builder::new().name("interfaces".to_owned()).spawn({
             let stop = Arc::clone(&stop);
             move || {
-                let mut told = Told::default();
+                let mut reported = InterfaceNotices::default();
                 while !stop.load(Ordering::Relaxed) {
                     let deaf = forwarder.follow_interfaces();
-                    let is_ours = has_address(&mut netlink, address);
-                    told.tell(&notices, &deaf, &forwarder.slow_interfaces(), interfaces, Instant::now());
-                    tell_of_address(&notices, address, is_ours);
-                    let is_well = deaf.is_empty() && told.back.is_empty() && is_ours;
-                    let wait = if is_well { LOOK_AGAIN } else { RETRY };
+                    let is_local = has_address(&mut netlink, address);
+                    reported.update(
+                        &notices,
+                        &deaf,
+                        &forwarder.slow_interfaces(),
+                        interfaces,
+                        Instant::now(),
+                    );
+                    report_address(&notices, address, is_local);
+                    let is_healthy = deaf.is_empty() && reported.rejoining.is_empty() && is_local;
+                    let wait = if is_healthy { POLL_INTERVAL } else { RETRY };
                     if let Err(error) = monitor.wait(wait) {
                         tracing::warn!("watching the interfaces: {error}");
                         std::thread::sleep(RETRY);
@@ -81,37 +87,37 @@ impl Drop for InterfaceDriver {
     }
 }
 
-/// What was said of the interfaces.
+/// The notices currently set about interfaces.
 #[derive(Default)]
-struct Told {
+struct InterfaceNotices {
     topics: BTreeSet<String>,
-    /// Since when the member has been without them, by topic.
-    away: BTreeMap<String, Instant>,
-    /// Those that are back, and since when.
-    back: BTreeMap<String, Instant>,
+    /// Unavailable interfaces by notice topic, and since when.
+    unavailable: BTreeMap<String, Instant>,
+    /// Interfaces that returned within the last [`REJOIN_DELAY`], and when.
+    rejoining: BTreeMap<String, Instant>,
 }
 
-impl Told {
-    /// Says where nothing is received and what is slow, and takes back what is over.
-    fn tell(&mut self, notices: &Notices, deaf: &[Deaf], slow: &[Slow], interfaces: usize, now: Instant) {
+impl InterfaceNotices {
+    /// Sets notices for interfaces that receive nothing or are slow, and clears those that no longer apply.
+    fn update(&mut self, notices: &Notices, deaf: &[Deaf], slow: &[Slow], interfaces: usize, now: Instant) {
         let mut topics = BTreeSet::new();
-        let mut away = BTreeMap::new();
+        let mut unavailable = BTreeMap::new();
         for one in deaf {
-            // A second cable that is not plugged in is no reason to take the member out; the only one is.
+            // A link without carrier is only a warning while another interface works.
             let spare = one.why == Deafness::NoCarrier && deaf.len() < interfaces;
-            let weight = if spare { Weight::Warning } else { Weight::NotReady };
+            let severity = if spare { Weight::Warning } else { Weight::NotReady };
             let topic = format!("interface {}", one.interface);
-            notices.set(&topic, weight, &one.to_string());
+            notices.set(&topic, severity, &one.to_string());
             if !spare {
-                away.insert(topic.clone(), self.away.get(&topic).copied().unwrap_or(now));
+                unavailable.insert(topic.clone(), self.unavailable.get(&topic).copied().unwrap_or(now));
             }
             topics.insert(topic);
         }
-        let was_cut_off = self.away.iter().filter(|(_, since)| now - **since >= CUT_OFF);
-        self.back.extend(was_cut_off.map(|(topic, _)| (topic.clone(), now)));
-        self.back.retain(|topic, since| !topics.contains(topic) && now - *since < MEETS_OTHERS);
-        self.away = away;
-        for topic in self.back.keys() {
+        let partitioned = self.unavailable.iter().filter(|(_, since)| now - **since >= PARTITION_AFTER);
+        self.rejoining.extend(partitioned.map(|(topic, _)| (topic.clone(), now)));
+        self.rejoining.retain(|topic, since| !topics.contains(topic) && now - *since < REJOIN_DELAY);
+        self.unavailable = unavailable;
+        for topic in self.rejoining.keys() {
             notices.set(
                 topic,
                 Weight::NotReady,
@@ -124,25 +130,25 @@ impl Told {
             notices.set(&topic, Weight::Warning, why);
             topics.insert(topic);
         }
-        for over in self.topics.difference(&topics) {
-            notices.clear(over);
+        for ended in self.topics.difference(&topics) {
+            notices.clear(ended);
         }
         self.topics = topics;
     }
 }
 
-fn tell_of_address(notices: &Notices, address: IpAddr, is_ours: bool) {
-    if is_ours {
-        notices.clear(ADDRESS);
+fn report_address(notices: &Notices, address: IpAddr, is_local: bool) {
+    if is_local {
+        notices.clear(ADDRESS_TOPIC);
     } else {
-        let sentence = format!(
+        let message = format!(
             "member.address {address} is not an address of this host at the moment: other members cannot reach this one"
         );
-        notices.set(ADDRESS, Weight::NotReady, &sentence);
+        notices.set(ADDRESS_TOPIC, Weight::NotReady, &message);
     }
 }
 
-/// Whether packets to the address end on this host. It need not be on an interface: a local route does as well.
+/// Returns true if the address is local to this host, either on an interface or through a local route.
 fn has_address(netlink: &mut Netlink, address: IpAddr) -> bool {
     match netlink.lookup(&Lookup::to(address)) {
         Ok(hop) => hop.kind == RouteKind::Local,
@@ -159,60 +165,68 @@ mod tests {
     }
 
     #[test]
-    fn a_member_is_not_ready_while_an_interface_is_away() {
-        let (notices, mut told, start) = (Notices::default(), Told::default(), Instant::now());
+    fn member_is_not_ready_while_an_interface_is_unavailable() {
+        let (notices, mut reported, start) =
+            (Notices::default(), InterfaceNotices::default(), Instant::now());
         for why in [Deafness::Gone, Deafness::Down, Deafness::Unfit("its MTU is 576".to_owned())] {
-            told.tell(&notices, &[deaf("eth0", why)], &[], 2, start);
+            reported.update(&notices, &[deaf("eth0", why)], &[], 2, start);
             assert_eq!(notices.of(Weight::NotReady).len(), 1);
         }
-        told.tell(&notices, &[], &[], 2, start + CUT_OFF / 2);
+        reported.update(&notices, &[], &[], 2, start + PARTITION_AFTER / 2);
         assert_eq!(notices.of(Weight::NotReady), [""; 0]);
     }
 
     #[test]
-    fn a_member_that_was_cut_off_meets_the_others_before_it_is_ready() {
-        let (notices, mut told, start) = (Notices::default(), Told::default(), Instant::now());
-        let mut tell = |deaf: &[Deaf], ms: u64| {
-            told.tell(&notices, deaf, &[], 1, start + Duration::from_millis(ms));
+    fn partitioned_member_rejoins_before_it_is_ready() {
+        let (notices, mut reported, start) =
+            (Notices::default(), InterfaceNotices::default(), Instant::now());
+        let mut update = |deaf: &[Deaf], ms: u64| {
+            reported.update(&notices, deaf, &[], 1, start + Duration::from_millis(ms));
             notices.of(Weight::NotReady).len()
         };
         let cut = [deaf("eth0", Deafness::Down)];
-        let ready = [tell(&cut, 0), tell(&cut, 3_000), tell(&[], 3_100), tell(&[], 5_000), tell(&[], 5_100)];
+        let ready = [
+            update(&cut, 0),
+            update(&cut, 3_000),
+            update(&[], 3_100),
+            update(&[], 5_000),
+            update(&[], 5_100),
+        ];
         assert_eq!(ready, [1, 1, 1, 1, 0]);
-        // The next time counts anew.
-        assert_eq!([tell(&cut, 9_000), tell(&[], 9_100)], [1, 0]);
+        // A later, short outage causes no delay.
+        assert_eq!([update(&cut, 9_000), update(&[], 9_100)], [1, 0]);
     }
 
     #[test]
-    fn one_cable_of_two_is_a_warning_and_the_last_one_is_not() {
-        let (notices, mut told, now) = (Notices::default(), Told::default(), Instant::now());
-        told.tell(&notices, &[deaf("eth1", Deafness::NoCarrier)], &[], 2, now);
+    fn lost_carrier_is_a_warning_unless_all_links_are_down() {
+        let (notices, mut reported, now) = (Notices::default(), InterfaceNotices::default(), Instant::now());
+        reported.update(&notices, &[deaf("eth1", Deafness::NoCarrier)], &[], 2, now);
         assert_eq!((notices.of(Weight::NotReady).len(), notices.of(Weight::Warning).len()), (0, 1));
         let both = [deaf("eth0", Deafness::NoCarrier), deaf("eth1", Deafness::NoCarrier)];
-        told.tell(&notices, &both, &[], 2, now);
+        reported.update(&notices, &both, &[], 2, now);
         assert_eq!((notices.of(Weight::NotReady).len(), notices.of(Weight::Warning).len()), (2, 0));
     }
 
     #[test]
-    fn what_is_slow_is_a_warning_for_as_long_as_it_is() {
-        let (notices, mut told, now) = (Notices::default(), Told::default(), Instant::now());
+    fn slow_interface_is_a_warning_until_it_recovers() {
+        let (notices, mut reported, now) = (Notices::default(), InterfaceNotices::default(), Instant::now());
         let slow = Slow { interface: "br0".to_owned(), why: "XDP cannot send on br0".to_owned() };
-        told.tell(&notices, &[], &[slow], 1, now);
+        reported.update(&notices, &[], &[slow], 1, now);
         assert_eq!((notices.of(Weight::NotReady).len(), notices.of(Weight::Warning).len()), (0, 1));
-        told.tell(&notices, &[], &[], 1, now);
+        reported.update(&notices, &[], &[], 1, now);
         assert_eq!(notices.of(Weight::Warning), [""; 0]);
     }
 
     #[test]
-    fn the_address_is_this_hosts_own_or_the_member_is_not_ready() {
+    fn member_is_not_ready_without_its_address() {
         let notices = Notices::default();
         let mut netlink = Netlink::open().unwrap();
         let (own, foreign) = ("127.0.0.1".parse().unwrap(), "192.0.2.77".parse().unwrap());
         assert!(has_address(&mut netlink, own));
         assert!(!has_address(&mut netlink, foreign));
-        tell_of_address(&notices, foreign, false);
+        report_address(&notices, foreign, false);
         assert_eq!(notices.of(Weight::NotReady).len(), 1);
-        tell_of_address(&notices, foreign, true);
+        report_address(&notices, foreign, true);
         assert_eq!(notices.of(Weight::NotReady), [""; 0]);
     }
 }

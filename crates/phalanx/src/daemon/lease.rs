@@ -1,46 +1,46 @@
-//! Whether the member's lease stands, as whoever asks for its health reads it: without waiting for the thread that renews it.
+//! A lock-free copy of the member's lease, so that health queries never wait for the membership thread.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-/// The lease that the membership last gave.
+/// The lease that the membership last granted.
 #[derive(Debug)]
 pub struct Lease {
     begin: Instant,
-    /// Since `begin`, as the next one.
+    /// The expiry time. Both times are in milliseconds since `begin`.
     until_ms: AtomicU64,
-    looked_ms: AtomicU64,
+    heartbeat_ms: AtomicU64,
 }
 
 impl Default for Lease {
     fn default() -> Self {
-        Self { begin: Instant::now(), until_ms: AtomicU64::new(0), looked_ms: AtomicU64::new(0) }
+        Self { begin: Instant::now(), until_ms: AtomicU64::new(0), heartbeat_ms: AtomicU64::new(0) }
     }
 }
 
 impl Lease {
-    /// It stands for `left` from now; zero: it stands no more.
+    /// Makes the lease valid for `left` from now. Zero revokes it.
     pub fn renew(&self, left: Duration) {
         let now = self.begin.elapsed().as_millis() as u64;
         if left.is_zero() {
-            // Since when there is none must not begin anew every time that is said.
+            // Keep the earliest expiry, so that repeated revocations do not reset `missing_for`.
             self.until_ms.fetch_min(now, Ordering::Relaxed);
         } else {
             self.until_ms.store(now + left.as_millis() as u64, Ordering::Relaxed);
         }
     }
 
-    /// The thread that renews it has come round, whether or not there is something to renew.
-    pub fn look(&self) {
-        self.looked_ms.store(self.begin.elapsed().as_millis() as u64, Ordering::Relaxed);
+    /// Records that the membership thread has completed a round, whether or not it renews the lease.
+    pub fn heartbeat(&self) {
+        self.heartbeat_ms.store(self.begin.elapsed().as_millis() as u64, Ordering::Relaxed);
     }
 
-    /// For how long that thread has not come round.
+    /// The time since the membership thread's last heartbeat.
     pub fn idle_for(&self) -> Duration {
-        self.begin.elapsed().saturating_sub(Duration::from_millis(self.looked_ms.load(Ordering::Relaxed)))
+        self.begin.elapsed().saturating_sub(Duration::from_millis(self.heartbeat_ms.load(Ordering::Relaxed)))
     }
 
-    /// For how long there has been none; zero while it stands.
+    /// The time since the lease expired, or zero while it is valid.
     pub fn missing_for(&self) -> Duration {
         self.begin.elapsed().saturating_sub(Duration::from_millis(self.until_ms.load(Ordering::Relaxed)))
     }
@@ -51,7 +51,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn how_long_it_is_missing_counts_from_its_end_however_often_that_is_said() {
+    fn repeated_revocation_keeps_the_expiry_time() {
         let lease = Lease { begin: Instant::now() - Duration::from_secs(100), ..Lease::default() };
         assert!(lease.missing_for() >= Duration::from_secs(100), "there never was one");
         lease.renew(Duration::from_secs(1000));

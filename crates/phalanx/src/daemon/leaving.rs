@@ -1,18 +1,18 @@
-//! What a member leaves behind that has left: a drop, because routers go on sending for a while.
+//! Keeps dropping VIP traffic after the member has left, because routers go on sending for a while.
 //!
-//! The kernel would route these packets back, or answer them with resets where the host has the service's address. But their connections
-//! are other members' now: a packet that is lost is sent again, and a connection that is reset is gone.
+//! Otherwise the kernel would route these packets back, or reset their connections if the host has the VIP. Other
+//! members now serve those connections. A client retransmits a dropped packet, but a reset is final.
 
 use std::time::Duration;
 
 use crate::config::Config;
 
-/// As long as routers may take to notice: the hold time of BGP is 90 to 240 seconds where nothing faster is configured.
-const ROUTERS_NOTICE: Duration = Duration::from_secs(300);
+/// The longest that routers may take to notice. The default BGP hold time is 90 to 240 seconds.
+const DROP_DURATION: Duration = Duration::from_secs(300);
 
-/// Has the kernel drop the services' packets until routers have gone elsewhere, but for those that `fellows` send to this host as a backend.
-/// It ends by itself.
-pub(super) fn drop_for_a_while(config: &Config, fellows: Vec<[u8; 6]>) {
+/// Installs a filter that drops VIP traffic and expires by itself. It exempts the frames that `peer_macs` send to this
+/// host as a backend.
+pub(super) fn install_drop_filter(config: &Config, peer_macs: Vec<[u8; 6]>) {
     let services = config.services.iter().map(|service| service.address);
     let hand_off = (config.member.address, config.cluster.handoff_port);
     let interfaces = &config.forwarder.interfaces;
@@ -20,12 +20,12 @@ pub(super) fn drop_for_a_while(config: &Config, fellows: Vec<[u8; 6]>) {
         interfaces,
         services,
         hand_off,
-        fellows,
-        ROUTERS_NOTICE,
+        peer_macs,
+        DROP_DURATION,
     ) {
         Ok(()) => tracing::info!(
             "this host drops the services' packets for {} more, since routers may go on sending them; `phalanx detach` ends that at once",
-            humantime::format_duration(ROUTERS_NOTICE)
+            humantime::format_duration(DROP_DURATION)
         ),
         Err(error) => tracing::warn!(
             "this host handles the services' packets from now on, and may reset connections while routers go on sending them: a drop that \
@@ -34,8 +34,8 @@ pub(super) fn drop_for_a_while(config: &Config, fellows: Vec<[u8; 6]>) {
     }
 }
 
-/// Ends that: the member is back.
-pub(super) fn end_drop(config: &Config) {
+/// Removes the filter when the member starts again.
+pub(super) fn remove_drop_filter(config: &Config) {
     if let Err(error) =
         phalanx_forwarder_rawsock::forget_leaving((config.member.address, config.cluster.handoff_port))
     {

@@ -1,4 +1,4 @@
-//! Drives [`Membership`]: its gossip socket, its deadlines, the forwarder's lease and the hand-off echoes.
+//! Drives [`Membership`]: its gossip socket, its timers, the forwarder's lease and the hand-off echoes.
 //!
 //! ```text
 //!  control ── Command (unbounded, seldom) ──► ┌─────────────────────┐ ── MembershipEvent (unbounded) ──► control
@@ -6,7 +6,7 @@
 //!  gossip socket (UDP) ◄────────────────────► │  owns Membership    │ ── renew_lease, send_echo ───────► forwarder
 //!                                             └─────────────────────┘
 //! ```
-//! A thread of its own, so that nothing the runtime does delays a probe: a member that answers late is suspected.
+//! It runs on a dedicated thread, so that no work on the runtime delays a probe. A member that replies late is suspected.
 
 use std::collections::HashMap;
 use std::net::{SocketAddr, UdpSocket};
@@ -25,35 +25,37 @@ use phalanx_membership::{
 use tokio::sync::{mpsc, oneshot};
 
 use super::clock::Step;
+use super::compatibility::CompatibilityMonitor;
 use super::lease::Lease;
 use super::notices::Notices;
-use super::strangers::StrangersWatch;
 
-/// How often the thread looks at commands, echoes, the forwarder and what is due, all in one go: an idle member's processor time goes into its
-/// wakes. Datagrams do not wait for it.
-const WAKE: Duration = Duration::from_millis(25);
+/// The interval at which the thread handles commands, echoes, the forwarder and timers. They share one wake-up, because
+/// wake-ups dominate an idle member's CPU time. Datagrams are handled at once.
+const TICK: Duration = Duration::from_millis(25);
 
-/// How long a program in the kernel goes on recording when its daemon is dead: what it records then is told to nobody, and the backup may know
-/// an earlier connection of the same tuple. Much more than `WAKE`, or a busy machine would send its new flows to their backups.
-pub const ALONE: Duration = Duration::from_millis(100);
+/// The longest lease of an XDP program, and so how long it keeps creating records after its daemon dies. Those records
+/// are not replicated, and the backup may hold an earlier connection of the same tuple. The lease must be much longer
+/// than `TICK`, or a busy host would hand its new flows to their backups.
+pub const XDP_LEASE: Duration = Duration::from_millis(100);
 
-/// For this long after its last sign a daemon is rather late than dead: its program goes on recording where nobody else can.
-const LATE: Duration = Duration::from_millis(500);
+/// For this long after its last renewal the daemon counts as late rather than dead. Its XDP program keeps creating
+/// records wherever no other member can.
+const LATE_GRACE: Duration = Duration::from_millis(500);
 
-/// A forwarder that has shown no sign of life for this long does not carry packets: its threads wake ten times a second.
+/// A forwarder without a heartbeat for this long counts as dead. Its threads wake ten times per second.
 const FORWARDER_DEAD: Duration = Duration::from_millis(500);
 
-/// The thread does little, and all others wait for it.
+/// The thread's nice value. It uses little CPU, and all other work depends on it.
 const MEMBERSHIP_NICE: i32 = -15;
 
-/// Room for the datagrams of a burst; the kernel's limit may make it less.
+/// The receive buffer size, enough for a burst. The kernel may cap it.
 const SOCKET_BUFFER_BYTES: usize = 4 << 20;
 
-/// Datagrams that are handled in one go. After a stall more may wait, and a flood has no end: timers, the forwarder's lease and commands get
-/// their turn in between. So many take a few milliseconds, less than [`WAKE`].
+/// The most datagrams handled per round, so that a backlog or flood cannot starve timers, lease renewal and commands. A
+/// batch takes a few milliseconds, less than [`TICK`].
 const DATAGRAMS_AT_ONCE: usize = 256;
 
-/// What the control task asks of the thread.
+/// A command from the control task to the membership thread.
 #[derive(Debug)]
 pub enum Command {
     /// See [`Membership::update_metadata`].
@@ -70,40 +72,40 @@ pub enum Command {
     Keys(KeyRing),
     /// See [`Membership::set_shared`].
     Shared(Shared),
-    /// A peer's push-pull request, and where the reply goes.
+    /// A peer's push-pull request, and the channel for the reply.
     PushPull(Vec<u8>, oneshot::Sender<Vec<u8>>),
-    /// The reply to ours.
+    /// A peer's reply to this member's push-pull request.
     PushPullReply(Vec<u8>),
-    /// Positions of the members in the plan in force, for echoes.
+    /// The members' slots in the current plan, which echoes are addressed to.
     Slots(HashMap<MemberId, MemberSlot>),
     /// Ends the thread.
     Stop,
 }
 
-/// What the control task hears.
+/// An event from the membership thread to the control task.
 #[derive(Debug)]
 pub enum MembershipEvent {
-    /// The view has changed in anything.
+    /// The view has changed.
     View(Arc<View>),
     /// An event of the membership.
     Event(Event),
-    /// Send this request to the member, and its reply back with [`Command::PushPullReply`].
+    /// Send this request to the member, and return its reply with [`Command::PushPullReply`].
     PushPull(MemberId, Vec<u8>),
-    /// The system's clock was set; the time of day is this, in milliseconds since 1970.
+    /// The wall clock was stepped. The value is the new Unix time in milliseconds.
     ClockSet(u64),
-    /// A reading of the counters, once a second.
+    /// The gossip counters and the lost echoes per peer, sent once per second.
     Counters(Counters, HashMap<MemberId, u64>),
 }
 
-/// The driver: owns the thread.
+/// Owns the membership thread.
 pub struct MembershipDriver {
     commands: std_mpsc::Sender<Command>,
     thread: Option<JoinHandle<()>>,
 }
 
 impl MembershipDriver {
-    /// Binds the gossip socket to the member's data address and starts. The forwarder's lease is renewed for `longest_lease` at the most;
-    /// `lease` shows the whole of it. Whom the member does not understand stands in `notices`.
+    /// Binds the gossip socket to the member's data address and starts the thread. The forwarder's lease is capped at
+    /// `longest_lease`, while `lease` receives the full duration. Incompatible peers are reported in `notices`.
     pub fn start(
         config: Config,
         forwarder: Arc<dyn Forwarder>,
@@ -139,14 +141,14 @@ impl MembershipDriver {
             slots: HashMap::new(),
             echoes: Echoes::new(local, echo_period, Instant::now()),
             echoes_lost: HashMap::new(),
-            strangers: StrangersWatch::new(local, notices),
+            compatibility: CompatibilityMonitor::new(local, notices),
             alive: true,
         };
         let thread = std::thread::Builder::new().name("membership".to_owned()).spawn(move || worker.run())?;
         Ok(Self { commands, thread: Some(thread) })
     }
 
-    /// Sends a command; lost if the thread has ended.
+    /// Sends a command. It is discarded if the thread has ended.
     pub fn command(&self, command: Command) {
         let _ = self.commands.send(command);
     }
@@ -173,35 +175,35 @@ struct Worker {
     slots: HashMap<MemberId, MemberSlot>,
     echoes: Echoes,
     echoes_lost: HashMap<MemberId, u64>,
-    strangers: StrangersWatch,
+    compatibility: CompatibilityMonitor,
     alive: bool,
 }
 
 impl Worker {
     fn run(&mut self) {
-        run_first();
+        raise_priority();
         let mut buffer = vec![0; 64 << 10];
-        let mut look_at = Instant::now();
-        let mut report_at = look_at;
+        let mut tick_at = Instant::now();
+        let mut report_at = tick_at;
         loop {
-            let has_datagrams = self.wait(look_at);
-            self.stir();
+            let has_datagrams = self.wait(tick_at);
+            self.reseed_and_check_clock();
             if has_datagrams {
                 receive(&self.socket, &mut buffer, |from, datagram| {
                     self.membership.handle_datagram(Instant::now(), from, datagram);
                 });
             }
             let now = Instant::now();
-            if now < look_at {
+            if now < tick_at {
                 self.drain();
                 continue;
             }
-            look_at = (look_at + WAKE).max(now);
+            tick_at = (tick_at + TICK).max(now);
             while let Ok(command) = self.inbox.try_recv() {
                 if matches!(command, Command::Stop) {
                     return;
                 }
-                self.carry_out(command);
+                self.handle_command(command);
             }
             let now = Instant::now();
             self.watch_forwarder(now);
@@ -214,39 +216,39 @@ impl Worker {
             if report_at <= now {
                 report_at = now + Duration::from_secs(1);
                 let counters = *self.membership.counters();
-                self.tell(MembershipEvent::Counters(counters, self.echoes_lost.clone()));
-                self.strangers.look(&self.membership, now);
+                self.emit(MembershipEvent::Counters(counters, self.echoes_lost.clone()));
+                self.compatibility.update(&self.membership, now);
             }
         }
     }
 
-    /// A machine that was put back to a snapshot has the clock and the generator of that time until somebody sets them.
-    fn stir(&mut self) {
+    /// Adds fresh entropy and checks for clock steps. A VM restored from a snapshot resumes with an old clock and RNG state.
+    fn reseed_and_check_clock(&mut self) {
         let mut random = [0; 8];
         if rustix::rand::getrandom(&mut random, rustix::rand::GetRandomFlags::empty()).is_ok() {
             self.membership.stir(u64::from_ne_bytes(random));
         }
-        if let Some(step) = self.strangers.look_at_clock() {
+        if let Some(step) = self.compatibility.detect_clock_step() {
             match step {
                 Step::Forward(by) => tracing::info!(?by, "the clock of this machine was set forward"),
                 Step::Back(by) => tracing::info!(?by, "the clock of this machine was set back"),
             }
             self.membership.renew(Instant::now());
             let wall = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
-            self.tell(MembershipEvent::ClockSet(wall.as_millis() as u64));
+            self.emit(MembershipEvent::ClockSet(wall.as_millis() as u64));
         }
     }
 
-    /// Waits for datagrams, or until then; whether there are any.
+    /// Waits for a datagram until the deadline. Returns true if the socket should be read.
     fn wait(&self, until: Instant) -> bool {
         let timeout = until.saturating_duration_since(Instant::now());
         let timeout = rustix::event::Timespec { tv_sec: 0, tv_nsec: i64::from(timeout.subsec_nanos()) };
         let mut polled = [rustix::event::PollFd::new(&self.socket, rustix::event::PollFlags::IN)];
-        // An error is the socket's, which a call on it takes away.
+        // Read after an error too, because that clears a pending socket error.
         !matches!(rustix::event::poll(&mut polled, Some(&timeout)), Ok(0))
     }
 
-    fn carry_out(&mut self, command: Command) {
+    fn handle_command(&mut self, command: Command) {
         let now = Instant::now();
         match command {
             Command::Metadata(metadata) => {
@@ -262,11 +264,11 @@ impl Worker {
             Command::Shared(shared) => self.membership.set_shared(shared),
             Command::PushPull(request, reply) => match self.membership.handle_push_pull(now, &request) {
                 Ok(answer) => drop(reply.send(answer)),
-                Err(error) => Self::refuse(&error),
+                Err(error) => Self::log_push_pull_error(&error),
             },
             Command::PushPullReply(reply) => {
                 if let Err(error) = self.membership.handle_push_pull_reply(now, &reply) {
-                    Self::refuse(&error);
+                    Self::log_push_pull_error(&error);
                 }
             }
             Command::Slots(slots) => self.slots = slots,
@@ -274,11 +276,11 @@ impl Worker {
         }
     }
 
-    fn refuse(error: &PushPullError) {
+    fn log_push_pull_error(error: &PushPullError) {
         tracing::debug!("push-pull: {error}");
     }
 
-    /// Alive means the packet path is: a member whose forwarder stands still says nothing any more.
+    /// Ties liveness to the packet path: a member whose forwarder has stalled stops gossiping.
     fn watch_forwarder(&mut self, now: Instant) {
         let alive = self.forwarder.idle_for() < FORWARDER_DEAD;
         if alive != self.alive {
@@ -293,9 +295,9 @@ impl Worker {
     }
 
     fn renew_lease(&self) {
-        self.lease.look();
+        self.lease.heartbeat();
         if self.membership.is_resuming() {
-            // The earlier start's lease is as good as it ever was, until it ends.
+            // The previous process's lease stays valid until it expires.
             return;
         }
         let left = self
@@ -305,7 +307,7 @@ impl Worker {
             .unwrap_or_default();
         self.lease.renew(left);
         self.forwarder.renew_lease(left.min(self.longest_lease));
-        self.forwarder.stand_in(left.min(LATE));
+        self.forwarder.stand_in(left.min(LATE_GRACE));
     }
 
     fn echo(&mut self, now: Instant) {
@@ -322,7 +324,7 @@ impl Worker {
         }
         for (peer, token) in self.echoes.poll_due(now, &self.last_view, |peer| self.slots.contains_key(&peer))
         {
-            // What has no next hop yet counts as lost: nothing could be handed off either.
+            // An echo without a next hop counts as lost, because a hand-off would fail too.
             let _ = self.forwarder.send_echo(self.slots[&peer], token);
         }
     }
@@ -335,56 +337,56 @@ impl Worker {
             match event {
                 Event::PushPull { with, .. } => {
                     let request = self.membership.push_pull_request();
-                    self.tell(MembershipEvent::PushPull(with, request));
+                    self.emit(MembershipEvent::PushPull(with, request));
                 }
-                // It waits outside until the others have the same, and `strangers` says so for as long.
+                // The member keeps trying to join until the settings match. `compatibility` reports it meanwhile.
                 Event::Refused { by, reason: Refusal::Differs(field) } => {
                     tracing::debug!(%by, field = field.name(), "refused");
                 }
-                // It stands among the notices for as long as it holds.
+                // `compatibility` keeps a notice for as long as the settings differ.
                 Event::Warning(Warning::SharedDiffers { .. }) => {}
                 Event::Stalled { late } => {
                     tracing::warn!(?late, "this process did not run for longer than its lease");
                     self.forwarder.discard_backlog();
-                    self.tell(MembershipEvent::Event(Event::Stalled { late }));
+                    self.emit(MembershipEvent::Event(Event::Stalled { late }));
                 }
-                event => self.tell(MembershipEvent::Event(event)),
+                event => self.emit(MembershipEvent::Event(event)),
             }
         }
-        // Who resumes has its tables from an earlier start, which are better than a view without the others.
+        // While resuming, the adopted tables are more accurate than a view that still lacks the other members.
         if !self.membership.is_resuming() && *self.membership.view() != *self.last_view {
             self.last_view = Arc::new(self.membership.view().clone());
-            self.tell(MembershipEvent::View(Arc::clone(&self.last_view)));
+            self.emit(MembershipEvent::View(Arc::clone(&self.last_view)));
         }
     }
 
     fn send(&self, to: SocketAddr, payload: &[u8]) {
         if let Err(error) = self.socket.send_to(payload, to) {
-            // Gossip is repeated; a destination that stays unreachable is found dead.
+            // Gossip is retransmitted, and a member that stays unreachable is declared dead.
             tracing::trace!(%to, "gossip: {error}");
         }
     }
 
-    fn tell(&self, event: MembershipEvent) {
+    fn emit(&self, event: MembershipEvent) {
         let _ = self.events.send(event);
     }
 }
 
-/// Gives what waits in the socket to `handle`, [`DATAGRAMS_AT_ONCE`] at the most.
+/// Passes up to [`DATAGRAMS_AT_ONCE`] queued datagrams to `handle`.
 fn receive(socket: &UdpSocket, buffer: &mut [u8], mut handle: impl FnMut(SocketAddr, &[u8])) {
     for _ in 0..DATAGRAMS_AT_ONCE {
         match socket.recv_from(buffer) {
             Ok((length, from)) => handle(from, &buffer[..length]),
             Err(error) if error.kind() == std::io::ErrorKind::WouldBlock => return,
-            // An ICMP error about an earlier datagram; the member it went to is found dead by its silence.
+            // An ICMP error about an earlier datagram. Probes will detect whether that member is dead.
             Err(_) => {}
         }
     }
 }
 
-/// Lets this thread run before the others of a busy machine, if we may: who answers a probe late is suspected.
-fn run_first() {
-    // On Linux a nice value is a thread's own, and 0 is the calling one (setpriority(2)).
+/// Raises this thread's priority if permitted, so that a busy host does not answer probes late and become suspected.
+fn raise_priority() {
+    // On Linux the nice value is per thread, and 0 selects the calling thread (setpriority(2)).
     // SAFETY: the call takes no pointers.
     let status = unsafe { libc::setpriority(libc::PRIO_PROCESS, 0, MEMBERSHIP_NICE) };
     if status != 0 {
@@ -397,12 +399,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_flood_of_datagrams_is_handled_in_bounded_portions() {
+    fn datagram_flood_is_handled_in_bounded_batches() {
         let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
         socket.set_nonblocking(true).unwrap();
         let _ = rustix::net::sockopt::set_socket_recv_buffer_size(&socket, SOCKET_BUFFER_BYTES);
         let (to, sender) = (socket.local_addr().unwrap(), UdpSocket::bind("127.0.0.1:0").unwrap());
-        // One comes for each that is handled, up to so many. The kernel may take its time with each.
+        // Each handled datagram triggers another, up to this total. The kernel may deliver each one late.
         const ALL: usize = 4 * DATAGRAMS_AT_ONCE;
         sender.send_to(b"first", to).unwrap();
         let mut handled = 0;

@@ -1,20 +1,20 @@
 //! A member of the cluster: the drivers that connect the sans-io cores to sockets, clocks and the kernel.
 //!
-//! [`run`] starts, from the bottom: the forwarder, the next-hop driver, QUIC, the membership, the health checks, the admin API; and then
-//! runs the control task, which connects them, until the member has left.
+//! [`run`] starts the forwarder, the next-hop driver, QUIC, the membership, the health checks and the admin API, in
+//! that order. It then runs the control task, which connects them, until the member has left.
 
 mod admin;
+mod advertisement;
 mod clock;
+mod compatibility;
 pub mod control;
-mod fullness;
 mod history;
 mod ingress;
 mod interfaces;
-mod leads;
+pub mod l2_announcer;
 mod lease;
 mod leaving;
 pub mod membership;
-pub mod neighbours;
 pub mod next_hops;
 pub mod notices;
 pub mod overrides;
@@ -25,11 +25,11 @@ pub mod peers;
 mod rawsock;
 mod resume;
 mod routes;
+pub mod self_demotion;
 mod signals;
-pub mod standing;
 pub mod status;
-mod strangers;
 mod supervisor;
+mod table_full;
 mod verdict;
 #[cfg(feature = "xdp")]
 mod xdp;
@@ -52,11 +52,11 @@ use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 
 use self::admin::AdminServer;
-use self::control::{ControlDriver, End, Inboxes, State, Written};
+use self::control::{ControlDriver, End, FileConfig, Inboxes, State};
 use self::interfaces::InterfaceDriver;
+use self::l2_announcer::L2Announcer;
 use self::lease::Lease;
-use self::membership::{ALONE, MembershipDriver};
-use self::neighbours::NeighbourDriver;
+use self::membership::{MembershipDriver, XDP_LEASE};
 use self::next_hops::NextHopDriver;
 use self::notices::Notices;
 use self::path_mtu::PathMtuDriver;
@@ -72,13 +72,13 @@ use crate::limits;
 /// How the daemon ended.
 #[derive(Debug)]
 pub enum Ended {
-    /// It left the cluster as it was told.
+    /// The member left the cluster on request.
     Left,
-    /// It may not join; the sentence says why and what to do. Exit status 2.
+    /// The cluster refused the member. The message gives the cause and the remedy. The exit status is 2.
     Refused(String),
 }
 
-/// Where a member's programs and tables are pinned; `None`: nowhere.
+/// Returns the directory where the member's BPF programs and maps are pinned, or `None` if nothing is pinned.
 pub fn pin_directory(config: &Config) -> Option<PathBuf> {
     match config.forwarder.kind {
         #[cfg(feature = "xdp")]
@@ -87,7 +87,8 @@ pub fn pin_directory(config: &Config) -> Option<PathBuf> {
     }
 }
 
-/// Removes what a dead daemon left pinned; whether there was something. `WouldBlock`: its daemon runs.
+/// Removes the objects that a dead daemon left pinned, and returns true if there were any. Fails with `WouldBlock` if
+/// the daemon is running.
 pub fn detach(directory: &Path) -> std::io::Result<bool> {
     #[cfg(feature = "xdp")]
     return phalanx_forwarder_xdp::detach(directory);
@@ -98,12 +99,12 @@ pub fn detach(directory: &Path) -> std::io::Result<bool> {
     }
 }
 
-/// A forwarder that runs.
+/// A running forwarder.
 struct Started {
     forwarder: Arc<dyn Forwarder>,
-    /// What an earlier process left pinned.
+    /// The pinned state adopted from an earlier process.
     adopted: Option<Adopted>,
-    /// Ends it; told true it leaves what is pinned as it is.
+    /// Stops the forwarder. If the argument is true, the pinned programs and maps stay in place.
     end: Box<dyn FnOnce(bool) + Send>,
 }
 
@@ -135,14 +136,15 @@ pub fn run(config: Config) -> anyhow::Result<Ended> {
     if let Err(error) = limits::raise_open_files() {
         tracing::warn!("the soft limit of open files stays as it is: {error}");
     }
-    panics::end_the_process();
+    panics::abort_on_panic();
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(2)
         .thread_name("phalanx")
         .enable_all()
         .build()
         .context("start the runtime")?;
-    // This thread looks at the tables, which may take long, and wakes many times a second: by a clock of its own it wakes no other thread.
+    // The control task wakes many times per second and may scan tables for a long time. It gets its own timer runtime
+    // on this thread, so that its timers wake no other thread.
     let clock = tokio::runtime::Builder::new_current_thread().enable_time().build()?;
     let ended = clock.block_on(async {
         let _tasks = runtime.enter();
@@ -160,21 +162,21 @@ async fn run_in_runtime(config: Config, clock: &Handle) -> anyhow::Result<Ended>
         planner = planner.fragmenting();
     }
     planner.set_services(&control::services(&config));
-    // The forwarder carries packets from its first moment on: it must know all backends then.
+    // The forwarder handles packets as soon as it starts, so its first plan must have all backends.
     let now = Instant::now();
     for (index, service) in config.services.iter().enumerate() {
         let usable = control::usable_of(&config, service, &config.member.site, |_| true).0;
         planner.set_usable(index, &usable, now);
     }
-    // There are no flows yet that the first tables could disturb.
+    // No flows exist yet, so no slot of the first tables needs to count as remapped.
     planner.expire(now + phalanx_control::planner::REMAPPED);
     let started = start_forwarder(&config, planner.plan())?;
-    leaving::end_drop(&config);
+    leaving::remove_drop_filter(&config);
     let adopted = started.adopted.is_some();
     let resumed = started.adopted.as_ref().and_then(|adopted| {
         let resumed = resume::resume(&config, &mut planner, adopted);
-        if let Err(sentence) = &resumed {
-            tracing::warn!("the pinned tables are of no use, their flows are forgotten: {sentence}");
+        if let Err(message) = &resumed {
+            tracing::warn!("the pinned tables are of no use, their flows are forgotten: {message}");
             phalanx_control::forget_flows(&*started.forwarder);
         }
         resumed.ok()
@@ -184,7 +186,8 @@ async fn run_in_runtime(config: Config, clock: &Handle) -> anyhow::Result<Ended>
         phalanx_control::doubt_all(&*started.forwarder);
     }
     let ended = run_member(config, keys, planner, Arc::clone(&started.forwarder), resumed, clock).await;
-    // Who left is in nobody's table any more. Else what was found pinned goes on as it did before this start.
+    // A member that has left is in no table, so its pins are removed. After any other exit, adopted programs keep
+    // running as they did before this start.
     (started.end)(adopted && !matches!(ended, Ok(Ended::Left)));
     ended
 }
@@ -218,8 +221,8 @@ async fn run_member(
     let (member_events, membership_inbox) = mpsc::unbounded_channel();
     let settings = membership_config(&config, keys, metadata.clone(), resumed);
     let longest_lease = match config.forwarder.kind {
-        // It goes on without this process.
-        config::ForwarderKind::Xdp => ALONE,
+        // An XDP program outlives this process, so its lease must be short.
+        config::ForwarderKind::Xdp => XDP_LEASE,
         config::ForwarderKind::Rawsock => Duration::MAX,
     };
     let lease = Arc::new(Lease::default());
@@ -253,8 +256,8 @@ async fn run_member(
     if let Some(routes) = &routes {
         routes.clone().spawn(Arc::clone(&source), Arc::clone(&shared));
     }
-    let neighbours = NeighbourDriver::start(&config, Arc::clone(&source), Arc::clone(&shared))
-        .context("member.answer_arp")?;
+    let l2_announcer =
+        L2Announcer::start(&config, Arc::clone(&source), Arc::clone(&shared)).context("member.answer_arp")?;
     supervisor::spawn(source);
 
     let replicator = Replicator::new(
@@ -294,7 +297,7 @@ async fn run_member(
             Some(Resumed { boot, .. }) => core.resumed(boot),
             None => core,
         },
-        written: Arc::new(Written::of(&config)),
+        file_config: Arc::new(FileConfig::of(&config)),
         config,
         forwarder,
         next_hops,
@@ -304,18 +307,18 @@ async fn run_member(
         shared,
         checks: health,
         routes,
-        neighbours,
+        l2_announcer,
         health: Arc::default(),
         state: State::default(),
     };
     control.update_backends();
     match control.run(inboxes, clock).await {
         End::Left => Ok(Ended::Left),
-        End::Refused(sentence) => Ok(Ended::Refused(sentence)),
+        End::Refused(message) => Ok(Ended::Refused(message)),
     }
 }
 
-/// Sends the packets of health checks the way flows go.
+/// Sends health check packets through the forwarder, on the same path as client traffic.
 struct Probes(Arc<dyn Forwarder>);
 
 impl ProbeSender for Probes {
@@ -391,7 +394,7 @@ fn membership_config(
     let now_us =
         SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_micros() as u64;
     MembershipConfig {
-        // A start without the table of an earlier one is a new boot.
+        // A start that adopts no flow table is a new boot.
         boot: resumed.map_or(now_us, |resumed| resumed.boot),
         resume: resumed.is_some(),
         session: now_us,
@@ -415,7 +418,7 @@ fn first_status(config: &Config, planner: &Planner) -> Status {
         view: Arc::default(),
         warnings: Vec::new(),
         services: Arc::new(config.services.clone()),
-        written: Arc::new(Written::of(config)),
+        file_config: Arc::new(FileConfig::of(config)),
         overrides: Arc::default(),
         health: Arc::default(),
         fail_open: Arc::default(),

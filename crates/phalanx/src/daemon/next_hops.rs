@@ -1,6 +1,8 @@
-//! Keeps the forwarder's next hops: egress interface and MACs per member and backend, from the kernel's routes and neighbours.
+//! Maintains the forwarder's next hops: the egress interface and MAC addresses for each member and backend. They come
+//! from the kernel's routing and neighbour tables.
 //!
-//! A thread of its own, because netlink is asked synchronously. It sleeps until the plan or the kernel's tables change.
+//! This runs on a dedicated thread because netlink requests are synchronous. It sleeps until the plan or the kernel's
+//! tables change.
 
 mod obstacle;
 pub mod own_backend;
@@ -18,40 +20,41 @@ use phalanx_control::Destinations;
 use phalanx_forwarder::Forwarder;
 use phalanx_netlink::{Changes, Monitor, Netlink, Reachability, Waker};
 
-use self::obstacle::tell;
+use self::obstacle::report_unreachable;
 pub use self::obstacle::{Obstacle, Role, Unreachable};
 use self::resolver::Resolver;
 use super::notices::{Notices, Weight};
 use crate::path_mtu::learned::PathMtus;
 
-/// Neighbours that do not answer are looked after this often.
+/// The interval at which neighbours are checked for due probes.
 const TICK: Duration = Duration::from_secs(1);
 
-/// All routes are read anew this often though nothing was heard: the kernel learns path MTUs without a word, and news may be lost.
+/// The interval at which all routes are reread without any event. The kernel learns path MTUs without a notification,
+/// and notifications can be lost.
 const REFRESH: Duration = Duration::from_secs(5);
 
-/// After the routes were read they are left alone for so many times as long as that took: on a host whose routes change all the time this
-/// costs a tenth of a processor at the most. A first change is served at once.
+/// After reading the routes, the thread waits this multiple of the time that the read took. This limits it to a tenth
+/// of a CPU on a host with constant route churn. The first change is still handled at once.
 const PAUSE: u32 = 10;
-/// The same where nothing was heard.
+/// The corresponding multiple for the periodic refresh, when no event has arrived.
 const IDLE_PAUSE: u32 = 500;
 
-/// The driver: owns the thread.
+/// Owns the next-hop thread.
 pub struct NextHopDriver {
     wanted: Arc<Mutex<Destinations>>,
     resolved: Arc<Mutex<Destinations>>,
-    lost: Arc<Mutex<Lost>>,
+    published: Arc<Mutex<Published>>,
     stop: Arc<AtomicBool>,
     waker: Waker,
     thread: Option<JoinHandle<()>>,
 }
 
-/// Whom we do not reach; and who reaches us as a backend.
+/// The results that the thread publishes: unreachable destinations, and the members that send to this host as an L2 backend.
 #[derive(Debug, Default)]
-struct Lost {
+struct Published {
     unresolved: BTreeSet<IpAddr>,
     unreachable: BTreeSet<Unreachable>,
-    fellows: Vec<[u8; 6]>,
+    peer_macs: Vec<[u8; 6]>,
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
@@ -67,7 +70,7 @@ fn with_sources(destinations: &Destinations, sources: &[Option<IpAddr>]) -> Dest
 }
 
 impl NextHopDriver {
-    /// Starts resolving for `forwarder`; paths are no wider than `path_mtus` says.
+    /// Starts resolving next hops for `forwarder`. Their MTUs are capped by `path_mtus`.
     pub fn start(
         forwarder: Arc<dyn Forwarder>,
         path_mtus: Arc<PathMtus>,
@@ -75,7 +78,7 @@ impl NextHopDriver {
     ) -> anyhow::Result<Self> {
         let wanted = Arc::<Mutex<Destinations>>::default();
         let resolved = Arc::<Mutex<Destinations>>::default();
-        let lost = Arc::<Mutex<Lost>>::default();
+        let published = Arc::<Mutex<Published>>::default();
         let stop = Arc::<AtomicBool>::default();
         let netlink = Netlink::open().context("open a netlink socket for routes and neighbours")?;
         let monitor = Monitor::open().context("watch the kernel's routes and neighbours")?;
@@ -88,14 +91,14 @@ impl NextHopDriver {
             notices,
             wanted: Arc::clone(&wanted),
             resolved: Arc::clone(&resolved),
-            lost: Arc::clone(&lost),
+            published: Arc::clone(&published),
             stop: Arc::clone(&stop),
         };
         let thread = std::thread::Builder::new().name("next-hops".to_owned()).spawn(move || task.run())?;
-        Ok(Self { wanted, resolved, lost, stop, waker, thread: Some(thread) })
+        Ok(Self { wanted, resolved, published, stop, waker, thread: Some(thread) })
     }
 
-    /// Says whom to resolve from now on.
+    /// Replaces the set of destinations to resolve.
     pub fn set_destinations(&self, destinations: Destinations) {
         *lock(&self.wanted) = destinations;
         self.waker.wake();
@@ -106,24 +109,25 @@ impl NextHopDriver {
         Arc::clone(&self.resolved)
     }
 
-    /// Has it look at once, for who has learned something of a path.
+    /// Returns a handle that wakes the thread, for example after a new path MTU was learned.
     pub fn waker(&self) -> Waker {
         self.waker.clone()
     }
 
-    /// Who is needed and has no next hop at the moment.
+    /// The needed destinations that currently have no next hop.
     pub fn unresolved(&self) -> Vec<IpAddr> {
-        lock(&self.lost).unresolved.iter().copied().collect()
+        lock(&self.published).unresolved.iter().copied().collect()
     }
 
-    /// Who is needed and cannot be reached at the moment, and why: also those whose last known next hop is still tried.
+    /// The needed destinations that are currently unreachable, with the reasons. This includes those whose last known
+    /// next hop is still in use.
     pub fn unreachable(&self) -> BTreeSet<Unreachable> {
-        lock(&self.lost).unreachable.clone()
+        lock(&self.published).unreachable.clone()
     }
 
-    /// The members that this host is a backend of by their hardware addresses.
-    pub fn fellows(&self) -> Vec<[u8; 6]> {
-        lock(&self.lost).fellows.clone()
+    /// The MAC addresses of the members that send to this host as an L2 backend.
+    pub fn peer_macs(&self) -> Vec<[u8; 6]> {
+        lock(&self.published).peer_macs.clone()
     }
 }
 
@@ -137,7 +141,7 @@ impl Drop for NextHopDriver {
     }
 }
 
-/// What the thread has.
+/// The state of the next-hop thread.
 struct Task {
     monitor: Monitor,
     resolver: Resolver,
@@ -146,16 +150,16 @@ struct Task {
     notices: Notices,
     wanted: Arc<Mutex<Destinations>>,
     resolved: Arc<Mutex<Destinations>>,
-    lost: Arc<Mutex<Lost>>,
+    published: Arc<Mutex<Published>>,
     stop: Arc<AtomicBool>,
 }
 
 impl Task {
     fn run(mut self) {
         let mut destinations = Destinations::default();
-        let mut told = BTreeSet::new();
+        let mut topics = BTreeSet::new();
         let mut is_stale = false;
-        // When the routes are read anew: at the earliest if something changed, and at the latest.
+        // Routes are reread no sooner than `earliest` after a change, and at `latest` without one.
         let (mut earliest, mut latest) = (Instant::now(), Instant::now() + REFRESH);
         let mut tick = Instant::now() + TICK;
         let mut learned = 0;
@@ -168,12 +172,12 @@ impl Task {
             let mut is_new = changes.overrun || paths != learned;
             learned = paths;
             if changes.overrun {
-                self.resolver.look_again();
+                self.resolver.reread_neighbours();
             }
             for neighbour in changes.neighbours.values() {
-                let matters = self.resolver.hear(neighbour);
+                let matters = self.resolver.handle_neighbour(neighbour);
                 is_new |= matters;
-                // The route may have another router.
+                // The route may have another gateway that works.
                 is_stale |= matters && neighbour.state == Reachability::Failed;
             }
             if let Some(wanted) = self.new_destinations(&destinations) {
@@ -183,7 +187,7 @@ impl Task {
             }
             if now >= tick {
                 tick = now + TICK;
-                self.resolver.ask(now);
+                self.resolver.probe_neighbours(now);
             }
             if is_stale && now >= earliest {
                 self.resolver.read(&destinations, now);
@@ -192,23 +196,23 @@ impl Task {
                 (is_stale, is_new) = (false, true);
             }
             if is_new {
-                let answer = self.resolver.answer(&destinations, now);
-                *lock(&self.resolved) = with_sources(&destinations, &answer.next_hops.sources);
-                self.forwarder.set_next_hops(answer.next_hops);
-                tell(&self.notices, &mut told, &answer.unreachable, answer.reachable);
-                self.tell_fellows(&answer.fellows);
-                *lock(&self.lost) = Lost {
-                    unresolved: answer.unresolved,
-                    unreachable: answer.unreachable,
-                    fellows: answer.fellows,
+                let hops = self.resolver.resolve(&destinations, now);
+                *lock(&self.resolved) = with_sources(&destinations, &hops.next_hops.sources);
+                self.forwarder.set_next_hops(hops.next_hops);
+                report_unreachable(&self.notices, &mut topics, &hops.unreachable, hops.reachable);
+                self.update_peer_macs(&hops.peer_macs);
+                *lock(&self.published) = Published {
+                    unresolved: hops.unresolved,
+                    unreachable: hops.unreachable,
+                    peer_macs: hops.peer_macs,
                 };
             }
         }
     }
 
-    fn tell_fellows(&self, fellows: &[[u8; 6]]) {
+    fn update_peer_macs(&self, peer_macs: &[[u8; 6]]) {
         const TOPIC: &str = "backend of other members";
-        if self.forwarder.set_fellows(fellows) {
+        if self.forwarder.set_fellows(peer_macs) {
             self.notices.clear(TOPIC);
         } else {
             self.notices.set(

@@ -1,7 +1,7 @@
-//! What stands in this member's way now, in sentences for the operator: any driver says it and takes it back.
+//! The member's current problems, as messages for the operator. Any driver can set and clear them.
 //!
-//! A notice is logged once when it comes and once when it goes, and stands in `/v1/members` as a warning for as long as it holds.
-//! One that says the member cannot serve makes `/healthz` answer 503 meanwhile.
+//! A notice is logged once when it is set and once when it is cleared. While it is set, `/v1/members` lists it as a
+//! warning. A notice that the member cannot serve also makes `/healthz` return 503.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -11,86 +11,86 @@ use phalanx_admin::ChangeLevel;
 
 use super::history::History;
 
-/// How much a notice matters.
+/// The severity of a notice.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Weight {
-    /// The member works, and the operator should mend something.
+    /// The member works, but the operator should fix something.
     Warning,
-    /// The member cannot serve: routers must take another one.
+    /// The member cannot serve, so routers must use another one.
     NotReady,
 }
 
-/// The notices in force, shared by all drivers. Whoever reads them waits for nobody.
+/// The active notices, shared by all drivers. Reads are lock-free.
 #[derive(Clone, Debug, Default)]
 pub struct Notices {
-    standing: Arc<ArcSwap<BTreeMap<String, (Weight, String)>>>,
+    active: Arc<ArcSwap<BTreeMap<String, (Weight, String)>>>,
     history: History,
 }
 
 impl Notices {
-    /// Says `sentence` about `topic` (`"interface eth0"`), in place of what was said about it before.
-    pub fn set(&self, topic: &str, weight: Weight, sentence: &str) {
-        let said = (weight, sentence.to_owned());
-        if self.standing.load().get(topic) == Some(&said) {
+    /// Sets the notice for `topic` (such as `"interface eth0"`), replacing any previous one.
+    pub fn set(&self, topic: &str, severity: Weight, message: &str) {
+        let notice = (severity, message.to_owned());
+        if self.active.load().get(topic) == Some(&notice) {
             return;
         }
-        self.standing.rcu(|notices| {
+        self.active.rcu(|notices| {
             let mut notices = BTreeMap::clone(notices);
-            notices.insert(topic.to_owned(), said.clone());
+            notices.insert(topic.to_owned(), notice.clone());
             notices
         });
-        match weight {
-            Weight::Warning => tracing::warn!("{sentence}"),
-            Weight::NotReady => tracing::error!("not ready: {sentence}"),
+        match severity {
+            Weight::Warning => tracing::warn!("{message}"),
+            Weight::NotReady => tracing::error!("not ready: {message}"),
         }
-        let level = if weight == Weight::Warning { ChangeLevel::Warning } else { ChangeLevel::Error };
-        self.history.add(level, sentence);
+        let level = if severity == Weight::Warning { ChangeLevel::Warning } else { ChangeLevel::Error };
+        self.history.add(level, message);
     }
 
-    /// Takes back what was said about `topic`, if anything was.
+    /// Clears the notice for `topic`, if there is one.
     pub fn clear(&self, topic: &str) {
-        if let Some(sentence) = self.remove(topic) {
-            tracing::info!("no longer so: {sentence}");
-            self.history.add(ChangeLevel::Info, &format!("no longer so: {sentence}"));
+        if let Some(message) = self.remove(topic) {
+            tracing::info!("no longer so: {message}");
+            self.history.add(ChangeLevel::Info, &format!("no longer so: {message}"));
         }
     }
 
-    /// The same, and says `sentence` in place of what is no longer so; whether anything was.
-    pub fn resolve(&self, topic: &str, sentence: &str) -> bool {
-        let was_said = self.remove(topic).is_some();
-        if was_said {
-            tracing::info!("{sentence}");
-            self.history.add(ChangeLevel::Info, sentence);
+    /// Clears the notice for `topic`, and logs `message` instead of the default text. Returns true if there was a notice.
+    pub fn resolve(&self, topic: &str, message: &str) -> bool {
+        let was_set = self.remove(topic).is_some();
+        if was_set {
+            tracing::info!("{message}");
+            self.history.add(ChangeLevel::Info, message);
         }
-        was_said
+        was_set
     }
 
     fn remove(&self, topic: &str) -> Option<String> {
-        if !self.standing.load().contains_key(topic) {
+        if !self.active.load().contains_key(topic) {
             return None;
         }
-        let before = self.standing.rcu(|notices| {
+        let before = self.active.rcu(|notices| {
             let mut notices = BTreeMap::clone(notices);
             notices.remove(topic);
             notices
         });
-        before.get(topic).map(|(_, sentence)| sentence.clone())
+        before.get(topic).map(|(_, message)| message.clone())
     }
 
-    /// What was said, and what else has changed.
+    /// The history of notices and other changes.
     pub const fn history(&self) -> &History {
         &self.history
     }
 
-    /// The sentences of this weight, by topic.
-    pub fn of(&self, weight: Weight) -> Vec<String> {
-        let all = self.standing.load();
-        all.values().filter(|(own, _)| *own == weight).map(|(_, sentence)| sentence.clone()).collect()
+    /// Returns the active messages of one severity, ordered by topic.
+    pub fn of(&self, severity: Weight) -> Vec<String> {
+        let all = self.active.load();
+        all.values().filter(|(own, _)| *own == severity).map(|(_, message)| message.clone()).collect()
     }
 
-    /// Whether the member cannot serve for another reason than what was said about `topic`.
-    pub fn blocks_beside(&self, topic: &str) -> bool {
-        self.standing.load().iter().any(|(own, (weight, _))| *weight == Weight::NotReady && own != topic)
+    /// Returns true if a notice other than `topic` makes the member not ready.
+    pub fn is_unready_except(&self, topic: &str) -> bool {
+        self.active.load().iter().any(|(own, (severity, _))| *severity == Weight::NotReady && own != topic)
     }
 }
 
@@ -99,14 +99,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_topic_has_one_sentence_until_it_is_taken_back() {
+    fn topic_has_one_message_until_it_is_cleared() {
         let notices = Notices::default();
         notices.set("interface eth0", Weight::NotReady, "eth0 is gone");
         notices.set("interface eth1", Weight::Warning, "eth1 merges packets");
         notices.clone().set("interface eth0", Weight::NotReady, "eth0 is down");
         assert_eq!(notices.of(Weight::NotReady), ["eth0 is down"]);
         assert_eq!(notices.of(Weight::Warning), ["eth1 merges packets"]);
-        assert!(notices.blocks_beside("interface eth1") && !notices.blocks_beside("interface eth0"));
+        assert!(notices.is_unready_except("interface eth1") && !notices.is_unready_except("interface eth0"));
         assert!(
             notices.resolve("interface eth0", "eth0 is back") && !notices.resolve("interface eth0", "again")
         );

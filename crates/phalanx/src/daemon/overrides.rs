@@ -1,10 +1,11 @@
-//! What operators have set for the whole cluster, over what the files say.
+//! Cluster-wide overrides, which operators set at runtime and which take precedence over the configuration files.
 //!
-//! An override is a small record about one backend or member. Members tell each other all of theirs, and of two about one subject everybody
-//! keeps the later one. So it does not matter who tells whom, how often, or in what order.
-//! No file of a member's and no restart undoes one; it ends by another one that gives the file its say back, or when its time is over.
+//! An override is a small record about one backend or member. Members exchange all their records and keep the latest
+//! for each subject (last writer wins), so the order and repetition of exchanges do not matter. Neither a reload nor a
+//! restart removes an override. It ends when it expires, or when a later record restores the file's value.
 //!
-//! Sans-io: times are arguments. What is due by a deadline travels as the time that is left, since clocks differ.
+//! This module is sans-io: times are arguments. Deadlines are sent as remaining durations, because the members' clocks
+//! differ.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -17,16 +18,17 @@ use crate::config::ServiceConfig;
 
 pub mod names;
 
-/// Records kept, those without effect included. Operators set a few; this bounds what a peer gone mad can make us hold.
+/// The most records kept, including inactive ones. Operators set only a few; this bounds the memory that a faulty peer
+/// can consume.
 const MAX_RECORDS: usize = 4096;
 
-/// Bytes of a service's name, and of an author's.
+/// The maximum length of a service's or author's name, in bytes.
 pub const MAX_NAME: usize = 64;
 
-/// The longest time that an override can be set for.
-pub const LONGEST: Duration = Duration::from_secs(365 * 24 * 3600);
+/// The maximum duration of an override.
+pub const MAX_DURATION: Duration = Duration::from_secs(365 * 24 * 3600);
 
-/// What an override is about.
+/// The backend or member that an override applies to.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Subject {
     /// A backend, by its service's name and its address.
@@ -35,202 +37,205 @@ pub enum Subject {
     Member(u32),
 }
 
-/// What an override says.
+/// The value of an override.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Word {
-    /// What the file says counts.
+pub enum OverrideValue {
+    /// The configuration file's value applies. This clears an earlier override.
     File,
-    /// No new connections for a backend, and none at all for a member.
+    /// A backend takes no new connections. A member owns no connections at all.
     Drain,
-    /// This weight.
+    /// This weight replaces the file's.
     Weight(u32),
 }
 
-/// Orders the records about a subject, on every member alike.
+/// Orders the records of one subject, identically on every member.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Version {
-    /// When it was set, since 1970 by the clock of the member that took it; later than all that member had heard of.
+    /// The Unix time at which the override was set, by the accepting member's clock. It is later than every version
+    /// that the member knew.
     pub at_ms: u64,
-    /// That member.
+    /// The member that accepted the override. It breaks ties.
     pub member: u32,
 }
 
-/// A record on its way to another member.
+/// An override in the form that members exchange.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Told {
+pub struct WireOverride {
     subject: Subject,
     version: Version,
-    word: Word,
+    /// The override's value.
+    word: OverrideValue,
     author: String,
-    /// Time left until the file counts again.
+    /// The time left until the override expires.
     ends_in_ms: Option<u64>,
     /// Time left until the connections of a drained backend are reset.
     resets_in_ms: Option<u64>,
 }
 
-/// A record as a member keeps it.
+/// An override as a member stores it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Override {
-    /// Which of two counts.
+    /// Of two records for one subject, the higher version wins.
     pub version: Version,
-    /// What it says.
-    pub word: Word,
-    /// Who has set it.
+    /// The value that applies.
+    pub value: OverrideValue,
+    /// The operator who set the override.
     pub author: String,
-    /// From then on the file counts again.
+    /// When the override expires.
     pub ends: Option<Instant>,
-    /// From then on the connections that a drained backend still has are reset.
+    /// When the remaining connections of a drained backend are reset.
     pub resets: Option<Instant>,
 }
 
 impl Override {
-    /// Whether it says anything at this time.
-    pub fn holds(&self, now: Instant) -> bool {
-        self.word != Word::File && self.ends.is_none_or(|ends| now < ends)
+    /// Returns true if the override has neither expired nor been cleared.
+    pub fn is_active(&self, now: Instant) -> bool {
+        self.value != OverrideValue::File && self.ends.is_none_or(|ends| now < ends)
     }
 }
 
-/// What an operator asks for, checked.
+/// An operator's validated request to set an override.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Wanted {
-    /// About what.
+pub struct OverrideRequest {
+    /// The backend or member to override.
     pub subject: Subject,
-    /// What.
-    pub word: Word,
-    /// Who asks.
+    /// The value to set.
+    pub value: OverrideValue,
+    /// The operator who made the request.
     pub author: String,
-    /// For how long; none: until somebody says otherwise.
+    /// The override's duration. `None` means until it is replaced.
     pub lasts: Option<Duration>,
-    /// After how long the connections of a drained backend are reset.
+    /// The delay after which the connections of a drained backend are reset.
     pub deadline: Option<Duration>,
 }
 
-/// All records that a member has.
+/// All overrides that a member knows.
 ///
-/// **Getters**: [`get`](Self::get), [`in_force`](Self::in_force), [`tell`](Self::tell), [`apply`](Self::apply),
-/// [`weight_of`](Self::weight_of), [`overdue`](Self::overdue). **Inputs**: [`handle_told`](Self::handle_told). **Commands**:
+/// **Getters**: [`get`](Self::get), [`active`](Self::active), [`to_wire`](Self::to_wire), [`apply`](Self::apply),
+/// [`weight_of`](Self::weight_of), [`overdue`](Self::overdue). **Inputs**: [`merge`](Self::merge). **Commands**:
 /// [`set`](Self::set). **Outputs**: [`poll_due`](Self::poll_due).
 #[derive(Clone, Debug, Default)]
 pub struct Overrides {
     records: BTreeMap<Subject, Override>,
-    /// Until then all that was due has been told.
-    looked: Option<Instant>,
+    /// The time of the last [`Self::poll_due`]. All deadlines up to then have been reported.
+    polled_at: Option<Instant>,
 }
 
 impl Overrides {
-    /// Takes an operator's word. `wall_ms` is the time since 1970.
-    pub fn set(&mut self, now: Instant, wall_ms: u64, member: MemberId, wanted: Wanted) {
-        let Wanted { subject, word, author, lasts, deadline } = wanted;
+    /// Sets an override on an operator's request. `wall_ms` is the Unix time in milliseconds.
+    pub fn set(&mut self, now: Instant, wall_ms: u64, member: MemberId, request: OverrideRequest) {
+        let OverrideRequest { subject, value, author, lasts, deadline } = request;
         let newest = self.records.values().map(|record| record.version.at_ms).max().unwrap_or_default();
         let version = Version { at_ms: wall_ms.max(newest.saturating_add(1)), member: member.0 };
-        let after = |time: Duration| now + time.min(LONGEST);
-        let record = Override { version, word, author, ends: lasts.map(after), resets: deadline.map(after) };
+        let after = |time: Duration| now + time.min(MAX_DURATION);
+        let record = Override { version, value, author, ends: lasts.map(after), resets: deadline.map(after) };
         self.records.insert(subject, record);
-        self.make_room(now);
+        self.evict(now);
     }
 
-    /// Takes what another member has; the subjects of which it knew something later.
-    pub fn handle_told(&mut self, now: Instant, told: Vec<Told>) -> Vec<Subject> {
-        let mut news = Vec::new();
-        for Told { subject, version, word, author, ends_in_ms, resets_in_ms } in told {
+    /// Merges another member's records. Returns the subjects for which it had a later version.
+    pub fn merge(&mut self, now: Instant, received: Vec<WireOverride>) -> Vec<Subject> {
+        let mut changed = Vec::new();
+        for WireOverride { subject, version, word: value, author, ends_in_ms, resets_in_ms } in received {
             let is_later = self.records.get(&subject).is_none_or(|known| known.version < version);
             let name = if let Subject::Backend(service, _) = &subject { service.len() } else { 0 };
             if !is_later || name > MAX_NAME || author.len() > MAX_NAME {
                 continue;
             }
-            // What was over before it was heard of is no news of this moment.
-            let over = self.looked.unwrap_or(now);
-            let after = |ms| if ms == 0 { over } else { now + Duration::from_millis(ms).min(LONGEST) };
+            // Backdate deadlines that have already passed, so that `poll_due` does not report them as new.
+            let over = self.polled_at.unwrap_or(now);
+            let after = |ms| if ms == 0 { over } else { now + Duration::from_millis(ms).min(MAX_DURATION) };
             let record = Override {
                 version,
-                word,
+                value,
                 author,
                 ends: ends_in_ms.map(after),
                 resets: resets_in_ms.map(after),
             };
             self.records.insert(subject.clone(), record);
-            news.push(subject);
+            changed.push(subject);
         }
-        self.make_room(now);
-        news
+        self.evict(now);
+        changed
     }
 
-    /// Everything, for another member.
-    pub fn tell(&self, now: Instant) -> Vec<Told> {
+    /// Returns all records in the form that members exchange.
+    pub fn to_wire(&self, now: Instant) -> Vec<WireOverride> {
         let left = |at: Instant| at.saturating_duration_since(now).as_millis() as u64;
-        let told = |(subject, record): (&Subject, &Override)| Told {
+        let encode = |(subject, record): (&Subject, &Override)| WireOverride {
             subject: subject.clone(),
             version: record.version,
-            word: record.word,
+            word: record.value,
             author: record.author.clone(),
             ends_in_ms: record.ends.map(left),
             resets_in_ms: record.resets.map(left),
         };
-        self.records.iter().map(told).collect()
+        self.records.iter().map(encode).collect()
     }
 
-    /// What has ended, and which backends' connections are to be reset, since this was asked last.
+    /// Returns the expiries and drain deadlines that have passed since the previous call.
     pub fn poll_due(&mut self, now: Instant) -> Vec<(Subject, Due)> {
-        let since = self.looked.replace(now);
+        let since = self.polled_at.replace(now);
         let is_new =
             |at: &Option<Instant>| at.is_some_and(|at| at <= now && since.is_none_or(|since| since < at));
         let mut due = Vec::new();
-        for (subject, record) in self.records.iter().filter(|(_, record)| record.word != Word::File) {
+        for (subject, record) in self.records.iter().filter(|(_, record)| record.value != OverrideValue::File)
+        {
             if is_new(&record.ends) {
                 due.push((subject.clone(), Due::Ends));
-            } else if is_new(&record.resets) && record.holds(now) {
+            } else if is_new(&record.resets) && record.is_active(now) {
                 due.push((subject.clone(), Due::Resets));
             }
         }
         due
     }
 
-    /// The record that says something about `subject` at this time.
+    /// Returns the active override of `subject`.
     pub fn get(&self, now: Instant, subject: &Subject) -> Option<&Override> {
-        self.records.get(subject).filter(|record| record.holds(now))
+        self.records.get(subject).filter(|record| record.is_active(now))
     }
 
-    /// All that say something at this time.
-    pub fn in_force(&self, now: Instant) -> impl Iterator<Item = (&Subject, &Override)> {
-        self.records.iter().filter(move |(_, record)| record.holds(now))
+    /// Iterates over the active overrides.
+    pub fn active(&self, now: Instant) -> impl Iterator<Item = (&Subject, &Override)> {
+        self.records.iter().filter(move |(_, record)| record.is_active(now))
     }
 
-    /// Whether there is anything to tell.
+    /// Returns true if there are no records, active or not.
     pub fn is_empty(&self) -> bool {
         self.records.is_empty()
     }
 
-    /// The services of a file as they are in force.
-    pub fn apply(&self, now: Instant, written: &[ServiceConfig]) -> Vec<ServiceConfig> {
-        let mut services = written.to_vec();
-        for (subject, record) in self.in_force(now) {
+    /// Returns the file's services with the active overrides applied.
+    pub fn apply(&self, now: Instant, configured: &[ServiceConfig]) -> Vec<ServiceConfig> {
+        let mut services = configured.to_vec();
+        for (subject, record) in self.active(now) {
             let Subject::Backend(name, address) = subject else { continue };
             let service = services.iter_mut().find(|service| service.name == *name);
             let backends = service.into_iter().flat_map(|service| &mut service.backends);
             for backend in backends.filter(|backend| backend.address == *address) {
-                match record.word {
-                    Word::File => {}
-                    Word::Drain => backend.drain = true,
-                    Word::Weight(weight) => (backend.weight, backend.drain) = (weight, false),
+                match record.value {
+                    OverrideValue::File => {}
+                    OverrideValue::Drain => backend.drain = true,
+                    OverrideValue::Weight(weight) => (backend.weight, backend.drain) = (weight, false),
                 }
             }
         }
         services
     }
 
-    /// The weight of a member in whose file `written` stands.
-    pub fn weight_of(&self, now: Instant, member: MemberId, written: u32) -> u32 {
-        match self.get(now, &Subject::Member(member.0)).map(|record| record.word) {
-            None | Some(Word::File) => written,
-            Some(Word::Drain) => 0,
-            Some(Word::Weight(weight)) => weight,
+    /// Returns a member's effective weight, given the weight in its file.
+    pub fn weight_of(&self, now: Instant, member: MemberId, configured: u32) -> u32 {
+        match self.get(now, &Subject::Member(member.0)).map(|record| record.value) {
+            None | Some(OverrideValue::File) => configured,
+            Some(OverrideValue::Drain) => 0,
+            Some(OverrideValue::Weight(weight)) => weight,
         }
     }
 
-    /// The backends of a service whose connections are to be reset, also those that the file has no more.
+    /// Returns the service's backends whose drain deadline has passed, including those that the file no longer lists.
     pub fn overdue(&self, now: Instant, service: &str) -> Vec<IpAddr> {
         let is_due = |record: &Override| record.resets.is_some_and(|at| at <= now);
-        let due = self.in_force(now).filter(|(_, record)| is_due(record));
+        let due = self.active(now).filter(|(_, record)| is_due(record));
         due.filter_map(|(subject, _)| match subject {
             Subject::Backend(name, address) if name == service => Some(*address),
             _ => None,
@@ -238,22 +243,23 @@ impl Overrides {
         .collect()
     }
 
-    /// Forgets the oldest, those first that say nothing.
-    fn make_room(&mut self, now: Instant) {
+    /// Evicts the oldest records beyond [`MAX_RECORDS`], inactive ones first.
+    fn evict(&mut self, now: Instant) {
         while self.records.len() > MAX_RECORDS {
-            let oldest = self.records.iter().min_by_key(|(_, record)| (record.holds(now), record.version));
+            let oldest =
+                self.records.iter().min_by_key(|(_, record)| (record.is_active(now), record.version));
             let Some(subject) = oldest.map(|(subject, _)| subject.clone()) else { return };
             self.records.remove(&subject);
         }
     }
 }
 
-/// What the time brings.
+/// A deadline of an override that has passed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Due {
-    /// The file counts again.
+    /// The override expired, so the file's value applies again.
     Ends,
-    /// The backend's connections are reset from now on.
+    /// The drain deadline passed, so the backend's connections are now reset.
     Resets,
 }
 

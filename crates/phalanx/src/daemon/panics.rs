@@ -1,11 +1,11 @@
-//! A member that lacks a part is worse than none.
+//! Makes every panic fatal, because a partly working member is worse than a dead one.
 
-/// Ends the process when any of its threads or tasks panics. One that goes on without a part serves half and says that it is ready; one
-/// that is dead is replaced by its backups at once, and started again by its supervisor.
-pub(super) fn end_the_process() {
-    let say = std::panic::take_hook();
+/// Aborts the process when any thread or task panics. A member that lost a component would still report ready, whereas
+/// a dead one fails over to its backups at once and is restarted by its supervisor.
+pub(super) fn abort_on_panic() {
+    let default_hook = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {
-        say(panic);
+        default_hook(panic);
         std::process::abort();
     }));
 }
@@ -22,7 +22,7 @@ mod tests {
         const CHILD: &str = "PHALANX_TEST_PANIC";
         if let Some(value) = std::env::var_os(CHILD) {
             if value == "whole" {
-                end_the_process();
+                abort_on_panic();
             }
             let _ = std::thread::spawn(|| panic!("as by a fault of ours")).join();
             std::process::exit(0);
@@ -37,6 +37,6 @@ mod tests {
         let whole = child("whole");
         assert_eq!(whole.status.signal(), Some(libc::SIGABRT), "{whole:?}");
         assert!(String::from_utf8_lossy(&whole.stderr).contains("as by a fault of ours"), "{whole:?}");
-        assert!(child("twin").status.success(), "the others would never know");
+        assert!(child("twin").status.success(), "without the hook the process survives");
     }
 }

@@ -1,11 +1,11 @@
-//! Hears what routers say of the forwarder's packets that were too big for them.
+//! Receives the ICMP errors that routers send about forwarded packets that exceed the path MTU.
 //!
 //! ```text
 //!   router ── ICMP ──► kernel ──► raw socket ──► PathMtuDriver (a task) ──► PathMtus ──► next-hop driver ──► forwarder
 //! ```
-//! The kernel does not know these packets for its own, and does nothing about them. They are addressed to the member, so that every
-//! forwarder leaves them to the kernel, which gives a copy to each raw socket. From the next packet on that does not fit, the forwarder
-//! tells clients what does (RFC 2003 §4.1, RFC 2473 §7.1), or fragments.
+//! The kernel did not send these packets, so it ignores the errors. They are addressed to the member, so every
+//! forwarder passes them to the kernel, which copies them to each raw socket. For later oversized packets the forwarder
+//! reports the MTU to the client (RFC 2003 §4.1, RFC 2473 §7.1), or fragments.
 
 use std::io;
 use std::net::IpAddr;
@@ -25,25 +25,26 @@ use crate::path_mtu::learned::{KEPT, PathMtus};
 use crate::path_mtu::report::TooBig;
 use crate::path_mtu::set_option;
 
-/// `ICMP_FILTER` of `SOL_RAW` (raw(7)), and `ICMPV6_FILTER` of `IPPROTO_ICMPV6` (RFC 3542 §3.2): a bit a type, set for those that are left out.
+/// `ICMP_FILTER` of `SOL_RAW` (raw(7)), and `ICMPV6_FILTER` of `IPPROTO_ICMPV6` (RFC 3542 §3.2). The value has one bit
+/// per ICMP type, and a set bit blocks that type.
 const ICMP_FILTER: i32 = 1;
 const SOL_RAW: i32 = 255;
-/// "Destination unreachable" (RFC 792), of which "fragmentation needed" is one, and "packet too big" (RFC 4443 §3.2).
+/// "Destination unreachable" (RFC 792), which includes "fragmentation needed", and "packet too big" (RFC 4443 §3.2).
 const UNREACHABLE: u32 = 3;
 const PACKET_TOO_BIG: u32 = 2;
 
-/// Messages that are read in one go, and the pause after that: no flood of them takes a processor.
-const AT_ONCE: usize = 64;
+/// The most messages read per batch, and the pause after a batch. They bound the CPU time that a flood can take.
+const BATCH_SIZE: usize = 64;
 const PAUSE: Duration = Duration::from_millis(10);
 
-/// As much of a message as counts: its headers, and the start of what it quotes.
+/// The read size, enough for a message's headers and the start of the quoted packet.
 const MESSAGE_BYTES: usize = 2048;
 
-/// The driver: owns one task per address family.
+/// Owns one listener task per address family.
 pub(super) struct PathMtuDriver(Vec<JoinHandle<()>>);
 
 impl PathMtuDriver {
-    /// Starts listening for messages about packets to whom `next_hops` resolves, and tells it what it learns.
+    /// Starts listening for errors about the destinations of `next_hops`, and wakes that driver when it learns a path MTU.
     pub(super) fn start(
         config: &Config,
         next_hops: &NextHopDriver,
@@ -70,10 +71,10 @@ impl PathMtuDriver {
                 // A kernel without IPv6 sends no tunnels over it.
                 Err(error) if error.raw_os_error() == Some(libc::EAFNOSUPPORT) => {}
                 Err(error) => {
-                    let sentence = format!(
+                    let message = format!(
                         "routers that have a smaller MTU are not heard, so uploads through them hang: no raw ICMP socket: {error}"
                     );
-                    notices.set("path MTU", Weight::Warning, &sentence);
+                    notices.set("path MTU", Weight::Warning, &message);
                 }
             }
         }
@@ -104,9 +105,9 @@ impl Listener {
             if self.socket.readable().await.is_err() {
                 return;
             }
-            for _ in 0..AT_ONCE {
+            for _ in 0..BATCH_SIZE {
                 match self.socket.try_recv(&mut buffer) {
-                    Ok(length) => self.hear(&buffer[..length]),
+                    Ok(length) => self.handle_message(&buffer[..length]),
                     Err(error) if error.kind() == io::ErrorKind::WouldBlock => break,
                     Err(error) => {
                         tracing::debug!("the raw ICMP socket: {error}");
@@ -118,7 +119,7 @@ impl Listener {
         }
     }
 
-    fn hear(&self, message: &[u8]) {
+    fn handle_message(&self, message: &[u8]) {
         let read = if self.family == Family::V4 { TooBig::read_v4 } else { TooBig::read_v6 };
         let Some(report) = read(message) else { return };
         let is_ours = {
@@ -138,7 +139,7 @@ impl Listener {
     }
 }
 
-/// A raw socket that gets the messages of one address family that may say that a packet was too big.
+/// Opens a raw ICMP socket that receives only the type that can report an oversized packet.
 fn open(family: Family) -> io::Result<UdpSocket> {
     let (domain, protocol) = match family {
         Family::V4 => (Domain::IPV4, Protocol::ICMPV4),
@@ -148,11 +149,11 @@ fn open(family: Family) -> io::Result<UdpSocket> {
     if family == Family::V4 {
         set_option(&socket, SOL_RAW, ICMP_FILTER, &[!(1 << UNREACHABLE)])?;
     } else {
-        let mut left_out = [u32::MAX; 8];
-        left_out[0] = !(1 << PACKET_TOO_BIG);
-        set_option(&socket, libc::IPPROTO_ICMPV6, ICMP_FILTER, &left_out)?;
+        let mut blocked = [u32::MAX; 8];
+        blocked[0] = !(1 << PACKET_TOO_BIG);
+        set_option(&socket, libc::IPPROTO_ICMPV6, ICMP_FILTER, &blocked)?;
     }
     socket.set_nonblocking(true)?;
-    // What is wanted of it is what both kinds have: to wait, and to receive.
+    // Tokio has no raw socket type. `UdpSocket` works, because only readiness and `recv` are needed.
     UdpSocket::from_std(socket.into())
 }

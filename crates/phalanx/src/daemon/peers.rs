@@ -1,4 +1,4 @@
-//! QUIC between members: one stream of frames per pair of members, both ways, and short requests.
+//! QUIC between members: one bidirectional stream of frames per pair of members, and short requests.
 //!
 //! ```text
 //!                 ┌─────────────── Peers ───────────────┐
@@ -8,11 +8,11 @@
 //!     └───────────│ PeerEvent ◄── reader ◄── stream      │
 //!                 └─────────────────────────────────────┘
 //! ```
-//! Of two members the one with the lower id dials, and opens the stream of frames; so there is one connection and nothing to deduplicate.
-//! A lost connection is dialled again with capped backoff; what was in flight then is the replicator's to send again.
-//! Every connection is a *link* with a number of its own, and events name it: what a link that is gone still says is ignored.
+//! The member with the lower ID dials and opens the frame stream, so each pair has exactly one connection. A lost
+//! connection is redialled with capped backoff, and the replicator resends what was in flight. Each connection is a
+//! *link* with a unique number. Events carry that number, so late events of a closed link can be ignored.
 //!
-//! Certificates are self-signed and pinned by the fingerprint that the (sealed) gossip carries, in both directions.
+//! Certificates are self-signed. Both sides pin them by the fingerprint that the encrypted gossip carries.
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
@@ -30,125 +30,126 @@ mod certificates;
 pub use certificates::{Fingerprint, Identity};
 use certificates::{client_config, peer_fingerprint, server_config};
 
-/// A frame or request longer than this is a fault or an attack: the stream is reset.
+/// The size limit of a request or reply. A longer one is a fault or an attack, and the stream is reset.
 const MAX_FRAME_BYTES: usize = 4 << 20;
 
-/// First pause before dialling again, and the longest.
-const REDIAL_FIRST: Duration = Duration::from_millis(50);
-const REDIAL_LAST: Duration = Duration::from_secs(1);
+/// The initial and the maximum redial backoff.
+const REDIAL_MIN: Duration = Duration::from_millis(50);
+const REDIAL_MAX: Duration = Duration::from_secs(1);
 
-/// A dead peer's connection ends after this long; gossip has said so long before.
+/// The connection to a dead peer closes after this long. Gossip detects the failure much earlier.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(6);
 const KEEP_ALIVE: Duration = Duration::from_secs(2);
 
-/// Path MTUs are probed up to this: what a 1,500-byte packet needs once it is handed off over IPv6, rounded up.
+/// The upper bound of path MTU probing: the size of a 1,500-byte packet handed off over IPv6, rounded up.
 pub const PROBED_MTU: u16 = 1600;
 const PROBED_PAYLOAD: u16 = PROBED_MTU - 28;
 
-/// Pieces of a stream that are taken at once: some 64 kB, as much as the network gives the socket at once.
-const PIECES: usize = 44;
+/// The number of stream chunks read at once. That is about 64 kB, the most that the socket receives in one batch.
+const READ_CHUNKS: usize = 44;
 
-/// QUIC has found the path MTU by then.
-const MTU_HOLDS: Duration = Duration::from_secs(10);
-/// When nothing arrives any more, as when a member dies, QUIC falls back on the smallest MTU, and looks for a larger one after this long
-/// (quinn's `black_hole_cooldown`). Until then that says nothing of the path.
-const MTU_GIVEN_UP: Duration = Duration::from_secs(60);
+/// The time that QUIC needs to discover the path MTU.
+const MTU_DISCOVERY_TIME: Duration = Duration::from_secs(10);
+/// When all packets are lost, as when a member dies, QUIC falls back to the minimum MTU and probes again after this
+/// long (quinn's `black_hole_cooldown`). Until then its MTU says nothing about the path.
+const BLACK_HOLE_COOLDOWN: Duration = Duration::from_secs(60);
 
-/// How long a request may take in all.
+/// The timeout of a whole request, including its reply.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// What a connection may make us hold before its certificate is known: enough for the first bytes of a stream. Anybody can open one.
-const STRANGERS_WINDOW: u32 = 64 << 10;
-const STRANGERS_STREAMS: u32 = 1;
+/// The flow control limits of a connection whose certificate is not recognized yet. Any host can open one, so they
+/// allow only the first bytes of one stream.
+const UNAUTHENTICATED_WINDOW: u32 = 64 << 10;
+const UNAUTHENTICATED_STREAMS: u32 = 1;
 
-/// Connections whose certificate is not known yet, at the most: together they hold 16 MiB. Members are few, and dial again.
-const MAX_STRANGERS: usize = 256;
+/// The most connections with an unrecognized certificate. Together they can buffer 16 MiB. A refused member dials again.
+const MAX_UNAUTHENTICATED: usize = 256;
 
-/// What a peer may have under way: a transfer table fills 32 MB, and requests are answered at once.
+/// The flow control limits of an authenticated peer. A transfer table can take 32 MB, and requests are answered at once.
 const PEERS_WINDOW: u32 = 64 << 20;
 const PEERS_STREAMS: u32 = 64;
 
-/// A member to be connected with.
+/// A member to keep a connection to.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Peer {
-    /// Its name.
+    /// The member's ID.
     pub id: MemberId,
-    /// Where it listens.
+    /// The address of its QUIC endpoint.
     pub address: SocketAddr,
     /// Its certificate's fingerprint.
     pub fingerprint: Fingerprint,
 }
 
-/// What peers did.
+/// An event on the connection to a peer.
 #[derive(Debug)]
 pub enum PeerEvent {
-    /// The stream of frames to the peer is open, both ways.
+    /// The frame stream is open in both directions.
     Connected(MemberId, Link),
-    /// It is gone, with whatever was in flight.
+    /// The link closed, and any data in flight is lost.
     Disconnected(MemberId, Link),
-    /// Bytes of the stream of frames, in order, cut anywhere.
+    /// Bytes of the frame stream, in order, but not aligned to frame boundaries.
     Frame(MemberId, Link, Vec<u8>),
-    /// The peer asks; dropping `reply` refuses.
+    /// A request from the peer. Dropping `reply` resets the stream.
     Request {
-        /// Who asks.
+        /// The sender.
         from: MemberId,
-        /// What.
+        /// The encoded request.
         body: Vec<u8>,
-        /// Where the answer goes.
+        /// The channel for the reply.
         reply: oneshot::Sender<Vec<u8>>,
     },
 }
 
-/// Number of a connection; no two of a process have the same.
+/// The number of a connection, unique within the process.
 pub type Link = u64;
 
-/// First byte of a stream: what it is for.
+/// The first byte of a stream gives its type.
 const FRAMES: u8 = b'F';
 const REQUEST: u8 = b'R';
 
-/// Whether [`Peers::request`] failed because the peer's version does not know the question: it ends the stream without an answer.
-pub fn is_unknown(error: &anyhow::Error) -> bool {
+/// Returns true if [`Peers::request`] failed because the peer reset the stream, as versions that do not know the request do.
+pub fn is_unsupported(error: &anyhow::Error) -> bool {
     matches!(
         error.downcast_ref::<quinn::ReadToEndError>(),
         Some(quinn::ReadToEndError::Read(quinn::ReadError::Reset(_)))
     )
 }
 
-/// A peer that the view names, and the task that dials it if it is ours to dial.
-type Wanted = (Peer, Option<JoinHandle<()>>);
+/// A peer from the view, and the dialling task if this member is the one to dial.
+type WantedPeer = (Peer, Option<JoinHandle<()>>);
 
-struct Open {
+struct OpenLink {
     link: Link,
-    /// From then on the path's MTU is known.
+    /// The time from which QUIC's path MTU is reliable.
     mtu_known_at: Instant,
-    /// Times at which QUIC gave up what it knew of the path's MTU.
-    lost_mtus: u64,
+    /// The number of black holes that QUIC had detected at the last check. Each resets its path MTU.
+    black_holes: u64,
     connection: quinn::Connection,
     outbox: mpsc::UnboundedSender<Vec<u8>>,
 }
 
-struct Shared {
+struct Inner {
     local: MemberId,
     endpoint: quinn::Endpoint,
     by_fingerprint: Mutex<HashMap<Fingerprint, MemberId>>,
-    wanted: Mutex<HashMap<MemberId, Wanted>>,
-    open: Mutex<HashMap<MemberId, Open>>,
+    wanted: Mutex<HashMap<MemberId, WantedPeer>>,
+    open: Mutex<HashMap<MemberId, OpenLink>>,
     next_link: AtomicU64,
-    /// Places for connections whose certificate is not known yet.
-    strangers: Arc<Semaphore>,
+    /// Permits for connections whose certificate is not recognized yet.
+    unauthenticated: Arc<Semaphore>,
     events: mpsc::UnboundedSender<PeerEvent>,
 }
 
-/// The QUIC side of a member. Cheap to clone.
+/// The member's QUIC endpoint and connections. Cheap to clone.
 #[derive(Clone)]
-pub struct Peers(Arc<Shared>);
+pub struct Peers(Arc<Inner>);
 
 fn lock<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl Peers {
-    /// Listens on `address`; must be called within a tokio runtime.
+    /// Listens on `address`. It must be called within a Tokio runtime.
     pub fn start(
         local: MemberId,
         identity: &Identity,
@@ -163,21 +164,21 @@ impl Peers {
         let mut endpoint = quinn::Endpoint::new(settings, Some(server_config(identity)?), socket, runtime)
             .with_context(listen)?;
         endpoint.set_default_client_config(client_config(identity)?);
-        let shared = Arc::new(Shared {
+        let shared = Arc::new(Inner {
             local,
             endpoint,
             by_fingerprint: Mutex::default(),
             wanted: Mutex::default(),
             open: Mutex::default(),
             next_link: AtomicU64::new(1),
-            strangers: Arc::new(Semaphore::new(MAX_STRANGERS)),
+            unauthenticated: Arc::new(Semaphore::new(MAX_UNAUTHENTICATED)),
             events,
         });
         tokio::spawn(accept(Arc::clone(&shared)));
         Ok(Self(shared))
     }
 
-    /// Says whom to be connected with; others are let go.
+    /// Sets the peers to stay connected to, and closes the connections to all others.
     pub fn set_peers(&self, peers: &[Peer]) {
         *lock(&self.0.by_fingerprint) = peers.iter().map(|peer| (peer.fingerprint, peer.id)).collect();
         let mut wanted = lock(&self.0.wanted);
@@ -200,14 +201,15 @@ impl Peers {
         }
     }
 
-    /// Closes the connection to a peer; its link says so, and it is dialled again if it is still wanted.
+    /// Closes the connection to a peer. Its link reports the disconnection, and is redialled if the peer is still wanted.
     pub fn reset(&self, id: MemberId) {
         if let Some(open) = lock(&self.0.open).get(&id) {
             open.connection.close(1_u32.into(), b"reset");
         }
     }
 
-    /// Queues bytes on a link's stream of frames; lost if the link is gone, of which [`PeerEvent::Disconnected`] says or has said so.
+    /// Queues bytes on a link's frame stream. They are discarded if the link has closed, which
+    /// [`PeerEvent::Disconnected`] reports.
     pub fn send(&self, to: MemberId, link: Link, frame: Vec<u8>) {
         if let Some(open) = lock(&self.0.open).get(&to)
             && open.link == link
@@ -216,7 +218,7 @@ impl Peers {
         }
     }
 
-    /// Asks a connected peer.
+    /// Sends a request to a connected peer, and returns its reply.
     pub async fn request(&self, to: MemberId, body: &[u8]) -> anyhow::Result<Vec<u8>> {
         let connection = lock(&self.0.open)
             .get(&to)
@@ -233,21 +235,20 @@ impl Peers {
         .with_context(|| format!("member {to} did not answer in {REQUEST_TIMEOUT:?}"))?
     }
 
-    /// The largest IP packet known to reach a peer whole, in bytes, once QUIC has had the time to find it (RFC 8899);
-    /// at most [`PROBED_MTU`].
+    /// Returns the path MTU to a peer in bytes, at most [`PROBED_MTU`], once QUIC has had time to discover it (RFC 8899).
     pub fn path_mtu(&self, id: MemberId) -> Option<u16> {
         let mut open = lock(&self.0.open);
         let open = open.get_mut(&id)?;
         let (path, now) = (open.connection.stats().path, Instant::now());
-        if path.black_holes_detected != open.lost_mtus {
-            open.lost_mtus = path.black_holes_detected;
-            open.mtu_known_at = now + MTU_GIVEN_UP + MTU_HOLDS;
+        if path.black_holes_detected != open.black_holes {
+            open.black_holes = path.black_holes_detected;
+            open.mtu_known_at = now + BLACK_HOLE_COOLDOWN + MTU_DISCOVERY_TIME;
         }
         let headers = if open.connection.remote_address().is_ipv4() { 28 } else { 48 };
         (open.mtu_known_at <= now).then(|| path.current_mtu.saturating_add(headers))
     }
 
-    /// Lets what is queued go out, then closes.
+    /// Stops dialling, closes all connections, and waits briefly for the peers to be notified.
     pub async fn shutdown(&self) {
         for (_, dialer) in lock(&self.0.wanted).values_mut() {
             if let Some(dialer) = dialer.take() {
@@ -260,12 +261,12 @@ impl Peers {
 }
 
 /// Keeps one connection to `peer` for as long as it is wanted.
-async fn dial(shared: Arc<Shared>, peer: Peer) {
-    let mut pause = REDIAL_FIRST;
+async fn dial(shared: Arc<Inner>, peer: Peer) {
+    let mut pause = REDIAL_MIN;
     loop {
         match connect(&shared, &peer).await {
             Ok((connection, send, receive)) => {
-                pause = REDIAL_FIRST;
+                pause = REDIAL_MIN;
                 let requests = tokio::spawn(serve_requests(Arc::clone(&shared), peer.id, connection.clone()));
                 run_link(&shared, peer.id, connection, send, receive).await;
                 requests.abort();
@@ -273,12 +274,12 @@ async fn dial(shared: Arc<Shared>, peer: Peer) {
             Err(error) => tracing::debug!(peer = %peer.id, address = %peer.address, "dial: {error:#}"),
         }
         tokio::time::sleep(pause).await;
-        pause = (pause * 2).min(REDIAL_LAST);
+        pause = (pause * 2).min(REDIAL_MAX);
     }
 }
 
 async fn connect(
-    shared: &Shared,
+    shared: &Inner,
     peer: &Peer,
 ) -> anyhow::Result<(quinn::Connection, quinn::SendStream, quinn::RecvStream)> {
     let connection = shared.endpoint.connect(peer.address, "phalanx")?.await?;
@@ -286,7 +287,7 @@ async fn connect(
         connection.close(2_u32.into(), b"wrong certificate");
         bail!("the certificate at {} is not the one member {} gossips", peer.address, peer.id);
     }
-    trust(&connection);
+    raise_limits(&connection);
     let (mut send, receive) = connection.open_bi().await?;
     send.write_all(&[FRAMES]).await?;
     Ok((connection, send, receive))
@@ -294,7 +295,7 @@ async fn connect(
 
 /// Runs one link until its connection ends.
 async fn run_link(
-    shared: &Shared,
+    shared: &Inner,
     peer: MemberId,
     connection: quinn::Connection,
     mut send: quinn::SendStream,
@@ -304,10 +305,10 @@ async fn run_link(
     let (outbox, mut queue) = mpsc::unbounded_channel::<Vec<u8>>();
     let before = lock(&shared.open).insert(
         peer,
-        Open {
+        OpenLink {
             link,
-            mtu_known_at: Instant::now() + MTU_HOLDS,
-            lost_mtus: 0,
+            mtu_known_at: Instant::now() + MTU_DISCOVERY_TIME,
+            black_holes: 0,
             connection: connection.clone(),
             outbox,
         },
@@ -324,10 +325,10 @@ async fn run_link(
         Ok::<_, quinn::WriteError>(())
     };
     let read = async {
-        // One a datagram: what has come is told of at once.
-        let mut pieces: [_; PIECES] = std::array::from_fn(|_| Default::default());
-        while let Some(count) = receive.read_chunks(&mut pieces).await? {
-            let _ = shared.events.send(PeerEvent::Frame(peer, link, pieces[..count].concat()));
+        // Each chunk is one datagram's data. All available chunks go into one event.
+        let mut chunks: [_; READ_CHUNKS] = std::array::from_fn(|_| Default::default());
+        while let Some(count) = receive.read_chunks(&mut chunks).await? {
+            let _ = shared.events.send(PeerEvent::Frame(peer, link, chunks[..count].concat()));
         }
         Ok::<_, quinn::ReadError>(())
     };
@@ -344,45 +345,47 @@ async fn run_link(
     }
 }
 
-async fn accept(shared: Arc<Shared>) {
+async fn accept(shared: Arc<Inner>) {
     while let Some(incoming) = shared.endpoint.accept().await {
         let shared = Arc::clone(&shared);
-        // With many about, only who has shown that it receives at its address takes a place (RFC 9000 §8.1.2).
-        if shared.strangers.available_permits() < MAX_STRANGERS / 2 && !incoming.remote_address_validated() {
-            // Refused only for who has been asked before, which this one has not.
+        // Under load, require address validation before a connection takes a permit (RFC 9000 §8.1.2).
+        if shared.unauthenticated.available_permits() < MAX_UNAUTHENTICATED / 2
+            && !incoming.remote_address_validated()
+        {
+            // `retry` fails only for a connection that was already retried, and this one was not.
             let _ = incoming.retry();
             continue;
         }
-        let Ok(place) = Arc::clone(&shared.strangers).try_acquire_owned() else {
+        let Ok(permit) = Arc::clone(&shared.unauthenticated).try_acquire_owned() else {
             incoming.refuse();
             continue;
         };
         tokio::spawn(async move {
             let address = incoming.remote_address();
-            if let Err(error) = serve(shared, incoming, place).await {
+            if let Err(error) = serve(shared, incoming, permit).await {
                 tracing::debug!(%address, "connection from peer ended: {error:#}");
             }
         });
     }
 }
 
-/// Lets a connection whose certificate is known have as much under way as peers need.
-fn trust(connection: &quinn::Connection) {
+/// Raises the flow control limits of a connection whose certificate is recognized.
+fn raise_limits(connection: &quinn::Connection) {
     connection.set_receive_window(PEERS_WINDOW.into());
     connection.set_max_concurrent_bi_streams(PEERS_STREAMS.into());
 }
 
-/// Serves a connection. `place` is one of a stranger's, until it is known whose it is.
+/// Authenticates and serves an incoming connection. `permit` is held until the certificate is recognized.
 async fn serve(
-    shared: Arc<Shared>,
+    shared: Arc<Inner>,
     incoming: quinn::Incoming,
-    place: OwnedSemaphorePermit,
+    permit: OwnedSemaphorePermit,
 ) -> anyhow::Result<()> {
     let connection = incoming.await?;
-    let print = peer_fingerprint(&connection)?;
-    let known = || lock(&shared.by_fingerprint).get(&print).copied();
+    let fingerprint = peer_fingerprint(&connection)?;
+    let known = || lock(&shared.by_fingerprint).get(&fingerprint).copied();
     let mut from = known();
-    // A joiner may dial before its metadata has reached us.
+    // A joining member may dial before gossip has delivered its fingerprint.
     for _ in 0..20 {
         if from.is_some() {
             break;
@@ -394,14 +397,14 @@ async fn serve(
         connection.close(2_u32.into(), b"unknown certificate");
         bail!("a certificate nobody gossips");
     };
-    drop(place);
-    trust(&connection);
+    drop(permit);
+    raise_limits(&connection);
     serve_requests(shared, from, connection).await
 }
 
 /// Serves the streams that a peer opens.
 async fn serve_requests(
-    shared: Arc<Shared>,
+    shared: Arc<Inner>,
     from: MemberId,
     connection: quinn::Connection,
 ) -> anyhow::Result<()> {
@@ -442,9 +445,9 @@ fn transport() -> anyhow::Result<Arc<quinn::TransportConfig>> {
         .max_idle_timeout(Some(IDLE_TIMEOUT.try_into()?))
         .keep_alive_interval(Some(KEEP_ALIVE))
         .stream_receive_window((16_u32 << 20).into())
-        .receive_window(STRANGERS_WINDOW.into())
+        .receive_window(UNAUTHENTICATED_WINDOW.into())
         .send_window(32 << 20)
-        .max_concurrent_bidi_streams(STRANGERS_STREAMS.into())
+        .max_concurrent_bidi_streams(UNAUTHENTICATED_STREAMS.into())
         .max_concurrent_uni_streams(0_u32.into());
     Ok(Arc::new(transport))
 }

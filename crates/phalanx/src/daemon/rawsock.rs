@@ -9,7 +9,7 @@ use phalanx_forwarder_rawsock::{Config as Settings, RawsockForwarder};
 
 use crate::config::Config;
 
-/// Starts it with the settings of the configuration.
+/// Starts the forwarder with the configured settings.
 pub(super) fn start(config: &Config, plan: Plan) -> anyhow::Result<Arc<dyn Forwarder>> {
     let forwarder = &config.forwarder;
     let defaults = Settings::new(forwarder.interfaces.clone(), config.member.address);

@@ -1,4 +1,4 @@
-//! What a member keeps with a flow table that outlives its process, and whether a start may go on with it.
+//! The checkpoint that is stored with a pinned flow table, and the check whether a restart can resume from it.
 
 use phalanx_control::{Planner, Snapshot};
 use phalanx_flow::{BackendId, MemberId};
@@ -8,70 +8,70 @@ use std::hash::Hasher as _;
 
 use crate::config::{Config, OwnerSite};
 
-/// Version of [`Note`]: another is not understood, and its tables are not gone on with.
+/// The format version of [`Checkpoint`]. Tables with another version are not resumed.
 const VERSION: u8 = 1;
 
-/// What a forwarder left that was pinned.
+/// The state adopted from a pinned forwarder.
 pub(super) struct Adopted {
-    /// The note of the process that pinned it.
+    /// The encoded checkpoint of the process that pinned it.
     pub(super) note: Vec<u8>,
-    /// The backends that its flows may name.
+    /// The backends that its flows may refer to.
     pub(super) backends: Vec<BackendId>,
 }
 
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
-struct Note {
+struct Checkpoint {
     version: u8,
     local: u32,
     boot: u64,
-    /// What would make the rows mean something else.
+    /// A digest of the settings that determine the meaning of the rows.
     meaning: u64,
     snapshot: Snapshot,
 }
 
-/// A start that goes on with an earlier one's tables.
+/// A start that resumes with the tables of an earlier process.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Resumed {
     /// The boot that the tables belong to.
     pub(super) boot: u64,
-    /// Nobody else ranked: there is nobody to wait for.
+    /// The tables rank no other member, so there is none to wait for.
     pub(super) alone: bool,
 }
 
-/// The note to keep; `None` while there is nothing to go on with.
-pub(super) fn note(config: &Config, planner: &Planner, boot: u64) -> Option<Vec<u8>> {
-    let note = Note {
+/// Encodes the current checkpoint. Returns `None` while there is no row table to resume from.
+pub(super) fn checkpoint(config: &Config, planner: &Planner, boot: u64) -> Option<Vec<u8>> {
+    let checkpoint = Checkpoint {
         version: VERSION,
         local: config.member.id.0,
         boot,
-        meaning: meaning(config),
+        meaning: settings_digest(config),
         snapshot: planner.rows.snapshot()?,
     };
-    postcard::to_stdvec(&note).ok()
+    postcard::to_stdvec(&checkpoint).ok()
 }
 
-/// Restores the planner from what was adopted; a sentence says why that cannot be.
+/// Restores the planner from the adopted state. An error explains why the tables cannot be used.
 pub(super) fn resume(config: &Config, planner: &mut Planner, adopted: &Adopted) -> Result<Resumed, String> {
-    let note: Note = postcard::from_bytes(&adopted.note)
+    let checkpoint: Checkpoint = postcard::from_bytes(&adopted.note)
         .map_err(|_| "the process that pinned them was in no cluster, or of another version".to_owned())?;
-    if note.version != VERSION {
+    if checkpoint.version != VERSION {
         return Err("they were pinned by another version".to_owned());
     }
-    if MemberId(note.local) != config.member.id {
-        return Err(format!("they are member {}'s", note.local));
+    if MemberId(checkpoint.local) != config.member.id {
+        return Err(format!("they are member {}'s", checkpoint.local));
     }
-    if note.meaning != meaning(config) {
+    if checkpoint.meaning != settings_digest(config) {
         return Err("the cluster's name, seed, scoring, backup_site or backups has changed".to_owned());
     }
-    planner.rows.restore(&note.snapshot).map_err(|error| error.to_string())?;
+    planner.rows.restore(&checkpoint.snapshot).map_err(|error| error.to_string())?;
     for backend in &adopted.backends {
         planner.register(*backend);
     }
-    let alone = note.snapshot.ranked.iter().all(|(id, ..)| *id == note.local);
-    Ok(Resumed { boot: note.boot, alone })
+    let alone = checkpoint.snapshot.ranked.iter().all(|(id, ..)| *id == checkpoint.local);
+    Ok(Resumed { boot: checkpoint.boot, alone })
 }
 
-fn meaning(config: &Config) -> u64 {
+fn settings_digest(config: &Config) -> u64 {
     let cluster = &config.cluster;
     let mut hasher = SipHasher24::new();
     let text = format!(
@@ -84,7 +84,7 @@ fn meaning(config: &Config) -> u64 {
         config.member.address
     );
     hasher.write(text.as_bytes());
-    // Pinned tables of earlier versions know nothing of it.
+    // Hash the sites only in this mode, so that the digest still matches tables that earlier versions pinned.
     if cluster.owner_site == OwnerSite::Entry {
         hasher.write(format!("{:?} {}", cluster.sites, config.member.site).as_bytes());
     }

@@ -1,13 +1,13 @@
-//! A kernel route to each service's address that leads somewhere, for routing daemons (BIRD, FRR) to announce.
+//! Installs a kernel route for each advertised VIP, for a routing daemon (BIRD, FRR) to announce.
 //!
 //! ```text
 //!   ready? ────────┐
 //!   all_down ──────┼─► Routes ──► member.route_table ──► BIRD, FRR ──► routers
 //!   leaving ───────┘
 //! ```
-//! The routes lead to a TUN device of this process. When the process ends, however it does, the kernel removes the device and with it the
-//! routes: a dead daemon leaves none behind, and the next one finds none to adopt.
-//! No packet goes by them, since no rule of the kernel's asks a table of their own.
+//! The routes point to a TUN device that this process owns. However the process ends, the kernel removes the device and
+//! its routes, so a dead daemon leaves none behind. No packet uses the routes, because no routing rule refers to their
+//! table.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -17,21 +17,21 @@ use std::time::{Duration, Instant};
 use phalanx_admin::{Announcement, ChangeLevel};
 use phalanx_netlink::{Netlink, NextHop, Route, Tun};
 
-use super::leads::{Judge, LOOK_EVERY, Leads};
+use super::advertisement::{POLL_INTERVAL, VipEvaluator, VipStates};
 use super::notices::{Notices, Weight};
 use super::status::{Shared, Source};
 use crate::config::Config;
 
-/// The protocol of the routes, by which routing daemons know them. No other program in `/etc/iproute2/rt_protos` has it.
+/// The route protocol number by which routing daemons recognize the routes. It is unassigned in `/etc/iproute2/rt_protos`.
 const PROTOCOL: u8 = 80;
 
-/// The device; the kernel puts the first free number, so that members on one host do not meet.
+/// The device's name. The kernel fills in the first free number, so members on one host do not collide.
 const DEVICE: &str = "phalanx%d";
 
-/// Routes that somebody else has deleted come back after this long.
+/// The interval at which routes that another program deleted are restored.
 const RENEW_EVERY: Duration = Duration::from_secs(10);
 
-/// A member that leaves goes on as before for this long once its routes are gone, until routers send nothing more.
+/// How long a leaving member keeps serving after it has withdrawn its VIPs, so that routers can converge.
 pub(super) const WITHDRAWN_FOR: Duration = Duration::from_secs(1);
 
 const TOPIC: &str = "routes";
@@ -46,19 +46,19 @@ struct Table {
     device: Tun,
     table: u32,
     notices: Notices,
-    /// The addresses that have a route.
-    standing: BTreeSet<IpAddr>,
-    /// What they were to be in line with last.
-    leads: Leads,
-    /// Addresses to which the kernel takes no route, and why.
+    /// The VIPs that have a route.
+    installed: BTreeSet<IpAddr>,
+    /// The desired state at the last reconciliation.
+    vip_states: VipStates,
+    /// The VIPs whose route the kernel refused, with the reasons.
     refused: BTreeMap<IpAddr, String>,
     renewed: Instant,
-    /// The member leaves: nothing is announced any more.
+    /// The member is leaving, and advertises nothing any more.
     closed: bool,
 }
 
 impl Routes {
-    /// Makes the device, and no route yet; `None` if the configuration wants no routes.
+    /// Creates the device, without any routes yet. Returns `None` unless `member.route_table` is set.
     pub fn open(config: &Config, notices: Notices) -> phalanx_netlink::Result<Option<Self>> {
         let Some(table) = config.member.route_table else { return Ok(None) };
         let table = Table {
@@ -66,8 +66,8 @@ impl Routes {
             device: Tun::open(DEVICE)?,
             table,
             notices,
-            standing: BTreeSet::new(),
-            leads: Leads::new(),
+            installed: BTreeSet::new(),
+            vip_states: VipStates::new(),
             refused: BTreeMap::new(),
             renewed: Instant::now(),
             closed: false,
@@ -75,36 +75,36 @@ impl Routes {
         Ok(Some(Self(Arc::new(Mutex::new(table)))))
     }
 
-    /// Keeps the routes in line with how the member stands. On the runtime, so that it ends with it.
+    /// Spawns the task that keeps the routes in step with the member's state. It ends with the runtime.
     pub(super) fn spawn(self, source: Arc<Source>, shared: Arc<Shared>) {
         tokio::spawn(async move {
-            let mut judge = Judge::default();
+            let mut evaluator = VipEvaluator::default();
             loop {
-                self.lock().bring(judge.look(&source, &shared), Instant::now());
-                tokio::time::sleep(LOOK_EVERY).await;
+                self.lock().reconcile(evaluator.evaluate(&source, &shared), Instant::now());
+                tokio::time::sleep(POLL_INTERVAL).await;
             }
         });
     }
 
-    /// Withdraws everything for good; whether there was anything.
+    /// Withdraws all routes permanently. Returns true if there were any.
     pub(super) fn withdraw(&self) -> bool {
         let mut table = self.lock();
-        let is_announced = !table.standing.is_empty();
-        let addresses = table.leads.keys().chain(&table.standing);
-        let leads = addresses.map(|address| (*address, Some("this member leaves".to_owned()))).collect();
-        table.bring(&leads, Instant::now());
+        let is_announced = !table.installed.is_empty();
+        let addresses = table.vip_states.keys().chain(&table.installed);
+        let vip_states = addresses.map(|address| (*address, Some("this member leaves".to_owned()))).collect();
+        table.reconcile(&vip_states, Instant::now());
         table.closed = true;
         is_announced
     }
 
-    /// Whether an address has a route now, or why not.
+    /// Reports whether a VIP has a route, and the reason if it has none.
     pub(super) fn announcement(&self, address: IpAddr) -> Announcement {
         let table = self.lock();
-        if table.standing.contains(&address) {
+        if table.installed.contains(&address) {
             return Announcement { announced: true, reason: None };
         }
-        let lead = table.leads.get(&address).cloned().flatten();
-        let reason = lead.or_else(|| table.refused.get(&address).cloned());
+        let withdrawn = table.vip_states.get(&address).cloned().flatten();
+        let reason = withdrawn.or_else(|| table.refused.get(&address).cloned());
         Announcement { announced: false, reason }
     }
 
@@ -114,76 +114,79 @@ impl Routes {
 }
 
 impl Table {
-    /// Adds and deletes routes until they are those wanted. What fails is tried again the next time.
-    fn bring(&mut self, leads: &Leads, now: Instant) {
+    /// Adds and deletes routes to match `vip_states`. The next call retries what fails.
+    fn reconcile(&mut self, vip_states: &VipStates, now: Instant) {
         if self.closed {
             return;
         }
-        if self.leads != *leads {
-            self.leads.clone_from(leads);
+        if self.vip_states != *vip_states {
+            self.vip_states.clone_from(vip_states);
         }
-        let wanted = |address: &IpAddr| leads.get(address).is_some_and(Option::is_none);
+        let wanted = |address: &IpAddr| vip_states.get(address).is_some_and(Option::is_none);
         let is_due = now.saturating_duration_since(self.renewed) >= RENEW_EVERY;
-        let count = leads.values().filter(|reason| reason.is_none()).count();
-        let is_so = count == self.standing.len() && self.standing.iter().all(wanted);
-        if is_so && !is_due {
+        let count = vip_states.values().filter(|reason| reason.is_none()).count();
+        let is_in_sync = count == self.installed.len() && self.installed.iter().all(wanted);
+        if is_in_sync && !is_due {
             return;
         }
         self.renewed = now;
-        match self.change(leads) {
+        match self.change(vip_states) {
             Ok(()) => self.notices.clear(TOPIC),
-            Err(sentence) => self.notices.set(TOPIC, Weight::Warning, &sentence),
+            Err(message) => self.notices.set(TOPIC, Weight::Warning, &message),
         }
     }
 
-    fn change(&mut self, leads: &Leads) -> Result<(), String> {
+    fn change(&mut self, vip_states: &VipStates) -> Result<(), String> {
         self.refused.clear();
         let index = self.device().map_err(|error| {
-            let sentence = format!("the services' addresses are not announced: {error}");
-            self.refused = leads.keys().map(|address| (*address, error.to_string())).collect();
-            sentence
+            let message = format!("the services' addresses are not announced: {error}");
+            self.refused = vip_states.keys().map(|address| (*address, error.to_string())).collect();
+            message
         })?;
-        let mut trouble = None;
-        for address in self.standing.clone() {
-            let reason = match leads.get(&address) {
+        let mut failure = None;
+        for address in self.installed.clone() {
+            let reason = match vip_states.get(&address) {
                 Some(None) => continue,
                 Some(Some(reason)) => reason,
                 None => "no service has it any more",
             };
             match self.netlink.delete_route(&self.route(address, index)) {
-                Err(error) if !error.is_not_found() => trouble = Some(error.to_string()),
+                Err(error) if !error.is_not_found() => failure = Some(error.to_string()),
                 _ => {
-                    self.standing.remove(&address);
-                    self.tell(&format!("{address} is no longer announced: {reason}"));
+                    self.installed.remove(&address);
+                    self.report(&format!("{address} is no longer announced: {reason}"));
                 }
             }
         }
-        for (address, _) in leads.iter().filter(|(_, reason)| reason.is_none()) {
-            let (reason, sentence) = match self.netlink.add_route(&self.route(*address, index)) {
+        for (address, _) in vip_states.iter().filter(|(_, reason)| reason.is_none()) {
+            let (reason, message) = match self.netlink.add_route(&self.route(*address, index)) {
                 Ok(()) => {
-                    if self.standing.insert(*address) {
-                        self.tell(&format!("{address} is announced: table {} has a route to it", self.table));
+                    if self.installed.insert(*address) {
+                        self.report(&format!(
+                            "{address} is announced: table {} has a route to it",
+                            self.table
+                        ));
                     }
                     continue;
                 }
-                Err(error) if error.is_exists() && self.standing.contains(address) => continue,
+                Err(error) if error.is_exists() && self.installed.contains(address) => continue,
                 Err(error) if error.is_exists() => {
-                    let sentence = format!(
+                    let message = format!(
                         "table {} has another route to {address}, which stays announced whatever becomes of this member: \
                          delete it, or name another table in member.route_table",
                         self.table
                     );
-                    (sentence.clone(), sentence)
+                    (message.clone(), message)
                 }
                 Err(error) => (error.to_string(), format!("{address} is not announced: {error}")),
             };
             self.refused.insert(*address, reason);
-            trouble = Some(sentence);
+            failure = Some(message);
         }
-        trouble.map_or(Ok(()), Err)
+        failure.map_or(Ok(()), Err)
     }
 
-    /// The number of the device, which is up; made anew if somebody has removed it.
+    /// Returns the device's index. Recreates the device if it was removed, and sets it up if it is down.
     fn device(&mut self) -> phalanx_netlink::Result<u32> {
         let link = match self.netlink.link(self.device.name()) {
             Err(error) if error.is_not_found() => {
@@ -204,8 +207,8 @@ impl Table {
         Route { table: self.table, protocol: PROTOCOL, ..route }
     }
 
-    fn tell(&self, sentence: &str) {
-        tracing::info!("{sentence}");
-        self.notices.history().add(ChangeLevel::Info, sentence);
+    fn report(&self, message: &str) {
+        tracing::info!("{message}");
+        self.notices.history().add(ChangeLevel::Info, message);
     }
 }

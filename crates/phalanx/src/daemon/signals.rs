@@ -1,4 +1,4 @@
-//! Signals that the daemon takes.
+//! The daemon's signal handling.
 
 use std::path::{Path, PathBuf};
 
@@ -8,15 +8,16 @@ use tokio::sync::mpsc;
 use super::control::Request;
 use crate::config::Config;
 
-/// Lets a SIGHUP wait until the daemon runs: whoever has just written a configuration tells all members, those that are starting too,
-/// and an unhandled SIGHUP ends a process. Call it before there is a second thread: those begin with the mask of their maker.
+/// Blocks SIGHUP until the daemon can handle it. A configuration rollout may signal members that are still starting,
+/// and an unhandled SIGHUP kills the process. Call this before any thread is spawned, because threads inherit the
+/// signal mask.
 pub fn hold_reloads() {
     mask_hangup(libc::SIG_BLOCK);
 }
 
-/// Blocks SIGHUP for the calling thread, or lets it come.
+/// Blocks or unblocks SIGHUP for the calling thread.
 fn mask_hangup(how: i32) {
-    // SAFETY: the set is plain bits that the first call makes, and lives through the others.
+    // SAFETY: all-zero bytes are a valid `sigset_t`, `sigemptyset` initializes it, and it outlives the calls that borrow it.
     unsafe {
         let mut hangup: libc::sigset_t = std::mem::zeroed();
         libc::sigemptyset(&raw mut hangup);
@@ -25,7 +26,8 @@ fn mask_hangup(how: i32) {
     }
 }
 
-/// SIGHUP reloads, SIGTERM and SIGINT leave. Reading a long configuration keeps no other signal waiting.
+/// Spawns the signal handlers: SIGHUP reloads, and SIGTERM and SIGINT leave. Parsing a large configuration does not
+/// delay a leave.
 pub(super) fn spawn(file: PathBuf, requests: mpsc::UnboundedSender<Request>) -> anyhow::Result<()> {
     let mut hangup = signal(SignalKind::hangup())?;
     let mut terminate = signal(SignalKind::terminate())?;
@@ -35,10 +37,10 @@ pub(super) fn spawn(file: PathBuf, requests: mpsc::UnboundedSender<Request>) -> 
     tokio::spawn(async move {
         while hangup.recv().await.is_some() {
             let file = file.clone();
-            let request = match tokio::task::spawn_blocking(move || read_again(&file)).await {
+            let request = match tokio::task::spawn_blocking(move || reload_file(&file)).await {
                 Ok(Some(config)) => Request::Reload(Box::new(config)),
                 Ok(None) => Request::ReloadRefused,
-                // The runtime ends.
+                // The runtime is shutting down.
                 Err(_) => return,
             };
             if reloads.send(request).is_err() {
@@ -60,8 +62,8 @@ pub(super) fn spawn(file: PathBuf, requests: mpsc::UnboundedSender<Request>) -> 
     Ok(())
 }
 
-/// Reads the configuration again; one with mistakes changes nothing.
-fn read_again(file: &Path) -> Option<Config> {
+/// Reads the configuration file again. If it is invalid, logs the errors and returns `None`.
+fn reload_file(file: &Path) -> Option<Config> {
     match Config::load(file) {
         Ok(config) => {
             config.log_warnings();
@@ -81,16 +83,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_reload_that_is_asked_for_before_the_daemon_runs_is_made_once_it_does() {
+    fn sighup_during_startup_is_handled_once_running() {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
         runtime.block_on(async {
             hold_reloads();
-            // To this thread alone. Without the call before it, it would end all tests.
-            // SAFETY: the thread is our own.
+            // Signal only this thread. Without `hold_reloads`, the signal would kill the test process.
+            // SAFETY: `pthread_self` is the ID of a live thread.
             assert_eq!(unsafe { libc::pthread_kill(libc::pthread_self(), libc::SIGHUP) }, 0);
-            let (requests, mut asked) = mpsc::unbounded_channel();
+            let (requests, mut received) = mpsc::unbounded_channel();
             spawn(PathBuf::from("no such file"), requests).expect("signals");
-            assert!(matches!(asked.recv().await, Some(Request::ReloadRefused)));
+            assert!(matches!(received.recv().await, Some(Request::ReloadRefused)));
         });
     }
 }

@@ -1,4 +1,4 @@
-//! What the admin API shows: a status the control task publishes, and what a flow's tables say.
+//! The data behind the admin API: the status snapshots that the control task publishes, and the queries that read them.
 
 use std::collections::{BTreeMap, HashMap};
 use std::net::IpAddr;
@@ -18,8 +18,8 @@ use phalanx_membership::View;
 use phalanx_replication::TransferProgress;
 use tokio::sync::{mpsc, oneshot};
 
-use self::services::Counted;
-use super::control::{Request, Written};
+use self::services::CachedFlows;
+use super::control::{FileConfig, Request};
 use super::lease::Lease;
 use super::notices::Notices;
 use super::overrides::Overrides;
@@ -29,91 +29,91 @@ use crate::config::{Config, ServiceConfig};
 use crate::health::CheckBoard;
 
 mod explain;
-mod health;
 mod members;
 mod metrics;
 mod overrides;
+mod readiness;
 mod services;
 mod sites;
 mod traffic;
 
 pub use explain::FlowFacts;
-pub(super) use health::Condition;
+pub(super) use readiness::Condition;
 
-/// What the drivers count.
+/// The counters that the drivers maintain.
 #[derive(Clone, Debug, Default)]
 pub struct DriverCounters {
-    /// Of the membership.
+    /// The gossip counters.
     pub membership: phalanx_membership::Counters,
     /// Echoes lost, by peer.
     pub echoes_lost: BTreeMap<MemberId, u64>,
-    /// Reloads done.
+    /// Successful reloads.
     pub reloads: u64,
-    /// Reloads whose configuration had mistakes.
+    /// Reloads that were refused.
     pub reloads_refused: u64,
-    /// Transfer tables acknowledged whole.
+    /// Transfer tables that were fully acknowledged.
     pub transfers_done: u64,
-    /// Transfer tables whose receiver has gone.
+    /// Transfer tables that were abandoned because their receiver was gone.
     pub transfers_given_up: u64,
     /// Flows found by a scan, after events were lost or a restart.
     pub found_by_scan: u64,
-    /// Members that went without a word and have not come back.
+    /// Members that failed without leaving, and have not returned.
     pub lost_members: u64,
 }
 
-/// The daemon at one moment. What only a reload or a check changes is shared with the status before.
+/// A snapshot of the daemon's state. Parts that change only by a reload or a health check are shared between snapshots.
 pub struct Status {
-    /// When that was.
+    /// When the snapshot was taken.
     pub at: Instant,
-    /// The view.
+    /// The membership view.
     pub view: Arc<View>,
     /// Recent warnings.
     pub warnings: Vec<String>,
-    /// The services in force.
+    /// The services, with overrides applied.
     pub services: Arc<Vec<ServiceConfig>>,
-    /// What the file says of them.
-    pub written: Arc<Written>,
-    /// What operators have set over it.
+    /// The configuration file's values, without overrides.
+    pub file_config: Arc<FileConfig>,
+    /// The overrides that operators have set.
     pub overrides: Arc<Overrides>,
     /// Health by service and backend.
     pub health: Arc<HashMap<(String, BackendId), bool>>,
-    /// Services without a healthy backend.
+    /// By service name, whether the service fails open because none of its backends is healthy.
     pub fail_open: Arc<HashMap<String, bool>>,
-    /// Who has no next hop.
+    /// The members and backends that have no next hop.
     pub unresolved: Vec<IpAddr>,
-    /// The table in force.
+    /// The current row table.
     pub table: Arc<TableRanking>,
     /// Flows whose backup has not acknowledged them.
     pub unprotected: u64,
-    /// Whether some of them are not new.
+    /// Whether some of the unacknowledged flows are no longer new.
     pub lacks_backups: bool,
-    /// Of comparing with the other holders.
+    /// The counters of record repair between holders.
     pub repair: phalanx_control::RepairCounters,
-    /// Of replication.
+    /// The replication counters.
     pub replication: phalanx_replication::Counters,
     /// Records waiting to be sent or acknowledged.
     pub replication_pending: u64,
     /// Transfer tables under way.
     pub transfers: Vec<TransferProgress>,
-    /// Views since the start.
+    /// The number of view changes since the start.
     pub view_changes: u64,
-    /// Of the drivers.
+    /// The drivers' counters.
     pub counters: DriverCounters,
-    /// Members that went without a word and have not come back, where they were, and since when they are gone.
+    /// Members that failed without leaving and have not returned, each with its address and the time of its failure.
     pub lost: Vec<(MemberId, Option<IpAddr>, Instant)>,
 }
 
-/// What control task and admin API share.
+/// The state shared by the control task and the admin API.
 pub struct Shared {
-    /// The last status.
+    /// The latest status snapshot.
     pub status: ArcSwap<Status>,
-    /// What stands in this member's way.
+    /// The member's current problems.
     pub notices: Notices,
-    /// Whether this member may own flows.
+    /// The lease that lets this member own flows.
     pub lease: Arc<Lease>,
-    /// What the health checks know.
+    /// The results of the health checks.
     pub checks: CheckBoard,
-    /// The routes by which the services' addresses are announced, if they are.
+    /// The kernel routes that advertise the VIPs, if `member.route_table` is set.
     pub routes: Option<Routes>,
 }
 
@@ -125,24 +125,24 @@ fn liveness_name(liveness: Liveness) -> &'static str {
     }
 }
 
-/// The daemon as the admin API sees it.
+/// The daemon's implementation of [`AdminSource`].
 pub struct Source {
     local: MemberId,
     cluster: String,
     forwarder_kind: &'static str,
-    /// How long the others take to find a member dead.
+    /// How long the other members take to confirm that a member is dead.
     confirm_after: Duration,
     shared: Arc<Shared>,
     forwarder: Arc<dyn Forwarder>,
     peers: Peers,
     requests: mpsc::UnboundedSender<Request>,
-    backend_flows: Mutex<Option<Counted>>,
+    backend_flows: Mutex<Option<CachedFlows>>,
     traffic: traffic::Meter,
     started: SystemTime,
 }
 
 impl Source {
-    /// A source that shows `shared`.
+    /// Creates a source that reads from `shared`, and sends actions to the control task through `requests`.
     pub fn new(
         config: &Config,
         shared: Arc<Shared>,
@@ -167,11 +167,14 @@ impl Source {
 }
 
 impl Source {
-    /// Looks at what takes its time on a thread that nobody waits for.
-    async fn look<T: Send + 'static>(self: Arc<Self>, look: impl FnOnce(&Self) -> T + Send + 'static) -> T {
-        match tokio::task::spawn_blocking(move || look(&self)).await {
-            Ok(seen) => seen,
-            // The runtime ends, and with it whoever asked.
+    /// Runs a slow query on the blocking pool.
+    async fn run_blocking<T: Send + 'static>(
+        self: Arc<Self>,
+        query: impl FnOnce(&Self) -> T + Send + 'static,
+    ) -> T {
+        match tokio::task::spawn_blocking(move || query(&self)).await {
+            Ok(result) => result,
+            // The runtime is shutting down, and will drop the caller.
             Err(_) => std::future::pending().await,
         }
     }
@@ -179,11 +182,11 @@ impl Source {
 
 impl AdminSource for Source {
     async fn members(self: Arc<Self>) -> Members {
-        self.look(Self::show_members).await
+        self.run_blocking(Self::show_members).await
     }
 
     async fn services(self: Arc<Self>) -> Services {
-        self.look(Self::show_services).await
+        self.run_blocking(Self::show_services).await
     }
 
     fn changes(&self) -> Changes {
@@ -195,17 +198,17 @@ impl AdminSource for Source {
     }
 
     fn health(&self) -> Health {
-        self.judge()
+        self.evaluate_health()
     }
 
     async fn act(self: Arc<Self>, action: Action) -> Result<Done, Refusal> {
         let (reply, answer) = oneshot::channel();
-        // Lost if the control task has ended, and the answer says so.
+        // If the control task has ended, `reply` is dropped and the next line reports that.
         let _ = self.requests.send(Request::Act(action, reply));
         answer.await.unwrap_or_else(|_| Err(Refusal::Harmful("this member is ending".to_owned())))
     }
 
     async fn metrics(self: Arc<Self>) -> Vec<Sample> {
-        self.look(Self::samples).await
+        self.run_blocking(Self::samples).await
     }
 }

@@ -1,8 +1,8 @@
-//! What the daemon tells whoever started it, systemd for one: when it is ready, what it waits for, and that it lives.
+//! Reports readiness, status and liveness to the service manager, such as systemd.
 //!
-//! Ready means what `/healthz` means by it, so that `systemctl restart` returns when routers may send packets again.
-//! Life is vouched for only while all loops come round ([`Condition::still`]): a member that lacks one is worse than none, and the
-//! supervisor starts it anew.
+//! Ready has the same meaning as in `/healthz`, so `systemctl restart` returns once routers may send packets again.
+//! Watchdog pings are sent only while no loop has stalled ([`Condition::stalled`]). A partly working member is worse
+//! than a dead one, so the supervisor then restarts it.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -12,16 +12,17 @@ use super::status::{Condition, Source};
 
 mod notify;
 
-/// The member is looked at this often.
-const LOOK_EVERY: Duration = Duration::from_millis(250);
+/// The interval at which the member's state is polled.
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Signs of life in the time that the supervisor allows between two. Half of it is usual (sd_watchdog_enabled(3)); twice as many leave room
-/// for a loop that was busy when it was looked at.
-const BEATS: u32 = 4;
+/// The number of pings per watchdog timeout. Two are usual (sd_watchdog_enabled(3)); four leave slack for a loop that
+/// was busy when it was polled.
+const PINGS_PER_TIMEOUT: u32 = 4;
 
-/// Starts telling, if a supervisor listens. On the runtime, so that it ends with it, and stands still if the runtime does.
+/// Spawns the reporting task if a supervisor listens. It runs on the runtime, so the pings stop if the runtime stalls
+/// or ends.
 pub(super) fn spawn(source: Arc<Source>) {
-    let (socket, patience) = match notify::from_environment() {
+    let (socket, watchdog_timeout) = match notify::from_environment() {
         Ok(Some(found)) => found,
         Ok(None) => return,
         Err(error) => {
@@ -30,73 +31,80 @@ pub(super) fn spawn(source: Arc<Source>) {
         }
     };
     tokio::spawn(async move {
-        let mut told = Told::default();
+        let mut notifier = Notifier::default();
         loop {
-            told.tell(&source.condition(), Instant::now(), patience, &socket);
-            tokio::time::sleep(LOOK_EVERY).await;
+            notifier.update(&source.condition(), Instant::now(), watchdog_timeout, &socket);
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     });
 }
 
-/// What the supervisor knows.
+/// The state last sent to the supervisor.
 #[derive(Debug, Default)]
-struct Told {
+struct Notifier {
     ready: bool,
     stopping: bool,
     status: String,
-    /// When the last sign of life was sent.
-    beat: Option<Instant>,
+    /// When the last watchdog ping was sent.
+    last_ping: Option<Instant>,
 }
 
-impl Told {
-    /// Sends what is new; if that fails, it is still new the next time.
-    fn tell(
+impl Notifier {
+    /// Sends what has changed. If that fails, the next call sends it again.
+    fn update(
         &mut self,
         condition: &Condition,
         now: Instant,
-        patience: Option<Duration>,
+        watchdog_timeout: Option<Duration>,
         socket: &NotifySocket,
     ) {
-        let (news, told) = self.news(condition, now, patience);
-        if news.is_empty() {
+        let (notifications, notifier) = self.pending(condition, now, watchdog_timeout);
+        if notifications.is_empty() {
             return;
         }
-        match socket.send(&news) {
-            Ok(()) => *self = told,
+        match socket.send(&notifications) {
+            Ok(()) => *self = notifier,
             Err(error) => tracing::debug!("the supervisor does not hear: {error}"),
         }
     }
 
-    /// What to say, and what the supervisor knows then.
-    fn news(&self, condition: &Condition, now: Instant, patience: Option<Duration>) -> (Vec<State>, Self) {
-        let mut news = Vec::new();
+    /// Returns the notifications to send, and the state after they are sent.
+    fn pending(
+        &self,
+        condition: &Condition,
+        now: Instant,
+        watchdog_timeout: Option<Duration>,
+    ) -> (Vec<State>, Self) {
+        let mut notifications = Vec::new();
         let ready = self.ready || condition.obstacles.is_empty();
         if ready && !self.ready {
-            news.push(State::Ready);
+            notifications.push(State::Ready);
         }
         if condition.leaving && !self.stopping {
-            news.push(State::Stopping);
+            notifications.push(State::Stopping);
         }
-        let status = sentence(condition);
+        let status = status_line(condition);
         if status != self.status {
-            news.push(State::Status(status.clone()));
+            notifications.push(State::Status(status.clone()));
         }
-        let is_due = patience.is_some_and(|patience| {
-            self.beat.is_none_or(|beat| now.saturating_duration_since(beat) >= patience / BEATS)
+        let is_due = watchdog_timeout.is_some_and(|watchdog_timeout| {
+            self.last_ping.is_none_or(|last_ping| {
+                now.saturating_duration_since(last_ping) >= watchdog_timeout / PINGS_PER_TIMEOUT
+            })
         });
-        let beats = is_due && condition.still.is_empty();
-        if beats {
-            news.push(State::Watchdog);
+        let pings = is_due && condition.stalled.is_empty();
+        if pings {
+            notifications.push(State::Watchdog);
         }
-        let beat = if beats { Some(now) } else { self.beat };
-        (news, Self { ready, stopping: self.stopping || condition.leaving, status, beat })
+        let last_ping = if pings { Some(now) } else { self.last_ping };
+        (notifications, Self { ready, stopping: self.stopping || condition.leaving, status, last_ping })
     }
 }
 
-/// The member in one line, for `systemctl status`.
-fn sentence(condition: &Condition) -> String {
-    if !condition.still.is_empty() {
-        format!("Stands still: {}", condition.still.join(", "))
+/// Summarizes the member's state in one line, for `systemctl status`.
+fn status_line(condition: &Condition) -> String {
+    if !condition.stalled.is_empty() {
+        format!("Stands still: {}", condition.stalled.join(", "))
     } else if condition.leaving {
         "Leaves: the others take over its connections".to_owned()
     } else if !condition.obstacles.is_empty() {
@@ -112,7 +120,7 @@ fn sentence(condition: &Condition) -> String {
 mod tests {
     use super::*;
 
-    const PATIENCE: Option<Duration> = Some(Duration::from_secs(8));
+    const WATCHDOG_TIMEOUT: Option<Duration> = Some(Duration::from_secs(8));
 
     fn joining() -> Condition {
         Condition { obstacles: vec!["it joins".to_owned(), "no route".to_owned()], ..Condition::default() }
@@ -122,23 +130,24 @@ mod tests {
         Condition { safe_to_lose: true, ..Condition::default() }
     }
 
-    /// Tells of each condition a second after the one before, and returns what was said.
-    fn said(conditions: &[Condition], patience: Option<Duration>) -> Vec<Vec<State>> {
-        let (mut told, start) = (Told::default(), Instant::now());
-        let tell = |(second, condition): (u64, &Condition)| {
-            let (news, then) = told.news(condition, start + Duration::from_secs(second), patience);
-            told = then;
-            news
+    /// Reports the conditions one second apart, and returns the notifications for each.
+    fn sent(conditions: &[Condition], watchdog_timeout: Option<Duration>) -> Vec<Vec<State>> {
+        let (mut notifier, start) = (Notifier::default(), Instant::now());
+        let update = |(second, condition): (u64, &Condition)| {
+            let (notifications, then) =
+                notifier.pending(condition, start + Duration::from_secs(second), watchdog_timeout);
+            notifier = then;
+            notifications
         };
-        (0..).zip(conditions).map(tell).collect()
+        (0..).zip(conditions).map(update).collect()
     }
 
     #[test]
-    fn it_is_ready_once_when_nothing_stands_in_its_way() {
+    fn ready_is_sent_once_and_status_on_each_change() {
         let status = |text: &str| State::Status(text.to_owned());
         let leaving = Condition { leaving: true, ..joining() };
         assert_eq!(
-            said(&[joining(), joining(), ready(), joining(), ready(), leaving.clone(), leaving], None),
+            sent(&[joining(), joining(), ready(), joining(), ready(), leaving.clone(), leaving], None),
             [
                 vec![status("Not ready: it joins; no route")],
                 vec![],
@@ -152,28 +161,31 @@ mod tests {
     }
 
     #[test]
-    fn it_vouches_for_its_life_four_times_in_the_time_allowed_and_not_while_a_loop_stands_still() {
-        let still = Condition { still: vec!["the membership"], ..ready() };
-        let beats = |conditions: &[Condition], patience| -> Vec<bool> {
-            said(conditions, patience).iter().map(|news| news.contains(&State::Watchdog)).collect()
+    fn watchdog_is_pinged_four_times_per_timeout_unless_stalled() {
+        let stalled = Condition { stalled: vec!["the membership"], ..ready() };
+        let pings = |conditions: &[Condition], watchdog_timeout| -> Vec<bool> {
+            sent(conditions, watchdog_timeout)
+                .iter()
+                .map(|notifications| notifications.contains(&State::Watchdog))
+                .collect()
         };
         let mut conditions = vec![ready(); 5];
-        assert_eq!(beats(&conditions, PATIENCE), [true, false, true, false, true]);
-        assert_eq!(beats(&conditions, None), [false; 5]);
-        conditions[2..4].fill(still);
-        assert_eq!(beats(&conditions, PATIENCE), [true, false, false, false, true]);
+        assert_eq!(pings(&conditions, WATCHDOG_TIMEOUT), [true, false, true, false, true]);
+        assert_eq!(pings(&conditions, None), [false; 5]);
+        conditions[2..4].fill(stalled);
+        assert_eq!(pings(&conditions, WATCHDOG_TIMEOUT), [true, false, false, false, true]);
     }
 
     #[test]
-    fn what_was_not_heard_is_said_again() {
+    fn failed_notification_is_retried() {
         let directory = tempfile::tempdir().expect("a directory");
         let path = directory.path().join("notify");
         let socket = NotifySocket::open(path.as_os_str()).expect("a socket");
-        let mut told = Told::default();
-        told.tell(&ready(), Instant::now(), None, &socket);
-        assert!(!told.ready, "nobody listened");
+        let mut notifier = Notifier::default();
+        notifier.update(&ready(), Instant::now(), None, &socket);
+        assert!(!notifier.ready, "nobody listened");
         let supervisor = std::os::unix::net::UnixDatagram::bind(&path).expect("a supervisor");
-        told.tell(&ready(), Instant::now(), None, &socket);
+        notifier.update(&ready(), Instant::now(), None, &socket);
         let mut buffer = [0; 100];
         let length = supervisor.recv(&mut buffer).expect("a message");
         assert_eq!(&buffer[..length], b"READY=1\nSTATUS=Ready, and safe to lose\n");

@@ -1,4 +1,4 @@
-//! What a packet of a flow would meet here: asked of the function that decides on packets, and put into a sentence.
+//! Runs the packet decision on a synthetic packet of a flow, and describes the result for `phalanx explain`.
 
 use std::net::IpAddr;
 
@@ -11,7 +11,7 @@ use phalanx_flow::rules::{HopReason, PacketContext};
 use phalanx_flow::{Arrival, BackendIndex, Decision, FlowKey, MemberId, MemberSlot, Verdict, decide_into};
 use phalanx_forwarder::engine::Reading;
 
-/// The decision on the flow's next packet, as it would come from a router, or on its first one; and how it came about.
+/// Decides on the flow's next packet, or on its first one, as if it came from a router. The context records the reasons.
 fn decision(reading: &Reading, key: &FlowKey, first: bool) -> (Decision, PacketContext) {
     let kind = match (key.protocol, first) {
         (TCP, true) => PacketKind::TcpSyn,
@@ -24,38 +24,39 @@ fn decision(reading: &Reading, key: &FlowKey, first: bool) -> (Decision, PacketC
     (decision, context)
 }
 
-/// Who acts in the flow's row: that of the site where it began, if this member has its record.
+/// Returns the acting owner of the flow's row. If this member has the flow's record, the row is that of its entry site.
 pub(super) fn acting_owner(reading: &Reading, key: &FlowKey) -> Option<MemberId> {
     let (_, context) = decision(reading, key, false);
     reading.plan.member(context.acting_owner()).map(|member| member.id)
 }
 
-/// Says what happens to the flow's next packet, and why; of a flow that nobody has (`known`: somebody has it) to its first one.
-pub(super) fn sentence(reading: &Reading, key: &FlowKey, known: bool) -> String {
+/// Describes what happens to the flow's next packet, and why. If no member has a record (`known` is false), it
+/// describes the first packet.
+pub(super) fn describe(reading: &Reading, key: &FlowKey, known: bool) -> String {
     let next = decision(reading, key, false);
     if known {
-        return of(reading, &next);
+        return describe_decision(reading, &next);
     }
     let first = decision(reading, key, true);
-    let happens = of(reading, &first);
+    let action = describe_decision(reading, &first);
     if !matches!(first.0.verdict, Verdict::Forward(_) | Verdict::HandOff(_)) {
-        return happens;
+        return action;
     }
     let older = match next.0.outcome {
         Outcome::Asked if key.protocol == TCP => {
-            format!("; for a packet of an older connection {}", of(reading, &next))
+            format!("; for a packet of an older connection {}", describe_decision(reading, &next))
         }
         _ => String::new(),
     };
-    format!("nobody has the flow: {happens}{older}")
+    format!("nobody has the flow: {action}{older}")
 }
 
-fn of(reading: &Reading, (decision, context): &(Decision, PacketContext)) -> String {
-    let (happens, rule) = (happens(reading, decision, context.hop_reason()), context.rule());
-    if rule == 0 { happens } else { format!("{happens} (rule {rule})") }
+fn describe_decision(reading: &Reading, (decision, context): &(Decision, PacketContext)) -> String {
+    let (action, rule) = (describe_action(reading, decision, context.hop_reason()), context.rule());
+    if rule == 0 { action } else { format!("{action} (rule {rule})") }
 }
 
-/// What the next hop is to the flow.
+/// Describes the next hop's role for the flow.
 const fn role(reason: HopReason) -> &'static str {
     match reason {
         HopReason::Holder => "a holder of the flow's row",
@@ -72,7 +73,7 @@ const fn role(reason: HopReason) -> &'static str {
     }
 }
 
-fn happens(reading: &Reading, decision: &Decision, hop_reason: Option<HopReason>) -> String {
+fn describe_action(reading: &Reading, decision: &Decision, hop_reason: Option<HopReason>) -> String {
     let backend = |index: BackendIndex| -> IpAddr {
         let found = reading.plan.backend(index).map(|backend| backend.id.ip());
         found.unwrap_or(IpAddr::V4(std::net::Ipv4Addr::UNSPECIFIED))
@@ -121,7 +122,7 @@ fn happens(reading: &Reading, decision: &Decision, hop_reason: Option<HopReason>
             "the flow's backend has failed: this member answers its packets with a reset".to_owned()
         }
         (Verdict::Pass, _) => "no service has this address: packets are left to the kernel".to_owned(),
-        // Neither pings nor fragments are asked about.
+        // These cannot occur, because the synthetic packet is never a ping or a fragment.
         (Verdict::EchoReply | Verdict::Hold, _) => "this member answers by itself".to_owned(),
     }
 }
@@ -161,7 +162,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_said_is_what_the_decision_would_be() {
+    fn description_matches_the_decision() {
         let owner = World::default();
         let backup = World { row: vec![2, 1, 3], ..World::default() };
         let suspected =
@@ -174,7 +175,7 @@ mod tests {
                 "nobody has the flow: this member, its owner, would send a new connection to 10.0.1.1 (rule 5); for a packet of an older connection this member asks member 2, a holder of the flow's row (rule 2)",
             ),
             (&owner, FLOW, Some(0), "this member has the flow and forwards its packets to 10.0.1.2 (rule 1)"),
-            // An entry of former times is not believed, whatever it says.
+            // A stale record is not trusted.
             (
                 &owner,
                 FLOW,
@@ -220,7 +221,7 @@ mod tests {
         ];
         for (world, line, flags, expected) in cases {
             let reading = Reading { flow: flags.map(entry), ..reading(world) };
-            assert_eq!(sentence(&reading, &key(line), flags.is_some()), expected, "{line} {flags:?}");
+            assert_eq!(describe(&reading, &key(line), flags.is_some()), expected, "{line} {flags:?}");
         }
         let acting = |world: &World, line: &str| acting_owner(&reading(world), &key(line)).map(|id| id.0);
         assert_eq!(
@@ -231,7 +232,7 @@ mod tests {
     }
 
     #[test]
-    fn the_acting_owner_of_a_connection_that_began_at_another_site_is_of_that_site() {
+    fn acting_owner_is_at_the_entry_site() {
         let mut plan = World::default().plan();
         (plan.site, plan.row_function) = (1, RowFunction::Rendezvous { mask: 0xffff, sites: 15 });
         let of_site = |(row, number): (&Row, u32)| {
@@ -248,12 +249,12 @@ mod tests {
     }
 
     #[test]
-    fn who_has_no_lease_records_nothing_and_says_so() {
+    fn member_without_lease_hands_off_and_explains_why() {
         let leased = reading(&World::default());
-        assert!(sentence(&leased, &key(FLOW), false).contains("this member, its owner, would send"));
+        assert!(describe(&leased, &key(FLOW), false).contains("this member, its owner, would send"));
         let without = Reading { leased: false, ..leased };
         assert!(
-            sentence(&without, &key(FLOW), false)
+            describe(&without, &key(FLOW), false)
                 .ends_with("off to member 2, since it has no lease itself (rule 2)")
         );
     }

@@ -1,4 +1,4 @@
-//! The Unix socket that takes actions: who may open its file may act.
+//! The Unix socket that accepts actions. Its file permissions are the access control.
 
 use std::fs::{self, Permissions};
 use std::io::{self, ErrorKind};
@@ -9,39 +9,39 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context as _, bail};
 use socket2::{Domain, SockAddr, Socket, Type};
 
-/// For the daemon's user and group. Whoever opens it can take the member out.
+/// Only the daemon's user and group have access, because any client can make the member leave.
 const MODE: u32 = 0o660;
 
-/// Callers that wait to be accepted.
+/// The `listen(2)` backlog.
 const BACKLOG: i32 = 64;
 
-/// The file of a socket that listens: removed when this is dropped, if it is still the same.
+/// The file of a listening socket. It is removed on drop, unless another file has replaced it.
 #[derive(Debug)]
 pub(super) struct SocketFile {
     path: PathBuf,
     /// Device and inode.
-    is: (u64, u64),
+    inode: (u64, u64),
 }
 
-/// Listens on `path`. What a dead daemon left there is replaced; a living one's socket, or another file, is not.
+/// Listens on `path`. Replaces a socket left by a dead daemon, but never a live socket or another kind of file.
 pub(super) fn listen(path: &Path) -> anyhow::Result<(UnixListener, SocketFile)> {
     let address = SockAddr::unix(path)?;
-    make_room(path, &address)?;
+    remove_stale_socket(path, &address)?;
     let socket = Socket::new(Domain::UNIX, Type::STREAM, None)?;
     socket.bind(&address).with_context(|| match path.parent() {
         Some(directory) if !directory.exists() => format!("there is no directory {}", directory.display()),
         _ => "it cannot be made".to_owned(),
     })?;
     let found = fs::symlink_metadata(path)?;
-    let file = SocketFile { path: path.to_owned(), is: (found.dev(), found.ino()) };
-    // Nobody can connect before it listens, so nobody comes in by the mode that it was made with.
+    let file = SocketFile { path: path.to_owned(), inode: (found.dev(), found.ino()) };
+    // No client can connect before `listen`, so the file's initial mode grants no access.
     fs::set_permissions(path, Permissions::from_mode(MODE))?;
     socket.listen(BACKLOG)?;
     socket.set_nonblocking(true)?;
     Ok((socket.into(), file))
 }
 
-fn make_room(path: &Path, address: &SockAddr) -> anyhow::Result<()> {
+fn remove_stale_socket(path: &Path, address: &SockAddr) -> anyhow::Result<()> {
     let found = match fs::symlink_metadata(path) {
         Ok(found) => found,
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
@@ -50,7 +50,7 @@ fn make_room(path: &Path, address: &SockAddr) -> anyhow::Result<()> {
     if !found.file_type().is_socket() {
         bail!("another file is there, and no socket");
     }
-    // A daemon that is too busy to accept lives, and must not keep this one waiting.
+    // Connect without blocking: a daemon that is too busy to accept is still alive, and must not delay this one.
     let caller = Socket::new(Domain::UNIX, Type::STREAM.nonblocking(), None)?;
     match caller.connect(address) {
         Err(error) if error.kind() == ErrorKind::ConnectionRefused => {
@@ -63,9 +63,9 @@ fn make_room(path: &Path, address: &SockAddr) -> anyhow::Result<()> {
 
 impl Drop for SocketFile {
     fn drop(&mut self) {
-        let is_ours = |found: &fs::Metadata| (found.dev(), found.ino()) == self.is;
+        let is_ours = |found: &fs::Metadata| (found.dev(), found.ino()) == self.inode;
         if fs::symlink_metadata(&self.path).is_ok_and(|found| is_ours(&found)) {
-            // The next start replaces it if this fails.
+            // If removal fails, the next start replaces the file.
             let _: io::Result<()> = fs::remove_file(&self.path);
         }
     }
@@ -78,23 +78,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_dead_daemons_socket_is_replaced_and_a_living_ones_is_not() {
+    fn stale_socket_is_replaced_but_live_socket_is_not() {
         let directory = tempfile::tempdir().expect("a directory");
         let path = directory.path().join("admin.sock");
-        // Dropped without its file being removed, as by SIGKILL.
+        // Leave the file behind, as SIGKILL would.
         drop(UnixListener::bind(&path).expect("a listener"));
         assert!(path.exists());
         let (_listener, file) = listen(&path).expect("the dead one is replaced");
         UnixStream::connect(&path).expect("it listens");
-        let refused = listen(&path).expect_err("it lives").to_string();
+        let refused = listen(&path).expect_err("the socket is in use").to_string();
         assert!(refused.contains("another daemon"), "{refused}");
-        UnixStream::connect(&path).expect("it listens still");
+        UnixStream::connect(&path).expect("the socket still listens");
         drop(file);
         assert!(!path.exists());
     }
 
     #[test]
-    fn only_its_user_and_group_may_open_it() {
+    fn socket_is_accessible_to_user_and_group_only() {
         let directory = tempfile::tempdir().expect("a directory");
         let path = directory.path().join("admin.sock");
         let _held = listen(&path).expect("a socket");
@@ -102,7 +102,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_socket_stays_and_is_named() {
+    fn regular_file_and_missing_directory_are_errors() {
         let directory = tempfile::tempdir().expect("a directory");
         let path = directory.path().join("file");
         fs::write(&path, "precious").expect("write");
@@ -113,12 +113,12 @@ mod tests {
     }
 
     #[test]
-    fn a_file_that_is_another_daemons_by_now_stays() {
+    fn socket_of_another_daemon_is_not_removed() {
         let directory = tempfile::tempdir().expect("a directory");
         let path = directory.path().join("admin.sock");
         let (_listener, file) = listen(&path).expect("a socket");
         fs::remove_file(&path).expect("remove");
-        // Made before the first is gone, or it could get the same inode.
+        // Create the second socket while the first is open, so that it cannot reuse the inode.
         let (_other, _file) = listen(&path).expect("another");
         drop(file);
         assert!(path.exists());

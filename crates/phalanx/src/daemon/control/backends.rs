@@ -1,4 +1,4 @@
-//! Which backends take new flows, by configuration and health.
+//! Selects the backends that take new flows, by configuration and health.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -14,8 +14,7 @@ use crate::config::{BackendConfig, Config, OnFailure, OwnerSite, Protocol, Servi
 use crate::daemon::notices::Weight;
 use crate::health::{Candidate, HealthChange, usable_backends};
 
-/// What new flows of a service go to that enter at `site`, by configuration and health; and whether that is all of them for want of a healthy
-/// one.
+/// Returns the backends for new flows that enter at `site`, and whether the service fails open because none is healthy.
 pub fn usable_of(
     config: &Config,
     service: &ServiceConfig,
@@ -31,7 +30,7 @@ pub fn usable_of(
         .collect();
     let mut usable = usable_backends(&candidates);
     if prefers_site(config, service) && !usable.fail_open {
-        keep_near(site, service, &mut usable.weights);
+        prefer_local(site, service, &mut usable.weights);
     }
     let backends = ids
         .into_iter()
@@ -42,29 +41,29 @@ pub fn usable_of(
     (backends, usable.fail_open)
 }
 
-/// Whether it counts for a service's new flows at which site they enter.
+/// Returns true if the service's new flows prefer backends at their entry site.
 fn prefers_site(config: &Config, service: &ServiceConfig) -> bool {
     config.cluster.owner_site == OwnerSite::Entry
         && service.backends.iter().any(|backend| !backend.site.is_empty())
 }
 
-/// Leaves the backends of `site` alone, if there are enough of them.
-fn keep_near(site: &str, service: &ServiceConfig, weights: &mut [u32]) {
-    let is_near = |backend: &BackendConfig| backend.site == site;
-    let near = || service.backends.iter().zip(&*weights).filter(|(backend, _)| is_near(backend));
-    // Those that drain are missed like those that fail: the others have their share.
-    let all: u64 = near().map(|(backend, _)| u64::from(backend.weight)).sum();
-    let usable: u64 = near().map(|(_, weight)| u64::from(*weight)).sum();
+/// Zeroes the weights of remote backends, if at least `local_percent` of the weight at `site` is usable.
+fn prefer_local(site: &str, service: &ServiceConfig, weights: &mut [u32]) {
+    let is_local = |backend: &BackendConfig| backend.site == site;
+    let local = || service.backends.iter().zip(&*weights).filter(|(backend, _)| is_local(backend));
+    // Draining backends count as missing capacity, like failed ones, because the others must take their share.
+    let all: u64 = local().map(|(backend, _)| u64::from(backend.weight)).sum();
+    let usable: u64 = local().map(|(_, weight)| u64::from(*weight)).sum();
     if usable > 0 && usable * 100 >= all * u64::from(service.local_percent) {
         for (weight, backend) in weights.iter_mut().zip(&service.backends) {
-            if !is_near(backend) {
+            if !is_local(backend) {
                 *weight = 0;
             }
         }
     }
 }
 
-/// The services of a configuration as the core knows them.
+/// Converts the configured services to the core's representation.
 pub fn services(config: &Config) -> Vec<Service> {
     let service = |service: &ServiceConfig| Service {
         address: service.address,
@@ -82,12 +81,12 @@ pub fn services(config: &Config) -> Vec<Service> {
 }
 
 impl ControlDriver {
-    /// Says what has become of a backend. [`Self::update_backends`] must follow.
+    /// Reports a change in a backend's health. The caller must then call [`Self::update_backends`].
     pub(super) fn handle_health(&mut self, change: HealthChange) {
         let HealthChange { service, backend, healthy, reason } = change;
         let name = format!("backend {} of service {service}", backend.ip());
         let before = self.health.get(&(service, backend)).copied();
-        let (level, sentence) = match (healthy, before) {
+        let (level, message) = match (healthy, before) {
             (true, _) => (ChangeLevel::Info, "passes its checks: it takes new connections".to_owned()),
             (false, Some(false)) => (
                 ChangeLevel::Warning,
@@ -97,10 +96,10 @@ impl ControlDriver {
                 (ChangeLevel::Warning, format!("fails its checks and takes no new connections: {reason}"))
             }
         };
-        self.tell(level, &format!("{name} {sentence}"));
+        self.report(level, &format!("{name} {message}"));
     }
 
-    /// What new flows of a service go to, by configuration and health; and whether that is all of them for want of a healthy one.
+    /// Returns the backends for new flows at this member's site, and whether the service fails open.
     pub(super) fn usable(&self, service: &ServiceConfig) -> (Vec<RankedBackend>, bool) {
         self.usable_at(&self.config.member.site, service)
     }
@@ -121,14 +120,14 @@ impl ControlDriver {
         cluster.sites.iter().map(at).collect()
     }
 
-    /// The backends of a service whose flows are to leave them: those that fail their checks, unless all do (fail open). Nothing ties
-    /// datagrams to a backend; connections end by it, and do so only where the configuration wants it. And those whose drain has passed its
-    /// deadline.
+    /// Returns the backends whose flows are evicted: those whose drain deadline has passed, and those that fail their
+    /// checks, unless all do (fail open). A UDP flow can move to another backend. Eviction ends a TCP connection, so a
+    /// failed check causes it only with `on_failure = "reset"`.
     pub(super) fn failed(&self, service: &ServiceConfig) -> Vec<BackendId> {
         let reset = service.health.as_ref().is_some_and(|health| health.on_failure == OnFailure::Reset);
-        let leave = reset || service.protocol == Protocol::Udp;
+        let evict = reset || service.protocol == Protocol::Udp;
         let mut failed = self.overdue(service);
-        if !leave || self.usable(service).1 {
+        if !evict || self.usable(service).1 {
             return failed;
         }
         let ids = service.backends.iter().map(|backend| service.backend_id(backend));
@@ -138,7 +137,7 @@ impl ControlDriver {
         failed
     }
 
-    /// Brings the backend tables in line with configuration and health; half-open flows in slots that change are replicated first.
+    /// Updates the backend tables from configuration and health. Half-open flows in remapped slots are replicated first.
     pub fn update_backends(&mut self) {
         let now = Instant::now();
         let statuses = self.checks.statuses().into_iter();
@@ -152,18 +151,18 @@ impl ControlDriver {
             self.config.services.iter().map(|service| self.failed(service)).collect();
         self.core.set_failed(&failed);
         let names = self.config.services.iter().map(|service| service.name.clone());
-        self.say_what_fails_open(names.zip(open).collect());
+        self.report_fail_open(names.zip(open).collect());
     }
 
-    fn say_what_fails_open(&mut self, fail_open: HashMap<String, bool>) {
+    fn report_fail_open(&mut self, fail_open: HashMap<String, bool>) {
         let topic = |service: &str| format!("backends of service {service}");
         for (service, open) in &fail_open {
             let before = self.state.fail_open.get(service).copied().unwrap_or_default();
             if *open && !before {
-                let sentence = format!(
+                let message = format!(
                     "no backend of service {service} passes its checks, so all of them are used: see whether they run"
                 );
-                self.shared.notices.set(&topic(service), Weight::Warning, &sentence);
+                self.shared.notices.set(&topic(service), Weight::Warning, &message);
             }
         }
         for (service, _) in self.state.fail_open.iter().filter(|(_, open)| **open) {
@@ -180,7 +179,7 @@ mod tests {
     use super::*;
     use crate::config::tests::Machine;
 
-    /// Members of two sites with two backends each; the weights that new connections have at `site` while some are not healthy.
+    /// Returns the weights for new flows at `site`, with two backends in each of two sites and those in `bad` unhealthy.
     fn weights(site: &str, owner_site: &str, bad: &[u8]) -> Vec<(u8, u32)> {
         let backend = |last: u8, site: &str| {
             format!("[[service.backend]]\naddress = \"10.0.2.{last}\"\nsite = \"{site}\"\n")
@@ -206,10 +205,10 @@ mod tests {
     }
 
     #[test]
-    fn new_connections_stay_with_the_backends_of_their_site_while_half_of_these_are_healthy() {
+    fn local_backends_are_preferred_while_half_are_healthy() {
         assert_eq!(weights("a", "entry", &[]), [(21, 100), (22, 100)]);
         assert_eq!(weights("b", "entry", &[24]), [(23, 100)]);
         assert_eq!(weights("b", "entry", &[23, 24]), [(21, 100), (22, 100)]);
-        assert_eq!(weights("a", "any", &[]).len(), 4, "the twin");
+        assert_eq!(weights("a", "any", &[]).len(), 4, "negative control");
     }
 }

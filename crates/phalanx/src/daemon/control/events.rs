@@ -1,4 +1,4 @@
-//! What membership and core say: carried out, and told to the operator.
+//! Handles the events of the membership and the control core, and reports them to the operator.
 
 use std::time::{Duration, Instant};
 
@@ -14,13 +14,13 @@ use crate::daemon::membership::Command;
 use crate::daemon::notices::Weight;
 use crate::sentences::counted;
 
-/// A dead member is shown for this long, if it does not come back.
+/// How long a dead member stays listed if it does not return.
 const LOST_KEPT: Duration = Duration::from_secs(24 * 3600);
 
-/// What the notice of a plan that is not in force is about.
+/// The notice topic for a plan that the forwarder refused.
 const REFUSED_PLAN: &str = "plan";
 
-/// What notices about a member are about.
+/// Returns the notice topic for a member.
 fn topic_of(id: MemberId) -> String {
     format!("member {id}")
 }
@@ -30,7 +30,7 @@ impl ControlDriver {
         match event {
             MemberEvent::Refused { by, reason } => return Some(End::Refused(reason.sentence(by))),
             MemberEvent::Left => return Some(End::Left),
-            // The view shows for how long these hold, and most pass before anybody could do something: see `say_what_stands`.
+            // Most of these clear before an operator could react. `report_view_problems` reports those that persist.
             MemberEvent::Warning(
                 Warning::BackendsDiffer(_) | Warning::EchoFails(_) | Warning::DistrustsItself,
             ) => {}
@@ -42,29 +42,29 @@ impl ControlDriver {
                 let name = self.name_of(id);
                 self.state.lost.remove(&id);
                 if !self.shared.notices.resolve(&topic_of(id), &format!("{name} is back")) {
-                    self.tell(Info, &format!("{name} is here"));
+                    self.report(Info, &format!("{name} is here"));
                 }
             }
             MemberEvent::MemberDown { id, reason } => self.handle_member_down(id, reason),
             MemberEvent::Liveness { id, liveness: Liveness::Suspect } => {
                 let name = self.name_of(id);
-                self.tell(
+                self.report(
                     Warn,
                     &format!("{name} does not answer: its backups serve its connections meanwhile"),
                 );
             }
             MemberEvent::Liveness { id, liveness: Liveness::Alive } => {
-                self.tell(Info, &format!("{} answers again", self.name_of(id)));
+                self.report(Info, &format!("{} answers again", self.name_of(id)));
             }
-            MemberEvent::StateChanged(MemberState::Joining) => self.tell(Info, "this member joins"),
+            MemberEvent::StateChanged(MemberState::Joining) => self.report(Info, "this member joins"),
             MemberEvent::StateChanged(MemberState::Active) => {
-                self.tell(Info, "this member is active: it takes its share of the connections");
+                self.report(Info, "this member is active: it takes its share of the connections");
             }
             MemberEvent::StateChanged(MemberState::Leaving) => {
-                self.tell(Info, "this member is leaving: it owns no connections any more");
+                self.report(Info, "this member is leaving: it owns no connections any more");
             }
             MemberEvent::Unheard => {
-                self.tell(
+                self.report(
                     Warn,
                     "no other member answers this one: it may be cut off, and asks what they know before it serves their connections",
                 );
@@ -75,17 +75,17 @@ impl ControlDriver {
         None
     }
 
-    /// Says what has changed: in the log, and to who asks for changes later.
-    pub(super) fn tell(&self, level: ChangeLevel, sentence: &str) {
+    /// Logs a change and adds it to the history.
+    pub(super) fn report(&self, level: ChangeLevel, message: &str) {
         match level {
-            Info => tracing::info!("{sentence}"),
-            Warn => tracing::warn!("{sentence}"),
-            ChangeLevel::Error => tracing::error!("{sentence}"),
+            Info => tracing::info!("{message}"),
+            Warn => tracing::warn!("{message}"),
+            ChangeLevel::Error => tracing::error!("{message}"),
         }
-        self.shared.notices.history().add(level, sentence);
+        self.shared.notices.history().add(level, message);
     }
 
-    /// A member as messages call it.
+    /// Formats a member's ID and address for messages.
     pub(super) fn name_of(&self, id: MemberId) -> String {
         match self.state.addresses.get(&id) {
             Some(address) => format!("member {id} ({address})"),
@@ -96,21 +96,21 @@ impl ControlDriver {
     fn handle_member_down(&mut self, id: MemberId, reason: DownReason) {
         let name = self.name_of(id);
         match reason {
-            DownReason::Left => self.tell(Info, &format!("{name} has left, as it was told to")),
+            DownReason::Left => self.report(Info, &format!("{name} has left, as it was told to")),
             DownReason::Restarted => {
-                self.tell(Warn, &format!("{name} has started anew: its backups have its connections"));
+                self.report(Warn, &format!("{name} has started anew: its backups have its connections"));
             }
             DownReason::Confirmed => {
                 self.state.lost.insert(id, Instant::now());
-                let sentence = format!(
+                let message = format!(
                     "{name} is down: its backups have taken over its connections; see whether its machine and its daemon run"
                 );
-                self.shared.notices.set(&topic_of(id), Weight::Warning, &sentence);
+                self.shared.notices.set(&topic_of(id), Weight::Warning, &message);
             }
         }
     }
 
-    /// Members that were replaced under another name do not come back: nobody is reminded of them for ever.
+    /// Forgets members that have been dead for [`LOST_KEPT`]. One that was replaced under a new ID never returns.
     pub(super) fn forget_lost(&mut self, now: Instant) {
         let notices = &self.shared.notices;
         self.state.lost.retain(|id, at| {
@@ -127,32 +127,32 @@ impl ControlDriver {
             ControlEvent::Installed(destinations) => {
                 self.shared.notices.clear(REFUSED_PLAN);
                 self.next_hops.set_destinations(destinations);
-                self.remember();
+                self.store_checkpoint();
             }
             ControlEvent::NotInstalled(error) => {
-                // Each plan after it is refused likewise: it is said once.
-                let sentence = format!("the forwarder refused a plan, the one before goes on: {error}");
-                self.shared.notices.set(REFUSED_PLAN, Weight::Warning, &sentence);
+                // Later plans will be refused too. A notice logs the error only once.
+                let message = format!("the forwarder refused a plan, the one before goes on: {error}");
+                self.shared.notices.set(REFUSED_PLAN, Weight::Warning, &message);
             }
             ControlEvent::Unranked(error) => tracing::error!("the view cannot be ranked: {error}"),
             ControlEvent::ViewChanged => {
                 let view = self.core.view();
                 let digest = format!("{:016x}", view.digest.0);
-                let sentence = match view.ranked().count() {
+                let message = match view.ranked().count() {
                     0 => "no member owns connections yet".to_owned(),
                     1 => "one member owns all connections".to_owned(),
                     count => format!("{count} members share the connections"),
                 };
-                tracing::info!(digest, "{sentence}");
-                self.shared.notices.history().add(Info, &sentence);
+                tracing::info!(digest, "{message}");
+                self.shared.notices.history().add(Info, &message);
             }
             ControlEvent::Slots(slots) => self.membership.command(Command::Slots(slots)),
             ControlEvent::Planned(0) => {}
             ControlEvent::Planned(records) => {
                 tracing::debug!(records, "transfers begin");
                 let what = counted(records, "record of a connection goes", "records of connections go");
-                let sentence = format!("{what} to the members that are to hold them");
-                self.tell(Info, &sentence);
+                let message = format!("{what} to the members that are to hold them");
+                self.report(Info, &message);
             }
             ControlEvent::RoomMade => self.membership.command(Command::RoomMade),
             ControlEvent::ReadyFor(name) => {
@@ -160,19 +160,19 @@ impl ControlDriver {
                 self.membership.command(Command::Done(name));
             }
             ControlEvent::StuckFor(name, peers) => {
-                let sentence = format!(
+                let message = format!(
                     "members {peers:?} do not acknowledge what they are sent for a planned change, which goes on without: \
                      check the path to their transfer port"
                 );
-                tracing::warn!("{sentence}");
-                self.state.warnings.insert(sentence, Instant::now());
+                tracing::warn!("{message}");
+                self.state.warnings.insert(message, Instant::now());
                 self.membership.command(Command::Done(name));
             }
             ControlEvent::Replication(event) => self.handle_replication(event),
             ControlEvent::Refilled(peer, records) => {
                 tracing::warn!(%peer, records, "too much waited for a peer; it gets a table instead");
             }
-            // After a restart that adopted a table in which all is protected.
+            // A restart adopted a table whose flows were all replicated.
             ControlEvent::Missed(0) => {}
             ControlEvent::Missed(flows) => {
                 self.state.counters.found_by_scan += flows as u64;
@@ -203,10 +203,10 @@ impl ControlDriver {
                 tracing::info!(%to, records, "transfer given up: its receiver is gone");
             }
             ReplicationEvent::PeerFull { peer, refused } => {
-                // Its operator hears of it from the peer itself.
+                // The peer warns about its own full table.
                 tracing::debug!(%peer, refused, "a peer's table refuses flows; they stay unprotected");
             }
-            // `Refilled` says so, and the core answers digests itself.
+            // `Refilled` reports an overflow, and the core handles digests itself.
             ReplicationEvent::Overflow { .. }
             | ReplicationEvent::Digests { .. }
             | ReplicationEvent::Time(_)

@@ -1,6 +1,7 @@
-//! What operators have set over the files: in force here, and told to the other members.
+//! Applies overrides on this member and synchronizes them with the other members.
 //!
-//! Members exchange all they have whenever they connect, at once when something is set, and now and then, in case one was missed.
+//! Two members exchange all their overrides when they connect, when an operator sets one, and periodically in case an
+//! update was missed.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -12,107 +13,116 @@ use phalanx_flow::{BackendId, MemberId};
 use phalanx_forwarder::engine::wall_ms;
 use tokio::sync::mpsc;
 
-use super::{ControlDriver, Question, Reply};
+use super::{ControlDriver, PeerRequest, Reply};
 use crate::config::{Config, Protocol, ServiceConfig};
-use crate::daemon::overrides::{Due, Overrides, Subject, Told, Wanted, Word, names};
-use crate::daemon::peers::{Peers, is_unknown};
+use crate::daemon::overrides::{
+    Due, OverrideRequest, OverrideValue, Overrides, Subject, WireOverride, names,
+};
+use crate::daemon::peers::{Peers, is_unsupported};
 
-/// One other member is asked this often for what was missed.
+/// The interval of the periodic exchange, which goes to one peer at a time.
 const EXCHANGE_EVERY: Duration = Duration::from_secs(5);
 
-/// What the file says of things that operators may set otherwise.
+/// The configuration file's values of the settings that overrides can change.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Written {
+pub struct FileConfig {
     /// The services.
     pub services: Vec<ServiceConfig>,
     /// The member's weight.
     pub weight: u32,
 }
 
-impl Written {
-    /// What `config` says, as it was read.
+impl FileConfig {
+    /// Extracts the values from a configuration that has no overrides applied.
     pub fn of(config: &Config) -> Self {
         Self { services: config.services.clone(), weight: config.member.weight }
     }
 }
 
-/// How a member took what it was told.
-enum Heard {
-    /// It knows now what we know, and this is what it has.
-    Knows(Vec<Told>),
-    /// It is of a version that has no overrides.
-    Unaware,
-    /// It did not answer.
-    Silent,
+/// The result of an exchange with one member.
+enum SyncResult {
+    /// The member has our overrides, and replied with its own.
+    Synced(Vec<WireOverride>),
+    /// The member's version does not support overrides.
+    Unsupported,
+    /// The member sent no valid reply.
+    NoReply,
 }
 
-/// What the control task knows of overrides.
-pub(super) struct Exchange {
+/// The overrides, and the state of their synchronization.
+pub(super) struct OverrideSync {
     pub(super) overrides: Arc<Overrides>,
-    /// Members that go by their files alone.
-    unaware: BTreeSet<MemberId>,
+    /// Members whose version does not support overrides.
+    unsupported: BTreeSet<MemberId>,
     turn: usize,
-    asked_at: Option<Instant>,
-    answers: mpsc::UnboundedSender<Answers>,
-    pub(super) inbox: mpsc::UnboundedReceiver<Answers>,
+    synced_at: Option<Instant>,
+    results: mpsc::UnboundedSender<SyncResults>,
+    pub(super) inbox: mpsc::UnboundedReceiver<SyncResults>,
 }
 
-/// Who took it how.
-pub(super) struct Answers(Vec<(MemberId, Heard)>);
+/// The results of one exchange, by member.
+pub(super) struct SyncResults(Vec<(MemberId, SyncResult)>);
 
-impl Default for Exchange {
+impl Default for OverrideSync {
     fn default() -> Self {
-        let (answers, inbox) = mpsc::unbounded_channel();
-        Self { overrides: Arc::default(), unaware: BTreeSet::new(), turn: 0, asked_at: None, answers, inbox }
+        let (results, inbox) = mpsc::unbounded_channel();
+        Self {
+            overrides: Arc::default(),
+            unsupported: BTreeSet::new(),
+            turn: 0,
+            synced_at: None,
+            results,
+            inbox,
+        }
     }
 }
 
 impl ControlDriver {
-    /// Takes an operator's word, tells everybody, and answers when they have heard it.
-    pub(super) fn overrule(&mut self, wanted: Wanted, mut done: Done, reply: Reply) {
+    /// Sets an override, sends it to all members, and replies when each has answered or timed out.
+    pub(super) fn set_override(&mut self, request: OverrideRequest, mut done: Done, reply: Reply) {
         let now = Instant::now();
-        let subject = wanted.subject.clone();
+        let subject = request.subject.clone();
         let overrides = Arc::make_mut(&mut self.state.exchange.overrides);
-        overrides.set(now, wall_ms(), self.config.member.id, wanted);
+        overrides.set(now, wall_ms(), self.config.member.id, request);
         self.apply_overrides(now);
-        self.say_what_is_set(now, &subject);
+        self.report_override(now, &subject);
         let others = self.core.view().members.iter().filter(|member| member.id != self.config.member.id);
         let others: Vec<(MemberId, String)> = others
             .map(|member| {
                 (member.id, format!("{} runs version {}", self.name_of(member.id), member.metadata.version))
             })
             .collect();
-        let told = self.tell_members(now, others.iter().map(|(id, _)| *id).collect());
+        let pending = self.send_overrides(now, others.iter().map(|(id, _)| *id).collect());
         let names: Vec<String> = others.iter().map(|(id, _)| self.name_of(*id)).collect();
-        let answers = self.state.exchange.answers.clone();
+        let results = self.state.exchange.results.clone();
         tokio::spawn(async move {
-            let heard = told.await;
-            for (id, how) in &heard {
-                let Some(place) = others.iter().position(|(other, _)| other == id) else { continue };
-                match how {
-                    Heard::Knows(_) => {}
-                    Heard::Unaware => done.warnings.push(format!(
+            let outcome = pending.await;
+            for (id, result) in &outcome {
+                let Some(index) = others.iter().position(|(other, _)| other == id) else { continue };
+                match result {
+                    SyncResult::Synced(_) => {}
+                    SyncResult::Unsupported => done.warnings.push(format!(
                         "{}, which does not know this command: it goes on by its file",
-                        others[place].1
+                        others[index].1
                     )),
-                    Heard::Silent => done
+                    SyncResult::NoReply => done
                         .warnings
-                        .push(format!("{} does not answer now: it is told as soon as it does", names[place])),
+                        .push(format!("{} does not answer now: it is told as soon as it does", names[index])),
                 }
             }
             let _ = reply.send(Ok(done));
-            let _ = answers.send(Answers(heard));
+            let _ = results.send(SyncResults(outcome));
         });
     }
 
-    /// A member that has just connected is told, and tells.
-    pub(super) fn greet(&mut self, now: Instant, peer: MemberId) {
-        self.state.exchange.unaware.remove(&peer);
+    /// Exchanges overrides with a member that has just connected.
+    pub(super) fn sync_new_peer(&mut self, now: Instant, peer: MemberId) {
+        self.state.exchange.unsupported.remove(&peer);
         self.exchange_with(now, peer);
     }
 
-    /// Called every second or so.
-    pub(super) fn look_at_overrides(&mut self, now: Instant) {
+    /// Handles expiries and drain deadlines, and runs the periodic exchange. Called about once per second.
+    pub(super) fn poll_overrides(&mut self, now: Instant) {
         let due = if self.state.exchange.overrides.is_empty() {
             Vec::new()
         } else {
@@ -123,190 +133,195 @@ impl ControlDriver {
         }
         for (subject, due) in due {
             match due {
-                Due::Ends => self.say_what_is_set(now, &subject),
+                Due::Ends => self.report_override(now, &subject),
                 Due::Resets => {
-                    let sentence = format!(
+                    let message = format!(
                         "{} had time to end its connections: those it still has end now",
                         names::of(&subject)
                     );
-                    self.tell(Info, &sentence);
+                    self.report(Info, &message);
                 }
             }
         }
         let exchange = &mut self.state.exchange;
-        let is_due = exchange.asked_at.is_none_or(|at| now.duration_since(at) >= EXCHANGE_EVERY);
+        let is_due = exchange.synced_at.is_none_or(|at| now.duration_since(at) >= EXCHANGE_EVERY);
         let mut peers: Vec<MemberId> = self.state.links.keys().copied().collect();
-        peers.retain(|peer| !exchange.unaware.contains(peer));
+        peers.retain(|peer| !exchange.unsupported.contains(peer));
         if !is_due || exchange.overrides.is_empty() || peers.is_empty() {
             return;
         }
         peers.sort_unstable();
-        exchange.asked_at = Some(now);
+        exchange.synced_at = Some(now);
         exchange.turn = exchange.turn.wrapping_add(1);
         let peer = peers[exchange.turn % peers.len()];
         self.exchange_with(now, peer);
     }
 
     fn exchange_with(&self, now: Instant, peer: MemberId) {
-        let (told, answers) = (self.tell_members(now, vec![peer]), self.state.exchange.answers.clone());
-        tokio::spawn(async move { answers.send(Answers(told.await)) });
+        let (pending, results) = (self.send_overrides(now, vec![peer]), self.state.exchange.results.clone());
+        tokio::spawn(async move { results.send(SyncResults(pending.await)) });
     }
 
-    /// Tells members what we have, and returns what they answer.
-    fn tell_members(
+    /// Sends all overrides to `members`, and returns their replies.
+    fn send_overrides(
         &self,
         now: Instant,
         members: Vec<MemberId>,
-    ) -> impl Future<Output = Vec<(MemberId, Heard)>> + use<> {
-        let question = postcard::to_stdvec(&Question::Overrides(self.state.exchange.overrides.tell(now)));
-        ask_all(self.peers.clone(), members, question.unwrap_or_default())
+    ) -> impl Future<Output = Vec<(MemberId, SyncResult)>> + use<> {
+        let body = postcard::to_stdvec(&PeerRequest::Overrides(self.state.exchange.overrides.to_wire(now)));
+        request_all(self.peers.clone(), members, body.unwrap_or_default())
     }
 
-    /// Another member tells what it has; returns what this one has.
-    pub(super) fn hear_overrides(&mut self, told: Vec<Told>) -> Vec<Told> {
+    /// Merges a peer's overrides, and returns this member's as the reply.
+    pub(super) fn handle_peer_overrides(&mut self, records: Vec<WireOverride>) -> Vec<WireOverride> {
         let now = Instant::now();
-        self.take_overrides(now, told);
-        self.state.exchange.overrides.tell(now)
+        self.merge_overrides(now, records);
+        self.state.exchange.overrides.to_wire(now)
     }
 
-    pub(super) fn handle_answers(&mut self, Answers(answers): Answers) {
-        for (member, heard) in answers {
-            match heard {
-                Heard::Knows(told) => self.take_overrides(Instant::now(), told),
-                Heard::Unaware => drop(self.state.exchange.unaware.insert(member)),
-                Heard::Silent => {}
+    pub(super) fn handle_sync_results(&mut self, SyncResults(results): SyncResults) {
+        for (member, outcome) in results {
+            match outcome {
+                SyncResult::Synced(records) => self.merge_overrides(Instant::now(), records),
+                SyncResult::Unsupported => drop(self.state.exchange.unsupported.insert(member)),
+                SyncResult::NoReply => {}
             }
         }
     }
 
-    fn take_overrides(&mut self, now: Instant, told: Vec<Told>) {
-        if told.is_empty() {
+    fn merge_overrides(&mut self, now: Instant, records: Vec<WireOverride>) {
+        if records.is_empty() {
             return;
         }
         let overrides = Arc::make_mut(&mut self.state.exchange.overrides);
-        let before: BTreeSet<Subject> = overrides.in_force(now).map(|(subject, _)| subject.clone()).collect();
-        let news = overrides.handle_told(now, told);
-        if news.is_empty() {
+        let before: BTreeSet<Subject> = overrides.active(now).map(|(subject, _)| subject.clone()).collect();
+        let changed = overrides.merge(now, records);
+        if changed.is_empty() {
             return;
         }
         self.apply_overrides(now);
-        // Who starts hears of old ones too, which say nothing any more.
+        // A starting member also receives expired and cleared overrides. Those are not logged.
         let overrides = Arc::clone(&self.state.exchange.overrides);
-        for subject in news.iter().filter(|one| before.contains(one) || overrides.get(now, one).is_some()) {
-            self.say_what_is_set(now, subject);
+        for subject in changed.iter().filter(|one| before.contains(one) || overrides.get(now, one).is_some())
+        {
+            self.report_override(now, subject);
         }
     }
 
-    /// Whether a member goes by its file alone, as those of earlier versions do.
-    pub(super) fn is_unaware(&self, member: MemberId) -> bool {
-        self.state.exchange.unaware.contains(&member)
+    /// Returns true if the member's version does not support overrides.
+    pub(super) fn is_override_unsupported(&self, member: MemberId) -> bool {
+        self.state.exchange.unsupported.contains(&member)
     }
 
-    /// Brings what is in force in line with the file and what was set over it.
+    /// Recomputes the effective configuration from the file and the overrides, and applies it.
     pub(super) fn apply_overrides(&mut self, now: Instant) {
         self.apply_to_config(now);
         self.update_backends();
         self.publish_metadata();
-        // Who has been told that it is done, and asks what counts, is not shown what did.
+        // Publish now, so that a client that reads the status right after its action sees the change.
         self.publish_status(now);
     }
 
     pub(super) fn apply_to_config(&mut self, now: Instant) {
         let overrides = &self.state.exchange.overrides;
-        self.config.services = overrides.apply(now, &self.written.services);
-        self.config.member.weight = overrides.weight_of(now, self.config.member.id, self.written.weight);
-        self.state.shown = None;
+        self.config.services = overrides.apply(now, &self.file_config.services);
+        self.config.member.weight = overrides.weight_of(now, self.config.member.id, self.file_config.weight);
+        self.state.config_summary = None;
     }
 
-    /// Backends of a service whose time to end their connections is over.
+    /// Returns the service's backends whose drain deadline has passed.
     pub(super) fn overdue(&self, service: &ServiceConfig) -> Vec<BackendId> {
         let addresses = self.state.exchange.overrides.overdue(Instant::now(), &service.name).into_iter();
         addresses.map(|address| BackendId::new(address, service.method, service.gue_port)).collect()
     }
 
-    /// Says what counts for a subject now, and by whose word.
-    fn say_what_is_set(&self, now: Instant, subject: &Subject) {
+    /// Logs the override that now applies to `subject`, and its author.
+    fn report_override(&self, now: Instant, subject: &Subject) {
         let name = names::of(subject);
-        let sentence = match self.state.exchange.overrides.get(now, subject) {
+        let message = match self.state.exchange.overrides.get(now, subject) {
             Some(set) => {
-                let what = match (set.word, subject) {
-                    (Word::Drain, Subject::Backend(..)) => "takes no new connections".to_owned(),
-                    (Word::Drain, Subject::Member(_)) => "owns no connections".to_owned(),
-                    (Word::Weight(weight), _) => format!("has weight {weight}"),
-                    (Word::File, _) => "goes by the files".to_owned(),
+                let what = match (set.value, subject) {
+                    (OverrideValue::Drain, Subject::Backend(..)) => "takes no new connections".to_owned(),
+                    (OverrideValue::Drain, Subject::Member(_)) => "owns no connections".to_owned(),
+                    (OverrideValue::Weight(weight), _) => format!("has weight {weight}"),
+                    (OverrideValue::File, _) => "goes by the files".to_owned(),
                 };
                 format!("{name} {what}, as {} has set it on member {}", set.author, set.version.member)
             }
             None => format!("{name} goes by the files"),
         };
-        self.tell(Info, &sentence);
+        self.report(Info, &message);
     }
 
-    /// After a reload: what stays in force though the file says something else.
-    pub(super) fn say_what_differs(&self) {
-        for (subject, set) in self.state.exchange.overrides.in_force(Instant::now()) {
-            let Some(file) = self.written.says(self.config.member.id, subject) else { continue };
-            let says = said(set.word);
-            if file != says {
-                let sentence = format!(
-                    "{}: {says} stays in force, as {} has set it, and the file says {file}: `phalanx undrain {}` gives the file its say back",
+    /// Warns after a reload about each active override that differs from the file.
+    pub(super) fn warn_overridden(&self) {
+        for (subject, set) in self.state.exchange.overrides.active(Instant::now()) {
+            let Some(file) = self.file_config.value_of(self.config.member.id, subject) else { continue };
+            let active = format_value(set.value);
+            if file != active {
+                let message = format!(
+                    "{}: {active} stays in force, as {} has set it, and the file says {file}: `phalanx undrain {}` gives the file its say back",
                     names::of(subject),
                     set.author,
                     names::arguments(subject)
                 );
-                self.tell(Warn, &sentence);
+                self.report(Warn, &message);
             }
         }
     }
 }
 
-/// An override's word as the admin API has it.
-pub fn said(word: Word) -> String {
-    match word {
-        Word::File => "what the file says".to_owned(),
-        Word::Drain => "drain".to_owned(),
-        Word::Weight(weight) => format!("weight {weight}"),
+/// Formats an override's value as the admin API shows it.
+pub fn format_value(value: OverrideValue) -> String {
+    match value {
+        OverrideValue::File => "what the file says".to_owned(),
+        OverrideValue::Drain => "drain".to_owned(),
+        OverrideValue::Weight(weight) => format!("weight {weight}"),
     }
 }
 
-impl Written {
-    /// What the file says of a subject, in the same words; `None` if it says nothing of it.
-    pub fn says(&self, local: MemberId, subject: &Subject) -> Option<String> {
+impl FileConfig {
+    /// Formats the file's value for `subject` like an override's value. Returns `None` if the file has no such subject.
+    pub fn value_of(&self, local: MemberId, subject: &Subject) -> Option<String> {
         match subject {
-            Subject::Member(id) => (*id == local.0).then(|| said(Word::Weight(self.weight))),
+            Subject::Member(id) => (*id == local.0).then(|| format_value(OverrideValue::Weight(self.weight))),
             Subject::Backend(name, address) => {
                 let service = self.services.iter().find(|service| service.name == *name)?;
                 let backend = service.backends.iter().find(|backend| backend.address == *address)?;
-                Some(said(if backend.drain { Word::Drain } else { Word::Weight(backend.weight) }))
+                Some(format_value(if backend.drain {
+                    OverrideValue::Drain
+                } else {
+                    OverrideValue::Weight(backend.weight)
+                }))
             }
         }
     }
 }
 
-/// What becomes of the connections that a backend has when its time is over.
-pub(super) const fn fate(protocol: Protocol) -> &'static str {
+/// Describes what happens to a backend's connections at its drain deadline.
+pub(super) const fn deadline_effect(protocol: Protocol) -> &'static str {
     match protocol {
         Protocol::Tcp => "are reset",
         Protocol::Udp => "go to other backends",
     }
 }
 
-async fn ask_all(peers: Peers, members: Vec<MemberId>, question: Vec<u8>) -> Vec<(MemberId, Heard)> {
-    let mut asked = tokio::task::JoinSet::new();
+async fn request_all(peers: Peers, members: Vec<MemberId>, body: Vec<u8>) -> Vec<(MemberId, SyncResult)> {
+    let mut requests = tokio::task::JoinSet::new();
     for member in members {
-        let (peers, question) = (peers.clone(), question.clone());
-        asked.spawn(async move {
-            let heard = match peers.request(member, &question).await {
-                // Some versions end the stream in good order, and say nothing.
-                Ok(bytes) if bytes.is_empty() => Heard::Unaware,
-                Ok(bytes) => postcard::from_bytes(&bytes).map_or(Heard::Silent, Heard::Knows),
-                Err(error) if is_unknown(&error) => Heard::Unaware,
-                Err(_) => Heard::Silent,
+        let (peers, body) = (peers.clone(), body.clone());
+        requests.spawn(async move {
+            let outcome = match peers.request(member, &body).await {
+                // Some older versions finish the stream normally, without a reply.
+                Ok(bytes) if bytes.is_empty() => SyncResult::Unsupported,
+                Ok(bytes) => postcard::from_bytes(&bytes).map_or(SyncResult::NoReply, SyncResult::Synced),
+                Err(error) if is_unsupported(&error) => SyncResult::Unsupported,
+                Err(_) => SyncResult::NoReply,
             };
-            (member, heard)
+            (member, outcome)
         });
     }
-    let mut heard = asked.join_all().await;
-    heard.sort_unstable_by_key(|(member, _)| *member);
-    heard
+    let mut outcome = requests.join_all().await;
+    outcome.sort_unstable_by_key(|(member, _)| *member);
+    outcome
 }

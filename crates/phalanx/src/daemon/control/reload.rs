@@ -1,4 +1,4 @@
-//! Reloads the configuration of a running member: all of it, or nothing.
+//! Reloads the configuration of a running member. A reload applies completely or not at all.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -9,11 +9,11 @@ use phalanx_admin::ChangeLevel;
 use phalanx_membership::KeyRing;
 
 use super::backends::{services, usable_of};
-use super::{ControlDriver, Written};
+use super::{ControlDriver, FileConfig};
 use crate::config::{ClusterConfig, Config, MemberConfig, ServiceConfig};
 use crate::daemon::membership::Command;
 
-/// What is in force once `new` has come in place of `old`: of what waits for a restart nothing reaches anybody.
+/// Merges the reloadable settings of `new` into `old`. Settings that need a restart keep their old values.
 fn reloaded(old: &Config, new: Config) -> Config {
     Config {
         services: new.services,
@@ -48,7 +48,7 @@ impl ControlDriver {
         if let Err(error) = self.checks.reload(&self.config) {
             tracing::error!(%error, "health checks not reloaded although they were prepared");
         }
-        self.written = Arc::new(Written::of(&self.config));
+        self.file_config = Arc::new(FileConfig::of(&self.config));
         self.apply_to_config(now);
         self.update_backends();
         self.membership.command(Command::Shared(self.config.cluster_digests().shared()));
@@ -56,7 +56,7 @@ impl ControlDriver {
         self.membership.command(Command::Keys(keys.clone()));
         self.core.set_keys(&keys);
         self.publish_metadata();
-        self.say_what_differs();
+        self.warn_overridden();
         self.state.counters.reloads += 1;
         tracing::info!(services = self.config.services.len(), "configuration reloaded");
         self.shared.notices.history().add(ChangeLevel::Info, "configuration reloaded");
@@ -93,7 +93,7 @@ mod tests {
     use crate::config::tests::small;
 
     #[test]
-    fn what_waits_for_a_restart_stays_as_it_is_and_the_rest_is_taken_over() {
+    fn reload_applies_only_reloadable_settings() {
         let old = small("");
         let mut new = old.clone();
         new.member.address = "10.9.1.99".parse().expect("an address");

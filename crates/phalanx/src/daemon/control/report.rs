@@ -1,4 +1,4 @@
-//! What others see of this member: its metadata in the gossip, and its status in the admin API.
+//! Publishes this member's gossip metadata and admin API status, and reports problems that the view shows.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -6,57 +6,60 @@ use std::time::{Duration, Instant};
 
 use phalanx_membership::{Digest, Warning};
 
-use super::{ControlDriver, Shown};
+use super::{ConfigSummary, ControlDriver};
 use crate::config::Config;
+use crate::daemon::l2_announcer::L2Announcer;
 use crate::daemon::membership::Command;
-use crate::daemon::neighbours::NeighbourDriver;
 use crate::daemon::notices::Weight;
 use crate::daemon::status::Status;
 
-/// A warning that was said once is shown for this long.
+/// How long a one-off warning stays in the status.
 const WARNING_KEPT: Duration = Duration::from_secs(60);
 
-/// What clients send at the most: Ethernet's MTU.
+/// The largest packet expected from a client: the Ethernet MTU.
 const CLIENT_MTU: u16 = 1500;
 
-/// What the view shows is said once it has held for this long: a member that dies fails its echoes first, and a reload reaches one member
-/// after the other.
-const STANDS_AFTER: Duration = Duration::from_secs(5);
+/// How long a problem in the view must persist before it is reported. Short ones are normal: a dying member first fails
+/// its echoes, and a reload reaches the members one by one.
+const REPORT_AFTER: Duration = Duration::from_secs(5);
 
 impl ControlDriver {
     pub(super) fn publish_metadata(&mut self) {
         let counters = self.forwarder.counters();
-        self.state.fullness.look(Instant::now(), counters.table_full, &self.shared.notices);
+        self.state.table_full.update(Instant::now(), counters.table_full, &self.shared.notices);
         self.metadata.weight = self.state.reach.weight(self.config.member.weight);
         self.metadata.flows = counters.flows;
         self.metadata.unprotected = self.core.replicator().unprotected() as u64;
-        self.metadata.backends = self.shown().backends;
+        self.metadata.backends = self.config_summary().backends;
         self.membership.command(Command::Metadata(self.metadata.clone()));
     }
 
-    /// Tells the others at once when this member can answer neighbours for other addresses than before.
+    /// Gossips at once when the set of VIPs that this member can answer ARP and NDP for has changed.
     pub(super) fn publish_offer(&mut self) {
-        let offer = self.neighbours.as_ref().and_then(NeighbourDriver::offer);
+        let offer = self.l2_announcer.as_ref().and_then(L2Announcer::offer);
         if offer != self.metadata.answers {
             self.metadata.answers = offer;
             self.publish_metadata();
         }
     }
 
-    /// What is shown of the configuration, which takes its time to make for a long one.
-    fn shown(&mut self) -> Shown {
-        let (config, written) = (&self.config, &self.written);
-        let make = || Shown {
+    /// Returns the values derived from the configuration. They are cached because a large configuration makes them slow
+    /// to build.
+    fn config_summary(&mut self) -> ConfigSummary {
+        let (config, file_config) = (&self.config, &self.file_config);
+        let make = || ConfigSummary {
             services: Arc::new(config.services.clone()),
-            // Members whose files are the same must not be told that they differ while they hear of an override one after the other.
+            // Digest the file's values, so that members with equal files report no mismatch while an override spreads.
             backends: Digest(
-                Config { services: written.services.clone(), ..config.clone() }.cluster_digests().backends,
+                Config { services: file_config.services.clone(), ..config.clone() }
+                    .cluster_digests()
+                    .backends,
             ),
         };
-        self.state.shown.get_or_insert_with(make).clone()
+        self.state.config_summary.get_or_insert_with(make).clone()
     }
 
-    /// Says where the path to a peer is too narrow for hand-offs of full-size packets, and what to set.
+    /// Warns if the path MTU to a peer is too small for hand-offs of full-size packets.
     pub(super) fn check_paths(&mut self, now: Instant) {
         if self.config.cluster.handoff_fragment != Some(false) {
             return;
@@ -65,46 +68,47 @@ impl ControlDriver {
         let needed = CLIENT_MTU + phalanx_flow::encap::hand_off_overhead(family);
         for peer in self.state.links.keys() {
             let Some(mtu) = self.peers.path_mtu(*peer).filter(|mtu| *mtu < needed) else { continue };
-            let sentence = format!(
+            let message = format!(
                 "the path to member {peer} takes packets of {mtu} bytes, and hand-offs of full-size packets need {needed}: \
                  set the MTU between members to 1600, or leave cluster.handoff_fragment out"
             );
-            if self.state.warnings.insert(sentence.clone(), now).is_none() {
-                tracing::warn!("{sentence}");
+            if self.state.warnings.insert(message.clone(), now).is_none() {
+                tracing::warn!("{message}");
             }
         }
     }
 
-    /// Says what the view shows that the operator should mend, for as long as it does.
-    pub(super) fn say_what_stands(&mut self, now: Instant) {
+    /// Keeps a notice for each persistent problem that the view shows, and clears it when the problem ends.
+    pub(super) fn report_view_problems(&mut self, now: Instant) {
         let view = Arc::clone(self.core.view());
-        let mut stands: BTreeMap<String, String> = BTreeMap::new();
+        let mut view_problems: BTreeMap<String, String> = BTreeMap::new();
         for member in view.members.iter().filter(|member| member.id != self.config.member.id && member.known)
         {
             if member.metadata.backends != self.metadata.backends {
-                let sentence = Warning::BackendsDiffer(member.id).to_string();
-                stands.insert(format!("backends of {}", member.id), sentence);
+                let message = Warning::BackendsDiffer(member.id).to_string();
+                view_problems.insert(format!("backends of {}", member.id), message);
             }
-            // Who does not answer gossip either is simply not there.
+            // A member that also fails gossip probes is reported as suspected instead.
             if member.echo_failing && !member.suspected {
-                stands.insert(format!("echoes of {}", member.id), Warning::EchoFails(member.id).to_string());
+                view_problems
+                    .insert(format!("echoes of {}", member.id), Warning::EchoFails(member.id).to_string());
             }
         }
         if view.distrusts_itself {
-            stands.insert("own links".to_owned(), Warning::DistrustsItself.to_string());
+            view_problems.insert("own links".to_owned(), Warning::DistrustsItself.to_string());
         }
         let notices = &self.shared.notices;
-        self.state.stands.retain(|topic, _| {
-            let still = stands.contains_key(topic);
+        self.state.view_problems.retain(|topic, _| {
+            let still = view_problems.contains_key(topic);
             if !still {
                 notices.clear(topic);
             }
             still
         });
-        for (topic, sentence) in stands {
-            let since = self.state.stands.entry(topic.clone()).or_insert(now);
-            if now.duration_since(*since) >= STANDS_AFTER {
-                notices.set(&topic, Weight::Warning, &sentence);
+        for (topic, message) in view_problems {
+            let since = self.state.view_problems.entry(topic.clone()).or_insert(now);
+            if now.duration_since(*since) >= REPORT_AFTER {
+                notices.set(&topic, Weight::Warning, &message);
             }
         }
     }
@@ -116,8 +120,8 @@ impl ControlDriver {
             at: now,
             view: Arc::clone(self.core.view()),
             warnings: self.state.warnings.keys().cloned().collect(),
-            services: self.shown().services,
-            written: Arc::clone(&self.written),
+            services: self.config_summary().services,
+            file_config: Arc::clone(&self.file_config),
             overrides: Arc::clone(&self.state.exchange.overrides),
             health: Arc::clone(&self.health),
             fail_open: Arc::clone(&self.state.fail_open),

@@ -1,4 +1,4 @@
-//! Why there is no way to a destination, in words for the operator.
+//! The reasons why a destination is unreachable, and the notices that report them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -7,46 +7,46 @@ use std::net::IpAddr;
 use super::super::notices::{Notices, Weight};
 use crate::source_address::NoSource;
 
-/// Addresses named in one sentence; of the others it says how many.
-const NAMED: usize = 5;
+/// The most addresses listed in one message. The rest are only counted.
+const MAX_LISTED: usize = 5;
 
-/// The topic of all backends together.
+/// The notice topic for having no reachable backend at all.
 const NO_BACKEND: &str = "the way to backends";
 
-/// What stands in the way to a destination.
+/// The reason why a destination is unreachable.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Obstacle {
-    /// Nothing yet: the kernel asks for its hardware address.
-    Asked,
-    /// No route, or one that refuses.
+    /// The kernel is still resolving the MAC address. This is not a failure yet.
+    Resolving,
+    /// There is no route, or the route rejects packets.
     NoRoute,
     /// A tunnel in another address family than `member.address` has no source address.
     NoSource(NoSource),
-    /// The interface that the route names has no carrier.
+    /// The route's interface has no carrier.
     NoCarrier(String),
-    /// Method `l2`, and the route leads by a router: it would route the packet to the service, which is where it came from.
+    /// The method is `l2`, but the route has a gateway. That router would route the packet by its VIP, back to the members.
     BehindRouter(IpAddr),
-    /// Method `l2`, and the interface's packets have no Ethernet header.
+    /// The method is `l2`, but the route's interface is not Ethernet.
     NotEthernet(String),
-    /// The router on the way answers neither ARP nor neighbour discovery on this interface.
-    SilentRouter(IpAddr, String),
-    /// It is this host itself, and its packets cannot be given back to the kernel.
+    /// The gateway does not answer ARP or NDP on this interface.
+    GatewayNoReply(IpAddr, String),
+    /// The destination is this host, and the veth pair that returns packets to the kernel could not be set up.
     Own(String),
-    /// The destination itself does not answer on this interface.
-    Silent(String),
+    /// The destination itself does not answer ARP or NDP on this interface.
+    NoReply(String),
 }
 
 impl Obstacle {
-    /// Whether it lies with this member or its network, and not with the destination, which another member would not reach either.
+    /// Returns true if the fault is in this member or its network. Other members could not reach a faulty destination either.
     pub const fn is_ours(&self) -> bool {
-        !matches!(self, Self::Asked | Self::Silent(_))
+        !matches!(self, Self::Resolving | Self::NoReply(_))
     }
 }
 
 impl fmt::Display for Obstacle {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Asked => write!(f, "the kernel is asking for the hardware address"),
+            Self::Resolving => write!(f, "the kernel is asking for the hardware address"),
             Self::NoRoute => write!(f, "this host has no route there"),
             Self::NoSource(why) => f.write_str(&why.explain()),
             Self::NoCarrier(interface) => {
@@ -63,11 +63,11 @@ impl fmt::Display for Obstacle {
                     "method l2 needs Ethernet, and the way there is interface {interface}: use method ipip or gue"
                 )
             }
-            Self::SilentRouter(router, interface) => {
+            Self::GatewayNoReply(router, interface) => {
                 write!(f, "the router {router} on the way does not answer on {interface}")
             }
             Self::Own(why) => write!(f, "it is this host, and packets cannot be given to it: {why}"),
-            Self::Silent(interface) => {
+            Self::NoReply(interface) => {
                 write!(
                     f,
                     "no answer on {interface} to the question for the hardware address (ARP, neighbour discovery)"
@@ -77,7 +77,7 @@ impl fmt::Display for Obstacle {
     }
 }
 
-/// What a destination is.
+/// The kind of a destination.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Role {
     /// Another member.
@@ -86,31 +86,32 @@ pub enum Role {
     Backend,
 }
 
-/// A destination that cannot be reached now, though it is needed.
+/// A needed destination that is currently unreachable.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Unreachable {
-    /// What it is.
+    /// Whether the destination is a member or a backend.
     pub role: Role,
-    /// What stands in the way.
+    /// The reason why it is unreachable.
     pub why: Obstacle,
-    /// Where it is.
+    /// The destination's address.
     pub address: IpAddr,
 }
 
-/// Says who cannot be reached and why, one sentence an obstacle, and takes back what is over. The topics are kept in `told`.
+/// Sets one notice per role and reason, and clears those that no longer apply. `topics` keeps the active topics between
+/// calls.
 ///
-/// If of the services' backends none is `reachable`, and that is this member's fault, it is not ready.
-pub(super) fn tell(
+/// The member is not ready if `reachable`, the number of reachable backends, is zero because of a local fault.
+pub(super) fn report_unreachable(
     notices: &Notices,
-    told: &mut BTreeSet<String>,
+    topics: &mut BTreeSet<String>,
     unreachable: &BTreeSet<Unreachable>,
     reachable: usize,
 ) {
     let mut by_obstacle: BTreeMap<(Role, &Obstacle), Vec<IpAddr>> = BTreeMap::new();
-    for one in unreachable.iter().filter(|one| one.why != Obstacle::Asked) {
+    for one in unreachable.iter().filter(|one| one.why != Obstacle::Resolving) {
         by_obstacle.entry((one.role, &one.why)).or_default().push(one.address);
     }
-    let mut now = BTreeSet::new();
+    let mut current = BTreeSet::new();
     for ((role, why), addresses) in &by_obstacle {
         let topic = format!("{role:?}s: {why}");
         notices.set(
@@ -118,20 +119,20 @@ pub(super) fn tell(
             Weight::Warning,
             &format!("{} cannot be reached: {why}", names(*role, addresses)),
         );
-        now.insert(topic);
+        current.insert(topic);
     }
     let ours = unreachable.iter().find(|one| one.role == Role::Backend && one.why.is_ours());
     if let Some(first) = ours
         && reachable == 0
     {
-        let sentence = format!("no backend of any service can be reached: {}: {}", first.address, first.why);
-        notices.set(NO_BACKEND, Weight::NotReady, &sentence);
-        now.insert(NO_BACKEND.to_owned());
+        let message = format!("no backend of any service can be reached: {}: {}", first.address, first.why);
+        notices.set(NO_BACKEND, Weight::NotReady, &message);
+        current.insert(NO_BACKEND.to_owned());
     }
-    for over in told.difference(&now) {
-        notices.clear(over);
+    for ended in topics.difference(&current) {
+        notices.clear(ended);
     }
-    *told = now;
+    *topics = current;
 }
 
 fn names(role: Role, addresses: &[IpAddr]) -> String {
@@ -141,7 +142,7 @@ fn names(role: Role, addresses: &[IpAddr]) -> String {
         (Role::Backend, 1) => "backend",
         (Role::Backend, _) => "backends",
     };
-    let named: Vec<String> = addresses.iter().take(NAMED).map(IpAddr::to_string).collect();
+    let named: Vec<String> = addresses.iter().take(MAX_LISTED).map(IpAddr::to_string).collect();
     let more = match addresses.len() - named.len() {
         0 => String::new(),
         more => format!(" and {more} more"),
@@ -157,44 +158,44 @@ mod tests {
         Unreachable { role: Role::Backend, why, address: IpAddr::from([10, 0, 0, last]) }
     }
 
-    fn said(unreachable: &[Unreachable], reachable: usize) -> (Vec<String>, Vec<String>) {
+    fn reported(unreachable: &[Unreachable], reachable: usize) -> (Vec<String>, Vec<String>) {
         let notices = Notices::default();
-        tell(&notices, &mut BTreeSet::new(), &unreachable.iter().cloned().collect(), reachable);
+        report_unreachable(&notices, &mut BTreeSet::new(), &unreachable.iter().cloned().collect(), reachable);
         (notices.of(Weight::NotReady), notices.of(Weight::Warning))
     }
 
     #[test]
-    fn a_member_that_has_no_way_to_any_backend_is_not_ready() {
-        let both = [backend(1, Obstacle::NoRoute), backend(2, Obstacle::Silent("eth1".to_owned()))];
-        let (not_ready, warnings) = said(&both, 0);
+    fn member_without_a_route_to_any_backend_is_not_ready() {
+        let both = [backend(1, Obstacle::NoRoute), backend(2, Obstacle::NoReply("eth1".to_owned()))];
+        let (not_ready, warnings) = reported(&both, 0);
         assert_eq!(
             not_ready,
             ["no backend of any service can be reached: 10.0.0.1: this host has no route there"]
         );
         assert_eq!(warnings.len(), 2);
-        // Twins: one more that can be reached; and none that another member would reach.
-        assert_eq!(said(&both, 1).0, [""; 0]);
-        assert_eq!(said(&both[1..], 0).0, [""; 0]);
-        assert_eq!(said(&[], 0), (vec![], vec![]));
+        // Negative controls: one backend is reachable, or the only fault is the backend's own.
+        assert_eq!(reported(&both, 1).0, [""; 0]);
+        assert_eq!(reported(&both[1..], 0).0, [""; 0]);
+        assert_eq!(reported(&[], 0), (vec![], vec![]));
     }
 
     #[test]
-    fn those_with_one_obstacle_share_a_sentence_of_bounded_length() {
+    fn destinations_with_one_reason_share_a_bounded_message() {
         let router = IpAddr::from([10, 0, 9, 1]);
         let many: Vec<Unreachable> = (1..=200).map(|n| backend(n, Obstacle::BehindRouter(router))).collect();
-        let (_, warnings) = said(&many, 100);
-        let [sentence] = &warnings[..] else { panic!("{warnings:?}") };
+        let (_, warnings) = reported(&many, 100);
+        let [message] = &warnings[..] else { panic!("{warnings:?}") };
         for part in ["backends 10.0.0.1, 10.0.0.2,", "and 195 more cannot be reached", "router 10.0.9.1"] {
-            assert!(sentence.contains(part), "{sentence}");
+            assert!(message.contains(part), "{message}");
         }
     }
 
     #[test]
-    fn what_is_over_is_taken_back_and_a_question_is_no_obstacle_yet() {
-        let (notices, mut told) = (Notices::default(), BTreeSet::new());
-        tell(&notices, &mut told, &BTreeSet::from([backend(1, Obstacle::NoRoute)]), 0);
+    fn notices_are_cleared_while_a_destination_is_resolving() {
+        let (notices, mut topics) = (Notices::default(), BTreeSet::new());
+        report_unreachable(&notices, &mut topics, &BTreeSet::from([backend(1, Obstacle::NoRoute)]), 0);
         assert_eq!((notices.of(Weight::NotReady).len(), notices.of(Weight::Warning).len()), (1, 1));
-        tell(&notices, &mut told, &BTreeSet::from([backend(1, Obstacle::Asked)]), 0);
+        report_unreachable(&notices, &mut topics, &BTreeSet::from([backend(1, Obstacle::Resolving)]), 0);
         assert_eq!((notices.of(Weight::NotReady).len(), notices.of(Weight::Warning).len()), (0, 0));
     }
 }

@@ -1,7 +1,7 @@
-//! The way to a backend that is this host itself.
+//! Delivers packets to a backend on this host.
 //!
-//! The kernel takes no packet for its own that it is told to send. A pair of virtual interfaces turns it round: what the forwarder sends by
-//! the one comes in by the other, like any packet from the network.
+//! The kernel does not deliver locally a frame that it is asked to transmit. A veth pair loops it back: the forwarder
+//! sends on one end, and the kernel receives on the other as if from the network.
 //!
 //! ```text
 //!  router ─► eth0 ─► forwarder ─┬─► eth0 ─► other backends
@@ -17,20 +17,21 @@ use phalanx_netlink::{Address, Netlink, Veth, merge_received};
 
 use crate::backend_setup::PLACEHOLDER_ADDRESS;
 
-/// The two ends.
+/// The two ends of the veth pair.
 const OUT: &str = "phx-out";
 const IN: &str = "phx-in";
 
-/// Nothing is too long for it: who came in by a network fits there already.
+/// The largest possible MTU, so that every packet received from the network fits.
 const MTU: u16 = u16::MAX;
 
 /// The outer source address of IPv6 tunnels to this host, from the discard prefix (RFC 6666). These packets never leave the host, and
 /// `ip6tnl0` drops packets from a local address (`ip6_tnl_rcv_ctl` in net/ipv6/ip6_tunnel.c).
 pub(super) const OWN_TUNNEL_SOURCE: IpAddr = IpAddr::V6(Ipv6Addr::new(0x100, 0, 0, 0, 0, 0, 0, 1));
 
-/// What the receiving end needs, below `/proc/sys/net`. Checks of our own come from an address of this host; clients' packets come in by
-/// another interface than their answers leave by; and nobody is to configure addresses there. The kernel uses the higher of
-/// `all.rp_filter` and the interface's value, so loose mode (2) holds whatever the host has set.
+/// The sysctls for the veth pair, relative to `/proc/sys/net`. This member's health checks have a local source address
+/// (`accept_local`). Replies to clients leave by another interface (`rp_filter`). IPv6 must not autoconfigure addresses
+/// on the pair. The kernel uses the higher of `all.rp_filter` and the interface's value, so loose mode (2) holds
+/// whatever the host has set.
 const SETTINGS: [(&str, &str); 6] = [
     ("ipv4/conf/phx-in/accept_local", "1"),
     ("ipv4/conf/phx-in/rp_filter", "2"),
@@ -40,20 +41,20 @@ const SETTINGS: [(&str, &str); 6] = [
     ("ipv6/conf/phx-out/disable_ipv6", "1"),
 ];
 
-/// Makes the interfaces when a backend is this host, and removes them in the end.
+/// Creates the veth pair when a backend is on this host, and removes it on drop.
 #[derive(Debug, Default)]
 pub struct OwnBackend {
-    is_made: bool,
+    is_created: bool,
 }
 
 impl OwnBackend {
-    /// The next hop to this host.
+    /// Returns the next hop to this host, and creates the veth pair if necessary.
     pub fn next_hop(&mut self, netlink: &mut Netlink) -> anyhow::Result<NextHop> {
         let (out, inward) = match (netlink.link(OUT), netlink.link(IN)) {
-            (Ok(out), Ok(inward)) if self.is_made && out.up && inward.up => (out, inward),
-            _ => make(netlink)?,
+            (Ok(out), Ok(inward)) if self.is_created && out.up && inward.up => (out, inward),
+            _ => create_pair(netlink)?,
         };
-        self.is_made = true;
+        self.is_created = true;
         let (source, destination) = out.mac.zip(inward.mac).context("interfaces without addresses")?;
         Ok(NextHop { interface: out.index, source_mac: source.0, destination_mac: destination.0, mtu: MTU })
     }
@@ -61,29 +62,29 @@ impl OwnBackend {
 
 impl Drop for OwnBackend {
     fn drop(&mut self) {
-        if self.is_made {
+        if self.is_created {
             remove();
         }
     }
 }
 
-/// Removes the interfaces; whether they were there.
+/// Removes the veth pair. Returns true if it existed.
 pub fn remove() -> bool {
     let Ok(mut netlink) = Netlink::open() else { return false };
     netlink.link(OUT).is_ok_and(|link| netlink.delete_link(link.index).is_ok())
 }
 
-fn make(netlink: &mut Netlink) -> anyhow::Result<(phalanx_netlink::Link, phalanx_netlink::Link)> {
+fn create_pair(netlink: &mut Netlink) -> anyhow::Result<(phalanx_netlink::Link, phalanx_netlink::Link)> {
     let pair =
         Veth { name: OUT, peer: IN, peer_netns: None, mtu: Some(u32::from(MTU)), mac: None, peer_mac: None };
     match netlink.create_veth(&pair) {
-        // Those of a daemon that was killed.
+        // Reuse a pair that a killed daemon left behind.
         Err(error) if !error.is_exists() => return Err(error.into()),
         _ => {}
     }
     for (name, value) in SETTINGS {
         let path = format!("/proc/sys/net/{name}");
-        // A host without IPv6 has not all of them.
+        // The IPv6 settings are missing on a host without IPv6.
         if fs::exists(&path).unwrap_or(false) {
             fs::write(&path, value).with_context(|| format!("cannot set {path} to {value}"))?;
         }

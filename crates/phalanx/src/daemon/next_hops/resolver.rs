@@ -1,7 +1,7 @@
-//! From the kernel's routes and neighbours to next hops.
+//! Computes next hops from the kernel's routes and neighbours.
 //!
-//! Routes are read when something changed that decides on them; what is heard of neighbours is taken as it comes, and only theirs that
-//! we send to.
+//! Routes are reread after a change that can affect them. Neighbour events are applied as they arrive, but only for the
+//! neighbours that this member sends to.
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::net::IpAddr;
@@ -17,98 +17,99 @@ use super::own_backend::{OWN_TUNNEL_SOURCE, OwnBackend};
 use crate::path_mtu::learned::PathMtus;
 use crate::source_address::{self, NoSource};
 
-/// Neighbours are confirmed this often, so that a MAC that moved is noticed though we never hear its owner's replies.
-const CONFIRM: Duration = Duration::from_secs(10);
-/// One that does not answer is asked again this often.
-const ASK_AGAIN: Duration = Duration::from_secs(1);
+/// The interval at which neighbours are probed. With DSR the member sees no replies, and would not notice a changed MAC
+/// address otherwise.
+const CONFIRM_INTERVAL: Duration = Duration::from_secs(10);
+/// The probe interval for a neighbour that does not answer.
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// An address on an interface.
-type Place = (u32, IpAddr);
+/// An interface index and a neighbour's address.
+type NeighbourKey = (u32, IpAddr);
 
-/// A way that the kernel's routes name.
+/// One path of a kernel route.
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct Way {
+struct RoutePath {
     interface: u32,
-    /// For sentences.
+    /// The interface's name, for messages.
     name: String,
     source: Mac,
     mtu: u16,
-    /// Whose hardware address is needed: the router's, or the destination's own. None where packets have no link header.
+    /// The address to resolve: the gateway's or the destination's own. `None` if the interface has no link-layer header.
     neighbour: Option<IpAddr>,
     is_router: bool,
 }
 
-/// What the routes say of a destination.
+/// The result of a route lookup for a destination.
 #[derive(Clone, Debug)]
-enum Found {
-    /// A member at an address of this host: nothing is ever sent to it.
+enum RouteResult {
+    /// A member with an address of this host. Nothing is ever sent to it.
     Local,
-    /// A backend at an address of this host, and the way back into it.
+    /// A backend with an address of this host, and the next hop that loops packets back.
     Own(NextHop),
-    /// These ways, the kernel's choice first. Others are looked for only if nobody answers there.
-    Ways(Vec<Way>),
-    /// None.
-    Nothing(Obstacle),
+    /// The route's paths, with the kernel's choice first. Others are looked up only if that one does not work.
+    Paths(Vec<RoutePath>),
+    /// There is no usable route.
+    Unusable(Obstacle),
 }
 
-/// What is known of a neighbour that we send to.
+/// The state of a neighbour that this member sends to.
 #[derive(Clone, Copy, Debug)]
-struct Peer {
-    /// The last good one: who is being confirmed, or does not answer for a moment, keeps it.
+struct NeighbourState {
+    /// The last valid MAC address. It is kept while the neighbour is probed or briefly does not answer.
     mac: Option<Mac>,
-    answers: Answers,
-    /// Set by hand, and never asked about.
+    resolution: Resolution,
+    /// The entry is static, and is never probed.
     is_fixed: bool,
-    asked: Option<Instant>,
+    probed_at: Option<Instant>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Answers {
-    NotYet,
-    Yes,
-    No,
+enum Resolution {
+    Pending,
+    Resolved,
+    Failed,
 }
 
-impl Peer {
-    const NEW: Self = Self { mac: None, answers: Answers::NotYet, is_fixed: false, asked: None };
+impl NeighbourState {
+    const NEW: Self = Self { mac: None, resolution: Resolution::Pending, is_fixed: false, probed_at: None };
 
-    /// Takes what the kernel says now; whether that changes where packets go, or what is said of them.
-    fn hear(&mut self, neighbour: &Neighbour) -> bool {
-        let before = (self.mac, self.answers);
+    /// Applies the kernel's neighbour entry. Returns true if the MAC address or the reachability changed.
+    fn handle_neighbour(&mut self, neighbour: &Neighbour) -> bool {
+        let before = (self.mac, self.resolution);
         self.is_fixed = neighbour.is_fixed();
         match (neighbour.usable_mac(), neighbour.state) {
-            (Some(mac), _) => (self.mac, self.answers) = (Some(mac), Answers::Yes),
-            (None, Reachability::Failed) => self.answers = Answers::No,
-            // Being asked, or forgotten: what was known counts until the kernel says more, which it is asked for at once.
-            (None, Reachability::Unknown) => self.asked = None,
+            (Some(mac), _) => (self.mac, self.resolution) = (Some(mac), Resolution::Resolved),
+            (None, Reachability::Failed) => self.resolution = Resolution::Failed,
+            // The kernel has dropped the entry. Keep the last known state, and probe at the next tick.
+            (None, Reachability::Unknown) => self.probed_at = None,
             (None, _) => {}
         }
-        before != (self.mac, self.answers)
+        before != (self.mac, self.resolution)
     }
 }
 
-/// What is known of all destinations.
+/// The next hops and reachability of all destinations.
 #[derive(Debug, Default)]
-pub(super) struct Answer {
+pub(super) struct ResolvedHops {
     pub(super) next_hops: NextHops,
     pub(super) unreachable: BTreeSet<Unreachable>,
-    /// Needed ones without any next hop.
+    /// The needed destinations that have no next hop at all.
     pub(super) unresolved: BTreeSet<IpAddr>,
-    /// How many backends of services can be reached.
+    /// The number of reachable backends.
     pub(super) reachable: usize,
-    /// Members that send this host clients' packets in plain frames, because it is a backend.
-    pub(super) fellows: Vec<[u8; 6]>,
+    /// The MAC addresses of the members that send client packets to this host, unencapsulated, as an L2 backend.
+    pub(super) peer_macs: Vec<[u8; 6]>,
 }
 
 pub(super) struct Resolver {
     netlink: Netlink,
-    /// What routers say of paths, which may be less than what the first interface takes.
+    /// Path MTUs learned from ICMP, which may be lower than the egress interface's MTU.
     path_mtus: Arc<PathMtus>,
-    found: HashMap<Destination, Found>,
+    found: HashMap<Destination, RouteResult>,
     /// Outer source addresses of the tunnels that do not use `member.address`.
     sources: HashMap<Destination, IpAddr>,
-    peers: HashMap<Place, Peer>,
-    /// As they were when the routes were read.
+    neighbours: HashMap<NeighbourKey, NeighbourState>,
+    /// The links as of the last time that the routes were read.
     links: HashMap<u32, Link>,
     own_backend: OwnBackend,
 }
@@ -120,13 +121,13 @@ impl Resolver {
             path_mtus,
             found: HashMap::new(),
             sources: HashMap::new(),
-            peers: HashMap::new(),
+            neighbours: HashMap::new(),
             links: HashMap::new(),
             own_backend: OwnBackend::default(),
         }
     }
 
-    /// Reads the ways to all destinations anew.
+    /// Looks up the routes to all destinations again.
     pub(super) fn read(&mut self, destinations: &Destinations, now: Instant) {
         self.links.clear();
         let before = std::mem::take(&mut self.found);
@@ -137,15 +138,15 @@ impl Resolver {
             }
         }
         self.sources.retain(|destination, _| self.found.contains_key(destination));
-        let ways = self.found.values().filter_map(|found| match found {
-            Found::Ways(ways) => Some(ways),
-            Found::Local | Found::Own(_) | Found::Nothing(_) => None,
+        let paths = self.found.values().filter_map(|found| match found {
+            RouteResult::Paths(paths) => Some(paths),
+            RouteResult::Local | RouteResult::Own(_) | RouteResult::Unusable(_) => None,
         });
-        let places: HashSet<Place> = ways.flatten().filter_map(Way::place).collect();
-        self.peers.retain(|place, _| places.contains(place));
+        let keys: HashSet<NeighbourKey> = paths.flatten().filter_map(RoutePath::key).collect();
+        self.neighbours.retain(|key, _| keys.contains(key));
     }
 
-    /// Reads the ways to those destinations that are new.
+    /// Looks up the routes to new destinations only.
     pub(super) fn read_new(&mut self, destinations: &Destinations, now: Instant) {
         for destination in destinations.members.iter().chain(&destinations.backends) {
             if !self.found.contains_key(destination) {
@@ -155,29 +156,32 @@ impl Resolver {
         }
     }
 
-    /// Takes news of a neighbour; whether they matter to us.
-    pub(super) fn hear(&mut self, neighbour: &Neighbour) -> bool {
-        let peer = self.peers.get_mut(&(neighbour.index, neighbour.address));
-        peer.is_some_and(|peer| peer.hear(neighbour))
+    /// Applies a neighbour event. Returns true if it affects a next hop.
+    pub(super) fn handle_neighbour(&mut self, neighbour: &Neighbour) -> bool {
+        let entry = self.neighbours.get_mut(&(neighbour.index, neighbour.address));
+        entry.is_some_and(|entry| entry.handle_neighbour(neighbour))
     }
 
-    /// Looks at every neighbour, after news of them were lost.
-    pub(super) fn look_again(&mut self) {
-        for (&(interface, address), peer) in &mut self.peers {
+    /// Rereads every neighbour entry, after netlink events were lost.
+    pub(super) fn reread_neighbours(&mut self) {
+        for (&(interface, address), entry) in &mut self.neighbours {
             let unknown = Neighbour { index: interface, address, mac: None, state: Reachability::Unknown };
             match self.netlink.neighbour(interface, address) {
-                Ok(found) => _ = peer.hear(&found.unwrap_or(unknown)),
+                Ok(found) => _ = entry.handle_neighbour(&found.unwrap_or(unknown)),
                 Err(error) => tracing::debug!(%error, "next hops"),
             }
         }
     }
 
-    /// Has the kernel ask for neighbours that do not answer, and confirm the others now and then.
-    pub(super) fn ask(&mut self, now: Instant) {
-        for (&(interface, address), peer) in &mut self.peers {
-            let pause = if peer.answers == Answers::Yes { CONFIRM } else { ASK_AGAIN };
-            if !peer.is_fixed && peer.asked.is_none_or(|asked| now.duration_since(asked) >= pause) {
-                peer.asked = Some(now);
+    /// Makes the kernel probe the neighbours that are due: often if they do not answer, and occasionally if they do.
+    pub(super) fn probe_neighbours(&mut self, now: Instant) {
+        for (&(interface, address), entry) in &mut self.neighbours {
+            let pause =
+                if entry.resolution == Resolution::Resolved { CONFIRM_INTERVAL } else { RETRY_INTERVAL };
+            if !entry.is_fixed
+                && entry.probed_at.is_none_or(|probed_at| now.duration_since(probed_at) >= pause)
+            {
+                entry.probed_at = Some(now);
                 if let Err(error) = self.netlink.resolve_neighbour(interface, address) {
                     tracing::debug!(%error, "next hops");
                 }
@@ -185,47 +189,47 @@ impl Resolver {
         }
     }
 
-    /// Puts together what is known.
-    pub(super) fn answer(&self, destinations: &Destinations, now: Instant) -> Answer {
-        let mut answer = Answer::default();
+    /// Builds the next hops from the current routes and neighbours.
+    pub(super) fn resolve(&self, destinations: &Destinations, now: Instant) -> ResolvedHops {
+        let mut hops = ResolvedHops::default();
         let mut of = |destinations: &[Destination], role: Role| -> Vec<Option<NextHop>> {
             let one = |destination: &Destination| {
                 let (next_hop, obstacle) = self.choose(destination);
-                // We are in the list of members ourselves.
+                // The list of members includes this member.
                 let is_us = role == Role::Member && destination.source == Some(destination.address);
                 if destination.is_needed && !is_us {
-                    answer.reachable += usize::from(role == Role::Backend && obstacle.is_none());
+                    hops.reachable += usize::from(role == Role::Backend && obstacle.is_none());
                     if let Some(why) = obstacle {
                         let address = destination.address;
                         if next_hop.is_none() {
-                            answer.unresolved.insert(address);
+                            hops.unresolved.insert(address);
                         }
-                        answer.unreachable.insert(Unreachable { role, why, address });
+                        hops.unreachable.insert(Unreachable { role, why, address });
                     }
                 }
-                let path = self.path_mtus.to(destination.address, now).unwrap_or(u16::MAX);
-                next_hop.map(|next_hop| NextHop { mtu: next_hop.mtu.min(path), ..next_hop })
+                let path_mtu = self.path_mtus.to(destination.address, now).unwrap_or(u16::MAX);
+                next_hop.map(|next_hop| NextHop { mtu: next_hop.mtu.min(path_mtu), ..next_hop })
             };
             destinations.iter().map(one).collect()
         };
         let members = of(&destinations.members, Role::Member);
         let backends = of(&destinations.backends, Role::Backend);
-        answer.fellows = self.fellows(destinations, &members);
+        hops.peer_macs = self.peer_macs(destinations, &members);
         // The list stays empty where all tunnels use `member.address`, which saves the packet path a cache line.
         let with_source = destinations.backends.iter().filter(|_| !self.sources.is_empty());
         let sources = with_source.map(|backend| self.sources.get(backend).copied()).collect();
-        answer.next_hops = NextHops { members, backends, sources };
-        answer
+        hops.next_hops = NextHops { members, backends, sources };
+        hops
     }
 
-    /// The members that send to this host by their hardware addresses, if it is a backend that is reached so. Who is behind a router has
-    /// the router's.
-    fn fellows(&self, destinations: &Destinations, next_hops: &[Option<NextHop>]) -> Vec<[u8; 6]> {
-        let is_own = |backend: &Destination| matches!(self.found.get(backend), Some(Found::Own(_)));
+    /// Returns the MAC addresses of the on-link members, if this host is an L2 backend. Members behind a router are
+    /// omitted, because their frames carry the router's address.
+    fn peer_macs(&self, destinations: &Destinations, next_hops: &[Option<NextHop>]) -> Vec<[u8; 6]> {
+        let is_own = |backend: &Destination| matches!(self.found.get(backend), Some(RouteResult::Own(_)));
         if !destinations.backends.iter().any(|backend| backend.is_on_link() && is_own(backend)) {
             return Vec::new();
         }
-        let is_neighbour = |member: &Destination| matches!(self.found.get(member), Some(Found::Ways(ways)) if ways.iter().all(|way| !way.is_router));
+        let is_neighbour = |member: &Destination| matches!(self.found.get(member), Some(RouteResult::Paths(paths)) if paths.iter().all(|path| !path.is_router));
         let members = destinations.members.iter().zip(next_hops);
         members
             .filter(|(member, _)| is_neighbour(member))
@@ -234,30 +238,31 @@ impl Resolver {
             .collect()
     }
 
-    /// The first way where somebody answers; else the first by which somebody once did, and what is amiss with it.
+    /// Returns the first path whose neighbour answers. Otherwise returns the first with a known MAC address, if any,
+    /// and the obstacle.
     fn choose(&self, destination: &Destination) -> (Option<NextHop>, Option<Obstacle>) {
-        let ways = match self.found.get(destination) {
-            Some(Found::Ways(ways)) => ways,
-            Some(Found::Local) => return (None, None),
-            Some(Found::Own(next_hop)) => return (Some(*next_hop), None),
-            Some(Found::Nothing(obstacle)) => return (None, Some(obstacle.clone())),
-            None => return (None, Some(Obstacle::Asked)),
+        let paths = match self.found.get(destination) {
+            Some(RouteResult::Paths(paths)) => paths,
+            Some(RouteResult::Local) => return (None, None),
+            Some(RouteResult::Own(next_hop)) => return (Some(*next_hop), None),
+            Some(RouteResult::Unusable(obstacle)) => return (None, Some(obstacle.clone())),
+            None => return (None, Some(Obstacle::Resolving)),
         };
         let mut last = None;
         let mut obstacle = None;
-        for way in ways {
-            let Some(place) = way.place() else { return (Some(way.next_hop(Mac::default())), None) };
-            let peer = self.peers.get(&place).copied().unwrap_or(Peer::NEW);
-            let next_hop = peer.mac.map(|mac| way.next_hop(mac));
-            if next_hop.is_some() && peer.answers == Answers::Yes {
+        for path in paths {
+            let Some(key) = path.key() else { return (Some(path.next_hop(Mac::default())), None) };
+            let entry = self.neighbours.get(&key).copied().unwrap_or(NeighbourState::NEW);
+            let next_hop = entry.mac.map(|mac| path.next_hop(mac));
+            if next_hop.is_some() && entry.resolution == Resolution::Resolved {
                 return (next_hop, None);
             }
             last = last.or(next_hop);
             obstacle = obstacle.or_else(|| {
-                Some(match (peer.answers, way.is_router) {
-                    (Answers::No, true) => Obstacle::SilentRouter(place.1, way.name.clone()),
-                    (Answers::No, false) => Obstacle::Silent(way.name.clone()),
-                    _ => Obstacle::Asked,
+                Some(match (entry.resolution, path.is_router) {
+                    (Resolution::Failed, true) => Obstacle::GatewayNoReply(key.1, path.name.clone()),
+                    (Resolution::Failed, false) => Obstacle::NoReply(path.name.clone()),
+                    _ => Obstacle::Resolving,
                 })
             });
         }
@@ -285,36 +290,36 @@ impl Resolver {
         &mut self,
         destination: &Destination,
         vips: &BTreeSet<IpAddr>,
-        before: Option<&Found>,
+        before: Option<&RouteResult>,
         now: Instant,
-    ) -> Found {
+    ) -> RouteResult {
         // A failed request says nothing about the route, so the previous result stays.
         let unchanged = |error: phalanx_netlink::Error| {
             tracing::debug!(address = %destination.address, "next hop: {error}");
-            before.cloned().unwrap_or(Found::Nothing(Obstacle::NoRoute))
+            before.cloned().unwrap_or(RouteResult::Unusable(Obstacle::NoRoute))
         };
-        // A packet that is not wrapped keeps its client's address, and rules about ours do not concern it.
-        let is_said =
+        // An unencapsulated packet keeps the client's source address, so routing rules for the member's address do not apply.
+        let applies =
             |source: &IpAddr| !destination.is_on_link() && source.is_ipv4() == destination.address.is_ipv4();
-        let mut source = destination.source.filter(is_said);
+        let mut source = destination.source.filter(applies);
         let is_tunnel = destination.backend.is_some_and(|_| !destination.is_on_link());
         if is_tunnel && source.is_none() {
             match self.select_source(destination.address, vips) {
                 Ok(Ok(selected)) => source = Some(selected),
                 Ok(Err(why)) => {
                     self.sources.remove(destination);
-                    return Found::Nothing(Obstacle::NoSource(why));
+                    return RouteResult::Unusable(Obstacle::NoSource(why));
                 }
                 Err(error) => return unchanged(error),
             }
         }
         let lookup = Lookup { source, ..Lookup::to(destination.address) };
-        let mut asked = self.netlink.lookup(&lookup);
-        if lookup.source.is_some() && asked.as_ref().is_err_and(phalanx_netlink::Error::is_no_way) {
-            // The kernel finds no way from an address that is on no interface at the moment.
-            asked = self.netlink.lookup(&Lookup::to(destination.address));
+        let mut result = self.netlink.lookup(&lookup);
+        if lookup.source.is_some() && result.as_ref().is_err_and(phalanx_netlink::Error::is_no_way) {
+            // The lookup fails if the source address is currently on no interface.
+            result = self.netlink.lookup(&Lookup::to(destination.address));
         }
-        if let Ok(hop) = &asked {
+        if let Ok(hop) = &result {
             let is_own_ipv6 = is_tunnel && hop.kind == RouteKind::Local && destination.address.is_ipv6();
             let outer = if is_own_ipv6 { Some(OWN_TUNNEL_SOURCE) } else { source };
             match outer.filter(|_| outer != destination.source) {
@@ -322,53 +327,56 @@ impl Resolver {
                 None => self.sources.remove(destination),
             };
         }
-        let hop = match asked {
-            Ok(Hop { kind: RouteKind::Local, .. }) if destination.backend.is_none() => return Found::Local,
+        let hop = match result {
+            Ok(Hop { kind: RouteKind::Local, .. }) if destination.backend.is_none() => {
+                return RouteResult::Local;
+            }
             Ok(Hop { kind: RouteKind::Local, .. }) => {
                 return match self.own_backend.next_hop(&mut self.netlink) {
-                    Ok(next_hop) => Found::Own(next_hop),
-                    Err(why) => Found::Nothing(Obstacle::Own(format!("{why:#}"))),
+                    Ok(next_hop) => RouteResult::Own(next_hop),
+                    Err(why) => RouteResult::Unusable(Obstacle::Own(format!("{why:#}"))),
                 };
             }
             Ok(hop) if hop.kind == RouteKind::Unicast => hop,
-            Ok(_) => return Found::Nothing(Obstacle::NoRoute),
-            Err(error) if error.is_no_way() => return Found::Nothing(Obstacle::NoRoute),
+            Ok(_) => return RouteResult::Unusable(Obstacle::NoRoute),
+            Err(error) if error.is_no_way() => return RouteResult::Unusable(Obstacle::NoRoute),
             Err(error) => return unchanged(error),
         };
-        let first = self.way(destination, hop.index, hop.gateway, hop.mtu, now);
-        let answers = first.as_ref().is_ok_and(|way| {
-            way.place()
-                .is_none_or(|place| self.peers.get(&place).is_none_or(|peer| peer.answers != Answers::No))
+        let first = self.path(destination, hop.index, hop.gateway, hop.mtu, now);
+        let first_works = first.as_ref().is_ok_and(|path| {
+            path.key().is_none_or(|key| {
+                self.neighbours.get(&key).is_none_or(|entry| entry.resolution != Resolution::Failed)
+            })
         });
-        let mut ways: Vec<Way> = first.iter().cloned().collect();
-        if !answers && let Ok(route) = self.netlink.lookup_route(&lookup) {
+        let mut paths: Vec<RoutePath> = first.iter().cloned().collect();
+        if !first_works && let Ok(route) = self.netlink.lookup_route(&lookup) {
             for hop in route.hops.iter().filter(|hop| hop.index != 0) {
-                let other = self.way(destination, hop.index, hop.gateway, route.mtu, now);
-                ways.extend(other.ok().filter(|other| !ways.contains(other)));
+                let other = self.path(destination, hop.index, hop.gateway, route.mtu, now);
+                paths.extend(other.ok().filter(|other| !paths.contains(other)));
             }
         }
         match first {
-            Err(obstacle) if ways.is_empty() => Found::Nothing(obstacle),
-            _ => Found::Ways(ways),
+            Err(obstacle) if paths.is_empty() => RouteResult::Unusable(obstacle),
+            _ => RouteResult::Paths(paths),
         }
     }
 
-    /// The way by this interface and router, if packets can go there as they are sent.
-    fn way(
+    /// Builds the path through this interface and gateway, or returns why the destination's method cannot use it.
+    fn path(
         &mut self,
         destination: &Destination,
         interface: u32,
         router: Option<IpAddr>,
         mtu: Option<u32>,
         now: Instant,
-    ) -> Result<Way, Obstacle> {
+    ) -> Result<RoutePath, Obstacle> {
         let router = router.filter(|router| *router != destination.address);
         let link = match self.links.entry(interface) {
             std::collections::hash_map::Entry::Occupied(link) => link.into_mut(),
-            std::collections::hash_map::Entry::Vacant(place) => {
-                // It went away since the kernel named it: the next news say more.
+            std::collections::hash_map::Entry::Vacant(entry) => {
+                // The interface vanished after the route lookup. A link event will trigger another lookup.
                 let link = self.netlink.link_by_index(interface).map_err(|_| Obstacle::NoRoute)?;
-                place.insert(link)
+                entry.insert(link)
             }
         };
         if destination.is_on_link() {
@@ -383,7 +391,7 @@ impl Resolver {
             return Err(Obstacle::NoCarrier(link.name.clone()));
         }
         let mtu = mtu.map_or(link.mtu, |mtu| mtu.min(link.mtu)).min(u32::from(u16::MAX)) as u16;
-        let way = Way {
+        let path = RoutePath {
             interface,
             name: link.name.clone(),
             source: link.mac.filter(|_| link.ethernet).unwrap_or_default(),
@@ -391,42 +399,42 @@ impl Resolver {
             neighbour: link.ethernet.then(|| router.unwrap_or(destination.address)),
             is_router: router.is_some(),
         };
-        if let Some(place) = way.place()
-            && !self.peers.contains_key(&place)
+        if let Some(key) = path.key()
+            && !self.neighbours.contains_key(&key)
         {
-            let peer = self.meet(place, now);
-            self.peers.insert(place, peer);
+            let entry = self.add_neighbour(key, now);
+            self.neighbours.insert(key, entry);
         }
-        Ok(way)
+        Ok(path)
     }
 
-    /// Looks a neighbour up for the first time, and has the kernel ask for it if need be.
-    fn meet(&mut self, (interface, address): Place, now: Instant) -> Peer {
-        let mut peer = Peer::NEW;
-        let mut look = |netlink: &mut Netlink| match netlink.neighbour(interface, address) {
+    /// Reads a new neighbour's entry, and makes the kernel resolve it if necessary.
+    fn add_neighbour(&mut self, (interface, address): NeighbourKey, now: Instant) -> NeighbourState {
+        let mut entry = NeighbourState::NEW;
+        let mut read_entry = |netlink: &mut Netlink| match netlink.neighbour(interface, address) {
             Ok(Some(neighbour)) => {
-                peer.hear(&neighbour);
+                entry.handle_neighbour(&neighbour);
             }
             Ok(None) => {}
             Err(error) => tracing::debug!(%error, "next hops"),
         };
-        look(&mut self.netlink);
-        if peer.mac.is_none() {
-            let asked = self.netlink.resolve_neighbour(interface, address);
-            // Where there is no ARP the kernel knows at once.
-            if asked.is_ok()
+        read_entry(&mut self.netlink);
+        if entry.mac.is_none() {
+            let requested = self.netlink.resolve_neighbour(interface, address);
+            // On an interface without ARP, resolution completes at once.
+            if requested.is_ok()
                 && let Ok(Some(neighbour)) = self.netlink.neighbour(interface, address)
             {
-                peer.hear(&neighbour);
+                entry.handle_neighbour(&neighbour);
             }
-            peer.asked = Some(now);
+            entry.probed_at = Some(now);
         }
-        peer
+        entry
     }
 }
 
-impl Way {
-    fn place(&self) -> Option<Place> {
+impl RoutePath {
+    fn key(&self) -> Option<NeighbourKey> {
         self.neighbour.map(|neighbour| (self.interface, neighbour))
     }
 
@@ -451,28 +459,31 @@ mod tests {
     }
 
     #[test]
-    fn a_neighbour_keeps_its_address_while_it_is_asked_and_what_changes_nothing_is_no_news() {
-        let mut peer = Peer::NEW;
-        assert!(peer.hear(&neighbour(Reachability::Reachable, Some(MAC))));
+    fn neighbour_keeps_its_mac_and_reports_only_real_changes() {
+        let mut entry = NeighbourState::NEW;
+        assert!(entry.handle_neighbour(&neighbour(Reachability::Reachable, Some(MAC))));
         for state in [Reachability::Stale, Reachability::Reachable, Reachability::Permanent] {
-            assert!(!peer.hear(&neighbour(state, Some(MAC))), "{state:?}");
+            assert!(!entry.handle_neighbour(&neighbour(state, Some(MAC))), "{state:?}");
         }
-        assert!(!peer.hear(&neighbour(Reachability::Incomplete, None)));
-        assert!(!peer.hear(&neighbour(Reachability::Unknown, None)));
-        assert_eq!((peer.mac, peer.answers, peer.asked), (Some(MAC), Answers::Yes, None));
-        assert!(peer.hear(&neighbour(Reachability::Failed, None)));
-        assert_eq!((peer.mac, peer.answers), (Some(MAC), Answers::No));
+        assert!(!entry.handle_neighbour(&neighbour(Reachability::Incomplete, None)));
+        assert!(!entry.handle_neighbour(&neighbour(Reachability::Unknown, None)));
+        assert_eq!((entry.mac, entry.resolution, entry.probed_at), (Some(MAC), Resolution::Resolved, None));
+        assert!(entry.handle_neighbour(&neighbour(Reachability::Failed, None)));
+        assert_eq!((entry.mac, entry.resolution), (Some(MAC), Resolution::Failed));
         let moved = Mac([2, 0, 0, 0, 0, 10]);
-        assert!(peer.hear(&neighbour(Reachability::NoArp, Some(moved))));
-        assert_eq!((peer.mac, peer.answers, peer.is_fixed), (Some(moved), Answers::Yes, true));
+        assert!(entry.handle_neighbour(&neighbour(Reachability::NoArp, Some(moved))));
+        assert_eq!((entry.mac, entry.resolution, entry.is_fixed), (Some(moved), Resolution::Resolved, true));
     }
 
-    fn way(neighbour: Option<[u8; 4]>, is_router: bool) -> Way {
+    fn path(neighbour: Option<[u8; 4]>, is_router: bool) -> RoutePath {
         let neighbour = neighbour.map(IpAddr::from);
-        Way { interface: 4, name: "eth1".to_owned(), source: MAC, mtu: 1500, neighbour, is_router }
+        RoutePath { interface: 4, name: "eth1".to_owned(), source: MAC, mtu: 1500, neighbour, is_router }
     }
 
-    fn resolver(ways: Vec<Way>, peers: &[([u8; 4], Option<Mac>, Answers)]) -> (Resolver, Destination) {
+    fn resolver(
+        paths: Vec<RoutePath>,
+        neighbours: &[([u8; 4], Option<Mac>, Resolution)],
+    ) -> (Resolver, Destination) {
         let destination = Destination {
             address: IpAddr::from([10, 0, 0, 9]),
             source: None,
@@ -480,33 +491,33 @@ mod tests {
             is_needed: true,
         };
         let mut resolver = Resolver::new(Netlink::open().unwrap(), Arc::default());
-        resolver.found.insert(destination, Found::Ways(ways));
-        for (address, mac, answers) in peers {
-            let peer = Peer { mac: *mac, answers: *answers, ..Peer::NEW };
-            resolver.peers.insert((4, IpAddr::from(*address)), peer);
+        resolver.found.insert(destination, RouteResult::Paths(paths));
+        for (address, mac, resolution) in neighbours {
+            let entry = NeighbourState { mac: *mac, resolution: *resolution, ..NeighbourState::NEW };
+            resolver.neighbours.insert((4, IpAddr::from(*address)), entry);
         }
         (resolver, destination)
     }
 
     #[test]
-    fn of_several_routers_one_that_answers_is_taken() {
-        let ways = vec![way(Some([10, 0, 0, 1]), true), way(Some([10, 0, 0, 2]), true)];
+    fn gateway_that_answers_is_preferred() {
+        let paths = vec![path(Some([10, 0, 0, 1]), true), path(Some([10, 0, 0, 2]), true)];
         let other = Mac([2, 0, 0, 0, 0, 2]);
-        let silent = ([10, 0, 0, 1], Some(MAC), Answers::No);
+        let silent = ([10, 0, 0, 1], Some(MAC), Resolution::Failed);
         let (both, destination) =
-            resolver(ways.clone(), &[silent, ([10, 0, 0, 2], Some(other), Answers::Yes)]);
+            resolver(paths.clone(), &[silent, ([10, 0, 0, 2], Some(other), Resolution::Resolved)]);
         let (next_hop, obstacle) = both.choose(&destination);
         assert_eq!((next_hop.map(|hop| hop.destination_mac), obstacle), (Some(other.0), None));
-        // None answers: the kernel's choice, and its silence is told.
-        let (none, destination) = resolver(ways, &[silent, ([10, 0, 0, 2], None, Answers::No)]);
+        // If no gateway answers, the kernel's choice is used and reported.
+        let (none, destination) = resolver(paths, &[silent, ([10, 0, 0, 2], None, Resolution::Failed)]);
         let (next_hop, obstacle) = none.choose(&destination);
         assert_eq!(next_hop.map(|hop| hop.destination_mac), Some(MAC.0));
-        assert_eq!(obstacle, Some(Obstacle::SilentRouter(IpAddr::from([10, 0, 0, 1]), "eth1".to_owned())));
+        assert_eq!(obstacle, Some(Obstacle::GatewayNoReply(IpAddr::from([10, 0, 0, 1]), "eth1".to_owned())));
     }
 
     #[test]
-    fn without_link_headers_nobody_needs_to_answer() {
-        let (resolver, destination) = resolver(vec![way(None, false)], &[]);
+    fn path_without_link_header_needs_no_neighbour() {
+        let (resolver, destination) = resolver(vec![path(None, false)], &[]);
         let (next_hop, obstacle) = resolver.choose(&destination);
         assert_eq!((next_hop.map(|hop| hop.destination_mac), obstacle), (Some([0; 6]), None));
     }

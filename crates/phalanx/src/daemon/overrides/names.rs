@@ -1,4 +1,4 @@
-//! What an operator means by a name, and what there is where a name means nothing.
+//! Resolves the backend and member names that operators give, and lists the valid ones when a name is unknown.
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::time::Instant;
@@ -9,10 +9,10 @@ use phalanx_membership::{MemberView, View};
 use super::{Overrides, Subject};
 use crate::config::{BackendConfig, ServiceConfig, shown};
 
-/// Names that a sentence lists; the table of services has the others.
+/// The most names listed in one message. The table of services shows the rest.
 const LISTED: usize = 12;
 
-/// `a, b and c`; of many the first ones.
+/// Formats names as `a, b and c`, and truncates a long list.
 pub fn list(names: &[String]) -> String {
     match names {
         [] => "none".to_owned(),
@@ -24,7 +24,7 @@ pub fn list(names: &[String]) -> String {
     }
 }
 
-/// The backend meant by its address, and its service's name where the address is a backend of several.
+/// Finds a backend by its address. `service` is required only if several services have that backend.
 pub fn backend<'a>(
     services: &'a [ServiceConfig],
     service: Option<&str>,
@@ -34,8 +34,8 @@ pub fn backend<'a>(
         services.iter().filter(|one| service.is_none_or(|name| one.name == name)).collect();
     if let (Some(service), true) = (service, of.is_empty()) {
         let all: Vec<String> = services.iter().map(|service| service.name.clone()).collect();
-        let sentence = format!("there is no service {}: there are {}", shown(service), list(&all));
-        return Err(Refusal::Unknown("service", sentence));
+        let message = format!("there is no service {}: there are {}", shown(service), list(&all));
+        return Err(Refusal::Unknown("service", message));
     }
     let address = backend.parse::<IpAddr>().map(|address| address.to_canonical()).ok();
     let mut found = Vec::new();
@@ -46,28 +46,29 @@ pub fn backend<'a>(
     match found[..] {
         [one] => Ok(one),
         [] => {
-            // Who gave a service's name alone wants one of its backends.
-            let meant: Vec<&ServiceConfig> = of.iter().copied().filter(|one| one.name == backend).collect();
-            let meant = if meant.is_empty() { of } else { meant };
+            // If the operator gave a service's name instead of an address, list only that service's backends.
+            let matching: Vec<&ServiceConfig> =
+                of.iter().copied().filter(|one| one.name == backend).collect();
+            let matching = if matching.is_empty() { of } else { matching };
             let pairs =
-                meant.iter().flat_map(|service| service.backends.iter().map(|one| (&service.name, one)));
+                matching.iter().flat_map(|service| service.backends.iter().map(|one| (&service.name, one)));
             let all: Vec<String> = pairs.map(|(service, one)| format!("{service} {}", one.address)).collect();
-            let sentence = format!("{} is no backend's address: name one of {}", shown(backend), list(&all));
-            Err(Refusal::Unknown("backend", sentence))
+            let message = format!("{} is no backend's address: name one of {}", shown(backend), list(&all));
+            Err(Refusal::Unknown("backend", message))
         }
         _ => {
             let all: Vec<String> = found.iter().map(|(service, _)| service.name.clone()).collect();
-            let sentence = format!(
+            let message = format!(
                 "{backend} is a backend of {}: name the service too, as in {} {backend}",
                 list(&all),
                 all[0]
             );
-            Err(Refusal::Wrong("service", sentence))
+            Err(Refusal::Wrong("service", message))
         }
     }
 }
 
-/// The member meant by its id, or by its address, which arrives as the number it stands for.
+/// Finds a member by its ID, or by its IPv4 address, which arrives as a 32-bit number.
 pub fn member(view: &View, id: u32) -> Result<&MemberView, Refusal> {
     let address = IpAddr::V4(Ipv4Addr::from_bits(id));
     let by_id = view.members.iter().find(|member| member.id.0 == id);
@@ -77,21 +78,21 @@ pub fn member(view: &View, id: u32) -> Result<&MemberView, Refusal> {
     })
 }
 
-/// What was set for somebody whom neither the files nor the view name any more.
-pub fn set_before(overrides: &Overrides, now: Instant, order: &Order) -> Option<Subject> {
+/// Finds the one active override that matches the request. Its subject may have left the configuration or the view.
+pub fn overridden_subject(overrides: &Overrides, now: Instant, order: &Order) -> Option<Subject> {
     let address =
         order.backend.as_ref().and_then(|name| name.parse::<IpAddr>().ok()).map(|name| name.to_canonical());
-    let is_meant = |subject: &&Subject| match subject {
+    let is_match = |subject: &&Subject| match subject {
         Subject::Member(id) => order.member == Some(*id),
         Subject::Backend(service, at) => {
             Some(*at) == address && order.service.as_ref().is_none_or(|name| name == service)
         }
     };
-    let mut meant = overrides.in_force(now).map(|(subject, _)| subject).filter(is_meant);
-    meant.next().filter(|_| meant.next().is_none()).cloned()
+    let mut matching = overrides.active(now).map(|(subject, _)| subject).filter(is_match);
+    matching.next().filter(|_| matching.next().is_none()).cloned()
 }
 
-/// A subject in a sentence.
+/// Formats a subject for messages.
 pub fn of(subject: &Subject) -> String {
     match subject {
         Subject::Backend(service, address) => format!("backend {address} of service {service}"),
@@ -99,7 +100,7 @@ pub fn of(subject: &Subject) -> String {
     }
 }
 
-/// The words by which the command line knows a subject.
+/// Formats a subject as command-line arguments.
 pub fn arguments(subject: &Subject) -> String {
     match subject {
         Subject::Backend(service, address) => format!("{service} {address}"),
@@ -122,7 +123,7 @@ mod tests {
     }
 
     #[test]
-    fn an_address_is_enough_where_it_is_one_backends_only() {
+    fn unambiguous_address_needs_no_service() {
         let services = services();
         let found = |service, address: &str| {
             backend(&services, service, address)
@@ -132,22 +133,22 @@ mod tests {
         assert_eq!(found(None, "10.0.2.21"), web(21));
         assert_eq!(found(None, "::ffff:10.0.2.21"), web(21));
         assert_eq!(found(Some("web"), "10.0.2.22"), web(22));
-        let Err(Refusal::Wrong("service", said)) = found(None, "10.0.2.22") else { panic!("one of two") };
-        assert!(said.contains("a backend of web and dns"), "{said}");
+        let Err(Refusal::Wrong("service", error)) = found(None, "10.0.2.22") else { panic!("one of two") };
+        assert!(error.contains("a backend of web and dns"), "{error}");
     }
 
     #[test]
-    fn a_name_that_means_nothing_is_told_what_there_is() {
+    fn unknown_name_lists_the_valid_ones() {
         let services = services();
-        for (service, address, field, words) in [
+        for (service, address, field, expected) in [
             (Some("wbe"), "10.0.2.21", "service", "there are web and dns"),
             (Some("dns"), "10.0.2.21", "backend", "name one of dns 10.0.2.22"),
             (None, "10.0.2.99", "backend", "web 10.0.2.21, web 10.0.2.22 and dns 10.0.2.22"),
             (None, "dns", "backend", "dns is no backend's address: name one of dns 10.0.2.22"),
         ] {
             match backend(&services, service, address) {
-                Err(Refusal::Unknown(parameter, said)) => {
-                    assert!(parameter == field && said.contains(words), "{said}");
+                Err(Refusal::Unknown(parameter, error)) => {
+                    assert!(parameter == field && error.contains(expected), "{error}");
                 }
                 other => panic!("{other:?}"),
             }

@@ -1,4 +1,4 @@
-//! Who is at the other end: members know each other by the fingerprints of their certificates, which gossip carries.
+//! Peer authentication. Members recognize each other by the certificate fingerprints that gossip carries.
 
 use std::sync::Arc;
 
@@ -9,13 +9,13 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer, Serve
 
 use super::transport;
 
-/// Protocol name in the TLS handshake (RFC 7301); the number changes with the framing.
+/// The ALPN protocol name (RFC 7301). The number changes whenever the framing does.
 const ALPN: &[u8] = b"phalanx/1";
 
 /// SHA-256 of a certificate.
 pub type Fingerprint = [u8; 32];
 
-/// A member's key pair for QUIC, made anew at every start.
+/// A member's certificate and key for QUIC, generated at every start.
 pub struct Identity {
     certificate: CertificateDer<'static>,
     key: PrivatePkcs8KeyDer<'static>,
@@ -29,7 +29,7 @@ impl Identity {
         Ok(Self { certificate: made.cert.der().clone(), key: made.signing_key.serialize_der().into() })
     }
 
-    /// What the gossip carries.
+    /// Returns the certificate's fingerprint, which the member gossips.
     pub fn fingerprint(&self) -> Fingerprint {
         fingerprint(&self.certificate)
     }
@@ -81,7 +81,7 @@ pub(super) fn client_config(identity: &Identity) -> anyhow::Result<quinn::Client
     Ok(config)
 }
 
-/// Takes any certificate whose holder proves the key; the fingerprint is compared once the handshake is done.
+/// Accepts any certificate whose holder proves possession of the key. The caller checks the fingerprint after the handshake.
 #[derive(Debug)]
 struct Pinned(Arc<rustls::crypto::CryptoProvider>);
 

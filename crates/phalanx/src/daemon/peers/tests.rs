@@ -30,7 +30,7 @@ async fn connected(side: &mut Side) -> Link {
 }
 
 #[tokio::test]
-async fn frames_go_both_ways_over_one_connection_and_requests_are_answered() {
+async fn one_connection_carries_frames_and_requests_both_ways() {
     let (mut a, mut b) = (side(1), side(2));
     a.peers.set_peers(std::slice::from_ref(&b.peer));
     b.peers.set_peers(std::slice::from_ref(&a.peer));
@@ -44,7 +44,7 @@ async fn frames_go_both_ways_over_one_connection_and_requests_are_answered() {
         matches!(next(&mut a).await, PeerEvent::Frame(MemberId(2), link, bytes) if link == to_b && bytes == b"to a")
     );
 
-    // Either side may ask, though only the lower id dialled.
+    // Either side can send requests, although only the lower ID dials.
     let asking = b.peers.clone();
     let answer = tokio::spawn(async move { asking.request(MemberId(1), b"question").await });
     match next(&mut a).await {
@@ -58,7 +58,7 @@ async fn frames_go_both_ways_over_one_connection_and_requests_are_answered() {
 }
 
 #[tokio::test]
-async fn a_lost_connection_is_said_and_dialled_again_as_a_new_link() {
+async fn lost_connection_is_reported_and_redialled_as_a_new_link() {
     let (mut a, mut b) = (side(1), side(2));
     a.peers.set_peers(std::slice::from_ref(&b.peer));
     b.peers.set_peers(std::slice::from_ref(&a.peer));
@@ -68,7 +68,7 @@ async fn a_lost_connection_is_said_and_dialled_again_as_a_new_link() {
     assert!(matches!(next(&mut a).await, PeerEvent::Disconnected(MemberId(2), link) if link == first));
     let second = connected(&mut a).await;
     assert_ne!(first, second);
-    // What is meant for the link that is gone does not go out on the new one.
+    // Data for the closed link must not be sent on the new one.
     a.peers.send(MemberId(2), first, b"old".to_vec());
     a.peers.send(MemberId(2), second, b"new".to_vec());
     connected(&mut b).await;
@@ -76,34 +76,34 @@ async fn a_lost_connection_is_said_and_dialled_again_as_a_new_link() {
 }
 
 #[tokio::test]
-async fn a_certificate_that_nobody_gossips_gets_no_stream() {
+async fn client_with_unknown_certificate_gets_no_stream() {
     let (a, mut b) = (side(1), side(2));
-    // b expects another certificate of a: it never takes a's stream for a's.
-    let stranger = Peer { fingerprint: [7; 32], ..a.peer.clone() };
+    // b expects a different certificate for a, so it never accepts a's stream.
+    let unknown = Peer { fingerprint: [7; 32], ..a.peer.clone() };
     a.peers.set_peers(std::slice::from_ref(&b.peer));
-    b.peers.set_peers(&[stranger]);
-    let heard = tokio::time::timeout(Duration::from_secs(3), b.events.recv()).await;
-    assert!(heard.is_err(), "{heard:?}");
+    b.peers.set_peers(&[unknown]);
+    let event = tokio::time::timeout(Duration::from_secs(3), b.events.recv()).await;
+    assert!(event.is_err(), "{event:?}");
 }
 
 #[tokio::test]
-async fn a_listener_with_another_certificate_than_the_gossip_names_gets_no_stream() {
+async fn server_with_wrong_certificate_gets_no_stream() {
     let (mut a, mut b) = (side(1), side(2));
     let impostor = Peer { fingerprint: [7; 32], ..b.peer.clone() };
     a.peers.set_peers(&[impostor]);
     b.peers.set_peers(std::slice::from_ref(&a.peer));
-    let heard = tokio::time::timeout(Duration::from_secs(1), a.events.recv()).await;
-    assert!(heard.is_err(), "{heard:?}");
+    let event = tokio::time::timeout(Duration::from_secs(1), a.events.recv()).await;
+    assert!(event.is_err(), "{event:?}");
     assert!(b.events.try_recv().is_err());
 }
 
-/// How much `b` takes of a connection that `from` opens, in bytes; it reads nothing.
-async fn taken(from: &Side, b: &Side) -> usize {
+/// Returns how many bytes `from` can send to `b` on a new connection.
+async fn bytes_accepted(from: &Side, b: &Side) -> usize {
     let connection = from.peers.0.endpoint.connect(b.peer.address, "phalanx").unwrap().await.unwrap();
     let sent = Arc::new(AtomicU64::new(0));
     let (mut streams, count) = (Vec::new(), Arc::clone(&sent));
     let write = async {
-        // A stream that nobody serves is opened as long as there is credit for it.
+        // Keep opening streams for as long as there is credit.
         while let Ok((mut send, receive)) = connection.open_bi().await {
             let count = Arc::clone(&count);
             streams.push(receive);
@@ -117,46 +117,46 @@ async fn taken(from: &Side, b: &Side) -> usize {
             });
         }
     };
-    // Less than the time that a joiner is given to become known.
+    // Stop before the server gives up waiting for the client's fingerprint.
     let _ = tokio::time::timeout(Duration::from_millis(1500), write).await;
     sent.load(Ordering::Relaxed) as usize
 }
 
 #[tokio::test]
-async fn who_is_not_known_can_send_little_and_a_peer_much() {
+async fn unauthenticated_connection_has_a_small_window() {
     let (a, b) = (side(1), side(2));
-    let stranger = taken(&a, &b).await;
-    assert!(stranger <= STRANGERS_WINDOW as usize, "{stranger} bytes");
+    let unknown = bytes_accepted(&a, &b).await;
+    assert!(unknown <= UNAUTHENTICATED_WINDOW as usize, "{unknown} bytes");
     b.peers.set_peers(std::slice::from_ref(&a.peer));
-    let peer = taken(&a, &b).await;
-    assert!(peer > 10 * STRANGERS_WINDOW as usize, "{peer} bytes");
+    let peer = bytes_accepted(&a, &b).await;
+    assert!(peer > 10 * UNAUTHENTICATED_WINDOW as usize, "{peer} bytes");
 }
 
-/// Waits until no stranger holds a place.
-async fn all_free(places: &Semaphore) {
+/// Waits until no unauthenticated connection holds a permit.
+async fn all_free(permits: &Semaphore) {
     let free = async {
-        while places.available_permits() < MAX_STRANGERS {
+        while permits.available_permits() < MAX_UNAUTHENTICATED {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     };
-    tokio::time::timeout(Duration::from_secs(20), free).await.expect("every place is free again");
+    tokio::time::timeout(Duration::from_secs(20), free).await.expect("all permits are released");
 }
 
 #[tokio::test]
-async fn strangers_take_no_more_than_their_places() {
+async fn unauthenticated_connections_are_limited() {
     let (a, b) = (side(1), side(2));
     let dial = || a.peers.0.endpoint.connect(b.peer.address, "phalanx").unwrap();
-    let places = &b.peers.0.strangers;
-    let all = Arc::clone(places).try_acquire_many_owned(MAX_STRANGERS as u32).unwrap();
-    assert!(dial().await.is_err(), "no place is left");
+    let permits = &b.peers.0.unauthenticated;
+    let all = Arc::clone(permits).try_acquire_many_owned(MAX_UNAUTHENTICATED as u32).unwrap();
+    assert!(dial().await.is_err(), "no permit is left");
     drop(all);
-    let stranger = dial().await.expect("a place");
-    assert_eq!(places.available_permits(), MAX_STRANGERS - 1);
-    // Who stays unknown is turned away, and who is known needs no place.
-    stranger.closed().await;
-    all_free(places).await;
+    let unknown = dial().await.expect("a permit");
+    assert_eq!(permits.available_permits(), MAX_UNAUTHENTICATED - 1);
+    // An unrecognized client is disconnected, and a recognized one releases its permit.
+    unknown.closed().await;
+    all_free(permits).await;
     b.peers.set_peers(std::slice::from_ref(&a.peer));
     let peer = dial().await.unwrap();
-    all_free(places).await;
+    all_free(permits).await;
     assert!(peer.close_reason().is_none());
 }

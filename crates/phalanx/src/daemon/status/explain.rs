@@ -1,4 +1,4 @@
-//! What happens to a flow, and why.
+//! Implements `phalanx explain`: where a flow's packets go, and why.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -13,10 +13,10 @@ use tokio::sync::oneshot;
 
 use super::{Source, liveness_name};
 use crate::config::OwnerSite;
-use crate::daemon::control::{ControlDriver, HeldFlow, Question, Request};
+use crate::daemon::control::{ControlDriver, HeldFlow, PeerRequest, Request};
 use crate::daemon::verdict;
 
-/// What the tables of the control task say of a flow.
+/// The result of looking a flow up in the control task's row and backend tables.
 #[derive(Clone, Debug)]
 pub struct FlowFacts {
     service: Option<String>,
@@ -29,11 +29,11 @@ pub struct FlowFacts {
     second_backup: Option<MemberId>,
     slot: Option<u32>,
     consistent: Option<IpAddr>,
-    former: Option<MemberId>,
+    previous_owner: Option<MemberId>,
 }
 
 impl FlowFacts {
-    /// Reads them off.
+    /// Looks the flow up in the current tables.
     pub fn of(control: &ControlDriver, key: &FlowKey) -> Self {
         let planner = control.core.planner();
         let table = planner.rows.current();
@@ -62,7 +62,7 @@ impl FlowFacts {
         Self {
             hash: flow_hash(control.config.cluster.hash_seed, key),
             row,
-            site: entered_at(control, row),
+            site: entry_site(control, row),
             ranking,
             owner,
             backup,
@@ -70,16 +70,16 @@ impl FlowFacts {
             slot: consistent.as_ref().map(|_| u32::from(planner.slot(key))),
             service: consistent.map(|(service, _)| control.config.services[service].name.clone()),
             consistent: consistent.and_then(|(_, backend)| backend).map(|backend| backend.ip()),
-            former: planner.rows.asked().and_then(|table| table.holders(row)[0]),
+            previous_owner: planner.rows.asked().and_then(|table| table.holders(row)[0]),
         }
     }
 }
 
-/// The site where the connections of a row began, where owners stand there.
-fn entered_at(control: &ControlDriver, row: u32) -> Option<String> {
+/// Returns the entry site of a row's connections, if `owner_site = "entry"`.
+fn entry_site(control: &ControlDriver, row: u32) -> Option<String> {
     let cluster = &control.config.cluster;
-    let place = ((row & SITES) as usize).checked_sub(1).filter(|_| cluster.owner_site == OwnerSite::Entry)?;
-    cluster.sites.get(place).cloned()
+    let index = ((row & SITES) as usize).checked_sub(1).filter(|_| cluster.owner_site == OwnerSite::Entry)?;
+    cluster.sites.get(index).cloned()
 }
 
 fn flow_state_name(state: u8) -> &'static str {
@@ -131,7 +131,7 @@ impl Source {
         let view = Arc::clone(&self.shared.status.load().view);
         let asked: Vec<MemberId> =
             view.members.iter().map(|member| member.id).filter(|id| *id != self.local).collect();
-        let (held, silent) = self.ask(flow, asked).await;
+        let (held, silent) = self.query_members(flow, asked).await;
         let mut held: BTreeMap<MemberId, HeldFlow> = held;
         held.extend(own.map(|own| (self.local, own)));
         let role = |id: MemberId| {
@@ -158,7 +158,7 @@ impl Source {
             })
             .collect();
         explain.silent = silent.into_iter().map(|id| id.0).collect();
-        let recorded = [facts.owner, facts.backup, facts.second_backup, facts.former]
+        let recorded = [facts.owner, facts.backup, facts.second_backup, facts.previous_owner]
             .into_iter()
             .flatten()
             .chain(held.keys().copied())
@@ -167,7 +167,7 @@ impl Source {
         explain.recorded_backend = recorded;
         explain.deviates = recorded.is_some() && recorded != facts.consistent;
         let reading = self.forwarder.read(&key);
-        explain.verdict = verdict::sentence(&reading, &key, !held.is_empty());
+        explain.verdict = verdict::describe(&reading, &key, !held.is_empty());
         if let Some(backend) = recorded.filter(|_| !held.contains_key(&self.local)) {
             explain.verdict.push_str(&format!("; they reach {backend}"));
         }
@@ -185,15 +185,15 @@ impl Source {
         explain
     }
 
-    /// Asks members what they hold of a flow; and who did not answer.
-    async fn ask(
+    /// Asks members for their records of a flow. Returns the records, and the members that did not reply.
+    async fn query_members(
         &self,
         flow: FlowQuery,
         members: Vec<MemberId>,
     ) -> (BTreeMap<MemberId, HeldFlow>, Vec<MemberId>) {
-        let question =
-            Question::Flow { source: flow.source, destination: flow.destination, protocol: flow.protocol };
-        let Ok(body) = postcard::to_stdvec(&question) else { return (BTreeMap::new(), members) };
+        let request =
+            PeerRequest::Flow { source: flow.source, destination: flow.destination, protocol: flow.protocol };
+        let Ok(body) = postcard::to_stdvec(&request) else { return (BTreeMap::new(), members) };
         let body = Arc::new(body);
         let mut asked = tokio::task::JoinSet::new();
         for id in members {

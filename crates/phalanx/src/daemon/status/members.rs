@@ -1,4 +1,4 @@
-//! The members as this one sees them.
+//! Builds the admin API's list of members.
 
 use std::collections::{BTreeSet, HashMap};
 use std::net::IpAddr;
@@ -8,7 +8,7 @@ use phalanx_flow::MemberId;
 use phalanx_membership::{MemberState, MemberView};
 
 use super::{Source, liveness_name};
-use crate::daemon::neighbours::Candidates;
+use crate::daemon::l2_announcer::Candidates;
 use crate::daemon::notices::Weight;
 use crate::daemon::overrides::Subject;
 
@@ -20,7 +20,7 @@ pub(super) fn state_name(state: MemberState) -> &'static str {
     }
 }
 
-/// What a member asks for, or what we wait for to take it in.
+/// Describes the planned change that a member has requested, or the merge that it waits for.
 fn waits(member: &MemberView) -> Option<String> {
     match (member.wish, member.state) {
         (Some(wish), _) if !wish.active => Some("to leave".to_owned()),
@@ -38,8 +38,8 @@ impl Source {
         let candidates = Candidates::of(&status.view);
         let addresses: BTreeSet<IpAddr> = status.services.iter().map(|service| service.address).collect();
         for address in addresses {
-            if let Some(first) = candidates.first(address) {
-                answers.entry(first).or_default().push(address);
+            if let Some(elected) = candidates.elected(address) {
+                answers.entry(elected).or_default().push(address);
             }
         }
         let members = status
@@ -48,7 +48,7 @@ impl Source {
             .iter()
             .map(|member| {
                 let of_member = rows.get(&member.id).copied().unwrap_or_default();
-                // What this member has said of itself may be a second old.
+                // The gossiped count may be a second old, so use the current one for this member.
                 let is_local = member.id == self.local;
                 let unprotected_flows =
                     if is_local { status.unprotected } else { member.metadata.unprotected };

@@ -1,4 +1,4 @@
-//! The metrics.
+//! Collects the samples for the metrics endpoint.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -12,7 +12,7 @@ use phalanx_forwarder::{Counters, Drop, Totals, Traffic};
 use super::services::removed;
 use super::traffic::by_address;
 use super::{Source, Status, liveness_name};
-use crate::daemon::standing::ServiceKey;
+use crate::daemon::self_demotion::ServiceKey;
 use crate::logging;
 
 impl Source {
@@ -29,7 +29,7 @@ impl Source {
             push(&metrics::SITE_LOSS_BREAKS, &[&site.name], site.loss_breaks);
         }
         push(&metrics::CROSSINGS, &["member"], forwarder.handoffs_abroad);
-        push(&metrics::CROSSINGS, &["backend"], self.packets_abroad(&traffic));
+        push(&metrics::CROSSINGS, &["backend"], self.cross_site_packets(&traffic));
         push(&metrics::CHANGE_PENDING, &[], u64::from(status.view.pending.is_some()));
         push(&metrics::REPAIRED_RECORDS, &[], status.repair.records);
         for liveness in [Liveness::Alive, Liveness::Suspect] {
@@ -87,7 +87,8 @@ impl Source {
         let mut samples = Vec::new();
         let mut push = |metric, labels: &[&str], value| samples.push(Sample::new(metric, labels, value));
         for service in status.services.iter() {
-            // By address, as the labels say: one that has changed its method is there twice while it has flows by the old one.
+            // Sum by address, which is the label. A backend whose method changed has two IDs while flows still use the
+            // old one.
             let mut flows_to: BTreeMap<IpAddr, u64> = BTreeMap::new();
             for backend in &service.backends {
                 let id = service.backend_id(backend);

@@ -1,4 +1,4 @@
-//! The services and their backends.
+//! Builds the admin API's list of services and backends.
 
 use std::collections::HashMap;
 use std::sync::{Arc, PoisonError};
@@ -11,18 +11,18 @@ use phalanx_forwarder::RowSet;
 use super::traffic::Readings;
 use super::{Source, Status};
 use crate::config::ServiceConfig;
-use crate::daemon::neighbours::Candidates;
+use crate::daemon::l2_announcer::Candidates;
 use crate::daemon::overrides::Subject;
-use crate::daemon::standing::ServiceKey;
+use crate::daemon::self_demotion::ServiceKey;
 
-/// Flows per backend are counted by a walk over the flow table, not more often than this.
+/// The minimum interval between counts of the flows per backend, because each count scans the flow table.
 const BACKEND_FLOWS_EVERY: Duration = Duration::from_secs(2);
 
 /// Flows per service and backend.
 pub(super) type BackendFlows = HashMap<(ServiceKey, BackendId), u64>;
 
-/// The same, and when they were counted.
-pub(super) type Counted = (Instant, Arc<BackendFlows>);
+/// The cached flow counts, and when they were taken.
+pub(super) type CachedFlows = (Instant, Arc<BackendFlows>);
 
 impl Source {
     pub(super) fn backend_flows(&self) -> Arc<BackendFlows> {
@@ -101,7 +101,7 @@ impl Source {
             protocol: service.protocol.as_str().to_owned(),
             method: crate::config::method_name(service.method).to_owned(),
             announcement: self.shared.routes.as_ref().map(|routes| routes.announcement(service.address)),
-            answered_by: candidates.first(service.address).map(|id| id.0),
+            answered_by: candidates.elected(service.address).map(|id| id.0),
             fail_open: status.fail_open.get(&service.name).copied().unwrap_or_default(),
             traffic: Some(traffic.of(key)),
             backends,
@@ -128,7 +128,7 @@ impl Source {
     }
 }
 
-/// Backends that the service has no more, and that still have flows.
+/// Returns the backends that were removed from the service but still have flows.
 pub(super) fn removed(service: &ServiceConfig, flows: &BackendFlows) -> Vec<(BackendId, u64)> {
     let key = ServiceKey::of(service);
     let is_configured =

@@ -1,4 +1,4 @@
-//! Who holds which share of the connections, and what the loss of a whole site would break.
+//! Counts each member's rows, and estimates how many connections the loss of a whole site would break.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -8,27 +8,28 @@ use phalanx_replication::Ranking as _;
 
 use super::Status;
 
-/// How many rows a member holds, by what it is to them.
+/// The number of rows that a member holds, by role.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Rows {
     pub(super) owned: u32,
     pub(super) backed_up: u32,
-    /// Of those that it owns: nobody in another site holds them.
-    alone: u32,
+    /// The owned rows that have no backup at another site.
+    single_site: u32,
 }
 
 impl Rows {
-    /// How many of a member's flows would be lost with its site, if it has so many, and so many of these alone.
+    /// Estimates how many flows would be lost with the member's site. The member holds `flows`, of which `unprotected`
+    /// are not replicated yet.
     ///
-    /// Flows are spread evenly over the rows that a member holds. So those in rows that one site has alone are counted by their rows.
+    /// Flows are spread evenly over a member's rows, so the share of single-site rows gives the share of single-site flows.
     fn lost_with_site(&self, flows: u64, unprotected: u64) -> u64 {
-        let [owned, backed_up, alone] = [self.owned, self.backed_up, self.alone].map(u64::from);
-        flows * alone / (owned + backed_up).max(1) + unprotected * (owned - alone) / owned.max(1)
+        let [owned, backed_up, single_site] = [self.owned, self.backed_up, self.single_site].map(u64::from);
+        flows * single_site / (owned + backed_up).max(1) + unprotected * (owned - single_site) / owned.max(1)
     }
 }
 
 impl Status {
-    /// The members' rows by the table in force.
+    /// Counts each member's rows in the current table.
     pub(super) fn rows(&self) -> HashMap<MemberId, Rows> {
         let members = self.view.members.iter();
         let sites: HashMap<MemberId, &str> =
@@ -39,10 +40,10 @@ impl Status {
             let backups = backups.into_iter().flatten();
             if let Some(owner) = owner {
                 let site = sites.get(&owner);
-                let is_alone = backups.clone().all(|backup| sites.get(&backup) == site);
+                let is_single_site = backups.clone().all(|backup| sites.get(&backup) == site);
                 let of_owner = rows.entry(owner).or_default();
                 of_owner.owned += 1;
-                of_owner.alone += u32::from(is_alone);
+                of_owner.single_site += u32::from(is_single_site);
             }
             for backup in backups {
                 rows.entry(backup).or_default().backed_up += 1;
@@ -51,12 +52,12 @@ impl Status {
         rows
     }
 
-    /// The members' sites, as the member `local` sees them.
+    /// Returns the status of each site, as the member `local` sees it.
     pub(super) fn sites(&self, local: MemberId, rows: &HashMap<MemberId, Rows>) -> Vec<SiteStatus> {
         let mut sites: BTreeMap<&str, SiteStatus> = BTreeMap::new();
         for member in self.view.members.iter().filter(|member| !member.metadata.site.is_empty()) {
             let metadata = &member.metadata;
-            // What this member has said of itself may be a second old.
+            // The gossiped count may be a second old, so use the current one for this member.
             let unprotected = if member.id == local { self.unprotected } else { metadata.unprotected };
             let new = || SiteStatus { name: metadata.site.clone(), members: 0, loss_breaks: 0 };
             let site = sites.entry(&metadata.site).or_insert_with(new);
@@ -73,10 +74,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_site_takes_what_it_alone_holds_along() {
-        let rows = |alone| Rows { owned: 100, backed_up: 100, alone };
+    fn site_loss_breaks_flows_without_a_remote_copy() {
+        let rows = |single_site| Rows { owned: 100, backed_up: 100, single_site };
         assert_eq!(rows(0).lost_with_site(1000, 3), 3, "all but three are held elsewhere");
-        assert_eq!(rows(100).lost_with_site(1000, 3), 500, "its own; the others' are counted there");
+        assert_eq!(rows(100).lost_with_site(1000, 3), 500, "only owned rows count");
         assert_eq!(rows(50).lost_with_site(1000, 4), 250 + 2);
         assert_eq!(Rows::default().lost_with_site(0, 0), 0, "a director");
     }

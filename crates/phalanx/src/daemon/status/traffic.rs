@@ -1,4 +1,4 @@
-//! What this member forwards to backends: the forwarder's totals, and how fast they grow.
+//! Measures the traffic to backends: the forwarder's totals and their rates.
 
 use std::collections::{HashMap, HashSet, VecDeque};
 use std::hash::Hash;
@@ -6,44 +6,44 @@ use std::net::IpAddr;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use phalanx_admin::Traffic as Shown;
+use phalanx_admin::Traffic as TrafficStatus;
 use phalanx_control::are_apart;
 use phalanx_flow::BackendId;
 use phalanx_forwarder::{Route, Totals, Traffic};
 
 use super::Source;
 use crate::config::ServiceConfig;
-use crate::daemon::standing::ServiceKey;
+use crate::daemon::self_demotion::ServiceKey;
 
-/// The totals are read this often, whoever asks.
+/// The sampling interval of the totals, which is independent of queries.
 const READ_EVERY: Duration = Duration::from_secs(1);
 
-/// Rates are over as many readings: a single second jumps about, and who looks wants to see a change soon.
+/// The number of intervals that rates are averaged over. One second is too noisy, and a longer window hides changes.
 const READINGS: usize = 5;
 
-/// What has been read so far.
+/// Keeps the recent samples of the totals.
 #[derive(Default)]
-pub(super) struct Meter(Mutex<Read>);
+pub(super) struct Meter(Mutex<Samples>);
 
 #[derive(Default)]
-struct Read {
+struct Samples {
     /// The latest totals, oldest first.
     readings: VecDeque<(Instant, Arc<Totals>)>,
-    /// Packets that went to backends of other sites, until the latest reading.
-    abroad: u64,
+    /// Packets sent to backends at remote sites, up to the latest sample.
+    cross_site: u64,
 }
 
-/// Backends of other sites, by the services that have them.
-type Abroad = HashSet<(ServiceKey, BackendId)>;
+/// The backends at remote sites, each with its service.
+type RemoteBackends = HashSet<(ServiceKey, BackendId)>;
 
-/// What can be shown of the traffic at one moment.
+/// The current totals, and the samples from which rates are computed.
 pub(super) struct Readings {
     now: Sums,
-    /// Between these two rates are taken, with the time from one to the other.
+    /// The oldest and the newest sample, and the time between them.
     recent: Option<(Sums, Sums, Duration)>,
 }
 
-/// Totals by service and backend, and by service alone: of many services each would else go through all pairs.
+/// Totals per service and backend, and per service. The latter are precomputed, so that each service need not scan all pairs.
 struct Sums {
     totals: Arc<Totals>,
     services: HashMap<ServiceKey, Traffic>,
@@ -56,7 +56,7 @@ impl Sums {
 }
 
 impl Source {
-    /// Reads the totals from now on. On the runtime, so that it ends with it.
+    /// Spawns the task that samples the totals. It ends with the runtime.
     pub(in crate::daemon) fn spawn_meter(source: &Arc<Self>) {
         let source = Arc::clone(source);
         tokio::spawn(async move {
@@ -65,36 +65,36 @@ impl Source {
             loop {
                 ticks.tick().await;
                 Arc::clone(&source)
-                    .look(|source| {
-                        let abroad = source.backends_abroad();
-                        source.traffic.add(Instant::now(), source.forwarder.traffic(), &abroad);
+                    .run_blocking(|source| {
+                        let cross_site = source.remote_backends();
+                        source.traffic.add(Instant::now(), source.forwarder.traffic(), &cross_site);
                     })
                     .await;
             }
         });
     }
 
-    /// Packets that went to backends of other sites, when the totals are these.
-    pub(super) fn packets_abroad(&self, now: &Totals) -> u64 {
-        self.traffic.abroad(now, &self.backends_abroad())
+    /// Returns the number of packets sent to backends at remote sites, given the current totals.
+    pub(super) fn cross_site_packets(&self, now: &Totals) -> u64 {
+        self.traffic.cross_site(now, &self.remote_backends())
     }
 
-    fn backends_abroad(&self) -> Abroad {
+    fn remote_backends(&self) -> RemoteBackends {
         let status = self.shared.status.load();
         let site = status.view.get(self.local).map_or("", |local| &local.metadata.site);
         let of_service = |service: &ServiceConfig| {
-            let abroad = service.backends.iter().filter(|backend| are_apart(site, &backend.site));
+            let cross_site = service.backends.iter().filter(|backend| are_apart(site, &backend.site));
             let key = ServiceKey::of(service);
-            abroad.map(|backend| (key, service.backend_id(backend))).collect::<Vec<_>>()
+            cross_site.map(|backend| (key, service.backend_id(backend))).collect::<Vec<_>>()
         };
         status.services.iter().flat_map(of_service).collect()
     }
 }
 
 impl Meter {
-    fn add(&self, at: Instant, totals: Totals, backends: &Abroad) {
+    fn add(&self, at: Instant, totals: Totals, backends: &RemoteBackends) {
         let mut read = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        read.abroad = read.abroad_until(&totals, backends);
+        read.cross_site = read.cross_site_until(&totals, backends);
         let readings = &mut read.readings;
         readings.push_back((at, Arc::new(totals)));
         if readings.len() > READINGS + 1 {
@@ -102,12 +102,12 @@ impl Meter {
         }
     }
 
-    /// Packets to `backends` until now, when the totals are these.
-    fn abroad(&self, now: &Totals, backends: &Abroad) -> u64 {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).abroad_until(now, backends)
+    /// Returns the number of packets sent to remote `backends`, given the current totals.
+    fn cross_site(&self, now: &Totals, backends: &RemoteBackends) -> u64 {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).cross_site_until(now, backends)
     }
 
-    /// The totals `now`, with the rates of the last seconds.
+    /// Combines the current totals with the samples of the last few seconds.
     pub(super) fn read(&self, now: Totals) -> Readings {
         let read = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let recent = match (read.readings.front(), read.readings.back()) {
@@ -120,51 +120,51 @@ impl Meter {
     }
 }
 
-impl Read {
-    /// With what went to `backends` since the latest reading; that may be a newer one than `now`. A backend that changes its site takes
-    /// nothing along.
-    fn abroad_until(&self, now: &Totals, backends: &Abroad) -> u64 {
+impl Samples {
+    /// Adds the packets sent to `backends` since the latest sample, which may be newer than `now`. If a backend changes
+    /// its site, its earlier packets stay counted as they were.
+    fn cross_site_until(&self, now: &Totals, backends: &RemoteBackends) -> u64 {
         let before = self.readings.back().map(|(_, totals)| totals);
-        let grown = now.iter().filter(|(route, _)| backends.contains(&(service_of(route), route.backend)));
-        let grown = grown.map(|(route, traffic)| {
+        let delta = now.iter().filter(|(route, _)| backends.contains(&(service_of(route), route.backend)));
+        let delta = delta.map(|(route, traffic)| {
             let before = before.map(|totals| totals.get(route)).unwrap_or_default();
             (*traffic - before).packets
         });
-        grown.fold(self.abroad, u64::wrapping_add)
+        delta.fold(self.cross_site, u64::wrapping_add)
     }
 }
 
 impl Readings {
-    /// What went to a backend for a service.
-    pub(super) fn to(&self, service: ServiceKey, backend: BackendId) -> Shown {
+    /// Returns the traffic of one service to one backend.
+    pub(super) fn to(&self, service: ServiceKey, backend: BackendId) -> TrafficStatus {
         let ServiceKey { address, port, protocol } = service;
         self.show(|sums| sums.totals.get(&Route { address, port, protocol, backend }))
     }
 
-    /// What went to all backends of a service, now and before.
-    pub(super) fn of(&self, service: ServiceKey) -> Shown {
+    /// Returns the traffic of a service to all its backends, including removed ones.
+    pub(super) fn of(&self, service: ServiceKey) -> TrafficStatus {
         self.show(|sums| sums.services.get(&service).copied().unwrap_or_default())
     }
 
-    fn show(&self, part: impl Fn(&Sums) -> Traffic) -> Shown {
+    fn show(&self, part: impl Fn(&Sums) -> Traffic) -> TrafficStatus {
         let Traffic { packets, bytes, connections } = part(&self.now);
-        let (grown, seconds) = match &self.recent {
+        let (delta, seconds) = match &self.recent {
             Some((old, new, time)) => (part(new) - part(old), time.as_secs_f64()),
             None => (Traffic::default(), 1.0),
         };
         let rate = |count: u64| count as f64 / seconds;
-        Shown {
+        TrafficStatus {
             packets,
             bytes,
             connections,
-            packets_per_second: rate(grown.packets),
-            bytes_per_second: rate(grown.bytes),
-            connections_per_second: rate(grown.connections),
+            packets_per_second: rate(delta.packets),
+            bytes_per_second: rate(delta.bytes),
+            connections_per_second: rate(delta.connections),
         }
     }
 }
 
-/// What went to all pairs that `key` says the same of.
+/// Sums the traffic of all routes with the same `key`.
 fn grouped<K: Eq + Hash>(totals: &Totals, key: impl Fn(&Route) -> K) -> HashMap<K, Traffic> {
     let mut sums: HashMap<K, Traffic> = HashMap::new();
     for (route, traffic) in totals.iter() {
@@ -177,7 +177,7 @@ const fn service_of(route: &Route) -> ServiceKey {
     ServiceKey { address: route.address, port: route.port, protocol: route.protocol }
 }
 
-/// What went to the backends at an address, by whatever method.
+/// Sums the traffic per service and backend address, over all methods.
 pub(super) fn by_address(totals: &Totals) -> HashMap<(ServiceKey, IpAddr), Traffic> {
     grouped(totals, |route| (service_of(route), route.backend.ip()))
 }
@@ -206,12 +206,12 @@ mod tests {
     }
 
     #[test]
-    fn rates_are_of_the_last_seconds_and_totals_of_now() {
+    fn rates_use_recent_samples_and_totals_are_current() {
         let (meter, start) = (Meter::default(), Instant::now());
         let second = |n: u64| start + Duration::from_secs(n);
-        // Ten a second, then nothing.
+        // Ten packets per second, then none.
         for n in 0..20 {
-            meter.add(second(n), totals(&[(1, 10 * n.min(10)), (2, 3)]), &Abroad::new());
+            meter.add(second(n), totals(&[(1, 10 * n.min(10)), (2, 3)]), &RemoteBackends::new());
             let shown = meter.read(totals(&[(1, 1000)])).to(SERVICE, backend(1));
             assert_eq!((shown.packets, shown.bytes), (1000, 100_000));
             let expected = if (1..=10).contains(&n) { 10.0 } else { (15 - n.clamp(10, 15)) as f64 * 2.0 };
@@ -220,28 +220,32 @@ mod tests {
     }
 
     #[test]
-    fn what_went_abroad_stays_counted_when_the_backend_moves_or_goes() {
+    fn cross_site_count_survives_backend_changes() {
         let (meter, start) = (Meter::default(), Instant::now());
-        let (abroad, here) = (Abroad::from([(SERVICE, backend(1))]), Abroad::new());
+        let (cross_site, here) = (RemoteBackends::from([(SERVICE, backend(1))]), RemoteBackends::new());
         let first = totals(&[(1, 10), (2, 100)]);
-        assert_eq!(meter.abroad(&first, &abroad), 10);
-        meter.add(start, first, &abroad);
+        assert_eq!(meter.cross_site(&first, &cross_site), 10);
+        meter.add(start, first, &cross_site);
         let second = totals(&[(1, 15), (2, 200)]);
-        assert_eq!((meter.abroad(&second, &abroad), meter.abroad(&second, &here)), (15, 10));
+        assert_eq!((meter.cross_site(&second, &cross_site), meter.cross_site(&second, &here)), (15, 10));
         meter.add(start, second, &here);
-        assert_eq!(meter.abroad(&totals(&[(1, 16)]), &abroad), 11);
-        assert_eq!(meter.abroad(&totals(&[(1, 12)]), &abroad), 7, "read before the latest reading");
+        assert_eq!(meter.cross_site(&totals(&[(1, 16)]), &cross_site), 11);
+        assert_eq!(meter.cross_site(&totals(&[(1, 12)]), &cross_site), 7, "read before the latest reading");
     }
 
     #[test]
-    fn a_service_has_what_all_its_backends_had() {
+    fn service_traffic_is_the_sum_of_its_backends() {
         let (meter, start) = (Meter::default(), Instant::now());
-        let nobody = Abroad::new();
-        meter.add(start, Totals::default(), &nobody);
-        meter.add(start + Duration::from_secs(2), totals(&[(1, 10), (2, 4)]), &nobody);
+        let no_remote = RemoteBackends::new();
+        meter.add(start, Totals::default(), &no_remote);
+        meter.add(start + Duration::from_secs(2), totals(&[(1, 10), (2, 4)]), &no_remote);
         let readings = meter.read(totals(&[(1, 10), (2, 4)]));
         let shown = readings.of(SERVICE);
         assert_eq!((shown.packets, shown.packets_per_second, shown.bytes_per_second), (14, 7.0, 700.0));
-        assert_eq!(readings.of(ServiceKey { port: 443, ..SERVICE }), Shown::default(), "the twin");
+        assert_eq!(
+            readings.of(ServiceKey { port: 443, ..SERVICE }),
+            TrafficStatus::default(),
+            "negative control"
+        );
     }
 }

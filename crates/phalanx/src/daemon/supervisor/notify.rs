@@ -1,4 +1,4 @@
-//! The protocol of `sd_notify(3)`: lines of `NAME=value` in datagrams to the socket that `NOTIFY_SOCKET` names.
+//! The `sd_notify(3)` protocol: datagrams of `NAME=value` lines, sent to the socket that `NOTIFY_SOCKET` names.
 
 use std::ffi::OsStr;
 use std::fmt::{self, Display};
@@ -8,16 +8,16 @@ use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
 use std::time::Duration;
 
-/// What can be said.
+/// A notification to the supervisor.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum State {
-    /// The start is over.
+    /// Startup is complete.
     Ready,
-    /// The end has begun.
+    /// Shutdown has begun.
     Stopping,
-    /// For people, in one line.
+    /// A human-readable status line.
     Status(String),
-    /// It lives.
+    /// A watchdog ping.
     Watchdog,
 }
 
@@ -26,14 +26,14 @@ impl Display for State {
         match self {
             Self::Ready => f.write_str("READY=1"),
             Self::Stopping => f.write_str("STOPPING=1"),
-            // A second line would be another statement.
+            // A newline in the text would start another assignment.
             Self::Status(text) => write!(f, "STATUS={}", text.replace(char::is_control, " ")),
             Self::Watchdog => f.write_str("WATCHDOG=1"),
         }
     }
 }
 
-/// Where the supervisor listens.
+/// The supervisor's notification socket.
 #[derive(Debug)]
 pub(super) struct NotifySocket {
     socket: UnixDatagram,
@@ -47,37 +47,38 @@ impl NotifySocket {
             [b'@', name @ ..] => SocketAddr::from_abstract_name(name)?,
             [b'/', ..] => SocketAddr::from_pathname(name)?,
             _ => {
-                let sentence = format!("{} is neither an absolute path nor @ and a name", name.display());
-                return Err(io::Error::new(io::ErrorKind::InvalidInput, sentence));
+                let message = format!("{} is neither an absolute path nor @ and a name", name.display());
+                return Err(io::Error::new(io::ErrorKind::InvalidInput, message));
             }
         };
         let socket = UnixDatagram::unbound()?;
-        // A supervisor that is busy must not keep the member waiting.
+        // A busy supervisor must not block the member.
         socket.set_nonblocking(true)?;
         Ok(Self { socket, address })
     }
 
-    /// Says all of it at once.
+    /// Sends all notifications in one datagram.
     pub(super) fn send(&self, states: &[State]) -> io::Result<()> {
         let message: String = states.iter().map(|state| format!("{state}\n")).collect();
         self.socket.send_to_addr(message.as_bytes(), &self.address).map(drop)
     }
 }
 
-/// Where to speak, and how long the supervisor waits for a sign of life before it ends this process; `None` if nobody listens.
+/// Returns the notification socket and the watchdog timeout from the environment, or `None` if there is no supervisor.
 pub(super) fn from_environment() -> io::Result<Option<(NotifySocket, Option<Duration>)>> {
     let Some(name) = std::env::var_os("NOTIFY_SOCKET").filter(|name| !name.is_empty()) else {
         return Ok(None);
     };
     let variable = |name| std::env::var(name).ok();
-    let patience = patience(variable("WATCHDOG_USEC"), variable("WATCHDOG_PID"), std::process::id());
-    Ok(Some((NotifySocket::open(&name)?, patience)))
+    let watchdog_timeout =
+        watchdog_timeout(variable("WATCHDOG_USEC"), variable("WATCHDOG_PID"), std::process::id());
+    Ok(Some((NotifySocket::open(&name)?, watchdog_timeout)))
 }
 
-/// How long the supervisor waits, if it does, and if it means this process (sd_watchdog_enabled(3)).
-fn patience(usec: Option<String>, pid: Option<String>, own: u32) -> Option<Duration> {
-    let is_meant = pid.is_none_or(|pid| pid.parse() == Ok(own));
-    usec.filter(|_| is_meant)?.parse().ok().filter(|usec| *usec > 0).map(Duration::from_micros)
+/// Returns the watchdog timeout, if one is set for this process (sd_watchdog_enabled(3)).
+fn watchdog_timeout(usec: Option<String>, pid: Option<String>, own: u32) -> Option<Duration> {
+    let is_for_us = pid.is_none_or(|pid| pid.parse() == Ok(own));
+    usec.filter(|_| is_for_us)?.parse().ok().filter(|usec| *usec > 0).map(Duration::from_micros)
 }
 
 #[cfg(test)]
@@ -91,7 +92,7 @@ mod tests {
     }
 
     #[test]
-    fn messages_arrive_at_a_path_and_at_an_abstract_name() {
+    fn messages_reach_path_and_abstract_sockets() {
         let directory = tempfile::tempdir().expect("a directory");
         let path = directory.path().join("notify");
         let abstract_name = format!("phalanx-test-{}", std::process::id());
@@ -110,25 +111,25 @@ mod tests {
     }
 
     #[test]
-    fn a_relative_name_and_one_that_is_too_long_are_refused() {
+    fn invalid_socket_names_are_refused() {
         assert!(NotifySocket::open("notify".as_ref()).is_err());
         assert!(NotifySocket::open("vsock:2:1234".as_ref()).is_err());
         assert!(NotifySocket::open(format!("/{}", "x".repeat(200)).as_ref()).is_err());
     }
 
     #[test]
-    fn a_status_is_one_line_whatever_is_in_it() {
+    fn status_is_always_one_line() {
         assert_eq!(State::Status("a\nREADY=1".to_owned()).to_string(), "STATUS=a READY=1");
     }
 
     #[test]
-    fn the_watchdog_is_for_the_process_that_it_names() {
+    fn watchdog_applies_only_to_the_named_process() {
         let text = |text: &str| Some(text.to_owned());
-        assert_eq!(patience(text("3000000"), None, 7), Some(Duration::from_secs(3)));
-        assert_eq!(patience(text("3000000"), text("7"), 7), Some(Duration::from_secs(3)));
-        assert_eq!(patience(text("3000000"), text("8"), 7), None);
-        assert_eq!(patience(None, text("7"), 7), None);
-        assert_eq!(patience(text("0"), None, 7), None);
-        assert_eq!(patience(text("soon"), None, 7), None);
+        assert_eq!(watchdog_timeout(text("3000000"), None, 7), Some(Duration::from_secs(3)));
+        assert_eq!(watchdog_timeout(text("3000000"), text("7"), 7), Some(Duration::from_secs(3)));
+        assert_eq!(watchdog_timeout(text("3000000"), text("8"), 7), None);
+        assert_eq!(watchdog_timeout(None, text("7"), 7), None);
+        assert_eq!(watchdog_timeout(text("0"), None, 7), None);
+        assert_eq!(watchdog_timeout(text("soon"), None, 7), None);
     }
 }

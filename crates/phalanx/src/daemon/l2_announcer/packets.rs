@@ -1,13 +1,13 @@
-//! The packets by which neighbours ask for an address and hear whose it is: ARP (RFC 826, RFC 5227) and neighbour discovery (RFC 4861).
+//! Parses and builds ARP (RFC 826, RFC 5227) and NDP (RFC 4861) packets.
 //!
-//! What comes in has no link header, what goes out has one.
+//! Received packets have no Ethernet header. Built frames include one.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use phalanx_flow::checksum;
 use phalanx_flow::key::ICMPV6;
 
-/// A hardware address.
+/// A MAC address.
 pub(super) type Mac = [u8; 6];
 
 const BROADCAST: Mac = [0xff; 6];
@@ -15,7 +15,7 @@ const BROADCAST: Mac = [0xff; 6];
 const ETHERTYPE_ARP: [u8; 2] = [0x08, 0x06];
 const ETHERTYPE_IPV6: [u8; 2] = [0x86, 0xdd];
 
-/// Ethernet and IPv4, with addresses of 6 and 4 bytes: how an ARP packet begins.
+/// The start of an ARP packet for Ethernet and IPv4: hardware type, protocol type, and address lengths 6 and 4.
 const ETHERNET_IPV4: [u8; 6] = [0, 1, 8, 0, 6, 4];
 const REQUEST: u8 = 1;
 const REPLY: u8 = 2;
@@ -25,34 +25,34 @@ const ADVERTISEMENT: u8 = 136;
 /// Flags of an advertisement (RFC 4861 §4.4).
 const SOLICITED: u8 = 0x40;
 const OVERRIDE: u8 = 0x20;
-/// Who is not a neighbour has sent a packet by a router, which took one from this (RFC 4861 §7.1).
+/// The required hop limit. A lower value means that a router forwarded the packet (RFC 4861 §7.1).
 const HOP_LIMIT: u8 = 255;
 const ALL_NODES: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 1);
 const ALL_NODES_MAC: Mac = [0x33, 0x33, 0, 0, 0, 1];
 
-/// What a packet says.
+/// The content of an ARP or NDP packet.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct Said {
-    /// Its sender has this address, or so it says.
+pub(super) struct Parsed {
+    /// The address that the sender claims as its own.
     pub(super) claim: Option<IpAddr>,
-    /// It answers a [`probe`].
-    pub(super) is_probed: bool,
-    /// Its sender wants to know who has an address.
-    pub(super) question: Option<Question>,
+    /// Whether the packet is a reply to a [`probe`].
+    pub(super) is_probe_reply: bool,
+    /// The address resolution request that the packet carries.
+    pub(super) query: Option<Query>,
 }
 
-/// Who has this address?
+/// An ARP request or neighbour solicitation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Question {
-    /// The address asked for.
+pub(super) struct Query {
+    /// The target address.
     pub(super) address: IpAddr,
-    /// Who asks; unspecified if he wants to take the address and looks whether it is free (RFC 5227 §2.1.1, RFC 4862 §5.4).
-    asker: IpAddr,
+    /// The sender's address. It is unspecified during duplicate address detection (RFC 5227 §2.1.1, RFC 4862 §5.4).
+    requester: IpAddr,
     mac: Mac,
 }
 
-/// Reads an ARP packet.
-pub(super) fn read_arp(packet: &[u8]) -> Option<Said> {
+/// Parses an ARP packet.
+pub(super) fn parse_arp(packet: &[u8]) -> Option<Parsed> {
     let (start, rest) = packet.split_first_chunk::<6>()?;
     let (&[0, operation], rest) = rest.split_first_chunk::<2>()? else { return None };
     let (mac, rest) = rest.split_first_chunk::<6>()?;
@@ -62,16 +62,16 @@ pub(super) fn read_arp(packet: &[u8]) -> Option<Said> {
         return None;
     }
     let (sender, target) = (Ipv4Addr::from(*sender), Ipv4Addr::from(*target));
-    let is_question = operation == REQUEST && sender != target;
-    Some(Said {
+    let is_query = operation == REQUEST && sender != target;
+    Some(Parsed {
         claim: (!sender.is_unspecified()).then_some(sender.into()),
-        is_probed: operation == REPLY && target.is_unspecified(),
-        question: is_question.then_some(Question { address: target.into(), asker: sender.into(), mac: *mac }),
+        is_probe_reply: operation == REPLY && target.is_unspecified(),
+        query: is_query.then_some(Query { address: target.into(), requester: sender.into(), mac: *mac }),
     })
 }
 
-/// Reads an IPv6 packet that may be a neighbour solicitation or advertisement; `from` sent its frame.
-pub(super) fn read_ipv6(packet: &[u8], from: Mac) -> Option<Said> {
+/// Parses an IPv6 neighbour solicitation or advertisement. `from` is the source MAC address of its frame.
+pub(super) fn parse_ndp(packet: &[u8], from: Mac) -> Option<Parsed> {
     let (header, message) = packet.split_first_chunk::<40>()?;
     let length = usize::from(u16::from_be_bytes([header[4], header[5]]));
     let message = message.get(..length)?;
@@ -79,48 +79,49 @@ pub(super) fn read_ipv6(packet: &[u8], from: Mac) -> Option<Said> {
     let destination = Ipv6Addr::from(*header[24..].first_chunk::<16>()?);
     let kind = *message.first()?;
     let target = Ipv6Addr::from(*message.get(8..)?.first_chunk::<16>()?);
-    let is_whole = header[6] == ICMPV6
+    let is_valid = header[6] == ICMPV6
         && header[7] == HOP_LIMIT
         && message.get(1) == Some(&0)
         && !target.is_multicast()
         && icmpv6_checksum(source, destination, message) == 0;
-    if !is_whole {
+    if !is_valid {
         return None;
     }
     match kind {
         SOLICITATION => {
-            let question = Question { address: target.into(), asker: source.into(), mac: from };
-            Some(Said { question: Some(question), ..Said::default() })
+            let query = Query { address: target.into(), requester: source.into(), mac: from };
+            Some(Parsed { query: Some(query), ..Parsed::default() })
         }
-        ADVERTISEMENT => Some(Said { claim: Some(target.into()), ..Said::default() }),
+        ADVERTISEMENT => Some(Parsed { claim: Some(target.into()), ..Parsed::default() }),
         _ => None,
     }
 }
 
-/// The frame that tells who asks: the address is at `mac`.
-pub(super) fn answer(question: &Question, mac: Mac) -> Vec<u8> {
-    match (question.address, question.asker) {
-        (IpAddr::V4(address), IpAddr::V4(asker)) => {
-            arp(question.mac, REPLY, (mac, address), (question.mac, asker))
+/// Builds the reply that maps the requested address to `mac`.
+pub(super) fn reply(query: &Query, mac: Mac) -> Vec<u8> {
+    match (query.address, query.requester) {
+        (IpAddr::V4(address), IpAddr::V4(requester)) => {
+            arp(query.mac, REPLY, (mac, address), (query.mac, requester))
         }
-        (IpAddr::V6(address), IpAddr::V6(asker)) if !asker.is_unspecified() => {
-            advertisement(question.mac, asker, address, mac, SOLICITED | OVERRIDE)
+        (IpAddr::V6(address), IpAddr::V6(requester)) if !requester.is_unspecified() => {
+            advertisement(query.mac, requester, address, mac, SOLICITED | OVERRIDE)
         }
-        // Who has no address yet hears what all hear (RFC 4861 §7.2.4).
-        _ => announcement(question.address, mac),
+        // A sender without an address gets its reply by all-nodes multicast (RFC 4861 §7.2.4).
+        _ => announcement(query.address, mac),
     }
 }
 
-/// The frame that tells everybody: the address is at `mac`, whoever had it before (RFC 5227 §3, RFC 4861 §7.2.6).
+/// Builds a gratuitous ARP or unsolicited advertisement that maps `address` to `mac` in all neighbour caches
+/// (RFC 5227 §3, RFC 4861 §7.2.6).
 pub(super) fn announcement(address: IpAddr, mac: Mac) -> Vec<u8> {
     match address {
-        // A request, since some hosts learn from nothing else.
+        // Use a request, because some hosts ignore unsolicited replies.
         IpAddr::V4(address) => arp(BROADCAST, REQUEST, (mac, address), ([0; 6], address)),
         IpAddr::V6(address) => advertisement(ALL_NODES_MAC, ALL_NODES, address, mac, OVERRIDE),
     }
 }
 
-/// The frame that asks everybody who has the address, and claims nothing (RFC 5227 §2.1.1).
+/// Builds an ARP probe, which asks for `address` without claiming any address (RFC 5227 §2.1.1).
 pub(super) fn probe(address: Ipv4Addr, mac: Mac) -> Vec<u8> {
     arp(BROADCAST, REQUEST, (mac, Ipv4Addr::UNSPECIFIED), ([0; 6], address))
 }
@@ -136,19 +137,19 @@ fn arp(to: Mac, operation: u8, sender: (Mac, Ipv4Addr), target: (Mac, Ipv4Addr))
     frame
 }
 
-fn advertisement(to: Mac, asker: Ipv6Addr, address: Ipv6Addr, mac: Mac, flags: u8) -> Vec<u8> {
+fn advertisement(to: Mac, requester: Ipv6Addr, address: Ipv6Addr, mac: Mac, flags: u8) -> Vec<u8> {
     let mut message = vec![ADVERTISEMENT, 0, 0, 0, flags, 0, 0, 0];
     message.extend(address.octets());
-    // The option with the target's hardware address, one unit of eight bytes (RFC 4861 §4.6.1).
+    // The target link-layer address option, whose length is one unit of eight bytes (RFC 4861 §4.6.1).
     message.extend([2, 1]);
     message.extend(mac);
-    let sum = icmpv6_checksum(address, asker, &message).to_be_bytes();
+    let sum = icmpv6_checksum(address, requester, &message).to_be_bytes();
     message[2..4].copy_from_slice(&sum);
 
     let mut frame = ethernet(to, mac, ETHERTYPE_IPV6);
     frame.extend([0x60, 0, 0, 0, 0, message.len() as u8, ICMPV6, HOP_LIMIT]);
     frame.extend(address.octets());
-    frame.extend(asker.octets());
+    frame.extend(requester.octets());
     frame.extend(message);
     frame
 }
@@ -157,7 +158,7 @@ fn ethernet(to: Mac, from: Mac, ethertype: [u8; 2]) -> Vec<u8> {
     [&to[..], &from, &ethertype].concat()
 }
 
-/// What is to stand in the message's checksum, if that is zero; zero if it is right.
+/// Computes the checksum of a message whose checksum field is zero. Returns zero for a message with a valid checksum.
 fn icmpv6_checksum(source: Ipv6Addr, destination: Ipv6Addr, message: &[u8]) -> u16 {
     let length = message.len() as u32;
     let pseudo = checksum::pseudo_header(6, &source.octets(), &destination.octets(), ICMPV6, length);
@@ -192,11 +193,11 @@ mod tests {
     }
 
     #[test]
-    fn an_arp_request_is_answered_to_who_asks() {
-        let said = read_arp(&request([192, 0, 2, 9], [192, 0, 2, 1])).unwrap();
-        assert_eq!(said.claim, Some(ip("192.0.2.9")));
-        let question = said.question.unwrap();
-        assert_eq!(question.address, ip("192.0.2.1"));
+    fn arp_request_gets_a_unicast_reply() {
+        let parsed = parse_arp(&request([192, 0, 2, 9], [192, 0, 2, 1])).unwrap();
+        assert_eq!(parsed.claim, Some(ip("192.0.2.9")));
+        let query = parsed.query.unwrap();
+        assert_eq!(query.address, ip("192.0.2.1"));
         #[rustfmt::skip]
         let expected = [
             2, 0, 0, 0, 0, 2, 2, 0, 0, 0, 0, 1, 8, 6,
@@ -204,60 +205,61 @@ mod tests {
             2, 0, 0, 0, 0, 1, 192, 0, 2, 1,
             2, 0, 0, 0, 0, 2, 192, 0, 2, 9,
         ];
-        assert_eq!(answer(&question, OURS), expected);
+        assert_eq!(reply(&query, OURS), expected);
     }
 
     #[test]
-    fn who_looks_whether_the_address_is_free_hears_that_it_is_not() {
-        let said = read_arp(&probe([192, 0, 2, 1].into(), THEIRS)[14..]).unwrap();
-        assert_eq!(said.claim, None);
-        let frame = answer(&said.question.unwrap(), OURS);
+    fn duplicate_address_probe_is_answered() {
+        let parsed = parse_arp(&probe([192, 0, 2, 1].into(), THEIRS)[14..]).unwrap();
+        assert_eq!(parsed.claim, None);
+        let frame = reply(&parsed.query.unwrap(), OURS);
         assert_eq!((&frame[..6], &frame[28..32]), (&THEIRS[..], &[192, 0, 2, 1][..]));
-        assert!(read_arp(&frame[14..]).is_some_and(|said| said.is_probed));
+        assert!(parse_arp(&frame[14..]).is_some_and(|parsed| parsed.is_probe_reply));
 
-        let said = read_ipv6(&solicitation("::"), THEIRS).unwrap();
-        let frame = answer(&said.question.unwrap(), OURS);
+        let parsed = parse_ndp(&solicitation("::"), THEIRS).unwrap();
+        let frame = reply(&parsed.query.unwrap(), OURS);
         assert_eq!((&frame[..6], frame[58]), (&ALL_NODES_MAC[..], OVERRIDE));
     }
 
     #[test]
-    fn an_announcement_is_a_claim_and_no_question() {
+    fn announcement_is_a_claim_without_a_query() {
         for address in ["192.0.2.1", "2001:db8::1"].map(ip) {
             let frame = announcement(address, OURS);
-            let said = if address.is_ipv4() { read_arp(&frame[14..]) } else { read_ipv6(&frame[14..], OURS) };
-            assert_eq!(said, Some(Said { claim: Some(address), ..Said::default() }));
+            let parsed =
+                if address.is_ipv4() { parse_arp(&frame[14..]) } else { parse_ndp(&frame[14..], OURS) };
+            assert_eq!(parsed, Some(Parsed { claim: Some(address), ..Parsed::default() }));
         }
     }
 
     #[test]
-    fn a_solicitation_is_answered_to_who_asks() {
-        let said = read_ipv6(&solicitation("2001:db8::9"), THEIRS).unwrap();
-        let question = said.question.unwrap();
-        assert_eq!((said.claim, question.address), (None, ip("2001:db8::1")));
-        let frame = answer(&question, OURS);
+    fn solicitation_gets_a_unicast_advertisement() {
+        let parsed = parse_ndp(&solicitation("2001:db8::9"), THEIRS).unwrap();
+        let query = parsed.query.unwrap();
+        assert_eq!((parsed.claim, query.address), (None, ip("2001:db8::1")));
+        let frame = reply(&query, OURS);
         assert_eq!((&frame[..6], frame[54], frame[58]), (&THEIRS[..], ADVERTISEMENT, SOLICITED | OVERRIDE));
         assert_eq!(&frame[78..], [2, 1, 2, 0, 0, 0, 0, 1]);
-        assert_eq!(read_ipv6(&frame[14..], OURS).unwrap().claim, Some(ip("2001:db8::1")));
+        assert_eq!(parse_ndp(&frame[14..], OURS).unwrap().claim, Some(ip("2001:db8::1")));
     }
 
     #[test]
-    fn what_is_damaged_short_or_from_behind_a_router_says_nothing() {
+    fn corrupt_truncated_and_routed_packets_are_ignored() {
         let (arp, solicitation) = (request([192, 0, 2, 9], [192, 0, 2, 1]), solicitation("2001:db8::9"));
         for length in 0..28 {
-            assert_eq!(read_arp(&arp[..length]), None);
+            assert_eq!(parse_arp(&arp[..length]), None);
         }
         for length in 0..solicitation.len() {
-            assert_eq!(read_ipv6(&solicitation[..length], THEIRS), None);
+            assert_eq!(parse_ndp(&solicitation[..length], THEIRS), None);
         }
         for at in [1, 4, 7] {
             let mut other = arp.clone();
             other[at] ^= 0x10;
-            assert_eq!(read_arp(&other), None, "{at}");
+            assert_eq!(parse_arp(&other), None, "{at}");
         }
         for at in [6, 7, 30, 41, 50] {
             let mut other = solicitation.clone();
             other[at] ^= 1;
-            assert_eq!(read_ipv6(&other, THEIRS), None, "{at}");
+            assert_eq!(parse_ndp(&other, THEIRS), None, "{at}");
         }
     }
 }

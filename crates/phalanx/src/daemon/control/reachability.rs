@@ -1,4 +1,4 @@
-//! Whether this member reaches the backends, and what follows if others do and it does not: see [`Standing`].
+//! Tracks which services' backends this member reaches, and demotes it if another member reaches more. See [`DemotionState`].
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::net::IpAddr;
@@ -9,116 +9,117 @@ use phalanx_flow::member::Liveness;
 use phalanx_membership::MemberState;
 use tokio::sync::oneshot;
 
-use super::{ControlDriver, Question};
+use super::{ControlDriver, PeerRequest};
 use crate::daemon::next_hops::{Obstacle, Role};
 use crate::daemon::notices::Weight;
-use crate::daemon::peers::{Peers, is_unknown};
-use crate::daemon::standing::{Answer, Asked, Lacks, MAX_NAMED, Serves, ServiceKey, Standing};
+use crate::daemon::peers::{Peers, is_unsupported};
+use crate::daemon::self_demotion::{DemotionState, MAX_NAMED, Outage, PeerReply, Query, Serves, ServiceKey};
 use crate::health::BackendCheck;
 
-/// A way that is missing for a shorter time is one that is just being found: at the start, or when a route is replaced.
-const MISSING_FOR: Duration = Duration::from_secs(1);
+/// How long a backend must be unreachable to count. Shorter gaps occur at startup and while a route is replaced.
+const UNREACHABLE_GRACE: Duration = Duration::from_secs(1);
 
-/// Members asked at once, in turn, so that the cost stays the same in a large cluster.
-const ASKED_AT_ONCE: usize = 8;
+/// The number of members queried per round, in rotation, so that the cost does not grow with the cluster.
+const QUERY_FANOUT: usize = 8;
 
-/// The others are asked again this often while something is lacked.
-const ASK_EVERY: Duration = Duration::from_secs(1);
+/// The interval between queries while this member cannot serve something.
+const QUERY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The topic of the notice that this file sets.
-const REACH: &str = "reach";
+/// The notice topic for a demotion.
+const TOPIC: &str = "reach";
 
-/// Who answered what.
-type Answers = Vec<(MemberId, Answer)>;
+/// The replies to one query, by member.
+type Replies = Vec<(MemberId, PeerReply)>;
 
-/// What the control task knows of its reach.
+/// The control task's state for self-demotion.
 #[derive(Default)]
-pub(super) struct Reach {
-    standing: Standing,
-    /// Backends that cannot be reached, and since when.
+pub(super) struct Reachability {
+    demotion: DemotionState,
+    /// Unreachable backends, and since when each has been unreachable.
     unresolved: BTreeMap<IpAddr, Instant>,
-    lacks: Lacks,
-    asked: Option<Asked>,
-    answers: Option<oneshot::Receiver<Answers>>,
+    outage: Outage,
+    query: Option<Query>,
+    replies: Option<oneshot::Receiver<Replies>>,
     turn: usize,
 }
 
-impl Reach {
-    /// The weight to ask for, of the one configured.
+impl Reachability {
+    /// Returns the weight to gossip: 0 while demoted, or else `configured`.
     pub(super) const fn weight(&self, configured: u32) -> u32 {
-        self.standing.weight(configured)
+        self.demotion.weight(configured)
     }
 }
 
 impl ControlDriver {
-    /// Looks what this member lacks, asks the others whether they serve it, and stands back or returns. Called several times a second.
-    pub(super) fn look_at_reach(&mut self, now: Instant) {
-        self.state.reach.lacks = self.lacks(now);
-        let better = self.take_answers();
+    /// Finds the services that this member cannot serve, queries its peers about them, and demotes or restores the
+    /// member. Called several times per second.
+    pub(super) fn update_reachability(&mut self, now: Instant) {
+        self.state.reach.outage = self.find_outage(now);
+        let better = self.take_replies();
         let own = self.core.view().get(self.config.member.id).map(|member| member.state);
         if own != Some(MemberState::Active) || self.core.leaving() || self.config.member.weight == 0 {
-            // Who owns nothing anyway, as a director, need not reach a backend.
-            self.stand(Standing::Serving);
+            // A member that owns no flows, such as a director, need not reach any backend.
+            self.set_demotion(DemotionState::Serving);
             return;
         }
         let others = self.core.view().ranked().map(|(member, _)| member);
         let others = others.filter(|member| member.id != self.config.member.id);
-        // One that is suspected owns what it has until it is found dead.
+        // A suspected member keeps its rows until it is confirmed dead.
         let (others, alive): (Vec<MemberId>, Vec<bool>) =
             others.map(|member| (member.id, member.liveness == Liveness::Alive)).unzip();
-        if better.is_some() || self.state.reach.lacks.nothing() || others.is_empty() {
-            self.stand(self.state.reach.standing.after(now, better.flatten(), !others.is_empty()));
+        if better.is_some() || self.state.reach.outage.is_empty() || others.is_empty() {
+            self.set_demotion(self.state.reach.demotion.next(now, better.flatten(), !others.is_empty()));
         }
         let alive = others.into_iter().zip(alive).filter_map(|(id, alive)| alive.then_some(id)).collect();
-        self.ask(now, alive);
+        self.query_peers(now, alive);
     }
 
-    fn stand(&mut self, standing: Standing) {
-        let before = std::mem::replace(&mut self.state.reach.standing, standing);
-        match (before, standing) {
-            (Standing::Serving, Standing::Back { better, .. }) => {
+    fn set_demotion(&mut self, demotion: DemotionState) {
+        let before = std::mem::replace(&mut self.state.reach.demotion, demotion);
+        match (before, demotion) {
+            (DemotionState::Serving, DemotionState::Demoted { better, .. }) => {
                 tracing::warn!("standing back: member {better} and others take over what this member owns");
             }
-            (Standing::Back { .. }, Standing::Serving) => {
+            (DemotionState::Demoted { .. }, DemotionState::Serving) => {
                 tracing::info!("this member serves again, and takes back its share");
             }
             _ => {}
         }
-        match standing {
-            Standing::Back { better, .. } if !self.state.reach.lacks.services.is_empty() => {
-                let sentence = self.sentence(better);
-                self.shared.notices.set(REACH, Weight::NotReady, &sentence);
+        match demotion {
+            DemotionState::Demoted { better, .. } if !self.state.reach.outage.services.is_empty() => {
+                let message = self.demotion_message(better);
+                self.shared.notices.set(TOPIC, Weight::NotReady, &message);
             }
-            // It stands back for a while still, and what it lacked has been said.
-            Standing::Back { .. } => {}
-            Standing::Serving => self.shared.notices.clear(REACH),
+            // The member stays demoted for a while, and the cause has already been reported.
+            DemotionState::Demoted { .. } => {}
+            DemotionState::Serving => self.shared.notices.clear(TOPIC),
         }
-        if before.weight(1) != standing.weight(1) {
+        if before.weight(1) != demotion.weight(1) {
             self.publish_metadata();
         }
     }
 
-    fn sentence(&self, better: MemberId) -> String {
-        let lacks = &self.state.reach.lacks.services;
+    fn demotion_message(&self, better: MemberId) -> String {
+        let unserved = &self.state.reach.outage.services;
         let names: Vec<&str> = self
             .config
             .services
             .iter()
-            .filter(|service| lacks.contains_key(&ServiceKey::of(service)))
+            .filter(|service| unserved.contains_key(&ServiceKey::of(service)))
             .map(|service| service.name.as_str())
             .take(3)
             .collect();
-        let more = if lacks.len() > names.len() { " and others" } else { "" };
+        let more = if unserved.len() > names.len() { " and others" } else { "" };
         format!(
             "this member reaches no backend of {}{more}, and member {better} does: check this member's routes and links to the backends",
             names.join(", ")
         )
     }
 
-    fn lacks(&mut self, now: Instant) -> Lacks {
+    fn find_outage(&mut self, now: Instant) -> Outage {
         let unreachable = self.next_hops.unreachable().into_iter();
         let missing: HashSet<IpAddr> = unreachable
-            .filter(|one| one.role == Role::Backend && one.why != Obstacle::Asked)
+            .filter(|one| one.role == Role::Backend && one.why != Obstacle::Resolving)
             .map(|one| one.address)
             .collect();
         let unresolved = &mut self.state.reach.unresolved;
@@ -129,18 +130,19 @@ impl ControlDriver {
         let mut services = BTreeMap::new();
         let mut serves_any = false;
         let fails = self.state.fail_open.values().any(|open| *open);
-        // Nearly always there is nothing to look for.
+        // In the common case every backend is reachable, and this scan is skipped.
         if fails || !unresolved.is_empty() {
             let checks = if fails { checks_by_service(&self.checks.statuses()) } else { HashMap::new() };
             for service in &self.config.services {
                 let used = || service.backends.iter().filter(|backend| backend.effective_weight() > 0);
                 let missing = || used().map(|backend| unresolved.get(&backend.address).copied());
-                let no_way = missing().all(|since| since.is_some_and(|since| now - since >= MISSING_FOR));
+                let no_route =
+                    missing().all(|since| since.is_some_and(|since| now - since >= UNREACHABLE_GRACE));
                 let failing = self.state.fail_open.get(&service.name).copied().unwrap_or_default();
                 if used().next().is_none() {
                     continue;
                 }
-                if no_way || failing {
+                if no_route || failing {
                     let failed = checks.get(&service.name).and_then(|check| check.bad_since);
                     let since = missing().max().flatten().max(failed).unwrap_or(now);
                     services.insert(ServiceKey::of(service), since);
@@ -150,46 +152,46 @@ impl ControlDriver {
             }
         }
         let all = !serves_any && !services.is_empty();
-        Lacks { blocked: self.shared.notices.blocks_beside(REACH), services, all }
+        Outage { blocked: self.shared.notices.is_unready_except(TOPIC), services, all }
     }
 
-    /// Whether who was asked last has answered, and who of them serves more, if anybody does.
-    fn take_answers(&mut self) -> Option<Option<MemberId>> {
+    /// Returns `None` until replies to the last query have arrived, and then the member that serves more, if there is one.
+    fn take_replies(&mut self) -> Option<Option<MemberId>> {
         let reach = &mut self.state.reach;
-        let answers = match reach.answers.as_mut()?.try_recv() {
-            Ok(answers) => answers,
+        let replies = match reach.replies.as_mut()?.try_recv() {
+            Ok(replies) => replies,
             Err(oneshot::error::TryRecvError::Empty) => return None,
-            Err(oneshot::error::TryRecvError::Closed) => Answers::new(),
+            Err(oneshot::error::TryRecvError::Closed) => Replies::new(),
         };
-        reach.answers = None;
-        if answers.is_empty() {
-            // Who is too busy to answer has said nothing new.
+        reach.replies = None;
+        if replies.is_empty() {
+            // All peers may have been too busy to reply, which proves nothing.
             return None;
         }
-        let asked = reach.asked.as_ref()?;
-        let better = answers.iter().find(|(_, answer)| answer.is_better(&reach.lacks, asked));
+        let asked = reach.query.as_ref()?;
+        let better = replies.iter().find(|(_, answer)| answer.is_better(&reach.outage, asked));
         Some(better.map(|(member, _)| *member))
     }
 
-    fn ask(&mut self, now: Instant, others: Vec<MemberId>) {
+    fn query_peers(&mut self, now: Instant, others: Vec<MemberId>) {
         let reach = &mut self.state.reach;
-        let due = reach.asked.as_ref().is_none_or(|asked| now.duration_since(asked.at) >= ASK_EVERY);
-        if reach.lacks.nothing() || others.is_empty() || reach.answers.is_some() || !due {
+        let due = reach.query.as_ref().is_none_or(|asked| now.duration_since(asked.at) >= QUERY_INTERVAL);
+        if reach.outage.is_empty() || others.is_empty() || reach.replies.is_some() || !due {
             return;
         }
-        let question = reach.lacks.asked(now);
-        let count = others.len().min(ASKED_AT_ONCE);
+        let question = reach.outage.query(now);
+        let count = others.len().min(QUERY_FANOUT);
         let asked = (0..count).map(|at| others[(reach.turn + at) % others.len()]).collect();
         reach.turn = (reach.turn + count) % others.len();
-        let (sender, answers) = oneshot::channel();
-        reach.answers = Some(answers);
-        tokio::spawn(ask_all(self.peers.clone(), asked, question.services.clone(), sender));
-        reach.asked = Some(question);
+        let (sender, replies) = oneshot::channel();
+        reach.replies = Some(replies);
+        tokio::spawn(query_all(self.peers.clone(), asked, question.services.clone(), sender));
+        reach.query = Some(question);
     }
 
-    /// What this member tells one that asks what it serves.
+    /// Builds the reply to [`PeerRequest::Serves`].
     pub(super) fn serves(&self, asked: &[ServiceKey]) -> Serves {
-        let Lacks { blocked, services, .. } = &self.state.reach.lacks;
+        let Outage { blocked, services, .. } = &self.state.reach.outage;
         let now = Instant::now();
         let checks = checks_by_service(&self.checks.statuses());
         let answered = |key: &ServiceKey| {
@@ -212,12 +214,12 @@ impl ControlDriver {
     }
 }
 
-/// What the checks of a service's backends say together.
+/// The combined health check results of a service's backends.
 #[derive(Default)]
 struct ServiceChecks {
-    /// When the last check began that one of them has passed.
+    /// The start of the latest check that any backend passed.
     good_at: Option<Instant>,
-    /// Since when the last of them has failed.
+    /// When the most recent backend began to fail.
     bad_since: Option<Instant>,
 }
 
@@ -231,24 +233,24 @@ fn checks_by_service(statuses: &[BackendCheck]) -> HashMap<String, ServiceChecks
     checks
 }
 
-async fn ask_all(
+async fn query_all(
     peers: Peers,
     members: Vec<MemberId>,
     services: Vec<ServiceKey>,
-    answers: oneshot::Sender<Answers>,
+    replies: oneshot::Sender<Replies>,
 ) {
-    let Ok(question) = postcard::to_stdvec(&Question::Serves(services)) else { return };
+    let Ok(question) = postcard::to_stdvec(&PeerRequest::Serves(services)) else { return };
     let mut asked = tokio::task::JoinSet::new();
     for member in members {
         let (peers, question) = (peers.clone(), question.clone());
         asked.spawn(async move {
             let answer = match peers.request(member, &question).await {
-                Ok(bytes) => Answer::Serves(postcard::from_bytes(&bytes).ok()?),
-                Err(error) if is_unknown(&error) => Answer::Unknown,
+                Ok(bytes) => PeerReply::Serves(postcard::from_bytes(&bytes).ok()?),
+                Err(error) if is_unsupported(&error) => PeerReply::Unknown,
                 Err(_) => return None,
             };
             Some((member, answer))
         });
     }
-    let _ = answers.send(asked.join_all().await.into_iter().flatten().collect());
+    let _ = replies.send(asked.join_all().await.into_iter().flatten().collect());
 }

@@ -1,4 +1,4 @@
-//! Which services' addresses lead somewhere on this member: what routing daemons announce, and what neighbours are told.
+//! Decides which VIPs this member advertises, through routing daemons or through ARP and NDP.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::net::IpAddr;
@@ -8,60 +8,60 @@ use std::time::Duration;
 use super::status::{Shared, Source};
 use crate::config::{AllDown, ServiceConfig};
 
-/// As often as the status is made anew.
-pub(super) const LOOK_EVERY: Duration = Duration::from_millis(250);
+/// The evaluation interval, which equals the refresh interval of the status.
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-/// A member that was ready is not when it was not at so many looks in a row: a machine that stood still for a moment must not send its
+/// The number of consecutive not-ready evaluations that withdraw the VIPs. A short pause of the host must not move its
 /// clients to another site.
-const PATIENCE: u32 = 4;
+const UNREADY_POLLS: u32 = 4;
 
-/// The addresses of all services, each with the reason why it leads nowhere, if there is one.
-pub(super) type Leads = BTreeMap<IpAddr, Option<String>>;
+/// Maps each VIP to the reason why it is withdrawn, or to `None` if it is advertised.
+pub(super) type VipStates = BTreeMap<IpAddr, Option<String>>;
 
-/// Says which addresses lead somewhere, and looks closer only when something has changed.
+/// Computes [`VipStates`], and caches the result until its inputs change.
 #[derive(Default)]
-pub(super) struct Judge {
-    /// Looks that are left until a member that is not ready counts as such.
-    patience: u32,
-    /// What was looked at last.
+pub(super) struct VipEvaluator {
+    /// The number of not-ready evaluations left before the VIPs are withdrawn.
+    polls_left: u32,
+    /// This field and the next two are the inputs of the cached result.
     ready: bool,
     services: Arc<Vec<ServiceConfig>>,
     fail_open: Arc<HashMap<String, bool>>,
-    /// Services of which a backend has passed a check. Until then all are taken for healthy, and nobody knows.
+    /// Services with a backend that has passed a check. Until then backends count as healthy without any evidence.
     proven: HashSet<String>,
-    /// Whether there are others.
-    waits: bool,
-    leads: Leads,
+    /// Whether a service with `all_down = "withdraw"` still awaits its first passed check.
+    awaits_first_check: bool,
+    vip_states: VipStates,
 }
 
-impl Judge {
-    /// Looks anew, [`LOOK_EVERY`].
-    pub(super) fn look(&mut self, source: &Source, shared: &Shared) -> &Leads {
+impl VipEvaluator {
+    /// Returns the current state of each VIP. Call it every [`POLL_INTERVAL`].
+    pub(super) fn evaluate(&mut self, source: &Source, shared: &Shared) -> &VipStates {
         let is_ready = source.condition().obstacles.is_empty();
-        self.patience = if is_ready { PATIENCE } else { self.patience.saturating_sub(1) };
-        self.leads(shared, self.patience > 0)
+        self.polls_left = if is_ready { UNREADY_POLLS } else { self.polls_left.saturating_sub(1) };
+        self.refresh(shared, self.polls_left > 0)
     }
 
-    fn leads(&mut self, shared: &Shared, ready: bool) -> &Leads {
+    fn refresh(&mut self, shared: &Shared, ready: bool) -> &VipStates {
         let status = shared.status.load();
-        if self.waits {
+        if self.awaits_first_check {
             let statuses = shared.checks.statuses().into_iter();
             self.proven.extend(statuses.filter(|check| check.good > 0).map(|check| check.service));
         }
-        let is_known = ready == self.ready
+        let is_cached = ready == self.ready
             && Arc::ptr_eq(&self.services, &status.services)
             && Arc::ptr_eq(&self.fail_open, &status.fail_open);
-        if !is_known || self.waits {
+        if !is_cached || self.awaits_first_check {
             self.ready = ready;
             self.services = Arc::clone(&status.services);
             self.fail_open = Arc::clone(&status.fail_open);
-            self.leads = leads(&self.services, ready, &self.fail_open, &self.proven);
-            self.waits = self
+            self.vip_states = compute_states(&self.services, ready, &self.fail_open, &self.proven);
+            self.awaits_first_check = self
                 .services
                 .iter()
                 .any(|service| may_withdraw(service) && !self.proven.contains(&service.name));
         }
-        &self.leads
+        &self.vip_states
     }
 }
 
@@ -69,14 +69,14 @@ fn may_withdraw(service: &ServiceConfig) -> bool {
     service.all_down == AllDown::Withdraw && service.health.is_some()
 }
 
-/// An address leads somewhere while the member is ready and none of the services on it wants it withdrawn.
-fn leads(
+/// A VIP is advertised while the member is ready and none of the VIP's services requires its withdrawal.
+fn compute_states(
     services: &[ServiceConfig],
     ready: bool,
     fail_open: &HashMap<String, bool>,
     proven: &HashSet<String>,
-) -> Leads {
-    let mut leads = Leads::new();
+) -> VipStates {
+    let mut vip_states = VipStates::new();
     for service in services {
         let name = &service.name;
         let reason = if !ready {
@@ -88,10 +88,10 @@ fn leads(
         } else {
             None
         };
-        let known = leads.entry(service.address).or_default();
+        let known = vip_states.entry(service.address).or_default();
         *known = known.take().or(reason);
     }
-    leads
+    vip_states
 }
 
 #[cfg(test)]
@@ -99,46 +99,46 @@ mod tests {
     use super::*;
     use crate::config::tests::small;
 
-    /// Services on 192.0.2.1 with this `all_down` each, named by their place.
+    /// Returns one service on 192.0.2.1 for each `all_down` setting, named by its index.
     fn services(all_down: &[AllDown]) -> Vec<ServiceConfig> {
         let checked = crate::config::tests::checked();
-        let service = |(place, all_down): (usize, &AllDown)| ServiceConfig {
-            name: place.to_string(),
+        let service = |(index, all_down): (usize, &AllDown)| ServiceConfig {
+            name: index.to_string(),
             all_down: *all_down,
             ..checked.services[0].clone()
         };
         all_down.iter().enumerate().map(service).collect()
     }
 
-    /// Why the address is not announced, when these services have no healthy backend and those have had one.
+    /// Returns why the VIP is withdrawn. Services in `down` have no healthy backend, and those in `proven` have had one.
     fn reason(services: &[ServiceConfig], down: &[&str], proven: &[&str]) -> Option<String> {
         let down = down.iter().map(|name| ((*name).to_owned(), true)).collect();
         let proven = proven.iter().map(|name| (*name).to_owned()).collect();
-        let leads = leads(services, true, &down, &proven);
-        let [reason] = &leads.into_values().collect::<Vec<_>>()[..] else { panic!("one address") };
+        let vip_states = compute_states(services, true, &down, &proven);
+        let [reason] = &vip_states.into_values().collect::<Vec<_>>()[..] else { panic!("one address") };
         reason.clone()
     }
 
     #[test]
-    fn an_address_is_withdrawn_when_a_service_on_it_wants_that_and_has_no_healthy_backend() {
+    fn vip_is_withdrawn_when_a_withdrawing_service_is_down() {
         let both = services(&[AllDown::Use, AllDown::Withdraw]);
         assert_eq!(reason(&both, &[], &["1"]), None);
-        assert_eq!(reason(&both, &["0"], &["1"]), None, "it is used as it is");
+        assert_eq!(reason(&both, &["0"], &["1"]), None, "service 0 fails open");
         assert!(reason(&both, &["1"], &["1"]).is_some_and(|reason| reason.contains("service 1 passes")));
         assert!(reason(&both, &[], &["0"]).is_some_and(|reason| reason.contains("service 1 has passed")));
     }
 
     #[test]
-    fn a_service_without_checks_has_nothing_to_prove() {
+    fn service_without_health_checks_is_advertised() {
         let mut services = services(&[AllDown::Withdraw]);
         services[0].health = None;
         assert_eq!(reason(&services, &[], &[]), None);
     }
 
     #[test]
-    fn a_member_that_is_not_ready_announces_nothing() {
+    fn unready_member_advertises_nothing() {
         let config = small("");
-        let of = |ready| leads(&config.services, ready, &HashMap::new(), &HashSet::new());
+        let of = |ready| compute_states(&config.services, ready, &HashMap::new(), &HashSet::new());
         assert!(of(false).values().all(Option::is_some) && of(true).values().all(Option::is_none));
         assert_eq!(of(false).len(), 1);
     }

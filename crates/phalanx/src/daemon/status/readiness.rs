@@ -1,6 +1,6 @@
-//! Whether the member is ready, and safe to lose.
+//! Determines whether the member is ready, and whether it is safe to lose.
 //!
-//! Everything here is read without waiting for a lock, a file or another thread: a router takes a member that does not answer for dead.
+//! Nothing here waits for a lock, a file or another thread, because routers treat a member that does not answer as dead.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -15,41 +15,41 @@ use super::{Source, Status};
 use crate::daemon::notices::Weight;
 use crate::sentences::counted;
 
-/// A packet path that has shown no sign of life for this long carries nothing: its threads wake ten times a second.
+/// A forwarder without a heartbeat for this long counts as dead. Its threads wake ten times per second.
 const FORWARDER_DEAD: Duration = Duration::from_millis(500);
 
-/// What the supervisor hears of the member, beside that it lives.
+/// The member's state, as reported to the supervisor.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(in crate::daemon) struct Condition {
-    /// Why routers may not send packets here, as `/healthz` says it; empty: they may.
+    /// The reasons why the member is not ready, as `/healthz` gives them. Empty if it is ready.
     pub(in crate::daemon) obstacles: Vec<String>,
-    /// Whether no connection would break if it died now.
+    /// Whether no connection would break if the member died now.
     pub(in crate::daemon) safe_to_lose: bool,
-    /// It hands over what it has, and ends.
+    /// The member is handing over its flows, and will then exit.
     pub(in crate::daemon) leaving: bool,
-    /// Loops that have stood still for [`STANDS_STILL`].
-    pub(in crate::daemon) still: Vec<&'static str>,
+    /// The loops that have not run for [`STALL_TIMEOUT`].
+    pub(in crate::daemon) stalled: Vec<&'static str>,
 }
 
-/// Each of the daemon's loops comes round several times a second.
-const STANDS_STILL: Duration = Duration::from_secs(2);
+/// A loop that is idle for this long has stalled. Each normally runs several times per second.
+const STALL_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The control task says how it stands several times a second. A long reload may keep it for seconds; after this long it has stopped, and
-/// with it replication and the tables of backends.
+/// The control task publishes its status several times per second, but a large reload can block it for seconds. After
+/// this long it counts as stopped, and with it replication and backend table updates.
 const CONTROL_DEAD: Duration = Duration::from_secs(30);
 
 impl Source {
-    pub(super) fn judge(&self) -> Health {
+    pub(super) fn evaluate_health(&self) -> Health {
         let status = self.shared.status.load();
         let mut reasons = self.obstacles(&status);
         let ready = reasons.is_empty();
-        let at_stake = at_stake(&status, self.local);
-        let safe_to_lose = self.state(&status) == Some(MemberState::Active) && at_stake.is_empty();
-        reasons.extend(at_stake);
+        let loss_risks = loss_risks(&status, self.local);
+        let safe_to_lose = self.state(&status) == Some(MemberState::Active) && loss_risks.is_empty();
+        reasons.extend(loss_risks);
         Health { ready, safe_to_lose, reasons, notes: notes(&status) }
     }
 
-    /// The same for the supervisor.
+    /// Returns the member's state for the supervisor and for VIP advertisement.
     pub(in crate::daemon) fn condition(&self) -> Condition {
         let status = self.shared.status.load();
         let loops = [
@@ -59,9 +59,9 @@ impl Source {
         ];
         Condition {
             obstacles: self.obstacles(&status),
-            safe_to_lose: at_stake(&status, self.local).is_empty(),
+            safe_to_lose: loss_risks(&status, self.local).is_empty(),
             leaving: self.state(&status) == Some(MemberState::Leaving),
-            still: loops.iter().filter(|(_, idle)| *idle > STANDS_STILL).map(|(name, _)| *name).collect(),
+            stalled: loops.iter().filter(|(_, idle)| *idle > STALL_TIMEOUT).map(|(name, _)| *name).collect(),
         }
     }
 
@@ -69,7 +69,7 @@ impl Source {
         status.view.get(self.local).map(|member| member.state)
     }
 
-    /// Why routers may not send packets here.
+    /// Lists the reasons why routers must not send packets to this member.
     fn obstacles(&self, status: &Status) -> Vec<String> {
         let mut reasons = Vec::new();
         let state = self.state(status);
@@ -86,7 +86,7 @@ impl Source {
         if self.forwarder.idle_for() > FORWARDER_DEAD {
             reasons.push("the forwarder stands still".to_owned());
         }
-        // In a shorter time this member cannot tell whether it is cut off or the others are dead, and is the last one to serve.
+        // Until `confirm_after` has passed, the member cannot tell whether it is partitioned or the last one alive.
         if active && self.shared.lease.missing_for() > self.confirm_after {
             reasons.push(
                 "this member has no lease, because no other member answers it: check its links to them"
@@ -101,7 +101,7 @@ impl Source {
     }
 }
 
-/// Whom a joining member waits for; empty until the others know of it.
+/// Describes the members that a joining member waits for. The text is empty until the others know of the join.
 fn awaited(view: &View, local: MemberId) -> String {
     let Some(name) = view.pending else { return String::new() };
     let others = view.members.iter().filter(|member| member.id != local && !member.is_ready_for(name));
@@ -113,8 +113,8 @@ fn awaited(view: &View, local: MemberId) -> String {
     }
 }
 
-/// What would break if the member died now.
-fn at_stake(status: &Status, local: MemberId) -> Vec<String> {
+/// Lists the reasons why connections could break if the member died now.
+fn loss_risks(status: &Status, local: MemberId) -> Vec<String> {
     let mut reasons = Vec::new();
     let owners = status.table.table.members();
     if owners.iter().all(|owner| owner.id == local) {
@@ -142,7 +142,7 @@ fn at_stake(status: &Status, local: MemberId) -> Vec<String> {
     reasons
 }
 
-/// What the operator may want to know though no connection depends on it: who is switched off has none.
+/// Lists facts that may interest the operator but put no connection at risk. A host that is switched off has no connections.
 fn notes(status: &Status) -> Vec<String> {
     let mut notes = Vec::new();
     if !status.unresolved.is_empty() {

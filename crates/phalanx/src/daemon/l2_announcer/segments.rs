@@ -1,4 +1,4 @@
-//! On which interface a service's address belongs to the segment, so that neighbours there ask for it.
+//! Finds the interface on which each VIP is on-link, which is where neighbours send ARP or NDP requests for it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -7,14 +7,14 @@ use phalanx_netlink::{Address, Link, Lookup, Netlink, RouteKind};
 
 use super::packets::Mac;
 
-/// An interface, and its hardware address.
+/// An interface's index and MAC address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Segment {
     pub(super) index: u32,
     pub(super) mac: Mac,
 }
 
-/// The segments of those addresses that belong to one of `interfaces`.
+/// Returns the segment of each address that is on-link on one of `interfaces`.
 pub(super) fn find(
     netlink: &mut Netlink,
     interfaces: &[String],
@@ -34,22 +34,23 @@ pub(super) fn find(
     Ok(found)
 }
 
-/// The interface with the narrowest subnet that has the address.
+/// Returns the interface with the longest prefix that contains the address.
 fn by_subnet(own: &[Address], links: &[Link], address: IpAddr) -> Option<u32> {
     let subnets = own.iter().filter(|own| {
-        links.iter().any(|link| link.index == own.index) && has(own.address, own.prefix, address)
+        links.iter().any(|link| link.index == own.index) && subnet_contains(own.address, own.prefix, address)
     });
     subnets.max_by_key(|own| own.prefix).map(|own| own.index)
 }
 
-/// The interface by which the kernel reaches the address without a router: routers' advertisements make subnets that no address tells of.
+/// Returns the interface of a direct route to the address. Router advertisements can make a prefix on-link without
+/// assigning an address from it.
 fn by_route(netlink: &mut Netlink, address: IpAddr) -> Option<u32> {
     let hop = netlink.lookup(&Lookup::to(address)).ok()?;
     (hop.kind == RouteKind::Unicast && hop.gateway.is_none()).then_some(hop.index)
 }
 
-/// Whether the subnet of `own` has `address`. A single address is no subnet.
-fn has(own: IpAddr, prefix: u8, address: IpAddr) -> bool {
+/// Returns true if the subnet of `own` contains `address`. A host prefix (/32 or /128) is not a subnet.
+fn subnet_contains(own: IpAddr, prefix: u8, address: IpAddr) -> bool {
     let (difference, bits) = match (own, address) {
         (IpAddr::V4(own), IpAddr::V4(address)) => (u128::from(own.to_bits() ^ address.to_bits()) << 96, 32),
         (IpAddr::V6(own), IpAddr::V6(address)) => (own.to_bits() ^ address.to_bits(), 128),
@@ -63,18 +64,31 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_subnet_has_the_addresses_that_begin_like_its_own() {
-        let has =
-            |own: &str, prefix, address: &str| has(own.parse().unwrap(), prefix, address.parse().unwrap());
-        assert!(has("192.0.2.11", 24, "192.0.2.1") && !has("192.0.2.11", 24, "192.0.3.1"));
-        assert!(has("192.0.2.11", 28, "192.0.2.1") && !has("192.0.2.17", 28, "192.0.2.1"));
-        assert!(has("2001:db8::b", 64, "2001:db8::1") && !has("2001:db8::b", 64, "2001:db8:0:1::1"));
-        assert!(!has("192.0.2.1", 32, "192.0.2.1") && !has("2001:db8::1", 128, "2001:db8::1"));
-        assert!(!has("192.0.2.11", 24, "2001:db8::1") && !has("0.0.0.0", 0, "192.0.2.1"));
+    fn subnet_contains_addresses_with_its_prefix() {
+        let subnet_contains = |own: &str, prefix, address: &str| {
+            subnet_contains(own.parse().unwrap(), prefix, address.parse().unwrap())
+        };
+        assert!(
+            subnet_contains("192.0.2.11", 24, "192.0.2.1") && !subnet_contains("192.0.2.11", 24, "192.0.3.1")
+        );
+        assert!(
+            subnet_contains("192.0.2.11", 28, "192.0.2.1") && !subnet_contains("192.0.2.17", 28, "192.0.2.1")
+        );
+        assert!(
+            subnet_contains("2001:db8::b", 64, "2001:db8::1")
+                && !subnet_contains("2001:db8::b", 64, "2001:db8:0:1::1")
+        );
+        assert!(
+            !subnet_contains("192.0.2.1", 32, "192.0.2.1")
+                && !subnet_contains("2001:db8::1", 128, "2001:db8::1")
+        );
+        assert!(
+            !subnet_contains("192.0.2.11", 24, "2001:db8::1") && !subnet_contains("0.0.0.0", 0, "192.0.2.1")
+        );
     }
 
     #[test]
-    fn the_narrowest_subnet_of_the_members_interfaces_counts() {
+    fn longest_prefix_on_a_configured_interface_wins() {
         let link = |index| Link {
             index,
             name: format!("eth{index}"),

@@ -1,4 +1,4 @@
-//! What an operator tells this member to do over its Unix socket.
+//! Validates and performs the actions that an operator requests over the Unix socket.
 
 use std::time::Duration;
 
@@ -7,46 +7,50 @@ use phalanx_flow::member::Liveness;
 use phalanx_flow::{FlowState, MemberId};
 use phalanx_forwarder::RowSet;
 
-use super::overrides::fate;
+use super::overrides::deadline_effect;
 use super::{ControlDriver, Reply};
 use crate::config::{MAX_WEIGHT, ServiceConfig};
-use crate::daemon::overrides::{LONGEST, MAX_NAME, Subject, Wanted, Word, names};
+use crate::daemon::overrides::{MAX_DURATION, MAX_NAME, OverrideRequest, OverrideValue, Subject, names};
 use crate::sentences::counted;
 
 impl ControlDriver {
-    /// Does it, or says why not; the answer may take as long as the action.
+    /// Performs or refuses an action. The reply may be delayed until the action completes.
     pub(super) fn act(&mut self, action: Action, reply: Reply) {
         let set = match action {
             Action::Leave(order) => {
-                return match self.leave_as_told(&order) {
-                    Ok(_) if order.wait => self.state.followers.push(reply),
+                return match self.handle_leave(&order) {
+                    Ok(_) if order.wait => self.state.leave_waiters.push(reply),
                     answer => drop(reply.send(answer)),
                 };
             }
-            Action::Drain(order) => self.drain_as_told(&order),
-            Action::Undrain(order) => self.undrain_as_told(&order),
-            Action::Weight(order) => self.weigh_as_told(&order),
+            Action::Drain(order) => self.prepare_drain(&order),
+            Action::Undrain(order) => self.prepare_undrain(&order),
+            Action::Weight(order) => self.prepare_weight(&order),
         };
         match set {
-            Ok((wanted, done)) => self.overrule(wanted, done, reply),
+            Ok((request, done)) => self.set_override(request, done, reply),
             Err(refusal) => drop(reply.send(Err(refusal))),
         }
     }
 
-    fn drain_as_told(&self, order: &Order) -> Result<(Wanted, Done), Refusal> {
+    fn prepare_drain(&self, order: &Order) -> Result<(OverrideRequest, Done), Refusal> {
         refuse_if(order.weight.is_some(), "weight", "a drained one has no weight: leave it out")?;
-        self.set_as_told(order, Word::Drain)
+        self.prepare_override(order, OverrideValue::Drain)
     }
 
-    fn weigh_as_told(&self, order: &Order) -> Result<(Wanted, Done), Refusal> {
+    fn prepare_weight(&self, order: &Order) -> Result<(OverrideRequest, Done), Refusal> {
         refuse_if(order.deadline_ms.is_some(), "deadline_ms", "a deadline belongs to a drain: leave it out")?;
         let weight = order.weight.filter(|weight| *weight <= MAX_WEIGHT).ok_or_else(|| {
             Refusal::Wrong("weight", format!("give a weight from 0 to {MAX_WEIGHT}; the usual one is 100"))
         })?;
-        self.set_as_told(order, Word::Weight(weight))
+        self.prepare_override(order, OverrideValue::Weight(weight))
     }
 
-    fn set_as_told(&self, order: &Order, word: Word) -> Result<(Wanted, Done), Refusal> {
+    fn prepare_override(
+        &self,
+        order: &Order,
+        value: OverrideValue,
+    ) -> Result<(OverrideRequest, Done), Refusal> {
         let (lasts, deadline) = (time(order.for_ms, "for_ms")?, time(order.deadline_ms, "deadline_ms")?);
         let is_late = lasts.zip(deadline).is_some_and(|(lasts, deadline)| deadline >= lasts);
         refuse_if(
@@ -55,7 +59,7 @@ impl ControlDriver {
             "the drain would be over before its deadline: give it a longer time, or an earlier deadline",
         )?;
         let subject = self.subject(order)?;
-        let takes_none = matches!(word, Word::Drain | Word::Weight(0));
+        let takes_none = matches!(value, OverrideValue::Drain | OverrideValue::Weight(0));
         let mut done = match &subject {
             Subject::Member(id) => {
                 refuse_if(
@@ -64,11 +68,11 @@ impl ControlDriver {
                     "a member's connections go to the other members, so there is nothing to reset: leave the deadline out",
                 )?;
                 if takes_none && !order.force {
-                    self.refuse_to_stand_alone(MemberId(*id))?;
+                    self.refuse_last_member(MemberId(*id))?;
                 }
                 let name = self.name_of(MemberId(*id));
-                match word {
-                    Word::Weight(weight) if weight > 0 => {
+                match value {
+                    OverrideValue::Weight(weight) if weight > 0 => {
                         format!("{name} has weight {weight}: it takes its share when the others are ready")
                     }
                     _ => format!("{name} hands its connections to the others, and then owns none"),
@@ -77,17 +81,19 @@ impl ControlDriver {
             Subject::Backend(service, address) => {
                 let service = self.config.services.iter().find(|one| one.name == *service);
                 if let Some(service) = service.filter(|_| takes_none && !order.force) {
-                    self.refuse_the_last(service, *address)?;
+                    self.refuse_last_backend(service, *address)?;
                 }
                 let name = names::of(&subject);
-                match word {
-                    Word::Weight(weight) if weight > 0 => {
+                match value {
+                    OverrideValue::Weight(weight) if weight > 0 => {
                         format!("{name} has weight {weight} on all members")
                     }
                     _ => {
-                        let fate = service.map_or("end", |service| fate(service.protocol));
-                        let then = deadline
-                            .map(|time| format!(", and after {} {fate}", humantime::format_duration(time)));
+                        let deadline_effect =
+                            service.map_or("end", |service| deadline_effect(service.protocol));
+                        let then = deadline.map(|time| {
+                            format!(", and after {} {deadline_effect}", humantime::format_duration(time))
+                        });
                         format!(
                             "{name} takes no new connections on any member; those it has stay{}",
                             then.unwrap_or_default()
@@ -99,28 +105,29 @@ impl ControlDriver {
         if let Some(time) = lasts {
             done += &format!("; the files count again in {}", humantime::format_duration(time));
         }
-        let wanted = Wanted { subject, word, author: author(order), lasts, deadline };
-        Ok((wanted, Done { done, ..Done::default() }))
+        let request = OverrideRequest { subject, value, author: author(order), lasts, deadline };
+        Ok((request, Done { done, ..Done::default() }))
     }
 
-    fn undrain_as_told(&self, order: &Order) -> Result<(Wanted, Done), Refusal> {
-        for (is_there, field) in [
+    fn prepare_undrain(&self, order: &Order) -> Result<(OverrideRequest, Done), Refusal> {
+        for (is_present, field) in [
             (order.weight.is_some(), "weight"),
             (order.deadline_ms.is_some(), "deadline_ms"),
             (order.for_ms.is_some(), "for_ms"),
         ] {
             refuse_if(
-                is_there,
+                is_present,
                 field,
                 "undrain gives the files their say back, and takes nothing else: leave it out",
             )?;
         }
         let now = std::time::Instant::now();
         let overrides = &self.state.exchange.overrides;
-        let subject =
-            self.subject(order).or_else(|refusal| names::set_before(overrides, now, order).ok_or(refusal))?;
+        let subject = self
+            .subject(order)
+            .or_else(|refusal| names::overridden_subject(overrides, now, order).ok_or(refusal))?;
         let name = names::of(&subject);
-        let file = self.written.says(self.config.member.id, &subject);
+        let file = self.file_config.value_of(self.config.member.id, &subject);
         let is_set = overrides.get(now, &subject).is_some();
         if !is_set && file.as_deref() == Some("drain") {
             return Err(Refusal::Harmful(format!(
@@ -130,16 +137,22 @@ impl ControlDriver {
         let file = file.map(|file| format!(", here {file}")).unwrap_or_default();
         let already = if is_set { "again" } else { "as before" };
         let done = format!("{name} goes by the files {already}{file}");
-        let wanted = Wanted { subject, word: Word::File, author: author(order), lasts: None, deadline: None };
-        Ok((wanted, Done { done, ..Done::default() }))
+        let request = OverrideRequest {
+            subject,
+            value: OverrideValue::File,
+            author: author(order),
+            lasts: None,
+            deadline: None,
+        };
+        Ok((request, Done { done, ..Done::default() }))
     }
 
-    /// What an order is about.
+    /// Resolves the backend or member that a request names.
     fn subject(&self, order: &Order) -> Result<Subject, Refusal> {
         match (order.member, &order.backend) {
             (Some(id), None) if order.service.is_none() => {
                 let member = names::member(self.core.view(), id)?;
-                if self.is_unaware(member.id) {
+                if self.is_override_unsupported(member.id) {
                     return Err(Refusal::Harmful(format!(
                         "{} runs version {}, which does not know this command: set member.weight in its file, and reload",
                         self.name_of(member.id),
@@ -157,9 +170,9 @@ impl ControlDriver {
         }
     }
 
-    /// Refuses to take the last backend from a service.
-    fn refuse_the_last(&self, service: &ServiceConfig, address: std::net::IpAddr) -> Result<(), Refusal> {
-        let takes = |healthy: bool| {
+    /// Refuses to drain the last usable backend of a service.
+    fn refuse_last_backend(&self, service: &ServiceConfig, address: std::net::IpAddr) -> Result<(), Refusal> {
+        let has_other = |healthy: bool| {
             service.backends.iter().any(|one| {
                 let is_healthy = self
                     .health
@@ -169,7 +182,7 @@ impl ControlDriver {
                 one.address != address && one.effective_weight() > 0 && (is_healthy || !healthy)
             })
         };
-        let why = match (takes(true), takes(false)) {
+        let why = match (has_other(true), has_other(false)) {
             (true, _) => return Ok(()),
             (false, true) => "the others fail their checks",
             (false, false) => "no other one takes new connections",
@@ -180,12 +193,12 @@ impl ControlDriver {
         )))
     }
 
-    /// Refuses to leave nobody who owns connections.
-    fn refuse_to_stand_alone(&self, id: MemberId) -> Result<(), Refusal> {
+    /// Refuses to drain the last member that owns connections.
+    fn refuse_last_member(&self, id: MemberId) -> Result<(), Refusal> {
         let now = std::time::Instant::now();
         let overrides = &self.state.exchange.overrides;
         let others = self.core.view().pending_ranked().any(|(member, weight)| {
-            // One that was drained a moment ago has not said so yet.
+            // A member that was just drained may not have gossiped its new weight yet.
             member.id != id
                 && member.liveness == Liveness::Alive
                 && overrides.weight_of(now, member.id, weight) > 0
@@ -199,12 +212,12 @@ impl ControlDriver {
         )))
     }
 
-    fn leave_as_told(&mut self, order: &LeaveOrder) -> Result<Done, Refusal> {
+    fn handle_leave(&mut self, order: &LeaveOrder) -> Result<Done, Refusal> {
         let name = self.name_of(self.config.member.id);
         if self.core.leaving() || self.state.leaves_at.is_some() {
             return Ok(Done { done: format!("{name} leaves already"), ..Done::default() });
         }
-        if !order.force && !self.has_heirs() {
+        if !order.force && !self.has_live_successor() {
             return Err(Refusal::Harmful(format!(
                 "no other member can take over from {name}, so its connections would break: start another one first, or use --force"
             )));
@@ -214,34 +227,35 @@ impl ControlDriver {
         Ok(Done { done, ..Done::default() })
     }
 
-    /// Whether another member takes over what this one has.
-    fn has_heirs(&self) -> bool {
+    /// Returns true if another live member can take over this member's flows.
+    fn has_live_successor(&self) -> bool {
         let local = self.config.member.id;
         self.core.view().ranked().any(|(member, _)| member.id != local && member.liveness == Liveness::Alive)
     }
 
-    /// Connections that end with this member, since nobody else has acknowledged a record of them.
-    pub(super) fn breaks_with_us(&self) -> u64 {
-        if self.state.followers.is_empty() {
+    /// Counts the connections that break when this member exits, because no other member has acknowledged their
+    /// records. Returns 0 without counting if no client waits for the result.
+    pub(super) fn count_broken_on_exit(&self) -> u64 {
+        if self.state.leave_waiters.is_empty() {
             return 0;
         }
         let replicator = self.core.replicator();
-        let all = !self.has_heirs() || !self.config.cluster.replication;
-        let (mut held, mut alone) = (0, 0);
+        let all = !self.has_live_successor() || !self.config.cluster.replication;
+        let (mut held, mut unreplicated) = (0, 0);
         self.forwarder.visit(&RowSet::All, &mut |record| {
             if record.state == FlowState::Established {
                 held += 1;
-                alone += u64::from(all || replicator.is_unprotected(&record.key));
+                unreplicated += u64::from(all || replicator.is_unprotected(&record.key));
             }
         });
-        // Each record goes to the holders it lacks; one that waits for two of them counts twice.
-        let on_their_way: usize =
+        // A record in transfer to two holders counts twice, so the sum is capped.
+        let in_transfer: usize =
             replicator.transfers().map(|transfer| transfer.total - transfer.acked + transfer.refused).sum();
-        held.min(alone + on_their_way as u64)
+        held.min(unreplicated + in_transfer as u64)
     }
 
-    /// Says how the leave has gone.
-    pub(super) fn tell_followers(&mut self, broken: u64) {
+    /// Sends the result of the leave to the waiting clients.
+    pub(super) fn notify_leave_waiters(&mut self, broken: u64) {
         let name = self.name_of(self.config.member.id);
         let done = match broken {
             0 => format!("{name} has left: safe, no connection broke"),
@@ -250,28 +264,28 @@ impl ControlDriver {
                 format!("{name} has left, and {connections}: no other member had their records")
             }
         };
-        for follower in std::mem::take(&mut self.state.followers) {
-            let _ = follower.send(Ok(Done { done: done.clone(), broken: Some(broken), ..Done::default() }));
+        for waiter in std::mem::take(&mut self.state.leave_waiters) {
+            let _ = waiter.send(Ok(Done { done: done.clone(), broken: Some(broken), ..Done::default() }));
         }
     }
 }
 
-fn refuse_if(is_so: bool, field: &'static str, sentence: &str) -> Result<(), Refusal> {
-    if is_so { Err(Refusal::Wrong(field, sentence.to_owned())) } else { Ok(()) }
+fn refuse_if(condition: bool, field: &'static str, message: &str) -> Result<(), Refusal> {
+    if condition { Err(Refusal::Wrong(field, message.to_owned())) } else { Ok(()) }
 }
 
-/// A time that an order gives.
+/// Validates a duration from a request.
 fn time(ms: Option<u64>, field: &'static str) -> Result<Option<Duration>, Refusal> {
     let time = ms.map(Duration::from_millis);
     refuse_if(
-        time.is_some_and(|time| time.is_zero() || time > LONGEST),
+        time.is_some_and(|time| time.is_zero() || time > MAX_DURATION),
         field,
         "give more than no time, and at most a year",
     )?;
     Ok(time)
 }
 
-/// Who gives an order, as the others will read it.
+/// Returns the request's author, without control characters and truncated to [`MAX_NAME`] bytes.
 fn author(order: &Order) -> String {
     let name: String = order.author.chars().filter(|character| !character.is_control()).collect();
     let end = name.floor_char_boundary(MAX_NAME);

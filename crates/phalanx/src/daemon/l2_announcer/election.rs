@@ -1,4 +1,4 @@
-//! Who answers neighbours for a service's address. Members with the same view come to the same.
+//! Elects the member that answers ARP and NDP for each VIP. Members with the same view elect the same member.
 
 use std::net::IpAddr;
 
@@ -6,33 +6,33 @@ use phalanx_flow::MemberId;
 use phalanx_flow::member::Liveness;
 use phalanx_membership::{Digest, View};
 
-/// The members that may answer, and the [names](name) of addresses for which each does not.
+/// The eligible members, each with the [hashes](vip_hash) of the VIPs that it cannot answer for.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(in crate::daemon) struct Candidates(Vec<(MemberId, Vec<u32>)>);
 
 impl Candidates {
-    /// Those of a view: active, not suspected, and willing.
+    /// Selects the members of a view that are active, are not suspected, and have an offer.
     pub(in crate::daemon) fn of(view: &View) -> Self {
-        let able =
+        let eligible =
             view.members.iter().filter(|member| member.is_in_force() && member.liveness == Liveness::Alive);
-        Self(able.filter_map(|member| Some((member.id, member.metadata.answers.clone()?))).collect())
+        Self(eligible.filter_map(|member| Some((member.id, member.metadata.answers.clone()?))).collect())
     }
 
-    /// Who answers for `address`. Each address has a ranking of its own, so that several share the work.
-    pub(in crate::daemon) fn first(&self, address: IpAddr) -> Option<MemberId> {
-        let name = name(address);
-        let able = self.0.iter().filter(|(_, exceptions)| !exceptions.contains(&name));
-        able.map(|(id, _)| *id).max_by_key(|id| (score(address, *id), id.0))
+    /// Returns the member that answers for `address`. Each VIP has its own ranking, which spreads VIPs over the members.
+    pub(in crate::daemon) fn elected(&self, address: IpAddr) -> Option<MemberId> {
+        let vip_hash = vip_hash(address);
+        let eligible = self.0.iter().filter(|(_, exceptions)| !exceptions.contains(&vip_hash));
+        eligible.map(|(id, _)| *id).max_by_key(|id| (score(address, *id), id.0))
     }
 
-    /// Whether somebody is here who was not among those `before`.
+    /// Returns true if there is a candidate that was not in `before`.
     pub(super) fn has_newcomers(&self, before: &Self) -> bool {
         self.0.iter().any(|(id, _)| before.0.iter().all(|(known, _)| known != id))
     }
 }
 
-/// What stands for an address among a member's exceptions, which have little room ([`phalanx_membership::Metadata::answers`]).
-pub(super) fn name(address: IpAddr) -> u32 {
+/// Hashes a VIP to 32 bits, because the gossiped exception list ([`phalanx_membership::Metadata::answers`]) has little space.
+pub(super) fn vip_hash(address: IpAddr) -> u32 {
     Digest::of(&bytes(address)).0 as u32
 }
 
@@ -84,22 +84,22 @@ mod tests {
     }
 
     #[test]
-    fn several_addresses_share_the_members_and_one_that_goes_moves_only_its_own() {
+    fn vips_are_spread_and_only_those_of_a_removed_member_move() {
         let three = candidates(vec![member(1), member(2), member(3)]);
         let two = candidates(vec![member(1), member(3)]);
         let mut shares = [0; 4];
         for address in (0..=255).map(address) {
-            let first = three.first(address).unwrap();
-            shares[first.0 as usize] += 1;
-            if first != MemberId(2) {
-                assert_eq!(two.first(address), Some(first));
+            let elected = three.elected(address).unwrap();
+            shares[elected.0 as usize] += 1;
+            if elected != MemberId(2) {
+                assert_eq!(two.elected(address), Some(elected));
             }
         }
         assert!(shares[1..].iter().all(|share| *share > 50), "{shares:?}");
     }
 
     #[test]
-    fn who_is_suspected_leaves_or_does_not_want_to_answers_for_nothing() {
+    fn ineligible_member_is_never_elected() {
         let unwilling = Arc::new(Metadata::default());
         for changed in [
             MemberView { liveness: Liveness::Suspect, ..member(1) },
@@ -108,22 +108,22 @@ mod tests {
             MemberView { admitted: false, ..member(1) },
             MemberView { metadata: unwilling, ..member(1) },
         ] {
-            assert_eq!(candidates(vec![changed.clone()]).first(address(1)), None, "{changed:?}");
+            assert_eq!(candidates(vec![changed.clone()]).elected(address(1)), None, "{changed:?}");
             let both = candidates(vec![changed, member(2)]);
-            assert!((0..=255).map(address).all(|address| both.first(address) == Some(MemberId(2))));
+            assert!((0..=255).map(address).all(|address| both.elected(address) == Some(MemberId(2))));
         }
-        assert_eq!(candidates(vec![member(1)]).first(address(1)), Some(MemberId(1)));
+        assert_eq!(candidates(vec![member(1)]).elected(address(1)), Some(MemberId(1)));
     }
 
     #[test]
-    fn an_exception_leaves_one_address_to_the_next_member() {
-        let except = Arc::new(Metadata { answers: Some(vec![name(address(1))]), ..Metadata::default() });
+    fn exception_excludes_only_its_vip() {
+        let except = Arc::new(Metadata { answers: Some(vec![vip_hash(address(1))]), ..Metadata::default() });
         let one = candidates(vec![MemberView { metadata: except, ..member(1) }]);
-        assert_eq!((one.first(address(1)), one.first(address(2))), (None, Some(MemberId(1))));
+        assert_eq!((one.elected(address(1)), one.elected(address(2))), (None, Some(MemberId(1))));
     }
 
     #[test]
-    fn a_newcomer_is_who_was_not_there() {
+    fn only_added_members_are_newcomers() {
         let (one, two) = (candidates(vec![member(1)]), candidates(vec![member(1), member(2)]));
         assert!(two.has_newcomers(&one) && !one.has_newcomers(&two) && !two.has_newcomers(&two));
     }

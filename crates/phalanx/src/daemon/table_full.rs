@@ -1,0 +1,57 @@
+//! Warns when this member's flow table is full. Its peers do not repeat the warning, because the fix is on this member.
+
+use std::time::{Duration, Instant};
+
+use super::notices::{Notices, Weight};
+
+/// The table counts as full for this long after the last refused flow. Peers retry refused records every few seconds.
+const FULL_FOR: Duration = Duration::from_secs(60);
+
+const TOPIC: &str = "flow table";
+
+/// Watches the forwarder's count of refused flows.
+#[derive(Debug, Default)]
+pub(super) struct TableFullMonitor {
+    refused: u64,
+    last_refusal: Option<Instant>,
+}
+
+impl TableFullMonitor {
+    /// Sets or clears the notice. `refused` is the total number of flows that did not fit in the table.
+    pub(super) fn update(&mut self, now: Instant, refused: u64, notices: &Notices) {
+        if refused > self.refused {
+            self.refused = refused;
+            self.last_refusal = Some(now);
+            notices.set(
+                TOPIC,
+                Weight::Warning,
+                "this member's flow table is full: raise forwarder.max_flows, which takes a restart. Connections that find no room work, \
+                 and break when backends or members change",
+            );
+        } else if self.last_refusal.is_some_and(|last_refusal| now.duration_since(last_refusal) >= FULL_FOR) {
+            self.last_refusal = None;
+            notices.clear(TOPIC);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn warning_lasts_until_a_while_after_the_last_refusal() {
+        let (notices, now) = (Notices::default(), Instant::now());
+        let mut table_full = TableFullMonitor::default();
+        let warnings = |notices: &Notices| notices.of(Weight::Warning).len();
+        table_full.update(now, 0, &notices);
+        assert_eq!(warnings(&notices), 0);
+        table_full.update(now, 7, &notices);
+        assert_eq!(warnings(&notices), 1);
+        table_full.update(now + FULL_FOR / 2, 9, &notices);
+        table_full.update(now + FULL_FOR, 9, &notices);
+        assert_eq!(warnings(&notices), 1, "the table still counts as full");
+        table_full.update(now + FULL_FOR / 2 + FULL_FOR, 9, &notices);
+        assert_eq!(warnings(&notices), 0);
+    }
+}

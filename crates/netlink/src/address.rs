@@ -1,4 +1,4 @@
-//! Addresses of interfaces.
+//! IP addresses of interfaces.
 
 use std::net::IpAddr;
 
@@ -13,25 +13,26 @@ use crate::{Netlink, Result};
 /// An address of an interface.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Address {
-    /// The interface.
+    /// The interface index.
     pub index: u32,
     /// The address.
     pub address: IpAddr,
-    /// Length of its network's prefix, in bits.
+    /// The prefix length in bits.
     pub prefix: u8,
 }
 
 impl Netlink {
     /// All addresses of all interfaces.
     pub fn addresses(&mut self) -> Result<Vec<Address>> {
-        let answers = self.dump(
+        let replies = self.dump(
             &|| "list the addresses".to_owned(),
             RouteNetlinkMessage::GetAddress(AddressMessage::default()),
         )?;
-        Ok(answers.into_iter().filter_map(address_of).collect())
+        Ok(replies.into_iter().filter_map(address_of).collect())
     }
 
-    /// Gives an interface an address (again is no error). IPv6 addresses are usable at once: no duplicate detection.
+    /// Adds an address to an interface, and succeeds if it is already there. IPv6 addresses skip duplicate address
+    /// detection, so they are usable immediately.
     pub fn add_address(&mut self, address: &Address) -> Result<()> {
         self.request(
             &|| format!("add {}/{} to link {}", address.address, address.prefix, address.index),
@@ -41,7 +42,7 @@ impl Netlink {
         .map(drop)
     }
 
-    /// Takes an address from an interface.
+    /// Removes an address from an interface.
     pub fn delete_address(&mut self, address: &Address) -> Result<()> {
         self.request(
             &|| format!("delete {}/{} from link {}", address.address, address.prefix, address.index),
@@ -73,7 +74,8 @@ fn address_message(address: &Address) -> AddressMessage {
 
 fn address_of(message: RouteNetlinkMessage) -> Option<Address> {
     let RouteNetlinkMessage::NewAddress(message) = message else { return None };
-    // On a point-to-point link "address" is the other end's and "local" ours; elsewhere they are equal, and IPv6 has only the former.
+    // On a point-to-point link `IFA_ADDRESS` is the peer's address and `IFA_LOCAL` is this host's. Elsewhere they are
+    // equal, and IPv6 sends only `IFA_ADDRESS`.
     let mut address = None;
     for attribute in &message.attributes {
         match attribute {
@@ -90,12 +92,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_address_survives_the_way_through_a_message() {
+    fn address_round_trips_through_a_message() {
         for text in ["10.0.0.1", "fd00::1"] {
             let address = Address { index: 7, address: text.parse().unwrap(), prefix: 24 };
             assert_eq!(address_of(RouteNetlinkMessage::NewAddress(address_message(&address))), Some(address));
         }
-        // Twin: a message without an address is none.
+        // Negative control: a message without an address yields none.
         assert_eq!(address_of(RouteNetlinkMessage::NewAddress(AddressMessage::default())), None);
     }
 

@@ -1,4 +1,4 @@
-//! Who asks for a neighbour on a link, by ARP (RFC 826) or neighbour discovery (RFC 4861), heard also for addresses that this host has not.
+//! Receives ARP (RFC 826) and neighbour discovery (RFC 4861) packets, even for addresses that this host does not have.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -17,18 +17,18 @@ const LD_B_ABS: u16 = 0x30;
 const LD_W_ABS: u16 = 0x20;
 const JEQ: u16 = 0x15;
 const RET: u16 = 0x06;
-/// A program's answer: the whole packet, or nothing.
-const TAKE: u32 = u32::MAX;
-const LEAVE: u32 = 0;
+/// A filter's return values: accept the whole packet, or reject it.
+const ACCEPT: u32 = u32::MAX;
+const REJECT: u32 = 0;
 /// The longest filter. Filters are charged to `net.core.optmem_max`, by default 20,480 bytes before Linux 6.8, at up to 16 bytes for each
 /// instruction; while one replaces another, both are.
 const MAX_INSTRUCTIONS: usize = 300;
 
-/// Where an ARP packet has its sender's and its target's IPv4 address (RFC 826).
+/// The offsets of the sender's and the target's IPv4 address in an ARP packet (RFC 826).
 const ARP_SENDER: u32 = 14;
 const ARP_TARGET: u32 = 24;
-/// Where an IPv6 packet has its next header, and where a message without extension headers has its type and the end of its target (RFC 4861
-/// §4.3, §4.4).
+/// Offsets and values in an IPv6 packet without extension headers: the next header, the ICMPv6 type, and the last word
+/// of the target address (RFC 4861 §4.3, §4.4).
 const NEXT_HEADER: u32 = 6;
 const ICMPV6: u32 = 58;
 const KIND: u32 = 40;
@@ -36,47 +36,49 @@ const SOLICITATION: u32 = 135;
 const ADVERTISEMENT: u32 = 136;
 const TARGET_END: u32 = 60;
 
-/// Hears ARP packets, neighbour solicitations and advertisements about some addresses, on all interfaces.
+/// Receives ARP packets, neighbour solicitations and neighbour advertisements for selected addresses, on all
+/// interfaces.
 ///
-/// What it hears the kernel gets, too.
+/// The kernel still receives these packets too.
 #[derive(Debug)]
 pub struct DiscoverySocket {
     arp: Socket,
     ipv6: Socket,
     groups: Groups,
-    wakes: Waker,
+    waker: Waker,
 }
 
-/// A packet that was heard.
+/// The metadata of a received packet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Heard {
     /// `V4`: an ARP packet; `V6`: an IPv6 packet with a neighbour solicitation or advertisement.
     pub family: Family,
-    /// The interface.
+    /// The index of the ingress interface.
     pub index: u32,
-    /// Who sent the frame.
+    /// The frame's source MAC address.
     pub from: Mac,
-    /// Its length in the buffer.
+    /// The packet's length in the buffer.
     pub length: usize,
 }
 
 impl DiscoverySocket {
-    /// Opens it in the calling thread's network namespace. It hears nothing until [`Self::select`].
+    /// Opens the socket in the calling thread's network namespace. It receives nothing until [`Self::select`] is
+    /// called.
     pub fn open() -> io::Result<Self> {
         Ok(Self {
             arp: packet_socket(libc::ETH_P_ARP)?,
             ipv6: packet_socket(libc::ETH_P_IPV6)?,
             groups: Groups::default(),
-            wakes: Waker::new()?,
+            waker: Waker::new()?,
         })
     }
 
-    /// What ends a [`Self::wait`] from another thread.
+    /// A handle that interrupts [`Self::wait`] from another thread.
     pub fn waker(&self) -> Waker {
-        self.wakes.clone()
+        self.waker.clone()
     }
 
-    /// From now on hears what is about these addresses.
+    /// Replaces the set of addresses whose packets the socket receives.
     pub fn select(&self, addresses: &BTreeSet<IpAddr>) -> io::Result<()> {
         attach(&self.arp, &arp_program(addresses))?;
         attach(&self.ipv6, &ipv6_program(addresses))
@@ -91,9 +93,9 @@ impl DiscoverySocket {
             .set(&addresses.into_iter().map(|(index, address)| (index, solicited_node(address))).collect())
     }
 
-    /// Waits for packets or a waker, at most `timeout`.
+    /// Waits for a packet or a wake-up, at most for `timeout`.
     pub fn wait(&self, timeout: Duration) -> io::Result<()> {
-        let descriptors = [self.arp.as_raw_fd(), self.ipv6.as_raw_fd(), self.wakes.as_raw_fd()];
+        let descriptors = [self.arp.as_raw_fd(), self.ipv6.as_raw_fd(), self.waker.as_raw_fd()];
         let mut polled = descriptors.map(|fd| libc::pollfd { fd, events: libc::POLLIN, revents: 0 });
         let milliseconds = i32::try_from(timeout.as_micros().div_ceil(1000)).unwrap_or(i32::MAX);
         // SAFETY: the pointer and length are those of `polled`, whose descriptors are open as long as `self` lives.
@@ -103,7 +105,7 @@ impl DiscoverySocket {
             return if error.kind() == io::ErrorKind::Interrupted { Ok(()) } else { Err(error) };
         }
         if polled[2].revents != 0 {
-            self.wakes.clear();
+            self.waker.clear();
         }
         Ok(())
     }
@@ -114,24 +116,24 @@ impl DiscoverySocket {
     }
 }
 
-/// The multicast address that is asked for `address` (RFC 4291 §2.7.1).
+/// The solicited-node multicast address of `address` (RFC 4291 §2.7.1).
 fn solicited_node(address: Ipv6Addr) -> Ipv6Addr {
     let [.., a, b, c] = address.octets();
     Ipv6Addr::from([0xff, 2, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1, 0xff, a, b, c])
 }
 
-/// A socket for packets of one protocol that hears nothing yet.
+/// A packet socket for one protocol, with a filter that rejects everything.
 fn packet_socket(protocol: libc::c_int) -> io::Result<Socket> {
-    // Without a protocol until the program is there.
+    // Bind the protocol only after the filter is attached, so that no packet arrives unfiltered.
     let socket = Socket::new(Domain::PACKET, Type::DGRAM, None)?;
     socket.set_nonblocking(true)?;
-    attach(&socket, &[instruction(RET, 0, 0, LEAVE)])?;
+    attach(&socket, &[instruction(RET, 0, 0, REJECT)])?;
     // SAFETY: all-zero is a valid `sockaddr_ll`.
     let mut address: libc::sockaddr_ll = unsafe { std::mem::zeroed() };
     address.sll_family = libc::AF_PACKET as u16;
     address.sll_protocol = (protocol as u16).to_be();
     let length = size_of_val(&address) as libc::socklen_t;
-    // SAFETY: the address lives through the call, with its true length.
+    // SAFETY: `address` outlives the call, and `length` is its size.
     let bound = unsafe { libc::bind(socket.as_raw_fd(), (&raw const address).cast(), length) };
     if bound == 0 { Ok(socket) } else { Err(io::Error::last_os_error()) }
 }
@@ -140,7 +142,7 @@ fn receive(socket: &Socket, family: Family, buffer: &mut [u8]) -> Option<Heard> 
     // SAFETY: all-zero is a valid `sockaddr_ll`.
     let mut address: libc::sockaddr_ll = unsafe { std::mem::zeroed() };
     let mut length = size_of_val(&address) as libc::socklen_t;
-    // SAFETY: buffer and address live through the call, with their true lengths.
+    // SAFETY: `buffer` and `address` outlive the call, and the lengths passed are their sizes.
     let received = unsafe {
         libc::recvfrom(
             socket.as_raw_fd(),
@@ -172,25 +174,26 @@ fn attach(socket: &Socket, program: &[(u16, u8, u8, u32)]) -> io::Result<()> {
     socket.attach_filter(&program)
 }
 
-/// Takes a packet whose word at `offset` is one of `words`, and else goes on.
-fn one_of(program: &mut Program, offset: u32, words: &[u32]) {
+/// Appends instructions that accept a packet whose word at `offset` is one of `words`, and otherwise fall through.
+fn accept_any_of(program: &mut Program, offset: u32, words: &[u32]) {
     program.push(instruction(LD_W_ABS, 0, 0, offset));
     for word in words {
-        program.extend([instruction(JEQ, 0, 1, *word), instruction(RET, 0, 0, TAKE)]);
+        program.extend([instruction(JEQ, 0, 1, *word), instruction(RET, 0, 0, ACCEPT)]);
     }
 }
 
-/// Takes ARP packets from or for one of the addresses.
+/// A filter that accepts ARP packets whose sender or target is one of the addresses.
 fn arp_program(addresses: &BTreeSet<IpAddr>) -> Program {
     let words: Vec<u32> = addresses.iter().filter_map(|address| Some(u32::from(v4(*address)?))).collect();
     let mut program = Program::new();
     for offset in [ARP_TARGET, ARP_SENDER] {
-        one_of(&mut program, offset, &words);
+        accept_any_of(&mut program, offset, &words);
     }
-    ended(program, words.is_empty(), &[])
+    finish_program(program, words.is_empty(), &[])
 }
 
-/// Takes neighbour solicitations and advertisements whose target may be one of the addresses: it ends like it.
+/// A filter that accepts neighbour solicitations and advertisements whose target has the same last 32 bits as one of
+/// the addresses.
 fn ipv6_program(addresses: &BTreeSet<IpAddr>) -> Program {
     let ends: BTreeSet<u32> =
         addresses.iter().filter_map(|address| Some(v6(*address)?.to_bits() as u32)).collect();
@@ -201,21 +204,22 @@ fn ipv6_program(addresses: &BTreeSet<IpAddr>) -> Program {
         instruction(LD_B_ABS, 0, 0, KIND),
         instruction(JEQ, 2, 0, SOLICITATION),
         instruction(JEQ, 1, 0, ADVERTISEMENT),
-        instruction(RET, 0, 0, LEAVE),
+        instruction(RET, 0, 0, REJECT),
     ];
     let mut program = is_discovery.to_vec();
-    one_of(&mut program, TARGET_END, &ends);
-    ended(program, ends.is_empty(), &is_discovery)
+    accept_any_of(&mut program, TARGET_END, &ends);
+    finish_program(program, ends.is_empty(), &is_discovery)
 }
 
-/// The program with its end. One that would be too long accepts every packet that matches `like`, and the reader filters.
-fn ended(mut program: Program, is_empty: bool, like: &[(u16, u8, u8, u32)]) -> Program {
-    let mut last = LEAVE;
+/// Appends the final verdict. A program that would be too long is replaced by one that accepts every packet that passes
+/// `fallback`, and the reader filters instead.
+fn finish_program(mut program: Program, is_empty: bool, fallback: &[(u16, u8, u8, u32)]) -> Program {
+    let mut last = REJECT;
     if is_empty {
         program.clear();
     } else if program.len() >= MAX_INSTRUCTIONS {
-        program = like.to_vec();
-        last = TAKE;
+        program = fallback.to_vec();
+        last = ACCEPT;
     }
     program.push(instruction(RET, 0, 0, last));
     program
@@ -233,7 +237,7 @@ const fn v6(address: IpAddr) -> Option<Ipv6Addr> {
 mod tests {
     use super::*;
 
-    /// What the kernel would do.
+    /// Interprets a filter as the kernel would, and returns whether it accepts the packet.
     fn run(program: &Program, packet: &[u8]) -> bool {
         let (mut at, mut loaded) = (0, 0);
         loop {
@@ -247,7 +251,7 @@ mod tests {
                     loaded = u32::from_be_bytes(word.try_into().unwrap());
                 }
                 JEQ => at += usize::from(if loaded == k { jt } else { jf }),
-                _ => return k != LEAVE,
+                _ => return k != REJECT,
             }
         }
     }
@@ -257,7 +261,7 @@ mod tests {
     }
 
     #[test]
-    fn arp_is_heard_from_and_for_the_addresses_only() {
+    fn arp_filter_accepts_only_selected_senders_and_targets() {
         let program = arp_program(&set(&["192.0.2.1", "192.0.2.2", "2001:db8::1"]));
         let packet = |sender: u8, target: u8| {
             let mut packet = [0; 28];
@@ -271,7 +275,7 @@ mod tests {
     }
 
     #[test]
-    fn solicitations_and_advertisements_are_heard_and_other_packets_are_not() {
+    fn ipv6_filter_accepts_only_solicitations_and_advertisements() {
         let program = ipv6_program(&set(&["2001:db8::1", "192.0.2.1"]));
         let packet = |next, kind, end| {
             let mut packet = [0; 72];
@@ -284,7 +288,7 @@ mod tests {
     }
 
     #[test]
-    fn a_program_that_would_be_too_long_takes_all_of_its_kind() {
+    fn oversized_filter_accepts_all_packets_of_its_kind() {
         let many = |count: u32| -> BTreeSet<IpAddr> {
             let v4 = (0..count).map(|number| Ipv4Addr::from(number).into());
             v4.chain((0..count).map(|number| Ipv6Addr::from(u128::from(number)).into())).collect()
@@ -298,7 +302,7 @@ mod tests {
     }
 
     #[test]
-    fn the_group_of_an_address_has_its_last_three_bytes() {
+    fn solicited_node_group_has_the_last_three_bytes() {
         let group = solicited_node("2001:db8::12:3456".parse().unwrap());
         assert_eq!(group, "ff02::1:ff12:3456".parse::<Ipv6Addr>().unwrap());
     }

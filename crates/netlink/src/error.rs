@@ -1,38 +1,38 @@
-//! What can go wrong.
+//! The crate's error type.
 
 use std::io;
 
-/// Why an operation failed. Nothing was changed unless the kernel says so by not failing.
+/// The reason why an operation failed. A request that the kernel refused has changed nothing.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
-    /// The netlink socket itself: no permission, no buffers, no such protocol.
+    /// The netlink socket failed, for example for lack of permission, buffers or protocol support.
     #[error("cannot {operation}: netlink socket: {source}")]
     Socket {
-        /// What was being done, as in "add 10.0.0.1/24 to link 3".
+        /// The operation that failed, such as "add 10.0.0.1/24 to link 3".
         operation: String,
-        /// What the system said.
+        /// The operating system's error.
         source: io::Error,
     },
     /// The kernel refused the request. Without privileges over the network namespace this is `EPERM`.
     #[error("cannot {operation}: {source}{}", .hint.as_ref().map(|hint| format!(" ({hint})")).unwrap_or_default())]
     Kernel {
-        /// What was being done.
+        /// The operation that failed.
         operation: String,
         /// The error number.
         source: io::Error,
-        /// The kernel's own sentence, where it gave one (extended acknowledgement).
+        /// The kernel's error message from the extended acknowledgement, if it sent one.
         hint: Option<String>,
     },
-    /// The answer was not what this crate understands.
+    /// The kernel's reply could not be understood.
     #[error("cannot {operation}: the kernel's answer is not understood: {reason}")]
     Answer {
-        /// What was being done.
+        /// The operation that failed.
         operation: String,
-        /// What was wrong with it.
+        /// The problem with the reply.
         reason: String,
     },
-    /// There is no TUN device to be had: the kernel lacks them, or `/dev/net/tun` is not there or not ours to use.
+    /// No TUN device could be created: the kernel lacks support, or `/dev/net/tun` is missing or not accessible.
     #[error(
         "cannot make a TUN device ({0}): this takes /dev/net/tun, the kernel module tun and CAP_NET_ADMIN"
     )]
@@ -43,7 +43,7 @@ pub enum Error {
 }
 
 impl Error {
-    /// The kernel's error number, if it was the kernel that refused.
+    /// The error number, if the error came from the kernel.
     pub fn errno(&self) -> Option<i32> {
         match self {
             Self::Kernel { source, .. } | Self::Socket { source, .. } | Self::Tun(source) => {
@@ -53,13 +53,14 @@ impl Error {
         }
     }
 
-    /// Whether what was to be deleted or read is not there.
+    /// Whether the object to read or delete does not exist.
     pub fn is_not_found(&self) -> bool {
         matches!(self, Self::NoLink(_))
             || matches!(self.errno(), Some(libc::ENOENT | libc::ESRCH | libc::ENODEV | libc::EADDRNOTAVAIL))
     }
 
-    /// Whether there is no way to an address: no route (`ENETUNREACH`), or one of type unreachable, prohibit or blackhole.
+    /// Whether the destination is unreachable: it has no route (`ENETUNREACH`), or one of type unreachable, prohibit or
+    /// blackhole.
     pub fn is_no_way(&self) -> bool {
         matches!(
             (self, self.errno()),
@@ -67,7 +68,7 @@ impl Error {
         )
     }
 
-    /// Whether what was to be added is there already.
+    /// Whether the object to add already exists.
     pub fn is_exists(&self) -> bool {
         self.errno() == Some(libc::EEXIST)
     }

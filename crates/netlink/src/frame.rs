@@ -1,6 +1,7 @@
-//! Single Ethernet frames, sent on any interface.
+//! Sends single Ethernet frames on any interface.
 //!
-//! The kernel writes the header anew, from the interface's own address; where an interface's packets have none it writes none.
+//! The kernel builds the link header itself, with the interface's own MAC address as the source. It omits the header on
+//! interfaces that have none.
 
 use std::io;
 use std::os::fd::{AsRawFd as _, FromRawFd as _, OwnedFd};
@@ -8,26 +9,26 @@ use std::os::fd::{AsRawFd as _, FromRawFd as _, OwnedFd};
 /// Length of an Ethernet header.
 const HEADER: usize = 14;
 
-/// Sends single Ethernet frames; it receives none.
+/// Sends single Ethernet frames, and receives none.
 ///
-/// Keep it: closing a packet socket waits for an RCU grace period (`packet_release` in `net/packet/af_packet.c`), which takes tens of
-/// milliseconds, and seconds while the kernel verifies a BPF program.
+/// Reuse one sender: closing a packet socket waits for an RCU grace period (`packet_release` in
+/// `net/packet/af_packet.c`). That takes tens of milliseconds, or seconds while the kernel verifies a BPF program.
 #[derive(Debug)]
 pub struct FrameSender(OwnedFd);
 
 impl FrameSender {
-    /// Opens it in the calling thread's network namespace.
+    /// Opens the socket in the calling thread's network namespace.
     pub fn open() -> io::Result<Self> {
-        // SAFETY: no pointers.
+        // SAFETY: the call takes no pointers.
         let fd = unsafe { libc::socket(libc::AF_PACKET, libc::SOCK_DGRAM | libc::SOCK_CLOEXEC, 0) };
         if fd < 0 {
             return Err(io::Error::last_os_error());
         }
-        // SAFETY: a fresh descriptor that nobody else owns.
+        // SAFETY: the descriptor was just created and has no other owner.
         Ok(Self(unsafe { OwnedFd::from_raw_fd(fd) }))
     }
 
-    /// Sends a frame at once, or not at all. Its source is the interface, whatever it says.
+    /// Sends a frame without blocking. The interface's MAC address replaces the frame's source address.
     pub fn send(&self, interface: u32, frame: &[u8]) -> io::Result<()> {
         let Some((&[a, b, c, d, e, f, _, _, _, _, _, _, t, u], packet)) = frame.split_first_chunk::<HEADER>()
         else {
@@ -42,7 +43,7 @@ impl FrameSender {
             sll_halen: 6,
             sll_addr: [a, b, c, d, e, f, 0, 0],
         };
-        // SAFETY: packet and address live through the call, with their true lengths.
+        // SAFETY: `packet` and `address` outlive the call, and the lengths passed are their sizes.
         let sent = unsafe {
             libc::sendto(
                 self.0.as_raw_fd(),

@@ -1,12 +1,13 @@
-//! A small synchronous wrapper of rtnetlink: links, addresses, routes, rules, neighbours, tc, and a monitor; and frames on a link.
+//! A small synchronous wrapper for rtnetlink (links, addresses, routes, rules, neighbours and tc) and related Linux
+//! interfaces.
 //!
-//! [`Netlink`] asks and waits for the answer; [`Monitor`] says that something changed; [`FrameSender`] sends;
-//! [`Netdev`] says which interfaces take XDP frames, [`tunnel_socket`] hears datagrams, a [`DiscoverySocket`] those who look for a neighbour,
-//! and a [`Tun`] is an interface of one's own.
-//! All work in the network namespace that the calling thread is in when they are opened, and stay there.
+//! [`Netlink`] sends requests and waits for the replies, and [`Monitor`] reports changes. [`Netdev`] queries the XDP
+//! features of interfaces. [`FrameSender`] sends Ethernet frames, [`tunnel_socket`] receives UDP tunnel packets,
+//! [`DiscoverySocket`] receives ARP and NDP packets, and [`Tun`] creates a TUN device. Each stays in the network
+//! namespace of the thread that opened it.
 //!
-//! Invariant: this crate knows nothing of Phalanx, and the packet types of `netlink-packet-route`, whose names change with
-//! every release, do not appear in its interface.
+//! Invariant: this crate knows nothing of Phalanx. Its API does not expose the types of `netlink-packet-route`, whose
+//! names change with every release.
 
 mod address;
 mod discovery;
@@ -45,5 +46,5 @@ pub use tcx::{AttachedProgram, LoadedProgram, Tcx};
 pub use tun::Tun;
 pub use tunnel::tunnel_socket;
 
-/// What every operation of this crate returns.
+/// The result type of this crate's operations.
 pub type Result<T, E = Error> = std::result::Result<T, E>;

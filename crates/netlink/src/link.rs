@@ -1,4 +1,4 @@
-//! Interfaces.
+//! Network interfaces.
 
 use std::fmt;
 use std::os::fd::{AsRawFd, BorrowedFd};
@@ -12,7 +12,7 @@ use netlink_packet_route::link::{
 
 use crate::{Error, Netlink, Result};
 
-/// An Ethernet address.
+/// A MAC address.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Mac(pub [u8; 6]);
 
@@ -26,58 +26,59 @@ impl fmt::Display for Mac {
 /// An interface as the kernel describes it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Link {
-    /// The number other calls name it by; above 0, unique in its namespace.
+    /// The interface index, which is above 0 and unique in its namespace.
     pub index: u32,
-    /// Its name, at most 15 bytes.
+    /// The name, at most 15 bytes long.
     pub name: String,
-    /// Its hardware address; `None` where it has none of six bytes (a TUN device).
+    /// The MAC address, or `None` if the interface has no six-byte address, as with a TUN device.
     pub mac: Option<Mac>,
-    /// Largest packet without the link header, in bytes.
+    /// The largest packet in bytes, excluding the link header.
     pub mtu: u32,
-    /// Whether it was set up.
+    /// The interface is administratively up.
     pub up: bool,
-    /// Whether it has a carrier too: for a veth, that the peer is up.
+    /// The interface has a carrier. For a veth this means that its peer is up.
     pub running: bool,
-    /// Whether it is a loopback interface.
+    /// The interface is a loopback interface.
     pub loopback: bool,
-    /// Whether its frames start with an Ethernet header (loopback's do too).
+    /// The interface's frames start with an Ethernet header. That includes loopback.
     pub ethernet: bool,
     /// The bridge or bond it belongs to.
     pub master: Option<u32>,
-    /// The interface that it names: for a VLAN or macvlan the one that it stands on, for a veth its other end, by that one's number.
-    /// `None` if that interface is in another network namespace, where numbers mean other interfaces.
+    /// The index of the linked interface: the parent of a VLAN or macvlan, or the peer of a veth. `None` if that
+    /// interface is in another network namespace, whose indexes mean nothing here.
     pub lower: Option<u32>,
-    /// What kind of virtual interface it is ("veth", "bridge", "tun"); `None` for hardware.
+    /// The kind of virtual interface ("veth", "bridge", "tun"), or `None` for hardware.
     pub kind: Option<String>,
-    /// Whether it is a bond in mode `balance-alb`, which gives different neighbours the MAC addresses of different ports.
+    /// The interface is a bond in mode `balance-alb`, which gives different neighbours the MAC addresses of different
+    /// ports.
     pub is_alb_bond: bool,
 }
 
-/// A pair of virtual Ethernet interfaces to make.
+/// The parameters of a veth pair to create.
 #[derive(Clone, Debug)]
 pub struct Veth<'a> {
     /// Name of the end that stays in this namespace.
     pub name: &'a str,
     /// Name of the other end.
     pub peer: &'a str,
-    /// Namespace the other end is made in; `None`: this one.
+    /// The namespace in which to create the other end. `None` means this one.
     pub peer_netns: Option<BorrowedFd<'a>>,
-    /// MTU of both ends, in bytes; `None`: 1,500.
+    /// The MTU of both ends in bytes. `None` means 1,500.
     pub mtu: Option<u32>,
-    /// Hardware address of this end; `None`: random.
+    /// The MAC address of this end. `None` picks a random one.
     pub mac: Option<Mac>,
-    /// Hardware address of the other end; `None`: random.
+    /// The MAC address of the other end. `None` picks a random one.
     pub peer_mac: Option<Mac>,
 }
 
 impl Netlink {
     /// All interfaces.
     pub fn links(&mut self) -> Result<Vec<Link>> {
-        let answers = self.dump(
+        let replies = self.dump(
             &|| "list the interfaces".to_owned(),
             RouteNetlinkMessage::GetLink(LinkMessage::default()),
         )?;
-        Ok(answers.into_iter().filter_map(link_of).collect())
+        Ok(replies.into_iter().filter_map(link_of).collect())
     }
 
     /// The interface called `name`.
@@ -87,23 +88,23 @@ impl Netlink {
         self.get_link(name, message)
     }
 
-    /// The interface with number `index`.
+    /// The interface with this index.
     pub fn link_by_index(&mut self, index: u32) -> Result<Link> {
         self.get_link(&format!("number {index}"), link_message(index))
     }
 
     fn get_link(&mut self, name: &str, message: LinkMessage) -> Result<Link> {
-        let answers = self.request(&|| format!("look up {name}"), RouteNetlinkMessage::GetLink(message), 0);
-        match answers {
-            Ok(answers) => {
-                answers.into_iter().find_map(link_of).ok_or_else(|| Error::NoLink(name.to_owned()))
+        let replies = self.request(&|| format!("look up {name}"), RouteNetlinkMessage::GetLink(message), 0);
+        match replies {
+            Ok(replies) => {
+                replies.into_iter().find_map(link_of).ok_or_else(|| Error::NoLink(name.to_owned()))
             }
             Err(error) if error.is_not_found() => Err(Error::NoLink(name.to_owned())),
             Err(error) => Err(error),
         }
     }
 
-    /// Makes a pair of virtual Ethernet interfaces, both down.
+    /// Creates a veth pair. Both ends are down.
     pub fn create_veth(&mut self, veth: &Veth<'_>) -> Result<()> {
         self.request(
             &|| format!("create the veth pair {} and {}", veth.name, veth.peer),
@@ -113,7 +114,7 @@ impl Netlink {
         .map(drop)
     }
 
-    /// Makes a bridge, down, without spanning tree.
+    /// Creates a bridge without spanning tree. It is down.
     pub fn create_bridge(&mut self, name: &str) -> Result<()> {
         let mut message = LinkMessage::default();
         message.attributes.push(LinkAttribute::IfName(name.to_owned()));
@@ -126,7 +127,7 @@ impl Netlink {
         .map(drop)
     }
 
-    /// Deletes an interface; of a veth pair both ends go.
+    /// Deletes an interface. Deleting one end of a veth pair deletes both.
     pub fn delete_link(&mut self, index: u32) -> Result<()> {
         self.request(&|| format!("delete link {index}"), RouteNetlinkMessage::DelLink(link_message(index)), 0)
             .map(drop)
@@ -158,21 +159,21 @@ impl Netlink {
         })
     }
 
-    /// Sets how many packets may wait to be sent.
+    /// Sets the length of the transmit queue, in packets.
     pub fn set_queue(&mut self, index: u32, packets: u32) -> Result<()> {
         self.set_attribute(index, LinkAttribute::TxQueueLen(packets), &|| {
             format!("set the queue of link {index} to {packets} packets")
         })
     }
 
-    /// Sets the hardware address.
+    /// Sets the MAC address.
     pub fn set_mac(&mut self, index: u32, mac: Mac) -> Result<()> {
         self.set_attribute(index, LinkAttribute::Address(mac.0.to_vec()), &|| {
             format!("set the address of link {index} to {mac}")
         })
     }
 
-    /// Makes an interface a port of a bridge, or of nothing.
+    /// Makes an interface a port of the bridge `master`, or detaches it with `None`.
     pub fn set_master(&mut self, index: u32, master: Option<u32>) -> Result<()> {
         self.set_attribute(index, LinkAttribute::Controller(master.unwrap_or(0)), &|| match master {
             Some(master) => format!("make link {index} a port of link {master}"),
@@ -295,13 +296,13 @@ mod tests {
         let has = |part: &[u8]| bytes.windows(part.len()).any(|window| window == part);
         assert!(has(b"left0\0") && has(b"right0\0") && has(b"veth"));
         assert!(has(&1700u32.to_ne_bytes()) && has(&[2, 0, 0, 0, 0, 1]));
-        // IFLA_NET_NS_FD (28) only where a namespace was named.
+        // IFLA_NET_NS_FD (28) is present only if a namespace was given.
         assert!(!message.attributes.iter().any(|attribute| matches!(attribute, LinkAttribute::NetNsFd(_))));
         assert!(!has(&[8, 0, 28, 0]));
     }
 
     #[test]
-    fn a_link_message_that_is_not_new_is_no_link() {
+    fn only_a_new_link_message_yields_a_link() {
         assert_eq!(link_of(RouteNetlinkMessage::DelLink(LinkMessage::default())), None);
         assert!(link_of(RouteNetlinkMessage::NewLink(LinkMessage::default())).is_some());
     }

@@ -1,4 +1,4 @@
-//! Being told that something changed.
+//! Notifications of changes to links, addresses, routes and neighbours.
 
 use std::collections::HashMap;
 use std::io;
@@ -11,7 +11,7 @@ use netlink_packet_core::{NetlinkMessage, NetlinkPayload};
 use netlink_packet_route::RouteNetlinkMessage;
 use netlink_sys::{Socket, SocketAddr, protocols::NETLINK_ROUTE};
 
-use crate::neighbour::{Neighbour, news_of};
+use crate::neighbour::{Neighbour, parse_notification};
 use crate::{Error, Result};
 
 /// Multicast groups, include/uapi/linux/rtnetlink.h.
@@ -24,7 +24,7 @@ const RTNLGRP_IPV6_IFADDR: u32 = 9;
 const RTNLGRP_IPV6_ROUTE: u32 = 11;
 const RTNLGRP_IPV6_RULE: u32 = 19;
 const RTNLGRP_NEXTHOP: u32 = 32;
-/// Message types, same file: `RTM_NEWLINK` to `RTM_SETLINK`, and so on in groups of four.
+/// Message types from include/uapi/linux/rtnetlink.h: `RTM_NEWLINK` to `RTM_SETLINK`, and so on in groups of four.
 const LINK_MESSAGES: std::ops::RangeInclusive<u16> = 16..=19;
 const ADDRESS_MESSAGES: std::ops::RangeInclusive<u16> = 20..=22;
 const ROUTE_MESSAGES: std::ops::RangeInclusive<u16> = 24..=26;
@@ -34,21 +34,22 @@ const NEXTHOP_MESSAGES: std::ops::RangeInclusive<u16> = 104..=106;
 /// Size of `struct nlmsghdr`.
 const HEADER_BYTES: usize = 16;
 
-/// Datagrams read before the caller hears of them: on a host whose tables change all the time there is always one more.
-const DATAGRAMS: usize = 4096;
+/// The most datagrams to read before returning. On a host whose tables change constantly, the socket may never be
+/// empty.
+const MAX_DATAGRAMS: usize = 4096;
 
-/// What changed since last asked.
+/// The changes since the previous call.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Changes {
-    /// Interfaces came, went, or changed state, name, MTU or hardware address.
+    /// An interface was added or removed, or changed its state, name, MTU or MAC address.
     pub links: bool,
-    /// Addresses.
+    /// An address was added or removed.
     pub addresses: bool,
-    /// What decides on a packet's way: routes of any table, the rules that choose the table, nexthop objects.
+    /// Routing changed: a route in any table, a policy rule or a nexthop object.
     pub routes: bool,
-    /// Neighbours, by interface and address, as they are now.
+    /// The current state of each changed neighbour, by interface and address.
     pub neighbours: HashMap<(u32, IpAddr), Neighbour>,
-    /// Too much changed at once, and the kernel threw messages away: anything may have changed, neighbours too.
+    /// The socket's buffer overflowed and the kernel dropped messages. Anything may have changed, including neighbours.
     pub overrun: bool,
 }
 
@@ -63,40 +64,41 @@ impl Changes {
 #[derive(Debug)]
 pub struct Monitor {
     socket: Socket,
-    wakes: Waker,
+    waker: Waker,
 }
 
-/// Ends a wait, such as [`Monitor::wait`], from another thread.
+/// Interrupts a wait, such as [`Monitor::wait`], from another thread.
 #[derive(Clone, Debug)]
 pub struct Waker(Arc<OwnedFd>);
 
 impl Waker {
     pub(crate) fn new() -> io::Result<Self> {
-        // SAFETY: no pointers.
+        // SAFETY: the call takes no pointers.
         let fd = unsafe { libc::eventfd(0, libc::EFD_CLOEXEC | libc::EFD_NONBLOCK) };
         if fd < 0 {
             return Err(io::Error::last_os_error());
         }
-        // SAFETY: a fresh descriptor that nobody else owns.
+        // SAFETY: the descriptor was just created and has no other owner.
         Ok(Self(Arc::new(unsafe { OwnedFd::from_raw_fd(fd) })))
     }
 
-    /// To be polled.
+    /// The descriptor to poll.
     pub(crate) fn as_raw_fd(&self) -> RawFd {
         self.0.as_raw_fd()
     }
 
-    /// Who waked us is served.
+    /// Consumes all pending wake-ups.
     pub(crate) fn clear(&self) {
         let mut count = [0_u8; 8];
-        // SAFETY: eventfd(2) writes eight bytes, for which there is room.
+        // SAFETY: reading an eventfd writes eight bytes, which is the size of `count`.
         unsafe { libc::read(self.0.as_raw_fd(), count.as_mut_ptr().cast(), count.len()) };
     }
 
-    /// Ends the wait that goes on, or else the next one.
+    /// Interrupts the current wait, or the next one if none is in progress.
     pub fn wake(&self) {
         let one = 1_u64.to_ne_bytes();
-        // SAFETY: eventfd(2) reads eight bytes, which live. It can only fail if somebody has waked 2^64 times already.
+        // SAFETY: the call reads the eight bytes of `one`, which outlives it. It fails only if 2^64 wake-ups are
+        // pending.
         unsafe { libc::write(self.0.as_raw_fd(), one.as_ptr().cast(), one.len()) };
     }
 }
@@ -117,7 +119,8 @@ impl Monitor {
         ])
     }
 
-    /// Starts to listen for changes of links and addresses only, which are rare where routes and neighbours come and go.
+    /// Starts to listen for changes of links and addresses only. These are rare even where routes and neighbours change
+    /// often.
     pub fn open_for_links() -> Result<Self> {
         Self::of(&[RTNLGRP_LINK, RTNLGRP_IPV4_IFADDR, RTNLGRP_IPV6_IFADDR])
     }
@@ -128,39 +131,39 @@ impl Monitor {
             socket.bind(&SocketAddr::new(0, 0))?;
             for group in groups {
                 let joined = socket.add_membership(*group);
-                // Kernels before 5.3 have neither this group nor what it tells of.
+                // Kernels before 5.3 have neither nexthop objects nor their group.
                 if *group != RTNLGRP_NEXTHOP {
                     joined?;
                 }
             }
             socket.set_non_blocking(true)?;
-            Ok(Self { socket, wakes: Waker::new()? })
+            Ok(Self { socket, waker: Waker::new()? })
         };
         open().map_err(|source| Error::Socket { operation: "listen for changes".to_owned(), source })
     }
 
-    /// What ends a [`Self::wait`] from another thread.
+    /// A handle that interrupts [`Self::wait`] from another thread.
     pub fn waker(&self) -> Waker {
-        self.wakes.clone()
+        self.waker.clone()
     }
 
-    /// Waits until something changes or somebody wakes it, at most `timeout`, and says what changed.
+    /// Waits for a change or a wake-up, at most for `timeout`, and returns the changes.
     ///
-    /// Where messages were lost (there were too many), everything counts as changed.
+    /// If messages were lost to an overflow, everything counts as changed.
     pub fn wait(&mut self, timeout: Duration) -> Result<Changes> {
         let error = |source| Error::Socket { operation: "listen for changes".to_owned(), source };
-        let mut polled = [self.socket.as_raw_fd(), self.wakes.as_raw_fd()].map(|fd| libc::pollfd {
+        let mut polled = [self.socket.as_raw_fd(), self.waker.as_raw_fd()].map(|fd| libc::pollfd {
             fd,
             events: libc::POLLIN,
             revents: 0,
         });
-        // Rounded up: who waits for a moment does not come back before it.
+        // Round up, so that the call never times out early.
         let milliseconds = i32::try_from(timeout.as_micros().div_ceil(1000)).unwrap_or(i32::MAX);
         // SAFETY: the pointer and length are those of `polled`, whose descriptors are open as long as `self` lives.
         let ready = unsafe { libc::poll(polled.as_mut_ptr(), polled.len() as libc::nfds_t, milliseconds) };
         if ready < 0 {
             let source = io::Error::last_os_error();
-            // A signal is no change: the caller looks at its own flags and comes back.
+            // A signal is not a change. The caller checks its own flags and calls again.
             return if source.kind() == io::ErrorKind::Interrupted {
                 Ok(Changes::default())
             } else {
@@ -168,12 +171,12 @@ impl Monitor {
             };
         }
         if polled[1].revents != 0 {
-            self.wakes.clear();
+            self.waker.clear();
         }
         self.drain().map_err(error)
     }
 
-    /// What changed since last asked, without waiting.
+    /// Returns the changes since the previous call, without waiting.
     pub fn poll(&mut self) -> Result<Changes> {
         self.drain().map_err(|source| Error::Socket { operation: "listen for changes".to_owned(), source })
     }
@@ -181,9 +184,9 @@ impl Monitor {
     fn drain(&mut self) -> io::Result<Changes> {
         let mut changes = Changes::default();
         let mut buffer = [0; 32 * 1024];
-        for _ in 0..DATAGRAMS {
+        for _ in 0..MAX_DATAGRAMS {
             match self.socket.recv(&mut &mut buffer[..], 0) {
-                Ok(length) => note(&buffer[..length.min(buffer.len())], &mut changes),
+                Ok(length) => record_changes(&buffer[..length.min(buffer.len())], &mut changes),
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => break,
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
                 Err(error) if error.raw_os_error() == Some(libc::ENOBUFS) => {
@@ -204,8 +207,8 @@ impl AsFd for Monitor {
     }
 }
 
-/// Reads the messages in a datagram: of neighbours what they say, of all else the type.
-fn note(mut datagram: &[u8], changes: &mut Changes) {
+/// Adds a datagram's messages to `changes`. Neighbour messages are parsed, and of all others only the type is read.
+fn record_changes(mut datagram: &[u8], changes: &mut Changes) {
     while let [a, b, c, d, e, f, ..] = *datagram {
         let length = u32::from_ne_bytes([a, b, c, d]) as usize;
         match u16::from_ne_bytes([e, f]) {
@@ -224,16 +227,16 @@ fn note(mut datagram: &[u8], changes: &mut Changes) {
             }
             _ => {}
         }
-        // A length of less than a header would never end.
+        // A length below the header's is invalid, and 0 would loop forever.
         let next = if length < HEADER_BYTES { usize::MAX } else { length.saturating_add(3) & !3 };
         datagram = datagram.get(next..).unwrap_or_default();
     }
 }
 
-/// The neighbour that a message is about; none for the entries of bridges, which come by the same group.
+/// The neighbour in a message. Returns `None` for bridge FDB entries, which arrive in the same group.
 fn neighbour_in(message: &[u8]) -> Option<Neighbour> {
     match NetlinkMessage::<RouteNetlinkMessage>::deserialize(message).ok()?.payload {
-        NetlinkPayload::InnerMessage(inner) => news_of(inner),
+        NetlinkPayload::InnerMessage(inner) => parse_notification(inner),
         _ => None,
     }
 }
@@ -254,52 +257,56 @@ mod tests {
     }
 
     #[test]
-    fn every_message_of_a_datagram_is_noted() {
+    fn every_message_of_a_datagram_is_recorded() {
         let mut changes = Changes::default();
-        note(&[message(24, 16), message(20, 16)].concat(), &mut changes);
+        record_changes(&[message(24, 16), message(20, 16)].concat(), &mut changes);
         assert_eq!(changes, Changes { routes: true, addresses: true, ..Changes::default() });
     }
 
     #[test]
-    fn rules_and_nexthop_objects_change_the_way_as_routes_do() {
+    fn rules_and_nexthop_objects_count_as_route_changes() {
         for (kind, changed) in
             [(24, true), (32, true), (33, true), (104, true), (105, true), (16, false), (36, false)]
         {
             let mut changes = Changes::default();
-            note(&message(kind, 16), &mut changes);
+            record_changes(&message(kind, 16), &mut changes);
             assert_eq!(changes.routes, changed, "{kind}");
         }
     }
 
     #[test]
-    fn a_neighbour_is_told_as_it_is_now() {
+    fn neighbour_is_reported_in_its_latest_state() {
         let mut changes = Changes::default();
-        let told = message_of("10.0.0.9", Reachability::Reachable);
-        note(&serialize(RouteNetlinkMessage::NewNeighbour(told.clone()), 0, 0), &mut changes);
-        let [neighbour] = changes.neighbours.values().copied().collect::<Vec<_>>()[..] else { panic!("one") };
+        let update = message_of("10.0.0.9", Reachability::Reachable);
+        record_changes(&serialize(RouteNetlinkMessage::NewNeighbour(update.clone()), 0, 0), &mut changes);
+        let [neighbour] = changes.neighbours.values().copied().collect::<Vec<_>>()[..] else {
+            panic!("expected one neighbour")
+        };
         assert!(neighbour.usable_mac().is_some());
-        // Deleted a moment later: only that counts.
-        note(&serialize(RouteNetlinkMessage::DelNeighbour(told), 0, 0), &mut changes);
-        let [neighbour] = changes.neighbours.values().copied().collect::<Vec<_>>()[..] else { panic!("one") };
+        // If the neighbour is deleted afterwards, only the deletion is reported.
+        record_changes(&serialize(RouteNetlinkMessage::DelNeighbour(update), 0, 0), &mut changes);
+        let [neighbour] = changes.neighbours.values().copied().collect::<Vec<_>>()[..] else {
+            panic!("expected one neighbour")
+        };
         assert_eq!((neighbour.usable_mac(), neighbour.state), (None, Reachability::Unknown));
     }
 
     #[test]
-    fn a_lying_length_ends_the_datagram() {
+    fn invalid_length_ends_the_datagram() {
         for length in [0, 3, 15, 17, u32::MAX - 3] {
             let mut changes = Changes::default();
-            note(&[message(16, length), message(20, 16)].concat(), &mut changes);
+            record_changes(&[message(16, length), message(20, 16)].concat(), &mut changes);
             assert!(changes.links, "{length}");
             assert!(!changes.addresses, "{length}");
         }
         let mut changes = Changes::default();
-        note(&[1, 2, 3], &mut changes);
-        note(&message(28, 4000), &mut changes);
+        record_changes(&[1, 2, 3], &mut changes);
+        record_changes(&message(28, 4000), &mut changes);
         assert!(!changes.any());
     }
 
     #[test]
-    fn who_wakes_ends_the_wait_once() {
+    fn pending_wake_ups_interrupt_one_wait() {
         let mut monitor = Monitor::open_for_links().unwrap();
         let waker = monitor.waker();
         waker.wake();
@@ -307,7 +314,7 @@ mod tests {
         let start = std::time::Instant::now();
         monitor.wait(Duration::from_secs(60)).unwrap();
         assert!(start.elapsed() < Duration::from_secs(30));
-        // Both are served: this one waits its time out, unless a link of this host changes just now.
+        // Both wake-ups are consumed, so this wait times out unless a link of this host happens to change.
         let start = std::time::Instant::now();
         if !monitor.wait(Duration::from_millis(50)).unwrap().any() {
             assert!(start.elapsed() >= Duration::from_millis(50));

@@ -1,4 +1,4 @@
-//! Neighbours: which hardware address an address on a link has.
+//! The kernel's neighbour table (ARP and NDP), which maps IP addresses to MAC addresses.
 
 use std::net::IpAddr;
 
@@ -10,40 +10,41 @@ use netlink_packet_route::neighbour::{
 
 use crate::{Family, Mac, Netlink, Result};
 
-/// What the kernel knows of an address on a link.
+/// An entry of the neighbour table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Neighbour {
-    /// The interface.
+    /// The interface index.
     pub index: u32,
-    /// The address.
+    /// The neighbour's IP address.
     pub address: IpAddr,
-    /// Its hardware address, where one is known.
+    /// The neighbour's MAC address, if it is known.
     pub mac: Option<Mac>,
-    /// How sure the kernel is.
+    /// The entry's state.
     pub state: Reachability,
 }
 
-/// How sure the kernel is of a neighbour (`NUD_*`, include/uapi/linux/neighbour.h).
+/// The state of a neighbour entry (`NUD_*` in include/uapi/linux/neighbour.h).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Reachability {
-    /// Set by hand, never asked about.
+    /// A static entry, which the kernel never probes.
     Permanent,
-    /// Never asked about: set by hand so, or on an interface without ARP, where the address is the interface's own.
+    /// The kernel never probes the entry. It was configured so, or its interface has no ARP and the MAC address is the
+    /// interface's own.
     NoArp,
-    /// It answered lately.
+    /// The neighbour replied recently.
     Reachable,
-    /// It answered some time ago; the address may be used, and is checked on use.
+    /// The neighbour replied some time ago. The kernel uses the MAC address, and verifies it when it does.
     Stale,
-    /// Being asked for the first time.
+    /// The first resolution is in progress.
     Incomplete,
-    /// It did not answer.
+    /// The neighbour did not reply.
     Failed,
     /// Nothing is known.
     Unknown,
 }
 
 impl Neighbour {
-    /// The hardware address to send to, if the kernel would use it itself.
+    /// The MAC address to send to, if the kernel would use it itself.
     pub fn usable_mac(&self) -> Option<Mac> {
         match self.state {
             Reachability::Permanent | Reachability::NoArp | Reachability::Reachable | Reachability::Stale => {
@@ -53,8 +54,8 @@ impl Neighbour {
         }
     }
 
-    /// Whether the kernel never asks for it: whoever has it ask turns an entry that was set by hand into an ordinary one, which goes
-    /// when nobody answers (`__neigh_update`, Linux 5.16 and later).
+    /// Whether the kernel never probes this entry. Do not resolve such an entry: that turns a static entry into a
+    /// dynamic one, which is removed if the neighbour does not reply (`__neigh_update`, Linux 5.16 and later).
     pub const fn is_fixed(&self) -> bool {
         matches!(self.state, Reachability::Permanent | Reachability::NoArp)
     }
@@ -63,14 +64,14 @@ impl Neighbour {
 impl Netlink {
     /// All neighbours of all interfaces, IPv4 and IPv6.
     pub fn neighbours(&mut self) -> Result<Vec<Neighbour>> {
-        let answers = self.dump(
+        let replies = self.dump(
             &|| "list the neighbours".to_owned(),
             RouteNetlinkMessage::GetNeighbour(NeighbourMessage::default()),
         )?;
-        Ok(answers.into_iter().filter_map(neighbour_of).collect())
+        Ok(replies.into_iter().filter_map(neighbour_of).collect())
     }
 
-    /// What is known of `address` on link `index`; `None`: nothing.
+    /// The entry for `address` on link `index`, if there is one.
     pub fn neighbour(&mut self, index: u32, address: IpAddr) -> Result<Option<Neighbour>> {
         let message = neighbour_message(index, address);
         match self.request(
@@ -78,13 +79,13 @@ impl Netlink {
             RouteNetlinkMessage::GetNeighbour(message),
             0,
         ) {
-            Ok(answers) => Ok(answers.into_iter().find_map(neighbour_of)),
+            Ok(replies) => Ok(replies.into_iter().find_map(neighbour_of)),
             Err(error) if error.is_not_found() => Ok(None),
             Err(error) => Err(error),
         }
     }
 
-    /// Sets a neighbour's hardware address by hand, for good.
+    /// Sets a permanent entry for a neighbour.
     pub fn set_neighbour(&mut self, index: u32, address: IpAddr, mac: Mac) -> Result<()> {
         let mut message = neighbour_message(index, address);
         message.header.state = NeighbourState::Permanent;
@@ -97,7 +98,7 @@ impl Netlink {
         .map(drop)
     }
 
-    /// Forgets a neighbour.
+    /// Deletes a neighbour's entry.
     pub fn delete_neighbour(&mut self, index: u32, address: IpAddr) -> Result<()> {
         self.request(
             &|| format!("delete the neighbour {address} on link {index}"),
@@ -107,10 +108,10 @@ impl Netlink {
         .map(drop)
     }
 
-    /// Has the kernel ask for a neighbour's hardware address, or check the one it has; returns at once.
+    /// Makes the kernel resolve or verify a neighbour's MAC address, and returns immediately.
     ///
-    /// The answer shows in [`Netlink::neighbour`] and on a [`crate::Monitor`].
-    /// This is what a packet sent by the kernel would do (`NTF_USE`), without sending one.
+    /// The result appears in [`Netlink::neighbour`] and on a [`crate::Monitor`]. The request (`NTF_USE`) has the same
+    /// effect as sending a packet to the neighbour.
     pub fn resolve_neighbour(&mut self, index: u32, address: IpAddr) -> Result<()> {
         let mut message = neighbour_message(index, address);
         message.header.flags = NeighbourFlags::Use;
@@ -137,8 +138,8 @@ fn neighbour_of(message: RouteNetlinkMessage) -> Option<Neighbour> {
     read(message)
 }
 
-/// What a [`crate::Monitor`] hears of a neighbour: one that was deleted is unknown from now on.
-pub(crate) fn news_of(message: RouteNetlinkMessage) -> Option<Neighbour> {
+/// Parses a notification for a [`crate::Monitor`]. A deleted neighbour is reported as unknown.
+pub(crate) fn parse_notification(message: RouteNetlinkMessage) -> Option<Neighbour> {
     match message {
         RouteNetlinkMessage::NewNeighbour(message) => read(message),
         RouteNetlinkMessage::DelNeighbour(message) => {
@@ -162,7 +163,7 @@ fn read(message: NeighbourMessage) -> Option<Neighbour> {
         NeighbourState::Permanent => Reachability::Permanent,
         NeighbourState::Noarp => Reachability::NoArp,
         NeighbourState::Reachable => Reachability::Reachable,
-        // A neighbour being checked again keeps its address meanwhile.
+        // A neighbour keeps its MAC address while the kernel verifies it.
         NeighbourState::Stale | NeighbourState::Delay | NeighbourState::Probe => Reachability::Stale,
         NeighbourState::Incomplete => Reachability::Incomplete,
         NeighbourState::Failed => Reachability::Failed,
@@ -177,7 +178,7 @@ pub(crate) mod tests {
 
     pub(crate) const MAC: Mac = Mac([2, 0, 0, 0, 0, 9]);
 
-    /// What the kernel says of a neighbour on link 4 in this state.
+    /// The kernel's message for a neighbour on link 4 in this state.
     pub(crate) fn message_of(address: &str, state: Reachability) -> NeighbourMessage {
         let mut message = neighbour_message(4, address.parse().unwrap());
         message.attributes.push(NeighbourAttribute::LinkLayerAddress(MAC.0.to_vec()));
@@ -194,7 +195,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn the_addresses_that_the_kernel_sends_to_are_usable_and_no_others() {
+    fn mac_is_usable_only_in_states_where_the_kernel_uses_it() {
         for (state, usable, fixed) in [
             (Reachability::Permanent, true, true),
             (Reachability::NoArp, true, true),

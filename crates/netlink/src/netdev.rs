@@ -1,4 +1,4 @@
-//! What interfaces can do with XDP frames: the generic netlink family `netdev` (Linux 6.3 and newer).
+//! Queries the XDP features of interfaces through the generic netlink family `netdev` (Linux 6.3 and later).
 
 use std::collections::HashMap;
 use std::io;
@@ -9,11 +9,11 @@ use netlink_packet_core::{
 };
 use netlink_sys::{Socket, SocketAddr, protocols::NETLINK_GENERIC};
 
-use crate::socket::{ANSWER_TIMEOUT, HEADER_BYTES, RECEIVE_BYTES, set_receive_timeout};
+use crate::socket::{HEADER_BYTES, RECEIVE_BYTES, REPLY_TIMEOUT, set_receive_timeout};
 use crate::{Error, Result};
 
-/// The family that knows the others' numbers: `GENL_ID_CTRL`, `CTRL_CMD_GETFAMILY`, `CTRL_ATTR_FAMILY_ID` and `CTRL_ATTR_FAMILY_NAME`,
-/// include/uapi/linux/genetlink.h.
+/// The control family, which resolves family names to numbers: `GENL_ID_CTRL`, `CTRL_CMD_GETFAMILY`,
+/// `CTRL_ATTR_FAMILY_ID` and `CTRL_ATTR_FAMILY_NAME` in include/uapi/linux/genetlink.h.
 const CONTROL: u16 = 16;
 const GET_FAMILY: u8 = 3;
 const FAMILY_ID: u16 = 1;
@@ -22,11 +22,11 @@ const FAMILY_NAME: u16 = 2;
 const GET_DEVICE: u8 = 1;
 const INDEX: u16 = 1;
 const XDP_FEATURES: u16 = 3;
-const TRANSMITS: u64 = 4;
+const NDO_XMIT: u64 = 4;
 /// Size of `struct genlmsghdr`: command, version, two reserved bytes.
 const COMMAND_BYTES: usize = 4;
 
-/// A conversation with the kernel about the XDP features of the interfaces in the network namespace in which it was opened.
+/// A netlink socket for querying the XDP features of interfaces, in the network namespace in which it was opened.
 #[derive(Debug)]
 pub struct Netdev {
     socket: Socket,
@@ -35,7 +35,7 @@ pub struct Netdev {
     buffer: Vec<u8>,
 }
 
-/// A message of any generic family.
+/// A message of any generic netlink family.
 #[derive(Debug)]
 struct Generic {
     family: u16,
@@ -70,7 +70,7 @@ impl NetlinkDeserializable for Generic {
 }
 
 impl Generic {
-    /// The value of an attribute, as far as `N` bytes go.
+    /// The first `N` bytes of an attribute's value.
     fn attribute<const N: usize>(&self, kind: u16) -> Option<[u8; N]> {
         NlasIterator::new(&self.attributes[..])
             .filter_map(|attribute| attribute.ok())
@@ -80,13 +80,14 @@ impl Generic {
 }
 
 impl Netdev {
-    /// Opens a conversation in the calling thread's present network namespace. `None`: the kernel is older than the family.
+    /// Opens the socket in the calling thread's current network namespace. Returns `None` if the kernel lacks the
+    /// `netdev` family.
     pub fn open() -> Result<Option<Self>> {
         let open = || -> io::Result<Socket> {
             let mut socket = Socket::new(NETLINK_GENERIC)?;
             socket.bind_auto()?;
             socket.connect(&SocketAddr::new(0, 0))?;
-            set_receive_timeout(&socket, ANSWER_TIMEOUT)?;
+            set_receive_timeout(&socket, REPLY_TIMEOUT)?;
             Ok(socket)
         };
         let socket = open()
@@ -97,9 +98,9 @@ impl Netdev {
         attributes.extend_from_slice(&FAMILY_NAME.to_ne_bytes());
         attributes.extend_from_slice(name);
         attributes.resize(attributes.len().next_multiple_of(4), 0);
-        match netdev.ask("find the netlink family netdev", GET_FAMILY, attributes, NLM_F_ACK) {
-            Ok(answers) => {
-                let family = answers.iter().find_map(|answer| answer.attribute(FAMILY_ID));
+        match netdev.exchange("find the netlink family netdev", GET_FAMILY, attributes, NLM_F_ACK) {
+            Ok(replies) => {
+                let family = replies.iter().find_map(|reply| reply.attribute(FAMILY_ID));
                 netdev.family = match family {
                     Some(family) => u16::from_ne_bytes(family),
                     None => return Ok(None),
@@ -111,17 +112,24 @@ impl Netdev {
         }
     }
 
-    /// Whether each interface, by its number, takes frames that XDP programs redirect to it (`ndo-xmit`). Of a veth it says whether the
-    /// other end takes what XDP sends at all.
+    /// Reports for each interface index whether the interface accepts frames that XDP programs redirect to it
+    /// (`ndo-xmit`). For a veth this shows whether its peer accepts XDP frames at all.
     pub fn takes_frames(&mut self) -> Result<HashMap<u32, bool>> {
-        let answers = self.ask("ask which interfaces take XDP frames", GET_DEVICE, Vec::new(), NLM_F_DUMP)?;
-        Ok(answers.iter().filter_map(device).collect())
+        let replies =
+            self.exchange("ask which interfaces take XDP frames", GET_DEVICE, Vec::new(), NLM_F_DUMP)?;
+        Ok(replies.iter().filter_map(device).collect())
     }
 
-    /// Sends a request and returns the answers.
-    fn ask(&mut self, operation: &str, command: u8, attributes: Vec<u8>, flags: u16) -> Result<Vec<Generic>> {
+    /// Sends a request and returns the replies.
+    fn exchange(
+        &mut self,
+        operation: &str,
+        command: u8,
+        attributes: Vec<u8>,
+        flags: u16,
+    ) -> Result<Vec<Generic>> {
         let socket_error = |source| Error::Socket { operation: operation.to_owned(), source };
-        let answer_error = |reason: String| Error::Answer { operation: operation.to_owned(), reason };
+        let reply_error = |reason: String| Error::Answer { operation: operation.to_owned(), reason };
         let kernel_error = |source| Error::Kernel { operation: operation.to_owned(), source, hint: None };
 
         self.sequence = self.sequence.wrapping_add(1);
@@ -135,28 +143,28 @@ impl Netdev {
         message.serialize(&mut out);
         self.socket.send(&out, 0).map_err(socket_error)?;
 
-        let mut answers = Vec::new();
+        let mut replies = Vec::new();
         loop {
             let received = self.socket.recv(&mut &mut self.buffer[..], 0).map_err(socket_error)?;
             let mut rest = self.buffer.get(..received).unwrap_or_default();
             while let Some(length) = rest.first_chunk().map(|bytes| u32::from_ne_bytes(*bytes) as usize) {
                 let message = rest.get(..length).filter(|_| length >= HEADER_BYTES);
-                let message = message.ok_or_else(|| answer_error(format!("a message of {length} bytes")))?;
+                let message = message.ok_or_else(|| reply_error(format!("a message of {length} bytes")))?;
                 rest = rest.get(length.next_multiple_of(4)..).unwrap_or_default();
                 let message = NetlinkMessage::<Generic>::deserialize(message)
-                    .map_err(|error| answer_error(error.to_string()))?;
+                    .map_err(|error| reply_error(error.to_string()))?;
                 if message.header.sequence_number != self.sequence {
                     continue;
                 }
                 match message.payload {
-                    NetlinkPayload::InnerMessage(answer) => answers.push(answer),
+                    NetlinkPayload::InnerMessage(reply) => replies.push(reply),
                     NetlinkPayload::Error(error) if error.code.is_some() => {
                         return Err(kernel_error(error.to_io()));
                     }
                     NetlinkPayload::Done(done) if done.code < 0 => {
                         return Err(kernel_error(io::Error::from_raw_os_error(done.code.saturating_neg())));
                     }
-                    NetlinkPayload::Error(_) | NetlinkPayload::Done(_) => return Ok(answers),
+                    NetlinkPayload::Error(_) | NetlinkPayload::Done(_) => return Ok(replies),
                     _ => {}
                 }
             }
@@ -164,18 +172,18 @@ impl Netdev {
     }
 }
 
-/// The number of the interface that an answer is about, and whether it takes frames.
-fn device(answer: &Generic) -> Option<(u32, bool)> {
-    let features = u64::from_ne_bytes(answer.attribute(XDP_FEATURES)?);
-    Some((u32::from_ne_bytes(answer.attribute(INDEX)?), features & TRANSMITS != 0))
+/// The interface index in a reply, and whether that interface accepts redirected frames.
+fn device(reply: &Generic) -> Option<(u32, bool)> {
+    let features = u64::from_ne_bytes(reply.attribute(XDP_FEATURES)?);
+    Some((u32::from_ne_bytes(reply.attribute(INDEX)?), features & NDO_XMIT != 0))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    /// What the kernel says of an interface: its number, padding for the eight bytes that follow, and its features.
-    fn answer(index: u32, features: u64) -> Generic {
+    /// The kernel's reply for an interface: its index, padding for the 64-bit value that follows, and its features.
+    fn reply(index: u32, features: u64) -> Generic {
         let attribute = |kind: u16, value: &[u8]| {
             [&((4 + value.len()) as u16).to_ne_bytes(), &kind.to_ne_bytes(), value].concat()
         };
@@ -189,12 +197,12 @@ mod tests {
     }
 
     #[test]
-    fn an_interface_takes_xdp_frames_if_its_features_say_so() {
-        // A veth whose other end has a program, one whose other end has none, a bridge.
-        assert_eq!(device(&answer(7, 0x67)), Some((7, true)));
-        assert_eq!(device(&answer(7, 0x23)), Some((7, false)));
-        assert_eq!(device(&answer(7, 0)), Some((7, false)));
-        let cut = Generic { attributes: answer(7, 0x67).attributes[..20].to_vec(), ..answer(0, 0) };
-        assert_eq!(device(&cut), None, "an answer that ends early says nothing");
+    fn ndo_xmit_is_read_from_the_xdp_features() {
+        // A veth whose peer has an XDP program, a veth whose peer has none, and a bridge.
+        assert_eq!(device(&reply(7, 0x67)), Some((7, true)));
+        assert_eq!(device(&reply(7, 0x23)), Some((7, false)));
+        assert_eq!(device(&reply(7, 0)), Some((7, false)));
+        let cut = Generic { attributes: reply(7, 0x67).attributes[..20].to_vec(), ..reply(0, 0) };
+        assert_eq!(device(&cut), None, "a truncated reply is ignored");
     }
 }

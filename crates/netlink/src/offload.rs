@@ -1,4 +1,4 @@
-//! What an interface does with packets before anybody sees them. All are interfaces of the calling thread's network namespace.
+//! Queries and switches the offloads of interfaces in the calling thread's network namespace, through ethtool.
 
 use std::io;
 use std::os::fd::AsRawFd as _;
@@ -24,7 +24,7 @@ struct Value {
     data: u32,
 }
 
-/// Whether an interface merges the packets of a connection that it receives (GRO); false where it cannot be asked.
+/// Whether an interface has generic receive offload (GRO) on; false if it cannot be queried.
 pub fn merges_packets(interface: &str) -> bool {
     ethtool(interface, GET_GRO, 0).is_ok_and(|merges| merges != 0)
 }
@@ -36,43 +36,45 @@ pub fn has_lro(interface: &str) -> bool {
     ethtool(interface, GET_FLAGS, 0).is_ok_and(|flags| flags & LRO != 0)
 }
 
-/// Has an interface merge what it receives. Only then does a veth take what a program of XDP sends it by the other end (`veth_xdp_xmit`).
+/// Switches GRO on. A veth without an XDP program needs that to accept XDP frames from its peer (`veth_xdp_xmit`).
 pub fn merge_received(interface: &str) -> io::Result<()> {
     switch(interface, &[SET_GRO], true)
 }
 
-/// Switches segmentation, merging and checksum offload off.
+/// Switches TSO, GSO, GRO and checksum offload off.
 pub fn switch_offloads_off(interface: &str) -> io::Result<()> {
-    // Segmentation first: without checksums it would be refused.
+    // Segmentation goes first, because the kernel refuses it without checksum offload.
     switch(interface, &[SET_TSO, SET_GSO, SET_GRO, SET_SEND_CHECKSUMS, SET_RECEIVE_CHECKSUMS], false)
 }
 
-/// Makes a veth's end the peer of one with an XDP program: what it sends is whole, as it would come from a wire.
+/// Prepares a veth whose peer has an XDP program. It switches segmentation and transmit checksum offload off, so that
+/// the program sees packets as they would arrive from a wire.
 pub fn face_xdp(interface: &str) -> io::Result<()> {
     switch(interface, &[SET_TSO, SET_GSO, SET_SEND_CHECKSUMS], false)
 }
 
 fn switch(interface: &str, commands: &[u32], on: bool) -> io::Result<()> {
     commands.iter().try_for_each(|command| match ethtool(interface, *command, on.into()) {
-        // Not every driver has every switch.
+        // Not every driver supports every offload.
         Err(error) if error.raw_os_error() == Some(libc::EOPNOTSUPP) => Ok(()),
         other => other.map(drop),
     })
 }
 
-/// Carries out a command and returns the value as it is then.
+/// Runs an ethtool command and returns the resulting value.
 fn ethtool(interface: &str, command: u32, data: u32) -> io::Result<u32> {
     let socket = Socket::new(Domain::IPV4, Type::DGRAM, None)?;
     let mut value = Value { command, data };
     // SAFETY: all-zero is a valid `ifreq`.
     let mut request: libc::ifreq = unsafe { std::mem::zeroed() };
-    // One byte stays zero: the kernel wants the name terminated.
+    // The last byte stays zero, because the name must be NUL-terminated.
     let room = request.ifr_name.len() - 1;
     for (place, byte) in request.ifr_name[..room].iter_mut().zip(interface.bytes()) {
         *place = libc::c_char::from_ne_bytes([byte]);
     }
     request.ifr_ifru.ifru_data = (&raw mut value).cast();
-    // SAFETY: the request names a structure of the size that these commands read and write, and it lives until the call returns.
+    // SAFETY: `request` points to `value`, which has the size that these commands read and write, and both outlive the
+    // call.
     if unsafe { libc::ioctl(socket.as_raw_fd(), libc::SIOCETHTOOL as _, &raw mut request) } != 0 {
         return Err(io::Error::last_os_error());
     }

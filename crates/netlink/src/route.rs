@@ -1,4 +1,4 @@
-//! Routes, and asking which way a packet would take.
+//! Routes and route lookups.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -11,9 +11,9 @@ use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
 
 use crate::{Error, Netlink, Result};
 
-/// The table that is used where nothing else is said (`RT_TABLE_MAIN`).
+/// The default routing table (`RT_TABLE_MAIN`).
 pub const MAIN_TABLE: u32 = 254;
-/// The protocol of a route of which nothing else is said (`RTPROT_STATIC`).
+/// The default protocol of a route (`RTPROT_STATIC`).
 pub const STATIC: u8 = 4;
 
 /// IPv4 or IPv6.
@@ -42,7 +42,7 @@ impl Family {
     }
 }
 
-/// What a route does with a packet.
+/// The action that a route takes on a packet.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub enum RouteKind {
     /// Sends it to a next hop.
@@ -50,34 +50,34 @@ pub enum RouteKind {
     Unicast,
     /// Delivers it to this host.
     Local,
-    /// Drops it in silence.
+    /// Drops it silently.
     Blackhole,
-    /// Drops it and tells the sender.
+    /// Drops it and sends an ICMP error to the sender.
     Unreachable,
     /// Anything else.
     Other,
 }
 
-/// One of the ways a route may take.
+/// One next hop of a route.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct NextHop {
-    /// Interface to send by; 0 leaves it to the kernel to find it by the gateway.
+    /// The egress interface. With 0 the kernel derives it from the gateway.
     pub index: u32,
-    /// The router; `None` where the destination is on the interface's own network.
+    /// The router, or `None` if the destination is directly connected.
     pub gateway: Option<IpAddr>,
-    /// Share among the next hops of one route, 1 to 256.
+    /// The weight among the route's next hops, 1 to 256.
     pub weight: u16,
-    /// The gateway is on the interface though no address of ours says so.
+    /// Treat the gateway as directly connected, even if no prefix on the interface covers it.
     pub onlink: bool,
 }
 
 impl NextHop {
-    /// By `gateway`, which is on the network of interface `index`.
+    /// A next hop through `gateway`, which is directly connected to interface `index`.
     pub const fn via(index: u32, gateway: IpAddr) -> Self {
         Self { index, gateway: Some(gateway), weight: 1, onlink: false }
     }
 
-    /// Straight out of interface `index`.
+    /// A next hop on interface `index`, without a gateway.
     pub const fn direct(index: u32) -> Self {
         Self { index, gateway: None, weight: 1, onlink: false }
     }
@@ -88,17 +88,17 @@ impl NextHop {
 pub struct Route {
     /// The destination network's address.
     pub destination: IpAddr,
-    /// Length of its prefix, in bits; 0 is the default route.
+    /// The prefix length in bits. 0 makes it the default route.
     pub prefix: u8,
-    /// What to do.
+    /// The route's type.
     pub kind: RouteKind,
-    /// The ways it may take: one, or several for equal-cost multipath.
+    /// The next hops: one, or several for ECMP.
     pub hops: Vec<NextHop>,
-    /// The table it stands in.
+    /// The routing table that contains the route.
     pub table: u32,
-    /// Who made it, as a number (`ip route show proto`). To delete a route this must be right too.
+    /// The number that identifies the route's creator (`ip route show proto`). It must match to delete the route.
     pub protocol: u8,
-    /// Address that packets made here carry as their source.
+    /// The preferred source address for locally generated packets.
     pub source: Option<IpAddr>,
     /// Path MTU, in bytes.
     pub mtu: Option<u32>,
@@ -122,7 +122,7 @@ impl Route {
         }
     }
 
-    /// A default route by one router.
+    /// A default route through one router.
     pub fn default_via(index: u32, gateway: IpAddr) -> Self {
         let destination = match gateway {
             IpAddr::V4(_) => IpAddr::V4(Ipv4Addr::UNSPECIFIED),
@@ -132,48 +132,48 @@ impl Route {
     }
 }
 
-/// Which packet to ask the way of.
+/// The packet for which to look up a route.
 #[derive(Clone, Copy, Debug)]
 pub struct Lookup {
-    /// Where it goes.
+    /// The destination address.
     pub destination: IpAddr,
-    /// Its source address, if it matters.
+    /// The source address, if it matters.
     pub source: Option<IpAddr>,
-    /// Its firewall mark; 0: none.
+    /// The firewall mark, or 0 for none.
     pub mark: u32,
-    /// The interface it is bound to; 0: any.
+    /// The interface that the packet is bound to, or 0 for any.
     pub index: u32,
 }
 
 impl Lookup {
-    /// A packet to `destination`, nothing else known.
+    /// A lookup by destination alone.
     pub const fn to(destination: IpAddr) -> Self {
         Self { destination, source: None, mark: 0, index: 0 }
     }
 }
 
-/// The way the kernel would send a packet.
+/// The result of a route lookup: how the kernel would send the packet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Hop {
-    /// The interface; that of loopback where the packet is for this host.
+    /// The egress interface, which is loopback if the packet is for this host.
     pub index: u32,
-    /// Whom to ask for the hardware address: the router, or `None` for the destination itself.
+    /// The router to send the packet to, or `None` if the destination is directly connected.
     pub gateway: Option<IpAddr>,
-    /// The source address a packet made here would carry.
+    /// The source address that a locally generated packet would have.
     pub source: Option<IpAddr>,
-    /// The route's or the path's MTU where it differs from the interface's, in bytes.
+    /// The route or path MTU in bytes, if it differs from the interface's.
     pub mtu: Option<u32>,
-    /// What happens to the packet.
+    /// The type of the matching route.
     pub kind: RouteKind,
 }
 
 impl Netlink {
-    /// Adds a route; fails if there is one to the same network in the same table.
+    /// Adds a route. Fails if the table has one to the same network.
     pub fn add_route(&mut self, route: &Route) -> Result<()> {
         self.change_route(route, NLM_F_CREATE | NLM_F_EXCL)
     }
 
-    /// Adds a route in the place of the one to the same network, in one step.
+    /// Adds a route, atomically replacing any route to the same network.
     pub fn replace_route(&mut self, route: &Route) -> Result<()> {
         self.change_route(route, NLM_F_CREATE | NLM_F_REPLACE)
     }
@@ -187,7 +187,7 @@ impl Netlink {
         .map(drop)
     }
 
-    /// Deletes a route (without next hops: whatever its next hops are).
+    /// Deletes a route. If `route` has no next hops, it matches a route with any.
     pub fn delete_route(&mut self, route: &Route) -> Result<()> {
         self.request(
             &|| format!("delete the route to {}/{}", route.destination, route.prefix),
@@ -197,33 +197,34 @@ impl Netlink {
         .map(drop)
     }
 
-    /// All routes of a family, in all tables, those of the kernel's own making too.
+    /// All routes of a family in all tables, including those that the kernel created.
     pub fn routes(&mut self, family: Family) -> Result<Vec<Route>> {
         let mut message = RouteMessage::default();
         message.header.address_family = family.to_kernel();
-        let answers = self.dump(&|| "list the routes".to_owned(), RouteNetlinkMessage::GetRoute(message))?;
-        Ok(answers.into_iter().filter_map(|answer| route_of(answer, family)).collect())
+        let replies = self.dump(&|| "list the routes".to_owned(), RouteNetlinkMessage::GetRoute(message))?;
+        Ok(replies.into_iter().filter_map(|reply| route_of(reply, family)).collect())
     }
 
-    /// The way the kernel would send a packet now (`ip route get`).
+    /// Looks up how the kernel would send a packet now (`ip route get`).
     pub fn lookup(&mut self, lookup: &Lookup) -> Result<Hop> {
         let operation = || format!("find the way to {}", lookup.destination);
-        let answers = self.request(&operation, RouteNetlinkMessage::GetRoute(lookup_message(lookup)), 0)?;
-        answers
+        let replies = self.request(&operation, RouteNetlinkMessage::GetRoute(lookup_message(lookup)), 0)?;
+        replies
             .into_iter()
             .find_map(hop_of)
             .ok_or_else(|| Error::Answer { operation: operation(), reason: "it names no way".to_owned() })
     }
 
-    /// The route by which a packet would go, with all its next hops (`ip route get fibmatch`), where the kernel chooses one for each flow.
+    /// Looks up the matching route with all its next hops (`ip route get fibmatch`). [`Self::lookup`] returns only the
+    /// next hop that the kernel chooses for one flow.
     pub fn lookup_route(&mut self, lookup: &Lookup) -> Result<Route> {
         let mut message = lookup_message(lookup);
         message.header.flags |= RouteFlags::FibMatch;
         let operation = || format!("find the route to {}", lookup.destination);
-        let answers = self.request(&operation, RouteNetlinkMessage::GetRoute(message), 0)?;
-        answers
+        let replies = self.request(&operation, RouteNetlinkMessage::GetRoute(message), 0)?;
+        replies
             .into_iter()
-            .find_map(|answer| route_of(answer, Family::of(lookup.destination)))
+            .find_map(|reply| route_of(reply, Family::of(lookup.destination)))
             .ok_or_else(|| Error::Answer { operation: operation(), reason: "it names no route".to_owned() })
     }
 }
@@ -265,7 +266,7 @@ fn route_message(route: &Route) -> RouteMessage {
         RouteKind::Blackhole => RouteType::BlackHole,
         RouteKind::Unreachable => RouteType::Unreachable,
     };
-    // An IPv4 route without a gateway is to a neighbour; IPv6 has no scopes and wants 0.
+    // An IPv4 route without a gateway has link scope. IPv6 routes have no scopes, and the field must be 0.
     let scope_link = route.destination.is_ipv4()
         && route.kind == RouteKind::Unicast
         && !route.hops.is_empty()
@@ -275,7 +276,7 @@ fn route_message(route: &Route) -> RouteMessage {
         _ if scope_link => RouteScope::Link,
         _ => RouteScope::Universe,
     };
-    // The header has room for tables below 256; the attribute for all.
+    // The header holds only table numbers below 256. The attribute holds any.
     message.header.table = u8::try_from(route.table).unwrap_or(RouteHeader::RT_TABLE_UNSPEC);
     message.attributes.push(RouteAttribute::Table(route.table));
     if route.prefix != 0 {
@@ -310,7 +311,7 @@ fn route_message(route: &Route) -> RouteMessage {
 fn next_hop(hop: &NextHop) -> RouteNextHop {
     let mut next = RouteNextHop::default();
     next.interface_index = hop.index;
-    // The kernel counts from 0: rtnh_hops is the weight less 1.
+    // `rtnh_hops` is the weight minus 1.
     next.hops = u8::try_from(hop.weight.clamp(1, 256) - 1).unwrap_or(u8::MAX);
     if hop.onlink {
         next.flags = RouteNextHopFlags::Onlink;
@@ -427,7 +428,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_route_survives_the_way_through_a_message() {
+    fn route_round_trips_through_a_message() {
         let mut ecmp = Route::new(
             "192.0.2.1".parse().unwrap(),
             32,

@@ -1,4 +1,4 @@
-//! Rules that choose a routing table.
+//! Policy routing rules.
 
 use netlink_packet_core::{NLM_F_CREATE, NLM_F_EXCL};
 use netlink_packet_route::RouteNetlinkMessage;
@@ -6,7 +6,7 @@ use netlink_packet_route::rule::{RuleAction, RuleAttribute, RuleMessage};
 
 use crate::{Family, Netlink, Result};
 
-/// "Packets with this mark use this table."
+/// A rule that selects a routing table for packets with a firewall mark.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Rule {
     /// IPv4 or IPv6: each has its own rules.
@@ -15,7 +15,7 @@ pub struct Rule {
     pub mark: u32,
     /// The table.
     pub table: u32,
-    /// Lower numbers are looked at first; the main table's rule is 32,766.
+    /// Rules with lower numbers are evaluated first. The main table's rule has 32,766.
     pub priority: u32,
 }
 
@@ -59,7 +59,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_rule_without_a_mark_matches_on_none() {
+    fn rule_with_mark_zero_has_no_mark_attribute() {
         let mut rule = Rule { family: Family::V4, mark: 0, table: 300, priority: 100 };
         let has_mark = |rule: &Rule| {
             rule_message(rule)

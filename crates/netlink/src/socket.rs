@@ -1,4 +1,4 @@
-//! Asking the kernel, and waiting for its answer.
+//! The rtnetlink socket: sends a request and waits for the kernel's reply.
 
 use std::io;
 use std::time::Duration;
@@ -12,20 +12,20 @@ use netlink_sys::{Socket, SocketAddr, protocols::NETLINK_ROUTE};
 
 use crate::{Error, Result};
 
-/// Room for one answer; the kernel's dumps come in pieces of at most 32 kB.
+/// The size of the receive buffer. The kernel sends dumps in parts of at most 32 kB.
 pub(crate) const RECEIVE_BYTES: usize = 64 * 1024;
-/// How often a dump that changed under our hands is asked for again.
+/// The number of attempts at a dump that concurrent changes keep interrupting.
 const DUMP_ATTEMPTS: usize = 8;
-/// The kernel answers at once; without this a lost answer (full buffer) would hang the caller.
-pub(crate) const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
+/// The kernel replies immediately. The timeout keeps the caller from hanging if a full buffer loses the reply.
+pub(crate) const REPLY_TIMEOUT: Duration = Duration::from_secs(5);
 /// Size of `struct nlmsghdr`.
 pub(crate) const HEADER_BYTES: usize = 16;
-/// `NLMSGERR_ATTR_MSG`, include/uapi/linux/netlink.h: the kernel's sentence in an extended acknowledgement.
+/// `NLMSGERR_ATTR_MSG` in include/uapi/linux/netlink.h: the error message in an extended acknowledgement.
 const NLMSGERR_ATTR_MSG: u16 = 1;
 
-/// A conversation with the kernel about the network namespace in which it was opened.
+/// An rtnetlink socket, bound to the network namespace in which it was opened.
 ///
-/// One request at a time; every method waits for the kernel's answer, which comes at once.
+/// It handles one request at a time. Every method blocks until the kernel replies, which it does immediately.
 #[derive(Debug)]
 pub struct Netlink {
     socket: Socket,
@@ -34,16 +34,16 @@ pub struct Netlink {
 }
 
 impl Netlink {
-    /// Opens a conversation in the calling thread's present network namespace.
+    /// Opens the socket in the calling thread's current network namespace.
     pub fn open() -> Result<Self> {
         let open = || -> io::Result<Socket> {
             let mut socket = Socket::new(NETLINK_ROUTE)?;
             socket.bind_auto()?;
             socket.connect(&SocketAddr::new(0, 0))?;
-            // The kernel's sentences are a help and not needed: an old kernel without them will do.
+            // Extended error messages are optional, so an old kernel without them is not an error.
             let _ = socket.set_ext_ack(true);
             let _ = socket.set_cap_ack(true);
-            set_receive_timeout(&socket, ANSWER_TIMEOUT)?;
+            set_receive_timeout(&socket, REPLY_TIMEOUT)?;
             Ok(socket)
         };
         let socket =
@@ -51,7 +51,7 @@ impl Netlink {
         Ok(Self { socket, sequence: 0, buffer: vec![0; RECEIVE_BYTES] })
     }
 
-    /// Sends a request and waits for its acknowledgement; returns what came before it.
+    /// Sends a request, waits for its acknowledgement, and returns the messages that preceded it.
     pub(crate) fn request(
         &mut self,
         operation: &dyn Fn() -> String,
@@ -62,7 +62,7 @@ impl Netlink {
             .map(|(messages, _interrupted)| messages)
     }
 
-    /// Asks for all objects of a kind.
+    /// Requests all objects of a kind.
     pub(crate) fn dump(
         &mut self,
         operation: &dyn Fn() -> String,
@@ -88,13 +88,13 @@ impl Netlink {
         flags: u16,
     ) -> Result<(Vec<RouteNetlinkMessage>, bool)> {
         let socket_error = |source| Error::Socket { operation: operation(), source };
-        let answer_error = |reason: String| Error::Answer { operation: operation(), reason };
+        let reply_error = |reason: String| Error::Answer { operation: operation(), reason };
 
         self.sequence = self.sequence.wrapping_add(1);
         let out = serialize(message, flags, self.sequence);
         self.socket.send(&out, 0).map_err(socket_error)?;
 
-        let mut answers = Vec::new();
+        let mut replies = Vec::new();
         let mut interrupted = false;
         loop {
             let received = self.socket.recv(&mut &mut self.buffer[..], 0).map_err(socket_error)?;
@@ -102,21 +102,21 @@ impl Netlink {
             while rest.len() >= HEADER_BYTES {
                 let length = u32::from_ne_bytes([rest[0], rest[1], rest[2], rest[3]]) as usize;
                 if length < HEADER_BYTES || length > rest.len() {
-                    return Err(answer_error(format!("a message of {length} bytes in {}", rest.len())));
+                    return Err(reply_error(format!("a message of {length} bytes in {}", rest.len())));
                 }
                 let message = NetlinkMessage::<RouteNetlinkMessage>::deserialize(&rest[..length]);
                 // Messages are aligned to four bytes; the last one may lack its padding.
                 rest = &rest[(length.saturating_add(3) & !3).min(rest.len())..];
-                let message = message.map_err(|error| answer_error(error.to_string()))?;
+                let message = message.map_err(|error| reply_error(error.to_string()))?;
                 if message.header.sequence_number != self.sequence {
-                    // The late answer to a request that was given up.
+                    // This is a late reply to an abandoned request.
                     continue;
                 }
                 interrupted |= message.header.flags & NLM_F_DUMP_INTR != 0;
                 match message.payload {
-                    NetlinkPayload::InnerMessage(inner) => answers.push(inner),
+                    NetlinkPayload::InnerMessage(inner) => replies.push(inner),
                     NetlinkPayload::Error(error) if error.code.is_none() => {
-                        return Ok((answers, interrupted));
+                        return Ok((replies, interrupted));
                     }
                     NetlinkPayload::Error(error) => {
                         return Err(Error::Kernel {
@@ -132,8 +132,8 @@ impl Netlink {
                             hint: None,
                         });
                     }
-                    NetlinkPayload::Done(_) => return Ok((answers, interrupted)),
-                    NetlinkPayload::Overrun(_) => return Err(answer_error("overrun".to_owned())),
+                    NetlinkPayload::Done(_) => return Ok((replies, interrupted)),
+                    NetlinkPayload::Overrun(_) => return Err(reply_error("overrun".to_owned())),
                     _ => {}
                 }
             }
@@ -141,7 +141,7 @@ impl Netlink {
     }
 }
 
-/// The bytes of a request.
+/// Encodes a request.
 pub(crate) fn serialize(message: RouteNetlinkMessage, flags: u16, sequence: u32) -> Vec<u8> {
     let mut header = NetlinkHeader::default();
     header.flags = flags;
@@ -153,7 +153,8 @@ pub(crate) fn serialize(message: RouteNetlinkMessage, flags: u16, sequence: u32)
     out
 }
 
-/// The kernel's sentence about an error: attributes after the echoed header (`NETLINK_CAP_ACK` leaves the body out).
+/// The kernel's error message. It is an attribute after the echoed header, since `NETLINK_CAP_ACK` omits the request's
+/// body.
 fn extended_hint(payload: &[u8]) -> Option<String> {
     let attributes = payload.get(HEADER_BYTES..)?;
     NlasIterator::new(attributes)
@@ -168,7 +169,7 @@ pub(crate) fn set_receive_timeout(socket: &Socket, timeout: Duration) -> io::Res
         tv_sec: timeout.as_secs() as libc::time_t,
         tv_usec: timeout.subsec_micros() as libc::suseconds_t,
     };
-    // SAFETY: the descriptor is open as long as `socket` is borrowed; `value` is a live timeval of the length given.
+    // SAFETY: the descriptor is open while `socket` is borrowed, and `value` is a live `timeval` of the given length.
     let result = unsafe {
         libc::setsockopt(
             socket.as_raw_fd(),
@@ -186,13 +187,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_kernels_sentence_is_read_from_an_extended_acknowledgement() {
+    fn error_message_is_read_from_an_extended_acknowledgement() {
         let mut payload = vec![0; HEADER_BYTES];
         payload.extend_from_slice(&12u16.to_ne_bytes());
         payload.extend_from_slice(&NLMSGERR_ATTR_MSG.to_ne_bytes());
         payload.extend_from_slice(b"No good\0");
         assert_eq!(extended_hint(&payload).as_deref(), Some("No good"));
-        // Twins: no attribute, another attribute, a lying length.
+        // Negative controls: no attribute, a different attribute, and an invalid length.
         assert_eq!(extended_hint(&payload[..HEADER_BYTES]), None);
         payload[HEADER_BYTES + 2] = 2;
         assert_eq!(extended_hint(&payload), None);

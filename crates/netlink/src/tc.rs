@@ -1,4 +1,4 @@
-//! tc: a classic-BPF filter before everything the kernel does with a received frame.
+//! tc filters: BPF programs that see a frame before the network stack does.
 
 use std::os::fd::AsRawFd as _;
 
@@ -8,24 +8,25 @@ use netlink_packet_route::tc::{TcAttribute, TcBpfFlags, TcFilterBpfOption, TcHan
 
 use crate::{LoadedProgram, Netlink, Result};
 
-/// `TCA_BPF_OPS_LEN` and `TCA_BPF_OPS`, include/uapi/linux/pkt_cls.h; the packet library knows only eBPF's attributes.
+/// `TCA_BPF_OPS_LEN` and `TCA_BPF_OPS` in include/uapi/linux/pkt_cls.h. `netlink-packet-route` has only the eBPF
+/// attributes.
 const TCA_BPF_OPS_LEN: u16 = 4;
 const TCA_BPF_OPS: u16 = 5;
 /// `TCA_BPF_FD`: the descriptor of an eBPF program.
 const TCA_BPF_FD: u16 = 6;
 /// `ETH_P_ALL`.
 const ETH_P_ALL: u16 = 3;
-/// `BPF_MAXINSNS`: the kernel takes no longer classic program.
+/// `BPF_MAXINSNS`: the longest classic program that the kernel accepts.
 const MAX_INSTRUCTIONS: usize = 4096;
 
 /// One instruction of classic BPF: `struct sock_filter`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct BpfInstruction {
-    /// What to do.
+    /// The opcode.
     pub code: u16,
-    /// How many instructions to skip if a comparison is true.
+    /// The number of instructions to skip if the comparison is true.
     pub jt: u8,
-    /// The same if it is false.
+    /// The number of instructions to skip if the comparison is false.
     pub jf: u8,
     /// The operand.
     pub k: u32,
@@ -41,7 +42,8 @@ pub struct BpfFilter {
     pub index: u32,
     /// Lower numbers come first; 1 to 65,535.
     pub priority: u16,
-    /// Tells filters of one priority apart, and whose it is (the kernel keeps no name of a classic program); above 0.
+    /// Distinguishes filters of one priority, and must be above 0. It also identifies the filter's creator, because the
+    /// kernel stores no name for a classic program.
     pub handle: u32,
     /// At most 4,096 instructions.
     pub program: Vec<BpfInstruction>,
@@ -50,9 +52,9 @@ pub struct BpfFilter {
 /// A filter found on a link's ingress.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Filter {
-    /// As [`BpfFilter::priority`].
+    /// See [`BpfFilter::priority`].
     pub priority: u16,
-    /// As [`BpfFilter::handle`]; 0 in the line that stands for the whole priority.
+    /// See [`BpfFilter::handle`]. It is 0 in the entry that represents the priority as a whole.
     pub handle: u32,
     /// "bpf", "flower", and so on.
     pub kind: String,
@@ -61,7 +63,7 @@ pub struct Filter {
 }
 
 impl Netlink {
-    /// Gives a link the clsact qdisc that filters hang on; one that is there is left alone.
+    /// Adds the clsact qdisc, which filters attach to, unless the link already has it.
     pub fn ensure_clsact(&mut self, index: u32) -> Result<()> {
         match self.request(
             &|| format!("add the clsact qdisc to link {index}"),
@@ -73,7 +75,7 @@ impl Netlink {
         }
     }
 
-    /// Takes the clsact qdisc from a link, with every filter on it, also others' filters.
+    /// Deletes a link's clsact qdisc with all its filters, including those of other programs.
     pub fn delete_clsact(&mut self, index: u32) -> Result<()> {
         self.request(
             &|| format!("delete the clsact qdisc of link {index}"),
@@ -88,12 +90,13 @@ impl Netlink {
         self.change_filter(filter, NLM_F_CREATE | NLM_F_EXCL)
     }
 
-    /// Adds a filter to a link's ingress, or puts it in the place of the one with the same priority and handle, without a gap.
+    /// Adds a filter to a link's ingress, atomically replacing any filter with the same priority and handle.
     pub fn replace_bpf_filter(&mut self, filter: &BpfFilter) -> Result<()> {
         self.change_filter(filter, NLM_F_CREATE | NLM_F_REPLACE)
     }
 
-    /// As [`Netlink::replace_bpf_filter`], with a program that is loaded already.
+    /// Adds or replaces an ingress filter like [`Netlink::replace_bpf_filter`], with an eBPF program that is already
+    /// loaded.
     pub fn replace_loaded_filter(
         &mut self,
         index: u32,
@@ -115,7 +118,7 @@ impl Netlink {
         .map(drop)
     }
 
-    /// As [`Netlink::replace_bpf_filter`], for what a link sends.
+    /// Adds a filter to a link's egress, atomically replacing any filter with the same priority and handle.
     pub fn replace_bpf_filter_on_egress(&mut self, filter: &BpfFilter) -> Result<()> {
         self.set_filter(filter, egress(), NLM_F_CREATE | NLM_F_REPLACE)
     }
@@ -137,11 +140,11 @@ impl Netlink {
     pub fn filters(&mut self, index: u32) -> Result<Vec<Filter>> {
         let mut message = TcMessage::with_index(index.cast_signed());
         message.header.parent = ingress();
-        let answers = self.dump(
+        let replies = self.dump(
             &|| format!("list the filters of link {index}"),
             RouteNetlinkMessage::GetTrafficFilter(message),
         )?;
-        Ok(answers.into_iter().filter_map(filter_of).collect())
+        Ok(replies.into_iter().filter_map(filter_of).collect())
     }
 
     /// Deletes the BPF filter with this priority and handle from a link's ingress.
@@ -149,7 +152,7 @@ impl Netlink {
         self.remove_filter(index, ingress(), priority, handle)
     }
 
-    /// As [`Netlink::delete_bpf_filter`], for what a link sends.
+    /// Deletes the BPF filter with this priority and handle from a link's egress.
     pub fn delete_bpf_filter_on_egress(&mut self, index: u32, priority: u16, handle: u32) -> Result<()> {
         self.remove_filter(index, egress(), priority, handle)
     }
@@ -201,7 +204,7 @@ fn filter_message(filter: &BpfFilter, parent: TcHandle) -> TcMessage {
     )
 }
 
-/// A filter with a program that `options` describe, whose answer is the verdict.
+/// The message for a direct-action filter, whose program `options` describe.
 fn message_of(
     (index, priority, handle): (u32, u16, u32),
     parent: TcHandle,
@@ -281,7 +284,7 @@ mod tests {
     }
 
     #[test]
-    fn a_filter_survives_the_way_through_a_message() {
+    fn filter_round_trips_through_a_message() {
         let filter = example();
         let found =
             filter_of(RouteNetlinkMessage::NewTrafficFilter(filter_message(&filter, ingress()))).unwrap();
@@ -289,7 +292,7 @@ mod tests {
             found,
             Filter { priority: 7, handle: 1, kind: "bpf".to_owned(), program: Some(filter.program.clone()) }
         );
-        // Twin: another program is seen to be another.
+        // Negative control: a different program compares as different.
         let mut other = filter.clone();
         other.program[2].k = 0;
         let found =
@@ -298,7 +301,7 @@ mod tests {
     }
 
     #[test]
-    fn the_wire_form_is_that_of_the_kernel_headers() {
+    fn encoding_matches_the_kernel_headers() {
         let bytes = crate::socket::serialize(
             RouteNetlinkMessage::NewTrafficFilter(filter_message(&example(), ingress())),
             0,
@@ -309,7 +312,7 @@ mod tests {
         assert_eq!(bytes[24..28], 1u32.to_ne_bytes());
         assert_eq!(bytes[28..32], 0xffff_fff2u32.to_ne_bytes());
         assert_eq!(bytes[32..36], (7u32 << 16 | 0x0300).to_ne_bytes());
-        // TCA_BPF_OPS_LEN is a u16 of its own: length 6, type 4, 4 instructions.
+        // TCA_BPF_OPS_LEN is an attribute with one u16: length 6, type 4, 4 instructions.
         let wanted = [6u8, 0, 4, 0, 4, 0];
         assert!(bytes.windows(6).any(|window| window == wanted));
     }

@@ -1,6 +1,6 @@
-//! tcx: BPF programs that a link runs on what it receives, before all filters of clsact (Linux 6.6).
+//! tcx (Linux 6.6 and later): BPF programs that run on a link's ingress before all clsact filters.
 //!
-//! They stay until they are detached, also when the process that attached them is gone.
+//! A program stays attached until it is detached, even after the process that attached it has exited.
 
 mod translate;
 
@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use crate::tc::BpfInstruction;
 
-/// Commands of `bpf(2)`, and what stands in them (include/uapi/linux/bpf.h).
+/// Commands and constants of `bpf(2)`, from include/uapi/linux/bpf.h.
 const PROG_LOAD: libc::c_int = 5;
 const PROG_ATTACH: libc::c_int = 8;
 const PROG_DETACH: libc::c_int = 9;
@@ -23,32 +23,34 @@ const PROG_QUERY: libc::c_int = 16;
 const CLASSIFIER: u32 = 3;
 /// `BPF_TCX_INGRESS`.
 const INGRESS: u32 = 46;
-/// `BPF_F_BEFORE`; with no other program named it means before all.
+/// `BPF_F_BEFORE`. Without a relative program it attaches before all others.
 const BEFORE: u32 = 1 << 3;
-/// `BPF_MPROG_MAX`: a link has no more programs.
+/// `BPF_MPROG_MAX`: the most programs that a link can have.
 const MAX_PROGRAMS: usize = 64;
-/// `BPF_OBJ_NAME_LEN`, its final zero included.
+/// `BPF_OBJ_NAME_LEN`, which includes the terminating NUL.
 const NAME: usize = 16;
 const OWN_NAMESPACE: &str = "/proc/thread-self/ns/net";
 
-/// A program that the kernel has verified, and forgets with its last user.
+/// A program that the kernel has verified and loaded. The kernel unloads it when the last reference is gone.
 #[derive(Debug)]
 pub struct LoadedProgram(OwnedFd);
 
-/// A program that a link runs.
+/// A program that is attached to a link.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AttachedProgram {
-    /// The kernel's number of it.
+    /// The kernel's id of the program.
     pub id: u32,
-    /// At most 15 characters; empty if it has none, or the caller may not ask (`CAP_SYS_ADMIN`).
+    /// The name, at most 15 characters long. Empty if the program has none, or the caller lacks `CAP_SYS_ADMIN`.
     pub name: String,
 }
 
 impl LoadedProgram {
-    /// Loads a classic program under a name of at most 15 letters, digits and underscores.
-    /// With a `life` it lets every packet pass to the next program once that time is over, whether or not anybody is there to detach it.
-    pub fn load(name: &str, program: &[BpfInstruction], life: Option<Duration>) -> io::Result<Self> {
-        let end = life.map(|life| monotonic_now().saturating_add(life).as_nanos() as u64);
+    /// Translates and loads a classic program, under a name of at most 15 letters, digits and underscores.
+    ///
+    /// Once `lifetime` has passed, the program passes every packet on to the next one. It thus disables itself even if
+    /// no process is left to detach it.
+    pub fn load(name: &str, program: &[BpfInstruction], lifetime: Option<Duration>) -> io::Result<Self> {
+        let end = lifetime.map(|lifetime| monotonic_now().saturating_add(lifetime).as_nanos() as u64);
         let program = translate::translate(program, end).ok_or_else(|| {
             io::Error::new(io::ErrorKind::InvalidInput, "not a program that can be translated")
         })?;
@@ -80,13 +82,14 @@ impl LoadedProgram {
         for (to, from) in attributes.name[..NAME - 1].iter_mut().zip(name.bytes()) {
             *to = from;
         }
-        // SAFETY: the attributes are those of the command, and the program and the licence live through the call.
+        // SAFETY: `attributes` has the layout that the command expects, and the program and the licence outlive the
+        // call.
         let fd = unsafe { bpf(PROG_LOAD, &mut attributes)? };
-        // SAFETY: a fresh descriptor that nobody else owns.
+        // SAFETY: the descriptor was just created and has no other owner.
         Ok(Self(unsafe { OwnedFd::from_raw_fd(fd) }))
     }
 
-    /// The kernel's number of it.
+    /// The kernel's id of the program.
     pub fn id(&self) -> io::Result<u32> {
         Ok(info(&self.0)?.id)
     }
@@ -98,64 +101,65 @@ impl AsRawFd for LoadedProgram {
     }
 }
 
-/// The tcx programs of the links of one network namespace: the one that the calling thread is in when this is opened.
+/// Manages the tcx programs of the links in the network namespace in which it was opened.
 #[derive(Debug)]
 pub struct Tcx {
-    /// `bpf(2)` speaks of links of the calling thread's namespace, and others may call than who opened this.
+    /// `bpf(2)` resolves links in the calling thread's namespace, which may differ from that of the thread that opened
+    /// this.
     namespace: File,
 }
 
 impl Tcx {
-    /// Opens it. Whether the kernel knows tcx shows at the first call.
+    /// Opens the calling thread's network namespace. A kernel without tcx fails only at the first operation.
     pub fn open() -> io::Result<Self> {
         Ok(Self { namespace: File::open(OWN_NAMESPACE)? })
     }
 
-    /// Has a link run a program before all other programs and filters.
+    /// Attaches a program to a link's ingress, before all other programs and filters.
     ///
-    /// Refused where the caller could not find it again (`CAP_SYS_ADMIN`): nobody would ever detach it.
+    /// Fails without `CAP_SYS_ADMIN`, because the caller could then not find the program again to detach it.
     pub fn attach_first(&self, link: u32, program: &LoadedProgram) -> io::Result<()> {
         open(program.id()?)?;
-        self.within(|| {
+        self.in_namespace(|| {
             let program = program.as_raw_fd() as u32;
             let mut attributes =
                 Attachment { link, program, kind: INGRESS, flags: BEFORE, ..Attachment::default() };
-            // SAFETY: the attributes are those of the command.
+            // SAFETY: `attributes` has the layout that the command expects, and contains no pointers.
             unsafe { bpf(PROG_ATTACH, &mut attributes) }.map(drop)
         })
     }
 
-    /// The programs that a link runs, first to last.
+    /// The programs attached to a link, in the order in which they run.
     pub fn programs(&self, link: u32) -> io::Result<Vec<AttachedProgram>> {
-        let ids = self.within(|| attached(link))?;
+        let ids = self.in_namespace(|| attached(link))?;
         let name =
             |id| open(id).and_then(|program| info(&program)).map(|info| info.name()).unwrap_or_default();
         Ok(ids.into_iter().map(|id| AttachedProgram { id, name: name(id) }).collect())
     }
 
-    /// Takes a program from a link.
+    /// Detaches a program from a link.
     pub fn detach(&self, link: u32, id: u32) -> io::Result<()> {
         let program = open(id)?;
-        self.within(|| {
+        self.in_namespace(|| {
             let program = program.as_raw_fd() as u32;
             let mut attributes = Attachment { link, program, kind: INGRESS, ..Attachment::default() };
-            // SAFETY: the attributes are those of the command.
+            // SAFETY: `attributes` has the layout that the command expects, and contains no pointers.
             unsafe { bpf(PROG_DETACH, &mut attributes) }.map(drop)
         })
     }
 
-    /// Calls `ask` in the namespace; on a thread that ends with the call, if the caller is in another one.
-    fn within<T: Send>(&self, ask: impl FnOnce() -> io::Result<T> + Send) -> io::Result<T> {
+    /// Runs `operation` in the namespace. If the caller is in another namespace, a temporary thread runs it.
+    fn in_namespace<T: Send>(&self, operation: impl FnOnce() -> io::Result<T> + Send) -> io::Result<T> {
         let (ours, callers) = (self.namespace.metadata()?, std::fs::metadata(OWN_NAMESPACE)?);
         if (ours.dev(), ours.ino()) == (callers.dev(), callers.ino()) {
-            return ask();
+            return operation();
         }
         let enter = || {
-            // SAFETY: the descriptor lives through the call, which concerns this thread alone.
+            // SAFETY: the descriptor is open during the call, which affects only this thread.
             if unsafe { libc::setns(self.namespace.as_raw_fd(), libc::CLONE_NEWNET) } != 0 {
                 return Err(io::Error::last_os_error());
             }
-            ask()
+            operation()
         };
         std::thread::scope(|scope| scope.spawn(enter).join())
             .unwrap_or_else(|_| Err(io::Error::other("the thread in the namespace panicked")))
@@ -186,17 +190,18 @@ fn attached(link: u32) -> io::Result<Vec<u32>> {
         count: MAX_PROGRAMS as u32,
         ..Attributes::default()
     };
-    // SAFETY: the attributes are those of the command, which writes at most `count` numbers.
+    // SAFETY: `attributes` has the layout that the command expects, and `ids` has room for the `count` ids that it may
+    // write.
     match unsafe { bpf(PROG_QUERY, &mut attributes) } {
         Ok(_) => ids.truncate(attributes.count as usize),
-        // The link never had one.
+        // No program was ever attached to the link.
         Err(error) if error.raw_os_error() == Some(libc::ENOENT) => ids.clear(),
         Err(error) => return Err(error),
     }
     Ok(ids)
 }
 
-/// What `BPF_PROG_ATTACH` and `BPF_PROG_DETACH` want.
+/// The attributes of `BPF_PROG_ATTACH` and `BPF_PROG_DETACH`.
 #[repr(C)]
 #[derive(Default)]
 struct Attachment {
@@ -245,32 +250,34 @@ fn info(program: &OwnedFd) -> io::Result<Info> {
         length: size_of::<Info>() as u32,
         info: (&raw mut info) as u64,
     };
-    // SAFETY: the attributes are those of the command, which writes at most `length` bytes.
+    // SAFETY: `attributes` has the layout that the command expects, and `info` has room for the `length` bytes that it
+    // may write.
     unsafe { bpf(OBJ_GET_INFO_BY_FD, &mut attributes) }?;
     Ok(info)
 }
 
 fn open(id: u32) -> io::Result<OwnedFd> {
     let mut attributes = [id, 0, 0];
-    // SAFETY: the attributes are those of the command.
+    // SAFETY: `attributes` has the layout that the command expects, and contains no pointers.
     let fd = unsafe { bpf(PROG_GET_FD_BY_ID, &mut attributes)? };
-    // SAFETY: a fresh descriptor that nobody else owns.
+    // SAFETY: the descriptor was just created and has no other owner.
     Ok(unsafe { OwnedFd::from_raw_fd(fd) })
 }
 
 /// # Safety
-/// `attributes` are those of `command`, as far as the kernel reads them, and what they point to lives through the call.
+/// `attributes` must have the layout that `command` expects, as far as the kernel reads it. Any memory that it points
+/// to must be valid during the call.
 unsafe fn bpf<T>(command: libc::c_int, attributes: &mut T) -> io::Result<libc::c_int> {
-    // SAFETY: promised by the caller.
+    // SAFETY: the caller guarantees the layout and the validity of `attributes`.
     let result =
         unsafe { libc::syscall(libc::SYS_bpf, command, std::ptr::from_mut(attributes), size_of::<T>()) };
     if result < 0 { Err(io::Error::last_os_error()) } else { Ok(result as libc::c_int) }
 }
 
-/// The clock that programs read.
+/// The monotonic clock, which BPF programs read with `bpf_ktime_get_ns`.
 fn monotonic_now() -> Duration {
     let mut now = libc::timespec { tv_sec: 0, tv_nsec: 0 };
-    // SAFETY: the call writes one `timespec`. This clock is always there.
+    // SAFETY: the call writes one `timespec` to `now`. It cannot fail, because this clock always exists.
     unsafe { libc::clock_gettime(libc::CLOCK_MONOTONIC, &raw mut now) };
     Duration::new(now.tv_sec.unsigned_abs(), now.tv_nsec as u32)
 }

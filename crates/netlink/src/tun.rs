@@ -1,4 +1,4 @@
-//! An interface whose other end is this process.
+//! A TUN device, whose packets this process reads and writes.
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, Read as _, Write as _};
@@ -12,8 +12,8 @@ const TUNSETIFF: u64 = 0x4004_54ca;
 const IFF_TUN: i16 = 0x0001;
 const IFF_NO_PI: i16 = 0x1000;
 
-/// A TUN device, for packets without link headers. The kernel removes it, and every route by it, when this is dropped or the process ends
-/// in whatever way.
+/// A TUN device, which carries packets without link headers. The kernel removes it and all routes through it when this
+/// value is dropped or the process exits for any reason.
 #[derive(Debug)]
 pub struct Tun {
     file: File,
@@ -21,7 +21,8 @@ pub struct Tun {
 }
 
 impl Tun {
-    /// Makes one, down. For `%d` in its name, at most 15 bytes long, the kernel puts the first number that is free.
+    /// Creates the device, which is down. `name` is at most 15 bytes long, and the kernel replaces `%d` in it with the
+    /// first free number.
     pub fn open(name: &str) -> Result<Self> {
         let file = OpenOptions::new()
             .read(true)
@@ -29,7 +30,7 @@ impl Tun {
             .custom_flags(libc::O_CLOEXEC | libc::O_NONBLOCK)
             .open("/dev/net/tun")
             .map_err(Error::Tun)?;
-        // SAFETY: ifreq is plain old data, for which zero is a value.
+        // SAFETY: `ifreq` is plain data, for which all zeros are valid.
         let mut request: libc::ifreq = unsafe { std::mem::zeroed() };
         for (to, from) in request.ifr_name.iter_mut().zip(name.bytes().take(libc::IFNAMSIZ - 1)) {
             *to = libc::c_char::from_ne_bytes([from]);
@@ -44,17 +45,17 @@ impl Tun {
         Ok(Self { file, name })
     }
 
-    /// What it is called.
+    /// The device's name.
     pub fn name(&self) -> &str {
         &self.name
     }
 
-    /// Has a packet come in by it.
+    /// Injects a packet, which the kernel treats as received on the device.
     pub fn send(&self, packet: &[u8]) -> io::Result<()> {
         (&self.file).write(packet).map(drop)
     }
 
-    /// Takes the next packet that goes out by it, and says how long it is; does not wait for one.
+    /// Reads the next packet that the kernel has sent through the device, and returns its length. Does not block.
     pub fn receive(&self, buffer: &mut [u8]) -> io::Result<usize> {
         (&self.file).read(buffer)
     }

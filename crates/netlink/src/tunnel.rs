@@ -1,4 +1,4 @@
-//! A socket at the end of tunnels over UDP.
+//! The receiving socket of UDP tunnels.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr, UdpSocket};
@@ -8,13 +8,13 @@ use socket2::{Domain, Protocol, Socket, Type};
 
 /// include/uapi/linux/udp.h
 const UDP_NO_CHECK6_RX: libc::c_int = 102;
-/// What may wait in the socket: a client's window of packets in a few tunnels, as the kernel counts them.
+/// The receive buffer size, by the kernel's accounting. It holds a client's full window of packets for a few tunnels.
 const RECEIVE_BYTES: libc::c_int = 4 << 20;
 
-/// A socket that takes datagrams without a checksum too, which tunnels leave out (RFC 6935 §5), and that never blocks.
+/// Opens a non-blocking UDP socket that also accepts datagrams without a checksum, as tunnels send them (RFC 6935 §5).
 ///
-/// While it is open the kernel puts fragmented datagrams together, and answers none with "port unreachable". The address may go and come
-/// back, and need not be there yet.
+/// While it is open, the kernel reassembles fragmented datagrams and sends no "port unreachable". The address need not
+/// exist yet, and may be removed and added again.
 pub fn tunnel_socket(address: IpAddr, port: u16) -> io::Result<UdpSocket> {
     let address = SocketAddr::new(address, port);
     let socket = Socket::new(Domain::for_address(address), Type::DGRAM, Some(Protocol::UDP))?;
@@ -24,7 +24,7 @@ pub fn tunnel_socket(address: IpAddr, port: u16) -> io::Result<UdpSocket> {
     } else {
         socket.set_freebind_v4(true)?;
     }
-    // Beyond the system's limit only with CAP_NET_ADMIN in the first user namespace; without, the limit must do.
+    // Exceeding the system's limit requires CAP_NET_ADMIN in the initial user namespace. Without it, accept the limit.
     if set(&socket, libc::SOL_SOCKET, libc::SO_RCVBUFFORCE, RECEIVE_BYTES).is_err() {
         socket.set_recv_buffer_size(RECEIVE_BYTES as usize)?;
     }

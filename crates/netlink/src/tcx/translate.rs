@@ -1,6 +1,6 @@
-//! From classic BPF, which describes a filter, to eBPF, which tcx takes.
+//! Translates a classic BPF filter to eBPF, which tcx requires.
 //!
-//! The kernel translates classic programs by itself (`bpf_convert_filter`), but only where it takes them.
+//! The kernel has its own translator (`bpf_convert_filter`), but only for the hooks that accept classic programs.
 
 use crate::tc::BpfInstruction;
 
@@ -14,8 +14,8 @@ pub(super) struct Instruction {
     value: i32,
 }
 
-/// Registers: the accumulator, which is also where loads and calls leave their result; a scratch register, which calls and loads
-/// overwrite; the packet; the index; and where the accumulator waits meanwhile.
+/// The registers. `A` is the accumulator, which also receives the results of loads and calls. Calls and loads clobber
+/// `SCRATCH`. `PACKET` holds the packet's context, `X` is the index register, and `SAVED` preserves the accumulator.
 const A: u8 = 0;
 const SCRATCH: u8 = 1;
 const PACKET: u8 = 6;
@@ -26,7 +26,7 @@ const FRAME: u8 = 10;
 /// `BPF_MEMWORDS`: a classic program has this many scratch words.
 const SCRATCH_WORDS: u32 = 16;
 
-/// `SKF_AD_OFF + SKF_AD_PKTTYPE` (include/uapi/linux/filter.h), and where `struct __sk_buff` has it.
+/// `SKF_AD_OFF + SKF_AD_PKTTYPE` (include/uapi/linux/filter.h), and the offset of that field in `struct __sk_buff`.
 const PACKET_TYPE: u32 = (-0x1000_i32 + 4) as u32;
 const PACKET_TYPE_AT: i16 = 4;
 
@@ -36,7 +36,7 @@ const GET_TIME: i32 = 5;
 const NEXT: i32 = -1;
 
 const fn ins(code: u8, to: u8, from: u8, offset: i16, value: i32) -> Instruction {
-    // Two bit fields, which the compiler of a big-endian kernel puts the other way round.
+    // The registers are two bit fields, whose order is reversed on big-endian kernels.
     let registers = if cfg!(target_endian = "little") { from << 4 | to } else { to << 4 | from };
     Instruction { code, registers, offset, value }
 }
@@ -47,17 +47,17 @@ const fn copy(to: u8, from: u8) -> Instruction {
 
 const EXIT: Instruction = ins(0x95, 0, 0, 0, 0);
 
-/// The same program in eBPF. Once the clock says `end` (in nanoseconds) it leaves every packet to the next program.
-/// `None` for what the filters of this workspace do not use.
+/// Translates `program` to eBPF. From the monotonic time `end`, in nanoseconds, the result passes every packet on to
+/// the next program. Returns `None` for instructions that this workspace's filters do not use.
 pub(super) fn translate(program: &[BpfInstruction], end: Option<u64>) -> Option<Vec<Instruction>> {
     let mut out = vec![copy(PACKET, 1)];
     if let Some(end) = end {
         out.extend([
             ins(0x85, 0, 0, 0, GET_TIME),
-            // A constant of 64 bits takes two places.
+            // A 64-bit constant takes two instructions.
             ins(0x18, SCRATCH, 0, 0, end as u32 as i32),
             ins(0, 0, 0, 0, (end >> 32) as i32),
-            // If earlier, over the two that follow.
+            // Before `end`, skip the next two instructions.
             ins(0xad, A, SCRATCH, 2, 0),
             ins(0xb7, A, 0, 0, NEXT),
             EXIT,
@@ -73,18 +73,19 @@ pub(super) fn translate(program: &[BpfInstruction], end: Option<u64>) -> Option<
     starts.push(next);
     for (at, &BpfInstruction { code, jt, jf, k }) in program.iter().enumerate() {
         let value = k.cast_signed();
-        // From the instruction that `behind` others of this one stand before, to the start of the one that is `skipped` away.
-        let jump = |behind: usize, skipped: usize| -> Option<i16> {
+        // The offset for a jump that follows `emitted` other eBPF instructions of this classic instruction, and skips
+        // `skipped` classic instructions.
+        let jump = |emitted: usize, skipped: usize| -> Option<i16> {
             let target = *starts.get(at.checked_add(1)?.checked_add(skipped)?)?;
-            i16::try_from(target.checked_sub(starts[at] + behind + 1)?).ok()
+            i16::try_from(target.checked_sub(starts[at] + emitted + 1)?).ok()
         };
         match code {
             0x20 if k == PACKET_TYPE => out.push(ins(0x61, A, PACKET, PACKET_TYPE_AT, 0)),
-            // Loads from a place, of 4, 2 and 1 bytes, look the same in both.
+            // Absolute loads of 4, 2 and 1 bytes have the same opcodes in both instruction sets.
             0x20 | 0x28 | 0x30 => out.push(ins(code as u8, 0, 0, 0, value)),
-            // The same from behind the index.
+            // Loads relative to the index register also keep their opcodes.
             0x40 | 0x48 | 0x50 => out.push(ins(code as u8, 0, X, 0, value)),
-            // The length of an IPv4 header becomes the index.
+            // Load the length of an IPv4 header into the index register.
             0xb1 => out.extend([
                 copy(SAVED, A),
                 ins(0x30, 0, 0, 0, value),
@@ -97,8 +98,9 @@ pub(super) fn translate(program: &[BpfInstruction], end: Option<u64>) -> Option<
             0x01 => out.push(ins(0xb7, X, 0, 0, value)),
             0x02 => out.push(ins(0x63, FRAME, A, scratch_word(k)?, 0)),
             0x60 => out.push(ins(0x61, A, FRAME, scratch_word(k)?, 0)),
-            // Comparisons of 32 bits are of a class of their own, and have one target. A second jump is emitted only where it is
-            // needed: the verifier takes quadratic time to remove jumps that go nowhere.
+            // 32-bit comparisons have their own instruction class in eBPF, and only one target. A second jump is
+            // emitted only where it is needed, because the verifier takes quadratic time to remove jumps with an offset
+            // of 0.
             0x15 | 0x25 | 0x35 | 0x45 => match negation(code).filter(|_| jt == 0) {
                 Some(negated) => out.push(ins(negated, A, 0, jump(0, usize::from(jf))?, value)),
                 None => {
@@ -130,7 +132,7 @@ fn scratch_word(index: u32) -> Option<i16> {
     (index < SCRATCH_WORDS).then(|| -4 * (index as i16 + 1))
 }
 
-/// How many instructions one becomes.
+/// The number of eBPF instructions that a classic instruction becomes.
 const fn length(instruction: &BpfInstruction) -> Option<usize> {
     match instruction.code {
         0x20 | 0x28 | 0x30 | 0x40 | 0x48 | 0x50 | 0x05 | 0x01 | 0x02 | 0x60 => Some(1),
@@ -153,7 +155,7 @@ mod tests {
     }
 
     #[test]
-    fn jumps_reach_the_instruction_that_they_reached_before() {
+    fn jumps_keep_their_targets() {
         let program = [
             classic(0x28, 0, 0, 12),
             classic(0x15, 1, 0, 0x0800),
@@ -161,7 +163,7 @@ mod tests {
             classic(0x06, 0, 0, 2),
         ];
         let out = translate(&program, None).expect("a program");
-        // A prologue of two, the load, the comparison, and two for each verdict.
+        // Two instructions of prologue, the load, the comparison, and two for each verdict.
         assert_eq!(out.len(), 2 + 1 + 1 + 2 + 2);
         assert_eq!((out[3].code, out[3].offset, out[3].value), (0x16, 2, 0x0800));
         assert_eq!((out[4].value, out[6].value), (NEXT, 2));
@@ -180,7 +182,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_known_or_leads_out_of_the_program_is_no_program() {
+    fn unknown_opcodes_and_out_of_range_jumps_are_rejected() {
         assert_eq!(translate(&[classic(0x87, 0, 0, 0)], None), None);
         assert_eq!(translate(&[classic(0x05, 0, 0, 7)], None), None);
     }

@@ -1,4 +1,4 @@
-//! Measures how evenly the scorings spread the flows over 2 to 8 members, and prints tables of it:
+//! Prints tables of how evenly each scoring spreads flows over 2 to 8 members. Run it with
 //! `cargo run -p phalanx-flow --example shares`.
 #![expect(
     clippy::arithmetic_side_effects,
@@ -69,7 +69,7 @@ Shares are percentages of the rows, which the flow hash (or the CRC of the tuple
     println!("| scoring | least | median | most |");
     println!("|---|---|---|---|");
     for (name, scoring, rows) in SCORINGS {
-        // Fewer rows and fewer triples for rendezvous: the noise stays the same for all triples.
+        // Rendezvous has more rows, so it samples fewer triples. Its noise is the same for all triples.
         let step = if rows == 256 { 7 } else { 29 };
         let mut largest = Vec::new();
         for a in (1..=255).step_by(step) {
@@ -86,7 +86,7 @@ Shares are percentages of the rows, which the flow hash (or the CRC of the tuple
     }
 }
 
-/// The part of the rows that each member owns, from 0 to 1, in the order of `members`.
+/// The fraction of the rows that each member owns, in the order of `members`.
 fn shares(scoring: Scoring, rows: usize, members: &[RankedMember]) -> Vec<f64> {
     let table = RowTable::new(scoring, rows, SiteRule::Any, members).expect("the members differ");
     members

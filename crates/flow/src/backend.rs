@@ -1,12 +1,12 @@
-//! How backends are named and reached.
+//! Backend identifiers and forwarding methods.
 
 use core::net::IpAddr;
 
-/// How a packet reaches its backend.
+/// The forwarding method by which packets reach a backend.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[repr(u8)]
 pub enum Method {
-    /// Rewrite the destination MAC; backend on the same segment.
+    /// Rewrite the destination MAC address. The backend must be on the same layer 2 segment.
     L2 = 0,
     /// IP in IP (RFC 2003, RFC 2473, RFC 4213).
     IpIp = 1,
@@ -15,7 +15,7 @@ pub enum Method {
 }
 
 impl Method {
-    /// The method with this number, as it stands in map values and on the wire.
+    /// Decodes the number that BPF maps and the wire format use.
     #[inline(always)]
     pub const fn from_u8(value: u8) -> Option<Self> {
         match value {
@@ -27,11 +27,11 @@ impl Method {
     }
 }
 
-/// A backend's name on every member: address, port and method (the service is in the flow's key).
+/// Identifies a backend on all members, by address, port and method. The service follows from the flow's key.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[repr(C)]
 pub struct BackendId {
-    /// Address the packets are sent to, IPv4 as mapped.
+    /// The address that packets are sent to. An IPv4 address is stored IPv4-mapped.
     pub address: [u8; 16],
     /// UDP port of the decapsulator for [`Method::Gue`], otherwise zero; network byte order.
     pub port: [u8; 2],
@@ -42,19 +42,19 @@ pub struct BackendId {
 }
 
 impl BackendId {
-    /// The name of the backend at `address`, reached by `method` (`port` counts for GUE only).
+    /// The id of the backend at `address`. `port` is ignored unless `method` is GUE.
     pub const fn new(address: IpAddr, method: Method, port: u16) -> Self {
         let (octets, family) = crate::key::octets(address);
         let port = if matches!(method, Method::Gue) { port.to_be_bytes() } else { [0; 2] };
         Self { address: octets, port, method: method as u8, family }
     }
 
-    /// Where the packets go.
+    /// The backend's IP address.
     pub const fn ip(&self) -> IpAddr {
         crate::key::address(self.address, self.family)
     }
 
-    /// The backend as hand-offs name it, never 0. Two may have the same name; then neither is named.
+    /// The backend's name in hand-offs, a 32-bit hash that is never 0. If two backends collide, hand-offs name neither.
     #[cfg(feature = "alloc")]
     pub fn short_name(&self) -> u32 {
         let [port0, port1] = self.port;
@@ -71,7 +71,7 @@ impl core::fmt::Debug for BackendId {
     }
 }
 
-/// Where a backend stands in one member's list of backends. Local: it never goes on the wire.
+/// A backend's position in one member's backend list. It is local to that member and never sent to another.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[repr(transparent)]
 pub struct BackendIndex(pub u32);

@@ -1,17 +1,18 @@
-//! The Internet checksum (RFC 1071): whole, incremental (RFC 1624), and over parts of a frame.
+//! The Internet checksum (RFC 1071): computed in full, incrementally (RFC 1624), or over part of a frame.
 //!
-//! Sums are kept unfolded in 64 bits: 65,535 bytes of 32-bit words need no more than 46, so that nothing overflows before [`fold`].
+//! Sums are kept unfolded in 64 bits. 65,535 bytes of 32-bit words need at most 46 bits, so nothing overflows before
+//! [`fold`].
 
 use crate::packet::Reader;
 
 /// Bytes that [`of_frame`] adds at a time.
 const CHUNK: usize = 32;
-/// Enough chunks for the longest IP packet: it bounds the verifier's work.
+/// Enough chunks for the longest IP packet. The limit bounds the verifier's work.
 const MAX_CHUNKS: usize = 2048;
 
 const _: () = assert!(CHUNK * MAX_CHUNKS > u16::MAX as usize);
 
-/// The ones' complement sum of `sum` in 16 bits.
+/// Folds `sum` to a 16-bit ones' complement sum.
 #[inline(always)]
 pub const fn fold(sum: u64) -> u16 {
     let sum = (sum & 0xffff_ffff).wrapping_add(sum >> 32);
@@ -20,13 +21,13 @@ pub const fn fold(sum: u64) -> u16 {
     (sum & 0xffff).wrapping_add(sum >> 16) as u16
 }
 
-/// The checksum that makes data with this `sum` (its own field counted as zero) right.
+/// The checksum of data with this `sum`, in which the checksum field counts as zero.
 #[inline(always)]
 pub const fn finish(sum: u64) -> u16 {
     !fold(sum)
 }
 
-/// A UDP checksum: 0 says that there is none, and 0xffff is the same number (RFC 768).
+/// [`finish`] for UDP, where 0 means "no checksum" and is sent as the equivalent 0xffff (RFC 768).
 #[inline(always)]
 pub const fn finish_udp(sum: u64) -> u16 {
     match finish(sum) {
@@ -35,7 +36,7 @@ pub const fn finish_udp(sum: u64) -> u16 {
     }
 }
 
-/// The sum of `N` bytes, `N` even.
+/// The sum of `N` bytes. `N` must be even.
 #[inline(always)]
 pub const fn of<const N: usize>(bytes: &[u8; N]) -> u64 {
     const { assert!(N.is_multiple_of(2), "an odd byte belongs to the end of the data") };
@@ -49,17 +50,18 @@ pub const fn of<const N: usize>(bytes: &[u8; N]) -> u64 {
     sum
 }
 
-/// A byte at a place that the caller keeps below `N`.
+/// The byte at `at`, which must be below `N`.
 #[inline(always)]
 const fn get<const N: usize>(bytes: &[u8; N], at: usize) -> u8 {
-    // `as_slice` first: the bound is a constant here, and the lint would have it so for slices only.
+    // This is `bytes[at]` in a form that is const and that the indexing lint accepts.
     match bytes.as_slice().split_at_checked(at) {
         Some((_, [first, ..])) => *first,
         _ => 0,
     }
 }
 
-/// The sum of `length` bytes of `frame` from `offset` on; `None` if it ends before, or for more than 65,535.
+/// The sum of `length` bytes of `frame` at `offset`. Returns `None` if the frame is too short or `length` exceeds
+/// 65,535.
 #[inline(always)]
 pub fn of_frame<R: Reader + ?Sized>(frame: &R, offset: usize, length: usize) -> Option<u64> {
     if length > usize::from(u16::MAX) {
@@ -91,10 +93,10 @@ pub fn of_frame<R: Reader + ?Sized>(frame: &R, offset: usize, length: usize) -> 
     Some(sum)
 }
 
-/// The sum of `bytes`, on the host.
+/// The sum of `bytes`, optimised for user space.
 pub fn of_slice(bytes: &[u8]) -> u64 {
-    // Words in the host's order are added whole, each carry put back in, and swapped once at the end (RFC 1071 §2).
-    // Four chains, because each waits for its carries.
+    // Adds 64-bit words in host byte order with end-around carry, and swaps the bytes once at the end (RFC 1071 §2).
+    // Each addition depends on the previous carry, so four independent lanes keep the CPU busy.
     let (blocks, rest) = bytes.as_chunks::<32>();
     let mut lanes = [0u64; 4];
     for block in blocks {
@@ -124,18 +126,18 @@ const fn add(a: u64, b: u64) -> u64 {
     sum.wrapping_add(carry as u64)
 }
 
-/// The checksum of an IPv4 header without options, as its bytes are to stand there; of the header's words in the machine's order, its own
-/// field zero.
+/// The checksum of an IPv4 header without options, in network byte order. `words` is the header read in host byte
+/// order, with a zero checksum field.
 #[inline(always)]
 pub const fn ipv4_header(words: [u32; 5]) -> [u8; 2] {
-    // The sum does not care for the order, nor for words that are larger (RFC 1071 §2).
+    // The sum is independent of byte order and word size (RFC 1071 §2).
     let [a, b, c, d, e] = words;
     let sum = (a as u64)
         .wrapping_add(b as u64)
         .wrapping_add(c as u64)
         .wrapping_add(d as u64)
         .wrapping_add(e as u64);
-    // [`fold`] of so few words: at most 4 is carried over 32 bits, and then no carry can make another.
+    // A shorter `fold`: five words carry at most 4 beyond 32 bits, so three steps are enough.
     let sum = (sum & 0xffff_ffff).wrapping_add(sum >> 32);
     let sum = (sum & 0xffff).wrapping_add(sum >> 16);
     let sum = (sum & 0xffff).wrapping_add(sum >> 16);
@@ -146,25 +148,25 @@ pub const fn ipv4_header(words: [u32; 5]) -> [u8; 2] {
 #[inline(always)]
 pub const fn update(checksum: u16, old: u16, new: u16) -> u16 {
     let sum = (!checksum as u32).wrapping_add(!old as u32).wrapping_add(new as u32);
-    // Three words of 16 bits: twice is enough.
+    // Two folds are enough for three 16-bit words.
     let sum = (sum & 0xffff).wrapping_add(sum >> 16);
     let sum = (sum & 0xffff).wrapping_add(sum >> 16);
     !(sum as u16)
 }
 
-/// The checksum of an IPv4 header, as its two bytes stand there, after one was taken from its time to live: [`update`] with both words
-/// known but for their difference, in whatever order the machine has.
+/// Updates an IPv4 header checksum, in network byte order, for a TTL that was decremented by one. This is [`update`]
+/// with a constant difference, and needs no byte swap.
 #[inline(always)]
 pub const fn with_lower_ttl(checksum: [u8; 2]) -> [u8; 2] {
-    // !old + new, whatever the protocol in the same word is.
-    const LESS: u16 = 0xfeff_u16.to_be();
-    let sum = (!u16::from_ne_bytes(checksum) as u32).wrapping_add(LESS as u32);
-    // Two words of 16 bits: once is enough.
+    // The value of `!old + new`, which does not depend on the protocol byte in the same word.
+    const TTL_DELTA: u16 = 0xfeff_u16.to_be();
+    let sum = (!u16::from_ne_bytes(checksum) as u32).wrapping_add(TTL_DELTA as u32);
+    // One fold is enough for two 16-bit words.
     let sum = (sum & 0xffff).wrapping_add(sum >> 16);
     (!(sum as u16)).to_ne_bytes()
 }
 
-/// The sum of a pseudo-header (RFC 9293 §3.1, RFC 8200 §8.1); IPv4 addresses are mapped ones.
+/// The sum of a pseudo-header (RFC 9293 §3.1, RFC 8200 §8.1). IPv4 addresses are passed IPv4-mapped.
 #[inline(always)]
 pub const fn pseudo_header(
     family: u8,
@@ -175,7 +177,7 @@ pub const fn pseudo_header(
 ) -> u64 {
     let mut sum = of(source).wrapping_add(of(destination));
     if family == 4 {
-        // The mapped form has ::ffff in front of each.
+        // Remove the ::ffff prefix of both mapped addresses.
         sum = sum.wrapping_sub(2 * 0xffff);
     }
     sum.wrapping_add(protocol as u64)
@@ -188,8 +190,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_checksum_of_an_ipv4_header_is_that_of_its_bytes_whatever_carries_there_are() {
-        // Words that carry most and least, and those around each carry.
+    fn ipv4_header_checksum_is_correct_for_all_carries() {
+        // The words with the most and the fewest carries, and those around each carry boundary.
         let words = [0, 1, 0xffff, 0x1_0000, 0x7fff_ffff, 0xfffe_ffff, 0xffff_0000, 0xffff_fffe, u32::MAX];
         for a in words {
             for b in words {

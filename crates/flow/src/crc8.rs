@@ -1,10 +1,10 @@
-//! The document's example of a score: a CRC of degree 8 (Figure 3 \[310\], \[315\], claim 10).
+//! The patent's example of a score: a CRC of degree 8 (Figure 3 \[310\], \[315\], claim 10).
 //!
-//! The polynomial is x⁸ + x⁴ + x³ + x² + 1 (0x11d), which is primitive; nothing is added before or after, nothing is reflected
-//! (catalogued as CRC-8/GSM-A). Eight bits have 256 values; the document's "128 possible values (0-127)" is a slip.
+//! The polynomial is x⁸ + x⁴ + x³ + x² + 1 (0x11d), which is primitive. There is no initial value, final XOR or
+//! reflection (CRC-8/GSM-A). Eight bits have 256 values; the patent's "128 possible values (0-127)" is a mistake.
 //!
-//! With a start value of zero a CRC is linear: `crc(id ‖ tuple) = crc(id ‖ 0¹²) ⊕ crc(tuple)`.
-//! So the ranking of the members depends on the tuple only through the 8 bits of `crc(tuple)`, which is the row.
+//! With an initial value of zero a CRC is linear: `crc(id ‖ tuple) = crc(id ‖ 0¹²) ⊕ crc(tuple)`. The ranking of the
+//! members therefore depends on the tuple only through the 8 bits of `crc(tuple)`, which serve as the row number.
 
 use crate::key::{FlowKey, unmapped};
 use crate::member::MemberId;
@@ -12,13 +12,13 @@ use crate::member::MemberId;
 /// The polynomial without its leading term.
 pub const POLYNOMIAL: u8 = 0x1d;
 
-/// What each byte in the register becomes after eight shifts.
+/// The register after eight shifts, for each starting value.
 const TABLE: [u8; 256] = table();
 
-/// Bytes of a connection's identifier (claim 4, Figure 2 \[200\]).
+/// The length of a connection identifier in bytes (claim 4, Figure 2 \[200\]).
 pub const TUPLE_LEN: usize = 12;
 
-/// The CRC of `bytes`, started from zero.
+/// The CRC of `bytes`, with an initial value of zero.
 #[inline(always)]
 pub fn crc8<const N: usize>(bytes: [u8; N]) -> u8 {
     let mut crc = 0;
@@ -28,10 +28,11 @@ pub fn crc8<const N: usize>(bytes: [u8; N]) -> u8 {
     crc
 }
 
-/// The connection's 12-byte identifier in the order of claim 4: destination port, destination address, source port, source address.
+/// The connection's 12-byte identifier in the order of claim 4: destination port, destination address, source port,
+/// source address.
 ///
-/// The document knows IPv4 only. An IPv6 address is folded to four bytes by xoring its four 32-bit words (our choice): the scores
-/// stay within 256 rows, and clients that differ in one bit anywhere still differ.
+/// The patent covers only IPv4. Phalanx folds an IPv6 address to four bytes by XORing its four 32-bit words. That keeps
+/// the 256 rows, and addresses that differ in any one bit still differ.
 #[inline(always)]
 pub const fn tuple(key: &FlowKey) -> [u8; TUPLE_LEN] {
     let (source, destination) = if key.family == 4 {
@@ -46,8 +47,8 @@ pub const fn tuple(key: &FlowKey) -> [u8; TUPLE_LEN] {
     [d0, d1, da, db, dc, dd, s0, s1, sa, sb, sc, sd]
 }
 
-/// A member's part of its scores: the CRC of its id (most significant byte first) and twelve bytes of zero.
-/// Its score for a connection in row `r` is this xor `r`.
+/// The member's part of its scores: the CRC of its big-endian id followed by twelve zero bytes. Its score in row `r` is
+/// this value XOR `r`.
 pub fn member_part(id: MemberId) -> u8 {
     let mut crc = crc8(id.0.to_be_bytes());
     for _ in 0..TUPLE_LEN {
@@ -56,7 +57,7 @@ pub fn member_part(id: MemberId) -> u8 {
     crc
 }
 
-/// Four bytes that stand for an IPv6 address.
+/// Folds an IPv6 address to four bytes.
 #[inline(always)]
 const fn fold(octets: [u8; 16]) -> [u8; 4] {
     let words = u128::from_be_bytes(octets);
@@ -67,14 +68,14 @@ const fn fold(octets: [u8; 16]) -> [u8; 4] {
 /// Eight shifts of the register.
 #[inline(always)]
 fn step(register: u8) -> u8 {
-    // A byte is always within the table; the compiler sees that too.
+    // A byte is always a valid index, so the compiler removes the check.
     match TABLE.get(register as usize) {
         Some(crc) => *crc,
         None => 0,
     }
 }
 
-#[expect(clippy::indexing_slicing, reason = "evaluated by the compiler, which refuses a wrong index")]
+#[expect(clippy::indexing_slicing, reason = "evaluated at compile time, where a wrong index is an error")]
 const fn table() -> [u8; 256] {
     let mut table = [0; 256];
     let mut index = 0_u8;
@@ -105,7 +106,7 @@ pub(crate) mod tests {
 
     use super::*;
 
-    /// The straightforward CRC: the message as a polynomial, eight zeros appended, divided bit by bit.
+    /// A reference CRC: treats the message as a polynomial, appends eight zeros and divides bit by bit.
     pub(crate) fn bitwise(message: &[u8]) -> u8 {
         let mut remainder = 0_u16;
         for byte in message.iter().chain(&[0]) {
@@ -119,14 +120,14 @@ pub(crate) mod tests {
         remainder as u8
     }
 
-    /// The score as the document computes it, for each connection and member (claim 10).
+    /// The score as the patent computes it, for each connection and member (claim 10).
     pub(crate) fn straightforward(id: MemberId, tuple: [u8; TUPLE_LEN]) -> u8 {
         let message: Vec<u8> = id.0.to_be_bytes().into_iter().chain(tuple).collect();
         bitwise(&message)
     }
 
     #[test]
-    fn the_catalogued_check_value() {
+    fn matches_the_catalogued_check_value() {
         assert_eq!(crc8(*b"123456789"), 0x37);
         assert_eq!(bitwise(b"123456789"), 0x37);
     }

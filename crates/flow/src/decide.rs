@@ -1,13 +1,14 @@
-//! What a packet decision reads and says. [`crate::rules`] makes it: one pure function for every forwarder, the simulator and `phalanx explain`.
+//! The inputs and outputs of the packet decision, and its fast paths.
 //!
-//! In: the packet, how it came ([`Arrival`]), and the tables ([`Tables`]).
-//! Out: a [`Decision`]: a verdict, and what to record. The caller carries it out; nothing is written here.
+//! [`crate::rules`] implements the decision as one pure function, which the forwarders, the simulator and
+//! `phalanx explain` share. It reads the packet, its [`Arrival`] and the [`Tables`], and returns a [`Decision`]: a
+//! verdict and the changes to record. The caller applies them.
 
 mod decision;
+mod fast_path;
 mod inputs;
-mod short;
 
 pub use decision::{Action, Decision, DropReason, HandOff, OUTCOMES, Outcome, Verdict};
+pub use fast_path::{Hit, NewFlow, hit, new_flow};
 pub use inputs::{Arrival, Began, Choice, Local, Service, ServiceMatch, Tables};
-pub(crate) use inputs::{is_gone, is_unreported};
-pub use short::{Hit, NewFlow, hit, new_flow};
+pub(crate) use inputs::{is_unreported, must_evict};

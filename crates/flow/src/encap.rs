@@ -1,7 +1,7 @@
-//! How a packet leaves: to a backend, to another member, or back to the client.
+//! Rewrites a packet for transmission: to a backend, to another member, or back to the client.
 //!
-//! All of it rewrites the frame in place. The size is checked before anything is changed, so that after
-//! [`EncapError::TooBig`] the frame still serves for [`too_big`].
+//! All functions rewrite the frame in place. They check the size before they change anything, so after
+//! [`EncapError::TooBig`] the frame can still be passed to [`too_big`].
 
 mod hand_off;
 mod headers;
@@ -28,58 +28,59 @@ const UDP_LENGTH: usize = 8;
 const IPV4_INSIDE: u8 = 4;
 const IPV6_INSIDE: u8 = 41;
 
-/// The Ethernet header that a frame leaves with.
+/// The MAC addresses of an outgoing frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(C)]
 pub struct LinkHeader {
-    /// The egress interface's.
+    /// The MAC address of the egress interface.
     pub source: [u8; 6],
-    /// The next hop's.
+    /// The MAC address of the next hop.
     pub destination: [u8; 6],
 }
 
 /// Whether outer UDP headers carry a checksum.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub enum UdpChecksum {
-    /// None: what is inside has its own. Allowed over IPv4 by RFC 768, over IPv6 for tunnels by RFC 6935 §5 under the conditions of
-    /// RFC 6936 §4; the receiver must be willing (a Linux FOU/GUE port is: `net/ipv4/fou_core.c` never asks for
-    /// `use_udp6_rx_checksums`).
+    /// No checksum, since the inner packet has its own. RFC 768 allows this over IPv4. RFC 6935 §5 allows it for
+    /// tunnels over IPv6, under the conditions of RFC 6936 §4. The receiver must accept it, as a Linux FOU or GUE port
+    /// does (`net/ipv4/fou_core.c` never sets `use_udp6_rx_checksums`).
     #[default]
     Zero,
-    /// Computed over the whole packet, at the price of reading it.
+    /// A checksum over the whole packet, which requires reading all of it.
     Full,
 }
 
-/// The headers that are put around a packet.
+/// The outer headers of a tunnel packet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Outer {
-    /// How; [`hand_off`] ignores it.
+    /// The forwarding method. [`hand_off`] ignores it.
     pub method: Method,
-    /// 4 or 6: that of the two addresses.
+    /// The family of both addresses, 4 or 6.
     pub family: u8,
-    /// Our address, IPv4 as mapped. With [`Method::IpIp`], where there are no ports, [`spread_source`] may vary it.
+    /// This member's address, IPv4-mapped for IPv4. [`Method::IpIp`] has no ports, so [`spread_source`] may vary this
+    /// address instead.
     pub source: [u8; 16],
-    /// The backend's or member's address, IPv4 as mapped.
+    /// The address of the backend or member, IPv4-mapped for IPv4.
     pub destination: [u8; 16],
     /// UDP source port, 49,152 to 65,535: see [`source_port`].
     pub source_port: u16,
     /// UDP port of the decapsulator, or of the member ([`GENEVE_PORT`]).
     pub destination_port: u16,
-    /// IPv6 flow label (low 20 bits), so that routers spread tunnels too (RFC 6438).
+    /// The IPv6 flow label, in the low 20 bits. It lets routers apply ECMP to tunnel packets (RFC 6438).
     pub flow_label: u32,
-    /// IPv4 identification; it counts only where DF is clear (RFC 6864 §4.1).
+    /// The IPv4 identification, used only if DF is clear (RFC 6864 §4.1).
     pub identification: u16,
-    /// IPv4's DF bit. Clear only where somebody fragments the outer packet.
+    /// The DF bit of IPv4. Clear it only if the outer packet is to be fragmented.
     pub dont_fragment: bool,
-    /// Time to live, or hop limit; 64 by RFC 1700 is a good one.
+    /// The TTL or hop limit. RFC 1700 recommends 64.
     pub ttl: u8,
-    /// Of the UDP header.
+    /// Selects whether the outer UDP header has a checksum.
     pub checksum: UdpChecksum,
 }
 
 impl Outer {
-    /// Headers by `method` from `source` to `destination` (mapped addresses of `family`) for a flow with this hash:
-    /// DF set, time to live 64, no UDP checksum.
+    /// Default headers for a flow with this hash: DF set, a TTL of 64 and no UDP checksum. IPv4 addresses are passed
+    /// IPv4-mapped.
     #[inline(always)]
     pub const fn new(
         method: Method,
@@ -105,15 +106,16 @@ impl Outer {
     }
 }
 
-/// Why a packet could not leave. Nothing was changed, except that after `NoRoom` the frame is spoilt.
+/// The reason why a packet could not be encapsulated. The frame is unchanged, except that it is unusable after
+/// `NoRoom`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum EncapError {
-    /// Larger than the path takes.
+    /// The packet exceeds the path MTU.
     TooBig {
-        /// The largest IP packet that would have fitted, in bytes: what the client should be told.
+        /// The largest IP packet that would fit, in bytes. This is the MTU to report to the client.
         mtu: u16,
     },
-    /// Its time to live is 1 or 0.
+    /// The packet's TTL is 1 or 0.
     TtlExpired,
     /// Not enough headroom, or the packet is not in the frame.
     NoRoom,
@@ -135,22 +137,25 @@ pub const fn hand_off_overhead(family: u8) -> u16 {
     ip_length(family).wrapping_add(UDP_LENGTH).wrapping_add(GENEVE_LENGTH) as u16
 }
 
-const _: () =
-    assert!(ETHERNET + hand_off_overhead(6) as usize <= crate::packet::HEADROOM, "a bare IP packet fits");
+const _: () = assert!(
+    ETHERNET + hand_off_overhead(6) as usize <= crate::packet::HEADROOM,
+    "the headroom must suffice for a bare IP packet"
+);
 
 #[inline(always)]
 const fn ip_length(family: u8) -> usize {
     if family == 4 { 20 } else { 40 }
 }
 
-/// The outer UDP source port of a flow with this hash: 49,152 to 65,535 (RFC 6335 §6), from bits that do not choose the row.
+/// The outer UDP source port for a flow with this hash, 49,152 to 65,535 (RFC 6335 §6). It uses bits that do not select
+/// the row.
 #[inline(always)]
 pub const fn source_port(flow_hash: u64) -> u16 {
     0xc000 | (flow_hash >> 32) as u16 & 0x3fff
 }
 
-/// `source` with its low `bits` (0 to 16) replaced by bits of the flow's hash, so that tunnels without ports still spread over receive
-/// queues. Only where all these addresses are ours to send from, and nothing filters them.
+/// Replaces the low `bits` (0 to 16) of `source` with bits of the flow hash, so that tunnels without ports still spread
+/// over receive queues. Use it only if this host may send from all of these addresses, and nothing filters them.
 #[inline(always)]
 pub const fn spread_source(source: [u8; 16], bits: u32, flow_hash: u64) -> [u8; 16] {
     let mask = if bits >= 16 { 0xffff } else { (1u16 << bits).wrapping_sub(1) };
@@ -160,10 +165,11 @@ pub const fn spread_source(source: [u8; 16], bits: u32, flow_hash: u64) -> [u8; 
     spread
 }
 
-/// Sends the packet on to a backend: it loses one TTL, is wrapped by `outer.method`, and leaves as an Ethernet frame with `link` and
-/// without VLAN tags. `mtu` is the path's, in bytes of IP packet.
+/// Prepares a packet for its backend: decrements the TTL, encapsulates it by `outer.method`, and adds the Ethernet
+/// header `link` without VLAN tags. `mtu` is the path MTU, in bytes of IP packet.
 ///
-/// Type of service goes outside too: DSCP as in RFC 2983's uniform model, ECN as in RFC 6040 §4.1's normal mode.
+/// The type of service is copied to the outer header: DSCP as in the uniform model of RFC 2983, and ECN as in the
+/// normal mode of RFC 6040 §4.1.
 #[inline(always)]
 pub fn encapsulate<F: Frame>(
     frame: &mut F,
@@ -179,7 +185,7 @@ pub fn encapsulate<F: Frame>(
     }
 }
 
-/// Whether [`encapsulate`] will neither say that the packet is too big nor that its time is over.
+/// Whether the packet passes the MTU and TTL checks of [`encapsulate`].
 #[inline(always)]
 pub const fn is_forwardable(packet: &Packet, method: Method, family: u8, mtu: u16) -> bool {
     fits(packet, overhead(method, family), mtu) && packet.ttl > 1
@@ -191,7 +197,7 @@ const fn fits(packet: &Packet, added: u16, mtu: u16) -> bool {
     (packet.l3_length as u32).wrapping_add(added as u32) <= mtu as u32
 }
 
-/// Sends the packet on to a backend on the same segment: it loses one TTL and gets new MAC addresses.
+/// Prepares a packet for a backend on the same segment: decrements the TTL and rewrites the MAC addresses.
 #[inline(always)]
 pub fn forward_l2<F: Frame>(
     frame: &mut F,
@@ -210,10 +216,10 @@ pub fn forward_l2<F: Frame>(
     headers::ethernet(frame, link, packet.key.family)
 }
 
-/// Hands the packet off to another member: Geneve over UDP.
+/// Encapsulates a packet in Geneve over UDP, for a hand-off to another member.
 ///
-/// The packet inside stays as it came. It loses its TTL where it is forwarded, so that a path is equally long whichever member took
-/// the packet; what keeps it from going round is the hop count.
+/// The inner packet is unchanged. Only the member that forwards it decrements its TTL, so the path has the same length
+/// whichever member received it. The hop count prevents loops.
 #[inline(always)]
 pub fn hand_off<F: Frame>(
     frame: &mut F,
@@ -226,7 +232,7 @@ pub fn hand_off<F: Frame>(
     wrap(frame, packet, outer, Layer::HandOff(header), mtu, link)
 }
 
-/// Takes one from the time to live of the IP packet at `l3_offset`, and mends its checksum (RFC 1624).
+/// Decrements the TTL of the IP packet at `l3_offset`, and updates its checksum (RFC 1624).
 #[inline(always)]
 pub fn decrement_ttl<F: Frame>(frame: &mut F, family: u8, l3_offset: usize) -> Result<(), EncapError> {
     if family == 4 {
@@ -248,7 +254,7 @@ pub fn decrement_ttl<F: Frame>(frame: &mut F, family: u8, l3_offset: usize) -> R
     }
 }
 
-/// What stands between the outer IP header and the packet.
+/// The headers between the outer IP header and the inner packet.
 #[derive(Clone, Copy)]
 enum Layer<'a> {
     Ip,
@@ -284,7 +290,7 @@ fn wrap<F: Frame>(
     if forwarded {
         decrement_ttl(frame, packet.key.family, inner)?;
     }
-    // No overflow: it is at most the MTU, which has 16 bits.
+    // This cannot overflow: the sum is at most the MTU, which has 16 bits.
     let total = packet.l3_length.wrapping_add(added as u16);
     headers::ethernet_and_ip(frame, link, outer, packet.tos, protocol, total)?;
     if let Layer::HandOff(header) = layer {
@@ -297,7 +303,8 @@ fn wrap<F: Frame>(
     Ok(())
 }
 
-/// Cuts padding behind the packet, and makes the frame start `added` bytes and an Ethernet header before it.
+/// Removes trailing padding, and moves the frame's start to leave room for an Ethernet header and `added` bytes before
+/// the IP packet.
 #[inline(always)]
 fn make_room<F: Frame>(frame: &mut F, packet: &Packet, added: usize) -> Result<(), EncapError> {
     let l3 = usize::from(packet.l3_offset);
@@ -306,11 +313,11 @@ fn make_room<F: Frame>(frame: &mut F, packet: &Packet, added: usize) -> Result<(
         written(frame.truncate(end))?;
     }
     let delta = (l3 as isize).wrapping_sub(ETHERNET as isize).wrapping_sub(added as isize);
-    // A call that moves the head costs the kernel's program all it knows of the frame.
+    // Skip the call if possible: it invalidates all packet pointers and bounds checks of the XDP program.
     if delta == 0 { Ok(()) } else { written(frame.move_head(delta)) }
 }
 
-/// A write that must have had room.
+/// Turns a failed write into [`EncapError::NoRoom`].
 #[inline(always)]
 const fn written(ok: bool) -> Result<(), EncapError> {
     if ok { Ok(()) } else { Err(EncapError::NoRoom) }

@@ -1,9 +1,9 @@
-//! What a member remembers of a flow.
+//! The flow table's entry, and the state machine of a flow.
 
 use crate::packet::{Packet, PacketKind, tcp_flags};
 use crate::{BackendIndex, MemberId};
 
-/// How far a flow has come.
+/// The state of a flow.
 ///
 /// ```text
 ///   SYN, first datagram        ACK without SYN/RST, second datagram
@@ -14,7 +14,7 @@ use crate::{BackendIndex, MemberId};
 ///                                      │                 ▼             │
 ///                                      └──────────────► Closing ───────┘
 /// ```
-/// `Closing` and `Reset` end when nothing was seen for the linger of their kind.
+/// A flow in `Closing` or `Reset` expires after it has been idle for that state's linger time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[repr(u8)]
 pub enum FlowState {
@@ -29,7 +29,7 @@ pub enum FlowState {
 }
 
 impl FlowState {
-    /// The state with this number.
+    /// Decodes the number that [`FlowEntry::state`] stores.
     #[inline(always)]
     pub const fn from_u8(value: u8) -> Option<Self> {
         match value {
@@ -41,7 +41,8 @@ impl FlowState {
         }
     }
 
-    /// Whether a SYN on this tuple is a retransmission (or a challenge the backend answers) and not a new connection.
+    /// Whether the flow is half-open or established. A SYN on its tuple is then a retransmission, or draws a challenge
+    /// ACK from the backend, and does not start a new connection.
     #[inline(always)]
     pub const fn is_live(self) -> bool {
         matches!(self, Self::HalfOpen | Self::Established)
@@ -54,17 +55,20 @@ impl FlowState {
 pub struct FlowFlags(pub u8);
 
 impl FlowFlags {
-    /// Nobody knew the flow and its backend is the consistent choice; never overwrites a record made by a SYN.
+    /// The record is a guess: no member knew the flow, so it went to the hashed backend. A guess never replaces a live
+    /// record that a SYN created.
     pub const RECOVERED: u8 = 1;
-    /// The backend is not the one the consistent table gave when the record was made.
+    /// The backend differed from the hashed backend when the record was created. This version never sets the flag, but
+    /// accepts it from peers.
     pub const DEVIATES: u8 = 2;
-    /// The backup has acknowledged the record in its present version.
+    /// The backup has acknowledged the current version of the record.
     pub const PROTECTED: u8 = 4;
-    /// No table gives us the flow any more, so that nobody tells us what becomes of it: it counts only while it is fresh.
+    /// Replication does not keep this member's record up to date, so the record is used only while it is fresh.
     pub const STALE: u8 = 8;
-    /// In tables that version 0.1 has left: a guess of its packet path that nobody is told of, and that counts for nothing.
+    /// Occurs only in tables adopted from version 0.1: a guess by its packet path that was never replicated. Such
+    /// entries are ignored.
     pub const PRESUMED: u8 = 16;
-    /// What says something of one member's entry, not of the flow: it is not sent, and ignored from the wire.
+    /// The flags that describe one member's entry and not the flow. They are never sent, and are ignored when received.
     pub const LOCAL: u8 = Self::PROTECTED | Self::STALE | Self::PRESUMED;
 
     /// Whether every bit of `bits` is set.
@@ -81,48 +85,50 @@ impl FlowFlags {
     }
 }
 
-/// Above so many bits of a birth its milliseconds begin.
+/// The bit position at which the milliseconds of a creation timestamp begin.
 pub const TIMESTAMP_MS_BITS: u32 = 22;
 
-/// The low bits of a birth say at which site the connection entered, 1 to 15, where owners stand there
-/// ([`SiteRule::Entry`](crate::SiteRule::Entry)). Elsewhere nobody looks at them.
+/// The mask for the low bits of a creation timestamp. With [`SiteRule::Entry`](crate::SiteRule::Entry) they hold the
+/// site where the connection entered, 1 to 15. Otherwise they are ignored.
 pub const SITES: u32 = 15;
 
-/// Where the connection of this birth entered.
+/// The site where the connection with this creation timestamp entered.
 #[inline(always)]
-#[expect(clippy::cast_possible_truncation, reason = "four bits are what is wanted")]
+#[expect(clippy::cast_possible_truncation, reason = "only the low four bits are needed")]
 pub const fn site_of(created_at: u64) -> u8 {
     created_at as u8 & SITES as u8
 }
 
-/// The bits of a clock that are kept where only differences count. They wrap after 49 days.
+/// The low 32 bits of a clock, for fields where only differences matter. They wrap after 49 days.
 #[inline(always)]
-#[expect(clippy::cast_possible_truncation, reason = "the low bits are what is wanted")]
+#[expect(clippy::cast_possible_truncation, reason = "only the low bits are needed")]
 pub const fn low(now_ms: u64) -> u32 {
     now_ms as u32
 }
 
-/// A time in [`low`] bits that counts as long past.
+/// A time in [`low`] bits that is far in the past.
 #[inline(always)]
 pub const fn long_ago(now_ms: u64) -> u32 {
     low(now_ms).wrapping_sub(1 << 31)
 }
 
-/// A flow table's value (the LTOC of claims 12 and 13; role and backup follow from the row).
+/// A value of the flow table, which the patent calls LTOC (claims 12 and 13). The member's role and the backup follow
+/// from the row.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(C)]
 pub struct FlowEntry {
-    /// Hybrid logical clock of the record's making, stamped by the daemon; 0: not stamped yet, newer than any stamp.
+    /// The record's creation time, from a hybrid logical clock. 0 means that it has no timestamp yet, and sorts as the
+    /// newest.
     pub created_at: u64,
-    /// When a packet of the flow was last seen here, in milliseconds of the forwarder's monotonic clock.
+    /// The time when the flow was last seen, in milliseconds of the forwarder's monotonic clock.
     pub last_seen_ms: u64,
-    /// When it was last reported to the owner that the flow lives, as [`low`] bits of the same clock; the owner itself brings it up to date as
-    /// often.
+    /// The time when the flow was last reported to the owner, in [`low`] bits of the monotonic clock. The owner updates
+    /// its own entry at the same interval.
     pub last_reported_ms: u32,
-    /// When a packet of this record last passed here, likewise: unlike `last_seen_ms` it says nothing of what others have seen. The packet
-    /// path alone writes it.
+    /// The time when a packet last passed this member, in [`low`] bits of the monotonic clock. Unlike `last_seen_ms` it
+    /// does not reflect packets that other members have seen. Only the packet path writes it.
     pub last_passed_ms: u32,
-    /// Counts changes of state since `created_at`.
+    /// The number of state changes since the record was created.
     pub update: u32,
     /// The backend that has the connection.
     pub backend: BackendIndex,
@@ -130,17 +136,17 @@ pub struct FlowEntry {
     pub state: u8,
     /// Bits of [`FlowFlags`].
     pub flags: FlowFlags,
-    /// In a cache with what the flow's record was last asked for ([`Learner::token`](crate::Learner::token)); in a flow table when others began to hand the flow
-    /// off, or were last taught it.
+    /// In the cache: the token of the last cache fill request ([`Learner::token`](crate::Learner::token)). In the flow
+    /// table: the time when another member began to hand the flow off, or last received a cache fill.
     pub token: u16,
-    /// In a flow table who hands the flow off.
+    /// In the flow table: the member that hands the flow off.
     pub learner: MemberId,
 }
 
 const _: () = assert!(size_of::<FlowEntry>() == 40);
 
 impl FlowEntry {
-    /// How far the flow has come; a damaged number counts as half-open.
+    /// The flow's state. An invalid number reads as half-open.
     #[inline(always)]
     pub const fn flow_state(&self) -> FlowState {
         match FlowState::from_u8(self.state) {
@@ -163,14 +169,15 @@ pub(crate) const NO_ENTRY: FlowEntry = FlowEntry {
     learner: MemberId(0),
 };
 
-/// The entry of a flow that is new.
+/// The entry of a new flow.
 #[inline(always)]
 pub(crate) const fn picked(backend: BackendIndex, now_ms: u64) -> FlowEntry {
     let now = low(now_ms);
     FlowEntry { last_seen_ms: now_ms, last_reported_ms: now, last_passed_ms: now, backend, ..NO_ENTRY }
 }
 
-/// The state after `packet`, which ends the flow if its backend has `failed`, and whether it differs from the one before (see [`FlowState`]).
+/// Applies `packet` to the entry's [`FlowState`], and returns the entry and whether the state changed. `failed` resets
+/// the flow because its backend has failed.
 #[inline(always)]
 pub(crate) fn advance(mut entry: FlowEntry, packet: &Packet, failed: bool) -> (FlowEntry, bool) {
     let before = entry.flow_state();
@@ -178,7 +185,7 @@ pub(crate) fn advance(mut entry: FlowEntry, packet: &Packet, failed: bool) -> (F
         _ if failed => FlowState::Reset,
         PacketKind::Tcp { flags } if flags & tcp_flags::RST != 0 => FlowState::Reset,
         PacketKind::Tcp { flags } if flags & tcp_flags::FIN != 0 => FlowState::Closing,
-        // Half-closed downloads go on with pure acknowledgements; only data says that the client is not done.
+        // A half-closed download continues with bare ACKs. Only data shows that the client has not finished.
         PacketKind::Tcp { .. } if packet.payload_length > 0 => FlowState::Established,
         PacketKind::Tcp { .. } | PacketKind::Datagram if matches!(before, FlowState::HalfOpen) => {
             FlowState::Established

@@ -1,52 +1,56 @@
-//! What a forwarder tells its daemon.
+//! The events that a forwarder reports to its daemon.
 
 use crate::{Learner, Record};
 
-/// What a forwarder tells the daemon of a flow, in batches.
+/// A flow event. Forwarders deliver these to the daemon in batches.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FlowEvent {
-    /// What happened.
+    /// The kind of event.
     pub kind: FlowEventKind,
-    /// Replicate without waiting for the client's ACK: the backend deviates, the slot is about to change, or the entry replaced another.
-    /// Of [`FlowEventKind::CacheFill`]: several members hand the flow off.
+    /// Replicate the record without waiting for the client's ACK, for example because it is a guess, its slot is
+    /// remapped, or it replaced another record.
+    ///
+    /// For [`FlowEventKind::CacheFill`] it means instead that the flow's packets arrive by several paths.
     pub at_once: bool,
-    /// The flow as it is after it happened.
+    /// The flow's record after the event.
     pub record: Record,
-    /// Of [`FlowEventKind::CacheFill`]: who learns it.
+    /// For [`FlowEventKind::CacheFill`]: the member that requested the record.
     pub learner: Learner,
 }
 
 impl FlowEvent {
-    /// What concerns nobody else at once.
+    /// An event without `at_once` and without a cache fill request.
     pub const fn new(kind: FlowEventKind, record: Record) -> Self {
         Self { kind, at_once: false, record, learner: Learner::NONE }
     }
 }
 
-/// What happened to a flow.
+/// The kinds of [`FlowEvent`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[repr(u8)]
 pub enum FlowEventKind {
-    /// The acting owner recorded a flow (half-open, or recovered).
+    /// The acting owner recorded a flow, either half-open or as a guess.
     New = 0,
     /// The state changed: established, closing, reset, or live again.
     Changed = 1,
-    /// Who is not the owner forwarded the flow, by its flow table or its cache, and its last-seen time is a quarter of the idle timeout
-    /// (of a closing flow: of the linger) newer than last told.
+    /// A flow is still active, and a quarter of its timeout has passed since the last report (rule 12). The owner
+    /// raises this only for flows that have ended.
     Touched = 2,
-    /// As [`Self::Changed`], by a cache entry: the record is the cache's, which need not know all updates.
+    /// The state of a cached record changed. That record may have missed earlier updates.
     Cached = 3,
-    /// The entry is idle beyond its timeout, its linger is over, or a half-open one was pushed out: it waits for the daemon's word.
+    /// The entry exceeded its idle timeout or linger time, or was evicted while half-open. The daemon decides whether
+    /// to remove it.
     Expired = 5,
-    /// We forwarded what a member had handed off that wants to learn the record.
+    /// This member forwarded a hand-off whose sender is due a cache fill.
     CacheFill = 6,
-    /// As [`Self::New`], on a tuple that went to another backend so lately that somebody may still go by that, or that began at another site.
+    /// A new flow replaced a record that other members may still use: the tuple went to another backend a moment ago,
+    /// or its previous connection began at another site.
     Moved = 7,
 }
 
 impl FlowEventKind {
-    /// Whether a forwarder tells its daemon. Nothing follows from a first packet of which no other member is to hear, so it takes no place in
-    /// the queue from other events.
+    /// Whether the forwarder queues the event for the daemon. A new flow that need not be replicated yet requires no
+    /// action, so it takes no queue space from other events.
     #[inline(always)]
     pub const fn is_queued(self, at_once: bool) -> bool {
         at_once || !matches!(self, Self::New)

@@ -1,31 +1,31 @@
-//! The keyed flow hash, and the row it gives.
+//! The keyed flow hash, and the mapping from flows to rows.
 
 use crate::crc8;
 use crate::key::{FlowKey, unmapped};
 
-/// The seed of the flow hash: equal on all members, from the configuration, never derived from keys that rotate.
+/// The seed of the flow hash. It comes from the configuration, is equal on all members, and is never derived from keys
+/// that rotate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(C)]
 pub struct FlowSeed(pub [u64; 2]);
 
-/// Odd, from the golden ratio, as splitmix64 uses it.
+/// The odd constant that splitmix64 derives from the golden ratio.
 const GOLDEN: u64 = 0x9e37_79b9_7f4a_7c15;
 /// The two multipliers of the finaliser of splitmix64 (variant 13 of David Stafford's).
 const STAFFORD: [u64; 2] = [0xbf58_476d_1ce4_e5b9, 0x94d0_49bb_1331_11eb];
 
-/// A keyed 64-bit hash of the flow's name.
+/// A keyed 64-bit hash of a flow key. Its low 16 bits select the row and the slot.
 ///
-/// Multiplies, shifts and xors only, so that it is cheap in eBPF too; an IPv4 flow costs four multiplies, an IPv6 flow seven.
-/// The low 16 bits choose row and slot.
-/// It is keyed against traffic that aims at one row, and is no message authentication code.
+/// It uses only multiplications, shifts and XORs, so it is cheap in eBPF too: four multiplications for IPv4 and seven
+/// for IPv6. The key makes it hard to aim traffic at one row, but the hash is not a message authentication code.
 #[inline(always)]
 pub fn flow_hash(seed: FlowSeed, key: &FlowKey) -> u64 {
     let FlowSeed([k0, k1]) = seed;
-    // A secret odd multiplier, so that no difference of inputs cancels under every seed.
+    // The multiplier is secret and odd, so that no difference between inputs cancels under every seed.
     let multiplier = k1 | 1;
     let [s0, s1] = key.source_port;
     let [d0, d1] = key.destination_port;
-    // Family is in the hash, so that an IPv4 flow is no sibling of an IPv6 one.
+    // The family is hashed too, so that the hashes of IPv4 and IPv6 flows are unrelated.
     let last = u64::from_le_bytes([s0, s1, d0, d1, key.protocol, key.family, 0, 0]);
     let state = k0 ^ GOLDEN;
     let state = if key.family == 4 {
@@ -47,7 +47,7 @@ pub fn flow_hash(seed: FlowSeed, key: &FlowKey) -> u64 {
     state ^ (state >> 31)
 }
 
-/// One word into the state. A bijection of the state for every word and of the word for every state.
+/// Mixes one word into the state. With either of the two fixed, it is a bijection of the other.
 #[inline(always)]
 const fn absorb(state: u64, word: u64, multiplier: u64) -> u64 {
     let mixed = (state ^ word).wrapping_mul(multiplier);
@@ -61,14 +61,15 @@ const fn halves(octets: [u8; 16]) -> (u64, u64) {
     (u64::from_le_bytes([a, b, c, d, e, f, g, h]), u64::from_le_bytes([i, j, k, l, m, n, o, p]))
 }
 
-/// How a flow finds its row. The scoring supplies it, and a forwarder needs no more of the scoring than this.
+/// Maps a flow to its row. This is the only part of the scoring that a forwarder needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RowFunction {
     /// The low bits of the flow hash.
     Rendezvous {
-        /// Number of rows less one; the number is a power of two of at most 65,536.
+        /// The number of rows minus one. That number is a power of two of at most 65,536.
         mask: u32,
-        /// Those of its bits that say where the flow entered: none, or [`SITES`](crate::entry::SITES) where owners stand there.
+        /// The bits of `mask` that hold the entry site: [`SITES`](crate::entry::SITES) with `owner_site = "entry"`, or
+        /// else none.
         sites: u32,
     },
     /// The CRC of degree 8 of the 12-byte tuple: 256 rows.
@@ -76,18 +77,18 @@ pub enum RowFunction {
 }
 
 impl RowFunction {
-    /// The row of the flow `key`, whose [`flow_hash`] is `hash`; always below [`RowFunction::row_count`]. `site` is where it entered, or the low
-    /// byte of its birth.
+    /// The row of the flow `key`, whose [`flow_hash`] is `hash`. It is always below [`RowFunction::row_count`]. `site`
+    /// is the flow's entry site, or the low byte of its creation timestamp.
     #[inline(always)]
     pub fn row_of(&self, key: &FlowKey, hash: u64, site: u8) -> u32 {
         match *self {
-            // The mask has at most 16 bits: what is cut off above 32 bits is never looked at.
+            // The mask has at most 16 bits, so truncating the hash to 32 loses nothing.
             Self::Rendezvous { mask, sites } => (hash as u32) & mask & !sites | u32::from(site) & sites,
             Self::Crc8 => u32::from(crc8::crc8(crc8::tuple(key))),
         }
     }
 
-    /// How many rows there are: 1 to 65,536.
+    /// The number of rows, 1 to 65,536.
     #[inline(always)]
     pub const fn row_count(&self) -> u32 {
         match *self {
@@ -107,7 +108,7 @@ mod tests {
 
     const SEED: FlowSeed = FlowSeed([0x0706_0504_0302_0100, 0x0f0e_0d0c_0b0a_0908]);
 
-    /// Sequential flows, as a load generator makes them: the hardest input there is in practice.
+    /// Sequential flows, as a load generator creates them. They are the hardest input in practice.
     fn flow(v6: bool, n: u32) -> FlowKey {
         let port = 1024 + (n % 50_000) as u16;
         let (client, service): (IpAddr, IpAddr) = if v6 {
@@ -142,7 +143,7 @@ mod tests {
         key
     }
 
-    /// The worst distance from one half over all (input bit, output bit) pairs.
+    /// The largest deviation from a flip probability of one half, over all pairs of input bit and output bit.
     fn worst_bias(v6: bool, seed: FlowSeed, hash: impl Fn(FlowSeed, &FlowKey) -> u64) -> f64 {
         const SAMPLES: u32 = 8192;
         let mut worst: f64 = 0.0;
@@ -194,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn another_seed_another_hash() {
+    fn hash_depends_on_the_seed() {
         let key = flow(false, 1);
         let hash = flow_hash(SEED, &key);
         assert_eq!(hash, flow_hash(SEED, &key));
@@ -211,9 +212,9 @@ mod tests {
         assert_ne!(flow_hash(SEED, &tcp), flow_hash(SEED, &v6));
     }
 
-    /// The hash is part of what members must agree on: a change of these values breaks a running cluster.
+    /// All members must compute the same hash, so changing these values breaks a running cluster.
     #[test]
-    fn the_hash_is_what_it_was() {
+    fn hash_values_are_stable() {
         assert_eq!(flow_hash(SEED, &flow(false, 1)), 7_302_033_389_107_407_643);
         assert_eq!(flow_hash(SEED, &flow(true, 1)), 8_228_864_362_482_529_915);
     }

@@ -1,18 +1,18 @@
-//! The name of a flow.
+//! The key that identifies a flow.
 
 use core::fmt;
 use core::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-/// One connection: protocol and 4-tuple, as the client's packets carry it (claim 4, Figure 2 \[200\]).
+/// A flow's protocol, addresses and ports, as the client's packets carry them (claim 4, Figure 2 \[200\]).
 ///
-/// A map key: it compares as bytes, so every byte is set. An IPv4 address stands as its IPv4-mapped IPv6 address
-/// (RFC 4291 §2.5.5.2), so that one key serves both families.
+/// BPF maps compare keys as bytes, so the struct has no implicit padding. An IPv4 address is stored as an IPv4-mapped
+/// IPv6 address (RFC 4291 §2.5.5.2), so that one key type serves both families.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[repr(C, align(8))]
 pub struct FlowKey {
     /// The client's address.
     pub source: [u8; 16],
-    /// The service's address.
+    /// The VIP.
     pub destination: [u8; 16],
     /// The client's port, in network byte order.
     pub source_port: [u8; 2],
@@ -43,13 +43,13 @@ pub const fn mapped(v4: [u8; 4]) -> [u8; 16] {
     [0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0xff, 0xff, v4[0], v4[1], v4[2], v4[3]]
 }
 
-/// The last four bytes of a mapped address: the IPv4 address it stands for.
+/// The IPv4 address in the last four bytes of an IPv4-mapped address.
 #[inline(always)]
 pub const fn unmapped(address: [u8; 16]) -> [u8; 4] {
     [address[12], address[13], address[14], address[15]]
 }
 
-/// The 16 bytes that stand for `address` in a key, and its family (4 or 6).
+/// The 16-byte form of `address` that keys use, and its family (4 or 6).
 pub const fn octets(address: IpAddr) -> ([u8; 16], u8) {
     match address {
         IpAddr::V4(v4) => (mapped(v4.octets()), 4),
@@ -57,7 +57,7 @@ pub const fn octets(address: IpAddr) -> ([u8; 16], u8) {
     }
 }
 
-/// The address that `octets` of family `family` stand for.
+/// The inverse of [`octets`].
 pub const fn address(octets: [u8; 16], family: u8) -> IpAddr {
     if family == 4 {
         let [a, b, c, d] = unmapped(octets);
@@ -68,7 +68,7 @@ pub const fn address(octets: [u8; 16], family: u8) -> IpAddr {
 }
 
 impl FlowKey {
-    /// Of no flow.
+    /// The all-zero key, which belongs to no flow.
     pub const NONE: Self = Self {
         source: [0; 16],
         destination: [0; 16],
@@ -102,7 +102,7 @@ impl FlowKey {
         address(self.source, self.family)
     }
 
-    /// The service's address.
+    /// The VIP.
     pub const fn destination_address(&self) -> IpAddr {
         address(self.destination, self.family)
     }

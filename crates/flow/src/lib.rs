@@ -1,10 +1,13 @@
-//! The one place that decides what happens to a packet.
+//! The packet path: parsing, the forwarding decision and encapsulation.
 //!
-//! `no_std`, no dependencies, no `unsafe`, no panic path: the same code runs on the host, in the simulator and in the kernel.
-//! Top-down: a forwarder parses a frame ([`packet`]), hands what it found to [`rules`], carries the returned [`Decision`] out on its
-//! flow table, and rewrites the frame ([`encap`]).
+//! The crate is `no_std` and has no dependencies, no `unsafe` and no path that panics, so the same code runs on the
+//! host, in the simulator and in the kernel. A forwarder parses a frame ([`packet`]), passes the result to [`rules`],
+//! applies the returned [`Decision`] to its flow table, and rewrites the frame ([`encap`]).
 //!
-//! Invariant: this crate never reads a clock, never allocates on the packet path and never looks at a configuration.
+//! Invariant: this crate never reads a clock or a configuration, and never allocates on the packet path.
+//!
+//! Comments that cite "the patent", a claim or a figure refer to the patent application that `docs/claims.md`
+//! describes.
 #![no_std]
 #![forbid(unsafe_code)]
 #![cfg_attr(
@@ -26,6 +29,7 @@ extern crate alloc;
 extern crate std;
 
 mod backend;
+pub mod cache_fill;
 pub mod checksum;
 pub mod crc8;
 pub mod decide;
@@ -33,10 +37,9 @@ pub mod encap;
 pub mod entry;
 mod event;
 pub mod hash;
-pub mod index;
 pub mod key;
-pub mod learn;
 pub mod member;
+pub mod microflow_cache;
 #[cfg(feature = "alloc")]
 pub mod offload;
 pub mod packet;
@@ -56,12 +59,12 @@ pub mod slots;
 mod wire_version;
 
 pub use backend::{BackendId, BackendIndex, Method};
+pub use cache_fill::Learner;
 pub use decide::{Arrival, Decision, Verdict};
 pub use entry::{FlowEntry, FlowFlags, FlowState, TIMESTAMP_MS_BITS};
 pub use event::{FlowEvent, FlowEventKind};
 pub use hash::{FlowSeed, RowFunction, flow_hash};
 pub use key::FlowKey;
-pub use learn::Learner;
 pub use member::{MemberId, MemberSlot};
 pub use record::{Record, Upserted, Version};
 pub use row::Row;

@@ -1,9 +1,9 @@
-//! Names for members.
+//! Member identifiers and liveness.
 
 use core::fmt;
 
-/// A member's name, unique in the cluster and the same on every member: an index, or the member's IPv4 address as a number
-/// (claims 5 and 6).
+/// Identifies a member throughout the cluster. It is an index, or the member's IPv4 address as a number (claims 5 and
+/// 6).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[repr(transparent)]
 pub struct MemberId(pub u32);
@@ -14,13 +14,13 @@ impl fmt::Display for MemberId {
     }
 }
 
-/// Where a member stands in one plan's list of members. Local to a plan: it never goes on the wire.
+/// A member's position in one plan's member list. It is local to that plan and never sent to another member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[repr(transparent)]
 pub struct MemberSlot(pub u16);
 
 impl MemberSlot {
-    /// Nobody: the ranking is shorter than the number of places in a row.
+    /// No member, as in a row that has more ranks than the cluster has members.
     pub const NONE: Self = Self(u16::MAX);
 
     /// Whether the slot names a member.
@@ -30,14 +30,14 @@ impl MemberSlot {
     }
 }
 
-/// What the local member believes of another one, as far as packets are concerned.
+/// The local member's view of another member, as far as forwarding needs it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[repr(u8)]
 pub enum Liveness {
-    /// It answers, or nobody has doubted it yet.
+    /// The member responds, or is not suspected yet.
     Alive = 0,
-    /// SWIM suspects it: traffic is diverted to the next in the ranking, ownership stays.
+    /// SWIM suspects the member. It keeps its rows, but their traffic goes to the next member in the ranking.
     Suspect = 1,
-    /// Confirmed down, left, or unknown.
+    /// The member is confirmed down, has left, or is unknown.
     Down = 2,
 }

@@ -1,10 +1,11 @@
-//! What network cards do for others: finishing checksums, cutting merged packets into segments, fragmenting. On the host only.
+//! Software versions of NIC offloads: checksum completion, segmentation and fragmentation. For user space only.
 //!
-//! A raw socket delivers what the kernel works on: TCP and UDP packets merged up to 64 kB (GRO) or not yet cut (TSO, USO), with
-//! checksums still to be filled in. [`segment`] makes of such a packet what would have been on the wire.
+//! A raw socket delivers packets as the kernel handles them: TCP and UDP packets of up to 64 kB that GRO has merged or
+//! that TSO or USO has not split yet, with incomplete checksums. [`segment`] turns such a packet into the packets that
+//! would be on the wire.
 //!
-//! [`segment`] and [`fragment`] build each packet in a buffer of the caller's with `headroom` bytes (of no meaning) in front, so that
-//! [`FrameBuf`](crate::packet::FrameBuf) can wrap it where it lies.
+//! [`segment`] and [`fragment`] build each packet in the caller's buffer, after `headroom` bytes of unspecified
+//! content, so that [`FrameBuf`](crate::packet::FrameBuf) can wrap it in place.
 
 use alloc::vec::Vec;
 
@@ -15,12 +16,12 @@ use crate::packet::{Fragment, Link, Packet, ParseError, parse, tcp_flags};
 #[cfg(test)]
 mod tests;
 
-/// Why a packet could not be worked on. Nothing was emitted or changed.
+/// The reason why a packet could not be processed. Nothing was emitted or changed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum OffloadError {
-    /// It is no packet.
+    /// The packet cannot be parsed.
     Parse(ParseError),
-    /// It is not a whole TCP or UDP packet, or (to fragment) has IPv6 extension headers.
+    /// The packet is not unfragmented TCP or UDP, or it is to be fragmented and has IPv6 extension headers.
     Unsupported,
     /// A segment size of 0, or an MTU that leaves no room for eight bytes of payload.
     Size,
@@ -44,18 +45,18 @@ impl core::fmt::Display for OffloadError {
 
 impl core::error::Error for OffloadError {}
 
-/// Finishes a partial checksum, as `VIRTIO_NET_HDR_F_NEEDS_CSUM` asks for: the field at `start + offset` of `bytes` holds the
-/// pseudo-header's sum, and becomes the checksum of everything from `start` on. `bytes` must end where the packet ends.
+/// Completes a partial checksum, as `VIRTIO_NET_HDR_F_NEEDS_CSUM` requires. The field at `start + offset` holds the
+/// pseudo-header's sum, and becomes the checksum of all bytes from `start` on. `bytes` must end with the packet.
 pub fn finish_checksum(bytes: &mut [u8], start: usize, offset: usize) -> Result<(), OffloadError> {
     let covered = bytes.get_mut(start..).ok_or(OffloadError::Range)?;
     let sum = checksum::of_slice(covered);
     let field = covered.get_mut(offset..).and_then(|rest| rest.first_chunk_mut::<2>());
-    // Zero would mean "none" in UDP and is the same number as 0xffff in TCP, so that nobody need ask which it is.
+    // Zero means "no checksum" in UDP and is equivalent to 0xffff in TCP, so the UDP rule is correct for both.
     *field.ok_or(OffloadError::Range)? = checksum::finish_udp(sum).to_be_bytes();
     Ok(())
 }
 
-/// Computes the TCP or UDP checksum of a whole IP packet anew, whatever stands there.
+/// Recomputes the TCP or UDP checksum of an unfragmented IP packet, ignoring the field's current value.
 pub fn fill_checksum(ip_packet: &mut [u8]) -> Result<(), OffloadError> {
     let packet = parse(&*ip_packet, Link::Ip).map_err(OffloadError::Parse)?;
     if packet.fragment != Fragment::Whole {
@@ -66,12 +67,15 @@ pub fn fill_checksum(ip_packet: &mut [u8]) -> Result<(), OffloadError> {
     transport_checksum(bytes, &packet)
 }
 
-/// Cuts a merged TCP or UDP packet into segments with `segment_size` bytes of payload each (the last may have fewer), as the card
-/// would have done: sequence numbers, IPv4 identifications, lengths and all checksums are right; PSH and FIN only on the last one, CWR
-/// only on the first (RFC 3168 §6.1.2). A packet that is not larger comes out as one, its checksum computed.
+/// Splits a merged TCP or UDP packet into segments of at most `segment_size` bytes of payload, as a NIC would. Returns
+/// the number of segments.
 ///
-/// `ip_packet` starts with the IP header; its own transport checksum does not count, but a UDP checksum of 0 over IPv4 stays 0.
-/// `emit` gets each segment behind `headroom` bytes in `buffer`. Returns how many there were.
+/// Sequence numbers, IPv4 identifications, lengths and all checksums are updated. Only the last segment keeps PSH and
+/// FIN, and only the first keeps CWR (RFC 3168 §6.1.2). A packet that needs no splitting is emitted once, with its
+/// checksum computed.
+///
+/// `ip_packet` starts with the IP header. Its transport checksum is ignored, except that a UDP checksum of 0 over IPv4
+/// stays 0. `emit` receives `buffer` with each segment after `headroom` bytes.
 pub fn segment(
     ip_packet: &[u8],
     segment_size: u16,
@@ -93,7 +97,7 @@ pub fn segment(
         .and_then(|bytes| bytes.split_at_checked(payload_offset))
         .ok_or(OffloadError::Range)?;
     let l4 = usize::from(packet.l4_offset);
-    let unsummed = !is_tcp && packet.key.family == 4 && word(headers, l4.wrapping_add(6)) == Some(0);
+    let has_no_checksum = !is_tcp && packet.key.family == 4 && word(headers, l4.wrapping_add(6)) == Some(0);
 
     let count = payload.len().div_ceil(usize::from(segment_size)).max(1);
     let mut chunks = payload.chunks(usize::from(segment_size));
@@ -122,7 +126,7 @@ pub fn segment(
             let length = bytes.len().wrapping_sub(l4) as u16;
             set(bytes, l4.wrapping_add(4), length.to_be_bytes());
         }
-        if !unsummed {
+        if !has_no_checksum {
             transport_checksum(bytes, &packet)?;
         }
         emit(buffer);
@@ -130,11 +134,12 @@ pub fn segment(
     Ok(count)
 }
 
-/// Cuts an IP packet into fragments of at most `mtu` bytes, and returns how many there were; one that fits comes out as it is.
+/// Splits an IP packet into fragments of at most `mtu` bytes, and returns their number. A packet that fits is emitted
+/// unchanged.
 ///
-/// IPv4 (RFC 791 §3.2) keeps its identification, which must be unique; a fragment may be fragmented again.
-/// IPv6 (RFC 8200 §4.5) is fragmented by its sender only, which for our own outer packets are we: it gets a fragment header with
-/// `identification`. `emit` gets each fragment behind `headroom` bytes in `buffer`.
+/// An IPv4 packet keeps its identification, which must be unique, and may itself be a fragment (RFC 791 §3.2). Only its
+/// sender may fragment an IPv6 packet (RFC 8200 §4.5), so this is for outer packets that this host built. They get a
+/// fragment header with `identification`. `emit` receives `buffer` with each fragment after `headroom` bytes.
 pub fn fragment(
     ip_packet: &[u8],
     mtu: u16,
@@ -155,7 +160,7 @@ pub fn fragment(
     if is_v4 && packet.dont_fragment {
         return Err(OffloadError::DontFragment);
     }
-    // Whole packets of ours have no extension headers; fragmenting others is not ours.
+    // Outer packets built by this host have no extension headers, and it must not fragment any others.
     if !is_v4 && (packet.fragment != Fragment::Whole || packet.l4_offset != 40) {
         return Err(OffloadError::Unsupported);
     }
@@ -195,7 +200,7 @@ pub fn fragment(
     Ok(count)
 }
 
-/// Puts `parts` into `buffer` behind `headroom` bytes, and returns them as one.
+/// Copies `parts` into `buffer` after `headroom` bytes, and returns their concatenation.
 fn lay_out<'a>(buffer: &'a mut Vec<u8>, headroom: usize, parts: &[&[u8]]) -> Option<&'a mut [u8]> {
     buffer.resize(headroom, 0);
     for part in parts {
@@ -204,19 +209,19 @@ fn lay_out<'a>(buffer: &'a mut Vec<u8>, headroom: usize, parts: &[&[u8]]) -> Opt
     buffer.get_mut(headroom..)
 }
 
-/// The two bytes at `at` as a number.
+/// The big-endian 16-bit word at `at`.
 fn word(bytes: &[u8], at: usize) -> Option<u16> {
     bytes.get(at..)?.first_chunk::<2>().map(|two| u16::from_be_bytes(*two))
 }
 
-/// Writes `value` at `at`, where the headers are known to be.
+/// Writes `value` at `at`, which must lie within the headers.
 fn set<const N: usize>(bytes: &mut [u8], at: usize, value: [u8; N]) {
     if let Some(place) = bytes.get_mut(at..).and_then(|rest| rest.first_chunk_mut::<N>()) {
         *place = value;
     }
 }
 
-/// Makes the IP header's length that of `bytes`, a whole packet.
+/// Sets the IP header's length field to match `bytes`, which is the whole packet.
 fn set_length(bytes: &mut [u8], family: u8) {
     let length = bytes.len() as u16;
     if family == 4 {
@@ -237,14 +242,14 @@ fn sum_ipv4_header(bytes: &mut [u8]) {
     set(bytes, 10, checksum::finish(sum).to_be_bytes());
 }
 
-/// Blanks the options that only the first fragment carries (RFC 791 §3.1: those without the copied flag) with no-operations, so that
-/// the header keeps its length.
+/// Overwrites the options that only the first fragment may carry with no-operations, so that the header keeps its
+/// length. These are the options without the copied flag (RFC 791 §3.1).
 fn blank_options(bytes: &mut [u8]) {
     let end = ipv4_header_length(bytes);
     let Some(mut options) = bytes.get_mut(20..end) else { return };
     loop {
         match options {
-            // A no-operation is one byte long; "end of options" is the last.
+            // A no-operation is one byte long, and "end of options" ends the list.
             [1, rest @ ..] => options = rest,
             [kind, length, ..] if *kind != 0 => {
                 let copied = *kind & 0x80 != 0;
@@ -273,7 +278,7 @@ fn transport_checksum(bytes: &mut [u8], packet: &Packet) -> Result<(), OffloadEr
     };
     let l4 = bytes.get_mut(usize::from(packet.l4_offset)..).ok_or(OffloadError::Range)?;
     set(l4, at, [0, 0]);
-    // The pseudo-header of UDP has the UDP length, which may leave a surplus (RFC 9868) out.
+    // UDP's pseudo-header uses the UDP length, which excludes any surplus area (RFC 9868).
     let length = match key.protocol {
         UDP => usize::from(word(l4, 4).unwrap_or_default()),
         _ => l4.len(),

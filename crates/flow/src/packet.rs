@@ -1,6 +1,6 @@
-//! What a packet says, as far as a load balancer needs to know.
+//! Packet parsing, limited to the fields that a load balancer needs.
 //!
-//! [`parse`] reads a frame through a [`Reader`] and makes a [`Packet`], or a [`ParseError`] with a named [`Reason`].
+//! [`parse`] reads a frame through a [`Reader`] and returns a [`Packet`], or a [`ParseError`] with a [`Reason`].
 
 mod parse;
 mod reader;
@@ -15,12 +15,12 @@ pub use reader::{Frame, FrameBuf, HEADROOM, Reader};
 
 use crate::key::FlowKey;
 
-/// What a frame starts with.
+/// The first header of a frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Link {
     /// An Ethernet header, with up to two VLAN tags.
     Ethernet,
-    /// The IP header itself.
+    /// The IP header, without a link-layer header.
     Ip,
 }
 
@@ -34,9 +34,9 @@ pub mod tcp_flags {
     pub const RST: u8 = 4;
     /// Push.
     pub const PSH: u8 = 8;
-    /// The acknowledgment number counts.
+    /// The acknowledgment number is valid.
     pub const ACK: u8 = 16;
-    /// The urgent pointer counts.
+    /// The urgent pointer is valid.
     pub const URG: u8 = 32;
     /// ECN echo (RFC 3168).
     pub const ECE: u8 = 64;
@@ -44,24 +44,24 @@ pub mod tcp_flags {
     pub const CWR: u8 = 128;
 }
 
-/// Which part of a datagram this packet is.
+/// The part of an IP datagram that a packet carries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Fragment {
-    /// All of it; also an IPv6 "atomic fragment" (RFC 6946).
+    /// The whole datagram. This includes an IPv6 "atomic fragment" (RFC 6946).
     Whole,
-    /// The first fragment: it has the ports.
+    /// The first fragment, which has the ports.
     First {
         /// Identification: 16 bits in IPv4, 32 in IPv6.
         id: u32,
     },
-    /// Any other fragment: it has no ports.
+    /// Any other fragment, which has no ports.
     Later {
         /// Identification: 16 bits in IPv4, 32 in IPv6.
         id: u32,
     },
 }
 
-/// What kind of packet it is, for the decision.
+/// The classes of packets that the decision distinguishes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum PacketKind {
     /// TCP with SYN and without ACK: a new connection.
@@ -73,52 +73,53 @@ pub enum PacketKind {
     },
     /// A UDP datagram, or its first fragment.
     Datagram,
-    /// An ICMP or ICMPv6 error. The key is that of the flow it is about: the quoted packet went from the service to the client,
-    /// so source and destination are those of the quote, swapped.
+    /// An ICMP or ICMPv6 error. The key is that of the flow it refers to. The quoted packet went from the service to
+    /// the client, so the key has its source and destination swapped.
     IcmpError,
-    /// A whole ICMP or ICMPv6 echo request.
+    /// An unfragmented ICMP or ICMPv6 echo request.
     EchoRequest,
     /// A fragment that is not the first: only addresses and protocol are known.
     LaterFragment,
-    /// ICMPv6 types 133 to 137 (RFC 4861): the link's own business, for the kernel whatever the address.
+    /// ICMPv6 types 133 to 137 (RFC 4861). These always go to the kernel, whatever their destination.
     NeighbourDiscovery,
-    /// Something that has no flow: the protocol's number is in the key.
+    /// A packet that belongs to no flow. The key has its protocol number.
     Other,
 }
 
-/// What [`parse`] found. All offsets count from the frame's start and stay true until the frame's head moves.
+/// The result of [`parse`]. Offsets are relative to the start of the frame, and are valid until the frame's head moves.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Packet {
-    /// The flow; ports are zero where unknown. For [`PacketKind::IcmpError`] the flow that the error is about.
+    /// The flow, with zeros for unknown ports. For [`PacketKind::IcmpError`] it is the flow that the error refers to.
     pub key: FlowKey,
-    /// What kind of packet it is.
+    /// The packet's class.
     pub kind: PacketKind,
-    /// Which part of a datagram it is.
+    /// The part of the IP datagram that the packet carries.
     pub fragment: Fragment,
-    /// TCP sequence number, 0 for all else.
+    /// The TCP sequence number, or 0 for other protocols.
     pub tcp_sequence: u32,
-    /// TCP acknowledgment number, 0 for all else; it counts only with [`tcp_flags::ACK`].
+    /// The TCP acknowledgment number, or 0 for other protocols. Valid only with [`tcp_flags::ACK`].
     pub tcp_acknowledgment: u32,
-    /// Where the IP header starts: 0, 14, 18 or 22.
+    /// The offset of the IP header: 0, 14, 18 or 22.
     pub l3_offset: u16,
-    /// Length of the whole IP packet by its own header, in bytes; the frame may be longer (padding) but not shorter.
+    /// The length of the IP packet in bytes, according to its header. The frame may be longer because of padding, but
+    /// not shorter.
     pub l3_length: u16,
-    /// Where the transport header starts (for fragments: where what follows the IP headers starts).
+    /// The offset of the first byte after the IP headers, which is normally the transport header.
     pub l4_offset: u16,
     /// Bytes from `l4_offset` to the end of the IP packet.
     pub l4_length: u16,
-    /// Bytes after the TCP, UDP or ICMP header; as `l4_length` where there is none.
+    /// The number of bytes after the TCP, UDP or ICMP header. Equals `l4_length` if there is no such header.
     pub payload_length: u16,
     /// Time to live, or hop limit.
     pub ttl: u8,
     /// Type of service, or traffic class: DSCP in the high six bits, ECN in the low two.
     pub tos: u8,
-    /// IPv4's DF bit; true for IPv6, whose routers never fragment.
+    /// The DF bit of IPv4. Always true for IPv6, whose routers never fragment.
     pub dont_fragment: bool,
 }
 
 impl Packet {
-    /// A packet of no frame: whole, without any bytes.
+    /// A synthetic packet without a frame: unfragmented, and with all lengths zero.
     pub const fn bare(key: FlowKey, kind: PacketKind) -> Self {
         Self {
             key,
@@ -137,13 +138,13 @@ impl Packet {
         }
     }
 
-    /// Where the bytes after the TCP, UDP or ICMP header start.
+    /// The offset of the first byte after the TCP, UDP or ICMP header.
     #[inline(always)]
     pub const fn payload_offset(&self) -> u16 {
         self.l4_offset.wrapping_add(self.l4_length).wrapping_sub(self.payload_length)
     }
 
-    /// A TCP segment's flags, 0 for all else.
+    /// The flags of a TCP segment, or 0 for other protocols.
     #[inline(always)]
     pub const fn tcp_flags(&self) -> u8 {
         match self.kind {
@@ -153,12 +154,13 @@ impl Packet {
         }
     }
 
-    /// The key by whose row all fragments of one datagram meet at one member; `None` for a packet that is not a fragment.
+    /// The key whose row brings all fragments of a datagram to one member, or `None` if the packet is not a fragment.
     ///
-    /// The identification stands in the place of the ports, so that every row function sees it.
-    /// Never a key of the flow table: it may equal that of a real flow.
-    /// An IPv6 datagram is named by addresses and identification alone (RFC 8200 §4.5): its protocol is 0 here,
-    /// because only the first fragment tells what follows its extension headers.
+    /// The identification replaces the ports, so that every row function includes it. The key may equal that of a real
+    /// flow, so it must never be used in the flow table.
+    ///
+    /// Addresses and identification alone identify an IPv6 datagram (RFC 8200 §4.5). The key's protocol is then 0,
+    /// because only the first fragment shows which protocol follows the extension headers.
     #[inline(always)]
     pub const fn fragment_key(&self) -> Option<FlowKey> {
         let id = match self.fragment {

@@ -1,35 +1,35 @@
-//! The ranking of candidates in every row, changed incrementally. Members and backends share it.
+//! An incrementally updated ranking of candidates in every row, used for both members and backends.
 //!
-//! A row keeps its best `K` candidates. Who joins is compared with the last of them; when one of them goes, the row is computed anew.
-//! With N candidates each of them stands in K / N of the rows and a row costs N hashes, so a change costs about
-//! K + 1 hashes per row, however many candidates there are.
+//! A row keeps its best `K` candidates. A new candidate is compared with the last of them, and the row is recomputed
+//! when one of them is removed. Each of N candidates is in K / N of the rows, and recomputing a row costs N hashes. A
+//! change therefore costs about K + 1 hashes per row, however many candidates there are.
 
 use alloc::vec::Vec;
 use core::cmp::Ordering;
 
-use crate::score::{Bar, Scorer};
+use crate::score::{Scorer, Threshold};
 
-/// Who is ranked, by what [`Scorer::value`] takes.
+/// A member or backend to be ranked.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Candidate {
-    /// What is hashed.
+    /// The candidate's input to [`Scorer::value`].
     pub(crate) name: u64,
-    /// 0: not ranked.
+    /// A candidate of weight 0 is not ranked.
     pub(crate) weight: u32,
     pub(crate) site: u32,
 }
 
-/// One place of a row.
+/// A candidate and its score at one rank of a row.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Place {
+pub(crate) struct Ranked {
     value: u64,
-    /// Position in the list of candidates.
+    /// The position in the list of candidates.
     index: u32,
-    /// 0: nobody.
+    /// 0 marks an empty rank.
     weight: u32,
 }
 
-impl Place {
+impl Ranked {
     const EMPTY: Self = Self { value: 0, index: u32::MAX, weight: 0 };
 
     #[inline(always)]
@@ -38,57 +38,62 @@ impl Place {
     }
 }
 
-/// What comparing two places needs; apart from the rows, so that those can change meanwhile.
+/// The candidates and the means to compare them. They are kept apart from the rows, so that the rows can be borrowed
+/// mutably meanwhile.
 #[derive(Clone, Debug)]
-pub(crate) struct Field<I> {
+pub(crate) struct CandidateSet<I> {
     scorer: Scorer,
     candidates: Vec<Candidate>,
-    /// Beside the candidates, so that a scan of all reads few bytes; `None`: vacant.
+    /// Parallel to `candidates`, so that a scan of the candidates reads few bytes. `None` marks a vacant position.
     ids: Vec<Option<I>>,
-    /// The bits of a row's number that name the site whose candidates come first there; 0: none.
-    homes: u32,
+    /// The bits of a row number that name its home site, whose candidates rank first. 0: rows have no home site.
+    home_mask: u32,
 }
 
-impl<I: Copy + Ord> Field<I> {
-    /// Candidates whose ids all differ.
+impl<I: Copy + Ord> CandidateSet<I> {
+    /// The candidates' ids must be distinct.
     pub(crate) fn new(scorer: Scorer, candidates: impl Iterator<Item = (I, Candidate)>) -> Self {
         let (ids, candidates) = candidates.map(|(id, candidate)| (Some(id), candidate)).unzip();
-        Self { scorer, candidates, ids, homes: 0 }
+        Self { scorer, candidates, ids, home_mask: 0 }
     }
 
-    /// The best candidate of a row, by its place among those that were given; `None` if none has a weight.
+    /// The position of a row's best candidate, or `None` if all weights are 0.
     pub(crate) fn best(&self, row: u32) -> Option<u32> {
-        let mut best = [Place::EMPTY];
+        let mut best = [Ranked::EMPTY];
         self.scan(row, &mut best, None);
         let [best] = best;
         (best.weight != 0).then_some(best.index)
     }
 
     #[inline(always)]
-    fn place(&self, row: u32, index: u32, candidate: &Candidate) -> Place {
-        // The rows of all sites rank alike, but for who is at home.
-        Place { value: self.scorer.value(row & !self.homes, candidate.name), index, weight: candidate.weight }
+    fn ranked(&self, row: u32, index: u32, candidate: &Candidate) -> Ranked {
+        // The rows of all sites share their scores, and differ only in the home site.
+        Ranked {
+            value: self.scorer.value(row & !self.home_mask, candidate.name),
+            index,
+            weight: candidate.weight,
+        }
     }
 
     fn id(&self, index: u32) -> Option<I> {
         self.ids.get(index as usize).copied().flatten()
     }
 
-    fn site(&self, place: &Place) -> Option<u32> {
-        self.candidates.get(place.index as usize).map(|candidate| candidate.site)
+    fn site(&self, ranked: &Ranked) -> Option<u32> {
+        self.candidates.get(ranked.index as usize).map(|candidate| candidate.site)
     }
 
-    fn is_home(&self, row: u32, place: &Place) -> bool {
-        self.site(place) == Some(row & self.homes)
+    fn is_home(&self, row: u32, ranked: &Ranked) -> bool {
+        self.site(ranked) == Some(row & self.home_mask)
     }
 
-    /// Whether `a` is ranked before `b`. Equal scores go to the higher id (claim 11).
+    /// Whether `a` ranks before `b`. The higher id wins a tie (claim 11).
     #[inline(always)]
-    fn beats(&self, row: u32, a: &Place, b: &Place) -> bool {
+    fn beats(&self, row: u32, a: &Ranked, b: &Ranked) -> bool {
         if a.weight == 0 || b.weight == 0 {
             return a.weight != 0;
         }
-        if self.homes != 0 && self.is_home(row, a) != self.is_home(row, b) {
+        if self.home_mask != 0 && self.is_home(row, a) != self.is_home(row, b) {
             return self.is_home(row, a);
         }
         match self.scorer.compare(a.score(), b.score()) {
@@ -98,33 +103,33 @@ impl<I: Copy + Ord> Field<I> {
         }
     }
 
-    /// Puts `place` where it belongs in a row that does not have it.
+    /// Inserts `ranked` at its rank in a row that does not contain it yet.
     #[inline(always)]
     fn offer<const K: usize>(
         &self,
         row: u32,
-        best: &mut [Place; K],
-        other: Option<&mut Place>,
-        place: Place,
+        best: &mut [Ranked; K],
+        other: Option<&mut Ranked>,
+        ranked: Ranked,
     ) {
         if let (Some(other), Some(owner)) = (other, best.first())
             && owner.weight != 0
-            && self.site(owner) != self.site(&place)
+            && self.site(owner) != self.site(&ranked)
         {
-            if self.beats(row, &place, owner) {
+            if self.beats(row, &ranked, owner) {
                 *other = *owner;
-            } else if self.beats(row, &place, other) {
-                *other = place;
+            } else if self.beats(row, &ranked, other) {
+                *other = ranked;
             }
         }
-        let below = |last: &Place| {
-            self.homes == 0 && self.scorer.surely_below(place.score(), &Bar::new(last.score()))
-                || !self.beats(row, &place, last)
+        let below = |last: &Ranked| {
+            self.home_mask == 0 && self.scorer.surely_below(ranked.score(), &Threshold::new(last.score()))
+                || !self.beats(row, &ranked, last)
         };
         if best.last().is_none_or(below) {
             return;
         }
-        let mut carried = place;
+        let mut carried = ranked;
         for held in best.iter_mut() {
             if self.beats(row, &carried, held) {
                 core::mem::swap(held, &mut carried);
@@ -132,60 +137,63 @@ impl<I: Copy + Ord> Field<I> {
         }
     }
 
-    /// Computes a row from nothing.
-    fn scan<const K: usize>(&self, row: u32, best: &mut [Place; K], mut other: Option<&mut Place>) {
-        *best = [Place::EMPTY; K];
+    /// Recomputes a row from all candidates.
+    fn scan<const K: usize>(&self, row: u32, best: &mut [Ranked; K], mut other: Option<&mut Ranked>) {
+        *best = [Ranked::EMPTY; K];
         if let Some(other) = other.as_deref_mut() {
-            *other = Place::EMPTY;
+            *other = Ranked::EMPTY;
         }
-        let mut last_bar = Bar::new(Place::EMPTY.score());
-        let mut other_bar = last_bar;
+        let mut last_threshold = Threshold::new(Ranked::EMPTY.score());
+        let mut other_threshold = last_threshold;
         for (index, candidate) in (0_u32..).zip(&self.candidates) {
             if candidate.weight == 0 {
                 continue;
             }
-            let place = self.place(row, index, candidate);
-            let below = |bar: &Bar| self.homes == 0 && self.scorer.surely_below(place.score(), bar);
-            if below(&last_bar) && (other.is_none() || below(&other_bar)) {
+            let ranked = self.ranked(row, index, candidate);
+            let below = |threshold: &Threshold| {
+                self.home_mask == 0 && self.scorer.surely_below(ranked.score(), threshold)
+            };
+            if below(&last_threshold) && (other.is_none() || below(&other_threshold)) {
                 continue;
             }
-            self.offer(row, best, other.as_deref_mut(), place);
-            last_bar = best.last().map_or(last_bar, |last| Bar::new(last.score()));
-            other_bar = other.as_deref().map_or(other_bar, |other| Bar::new(other.score()));
+            self.offer(row, best, other.as_deref_mut(), ranked);
+            last_threshold = best.last().map_or(last_threshold, |last| Threshold::new(last.score()));
+            other_threshold = other.as_deref().map_or(other_threshold, |other| Threshold::new(other.score()));
         }
     }
 }
 
-/// The best `K` of every row.
+/// The best `K` candidates of every row.
 #[derive(Clone, Debug)]
 pub(crate) struct Ranking<I, const K: usize> {
-    field: Field<I>,
-    /// Positions whose candidate has gone.
+    candidate_set: CandidateSet<I>,
+    /// The positions of removed candidates, for reuse.
     vacant: Vec<u32>,
-    rows: Vec<[Place; K]>,
-    /// With the site rule: the best of another site than the best's. Otherwise empty.
-    others: Vec<Place>,
+    rows: Vec<[Ranked; K]>,
+    /// For each row, the best candidate outside the winner's site. Empty without a site rule.
+    others: Vec<Ranked>,
 }
 
 impl<I: Copy + Ord, const K: usize> Ranking<I, K> {
-    /// Ranks `candidates`, whose ids all differ, in `rows` rows. `other_site`: keep the best of another site than the best's, too. `homes`: the
-    /// bits of a row that name the site whose candidates come first.
+    /// Ranks `candidates`, whose ids must be distinct, in `rows` rows. With `other_site` each row also keeps the best
+    /// candidate outside the winner's site. `home_mask` selects the bits of a row number that name the site whose
+    /// candidates rank first.
     pub(crate) fn new(
         scorer: Scorer,
         rows: usize,
         other_site: bool,
-        homes: u32,
+        home_mask: u32,
         candidates: impl Iterator<Item = (I, Candidate)>,
     ) -> Self {
         let mut ranking = Self {
-            field: Field { homes, ..Field::new(scorer, candidates) },
+            candidate_set: CandidateSet { home_mask, ..CandidateSet::new(scorer, candidates) },
             vacant: Vec::new(),
-            rows: alloc::vec![[Place::EMPTY; K]; rows],
-            others: if other_site { alloc::vec![Place::EMPTY; rows] } else { Vec::new() },
+            rows: alloc::vec![[Ranked::EMPTY; K]; rows],
+            others: if other_site { alloc::vec![Ranked::EMPTY; rows] } else { Vec::new() },
         };
         let mut others = ranking.others.iter_mut();
         for (row, best) in (0_u32..).zip(&mut ranking.rows) {
-            ranking.field.scan(row, best, others.next());
+            ranking.candidate_set.scan(row, best, others.next());
         }
         ranking
     }
@@ -194,45 +202,45 @@ impl<I: Copy + Ord, const K: usize> Ranking<I, K> {
         self.rows.len()
     }
 
-    /// All candidates, those of weight 0 too, in no particular order.
+    /// All candidates, including those of weight 0, in no particular order.
     pub(crate) fn candidates(&self) -> impl Iterator<Item = (I, Candidate)> {
-        self.field
+        self.candidate_set
             .ids
             .iter()
-            .zip(&self.field.candidates)
+            .zip(&self.candidate_set.candidates)
             .filter_map(|(id, candidate)| Some(((*id)?, *candidate)))
     }
 
-    /// The bits of a row that name the site whose candidates come first.
-    pub(crate) const fn homes(&self) -> u32 {
-        self.field.homes
+    /// The bits of a row number that name the site whose candidates rank first.
+    pub(crate) const fn home_mask(&self) -> u32 {
+        self.candidate_set.home_mask
     }
 
-    /// Whether candidates of this one's site come first in a row.
+    /// Whether the candidate is in the row's home site.
     pub(crate) fn is_home(&self, row: u32, candidate: &Candidate) -> bool {
-        candidate.site == row & self.field.homes && self.field.homes != 0
+        candidate.site == row & self.candidate_set.home_mask && self.candidate_set.home_mask != 0
     }
 
-    /// What is known of `id`.
+    /// The candidate with this id.
     pub(crate) fn get(&self, id: I) -> Option<Candidate> {
         self.candidates().find_map(|(known, candidate)| (known == id).then_some(candidate))
     }
 
-    /// Adds a candidate that is not there yet.
+    /// Adds a candidate. Its id must not be present yet.
     pub(crate) fn add(&mut self, id: I, candidate: Candidate) {
         let index = match self.vacant.pop() {
             Some(index) => index,
             None => {
-                self.field.candidates.push(candidate);
-                self.field.ids.push(None);
-                // Far below 2^32: every candidate takes 16 bytes and more.
-                (self.field.ids.len() as u32).wrapping_sub(1)
+                self.candidate_set.candidates.push(candidate);
+                self.candidate_set.ids.push(None);
+                // The length is far below 2^32, because every candidate takes at least 16 bytes.
+                (self.candidate_set.ids.len() as u32).wrapping_sub(1)
             }
         };
-        if let Some(entry) = self.field.candidates.get_mut(index as usize) {
+        if let Some(entry) = self.candidate_set.candidates.get_mut(index as usize) {
             *entry = candidate;
         }
-        if let Some(entry) = self.field.ids.get_mut(index as usize) {
+        if let Some(entry) = self.candidate_set.ids.get_mut(index as usize) {
             *entry = Some(id);
         }
         if candidate.weight != 0 {
@@ -240,10 +248,10 @@ impl<I: Copy + Ord, const K: usize> Ranking<I, K> {
         }
     }
 
-    /// Takes a candidate out; `false` if it was not there.
+    /// Removes a candidate. Returns `false` if it was not present.
     pub(crate) fn remove(&mut self, id: I) -> bool {
         let Some(index) = self.position(id) else { return false };
-        if let Some(entry) = self.field.ids.get_mut(index as usize) {
+        if let Some(entry) = self.candidate_set.ids.get_mut(index as usize) {
             *entry = None;
         }
         self.set_weight(index, 0);
@@ -251,23 +259,23 @@ impl<I: Copy + Ord, const K: usize> Ranking<I, K> {
         true
     }
 
-    /// Gives a candidate another weight; `false` if it was not there.
+    /// Changes a candidate's weight. Returns `false` if it was not present.
     pub(crate) fn reweight(&mut self, id: I, weight: u32) -> bool {
         let Some(index) = self.position(id) else { return false };
         self.set_weight(index, weight);
         true
     }
 
-    /// Who is ranked in a row, best first.
+    /// The ids of a row's candidates, best first.
     pub(crate) fn best(&self, row: usize) -> [Option<I>; K] {
-        self.positions(row).map(|index| self.field.id(index))
+        self.positions(row).map(|index| self.candidate_set.id(index))
     }
 
-    /// As [`Ranking::best`], by position in [`Ranking::map_positions`]. With the site rule the second is of another site where
-    /// there is one, and the one it displaces comes third.
+    /// A row's candidates, best first, as positions in [`Ranking::map_positions`]. With a site rule the second is from
+    /// another site if there is one, and the candidate that it displaces comes third.
     pub(crate) fn positions(&self, row: usize) -> [u32; K] {
-        let Some(best) = self.rows.get(row) else { return [Place::EMPTY.index; K] };
-        let mut positions = best.map(|place| place.index);
+        let Some(best) = self.rows.get(row) else { return [Ranked::EMPTY.index; K] };
+        let mut positions = best.map(|ranked| ranked.index);
         if let Some(other) = self.others.get(row)
             && other.weight != 0
         {
@@ -282,13 +290,13 @@ impl<I: Copy + Ord, const K: usize> Ranking<I, K> {
         positions
     }
 
-    /// `map` of every candidate, by position; `vacant` where there is none.
+    /// Applies `map` to the id at every position, or calls `vacant` if the position is empty.
     pub(crate) fn map_positions<T>(
         &self,
         mut map: impl FnMut(I) -> T,
         mut vacant: impl FnMut() -> T,
     ) -> Vec<T> {
-        self.field
+        self.candidate_set
             .ids
             .iter()
             .map(|id| match id {
@@ -299,11 +307,13 @@ impl<I: Copy + Ord, const K: usize> Ranking<I, K> {
     }
 
     fn position(&self, id: I) -> Option<u32> {
-        (0_u32..).zip(&self.field.ids).find_map(|(index, known)| (*known == Some(id)).then_some(index))
+        (0_u32..)
+            .zip(&self.candidate_set.ids)
+            .find_map(|(index, known)| (*known == Some(id)).then_some(index))
     }
 
     fn set_weight(&mut self, index: u32, weight: u32) {
-        let Some(candidate) = self.field.candidates.get_mut(index as usize) else { return };
+        let Some(candidate) = self.candidate_set.candidates.get_mut(index as usize) else { return };
         if candidate.weight == weight {
             return;
         }
@@ -313,36 +323,37 @@ impl<I: Copy + Ord, const K: usize> Ranking<I, K> {
         self.refresh(index, &candidate, previous);
     }
 
-    /// Brings every row up to date after the weight of the candidate at `index` changed from `previous` (0: it was not ranked).
+    /// Updates every row after the weight of the candidate at `index` changed from `previous`, which is 0 if it was not
+    /// ranked.
     fn refresh(&mut self, index: u32, candidate: &Candidate, previous: u32) {
         let mut others = self.others.iter_mut();
         for (row, best) in (0_u32..).zip(&mut self.rows) {
             let other = others.next();
-            let is_it = |place: &Place| place.index == index;
+            let is_it = |ranked: &Ranked| ranked.index == index;
             if previous != 0 && (best.iter().any(is_it) || other.as_deref().is_some_and(is_it)) {
-                // Who rises from its place needs no look at the others, only to be put in again above.
-                let rises = self.field.scorer.is_strict() && candidate.weight > previous;
+                // A candidate whose score rises only has to be reinserted. The row needs no new scan.
+                let rises = self.candidate_set.scorer.is_strict() && candidate.weight > previous;
                 if !rises {
-                    self.field.scan(row, best, other);
+                    self.candidate_set.scan(row, best, other);
                     continue;
                 }
                 take_out(best, index);
             }
             if candidate.weight != 0 {
-                self.field.offer(row, best, other, self.field.place(row, index, candidate));
+                self.candidate_set.offer(row, best, other, self.candidate_set.ranked(row, index, candidate));
             }
         }
     }
 }
 
-/// Takes the candidate at `index` out of a row, if it is there, and closes the gap.
-fn take_out<const K: usize>(best: &mut [Place; K], index: u32) {
-    if !best.iter().any(|place| place.index == index) {
+/// Removes the candidate at `index` from a row, if it is there, and closes the gap.
+fn take_out<const K: usize>(best: &mut [Ranked; K], index: u32) {
+    if !best.iter().any(|ranked| ranked.index == index) {
         return;
     }
-    let mut carried = Place::EMPTY;
-    for place in best.iter_mut().rev() {
-        core::mem::swap(place, &mut carried);
+    let mut carried = Ranked::EMPTY;
+    for ranked in best.iter_mut().rev() {
+        core::mem::swap(ranked, &mut carried);
         if carried.index == index {
             return;
         }

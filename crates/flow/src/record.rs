@@ -1,31 +1,32 @@
-//! What members tell each other of a flow, and which of two such records stays.
+//! The replicated record of a flow, and the order that decides between two records.
 
 use core::cmp::Ordering;
 
 use crate::key::TCP;
 use crate::{BackendId, FlowEntry, FlowFlags, FlowKey, FlowState};
 
-/// One flow as members tell each other of it: the table's entry with the backend by name and ages instead of clock readings.
+/// A flow as members replicate it. Unlike a [`FlowEntry`], it has a backend id instead of an index, and an idle time
+/// instead of clock readings.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Record {
     /// The flow.
     pub key: FlowKey,
-    /// Who has the connection.
+    /// The backend that has the connection.
     pub backend: BackendId,
-    /// As [`FlowEntry::created_at`].
+    /// See [`FlowEntry::created_at`].
     pub created_at: u64,
-    /// As [`FlowEntry::update`].
+    /// See [`FlowEntry::update`].
     pub update: u32,
-    /// How far the flow has come.
+    /// The flow's state.
     pub state: FlowState,
-    /// Bits of [`FlowFlags`]; those of [`FlowFlags::LOCAL`] are ignored from the wire.
+    /// Bits of [`FlowFlags`]. Those in [`FlowFlags::LOCAL`] are ignored when received.
     pub flags: FlowFlags,
-    /// Milliseconds since a packet of the flow was last seen by whoever made this record.
+    /// The milliseconds since the record's sender last saw a packet of the flow.
     pub idle_ms: u32,
 }
 
 impl Record {
-    /// What orders this record among those of its flow.
+    /// The fields that order this record among the records of its flow.
     pub const fn version(&self) -> Version {
         Version {
             tcp: self.key.protocol == TCP,
@@ -42,36 +43,36 @@ impl Record {
     }
 }
 
-/// What became of a record that was given to a flow table.
+/// The result of inserting a record into a flow table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Upserted {
-    /// It is in the table now.
+    /// The table now has the record.
     Applied,
     /// The table has the same record or a newer one ([`Version`]); nothing changed.
     Stale,
     /// The table is full and the flow was not in it; nothing changed.
     Full,
-    /// The table's member knows no backend of that name; nothing changed.
+    /// The member does not know the record's backend; nothing changed.
     UnknownBackend,
 }
 
-/// What orders two records of one flow.
+/// The fields that order two records of one flow.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Version {
-    /// The flow begins with a handshake: it has another birth only if its tuple was used again.
+    /// The flow begins with a handshake, so a different creation time means that the tuple was reused.
     pub tcp: bool,
-    /// Not made by a SYN.
+    /// The record is a guess: no first packet created it.
     pub recovered: bool,
-    /// How far the flow has come.
+    /// The flow's state.
     pub state: FlowState,
-    /// Hybrid logical clock; 0: not stamped yet.
+    /// The creation time, from a hybrid logical clock. 0: no timestamp yet.
     pub created_at: u64,
-    /// Changes since birth.
+    /// The number of state changes since the record was created.
     pub update: u32,
 }
 
 impl Version {
-    /// That of the entry of the flow `key`.
+    /// The version of `entry`, which belongs to the flow `key`.
     #[inline(always)]
     pub const fn of(key: &FlowKey, entry: &FlowEntry) -> Self {
         let (recovered, state) = (entry.flags.has(FlowFlags::RECOVERED), entry.flow_state());
@@ -84,27 +85,31 @@ impl Version {
         }
     }
 
-    /// Whether `incoming` replaces this one, when both are of one flow, from wherever they came.
+    /// Whether `incoming` replaces this record of the same flow. All members reach the same result for any two records.
     ///
-    /// Of any two records the same one stays on every member: made by a SYN before recovered; then by birth; then the lower backend; of one birth
-    /// and backend the later update, and of equal ones, which two members made at once, the state that is further on.
-    /// But what was guessed after the birth of a connection that has ended takes that one's place: the tuple was used again, and the record of
-    /// that is lost. (With a third record, from before and still alive, none of the three is the last; it goes where it meets the ended one.)
+    /// The criteria are, in this order: a record created by a SYN beats a guess; the creation time; the lower backend;
+    /// the later update; and, if two members updated the record concurrently, the more advanced state.
     ///
-    /// Of connections that SYNs made the later birth stays: the client has used the tuple again, and whoever still has the connection
-    /// before it, live or closing, has missed that. Of guesses and of datagrams, which say nothing of a beginning, the earlier one: by
-    /// that one packets have been forwarded for longer.
-    /// `backends` is this record's [`BackendId`] compared with the incoming one's, because indexes are local.
+    /// Of two records created by SYNs the later one wins: the client has reused the tuple, and a member that still has
+    /// the earlier connection has missed that. Of two guesses or UDP records the earlier one wins, because it has
+    /// forwarded packets for longer.
+    ///
+    /// There is one exception: a guess that is newer than an ended connection replaces it, because the tuple was reused
+    /// and that record was lost. Together with a third, earlier record that is still live, this forms a cycle. The
+    /// cycle ends when the live record meets the ended one.
+    ///
+    /// `backends` is this record's [`BackendId`] compared with the incoming one's. Indexes cannot be compared, because
+    /// they are local.
     pub fn is_replaced_by(self, incoming: Self, backends: Ordering) -> bool {
-        // An unstamped record (0) is the newest of all: wrapping makes it the largest.
-        let births = incoming.created_at.wrapping_sub(1).cmp(&self.created_at.wrapping_sub(1));
+        // A record without a timestamp (0) is the newest: the subtraction wraps it to the largest value.
+        let by_creation_time = incoming.created_at.wrapping_sub(1).cmp(&self.created_at.wrapping_sub(1));
         let has_ended = |record: Self| record.tcp && !record.state.is_live();
         match (self.recovered, incoming.recovered) {
-            (false, true) => return has_ended(self) && births == Ordering::Greater,
-            (true, false) => return !has_ended(incoming) || births != Ordering::Less,
+            (false, true) => return has_ended(self) && by_creation_time == Ordering::Greater,
+            (true, false) => return !has_ended(incoming) || by_creation_time != Ordering::Less,
             _ => {}
         }
-        match (births, backends) {
+        match (by_creation_time, backends) {
             (Ordering::Greater, _) => self.tcp && !self.recovered,
             (Ordering::Less, _) => !self.tcp || self.recovered,
             (Ordering::Equal, Ordering::Equal) => {

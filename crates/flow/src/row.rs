@@ -1,41 +1,43 @@
-//! One share of the flow space.
+//! A row: one hash bucket of flows, and the members that hold it.
 
 use crate::member::{MemberId, MemberSlot};
 
-/// Places in a row: owner, backup and one more.
+/// The number of ranks in a row: the owner, the backup and a third member.
 pub const RANKS: usize = 3;
 
-/// One row as a forwarder reads it: who comes first, second and third.
+/// A row as a forwarder reads it: its three best-ranked members.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(C)]
 pub struct Row {
-    /// Best first; [`MemberSlot::NONE`] where there are fewer members.
+    /// The members, best first. Ranks beyond the number of members hold [`MemberSlot::NONE`].
     pub ranks: [MemberSlot; RANKS],
-    /// Bits, like [`Row::SITE_STANDBY`], and the [name](Row::named).
+    /// Flag bits such as [`Row::SITE_STANDBY`], and the row's [name](Row::named).
     pub flags: u16,
 }
 
 const _: () = assert!(size_of::<Row>() == 8);
 
 impl Row {
-    /// The third stands in the owner's site, and the backup does not: the third is the next owner.
+    /// The third member is in the owner's site and the backup is not, so the third member is the next owner.
     pub const SITE_STANDBY: u16 = 1;
 
-    /// The third holds the row's records too (`backups = 2`).
+    /// The third member is a second backup, and also holds the row's records (`backups = 2`).
     pub const THIRD_HOLDS: u16 = 2;
 
-    /// The name stands in the upper bits.
-    const NAME: u32 = 4;
+    /// The bit position of the name in `flags`.
+    const NAME_SHIFT: u32 = 4;
 
     /// A row of a table without members.
     pub const EMPTY: Self = Self { ranks: [MemberSlot::NONE; RANKS], flags: 0 };
 
-    /// The row with a name of 12 bits for its members, which is the same everywhere: by it others know which places a hand-off speaks of,
-    /// though one of them may go by another table. 0 is no name.
+    /// Adds the row's name, a 12-bit hash of its members' ids that is equal on all members. 0 means no name.
+    ///
+    /// A hand-off refers to members by rank. The name lets its receiver find the matching row even if it uses another
+    /// table.
     #[must_use]
     pub const fn named(self, [owner, backup, third]: [MemberId; RANKS]) -> Self {
         if owner.0 == 0 {
-            // Nobody.
+            // The row has no members.
             return self;
         }
         let mixed = owner.0.wrapping_mul(0x9e37_79b1)
@@ -43,13 +45,13 @@ impl Row {
             ^ third.0.wrapping_mul(0x27d4_eb2f).rotate_left(22);
         let name = mixed.wrapping_mul(0xc2b2_ae35) >> 20;
         let name = if name == 0 { 1 } else { name as u16 };
-        Self { flags: self.flags | name << Self::NAME, ..self }
+        Self { flags: self.flags | name << Self::NAME_SHIFT, ..self }
     }
 
-    /// See [`Self::named`].
+    /// The row's name: see [`Self::named`].
     #[inline(always)]
     pub const fn name(&self) -> u16 {
-        self.flags >> Self::NAME
+        self.flags >> Self::NAME_SHIFT
     }
 
     /// The ranks that `slot` has, as bits 0 to 2.
@@ -70,25 +72,25 @@ impl Row {
         ((!differs >> 15 & LANES).wrapping_mul(GATHER) >> 32) as u8 & 0b111
     }
 
-    /// The first of the ranking.
+    /// The best-ranked member.
     #[inline(always)]
     pub const fn owner(&self) -> MemberSlot {
         self.ranks[0]
     }
 
-    /// Who owns the row when the first has gone, if that is not the backup.
+    /// The member that succeeds the owner, or [`MemberSlot::NONE`] if that is the backup.
     #[inline(always)]
     pub const fn site_standby(&self) -> MemberSlot {
         if self.flags & Self::SITE_STANDBY == 0 { MemberSlot::NONE } else { self.ranks[2] }
     }
 
-    /// The second of the ranking, who is the owner when the first has gone.
+    /// The second member of the ranking, which takes over if the owner is lost.
     #[inline(always)]
     pub const fn backup(&self) -> MemberSlot {
         self.ranks[1]
     }
 
-    /// The third of the ranking, if it is a holder.
+    /// The third member of the ranking, if it is a holder.
     #[inline(always)]
     pub const fn second_backup(&self) -> MemberSlot {
         if self.flags & Self::THIRD_HOLDS == 0 { MemberSlot::NONE } else { self.ranks[2] }

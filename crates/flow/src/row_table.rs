@@ -1,10 +1,10 @@
-//! The row table: who owns what, and who is the backup.
+//! The row table, which assigns an owner and a backup to every row.
 //!
-//! The invariant that makes it all work: remove the best of a ranking, and the second best is now the best.
-//! So the backup *is* the next owner, and already has the state.
+//! Invariant: removing the best member of a ranking makes the second best the best. The backup is therefore the next
+//! owner, and already has the records.
 //!
-//! With [`SiteRule::Other`] the backup is the best of another site, not always the second best of all; then the next owner is the
-//! backup or, where that is displaced, the third of the row, and asks the backup for what it lacks.
+//! With [`SiteRule::Other`] the backup is the best member of another site, which may not be the second best overall. If
+//! it is not, the next owner is the row's third member, and asks the backup for the records that it lacks.
 
 use alloc::vec::Vec;
 use core::fmt;
@@ -16,39 +16,40 @@ use crate::ranking::{Candidate, Ranking};
 use crate::row::{RANKS, Row};
 use crate::score::{Score, Scorer, Scoring};
 
-/// What sites have to do with who holds a flow.
+/// The influence of sites on the choice of a row's holders.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub enum SiteRule {
     /// Sites do not change the ranking.
     #[default]
     Any,
-    /// The backup is the best of another site than the owner's, where there is one.
+    /// The backup is the best member outside the owner's site, if there is one.
     Other,
-    /// The same, and the owner is the best of the site where the flow entered. Each row belongs to the site that its low bits name: see
-    /// [`RowFunction::row_of`].
+    /// The owner is the best member of the site where the flow entered, and the backup is the best member outside that
+    /// site. The low bits of a row number name its site: see [`RowFunction::row_of`].
     ///
-    /// The best of all members is among the first two of a row, whichever site that names. So who is asked by way of another site knows
-    /// the flow.
+    /// The best member overall, the global owner, is the owner or the backup in the rows of every site. It therefore
+    /// knows a flow whose packets enter at another site.
     Entry,
 }
 
-/// What the ranking needs to know of a member.
+/// A member's inputs to the ranking.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct RankedMember {
-    /// Its name.
+    /// The member's id.
     pub id: MemberId,
-    /// Its share, relative to the other members'; 0: a director, which never owns.
+    /// The member's share of the rows, relative to the other members. 0 makes it a director, which never owns a row.
     pub weight: u32,
-    /// Its site; only equality counts, and with [`SiteRule::Entry`] its number, 1 to 15.
+    /// The member's site. Sites are only compared for equality, except that [`SiteRule::Entry`] requires numbers from 1
+    /// to 15.
     pub site: u32,
 }
 
-/// Why a table could not be made or changed. The table is as it was.
+/// The reason why a table could not be built or changed. The table is unchanged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RankingError {
-    /// The scoring cannot have that many rows: a configuration error.
+    /// The scoring does not support this number of rows, which is a configuration error.
     Rows(usize),
-    /// Two members have this id: whoever builds the view must refuse one of them.
+    /// Two members have this id. The code that builds the membership view must reject one of them.
     Duplicate(MemberId),
     /// No member has this id.
     Unknown(MemberId),
@@ -69,10 +70,11 @@ impl fmt::Display for RankingError {
 
 impl core::error::Error for RankingError {}
 
-/// The ranking of the members in every row: the same on every member with the same view, whatever the order of the changes.
+/// The ranking of the members in every row. Members with the same view have the same table, whatever the order of the
+/// changes.
 ///
-/// `add`, `remove` and `reweight` cost a few hashes per row whatever the number of members (1,000 members: milliseconds);
-/// they belong on a thread that may wait.
+/// `add`, `remove` and `reweight` cost a few hashes per row, independent of the number of members. That takes
+/// milliseconds with 1,000 members, so call them on a thread that may block.
 #[derive(Clone, Debug)]
 pub struct RowTable {
     scoring: Scoring,
@@ -102,15 +104,15 @@ impl RowTable {
         }
         let scorer = Scorer::of(scoring);
         let candidates = members.iter().map(|member| (member.id, candidate(scorer, member)));
-        let homes = match function {
+        let home_mask = match function {
             RowFunction::Rendezvous { sites, .. } => sites,
             RowFunction::Crc8 => 0,
         };
-        let ranking = Ranking::new(scorer, rows, site_rule != SiteRule::Any, homes, candidates);
+        let ranking = Ranking::new(scorer, rows, site_rule != SiteRule::Any, home_mask, candidates);
         Ok(Self { scoring, function, site_rule, ranking })
     }
 
-    /// Adds a member; an error if its id is taken.
+    /// Adds a member. Fails if its id is taken.
     pub fn add(&mut self, member: RankedMember) -> Result<(), RankingError> {
         if self.ranking.get(member.id).is_some() {
             return Err(RankingError::Duplicate(member.id));
@@ -119,17 +121,17 @@ impl RowTable {
         Ok(())
     }
 
-    /// Takes a member out; an error if there is none of that id.
+    /// Removes a member. Fails if no member has this id.
     pub fn remove(&mut self, id: MemberId) -> Result<(), RankingError> {
         if self.ranking.remove(id) { Ok(()) } else { Err(RankingError::Unknown(id)) }
     }
 
-    /// Gives a member another weight; an error if there is none of that id.
+    /// Changes a member's weight. Fails if no member has this id.
     pub fn reweight(&mut self, id: MemberId, weight: u32) -> Result<(), RankingError> {
         if self.ranking.reweight(id, weight) { Ok(()) } else { Err(RankingError::Unknown(id)) }
     }
 
-    /// Makes `members` the members, by as few changes as possible, or by a rebuild where that is cheaper.
+    /// Replaces the member list, by incremental changes or by a rebuild if that is cheaper.
     pub fn set_members(&mut self, members: &[RankedMember]) -> Result<(), RankingError> {
         let mut wanted = members.to_vec();
         wanted.sort_unstable_by_key(|member| member.id);
@@ -140,7 +142,7 @@ impl RowTable {
         let find = |list: &[RankedMember], id: MemberId| -> Option<RankedMember> {
             list.binary_search_by_key(&id, |member| member.id).ok().and_then(|at| list.get(at).copied())
         };
-        // Who changed its site leaves and joins.
+        // A member that changed its site is removed and added again.
         let same = |a: &RankedMember, b: RankedMember| a.site == b.site;
         let gone: Vec<MemberId> = present
             .iter()
@@ -151,7 +153,7 @@ impl RowTable {
             wanted.iter().partition(|member| find(&present, member.id).is_some_and(|old| same(member, old)));
         let reweighted: Vec<RankedMember> =
             kept.into_iter().filter(|member| find(&present, member.id) != Some(*member)).collect();
-        // A change costs about as many hashes per row as the row has places and one more; a rebuild as many as there are members.
+        // Per row, a change costs about `RANKS` + 1 hashes, and a rebuild one hash for each member.
         let changes = gone.len().saturating_add(new.len()).saturating_add(reweighted.len());
         if changes.saturating_mul(RANKS) > wanted.len() {
             *self = Self::new(self.scoring, self.row_count(), self.site_rule, &wanted)?;
@@ -162,27 +164,27 @@ impl RowTable {
         new.into_iter().try_for_each(|member| self.add(member))
     }
 
-    /// How many rows there are: 1 to 65,536.
+    /// The number of rows, 1 to 65,536.
     pub fn row_count(&self) -> usize {
         self.ranking.row_count()
     }
 
-    /// How members are ranked.
+    /// The scoring that ranks the members.
     pub const fn scoring(&self) -> Scoring {
         self.scoring
     }
 
-    /// Where the backup stands.
+    /// The rule for the sites of owner and backup.
     pub const fn site_rule(&self) -> SiteRule {
         self.site_rule
     }
 
-    /// How a flow finds its row.
+    /// The function that maps a flow to its row.
     pub const fn row_function(&self) -> RowFunction {
         self.function
     }
 
-    /// All members, those of weight 0 too, by id.
+    /// All members, including those of weight 0, sorted by id.
     pub fn members(&self) -> Vec<RankedMember> {
         let mut members: Vec<RankedMember> = self
             .ranking
@@ -193,19 +195,19 @@ impl RowTable {
         members
     }
 
-    /// Owner, backup and third of a row; `None` where there are fewer members, and in a row that does not exist.
+    /// A row's owner, backup and third member. Ranks are `None` if there are too few members or the row does not exist.
     pub fn ranking(&self, row: u32) -> [Option<MemberId>; RANKS] {
         self.ranking.best(row as usize)
     }
 
-    /// Every member that can own the row, best first, with its score: for operators.
-    /// With [`SiteRule::Other`] the backup stands second whatever its score.
+    /// Every member that can own the row, best first and with its score, for display to operators. With
+    /// [`SiteRule::Other`] the backup comes second whatever its score.
     pub fn full_ranking(&self, row: u32) -> Vec<(MemberId, Score)> {
         let mut ranked: Vec<(MemberId, Score)> = self
             .ranking
             .candidates()
             .filter_map(|(id, candidate)| {
-                Some((id, self.scoring.score(row & !self.ranking.homes(), id, candidate.weight)?))
+                Some((id, self.scoring.score(row & !self.ranking.home_mask(), id, candidate.weight)?))
             })
             .collect();
         let is_home =
@@ -224,27 +226,29 @@ impl RowTable {
         ranked
     }
 
-    /// The rows whose owner, backup or third differ between the two tables; all rows where the tables have not as many.
+    /// The rows whose owner, backup or third member differ between the two tables. If their row functions differ, that
+    /// is all rows.
     pub fn changed_rows<'a>(&'a self, other: &'a Self) -> impl Iterator<Item = u32> + 'a {
         let alike = self.function == other.function;
         let rows = self.function.row_count().max(other.function.row_count());
         (0..rows).filter(move |row| !alike || self.ranking(*row) != other.ranking(*row))
     }
 
-    /// The rows as a forwarder reads them. `slot_of` gives each member its place in the plan, and is asked once for each.
+    /// The rows as a forwarder reads them. `slot_of` returns a member's slot in the plan, and is called once per
+    /// member.
     pub fn to_rows(&self, slot_of: impl Fn(MemberId) -> MemberSlot) -> Vec<Row> {
         let slots = self.ranking.map_positions(slot_of, || MemberSlot::NONE);
-        let homes = self.ranking.homes();
+        let home_mask = self.ranking.home_mask();
         let site = |id| self.ranking.get(id).map_or(0, |member| member.site);
         let ids = self.ranking.map_positions(|id| id, || MemberId(0));
-        let sites = if homes == 0 { Vec::new() } else { self.ranking.map_positions(site, || 0) };
+        let sites = if home_mask == 0 { Vec::new() } else { self.ranking.map_positions(site, || 0) };
         (0..self.row_count())
             .map(|row| {
                 let positions = self.ranking.positions(row);
                 let ranks = positions
                     .map(|position| slots.get(position as usize).copied().unwrap_or(MemberSlot::NONE));
                 let [owner, _, third] = positions.map(|position| sites.get(position as usize).copied());
-                let is_home = |site: Option<u32>| site == Some(row as u32 & homes) && site != Some(0);
+                let is_home = |site: Option<u32>| site == Some(row as u32 & home_mask) && site != Some(0);
                 let row = Row {
                     ranks,
                     flags: if is_home(owner) && is_home(third) { Row::SITE_STANDBY } else { 0 },

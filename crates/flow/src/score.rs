@@ -1,14 +1,14 @@
-//! How a member scores for a row, and how scores compare.
+//! The score of a member for a row, and the order of scores.
 //!
-//! Two scorings, chosen in the configuration and equal on all members. Everything here is integers, so that every member on every
-//! platform gets the same ranking, bit for bit.
+//! The configuration selects one of two scorings, which must be the same on all members. All arithmetic is on integers,
+//! so that every platform computes exactly the same ranking.
 //!
 //! # Checking against published vectors
 //!
-//! With equal weights a row's order is the order of the members' SipHash-2-4 values, largest first, whatever the logarithm does.
-//! So a table published for another system can be checked by that system's own inputs: hash them with
-//! [`siphash`](crate::siphash::siphash) and compare. GLB's, for one, hashes `row seed ‖ address`, reads the digest as a big-endian number and
-//! puts the smallest first; complemented, that is our order (the tests do it).
+//! With equal weights a row is ordered by the members' SipHash-2-4 values, largest first, and the logarithm plays no
+//! part. A table published for another system can therefore be checked by hashing that system's inputs with
+//! [`siphash`](crate::siphash::siphash). GLB, for example, hashes `row seed ‖ address`, reads the digest as a
+//! big-endian number and puts the smallest first. The tests complement its digests and get the same order.
 
 use core::cmp::Ordering;
 use core::fmt;
@@ -18,42 +18,42 @@ use crate::hash::RowFunction;
 use crate::member::MemberId;
 use crate::siphash::{siphash_8, siphash_12};
 
-/// The most rows there can be, and the default of [`Scoring::Rendezvous`].
+/// The maximum number of rows, and the default for [`Scoring::Rendezvous`].
 pub const MAX_ROWS: usize = 65_536;
 
 /// Rows of [`Scoring::Crc8`]: one for each value of the tuple's CRC.
 pub const CRC8_ROWS: usize = 256;
 
-/// Which score is the best.
+/// Selects whether the highest or the lowest CRC wins.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Best {
-    /// The largest arithmetical value (claim 8); weights multiply scores.
+    /// The highest value wins (claim 8). Weights multiply scores.
     Highest,
-    /// The lowest arithmetical value (claim 9); weights divide scores, so that a heavier member still gets more.
+    /// The lowest value wins (claim 9). Weights divide scores, so that a higher weight still wins more rows.
     Lowest,
 }
 
-/// How members are ranked in a row (claims 3, 7 to 11). Equal scores always go to the higher id.
+/// The method that ranks the members in a row (claims 3 and 7 to 11). The higher id always wins a tie.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Scoring {
-    /// Keyed SipHash-2-4 of `row u32 ‖ member id u32` (little-endian), weighted by the logarithmic method: the member with the least
-    /// `-log2(h / 2^64) / weight` is the best. Shares are proportional to weights, and a change of one weight moves only what it must.
-    /// Equal weights compare the hashes themselves, the largest is the best.
+    /// Keyed SipHash-2-4 of `row u32 ‖ member id u32` (little-endian), weighted by the logarithmic method: the member
+    /// with the lowest `-log2(h / 2^64) / weight` wins. Shares are proportional to weights, and changing one weight
+    /// moves as few rows as possible. Between equal weights the larger hash wins.
     Rendezvous {
-        /// From the configuration, equal on all members.
+        /// The hash key from the configuration, equal on all members.
         key: [u64; 2],
     },
-    /// The document's example: a CRC of degree 8 over member id ‖ 12-byte tuple (claim 10, [`crc8`]).
-    /// Its shares are uneven: of three equal members one gets half of all flows.
+    /// The patent's example: a CRC of degree 8 over member id ‖ 12-byte tuple (claim 10, [`crc8`]). Its shares are
+    /// uneven: one of three equal members gets half of all flows.
     Crc8 {
-        /// Which value is the best.
+        /// Selects whether the highest or the lowest CRC wins.
         best: Best,
     },
 }
 
 impl Scoring {
-    /// The row function for a table of `rows` rows; `None` where the scoring cannot have as many:
-    /// rendezvous takes a power of two of at most 65,536, `crc8` exactly 256.
+    /// The row function for a table of `rows` rows, or `None` if the scoring does not support that number. Rendezvous
+    /// takes a power of two of at most 65,536, and `crc8` exactly 256.
     pub const fn row_function(&self, rows: usize) -> Option<RowFunction> {
         match self {
             Self::Rendezvous { .. } if rows.is_power_of_two() && rows <= MAX_ROWS => {
@@ -74,9 +74,9 @@ impl Scoring {
     }
 }
 
-/// A member's score for one row; the greater one is the better one.
+/// A member's score for one row. A greater score is better.
 ///
-/// Scores of different scorings do not compare.
+/// Scores of different scorings are not comparable.
 #[derive(Clone, Copy, Debug)]
 pub struct Score {
     scorer: Scorer,
@@ -85,12 +85,12 @@ pub struct Score {
 }
 
 impl Score {
-    /// The hash or the CRC, before the weight counts.
+    /// The hash or CRC, before weighting.
     pub const fn value(&self) -> u64 {
         self.value
     }
 
-    /// The weight that counted.
+    /// The member's weight.
     pub const fn weight(&self) -> u32 {
         self.weight
     }
@@ -124,7 +124,7 @@ impl fmt::Display for Score {
     }
 }
 
-/// What the ranking code needs of a scoring: one number from (row, name), and how two numbers with weights compare.
+/// A scoring as the ranking uses it: it computes a value from a row and a name, and compares weighted values.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Scorer {
     /// Members, rendezvous.
@@ -143,7 +143,7 @@ impl Scorer {
         }
     }
 
-    /// What stands for `member` in [`Scorer::value`].
+    /// The member's input to [`Scorer::value`].
     pub(crate) fn member_name(self, member: MemberId) -> u64 {
         match self {
             Self::Crc8(_) => u64::from(crc8::member_part(member)),
@@ -151,7 +151,7 @@ impl Scorer {
         }
     }
 
-    /// The unweighted score of who is called `name`, for `row`.
+    /// The unweighted score of the candidate `name` for `row`.
     #[inline(always)]
     pub(crate) const fn value(self, row: u32, name: u64) -> u64 {
         match self {
@@ -161,10 +161,10 @@ impl Scorer {
         }
     }
 
-    /// Compares two (value, weight), both weights above 0; greater is better.
+    /// Compares two (value, weight) pairs, whose weights must be above 0. Greater is better.
     ///
-    /// A total preorder: for the logarithmic method the key is (cost / weight, hash). The cost is monotone in the hash, so that with
-    /// equal weights the hash alone decides.
+    /// This is a total preorder. For the logarithmic method the sort key is (cost / weight, hash). The cost is
+    /// monotonic in the hash, so the hash alone decides between equal weights.
     #[inline(always)]
     pub(crate) fn compare(self, a: (u64, u32), b: (u64, u32)) -> Ordering {
         match self {
@@ -186,17 +186,17 @@ impl Scorer {
     }
 }
 
-/// A score that others are compared with many times: its cost is reckoned once.
+/// A score that many others are compared with, so its cost is computed only once.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Bar {
+pub(crate) struct Threshold {
     value: u64,
     cost: u64,
-    /// 0: nobody, whom everybody beats.
+    /// 0 stands for no candidate, and loses against every score.
     weight: u32,
 }
 
-impl Bar {
-    /// The bar that (value, weight) sets.
+impl Threshold {
+    /// The threshold for a (value, weight) pair.
     #[inline(always)]
     pub(crate) fn new((value, weight): (u64, u32)) -> Self {
         Self { value, cost: neg_log2(value), weight }
@@ -204,24 +204,26 @@ impl Bar {
 }
 
 impl Scorer {
-    /// Whether a greater weight always makes a better score. A CRC of 0 stays 0 whatever the weight; a cost is never 0.
+    /// Whether a greater weight always gives a better score. A CRC of 0 stays 0 whatever the weight, but a cost is
+    /// never 0.
     pub(crate) const fn is_strict(self) -> bool {
         matches!(self, Self::Member(_) | Self::Backend(_))
     }
 
-    /// Whether (value, weight) certainly loses against the bar, found out without its logarithm; `false` leaves it open.
+    /// Whether (value, weight) certainly loses against the threshold, without computing its logarithm. `false` is
+    /// inconclusive.
     ///
-    /// Of many candidates almost all lose, so this is what a scan spends its time on.
+    /// Almost all candidates of a large set lose, so a scan spends most of its time here.
     #[inline(always)]
-    pub(crate) fn surely_below(self, a: (u64, u32), bar: &Bar) -> bool {
+    pub(crate) fn surely_below(self, a: (u64, u32), threshold: &Threshold) -> bool {
         match self {
             Self::Crc8(_) => false,
             Self::Member(_) | Self::Backend(_) => {
-                if a.1 == bar.weight {
-                    return a.0 < bar.value;
+                if a.1 == threshold.weight {
+                    return a.0 < threshold.value;
                 }
-                u128::from(least_neg_log2(a.0)).wrapping_mul(bar.weight.into())
-                    > u128::from(bar.cost).wrapping_mul(a.1.into())
+                u128::from(neg_log2_lower_bound(a.0)).wrapping_mul(threshold.weight.into())
+                    > u128::from(threshold.cost).wrapping_mul(a.1.into())
             }
         }
     }
@@ -232,47 +234,47 @@ const FRACTION_BITS: u32 = 48;
 const FRACTION_MASK: u64 = (1 << FRACTION_BITS) - 1;
 const ONE: u64 = 1 << FRACTION_BITS;
 
-/// log2 of the interval's length in the table: 1,024 intervals keep the error below 2e-7 (linear interpolation: (1/1024)² / 8 / ln 2)
-/// in 8 kB, which stay in the first-level cache.
+/// log2 of the number of intervals in the table. 1,024 intervals keep the error of linear interpolation below 2e-7
+/// ((1/1024)² / 8 / ln 2), and the table small enough for the L1 cache.
 const TABLE_BITS: u32 = 10;
 const TABLE_LEN: usize = 1 << TABLE_BITS;
 
 /// Start and rise of log2(1 + i / 1024), in units of 2^-48, for each of the intervals.
 const LOG2: [(u64, u64); TABLE_LEN] = log2_table();
 
-/// `-log2(h / 2^64)` in units of 2^-48: 0 to 64, rounded up; 0 counts as 1.
+/// `-log2(h / 2^64)` in units of 2^-48, from 0 to 64, rounded up. An `h` of 0 is treated as 1.
 ///
-/// Never grows when `h` grows: the table's starts rise, what is added within an interval stays below its rise, and each power of two
-/// begins where the one before ended.
+/// The result never increases with `h`: the intervals' starts increase, the interpolated part stays below an interval's
+/// rise, and each power of two begins where the previous one ends.
 #[inline(always)]
 pub(crate) fn neg_log2(h: u64) -> u64 {
     let h = h | u64::from(h == 0);
     let zeros = h.leading_zeros();
     let normal = h << (zeros & 63);
-    // The highest bit is set: what follows it chooses the interval and the place in it.
+    // The highest bit is set. The bits below it select the interval and the offset within it.
     let index = (normal >> (63 - TABLE_BITS)) as usize & (TABLE_LEN - 1);
     let place = normal & ((1 << (63 - TABLE_BITS)) - 1);
-    // The index is masked: there is always an interval.
+    // The index is masked, so the lookup always succeeds.
     let (start, rise) = match LOG2.get(index) {
         Some(interval) => *interval,
         None => (0, 0),
     };
     let within = (u128::from(rise).wrapping_mul(u128::from(place)) >> (63 - TABLE_BITS)) as u64;
     let log2 = start.wrapping_add(within);
-    // zeros is at most 63: no overflow.
+    // `zeros` is at most 63, so this cannot overflow.
     (u64::from(zeros).wrapping_add(1) << FRACTION_BITS).wrapping_sub(log2)
 }
 
-/// At most [`neg_log2`] and, near the best scores, less by under one percent.
+/// A cheap lower bound for [`neg_log2`], which is within one percent near the best scores.
 ///
-/// With `h = 2^64 - d` the logarithm is at least `d / 2^64 / ln 2`; 23/16 is a little less than 1 / ln 2. The interpolation of a
-/// concave function stays below it, so the cost is never less than the exact one.
+/// With `h = 2^64 - d` the logarithm is at least `d / 2^64 / ln 2`, and 23/16 is slightly less than 1 / ln 2. Linear
+/// interpolation stays below a concave function, so the computed cost is never less than the exact one.
 #[inline(always)]
-const fn least_neg_log2(h: u64) -> u64 {
+const fn neg_log2_lower_bound(h: u64) -> u64 {
     (!h >> (64 - FRACTION_BITS + 4)).wrapping_mul(23)
 }
 
-#[expect(clippy::indexing_slicing, reason = "evaluated by the compiler, which refuses a wrong index")]
+#[expect(clippy::indexing_slicing, reason = "evaluated at compile time, where a wrong index is an error")]
 const fn log2_table() -> [(u64, u64); TABLE_LEN] {
     let mut table = [(0, 0); TABLE_LEN];
     let mut index = TABLE_LEN;
@@ -286,7 +288,7 @@ const fn log2_table() -> [(u64, u64); TABLE_LEN] {
     table
 }
 
-/// log2 of `x / 2^63`, which is in [1, 2), in units of 2^-48, rounded down; by squaring, one bit at a time.
+/// log2 of `x / 2^63`, which is in [1, 2), in units of 2^-48 and rounded down. Each squaring yields one bit.
 const fn log2_of(x: u64) -> u64 {
     let mut x = x as u128;
     let mut log2 = 0;

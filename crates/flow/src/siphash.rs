@@ -1,4 +1,4 @@
-//! SipHash-2-4 (Aumasson and Bernstein, 2012) of the short messages that the scorings hash.
+//! SipHash-2-4 (Aumasson and Bernstein, 2012), specialised for the short messages that the scorings hash.
 
 /// SipHash-2-4 of the 8 bytes of `message` in little-endian order.
 #[inline(always)]
@@ -13,7 +13,7 @@ pub const fn siphash_12(key: [u64; 2], first: u64, last: u32) -> u64 {
     State::new(key).word(first).word(12 << 56 | last as u64).finish()
 }
 
-/// SipHash-2-4 of any bytes: for names that are hashed once, and for checking published vectors.
+/// SipHash-2-4 of a message of any length, for names that are hashed once and for checking published vectors.
 pub fn siphash(key: [u64; 2], message: &[u8]) -> u64 {
     let mut state = State::new(key);
     let (words, rest) = message.as_chunks::<8>();
@@ -23,14 +23,14 @@ pub fn siphash(key: [u64; 2], message: &[u8]) -> u64 {
     let mut last = (message.len() as u64) << 56;
     let mut shift = 0_u32;
     for byte in rest {
-        // At most seven bytes are left: the shift stays below 56.
+        // At most seven bytes are left, so the shift stays below 56.
         last |= u64::from(*byte) << (shift & 63);
         shift = shift.wrapping_add(8);
     }
     state.word(last).finish()
 }
 
-/// The four words of the hash.
+/// SipHash's internal state.
 #[derive(Clone, Copy)]
 struct State {
     v0: u64,
@@ -66,7 +66,7 @@ impl State {
         self
     }
 
-    /// One word of the message, two rounds.
+    /// Absorbs one word of the message with two rounds.
     #[inline(always)]
     const fn word(mut self, word: u64) -> Self {
         self.v3 ^= word;
@@ -75,7 +75,7 @@ impl State {
         self
     }
 
-    /// Four rounds more.
+    /// Finalises the hash with four rounds.
     #[inline(always)]
     const fn finish(mut self) -> u64 {
         self.v2 ^= 0xff;
@@ -105,7 +105,7 @@ mod tests {
 
     /// `vectors_sip64` of the reference implementation (`veorq/SipHash`, `vectors.h`): messages 00, 00 01, ...
     #[test]
-    fn the_reference_vectors() {
+    fn matches_the_reference_vectors() {
         let message: Vec<u8> = (0..63).collect();
         for (length, bytes) in [
             (0, [0x31, 0x0e, 0x0e, 0xdd, 0x47, 0xdb, 0x6f, 0x72]),
@@ -126,12 +126,12 @@ mod tests {
 
     proptest! {
         #[test]
-        fn equal_to_the_library(key: [u64; 2], message in proptest::collection::vec(any::<u8>(), 0..40)) {
+        fn matches_the_siphasher_crate(key: [u64; 2], message in proptest::collection::vec(any::<u8>(), 0..40)) {
             prop_assert_eq!(siphash(key, &message), library(key, &message));
         }
 
         #[test]
-        fn the_fixed_lengths_equal_the_library(key: [u64; 2], first: u64, last: u32) {
+        fn fixed_length_variants_match_the_siphasher_crate(key: [u64; 2], first: u64, last: u32) {
             let mut message = first.to_le_bytes().to_vec();
             prop_assert_eq!(siphash_8(key, first), library(key, &message));
             message.extend_from_slice(&last.to_le_bytes());

@@ -1,7 +1,7 @@
-//! The backend table of a service: slot to best backend.
+//! A service's backend table, which maps each hash slot to a backend.
 //!
-//! The same ranking as the members', so that a backend that goes moves only its own slots, and members that disagree on one backend
-//! agree on all others.
+//! It uses the same rendezvous ranking as the row table. Removing a backend therefore moves only that backend's slots,
+//! and members that disagree on one backend still agree on all others.
 
 mod list;
 
@@ -13,21 +13,22 @@ use crate::siphash::siphash;
 use crate::{BackendId, BackendIndex};
 pub use list::BackendList;
 
-/// Slots of every service: the low 16 bits of the flow hash, the same bits as the rendezvous row.
+/// The number of slots per service. A flow's slot is the low 16 bits of its hash, which also select its rendezvous row.
 pub const SLOTS: usize = 65_536;
 
-/// A backend and its share.
+/// A backend and its weight.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct RankedBackend {
-    /// Its name.
+    /// The backend's id.
     pub id: BackendId,
-    /// Its share, relative to the other backends'; 0: drained, gets no new flows.
+    /// The backend's share of the slots, relative to the other backends. 0 drains it: it gets no new flows.
     pub weight: u32,
 }
 
-/// Which backend is the best of each slot: by rendezvous, SipHash-2-4 of `name ‖ slot u32` (little-endian), weighted by the
-/// logarithmic method as [`Scoring::Rendezvous`](crate::score::Scoring::Rendezvous); a backend's name is the SipHash-2-4 of its id.
-/// Independent of the order in which the backends are listed or changed.
+/// The hashed backend of each slot, independent of the order in which backends are listed or changed.
+///
+/// Backends are ranked by SipHash-2-4 of `name ‖ slot u32` (little-endian), where the name is the SipHash-2-4 of the
+/// backend's id. Weights use the logarithmic method of [`Scoring::Rendezvous`](crate::score::Scoring::Rendezvous).
 #[derive(Clone, Debug)]
 pub struct BackendTable {
     key: [u64; 2],
@@ -35,36 +36,36 @@ pub struct BackendTable {
 }
 
 impl BackendTable {
-    /// Ranks `backends`. Of a backend that is listed twice the largest weight counts.
+    /// Ranks `backends`. A backend that is listed twice gets the larger weight.
     pub fn new(key: [u64; 2], backends: &[RankedBackend]) -> Self {
         let backends = by_id(backends);
         let candidates = backends.iter().map(|backend| (backend.id, candidate(key, backend)));
         Self { key, ranking: Ranking::new(Scorer::Backend(key), SLOTS, false, 0, candidates) }
     }
 
-    /// The ranking key, by which tables of different services differ.
+    /// The hash key, which makes the tables of different services differ.
     pub const fn key(&self) -> [u64; 2] {
         self.key
     }
 
-    /// Adds a backend, or gives one that is there this weight.
+    /// Adds a backend, or changes its weight if it is present.
     pub fn add(&mut self, backend: RankedBackend) {
         if !self.ranking.reweight(backend.id, backend.weight) {
             self.ranking.add(backend.id, candidate(self.key, &backend));
         }
     }
 
-    /// Takes a backend out; `false` if it was not there.
+    /// Removes a backend. Returns `false` if it was not present.
     pub fn remove(&mut self, id: &BackendId) -> bool {
         self.ranking.remove(*id)
     }
 
-    /// Gives a backend another weight (0: drains it); `false` if it was not there.
+    /// Changes a backend's weight; 0 drains it. Returns `false` if it was not present.
     pub fn reweight(&mut self, id: &BackendId, weight: u32) -> bool {
         self.ranking.reweight(*id, weight)
     }
 
-    /// Makes `backends` the backends, by as few changes as possible, or by a rebuild where that is cheaper.
+    /// Replaces the backend list, by incremental changes or by a rebuild if that is cheaper.
     pub fn set_backends(&mut self, backends: &[RankedBackend]) {
         let wanted = by_id(backends);
         let present = self.backends();
@@ -75,7 +76,7 @@ impl BackendTable {
             present.iter().map(|backend| backend.id).filter(|id| find(&wanted, *id).is_none()).collect();
         let changed: Vec<RankedBackend> =
             wanted.iter().copied().filter(|backend| find(&present, backend.id) != Some(*backend)).collect();
-        // A change costs one or two hashes a slot, a rebuild as many as there are backends.
+        // Per slot, a change costs one or two hashes, and a rebuild one hash for each backend.
         if gone.len().saturating_add(changed.len()) > wanted.len() {
             *self = Self::new(self.key, &wanted);
             return;
@@ -94,7 +95,7 @@ impl BackendTable {
         best
     }
 
-    /// All backends, drained ones too, by id.
+    /// All backends, including drained ones, sorted by id.
     pub fn backends(&self) -> Vec<RankedBackend> {
         let mut backends: Vec<RankedBackend> = self
             .ranking
@@ -110,8 +111,8 @@ impl BackendTable {
         (0..=u16::MAX).filter(|slot| self.best(*slot) != other.best(*slot))
     }
 
-    /// The slots as a forwarder reads them, [`SLOTS`] of them. `index_of` gives each backend its place in the plan, and is asked
-    /// once for each; a slot without a backend gets [`BackendIndex::NONE`].
+    /// The [`SLOTS`] slots as a forwarder reads them. `index_of` returns a backend's index in the plan, and is called
+    /// once per backend. A slot without a backend gets [`BackendIndex::NONE`].
     pub fn to_indexes(&self, index_of: impl Fn(&BackendId) -> BackendIndex) -> Vec<BackendIndex> {
         let indexes = self.ranking.map_positions(|id| index_of(&id), || BackendIndex::NONE);
         (0..SLOTS)
@@ -123,7 +124,7 @@ impl BackendTable {
     }
 }
 
-/// Backends in the order of their ids. Of one that is listed twice the largest weight counts.
+/// Sorts backends by id. A backend that is listed twice keeps the larger weight.
 fn by_id(backends: &[RankedBackend]) -> Vec<RankedBackend> {
     let mut backends = backends.to_vec();
     backends.sort_unstable_by_key(|backend| (backend.id, core::cmp::Reverse(backend.weight)));

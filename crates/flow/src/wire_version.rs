@@ -1,47 +1,50 @@
-//! When a connection began, as a hand-off tells it.
+//! The compact form of a record's version that hand-offs carry.
 
 use crate::{FlowEntry, FlowFlags, TIMESTAMP_MS_BITS};
 
-/// How a hand-off says which record it tells of (docs/protocol.md): a [`Version`](crate::Version) in 32 bits, of which the
-/// update does not count.
+/// A [`Version`](crate::Version) in 32 bits, without the update counter. It identifies the record that a hand-off
+/// refers to (docs/protocol.md).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[repr(transparent)]
 pub struct WireVersion(pub u32);
 
 impl WireVersion {
-    /// The record was not made by a first packet.
+    /// The record is a guess: no first packet created it.
     pub(crate) const RECOVERED: u32 = 1 << 31;
     /// The connection has ended.
     pub(crate) const ENDED: u32 = 1 << 30;
-    /// Its birth in steps of 2 ms; they wrap after 24 days. 0: not stamped yet, and later than any.
+    /// The creation time in units of 2 ms, which wraps after 24 days. 0 means no timestamp yet, and sorts as the
+    /// newest.
     pub(crate) const CREATED_AT: u32 = Self::ENDED - 1;
-    /// Above so many bits of a birth its steps of 2 ms begin.
-    const BELOW: u32 = TIMESTAMP_MS_BITS + 1;
+    /// The bit position of the 2 ms unit in a creation timestamp.
+    const UNIT_SHIFT: u32 = TIMESTAMP_MS_BITS + 1;
 
-    /// That of `entry`.
+    /// The version of `entry`.
     #[inline(always)]
     pub const fn of(entry: &FlowEntry) -> Self {
-        #[expect(clippy::cast_possible_truncation, reason = "the low bits are what is wanted")]
-        let low = (entry.created_at >> Self::BELOW) as u32 & Self::CREATED_AT;
+        #[expect(clippy::cast_possible_truncation, reason = "only the low bits are needed")]
+        let low = (entry.created_at >> Self::UNIT_SHIFT) as u32 & Self::CREATED_AT;
         let stamped = (entry.created_at != 0) as u32;
-        // 0 is taken.
+        // 0 is reserved for records without a timestamp.
         let created_at = low | (low == 0) as u32 & stamped;
         let recovered = if entry.flags.has(FlowFlags::RECOVERED) { Self::RECOVERED } else { 0 };
         let ended = if entry.flow_state().is_live() { 0 } else { Self::ENDED };
         Self(created_at | recovered | ended)
     }
 
-    /// Whether a record of `other` replaces one of this, as [`Version::is_replaced_by`](crate::Version::is_replaced_by) has it for connections.
+    /// Whether a record of version `other` replaces one of this version, in the order that
+    /// [`Version::is_replaced_by`](crate::Version::is_replaced_by) defines for TCP.
     #[inline(always)]
     pub const fn is_replaced_by(self, other: Self) -> bool {
         let (ours, theirs) = (self.0 & Self::CREATED_AT, other.0 & Self::CREATED_AT);
-        // Serial numbers of 30 bits (RFC 1982).
+        // Serial number arithmetic in 30 bits (RFC 1982).
         let later = ours != theirs
             && (theirs == 0 || ours != 0 && theirs.wrapping_sub(ours) & Self::CREATED_AT < 1 << 29);
-        let (guessed, guess) = (self.0 & Self::RECOVERED != 0, other.0 & Self::RECOVERED != 0);
-        if guessed == guess {
-            ours != theirs && later != guessed
-        } else if guess {
+        let (ours_is_guess, theirs_is_guess) =
+            (self.0 & Self::RECOVERED != 0, other.0 & Self::RECOVERED != 0);
+        if ours_is_guess == theirs_is_guess {
+            ours != theirs && later != ours_is_guess
+        } else if theirs_is_guess {
             self.0 & Self::ENDED != 0 && later
         } else {
             other.0 & Self::ENDED == 0 || later || ours == theirs

@@ -1,4 +1,4 @@
-//! Which of two records of one flow stays.
+//! Tests of the order that decides between two records of one flow.
 #![expect(clippy::expect_used, clippy::panic, reason = "tests run on the host and may fail loudly")]
 
 use core::cmp::Ordering;
@@ -49,7 +49,7 @@ fn all(protocol: u8) -> Vec<Record> {
     records
 }
 
-/// How `a` stands to `b`: `Greater` if it stays whichever comes second.
+/// Compares two records. `Greater` means that `a` wins in either order of arrival.
 fn order(a: &Record, b: &Record) -> Ordering {
     match (b.is_replaced_by(a), a.is_replaced_by(b)) {
         (true, false) => Ordering::Greater,
@@ -74,41 +74,41 @@ fn two_records_of_one_flow_are_ordered_the_same_way_everywhere() {
     }
 }
 
-/// But one: a guess, after a connection that has ended, after one that lives somewhere still.
+/// The one cycle consists of a guess, an earlier connection that has ended, and a still earlier record that is live.
 #[test]
-fn the_order_has_no_other_circle_than_that_of_a_guess_after_an_end() {
-    let made = |record: &Record| !record.flags.has(FlowFlags::RECOVERED);
+fn only_cycle_in_the_order_is_a_guess_after_an_ended_connection() {
+    let is_from_syn = |record: &Record| !record.flags.has(FlowFlags::RECOVERED);
     for protocol in [TCP, UDP] {
         let records = all(protocol);
-        let mut circles = 0;
+        let mut cycles = 0;
         for a in &records {
             for b in &records {
                 for c in &records {
                     if [order(a, b), order(b, c), order(c, a)] != [Ordering::Greater; 3] {
                         continue;
                     }
-                    circles += 1;
-                    // An unstamped birth is the latest.
+                    cycles += 1;
+                    // A record without a timestamp is the newest.
                     let created_at = |record: &Record| record.created_at.wrapping_sub(1);
-                    let is_circle =
+                    let is_cycle =
                         [[a, b, c], [b, c, a], [c, a, b]].into_iter().any(|[guess, ended, before]| {
-                            !made(guess)
-                                && made(ended)
+                            !is_from_syn(guess)
+                                && is_from_syn(ended)
                                 && !ended.state.is_live()
                                 && created_at(guess) > created_at(ended)
-                                && (!made(before) || before.state.is_live())
+                                && (!is_from_syn(before) || before.state.is_live())
                                 && created_at(before) <= created_at(ended)
                         });
-                    assert!(is_circle, "{a:?} {b:?} {c:?}");
+                    assert!(is_cycle, "{a:?} {b:?} {c:?}");
                 }
             }
         }
-        assert_eq!(circles > 0, protocol == TCP);
+        assert_eq!(cycles > 0, protocol == TCP);
     }
 }
 
 #[test]
-fn a_connection_that_uses_a_tuple_again_takes_the_place_of_the_one_before_however_far_each_has_come() {
+fn later_connection_on_a_tuple_replaces_the_earlier_one_in_any_state() {
     for before in STATES {
         for now in STATES {
             let old = record(TCP, false, before, 10, 7, 5);
@@ -116,14 +116,14 @@ fn a_connection_that_uses_a_tuple_again_takes_the_place_of_the_one_before_howeve
             assert_eq!(order(&new, &old), Ordering::Greater, "{now:?} after {before:?}");
         }
     }
-    // The twin: datagrams say nothing of a new beginning.
+    // Negative control: a datagram does not show that the tuple was reused.
     let [old, new] =
         [(10, 5), (20, 6)].map(|(created_at, backend)| record(UDP, false, STATES[1], created_at, 0, backend));
     assert_eq!(order(&new, &old), Ordering::Less);
 }
 
 #[test]
-fn what_was_guessed_never_overwrites_what_a_syn_made_nor_an_earlier_guess() {
+fn guess_never_replaces_a_live_connection_or_an_earlier_guess() {
     let guess = record(TCP, true, FlowState::Established, 20, 3, 5);
     for state in [FlowState::HalfOpen, FlowState::Established] {
         assert_eq!(order(&record(TCP, false, state, 10, 0, 6), &guess), Ordering::Greater);
@@ -132,24 +132,25 @@ fn what_was_guessed_never_overwrites_what_a_syn_made_nor_an_earlier_guess() {
     assert_eq!(order(&earlier, &guess), Ordering::Greater);
 }
 
-/// A guess that reached another backend than the connection's has reset it. So where an ended connection's record is not of the guess's
-/// backend, the packet that was guessed for was of the tuple's next use, whose own record is lost with who made it.
+/// A guess that had sent a live connection to another backend would have reset it. If an ended record and a later guess
+/// name different backends, the guess therefore belongs to the tuple's next connection, whose own record was lost with
+/// the member that created it.
 #[test]
-fn a_guess_after_a_connections_end_is_of_the_tuples_next_use() {
+fn guess_replaces_an_earlier_connection_that_has_ended() {
     for state in [FlowState::Closing, FlowState::Reset] {
         let ended = record(TCP, false, state, 10, 7, 6);
         for guessed in STATES {
             assert_eq!(order(&record(TCP, true, guessed, 20, 0, 5), &ended), Ordering::Greater);
-            // The twin: guessed before the SYN that made the other.
+            // Negative control: the guess is older than the SYN of the ended connection.
             assert_eq!(order(&record(TCP, true, guessed, 5, 0, 5), &ended), Ordering::Less);
         }
-        // Datagrams have no end.
+        // UDP flows have no end.
         let datagram = |recovered, created_at| record(UDP, recovered, state, created_at, 0, 5);
         assert_eq!(order(&datagram(true, 20), &datagram(false, 10)), Ordering::Less);
     }
 }
 
-/// The same as an entry.
+/// The record as a flow table entry.
 fn entry(record: &Record) -> FlowEntry {
     FlowEntry {
         created_at: record.created_at,
@@ -165,24 +166,23 @@ fn entry(record: &Record) -> FlowEntry {
     }
 }
 
-/// A birth counts milliseconds above 12 bits.
 #[test]
-fn the_vintage_in_a_hand_off_orders_connections_as_their_records_are_ordered() {
+fn wire_version_orders_connections_like_their_records() {
     const DAY_MS: u64 = 24 * 60 * 60 * 1_000;
-    // Also where 30 bits of 2 ms wrap. (The very step of it counts as the next one.)
+    // This includes times at which the 30 bits of 2 ms wrap. The unit that wraps to 0 counts as the next one.
     for begin in [2, 1_800_000_000_000, (1 << 31) - 10, (1 << 31) + 2] {
-        let births =
+        let timestamps =
             [0, 2, 4, 18, 2_000, DAY_MS, 12 * DAY_MS].map(|later| (begin + later) << TIMESTAMP_MS_BITS);
         let kinds = [false, true].into_iter().flat_map(|recovered| STATES.map(|state| (recovered, state)));
         let records: Vec<Record> = kinds
             .flat_map(|(recovered, state)| {
                 let of = move |created_at| record(TCP, recovered, state, created_at, 0, 5);
-                births.into_iter().chain([0]).map(of)
+                timestamps.into_iter().chain([0]).map(of)
             })
             .collect();
         for a in &records {
             for b in &records {
-                // One use of the tuple, which a vintage does not tell apart by what came later.
+                // Both records belong to one connection, and a wire version does not order its updates.
                 if a.created_at == b.created_at && a.flags == b.flags {
                     continue;
                 }
@@ -191,7 +191,7 @@ fn the_vintage_in_a_hand_off_orders_connections_as_their_records_are_ordered() {
             }
         }
     }
-    // Made within 2 ms: one use of the tuple.
+    // Records created within 2 ms count as one connection.
     let [a, b] = [1, 2]
         .map(|counter| record(TCP, false, FlowState::Established, 6 << TIMESTAMP_MS_BITS | counter, 0, 5));
     assert!(!WireVersion::of(&entry(&a)).is_replaced_by(WireVersion::of(&entry(&b))));

@@ -1,49 +1,49 @@
-//! What a decision says.
+//! The result of the packet decision.
 
 use super::Arrival;
 use crate::entry::NO_ENTRY;
 use crate::packet::{Packet, PacketKind};
 use crate::{BackendIndex, FlowEntry, FlowEventKind, FlowKey, Learner, MemberId, MemberSlot, WireVersion};
 
-/// Where a packet goes.
+/// The action that the forwarder takes on a packet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Verdict {
-    /// Leave it to the kernel.
+    /// Pass the packet to the kernel.
     Pass,
-    /// Drop it, and count why.
+    /// Drop the packet and count the reason.
     Drop(DropReason),
-    /// Answer the ping in place.
+    /// Turn the ping into its reply.
     EchoReply,
     /// Answer the segment with a RST ([`crate::encap::tcp_reset`]).
     Reset,
-    /// To a backend.
+    /// Forward the packet to this backend.
     Forward(BackendIndex),
-    /// To the member that should process it.
+    /// Hand the packet off to another member.
     HandOff(HandOff),
-    /// A later fragment before its first one: keep it a little while, or drop it.
+    /// The packet is a fragment that arrived before the first one. Queue it briefly, or drop it.
     Hold,
 }
 
-/// A hand-off to make.
+/// An outgoing hand-off.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct HandOff {
-    /// To whom.
+    /// The member that receives the packet.
     pub to: MemberSlot,
-    /// Hops to write into it.
+    /// The hop count to write into the header.
     pub hops: u8,
-    /// Whom we passed over.
+    /// The member that a legacy receiver may return the packet to, or [`MemberSlot::NONE`].
     pub bypassed: MemberSlot,
-    /// As [`Arrival::known`](super::Arrival::known).
+    /// Becomes the receiver's [`Arrival::known`](super::Arrival::known).
     pub known: bool,
-    /// As [`Arrival::wire_version`](super::Arrival::wire_version).
+    /// Becomes the receiver's [`Arrival::wire_version`](super::Arrival::wire_version).
     pub wire_version: WireVersion,
-    /// As [`Arrival::meta`](super::Arrival::meta).
+    /// Becomes the receiver's [`Arrival::meta`](super::Arrival::meta).
     pub meta: u64,
-    /// As [`Arrival::rows`](super::Arrival::rows).
+    /// Becomes the receiver's [`Arrival::rows`](super::Arrival::rows).
     pub rows: u32,
     /// The ports of a fragment, if known.
     pub ports: Option<[[u8; 2]; 2]>,
-    /// With what we ask to learn the flow's record; 0: we do not.
+    /// The token of a cache fill request, or 0 for no request.
     pub token: u16,
 }
 
@@ -55,7 +55,8 @@ impl HandOff {
         Self { to, hops, bypassed, known: false, wire_version, meta: 0, rows: 0, ports, token: 0 }
     }
 
-    /// How its packet arrives. Slots mean nothing to others: the sender says who it is, and who has the slot `bypassed`.
+    /// The hand-off as its receiver sees it. Slots are local to a member, so the caller supplies the ids of the sender
+    /// and of the member in the slot `bypassed`.
     pub const fn arrival(&self, sender: MemberId, bypassed: Option<MemberId>) -> Arrival {
         let Self { hops, known, wire_version, meta, rows, ports, token, .. } = *self;
         let learner = Learner { member: sender, token };
@@ -63,99 +64,103 @@ impl HandOff {
     }
 }
 
-/// Why the decision itself drops a packet.
+/// The reason why the decision drops a packet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[repr(u8)]
 pub enum DropReason {
-    /// To a service's address, but no service there.
+    /// The destination is a VIP, but no service has this port and protocol.
     NoService = 0,
     /// The service has no backend.
     NoBackend = 1,
-    /// A protocol we do not balance, to a service's address.
+    /// The destination is a VIP, but the protocol is not load-balanced.
     Protocol = 2,
-    /// Nobody owns the row: we are in no cluster yet, or no more; or we have no lease, and none of the others can be asked; or who asks us has a newer record, and is a stranger to us. The consistent table alone would be a guess that resets a connection which others know, or a new one that nobody knows. The client sends again.
+    /// This member has no authority to decide. It is not in a cluster; or it has no lease and cannot ask another
+    /// member; or the sender has a newer record and is unknown here.
+    ///
+    /// Picking the hashed backend could reset a connection that other members know, or start one that none of them
+    /// learns of. The packet is dropped instead, and the client retransmits it.
     NotJoined = 3,
 }
 
-/// What to do with the flow table.
+/// The change to the flow table or the cache.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Action {
-    /// Nothing.
+    /// Change nothing.
     Keep,
-    /// Put a new entry there, whatever was there.
+    /// Insert the entry into the flow table, replacing any existing one.
     Insert,
-    /// Overwrite the entry that was read.
+    /// Overwrite the flow table entry that was read.
     Update,
-    /// Overwrite the cache's entry that was read.
+    /// Overwrite the cache entry that was read.
     UpdateCache,
-    /// Put the entry into the cache, whatever was there: it awaits the flow's record.
+    /// Insert the entry into the cache, replacing any existing one. It holds the token of a pending cache fill.
     Await,
 }
 
-/// How the decision came about, for the counters.
+/// The way a packet was decided, for the counters.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 #[repr(u8)]
 pub enum Outcome {
-    /// Not ours.
+    /// Passed to the kernel.
     Passed = 0,
-    /// Dropped by [`DropReason`].
+    /// Dropped for a [`DropReason`].
     Dropped = 1,
-    /// A ping answered.
+    /// A ping was answered.
     Echo = 2,
-    /// A new flow recorded and forwarded.
+    /// Recorded as a new flow and forwarded.
     New = 3,
-    /// Forwarded by the flow table.
+    /// Forwarded by a record in the flow table.
     Hit = 4,
-    /// Forwarded by the cache.
+    /// Forwarded by a record in the cache.
     CacheHit = 5,
-    /// Forwarded by the consistent table because nobody knew the flow.
+    /// Forwarded to the hashed backend, because no member had a record of the flow.
     Recovered = 6,
     /// Handed off to the acting owner.
     HandedOff = 7,
-    /// Handed off to ask another holder.
+    /// Handed off to a member other than the acting owner, which may have the record.
     Asked = 8,
-    /// A fragment handed to the member that gathers the packet's fragments.
+    /// A fragment was handed off to the member that collects the packet's fragments.
     FragmentHandedOff = 9,
-    /// A later fragment held.
+    /// A fragment is queued until the first fragment arrives.
     Held = 10,
-    /// An ICMP error steered to its flow's backend.
+    /// An ICMP error was forwarded to its flow's backend.
     IcmpSteered = 11,
-    /// Answered with a RST: the flow's backend has failed.
+    /// Answered with a RST, because the flow's backend has failed.
     Reset = 12,
 }
 
 /// Number of [`Outcome`]s.
 pub const OUTCOMES: usize = 13;
 
-/// All that is decided of a packet.
+/// The verdict for a packet, and the changes that the forwarder must record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Decision {
-    /// Where the packet goes.
+    /// The action to take on the packet.
     pub verdict: Verdict,
-    /// How that came about.
+    /// The way the verdict was reached.
     pub outcome: Outcome,
-    /// The key under which everything below is recorded (a fragment's with its ports).
+    /// The key under which the changes are recorded. For a fragment it includes the ports.
     pub key: FlowKey,
-    /// The flow's hash: queue spreading and outer ports come from it too.
+    /// The flow hash, which also selects the queue and the outer source port.
     pub hash: u64,
-    /// The flow's service, for its timeouts.
+    /// The index of the flow's service, whose timeouts apply.
     pub service: u32,
-    /// What to do with the flow table.
+    /// The change to the flow table or the cache.
     pub action: Action,
-    /// The entry to write if `action` says so.
+    /// The entry that `action` writes.
     pub entry: FlowEntry,
-    /// What to tell the daemon.
+    /// The event to report to the daemon.
     pub event: Option<FlowEventKind>,
     /// The event's [`FlowEvent::at_once`](crate::FlowEvent::at_once).
     pub at_once: bool,
-    /// Erase the cache's entry for the key.
+    /// Remove the key from the cache.
     pub erase_cache: bool,
-    /// Remember the ports of a fragmented packet under its fragment key.
+    /// Store the ports of a fragmented packet under its fragment key.
     pub learn_fragment: bool,
 }
 
 impl Decision {
-    /// To the kernel, nothing recorded: what every decision starts from.
+    /// The initial decision: pass the packet to the kernel and record nothing.
     pub const PASS: Self = Self {
         verdict: Verdict::Pass,
         outcome: Outcome::Passed,
@@ -170,7 +175,8 @@ impl Decision {
         learn_fragment: false,
     };
 
-    /// Back to [`Self::PASS`] for another packet. The entry stays what it was: it counts only where something sets it.
+    /// Resets the decision to [`Self::PASS`] for the next packet. `entry` is left as it is, because every action or
+    /// event that uses it also sets it.
     #[inline(always)]
     pub(crate) fn restart(&mut self, key: &FlowKey) {
         self.key = *key;
@@ -184,7 +190,8 @@ impl Decision {
         self.end(Verdict::Pass, Outcome::Passed);
     }
 
-    /// Whether `packet`, of which this was decided, begins a connection. Datagrams have no beginning: those that nobody knew count as one.
+    /// Whether `packet`, for which this decision was made, starts a connection. UDP has no handshake, so every datagram
+    /// of an unknown flow counts.
     #[inline(always)]
     pub const fn begins_connection(&self, packet: &Packet) -> bool {
         matches!(self.outcome, Outcome::New)
@@ -203,7 +210,7 @@ impl Decision {
         self.end(Verdict::Drop(reason), Outcome::Dropped);
     }
 
-    /// Records `entry` in the place of whatever table and cache have.
+    /// Inserts `entry` into the flow table, replacing the flow's records there and in the cache.
     #[inline(always)]
     pub(crate) const fn insert(&mut self, entry: FlowEntry) {
         (self.entry, self.action, self.erase_cache) = (entry, Action::Insert, true);

@@ -1,4 +1,4 @@
-//! What a decision reads beside the packet.
+//! The inputs of the decision, other than the packet itself.
 
 use core::cmp::Ordering;
 
@@ -8,29 +8,30 @@ use crate::{
     BackendIndex, FlowEntry, FlowKey, FlowSeed, Learner, MemberId, MemberSlot, Row, WireVersion, flow_hash,
 };
 
-/// How a packet came to us.
+/// The way a packet reached this member: from the wire, or in a hand-off with these header fields.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Arrival {
-    /// Hand-offs behind it; 0: from the wire.
+    /// The number of hand-offs so far. 0: the packet came from the wire.
     pub hops: u8,
-    /// Whom the sender passed over because it suspects them.
+    /// The member that the sender skipped because it suspects it. With `known`, the member that wants the packet back.
     pub bypassed: Option<MemberId>,
-    /// Who was passed over handed the packet off itself: it has the flow, but only from former times.
+    /// The member in `bypassed` has handed the packet off itself. It has a record of the flow, which may be stale.
     pub known: bool,
-    /// Of what it has, if `known` and not a fragment.
+    /// The version of the sender's record, or with `known` of the record that `bypassed` has. Not valid for a fragment.
     pub wire_version: WireVersion,
-    /// Source and destination port of a fragment, as a member that saw the first one tells us.
+    /// The source and destination port of a fragment, from a member that saw the first fragment.
     pub ports: Option<[[u8; 2]; 2]>,
-    /// What its sender tells of the packet's way and of its flow's record; 0: nothing.
+    /// The hand-off's metadata: the members that the packet has visited and the newest record that it has met. 0: none.
     pub meta: u64,
-    /// Of which rows `meta` speaks: the [names](crate::Row::named) of the sender's, in the table in force and in the one before; 0: it says none.
+    /// The [names](crate::Row::named) of the rows that `meta` refers to, in the sender's current and previous table. 0:
+    /// the sender named no rows.
     pub rows: u32,
-    /// Who handed the packet off, with a token if it wants to learn the flow's record.
+    /// The sender, with a token if it requests a cache fill.
     pub learner: Learner,
 }
 
 impl Arrival {
-    /// From a client, by way of a router.
+    /// The arrival of a packet that came from a client and not from another member.
     pub const WIRE: Self = Self {
         hops: 0,
         bypassed: None,
@@ -43,131 +44,135 @@ impl Arrival {
     };
 }
 
-/// What the decision reads of the local member.
+/// The local member's state, as far as the decision needs it.
 #[derive(Clone, Copy, Debug)]
 pub struct Local {
-    /// Our place in the plan.
+    /// This member's slot in the plan.
     pub slot: MemberSlot,
-    /// Whether we may own: without a lease we hand off, and begin connections only where nobody else holds their rows.
+    /// This member has its lease. Without one it hands packets off, and starts connections only in rows that have no
+    /// other holder.
     pub leased: bool,
-    /// The number of our site, where owners stand at the site of entry; else 0.
+    /// This member's site number with `owner_site = "entry"`, or else 0.
     pub site: u8,
     /// The flow hash's seed.
     pub seed: FlowSeed,
     /// The forwarder's monotonic clock, in milliseconds.
     pub now_ms: u64,
-    /// Whether we learn the records of flows that we hand off (`cache = "learned"`).
+    /// This member requests cache fills for the flows that it hands off (`cache = "learned"`).
     pub learns: bool,
 }
 
-/// What a packet's destination is to us.
+/// The result of looking up a packet's destination among the services.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ServiceMatch {
-    /// Not ours: the kernel's.
+    /// The destination is not a VIP, so the packet belongs to the kernel.
     Foreign,
-    /// The address of a service, but no service of ours.
+    /// The destination is a VIP, but no service has this port and protocol.
     AddressOnly,
-    /// A service.
+    /// The packet belongs to this service.
     Service(Service),
 }
 
-/// What the decision reads of a service.
+/// A service's settings, as far as the decision needs them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Service {
-    /// Its place in the plan.
+    /// The service's index in the plan.
     pub index: u32,
-    /// A flow not seen by any holder for this long is idle.
+    /// The idle timeout: a flow expires if no holder has seen it for this long.
     pub idle_ms: u32,
-    /// The same for a flow whose client has sent a FIN.
+    /// The timeout of a flow whose client has sent a FIN.
     pub linger_ms: u32,
-    /// Replicate a flow on its first packet (`replicate = "syn"`, the founding document's way).
+    /// Replicate a flow on its first packet, as the patent does (`replicate = "syn"`).
     pub replicate_syn: bool,
-    /// Flows leave backends that have failed or are no more, those of TCP by a RST (`on_failure = "reset"`), and there is one:
-    /// [`Tables::has_failed`] says which.
+    /// The service evicts flows from failed or removed backends (`on_failure = "reset"`), and currently has such a
+    /// backend. [`Tables::has_failed`] identifies it. TCP connections are evicted with a RST.
     pub evict_failed: bool,
 }
 
-/// Which connections the consistent table is asked about.
+/// The time at which a connection began, which selects the backend table to hash it with.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Began {
-    /// With this packet.
+    /// The connection begins with this packet.
     Now,
-    /// Before, and nobody knows it any more: what a member knew that is lost. The table as it was when that member was last heard.
+    /// The connection began earlier, and its record was lost with a member. The table from the time when that member
+    /// was last reachable applies.
     Earlier,
 }
 
-/// What the consistent table says of a slot.
+/// The hashed backend of a slot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Choice {
-    /// The best backend; [`BackendIndex::NONE`] if the service has none.
+    /// The backend, or [`BackendIndex::NONE`] if the service has none.
     pub backend: BackendIndex,
-    /// The slot changes now or changed within the last 10 s: flows in it are replicated at once.
+    /// The slot's backend is changing, or changed within the last 10 s. Flows in such a slot are replicated
+    /// immediately.
     pub remapped: bool,
 }
 
-/// The tables a decision reads, one snapshot of them for the whole of a packet.
+/// The tables that the decision reads. They must present one snapshot for the duration of a packet.
 pub trait Tables {
     /// The local member.
     fn local(&self) -> Local;
-    /// Whether we may still own though we have no lease, because it is our daemon alone that is late. Asked only where nobody else can decide.
+    /// Whether this member may act without a lease, because it lost the lease only through its daemon being late.
+    /// Called only if no other member can decide.
     fn stands_in(&self) -> bool {
         false
     }
-    /// Whether somebody has been suspected for so short a time that it may well be a mistake.
+    /// Whether a member has been suspected for so short a time that the suspicion may well be false.
     fn has_new_suspect(&self) -> bool {
         false
     }
-    /// What `destination`, port and protocol of the key are to us.
+    /// Looks up the key's destination address, port and protocol among the services.
     fn service(&self, key: &FlowKey) -> ServiceMatch;
-    /// The row of a flow that entered at this site.
+    /// The row number of a flow that entered at `site`.
     fn row_of(&self, key: &FlowKey, hash: u64, site: u8) -> u32;
-    /// The same where nobody needs the hash.
+    /// [`Self::row_of`] for callers that have no other use for the flow hash.
     #[inline(always)]
     fn hashed_row_of(&self, key: &FlowKey, seed: FlowSeed, site: u8) -> u32 {
         self.row_of(key, flow_hash(seed, key), site)
     }
     /// A row of the current table.
     fn row(&self, row: u32) -> Row;
-    /// The row in the previous table, while a handover window is open.
+    /// A row of the previous table, or `None` outside a handover.
     fn previous_row(&self, row: u32) -> Option<Row>;
-    /// What we believe of a member.
+    /// This member's view of another member's liveness.
     fn liveness(&self, slot: MemberSlot) -> Liveness;
-    /// A member's place in the plan, [`MemberSlot::NONE`] for a stranger.
+    /// A member's slot in the plan, or [`MemberSlot::NONE`] if the member is unknown.
     fn slot_of(&self, id: MemberId) -> MemberSlot;
-    /// The flow table, half-open flows included.
+    /// Looks a flow up in the flow table, which includes half-open flows.
     fn flow(&self, key: &FlowKey) -> Option<FlowEntry>;
-    /// The cache.
+    /// Looks a flow up in the cache.
     fn cached(&self, key: &FlowKey) -> Option<FlowEntry>;
-    /// Whether flows of this service are to leave this backend; asked only if [`Service::evict_failed`].
+    /// Whether this service's flows must be evicted from the backend. Called only if [`Service::evict_failed`] is set.
     fn has_failed(&self, service: u32, backend: BackendIndex) -> bool;
-    /// The consistent table of a service.
+    /// The hashed backend: the entry for `slot` in the service's consistent-hashing table.
     fn consistent(&self, service: u32, slot: u16, began: Began) -> Choice;
     /// The ports of a fragmented packet, by [`Packet::fragment_key`](crate::packet::Packet::fragment_key).
     fn fragment_ports(&self, key: &FlowKey) -> Option<[[u8; 2]; 2]>;
-    /// Whether a handover window is open.
+    /// Whether a handover is in progress.
     #[inline(always)]
     fn is_changing(&self) -> bool {
         self.previous_row(0).is_some()
     }
-    /// The time of day, as [`FlowEntry::created_at`] has it.
+    /// The time of day, in the format of [`FlowEntry::created_at`].
     fn timestamp(&self) -> u64;
-    /// What hand-offs call a backend ([`BackendId::short_name`](crate::BackendId::short_name)); 0 if they cannot name it.
+    /// The backend's name in hand-offs ([`BackendId::short_name`](crate::BackendId::short_name)), or 0 if it has none.
     fn name_of(&self, backend: BackendIndex) -> u32;
-    /// The backend with this name; [`BackendIndex::NONE`] if we do not know it.
+    /// The backend with this name, or [`BackendIndex::NONE`] if it is unknown.
     fn named(&self, name: u32) -> BackendIndex;
-    /// How two backends compare on every member.
+    /// Compares two backends in an order that all members share.
     fn compare(&self, one: BackendIndex, other: BackendIndex) -> Ordering;
 }
 
-/// Whether it is time again that the flow's owner learns that the flow lives.
+/// Whether a report to the owner is due (rule 12): a quarter of the flow's timeout has passed since the last one.
 #[inline(always)]
 pub(crate) const fn is_unreported(entry: &FlowEntry, service: &Service, now_ms: u64) -> bool {
     let life_ms = if entry.flow_state().is_live() { service.idle_ms } else { service.linger_ms };
     low(now_ms).wrapping_sub(entry.last_reported_ms) > life_ms >> 2
 }
 
-/// Whether the flow's backend has failed or left, and its service does not keep such flows.
+/// Whether the flow's backend has failed or was removed, and the service evicts such flows.
 #[inline(always)]
-pub(crate) fn is_gone<T: Tables>(entry: &FlowEntry, tables: &T, service: &Service) -> bool {
+pub(crate) fn must_evict<T: Tables>(entry: &FlowEntry, tables: &T, service: &Service) -> bool {
     service.evict_failed && tables.has_failed(service.index, entry.backend)
 }

@@ -10,33 +10,34 @@
 //! |     hops      |     flags     |    token of the sender        |
 //! |         source port           |       destination port        |
 //! |                                                               |
-//! |         what the sender tells of the flow, or nothing         |
-//! |                 sender, or a member bypassed                  |
+//! |                        metadata, or 0                         |
+//! |                  sender, or bypassed member                   |
 //! |                                                               |
 //! |                            cookie                             |
 //! +-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+
 //! ```
 
 use crate::WireVersion;
-use crate::learn::Learner;
+use crate::cache_fill::Learner;
 use crate::member::MemberId;
 use crate::packet::{ETHERTYPE_IPV4, ETHERTYPE_IPV6, Reader};
 
 /// Geneve's UDP port (IANA).
 pub const GENEVE_PORT: u16 = 6081;
-/// Bytes from the end of the UDP header to the packet handed off: 8 of Geneve, 4 and 28 of our option.
+/// The bytes between the UDP header and the inner packet: 8 of Geneve header, 4 of option header and 28 of option data.
 pub const GENEVE_LENGTH: usize = 40;
 
-/// Option class: RFC 8926 §7 leaves 0xff00 to 0xffff for experiments.
+/// The option class, from the experimental range 0xff00 to 0xffff (RFC 8926 §7).
 const CLASS: u16 = 0xff50;
-/// Option type; the high bit says that who does not know it must drop the packet (RFC 8926 §3.5).
+/// The option type. The high bit marks it as critical: a receiver that does not know it must drop the packet (RFC 8926
+/// §3.5).
 const TYPE: u8 = 0x81;
-/// The option's data in words of four bytes.
+/// The length of the option's data, in 4-byte words.
 const OPTION_WORDS: u8 = 7;
 /// Bits of Geneve's second byte: control packet, and critical options present.
 const CONTROL: u8 = 0x80;
 const CRITICAL: u8 = 0x40;
-/// Options that are looked at; members send one, and another hand may add a few.
+/// The most options that the parser examines. Members send one, and other devices may add a few.
 const MAX_OPTIONS: usize = 4;
 
 /// Bits of [`HandOffHeader::flags`].
@@ -45,17 +46,17 @@ const MAX_OPTIONS: usize = 4;
 pub struct HandOffFlags(pub u8);
 
 impl HandOffFlags {
-    /// The ports are those of the datagram that the fragment inside belongs to.
+    /// The inner packet is a fragment, and the port fields hold the ports of its datagram.
     pub const PORTS: u8 = 1;
-    /// A member was bypassed.
+    /// [`HandOffHeader::bypassed`] names a bypassed member.
     pub const BYPASSED: u8 = 2;
-    /// No packet inside: a probe of the path through the receiver's forwarder.
+    /// A probe of the path through the receiver's forwarder. There is no inner packet.
     pub const ECHO_REQUEST: u8 = 4;
-    /// No packet inside: the answer to a probe.
+    /// The reply to a probe. There is no inner packet.
     pub const ECHO_REPLY: u8 = 8;
-    /// The member bypassed is the one that handed the packet off first: it has the flow, but only from former times.
+    /// The bypassed member handed the packet off first. It has a record of the flow, which may be stale.
     pub const KNOWN: u8 = 16;
-    /// The sender tells something of the flow. Version 0.1 does not, and has another number in that place.
+    /// [`HandOffHeader::meta`] is valid. Version 0.1 does not set this flag, and uses the field for another number.
     pub const META: u8 = 32;
 
     /// Whether every bit of `bits` is set.
@@ -64,42 +65,45 @@ impl HandOffFlags {
         self.0 & bits == bits
     }
 
-    /// Whether the header stands before a probe or its answer, not a packet.
+    /// Whether the header belongs to a probe or its reply, and not to a packet.
     #[inline(always)]
     pub const fn is_echo(self) -> bool {
         self.0 & (Self::ECHO_REQUEST | Self::ECHO_REPLY) != 0
     }
 }
 
-/// What a member says when it hands off a packet (\[440\], \[488\]).
+/// The contents of a hand-off's Geneve header (\[440\] and \[488\] in the patent).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(C)]
 pub struct HandOffHeader {
-    /// Derived from the cluster key: whoever does not know it is no member.
+    /// A value derived from the cluster key, which shows that the sender is a member.
     pub cookie: u64,
-    /// What the sender tells of the packet's way and of its flow's record ([`crate::rules`]), with [`HandOffFlags::META`]; else 0.
+    /// With [`HandOffFlags::META`]: the members that the packet has visited and the newest record that it has met (see
+    /// [`crate::rules`]). Otherwise 0.
     pub meta: u64,
-    /// The sender. Of version 0.1 a member that should have had the packet but is suspected, with [`HandOffFlags::BYPASSED`].
+    /// The sender. Version 0.1 sets [`HandOffFlags::BYPASSED`] and names instead the suspected member that should have
+    /// received the packet.
     pub bypassed: MemberId,
-    /// Ports of a fragment's datagram, network byte order; they count with [`HandOffFlags::PORTS`]. Without it both together are the
-    /// [`WireVersion`] of the record that is told, or with [`HandOffFlags::KNOWN`] of what the member bypassed has.
+    /// With [`HandOffFlags::PORTS`]: the source port of a fragment's datagram, in network byte order. Without that flag
+    /// the two port fields together hold a [`WireVersion`]: that of the record in `meta`, or with
+    /// [`HandOffFlags::KNOWN`] that of the bypassed member's record.
     pub source_port: [u8; 2],
-    /// See `source_port`.
+    /// The destination port of a fragment's datagram, or the second half of a [`WireVersion`]. See `source_port`.
     pub destination_port: [u8; 2],
-    /// How often the packet has been handed off, this time included: at least 1.
+    /// The number of hand-offs including this one, so at least 1.
     pub hops: u8,
     /// Bits of [`HandOffFlags`].
     pub flags: HandOffFlags,
-    /// Of [`Self::learner`].
+    /// The token of a cache fill request, or 0. See [`Self::learner`].
     pub token: u16,
-    /// As [`Arrival::rows`](crate::Arrival::rows), in 24 bits.
+    /// [`Arrival::rows`](crate::Arrival::rows), in 24 bits.
     pub rows: u32,
 }
 
 const _: () = assert!(size_of::<HandOffHeader>() == 32);
 
 impl HandOffHeader {
-    /// A plain hand-off: nobody bypassed, no ports.
+    /// A header without a bypassed member and without ports.
     #[inline(always)]
     pub const fn new(hops: u8, meta: u64, cookie: u64) -> Self {
         Self {
@@ -115,41 +119,41 @@ impl HandOffHeader {
         }
     }
 
-    /// The header with its sender's name, who wants to learn the flow's record if there is a token.
+    /// Sets the sender's id, and its token if it requests a cache fill.
     #[inline(always)]
     #[must_use]
     pub const fn with_sender(self, sender: Learner) -> Self {
         Self { bypassed: sender.member, token: sender.token, ..self }
     }
 
-    /// The header with the names of the rows that it speaks of.
+    /// Sets the names of the rows that the metadata refers to.
     #[inline(always)]
     #[must_use]
     pub const fn with_rows(self, rows: u32) -> Self {
         Self { rows, ..self }
     }
 
-    /// Who handed the packet off, with a token if it wants to learn.
+    /// The sender, with a token if it requests a cache fill.
     #[inline(always)]
     pub const fn learner(&self) -> Learner {
         Learner { member: self.bypassed, token: self.token }
     }
 
-    /// The header with `member` as the one bypassed.
+    /// Sets `member` as the bypassed member.
     #[inline(always)]
     #[must_use]
     pub const fn bypassing(self, member: MemberId) -> Self {
         Self { bypassed: member, flags: HandOffFlags(self.flags.0 | HandOffFlags::BYPASSED), ..self }
     }
 
-    /// The header with the one bypassed as one that has the flow.
+    /// Marks the bypassed member as having a record of the flow, if `known` is true.
     #[inline(always)]
     #[must_use]
     pub const fn with_known(self, known: bool) -> Self {
         if known { Self { flags: HandOffFlags(self.flags.0 | HandOffFlags::KNOWN), ..self } } else { self }
     }
 
-    /// The header with the vintage of the record that the one bypassed has; [`Self::with_ports`] leaves no room for it.
+    /// Sets the record's version. It shares its fields with the ports, so [`Self::with_ports`] overwrites it.
     #[inline(always)]
     #[must_use]
     pub const fn with_wire_version(self, wire_version: WireVersion) -> Self {
@@ -157,14 +161,15 @@ impl HandOffHeader {
         Self { source_port: [a, b], destination_port: [c, d], ..self }
     }
 
-    /// The vintage of the record that the one bypassed has. It counts with [`Self::known`] and without ports.
+    /// The version of the record in `meta`, or with [`Self::known`] of the bypassed member's record. Not valid if the
+    /// header has ports.
     #[inline(always)]
     pub const fn wire_version(&self) -> WireVersion {
         let ([a, b], [c, d]) = (self.source_port, self.destination_port);
         WireVersion(u32::from_be_bytes([a, b, c, d]))
     }
 
-    /// The header with the ports of the fragment's datagram, network byte order.
+    /// Sets the ports of the fragment's datagram, in network byte order.
     #[inline(always)]
     #[must_use]
     pub const fn with_ports(self, source: [u8; 2], destination: [u8; 2]) -> Self {
@@ -176,13 +181,13 @@ impl HandOffHeader {
         }
     }
 
-    /// The member bypassed, if one was.
+    /// The bypassed member, if there is one.
     #[inline(always)]
     pub const fn bypassed(&self) -> Option<MemberId> {
         if self.flags.has(HandOffFlags::BYPASSED) { Some(self.bypassed) } else { None }
     }
 
-    /// Whether the member bypassed has the flow.
+    /// Whether the bypassed member has a record of the flow.
     #[inline(always)]
     pub const fn known(&self) -> bool {
         self.flags.has(HandOffFlags::BYPASSED | HandOffFlags::KNOWN)
@@ -199,30 +204,30 @@ impl HandOffHeader {
     }
 }
 
-/// Why a datagram on the hand-off port is no hand-off. Each has a counter of its own.
+/// The reason why a datagram on the hand-off port is not a valid hand-off. Each reason has its own counter.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[repr(u8)]
 pub enum HandOffError {
-    /// It ends within the header.
+    /// The datagram ends within the header.
     Truncated,
     /// Not Geneve version 0.
     Version,
-    /// The options do not fill the length that the header tells.
+    /// The options do not match the length in the Geneve header.
     OptionLength,
-    /// A critical option that we do not know, or more options than we look at.
+    /// There is an unknown critical option, or more options than the parser examines.
     UnknownOption,
-    /// Our option is not there, twice there, or not of our length.
+    /// The hand-off option is missing, duplicated or of the wrong length.
     NoOption,
     /// The cookie is not the cluster's.
     Cookie,
     /// A hop count of 0.
     Hops,
-    /// What is inside is neither IPv4, IPv6 nor a probe.
+    /// The payload is neither IPv4, IPv6 nor a probe.
     Protocol,
 }
 
 impl HandOffError {
-    /// All of them, in the order of their numbers.
+    /// All errors, in numerical order.
     pub const ALL: &[Self] = &[
         Self::Truncated,
         Self::Version,
@@ -234,7 +239,7 @@ impl HandOffError {
         Self::Protocol,
     ];
 
-    /// The error as it stands in metrics.
+    /// The error's label in metrics.
     pub const fn name(self) -> &'static str {
         match self {
             Self::Truncated => "hand_off_truncated",
@@ -257,8 +262,8 @@ impl core::fmt::Display for HandOffError {
 
 impl core::error::Error for HandOffError {}
 
-/// Geneve's header and option for `header`, as they stand after the UDP header; `family` is that of the packet inside
-/// (0 for a probe, which has none).
+/// Encodes `header` as the Geneve header and option that follow the UDP header. `family` is that of the inner packet,
+/// or 0 for a probe.
 #[inline(always)]
 pub const fn hand_off_bytes(header: &HandOffHeader, family: u8) -> [u8; GENEVE_LENGTH] {
     let [protocol0, protocol1] = match family {
@@ -318,10 +323,11 @@ pub const fn hand_off_bytes(header: &HandOffHeader, family: u8) -> [u8; GENEVE_L
     ]
 }
 
-/// Reads the hand-off at `offset`, the first byte after the UDP header ([`Packet::payload_offset`](crate::packet::Packet)).
+/// Parses the hand-off at `offset`, the first byte after the UDP header
+/// ([`Packet::payload_offset`](crate::packet::Packet)). Returns the header and the offset of the inner packet.
 ///
-/// `cookies` are the two that count: the present key's, and the one before or after while keys rotate (the same one twice otherwise).
-/// Returns the header and where the packet inside starts.
+/// Both `cookies` are accepted. During a key rotation they belong to the current key and the previous or next one.
+/// Otherwise they are equal.
 #[inline(always)]
 pub fn parse_hand_off<R: Reader + ?Sized>(
     frame: &R,

@@ -1,4 +1,4 @@
-//! The headers that go in front.
+//! Writes the outer Ethernet, IP and UDP headers.
 
 use super::{ETHERNET, EncapError, LinkHeader, Outer, UdpChecksum, written};
 use crate::checksum;
@@ -36,7 +36,7 @@ pub(super) fn ethernet_and_ip<F: Frame>(
         );
         let (d, s) = (link.destination, link.source);
         let [e0, e1] = ETHERTYPE_IPV4.to_be_bytes();
-        // In one piece: each is compared with the frame's end.
+        // One write for both headers, because each write costs a bounds check.
         written(frame.write(
             0,
             [
@@ -54,8 +54,8 @@ pub(super) fn ethernet_and_ip<F: Frame>(
     }
 }
 
-/// An IPv4 header without options; `identification` for a packet that may be fragmented, else DF is set and the identification 0
-/// (RFC 6864 §4.1).
+/// An IPv4 header without options. With an `identification` the packet may be fragmented. Without one, DF is set and
+/// the field is 0 (RFC 6864 §4.1).
 #[inline(always)]
 pub(super) const fn ipv4(
     s: [u8; 4],
@@ -71,7 +71,7 @@ pub(super) const fn ipv4(
         Some(id) => (id.to_be_bytes(), 0),
         None => ([0, 0], 0x40),
     };
-    // In words, because the kernel's program has addresses in words, and would take them apart for a sum of bytes.
+    // Sum 32-bit words: the XDP program holds addresses as words, and would have to split them for a sum of bytes.
     let (source, destination) = (u32::from_ne_bytes(s), u32::from_ne_bytes(d));
     let [c0, c1] = checksum::ipv4_header([
         u32::from_ne_bytes([0x45, tos, l0, l1]),
@@ -100,7 +100,8 @@ pub(super) const fn ipv6_start(
     [a, b, c, d, p0, p1, next, hop_limit]
 }
 
-/// Writes a UDP header at `at` for a datagram of `length` bytes, this header included; what follows is there already.
+/// Writes a UDP header at `at` for a datagram of `length` bytes, including the header. The payload must already be in
+/// place.
 #[inline(always)]
 pub(super) fn udp<F: Frame>(frame: &mut F, at: usize, outer: &Outer, length: u16) -> Result<(), EncapError> {
     let [s0, s1] = outer.source_port.to_be_bytes();

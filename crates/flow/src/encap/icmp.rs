@@ -1,20 +1,21 @@
-//! What we say to a client ourselves: errors about its packets, answers to its pings, and the end of connections whose backend is gone.
+//! Replies that the load balancer itself sends to a client: ICMP errors, echo replies, and RSTs for connections to
+//! failed backends.
 
 use super::{ETHERNET, EncapError, LinkHeader, headers};
 use crate::checksum;
 use crate::key::{ICMP, ICMPV6, TCP, unmapped};
 use crate::packet::{Fragment, Frame, Packet, PacketKind, tcp_flags};
 
-/// Time to live of what we send ourselves.
+/// The TTL of generated packets.
 const TTL: u8 = 64;
 /// Type of service of an ICMPv4 error: precedence "internetwork control" (RFC 1812 §4.3.2.5).
 const CONTROL_PRECEDENCE: u8 = 0xc0;
-/// Bytes of the client's packet that an error quotes: as many as fit into 576 bytes (RFC 1812 §4.3.2.3) ...
+/// The most bytes that an ICMPv4 error quotes, so that it fits in 576 bytes (RFC 1812 §4.3.2.3).
 const QUOTE_V4: u16 = 576 - 20 - 8;
-/// ... or into the least MTU of IPv6 (RFC 4443 §3.2).
+/// The most bytes that an ICMPv6 error quotes, so that it fits in the minimum MTU of IPv6 (RFC 4443 §3.2).
 const QUOTE_V6: u16 = 1280 - 40 - 8;
 
-/// What an ICMP error of ours says.
+/// The ICMP errors that this crate generates.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum IcmpError {
     /// "Fragmentation needed and DF set" (RFC 792, with the MTU by RFC 1191 §4), or "packet too big" (RFC 4443 §3.2).
@@ -26,13 +27,13 @@ pub enum IcmpError {
     TimeExceeded,
 }
 
-/// Why there is no answer.
+/// The reason why no reply was generated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum ReplyError {
-    /// One must not answer this packet (RFC 1812 §4.3.2.7, RFC 4443 §2.4 e): an error, a later fragment, or from no single host.
-    /// Nothing was changed.
+    /// Replying is forbidden (RFC 1812 §4.3.2.7, RFC 4443 §2.4 e), because the packet is an error or a later fragment,
+    /// or its source is not a single host. The frame is unchanged.
     NotAllowed,
-    /// Not enough headroom, or the packet is not in the frame, which is spoilt now.
+    /// There is not enough headroom, or the packet is not in the frame. The frame is now unusable.
     NoRoom,
 }
 
@@ -43,7 +44,7 @@ impl From<EncapError> for ReplyError {
     }
 }
 
-/// Turns the frame into the error that tells the packet's sender of the path's MTU; see [`icmp_error`].
+/// Turns the frame into an ICMP error that reports the path MTU to the packet's sender. See [`icmp_error`].
 #[inline(always)]
 pub fn too_big<F: Frame>(
     frame: &mut F,
@@ -55,10 +56,11 @@ pub fn too_big<F: Frame>(
     icmp_error(frame, packet, IcmpError::TooBig { mtu }, source, link)
 }
 
-/// Turns the frame into an ICMP error to the packet's sender, from `source` (IPv4 as mapped).
+/// Turns the frame into an ICMP error from `source` (IPv4-mapped for IPv4) to the packet's sender.
 ///
-/// It leaves with `link`, or if there is none by the way it came: MAC addresses swapped, VLAN tags kept, nothing at all in front of
-/// what had no Ethernet header. The packet must be as it came. The caller limits the rate (RFC 1812 §4.3.2.8, RFC 4443 §2.4 f).
+/// The reply gets the Ethernet header `link`. Without one it returns the way the packet came: the MAC addresses are
+/// swapped and VLAN tags are kept, and a bare IP packet stays bare. The packet must be unmodified. The caller limits
+/// the rate (RFC 1812 §4.3.2.8, RFC 4443 §2.4 f).
 #[inline(always)]
 pub fn icmp_error<F: Frame>(
     frame: &mut F,
@@ -69,16 +71,16 @@ pub fn icmp_error<F: Frame>(
 ) -> Result<(), ReplyError> {
     let family = packet.key.family;
     let client = packet.key.source;
-    if !may_be_told(packet) {
+    if !may_send_error(packet) {
         return Err(ReplyError::NotAllowed);
     }
-    let (most, added) = if family == 4 { (QUOTE_V4, 28usize) } else { (QUOTE_V6, 48) };
-    let quote = if packet.l3_length < most { packet.l3_length } else { most };
+    let (max_quote, added) = if family == 4 { (QUOTE_V4, 28usize) } else { (QUOTE_V6, 48) };
+    let quote = if packet.l3_length < max_quote { packet.l3_length } else { max_quote };
     let l3 = usize::from(packet.l3_offset);
     if !frame.truncate(l3.wrapping_add(usize::from(quote))) {
         return Err(ReplyError::NoRoom);
     }
-    let ip = place_link(frame, l3, added, family, link)?;
+    let ip = write_link_header(frame, l3, added, family, link)?;
     let icmp = ip.wrapping_add(added).wrapping_sub(8);
     let icmp_length = quote.wrapping_add(8);
 
@@ -100,9 +102,9 @@ pub fn icmp_error<F: Frame>(
         let pseudo = checksum::pseudo_header(6, &source, &client, ICMPV6, u32::from(icmp_length));
         sum = sum.wrapping_add(pseudo);
     }
-    let summed = frame.write(icmp.wrapping_add(2), checksum::finish(sum).to_be_bytes());
+    let wrote_checksum = frame.write(icmp.wrapping_add(2), checksum::finish(sum).to_be_bytes());
 
-    let headed = if family == 4 {
+    let wrote_header = if family == 4 {
         let total = icmp_length.wrapping_add(20);
         frame.write(
             ip,
@@ -113,26 +115,26 @@ pub fn icmp_error<F: Frame>(
             && frame.write(ip.wrapping_add(8), source)
             && frame.write(ip.wrapping_add(24), client)
     };
-    if summed && headed { Ok(()) } else { Err(ReplyError::NoRoom) }
+    if wrote_checksum && wrote_header { Ok(()) } else { Err(ReplyError::NoRoom) }
 }
 
-/// Turns a ping ([`PacketKind::EchoRequest`]) into its answer (RFC 792, RFC 4443 §4.2), in place; `link` as in [`icmp_error`].
+/// Turns a [`PacketKind::EchoRequest`] into its reply in place (RFC 792, RFC 4443 §4.2). See [`icmp_error`] for `link`.
 #[inline(always)]
 pub fn echo_reply<F: Frame>(
     frame: &mut F,
     packet: &Packet,
     link: Option<&LinkHeader>,
 ) -> Result<(), ReplyError> {
-    if packet.kind != PacketKind::EchoRequest || !is_one_host(packet) {
+    if packet.kind != PacketKind::EchoRequest || !has_unicast_source(packet) {
         return Err(ReplyError::NotAllowed);
     }
     let l3 = usize::from(packet.l3_offset);
     if !frame.truncate(l3.wrapping_add(usize::from(packet.l3_length))) {
         return Err(ReplyError::NoRoom);
     }
-    let ip = place_link(frame, l3, 0, packet.key.family, link)?;
+    let ip = write_link_header(frame, l3, 0, packet.key.family, link)?;
     let icmp = ip.wrapping_add(usize::from(packet.l4_offset)).wrapping_sub(l3);
-    match answer(frame, packet, ip, icmp) {
+    match rewrite_as_echo_reply(frame, packet, ip, icmp) {
         Some(true) => Ok(()),
         _ => Err(ReplyError::NoRoom),
     }
@@ -141,10 +143,11 @@ pub fn echo_reply<F: Frame>(
 /// Length of a TCP header without options.
 const TCP_LENGTH: u16 = 20;
 
-/// Turns a TCP segment that acknowledges something into the RST that ends its connection; `link` as in [`icmp_error`].
+/// Turns a TCP segment with an ACK into the RST that ends its connection. See [`icmp_error`] for `link`.
 ///
-/// The RST's sequence number is the segment's acknowledgment number and it acknowledges nothing (RFC 9293 §3.10.7.1), so the client
-/// finds it exactly at the left edge of its window and believes it (RFC 5961 §3.2), though we have never seen what the backend sent.
+/// The RST has no ACK, and its sequence number is the segment's acknowledgment number (RFC 9293 §3.10.7.1). That is
+/// exactly the left edge of the client's window, so the client accepts it (RFC 5961 §3.2) although this member has seen
+/// none of the backend's packets.
 #[inline(always)]
 pub fn tcp_reset<F: Frame>(
     frame: &mut F,
@@ -152,18 +155,18 @@ pub fn tcp_reset<F: Frame>(
     link: Option<&LinkHeader>,
 ) -> Result<(), ReplyError> {
     let flags = packet.tcp_flags();
-    if flags & (tcp_flags::ACK | tcp_flags::RST) != tcp_flags::ACK || !is_one_host(packet) {
+    if flags & (tcp_flags::ACK | tcp_flags::RST) != tcp_flags::ACK || !has_unicast_source(packet) {
         return Err(ReplyError::NotAllowed);
     }
     let family = packet.key.family;
     let (service, client) = (packet.key.destination, packet.key.source);
     let header = if family == 4 { 20usize } else { 40 };
     let l3 = usize::from(packet.l3_offset);
-    // A segment is at least as long: its own headers have these lengths or more.
+    // The segment is at least this long, because it has an IP header and a TCP header.
     if !frame.truncate(l3.wrapping_add(header).wrapping_add(usize::from(TCP_LENGTH))) {
         return Err(ReplyError::NoRoom);
     }
-    let ip = place_link(frame, l3, 0, family, link)?;
+    let ip = write_link_header(frame, l3, 0, family, link)?;
     let tcp = ip.wrapping_add(header);
     let [s0, s1] = packet.key.destination_port;
     let [c0, c1] = packet.key.source_port;
@@ -176,8 +179,9 @@ pub fn tcp_reset<F: Frame>(
         return Err(ReplyError::NoRoom);
     };
     let pseudo = checksum::pseudo_header(family, &service, &client, TCP, u32::from(TCP_LENGTH));
-    let summed = frame.write(tcp.wrapping_add(16), checksum::finish(sum.wrapping_add(pseudo)).to_be_bytes());
-    let headed = if family == 4 {
+    let wrote_checksum =
+        frame.write(tcp.wrapping_add(16), checksum::finish(sum.wrapping_add(pseudo)).to_be_bytes());
+    let wrote_header = if family == 4 {
         let total = TCP_LENGTH.wrapping_add(20);
         frame.write(ip, headers::ipv4(unmapped(service), unmapped(client), 0, TTL, TCP, total, None))
     } else {
@@ -185,13 +189,13 @@ pub fn tcp_reset<F: Frame>(
             && frame.write(ip.wrapping_add(8), service)
             && frame.write(ip.wrapping_add(24), client)
     };
-    if summed && headed { Ok(()) } else { Err(ReplyError::NoRoom) }
+    if wrote_checksum && wrote_header { Ok(()) } else { Err(ReplyError::NoRoom) }
 }
 
-/// Swaps the addresses of the IP packet at `ip`, gives it a fresh TTL and makes the request at `icmp` a reply.
-/// Swapped addresses leave every checksum as it was.
+/// Swaps the addresses of the IP packet at `ip`, resets its TTL, and changes the request at `icmp` into a reply.
+/// Swapping addresses does not change any checksum.
 #[inline(always)]
-fn answer<F: Frame>(frame: &mut F, packet: &Packet, ip: usize, icmp: usize) -> Option<bool> {
+fn rewrite_as_echo_reply<F: Frame>(frame: &mut F, packet: &Packet, ip: usize, icmp: usize) -> Option<bool> {
     let [kind, code, c0, c1] = frame.read::<4>(icmp)?;
     let reply = if packet.key.family == 4 { 0 } else { 129u8 };
     let [c0, c1] = checksum::update(
@@ -202,7 +206,7 @@ fn answer<F: Frame>(frame: &mut F, packet: &Packet, ip: usize, icmp: usize) -> O
     .to_be_bytes();
     let replied = frame.write(icmp, [reply, code, c0, c1]);
     let (source, destination) = (packet.key.source, packet.key.destination);
-    let headed = if packet.key.family == 4 {
+    let wrote_header = if packet.key.family == 4 {
         let [ttl, protocol, h0, h1] = frame.read::<4>(ip.wrapping_add(8))?;
         let [h0, h1] = checksum::update(
             u16::from_be_bytes([h0, h1]),
@@ -218,29 +222,30 @@ fn answer<F: Frame>(frame: &mut F, packet: &Packet, ip: usize, icmp: usize) -> O
             && frame.write(ip.wrapping_add(8), destination)
             && frame.write(ip.wrapping_add(24), source)
     };
-    Some(replied && headed)
+    Some(replied && wrote_header)
 }
 
 /// Whether an ICMP error may be sent about the packet.
 #[inline(always)]
-fn may_be_told(packet: &Packet) -> bool {
+fn may_send_error(packet: &Packet) -> bool {
     let later = matches!(packet.fragment, Fragment::Later { .. });
     let icmp = matches!(packet.key.protocol, ICMP | ICMPV6) && packet.kind != PacketKind::EchoRequest;
-    packet.kind != PacketKind::IcmpError && !icmp && !later && is_one_host(packet)
+    packet.kind != PacketKind::IcmpError && !icmp && !later && has_unicast_source(packet)
 }
 
-/// Whether the packet's source is the address of one host somewhere else.
+/// Whether the packet's source is the unicast address of another host.
 #[inline(always)]
-fn is_one_host(packet: &Packet) -> bool {
+fn has_unicast_source(packet: &Packet) -> bool {
     let source = &packet.key.source;
     if source == &packet.key.destination {
         return false;
     }
     if packet.key.family == 4 {
-        // "This network", loopback, multicast and what is reserved, the broadcast address among it (RFC 6890).
+        // Excludes "this network", loopback, multicast and the reserved range, which contains the broadcast address
+        // (RFC 6890).
         !matches!(source[12], 0 | 127 | 224..=255)
     } else {
-        // Unspecified, loopback (both under ::/127) and multicast.
+        // Excludes the unspecified and loopback addresses (::/127), and multicast.
         let [first, .., last] = *source;
         let mut rest = *source;
         rest[15] = 0;
@@ -248,10 +253,10 @@ fn is_one_host(packet: &Packet) -> bool {
     }
 }
 
-/// Moves the frame's head so that `added` bytes come free in front of the IP packet at `l3`, and writes the link header in front of
-/// them. Returns where the IP header of `family` is to stand.
+/// Frees `added` bytes in front of the IP packet at `l3`, and writes the link header in front of them. Returns the
+/// offset for the new IP header.
 #[inline(always)]
-fn place_link<F: Frame>(
+fn write_link_header<F: Frame>(
     frame: &mut F,
     l3: usize,
     added: usize,
@@ -275,7 +280,8 @@ fn place_link<F: Frame>(
     Ok(l3)
 }
 
-/// Moves the head and writes the link header that stood there, `N` bytes with its VLAN tags, in front again, the other way round.
+/// Moves the frame's head, and rewrites the link header (`N` bytes with VLAN tags) there with its MAC addresses
+/// swapped.
 #[inline(always)]
 fn swap_macs<const N: usize, F: Frame>(frame: &mut F, delta: isize) -> Result<(), ReplyError> {
     let Some(mut header) = frame.read::<N>(0) else { return Err(ReplyError::NoRoom) };

@@ -1,23 +1,26 @@
-//! Takes a packet out of its tunnel.
+//! Decapsulation of tunnel packets.
 
 use crate::checksum;
 use crate::packet::{Frame, Link, Packet, ParseError, parse};
 
-/// Why nothing came out of a tunnel packet.
+/// The reason why a tunnel packet could not be decapsulated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum OpenError {
-    /// The frame does not have what the packet says.
+    /// The frame is shorter than the packet's headers claim.
     NoRoom,
-    /// The outer packet saw congestion, and the inner one cannot be told because its ends do not speak ECN (RFC 6040 §4.2: drop).
+    /// The outer header is marked Congestion Experienced, but the inner packet is not ECN-capable. RFC 6040 §4.2
+    /// requires a drop.
     Congestion,
-    /// What was inside is no packet.
+    /// The inner packet cannot be parsed.
     Parse(ParseError),
 }
 
-/// Cuts the outer headers of `outer` off the frame, so that it starts with the IP packet at `inner_offset`, and reads that.
+/// Decapsulates `outer`: strips its headers, so that the frame starts with the IP packet at `inner_offset`, and parses
+/// that packet.
 ///
-/// A hand-off's inner offset comes from [`parse_hand_off`](super::parse_hand_off); that of IP in IP is `outer.l4_offset`, that of GUE
-/// is [`Packet::payload_offset`]. Congestion that the outer packet met is marked on the inner one (RFC 6040 §4.2).
+/// The inner offset comes from [`parse_hand_off`](super::parse_hand_off) for a hand-off. It is `outer.l4_offset` for IP
+/// in IP, and [`Packet::payload_offset`] for GUE. A congestion mark on the outer header is copied to the inner one (RFC
+/// 6040 §4.2).
 #[inline(always)]
 pub fn open<F: Frame>(frame: &mut F, outer: &Packet, inner_offset: usize) -> Result<Packet, OpenError> {
     let end = usize::from(outer.l3_offset).wrapping_add(usize::from(outer.l3_length));

@@ -16,16 +16,16 @@ use crate::packet::samples::{
 use crate::packet::tcp_flags::ACK;
 use crate::packet::{FrameBuf, HEADROOM, Link, Packet, PacketKind, parse};
 
-const US4: [u8; 4] = [10, 0, 0, 1];
-const THEM4: [u8; 4] = [10, 0, 1, 2];
-const US6: [u8; 16] = [0xfd, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1];
-const THEM6: [u8; 16] = [0xfd, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 2];
+const LOCAL4: [u8; 4] = [10, 0, 0, 1];
+const REMOTE4: [u8; 4] = [10, 0, 1, 2];
+const LOCAL6: [u8; 16] = [0xfd, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1];
+const REMOTE6: [u8; 16] = [0xfd, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 2];
 const LINK: LinkHeader = LinkHeader { source: [2, 0, 0, 0, 0, 1], destination: [2, 0, 0, 0, 0, 2] };
 const COOKIE: u64 = 0x1122_3344_5566_7788;
 const HASH: u64 = 0xfeed_f00d_dead_beef;
 
 fn outer(method: Method, family: u8) -> Outer {
-    let (us, them) = if family == 4 { (mapped(US4), mapped(THEM4)) } else { (US6, THEM6) };
+    let (us, them) = if family == 4 { (mapped(LOCAL4), mapped(REMOTE4)) } else { (LOCAL6, REMOTE6) };
     Outer::new(method, family, us, them, 6080, HASH)
 }
 
@@ -39,8 +39,8 @@ fn on<T>(bytes: &[u8], link: Link, action: impl FnOnce(&mut FrameBuf<'_>, &Packe
     (result, frame.bytes().to_vec())
 }
 
-/// `ip_packet` with one taken from its TTL, by hand.
-fn one_hop_on(ip_packet: &[u8]) -> Vec<u8> {
+/// `ip_packet` with its TTL decremented, independently of the code under test.
+fn with_decremented_ttl(ip_packet: &[u8]) -> Vec<u8> {
     let mut bytes = ip_packet.to_vec();
     if bytes[0] >> 4 == 4 {
         let (mut header, rest) = etherparse::Ipv4Header::from_slice(ip_packet).unwrap();
@@ -53,7 +53,7 @@ fn one_hop_on(ip_packet: &[u8]) -> Vec<u8> {
     bytes
 }
 
-/// All there is to forward, in both families.
+/// Every kind of packet that is forwarded, in both families.
 fn packets() -> Vec<Vec<u8>> {
     let mut all = Vec::new();
     for family in [4, 6] {
@@ -90,7 +90,7 @@ fn check_tunnel(frame: &[u8], inner: &[u8], outer: &Outer) {
     assert_eq!(frame[6..12], LINK.source);
     let added = usize::from(overhead(outer.method, outer.family));
     assert_eq!(frame.len(), 14 + added + inner.len());
-    assert_eq!(frame[14 + added..], one_hop_on(inner));
+    assert_eq!(frame[14 + added..], with_decremented_ttl(inner));
     let tunnel = parse(frame, Link::Ethernet).unwrap();
     assert_eq!((tunnel.key.source, tunnel.key.destination), (outer.source, outer.destination));
     assert_eq!((tunnel.ttl, tunnel.dont_fragment), (64, true));
@@ -131,13 +131,16 @@ fn l2_changes_the_macs_and_the_ttl_and_nothing_else() {
                 on(&input, link, |f, p| encapsulate(f, p, &outer(Method::L2, 4), 1500, &LINK));
             assert_eq!(result, Ok(()));
             let ethertype: &[u8] = if bytes[0] >> 4 == 4 { &[8, 0] } else { &[0x86, 0xdd] };
-            assert_eq!(frame, [&LINK.destination, &LINK.source, ethertype, &one_hop_on(&bytes)].concat());
+            assert_eq!(
+                frame,
+                [&LINK.destination, &LINK.source, ethertype, &with_decremented_ttl(&bytes)].concat()
+            );
         }
     }
 }
 
 #[test]
-fn type_of_service_and_fragmentation_go_by_the_arguments() {
+fn type_of_service_and_df_follow_the_arguments() {
     let mut bytes = samples::udp(6, b"x");
     bytes[0] = 0x6b;
     bytes[1] = 0x90;
@@ -154,7 +157,7 @@ fn type_of_service_and_fragmentation_go_by_the_arguments() {
 }
 
 #[test]
-fn what_is_too_big_is_left_as_it_came() {
+fn oversized_packet_is_left_unchanged() {
     let bytes = ethernet(0, &samples::tcp(4, ACK, &[0; 1448]));
     assert_eq!(bytes.len(), 1514);
     for (method, family, fits) in [
@@ -178,7 +181,7 @@ fn what_is_too_big_is_left_as_it_came() {
 }
 
 #[test]
-fn the_last_hop_is_not_forwarded_but_may_be_handed_off() {
+fn expired_ttl_prevents_forwarding_but_not_a_hand_off() {
     for family in [4, 6] {
         let mut bytes = samples::udp(family, b"x");
         let at = if family == 4 { 8 } else { 7 };
@@ -199,7 +202,7 @@ fn the_last_hop_is_not_forwarded_but_may_be_handed_off() {
 }
 
 #[test]
-fn without_headroom_there_is_no_frame() {
+fn encapsulation_fails_without_headroom() {
     let mut bytes = ethernet(0, &samples::udp(4, b"x"));
     let packet = parse(bytes.as_slice(), Link::Ethernet).unwrap();
     for (start, result) in [(19, Err(EncapError::NoRoom)), (20, Ok(()))] {
@@ -207,14 +210,14 @@ fn without_headroom_there_is_no_frame() {
         let mut frame = FrameBuf::new(&mut storage, start, bytes.len()).unwrap();
         assert_eq!(encapsulate(&mut frame, &packet, &outer(Method::IpIp, 4), 1500, &LINK), result);
     }
-    // A packet that is not in the frame.
+    // The frame is shorter than the packet.
     let length = bytes.len() - 1;
     let mut frame = FrameBuf::new(&mut bytes, 0, length).unwrap();
     assert_eq!(forward_l2(&mut frame, &packet, 1500, &LINK), Err(EncapError::NoRoom));
 }
 
 #[test]
-fn a_hand_off_comes_out_as_it_went_in() {
+fn hand_off_round_trips() {
     let header = HandOffHeader::new(2, 0x0123_4567_89ab_cdef, COOKIE)
         .bypassing(MemberId(0x0a00_0001))
         .with_ports([1, 2], [3, 4]);
@@ -248,7 +251,7 @@ fn a_hand_off_comes_out_as_it_went_in() {
     assert_eq!((plain.bypassed(), plain.ports()), (None, None));
 }
 
-/// A hand-off of an IPv4 packet after the UDP header.
+/// The bytes after the UDP header in a hand-off of an IPv4 packet.
 fn geneve() -> Vec<u8> {
     let mut bytes = hand_off_bytes(&HandOffHeader::new(1, 2, COOKIE), 4).to_vec();
     bytes.extend_from_slice(&samples::udp(4, b"x"));
@@ -260,7 +263,7 @@ fn hand_off_error(bytes: &[u8]) -> HandOffError {
 }
 
 #[test]
-fn damaged_hand_offs_are_named() {
+fn malformed_hand_offs_have_a_reason() {
     let good = geneve();
     assert_eq!(parse_hand_off(good.as_slice(), 0, [COOKIE; 2]).unwrap().1, GENEVE_LENGTH);
     let with = |at: usize, value: u8| {
@@ -277,18 +280,18 @@ fn damaged_hand_offs_are_named() {
     assert_eq!(with(11, 8), HandOffError::OptionLength);
     assert_eq!(with(0, 0), HandOffError::NoOption);
     assert_eq!(with(10, 0x82), HandOffError::UnknownOption);
-    // Without the critical bit an unknown option is ignored, and ours is missing.
+    // Without the critical bit an unknown option is ignored, and the hand-off option is then missing.
     assert_eq!(with(10, 0x01), HandOffError::NoOption);
     assert_eq!(with(39, 0x89), HandOffError::Cookie);
     assert_eq!(with(32, 0x10), HandOffError::Cookie);
     assert_eq!(with(12, 0), HandOffError::Hops);
     assert_eq!(with(2, 0x09), HandOffError::Protocol);
-    // A probe says so in its protocol too.
+    // The protocol field of a probe must match its flag.
     assert_eq!(with(13, HandOffFlags::ECHO_REQUEST), HandOffError::Protocol);
 }
 
 #[test]
-fn options_of_others_are_stepped_over_unless_critical() {
+fn unknown_options_are_skipped_unless_critical() {
     let with = |option: &[u8]| {
         let mut bytes = geneve();
         bytes[0] += (option.len() / 4) as u8;
@@ -306,9 +309,9 @@ fn options_of_others_are_stepped_over_unless_critical() {
     assert_eq!(with(&geneve()[8..40]), Err(HandOffError::NoOption));
 }
 
-/// In version 0.1 another number stands there.
+/// Version 0.1 uses the metadata field for another number.
 #[test]
-fn nothing_is_told_by_who_does_not_say_so() {
+fn metadata_is_ignored_without_its_flag() {
     let with = |flags| {
         let header = HandOffHeader { flags: HandOffFlags(flags), ..HandOffHeader::new(1, 9, COOKIE) };
         parse_hand_off(&hand_off_bytes(&header, 4)[..], 0, [COOKIE; 2]).unwrap().0.meta
@@ -327,7 +330,7 @@ fn a_probe_has_no_packet_inside() {
 }
 
 #[test]
-fn congestion_outside_is_told_inside() {
+fn outer_congestion_mark_is_copied_to_the_inner_packet() {
     // (inner, outer, result) of RFC 6040 figure 4.
     let table = [
         (0, 0, Some(0)),
@@ -379,9 +382,9 @@ fn congestion_outside_is_told_inside() {
 }
 
 #[test]
-fn the_client_is_told_what_fits() {
+fn too_big_error_reports_the_mtu_to_the_client() {
     for family in [4u8, 6] {
-        let source = if family == 4 { mapped(US4) } else { US6 };
+        let source = if family == 4 { mapped(LOCAL4) } else { LOCAL6 };
         let (most, header) = if family == 4 { (548, 20) } else { (1232, 40) };
         for size in [0, 1, 700, 1400] {
             let bytes = samples::tcp(family, ACK, &vec![0x5a; size]);
@@ -399,7 +402,7 @@ fn the_client_is_told_what_fits() {
                     }
                     (None, true) => 0,
                     (None, false) => {
-                        // The way it came: MAC addresses swapped, tags kept.
+                        // The reply returns the way the packet came, with MAC addresses swapped and VLAN tags kept.
                         assert_eq!(frame[..12], [MAC_A, MAC_B].concat());
                         assert_eq!(frame[12..14 + tags * 4], input[12..14 + tags * 4]);
                         14 + tags * 4
@@ -419,7 +422,7 @@ fn check_too_big(ip: &[u8]) {
     let sliced = SlicedPacket::from_ip(ip).unwrap();
     match (sliced.net.unwrap(), sliced.transport.unwrap()) {
         (NetSlice::Ipv4(v4), TransportSlice::Icmpv4(icmp)) => {
-            assert_eq!((v4.header().source(), v4.header().destination()), (US4, CLIENT4));
+            assert_eq!((v4.header().source(), v4.header().destination()), (LOCAL4, CLIENT4));
             assert_eq!(
                 icmp.icmp_type(),
                 Icmpv4Type::DestinationUnreachable(DestUnreachableHeader::FragmentationNeeded {
@@ -428,7 +431,7 @@ fn check_too_big(ip: &[u8]) {
             );
         }
         (NetSlice::Ipv6(v6), TransportSlice::Icmpv6(icmp)) => {
-            assert_eq!((v6.header().source(), v6.header().destination()), (US6, CLIENT6));
+            assert_eq!((v6.header().source(), v6.header().destination()), (LOCAL6, CLIENT6));
             assert_eq!(icmp.icmp_type(), Icmpv6Type::PacketTooBig { mtu: 1400 });
         }
         other => panic!("{other:?}"),
@@ -437,7 +440,7 @@ fn check_too_big(ip: &[u8]) {
 
 #[test]
 fn time_exceeded_has_its_type() {
-    for (family, source, kind) in [(4, mapped(US4), 11), (6, US6, 3)] {
+    for (family, source, kind) in [(4, mapped(LOCAL4), 11), (6, LOCAL6, 3)] {
         let bytes = samples::udp(family, b"x");
         let (result, frame) =
             on(&bytes, Link::Ip, |f, p| icmp_error(f, p, IcmpError::TimeExceeded, source, None));
@@ -448,22 +451,22 @@ fn time_exceeded_has_its_type() {
 }
 
 #[test]
-fn errors_fragments_and_nobody_get_no_error() {
-    let told = |bytes: &[u8]| {
-        let (result, frame) = on(bytes, Link::Ip, |f, p| too_big(f, p, 1400, mapped(US4), None));
+fn no_icmp_error_answers_errors_fragments_or_invalid_sources() {
+    let try_error = |bytes: &[u8]| {
+        let (result, frame) = on(bytes, Link::Ip, |f, p| too_big(f, p, 1400, mapped(LOCAL4), None));
         assert_eq!(result.is_err(), frame == bytes);
         result
     };
-    assert_eq!(told(&samples::udp(4, b"x")), Ok(()));
-    assert_eq!(told(&samples::ping(4)), Ok(()));
+    assert_eq!(try_error(&samples::udp(4, b"x")), Ok(()));
+    assert_eq!(try_error(&samples::ping(4)), Ok(()));
     let error = samples::icmp(4, 3, 1, [0; 4], &samples::reply(4, UDP, b""));
-    assert_eq!(told(&error), Err(ReplyError::NotAllowed));
-    assert_eq!(told(&samples::icmp(4, 5, 1, [0; 4], &[0; 28])), Err(ReplyError::NotAllowed));
-    assert_eq!(told(&samples::fragment4(9, false, b"x")), Err(ReplyError::NotAllowed));
+    assert_eq!(try_error(&error), Err(ReplyError::NotAllowed));
+    assert_eq!(try_error(&samples::icmp(4, 5, 1, [0; 4], &[0; 28])), Err(ReplyError::NotAllowed));
+    assert_eq!(try_error(&samples::fragment4(9, false, b"x")), Err(ReplyError::NotAllowed));
     for source in [[0, 0, 0, 0], [127, 0, 0, 1], [224, 0, 0, 1], [255; 4], SERVICE4] {
         let mut bytes = samples::udp(4, b"x");
         bytes[12..16].copy_from_slice(&source);
-        assert_eq!(told(&bytes), Err(ReplyError::NotAllowed), "{source:?}");
+        assert_eq!(try_error(&bytes), Err(ReplyError::NotAllowed), "{source:?}");
     }
     for (first, last, wrong) in [(0xff, 1, true), (0, 0, true), (0, 1, true), (0, 2, false), (0x20, 1, false)]
     {
@@ -471,7 +474,7 @@ fn errors_fragments_and_nobody_get_no_error() {
         bytes[8..24].fill(0);
         bytes[8] = first;
         bytes[23] = last;
-        assert_eq!(told(&bytes).is_err(), wrong);
+        assert_eq!(try_error(&bytes).is_err(), wrong);
     }
 }
 
@@ -553,7 +556,7 @@ proptest! {
     }
 
     #[test]
-    fn the_ttl_keeps_every_checksum_right(ttl in 2u8.., id: u16, payload in prop::collection::vec(any::<u8>(), 0..50)) {
+    fn ttl_decrement_keeps_checksums_valid(ttl in 2u8.., id: u16, payload in prop::collection::vec(any::<u8>(), 0..50)) {
         let mut bytes = samples::udp(4, &payload);
         let (mut header, rest) = etherparse::Ipv4Header::from_slice(&bytes).unwrap();
         header.identification = id;
@@ -567,7 +570,7 @@ proptest! {
     }
 
     #[test]
-    fn sums_agree_whichever_way_they_are_taken(bytes in prop::collection::vec(any::<u8>(), 0..300), offset in 0..5usize) {
+    fn all_sum_functions_agree(bytes in prop::collection::vec(any::<u8>(), 0..300), offset in 0..5usize) {
         let mut naive = 0u64;
         for pair in bytes.chunks(2) {
             naive += u64::from(u16::from_be_bytes([pair[0], pair.get(1).copied().unwrap_or(0)]));
@@ -580,8 +583,8 @@ proptest! {
     }
 
     #[test]
-    fn an_updated_checksum_is_the_whole_one(words in prop::array::uniform5(any::<u16>()), at in 0..5usize, new: u16) {
-        // RFC 1624 §4: a header is never all zeros, and only then do the two differ.
+    fn incremental_checksum_equals_a_full_one(words in prop::array::uniform5(any::<u16>()), at in 0..5usize, new: u16) {
+        // RFC 1624 §4: the two differ only for a header of all zeros, which never occurs.
         prop_assume!(words.iter().enumerate().any(|(i, word)| i != at && *word != 0));
         let sum = |words: &[u16]| checksum::finish(words.iter().map(|word| u64::from(*word)).sum());
         let mut changed = words;
@@ -590,7 +593,7 @@ proptest! {
     }
 
     #[test]
-    fn a_checksum_updated_for_the_time_to_live_is_the_general_one(checksum: u16, ttl in 1..=255u8, protocol: u8) {
+    fn ttl_checksum_update_equals_the_general_update(checksum: u16, ttl in 1..=255u8, protocol: u8) {
         let word = |ttl| u16::from_be_bytes([ttl, protocol]);
         let general = checksum::update(checksum, word(ttl), word(ttl - 1));
         prop_assert_eq!(checksum::with_lower_ttl(checksum.to_be_bytes()), general.to_be_bytes());

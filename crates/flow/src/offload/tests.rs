@@ -35,17 +35,17 @@ fn numbered(length: usize) -> Vec<u8> {
 }
 
 #[test]
-fn a_merged_tcp_packet_is_cut_as_the_card_would_cut_it() {
+fn merged_tcp_packet_is_segmented_as_a_nic_would() {
     for family in [4, 6] {
         let payload = numbered(60_001);
         let mut merged = samples::tcp(family, ACK | PSH | FIN | CWR | ECE, &payload);
-        // A checksum still to be filled in.
+        // The checksum is incomplete.
         let at = if family == 4 { 36 } else { 56 };
         merged[at..at + 2].copy_from_slice(&[0xde, 0xad]);
         assert_eq!(checksum_error(&merged), Some("TCP"));
         let all = segments(&merged, 1448);
         assert_eq!(all.len(), 42);
-        let mut joined = Vec::new();
+        let mut reassemble = Vec::new();
         for (index, bytes) in all.iter().enumerate() {
             assert_eq!(checksum_error(bytes), None);
             let packet = parse(bytes.as_slice(), Link::Ip).unwrap();
@@ -63,32 +63,32 @@ fn a_merged_tcp_packet_is_cut_as_the_card_would_cut_it() {
             if family == 4 {
                 assert_eq!(word(bytes, 4).unwrap(), word(&merged, 4).unwrap() + index as u16);
             }
-            // Options, window and ports stay.
+            // Options, window and ports are unchanged.
             let (l4, payload) = (usize::from(packet.l4_offset), usize::from(packet.payload_offset()));
             assert_eq!(bytes[l4 + 20..payload], merged[l4 + 20..payload]);
             assert_eq!(bytes[l4..l4 + 4], merged[l4..l4 + 4]);
-            joined.extend_from_slice(&bytes[payload..]);
+            reassemble.extend_from_slice(&bytes[payload..]);
         }
-        assert_eq!(joined, payload);
+        assert_eq!(reassemble, payload);
     }
 }
 
 #[test]
-fn a_merged_datagram_is_cut_into_datagrams() {
+fn merged_datagram_is_split_into_datagrams() {
     for family in [4, 6] {
         let payload = numbered(3001);
         let merged = samples::udp(family, &payload);
         let all = segments(&merged, 1000);
         assert_eq!(all.len(), 4);
-        let mut joined = Vec::new();
+        let mut reassemble = Vec::new();
         for bytes in &all {
             assert_eq!(checksum_error(bytes), None);
             let sliced = SlicedPacket::from_ip(bytes).unwrap();
             let Some(TransportSlice::Udp(udp)) = sliced.transport else { panic!("UDP") };
             assert_ne!(udp.checksum(), 0);
-            joined.extend_from_slice(udp.payload());
+            reassemble.extend_from_slice(udp.payload());
         }
-        assert_eq!(joined, payload);
+        assert_eq!(reassemble, payload);
     }
     let mut unsummed = samples::udp(4, &numbered(2000));
     unsummed[26..28].fill(0);
@@ -98,7 +98,7 @@ fn a_merged_datagram_is_cut_into_datagrams() {
 }
 
 #[test]
-fn what_is_not_merged_comes_out_as_one() {
+fn unmerged_packet_is_emitted_once() {
     for payload in [&b""[..], b"x", &[7; 100]] {
         let bytes = samples::tcp(4, ACK | PSH, payload);
         assert_eq!(segments(&bytes, 100), [bytes]);
@@ -107,8 +107,8 @@ fn what_is_not_merged_comes_out_as_one() {
 }
 
 #[test]
-fn what_cannot_be_cut_is_named() {
-    let mut nothing = |_: &mut [u8]| panic!("nothing is emitted");
+fn unsupported_packets_return_an_error() {
+    let mut nothing = |_: &mut [u8]| panic!("nothing must be emitted");
     let mut cut = |bytes: &[u8], size| segment(bytes, size, 0, &mut Vec::new(), &mut nothing);
     assert_eq!(cut(&samples::tcp(4, ACK, b"xx"), 0), Err(OffloadError::Size));
     assert_eq!(cut(&samples::ping(4), 1), Err(OffloadError::Unsupported));
@@ -153,12 +153,12 @@ fn a_partial_checksum_is_finished() {
     assert_eq!(fill_checksum(&mut samples::ping(4)), Err(OffloadError::Unsupported));
 }
 
-/// Puts fragments together again, by `etherparse`, last one first.
-fn joined(all: &[Vec<u8>]) -> Option<Vec<u8>> {
+/// Reassembles fragments with `etherparse`, in reverse order.
+fn reassemble(all: &[Vec<u8>]) -> Option<Vec<u8>> {
     let mut pool = IpDefragPool::<(), ()>::new();
     let mut whole = None;
     for bytes in all.iter().rev() {
-        assert!(whole.is_none(), "complete before the last");
+        assert!(whole.is_none(), "reassembled before the last fragment");
         let sliced = SlicedPacket::from_ip(bytes).unwrap();
         whole = pool.process_sliced_packet(&sliced, (), ()).unwrap();
     }
@@ -166,12 +166,12 @@ fn joined(all: &[Vec<u8>]) -> Option<Vec<u8>> {
 }
 
 #[test]
-fn fragments_fit_and_come_together_again() {
+fn fragments_fit_the_mtu_and_reassemble() {
     for family in [4, 6] {
         let mut bytes = samples::udp(family, &numbered(4000));
         if family == 4 {
             assert_eq!(
-                fragment(&bytes, 1500, 0, 0, &mut Vec::new(), |_| panic!("nothing is emitted")),
+                fragment(&bytes, 1500, 0, 0, &mut Vec::new(), |_| panic!("nothing must be emitted")),
                 Err(OffloadError::DontFragment)
             );
             bytes[6] &= !0x40;
@@ -184,19 +184,19 @@ fn fragments_fit_and_come_together_again() {
                 assert!(one.len() <= usize::from(mtu));
                 assert!(
                     index + 1 == all.len() || one.len() + 8 > usize::from(mtu),
-                    "no smaller than need be"
+                    "a fragment is smaller than necessary"
                 );
                 assert_eq!(checksum_error_of_header(one), None);
                 let kind = parse(one.as_slice(), Link::Ip).unwrap().kind;
                 assert_eq!(kind == PacketKind::Datagram, index == 0);
                 assert_eq!(kind == PacketKind::LaterFragment, index != 0);
             }
-            assert_eq!(joined(&all).unwrap(), bytes[header..]);
-            // The twin: with one missing there is no whole.
-            assert_eq!(joined(&all[1..]), None);
+            assert_eq!(reassemble(&all).unwrap(), bytes[header..]);
+            // Negative control: reassembly fails if a fragment is missing.
+            assert_eq!(reassemble(&all[1..]), None);
         }
         assert_eq!(fragments(&bytes, 4100), [bytes.clone()]);
-        let small = fragment(&bytes, 27, 0, 0, &mut Vec::new(), |_| panic!("nothing is emitted"));
+        let small = fragment(&bytes, 27, 0, 0, &mut Vec::new(), |_| panic!("nothing must be emitted"));
         assert_eq!(small, Err(OffloadError::Size));
     }
 }
@@ -211,10 +211,10 @@ fn a_fragment_is_fragmented_again() {
     let mut bytes = samples::udp(4, &numbered(4000));
     bytes[6] &= !0x40;
     let twice: Vec<Vec<u8>> = fragments(&bytes, 1500).iter().flat_map(|one| fragments(one, 600)).collect();
-    assert_eq!(joined(&twice).unwrap(), bytes[20..]);
-    // IPv6 is not: only its sender does that.
+    assert_eq!(reassemble(&twice).unwrap(), bytes[20..]);
+    // An IPv6 fragment is not fragmented again, because only its sender may do that.
     let bytes = samples::fragment6(1, true, &[0; 64]);
-    let again = fragment(&bytes, 80, 0, 0, &mut Vec::new(), |_| panic!("nothing is emitted"));
+    let again = fragment(&bytes, 80, 0, 0, &mut Vec::new(), |_| panic!("nothing must be emitted"));
     assert_eq!(again, Err(OffloadError::Unsupported));
 }
 
@@ -239,14 +239,14 @@ fn only_copied_options_are_in_later_fragments() {
 
 proptest! {
     #[test]
-    fn segments_join_to_the_whole(length in 0..5000usize, size in 1u16..2000, family in prop::sample::select(vec![4u8, 6])) {
+    fn segments_concatenate_to_the_original_payload(length in 0..5000usize, size in 1u16..2000, family in prop::sample::select(vec![4u8, 6])) {
         let payload = numbered(length);
-        let mut joined = Vec::new();
+        let mut reassemble = Vec::new();
         for bytes in segments(&samples::tcp(family, ACK, &payload), size) {
             prop_assert_eq!(checksum_error(&bytes), None);
-            joined.extend_from_slice(&bytes[usize::from(parse(bytes.as_slice(), Link::Ip).unwrap().payload_offset())..]);
+            reassemble.extend_from_slice(&bytes[usize::from(parse(bytes.as_slice(), Link::Ip).unwrap().payload_offset())..]);
         }
-        prop_assert_eq!(joined, payload);
+        prop_assert_eq!(reassemble, payload);
     }
 
     #[test]

@@ -1,7 +1,7 @@
-//! From bytes to a [`Packet`].
+//! Parses a frame into a [`Packet`].
 //!
-//! The IPv4 header checksum is not verified (a deviation from RFC 1812 §5.2.2): every change of ours updates it incrementally, so a
-//! damaged header stays visibly damaged and whoever takes the packet out of the tunnel drops it.
+//! The IPv4 header checksum is not verified, which deviates from RFC 1812 §5.2.2. Every rewrite updates it
+//! incrementally, so a corrupt header stays detectable and the decapsulating host drops the packet.
 
 use super::{Fragment, Link, Packet, PacketKind, Reader, tcp_flags};
 use crate::key::{FlowKey, ICMP, ICMPV6, TCP, UDP, mapped};
@@ -14,10 +14,10 @@ pub(crate) const ETHERTYPE_IPV6: u16 = 0x86dd;
 const ETHERTYPE_VLAN: u16 = 0x8100;
 const ETHERTYPE_SERVICE_VLAN: u16 = 0x88a8;
 
-/// VLAN tags that are looked through: a customer's within a provider's.
+/// The most VLAN tags that the parser skips: a customer tag inside a provider tag.
 const MAX_VLAN_TAGS: usize = 2;
-/// IPv6 extension headers that are looked through: each of the four kinds once, destination options a second time (RFC 8200 §4.1),
-/// and one to spare. It bounds the verifier's work.
+/// The most IPv6 extension headers that the parser skips: each of the four kinds once, destination options a second
+/// time (RFC 8200 §4.1), and one spare. The limit bounds the verifier's work.
 const MAX_EXTENSIONS: usize = 6;
 
 const HOP_BY_HOP: u8 = 0;
@@ -27,16 +27,16 @@ const DESTINATION_OPTIONS: u8 = 60;
 
 macro_rules! reasons {
     ($($(#[$doc:meta])* $variant:ident = $name:literal,)*) => {
-        /// Why a frame makes no [`Packet`]. Each has a counter of its own.
+        /// The reason why a frame cannot be parsed. Each reason has its own counter.
         #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
         #[repr(u8)]
         pub enum Reason { $($(#[$doc])* $variant,)* }
 
         impl Reason {
-            /// All of them, in the order of their numbers.
+            /// All reasons, in numerical order.
             pub const ALL: &[Self] = &[$(Self::$variant),*];
 
-            /// The reason as it stands in metrics.
+            /// The reason's label in metrics.
             pub const fn name(self) -> &'static str {
                 match self { $(Self::$variant => $name,)* }
             }
@@ -45,35 +45,35 @@ macro_rules! reasons {
 }
 
 reasons! {
-    /// Neither IPv4 nor IPv6 by its ethertype: not ours, the kernel's.
+    /// The ethertype is neither IPv4 nor IPv6, so the frame belongs to the kernel.
     NotIp = "not_ip",
     /// Shorter than its Ethernet header.
     EthernetTruncated = "ethernet_truncated",
     /// More than two VLAN tags: not supported.
     VlanDepth = "vlan_depth",
-    /// The version in the IP header is not the one promised (or neither 4 nor 6).
+    /// The IP version does not match the ethertype, or is neither 4 nor 6.
     IpVersion = "ip_version",
     /// Shorter than an IPv4 header.
     Ipv4Truncated = "ipv4_truncated",
     /// IPv4 header length under 20 bytes, or over the total length.
     Ipv4HeaderLength = "ipv4_header_length",
-    /// The IPv4 total length is more than the frame has.
+    /// The IPv4 total length exceeds the frame.
     Ipv4TotalLength = "ipv4_total_length",
     /// Shorter than an IPv6 header.
     Ipv6Truncated = "ipv6_truncated",
-    /// The IPv6 payload length is more than the frame has.
+    /// The IPv6 payload length exceeds the frame.
     Ipv6PayloadLength = "ipv6_payload_length",
     /// A jumbogram (RFC 2675): not supported.
     Ipv6Jumbogram = "ipv6_jumbogram",
-    /// An extension header goes beyond the packet.
+    /// An extension header extends beyond the packet.
     Ipv6ExtensionTruncated = "ipv6_extension_truncated",
     /// Hop-by-hop options anywhere but first (RFC 8200 §4.1), or a fragment header in a fragment.
     Ipv6ExtensionOrder = "ipv6_extension_order",
-    /// More extension headers than are looked through: not supported.
+    /// More extension headers than the parser skips: not supported.
     Ipv6ExtensionCount = "ipv6_extension_count",
-    /// A routing header with segments left (RFC 8200 §4.4, RFC 5095): we are not the packet's last stop.
+    /// A routing header with segments left (RFC 8200 §4.4, RFC 5095): this host is not the final destination.
     Ipv6SegmentsLeft = "ipv6_segments_left",
-    /// A fragment whose length or place is impossible: not a multiple of eight bytes, empty, or beyond 65,535.
+    /// A fragment with an impossible length or offset: not a multiple of eight bytes, empty, or beyond 65,535.
     FragmentRange = "fragment_range",
     /// A first fragment without the whole transport header, or a second one that overlaps it (RFC 1858, RFC 7112).
     FragmentTiny = "fragment_tiny",
@@ -91,22 +91,22 @@ reasons! {
     IcmpTruncated = "icmp_truncated",
     /// An ICMP error that quotes less than an IP header and four bytes of ports.
     QuoteTruncated = "quote_truncated",
-    /// An ICMP error whose quote is no packet of the error's IP version.
+    /// An ICMP error whose quote is not a packet of the error's IP version.
     QuoteOdd = "quote_odd",
     /// An ICMP error about a packet that its receiver did not send.
     QuoteMismatch = "quote_mismatch",
-    /// An ICMP error about neither TCP nor UDP, or about a later fragment: it has no flow.
+    /// An ICMP error that quotes neither TCP nor UDP, or quotes a later fragment, and so identifies no flow.
     QuoteUnsupported = "quote_unsupported",
 }
 
-/// A frame that makes no [`Packet`]: why, and whom it was for.
+/// A frame that cannot be parsed, with the reason and its destination.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ParseError {
-    /// What is wrong with it.
+    /// The reason why parsing failed.
     pub reason: Reason,
     /// 4 or 6 if `destination` is known, else 0.
     pub family: u8,
-    /// The destination, IPv4 as mapped, so that a packet for somebody else is still passed on.
+    /// The destination address, IPv4-mapped for IPv4. It lets the caller pass on a packet that is not for a VIP.
     pub destination: [u8; 16],
 }
 
@@ -118,50 +118,52 @@ impl core::fmt::Display for ParseError {
 
 impl core::error::Error for ParseError {}
 
-/// Reads `frame`, which starts with `link`.
+/// Parses `frame`, whose first header is `link`.
 #[inline(always)]
 pub fn parse<R: Reader + ?Sized>(frame: &R, link: Link) -> Result<Packet, ParseError> {
     parse_as::<R, ANY>(frame, link)
 }
 
-/// [`parse`] for most packets of `FAMILY` (4 or 6) alone: whole TCP and UDP over Ethernet, without VLAN tags, IPv4 options and IPv6
-/// extension headers. `None` for others, right or not: only [`parse`] says what they are.
+/// The fast path of [`parse`] for one `FAMILY` (4 or 6): unfragmented TCP and UDP over Ethernet, without VLAN tags,
+/// IPv4 options or IPv6 extension headers. It returns `None` for all other frames, valid or not, which then need
+/// [`parse`].
 ///
-/// It is the same code with the rest left out, so that a program in the kernel is short where most packets go.
+/// It is the same code with the other cases compiled out, which keeps the XDP program's common path short.
 #[inline(always)]
 pub fn parse_plain<R: Reader + ?Sized, const FAMILY: u8>(frame: &R) -> Option<Packet> {
     parse_as::<R, FAMILY>(frame, Link::Ethernet).ok()
 }
 
-/// For [`parse_as`]: any packet.
+/// The value of `PLAIN` that makes [`parse_as`] accept any packet.
 const ANY: u8 = 0;
 
-/// With [`ANY`] [`parse`], or with a family [`parse_plain`]: then an error may be any.
+/// Implements [`parse`] if `PLAIN` is [`ANY`], and [`parse_plain`] if it is a family. In the second case the reason of
+/// an error is meaningless.
 #[inline(always)]
 fn parse_as<R: Reader + ?Sized, const PLAIN: u8>(frame: &R, link: Link) -> Result<Packet, ParseError> {
     let (ethertype, l3) = match link {
-        Link::Ethernet => ethernet::<R, PLAIN>(frame).map_err(nameless)?,
+        Link::Ethernet => ethernet::<R, PLAIN>(frame).map_err(without_destination)?,
         Link::Ip => match frame.read::<1>(0).map(|[first]| first >> 4) {
             Some(4) => (ETHERTYPE_IPV4, 0),
             Some(6) => (ETHERTYPE_IPV6, 0),
-            Some(_) => return Err(nameless(Reason::IpVersion)),
-            None => return Err(nameless(Reason::Ipv4Truncated)),
+            Some(_) => return Err(without_destination(Reason::IpVersion)),
+            None => return Err(without_destination(Reason::Ipv4Truncated)),
         },
     };
     match ethertype {
         ETHERTYPE_IPV4 if PLAIN != 6 => ipv4::<R, PLAIN>(frame, l3),
         ETHERTYPE_IPV6 if PLAIN != 4 => ipv6::<R, PLAIN>(frame, l3),
-        _ => Err(nameless(Reason::NotIp)),
+        _ => Err(without_destination(Reason::NotIp)),
     }
 }
 
-/// An error of a packet whose destination is not known.
+/// An error for a packet whose destination is unknown.
 #[inline(always)]
-const fn nameless(reason: Reason) -> ParseError {
+const fn without_destination(reason: Reason) -> ParseError {
     ParseError { reason, family: 0, destination: [0; 16] }
 }
 
-/// The innermost ethertype, and where what it names starts.
+/// The innermost ethertype, and the offset of its payload.
 #[inline(always)]
 fn ethernet<R: Reader + ?Sized, const PLAIN: u8>(frame: &R) -> Result<(u16, usize), Reason> {
     let Some(header) = frame.read::<14>(0) else { return Err(Reason::EthernetTruncated) };
@@ -188,16 +190,16 @@ const fn is_vlan(ethertype: u16) -> bool {
 
 #[inline(always)]
 fn ipv4<R: Reader + ?Sized, const PLAIN: u8>(frame: &R, l3: usize) -> Result<Packet, ParseError> {
-    let Some(h) = frame.read::<20>(l3) else { return Err(nameless(Reason::Ipv4Truncated)) };
+    let Some(h) = frame.read::<20>(l3) else { return Err(without_destination(Reason::Ipv4Truncated)) };
     if h[0] >> 4 != 4 {
-        return Err(nameless(Reason::IpVersion));
+        return Err(without_destination(Reason::IpVersion));
     }
     let source = mapped([h[12], h[13], h[14], h[15]]);
     let destination = mapped([h[16], h[17], h[18], h[19]]);
     let fail = |reason| ParseError { reason, family: 4, destination };
 
     if PLAIN != ANY && (h[0] != 0x45 || u16::from_be_bytes([h[6], h[7]]) & 0x3fff != 0) {
-        return Err(nameless(Reason::Ipv4HeaderLength));
+        return Err(without_destination(Reason::Ipv4HeaderLength));
     }
     let header_length = if PLAIN != ANY { 20 } else { ipv4_header_length(h[0]) };
     let total = u16::from_be_bytes([h[2], h[3]]);
@@ -209,7 +211,7 @@ fn ipv4<R: Reader + ?Sized, const PLAIN: u8>(frame: &R, l3: usize) -> Result<Pac
     }
     let id = u32::from(u16::from_be_bytes([h[4], h[5]]));
     let fragment_field = u16::from_be_bytes([h[6], h[7]]);
-    let place = (fragment_field & 0x1fff) << 3;
+    let fragment_offset = (fragment_field & 0x1fff) << 3;
     let more = fragment_field & 0x2000 != 0;
 
     let mut packet = Packet {
@@ -236,48 +238,57 @@ fn ipv4<R: Reader + ?Sized, const PLAIN: u8>(frame: &R, l3: usize) -> Result<Pac
         dont_fragment: fragment_field & 0x4000 != 0,
     };
     if PLAIN == ANY {
-        packet.fragment = fragment(packet.l4_length, header_length, place, more, id).map_err(fail)?;
+        packet.fragment =
+            fragment(packet.l4_length, header_length, fragment_offset, more, id).map_err(fail)?;
     }
-    transport::<R, PLAIN>(frame, &mut packet, place).map_err(fail)?;
+    transport::<R, PLAIN>(frame, &mut packet, fragment_offset).map_err(fail)?;
     Ok(packet)
 }
 
-/// The length in bytes that the first byte of an IPv4 header tells.
+/// The length of an IPv4 header in bytes, from its first byte.
 #[inline(always)]
 const fn ipv4_header_length(first: u8) -> u16 {
     ((first & 0x0f) as u16) << 2
 }
 
-/// What a fragment of `length` bytes at `place` is; `before` is the length of the headers that every fragment repeats.
+/// Classifies and validates a fragment of `length` bytes at `fragment_offset`. `before` is the length of the headers
+/// that every fragment repeats.
 #[inline(always)]
-const fn fragment(length: u16, before: u16, place: u16, more: bool, id: u32) -> Result<Fragment, Reason> {
-    if place == 0 && !more {
+const fn fragment(
+    length: u16,
+    before: u16,
+    fragment_offset: u16,
+    more: bool,
+    id: u32,
+) -> Result<Fragment, Reason> {
+    if fragment_offset == 0 && !more {
         return Ok(Fragment::Whole);
     }
-    let end = (place as u32).wrapping_add(length as u32).wrapping_add(before as u32);
+    let end = (fragment_offset as u32).wrapping_add(length as u32).wrapping_add(before as u32);
     if length == 0 || more && length & 7 != 0 || end > 0xffff {
         return Err(Reason::FragmentRange);
     }
-    Ok(if place == 0 { Fragment::First { id } } else { Fragment::Later { id } })
+    Ok(if fragment_offset == 0 { Fragment::First { id } } else { Fragment::Later { id } })
 }
 
 #[inline(always)]
 fn ipv6<R: Reader + ?Sized, const PLAIN: u8>(frame: &R, l3: usize) -> Result<Packet, ParseError> {
-    // Two reads, because two addresses and a header at once are too much for the eBPF stack in some callers.
-    let Some(h) = frame.read::<8>(l3) else { return Err(nameless(Reason::Ipv6Truncated)) };
+    // Header and addresses are read separately, because one read of all 40 bytes overflows the BPF stack in some
+    // callers.
+    let Some(h) = frame.read::<8>(l3) else { return Err(without_destination(Reason::Ipv6Truncated)) };
     if h[0] >> 4 != 6 {
-        return Err(nameless(Reason::IpVersion));
+        return Err(without_destination(Reason::IpVersion));
     }
     let (Some(source), Some(destination)) =
         (frame.read::<16>(l3.wrapping_add(8)), frame.read::<16>(l3.wrapping_add(24)))
     else {
-        return Err(nameless(Reason::Ipv6Truncated));
+        return Err(without_destination(Reason::Ipv6Truncated));
     };
     let fail = |reason| ParseError { reason, family: 6, destination };
 
     let payload = u16::from_be_bytes([h[4], h[5]]);
     let available = frame.len().wrapping_sub(l3).wrapping_sub(40);
-    // A length that does not fit beside the header in 16 bits is more than any frame of ours has.
+    // The total length must fit in 16 bits. No frame that a forwarder receives is longer.
     if usize::from(payload) > available || payload > u16::MAX.wrapping_sub(40) {
         return Err(fail(Reason::Ipv6PayloadLength));
     }
@@ -285,7 +296,7 @@ fn ipv6<R: Reader + ?Sized, const PLAIN: u8>(frame: &R, l3: usize) -> Result<Pac
         return Err(fail(Reason::Ipv6Jumbogram));
     }
     if PLAIN != ANY && is_extension(h[6]) {
-        return Err(nameless(Reason::Ipv6ExtensionCount));
+        return Err(without_destination(Reason::Ipv6ExtensionCount));
     }
     let total = payload.wrapping_add(40);
     let end = l3.wrapping_add(usize::from(total));
@@ -316,24 +327,24 @@ fn ipv6<R: Reader + ?Sized, const PLAIN: u8>(frame: &R, l3: usize) -> Result<Pac
         tos: h[0] << 4 | h[1] >> 4,
         dont_fragment: true,
     };
-    // RFC 8200 §4.5 checks the payload length of the whole, which leaves the IPv6 header out.
+    // RFC 8200 §4.5 limits the payload length of the reassembled packet, which excludes the IPv6 header.
     let before = chain.before_fragment;
     let length = if chain.fragmented { chain.fragment_length } else { l4_length };
-    packet.fragment = fragment(length, before, chain.place, chain.more, chain.id).map_err(fail)?;
-    transport::<R, PLAIN>(frame, &mut packet, chain.place).map_err(fail)?;
+    packet.fragment = fragment(length, before, chain.fragment_offset, chain.more, chain.id).map_err(fail)?;
+    transport::<R, PLAIN>(frame, &mut packet, chain.fragment_offset).map_err(fail)?;
     Ok(packet)
 }
 
-/// What a chain of extension headers leads to.
+/// The result of walking a chain of extension headers.
 struct Chain {
-    /// The first header that is not looked through.
+    /// The type of the first header that is not skipped.
     next: u8,
-    /// Where it starts.
+    /// The offset of that header.
     offset: usize,
     /// There was a fragment header.
     fragmented: bool,
-    /// The fragment's place in the whole, in bytes.
-    place: u16,
+    /// The fragment offset, in bytes.
+    fragment_offset: u16,
     /// More fragments follow.
     more: bool,
     /// The fragment's identification.
@@ -344,21 +355,21 @@ struct Chain {
     before_fragment: u16,
 }
 
-/// Follows the headers from `offset` to `end`, the packet's; the first one is `next`.
+/// Walks the extension headers from `start` to at most the packet's `end`. `next` is the type of the first one.
 #[inline(always)]
 fn extensions<R: Reader + ?Sized>(frame: &R, start: usize, end: usize, next: u8) -> Result<Chain, Reason> {
     let mut chain = Chain {
         next,
         offset: start,
         fragmented: false,
-        place: 0,
+        fragment_offset: 0,
         more: false,
         id: 0,
         fragment_length: 0,
         before_fragment: 0,
     };
     for position in 0..MAX_EXTENSIONS {
-        if !is_extension(chain.next) || chain.place != 0 {
+        if !is_extension(chain.next) || chain.fragment_offset != 0 {
             return Ok(chain);
         }
         if chain.next == HOP_BY_HOP && position != 0 || chain.next == FRAGMENT && chain.fragmented {
@@ -373,7 +384,7 @@ fn extensions<R: Reader + ?Sized>(frame: &R, start: usize, end: usize, next: u8)
         if chain.next == FRAGMENT {
             let field = u16::from_be_bytes([h[2], h[3]]);
             chain.fragmented = true;
-            chain.place = field & 0xfff8;
+            chain.fragment_offset = field & 0xfff8;
             chain.more = field & 1 != 0;
             chain.id = u32::from_be_bytes([h[4], h[5], h[6], h[7]]);
             chain.before_fragment = chain.offset.wrapping_sub(start) as u16;
@@ -390,7 +401,11 @@ fn extensions<R: Reader + ?Sized>(frame: &R, start: usize, end: usize, next: u8)
             return Err(if chain.fragmented { Reason::FragmentTiny } else { Reason::Ipv6ExtensionTruncated });
         }
     }
-    if is_extension(chain.next) && chain.place == 0 { Err(Reason::Ipv6ExtensionCount) } else { Ok(chain) }
+    if is_extension(chain.next) && chain.fragment_offset == 0 {
+        Err(Reason::Ipv6ExtensionCount)
+    } else {
+        Ok(chain)
+    }
 }
 
 #[inline(always)]
@@ -398,17 +413,21 @@ const fn is_extension(next: u8) -> bool {
     matches!(next, HOP_BY_HOP | ROUTING | FRAGMENT | DESTINATION_OPTIONS)
 }
 
-/// Reads what follows the IP headers and fills in ports and kind; `place` is the fragment's.
+/// Parses the transport header, and fills in the packet's ports and kind.
 #[inline(always)]
 fn transport<R: Reader + ?Sized, const PLAIN: u8>(
     frame: &R,
     packet: &mut Packet,
-    place: u16,
+    fragment_offset: u16,
 ) -> Result<(), Reason> {
     if let Fragment::Later { .. } = packet.fragment {
         packet.kind = PacketKind::LaterFragment;
         // RFC 1858 §4: a second fragment at byte 8 would overwrite the TCP flags of the first.
-        return if packet.key.protocol == TCP && place == 8 { Err(Reason::FragmentTiny) } else { Ok(()) };
+        return if packet.key.protocol == TCP && fragment_offset == 8 {
+            Err(Reason::FragmentTiny)
+        } else {
+            Ok(())
+        };
     }
     match (packet.key.protocol, packet.key.family) {
         (TCP, _) => tcp(frame, packet),
@@ -419,9 +438,9 @@ fn transport<R: Reader + ?Sized, const PLAIN: u8>(
     }
 }
 
-/// The reason for a transport header that the packet is too short for.
+/// The reason for a truncated transport header: `whole`, unless the packet is a fragment.
 #[inline(always)]
-const fn short(packet: &Packet, whole: Reason) -> Reason {
+const fn truncation_reason(packet: &Packet, whole: Reason) -> Reason {
     match packet.fragment {
         Fragment::Whole => whole,
         _ => Reason::FragmentTiny,
@@ -431,7 +450,7 @@ const fn short(packet: &Packet, whole: Reason) -> Reason {
 #[inline(always)]
 fn tcp<R: Reader + ?Sized>(frame: &R, packet: &mut Packet) -> Result<(), Reason> {
     if packet.l4_length < 20 {
-        return Err(short(packet, Reason::TcpTruncated));
+        return Err(truncation_reason(packet, Reason::TcpTruncated));
     }
     let Some(h) = frame.read::<20>(usize::from(packet.l4_offset)) else { return Err(Reason::TcpTruncated) };
     let header_length = u16::from(h[12] >> 4) << 2;
@@ -439,7 +458,7 @@ fn tcp<R: Reader + ?Sized>(frame: &R, packet: &mut Packet) -> Result<(), Reason>
         return Err(Reason::TcpDataOffset);
     }
     if header_length > packet.l4_length {
-        return Err(short(packet, Reason::TcpDataOffset));
+        return Err(truncation_reason(packet, Reason::TcpDataOffset));
     }
     let flags = h[13];
     if flags & tcp_flags::SYN != 0 && flags & (tcp_flags::FIN | tcp_flags::RST) != 0 {
@@ -461,11 +480,11 @@ fn tcp<R: Reader + ?Sized>(frame: &R, packet: &mut Packet) -> Result<(), Reason>
 #[inline(always)]
 fn udp<R: Reader + ?Sized>(frame: &R, packet: &mut Packet) -> Result<(), Reason> {
     if packet.l4_length < 8 {
-        return Err(short(packet, Reason::UdpTruncated));
+        return Err(truncation_reason(packet, Reason::UdpTruncated));
     }
     let Some(h) = frame.read::<8>(usize::from(packet.l4_offset)) else { return Err(Reason::UdpTruncated) };
     let length = u16::from_be_bytes([h[4], h[5]]);
-    // A first fragment has only part of what its UDP header counts. What is beyond the UDP length (RFC 9868) stays with the packet.
+    // A first fragment holds only part of the UDP length. Bytes beyond the UDP length (RFC 9868) stay in the packet.
     if length < 8 || packet.fragment == Fragment::Whole && length > packet.l4_length {
         return Err(Reason::UdpLength);
     }
@@ -479,7 +498,7 @@ fn udp<R: Reader + ?Sized>(frame: &R, packet: &mut Packet) -> Result<(), Reason>
 #[inline(always)]
 fn icmp<R: Reader + ?Sized>(frame: &R, packet: &mut Packet) -> Result<(), Reason> {
     if packet.l4_length < 8 {
-        return Err(short(packet, Reason::IcmpTruncated));
+        return Err(truncation_reason(packet, Reason::IcmpTruncated));
     }
     let Some([kind, code]) = frame.read::<2>(usize::from(packet.l4_offset)) else {
         return Err(Reason::IcmpTruncated);
@@ -490,7 +509,8 @@ fn icmp<R: Reader + ?Sized>(frame: &R, packet: &mut Packet) -> Result<(), Reason
     }
     match (packet.key.family, kind) {
         (4, 8) | (6, 128) if code == 0 => packet.kind = PacketKind::EchoRequest,
-        // RFC 792: unreachable, time exceeded, parameter problem. Source quench is dead (RFC 6633), a redirect is for the link.
+        // RFC 792: unreachable, time exceeded, parameter problem. Source quench is deprecated (RFC 6633), and redirects
+        // concern only the link.
         (4, 3 | 11 | 12) => return quote(frame, packet),
         // RFC 4443: unreachable, too big, time exceeded, parameter problem.
         (6, 1..=4) => return quote(frame, packet),
@@ -500,7 +520,7 @@ fn icmp<R: Reader + ?Sized>(frame: &R, packet: &mut Packet) -> Result<(), Reason
     Ok(())
 }
 
-/// Reads the packet that an ICMP error quotes: one from the service to the client.
+/// Parses the packet that an ICMP error quotes, which went from the service to the client.
 #[inline(always)]
 fn quote<R: Reader + ?Sized>(frame: &R, packet: &mut Packet) -> Result<(), Reason> {
     let start = usize::from(packet.l4_offset).wrapping_add(8);
@@ -536,14 +556,14 @@ fn quote<R: Reader + ?Sized>(frame: &R, packet: &mut Packet) -> Result<(), Reaso
         let Some(client) = frame.read::<16>(start.wrapping_add(24)) else {
             return Err(Reason::QuoteTruncated);
         };
-        // Here and not below for both families: what lives shorter is no load for the eBPF stack.
+        // Each family checks this in its own branch, because a shorter lifetime of `service` saves BPF stack.
         if service != packet.key.destination {
             return Err(Reason::QuoteMismatch);
         }
         let Ok(chain) = extensions(frame, start.wrapping_add(40), end, h[6]) else {
             return Err(Reason::QuoteUnsupported);
         };
-        if chain.place != 0 {
+        if chain.fragment_offset != 0 {
             return Err(Reason::QuoteUnsupported);
         }
         (client, chain.next, chain.offset)

@@ -1,7 +1,7 @@
-//! How this crate touches bytes: by value, with one bounds compare per header, so that the kernel's verifier can follow.
+//! Access to a frame's bytes. Headers are read by value with one bounds check each, which the BPF verifier can follow.
 
-/// Bytes to spare in front of a frame: enough for Ethernet (14), IPv6 (40), UDP (8) and a hand-off's Geneve header (40), and for
-/// two VLAN tags more.
+/// The bytes to reserve in front of a frame: enough for Ethernet (14), IPv6 (40), UDP (8), a hand-off's Geneve header
+/// (40) and two VLAN tags.
 pub const HEADROOM: usize = 128;
 
 /// Reads bytes of a frame.
@@ -9,7 +9,7 @@ pub trait Reader {
     /// The frame's length in bytes.
     fn len(&self) -> usize;
 
-    /// `N` bytes from `offset` on; `None` if the frame ends before.
+    /// Reads `N` bytes at `offset`. Returns `None` if the frame is too short.
     fn read<const N: usize>(&self, offset: usize) -> Option<[u8; N]>;
 
     /// Whether the frame has no bytes.
@@ -43,20 +43,22 @@ impl<R: Reader + ?Sized> Reader for &R {
     }
 }
 
-/// A frame that can be rewritten in place. Every change of length moves the offsets of a [`Packet`](super::Packet) parsed before.
+/// A frame that can be rewritten in place. Changing its length invalidates the offsets of a [`Packet`](super::Packet)
+/// that was parsed earlier.
 pub trait Frame: Reader {
-    /// Writes `bytes` at `offset`; false, and nothing written, if the frame ends before.
+    /// Writes `bytes` at `offset`. Returns false and writes nothing if the frame is too short.
     fn write<const N: usize>(&mut self, offset: usize, bytes: [u8; N]) -> bool;
 
-    /// Moves the frame's start by `delta` bytes, as `bpf_xdp_adjust_head` does: a negative one gives room in front (whose bytes are
-    /// whatever was there), a positive one cuts. False, and nothing moved, if there is no such room.
+    /// Moves the frame's start by `delta` bytes, as `bpf_xdp_adjust_head` does. A negative value adds bytes of
+    /// unspecified content in front, and a positive one removes bytes. Returns false and changes nothing if there is no
+    /// room.
     fn move_head(&mut self, delta: isize) -> bool;
 
-    /// Cuts the frame's end so that `length` bytes stay; false, and nothing cut, if it is shorter.
+    /// Shortens the frame to `length` bytes. Returns false and changes nothing if the frame is shorter than that.
     fn truncate(&mut self, length: usize) -> bool;
 }
 
-/// A frame in a buffer of the host's, with room in front.
+/// A frame in a user-space buffer, with headroom.
 #[derive(Debug)]
 pub struct FrameBuf<'a> {
     storage: &'a mut [u8],
@@ -65,7 +67,8 @@ pub struct FrameBuf<'a> {
 }
 
 impl<'a> FrameBuf<'a> {
-    /// The `length` bytes of `storage` that start at `start`, with everything before as headroom; `None` if they are not all there.
+    /// The frame of `length` bytes at `start` in `storage`. The bytes before it are headroom. Returns `None` if
+    /// `storage` is too short.
     pub fn new(storage: &'a mut [u8], start: usize, length: usize) -> Option<Self> {
         let end = start.checked_add(length)?;
         if end > storage.len() {
@@ -79,17 +82,17 @@ impl<'a> FrameBuf<'a> {
         self.storage.get(self.start..self.end).unwrap_or_default()
     }
 
-    /// The frame's bytes, to change.
+    /// The frame's bytes, mutably.
     pub fn bytes_mut(&mut self) -> &mut [u8] {
         self.storage.get_mut(self.start..self.end).unwrap_or_default()
     }
 
-    /// Where in the storage the frame starts.
+    /// The offset of the frame's first byte in the storage.
     pub const fn start(&self) -> usize {
         self.start
     }
 
-    /// Where in the storage the frame ends (the first byte that is not its own).
+    /// The offset just past the frame's last byte in the storage.
     pub const fn end(&self) -> usize {
         self.end
     }

@@ -1,4 +1,4 @@
-//! Packets for tests, built by `etherparse` so that our own code does not vouch for itself.
+//! Test packets. `etherparse` builds them, so that they are independent of the code under test.
 
 use std::vec;
 use std::vec::Vec;
@@ -108,7 +108,7 @@ pub(crate) fn fragment4(units: u16, more: bool, payload: &[u8]) -> Vec<u8> {
     bytes
 }
 
-/// An IPv6 packet whose headers after the first are `rest`, which `first` names.
+/// An IPv6 packet with the next header `first`, followed by the bytes `rest`.
 pub(crate) fn ipv6(first: u8, rest: &[u8]) -> Vec<u8> {
     let mut bytes = vec![0x60, 0, 0, 0];
     bytes.extend_from_slice(&(rest.len() as u16).to_be_bytes());
@@ -147,7 +147,7 @@ pub(crate) fn ethernet(tags: usize, ip_packet: &[u8]) -> Vec<u8> {
     bytes
 }
 
-/// Says what is wrong with the checksums of an IP packet, by `etherparse`.
+/// Verifies the checksums of an IP packet with `etherparse`, and names the first wrong one.
 pub(crate) fn checksum_error(ip_packet: &[u8]) -> Option<&'static str> {
     let sliced = SlicedPacket::from_ip(ip_packet).expect("an IP packet");
     let (source, destination) = match sliced.net.as_ref().expect("an IP packet") {

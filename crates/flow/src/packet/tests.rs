@@ -36,7 +36,7 @@ fn reason(bytes: &[u8]) -> Reason {
 }
 
 #[test]
-fn a_tcp_segment_is_read_behind_any_link_header() {
+fn tcp_segment_is_parsed_after_any_link_header() {
     for family in [4, 6] {
         let bytes = samples::tcp(family, ACK, b"hello");
         for (tags, l3) in [(0, 14), (1, 18), (2, 22)] {
@@ -87,13 +87,13 @@ fn padding_of_a_short_frame_is_not_payload() {
     frame.resize(80, 0xee);
     assert_eq!(parse(frame.as_slice(), Link::Ethernet).unwrap().payload_length, 0);
     assert_eq!(parse(frame.as_slice(), Link::Ethernet).unwrap().l3_length, 52);
-    // Its twin: where the IP length says so, the same bytes are payload.
+    // Negative control: the same bytes are payload if the IP length includes them.
     frame[17] = 66;
     assert_eq!(parse(frame.as_slice(), Link::Ethernet).unwrap().payload_length, 14);
 }
 
 #[test]
-fn every_cut_has_a_reason_and_none_panics() {
+fn every_truncation_has_a_reason_and_none_panics() {
     for bytes in [
         samples::tcp(4, ACK, b"x"),
         samples::tcp(6, ACK, b"x"),
@@ -123,7 +123,7 @@ fn every_cut_has_a_reason_and_none_panics() {
 }
 
 #[test]
-fn lying_ipv4_headers_are_named() {
+fn invalid_ipv4_headers_have_a_reason() {
     let good = samples::tcp(4, ACK, b"x");
     let with = |at: usize, value: u8| {
         let mut bytes = good.clone();
@@ -136,17 +136,17 @@ fn lying_ipv4_headers_are_named() {
     assert_eq!(with(3, 19).unwrap_err().reason, Reason::Ipv4HeaderLength);
     assert_eq!(with(2, 1).unwrap_err().reason, Reason::Ipv4TotalLength);
     assert_eq!(with(0, 0x55).unwrap_err().reason, Reason::IpVersion);
-    // TCP data offset of 16, and of 60 bytes where there are 33.
+    // TCP data offsets of 16 bytes, and of 60 bytes in a segment of 33.
     assert_eq!(with(32, 0x40).unwrap_err().reason, Reason::TcpDataOffset);
     assert_eq!(with(32, 0xf0).unwrap_err().reason, Reason::TcpDataOffset);
     assert!(with(32, 0x50).is_ok());
-    // Whoever it is for is known all the same.
+    // The error still has the destination.
     let error = with(32, 0x40).unwrap_err();
     assert_eq!((error.family, error.destination), (4, mapped(SERVICE4)));
 }
 
 #[test]
-fn the_ethertype_must_name_the_version() {
+fn ethertype_must_match_the_ip_version() {
     let mut frame = ethernet(0, &samples::tcp(4, ACK, b"padding to forty bytes and more"));
     frame[12..14].copy_from_slice(&[0x86, 0xdd]);
     assert_eq!(parse(frame.as_slice(), Link::Ethernet).unwrap_err().reason, Reason::IpVersion);
@@ -157,7 +157,7 @@ fn the_ethertype_must_name_the_version() {
 }
 
 #[test]
-fn ipv4_options_are_stepped_over() {
+fn ipv4_options_are_skipped() {
     let mut header = Ipv4Header::new(0, 9, etherparse::IpNumber::TCP, CLIENT4, SERVICE4).unwrap();
     header.options = [148, 4, 0, 0].into();
     header.dscp = 10.try_into().unwrap();
@@ -200,11 +200,11 @@ fn udp_lengths_are_checked() {
 }
 
 #[test]
-fn extension_headers_are_looked_through() {
+fn extension_headers_are_skipped() {
     let options = |next: u8| [next, 0, 1, 4, 0, 0, 0, 0];
     let tcp = samples::tcp(6, SYN, b"");
     let mut rest = Vec::new();
-    // Hop-by-hop, destination options, routing (nothing left), an atomic fragment, destination options, TCP.
+    // Hop-by-hop, destination options, routing (no segments left), an atomic fragment, destination options, TCP.
     rest.extend(options(60));
     rest.extend(options(43));
     rest.extend([44, 0, 4, 0, 0, 0, 0, 0]);
@@ -229,7 +229,7 @@ fn extension_headers_are_looked_through() {
     assert_eq!(reason(&samples::ipv6(60, &[60, 0, 0])), Reason::Ipv6ExtensionTruncated);
     assert_eq!(reason(&samples::ipv6(0, &[])), Reason::Ipv6Jumbogram);
 
-    // Six are looked through, seven are not.
+    // The parser skips six extension headers, but not seven.
     for (count, wrong) in [(6usize, false), (7, true)] {
         let mut chain = options(60).repeat(count);
         let last = chain.len() - 8;
@@ -267,7 +267,7 @@ fn all_fragments_of_a_datagram_share_a_key() {
 }
 
 #[test]
-fn an_ipv6_fragment_key_does_not_depend_on_headers_that_only_the_first_fragment_has() {
+fn ipv6_fragment_key_ignores_headers_of_the_first_fragment() {
     let fragment = |next: u8, field: u16, payload: &[u8]| {
         let [f0, f1] = field.to_be_bytes();
         samples::ipv6(44, &[&[next, 0, f0, f1, 1, 2, 3, 4], payload].concat())
@@ -281,9 +281,9 @@ fn an_ipv6_fragment_key_does_not_depend_on_headers_that_only_the_first_fragment_
 }
 
 #[test]
-fn impossible_fragments_are_named() {
+fn impossible_fragments_have_a_reason() {
     let sixteen = [0u8; 16];
-    // More to come, but not a multiple of eight; nothing inside; beyond 65,535.
+    // A non-final fragment that is not a multiple of eight bytes, an empty one, and one that ends beyond 65,535.
     assert_eq!(reason(&samples::fragment4(1, true, &sixteen[..15])), Reason::FragmentRange);
     assert_eq!(reason(&samples::fragment4(1, false, &[])), Reason::FragmentRange);
     assert_eq!(reason(&samples::fragment4(8190, false, &sixteen)), Reason::FragmentRange);
@@ -298,7 +298,7 @@ fn impossible_fragments_are_named() {
     let mut rest = vec![60, 0, 0, 1, 0, 0, 0, 1];
     rest.extend([TCP, 1, 0, 0, 0, 0, 0, 0]);
     assert_eq!(reason(&samples::ipv6(44, &rest)), Reason::FragmentTiny);
-    // One that would overwrite TCP's flags.
+    // A fragment that would overwrite the TCP flags.
     let mut overlap = samples::fragment4(1, false, &sixteen);
     assert!(parse(overlap.as_slice(), Link::Ip).is_ok());
     overlap[9] = TCP;
@@ -323,7 +323,7 @@ fn an_icmp_error_has_the_key_of_its_flow() {
             assert_eq!(reason(&cut), Reason::QuoteTruncated);
             let cut = samples::icmp(family, kinds[0], 0, [0; 4], &whole[..header - 1]);
             assert_eq!(reason(&cut), Reason::QuoteTruncated);
-            // Any other type is nobody's flow.
+            // Other ICMP types belong to no flow.
             assert_eq!(ip(&samples::icmp(family, 200, 0, [0; 4], &whole)).kind, PacketKind::Other);
         }
         let kind = kinds[0];
@@ -346,7 +346,7 @@ fn an_icmp_error_has_the_key_of_its_flow() {
 }
 
 #[test]
-fn pings_and_neighbours_are_told_apart() {
+fn pings_and_neighbour_discovery_are_distinguished() {
     assert_eq!(ip(&samples::ping(4)).kind, PacketKind::EchoRequest);
     assert_eq!(ip(&samples::ping(6)).kind, PacketKind::EchoRequest);
     assert_eq!(ip(&samples::ping(4)).key.protocol, ICMP);
@@ -356,7 +356,7 @@ fn pings_and_neighbours_are_told_apart() {
     }
     assert_eq!(ip(&samples::icmp(6, 132, 0, [0; 4], &[0; 16])).kind, PacketKind::Other);
     assert_eq!(ip(&samples::icmp(4, 0, 0, [0; 4], &[0; 16])).kind, PacketKind::Other);
-    // ICMP over the wrong IP is just another protocol.
+    // ICMP over the wrong IP version is just another protocol.
     assert_eq!(ip(&samples::ipv6(ICMP, &[8, 0, 0, 0, 0, 0, 0, 0])).kind, PacketKind::Other);
 }
 
@@ -380,7 +380,7 @@ fn a_frame_buffer_moves_within_its_storage_only() {
 }
 
 #[test]
-fn every_reason_has_a_name_of_its_own() {
+fn every_reason_has_a_distinct_name() {
     let mut names: Vec<_> = Reason::ALL.iter().map(|reason| reason.name()).collect();
     assert_eq!(Reason::ALL.iter().map(|reason| *reason as usize).max(), Some(names.len() - 1));
     names.sort_unstable();
@@ -389,7 +389,7 @@ fn every_reason_has_a_name_of_its_own() {
 }
 
 #[test]
-fn plain_packets_are_whole_tcp_and_udp_without_anything_between_the_headers() {
+fn parse_plain_accepts_only_simple_tcp_and_udp() {
     for family in [4, 6] {
         let is_plain = |frame: &[u8]| match family {
             4 => parse_plain::<_, 4>(frame).is_some() && parse_plain::<_, 6>(frame).is_none(),
@@ -408,7 +408,7 @@ fn plain_packets_are_whole_tcp_and_udp_without_anything_between_the_headers() {
     assert_eq!(parse_plain::<_, 6>(ethernet(0, &samples::fragment6(0, true, &later)).as_slice()), None);
 }
 
-/// A good packet of some kind, to be damaged.
+/// A valid packet of any kind, for tests to corrupt.
 fn any_packet() -> impl Strategy<Value = Vec<u8>> {
     (0..8usize, prop::sample::select(vec![4u8, 6]), prop::collection::vec(any::<u8>(), 0..200)).prop_map(
         |(which, family, payload)| match which {
@@ -438,8 +438,8 @@ fn any_packet() -> impl Strategy<Value = Vec<u8>> {
     )
 }
 
-/// What must be true of every packet that is accepted, however odd.
-fn consistent(frame: &[u8], packet: &Packet) {
+/// Checks the invariants of every packet that the parser accepts.
+fn assert_invariants(frame: &[u8], packet: &Packet) {
     assert!(usize::from(packet.l3_offset) + usize::from(packet.l3_length) <= frame.len());
     assert!(packet.l4_offset >= packet.l3_offset + if packet.key.family == 4 { 20 } else { 40 });
     assert_eq!(
@@ -454,7 +454,7 @@ proptest! {
     fn arbitrary_bytes_never_panic(bytes in prop::collection::vec(any::<u8>(), 0..200), link in any::<bool>()) {
         let link = if link { Link::Ethernet } else { Link::Ip };
         if let Ok(packet) = parse(bytes.as_slice(), link) {
-            consistent(&bytes, &packet);
+            assert_invariants(&bytes, &packet);
         }
     }
 
@@ -472,13 +472,13 @@ proptest! {
         bytes.truncate(cut.index(bytes.len()) + 1);
         let frame = ethernet(tags, &bytes);
         if let Ok(packet) = parse(frame.as_slice(), Link::Ethernet) {
-            consistent(&frame, &packet);
+            assert_invariants(&frame, &packet);
         }
     }
 
-    /// And so is everything that the program in the kernel decides in one piece.
+    /// The XDP program's fast path relies on this.
     #[test]
-    fn a_plain_packet_is_read_as_any_is(
+    fn parse_plain_agrees_with_parse(
         mut bytes in any_packet(),
         damage in prop::collection::vec((any::<prop::sample::Index>(), any::<u8>()), 0..3),
         tags in 0..2usize,
@@ -495,7 +495,7 @@ proptest! {
     }
 
     #[test]
-    fn good_packets_are_read_as_the_oracle_reads_them(bytes in any_packet(), tags in 0..3usize) {
+    fn valid_packets_parse_as_in_etherparse(bytes in any_packet(), tags in 0..3usize) {
         let frame = ethernet(tags, &bytes);
         let packet = parse(frame.as_slice(), Link::Ethernet);
         let oracle = SlicedPacket::from_ethernet(&frame).unwrap();
@@ -509,9 +509,10 @@ proptest! {
         prop_assert_eq!(&frame[usize::from(packet.payload_offset())..], tcp.payload());
     }
 
-    /// The oracle accepts whatever we accept; what we refuse and it does not is what it does not check.
+    /// `etherparse` accepts the IP header of every packet that this parser accepts. The converse does not hold, because
+    /// it checks less.
     #[test]
-    fn what_is_accepted_the_oracle_accepts(mut bytes in any_packet(), at in any::<prop::sample::Index>(), value: u8) {
+    fn etherparse_accepts_every_accepted_header(mut bytes in any_packet(), at in any::<prop::sample::Index>(), value: u8) {
         let at = at.index(bytes.len());
         bytes[at] = value;
         if parse(bytes.as_slice(), Link::Ip).is_ok() {

@@ -32,8 +32,13 @@ fn rankings(table: &RowTable) -> Vec<[Option<MemberId>; RANKS]> {
     (0..table.row_count() as u32).map(|row| table.ranking(row)).collect()
 }
 
-/// The ranking as the design says it: score all, sort, equal scores to the higher id, and the site rule on top.
-fn plain(scoring: Scoring, site_rule: SiteRule, members: &[RankedMember], row: u32) -> Vec<MemberId> {
+/// A reference ranking: score all members, sort them with ties going to the higher id, and apply the site rule.
+fn reference_ranking(
+    scoring: Scoring,
+    site_rule: SiteRule,
+    members: &[RankedMember],
+    row: u32,
+) -> Vec<MemberId> {
     let mut scored: Vec<(Score, RankedMember)> =
         members.iter().filter_map(|m| Some((scoring.score(row, m.id, m.weight)?, *m))).collect();
     scored.sort_by(|(a, a_member), (b, b_member)| {
@@ -48,17 +53,18 @@ fn plain(scoring: Scoring, site_rule: SiteRule, members: &[RankedMember], row: u
     scored.into_iter().map(|(_, m)| m.id).collect()
 }
 
-fn assert_plain(table: &RowTable) -> Result<(), TestCaseError> {
+fn assert_matches_reference(table: &RowTable) -> Result<(), TestCaseError> {
     let members = table.members();
     for row in 0..table.row_count() as u32 {
-        let plain = plain(table.scoring(), table.site_rule(), &members, row);
-        let expected: [Option<MemberId>; RANKS] = core::array::from_fn(|rank| plain.get(rank).copied());
+        let reference_ranking = reference_ranking(table.scoring(), table.site_rule(), &members, row);
+        let expected: [Option<MemberId>; RANKS] =
+            core::array::from_fn(|rank| reference_ranking.get(rank).copied());
         prop_assert_eq!(table.ranking(row), expected, "row {}", row);
     }
     Ok(())
 }
 
-/// What happens to one member of a small cluster.
+/// A change to one member of a small cluster.
 #[derive(Clone, Copy, Debug)]
 enum Change {
     Add(RankedMember),
@@ -67,7 +73,7 @@ enum Change {
 }
 
 fn change() -> impl Strategy<Value = Change> {
-    // 0x11d is the polynomial: ids that differ by it have equal CRCs, always.
+    // 0x11d is the polynomial, so ids that differ by it always have equal CRCs.
     let id = prop_oneof![0_u32..12, (0_u32..4).prop_map(|id| id ^ 0x11d)];
     let weight = prop_oneof![Just(0_u32), Just(1), Just(1), 1_u32..5, Just(u32::MAX)];
     (0..4, id, weight, 0_u32..3).prop_map(|(kind, id, weight, site)| match kind {
@@ -117,7 +123,7 @@ proptest! {
             prop_assert_eq!(table.members(), list);
             prop_assert_eq!(table.changed_rows(&rebuilt).count(), 0);
         }
-        assert_plain(&table)?;
+        assert_matches_reference(&table)?;
     }
 
     #[test]
@@ -127,7 +133,7 @@ proptest! {
         few: bool,
         which in 0_usize..3,
     ) {
-        // Many members and few changes take the incremental way, the others are rebuilt.
+        // A few changes to many members are applied incrementally. The other cases rebuild the table.
         let mut start: BTreeMap<MemberId, RankedMember> =
             if few { (100..160).map(|id| (MemberId(id), member(id, 1))).collect() } else { BTreeMap::new() };
         for change in before {
@@ -146,7 +152,7 @@ proptest! {
         prop_assert_eq!(table.members(), rebuilt.members());
     }
 
-    /// Design §3: the 256-row table is exactly the computation per connection (claims 3, 7 to 11).
+    /// The 256-row table gives exactly the patent's per-connection computation (claims 3 and 7 to 11).
     #[test]
     fn the_crc8_table_is_the_computation_per_connection(
         ids in btree_map(any::<u32>(), 0_u32..4, 0..8),
@@ -164,7 +170,7 @@ proptest! {
         message[2..6].copy_from_slice(&service.0);
         message[6..8].copy_from_slice(&client.1.to_be_bytes());
         message[8..].copy_from_slice(&client.0);
-        // The document's way: a CRC per member and connection, in floating point only because the test may.
+        // The patent's method: one CRC per member and connection. Floating point is acceptable in a test.
         let mut scored: Vec<(f64, u32)> = ids
             .iter()
             .filter(|(_, weight)| **weight > 0)
@@ -223,7 +229,7 @@ proptest! {
     }
 
     #[test]
-    fn a_change_of_weight_moves_only_the_member_it_is_about(
+    fn weight_change_moves_only_that_member(
         weights in vec_of(0_u32..4, 2..7),
         weight in 0_u32..6,
         which in 0_usize..3,
@@ -258,7 +264,7 @@ fn the_order_of_the_list_does_not_matter() {
 }
 
 #[test]
-fn a_table_without_members_ranks_nobody() {
+fn table_without_members_has_empty_rows() {
     for scoring in ALL {
         for table in [table(scoring, &[]), table(scoring, &members(&[0, 0]))] {
             assert!(rankings(&table).iter().all(|row| *row == [None; RANKS]));
@@ -269,7 +275,7 @@ fn a_table_without_members_ranks_nobody() {
 }
 
 #[test]
-fn a_row_that_does_not_exist_ranks_nobody() {
+fn nonexistent_row_is_empty() {
     assert_eq!(table(RENDEZVOUS, &members(&[1])).ranking(ROWS as u32), [None; RANKS]);
 }
 
@@ -283,7 +289,7 @@ fn a_director_never_owns() {
 }
 
 #[test]
-fn errors_name_the_member_and_leave_the_table() {
+fn errors_name_the_member_and_leave_the_table_unchanged() {
     let mut table = table(RENDEZVOUS, &members(&[1, 1]));
     let before = table.clone();
     assert_eq!(table.add(member(2, 5)), Err(RankingError::Duplicate(MemberId(2))));
@@ -324,7 +330,7 @@ fn rows_name_members_by_slot() {
         assert_eq!(found.owner().0, owner.unwrap().0 as u16 + 10);
         assert_eq!(found.backup().0, backup.unwrap().0 as u16 + 10);
         assert_eq!((third, found.ranks[2], found.site_standby()), (None, MemberSlot::NONE, MemberSlot::NONE));
-        // Whatever slots another member gives them.
+        // The name does not depend on the slots that a member assigns.
         assert!(found.name() != 0 && elsewhere[row as usize].name() == found.name());
     }
     assert_eq!(rows.len(), ROWS);
@@ -337,7 +343,7 @@ fn the_full_ranking_begins_with_the_row() {
             let table = RowTable::new(scoring, ROWS, site_rule, &members(&[1, 2, 1, 3, 0, 1])).unwrap();
             for row in 0..ROWS as u32 {
                 let full: Vec<MemberId> = table.full_ranking(row).into_iter().map(|(id, _)| id).collect();
-                assert_eq!(full, plain(scoring, site_rule, &table.members(), row));
+                assert_eq!(full, reference_ranking(scoring, site_rule, &table.members(), row));
                 assert_eq!(full.len(), 5);
                 let head: Vec<MemberId> = table.ranking(row).into_iter().flatten().collect();
                 assert_eq!(full[..RANKS], head[..]);
@@ -347,7 +353,7 @@ fn the_full_ranking_begins_with_the_row() {
 }
 
 #[test]
-fn the_backup_is_of_another_site_where_there_is_one() {
+fn backup_is_in_another_site_if_there_is_one() {
     let sites = |site: fn(u32) -> u32| -> Vec<RankedMember> {
         (1..=6).map(|id| RankedMember { id: MemberId(id), weight: 1, site: site(id) }).collect()
     };
@@ -364,9 +370,9 @@ fn the_backup_is_of_another_site_where_there_is_one() {
 }
 
 proptest! {
-    /// Whoever comes and goes.
+    /// This holds after any change of the members.
     #[test]
-    fn a_row_of_a_site_has_its_best_member_and_the_best_of_the_others_and_so_the_best_of_all(
+    fn site_row_holds_the_sites_best_member_and_the_global_owner(
         start in btree_map(1_u32..30, (1_u32..4, 1_u32..4), 0..8),
         end in btree_map(1_u32..30, (1_u32..4, 1_u32..4), 2..8),
     ) {
@@ -391,7 +397,7 @@ proptest! {
                 prop_assert_eq!(backup, Some(other.id));
             }
             let first = best(&|_| true).map(|member| member.id);
-            prop_assert!([owner, backup].contains(&first), "who is asked by way of another site");
+            prop_assert!([owner, backup].contains(&first), "the global owner must be a holder");
         }
     }
 }
@@ -411,7 +417,7 @@ fn shares_are_proportional_to_weights() {
     }
 }
 
-/// Ids of equal CRC: they differ by a multiple of the polynomial, so they tie on every connection.
+/// Ids with equal CRCs. They differ by a multiple of the polynomial, so they tie on every connection.
 const TIED: [u32; 3] = [5, 5 ^ 0x11d, 5 ^ 0x23a];
 
 fn figure_3(ids: &[u32], row: u32) -> [Option<u32>; 2] {
@@ -421,7 +427,7 @@ fn figure_3(ids: &[u32], row: u32) -> [Option<u32>; 2] {
     [owner.map(|id| id.0), backup.map(|id| id.0)]
 }
 
-/// A row in which the members score as told, best first.
+/// A row in which the members rank in the given order, best first.
 fn row_where(ids: &[u32]) -> u32 {
     (0..ROWS as u32)
         .find(|row| {
@@ -441,19 +447,19 @@ fn figure_3_340_360_a_single_best_and_a_single_second_best() {
 }
 
 #[test]
-fn figure_3_370_of_several_second_bests_the_highest_id_is_the_backup() {
+fn figure_3_370_highest_id_wins_a_tie_for_backup() {
     let row = row_where(&[9, TIED[0]]);
     let highest = TIED.into_iter().max();
     assert_eq!(figure_3(&[TIED[1], TIED[2], 9, TIED[0]], row), [Some(9), highest]);
 }
 
 #[test]
-fn figure_3_345_380_of_several_bests_the_two_highest_ids_are_owner_and_backup() {
+fn figure_3_345_380_two_highest_ids_win_a_tie_for_owner() {
     let row = row_where(&[TIED[0], 9]);
     let mut ids = TIED;
     ids.sort_unstable();
     assert_eq!(figure_3(&[9, TIED[0], TIED[1], TIED[2]], row), [Some(ids[2]), Some(ids[1])]);
-    // Two bests: the backup is the other of them, not the second best score.
+    // If two members tie for the best score, the backup is the second of them and not the next lower score.
     assert_eq!(figure_3(&[9, ids[0], ids[2]], row), [Some(ids[2]), Some(ids[0])]);
 }
 

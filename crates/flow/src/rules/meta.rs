@@ -11,9 +11,9 @@
 
 use super::timestamp;
 use crate::WireVersion;
+use crate::cache_fill::FRESH_MS;
 use crate::decide::Arrival;
 use crate::entry::{FlowEntry, FlowFlags, FlowState};
-use crate::learn::FRESH_MS;
 
 /// The unit of the idle time.
 const IDLE_UNIT_MS: u64 = FRESH_MS / 16;

@@ -6,11 +6,11 @@ use super::records::{Candidate, Source};
 use super::route::Route;
 use super::step::Step;
 use super::timestamp::{self, earlier_timestamp, first_timestamp, later_timestamp};
+use crate::cache_fill::Learner;
 use crate::decide::{
     Action, Arrival, Began, Choice, Decision, DropReason, HandOff, Outcome, Tables, Verdict, is_unreported,
 };
 use crate::entry::{FlowEntry, FlowFlags, FlowState, advance, long_ago, low, picked};
-use crate::learn::Learner;
 use crate::member::{Liveness, MemberSlot};
 use crate::packet::{Packet, PacketKind, tcp_flags};
 use crate::{BackendIndex, FlowEventKind};

@@ -5,9 +5,9 @@ use core::cmp::Ordering;
 use super::context::Env;
 use super::meta::MAX_UPDATE;
 use super::timestamp::{self, earlier_timestamp};
-use crate::decide::{Tables, is_gone};
+use crate::cache_fill::FRESH_MS;
+use crate::decide::{Tables, must_evict};
 use crate::entry::{FlowEntry, FlowFlags, FlowState, NO_ENTRY, low, picked};
-use crate::learn::FRESH_MS;
 use crate::packet::PacketKind;
 use crate::row::Row;
 use crate::{BackendIndex, Version};
@@ -74,7 +74,7 @@ impl Records {
             self.merge_received(env);
         }
         self.backend_failed =
-            self.newest.is_some() && is_gone(&self.newest.entry, env.tables, &env.input.service);
+            self.newest.is_some() && must_evict(&self.newest.entry, env.tables, &env.input.service);
     }
 
     /// This member may have missed updates of the record.

@@ -1,12 +1,12 @@
-//! One test for each rule, with its twin.
+//! A test for each rule of docs/design/decision.md, with its negative control.
 
 use super::meta::HandOffMeta;
 use super::*;
 use core::cmp::Ordering;
 
+use crate::cache_fill::FRESH_MS;
 use crate::decide::{Action, Began, Choice, DropReason, Local, Outcome, Service, ServiceMatch, Verdict};
 use crate::entry::{FlowEntry, FlowState, TIMESTAMP_MS_BITS, low, picked};
-use crate::learn::FRESH_MS;
 use crate::member::{Liveness, MemberId};
 use crate::packet::{Fragment, Link, parse, samples, tcp_flags};
 use crate::{
@@ -16,8 +16,8 @@ use crate::{
 mod backups;
 mod claims;
 mod datagrams;
+mod fast_path;
 mod route;
-mod short;
 mod sites;
 mod tables;
 
@@ -25,18 +25,18 @@ const OWNER: MemberSlot = MemberSlot(0);
 const BACKUP: MemberSlot = MemberSlot(1);
 const THIRD: MemberSlot = MemberSlot(2);
 
-/// What the consistent table gives, and where the connection is.
-const CONSISTENT: BackendIndex = BackendIndex(7);
+/// The hashed backend, and the different backend that test records name.
+const HASHED: BackendIndex = BackendIndex(7);
 const RECORDED: BackendIndex = BackendIndex(3);
 
 const NOW_MS: u64 = 1 << 33;
 const NOW: u64 = 1_700_000_000_000 << TIMESTAMP_MS_BITS;
-const BEGAN: u64 = NOW - (60_000 << TIMESTAMP_MS_BITS);
+const CREATED_AT: u64 = NOW - (60_000 << TIMESTAMP_MS_BITS);
 
 const ACK: u8 = tcp_flags::ACK;
 const FIN: u8 = tcp_flags::ACK | tcp_flags::FIN;
 
-/// One member's tables; every member has the same row.
+/// One member's tables. All members share one row.
 #[derive(Clone, Debug)]
 struct World {
     ranks: [MemberSlot; 3],
@@ -49,19 +49,19 @@ struct World {
     down: &'static [MemberSlot],
     flow: Option<FlowEntry>,
     cached: Option<FlowEntry>,
-    /// The row before a change.
-    before: Option<[MemberSlot; 3]>,
-    /// Who is left out of it, having started anew.
-    reborn: Option<MemberSlot>,
-    /// Whether rows have names.
+    /// The row in the previous table.
+    previous: Option<[MemberSlot; 3]>,
+    /// A member that has restarted, and is therefore missing from the previous row.
+    restarted: Option<MemberSlot>,
+    /// Rows have names.
     named: bool,
-    /// A backend that is gone, and one that this member does not know.
+    /// A backend that has failed, and a backend that this member does not know.
     failed: Option<BackendIndex>,
     unknown: Option<BackendIndex>,
     learns: bool,
-    /// The member's site, where owners stand at that of entry: then each has a row of its own.
+    /// The member's site with `owner_site = "entry"`, where each site has its own row. Otherwise 0.
     site: u8,
-    /// Of each row.
+    /// The flags of every row.
     flags: u16,
 }
 
@@ -96,15 +96,15 @@ impl Tables for World {
     }
     fn row(&self, row: u32) -> Row {
         let mut ranks = self.ranks;
-        // One member a site, the best first.
-        if let Some(until_home) = ranks.get_mut(..row as usize).filter(|ranks| !ranks.is_empty()) {
-            until_home.rotate_right(1);
+        // Each site has one member, and `ranks` lists them best first. Move the row's own site to the front.
+        if let Some(up_to_site) = ranks.get_mut(..row as usize).filter(|ranks| !ranks.is_empty()) {
+            up_to_site.rotate_right(1);
         }
         self.name(Row { ranks, flags: self.flags })
     }
     fn previous_row(&self, _: u32) -> Option<Row> {
-        let left = |slot| if self.reborn == Some(slot) { MemberSlot::NONE } else { slot };
-        self.before.map(|ranks| Row { ranks: ranks.map(left), ..self.name(Row { ranks, flags: 0 }) })
+        let left = |slot| if self.restarted == Some(slot) { MemberSlot::NONE } else { slot };
+        self.previous.map(|ranks| Row { ranks: ranks.map(left), ..self.name(Row { ranks, flags: 0 }) })
     }
     fn liveness(&self, slot: MemberSlot) -> Liveness {
         if self.down.contains(&slot) {
@@ -128,7 +128,7 @@ impl Tables for World {
         self.failed == Some(backend)
     }
     fn consistent(&self, _: u32, _: u16, _: Began) -> Choice {
-        Choice { backend: CONSISTENT, remapped: false }
+        Choice { backend: HASHED, remapped: false }
     }
     fn fragment_ports(&self, _: &FlowKey) -> Option<[[u8; 2]; 2]> {
         None
@@ -161,8 +161,8 @@ impl World {
             down: &[],
             flow: None,
             cached: None,
-            before: None,
-            reborn: None,
+            previous: None,
+            restarted: None,
             named: false,
             failed: None,
             unknown: None,
@@ -186,24 +186,24 @@ impl World {
         decide(&parse(samples::udp(4, b"data").as_slice(), Link::Ip).unwrap(), arrival, self)
     }
 
-    /// Of a packet from the wire.
-    fn hears(&self, flags: u8) -> Decision {
+    /// Decides a packet from the wire.
+    fn decide_wire(&self, flags: u8) -> Decision {
         self.decide(&Arrival::WIRE, flags)
     }
 
-    /// A packet that `from` hands to us.
-    fn is_asked(&self, from: &Self, flags: u8) -> Decision {
-        let decision = from.hears(flags);
+    /// Decides a packet that enters at `from`, which must hand it off to this member.
+    fn handed_off_by(&self, from: &Self, flags: u8) -> Decision {
+        let decision = from.decide_wire(flags);
         assert_eq!(handed_to(&decision), Some(self.local));
         self.decide(&arrival(&decision), flags)
     }
 }
 
-/// How a packet arrives that was handed on like this.
+/// The hand-off of `decision` as its receiver sees it.
 fn arrival(decision: &Decision) -> Arrival {
     let Verdict::HandOff(hand_off) = decision.verdict else { panic!("{decision:?}") };
-    let (stranger, bypassed) = (MemberId(u32::MAX), hand_off.bypassed);
-    hand_off.arrival(stranger, bypassed.is_some().then_some(MemberId(u32::from(bypassed.0))))
+    let (unknown_sender, bypassed) = (MemberId(u32::MAX), hand_off.bypassed);
+    hand_off.arrival(unknown_sender, bypassed.is_some().then_some(MemberId(u32::from(bypassed.0))))
 }
 
 fn hops(hops: u8) -> Arrival {
@@ -217,9 +217,9 @@ fn handed_to(decision: &Decision) -> Option<MemberSlot> {
     }
 }
 
-fn silent(ms: u64) -> Option<FlowEntry> {
+fn idle_for(ms: u64) -> Option<FlowEntry> {
     Some(FlowEntry {
-        created_at: BEGAN,
+        created_at: CREATED_AT,
         state: FlowState::Established as u8,
         last_seen_ms: NOW_MS - ms,
         last_passed_ms: low(NOW_MS - ms),
@@ -231,307 +231,334 @@ fn ended(entry: Option<FlowEntry>) -> Option<FlowEntry> {
     entry.map(|entry| FlowEntry { state: FlowState::Closing as u8, ..entry })
 }
 
-fn former(entry: Option<FlowEntry>) -> Option<FlowEntry> {
+fn stale(entry: Option<FlowEntry>) -> Option<FlowEntry> {
     entry.map(|entry| FlowEntry { flags: FlowFlags(FlowFlags::STALE), ..entry })
 }
 
 const FORWARDED: Verdict = Verdict::Forward(RECORDED);
 
 #[test]
-fn rule_1_a_record_is_used_by_whoever_forwarded_by_it_just_now_and_by_holders_after_any_silence() {
+fn rule_1_any_member_uses_a_fresh_record_and_holders_use_an_idle_one() {
     for (ms, cached) in [(FRESH_MS - 1, FORWARDED), (FRESH_MS, Verdict::Pass)] {
-        let third = World { cached: silent(ms), ..World::of(THIRD) }.hears(ACK);
+        let third = World { cached: idle_for(ms), ..World::of(THIRD) }.decide_wire(ACK);
         assert_eq!(third.verdict == FORWARDED, cached == FORWARDED, "{third:?}");
         for holder in [OWNER, BACKUP] {
-            let holder = World { flow: silent(ms), ..World::of(holder) };
-            assert_eq!(holder.hears(ACK).verdict, FORWARDED);
-            // The twin: it was not told of this one.
-            let not_told = World { flow: former(silent(ms)), ..holder };
-            assert_eq!(not_told.hears(ACK).verdict == FORWARDED, cached == FORWARDED);
+            let holder = World { flow: idle_for(ms), ..World::of(holder) };
+            assert_eq!(holder.decide_wire(ACK).verdict, FORWARDED);
+            // Negative control: a holder does not use a stale record that is idle.
+            let with_stale_record = World { flow: stale(idle_for(ms)), ..holder };
+            assert_eq!(with_stale_record.decide_wire(ACK).verdict == FORWARDED, cached == FORWARDED);
         }
     }
 }
 
 #[test]
-fn rule_2_a_packet_goes_on_with_the_newest_record_until_it_has_gone_far_enough() {
-    let third = World { cached: silent(FRESH_MS), ..World::of(THIRD) };
-    let decision = World::of(OWNER).is_asked(&third, ACK);
-    assert_eq!(handed_to(&decision), Some(BACKUP), "who may have a newer one");
+fn rule_2_packet_carries_the_newest_record_until_the_hop_limit() {
+    let third = World { cached: idle_for(FRESH_MS), ..World::of(THIRD) };
+    let decision = World::of(OWNER).handed_off_by(&third, ACK);
+    assert_eq!(handed_to(&decision), Some(BACKUP), "the backup may have a newer record");
     let decision = World::of(BACKUP).decide(&arrival(&decision), ACK);
     assert_eq!(decision.verdict, FORWARDED, "both holders were asked");
     let decision = World::of(OWNER).decide(&hops(MAX_HAND_OFFS), ACK);
-    assert_eq!(decision.verdict, Verdict::Forward(CONSISTENT));
+    assert_eq!(decision.verdict, Verdict::Forward(HASHED));
 }
 
 #[test]
-fn rule_3_the_last_place_stores_what_it_decides() {
-    let third = World { cached: silent(FRESH_MS), ..World::of(THIRD) };
+fn rule_3_last_member_stores_the_record_it_decides_by() {
+    let third = World { cached: idle_for(FRESH_MS), ..World::of(THIRD) };
     let backup = World { suspect: Some(OWNER), ..World::of(BACKUP) };
-    let decision = backup.is_asked(&World { suspect: Some(OWNER), ..third }, ACK);
+    let decision = backup.handed_off_by(&World { suspect: Some(OWNER), ..third }, ACK);
     assert_eq!((decision.verdict, decision.action), (FORWARDED, Action::Insert));
-    assert_eq!((decision.entry.created_at, decision.event), (BEGAN, Some(FlowEventKind::Changed)));
+    assert_eq!((decision.entry.created_at, decision.event), (CREATED_AT, Some(FlowEventKind::Changed)));
 }
 
 #[test]
-fn rule_4_without_a_record_the_last_place_picks_after_the_holders_before_a_change_were_asked() {
+fn rule_4_last_member_picks_after_previous_holders_were_asked() {
     let backup = World { suspect: Some(OWNER), ..World::of(BACKUP) };
-    let picks = backup.hears(ACK);
-    assert_eq!((picks.verdict, picks.outcome), (Verdict::Forward(CONSISTENT), Outcome::Recovered));
+    let picks = backup.decide_wire(ACK);
+    assert_eq!((picks.verdict, picks.outcome), (Verdict::Forward(HASHED), Outcome::Recovered));
     assert!(picks.entry.flags.has(FlowFlags::RECOVERED) && picks.at_once);
-    let in_change = World { before: Some([THIRD, OWNER, BACKUP]), ..backup };
-    assert_eq!(handed_to(&in_change.hears(ACK)), Some(THIRD));
+    let in_handover = World { previous: Some([THIRD, OWNER, BACKUP]), ..backup };
+    assert_eq!(handed_to(&in_handover.decide_wire(ACK)), Some(THIRD));
 }
 
 #[test]
-fn rule_4_whoever_is_asked_last_asks_a_suspected_holder_of_before_in_its_turn() {
-    let before = Some([THIRD, MemberSlot::NONE, MemberSlot::NONE]);
-    let with = |local| World { before, suspect: Some(THIRD), ..World::of(local) };
-    let asks = with(BACKUP).is_asked(&with(OWNER), ACK);
+fn rule_4_last_member_asks_a_suspected_previous_holder() {
+    let previous = Some([THIRD, MemberSlot::NONE, MemberSlot::NONE]);
+    let with = |local| World { previous, suspect: Some(THIRD), ..World::of(local) };
+    let asks = with(BACKUP).handed_off_by(&with(OWNER), ACK);
     assert_eq!((handed_to(&asks), asks.outcome), (Some(THIRD), Outcome::Asked));
-    let picks = World { before: None, ..with(BACKUP) }.is_asked(&with(OWNER), ACK);
-    assert_eq!(picks.outcome, Outcome::Recovered, "the twin");
+    let picks = World { previous: None, ..with(BACKUP) }.handed_off_by(&with(OWNER), ACK);
+    assert_eq!(picks.outcome, Outcome::Recovered, "negative control");
 }
 
 #[test]
-fn rule_5_the_acting_owner_records_a_syn_and_keeps_the_backend_of_a_live_record() {
-    let owner = World::of(OWNER).hears(tcp_flags::SYN);
-    assert_eq!((owner.verdict, owner.action), (Verdict::Forward(CONSISTENT), Action::Insert));
-    assert_eq!(handed_to(&World::of(BACKUP).hears(tcp_flags::SYN)), Some(OWNER));
+fn rule_5_acting_owner_records_a_syn_and_keeps_a_live_backend() {
+    let owner = World::of(OWNER).decide_wire(tcp_flags::SYN);
+    assert_eq!((owner.verdict, owner.action), (Verdict::Forward(HASHED), Action::Insert));
+    assert_eq!(handed_to(&World::of(BACKUP).decide_wire(tcp_flags::SYN)), Some(OWNER));
     let acting = World { suspect: Some(OWNER), ..World::of(BACKUP) };
-    assert_eq!(acting.hears(tcp_flags::SYN).action, Action::Insert);
-    let once_more = World { flow: Some(owner.entry), ..World::of(OWNER) }.hears(tcp_flags::SYN);
+    assert_eq!(acting.decide_wire(tcp_flags::SYN).action, Action::Insert);
+    let once_more = World { flow: Some(owner.entry), ..World::of(OWNER) }.decide_wire(tcp_flags::SYN);
     assert_eq!((once_more.verdict, once_more.action, once_more.event), (owner.verdict, Action::Update, None));
-    // A challenge that the backend answers, or a new one.
-    let again = World { flow: silent(0), ..World::of(OWNER) }.hears(tcp_flags::SYN);
+    // The SYN may draw a challenge ACK from the backend, or start a new connection.
+    let again = World { flow: idle_for(0), ..World::of(OWNER) }.decide_wire(tcp_flags::SYN);
     assert_eq!(again.entry.backend, RECORDED);
-    assert!(again.entry.created_at > BEGAN);
-    let next = World { flow: ended(silent(0)), ..World::of(OWNER) }.hears(tcp_flags::SYN);
-    assert_eq!(next.entry.backend, CONSISTENT, "the twin: that one has ended");
+    assert!(again.entry.created_at > CREATED_AT);
+    let next = World { flow: ended(idle_for(0)), ..World::of(OWNER) }.decide_wire(tcp_flags::SYN);
+    assert_eq!(next.entry.backend, HASHED, "negative control: the earlier connection has ended");
 }
 
 #[test]
-fn rule_5_a_handshake_whose_syn_may_have_been_sent_again_ends_at_the_acting_owner() {
-    let hears = |local, ms| {
-        let flow = silent(ms).map(|entry| FlowEntry { state: FlowState::HalfOpen as u8, ..entry });
-        World { flow, ..World::of(local) }.hears(ACK)
+fn rule_5_idle_half_open_record_is_used_only_by_the_acting_owner() {
+    let decide_wire = |local, ms| {
+        let flow = idle_for(ms).map(|entry| FlowEntry { state: FlowState::HalfOpen as u8, ..entry });
+        World { flow, ..World::of(local) }.decide_wire(ACK)
     };
-    assert_eq!(handed_to(&hears(BACKUP, 1_000)), Some(OWNER));
-    assert_eq!([hears(BACKUP, 999).verdict, hears(OWNER, 1_000).verdict], [FORWARDED; 2], "the twins");
+    assert_eq!(handed_to(&decide_wire(BACKUP, 1_000)), Some(OWNER));
+    assert_eq!(
+        [decide_wire(BACKUP, 999).verdict, decide_wire(OWNER, 1_000).verdict],
+        [FORWARDED; 2],
+        "negative controls"
+    );
 }
 
 #[test]
-fn rule_6_on_a_used_tuple_the_other_holder_hears_of_the_new_record_by_the_syn_itself() {
-    let before = World { flow: ended(silent(50_000)), ..World::of(BACKUP) };
-    let owner = World { flow: ended(silent(50_000)), ..World::of(OWNER) };
-    let decision = before.is_asked(&owner, tcp_flags::SYN);
-    assert_eq!((decision.verdict, decision.action), (Verdict::Forward(CONSISTENT), Action::Insert));
+fn rule_6_syn_on_a_reused_tuple_carries_its_record_to_the_other_holder() {
+    let previous = World { flow: ended(idle_for(50_000)), ..World::of(BACKUP) };
+    let owner = World { flow: ended(idle_for(50_000)), ..World::of(OWNER) };
+    let decision = previous.handed_off_by(&owner, tcp_flags::SYN);
+    assert_eq!((decision.verdict, decision.action), (Verdict::Forward(HASHED), Action::Insert));
     assert_eq!(decision.event, None);
-    let recorded = owner.hears(tcp_flags::SYN).entry;
+    let recorded = owner.decide_wire(tcp_flags::SYN).entry;
     assert_eq!((decision.entry.created_at, decision.entry.backend), (recorded.created_at, recorded.backend));
-    assert_eq!(World::of(OWNER).hears(tcp_flags::SYN).verdict, Verdict::Forward(CONSISTENT), "the twin");
+    assert_eq!(
+        World::of(OWNER).decide_wire(tcp_flags::SYN).verdict,
+        Verdict::Forward(HASHED),
+        "negative control"
+    );
 }
 
 #[test]
-fn rule_6_a_record_that_only_seems_to_be_later_by_a_clock_that_is_ahead_gives_way_to_the_syn() {
+fn rule_6_syn_replaces_a_record_from_a_clock_that_is_ahead() {
     let ahead = NOW + (5_000 << TIMESTAMP_MS_BITS);
-    let later = |ms| silent(ms).map(|entry| FlowEntry { created_at: ahead, ..entry });
-    let owner = World { flow: ended(silent(50_000)), ..World::of(OWNER) };
+    let later = |ms| idle_for(ms).map(|entry| FlowEntry { created_at: ahead, ..entry });
+    let owner = World { flow: ended(idle_for(50_000)), ..World::of(OWNER) };
     let other = World { flow: later(50_000), ..World::of(BACKUP) };
-    let decision = other.is_asked(&owner, tcp_flags::SYN);
-    assert_eq!((decision.verdict, decision.event), (Verdict::Forward(CONSISTENT), Some(FlowEventKind::New)));
-    assert!(decision.entry.created_at > ahead && decision.at_once, "the owner hears of it");
+    let decision = other.handed_off_by(&owner, tcp_flags::SYN);
+    assert_eq!((decision.verdict, decision.event), (Verdict::Forward(HASHED), Some(FlowEventKind::New)));
+    assert!(decision.entry.created_at > ahead && decision.at_once, "the record is replicated to the owner");
 }
 
 #[test]
-fn rule_7_who_hands_on_asks_to_learn_and_is_taught_an_established_connection() {
-    let third = World::of(THIRD).hears(ACK);
+fn rule_7_sender_gets_a_cache_fill_for_an_established_connection() {
+    let third = World::of(THIRD).decide_wire(ACK);
     let Verdict::HandOff(hand_off) = third.verdict else { panic!("{third:?}") };
     assert!(hand_off.token != 0 && third.action == Action::Await);
     let learner = Learner { member: MemberId(2), token: hand_off.token };
     let asked = |state: FlowState| {
         let since = low(NOW_MS - 600) as u16 | 1;
         let known = |entry| FlowEntry { state: state as u8, token: since, learner: learner.member, ..entry };
-        let owner = World { flow: silent(0).map(known), ..World::of(OWNER) };
+        let owner = World { flow: idle_for(0).map(known), ..World::of(OWNER) };
         owner.decide(&Arrival { learner, ..hops(1) }, ACK).event
     };
     assert_eq!(asked(FlowState::Established), Some(FlowEventKind::CacheFill));
     assert_ne!(
         asked(FlowState::HalfOpen),
         Some(FlowEventKind::CacheFill),
-        "the twin: its holders may not know it"
+        "negative control: the holders may lack the record"
     );
 }
 
 #[test]
-fn rule_7_who_held_a_connection_before_learns_it_like_any_other() {
-    let before = World { flow: former(silent(FRESH_MS)), ..World::of(THIRD) };
-    let asks = before.hears(ACK);
+fn rule_7_previous_holder_requests_a_cache_fill_too() {
+    let previous = World { flow: stale(idle_for(FRESH_MS)), ..World::of(THIRD) };
+    let asks = previous.decide_wire(ACK);
     assert_eq!((handed_to(&asks), asks.action), (Some(OWNER), Action::Await));
-    let learned = World { cached: silent(0), ..before.clone() }.hears(ACK);
+    let filled = World { cached: idle_for(0), ..previous.clone() }.decide_wire(ACK);
     assert_eq!(
-        (learned.verdict, learned.action),
+        (filled.verdict, filled.action),
         (FORWARDED, Action::Update),
-        "its own record is right still"
+        "its own record is still current"
     );
-    let later = silent(0).map(|entry| FlowEntry { update: 2, ..entry });
-    assert_eq!(World { cached: later, ..before.clone() }.hears(ACK).action, Action::UpdateCache);
-    let silent_since = World { cached: silent(FRESH_MS), ..before }.hears(ACK);
-    assert_eq!(handed_to(&silent_since), Some(OWNER), "the twin");
+    let later = idle_for(0).map(|entry| FlowEntry { update: 2, ..entry });
+    assert_eq!(World { cached: later, ..previous.clone() }.decide_wire(ACK).action, Action::UpdateCache);
+    let idle_cache = World { cached: idle_for(FRESH_MS), ..previous }.decide_wire(ACK);
+    assert_eq!(handed_to(&idle_cache), Some(OWNER), "negative control");
 }
 
 #[test]
-fn rule_8_an_end_goes_to_the_owner_who_alone_uses_what_has_ended() {
+fn rule_8_fin_goes_to_the_owner_and_only_the_owner_uses_an_ended_record() {
     let with = |local, entry| World { flow: entry, ..World::of(local) };
-    let third = World { cached: silent(0), ..World::of(THIRD) };
-    assert_eq!([handed_to(&third.hears(FIN)), handed_to(&third.hears(ACK))], [Some(OWNER), None]);
-    let owner = with(OWNER, silent(0)).hears(FIN);
+    let third = World { cached: idle_for(0), ..World::of(THIRD) };
+    assert_eq!([handed_to(&third.decide_wire(FIN)), handed_to(&third.decide_wire(ACK))], [Some(OWNER), None]);
+    let owner = with(OWNER, idle_for(0)).decide_wire(FIN);
     assert_eq!((owner.verdict, owner.entry.flow_state()), (FORWARDED, FlowState::Closing));
-    assert_eq!(with(OWNER, ended(silent(0))).hears(ACK).verdict, FORWARDED);
+    assert_eq!(with(OWNER, ended(idle_for(0))).decide_wire(ACK).verdict, FORWARDED);
     assert_eq!(
-        handed_to(&with(OWNER, ended(silent(FRESH_MS))).hears(ACK)),
+        handed_to(&with(OWNER, ended(idle_for(FRESH_MS))).decide_wire(ACK)),
         Some(BACKUP),
-        "it was quiet since"
+        "the record has been idle since"
     );
-    assert_eq!(handed_to(&with(BACKUP, ended(silent(0))).hears(ACK)), Some(OWNER));
+    assert_eq!(handed_to(&with(BACKUP, ended(idle_for(0))).decide_wire(ACK)), Some(OWNER));
 }
 
 #[test]
-fn rule_9_where_a_syn_or_an_end_has_passed_the_record_is_used_no_more() {
+fn rule_9_handing_off_a_syn_fin_or_rst_invalidates_the_record() {
     for flags in [tcp_flags::SYN, FIN, tcp_flags::RST] {
-        let backup = World { flow: silent(0), ..World::of(BACKUP) };
-        let passed = backup.hears(flags);
+        let backup = World { flow: idle_for(0), ..World::of(BACKUP) };
+        let passed = backup.decide_wire(flags);
         assert_eq!((handed_to(&passed), passed.action), (Some(OWNER), Action::Update));
         let next = World { flow: Some(passed.entry), ..backup };
-        assert_eq!(handed_to(&next.hears(ACK)), Some(OWNER));
-        assert!(World { cached: silent(0), ..World::of(THIRD) }.hears(flags).erase_cache);
+        assert_eq!(handed_to(&next.decide_wire(ACK)), Some(OWNER));
+        assert!(World { cached: idle_for(0), ..World::of(THIRD) }.decide_wire(flags).erase_cache);
     }
 }
 
 #[test]
-fn rule_10_who_has_no_lease_uses_what_is_fresh_and_never_picks() {
+fn rule_10_member_without_a_lease_uses_fresh_records_and_never_picks() {
     let without = |flow| World { flow, leased: false, ..World::of(OWNER) };
-    assert_eq!(without(silent(0)).hears(ACK).verdict, FORWARDED);
-    assert_eq!(handed_to(&without(silent(FRESH_MS)).hears(ACK)), Some(BACKUP));
-    let nobody = World { suspect: Some(BACKUP), ..without(None) };
-    assert_eq!(nobody.hears(ACK).verdict, Verdict::Drop(DropReason::NotJoined));
-    assert_eq!(nobody.hears(tcp_flags::SYN).verdict, Verdict::Drop(DropReason::NotJoined));
-    // If none may decide, the last one does by the record.
-    let back = World { leased: false, ..World::of(BACKUP) }.is_asked(&without(silent(FRESH_MS)), ACK);
+    assert_eq!(without(idle_for(0)).decide_wire(ACK).verdict, FORWARDED);
+    assert_eq!(handed_to(&without(idle_for(FRESH_MS)).decide_wire(ACK)), Some(BACKUP));
+    let isolated = World { suspect: Some(BACKUP), ..without(None) };
+    assert_eq!(isolated.decide_wire(ACK).verdict, Verdict::Drop(DropReason::NotJoined));
+    assert_eq!(isolated.decide_wire(tcp_flags::SYN).verdict, Verdict::Drop(DropReason::NotJoined));
+    // If no member has a lease, the last one decides by the record.
+    let back = World { leased: false, ..World::of(BACKUP) }.handed_off_by(&without(idle_for(FRESH_MS)), ACK);
     assert_eq!(back.verdict, FORWARDED);
-    // Not by that of a connection that has ended: the tuple may have been used again.
-    let ended = |local| World { leased: false, flow: ended(silent(FRESH_MS)), ..World::of(local) };
-    let refused = ended(BACKUP).is_asked(&ended(OWNER), ACK);
+    // It does not use the record of an ended connection, because the tuple may have been reused.
+    let ended = |local| World { leased: false, flow: ended(idle_for(FRESH_MS)), ..World::of(local) };
+    let refused = ended(BACKUP).handed_off_by(&ended(OWNER), ACK);
     assert_eq!(refused.verdict, Verdict::Drop(DropReason::NotJoined));
 }
 
 #[test]
-fn rule_10_where_daemons_are_late_the_last_place_decides_all_the_same() {
+fn rule_10_last_member_decides_if_daemons_are_only_late() {
     let late = |local| World { leased: false, stands_in: true, ..World::of(local) };
     let owner = late(OWNER);
     for flags in [tcp_flags::SYN, ACK] {
-        assert_eq!(handed_to(&owner.hears(flags)), Some(BACKUP), "who can be asked is asked");
-        let last = late(BACKUP).is_asked(&owner, flags);
-        assert_eq!((last.verdict, last.action), (Verdict::Forward(CONSISTENT), Action::Insert));
-        assert!(last.event.is_some() && !last.entry.flags.has(FlowFlags::STALE), "the owner hears of it");
+        assert_eq!(handed_to(&owner.decide_wire(flags)), Some(BACKUP), "a reachable holder is asked first");
+        let last = late(BACKUP).handed_off_by(&owner, flags);
+        assert_eq!((last.verdict, last.action), (Verdict::Forward(HASHED), Action::Insert));
+        assert!(
+            last.event.is_some() && !last.entry.flags.has(FlowFlags::STALE),
+            "the record is replicated to the owner"
+        );
     }
 }
 
 #[test]
-fn rule_10_the_only_holder_picks_without_a_lease_and_records_that_for_itself() {
+fn rule_10_only_holder_picks_without_a_lease_but_does_not_replicate() {
     let alone =
         World { leased: false, ranks: [OWNER, MemberSlot::NONE, MemberSlot::NONE], ..World::of(OWNER) };
-    for flow in [None, ended(silent(FRESH_MS))] {
-        let began = World { flow, ..alone.clone() }.hears(tcp_flags::SYN);
-        assert_eq!((began.verdict, began.action), (Verdict::Forward(CONSISTENT), Action::Insert));
-        assert!(began.event.is_none() && began.entry.flags.has(FlowFlags::STALE), "others may have the row");
-        let next = World { flow: Some(began.entry), ..alone.clone() }.hears(ACK);
-        assert_eq!(next.verdict, Verdict::Forward(CONSISTENT));
+    for flow in [None, ended(idle_for(FRESH_MS))] {
+        let began = World { flow, ..alone.clone() }.decide_wire(tcp_flags::SYN);
+        assert_eq!((began.verdict, began.action), (Verdict::Forward(HASHED), Action::Insert));
+        assert!(
+            began.event.is_none() && began.entry.flags.has(FlowFlags::STALE),
+            "other members may hold the row"
+        );
+        let next = World { flow: Some(began.entry), ..alone.clone() }.decide_wire(ACK);
+        assert_eq!(next.verdict, Verdict::Forward(HASHED));
     }
 }
 
 #[test]
-fn rule_11_a_holder_takes_over_what_it_had_learned() {
-    let holder = World { cached: silent(0), ..World::of(BACKUP) }.hears(ACK);
+fn rule_11_holder_moves_a_cached_record_into_its_flow_table() {
+    let holder = World { cached: idle_for(0), ..World::of(BACKUP) }.decide_wire(ACK);
     assert_eq!((holder.verdict, holder.action, holder.erase_cache), (FORWARDED, Action::Insert, true));
     assert_eq!((holder.event, holder.at_once), (Some(FlowEventKind::Changed), true));
-    let third = World { cached: silent(0), ..World::of(THIRD) }.hears(ACK);
-    assert_eq!(third.action, Action::UpdateCache, "the twin");
+    let third = World { cached: idle_for(0), ..World::of(THIRD) }.decide_wire(ACK);
+    assert_eq!(third.action, Action::UpdateCache, "negative control");
 }
 
 #[test]
-fn rule_12_the_owner_hears_once_in_a_quarter_of_the_idle_timeout_that_the_connection_lives() {
+fn rule_12_flow_is_reported_once_per_quarter_of_the_idle_timeout() {
     let reported = |ago| {
-        let entry = silent(0).map(|entry| FlowEntry { last_reported_ms: low(NOW_MS - ago), ..entry });
+        let entry = idle_for(0).map(|entry| FlowEntry { last_reported_ms: low(NOW_MS - ago), ..entry });
         World { cached: entry, ..World::of(THIRD) }
     };
-    assert_eq!(reported(15_000).hears(ACK).verdict, FORWARDED);
-    let due = reported(15_001).hears(ACK);
+    assert_eq!(reported(15_000).decide_wire(ACK).verdict, FORWARDED);
+    let due = reported(15_001).decide_wire(ACK);
     assert_eq!((handed_to(&due), due.action), (Some(OWNER), Action::UpdateCache));
     assert_eq!(due.event, Some(FlowEventKind::Touched), "the packet may be lost");
-    assert_eq!(World { cached: Some(due.entry), ..World::of(THIRD) }.hears(ACK).verdict, FORWARDED);
-    // The owner alone does not believe it after a silence, and hears of it by the packet.
-    let decision = World { flow: silent(FRESH_MS), ..World::of(OWNER) }.is_asked(&reported(15_001), ACK);
+    assert_eq!(World { cached: Some(due.entry), ..World::of(THIRD) }.decide_wire(ACK).verdict, FORWARDED);
+    // The owner's own record is idle, and the packet refreshes it.
+    let decision =
+        World { flow: idle_for(FRESH_MS), ..World::of(OWNER) }.handed_off_by(&reported(15_001), ACK);
     assert_eq!((decision.verdict, decision.entry.last_seen_ms), (FORWARDED, NOW_MS));
 }
 
 #[test]
-fn a_record_of_a_backend_that_is_unknown_goes_back_as_it_came() {
-    let third = World { cached: silent(FRESH_MS), ..World::of(THIRD) };
+fn record_with_an_unknown_backend_is_passed_on_unchanged() {
+    let third = World { cached: idle_for(FRESH_MS), ..World::of(THIRD) };
     let owner = World { unknown: Some(RECORDED), ..World::of(OWNER) };
-    let decision = owner.is_asked(&third, ACK);
+    let decision = owner.handed_off_by(&third, ACK);
     assert_eq!(handed_to(&decision), Some(BACKUP));
-    let carried =
+    let meta_of =
         |decision| HandOffMeta { visited: 0, abstained: 0, ..HandOffMeta::decode(&arrival(decision)) };
-    assert_eq!(carried(&decision), carried(&third.hears(ACK)));
+    assert_eq!(meta_of(&decision), meta_of(&third.decide_wire(ACK)));
     assert_eq!(World::of(BACKUP).decide(&arrival(&decision), ACK).verdict, FORWARDED);
 }
 
 #[test]
-fn what_a_gone_backend_has_is_reset_or_gets_another() {
-    let owner = World { flow: silent(0), failed: Some(RECORDED), ..World::of(OWNER) };
-    let reset = owner.hears(ACK);
+fn failed_backend_resets_tcp_and_moves_udp() {
+    let owner = World { flow: idle_for(0), failed: Some(RECORDED), ..World::of(OWNER) };
+    let reset = owner.decide_wire(ACK);
     assert_eq!((reset.verdict, reset.entry.flow_state()), (Verdict::Reset, FlowState::Reset));
-    assert_eq!(World { failed: Some(CONSISTENT), ..owner.clone() }.hears(ACK).verdict, FORWARDED, "the twin");
-    let hears = |world: &World| world.decide_datagram(&Arrival::WIRE);
-    let anew = hears(&owner);
-    assert_eq!(anew.verdict, Verdict::Forward(CONSISTENT));
-    assert!(anew.entry.created_at < BEGAN, "of two the earlier stays");
-    let third = World { flow: None, cached: silent(0), local: THIRD, ..owner };
-    assert_eq!((handed_to(&hears(&third)), hears(&third).erase_cache), (Some(OWNER), true));
+    assert_eq!(
+        World { failed: Some(HASHED), ..owner.clone() }.decide_wire(ACK).verdict,
+        FORWARDED,
+        "negative control"
+    );
+    let decide_wire = |world: &World| world.decide_datagram(&Arrival::WIRE);
+    let reselected = decide_wire(&owner);
+    assert_eq!(reselected.verdict, Verdict::Forward(HASHED));
+    assert!(reselected.entry.created_at < CREATED_AT, "the earlier of two UDP records wins");
+    let third = World { flow: None, cached: idle_for(0), local: THIRD, ..owner };
+    assert_eq!((handed_to(&decide_wire(&third)), decide_wire(&third).erase_cache), (Some(OWNER), true));
 }
 
-/// Members of the version before tell less: of a record no more than when its connection began.
+/// Legacy members send only the creation time of a record.
 #[test]
-fn an_elder_that_knows_better_gets_its_packet_back_and_hears_when_we_do() {
-    let of_elder =
+fn legacy_hand_offs_return_to_the_member_with_the_newer_record() {
+    let from_legacy =
         |wire_version| Arrival { bypassed: Some(MemberId(0)), known: true, wire_version, ..hops(1) };
-    let born = |created_at| silent(0).map(|entry| FlowEntry { created_at, ..entry }).unwrap();
-    let backup = World { flow: silent(0), ..World::of(BACKUP) };
-    let asked = |wire_version, flags| backup.decide(&of_elder(wire_version), flags);
-    assert_eq!(handed_to(&asked(WireVersion::of(&born(NOW)), ACK)), Some(OWNER));
-    assert_eq!(asked(WireVersion::of(&born(BEGAN)), ACK).verdict, FORWARDED, "the twin: ours is as good");
-    // It has recorded the connection, and the SYN tells us.
-    let told = asked(WireVersion(0), tcp_flags::SYN);
-    assert_eq!((handed_to(&told), told.action), (Some(OWNER), Action::Update));
-    assert!(told.entry.flags.has(FlowFlags::STALE), "what we have is of the connection before");
-    let back = World { flow: silent(0), ..World::of(OWNER) };
+    let created = |created_at| idle_for(0).map(|entry| FlowEntry { created_at, ..entry }).unwrap();
+    let backup = World { flow: idle_for(0), ..World::of(BACKUP) };
+    let asked = |wire_version, flags| backup.decide(&from_legacy(wire_version), flags);
+    assert_eq!(handed_to(&asked(WireVersion::of(&created(NOW)), ACK)), Some(OWNER));
+    assert_eq!(
+        asked(WireVersion::of(&created(CREATED_AT)), ACK).verdict,
+        FORWARDED,
+        "negative control: the local record is as new"
+    );
+    // The legacy sender has recorded the connection, and hands the SYN on to notify this member.
+    let notified = asked(WireVersion(0), tcp_flags::SYN);
+    assert_eq!((handed_to(&notified), notified.action), (Some(OWNER), Action::Update));
+    assert!(notified.entry.flags.has(FlowFlags::STALE), "the local record is of the previous connection");
+    let back = World { flow: idle_for(0), ..World::of(OWNER) };
     let back = back.decide(&hops(2), tcp_flags::SYN);
-    assert_eq!((back.verdict, back.action), (FORWARDED, Action::Keep), "our own comes back by an elder");
-    // What we say to them.
-    let third = World { flow: former(silent(FRESH_MS)), ..World::of(THIRD) }.hears(ACK);
+    assert_eq!(
+        (back.verdict, back.action),
+        (FORWARDED, Action::Keep),
+        "a legacy member returned this member's own SYN"
+    );
+    // The fields that a legacy receiver reads.
+    let third = World { flow: stale(idle_for(FRESH_MS)), ..World::of(THIRD) }.decide_wire(ACK);
     let Verdict::HandOff(hand_off) = third.verdict else { panic!("{third:?}") };
     assert_eq!(
         (hand_off.bypassed, hand_off.known, hand_off.wire_version),
-        (THIRD, true, WireVersion::of(&born(BEGAN)))
+        (THIRD, true, WireVersion::of(&created(CREATED_AT)))
     );
 }
 
 #[test]
-fn rule_9_all_hear_of_a_tuple_that_gets_another_backend_while_its_last_connection_is_fresh() {
-    let event = |flow| World { flow: ended(flow), ..World::of(OWNER) }.hears(tcp_flags::SYN).event;
-    assert_eq!(event(silent(FRESH_MS - 1)), Some(FlowEventKind::Moved));
-    let same = silent(0).map(|entry| FlowEntry { backend: CONSISTENT, ..entry });
-    for twin in [silent(FRESH_MS), same, None] {
-        assert_eq!(event(twin), Some(FlowEventKind::New));
+fn rule_9_tuple_that_moves_while_fresh_is_invalidated_everywhere() {
+    let event = |flow| World { flow: ended(flow), ..World::of(OWNER) }.decide_wire(tcp_flags::SYN).event;
+    assert_eq!(event(idle_for(FRESH_MS - 1)), Some(FlowEventKind::Moved));
+    let same = idle_for(0).map(|entry| FlowEntry { backend: HASHED, ..entry });
+    for control in [idle_for(FRESH_MS), same, None] {
+        assert_eq!(event(control), Some(FlowEventKind::New));
     }
 }

@@ -15,7 +15,7 @@ fn score(scoring: Scoring, value: u64, weight: u32) -> Score {
 }
 
 #[test]
-fn the_logarithm_is_right() {
+fn logarithm_is_accurate() {
     let mut worst: f64 = 0.0;
     let mut h = 1_u64;
     for step in 0..200_000_u64 {
@@ -26,7 +26,7 @@ fn the_logarithm_is_right() {
         h = h.max(1);
     }
     assert!(worst < 2e-7, "{worst}");
-    // Near 1 the error is small against the value, too: the best of many members are there.
+    // Near 1, where the best of many members score, the relative error is small too.
     for distance in [1 << 30, 1 << 40, 1 << 50_u64] {
         let exact = distance as f64 / 64_f64.exp2() / core::f64::consts::LN_2;
         let found = neg_log2(0_u64.wrapping_sub(distance)) as f64 / ONE as f64;
@@ -34,13 +34,13 @@ fn the_logarithm_is_right() {
     }
     assert_eq!(neg_log2(1), 64 << FRACTION_BITS);
     assert_eq!(neg_log2(0), 64 << FRACTION_BITS);
-    assert!(neg_log2(u64::MAX) >= 1, "a cost of 0 would make weights worthless");
+    assert!(neg_log2(u64::MAX) >= 1, "a cost of 0 would make weights ineffective");
     assert_eq!(neg_log2(1 << 63), ONE);
     assert_eq!(neg_log2(1 << 62), 2 << FRACTION_BITS);
 }
 
 #[test]
-fn the_logarithm_never_grows_where_intervals_and_powers_of_two_meet() {
+fn logarithm_is_monotonic_at_interval_boundaries() {
     for zeros in 0..53 {
         for interval in 0..TABLE_LEN as u64 {
             let h = ((1 << 63) | interval << (63 - TABLE_BITS)) >> zeros;
@@ -49,9 +49,9 @@ fn the_logarithm_never_grows_where_intervals_and_powers_of_two_meet() {
     }
 }
 
-/// Equal everywhere or the cluster falls apart: these values are part of the protocol.
+/// These values are part of the protocol: members that compute different ones disagree on every row.
 #[test]
-fn rendezvous_scores_are_what_they_were() {
+fn rendezvous_scores_are_stable() {
     let values: Vec<u64> = [(0, 1), (1, 1), (65_535, 3), (7, 0xc000_0201)]
         .into_iter()
         .map(|(row, id)| RENDEZVOUS.score(row, MemberId(id), 1).unwrap().value())
@@ -105,7 +105,7 @@ fn the_order_is_that_of_published_rendezvous_vectors() {
                 let hash = siphash_12(key, seed, u32::from_le_bytes([1, 1, 1, host]));
                 let digest = hash.swap_bytes();
                 assert_eq!(digest, digests[usize::from(host) - 1]);
-                // Theirs: the smallest digest is the best.
+                // In GLB the smallest digest wins.
                 (host, score(RENDEZVOUS, !digest, 10))
             })
             .collect();
@@ -137,7 +137,8 @@ fn claim_10_the_score_is_the_crc_over_id_and_connection() {
     assert_eq!(HIGHEST.score(row, id, 1).unwrap().value(), u64::from(expected));
 }
 
-/// Were the tie left to the ids, two members of one weight would rank by hash and each by id with the third: a circle.
+/// If ids broke the tie, two members of equal weight would rank by hash but each by id against a third, which can form
+/// a cycle.
 #[test]
 fn equal_costs_of_unequal_weights_fall_back_on_the_hash() {
     let (a, b, c) =
@@ -161,7 +162,7 @@ fn scores_of_different_scorings_do_not_compare() {
 }
 
 #[test]
-fn a_score_reads_as_operators_reckon() {
+fn score_display_shows_value_and_weight() {
     use std::string::ToString;
     assert_eq!(score(HIGHEST, 100, 3).to_string(), "100 x 3");
     assert_eq!(score(LOWEST, 100, 3).to_string(), "100 / 3");
@@ -179,7 +180,7 @@ fn row_functions_refuse_other_numbers_of_rows() {
     assert_eq!(HIGHEST.row_function(65_536), None);
 }
 
-/// Hashes near each other and near the ends, so that costs tie.
+/// Hashes that are close to each other and to the ends of the range, so that costs tie.
 fn hashes() -> impl Strategy<Value = u64> {
     prop_oneof![any::<u64>(), 0_u64..8, (u64::MAX - 8)..=u64::MAX, (1_u64 << 63) - 4..(1 << 63) + 4]
 }
@@ -195,18 +196,18 @@ proptest! {
     }
 
     #[test]
-    fn what_is_surely_below_loses(a in hashes(), b in hashes(), weights in (weights(), weights())) {
-        prop_assert!(least_neg_log2(a) <= neg_log2(a));
+    fn surely_below_implies_a_lower_score(a in hashes(), b in hashes(), weights in (weights(), weights())) {
+        prop_assert!(neg_log2_lower_bound(a) <= neg_log2(a));
         let (a, b) = ((a, weights.0), (b, weights.1));
         let scorer = Scorer::of(RENDEZVOUS);
         let order = scorer.compare(a, b);
         if order != Ordering::Less {
-            prop_assert!(!scorer.surely_below(a, &Bar::new(b)));
+            prop_assert!(!scorer.surely_below(a, &Threshold::new(b)));
         }
         if order == Ordering::Less && weights.0 == weights.1 {
-            prop_assert!(scorer.surely_below(a, &Bar::new(b)));
+            prop_assert!(scorer.surely_below(a, &Threshold::new(b)));
         }
-        prop_assert!(!scorer.surely_below(a, &Bar::new((0, 0))));
+        prop_assert!(!scorer.surely_below(a, &Threshold::new((0, 0))));
     }
 
     #[test]

@@ -31,9 +31,9 @@ fn share(table: &BackendTable, n: u32) -> usize {
     counts(table).get(&id(n)).copied().unwrap_or(0)
 }
 
-/// The ideal: every slot that moves, moves to or from the one backend that changed, and always the same way; so the number that
-/// moves is the difference of its shares, and no change could do with fewer.
-fn assert_ideal(before: &BackendTable, after: &BackendTable, n: u32) {
+/// Asserts minimal disruption: slots move only to, or only from, the backend that changed. The number of moved slots is
+/// then the difference of its shares, which is the least possible.
+fn assert_minimal_disruption(before: &BackendTable, after: &BackendTable, n: u32) {
     let (had, has) = (share(before, n), share(after, n));
     let moved: Vec<u16> = before.changed_slots(after).collect();
     assert_eq!(moved.len(), had.abs_diff(has));
@@ -43,7 +43,7 @@ fn assert_ideal(before: &BackendTable, after: &BackendTable, n: u32) {
         assert_ne!(from, to);
         assert_eq!(if has > had { to } else { from }, Some(id(n)));
     }
-    // And the shares are what the weights say: four standard deviations.
+    // The shares must also match the weights, within four standard deviations.
     let total: u32 = after.backends().iter().map(|backend| backend.weight).sum();
     for RankedBackend { id, weight } in after.backends() {
         let p = f64::from(weight) / f64::from(total);
@@ -57,34 +57,34 @@ fn assert_ideal(before: &BackendTable, after: &BackendTable, n: u32) {
 }
 
 #[test]
-fn a_backend_added_takes_its_ideal_share_and_nothing_else_moves() {
+fn adding_a_backend_moves_only_its_share() {
     for weights in [&[1, 1, 1, 1][..], &[1, 2, 3, 4]] {
         let before = BackendTable::new(KEY, &backends(weights));
         for weight in [1, 3] {
             let mut after = before.clone();
             after.add(RankedBackend { id: id(9), weight });
-            assert_ideal(&before, &after, 9);
+            assert_minimal_disruption(&before, &after, 9);
         }
     }
 }
 
 #[test]
-fn a_backend_removed_moves_its_own_slots_and_nothing_else() {
+fn removing_a_backend_moves_only_its_slots() {
     for weights in [&[1, 1, 1, 1][..], &[1, 2, 3, 4]] {
         let before = BackendTable::new(KEY, &backends(weights));
         let mut after = before.clone();
         assert!(after.remove(&id(3)));
-        assert_ideal(&before, &after, 3);
+        assert_minimal_disruption(&before, &after, 3);
         assert!(!after.remove(&id(3)));
     }
 }
 
 #[test]
-fn a_backend_drained_moves_what_removing_it_moves_and_gets_it_back() {
+fn draining_a_backend_equals_removing_it_and_is_reversible() {
     let before = BackendTable::new(KEY, &backends(&[1, 2, 3]));
     let mut drained = before.clone();
     assert!(drained.reweight(&id(2), 0));
-    assert_ideal(&before, &drained, 2);
+    assert_minimal_disruption(&before, &drained, 2);
     assert_eq!(share(&drained, 2), 0);
     let mut removed = before.clone();
     removed.remove(&id(2));
@@ -95,23 +95,23 @@ fn a_backend_drained_moves_what_removing_it_moves_and_gets_it_back() {
 }
 
 #[test]
-fn a_backend_reweighted_moves_the_difference_and_nothing_else() {
+fn reweighting_a_backend_moves_only_the_difference() {
     let before = BackendTable::new(KEY, &backends(&[2, 2, 4, 1]));
     for weight in [1, 3, 7] {
         let mut after = before.clone();
         assert!(after.reweight(&id(1), weight));
-        assert_ideal(&before, &after, 1);
+        assert_minimal_disruption(&before, &after, 1);
     }
     assert!(!before.clone().reweight(&id(8), 1));
 }
 
-/// Its twin: a table that deals slots out in turn moves far more than the ideal, and the measure sees it.
+/// Negative control: a table with another key moves far more slots than the minimum, and the check detects that.
 #[test]
 #[should_panic(expected = "left == right")]
-fn the_ideal_is_missed_by_another_key() {
+fn changing_the_key_is_not_minimal_disruption() {
     let before = BackendTable::new(KEY, &backends(&[1, 1, 1]));
     let after = BackendTable::new([5, 6], &backends(&[1, 1, 1, 1]));
-    assert_ideal(&before, &after, 4);
+    assert_minimal_disruption(&before, &after, 4);
 }
 
 #[test]
@@ -129,7 +129,7 @@ fn the_order_in_the_configuration_does_not_matter() {
     let backward: Vec<RankedBackend> = forward.iter().rev().copied().collect();
     let expected = slots(&BackendTable::new(KEY, &forward));
     assert_eq!(slots(&BackendTable::new(KEY, &backward)), expected);
-    // Nor the order of changes.
+    // The order of changes does not matter either.
     let mut changed = BackendTable::new(KEY, &backends(&[9, 9]));
     changed.remove(&id(1));
     changed.add(RankedBackend { id: id(4), weight: 1 });
@@ -170,7 +170,7 @@ fn a_service_without_backends_has_none() {
 }
 
 #[test]
-fn of_a_backend_listed_twice_the_largest_weight_counts() {
+fn backend_listed_twice_gets_the_larger_weight() {
     let twice = [
         RankedBackend { id: id(1), weight: 1 },
         RankedBackend { id: id(1), weight: 5 },
@@ -181,7 +181,7 @@ fn of_a_backend_listed_twice_the_largest_weight_counts() {
 }
 
 #[test]
-fn indexes_stand_for_the_best_backends() {
+fn indexes_match_the_hashed_backends() {
     let table = BackendTable::new(KEY, &backends(&[1, 2, 3]));
     let indexes = table.to_indexes(|id| BackendIndex(u32::from(id.address[15]) + 100));
     assert_eq!(indexes.len(), SLOTS);
@@ -203,16 +203,16 @@ fn method_and_port_are_part_of_the_name() {
     }
 }
 
-/// Part of what members must agree on: a change of these values breaks a running cluster.
+/// All members must compute the same slots, so changing these values breaks a running cluster.
 #[test]
-fn the_slots_are_what_they_were() {
+fn slot_assignments_are_stable() {
     let table = BackendTable::new(KEY, &backends(&[1, 2, 3]));
     let last: Vec<u8> = (0..16).map(|slot| table.best(slot).unwrap().address[15]).collect();
     assert_eq!(last, [3, 3, 3, 3, 3, 3, 2, 3, 3, 3, 3, 2, 3, 2, 2, 2]);
 }
 
 #[test]
-fn a_list_gives_each_slot_the_backend_that_a_table_gives_it() {
+fn backend_list_agrees_with_backend_table() {
     for weights in [&[][..], &[0], &[7], &[100, 100, 100], &[1, 0, 250, 30, 30, 9]] {
         let listed = backends(weights);
         let (table, list) = (BackendTable::new(KEY, &listed), BackendList::new(KEY, &listed));

@@ -1,4 +1,4 @@
-//! A member as the decision sees it, and the way of a packet from one to the next.
+//! A member as the decision sees it, and the path of a packet through several members.
 
 use std::cmp::Ordering;
 
@@ -15,11 +15,11 @@ const SEED: FlowSeed = FlowSeed([1, 2]);
 pub(crate) const NOW_MS: u64 = 1 << 32;
 pub(crate) const NOW: u64 = 1_700_000_000_000 << TIMESTAMP_MS_BITS;
 
-/// SplitMix64 (Steele and others 2014): a case from a number.
-pub(crate) struct Dice(pub(crate) u64);
+/// SplitMix64 (Steele and others, 2014), which generates a test case from a seed.
+pub(crate) struct Rng(pub(crate) u64);
 
-impl Dice {
-    pub(crate) fn roll(&mut self) -> u64 {
+impl Rng {
+    pub(crate) fn next_u64(&mut self) -> u64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut z = self.0;
         z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -29,7 +29,7 @@ impl Dice {
 
     /// A number below `bound`.
     pub(crate) fn below(&mut self, bound: usize) -> usize {
-        (self.roll() % bound as u64) as usize
+        (self.next_u64() % bound as u64) as usize
     }
 
     pub(crate) fn one_in(&mut self, n: usize) -> bool {
@@ -37,29 +37,29 @@ impl Dice {
     }
 }
 
-/// What one member believes.
+/// One member's view and tables.
 #[derive(Clone, Debug)]
 pub(crate) struct Member {
-    /// Its list of members: the position is the slot.
+    /// The member list, indexed by slot.
     pub(crate) slots: Vec<MemberId>,
     pub(crate) local: MemberSlot,
     pub(crate) leased: bool,
-    /// Where owners stand at the site of entry: then each site has a row.
+    /// The member's site with `owner_site = "entry"`, where each site has its own row. Otherwise 0.
     pub(crate) site: u8,
     pub(crate) rows: Vec<Row>,
     pub(crate) previous: Option<Vec<Row>>,
     pub(crate) liveness: Vec<Liveness>,
     pub(crate) service: ServiceMatch,
     pub(crate) consistent: BackendIndex,
-    /// What it guesses instead, since backends have changed after a member was last heard.
+    /// The backend for guesses, if the backends have changed since a member was last reachable.
     pub(crate) earlier: Option<BackendIndex>,
     pub(crate) flow: Option<(FlowKey, FlowEntry)>,
     pub(crate) cached: Option<(FlowKey, FlowEntry)>,
     pub(crate) ports: Option<[[u8; 2]; 2]>,
     pub(crate) learns: bool,
-    /// A backend that is gone.
+    /// A backend that has failed.
     pub(crate) failed: Option<BackendIndex>,
-    /// The name of one that this member does not know.
+    /// The name of a backend that this member does not know.
     pub(crate) unknown: Option<u32>,
 }
 
@@ -81,7 +81,7 @@ impl Tables for Member {
         self.service
     }
     fn row_of(&self, key: &FlowKey, _: u64, site: u8) -> u32 {
-        // In one site a flow's row is one, that of its fragments another.
+        // Without sites there are two rows: one for the flow and one for its fragment key.
         if self.site == 0 { u32::from(key.source_port != FLOW_PORTS[0]) } else { site.into() }
     }
     fn row(&self, row: u32) -> Row {
@@ -186,14 +186,15 @@ pub(crate) const SERVICE: ServiceMatch = ServiceMatch::Service(Service {
     evict_failed: true,
 });
 
-/// Who gets a packet, one after the other, and what becomes of it in the end. A chain of more than 32 hand-offs ends as it is.
+/// The members that a packet visited, in order, and the last verdict. A chain is cut off after 32 hand-offs.
 #[derive(Debug)]
 pub(crate) struct Chain {
     pub(crate) path: Vec<usize>,
     pub(crate) last: Verdict,
 }
 
-/// Lets `members` hand a packet to each other. `count_hops` off is the twin: nobody says how often it was handed off.
+/// Follows a packet through `members`, starting at `at`. Turning `count_hops` off resets the hop count at every
+/// hand-off, as a negative control.
 pub(crate) fn follow(
     members: &mut [Member],
     packet: &Packet,
@@ -219,7 +220,7 @@ pub(crate) fn follow(
         }
         chain.last = decision.verdict;
         let Verdict::HandOff(hand_off) = decision.verdict else { break };
-        assert!(hand_off.to.is_some() && hand_off.to != member.local, "handed to itself or to nobody");
+        assert!(hand_off.to.is_some() && hand_off.to != member.local, "handed off to itself or to no member");
         assert_eq!(hand_off.hops, arrival.hops + 1, "every hop is counted");
         let id = member.slots[usize::from(hand_off.to.0)];
         let bypassed = member.slots.get(usize::from(hand_off.bypassed.0)).copied();

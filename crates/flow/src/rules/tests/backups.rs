@@ -1,46 +1,46 @@
-//! Rows whose third holds their records too. The twin of each test is the row of `backups = 1`.
+//! Tests of rows with a second backup. The negative control of each test is the same row with `backups = 1`.
 
 use super::*;
 
 const OUTSIDER: MemberSlot = MemberSlot(3);
 
-/// With two backups, and with one.
+/// The same world with two backups and with one.
 fn both(world: &World) -> [World; 2] {
     [Row::THIRD_HOLDS, 0].map(|flags| World { flags, ..world.clone() })
 }
 
 #[test]
-fn a_second_backup_uses_its_record_after_any_silence() {
-    let [two, one] = both(&World { flow: silent(FRESH_MS), ..World::of(THIRD) });
-    assert_eq!(two.hears(ACK).verdict, FORWARDED);
-    assert_eq!(handed_to(&one.hears(ACK)), Some(OWNER));
+fn second_backup_uses_an_idle_record() {
+    let [two, one] = both(&World { flow: idle_for(FRESH_MS), ..World::of(THIRD) });
+    assert_eq!(two.decide_wire(ACK).verdict, FORWARDED);
+    assert_eq!(handed_to(&one.decide_wire(ACK)), Some(OWNER));
 }
 
 #[test]
-fn a_second_backup_is_asked_for_what_the_others_do_not_know_or_know_to_have_ended() {
-    for flow in [None, ended(silent(FRESH_MS))] {
+fn second_backup_is_asked_about_unknown_and_ended_flows() {
+    for flow in [None, ended(idle_for(FRESH_MS))] {
         let [two, one] = both(&World { flow, ..World::of(BACKUP) })
-            .map(|backup| backup.is_asked(&World { local: OWNER, ..backup.clone() }, ACK));
+            .map(|backup| backup.handed_off_by(&World { local: OWNER, ..backup.clone() }, ACK));
         assert_eq!(handed_to(&two), Some(THIRD));
         assert!(matches!(one.verdict, Verdict::Forward(_)), "{one:?}");
     }
 }
 
 #[test]
-fn a_second_backup_acts_as_the_owner_while_both_others_are_suspected() {
+fn second_backup_acts_as_owner_while_both_other_holders_are_suspected() {
     let suspects = |local| World { suspect: Some(OWNER), also_suspect: Some(BACKUP), ..World::of(local) };
     let [two, one] = both(&suspects(OUTSIDER));
-    assert_eq!(handed_to(&one.hears(tcp_flags::SYN)), Some(OWNER));
+    assert_eq!(handed_to(&one.decide_wire(tcp_flags::SYN)), Some(OWNER));
     let [third, _] = both(&suspects(THIRD));
-    assert_eq!(third.is_asked(&two, tcp_flags::SYN).verdict, Verdict::Forward(CONSISTENT));
+    assert_eq!(third.handed_off_by(&two, tcp_flags::SYN).verdict, Verdict::Forward(HASHED));
 }
 
 #[test]
-fn a_syn_on_a_used_tuple_goes_on_to_the_second_backup_in_the_place_of_a_suspect() {
+fn syn_on_a_reused_tuple_goes_to_the_second_backup_instead_of_a_suspect() {
     for (local, suspect) in [(OWNER, BACKUP), (BACKUP, OWNER)] {
-        let acting = World { flow: ended(silent(FRESH_MS)), suspect: Some(suspect), ..World::of(local) };
-        let [two, one] = both(&acting).map(|acting| acting.hears(tcp_flags::SYN));
+        let acting = World { flow: ended(idle_for(FRESH_MS)), suspect: Some(suspect), ..World::of(local) };
+        let [two, one] = both(&acting).map(|acting| acting.decide_wire(tcp_flags::SYN));
         assert_eq!(handed_to(&two), Some(THIRD));
-        assert_eq!(one.verdict, Verdict::Forward(CONSISTENT));
+        assert_eq!(one.verdict, Verdict::Forward(HASHED));
     }
 }

@@ -13,20 +13,20 @@ fn next_hop(world: &World, arrival: &Arrival) -> Option<(MemberSlot, HopReason)>
 #[test]
 fn an_unknown_flow_visits_holders_then_previous_holders_then_suspects() {
     let previous_owner = MemberSlot(5);
-    let world = World { before: Some([previous_owner, OWNER, BACKUP]), ..World::of(THIRD) };
+    let world = World { previous: Some([previous_owner, OWNER, BACKUP]), ..World::of(THIRD) };
     assert_eq!(next_hop(&world, &Arrival::WIRE), Some((OWNER, HopReason::Holder)));
     let world = World { suspect: Some(OWNER), ..world };
     assert_eq!(next_hop(&world, &Arrival::WIRE), Some((BACKUP, HopReason::Holder)));
     let world = World { also_suspect: Some(BACKUP), ..world };
     assert_eq!(next_hop(&world, &Arrival::WIRE), Some((previous_owner, HopReason::PreviousHolder)));
-    let world = World { before: None, ..world };
+    let world = World { previous: None, ..world };
     assert_eq!(next_hop(&world, &Arrival::WIRE), Some((OWNER, HopReason::SuspectedHolder)));
     assert_eq!(next_hop(&world, &hops(MAX_HAND_OFFS)), None);
 }
 
 #[test]
 fn a_record_from_another_site_goes_to_the_entry_sites_owner_before_its_own_holders() {
-    let began_at_site_1 = silent(FRESH_MS).map(|entry| FlowEntry { created_at: BEGAN | 1, ..entry });
+    let began_at_site_1 = idle_for(FRESH_MS).map(|entry| FlowEntry { created_at: CREATED_AT | 1, ..entry });
     let world = World { site: 3, cached: began_at_site_1, ..World::of(MemberSlot(5)) };
     assert_eq!(next_hop(&world, &Arrival::WIRE), Some((THIRD, HopReason::EntrySiteHolder)));
     let world = World { site: 1, ..world };
@@ -41,9 +41,9 @@ fn an_earlier_packet_in_the_context_does_not_change_the_decision() {
     let fragment = Packet { fragment: Fragment::First { id: 7 }, ..segment };
     let worlds = [
         World::of(THIRD),
-        World { flow: silent(0), ..World::of(OWNER) },
-        World { cached: silent(FRESH_MS), before: Some([BACKUP, THIRD, OWNER]), ..World::of(THIRD) },
-        World { flow: ended(silent(0)), leased: false, site: 2, ..World::of(BACKUP) },
+        World { flow: idle_for(0), ..World::of(OWNER) },
+        World { cached: idle_for(FRESH_MS), previous: Some([BACKUP, THIRD, OWNER]), ..World::of(THIRD) },
+        World { flow: ended(idle_for(0)), leased: false, site: 2, ..World::of(BACKUP) },
     ];
     let cases = || worlds.iter().flat_map(|world| [segment, syn, fragment].map(|packet| (world, packet)));
     for (earlier_world, earlier_packet) in cases() {

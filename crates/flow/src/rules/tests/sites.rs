@@ -1,4 +1,4 @@
-//! Owners at the site of entry: three sites with one member each. That of site 1 is the best of all.
+//! Tests of `owner_site = "entry"`, with three sites of one member each. The member of site 1 is the global owner.
 
 use super::*;
 
@@ -10,48 +10,49 @@ fn member(local: MemberSlot) -> World {
     World { site: local.0 as u8 + 1, ..World::of(local) }
 }
 
-/// Of a connection that began at this site.
+/// Marks the record as that of a connection that began at `site`.
 fn began_at(site: u64, entry: Option<FlowEntry>) -> Option<FlowEntry> {
     entry.map(|entry| FlowEntry { created_at: entry.created_at | site, ..entry })
 }
 
 #[test]
-fn a_connection_begins_at_the_site_where_it_enters_and_its_record_says_so() {
+fn connection_is_recorded_at_its_entry_site() {
     for local in [SITE_1, SITE_2, SITE_3] {
-        let began = member(local).hears(tcp_flags::SYN);
-        assert_eq!(began.verdict, Verdict::Forward(CONSISTENT), "nobody abroad is asked");
+        let began = member(local).decide_wire(tcp_flags::SYN);
+        assert_eq!(began.verdict, Verdict::Forward(HASHED), "no remote site is asked");
         assert_eq!(began.entry.created_at & 15, u64::from(local.0) + 1);
     }
-    assert_eq!(handed_to(&World::of(THIRD).hears(tcp_flags::SYN)), Some(OWNER), "the twin");
+    assert_eq!(handed_to(&World::of(THIRD).decide_wire(tcp_flags::SYN)), Some(OWNER), "negative control");
 }
 
 #[test]
-fn who_gets_a_connection_by_way_of_another_site_asks_the_best_member_of_all_and_learns_it() {
-    let best = World { flow: began_at(2, silent(FRESH_MS)), ..member(SITE_1) };
+fn rerouted_packet_goes_to_the_global_owner_and_requests_a_cache_fill() {
+    let global_owner = World { flow: began_at(2, idle_for(FRESH_MS)), ..member(SITE_1) };
     let asks = member(SITE_3);
-    assert_eq!(asks.hears(ACK).action, Action::Await);
-    assert_eq!(best.is_asked(&asks, ACK).verdict, FORWARDED);
-    // Its end is for the owner, at the site where it began.
-    assert_eq!(handed_to(&best.is_asked(&asks, FIN)), Some(SITE_2));
+    assert_eq!(asks.decide_wire(ACK).action, Action::Await);
+    assert_eq!(global_owner.handed_off_by(&asks, ACK).verdict, FORWARDED);
+    // A FIN goes to the owner at the site where the connection began.
+    assert_eq!(handed_to(&global_owner.handed_off_by(&asks, FIN)), Some(SITE_2));
 }
 
 #[test]
-fn after_a_silence_an_owner_asks_the_best_member_whether_the_tuple_was_used_again_elsewhere() {
-    let owner = World { flow: began_at(2, silent(FRESH_MS)), ..member(SITE_2) };
-    let asks = owner.hears(ACK);
+fn owner_checks_an_idle_record_with_the_global_owner() {
+    let owner = World { flow: began_at(2, idle_for(FRESH_MS)), ..member(SITE_2) };
+    let asks = owner.decide_wire(ACK);
     assert_eq!((handed_to(&asks), asks.action), (Some(SITE_1), Action::Await));
-    let again = FlowEntry { created_at: NOW | 3, ..picked(CONSISTENT, NOW_MS) };
-    let best = World { flow: Some(again), ..member(SITE_1) };
-    assert_eq!(best.is_asked(&owner, ACK).verdict, Verdict::Forward(CONSISTENT));
-    // What it learns makes its own record fresh.
-    let learned = World { cached: began_at(2, silent(0)), ..owner.clone() }.hears(ACK);
-    assert_eq!((learned.verdict, learned.action), (FORWARDED, Action::Update));
+    let again = FlowEntry { created_at: NOW | 3, ..picked(HASHED, NOW_MS) };
+    let global_owner = World { flow: Some(again), ..member(SITE_1) };
+    assert_eq!(global_owner.handed_off_by(&owner, ACK).verdict, Verdict::Forward(HASHED));
+    // A cache fill makes the owner's own record fresh.
+    let filled = World { cached: began_at(2, idle_for(0)), ..owner.clone() }.decide_wire(ACK);
+    assert_eq!((filled.verdict, filled.action), (FORWARDED, Action::Update));
     let alone = World { suspect: Some(SITE_1), ..owner };
-    assert_eq!(alone.hears(ACK).verdict, FORWARDED, "there is nobody to ask");
+    assert_eq!(alone.decide_wire(ACK).verdict, FORWARDED, "no other member can be asked");
 }
 
-/// `packet` from one member to the next, until one of these says something else.
-fn passed_on(members: &[World], flags: Option<u8>) -> Decision {
+/// Passes a packet through `members`, checks that each hands it off to the next, and returns the last decision. Without
+/// `flags` the packet is a datagram.
+fn follow_path(members: &[World], flags: Option<u8>) -> Decision {
     let decide = |member: &World, arrival: &Arrival| match flags {
         Some(flags) => member.decide(arrival, flags),
         None => member.decide_datagram(arrival),
@@ -65,189 +66,209 @@ fn passed_on(members: &[World], flags: Option<u8>) -> Decision {
 }
 
 #[test]
-fn rule_13_while_the_best_member_cannot_say_the_owners_of_the_other_sites_are_asked() {
+fn rule_13_remote_owners_are_asked_while_the_global_owner_is_suspected() {
     let without = |local| World { suspect: Some(SITE_1), ..member(local) };
-    let owner = World { flow: began_at(2, silent(0)), ..without(SITE_2) };
-    assert_eq!(owner.is_asked(&without(SITE_3), ACK).verdict, FORWARDED);
+    let owner = World { flow: began_at(2, idle_for(0)), ..without(SITE_2) };
+    assert_eq!(owner.handed_off_by(&without(SITE_3), ACK).verdict, FORWARDED);
 }
 
 #[test]
-fn rule_13_a_site_that_only_the_backup_suspects_is_asked_from_where_the_packet_entered() {
-    let best = World { suspect: Some(SITE_2), ..member(SITE_1) };
-    let owner = World { flow: began_at(2, silent(0)), leased: false, ..member(SITE_2) };
-    let path = [member(SITE_3), best, member(SITE_3), owner];
-    assert_eq!(passed_on(&path, Some(ACK)).verdict, FORWARDED);
+fn rule_13_entry_site_asks_an_owner_that_only_the_backup_suspects() {
+    let global_owner = World { suspect: Some(SITE_2), ..member(SITE_1) };
+    let owner = World { flow: began_at(2, idle_for(0)), leased: false, ..member(SITE_2) };
+    let path = [member(SITE_3), global_owner, member(SITE_3), owner];
+    assert_eq!(follow_path(&path, Some(ACK)).verdict, FORWARDED);
 }
 
 #[test]
-fn rule_13_a_record_that_only_a_cache_abroad_has_goes_back_to_its_holders() {
-    let last = World { cached: began_at(3, ended(silent(FRESH_MS))), ..member(SITE_2) };
-    let stored = passed_on(&[member(SITE_3), member(SITE_1), last, member(SITE_3)], Some(ACK));
+fn rule_13_record_found_only_in_a_remote_cache_returns_to_its_holders() {
+    let last = World { cached: began_at(3, ended(idle_for(FRESH_MS))), ..member(SITE_2) };
+    let stored = follow_path(&[member(SITE_3), member(SITE_1), last, member(SITE_3)], Some(ACK));
     assert_eq!((stored.verdict, stored.action), (FORWARDED, Action::Insert));
 }
 
 #[test]
-fn what_nobody_knows_is_decided_at_the_site_where_it_entered_since_others_prefer_other_backends() {
+fn unknown_flow_is_decided_at_its_entry_site() {
     let without = |local| World { suspect: Some(SITE_1), ..member(local) };
     for path in [&[SITE_3, SITE_1, SITE_2, SITE_3].map(member)[..], &[SITE_3, SITE_2, SITE_3].map(without)] {
-        let guessed = passed_on(path, Some(ACK));
-        assert_eq!((guessed.verdict, guessed.outcome), (Verdict::Forward(CONSISTENT), Outcome::Recovered));
+        let guessed = follow_path(path, Some(ACK));
+        assert_eq!((guessed.verdict, guessed.outcome), (Verdict::Forward(HASHED), Outcome::Recovered));
         assert_eq!(guessed.entry.created_at & 15, 3);
     }
-    // A datagram may be of a flow that began elsewhere, or the first one.
-    let first = passed_on(&[member(SITE_3), member(SITE_1), member(SITE_3)], None);
+    // A datagram may start a flow, or belong to one that began at another site.
+    let first = follow_path(&[member(SITE_3), member(SITE_1), member(SITE_3)], None);
     assert_eq!((first.outcome, first.entry.created_at & 15), (Outcome::New, 3));
 }
 
 #[test]
-fn while_an_owner_is_suspected_connections_begin_at_its_heir_in_the_same_site() {
-    // Site 1 has two members, and 3 is the only one of its site.
+fn site_standby_starts_connections_while_the_owner_is_suspected() {
+    // The owner and the third member are in site 1.
     let at = |local, flags| World { flags, site: 1, suspect: Some(OWNER), ..World::of(local) };
     let (site_standby, backup) = (at(THIRD, Row::SITE_STANDBY), at(BACKUP, Row::SITE_STANDBY));
     let began =
-        passed_on(&[site_standby.clone(), backup.clone(), site_standby.clone()], Some(tcp_flags::SYN));
+        follow_path(&[site_standby.clone(), backup.clone(), site_standby.clone()], Some(tcp_flags::SYN));
     assert_eq!((handed_to(&began), began.at_once), (Some(BACKUP), true));
-    let told = backup.decide(&arrival(&began), tcp_flags::SYN);
-    assert_eq!((told.verdict, told.entry.created_at), (Verdict::Forward(CONSISTENT), began.entry.created_at));
-    // The backup knows the connection before this one, by a clock that is ahead.
+    let stored = backup.decide(&arrival(&began), tcp_flags::SYN);
+    assert_eq!((stored.verdict, stored.entry.created_at), (Verdict::Forward(HASHED), began.entry.created_at));
+    // The backup has the tuple's previous connection, with a timestamp from a clock that is ahead.
     let earlier = FlowEntry {
         created_at: (NOW + (1000 << TIMESTAMP_MS_BITS)) | 1,
         state: FlowState::Closing as u8,
         ..picked(RECORDED, NOW_MS)
     };
     let knows = World { flow: Some(earlier), ..backup };
-    let began = passed_on(&[site_standby.clone(), knows, site_standby], Some(tcp_flags::SYN));
+    let began = follow_path(&[site_standby.clone(), knows, site_standby], Some(tcp_flags::SYN));
     assert!(began.entry.created_at > earlier.created_at && handed_to(&began) == Some(BACKUP));
-    assert_eq!(at(BACKUP, 0).hears(tcp_flags::SYN).verdict, Verdict::Forward(CONSISTENT), "the twin");
-}
-
-#[test]
-fn what_nobody_knows_goes_back_to_a_suspected_owner_that_it_came_from() {
-    let deaf = World { suspect: Some(SITE_3), ..member(SITE_1) };
-    assert_eq!(passed_on(&[member(SITE_3), deaf, member(SITE_3)], None).outcome, Outcome::New);
-}
-
-#[test]
-fn an_ended_connection_says_nothing_of_packets_that_enter_at_another_site() {
-    let owner = World { flow: began_at(2, ended(silent(0))), ..member(SITE_2) };
-    let knew = World { flow: began_at(2, ended(silent(FRESH_MS))), ..member(SITE_3) };
-    assert_eq!(handed_to(&owner.is_asked(&knew, ACK)), Some(SITE_1));
-    assert_eq!(owner.hears(ACK).verdict, FORWARDED, "the twin");
-}
-
-#[test]
-fn an_owner_asks_the_best_member_before_a_silent_flow_gets_another_backend() {
-    let at = |local| World { flow: began_at(2, silent(FRESH_MS)), failed: Some(RECORDED), ..member(local) };
-    assert_eq!(passed_on(&[at(SITE_2), at(SITE_1), at(SITE_2)], None).verdict, Verdict::Forward(CONSISTENT));
-}
-
-#[test]
-fn before_a_record_of_another_sites_connection_the_acting_owner_at_home_is_asked_first() {
-    let neighbour = |flow| World { site: 3, flow: former(began_at(2, flow)), ..World::of(MemberSlot(3)) };
-    assert_eq!(handed_to(&neighbour(ended(silent(FRESH_MS))).hears(ACK)), Some(SITE_3));
     assert_eq!(
-        handed_to(&neighbour(silent(FRESH_MS)).hears(ACK)),
+        at(BACKUP, 0).decide_wire(tcp_flags::SYN).verdict,
+        Verdict::Forward(HASHED),
+        "negative control"
+    );
+}
+
+#[test]
+fn unknown_flow_returns_to_the_suspected_owner_that_sent_it() {
+    let suspecting = World { suspect: Some(SITE_3), ..member(SITE_1) };
+    assert_eq!(follow_path(&[member(SITE_3), suspecting, member(SITE_3)], None).outcome, Outcome::New);
+}
+
+#[test]
+fn ended_record_is_not_used_for_packets_from_another_site() {
+    let owner = World { flow: began_at(2, ended(idle_for(0))), ..member(SITE_2) };
+    let knew = World { flow: began_at(2, ended(idle_for(FRESH_MS))), ..member(SITE_3) };
+    assert_eq!(handed_to(&owner.handed_off_by(&knew, ACK)), Some(SITE_1));
+    assert_eq!(owner.decide_wire(ACK).verdict, FORWARDED, "negative control");
+}
+
+#[test]
+fn owner_asks_the_global_owner_before_it_moves_an_idle_flow() {
+    let at = |local| World { flow: began_at(2, idle_for(FRESH_MS)), failed: Some(RECORDED), ..member(local) };
+    assert_eq!(follow_path(&[at(SITE_2), at(SITE_1), at(SITE_2)], None).verdict, Verdict::Forward(HASHED));
+}
+
+#[test]
+fn entry_site_owner_is_asked_before_a_remote_record_is_used() {
+    let site_peer = |flow| World { site: 3, flow: stale(began_at(2, flow)), ..World::of(MemberSlot(3)) };
+    assert_eq!(handed_to(&site_peer(ended(idle_for(FRESH_MS))).decide_wire(ACK)), Some(SITE_3));
+    assert_eq!(
+        handed_to(&site_peer(idle_for(FRESH_MS)).decide_wire(ACK)),
         Some(SITE_3),
         "it may have missed the end"
     );
-    let without_owner = World { suspect: Some(SITE_3), ..neighbour(silent(FRESH_MS)) };
-    assert_eq!(handed_to(&without_owner.hears(ACK)), Some(SITE_1));
-    assert_eq!(neighbour(silent(0)).hears(ACK).verdict, FORWARDED, "the twin");
+    let without_owner = World { suspect: Some(SITE_3), ..site_peer(idle_for(FRESH_MS)) };
+    assert_eq!(handed_to(&without_owner.decide_wire(ACK)), Some(SITE_1));
+    assert_eq!(site_peer(idle_for(0)).decide_wire(ACK).verdict, FORWARDED, "negative control");
 }
 
 #[test]
-fn what_nobody_knows_goes_home_after_its_last_question_too() {
-    let from_site_3 = arrival(&member(SITE_3).hears(ACK));
+fn unknown_flow_returns_to_its_entry_site_even_at_the_hop_limit() {
+    let from_site_3 = arrival(&member(SITE_3).decide_wire(ACK));
     let after = |hops| handed_to(&member(SITE_1).decide(&Arrival { hops, ..from_site_3 }, ACK));
     assert_eq!([after(MAX_HAND_OFFS), after(MAX_HAND_OFFS + 1)], [Some(SITE_3), None]);
 }
 
 #[test]
-fn rule_7_an_owner_that_asks_abroad_learns_whichever_member_of_its_site_got_the_packet() {
-    let owner = World { flow: began_at(2, silent(FRESH_MS)), ..member(SITE_2) };
-    let neighbour = World { site: 2, ..World::of(MemberSlot(3)) };
-    assert_eq!(owner.is_asked(&neighbour, ACK).action, Action::Await);
-    let abroad = World { cached: owner.flow, ..member(SITE_3) };
-    assert_eq!(owner.is_asked(&abroad, ACK).action, Action::Keep, "the twin");
+fn rule_7_owner_requests_a_cache_fill_for_any_packet_from_its_site() {
+    let owner = World { flow: began_at(2, idle_for(FRESH_MS)), ..member(SITE_2) };
+    let site_peer = World { site: 2, ..World::of(MemberSlot(3)) };
+    assert_eq!(owner.handed_off_by(&site_peer, ACK).action, Action::Await);
+    let remote = World { cached: owner.flow, ..member(SITE_3) };
+    assert_eq!(owner.handed_off_by(&remote, ACK).action, Action::Keep, "negative control");
 }
 
 #[test]
-fn a_segment_that_nobody_knows_waits_for_the_suspected_owner_of_its_site_and_a_datagram_does_not() {
+fn unknown_segment_goes_to_a_suspected_site_owner_but_a_datagram_does_not() {
     let without = |local| World { suspect: Some(SITE_3), down: &[SITE_2], ..member(local) };
     let path = [World { site: 3, ..without(MemberSlot(3)) }, without(SITE_1)];
-    assert_eq!(handed_to(&passed_on(&path, Some(ACK))), Some(SITE_3));
-    assert_eq!(passed_on(&path, None).outcome, Outcome::New);
+    assert_eq!(handed_to(&follow_path(&path, Some(ACK))), Some(SITE_3));
+    assert_eq!(follow_path(&path, None).outcome, Outcome::New);
     let path = path.map(|member| World { has_new_suspect: true, ..member });
-    assert_eq!(handed_to(&passed_on(&path, None)), Some(SITE_3), "but while that is new");
+    assert_eq!(handed_to(&follow_path(&path, None)), Some(SITE_3), "unless the suspicion is new");
 }
 
 #[test]
-fn rule_13_a_segment_waits_while_the_two_members_are_suspected_that_may_have_its_record() {
-    let cut_off = World { suspect: Some(SITE_1), also_suspect: Some(SITE_2), ..member(SITE_3) };
-    assert_eq!(handed_to(&cut_off.hears(ACK)), Some(SITE_1));
-    assert_eq!(passed_on(core::slice::from_ref(&cut_off), None).outcome, Outcome::New, "a datagram does not");
-    let just_now = World { has_new_suspect: true, ..cut_off.clone() };
-    assert_eq!(handed_to(&passed_on(&[just_now], None)), Some(SITE_1), "but while that is new");
-    let by = |flow| World { flow: began_at(3, flow), ..cut_off.clone() }.hears(ACK);
-    assert_eq!(handed_to(&by(former(ended(silent(FRESH_MS))))), Some(SITE_1));
-    assert_eq!(by(ended(silent(FRESH_MS))).verdict, FORWARDED);
-    let one = World { also_suspect: None, down: &[SITE_2], ..cut_off };
-    assert_eq!(one.hears(ACK).outcome, Outcome::Recovered, "the twin: the other one would have said");
+fn rule_13_segment_is_not_guessed_while_both_possible_holders_are_suspected() {
+    let partitioned = World { suspect: Some(SITE_1), also_suspect: Some(SITE_2), ..member(SITE_3) };
+    assert_eq!(handed_to(&partitioned.decide_wire(ACK)), Some(SITE_1));
+    assert_eq!(
+        follow_path(core::slice::from_ref(&partitioned), None).outcome,
+        Outcome::New,
+        "a datagram does not wait"
+    );
+    let just_now = World { has_new_suspect: true, ..partitioned.clone() };
+    assert_eq!(handed_to(&follow_path(&[just_now], None)), Some(SITE_1), "unless the suspicion is new");
+    let by = |flow| World { flow: began_at(3, flow), ..partitioned.clone() }.decide_wire(ACK);
+    assert_eq!(handed_to(&by(stale(ended(idle_for(FRESH_MS))))), Some(SITE_1));
+    assert_eq!(by(ended(idle_for(FRESH_MS))).verdict, FORWARDED);
+    let one = World { also_suspect: None, down: &[SITE_2], ..partitioned };
+    assert_eq!(
+        one.decide_wire(ACK).outcome,
+        Outcome::Recovered,
+        "negative control: only one member is suspected"
+    );
 }
 
 #[test]
-fn rule_9_who_meets_the_tuples_use_at_another_site_has_all_members_forget_it() {
-    let knew = |site, local| World { flow: began_at(site, ended(silent(FRESH_MS))), ..member(local) };
-    assert_eq!(knew(3, SITE_2).hears(tcp_flags::SYN).event, Some(FlowEventKind::Moved));
-    assert_eq!(knew(2, SITE_2).hears(tcp_flags::SYN).event, Some(FlowEventKind::New), "the twin");
-    let at_backup = |site| knew(site, SITE_1).is_asked(&knew(2, SITE_2), tcp_flags::SYN).event;
+fn rule_9_tuple_reused_through_another_site_is_invalidated_everywhere() {
+    let knew = |site, local| World { flow: began_at(site, ended(idle_for(FRESH_MS))), ..member(local) };
+    assert_eq!(knew(3, SITE_2).decide_wire(tcp_flags::SYN).event, Some(FlowEventKind::Moved));
+    assert_eq!(
+        knew(2, SITE_2).decide_wire(tcp_flags::SYN).event,
+        Some(FlowEventKind::New),
+        "negative control"
+    );
+    let at_backup = |site| knew(site, SITE_1).handed_off_by(&knew(2, SITE_2), tcp_flags::SYN).event;
     assert_eq!([at_backup(3), at_backup(2)], [Some(FlowEventKind::Moved), None]);
 }
 
 #[test]
-fn an_owner_that_was_away_asks_its_backup_before_it_goes_by_another_sites_record() {
-    let neighbour = World { site: 3, ..World::of(MemberSlot(3)) };
-    let knew = began_at(2, ended(silent(FRESH_MS)));
-    let asked = |flow| handed_to(&World { flow, ..member(SITE_3) }.is_asked(&neighbour, ACK));
-    assert_eq!([asked(former(knew)), asked(knew)], [Some(SITE_1), Some(SITE_2)]);
+fn owner_asks_its_backup_before_it_uses_a_stale_remote_record() {
+    let site_peer = World { site: 3, ..World::of(MemberSlot(3)) };
+    let knew = began_at(2, ended(idle_for(FRESH_MS)));
+    let asked = |flow| handed_to(&World { flow, ..member(SITE_3) }.handed_off_by(&site_peer, ACK));
+    assert_eq!([asked(stale(knew)), asked(knew)], [Some(SITE_1), Some(SITE_2)]);
 }
 
 #[test]
-fn a_new_owner_asks_the_one_before_ahead_of_its_backup_abroad() {
-    let before = MemberSlot(3);
+fn new_owner_asks_the_previous_owner_before_its_remote_backup() {
+    let previous = MemberSlot(3);
     let asked = |site| {
-        let owner = World { site, before: Some([before, BACKUP, MemberSlot::NONE]), ..World::of(OWNER) };
-        handed_to(&owner.hears(ACK))
+        let owner = World { site, previous: Some([previous, BACKUP, MemberSlot::NONE]), ..World::of(OWNER) };
+        handed_to(&owner.decide_wire(ACK))
     };
-    assert_eq!([asked(1), asked(0)], [Some(before), Some(BACKUP)]);
+    assert_eq!([asked(1), asked(0)], [Some(previous), Some(BACKUP)]);
 }
 
 #[test]
-fn rule_13_a_datagram_waits_too_where_a_neighbour_of_a_suspect_is_heard() {
-    // The third of each row is its owner's heir: that of sites 1 and 2 answers.
-    let heard = World {
+fn rule_13_datagram_is_not_guessed_while_a_site_standby_is_reachable() {
+    // The third member of each row is its site standby, and those of sites 1 and 2 are reachable.
+    let standby_reachable = World {
         flags: Row::SITE_STANDBY,
         suspect: Some(SITE_1),
         also_suspect: Some(SITE_2),
         ..member(SITE_3)
     };
-    assert_eq!(handed_to(&passed_on(&[heard], None)), Some(SITE_1));
+    assert_eq!(handed_to(&follow_path(&[standby_reachable], None)), Some(SITE_1));
 }
 
 #[test]
-fn an_owner_asks_its_backup_whether_a_syn_from_abroad_was_sent_again() {
-    let half_open = |ms| silent(ms).map(|entry| FlowEntry { state: FlowState::HalfOpen as u8, ..entry });
-    // Site 3 has a member that owns nothing.
-    let from_abroad = |owner: World| {
-        let entry = World { site: 3, cached: None, ..member(MemberSlot(3)) }.hears(ACK);
+fn owner_asks_its_backup_about_a_retransmitted_remote_syn() {
+    let half_open = |ms| idle_for(ms).map(|entry| FlowEntry { state: FlowState::HalfOpen as u8, ..entry });
+    // The segment enters at a member of site 3 that owns no rows.
+    let from_remote_site = |owner: World| {
+        let entry = World { site: 3, cached: None, ..member(MemberSlot(3)) }.decide_wire(ACK);
         owner.decide(&arrival(&entry), ACK)
     };
     let owner = |flow| World { flow: began_at(1, flow), ..member(SITE_1) };
     for suspect in [None, Some(SITE_2)] {
-        assert_eq!(handed_to(&from_abroad(World { suspect, ..owner(half_open(1_000)) })), Some(SITE_2));
+        assert_eq!(handed_to(&from_remote_site(World { suspect, ..owner(half_open(1_000)) })), Some(SITE_2));
     }
-    for twin in [half_open(999), silent(FRESH_MS)] {
-        assert_eq!(from_abroad(owner(twin)).verdict, FORWARDED);
+    for control in [half_open(999), idle_for(FRESH_MS)] {
+        assert_eq!(from_remote_site(owner(control)).verdict, FORWARDED);
     }
-    assert_eq!(owner(half_open(1_000)).hears(ACK).verdict, FORWARDED, "its own site would have sent it here");
+    assert_eq!(
+        owner(half_open(1_000)).decide_wire(ACK).verdict,
+        FORWARDED,
+        "a local SYN would have come here"
+    );
 }

@@ -1,81 +1,81 @@
-//! The index: where packets of a connection went within the last second, found in one cache line.
+//! The microflow cache: the backends of connections forwarded in the last second, found with one cache line access.
 //!
 //! ```text
 //!  a line: 8 words of    |        42         |    1    |   13    |  8   |
-//!                        | connection's tag  | learned | backend | time |
+//!                        | connection's tag  | cached  | backend | time |
 //! ```
-//! What was forwarded by a record a second ago is right by rule 1 (docs/design/decision.md), so nobody need keep a word up to date. It ends by
-//! itself, and then the next packet asks the tables, as all must now and then: there it is seen that the connection lives, and what else has
-//! changed. A new plan makes all words nobody's.
+//! A record that was used within the last second is fresh (rule 1 in docs/design/decision.md), so words need no
+//! updates. A word expires after a second. The next packet then goes through the full tables, which refreshes the
+//! flow's record and picks up any changes. A new plan invalidates all words.
 //!
-//! What begins or ends a connection, or was handed off, takes its word away. Tags are bits of a keyed hash: one new connection in 6 × 10¹¹
-//! meets another's word.
+//! A packet that starts or ends a connection, or arrives in a hand-off, removes the connection's word. Tags are bits of
+//! a keyed hash: one new connection in 6 × 10¹¹ matches another connection's word.
 
 use crate::BackendIndex;
 use crate::decide::{Action, Arrival, Decision, Outcome};
 use crate::entry::FlowState;
 use crate::packet::{Fragment, Packet, PacketKind, tcp_flags};
 
-/// Words of a line.
+/// The number of words in a line, which is the cache's associativity.
 pub const PLACES: usize = 8;
 
-/// A cache line of the index. Zeroes are an empty one.
+/// One set of the microflow cache, the size of a CPU cache line. An all-zero line is empty.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[repr(C, align(64))]
 pub struct Line(pub [u64; PLACES]);
 
-/// Where the parts of a word begin.
-const BACKEND: u32 = 8;
-const LEARNED: u32 = 21;
-const TAG: u32 = 22;
-/// Backends that have room in a word.
-const BACKENDS: u32 = 1 << (LEARNED - BACKEND);
+/// The bit offsets of a word's fields.
+const BACKEND_SHIFT: u32 = 8;
+const CACHED_SHIFT: u32 = 21;
+const TAG_SHIFT: u32 = 22;
+/// A word can hold backend indexes below this limit.
+const MAX_BACKENDS: u32 = 1 << (CACHED_SHIFT - BACKEND_SHIFT);
 
-/// Time is counted in steps of 64 ms, of which a word has the low bits; the others are in its tag.
-const STEP: u32 = 6;
-const TIMES: u64 = (1 << BACKEND) - 1;
-/// A word counts for so many steps.
-const LIFE: u64 = 16;
+/// Time is counted in ticks of 64 ms. A word's time field holds the low bits, and the others are mixed into its tag.
+const TICK_SHIFT: u32 = 6;
+const TIME_MASK: u64 = (1 << BACKEND_SHIFT) - 1;
+/// A word is valid for this many ticks.
+const LIFETIME_TICKS: u64 = 16;
 
-/// Where a connection is looked for, among `1 << bits` lines.
+/// The line that holds a connection, in a cache of `1 << bits` lines.
 #[inline(always)]
 pub const fn line_of(hash: u64, bits: u8) -> u32 {
     ((hash >> 32) << (bits & 31) >> 32) as u32
 }
 
-/// A connection at one moment: its word, but for the backend.
+/// The lookup key for a connection at one moment: a word with only the tag and the time set.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Sought(u64);
 
-/// What the index says of a connection.
+/// The result of a lookup in the microflow cache.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Found {
-    /// To whom; [`BackendIndex::NONE`]: it says nothing.
+    /// The connection's backend, or [`BackendIndex::NONE`] for a miss.
     pub backend: BackendIndex,
-    /// By a record that was learned, and not by the flow table's.
+    /// The backend came from a record in the cache, and not from the flow table.
     pub is_learned: bool,
 }
 
 impl Sought {
-    /// The connection with this hash, while so many plans have been in force.
+    /// The key for the connection with this flow hash. `plans` counts the plans installed so far.
     #[inline(always)]
     pub const fn new(hash: u64, plans: u32, now_ms: u64) -> Self {
-        let steps = now_ms >> STEP;
-        let tag = hash ^ (steps >> BACKEND) ^ (plans as u64) << 20;
-        Self(tag << TAG | steps & TIMES)
+        let ticks = now_ms >> TICK_SHIFT;
+        let tag = hash ^ (ticks >> BACKEND_SHIFT) ^ (plans as u64) << 20;
+        Self(tag << TAG_SHIFT | ticks & TIME_MASK)
     }
 
     #[inline(always)]
     const fn is_in(self, word: u64) -> bool {
-        (word ^ self.0) >> TAG == 0
+        (word ^ self.0) >> TAG_SHIFT == 0
     }
 
     #[inline(always)]
     const fn is_fresh(self, word: u64) -> bool {
-        self.0.wrapping_sub(word) & TIMES < LIFE
+        self.0.wrapping_sub(word) & TIME_MASK < LIFETIME_TICKS
     }
 
-    /// What the line says of it.
+    /// Looks the connection up in `line`.
     #[inline(always)]
     pub fn find(self, line: &Line) -> Found {
         let mut found = 0;
@@ -88,13 +88,14 @@ impl Sought {
         if found != 0 && self.is_fresh(found) { Found::of(found) } else { Found::NOTHING }
     }
 
-    /// Notes that a packet went this way now. In a line that is full of connections in use it finds no room.
+    /// Stores the connection's backend with the current time. Does nothing if all words of the line are in use by other
+    /// connections.
     #[inline(always)]
     pub fn note(self, line: &mut Line, to: Found) {
-        if to.backend.0 >= BACKENDS {
+        if to.backend.0 >= MAX_BACKENDS {
             return;
         }
-        let new = self.0 | (to.backend.0 as u64) << BACKEND | (to.is_learned as u64) << LEARNED;
+        let new = self.0 | (to.backend.0 as u64) << BACKEND_SHIFT | (to.is_learned as u64) << CACHED_SHIFT;
         for word in &mut line.0 {
             if self.is_in(*word) {
                 *word = new;
@@ -109,7 +110,7 @@ impl Sought {
         }
     }
 
-    /// Takes it out of the line.
+    /// Removes the connection from `line`.
     #[inline(always)]
     pub fn forget(self, line: &mut Line) {
         for word in &mut line.0 {
@@ -121,35 +122,36 @@ impl Sought {
 }
 
 impl Found {
-    /// Nothing.
+    /// A miss.
     pub const NOTHING: Self = Self { backend: BackendIndex::NONE, is_learned: false };
 
     #[inline(always)]
     const fn of(word: u64) -> Self {
-        let backend = (word >> BACKEND) as u32 & (BACKENDS - 1);
-        Self { backend: BackendIndex(backend), is_learned: word >> LEARNED & 1 != 0 }
+        let backend = (word >> BACKEND_SHIFT) as u32 & (MAX_BACKENDS - 1);
+        Self { backend: BackendIndex(backend), is_learned: word >> CACHED_SHIFT & 1 != 0 }
     }
 
-    /// Whether it says anything.
+    /// Whether the lookup was a hit.
     #[inline(always)]
     pub const fn is_some(self) -> bool {
         self.backend.0 != BackendIndex::NONE.0
     }
 }
 
-/// Whether the index can answer for such a packet from the wire: one that neither begins nor ends anything.
+/// Whether the microflow cache may decide this packet from the wire. It may not if the packet is a fragment, or starts
+/// or ends a connection.
 #[inline(always)]
 pub const fn answers(packet: &Packet) -> bool {
-    let goes_on = match packet.kind {
+    let is_mid_flow = match packet.kind {
         PacketKind::Tcp { flags } => flags & (tcp_flags::FIN | tcp_flags::RST) == 0,
         PacketKind::Datagram => true,
         _ => false,
     };
-    goes_on && matches!(packet.fragment, Fragment::Whole)
+    is_mid_flow && matches!(packet.fragment, Fragment::Whole)
 }
 
-/// Whether it can for the next one, after this was decided of the last. Where others hand packets of the connection off as well, its record
-/// has to see each.
+/// Whether this decision may be stored in the microflow cache. It may not if other members also hand off packets of the
+/// connection, because the record must then see every packet.
 #[inline(always)]
 pub const fn is_noted(packet: &Packet, arrival: &Arrival, decision: &Decision) -> bool {
     answers(packet)
@@ -168,39 +170,39 @@ mod tests {
     const TO: Found = Found { backend: BackendIndex(8191), is_learned: true };
     const NOW_MS: u64 = 1_234_567_890;
 
-    fn noted() -> Line {
+    fn filled_line() -> Line {
         let mut line = Line::default();
         Sought::new(77, 5, NOW_MS).note(&mut line, TO);
         line
     }
 
     #[test]
-    fn a_connection_is_found_for_a_second_and_never_again() {
-        let line = noted();
+    fn connection_is_found_for_one_second_only() {
+        let line = filled_line();
         assert_eq!(Sought::new(77, 5, NOW_MS).find(&line), TO);
         assert_eq!(Sought::new(77, 5, NOW_MS + 900).find(&line), TO);
-        // Its time comes round every 16 s.
+        // The time field wraps every 16 s.
         for later_ms in (1_024..60_000).step_by(32) {
             assert!(!Sought::new(77, 5, NOW_MS + later_ms).find(&line).is_some(), "{later_ms} ms");
         }
-        assert!(!Sought::new(78, 5, NOW_MS).find(&line).is_some(), "another one");
+        assert!(!Sought::new(78, 5, NOW_MS).find(&line).is_some(), "another connection");
         assert!(!Sought::new(77, 6, NOW_MS).find(&line).is_some(), "another plan");
     }
 
     #[test]
-    fn a_connection_has_one_word_until_it_is_forgotten() {
-        let mut line = noted();
-        let sought = Sought::new(77, 5, NOW_MS);
+    fn connection_occupies_one_word_until_removed() {
+        let mut line = filled_line();
+        let key = Sought::new(77, 5, NOW_MS);
         let other = Found { backend: BackendIndex(3), is_learned: false };
-        sought.note(&mut line, other);
-        assert_eq!(sought.find(&line), other);
+        key.note(&mut line, other);
+        assert_eq!(key.find(&line), other);
         assert_eq!(line.0.iter().filter(|word| **word != 0).count(), 1);
-        sought.forget(&mut line);
+        key.forget(&mut line);
         assert_eq!(line, Line::default());
     }
 
     #[test]
-    fn a_full_line_takes_a_new_connection_once_one_of_its_own_is_not_used() {
+    fn full_line_accepts_a_connection_once_a_word_expires() {
         let mut line = Line::default();
         for hash in 0..9 {
             Sought::new(hash, 0, NOW_MS).note(&mut line, TO);
@@ -214,10 +216,10 @@ mod tests {
     }
 
     #[test]
-    fn a_backend_without_room_in_a_word_is_not_noted() {
+    fn backend_index_too_large_for_a_word_is_not_stored() {
         let mut line = Line::default();
         Sought::new(77, 5, NOW_MS)
-            .note(&mut line, Found { backend: BackendIndex(BACKENDS), is_learned: false });
+            .note(&mut line, Found { backend: BackendIndex(MAX_BACKENDS), is_learned: false });
         assert_eq!(line, Line::default());
     }
 }

@@ -1,20 +1,22 @@
-//! The short ways: what [`crate::rules`] say of most packets, made of the same pieces with the rest left out.
+//! Fast paths for the most common packets, built from the same functions as [`crate::rules`].
 //!
-//! Each says the same as the whole, or nothing; then the whole is asked.
+//! Each returns either the result that the full decision would give, or `None`. After `None` the caller runs the full
+//! decision.
 
-use super::{Began, ServiceMatch, Tables, is_gone, is_unreported};
+use super::{Began, ServiceMatch, Tables, is_unreported, must_evict};
 use crate::BackendIndex;
+use crate::cache_fill::FRESH_MS;
 use crate::entry::{FlowEntry, FlowFlags, FlowState, advance, low, picked, site_of};
 use crate::hash::flow_hash;
-use crate::learn::FRESH_MS;
 use crate::packet::{Fragment, Packet, PacketKind};
 use crate::rules::first_timestamp;
 
-/// The way of most packets: an established flow of the flow table, whose packet changes nothing but when it was last seen.
+/// The fast path for a packet from the wire that belongs to an established flow in the flow table, and only updates the
+/// flow's timestamps.
 ///
-/// What they say of a packet from the wire, wherever this is not `None`: a verdict to forward to this backend, the outcome
-/// [`Outcome::Hit`](super::Outcome::Hit), [`Action::Update`](super::Action::Update) with the time of now, and nothing else. It is made of the same pieces, and reads a row
-/// only when [`Hit::is_known_to_owner`]. `None` says nothing.
+/// `Some` stands for this decision: forward to [`Hit::backend`], with the outcome [`Outcome::Hit`](super::Outcome::Hit)
+/// and an [`Action::Update`](super::Action::Update) that sets the timestamps to now. The function reads a row only if a
+/// report of the flow is due ([`Hit::is_known_to_owner`]).
 #[inline(always)]
 pub fn hit<T: Tables>(packet: &Packet, tables: &T) -> Option<Hit> {
     if !matches!(packet.kind, PacketKind::Tcp { .. } | PacketKind::Datagram)
@@ -25,16 +27,18 @@ pub fn hit<T: Tables>(packet: &Packet, tables: &T) -> Option<Hit> {
     let ServiceMatch::Service(service) = tables.service(&packet.key) else { return None };
     let entry = tables.flow(&packet.key)?;
     let local = tables.local();
-    // Asked first, so that hardly anything of `advance` is left.
-    if entry.state != FlowState::Established as u8 || entry.has_learner() || is_gone(&entry, tables, &service)
+    // Checking the state first lets the compiler remove most of `advance`.
+    if entry.state != FlowState::Established as u8
+        || entry.has_learner()
+        || must_evict(&entry, tables, &service)
     {
         return None;
     }
-    // Rule 1. Who holds a row may have changed since the entry was last marked.
+    // Rule 1. During a handover the row's holders may have changed since the entry's stale flag was last updated.
     let idle_time_ms = low(local.now_ms).wrapping_sub(entry.last_passed_ms);
-    let is_told =
+    let is_up_to_date =
         local.leased && local.site == 0 && !entry.flags.has(FlowFlags::STALE) && !tables.is_changing();
-    if !is_told && u64::from(idle_time_ms) >= FRESH_MS {
+    if !is_up_to_date && u64::from(idle_time_ms) >= FRESH_MS {
         return None;
     }
     let (entry, changed) = advance(entry, packet, false);
@@ -51,21 +55,21 @@ pub fn hit<T: Tables>(packet: &Packet, tables: &T) -> Option<Hit> {
     Some(Hit { backend: entry.backend, service: service.index, is_known_to_owner })
 }
 
-/// What [`hit`] says.
+/// The result of [`hit`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Hit {
-    /// To whom.
+    /// The backend to forward the packet to.
     pub backend: BackendIndex,
-    /// The flow's service.
+    /// The index of the flow's service.
     pub service: u32,
-    /// It was time to report that the flow lives, and we are its owner: `last_reported_ms` is now, too.
+    /// A report of the flow was due and this member is its owner, so the caller also sets `last_reported_ms` to now.
     pub is_known_to_owner: bool,
 }
 
-/// The way of new connections: a SYN from the wire that nobody here knows and whose owner we are, with a lease.
+/// The fast path for a SYN from the wire, if this member owns the row, has its lease and has no record of the flow.
 ///
-/// What the rules say of it, wherever this is not `None`: a verdict to forward to this backend, the outcome [`Outcome::New`],
-/// [`Action::Insert`] with this entry, [`FlowEventKind::New`], to erase the cache's entry, and nothing else. `None` says nothing.
+/// `Some` stands for this decision: forward to the entry's backend, with the outcome [`Outcome::New`], an
+/// [`Action::Insert`] of the entry, the event [`FlowEventKind::New`], and the removal of the key from the cache.
 ///
 /// [`Outcome::New`]: super::Outcome::New
 /// [`Action::Insert`]: super::Action::Insert
@@ -79,11 +83,11 @@ pub fn new_flow<T: Tables>(packet: &Packet, tables: &T) -> Option<NewFlow> {
     let local = tables.local();
     let hash = flow_hash(local.seed, &packet.key);
     let row = tables.row(tables.row_of(&packet.key, hash, local.site));
-    // Then we are the acting owner, too.
+    // An owner with a lease is also the acting owner.
     if row.owner() != local.slot || !local.slot.is_some() || !local.leased {
         return None;
     }
-    // Read before it is needed: row, slot and the table of flows then come from memory at the same time.
+    // Read early, so that the memory accesses for the row, the slot and the flow table overlap.
     #[expect(clippy::cast_possible_truncation, reason = "the slot is the low 16 bits of the hash")]
     let choice = tables.consistent(service.index, hash as u16, Began::Now);
     let is_used = tables.flow(&packet.key).is_some() || tables.cached(&packet.key).is_some();
@@ -98,13 +102,13 @@ pub fn new_flow<T: Tables>(packet: &Packet, tables: &T) -> Option<NewFlow> {
     Some(NewFlow { entry, at_once, hash })
 }
 
-/// What [`new_flow`] says.
+/// The result of [`new_flow`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct NewFlow {
-    /// What to record, and where to send the packet.
+    /// The entry to insert. Its backend receives the packet.
     pub entry: FlowEntry,
-    /// As [`Decision::at_once`](super::Decision::at_once).
+    /// See [`Decision::at_once`](super::Decision::at_once).
     pub at_once: bool,
-    /// The flow's hash.
+    /// The flow hash.
     pub hash: u64,
 }

@@ -1,341 +1,341 @@
 // The answers of the routes, made from crates/admin/src/{types,orders}.rs by their tests: see src/page/tests.rs.
 
-/** The answer of `/v1/members`. */
+/** The response of `/v1/members`. */
 export interface Members {
   /** The cluster's name. */
   cluster: string;
-  /** Id of the member that answers. */
+  /** The id of the responding member. */
   local: number;
-  /** Digest of its view, 16 hexadecimal digits: members that agree show the same. */
+  /** The digest of the responding member's view, as 16 hexadecimal digits. Members that agree have the same digest. */
   view_digest: string;
-  /** While a change of members is planned: the digest the view will have then. */
+  /** During a planned membership change, the digest that the view will have afterwards. */
   pending_view: string | null;
-  /** Differences that are allowed and unwise, one sentence each: backend lists that differ, a profile that does not fit. */
+  /** Settings that are allowed but unwise, one sentence each. Examples are differing backend lists and an unsuitable profile. */
   warnings: string[];
-  /** The members, by id. */
+  /** The members, sorted by id. */
   members: MemberStatus[];
-  /** Members that went without a word in the last 24 hours and have not come back, by id. */
+  /** Members that disappeared without leaving in the last 24 hours and have not returned, sorted by id. */
   lost: LostMember[];
-  /** The members' sites, by name. */
+  /** The members' sites, sorted by name. */
   sites: SiteStatus[];
 }
 
 /** A site with members. */
 export interface SiteStatus {
-  /** Its name. */
+  /** The site's name. */
   name: string;
-  /** Members that are there. */
+  /** The number of members at the site. */
   members: number;
-  /** How many connections have all their holders there, about: they would break if these members died now. */
+  /** The approximate number of connections whose holders are all at this site. They would break if the site failed now. */
   loss_breaks: number;
 }
 
-/** A member that is gone without a word. */
+/** A member that disappeared without leaving the cluster. */
 export interface LostMember {
-  /** Its id. */
+  /** The member's id. */
   id: number;
-  /** Where it was. */
+  /** The member's last known address. */
   address: string | null;
-  /** Time since it was found dead. */
+  /** The time since the member was declared dead. */
   lost_ms: number;
 }
 
 /** One member. */
 export interface MemberStatus {
-  /** Its id. */
+  /** The member's id. */
   id: number;
-  /** Its data address. */
+  /** The member's data address. */
   address: string;
-  /** Its site, empty if it has none. */
+  /** The member's site, or empty if it has none. */
   site: string;
-  /** Its weight; 0 is a director. */
+  /** The member's weight. A member with weight 0 is a director, which owns no flows. */
   weight: number;
-  /** What it says of itself: `joining`, `active` or `leaving`. */
+  /** The state that the member reports: `joining`, `active` or `leaving`. */
   state: string;
-  /** What the member that answers believes of it: `alive`, `suspect` or `down`. */
+  /** The member's liveness as the responding member sees it: `alive`, `suspect` or `down`. */
   liveness: string;
-  /** Its boot number: grows with every start that lost the flow table. */
+  /** The boot number, which increases with every start that lost the flow table. */
   boot: number;
-  /** Its SWIM generation: grows whenever it had to prove that it lives. */
+  /** The SWIM generation, which increases whenever the member has to refute a suspicion. */
   generation: number;
-  /** Whether it keeps a cache. */
+  /** Whether the member caches other members' flows. */
   cache: boolean;
-  /** Its program's version. */
+  /** The member's Phalanx version. */
   version: string;
-  /** Where its admin API listens, if that can be reached from elsewhere. */
+  /** The address of the member's admin API, if other hosts can reach it. */
   admin_address: string | null;
-  /** Digest of the view it has, as it last said; empty if not known. */
+  /** The view digest that the member last reported, or empty if it is unknown. */
   view_digest: string;
-  /** What it waits for: `to join`, `to leave`, `weight N`, or, of a member met after a partition, `to merge`. */
+  /** The member's pending change: `to join`, `to leave`, `weight N`, or `to merge` after a partition. */
   waits: string | null;
-  /** While a change is planned: whether it has sent all it has to send for it. */
+  /** During a planned membership change, whether the member has sent all its records for that change. */
   ready: boolean;
-  /** Flows it holds, as it last said. */
+  /** The number of flows that the member holds, as it last reported. */
   flows: number;
-  /** Flows whose backup has not acknowledged them, as it last said: what its death would lose. */
+  /** The number of flows that the backup has not yet acknowledged, as the member last reported. They would be lost if it failed. */
   unprotected_flows: number;
-  /** Rows it owns and rows it backs up, in the view of the member that answers. */
+  /** The number of rows that the member owns, in the responding member's view. */
   rows_owned: number;
-  /** Rows it is the backup of. */
+  /** The number of rows for which the member is the backup, in the responding member's view. */
   rows_backed_up: number;
-  /** Services' addresses for which it answers neighbours on its segment (`answer_arp`). */
+  /** The VIPs for which the member answers ARP and NDP requests on its segment (`answer_arp`). */
   answers_for?: string[];
-  /** What an operator has set over its file. */
+  /** The operator's override of the member's configuration file, if any. */
   overridden: Override | null;
 }
 
-/** What an operator has set for the whole cluster, in place of what the files say. */
+/** A cluster-wide runtime setting by an operator, which takes precedence over the configuration files. */
 export interface Override {
-  /** What counts: `drain`, or `weight N`. */
+  /** The override's value: `drain` or `weight N`. */
   says: string;
-  /** What the file of the member that answers says; none if it says nothing of it. */
+  /** The value in the responding member's configuration file, or null if the file has none. */
   file: string | null;
-  /** Who has set it. */
+  /** The operator who set the override. */
   author: string;
-  /** The member that was told. */
+  /** The member that received the request. */
   member: number;
-  /** When, by that member's clock, since 1970. */
+  /** The time of the request by that member's clock, in milliseconds since the Unix epoch. */
   at_ms: number;
-  /** Time until the files count again; none: until an operator says so. */
+  /** The time until the override expires, or null if it lasts until an operator clears it. */
   ends_in_ms: number | null;
-  /** Time until the connections that a drained backend still has are reset; none: they stay. */
+  /** The time until a drained backend's remaining connections are reset, or null if they are kept. */
   resets_in_ms: number | null;
 }
 
-/** Whether routers hear of an address from the member that answers. */
+/** The state of the responding member's route advertisement for a VIP. */
 export interface Announcement {
-  /** Whether its table has a route to the address now, for routing daemons to announce. */
+  /** Whether the member's routing table currently has a route to the VIP, for a routing daemon to advertise. */
   announced: boolean;
-  /** If not: why. */
+  /** The reason, if the VIP is not advertised. */
   reason: string | null;
 }
 
-/** The answer of `/v1/services`. */
+/** The response of `/v1/services`. */
 export interface Services {
-  /** The services, in the order of the configuration. */
+  /** The services, in configuration order. */
   services: ServiceStatus[];
 }
 
 /** One service. */
 export interface ServiceStatus {
-  /** Its name. */
+  /** The service's name. */
   name: string;
-  /** Its virtual address. */
+  /** The VIP. */
   address: string;
-  /** Its port. */
+  /** The service's port. */
   port: number;
   /** `tcp` or `udp`. */
   protocol: string;
   /** `l2`, `ipip` or `gue`. */
   method: string;
-  /** No backend is healthy, so all of them are used. */
+  /** True if no backend is healthy, so that all of them are used. */
   fail_open: boolean;
-  /** Whether this member announces the address to routers, if it does so at all (`route_table`). */
+  /** Whether this member advertises the VIP to routers. Present only if `route_table` is configured. */
   announcement?: Announcement;
-  /** The member that answers neighbours who ask for the address, if one does (`answer_arp`). */
+  /** The member that answers ARP and NDP requests for the VIP, if any (`answer_arp`). */
   answered_by?: number;
-  /** What this member forwarded to its backends, those that were removed among them. */
+  /** The traffic that this member forwarded to the service's backends, including removed ones. */
   traffic: Traffic | null;
-  /** Its backends: those of the configuration in their order, then those that were removed and still have flows. */
+  /** The configured backends in configuration order, followed by removed backends that still have flows. */
   backends: BackendStatus[];
 }
 
-/** What a member forwarded to backends. The sum over the members is the cluster's, because only the one that forwards a packet to the backend counts it. */
+/** The traffic that a member forwarded to backends. Only the member that sends a packet to the backend counts it, so the sum over all members is the cluster's traffic. */
 export interface Traffic {
-  /** Packets since the daemon's start. */
+  /** Packets since the daemon started. */
   packets: number;
-  /** Bytes of these IP packets, as the clients sent them. */
+  /** Bytes in those IP packets, as the clients sent them. */
   bytes: number;
-  /** Connections that began since then. */
+  /** New connections since the daemon started. */
   connections: number;
-  /** Packets a second, over the last seconds. */
+  /** Packets per second, averaged over the last few seconds. */
   packets_per_second: number;
-  /** Bytes a second, likewise. */
+  /** Bytes per second, averaged over the last few seconds. */
   bytes_per_second: number;
-  /** New connections a second, likewise. */
+  /** New connections per second, averaged over the last few seconds. */
   connections_per_second: number;
 }
 
 /** One backend of a service. */
 export interface BackendStatus {
-  /** Where packets are sent. */
+  /** The backend's address. */
   address: string;
-  /** Its weight: that of the configuration, or what an operator has set. */
+  /** The effective weight, from the configuration or an override. */
   weight: number;
-  /** It takes no new flows: drained by the configuration or an operator, or removed from the configuration. */
+  /** True if the backend gets no new flows, because it is drained by the configuration or an override, or was removed. */
   drain: boolean;
-  /** What the checks of this member say. */
+  /** The result of this member's health checks. */
   health: BackendHealth;
-  /** While it is unhealthy: why its last bad check was bad. */
+  /** The reason for the last failed check, while the backend is unhealthy. */
   reason: string | null;
-  /** Flows to it in this member's flow table. */
+  /** The number of flows to the backend in this member's flow table. */
   flows: number;
-  /** What this member forwarded to it for the service. */
+  /** The service's traffic that this member forwarded to the backend. */
   traffic: Traffic | null;
-  /** What an operator has set over the files. */
+  /** The operator's override of the configuration files, if any. */
   overridden: Override | null;
 }
 
-/** What health checks say of a backend. */
+/** The result of a backend's health checks. */
 export type BackendHealth = "unchecked" | "healthy" | "unhealthy";
 
-/** The answer of `/v1/changes`. */
+/** The response of `/v1/changes`. */
 export interface Changes {
   /** The latest changes that this member noticed since it started, oldest first. */
   changes: Change[];
 }
 
-/** Something that has changed: a member, a backend, who shares the connections. */
+/** An event, such as a change in a member, a backend or the distribution of connections. */
 export interface Change {
-  /** Counts all changes since the start from 1: who asks again knows what is new. */
+  /** A sequence number that starts at 1 when the daemon starts. A polling client can use it to find new changes. */
   number: number;
-  /** When, by this member's clock, since 1970. */
+  /** The time of the change by this member's clock, in milliseconds since the Unix epoch. */
   at_ms: number;
-  /** How much it matters. */
+  /** The severity. */
   level: ChangeLevel;
-  /** What has changed: the sentence that stands in the log. */
+  /** A one-sentence description of the change. */
   text: string;
 }
 
-/** How much a change matters. */
+/** The severity of a change. */
 export type ChangeLevel = "info" | "warning" | "error";
 
-/** The answer of `/v1/explain`: what happens to a flow's packets, and why. */
+/** The response of `/v1/explain`: where a flow's packets go, and why. */
 export interface Explain {
   /** The client. */
   source: string;
-  /** The service's address and port. */
+  /** The VIP and port. */
   destination: string;
   /** `tcp` or `udp`. */
   protocol: string;
-  /** The service's name; none if the flow goes to no service. */
+  /** The service's name, or null if the flow matches no service. */
   service: string | null;
-  /** The flow hash, 16 hexadecimal digits. */
+  /** The flow hash, as 16 hexadecimal digits. */
   hash: string;
-  /** The flow's row. */
+  /** The flow's row: the hash bucket that determines its owner and backup. */
   row: number;
-  /** The site where the connection began, where owners stand there (`owner_site = "entry"`). */
+  /** The site where the connection began. Present only with `owner_site = "entry"`. */
   site?: string;
   /** The members of the row's ranking, best first. */
   ranking: Ranked[];
-  /** First of the ranking. */
+  /** The owner, which is the first member of the ranking. */
   owner: number | null;
-  /** Second of the ranking, or the best of another site. */
+  /** The backup, which is the second member of the ranking or the best-ranked one at another site. */
   backup: number | null;
-  /** Third of the ranking, where it holds flows too (`backups = 2`). */
+  /** The second backup, which is the third member of the ranking. Present only with `backups = 2`. */
   second_backup?: number;
-  /** Who handles the flow now: the owner, or the backup while the owner is suspected. */
+  /** The member that currently handles the flow: the owner, or the backup while the owner is suspected. */
   acting_owner: number | null;
   /** The flow's slot in the backend table. */
   slot: number | null;
-  /** The backend that the consistent table gives. */
+  /** The hashed backend, which consistent hashing selects for the flow. */
   consistent_backend: string | null;
-  /** The backend that the holders have recorded: where the flow's packets go. */
+  /** The backend in the holders' record, which receives the flow's packets. */
   recorded_backend: string | null;
-  /** Whether the recorded backend is another one than the consistent table gives: only state keeps this flow alive. */
+  /** True if the recorded backend is not the hashed backend, so that the flow depends on its record. */
   deviates: boolean;
-  /** Members whose flow table has the flow. */
+  /** The members that have a record of the flow. */
   holders: Holder[];
-  /** Members that were asked and did not answer in time: they may hold it too. */
+  /** Members that did not answer the query in time, and may also have a record. */
   silent: number[];
-  /** What a packet of this flow that comes in here would meet, in a sentence. */
+  /** One sentence that says what this member would do with a packet of the flow. */
   verdict: string;
 }
 
 /** A member in a row's ranking. */
 export interface Ranked {
-  /** The member. */
+  /** The member's id. */
   member: number;
-  /** Its score for the row, 16 hexadecimal digits before weighting. */
+  /** The member's score for the row before weighting, as 16 hexadecimal digits. */
   score: string;
-  /** Its weight. */
+  /** The member's weight. */
   weight: number;
   /** `alive`, `suspect` or `down`. */
   liveness: string;
-  /** Its site. */
+  /** The member's site. */
   site?: string;
 }
 
 /** A member that holds a flow. */
 export interface Holder {
-  /** The member. */
+  /** The member's id. */
   member: number;
-  /** `owner`, `backup`, `second backup`, `former` or `cache`. */
+  /** `owner`, `backup`, `second backup`, `former` (a stale record) or `cache`. */
   role: string;
-  /** The backend in its record. */
+  /** The backend in the member's record. */
   backend: string;
   /** `half-open`, `established`, `closing` or `reset`. */
   state: string;
-  /** Nobody knew the flow, and the record is the consistent choice. */
+  /** True if no member knew the flow, so that the record was recreated with the hashed backend. */
   recovered: boolean;
-  /** The backup has acknowledged the record. */
+  /** True if the record is replicated: the backup has acknowledged it. */
   protected: boolean;
-  /** Time since it last saw a packet of the flow. */
+  /** The time since the member last saw a packet of the flow. */
   idle_ms: number;
 }
 
-/** The answer of `/healthz`. */
+/** The response of `/healthz`. */
 export interface Health {
-  /** Routers may send packets here: they are forwarded, or handed to a member that does. */
+  /** True if routers may send packets here. The member forwards them, or hands them off to one that does. */
   ready: boolean;
-  /** No connection would break if this member died now. */
+  /** True if no connection would break if this member failed now. */
   safe_to_lose: boolean;
-  /** What keeps the member from being ready, then what keeps it from being safe to lose: one sentence each. */
+  /** The reasons why the member is not ready, followed by those why it is not safe to lose. Each is one sentence. */
   reasons: string[];
-  /** What the operator may want to know, and neither answer depends on. */
+  /** Further information that affects neither `ready` nor `safe_to_lose`. */
   notes: string[];
 }
 
-/** What any route answers when it cannot answer. */
+/** The body of an error response, on any route. */
 export interface ErrorBody {
-  /** One sentence: what is wrong and what to do. */
+  /** One sentence that says what is wrong and what to do. */
   error: string;
-  /** The query parameter to blame, if one is. */
+  /** The offending parameter, if there is one. */
   parameter?: string;
 }
 
-/** The answer of `/v1/actions`. */
+/** The response of `/v1/actions`. */
 export interface Actions {
-  /** Whether actions are taken where this was asked. */
+  /** Whether this listener accepts actions. */
   taken: boolean;
-  /** If not: the Unix socket that takes them; none if the member has none. */
+  /** If this listener does not accept actions, the Unix socket that does. Null if the member has none. */
   socket: string | null;
 }
 
-/** What `/v1/drain`, `/v1/undrain` and `/v1/weight` are told: about a backend or a member, for the whole cluster. */
+/** The request for `/v1/drain`, `/v1/undrain` and `/v1/weight`. It names a backend or a member, and applies to the whole cluster. */
 export interface Order {
   /** The backend's address. */
   backend?: string;
-  /** The name of its service; needed where the address is a backend of several. */
+  /** The name of the backend's service. Required if several services have a backend with this address. */
   service?: string;
-  /** A member's id, in place of a backend. */
+  /** A member's id, instead of a backend. */
   member?: number;
   /** The weight, for `/v1/weight`. */
   weight?: number;
-  /** After this time the connections that a drained backend still has are reset. */
+  /** The time after which the remaining connections of a drained backend are reset. */
   deadline_ms?: number;
-  /** After this time the files count again. */
+  /** The time after which the override expires and the configuration files apply again. */
   for_ms?: number;
-  /** Also where nobody is left to take new connections. */
+  /** Proceed even if no backend or member would be left to take new connections. */
   force: boolean;
-  /** Who says so, for others to read. */
+  /** The name of the operator, which is shown with the override. */
   author: string;
 }
 
-/** What `/v1/leave` is told. */
+/** The request for `/v1/leave`. */
 export interface LeaveOrder {
-  /** Answer when the member has left, and say how many connections broke. */
+  /** Respond only after the member has left, and report how many connections broke. */
   wait: boolean;
-  /** Leave also where no other member can take over the connections. */
+  /** Leave even if no other member can take over the connections. */
   force: boolean;
 }
 
-/** What was done. */
+/** The result of a successful action. */
 export interface Done {
-  /** One sentence that says it. */
+  /** A one-sentence summary of what was done. */
   done: string;
-  /** What the operator should know beside it, one sentence each: members that cannot obey. */
+  /** Warnings of one sentence each, for example about members that cannot apply the action. */
   warnings: string[];
-  /** After a leave that was waited for: connections that had no protected record when the member ended. */
+  /** After a leave with `wait`: the number of connections whose records were not replicated when the member exited. */
   broken?: number;
 }

@@ -14,7 +14,7 @@ use serde::de::DeserializeOwned;
 
 use crate::orders::{Actions, Done, LeaveOrder, Order};
 use crate::origin::own_page_only;
-use crate::problem::{Failure, Problem};
+use crate::problem::{ApiError, Problem};
 use crate::source::AdminSource;
 use crate::types::ErrorBody;
 
@@ -32,7 +32,7 @@ pub enum Door {
 }
 
 impl Door {
-    fn says(&self) -> Actions {
+    fn to_response(&self) -> Actions {
         match self {
             Self::Tells { socket } => Actions { taken: false, socket: socket.clone() },
             Self::Acts => Actions { taken: true, socket: None },
@@ -65,7 +65,7 @@ pub enum Refusal {
     Harmful(String),
 }
 
-impl From<Refusal> for Failure {
+impl From<Refusal> for ApiError {
     fn from(refusal: Refusal) -> Self {
         let (status, parameter, error) = match refusal {
             Refusal::Wrong(field, error) => (StatusCode::BAD_REQUEST, Some(field), error),
@@ -77,27 +77,27 @@ impl From<Refusal> for Failure {
 }
 
 /// Returns the action routes for a listener with these rights.
-pub(crate) fn routes<S: AdminSource>(door: &Door) -> Router<Arc<S>> {
+pub(crate) fn routes<S: AdminSource>(access: &Door) -> Router<Arc<S>> {
     let actions: [(&str, MethodRouter<Arc<S>>); _] = [
         ("/v1/drain", post(drain::<S>)),
         ("/v1/undrain", post(undrain::<S>)),
         ("/v1/weight", post(weight::<S>)),
         ("/v1/leave", post(leave::<S>)),
     ];
-    let told = Router::new().route("/v1/actions", get(taken).layer(Extension(door.says())));
-    actions.into_iter().fold(told, |router, (path, action)| {
-        let action = match door {
+    let status_route = Router::new().route("/v1/actions", get(taken).layer(Extension(access.to_response())));
+    actions.into_iter().fold(status_route, |router, (path, action)| {
+        let action = match access {
             Door::Acts => action.layer(middleware::from_fn(own_page_only)),
             Door::Tells { socket } => {
-                let error = elsewhere(path, socket.as_deref());
-                post(async move || Failure(StatusCode::FORBIDDEN, ErrorBody { error, parameter: None }))
+                let error = read_only_message(path, socket.as_deref());
+                post(async move || ApiError(StatusCode::FORBIDDEN, ErrorBody { error, parameter: None }))
             }
         };
         router.route(path, action.fallback(only_post))
     })
 }
 
-fn elsewhere(path: &str, socket: Option<&str>) -> String {
+fn read_only_message(path: &str, socket: Option<&str>) -> String {
     match socket {
         Some(socket) => format!(
             "actions are taken only on the Unix socket {socket}: use the phalanx command on that host, or \
@@ -109,13 +109,13 @@ fn elsewhere(path: &str, socket: Option<&str>) -> String {
     }
 }
 
-async fn only_post() -> Failure {
+async fn only_post() -> ApiError {
     let error = "this route acts, and only answers POST";
-    Failure(StatusCode::METHOD_NOT_ALLOWED, ErrorBody { error: error.into(), parameter: None })
+    ApiError(StatusCode::METHOD_NOT_ALLOWED, ErrorBody { error: error.into(), parameter: None })
 }
 
 /// Parses a request body as JSON, regardless of its media type. An empty body yields the defaults.
-fn read<T: DeserializeOwned + Default>(body: &Bytes) -> Result<T, Failure> {
+fn read<T: DeserializeOwned + Default>(body: &Bytes) -> Result<T, ApiError> {
     if body.is_empty() {
         return Ok(T::default());
     }
@@ -123,7 +123,7 @@ fn read<T: DeserializeOwned + Default>(body: &Bytes) -> Result<T, Failure> {
     order.map_err(|error| {
         let error =
             format!("the order cannot be read, see /openapi.json for its fields: {}", error.body_text());
-        Failure(StatusCode::BAD_REQUEST, ErrorBody { error, parameter: None })
+        ApiError(StatusCode::BAD_REQUEST, ErrorBody { error, parameter: None })
     })
 }
 
@@ -150,7 +150,7 @@ pub(crate) async fn taken(Extension(actions): Extension<Actions>) -> Json<Action
 pub(crate) async fn drain<S: AdminSource>(
     State(source): State<Arc<S>>,
     body: Bytes,
-) -> Result<Json<Done>, Failure> {
+) -> Result<Json<Done>, ApiError> {
     Ok(Json(source.act(Action::Drain(read(&body)?)).await?))
 }
 
@@ -171,7 +171,7 @@ pub(crate) async fn drain<S: AdminSource>(
 pub(crate) async fn undrain<S: AdminSource>(
     State(source): State<Arc<S>>,
     body: Bytes,
-) -> Result<Json<Done>, Failure> {
+) -> Result<Json<Done>, ApiError> {
     Ok(Json(source.act(Action::Undrain(read(&body)?)).await?))
 }
 
@@ -192,7 +192,7 @@ pub(crate) async fn undrain<S: AdminSource>(
 pub(crate) async fn weight<S: AdminSource>(
     State(source): State<Arc<S>>,
     body: Bytes,
-) -> Result<Json<Done>, Failure> {
+) -> Result<Json<Done>, ApiError> {
     Ok(Json(source.act(Action::Weight(read(&body)?)).await?))
 }
 
@@ -212,6 +212,6 @@ pub(crate) async fn weight<S: AdminSource>(
 pub(crate) async fn leave<S: AdminSource>(
     State(source): State<Arc<S>>,
     body: Bytes,
-) -> Result<Json<Done>, Failure> {
+) -> Result<Json<Done>, ApiError> {
     Ok(Json(source.act(Action::Leave(read(&body)?)).await?))
 }

@@ -18,8 +18,8 @@
 //! Invariant: this crate reads no flow table and contacts no peer. All its data comes from the [`AdminSource`].
 
 mod actions;
+mod host_check;
 pub mod metrics;
-mod names;
 mod openapi;
 mod orders;
 mod origin;
@@ -32,8 +32,8 @@ mod tests;
 pub mod types;
 
 pub use actions::{Action, Door, Refusal};
+pub use host_check::local_names_only;
 pub use metrics::{Metric, MetricKind, Sample};
-pub use names::local_names_only;
 pub use orders::{Actions, Done, LeaveOrder, Order};
 pub use problem::Problem;
 pub use routes::router;

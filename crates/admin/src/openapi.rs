@@ -83,16 +83,16 @@ mod tests {
     ];
 
     /// Adds to `found` the path of everything in `value` that does not match the schema.
-    fn strange(all: &Value, schema: &Value, value: &Value, at: &str, found: &mut Vec<String>) {
+    fn find_mismatches(all: &Value, schema: &Value, value: &Value, at: &str, found: &mut Vec<String>) {
         if let Some(name) = schema["$ref"].as_str() {
             let schema = all.pointer(name.trim_start_matches('#')).unwrap_or(&Value::Null);
-            return strange(all, schema, value, at, found);
+            return find_mismatches(all, schema, value, at, found);
         }
         // An optional value is a `oneOf` of null and its type.
         if let Some(parts) = schema["oneOf"].as_array() {
             let fits = |part: &&Value| (part["type"] == "null") == value.is_null();
             let schema = parts.iter().find(fits).unwrap_or(&Value::Null);
-            return strange(all, schema, value, at, found);
+            return find_mismatches(all, schema, value, at, found);
         }
         if let Some(parts) = schema["allOf"].as_array() {
             let has = |name: &str| parts.iter().any(|part| has_property(all, part, name));
@@ -103,7 +103,7 @@ mod tests {
             Value::Object(fields) => {
                 for (name, value) in fields {
                     match schema["properties"].get(name) {
-                        Some(schema) => strange(all, schema, value, &format!("{at}.{name}"), found),
+                        Some(schema) => find_mismatches(all, schema, value, &format!("{at}.{name}"), found),
                         None => found.push(format!("{at}.{name}")),
                     }
                 }
@@ -116,7 +116,7 @@ mod tests {
             }
             Value::Array(items) => {
                 for item in items {
-                    strange(all, &schema["items"], item, &format!("{at}[]"), found);
+                    find_mismatches(all, &schema["items"], item, &format!("{at}[]"), found);
                 }
             }
             Value::Null | Value::Bool(_) | Value::Number(_) | Value::String(_) => {
@@ -152,18 +152,18 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_description_has_every_route_and_every_field_of_its_answers() {
+    async fn openapi_covers_every_route_and_response_field() {
         let (_, description) = json("/openapi.json").await;
         assert!(description["openapi"].as_str().is_some_and(|version| version.starts_with("3.1")));
         let paths: Vec<&String> =
             description["paths"].as_object().into_iter().flatten().map(|(path, _)| path).collect();
         let (_, routes) = json("/nothing").await;
-        let said = routes["error"].as_str().unwrap_or_default();
+        let route_list = routes["error"].as_str().unwrap_or_default();
         for path in &paths {
-            assert!(said.contains(path.as_str()), "{path} is no route");
+            assert!(route_list.contains(path.as_str()), "{path} is no route");
         }
         // The document describes neither itself nor the web page.
-        assert_eq!(said.matches('/').count() - said.matches("/v1/").count() - 2, paths.len());
+        assert_eq!(route_list.matches('/').count() - route_list.matches("/v1/").count() - 2, paths.len());
         let methods = paths.iter().filter_map(|path| description["paths"][path].as_object()).flatten();
         let answers = methods.filter_map(|(_, method)| method["responses"].as_object());
         // Client generators reject a response without a description.
@@ -186,18 +186,30 @@ mod tests {
             let (status, answer) = json(&format!("{path}{query}")).await;
             let schema = &description["paths"][path]["get"]["responses"][status.to_string()]["content"]["application/json"]
                 ["schema"];
-            strange(&description, schema, &answer, path, &mut found);
+            find_mismatches(&description, schema, &answer, path, &mut found);
         }
         for (path, body) in ORDERS {
             let (status, answer) = order(&Door::Acts, path, body).await;
             let responses = &description["paths"][path]["post"]["responses"];
             let schema = &responses[status.as_u16().to_string()]["content"]["application/json"]["schema"];
-            strange(&description, schema, &serde_json::from_str(&answer).expect("JSON"), path, &mut found);
+            find_mismatches(
+                &description,
+                schema,
+                &serde_json::from_str(&answer).expect("JSON"),
+                path,
+                &mut found,
+            );
         }
         assert!(found.is_empty(), "{found:#?}");
         // Negative control: an undocumented field and a wrong type are both detected.
         let members = &description["components"]["schemas"]["Members"];
-        strange(&description, members, &serde_json::json!({ "cluster": 1, "news": 2 }), "", &mut found);
+        find_mismatches(
+            &description,
+            members,
+            &serde_json::json!({ "cluster": 1, "news": 2 }),
+            "",
+            &mut found,
+        );
         assert!(found.contains(&".news".to_owned()) && found.contains(&".cluster is no integer".to_owned()));
     }
 }

@@ -9,7 +9,7 @@ use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
 use axum::middleware::Next;
 use axum::response::{IntoResponse as _, Response};
 
-use crate::problem::Failure;
+use crate::problem::ApiError;
 use crate::types::ErrorBody;
 
 /// The header that browsers send to trustworthy origins, such as loopback (W3C Fetch Metadata §2.2).
@@ -20,17 +20,18 @@ pub(crate) async fn own_page_only(request: Request, next: Next) -> Response {
     let headers = request.headers();
     // `none` means that the user initiated the request. `same-site` is rejected, because it includes other ports of
     // this host.
-    let says_so = headers.get_all(SITE).iter().any(|site| site != "same-origin" && site != "none");
-    if !says_so && headers.get_all(header::ORIGIN).iter().all(|origin| is_asked(origin, headers)) {
+    let is_cross_origin = headers.get_all(SITE).iter().any(|site| site != "same-origin" && site != "none");
+    if !is_cross_origin && headers.get_all(header::ORIGIN).iter().all(|origin| matches_host(origin, headers))
+    {
         return next.run(request).await;
     }
     let error = "another web page has sent this, and nothing was done: only this member's own page, the phalanx command and programs may act";
-    Failure(StatusCode::FORBIDDEN, ErrorBody { error: error.into(), parameter: None }).into_response()
+    ApiError(StatusCode::FORBIDDEN, ErrorBody { error: error.into(), parameter: None }).into_response()
 }
 
 /// Returns true if `origin` matches the request's `Host`. Browsers send `Origin` with every POST (RFC 6454 §7), as
 /// `null` for some pages.
-fn is_asked(origin: &HeaderValue, headers: &HeaderMap) -> bool {
+fn matches_host(origin: &HeaderValue, headers: &HeaderMap) -> bool {
     let Ok(origin) = Uri::try_from(origin.as_bytes()) else { return false };
     let host = headers.get(header::HOST).and_then(|host| Authority::try_from(host.as_bytes()).ok());
     origin.scheme().is_some() && origin.authority().is_some() && origin.authority() == host.as_ref()
@@ -42,7 +43,7 @@ mod tests {
 
     use axum::body::Body;
 
-    use crate::tests::{Fake, answer, told};
+    use crate::tests::{Fake, answer, read_only};
     use crate::{Actions, Door, ErrorBody, router};
 
     use super::*;
@@ -57,7 +58,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_members_own_page_and_programs_may_act() {
+    async fn same_origin_and_non_browser_requests_are_accepted() {
         let own = ("origin", "http://localhost:7980");
         for headers in [
             &[][..],
@@ -73,7 +74,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn no_other_page_may_act() {
+    async fn cross_origin_requests_are_rejected() {
         for headers in [
             &[("sec-fetch-site", "cross-site")][..],
             &[("sec-fetch-site", "same-site"), ("origin", "http://localhost:7980")],
@@ -88,21 +89,21 @@ mod tests {
         ] {
             let (status, body) = leave(headers).await;
             assert_eq!(status, StatusCode::FORBIDDEN, "{headers:?}");
-            let said: ErrorBody = serde_json::from_str(&body).expect("an error");
-            assert!(said.error.contains("another web page"), "{headers:?}: {}", said.error);
+            let reply: ErrorBody = serde_json::from_str(&body).expect("an error");
+            assert!(reply.error.contains("another web page"), "{headers:?}: {}", reply.error);
         }
     }
 
     #[tokio::test]
-    async fn a_page_learns_whether_it_may_act_and_where_else() {
-        let ask = async |door: &Door| -> Actions {
+    async fn actions_route_reports_access_level_and_socket() {
+        let ask = async |access: &Door| -> Actions {
             let request = Request::get("/v1/actions").body(Body::empty()).expect("a request");
-            let (status, _, body) = answer(router(Arc::new(Fake { ready: true }), door), request).await;
+            let (status, _, body) = answer(router(Arc::new(Fake { ready: true }), access), request).await;
             assert_eq!(status, StatusCode::OK);
             serde_json::from_str(&body).expect("an answer")
         };
         assert_eq!(ask(&Door::Acts).await, Actions { taken: true, socket: None });
         let socket = Some("/run/phalanx/admin.sock".to_owned());
-        assert_eq!(ask(&told()).await, Actions { taken: false, socket });
+        assert_eq!(ask(&read_only()).await, Actions { taken: false, socket });
     }
 }

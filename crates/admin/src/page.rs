@@ -12,7 +12,7 @@ pub(crate) struct File {
 }
 
 /// The HTML document.
-pub(crate) const FRONT: File =
+pub(crate) const INDEX: File =
     File { path: "/", kind: "text/html; charset=utf-8", text: include_str!("../page/index.html") };
 
 const SCRIPT: &str = "text/javascript; charset=utf-8";

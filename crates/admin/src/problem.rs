@@ -8,7 +8,7 @@ use axum::{Extension, Json};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use crate::routes::names;
+use crate::routes::accepts;
 use crate::types::ErrorBody;
 
 /// An error as RFC 9457 problem details, plus the fields of version 0.1.
@@ -29,9 +29,9 @@ pub struct Problem {
 }
 
 /// An error response.
-pub(crate) struct Failure(pub(crate) StatusCode, pub(crate) ErrorBody);
+pub(crate) struct ApiError(pub(crate) StatusCode, pub(crate) ErrorBody);
 
-impl IntoResponse for Failure {
+impl IntoResponse for ApiError {
     fn into_response(self) -> Response {
         let Self(status, body) = self;
         let problem = Problem {
@@ -54,15 +54,15 @@ const PROBLEM: &str = "application/problem+json";
 
 /// Labels errors as `application/problem+json` for clients that list that type. Other clients get `application/json`,
 /// as in version 0.1.
-pub(crate) async fn name_problems(request: Request, next: Next) -> Response {
-    let is_asked_for = names(request.headers(), PROBLEM);
+pub(crate) async fn negotiate_problem_type(request: Request, next: Next) -> Response {
+    let is_asked_for = accepts(request.headers(), PROBLEM);
     let answer = next.run(request).await;
     let is_problem = answer.extensions().get::<IsProblem>().is_some();
-    if is_asked_for && is_problem { under_its_name(answer) } else { answer }
+    if is_asked_for && is_problem { with_problem_type(answer) } else { answer }
 }
 
 /// Sets a response's content type to `application/problem+json`.
-pub(crate) fn under_its_name(mut answer: Response) -> Response {
+pub(crate) fn with_problem_type(mut answer: Response) -> Response {
     answer.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static(PROBLEM));
     answer
 }

@@ -17,17 +17,17 @@ use crate::actions::{self, Door};
 use crate::metrics::{self, Format};
 use crate::openapi::Description;
 use crate::page;
-use crate::problem::{Failure, Problem, name_problems};
+use crate::problem::{ApiError, Problem, negotiate_problem_type};
 use crate::source::{AdminSource, FlowQuery};
 use crate::types::{Changes, ErrorBody, Explain, Health, Members, Services};
 
-/// Returns the admin API for `source`, on a listener with the rights in `door`.
-pub fn router<S: AdminSource>(source: Arc<S>, door: &Door) -> Router {
+/// Returns the admin API for `source`, on a listener with the rights in `access`.
+pub fn router<S: AdminSource>(source: Arc<S>, access: &Door) -> Router {
     let page = page::FILES.iter().fold(Router::new(), |router, file| {
         router.route(file.path, get(move || std::future::ready(file.answer())))
     });
     Router::new()
-        .route("/", get(front))
+        .route("/", get(index))
         .merge(page)
         .route("/v1/members", get(members::<S>))
         .route("/v1/services", get(services::<S>))
@@ -36,10 +36,10 @@ pub fn router<S: AdminSource>(source: Arc<S>, door: &Door) -> Router {
         .route("/healthz", get(health::<S>))
         .route("/metrics", get(metrics_text::<S>))
         .route("/openapi.json", get(description))
-        .merge(actions::routes(door))
+        .merge(actions::routes(access))
         .fallback(no_route)
         .method_not_allowed_fallback(no_method)
-        .layer(middleware::from_fn(name_problems))
+        .layer(middleware::from_fn(negotiate_problem_type))
         .with_state(source)
 }
 
@@ -49,7 +49,7 @@ fn accepted(headers: &HeaderMap) -> impl Iterator<Item = &str> {
 }
 
 /// Returns true if a request's `Accept` headers list this media type explicitly.
-pub(crate) fn names(headers: &HeaderMap, kind: &str) -> bool {
+pub(crate) fn accepts(headers: &HeaderMap, kind: &str) -> bool {
     accepted(headers).flat_map(|value| value.split([',', ';'])).any(|named| named.trim() == kind)
 }
 
@@ -89,8 +89,8 @@ pub(crate) async fn changes<S: AdminSource>(State(source): State<Arc<S>>) -> Jso
 pub(crate) async fn explain<S: AdminSource>(
     State(source): State<Arc<S>>,
     query: Result<Query<HashMap<String, String>>, QueryRejection>,
-) -> Result<Json<Explain>, Failure> {
-    let Query(query) = query.map_err(|_| blame(None, "the query cannot be read: write it as in /v1/explain?src=198.51.100.7:1234&dst=192.0.2.1:80&protocol=tcp"))?;
+) -> Result<Json<Explain>, ApiError> {
+    let Query(query) = query.map_err(|_| bad_request(None, "the query cannot be read: write it as in /v1/explain?src=198.51.100.7:1234&dst=192.0.2.1:80&protocol=tcp"))?;
     let flow = flow(&query)?;
     Ok(Json(source.explain(flow).await))
 }
@@ -116,7 +116,7 @@ pub(crate) async fn health<S: AdminSource>(State(source): State<Arc<S>>) -> (Sta
 pub(crate) async fn metrics_text<S: AdminSource>(
     State(source): State<Arc<S>>,
     headers: HeaderMap,
-) -> Result<Response, Failure> {
+) -> Result<Response, ApiError> {
     let format = Format::wanted(accepted(&headers));
     match metrics::text(source.metrics().await, format) {
         // `Vary` keeps HTTP caches from serving one format to a client that requested the other.
@@ -124,7 +124,7 @@ pub(crate) async fn metrics_text<S: AdminSource>(
             let headers = [(header::CONTENT_TYPE, format.content_type()), (header::VARY, "accept")];
             Ok((headers, text).into_response())
         }
-        Err(_) => Err(Failure(
+        Err(_) => Err(ApiError(
             StatusCode::INTERNAL_SERVER_ERROR,
             ErrorBody {
                 error: "the metrics could not be written as text: report this".into(),
@@ -139,32 +139,32 @@ async fn description() -> Json<utoipa::openapi::OpenApi> {
 }
 
 /// Serves the web page to browsers. Clients that do not accept HTML get the list of routes, as for any unknown path.
-async fn front(headers: HeaderMap) -> Response {
+async fn index(headers: HeaderMap) -> Response {
     let mut answer =
-        if names(&headers, "text/html") { page::FRONT.answer() } else { no_route().await.into_response() };
+        if accepts(&headers, "text/html") { page::INDEX.answer() } else { no_route().await.into_response() };
     answer.headers_mut().insert(header::VARY, HeaderValue::from_static("accept"));
     answer
 }
 
-async fn no_route() -> Failure {
+async fn no_route() -> ApiError {
     let error = "there is nothing here: ask for /v1/members, /v1/services, /v1/changes, /v1/explain, /healthz, /metrics, /v1/actions or /openapi.json, or open / in a browser; /v1/drain, /v1/undrain, /v1/weight and /v1/leave act";
-    Failure(StatusCode::NOT_FOUND, ErrorBody { error: error.into(), parameter: None })
+    ApiError(StatusCode::NOT_FOUND, ErrorBody { error: error.into(), parameter: None })
 }
 
-async fn no_method() -> Failure {
+async fn no_method() -> ApiError {
     let error = "this route only answers GET: the configuration file changes things, and SIGHUP applies it";
-    Failure(StatusCode::METHOD_NOT_ALLOWED, ErrorBody { error: error.into(), parameter: None })
+    ApiError(StatusCode::METHOD_NOT_ALLOWED, ErrorBody { error: error.into(), parameter: None })
 }
 
-fn blame(parameter: Option<&str>, error: impl Into<String>) -> Failure {
+fn bad_request(parameter: Option<&str>, error: impl Into<String>) -> ApiError {
     let body = ErrorBody { error: error.into(), parameter: parameter.map(str::to_owned) };
-    Failure(StatusCode::BAD_REQUEST, body)
+    ApiError(StatusCode::BAD_REQUEST, body)
 }
 
-fn flow(query: &HashMap<String, String>) -> Result<FlowQuery, Failure> {
+fn flow(query: &HashMap<String, String>) -> Result<FlowQuery, ApiError> {
     let known = ["src", "dst", "protocol"];
     if let Some(unknown) = query.keys().find(|key| !known.contains(&key.as_str())) {
-        return Err(blame(
+        return Err(bad_request(
             Some(unknown),
             format!("there is no parameter {unknown}: use src, dst and protocol"),
         ));
@@ -172,7 +172,7 @@ fn flow(query: &HashMap<String, String>) -> Result<FlowQuery, Failure> {
     let source = socket(query, "src", "198.51.100.7:1234")?;
     let destination = socket(query, "dst", "192.0.2.1:80")?;
     if source.is_ipv4() != destination.is_ipv4() {
-        return Err(blame(
+        return Err(bad_request(
             Some("dst"),
             "src and dst are of different families: give both as IPv4 or both as IPv6",
         ));
@@ -181,15 +181,15 @@ fn flow(query: &HashMap<String, String>) -> Result<FlowQuery, Failure> {
         None | Some("tcp") => 6,
         Some("udp") => 17,
         Some(other) => {
-            return Err(blame(Some("protocol"), format!("protocol is {other}: write tcp or udp")));
+            return Err(bad_request(Some("protocol"), format!("protocol is {other}: write tcp or udp")));
         }
     };
     Ok(FlowQuery { source, destination, protocol })
 }
 
-fn socket(query: &HashMap<String, String>, parameter: &str, example: &str) -> Result<SocketAddr, Failure> {
+fn socket(query: &HashMap<String, String>, parameter: &str, example: &str) -> Result<SocketAddr, ApiError> {
     let Some(text) = query.get(parameter) else {
-        return Err(blame(
+        return Err(bad_request(
             Some(parameter),
             format!("{parameter} is missing: add for example {parameter}={example}"),
         ));
@@ -197,7 +197,7 @@ fn socket(query: &HashMap<String, String>, parameter: &str, example: &str) -> Re
     // Servers that listen on IPv6 log their IPv4 clients as ::ffff:198.51.100.7 (RFC 4291 §2.5.5.2).
     let parsed = text.parse::<SocketAddr>();
     parsed.map(|socket| SocketAddr::new(socket.ip().to_canonical(), socket.port())).map_err(|_| {
-        blame(
+        bad_request(
             Some(parameter),
             format!(
                 "{parameter} is not an address with a port: write it like {example} or [2001:db8::7]:1234"

@@ -151,13 +151,13 @@ impl AdminSource for Fake {
 }
 
 /// Returns the rights of a TCP listener.
-pub(crate) fn told() -> Door {
+pub(crate) fn read_only() -> Door {
     Door::Tells { socket: Some("/run/phalanx/admin.sock".into()) }
 }
 
 pub(crate) async fn ask(method: &str, uri: &str, ready: bool) -> (StatusCode, String) {
     let request = Request::builder().method(method).uri(uri).body(Body::empty()).unwrap();
-    let (status, _, body) = answer(router(Arc::new(Fake { ready }), &told()), request).await;
+    let (status, _, body) = answer(router(Arc::new(Fake { ready }), &read_only()), request).await;
     (status, body)
 }
 
@@ -183,7 +183,7 @@ async fn refused(uri: &str) -> ErrorBody {
 }
 
 #[tokio::test]
-async fn what_the_source_says_arrives_whole() {
+async fn responses_round_trip_through_json() {
     let source = Arc::new(Fake { ready: true });
     assert_eq!(get::<Members>("/v1/members").await, Arc::clone(&source).members().await);
     assert_eq!(get::<Services>("/v1/services").await, Arc::clone(&source).services().await);
@@ -205,7 +205,7 @@ async fn explain_takes_both_families_and_both_protocols() {
 }
 
 #[tokio::test]
-async fn a_query_that_makes_no_sense_is_told_what_to_do() {
+async fn invalid_query_names_parameter_and_fix() {
     for (query, parameter, words) in [
         ("", "src", "src is missing: add"),
         ("?src=198.51.100.7:1", "dst", "dst is missing: add"),
@@ -221,7 +221,7 @@ async fn a_query_that_makes_no_sense_is_told_what_to_do() {
 }
 
 #[tokio::test]
-async fn a_member_that_is_not_ready_says_so_by_its_status() {
+async fn healthz_returns_503_when_not_ready() {
     let (status, body) = ask("GET", "/healthz", false).await;
     assert_eq!(status, StatusCode::SERVICE_UNAVAILABLE);
     assert_eq!(serde_json::from_str::<Health>(&body).unwrap().reasons.len(), 1);
@@ -237,9 +237,9 @@ async fn other_routes_and_methods_are_answered_in_json() {
     assert!(serde_json::from_str::<ErrorBody>(&body).unwrap().error.contains("GET"));
 }
 
-pub(crate) async fn order(door: &Door, path: &str, body: &str) -> (StatusCode, String) {
+pub(crate) async fn order(access: &Door, path: &str, body: &str) -> (StatusCode, String) {
     let request = Request::post(path).body(Body::from(body.to_owned())).unwrap();
-    let (status, _, body) = answer(router(Arc::new(Fake { ready: true }), door), request).await;
+    let (status, _, body) = answer(router(Arc::new(Fake { ready: true }), access), request).await;
     (status, body)
 }
 
@@ -248,46 +248,47 @@ fn error_in(body: &str) -> String {
 }
 
 #[tokio::test]
-async fn only_the_unix_socket_acts_and_the_others_name_it() {
+async fn only_unix_socket_accepts_actions() {
     let body = r#"{"force": true, "wait": true}"#;
-    let (status, said) = order(&Door::Acts, "/v1/leave", body).await;
-    assert_eq!(status, StatusCode::OK, "{said}");
-    assert_eq!(serde_json::from_str::<Done>(&said).unwrap().broken, Some(7));
-    let (status, said) = order(&told(), "/v1/leave", body).await;
+    let (status, reply) = order(&Door::Acts, "/v1/leave", body).await;
+    assert_eq!(status, StatusCode::OK, "{reply}");
+    assert_eq!(serde_json::from_str::<Done>(&reply).unwrap().broken, Some(7));
+    let (status, reply) = order(&read_only(), "/v1/leave", body).await;
     assert_eq!(status, StatusCode::FORBIDDEN);
-    assert!(error_in(&said).contains("curl --unix-socket /run/phalanx/admin.sock"), "{said}");
-    let (status, said) = order(&Door::Tells { socket: None }, "/v1/leave", body).await;
+    assert!(error_in(&reply).contains("curl --unix-socket /run/phalanx/admin.sock"), "{reply}");
+    let (status, reply) = order(&Door::Tells { socket: None }, "/v1/leave", body).await;
     assert_eq!(status, StatusCode::FORBIDDEN);
-    assert!(error_in(&said).contains("this member has none"), "{said}");
+    assert!(error_in(&reply).contains("this member has none"), "{reply}");
     // The Unix socket also serves the read-only routes.
     let request = Request::get("/v1/members").body(Body::empty()).unwrap();
     assert_eq!(answer(router(Arc::new(Fake { ready: true }), &Door::Acts), request).await.0, StatusCode::OK);
 }
 
 #[tokio::test]
-async fn an_order_that_is_refused_or_not_understood_says_why() {
+async fn refused_or_malformed_action_explains_why() {
     for (body, wanted, words) in [
         ("", StatusCode::CONFLICT, "use --force"),
         ("{\"farce\": true}", StatusCode::BAD_REQUEST, "unknown field `farce`"),
         ("leave", StatusCode::BAD_REQUEST, "see /openapi.json"),
     ] {
-        let (status, said) = order(&Door::Acts, "/v1/leave", body).await;
-        assert_eq!(status, wanted, "{body}: {said}");
-        assert!(error_in(&said).contains(words), "{body}: {said}");
+        let (status, reply) = order(&Door::Acts, "/v1/leave", body).await;
+        assert_eq!(status, wanted, "{body}: {reply}");
+        assert!(error_in(&reply).contains(words), "{body}: {reply}");
     }
-    let (status, said) = order(&Door::Acts, "/v1/weight", "{\"member\": 9, \"weight\": 5}").await;
-    let body: ErrorBody = serde_json::from_str(&said).unwrap();
+    let (status, reply) = order(&Door::Acts, "/v1/weight", "{\"member\": 9, \"weight\": 5}").await;
+    let body: ErrorBody = serde_json::from_str(&reply).unwrap();
     assert_eq!((status, body.parameter.as_deref()), (StatusCode::NOT_FOUND, Some("member")));
-    let (status, said) = ask("GET", "/v1/leave", true).await;
-    assert_eq!((status, error_in(&said).contains("POST")), (StatusCode::METHOD_NOT_ALLOWED, true));
+    let (status, reply) = ask("GET", "/v1/leave", true).await;
+    assert_eq!((status, error_in(&reply).contains("POST")), (StatusCode::METHOD_NOT_ALLOWED, true));
 }
 
 /// Clients of version 0.1 do not expect the media type of RFC 9457.
 #[tokio::test]
-async fn a_problem_says_what_it_is_under_the_name_that_is_asked_for() {
+async fn problem_media_type_is_negotiated() {
     let asked = async |accept: &str| {
         let request = Request::get("/v1/explain").header(header::ACCEPT, accept);
-        answer(router(Arc::new(Fake { ready: true }), &told()), request.body(Body::empty()).unwrap()).await
+        answer(router(Arc::new(Fake { ready: true }), &read_only()), request.body(Body::empty()).unwrap())
+            .await
     };
     let (status, kind, body) = asked("application/json, application/problem+json").await;
     let problem: Problem = serde_json::from_str(&body).unwrap();
@@ -303,7 +304,7 @@ async fn metrics_for(accept: Option<&str>) -> (String, Vec<String>) {
         request = request.header(header::ACCEPT, accept);
     }
     let request = request.body(Body::empty()).unwrap();
-    let (status, kind, body) = answer(router(Arc::new(Fake { ready: true }), &told()), request).await;
+    let (status, kind, body) = answer(router(Arc::new(Fake { ready: true }), &read_only()), request).await;
     assert_eq!(status, StatusCode::OK);
     (kind, body.lines().map(str::to_owned).collect())
 }
@@ -330,7 +331,7 @@ async fn metrics_are_one_family_each_with_help_type_and_escaped_labels() {
 }
 
 #[tokio::test]
-async fn who_asks_for_open_metrics_gets_them_and_nobody_else() {
+async fn open_metrics_is_served_only_on_request() {
     // The `Accept` headers of Prometheus 2.42 and 3.0.
     let two = "application/openmetrics-text;version=1.0.0,application/openmetrics-text;version=0.0.1;q=0.75,text/plain;version=0.0.4;q=0.5,*/*;q=0.1";
     let three = "application/openmetrics-text;version=1.0.0;escaping=allow-utf-8;q=0.5,text/plain;version=0.0.4;q=0.2,*/*;q=0.1";
@@ -355,7 +356,7 @@ async fn on_loopback_only_addresses_and_localhost_are_answered() {
         if let Some(host) = host {
             request = request.header(header::HOST, host);
         }
-        let router = router(Arc::new(Fake { ready: true }), &told());
+        let router = router(Arc::new(Fake { ready: true }), &read_only());
         let router = if guarded { local_names_only(router) } else { router };
         answer(router, request.body(Body::empty()).unwrap()).await.0
     };
@@ -370,9 +371,9 @@ async fn on_loopback_only_addresses_and_localhost_are_answered() {
         assert_eq!(ask("/v1/members", Some(host), false).await, StatusCode::OK, "{host}");
     }
     // The error has the usual fields, and always the media type of problem details.
-    let strange = Request::get("/healthz").header(header::HOST, "example").body(Body::empty()).unwrap();
-    let guarded = local_names_only(router(Arc::new(Fake { ready: true }), &told()));
-    let (_, kind, body) = answer(guarded, strange).await;
+    let foreign = Request::get("/healthz").header(header::HOST, "example").body(Body::empty()).unwrap();
+    let guarded = local_names_only(router(Arc::new(Fake { ready: true }), &read_only()));
+    let (_, kind, body) = answer(guarded, foreign).await;
     let problem: Problem = serde_json::from_str(&body).unwrap();
     assert_eq!((kind.as_str(), problem.status), ("application/problem+json", 421));
     assert_eq!(problem.detail, problem.body.error);
@@ -383,7 +384,7 @@ async fn on_loopback_only_addresses_and_localhost_are_answered() {
 }
 
 /// Finds each `name{label="value"}` in `text`, and returns the metric names with their label names.
-fn asked_for(text: &str) -> Vec<(&str, Vec<&str>)> {
+fn metric_references(text: &str) -> Vec<(&str, Vec<&str>)> {
     let is_part = |c: char| c.is_ascii_alphanumeric() || c == '_';
     let mut found = Vec::new();
     for (at, _) in text.match_indices("phalanx_") {
@@ -399,10 +400,10 @@ fn asked_for(text: &str) -> Vec<(&str, Vec<&str>)> {
 }
 
 #[test]
-fn alerts_and_dashboard_ask_for_metrics_that_exist() {
+fn alerts_and_dashboard_use_existing_metrics() {
     let alerts = include_str!("../../../packaging/monitoring/alerts.yml");
     let dashboard = include_str!("../../../packaging/monitoring/dashboard.json");
-    for (name, labels) in asked_for(alerts).into_iter().chain(asked_for(dashboard)) {
+    for (name, labels) in metric_references(alerts).into_iter().chain(metric_references(dashboard)) {
         let metric = metrics::ALL.iter().find(|metric| {
             let suffix = if metric.kind == MetricKind::Counter { "_total" } else { "" };
             name == format!("{}{suffix}", metric.name)
@@ -413,7 +414,10 @@ fn alerts_and_dashboard_ask_for_metrics_that_exist() {
             "{name} has other labels: {labels:?}"
         );
     }
-    assert_eq!(asked_for("x(phalanx_a_total{b=\"c\", d=~\"e\"}[1m])"), [("phalanx_a_total", vec!["b", "d"])]);
+    assert_eq!(
+        metric_references("x(phalanx_a_total{b=\"c\", d=~\"e\"}[1m])"),
+        [("phalanx_a_total", vec!["b", "d"])]
+    );
 }
 
 #[test]

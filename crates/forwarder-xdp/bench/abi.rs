@@ -59,7 +59,7 @@ pub(crate) struct Value {
 /// The sink's counters on one CPU.
 #[derive(Clone, Copy, Debug, Default)]
 #[repr(C)]
-pub(crate) struct Sunk {
+pub(crate) struct SinkStats {
     /// The number of frames.
     pub(crate) count: u64,
     /// The arrival time of the first frame, in nanoseconds.

@@ -39,11 +39,11 @@ pub const NO_BLOCK: u32 = u32::MAX;
 /// The value of [`Header::row_mask`] that selects rows by the CRC of the tuple.
 pub const CRC8_ROWS: u32 = u32::MAX;
 /// The bit offset in [`Header::row_mask`] of the mask that selects a row number's site bits.
-pub const SITES_FROM: u32 = 16;
+pub const SITE_MASK_SHIFT: u32 = 16;
 /// The bit offset in [`Header::row_mask`] of this member's site number.
-pub const SITE_FROM: u32 = 24;
+pub const SITE_SHIFT: u32 = 24;
 /// A bit of [`Header::flags`]: cache fill is enabled for flows that this member hands off.
-pub const LEARNS: u8 = 1;
+pub const CACHE_FILL: u8 = 1;
 /// A bit of [`Header::flags`]: a member has only recently become suspected.
 pub const NEW_SUSPECT: u8 = 2;
 /// The bit that marks a remapped slot. The other bits of a slot hold the backend's index, or are all set if it has
@@ -71,7 +71,7 @@ pub struct Header {
     pub rows: u32,
     /// The block that holds the previous row table, or [`NO_BLOCK`].
     pub previous: u32,
-    /// The number of rows minus one, combined with the fields at [`SITES_FROM`] and [`SITE_FROM`]; or [`CRC8_ROWS`].
+    /// The number of rows minus one, combined with the fields at [`SITE_MASK_SHIFT`] and [`SITE_SHIFT`]; or [`CRC8_ROWS`].
     pub row_mask: u32,
     /// This member's slot.
     pub local_slot: u16,
@@ -81,10 +81,10 @@ pub struct Header {
     pub local_family: u8,
     /// 1 if the cache may have entries. Otherwise the program skips the lookup.
     pub caching: u8,
-    /// [`LEARNS`] and [`NEW_SUSPECT`].
+    /// [`CACHE_FILL`] and [`NEW_SUSPECT`].
     pub flags: u8,
-    /// The microflow cache has `1 << index_bits` lines.
-    pub index_bits: u8,
+    /// The microflow cache has `1 << microflow_bits` lines.
+    pub microflow_bits: u8,
     /// The number of sets in the half-open table.
     pub half_open_sets: u32,
     /// The local MAC addresses, little-endian and padded with [`NO_MAC`]. The program does not forward frames for other
@@ -146,7 +146,7 @@ pub struct Member {
     /// The address family: 4 or 6.
     pub family: u8,
     /// 1 if the member is at a remote site.
-    pub abroad: u8,
+    pub remote: u8,
     /// Zero.
     pub reserved: u8,
 }
@@ -230,7 +230,7 @@ pub struct ServiceValue {
     pub resets: u32,
 }
 
-/// An entry of the direct-mapped table in front of `SERVICES`, which saves the hash map lookup. [`front_place`] gives
+/// An entry of the direct-mapped table in front of `SERVICES`, which saves the hash map lookup. [`front_index`] gives
 /// each service one entry. If two services collide, the second is found only in `SERVICES`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(C)]
@@ -268,7 +268,7 @@ pub const FRONT: u32 = 256;
 /// Returns a service's position among the [`FRONT`] entries. The arguments are the two words of its VIP and its port,
 /// in memory order.
 #[inline(always)]
-pub fn front_place(first: u64, second: u64, port: u16) -> u32 {
+pub fn front_index(first: u64, second: u64, port: u16) -> u32 {
     let mixed = (first ^ second ^ port as u64).wrapping_mul(0x9e37_79b9_7f4a_7c15);
     (mixed >> 56) as u32
 }

@@ -13,7 +13,7 @@ use phalanx_forwarder::{Deaf, Deafness, NextHop, NextHops, Slow};
 use phalanx_netlink::{Link as Interface, Netdev, Netlink, merges_packets, nics};
 
 use crate::link::{Link, Mode};
-use crate::{StartError, occupant};
+use crate::{StartError, attached_program};
 
 /// The attachments of all interfaces, in configuration order.
 #[derive(Debug)]
@@ -100,7 +100,7 @@ impl Attachments {
                         interface = interface.name,
                         "this program is attached in the place of the one before"
                     );
-                    attachment.mode = occupant::mode(interface.index).unwrap_or(Mode::Native);
+                    attachment.mode = attached_program::mode(interface.index).unwrap_or(Mode::Native);
                     attachment.link = Some(link);
                 }
                 _ => opened.attach(&mut attachment, &interface)?,
@@ -127,7 +127,8 @@ impl Attachments {
             if error.is_not_found() { Deafness::Gone } else { Deafness::Unfit(error.to_string()) }
         })?;
         let on = attachment.link.as_ref().and_then(|link| link.interface().ok().flatten());
-        if on != Some(interface.index) || attachment.mode == Mode::Native && !self.is_heard(&interface) {
+        if on != Some(interface.index) || attachment.mode == Mode::Native && !self.is_tx_delivered(&interface)
+        {
             self.attach(attachment, &interface).map_err(|error| Deafness::Unfit(error.to_string()))?;
             tracing::info!(
                 interface = attachment.name,
@@ -162,14 +163,14 @@ impl Attachments {
             std::fs::remove_file(&*pin).map_err(|source| StartError::Pin { path: pin.clone(), source })?;
         }
         refuse_if_occupied(name, interface.index)?;
-        let is_heard = self.is_heard(interface);
+        let is_tx_delivered = self.is_tx_delivered(interface);
         let program = self.program.as_fd();
         let generic = |why: &str| {
             tracing::warn!(interface = name, "{why}");
             Link::create(program, interface.index, Mode::Generic).map(|link| (link, Mode::Generic))
         };
         let attached = match Link::create(program, interface.index, Mode::Native) {
-            Ok(native) if is_heard => Ok((native, Mode::Native)),
+            Ok(native) if is_tx_delivered => Ok((native, Mode::Native)),
             Ok(native) => {
                 drop(native);
                 refuse_if_occupied(name, interface.index)?;
@@ -183,18 +184,19 @@ impl Attachments {
             }
             Err(error) => Err(error),
         };
-        let (attached, where_to) = attached.map_err(|error| refusal(name, interface.index, error))?;
+        let (attached, attached_mode) =
+            attached.map_err(|error| attach_error(name, interface.index, error))?;
         if let Some(pin) = pin {
             attached.pin(pin).map_err(|source| StartError::Pin { path: pin.clone(), source })?;
         }
-        (*index, *mode, *link) = (interface.index, where_to, Some(attached));
+        (*index, *mode, *link) = (interface.index, attached_mode, Some(attached));
         Ok(())
     }
 
     /// Returns true if frames sent with `XDP_TX` in native mode reach the other side. A veth's peer may drop all of
     /// them, which the kernel reports in the veth's features (`veth_set_xdp_features` in drivers/net/veth.c). Other
     /// drivers send to a wire.
-    fn is_heard(&mut self, interface: &Interface) -> bool {
+    fn is_tx_delivered(&mut self, interface: &Interface) -> bool {
         interface.kind.as_deref() != Some("veth")
             || self.takes_frames().is_none_or(|known| known.get(&interface.index) == Some(&true))
     }
@@ -211,12 +213,12 @@ impl Attachments {
         let mut slow = Vec::new();
         for attachment in self.all.iter().filter(|attachment| attachment.mode == Mode::Generic) {
             let ours = &attachment.name;
-            slow.extend(merging(&links, attachment.index).into_iter().map(|card| Slow {
+            slow.extend(merging(&links, attachment.index).into_iter().map(|nic| Slow {
                 why: format!(
-                    "{card} merges packets (GRO) before XDP sees them on {ours}, and the daemon has to cut them apart: switch that off \
-                     (ethtool -K {card} gro off)"
+                    "{nic} merges packets (GRO) before XDP sees them on {ours}, and the daemon has to cut them apart: switch that off \
+                     (ethtool -K {nic} gro off)"
                 ),
-                interface: card,
+                interface: nic,
             }));
         }
         let mut leaving: Vec<u32> = next_hops
@@ -267,20 +269,20 @@ fn pinned(pin: &Path, index: u32) -> Option<Link> {
 }
 
 fn refuse_if_occupied(name: &str, index: u32) -> Result<(), StartError> {
-    match occupant::of(index) {
+    match attached_program::of(index) {
         Some(other) => Err(StartError::Occupied { name: name.to_owned(), other }),
         None => Ok(()),
     }
 }
 
 /// Explains why the kernel did not attach the program.
-fn refusal(name: &str, index: u32, error: io::Error) -> StartError {
+fn attach_error(name: &str, index: u32, error: io::Error) -> StartError {
     let name = name.to_owned();
     match error.raw_os_error() {
         Some(libc::EPERM | libc::EACCES) => StartError::Permission(error.to_string()),
         Some(libc::EBUSY | libc::EEXIST) => StartError::Occupied {
             name,
-            other: occupant::of(index).unwrap_or_else(|| "by its network card".to_owned()),
+            other: attached_program::of(index).unwrap_or_else(|| "by its network card".to_owned()),
         },
         // Native XDP needs a frame to fit in a page. veth returns ERANGE, and most drivers EINVAL or EOPNOTSUPP.
         Some(libc::ERANGE | libc::EINVAL) => StartError::Attach {
@@ -300,7 +302,7 @@ mod tests {
     const HOP: NextHop = NextHop { interface: 3, source_mac: [2; 6], destination_mac: [4; 6], mtu: 1500 };
 
     #[test]
-    fn the_program_sends_where_its_frames_arrive_and_nowhere_else() {
+    fn program_sends_only_on_interfaces_that_support_xdp() {
         let known = |takes: bool| Some(HashMap::from([(3, takes)]));
         let takes = |any, known, only, hop: &NextHop| Egresses { any, known, only }.takes(hop);
         assert!(takes(false, known(true), None, &HOP));
@@ -313,7 +315,7 @@ mod tests {
     }
 
     #[test]
-    fn a_next_hop_by_a_new_interface_makes_what_is_known_outdated() {
+    fn next_hop_on_new_interface_outdates_egresses() {
         let egresses = Egresses { any: false, known: Some(HashMap::from([(3, true)])), only: None };
         let next_hops = |interface| NextHops {
             members: vec![None],
@@ -322,6 +324,9 @@ mod tests {
         };
         assert!(!egresses.are_outdated(&next_hops(3)));
         assert!(egresses.are_outdated(&next_hops(4)));
-        assert!(!Egresses { known: None, ..egresses }.are_outdated(&next_hops(4)), "a new query would not help");
+        assert!(
+            !Egresses { known: None, ..egresses }.are_outdated(&next_hops(4)),
+            "a new query would not help"
+        );
     }
 }

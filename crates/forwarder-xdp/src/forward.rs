@@ -87,7 +87,7 @@ impl XdpForwarder {
     }
 
     /// Queries on which interfaces the program can transmit. Returns true if the answer has changed.
-    fn ask_egresses(&self) -> bool {
+    fn refresh_egresses(&self) -> bool {
         let Some(egresses) = lock(&self.attached).as_mut().map(|attached| attached.interfaces.egresses())
         else {
             return false;
@@ -99,7 +99,7 @@ impl XdpForwarder {
     }
 
     /// Rewrites the active plan with the current next hops and interfaces.
-    fn write_again(&self) {
+    fn rewrite_plan(&self) {
         if let Err(error) = self.write() {
             tracing::error!(%error, "the kernel did not take the next hops");
         }
@@ -126,7 +126,7 @@ impl FlowTable for XdpForwarder {
         let mut replaced = Vec::new();
         let upserted =
             records.iter().map(|record| self.upsert_one(&names, record, now_ms, &mut replaced)).collect();
-        self.maps.unindex(&replaced);
+        self.maps.invalidate_microflows(&replaced);
         upserted
     }
 
@@ -143,10 +143,10 @@ impl FlowTable for XdpForwarder {
         self.maps.apply.make(&[Change { update, created_at, ..Change::new(change::PROTECT, key) }]);
     }
 
-    fn set_former(&self, keys: &[FlowKey], former: bool) {
+    fn set_former(&self, keys: &[FlowKey], stale: bool) {
         let changes: Vec<Change> = keys
             .iter()
-            .map(|key| Change { update: u32::from(former), ..Change::new(change::STALE, key) })
+            .map(|key| Change { update: u32::from(stale), ..Change::new(change::STALE, key) })
             .collect();
         self.maps.apply.make(&changes);
     }
@@ -191,14 +191,14 @@ impl FlowTable for XdpForwarder {
                 replaced.extend(current.filter(|old| outdates_index(old, &entry)).map(|_| record.key));
             }
         }
-        self.maps.unindex(&replaced);
+        self.maps.invalidate_microflows(&replaced);
     }
 
-    fn learn(&self, lessons: &[(Record, u16)]) {
+    fn learn(&self, fills: &[(Record, u16)]) {
         let mut replaced = Vec::new();
         let now_ms = now_ms();
         let names = read(&self.names);
-        for (record, token) in lessons {
+        for (record, token) in fills {
             let Some(backend) = names.number(&record.backend) else { continue };
             let known = self.maps.cache.get(&record.key).ok().flatten();
             if known.is_some_and(|entry| entry.token == *token) {
@@ -208,14 +208,14 @@ impl FlowTable for XdpForwarder {
                 replaced.extend(known.filter(|old| outdates_index(old, &entry)).map(|_| record.key));
             }
         }
-        self.maps.unindex(&replaced);
+        self.maps.invalidate_microflows(&replaced);
     }
 
     fn remove_cache(&self, keys: &[FlowKey]) {
         for key in keys {
             self.maps.delete(Kind::Cached, key);
         }
-        self.maps.unindex(keys);
+        self.maps.invalidate_microflows(keys);
     }
 
     fn cached(&self) -> Vec<Record> {
@@ -239,7 +239,7 @@ impl FlowTable for XdpForwarder {
         self.record(&names, key, &entry, now_ms())
     }
 
-    fn visit(&self, rows: &RowSet, show: &mut dyn FnMut(&Record)) {
+    fn visit(&self, rows: &RowSet, visitor: &mut dyn FnMut(&Record)) {
         let plan = self.engine.plan();
         let names = read(&self.names);
         let now_ms = now_ms();
@@ -254,7 +254,7 @@ impl FlowTable for XdpForwarder {
                     && rows.contains(row)
                     && let Some(record) = self.record(&names, key, entry, now_ms)
                 {
-                    show(&record);
+                    visitor(&record);
                 }
             });
             if let Err(error) = read {
@@ -275,7 +275,7 @@ impl Forwarder for XdpForwarder {
         if plan.services.len() > self.engine.plan().plan.services.len()
             || !self.installed.load(Ordering::Relaxed)
         {
-            self.make_room_for(&mut writer, plan.services.len())?;
+            self.grow_slot_table(&mut writer, plan.services.len())?;
         }
         self.engine.install_with(plan, |plan, next_hops| self.write_plan(&mut writer, plan, next_hops))?;
         self.installed.store(true, Ordering::Relaxed);
@@ -284,33 +284,33 @@ impl Forwarder for XdpForwarder {
 
     fn set_next_hops(&self, next_hops: NextHops) {
         let hops = &self.adopted_hops;
-        let over = now_ms() >= hops.until_ms && !hops.given_up.swap(true, Ordering::Relaxed);
+        let hops_expired = now_ms() >= hops.until_ms && !hops.abandoned.swap(true, Ordering::Relaxed);
         // The daemon calls this again whenever a link changes.
-        let moved = lock(&self.links).refresh();
+        let macs_changed = lock(&self.links).refresh();
         let outdated = lock(&self.egresses).are_outdated(&next_hops);
-        let asked = outdated && self.ask_egresses();
-        if !over && !moved && !asked && *self.engine.next_hops() == next_hops {
+        let egresses_changed = outdated && self.refresh_egresses();
+        if !hops_expired && !macs_changed && !egresses_changed && *self.engine.next_hops() == next_hops {
             return;
         }
         self.engine.set_next_hops(next_hops);
-        self.write_again();
+        self.rewrite_plan();
     }
 
     fn follow_interfaces(&self) -> Vec<Deaf> {
         // The program must know a new interface's MAC address before it receives packets there.
-        let moved = lock(&self.links).refresh();
+        let macs_changed = lock(&self.links).refresh();
         // An adopted plan stays active until this process installs its first.
         let installed = self.installed.load(Ordering::Relaxed);
-        if moved && installed {
-            self.write_again();
+        if macs_changed && installed {
+            self.rewrite_plan();
         }
         let mut deaf = lock(&self.attached).as_mut().map_or_else(Vec::new, |attached| {
             let deaf = attached.interfaces.follow();
             attached.renew_pins();
             deaf
         });
-        if self.ask_egresses() && installed {
-            self.write_again();
+        if self.refresh_egresses() && installed {
+            self.rewrite_plan();
         }
         for overflowing in lock(&self.links).overflowing() {
             if deaf.iter().all(|known| known.interface != overflowing.interface) {
@@ -350,10 +350,10 @@ impl Forwarder for XdpForwarder {
         let before = events.len();
         self.find_expired(events);
         let names = read(&self.names);
-        let mut told = lock(&self.events);
+        let mut reader = lock(&self.events);
         let now_ms = now_ms();
         while events.len() - before < limit {
-            let Some(event) = told.next(&mut lock(&self.echoes)) else { return false };
+            let Some(event) = reader.next(&mut lock(&self.echoes)) else { return false };
             if let (Some(kind), Some(record)) =
                 (kind_of(event.kind), self.record(&names, &event.key, &event.entry, now_ms))
             {
@@ -370,9 +370,9 @@ impl Forwarder for XdpForwarder {
     }
 
     fn poll_echoes(&self, tokens: &mut Vec<u64>) {
-        let mut told = lock(&self.events);
+        let mut reader = lock(&self.events);
         let mut echoes = lock(&self.echoes);
-        told.find_echoes(&mut echoes);
+        reader.find_echoes(&mut echoes);
         tokens.append(&mut echoes);
     }
 
@@ -391,7 +391,7 @@ impl Forwarder for XdpForwarder {
 
     fn traffic(&self) -> Totals {
         let names = read(&self.names);
-        let mut traffic = match lock(&self.maps.tallies).read(names.all()) {
+        let mut traffic = match lock(&self.maps.stats).read(names.all()) {
             Ok(totals) => totals.clone(),
             Err(error) => {
                 tracing::error!(%error, "what goes to backends cannot be read");
@@ -413,7 +413,7 @@ impl Forwarder for XdpForwarder {
                 *sum += value;
             }
             counters.handoffs_in += cpu.handoffs_in;
-            counters.handoffs_abroad += cpu.outcomes[abi::HANDOFFS_ABROAD];
+            counters.handoffs_abroad += cpu.outcomes[abi::HANDOFFS_REMOTE];
             counters.table_full += cpu.table_full;
             counters.events_lost += cpu.events_lost;
             counters.fib_lookups += cpu.fib_lookups;

@@ -14,7 +14,7 @@ use phalanx_flow::{FlowEntry, FlowKey, FlowSeed, flow_hash};
 
 use crate::abi::{Change, change};
 use crate::apply::Apply;
-use crate::sets::{HalfOpenFlow, HalfOpenSet, SET_FLOWS, set_of, tag_of};
+use crate::half_open_set::{HalfOpenFlow, HalfOpenSet, SET_FLOWS, set_of, tag_of};
 use crate::tables::Table;
 
 /// The number of sets in one batch of a scan.
@@ -76,13 +76,13 @@ impl HalfOpen {
 
     /// Reads the flow at one position of a set. The read is consistent if its sequence number is the same before and
     /// after.
-    fn read(&self, set: *mut HalfOpenSet, place: usize) -> Option<HalfOpenFlow> {
+    fn read(&self, set: *mut HalfOpenSet, position: usize) -> Option<HalfOpenFlow> {
         const { assert!(size_of::<HalfOpenFlow>() == 80 && align_of::<HalfOpenFlow>() == 8) };
         // SAFETY: both pointers are within the set, which the program writes word by word. Relaxed atomic loads are
         // allowed on read-only memory.
         let (number, words) = unsafe {
-            let number = AtomicU32::from_ptr((&raw mut (*set).numbers).cast::<u32>().add(place));
-            (number, (&raw mut (*set).flows).cast::<HalfOpenFlow>().add(place).cast::<u64>())
+            let number = AtomicU32::from_ptr((&raw mut (*set).numbers).cast::<u32>().add(position));
+            (number, (&raw mut (*set).flows).cast::<HalfOpenFlow>().add(position).cast::<u64>())
         };
         for _ in 0..TRIES {
             let before = number.load(Ordering::Relaxed);
@@ -122,13 +122,13 @@ impl Table for HalfOpen {
     fn get(&self, key: &FlowKey) -> io::Result<Option<FlowEntry>> {
         let hash = flow_hash(self.seed, key);
         let set = self.set(set_of(hash, self.sets));
-        let found = (0..SET_FLOWS).find_map(|place| {
+        let found = (0..SET_FLOWS).find_map(|position| {
             // SAFETY: the tag is aligned and within the set, and relaxed loads are allowed on read-only memory.
-            let tag = unsafe { AtomicU16::from_ptr((&raw mut (*set).tags).cast::<u16>().add(place)) };
+            let tag = unsafe { AtomicU16::from_ptr((&raw mut (*set).tags).cast::<u16>().add(position)) };
             if tag.load(Ordering::Relaxed) != tag_of(hash) {
                 return None;
             }
-            self.read(set, place).filter(|flow| flow.key == *key)
+            self.read(set, position).filter(|flow| flow.key == *key)
         });
         Ok(found.map(|flow| flow.entry))
     }
@@ -148,20 +148,20 @@ impl Table for HalfOpen {
     }
 
     fn delete(&self, key: &FlowKey) -> io::Result<bool> {
-        Ok(self.make(Change::new(change::TAKE_OUT, key)))
+        Ok(self.make(Change::new(change::REMOVE_HALF_OPEN, key)))
     }
 
     fn batch(
         &self,
         cursor: Option<u32>,
-        show: &mut dyn FnMut(&FlowKey, &FlowEntry),
+        visitor: &mut dyn FnMut(&FlowKey, &FlowEntry),
     ) -> io::Result<Option<u32>> {
         let first = cursor.unwrap_or(0).min(self.sets);
         let end = first.saturating_add(BATCH).min(self.sets);
         for number in first..end {
-            for place in 0..SET_FLOWS {
-                if let Some(flow) = self.read(self.set(number), place) {
-                    show(&flow.key, &flow.entry);
+            for position in 0..SET_FLOWS {
+                if let Some(flow) = self.read(self.set(number), position) {
+                    visitor(&flow.key, &flow.entry);
                 }
             }
         }

@@ -13,36 +13,36 @@
 //! program reads.
 
 pub mod abi;
-mod again;
 mod apply;
 mod attach;
+mod attached_program;
+pub mod backend_stats;
+mod checkpoint;
 mod error;
 mod events;
-mod files;
+mod fd_limit;
 mod forward;
 mod half_open;
+pub mod half_open_set;
+mod interfaces;
 mod link;
-mod links;
+mod load_error;
 mod map;
 mod maps;
-mod merged;
-mod note;
 pub mod object;
-mod occupant;
+mod offload;
 mod pass;
 mod pins;
 mod punts;
-mod readings;
-mod refusal;
+mod reinject;
 mod relink;
-mod run;
 mod scan;
 mod sender;
-pub mod sets;
 mod slot_table;
+mod snapshot;
 mod tables;
-mod tallies;
-pub mod tally;
+mod test_run;
+mod traffic_stats;
 mod writer;
 
 use std::io;
@@ -60,22 +60,22 @@ use phalanx_forwarder::{Drop as Reason, ForwarderKind, InstallError, NextHops, P
 use phalanx_netlink::{FrameSender, tunnel_socket};
 
 use abi::drops;
-use again::Again;
 use attach::Egresses;
+pub use attached_program::program_id as attached_program;
 pub use error::StartError;
 use events::Events;
-use links::OwnLinks;
+use interfaces::Interfaces;
 use maps::{Kind, Maps, now_ms};
-pub use occupant::program_id as attached_program;
 pub use pass::attach_pass;
 pub use pins::{detach, pinned_entries, usual_directory};
+use reinject::Reinjector;
 use relink::Relinker;
-use run::run;
 use scan::{Counted, Scan};
 use sender::Sender;
 use slot_table::SlotTable;
 use tables::AnyFlows;
-use writer::{Names, Site, Writer};
+use test_run::run;
+use writer::{HostState, Names, Writer};
 
 const _: () = assert!(
     drops::MALFORMED == Reason::Malformed as usize
@@ -114,7 +114,7 @@ pub struct XdpForwarder {
     maps: Arc<Maps>,
     names: Arc<RwLock<Names>>,
     writer: Mutex<Writer>,
-    links: Arc<Mutex<OwnLinks>>,
+    links: Arc<Mutex<Interfaces>>,
     egresses: Mutex<Egresses>,
     frames: Arc<FrameSender>,
     /// True once this or an earlier process has put anything into the cache. Until then the program skips the lookup.
@@ -129,7 +129,7 @@ pub struct XdpForwarder {
     counted: Mutex<Counted>,
     cpus: usize,
     adopted: Option<Adopted>,
-    note: Option<note::Note>,
+    note: Option<checkpoint::Checkpoint>,
     /// Adopted next hops stay in use for a while, until the daemon has resolved its own.
     adopted_hops: AdoptedHops,
     stop: Arc<AtomicBool>,
@@ -154,7 +154,7 @@ const ADOPTED_HOPS_MS: u64 = 2_000;
 struct AdoptedHops {
     until_ms: u64,
     /// True once the next hops that are still unresolved have been written as unknown.
-    given_up: AtomicBool,
+    abandoned: AtomicBool,
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -182,13 +182,13 @@ impl XdpForwarder {
             return Err(StartError::TooManyInterfaces(config.interfaces.len()));
         }
         check_limits(&plan)?;
-        files::make_room()?;
+        fd_limit::ensure_fd_limit()?;
         let slot_blocks = slot_table::blocks_for(plan.services.len());
-        let tallies = tallies::room(plan.services.len(), plan.backends.len());
+        let stats_counters = traffic_stats::room(plan.services.len(), plan.backends.len());
         let engine = Arc::new(Engine::new(plan, config.limits)?);
         let claimed = config.pins.as_deref().map(pins::claim).transpose()?;
         let (lock, linked) = claimed.map_or((None, false), |(lock, linked)| (Some(lock), linked));
-        let started = Self::start_with(config, engine, [slot_blocks, tallies], lock);
+        let started = Self::start_with(config, engine, [slot_blocks, stats_counters], lock);
         if started.is_err()
             && !linked
             && let Some(pins) = &config.pins
@@ -213,12 +213,12 @@ impl XdpForwarder {
         let maps = Maps::open(&loaded.ebpf, seed).map_err(|error| StartError::system("open maps", error))?;
         let note = match &config.pins {
             Some(pins) => Some(
-                note::Note::open(&pins::tables(pins))
+                checkpoint::Checkpoint::open(&pins::tables(pins))
                     .map_err(|error| StartError::system("open the note", error))?,
             ),
             None => None,
         };
-        let links = OwnLinks::read(&config.interfaces)?;
+        let links = Interfaces::read(&config.interfaces)?;
         let (mut adopted, mut caching) = (None, false);
         let mut names = Names::default();
         let mut writer = if loaded.adopted {
@@ -242,9 +242,13 @@ impl XdpForwarder {
             Writer::new(slots)
         };
         if adopted.is_none() {
-            let site =
-                Site { macs: links.macs(), caching: false, keep_hops: false, egresses: &Egresses::default() };
-            writer.write(&maps, &mut names, &engine.plan(), &engine.next_hops(), site)?;
+            let host = HostState {
+                macs: links.macs(),
+                caching: false,
+                keep_hops: false,
+                egresses: &Egresses::default(),
+            };
+            writer.write(&maps, &mut names, &engine.plan(), &engine.next_hops(), host)?;
         }
         let events = maps::ring(&mut loaded.ebpf, "EVENTS")
             .map_err(|error| StartError::system("open events", error))?;
@@ -272,7 +276,7 @@ impl XdpForwarder {
         let worker = punts::Worker {
             rings,
             hand_offs,
-            again: Again::new(entry, Arc::clone(&engine), Arc::clone(&links)),
+            reinjector: Reinjector::new(entry, Arc::clone(&engine), Arc::clone(&links)),
             maps: Arc::clone(&maps),
             engine: Arc::clone(&engine),
             names: Arc::clone(&names),
@@ -302,7 +306,7 @@ impl XdpForwarder {
             cpus: aya::util::nr_cpus().map_err(|(_, error)| StartError::system("count CPUs", error))?,
             adopted_hops: AdoptedHops {
                 until_ms: adopted.as_ref().map_or(0, |_| now_ms() + ADOPTED_HOPS_MS),
-                given_up: AtomicBool::new(adopted.is_none()),
+                abandoned: AtomicBool::new(adopted.is_none()),
             },
             adopted,
             note,
@@ -319,10 +323,10 @@ impl XdpForwarder {
         self.adopted.as_ref()
     }
 
-    /// Calls `show` for each entry of the half-open table, in no particular order.
-    pub fn visit_half_open(&self, show: &mut dyn FnMut(&FlowKey, &FlowEntry)) {
+    /// Calls `visitor` for each entry of the half-open table, in no particular order.
+    pub fn visit_half_open(&self, visitor: &mut dyn FnMut(&FlowKey, &FlowEntry)) {
         // The table is memory-mapped, so reading it cannot fail.
-        let _ = self.maps.half_open.each(show);
+        let _ = self.maps.half_open.each(visitor);
     }
 
     /// Runs the attached program on `frame` through `BPF_PROG_TEST_RUN`, and returns the XDP action and the resulting
@@ -373,7 +377,7 @@ impl XdpForwarder {
     }
 
     /// Enlarges the slot table for this many services. If that fails, they are accepted as long as each can have one block.
-    fn make_room_for(&self, writer: &mut Writer, services: usize) -> Result<(), InstallError> {
+    fn grow_slot_table(&self, writer: &mut Writer, services: usize) -> Result<(), InstallError> {
         if writer.slots().has_room_for(services) {
             return Ok(());
         }
@@ -410,8 +414,8 @@ impl XdpForwarder {
         let caching = self.caching.load(Ordering::Relaxed);
         let egresses = lock(&self.egresses).clone();
         let macs = lock(&self.links).macs();
-        let site = Site { macs, caching, keep_hops, egresses: &egresses };
-        writer.write(&self.maps, &mut names, plan, next_hops, site)
+        let host = HostState { macs, caching, keep_hops, egresses: &egresses };
+        writer.write(&self.maps, &mut names, plan, next_hops, host)
     }
 }
 

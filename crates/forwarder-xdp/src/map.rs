@@ -15,7 +15,7 @@ use crate::abi::{
     Backend, BackendName, CpuCounters, FailedKey, FrontService, Header, Key4, Member, MemberKey, NamedKey,
     Ports, ServiceKey, ServiceValue, Written,
 };
-use crate::tally::{Starts, Tally};
+use crate::backend_stats::{BackendStats, RowStarts};
 
 /// Commands of `bpf(2)` (`include/uapi/linux/bpf.h`).
 const MAP_CREATE: libc::c_int = 0;
@@ -59,7 +59,7 @@ macro_rules! plain {
         )*
     };
 }
-plain!(FlowKey FlowEntry Row Backend BackendName NamedKey CpuCounters FailedKey FrontService Header Key4 Member MemberKey Ports ServiceKey ServiceValue Starts Tally);
+plain!(FlowKey FlowEntry Row Backend BackendName NamedKey CpuCounters FailedKey FrontService Header Key4 Member MemberKey Ports ServiceKey ServiceValue RowStarts BackendStats);
 
 #[repr(C)]
 #[derive(Default)]
@@ -285,7 +285,11 @@ impl<K: Plain, V: Plain> Map<K, V> {
 
     /// Reads one batch of a hash map, starting at `cursor` or, with `None`, at the beginning. Returns the next cursor,
     /// or `None` at the end. Elements that are inserted concurrently may be missed, and moved ones may be seen twice.
-    pub(crate) fn batch(&self, cursor: Option<u32>, show: &mut dyn FnMut(&K, &V)) -> io::Result<Option<u32>> {
+    pub(crate) fn batch(
+        &self,
+        cursor: Option<u32>,
+        visitor: &mut dyn FnMut(&K, &V),
+    ) -> io::Result<Option<u32>> {
         let mut room = BATCH;
         loop {
             let mut keys = Vec::<K>::with_capacity(room);
@@ -317,17 +321,17 @@ impl<K: Plain, V: Plain> Map<K, V> {
                 values.set_len(count);
             }
             for (key, value) in keys.iter().zip(&values) {
-                show(key, value);
+                visitor(key, value);
             }
             return Ok((!ended).then_some(next));
         }
     }
 
-    /// Calls `show` for each element of a hash map.
-    pub(crate) fn each(&self, show: &mut dyn FnMut(&K, &V)) -> io::Result<()> {
+    /// Calls `visitor` for each element of a hash map.
+    pub(crate) fn each(&self, visitor: &mut dyn FnMut(&K, &V)) -> io::Result<()> {
         let mut cursor = None;
         loop {
-            cursor = self.batch(cursor, show)?;
+            cursor = self.batch(cursor, visitor)?;
             if cursor.is_none() {
                 return Ok(());
             }

@@ -15,15 +15,15 @@ use crate::apply::Apply;
 use crate::half_open::HalfOpen;
 use crate::map::{Map, data};
 use crate::tables::{AnyFlows, Flows, Writes};
-use crate::tallies::Tallies;
+use crate::traffic_stats::TrafficStats;
 
-/// The maps in [`KEPT`] that can be recreated without discarding the others.
+/// The maps in [`PINNED_MAPS`] that can be recreated without discarding the others.
 pub(crate) const CACHE: &str = "CACHE";
 pub(crate) const COUNTERS: &str = "COUNTERS";
 
 /// The pinned maps, which a restarted daemon adopts. The other maps belong to one load. For example, the layout of
 /// `WORK` depends on the programs, and the backends' short names are derived from `BACKENDS`.
-pub(crate) const KEPT: [&str; 19] = [
+pub(crate) const PINNED_MAPS: [&str; 19] = [
     "ACTIVE",
     "LEASE",
     "HEADERS",
@@ -74,11 +74,11 @@ pub(crate) struct Maps {
     pub(crate) fragments: Map<FlowKey, Ports>,
     pub(crate) counters: Map<u32, CpuCounters>,
     pub(crate) writes: Arc<Writes>,
-    pub(crate) tallies: Mutex<Tallies>,
+    pub(crate) stats: Mutex<TrafficStats>,
     /// The program that changes flows for the daemon.
     pub(crate) apply: Arc<Apply>,
-    /// See [`Header::index_bits`].
-    pub(crate) index_bits: u8,
+    /// See [`Header::microflow_bits`].
+    pub(crate) microflow_bits: u8,
 }
 
 fn missing(name: &str) -> io::Error {
@@ -94,10 +94,11 @@ impl Maps {
         let apply = Arc::new(Apply::open(ebpf)?);
         let half_open = HalfOpen::open(map("HALF_OPEN")?, seed, Arc::clone(&apply))?;
         let writes = Arc::new(Writes::new(Map::new(map("WRITTEN")?)?)?);
-        let tallies = map("TALLIES")?;
-        let room = tallies.info().map_err(io::Error::other)?.max_entries();
-        let tallies = Tallies::new(Map::new(tallies)?, room, Map::new(map("STARTS")?)?)?;
-        let index_bits = map("INDEX")?.info().map_err(io::Error::other)?.max_entries().max(1).ilog2() as u8;
+        let stats = map("TALLIES")?;
+        let room = stats.info().map_err(io::Error::other)?.max_entries();
+        let stats = TrafficStats::new(Map::new(stats)?, room, Map::new(map("STARTS")?)?)?;
+        let microflow_bits =
+            map("INDEX")?.info().map_err(io::Error::other)?.max_entries().max(1).ilog2() as u8;
         Ok(Self {
             active: Map::new(map("ACTIVE")?)?,
             lease: Map::new(map("LEASE")?)?,
@@ -119,9 +120,9 @@ impl Maps {
             fragments: Map::new(map("FRAGMENTS")?)?,
             counters: Map::new(map("COUNTERS")?)?,
             writes,
-            tallies: Mutex::new(tallies),
+            stats: Mutex::new(stats),
             apply,
-            index_bits,
+            microflow_bits,
         })
     }
 
@@ -181,8 +182,9 @@ impl Maps {
     }
 
     /// Removes flows from the microflow cache.
-    pub(crate) fn unindex(&self, keys: &[FlowKey]) {
-        let changes: Vec<Change> = keys.iter().map(|key| Change::new(change::UNINDEX, key)).collect();
+    pub(crate) fn invalidate_microflows(&self, keys: &[FlowKey]) {
+        let changes: Vec<Change> =
+            keys.iter().map(|key| Change::new(change::INVALIDATE_MICROFLOW, key)).collect();
         self.apply.make(&changes);
     }
 }

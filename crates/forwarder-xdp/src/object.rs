@@ -13,9 +13,9 @@ use phalanx_flow::siphash::siphash;
 use phalanx_forwarder::engine::TableLimits;
 
 use crate::abi::{APPLY, ENTRY, SLOTS, STAGES};
-use crate::maps::KEPT;
-use crate::refusal::{kernel_release, refused};
-use crate::sets::SET_FLOWS;
+use crate::half_open_set::SET_FLOWS;
+use crate::load_error::{kernel_release, refused};
+use crate::maps::PINNED_MAPS;
 use crate::{Config, StartError, pins};
 
 /// The little-endian object file that `cargo xtask ebpf build` produces.
@@ -30,8 +30,8 @@ pub fn source_digest(root: &Path) -> io::Result<String> {
     let ours = root.join("crates/forwarder-xdp");
     let mut files = vec![
         ours.join("src/abi.rs"),
-        ours.join("src/sets.rs"),
-        ours.join("src/tally.rs"),
+        ours.join("src/half_open_set.rs"),
+        ours.join("src/backend_stats.rs"),
         ours.join("ebpf/Cargo.toml"),
         ours.join("ebpf/Cargo.lock"),
         ours.join("ebpf/.cargo/config.toml"),
@@ -139,19 +139,19 @@ pub fn map_sizes(limits: &TableLimits, slot_blocks: u32) -> [(&'static str, u32)
 
 /// Returns the number of lines in the microflow cache, a power of two. With two entries for each flow that the flow
 /// table can hold, few lines are ever full.
-fn index_lines(limits: &TableLimits) -> u32 {
+fn microflow_lines(limits: &TableLimits) -> u32 {
     let lines = (2 * limits.flows).div_ceil(microflow_cache::PLACES).next_power_of_two();
-    u32::try_from(lines).unwrap_or(MOST_INDEX_LINES).min(MOST_INDEX_LINES)
+    u32::try_from(lines).unwrap_or(MAX_MICROFLOW_LINES).min(MAX_MICROFLOW_LINES)
 }
 
 /// Limits the microflow cache to 1 GiB.
-const MOST_INDEX_LINES: u32 = 1 << 24;
+const MAX_MICROFLOW_LINES: u32 = 1 << 24;
 
 /// Loads the object with the configured table sizes, and adopts pinned maps that fit. The array gives the number of
 /// slot blocks and of backend counters to allocate.
 pub(crate) fn load(
     config: &Config,
-    [slot_blocks, tallies]: [u32; 2],
+    [slot_blocks, stats_counters]: [u32; 2],
     lock: Option<pins::Lock>,
 ) -> Result<Loaded, StartError> {
     check_kernel(|helper| is_helper_supported(ProgramType::Xdp, helper))?;
@@ -176,10 +176,10 @@ pub(crate) fn load(
     for (name, size) in sizes {
         loader.map_max_entries(name, size);
     }
-    loader.map_max_entries("INDEX", index_lines(&config.limits));
-    loader.map_max_entries("TALLIES", tallies);
+    loader.map_max_entries("INDEX", microflow_lines(&config.limits));
+    loader.map_max_entries("TALLIES", stats_counters);
     if let Some(directory) = &directory {
-        for name in KEPT {
+        for name in PINNED_MAPS {
             loader.map_pin_path(name, directory.join(name));
         }
     }
@@ -245,7 +245,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_kernel_that_is_too_old_is_told_by_the_feature_it_lacks_and_who_has_it() {
+    fn old_kernel_error_names_missing_feature_and_version() {
         let lacks = |missing: BpfHelper| {
             check_kernel(|helper| Ok(helper as u32 != missing as u32)).map_err(|error| error.to_string())
         };

@@ -22,10 +22,10 @@ use aya::programs::Xdp;
 use crate::abi::{CpuCounters, ENTRY, ServiceKey, ServiceValue, VERSION};
 use crate::attach::Attachments;
 use crate::map::Map;
-use crate::maps::{CACHE, COUNTERS, KEPT};
+use crate::maps::{CACHE, COUNTERS, PINNED_MAPS};
 use crate::object::Loaded;
 use crate::relink::Relinker;
-use crate::{Config, StartError, map, note, slot_table};
+use crate::{Config, StartError, checkpoint, map, slot_table};
 
 /// The map of services, which has 1,024 entries in releases 0.1 and 0.2.
 const SERVICES: &str = "SERVICES";
@@ -139,7 +139,7 @@ pub(crate) fn prepare(directory: &Path, sizes: &[(&str, u32)]) -> Result<bool, S
         max_entries(&directory.join(name))
             .is_some_and(|entries| any_size || wanted(name).is_none_or(|wanted| entries == wanted))
     };
-    if KEPT.iter().filter(|name| ![CACHE, COUNTERS].contains(name)).all(|name| fits(name)) {
+    if PINNED_MAPS.iter().filter(|name| ![CACHE, COUNTERS].contains(name)).all(|name| fits(name)) {
         if !fits(CACHE) {
             // Losing the cache is harmless.
             let _ = std::fs::remove_file(directory.join(CACHE));
@@ -153,8 +153,11 @@ pub(crate) fn prepare(directory: &Path, sizes: &[(&str, u32)]) -> Result<bool, S
         }
         return Ok(true);
     }
-    let left: Vec<&str> =
-        KEPT.into_iter().chain([note::NAME]).filter(|name| directory.join(name).exists()).collect();
+    let left: Vec<&str> = PINNED_MAPS
+        .into_iter()
+        .chain([checkpoint::NAME])
+        .filter(|name| directory.join(name).exists())
+        .collect();
     if !left.is_empty() {
         tracing::warn!(directory = %directory.display(), "pinned tables of another size are not adopted: their flows are forgotten");
     }
@@ -334,7 +337,8 @@ pub(crate) fn attach(
         for old in linked.into_iter().filter(|link| !wanted.contains(link)) {
             std::fs::remove_file(&old).map_err(failed(old))?;
         }
-        let tables = KEPT.into_iter().chain([note::NAME]).map(|name| tables(directory).join(name));
+        let tables =
+            PINNED_MAPS.into_iter().chain([checkpoint::NAME]).map(|name| tables(directory).join(name));
         let maps = tables.chain([path]).map(|path| {
             let id = MapData::from_pin(&path).ok().and_then(|map| map.info().ok()).map(|info| info.id());
             id.map(|id| (path.clone(), id)).ok_or_else(|| failed(path)(io::ErrorKind::NotFound.into()))

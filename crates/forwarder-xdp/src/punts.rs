@@ -24,11 +24,11 @@ use phalanx_forwarder::Drop as Reason;
 use phalanx_forwarder::engine::{Engine, HeldFrame, WaitingFrames};
 use phalanx_forwarder::rewrite::{self, Scratch};
 
-use crate::abi::{PuntHead, punt};
-use crate::again::Again;
-use crate::links::OwnLinks;
+use crate::abi::{PuntHeader, punt};
+use crate::interfaces::Interfaces;
 use crate::maps::{Maps, now_ms};
-use crate::merged;
+use crate::offload;
+use crate::reinject::Reinjector;
 use crate::sender::Sender;
 use crate::writer::Names;
 
@@ -36,7 +36,7 @@ use crate::writer::Names;
 const WAIT_MS: i32 = 100;
 const BUSY_WAIT_MS: i32 = 5;
 /// The maximum number of packets taken from one source before the others get a turn.
-const TURN: usize = 256;
+const BATCH: usize = 256;
 
 /// The number of packets that may wait for a next hop, and for how long. Neighbours reply within milliseconds, and
 /// clients retransmit.
@@ -49,20 +49,20 @@ pub(crate) struct Worker {
     pub(crate) rings: [RingBuf<MapData>; 2],
     /// Receives the hand-offs that the kernel reassembled from fragments.
     pub(crate) hand_offs: UdpSocket,
-    pub(crate) again: Again,
+    pub(crate) reinjector: Reinjector,
     pub(crate) maps: Arc<Maps>,
     pub(crate) engine: Arc<Engine>,
     pub(crate) names: Arc<RwLock<Names>>,
-    pub(crate) links: Arc<Mutex<OwnLinks>>,
+    pub(crate) links: Arc<Mutex<Interfaces>>,
     pub(crate) sender: Sender,
     pub(crate) stop: Arc<AtomicBool>,
 }
 
 impl Worker {
     pub(crate) fn run(self) {
-        let Self { mut rings, hand_offs, again, maps, engine, names, links, sender, stop } = self;
-        let mut desk = Desk {
-            again,
+        let Self { mut rings, hand_offs, reinjector, maps, engine, names, links, sender, stop } = self;
+        let mut handler = PuntHandler {
+            reinjector,
             maps,
             engine,
             names,
@@ -74,52 +74,52 @@ impl Worker {
         };
         let mut datagram = vec![0; usize::from(u16::MAX)];
         while !stop.load(Ordering::Relaxed) {
-            let idle = desk.packets.is_empty() && desk.fragments.waiting().next().is_none();
+            let idle = handler.packets.is_empty() && handler.fragments.waiting().next().is_none();
             let sources = [rings[0].as_raw_fd(), rings[1].as_raw_fd(), hand_offs.as_raw_fd()];
             let mut ready = sources.map(|fd| libc::pollfd { fd, events: libc::POLLIN, revents: 0 });
             let wait = if idle { WAIT_MS } else { BUSY_WAIT_MS };
             // SAFETY: `ready` outlives the call, and the length passed is its own.
             unsafe { libc::poll(ready.as_mut_ptr(), ready.len() as libc::nfds_t, wait) };
             for ring in &mut rings {
-                for _ in 0..TURN {
+                for _ in 0..BATCH {
                     let Some(item) = ring.next() else { break };
-                    if let Some((head, frame)) = PuntHead::from_bytes(&item) {
-                        desk.take(head, frame);
+                    if let Some((head, frame)) = PuntHeader::from_bytes(&item) {
+                        handler.take(head, frame);
                     }
                 }
             }
-            for _ in 0..TURN {
+            for _ in 0..BATCH {
                 let Ok((length, from)) = hand_offs.recv_from(&mut datagram) else { break };
-                desk.again.hand_off(&datagram[..length], from.ip());
+                handler.reinjector.hand_off(&datagram[..length], from.ip());
             }
-            desk.release_fragments();
-            desk.release_packets();
+            handler.release_fragments();
+            handler.release_packets();
         }
     }
 }
 
 /// Processes punted packets, and queues those that must wait.
-struct Desk {
-    again: Again,
+struct PuntHandler {
+    reinjector: Reinjector,
     maps: Arc<Maps>,
     engine: Arc<Engine>,
     names: Arc<RwLock<Names>>,
-    links: Arc<Mutex<OwnLinks>>,
+    links: Arc<Mutex<Interfaces>>,
     sender: Sender,
     scratch: Scratch,
     /// Later fragments that wait for the first one.
     fragments: WaitingFrames,
     /// Packets that wait for a next hop, oldest first, each with its deadline.
-    packets: VecDeque<(u64, PuntHead, Vec<u8>)>,
+    packets: VecDeque<(u64, PuntHeader, Vec<u8>)>,
 }
 
-impl Desk {
+impl PuntHandler {
     /// Processes or queues one packet.
-    fn take(&mut self, head: PuntHead, frame: &[u8]) {
+    fn take(&mut self, head: PuntHeader, frame: &[u8]) {
         if head.why == punt::HOLD {
             return self.hold(&head, frame);
         }
-        let whole = self.again.whole(frame);
+        let whole = self.reinjector.whole(frame);
         let frame = whole.as_deref().unwrap_or(frame);
         if self.is_reachable(&head) {
             return self.carry_out(&head, frame);
@@ -154,12 +154,12 @@ impl Desk {
             let known = self.maps.fragments.get(&key).ok().flatten();
             let Some(ports) = known.filter(|ports| now_ms < ports.until_ms) else { continue };
             for held in self.fragments.release(&key) {
-                self.again.fragment(&held, ports.ports, &mut self.sender);
+                self.reinjector.fragment(&held, ports.ports, &mut self.sender);
             }
         }
     }
 
-    fn hold(&mut self, head: &PuntHead, frame: &[u8]) {
+    fn hold(&mut self, head: &PuntHeader, frame: &[u8]) {
         let key = parse(frame, link(head)).ok().and_then(|packet| packet.fragment_key());
         let Some(fragment) = key else { return self.engine.counters.count_drop(Reason::Malformed) };
         let arrival = Arrival {
@@ -180,18 +180,18 @@ impl Desk {
             ingress: head.ingress,
             arrival,
         };
-        let given_up = self.fragments.push(held, now_ms());
-        self.engine.counters.add_drops(Reason::Fragment, given_up);
+        let abandoned = self.fragments.push(held, now_ms());
+        self.engine.counters.add_drops(Reason::Fragment, abandoned);
     }
 
     /// Translates the packet's backend from the kernel's index to that of the daemon's plan.
-    fn backend_of(&self, head: &PuntHead) -> Option<BackendIndex> {
+    fn backend_of(&self, head: &PuntHeader) -> Option<BackendIndex> {
         let names = self.names.read().unwrap_or_else(PoisonError::into_inner);
         self.engine.plan().backend_index(&names.name(BackendIndex(head.backend))?)
     }
 
     /// Returns false if the packet should wait for its next hop. Any other packet is sent or dropped immediately.
-    fn is_reachable(&self, head: &PuntHead) -> bool {
+    fn is_reachable(&self, head: &PuntHeader) -> bool {
         if head.why != punt::NO_NEXT_HOP {
             return true;
         }
@@ -205,7 +205,7 @@ impl Desk {
         hop.is_some_and(Option::is_some)
     }
 
-    fn carry_out(&mut self, head: &PuntHead, frame: &[u8]) {
+    fn carry_out(&mut self, head: &PuntHeader, frame: &[u8]) {
         let verdict = match head.why {
             punt::ECHO => Verdict::EchoReply,
             punt::RESET => Verdict::Reset,
@@ -238,10 +238,11 @@ impl Desk {
         let mut bytes = vec![0; HEADROOM];
         bytes.extend_from_slice(frame);
         let (_, received) = bytes.split_at_mut(HEADROOM);
-        merged::finish_checksum(received, link(head));
-        let cut =
-            merged::cut(&batch, &decision, received, link(head), mtu, |segment| process(segment, Link::Ip));
-        match cut {
+        offload::finish_checksum(received, link(head));
+        let segments = offload::segment_merged(&batch, &decision, received, link(head), mtu, |segment| {
+            process(segment, Link::Ip)
+        });
+        match segments {
             Ok(0) => process(&mut bytes, link(head)),
             Ok(_) => {
                 self.engine.counters.segmented.fetch_add(1, Ordering::Relaxed);
@@ -252,6 +253,6 @@ impl Desk {
 }
 
 /// Returns the kind of header with which the frame starts.
-fn link(head: &PuntHead) -> Link {
+fn link(head: &PuntHeader) -> Link {
     if head.bare != 0 { Link::Ip } else { Link::Ethernet }
 }

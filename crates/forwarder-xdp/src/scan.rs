@@ -14,9 +14,9 @@ use crate::{XdpForwarder, lock, read};
 const SCAN_EVERY_MS: u64 = 1_000;
 
 /// Walking a table takes milliseconds even if it is empty, and tenths of a second if it is full. The scan and the count
-/// each pause for 300 times as long as they worked, which limits their CPU use, but for no longer than `LONGEST_REST`.
-const REST_PER_WORK: u32 = 300;
-const LONGEST_REST: Duration = Duration::from_secs(3);
+/// each pause for 300 times as long as they worked, which limits their CPU use, but for no longer than `MAX_PAUSE`.
+const PAUSE_FACTOR: u32 = 300;
+const MAX_PAUSE: Duration = Duration::from_secs(3);
 
 /// Tables with a smaller total capacity are counted on every request.
 const SMALL: usize = 1 << 16;
@@ -26,8 +26,8 @@ pub(crate) const fn is_small(limits: &TableLimits) -> bool {
 }
 
 /// Returns the pause after a scan or count that took `work`.
-fn rest_ms(work: Duration) -> u64 {
-    (work * REST_PER_WORK).min(LONGEST_REST).as_millis() as u64
+fn pause_ms(work: Duration) -> u64 {
+    (work * PAUSE_FACTOR).min(MAX_PAUSE).as_millis() as u64
 }
 
 /// The progress of the expiry scan.
@@ -56,27 +56,27 @@ impl XdpForwarder {
         if now_ms < scan.next_ms {
             return;
         }
-        let begun = Instant::now();
+        let started = Instant::now();
         let plan = self.engine.plan();
         let names = read(&self.names);
         let tables = self.maps.tables();
         let (kind, table) = tables[scan.table];
-        let mut over = Vec::new();
-        let has_more = table.go_on(&mut scan.walk, &mut |key, entry| {
+        let mut expired = Vec::new();
+        let has_more = table.next_batch(&mut scan.walk, &mut |key, entry| {
             let life = match kind {
                 Kind::Cached => plan.service_of(key).map_or(Duration::ZERO, |service| service.idle),
                 Kind::Established | Kind::HalfOpen => life(&plan, key, entry),
             };
             if now_ms.saturating_sub(entry.last_seen_ms) > life.as_millis() as u64 {
-                over.push((*key, *entry));
+                expired.push((*key, *entry));
             }
         });
-        for (key, entry) in over {
+        for (key, entry) in expired {
             // A flow that became established can leave its half-open entry behind, if another CPU held the set's lock
             // for too long. Such a flow has not expired.
-            let moved_on = kind == Kind::HalfOpen && self.maps.is_established(&key);
+            let promoted = kind == Kind::HalfOpen && self.maps.is_established(&key);
             match self.record(&names, &key, &entry, now_ms) {
-                Some(record) if kind != Kind::Cached && !moved_on && is_told(&entry) => {
+                Some(record) if kind != Kind::Cached && !promoted && is_told(&entry) => {
                     events.push(FlowEvent::new(FlowEventKind::Expired, record));
                 }
                 _ => {
@@ -84,12 +84,12 @@ impl XdpForwarder {
                 }
             }
         }
-        scan.work += begun.elapsed();
+        scan.work += started.elapsed();
         if !has_more.unwrap_or(false) {
             scan.walk = Walk::default();
             scan.table = (scan.table + 1) % tables.len();
             if scan.table == 0 {
-                scan.next_ms = now_ms + SCAN_EVERY_MS.max(rest_ms(std::mem::take(&mut scan.work)));
+                scan.next_ms = now_ms + SCAN_EVERY_MS.max(pause_ms(std::mem::take(&mut scan.work)));
             }
         }
     }
@@ -98,7 +98,7 @@ impl XdpForwarder {
         let mut counted = lock(&self.counted);
         let now_ms = now_ms();
         if now_ms >= counted.until_ms {
-            let begun = Instant::now();
+            let started = Instant::now();
             let count = |wanted: Kind| {
                 let mut count = 0_u64;
                 for (_, table) in self.maps.tables().into_iter().filter(|(kind, _)| *kind == wanted) {
@@ -113,7 +113,7 @@ impl XdpForwarder {
                 until_ms: 0,
             };
             if !self.is_small {
-                counted.until_ms = now_ms + rest_ms(begun.elapsed());
+                counted.until_ms = now_ms + pause_ms(started.elapsed());
             }
         }
         *counted

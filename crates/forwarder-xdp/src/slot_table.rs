@@ -45,7 +45,7 @@ pub(crate) struct SlotTable {
     /// `None` if the block is free, or was written by an earlier process.
     contents: Vec<Option<Content>>,
     /// Blocks that the active plan reads.
-    in_force: Vec<bool>,
+    active: Vec<bool>,
     /// Blocks that the plan being written will read.
     taken: Vec<bool>,
 }
@@ -74,7 +74,7 @@ impl SlotTable {
     pub(crate) fn open(ebpf: &Ebpf) -> io::Result<Self> {
         let data = map::data(ebpf.map(NAME).ok_or(io::ErrorKind::NotFound)?)?;
         let mut table =
-            Self { map: Map::new(data)?, contents: Vec::new(), in_force: Vec::new(), taken: Vec::new() };
+            Self { map: Map::new(data)?, contents: Vec::new(), active: Vec::new(), taken: Vec::new() };
         table.resize(data.info().map_err(io::Error::other)?.max_entries() / SLOTS);
         Ok(table)
     }
@@ -90,8 +90,8 @@ impl SlotTable {
 
     /// Records that the plan of an earlier process reads this block.
     pub(crate) fn adopt(&mut self, block: u32) {
-        if let Some(in_force) = self.in_force.get_mut(block as usize) {
-            *in_force = true;
+        if let Some(active) = self.active.get_mut(block as usize) {
+            *active = true;
         }
     }
 
@@ -116,8 +116,7 @@ impl SlotTable {
             self.taken[block] = true;
             return Ok(Some(block as u32));
         }
-        let Some(block) = (0..self.blocks()).find(|block| !self.in_force[*block] && !self.taken[*block])
-        else {
+        let Some(block) = (0..self.blocks()).find(|block| !self.active[*block] && !self.taken[*block]) else {
             return Ok(None);
         };
         let is_remapped =
@@ -140,7 +139,7 @@ impl SlotTable {
 
     /// Records that the plan being written has become active.
     pub(crate) fn commit(&mut self) {
-        self.in_force.copy_from_slice(&self.taken);
+        self.active.copy_from_slice(&self.taken);
         self.taken.fill(false);
     }
 
@@ -158,7 +157,7 @@ impl SlotTable {
         switch: impl FnOnce(&Map<u32, u32>) -> io::Result<()>,
     ) -> io::Result<()> {
         let larger = create(blocks * SLOTS)?;
-        for index in (0..self.blocks()).filter(|index| self.in_force[*index]) {
+        for index in (0..self.blocks()).filter(|index| self.active[*index]) {
             block::write(&larger, index, &block::read(&self.map, index)?)?;
         }
         switch(&larger)?;
@@ -169,14 +168,14 @@ impl SlotTable {
     }
 
     fn forget_unused(&mut self) {
-        for (content, _) in self.contents.iter_mut().zip(&self.in_force).filter(|(_, in_force)| !**in_force) {
+        for (content, _) in self.contents.iter_mut().zip(&self.active).filter(|(_, active)| !**active) {
             *content = None;
         }
     }
 
     fn resize(&mut self, blocks: u32) {
         self.contents.resize_with(blocks as usize, || None);
-        self.in_force.resize(blocks as usize, false);
+        self.active.resize(blocks as usize, false);
         self.taken.resize(blocks as usize, false);
     }
 }
@@ -189,8 +188,8 @@ fn compute(value: &(dyn Fn(u16) -> u32 + Sync)) -> Vec<u32> {
     let next = || lock(&chunks).next();
     let work = || {
         while let Some((number, chunk)) = next() {
-            for (slot, place) in (number * CHUNK..).zip(chunk) {
-                *place = value(slot as u16);
+            for (slot, element) in (number * CHUNK..).zip(chunk) {
+                *element = value(slot as u16);
             }
         }
     };

@@ -11,7 +11,7 @@ use crate::lock;
 use crate::map::Map;
 
 /// Looking up this many flows individually is still faster than walking even an empty table.
-const FEW: usize = 1024;
+const MAX_CACHED_KEYS: usize = 1024;
 
 /// A map of flows, independent of its key type.
 pub(crate) trait Table {
@@ -25,7 +25,7 @@ pub(crate) trait Table {
     fn batch(
         &self,
         cursor: Option<u32>,
-        show: &mut dyn FnMut(&FlowKey, &FlowEntry),
+        visitor: &mut dyn FnMut(&FlowKey, &FlowEntry),
     ) -> io::Result<Option<u32>>;
 }
 
@@ -45,9 +45,9 @@ impl Table for Map<FlowKey, FlowEntry> {
     fn batch(
         &self,
         cursor: Option<u32>,
-        show: &mut dyn FnMut(&FlowKey, &FlowEntry),
+        visitor: &mut dyn FnMut(&FlowKey, &FlowEntry),
     ) -> io::Result<Option<u32>> {
-        self.batch(cursor, show)
+        self.batch(cursor, visitor)
     }
 }
 
@@ -67,9 +67,9 @@ impl Table for Map<Key4, FlowEntry> {
     fn batch(
         &self,
         cursor: Option<u32>,
-        show: &mut dyn FnMut(&FlowKey, &FlowEntry),
+        visitor: &mut dyn FnMut(&FlowKey, &FlowEntry),
     ) -> io::Result<Option<u32>> {
-        self.batch(cursor, &mut |key, entry| show(&key.flow(), entry))
+        self.batch(cursor, &mut |key, entry| visitor(&key.flow(), entry))
     }
 }
 
@@ -92,12 +92,12 @@ impl Writes {
         self.attached.store(true, Ordering::Relaxed);
     }
 
-    fn of(&self, place: usize) -> Option<u64> {
+    fn of(&self, index: usize) -> Option<u64> {
         if !self.attached.load(Ordering::Relaxed) {
             return None;
         }
         let counts = self.map.per_cpu(self.cpus).ok()?;
-        Some(counts.iter().map(|counts| counts[place]).sum())
+        Some(counts.iter().map(|counts| counts[index]).sum())
     }
 }
 
@@ -108,15 +108,15 @@ pub(crate) struct Flows<T> {
     pub(crate) table: T,
     writes: Arc<Writes>,
     /// This table's index in [`Written`].
-    place: usize,
+    index: usize,
     /// The number of writes by the daemon.
     ours: AtomicU64,
-    few: Mutex<Option<Few>>,
+    key_cache: Mutex<Option<KeyCache>>,
 }
 
 /// All keys of a sparse table.
 #[derive(Clone, Debug)]
-struct Few {
+struct KeyCache {
     /// The table's write count before the keys were collected.
     writes: u64,
     keys: Vec<FlowKey>,
@@ -126,17 +126,17 @@ struct Few {
 #[derive(Debug, Default)]
 pub(crate) struct Walk {
     cursor: Option<u32>,
-    found: Option<Few>,
+    found: Option<KeyCache>,
 }
 
 impl<T: Table> Flows<T> {
-    pub(crate) fn new(table: T, writes: &Arc<Writes>, place: usize) -> Self {
+    pub(crate) fn new(table: T, writes: &Arc<Writes>, index: usize) -> Self {
         let writes = Arc::clone(writes);
-        Self { table, writes, place, ours: AtomicU64::new(0), few: Mutex::default() }
+        Self { table, writes, index, ours: AtomicU64::new(0), key_cache: Mutex::default() }
     }
 
     fn writes(&self) -> Option<u64> {
-        Some(self.writes.of(self.place)? + self.ours.load(Ordering::Acquire))
+        Some(self.writes.of(self.index)? + self.ours.load(Ordering::Acquire))
     }
 }
 
@@ -148,14 +148,14 @@ pub(crate) trait AnyFlows {
     fn put(&self, key: &FlowKey, entry: &FlowEntry) -> io::Result<()>;
     /// See [`Table::delete`].
     fn delete(&self, key: &FlowKey) -> io::Result<bool>;
-    /// Calls `show` for the next batch of entries, and returns true if more remain. Entries that are inserted
+    /// Calls `visitor` for the next batch of entries, and returns true if more remain. Entries that are inserted
     /// concurrently may be missed, and moved ones may be seen twice.
-    fn go_on(&self, walk: &mut Walk, show: &mut dyn FnMut(&FlowKey, &FlowEntry)) -> io::Result<bool>;
+    fn next_batch(&self, walk: &mut Walk, visitor: &mut dyn FnMut(&FlowKey, &FlowEntry)) -> io::Result<bool>;
 
-    /// Calls `show` for every entry.
-    fn each(&self, show: &mut dyn FnMut(&FlowKey, &FlowEntry)) -> io::Result<()> {
+    /// Calls `visitor` for every entry.
+    fn each(&self, visitor: &mut dyn FnMut(&FlowKey, &FlowEntry)) -> io::Result<()> {
         let mut walk = Walk::default();
-        while self.go_on(&mut walk, show)? {}
+        while self.next_batch(&mut walk, visitor)? {}
         Ok(())
     }
 }
@@ -176,30 +176,30 @@ impl<T: Table> AnyFlows for Flows<T> {
         self.table.delete(key)
     }
 
-    fn go_on(&self, walk: &mut Walk, show: &mut dyn FnMut(&FlowKey, &FlowEntry)) -> io::Result<bool> {
+    fn next_batch(&self, walk: &mut Walk, visitor: &mut dyn FnMut(&FlowKey, &FlowEntry)) -> io::Result<bool> {
         if walk.cursor.is_none() {
             let writes = self.writes();
-            let few = lock(&self.few).clone();
-            if let Some(few) = few.filter(|few| Some(few.writes) == writes) {
-                for key in &few.keys {
+            let key_cache = lock(&self.key_cache).clone();
+            if let Some(key_cache) = key_cache.filter(|key_cache| Some(key_cache.writes) == writes) {
+                for key in &key_cache.keys {
                     if let Some(entry) = self.get(key)? {
-                        show(key, &entry);
+                        visitor(key, &entry);
                     }
                 }
                 return Ok(false);
             }
-            walk.found = writes.map(|writes| Few { writes, keys: Vec::new() });
+            walk.found = writes.map(|writes| KeyCache { writes, keys: Vec::new() });
         }
         let found = &mut walk.found;
         walk.cursor = self.table.batch(walk.cursor, &mut |key, entry| {
-            show(key, entry);
+            visitor(key, entry);
             match found {
-                Some(few) if few.keys.len() < FEW => few.keys.push(*key),
+                Some(key_cache) if key_cache.keys.len() < MAX_CACHED_KEYS => key_cache.keys.push(*key),
                 _ => *found = None,
             }
         })?;
         if walk.cursor.is_none() {
-            *lock(&self.few) = walk.found.take();
+            *lock(&self.key_cache) = walk.found.take();
         }
         Ok(walk.cursor.is_some())
     }

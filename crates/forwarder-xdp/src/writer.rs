@@ -17,16 +17,16 @@ use phalanx_forwarder::engine::{CompiledPlan, wall_ms};
 use phalanx_forwarder::{InstallError, NextHop, NextHops, Plan};
 
 use crate::abi::{
-    BY_DAEMON, Backend, BackendName, CRC8_ROWS, FRONT, FailedKey, FrontService, Header, Hop, LEARNS,
+    BY_DAEMON, Backend, BackendName, CACHE_FILL, CRC8_ROWS, FRONT, FailedKey, FrontService, Header, Hop,
     MAX_BACKENDS, MAX_MACS, MAX_MEMBERS, Member, MemberKey, NEW_SUSPECT, NO_BLOCK, NamedKey, REMAPPED,
-    ROW_BLOCKS, ROWS, SITE_FROM, SITES_FROM, ServiceKey, ServiceValue, front_place,
+    ROW_BLOCKS, ROWS, SITE_MASK_SHIFT, SITE_SHIFT, ServiceKey, ServiceValue, front_index,
 };
 use crate::attach::Egresses;
 use crate::lock;
 use crate::map::Map;
 use crate::maps::{Maps, now_ms};
 use crate::slot_table::SlotTable;
-use crate::tallies::Name;
+use crate::traffic_stats::ServiceId;
 
 /// The pairs of a service and a failed backend that `FAILED` holds for each plan.
 const MAX_FAILED: usize = MAX_BACKENDS as usize;
@@ -93,7 +93,7 @@ enum Block<T> {
 
 /// The state of the host that is written together with a plan.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Site<'a> {
+pub(crate) struct HostState<'a> {
     /// The local MAC addresses.
     pub(crate) macs: [u64; MAX_MACS],
     /// The cache may have entries.
@@ -112,7 +112,7 @@ pub(crate) struct Writer {
     rows: Vec<Block<Arc<[Row]>>>,
     slots: SlotTable,
     /// The row blocks that the active plan reads.
-    rows_in_force: Vec<u32>,
+    active_rows: Vec<u32>,
     /// The thread that waits until no packet is reading the previous plan. `None` if that is already certain.
     grace: Option<JoinHandle<()>>,
     /// The amount by which creation timestamps are ahead of the wall clock.
@@ -136,7 +136,7 @@ impl Writer {
             plans: 0,
             rows: (0..ROW_BLOCKS).map(|_| Block::Free).collect(),
             slots,
-            rows_in_force: Vec::new(),
+            active_rows: Vec::new(),
             grace: None,
             ahead_ms: 0,
             services: [Vec::new(), Vec::new()],
@@ -153,7 +153,7 @@ impl Writer {
         wait_for_packets();
         writer.plans = maps.active.get(&0)?.unwrap_or(0);
         let header = maps.headers.get(&writer.active())?.ok_or(io::ErrorKind::NotFound)?;
-        writer.rows_in_force =
+        writer.active_rows =
             [header.rows, header.previous].into_iter().filter(|block| *block < ROW_BLOCKS).collect();
         maps.services.each(&mut |key, value| {
             writer.services[usize::from(key.plan & 1)].push(*key);
@@ -164,7 +164,7 @@ impl Writer {
         })?;
         maps.failed.each(&mut |key, _| writer.failed[(key.plan & 1) as usize].push(*key))?;
         maps.member_slots.each(&mut |key, _| writer.members[(key.plan & 1) as usize].push(*key))?;
-        for block in &writer.rows_in_force {
+        for block in &writer.active_rows {
             writer.rows[*block as usize] = Block::Unknown;
         }
         let mut names = Names::default();
@@ -176,12 +176,12 @@ impl Writer {
             names.add(name_of(&backend));
         }
         writer.write_names(maps, &names, writer.active())?;
-        let services: Vec<Name> =
-            writer.services[writer.active() as usize].iter().filter_map(Name::of_key).collect();
-        lock(&maps.tallies).write(writer.active(), &services, names.by_number.len())?;
+        let services: Vec<ServiceId> =
+            writer.services[writer.active() as usize].iter().filter_map(ServiceId::of_key).collect();
+        lock(&maps.stats).write(writer.active(), &services, names.by_number.len())?;
         maps.headers.put(
             &writer.active(),
-            &Header { wall_ms: wall_at_zero_ms(), index_bits: maps.index_bits, ..header },
+            &Header { wall_ms: wall_at_zero_ms(), microflow_bits: maps.microflow_bits, ..header },
         )?;
         Ok((writer, names, header))
     }
@@ -223,10 +223,10 @@ impl Writer {
         names: &mut Names,
         compiled: &CompiledPlan,
         next_hops: &NextHops,
-        site: Site<'_>,
+        host: HostState<'_>,
     ) -> Result<(), InstallError> {
         let mut next_names = names.clone();
-        self.write_and_switch(maps, &mut next_names, compiled, next_hops, site)
+        self.write_and_switch(maps, &mut next_names, compiled, next_hops, host)
             .inspect_err(|_| self.slots.abort())?;
         self.slots.commit();
         *names = next_names;
@@ -239,31 +239,31 @@ impl Writer {
         names: &mut Names,
         compiled: &CompiledPlan,
         next_hops: &NextHops,
-        site: Site<'_>,
+        host: HostState<'_>,
     ) -> Result<(), InstallError> {
-        let Site { macs, caching, .. } = site;
+        let HostState { macs, caching, .. } = host;
         let plan = &compiled.plan;
         let next = self.active() ^ 1;
         // Wait until no packet is reading the plan that is about to be overwritten.
         self.end_grace();
         // Read the counters first, because their values belong to the old assignment of backend indexes.
-        let mut tallies = lock(&maps.tallies);
-        let read = tallies.read(&names.by_number).map(drop);
+        let mut stats = lock(&maps.stats);
+        let read = stats.read(&names.by_number).map(drop);
         let rows = self.rows_block(maps, &plan.rows, &[])?;
         let previous = match &plan.previous {
             Some(previous) => self.rows_block(maps, previous, &[rows])?,
             None => NO_BLOCK,
         };
-        let numbers = self.write_backends(maps, names, plan, next_hops, next, site)?;
+        let numbers = self.write_backends(maps, names, plan, next_hops, next, host)?;
         self.write_names(maps, names, next).map_err(refused("BACKEND_NAMES"))?;
-        self.write_members(maps, plan, next_hops, next, site)?;
+        self.write_members(maps, plan, next_hops, next, host)?;
         self.write_services(maps, plan, &numbers, next)?;
-        let services: Vec<Name> = plan.services.iter().map(Name::from).collect();
+        let services: Vec<ServiceId> = plan.services.iter().map(ServiceId::from).collect();
         // A failure of the statistics must not stop forwarding.
-        if let Err(error) = read.and_then(|()| tallies.write(next, &services, names.by_number.len())) {
+        if let Err(error) = read.and_then(|()| stats.write(next, &services, names.by_number.len())) {
             tracing::error!(%error, "what goes to backends is not counted right");
         }
-        drop(tallies);
+        drop(stats);
 
         let (local_address, local_family) = compiled.local_address();
         let header = Header {
@@ -275,7 +275,7 @@ impl Writer {
             previous,
             row_mask: match plan.row_function {
                 RowFunction::Rendezvous { mask, sites } => {
-                    mask | sites << SITES_FROM | u32::from(plan.site) << SITE_FROM
+                    mask | sites << SITE_MASK_SHIFT | u32::from(plan.site) << SITE_SHIFT
                 }
                 RowFunction::Crc8 => CRC8_ROWS,
             },
@@ -283,9 +283,9 @@ impl Writer {
             handoff_port_be: plan.handoff.port.to_be_bytes(),
             local_family,
             caching: u8::from(caching || plan.handoff.learns),
-            flags: if plan.handoff.learns { LEARNS } else { 0 }
+            flags: if plan.handoff.learns { CACHE_FILL } else { 0 }
                 | if plan.has_new_suspect { NEW_SUSPECT } else { 0 },
-            index_bits: maps.index_bits,
+            microflow_bits: maps.microflow_bits,
             half_open_sets: maps.half_open.table.sets(),
             macs,
         };
@@ -294,7 +294,7 @@ impl Writer {
         maps.active.put(&0, &plans).map_err(refused("ACTIVE"))?;
         self.plans = plans;
         self.begin_grace();
-        self.rows_in_force = [rows, previous].into_iter().filter(|block| *block != NO_BLOCK).collect();
+        self.active_rows = [rows, previous].into_iter().filter(|block| *block != NO_BLOCK).collect();
         Ok(())
     }
 
@@ -325,7 +325,7 @@ impl Writer {
         if let Some(at) = self.rows.iter().position(held) {
             return Ok(at as u32);
         }
-        let free = (0..ROW_BLOCKS).find(|at| !self.rows_in_force.contains(at) && !taken.contains(at));
+        let free = (0..ROW_BLOCKS).find(|at| !self.active_rows.contains(at) && !taken.contains(at));
         // Of the four blocks, at most two are active and one is taken, so one is always free.
         let at = free.unwrap_or(ROW_BLOCKS - 1);
         let keys: Vec<u32> = (at * ROWS..).take(rows.len()).collect();
@@ -343,7 +343,7 @@ impl Writer {
         plan: &Plan,
         next_hops: &NextHops,
         next: u32,
-        site: Site<'_>,
+        host: HostState<'_>,
     ) -> Result<Vec<u32>, InstallError> {
         // Backends that the plan lacks keep their entries, because flows may still use them.
         let known = names.by_number.len() as u32;
@@ -377,12 +377,12 @@ impl Writer {
                     number
                 }
             };
-            let mut hop = hop(next_hops.backends.get(index).copied().flatten(), site.egresses);
+            let mut hop = hop(next_hops.backends.get(index).copied().flatten(), host.egresses);
             let outer_source = next_hops.with_source(index, backend).source;
             let mut source = octets(outer_source).0;
             if hop.interface == 0 {
                 match table.get(number as usize) {
-                    Some(old) if site.keep_hops && old.hop.interface != 0 => {
+                    Some(old) if host.keep_hops && old.hop.interface != 0 => {
                         (hop, source) = (old.hop, old.source)
                     }
                     // Otherwise the program would look up a route itself, and send from the unspecified address.
@@ -411,12 +411,12 @@ impl Writer {
 
     /// Writes each backend's short name for hand-offs, and its rank in the order that all members share.
     fn write_names(&mut self, maps: &Maps, names: &Names, plan: u32) -> io::Result<()> {
-        let place = plan as usize;
-        if self.named[place] == names.by_number {
+        let plan_index = plan as usize;
+        if self.named[plan_index] == names.by_number {
             return Ok(());
         }
         let key = |id: &BackendId| NamedKey { name: id.short_name(), plan };
-        for id in std::mem::take(&mut self.named[place]) {
+        for id in std::mem::take(&mut self.named[plan_index]) {
             maps.named.delete(&key(&id))?;
         }
         let mut numbers = HashMap::<u32, Vec<usize>>::new();
@@ -438,7 +438,7 @@ impl Writer {
         }
         let keys: Vec<u32> = (plan * MAX_BACKENDS..).take(written.len()).collect();
         maps.backend_names.put_all(&keys, &written)?;
-        self.named[place].clone_from(&names.by_number);
+        self.named[plan_index].clone_from(&names.by_number);
         Ok(())
     }
 
@@ -448,7 +448,7 @@ impl Writer {
         plan: &Plan,
         next_hops: &NextHops,
         next: u32,
-        site: Site<'_>,
+        host: HostState<'_>,
     ) -> Result<(), InstallError> {
         if plan.members.len() > MAX_MEMBERS as usize {
             return Err(InstallError::Inconsistent(format!("more than {MAX_MEMBERS} members")));
@@ -459,8 +459,8 @@ impl Writer {
         let mut table = Vec::with_capacity(plan.members.len() + 1);
         for (slot, member) in plan.members.iter().enumerate() {
             let (address, family) = octets(member.address);
-            let mut hop = hop(next_hops.members.get(slot).copied().flatten(), site.egresses);
-            if hop.interface == 0 && site.keep_hops {
+            let mut hop = hop(next_hops.members.get(slot).copied().flatten(), host.egresses);
+            if hop.interface == 0 && host.keep_hops {
                 hop = self.old_hop(maps, member.id.0, &address).map_err(refused("MEMBERS"))?;
             }
             table.push(Member {
@@ -469,7 +469,7 @@ impl Writer {
                 hop,
                 liveness: member.liveness as u8,
                 family,
-                abroad: member.is_abroad.into(),
+                remote: member.is_abroad.into(),
                 reserved: 0,
             });
             let key = MemberKey { id: member.id.0, plan: next };
@@ -550,10 +550,10 @@ impl Writer {
                 resets: u32::from(!service.failed.is_empty()),
             };
             let word = |at: usize| address[at..].first_chunk().copied().map_or(0, u64::from_ne_bytes);
-            let place = &mut front[front_place(word(0), word(8), u16::from_ne_bytes(key.port_be)) as usize];
-            if *place == FrontService::EMPTY {
+            let entry = &mut front[front_index(word(0), word(8), u16::from_ne_bytes(key.port_be)) as usize];
+            if *entry == FrontService::EMPTY {
                 let [port0, port1] = key.port_be;
-                *place = FrontService { address, rest: [port0, port1, key.protocol, key.plan], value };
+                *entry = FrontService { address, rest: [port0, port1, key.protocol, key.plan], value };
             }
             let room = MAX_FAILED.saturating_sub(self.failed[next as usize].len());
             for backend in service.failed.iter().filter_map(|index| numbers.get(index.0 as usize)).take(room)
@@ -562,8 +562,8 @@ impl Writer {
                 maps.failed.put(&key, &1).map_err(refused("FAILED"))?;
                 self.failed[next as usize].push(key);
             }
-            let alone = ServiceKey { port_be: [0; 2], protocol: 0, ..key };
-            for (key, value) in [(key, value), (alone, ServiceValue { block: NO_BLOCK, ..value })] {
+            let vip_key = ServiceKey { port_be: [0; 2], protocol: 0, ..key };
+            for (key, value) in [(key, value), (vip_key, ServiceValue { block: NO_BLOCK, ..value })] {
                 maps.services.put(&key, &value).map_err(refused("SERVICES"))?;
                 self.services[next as usize].push(key);
             }

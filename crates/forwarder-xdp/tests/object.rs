@@ -13,13 +13,13 @@ fn root() -> &'static Path {
 }
 
 /// Returns true if the object contains `name` between NUL bytes, as its string table would.
-fn names(name: &str) -> bool {
+fn has_symbol(name: &str) -> bool {
     let wanted: Vec<u8> = [&[0], name.as_bytes(), &[0]].concat();
     OBJECT.windows(wanted.len()).any(|bytes| bytes == wanted)
 }
 
 #[test]
-fn the_objects_were_built_from_these_sources() {
+fn objects_were_built_from_current_sources() {
     assert_eq!(source_digest(root()).unwrap(), OBJECT_SOURCES, "cargo xtask ebpf build");
     assert_eq!(bench_source_digest(root()).unwrap(), BENCH_SOURCES, "cargo xtask ebpf build");
 }
@@ -50,7 +50,7 @@ fn copied(name: &str) -> PathBuf {
 }
 
 #[test]
-fn a_change_of_any_source_of_the_object_is_seen_and_one_of_a_test_is_not() {
+fn digest_covers_program_sources_but_not_tests() {
     let copy = copied("sources");
     assert_eq!(source_digest(&copy).unwrap(), OBJECT_SOURCES);
     let append = |file: &str| {
@@ -66,8 +66,8 @@ fn a_change_of_any_source_of_the_object_is_seen_and_one_of_a_test_is_not() {
         "flow/src/packet/parse.rs",
         "forwarder-xdp/src/abi.rs",
         "forwarder-xdp/src/abi/punts.rs",
-        "forwarder-xdp/src/tally.rs",
-        "forwarder-xdp/ebpf/src/stages/enter.rs",
+        "forwarder-xdp/src/backend_stats.rs",
+        "forwarder-xdp/ebpf/src/stages/entry.rs",
         "forwarder-xdp/ebpf/Cargo.lock",
     ] {
         assert_ne!(append(&format!("crates/{file}")), OBJECT_SOURCES, "{file}");
@@ -79,9 +79,9 @@ fn a_change_of_any_source_of_the_object_is_seen_and_one_of_a_test_is_not() {
 }
 
 #[test]
-fn the_object_has_the_programs_and_maps_that_the_loader_looks_for() {
+fn object_has_all_programs_and_maps() {
     for program in STAGES.into_iter().chain([ENTRY, APPLY]) {
-        assert!(names(program), "program {program}");
+        assert!(has_symbol(program), "program {program}");
     }
     for map in [
         "ACTIVE",
@@ -107,16 +107,19 @@ fn the_object_has_the_programs_and_maps_that_the_loader_looks_for() {
         "STAGES",
         "WORK",
     ] {
-        assert!(names(map), "map {map}");
+        assert!(has_symbol(map), "map {map}");
     }
-    assert!(!names("phalanx_nothing"), "negative control: an absent name must not be found");
+    assert!(!has_symbol("phalanx_nothing"), "negative control: an absent name must not be found");
 }
 
 #[test]
-fn the_object_is_little_endian_and_names_no_place_of_the_machine_that_built_it() {
+fn object_is_little_endian_and_has_no_build_paths() {
     assert_eq!(OBJECT.get(..6), Some(&b"\x7fELF\x02\x01"[..]));
-    for place in ["/root/", "/home/", "/tmp/"] {
-        assert!(!OBJECT.windows(place.len()).any(|bytes| bytes == place.as_bytes()), "{place}");
+    for path_prefix in ["/root/", "/home/", "/tmp/"] {
+        assert!(
+            !OBJECT.windows(path_prefix.len()).any(|bytes| bytes == path_prefix.as_bytes()),
+            "{path_prefix}"
+        );
     }
 }
 

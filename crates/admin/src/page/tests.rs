@@ -6,16 +6,16 @@ use tower::ServiceExt as _;
 
 use super::*;
 use crate::router;
-use crate::tests::{Fake, told};
+use crate::tests::{Fake, read_only};
 
 /// The limit on the total size of the page's files.
-const MOST_BYTES: usize = 150_000;
+const MAX_BYTES: usize = 150_000;
 
 /// Requests `path` with this `Accept` header.
 async fn get(path: &str, accept: Option<&str>) -> Response {
     let request =
         accept.iter().fold(Request::get(path), |request, kind| request.header(header::ACCEPT, *kind));
-    router(Arc::new(Fake { ready: true }), &told())
+    router(Arc::new(Fake { ready: true }), &read_only())
         .oneshot(request.body(Body::empty()).unwrap())
         .await
         .unwrap()
@@ -29,9 +29,9 @@ fn header_of(answer: &Response, name: HeaderName) -> &str {
 const BROWSER: &str = "text/html,application/xhtml+xml,application/xml;q=0.9,*/*;q=0.8";
 
 #[tokio::test]
-async fn a_browser_gets_the_page_and_everybody_else_is_told_of_the_routes() {
+async fn root_serves_page_only_to_browsers() {
     let page = get("/", Some(BROWSER)).await;
-    assert_eq!((page.status(), header_of(&page, header::CONTENT_TYPE)), (StatusCode::OK, FRONT.kind));
+    assert_eq!((page.status(), header_of(&page, header::CONTENT_TYPE)), (StatusCode::OK, INDEX.kind));
     assert_eq!(header_of(&page, header::VARY), "accept");
     for accept in [None, Some("*/*"), Some("application/json"), Some("text/plain, text/htmlx")] {
         let other = get("/", accept).await;
@@ -41,7 +41,7 @@ async fn a_browser_gets_the_page_and_everybody_else_is_told_of_the_routes() {
 }
 
 #[tokio::test]
-async fn every_file_has_its_type_and_a_policy_that_runs_nothing_else() {
+async fn files_have_content_type_and_strict_policy() {
     for file in FILES {
         let answer = get(file.path, None).await;
         assert_eq!(answer.status(), StatusCode::OK, "{}", file.path);
@@ -57,7 +57,7 @@ async fn every_file_has_its_type_and_a_policy_that_runs_nothing_else() {
 }
 
 /// Returns the patterns in a file that violate the content security policy or refer to other hosts.
-fn strange(text: &str) -> Vec<&'static str> {
+fn forbidden_patterns(text: &str) -> Vec<&'static str> {
     let text = text.replace("http://www.w3.org/2000/svg", "");
     let bad = [
         "http:",
@@ -80,12 +80,12 @@ fn strange(text: &str) -> Vec<&'static str> {
 }
 
 #[test]
-fn the_page_is_small_and_needs_nothing_from_elsewhere() {
-    let files = || FILES.iter().chain([&FRONT]);
+fn page_is_small_and_self_contained() {
+    let files = || FILES.iter().chain([&INDEX]);
     let bytes: usize = files().map(|file| file.text.len()).sum();
-    assert!(bytes < MOST_BYTES, "{bytes} bytes");
+    assert!(bytes < MAX_BYTES, "{bytes} bytes");
     for file in files() {
-        assert_eq!(strange(file.text), [""; 0], "{}", file.path);
+        assert_eq!(forbidden_patterns(file.text), [""; 0], "{}", file.path);
         let loaded =
             file.text.split(['"', '\'']).filter(|path| path.starts_with("page/") || path.starts_with("./"));
         for path in loaded {
@@ -94,21 +94,24 @@ fn the_page_is_small_and_needs_nothing_from_elsewhere() {
             assert!(path == "/page/api" || FILES.iter().any(|file| file.path == path), "{path}");
         }
     }
-    assert_eq!(strange("<p style=\"x\"><script>a.innerHTML = b</script>").len(), 3);
+    assert_eq!(forbidden_patterns("<p style=\"x\"><script>a.innerHTML = b</script>").len(), 3);
 }
 
 /// Checks that `api.d.ts`, against which the page is type-checked, matches the Rust types.
 ///
 /// Regenerate it with `UPDATE_EXPECT=1 cargo test -p phalanx-admin`.
 #[test]
-fn the_page_knows_the_types_of_every_answer() {
+fn typescript_types_match_rust_types() {
     let made = typescript(concat!(include_str!("../types.rs"), include_str!("../orders.rs")));
     let file = concat!(env!("CARGO_MANIFEST_DIR"), "/page/api.d.ts");
     if std::env::var_os("UPDATE_EXPECT").is_some() {
         std::fs::write(file, &made).unwrap();
     }
     let kept = std::fs::read_to_string(file).unwrap();
-    assert_eq!(kept, made, "{file} is outdated: regenerate it with UPDATE_EXPECT=1 cargo test -p phalanx-admin");
+    assert_eq!(
+        kept, made,
+        "{file} is outdated: regenerate it with UPDATE_EXPECT=1 cargo test -p phalanx-admin"
+    );
 }
 
 /// Translates the structs and enums of a file like `types.rs` to TypeScript.
@@ -160,7 +163,7 @@ fn typescript_of(rust: &str) -> String {
 }
 
 #[test]
-fn a_field_that_changes_changes_its_type() {
+fn rust_types_translate_to_typescript() {
     let rust = "/// A.\npub struct A {\n/// B.\n#[serde(default, skip_serializing_if = \"Option::is_none\")]\npub b: Option<u32>,\n/// C.\npub c: Vec<Option<B>>,\n}\n\
                 /// B.\npub enum B {\n/// D.\nDa,\n/// E.\nE,\n}";
     let expected = "\n/** A. */\nexport interface A {\n  /** B. */\n  b?: number;\n  /** C. */\n  c: (B | null)[];\n}\n\n/** B. */\nexport type B = \"da\" | \"e\";\n";

@@ -22,7 +22,7 @@ use aya_ebpf::programs::XdpContext;
 #[path = "../abi.rs"]
 mod abi;
 
-use abi::{Config, DIRECT, HANDED_OFF, Key, Sunk, Value};
+use abi::{Config, DIRECT, HANDED_OFF, Key, SinkStats, Value};
 
 #[cfg(not(test))]
 #[panic_handler]
@@ -45,7 +45,7 @@ static TARGETS: ProgramArray = ProgramArray::with_max_entries(16, 0);
 static FLOWS: HashMap<Key, Value> = HashMap::with_max_entries(1 << 20, 0);
 /// The sink's counters.
 #[map]
-static SUNK: PerCpuArray<Sunk> = PerCpuArray::with_max_entries(1, 0);
+static SUNK: PerCpuArray<SinkStats> = PerCpuArray::with_max_entries(1, 0);
 
 /// Returns the frame's start and end. It uses assembly because LLVM would do 32-bit arithmetic on what the verifier
 /// treats as pointers.
@@ -67,8 +67,8 @@ fn bounds(ctx: &XdpContext) -> (usize, usize) {
 #[inline(always)]
 fn at<T>(ctx: &XdpContext, offset: usize) -> Option<*mut T> {
     let (data, end) = bounds(ctx);
-    let place = data + offset;
-    if place + size_of::<T>() > end { None } else { Some(place as *mut T) }
+    let ptr = data + offset;
+    if ptr + size_of::<T>() > end { None } else { Some(ptr as *mut T) }
 }
 
 /// Restores the frame, with one of `mask + 1` pseudo-random sources. The headers have `8 * W + 2` bytes.
@@ -175,18 +175,18 @@ pub fn generate_in(ctx: XdpContext) -> u32 {
 /// Counts and drops frames, and reads the clock for every 256th.
 #[xdp]
 pub fn sink(_: XdpContext) -> u32 {
-    if let Some(sunk) = SUNK.get_ptr_mut(0) {
+    if let Some(sink_stats) = SUNK.get_ptr_mut(0) {
         // SAFETY: the map is per-CPU.
-        let sunk = unsafe { &mut *sunk };
-        if sunk.count & 0xff == 0 {
+        let sink_stats = unsafe { &mut *sink_stats };
+        if sink_stats.count & 0xff == 0 {
             // SAFETY: the helper takes no arguments.
-            sunk.last_ns = unsafe { bpf_ktime_get_ns() };
-            sunk.last_count = sunk.count;
-            if sunk.count == 0 {
-                sunk.first_ns = sunk.last_ns;
+            sink_stats.last_ns = unsafe { bpf_ktime_get_ns() };
+            sink_stats.last_count = sink_stats.count;
+            if sink_stats.count == 0 {
+                sink_stats.first_ns = sink_stats.last_ns;
             }
         }
-        sunk.count += 1;
+        sink_stats.count += 1;
     }
     XDP_DROP
 }

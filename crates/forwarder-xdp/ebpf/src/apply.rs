@@ -40,25 +40,25 @@ const _: () = assert!(core::mem::offset_of!(Change, what) == 40);
 
 #[inline(always)]
 fn apply(counters: &mut CpuCounters, header: &Header, plans: u32, change: &Change) -> bool {
-    if change.what == change::UNINDEX {
-        forget(counters, header, plans, &change.key);
+    if change.what == change::INVALIDATE_MICROFLOW {
+        invalidate_microflow(counters, header, plans, &change.key);
         return true;
     }
-    if !matches!(change.what, change::PUT | change::TAKE_OUT)
+    if !matches!(change.what, change::PUT | change::REMOVE_HALF_OPEN)
         && let Some(entry) = flows::find_in_map(&change.key)
     {
         // SAFETY: the pointer comes from a map lookup, which the verifier checks. Other CPUs write only individual
         // fields.
         return match apply_to(unsafe { &mut *entry }, change) {
-            Changed::Over => {
-                forget(counters, header, plans, &change.key);
+            Changed::Remove => {
+                invalidate_microflow(counters, header, plans, &change.key);
                 flows::remove(&change.key)
             }
             changed => changed == Changed::Yes,
         };
     }
     half_open::change(counters, header, &change.key, |known| match (change.what, known) {
-        (change::PUT, _) => Changed::Anew(FlowEntry {
+        (change::PUT, _) => Changed::Insert(FlowEntry {
             created_at: change.created_at,
             last_seen_ms: change.seen_ms,
             last_reported_ms: change.reported_ms,
@@ -78,7 +78,7 @@ fn apply(counters: &mut CpuCounters, header: &Header, plans: u32, change: &Chang
 /// Removes a flow from the microflow cache. This happens whenever its record is removed, so a new connection, which has
 /// no record, need not check the microflow cache.
 #[inline(always)]
-fn forget(counters: &mut CpuCounters, header: &Header, plans: u32, key: &FlowKey) {
+fn invalidate_microflow(counters: &mut CpuCounters, header: &Header, plans: u32, key: &FlowKey) {
     let hash = flow_hash(FlowSeed(header.seed), key);
     if let Some(line) = line(hash, header) {
         Sought::new(hash, plans, coarse_ms(counters)).forget(line);
@@ -109,12 +109,14 @@ fn apply_to(entry: &mut FlowEntry, change: &Change) -> Changed {
             true
         }
         change::REMOVE => {
-            if (change.created_at == 0 || entry.created_at == change.created_at) && entry.last_seen_ms <= change.seen_ms {
-                return Changed::Over;
+            if (change.created_at == 0 || entry.created_at == change.created_at)
+                && entry.last_seen_ms <= change.seen_ms
+            {
+                return Changed::Remove;
             }
             false
         }
-        change::TAKE_OUT => return Changed::Over,
+        change::REMOVE_HALF_OPEN => return Changed::Remove,
         change::STALE => {
             entry.flags = entry.flags.with(FlowFlags::STALE, change.update != 0);
             true

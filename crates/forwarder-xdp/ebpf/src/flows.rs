@@ -15,8 +15,8 @@ const ANY: u64 = 0;
 /// Builds an IPv4 key from the words of a [`FlowKey`]. Each address is the last four bytes of its IPv4-mapped form.
 #[inline(always)]
 fn key4(words: [u64; 5]) -> Aligned<[u64; 2]> {
-    let [_, source, _, destination, ends] = words;
-    Aligned([(source >> 32) | (destination & (u64::MAX << 32)), ends & 0xff_ffff_ffff])
+    let [_, source, _, destination, tail] = words;
+    Aligned([(source >> 32) | (destination & (u64::MAX << 32)), tail & 0xff_ffff_ffff])
 }
 
 #[inline(always)]

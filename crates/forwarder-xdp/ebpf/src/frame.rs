@@ -46,36 +46,36 @@ impl XdpFrame<'_> {
         if offset > MAX_OFFSET {
             return None;
         }
-        let mut place = offset;
+        let mut ptr = offset;
         if is_val_statically_known(offset) {
             // The verifier tracks a constant offset without a mask.
-            place = place.wrapping_add(self.data());
-            return if place.wrapping_add(N) > self.end() { None } else { Some(place as *mut [u8; N]) };
+            ptr = ptr.wrapping_add(self.data());
+            return if ptr.wrapping_add(N) > self.end() { None } else { Some(ptr as *mut [u8; N]) };
         }
         // SAFETY: the assembly only does arithmetic. It keeps LLVM from dropping the mask, which only the verifier
         // needs, and from recomputing the address, which the verifier would not recognise as the one that was checked.
         unsafe {
             asm!(
-                "{place} &= 0x3fff",
-                "{place} += {data}",
-                place = inout(reg) place,
+                "{ptr} &= 0x3fff",
+                "{ptr} += {data}",
+                ptr = inout(reg) ptr,
                 data = in(reg) self.data(),
                 options(pure, nomem, nostack, preserves_flags)
             );
         }
-        if place.wrapping_add(N) > self.end() {
+        if ptr.wrapping_add(N) > self.end() {
             return None;
         }
-        Some(place as *mut [u8; N])
+        Some(ptr as *mut [u8; N])
     }
 }
 
 /// Reads `N` bytes in words. LLVM cannot assume any alignment, and would read them one by one.
 ///
 /// # Safety
-/// `place` must point to `N` bytes of a packet or map, whose bounds the verifier knows.
+/// `ptr` must point to `N` bytes of a packet or map, whose bounds the verifier knows.
 #[inline(always)]
-pub(crate) unsafe fn load<const N: usize>(place: *const [u8; N]) -> [u8; N] {
+pub(crate) unsafe fn load<const N: usize>(ptr: *const [u8; N]) -> [u8; N] {
     let mut bytes = [0; N];
     macro_rules! word {
         ($type:ty, $read:literal, $at:expr) => {{
@@ -83,7 +83,7 @@ pub(crate) unsafe fn load<const N: usize>(place: *const [u8; N]) -> [u8; N] {
             // SAFETY: the word is within the `N` bytes that the caller of `load` guarantees, and the CPU allows
             // unaligned access.
             unsafe {
-                asm!($read, out(reg) word, in(reg) place, const $at, options(pure, readonly, nostack, preserves_flags));
+                asm!($read, out(reg) word, in(reg) ptr, const $at, options(pure, readonly, nostack, preserves_flags));
                 bytes.as_mut_ptr().add($at).cast::<[u8; size_of::<$type>()]>().write((word as $type).to_ne_bytes());
             }
         }};
@@ -101,7 +101,7 @@ pub(crate) unsafe fn load<const N: usize>(place: *const [u8; N]) -> [u8; N] {
     let mut at = N / 4 * 4;
     while at < N {
         // SAFETY: `at` is within the `N` bytes that the caller guarantees.
-        unsafe { bytes.as_mut_ptr().add(at).write(*place.cast::<u8>().add(at)) };
+        unsafe { bytes.as_mut_ptr().add(at).write(*ptr.cast::<u8>().add(at)) };
         at += 1;
     }
     bytes
@@ -117,12 +117,12 @@ pub(crate) fn read<const N: usize>(bytes: &[u8; N]) -> [u8; N] {
 /// Writes `N` bytes in words, as [`load`] reads them.
 ///
 /// # Safety
-/// `place` must point to `N` bytes of the packet, whose bounds the verifier knows.
+/// `ptr` must point to `N` bytes of the packet, whose bounds the verifier knows.
 #[inline(always)]
-unsafe fn store<const N: usize>(place: *mut [u8; N], bytes: [u8; N]) {
+unsafe fn store<const N: usize>(ptr: *mut [u8; N], bytes: [u8; N]) {
     if N >= 64 {
         // SAFETY: the caller guarantees that the `N` bytes are writable.
-        unsafe { *place = bytes };
+        unsafe { *ptr = bytes };
         return;
     }
     macro_rules! word {
@@ -130,7 +130,7 @@ unsafe fn store<const N: usize>(place: *mut [u8; N], bytes: [u8; N]) {
             // SAFETY: the word is within the `N` bytes that the caller of `store` guarantees.
             unsafe {
                 let word = <$type>::from_ne_bytes(bytes.as_ptr().add($at).cast::<[u8; size_of::<$type>()]>().read());
-                asm!($write, in(reg) place, const $at, in(reg) u64::from(word), options(nostack, preserves_flags));
+                asm!($write, in(reg) ptr, const $at, in(reg) u64::from(word), options(nostack, preserves_flags));
             }
         }};
     }
@@ -168,7 +168,7 @@ unsafe fn store<const N: usize>(place: *mut [u8; N], bytes: [u8; N]) {
     let mut at = N / 2 * 2;
     while at < N {
         // SAFETY: `at` is within the `N` bytes that the caller guarantees.
-        unsafe { place.cast::<u8>().add(at).write(*bytes.as_ptr().add(at)) };
+        unsafe { ptr.cast::<u8>().add(at).write(*bytes.as_ptr().add(at)) };
         at += 1;
     }
 }
@@ -181,9 +181,9 @@ impl Reader for XdpFrame<'_> {
 
     #[inline(always)]
     fn read<const N: usize>(&self, offset: usize) -> Option<[u8; N]> {
-        let place = self.at::<N>(offset)?;
+        let ptr = self.at::<N>(offset)?;
         // SAFETY: `at` has checked the range against the frame's end.
-        Some(unsafe { load(place) })
+        Some(unsafe { load(ptr) })
     }
 }
 
@@ -191,9 +191,9 @@ impl Frame for XdpFrame<'_> {
     #[inline(always)]
     fn write<const N: usize>(&mut self, offset: usize, bytes: [u8; N]) -> bool {
         match self.at::<N>(offset) {
-            Some(place) => {
+            Some(ptr) => {
                 // SAFETY: `at` has checked the range against the frame's end.
-                unsafe { store(place, bytes) };
+                unsafe { store(ptr, bytes) };
                 true
             }
             None => false,

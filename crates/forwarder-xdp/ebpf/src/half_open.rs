@@ -9,8 +9,8 @@ use phalanx_flow::{FlowEntry, FlowKey, FlowSeed, flow_hash};
 
 use crate::abi::{CpuCounters, Header, written};
 use crate::flows::count_written;
+use crate::half_open_set::{Candidates, HalfOpenFlow, HalfOpenSet, Order, SET_FLOWS, set_of, tag_of};
 use crate::maps::HALF_OPEN;
-use crate::sets::{Candidates, HalfOpenFlow, HalfOpenSet, Order, SET_FLOWS, set_of, tag_of};
 use crate::tables::in_map;
 
 /// The number of attempts to take a lock. They last a few microseconds, while a change takes less than a tenth of one.
@@ -35,9 +35,9 @@ pub(crate) enum Changed {
     No,
     Yes,
     /// The flow must be removed.
-    Over,
+    Remove,
     /// The flow must be inserted with this entry, as the newest in its set.
-    Anew(FlowEntry),
+    Insert(FlowEntry),
 }
 
 /// A set, together with the tag and key of the flow to look for.
@@ -53,10 +53,10 @@ struct Set {
 /// # Safety
 /// The pointer must be valid for writes.
 #[inline(always)]
-unsafe fn exchange(place: *mut u32, value: u32) -> u32 {
+unsafe fn exchange(ptr: *mut u32, value: u32) -> u32 {
     let mut value = value;
     // SAFETY: the caller guarantees that the word is writable.
-    unsafe { asm!("{0} = xchg32_32({1} + 0, {0})", inout(wreg) value, in(reg) place, options(nostack)) };
+    unsafe { asm!("{0} = xchg32_32({1} + 0, {0})", inout(wreg) value, in(reg) ptr, options(nostack)) };
     value
 }
 
@@ -65,11 +65,11 @@ unsafe fn exchange(place: *mut u32, value: u32) -> u32 {
 /// # Safety
 /// The pointer must be valid for reads and writes.
 #[inline(always)]
-unsafe fn read(place: *mut u32) -> u32 {
+unsafe fn read(ptr: *mut u32) -> u32 {
     let mut value = 0;
     // SAFETY: the caller guarantees that the word is writable. Adding zero leaves it unchanged.
     unsafe {
-        asm!("{0} = atomic_fetch_add((u32 *)({1} + 0), {0})", inout(wreg) value, in(reg) place, options(nostack));
+        asm!("{0} = atomic_fetch_add((u32 *)({1} + 0), {0})", inout(wreg) value, in(reg) ptr, options(nostack));
     }
     value
 }
@@ -83,7 +83,7 @@ unsafe fn load<T>(from: *const T) -> [u64; 5] {
     const { assert!(size_of::<T>() == 40 && align_of::<T>() == 8) };
     let from = from.cast::<u64>();
     // SAFETY: the caller guarantees that the five words are readable.
-    let word = |place| unsafe { from.add(place).read_volatile() };
+    let word = |index| unsafe { from.add(index).read_volatile() };
     [word(0), word(1), word(2), word(3), word(4)]
 }
 
@@ -94,9 +94,9 @@ unsafe fn load<T>(from: *const T) -> [u64; 5] {
 #[inline(always)]
 unsafe fn store<T>(to: *mut T, words: [u64; 5]) {
     const { assert!(size_of::<T>() == 40 && align_of::<T>() == 8) };
-    for (place, word) in words.into_iter().enumerate() {
+    for (index, word) in words.into_iter().enumerate() {
         // SAFETY: the caller guarantees that the five words are writable.
-        unsafe { to.cast::<u64>().add(place).write_volatile(word) };
+        unsafe { to.cast::<u64>().add(index).write_volatile(word) };
     }
 }
 
@@ -137,15 +137,15 @@ impl Set {
     }
 
     #[inline(always)]
-    fn number(&self, place: usize) -> *mut u32 {
+    fn number(&self, position: usize) -> *mut u32 {
         // SAFETY: callers pass a position below `SET_FLOWS`, so the pointer is within the set.
-        unsafe { (&raw mut (*self.at).numbers).cast::<u32>().add(place) }
+        unsafe { (&raw mut (*self.at).numbers).cast::<u32>().add(position) }
     }
 
     #[inline(always)]
-    fn flow(&self, place: usize) -> *mut HalfOpenFlow {
+    fn flow(&self, position: usize) -> *mut HalfOpenFlow {
         // SAFETY: callers pass a position below `SET_FLOWS`, so the pointer is within the set.
-        unsafe { (&raw mut (*self.at).flows).cast::<HalfOpenFlow>().add(place) }
+        unsafe { (&raw mut (*self.at).flows).cast::<HalfOpenFlow>().add(position) }
     }
 
     #[inline(always)]
@@ -168,13 +168,13 @@ impl Set {
     }
 
     #[inline(always)]
-    fn has_key(&self, place: usize) -> bool {
+    fn has_key(&self, position: usize) -> bool {
         // SAFETY: `flow` returns a pointer into the set.
-        let there = unsafe { load(&raw const (*self.flow(place)).key) };
+        let stored = unsafe { load(&raw const (*self.flow(position)).key) };
         // Compare in a loop, because for arrays LLVM would call a function that compares bytes.
         let mut word = 0;
-        while word < there.len() {
-            if there[word] != self.words[word] {
+        while word < stored.len() {
+            if stored[word] != self.words[word] {
                 return false;
             }
             word += 1;
@@ -184,14 +184,14 @@ impl Set {
 
     /// Returns the flow's position. The caller must hold the lock.
     #[inline(always)]
-    fn place(&self) -> Option<usize> {
+    fn position(&self) -> Option<usize> {
         let mut candidates = self.candidates();
         let mut tried = 0;
         while !candidates.is_empty() && tried < SET_FLOWS {
-            let place = candidates.first();
+            let position = candidates.first();
             // SAFETY: `number` returns a pointer into the set.
-            if unsafe { *self.number(place) } != 0 && self.has_key(place) {
-                return Some(place);
+            if unsafe { *self.number(position) } != 0 && self.has_key(position) {
+                return Some(position);
             }
             candidates = candidates.rest();
             tried += 1;
@@ -201,19 +201,19 @@ impl Set {
 
     /// Frees a position. The caller must hold the lock.
     #[inline(always)]
-    fn take_out(&self, place: usize) {
-        self.set_order(self.order().freed(place));
+    fn free(&self, position: usize) {
+        self.set_order(self.order().freed(position));
         // SAFETY: `number` returns a pointer into the set.
-        unsafe { exchange(self.number(place), 0) };
+        unsafe { exchange(self.number(position), 0) };
     }
 
     /// Inserts the flow at a free position, or in place of the oldest flow. The caller must hold the lock.
     #[inline(always)]
     fn put(&self, counters: &mut CpuCounters, entry: &FlowEntry) {
         let order = self.order();
-        let place = order.next();
+        let position = order.next();
         self.set_order(order.taken());
-        let number = self.number(place);
+        let number = self.number(position);
         // SAFETY: all pointers are within the set, and the lock excludes other writers.
         unsafe {
             if *number != 0 {
@@ -221,8 +221,8 @@ impl Set {
                 exchange(number, 0);
                 counters.half_open_evicted = counters.half_open_evicted.wrapping_add(1);
             }
-            (&raw mut (*self.at).tags).cast::<u16>().add(place).write_volatile(self.tag);
-            let flow = self.flow(place);
+            (&raw mut (*self.at).tags).cast::<u16>().add(position).write_volatile(self.tag);
+            let flow = self.flow(position);
             store(&raw mut (*flow).key, self.words);
             store(&raw mut (*flow).entry, load(entry));
             let count = match (*self.at).count.wrapping_add(1) {
@@ -250,7 +250,7 @@ pub(crate) fn put_new(
     if !set.lock() {
         return Put::Busy;
     }
-    let put = if set.place().is_some() {
+    let put = if set.position().is_some() {
         Put::Known
     } else {
         set.put(counters, entry);
@@ -267,15 +267,15 @@ pub(crate) fn find(header: &Header, key: &FlowKey) -> Option<(FlowEntry, *mut Fl
     let mut candidates = set.candidates();
     let mut tried = 0;
     while !candidates.is_empty() && tried < SET_FLOWS {
-        let place = candidates.first();
+        let position = candidates.first();
         // SAFETY: all pointers are within the set, which comes from a map lookup.
         unsafe {
-            let number = read(set.number(place));
-            if number != 0 && set.has_key(place) {
-                let entry = &raw mut (*set.flow(place)).entry;
+            let number = read(set.number(position));
+            if number != 0 && set.has_key(position) {
+                let entry = &raw mut (*set.flow(position)).entry;
                 let words = load(entry);
                 // The flow was evicted or replaced during the read.
-                if read(set.number(place)) != number {
+                if read(set.number(position)) != number {
                     return None;
                 }
                 // SAFETY: `FlowEntry` has the same size, and consists of integers that are valid for any bit pattern.
@@ -301,17 +301,17 @@ pub(crate) fn change(
     if !set.lock() {
         return false;
     }
-    let place = set.place();
+    let position = set.position();
     // SAFETY: the pointer is within the set. Without the lock, other CPUs write only timestamps and the stale flag.
-    let known = place.map(|place| unsafe { &mut (*set.flow(place)).entry });
+    let known = position.map(|position| unsafe { &mut (*set.flow(position)).entry });
     let seen_ms = known.as_ref().map_or(0, |entry| entry.last_seen_ms);
     let changed = change(known);
-    if let Some(place) = place
-        && matches!(changed, Changed::Over | Changed::Anew(_))
+    if let Some(position) = position
+        && matches!(changed, Changed::Remove | Changed::Insert(_))
     {
-        set.take_out(place);
+        set.free(position);
     }
-    if let Changed::Anew(mut entry) = changed {
+    if let Changed::Insert(mut entry) = changed {
         entry.last_seen_ms = entry.last_seen_ms.max(seen_ms);
         set.put(counters, &entry);
     }
@@ -322,11 +322,11 @@ pub(crate) fn change(
 /// Inserts or replaces a flow whose key is in memory. Returns false if another CPU held the set's lock for too long.
 #[inline(always)]
 pub(crate) fn put(counters: &mut CpuCounters, header: &Header, key: &FlowKey, entry: &FlowEntry) -> bool {
-    change(counters, header, key, |_| Changed::Anew(*entry))
+    change(counters, header, key, |_| Changed::Insert(*entry))
 }
 
 /// Removes a flow whose key is in memory.
 #[inline(always)]
 pub(crate) fn remove(counters: &mut CpuCounters, header: &Header, key: &FlowKey) {
-    change(counters, header, key, |known| if known.is_some() { Changed::Over } else { Changed::No });
+    change(counters, header, key, |known| if known.is_some() { Changed::Remove } else { Changed::No });
 }

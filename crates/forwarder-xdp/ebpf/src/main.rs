@@ -17,17 +17,17 @@
 #[expect(dead_code, reason = "only the loader uses some items")]
 mod abi;
 mod apply;
+#[path = "../../src/backend_stats.rs"]
+#[expect(dead_code, reason = "only the loader uses some items")]
+mod backend_stats;
 mod flows;
 mod frame;
 mod half_open;
+#[path = "../../src/half_open_set.rs"]
+mod half_open_set;
 mod maps;
-#[path = "../../src/sets.rs"]
-mod sets;
 mod stages;
 mod tables;
-#[path = "../../src/tally.rs"]
-#[expect(dead_code, reason = "only the loader uses some items")]
-mod tally;
 
 #[cfg(not(test))]
 #[panic_handler]

@@ -9,12 +9,13 @@ use phalanx_flow::rules::PacketContext;
 use phalanx_flow::{FlowEntry, FlowKey, Row};
 
 use crate::abi::{
-    Backend, BackendName, CpuCounters, FRONT, FailedKey, FrontService, Header, Key4, MAX_BACKENDS, MAX_MEMBERS,
-    Member, MemberKey, NamedKey, PLANS, Ports, ROW_BLOCKS, ROWS, SLOTS, ServiceKey, ServiceValue, Written, stage,
+    Backend, BackendName, CpuCounters, FRONT, FailedKey, FrontService, Header, Key4, MAX_BACKENDS,
+    MAX_MEMBERS, Member, MemberKey, NamedKey, PLANS, Ports, ROW_BLOCKS, ROWS, SLOTS, ServiceKey,
+    ServiceValue, Written, stage,
 };
-use crate::sets::HalfOpenSet;
+use crate::backend_stats::{BackendStats, RowStarts};
+use crate::half_open_set::HalfOpenSet;
 use crate::tables::Lookups;
-use crate::tally::{Starts, Tally};
 
 /// The number of plans activated so far. Its lowest bit selects the active plan.
 #[map]
@@ -61,13 +62,13 @@ pub(crate) static ROW_TABLE: Array<Row> = Array::with_max_entries(ROW_BLOCKS * R
 pub(crate) static SLOT_TABLE: Array<u32> = Array::with_max_entries(2 * SLOTS, 0);
 /// `BPF_F_NO_PREALLOC`: entries are allocated on demand. An IPv4 entry then occupies two adjacent cache lines in memory
 /// that the kernel maps with huge pages, and a nearly empty table uses little memory.
-const ONE_BY_ONE: u32 = 1;
+const NO_PREALLOC: u32 = 1;
 /// IPv4 flows that are not half-open.
 #[map]
-pub(crate) static FLOWS4: HashMap<Key4, FlowEntry> = HashMap::with_max_entries(1024, ONE_BY_ONE);
+pub(crate) static FLOWS4: HashMap<Key4, FlowEntry> = HashMap::with_max_entries(1024, NO_PREALLOC);
 /// IPv6 flows that are not half-open.
 #[map]
-pub(crate) static FLOWS6: HashMap<FlowKey, FlowEntry> = HashMap::with_max_entries(1024, ONE_BY_ONE);
+pub(crate) static FLOWS6: HashMap<FlowKey, FlowEntry> = HashMap::with_max_entries(1024, NO_PREALLOC);
 /// `BPF_F_MMAPABLE`: the daemon can map the array into its memory.
 const MAPPABLE: u32 = 1 << 10;
 /// Half-open flows: see [`crate::half_open`].
@@ -98,12 +99,12 @@ pub(crate) static COUNTERS: PerCpuArray<CpuCounters> = PerCpuArray::with_max_ent
 /// The per-CPU number of writes to each flow table. Not pinned.
 #[map]
 pub(crate) static WRITTEN: PerCpuArray<Written> = PerCpuArray::with_max_entries(1, 0);
-/// The per-CPU traffic counters by service and backend, and in `STARTS` each service's row: see [`crate::tally`].
+/// The per-CPU traffic counters by service and backend, and in `STARTS` each service's row: see [`crate::backend_stats`].
 /// Neither is pinned.
 #[map]
-pub(crate) static TALLIES: PerCpuArray<Tally> = PerCpuArray::with_max_entries(1, 0);
+pub(crate) static TALLIES: PerCpuArray<BackendStats> = PerCpuArray::with_max_entries(1, 0);
 #[map]
-pub(crate) static STARTS: Array<Starts> = Array::with_max_entries(PLANS, 0);
+pub(crate) static STARTS: Array<RowStarts> = Array::with_max_entries(PLANS, 0);
 /// The state that stages pass to each other.
 #[map]
 pub(crate) static WORK: PerCpuArray<Work> = PerCpuArray::with_max_entries(1, 0);
@@ -116,9 +117,9 @@ impl Work {
     #[inline(always)]
     pub(crate) fn keep(&mut self, packet: &Packet, words: [u64; 5]) {
         let key = (&raw mut self.packet.key).cast::<u64>();
-        for (place, word) in words.into_iter().enumerate() {
+        for (index, word) in words.into_iter().enumerate() {
             // SAFETY: a key consists of five aligned words.
-            unsafe { key.add(place).write_volatile(word) };
+            unsafe { key.add(index).write_volatile(word) };
         }
         let kept = &mut self.packet;
         kept.kind = packet.kind;

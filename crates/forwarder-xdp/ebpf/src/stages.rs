@@ -1,10 +1,10 @@
 //! The stages, each of which is a separate program, and their shared helpers.
 
-mod answer;
 mod decide;
-mod enter;
+mod entry;
 mod open;
 mod record;
+mod reply;
 mod send;
 mod syn;
 
@@ -17,8 +17,8 @@ use phalanx_flow::decide::Outcome;
 use phalanx_flow::microflow_cache::{Line, line_of};
 
 use crate::abi::{CpuCounters, DROP_REASONS, Header, OUTCOME_COUNTERS};
+use crate::backend_stats::{BackendStats, bucket_of};
 use crate::maps::{COUNTERS, HEADERS, INDEX, STAGES, STARTS, TALLIES, WORK, Work};
-use crate::tally::{Tally, place_of};
 
 /// `BPF_RB_NO_WAKEUP`: the daemon polls for events and need not be woken.
 const NO_WAKEUP: u64 = 1;
@@ -44,12 +44,12 @@ pub(crate) fn header(plan: u32) -> Option<&'static Header> {
 #[inline(always)]
 pub(crate) fn line(hash: u64, header: &Header) -> Option<&'static mut Line> {
     // SAFETY: other CPUs read and write whole words, each of which is a self-contained entry.
-    INDEX.get_ptr_mut(line_of(hash, header.index_bits)).map(|line| unsafe { &mut *line })
+    INDEX.get_ptr_mut(line_of(hash, header.microflow_bits)).map(|line| unsafe { &mut *line })
 }
 
 /// Tail-calls another stage. Returns only if the call fails.
 #[inline(always)]
-fn go(ctx: &XdpContext, stage: u32) -> u32 {
+fn tail_call(ctx: &XdpContext, stage: u32) -> u32 {
     // SAFETY: the context comes from the kernel.
     unsafe { STAGES.tail_call(ctx, stage) };
     if let Some(counters) = counters() {
@@ -74,8 +74,8 @@ const _: () = assert!(OUTCOME_COUNTERS == 16 && DROP_REASONS == 16);
 
 #[inline(always)]
 fn count(counters: &mut CpuCounters, outcome: Outcome) {
-    if let Some(place) = counters.outcomes.get_mut(below_16(outcome as usize)) {
-        *place = place.wrapping_add(1);
+    if let Some(counter) = counters.outcomes.get_mut(below_16(outcome as usize)) {
+        *counter = counter.wrapping_add(1);
     }
 }
 
@@ -83,24 +83,24 @@ fn count(counters: &mut CpuCounters, outcome: Outcome) {
 #[inline(always)]
 fn count_hit(counters: &mut CpuCounters, is_learned: bool) {
     let outcome = if is_learned { Outcome::CacheHit } else { Outcome::Hit };
-    let place = &mut counters.outcomes[outcome as usize];
-    *place = place.wrapping_add(1);
+    let counter = &mut counters.outcomes[outcome as usize];
+    *counter = counter.wrapping_add(1);
 }
 
 /// Returns the counters for a backend of the service in the flow key `words`.
 #[inline(always)]
-fn tally(plan: u32, words: [u64; 5], backend: BackendIndex) -> Option<&'static mut Tally> {
+fn stats(plan: u32, words: [u64; 5], backend: BackendIndex) -> Option<&'static mut BackendStats> {
     let starts = STARTS.get(plan)?;
-    let [_, _, first, second, ends] = words;
-    let start = starts.starts.get(place_of(starts.multiplier, first, second, ends >> 16))?;
+    let [_, _, first, second, tail] = words;
+    let start = starts.starts.get(bucket_of(starts.multiplier, first, second, tail >> 16))?;
     // SAFETY: the map is per-CPU, and an XDP program runs to completion on one CPU.
-    TALLIES.get_ptr_mut(start.wrapping_add(backend.0)).map(|tally| unsafe { &mut *tally })
+    TALLIES.get_ptr_mut(start.wrapping_add(backend.0)).map(|stats| unsafe { &mut *stats })
 }
 
 #[inline(always)]
 fn drop(counters: &mut CpuCounters, reason: usize) -> u32 {
-    if let Some(place) = counters.drops.get_mut(below_16(reason)) {
-        *place = place.wrapping_add(1);
+    if let Some(counter) = counters.drops.get_mut(below_16(reason)) {
+        *counter = counter.wrapping_add(1);
     }
     XDP_DROP
 }

@@ -9,24 +9,27 @@ use phalanx_flow::decide::{Began, Choice, Local, Service, ServiceMatch, Tables};
 use phalanx_flow::entry::low;
 use phalanx_flow::hash::RowFunction;
 use phalanx_flow::member::Liveness;
-use phalanx_flow::{TIMESTAMP_MS_BITS, BackendIndex, FlowEntry, FlowKey, FlowSeed, MemberId, MemberSlot, Row, flow_hash};
+use phalanx_flow::{
+    BackendIndex, FlowEntry, FlowKey, FlowSeed, MemberId, MemberSlot, Row, TIMESTAMP_MS_BITS, flow_hash,
+};
 
 use crate::abi::{
-    BackendName, CRC8_ROWS, CpuCounters, FRONT, FailedKey, Header, LEARNS, MAX_BACKENDS, MAX_MEMBERS, MemberKey, NEW_SUSPECT, NO_BLOCK,
-    SITE_FROM, SITES_FROM, NamedKey, ROWS, SLOTS, ServiceKey, ServiceValue, REMAPPED, front_place,
+    BackendName, CACHE_FILL, CRC8_ROWS, CpuCounters, FRONT, FailedKey, Header, MAX_BACKENDS, MAX_MEMBERS,
+    MemberKey, NEW_SUSPECT, NO_BLOCK, NamedKey, REMAPPED, ROWS, SITE_MASK_SHIFT, SITE_SHIFT, SLOTS,
+    ServiceKey, ServiceValue, front_index,
 };
 use crate::flows;
 use crate::frame::read;
 use crate::half_open;
 use crate::maps::{
-    BACKEND_NAMES, CACHE, FAILED, FRAGMENTS, FRONT_SERVICES, LEASE, MEMBER_SLOTS, MEMBERS, NAMED, ROW_TABLE, SERVICES, SLOT_TABLE,
-    STANDS_IN,
+    BACKEND_NAMES, CACHE, FAILED, FRAGMENTS, FRONT_SERVICES, LEASE, MEMBER_SLOTS, MEMBERS, NAMED, ROW_TABLE,
+    SERVICES, SLOT_TABLE, STANDS_IN,
 };
 
 /// The table in which an entry was found.
 #[derive(Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
-pub(crate) enum Place {
+pub(crate) enum FoundIn {
     Nowhere,
     Flows,
     HalfOpen,
@@ -46,7 +49,7 @@ pub(crate) struct Lookups {
     /// The [`FlowEntry::last_passed_ms`] of the entry that was found.
     pub(crate) passed_ms: Cell<u32>,
     /// The table that has that entry.
-    pub(crate) place: Cell<Place>,
+    pub(crate) found_in: Cell<FoundIn>,
 }
 
 // SAFETY: each CPU has its own, and an XDP program runs to its end on the CPU where it began.
@@ -59,7 +62,7 @@ impl Lookups {
             block: Cell::new(NO_BLOCK),
             earlier: Cell::new(NO_BLOCK),
             passed_ms: Cell::new(0),
-            place: Cell::new(Place::Nowhere),
+            found_in: Cell::new(FoundIn::Nowhere),
         }
     }
 }
@@ -167,7 +170,13 @@ pub(crate) fn coarse_ms(counters: &mut CpuCounters) -> u64 {
 
 impl<'a, const FAST: bool> View<'a, FAST> {
     #[inline(always)]
-    pub(crate) fn new(header: &'static Header, plan: u32, now_ms: u64, words: [u64; 5], lookups: &'a Lookups) -> Self {
+    pub(crate) fn new(
+        header: &'static Header,
+        plan: u32,
+        now_ms: u64,
+        words: [u64; 5],
+        lookups: &'a Lookups,
+    ) -> Self {
         Self { header, plan, now_ms, words, found: Cell::new(None), lookups }
     }
 
@@ -211,9 +220,9 @@ impl<'a, const FAST: bool> View<'a, FAST> {
 
     /// Remembers in which table an entry was found, and returns the entry.
     #[inline(always)]
-    fn read(&self, place: Place, entry: FlowEntry) -> Option<FlowEntry> {
+    fn read(&self, found_in: FoundIn, entry: FlowEntry) -> Option<FlowEntry> {
         if !FAST {
-            self.lookups.place.set(place);
+            self.lookups.found_in.set(found_in);
             self.lookups.passed_ms.set(entry.last_passed_ms);
         }
         Some(entry)
@@ -257,11 +266,11 @@ impl<const FAST: bool> Tables for View<'_, FAST> {
             leased: self.now_ms < until_ms,
             site: match self.header.row_mask {
                 CRC8_ROWS => 0,
-                word => (word >> SITE_FROM) as u8,
+                word => (word >> SITE_SHIFT) as u8,
             },
             seed: FlowSeed(self.header.seed),
             now_ms: self.now_ms,
-            learns: self.header.flags & LEARNS != 0,
+            learns: self.header.flags & CACHE_FILL != 0,
         }
     }
 
@@ -277,11 +286,11 @@ impl<const FAST: bool> Tables for View<'_, FAST> {
 
     #[inline(always)]
     fn service(&self, key: &FlowKey) -> ServiceMatch {
-        let [_, _, a, b, ends] = if FAST { self.words } else { in_map(key) };
+        let [_, _, a, b, tail] = if FAST { self.words } else { in_map(key) };
         // Destination port, protocol and plan, as in a `ServiceKey`.
-        let rest = (ends >> 16) as u32 & 0xff_ffff | self.plan << 24;
-        let place = self.plan.wrapping_mul(FRONT).wrapping_add(front_place(a, b, (ends >> 16) as u16));
-        if let Some(front) = FRONT_SERVICES.get(place)
+        let rest = (tail >> 16) as u32 & 0xff_ffff | self.plan << 24;
+        let index = self.plan.wrapping_mul(FRONT).wrapping_add(front_index(a, b, (tail >> 16) as u16));
+        if let Some(front) = FRONT_SERVICES.get(index)
             && halves(&read(&front.address)) == (a, b)
             && u32::from_ne_bytes(read(&front.rest)) == rest
         {
@@ -309,7 +318,7 @@ impl<const FAST: bool> Tables for View<'_, FAST> {
             CRC8_ROWS if FAST => RowFunction::Crc8.row_of(&self.key(key.family), hash, site),
             CRC8_ROWS => RowFunction::Crc8.row_of(key, hash, site),
             word => {
-                let (mask, sites) = (word & 0xffff, word >> SITES_FROM & 0xff);
+                let (mask, sites) = (word & 0xffff, word >> SITE_MASK_SHIFT & 0xff);
                 RowFunction::Rendezvous { mask, sites }.row_of(key, hash, site)
             }
         }
@@ -363,14 +372,14 @@ impl<const FAST: bool> Tables for View<'_, FAST> {
             None if FAST => return None,
             None => {
                 let (entry, _) = half_open::find(self.header, key)?;
-                return self.read(Place::HalfOpen, entry);
+                return self.read(FoundIn::HalfOpen, entry);
             }
         };
         if FAST {
             self.found.set(Some(found));
         }
         // SAFETY: the kernel keeps the element's memory valid. Other CPUs may write individual fields concurrently.
-        self.read(Place::Flows, unsafe { *found })
+        self.read(FoundIn::Flows, unsafe { *found })
     }
 
     #[inline(always)]
@@ -384,10 +393,10 @@ impl<const FAST: bool> Tables for View<'_, FAST> {
         // SAFETY: the pointer comes from a map lookup. Other CPUs may write individual fields concurrently.
         let entry = unsafe { *CACHE.get_ptr_mut(key)? };
         // An entry in a flow table takes precedence, so keep its lookup results.
-        if !FAST && self.lookups.place.get() != Place::Nowhere {
+        if !FAST && self.lookups.found_in.get() != FoundIn::Nowhere {
             return Some(entry);
         }
-        self.read(Place::Cache, entry)
+        self.read(FoundIn::Cache, entry)
     }
 
     #[inline(always)]
@@ -398,7 +407,8 @@ impl<const FAST: bool> Tables for View<'_, FAST> {
     #[inline(always)]
     fn consistent(&self, _service: u32, slot: u16, began: Began) -> Choice {
         // The decision always asks about the service that it looked up last, whose blocks are in `lookups`.
-        let block = if matches!(began, Began::Now) { self.lookups.block.get() } else { self.lookups.earlier.get() };
+        let block =
+            if matches!(began, Began::Now) { self.lookups.block.get() } else { self.lookups.earlier.get() };
         let at = block.wrapping_mul(SLOTS).wrapping_add(u32::from(slot));
         match SLOT_TABLE.get(at) {
             Some(&value) if value | REMAPPED != u32::MAX => {

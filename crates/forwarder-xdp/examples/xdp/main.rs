@@ -7,9 +7,9 @@
 //! Each object runs in its own network namespace, which ends with the process. See docs/performance.md.
 //! `--only NAME --object ONE --object OTHER` compares builds of the program in one run.
 
+mod contender;
 mod report;
-mod rival;
-mod site;
+mod testbed;
 
 use std::error::Error;
 use std::io::ErrorKind;
@@ -21,7 +21,7 @@ use phalanx_forwarder::conformance::frames::frame;
 
 use crate::abi::{Config, DIRECT, HANDED_OFF};
 use crate::report::Report;
-use crate::site::{Site, Subject, pin_to};
+use crate::testbed::{Subject, Testbed, pin_to};
 
 #[path = "../../bench/abi.rs"]
 mod abi;
@@ -32,7 +32,7 @@ type Result<T> = std::result::Result<T, Box<dyn Error>>;
 const ROUNDS: usize = 60;
 /// All programs are reloaded after this many rounds, because the ratios depend on where the kernel places them in
 /// memory.
-const ROUNDS_A_LOAD: usize = 12;
+const ROUNDS_PER_LOAD: usize = 12;
 /// The number of packets in one measurement. Each call also has a fixed cost of about 25 ms.
 const PACKETS: u32 = 60_000;
 /// The number of packets in a measurement of new flows. The event ring has room for one event each, in case an object
@@ -42,7 +42,7 @@ const NEW_FLOWS: u32 = 40_000;
 /// this process starves until the ring is full. Frames are then missing at the sink, and the measurement is invalid.
 const TRIES: u32 = 5;
 /// Longer than the lifetime of a microflow cache entry.
-const SILENCE: Duration = Duration::from_millis(1_100);
+const IDLE_TIME: Duration = Duration::from_millis(1_100);
 /// The number of live frames that the kernel sends per batch.
 const BATCH: u32 = 64;
 
@@ -177,25 +177,25 @@ fn main() -> Result<()> {
     if objects.is_empty() {
         objects.push(None);
     }
-    let mut sites = load(&objects)?;
+    let mut testbeds = load(&objects)?;
     if !json {
         println!(
             "The kernel's maps take {} bytes for each flow of a full table.\n",
-            sites[0].bytes_a_flow()?
+            testbeds[0].bytes_per_flow()?
         );
     }
     let live = cases.iter().find(|case| case.live).copied();
-    if live.is_some_and(|case| measure(&mut sites[0], &case).is_err_and(|error| not_permitted(&*error))) {
+    if live.is_some_and(|case| measure(&mut testbeds[0], &case).is_err_and(|error| not_permitted(&*error))) {
         eprintln!("this kernel does not permit test runs with live frames: they are left out");
         cases.retain(|case| !case.live);
     }
-    let mut reports: Vec<Report> = sites.iter().map(|_| Report::new(cases.clone())).collect();
+    let mut reports: Vec<Report> = testbeds.iter().map(|_| Report::new(cases.clone())).collect();
     for round in 0..rounds {
-        if round > 0 && round % ROUNDS_A_LOAD == 0 {
-            sites = load(&objects)?;
+        if round > 0 && round % ROUNDS_PER_LOAD == 0 {
+            testbeds = load(&objects)?;
         }
-        for (site, report) in sites.iter_mut().zip(&mut reports) {
-            report.add(&measure_round(site, &cases, round)?);
+        for (testbed, report) in testbeds.iter_mut().zip(&mut reports) {
+            report.add(&measure_round(testbed, &cases, round)?);
         }
     }
     for (object, report) in objects.iter().zip(reports) {
@@ -213,16 +213,16 @@ fn main() -> Result<()> {
 
 /// Builds a testbed for each object, where `None` is the built-in one. They take turns in each round, so that noise
 /// affects all alike.
-fn load(objects: &[Option<PathBuf>]) -> Result<Vec<Site>> {
-    objects.iter().cloned().map(Site::build).collect()
+fn load(objects: &[Option<PathBuf>]) -> Result<Vec<Testbed>> {
+    objects.iter().cloned().map(Testbed::build).collect()
 }
 
-fn measure_round(site: &mut Site, cases: &[Case], round: usize) -> Result<Vec<Measured>> {
+fn measure_round(testbed: &mut Testbed, cases: &[Case], round: usize) -> Result<Vec<Measured>> {
     let mut measured = vec![Measured::default(); cases.len()];
     for turn in 0..cases.len() {
         // Rotate the order, so that no case consistently benefits from what its predecessor left in the CPU caches.
-        let place = (turn + round * 7) % cases.len();
-        measured[place] = measure_again(site, &cases[place])?;
+        let index = (turn + round * 7) % cases.len();
+        measured[index] = measure_with_retries(testbed, &cases[index])?;
     }
     Ok(measured)
 }
@@ -253,11 +253,11 @@ pub(crate) struct Measured {
 }
 
 /// Calls [`measure`], and retries if the measurement was disturbed.
-fn measure_again(site: &mut Site, case: &Case) -> Result<Measured> {
+fn measure_with_retries(testbed: &mut Testbed, case: &Case) -> Result<Measured> {
     let mut tries = 0;
     loop {
         tries += 1;
-        match measure(site, case) {
+        match measure(testbed, case) {
             Err(error) if tries < TRIES => eprintln!("{}: {error}: once more", case.name),
             result => return result,
         }
@@ -265,14 +265,14 @@ fn measure_again(site: &mut Site, case: &Case) -> Result<Measured> {
 }
 
 /// The input of a test run.
-pub(crate) struct Offer {
+pub(crate) struct TestInput {
     bytes: Vec<u8>,
     config: Config,
     /// `struct xdp_md`.
     context: Vec<u8>,
 }
 
-impl Offer {
+impl TestInput {
     /// Returns the options for a test run of `packets` packets, without live frames.
     fn options(&self, packets: u32) -> TestRunOptions<'_> {
         let mut options = TestRunOptions::new();
@@ -283,59 +283,61 @@ impl Offer {
     }
 }
 
-fn offer(site: &Site, case: &Case) -> Result<Offer> {
+fn test_input(testbed: &Testbed, case: &Case) -> Result<TestInput> {
     let bytes = frame(case.line);
     let new = case.line == SYN;
     let mut config = Config {
         mask: (1 << case.flows) - 1,
         length: u32::try_from(bytes.len())?,
         // SYNs come from addresses that have no recorded flows.
-        source: if new { site::STRANGERS } else { site::CLIENTS },
+        source: if new { testbed::NEW_CLIENTS } else { testbed::CLIENTS },
         target: case.subject as u32,
-        interface: site.near(case.subject),
+        interface: testbed.near(case.subject),
         ..Config::default()
     };
     let headers = if case.handed_off() { HANDED_OFF } else { DIRECT };
-    for (place, word) in bytes[..headers].chunks(8).enumerate() {
+    for (index, word) in bytes[..headers].chunks(8).enumerate() {
         let mut whole = [0; 8];
         whole[..word.len()].copy_from_slice(word);
-        config.head[place] = u64::from_ne_bytes(whole);
+        config.head[index] = u64::from_ne_bytes(whole);
     }
     // The program must see its own interface as the ingress, so that it uses `XDP_TX` instead of a redirect.
-    let context = [0, config.length, 0, site.far(case.subject), 0, 0].map(u32::to_ne_bytes).concat();
-    Ok(Offer { bytes, config, context })
+    let context = [0, config.length, 0, testbed.far(case.subject), 0, 0].map(u32::to_ne_bytes).concat();
+    Ok(TestInput { bytes, config, context })
 }
 
-fn measure(site: &mut Site, case: &Case) -> Result<Measured> {
+fn measure(testbed: &mut Testbed, case: &Case) -> Result<Measured> {
     let packets = if case.line == SYN { NEW_FLOWS } else { PACKETS };
-    let offered = offer(site, case)?;
-    let config = offered.config;
-    site.enter()?;
-    site.configure(config)?;
-    site.forget_events();
+    let input = test_input(testbed, case)?;
+    let config = input.config;
+    testbed.enter()?;
+    testbed.configure(config)?;
+    testbed.drain_events();
     let name = match (case.live, case.handed_off()) {
         (false, false) => "harness",
         (false, true) => "harness_in",
         (true, false) => "generate",
         (true, true) => "generate_in",
     };
-    site.empty_sinks()?;
+    testbed.empty_sinks()?;
     if let Some(in_use) = case.in_use {
         // Let the microflow cache entries of the previous case expire, or they would do so during this one.
-        std::thread::sleep(SILENCE);
-        site.configure(Config { mask: (1 << in_use) - 1, in_order: 1, ..config })?;
-        site.program(name)?.test_run(offered.options(1 << in_use))?;
-        site.configure(config)?;
+        std::thread::sleep(IDLE_TIME);
+        testbed.configure(Config { mask: (1 << in_use) - 1, in_order: 1, ..config })?;
+        testbed.program(name)?.test_run(input.options(1 << in_use))?;
+        testbed.configure(config)?;
     }
-    let program: &Xdp = site.program(name)?;
-    let mut options = offered.options(packets);
+    let program: &Xdp = testbed.program(name)?;
+    let mut options = input.options(packets);
     if case.live {
         options.attrs = TestRunAttrs::new().xdp_live_frames(BATCH);
         options.ctx_in = None;
     }
     let started = Instant::now();
     let result = if case.contested {
-        site.rival.beside(&offer(site, &Case { line: HANDED, ..*case })?, || program.test_run(options))??
+        testbed
+            .contender
+            .beside(&test_input(testbed, &Case { line: HANDED, ..*case })?, || program.test_run(options))??
     } else {
         program.test_run(options)?
     };
@@ -350,7 +352,7 @@ fn measure(site: &mut Site, case: &Case) -> Result<Measured> {
     }
     // The last frames may still be in flight.
     std::thread::sleep(Duration::from_millis(1));
-    let (arrived, apart) = site.sunk()?;
+    let (arrived, apart) = testbed.sink_stats()?;
     if arrived * 10 < u64::from(packets) * 9 {
         return Err(format!("of {packets} frames of {} {arrived} arrived", case.name).into());
     }

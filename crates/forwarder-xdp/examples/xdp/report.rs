@@ -45,53 +45,53 @@ impl Report {
         self.calls.push(measured.iter().map(|measured| measured.call).collect());
     }
 
-    fn place(&self, name: &str, flows: u32, live: bool) -> usize {
+    fn index(&self, name: &str, flows: u32, live: bool) -> usize {
         let found =
             self.cases.iter().position(|case| case.name == name && case.flows == flows && case.live == live);
         found.expect("the reference is among the cases")
     }
 
-    fn gross(&self, place: usize) -> Spread {
-        Spread::of(self.rounds.iter().map(|round| round[place]))
+    fn gross(&self, index: usize) -> Spread {
+        Spread::of(self.rounds.iter().map(|round| round[index]))
     }
 
     /// Returns the index of the case that measures the harness alone, with an empty program.
     fn harness(&self, case: &Case) -> usize {
-        self.place(if case.handed_off() { "harness alone, handed off" } else { "harness alone" }, 0, false)
+        self.index(if case.handed_off() { "harness alone, handed off" } else { "harness alone" }, 0, false)
     }
 
-    fn net(&self, place: usize) -> Spread {
-        let harness = self.harness(&self.cases[place]);
-        Spread::of(self.rounds.iter().map(|round| round[place] - round[harness]))
+    fn net(&self, index: usize) -> Spread {
+        let harness = self.harness(&self.cases[index]);
+        Spread::of(self.rounds.iter().map(|round| round[index] - round[harness]))
     }
 
     /// Returns the case's time relative to its reference, with and without the cost of the harness. With live frames it
     /// returns only the ratio of the packet rates.
-    fn ratios(&self, place: usize) -> Option<(Spread, Option<Spread>)> {
-        let case = &self.cases[place];
+    fn ratios(&self, index: usize) -> Option<(Spread, Option<Spread>)> {
+        let case = &self.cases[index];
         let (name, flows, _) = case.reference?;
-        let reference = self.place(name, flows, case.live);
+        let reference = self.index(name, flows, case.live);
         if case.live {
-            return Some((Spread::of(self.rounds.iter().map(|round| round[reference] / round[place])), None));
+            return Some((Spread::of(self.rounds.iter().map(|round| round[reference] / round[index])), None));
         }
         let (own, its) = (self.harness(case), self.harness(&self.cases[reference]));
-        let gross = Spread::of(self.rounds.iter().map(|round| round[place] / round[reference]));
+        let gross = Spread::of(self.rounds.iter().map(|round| round[index] / round[reference]));
         let net = Spread::of(
-            self.rounds.iter().map(|round| (round[place] - round[own]) / (round[reference] - round[its])),
+            self.rounds.iter().map(|round| (round[index] - round[own]) / (round[reference] - round[its])),
         );
         Some((gross, Some(net)))
     }
 
     /// Returns two packet rate ratios for live frames: to the reference, including the fixed cost of the call, and to
     /// the minimal program with the same number of flows.
-    fn live_ratios(&self, place: usize) -> (String, String) {
-        let case = &self.cases[place];
+    fn live_ratios(&self, index: usize) -> (String, String) {
+        let case = &self.cases[index];
         let ratio = |rounds: &[Vec<f64>], reference: usize| {
-            Spread::of(rounds.iter().map(|round| round[reference] / round[place])).show(2)
+            Spread::of(rounds.iter().map(|round| round[reference] / round[index])).show(2)
         };
         let whole = case
             .reference
-            .map_or(String::new(), |(name, flows, _)| ratio(&self.calls, self.place(name, flows, true)));
+            .map_or(String::new(), |(name, flows, _)| ratio(&self.calls, self.index(name, flows, true)));
         let minimal = self.cases.iter().position(|other| {
             other.live && other.flows == case.flows && other.name == "minimal" && case.name != "minimal"
         });
@@ -107,8 +107,8 @@ impl Report {
         );
         println!("| test run | flows | ns gross | ns net | beside | ratio gross | ratio net | target |");
         println!("|---|---|---|---|---|---|---|---|");
-        for (place, case) in self.cases.iter().enumerate().filter(|(_, case)| !case.live) {
-            let (beside, gross, net, target) = match (case.reference, self.ratios(place)) {
+        for (index, case) in self.cases.iter().enumerate().filter(|(_, case)| !case.live) {
+            let (beside, gross, net, target) = match (case.reference, self.ratios(index)) {
                 (Some((name, flows, target)), Some((gross, net))) => (
                     format!("{name}, {}", count(flows)),
                     gross.show(2),
@@ -121,17 +121,17 @@ impl Report {
                 "| {} | {} | {} | {} | {beside} | {gross} | {net} | {target} |",
                 case.name,
                 count(case.flows),
-                self.gross(place).show(0),
-                self.net(place).show(0),
+                self.gross(index).show(0),
+                self.net(index).show(0),
             );
         }
         println!(
             "\n| live frames | flows | M packets/s | beside | ratio | ratio with the calls | ratio to minimal | target |"
         );
         println!("|---|---|---|---|---|---|---|---|");
-        for (place, case) in self.cases.iter().enumerate().filter(|(_, case)| case.live) {
-            let rate = Spread::of(self.rounds.iter().map(|round| 1e3 / round[place]));
-            let (beside, ratio, target) = match (case.reference, self.ratios(place)) {
+        for (index, case) in self.cases.iter().enumerate().filter(|(_, case)| case.live) {
+            let rate = Spread::of(self.rounds.iter().map(|round| 1e3 / round[index]));
+            let (beside, ratio, target) = match (case.reference, self.ratios(index)) {
                 (Some((name, flows, target)), Some((ratio, _))) => (
                     format!("{name}, {}", count(flows)),
                     ratio.show(2),
@@ -139,7 +139,7 @@ impl Report {
                 ),
                 _ => Default::default(),
             };
-            let (whole, minimal) = self.live_ratios(place);
+            let (whole, minimal) = self.live_ratios(index);
             println!(
                 "| {} | {} | {} | {beside} | {ratio} | {whole} | {minimal} | {target} |",
                 case.name,
@@ -154,19 +154,19 @@ impl Report {
             .cases
             .iter()
             .enumerate()
-            .map(|(place, case)| {
+            .map(|(index, case)| {
                 let mut value = serde_json::json!({
                     "name": case.name,
                     "subject": format!("{:?}", case.subject),
                     "flows": 1_u32 << case.flows,
                     "live_frames": case.live,
-                    "gross_ns": self.gross(place).json(),
+                    "gross_ns": self.gross(index).json(),
                 });
                 if !case.live {
-                    value["net_ns"] = self.net(place).json();
+                    value["net_ns"] = self.net(index).json();
                 }
                 if let (Some((name, flows, target)), Some((gross, net))) =
-                    (case.reference, self.ratios(place))
+                    (case.reference, self.ratios(index))
                 {
                     value["reference"] = serde_json::json!({ "name": name, "flows": 1_u32 << flows });
                     value["ratio"] = gross.json();

@@ -5,8 +5,8 @@ use phalanx_flow::decide::OUTCOMES;
 /// The number of outcome counters. It is a power of two, so that a mask keeps an index in bounds.
 pub const OUTCOME_COUNTERS: usize = 16;
 /// The spare outcome counter that counts hand-offs to remote sites. [`CpuCounters`] is pinned and cannot gain a field.
-pub const HANDOFFS_ABROAD: usize = OUTCOME_COUNTERS - 1;
-const _: () = assert!(OUTCOMES <= HANDOFFS_ABROAD);
+pub const HANDOFFS_REMOTE: usize = OUTCOME_COUNTERS - 1;
+const _: () = assert!(OUTCOMES <= HANDOFFS_REMOTE);
 /// The number of drop counters. They are indexed by `phalanx_forwarder::Drop`.
 pub const DROP_REASONS: usize = 16;
 

@@ -158,11 +158,11 @@ pub mod change {
     /// Inserts a half-open entry, replacing any half-open entry of the flow.
     pub const PUT: u32 = 5;
     /// Removes the flow from the half-open table.
-    pub const TAKE_OUT: u32 = 6;
+    pub const REMOVE_HALF_OPEN: u32 = 6;
     /// Marks the entry as stale if `update` is not 0, and clears the mark otherwise.
     pub const STALE: u32 = 7;
     /// Removes the flow from the microflow cache.
-    pub const UNINDEX: u32 = 8;
+    pub const INVALIDATE_MICROFLOW: u32 = 8;
 }
 
 /// The maximum number of changes in one run of [`APPLY`](super::APPLY).

@@ -1,6 +1,6 @@
 //! Packets that the program punts to the daemon.
 
-/// The reasons for a punt, as stored in [`PuntHead::why`].
+/// The reasons for a punt, as stored in [`PuntHeader::why`].
 pub mod punt {
     /// The packet exceeds the path MTU. The daemon fragments it or sends an ICMP error.
     pub const TOO_BIG: u8 = 1;
@@ -27,7 +27,7 @@ pub const LARGE_PUNT_BYTES: usize = PUNT_BYTES + (1 << 16);
 #[repr(C)]
 pub struct Punt<const BYTES: usize> {
     /// The decision.
-    pub head: PuntHead,
+    pub head: PuntHeader,
     /// The frame.
     pub frame: [u8; BYTES],
 }
@@ -35,7 +35,7 @@ pub struct Punt<const BYTES: usize> {
 /// The decision for a punted packet.
 #[derive(Clone, Copy, Debug)]
 #[repr(C)]
-pub struct PuntHead {
+pub struct PuntHeader {
     /// The flow's hash.
     pub hash: u64,
     /// See [`Arrival::meta`](phalanx_flow::Arrival::meta).
@@ -75,10 +75,10 @@ pub struct PuntHead {
     pub rows_or_bypassed: u32,
 }
 
-const _: () = assert!(size_of::<PuntHead>() == 56 && core::mem::offset_of!(Punt<1>, frame) == 56);
+const _: () = assert!(size_of::<PuntHeader>() == 56 && core::mem::offset_of!(Punt<1>, frame) == 56);
 
 #[cfg(not(target_arch = "bpf"))]
-impl PuntHead {
+impl PuntHeader {
     /// Splits a [`Punt`] of any size into its header and its frame. Returns `None` if `bytes` is too short.
     pub fn from_bytes(bytes: &[u8]) -> Option<(Self, &[u8])> {
         let (head, frame) = bytes.split_at_checked(size_of::<Self>())?;

@@ -30,8 +30,8 @@ pub(super) fn write(table: &Map<u32, u32>, block: usize, values: &[u32]) -> io::
         let keys: Vec<u32> = (block as u32 * SLOTS..).take(values.len()).collect();
         return table.put_all(&keys, values);
     };
-    for ([place, _], value) in mapping.elements().iter().zip(values) {
-        place.store(*value, Ordering::Relaxed);
+    for ([element, _], value) in mapping.elements().iter().zip(values) {
+        element.store(*value, Ordering::Relaxed);
     }
     Ok(())
 }

@@ -3,11 +3,11 @@
 use aya_ebpf::bindings::xdp_action::{XDP_DROP, XDP_PASS};
 use aya_ebpf::macros::xdp;
 use aya_ebpf::programs::XdpContext;
-use phalanx_flow::decide::{Action, Decision, DropReason};
 use phalanx_flow::Verdict;
+use phalanx_flow::decide::{Action, Decision, DropReason};
 use phalanx_flow::rules::{gather, resolve};
 
-use super::{count, counters, drop, go, header, work};
+use super::{count, counters, drop, header, tail_call, work};
 use crate::abi::{CpuCounters, drops, punt, stage};
 use crate::maps::Work;
 use crate::tables::{Lookups, View, coarse_ms};
@@ -23,7 +23,7 @@ pub fn phalanx_gather(ctx: XdpContext) -> u32 {
     work.now_ms = coarse_ms(counters);
     let view = View::<false>::new(header, work.plan, work.now_ms, [0; 5], &work.lookups);
     if gather(&mut work.context, &mut work.decision, &work.packet, &work.arrival, &view) {
-        return go(&ctx, stage::RESOLVE);
+        return tail_call(&ctx, stage::RESOLVE);
     }
     finish(&ctx, counters, work)
 }
@@ -43,8 +43,8 @@ pub fn phalanx_resolve(ctx: XdpContext) -> u32 {
 #[inline(always)]
 fn finish(ctx: &XdpContext, counters: &mut CpuCounters, work: &mut Work) -> u32 {
     count(counters, work.decision.outcome);
-    if is_to_be_recorded(&work.decision, &work.lookups) {
-        return go(ctx, stage::RECORD);
+    if needs_recording(&work.decision, &work.lookups) {
+        return tail_call(ctx, stage::RECORD);
     }
     carry_out(ctx, counters, work)
 }
@@ -52,7 +52,7 @@ fn finish(ctx: &XdpContext, counters: &mut CpuCounters, work: &mut Work) -> u32 
 /// Returns true if the decision changes a table. Most packets arrive in the same clock tick as an earlier packet of
 /// their flow, and change nothing.
 #[inline(always)]
-fn is_to_be_recorded(decision: &Decision, lookups: &Lookups) -> bool {
+fn needs_recording(decision: &Decision, lookups: &Lookups) -> bool {
     let acts = match decision.action {
         Action::Keep => false,
         Action::Update | Action::UpdateCache => lookups.passed_ms.get() != decision.entry.last_passed_ms,
@@ -65,21 +65,21 @@ fn is_to_be_recorded(decision: &Decision, lookups: &Lookups) -> bool {
 #[inline(always)]
 pub(super) fn carry_out(ctx: &XdpContext, counters: &mut CpuCounters, work: &mut Work) -> u32 {
     match work.decision.verdict {
-        Verdict::Forward(_) => go(ctx, stage::FORWARD),
-        Verdict::HandOff(_) => go(ctx, stage::HAND_OFF),
-        Verdict::EchoReply if work.bare == 0 => go(ctx, stage::REPLY),
+        Verdict::Forward(_) => tail_call(ctx, stage::FORWARD),
+        Verdict::HandOff(_) => tail_call(ctx, stage::HAND_OFF),
+        Verdict::EchoReply if work.bare == 0 => tail_call(ctx, stage::REPLY),
         Verdict::EchoReply => {
             work.why = punt::ECHO;
-            go(ctx, stage::PUNT)
+            tail_call(ctx, stage::PUNT)
         }
         // Resets are rare and short-lived, so user space builds them.
         Verdict::Reset => {
             work.why = punt::RESET;
-            go(ctx, stage::PUNT)
+            tail_call(ctx, stage::PUNT)
         }
         Verdict::Hold => {
             work.why = punt::HOLD;
-            go(ctx, stage::PUNT)
+            tail_call(ctx, stage::PUNT)
         }
         Verdict::Pass if work.arrival.hops == 0 => XDP_PASS,
         // The sender of the hand-off has a service that this member's configuration lacks.

@@ -10,7 +10,7 @@ use phalanx_flow::encap::{HandOffError, HandOffFlags, OpenError, open, parse_han
 use phalanx_flow::packet::Reader as _;
 use phalanx_flow::{Arrival, FlowEntry};
 
-use super::{count, counters, drop, go, header, work};
+use super::{count, counters, drop, header, tail_call, work};
 use crate::abi::{CpuCounters, EVENT_ECHO, RawEvent, drops, stage};
 use crate::frame::XdpFrame;
 use crate::maps::{EVENTS, Work};
@@ -60,7 +60,7 @@ fn decapsulate(ctx: &XdpContext, counters: &mut CpuCounters, work: &mut Work) ->
             counters.handoffs_in = counters.handoffs_in.wrapping_add(1);
             work.packet = packet;
             work.bare = 1;
-            return go(ctx, stage::GATHER);
+            return tail_call(ctx, stage::GATHER);
         }
         Err(OpenError::Parse(_)) => drops::MALFORMED,
         Err(OpenError::NoRoom | OpenError::Congestion) => drops::BAD_HANDOFF,
@@ -87,18 +87,18 @@ fn echo_in(
     if !flags.has(HandOffFlags::ECHO_REPLY) {
         // The offset is never zero, because at least an Ethernet header precedes the token.
         work.echo = inner as u32;
-        return go(ctx, stage::REPLY);
+        return tail_call(ctx, stage::REPLY);
     }
     if let Some(mut event) = EVENTS.reserve::<RawEvent>(0) {
-        let place = event.as_mut_ptr();
+        let ptr = event.as_mut_ptr();
         // SAFETY: the reservation has the size of a `RawEvent`, and every byte of it is written.
         unsafe {
-            (*place).key = work.packet.key;
-            (*place).entry = FlowEntry { created_at: u64::from_be_bytes(token), ..EMPTY };
-            (*place).kind = EVENT_ECHO;
-            (*place).at_once = 0;
-            (*place).token = 0;
-            (*place).learner = 0;
+            (*ptr).key = work.packet.key;
+            (*ptr).entry = FlowEntry { created_at: u64::from_be_bytes(token), ..EMPTY };
+            (*ptr).kind = EVENT_ECHO;
+            (*ptr).at_once = 0;
+            (*ptr).token = 0;
+            (*ptr).learner = 0;
         }
         event.submit(0);
     } else {

@@ -16,7 +16,7 @@ use crate::abi::{CpuCounters, FRAGMENT_LIFE_MS, Header, Ports, RawEvent};
 use crate::flows;
 use crate::half_open;
 use crate::maps::{CACHE, EVENTS, FRAGMENTS, Work};
-use crate::tables::{Place, coarse_ms};
+use crate::tables::{FoundIn, coarse_ms};
 
 /// `BPF_ANY`: insert or overwrite.
 const ANY: u64 = 0;
@@ -28,7 +28,7 @@ pub fn phalanx_record(ctx: XdpContext) -> u32 {
     let (Some(counters), Some(work)) = (counters(), work()) else { return XDP_DROP };
     let Some(header) = header(work.plan) else { return XDP_DROP };
     record(counters, header, work);
-    note(counters, header, work);
+    update_microflow_cache(counters, header, work);
     carry_out(&ctx, counters, work)
 }
 
@@ -45,18 +45,18 @@ fn record(counters: &mut CpuCounters, header: &Header, work: &Work) {
     if decision.erase_cache && header.caching != 0 {
         let _ = CACHE.remove(&decision.key);
     }
-    let (mut full, mut moved_on) = (false, false);
+    let (mut full, mut promoted) = (false, false);
     match decision.action {
         Action::Keep => {}
         // The record comes from another member.
         Action::Insert if decision.entry.state != FlowState::HalfOpen as u8 => {
-            moved_on = flows::insert(&decision.key, &decision.entry);
-            full = !moved_on;
+            promoted = flows::insert(&decision.key, &decision.entry);
+            full = !promoted;
         }
         Action::Insert => {
             // A new connection reuses the tuple, so remove the old record. A hit in the cache implies a lookup in the
             // flow table.
-            if matches!(work.lookups.place.get(), Place::Flows | Place::Cache) {
+            if matches!(work.lookups.found_in.get(), FoundIn::Flows | FoundIn::Cache) {
                 flows::remove(&decision.key);
             }
             full = !half_open::put(counters, header, &decision.key, &decision.entry);
@@ -64,19 +64,20 @@ fn record(counters: &mut CpuCounters, header: &Header, work: &Work) {
         // The flow is no longer half-open. If the flow table is full, it stays in the half-open table and no event is
         // sent.
         Action::Update
-            if matches!(work.lookups.place.get(), Place::HalfOpen) && decision.entry.state != FlowState::HalfOpen as u8 =>
+            if matches!(work.lookups.found_in.get(), FoundIn::HalfOpen)
+                && decision.entry.state != FlowState::HalfOpen as u8 =>
         {
-            moved_on = flows::insert(&decision.key, &decision.entry);
-            full = !moved_on;
+            promoted = flows::insert(&decision.key, &decision.entry);
+            full = !promoted;
             if full {
-                update(header, decision, Place::HalfOpen);
+                update(header, decision, FoundIn::HalfOpen);
             }
         }
-        Action::Update => update(header, decision, work.lookups.place.get()),
-        Action::UpdateCache => update(header, decision, Place::Cache),
+        Action::Update => update(header, decision, work.lookups.found_in.get()),
+        Action::UpdateCache => update(header, decision, FoundIn::Cache),
         Action::Await => flows::cache(&decision.key, &decision.entry),
     }
-    if moved_on {
+    if promoted {
         half_open::remove(counters, header, &decision.key);
     }
     if full {
@@ -84,13 +85,13 @@ fn record(counters: &mut CpuCounters, header: &Header, work: &Work) {
         return;
     }
     if let Some(kind) = decision.event {
-        tell(counters, kind, decision.at_once, work.arrival.learner, &decision.key, &decision.entry);
+        send_event(counters, kind, decision.at_once, work.arrival.learner, &decision.key, &decision.entry);
     }
 }
 
 /// Updates the microflow cache.
 #[inline(always)]
-fn note(counters: &mut CpuCounters, header: &Header, work: &Work) {
+fn update_microflow_cache(counters: &mut CpuCounters, header: &Header, work: &Work) {
     let decision = &work.decision;
     let Some(line) = line(decision.hash, header) else { return };
     let sought = Sought::new(decision.hash, work.plans, coarse_ms(counters));
@@ -106,14 +107,14 @@ fn note(counters: &mut CpuCounters, header: &Header, work: &Work) {
 /// follow the whole decision once for each table. The creation time and backend are left alone, since the daemon may
 /// have changed them.
 #[inline(always)]
-fn update(header: &Header, decision: &Decision, place: Place) {
+fn update(header: &Header, decision: &Decision, found_in: FoundIn) {
     let FlowEntry { last_seen_ms, last_reported_ms, last_passed_ms, flags, .. } = decision.entry;
-    let is_former = flags.has(FlowFlags::STALE);
-    let found = match place {
-        Place::Nowhere => None,
-        Place::Flows => flows::find_in_map(&decision.key),
-        Place::Cache => CACHE.get_ptr_mut(&decision.key),
-        Place::HalfOpen => {
+    let is_stale = flags.has(FlowFlags::STALE);
+    let found = match found_in {
+        FoundIn::Nowhere => None,
+        FoundIn::Flows => flows::find_in_map(&decision.key),
+        FoundIn::Cache => CACHE.get_ptr_mut(&decision.key),
+        FoundIn::HalfOpen => {
             // The entry may have been evicted since. For a flow that stays half-open, only these fields change.
             if let Some((_, entry)) = half_open::find(header, &decision.key) {
                 // SAFETY: the pointer comes from a map lookup, which the verifier checks.
@@ -121,7 +122,7 @@ fn update(header: &Header, decision: &Decision, place: Place) {
                     (*entry).last_seen_ms = last_seen_ms;
                     (*entry).last_reported_ms = last_reported_ms;
                     (*entry).last_passed_ms = last_passed_ms;
-                    (*entry).flags = (*entry).flags.with(FlowFlags::STALE, is_former);
+                    (*entry).flags = (*entry).flags.with(FlowFlags::STALE, is_stale);
                 }
             }
             None
@@ -140,7 +141,7 @@ fn update(header: &Header, decision: &Decision, place: Place) {
                 (*entry).state = decision.entry.state;
                 (*entry).flags = flags;
             } else {
-                (*entry).flags = (*entry).flags.with(FlowFlags::STALE, is_former);
+                (*entry).flags = (*entry).flags.with(FlowFlags::STALE, is_stale);
             }
         }
     }
@@ -148,7 +149,7 @@ fn update(header: &Header, decision: &Decision, place: Place) {
 
 /// Reports a flow event to the daemon.
 #[inline(always)]
-pub(super) fn tell(
+pub(super) fn send_event(
     counters: &mut CpuCounters,
     kind: FlowEventKind,
     at_once: bool,
@@ -163,15 +164,15 @@ pub(super) fn tell(
         counters.events_lost = counters.events_lost.wrapping_add(1);
         return;
     };
-    let place = event.as_mut_ptr();
+    let ptr = event.as_mut_ptr();
     // SAFETY: the reservation has the size of a `RawEvent`, and every byte of it is written.
     unsafe {
-        copy(&raw mut (*place).key, key);
-        copy(&raw mut (*place).entry, entry);
+        copy(&raw mut (*ptr).key, key);
+        copy(&raw mut (*ptr).entry, entry);
         // The last eight bytes: `kind`, `at_once`, `token` and `learner`.
-        let told = kind as u64 | (at_once as u64) << 8;
-        let rest = told | (learner.token as u64) << 16 | (learner.member.0 as u64) << 32;
-        (&raw mut (*place).kind).cast::<u64>().write(rest);
+        let flags = kind as u64 | (at_once as u64) << 8;
+        let rest = flags | (learner.token as u64) << 16 | (learner.member.0 as u64) << 32;
+        (&raw mut (*ptr).kind).cast::<u64>().write(rest);
     }
     event.submit(NO_WAKEUP);
 }

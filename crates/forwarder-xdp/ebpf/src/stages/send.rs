@@ -8,10 +8,10 @@ use aya_ebpf::programs::XdpContext;
 use phalanx_flow::encap::{EncapError, HandOffHeader, LinkHeader, Outer, encapsulate, hand_off};
 use phalanx_flow::{BackendIndex, Learner, MemberId, MemberSlot, Method, Verdict};
 
-use super::{counters, drop, go, header, tally, work};
+use super::{counters, drop, header, stats, tail_call, work};
 use crate::abi::{
-    BY_DAEMON, Backend, CpuCounters, FibLookup, Hop, LOOPBACK, MAX_BACKENDS, MAX_MEMBERS, Member, drops, punt,
-    stage,
+    BY_DAEMON, Backend, CpuCounters, FibLookup, Hop, LOOPBACK, MAX_BACKENDS, MAX_MEMBERS, Member, drops,
+    punt, stage,
 };
 use crate::frame::{XdpFrame, load};
 use crate::maps::{BACKENDS, MEMBERS, Work};
@@ -23,30 +23,31 @@ pub fn phalanx_forward(ctx: XdpContext) -> u32 {
     let (Some(counters), Some(work)) = (counters(), work()) else { return XDP_DROP };
     let Verdict::Forward(index) = work.decision.verdict else { return XDP_DROP };
     let Some(backend) = backend(work.plan, index) else { return drop(counters, drops::NO_NEXT_HOP) };
-    let mut tally = tally(work.plan, in_map(&work.decision.key), index);
-    if let Some(tally) = &mut tally
+    let mut stats = stats(work.plan, in_map(&work.decision.key), index);
+    if let Some(stats) = &mut stats
         && work.decision.begins_connection(&work.packet)
     {
-        tally.connections = tally.connections.wrapping_add(1);
+        stats.connections = stats.connections.wrapping_add(1);
     }
     let mut hop = backend.hop;
     let Some(method) = Method::from_u8(backend.method) else { return drop(counters, drops::NO_NEXT_HOP) };
     // A FIB lookup may return a router, which would send an `l2` packet back. Only the daemon knows which backends are
     // on-link.
     let is_unknown = method == Method::L2 && hop.interface == 0;
-    if is_unknown || !has_way(&ctx, counters, backend.family, &backend.source, &backend.address, &mut hop) {
+    if is_unknown || !resolve_hop(&ctx, counters, backend.family, &backend.source, &backend.address, &mut hop)
+    {
         work.why = punt::NO_NEXT_HOP;
-        return go(&ctx, stage::PUNT);
+        return tail_call(&ctx, stage::PUNT);
     }
     let port = u16::from_be_bytes(backend.port_be);
     let outer = Outer::new(method, backend.family, backend.source, backend.address, port, work.decision.hash);
     let mut frame = XdpFrame { ctx: &ctx };
     let wrapped = encapsulate(&mut frame, &work.packet, &outer, hop.mtu, &link(&hop));
     // A punted packet is counted by the daemon.
-    if let Some(tally) = tally
+    if let Some(stats) = stats
         && wrapped.is_ok()
     {
-        tally.count(work.packet.l3_length);
+        stats.count(work.packet.l3_length);
     }
     sent(&ctx, counters, work, &hop, wrapped)
 }
@@ -59,11 +60,13 @@ pub fn phalanx_hand_off(ctx: XdpContext) -> u32 {
     let Verdict::HandOff(to) = work.decision.verdict else { return XDP_DROP };
     let Some(member) = member(work.plan, to.to) else { return drop(counters, drops::NO_NEXT_HOP) };
     let mut hop = member.hop;
-    if !has_way(&ctx, counters, member.family, &header.local_address, &member.address, &mut hop) {
+    if !resolve_hop(&ctx, counters, member.family, &header.local_address, &member.address, &mut hop) {
         work.why = punt::NO_NEXT_HOP;
-        return go(&ctx, stage::PUNT);
+        return tail_call(&ctx, stage::PUNT);
     }
-    let mut geneve = HandOffHeader::new(to.hops, to.meta, header.cookies[0]).with_wire_version(to.wire_version).with_rows(to.rows);
+    let mut geneve = HandOffHeader::new(to.hops, to.meta, header.cookies[0])
+        .with_wire_version(to.wire_version)
+        .with_rows(to.rows);
     if let Some(local) = self::member(work.plan, MemberSlot(header.local_slot)) {
         geneve = geneve.with_sender(Learner { member: MemberId(local.id), token: to.token });
     }
@@ -80,8 +83,8 @@ pub fn phalanx_hand_off(ctx: XdpContext) -> u32 {
     let wrapped = hand_off(&mut frame, &work.packet, &geneve, &outer, hop.mtu, &link(&hop));
     // A punted packet is counted by the daemon.
     if wrapped.is_ok() {
-        let abroad = &mut counters.outcomes[crate::abi::HANDOFFS_ABROAD];
-        *abroad = abroad.wrapping_add(member.abroad.into());
+        let remote = &mut counters.outcomes[crate::abi::HANDOFFS_REMOTE];
+        *remote = remote.wrapping_add(member.remote.into());
     }
     sent(&ctx, counters, work, &hop, wrapped)
 }
@@ -89,7 +92,7 @@ pub fn phalanx_hand_off(ctx: XdpContext) -> u32 {
 /// Resolves the next hop if necessary, and returns true if the program can send to it. Otherwise the daemon sends the
 /// packet.
 #[inline(always)]
-fn has_way(
+fn resolve_hop(
     ctx: &XdpContext,
     counters: &mut CpuCounters,
     family: u8,
@@ -98,7 +101,9 @@ fn has_way(
     hop: &mut Hop,
 ) -> bool {
     let ingress = ctx.ingress_ifindex() as u32;
-    if ingress == LOOPBACK || hop.interface == 0 && !look_up(ctx, counters, family, source, destination, hop) {
+    if ingress == LOOPBACK
+        || hop.interface == 0 && !fib_lookup(ctx, counters, family, source, destination, hop)
+    {
         return false;
     }
     // A packet that leaves through its ingress interface uses `XDP_TX`, which every driver supports.
@@ -114,7 +119,7 @@ const FIB_SUCCESS: i64 = 0;
 /// Looks up a next hop that the plan lacks in the kernel's FIB, and returns true on success. This costs more than all
 /// other processing of a packet.
 #[inline(always)]
-fn look_up(
+fn fib_lookup(
     ctx: &XdpContext,
     counters: &mut CpuCounters,
     family: u8,
@@ -124,7 +129,7 @@ fn look_up(
 ) -> bool {
     counters.fib_lookups = counters.fib_lookups.wrapping_add(1);
     let ingress = ctx.ingress_ifindex() as u32;
-    let mut asked = FibLookup {
+    let mut lookup = FibLookup {
         family: if family == 4 { 2 } else { 10 },
         protocol: 0,
         ports: [0; 2],
@@ -140,26 +145,26 @@ fn look_up(
     if family == 4 {
         let [.., s0, s1, s2, s3] = *source;
         let [.., d0, d1, d2, d3] = *destination;
-        asked.source = [s0, s1, s2, s3, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0];
-        asked.destination = [d0, d1, d2, d3, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0];
+        lookup.source = [s0, s1, s2, s3, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0];
+        lookup.destination = [d0, d1, d2, d3, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0];
     } else {
-        asked.source = *source;
-        asked.destination = *destination;
+        lookup.source = *source;
+        lookup.destination = *destination;
     }
     let size = size_of::<FibLookup>() as i32;
     // The lookup always fails on a host that has IP forwarding disabled, whatever the flags (`bpf_ipv4_fib_lookup` in
     // net/core/filter.c, Linux 6.18). User space then resolves the next hop.
     // SAFETY: the context comes from the kernel, and the structure outlives the call.
-    let answer = unsafe { bpf_fib_lookup(ctx.ctx.cast(), (&raw mut asked).cast(), size, 0) };
-    if answer != FIB_SUCCESS {
+    let result = unsafe { bpf_fib_lookup(ctx.ctx.cast(), (&raw mut lookup).cast(), size, 0) };
+    if result != FIB_SUCCESS {
         return false;
     }
     *hop = Hop {
         // Only the daemon knows whether another interface supports XDP transmission.
-        interface: if asked.interface == ingress { ingress } else { asked.interface | BY_DAEMON },
-        mtu: asked.length_mtu,
-        source_mac: asked.source_mac,
-        destination_mac: asked.destination_mac,
+        interface: if lookup.interface == ingress { ingress } else { lookup.interface | BY_DAEMON },
+        mtu: lookup.length_mtu,
+        source_mac: lookup.source_mac,
+        destination_mac: lookup.destination_mac,
         reserved: [0; 2],
     };
     true
@@ -198,7 +203,7 @@ pub(super) fn link_in_words(hop: &'static Hop) -> LinkHeader {
 
 /// Sends the frame on the hop's interface.
 #[inline(always)]
-pub(super) fn leave(ctx: &XdpContext, hop: &Hop) -> u32 {
+pub(super) fn transmit(ctx: &XdpContext, hop: &Hop) -> u32 {
     if hop.interface == ctx.ingress_ifindex() as u32 {
         return XDP_TX;
     }
@@ -217,14 +222,14 @@ fn sent(
     wrapped: Result<(), EncapError>,
 ) -> u32 {
     match wrapped {
-        Ok(()) => leave(ctx, hop),
+        Ok(()) => transmit(ctx, hop),
         Err(EncapError::TooBig { .. }) => {
             work.why = punt::TOO_BIG;
-            go(ctx, stage::PUNT)
+            tail_call(ctx, stage::PUNT)
         }
         Err(EncapError::TtlExpired) => {
             work.why = punt::TTL;
-            go(ctx, stage::PUNT)
+            tail_call(ctx, stage::PUNT)
         }
         Err(EncapError::NoRoom) => drop(counters, drops::TRANSMIT),
     }

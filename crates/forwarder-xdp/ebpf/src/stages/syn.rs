@@ -8,23 +8,23 @@ use phalanx_flow::encap::{Outer, encapsulate, is_forwardable};
 use phalanx_flow::packet::{Packet, parse_plain};
 use phalanx_flow::{FlowEventKind, FlowKey, Learner, Method};
 
-use super::enter::start_work;
-use super::record::tell;
-use super::send::{backend, leave, link_in_words};
-use super::{count, counters, drop, go, header, tally};
+use super::entry::start_work;
+use super::record::send_event;
+use super::send::{backend, link_in_words, transmit};
+use super::{count, counters, drop, header, stats, tail_call};
 use crate::abi::{CpuCounters, Header, drops, stage};
 use crate::frame::{XdpFrame, read};
 use crate::half_open::{self, Put};
 use crate::maps::ACTIVE;
 use crate::tables::{Aligned, Lookups, View, coarse_ms, in_words, of_words};
 
-/// Handles an IPv4 SYN whose destination MAC address [`super::enter::phalanx`] has checked.
+/// Handles an IPv4 SYN whose destination MAC address [`super::entry::phalanx`] has checked.
 #[xdp]
 pub fn phalanx_syn4(ctx: XdpContext) -> u32 {
     syn::<4>(&ctx)
 }
 
-/// Handles an IPv6 SYN whose destination MAC address [`super::enter::phalanx`] has checked.
+/// Handles an IPv6 SYN whose destination MAC address [`super::entry::phalanx`] has checked.
 #[xdp]
 pub fn phalanx_syn6(ctx: XdpContext) -> u32 {
     syn::<6>(&ctx)
@@ -43,7 +43,7 @@ fn syn<const FAMILY: u8>(ctx: &XdpContext) -> u32 {
     }
     let Some(work) = start_work(plans) else { return XDP_DROP };
     work.keep(&packet, words);
-    go(ctx, stage::GATHER)
+    tail_call(ctx, stage::GATHER)
 }
 
 /// Records and forwards a new flow. Returns `None`, having changed nothing, if the full decision is needed.
@@ -73,7 +73,7 @@ fn record_and_send(
     if half_open::put_new(counters, header, new.hash, words, &new.entry) != Put::Done {
         return None;
     }
-    tell(counters, FlowEventKind::New, new.at_once, Learner::NONE, key, &new.entry);
+    send_event(counters, FlowEventKind::New, new.at_once, Learner::NONE, key, &new.entry);
     count(counters, Outcome::New);
     let port = u16::from_be_bytes(backend.port_be);
     let (source, destination) = (read(&backend.source), read(&backend.address));
@@ -83,9 +83,9 @@ fn record_and_send(
     if wrapped.is_err() {
         return Some(drop(counters, drops::TRANSMIT));
     }
-    if let Some(tally) = tally(plan, words, new.entry.backend) {
-        tally.count(packet.l3_length);
-        tally.connections = tally.connections.wrapping_add(1);
+    if let Some(stats) = stats(plan, words, new.entry.backend) {
+        stats.count(packet.l3_length);
+        stats.connections = stats.connections.wrapping_add(1);
     }
-    Some(leave(ctx, hop))
+    Some(transmit(ctx, hop))
 }

@@ -9,8 +9,8 @@ use phalanx_flow::microflow_cache::{Found, Sought, answers};
 use phalanx_flow::packet::{Fragment, Link, Packet, PacketKind, Reader as _, parse, parse_plain};
 use phalanx_flow::{Arrival, FlowSeed, Method, flow_hash};
 
-use super::send::{backend, leave, link_in_words};
-use super::{count, count_hit, counters, drop, go, header, line, tally, work};
+use super::send::{backend, link_in_words, transmit};
+use super::{count, count_hit, counters, drop, header, line, stats, tail_call, work};
 use crate::abi::{CpuCounters, Header, MAC_BITS, MAC_GROUP, MAX_MACS, drops, stage};
 use crate::frame::{XdpFrame, read};
 use crate::maps::{ACTIVE, Work};
@@ -24,13 +24,13 @@ pub fn phalanx(ctx: XdpContext) -> u32 {
     let Some(&plans) = ACTIVE.get(0) else { return XDP_PASS };
     let Some(header) = header(plans & 1) else { return XDP_PASS };
     let frame = XdpFrame { ctx: &ctx };
-    if !is_for_us(&frame, header, counters) {
+    if !has_local_mac(&frame, header, counters) {
         return XDP_PASS;
     }
     match parse_plain::<_, 4>(&frame) {
-        Some(packet) => plain(&ctx, counters, header, plans, packet),
+        Some(packet) => fast_path(&ctx, counters, header, plans, packet),
         None => match start_work(plans) {
-            Some(_) => go(&ctx, stage::V6),
+            Some(_) => tail_call(&ctx, stage::V6),
             None => XDP_DROP,
         },
     }
@@ -43,8 +43,8 @@ pub fn phalanx_v6(ctx: XdpContext) -> u32 {
     let plans = work.plans;
     let Some(header) = header(plans & 1) else { return XDP_DROP };
     match parse_plain::<_, 6>(&XdpFrame { ctx: &ctx }) {
-        Some(packet) => plain(&ctx, counters, header, plans, packet),
-        None => go(&ctx, stage::PARSE),
+        Some(packet) => fast_path(&ctx, counters, header, plans, packet),
+        None => tail_call(&ctx, stage::PARSE),
     }
 }
 
@@ -72,7 +72,7 @@ pub(super) fn start_work(plans: u32) -> Option<&'static mut Work> {
 /// Forwards a packet of a known flow without a tail call, and passes other packets to their stages. It is inlined once
 /// for each address family, which makes the family a constant.
 #[inline(always)]
-fn plain(
+fn fast_path(
     ctx: &XdpContext,
     counters: &mut CpuCounters,
     header: &'static Header,
@@ -80,7 +80,11 @@ fn plain(
     packet: Packet,
 ) -> u32 {
     if matches!(packet.kind, PacketKind::TcpSyn) {
-        return if packet.key.family == 4 { go(ctx, stage::SYN4) } else { go(ctx, stage::SYN6) };
+        return if packet.key.family == 4 {
+            tail_call(ctx, stage::SYN4)
+        } else {
+            tail_call(ctx, stage::SYN6)
+        };
     }
     let words = in_words(&packet.key);
     let packet = &Packet { key: of_words(words, packet.key.family), ..packet };
@@ -95,10 +99,10 @@ fn plain(
         Some(line) if answers(packet) => sought.find(line),
         _ => Found::NOTHING,
     };
-    let by_index = found.is_some();
-    let handed_off = !by_index && is_handed_off(packet, words, header);
+    let microflow_hit = found.is_some();
+    let handed_off = !microflow_hit && is_handed_off(packet, words, header);
     let mut reported = false;
-    if !by_index
+    if !microflow_hit
         && !handed_off
         && let Some(hit) = hit(packet, &view)
     {
@@ -112,20 +116,20 @@ fn plain(
         let (source, destination) = (read(&backend.source), read(&backend.address));
         let outer = Outer::new(method, backend.family, source, destination, port, hash);
         let hop = &backend.hop;
-        let tally = tally(plan, words, found.backend);
+        let stats = stats(plan, words, found.backend);
         match encapsulate(&mut XdpFrame { ctx }, packet, &outer, hop.mtu, &link_in_words(hop)) {
             Ok(()) => {
-                if !by_index {
+                if !microflow_hit {
                     view.touch(reported);
                     if let Some(line) = &mut line {
                         sought.note(line, found);
                     }
                 }
                 count_hit(counters, found.is_learned);
-                if let Some(tally) = tally {
-                    tally.count(packet.l3_length);
+                if let Some(stats) = stats {
+                    stats.count(packet.l3_length);
                 }
-                return leave(ctx, hop);
+                return transmit(ctx, hop);
             }
             Err(EncapError::NoRoom) => {
                 count_hit(counters, false);
@@ -138,7 +142,7 @@ fn plain(
     let Some(work) = start_work(plans) else { return XDP_DROP };
     work.keep(packet, words);
     // Two separate calls, because the kernel turns a tail call with a constant index into a direct jump.
-    if handed_off { go(ctx, stage::OPEN) } else { go(ctx, stage::GATHER) }
+    if handed_off { tail_call(ctx, stage::OPEN) } else { tail_call(ctx, stage::GATHER) }
 }
 
 /// Parses the packets that the fast path cannot parse.
@@ -154,7 +158,7 @@ pub fn phalanx_parse(ctx: XdpContext) -> u32 {
             let handed_off = is_handed_off(&packet, words, header);
             work.keep(&packet, words);
             // Two separate calls, because the kernel turns a tail call with a constant index into a direct jump.
-            if handed_off { go(&ctx, stage::OPEN) } else { go(&ctx, stage::GATHER) }
+            if handed_off { tail_call(&ctx, stage::OPEN) } else { tail_call(&ctx, stage::GATHER) }
         }
         Err(error) => {
             if error.family != 0 && is_service_address(&error.destination, plan) {
@@ -171,11 +175,11 @@ pub fn phalanx_parse(ctx: XdpContext) -> u32 {
 /// Returns true if the packet is addressed to this member's hand-off address and port.
 #[inline(always)]
 fn is_handed_off(packet: &Packet, words: [u64; 5], header: &Header) -> bool {
-    let [_, _, a, b, ends] = words;
+    let [_, _, a, b, tail] = words;
     // Without `opaque`, LLVM would specialise the following code on the packet's kind, with a copy for each exit.
     opaque(u64::from(matches!(packet.kind, PacketKind::Datagram))) != 0
         && matches!(packet.fragment, Fragment::Whole)
-        && (ends >> 16) as u16 == u16::from_ne_bytes(header.handoff_port_be)
+        && (tail >> 16) as u16 == u16::from_ne_bytes(header.handoff_port_be)
         && packet.key.family == header.local_family
         && (a, b) == halves(&read(&header.local_address))
 }
@@ -183,15 +187,15 @@ fn is_handed_off(packet: &Packet, words: [u64; 5], header: &Header) -> bool {
 /// Returns true if the frame's destination is a local MAC address. A switch floods frames for unknown addresses, and a
 /// port may be promiscuous. If members forwarded such frames, each would forward the others' copies again.
 #[inline(always)]
-fn is_for_us(frame: &XdpFrame<'_>, header: &Header, counters: &mut CpuCounters) -> bool {
+fn has_local_mac(frame: &XdpFrame<'_>, header: &Header, counters: &mut CpuCounters) -> bool {
     let Some(start) = frame.read::<8>(0) else { return false };
     let address = u64::from_le_bytes(start) & MAC_BITS;
-    let mut place = 0;
-    while place < MAX_MACS {
-        if header.macs.get(place) == Some(&address) {
+    let mut index = 0;
+    while index < MAX_MACS {
+        if header.macs.get(index) == Some(&address) {
             return true;
         }
-        place += 1;
+        index += 1;
     }
     if address & MAC_GROUP == 0 {
         counters.other_host = counters.other_host.wrapping_add(1);

@@ -89,15 +89,15 @@ impl Candidates {
     pub const fn first(self) -> usize {
         // Position `i` has bit 16 `i`, and position 4 + `i` has bit 16 `i` + 8. Shifted left by that bit number, this
         // constant has the position in its highest three bits.
-        const PLACES: u64 = {
-            let (mut places, mut place) = (0, 0);
-            while place < 4 {
-                places |= (place << 61 | (place + 4) << 53) >> (16 * place);
-                place += 1;
+        const POSITIONS: u64 = {
+            let (mut positions, mut position) = (0, 0);
+            while position < 4 {
+                positions |= (position << 61 | (position + 4) << 53) >> (16 * position);
+                position += 1;
             }
-            places
+            positions
         };
-        ((self.0 & self.0.wrapping_neg()).wrapping_mul(PLACES) >> 61) as usize
+        ((self.0 & self.0.wrapping_neg()).wrapping_mul(POSITIONS) >> 61) as usize
     }
 
     /// Returns the candidates without [`Self::first`].
@@ -129,19 +129,19 @@ impl Order {
         Self(self.0.rotate_right(4))
     }
 
-    /// Returns the order after `place` has been freed.
+    /// Returns the order after `position` has been freed.
     #[inline(always)]
-    pub const fn freed(self, place: usize) -> Self {
+    pub const fn freed(self, position: usize) -> Self {
         const ONES: u32 = 0x1111_1111;
         // Find the position as the lowest nibble that becomes zero. This avoids a loop, which the verifier would have
         // to follow.
-        let others = self.0 ^ (place as u32).wrapping_mul(ONES);
+        let others = self.0 ^ (position as u32).wrapping_mul(ONES);
         let found = others.wrapping_sub(ONES) & !others & (ONES << 3);
         let unit = ((found & found.wrapping_neg()) >> 3) as u64;
         let order = self.0 as u64;
         let before = order & unit.wrapping_sub(1);
         let after = order & !(unit << 4).wrapping_sub(1);
-        Self((after | before << 4 | place as u64) as u32)
+        Self((after | before << 4 | position as u64) as u32)
     }
 }
 
@@ -153,7 +153,7 @@ mod tests {
 
     /// Compares `Order` with a queue, over a pseudo-random sequence of insertions and removals.
     #[test]
-    fn the_order_is_that_of_a_queue_whose_free_places_come_first() {
+    fn order_matches_queue_with_free_positions_first() {
         let mut order = Order(Order::FIRST);
         let mut queue: VecDeque<usize> = (0..SET_FLOWS).collect();
         let mut state = 1_u64;
@@ -165,29 +165,29 @@ mod tests {
                 order = order.taken();
                 queue.rotate_left(1);
             } else {
-                let place = drawn & 7;
-                order = order.freed(place);
-                queue.retain(|other| *other != place);
-                queue.push_front(place);
+                let position = drawn & 7;
+                order = order.freed(position);
+                queue.retain(|other| *other != position);
+                queue.push_front(position);
             }
         }
-        let places = (0..SET_FLOWS).scan(order, |order, _| {
+        let positions = (0..SET_FLOWS).scan(order, |order, _| {
             let next = order.next();
             *order = order.taken();
             Some(next)
         });
-        assert_eq!(places.collect::<VecDeque<_>>(), queue);
+        assert_eq!(positions.collect::<VecDeque<_>>(), queue);
     }
 
     #[test]
-    fn the_candidates_are_the_places_with_the_tag_and_hardly_any_other() {
+    fn candidates_include_all_matching_tags() {
         let mut state = 1_u64;
         for _ in 0..10_000 {
             state = state.wrapping_mul(0x9e37_79b9_7f4a_7c15).wrapping_add(1);
             // Use tags that are often equal or differ by one, since a borrow can then turn a neighbour into a
             // candidate.
-            let tags: [u16; SET_FLOWS] = std::array::from_fn(|place| {
-                0xfffe_u16.wrapping_add(((state >> (20 + 2 * place)) & 3) as u16)
+            let tags: [u16; SET_FLOWS] = std::array::from_fn(|position| {
+                0xfffe_u16.wrapping_add(((state >> (20 + 2 * position)) & 3) as u16)
             });
             let words = tags.as_chunks::<4>().0;
             let word = |tags: &[u16; 4]| tags.iter().rev().fold(0, |word, tag| word << 16 | u64::from(*tag));
@@ -197,17 +197,17 @@ mod tests {
                 found.push(candidates.first());
                 candidates = candidates.rest();
             }
-            for (place, tag) in tags.into_iter().enumerate() {
-                let times = found.iter().filter(|other| **other == place).count();
-                assert!(times == 1 || times == 0 && tag != 0xffff, "{place} of {tags:x?}: {found:?}");
-                assert!(times == 0 || tag == 0xffff || tag == 0xfffe, "{place} of {tags:x?}: {found:?}");
+            for (position, tag) in tags.into_iter().enumerate() {
+                let times = found.iter().filter(|other| **other == position).count();
+                assert!(times == 1 || times == 0 && tag != 0xffff, "{position} of {tags:x?}: {found:?}");
+                assert!(times == 0 || tag == 0xffff || tag == 0xfffe, "{position} of {tags:x?}: {found:?}");
             }
         }
         assert!(Candidates::new([0, 0], 1).is_empty());
     }
 
     #[test]
-    fn every_set_is_chosen_by_as_many_hashes_and_none_beyond_the_last() {
+    fn hashes_spread_evenly_over_sets() {
         for sets in [1, 3, 128, 8192] {
             let chosen = |part: u64| set_of(part << 32, sets);
             assert_eq!((chosen(0), chosen(u64::from(u32::MAX))), (0, sets - 1));

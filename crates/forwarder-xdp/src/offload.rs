@@ -21,7 +21,7 @@ const UDP_CHECKSUM: usize = 6;
 /// One in 65,536 complete checksums also equals that sum. Completing it again yields the same value.
 pub(crate) fn finish_checksum(frame: &mut [u8], link: Link) {
     let Ok(packet) = parse(&*frame, link) else { return };
-    let place = match packet.key.protocol {
+    let offset = match packet.key.protocol {
         TCP => TCP_CHECKSUM,
         UDP => UDP_CHECKSUM,
         _ => return,
@@ -33,39 +33,39 @@ pub(crate) fn finish_checksum(frame: &mut [u8], link: Link) {
     let end = usize::from(packet.l3_offset) + usize::from(packet.l3_length);
     let is_whole = packet.fragment == Fragment::Whole;
     if let Some(bytes) = frame.get_mut(..end).filter(|_| is_whole)
-        && bytes.get(start + place..start + place + 2) == Some(&checksum::fold(sum).to_be_bytes())
+        && bytes.get(start + offset..start + offset + 2) == Some(&checksum::fold(sum).to_be_bytes())
     {
         // This cannot fail, because the checksum field was just read.
-        let _ = offload::finish_checksum(bytes, start, place);
+        let _ = offload::finish_checksum(bytes, start, offset);
     }
 }
 
-/// Segments a packet that exceeds its ingress MTU and must therefore have been merged. Calls `show` with each segment,
-/// preceded by [`HEADROOM`] bytes. Returns the number of segments, or 0 without calling `show` if the packet was not
+/// Segments a packet that exceeds its ingress MTU and must therefore have been merged. Calls `visitor` with each segment,
+/// preceded by [`HEADROOM`] bytes. Returns the number of segments, or 0 without calling `visitor` if the packet was not
 /// merged.
 ///
 /// The segments are as large as the path allows. Their original size is lost, so there is no way to tell whether the
 /// client has already learned of a smaller path MTU.
-pub(crate) fn cut(
+pub(crate) fn segment_merged(
     batch: &Batch<'_>,
     decision: &Decision,
     frame: &[u8],
     link: Link,
     mtu: usize,
-    show: impl FnMut(&mut [u8]),
+    visitor: impl FnMut(&mut [u8]),
 ) -> Result<usize, OffloadError> {
     let packet = parse(frame, link).map_err(OffloadError::Parse)?;
     if link == Link::Ip || usize::from(packet.l3_length) <= mtu {
         return Ok(0);
     }
-    let Some(room) = room(batch, decision) else { return Ok(0) };
+    let Some(max_packet_size) = max_packet_size(batch, decision) else { return Ok(0) };
     // Merged UDP datagrams cannot be restored, because their boundaries are lost.
     let size = match packet.key.protocol {
-        TCP => payload(&packet, mtu.min(usize::from(room))),
+        TCP => payload(&packet, mtu.min(usize::from(max_packet_size))),
         _ => return Err(OffloadError::Unsupported),
     };
     let ip = frame.get(usize::from(packet.l3_offset)..).ok_or(OffloadError::Range)?;
-    offload::segment(ip, size, HEADROOM, &mut Vec::new(), show)
+    offload::segment(ip, size, HEADROOM, &mut Vec::new(), visitor)
 }
 
 /// Returns the payload size of a packet of `length` bytes that has the headers of `packet`.
@@ -75,7 +75,7 @@ fn payload(packet: &Packet, length: usize) -> u16 {
 }
 
 /// Returns the size of the largest packet that can be sent as decided, or `None` if there is no next hop.
-fn room(batch: &Batch<'_>, decision: &Decision) -> Option<u16> {
+fn max_packet_size(batch: &Batch<'_>, decision: &Decision) -> Option<u16> {
     let (plan, next_hops) = (batch.plan(), batch.next_hops());
     let (hop, added) = match decision.verdict {
         Verdict::Forward(index) => {
@@ -99,8 +99,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_unfinished_checksum_is_finished_and_any_other_stays_as_it_is() {
-        for (line, place) in [
+    fn only_partial_checksums_are_completed() {
+        for (line, offset) in [
             ("ip4 198.51.100.7>192.0.2.1 tcp 40000>80 A len=500", 14 + 20 + TCP_CHECKSUM),
             ("ip6 2001:db8:9::7>2001:db8::1 udp 40000>80 len=501", 14 + 40 + UDP_CHECKSUM),
         ] {
@@ -116,15 +116,15 @@ mod tests {
             );
             let with = |checksum: [u8; 2]| {
                 let mut frame = right.clone();
-                frame[place..place + 2].copy_from_slice(&checksum);
+                frame[offset..offset + 2].copy_from_slice(&checksum);
                 finish_checksum(&mut frame, Link::Ethernet);
                 frame
             };
             assert_eq!(with(checksum::fold(sum).to_be_bytes()), right, "{line}");
-            assert_eq!(with([right[place], right[place + 1]]), right, "{line}");
+            assert_eq!(with([right[offset], right[offset + 1]]), right, "{line}");
             // Negative control: a checksum that was corrupted in transit stays wrong.
-            let damaged = [right[place] ^ 1, right[place + 1]];
-            assert_eq!(with(damaged)[place..place + 2], damaged, "{line}");
+            let damaged = [right[offset] ^ 1, right[offset + 1]];
+            assert_eq!(with(damaged)[offset..offset + 2], damaged, "{line}");
         }
     }
 }

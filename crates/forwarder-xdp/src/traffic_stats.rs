@@ -12,40 +12,40 @@ use phalanx_flow::key::{address, mapped, octets, unmapped};
 use phalanx_forwarder::{PlanService, Route, Totals, Traffic};
 
 use crate::abi::ServiceKey;
+use crate::backend_stats::{BackendStats, RowStarts, UNCOUNTED, bucket_of};
 use crate::map::Map;
-use crate::tally::{Starts, Tally, UNCOUNTED, place_of};
 
 /// The maximum number of counters. Each takes 24 bytes per CPU.
-const MOST: usize = 1 << 16;
+const MAX_COUNTERS: usize = 1 << 16;
 /// The numbers of services and backends that reloads can add before the counters run out.
 const SPARE_SERVICES: usize = 8;
 const SPARE_BACKENDS: usize = 64;
 /// Row lengths are multiples of this, so that a new backend rarely moves the rows.
 const STEP: usize = 64;
 /// The maximum number of hashes computed in the search for a multiplier. They take about ten milliseconds.
-const MOST_PLACES: usize = 1 << 19;
+const MAX_HASHES: usize = 1 << 19;
 
 /// Returns the number of counters to allocate for a member that starts with this many services and backends.
 pub(crate) fn room(services: usize, backends: usize) -> u32 {
     let wanted = (services + SPARE_SERVICES) * (backends + backends / 2 + SPARE_BACKENDS);
-    wanted.next_power_of_two().min(MOST) as u32
+    wanted.next_power_of_two().min(MAX_COUNTERS) as u32
 }
 
 /// The fields by which packets identify a service.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Name {
+pub(crate) struct ServiceId {
     pub(crate) address: IpAddr,
     pub(crate) port: u16,
     pub(crate) protocol: u8,
 }
 
-impl From<&PlanService> for Name {
+impl From<&PlanService> for ServiceId {
     fn from(service: &PlanService) -> Self {
         Self { address: service.address, port: service.port, protocol: service.protocol }
     }
 }
 
-impl Name {
+impl ServiceId {
     /// Converts a key of `SERVICES`. Returns `None` for the key of a bare VIP.
     pub(crate) fn of_key(key: &ServiceKey) -> Option<Self> {
         let family = if key.address == mapped(unmapped(key.address)) { 4 } else { 6 };
@@ -57,12 +57,12 @@ impl Name {
         })
     }
 
-    fn place(&self, multiplier: u64) -> usize {
+    fn bucket(&self, multiplier: u64) -> usize {
         let (address, family) = octets(self.address);
         let [first, second] =
             [0, 8].map(|at| u64::from_ne_bytes(std::array::from_fn(|byte| address[at + byte])));
         let [high, low] = self.port.to_be_bytes();
-        place_of(
+        bucket_of(
             multiplier,
             first,
             second,
@@ -74,7 +74,7 @@ impl Name {
 /// The range of counters that belongs to a service.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Row {
-    service: Name,
+    service: ServiceId,
     start: usize,
     /// The row has one counter for each possible backend index.
     length: usize,
@@ -82,9 +82,9 @@ struct Row {
 
 /// The counter maps, and the traffic totals since startup.
 #[derive(Debug)]
-pub(crate) struct Tallies {
-    map: Map<u32, Tally>,
-    starts: Map<u32, Starts>,
+pub(crate) struct TrafficStats {
+    map: Map<u32, BackendStats>,
+    starts: Map<u32, RowStarts>,
     cpus: usize,
     /// The value of each counter at the last read.
     read: Vec<Traffic>,
@@ -94,8 +94,12 @@ pub(crate) struct Tallies {
     totals: Totals,
 }
 
-impl Tallies {
-    pub(crate) fn new(map: Map<u32, Tally>, room: u32, starts: Map<u32, Starts>) -> io::Result<Self> {
+impl TrafficStats {
+    pub(crate) fn new(
+        map: Map<u32, BackendStats>,
+        room: u32,
+        starts: Map<u32, RowStarts>,
+    ) -> io::Result<Self> {
         let cpus = aya::util::nr_cpus().map_err(|(_, error)| error)?;
         let read = vec![Traffic::default(); room as usize];
         let rows = [Vec::new(), Vec::new()];
@@ -109,13 +113,13 @@ impl Tallies {
         for row in other.iter().chain(only_one) {
             let known = row.length.min(backends.len());
             let counted = self.map.per_cpu_range(row.start as u32, known, self.cpus)?;
-            let tallies = counted.chunks_exact(self.cpus).zip(&mut self.read[row.start..]);
-            for ((tallies, read), backend) in tallies.zip(backends) {
-                let now = tallies.iter().fold(Traffic::default(), |sum, tally| {
-                    let Tally { packets, bytes, connections } = *tally;
+            let per_cpu = counted.chunks_exact(self.cpus).zip(&mut self.read[row.start..]);
+            for ((per_cpu, read), backend) in per_cpu.zip(backends) {
+                let now = per_cpu.iter().fold(Traffic::default(), |sum, stats| {
+                    let BackendStats { packets, bytes, connections } = *stats;
                     sum + Traffic { packets, bytes, connections }
                 });
-                let Name { address, port, protocol } = row.service;
+                let ServiceId { address, port, protocol } = row.service;
                 self.totals.add(Route { address, port, protocol, backend: *backend }, now - *read);
                 *read = now;
             }
@@ -125,9 +129,9 @@ impl Tallies {
 
     /// Assigns counters to the services of `plan`, which must not be active yet. `backends` is the number of backend
     /// indexes in use. Call [`Self::read`] first, so that no counts are misattributed.
-    pub(crate) fn write(&mut self, plan: u32, services: &[Name], backends: usize) -> io::Result<()> {
-        let in_force = &self.rows[plan as usize ^ 1];
-        let rows = arrange(in_force, services, backends.next_multiple_of(STEP), self.read.len());
+    pub(crate) fn write(&mut self, plan: u32, services: &[ServiceId], backends: usize) -> io::Result<()> {
+        let active = &self.rows[plan as usize ^ 1];
+        let rows = arrange(active, services, backends.next_multiple_of(STEP), self.read.len());
         self.multiplier = multiplier(self.multiplier, &rows);
         self.starts.put(&plan, &starts(self.multiplier, &rows))?;
         self.rows[plan as usize] = rows;
@@ -137,14 +141,14 @@ impl Tallies {
 
 /// Allocates a row of `length` counters for each service, out of `room` counters. A service keeps its row in the active
 /// plan if the length is unchanged, and new rows avoid the active ones. A service that does not fit gets no row.
-fn arrange(in_force: &[Row], services: &[Name], length: usize, room: usize) -> Vec<Row> {
-    let mut taken: Vec<&Row> = in_force.iter().collect();
+fn arrange(active: &[Row], services: &[ServiceId], length: usize, room: usize) -> Vec<Row> {
+    let mut taken: Vec<&Row> = active.iter().collect();
     taken.sort_unstable_by_key(|row| row.start);
     let mut taken = taken.into_iter().peekable();
     // All new rows have the same length, so a gap that is too small for one is too small for the rest.
     let mut next = 0;
-    let row_of = |service: &Name| {
-        if let Some(same) = in_force.iter().find(|row| row.service == *service && row.length == length) {
+    let row_of = |service: &ServiceId| {
+        if let Some(same) = active.iter().find(|row| row.service == *service && row.length == length) {
             return Some(*same);
         }
         while let Some(row) = taken.next_if(|row| row.start < next + length) {
@@ -159,18 +163,18 @@ fn arrange(in_force: &[Row], services: &[Name], length: usize, room: usize) -> V
 
 /// Builds the table in which the program finds the rows. Services that collide are not counted, since it cannot tell
 /// them apart.
-fn starts(multiplier: u64, rows: &[Row]) -> Box<Starts> {
-    let mut starts = Box::new(Starts { multiplier, starts: [UNCOUNTED; _] });
+fn starts(multiplier: u64, rows: &[Row]) -> Box<RowStarts> {
+    let mut starts = Box::new(RowStarts { multiplier, starts: [UNCOUNTED; _] });
     let mut shared = Vec::new();
     for row in rows {
-        let place = row.service.place(multiplier);
-        if starts.starts[place] != UNCOUNTED {
-            shared.push(place);
+        let bucket = row.service.bucket(multiplier);
+        if starts.starts[bucket] != UNCOUNTED {
+            shared.push(bucket);
         }
-        starts.starts[place] = row.start as u32;
+        starts.starts[bucket] = row.start as u32;
     }
-    for place in shared {
-        starts.starts[place] = UNCOUNTED;
+    for bucket in shared {
+        starts.starts[bucket] = UNCOUNTED;
     }
     starts
 }
@@ -178,13 +182,13 @@ fn starts(multiplier: u64, rows: &[Row]) -> Box<Starts> {
 /// Finds a multiplier with which no services collide, or as few as possible. Keeps `before` if it has no collisions.
 fn multiplier(before: u64, rows: &[Row]) -> u64 {
     let shared = |multiplier: u64| {
-        let mut places: Vec<usize> = rows.iter().map(|row| row.service.place(multiplier)).collect();
-        places.sort_unstable();
-        places.array_windows::<2>().filter(|[a, b]| a == b).count()
+        let mut buckets: Vec<usize> = rows.iter().map(|row| row.service.bucket(multiplier)).collect();
+        buckets.sort_unstable();
+        buckets.array_windows::<2>().filter(|[a, b]| a == b).count()
     };
     let (mut best, mut fewest) = (before, shared(before));
     let mut next = before;
-    for _ in 0..MOST_PLACES / rows.len().max(1) {
+    for _ in 0..MAX_HASHES / rows.len().max(1) {
         if fewest == 0 {
             break;
         }
@@ -203,9 +207,9 @@ fn multiplier(before: u64, rows: &[Row]) -> u64 {
 mod tests {
     use super::*;
 
-    fn services(count: u16) -> Vec<Name> {
+    fn services(count: u16) -> Vec<ServiceId> {
         let name =
-            |n: u16| Name { address: [192, 0, 2, (n / 8) as u8].into(), port: 80 + n % 8, protocol: 6 };
+            |n: u16| ServiceId { address: [192, 0, 2, (n / 8) as u8].into(), port: 80 + n % 8, protocol: 6 };
         (0..count).map(name).collect()
     }
 
@@ -216,7 +220,7 @@ mod tests {
     }
 
     #[test]
-    fn rows_stay_where_they_are_and_new_ones_take_what_nobody_counts_in() {
+    fn rows_are_stable_and_new_rows_use_free_counters() {
         let all = services(5);
         let first = arrange(&[], &all[..3], 64, 320);
         assert!(first.len() == 3 && !overlap(&first));
@@ -231,13 +235,13 @@ mod tests {
     }
 
     #[test]
-    fn every_service_has_a_place_of_its_own_and_those_that_cannot_are_not_counted() {
+    fn services_get_distinct_buckets_or_are_not_counted() {
         for count in [1, 50, 300] {
             let rows = arrange(&[], &services(count), 64, usize::from(count) * 64);
             let multiplier = multiplier(1, &rows);
             let starts = starts(multiplier, &rows);
             for row in &rows {
-                assert_eq!(starts.starts[row.service.place(multiplier)], row.start as u32, "{count}");
+                assert_eq!(starts.starts[row.service.bucket(multiplier)], row.start as u32, "{count}");
             }
             assert_eq!(starts.starts.iter().filter(|start| **start != UNCOUNTED).count(), rows.len());
         }

@@ -10,7 +10,7 @@
 /// One CPU's traffic counters for a service and backend.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[repr(C)]
-pub struct Tally {
+pub struct BackendStats {
     /// Forwarded packets.
     pub packets: u64,
     /// Bytes in those packets.
@@ -19,7 +19,7 @@ pub struct Tally {
     pub connections: u64,
 }
 
-impl Tally {
+impl BackendStats {
     /// Counts a packet.
     #[inline(always)]
     pub const fn count(&mut self, bytes: u16) {
@@ -28,18 +28,18 @@ impl Tally {
     }
 }
 
-/// The hash table of services has `1 << PLACE_BITS` buckets: enough to quickly find a multiplier that separates about
+/// The hash table of services has `1 << BUCKET_BITS` buckets: enough to quickly find a multiplier that separates about
 /// 500 services.
-const PLACE_BITS: u32 = 14;
+const BUCKET_BITS: u32 = 14;
 
 /// A perfect hash table from a plan's services to the start of their counters.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(C)]
-pub struct Starts {
+pub struct RowStarts {
     /// The hash function's multiplier, an odd number.
     pub multiplier: u64,
     /// The start of a row for each bucket, or [`UNCOUNTED`] if the bucket has no service or several.
-    pub starts: [u32; 1 << PLACE_BITS],
+    pub starts: [u32; 1 << BUCKET_BITS],
 }
 
 /// A start that lies beyond all counters, whichever backend index is added to it.
@@ -48,6 +48,6 @@ pub const UNCOUNTED: u32 = 1 << 31;
 /// Returns a service's bucket. The arguments are the two words of its VIP and the part of a flow key after the source
 /// port, in memory order.
 #[inline(always)]
-pub const fn place_of(multiplier: u64, first: u64, second: u64, ends: u64) -> usize {
-    ((first ^ second ^ ends).wrapping_mul(multiplier) >> (64 - PLACE_BITS)) as usize
+pub const fn bucket_of(multiplier: u64, first: u64, second: u64, tail: u64) -> usize {
+    ((first ^ second ^ tail).wrapping_mul(multiplier) >> (64 - BUCKET_BITS)) as usize
 }

@@ -21,15 +21,15 @@ use phalanx_forwarder_xdp::{Config as ForwarderConfig, XdpForwarder};
 use phalanx_netlink::{Mac, Netlink, Veth};
 
 use crate::Result;
-use crate::abi::{Config, Key, Sunk, Value};
-use crate::rival::Rival;
+use crate::abi::{Config, Key, SinkStats, Value};
+use crate::contender::Contender;
 
 /// The reference programs and the harness (`crates/forwarder-xdp/bench`).
 pub(crate) static OBJECT: &[u8] = aya::include_bytes_aligned!("../../phalanx-xdp-bench.o");
 
 /// The first source address of the recorded flows, and that of new flows.
 pub(crate) const CLIENTS: u32 = 0x0a80_0000;
-pub(crate) const STRANGERS: u32 = 0x0ac0_0000;
+pub(crate) const NEW_CLIENTS: u32 = 0x0ac0_0000;
 /// The number of flows in the large table and in the minimal program's table.
 const MANY: u32 = 1 << 20;
 /// The number of flows in the small tables.
@@ -74,14 +74,14 @@ unsafe impl Pod for Key {}
 // SAFETY: this is a `#[repr(C)]` struct of integers without padding.
 unsafe impl Pod for Value {}
 // SAFETY: this is a `#[repr(C)]` struct of integers without padding.
-unsafe impl Pod for Sunk {}
+unsafe impl Pod for SinkStats {}
 
 /// All programs under test, loaded and attached.
-pub(crate) struct Site {
-    pub(crate) rival: Rival,
+pub(crate) struct Testbed {
+    pub(crate) contender: Contender,
     ebpf: Ebpf,
     config: Array<MapData, Config>,
-    sunk: PerCpuArray<MapData, Sunk>,
+    sink_stats: PerCpuArray<MapData, SinkStats>,
     _targets: ProgramArray<MapData>,
     forwarders: HashMap<Subject, XdpForwarder>,
     /// The interfaces of each subject: the generator's end and the program's end.
@@ -90,14 +90,14 @@ pub(crate) struct Site {
     namespace: File,
 }
 
-impl Site {
+impl Testbed {
     pub(crate) fn build(object: Option<PathBuf>) -> Result<Self> {
         // SAFETY: unshare changes only the calling thread's namespaces.
         if unsafe { libc::unshare(libc::CLONE_NEWNET) } != 0 {
             return Err(std::io::Error::last_os_error().into());
         }
         let namespace = File::open("/proc/thread-self/ns/net")?;
-        let pairs = lay_pairs()?;
+        let pairs = create_veth_pairs()?;
         let mut ebpf = Ebpf::load(OBJECT)?;
         for name in
             ["harness", "harness_in", "generate", "generate_in", "sink", "finish", "reflect", "minimal"]
@@ -128,9 +128,9 @@ impl Site {
             targets.set(subject as u32, &fd, 0)?;
         }
         Ok(Self {
-            rival: Rival::load(Subject::Owner, &program_fd(&forwarders[&Subject::Owner])?)?,
+            contender: Contender::load(Subject::Owner, &program_fd(&forwarders[&Subject::Owner])?)?,
             config: Array::try_from(take(&mut ebpf, "CONFIG")?)?,
-            sunk: PerCpuArray::try_from(take(&mut ebpf, "SUNK")?)?,
+            sink_stats: PerCpuArray::try_from(take(&mut ebpf, "SUNK")?)?,
             ebpf,
             _targets: targets,
             forwarders,
@@ -157,14 +157,15 @@ impl Site {
     }
 
     /// Returns the bytes per flow that the kernel reports for the large flow table and its microflow cache.
-    pub(crate) fn bytes_a_flow(&self) -> Result<u64> {
+    pub(crate) fn bytes_per_flow(&self) -> Result<u64> {
         let mut bytes = 0;
         for id in program_info(&self.forwarders[&Subject::Owner])?.map_ids()?.unwrap_or_default() {
             let map = MapInfo::from_id(id)?;
             if matches!(map.name_as_str(), Some("FLOWS4" | "INDEX")) {
                 let fd = map.fd()?;
-                let said = std::fs::read_to_string(format!("/proc/self/fdinfo/{}", fd.as_fd().as_raw_fd()))?;
-                let locked = said.lines().find_map(|line| line.strip_prefix("memlock:"));
+                let fdinfo =
+                    std::fs::read_to_string(format!("/proc/self/fdinfo/{}", fd.as_fd().as_raw_fd()))?;
+                let locked = fdinfo.lines().find_map(|line| line.strip_prefix("memlock:"));
                 bytes += locked.ok_or("the kernel does not say what a map takes")?.trim().parse::<u64>()?;
             }
         }
@@ -186,20 +187,20 @@ impl Site {
     /// Resets the sinks' counters.
     pub(crate) fn empty_sinks(&mut self) -> Result<()> {
         let cpus = aya::util::nr_cpus().map_err(|(_, error)| error)?;
-        Ok(self.sunk.set(0, PerCpuValues::try_from(vec![Sunk::default(); cpus])?, 0)?)
+        Ok(self.sink_stats.set(0, PerCpuValues::try_from(vec![SinkStats::default(); cpus])?, 0)?)
     }
 
     /// Returns the number of frames that reached the sinks since the reset, and their mean interval in nanoseconds.
-    pub(crate) fn sunk(&self) -> Result<(u64, f64)> {
-        let values = self.sunk.get(&0, 0)?;
-        let arrived = values.iter().map(|sunk| sunk.count).sum();
+    pub(crate) fn sink_stats(&self) -> Result<(u64, f64)> {
+        let values = self.sink_stats.get(&0, 0)?;
+        let arrived = values.iter().map(|sink_stats| sink_stats.count).sum();
         // The generator, the program and the sink run on one CPU, one after the other.
-        let most = values.iter().max_by_key(|sunk| sunk.count).copied().unwrap_or_default();
+        let most = values.iter().max_by_key(|sink_stats| sink_stats.count).copied().unwrap_or_default();
         Ok((arrived, (most.last_ns - most.first_ns) as f64 / most.last_count as f64))
     }
 
     /// Drains the event rings, as the daemon would.
-    pub(crate) fn forget_events(&self) {
+    pub(crate) fn drain_events(&self) {
         let mut events = Vec::new();
         for forwarder in self.forwarders.values() {
             while forwarder.poll_events(&mut events, 4096) {
@@ -251,7 +252,7 @@ pub(crate) fn pin_to(cpu: usize) -> std::io::Result<()> {
     if result == 0 { Ok(()) } else { Err(std::io::Error::last_os_error()) }
 }
 
-fn lay_pairs() -> Result<Vec<(u32, u32)>> {
+fn create_veth_pairs() -> Result<Vec<(u32, u32)>> {
     let mut netlink = Netlink::open()?;
     let mut pairs = Vec::new();
     for number in 0..SUBJECTS.len() {

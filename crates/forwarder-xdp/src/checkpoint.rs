@@ -9,7 +9,7 @@ use std::path::Path;
 use crate::map::{self, Map, Plain};
 
 /// The maximum size in bytes. A cluster of [`crate::abi::MAX_MEMBERS`] members needs about half of it.
-pub(crate) const NOTE_BYTES: usize = 65_528;
+pub(crate) const CHECKPOINT_BYTES: usize = 65_528;
 
 /// The name of the checkpoint's pin.
 pub(crate) const NAME: &str = "NOTE";
@@ -18,7 +18,7 @@ pub(crate) const NAME: &str = "NOTE";
 #[derive(Clone, Copy, Debug)]
 struct Value {
     length: u64,
-    bytes: [u8; NOTE_BYTES],
+    bytes: [u8; CHECKPOINT_BYTES],
 }
 
 // SAFETY: `Value` is `#[repr(C)]`, consists of an integer and bytes without padding, and is valid for any bit pattern.
@@ -26,9 +26,9 @@ unsafe impl Plain for Value {}
 
 /// The map that holds the checkpoint. No BPF program reads it.
 #[derive(Debug)]
-pub(crate) struct Note(Map<u32, Value>);
+pub(crate) struct Checkpoint(Map<u32, Value>);
 
-impl Note {
+impl Checkpoint {
     /// Opens the checkpoint that is pinned in `directory`, or pins an empty one.
     pub(crate) fn open(directory: &Path) -> io::Result<Self> {
         let path = directory.join(NAME);
@@ -49,16 +49,16 @@ impl Note {
     /// Returns the bytes that were written last.
     pub(crate) fn read(&self) -> io::Result<Vec<u8>> {
         let value = self.0.get_boxed(&0)?.ok_or(io::ErrorKind::NotFound)?;
-        let length = usize::try_from(value.length).unwrap_or(NOTE_BYTES).min(NOTE_BYTES);
+        let length = usize::try_from(value.length).unwrap_or(CHECKPOINT_BYTES).min(CHECKPOINT_BYTES);
         Ok(value.bytes[..length].to_vec())
     }
 
     /// Replaces the checkpoint in one system call, so a process that dies leaves either the old or the new one.
     pub(crate) fn write(&self, bytes: &[u8]) -> io::Result<()> {
-        if bytes.len() > NOTE_BYTES {
+        if bytes.len() > CHECKPOINT_BYTES {
             return Err(io::Error::new(io::ErrorKind::InvalidInput, "the note is too long"));
         }
-        let mut value = Box::new(Value { length: bytes.len() as u64, bytes: [0; NOTE_BYTES] });
+        let mut value = Box::new(Value { length: bytes.len() as u64, bytes: [0; CHECKPOINT_BYTES] });
         value.bytes[..bytes.len()].copy_from_slice(bytes);
         self.0.put(&0, &value)
     }

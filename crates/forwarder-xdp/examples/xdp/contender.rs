@@ -9,21 +9,21 @@ use aya::maps::{Array, MapData, ProgramArray};
 use aya::programs::{ProgramFd, TestRun as _, Xdp};
 
 use crate::abi::Config;
-use crate::site::{OBJECT, Subject, pin_to, program_mut, take};
-use crate::{Offer, Result};
+use crate::testbed::{OBJECT, Subject, pin_to, program_mut, take};
+use crate::{Result, TestInput};
 
 const HARNESS: &str = "harness_in";
 /// Enough packets to outlast a measurement.
 const PACKETS: u32 = 5 * crate::PACKETS;
 
 /// A second harness, so that the two CPUs share nothing but the program under test.
-pub(crate) struct Rival {
+pub(crate) struct Contender {
     ebpf: Ebpf,
     config: RefCell<Array<MapData, Config>>,
     _targets: ProgramArray<MapData>,
 }
 
-impl Rival {
+impl Contender {
     pub(crate) fn load(subject: Subject, program: &ProgramFd) -> Result<Self> {
         let mut ebpf = Ebpf::load(OBJECT)?;
         program_mut(&mut ebpf, HARNESS)?.load()?;
@@ -34,19 +34,19 @@ impl Rival {
     }
 
     /// Calls `measure` while CPU 0 feeds these hand-offs to the program.
-    pub(crate) fn beside<T>(&self, offer: &Offer, measure: impl FnOnce() -> T) -> Result<T> {
+    pub(crate) fn beside<T>(&self, test_input: &TestInput, measure: impl FnOnce() -> T) -> Result<T> {
         let harness: &Xdp = self.ebpf.program(HARNESS).ok_or("it was loaded")?.try_into()?;
         let mut config = self.config.borrow_mut();
-        config.set(0, Config { state: 1, ..offer.config }, 0)?;
+        config.set(0, Config { state: 1, ..test_input.config }, 0)?;
         thread::scope(|scope| {
-            let rival =
-                scope.spawn(|| pin_to(0).map(|()| harness.test_run(offer.options(PACKETS)).map(drop)));
-            while config.get(&0, 0)?.state == 1 && !rival.is_finished() {
+            let contender =
+                scope.spawn(|| pin_to(0).map(|()| harness.test_run(test_input.options(PACKETS)).map(drop)));
+            while config.get(&0, 0)?.state == 1 && !contender.is_finished() {
                 thread::sleep(Duration::from_millis(1));
             }
             let measured = measure();
-            let was_beside = !rival.is_finished();
-            rival.join().map_err(|_| "the second processor's thread has panicked")???;
+            let was_beside = !contender.is_finished();
+            contender.join().map_err(|_| "the second processor's thread has panicked")???;
             if was_beside { Ok(measured) } else { Err("the second processor was done too soon".into()) }
         })
     }

@@ -23,17 +23,17 @@ use phalanx_forwarder::Drop as Reason;
 use phalanx_forwarder::engine::{Engine, HeldFrame};
 use phalanx_forwarder::rewrite::Sink as _;
 
-use crate::links::OwnLinks;
+use crate::interfaces::Interfaces;
 use crate::lock;
-use crate::run::run;
 use crate::sender::Sender;
+use crate::test_run::run;
 
 /// The largest frame that the program gets untruncated: a page, minus the kernel's overhead (`bpf_prog_test_run_xdp` in
 /// net/bpf/test_run.c) and the hand-off headers.
-const WHOLE: usize = 3_000;
+const MAX_FRAME_BYTES: usize = 3_000;
 /// The bytes after the IP headers that a truncated packet keeps. It is a multiple of eight, as any fragment but the
 /// last must be.
-const BEGINNING: usize = 1_024;
+const PREFIX_BYTES: usize = 1_024;
 /// The maximum number of truncated packets that wait for their decision. Each decision is in the ring when the program
 /// returns.
 const MAX_WAITING: usize = 64;
@@ -42,17 +42,17 @@ const MAX_WAITING: usize = 64;
 const XDP_TX: u32 = 3;
 
 /// Runs the XDP program on packets that the daemon holds.
-pub(crate) struct Again {
+pub(crate) struct Reinjector {
     /// The attached program.
     program: OwnedFd,
     engine: Arc<Engine>,
-    links: Arc<Mutex<OwnLinks>>,
+    links: Arc<Mutex<Interfaces>>,
     /// Pairs of a truncated packet and its original.
     waiting: VecDeque<(Vec<u8>, Vec<u8>)>,
 }
 
-impl Again {
-    pub(crate) fn new(program: OwnedFd, engine: Arc<Engine>, links: Arc<Mutex<OwnLinks>>) -> Self {
+impl Reinjector {
+    pub(crate) fn new(program: OwnedFd, engine: Arc<Engine>, links: Arc<Mutex<Interfaces>>) -> Self {
         Self { program, engine, links, waiting: VecDeque::new() }
     }
 
@@ -106,8 +106,8 @@ impl Again {
 
     /// Returns the original packet, if `seen` is a truncated copy that was given to the program.
     pub(crate) fn whole(&mut self, seen: &[u8]) -> Option<Vec<u8>> {
-        let place = self.waiting.iter().position(|(beginning, _)| beginning == seen)?;
-        self.waiting.remove(place).map(|(_, whole)| whole)
+        let index = self.waiting.iter().position(|(prefix, _)| prefix == seen)?;
+        self.waiting.remove(index).map(|(_, whole)| whole)
     }
 
     /// Reinjects an IP packet inside a hand-off, whose header tells the program how the packet arrived.
@@ -121,16 +121,16 @@ impl Again {
         link: Link,
         header: Option<&HandOffHeader>,
     ) -> io::Result<(u32, Vec<u8>)> {
-        let shown = if packet.len() > WHOLE { beginning(packet, link)? } else { packet.to_vec() };
+        let input = if packet.len() > MAX_FRAME_BYTES { prefix(packet, link)? } else { packet.to_vec() };
         let result = match header {
-            Some(header) => run(self.program.as_fd(), &self.wrapped(&shown, header)?, None),
-            None => run(self.program.as_fd(), &shown, None),
+            Some(header) => run(self.program.as_fd(), &self.wrapped(&input, header)?, None),
+            None => run(self.program.as_fd(), &input, None),
         };
-        if shown.len() != packet.len() && result.is_ok() {
+        if input.len() != packet.len() && result.is_ok() {
             if self.waiting.len() >= MAX_WAITING {
                 self.waiting.pop_front();
             }
-            self.waiting.push_back((shown, packet.to_vec()));
+            self.waiting.push_back((input, packet.to_vec()));
         }
         result
     }
@@ -141,31 +141,31 @@ impl Again {
         bytes.extend_from_slice(packet);
         let mut frame =
             FrameBuf::new(&mut bytes, HEADROOM, packet.len()).ok_or(io::ErrorKind::InvalidData)?;
-        let read = parse(&frame, Link::Ip).map_err(io::Error::other)?;
+        let parsed = parse(&frame, Link::Ip).map_err(io::Error::other)?;
         let plan = self.engine.plan();
         let (address, family) = plan.local_address();
         let outer = Outer::new(Method::Gue, family, address, address, plan.plan.handoff.port, 0);
         let link = LinkHeader { source: [2; 6], destination: lock(&self.links).any_mac() };
-        encap::hand_off(&mut frame, &read, header, &outer, u16::MAX, &link)
+        encap::hand_off(&mut frame, &parsed, header, &outer, u16::MAX, &link)
             .map_err(|error| io::Error::other(format!("{error:?}")))?;
         Ok(frame.bytes().to_vec())
     }
 }
 
 /// Truncates a packet, and corrects the length fields in its headers.
-fn beginning(packet: &[u8], link: Link) -> io::Result<Vec<u8>> {
-    let read = parse(packet, link).map_err(io::Error::other)?;
-    let (l3, l4) = (usize::from(read.l3_offset), usize::from(read.l4_offset));
-    let mut bytes = packet.get(..l4 + BEGINNING).ok_or(io::ErrorKind::InvalidData)?.to_vec();
+fn prefix(packet: &[u8], link: Link) -> io::Result<Vec<u8>> {
+    let parsed = parse(packet, link).map_err(io::Error::other)?;
+    let (l3, l4) = (usize::from(parsed.l3_offset), usize::from(parsed.l4_offset));
+    let mut bytes = packet.get(..l4 + PREFIX_BYTES).ok_or(io::ErrorKind::InvalidData)?.to_vec();
     let length = bytes.len() - l3;
-    let is_v4 = read.key.family == 4;
-    let (place, length) = if is_v4 { (l3 + 2, length) } else { (l3 + 4, length - 40) };
-    let mut lengths = vec![(place, length)];
-    if read.key.protocol == UDP && !matches!(read.fragment, Fragment::Later { .. }) {
-        lengths.push((l4 + 4, BEGINNING));
+    let is_v4 = parsed.key.family == 4;
+    let (offset, length) = if is_v4 { (l3 + 2, length) } else { (l3 + 4, length - 40) };
+    let mut lengths = vec![(offset, length)];
+    if parsed.key.protocol == UDP && !matches!(parsed.fragment, Fragment::Later { .. }) {
+        lengths.push((l4 + 4, PREFIX_BYTES));
     }
-    for (place, length) in lengths {
-        if let Some(field) = bytes.get_mut(place..place + 2) {
+    for (offset, length) in lengths {
+        if let Some(field) = bytes.get_mut(offset..offset + 2) {
             field.copy_from_slice(&(length as u16).to_be_bytes());
         }
     }
@@ -179,7 +179,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_beginning_of_a_packet_is_a_packet_of_the_same_flow() {
+    fn prefix_parses_as_same_flow() {
         for line in [
             "ip4 198.51.100.7>192.0.2.1 tcp 40000>80 A len=8000",
             "ip6 2001:db8:9::7>2001:db8::1 udp 40000>80 len=8000",
@@ -187,10 +187,14 @@ mod tests {
         ] {
             let whole = frame(line);
             let of_whole = parse(&whole[..], Link::Ethernet).expect("a packet");
-            let short = beginning(&whole, Link::Ethernet).expect("a beginning");
+            let short = prefix(&whole, Link::Ethernet).expect("a prefix");
             let of_short = parse(&short[..], Link::Ethernet).expect("a packet too");
             assert_eq!((of_short.key, of_short.fragment), (of_whole.key, of_whole.fragment), "{line}");
-            assert_eq!((usize::from(of_short.l4_length), short.len() < WHOLE), (BEGINNING, true), "{line}");
+            assert_eq!(
+                (usize::from(of_short.l4_length), short.len() < MAX_FRAME_BYTES),
+                (PREFIX_BYTES, true),
+                "{line}"
+            );
         }
     }
 }

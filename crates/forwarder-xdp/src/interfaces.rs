@@ -8,14 +8,14 @@ use crate::error::StartError;
 
 /// The last known state of the receiving interfaces.
 #[derive(Debug)]
-pub(crate) struct OwnLinks {
+pub(crate) struct Interfaces {
     /// Bound to the network namespace in which the forwarder was started, whichever thread uses it.
     netlink: Netlink,
-    all: Vec<OwnLink>,
+    all: Vec<Interface>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct OwnLink {
+struct Interface {
     name: String,
     index: u32,
     mac: Option<[u8; 6]>,
@@ -24,7 +24,7 @@ struct OwnLink {
     mtu: u32,
 }
 
-impl OwnLinks {
+impl Interfaces {
     /// Reads `interfaces` in the calling thread's network namespace.
     pub(crate) fn read(interfaces: &[String]) -> Result<Self, StartError> {
         let failed = |error| StartError::system("read MAC addresses", std::io::Error::other(error));
@@ -76,12 +76,12 @@ impl OwnLinks {
     }
 }
 
-fn read(netlink: &mut Netlink, name: &str) -> phalanx_netlink::Result<OwnLink> {
+fn read(netlink: &mut Netlink, name: &str) -> phalanx_netlink::Result<Interface> {
     let link = netlink.link(name)?;
     // Neither a NIC nor a veth has a bond below it, and listing all links is slow on hosts with many containers.
     let is_stacked = link.kind.as_deref().is_some_and(|kind| kind != "veth");
     let port_macs = if is_stacked { port_macs(&netlink.links()?, link.index) } else { Vec::new() };
-    Ok(OwnLink {
+    Ok(Interface {
         name: name.to_owned(),
         index: link.index,
         mac: link.mac.map(|mac| mac.0),
@@ -100,7 +100,7 @@ fn port_macs(links: &[Link], index: u32) -> Vec<[u8; 6]> {
 }
 
 /// All addresses, each once. The interfaces' own come first, so they always fit.
-fn distinct_macs(links: &[OwnLink]) -> Vec<[u8; 6]> {
+fn distinct_macs(links: &[Interface]) -> Vec<[u8; 6]> {
     let ports = links.iter().flat_map(|link| link.port_macs.iter().copied());
     let mut distinct = Vec::new();
     for mac in links.iter().filter_map(|link| link.mac).chain(ports) {
@@ -111,7 +111,7 @@ fn distinct_macs(links: &[OwnLink]) -> Vec<[u8; 6]> {
     distinct
 }
 
-fn overflowing(links: &[OwnLink]) -> Vec<Deaf> {
+fn overflowing(links: &[Interface]) -> Vec<Deaf> {
     let all = distinct_macs(links);
     let left_out = all.get(MAX_MACS..).unwrap_or_default();
     let affected = links.iter().filter(|link| link.port_macs.iter().any(|mac| left_out.contains(mac)));
@@ -127,9 +127,9 @@ fn overflowing(links: &[OwnLink]) -> Vec<Deaf> {
 mod tests {
     use super::*;
 
-    fn link(name: &str, own: u8, ports: impl IntoIterator<Item = u8>) -> OwnLink {
+    fn link(name: &str, own: u8, ports: impl IntoIterator<Item = u8>) -> Interface {
         let port_macs = ports.into_iter().map(|port| [port; 6]).collect();
-        OwnLink { name: name.to_owned(), index: own.into(), mac: Some([own; 6]), port_macs, mtu: 1500 }
+        Interface { name: name.to_owned(), index: own.into(), mac: Some([own; 6]), port_macs, mtu: 1500 }
     }
 
     #[test]

@@ -18,7 +18,7 @@ const IFLA_XDP: u16 = 43;
 const PROGRAM_IDS: std::ops::RangeInclusive<u16> = 4..=7;
 const ATTACHED: u16 = 2;
 /// `XDP_ATTACHED_SKB`: generic mode.
-const ABOVE_DRIVER: u8 = 2;
+const ATTACHED_SKB: u8 = 2;
 /// The sizes of `struct nlmsghdr`, `struct ifinfomsg` and `struct rtattr`, in bytes.
 const HEADER: usize = 16;
 const LINK: usize = 16;
@@ -54,9 +54,9 @@ pub fn program_id(index: u32) -> io::Result<Option<u32>> {
 /// Returns the mode of the program that is attached to an interface.
 pub(crate) fn mode(index: u32) -> io::Result<Mode> {
     let found = attributes_of_xdp(index)?;
-    let is_above =
-        found.iter().any(|(kind, value)| *kind == ATTACHED && value.first() == Some(&ABOVE_DRIVER));
-    Ok(if is_above { Mode::Generic } else { Mode::Native })
+    let is_generic =
+        found.iter().any(|(kind, value)| *kind == ATTACHED && value.first() == Some(&ATTACHED_SKB));
+    Ok(if is_generic { Mode::Generic } else { Mode::Native })
 }
 
 /// Queries rtnetlink for the attributes nested in an interface's `IFLA_XDP`.
@@ -74,18 +74,18 @@ fn attributes_of_xdp(index: u32) -> io::Result<Vec<(u16, Vec<u8>)>> {
     request.extend_from_slice(&index.to_ne_bytes());
     request.extend_from_slice(&[0; 8]);
     socket.send(&request)?;
-    let mut answer = vec![0_u8; 32 << 10];
+    let mut reply = vec![0_u8; 32 << 10];
     // SAFETY: the buffer outlives the call, and the length passed is its own.
-    let length = unsafe { libc::recv(socket.as_raw_fd(), answer.as_mut_ptr().cast(), answer.len(), 0) };
+    let length = unsafe { libc::recv(socket.as_raw_fd(), reply.as_mut_ptr().cast(), reply.len(), 0) };
     if length < 0 {
         return Err(io::Error::last_os_error());
     }
-    answer.truncate(length.unsigned_abs());
-    let kind = answer.get(4..6).and_then(|bytes| bytes.try_into().ok()).map(u16::from_ne_bytes);
+    reply.truncate(length.unsigned_abs());
+    let kind = reply.get(4..6).and_then(|bytes| bytes.try_into().ok()).map(u16::from_ne_bytes);
     if kind != Some(libc::RTM_NEWLINK) {
         return Ok(Vec::new());
     }
-    let link = attributes(answer.get(HEADER + LINK..).unwrap_or_default());
+    let link = attributes(reply.get(HEADER + LINK..).unwrap_or_default());
     let xdp = link.into_iter().find(|(kind, _)| *kind == IFLA_XDP);
     let found = xdp.map(|(_, value)| attributes(value)).unwrap_or_default();
     Ok(found.into_iter().map(|(kind, value)| (kind, value.to_vec())).collect())
@@ -109,7 +109,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn attributes_are_read_in_turn_and_a_lying_length_ends_the_list() {
+    fn attribute_parsing_stops_at_invalid_length() {
         let bytes = [5_u16.to_ne_bytes(), 1_u16.to_ne_bytes()].concat();
         let bytes = [bytes, vec![7, 0, 0, 0], [9_u16.to_ne_bytes(), 2_u16.to_ne_bytes()].concat()].concat();
         assert_eq!(attributes(&bytes), [(1, &[7][..])]);

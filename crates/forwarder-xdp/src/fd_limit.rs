@@ -9,7 +9,7 @@ use crate::StartError;
 const NEEDED: libc::rlim_t = 256;
 
 /// Raises the limit on open files if it is too low. Fails if the process is not allowed to.
-pub(crate) fn make_room() -> Result<(), StartError> {
+pub(crate) fn ensure_fd_limit() -> Result<(), StartError> {
     let mut limit = libc::rlimit { rlim_cur: 0, rlim_max: 0 };
     // SAFETY: `limit` is a valid `rlimit` that outlives the call.
     if unsafe { libc::getrlimit(libc::RLIMIT_NOFILE, &raw mut limit) } != 0 {

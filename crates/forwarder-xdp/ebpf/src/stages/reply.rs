@@ -11,7 +11,7 @@ use phalanx_flow::packet::{Packet, PacketKind, Reader as _};
 use phalanx_flow::{FlowKey, Method, Verdict};
 
 use super::{NO_WAKEUP, counters, drop, header, work};
-use crate::abi::{LARGE_PUNT_BYTES, PUNT_BYTES, Punt, PuntHead, drops};
+use crate::abi::{LARGE_PUNT_BYTES, PUNT_BYTES, Punt, PuntHeader, drops};
 use crate::frame::XdpFrame;
 use crate::maps::{LARGE_PUNTS, PUNTS, Work};
 
@@ -57,7 +57,8 @@ pub fn phalanx_punt(ctx: XdpContext) -> u32 {
     let (Some(counters), Some(work)) = (counters(), work()) else { return XDP_DROP };
     let frame = XdpFrame { ctx: &ctx };
     let length = frame.len();
-    let given = if length <= PUNT_BYTES { give(&ctx, work, length) } else { give_large(&ctx, work, length) };
+    let given =
+        if length <= PUNT_BYTES { punt_small(&ctx, work, length) } else { punt_large(&ctx, work, length) };
     if given {
         counters.punted = counters.punted.wrapping_add(1);
     } else {
@@ -68,16 +69,16 @@ pub fn phalanx_punt(ctx: XdpContext) -> u32 {
 
 /// Copies the frame to `PUNTS`. Returns false if that fails, for example because the ring is full.
 #[inline(always)]
-fn give(ctx: &XdpContext, work: &Work, length: usize) -> bool {
+fn punt_small(ctx: &XdpContext, work: &Work, length: usize) -> bool {
     if length == 0 {
         return false;
     }
     let Some(mut reserved) = PUNTS.reserve::<Punt<PUNT_BYTES>>(0) else { return false };
-    let place = reserved.as_mut_ptr();
+    let ptr = reserved.as_mut_ptr();
     // SAFETY: the reservation has room for the header and for all the bytes that are copied.
     let copied = unsafe {
-        write_head(ctx, work, length, &raw mut (*place).head);
-        copy::<{ PUNT_BYTES as i32 - 1 }>(ctx, 0, length, (&raw mut (*place).frame).cast())
+        write_head(ctx, work, length, &raw mut (*ptr).head);
+        copy::<{ PUNT_BYTES as i32 - 1 }>(ctx, 0, length, (&raw mut (*ptr).frame).cast())
     };
     if copied {
         reserved.submit(0);
@@ -89,16 +90,16 @@ fn give(ctx: &XdpContext, work: &Work, length: usize) -> bool {
 
 /// Copies a frame that exceeds [`PUNT_BYTES`] to `LARGE_PUNTS`. Returns false if that fails.
 #[inline(always)]
-fn give_large(ctx: &XdpContext, work: &Work, length: usize) -> bool {
+fn punt_large(ctx: &XdpContext, work: &Work, length: usize) -> bool {
     if length > LARGE_PUNT_BYTES {
         return false;
     }
     let Some(mut reserved) = LARGE_PUNTS.reserve::<Punt<LARGE_PUNT_BYTES>>(0) else { return false };
-    let place = reserved.as_mut_ptr();
+    let ptr = reserved.as_mut_ptr();
     // SAFETY: the reservation has room for the header and for all the bytes that are copied.
     let copied = unsafe {
-        write_head(ctx, work, length, &raw mut (*place).head);
-        let frame = (&raw mut (*place).frame).cast::<u8>();
+        write_head(ctx, work, length, &raw mut (*ptr).head);
+        let frame = (&raw mut (*ptr).frame).cast::<u8>();
         // Copy in two parts. Masks prove the bounds to the verifier, and a merged frame is slightly longer than a power
         // of two.
         copy::<{ PUNT_BYTES as i32 - 1 }>(ctx, 0, PUNT_BYTES, frame)
@@ -132,7 +133,7 @@ unsafe fn copy<const MASK: i32>(ctx: &XdpContext, from: usize, length: usize, to
 /// # Safety
 /// `head` must be valid for writes.
 #[inline(always)]
-unsafe fn write_head(ctx: &XdpContext, work: &Work, length: usize, head: *mut PuntHead) {
+unsafe fn write_head(ctx: &XdpContext, work: &Work, length: usize, head: *mut PuntHeader) {
     // SAFETY: the caller guarantees that `head` is writable.
     unsafe {
         (*head).hash = work.decision.hash;

@@ -12,7 +12,7 @@ use axum::http::{StatusCode, header};
 use axum::middleware::{self, Next};
 use axum::response::{IntoResponse as _, Response};
 
-use crate::problem::{Failure, under_its_name};
+use crate::problem::{ApiError, with_problem_type};
 use crate::types::ErrorBody;
 
 /// Makes `router` reject requests whose host is neither an IP address nor `localhost`. Requests without a host, which
@@ -24,18 +24,18 @@ pub fn local_names_only(router: Router) -> Router {
 async fn check(request: Request, next: Next) -> Response {
     let headers = request.headers().get_all(header::HOST);
     // A request target in absolute form also names a host (RFC 9112 §3.2.2).
-    let strange = request.uri().authority().is_some_and(|host| !is_local(host))
+    let is_foreign = request.uri().authority().is_some_and(|host| !is_local(host))
         || headers
             .iter()
             .filter(|host| !host.is_empty())
             .any(|host| !Authority::try_from(host.as_bytes()).is_ok_and(|host| is_local(&host)));
-    if !strange {
+    if !is_foreign {
         return next.run(request).await;
     }
     let error = "the Host of this request is neither an address nor localhost: ask by address, as in http://127.0.0.1:7980";
     let body = ErrorBody { error: error.into(), parameter: None };
     // Version 0.1 never sent this error, so no client expects it as `application/json`.
-    under_its_name(Failure(StatusCode::MISDIRECTED_REQUEST, body).into_response())
+    with_problem_type(ApiError(StatusCode::MISDIRECTED_REQUEST, body).into_response())
 }
 
 fn is_local(authority: &Authority) -> bool {

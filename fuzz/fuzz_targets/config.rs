@@ -1,4 +1,4 @@
-//! Any text is a configuration or a list of mistakes, and a list is never empty.
+//! Any text either parses as a configuration or yields at least one error.
 #![no_main]
 
 use std::path::Path;
@@ -7,10 +7,10 @@ use libfuzzer_sys::fuzz_target;
 use phalanx::config::{Config, Environment};
 use phalanx::keys::{ClusterKey, KeyFileError};
 
-/// A machine that has every interface and no key file.
-struct Nowhere;
+/// A host that has every interface, and whose key files contain no keys.
+struct FakeHost;
 
-impl Environment for Nowhere {
+impl Environment for FakeHost {
     fn interface_exists(&self, _: &str) -> bool {
         true
     }
@@ -21,10 +21,10 @@ impl Environment for Nowhere {
 }
 
 fuzz_target!(|text: &str| {
-    if let Err(mistakes) = Config::parse(Path::new("phalanx.toml"), text, &Nowhere) {
-        assert!(!mistakes.is_empty(), "refused without a reason");
-        for mistake in mistakes {
-            let _ = mistake.to_string();
+    if let Err(errors) = Config::parse(Path::new("phalanx.toml"), text, &FakeHost) {
+        assert!(!errors.is_empty(), "refused without a reason");
+        for error in errors {
+            let _ = error.to_string();
         }
     }
 });

@@ -1,4 +1,5 @@
-//! Any stream of bytes is frames or an error, however it is cut; and a frame that was read is written as it was read.
+//! Any byte stream decodes to the same frames wherever it is split, and each decoded frame survives a round trip
+//! through the encoder.
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
@@ -20,7 +21,7 @@ fuzz_target!(|input: (usize, Vec<u8>)| {
     let (cut, bytes) = input;
     let whole = decode(&[&bytes]);
     let (head, tail) = bytes.split_at(cut % (bytes.len() + 1));
-    assert_eq!(decode(&[head, tail]), whole, "the cut matters");
+    assert_eq!(decode(&[head, tail]), whole, "the result depends on where the stream is split");
     for frame in whole {
         assert_eq!(decode(&[&encode(&frame)]), [frame]);
     }

@@ -1,6 +1,6 @@
-//! No datagram on the gossip port and no push-pull message makes a member panic.
+//! No gossip datagram or push-pull message makes a member panic.
 //!
-//! Datagrams without the key end at the seal; push-pull messages reach the decoder and foca.
+//! Datagrams without the cluster key fail authentication. Push-pull messages reach the decoder and foca.
 #![no_main]
 
 use std::time::Instant;
@@ -14,7 +14,7 @@ use phalanx_membership::{
 fuzz_target!(|bytes: &[u8]| {
     let now = Instant::now();
     let Ok(mut membership) = Membership::new(config(1, &Timing::lan()), 1, now) else {
-        panic!("a good configuration is refused");
+        panic!("a valid configuration was rejected");
     };
     membership.handle_datagram(now, address(2), bytes);
     assert_eq!(membership.view().members.len(), 1, "a datagram without the key changed the view");

@@ -1,11 +1,11 @@
-//! Any packet that is cut into segments or fragments gives packets that parse and are no longer than asked for.
+//! Segmenting any packet yields packets that parse, and fragmenting it yields packets within the size limit.
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
 use phalanx_flow::offload::{finish_checksum, fragment, segment};
 use phalanx_flow::packet::{Link, parse};
 
-/// Bytes in front of each packet made.
+/// Bytes reserved in front of each output packet.
 const HEADROOM: usize = 64;
 
 fuzz_target!(|input: (u16, u16, Vec<u8>)| {

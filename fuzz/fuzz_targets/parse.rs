@@ -1,4 +1,4 @@
-//! Any frame is parsed or refused with a reason, and what was parsed lies within the frame.
+//! Any frame either parses, with the packet inside the frame's bounds, or is rejected with a reason.
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
@@ -8,7 +8,7 @@ fuzz_target!(|frame: &[u8]| {
     for link in [Link::Ethernet, Link::Ip] {
         if let Ok(packet) = parse(frame, link) {
             let end = usize::from(packet.l3_offset) + usize::from(packet.l3_length);
-            assert!(end <= frame.len(), "the packet ends behind its frame");
+            assert!(end <= frame.len(), "the packet extends beyond its frame");
         }
     }
 });

@@ -1,19 +1,22 @@
-//! A million flows to a joiner, between real daemons, beside a plain QUIC stream of as many bytes (`cargo xtask bench transfer`).
+//! Benchmarks the transfer of a million flows to a joining member, between real daemons. The reference is a plain QUIC
+//! stream of the same size. Run it with `cargo xtask bench transfer`.
 //!
 //! ```text
 //!   client namespace              member 1                      member 2 (joins, is killed, joins again)
 //!  ┌──────────────────┐  packets ┌──────────────────┐   QUIC   ┌──────────────────┐
 //!  │ generator: 2 UDP │ ───────► │ phalanx run      │ ───────► │ phalanx run      │   the transfer
 //!  │ packets a flow   │          ├──────────────────┤          ├──────────────────┤
-//!  └──────────────────┘          │ quinn client     │ ───────► │ quinn server     │   the reference, by turns
+//!  └──────────────────┘          │ quinn client     │ ───────► │ quinn server     │   the reference, alternating
 //!                                └──────────────────┘          └──────────────────┘
 //! ```
-//! The first part has `transfer_rate` at its highest and no packets: how fast the transfer is, from the moment when member 1 has its
-//! tables until the last record is acknowledged as applied, by its own log. The second part has `transfer_rate` at its default and half
-//! of the packets that member 1 forwards at most: how many fewer arrive at the backend while a transfer runs.
+//! The `speed` part sets `transfer_rate` to its maximum and sends no packets. It reads from member 1's log the time
+//! between the start of the transfer and the acknowledgement that the last record was applied.
 //!
-//! Call it with the program to start members with, and optionally the number of rounds, of flows, and `speed` or `forwarding` for one
-//! part alone.
+//! The `forwarding` part uses the default `transfer_rate` and offers half of the highest packet rate that member 1 can
+//! forward. It measures how many fewer packets reach the backend during a transfer.
+//!
+//! Arguments: the path of the `phalanx` binary, then optionally the number of rounds, the number of flows, and `speed`
+//! or `forwarding` to run only one part.
 
 use std::error::Error;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -33,22 +36,22 @@ use rustls::pki_types::{CertificateDer, PrivatePkcs8KeyDer};
 
 type Result<T> = std::result::Result<T, Box<dyn Error + Send + Sync>>;
 
-/// Unless told otherwise.
+/// Defaults for the optional arguments.
 const ROUNDS: usize = 5;
 const FLOWS: u64 = 1_000_000;
-/// The targets of the issue: of the plain stream's speed, and of the packets forwarded without a transfer.
+/// Targets, as fractions of the plain stream's speed and of the packet rate without a transfer.
 const SPEED_TARGET: f64 = 0.5;
 const FORWARDED_TARGET: f64 = 0.9;
-/// Packets per second while the table is filled: few enough that none is lost for want of processors.
+/// Packets per second while the flow table is filled. The rate is low enough that no packet is lost for lack of CPU.
 const FILL_RATE: u64 = 60_000;
-/// Packets per `sendmmsg`, and bytes of one: IPv4, UDP, and a few of payload.
+/// Packets per `sendmmsg` call, and the size of each: IPv4 and UDP headers and a few bytes of payload.
 const BATCH: usize = 64;
 const PACKET_BYTES: usize = 32;
-/// How long packets are counted.
+/// The duration of one packet rate measurement.
 const WINDOW: Duration = Duration::from_secs(3);
-/// Whatever takes longer does not happen.
-const PATIENCE: Duration = Duration::from_secs(120);
-/// Between two looks at the site.
+/// The limit for every wait.
+const TIMEOUT: Duration = Duration::from_secs(120);
+/// The polling interval.
 const TICK: Duration = Duration::from_millis(10);
 
 fn main() -> Result<()> {
@@ -69,7 +72,7 @@ fn main() -> Result<()> {
     Ok(())
 }
 
-/// A transfer as fast as it goes, beside the plain stream.
+/// Compares an unthrottled transfer with the plain stream.
 fn speed(program: &Path, rounds: usize, flows: u64) -> Result<()> {
     let mut site = Site::new(program, flows, "transfer_rate = 100000000")?;
     site.fill(flows)?;
@@ -77,7 +80,7 @@ fn speed(program: &Path, rounds: usize, flows: u64) -> Result<()> {
     println!("round  records  transfer MB/s  plain stream MB/s  ratio");
     for round in 1..=rounds {
         let plain = || site.plain_stream(flows);
-        // Who goes first alternates.
+        // Alternate which of the two runs first.
         let before = (round % 2 == 0).then(plain).transpose()?;
         let (records, took) = site.join()?;
         site.kill()?;
@@ -97,7 +100,7 @@ fn speed(program: &Path, rounds: usize, flows: u64) -> Result<()> {
     Ok(())
 }
 
-/// Packets forwarded while a transfer runs at its default pace, beside none.
+/// Compares the packet rate during a transfer at the default `transfer_rate` with the rate without a transfer.
 fn forwarding(program: &Path, rounds: usize, flows: u64) -> Result<()> {
     let mut site = Site::new(program, flows, "")?;
     site.fill(flows)?;
@@ -127,7 +130,7 @@ fn forwarding(program: &Path, rounds: usize, flows: u64) -> Result<()> {
     Ok(())
 }
 
-/// What so many records are on the wire, in millions of bytes.
+/// The wire size of `records` records, in millions of bytes.
 fn megabytes(records: u64) -> f64 {
     records as f64 * record_bytes() as f64 / 1e6
 }
@@ -149,7 +152,8 @@ fn summary(what: &str, ratios: &mut [f64], target: f64) {
     println!("{what}: median {median:.2} ({least:.2} to {most:.2}), target {target}");
 }
 
-/// Two members' hosts, of which the first runs, a backend that counts, and the generator.
+/// The test site: two member hosts, of which only the first runs at the start, a backend that counts packets, and the
+/// generator.
 struct Site {
     lab: Lab,
     log: PathBuf,
@@ -170,21 +174,21 @@ impl Site {
             service_lines: "idle_timeout = \"1h\"".to_owned(),
             cluster_lines: cluster_lines.to_owned(),
             forwarder_lines: format!("max_flows = {}", 2 * flows),
-            // When transfers begin and end.
+            // Log the start and end of each transfer.
             log_level: "info,phalanx::daemon::control::events=debug".to_owned(),
-            // Says only that there is a second host to join from.
+            // This event only makes the lab create a host for the second member.
             events: vec![Event { at: Duration::ZERO, action: Action::Join(None) }],
             ..LabOptions::default()
         })?;
         discard_datagrams(&lab.world().backends[0].netns)?;
         lab.start_members()?;
-        // All packets go by member 1, whoever has joined.
+        // Route all packets through member 1, even after member 2 has joined.
         lab.carry_out(Action::Enter(Some(1)))?;
         let load = Load::start(&lab, flows)?;
         Ok(Self { lab, log: directory.path().join("member1.log"), load, _directory: directory })
     }
 
-    /// Sends every flow two packets, which makes it established, until member 1 has all of them.
+    /// Sends two packets per flow, which makes it established, until member 1 has recorded all flows.
     fn fill(&mut self, flows: u64) -> Result<()> {
         let begun = Instant::now();
         self.load.offer(FILL_RATE);
@@ -196,8 +200,8 @@ impl Site {
                 println!("{known} flows after {:.0} s", begun.elapsed().as_secs_f64());
                 return Ok(());
             }
-            if begun.elapsed() > PATIENCE {
-                return Err(format!("only {known} of {flows} flows after {PATIENCE:?}").into());
+            if begun.elapsed() > TIMEOUT {
+                return Err(format!("only {known} of {flows} flows after {TIMEOUT:?}").into());
             }
             thread::sleep(10 * TICK);
         }
@@ -214,7 +218,7 @@ impl Site {
         Ok(found.map_or(0, |(_, value)| value as u64))
     }
 
-    /// Has member 2 join and waits until it has everything; how many records, and how long that took.
+    /// Starts member 2 and waits for the transfer to finish. Returns the number of records and the duration.
     fn join(&mut self) -> Result<(u64, Duration)> {
         let started = self.begin_join()?;
         let took = self.wait_for_end(started)?;
@@ -236,13 +240,13 @@ impl Site {
                     return Ok(Started { line: index, at: time_of(line)?, records });
                 }
             }
-            if begun.elapsed() > PATIENCE {
+            if begun.elapsed() > TIMEOUT {
                 return Err("member 1 sends member 2 nothing".into());
             }
         }
     }
 
-    /// How long the transfer took, if it is over.
+    /// Returns the duration of the transfer if it has finished.
     fn ended(&self, started: Started) -> Result<Option<Duration>> {
         let lines = self.lines()?;
         let end = lines.iter().skip(started.line).find(|line| line.contains("transfers done"));
@@ -259,7 +263,7 @@ impl Site {
             if let Some(took) = self.ended(started)? {
                 return Ok(took);
             }
-            if begun.elapsed() > PATIENCE {
+            if begun.elapsed() > TIMEOUT {
                 return Err("the transfer does not end".into());
             }
         }
@@ -273,7 +277,7 @@ impl Site {
             || self.value("phalanx_members{state=\"suspect\"}")? != 0
         {
             self.tick()?;
-            if begun.elapsed() > PATIENCE {
+            if begun.elapsed() > TIMEOUT {
                 return Err("member 1 does not notice that member 2 is dead".into());
             }
         }
@@ -301,8 +305,8 @@ impl Site {
         Ok(line.split_whitespace().nth(1).ok_or("no packets")?.parse()?)
     }
 
-    /// Sends as many bytes as `records` have over one stream of a plain QUIC connection from member 1's host to member 2's, with the
-    /// windows and the MTU that members use; how long until the receiver says that it has them all.
+    /// Sends as many bytes as `records` records occupy from member 1's host to member 2's, over one stream of a plain
+    /// QUIC connection with the members' windows and MTU. Returns the time until the receiver confirms the last byte.
     fn plain_stream(&self, records: u64) -> Result<Duration> {
         let bytes = records * record_bytes() as u64;
         let hosts = &self.lab.world().members;
@@ -332,7 +336,7 @@ struct Started {
     records: u64,
 }
 
-/// Time of day of a log line: it begins with one of RFC 3339.
+/// Parses the time of day from the RFC 3339 timestamp at the start of a log line.
 fn time_of(line: &str) -> Result<Duration> {
     let time = line.get(11..26).ok_or("a log line without a time")?;
     let mut parts = time.split(':');
@@ -346,7 +350,7 @@ fn runtime() -> Result<tokio::runtime::Runtime> {
     Ok(tokio::runtime::Builder::new_current_thread().enable_all().build()?)
 }
 
-/// As members have it (`daemon/peers.rs`).
+/// The QUIC transport settings that members use (`daemon/peers.rs`).
 fn transport() -> Arc<quinn::TransportConfig> {
     let mut transport = quinn::TransportConfig::default();
     let mut discovery = quinn::MtuDiscoveryConfig::default();
@@ -403,9 +407,9 @@ async fn send(address: SocketAddr, certificate: CertificateDer<'static>, bytes: 
     Ok(took)
 }
 
-/// The generator's wishes.
+/// Controls the packet generator's thread.
 struct Load {
-    /// Packets per second; 0: none; `u64::MAX`: as many as go.
+    /// Packets per second. 0 pauses the generator, and `u64::MAX` removes the limit.
     rate: AtomicU64,
     stop: AtomicBool,
 }
@@ -427,7 +431,7 @@ impl Load {
         self.rate.store(rate, Ordering::Relaxed);
     }
 
-    /// Sends two packets of each flow in turn, from as many addresses as it takes.
+    /// Sends two packets of each flow in turn, from as many source addresses as the flows need.
     fn generate(&self, service: Ipv4Addr, flows: u64) -> Result<()> {
         let socket = socket2::Socket::new(socket2::Domain::IPV4, socket2::Type::RAW, Some(255.into()))?;
         let to: socket2::SockAddr = SocketAddr::from((service, 0)).into();
@@ -454,7 +458,7 @@ impl Load {
             let mut messages: Vec<libc::mmsghdr> = vectors
                 .iter_mut()
                 .map(|vector| {
-                    // SAFETY: mmsghdr is plain old data, for which zero is a value.
+                    // SAFETY: `mmsghdr` is plain old data, and all zeroes is a valid value.
                     let mut message: libc::mmsghdr = unsafe { std::mem::zeroed() };
                     message.msg_hdr.msg_name = to.as_ptr().cast_mut().cast();
                     message.msg_hdr.msg_namelen = to.len();
@@ -477,7 +481,8 @@ impl Drop for Site {
     }
 }
 
-/// A UDP datagram of a flow (RFC 791, RFC 768), from a block for benchmarks (RFC 2544); the kernel sums the IPv4 header.
+/// Builds a UDP datagram (RFC 791, RFC 768) with a source in the benchmarking range (RFC 2544). The kernel fills in the
+/// IPv4 checksum.
 fn datagram(service: Ipv4Addr, flow: u64) -> [u8; PACKET_BYTES] {
     const PORTS: u64 = 50_000;
     let mut packet = [0; PACKET_BYTES];
@@ -493,7 +498,8 @@ fn datagram(service: Ipv4Addr, flow: u64) -> [u8; PACKET_BYTES] {
     packet
 }
 
-/// Drops all UDP that a backend receives, once it is counted: nobody listens, and its kernel would answer.
+/// Drops all UDP packets on a backend after its interface has counted them. Nothing listens there, so the kernel would
+/// reply with ICMP errors.
 fn discard_datagrams(backend: &Netns) -> Result<()> {
     let op = |code, jt, jf, k| BpfInstruction { code, jt, jf, k };
     let program = vec![op(0x30, 0, 0, 23), op(0x15, 0, 1, 17), op(0x06, 0, 0, 2), op(0x06, 0, 0, u32::MAX)];

@@ -19,7 +19,7 @@ pub(crate) use self::steps::PLACEHOLDER_ADDRESS;
 use self::steps::{Method, Outer, Setup};
 use crate::cli::EXIT_USAGE;
 use crate::config::GUE_PORT;
-use crate::output::{complain, print};
+use crate::output::{print, print_error};
 
 /// The arguments of `phalanx backend-setup`.
 #[derive(Clone, Debug, clap::Args)]
@@ -49,7 +49,7 @@ pub struct BackendSetupArgs {
     /// Remove these VIPs, and restore the settings that no other VIP needs.
     #[arg(long)]
     undo: bool,
-    /// Where the previous values are recorded for --undo.
+    /// The directory in which previous values are recorded for --undo.
     #[arg(long, value_name = "DIR", default_value = "/run/phalanx-backend")]
     state_dir: PathBuf,
 }
@@ -57,7 +57,7 @@ pub struct BackendSetupArgs {
 /// Runs the command.
 pub fn command(args: &BackendSetupArgs) -> ExitCode {
     run(args).unwrap_or_else(|error| {
-        complain(&format!("phalanx backend-setup: {error:#}"));
+        print_error(&format!("phalanx backend-setup: {error:#}"));
         ExitCode::from(EXIT_USAGE)
     })
 }

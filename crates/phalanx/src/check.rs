@@ -1,4 +1,4 @@
-//! `phalanx check`: every error with its line, then what is allowed but unwise.
+//! `phalanx check`: prints every error in a configuration file with its line number, then the warnings.
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -10,52 +10,52 @@ use phalanx_netlink::Netlink;
 use rustix::io::Errno;
 use rustix::net::{AddressFamily, SocketType, socket};
 
-use crate::cli::refuse;
+use crate::cli::report_config_errors;
 use crate::config::{
     AllDown, Config, ConfigErrorKind, ForwarderKind, OwnerSite, ScoringKind, first, printable,
 };
-use crate::daemon::neighbours;
-use crate::output::{complain, print};
+use crate::daemon::l2_announcer;
+use crate::output::{print, print_error};
 use crate::path_mtu;
 
-/// MTU between members that carries a client's 1,500 bytes and the hand-off's headers, in bytes.
+/// The MTU between members, in bytes, that fits a client's 1,500-byte packet plus the hand-off headers.
 const HANDOFF_MTU: u32 = 1600;
 
-/// How to show a configuration as it was understood.
+/// The format in which `phalanx check` prints the effective configuration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Show {
-    /// Not at all.
+    /// Do not print it.
     No,
-    /// As the file it could be.
+    /// Print it as TOML.
     Toml,
-    /// For programs.
+    /// Print it as JSON.
     Json,
 }
 
-/// Checks a file: status 0 if it can be used, 2 if not.
+/// Checks a configuration file. The exit status is 0 if it is valid and 2 if not.
 pub fn check(file: &Path, show: Show) -> ExitCode {
     let config = match Config::load(file) {
         Ok(config) => config,
         Err(errors) => {
-            let status = refuse(&errors);
+            let status = report_config_errors(&errors);
             let more = errors.last().is_some_and(|error| error.kind == ConfigErrorKind::More);
             let (count, plural) = match errors.len() {
                 1 => ("1".to_owned(), ""),
                 _ if more => (format!("more than {}", errors.len() - 1), "s"),
                 count => (count.to_string(), "s"),
             };
-            complain(&format!("{}: {count} error{plural}", printable(&file.to_string_lossy())));
+            print_error(&format!("{}: {count} error{plural}", printable(&file.to_string_lossy())));
             return status;
         }
     };
     let shown = printable(&file.to_string_lossy());
-    let own = warnings(&config).into_iter().chain(machine_warnings(&config));
+    let own = warnings(&config).into_iter().chain(host_warnings(&config));
     let own = own.map(|warning| format!("{shown}: warning: {warning}."));
-    let mut said = first(config.warnings.iter().map(|warning| format!("{warning:#}")).chain(own));
+    let mut output_lines = first(config.warnings.iter().map(|warning| format!("{warning:#}")).chain(own));
     if show != Show::No {
-        // Whoever saves or reads the output gets the configuration alone.
-        for line in &said {
-            complain(line);
+        // Warnings go to stderr, so that stdout contains only the configuration.
+        for line in &output_lines {
+            print_error(line);
         }
         let text = if show == Show::Toml {
             config.to_toml().map_err(|error| error.to_string())
@@ -65,22 +65,22 @@ pub fn check(file: &Path, show: Show) -> ExitCode {
         return match text {
             Ok(text) => print(&text),
             Err(error) => {
-                complain(&format!("{shown}: the configuration cannot be shown: {error}"));
+                print_error(&format!("{shown}: the configuration cannot be shown: {error}"));
                 ExitCode::FAILURE
             }
         };
     }
-    said.push(format!(
+    output_lines.push(format!(
         "{shown}: OK: member {} of cluster {}, {} service{}",
         config.member.id,
         config.cluster.name,
         config.services.len(),
         if config.services.len() == 1 { "" } else { "s" },
     ));
-    print(&(said.join("\n") + "\n"))
+    print(&(output_lines.join("\n") + "\n"))
 }
 
-/// What is allowed but unwise in the configuration itself: one sentence each, without the full stop.
+/// Returns warnings about settings that are valid but risky. Each is one sentence without the final full stop.
 pub fn warnings(config: &Config) -> Vec<String> {
     let mut out = Vec::new();
     if config.member.seeds.iter().all(|seed| seed.address.ip() == config.member.address) {
@@ -153,11 +153,11 @@ pub fn warnings(config: &Config) -> Vec<String> {
     out
 }
 
-/// What the machine lacks to run the configuration.
-fn machine_warnings(config: &Config) -> Vec<String> {
+/// Returns warnings about what this host lacks to run the configuration.
+fn host_warnings(config: &Config) -> Vec<String> {
     let mut out = Vec::new();
-    if let Err(sentence) = permission(config) {
-        out.push(format!("forwarder.kind: {sentence}"));
+    if let Err(reason) = permission(config) {
+        out.push(format!("forwarder.kind: {reason}"));
     }
     if let Err(error) =
         config.forwarder.kind.check_limits(config.services.iter().map(|service| service.address))
@@ -172,8 +172,8 @@ fn machine_warnings(config: &Config) -> Vec<String> {
         ));
     }
     if config.member.answer_arp {
-        // Where the kernel says nothing there is nothing to warn about.
-        out.extend(neighbours::obstacles(config).unwrap_or_default());
+        // Skip these warnings if the kernel cannot be queried.
+        out.extend(l2_announcer::obstacles(config).unwrap_or_default());
     }
     for name in &config.forwarder.interfaces {
         let link = Netlink::open().and_then(|mut netlink| netlink.link(name));
@@ -187,7 +187,8 @@ fn machine_warnings(config: &Config) -> Vec<String> {
     out
 }
 
-/// The seeds to which a hand-off does not fit. All are probed at once: an answer may take its time.
+/// Warns about seeds whose path MTU is too small for a hand-off. Probes run in parallel, because each waits for an ICMP
+/// error.
 fn path_warnings(config: &Config) -> Vec<String> {
     let from = config.member.address;
     if config.cluster.handoff_fragment != Some(false) {
@@ -208,7 +209,7 @@ fn path_warnings(config: &Config) -> Vec<String> {
     })
 }
 
-/// What a small MTU between members costs; none if `mtu`, in bytes, is enough.
+/// Describes the cost of a small MTU between members. Returns `None` if `mtu`, in bytes, is large enough.
 fn mtu_warning(name: &str, mtu: u32, fragments: bool) -> Option<String> {
     let cost = if fragments {
         "hand-offs of full-size packets are fragmented"
@@ -223,7 +224,7 @@ fn mtu_warning(name: &str, mtu: u32, fragments: bool) -> Option<String> {
     })
 }
 
-/// Whether this process may do what its forwarder needs; if not, one sentence that says what to do.
+/// Checks that this process has the privileges that its forwarder needs. The error is one sentence with the remedy.
 pub(crate) fn permission(config: &Config) -> Result<(), String> {
     if config.forwarder.kind == ForwarderKind::Xdp {
         xdp_permission()?;
@@ -231,7 +232,7 @@ pub(crate) fn permission(config: &Config) -> Result<(), String> {
     raw_socket_permission()
 }
 
-/// Numbers of capabilities (`include/uapi/linux/capability.h`). CAP_SYS_ADMIN stands for CAP_BPF and CAP_PERFMON.
+/// Capability numbers (`include/uapi/linux/capability.h`). CAP_SYS_ADMIN implies CAP_BPF and CAP_PERFMON.
 const CAP_NET_ADMIN: u32 = 12;
 const CAP_SYS_ADMIN: u32 = 21;
 const CAP_PERFMON: u32 = 38;
@@ -240,7 +241,7 @@ const CAP_BPF: u32 = 39;
 fn xdp_permission() -> Result<(), String> {
     let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
     let effective = status.lines().find_map(|line| line.strip_prefix("CapEff:"));
-    // Without /proc nobody knows, and the kernel will say.
+    // Without /proc the capabilities are unknown. If one is missing, the kernel refuses the call later.
     let Some(effective) = effective.and_then(|bits| u64::from_str_radix(bits.trim(), 16).ok()) else {
         return Ok(());
     };
@@ -254,7 +255,7 @@ fn xdp_permission() -> Result<(), String> {
         .to_owned())
 }
 
-/// Whether this process may open raw sockets; if not, one sentence that says what to do.
+/// Checks that this process may open raw sockets. The error is one sentence with the remedy.
 pub(crate) fn raw_socket_permission() -> Result<(), String> {
     // A packet socket without a protocol receives nothing; it is closed at once.
     match socket(AddressFamily::PACKET, SocketType::RAW, None) {
@@ -277,7 +278,7 @@ mod tests {
     const INSTALLED: &str = include_str!("../../../packaging/phalanx.toml");
 
     #[test]
-    fn the_installed_file_starts_nothing_until_its_lines_are_taken_into_use() {
+    fn packaged_config_is_valid_only_after_editing() {
         let parse = |text: &str| Config::parse("phalanx.toml".as_ref(), text, &Machine);
         assert!(parse(INSTALLED).is_err());
         let in_use = |line: &str| match line.strip_prefix('#') {
@@ -285,14 +286,14 @@ mod tests {
             _ => line.to_owned() + "\n",
         };
         let text: String = INSTALLED.lines().map(in_use).collect();
-        assert!(parse(&text).is_err(), "the seed must be put in");
+        assert!(parse(&text).is_err(), "the placeholder for the hash seed must be rejected");
         let text = text.replace("PRINTED BY phalanx keygen", "6b1f0a5d2c8e49738f1d3b7a90c2e4f6");
         let config = parse(&text).unwrap_or_else(|errors| panic!("{errors:?}"));
         assert_eq!((warnings(&config), config.warnings.len()), (vec![], 0), "{:?}", config.warnings);
     }
 
     #[test]
-    fn the_example_for_a_lan_can_be_used_as_it_is() {
+    fn lan_example_is_valid() {
         let manual = include_str!("../../../docs/operating/lan.md");
         let example = manual.split("```toml\n").nth(1).and_then(|rest| rest.split("```").next()).unwrap();
         let text = example.replace("PRINTED BY phalanx keygen", "6b1f0a5d2c8e49738f1d3b7a90c2e4f6");
@@ -310,12 +311,12 @@ mod tests {
     }
 
     #[test]
-    fn the_example_gives_no_warning() {
+    fn example_has_no_warnings() {
         assert_eq!(warnings_with("[member]", "[member]"), [""; 0]);
     }
 
     #[test]
-    fn what_is_unwise_is_said_in_one_sentence_that_names_the_field() {
+    fn risky_setting_gives_one_warning_that_names_the_field() {
         for (from, to, words) in [
             ("replication = true", "replication = false", "cluster.replication"),
             ("weight = 100 ", "state_dir = \"/run/phalanx\"\nweight = 100 ", "member.state_dir"),
@@ -341,7 +342,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_to_be_withdrawn_must_be_announced() {
+    fn withdraw_without_advertisement_is_a_warning() {
         let found = warnings_with("all_down = \"use\"", "all_down = \"withdraw\"");
         assert_eq!(found, [""; 0]);
         let text =
@@ -353,7 +354,7 @@ mod tests {
     }
 
     #[test]
-    fn of_many_warnings_the_first_are_said() {
+    fn warnings_are_truncated_after_twenty() {
         let lines = |count: usize| first((0..count).map(|line| line.to_string()));
         assert_eq!(lines(20).len(), 20);
         assert_eq!(lines(10_000).len(), 21);
@@ -361,7 +362,7 @@ mod tests {
     }
 
     #[test]
-    fn an_mtu_below_1600_is_a_warning_and_1600_is_none() {
+    fn mtu_below_1600_is_a_warning() {
         assert!(mtu_warning("eth0", 1500, false).is_some_and(|text| text.contains("smaller MTU")));
         assert!(mtu_warning("eth0", 1599, true).is_some_and(|text| text.contains("fragmented")));
         assert_eq!(mtu_warning("eth0", 1600, false), None);

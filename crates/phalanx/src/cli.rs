@@ -1,4 +1,4 @@
-//! The command line.
+//! Defines the command line and dispatches its subcommands.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -7,103 +7,105 @@ use std::process::ExitCode;
 use clap::{Parser, Subcommand};
 
 use crate::check::Show;
-use crate::config::{Config, ConfigError, printable, socket_meant};
+use crate::config::{Config, ConfigError, parse_socket, printable};
 #[cfg(feature = "lab")]
 use crate::lab;
-use crate::output::{complain, print};
-use crate::sentences::causes;
-use crate::{act, backend_setup, check, daemon, decap, detach, keys, logging, query};
+use crate::messages::causes;
+use crate::output::{print, print_error};
+use crate::{actions, backend_setup, check, daemon, decap, detach, keys, logging, query};
 
-/// Exit status for a configuration or a machine that must be put right first.
+/// The exit status when the configuration or the host must be fixed first.
 pub const EXIT_USAGE: u8 = 2;
 
-/// A clustered L4 load balancer that breaks no connection.
+/// A clustered L4 load balancer that keeps connections alive when a member crashes, joins or leaves.
 #[derive(Debug, Parser)]
 #[command(version, propagate_version = true)]
 pub struct Cli {
-    /// What to do.
+    /// The subcommand to run.
     #[command(subcommand)]
     pub command: Command,
 }
 
-/// What the program can do.
+/// The subcommands of `phalanx`.
 #[derive(Debug, Subcommand)]
 pub enum Command {
-    /// Run a member of the cluster until SIGTERM; SIGHUP reloads services, backends and the member's weight.
+    /// Run a cluster member until SIGTERM. SIGHUP reloads services, backends and the member's weight.
     Run {
         /// The configuration file.
         #[arg(long, value_name = "FILE", default_value = "/etc/phalanx/phalanx.toml")]
         config: PathBuf,
-        /// With forwarder.kind xdp: load this object, whatever forwarder.bpf_object says.
+        /// For the XDP forwarder: load this BPF object, overriding forwarder.bpf_object.
         #[arg(long, value_name = "PATH")]
         bpf_object: Option<PathBuf>,
     },
-    /// Remove what a dead daemon left in the kernel (XDP programs and tables, the drop on tc ingress), so that this host has the services'
-    /// packets again. Refused while it runs.
+    /// Remove the kernel state that a dead daemon left behind.
+    ///
+    /// Removes XDP programs, their maps and the tc ingress drop filter, so that this host receives packets for the VIPs
+    /// again. Refused while the daemon is running.
     Detach {
         /// The daemon's configuration file.
         #[arg(long, value_name = "FILE", default_value = "/etc/phalanx/phalanx.toml")]
         config: PathBuf,
-        /// The directory of pins, instead of that of a configuration.
+        /// Remove the BPF objects pinned in this directory, without reading a configuration file.
         #[arg(long, value_name = "DIR", conflicts_with = "config")]
         pin_dir: Option<PathBuf>,
     },
-    /// Check a configuration file: say every error with its line, then the warnings.
+    /// Validate a configuration file, and print its errors with line numbers, then its warnings.
     Check {
         /// The configuration file.
         #[arg(value_name = "FILE")]
         file: PathBuf,
-        /// Print the configuration as it was understood, with every default and without keys; warnings go to stderr.
+        /// Print the effective configuration, with defaults and without secrets. Warnings go to stderr.
         #[arg(long)]
         show: bool,
-        /// With --show: as JSON.
+        /// With --show: print JSON instead of TOML.
         #[arg(long, requires = "show")]
         json: bool,
     },
-    /// Write a new key file with one new key, and print a new hash seed.
+    /// Generate a cluster key file, and print a new hash seed.
     Keygen {
-        /// The key file; must not exist yet.
+        /// The key file to create. It must not exist yet.
         #[arg(value_name = "FILE")]
         file: PathBuf,
     },
-    /// Show the members as the local daemon sees them.
+    /// List the cluster's members, as the local daemon sees them.
     Members(Query),
-    /// Show the services and their backends as the local daemon sees them.
+    /// List the services and their backends, as the local daemon sees them.
     Services {
-        /// Show how many connections, packets and bytes a second this member forwards, over the last seconds.
+        /// Show this member's connections, packets and bytes per second, over the last few seconds.
         #[arg(long)]
         rate: bool,
-        /// Show how many it has forwarded since its start.
+        /// Show this member's total connections, packets and bytes since it started.
         #[arg(long, conflicts_with = "rate")]
         stats: bool,
-        /// Whom to ask, and how to print.
+        /// The admin API's address and the output format.
         #[command(flatten)]
         query: Query,
     },
-    /// Explain what happens to a flow: row, ranking, owner, backup, backend, and who holds its state.
+    /// Explain how a flow is handled: its row, owner, backup and backend, and the members that store its record.
     Explain {
         /// The client's address and port.
         #[arg(value_name = "SRC", value_parser = endpoint)]
         source: SocketAddr,
-        /// The service's address and port.
+        /// The service's VIP and port.
         #[arg(value_name = "DST", value_parser = endpoint)]
         destination: SocketAddr,
-        /// tcp or udp.
+        /// The transport protocol.
         #[arg(long, default_value = "tcp", value_parser = ["tcp", "udp"])]
         protocol: String,
-        /// Whom to ask, and how to print.
+        /// The admin API's address and the output format.
         #[command(flatten)]
         query: Query,
     },
-    /// Give no new connections to a backend, or none at all to a member, on the whole cluster; those that it has stay.
-    Drain(act::Drain),
-    /// Have the files count again for a backend or a member, in place of what `drain` or `weight` has set.
-    Undrain(act::Undrain),
-    /// Set the weight of a backend or a member on the whole cluster.
-    Weight(act::Weight),
-    /// Have the local member hand its connections over, leave the cluster and end.
-    Leave(act::Leave),
-    /// Build a site in network namespaces, run real connections through real members, do things to them, and count what breaks.
+    /// Drain a backend or a member across the cluster, without breaking its connections.
+    Drain(actions::Drain),
+    /// Clear a runtime drain or weight override, so that the configuration files apply again.
+    Undrain(actions::Undrain),
+    /// Override the weight of a backend or a member across the cluster.
+    Weight(actions::Weight),
+    /// Make the local member hand over its connections, leave the cluster and exit.
+    Leave(actions::Leave),
+    /// Run a test cluster in network namespaces, inject faults under real traffic, and count broken connections.
     #[cfg(feature = "lab")]
     Lab(Box<lab::LabArgs>),
     /// Configure this server as a backend: VIPs, ARP settings, tunnel devices and the GUE port.
@@ -113,28 +115,28 @@ pub enum Command {
     ///
     /// Exit status: 0 on success, 1 if --check finds something missing, 2 on an error.
     BackendSetup(backend_setup::BackendSetupArgs),
-    /// Take IP-in-IP and GUE apart on a backend whose kernel cannot.
+    /// Decapsulate IP-in-IP and GUE in user space, on a backend whose kernel lacks the modules.
     Decap(decap::DecapArgs),
 }
 
-/// A question to the local daemon.
+/// The options of the read-only commands that query the daemon.
 #[derive(Clone, Debug, clap::Args)]
 pub struct Query {
-    /// Where the daemon's admin API listens: an address or a host's name, with its port.
+    /// Address or host name of the daemon's admin API, with its port.
     #[arg(long, value_name = "ADDR", default_value = "127.0.0.1:7980", env = "PHALANX_ADMIN")]
     pub admin: String,
-    /// Print the API's JSON.
+    /// Print the API response as JSON.
     #[arg(long)]
     pub json: bool,
 }
 
-/// An address with a port, as people and servers' logs write it.
+/// Parses an address with a port, including the forms that appear in server logs.
 fn endpoint(text: &str) -> Result<SocketAddr, String> {
-    socket_meant(text)
+    parse_socket(text)
         .ok_or_else(|| "give an address with a port, like 198.51.100.7:1234 or [2001:db8::7]:1234".to_owned())
 }
 
-/// Reads the command line and does what it says.
+/// Parses the command line and runs the subcommand.
 pub fn main() -> ExitCode {
     let cli = Cli::parse();
     match cli.command {
@@ -150,7 +152,7 @@ pub fn main() -> ExitCode {
         ),
         Command::Keygen { file } => keygen(&file),
         Command::Members(Query { admin, json }) => {
-            answer(query::ask(&admin, "/v1/members", json, query::members))
+            print_response(query::ask(&admin, "/v1/members", json, query::members))
         }
         Command::Services { rate, stats, query: Query { admin, json } } => {
             let table = match () {
@@ -158,16 +160,16 @@ pub fn main() -> ExitCode {
                 () if stats => query::traffic::stats,
                 () => query::services,
             };
-            answer(query::ask(&admin, "/v1/services", json, table))
+            print_response(query::ask(&admin, "/v1/services", json, table))
         }
         Command::Explain { source, destination, protocol, query: Query { admin, json } } => {
             let path = format!("/v1/explain?src={source}&dst={destination}&protocol={protocol}");
-            answer(query::ask(&admin, &path, json, query::explain))
+            print_response(query::ask(&admin, &path, json, query::explain))
         }
-        Command::Drain(order) => acted(act::drain(order)),
-        Command::Undrain(order) => acted(act::undrain(order)),
-        Command::Weight(order) => acted(act::weight(order)),
-        Command::Leave(order) => acted(act::leave(&order)),
+        Command::Drain(order) => finish_action(actions::drain(order)),
+        Command::Undrain(order) => finish_action(actions::undrain(order)),
+        Command::Weight(order) => finish_action(actions::weight(order)),
+        Command::Leave(order) => finish_action(actions::leave(&order)),
         #[cfg(feature = "lab")]
         Command::Lab(args) => run_lab(&args),
         Command::BackendSetup(args) => backend_setup::command(&args),
@@ -178,15 +180,15 @@ pub fn main() -> ExitCode {
     }
 }
 
-/// Starts the daemon. A configuration with mistakes, or a machine that does not allow raw sockets, ends it at once with status 2.
+/// Runs the daemon. Exits at once with status 2 if the configuration is invalid or the forwarder lacks its privileges.
 fn run(file: &Path, bpf_object: Option<PathBuf>) -> ExitCode {
     daemon::hold_reloads();
     let mut config = match Config::load(file) {
         Ok(config) => config,
-        Err(errors) => return refuse(&errors),
+        Err(errors) => return report_config_errors(&errors),
     };
-    if let Err(sentence) = check::permission(&config) {
-        complain(&format!("{}: forwarder.kind: {sentence}", printable(&file.to_string_lossy())));
+    if let Err(reason) = check::permission(&config) {
+        print_error(&format!("{}: forwarder.kind: {reason}", printable(&file.to_string_lossy())));
         return ExitCode::from(EXIT_USAGE);
     }
     if bpf_object.is_some() {
@@ -196,8 +198,8 @@ fn run(file: &Path, bpf_object: Option<PathBuf>) -> ExitCode {
     config.log_warnings();
     match daemon::run(config) {
         Ok(daemon::Ended::Left) => ExitCode::SUCCESS,
-        Ok(daemon::Ended::Refused(sentence)) => {
-            tracing::error!("{sentence}");
+        Ok(daemon::Ended::Refused(reason)) => {
+            tracing::error!("{reason}");
             ExitCode::from(EXIT_USAGE)
         }
         Err(error) => {
@@ -207,7 +209,7 @@ fn run(file: &Path, bpf_object: Option<PathBuf>) -> ExitCode {
     }
 }
 
-/// Runs the lab. A connection that broke is a failure.
+/// Runs the lab. A broken connection makes the command fail.
 #[cfg(feature = "lab")]
 fn run_lab(args: &lab::LabArgs) -> ExitCode {
     match lab::command(args) {
@@ -216,7 +218,7 @@ fn run_lab(args: &lab::LabArgs) -> ExitCode {
             if outcome.is_good { written } else { ExitCode::FAILURE }
         }
         Err(error) => {
-            complain(&format!("phalanx lab: {error:#}"));
+            print_error(&format!("phalanx lab: {error:#}"));
             ExitCode::FAILURE
         }
     }
@@ -229,36 +231,36 @@ fn keygen(file: &Path) -> ExitCode {
             "wrote {shown}: copy it to every member, readable by its owner only\nhash_seed = \"{seed}\"\n"
         )),
         Err(keys::KeyFileError::Io(error)) => {
-            complain(&format!("{shown}: the key file cannot be written ({error}): choose another path"));
+            print_error(&format!("{shown}: the key file cannot be written ({error}): choose another path"));
             ExitCode::from(EXIT_USAGE)
         }
         Err(error) => fail(&error.to_string()),
     }
 }
 
-/// Prints every mistake on a line of its own.
-pub(crate) fn refuse(errors: &[ConfigError]) -> ExitCode {
+/// Prints each configuration error on its own line, and returns the exit status.
+pub(crate) fn report_config_errors(errors: &[ConfigError]) -> ExitCode {
     for error in errors {
-        complain(&error.to_string());
+        print_error(&error.to_string());
     }
     ExitCode::from(EXIT_USAGE)
 }
 
-/// Prints what a daemon answered.
-fn answer(answer: anyhow::Result<String>) -> ExitCode {
-    match answer {
+/// Prints the result of a query.
+fn print_response(response: anyhow::Result<String>) -> ExitCode {
+    match response {
         Ok(text) => print(&text),
         Err(error) => fail(&causes(&error)),
     }
 }
 
-/// Ends as the action did, or says why it was not done.
-fn acted(ended: anyhow::Result<ExitCode>) -> ExitCode {
-    ended.unwrap_or_else(|error| fail(&causes(&error)))
+/// Returns the exit status of an action, and prints its error if it failed.
+fn finish_action(result: anyhow::Result<ExitCode>) -> ExitCode {
+    result.unwrap_or_else(|error| fail(&causes(&error)))
 }
 
 fn fail(message: &str) -> ExitCode {
-    complain(&format!("phalanx: {message}"));
+    print_error(&format!("phalanx: {message}"));
     ExitCode::FAILURE
 }
 
@@ -269,12 +271,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_command_line_is_consistent() {
+    fn clap_definition_is_consistent() {
         Cli::command().debug_assert();
     }
 
     #[test]
-    fn a_backend_is_named_by_its_address_or_with_its_service_and_a_member_by_its_id() {
+    fn actions_take_a_backend_address_or_a_member_id() {
         let parse = |line: &str| Cli::try_parse_from(line.split(' '));
         for good in [
             "phalanx drain 10.0.2.21",
@@ -299,11 +301,11 @@ mod tests {
     }
 
     #[test]
-    fn explain_wants_addresses_with_ports() {
+    fn explain_requires_addresses_with_ports() {
         let parse = |words: &[&str]| Cli::try_parse_from(["phalanx", "explain"].iter().chain(words));
         assert!(parse(&["198.51.100.7:1234", "192.0.2.1:80"]).is_ok());
         assert!(parse(&["[2001:db8::7]:1234", "[2001:db8::1]:80", "--protocol", "udp", "--json"]).is_ok());
-        // As servers that listen on IPv6 log IPv4 clients.
+        // Servers that listen on IPv6 log IPv4 clients in this form.
         let Ok(Cli { command: Command::Explain { source, .. } }) =
             parse(&["::ffff:198.51.100.7:1234", "[::ffff:192.0.2.1]:80"])
         else {

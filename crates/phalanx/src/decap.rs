@@ -1,10 +1,11 @@
 //! A small decapsulator for backends and test hosts whose kernel lacks `ipip` or `fou`.
 //!
-//! Takes IP in IP (RFC 2003, RFC 2473, RFC 4213) and IP in UDP (GUE version 1: draft-ietf-intarea-gue-09 §3.2, no header of its own)
-//! and hands the inner packets to the kernel by a TUN device, or, where TUN may not be used (a user namespace), by one end of a veth pair.
-//! The host needs the VIP on loopback, and a loose reverse path filter on that device (docs/operating/backends.md).
+//! It receives IP in IP (RFC 2003, RFC 2473, RFC 4213) and IP in UDP (GUE version 1, which has no header of its own:
+//! draft-ietf-intarea-gue-09 §3.2). It injects the inner packets into the kernel through a TUN device, or through a
+//! veth pair where TUN is unavailable, as in a user namespace. The host needs the VIP on loopback, and a loose reverse
+//! path filter on that device (docs/operating/backends.md).
 //!
-//! What it does not do: copy the ECN field of the outer header (RFC 6040), reassemble what the kernel does not reassemble.
+//! It does not copy the ECN field of the outer header (RFC 6040), and does no reassembly beyond the kernel's.
 
 use std::io::{self, Read as _};
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -17,20 +18,21 @@ use socket2::{Domain, Protocol, Socket, Type};
 /// IP protocol numbers: IPv4 and IPv6 as payload.
 const IPPROTO_IPIP: i32 = 4;
 const IPPROTO_IPV6: i32 = 41;
-/// Largest packet an IP header can announce, and some.
+/// Slightly more than the largest IP packet.
 const PACKET_BYTES: usize = 66 * 1024;
-/// Packets taken from one socket before the next is looked at, so that none starves.
+/// The most packets that are read from one socket before the next gets its turn, so that none starves.
 const BURST: usize = 64;
 /// Room for a burst of thousands of connections that all send at once.
 const RECEIVE_BUFFER_BYTES: usize = 8 << 20;
 
-/// How `phalanx decap` is called.
+/// The arguments of `phalanx decap`.
 #[derive(Clone, Debug, clap::Args)]
 pub struct DecapArgs {
-    /// Name of the device to make, by which the inner packets come in; at most 14 bytes.
+    /// Name of the device to create for the decapsulated packets, at most 14 bytes.
     #[arg(long, value_name = "NAME", default_value = "phx-decap")]
     pub device: String,
-    /// What device to make: tun goes when this process ends; veth does not, and needs no /dev/net/tun.
+    /// Type of the device. A TUN device is removed when this process exits; a veth pair persists, and needs no
+    /// /dev/net/tun.
     #[arg(long, value_enum, default_value_t)]
     pub kind: DeviceKind,
     /// UDP port for packets sent with method "gue".
@@ -38,10 +40,10 @@ pub struct DecapArgs {
     pub gue_port: u16,
 }
 
-/// How inner packets come to the kernel.
+/// The type of device through which inner packets enter the kernel.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
 pub enum DeviceKind {
-    /// A TUN device, or else a veth pair.
+    /// A TUN device if possible, otherwise a veth pair.
     #[default]
     Auto,
     /// A TUN device.
@@ -50,7 +52,7 @@ pub enum DeviceKind {
     Veth,
 }
 
-/// Decapsulates until the process is ended.
+/// Decapsulates packets until the process is terminated.
 pub fn run(args: &DecapArgs) -> Result<()> {
     let mut sources = Vec::new();
     for protocol in [IPPROTO_IPIP, IPPROTO_IPV6] {
@@ -72,7 +74,7 @@ pub fn run(args: &DecapArgs) -> Result<()> {
         let socket = Socket::new(Domain::for_address(address), Type::DGRAM, None)?;
         if address.is_ipv6() {
             socket.set_only_v6(true)?;
-            take_without_checksum(&socket).context("cannot take UDP over IPv6 without checksums")?;
+            accept_zero_checksum(&socket).context("cannot take UDP over IPv6 without checksums")?;
         }
         socket
             .bind(&address.into())
@@ -83,8 +85,9 @@ pub fn run(args: &DecapArgs) -> Result<()> {
     pump(&mut sources, &mut sink)
 }
 
-/// Lets an IPv6 UDP socket receive datagrams without a checksum, as tunnels send them (RFC 6935 §5): the packet inside has its own.
-fn take_without_checksum(socket: &Socket) -> io::Result<()> {
+/// Lets an IPv6 UDP socket receive datagrams with a zero checksum. Tunnels send these (RFC 6935 §5), because the inner
+/// packet has its own.
+fn accept_zero_checksum(socket: &Socket) -> io::Result<()> {
     /// include/uapi/linux/udp.h
     const UDP_NO_CHECK6_RX: libc::c_int = 102;
     let on: libc::c_int = 1;
@@ -101,12 +104,12 @@ fn take_without_checksum(socket: &Socket) -> io::Result<()> {
     if result < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
 }
 
-/// What stands before the inner packet in what a socket gives.
+/// The header that precedes the inner packet in the data read from a socket.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Header {
     /// The outer IPv4 header (raw(7)).
     V4,
-    /// Nothing: raw IPv6 and UDP sockets take it off.
+    /// Raw IPv6 sockets and UDP sockets strip the outer headers.
     None,
 }
 
@@ -118,7 +121,7 @@ struct Source {
 impl Source {
     fn new(socket: Socket, header: Header) -> Result<Self> {
         socket.set_nonblocking(true)?;
-        // More than the system allows is cut to what it allows.
+        // The kernel caps the size at the system's limit.
         socket.set_recv_buffer_size(RECEIVE_BUFFER_BYTES)?;
         Ok(Self { socket, header })
     }
@@ -140,11 +143,12 @@ fn pump(sources: &mut [Source], sink: &mut Sink) -> Result<()> {
                 let length = match source.socket.read(&mut packet) {
                     Ok(length) => length,
                     Err(error) if error.kind() == io::ErrorKind::WouldBlock => break,
-                    // A raw or UDP socket also reports ICMP errors about packets sent; none are.
+                    // Raw and UDP sockets also report ICMP errors for packets that they sent, but these sockets send
+                    // none.
                     Err(_) => continue,
                 };
                 if let Some(inner) = inner(source.header, &packet[..length]) {
-                    // A packet the kernel refuses (its own checks, a device going down) is a packet lost, as on any link.
+                    // If the kernel rejects the packet or the device is down, the packet is lost, as on any link.
                     let _ = sink.deliver(inner);
                 }
             }
@@ -166,7 +170,7 @@ fn wait(polls: &mut [libc::pollfd]) -> Result<()> {
     }
 }
 
-/// The inner packet, if there is one whose first byte says IPv4 or IPv6 and whose length fits.
+/// Returns the inner packet if its version is 4 or 6 and it is long enough for that IP header.
 fn inner(header: Header, packet: &[u8]) -> Option<&[u8]> {
     let inner = match header {
         Header::None => packet,
@@ -183,10 +187,10 @@ fn inner(header: Header, packet: &[u8]) -> Option<&[u8]> {
     (inner.len() >= minimum).then_some(inner)
 }
 
-/// Where inner packets go.
+/// The device that injects inner packets into the kernel.
 enum Sink {
     Tun(Tun),
-    /// Sends to one end of a veth pair what shall come in by the other.
+    /// Sends packets into one end of a veth pair, so that the kernel receives them on the other.
     Veth {
         socket: Socket,
         address: libc::sockaddr_ll,
@@ -212,7 +216,7 @@ impl Sink {
 
     fn open_veth(netlink: &mut Netlink, name: &str) -> Result<Self> {
         let feeder = format!("{name}0");
-        // One left behind by an earlier start is as good as a new one.
+        // Reuse a pair that an earlier run left behind.
         match netlink.create_veth(&Veth {
             name,
             peer: &feeder,
@@ -227,9 +231,9 @@ impl Sink {
         let mac = netlink.link(name)?.mac.context("the veth has no hardware address")?;
         let feeder = netlink.link(&feeder)?;
         netlink.set_up(feeder.index)?;
-        // Protocol 0: it only sends, and receives nothing.
+        // With protocol 0 the socket only sends, and receives nothing.
         let socket = Socket::new(Domain::PACKET, Type::DGRAM, None)?;
-        // SAFETY: sockaddr_ll is plain old data, for which zero is a value.
+        // SAFETY: `sockaddr_ll` is plain old data, and all zeroes is a valid value.
         let mut address: libc::sockaddr_ll = unsafe { std::mem::zeroed() };
         address.sll_family = libc::AF_PACKET as u16;
         address.sll_ifindex = feeder.index.cast_signed();
@@ -262,7 +266,7 @@ impl Sink {
     }
 }
 
-/// The largest MTU of a veth, in bytes: whatever came through the tunnel must pass.
+/// The largest MTU of a veth device, in bytes, so that every decapsulated packet fits.
 const VETH_MTU: u32 = 65_535;
 
 #[cfg(test)]
@@ -270,7 +274,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_outer_header_is_taken_off_whatever_its_length() {
+    fn outer_header_of_any_length_is_stripped() {
         for words in [5u8, 6, 15] {
             let mut packet = vec![0x40 | words];
             packet.resize(usize::from(words) * 4, 0);
@@ -282,11 +286,11 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_packet_is_dropped() {
+    fn malformed_packets_are_dropped() {
         let mut v6 = vec![0x60];
         v6.resize(40, 0);
         assert!(inner(Header::None, &v6).is_some());
-        // Twins: one byte short, another version, nothing, an outer header that lies.
+        // Invalid inputs: one byte too short, an unknown version, empty, and outer headers with a wrong length.
         assert!(inner(Header::None, &v6[..39]).is_none());
         v6[0] = 0x50;
         assert!(inner(Header::None, &v6).is_none());

@@ -1,4 +1,4 @@
-//! One request over one connection: for what the command line asks or tells the daemon, and for health checks.
+//! A minimal HTTP client that sends one request per connection, for the command line and for health checks.
 
 use std::io;
 use std::net::SocketAddr;
@@ -12,52 +12,54 @@ use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpStream, UnixStream};
 
-/// Bytes of a body at most: the metrics of a thousand backends are below 1 MB.
+/// The maximum size of a response body, in bytes. The metrics of a thousand backends need less than 1 MB.
 const MAX_BODY: usize = 16 << 20;
 
-/// GETs `path` over `stream`; the status and the whole body. The caller bounds the time.
+/// GETs `path` over `stream`, and returns the status and the whole body. The caller must apply a timeout.
 pub async fn get(stream: TcpStream, host: &str, path: &str) -> io::Result<(u16, Vec<u8>)> {
     let (status, body) = exchange(stream, host, path, None, true).await?;
     Ok((status, body))
 }
 
-/// GETs `path` over `stream` and leaves after the status. The caller bounds the time.
+/// GETs `path` over `stream`, and returns the status without reading the body. The caller must apply a timeout.
 pub async fn status(stream: impl AsyncRead + AsyncWrite + Unpin, host: &str, path: &str) -> io::Result<u16> {
     exchange(stream, host, path, None, false).await.map(|(status, _)| status)
 }
 
 /// GETs `path` from `server` within `timeout`.
 pub async fn get_from(server: SocketAddr, path: &str, timeout: Duration) -> io::Result<(u16, Vec<u8>)> {
-    let ask = async { get(TcpStream::connect(server).await?, &server.to_string(), path).await };
-    tokio::time::timeout(timeout, ask).await.map_err(|_| io::Error::from(io::ErrorKind::TimedOut))?
+    let send = async { get(TcpStream::connect(server).await?, &server.to_string(), path).await };
+    tokio::time::timeout(timeout, send).await.map_err(|_| io::Error::from(io::ErrorKind::TimedOut))?
 }
 
-/// GETs `path` from who listens on the Unix socket `server`, or POSTs `order` to it, within `timeout`.
-pub async fn ask_on(
+/// Sends a request for `path` to the Unix socket `server` within `timeout`: a POST of `post_body` if there is one, or else
+/// a GET.
+pub async fn request_unix(
     server: &Path,
     path: &str,
-    order: Option<Vec<u8>>,
+    post_body: Option<Vec<u8>>,
     timeout: Duration,
 ) -> io::Result<(u16, Vec<u8>)> {
-    let ask = async { exchange(UnixStream::connect(server).await?, "localhost", path, order, true).await };
-    tokio::time::timeout(timeout, ask).await.map_err(|_| io::Error::from(io::ErrorKind::TimedOut))?
+    let send =
+        async { exchange(UnixStream::connect(server).await?, "localhost", path, post_body, true).await };
+    tokio::time::timeout(timeout, send).await.map_err(|_| io::Error::from(io::ErrorKind::TimedOut))?
 }
 
 async fn exchange(
     stream: impl AsyncRead + AsyncWrite + Unpin,
     host: &str,
     path: &str,
-    order: Option<Vec<u8>>,
+    post_body: Option<Vec<u8>>,
     body: bool,
 ) -> io::Result<(u16, Vec<u8>)> {
-    let method = if order.is_some() { Method::POST } else { Method::GET };
+    let method = if post_body.is_some() { Method::POST } else { Method::GET };
     let request = Request::builder()
         .method(method)
         .uri(path)
         .header(header::HOST, host)
         .header(header::USER_AGENT, concat!("phalanx/", env!("CARGO_PKG_VERSION")))
         .header(header::CONNECTION, "close")
-        .body(Full::new(Bytes::from(order.unwrap_or_default())))
+        .body(Full::new(Bytes::from(post_body.unwrap_or_default())))
         .map_err(|error| io::Error::new(io::ErrorKind::InvalidInput, error))?;
     let (mut sender, connection) =
         hyper::client::conn::http1::handshake(TokioIo::new(stream)).await.map_err(io::Error::other)?;
@@ -72,15 +74,15 @@ async fn exchange(
         };
         Ok((status, bytes))
     };
-    // The connection makes progress only while it is polled; the answer decides, and dropping the connection closes it. Who sends the
-    // first FIN keeps a port in TIME_WAIT: not us.
+    // The connection makes progress only while it is polled, and dropping it closes it. Skip the shutdown, because the
+    // side that sends the first FIN keeps a port in TIME_WAIT.
     let connection = connection.without_shutdown();
     tokio::pin!(answer, connection);
     tokio::select! {
         biased;
         answer = &mut answer => answer,
         ended = &mut connection => match ended {
-            // Everything has arrived: what is left of the answer needs no connection.
+            // All data has arrived, so the rest of the response can be read without the connection.
             Ok(_) => answer.await,
             Err(error) => Err(io::Error::other(error)),
         },
@@ -94,7 +96,7 @@ mod tests {
 
     use super::*;
 
-    /// A server that answers one connection with `answer`, and what it was asked.
+    /// A server that answers one connection with `answer`. Its task returns the request.
     async fn server(answer: &'static [u8]) -> (SocketAddr, tokio::task::JoinHandle<String>) {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
@@ -115,7 +117,7 @@ mod tests {
     const SECOND: Duration = Duration::from_secs(1);
 
     #[tokio::test]
-    async fn a_whole_body_arrives_with_and_without_a_length() {
+    async fn body_is_read_with_and_without_content_length() {
         for answer in [
             &b"HTTP/1.1 200 OK\r\ncontent-length: 5\r\n\r\nhello"[..],
             b"HTTP/1.1 200 OK\r\nconnection: close\r\n\r\nhello",
@@ -130,7 +132,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn an_answer_that_is_cut_short_or_no_http_is_an_error() {
+    async fn truncated_or_non_http_response_is_an_error() {
         for answer in [&b"HTTP/1.1 200 OK\r\ncontent-length: 9\r\n\r\nhello"[..], b"SSH-2.0-x\r\n", b""] {
             let (address, _asked) = server(answer).await;
             assert!(get_from(address, "/", SECOND).await.is_err());
@@ -138,14 +140,14 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_status_does_not_wait_for_the_body() {
+    async fn status_does_not_wait_for_the_body() {
         let (address, _asked) = server(b"HTTP/1.1 503 Busy\r\ncontent-length: 900\r\n\r\n").await;
         let stream = TcpStream::connect(address).await.unwrap();
         assert_eq!(status(stream, "h", "/").await.unwrap(), 503);
     }
 
     #[tokio::test]
-    async fn a_server_that_says_nothing_times_out() {
+    async fn silent_server_times_out() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let error = get_from(address, "/", Duration::from_millis(50)).await.unwrap_err();

@@ -1,10 +1,11 @@
-//! Key files: the secret that makes datagrams ours.
+//! Reads and generates key files, which hold the secret that authenticates a cluster's traffic.
 //!
-//! One key a line, 32 bytes in base64 or hexadecimal; empty lines and what follows `#` do not count.
-//! What editors and people add to a key and cannot be part of it does not count either: the file is copied to every member, and a
-//! member that refused its copy would tempt its operator to make another key, which splits the cluster.
-//! The first key seals, all of them open, so that keys rotate in three steps without downtime: add the new key as the last one
-//! everywhere, then move it to the front everywhere, then remove the old one everywhere.
+//! A file has one key per line: 32 bytes in base64 or hexadecimal. Empty lines and comments after `#` are ignored. So
+//! is decoration that editors or people add and that cannot be part of a key. The file is copied to every member, and a
+//! rejected copy would tempt the operator to generate another key, which would split the cluster.
+//!
+//! The first key encrypts, and all keys decrypt. Keys therefore rotate without downtime in three steps, each completed
+//! on all members: append the new key, move it to the front, and remove the old key.
 
 use std::fmt;
 use std::fs::File;
@@ -14,13 +15,14 @@ use std::path::Path;
 
 use data_encoding::{BASE64, BASE64_NOPAD, HEXLOWER_PERMISSIVE};
 
-/// Bytes of a key: AES-256.
+/// The size of an AES-256 key, in bytes.
 pub const KEY_BYTES: usize = 32;
 
-/// Keys in one file at most: a rotation needs two, and every one costs an attempt per foreign datagram.
+/// The maximum number of keys in a file. A rotation needs two, and each key costs one decryption attempt per foreign
+/// datagram.
 pub const MAX_KEYS: usize = 8;
 
-/// One key of the cluster. Its `Debug` does not show it.
+/// A cluster key. Its `Debug` output hides the value.
 #[derive(Clone, PartialEq, Eq)]
 pub struct ClusterKey(pub [u8; KEY_BYTES]);
 
@@ -30,46 +32,47 @@ impl fmt::Debug for ClusterKey {
     }
 }
 
-/// Bytes of a key file at most: eight keys with long comments take a fraction.
+/// The maximum size of a key file, in bytes. Eight keys with long comments need far less.
 const MAX_FILE: u64 = 64 << 10;
 
-/// Why a key file cannot be used. Each message says what to do and stands after the name of the file.
+/// The reason why a key file cannot be used. Each message is printed after the file's name, and includes the remedy.
 ///
-/// None advises to make a new key where there is one: each member with a key of its own is a cluster of its own.
+/// No message advises generating a new key for an existing cluster, because a member with its own key forms a separate
+/// cluster.
 #[derive(Debug, thiserror::Error)]
 pub enum KeyFileError {
-    /// It cannot be read, or written.
+    /// The file cannot be read or written.
     #[error("{}", io_message(.0))]
     Io(#[from] io::Error),
-    /// It is a directory.
+    /// The path is a directory.
     #[error("is a directory: name the key file in it")]
     Directory,
-    /// Others than its owner may read it.
+    /// Users other than the owner have access to the file.
     #[error("may be read by others than its owner (mode {0:o}): run chmod 600 on it")]
     TooOpen(u32),
-    /// It is far larger than keys can be.
+    /// The file is far too large to be a key file.
     #[error("is too large to be a key file: check that it is the right one")]
     TooLarge,
-    /// It has zero bytes.
+    /// The file contains NUL bytes.
     #[error("is not a text file: copy it anew from another member")]
     NotText,
     /// A line is not a key.
     #[error("line {line} is not a key{reason}: copy the line anew from another member")]
     Line {
-        /// Which, from 1.
+        /// The line number, starting at 1.
         line: usize,
-        /// What is wrong with it, without any of it: it may be most of a key.
+        /// A description of the problem. It never quotes the line, which may contain most of a key.
         reason: String,
     },
-    /// A key stands there twice.
+    /// The key on this line is a duplicate.
     #[error("line {0} repeats a key: remove it")]
     Repeated(usize),
-    /// There is no key in it.
+    /// The file contains no key.
     #[error(
         "holds no key: copy the file anew from another member; only a new cluster needs a new key (`phalanx keygen`)"
     )]
     Empty,
-    /// There are too many.
+    /// The file contains more than [`MAX_KEYS`] keys.
     #[error("holds more than {MAX_KEYS} keys: remove the old ones")]
     TooMany,
 }
@@ -89,7 +92,7 @@ fn io_message(error: &io::Error) -> String {
     }
 }
 
-/// The keys in the file, which only its owner may read.
+/// Reads the keys in a file, which must be accessible only to its owner.
 pub fn read(path: &Path) -> Result<Vec<ClusterKey>, KeyFileError> {
     let metadata = std::fs::metadata(path)?;
     if metadata.is_dir() {
@@ -107,14 +110,14 @@ pub fn read(path: &Path) -> Result<Vec<ClusterKey>, KeyFileError> {
     parse(&bytes)
 }
 
-/// The keys in the text of a key file. Comments may be in any encoding that has ASCII in it.
+/// Parses the contents of a key file. Comments may use any ASCII-compatible encoding.
 pub fn parse(text: impl AsRef<[u8]>) -> Result<Vec<ClusterKey>, KeyFileError> {
     let text = decoded(text.as_ref());
     if text.contains('\0') {
         return Err(KeyFileError::NotText);
     }
     let mut keys: Vec<ClusterKey> = Vec::new();
-    // CR LF is one end of a line, and CR alone another.
+    // Both CRLF and a lone CR end a line.
     let text = text.replace("\r\n", "\n");
     for (line, text) in (1..).zip(text.split(['\n', '\r'])) {
         let word = bare(text.split('#').next().unwrap_or_default());
@@ -134,7 +137,8 @@ pub fn parse(text: impl AsRef<[u8]>) -> Result<Vec<ClusterKey>, KeyFileError> {
     }
 }
 
-/// The text, by its mark if it has one. What is not UTF-8 can only be in comments.
+/// Decodes UTF-16 if there is a byte order mark, and UTF-8 otherwise. Invalid bytes are tolerated, because comments may
+/// contain them.
 fn decoded(bytes: &[u8]) -> String {
     let order: fn([u8; 2]) -> u16 = match bytes {
         [0xff, 0xfe, ..] => u16::from_le_bytes,
@@ -145,10 +149,10 @@ fn decoded(bytes: &[u8]) -> String {
     String::from_utf16_lossy(&units)
 }
 
-/// The key in a line, without what may stand around it: `key = "…"`, quotes, commas, spaces, marks that nobody sees.
+/// Extracts the key from a line by removing `key =`, quotes, commas, spaces and invisible characters.
 fn bare(line: &str) -> String {
     let line = line.trim_start_matches('\u{feff}');
-    // The `=` at the end of base64 has nothing behind it.
+    // Base64 padding is not a separator, because no value follows it.
     let value = line.split_once(['=', ':']).filter(|(name, value)| {
         let name = name.trim();
         name.len() < KEY_BYTES
@@ -164,7 +168,7 @@ fn bare(line: &str) -> String {
     value.chars().filter(|character| !none_of_a_key(*character)).collect()
 }
 
-/// Whether it is the first byte of `00:01:02…`.
+/// Returns true if `name` is one hexadecimal byte, such as the first one of `00:01:02…`.
 fn is_hexadecimal(name: &str) -> bool {
     let name = name.trim();
     name.len() == 2 && name.bytes().all(|byte| byte.is_ascii_hexdigit())
@@ -189,7 +193,7 @@ fn decode(word: &str) -> Result<ClusterKey, String> {
     }
 }
 
-/// Writes a new file with one new key that only its owner may read. Never overwrites one.
+/// Creates a file with one new key, readable only by its owner. Fails if the file exists.
 pub fn generate(path: &Path) -> Result<(), KeyFileError> {
     let mut file = std::fs::OpenOptions::new().write(true).create_new(true).mode(0o600).open(path)?;
     let key: [u8; KEY_BYTES] = random()?;
@@ -203,7 +207,7 @@ pub fn hash_seed() -> io::Result<String> {
     random::<16>().map(|seed| HEXLOWER_PERMISSIVE.encode(&seed))
 }
 
-/// Bytes from the kernel's generator.
+/// Returns random bytes from the kernel.
 fn random<const N: usize>() -> io::Result<[u8; N]> {
     const { assert!(N <= 256, "getrandom(2) fills up to 256 bytes whole") };
     let mut bytes = [0; N];
@@ -221,7 +225,7 @@ mod tests {
     const B64: &str = "ICEiIyQlJicoKSorLC0uLzAxMjM0NTY3ODk6Ozw9Pj8=";
 
     #[test]
-    fn keys_stand_in_hex_or_base64_one_a_line() {
+    fn keys_are_hex_or_base64_one_per_line() {
         let keys = parse(format!("# first\n{HEX}\n\n  {B64} # second\n")).unwrap();
         assert_eq!(keys.len(), 2);
         assert_eq!(keys[0].0[31], 0x1f);
@@ -229,7 +233,7 @@ mod tests {
     }
 
     #[test]
-    fn a_line_that_is_no_key_is_named() {
+    fn invalid_line_is_reported_by_number() {
         assert!(matches!(parse(format!("{HEX}\nhello\n")), Err(KeyFileError::Line { line: 2, .. })));
         assert!(matches!(parse(&HEX[2..]), Err(KeyFileError::Line { line: 1, .. })));
         assert!(matches!(parse(format!("{HEX}\n{HEX}")), Err(KeyFileError::Repeated(2))));
@@ -237,7 +241,7 @@ mod tests {
     }
 
     #[test]
-    fn a_key_is_read_however_an_editor_or_a_person_has_saved_it() {
+    fn key_is_parsed_despite_decoration_and_encoding() {
         let expected = parse(B64).unwrap();
         let unpadded = B64.trim_end_matches('=');
         for text in [
@@ -274,7 +278,7 @@ mod tests {
     }
 
     #[test]
-    fn a_key_that_cannot_be_read_is_never_to_be_made_anew_and_never_shown() {
+    fn key_errors_neither_suggest_keygen_nor_leak_the_key() {
         let wide: Vec<u8> = B64.encode_utf16().flat_map(u16::to_le_bytes).collect();
         for (text, words) in [
             (B64.as_bytes()[..40].to_vec(), "it has 30 bytes, a key has 32"),
@@ -282,8 +286,11 @@ mod tests {
             (format!("{}ü", &B64[..43]).into_bytes(), "line 1 is not a key"),
             (wide, "not a text file"),
         ] {
-            let said = parse(text).unwrap_err().to_string();
-            assert!(said.contains(words) && !said.contains("keygen") && !said.contains(&B64[..8]), "{said}");
+            let message = parse(text).unwrap_err().to_string();
+            assert!(
+                message.contains(words) && !message.contains("keygen") && !message.contains(&B64[..8]),
+                "{message}"
+            );
         }
         let denied = KeyFileError::Io(io::ErrorKind::PermissionDenied.into()).to_string();
         assert!(denied.contains("may not be read by this user") && !denied.contains("keygen"));
@@ -291,12 +298,12 @@ mod tests {
     }
 
     #[test]
-    fn a_key_does_not_show_itself() {
+    fn debug_output_hides_the_key() {
         assert!(!format!("{:?}", parse(HEX).unwrap()).contains("31"));
     }
 
     #[test]
-    fn keygen_writes_a_file_that_reads_and_never_overwrites_one() {
+    fn keygen_writes_a_valid_file_and_never_overwrites() {
         let directory = std::env::temp_dir().join(format!("phalanx-keys-{}", std::process::id()));
         std::fs::create_dir_all(&directory).unwrap();
         let path = directory.join("cluster.key");

@@ -1,6 +1,6 @@
-//! Phalanx: a clustered L4 load balancer that breaks no connection.
+//! The `phalanx` program: the daemon and command line of a clustered L4 load balancer.
 
-mod act;
+mod actions;
 pub mod backend_setup;
 pub mod check;
 pub mod cli;
@@ -14,10 +14,10 @@ pub mod keys;
 mod limits;
 pub mod log_levels;
 pub mod logging;
+mod messages;
 pub(crate) mod output;
 pub mod path_mtu;
 mod query;
-mod sentences;
 pub mod source_address;
 
 #[cfg(feature = "lab")]

@@ -1,11 +1,11 @@
-//! The limits that the system sets for this process.
+//! Resource limits (rlimits) of this process.
 
 use std::io;
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-/// Lets this process open as many files as it may: the soft limit is 1,024 for the sake of programs that use `select`, and each connection
-/// to the admin API and each health check that is under way takes one.
+/// Raises the soft limit on open files to the hard limit. The soft limit defaults to 1,024 for programs that use
+/// `select`, but each admin API connection and each running health check needs a descriptor.
 pub(crate) fn raise_open_files() -> io::Result<()> {
     let limit = getrlimit(Resource::Nofile);
     if limit.current != limit.maximum {
@@ -19,7 +19,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_soft_limit_becomes_the_hard_one() {
+    fn soft_limit_is_raised_to_hard_limit() {
         raise_open_files().unwrap();
         let limit = getrlimit(Resource::Nofile);
         assert_eq!(limit.current, limit.maximum);

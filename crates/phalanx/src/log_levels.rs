@@ -1,18 +1,19 @@
-//! Understands what people write for a level of logging.
+//! Parses and validates log levels and filters.
 //!
-//! To `tracing-subscriber` a word that is no level is the name of a module: `level = "warning"` would log everything of a module `warning`,
-//! which does not exist, and nothing else, errors included. So what matches nothing is never taken for a filter.
+//! `tracing-subscriber` treats any word that is not a level as a module name. `level = "warning"` would enable only a
+//! module `warning`, which does not exist, and would suppress everything else, including errors. A filter that matches
+//! nothing is therefore rejected.
 
 use tracing_subscriber::EnvFilter;
 use tracing_subscriber::filter::LevelFilter;
 
 use crate::config::{nearest, shown};
 
-/// What may be asked for, in words for a message.
+/// The valid values, worded for error messages.
 pub const EXPECTED: &str =
     "\"error\", \"warn\", \"info\", \"debug\" or \"trace\", or a filter like \"info,phalanx=debug\"";
 
-/// Levels, and what people call them elsewhere.
+/// The accepted level names and aliases, each with its canonical name.
 const LEVELS: [(&str, &str); 14] = [
     ("off", "off"),
     ("error", "error"),
@@ -30,7 +31,7 @@ const LEVELS: [(&str, &str); 14] = [
     ("5", "trace"),
 ];
 
-/// The crates of this program that log, under the names that stand in the log.
+/// The crates in this program that log, by their target names.
 const CRATES: [&str; 23] = [
     "aya",
     "aya_obj",
@@ -46,7 +47,7 @@ const CRATES: [&str; 23] = [
     "phalanx_integration",
     "phalanx_membership",
     "phalanx_netlink",
-    // As the next one was called in version 0.1: filters that name it are as valid as they were.
+    // The name of `phalanx_replication` in version 0.1. Filters that use it remain valid.
     "phalanx_rebalancer",
     "phalanx_replication",
     "phalanx_sim",
@@ -58,25 +59,26 @@ const CRATES: [&str; 23] = [
     "xtask",
 ];
 
-/// Names the modules of this crate.
+/// The crate root, from which the module names are read.
 const MODULES: &str = include_str!("lib.rs");
 
-/// A filter that logs something.
+/// A validated log filter.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Levels {
-    /// As `tracing-subscriber` reads it.
+    /// The filter in `tracing-subscriber` syntax.
     pub filter: String,
-    /// What of it has no effect, or hides errors: sentences without the full stop.
+    /// Warnings about directives that have no effect or hide errors. Each is a sentence without the final full stop.
     pub warnings: Vec<String>,
 }
 
 impl Levels {
-    /// Reads a level or a filter. One that would turn logging off by mistake is refused, with the level that was probably meant.
+    /// Parses a level or a filter. One that would disable logging by accident is rejected, with the level that was
+    /// probably meant.
     pub fn parse(text: &str) -> Result<Self, Option<&'static str>> {
         let near = nearest(text, LEVELS.iter().filter(|(name, _)| name.len() > 1).map(|(name, _)| *name));
         let refused = || near.or_else(|| text.trim().eq_ignore_ascii_case("verbose").then_some("debug"));
         if text.contains(['[', '{']) {
-            // It filters by spans and their fields, and who writes that knows why.
+            // Filters on spans and fields are for experts, so only their syntax is checked.
             let filter = text.trim().to_owned();
             return match EnvFilter::builder().parse(&filter) {
                 Ok(_) => Ok(Self { filter, warnings: Vec::new() }),
@@ -89,7 +91,7 @@ impl Levels {
             let (target, name) = match directive.split_once('=') {
                 Some((target, level)) => (Some(target.trim()), level.trim()),
                 None if level(directive).is_some() => (None, directive),
-                // A module alone stands for all of its levels.
+                // A target without a level enables all levels.
                 None => (Some(directive), ""),
             };
             let name = if name.is_empty() { "trace" } else { name };
@@ -131,7 +133,7 @@ fn level(name: &str) -> Option<&'static str> {
     Some(level)
 }
 
-/// Whether something in this program may log under a name that starts with `target`.
+/// Returns true if some log target in this program may start with `target`.
 fn logs(target: &str) -> bool {
     match target.split_once("::") {
         None => !target.is_empty() && CRATES.iter().any(|name| name.starts_with(target)),
@@ -157,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn a_level_is_understood_however_it_is_written() {
+    fn level_aliases_are_normalised() {
         for (text, means) in [
             ("info", "info"),
             (" info", "info"),
@@ -178,7 +180,7 @@ mod tests {
     }
 
     #[test]
-    fn what_would_turn_logging_off_by_mistake_is_refused() {
+    fn filter_that_would_disable_logging_is_rejected() {
         for text in [
             "",
             " ",
@@ -199,7 +201,7 @@ mod tests {
     }
 
     #[test]
-    fn what_has_no_effect_or_hides_errors_is_said() {
+    fn ineffective_or_error_hiding_filter_is_a_warning() {
         for (text, words) in [
             ("info,phalnax=debug", "named phalnax"),
             ("info,verbose", "named verbose"),
@@ -213,15 +215,15 @@ mod tests {
         assert_eq!(Levels::parse("info,[request{id=1}]=trace").unwrap().warnings, [""; 0]);
     }
 
-    /// The twin of the refusals: the library takes such a word, and logs nothing.
+    /// Negative control: `tracing-subscriber` itself accepts a misspelt level, and then logs nothing.
     #[test]
-    fn to_the_library_a_misspelt_level_is_a_module() {
-        let filter = EnvFilter::builder().parse("inof").expect("it takes it");
+    fn env_filter_treats_a_misspelt_level_as_a_module() {
+        let filter = EnvFilter::builder().parse("inof").expect("EnvFilter accepts it");
         assert_eq!(filter.to_string(), "inof=trace");
     }
 
     #[test]
-    fn the_crates_that_log_are_those_of_the_lock_file() {
+    fn crate_list_covers_all_logging_dependencies() {
         let lock: toml::Table = include_str!("../../../Cargo.lock").parse().unwrap();
         let packages = lock["package"].as_array().unwrap();
         let dependencies = |package: &toml::Value| -> Vec<String> {

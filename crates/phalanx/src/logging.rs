@@ -1,7 +1,8 @@
-//! Where logs go: stderr, as text or JSON, by way of a thread of their own.
+//! Sets up logging to stderr, as text or JSON, through a dedicated thread.
 //!
-//! A member that stands still while stderr takes its time (a full pipe, a disk that is busy) would miss its probes and be suspected: whoever
-//! logs hands its line to that thread and goes on. When more lines wait than have room (128,000) those that come are dropped and counted.
+//! A member that blocks on stderr, because of a full pipe or a busy disk, would miss its probes and be suspected.
+//! Callers therefore only queue their lines for that thread. When the queue is full (128,000 lines), new lines are
+//! dropped and counted.
 
 use std::io::IsTerminal as _;
 use std::sync::OnceLock;
@@ -14,19 +15,20 @@ use crate::log_levels::{EXPECTED, Levels};
 
 mod journal;
 
-/// What [`start`] gives: while it lives lines are written, and when it goes those that wait are written first (for at most a second).
+/// The guard that [`start`] returns. Logging continues while it lives, and dropping it flushes queued lines for up to a
+/// second.
 #[must_use = "nothing is logged once this is dropped"]
 pub struct Logging {
     _writer: WorkerGuard,
 }
 
-/// Counts the lines that had no room.
+/// Counts the lines that were dropped because the queue was full.
 static DROPPED: OnceLock<ErrorCounter> = OnceLock::new();
 
-/// Starts logging. `PHALANX_LOG` wins over `log.level` if it is set and not empty. A second call changes nothing.
+/// Starts logging. `PHALANX_LOG` overrides `log.level` if it is set and not empty. A second call changes nothing.
 pub fn start(config: &LogConfig) -> Logging {
     let wanted = std::env::var_os("PHALANX_LOG").map(|text| text.to_string_lossy().into_owned());
-    let (filter, complaints) = choose(wanted.as_deref(), &config.level);
+    let (filter, env_warnings) = choose(wanted.as_deref(), &config.level);
     let (writer, guard) = NonBlockingBuilder::default().thread_name("log").finish(std::io::stderr());
     let dropped = writer.error_counter();
     let builder = tracing_subscriber::fmt()
@@ -35,8 +37,8 @@ pub fn start(config: &LogConfig) -> Logging {
         .with_writer(writer)
         .with_ansi(std::io::stderr().is_terminal());
     let started = match config.format {
-        LogFormat::Text if journal::reads(std::io::stderr()) => {
-            builder.event_format(journal::ForJournal::default()).try_init()
+        LogFormat::Text if journal::is_journal(std::io::stderr()) => {
+            builder.event_format(journal::JournalFormat::default()).try_init()
         }
         LogFormat::Text => builder.try_init(),
         LogFormat::Json => builder.json().flatten_event(true).try_init(),
@@ -45,25 +47,26 @@ pub fn start(config: &LogConfig) -> Logging {
         Ok(()) => DROPPED.set(dropped).unwrap_or_default(),
         Err(_) => tracing::debug!("logging was already started"),
     }
-    for complaint in complaints {
-        tracing::warn!("PHALANX_LOG: {complaint}");
+    for env_warning in env_warnings {
+        tracing::warn!("PHALANX_LOG: {env_warning}");
     }
     Logging { _writer: guard }
 }
 
-/// The filter that counts, and what is wrong with the one that the environment asks for.
+/// Returns the effective filter, and any warnings about the one in `PHALANX_LOG`.
 fn choose(wanted: Option<&str>, level: &str) -> (String, Vec<String>) {
     match wanted.filter(|text| !text.trim().is_empty()).map(|text| (text, Levels::parse(text))) {
         None => (level.to_owned(), Vec::new()),
         Some((_, Ok(levels))) => (levels.filter, levels.warnings),
         Some((text, Err(_))) => {
-            let complaint = format!("\"{}\" is no level, so log.level counts: give {EXPECTED}", shown(text));
-            (level.to_owned(), vec![complaint])
+            let env_warning =
+                format!("\"{}\" is no level, so log.level counts: give {EXPECTED}", shown(text));
+            (level.to_owned(), vec![env_warning])
         }
     }
 }
 
-/// Lines dropped because more waited to be written than have room.
+/// Returns the number of log lines that were dropped because the queue was full.
 pub fn dropped_lines() -> u64 {
     DROPPED.get().map_or(0, |dropped| dropped.dropped_lines() as u64)
 }
@@ -73,17 +76,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_environment_wins_unless_it_would_turn_logging_off_by_mistake() {
+    fn environment_overrides_level_unless_invalid() {
         assert_eq!(choose(None, "info"), ("info".to_owned(), vec![]));
         assert_eq!(choose(Some("debug"), "info"), ("debug".to_owned(), vec![]));
         assert_eq!(choose(Some("WARNING"), "info"), ("warn".to_owned(), vec![]));
         for nothing in ["", "  "] {
             assert_eq!(choose(Some(nothing), "info"), ("info".to_owned(), vec![]));
         }
-        let (filter, complaints) = choose(Some("verbose"), "info");
+        let (filter, env_warnings) = choose(Some("verbose"), "info");
         assert!(
-            filter == "info" && complaints.len() == 1 && complaints[0].contains("verbose"),
-            "{complaints:?}"
+            filter == "info" && env_warnings.len() == 1 && env_warnings[0].contains("verbose"),
+            "{env_warnings:?}"
         );
     }
 }

@@ -1,28 +1,28 @@
-//! Printing for whom may have left.
+//! Writes to stdout and stderr without panicking on a broken pipe.
 //!
-//! `println!` panics when nobody reads any more (`phalanx check FILE | head -1`). A reader that has seen enough is no failure; a full disk
-//! is one.
+//! `println!` panics if the reader has exited, as in `phalanx check FILE | head -1`. Here a closed pipe counts as
+//! success, while other errors, such as a full disk, are failures.
 
 use std::io::{self, Write as _};
 use std::process::ExitCode;
 
-/// Writes to stdout; success also where its reader has left.
+/// Writes to stdout. A broken pipe counts as success.
 pub(crate) fn print(text: &str) -> ExitCode {
-    match forgive(io::stdout().write_all(text.as_bytes()).and_then(|()| io::stdout().flush())) {
+    match ignore_broken_pipe(io::stdout().write_all(text.as_bytes()).and_then(|()| io::stdout().flush())) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            complain(&format!("phalanx: the output cannot be written: {error}"));
+            print_error(&format!("phalanx: the output cannot be written: {error}"));
             ExitCode::FAILURE
         }
     }
 }
 
-/// Writes a line to stderr, in one piece. If that fails there is nobody left to tell.
-pub(crate) fn complain(line: &str) {
+/// Writes a line to stderr in one piece. Errors are ignored, because there is nowhere left to report them.
+pub(crate) fn print_error(line: &str) {
     let _ = io::stderr().write_all(format!("{line}\n").as_bytes());
 }
 
-fn forgive(written: io::Result<()>) -> io::Result<()> {
+fn ignore_broken_pipe(written: io::Result<()>) -> io::Result<()> {
     match written {
         Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Ok(()),
         written => written,
@@ -34,9 +34,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_reader_that_has_left_is_no_failure_and_a_full_disk_is() {
-        assert!(forgive(Err(io::ErrorKind::BrokenPipe.into())).is_ok());
-        assert!(forgive(Err(io::ErrorKind::StorageFull.into())).is_err());
-        assert!(forgive(Ok(())).is_ok());
+    fn broken_pipe_is_ignored_but_full_disk_is_not() {
+        assert!(ignore_broken_pipe(Err(io::ErrorKind::BrokenPipe.into())).is_ok());
+        assert!(ignore_broken_pipe(Err(io::ErrorKind::StorageFull.into())).is_err());
+        assert!(ignore_broken_pipe(Ok(())).is_ok());
     }
 }

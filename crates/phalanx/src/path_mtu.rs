@@ -1,5 +1,7 @@
-//! What the path to another host takes (RFC 1191, RFC 8201): as the kernel learns it when asked ([`probe`]), and as routers say it of
-//! packets that the forwarder has sent, of which the kernel knows nothing ([`report`], [`learned`]).
+//! Path MTU discovery (RFC 1191, RFC 8201).
+//!
+//! [`probe`] lets the kernel discover a path's MTU. The kernel does not track the packets that the forwarder sends, so
+//! [`report`] parses the ICMP errors about those, and [`learned`] stores the results.
 
 pub mod learned;
 pub mod report;
@@ -9,15 +11,17 @@ use std::net::{IpAddr, UdpSocket};
 use std::os::fd::AsRawFd;
 use std::time::Duration;
 
-/// Where probes go: the discard port (RFC 863), where nobody is disturbed by them.
+/// Probes are sent to the discard port (RFC 863), where they disturb no application.
 const DISCARD: u16 = 9;
 
-/// How long a router's "too big" may take to come back.
+/// The time to wait for a router's "too big" error.
 const WAIT: Duration = Duration::from_millis(300);
 
-/// The path MTU from `source` to `destination` in bytes, probed with a packet of `size` bytes that no router may fragment.
+/// Returns the path MTU from `source` to `destination` in bytes, probed with a packet of `size` bytes that must not be
+/// fragmented.
 ///
-/// A router that drops what is too big without a word is not found out; the running daemon finds it by QUIC's own probes (RFC 8899).
+/// This cannot detect a router that silently drops oversized packets. The running daemon detects those with QUIC's own
+/// probes (RFC 8899).
 pub fn probe(source: IpAddr, destination: IpAddr, size: u16) -> io::Result<u32> {
     let socket = UdpSocket::bind((source, 0))?;
     let (level, discover, mtu, headers) = if destination.is_ipv4() {
@@ -28,7 +32,7 @@ pub fn probe(source: IpAddr, destination: IpAddr, size: u16) -> io::Result<u32> 
     set_option(&socket, level, discover, &[libc::IP_PMTUDISC_DO.cast_unsigned()])?;
     socket.connect((destination, DISCARD))?;
     let payload = vec![0; usize::from(size.saturating_sub(headers))];
-    // Refused at once where our own interface is too narrow; and by a router's answer, a little later.
+    // The send fails at once if the local interface's MTU is too small. A router's ICMP error arrives a little later.
     let _ = socket.send(&payload);
     std::thread::sleep(WAIT);
     let _ = socket.send(&payload);
@@ -36,7 +40,7 @@ pub fn probe(source: IpAddr, destination: IpAddr, size: u16) -> io::Result<u32> 
     Ok(u32::try_from(path).unwrap_or(0))
 }
 
-/// Sets a socket option whose value is made of these words.
+/// Sets a socket option whose value is an array of 32-bit words.
 pub fn set_option(socket: &impl AsRawFd, level: i32, name: i32, value: &[u32]) -> io::Result<()> {
     let length = size_of_val(value) as u32;
     // SAFETY: the descriptor is open for as long as `socket` is borrowed, and the kernel reads at most the bytes of `value`.
@@ -59,7 +63,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn loopback_takes_more_than_any_hand_off_and_another_family_is_refused() {
+    fn loopback_fits_a_hand_off_and_mixed_families_fail() {
         let v4 = IpAddr::from([127, 0, 0, 1]);
         assert!(probe(v4, v4, 1600).unwrap() >= 1600);
         assert!(probe(v4, IpAddr::from([0, 0, 0, 0, 0, 0, 0, 1]), 1600).is_err());

@@ -1,4 +1,4 @@
-//! `phalanx members`, `services` and `explain`: questions to a daemon's admin API, and their answers as tables.
+//! `phalanx members`, `services` and `explain`: queries a daemon's admin API, and formats the responses as tables.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -16,20 +16,20 @@ use crate::http;
 
 pub(crate) mod traffic;
 
-/// A daemon that asks its peers answers within a few seconds.
+/// The request timeout. A daemon that has to query its peers responds within a few seconds.
 const TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The port of the admin API where none is given.
+/// The default port of the admin API.
 const PORT: u16 = crate::config::ADMIN_PORT;
 
-/// The sockets that `admin` may stand for: `localhost:7980`, `127.0.0.1`, or a URL that was copied from a browser.
+/// Resolves `admin`, which may be `localhost:7980`, `127.0.0.1` or a URL copied from a browser.
 fn sockets(admin: &str) -> anyhow::Result<Vec<SocketAddr>> {
     let bare = admin.trim().trim_start_matches("http://").trim_end_matches('/');
     if let Ok(ip) = bare.trim_matches(['[', ']']).parse::<IpAddr>() {
         return Ok(vec![SocketAddr::new(ip, PORT)]);
     }
     let named = match bare {
-        // An empty variable of the environment is none.
+        // An empty environment variable counts as unset.
         "" => (&*IpAddr::V4(Ipv4Addr::LOCALHOST).to_string(), PORT).to_socket_addrs(),
         _ if bare.contains(':') => bare.to_socket_addrs(),
         _ => (bare, PORT).to_socket_addrs(),
@@ -43,7 +43,7 @@ fn sockets(admin: &str) -> anyhow::Result<Vec<SocketAddr>> {
     Ok(found)
 }
 
-/// The answer to `path`: as it came, or as `table` shows it.
+/// GETs `path`, and returns the response as JSON or formatted by `table`.
 pub(crate) fn ask<T: DeserializeOwned>(
     admin: &str,
     path: &str,
@@ -52,7 +52,7 @@ pub(crate) fn ask<T: DeserializeOwned>(
 ) -> anyhow::Result<String> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let sockets = sockets(admin)?;
-    // A name may stand for an IPv6 address too, on which nobody listens.
+    // Try each address: a name may also resolve to an IPv6 address on which the daemon does not listen.
     let asked = runtime.block_on(async {
         let mut answer = Err(std::io::ErrorKind::NotFound.into());
         for socket in &sockets {
@@ -68,8 +68,11 @@ pub(crate) fn ask<T: DeserializeOwned>(
         format!("no daemon answers on {admin}: is it running, and is that its admin.listen (--admin)?")
     })?;
     if status != 200 {
-        let said = serde_json::from_slice::<ErrorBody>(&body).map(|body| body.error);
-        bail!("{}", said.unwrap_or_else(|_| format!("{admin} answers with status {status}: is it Phalanx?")));
+        let api_error = serde_json::from_slice::<ErrorBody>(&body).map(|body| body.error);
+        bail!(
+            "{}",
+            api_error.unwrap_or_else(|_| format!("{admin} answers with status {status}: is it Phalanx?"))
+        );
     }
     let unread = || format!("what {admin} answers cannot be read: is it Phalanx of this version?");
     let answer: T = serde_json::from_slice(&body).with_context(unread)?;
@@ -146,7 +149,7 @@ fn now_ms() -> u64 {
     SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_millis() as u64
 }
 
-/// What an operator has set over the files, `now_ms` after 1970.
+/// Describes an override. `now_ms` is the current Unix time in milliseconds.
 fn overridden(set: &Override, now_ms: u64) -> String {
     let time = |ms: u64| humantime::format_duration(Duration::from_secs(ms / 1000)).to_string();
     let ago = time(now_ms.saturating_sub(set.at_ms));
@@ -204,7 +207,7 @@ pub(crate) fn services(answer: &Services) -> String {
     out
 }
 
-/// Which addresses the member announces to routers, each once, and why it does not announce the others.
+/// Lists each VIP once, with whether the member advertises it to routers and, if not, why.
 fn announcements(services: &[ServiceStatus]) -> String {
     let all: BTreeMap<IpAddr, &Announcement> = services
         .iter()
@@ -293,7 +296,7 @@ fn dash(text: &str) -> String {
     if text.is_empty() { "-".to_owned() } else { text.to_owned() }
 }
 
-/// Rows with their columns aligned to the left, two spaces between.
+/// Formats rows as left-aligned columns, separated by two spaces.
 fn columns(rows: &[Vec<String>]) -> String {
     let width = |column: usize| {
         rows.iter().filter_map(|row| row.get(column)).map(|cell| cell.chars().count()).max().unwrap_or(0)
@@ -324,7 +327,7 @@ mod tests {
     }
 
     #[test]
-    fn members_show_who_answers_and_who_sees_something_else() {
+    fn members_table_shows_arp_responder_and_view_mismatch() {
         let member = |id: u32, digest: &str| MemberStatus {
             id,
             address: "10.0.1.11".parse().unwrap(),
@@ -375,7 +378,7 @@ mod tests {
     }
 
     #[test]
-    fn an_address_is_announced_or_it_says_why_not() {
+    fn vip_is_shown_as_advertised_or_with_a_reason() {
         let service = |name: &str, address: &str, reason: Option<&str>| ServiceStatus {
             name: name.into(),
             address: address.parse().unwrap(),
@@ -406,7 +409,7 @@ mod tests {
     }
 
     #[test]
-    fn what_an_operator_has_set_is_shown_with_its_author_its_end_and_what_the_file_says() {
+    fn override_shows_author_expiry_and_file_value() {
         let mut set = Override {
             says: "drain".into(),
             file: Some("weight 100".into()),
@@ -462,9 +465,9 @@ mod tests {
         }
     }
 
-    /// The page's own tests hold it to these answers. `UPDATE_EXPECT=1` writes them anew.
+    /// The web page's tests compare its output with this fixture. `UPDATE_EXPECT=1` regenerates the file.
     #[test]
-    fn the_page_is_held_to_what_explain_prints_now() {
+    fn page_fixture_matches_explain_output() {
         let unknown = Explain {
             service: None,
             owner: None,
@@ -478,10 +481,10 @@ mod tests {
         };
         let mut old = explained();
         old.holders[0].idle_ms = 2 * 86_400_000 + 3_723_004;
-        let mut abroad = Explain { site: Some("oslo".into()), ..explained() };
-        abroad.ranking[0].site = Some("paris".into());
-        abroad.ranking.extend(explained().ranking);
-        let cases = [explained(), unknown, old, abroad].map(|answer| {
+        let mut multi_site = Explain { site: Some("oslo".into()), ..explained() };
+        multi_site.ranking[0].site = Some("paris".into());
+        multi_site.ranking.extend(explained().ranking);
+        let cases = [explained(), unknown, old, multi_site].map(|answer| {
             let text = explain(&answer);
             serde_json::json!({ "answer": answer, "text": text })
         });
@@ -491,11 +494,11 @@ mod tests {
             std::fs::write(file, &made).unwrap();
         }
         let kept = std::fs::read_to_string(file).unwrap();
-        assert_eq!(kept, made, "{file} is old: run this with UPDATE_EXPECT=1, then cargo xtask page");
+        assert_eq!(kept, made, "{file} is out of date: run this with UPDATE_EXPECT=1, then cargo xtask page");
     }
 
     #[test]
-    fn explain_shows_the_ranking_the_holders_and_the_deviation() {
+    fn explain_shows_ranking_holders_and_deviation() {
         let mut answer = explained();
         let text = explain(&answer);
         for words in [
@@ -518,7 +521,7 @@ mod tests {
     }
 
     #[test]
-    fn nobody_there_is_one_sentence_with_what_to_do() {
+    fn unreachable_daemon_gives_actionable_error() {
         // A listener that is dropped at once leaves a port where nobody listens.
         let address = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
         let error = ask::<Members>(&address.to_string(), "/v1/members", false, members).unwrap_err();
@@ -526,7 +529,7 @@ mod tests {
     }
 
     #[test]
-    fn the_daemon_is_found_by_name_by_address_and_by_url() {
+    fn admin_accepts_name_address_and_url() {
         let home: SocketAddr = "127.0.0.1:7980".parse().unwrap();
         for admin in
             ["localhost:7980", "localhost", "127.0.0.1", "127.0.0.1:7980", "http://127.0.0.1:7980/", ""]

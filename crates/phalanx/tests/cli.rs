@@ -1,4 +1,4 @@
-//! The program as an operator meets it: what it prints and its exit status. Needs no root and no network.
+//! Tests the binary's output and exit status as an operator sees them. Needs neither root nor a network.
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
@@ -12,7 +12,7 @@ impl Directory {
         Self(path)
     }
 
-    /// A good configuration on the loopback interface, with `from` replaced by `to`.
+    /// Writes a valid configuration for the loopback interface, with `from` replaced by `to`.
     fn config(&self, from: &str, to: &str) -> PathBuf {
         let text = include_str!("../../../docs/operating/phalanx.toml").replace("\"eth0\"", "\"lo\"");
         assert!(text.contains(from), "{from} is not in the example");
@@ -41,7 +41,7 @@ fn show(path: &Path) -> &str {
 }
 
 #[test]
-fn a_new_key_and_the_example_make_a_good_configuration() {
+fn example_with_a_new_key_is_valid() {
     let directory = Directory::new("good");
     let key = directory.0.join("cluster.key");
     let made = phalanx(&["keygen", show(&key)]);
@@ -55,7 +55,7 @@ fn a_new_key_and_the_example_make_a_good_configuration() {
 }
 
 #[test]
-fn mistakes_end_check_and_run_with_status_2_and_a_line_each() {
+fn config_errors_make_check_and_run_exit_with_status_2() {
     let directory = Directory::new("bad");
     let file = directory.config("weight = 100", "weight = -1\nwieght = 1");
     let written = std::fs::read_to_string(&file).expect("a file");
@@ -63,19 +63,19 @@ fn mistakes_end_check_and_run_with_status_2_and_a_line_each() {
     for words in [&["check", show(&file)][..], &["run", "--config", show(&file)]] {
         let refused = phalanx(words);
         assert_eq!(refused.status.code(), Some(2), "{refused:?}");
-        let said = text(&refused.stderr);
+        let stderr_text = text(&refused.stderr);
         let file = show(&file);
         for line in [
             format!("{file}:{}: member.weight: -1 is below 0", line_of("weight")),
             format!("{file}:{}: member.wieght: unknown field", line_of("wieght")),
-            // No key was made.
+            // No key file was generated.
             format!(
                 "{file}:{}: cluster.key_file: {}",
                 line_of("key_file"),
                 directory.0.join("cluster.key").display()
             ),
         ] {
-            assert!(said.contains(&line), "{line} is missing in\n{said}");
+            assert!(stderr_text.contains(&line), "{line} is missing in\n{stderr_text}");
         }
     }
     let missing = phalanx(&["run", "--config", "/nonexistent/phalanx.toml"]);
@@ -84,7 +84,7 @@ fn mistakes_end_check_and_run_with_status_2_and_a_line_each() {
 }
 
 #[test]
-fn a_question_that_nobody_answers_ends_with_status_1() {
+fn query_without_daemon_exits_with_status_1() {
     // A listener that is dropped at once leaves a port where nobody listens.
     let address = std::net::TcpListener::bind("127.0.0.1:0").expect("bind").local_addr().expect("address");
     let asked = phalanx(&["members", "--admin", &address.to_string()]);
@@ -93,7 +93,7 @@ fn a_question_that_nobody_answers_ends_with_status_1() {
 }
 
 #[test]
-fn a_reader_that_has_left_is_no_failure() {
+fn broken_pipe_is_not_a_failure() {
     let directory = Directory::new("left");
     let (key, spare) = (directory.0.join("cluster.key"), directory.0.join("spare.key"));
     assert!(phalanx(&["keygen", show(&key)]).status.success());
@@ -115,13 +115,13 @@ fn a_reader_that_has_left_is_no_failure() {
         assert!(output.status.success(), "{words:?}: {output:?}");
         assert!(!text(&output.stderr).contains("panicked"), "{output:?}");
     }
-    // A mistake stays one though nobody reads of it.
+    // An invalid file still gives status 2 when stderr is closed.
     let file = directory.config("id = 1 ", "id = 0 ");
     assert_eq!(run(&["check", show(&file)], true).status.code(), Some(2));
 }
 
 #[test]
-fn a_configuration_is_shown_alone_and_without_secrets() {
+fn show_prints_only_the_config_without_secrets() {
     let directory = Directory::new("show");
     let key = directory.0.join("cluster.key");
     assert!(phalanx(&["keygen", show(&key)]).status.success());

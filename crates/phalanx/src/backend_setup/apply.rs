@@ -119,7 +119,8 @@ fn extended(journal: &Journal, host: &Host, setups: &[Setup], changes: &[Change]
     extended
 }
 
-/// Whether the host still has what the step set. A value that somebody changed since is theirs to keep.
+/// Returns true if the host still has the value that the step set. A value that was changed since then must not be
+/// reverted.
 fn is_untouched(host: &Host, step: Step) -> bool {
     match step.action() {
         Action::Sysctl(_, value) => host.value(&step) == Some(value),

@@ -55,7 +55,7 @@ impl Host {
         Ok(Self { devices, fou_ports })
     }
 
-    /// Whether a module's feature is available, be it loaded or built in.
+    /// Returns true if a module's feature is available, whether loaded or built in.
     pub(super) fn has_module(&self, module: &str) -> bool {
         match Tunnel::ALL.into_iter().find(|tunnel| tunnel.module() == module) {
             Some(tunnel) => self.device(tunnel.device()).is_some(),
@@ -104,7 +104,7 @@ impl Host {
         addresses.filter_map(|address| address.local).filter(|address| !address.is_loopback()).collect()
     }
 
-    /// Whether `vip` is on `lo` with the attributes that the printed script gives it.
+    /// Returns true if `vip` is on `lo` with the attributes that the printed script gives it.
     pub(super) fn has_scripted_vip(&self, vip: IpAddr) -> bool {
         let mut addresses = self.device("lo").into_iter().flat_map(|device| &device.addr_info);
         addresses.any(|address| {

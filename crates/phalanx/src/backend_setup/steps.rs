@@ -45,7 +45,7 @@ pub(super) struct Setup {
     pub(super) method: Method,
     pub(super) outer: Outer,
     pub(super) gue_port: u16,
-    /// Whether the server is also a member.
+    /// True if the server is also a member.
     pub(super) member: bool,
 }
 
@@ -92,7 +92,7 @@ pub(super) enum Step {
     Vip(IpAddr),
 }
 
-/// What applies or reverts a step. It displays as a shell command.
+/// A command that applies or reverts a step. It displays as a shell command.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Action {
     /// Runs `ip` with these space-separated arguments.

@@ -1,4 +1,4 @@
-//! Makes a [`Config`] out of a document, field by field, and checks what fields say about each other.
+//! Builds a [`Config`] from a TOML document, field by field, and checks the constraints between fields.
 
 use std::collections::{BTreeSet, HashMap};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -8,12 +8,12 @@ use std::time::Duration;
 use phalanx_flow::{FlowSeed, MemberId};
 use toml::de::DeTable;
 
-use super::characters::{odd_or_foreign, shown};
+use super::characters::{describe_non_ascii, shown};
 use super::environment::Environment;
 use super::error::{ConfigError, ConfigErrorKind as Kind};
+use super::host_checks::HostChecks;
 use super::reader::{At, Findings, Section, Source};
 use super::service::services;
-use super::site::Site;
 use super::{
     ADMIN_PORT, ADMIN_SOCKET, AdminConfig, BackupSite, CacheMode, ClusterConfig, Config, DEFAULT_WEIGHT,
     ForwarderConfig, ForwarderKind, GOSSIP_PORT, HANDOFF_PORT, LogConfig, LogFormat, MAX_SEEDS, MAX_WEIGHT,
@@ -21,17 +21,17 @@ use super::{
     values,
 };
 use crate::log_levels::{EXPECTED, Levels};
-use crate::sentences::counted;
+use crate::messages::counted;
 
 pub(super) const MS: Duration = Duration::from_millis(1);
 pub(super) const SECOND: Duration = Duration::from_secs(1);
 pub(super) const MINUTE: Duration = Duration::from_secs(60);
 pub(super) const HOUR: Duration = Duration::from_secs(3600);
 
-/// Stands where an address could not be read; the configuration is refused anyway.
-pub(super) const NOWHERE: IpAddr = IpAddr::V4(Ipv4Addr::UNSPECIFIED);
+/// A placeholder for an address that could not be parsed. The configuration is rejected anyway.
+pub(super) const INVALID_ADDRESS: IpAddr = IpAddr::V4(Ipv4Addr::UNSPECIFIED);
 
-/// Mistakes that are said at once. Whoever has more has one mistake many times, or another file than was meant.
+/// The most errors that are reported at once. More usually mean one repeated error, or the wrong file.
 const MAX_ERRORS: usize = 20;
 
 pub(super) fn build(
@@ -54,42 +54,41 @@ pub(super) fn build(
     Err(errors)
 }
 
-/// The configuration, and what was found in the file.
+/// Returns the configuration, even if it is invalid, with its errors and the names of all known fields.
 pub(super) fn build_with_known(file: &Path, text: &str, environment: &dyn Environment) -> (Config, Findings) {
     let source = Source::new(file, text);
     let (document, syntax) = DeTable::parse_recoverable(text);
     let mut broken = BTreeSet::new();
-    // From here on every line is in doubt.
-    let mut doubtful = usize::MAX;
+    // The first line of an unclosed list. Errors from that line on are unreliable.
+    let mut unreliable_from = usize::MAX;
     for error in &syntax {
         let line = error.span().map_or(1, |span| source.line(span.start));
         if let Some(open) = syntax::open_list(&source, line, error.message()) {
             broken.insert(open);
-            doubtful = open;
+            unreliable_from = open;
             source.fail(open, "", Kind::Syntax, "the list that begins here has no closing ]");
             break;
         }
-        // What else the parser says about a line is an echo.
+        // Report one syntax error per line: any further ones follow from the first.
         if broken.insert(line) {
-            let looked_into = broken.len() <= 2 * MAX_ERRORS;
-            let cause =
-                if looked_into { syntax::cause(&source, line, error.message()) } else { String::new() };
+            let diagnose = broken.len() <= 2 * MAX_ERRORS;
+            let cause = if diagnose { syntax::cause(&source, line, error.message()) } else { String::new() };
             source.fail(line, "", Kind::Syntax, cause);
         }
     }
     let mut root = Section::root(&source, document.get_ref());
-    let (member, places) = section(&mut root, "member", |section| member(section, environment));
-    let Places { mut site, seeds, named } = places;
+    let (member, context) = section(&mut root, "member", |section| member(section, environment));
+    let MemberContext { mut host, seeds, site_line } = context;
     let cluster = section(&mut root, "cluster", |section| cluster(section, file, environment));
-    let forwarder = section(&mut root, "forwarder", |section| forwarder(section, &site, environment));
-    site.is_xdp = forwarder.kind == ForwarderKind::Xdp;
+    let forwarder = section(&mut root, "forwarder", |section| forwarder(section, &host, environment));
+    host.is_xdp = forwarder.kind == ForwarderKind::Xdp;
     let mut admin_section = root.section_or_empty("admin");
     let admin = admin(&mut admin_section);
     admin_section.finish();
     let mut log_section = root.section_or_empty("log");
     let log = log(&mut log_section);
     log_section.finish();
-    let services = services(&mut root, &site);
+    let services = services(&mut root, &host);
     root.finish();
 
     let mut config = Config {
@@ -108,7 +107,7 @@ pub(super) fn build_with_known(file: &Path, text: &str, environment: &dyn Enviro
             "{} is not among cluster.sites: name the site where this member stands",
             shown(&config.member.site)
         );
-        source.fail(named, "member.site", Kind::Conflict, message);
+        source.fail(site_line, "member.site", Kind::Conflict, message);
     }
     for seed in &mut config.member.seeds {
         if seed.address.port() == 0 {
@@ -131,10 +130,11 @@ pub(super) fn build_with_known(file: &Path, text: &str, environment: &dyn Enviro
     }
     let mut findings = source.finish();
     if !broken.is_empty() {
-        // What stands in a broken line, or is missing or unknown after one, may only be its echo.
+        // Drop errors that may only follow from a syntax error: those on a broken line, and all missing or unknown
+        // fields.
         findings.errors.retain(|error| {
             error.kind == Kind::Syntax
-                || error.line < doubtful
+                || error.line < unreliable_from
                     && !(broken.contains(&error.line) || matches!(error.kind, Kind::Missing | Kind::Unknown))
         });
     }
@@ -142,16 +142,16 @@ pub(super) fn build_with_known(file: &Path, text: &str, environment: &dyn Enviro
     (config, findings)
 }
 
-/// What the rest of the file is compared with.
-struct Places<'a> {
-    site: Site<'a>,
+/// Details of `[member]` that later sections are checked against.
+struct MemberContext<'a> {
+    host: HostChecks<'a>,
     /// The line of each seed.
     seeds: Vec<usize>,
-    /// The line that names the member's site, or else where it could stand.
-    named: usize,
+    /// The line of `member.site`, or of the section header if the field is absent.
+    site_line: usize,
 }
 
-/// A section that must be there.
+/// Reads a required section.
 fn section<T>(
     root: &mut Section<'_, '_>,
     key: &'static str,
@@ -166,7 +166,10 @@ fn section<T>(
     value
 }
 
-fn member<'a>(section: &mut Section<'_, '_>, environment: &'a dyn Environment) -> (MemberConfig, Places<'a>) {
+fn member<'a>(
+    section: &mut Section<'_, '_>,
+    environment: &'a dyn Environment,
+) -> (MemberConfig, MemberContext<'a>) {
     let id = section.require("id", "1", values::member_id);
     let address = section.require("address", "\"10.0.1.11\"", values::unicast);
     let weight = section.integer("weight", 0..=MAX_WEIGHT, DEFAULT_WEIGHT);
@@ -183,7 +186,7 @@ fn member<'a>(section: &mut Section<'_, '_>, environment: &'a dyn Environment) -
     }
     let route_table = section.take("route_table", |value| {
         let table = values::integer(value, 1..=u32::MAX)?;
-        if KERNELS_TABLES.contains(&table) {
+        if RESERVED_TABLES.contains(&table) {
             return Err((Kind::Value, format!("table {table} is the kernel's own: name another, like 100")));
         }
         Ok(table)
@@ -225,14 +228,14 @@ fn member<'a>(section: &mut Section<'_, '_>, environment: &'a dyn Environment) -
         }
     }
     let others = seeds.iter().map(|seed| seed.value.address.ip()).collect();
-    let places = Places {
-        site: Site::new(section, address.as_ref(), others, environment),
+    let context = MemberContext {
+        host: HostChecks::new(section, address.as_ref(), others, environment),
         seeds: seeds.iter().map(|seed| seed.line).collect(),
-        named: site.as_ref().map_or(section.line(), |site| site.line),
+        site_line: site.as_ref().map_or(section.line(), |site| site.line),
     };
     let member = MemberConfig {
         id: id.map_or(MemberId(0), |at| at.value),
-        address: address.map_or(NOWHERE, |at| at.value),
+        address: address.map_or(INVALID_ADDRESS, |at| at.value),
         weight,
         site: site.map(|at| at.value).unwrap_or_default(),
         cache,
@@ -241,13 +244,13 @@ fn member<'a>(section: &mut Section<'_, '_>, environment: &'a dyn Environment) -
         answer_arp,
         state_dir: state_dir.map(|at| at.value),
     };
-    (member, places)
+    (member, context)
 }
 
-/// `default` and `local` (`/etc/iproute2/rt_tables`).
-const KERNELS_TABLES: [u32; 2] = [253, 255];
+/// The kernel's `default` and `local` routing tables (`/etc/iproute2/rt_tables`).
+const RESERVED_TABLES: [u32; 2] = [253, 255];
 
-/// A member on its machine's loopback interface hears nobody elsewhere.
+/// Rejects or warns about a loopback `member.address`, which other hosts cannot reach.
 fn loopback(section: &Section<'_, '_>, address: &At<IpAddr>, seeds: &[At<Seed>]) {
     if !address.value.is_loopback() {
         return;
@@ -288,19 +291,19 @@ fn cluster(section: &mut Section<'_, '_>, file: &Path, environment: &dyn Environ
         let plain = text.len() == 32 && text.bytes().all(|byte| byte.is_ascii_hexdigit());
         let number = plain.then(|| u128::from_str_radix(text, 16).ok()).flatten();
         number.map(|number| FlowSeed([(number >> 64) as u64, number as u64])).ok_or_else(|| {
-            // What was written is nearly a secret, and messages go to logs.
-            let strays = text.chars().filter(|character| !character.is_ascii_hexdigit()).count();
-            let (digits, odd) = (text.chars().count() - strays, odd_or_foreign(text));
-            let odd = odd.map(|odd| format!("; it has {odd}")).unwrap_or_default();
+            // Do not quote the value: it is close to the secret seed, and errors are logged.
+            let non_hex = text.chars().filter(|character| !character.is_ascii_hexdigit()).count();
+            let (digits, lookalike) = (text.chars().count() - non_hex, describe_non_ascii(text));
+            let lookalike = lookalike.map(|lookalike| format!("; it has {lookalike}")).unwrap_or_default();
             let message = format!(
                 "give 32 hexadecimal digits, the same on all members, and nothing else: these are {digits} digits and \
-                 {strays} other characters{odd}"
+                 {non_hex} other characters{lookalike}"
             );
             (Kind::Value, message)
         })
     });
     if let Some(at) = &hash_seed
-        && is_regular(at.value)
+        && is_guessable(at.value)
     {
         let message = "everybody can guess this seed, and who knows it can aim flows at one member: make one with \
                        `phalanx keygen`; all members change it at once, and every flow moves";
@@ -348,7 +351,7 @@ fn cluster(section: &mut Section<'_, '_>, file: &Path, environment: &dyn Environ
         gossip_port: gossip.value,
         transfer_port: transfer.value,
         handoff_port: handoff.value,
-        handoff_fragment: section.boolean_if_said("handoff_fragment"),
+        handoff_fragment: section.optional_boolean("handoff_fragment"),
         backup_site: section.choice("backup_site", &[("any", BackupSite::Any), ("other", BackupSite::Other)]),
         owner_site,
         sites,
@@ -362,10 +365,10 @@ fn cluster(section: &mut Section<'_, '_>, file: &Path, environment: &dyn Environ
     }
 }
 
-/// Sites at the most: hand-offs have four bits for their numbers.
+/// The maximum number of sites. A hand-off has four bits for the site number.
 const MAX_SITES: usize = 15;
 
-/// Where owners stand, and the names of all sites.
+/// Reads `owner_site` and `sites`.
 fn sites(section: &mut Section<'_, '_>, scoring: ScoringKind) -> (OwnerSite, Vec<String>) {
     let owner_site = section.choice("owner_site", &[("any", OwnerSite::Any), ("entry", OwnerSite::Entry)]);
     let mut names: Vec<String> = Vec::new();
@@ -394,21 +397,23 @@ fn sites(section: &mut Section<'_, '_>, scoring: ScoringKind) -> (OwnerSite, Vec
     (owner_site, names)
 }
 
-/// Keys by which a member knows hand-offs: the one that seals and the one before it (`phalanx_forwarder::Handoff`).
+/// The number of keys that a member accepts on hand-offs: the current one and the previous one
+/// (`phalanx_forwarder::Handoff`).
 const HANDOFF_KEYS: usize = 2;
 
-/// Whether the bytes of a seed go up by equal steps, as in the manual's example, or are few: no generator makes such.
-fn is_regular(seed: FlowSeed) -> bool {
+/// Returns true if a seed is clearly not random: its bytes rise in equal steps, as in the manual's example, or few are
+/// distinct.
+fn is_guessable(seed: FlowSeed) -> bool {
     let bytes: Vec<u8> = seed.0.iter().flat_map(|half| half.to_be_bytes()).collect();
     let steps: BTreeSet<u8> = bytes.windows(2).map(|pair| pair[1].wrapping_sub(pair[0])).collect();
     let different: BTreeSet<&u8> = bytes.iter().collect();
-    // Of 16 random bytes nearly always 15 or 16 are different; half as many are in one of 30 million.
+    // 16 random bytes nearly always have 15 or 16 distinct values. The chance of 8 or fewer is one in 30 million.
     steps.len() == 1 || different.len() <= 8
 }
 
 fn forwarder(
     section: &mut Section<'_, '_>,
-    site: &Site<'_>,
+    host: &HostChecks<'_>,
     environment: &dyn Environment,
 ) -> ForwarderConfig {
     let kinds = [("rawsock", ForwarderKind::Rawsock), ("xdp", ForwarderKind::Xdp)];
@@ -439,18 +444,19 @@ fn forwarder(
                     let message = format!("interface {} stands here twice: remove one", shown(&name));
                     section.fail(line, "interfaces", Kind::Duplicate, message);
                 } else if !environment.interface_exists(&name) {
-                    let odd = odd_or_foreign(&name).or_else(|| {
+                    let lookalike = describe_non_ascii(&name).or_else(|| {
                         (name.trim() != name).then(|| "a space before or behind it: remove it".to_owned())
                     });
-                    let odd = odd.map(|odd| format!(" (it has {odd})")).unwrap_or_default();
+                    let lookalike =
+                        lookalike.map(|lookalike| format!(" (it has {lookalike})")).unwrap_or_default();
                     let message = format!(
-                        "there is no interface {}{odd} on this machine (in this network namespace): `ip link` \
+                        "there is no interface {}{lookalike} on this machine (in this network namespace): `ip link` \
                          shows those there are",
                         shown(&name)
                     );
-                    site.no_interface(section, line, message);
+                    host.no_interface(section, line, message);
                 } else {
-                    site.interface(section, &name, line);
+                    host.interface(section, &name, line);
                 }
                 interfaces.push(name);
             }
@@ -506,7 +512,7 @@ fn admin(section: &mut Section<'_, '_>) -> AdminConfig {
     AdminConfig { listen: listen.value, allow_remote, socket }
 }
 
-/// `sun_path` without its end (unix(7)).
+/// The size of `sun_path` without the terminating NUL (unix(7)).
 const MAX_SOCKET_PATH: usize = 107;
 
 fn log(section: &mut Section<'_, '_>) -> LogConfig {
@@ -514,7 +520,11 @@ fn log(section: &mut Section<'_, '_>) -> LogConfig {
     let level = section.take("level", |value| {
         let text = values::string(value)?;
         Levels::parse(text).map_err(|near| {
-            values::meant(EXPECTED.to_owned(), value, near.map(|near| format!("\"{near}\" if that is meant")))
+            values::wrong_with_suggestion(
+                EXPECTED.to_owned(),
+                value,
+                near.map(|near| format!("\"{near}\" if that is meant")),
+            )
         })
     });
     if let Some(At { value: levels, line }) = &level {
@@ -525,13 +535,18 @@ fn log(section: &mut Section<'_, '_>) -> LogConfig {
     LogConfig { format, level: level.map_or_else(|| "info".to_owned(), |at| at.value.filter) }
 }
 
-/// `[id@]address[:port]`; port 0 stands for the cluster's own gossip port, filled in once that is known.
+/// Parses `[id@]address[:port]`. A missing port is stored as 0, and replaced by `cluster.gossip_port` once that is
+/// known.
 fn seed(text: &str) -> Result<Seed, String> {
     let expected = || {
-        let odd = odd_or_foreign(text).map(|odd| format!("; it has {odd}"));
-        let odd = odd.or_else(|| text.contains(',').then(|| "; each stands in quotes of its own".to_owned()));
-        let odd = odd.unwrap_or_default();
-        format!("give seeds as \"address\", \"address:port\" or \"id@address\", not \"{}\"{odd}", shown(text))
+        let lookalike = describe_non_ascii(text).map(|lookalike| format!("; it has {lookalike}"));
+        let lookalike =
+            lookalike.or_else(|| text.contains(',').then(|| "; each stands in quotes of its own".to_owned()));
+        let lookalike = lookalike.unwrap_or_default();
+        format!(
+            "give seeds as \"address\", \"address:port\" or \"id@address\", not \"{}\"{lookalike}",
+            shown(text)
+        )
     };
     let (id, rest) = match text.split_once('@') {
         Some((id, rest)) => {
@@ -543,12 +558,12 @@ fn seed(text: &str) -> Result<Seed, String> {
         }
         None => (None, text),
     };
-    let address = match (values::socket_meant(rest), values::parse_ip(rest)) {
+    let address = match (values::parse_socket(rest), values::parse_ip(rest)) {
         (_, Some(address)) => SocketAddr::new(address, 0),
         (Some(socket), _) if socket.port() != 0 => socket,
         _ => return Err(expected()),
     };
-    if !values::is_one_host(address.ip()) {
+    if !values::is_unicast(address.ip()) {
         return Err(format!("seed {} is not the address of one host: give a unicast address", address.ip()));
     }
     Ok(Seed { id, address })

@@ -1,21 +1,21 @@
-//! Characters that are not what they look like, and text that is safe to print.
+//! Detects lookalike characters, and escapes text for printing.
 //!
-//! Lines that went through a word processor, a chat or a web page come back with quotes, spaces and dashes that look right and are others.
-//! A message that shows such a line without a name for them only puzzles.
+//! Text that is pasted from a word processor, a chat or a web page may contain quotes, spaces and dashes that only look
+//! like ASCII. An error about such a line is confusing unless it names the character.
 
-/// Characters of a value that a message shows at most.
-const SHOWN: usize = 80;
-/// Characters of a message at most: it may have several values in it.
-const MESSAGE: usize = 800;
+/// The maximum number of characters of a value that a message quotes.
+const MAX_VALUE_CHARS: usize = 80;
+/// The maximum number of characters in a message, which may quote several values.
+const MAX_MESSAGE_CHARS: usize = 800;
 
-/// The first character of `text` that belongs into no configuration, with what to do about it.
-pub(super) fn odd(text: &str) -> Option<String> {
-    text.chars().find_map(odd_character)
+/// Describes the first lookalike or invisible character in `text`, and how to fix it.
+pub(super) fn lookalike(text: &str) -> Option<String> {
+    text.chars().find_map(describe_character)
 }
 
-/// As [`odd`], and where nothing is odd, the first character that is not ASCII: it may look like one that is.
-pub(super) fn odd_or_foreign(text: &str) -> Option<String> {
-    odd(text).or_else(|| {
+/// Like [`lookalike`], but falls back to the first non-ASCII character, which may resemble an ASCII one.
+pub(super) fn describe_non_ascii(text: &str) -> Option<String> {
+    lookalike(text).or_else(|| {
         let foreign = text.chars().find(|character| !character.is_ascii())?;
         Some(format!("the character {foreign} ({}), which is not plain ASCII", code(foreign)))
     })
@@ -25,7 +25,7 @@ fn code(character: char) -> String {
     format!("U+{:04X}", u32::from(character))
 }
 
-fn odd_character(character: char) -> Option<String> {
+fn describe_character(character: char) -> Option<String> {
     let code = code(character);
     Some(match character {
         '“' | '”' | '„' | '‟' | '″' | '‶' | '«' | '»' | '＂' => {
@@ -59,7 +59,7 @@ fn odd_character(character: char) -> Option<String> {
     })
 }
 
-/// Whether a terminal shows nothing for it, or lets it change what stands beside it.
+/// Returns true if a terminal shows nothing for the character, or lets it change the adjacent text.
 const fn is_invisible(character: char) -> bool {
     matches!(
         character,
@@ -80,7 +80,7 @@ const fn is_invisible(character: char) -> bool {
     )
 }
 
-/// `text` with escapes for whatever a terminal would obey or not show, so that a file from elsewhere cannot forge output.
+/// Escapes control and invisible characters, so that an untrusted file cannot forge terminal output.
 pub(crate) fn printable(text: &str) -> String {
     let mut out = String::with_capacity(text.len());
     for character in text.chars() {
@@ -93,17 +93,17 @@ pub(crate) fn printable(text: &str) -> String {
     out
 }
 
-/// A value as a message shows it: printable, and cut where it is long.
+/// Escapes and truncates a value for use in a message.
 pub(crate) fn shown(text: &str) -> String {
-    cut(&printable(text), SHOWN)
+    truncate(&printable(text), MAX_VALUE_CHARS)
 }
 
-/// A whole message: printable and of bounded length.
+/// Escapes and truncates a whole message.
 pub(super) fn message(text: &str) -> String {
-    cut(&printable(text), MESSAGE)
+    truncate(&printable(text), MAX_MESSAGE_CHARS)
 }
 
-fn cut(text: &str, most: usize) -> String {
+fn truncate(text: &str, most: usize) -> String {
     match text.char_indices().nth(most) {
         Some((end, _)) => format!("{}…", &text[..end]),
         None => text.to_owned(),
@@ -115,7 +115,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_looks_like_something_else_has_a_name_and_plain_text_has_none() {
+    fn lookalike_characters_are_named() {
         for (text, words) in [
             ("“web”", "curly quote “ (U+201C)"),
             ("„web“", "(U+201E)"),
@@ -129,19 +129,19 @@ mod tests {
             ("－5", "write -"),
             ("１０", "full-width １ (U+FF11): write 1"),
         ] {
-            let named = odd(text).unwrap_or_default();
+            let named = lookalike(text).unwrap_or_default();
             assert!(named.contains(words), "{text:?}: {named}");
         }
         for plain in ["\"web\"", "site-a", "10.0.1.11", "Schlüssel", ""] {
-            assert_eq!(odd(plain), None, "{plain}");
+            assert_eq!(lookalike(plain), None, "{plain}");
         }
-        // A Cyrillic letter that looks like ours is named where only ASCII may stand.
-        assert!(odd_or_foreign("w\u{435}b").is_some_and(|named| named.contains("U+0435")));
-        assert_eq!(odd_or_foreign("web"), None);
+        // A Cyrillic letter that resembles a Latin one is reported where only ASCII is allowed.
+        assert!(describe_non_ascii("w\u{435}b").is_some_and(|named| named.contains("U+0435")));
+        assert_eq!(describe_non_ascii("web"), None);
     }
 
     #[test]
-    fn nothing_printed_moves_a_cursor_breaks_a_line_or_hides() {
+    fn output_is_escaped_and_truncated() {
         assert_eq!(printable("a\u{1b}[31mb\nc\u{202e}d"), "a\\u{1b}[31mb\\nc\\u{202e}d");
         assert_eq!(printable("Schlüssel 10.0.1.11"), "Schlüssel 10.0.1.11");
         assert_eq!(shown(&"x".repeat(81)), format!("{}…", "x".repeat(80)));

@@ -1,4 +1,4 @@
-//! Digests of what all members must have in common.
+//! Digests of the settings that must be equal on all members.
 
 use std::hash::Hasher;
 
@@ -7,19 +7,21 @@ use siphasher::sip::SipHasher24;
 
 use super::{BackupSite, Config, OwnerSite, ServiceConfig, method_name};
 
-/// Digests of a configuration, for the gossip.
+/// The digests of a configuration, which members exchange by gossip.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ClusterDigests {
-    /// Fields that must be equal on all members: a joiner that differs in one is refused by its name.
+    /// Fields that must be equal on all members. A joining member that differs is refused, and the error names the
+    /// field.
     pub must_match: Vec<FieldDigest>,
-    /// All backend lists: members that differ are warned about, because they still serve each other's flows.
+    /// The digest of all backend lists. A mismatch is only a warning, because such members still serve each other's
+    /// flows.
     pub backends: u64,
 }
 
 /// Digest of one field.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FieldDigest {
-    /// The field as it stands in the configuration.
+    /// The field's name in the configuration file.
     pub name: &'static str,
     /// A digest that is the same on every platform and in every version.
     pub digest: u64,
@@ -68,8 +70,8 @@ impl ClusterDigests {
         Self { must_match, backends: digest("backends", &backends) }
     }
 
-    /// What the gossip compares. The cluster's name and the profile are compared there by other means: the first goes into the
-    /// keys, the second is digested with the timing.
+    /// Returns the digests that the gossip protocol compares. It checks the cluster name and the profile by other
+    /// means: the name is mixed into the keys, and the profile is part of the timing digest.
     pub fn shared(&self) -> Shared {
         let field = |name| {
             let found = self.must_match.iter().find(|field| field.name == name);
@@ -102,7 +104,7 @@ fn service(service: &ServiceConfig) -> String {
     format!("{} {}", service.protocol.as_str(), service.socket())
 }
 
-/// The order in the file does not count.
+/// Sorts and joins lines, so that their order in the file does not affect the digest.
 fn lines(lines: impl Iterator<Item = String>) -> String {
     let mut lines: Vec<String> = lines.collect();
     lines.sort_unstable();

@@ -1,4 +1,4 @@
-//! What a configuration names on the machine it is read on.
+//! Access to the host resources that a configuration refers to: interfaces, routes and key files.
 
 use std::cell::{OnceCell, RefCell};
 use std::collections::HashMap;
@@ -9,39 +9,39 @@ use phalanx_netlink::{Lookup, Netlink, RouteKind};
 
 use crate::keys::{self, ClusterKey, KeyFileError};
 
-/// The machine, as far as a configuration names parts of it.
+/// The host on which a configuration is validated.
 pub trait Environment {
-    /// Whether there is a network interface of this name in the current network namespace.
+    /// Returns true if the current network namespace has an interface of this name.
     fn interface_exists(&self, name: &str) -> bool;
-    /// The keys in a key file.
+    /// Reads the keys in a key file.
     fn read_keys(&self, path: &Path) -> Result<Vec<ClusterKey>, KeyFileError>;
-    /// Its network; `None` where nobody can say.
+    /// Returns the host's routing state, or `None` if it is unavailable.
     fn network(&self) -> Option<&dyn Network> {
         None
     }
 }
 
-/// The network as this machine sees it now. It may be another one the next moment, so nothing in here alone refuses a file that may have
-/// worked before; what would cut the machine off does.
+/// The host's current routes. They can change at any moment, so they only cause a file to be rejected if it would cut
+/// the host off the network.
 pub trait Network {
-    /// The way that packets from here to `destination` take; `None`: there is none.
-    fn way(&self, destination: IpAddr) -> Option<Way>;
+    /// Looks up the route to `destination`. Returns `None` if there is none.
+    fn route_to(&self, destination: IpAddr) -> Option<RouteInfo>;
 }
 
-/// A way that packets take.
+/// The result of a route lookup.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Way {
-    /// By which interface they leave.
+pub struct RouteInfo {
+    /// The egress interface.
     pub interface: String,
-    /// By which router; `None`: the destination is on the interface's own segment.
+    /// The gateway, or `None` if the destination is on-link.
     pub gateway: Option<IpAddr>,
-    /// The address that this machine speaks from.
+    /// The source address that the kernel selects.
     pub source: Option<IpAddr>,
-    /// What becomes of them.
+    /// The route's type, such as local or unicast.
     pub kind: RouteKind,
 }
 
-/// This machine.
+/// The real host that this process runs on.
 #[derive(Default)]
 pub struct System {
     kernel: OnceCell<Option<Kernel>>,
@@ -65,10 +65,10 @@ impl Environment for System {
     }
 }
 
-/// No machine at all.
-pub(super) struct Nowhere;
+/// An environment without interfaces, keys or routes.
+pub(super) struct EmptyEnvironment;
 
-impl Environment for Nowhere {
+impl Environment for EmptyEnvironment {
     fn interface_exists(&self, _: &str) -> bool {
         false
     }
@@ -78,24 +78,24 @@ impl Environment for Nowhere {
     }
 }
 
-/// What the kernel says, each thing asked for once: a file may name a backend thousands of times.
+/// Caches route lookups, because a file may name the same backend thousands of times.
 struct Kernel {
     netlink: RefCell<Netlink>,
-    /// Names of the interfaces by their numbers.
+    /// Interface names by index.
     links: HashMap<u32, String>,
-    ways: RefCell<HashMap<IpAddr, Option<Way>>>,
+    route_cache: RefCell<HashMap<IpAddr, Option<RouteInfo>>>,
 }
 
 impl Kernel {
     fn open() -> Option<Self> {
         let mut netlink = Netlink::open().ok()?;
         let links = netlink.links().ok()?.into_iter().map(|link| (link.index, link.name)).collect();
-        Some(Self { netlink: RefCell::new(netlink), links, ways: RefCell::default() })
+        Some(Self { netlink: RefCell::new(netlink), links, route_cache: RefCell::default() })
     }
 
-    fn ask(&self, destination: IpAddr) -> Option<Way> {
+    fn ask(&self, destination: IpAddr) -> Option<RouteInfo> {
         let hop = self.netlink.borrow_mut().lookup(&Lookup::to(destination)).ok()?;
-        Some(Way {
+        Some(RouteInfo {
             interface: self.links.get(&hop.index).cloned().unwrap_or_default(),
             gateway: hop.gateway,
             source: hop.source,
@@ -105,12 +105,12 @@ impl Kernel {
 }
 
 impl Network for Kernel {
-    fn way(&self, destination: IpAddr) -> Option<Way> {
-        let known = self.ways.borrow().get(&destination).cloned();
+    fn route_to(&self, destination: IpAddr) -> Option<RouteInfo> {
+        let known = self.route_cache.borrow().get(&destination).cloned();
         known.unwrap_or_else(|| {
-            let way = self.ask(destination);
-            self.ways.borrow_mut().insert(destination, way.clone());
-            way
+            let route = self.ask(destination);
+            self.route_cache.borrow_mut().insert(destination, route.clone());
+            route
         })
     }
 }
@@ -120,15 +120,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn this_machine_is_asked_about_itself() {
+    fn system_reports_interfaces_and_routes() {
         let system = System::default();
         assert!(system.interface_exists("lo") && !system.interface_exists("nothere0"));
         let network = system.network().expect("a network");
-        let way = network.way(IpAddr::from([127, 0, 0, 1])).expect("a way");
-        assert_eq!((way.interface.as_str(), way.kind, way.gateway), ("lo", RouteKind::Local, None));
-        // The twin: an address that is no host's.
+        let route = network.route_to(IpAddr::from([127, 0, 0, 1])).expect("a route");
+        assert_eq!((route.interface.as_str(), route.kind, route.gateway), ("lo", RouteKind::Local, None));
+        // Negative control: the broadcast address has no unicast route.
         assert!(
-            network.way(IpAddr::from([255, 255, 255, 255])).is_none_or(|way| way.kind != RouteKind::Unicast)
+            network
+                .route_to(IpAddr::from([255, 255, 255, 255]))
+                .is_none_or(|route| route.kind != RouteKind::Unicast)
         );
     }
 }

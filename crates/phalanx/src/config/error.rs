@@ -1,34 +1,34 @@
-//! What can be wrong with a configuration, and what can be unwise.
+//! Configuration errors and warnings.
 
 use std::fmt;
 use std::path::{Path, PathBuf};
 
 use super::characters;
 
-/// One mistake: where it stands, and one sentence that says what to do.
+/// One configuration error: its location, and one sentence with the remedy.
 ///
-/// Nothing was changed: a daemon that was told to reload keeps its old configuration.
-/// Whatever the file has in it is printed as text: no escape code and no line break gets out.
+/// An error changes no state: a daemon whose reload fails keeps its old configuration. Text from the file is escaped
+/// when displayed, so it cannot inject escape codes or line breaks.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ConfigError {
     /// The configuration file.
     pub file: PathBuf,
-    /// Line in it, from 1; 0 if no line is to blame.
+    /// The line number, starting at 1, or 0 if the error concerns no particular line.
     pub line: usize,
-    /// The field, as `section.field`; empty if none is to blame.
+    /// The field, as `section.field`. Empty if the error concerns no particular field.
     pub field: String,
-    /// What sort of mistake.
+    /// The category of the error.
     pub kind: ConfigErrorKind,
     /// One sentence: what is wrong and what to do.
     pub message: String,
 }
 
-/// Sorts of mistakes.
+/// The categories of configuration errors.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ConfigErrorKind {
     /// The file could not be read: wrong path, permission, size or encoding.
     File,
-    /// Not TOML.
+    /// The line is not valid TOML.
     Syntax,
     /// No such field or section.
     Unknown,
@@ -38,22 +38,23 @@ pub enum ConfigErrorKind {
     Value,
     /// The value is outside its range.
     Range,
-    /// Two things that must differ are equal.
+    /// Two values that must differ are equal.
     Duplicate,
     /// Two fields contradict each other.
     Conflict,
-    /// The machine does not have what the field names: an interface, a key file, a forwarder.
+    /// The host lacks what the field names: an interface, a key file or a forwarder.
     Environment,
-    /// Stands for all mistakes beyond those that are said at once.
+    /// Summarises the errors beyond the reporting limit.
     More,
 }
 
-/// Something that is allowed and unwise, or that cannot work as the machine is now. Written with `{:#}` it says that it is a warning.
+/// A setting that is valid but risky, or that cannot work in the host's current state. The `{:#}` format labels it as a
+/// warning.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ConfigWarning {
     /// The configuration file.
     pub file: PathBuf,
-    /// Line in it, from 1; 0 if no line is to blame.
+    /// The line number, starting at 1, or 0 if the warning concerns no particular line.
     pub line: usize,
     /// The field, as `section.field`.
     pub field: String,
@@ -71,7 +72,7 @@ impl ConfigError {
     }
 }
 
-/// Writes where something stands.
+/// Writes `file:line`, or only the file if `line` is 0.
 fn place(f: &mut fmt::Formatter<'_>, file: &Path, line: usize) -> fmt::Result {
     write!(f, "{}", characters::printable(&file.to_string_lossy()))?;
     if line > 0 { write!(f, ":{line}") } else { Ok(()) }

@@ -1,4 +1,4 @@
-//! From the bytes of a file to its text: size, encoding, ends of lines.
+//! Reads a configuration file, and checks its size, encoding and line endings.
 
 use std::fs::File;
 use std::io::Read as _;
@@ -6,7 +6,8 @@ use std::path::Path;
 
 use super::error::{ConfigError, ConfigErrorKind};
 
-/// Bytes of a configuration at most. 100,000 services with two backends each take less; a file beyond that is another one than was meant.
+/// The maximum file size. 100,000 services with two backends each need less, so a larger file is probably the wrong
+/// one.
 pub(super) const MAX_BYTES: u64 = 16_000_000;
 
 /// Reads a configuration file as text.
@@ -24,7 +25,7 @@ pub(super) fn read(path: &Path) -> Result<String, ConfigError> {
     })
 }
 
-/// The text that `bytes` are, or the line that is to blame (0: none) and what to do.
+/// Decodes `bytes` as text. An error has the line number (0 for the whole file) and a message with the remedy.
 fn text(mut bytes: Vec<u8>) -> Result<String, (usize, String)> {
     if bytes.len() as u64 > MAX_BYTES {
         let message =
@@ -35,7 +36,7 @@ fn text(mut bytes: Vec<u8>) -> Result<String, (usize, String)> {
         return Err((0, format!("the file is saved as {encoding}: save it as UTF-8")));
     }
     if bytes.starts_with(b"\xef\xbb\xbf") {
-        // The mark says UTF-8, which is what we read anyway.
+        // Skip the UTF-8 byte order mark.
         bytes.drain(..3);
     }
     if let Some(at) = bytes.iter().position(|byte| *byte == 0) {
@@ -51,7 +52,7 @@ fn text(mut bytes: Vec<u8>) -> Result<String, (usize, String)> {
         (line_of(bytes, at), message)
     })?;
     if text.ends_with('\r') && text.contains('\n') {
-        // The last line of a file from Windows that was cut in the middle of its end.
+        // A file with CRLF line endings that was truncated between its last CR and LF.
         text.pop();
     }
     if text.contains('\r') && !text.contains('\n') {
@@ -60,12 +61,12 @@ fn text(mut bytes: Vec<u8>) -> Result<String, (usize, String)> {
     Ok(text)
 }
 
-/// The name of an encoding of two or four bytes a character, if `bytes` are in one.
+/// Detects UTF-16 and UTF-32, and returns the encoding's name.
 fn wide(bytes: &[u8]) -> Option<&'static str> {
     match bytes {
         [0xff, 0xfe, 0, 0, ..] | [0, 0, 0xfe, 0xff, ..] => Some("UTF-32"),
         [0xff, 0xfe, ..] | [0xfe, 0xff, ..] => Some("UTF-16"),
-        // Without its mark it gives itself away by the zero beside each ASCII character.
+        // Without a byte order mark, UTF-16 is recognised by the zero byte next to each ASCII character.
         [first, 0, second, 0, ..] if *first != 0 && *second != 0 => Some("UTF-16"),
         [0, first, 0, second, ..] if *first != 0 && *second != 0 => Some("UTF-16"),
         _ => None,
@@ -85,7 +86,7 @@ mod tests {
     }
 
     #[test]
-    fn a_mark_of_utf_8_and_the_line_ends_of_windows_do_not_matter() {
+    fn utf8_bom_and_crlf_are_accepted() {
         assert_eq!(text(b"\xef\xbb\xbf[member]\r\n".to_vec()).unwrap(), "[member]\r\n");
         assert_eq!(text(b"a = 1\r\nb = 2\r".to_vec()).unwrap(), "a = 1\r\nb = 2");
         assert_eq!(text("# Schlüssel\n".into()).unwrap(), "# Schlüssel\n");
@@ -93,7 +94,7 @@ mod tests {
     }
 
     #[test]
-    fn another_encoding_is_named_and_nothing_else_is_blamed() {
+    fn other_encodings_are_named_in_the_error() {
         for bytes in [
             utf16("\u{feff}[member]", u16::to_le_bytes),
             utf16("\u{feff}[member]", u16::to_be_bytes),
@@ -111,11 +112,11 @@ mod tests {
     }
 
     #[test]
-    fn a_file_above_16_mb_is_not_read_and_one_of_16_mb_is() {
+    fn file_size_is_limited_to_16_mb() {
         let most = usize::try_from(MAX_BYTES).unwrap();
         assert!(text(vec![b'\n'; most]).is_ok());
         assert!(text(vec![b'\n'; most + 1]).unwrap_err().1.contains("larger than 16 MB"));
-        // One that never ends is not read to its end.
+        // Reading an endless file stops at the limit.
         let endless = read(Path::new("/dev/zero")).unwrap_err().to_string();
         assert!(endless.contains("larger than 16 MB"), "{endless}");
     }

@@ -1,8 +1,10 @@
-//! What an operator writes down: one TOML file per member.
+//! The configuration: one TOML file per member.
 //!
-//! [`Config::load`] reads the file and finds *every* mistake in it at once, each with its line; nothing later has to check again.
-//! The fields are documented here for the code and in `docs/operating/configuration.md` for the operator; a test keeps the
-//! two complete.
+//! [`Config::load`] reads the file and reports all errors at once, each with its line number, so later code needs no
+//! further validation. The fields are documented here for developers and in `docs/operating/configuration.md` for
+//! operators. A test checks that the manual covers every field.
+//!
+//! `docs/claims.md` introduces the patent application that some fields refer to.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
@@ -16,64 +18,64 @@ mod digest;
 mod environment;
 mod error;
 mod file;
+mod host_checks;
 mod reader;
 mod service;
 mod show;
-mod site;
+mod suggestions;
 mod syntax;
 #[cfg(test)]
 pub(crate) mod tests;
-mod unknown;
 mod values;
 
 pub use digest::{ClusterDigests, FieldDigest};
-pub use environment::{Environment, Network, System, Way};
+pub use environment::{Environment, Network, RouteInfo, System};
 pub use error::{ConfigError, ConfigErrorKind, ConfigWarning};
 pub use phalanx_forwarder::ForwarderKind;
 
 pub(crate) use characters::{printable, shown};
-pub(crate) use values::{nearest, socket_meant};
+pub(crate) use values::{nearest, parse_socket};
 
 pub use crate::keys::ClusterKey;
 
-/// Default UDP port of the gossip.
+/// Default UDP port for gossip.
 pub const GOSSIP_PORT: u16 = 7946;
 /// Default UDP port of the QUIC connections between members.
 pub const TRANSFER_PORT: u16 = 7947;
-/// Default UDP port of handed-off packets: Geneve's own (RFC 8926 §3.3).
+/// Default UDP port for hand-offs: the Geneve port (RFC 8926 §3.3).
 pub const HANDOFF_PORT: u16 = 6081;
-/// Default UDP port of a GUE decapsulator: 6080, which IANA gives to GUE.
+/// Default UDP port of a GUE decapsulator, as assigned by IANA.
 pub const GUE_PORT: u16 = 6080;
 /// Default port of the admin API.
 pub const ADMIN_PORT: u16 = 7980;
-/// Default Unix socket of the admin API, in the directory that phalanx.service makes.
+/// Default Unix socket of the admin API, in the directory that phalanx.service creates.
 pub const ADMIN_SOCKET: &str = "/run/phalanx/admin.sock";
-/// Default weight of a member or backend: leaves room to go down in steps of 1 %.
+/// Default weight of a member or backend. It allows reductions in steps of 1 %.
 pub const DEFAULT_WEIGHT: u32 = 100;
-/// Greatest weight of a member or backend: 16 bits, so that scores times weights fit in integers.
+/// Maximum weight of a member or backend: 16 bits, so that a score multiplied by a weight cannot overflow.
 pub const MAX_WEIGHT: u32 = 65_535;
 
-/// Seeds at most: a few are enough to join by.
+/// Maximum number of seeds. A few are enough to join a cluster.
 pub const MAX_SEEDS: usize = 256;
 
-/// A whole configuration, checked.
+/// A complete, validated configuration.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Config {
-    /// The file it came from.
+    /// The path of the configuration file.
     pub file: PathBuf,
-    /// This member.
+    /// Settings of this member.
     pub member: MemberConfig,
-    /// What all members share.
+    /// Cluster-wide settings.
     pub cluster: ClusterConfig,
     /// The packet path.
     pub forwarder: ForwarderConfig,
     /// The admin API.
     pub admin: AdminConfig,
-    /// Logs.
+    /// Logging.
     pub log: LogConfig,
     /// The services, in the order of the file; at least one.
     pub services: Vec<ServiceConfig>,
-    /// What is allowed and unwise, or cannot work as the machine is now, in the order of the lines.
+    /// Settings that are valid but risky, or that cannot work in the host's current state, ordered by line.
     pub warnings: Vec<ConfigWarning>,
 }
 
@@ -83,95 +85,99 @@ pub struct MemberConfig {
     /// The member's id: 1 to 4294967294, or an IPv4 address in quotes, which stands for its number (claims 5 and 6). Required.
     /// Unique in the cluster.
     pub id: MemberId,
-    /// The data address: gossip, hand-off and QUIC use it, and it is the outer source of tunnels. Required.
+    /// The address for gossip, hand-offs and QUIC, and the outer source address of tunnels. Required.
     pub address: IpAddr,
-    /// Share of the flows, relative to the other members: 0 to 65535, default 100. 0 is a director: it dispatches and never
-    /// owns.
+    /// The member's share of the flows, relative to the other members: 0 to 65535, default 100. A member with weight 0
+    /// is a director: it dispatches packets but never owns a flow.
     pub weight: u32,
-    /// The site the member stands in, default empty. Counts only with `cluster.backup_site = "other"` or `cluster.owner_site = "entry"`.
+    /// The member's site, default empty. Used only with `cluster.backup_site = "other"` or
+    /// `cluster.owner_site = "entry"`.
     pub site: String,
-    /// What the member keeps of other members' flows, default learned. `all` costs memory and replication traffic and saves more
-    /// hand-offs.
+    /// The caching policy for other members' flows, default learned. `all` avoids more hand-offs, but costs memory and
+    /// replication traffic.
     pub cache: CacheMode,
-    /// Members to announce to, at most 256, default none: alone until another one calls. The member's own address may be among
-    /// them.
+    /// Members to contact when joining: at most 256, default none. Without seeds the member stays alone until another
+    /// one contacts it. The list may include the member's own address.
     pub seeds: Vec<Seed>,
-    /// The routing table for the routes by which routing daemons announce the services' addresses: 1 to 4294967295 without 253 and 255,
-    /// default none, which makes no routes.
+    /// The routing table into which the member writes VIP routes for a routing daemon to advertise: 1 to 4294967295
+    /// except 253 and 255. By default it writes no routes.
     pub route_table: Option<u32>,
-    /// Whether the member answers neighbours on its segments who ask for a service's address (ARP, neighbour discovery), when it ranks first
-    /// among those that do. Default off.
+    /// If true, the member answers ARP requests and neighbour solicitations for a VIP on its segments, provided that it
+    /// ranks first among the members that have this setting. Default false.
     pub answer_arp: bool,
-    /// Without effect: the other members say so when a boot number is too low. Accepted because files of version 0.1 have it.
+    /// Has no effect, because peers now tell a member when its boot number is too low. Accepted for compatibility with
+    /// version 0.1.
     pub state_dir: Option<PathBuf>,
 }
 
 /// One of `member.seeds`: `"address"`, `"address:port"`, or either with `id@` in front.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Seed {
-    /// The id the member there should have; checked for doubles.
+    /// The ID that the member at this address should have. It is checked for duplicates.
     pub id: Option<MemberId>,
-    /// Its gossip socket.
+    /// The seed's gossip address and port.
     pub address: SocketAddr,
 }
 
 /// `member.cache`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum CacheMode {
-    /// What becomes of packets that the member hands off: then it forwards the next ones itself.
+    /// Cache the flows that this member hands off, so that it can forward their later packets itself.
     #[default]
     Learned,
-    /// No cache: the version of Figure 5.
+    /// Use no cache, as in Figure 5 of the patent application.
     Off,
-    /// Every association of the cluster is sent here: the document's broadcast.
+    /// Receive the record of every flow in the cluster. This is the patent application's broadcast.
     All,
 }
 
-/// `[cluster]`: what all members share. Fields marked *equal* must be the same on every member: a joiner that differs is
-/// refused by name.
+/// `[cluster]`: cluster-wide settings. Fields marked *equal* must be the same on every member. A joining member that
+/// differs is refused, and the error names the field.
 #[derive(Clone, Debug, PartialEq)]
 pub struct ClusterConfig {
     /// The cluster's name: 1 to 64 letters, digits, `-`, `_` and `.`; *equal*. Required.
     pub name: String,
     /// The key file, relative to the configuration file. Required. See `phalanx keygen`.
     pub key_file: PathBuf,
-    /// The keys in it, first one first: it seals, all of them open.
+    /// The keys in the key file, in order. The first one encrypts, and all are accepted for decryption.
     pub keys: Vec<ClusterKey>,
     /// Seed of the flow hash: 32 hexadecimal digits; *equal*. Required. Changing it moves every flow.
     pub hash_seed: FlowSeed,
-    /// How members and backends are ranked, default rendezvous; *equal*.
+    /// The function that ranks members and backends, default rendezvous; *equal*.
     pub scoring: ScoringKind,
-    /// Timing of the gossip, default lan; *equal*, because leases must run out before the others' confirmation.
+    /// Gossip timing, default lan; *equal*, because a member's lease must expire before its peers declare it dead.
     pub profile: Profile,
-    /// UDP port of the gossip, 1 to 65535, default 7946.
+    /// UDP port for gossip: 1 to 65535, default 7946.
     pub gossip_port: u16,
     /// UDP port of QUIC between members, 1 to 65535, default 7947.
     pub transfer_port: u16,
     /// UDP port of handed-off packets, 1 to 65535, default 6081; *equal*.
     pub handoff_port: u16,
-    /// Whether hand-offs too large for the path are fragmented between members; if not, the client is told a smaller MTU. Default: as soon
-    /// as every member runs version 0.2 or later, since XDP members of 0.1 lose them.
+    /// If true, hand-offs that exceed the path MTU are fragmented between members. If false, the client receives an
+    /// ICMP error with a smaller MTU. By default they are fragmented once every member runs version 0.2 or later,
+    /// because XDP members of 0.1 lose the fragments.
     pub handoff_fragment: Option<bool>,
-    /// Where the backup is looked for, default any; *equal*.
+    /// The site that a flow's backup is chosen from, default any; *equal*.
     pub backup_site: BackupSite,
-    /// Where the owner is looked for, default any; *equal*.
+    /// The site that a flow's owner is chosen from, default any; *equal*.
     pub owner_site: OwnerSite,
-    /// The names of all sites, 1 to 15; *equal*. Required with `owner_site = "entry"`, and of no meaning else.
+    /// The names of all sites, 1 to 15; *equal*. Required with `owner_site = "entry"`, and ignored otherwise.
     pub sites: Vec<String>,
-    /// Backups of every flow, 1 or 2, default 1; *equal*. With 2 a flow outlives the loss of any two members in the same instant, and
-    /// every member holds half as many flows again and sends each association twice.
+    /// Backups per flow: 1 or 2, default 1; *equal*. With 2, a flow survives the simultaneous loss of any two members.
+    /// Each member then stores 50 % more flows and sends each record twice.
     pub backups: u32,
-    /// How long the seeds are tried before the joining member with the lowest id turns active alone: 100 ms to 10 min,
-    /// default 2 s.
+    /// The time for which seeds are tried before the joining member with the lowest ID becomes active alone: 100 ms to
+    /// 10 min, default 2 s.
     pub bootstrap_wait: Duration,
-    /// Whether flows are replicated to backups, default true. False breaks connections when a member dies: it exists for the
-    /// lab's twin.
+    /// If true (the default), flows are replicated to backups. Without replication connections break when a member
+    /// dies, so false is meant only for the lab's negative control.
     pub replication: bool,
-    /// When an association is sent to the backup, default established.
+    /// The point at which a flow's record is sent to the backup, default established.
     pub replicate: Replicate,
-    /// Flow records a second that this member sends in transfer tables: 100 to 100000000, default 100000.
+    /// Flow records per second that this member sends in transfer tables: 100 to 100000000, default 100000.
     pub transfer_rate: u32,
-    /// Whether caches forget what they hold of a departed member once its flows have new owners, default true (case \[750\]).
+    /// If true (the default), caches drop the entries of a departed member once its flows have new owners (case \[750\]
+    /// of the patent application).
     pub flush_on_leave: bool,
 }
 
@@ -181,9 +187,9 @@ pub enum ScoringKind {
     /// Keyed SipHash-2-4, weighted logarithmically; 65,536 rows.
     #[default]
     Rendezvous,
-    /// The document's CRC of degree 8, highest is best; 256 rows. Its shares are uneven.
+    /// The patent application's CRC-8, where the highest score wins; 256 rows. It distributes flows unevenly.
     Crc8Highest,
-    /// The same, lowest is best.
+    /// CRC-8 where the lowest score wins; 256 rows.
     Crc8Lowest,
 }
 
@@ -196,7 +202,7 @@ impl ScoringKind {
         }
     }
 
-    /// As it is written in the file.
+    /// The name used in the configuration file.
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::Rendezvous => "rendezvous",
@@ -217,7 +223,7 @@ pub enum Profile {
 }
 
 impl Profile {
-    /// As it is written in the file.
+    /// The name used in the configuration file.
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::Lan => "lan",
@@ -229,128 +235,133 @@ impl Profile {
 /// `cluster.backup_site`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum BackupSite {
-    /// The second of the ranking, wherever it stands.
+    /// The second-ranked member, at any site.
     #[default]
     Any,
-    /// The best of the ranking that stands in another site than the owner, where there is one.
+    /// The best-ranked member outside the owner's site, if there is one.
     Other,
 }
 
 /// `cluster.owner_site`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum OwnerSite {
-    /// The first of the ranking, wherever it stands.
+    /// The best-ranked member, at any site.
     #[default]
     Any,
-    /// The best of the site where the connection enters; the backup is the best of the others.
+    /// The best-ranked member of the site where the connection enters. The backup is the best-ranked member of the
+    /// other sites.
     Entry,
 }
 
 /// `cluster.replicate`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Replicate {
-    /// At the client's first packet with ACK and without SYN: a SYN flood makes no traffic.
+    /// At the client's first packet with ACK and without SYN, so that a SYN flood causes no replication traffic.
     #[default]
     Established,
-    /// At the SYN: the document's way.
+    /// At the SYN, as in the patent application.
     Syn,
 }
 
 /// `[forwarder]`: the packet path.
 #[derive(Clone, Debug, PartialEq)]
 pub struct ForwarderConfig {
-    /// Which forwarder, default rawsock; must be compiled in.
+    /// The forwarder to use, default rawsock. It must be compiled in.
     pub kind: ForwarderKind,
-    /// Interfaces to take packets from, at least one. Required.
+    /// The interfaces on which packets are received; at least one. Required.
     pub interfaces: Vec<String>,
     /// Threads of the packet path: 1 to 64, default 1.
     pub threads: u16,
-    /// Flows remembered at most, with kind xdp per address family: 1024 to 67108864, default 1000000. A full table falls back on the consistent choice, counted.
+    /// The capacity of the flow table, per address family with XDP: 1024 to 67108864, default 1000000. When it is full,
+    /// the member falls back to the hashed backend and increments a counter.
     pub max_flows: u32,
-    /// Half-open flows remembered at most, oldest out first: 1024 to 16777216, default 65536.
+    /// The maximum number of half-open flows: 1024 to 16777216, default 65536. The oldest is evicted first.
     pub max_half_open: u32,
-    /// With kind xdp: where programs and tables are pinned, so that they outlive the process.
+    /// XDP only: the directory where programs and maps are pinned, so that they outlive the process.
     pub pin_dir: PinDir,
-    /// With kind xdp: another object than the one compiled in, default none.
+    /// XDP only: a BPF object to load instead of the embedded one, default none.
     pub bpf_object: Option<PathBuf>,
 }
 
 /// `forwarder.pin_dir`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum PinDir {
-    /// `/sys/fs/bpf/phalanx/CLUSTER-ID`, where there is a BPF file system or one can be mounted.
+    /// `/sys/fs/bpf/phalanx/CLUSTER-ID`, if a BPF file system is mounted or can be mounted.
     #[default]
     Usual,
-    /// Written as the empty text: nothing is pinned, and programs and tables end with the process.
+    /// Written as the empty string. Nothing is pinned, so programs and maps are removed when the process exits.
     Off,
-    /// This directory of a BPF file system; it is an error if it is not one.
+    /// The given directory. It is an error if it is not on a BPF file system.
     At(PathBuf),
 }
 
 /// `[admin]`: the admin API.
 #[derive(Clone, Debug, PartialEq)]
 pub struct AdminConfig {
-    /// Where it listens, default `127.0.0.1:7980`. It has no authentication: loopback only, unless `allow_remote`.
+    /// The listen address, default `127.0.0.1:7980`. The API has no authentication, so this must be a loopback address
+    /// unless `allow_remote` is set.
     pub listen: SocketAddr,
-    /// Whether `listen` may be something else than loopback, default false.
+    /// Allows `listen` to be a non-loopback address, default false.
     pub allow_remote: bool,
-    /// The Unix socket that takes actions too, default [`ADMIN_SOCKET`]; written as the empty text: none. Who may open it may act.
-    /// The member does without the default one where it cannot be made.
+    /// The Unix socket, which also accepts actions; default [`ADMIN_SOCKET`], and the empty string disables it. Any
+    /// user who can open the socket may run actions. If the default socket cannot be created, the member runs without
+    /// it.
     pub socket: Option<PathBuf>,
 }
 
 /// `[log]`.
 #[derive(Clone, Debug, PartialEq)]
 pub struct LogConfig {
-    /// Text for people or one JSON object a line, default text.
+    /// Plain text or one JSON object per line, default text.
     pub format: LogFormat,
-    /// What is logged, default `info`: a level, or a filter as `tracing-subscriber` reads it (`info,phalanx=debug`).
+    /// A log level, or a `tracing-subscriber` filter such as `info,phalanx=debug`. Default `info`.
     pub level: String,
 }
 
 /// `log.format`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum LogFormat {
-    /// For people.
+    /// Human-readable text.
     #[default]
     Text,
-    /// One JSON object a line.
+    /// One JSON object per line.
     Json,
 }
 
-/// `[[service]]`: one virtual address, protocol and port. The set of them must be *equal* on all members.
+/// `[[service]]`: one VIP, protocol and port. The set of services must be *equal* on all members.
 #[derive(Clone, Debug, PartialEq)]
 pub struct ServiceConfig {
-    /// Name in logs, metrics and the admin API: as `cluster.name`, unique. Required.
+    /// The name in logs, metrics and the admin API. It must be unique, and has the same syntax as `cluster.name`.
+    /// Required.
     pub name: String,
-    /// The virtual address. Required.
+    /// The VIP. Required.
     pub address: IpAddr,
     /// The port: 1 to 65535. Required.
     pub port: u16,
     /// TCP or UDP, default tcp.
     pub protocol: Protocol,
-    /// How packets reach the backends. Required.
+    /// The forwarding method by which packets reach the backends. Required.
     pub method: Method,
     /// UDP port of the backends' GUE decapsulator: 1 to 65535, default 6080. For method gue only.
     pub gue_port: u16,
-    /// A flow without packets for this long is forgotten: 1 s to 7 days, default 15 min for TCP and 60 s for UDP. Less than
-    /// what clients keep idle breaks nothing as long as the backends are unchanged.
+    /// A flow expires after this time without packets: 1 s to 7 days, default 15 min for TCP and 60 s for UDP. A
+    /// connection that is idle for longer still survives as long as the backends are unchanged.
     pub idle_timeout: Duration,
-    /// How long a flow is kept after a FIN and its last packet: 1 s to 1 h, default 60 s.
+    /// The time for which a flow is kept after its last packet, once a FIN was seen: 1 s to 1 h, default 60 s.
     pub linger: Duration,
-    /// How long a flow is kept after a RST and its last packet: 100 ms to 10 min, default 5 s.
+    /// The time for which a flow is kept after its last packet, once a RST was seen: 100 ms to 10 min, default 5 s.
     pub reset_linger: Duration,
-    /// How long a flow that was only asked for is kept: 1 s to 5 min, default 10 s.
+    /// The time for which a half-open flow is kept: 1 s to 5 min, default 10 s.
     pub half_open_timeout: Duration,
-    /// Whether packets too large for the path once encapsulated are fragmented outside, default false: the client is told
-    /// "too big" instead.
+    /// If true, an encapsulated packet that exceeds the path MTU is fragmented at the outer header. If false (the
+    /// default), the client receives an ICMP "too big" error.
     pub fragment: bool,
-    /// New connections stay with the backends of the site where they enter while at least so many percent of these are healthy, by weight:
-    /// 1 to 100, default 50. Below that they go to the backends of all sites.
+    /// New connections use the backends of their entry site while at least this percentage of them, by weight, is
+    /// healthy: 1 to 100, default 50. Below that they use the backends of all sites.
     pub local_percent: u32,
-    /// What happens to the address when no backend is healthy, default use.
+    /// The behaviour when no backend is healthy, default use.
     pub all_down: AllDown,
-    /// How backends are checked, default not at all: all are taken for healthy.
+    /// The health check. By default there is none, and all backends count as healthy.
     pub health: Option<HealthConfig>,
     /// The backends, in the order of the file; at least one.
     pub backends: Vec<BackendConfig>,
@@ -375,7 +386,7 @@ impl Protocol {
         }
     }
 
-    /// As it is written in the file.
+    /// The name used in the configuration file.
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::Tcp => "tcp",
@@ -390,12 +401,13 @@ pub enum AllDown {
     /// All backends are used.
     #[default]
     Use,
-    /// The same, for packets that still come; and the route to the address is withdrawn, with all services on it.
+    /// The route to the VIP is withdrawn, which affects every service on it. Packets that still arrive use all
+    /// backends.
     Withdraw,
 }
 
 impl AllDown {
-    /// As it is written in the file.
+    /// The name used in the configuration file.
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::Use => "use",
@@ -407,14 +419,15 @@ impl AllDown {
 /// `[[service.backend]]`.
 #[derive(Clone, Debug, PartialEq)]
 pub struct BackendConfig {
-    /// Where packets are sent. Required; unique in the service.
+    /// The backend's own address. Required, and unique within the service.
     pub address: IpAddr,
     /// Share of the flows, relative to the service's other backends: 0 to 65535, default 100. 0 takes no new flows.
     pub weight: u32,
-    /// Takes no new flows and keeps those it has, default false. The same as weight 0, without forgetting the weight.
+    /// If true, the backend keeps its flows but takes no new ones; default false. This acts like weight 0, but
+    /// preserves the configured weight.
     pub drain: bool,
-    /// The site the backend stands in, default empty. With `cluster.owner_site = "entry"` connections that enter there prefer it:
-    /// see [`ServiceConfig::local_percent`].
+    /// The backend's site, default empty. With `cluster.owner_site = "entry"`, connections that enter at this site
+    /// prefer the backend: see [`ServiceConfig::local_percent`].
     pub site: String,
 }
 
@@ -425,66 +438,67 @@ impl BackendConfig {
     }
 }
 
-/// `[service.health]`: checks through the forwarding path, by every member.
+/// `[service.health]`: checks that every member sends through the forwarding path.
 #[derive(Clone, Debug, PartialEq)]
 pub struct HealthConfig {
-    /// What counts as an answer.
+    /// The kind of check and its success criterion.
     pub kind: HealthKind,
     /// The TCP port that is checked: 1 to 65535, default the service's. Required for UDP services.
     pub port: u16,
     /// Time between checks of one backend: 100 ms to 10 min, default 1 s; jittered by up to a tenth.
     pub interval: Duration,
-    /// How long a check may take: 10 ms to 1 min, default the lesser of 1 s and the interval.
+    /// The time limit of a check: 10 ms to 1 min, default the lesser of 1 s and the interval.
     pub timeout: Duration,
-    /// Good checks in a row until a backend is healthy again: 1 to 100, default 2.
+    /// Consecutive successful checks after which a backend is healthy again: 1 to 100, default 2.
     pub rise: u32,
-    /// Bad checks in a row until a backend is not healthy any more: 1 to 100, default 3.
+    /// Consecutive failed checks after which a backend is unhealthy: 1 to 100, default 3.
     pub fall: u32,
-    /// What becomes of the connections of a backend that is not healthy, default keep. New ones go elsewhere in any case.
+    /// The treatment of an unhealthy backend's existing connections, default keep. New connections always go elsewhere.
     pub on_failure: OnFailure,
 }
 
 /// `health.on_failure`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum OnFailure {
-    /// They stay, in case the backend comes back before the client gives up.
+    /// Keep the connections, in case the backend recovers before the client gives up.
     #[default]
     Keep,
-    /// The client's next packet is answered with a RST, so that it can connect anew at once.
+    /// Answer the client's next packet with a RST, so that it can reconnect at once.
     Reset,
 }
 
-/// `health.kind` and what belongs to it.
+/// `health.kind` and the fields that depend on it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum HealthKind {
-    /// The connection is accepted.
+    /// The check passes if the backend accepts a TCP connection.
     Tcp,
-    /// A GET is answered with the status expected.
+    /// The check passes if a GET request returns the expected status.
     Http {
-        /// Over TLS, kind `https`. Any certificate will do.
+        /// True for kind `https`. The certificate is not verified.
         tls: bool,
-        /// Path and query asked for, default `/`.
+        /// The request's path and query, default `/`.
         path: String,
-        /// The Host header, and with TLS the server's name there; default the service's address.
+        /// The Host header, which also supplies the TLS server name; default the VIP.
         host: Option<String>,
-        /// Status expected: 100 to 599, default 200.
+        /// The expected status: 100 to 599, default 200.
         expect_status: u16,
     },
 }
 
 impl Config {
-    /// Reads and checks `path`, and what it names on this machine: interfaces and the key file. Finds every mistake at once.
+    /// Reads and validates `path`, including the interfaces and the key file that it names on this host. Returns all
+    /// errors at once.
     pub fn load(path: &Path) -> Result<Self, Vec<ConfigError>> {
         let text = file::read(path).map_err(|error| vec![error])?;
         Self::parse(path, &text, &System::default())
     }
 
-    /// Checks `text`, which came from `path`, on a machine that is `environment`.
+    /// Validates `text`, which was read from `path`, against the host that `environment` describes.
     pub fn parse(path: &Path, text: &str, environment: &dyn Environment) -> Result<Self, Vec<ConfigError>> {
         build::build(path, text, environment)
     }
 
-    /// Says in the log what `phalanx check` says of the file.
+    /// Logs the warnings that were found while loading the file.
     pub fn log_warnings(&self) {
         for warning in first(self.warnings.iter().map(ToString::to_string)) {
             tracing::warn!("{warning}");
@@ -501,13 +515,13 @@ impl Config {
         SocketAddr::new(self.member.address, self.cluster.transfer_port)
     }
 
-    /// What must be, or should be, equal on all members.
+    /// Returns digests of the settings that must or should be equal on all members.
     pub fn cluster_digests(&self) -> ClusterDigests {
         ClusterDigests::of(self)
     }
 
-    /// The sections and fields in which `new` differs and that a reload (SIGHUP) cannot change: everything but services, their
-    /// backends, the weight of the member, and the cluster keys.
+    /// Returns the sections in which `new` has changes that a reload (SIGHUP) cannot apply. A reload changes only
+    /// services, their backends, the member's weight and the cluster keys.
     pub fn needs_restart(&self, new: &Self) -> Vec<&'static str> {
         let (old_member, new_member) =
             (self.member.clone(), MemberConfig { weight: self.member.weight, ..new.member.clone() });
@@ -533,21 +547,21 @@ impl Config {
 }
 
 impl ServiceConfig {
-    /// The name on the wire of one of the service's backends.
+    /// Returns the ID that identifies one of the service's backends on the wire.
     pub fn backend_id(&self, backend: &BackendConfig) -> BackendId {
         BackendId::new(backend.address, self.method, self.gue_port)
     }
 
-    /// Virtual address and port.
+    /// The VIP and port.
     pub const fn socket(&self) -> SocketAddr {
         SocketAddr::new(self.address, self.port)
     }
 }
 
-/// Warnings that are said at once; more of them are one cause many times.
+/// The most warnings that are reported at once. More usually have one repeated cause.
 const MAX_WARNINGS: usize = 20;
 
-/// The first of many warnings, and how many more there are.
+/// Keeps the first warnings, and replaces the rest with a line that counts them.
 pub(crate) fn first(lines: impl Iterator<Item = String>) -> Vec<String> {
     let mut lines: Vec<String> = lines.collect();
     if lines.len() > MAX_WARNINGS {
@@ -567,7 +581,7 @@ pub const fn method_name(method: Method) -> &'static str {
     }
 }
 
-/// The id that an IPv4 address stands for.
+/// Converts an IPv4 address to the member ID that it stands for.
 pub(crate) const fn id_of(address: Ipv4Addr) -> MemberId {
     MemberId(address.to_bits())
 }

@@ -1,7 +1,7 @@
-//! Takes fields out of a TOML document and remembers every mistake with its line.
+//! Reads fields from a TOML document and collects every error with its line number.
 //!
-//! `serde` stops at the first mistake; an operator wants all of them. So the document is walked by hand: each field is taken by
-//! name, and what nobody took is unknown.
+//! `serde` stops at the first error, but an operator wants to see all of them. This reader therefore takes each field
+//! by name, and reports the fields that remain as unknown.
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;
@@ -11,15 +11,15 @@ use std::time::Duration;
 
 use toml::de::{DeTable, DeValue};
 
-use super::characters::{odd, shown};
+use super::characters::{lookalike, shown};
 use super::error::{ConfigError, ConfigErrorKind, ConfigWarning};
-use super::unknown;
+use super::suggestions;
 use super::values::{self, Read, wrong};
 
-/// With so many mistakes nobody reads what was meant by each, and finding that out takes the time.
-const MANY: usize = 1000;
+/// Beyond this many errors, unknown fields get no suggestion. Nobody would read them, and they are slow to compute.
+const MAX_ERRORS_WITH_ADVICE: usize = 1000;
 
-/// The file as a whole, and what is wrong with it.
+/// The text of the file, and the errors and warnings found so far.
 pub(super) struct Source<'a> {
     file: &'a Path,
     text: &'a str,
@@ -30,13 +30,13 @@ pub(super) struct Source<'a> {
     known: RefCell<BTreeSet<String>>,
 }
 
-/// What was found in a file.
+/// The results of reading a file.
 pub(super) struct Findings {
-    /// In the order of the lines.
+    /// Sorted by line.
     pub(super) errors: Vec<ConfigError>,
-    /// In the order of the lines.
+    /// Sorted by line.
     pub(super) warnings: Vec<ConfigWarning>,
-    /// Every field that was asked for.
+    /// Every field that the reader looked up.
     pub(super) known: BTreeSet<String>,
 }
 
@@ -53,12 +53,12 @@ impl<'a> Source<'a> {
         }
     }
 
-    /// Line of a byte offset, from 1.
+    /// Returns the line number of a byte offset, starting at 1.
     pub(super) fn line(&self, offset: usize) -> usize {
         self.starts.partition_point(|start| *start <= offset).max(1)
     }
 
-    /// The text of a line, without its end.
+    /// Returns the text of a line without its line ending.
     pub(super) fn line_text(&self, line: usize) -> &'a str {
         let start = self.starts.get(line.saturating_sub(1)).copied().unwrap_or(self.text.len());
         let end = self.starts.get(line).copied().unwrap_or(self.text.len());
@@ -75,7 +75,7 @@ impl<'a> Source<'a> {
         });
     }
 
-    /// Says something that refuses nothing.
+    /// Records a warning, which does not reject the file.
     pub(super) fn warn(&self, line: usize, field: &str, message: impl Into<String>) {
         self.warnings.borrow_mut().push(ConfigWarning {
             file: self.file.to_owned(),
@@ -98,13 +98,13 @@ pub(super) struct Section<'a, 'i> {
     source: &'a Source<'a>,
     name: String,
     line: usize,
-    /// One of several: `[[name]]`.
+    /// True for an element of an array of tables, `[[name]]`.
     repeats: bool,
     table: Option<&'a DeTable<'i>>,
     asked: BTreeSet<&'static str>,
 }
 
-/// A value taken out of the document, with where it stood.
+/// A value from the document, with its line number.
 #[derive(Clone, Debug)]
 pub(super) struct At<T> {
     pub(super) value: T,
@@ -123,12 +123,12 @@ impl<'a, 'i> Section<'a, 'i> {
         }
     }
 
-    /// Whether the section is not there.
+    /// Returns true if the file lacks this section.
     pub(super) fn is_missing(&self) -> bool {
         self.table.is_none()
     }
 
-    /// Line of the section's head.
+    /// The line of the section's header.
     pub(super) fn line(&self) -> usize {
         self.line
     }
@@ -153,10 +153,10 @@ impl<'a, 'i> Section<'a, 'i> {
         Some((value.get_ref(), self.source.line(at.span().start)))
     }
 
-    /// Says that `key` is missing.
+    /// Reports that `key` is missing.
     fn missing(&self, key: &str, example: &str) {
         if self.table.is_none() {
-            // The section itself is missing, and that was said once.
+            // The whole section is missing, which was already reported.
             return;
         }
         let section = match (self.name.as_str(), self.repeats) {
@@ -172,7 +172,7 @@ impl<'a, 'i> Section<'a, 'i> {
         );
     }
 
-    /// A field of any type: `read` makes it out of the value or says in what form it should be.
+    /// Reads an optional field of any type. `read` converts the value, or describes the expected form.
     pub(super) fn take<T>(
         &mut self,
         key: &'static str,
@@ -188,7 +188,7 @@ impl<'a, 'i> Section<'a, 'i> {
         }
     }
 
-    /// A field that must be there.
+    /// Reads a required field.
     pub(super) fn require<T>(
         &mut self,
         key: &'static str,
@@ -211,11 +211,11 @@ impl<'a, 'i> Section<'a, 'i> {
     }
 
     pub(super) fn boolean(&mut self, key: &'static str, default: bool) -> bool {
-        self.boolean_if_said(key).unwrap_or(default)
+        self.optional_boolean(key).unwrap_or(default)
     }
 
-    /// As [`Self::boolean`], where saying the default means more than saying nothing.
-    pub(super) fn boolean_if_said(&mut self, key: &'static str) -> Option<bool> {
+    /// Reads an optional boolean, for fields where an explicit value means something different from an absent one.
+    pub(super) fn optional_boolean(&mut self, key: &'static str) -> Option<bool> {
         self.take(key, |value| {
             value.as_bool().ok_or_else(|| wrong("true or false, without quotes".to_owned(), value))
         })
@@ -232,12 +232,12 @@ impl<'a, 'i> Section<'a, 'i> {
             .unwrap_or(At { value: default, line: self.line })
     }
 
-    /// One of several words.
+    /// Reads one of several keywords.
     pub(super) fn choice<T: Copy + Default>(&mut self, key: &'static str, choices: &[(&str, T)]) -> T {
         self.take(key, |value| values::choice(value, choices)).map(|at| at.value).unwrap_or_default()
     }
 
-    /// A list of strings that must be there, each made into something by `read`.
+    /// Reads a required list of strings, and converts each with `read`.
     pub(super) fn require_list<T>(
         &mut self,
         key: &'static str,
@@ -251,7 +251,7 @@ impl<'a, 'i> Section<'a, 'i> {
         self.list(key, read)
     }
 
-    /// A list of strings, each made into something by `read`.
+    /// Reads an optional list of strings, and converts each with `read`.
     pub(super) fn list<T>(
         &mut self,
         key: &'static str,
@@ -260,7 +260,8 @@ impl<'a, 'i> Section<'a, 'i> {
         let (value, line) = self.ask(key)?;
         let Some(array) = value.as_array() else {
             let one = value.as_str().map(|text| format!("[\"{}\"]", shown(text)));
-            let (kind, message) = values::meant("a list of strings: [\"..\", \"..\"]".to_owned(), value, one);
+            let (kind, message) =
+                values::wrong_with_suggestion("a list of strings: [\"..\", \"..\"]".to_owned(), value, one);
             self.fail(line, key, kind, message);
             return None;
         };
@@ -292,7 +293,7 @@ impl<'a, 'i> Section<'a, 'i> {
         }
     }
 
-    /// A section, if it is there.
+    /// Returns a subsection if the file has it.
     pub(super) fn section(&mut self, key: &'static str) -> Option<Self> {
         let (value, line) = self.ask(key)?;
         let table = value.as_table();
@@ -303,12 +304,12 @@ impl<'a, 'i> Section<'a, 'i> {
         table.map(|table| self.child(key, line, Some(table)))
     }
 
-    /// A section of which every field has a default.
+    /// Returns a subsection, or an empty one if the file lacks it.
     pub(super) fn section_or_empty(&mut self, key: &'static str) -> Self {
         self.section(key).unwrap_or_else(|| self.child(key, self.line, None))
     }
 
-    /// The elements of an array of sections, none if there is none.
+    /// Returns the elements of an array of tables, or none if the key is absent.
     pub(super) fn sections(&mut self, key: &'static str) -> Vec<Self> {
         let Some((value, line)) = self.ask(key) else { return Vec::new() };
         let head = self.field(key);
@@ -333,19 +334,19 @@ impl<'a, 'i> Section<'a, 'i> {
         out
     }
 
-    /// Says which fields nobody asked for.
+    /// Reports each field that was never looked up as unknown.
     pub(super) fn finish(self) {
         for (key, _) in self.table.into_iter().flat_map(DeTable::iter) {
             let name: &str = key.get_ref();
             if self.asked.contains(name) {
                 continue;
             }
-            let message = if self.source.errors.borrow().len() > MANY {
+            let message = if self.source.errors.borrow().len() > MAX_ERRORS_WITH_ADVICE {
                 "remove it".to_owned()
-            } else if let Some(odd) = odd(name) {
-                format!("it has {odd}")
+            } else if let Some(lookalike) = lookalike(name) {
+                format!("it has {lookalike}")
             } else {
-                unknown::advice(&self.name, name, &self.asked)
+                suggestions::advice(&self.name, name, &self.asked)
             };
             let message = format!("unknown field; {message}");
             self.fail(self.source.line(key.span().start), &shown(name), ConfigErrorKind::Unknown, message);

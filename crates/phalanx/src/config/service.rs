@@ -7,17 +7,17 @@ use phalanx_flow::Method;
 
 use crate::health::server_name;
 
-use super::build::{HOUR, MINUTE, MS, NOWHERE, SECOND};
+use super::build::{HOUR, INVALID_ADDRESS, MINUTE, MS, SECOND};
 use super::error::ConfigErrorKind as Kind;
+use super::host_checks::HostChecks;
 use super::reader::{At, Section};
-use super::site::Site;
 use super::values;
 use super::{
     AllDown, BackendConfig, DEFAULT_WEIGHT, GUE_PORT, HealthConfig, HealthKind, MAX_WEIGHT, OnFailure,
     Protocol, ServiceConfig, method_name,
 };
 
-pub(super) fn services(root: &mut Section<'_, '_>, site: &Site<'_>) -> Vec<ServiceConfig> {
+pub(super) fn services(root: &mut Section<'_, '_>, host: &HostChecks<'_>) -> Vec<ServiceConfig> {
     let sections = root.sections("service");
     if sections.is_empty() {
         root.fail(1, "service", Kind::Missing, "there is no service: add at least one [[service]]");
@@ -26,7 +26,7 @@ pub(super) fn services(root: &mut Section<'_, '_>, site: &Site<'_>) -> Vec<Servi
     let mut sockets: HashMap<(IpAddr, u16, Protocol), (String, usize)> = HashMap::new();
     let mut out = Vec::new();
     for mut section in sections {
-        let service = service(&mut section, site);
+        let service = service(&mut section, host);
         let line = section.line();
         if let Some(first) = names.get(&service.name).filter(|_| !service.name.is_empty()) {
             let message =
@@ -34,7 +34,7 @@ pub(super) fn services(root: &mut Section<'_, '_>, site: &Site<'_>) -> Vec<Servi
             section.fail(line, "name", Kind::Duplicate, message);
         }
         names.entry(service.name.clone()).or_insert(line);
-        if service.address != NOWHERE && service.port != 0 {
+        if service.address != INVALID_ADDRESS && service.port != 0 {
             let key = (service.address, service.port, service.protocol);
             if let Some((other, first)) = sockets.get(&key) {
                 let message = format!(
@@ -51,18 +51,18 @@ pub(super) fn services(root: &mut Section<'_, '_>, site: &Site<'_>) -> Vec<Servi
         section.finish();
         out.push(service);
     }
-    site.circles(root, &out);
-    site.sources(root, &out);
+    host.check_loops(root, &out);
+    host.sources(root, &out);
     out
 }
 
-fn service(section: &mut Section<'_, '_>, site: &Site<'_>) -> ServiceConfig {
+fn service(section: &mut Section<'_, '_>, host: &HostChecks<'_>) -> ServiceConfig {
     let name = section.require("name", "\"web\"", values::name).map(|at| at.value).unwrap_or_default();
     let address = section.require("address", "\"192.0.2.1\"", values::unicast);
     if let Some(address) = &address {
-        site.service(section, address);
+        host.service(section, address);
     }
-    let address = address.map_or(NOWHERE, |at| at.value);
+    let address = address.map_or(INVALID_ADDRESS, |at| at.value);
     let port = section.require("port", "80", values::port).map_or(0, |at| at.value);
     let protocol = section.choice("protocol", &[("tcp", Protocol::Tcp), ("udp", Protocol::Udp)]);
     let method = section
@@ -104,7 +104,7 @@ fn service(section: &mut Section<'_, '_>, site: &Site<'_>) -> ServiceConfig {
     }
     let backends = backends(section, &name, address, method);
     for backend in &backends {
-        site.backend(section, backend, method);
+        host.backend(section, backend, method);
     }
     let backends = backends.into_iter().map(|(backend, _)| backend).collect();
     ServiceConfig {
@@ -156,7 +156,7 @@ fn backends(
                 );
                 section.fail(line, "address", Kind::Conflict, message);
             }
-            let families_differ = service != NOWHERE && address.is_ipv4() != service.is_ipv4();
+            let families_differ = service != INVALID_ADDRESS && address.is_ipv4() != service.is_ipv4();
             if method == Some(Method::L2) && families_differ {
                 let message = format!(
                     "method \"l2\" needs service {service} and backend {address} in the same family: use an \
@@ -171,7 +171,7 @@ fn backends(
         let section_line = section.line();
         section.finish();
         let line = address.as_ref().map_or(section_line, |at| at.line);
-        let address = address.map_or(NOWHERE, |at| at.value);
+        let address = address.map_or(INVALID_ADDRESS, |at| at.value);
         out.push((BackendConfig { address, weight, drain, site }, line));
     }
     if !out.is_empty() && out.iter().all(|(backend, _)| backend.weight == 0 && !backend.drain) {
@@ -189,7 +189,7 @@ enum Check {
     Https,
 }
 
-/// The health checks of a service at `service_port`.
+/// Reads `[service.health]`. The checked port defaults to `service_port`.
 fn health(section: &mut Section<'_, '_>, protocol: Protocol, service_port: u16) -> HealthConfig {
     let kind = section.require("kind", "\"tcp\"", |value| {
         values::choice(value, &[("tcp", Check::Tcp), ("http", Check::Http), ("https", Check::Https)])

@@ -1,4 +1,4 @@
-//! Writes a configuration as it was understood: every field with its value, defaults too, and no secret.
+//! Serialises the effective configuration: every field with its value or default, and no secrets.
 
 use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
@@ -11,7 +11,7 @@ use super::{
     PinDir, Replicate, ServiceConfig, method_name,
 };
 
-/// The file, in the order of the manual.
+/// The output of `phalanx check --show`, with sections in the manual's order.
 #[derive(Serialize)]
 struct Shown<'a> {
     member: Member<'a>,
@@ -143,12 +143,13 @@ fn time<S: Serializer>(time: &Duration, serializer: S) -> Result<S::Ok, S::Error
 }
 
 impl Config {
-    /// The whole configuration as TOML, without keys. The seed of the hash is one: its digest stands for it, to compare members by.
+    /// Returns the effective configuration as TOML, without secrets. The hash seed is replaced by its digest, so that
+    /// operators can compare members.
     pub fn to_toml(&self) -> Result<String, toml::ser::Error> {
         toml::to_string(&self.shown())
     }
 
-    /// The same as JSON.
+    /// Returns the effective configuration as JSON, without secrets.
     pub fn to_json(&self) -> serde_json::Result<String> {
         serde_json::to_string_pretty(&self.shown())
     }
@@ -293,18 +294,18 @@ mod tests {
     use super::super::tests::{EXAMPLE, SMALL, good};
     use super::*;
 
-    /// What is shown, with the seed put back.
+    /// Parses the output of `--show` after restoring the hash seed.
     fn read_again(shown: &str) -> Config {
         let line = shown.lines().find(|line| line.starts_with("hash_seed")).expect("a line for the seed");
         good(&shown.replace(line, "hash_seed = \"00112233445566778899aabbccddeeff\""))
     }
 
     #[test]
-    fn what_is_shown_means_the_same_as_the_file() {
+    fn shown_config_round_trips() {
         for text in [EXAMPLE, SMALL] {
             let config = good(text);
             let mut again = read_again(&config.to_toml().expect("TOML"));
-            // The usual directory of the pins is written out.
+            // The output spells out the default pin directory.
             assert_eq!(
                 again.forwarder.pin_dir,
                 PinDir::At(format!("/sys/fs/bpf/phalanx/{}-1", config.cluster.name).into())
@@ -315,7 +316,7 @@ mod tests {
     }
 
     #[test]
-    fn every_field_is_shown_and_no_secret() {
+    fn output_has_every_field_and_no_secret() {
         let config = good(EXAMPLE);
         let (toml, json) = (config.to_toml().expect("TOML"), config.to_json().expect("JSON"));
         let names = |text: &str| -> BTreeSet<String> {
@@ -329,11 +330,11 @@ mod tests {
             }
         }
         for text in [&toml, &json] {
-            // The key of the tests is 32 sevens.
+            // The test key consists of 32 bytes of value 7.
             assert!(!text.contains("00112233") && !text.contains("0707") && !text.contains("BwcH"), "{text}");
             assert!(text.contains("(not shown; digest "));
         }
         let other = good(&EXAMPLE.replace("00112233445566778899", "99887766554433221100"));
-        assert_ne!(other.to_toml().expect("TOML"), toml, "members with other seeds are told apart");
+        assert_ne!(other.to_toml().expect("TOML"), toml, "different seeds must give different output");
     }
 }

@@ -1,14 +1,15 @@
-//! Says in an operator's words why a line is not TOML.
+//! Explains TOML syntax errors in an operator's terms.
 //!
-//! The parser names what it expected next, which seldom is what went wrong: an address without quotes is an "invalid float" to it.
-//! So the line itself is looked at for what people do.
+//! The parser reports the token that it expected, which is rarely the real problem: it calls an unquoted address an
+//! "invalid float". This module searches the line itself for common mistakes.
 
-use super::characters::{odd, shown};
+use super::characters::{lookalike, shown};
 use super::reader::Source;
-use super::unknown::is_number;
+use super::suggestions::is_number;
 use super::values::whole_number;
 
-/// Where a list begins that swallows what stands in `line`, since it lacks its end. All that follows is in doubt then.
+/// If the error at `line` comes from an unclosed list, returns the line where that list begins. Later errors are then
+/// unreliable.
 pub(super) fn open_list(source: &Source<'_>, line: usize, parser: &str) -> Option<usize> {
     let code = without_comment(source.line_text(line)).trim();
     let is_field_or_head = code.starts_with('[') || outside_quotes(code).contains('=');
@@ -22,14 +23,14 @@ pub(super) fn open_list(source: &Source<'_>, line: usize, parser: &str) -> Optio
     (1..=line).rev().take(LONGEST_LIST).find(opens)
 }
 
-/// Lines of a list at most, as far as one is looked for: there are fewer seeds than that.
+/// The number of lines to search backwards for the start of a list. It exceeds the maximum number of seeds.
 const LONGEST_LIST: usize = 1000;
 
-/// Why `line` is no TOML, and what to do; `parser` is what the parser said.
+/// Explains why `line` is not valid TOML and how to fix it. `parser` is the parser's own message.
 pub(super) fn cause(source: &Source<'_>, line: usize, parser: &str) -> String {
     let text = source.line_text(line);
     let code = without_comment(text);
-    let said = if parser.contains("escape") {
+    let diagnosis = if parser.contains("escape") {
         Some(
             "in double quotes a \\ begins an escape: write \\\\, or put the text in single quotes".to_owned(),
         )
@@ -37,13 +38,13 @@ pub(super) fn cause(source: &Source<'_>, line: usize, parser: &str) -> String {
         Some(duplicate(source, line, code))
     } else if code.trim_start().starts_with("```") {
         Some("this mark is Markdown's: remove the line".to_owned())
-    } else if let Some(odd) = odd(&outside_quotes(code)) {
-        Some(format!("there is {odd}"))
+    } else if let Some(lookalike) = lookalike(&outside_quotes(code)) {
+        Some(format!("there is {lookalike}"))
     } else {
         in_line(code.trim())
     };
-    match said {
-        Some(said) => said,
+    match diagnosis {
+        Some(diagnosis) => diagnosis,
         None => format!("this is not TOML ({})", parser.trim_end_matches('.')),
     }
 }
@@ -68,10 +69,10 @@ fn without_comment(line: &str) -> &str {
     line
 }
 
-/// What of the line stands outside straight quotes: there every character counts.
+/// Returns the parts of the line outside double quotes, where every character is syntax.
 fn outside_quotes(code: &str) -> String {
     let parts: Vec<&str> = code.split('"').collect();
-    // An opening quote without its end leaves all that follows in doubt.
+    // With an unclosed quote it is unclear what is quoted, so return the whole line.
     if parts.len().is_multiple_of(2) { code.to_owned() } else { parts.into_iter().step_by(2).collect() }
 }
 
@@ -83,7 +84,7 @@ fn duplicate(source: &Source<'_>, line: usize, code: &str) -> String {
         let earlier = without_comment(source.line_text(*earlier)).trim();
         if is_head { earlier == code } else { earlier.split('=').next().map(str::trim) == Some(name) }
     };
-    // A field's double is in its own section, so the search goes up from here, and no further than to the section's head.
+    // A duplicate field is in the same section, so search upwards only as far as the section header.
     let own = |earlier: &usize| is_head || !source.line_text(*earlier).trim_start().starts_with('[');
     let first = (1..line).rev().take_while(own).find(same);
     let first = first.map(|first| format!(" (also in line {first})")).unwrap_or_default();
@@ -91,7 +92,7 @@ fn duplicate(source: &Source<'_>, line: usize, code: &str) -> String {
     format!("{} stands here twice{first}: {what}", shown(name))
 }
 
-/// What is wrong with a line that has only ordinary characters.
+/// Diagnoses a line that contains no lookalike characters.
 fn in_line(code: &str) -> Option<String> {
     if ["<<<<<<<", "=======", ">>>>>>>", "|||||||"].iter().any(|mark| code.starts_with(mark)) {
         return Some("this is the mark of a merge conflict: decide for one of its two sides".to_owned());
@@ -150,7 +151,7 @@ fn in_line(code: &str) -> Option<String> {
 }
 
 fn without_equals_sign(code: &str) -> Option<String> {
-    // A line of a list that goes over several.
+    // The line may be an item of a multi-line list.
     if let Some(item) = code.strip_suffix([',', ']']).or(Some(code)).filter(|item| !item.contains([' ', ':']))
         && code != item
     {
@@ -191,7 +192,7 @@ fn without_quotes(key: &str, value: &str) -> String {
             None => format!("{} takes one whole number, not {}", shown(key), shown(value)),
         };
     }
-    // Messages go to logs, and this one is a secret.
+    // Hide the hash seed: it is a secret, and errors are logged.
     let value = if key == "hash_seed" { "…" } else { value.trim_matches(['"', '\'']) };
     format!("text stands in quotes: write {}", shown(&format!("{key} = \"{value}\"")))
 }
@@ -204,8 +205,8 @@ mod tests {
 
     use super::*;
 
-    /// What is said about the first broken line of `text`.
-    fn said(text: &str) -> (usize, String) {
+    /// Returns the number and the explanation of the first invalid line in `text`.
+    fn diagnosis(text: &str) -> (usize, String) {
         let source = Source::new(Path::new("x"), text);
         let (_, errors) = DeTable::parse_recoverable(text);
         let error = errors.first().unwrap_or_else(|| panic!("{text:?} is TOML"));
@@ -214,7 +215,7 @@ mod tests {
     }
 
     #[test]
-    fn each_habit_that_is_not_toml_is_named_with_what_to_write() {
+    fn common_syntax_mistakes_get_a_correction() {
         for (line, words) in [
             ("address = 10.0.1.11", "text stands in quotes: write address = \"10.0.1.11\""),
             ("address = 2001:db8::1 # ours", "write address = \"2001:db8::1\""),
@@ -258,16 +259,16 @@ mod tests {
             ("a = 1\na = 2", "a stands here twice (also in line 1): remove one"),
             ("[a]\nb = 1\n[a]\nc = 1", "[a] stands here twice (also in line 1): merge the two sections"),
         ] {
-            let (_, message) = said(line);
+            let (_, message) = diagnosis(line);
             assert!(message.contains(words), "{line:?}: {message}");
         }
     }
 
     #[test]
-    fn what_has_no_known_cause_keeps_the_parsers_words() {
-        assert!(said("port = = 80").1.starts_with("this is not TOML ("));
-        // What stands in quotes or in a comment is not to blame.
-        let (line, message) = said("name = \"a “b”\" # – \nport = 80 80");
+    fn unrecognised_error_keeps_the_parser_message() {
+        assert!(diagnosis("port = = 80").1.starts_with("this is not TOML ("));
+        // Characters inside quotes or comments are not blamed.
+        let (line, message) = diagnosis("name = \"a “b”\" # – \nport = 80 80");
         assert!(line == 2 && !message.contains("curly"), "{message}");
     }
 }

@@ -1,4 +1,4 @@
-//! One test per promise: what a good file means, and what each mistake is called.
+//! Tests the meaning of valid files, and the message for each kind of error.
 
 use std::path::Path;
 
@@ -7,7 +7,7 @@ use phalanx_membership::{Digest, Shared};
 use super::*;
 use crate::keys::KeyFileError;
 
-/// A machine with `eth0` and a key file called `cluster.key` that may be read.
+/// A host with `eth0` and a readable key file `cluster.key`.
 pub(crate) struct Machine;
 
 impl Environment for Machine {
@@ -54,26 +54,26 @@ pub(super) fn good(text: &str) -> Config {
     parse(text).unwrap_or_else(|errors| panic!("{errors:#?}"))
 }
 
-/// The small file with more lines in the forwarder's section.
+/// Parses the minimal file with extra lines in `[forwarder]`.
 pub(crate) fn small(forwarder_lines: &str) -> Config {
     good(&SMALL.replacen("[forwarder]", &format!("[forwarder]\n{forwarder_lines}"), 1))
 }
 
-/// The small file with health checks.
+/// Parses the minimal file with a TCP health check added.
 pub(crate) fn checked() -> Config {
     good(&SMALL.replacen("[[service.backend]]", "[service.health]\nkind = \"tcp\"\n[[service.backend]]", 1))
 }
 
-/// The only mistake in the small file once `from` is replaced by `to`, as the operator sees it.
-fn mistake(from: &str, to: &str) -> String {
+/// Replaces `from` with `to` in the minimal file, and returns the message of the single resulting error.
+fn single_error(from: &str, to: &str) -> String {
     assert!(SMALL.contains(from), "{from} is not in the small file");
-    let errors = parse(&SMALL.replacen(from, to, 1)).expect_err("a mistake was accepted");
+    let errors = parse(&SMALL.replacen(from, to, 1)).expect_err("an invalid file was accepted");
     assert_eq!(errors.len(), 1, "{errors:#?}");
     errors[0].to_string()
 }
 
 #[track_caller]
-fn says(message: &str, line: usize, words: &[&str]) {
+fn assert_error(message: &str, line: usize, words: &[&str]) {
     let head = format!("/etc/phalanx/phalanx.toml:{line}: ");
     assert!(message.starts_with(&head), "{message} does not name line {line}");
     for word in words {
@@ -83,7 +83,7 @@ fn says(message: &str, line: usize, words: &[&str]) {
 }
 
 #[test]
-fn the_small_file_gets_the_documented_defaults() {
+fn minimal_file_gets_documented_defaults() {
     let config = good(SMALL);
     assert_eq!(config.member.weight, 100);
     assert_eq!(config.member.cache, CacheMode::Learned);
@@ -102,14 +102,14 @@ fn the_small_file_gets_the_documented_defaults() {
 }
 
 #[test]
-fn the_example_has_every_field_and_parses() {
+fn example_and_manual_cover_every_field() {
     let path = Path::new("/etc/phalanx/phalanx.toml");
     let (config, found) = build::build_with_known(path, EXAMPLE, &Machine);
     assert_eq!(found.errors, []);
     assert_eq!(config.services[1].idle_timeout, Duration::from_secs(60), "the default of UDP");
     assert_eq!(config.member.seeds[2].id, Some(MemberId(3)));
     assert_eq!(config.member.seeds[2].address, "10.0.1.13:7946".parse().unwrap());
-    // What has no effect is no example.
+    // The example omits the field that has no effect.
     for field in found.known.into_iter().filter(|field| field != "member.state_dir") {
         let name = field.rsplit('.').next().unwrap();
         let shown = EXAMPLE.contains(&format!("\n{name} = ")) || EXAMPLE.contains(&format!("{name}]"));
@@ -122,9 +122,9 @@ fn the_example_has_every_field_and_parses() {
 }
 
 #[test]
-fn the_defaults_in_the_example_are_the_defaults() {
+fn example_shows_the_real_defaults() {
     let (example, small) = (good(EXAMPLE), good(SMALL));
-    // The default of `handoff_fragment` depends on what the members run, so that it has no value to show.
+    // The default of `handoff_fragment` depends on the members' versions, so the example cannot show it.
     let ours = ClusterConfig { name: small.cluster.name.clone(), handoff_fragment: None, ..example.cluster };
     assert_eq!(ours, small.cluster);
     let ours = ForwarderConfig { bpf_object: None, pin_dir: PinDir::Usual, ..example.forwarder };
@@ -134,14 +134,14 @@ fn the_defaults_in_the_example_are_the_defaults() {
 }
 
 #[test]
-fn a_weight_below_zero_is_named() {
-    says(
-        &mistake("id = 1", "id = 1\nweight = -1"),
+fn negative_weight_is_rejected() {
+    assert_error(
+        &single_error("id = 1", "id = 1\nweight = -1"),
         3,
         &["member.weight", "-1 is below 0", "from 0 to 65535"],
     );
-    says(
-        &mistake("\"10.0.2.21\"", "\"10.0.2.21\"\nweight = -5"),
+    assert_error(
+        &single_error("\"10.0.2.21\"", "\"10.0.2.21\"\nweight = -5"),
         17,
         &["service.backend.weight", "-5 is below 0"],
     );
@@ -149,22 +149,30 @@ fn a_weight_below_zero_is_named() {
 }
 
 #[test]
-fn an_unknown_field_is_named_with_what_was_meant() {
-    says(
-        &mistake("id = 1", "id = 1\nwieght = 1"),
+fn unknown_field_gets_a_suggestion() {
+    assert_error(
+        &single_error("id = 1", "id = 1\nwieght = 1"),
         3,
         &["member.wieght", "unknown field", "write weight if that is meant"],
     );
-    says(&mistake("port = 80", "port = 80\nzzz = 1"), 14, &["service.zzz", "unknown field", "idle_timeout"]);
-    says(&mistake("[member]", "[membre]\nx = 1\n[member]"), 1, &["membre", "write member if that is meant"]);
+    assert_error(
+        &single_error("port = 80", "port = 80\nzzz = 1"),
+        14,
+        &["service.zzz", "unknown field", "idle_timeout"],
+    );
+    assert_error(
+        &single_error("[member]", "[membre]\nx = 1\n[member]"),
+        1,
+        &["membre", "write member if that is meant"],
+    );
 }
 
 #[test]
-fn a_service_without_backends_is_named() {
+fn service_without_backends_is_rejected() {
     let text = SMALL.split("[[service.backend]]").next().unwrap();
     let errors = parse(text).unwrap_err();
     assert_eq!(errors.len(), 1);
-    says(
+    assert_error(
         &errors[0].to_string(),
         10,
         &["service.backend", "service web has no backends", "[[service.backend]]"],
@@ -175,29 +183,33 @@ fn a_service_without_backends_is_named() {
 }
 
 #[test]
-fn an_id_may_be_an_ipv4_address() {
+fn member_id_may_be_an_ipv4_address() {
     let config = good(&SMALL.replace("id = 1", "id = \"10.0.1.11\""));
     assert_eq!(config.member.id, MemberId(u32::from_be_bytes([10, 0, 1, 11])));
     assert_ne!(config.member.id, good(SMALL).member.id, "an index and an address are different names");
-    mistake("id = 1", "id = \"10.0.1\"");
+    single_error("id = 1", "id = \"10.0.1\"");
 }
 
 #[test]
-fn two_equal_ids_are_named() {
-    let twice = mistake("id = 1", "id = 1\nseeds = [\"1@10.0.1.12\"]");
-    says(&twice, 3, &["member.seeds", "id 1 stands for 10.0.1.11 and for 10.0.1.12", "unique"]);
-    let others = mistake("id = 1", "id = 1\nseeds = [\"2@10.0.1.12\",\n\"2@10.0.1.13\"]");
-    says(&others, 4, &["id 2 stands for 10.0.1.12 and for 10.0.1.13"]);
+fn duplicate_member_ids_are_rejected() {
+    let twice = single_error("id = 1", "id = 1\nseeds = [\"1@10.0.1.12\"]");
+    assert_error(&twice, 3, &["member.seeds", "id 1 stands for 10.0.1.11 and for 10.0.1.12", "unique"]);
+    let others = single_error("id = 1", "id = 1\nseeds = [\"2@10.0.1.12\",\n\"2@10.0.1.13\"]");
+    assert_error(&others, 4, &["id 2 stands for 10.0.1.12 and for 10.0.1.13"]);
     good(&SMALL.replace("id = 1", "id = 1\nseeds = [\"1@10.0.1.11\", \"2@10.0.1.12\"]"));
 }
 
 #[test]
-fn equal_services_backends_and_names_are_named() {
+fn duplicate_services_backends_and_names_are_rejected() {
     let again = &SMALL[SMALL.find("[[service]]").unwrap()..];
     let errors = parse(&format!("{SMALL}{again}")).unwrap_err();
     assert_eq!(errors.len(), 2, "{errors:#?}");
-    says(&errors[0].to_string(), 17, &["two services are named web", "line 10"]);
-    says(&errors[1].to_string(), 17, &["192.0.2.1 port 80 over tcp is already service web (line 10)"]);
+    assert_error(&errors[0].to_string(), 17, &["two services are named web", "line 10"]);
+    assert_error(
+        &errors[1].to_string(),
+        17,
+        &["192.0.2.1 port 80 over tcp is already service web (line 10)"],
+    );
     good(&format!("{SMALL}{}", again.replace("\"web\"", "\"tls\"").replace("80", "443")));
     good(
         &format!(
@@ -207,65 +219,89 @@ fn equal_services_backends_and_names_are_named() {
         .replace("protocol = \"tcp\"\n", ""),
     );
 
-    let twice = mistake(
+    let twice = single_error(
         "address = \"10.0.2.21\"\n",
         "address = \"10.0.2.21\"\n[[service.backend]]\naddress = \"10.0.2.21\"\n",
     );
-    says(&twice, 18, &["service.backend.address", "backend 10.0.2.21 twice", "line 16"]);
+    assert_error(&twice, 18, &["service.backend.address", "backend 10.0.2.21 twice", "line 16"]);
 }
 
 #[test]
-fn families_that_do_not_fit_the_method_are_named() {
+fn mismatched_address_families_are_rejected() {
     let text = SMALL.replace("10.0.2.21", "2001:db8:2::21");
     good(&text);
     good(&text.replace("ipip", "gue"));
     let errors = parse(&text.replace("ipip", "l2")).unwrap_err();
-    says(&errors[0].to_string(), 16, &["service.backend.address", "same family", "\"ipip\""]);
-    let seed = mistake("id = 1", "id = 1\nseeds = [\"2001:db8::1\"]");
-    says(&seed, 3, &["member.seeds", "different families"]);
+    assert_error(&errors[0].to_string(), 16, &["service.backend.address", "same family", "\"ipip\""]);
+    let seed = single_error("id = 1", "id = 1\nseeds = [\"2001:db8::1\"]");
+    assert_error(&seed, 3, &["member.seeds", "different families"]);
 }
 
 #[test]
-fn what_the_machine_lacks_is_named() {
-    says(&mistake("eth0", "eth7"), 9, &["forwarder.interfaces", "no interface eth7", "ip link"]);
-    says(
-        &mistake("cluster.key", "other.key"),
+fn missing_host_resources_are_reported() {
+    assert_error(&single_error("eth0", "eth7"), 9, &["forwarder.interfaces", "no interface eth7", "ip link"]);
+    assert_error(
+        &single_error("cluster.key", "other.key"),
         6,
         &["cluster.key_file", "/etc/phalanx/other.key", "phalanx keygen"],
     );
-    says(&mistake("cluster.key", "open.key"), 6, &["cluster.key_file", "mode 644", "chmod 600"]);
-    says(
-        &mistake("interfaces", "kind = \"dpdk\"\ninterfaces"),
+    assert_error(&single_error("cluster.key", "open.key"), 6, &["cluster.key_file", "mode 644", "chmod 600"]);
+    assert_error(
+        &single_error("interfaces", "kind = \"dpdk\"\ninterfaces"),
         9,
         &["forwarder.kind", "\"rawsock\" or \"xdp\"", "dpdk"],
     );
 }
 
 #[test]
-fn wrong_values_are_named_with_what_is_expected() {
-    says(&mistake("id = 1", "id = \"one\""), 2, &["member.id", "IPv4 address in quotes", "\"one\""]);
-    says(&mistake("10.0.1.11", "10.0.1.300"), 3, &["member.address", "IP address like"]);
-    says(&mistake("10.0.1.11", "224.0.0.1"), 3, &["member.address", "unicast"]);
-    says(&mistake("00112233", "xx112233"), 7, &["cluster.hash_seed", "32 hexadecimal digits"]);
-    says(&mistake("port = 80", "port = 0"), 13, &["service.port", "0 is below 1"]);
-    says(&mistake("port = 80", "port = \"80\""), 13, &["service.port", "without quotes"]);
-    says(&mistake("\"ipip\"", "\"nat\""), 14, &["service.method", "\"l2\" or \"ipip\" or \"gue\""]);
-    says(&mistake("port = 80", "port = 80\nlinger = 60"), 14, &["service.linger", "with its unit"]);
-    says(&mistake("port = 80", "port = 80\nlinger = \"2h\""), 14, &["service.linger", "above 1h"]);
-    says(&mistake("port = 80", "port = 80\ngue_port = 1"), 14, &["service.gue_port", "only with method"]);
-    says(&mistake("name = \"lab\"", "name = \"l b\""), 5, &["cluster.name", "letters, digits"]);
-    says(
-        &mistake("[forwarder]", "transfer_port = 7946\n[forwarder]"),
+fn invalid_value_error_names_the_expected_form() {
+    assert_error(
+        &single_error("id = 1", "id = \"one\""),
+        2,
+        &["member.id", "IPv4 address in quotes", "\"one\""],
+    );
+    assert_error(&single_error("10.0.1.11", "10.0.1.300"), 3, &["member.address", "IP address like"]);
+    assert_error(&single_error("10.0.1.11", "224.0.0.1"), 3, &["member.address", "unicast"]);
+    assert_error(&single_error("00112233", "xx112233"), 7, &["cluster.hash_seed", "32 hexadecimal digits"]);
+    assert_error(&single_error("port = 80", "port = 0"), 13, &["service.port", "0 is below 1"]);
+    assert_error(&single_error("port = 80", "port = \"80\""), 13, &["service.port", "without quotes"]);
+    assert_error(
+        &single_error("\"ipip\"", "\"nat\""),
+        14,
+        &["service.method", "\"l2\" or \"ipip\" or \"gue\""],
+    );
+    assert_error(
+        &single_error("port = 80", "port = 80\nlinger = 60"),
+        14,
+        &["service.linger", "with its unit"],
+    );
+    assert_error(
+        &single_error("port = 80", "port = 80\nlinger = \"2h\""),
+        14,
+        &["service.linger", "above 1h"],
+    );
+    assert_error(
+        &single_error("port = 80", "port = 80\ngue_port = 1"),
+        14,
+        &["service.gue_port", "only with method"],
+    );
+    assert_error(&single_error("name = \"lab\"", "name = \"l b\""), 5, &["cluster.name", "letters, digits"]);
+    assert_error(
+        &single_error("[forwarder]", "transfer_port = 7946\n[forwarder]"),
         8,
         &["cluster.transfer_port", "cluster.gossip_port"],
     );
-    says(
-        &mistake("[forwarder]", "[admin]\nlisten = \"0.0.0.0:7980\"\n[forwarder]"),
+    assert_error(
+        &single_error("[forwarder]", "[admin]\nlisten = \"0.0.0.0:7980\"\n[forwarder]"),
         9,
         &["admin.listen", "allow_remote"],
     );
-    says(&mistake("[forwarder]", "[log]\nlevel = \"a=b=c\"\n[forwarder]"), 9, &["log.level", "\"info\""]);
-    says(&mistake("10.0.2.21", "192.0.2.1"), 16, &["the service's own address"]);
+    assert_error(
+        &single_error("[forwarder]", "[log]\nlevel = \"a=b=c\"\n[forwarder]"),
+        9,
+        &["log.level", "\"info\""],
+    );
+    assert_error(&single_error("10.0.2.21", "192.0.2.1"), 16, &["the service's own address"]);
     good(
         &SMALL.replace("[forwarder]", "[admin]\nlisten = \"0.0.0.0:7980\"\nallow_remote = true\n[forwarder]"),
     );
@@ -273,7 +309,7 @@ fn wrong_values_are_named_with_what_is_expected() {
 }
 
 #[test]
-fn health_checks_fit_their_service() {
+fn health_check_fields_are_validated() {
     let with = |health: &str, protocol: &str| {
         parse(&SMALL.replace(
             "[[service.backend]]",
@@ -289,12 +325,12 @@ fn health_checks_fit_their_service() {
         health.kind,
         HealthKind::Http { tls: false, path: "/up".into(), host: None, expect_status: 200 }
     );
-    says(
+    assert_error(
         &with("kind = \"tcp\"\npath = \"/up\"", "tcp").unwrap_err()[0].to_string(),
         18,
         &["service.health.path", "only with kind"],
     );
-    says(
+    assert_error(
         &with("kind = \"tcp\"", "udp").unwrap_err()[0].to_string(),
         17,
         &["service.health.kind", "UDP", "port = 53"],
@@ -304,7 +340,7 @@ fn health_checks_fit_their_service() {
     let https =
         with("kind = \"https\"\nhost = \"www.example.org\"", "tcp").unwrap().services[0].health.clone();
     assert!(matches!(https.unwrap().kind, HealthKind::Http { tls: true, .. }));
-    says(
+    assert_error(
         &with("kind = \"https\"\nhost = \"a..b\"", "tcp").unwrap_err()[0].to_string(),
         18,
         &["service.health.host", "www.example.org"],
@@ -312,36 +348,36 @@ fn health_checks_fit_their_service() {
     assert_eq!(health.on_failure, OnFailure::Keep);
     let reset = with("kind = \"tcp\"\non_failure = \"reset\"", "tcp").unwrap().services[0].health.clone();
     assert_eq!(reset.unwrap().on_failure, OnFailure::Reset);
-    says(
+    assert_error(
         &with("kind = \"tcp\"\non_failure = \"drop\"", "tcp").unwrap_err()[0].to_string(),
         18,
         &["service.health.on_failure", "keep", "reset"],
     );
-    says(&with("rise = 0", "tcp").unwrap_err()[0].to_string(), 16, &["service.health.kind", "lacks"]);
+    assert_error(&with("rise = 0", "tcp").unwrap_err()[0].to_string(), 16, &["service.health.kind", "lacks"]);
 }
 
 #[test]
-fn a_member_answers_neighbours_where_it_is_told_to() {
+fn answer_arp_is_opt_in_and_not_in_digests() {
     let told = good(&SMALL.replace("id = 1", "id = 1\nanswer_arp = true"));
     assert!(told.member.answer_arp && !good(SMALL).member.answer_arp);
     assert_eq!(
         told.cluster_digests(),
         good(SMALL).cluster_digests(),
-        "members that do not know it are of one mind"
+        "members without this setting must stay compatible"
     );
 }
 
 #[test]
-fn the_routes_stand_in_a_table_that_is_not_the_kernels_own() {
+fn route_table_must_not_be_reserved() {
     let with = |table: &str| format!("id = 1\nroute_table = {table}");
     for (table, words) in
         [("255", "table 255 is the kernel's own"), ("0", "0 is below 1"), ("\"main\"", "a whole number")]
     {
-        says(&mistake("id = 1", &with(table)), 3, &["member.route_table", words]);
+        assert_error(&single_error("id = 1", &with(table)), 3, &["member.route_table", words]);
     }
     let config = good(&SMALL.replace("id = 1", &with("100")));
     assert_eq!((config.member.route_table, good(SMALL).member.route_table), (Some(100), None));
-    // Members of versions that do not know it, nor `all_down`, are of one mind with it.
+    // `all_down` is not in the digests, so versions that lack it stay compatible.
     let all_down = good(&SMALL.replace("port = 80", "port = 80\nall_down = \"withdraw\""));
     assert_eq!(all_down.cluster_digests(), good(SMALL).cluster_digests());
     assert_eq!(all_down.services[0].all_down, AllDown::Withdraw);
@@ -349,7 +385,7 @@ fn the_routes_stand_in_a_table_that_is_not_the_kernels_own() {
 }
 
 #[test]
-fn every_mistake_is_said_at_once_in_the_order_of_the_lines() {
+fn all_errors_are_reported_in_line_order() {
     let text = SMALL
         .replace("id = 1", "id = -1")
         .replace("eth0", "eth7")
@@ -372,11 +408,11 @@ fn every_mistake_is_said_at_once_in_the_order_of_the_lines() {
 }
 
 #[test]
-fn a_file_that_is_not_toml_gets_the_line_and_no_echoes() {
+fn syntax_error_has_a_line_and_no_follow_on_errors() {
     let errors = parse(&SMALL.replace("port = 80", "port = = 80")).unwrap_err();
     assert_eq!(errors.len(), 1, "{errors:#?}");
-    says(&errors[0].to_string(), 13, &["not TOML"]);
-    // Two broken lines are two mistakes, and other mistakes are still found.
+    assert_error(&errors[0].to_string(), 13, &["not TOML"]);
+    // Two broken lines give two errors, and other errors are still found.
     let text =
         SMALL.replace("port = 80", "port = = 80").replace("id = 1", "id = = 1").replace("eth0", "eth7");
     let lines: Vec<usize> = parse(&text).unwrap_err().iter().map(|error| error.line).collect();
@@ -384,21 +420,21 @@ fn a_file_that_is_not_toml_gets_the_line_and_no_echoes() {
 }
 
 #[test]
-fn missing_sections_are_said_once_each() {
+fn each_missing_section_is_reported_once() {
     let errors = parse("").unwrap_err();
     let fields: Vec<&str> = errors.iter().map(|error| error.field.as_str()).collect();
     assert_eq!(fields, ["member", "cluster", "forwarder", "service"]);
 }
 
 #[test]
-fn a_file_that_is_not_there_is_one_sentence() {
+fn missing_file_gives_one_error() {
     let errors = Config::load(Path::new("/nonexistent/phalanx.toml")).unwrap_err();
     assert_eq!(errors.len(), 1);
     assert!(errors[0].to_string().contains("check the path"), "{}", errors[0]);
 }
 
 #[test]
-fn owners_at_the_site_of_entry_need_the_names_of_all_sites_with_ours_among_them() {
+fn entry_owner_site_requires_a_site_list_with_own_site() {
     let with = |site: &str, lines: &str| {
         let text = SMALL.replacen(
             "[cluster]",
@@ -422,9 +458,9 @@ fn owners_at_the_site_of_entry_need_the_names_of_all_sites_with_ours_among_them(
     assert_eq!(
         line,
         SMALL.lines().take_while(|line| *line != "[cluster]").count() + 1,
-        "where the site is named"
+        "the line of member.site"
     );
-    // Who has none, or others in another order, is no member of the same cluster.
+    // A member with no site list, or with the sites in another order, is incompatible.
     let digest = |text: &str| good(text).cluster_digests().shared().backup_site;
     let entry = |sites: &str| {
         let lines = format!("site = \"a\"\n[cluster]\nowner_site = \"entry\"\nsites = [{sites}]");
@@ -435,7 +471,7 @@ fn owners_at_the_site_of_entry_need_the_names_of_all_sites_with_ours_among_them(
 }
 
 #[test]
-fn digests_name_the_field_that_differs_and_nothing_else() {
+fn digests_identify_the_differing_field() {
     let ours = good(EXAMPLE).cluster_digests();
     let other = |from: &str, to: &str| {
         assert!(EXAMPLE.contains(from));
@@ -453,7 +489,7 @@ fn digests_name_the_field_that_differs_and_nothing_else() {
     assert!(
         ![shared.hash_seed, shared.scoring, shared.rows, shared.handoff_port].contains(&Digest::default())
     );
-    // What may differ.
+    // These settings may differ between members.
     for (from, to) in [("id = 1 ", "id = 2 "), ("eth0", "eth0"), ("15m", "16m"), ("7947", "7948")] {
         assert_eq!(ours, other(from, to), "{from}");
     }
@@ -464,7 +500,7 @@ fn digests_name_the_field_that_differs_and_nothing_else() {
 }
 
 #[test]
-fn the_order_of_services_does_not_count_in_digests() {
+fn digests_ignore_service_order() {
     let service = |name: &str, port: u16| {
         SMALL[SMALL.find("[[service]]").unwrap()..].replace("web", name).replace("80", &port.to_string())
     };
@@ -475,7 +511,7 @@ fn the_order_of_services_does_not_count_in_digests() {
 }
 
 #[test]
-fn a_reload_changes_services_and_weight_only() {
+fn reload_changes_only_services_and_weight() {
     let old = good(SMALL);
     let new = |from: &str, to: &str| good(&SMALL.replacen(from, to, 1));
     assert_eq!(old.needs_restart(&new("10.0.2.21", "10.0.2.22")), [""; 0]);
@@ -485,14 +521,14 @@ fn a_reload_changes_services_and_weight_only() {
 }
 
 #[test]
-fn a_service_may_have_the_address_of_a_server_log() {
+fn ipv4_mapped_addresses_are_canonicalised() {
     let config =
         good(&SMALL.replace("192.0.2.1", "::ffff:192.0.2.1").replace("10.0.2.21", "::ffff:10.0.2.21"));
     assert_eq!((config.services[0].address, config.services[0].backends[0].address), {
         let plain = good(SMALL);
         (plain.services[0].address, plain.services[0].backends[0].address)
     });
-    // Written both ways it is still the same service twice.
+    // The two spellings of one address count as a duplicate service.
     let again = SMALL[SMALL.find("[[service]]").unwrap()..]
         .replace("192.0.2.1", "::ffff:192.0.2.1")
         .replace("web", "b");
@@ -500,44 +536,44 @@ fn a_service_may_have_the_address_of_a_server_log() {
 }
 
 #[test]
-fn what_a_file_has_in_it_cannot_forge_output() {
+fn file_contents_cannot_forge_output() {
     for name in ["w\\u001b[31meb\\nOK: all is well", "a\\u202eb"] {
-        let said = mistake("\"web\"", &format!("\"{name}\""));
-        assert!(!said.contains(['\u{1b}', '\n', '\u{202e}']) && said.contains("\\u{"), "{said}");
+        let reported = single_error("\"web\"", &format!("\"{name}\""));
+        assert!(!reported.contains(['\u{1b}', '\n', '\u{202e}']) && reported.contains("\\u{"), "{reported}");
     }
-    let said = mistake("port = 80", "port = 80\n\"\\u001b[31m\\nOK\" = 1");
-    assert!(!said.contains(['\u{1b}', '\n']) && said.contains("unknown field"), "{said}");
-    let long = mistake("\"web\"", &format!("\"{}\"", "x".repeat(100_000)));
+    let reported = single_error("port = 80", "port = 80\n\"\\u001b[31m\\nOK\" = 1");
+    assert!(!reported.contains(['\u{1b}', '\n']) && reported.contains("unknown field"), "{reported}");
+    let long = single_error("\"web\"", &format!("\"{}\"", "x".repeat(100_000)));
     assert!(long.len() < 300 && long.contains('…'), "{} bytes", long.len());
-    let long = mistake("port = 80", &format!("port = 80\n{} = 1", "x".repeat(100_000)));
+    let long = single_error("port = 80", &format!("port = 80\n{} = 1", "x".repeat(100_000)));
     assert!(long.len() < 600, "{} bytes", long.len());
 }
 
 #[test]
-fn an_id_for_nobody_is_refused_wherever_it_stands() {
+fn reserved_member_ids_are_rejected_in_id_and_seeds() {
     for id in ["0", "4294967295", "\"0.0.0.0\"", "\"255.255.255.255\""] {
-        assert!(mistake("id = 1", &format!("id = {id}")).contains("member.id"), "{id}");
+        assert!(single_error("id = 1", &format!("id = {id}")).contains("member.id"), "{id}");
     }
     for id in ["0", "0.0.0.0", "4294967295", "255.255.255.255"] {
-        let said = mistake("id = 1", &format!("id = 1\nseeds = [\"{id}@10.0.1.12\"]"));
-        assert!(said.contains("member.seeds") && said.contains("no member"), "{said}");
+        let reported = single_error("id = 1", &format!("id = 1\nseeds = [\"{id}@10.0.1.12\"]"));
+        assert!(reported.contains("member.seeds") && reported.contains("no member"), "{reported}");
     }
 }
 
-/// The warnings of the small file with a seed of its own, once `from` is replaced by `to`.
-fn warned(from: &str, to: &str) -> Vec<String> {
+/// Replaces `from` with `to` in the minimal file, which is given a random-looking hash seed, and returns the warnings.
+fn warnings_for(from: &str, to: &str) -> Vec<String> {
     let text = SMALL.replace("00112233445566778899aabbccddeeff", "371d25bb72b81d4686db68c7e93c1128");
     assert!(text.contains(from), "{from} is not in the file");
     good(&text.replacen(from, to, 1)).warnings.iter().map(ToString::to_string).collect()
 }
 
 #[test]
-fn a_seed_at_the_own_address_under_another_id_is_named() {
-    let seeds = |seeds: &str| warned("id = 1", &format!("id = 1\nseeds = [{seeds}]"));
-    let said = seeds("\"2@10.0.1.11\", \"3@10.0.1.12\"");
+fn seed_with_own_address_and_other_id_is_a_warning() {
+    let seeds = |seeds: &str| warnings_for("id = 1", &format!("id = 1\nseeds = [{seeds}]"));
+    let reported = seeds("\"2@10.0.1.11\", \"3@10.0.1.12\"");
     assert!(
-        said.len() == 1 && said[0].contains("2@10.0.1.11") && said[0].contains("member.id is 1"),
-        "{said:?}"
+        reported.len() == 1 && reported[0].contains("2@10.0.1.11") && reported[0].contains("member.id is 1"),
+        "{reported:?}"
     );
     assert_eq!(seeds("\"1@10.0.1.11\", \"10.0.1.11\", \"3@10.0.1.12\""), [""; 0]);
     // Another member on the same machine.
@@ -545,14 +581,14 @@ fn a_seed_at_the_own_address_under_another_id_is_named() {
 }
 
 #[test]
-fn a_hash_seed_with_a_mistake_in_it_is_not_shown() {
-    let said = mistake("00112233445566778899aabbccddeeff", "00112233-4455-6677-8899-aabbccddeeff");
-    says(&said, 7, &["cluster.hash_seed", "32 digits and 4 other characters"]);
-    assert!(!said.contains("2233"), "{said}");
+fn invalid_hash_seed_is_not_echoed() {
+    let reported = single_error("00112233445566778899aabbccddeeff", "00112233-4455-6677-8899-aabbccddeeff");
+    assert_error(&reported, 7, &["cluster.hash_seed", "32 digits and 4 other characters"]);
+    assert!(!reported.contains("2233"), "{reported}");
 }
 
 #[test]
-fn a_hash_seed_that_everybody_can_guess_is_named() {
+fn guessable_hash_seed_is_a_warning() {
     let own = "371d25bb72b81d4686db68c7e93c1128";
     for seed in [
         "00112233445566778899aabbccddeeff",
@@ -562,38 +598,38 @@ fn a_hash_seed_that_everybody_can_guess_is_named() {
         "deadbeefdeadbeefdeadbeefdeadbeef",
         "ffeeddccbbaa99887766554433221100",
     ] {
-        let said = warned(own, seed);
-        assert!(said.len() == 1 && said[0].contains("cluster.hash_seed"), "{seed}: {said:?}");
+        let reported = warnings_for(own, seed);
+        assert!(reported.len() == 1 && reported[0].contains("cluster.hash_seed"), "{seed}: {reported:?}");
     }
-    assert_eq!(warned(own, own), [""; 0]);
+    assert_eq!(warnings_for(own, own), [""; 0]);
 }
 
 #[test]
-fn actions_have_a_socket_by_its_whole_path_or_none() {
+fn admin_socket_is_an_absolute_path_or_empty() {
     assert_eq!(good(SMALL).admin.socket.as_deref(), Some(Path::new(ADMIN_SOCKET)));
     let with = |socket: &str| format!("[admin]\nsocket = \"{socket}\"\n[forwarder]");
     assert_eq!(good(&SMALL.replace("[forwarder]", &with(""))).admin.socket, None);
-    let message = mistake("[forwarder]", &with("admin.sock"));
+    let message = single_error("[forwarder]", &with("admin.sock"));
     assert!(message.contains("admin.socket") && message.contains("does not begin with /"), "{message}");
-    let message = mistake("[forwarder]", &with(&format!("/{}", "a".repeat(107))));
+    let message = single_error("[forwarder]", &with(&format!("/{}", "a".repeat(107))));
     assert!(message.contains("at most 107"), "{message}");
 }
 
 #[test]
-fn what_works_in_part_is_a_warning() {
-    let said = warned("[forwarder]", "[admin]\nlisten = \"127.0.0.1:0\"\n[forwarder]");
-    assert!(said.len() == 1 && said[0].contains("admin.listen: port 0"), "{said:?}");
-    let said = warned("[forwarder]", "[log]\nlevel = \"info,phalnax=debug\"\n[forwarder]");
-    assert!(said.len() == 1 && said[0].contains("log.level"), "{said:?}");
-    let said = warned("cluster.key", "three.key");
-    assert!(said.len() == 1 && said[0].contains("cluster.key_file: holds 3 keys"), "{said:?}");
+fn partly_effective_settings_are_warnings() {
+    let reported = warnings_for("[forwarder]", "[admin]\nlisten = \"127.0.0.1:0\"\n[forwarder]");
+    assert!(reported.len() == 1 && reported[0].contains("admin.listen: port 0"), "{reported:?}");
+    let reported = warnings_for("[forwarder]", "[log]\nlevel = \"info,phalnax=debug\"\n[forwarder]");
+    assert!(reported.len() == 1 && reported[0].contains("log.level"), "{reported:?}");
+    let reported = warnings_for("cluster.key", "three.key");
+    assert!(reported.len() == 1 && reported[0].contains("cluster.key_file: holds 3 keys"), "{reported:?}");
 }
 
 #[test]
-fn a_level_that_would_log_nothing_is_refused() {
+fn log_level_that_matches_nothing_is_rejected() {
     for level in ["verbose", "inof", "", "phalnax=debug"] {
-        let said = mistake("[forwarder]", &format!("[log]\nlevel = \"{level}\"\n[forwarder]"));
-        says(&said, 9, &["log.level", "\"info\""]);
+        let reported = single_error("[forwarder]", &format!("[log]\nlevel = \"{level}\"\n[forwarder]"));
+        assert_error(&reported, 9, &["log.level", "\"info\""]);
     }
     let level = |level: &str| {
         good(&SMALL.replace("[forwarder]", &format!("[log]\nlevel = \"{level}\"\n[forwarder]"))).log.level
@@ -602,7 +638,7 @@ fn a_level_that_would_log_nothing_is_refused() {
 }
 
 #[test]
-fn the_first_twenty_mistakes_are_said_and_the_others_counted() {
+fn errors_are_truncated_after_twenty() {
     let services = |count: usize| -> String {
         let one = &SMALL[SMALL.find("[[service]]").unwrap()..];
         let service = |number: usize| {
@@ -616,25 +652,25 @@ fn the_first_twenty_mistakes_are_said_and_the_others_counted() {
     assert!(errors[20].to_string().contains("37 more mistakes"), "{}", errors[20]);
 }
 
-/// Processor time that this thread has taken.
-fn processor_time() -> Duration {
+/// The CPU time that this thread has used.
+fn cpu_time() -> Duration {
     let time = rustix::time::clock_gettime(rustix::time::ClockId::ThreadCPUTime);
     Duration::new(time.tv_sec.unsigned_abs(), u32::try_from(time.tv_nsec).unwrap_or(0))
 }
 
 #[test]
-fn a_file_of_ten_times_the_services_takes_about_ten_times_as_long() {
+fn parse_time_is_linear_in_service_count() {
     let one = &SMALL[SMALL.find("[[service]]").unwrap()..];
     let head = &SMALL[..SMALL.find("[[service]]").unwrap()];
     let time = |count: usize| {
         let service =
             |number: usize| one.replace("web", &format!("s{number}")).replace("80", &number.to_string());
         let text = head.to_owned() + &(1..=count).map(service).collect::<String>();
-        // The least of some runs is what the work takes.
+        // The fastest of several runs has the least noise.
         let run = |_| {
-            let start = processor_time();
+            let start = cpu_time();
             assert_eq!(good(&text).services.len(), count);
-            processor_time() - start
+            cpu_time() - start
         };
         (0..3).map(run).min().unwrap()
     };
@@ -644,7 +680,7 @@ fn a_file_of_ten_times_the_services_takes_about_ten_times_as_long() {
 }
 
 #[test]
-fn a_list_without_its_end_is_one_mistake() {
-    let said = mistake("id = 1", "id = 1\nseeds = [\"10.0.1.12\", # the other\n  \"10.0.1.13\"");
-    says(&said, 3, &["no closing ]"]);
+fn unclosed_list_gives_one_error() {
+    let reported = single_error("id = 1", "id = 1\nseeds = [\"10.0.1.12\", # the other\n  \"10.0.1.13\"");
+    assert_error(&reported, 3, &["no closing ]"]);
 }

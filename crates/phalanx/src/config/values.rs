@@ -1,6 +1,6 @@
-//! Reads single values, and finds what was probably meant by one that does not fit.
+//! Parses single values, and suggests corrections for invalid ones.
 //!
-//! A value is never taken for what was meant without a word: it is refused, and the message says what to write.
+//! An invalid value is never corrected silently. It is rejected, and the error says what to write.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::ops::RangeInclusive;
@@ -9,21 +9,25 @@ use std::time::Duration;
 use phalanx_flow::MemberId;
 use toml::de::DeValue;
 
-use super::characters::{odd_or_foreign, shown};
+use super::characters::{describe_non_ascii, shown};
 use super::error::ConfigErrorKind as Kind;
 use super::id_of;
 
 pub(super) type Read<T> = Result<T, (Kind, String)>;
 
-/// The value has the wrong type or form.
+/// Builds the error for a value of the wrong type or form.
 pub(super) fn wrong(expected: String, value: &DeValue<'_>) -> (Kind, String) {
-    let odd = value.as_str().and_then(odd_or_foreign);
-    let odd = odd.map(|odd| format!("; it has {odd}")).unwrap_or_default();
-    (Kind::Value, format!("give {expected}, not {}{odd}", show(value)))
+    let lookalike = value.as_str().and_then(describe_non_ascii);
+    let lookalike = lookalike.map(|lookalike| format!("; it has {lookalike}")).unwrap_or_default();
+    (Kind::Value, format!("give {expected}, not {}{lookalike}", show(value)))
 }
 
-/// As [`wrong`], with what to write instead where that is known.
-pub(super) fn meant(expected: String, value: &DeValue<'_>, instead: Option<String>) -> (Kind, String) {
+/// Like [`wrong`], and appends the suggested replacement if there is one.
+pub(super) fn wrong_with_suggestion(
+    expected: String,
+    value: &DeValue<'_>,
+    instead: Option<String>,
+) -> (Kind, String) {
     let (kind, message) = wrong(expected, value);
     (kind, message + &instead.map(|text| format!("; write {text}")).unwrap_or_default())
 }
@@ -51,7 +55,7 @@ pub(super) fn integer(value: &DeValue<'_>, range: RangeInclusive<u32>) -> Read<u
     let Some(number) = value.as_integer() else {
         let written = value.as_str().map(str::to_owned).or_else(|| Some(value.as_float()?.to_string()));
         let number = written.as_deref().and_then(whole_number).filter(|number| range.contains(number));
-        return Err(meant(
+        return Err(wrong_with_suggestion(
             format!("{expected}, without quotes"),
             value,
             number.map(|number| number.to_string()),
@@ -69,7 +73,7 @@ pub(super) fn integer(value: &DeValue<'_>, range: RangeInclusive<u32>) -> Read<u
     }
 }
 
-/// The number that people mean by `1,000,000`, `1 000 000`, `1M`, `64k`, `64Ki` or `1e6`.
+/// Interprets informal numbers such as `1,000,000`, `1 000 000`, `1M`, `64k`, `64Ki` and `1e6`.
 pub(super) fn whole_number(text: &str) -> Option<u32> {
     let text: String =
         text.trim().chars().filter(|character| !" _,'\u{a0}\u{202f}".contains(*character)).collect();
@@ -87,7 +91,7 @@ pub(super) fn whole_number(text: &str) -> Option<u32> {
     };
     let number = digits.parse::<f64>().ok()? * factor;
     let whole = number.is_finite() && number.fract() == 0.0 && (0.0..=f64::from(u32::MAX)).contains(&number);
-    // Exact: a double has room for all 32 bits.
+    // The cast is exact: an `f64` represents every `u32`.
     whole.then_some(number as u32)
 }
 
@@ -95,7 +99,8 @@ pub(super) fn port(value: &DeValue<'_>) -> Read<u16> {
     Ok(u16::try_from(integer(value, 1..=65_535)?).unwrap_or(1))
 }
 
-/// An IP address. One that a server's log shows as `::ffff:192.0.2.1` is the IPv4 address it stands for (RFC 4291 §2.5.5.2).
+/// Parses an IP address. An IPv4-mapped address such as `::ffff:192.0.2.1`, as in server logs, becomes IPv4 (RFC 4291
+/// §2.5.5.2).
 pub(super) fn parse_ip(text: &str) -> Option<IpAddr> {
     text.parse::<IpAddr>().ok().map(|address| address.to_canonical())
 }
@@ -104,12 +109,12 @@ pub(super) fn address(value: &DeValue<'_>) -> Read<IpAddr> {
     let text = string(value)?;
     parse_ip(text).ok_or_else(|| {
         let expected = "an IP address like \"10.0.1.11\" or \"2001:db8::11\"".to_owned();
-        meant(expected, value, address_meant(text))
+        wrong_with_suggestion(expected, value, suggest_address(text))
     })
 }
 
-/// The address that was probably meant, in quotes, and what is wrong with how it was written.
-fn address_meant(text: &str) -> Option<String> {
+/// Suggests the intended address, in quotes, with a note on what to change.
+fn suggest_address(text: &str) -> Option<String> {
     let trimmed = text.trim();
     let plain = trimmed.trim_matches(['[', ']', '"', '\'']);
     let found = |address: &str, why: &str| parse_ip(address).map(|address| format!("\"{address}\" ({why})"));
@@ -123,7 +128,7 @@ fn address_meant(text: &str) -> Option<String> {
         .or_else(|| found(plain, "without what stands around it"))
         .or_else(|| found(trimmed.split('/').next()?, "without the length of the prefix"))
         .or_else(|| found(trimmed.split('%').next()?, "without the interface"))
-        .or_else(|| found(&socket_meant(trimmed)?.ip().to_string(), "without the port"))
+        .or_else(|| found(&parse_socket(trimmed)?.ip().to_string(), "without the port"))
         .or_else(|| found(&trimmed.replace(',', "."), "with dots"))
         .or_else(|| found(&octets()?, "without leading zeros"))
         .or_else(|| {
@@ -133,18 +138,19 @@ fn address_meant(text: &str) -> Option<String> {
         })
 }
 
-/// `address:port`, also as logs write it, without brackets: `::ffff:192.0.2.1:80`. `localhost` is 127.0.0.1.
-pub(crate) fn socket_meant(text: &str) -> Option<SocketAddr> {
+/// Parses `address:port`. It also accepts `localhost`, and the form without brackets that logs use:
+/// `::ffff:192.0.2.1:80`.
+pub(crate) fn parse_socket(text: &str) -> Option<SocketAddr> {
     let text = text.trim();
     let parsed = text.parse::<SocketAddr>().ok().or_else(|| {
-        // What is an address as a whole has no port.
+        // If the whole text is an address, it has no port.
         if text.parse::<IpAddr>().is_ok() {
             return None;
         }
         let (address, port) = text.rsplit_once(':')?;
         let address = match address {
             "localhost" => IpAddr::V4(Ipv4Addr::LOCALHOST),
-            // Beside an IPv4 address in it, the last number can only be a port.
+            // After an embedded IPv4 address, the last number can only be a port.
             _ if address.contains('.') => address.parse().ok()?,
             _ => return None,
         };
@@ -155,24 +161,24 @@ pub(crate) fn socket_meant(text: &str) -> Option<SocketAddr> {
 
 pub(super) fn socket(value: &DeValue<'_>) -> Read<SocketAddr> {
     let text = string(value)?;
-    socket_meant(text).ok_or_else(|| {
+    parse_socket(text).ok_or_else(|| {
         let example =
             parse_ip(text.trim_matches(['[', ']'])).map(|ip| format!("\"{}\"", SocketAddr::new(ip, 7980)));
-        meant("an address with a port like \"127.0.0.1:7980\"".to_owned(), value, example)
+        wrong_with_suggestion("an address with a port like \"127.0.0.1:7980\"".to_owned(), value, example)
     })
 }
 
-/// An address packets can be sent to.
+/// Reads a unicast address.
 pub(super) fn unicast(value: &DeValue<'_>) -> Read<IpAddr> {
     let address = address(value)?;
-    if is_one_host(address) {
+    if is_unicast(address) {
         Ok(address)
     } else {
         Err((Kind::Range, format!("{address} is not the address of one host: give a unicast address")))
     }
 }
 
-pub(super) fn is_one_host(address: IpAddr) -> bool {
+pub(super) fn is_unicast(address: IpAddr) -> bool {
     let broadcast = matches!(address, IpAddr::V4(v4) if v4.is_broadcast());
     !(address.is_unspecified() || address.is_multicast() || broadcast)
 }
@@ -184,7 +190,11 @@ pub(super) fn duration(value: &DeValue<'_>, range: RangeInclusive<Duration>) -> 
         let seconds = value.as_integer().map(|number| format!("{number}s"));
         let seconds =
             seconds.filter(|text| humantime::parse_duration(text).is_ok_and(|time| range.contains(&time)));
-        return Err(meant(expected, value, seconds.map(|text| format!("\"{text}\" for seconds"))));
+        return Err(wrong_with_suggestion(
+            expected,
+            value,
+            seconds.map(|text| format!("\"{text}\" for seconds")),
+        ));
     };
     let time = humantime::parse_duration(text);
     if let Ok(time) = time
@@ -192,7 +202,8 @@ pub(super) fn duration(value: &DeValue<'_>, range: RangeInclusive<Duration>) -> 
     {
         return Ok(time);
     }
-    let instead = duration_meant(text, &range).map(|text| format!("; write \"{text}\"")).unwrap_or_default();
+    let instead =
+        suggest_duration(text, &range).map(|text| format!("; write \"{text}\"")).unwrap_or_default();
     if has_months(text) {
         let message = format!("M stands for months, and minutes are m: give {expected}{instead}");
         return Err((Kind::Range, message));
@@ -209,13 +220,13 @@ pub(super) fn duration(value: &DeValue<'_>, range: RangeInclusive<Duration>) -> 
     }
 }
 
-/// Whether a number is followed by `M` alone, which is the unit of a month.
+/// Returns true if the text uses the unit `M`, which means months.
 fn has_months(text: &str) -> bool {
     text.split(|character: char| !character.is_alphabetic()).any(|unit| unit == "M")
 }
 
-/// The time that was probably meant by `15M`, `10 S`, `1,5s`, `PT15M` or `00:15:00`.
-fn duration_meant(text: &str, range: &RangeInclusive<Duration>) -> Option<String> {
+/// Suggests the intended duration for forms such as `15M`, `10 S`, `1,5s`, `PT15M` and `00:15:00`.
+fn suggest_duration(text: &str, range: &RangeInclusive<Duration>) -> Option<String> {
     let lower = text.trim().to_lowercase();
     let clock: Vec<&str> = lower.split(':').collect();
     let clock = match clock.as_slice() {
@@ -243,31 +254,35 @@ pub(super) fn choice<T: Copy>(value: &DeValue<'_>, choices: &[(&str, T)]) -> Rea
     found.map(|(_, choice)| *choice).ok_or_else(|| {
         let words: Vec<String> = choices.iter().map(|(word, _)| format!("\"{word}\"")).collect();
         let near = nearest(text, choices.iter().map(|(word, _)| *word));
-        meant(words.join(" or "), value, near.map(|word| format!("\"{word}\" if that is meant")))
+        wrong_with_suggestion(
+            words.join(" or "),
+            value,
+            near.map(|word| format!("\"{word}\" if that is meant")),
+        )
     })
 }
 
-/// The word that is most like `text`, if one is like it.
+/// Returns the word that is most similar to `text`, if any is similar enough.
 pub(crate) fn nearest<'a>(text: &str, words: impl Iterator<Item = &'a str>) -> Option<&'a str> {
-    /// Below this likeness a word is another one, not a misspelt one.
-    const ALIKE: f64 = 0.8;
-    // Who writes a novel for a word meant none of ours, and comparing takes the product of both lengths.
+    /// Below this Jaro-Winkler similarity, a word is not considered a misspelling.
+    const MIN_SIMILARITY: f64 = 0.8;
+    // Truncate the input: the comparison costs the product of both lengths, and no valid word is this long.
     let text: String = text.trim().chars().take(64).collect();
     let text = text.to_lowercase().replace(['-', ' '], "_");
     words
         .map(|word| (strsim::jaro_winkler(&text, &word.replace('-', "_")), word))
-        .filter(|(likeness, _)| *likeness > ALIKE)
+        .filter(|(similarity, _)| *similarity > MIN_SIMILARITY)
         .max_by(|a, b| a.0.total_cmp(&b.0))
         .map(|(_, word)| word)
 }
 
-/// A name of 1 to 64 letters, digits, `-`, `_` and `.`: it stands in metrics and file names.
+/// Reads a name of 1 to 64 letters, digits, `-`, `_` and `.`. Names appear in metrics and file names.
 pub(super) fn name(value: &DeValue<'_>) -> Read<String> {
     let text = string(value)?;
     if is_name(text) { Ok(text.to_owned()) } else { Err(wrong(NAME.to_owned(), value)) }
 }
 
-/// What a name is made of.
+/// The syntax of a name, for error messages.
 pub(super) const NAME: &str = "1 to 64 letters, digits, '-', '_' or '.'";
 
 /// See [`name`].
@@ -276,7 +291,7 @@ pub(super) fn is_name(text: &str) -> bool {
     plain && (1..=64).contains(&text.len())
 }
 
-/// A site, or none.
+/// Reads a site name, which may be empty.
 pub(super) fn site(value: &DeValue<'_>) -> Read<String> {
     if value.as_str() == Some("") { Ok(String::new()) } else { name(value) }
 }
@@ -289,14 +304,14 @@ pub(super) fn member_id(value: &DeValue<'_>) -> Read<MemberId> {
             Err(_) => {
                 let number = whole_number(text).map(|number| number.to_string());
                 let expected = "a whole number without quotes, or an IPv4 address in quotes".to_owned();
-                Err(meant(expected, value, number))
+                Err(wrong_with_suggestion(expected, value, number))
             }
         },
         None => integer(value, 1..=u32::MAX - 1).map(MemberId),
     }
 }
 
-/// The first and the last number stand for nobody in the tables, whichever way they are written.
+/// Rejects the lowest and the highest ID, which mean "no member" in the tables.
 pub(super) fn usable_id(id: MemberId) -> Result<MemberId, String> {
     if id.0 == 0 || id.0 == u32::MAX {
         let address = Ipv4Addr::from(id.0);
@@ -314,7 +329,7 @@ pub(super) fn usable_id(id: MemberId) -> Result<MemberId, String> {
 mod tests {
     use super::*;
 
-    /// The value in a line of TOML.
+    /// Parses `written` as a TOML value and passes it to `read`.
     fn with<T>(written: &str, read: impl FnOnce(&DeValue<'_>) -> Read<T>) -> Result<T, String> {
         let line = format!("x = {written}");
         let table = toml::de::DeTable::parse(&line).unwrap_or_else(|error| panic!("{written}: {error}"));
@@ -323,7 +338,7 @@ mod tests {
     }
 
     #[test]
-    fn an_address_may_be_one_that_a_server_logged() {
+    fn ipv4_mapped_address_is_accepted() {
         let v4: IpAddr = "192.0.2.1".parse().unwrap();
         assert_eq!(with("\"::ffff:192.0.2.1\"", unicast), Ok(v4));
         assert_eq!(with("\"::ffff:c000:201\"", unicast), Ok(v4));
@@ -333,7 +348,7 @@ mod tests {
     }
 
     #[test]
-    fn an_address_that_does_not_fit_comes_with_the_one_that_was_meant() {
+    fn invalid_address_gets_a_suggestion() {
         for (written, words) in [
             ("10.0.1.11/24", "write \"10.0.1.11\" (without the length of the prefix)"),
             (" 10.0.1.11 ", "write \"10.0.1.11\" (without the spaces"),
@@ -346,14 +361,14 @@ mod tests {
             ("10.0.1.11\u{200b}", "zero-width space (U+200B)"),
             ("１0.0.1.11", "write 1"),
         ] {
-            let said = with(&format!("\"{written}\""), address).unwrap_err();
-            assert!(said.contains(words), "{written}: {said}");
+            let reported = with(&format!("\"{written}\""), address).unwrap_err();
+            assert!(reported.contains(words), "{written}: {reported}");
         }
         assert!(!with("\"10.0.1.300\"", address).unwrap_err().contains("write"));
     }
 
     #[test]
-    fn a_socket_may_be_one_that_a_log_or_a_person_wrote() {
+    fn socket_address_is_parsed_leniently() {
         for (written, socket) in [
             ("127.0.0.1:7980", "127.0.0.1:7980"),
             ("localhost:7980", "127.0.0.1:7980"),
@@ -361,17 +376,17 @@ mod tests {
             ("::ffff:198.51.100.7:1234", "198.51.100.7:1234"),
             ("[::ffff:198.51.100.7]:1234", "198.51.100.7:1234"),
         ] {
-            assert_eq!(socket_meant(written), Some(socket.parse().unwrap()), "{written}");
+            assert_eq!(parse_socket(written), Some(socket.parse().unwrap()), "{written}");
         }
-        // Where the port begins is a guess there.
+        // In these the port is ambiguous or missing, or the host is not an address.
         for written in ["2001:db8::1:80", "::ffff:198.51.100.7", "198.51.100.7", "web:80", ""] {
-            assert_eq!(socket_meant(written), None, "{written}");
+            assert_eq!(parse_socket(written), None, "{written}");
         }
         assert!(with("\"127.0.0.1\"", socket).unwrap_err().contains("write \"127.0.0.1:7980\""));
     }
 
     #[test]
-    fn a_time_that_does_not_fit_comes_with_the_one_that_was_meant() {
+    fn invalid_duration_gets_a_suggestion() {
         let read = |written: &str| {
             with(written, |value| duration(value, Duration::from_secs(1)..=Duration::from_secs(7 * 86_400)))
         };
@@ -399,14 +414,14 @@ mod tests {
             ("\"10ms\"", "10ms is below 1s"),
             ("\"soon\"", "with its unit"),
         ] {
-            let said = read(written).unwrap_err();
-            assert!(said.contains(words), "{written}: {said}");
+            let reported = read(written).unwrap_err();
+            assert!(reported.contains(words), "{written}: {reported}");
         }
         assert!(!read("\"10S\"").unwrap_err().contains("month"));
     }
 
     #[test]
-    fn a_number_that_does_not_fit_comes_with_the_one_that_was_meant() {
+    fn invalid_number_gets_a_suggestion() {
         let read = |written: &str| with(written, |value| integer(value, 1024..=67_108_864));
         for written in ["1000000", "1_000_000", "0xf4240", "+1000000"] {
             assert_eq!(read(written), Ok(1_000_000), "{written}");
@@ -414,19 +429,22 @@ mod tests {
         for written in
             ["\"1M\"", "\"1,000,000\"", "\"1 000 000\"", "\"1000k\"", "1e6", "1000000.0", "\"1000000\""]
         {
-            let said = read(written).unwrap_err();
-            assert!(said.contains("write 1000000"), "{written}: {said}");
+            let reported = read(written).unwrap_err();
+            assert!(reported.contains("write 1000000"), "{written}: {reported}");
         }
         assert!(read("\"64Ki\"").unwrap_err().contains("write 65536"));
         for written in ["\"1.5\"", "\"many\"", "1.5", "\"1T\"", "true", "nan", "\"9G\""] {
-            let said = read(written).unwrap_err();
-            assert!(said.contains("a whole number from") && !said.contains("write"), "{written}: {said}");
+            let reported = read(written).unwrap_err();
+            assert!(
+                reported.contains("a whole number from") && !reported.contains("write"),
+                "{written}: {reported}"
+            );
         }
         assert!(read("99999999999999999999").unwrap_err().contains("too large"));
     }
 
     #[test]
-    fn an_id_that_stands_for_nobody_is_refused_in_either_form() {
+    fn reserved_member_id_is_rejected_in_both_forms() {
         for written in ["0", "4294967295", "\"0.0.0.0\"", "\"255.255.255.255\""] {
             assert!(with(written, member_id).is_err(), "{written}");
         }
@@ -437,7 +455,7 @@ mod tests {
     }
 
     #[test]
-    fn a_word_is_found_by_its_likeness() {
+    fn misspelt_keyword_gets_a_suggestion() {
         let choices = [("tcp", 1), ("udp", 2)];
         let read = |written: &str| with(written, |value| choice(value, &choices));
         assert_eq!(read("\"udp\""), Ok(2));

@@ -1,4 +1,4 @@
-//! One check of one backend.
+//! Runs a single health check against one backend.
 
 use std::future::Future;
 use std::io;
@@ -7,57 +7,57 @@ use std::time::Duration;
 use phalanx_forwarder::SendError;
 use tokio::io::{AsyncRead, AsyncWrite};
 
-use super::{own, tls};
+use super::{local_error, tls};
 use crate::config::HealthKind;
 use crate::http;
 
-/// Why a check was bad, in a few words for the log.
+/// The reason why a check failed, worded for the log.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum Bad {
-    /// Nothing came back, or the HTTP answer took too long.
+pub(super) enum CheckFailure {
+    /// The backend did not reply, or its HTTP response took too long.
     #[error("no answer within {}", humantime::format_duration(*.0))]
     Timeout(Duration),
-    /// Nothing came back, and nothing had been sent.
+    /// The check timed out because its packets could not be sent.
     #[error("nothing can be sent to it: {0}")]
     Unsent(SendError),
-    /// It was never made, for want of something on this host: no word about the backend.
+    /// This host lacks a resource to run the check, so the result says nothing about the backend.
     #[error("not checked: {0}")]
-    Ours(String),
+    Local(String),
     /// The connection was refused or broke.
     #[error("connection failed: {0}")]
     Connect(io::Error),
-    /// The server and this member did not agree on TLS.
+    /// The TLS handshake failed.
     #[error("no TLS: {0}")]
     Tls(io::Error),
-    /// What came back was no HTTP answer.
+    /// The reply was not a valid HTTP response.
     #[error("no HTTP answer: {0}")]
     Http(io::Error),
-    /// The HTTP answer was another one than expected.
+    /// The HTTP response had an unexpected status.
     #[error("status {found} instead of {expected}")]
     Status {
-        /// What came.
+        /// The status received.
         found: u16,
-        /// What was expected.
+        /// The configured status.
         expected: u16,
     },
 }
 
-impl Bad {
-    /// The same, now that it is known why the last packet was not sent, if it was not.
+impl CheckFailure {
+    /// Replaces a timeout with the real cause if the check's last packet could not be sent.
     pub(super) fn explained(self, unsent: Option<SendError>) -> Self {
         match (self, unsent) {
             (Self::Timeout(_), Some(SendError::Io(error))) => {
-                own::cause(&error).map_or(Self::Unsent(SendError::Io(error)), Self::Ours)
+                local_error::cause(&error).map_or(Self::Unsent(SendError::Io(error)), Self::Local)
             }
             (Self::Timeout(_), Some(unsent)) => Self::Unsent(unsent),
             (bad, _) => bad,
         }
     }
 
-    /// Whether it is what came back that was bad, and not that nothing came.
-    pub(super) fn is_answer(&self) -> bool {
+    /// Returns true if the backend replied and the reply failed the check.
+    pub(super) fn is_negative_reply(&self) -> bool {
         match self {
-            Self::Timeout(_) | Self::Unsent(_) | Self::Ours(_) => false,
+            Self::Timeout(_) | Self::Unsent(_) | Self::Local(_) => false,
             Self::Connect(error) => {
                 matches!(error.kind(), io::ErrorKind::ConnectionRefused | io::ErrorKind::ConnectionReset)
             }
@@ -66,33 +66,34 @@ impl Bad {
     }
 }
 
-/// Checks over the connection that `connect` makes, all within `timeout`. `host` is the Host header where none is configured.
+/// Runs a check over the connection that `connect` opens, all within `timeout`. `host` is the default Host header.
 pub(super) async fn check<S: AsyncRead + AsyncWrite + Unpin>(
     kind: &HealthKind,
     host: &str,
     timeout: Duration,
     connect: impl Future<Output = io::Result<S>>,
-) -> Result<(), Bad> {
+) -> Result<(), CheckFailure> {
     let steps = async {
-        let failed = |error| own::cause(&error).map_or(Bad::Connect(error), Bad::Ours);
+        let failed =
+            |error| local_error::cause(&error).map_or(CheckFailure::Connect(error), CheckFailure::Local);
         let stream = connect.await.map_err(failed)?;
         match kind {
             HealthKind::Tcp => Ok(()),
             HealthKind::Http { tls: is_tls, path, host: configured, expect_status } => {
                 let host = configured.as_deref().unwrap_or(host);
                 let status = if *is_tls {
-                    let stream = tls::connect(stream, host).await.map_err(Bad::Tls)?;
+                    let stream = tls::connect(stream, host).await.map_err(CheckFailure::Tls)?;
                     http::status(stream, host, path).await
                 } else {
                     http::status(stream, host, path).await
                 };
-                let found = status.map_err(Bad::Http)?;
+                let found = status.map_err(CheckFailure::Http)?;
                 let expected = *expect_status;
-                if found == expected { Ok(()) } else { Err(Bad::Status { found, expected }) }
+                if found == expected { Ok(()) } else { Err(CheckFailure::Status { found, expected }) }
             }
         }
     };
-    tokio::time::timeout(timeout, steps).await.unwrap_or(Err(Bad::Timeout(timeout)))
+    tokio::time::timeout(timeout, steps).await.unwrap_or(Err(CheckFailure::Timeout(timeout)))
 }
 
 #[cfg(test)]
@@ -133,7 +134,8 @@ mod tests {
         HealthKind::Http { tls: true, path: "/up".into(), host: Some(host.into()), expect_status: 200 }
     }
 
-    /// Has a certificate of its own making for another name, and answers 200 to who asks for `www.example.org`, else 404.
+    /// A TLS server with a self-signed certificate for another name. It returns 200 if the SNI is `www.example.org`,
+    /// and 404 otherwise.
     async fn tls_server(version: &'static rustls::SupportedProtocolVersion) -> SocketAddr {
         let own = rcgen::generate_simple_self_signed(["other.example.org".to_owned()]).unwrap();
         let key = rustls::pki_types::PrivatePkcs8KeyDer::from(own.signing_key.serialize_der());
@@ -162,7 +164,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn https_names_the_server_and_takes_any_certificate() {
+    async fn https_sends_sni_and_accepts_any_certificate() {
         const LONG: Duration = Duration::from_secs(10);
         for version in [&rustls::version::TLS12, &rustls::version::TLS13] {
             let address = tls_server(version).await;
@@ -173,24 +175,24 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_server_without_tls_fails_https() {
+    async fn https_fails_against_plain_http_server() {
         let address = server("HTTP/1.1 400 Bad Request\r\ncontent-length: 0\r\n\r\n").await;
         let bad = check(&https("www.example.org"), "h", TIMEOUT, TcpStream::connect(address)).await;
         let bad = bad.unwrap_err();
-        assert!(matches!(bad, Bad::Tls(_)) && bad.is_answer(), "{bad}");
+        assert!(matches!(bad, CheckFailure::Tls(_)) && bad.is_negative_reply(), "{bad}");
     }
 
     #[tokio::test]
-    async fn tcp_is_good_when_somebody_listens_and_bad_when_nobody_does() {
+    async fn tcp_check_passes_only_with_a_listener() {
         let address = server("").await;
         check(&HealthKind::Tcp, "", TIMEOUT, TcpStream::connect(address)).await.unwrap();
         let nobody = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
         let bad = check(&HealthKind::Tcp, "", TIMEOUT, TcpStream::connect(nobody)).await.unwrap_err();
-        assert!(matches!(bad, Bad::Connect(_)), "{bad}");
+        assert!(matches!(bad, CheckFailure::Connect(_)), "{bad}");
     }
 
     #[tokio::test]
-    async fn http_wants_the_status_expected() {
+    async fn http_check_requires_the_expected_status() {
         let address = server("HTTP/1.1 200 OK\r\ncontent-length: 100\r\n\r\n").await;
         check(&http(), "h", TIMEOUT, TcpStream::connect(address)).await.unwrap();
         let address = server("HTTP/1.1 503 Busy\r\ncontent-length: 0\r\n\r\n").await;
@@ -199,7 +201,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_server_that_accepts_and_says_nothing_passes_tcp_and_fails_http() {
+    async fn silent_server_passes_tcp_and_fails_http() {
         let address = server("").await;
         check(&HealthKind::Tcp, "", TIMEOUT, TcpStream::connect(address)).await.unwrap();
         let bad = check(&http(), "h", TIMEOUT, TcpStream::connect(address)).await.unwrap_err();
@@ -207,24 +209,24 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_is_no_http_is_bad() {
+    async fn non_http_reply_fails_http_check() {
         let address = server("SSH-2.0-x\r\n").await;
         let bad = check(&http(), "h", TIMEOUT, TcpStream::connect(address)).await.unwrap_err();
-        assert!(matches!(bad, Bad::Http(_)), "{bad}");
+        assert!(matches!(bad, CheckFailure::Http(_)), "{bad}");
     }
 
     #[tokio::test]
-    async fn what_this_host_lacks_is_not_the_backends() {
+    async fn local_error_is_not_blamed_on_the_backend() {
         let lacking = std::future::ready(Err::<TcpStream, _>(io::Error::from_raw_os_error(libc::EMFILE)));
         let bad = check(&HealthKind::Tcp, "", TIMEOUT, lacking).await.unwrap_err();
-        assert!(matches!(bad, Bad::Ours(_)), "{bad}");
+        assert!(matches!(bad, CheckFailure::Local(_)), "{bad}");
     }
 
     #[tokio::test]
-    async fn a_connection_that_never_comes_times_out() {
+    async fn pending_connection_times_out() {
         let bad = check(&HealthKind::Tcp, "", TIMEOUT, std::future::pending::<io::Result<TcpStream>>())
             .await
             .unwrap_err();
-        assert!(matches!(bad, Bad::Timeout(_)), "{bad}");
+        assert!(matches!(bad, CheckFailure::Timeout(_)), "{bad}");
     }
 }

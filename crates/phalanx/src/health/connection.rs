@@ -1,4 +1,5 @@
-//! A TCP connection of a check, in this process: smoltcp speaks TCP, the forwarder sends, and the packet sockets hear.
+//! A user-space TCP connection for a health check. smoltcp implements TCP, the forwarder sends the packets, and packet
+//! sockets receive the replies.
 //!
 //! ```text
 //!   check ──► Connection (AsyncRead, AsyncWrite) ──► smoltcp ──► drive ──► ProbeSender ──► backend
@@ -6,8 +7,8 @@
 //!                                                       └──── inbox ◄── Ports ◄── tap ◄──────┘
 //! ```
 //!
-//! The kernel's own TCP cannot do it: to an address of this host it never sends, and the service's address may be one.
-//! A task drives each connection, and outlives it for a second: what the backend still sends is answered by a reset.
+//! The kernel's TCP cannot be used: the VIP may be a local address, and the kernel never sends packets for one to the
+//! network. A task drives each connection and outlives it by a second, to answer the backend's late packets with a RST.
 
 use std::collections::VecDeque;
 use std::io;
@@ -30,57 +31,57 @@ use tokio::time::Instant;
 use super::lock;
 use super::ports::{Port, Ports};
 
-/// Length of a packet at most, in bytes: the least MTU that IPv6 allows (RFC 8200 §5), so that checks fit into every tunnel.
+/// The minimum IPv6 MTU (RFC 8200 §5), in bytes, so that checks fit through every tunnel.
 const MTU: usize = 1280;
 
-/// Room for what comes and for what is to be sent, in bytes: an HTTP request, and the beginning of an answer.
+/// The size of the send and receive buffers, in bytes. It fits an HTTP request, or the start of a response.
 const BUFFER: usize = 8 << 10;
 
-/// Packets that may wait for their connection: a window full of small ones.
+/// The capacity of a connection's receive queue: a full window of small packets.
 const INBOX: usize = 32;
 
-/// A connection is driven this much longer than it is used.
-const HELD: Duration = Duration::from_secs(1);
+/// The time for which a connection's task keeps running after the connection is dropped.
+const LINGER: Duration = Duration::from_secs(1);
 
-/// Why nothing was sent to a backend, by the last packet that was to be.
-pub(super) type Trouble = Arc<Mutex<Option<SendError>>>;
+/// The error from the most recent attempt to send a packet to a backend, if it failed.
+pub(super) type LastSendError = Arc<Mutex<Option<SendError>>>;
 
 /// An established connection. Dropping it resets it.
 pub(super) struct Connection(Arc<Shared>);
 
 struct Shared {
     stack: Mutex<Stack>,
-    /// The user has done something that the driver must look at.
+    /// Wakes the connection's task after a read, a write or a close.
     changed: Notify,
 }
 
-/// One connection's TCP, and the packets on their way in and out.
+/// The TCP state of one connection, and its packet queues.
 struct Stack {
     interface: Interface,
     sockets: SocketSet<'static>,
     handle: SocketHandle,
     packets: Packets,
     begun: Instant,
-    /// The user has gone.
-    left: Option<Instant>,
+    /// The time at which the [`Connection`] was dropped.
+    dropped_at: Option<Instant>,
 }
 
 impl Connection {
-    /// Connects from `source` to `service`, by packets that `send` takes to the backend.
+    /// Connects from `source` to `service`. `send` delivers each packet to the backend.
     pub(super) async fn open(
         ports: &Arc<Ports>,
         source: IpAddr,
         service: SocketAddr,
-        trouble: Trouble,
+        send_error: LastSendError,
         send: impl Fn(&[u8]) -> Result<(), SendError> + Send + 'static,
     ) -> io::Result<Self> {
         let (sender, inbox) = mpsc::channel(INBOX);
         let port = ports.open(source, service, sender)?;
         let stack = Stack::connect(port.local, service)?;
         let shared = Arc::new(Shared { stack: Mutex::new(stack), changed: Notify::new() });
-        // From here on it is reset if the caller gives up.
+        // From here on, cancelling this future resets the connection.
         let connection = Self(Arc::clone(&shared));
-        tokio::spawn(drive(shared, inbox, port, trouble, send));
+        tokio::spawn(drive(shared, inbox, port, send_error, send));
         std::future::poll_fn(|context| {
             let mut stack = lock(&connection.0.stack);
             let socket = stack.socket();
@@ -101,31 +102,31 @@ impl Connection {
 impl Drop for Connection {
     fn drop(&mut self) {
         let mut stack = lock(&self.0.stack);
-        // By a reset: a check every second must not leave connections at the backend.
+        // Abort with a RST, so that frequent checks leave no connection state on the backend.
         stack.socket().abort();
-        stack.left = Some(Instant::now());
+        stack.dropped_at = Some(Instant::now());
         self.0.changed.notify_one();
     }
 }
 
-/// Moves a connection's packets until nobody uses it any more, and a while longer.
+/// Sends and receives a connection's packets until [`LINGER`] after it is dropped.
 async fn drive(
     shared: Arc<Shared>,
     mut inbox: mpsc::Receiver<Vec<u8>>,
     _port: Port,
-    trouble: Trouble,
+    send_error: LastSendError,
     send: impl Fn(&[u8]) -> Result<(), SendError>,
 ) {
     loop {
         let (to_send, wait) = {
             let mut stack = lock(&shared.stack);
-            if stack.left.is_some_and(|left| left.elapsed() >= HELD) {
+            if stack.dropped_at.is_some_and(|dropped_at| dropped_at.elapsed() >= LINGER) {
                 return;
             }
             stack.poll()
         };
         for packet in to_send {
-            *lock(&trouble) = send(&packet).err();
+            *lock(&send_error) = send(&packet).err();
         }
         tokio::select! {
             Some(packet) = inbox.recv() => lock(&shared.stack).packets.received.push_back(packet),
@@ -142,7 +143,8 @@ impl Stack {
         config.random_seed = rand::random();
         let mut interface = Interface::new(config, &mut packets, StackTime::ZERO);
         interface.update_ip_addrs(|addresses| {
-            // With everybody as neighbour there is no need for routes. There is room for two.
+            // Prefix length 0 makes every address on-link, so no routes are needed. The list holds two addresses, so
+            // the push succeeds.
             let _ = addresses.push(IpCidr::new(local.ip().into(), 0));
         });
         let buffer = || SocketBuffer::new(vec![0; BUFFER]);
@@ -151,19 +153,19 @@ impl Stack {
         socket.connect(interface.context(), service, local).map_err(io::Error::other)?;
         let mut sockets = SocketSet::new(Vec::new());
         let handle = sockets.add(socket);
-        Ok(Self { interface, sockets, handle, packets, begun: Instant::now(), left: None })
+        Ok(Self { interface, sockets, handle, packets, begun: Instant::now(), dropped_at: None })
     }
 
     fn socket(&mut self) -> &mut Socket<'static> {
         self.sockets.get_mut(self.handle)
     }
 
-    /// Works off what has come; what is to be sent, and when to call again at the latest.
+    /// Processes received packets. Returns the packets to send, and the longest allowed delay before the next call.
     fn poll(&mut self) -> (Vec<Vec<u8>>, Duration) {
         let now = StackTime::from_micros(self.begun.elapsed().as_micros() as i64);
         self.interface.poll(now, &mut self.packets, &mut self.sockets);
-        let wait = self.interface.poll_delay(now, &self.sockets).map_or(HELD, Duration::from);
-        (std::mem::take(&mut self.packets.to_send), wait.min(HELD))
+        let wait = self.interface.poll_delay(now, &self.sockets).map_or(LINGER, Duration::from);
+        (std::mem::take(&mut self.packets.to_send), wait.min(LINGER))
     }
 }
 
@@ -184,7 +186,7 @@ impl AsyncRead for Connection {
             buffer.put_slice(&bytes[..length]);
             (length, ())
         });
-        // There is room for more, which the backend must hear.
+        // Reading opened the receive window, so the task may have to send a window update.
         self.0.changed.notify_one();
         Poll::Ready(match received {
             Ok(()) | Err(RecvError::Finished) => Ok(()),
@@ -245,7 +247,7 @@ impl Device for Packets {
         let mut capabilities = DeviceCapabilities::default();
         capabilities.medium = Medium::Ip;
         capabilities.max_transmission_unit = MTU;
-        // Packet sockets show checksums that the card, or nobody on a virtual link, was to finish.
+        // Do not verify TCP checksums: packet sockets see unfinished ones with checksum offload and on virtual links.
         capabilities.checksum.tcp = Checksum::Tx;
         capabilities
     }

@@ -1,4 +1,4 @@
-//! Runs the checks.
+//! Schedules the health checks, with one task per backend, and publishes their results.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr, UdpSocket};
@@ -15,57 +15,57 @@ use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
-use super::check::{Bad, check};
-use super::connection::{Connection, Trouble};
-use super::own::OwnTrouble;
+use super::check::{CheckFailure, check};
+use super::connection::{Connection, LastSendError};
+use super::local_error::LocalErrorReporter;
 use super::ports::Ports;
 use super::{Health, ProbeSender, lock, tap};
 use crate::config::{Config, HealthConfig, HealthKind};
 use crate::daemon::notices::Notices;
 use crate::source_address;
 
-/// Why checks cannot be made at all. Nothing is left behind.
+/// The packet sockets for health checks could not be opened. No state was changed.
 #[derive(Debug, thiserror::Error)]
 #[error("health checks need packet sockets ({0}): run with CAP_NET_RAW, or remove [service.health]")]
 pub struct HealthError(io::Error);
 
-/// A backend became healthy, or stopped being so, or has failed as many checks as that takes since it was added.
+/// A backend became healthy or unhealthy, or a newly added backend has failed `fall` checks without passing any.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct HealthChange {
     /// The service's name.
     pub service: String,
     /// The backend.
     pub backend: BackendId,
-    /// What it is now.
+    /// The new state.
     pub healthy: bool,
-    /// Why: the last check, in a few words.
+    /// A short description of the last check's result.
     pub reason: String,
 }
 
-/// What is known of a backend that is checked.
+/// The health state and check history of one backend.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BackendCheck {
     /// The service's name.
     pub service: String,
     /// The backend.
     pub backend: BackendId,
-    /// Whether it is healthy.
+    /// True if the backend is healthy.
     pub healthy: bool,
-    /// Good checks so far.
+    /// The number of successful checks.
     pub good: u64,
-    /// Bad checks so far.
+    /// The number of failed checks.
     pub bad: u64,
-    /// Why the last bad check was bad; empty if none was.
+    /// The reason for the most recent failure. Empty if no check has failed.
     pub last_bad: String,
-    /// When the last good check began, after which the backend has lived; none if none was good.
+    /// The start of the last successful check, if any. The backend was alive at some point after this time.
     pub good_at: Option<std::time::Instant>,
-    /// When the first of the bad checks since then ended; none while they are good.
+    /// The end of the first failed check since the last success. `None` while checks succeed.
     pub bad_since: Option<std::time::Instant>,
 }
 
 impl BackendCheck {
     /// Counts a check that began at `began` and ends now.
-    fn count(&mut self, result: &Result<(), Bad>, began: std::time::Instant) {
+    fn count(&mut self, result: &Result<(), CheckFailure>, began: std::time::Instant) {
         match result {
             Ok(()) => {
                 self.good += 1;
@@ -81,18 +81,18 @@ impl BackendCheck {
     }
 }
 
-/// What is known of each backend, for who looks at it from elsewhere.
+/// A shared handle through which other tasks read the state of all checked backends.
 #[derive(Clone, Debug, Default)]
 pub struct CheckBoard(Arc<ArcSwap<Vec<Arc<Mutex<BackendCheck>>>>>);
 
 impl CheckBoard {
-    /// As [`HealthDriver::statuses`].
+    /// Returns the state of each checked backend, like [`HealthDriver::statuses`].
     pub fn statuses(&self) -> Vec<BackendCheck> {
         self.0.load().iter().map(|status| lock(status).clone()).collect()
     }
 }
 
-/// One of the backends under check.
+/// A backend to check, with its check settings.
 #[derive(Clone, Debug, PartialEq)]
 struct Target {
     service: String,
@@ -116,24 +116,24 @@ impl Drop for Running {
 
 /// Checks the backends of a configuration.
 ///
-/// Order of calls: [`HealthDriver::start`] in a tokio runtime; [`HealthDriver::reload`] whenever the configuration has changed;
-/// [`HealthDriver::statuses`] at any time; dropping it stops all checks.
+/// Call [`HealthDriver::start`] inside a tokio runtime, and [`HealthDriver::reload`] whenever the configuration
+/// changes. [`HealthDriver::statuses`] may be called at any time. Dropping the driver stops all checks.
 pub struct HealthDriver {
     sender: Arc<dyn ProbeSender>,
     changes: mpsc::UnboundedSender<HealthChange>,
-    /// Where checks come from. It stays what it was at the start: so do the forwarder's tunnels.
+    /// The source address of checks. Like the source of the forwarder's tunnels, it does not change on reload.
     address: IpAddr,
-    own: Arc<OwnTrouble>,
+    local_errors: Arc<LocalErrorReporter>,
     ports: Arc<Ports>,
     running: Vec<Running>,
     board: CheckBoard,
-    /// The tasks that hear answers; none while no service is checked.
-    hearing: Vec<JoinHandle<()>>,
+    /// The tasks that receive replies. Empty until a service has a health check.
+    receivers: Vec<JoinHandle<()>>,
 }
 
 impl HealthDriver {
-    /// Starts the checks. Every backend is taken for healthy until it denies it or is silent too often.
-    /// What keeps this member from checking stands in `notices`.
+    /// Starts the checks. Each backend counts as healthy until it rejects a check or times out `fall` times in a row.
+    /// Local problems that prevent checks are reported in `notices`.
     pub fn start(
         config: &Config,
         sender: Arc<dyn ProbeSender>,
@@ -144,18 +144,18 @@ impl HealthDriver {
             sender,
             changes,
             address: config.member.address,
-            own: Arc::new(OwnTrouble::new(notices)),
+            local_errors: Arc::new(LocalErrorReporter::new(notices)),
             ports: Arc::default(),
             running: Vec::new(),
             board: CheckBoard::default(),
-            hearing: Vec::new(),
+            receivers: Vec::new(),
         };
         driver.apply(config, Health::assumed)?;
         Ok(driver)
     }
 
-    /// Goes over to another configuration. Backends whose check is unchanged go on as they were; new ones are taken for unhealthy
-    /// until their first good check. On an error the old checks go on.
+    /// Applies a new configuration. Unchanged checks keep running, and a new backend counts as unhealthy until its
+    /// first successful check. After an error the old checks keep running.
     pub fn reload(&mut self, config: &Config) -> Result<(), HealthError> {
         self.apply(config, Health::added)
     }
@@ -164,26 +164,27 @@ impl HealthDriver {
     pub fn prepare(&mut self, config: &Config) -> Result<(), HealthError> {
         let is_checked =
             config.services.iter().any(|service| service.health.is_some() && !service.backends.is_empty());
-        if is_checked && self.hearing.is_empty() {
+        if is_checked && self.receivers.is_empty() {
             let register = |socket| {
-                // SAFETY: a `Socket` keeps its descriptor, and open, until it is dropped, and `AsyncFd` owns it.
+                // SAFETY: a `Socket` keeps the same descriptor open until it is dropped, and the `AsyncFd` owns the
+                // socket.
                 unsafe { AsyncFd::register(socket) }.map_err(|error| HealthError(error.into()))
             };
             let sockets = tap::open().map_err(HealthError)?.into_iter().map(register);
             for socket in sockets.collect::<Result<Vec<_>, _>>()? {
-                self.hearing.push(tokio::spawn(tap::carry(socket, Arc::clone(&self.ports))));
+                self.receivers.push(tokio::spawn(tap::receive_replies(socket, Arc::clone(&self.ports))));
             }
         }
         Ok(())
     }
 
-    /// What is known of each backend that is checked, in the order of the configuration. Backends that are not in it are not
-    /// checked: take them for healthy.
+    /// Returns the state of each checked backend, in configuration order. Backends without a check are omitted, and
+    /// count as healthy.
     pub fn statuses(&self) -> Vec<BackendCheck> {
         self.board.statuses()
     }
 
-    /// The same for who looks at it from elsewhere, at any time.
+    /// Returns a handle through which other tasks can read the statuses at any time.
     pub fn board(&self) -> CheckBoard {
         self.board.clone()
     }
@@ -196,7 +197,7 @@ impl HealthDriver {
             let running = match kept {
                 Some(index) => old.swap_remove(index),
                 None => {
-                    // The same backend with other timing keeps what is known of it.
+                    // A backend keeps its health state when only the check's settings change.
                     let known = old
                         .iter()
                         .find(|running| {
@@ -232,26 +233,26 @@ impl HealthDriver {
             good_at: None,
             bad_since: None,
         }));
-        let trouble = Trouble::default();
+        let send_error = LastSendError::default();
         let connect = {
-            let (ports, sender, trouble) =
-                (Arc::clone(&self.ports), Arc::clone(&self.sender), Arc::clone(&trouble));
+            let (ports, sender, send_error) =
+                (Arc::clone(&self.ports), Arc::clone(&self.sender), Arc::clone(&send_error));
             let (member, service, backend) = (self.address, target.socket, target.backend);
             move || {
-                let (ports, sender, trouble) =
-                    (Arc::clone(&ports), Arc::clone(&sender), Arc::clone(&trouble));
+                let (ports, sender, send_error) =
+                    (Arc::clone(&ports), Arc::clone(&sender), Arc::clone(&send_error));
                 async move {
                     let source = source(member, service, backend)?;
                     let send = move |packet: &[u8]| sender.send_probe(backend, packet);
-                    Connection::open(&ports, source, service, trouble, send).await
+                    Connection::open(&ports, source, service, send_error, send).await
                 }
             }
         };
         let reports = Reports {
             status: Arc::clone(&status),
             changes: self.changes.clone(),
-            own: Arc::clone(&self.own),
-            trouble,
+            local_errors: Arc::clone(&self.local_errors),
+            send_error,
         };
         let task = tokio::spawn(run(target.clone(), health, reports, connect));
         Running { target, status, task }
@@ -260,7 +261,7 @@ impl HealthDriver {
 
 impl Drop for HealthDriver {
     fn drop(&mut self) {
-        self.hearing.iter().for_each(JoinHandle::abort);
+        self.receivers.iter().for_each(JoinHandle::abort);
     }
 }
 
@@ -304,23 +305,23 @@ fn source(member: IpAddr, service: SocketAddr, backend: BackendId) -> io::Result
     })
 }
 
-/// Where a backend's checks say what they find.
+/// The destinations of one backend's check results.
 struct Reports {
     status: Arc<Mutex<BackendCheck>>,
     changes: mpsc::UnboundedSender<HealthChange>,
-    own: Arc<OwnTrouble>,
-    /// Why the last packet was not sent.
-    trouble: Trouble,
+    local_errors: Arc<LocalErrorReporter>,
+    /// The error from the last attempt to send a packet, if it failed.
+    send_error: LastSendError,
 }
 
-/// Checks one backend for ever.
+/// Checks one backend periodically, until the task is aborted or the receiver of changes is dropped.
 async fn run<C, F, S>(target: Target, mut health: Health, reports: Reports, connect: C)
 where
     C: Fn() -> F,
     F: Future<Output = io::Result<S>>,
     S: AsyncRead + AsyncWrite + Unpin,
 {
-    let Reports { status, changes, own, trouble } = reports;
+    let Reports { status, changes, local_errors, send_error } = reports;
     let HealthConfig { kind, interval, timeout, .. } = &target.health;
     let host = match kind {
         HealthKind::Http { .. } => target.socket.to_string(),
@@ -333,15 +334,15 @@ where
         tokio::time::sleep_until(next).await;
         let began = Instant::now();
         next = began + jittered(*interval, &mut random);
-        *lock(&trouble) = None;
+        *lock(&send_error) = None;
         let result = check(kind, &host, *timeout, connect()).await;
-        let result = result.map_err(|bad| bad.explained(lock(&trouble).take()));
-        if let Err(Bad::Ours(cause)) = &result {
-            own.met(Instant::now().into_std(), cause);
+        let result = result.map_err(|bad| bad.explained(lock(&send_error).take()));
+        if let Err(CheckFailure::Local(cause)) = &result {
+            local_errors.record_error(Instant::now().into_std(), cause);
             continue;
         }
-        own.passed(Instant::now().into_std());
-        let answered = result.as_ref().err().is_none_or(Bad::is_answer);
+        local_errors.record_check(Instant::now().into_std());
+        let answered = result.as_ref().err().is_none_or(CheckFailure::is_negative_reply);
         let changed = health.handle_check(result.is_ok(), answered);
         let never_passed = {
             let mut status = lock(&status);
@@ -349,7 +350,8 @@ where
             status.count(&result, began.into_std());
             !status.healthy && status.good == 0 && status.bad == u64::from(target.health.fall)
         };
-        // Of one that was added and never passes nothing changes, and somebody waits for it.
+        // A new backend that never passes has no state change. Report it once anyway, because an operator is waiting
+        // for it.
         if let Some(healthy) = changed.or_else(|| never_passed.then_some(false)) {
             let reason = result.map_or_else(|bad| bad.to_string(), |()| "checks succeed".to_owned());
             let (service, backend) = (target.service.clone(), target.backend);
@@ -360,14 +362,14 @@ where
     }
 }
 
-/// `interval`, up to a tenth shorter or longer, so that members do not check in step.
+/// Varies `interval` by up to 10 % in either direction, so that members do not check in step.
 fn jittered(interval: Duration, random: &mut StdRng) -> Duration {
     interval.mul_f64(random.random_range(0.9..=1.1))
 }
 
 fn seeded() -> StdRng {
     let mut seed = [0; 32];
-    // Without the kernel's generator jitter is merely the same everywhere.
+    // If `getrandom` fails, the only effect is that all members use the same jitter.
     let _ = rustix::rand::getrandom(&mut seed, rustix::rand::GetRandomFlags::empty());
     StdRng::from_seed(seed)
 }

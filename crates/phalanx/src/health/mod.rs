@@ -1,26 +1,26 @@
-//! Health checks of backends, by every member, through the forwarding path.
+//! Backend health checks, which every member sends through the forwarding path.
 //!
-//! A check is a TCP connection from the member's data address to the *service's* address, and the forwarder sends its packets to the backend
-//! under check like any client's. The backend answers straight to the member.
-//! So a backend that is up but lacks the service's address, or its decapsulator, fails, as it would fail clients.
+//! A check is a TCP connection from the member's address to the VIP. The forwarder sends its packets to the checked
+//! backend as it would a client's, and the backend replies directly to the member. A backend that is up but lacks the
+//! VIP or its decapsulator therefore fails the check, just as it would fail clients.
 //!
 //! ```text
 //!   check task ──► Connection (smoltcp) ──► ProbeSender ──► l2, ipip, gue ──► backend
 //!   (one per backend)     ▲                                                      │
-//!        │                └── Ports ◄── packet sockets ◄── straight from the service's address
+//!        │                └── Ports ◄── packet sockets ◄── direct reply from the VIP
 //!        └─► Health (rise, fall) ──► HealthChange
 //! ```
 //!
-//! The kernel's routing has no part in it, so that the service's address may be one of this host, as sites with BIRD or keepalived have it,
-//! and answers may come in wherever they like. Nothing is made in the kernel that outlives the process.
+//! Checks bypass the kernel's routing. The VIP may therefore be a local address, as it is with BIRD or keepalived, and
+//! replies may arrive on any interface. No kernel state outlives the process.
 //!
-//! The driver owns the packet sockets and one task per backend. Changes go through an unbounded channel: there are at most two per backend
-//! and `interval × min(rise, fall)`.
+//! The driver owns the packet sockets and one task per backend. It reports changes through an unbounded channel, which
+//! is safe because each backend changes at most twice per `interval × min(rise, fall)`.
 
 mod check;
 mod connection;
 mod driver;
-mod own;
+mod local_error;
 mod ports;
 mod state;
 mod tap;
@@ -37,14 +37,14 @@ pub use usable::{Candidate, Usable, usable_backends};
 use phalanx_flow::BackendId;
 use phalanx_forwarder::SendError;
 
-/// Whoever can send a packet to a backend by its method: the forwarder.
+/// Sends packets to a backend by its forwarding method. The forwarder implements this.
 pub trait ProbeSender: Send + Sync + 'static {
-    /// Sends `ip_packet`, a whole IPv4 or IPv6 packet from this member to a service's address, to `backend` in the frame or
-    /// tunnel of its method. Must not block.
+    /// Sends `ip_packet`, a complete IPv4 or IPv6 packet from this member to a VIP, to `backend` in the frame or tunnel
+    /// of its method. Must not block.
     fn send_probe(&self, backend: BackendId, ip_packet: &[u8]) -> Result<(), SendError>;
 }
 
-/// A lock that a panic elsewhere does not make useless: what it guards is valid after every statement.
+/// Locks a mutex and ignores poisoning. The guarded data is valid after every statement, so a panic cannot corrupt it.
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -1,8 +1,8 @@
-//! The ports of this host that checks are made from, and who waits for an answer at each.
+//! Allocates source ports for health checks, and delivers each reply to its connection.
 //!
-//! A check's connection lives in this process, and the kernel, which knows nothing of it, would answer the backend's packets with resets.
-//! So a listener has each port, and its filter throws away all that comes there before the kernel's TCP looks at it (`tcp_filter` in
-//! net/ipv4/tcp_ipv4.c). That also keeps other programs from the port.
+//! The kernel does not know a check's user-space connection, and would answer the backend's packets with a RST. A
+//! listening socket therefore reserves each port, and its filter drops all packets before the kernel's TCP processes
+//! them (`tcp_filter` in net/ipv4/tcp_ipv4.c). The socket also keeps other programs from using the port.
 
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
@@ -18,13 +18,13 @@ use tokio::sync::mpsc;
 
 use super::lock;
 
-/// The first of them: they lie above what Linux gives out by itself (32,768 to 60,999).
+/// The lowest source port. It is above Linux's default ephemeral range (32,768 to 60,999).
 pub(super) const FIRST_PORT: u16 = 61_440;
 const PORTS: u16 = u16::MAX - FIRST_PORT + 1;
 
-/// As long as they suffice a service's checks go round these, so that a connection is not followed at once by one of the same addresses
-/// and ports. Services share them; each takes a file descriptor.
-const USUAL_PORTS: u16 = 64;
+/// A service's checks rotate through this many ports, so that a tuple is not reused at once, and use more only if all
+/// are busy. Services share the ports, and each port costs a file descriptor.
+const PREFERRED_PORTS: u16 = 64;
 
 /// `BPF_RET | BPF_K` (include/uapi/linux/bpf_common.h).
 const RETURN: u16 = 0x06;
@@ -35,15 +35,15 @@ pub(super) struct Ports(Mutex<State>);
 
 #[derive(Debug, Default)]
 struct State {
-    /// Who keeps a port of an address.
-    kept: HashMap<SocketAddr, Socket>,
-    /// Who waits for packets with these addresses and ports.
+    /// The listening socket that reserves each local address and port.
+    listeners: HashMap<SocketAddr, Socket>,
+    /// The receive queue of each open connection, by the tuple of its replies.
     waiting: HashMap<FlowKey, mpsc::Sender<Vec<u8>>>,
-    /// Where the next check of a service begins to look for a port.
+    /// For each service, the port offset at which the next search starts.
     next: HashMap<SocketAddr, u16>,
 }
 
-/// One end of a connection, until it is dropped.
+/// A source port that is allocated to one connection until it is dropped.
 #[derive(Debug)]
 pub(super) struct Port {
     /// The address and port of this host.
@@ -53,7 +53,7 @@ pub(super) struct Port {
 }
 
 impl Ports {
-    /// A port of `source` from which no other connection to `service` is made; its packets go to `inbox`.
+    /// Allocates a port on `source` that no other connection to `service` uses. Replies are delivered to `inbox`.
     pub(super) fn open(
         self: &Arc<Self>,
         source: IpAddr,
@@ -61,22 +61,22 @@ impl Ports {
         inbox: mpsc::Sender<Vec<u8>>,
     ) -> io::Result<Port> {
         let mut state = lock(&self.0);
-        let State { kept, waiting, next } = &mut *state;
+        let State { listeners, waiting, next } = &mut *state;
         let next = next.entry(service).or_default();
         let start = *next;
-        let usual = (0..USUAL_PORTS).map(|at| start.wrapping_add(at) % USUAL_PORTS);
-        for at in usual.chain(USUAL_PORTS..PORTS) {
+        let usual = (0..PREFERRED_PORTS).map(|at| start.wrapping_add(at) % PREFERRED_PORTS);
+        for at in usual.chain(PREFERRED_PORTS..PORTS) {
             let local = SocketAddr::new(source, FIRST_PORT + at);
             let key = FlowKey::new(TCP, (service.ip(), service.port()), (source, local.port()));
             let Some(answers) = key.filter(|key| !waiting.contains_key(key)) else { continue };
-            if let Entry::Vacant(place) = kept.entry(local) {
-                match keep(local) {
+            if let Entry::Vacant(place) = listeners.entry(local) {
+                match reserve(local) {
                     Ok(socket) => drop(place.insert(socket)),
                     Err(error) if error.kind() == io::ErrorKind::AddrInUse => continue,
                     Err(error) => return Err(error),
                 }
             }
-            *next = at.wrapping_add(1) % USUAL_PORTS;
+            *next = at.wrapping_add(1) % PREFERRED_PORTS;
             waiting.insert(answers, inbox);
             return Ok(Port { local, answers, ports: Arc::clone(self) });
         }
@@ -86,12 +86,12 @@ impl Ports {
         ))
     }
 
-    /// Gives an IP packet to who waits for it.
+    /// Delivers an IP packet to the connection that it belongs to, if any.
     pub(super) fn deliver(&self, packet: &[u8]) {
         let Ok(parsed) = parse(packet, Link::Ip) else { return };
         let inbox = lock(&self.0).waiting.get(&parsed.key).cloned();
         if let Some(inbox) = inbox {
-            // One that has more to read than that is sent it again.
+            // If the queue is full the packet is dropped, and the backend retransmits it.
             let _ = inbox.try_send(packet.to_vec());
         }
     }
@@ -103,10 +103,10 @@ impl Drop for Port {
     }
 }
 
-/// Keeps a port, and the kernel from answering what comes there.
-fn keep(local: SocketAddr) -> io::Result<Socket> {
+/// Reserves a port, and stops the kernel from answering packets that arrive on it.
+fn reserve(local: SocketAddr) -> io::Result<Socket> {
     let socket = Socket::new(Domain::for_address(local), Type::STREAM, Some(Protocol::TCP))?;
-    // Nothing passes.
+    // This filter drops every packet.
     socket.attach_filter(&[SockFilter::new(RETURN, 0, 0, 0)])?;
     socket.bind(&local.into())?;
     socket.listen(1)?;
@@ -126,18 +126,18 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn checks_of_one_service_have_a_port_each_and_those_of_another_share_them() {
+    async fn ports_are_unique_per_service_and_shared_between_services() {
         let ports = Arc::new(Ports::default());
         let open = |last| ports.open([127, 0, 0, 1].into(), service(last), mpsc::channel(1).0).unwrap();
         let (first, second, other) = (open(1), open(1), open(2));
         assert_ne!(first.local, second.local);
         assert_eq!(first.local, other.local);
-        // One that is free again is not the next that is taken.
+        // A port that was just freed is not reused next.
         let before = second.local;
         drop(second);
         assert_ne!(open(1).local, before);
-        // More than the usual ones are to be had.
-        let many: Vec<Port> = (0..USUAL_PORTS + 9).map(|_| open(3)).collect();
+        // The allocator goes beyond the usual range if necessary.
+        let many: Vec<Port> = (0..PREFERRED_PORTS + 9).map(|_| open(3)).collect();
         let mut distinct: Vec<SocketAddr> = many.iter().map(|port| port.local).collect();
         distinct.sort();
         distinct.dedup();
@@ -145,12 +145,12 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_kernel_answers_nothing_that_comes_to_a_port_of_ours() {
+    async fn kernel_does_not_answer_on_a_reserved_port() {
         let ports = Arc::new(Ports::default());
         let port = ports.open([127, 0, 0, 1].into(), service(1), mpsc::channel(1).0).unwrap();
         let connect = |to: SocketAddr| TcpStream::connect_timeout(&to, Duration::from_millis(300));
         assert_eq!(connect(port.local).unwrap_err().kind(), ErrorKind::TimedOut);
-        // The twin: a port that nobody has.
+        // Negative control: an unreserved port refuses the connection.
         let nobody = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
         assert_eq!(connect(nobody).unwrap_err().kind(), ErrorKind::ConnectionRefused);
     }

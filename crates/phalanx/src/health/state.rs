@@ -1,23 +1,24 @@
-//! From single checks to "healthy".
+//! The rise/fall state machine that turns check results into a health state.
 
-/// Whether a backend is healthy, by counting checks.
+/// The health of one backend, determined by counting consecutive check results.
 ///
 /// ```text
-///               bad × fall in a row
+///               `fall` failures in a row
 ///   Healthy ─────────────────────────► Unhealthy
 ///      ▲                                   │
 ///      └───────────────────────────────────┘
-///               good × rise in a row
+///               `rise` successes in a row
 /// ```
-/// A check that agrees with the state starts the count again. Before the first good check a single answer that says no suffices: nothing is
-/// known then that it would contradict, and a member that has just joined must not send new connections where no other member does.
+/// A result that agrees with the current state resets the count. Before the first success, a single negative reply is
+/// enough to make the backend unhealthy: no earlier result contradicts it, and a member that has just joined must not
+/// send new connections to a backend that all others avoid.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Health {
     healthy: bool,
-    /// No check has said so yet.
+    /// True while the backend is only assumed to be healthy, and no check has confirmed it.
     assumed: bool,
     /// Checks in a row that contradict the state.
-    against: u32,
+    contrary_count: u32,
     rise: u32,
     fall: u32,
 }
@@ -25,45 +26,46 @@ pub struct Health {
 impl Health {
     /// A backend that checks have shown to be healthy.
     pub const fn healthy(rise: u32, fall: u32) -> Self {
-        Self { healthy: true, assumed: false, against: 0, rise, fall }
+        Self { healthy: true, assumed: false, contrary_count: 0, rise, fall }
     }
 
-    /// A backend taken for healthy until it denies it, or `fall` checks in a row are bad: at the start of a daemon, when nobody has checked
-    /// yet and connections may be there already.
+    /// A backend that is assumed healthy until it rejects a check or fails `fall` checks in a row. This is the state at
+    /// daemon start, when no check has run but connections may already exist.
     pub const fn assumed(rise: u32, fall: u32) -> Self {
         Self { assumed: true, ..Self::healthy(rise, fall) }
     }
 
-    /// A backend taken for unhealthy until one good check: one that was added while others serve.
+    /// A backend that is unhealthy until its first successful check. This is the state of a backend that a reload adds.
     pub const fn added(rise: u32, fall: u32) -> Self {
-        Self { healthy: false, assumed: false, against: rise.saturating_sub(1), rise, fall }
+        Self { healthy: false, assumed: false, contrary_count: rise.saturating_sub(1), rise, fall }
     }
 
-    /// Whether the backend is healthy.
+    /// Returns true if the backend is healthy.
     pub const fn is_healthy(&self) -> bool {
         self.healthy
     }
 
-    /// Counts a check; the new state if it changed. `answered`: a bad one was so by what came back, not for want of it.
+    /// Counts a check, and returns the new state if it changed. `answered` is true if a failure was a negative reply
+    /// and not a timeout.
     pub fn handle_check(&mut self, good: bool, answered: bool) -> Option<bool> {
         let denied = self.assumed && answered;
         self.assumed &= !good;
         if good == self.healthy {
-            self.against = 0;
+            self.contrary_count = 0;
             return None;
         }
-        self.against = self.against.saturating_add(1);
+        self.contrary_count = self.contrary_count.saturating_add(1);
         let needed = match self.healthy {
             true if denied => 1,
             true => self.fall,
             false => self.rise,
         };
-        if self.against < needed {
+        if self.contrary_count < needed {
             return None;
         }
         self.healthy = good;
         self.assumed = false;
-        self.against = 0;
+        self.contrary_count = 0;
         Some(good)
     }
 }
@@ -72,7 +74,8 @@ impl Health {
 mod tests {
     use super::*;
 
-    /// The state after each check; `+` is a good one, `-` a bad one, `x` a bad answer, `H` and `U` are the answers expected, `.` is no change.
+    /// Feeds `checks` to the state machine: `+` is a success, `-` a timeout and `x` a negative reply. In `expected`,
+    /// `H` and `U` are changes to healthy and unhealthy, and `.` is no change.
     fn walk(mut health: Health, checks: &str, expected: &str) {
         let answers: String = checks
             .chars()
@@ -86,7 +89,7 @@ mod tests {
     }
 
     #[test]
-    fn it_takes_fall_bad_checks_in_a_row_to_fall_and_rise_good_ones_to_rise() {
+    fn state_changes_after_fall_failures_or_rise_successes() {
         walk(Health::healthy(2, 3), "---", "..U");
         walk(Health::healthy(2, 3), "---++", "..U.H");
         walk(Health::healthy(1, 1), "-+-+", "UHUH");
@@ -94,14 +97,14 @@ mod tests {
     }
 
     #[test]
-    fn a_check_that_agrees_starts_the_count_again() {
+    fn agreeing_check_resets_the_count() {
         walk(Health::healthy(2, 3), "--+--+--+", ".........");
         walk(Health::healthy(2, 3), "---+-+-+-", "..U......");
         walk(Health::healthy(2, 3), "++++---", "......U");
     }
 
     #[test]
-    fn an_added_backend_needs_one_good_check_and_later_rise() {
+    fn added_backend_needs_one_success_at_first_and_rise_later() {
         assert!(!Health::added(3, 1).is_healthy());
         walk(Health::added(3, 1), "+", "H");
         walk(Health::added(3, 1), "-++++-+++", "...H.U..H");
@@ -109,7 +112,7 @@ mod tests {
     }
 
     #[test]
-    fn what_nobody_has_checked_is_believed_when_it_says_no_and_not_when_it_is_silent() {
+    fn assumed_backend_fails_on_first_rejection_but_not_first_timeout() {
         walk(Health::assumed(2, 3), "x", "U");
         walk(Health::assumed(2, 3), "-x++xx", ".U.H..");
         walk(Health::assumed(2, 3), "---", "..U");
@@ -118,14 +121,14 @@ mod tests {
     }
 
     #[test]
-    fn every_state_and_check_is_covered_for_small_counts() {
+    fn state_matches_reference_model_for_all_short_sequences() {
         for (rise, fall) in [(1, 1), (1, 3), (2, 2), (3, 1)] {
             for bits in 0u32..1 << 10 {
                 let checks: Vec<bool> = (0..10).map(|bit| bits >> bit & 1 == 1).collect();
                 let mut health = Health::healthy(rise, fall);
                 for end in 1..=checks.len() {
                     let changed = health.handle_check(checks[end - 1], true);
-                    // The reference: the state is what the latest long enough run said.
+                    // Reference model: the state follows the latest run of results that was long enough.
                     let mut state = true;
                     let mut run = 0;
                     for &check in &checks[..end] {

@@ -1,4 +1,4 @@
-//! TLS over a check's connection.
+//! TLS for `https` health checks.
 
 use std::io;
 use std::sync::{Arc, LazyLock};
@@ -10,14 +10,14 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
-/// The server's name in a Host header, as TLS carries it; none if it cannot.
+/// Extracts the TLS server name from a Host header. Returns `None` if the header has no valid name.
 pub(crate) fn server_name(host: &str) -> Option<ServerName<'static>> {
     let authority: hyper::http::uri::Authority = host.parse().ok()?;
     let name = authority.host().trim_start_matches('[').trim_end_matches(']');
     ServerName::try_from(name.to_owned()).ok()
 }
 
-/// Shakes hands with the server called `host`.
+/// Performs the TLS handshake, with the server name taken from `host`.
 pub(super) async fn connect<S: AsyncRead + AsyncWrite + Unpin>(
     stream: S,
     host: &str,
@@ -33,18 +33,18 @@ static SETTINGS: LazyLock<Result<Arc<ClientConfig>, rustls::Error>> = LazyLock::
     let mut settings = ClientConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()?
         .dangerous()
-        .with_custom_certificate_verifier(Arc::new(Anybody(schemes)))
+        .with_custom_certificate_verifier(Arc::new(AcceptAnyCertificate(schemes)))
         .with_no_client_auth();
     settings.alpn_protocols = vec![b"http/1.1".to_vec()];
     Ok(Arc::new(settings))
 });
 
-/// Takes every certificate, since a check asks only whether the server answers: one that has run out is no reason to take all backends out
-/// at once. Clients judge it for themselves, and no secret is sent.
+/// Accepts any certificate. A check only tests whether the server responds, and an expired certificate must not take
+/// all backends out of service at once. Clients verify the certificate themselves, and a check sends no secret.
 #[derive(Debug)]
-struct Anybody(Vec<SignatureScheme>);
+struct AcceptAnyCertificate(Vec<SignatureScheme>);
 
-impl ServerCertVerifier for Anybody {
+impl ServerCertVerifier for AcceptAnyCertificate {
     fn verify_server_cert(
         &self,
         _end_entity: &CertificateDer<'_>,
@@ -84,7 +84,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_host_header_names_the_server_without_its_port() {
+    fn server_name_omits_the_port() {
         for (host, name) in [
             ("www.example.org", "www.example.org"),
             ("www.example.org:8443", "www.example.org"),

@@ -1,28 +1,28 @@
-//! Which backends take new flows.
+//! Selects the backends that receive new flows.
 
-/// A backend of a service, as far as new flows are concerned.
+/// The properties of a backend that decide whether it receives new flows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Candidate {
     /// Weight for new flows: 0 for a backend that is drained.
     pub weight: u32,
-    /// What the checks say; true without checks.
+    /// The result of the health checks. True if the service has none.
     pub healthy: bool,
 }
 
 /// The weights with which a service's backends are ranked.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Usable {
-    /// One per candidate, in their order; 0 takes no new flows.
+    /// One weight per candidate, in the same order. A backend with weight 0 receives no new flows.
     pub weights: Vec<u32>,
     /// No backend that takes new flows is healthy, so all of them are used.
     pub fail_open: bool,
 }
 
-/// The weights of a service's backends for new flows.
+/// Computes the weights of a service's backends for new flows.
 ///
-/// Backends that are not healthy take none, unless that leaves nobody: then health does not count (fail open), because checks that
-/// all fail at once rather mean that checking is broken, and a backend that may be dead is no worse than none.
-/// Drained backends take none in any case.
+/// Unhealthy backends get none, unless no backend would remain. In that case health is ignored (fail open): if all
+/// checks fail at once, the checking itself is probably broken, and a backend that may be dead is no worse than none.
+/// Drained backends never get new flows.
 pub fn usable_backends(candidates: &[Candidate]) -> Usable {
     let takes = |candidate: &&Candidate| candidate.weight > 0;
     let any = candidates.iter().any(|candidate| candidate.weight > 0);
@@ -45,27 +45,27 @@ mod tests {
     }
 
     #[test]
-    fn healthy_backends_keep_their_weight_and_the_others_take_nothing() {
+    fn only_healthy_backends_keep_their_weight() {
         assert_eq!(usable(&[(100, true), (50, false), (25, true)]), (vec![100, 0, 25], false));
         assert_eq!(usable(&[(100, true), (50, true)]), (vec![100, 50], false));
     }
 
     #[test]
-    fn when_no_backend_is_healthy_all_are_used_and_it_is_said() {
+    fn fails_open_when_no_backend_is_healthy() {
         assert_eq!(usable(&[(100, false), (50, false)]), (vec![100, 50], true));
-        // One healthy backend is enough to close again.
+        // One healthy backend is enough to stop failing open.
         assert_eq!(usable(&[(100, false), (50, true)]), (vec![0, 50], false));
     }
 
     #[test]
-    fn a_drained_backend_takes_nothing_even_when_it_alone_is_healthy() {
+    fn drained_backend_is_unused_even_if_only_it_is_healthy() {
         assert_eq!(usable(&[(0, true), (50, true)]), (vec![0, 50], false));
         assert_eq!(usable(&[(0, true), (50, false)]), (vec![0, 50], true));
         assert_eq!(usable(&[(0, false), (50, false)]), (vec![0, 50], true));
     }
 
     #[test]
-    fn a_service_that_is_drained_whole_takes_nothing_and_does_not_fail_open() {
+    fn fully_drained_service_does_not_fail_open() {
         assert_eq!(usable(&[(0, true), (0, false)]), (vec![0, 0], false));
         assert_eq!(usable(&[]), (vec![], false));
     }

@@ -1,4 +1,5 @@
-//! Lines as systemd's journal wants them: it has the time by itself, and takes the priority from the line's begin (sd-daemon(3)).
+//! The log format for the systemd journal, which adds its own timestamps and reads a priority prefix on each line
+//! (sd-daemon(3)).
 
 use std::fmt;
 use std::os::fd::AsFd;
@@ -9,23 +10,24 @@ use tracing_subscriber::fmt::format::{Format, Full, Writer};
 use tracing_subscriber::fmt::{FmtContext, FormatEvent, FormatFields};
 use tracing_subscriber::registry::LookupSpan;
 
-/// Whether what is written to `stream` goes to the journal: it names the device and inode that it gave a service (systemd.exec(5)).
-pub(super) fn reads(stream: impl AsFd) -> bool {
+/// Returns true if `stream` is connected to the journal. systemd puts that stream's device and inode in
+/// `JOURNAL_STREAM` (systemd.exec(5)).
+pub(super) fn is_journal(stream: impl AsFd) -> bool {
     let named = std::env::var("JOURNAL_STREAM").unwrap_or_default();
     let own = stream.as_fd().try_clone_to_owned().and_then(|file| std::fs::File::from(file).metadata());
     own.is_ok_and(|own| named == format!("{}:{}", own.dev(), own.ino()))
 }
 
 /// Writes lines for the journal.
-pub(super) struct ForJournal(Format<Full, ()>);
+pub(super) struct JournalFormat(Format<Full, ()>);
 
-impl Default for ForJournal {
+impl Default for JournalFormat {
     fn default() -> Self {
         Self(Format::default().without_time().with_level(false).with_ansi(false))
     }
 }
 
-impl<S, N> FormatEvent<S, N> for ForJournal
+impl<S, N> FormatEvent<S, N> for JournalFormat
 where
     S: Subscriber + for<'a> LookupSpan<'a>,
     N: for<'a> FormatFields<'a> + 'static,
@@ -36,7 +38,7 @@ where
         mut writer: Writer<'_>,
         event: &Event<'_>,
     ) -> fmt::Result {
-        // As in syslog (RFC 5424 §6.2.1).
+        // Syslog severities (RFC 5424 §6.2.1).
         let priority = match *event.metadata().level() {
             Level::ERROR => 3,
             Level::WARN => 4,
@@ -55,21 +57,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_line_for_the_journal_begins_with_its_priority_and_has_no_time() {
+    fn journal_line_has_priority_prefix_and_no_timestamp() {
         let mut file = tempfile::tempfile().expect("a file");
         let own = file.try_clone().expect("a file");
         let subscriber = tracing_subscriber::fmt()
             .with_writer(move || own.try_clone().expect("a file"))
-            .event_format(ForJournal::default())
+            .event_format(JournalFormat::default())
             .finish();
         tracing::subscriber::with_default(subscriber, || {
             tracing::warn!(target: "phalanx", "a backend is gone");
             tracing::info!(target: "phalanx", member = 2, "is here");
         });
         let mut text = String::new();
-        file.rewind().expect("the begin");
+        file.rewind().expect("rewind");
         file.read_to_string(&mut text).expect("text");
         assert_eq!(text, "<4>phalanx: a backend is gone\n<6>phalanx: is here member=2\n");
-        assert!(!reads(&file), "no journal has given us this file");
+        assert!(!is_journal(&file), "this file is not a journal stream");
     }
 }

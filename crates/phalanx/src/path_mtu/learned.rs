@@ -1,4 +1,4 @@
-//! What routers have said of the paths to members and backends, for as long as it counts.
+//! Caches the path MTUs to members and backends that routers have reported.
 
 use std::collections::HashMap;
 use std::net::IpAddr;
@@ -6,10 +6,10 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-/// A path may have become wider again after this long, and is tried with what the interface takes (RFC 1191 §6.3, RFC 8201 §5.3).
+/// A reported MTU expires after this time, and the interface's MTU is tried again (RFC 1191 §6.3, RFC 8201 §5.3).
 pub const KEPT: Duration = Duration::from_secs(600);
 
-/// The path MTUs in force, shared by who learns them and who resolves next hops.
+/// The current path MTUs, shared between the ICMP listener and the next-hop resolver.
 #[derive(Debug, Default)]
 pub struct PathMtus {
     learned: Mutex<HashMap<IpAddr, Learned>>,
@@ -23,7 +23,8 @@ struct Learned {
 }
 
 impl PathMtus {
-    /// Packets to `destination` may have `mtu` bytes; whether that is news. A path is never made wider so: that only time does.
+    /// Records that the path to `destination` carries at most `mtu` bytes. Returns true if that changes its MTU. A
+    /// report never raises an MTU; only expiry does.
     pub fn learn(&self, destination: IpAddr, mtu: u16, now: Instant) -> bool {
         let mut learned = self.lock();
         learned.retain(|_, path| path.until > now);
@@ -32,19 +33,19 @@ impl PathMtus {
             return false;
         }
         learned.insert(destination, Learned { mtu, until: now + KEPT });
-        let is_news = known != Some(mtu);
-        if is_news {
+        let changed = known != Some(mtu);
+        if changed {
             self.changes.fetch_add(1, Ordering::Relaxed);
         }
-        is_news
+        changed
     }
 
-    /// What routers have said of the path to `destination`, in bytes.
+    /// Returns the reported MTU of the path to `destination` in bytes, unless it has expired.
     pub fn to(&self, destination: IpAddr, now: Instant) -> Option<u16> {
         self.lock().get(&destination).filter(|path| path.until > now).map(|path| path.mtu)
     }
 
-    /// Grows whenever something was learned.
+    /// A counter that increases whenever a report changes a path's MTU.
     pub fn changes(&self) -> u64 {
         self.changes.load(Ordering::Relaxed)
     }
@@ -62,19 +63,19 @@ mod tests {
     const PATH: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(10, 0, 0, 7));
 
     #[test]
-    fn a_path_is_as_narrow_as_the_narrowest_message_of_the_last_ten_minutes() {
+    fn path_mtu_is_the_lowest_report_of_the_last_ten_minutes() {
         let paths = PathMtus::default();
         let start = Instant::now();
         assert_eq!(paths.to(PATH, start), None);
         assert!(paths.learn(PATH, 1400, start));
         assert!(paths.learn(PATH, 1300, start + Duration::from_secs(1)));
-        assert!(!paths.learn(PATH, 1400, start + Duration::from_secs(2)), "no message makes a path wider");
-        assert!(!paths.learn(PATH, 1300, start + Duration::from_secs(60)), "the same is no news");
+        assert!(!paths.learn(PATH, 1400, start + Duration::from_secs(2)), "a report must not raise the MTU");
+        assert!(!paths.learn(PATH, 1300, start + Duration::from_secs(60)), "an equal report is not a change");
         assert_eq!(paths.changes(), 2);
         let end = start + Duration::from_secs(60) + KEPT;
         assert_eq!(paths.to(PATH, end - Duration::from_secs(1)), Some(1300));
-        assert_eq!(paths.to(PATH, end), None, "it may be wider again");
-        assert!(paths.learn(PATH, 1400, end), "what is over does not count against what is new");
+        assert_eq!(paths.to(PATH, end), None, "the entry has expired");
+        assert!(paths.learn(PATH, 1400, end), "an expired entry does not block a higher MTU");
         assert_eq!(paths.to(IpAddr::V4(std::net::Ipv4Addr::LOCALHOST), end), None);
     }
 }

@@ -1,4 +1,4 @@
-//! `phalanx services --stats` and `--rate`: what a member forwards, as `ipvsadm` shows it.
+//! `phalanx services --stats` and `--rate`: a member's traffic counters, laid out like those of `ipvsadm`.
 
 use std::net::SocketAddr;
 
@@ -13,7 +13,7 @@ pub(crate) fn stats(answer: &Services) -> String {
     })
 }
 
-/// The rates of the last seconds.
+/// The rates over the last few seconds.
 pub(crate) fn rates(answer: &Services) -> String {
     table(answer, ["conns/s", "packets/s", "bytes/s"], |traffic| {
         [traffic.connections_per_second, traffic.packets_per_second, traffic.bytes_per_second]
@@ -23,7 +23,7 @@ pub(crate) fn rates(answer: &Services) -> String {
 
 /// A line for each service, and below it one for each of its backends.
 fn table(answer: &Services, heads: [&str; 3], numbers: impl Fn(&Traffic) -> [u64; 3]) -> String {
-    // A daemon before this program says nothing of it.
+    // An older daemon reports no traffic counters.
     let cells = |traffic: &Option<Traffic>| {
         traffic.as_ref().map_or(["?"; 3].map(str::to_owned), |t| numbers(t).map(short))
     };
@@ -41,7 +41,7 @@ fn table(answer: &Services, heads: [&str; 3], numbers: impl Fn(&Traffic) -> [u64
     columns(&rows)
 }
 
-/// A number of eight digits at the most, as `ipvsadm` has them without `--exact`: `123456789` is `123456K`.
+/// Abbreviates a number to at most eight digits, as `ipvsadm` does without `--exact`: `123456789` becomes `123456K`.
 fn short(mut number: u64) -> String {
     let mut unit = "";
     for next in ["K", "M", "G", "T"] {
@@ -77,7 +77,7 @@ mod tests {
     }
 
     #[test]
-    fn totals_stand_by_service_and_backend_and_are_short() {
+    fn totals_are_abbreviated_per_service_and_backend() {
         let expected = "\
 service  address           connections  packets   bytes
 web      tcp 192.0.2.1:80  12           1234567K  987654M

@@ -37,7 +37,7 @@ fn status(target: &Target) -> Arc<Mutex<BackendCheck>> {
 }
 
 #[tokio::test]
-async fn a_backend_that_dies_and_comes_back_makes_two_changes() {
+async fn backend_failure_and_recovery_are_each_reported() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     let alive = Arc::new(AtomicBool::new(true));
@@ -61,12 +61,12 @@ async fn a_backend_that_dies_and_comes_back_makes_two_changes() {
     let reports = Reports {
         status: Arc::clone(&status),
         changes: sender,
-        own: Arc::default(),
-        trouble: Trouble::default(),
+        local_errors: Arc::default(),
+        send_error: LastSendError::default(),
     };
     let task = tokio::spawn(run(target, health, reports, connect));
 
-    // While it lives nothing is reported.
+    // No change is reported while the backend is up.
     while lock(&status).good < 2 {
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
@@ -86,7 +86,7 @@ async fn a_backend_that_dies_and_comes_back_makes_two_changes() {
 }
 
 #[tokio::test]
-async fn a_good_check_shows_that_the_backend_lived_after_it_began_not_when_it_ended() {
+async fn last_success_time_is_the_start_of_the_check() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     let target = target(200, 1, 1);
@@ -102,9 +102,13 @@ async fn a_good_check_shows_that_the_backend_lived_after_it_began_not_when_it_en
             }
         }
     };
-    let (changes, _heard) = mpsc::unbounded_channel();
-    let reports =
-        Reports { status: Arc::clone(&status), changes, own: Arc::default(), trouble: Trouble::default() };
+    let (changes, _receiver) = mpsc::unbounded_channel();
+    let reports = Reports {
+        status: Arc::clone(&status),
+        changes,
+        local_errors: Arc::default(),
+        send_error: LastSendError::default(),
+    };
     let task = tokio::spawn(run(target, Health::healthy(1, 1), reports, connect));
     while lock(&status).good == 0 {
         tokio::time::sleep(Duration::from_millis(5)).await;
@@ -115,7 +119,7 @@ async fn a_good_check_shows_that_the_backend_lived_after_it_began_not_when_it_en
 }
 
 #[tokio::test]
-async fn a_driver_without_checks_opens_no_socket() {
+async fn driver_without_checks_opens_no_socket() {
     struct Nowhere;
     impl ProbeSender for Nowhere {
         fn send_probe(&self, _: BackendId, _: &[u8]) -> Result<(), phalanx_forwarder::SendError> {
@@ -130,7 +134,7 @@ async fn a_driver_without_checks_opens_no_socket() {
     let config = Config::parse("phalanx.toml".as_ref(), &text, &crate::config::tests::Machine).unwrap();
     let (changes, _) = mpsc::unbounded_channel();
     let driver = HealthDriver::start(&config, Arc::new(Nowhere), changes, Notices::default()).unwrap();
-    assert!(driver.hearing.is_empty());
+    assert!(driver.receivers.is_empty());
     assert_eq!(driver.statuses(), []);
 }
 
@@ -145,7 +149,7 @@ fn jitter_stays_within_a_tenth() {
 }
 
 #[tokio::test]
-async fn a_check_that_was_never_made_says_nothing_about_the_backend() {
+async fn local_error_does_not_change_backend_health() {
     let target = target(5, 1, 1);
     let status = status(&target);
     let (sender, mut changes) = mpsc::unbounded_channel();
@@ -161,8 +165,8 @@ async fn a_check_that_was_never_made_says_nothing_about_the_backend() {
     let reports = Reports {
         status: Arc::clone(&status),
         changes: sender,
-        own: Arc::new(OwnTrouble::new(notices.clone())),
-        trouble: Trouble::default(),
+        local_errors: Arc::new(LocalErrorReporter::new(notices.clone())),
+        send_error: LastSendError::default(),
     };
     let task = tokio::spawn(run(target, Health::healthy(1, 1), reports, connect));
     while notices.of(Weight::Warning).is_empty() {
@@ -171,14 +175,14 @@ async fn a_check_that_was_never_made_says_nothing_about_the_backend() {
     changes.try_recv().unwrap_err();
     assert!(lock(&status).healthy && lock(&status).bad == 0);
     assert!(notices.of(Weight::Warning)[0].contains("file descriptor"));
-    // The twin: the same once it is the backend that refuses.
+    // Negative control: a refusal by the backend does make it unhealthy.
     left.store(true, Ordering::Relaxed);
     assert!(!changes.recv().await.unwrap().healthy);
     task.abort();
 }
 
 #[test]
-fn checks_come_from_the_members_own_address_where_that_is_of_the_services_family() {
+fn check_source_is_member_address_when_families_match() {
     let backend = BackendId::new([127, 0, 0, 1].into(), phalanx_flow::Method::IpIp, 0);
     let service = "192.0.2.1:80".parse().unwrap();
     let member = "10.0.1.11".parse().unwrap();

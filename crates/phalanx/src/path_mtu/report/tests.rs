@@ -11,7 +11,7 @@ fn ip(text: &str) -> IpAddr {
     text.parse().unwrap()
 }
 
-/// Our address, a backend's, and another member's.
+/// The addresses of this member, a backend and another member.
 fn hosts(family: u8) -> [IpAddr; 3] {
     if family == 4 {
         ["10.0.0.1", "10.0.1.7", "10.0.0.2"].map(ip)
@@ -30,7 +30,8 @@ fn destinations(family: u8, method: Method) -> Destinations {
     }
 }
 
-/// What a router says of a full-size upload that we have sent: by `method` to a backend, or to the other member.
+/// Builds a router's ICMP error about a full-size packet that was sent to the backend by `method`, or handed off if
+/// that is `None`.
 fn message(family: u8, method: Option<Method>, mtu: u16) -> Vec<u8> {
     let mut client = vec![0; HEADROOM];
     let upload = PacketBuilder::ipv4([10, 9, 0, 1], [192, 0, 2, 1], 64).tcp(40_000, 80, 1, 1000).ack(1);
@@ -57,7 +58,7 @@ fn message(family: u8, method: Option<Method>, mtu: u16) -> Vec<u8> {
     let packet = parse(&frame, Link::Ip).unwrap();
     let router = if family == 4 { "10.0.0.254" } else { "fd00::fe" };
     too_big(&mut frame, &packet, mtu, octets(ip(router)).0, None).unwrap();
-    // Of IPv6 a raw socket gives no header.
+    // An IPv6 raw socket strips the IP header.
     frame.bytes()[if family == 4 { 0 } else { 40 }..].to_vec()
 }
 
@@ -66,15 +67,15 @@ fn read(family: u8, message: &[u8]) -> Option<TooBig> {
 }
 
 #[test]
-fn what_a_router_says_of_any_packet_of_ours_is_understood() {
+fn report_is_parsed_for_every_encapsulation() {
     for family in [4, 6] {
         let [local, backend, member] = hosts(family);
         for method in [Some(Method::IpIp), Some(Method::Gue), None] {
             let report = read(family, &message(family, method, 1400)).unwrap();
             let (destination, carried) = match method {
-                Some(Method::IpIp) => (backend, Carried::Packet),
-                Some(_) => (backend, Carried::Udp(5555)),
-                None => (member, Carried::Udp(HANDOFF_PORT)),
+                Some(Method::IpIp) => (backend, Payload::Packet),
+                Some(_) => (backend, Payload::Udp(5555)),
+                None => (member, Payload::Udp(HANDOFF_PORT)),
             };
             assert_eq!(report, TooBig { source: local, destination, carried, mtu: 1400 });
             let known = destinations(family, method.unwrap_or(Method::L2));
@@ -95,7 +96,7 @@ fn report_about_a_tunnel_of_the_other_family_must_quote_its_source() {
 }
 
 #[test]
-fn a_quote_that_is_as_short_as_allowed_is_enough() {
+fn minimal_quote_is_sufficient() {
     let mut message = message(4, Some(Method::Gue), 1400);
     message.truncate(20 + 8 + 20 + 8);
     message[2..4].copy_from_slice(&56_u16.to_be_bytes());
@@ -106,45 +107,45 @@ fn a_quote_that_is_as_short_as_allowed_is_enough() {
 }
 
 #[test]
-fn what_cannot_be_about_a_packet_of_ours_is_ignored() {
+fn report_about_a_foreign_packet_is_ignored() {
     for family in [4, 6] {
         let [local, backend, member] = hosts(family);
         let report = read(family, &message(family, Some(Method::Gue), 1400)).unwrap();
         let known = destinations(family, Method::Gue);
-        assert!(report.is_of(local, HANDOFF_PORT, &known), "the twin");
+        assert!(report.is_of(local, HANDOFF_PORT, &known), "control: the unmodified report matches");
         let others = [
             TooBig { source: member, ..report },
             TooBig { destination: member, ..report },
             TooBig { destination: ip("198.51.100.1"), ..report },
-            TooBig { carried: Carried::Packet, ..report },
-            TooBig { carried: Carried::Udp(53), ..report },
+            TooBig { carried: Payload::Packet, ..report },
+            TooBig { carried: Payload::Udp(53), ..report },
         ];
         for other in others {
             assert!(!other.is_of(local, HANDOFF_PORT, &known), "{other:?}");
         }
-        // By `l2` the client's own packets go there, and none of ours.
+        // With `l2` the member forwards the client's packets, and sends none of its own.
         assert!(!report.is_of(local, HANDOFF_PORT, &destinations(family, Method::L2)));
         assert_eq!(report.destination, backend);
-        // The quoted packet fits what is claimed to be too small for it.
+        // The quoted packet does not exceed the reported MTU.
         assert_eq!(read(family, &message(family, Some(Method::Gue), 1500)), None);
     }
 }
 
 #[test]
-fn no_message_makes_packets_as_small_as_it_likes() {
+fn reported_mtu_has_a_lower_bound() {
     let mtu = |family, mtu| read(family, &message(family, Some(Method::IpIp), mtu)).map(|report| report.mtu);
     assert_eq!(mtu(4, 552), Some(552));
     assert_eq!(mtu(4, 68), Some(552));
     assert_eq!(mtu(6, 1280), Some(1280));
     assert_eq!(mtu(6, 1279), None, "RFC 8201 §4");
-    // An old router says nothing: the next usual MTU below the packet's length.
+    // An old router reports 0, which selects the next plateau below the packet's length.
     assert_eq!(mtu(4, 0), Some(1006));
 }
 
 #[test]
 fn damaged_and_other_messages_are_ignored() {
     let good = message(4, Some(Method::IpIp), 1400);
-    assert!(TooBig::read_v4(&good).is_some(), "the twin");
+    assert!(TooBig::read_v4(&good).is_some(), "control: the intact message parses");
     let mut damaged = good.clone();
     damaged[27] ^= 1;
     assert_eq!(TooBig::read_v4(&damaged), None, "its checksum is wrong");

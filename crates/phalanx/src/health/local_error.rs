@@ -1,4 +1,4 @@
-//! What keeps this member from checking, and is no backend's fault.
+//! Detects and reports local errors that prevent health checks and say nothing about the backend.
 
 use std::io;
 use std::sync::Mutex;
@@ -7,25 +7,26 @@ use std::time::{Duration, Instant};
 use super::lock;
 use crate::daemon::notices::{Notices, Weight};
 
-/// The notice goes when nothing was in the way for so long: some checks may succeed all the while.
-const CALM: Duration = Duration::from_secs(30);
+/// The notice is cleared after this long without a local error. One success is not enough, because some checks may
+/// succeed throughout.
+const QUIET_PERIOD: Duration = Duration::from_secs(30);
 
 const TOPIC: &str = "health checks";
 
-/// Says it in one notice, however many checks meet it.
+/// Reports local errors in a single notice, however many checks they affect.
 #[derive(Debug, Default)]
-pub(super) struct OwnTrouble {
+pub(super) struct LocalErrorReporter {
     notices: Notices,
     last: Mutex<Option<Instant>>,
 }
 
-impl OwnTrouble {
+impl LocalErrorReporter {
     pub(super) fn new(notices: Notices) -> Self {
         Self { notices, last: Mutex::default() }
     }
 
-    /// A check could not be made.
-    pub(super) fn met(&self, now: Instant, cause: &str) {
+    /// Records that a local error prevented a check.
+    pub(super) fn record_error(&self, now: Instant, cause: &str) {
         *lock(&self.last) = Some(now);
         let sentence = format!(
             "this member cannot make all of its health checks, and backends keep the health that they had: {cause}"
@@ -33,17 +34,17 @@ impl OwnTrouble {
         self.notices.set(TOPIC, Weight::Warning, &sentence);
     }
 
-    /// A check was made.
-    pub(super) fn passed(&self, now: Instant) {
+    /// Records that a check ran, whatever its result.
+    pub(super) fn record_check(&self, now: Instant) {
         let mut last = lock(&self.last);
-        if last.is_some_and(|last| now.duration_since(last) >= CALM) {
+        if last.is_some_and(|last| now.duration_since(last) >= QUIET_PERIOD) {
             *last = None;
             self.notices.clear(TOPIC);
         }
     }
 }
 
-/// What this host lacks, in words, if that is why a connection could not be begun.
+/// Describes `error` if it is caused by this host, and returns `None` if the backend or the network may be at fault.
 pub(super) fn cause(error: &io::Error) -> Option<String> {
     let cause = match error.raw_os_error() {
         Some(libc::EMFILE | libc::ENFILE) => {
@@ -69,20 +70,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_notice_stands_until_nothing_was_in_the_way_for_a_while() {
+    fn notice_is_cleared_after_a_quiet_period() {
         let notices = Notices::default();
-        let own = OwnTrouble::new(notices.clone());
+        let local_errors = LocalErrorReporter::new(notices.clone());
         let start = Instant::now();
-        own.passed(start);
-        own.met(start, "no ports");
-        own.passed(start + CALM / 2);
+        local_errors.record_check(start);
+        local_errors.record_error(start, "no ports");
+        local_errors.record_check(start + QUIET_PERIOD / 2);
         assert!(notices.of(Weight::Warning)[0].ends_with("had: no ports"));
-        own.passed(start + CALM);
+        local_errors.record_check(start + QUIET_PERIOD);
         assert_eq!(notices.of(Weight::Warning), [""; 0]);
     }
 
     #[test]
-    fn what_the_host_lacks_is_told_from_what_the_backend_does() {
+    fn local_errors_are_distinguished_from_backend_errors() {
         for ours in [libc::EMFILE, libc::ENFILE, libc::EPERM, libc::EADDRNOTAVAIL, libc::ENOBUFS] {
             assert!(cause(&io::Error::from_raw_os_error(ours)).is_some(), "{ours}");
         }

@@ -1,30 +1,31 @@
-//! What was probably meant by a field that does not exist where it stands.
+//! Suggests corrections for unknown and misplaced fields.
 
 use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::LazyLock;
 
 use super::build::build_with_known;
-use super::environment::Nowhere;
+use super::environment::EmptyEnvironment;
 use super::values::nearest;
 
-/// All fields and sections that exist, as `section.field`: what the reader asks for when every section is there.
+/// All valid fields and sections, as `section.field`. They are collected by reading a document that has every section.
 static KNOWN: LazyLock<BTreeSet<String>> = LazyLock::new(|| {
     let all = "[[service]]\n[service.health]\n[[service.backend]]";
-    build_with_known(Path::new(""), all, &Nowhere).1.known
+    build_with_known(Path::new(""), all, &EmptyEnvironment).1.known
 });
 
-/// Sections of which there may be several.
-const SEVERAL: [&str; 2] = ["service", "service.backend"];
+/// The sections that may be repeated.
+const REPEATABLE: [&str; 2] = ["service", "service.backend"];
 
-/// The head of a section as it is written.
+/// Formats a section's header.
 fn head(section: &str) -> String {
-    if SEVERAL.contains(&section) { format!("[[{section}]]") } else { format!("[{section}]") }
+    if REPEATABLE.contains(&section) { format!("[[{section}]]") } else { format!("[{section}]") }
 }
 
-/// What to do about `name`, which stands in `section` (empty: above all sections) and is none of the fields `asked` there.
+/// Suggests a fix for the unknown field `name` in `section`, which is empty at the top level. `asked` lists the
+/// section's valid fields.
 pub(super) fn advice(section: &str, name: &str, asked: &BTreeSet<&'static str>) -> String {
-    // Above all sections everything that is known is a section.
+    // Every valid key at the top level is a section.
     let written = |field: &str| if section.is_empty() { head(field) } else { field.to_owned() };
     let own = nearest(name, asked.iter().copied());
     if let Some(own) = own
@@ -47,28 +48,31 @@ pub(super) fn advice(section: &str, name: &str, asked: &BTreeSet<&'static str>) 
     format!("remove it, or use one of {}", known.join(", "))
 }
 
-/// Where a field or section of this name belongs.
+/// If `name` is valid in another section, returns advice to move it there.
 fn elsewhere(section: &str, name: &str) -> Option<String> {
-    let homes = KNOWN.iter().filter_map(|known| known.rsplit_once('.').filter(|(_, field)| *field == name));
-    let homes: Vec<&str> = homes.map(|(home, _)| home).collect();
-    let full = |home: &str| format!("{home}.{name}");
-    if let Some(home) =
-        homes.iter().find(|home| KNOWN.iter().any(|known| known.starts_with(&(full(home) + "."))))
+    let sections =
+        KNOWN.iter().filter_map(|known| known.rsplit_once('.').filter(|(_, field)| *field == name));
+    let sections: Vec<&str> = sections.map(|(parent, _)| parent).collect();
+    let full = |parent: &str| format!("{parent}.{name}");
+    if let Some(parent) =
+        sections.iter().find(|parent| KNOWN.iter().any(|known| known.starts_with(&(full(parent) + "."))))
     {
-        return Some(format!("write {}, below its {}", head(&full(home)), head(home)));
+        return Some(format!("write {}, below its {}", head(&full(parent)), head(parent)));
     }
-    // A field belongs to the last head above it, so one of the service that stands after a backend is taken for the backend's.
-    if let Some(home) =
-        homes.iter().find(|home| section.strip_prefix(**home).is_some_and(|rest| rest.starts_with('.')))
+    // A field belongs to the last header above it, so a service's field that follows a backend is read as the
+    // backend's.
+    if let Some(parent) = sections
+        .iter()
+        .find(|parent| section.strip_prefix(**parent).is_some_and(|rest| rest.starts_with('.')))
     {
-        let (outer, inner) = (head(home), head(section));
+        let (outer, inner) = (head(parent), head(section));
         return Some(format!("{name} belongs to {outer}: write it there, above the first {inner}"));
     }
-    let heads: Vec<String> = homes.iter().map(|home| head(home)).collect();
+    let heads: Vec<String> = sections.iter().map(|parent| head(parent)).collect();
     (!heads.is_empty()).then(|| format!("{name} belongs to {}: write it there", heads.join(" or ")))
 }
 
-/// Whether the field is a whole number.
+/// Returns true if the field takes an integer.
 pub(super) fn is_number(field: &str) -> bool {
     let others = [
         "weight",
@@ -89,7 +93,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_field_in_the_wrong_place_is_sent_to_its_own() {
+    fn misplaced_field_is_directed_to_its_section() {
         let asked = |fields: &[&'static str]| fields.iter().copied().collect::<BTreeSet<_>>();
         let backend = asked(&["address", "weight", "drain"]);
         for (section, name, words) in [
@@ -105,8 +109,8 @@ mod tests {
             ("service.backend", "fragmnet", "fragment belongs to [[service]]"),
             ("service.backend", "zzz", "remove it, or use one of address, drain, weight"),
         ] {
-            let said = advice(section, name, &backend);
-            assert!(said.contains(words), "{name}: {said}");
+            let message = advice(section, name, &backend);
+            assert!(message.contains(words), "{name}: {message}");
         }
         let root = asked(&["member", "cluster", "forwarder", "admin", "log", "service"]);
         for (name, words) in [
@@ -116,13 +120,13 @@ mod tests {
             ("interfaces", "interfaces belongs to [forwarder]"),
             ("Member", "write [member]"),
         ] {
-            let said = advice("", name, &root);
-            assert!(said.contains(words), "{name}: {said}");
+            let message = advice("", name, &root);
+            assert!(message.contains(words), "{name}: {message}");
         }
     }
 
     #[test]
-    fn every_number_is_a_field() {
+    fn numeric_fields_are_known_fields() {
         for field in ["weight", "max_flows", "rise"] {
             assert!(is_number(field) && KNOWN.iter().any(|known| known.ends_with(&format!(".{field}"))));
         }

@@ -1,8 +1,8 @@
-//! What a file says against itself and against the machine it is read on: addresses that would cut a host off, and ways on which packets
-//! would go round or be lost.
+//! Checks a configuration's addresses against each other and against the host's routes. It finds addresses that would
+//! cut a host off the network, and paths on which packets would loop or be lost.
 //!
-//! What can never work is a mistake. What depends on the machine's routes and settings, which may be others the next moment, is a
-//! warning: a member must be able to start before its network is whole.
+//! A setting that can never work is an error. One that depends on the host's current routes and settings is a warning,
+//! because a member must be able to start before its network is fully up.
 
 use std::cell::RefCell;
 use std::collections::{HashMap, HashSet};
@@ -11,30 +11,30 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use phalanx_flow::Method;
 use phalanx_netlink::RouteKind;
 
-use super::build::NOWHERE;
-use super::environment::{Environment, Network, Way};
+use super::build::INVALID_ADDRESS;
+use super::environment::{Environment, Network, RouteInfo};
 use super::error::ConfigErrorKind as Kind;
 use super::reader::{At, Section};
 use super::{BackendConfig, ServiceConfig};
 use crate::source_address::{self, NoSource};
 
-/// The member and its machine.
-pub(super) struct Site<'a> {
+/// The member's addresses and its host's routes, against which services and backends are checked.
+pub(super) struct HostChecks<'a> {
     member: Option<IpAddr>,
-    /// Addresses of the other members, as far as the seeds name them.
+    /// The addresses of the seeds.
     others: Vec<IpAddr>,
-    /// The machine's network, if it is the member's machine.
+    /// The host's routes, if this is the member's host.
     network: Option<&'a dyn Network>,
-    /// Whether this machine is known to be another one.
-    is_elsewhere: bool,
-    /// Whether the forwarder is the one in the kernel.
+    /// True if this host lacks `member.address`, so the file is probably meant for another host.
+    is_other_host: bool,
+    /// True if the XDP forwarder is configured.
     pub(super) is_xdp: bool,
     /// Every backend with its line.
     backends: RefCell<Vec<(IpAddr, usize)>>,
 }
 
-impl<'a> Site<'a> {
-    /// Looks at the member's own address.
+impl<'a> HostChecks<'a> {
+    /// Warns if the member's address is not local to this host.
     pub(super) fn new(
         section: &Section<'_, '_>,
         member: Option<&At<IpAddr>>,
@@ -42,11 +42,11 @@ impl<'a> Site<'a> {
         environment: &'a dyn Environment,
     ) -> Self {
         let mut network = environment.network();
-        let mut is_elsewhere = false;
+        let mut is_other_host = false;
         if let (Some(member), Some(asked)) = (member, network)
-            && asked.way(member.value).is_none_or(|way| way.kind != RouteKind::Local)
+            && asked.route_to(member.value).is_none_or(|route| route.kind != RouteKind::Local)
         {
-            (network, is_elsewhere) = (None, true);
+            (network, is_other_host) = (None, true);
             let message = format!(
                 "{} is not an address of this machine: add it to an interface or correct the field; if the file \
                  is for another machine, check it there too, since interfaces and routes are that machine's",
@@ -58,27 +58,27 @@ impl<'a> Site<'a> {
             member: member.map(|at| at.value),
             others,
             network,
-            is_elsewhere,
+            is_other_host,
             is_xdp: false,
             backends: RefCell::default(),
         }
     }
 
-    /// Whether everything is on one machine, to try it out.
+    /// Returns true for a single-host trial setup on loopback addresses.
     fn is_on_loopback(&self) -> bool {
         self.member.is_some_and(|member| member.is_loopback())
     }
 
-    /// Says that an interface is missing: a mistake, unless the file is for another machine.
+    /// Reports a missing interface: as an error, or as a warning if the file is meant for another host.
     pub(super) fn no_interface(&self, section: &Section<'_, '_>, line: usize, message: String) {
-        if self.is_elsewhere {
+        if self.is_other_host {
             section.warn(line, "interfaces", message);
         } else {
             section.fail(line, "interfaces", Kind::Environment, message);
         }
     }
 
-    /// Looks at an interface to take packets from.
+    /// Checks an entry of `forwarder.interfaces`.
     pub(super) fn interface(&self, section: &Section<'_, '_>, name: &str, line: usize) {
         if name == "lo" {
             let message = "lo carries only what this machine sends to itself: name the interface on which the \
@@ -87,13 +87,13 @@ impl<'a> Site<'a> {
         }
     }
 
-    /// Looks at a service's address.
+    /// Checks that a VIP does not take over the address of a member's host.
     pub(super) fn service(&self, section: &Section<'_, '_>, address: &At<IpAddr>) {
         let At { value: address, line } = *address;
-        let speaks_from = || {
+        let default_source_interface = || {
             let network = self.network?;
-            let way = network.way(source_address::outside(address))?;
-            (way.source == Some(address)).then_some(way.interface)
+            let route = network.route_to(source_address::outside(address))?;
+            (route.source == Some(address)).then_some(route.interface)
         };
         if address.is_loopback() {
             let message =
@@ -111,14 +111,14 @@ impl<'a> Site<'a> {
                  this would cut that machine off, SSH included; give the service an address of its own"
             );
             section.fail(line, "address", Kind::Conflict, message);
-        } else if let Some(interface) = speaks_from() {
+        } else if let Some(interface) = default_source_interface() {
             let message = format!(
                 "{address} is the address by which this machine itself speaks on {interface}, and a member takes \
                  every packet to a service's address: this would cut the machine off, SSH included; give the \
                  service an address of its own"
             );
             section.fail(line, "address", Kind::Conflict, message);
-        } else if let Some(interface) = self.speaks_to_neighbours(address) {
+        } else if let Some(interface) = self.on_link_source_interface(address) {
             let message = format!(
                 "this machine has {address} on {interface}, and what it serves there itself, like SSH, cannot be \
                  reached while the member runs: every packet to it goes to the backends"
@@ -127,19 +127,19 @@ impl<'a> Site<'a> {
         }
     }
 
-    /// The interface on which this machine speaks from `address`, if there is one. An address that a host only holds, as routing daemons
-    /// do it, is the source of nothing.
-    fn speaks_to_neighbours(&self, address: IpAddr) -> Option<String> {
+    /// Returns the interface on which this host uses `address` as its source address, if any. An address that the host
+    /// merely holds, as for a routing daemon, is never selected as a source.
+    fn on_link_source_interface(&self, address: IpAddr) -> Option<String> {
         let neighbour = match address {
             IpAddr::V4(v4) => IpAddr::V4(Ipv4Addr::from(u32::from(v4) ^ 1)),
             IpAddr::V6(v6) => IpAddr::V6(Ipv6Addr::from(u128::from(v6) ^ 1)),
         };
-        let way = self.network?.way(neighbour)?;
-        (way.kind == RouteKind::Unicast && way.gateway.is_none() && way.source == Some(address))
-            .then_some(way.interface)
+        let route = self.network?.route_to(neighbour)?;
+        (route.kind == RouteKind::Unicast && route.gateway.is_none() && route.source == Some(address))
+            .then_some(route.interface)
     }
 
-    /// Looks at the backend of a service that stands in this line.
+    /// Checks that the member can reach a backend, which is given with its line number.
     pub(super) fn backend(
         &self,
         section: &Section<'_, '_>,
@@ -148,7 +148,7 @@ impl<'a> Site<'a> {
     ) {
         const FIELD: &str = "backend.address";
         let (address, line) = (backend.address, *line);
-        if address == NOWHERE {
+        if address == INVALID_ADDRESS {
             return;
         }
         self.backends.borrow_mut().push((address, line));
@@ -168,7 +168,7 @@ impl<'a> Site<'a> {
         }
         let Some(network) = self.network else { return };
         if method == Some(Method::L2)
-            && let Some(message) = segment(address, network.way(address))
+            && let Some(message) = segment(address, network.route_to(address))
         {
             section.warn(line, FIELD, message);
         }
@@ -177,8 +177,8 @@ impl<'a> Site<'a> {
         }
     }
 
-    /// Looks for backends that are services themselves, once all are known.
-    pub(super) fn circles(&self, root: &Section<'_, '_>, services: &[ServiceConfig]) {
+    /// Warns about backends whose address is a VIP, which would create a loop. Call it after all services are read.
+    pub(super) fn check_loops(&self, root: &Section<'_, '_>, services: &[ServiceConfig]) {
         let names: HashMap<IpAddr, &str> =
             services.iter().map(|service| (service.address, service.name.as_str())).collect();
         for (address, line) in self.backends.borrow().iter() {
@@ -207,9 +207,9 @@ impl<'a> Site<'a> {
             let backends = || service.backends.iter().map(|backend| backend.address);
             let needs_source = |to: &IpAddr| service.method != Method::L2 && to.is_ipv4() != member.is_ipv4();
             for backend in backends().filter(needs_source).filter(|backend| seen.insert(*backend)) {
-                let source = match network.way(backend) {
-                    Some(Way { kind: RouteKind::Local, .. }) => continue,
-                    Some(Way { kind: RouteKind::Unicast, source, .. }) => {
+                let source = match network.route_to(backend) {
+                    Some(RouteInfo { kind: RouteKind::Local, .. }) => continue,
+                    Some(RouteInfo { kind: RouteKind::Unicast, source, .. }) => {
                         source_address::for_tunnel(source, |source| vips.contains(source))
                     }
                     _ => Err(NoSource::NoRoute),
@@ -219,7 +219,7 @@ impl<'a> Site<'a> {
                 }
             }
             let is_unchecked = |backend: &IpAddr| {
-                let route_source = |to| network.way(to)?.source;
+                let route_source = |to| network.route_to(to)?.source;
                 source_address::for_health_check(member, service.address, *backend, route_source).is_none()
             };
             if service.health.is_some()
@@ -235,14 +235,14 @@ impl<'a> Site<'a> {
         }
     }
 
-    /// What is in the way of a backend that is a member, this one or another.
+    /// Returns a warning if the backend is on a member's host and the forwarding method cannot reach it there.
     fn member_as_backend(
         &self,
         network: &dyn Network,
         backend: IpAddr,
         method: Option<Method>,
     ) -> Option<String> {
-        let is_own = network.way(backend).is_some_and(|way| way.kind == RouteKind::Local);
+        let is_own = network.route_to(backend).is_some_and(|route| route.kind == RouteKind::Local);
         if !is_own && !self.others.contains(&backend) {
             return None;
         }
@@ -255,11 +255,11 @@ impl<'a> Site<'a> {
     }
 }
 
-/// Why a frame cannot be readdressed to a backend.
-fn segment(backend: IpAddr, way: Option<Way>) -> Option<String> {
-    match way {
-        Some(Way { kind: RouteKind::Local, .. }) => None,
-        Some(Way { kind: RouteKind::Unicast, gateway, .. }) => gateway.map(|gateway| {
+/// Returns a warning if a backend is not on-link, which method `l2` requires.
+fn segment(backend: IpAddr, route: Option<RouteInfo>) -> Option<String> {
+    match route {
+        Some(RouteInfo { kind: RouteKind::Local, .. }) => None,
+        Some(RouteInfo { kind: RouteKind::Unicast, gateway, .. }) => gateway.map(|gateway| {
             format!(
                 "method \"l2\" reaches backends on the member's own segments only, and the way to {backend} leads by \
                  the router {gateway}: correct the address, or use method \"ipip\" or \"gue\""
@@ -278,7 +278,8 @@ mod tests {
     use super::*;
     use crate::keys::{ClusterKey, KeyFileError};
 
-    /// A host 10.0.1.11 on eth0, whose default route leaves by 10.0.1.1, and eth1 with backends. For its IPv6 routes see `way`.
+    /// A host with 10.0.1.11 on eth0, a default route via 10.0.1.1, and backends on eth1. For its IPv6 routes see
+    /// `route`.
     struct Host;
 
     impl Environment for Host {
@@ -296,7 +297,7 @@ mod tests {
     }
 
     impl Network for Host {
-        fn way(&self, destination: IpAddr) -> Option<Way> {
+        fn route_to(&self, destination: IpAddr) -> Option<RouteInfo> {
             let text = destination.to_string();
             if destination.is_ipv6() {
                 let source = match text.as_str() {
@@ -306,7 +307,7 @@ mod tests {
                     _ => return None,
                 };
                 let (interface, kind) = ("eth0".to_owned(), RouteKind::Unicast);
-                return Some(Way { interface, gateway: None, source: source.parse().ok(), kind });
+                return Some(RouteInfo { interface, gateway: None, source: source.parse().ok(), kind });
             }
             let (interface, gateway, kind) = match text.as_str() {
                 "10.0.1.11" | "10.0.2.11" | "127.0.0.1" => ("lo", None, RouteKind::Local),
@@ -316,7 +317,7 @@ mod tests {
                 _ => ("eth0", Some("10.0.1.1".parse().unwrap()), RouteKind::Unicast),
             };
             let source = if interface == "eth1" { "10.0.2.11" } else { "10.0.1.11" };
-            Some(Way { interface: interface.to_owned(), gateway, source: source.parse().ok(), kind })
+            Some(RouteInfo { interface: interface.to_owned(), gateway, source: source.parse().ok(), kind })
         }
     }
 
@@ -329,7 +330,7 @@ mod tests {
         Config::parse(Path::new("x.toml"), &text, &Host)
     }
 
-    /// What is warned about, one after the other.
+    /// Returns the warnings, one per line.
     fn warned(changes: &[(&str, &str)]) -> String {
         let config = read(changes).unwrap_or_else(|errors| panic!("{changes:?}: {errors:?}"));
         config.warnings.iter().map(|warning| format!("{warning:#}")).collect::<Vec<_>>().join("\n")
@@ -342,59 +343,69 @@ mod tests {
     }
 
     #[test]
-    fn a_plain_site_gives_no_warning() {
+    fn simple_setup_has_no_warnings() {
         assert_eq!(warned(&[]), "");
     }
 
     #[test]
-    fn a_service_on_a_machines_own_address_is_refused() {
+    fn vip_on_a_host_address_is_rejected() {
         for own in ["10.0.1.11", "::ffff:10.0.1.11"] {
-            let said = refused(&[("192.0.2.1", own)]);
-            assert!(said.contains("10.0.1.11 is also member.address") && said.contains("SSH"), "{said}");
+            let reported = refused(&[("192.0.2.1", own)]);
+            assert!(
+                reported.contains("10.0.1.11 is also member.address") && reported.contains("SSH"),
+                "{reported}"
+            );
         }
-        // The member speaks to the others from another address than to the rest of the world.
-        let said = refused(&[("10.0.1.11", "10.0.2.11"), ("192.0.2.1", "10.0.1.11")]);
+        // The VIP is the source address of the default route, but not `member.address`.
+        let reported = refused(&[("10.0.1.11", "10.0.2.11"), ("192.0.2.1", "10.0.1.11")]);
         assert!(
-            said.contains("10.0.1.11 is the address by which this machine itself speaks on eth0"),
-            "{said}"
+            reported.contains("10.0.1.11 is the address by which this machine itself speaks on eth0"),
+            "{reported}"
         );
-        // On another segment it may be an address that the machine only holds for the cluster.
-        let said = warned(&[("192.0.2.1", "10.0.2.11")]);
-        assert!(said.contains("this machine has 10.0.2.11 on eth1") && said.contains("SSH"), "{said}");
-        let said = refused(&[("id = 1", "id = 1\nseeds = [\"10.0.1.12\"]"), ("192.0.2.1", "10.0.1.12")]);
-        assert!(said.contains("10.0.1.12 is also a member"), "{said}");
+        // On another segment the host may hold the address only for the cluster, so this is a warning.
+        let reported = warned(&[("192.0.2.1", "10.0.2.11")]);
+        assert!(
+            reported.contains("this machine has 10.0.2.11 on eth1") && reported.contains("SSH"),
+            "{reported}"
+        );
+        let reported = refused(&[("id = 1", "id = 1\nseeds = [\"10.0.1.12\"]"), ("192.0.2.1", "10.0.1.12")]);
+        assert!(reported.contains("10.0.1.12 is also a member"), "{reported}");
         assert!(refused(&[("192.0.2.1", "127.0.0.1")]).contains("no client reaches it"));
     }
 
     #[test]
-    fn a_loopback_address_is_refused_unless_all_is_on_one_machine() {
-        let said = refused(&[("10.0.2.21", "127.0.0.1")]);
+    fn loopback_address_is_rejected_except_on_a_single_host() {
+        let reported = refused(&[("10.0.2.21", "127.0.0.1")]);
         assert!(
-            said.contains("service.backend.address: 127.0.0.1") && said.contains("(10.0.1.11, if"),
-            "{said}"
+            reported.contains("service.backend.address: 127.0.0.1") && reported.contains("(10.0.1.11, if"),
+            "{reported}"
         );
-        let said = refused(&[("10.0.1.11", "127.0.0.1"), ("id = 1", "id = 1\nseeds = [\"10.0.1.12\"]")]);
-        assert!(said.contains("member.address: 127.0.0.1") && said.contains("10.0.1.12"), "{said}");
-        let said = warned(&[("10.0.1.11", "127.0.0.1"), ("10.0.2.21", "127.0.0.1"), ("eth0", "lo")]);
-        assert_eq!(said.matches("warning").count(), 3, "{said}");
-        assert!(said.contains("forwarder.interfaces: lo carries only"), "{said}");
+        let reported = refused(&[("10.0.1.11", "127.0.0.1"), ("id = 1", "id = 1\nseeds = [\"10.0.1.12\"]")]);
+        assert!(
+            reported.contains("member.address: 127.0.0.1") && reported.contains("10.0.1.12"),
+            "{reported}"
+        );
+        let reported = warned(&[("10.0.1.11", "127.0.0.1"), ("10.0.2.21", "127.0.0.1"), ("eth0", "lo")]);
+        assert_eq!(reported.matches("warning").count(), 3, "{reported}");
+        assert!(reported.contains("forwarder.interfaces: lo carries only"), "{reported}");
     }
 
     #[test]
-    fn an_l2_backend_must_be_on_a_segment_of_the_member() {
+    fn l2_backend_must_be_on_link() {
         let l2 = ("\"ipip\"", "\"l2\"");
-        let said = warned(&[l2, ("10.0.2.21", "10.0.3.21")]);
+        let reported = warned(&[l2, ("10.0.2.21", "10.0.3.21")]);
         assert!(
-            said.contains(":16: warning: service.backend.address") && said.contains("router 10.0.1.1"),
-            "{said}"
+            reported.contains(":16: warning: service.backend.address")
+                && reported.contains("router 10.0.1.1"),
+            "{reported}"
         );
         assert!(warned(&[l2, ("10.0.2.21", "10.0.9.9")]).contains("no way to 10.0.9.9"));
         assert_eq!(warned(&[l2]), "");
-        assert_eq!(warned(&[("10.0.2.21", "10.0.3.21")]), "", "a tunnel goes by any router");
+        assert_eq!(warned(&[("10.0.2.21", "10.0.3.21")]), "", "a tunnel may cross routers");
     }
 
     #[test]
-    fn a_member_may_be_a_backend_where_its_machine_lets_it() {
+    fn member_can_be_a_backend_except_with_xdp_and_l2() {
         let own = ("10.0.2.21", "10.0.1.11");
         assert_eq!(warned(&[own]), "");
 
@@ -433,28 +444,30 @@ mod tests {
     }
 
     #[test]
-    fn a_backend_that_is_another_service_is_named() {
+    fn backend_on_another_vip_is_a_warning() {
         let more = "\n[[service]]\nname = \"b\"\naddress = \"192.0.2.2\"\nport = 80\nmethod = \"ipip\"\n\
                     [[service.backend]]\naddress = \"192.0.2.1\"";
-        let said = warned(&[("\"10.0.2.21\"", &format!("\"10.0.2.21\"{more}"))]);
+        let reported = warned(&[("\"10.0.2.21\"", &format!("\"10.0.2.21\"{more}"))]);
         assert!(
-            said.contains(":23: warning: service.backend.address: 192.0.2.1 is the address of service web"),
-            "{said}"
+            reported
+                .contains(":23: warning: service.backend.address: 192.0.2.1 is the address of service web"),
+            "{reported}"
         );
-        assert_eq!(said.lines().count(), 1);
+        assert_eq!(reported.lines().count(), 1);
     }
 
     #[test]
-    fn a_link_local_address_of_a_member_is_refused() {
+    fn link_local_member_address_is_rejected() {
         assert!(refused(&[("10.0.1.11", "fe80::1")]).contains("link-local"));
     }
 
     #[test]
-    fn a_file_for_another_machine_is_said_to_be_one() {
-        let said = warned(&[("10.0.1.11", "10.0.1.99"), ("\"ipip\"", "\"l2\""), ("10.0.2.21", "10.0.3.21")]);
+    fn file_for_another_host_gives_one_warning() {
+        let reported =
+            warned(&[("10.0.1.11", "10.0.1.99"), ("\"ipip\"", "\"l2\""), ("10.0.2.21", "10.0.3.21")]);
         assert!(
-            said.contains("10.0.1.99 is not an address of this machine") && said.lines().count() == 1,
-            "{said}"
+            reported.contains("10.0.1.99 is not an address of this machine") && reported.lines().count() == 1,
+            "{reported}"
         );
     }
 }

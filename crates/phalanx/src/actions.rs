@@ -1,4 +1,4 @@
-//! `phalanx drain`, `undrain`, `weight` and `leave`: orders to the local daemon, over its Unix socket.
+//! `phalanx drain`, `undrain`, `weight` and `leave`: commands that the local daemon receives over its Unix socket.
 
 use std::io::ErrorKind;
 use std::net::Ipv4Addr;
@@ -12,40 +12,41 @@ use serde::Serialize;
 
 use crate::config::{ADMIN_SOCKET, shown};
 use crate::http;
-use crate::output::{complain, print};
+use crate::output::{print, print_error};
 
-/// An action is carried out, and all members are told, within this time.
+/// The daemon applies an action and notifies all members within this time.
 const TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A member that hands millions of connections over takes its time; its supervisor's patience ends before.
-const LEAVES_WITHIN: Duration = Duration::from_secs(3600);
+/// The timeout of `leave --wait`. Handing over millions of connections is slow, and the supervisor's stop timeout
+/// expires first.
+const LEAVE_TIMEOUT: Duration = Duration::from_secs(3600);
 
-/// How often a leave that is waited for is looked at.
-const LOOK_EVERY: Duration = Duration::from_millis(500);
+/// How often `leave --wait` polls the daemon for progress.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Whom to tell, and how to print what was done.
+/// Options that select the daemon and the output format.
 #[derive(Clone, Debug, clap::Args)]
 pub struct Daemon {
-    /// The daemon's Unix socket (admin.socket).
+    /// Path of the daemon's Unix socket (admin.socket).
     #[arg(long, value_name = "PATH", default_value = ADMIN_SOCKET, env = "PHALANX_SOCKET")]
     pub socket: PathBuf,
-    /// Print the API's JSON.
+    /// Print the API response as JSON.
     #[arg(long)]
     pub json: bool,
 }
 
-/// A backend or a member, as a user names it.
+/// The backend or member that a command applies to.
 #[derive(Clone, Debug, clap::Args)]
 pub struct Subject {
-    /// The backend's address, after the name of its service if it is a backend of several.
+    /// The backend's address. If it belongs to several services, give the service name first.
     #[arg(value_name = "BACKEND", num_args = 1..=2, required_unless_present = "member", conflicts_with = "member")]
     pub backend: Vec<String>,
-    /// A member instead, by its id or its IPv4 address.
+    /// Apply the command to a member instead, given by its ID or IPv4 address.
     #[arg(long, value_name = "ID", value_parser = member)]
     pub member: Option<u32>,
 }
 
-/// An id as the configuration has it: a number, or an IPv4 address that stands for one.
+/// Parses a member ID as the configuration does: a number, or an IPv4 address that stands for one.
 fn member(text: &str) -> Result<u32, String> {
     let number = text.parse().ok().or_else(|| text.parse().ok().map(Ipv4Addr::to_bits));
     number.ok_or_else(|| "give the member's id, as `phalanx members` shows it".to_owned())
@@ -60,61 +61,61 @@ impl Subject {
     }
 }
 
-/// Who sits at the keyboard: for others to read, and no proof.
+/// The name of the user who runs the command. It is shown to other operators and is not authenticated.
 fn author() -> String {
     let names = ["SUDO_USER", "USER", "LOGNAME"].into_iter().filter_map(|name| std::env::var(name).ok());
     names.into_iter().find(|name| !name.is_empty()).unwrap_or_default()
 }
 
-/// What `phalanx drain` is told.
+/// The arguments of `phalanx drain`.
 #[derive(Clone, Debug, clap::Args)]
 pub struct Drain {
-    /// What to drain.
+    /// The backend or member to drain.
     #[command(flatten)]
     pub subject: Subject,
-    /// Reset the connections that a backend still has after this time, like 30m.
+    /// Reset the backend's remaining connections after this time, for example 30m.
     #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration)]
     pub deadline: Option<Duration>,
-    /// How long, and whether at all.
+    /// The expiry, `--force` and the daemon's socket.
     #[command(flatten)]
     pub bounds: Bounds,
 }
 
-/// What `phalanx undrain` is told.
+/// The arguments of `phalanx undrain`.
 #[derive(Clone, Debug, clap::Args)]
 pub struct Undrain {
-    /// What the files shall count for again.
+    /// The backend or member whose override is cleared.
     #[command(flatten)]
     pub subject: Subject,
-    /// Whom to tell.
+    /// The daemon's socket and the output format.
     #[command(flatten)]
     pub daemon: Daemon,
 }
 
-/// What `phalanx weight` is told.
+/// The arguments of `phalanx weight`.
 #[derive(Clone, Debug, clap::Args)]
 pub struct Weight {
-    /// The weight: its share relative to the others'. 0 is a drain.
+    /// The new weight, relative to the other backends or members. 0 drains it.
     #[arg(value_name = "WEIGHT")]
     pub weight: u32,
-    /// Whose it is.
+    /// The backend or member whose weight is set.
     #[command(flatten)]
     pub subject: Subject,
-    /// How long, and whether at all.
+    /// The expiry, `--force` and the daemon's socket.
     #[command(flatten)]
     pub bounds: Bounds,
 }
 
-/// What `drain` and `weight` have in common.
+/// The options that `drain` and `weight` share.
 #[derive(Clone, Debug, clap::Args)]
 pub struct Bounds {
-    /// Have the files count again after this time, like 2h.
+    /// Clear the override after this time, for example 2h.
     #[arg(long = "for", value_name = "TIME", value_parser = humantime::parse_duration)]
     pub lasts: Option<Duration>,
-    /// Also where nobody is left to take new connections.
+    /// Proceed even if no other backend or member is left to take new connections.
     #[arg(long)]
     pub force: bool,
-    /// Whom to tell.
+    /// The daemon's socket and the output format.
     #[command(flatten)]
     pub daemon: Daemon,
 }
@@ -125,7 +126,7 @@ pub(crate) fn drain(Drain { subject, deadline, bounds }: Drain) -> anyhow::Resul
     set("/v1/drain", &order, &bounds.daemon)
 }
 
-/// Gives the files their say back.
+/// Clears an override, so that the configuration files apply again.
 pub(crate) fn undrain(Undrain { subject, daemon }: Undrain) -> anyhow::Result<ExitCode> {
     set("/v1/undrain", &subject.order(), &daemon)
 }
@@ -147,73 +148,73 @@ fn millis(time: Duration) -> u64 {
 
 fn set(path: &str, order: &Order, daemon: &Daemon) -> anyhow::Result<ExitCode> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    say(&runtime.block_on(give(&daemon.socket, path, order, TIMEOUT))?, daemon.json)
+    print_result(&runtime.block_on(post(&daemon.socket, path, order, TIMEOUT))?, daemon.json)
 }
 
-/// What `phalanx leave` is told.
+/// The arguments of `phalanx leave`.
 #[derive(Clone, Debug, clap::Args)]
 pub struct Leave {
-    /// Wait until the member has left, and say how many connections broke; status 1 if any did.
+    /// Wait until the member has left, and report how many connections broke. The exit status is 1 if any did.
     #[arg(long)]
     pub wait: bool,
-    /// Leave also where no other member can take over the connections.
+    /// Leave even if no other member can take over the connections.
     #[arg(long)]
     pub force: bool,
-    /// Whom to tell.
+    /// The daemon's socket and the output format.
     #[command(flatten)]
     pub daemon: Daemon,
 }
 
-/// Has the local member leave.
+/// Asks the local member to leave the cluster.
 pub(crate) fn leave(leave: &Leave) -> anyhow::Result<ExitCode> {
     let Leave { wait, force, daemon } = leave;
     let order = LeaveOrder { wait: *wait, force: *force };
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let done = runtime.block_on(async {
-        let order = give(&daemon.socket, "/v1/leave", &order, if *wait { LEAVES_WITHIN } else { TIMEOUT });
+        let order = post(&daemon.socket, "/v1/leave", &order, if *wait { LEAVE_TIMEOUT } else { TIMEOUT });
         if !wait {
             return order.await;
         }
         tokio::select! {
             done = order => done,
-            () = follow(&daemon.socket) => bail!("the progress ended before the leave"),
+            () = print_progress(&daemon.socket) => bail!("the progress ended before the leave"),
         }
     })?;
-    let printed = say(&done, daemon.json)?;
+    let printed = print_result(&done, daemon.json)?;
     Ok(if done.broken.is_some_and(|broken| broken > 0) { ExitCode::FAILURE } else { printed })
 }
 
-/// Prints what was done, and on stderr what the operator should know beside it.
-fn say(done: &Done, json: bool) -> anyhow::Result<ExitCode> {
+/// Prints the result of an action to stdout and its warnings to stderr.
+fn print_result(done: &Done, json: bool) -> anyhow::Result<ExitCode> {
     if json {
         return Ok(print(&format!("{}\n", serde_json::to_string_pretty(done)?)));
     }
     for warning in &done.warnings {
-        complain(&format!("warning: {warning}"));
+        print_error(&format!("warning: {warning}"));
     }
     Ok(print(&format!("{}\n", done.done)))
 }
 
-/// Says what the member still has to do, for ever, each sentence when it is new.
-async fn follow(socket: &Path) {
-    let mut said = Vec::new();
+/// Polls `/healthz` and prints each new reason why the member has not left yet. Never returns.
+async fn print_progress(socket: &Path) {
+    let mut reported = Vec::new();
     loop {
-        tokio::time::sleep(LOOK_EVERY).await;
-        // Whoever gives the order hears of what fails.
-        let Ok((_, body)) = http::ask_on(socket, "/healthz", None, TIMEOUT).await else { continue };
+        tokio::time::sleep(POLL_INTERVAL).await;
+        // Ignore errors here: the leave request itself reports them.
+        let Ok((_, body)) = http::request_unix(socket, "/healthz", None, TIMEOUT).await else { continue };
         let Ok(Health { reasons, .. }) = serde_json::from_slice(&body) else { continue };
-        for reason in reasons.iter().filter(|reason| !said.contains(*reason)) {
-            complain(reason);
+        for reason in reasons.iter().filter(|reason| !reported.contains(*reason)) {
+            print_error(reason);
         }
-        said = reasons;
+        reported = reasons;
     }
 }
 
-/// Gives an order to the daemon that listens on `socket`.
-async fn give(socket: &Path, path: &str, order: &impl Serialize, timeout: Duration) -> anyhow::Result<Done> {
+/// Posts a request to the daemon that listens on `socket`.
+async fn post(socket: &Path, path: &str, order: &impl Serialize, timeout: Duration) -> anyhow::Result<Done> {
     let body = serde_json::to_vec(order)?;
     let name = shown(&socket.to_string_lossy());
-    let (status, body) = http::ask_on(socket, path, Some(body), timeout).await.map_err(|error| {
+    let (status, body) = http::request_unix(socket, path, Some(body), timeout).await.map_err(|error| {
         let why = match error.kind() {
             ErrorKind::NotFound | ErrorKind::ConnectionRefused => {
                 "no daemon takes actions there: is it running, and is that its admin.socket (--socket)?"
@@ -225,8 +226,11 @@ async fn give(socket: &Path, path: &str, order: &impl Serialize, timeout: Durati
         anyhow!("{name}: {why}")
     })?;
     if status != 200 {
-        let said = serde_json::from_slice::<ErrorBody>(&body).map(|body| body.error);
-        bail!("{}", said.unwrap_or_else(|_| format!("{name} answers with status {status}: is it Phalanx?")));
+        let reported = serde_json::from_slice::<ErrorBody>(&body).map(|body| body.error);
+        bail!(
+            "{}",
+            reported.unwrap_or_else(|_| format!("{name} answers with status {status}: is it Phalanx?"))
+        );
     }
     serde_json::from_slice(&body)
         .with_context(|| format!("what {name} answers cannot be read: is it Phalanx of this version?"))
@@ -237,10 +241,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_socket_without_a_daemon_is_one_sentence_with_what_to_do() {
+    fn missing_daemon_gives_actionable_error() {
         let directory = tempfile::tempdir().expect("a directory");
         let daemon = Daemon { socket: directory.path().join("admin.sock"), json: false };
-        let error = leave(&Leave { wait: true, force: false, daemon }).expect_err("nobody is there");
+        let error = leave(&Leave { wait: true, force: false, daemon }).expect_err("no daemon listens");
         assert!(error.to_string().contains("is it running"), "{error:#}");
     }
 }

@@ -1,5 +1,5 @@
-//! Our part in a planned change: send ahead what the pending table moves, and say when that is done
-//! (docs/design/membership.md).
+//! This member's part in a planned change: transfer the records that the pending table moves, and report when that is
+//! done (docs/design/membership.md).
 //!
 //! ```text
 //!                 a view is pending: send                 all sent, or STUCK_AFTER without progress: report
@@ -9,94 +9,95 @@
 //!      └───────────────────────────────────────┴──┼────────────────────────────────────────┤
 //!                                                 └────────────────────────────────────────┘
 //! ```
-//! Who wishes the change and puts it in force is `phalanx_membership`'s business; here nobody waits for anybody.
+//! `phalanx_membership` handles the request for a change and its activation. This module never waits for another
+//! member.
 
 use std::time::{Duration, Instant};
 
 use phalanx_membership::Digest;
 
-/// Transfers that have not moved on for this long wait for a peer that cannot be reached, though gossip reaches it: the change must not
-/// wait with them. What they carry goes on being sent, and counts as unprotected once the change is in force. Longer than a lost
-/// connection needs to be found (6 s) and dialled again.
+/// A transfer that makes no progress for this long has a peer that gossip reaches but replication does not, and must
+/// not block the change. It continues, and its flows count as unprotected after the switch. The time is longer than it
+/// takes to detect a lost connection (6 s) and reconnect.
 pub const STUCK_AFTER: Duration = Duration::from_secs(10);
 
-/// See the module's picture.
+/// This member's progress in a planned change. The module documentation has the state diagram.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Phase {
     /// No change is planned.
     Idle,
-    /// Tables for the pending view are on their way.
+    /// Transfer tables for the pending view are being sent.
     Sending {
         /// The pending view.
         name: Digest,
-        /// Records acknowledged so far, and since when.
+        /// Records acknowledged so far.
         acked: usize,
-        /// When that was last news.
+        /// The time when `acked` last changed.
         since: Instant,
     },
-    /// We have said that we are ready for the pending view.
+    /// We have reported that we are ready for the pending view.
     Reported {
         /// The pending view.
         name: Digest,
     },
 }
 
-/// What happens to a [`Phase`].
+/// An input to [`Phase::after`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Happening {
-    /// The pending view has this name; `None`: no change is planned.
+pub enum Input {
+    /// The digest of the pending view, or `None` if no change is planned.
     Pending(Option<Digest>),
-    /// Time passes, and the transfers stand like this.
+    /// The periodic report on the transfers.
     Progress {
-        /// None is under way.
+        /// No transfer is in progress.
         done: bool,
-        /// Records acknowledged, over all that are.
+        /// Records acknowledged, summed over the transfers in progress.
         acked: usize,
     },
 }
 
-/// What follows.
+/// The action that a phase transition requires.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Consequence {
-    /// Nothing.
+pub enum Action {
+    /// No action.
     Nothing,
-    /// Say that we are ready for this pending view.
+    /// Report that we are ready for this pending view.
     Report(Digest),
-    /// The same, though transfers are stuck.
+    /// Report that we are ready for this pending view, although transfers are stuck.
     ReportStuck(Digest),
 }
 
 impl Phase {
-    /// The next phase, and what follows. The only place where phases change.
-    pub fn after(self, now: Instant, happening: Happening) -> (Self, Consequence) {
-        match (self, happening) {
-            (Self::Sending { name, .. } | Self::Reported { name }, Happening::Pending(Some(same)))
+    /// Returns the next phase and the required action. All phase transitions are in this function.
+    pub fn after(self, now: Instant, input: Input) -> (Self, Action) {
+        match (self, input) {
+            (Self::Sending { name, .. } | Self::Reported { name }, Input::Pending(Some(same)))
                 if name == same =>
             {
-                (self, Consequence::Nothing)
+                (self, Action::Nothing)
             }
-            (_, Happening::Pending(Some(name))) => {
-                (Self::Sending { name, acked: 0, since: now }, Consequence::Nothing)
+            (_, Input::Pending(Some(name))) => {
+                (Self::Sending { name, acked: 0, since: now }, Action::Nothing)
             }
-            (_, Happening::Pending(None)) => (Self::Idle, Consequence::Nothing),
-            (Self::Sending { name, .. }, Happening::Progress { done: true, .. }) => {
-                (Self::Reported { name }, Consequence::Report(name))
+            (_, Input::Pending(None)) => (Self::Idle, Action::Nothing),
+            (Self::Sending { name, .. }, Input::Progress { done: true, .. }) => {
+                (Self::Reported { name }, Action::Report(name))
             }
-            (Self::Sending { name, acked, .. }, Happening::Progress { acked: more, .. }) if more != acked => {
-                (Self::Sending { name, acked: more, since: now }, Consequence::Nothing)
+            (Self::Sending { name, acked, .. }, Input::Progress { acked: more, .. }) if more != acked => {
+                (Self::Sending { name, acked: more, since: now }, Action::Nothing)
             }
-            (Self::Sending { name, since, .. }, Happening::Progress { .. })
+            (Self::Sending { name, since, .. }, Input::Progress { .. })
                 if now.saturating_duration_since(since) >= STUCK_AFTER =>
             {
-                (Self::Reported { name }, Consequence::ReportStuck(name))
+                (Self::Reported { name }, Action::ReportStuck(name))
             }
-            (Self::Idle | Self::Sending { .. } | Self::Reported { .. }, Happening::Progress { .. }) => {
-                (self, Consequence::Nothing)
+            (Self::Idle | Self::Sending { .. } | Self::Reported { .. }, Input::Progress { .. }) => {
+                (self, Action::Nothing)
             }
         }
     }
 
-    /// Whether we have sent all that the pending table moves.
+    /// Whether we have reported that we are ready for the pending view.
     pub fn is_reported(self) -> bool {
         matches!(self, Self::Reported { .. })
     }
@@ -108,23 +109,23 @@ mod tests {
 
     #[expect(
         clippy::disallowed_methods,
-        reason = "an Instant cannot be made otherwise; only differences count"
+        reason = "there is no other way to get an Instant; only differences matter"
     )]
     fn start() -> Instant {
         Instant::now()
     }
 
     #[test]
-    fn every_happening_in_every_phase_leads_where_the_picture_says() {
+    fn every_transition_matches_the_diagram() {
         let now = start();
         let (one, two) = (Digest(1), Digest(2));
         let sending = |name, acked, since| Phase::Sending { name, acked, since };
         let reported = |name| Phase::Reported { name };
         let fresh = sending(one, 5, now);
         let old = sending(one, 5, now - STUCK_AFTER);
-        let pending = Happening::Pending;
-        let progress = |done, acked| Happening::Progress { done, acked };
-        let nothing = Consequence::Nothing;
+        let pending = Input::Pending;
+        let progress = |done, acked| Input::Progress { done, acked };
+        let nothing = Action::Nothing;
         let table = [
             (Phase::Idle, pending(None), Phase::Idle, nothing),
             (Phase::Idle, pending(Some(one)), sending(one, 0, now), nothing),
@@ -133,20 +134,20 @@ mod tests {
             (fresh, pending(None), Phase::Idle, nothing),
             (fresh, pending(Some(one)), fresh, nothing),
             (fresh, pending(Some(two)), sending(two, 0, now), nothing),
-            (fresh, progress(true, 5), reported(one), Consequence::Report(one)),
+            (fresh, progress(true, 5), reported(one), Action::Report(one)),
             (fresh, progress(false, 6), sending(one, 6, now), nothing),
             (fresh, progress(false, 5), fresh, nothing),
             (old, progress(false, 6), sending(one, 6, now), nothing),
-            (old, progress(false, 5), reported(one), Consequence::ReportStuck(one)),
-            (old, progress(true, 5), reported(one), Consequence::Report(one)),
+            (old, progress(false, 5), reported(one), Action::ReportStuck(one)),
+            (old, progress(true, 5), reported(one), Action::Report(one)),
             (reported(one), pending(None), Phase::Idle, nothing),
             (reported(one), pending(Some(one)), reported(one), nothing),
             (reported(one), pending(Some(two)), sending(two, 0, now), nothing),
             (reported(one), progress(true, 5), reported(one), nothing),
             (reported(one), progress(false, 9), reported(one), nothing),
         ];
-        for (from, happening, to, consequence) in table {
-            assert_eq!(from.after(now, happening), (to, consequence), "{happening:?} in {from:?}");
+        for (from, input, to, action) in table {
+            assert_eq!(from.after(now, input), (to, action), "{input:?} in {from:?}");
         }
     }
 }

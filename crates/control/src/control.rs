@@ -1,4 +1,4 @@
-//! The one place where views, flows and backends meet.
+//! [`Control`], the state machine that connects membership views, flow records and backends.
 
 use std::collections::{BTreeSet, HashMap, VecDeque};
 use std::sync::Arc;
@@ -11,157 +11,161 @@ use phalanx_forwarder::{Forwarder, InstallError, RowSet, STALE_AFTER};
 use phalanx_membership::{Digest, KeyRing, MemberState, MemberView, View};
 use phalanx_replication::{Event as ReplicationEvent, PeerError, Policy, Ranking, Replicator, ViewInput};
 
-use crate::change::{Consequence, Happening, Phase};
-use crate::lost::Traffic;
+use crate::change::{Action, Input, Phase};
+use crate::partition_guard::Traffic;
 use crate::planner::{Destinations, Planner, Service, TableChange};
 
-mod aftermath;
-mod cached;
-mod due;
-mod every;
+mod backend_gc;
+mod cache_recovery;
+mod flow_events;
 mod flows;
-mod former;
+mod handover;
+mod interval;
 mod leave;
-mod left_behind;
+mod preallocation;
 mod repair;
-mod room;
-mod strays;
+mod stale;
 mod switch;
-mod telling;
+mod timers;
+mod udp_eviction;
 
-use aftermath::Aftermath;
-use cached::Kept;
-use every::Every;
-pub use former::doubt_all;
+use cache_recovery::CacheSnapshot;
+use handover::HandoverTimers;
+use interval::Interval;
 use leave::Leave;
+use preallocation::Preallocation;
 use repair::Repair;
 pub use repair::{REPAIR_EVERY, RepairCounters};
-use room::RoomToJoin;
+pub use stale::doubt_all;
 
-/// Events taken at once, so that a burst does not keep views and frames waiting.
-const EVENTS_AT_ONCE: usize = 16_384;
+/// Maximum number of forwarder events per call, so that a burst does not delay views and frames.
+const EVENT_BATCH: usize = 16_384;
 
-/// How long a driver waits until it asks for due work again: while flows come and go, which is for how long a flow is unprotected at least; and
-/// when none has for a while, since each time costs the same. The first flow after that waits longer, and is one.
-const BUSY_REST: Duration = Duration::from_millis(2);
-const IDLE_REST: Duration = Duration::from_millis(50);
+/// The driver's polling intervals. While flows open and close it polls every `BUSY_POLL_INTERVAL`, which is also the minimum
+/// time that a flow stays unprotected. After `BUSY_FOR` without flow activity it polls every `IDLE_POLL_INTERVAL` to save CPU,
+/// which delays only the first flow after the pause.
+const BUSY_POLL_INTERVAL: Duration = Duration::from_millis(2);
+const IDLE_POLL_INTERVAL: Duration = Duration::from_millis(50);
 const BUSY_FOR: Duration = Duration::from_millis(200);
 
-/// How often the forwarder's counters are looked at: whether it had to leave out events, and whether packets come.
+/// Interval for reading the forwarder's counters, which show lost events and whether packets arrive.
 const COUNTERS_EVERY: Duration = Duration::from_millis(250);
 
-/// How often flows that nobody would ever protect are told again, and how many at once. A peer that refuses them for want of room is
-/// asked no more often than this.
-const TELL_AGAIN_EVERY: Duration = Duration::from_secs(5);
-const TOLD_AGAIN_AT_ONCE: usize = 4096;
+/// Interval and batch size for retransmitting stalled flows. They limit the retries to a peer whose table is full.
+const RETRANSMIT_EVERY: Duration = Duration::from_secs(5);
+const RETRANSMIT_BATCH: usize = 4096;
 
-/// Who is asked for its due work later than this did not run meanwhile, and what others sent is still to be heard. Drivers ask many times a
-/// second.
-const STOOD_STILL: Duration = Duration::from_secs(2);
+/// Drivers poll many times per second. After a gap this long, the process was paused and has not yet received what its
+/// peers sent.
+const PAUSE_THRESHOLD: Duration = Duration::from_secs(2);
 
-/// What does not change while a member runs.
+/// Settings that are fixed while a member runs.
 #[derive(Clone, Copy, Debug)]
 pub struct Settings {
-    /// Our name.
+    /// This member's id.
     pub local: MemberId,
-    /// We have a cache of all associations (`cache = "all"`).
+    /// This member caches all flows (`cache = "all"`).
     pub cache: bool,
-    /// What the cache has of a departed member's flows is flushed once it was offered to the new owners (claim 20, \[750\]).
+    /// Flush a departed member's flows from the cache once they were offered to the new owners (claim 20, \[750\]).
     pub flush_on_leave: bool,
-    /// When a new flow is told to its backup.
+    /// The point at which a new flow is replicated to its backup.
     pub policy: Policy,
-    /// `false` is the lab's `--no-replication` twin.
+    /// `false` disables replication, for the lab's `--no-replication` negative control.
     pub replication: bool,
 }
 
-/// What a driver does or says when asked by [`Control::poll_event`].
+/// A notification from [`Control::poll_event`], which the driver acts on or logs.
 #[derive(Debug)]
 pub enum Event {
-    /// A plan is in force: these are to be resolved.
+    /// A plan was installed. The driver must resolve the next hops of these destinations.
     Installed(Destinations),
-    /// The forwarder refused a plan; the one before goes on.
+    /// The forwarder refused a plan, and keeps the previous one.
     NotInstalled(InstallError),
-    /// The view cannot be ranked; what was in force goes on.
+    /// The view cannot be ranked, so the current table stays.
     Unranked(RankingError),
-    /// Another view: who owns what may have changed.
+    /// The view has changed, and row ownership may have too.
     ViewChanged,
-    /// Where members stand in the plan, for hand-off echoes.
+    /// Each member's slot in the plan, for hand-off echoes.
     Slots(HashMap<MemberId, MemberSlot>),
-    /// So many records go to other members because of a change.
+    /// A change transfers this many records to other members.
     Planned(usize),
-    /// There is room for what the others will send us: the membership may ask to join.
+    /// The flow table has memory for the expected transfers, so the membership layer may request to join.
     RoomMade,
-    /// All that the pending view of this name moves has been sent: the membership is to report it.
+    /// All transfers for this pending view are done. The membership layer must report that.
     ReadyFor(Digest),
-    /// The same, though these members do not acknowledge what they are sent.
+    /// The membership layer must report readiness for this pending view, although these members do not acknowledge
+    /// their transfers.
     StuckFor(Digest, Vec<MemberId>),
-    /// The replicator has something to say.
+    /// An event of the replicator.
     Replication(ReplicationEvent),
-    /// Too much waited for a peer; it gets a table of so many records instead.
+    /// The queue for a peer overflowed, so the peer gets a transfer table of this many records instead.
     Refilled(MemberId, usize),
-    /// The forwarder had to leave out events, or an earlier process has not worked them off; so many flows were found by a scan.
+    /// The forwarder lost events, or an earlier process did not handle them. A scan found this many unprotected flows.
     Missed(usize),
-    /// Half of the members or more were lost, and perhaps it is we who are cut off: whether they are asked for flows that nobody here
-    /// knows.
+    /// At least half of the members were lost, so this member may be the partitioned one. `true` while it hands unknown
+    /// flows to the lost members.
     Doubting(bool),
-    /// The handover window is closed, and so many entries of former rows are gone.
+    /// The handover has ended, and this many records of lost rows were dropped.
     WindowClosed(usize),
-    /// What we held is handed over: the membership may say farewell.
+    /// This member's records are handed over, so the membership layer may announce its departure.
     ReadyToLeave,
 }
 
 /// The control plane of one member, sans-io.
 ///
-/// **Inputs**: [`handle_view`](Self::handle_view), [`handle_connected`](Self::handle_connected),
-/// [`handle_disconnected`](Self::handle_disconnected) and [`handle_data`](Self::handle_data) as they come;
-/// [`handle_timeout`](Self::handle_timeout) whenever [`rest`](Self::rest) is over, because it takes the forwarder's events; `now` never goes back.
-/// **Outputs**, after every input until each returns `None`: [`poll_message`](Self::poll_message), then
-/// [`poll_event`](Self::poll_event).
-/// **Commands**: [`reconfigure`](Self::reconfigure), [`set_services`](Self::set_services), [`set_usable`](Self::set_usable), [`set_failed`](Self::set_failed), [`set_keys`](Self::set_keys),
-/// [`begin_leave`](Self::begin_leave).
+/// - **Inputs**: call [`handle_view`](Self::handle_view), [`handle_connected`](Self::handle_connected),
+///   [`handle_disconnected`](Self::handle_disconnected) and [`handle_data`](Self::handle_data) as events occur. Call
+///   [`handle_timeout`](Self::handle_timeout) after every [`rest`](Self::rest), because it polls the forwarder's
+///   events. `now` must be monotonic.
+/// - **Outputs**: after every input, call [`poll_message`](Self::poll_message) and then
+///   [`poll_event`](Self::poll_event) until each returns `None`.
+/// - **Commands**: [`reconfigure`](Self::reconfigure), [`set_services`](Self::set_services),
+///   [`set_usable`](Self::set_usable), [`set_failed`](Self::set_failed), [`set_keys`](Self::set_keys),
+///   [`begin_leave`](Self::begin_leave).
 pub struct Control {
     settings: Settings,
     planner: Planner,
     replicator: Replicator,
     forwarder: Arc<dyn Forwarder>,
     view: Arc<View>,
-    /// Our lists of backends, as the others know them, and since when.
+    /// The gossiped digest of our backend lists, and when it last changed.
     backends: (Digest, Option<Instant>),
     linger: Duration,
-    aftermath: Aftermath,
-    /// The others held us to be down as often, or we them.
+    handover: HandoverTimers,
+    /// Our last seen generation. It increases when the other members have declared us down, or we them.
     generation: u32,
     transferring: bool,
     change: Phase,
-    room: RoomToJoin,
+    preallocation: Preallocation,
     repair: Repair,
-    kept_cached: Option<Kept>,
+    cache_snapshot: Option<CacheSnapshot>,
     leave: Leave,
-    /// Until the first view: we go on with tables of an earlier process, which belong to this boot.
+    /// Set until the first view if we resumed the tables of an earlier process: the boot number that they belong to.
     resumed: Option<u64>,
-    /// What the forwarder saw while it had no daemon is still to be told.
-    to_tell_seen: bool,
+    /// The packets that the forwarder saw without a daemon have not been reported yet.
+    has_unreported_packets: bool,
     events_lost: u64,
     traffic: Traffic,
-    look_at_counters: Every,
-    /// When due work was last asked for.
+    counters_timer: Interval,
+    /// The time of the last [`Self::handle_timeout`].
     ran: Option<Instant>,
-    /// When flows last came or went.
+    /// The time of the last flow activity.
     busy: Option<Instant>,
-    tell_again: Every,
-    /// When flows are to be looked for whose backends the configuration has no more.
-    left_behind_at: Option<Instant>,
-    /// Until when the list of backends counts that only a lost member had.
+    retransmit_timer: Interval,
+    /// The time of the next scan for UDP flows whose backend was removed from the configuration.
+    eviction_scan_at: Option<Instant>,
+    /// A backend list that only a lost member had stays valid until this time.
     lost_list_until: Option<Instant>,
-    forget_backends: Every,
+    forget_backends: Interval,
     view_changes: u64,
-    /// Counts calls of [`Self::do_what_is_due`].
+    /// Counts calls of [`Self::run_timers`].
     turn: usize,
     events: VecDeque<Event>,
 }
 
 impl Control {
-    /// A member that has heard of nobody. The planner's plan should be the one in force.
+    /// Creates the control plane of a member that has no view yet. The forwarder should have the planner's plan
+    /// installed.
     pub fn new(
         settings: Settings,
         planner: Planner,
@@ -177,89 +181,92 @@ impl Control {
             view: Arc::default(),
             backends: (Digest::default(), None),
             linger,
-            aftermath: Aftermath::default(),
+            handover: HandoverTimers::default(),
             generation: 0,
             transferring: false,
             change: Phase::Idle,
-            room: RoomToJoin::default(),
+            preallocation: Preallocation::default(),
             repair: Repair::default(),
-            kept_cached: None,
+            cache_snapshot: None,
             leave: Leave::default(),
             resumed: None,
-            to_tell_seen: false,
+            has_unreported_packets: false,
             events_lost: 0,
             traffic: Traffic::default(),
-            look_at_counters: Every::default(),
+            counters_timer: Interval::default(),
             ran: None,
             busy: None,
-            tell_again: Every::default(),
-            left_behind_at: None,
+            retransmit_timer: Interval::default(),
+            eviction_scan_at: None,
             lost_list_until: None,
-            forget_backends: Every::default(),
+            forget_backends: Interval::default(),
             view_changes: 0,
             turn: 0,
             events: VecDeque::new(),
         }
     }
 
-    /// The same with a forwarder that has the flows of an earlier process, of boot `boot`, and a planner that was
-    /// [restored](crate::planner::Rows::restore): the first view is a change from there, not the first one. [`doubt_all`] comes first.
+    /// Resumes from an earlier process with the boot number `boot`. The forwarder has that process's flows and the
+    /// planner was [restored](crate::planner::Rows::restore), so the first view is treated as a change from that state.
+    /// Call [`doubt_all`] first.
     #[must_use]
     pub const fn resumed(mut self, boot: u64) -> Self {
         self.resumed = Some(boot);
         self
     }
 
-    /// The view in force.
+    /// The current view.
     pub const fn view(&self) -> &Arc<View> {
         &self.view
     }
 
-    /// What makes the plans.
+    /// The planner, which builds the forwarder's plans.
     pub const fn planner(&self) -> &Planner {
         &self.planner
     }
 
-    /// What tells the others.
+    /// The replicator, which exchanges records with peers.
     pub const fn replicator(&self) -> &Replicator {
         &self.replicator
     }
 
-    /// Whether entries that belong to nobody may still be here, to be swept.
+    /// Whether a sweep of orphaned records is scheduled.
     pub const fn is_sweeping(&self) -> bool {
-        self.aftermath.is_sweeping()
+        self.handover.is_sweeping()
     }
 
-    /// Whether the table before still counts.
+    /// Whether a handover is in progress, so that previous tables still apply.
     pub const fn window_open(&self) -> bool {
-        self.aftermath.window_open()
+        self.handover.window_open()
     }
 
-    /// How far we are with the planned change, if there is one.
+    /// This member's progress in the planned change, if there is one.
     pub const fn change(&self) -> Phase {
         self.change
     }
 
-    /// Views since the start that changed who owns what.
+    /// The number of views since startup that had a new digest or changed the row table.
     pub const fn view_changes(&self) -> u64 {
         self.view_changes
     }
 
     // Inputs.
 
-    /// Takes a view of the membership.
+    /// Applies a membership view.
     ///
-    /// Its steps have their order. What we may have missed is doubted by the tables before. The new plan is in force before the replicator knows
-    /// the view, so that nobody is told by tables that packets here do not follow yet. What the change moves is sent last, to whom the replicator
-    /// then knows.
+    /// The order of the steps matters:
+    /// 1. Records that may have missed updates are marked stale while the old tables still apply.
+    /// 2. The new plan is installed before the replicator gets the view, so that replication never runs ahead of
+    /// forwarding.
+    /// 3. The transfers start last, when the replicator knows their receivers.
     pub fn handle_view(&mut self, now: Instant, view: Arc<View>) {
         let digest_changed = view.digest != self.view.digest;
-        let complete = !self.transferring && self.everybody_switched();
+        let complete = !self.transferring && self.all_switched();
         let dropped = self.view.pending.is_some() && view.pending != self.view.pending;
         let planned_before = self.planner.rows.pending();
         let before = std::mem::replace(&mut self.view, Arc::clone(&view));
-        self.count_anew_if_unranked(&before);
-        self.note_lists(now, &before);
+        self.restart_idle_timers_if_unranked(&before);
+        self.note_backend_lists(now, &before);
         let suspected = before.suspects();
         let resumed = self.resumed.take();
         let own = view.get(self.settings.local);
@@ -269,13 +276,13 @@ impl Control {
             self.backends = (backends, Some(now));
         }
         if resumed.is_some_and(|boot| own.is_some_and(|own| own.boot != boot)) {
-            // The others know a later start of this member, which had not these flows.
+            // The cluster knows a later boot of this member, which did not have these flows.
             forget_flows(&*self.forwarder);
             if let Err(error) = self.planner.rows.forget() {
                 self.events.push_back(Event::Unranked(error));
             }
         }
-        let was_absent = self.doubt_if_back(now, resumed.is_some());
+        let was_absent = self.mark_stale_on_return(now, resumed.is_some());
         let tables = self.planner.rows.set_view(&view, complete);
         let (change, planned) =
             match tables.and_then(|change| Ok((change, self.planner.rows.set_pending(&view)?))) {
@@ -286,10 +293,10 @@ impl Control {
             self.note_absence(now);
         }
         if let Some(planned) = &planned {
-            // First, because it takes as long as the others take to plan what they send.
+            // Preallocate first, because it takes as long as the peers need to plan their transfers.
             self.make_room(&*planned.old, &*planned.new);
         }
-        self.make_room_to_join();
+        self.preallocate_to_join();
         if change.as_ref().is_some_and(|change| change.departed) {
             self.traffic.begin();
         }
@@ -312,7 +319,7 @@ impl Control {
         let slots =
             view.members.iter().map(|member| (member.id, self.planner.rows.slot_of(member.id))).collect();
         self.events.push_back(Event::Slots(slots));
-        self.show_view(now);
+        self.update_replicator_view(now);
         if let Some(change) = change {
             self.switch(now, &change, planned_before.as_deref());
         } else if dropped {
@@ -322,84 +329,87 @@ impl Control {
             self.send_ahead(now, &planned);
         }
         if resumed.is_some() {
-            // The earlier process may have died before it told anybody, or dropped what it held no more.
-            self.aftermath.note_strangers(now);
-            self.to_tell_seen = true;
-            self.find_missed(now);
+            // The earlier process may have died before it replicated its records, or before it dropped those of lost
+            // rows.
+            self.handover.defer_orphan_sweep(now);
+            self.has_unreported_packets = true;
+            self.replay_unprotected(now);
         }
-        self.tell_seen_if_due(now);
-        (self.change, _) = self.change.after(now, Happening::Pending(view.pending));
-        self.follow_up(now);
+        self.report_seen_if_due(now);
+        (self.change, _) = self.change.after(now, Input::Pending(view.pending));
+        self.drain_replicator_events(now);
         self.report_if_due(now);
     }
 
-    /// No member has answered this one for half of its lease, so that others may act for it.
+    /// Handles the loss of contact with all peers for half of the lease, after which they may take over this member's
+    /// rows.
     pub fn handle_unheard(&mut self, now: Instant) {
-        // Of two members the other one is rather lost.
+        // With two members, it is more likely that the other one is down.
         if self.view.members.len() > 2 {
-            self.doubt(now);
+            self.begin_stale_period(now);
         }
     }
 
-    /// A stream to `peer` is open.
+    /// Handles a new stream to `peer`.
     pub fn handle_connected(&mut self, now: Instant, peer: MemberId) {
         self.replicator.handle_connected(now, peer);
         self.replicator.tell_time(peer, self.forwarder.timestamp());
     }
 
-    /// The stream to `peer` is gone.
+    /// Handles the loss of the stream to `peer`.
     pub fn handle_disconnected(&mut self, now: Instant, peer: MemberId) {
         self.replicator.handle_disconnected(now, peer);
     }
 
-    /// Takes bytes of `peer`'s stream, cut anywhere. After an error, close the connection.
+    /// Handles bytes from a peer's stream, which may be split anywhere. After an error, close the connection.
     pub fn handle_data(&mut self, now: Instant, from: MemberId, bytes: &[u8]) -> Result<(), PeerError> {
         let (replicator, mut flows) = self.with_flows(now);
         let result = replicator.handle_data(now, &mut flows, from, bytes);
-        self.follow_up(now);
+        self.drain_replicator_events(now);
         result
     }
 
-    /// Takes the forwarder's events and does what is due.
+    /// Handles the forwarder's events and runs the timers.
     pub fn handle_timeout(&mut self, now: Instant) {
         let still = self.ran.replace(now).map(|ran| now.saturating_duration_since(ran)).unwrap_or_default();
-        if still >= STOOD_STILL {
-            self.stood_still(still);
+        if still >= PAUSE_THRESHOLD {
+            self.handle_pause(still);
         }
         if still >= STALE_AFTER {
-            self.doubt(now);
+            self.begin_stale_period(now);
         }
         self.take_events(now);
         if self.replicator.poll_timeout().is_some_and(|due| due <= now) {
             let (replicator, mut flows) = self.with_flows(now);
             replicator.handle_timeout(now, &mut flows);
         }
-        self.follow_up(now);
-        self.do_what_is_due(now);
+        self.drain_replicator_events(now);
+        self.run_timers(now);
     }
 
-    /// Time that we did not live through closes no window, and ends no doubt and no flow: what others did in it we are still to hear.
-    fn stood_still(&mut self, by: Duration) {
+    /// Extends all flows and handover timers by the length of a pause, because we have not yet received what peers did
+    /// during it.
+    fn handle_pause(&mut self, by: Duration) {
         let by_ms = u32::try_from(by.as_millis()).unwrap_or(u32::MAX);
         let mut flows = Vec::new();
         self.forwarder.visit(&RowSet::All, &mut |record| {
             flows.push((record.key, record.idle_ms.saturating_sub(by_ms)));
         });
         self.forwarder.touch(&flows);
-        self.aftermath.skip(by);
+        self.handover.skip(by);
         self.traffic.begin();
     }
 
-    /// How long [`Self::handle_timeout`] may wait, if nothing else comes.
+    /// The time until the next call of [`Self::handle_timeout`], unless another input arrives.
     pub fn rest(&self) -> Duration {
         let since = self.ran.zip(self.busy).map(|(ran, busy)| ran.saturating_duration_since(busy));
         let is_busy = since.is_some_and(|since| since < BUSY_FOR) || self.transferring;
-        if is_busy { BUSY_REST } else { IDLE_REST }
+        if is_busy { BUSY_POLL_INTERVAL } else { IDLE_POLL_INTERVAL }
     }
 
     // Commands.
 
-    /// Takes over the services of a configuration. [`Self::set_usable`] must follow.
+    /// Applies the services of a configuration. [`Self::set_usable`] must follow.
     pub fn set_services(&mut self, services: &[Service]) {
         self.planner.set_services(services);
         self.note_new_services();
@@ -427,7 +437,7 @@ impl Control {
 
     fn note_new_services(&mut self) {
         self.linger = longest_linger(&self.planner);
-        self.left_behind_at = self.ran;
+        self.eviction_scan_at = self.ran;
     }
 
     /// The system's clock was set: see [`Replicator::raise_clock`].
@@ -435,14 +445,14 @@ impl Control {
         self.replicator.raise_clock(now, wall_ms);
     }
 
-    /// Takes the cookies of hand-offs from the cluster keys.
+    /// Derives the hand-off cookies from the cluster keys.
     pub fn set_keys(&mut self, keys: &KeyRing) {
         self.planner.set_keys(keys);
         self.install();
     }
 
-    /// Makes these the backends that new flows go to, one list a service in their order; half-open flows in slots that change are
-    /// replicated first.
+    /// Sets the backends for new flows, with one list per service in configuration order. Half-open flows in remapped
+    /// slots are replicated first.
     pub fn set_usable(&mut self, now: Instant, usable: &[Vec<RankedBackend>]) {
         self.take_events(now);
         self.plan_usable(now, usable);
@@ -462,7 +472,7 @@ impl Control {
         if !half_open.is_empty() {
             for record in half_open {
                 let event = FlowEvent { at_once: true, ..FlowEvent::new(FlowEventKind::Changed, record) };
-                self.tell(now, event);
+                self.handle_flow_event(now, event);
             }
         }
         for (index, backends) in usable.iter().enumerate() {
@@ -475,8 +485,8 @@ impl Control {
         self.planner.set_usable_elsewhere(usable, now);
     }
 
-    /// Makes these the backends that have failed and whose flows are to leave them, one list a service in their order: those of TCP are
-    /// reset (`on_failure = "reset"`), datagrams go elsewhere.
+    /// Sets the failed backends whose flows are evicted, with one list per service in configuration order. TCP
+    /// connections are reset (`on_failure = "reset"`), and UDP flows move to another backend.
     pub fn set_failed(&mut self, failed: &[Vec<BackendId>]) {
         let mut changed = false;
         for (index, backends) in failed.iter().enumerate() {
@@ -489,29 +499,29 @@ impl Control {
 
     // Outputs.
 
-    /// The next frame for a peer. Do not ask while the peers' streams are full.
+    /// The next frame for a peer. Do not call this while the peers' streams are full.
     pub fn poll_message(&mut self, now: Instant) -> Option<(MemberId, Vec<u8>)> {
         let message = self.replicator.poll_message();
         if message.is_none() {
-            self.follow_up(now);
+            self.drain_replicator_events(now);
         }
         message
     }
 
-    /// What happened, for the driver to act on or to say.
+    /// The next event for the driver.
     pub fn poll_event(&mut self) -> Option<Event> {
         self.events.pop_front()
     }
 
     // Views and plans.
 
-    /// Puts the planner's plan in force.
+    /// Installs the planner's plan in the forwarder.
     fn install(&mut self) {
         flows::install(&*self.forwarder, &self.planner, &mut self.events);
     }
 
-    /// The replicator hears who holds what from now on.
-    fn show_view(&mut self, now: Instant) {
+    /// Passes the current view and tables to the replicator.
+    fn update_replicator_view(&mut self, now: Instant) {
         let view = self.view_input();
         let (replicator, mut flows) = self.with_flows(now);
         replicator.handle_view(now, &mut flows, view);
@@ -533,9 +543,9 @@ impl Control {
         }
     }
 
-    /// The time of live flows begins anew if an owner has gone of whom no other table will say so: the last one, or one of a side that we had
-    /// only just met again.
-    fn count_anew_if_unranked(&self, before: &View) {
+    /// Restarts the idle timers of established flows if an owner has gone and no table change will follow. That happens
+    /// when it was the last owner, or belonged to another side of a partition that had not merged yet.
+    fn restart_idle_timers_if_unranked(&self, before: &View) {
         let is_last = self.view.ranked().next().is_none();
         let mut gone = before.members.iter().filter(|member| self.view.get(member.id).is_none());
         if !gone.any(|member| is_last || member.state == MemberState::Active && !member.admitted) {
@@ -550,60 +560,61 @@ impl Control {
         self.forwarder.touch(&flows);
     }
 
-    /// Says that we are ready for the pending view, once we are.
+    /// Reports readiness for the pending view once the transfers are done or stuck.
     fn report_if_due(&mut self, now: Instant) {
         let acked = self.replicator.transfers().map(|transfer| transfer.acked).sum();
-        let progress = Happening::Progress { done: !self.transferring, acked };
-        let (phase, consequence) = self.change.after(now, progress);
+        let progress = Input::Progress { done: !self.transferring, acked };
+        let (phase, action) = self.change.after(now, progress);
         self.change = phase;
-        match consequence {
-            Consequence::Nothing => {}
-            Consequence::Report(name) => {
+        match action {
+            Action::Nothing => {}
+            Action::Report(name) => {
                 self.planner.rows.pending_is_sent();
                 self.events.push_back(Event::ReadyFor(name));
             }
-            Consequence::ReportStuck(name) => {
+            Action::ReportStuck(name) => {
                 let stuck = self.replicator.transfers().map(|transfer| transfer.to).collect();
                 self.events.push_back(Event::StuckFor(name, stuck));
             }
         }
     }
 
-    /// The window closes when every active member has gossiped the new digest, our transfers are done, and one linger has passed; not
-    /// while somebody is suspected, who may be lost with all that holders have, or nobody ranks: then what former ones have is all there is.
-    fn close_window_if_due(&mut self, now: Instant) {
-        if !self.aftermath.window_is_over(now, self.linger)
+    /// Ends the handover once every active member has gossiped the new digest, our transfers are done, and the linger
+    /// time has passed. The handover continues while a member is suspected or no member is ranked, because previous
+    /// holders may then have the only records.
+    fn end_handover_if_due(&mut self, now: Instant) {
+        if !self.handover.linger_has_passed(now, self.linger)
             || self.view.ranked().next().is_none()
             || self.transferring
-            || !self.everybody_switched()
+            || !self.all_switched()
         {
             return;
         }
-        if !self.took_leave(now) || self.suspects() {
+        if !self.final_comparison_done(now) || self.suspects() {
             return;
         }
-        self.aftermath.close_window();
-        self.planner.rows.close_window();
+        self.handover.end_handover();
+        self.planner.rows.end_handover();
         self.install();
-        self.show_view(now);
-        let dropped = self.drop_former(now);
-        if !self.aftermath.doubts() {
-            self.believe_what_is_ours();
+        self.update_replicator_view(now);
+        let dropped = self.drop_orphans(now);
+        if !self.handover.in_stale_period() {
+            self.clear_stale_in_held_rows();
         }
         self.events.push_back(Event::WindowClosed(dropped));
     }
 
-    /// When a flow began, as far as we know; else what a birth would say of one that enters here.
+    /// The creation time of a flow's record. For an unknown flow, a timestamp that has only the local site number.
     pub fn birth_of(&self, key: &FlowKey) -> u64 {
         self.forwarder.get(key).map_or(self.planner.site().into(), |record| record.created_at)
     }
 
-    /// Whether any table that counts gives us the flow.
+    /// Whether we hold the flow in the current, pending or a previous table.
     fn is_ours(&self, record: &Record) -> bool {
-        self.planner.rows.gives_or_will(self.settings.local, &record.key, record.created_at)
+        self.planner.rows.is_holder_in_any_table(self.settings.local, &record.key, record.created_at)
     }
 
-    fn everybody_switched(&self) -> bool {
+    fn all_switched(&self) -> bool {
         self.view
             .members
             .iter()
@@ -622,7 +633,7 @@ pub fn forget_flows(forwarder: &dyn Forwarder) {
     forwarder.flush_cache();
 }
 
-/// Whether members have gone with what they held.
+/// Whether the change loses members together with their records.
 fn loses_members(change: &TableChange) -> bool {
     change.old.table.members().iter().any(|member| !change.survivors.keeps_state(member.id))
 }

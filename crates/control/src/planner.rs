@@ -1,4 +1,4 @@
-//! From views, configuration and health to the [`Plan`] in force.
+//! Builds the forwarder's [`Plan`] from views, configuration and backend health.
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::hash::Hasher as _;
@@ -29,44 +29,44 @@ pub use services::Service;
 use services::{ServiceName, Services, name_of};
 pub use table::{SentAhead, TableChange, TableRanking};
 
-/// SYNs in slots that changed are replicated at once for this long: as long as a client goes on repeating its SYN
-/// before it gives the connection up for the application to see.
+/// SYNs in remapped slots are replicated immediately for this long, about as long as a client retransmits a SYN before
+/// it reports a failure to the application.
 pub const REMAPPED: Duration = Duration::from_secs(10);
 
-/// So long a suspicion is new. One that comes of lost datagrams is mostly refuted by then, even if four in ten are lost.
+/// A suspicion counts as new for this long. One caused by packet loss is usually refuted by then, even at 40 % loss.
 const SUSPICION_IS_NEW: Duration = Duration::from_millis(500);
 
-/// What does not change while the daemon runs.
+/// Planner settings that are fixed while the daemon runs.
 #[derive(Clone, Debug)]
 pub struct Fixed {
-    /// Our name.
+    /// This member's id.
     pub local: MemberId,
-    /// Our data address: source of what we send to members and backends.
+    /// Our data address, the source of packets to members and backends.
     pub address: IpAddr,
     /// Seed of the flow hash, and of the rankings.
     pub seed: FlowSeed,
-    /// How members are ranked.
+    /// The scoring function that ranks members.
     pub scoring: Scoring,
     /// Number of rows.
     pub rows: usize,
-    /// Where backups stand.
+    /// The rule for placing holders in sites.
     pub site_rule: SiteRule,
-    /// All sites, by number from 1 on, with [`SiteRule::Entry`]; else none.
+    /// All sites, numbered from 1, with [`SiteRule::Entry`]. Otherwise empty.
     pub sites: Arc<[String]>,
     /// Our site.
     pub site: String,
     /// Backups of every row: 1 or 2.
     pub backups: usize,
-    /// How packets are handed off.
+    /// The hand-off settings.
     pub handoff: Handoff,
     /// `replicate = "syn"`.
     pub replicate_syn: bool,
 }
 
-/// Whom a plan's next hops lead to; positions are those of the plan.
+/// The addresses whose next hops a plan needs, indexed as in the plan.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Destinations {
-    /// The members' data addresses. The position of one that went stays.
+    /// The members' data addresses. A departed member keeps its index.
     pub members: Vec<Destination>,
     /// The backends' addresses.
     pub backends: Vec<Destination>,
@@ -74,41 +74,43 @@ pub struct Destinations {
     pub vips: BTreeSet<IpAddr>,
 }
 
-/// An address to find the next hop to.
+/// An address whose next hop must be resolved.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Destination {
-    /// Where it is.
+    /// The address of the member or backend.
     pub address: IpAddr,
-    /// Our address, by which hosts may choose the way; none where we have none of its family.
+    /// Our source address, which the host's routing rules may depend on. `None` if we have none in this address family.
     pub source: Option<IpAddr>,
-    /// The backend that is there, whose name says how packets reach it; `None`: a member.
+    /// The backend, whose id includes the forwarding method. `None` for a member.
     pub backend: Option<BackendId>,
-    /// Whether a next hop that is not found is missed: not that of a member that is down, nor of a backend that no service has any more.
+    /// An unresolved next hop is a problem. This is false for a member that is down, and for a backend that no service
+    /// has any more.
     pub is_needed: bool,
 }
 
 impl Destination {
-    /// Whether packets reach it only on a network of our own: they still say the service's address, so that a router would send them back.
+    /// Whether it must be on a directly attached network. Packets to it keep the VIP as their destination, so a router
+    /// would send them back.
     pub fn is_on_link(&self) -> bool {
         self.backend.is_some_and(|backend| backend.method == Method::L2 as u8)
     }
 }
 
-/// Builds plans. See the module's doc.
+/// Keeps the rows, services and backends from which each [`Plan`] is built.
 pub struct Planner {
     fixed: Fixed,
-    /// Who holds which flows.
+    /// The row tables, which assign flows to holders.
     pub rows: Rows,
     services: Services,
     backends: Backends,
     /// See [`Self::fragmenting`].
     fragments: bool,
-    /// Until when the last suspicion is new.
+    /// The latest suspicion counts as new until this time.
     new_suspect: Option<Instant>,
 }
 
 impl Planner {
-    /// A planner that knows nobody but the local member, and no backend.
+    /// Creates a planner that knows only the local member, and no backends.
     pub fn new(fixed: Fixed) -> Result<Self, RankingError> {
         Ok(Self {
             rows: Rows::new(&fixed)?,
@@ -120,25 +122,26 @@ impl Planner {
         })
     }
 
-    /// The same, and hand-offs that are too large for the path go in fragments as soon as every member takes them.
+    /// Enables fragmentation of hand-offs that exceed the path MTU, whenever all members support it.
     pub fn fragmenting(self) -> Self {
         Self { fragments: true, ..self }
     }
 
-    /// The same, and it shares what it computes with the other planners of this process that have been given `tables`.
+    /// Shares computed row tables with the other planners in this process that use `tables`.
     pub fn sharing(mut self, tables: Arc<SharedTables>) -> Self {
         self.rows.share(tables);
         self
     }
 
-    /// Takes the cookies of hand-offs from the cluster keys: the first to send, the second accepted besides.
+    /// Derives the hand-off cookies from the cluster keys. The first is sent, and the second is also accepted.
     pub fn set_keys(&mut self, keys: &KeyRing) {
         let mut cookies = keys.cookies();
         self.fixed.handoff.cookie = cookies.next().unwrap_or_default();
         self.fixed.handoff.old_cookie = cookies.next();
     }
 
-    /// Takes over the services of a configuration; those that stay keep their backends until [`Self::set_usable`] says otherwise.
+    /// Applies the services of a configuration. Existing services keep their usable backends until [`Self::set_usable`]
+    /// is called.
     pub fn set_services(&mut self, configs: &[Service]) {
         self.services.set(configs, self.fixed.seed);
         for config in configs {
@@ -158,12 +161,12 @@ impl Planner {
         (self.services, self.backends) = (checkpoint.services, checkpoint.backends);
     }
 
-    /// The services in force.
+    /// The configured services.
     pub fn services(&self) -> impl Iterator<Item = &Service> {
         self.services.iter().map(|plan| &plan.config)
     }
 
-    /// Of each service whose backends would change if these were they, one list a service: the slots that would.
+    /// The slots that would be remapped if the usable backends were `usable`, which has one list per service.
     pub fn slots_that_would_change(&self, usable: &[Vec<RankedBackend>]) -> ChangedSlots<'_> {
         let mut changed = HashMap::new();
         for (plan, usable) in self.services.iter().zip(usable) {
@@ -174,7 +177,7 @@ impl Planner {
         ChangedSlots { planner: self, changed }
     }
 
-    /// Makes these the backends that new flows of a service go to. Slots that change are unsettled for [`REMAPPED`] from `now`.
+    /// Sets a service's backends for new flows. Slots that change count as remapped for [`REMAPPED`] from `now`.
     pub fn set_usable(&mut self, service: usize, usable: &[RankedBackend], now: Instant) {
         for backend in usable {
             self.backends.register(backend.id);
@@ -184,7 +187,7 @@ impl Planner {
         }
     }
 
-    /// Makes these the backends that have failed and whose flows are to leave them; whether that changes anything.
+    /// Sets a service's failed backends, whose flows are evicted. Returns whether the plan changed.
     pub fn set_failed(&mut self, service: usize, failed: &[BackendId]) -> bool {
         let Some(plan) = self.services.get_mut(service) else { return false };
         let changes = plan.failed != failed;
@@ -192,21 +195,23 @@ impl Planner {
         changes
     }
 
-    /// Makes these the backends that flows of a service still name and its configuration does not: flows are to leave them, too. Whether that
-    /// changes anything.
-    pub fn set_left_behind(&mut self, service: usize, backends: &[BackendId]) -> bool {
+    /// Sets the backends that a service's flows still use but its configuration lacks. Their flows are evicted. Returns
+    /// whether the plan changed.
+    pub fn set_removed(&mut self, service: usize, backends: &[BackendId]) -> bool {
         let Some(plan) = self.services.get_mut(service) else { return false };
-        let changes = plan.left_behind != backends;
-        plan.left_behind = backends.to_vec();
+        let changes = plan.removed_backends != backends;
+        plan.removed_backends = backends.to_vec();
         changes
     }
 
-    /// Members are suspected, or lost; `newly`: one of them was not before.
+    /// Notes that members are suspected or lost. `newly` means that at least one of them was not before.
     ///
-    /// For [`REMAPPED`] from `now` what nobody knows goes by the backends of the time when that one was last heard
-    /// ([`PlanService::earlier`](phalanx_forwarder::PlanService::earlier)): what it forwarded and told nobody, it forwarded by those.
+    /// For [`REMAPPED`] from `now`, unknown flows are hashed over the backends from when that member was last reachable
+    /// ([`PlanService::earlier`](phalanx_forwarder::PlanService::earlier)). The member used those for the flows that it
+    /// did not replicate.
     ///
-    /// `agreed`: since when those that are missing are known to have had our lists of backends, if they have said so.
+    /// `agreed` is the time since which the missing members have had our backend lists, if they have gossiped the same
+    /// digest.
     pub fn note_missing(&mut self, now: Instant, newly: bool, agreed: Option<Instant>) {
         self.services.note_missing(now, newly, agreed);
         if newly {
@@ -214,13 +219,15 @@ impl Planner {
         }
     }
 
-    /// What new flows go to that enter at other sites: for each site of the cluster, in its order, a list for each service.
+    /// Sets the backends for new flows at every site: one entry per site in cluster order, each with one list per
+    /// service.
     pub fn set_usable_elsewhere(&mut self, usable: &[Vec<Vec<RankedBackend>>], now: Instant) {
         self.services.set_usable_elsewhere(usable, now);
     }
 
-    /// After [`Self::note_missing`]: if the last owners of another site are suspected, gone or back without their flows, its connections come
-    /// to us. What nobody knows of them goes by the backends that it preferred when it was last heard.
+    /// Detects the loss of a remote site, whose last owners are suspected, gone or restarted without their flows. Its
+    /// connections then arrive here, and unknown ones are hashed over the backends that it preferred when it was last
+    /// reachable. Call this after [`Self::note_missing`].
     pub fn note_lost_site(&mut self, before: &View, view: &View) {
         let site_of = |member: &MemberView| rows::site_number(&self.fixed.sites, &member.metadata.site);
         let goes_on = |was: &MemberView| {
@@ -235,48 +242,48 @@ impl Planner {
         }
     }
 
-    /// Forgets what has had its time: unsettled slots, what they were before, that a suspicion is new. Whether that changes the plan.
+    /// Expires remapped slots, previous slot tables and the newness of a suspicion. Returns whether the plan changed.
     pub fn expire(&mut self, now: Instant) -> bool {
         let has_aged = self.new_suspect.take_if(|until| *until <= now).is_some();
         self.services.expire(now) || has_aged
     }
 
-    /// Gives a backend a position, ours or another member's; whether it is new.
+    /// Gives a backend from our or another member's configuration an index in the plan. Returns whether it is new.
     pub fn register(&mut self, id: BackendId) -> bool {
         self.backends.register(id)
     }
 
-    /// Whether there are backends that belong to no service, and are kept for the flows that may name them.
-    pub fn has_strays(&self) -> bool {
+    /// Whether the plan has backends that belong to no service, and are kept only because flows may use them.
+    pub fn has_unlisted_backends(&self) -> bool {
         self.backends.ids().any(|id| !self.services.have(&id))
     }
 
-    /// Gives away the positions of backends that belong to no service and that neither a flow names (`named`) nor the slots of before.
-    /// Returns how many; the plan has changed if there are any.
+    /// Frees the indexes of backends that belong to no service, and that neither a flow (`named`) nor a previous slot
+    /// table uses. Returns their number. The plan has changed unless it is zero.
     pub fn forget_backends(&mut self, named: &HashSet<BackendId>) -> usize {
         let slots = self.services.positions();
         let services = &self.services;
         self.backends.forget(|id, index| !services.have(id) && !named.contains(id) && !slots.contains(&index))
     }
 
-    /// The number of a flow's service, and the backend that the consistent table gives the flow.
+    /// The index of a flow's service, and the flow's hashed backend.
     pub fn consistent(&self, key: &FlowKey) -> Option<(usize, Option<BackendId>)> {
         let service = self.services.position(&name_of(key))?;
         let backend = self.services.get(service)?.slots.get(self.slot(key));
         Some((service, self.backends.get(backend)))
     }
 
-    /// Our slot of a service's table for a flow.
+    /// The flow's slot in its service's backend table.
     pub fn slot(&self, key: &FlowKey) -> u16 {
         flow_hash(self.fixed.seed, key) as u16
     }
 
-    /// Whether we learn what becomes of packets that we hand off (`cache = "learned"`).
+    /// Whether this member requests cache fills for the flows that it hands off (`cache = "learned"`).
     pub const fn learns(&self) -> bool {
         self.fixed.handoff.learns
     }
 
-    /// The number of our site, where owners stand at the site of entry; else 0.
+    /// Our site number with [`SiteRule::Entry`], and otherwise 0.
     pub fn site(&self) -> u8 {
         rows::site_number(&self.fixed.sites, &self.fixed.site)
     }
@@ -291,10 +298,10 @@ impl Planner {
             row_function: self.rows.current().table.row_function(),
             members,
             has_new_suspect: self.new_suspect.is_some(),
-            rows: Arc::clone(self.rows.in_force()),
+            rows: Arc::clone(self.rows.current_rows()),
             previous,
             handoff: Handoff {
-                fragment: self.fixed.handoff.fragment || self.fragments && !self.rows.has_first(),
+                fragment: self.fixed.handoff.fragment || self.fragments && !self.rows.has_legacy(),
                 ..self.fixed.handoff
             },
             services: self.services.to_plan(&self.backends, self.fixed.replicate_syn),
@@ -302,7 +309,7 @@ impl Planner {
         }
     }
 
-    /// Whom the next-hop driver has to resolve for this plan.
+    /// The destinations that the next-hop driver must resolve for this plan.
     pub fn destinations(&self) -> Destinations {
         Destinations {
             members: self.rows.destinations(),
@@ -330,13 +337,13 @@ impl ChangedSlots<'_> {
         self.changed.is_empty()
     }
 
-    /// Whether the flow is in one.
+    /// Whether the flow is in a slot that changes.
     pub fn has(&self, key: &FlowKey) -> bool {
         self.changed.get(&name_of(key)).is_some_and(|slots| slots.contains(self.planner.slot(key)))
     }
 }
 
-/// The ranking key of a service's backends: each service ranks them anew, every member alike.
+/// The key for ranking a service's backends. It differs between services, and is equal on all members.
 pub fn service_key(seed: FlowSeed, address: IpAddr, port: u16, protocol: u8) -> [u64; 2] {
     let [k0, k1] = seed.0;
     let part = |salt: u8| {

@@ -1,13 +1,13 @@
-//! Tables that were computed before, for planners that live in one process: a simulator has a thousand members with one view.
+//! A cache of row tables for planners in one process. The simulator runs a thousand members with the same view.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use phalanx_flow::row_table::{RankedMember, RankingError, RowTable};
 
-/// See the module's doc. It forgets nothing, so it is not for a daemon, which has one planner and no use for it.
+/// A cache of row tables by member list. It never evicts, so it is not for a daemon, which has only one planner anyway.
 ///
-/// A table depends on nothing but what it is asked for by, so planners with one of these behave like planners without.
+/// A table depends only on the cache key, so sharing does not change a planner's behaviour.
 #[derive(Debug, Default)]
 pub struct SharedTables(Mutex<Known>);
 
@@ -21,7 +21,8 @@ impl SharedTables {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The table of these members, all planners being of one cluster; `like` is one of it, for what is to be made anew.
+    /// Returns the table of `members`. All planners must belong to one cluster. On a miss, the table is derived from
+    /// `like`, another table of that cluster.
     pub(crate) fn rows(
         &self,
         like: &RowTable,

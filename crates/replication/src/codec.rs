@@ -1,10 +1,10 @@
-//! The wire format between two members; `docs/protocol.md` draws it.
+//! The replication wire format, specified in `docs/protocol.md`.
 //!
-//! A stream is a sequence of frames, each a 12-byte head and a bounded body.
-//! Flows travel as fixed-size items with a dictionary of backends per frame; everything else is a [`Signal`] message in bincode.
-//! This module is the only one that knows bincode (2.0.1 is its last usable version, and it is unmaintained).
+//! A stream is a sequence of frames, each with a 12-byte header and a bounded body. Flows are encoded as fixed-size
+//! items, with one dictionary of backends per frame. All other messages are a [`Signal`] encoded with bincode. Only
+//! this module uses bincode, which is unmaintained (2.0.1 is its last usable version).
 //!
-//! Invariant: any bytes decode to a frame or to a [`CodecError`], and nothing is allocated beyond [`MAX_BODY`].
+//! Invariant: any input decodes to a frame or to a [`CodecError`], and no allocation exceeds [`MAX_BODY`].
 
 use bincode::config::{Configuration, Fixint, Limit, LittleEndian};
 use phalanx_flow::{FlowKey, Record};
@@ -12,30 +12,33 @@ use serde::{Deserialize, Serialize};
 
 mod items;
 
-use items::{ASSOCIATE, BIT_CACHE, COMPARED, Fields, decode_item, decode_items, encode_items, key_of};
+use items::{
+    ASSOCIATE, BIT_CACHE, Fields, LINEAR_SEARCH_LEN, decode_item, decode_items, encode_items, key_of,
+};
 
 /// The first four bytes of every frame.
 pub const MAGIC: [u8; 4] = *b"PHXR";
-/// The version of everything in this module. Another version is refused, so a change of format needs a new number.
+/// The wire format's version. The decoder rejects any other, so every format change needs a new number.
 pub const VERSION: u8 = 2;
-/// Bytes of a frame's head.
-pub const HEAD: usize = 12;
-/// Items in one frame: a transfer table's chunk is at most this many records.
+/// Size of a frame header in bytes.
+pub const HEADER_LEN: usize = 12;
+/// Maximum number of items in a frame, and so of records in a chunk of a transfer table.
 pub const MAX_ITEMS: usize = 4096;
-/// Bytes of one item.
-pub const ITEM: usize = 64;
-/// Bytes of a dictionary entry.
-const BACKEND: usize = 20;
-/// Bytes in front of dictionary and items.
-const BODY_HEAD: usize = 16;
-/// The longest body: every item names a backend of its own.
-pub const MAX_BODY: usize = BODY_HEAD + MAX_ITEMS * (ITEM + BACKEND);
+/// Size of an item in bytes.
+pub const ITEM_LEN: usize = 64;
+/// Size of a dictionary entry in bytes.
+const BACKEND_LEN: usize = 20;
+/// Size of the body's own header, which precedes the dictionary and the items.
+const BODY_HEADER_LEN: usize = 16;
+/// Maximum body size, reached when every item has a different backend.
+pub const MAX_BODY: usize = BODY_HEADER_LEN + MAX_ITEMS * (ITEM_LEN + BACKEND_LEN);
 /// The dictionary index of an item without a backend.
 const NO_BACKEND: u16 = u16::MAX;
-/// Bytes of the longest control message: an acknowledgement that refuses every item (an index and a reason each), with room to spare.
+/// Maximum size of a control message. It fits an acknowledgement that refuses every item, with an index and a reason
+/// each.
 const MAX_CONTROL: usize = 64 * 1024;
 
-/// Rows in one [`Signal::Digests`] or [`Signal::Differing`], 16 bytes each at most.
+/// Maximum number of rows in one [`Signal::Digests`] or [`Signal::Differing`]. A row takes at most 16 bytes.
 pub const MAX_ROWS: usize = 3072;
 
 const _: () = assert!(MAX_ROWS * 16 + 64 <= MAX_CONTROL);
@@ -43,19 +46,19 @@ const _: () = assert!(MAX_ITEMS < NO_BACKEND as usize);
 const _: () = assert!(MAX_CONTROL <= MAX_BODY);
 const _: () = assert!(MAX_ITEMS * 8 + 64 <= MAX_CONTROL);
 
-/// Why bytes are not a frame. The connection they came by is of no further use: close it.
+/// A decoding failure. The stream cannot recover from it, so the caller must close the connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum CodecError {
-    /// The stream does not begin a frame with [`MAGIC`]: the peer does not speak this protocol, or we lost our place.
+    /// A frame does not start with [`MAGIC`]: the peer uses another protocol, or the stream has lost its framing.
     #[error("not a frame of this protocol")]
     Magic,
-    /// The peer speaks another version.
+    /// The peer uses another protocol version.
     #[error("protocol version {0}, and we speak {VERSION}")]
     Version(u8),
-    /// A kind of frame or item, a state, method or family that does not exist, or a reserved byte that is not zero.
+    /// The frame kind, item kind, state, method or address family is unknown, or a reserved byte is not zero.
     #[error("unknown or damaged {0}")]
     Unknown(&'static str),
-    /// The body says it is longer than a frame may be, or not as long as its parts.
+    /// The declared body length exceeds the limit or does not match the body's contents.
     #[error("length out of bounds")]
     Length,
     /// A control message does not decode.
@@ -63,72 +66,73 @@ pub enum CodecError {
     Signal,
 }
 
-/// What an item tells of a flow.
+/// A message about one flow.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Item {
-    /// An association: hold this record, or cache it.
+    /// The flow's association with a backend: the receiver stores or caches the record.
     Associate {
-        /// The flow as the sender has it.
+        /// The sender's record.
         record: Record,
-        /// For the receiver's cache instead of its flow table.
+        /// The record is for the receiver's cache instead of its flow table.
         cache: bool,
     },
-    /// The flow with this birth (or an older one) has ended.
+    /// The flow with this creation time has ended, and so has any earlier use of its tuple.
     End {
         /// The flow.
         key: FlowKey,
-        /// Births up to this one have ended.
+        /// Records created at or before this time have ended.
         created_at: u64,
-        /// Milliseconds since the sender, or whoever told it, saw a packet: whoever has seen one since knows that the flow lives.
+        /// Milliseconds since the last packet that the sender knows of. A receiver that has seen a later one keeps the
+        /// flow.
         idle_ms: u32,
-        /// The receiver has it in its cache, not in its flow table.
+        /// The end applies to the receiver's cache instead of its flow table.
         cache: bool,
     },
     /// The sender has seen a packet of the flow.
     Touch {
         /// The flow.
         key: FlowKey,
-        /// Its birth as the sender knows it.
+        /// The creation time of the sender's record.
         created_at: u64,
-        /// Milliseconds since.
+        /// Milliseconds since the packet.
         idle_ms: u32,
     },
-    /// Nobody knew the flow and the sender, not its acting owner, forwarded it by the consistent table: the receiver may record that.
-    /// Only version 0.1 sends this.
+    /// The sender, which is not the acting owner, forwarded an unknown flow to its hashed backend. The receiver may
+    /// record that choice. Only legacy members (version 0.1) send this.
     Hint {
-        /// What the sender did, marked recovered.
+        /// The sender's choice, flagged as recovered.
         record: Record,
     },
-    /// The receiver has handed off a packet of the flow and asked to learn its record. A member that never asks is never sent this.
-    Lesson {
-        /// The flow as the sender forwards it.
+    /// A cache fill: the record that the receiver requested in a hand-off. It is never sent unrequested.
+    CacheFill {
+        /// The record that the sender forwards by.
         record: Record,
-        /// With what it was asked for.
+        /// The token from the request.
         token: u16,
     },
-    /// The sender's entry is idle beyond its timeout: what does the receiver know?
+    /// The sender's record has exceeded its idle timeout, and the sender requests the receiver's idle time.
     IdleQuery {
         /// The flow.
         key: FlowKey,
-        /// Its birth as the sender knows it.
+        /// The creation time of the sender's record.
         created_at: u64,
     },
-    /// The answer to [`Item::IdleQuery`].
+    /// The reply to [`Item::IdleQuery`].
     IdleReply {
         /// The flow.
         key: FlowKey,
-        /// The birth that was asked for.
+        /// The creation time from the query.
         created_at: u64,
-        /// Milliseconds since the answering member saw a packet; `None`: it has no entry for the flow.
+        /// Milliseconds since the replying member saw a packet, or `None` if it has no record.
         idle_ms: Option<u32>,
     },
 }
 
 impl Item {
-    /// The flow.
+    /// The key of the item's flow.
     pub const fn key(&self) -> &FlowKey {
         match self {
-            Self::Associate { record, .. } | Self::Hint { record } | Self::Lesson { record, .. } => {
+            Self::Associate { record, .. } | Self::Hint { record } | Self::CacheFill { record, .. } => {
                 &record.key
             }
             Self::End { key, .. }
@@ -139,7 +143,7 @@ impl Item {
     }
 }
 
-/// Why an item was not applied.
+/// The reason why the receiver did not apply an item.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum Refusal {
     /// The receiver's flow table is full.
@@ -148,69 +152,70 @@ pub enum Refusal {
     UnknownBackend,
 }
 
-/// Messages that are not about single flows.
+/// A control message: anything that is not about a single flow.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Signal {
-    /// The batch with this number has been applied in the receiver's forwarder.
+    /// The receiver has applied this batch to its forwarder.
     Ack {
-        /// [`Frame::Batch::seq`].
+        /// The batch's [`Frame::Batch::seq`].
         seq: u64,
-        /// Items that were not applied, by their place in the batch.
+        /// Items that were not applied, by index in the batch.
         refused: Vec<(u16, Refusal)>,
     },
-    /// The chunk of a transfer table has been applied in the receiver's forwarder.
+    /// The receiver has applied this chunk of a transfer table to its forwarder.
     ChunkAck {
-        /// [`Frame::Chunk::id`].
+        /// The chunk's [`Frame::Chunk::id`].
         id: u64,
-        /// Records that were not applied, by their place in the chunk.
+        /// Records that were not applied, by index in the chunk.
         refused: Vec<(u16, Refusal)>,
     },
-    /// What the sender holds of some rows, for the receiver to compare with what it holds itself.
+    /// The sender's row digests, for the receiver to compare with its own.
     Digests(Digests),
-    /// The answer to [`Signal::Digests`].
+    /// The reply to [`Signal::Digests`].
     Differing {
-        /// [`Digests::round`].
+        /// The request's [`Digests::round`].
         round: u64,
-        /// Rows of which the two hold different things. The receiver of this sends what it has of them.
+        /// Rows whose digests differ. The receiver of this reply sends its records of those rows.
         rows: Vec<u32>,
     },
 }
 
-/// What one member holds of some rows.
+/// One member's digests for a range of rows.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Digests {
-    /// Names the question.
+    /// Identifies the request.
     pub round: u64,
-    /// The sender has lost the rows, and asks only whether the receiver, who holds them now, lacks anything it has.
+    /// The sender is a previous holder of the rows. It only asks whether the receiver, a current holder, lacks any of
+    /// its records.
     pub former: bool,
-    /// The first row that is spoken of.
+    /// The first row of the range.
     pub first: u32,
-    /// The last one.
+    /// The last row of the range, inclusive.
     pub last: u32,
-    /// Row, number of flows and sum, for every row of which the sender holds anything; at most [`MAX_ROWS`].
+    /// Row, record count and hash sum of each row in which the sender has records. At most [`MAX_ROWS`].
     pub rows: Vec<(u32, u32, u64)>,
 }
 
 /// One message.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Frame {
-    /// Replication: associations, ends, touches, questions and answers.
+    /// Replication items: records, ends, touches, idle queries and their replies.
     Batch {
-        /// Grows by one with every batch to this peer; acknowledged.
+        /// Increases by one with every batch to this peer. The acknowledgement repeats it.
         seq: u64,
         /// At most [`MAX_ITEMS`].
         items: Vec<Item>,
     },
-    /// A part of a transfer table; on the wire, items that are all [`Item::Associate`].
+    /// A part of a transfer table. On the wire, every item is an [`Item::Associate`].
     Chunk {
-        /// Names the chunk; sent again under the same name after a reconnect.
+        /// Identifies the chunk. A retransmission after a reconnect has the same id.
         id: u64,
         /// At most [`MAX_ITEMS`].
         records: Vec<Record>,
-        /// The places of those that are for the receiver's cache instead of its flow table, in order.
+        /// Sorted indexes of the records that are for the receiver's cache instead of its flow table.
         cached: Vec<u16>,
     },
-    /// Everything else.
+    /// A control message.
     Signal(Signal),
 }
 
@@ -218,10 +223,10 @@ const KIND_BATCH: u8 = 1;
 const KIND_CHUNK: u8 = 2;
 const KIND_CONTROL: u8 = 3;
 
-/// The bytes of `frame`.
+/// Encodes `frame`.
 ///
 /// # Panics
-/// When the frame has more than [`MAX_ITEMS`] items or refusals, which no caller in this crate makes.
+/// If the frame has more than [`MAX_ITEMS`] items or refusals. No caller in this crate builds such a frame.
 pub fn encode(frame: &Frame) -> Vec<u8> {
     match frame {
         Frame::Batch { seq, items } => {
@@ -230,26 +235,27 @@ pub fn encode(frame: &Frame) -> Vec<u8> {
             finish(bytes)
         }
         Frame::Chunk { id, records, cached } => {
-            let items = records.iter().enumerate().map(|(place, &record)| {
-                // No more than MAX_ITEMS, or it panics.
-                (record, cached.binary_search(&(place as u16)).is_ok())
+            let items = records.iter().enumerate().map(|(index, &record)| {
+                // The cast is lossless: `encode_chunk` panics above `MAX_ITEMS`.
+                (record, cached.binary_search(&(index as u16)).is_ok())
             });
             encode_chunk(*id, items)
         }
         Frame::Signal(control) => {
             let mut bytes = begin(KIND_CONTROL, 64);
             let body = bincode::serde::encode_to_vec(control, control_config())
-                .expect("a control message has nothing that cannot be encoded, and a Vec grows");
+                .expect("every control message is serialisable, and writing to a Vec cannot fail");
             bytes.extend_from_slice(&body);
             finish(bytes)
         }
     }
 }
 
-/// The bytes of a [`Frame::Chunk`] of these records, each with whether it is for the receiver's cache. It is asked for them twice.
+/// Encodes a [`Frame::Chunk`]. Each record is paired with a flag that selects the receiver's cache. The iterator is
+/// traversed twice.
 ///
 /// # Panics
-/// As [`encode`].
+/// If there are more than [`MAX_ITEMS`] records.
 pub(crate) fn encode_chunk(
     id: u64,
     records: impl ExactSizeIterator<Item = (Record, bool)> + Clone,
@@ -259,45 +265,45 @@ pub(crate) fn encode_chunk(
     finish(bytes)
 }
 
-/// Room for so many items and the backends that most services have.
+/// Buffer size for `items` items and the backends of a typical service.
 const fn body_capacity(items: usize) -> usize {
-    BODY_HEAD + items * ITEM + COMPARED * BACKEND
+    BODY_HEADER_LEN + items * ITEM_LEN + LINEAR_SEARCH_LEN * BACKEND_LEN
 }
 
-/// A head without a length, and room for a body.
+/// Starts a frame: writes a header with length zero, and reserves `capacity` bytes for the body.
 fn begin(kind: u8, capacity: usize) -> Vec<u8> {
-    let mut bytes = Vec::with_capacity(HEAD + capacity);
+    let mut bytes = Vec::with_capacity(HEADER_LEN + capacity);
     bytes.extend_from_slice(&MAGIC);
     bytes.extend_from_slice(&[VERSION, kind, 0, 0, 0, 0, 0, 0]);
     bytes
 }
 
-/// Writes the length into the head.
+/// Writes the body length into the header.
 fn finish(mut bytes: Vec<u8>) -> Vec<u8> {
-    let length = u32::try_from(bytes.len() - HEAD).expect("callers keep to MAX_ITEMS");
-    assert!(length as usize <= MAX_BODY, "callers keep to MAX_ITEMS");
+    let length = u32::try_from(bytes.len() - HEADER_LEN).expect("a frame has at most MAX_ITEMS items");
+    assert!(length as usize <= MAX_BODY, "a frame has at most MAX_ITEMS items");
     bytes[8..12].copy_from_slice(&length.to_le_bytes());
     bytes
 }
 
-/// Takes a stream apart into frames.
+/// Splits a byte stream into frames.
 ///
-/// It keeps at most one unfinished frame, however long the pieces it is given are: call [`FrameDecoder::poll_frame`] until it
-/// returns `None` after every [`FrameDecoder::handle_data`].
+/// After every [`FrameDecoder::handle_data`], call [`FrameDecoder::poll_frame`] until it returns `None`. The decoder
+/// then buffers at most one incomplete frame, whatever the size of the input.
 #[derive(Debug, Default)]
 pub struct FrameDecoder {
     buffer: Vec<u8>,
-    /// How much of `buffer` has been decoded.
+    /// Number of bytes of `buffer` that have been decoded.
     start: usize,
 }
 
 impl FrameDecoder {
-    /// A decoder at the beginning of a stream.
+    /// Creates a decoder for a new stream.
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// Adds bytes of the stream.
+    /// Appends received bytes.
     pub fn handle_data(&mut self, bytes: &[u8]) {
         if self.start > 0 {
             self.buffer.drain(..self.start);
@@ -306,28 +312,28 @@ impl FrameDecoder {
         self.buffer.extend_from_slice(bytes);
     }
 
-    /// The next frame. After an error the stream has no next frame.
+    /// Returns the next complete frame. After an error, no further frame can be decoded.
     pub fn poll_frame(&mut self) -> Result<Option<Frame>, CodecError> {
         let pending = &self.buffer[self.start..];
-        let Some((head, rest)) = pending.split_first_chunk::<HEAD>() else {
-            // A stream that starts wrong is refused as soon as it can be seen.
+        let Some((header, rest)) = pending.split_first_chunk::<HEADER_LEN>() else {
+            // Reject a wrong magic number without waiting for the full header.
             return if MAGIC.starts_with(&pending[..pending.len().min(4)]) {
                 Ok(None)
             } else {
                 Err(CodecError::Magic)
             };
         };
-        let length = body_length(head)?;
+        let length = body_length(header)?;
         let Some(body) = rest.get(..length) else { return Ok(None) };
-        let frame = decode_body(head[5], body)?;
-        self.start += HEAD + length;
+        let frame = decode_body(header[5], body)?;
+        self.start += HEADER_LEN + length;
         Ok(Some(frame))
     }
 }
 
-/// Checks a frame's head and returns the length of its body.
-fn body_length(head: &[u8; HEAD]) -> Result<usize, CodecError> {
-    let [m0, m1, m2, m3, version, kind, r0, r1, l0, l1, l2, l3] = *head;
+/// Validates a frame header and returns the body length.
+fn body_length(header: &[u8; HEADER_LEN]) -> Result<usize, CodecError> {
+    let [m0, m1, m2, m3, version, kind, r0, r1, l0, l1, l2, l3] = *header;
     if [m0, m1, m2, m3] != MAGIC {
         return Err(CodecError::Magic);
     }
@@ -351,16 +357,16 @@ fn decode_body(kind: u8, body: &[u8]) -> Result<Frame, CodecError> {
         KIND_BATCH => decode_items(body, decode_item).map(|(seq, items)| Frame::Batch { seq, items }),
         KIND_CHUNK => {
             let mut cached = Vec::new();
-            let mut place = 0_u16;
+            let mut index = 0_u16;
             let (id, records) = decode_items(body, |bytes, dictionary| {
                 let fields = Fields::decode(bytes)?;
                 if fields.kind != ASSOCIATE {
                     return Err(CodecError::Unknown("item in a transfer table"));
                 }
                 if fields.bits & BIT_CACHE != 0 {
-                    cached.push(place);
+                    cached.push(index);
                 }
-                place += 1;
+                index += 1;
                 fields.record(key_of(bytes)?, dictionary)
             })?;
             Ok(Frame::Chunk { id, records, cached })
@@ -374,7 +380,7 @@ fn decode_body(kind: u8, body: &[u8]) -> Result<Frame, CodecError> {
     }
 }
 
-/// Fixed-size integers, so that a length is what it says, and a limit on all a message may make the decoder allocate.
+/// Selects fixed-size integers, so that sizes are predictable, and limits what a message can make the decoder allocate.
 fn control_config() -> Configuration<LittleEndian, Fixint, Limit<MAX_CONTROL>> {
     bincode::config::standard().with_fixed_int_encoding().with_limit::<MAX_CONTROL>()
 }

@@ -1,7 +1,7 @@
-//! Digests of what a member holds, row by row, so that two holders can find out what one of them lacks.
+//! Per-row digests of a member's records, with which two holders find the rows where they differ.
 //!
-//! A digest does not depend on the order of the records, can be kept up to date record by record, and is the same on every
-//! platform and in every version: SipHash-2-4 under a fixed key over little-endian fields.
+//! A digest is independent of record order and can be updated incrementally. It is stable across platforms and
+//! versions: SipHash-2-4 with a fixed key over little-endian fields.
 
 use std::collections::BTreeMap;
 use std::hash::Hasher;
@@ -13,10 +13,11 @@ use crate::ranking::Ranking;
 
 /// The digest of the records of one row.
 ///
-/// Equal digests mean equal records but for a chance of about 2^-64; the sums resist duplicates, which a plain XOR would cancel.
+/// Different sets of records collide with a probability of about 2^-64. The digest is a sum, because XOR would cancel
+/// duplicates.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct RowDigest {
-    /// How many records.
+    /// The number of records.
     pub count: u32,
     /// The wrapping sum of the records' hashes.
     pub sum: u64,
@@ -29,7 +30,7 @@ impl RowDigest {
         self.sum = self.sum.wrapping_add(record_hash(record));
     }
 
-    /// Takes a record away that was added before.
+    /// Removes a record that was added before.
     pub fn remove(&mut self, record: &Record) {
         self.count = self.count.wrapping_sub(1);
         self.sum = self.sum.wrapping_sub(record_hash(record));
@@ -48,7 +49,7 @@ pub fn row_digests<'a>(
     digests
 }
 
-/// Rows whose digests differ between two holders, in order; a row that only one side has differs.
+/// The rows whose digests differ between two holders, sorted. This includes rows that only one side has.
 pub fn differing_rows(ours: &BTreeMap<u32, RowDigest>, theirs: &BTreeMap<u32, RowDigest>) -> Vec<u32> {
     let mut rows: Vec<u32> =
         ours.iter().filter(|&(row, digest)| theirs.get(row) != Some(digest)).map(|(&row, _)| row).collect();
@@ -57,7 +58,7 @@ pub fn differing_rows(ours: &BTreeMap<u32, RowDigest>, theirs: &BTreeMap<u32, Ro
     rows
 }
 
-/// What identifies a record: flow, backend, birth and update. Idle time and local flags are not part of it.
+/// Hashes a record's identity: key, backend, creation time and update counter. Idle time and local flags are excluded.
 fn record_hash(record: &Record) -> u64 {
     // The key is public: peers are authenticated, and a collision only delays a repair.
     let mut hasher = SipHasher24::new_with_keys(0x7068_616c_616e_7821, 0x726f_775f_6469_6721);
@@ -88,7 +89,7 @@ mod tests {
     }
 
     #[test]
-    fn every_part_of_a_records_identity_changes_its_rows_digest() {
+    fn every_identity_field_changes_the_row_digest() {
         let ranking = TestRanking::new(&[1, 2, 3], 16);
         let base = record(7, 1);
         let mut backend = base;
@@ -101,14 +102,14 @@ mod tests {
         for other in [backend, created_at, update] {
             assert_eq!(differing_rows(&of(base), &of(other)), [ranking.row_of(&base.key, 0)]);
         }
-        // The twin: what is not identity changes nothing.
+        // Negative control: the idle time is not part of the identity.
         let mut idle = base;
         idle.idle_ms += 1;
         assert_eq!(differing_rows(&of(base), &of(idle)), []);
     }
 
     #[test]
-    fn a_record_only_one_side_has_makes_its_row_differ_either_way() {
+    fn record_on_one_side_only_makes_the_row_differ() {
         let ranking = TestRanking::new(&[1, 2, 3], 16);
         let both: Vec<_> = (0..40).map(|n| record(n, 1)).collect();
         let more = record(99, 1);

@@ -1,10 +1,10 @@
-//! Maps by flow, of which one may have an entry for every flow of a member.
+//! The hash map for per-flow state, which may have an entry for every flow of a member.
 
 use std::collections::HashMap;
 
 use phalanx_flow::FlowKey;
 
-/// A map by flow. The standard library's hash costs more than the rest of a lookup, and so much that the processor does not get to ask
-/// memory for the next entry meanwhile. Each map has a secret of its own: clients choose their tuples, and must not find such that meet in
-/// one place.
+/// A map keyed by flow. The standard hasher costs more than the rest of a lookup, and keeps the CPU from overlapping
+/// the memory accesses of consecutive lookups. Each map has its own random seed, because clients choose their tuples
+/// and could otherwise force collisions.
 pub(crate) type FlowMap<V> = HashMap<FlowKey, V, foldhash::quality::RandomState>;

@@ -1,8 +1,8 @@
-//! The flow table, as the replicator reads and changes it.
+//! The replicator's interface to the flow table.
 
 use phalanx_flow::{FlowKey, Record, Upserted};
 
-/// A flow in one version: key, birth and update.
+/// One version of a flow's record: key, creation time and update counter.
 pub type FlowVersion = (FlowKey, u64, u32);
 
 /// A member's flow table and its cache.
@@ -10,28 +10,29 @@ pub trait Flows {
     /// The flow table's record of a flow.
     fn get(&self, key: &FlowKey) -> Option<Record>;
 
-    /// Holds these records, each unless [`Record::is_replaced_by`] says that the present one stays. One answer a record, in order; one that
-    /// is missing counts as [`Upserted::Full`].
+    /// Stores each record, unless the existing one wins by [`Record::is_replaced_by`]. Returns one result per record,
+    /// in order. A missing result counts as [`Upserted::Full`].
     fn upsert(&mut self, records: &[Record]) -> Vec<Upserted>;
 
-    /// Removes the entry if it has this birth and no packet of it was seen for `min_idle_ms`. Whether it was removed.
+    /// Removes the record if it has this creation time and has been idle for `min_idle_ms`. Returns whether it was
+    /// removed.
     fn remove(&mut self, key: &FlowKey, created_at: u64, min_idle_ms: u32) -> bool;
 
-    /// A packet of the flow was seen elsewhere this long ago; never makes an entry look older.
+    /// Notes that another member saw a packet of the flow `idle_ms` ago. This never increases the idle time.
     fn touch(&mut self, key: &FlowKey, idle_ms: u32);
 
-    /// Gives the entry this birth if it has none yet (0).
+    /// Sets the record's creation time if it is still 0.
     fn stamp(&mut self, key: &FlowKey, created_at: u64);
 
     /// Marks the entry as acknowledged by its backups, if it still has this version.
     fn protect(&mut self, held: &FlowVersion);
 
-    /// As [`Self::upsert`], into the cache.
+    /// Stores the record in the cache, under the rules of [`Self::upsert`].
     fn cache(&mut self, record: &Record);
 
-    /// Into the cache, where it awaits this record: `token` is what it was asked for with.
+    /// Completes a cache fill: caches the record if the cache still has the request's `token`.
     fn learn(&mut self, record: &Record, token: u16);
 
-    /// Erases the cache's entry, and what is left of the flow from former times unless a packet of it was seen within `min_idle_ms`.
+    /// Removes the cache entry. Also removes a stale record of the flow if it has been idle for `min_idle_ms`.
     fn uncache(&mut self, key: &FlowKey, min_idle_ms: u32);
 }

@@ -1,4 +1,4 @@
-//! The hybrid logical clock that stamps births.
+//! The hybrid logical clock that assigns creation times.
 //!
 //! ```text
 //!  63                      22 21         10 9            0
@@ -6,25 +6,26 @@
 //! │ milliseconds since 1970  │   counter   │ member, mixed│
 //! └──────────────────────────┴─────────────┴──────────────┘
 //! ```
-//! Follows Kulkarni et al., "Logical Physical Clocks" (2014): the clock never goes back, and what a member stamps is later than every
-//! birth it has seen. Two members that stamp the same flow in the same millisecond differ in the low bits; members whose mixed
-//! ids collide still agree, because records of equal birth are ordered by backend.
+//! Follows Kulkarni et al., "Logical Physical Clocks" (2014): the clock is monotonic, and each timestamp is later than
+//! all that the member has seen. Timestamps that two members assign in the same millisecond differ in the low bits. If
+//! their mixed ids collide, members still agree, because records with equal creation times are ordered by backend.
 
 use phalanx_flow::MemberId;
 
-/// Bits of the counter: 4,096 births a millisecond before the clock runs ahead of time.
+/// Bits of the counter. The clock runs ahead of real time only above 4,096 timestamps per millisecond.
 const COUNTER_BITS: u32 = 12;
 /// Bits of the mixed member id.
 const MEMBER_BITS: u32 = 10;
-/// What reads a birth's time (hand-offs do) reads it where it is.
+/// Hand-offs read the milliseconds from a timestamp, so the layouts must match.
 const _: () = assert!(COUNTER_BITS + MEMBER_BITS == phalanx_flow::TIMESTAMP_MS_BITS);
-/// How far ahead of our clock a birth may be and still be followed; a clock further off is broken, and following it would spread.
+/// The clock follows a peer's timestamp only if it is at most this far ahead. Beyond that the peer's clock is broken,
+/// and following it would spread the error.
 pub const MAX_AHEAD_MS: u64 = 24 * 3600 * 1000;
 
 /// One member's clock.
 #[derive(Clone, Debug)]
 pub struct Hlc {
-    /// Milliseconds and counter of the last birth, shifted down by [`MEMBER_BITS`].
+    /// Milliseconds and counter of the last timestamp, shifted down by [`MEMBER_BITS`].
     last: u64,
     member: u64,
 }
@@ -37,13 +38,15 @@ impl Hlc {
         Self { last: 0, member: mixed as u64 }
     }
 
-    /// A birth later than all before; `wall_ms` is milliseconds since 1970. Never 0, which means "not stamped".
+    /// Returns a timestamp later than all earlier ones, and never 0, which means "not stamped". `wall_ms` is Unix time
+    /// in milliseconds.
     pub fn stamp(&mut self, wall_ms: u64) -> u64 {
         self.last = (wall_ms << COUNTER_BITS).max(self.last.wrapping_add(1)).max(1);
         (self.last << MEMBER_BITS) | self.member
     }
 
-    /// Takes note of a birth another member stamped. `false`: it is more than [`MAX_AHEAD_MS`] ahead and was not followed.
+    /// Advances the clock to another member's timestamp. Returns `false` and ignores it if it is more than
+    /// [`MAX_AHEAD_MS`] ahead.
     pub fn observe(&mut self, wall_ms: u64, created_at: u64) -> bool {
         let seen = created_at >> MEMBER_BITS;
         if seen >> COUNTER_BITS > wall_ms.saturating_add(MAX_AHEAD_MS) {
@@ -61,7 +64,7 @@ mod tests {
     const NOW: u64 = 1_800_000_000_000;
 
     #[test]
-    fn births_grow_even_when_time_stands_or_goes_back() {
+    fn timestamps_increase_when_the_wall_clock_stops_or_goes_back() {
         let mut clock = Hlc::new(MemberId(1));
         let mut last = clock.stamp(NOW);
         for step in 0..10_000 {
@@ -72,11 +75,11 @@ mod tests {
     }
 
     #[test]
-    fn a_stamp_is_later_than_every_birth_seen() {
+    fn timestamp_is_later_than_every_observed_one() {
         let mut ahead = Hlc::new(MemberId(1));
         let mut behind = Hlc::new(MemberId(2));
         let created_at = ahead.stamp(NOW + 5_000);
-        assert!(behind.stamp(NOW) < created_at, "the twin: without observing it is earlier");
+        assert!(behind.stamp(NOW) < created_at, "negative control: it is earlier before observing");
         assert!(behind.observe(NOW, created_at));
         assert!(behind.stamp(NOW) > created_at);
     }

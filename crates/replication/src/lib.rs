@@ -1,11 +1,12 @@
-//! What moves between members: replication and transfer tables, sans-io.
+//! Replication of flow records and transfer tables between members, sans-io.
 //!
-//! Top-down:
-//! - [`Replicator`] is the state machine a daemon drives: events of the forwarder and bytes of the peers in, changes to the
-//!   forwarder's tables and bytes for the peers out. Its documentation draws the states and says in what order to call it.
-//! - [`transfer`] is the one rule of what moves when the row table changes, as pure functions.
+//! Modules, top down:
+//! - [`Replicator`] is the state machine that a daemon drives. It takes the forwarder's events and bytes from peers,
+//!   updates the forwarder's tables, and produces bytes for peers. Its documentation has the state diagrams and the
+//!   calling order.
+//! - [`transfer`] has pure functions that decide which records move when the row table changes.
 //! - [`digest`] finds the rows in which two holders differ.
-//! - [`codec`] is the wire format, and [`hlc`] the clock that stamps births.
+//! - [`codec`] is the wire format, and [`hlc`] is the clock that assigns creation times.
 //!
 //! ```text
 //!   membership: a view ──► Change ──changed_rows──► the driver visits its flow table
@@ -15,9 +16,10 @@
 //!                     Replicator::begin_transfer ──► chunks, paced, acknowledged when applied
 //! ```
 //!
-//! Invariant: no clocks, sockets or threads; `now` is an argument and deadlines come out.
-//! Invariant: this crate knows views only as two rankings and sets of members, and packets not at all.
-//! Invariant: bytes from a peer never panic and never allocate beyond a frame.
+//! Invariants:
+//! - The crate has no clocks, sockets or threads. `now` is an argument, and deadlines are returned.
+//! - The crate sees a view only as rankings and sets of members, and never sees packets.
+//! - Input from a peer never causes a panic or an allocation larger than a frame.
 
 pub mod codec;
 pub mod digest;
@@ -39,6 +41,6 @@ pub use replicator::{
     Config, Counters, Event, PeerError, Policy, Replicator, TransferProgress, ViewInput, aged,
 };
 pub use transfer::{
-    Ahead, Change, LocalAction, TransferPlan, cache_entries_of_departed, changed_rows, former_entries, plan,
+    Ahead, Change, LocalAction, TransferPlan, cache_entries_of_departed, changed_rows, orphaned_keys, plan,
     plan_cache_offers, plan_refill,
 };

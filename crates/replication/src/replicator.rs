@@ -1,4 +1,4 @@
-//! Replication of associations, ends and touches, and the sending of transfer tables: one state machine per daemon.
+//! The state machine that replicates records, ends and touches, and sends transfer tables. Each daemon has one.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -14,45 +14,49 @@ use crate::hlc::Hlc;
 use crate::ranking::{Holders, MAX_HOLDERS};
 use crate::transfer::TransferPlan;
 
-mod ended;
-mod ending;
-mod first;
+mod cache_fill;
+mod expiry;
+mod fanout;
 mod idle;
 mod inbound;
-mod lessons;
-mod moved;
 mod outbox;
 mod peer;
 mod protection;
+mod rate_limit;
 mod sending;
 mod stalled;
-mod telling;
+mod tombstones;
+mod tuple_reuse;
 mod types;
 
-use ended::Births;
-use first::FirstPackets;
+use cache_fill::CacheFillGate;
 use idle::IdleFlows;
-use lessons::Lessons;
 use peer::Peer;
 use protection::Unprotected;
+use rate_limit::FirstPacketLimit;
 pub use sending::TransferProgress;
-use sending::{Chunk, Pace, Transfer};
+use sending::{Chunk, Pacer, Transfer};
+use tombstones::CreationTimes;
 pub use types::{Config, Counters, Event, PeerError, Policy, ViewInput};
 
-/// Items in one batch: 64 kB, so that an acknowledgement comes back soon and one batch holds up nothing for long.
+/// Maximum number of items in a batch (64 kB), so that acknowledgements return quickly and no batch blocks the stream
+/// for long.
 const BATCH_ITEMS: usize = 1024;
-/// Batches on their way to one peer without an acknowledgement: what a 100 ms path carries of 160,000 items a second.
+/// Maximum number of unacknowledged batches per peer: enough for 160,000 items per second on a 100 ms path.
 const BATCH_WINDOW: usize = 16;
-/// Flows that wait for one peer: about 40 MB for a peer that is away for long. Beyond, flows stay unprotected and the driver is told.
+/// Maximum number of flows queued for one peer, about 40 MB. Further flows stay unprotected, and the driver gets
+/// [`Event::Overflow`].
 const MAX_BACKLOG: usize = 131_072;
-/// Tombstones: two minutes of 2,000 ends a second; more ends shorten the time, and records in flight are seconds old at most.
-const MAX_ENDED: usize = 262_144;
-/// How long an ended flow is remembered: longer than any reconnect delays a record.
-const ENDED_FOR: Duration = Duration::from_secs(120);
-/// Stamps the forwarder may not have applied when it made an event: a tenth of a second at a million connections a second.
+/// Maximum number of tombstones: two minutes at 2,000 ends per second. A higher rate shortens their lifetime, which is
+/// safe because records in flight are at most seconds old.
+const MAX_TOMBSTONES: usize = 262_144;
+/// Lifetime of a tombstone: longer than any reconnect delays a record.
+const TOMBSTONE_LIFETIME: Duration = Duration::from_secs(120);
+/// Maximum number of remembered creation times, for events that the forwarder emitted before it had them: 0.1 s at a
+/// million connections per second.
 const MAX_STAMPS: usize = 131_072;
-/// How long an event may be on its way from the forwarder to us.
-const STAMPS_FOR: Duration = Duration::from_secs(10);
+/// Maximum delay of an event from the forwarder to the replicator.
+const STAMP_LIFETIME: Duration = Duration::from_secs(10);
 const _: () = assert!(BATCH_ITEMS <= codec::MAX_ITEMS);
 
 /// The replication half of a daemon, sans-io.
@@ -63,27 +67,28 @@ const _: () = assert!(BATCH_ITEMS <= codec::MAX_ITEMS);
 ///                     ◄──────────────                ◄─── handle_data ──────
 ///                  changed at once
 ///
-///  One flow at its owner, as its backups know it:
+///  One flow at its owner, and its replication state:
 ///
 ///                Changed (established), at_once, hint        every backup's ack, this version
-///   UNTOLD ───────────────────────────────► UNPROTECTED ───────────────────────► PROTECTED
+///   UNSENT ───────────────────────────────► UNPROTECTED ───────────────────────► PROTECTED
 ///                                            ▲   │ refused: stays                   │
 ///                                            └───┴──────────────────────────────────┘
 ///                                              Changed, backup replaced by another
-///   From each: removed (idle everywhere, linger over) ► ENDED: End to all, a tombstone bars older records
+///   From each: removed (idle everywhere, linger over) ► ENDED: End to all, a tombstone rejects older records
 ///
 ///  One peer:   DISCONNECTED ──handle_connected──► CONNECTED: at most 16 batches and 32 chunks unacknowledged
 ///               ▲  everything unacknowledged goes    │
 ///               └──back to its slot──handle_disconnected
 /// ```
-/// The waiting of idle flows is drawn in `replicator/idle.rs`.
+/// The states of idle flows are drawn in `replicator/idle.rs`.
 ///
-/// Call it like this. **Inputs** (`handle_*`): [`handle_view`](Self::handle_view) first and on every change, then events,
-/// connections, data and timeouts as they come; `now` never goes back, and the [`Flows`] are always the same member's.
-/// **Outputs** (`poll_*`): after every input, until each returns `None`:
-/// [`poll_message`](Self::poll_message) (as long as the peers' streams take more), [`poll_event`](Self::poll_event), and last
-/// [`poll_timeout`](Self::poll_timeout). **Commands**: [`begin_transfer`](Self::begin_transfer),
-/// [`compare`](Self::compare), [`answer`](Self::answer).
+/// - **Inputs** (`handle_*`): call [`handle_view`](Self::handle_view) first and on every change. Then pass events,
+///   connections, data and timeouts as they occur. `now` must be monotonic, and the [`Flows`] must always be the same
+///   member's.
+/// - **Outputs** (`poll_*`): after every input, call [`poll_message`](Self::poll_message) (while the peers' streams
+///   accept data) and [`poll_event`](Self::poll_event) until each returns `None`. Call
+///   [`poll_timeout`](Self::poll_timeout) last.
+/// - **Commands**: [`begin_transfer`](Self::begin_transfer), [`compare`](Self::compare), [`answer`](Self::answer).
 pub struct Replicator {
     config: Config,
     view: Option<ViewInput>,
@@ -92,39 +97,40 @@ pub struct Replicator {
     started_wall_ms: u64,
     clock: Hlc,
     peers: BTreeMap<MemberId, Peer>,
-    /// Where [`Replicator::poll_message`] goes on, so that no peer waits for another.
+    /// The round-robin cursor of [`Replicator::poll_message`], so that no peer is starved.
     last_served: Option<MemberId>,
     /// Flows owned here that a backup has not acknowledged.
     unprotected: FlowMap<Unprotected>,
-    /// What who will be their backups in the pending table have acknowledged. Looked into at the switch alone: to note a million of them
-    /// in the map as they come would cost more than all else that their transfer does.
+    /// Acknowledgements from members that are backups in the pending table. They are evaluated only at the switch,
+    /// because a million map updates would cost more than the rest of the transfer.
     ahead: Vec<(MemberId, FlowVersion)>,
-    /// The same, as whole chunks of transfer tables.
+    /// Acknowledgements ahead of a switch that cover whole chunks of transfer tables.
     ahead_chunks: Vec<(MemberId, Chunk)>,
-    /// The last of the stalled flows that were told again, if it was not the turn of all.
-    told_last: Option<FlowKey>,
-    stamps: Births,
-    ended: Births,
+    /// The last stalled flow that was retransmitted, if the limit left others out. The next round continues after it.
+    stalled_cursor: Option<FlowKey>,
+    stamps: CreationTimes,
+    ended: CreationTimes,
     idle: IdleFlows,
-    pace: Pace,
-    first_packets: FirstPackets,
-    lessons: Lessons,
+    pace: Pacer,
+    first_packets: FirstPacketLimit,
+    cache_fill: CacheFillGate,
     next_chunk: u64,
     transferring: bool,
     events: VecDeque<Event>,
     counters: Counters,
 }
 
-/// Milliseconds of idleness that were `idle_ms` at `at`, at the later time `now`.
+/// The idle time at `now` of a flow whose idle time was `idle_ms` at `at`.
 pub fn aged(idle_ms: u32, at: Instant, now: Instant) -> u32 {
     let passed = now.saturating_duration_since(at).as_millis();
     idle_ms.saturating_add(u32::try_from(passed).unwrap_or(u32::MAX))
 }
 
 impl Replicator {
-    /// A replicator that knows no view yet; `wall_ms` is the time of day in milliseconds since 1970.
+    /// Creates a replicator without a view. `wall_ms` is Unix time in milliseconds.
     ///
-    /// Afterwards only `now` counts, and what [`Self::raise_clock`] says: a step of the system's clock does not disturb the births.
+    /// After that the replicator uses only `now` and [`Self::raise_clock`], so a step of the system clock does not
+    /// disturb creation times.
     pub fn new(config: Config, now: Instant, wall_ms: u64) -> Self {
         Self {
             config,
@@ -138,13 +144,13 @@ impl Replicator {
             unprotected: FlowMap::default(),
             ahead: Vec::new(),
             ahead_chunks: Vec::new(),
-            told_last: None,
-            stamps: Births::new(MAX_STAMPS, STAMPS_FOR),
-            ended: Births::new(MAX_ENDED, ENDED_FOR),
+            stalled_cursor: None,
+            stamps: CreationTimes::new(MAX_STAMPS, STAMP_LIFETIME),
+            ended: CreationTimes::new(MAX_TOMBSTONES, TOMBSTONE_LIFETIME),
             idle: IdleFlows::default(),
-            pace: Pace::new(now, config.transfer_rate),
-            first_packets: FirstPackets::new(now),
-            lessons: Lessons::new(now),
+            pace: Pacer::new(now, config.transfer_rate),
+            first_packets: FirstPacketLimit::new(now),
+            cache_fill: CacheFillGate::new(now),
             next_chunk: 1,
             transferring: false,
             events: VecDeque::new(),
@@ -152,8 +158,8 @@ impl Replicator {
         }
     }
 
-    /// The time of day is `wall_ms`. If that is later than what was said at the start makes it, the clock was wrong then, and births are
-    /// brought forward; they never go back.
+    /// Reports the current Unix time. If the replicator's clock is behind it, the clock was wrong at startup and is
+    /// moved forward. It never moves back.
     pub fn raise_clock(&mut self, now: Instant, wall_ms: u64) {
         self.advance(now);
         self.started_wall_ms += wall_ms.saturating_sub(self.wall_ms());
@@ -164,9 +170,11 @@ impl Replicator {
         self.config.local
     }
 
-    /// Flows owned here whose present version some backup has not acknowledged, those without any backup among them.
+    /// The number of flows owned here whose current version some backup has not acknowledged, including flows without a
+    /// backup.
     ///
-    /// With two backups both must have: the count says whether the cluster may lose as many members as there are backups.
+    /// With two backups, both must acknowledge: zero means that the cluster can lose as many members as a row has
+    /// backups.
     pub fn unprotected(&self) -> usize {
         self.unprotected.len()
     }
@@ -176,25 +184,26 @@ impl Replicator {
         self.unprotected.contains_key(key)
     }
 
-    /// Idle entries that wait for what another holder knows.
+    /// The number of idle records that await another holder's reply.
     pub fn waiting_idle(&self) -> usize {
         self.idle.len()
     }
 
-    /// Flows of which something waits to be sent to `peer`, and batches on their way to it.
+    /// The number of flows queued for `peer`, and the number of batches in flight to it.
     pub fn backlog(&self, peer: MemberId) -> (usize, usize) {
         self.peers.get(&peer).map_or((0, 0), |peer| (peer.outbox.len(), peer.inflight.len()))
     }
 
-    /// Records that wait to be sent to a peer, or for its word that it has them; those of transfer tables are [`Self::transfers`].
+    /// The number of records that are queued for a peer or await its acknowledgement. [`Self::transfers`] counts those
+    /// of transfer tables.
     pub fn pending(&self) -> usize {
         self.peers.values().map(|peer| peer.outbox.len() + peer.unacknowledged()).sum()
     }
 
-    /// How many things are kept in memory, of whatever kind: what leaks shows here.
+    /// The number of objects of any kind kept in memory, for detecting leaks.
     pub fn remembered(&self) -> usize {
         let peers: usize = self.peers.values().map(Peer::remembered).sum();
-        let flows = self.unprotected.len() + self.noted_ahead() + self.idle.len();
+        let flows = self.unprotected.len() + self.ahead_len() + self.idle.len();
         peers + flows + self.stamps.len() + self.ended.len() + self.events.len()
     }
 
@@ -203,7 +212,7 @@ impl Replicator {
         &self.counters
     }
 
-    /// Every transfer under way.
+    /// The transfers in progress.
     pub fn transfers(&self) -> impl Iterator<Item = TransferProgress> {
         self.peers
             .iter()
@@ -212,10 +221,10 @@ impl Replicator {
 
     // Inputs.
 
-    /// Takes a new view: who owns what, who lives, whom to tell.
+    /// Applies a new view: the row tables, the live members and the members with a cache.
     ///
-    /// What waits for members that no longer live is dropped. The driver then visits its flow table in the changed rows and calls
-    /// [`Replicator::begin_transfer`].
+    /// Data queued for members that are no longer live is dropped. The driver then scans the changed rows of its flow
+    /// table and calls [`Replicator::begin_transfer`].
     pub fn handle_view(&mut self, now: Instant, flows: &mut dyn Flows, view: ViewInput) {
         self.advance(now);
         for (&id, peer) in &mut self.peers {
@@ -223,9 +232,9 @@ impl Replicator {
                 continue;
             }
             peer.outbox.clear();
-            peer.asks.clear();
+            peer.best_effort.clear();
             peer.overflowed = false;
-            // What is on its way may still be acknowledged, and must not come back after that.
+            // Items in flight may still be acknowledged, and must not be requeued afterwards.
             peer.inflight.clear();
             if let Some(transfer) = peer.transfer.take() {
                 self.events.push_back(Event::TransferDropped { to: id, records: transfer.remaining() });
@@ -234,7 +243,7 @@ impl Replicator {
         self.peers.retain(|id, peer| peer.connected || view.live.contains(id));
         let switched = self.view.as_ref().is_none_or(|old| !Arc::ptr_eq(&old.ranking, &view.ranking));
         if switched {
-            // Of the same table we own the same rows.
+            // Ownership can change only with the table.
             let local = Some(self.config.local);
             let owner = |key: &FlowKey, created_at: u64| {
                 view.ranking.holders(view.ranking.row_of(key, created_at))[0]
@@ -245,14 +254,14 @@ impl Replicator {
         if switched {
             self.review_unprotected(flows, old.as_ref());
         } else if self.view.as_ref().is_some_and(|view| view.pending.is_none()) {
-            // The change is planned no more: what was sent for it is dropped by its receivers.
+            // The planned change was cancelled, and its receivers drop the records sent for it.
             self.ahead = Vec::new();
             self.ahead_chunks = Vec::new();
         }
         self.finish_transfers();
     }
 
-    /// Takes what the forwarder says of a flow.
+    /// Handles a flow event from the forwarder.
     pub fn handle_event(&mut self, now: Instant, flows: &mut dyn Flows, event: FlowEvent) {
         self.advance(now);
         let mut record = event.record;
@@ -263,32 +272,32 @@ impl Replicator {
                     record.created_at = self.stamp(flows, &record.key);
                 }
                 if event.kind == FlowEventKind::Moved {
-                    self.unteach(&record);
+                    self.invalidate_reused_tuple(&record);
                 }
-                if event.at_once || self.is_worth_telling(&record) {
+                if event.at_once || self.needs_replication(&record) {
                     self.replicate(record);
                 }
             }
             FlowEventKind::Changed => {
-                self.date(flows, &mut record);
+                self.ensure_timestamp(flows, &mut record);
                 self.idle.remove(&record.key);
-                if event.at_once || self.is_worth_telling(&record) {
+                if event.at_once || self.needs_replication(&record) {
                     self.replicate(record);
                 }
             }
             FlowEventKind::Touched => {
-                self.date(flows, &mut record);
+                self.ensure_timestamp(flows, &mut record);
                 self.touch(&record);
             }
             FlowEventKind::CacheFill => {
-                self.date(flows, &mut record);
+                self.ensure_timestamp(flows, &mut record);
                 let Learner { member, token } = event.learner;
-                if self.lessons.admit(self.now, event.at_once) {
-                    self.push(member, Item::Lesson { record, token });
+                if self.cache_fill.admit(self.now, event.at_once) {
+                    self.push(member, Item::CacheFill { record, token });
                 }
             }
             FlowEventKind::Cached if record.created_at == 0 => self.counters.misplaced += 1,
-            // Whose row it is knows the flow by its cache alone: now it holds it.
+            // This member is a holder but has the flow only in its cache: move it into the flow table.
             FlowEventKind::Cached
                 if self.holders(&record.key, record.created_at).contains(&Some(self.config.local)) =>
             {
@@ -298,13 +307,14 @@ impl Replicator {
             }
             FlowEventKind::Cached => self.replicate(record),
             FlowEventKind::Expired => {
-                self.date(flows, &mut record);
+                self.ensure_timestamp(flows, &mut record);
                 self.expire(flows, record, event.at_once);
             }
         }
     }
 
-    /// A stream to `peer` is open: what waits is sent, and what was not acknowledged on the last one is sent again.
+    /// Handles a new stream to `peer`. Queued items are sent, and unacknowledged ones from the last stream are
+    /// retransmitted.
     pub fn handle_connected(&mut self, now: Instant, peer: MemberId) {
         self.advance(now);
         let peer = self.peers.entry(peer).or_insert_with(Peer::new);
@@ -312,7 +322,7 @@ impl Replicator {
         peer.connected = true;
     }
 
-    /// The stream to `peer` is gone.
+    /// Handles the loss of the stream to `peer`.
     pub fn handle_disconnected(&mut self, now: Instant, peer: MemberId) {
         self.advance(now);
         if let Some(peer) = self.peers.get_mut(&peer) {
@@ -320,7 +330,7 @@ impl Replicator {
         }
     }
 
-    /// Takes bytes of `peer`'s stream, cut anywhere. After an error, close the connection.
+    /// Handles bytes from a peer's stream, which may be split anywhere. After an error, close the connection.
     pub fn handle_data(
         &mut self,
         now: Instant,
@@ -338,21 +348,21 @@ impl Replicator {
         }
     }
 
-    /// The time [`Replicator::poll_timeout`] named has come.
+    /// Handles the deadline that [`Replicator::poll_timeout`] returned.
     pub fn handle_timeout(&mut self, now: Instant, flows: &mut dyn Flows) {
         self.advance(now);
         for key in self.idle.due(self.now) {
-            self.ask_again(flows, &key);
+            self.query_idle(flows, &key);
         }
         self.ended.expire(self.now);
         self.stamps.expire(self.now);
     }
 
-    /// Sends the local part of a change's transfer tables.
+    /// Sends this member's transfer tables for a change.
     ///
-    /// A transfer that is under way to the same member goes on, and the new records follow it.
-    /// Half-open flows that agree with the consistent table are left out: the handover window covers them, and a SYN flood must not
-    /// make a change of members expensive. With replication switched off nothing is sent and [`Event::AllDone`] comes at once.
+    /// If a transfer to the same member is in progress, the new records are appended to it. Half-open flows on their
+    /// hashed backend are left out: the handover covers them, and a SYN flood must not make a membership change
+    /// expensive. With replication disabled, nothing is sent and [`Event::AllDone`] is emitted at once.
     pub fn begin_transfer(&mut self, now: Instant, flows: &mut dyn Flows, plan: TransferPlan) {
         self.advance(now);
         self.transferring = true;
@@ -365,9 +375,9 @@ impl Replicator {
                 }
                 let mut is_ahead = true;
                 records.retain_mut(|record| {
-                    self.date(flows, record);
-                    if !self.is_worth_telling(record)
-                        || self.bars(&record.key, record.created_at, record.idle_ms).is_some()
+                    self.ensure_timestamp(flows, record);
+                    if !self.needs_replication(record)
+                        || self.rejects(&record.key, record.created_at, record.idle_ms).is_some()
                     {
                         return false;
                     }
@@ -387,8 +397,9 @@ impl Replicator {
         self.finish_transfers();
     }
 
-    /// Asks `peer` whether it holds the same of the rows from `first` to `last` ([`crate::row_digests`]; all that is held of them is
-    /// given, and nothing else); returns how many answers ([`Event::Differing`]) of this `round` will come. None, if it is not connected.
+    /// Asks `peer` to compare its records of the rows `first..=last` with `held`, which must be the
+    /// [`crate::row_digests`] of exactly those rows. Returns the number of replies ([`Event::Differing`]) to expect for
+    /// `round`, or 0 if the peer is not connected.
     pub fn compare(
         &mut self,
         peer: MemberId,
@@ -417,7 +428,7 @@ impl Replicator {
         count
     }
 
-    /// Answers a peer's [`Event::Digests`]: these rows differ.
+    /// Replies to a peer's [`Event::Digests`] with the rows that differ.
     pub fn answer(&mut self, peer: MemberId, round: u64, rows: Vec<u32>) {
         if let Some(peer) = self.peers.get_mut(&peer).filter(|peer| peer.connected) {
             peer.controls.push_back(Signal::Differing { round, rows });
@@ -426,7 +437,7 @@ impl Replicator {
 
     // Outputs.
 
-    /// The next frame and whom to send it to, over its reliable ordered stream.
+    /// The next frame and its recipient. Send it over the peer's reliable, ordered stream.
     pub fn poll_message(&mut self) -> Option<(MemberId, Vec<u8>)> {
         let after = self.last_served;
         let order: Vec<MemberId> = self
@@ -446,12 +457,12 @@ impl Replicator {
         None
     }
 
-    /// The next thing to know.
+    /// The next event for the driver.
     pub fn poll_event(&mut self) -> Option<Event> {
         self.events.pop_front()
     }
 
-    /// When [`Replicator::handle_timeout`] is to be called, if nothing else is called before.
+    /// The deadline for [`Replicator::handle_timeout`]. Any other call may change it.
     pub fn poll_timeout(&self) -> Option<Instant> {
         let paced = self
             .peers
@@ -468,9 +479,9 @@ impl Replicator {
         if let Some(control) = peer.controls.pop_front() {
             return Some(codec::encode(&Frame::Signal(control)));
         }
-        if peer.inflight.len() < BATCH_WINDOW && (!peer.asks.is_empty() || peer.outbox.len() > 0) {
-            let asks = peer.asks.len().min(BATCH_ITEMS / 2);
-            let mut items: Vec<_> = peer.asks.drain(..asks).collect();
+        if peer.inflight.len() < BATCH_WINDOW && (!peer.best_effort.is_empty() || peer.outbox.len() > 0) {
+            let best_effort = peer.best_effort.len().min(BATCH_ITEMS / 2);
+            let mut items: Vec<_> = peer.best_effort.drain(..best_effort).collect();
             items.extend(peer.outbox.take(self.now, BATCH_ITEMS - items.len()));
             peer.overflowed &= peer.outbox.len() > 0;
             let seq = peer.next_seq;
@@ -487,7 +498,7 @@ impl Replicator {
                 Some(chunk.bytes)
             }
             None => {
-                // All that was left may have ended.
+                // All remaining flows of the transfer may have ended.
                 self.finish_transfers();
                 None
             }
@@ -506,7 +517,7 @@ impl Replicator {
         }
     }
 
-    // Small questions.
+    // Helpers.
 
     fn advance(&mut self, now: Instant) {
         self.now = self.now.max(now);
@@ -533,13 +544,13 @@ impl Replicator {
         self.view.as_ref().map_or_else(Holders::default, |view| view.ranking.holders(row))
     }
 
-    /// Who will hold the flows of `row` once a planned change is in force.
+    /// The holders of `row` in the pending table.
     fn pending_holders(&self, row: u32) -> Holders {
         let pending = self.view.as_ref().and_then(|view| view.pending.as_ref());
         pending.map_or_else(Holders::default, |pending| pending.holders(row))
     }
 
-    /// The row of a flow, in every table: all of a cluster have the same rows.
+    /// The row of a flow. It is the same in all tables of a cluster.
     fn row_of(&self, key: &FlowKey, created_at: u64) -> u32 {
         self.view.as_ref().map_or(0, |view| view.ranking.row_of(key, created_at))
     }
@@ -559,7 +570,7 @@ impl Replicator {
         if owner == Some(self.config.local) { backups } else { Default::default() }
     }
 
-    /// A birth for a flow the forwarder has just made.
+    /// Assigns a creation time to a flow that the forwarder has just recorded.
     fn stamp(&mut self, flows: &mut dyn Flows, key: &FlowKey) -> u64 {
         let created_at = self.clock.stamp(self.wall_ms());
         self.stamps.insert(self.now, *key, created_at, self.now);
@@ -567,8 +578,8 @@ impl Replicator {
         created_at
     }
 
-    /// Gives a record its birth if the forwarder made the event before it knew.
-    fn date(&mut self, flows: &mut dyn Flows, record: &mut Record) {
+    /// Fills in the creation time if the forwarder emitted the event before it had one.
+    fn ensure_timestamp(&mut self, flows: &mut dyn Flows, record: &mut Record) {
         if record.created_at == 0 {
             record.created_at = match self.stamps.get(&record.key) {
                 Some(created_at) => created_at,

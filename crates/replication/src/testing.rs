@@ -1,4 +1,4 @@
-//! What the tests of this crate share.
+//! Fixtures shared by this crate's tests.
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::time::Instant;
@@ -8,11 +8,11 @@ use phalanx_flow::{BackendId, FlowFlags, FlowKey, FlowState, MemberId, Method, R
 
 use crate::ranking::{Holders, MAX_HOLDERS, Ranking};
 
-/// A weighted rendezvous ranking, simple and slow, over made-up scores.
+/// A simple, slow weighted rendezvous ranking with synthetic scores.
 #[derive(Clone, Debug)]
 pub(crate) struct TestRanking {
     rows: Vec<Holders>,
-    /// How many of each row's hold its flows.
+    /// The number of holders per row.
     holders: usize,
     /// A flow's row is the number of the site where it began.
     by_site: bool,
@@ -41,25 +41,25 @@ impl TestRanking {
         Self { rows: (0..rows).map(row).collect(), holders: 2, by_site: false }
     }
 
-    /// The same members with so many backups a row; otherwise it is one.
+    /// Sets the number of backups per row. The default is one.
     pub(crate) fn with_backups(self, backups: usize) -> Self {
         assert!(backups < MAX_HOLDERS);
         Self { holders: backups + 1, ..self }
     }
 
-    /// Backups a row.
+    /// The number of backups per row.
     pub(crate) fn backups(&self) -> usize {
         self.holders - 1
     }
 
-    /// A table written by hand: owner and backups of each row, 0 for nobody.
-    pub(crate) fn by_hand<const HOLDERS: usize>(rows: &[[u32; HOLDERS]]) -> Self {
+    /// An explicit table: the owner and backups of each row, with 0 for none.
+    pub(crate) fn explicit<const HOLDERS: usize>(rows: &[[u32; HOLDERS]]) -> Self {
         let id = |id: &u32| (*id != 0).then_some(MemberId(*id));
         let row = |row: &[u32; HOLDERS]| std::array::from_fn(|rank| row.get(rank).and_then(id));
         Self { rows: rows.iter().map(row).collect(), holders: HOLDERS, by_site: false }
     }
 
-    /// The same with a row for each site.
+    /// Makes each row the row of one site.
     pub(crate) fn by_site(self) -> Self {
         Self { by_site: true, ..self }
     }
@@ -89,7 +89,7 @@ impl Ranking for TestRanking {
     }
 }
 
-/// SplitMix64's finisher.
+/// The SplitMix64 finaliser.
 pub(crate) fn mix(value: u64) -> u64 {
     let mut z = value.wrapping_add(0x9e37_79b9_7f4a_7c15);
     z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -103,12 +103,12 @@ pub(crate) fn key(n: u16) -> FlowKey {
     FlowKey::new(6, (ip(1), n), (ip(200), 443)).expect("both are IPv4")
 }
 
-/// The name of backend number `n`.
+/// The id of backend number `n`.
 pub(crate) fn backend(n: u8) -> BackendId {
     BackendId::new(IpAddr::V4(Ipv4Addr::new(198, 51, 100, n)), Method::Gue, 6080)
 }
 
-/// An established record of flow `n` with a backend.
+/// An established record of flow `n` with backend `to`.
 pub(crate) fn record(n: u16, to: u8) -> Record {
     Record {
         key: key(n),
@@ -121,10 +121,10 @@ pub(crate) fn record(n: u16, to: u8) -> Record {
     }
 }
 
-/// Where virtual time begins.
+/// The start of virtual time.
 #[expect(
     clippy::disallowed_methods,
-    reason = "an Instant can be had in no other way; nothing depends on which it is"
+    reason = "there is no other way to get an Instant; only differences matter"
 )]
 pub(crate) fn epoch() -> Instant {
     Instant::now()

@@ -1,23 +1,25 @@
-//! The one rule of what moves when the row table changes (claims 19 and 20).
+//! The transfer rule: which records move when the row table changes (claims 19 and 20).
 //!
-//! *For each flow, if the old owner lives it sends to the new holders that are not old holders, else the old backup does.*
-//! With two backups, the first of the old holders that lives.
+//! *For each flow, the old owner sends the record to the new holders that are not old holders. If the old owner is
+//! down, the old backup does.* With two backups, the first live old holder sends.
 //!
-//! Every member applies the rule by itself to the records it holds, and exactly one member sends each flow, or the next one too if it suspects that one;
-//! but where no old holder is left, whoever still has one of an earlier table sends it, as a cache would (claim 20, \[750\]).
-//! A member that started again without its flow table counts as dead in the old table and as new in the new one.
-//! The cases of the founding document follow from it, where M is the member that computes, N joined and F left:
+//! Every member applies the rule independently to its own records. Exactly one member sends each flow, except that the
+//! next holder also sends if it suspects that member. If no old holder is left, any member that still has the record
+//! from an earlier table sends it, as a cache would (claim 20, \[750\]). A member that restarted without its flow table
+//! counts as down in the old table and as new in the new one.
+//!
+//! The cases of the founding document follow from the rule. M is the local member, N has joined and F has left:
 //!
 //! | case | old holders | new holders | M sends to | M locally |
 //! |------|-------------|-------------|------------|-----------|
 //! | \[652\] | M, x | N, M | N, as owner | [`LocalAction::Demote`] |
 //! | \[654\] | M, x | M, N | N, as backup | [`LocalAction::Keep`] |
-//! | \[656\] | M, x | x, N | N, as backup | [`LocalAction::Former`] |
+//! | \[656\] | M, x | x, N | N, as backup | [`LocalAction::LoseRow`] |
 //! | \[752\] | M, F | M, y | y, as backup | [`LocalAction::Keep`] |
 //! | \[754\] | F, M | M, y | y, as backup | [`LocalAction::Promote`] |
 //!
-//! In case \[652\] the document does not say what x does: it loses the row and keeps its entry as former holder.
-//! Deviation from \[656\]: the entry is not deleted at once but kept until the handover window closes ([`former_entries`]).
+//! In case \[652\] the document does not specify what x does. It loses the row and keeps its record as a previous
+//! holder. Unlike in \[656\], the record is not deleted at once but kept until the handover ends ([`orphaned_keys`]).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -28,28 +30,28 @@ use crate::ranking::{Holders, Ranking, Survivors, holders_of};
 /// A change of the row table, as one member sees it.
 #[derive(Clone, Copy)]
 pub struct Change<'a> {
-    /// The member that computes.
+    /// The local member.
     pub local: MemberId,
-    /// Who held what before.
+    /// The table before the change.
     pub old: &'a dyn Ranking,
-    /// Who holds what from now on.
+    /// The table after the change.
     pub new: &'a dyn Ranking,
-    /// Who lives, and who of them lost its flow table.
+    /// The live members, and which of them have lost their flow tables.
     pub survivors: &'a Survivors,
     /// Members with `cache = "all"`: they get the transfer tables too (claim 20, \[770\]).
     pub caches: &'a BTreeSet<MemberId>,
-    /// What was sent already, for a planned change that this one follows upon.
+    /// The transfer that was already sent for a planned change that preceded this one.
     pub ahead: Option<Ahead<'a>>,
 }
 
-/// What was sent ahead of a planned change, and has been kept up to date since.
+/// A transfer that was sent ahead of a planned change, and that replication has kept up to date since.
 #[derive(Clone, Copy)]
 pub struct Ahead<'a> {
-    /// The table it started from: who owned a row there has sent it.
+    /// The table that was current then. Each row's owner in it sent the row.
     pub base: &'a dyn Ranking,
-    /// Its pending table: who is a holder there was sent the flows.
+    /// The pending table. Its holders received the records.
     pub ranking: &'a dyn Ranking,
-    /// The members that have not started again since.
+    /// The members that have not restarted since.
     pub members: &'a BTreeSet<MemberId>,
 }
 
@@ -62,24 +64,25 @@ impl Ahead<'_> {
 /// What the local member does with an entry of its flow table when the table changes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum LocalAction {
-    /// It stays what it is, owner or backup; it also becomes one when a record came before the table changed.
+    /// The member keeps its role as owner or backup. This also applies to a new holder whose record arrived before the
+    /// change.
     Keep,
     /// The backup becomes the owner \[764\].
     Promote,
     /// The owner becomes the backup \[662\].
     Demote,
-    /// The row is lost: the entry stays as a former holder's until the handover window closes \[666\].
-    Former,
+    /// The member loses the row, and keeps the record as a previous holder until the handover ends \[666\].
+    LoseRow,
 }
 
-/// The transfer tables of one member for one change, and what becomes of its own entries.
+/// One member's transfer tables for a change, and the actions on its own records.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct TransferPlan {
-    /// What each new holder gets into its flow table.
+    /// The records for each new holder's flow table.
     pub holders: BTreeMap<MemberId, Vec<Record>>,
-    /// What each member with a cache, not a holder, gets into its cache.
+    /// The records for the cache of each member that has one and is not a holder.
     pub caches: BTreeMap<MemberId, Vec<Record>>,
-    /// What becomes of the local entry, for the records given, in their order.
+    /// The local action for each record of a changed row, in input order.
     pub local: Vec<(FlowKey, LocalAction)>,
 }
 
@@ -89,27 +92,28 @@ impl TransferPlan {
         self.holders.is_empty() && self.caches.is_empty()
     }
 
-    /// How many records are to be sent, counted once per receiver.
+    /// The number of records to send, counted once per receiver.
     pub fn len(&self) -> usize {
         self.holders.values().chain(self.caches.values()).map(Vec::len).sum()
     }
 }
 
 impl Change<'_> {
-    /// Whether the flows of `row` may have to move: its holders change in who or in order, or one lost its flow table.
+    /// Whether the flows of `row` may have to move: its holders or their order change, or a holder has lost its flow
+    /// table.
     pub fn affects(&self, row: u32) -> bool {
         let old = self.old.holders(row);
         let new = self.new.holders(row);
-        old != new || new.iter().flatten().any(|member| self.survivors.blank.contains(member))
+        old != new || new.iter().flatten().any(|member| self.survivors.without_flows.contains(member))
     }
 
-    /// Who sends the flows of `row`: the old owner if it still has them, else the first old backup that has, else whoever has any by an
-    /// earlier table.
+    /// The member that sends the flows of `row`: the first old holder that still has its flow table. If there is none,
+    /// every member sends the records that it has from an earlier table.
     pub fn sender(&self, row: u32) -> Option<MemberId> {
         holders_of(self.old, row).find(|&member| self.survivors.keeps_state(member))
     }
 
-    /// Whether we send the flows of `row`: as [`Self::sender`], or in the place of suspects.
+    /// Whether we send the flows of `row`, either as [`Self::sender`] or in place of suspected holders.
     fn sends(&self, row: u32) -> bool {
         let is_counted_on =
             |member: &MemberId| *member == self.local || !self.survivors.suspects.contains(member);
@@ -117,7 +121,8 @@ impl Change<'_> {
         self.sender(row).is_none() || holders.find(is_counted_on) == Some(self.local)
     }
 
-    /// Who must be sent the flows of `row`: the new holders that have not held it, or have forgotten it, and were not sent it ahead.
+    /// The members that need the flows of `row`: new holders that did not hold it or have lost their flow table, unless
+    /// we sent it to them ahead of the change.
     pub fn receivers(&self, row: u32) -> impl Iterator<Item = MemberId> {
         let old = self.old.holders(row);
         holders_of(self.new, row).filter(move |&member| {
@@ -127,9 +132,9 @@ impl Change<'_> {
         })
     }
 
-    /// Where we inherit `row` from an owner that died: its other backups that stay. What it last told may have reached us and not them,
-    /// and whether it has we hear only from them.
-    fn co_heirs(&self, row: u32) -> impl Iterator<Item = MemberId> {
+    /// The other surviving backups of `row`, if we inherit it from a lost owner. The owner's last updates may have
+    /// reached us but not them, and only their acknowledgement shows that they have them.
+    fn other_backups(&self, row: u32) -> impl Iterator<Item = MemberId> {
         let (old, new) = (self.old.holders(row), self.new.holders(row));
         let inherits =
             new[0] == Some(self.local) && old[0].is_some_and(|owner| !self.survivors.keeps_state(owner));
@@ -141,25 +146,27 @@ impl Change<'_> {
         })
     }
 
-    /// Whether we know that `member` was sent the flows of `row` ahead: we did it. What others should have sent, they may not have.
+    /// Whether we sent the flows of `row` to `member` ahead of the change. Transfers that other members should have
+    /// sent do not count.
     fn was_sent_ahead(&self, row: u32, member: MemberId) -> bool {
         self.ahead
             .is_some_and(|ahead| ahead.base.holders(row)[0] == Some(self.local) && ahead.has(row, member))
     }
 
-    /// What becomes of local entries in `row`.
+    /// The action on local records in `row`.
     pub fn local_action(&self, row: u32) -> LocalAction {
         let local = Some(self.local);
         let place = |holders: Holders| holders.iter().position(|holder| *holder == local);
         match (place(self.old.holders(row)), place(self.new.holders(row))) {
-            (_, None) => LocalAction::Former,
+            (_, None) => LocalAction::LoseRow,
             (Some(1..), Some(0)) => LocalAction::Promote,
             (Some(0), Some(1..)) => LocalAction::Demote,
             _ => LocalAction::Keep,
         }
     }
 
-    /// The members with a cache that hold nothing of `row` and are told of it when it moves (claim 20, \[770\]).
+    /// The members with a cache that are not holders of `row`. They receive its records when it moves (claim 20,
+    /// \[770\]).
     fn cache_receivers(&self, row: u32) -> impl Iterator<Item = MemberId> {
         let new = self.new.holders(row);
         self.caches.iter().copied().filter(move |&member| {
@@ -168,16 +175,15 @@ impl Change<'_> {
     }
 }
 
-/// The rows whose flows may have to move, in order: those for which a driver visits its flow table.
+/// The rows whose flows may have to move, sorted. The driver scans its flow table for these rows.
 pub fn changed_rows(change: &Change<'_>) -> impl Iterator<Item = u32> {
     (0..change.new.row_count()).filter(|&row| change.affects(row))
 }
 
-/// Applies the one rule to the local records of the changed rows.
+/// Applies the transfer rule to the local records of the changed rows.
 ///
-/// Records of rows that have not changed are passed over, so a driver may hand over its whole flow table.
-/// A record that came before the local view changed (the sender was faster) is also offered by the new owner to the new backups,
-/// so that the owner learns that it is protected.
+/// Records of unchanged rows are skipped, so a driver may pass its whole flow table. If a record arrived before the
+/// local view changed, the new owner also sends it to the new backups, so that their acknowledgements protect it.
 pub fn plan(change: &Change<'_>, records: impl IntoIterator<Item = Record>) -> TransferPlan {
     let mut plan = TransferPlan::default();
     for record in records {
@@ -191,7 +197,7 @@ pub fn plan(change: &Change<'_>, records: impl IntoIterator<Item = Record>) -> T
             for to in change.receivers(row).filter(|&to| to != change.local) {
                 plan.holders.entry(to).or_default().push(record);
             }
-            for to in change.co_heirs(row) {
+            for to in change.other_backups(row) {
                 plan.holders.entry(to).or_default().push(record);
             }
             for to in change.cache_receivers(row) {
@@ -209,7 +215,8 @@ pub fn plan(change: &Change<'_>, records: impl IntoIterator<Item = Record>) -> T
     plan
 }
 
-/// All that `to` should hold of what `local` has, for a peer that missed records ([`crate::Event::Overflow`]).
+/// Plans a transfer of all local records that `to` should hold, for a peer that has missed some
+/// ([`crate::Event::Overflow`]).
 pub fn plan_refill(
     ranking: &dyn Ranking,
     to: MemberId,
@@ -223,10 +230,11 @@ pub fn plan_refill(
     TransferPlan { holders, ..TransferPlan::default() }
 }
 
-/// What a member's cache has to offer when members left: the cached flows of rows all of whose old holders are gone, for the new holders.
+/// Plans a transfer from the cache after members have left: the cached flows of rows that lost all their old holders go
+/// to the new holders. If an old holder survives, it sends the row instead.
 ///
-/// `cached` is what stands in the cache; the driver flushes those entries afterwards where `flush_on_leave` is set (claim 20, \[750\]).
-/// Flows with a surviving old holder are left out: that holder sends them.
+/// `cached` is the cache's content. With `flush_on_leave`, the driver also flushes the departed members' entries (claim
+/// 20, \[750\]).
 pub fn plan_cache_offers(change: &Change<'_>, cached: impl IntoIterator<Item = Record>) -> TransferPlan {
     let mut plan = TransferPlan::default();
     for record in cached {
@@ -253,8 +261,9 @@ pub fn cache_entries_of_departed(
     departed.map(|record| record.key)
 }
 
-/// Of these flows, with their births, those that `local` holds under no row of `ranking`: what a former holder drops when the handover window has closed.
-pub fn former_entries(
+/// Selects the flows, given by key and creation time, that `local` does not hold in `ranking`. A previous holder drops
+/// them when the handover ends.
+pub fn orphaned_keys(
     local: MemberId,
     ranking: &dyn Ranking,
     flows: impl IntoIterator<Item = (FlowKey, u64)>,

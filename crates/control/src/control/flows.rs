@@ -1,6 +1,7 @@
-//! The flow table as the replicator reads and changes it.
+//! The replicator's access to the flow table.
 //!
-//! Backends that nobody here knew get a place in the plan first. What no table gives us is marked as such, and stays for a while.
+//! Unknown backends are added to the plan before their records are stored. Records that this member does not hold are
+//! marked stale and kept for a while.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
@@ -9,25 +10,25 @@ use phalanx_flow::{FlowFlags, FlowKey, MemberId, Record, Upserted};
 use phalanx_forwarder::Forwarder;
 use phalanx_replication::{FlowVersion, Flows, Replicator};
 
-use super::aftermath::Aftermath;
+use super::handover::HandoverTimers;
 use super::{Control, Event};
 use crate::planner::Planner;
 
-/// What the replicator needs of a [`Control`] to change flows.
+/// The parts of a [`Control`] that the replicator needs to change flows.
 pub(super) struct OwnFlows<'a> {
     now: Instant,
     local: MemberId,
     forwarder: &'a dyn Forwarder,
     planner: &'a mut Planner,
     events: &'a mut VecDeque<Event>,
-    /// Whether the cache takes anything: not once we are about to leave.
+    /// The cache accepts records. It stops doing so when this member is about to leave.
     caches: bool,
-    aftermath: &'a mut Aftermath,
+    handover: &'a mut HandoverTimers,
     busy: &'a mut Option<Instant>,
 }
 
 impl Control {
-    /// The replicator, and what it reads and changes.
+    /// Borrows the replicator together with the flow table that it works on.
     pub(super) fn with_flows(&mut self, now: Instant) -> (&mut Replicator, OwnFlows<'_>) {
         let flows = OwnFlows {
             now,
@@ -36,14 +37,14 @@ impl Control {
             planner: &mut self.planner,
             events: &mut self.events,
             caches: !self.leave.is_over(),
-            aftermath: &mut self.aftermath,
+            handover: &mut self.handover,
             busy: &mut self.busy,
         };
         (&mut self.replicator, flows)
     }
 }
 
-/// Puts the planner's plan in force.
+/// Installs the planner's plan in the forwarder.
 pub(super) fn install(forwarder: &dyn Forwarder, planner: &Planner, events: &mut VecDeque<Event>) {
     events.push_back(match forwarder.install(planner.plan()) {
         Ok(()) => Event::Installed(planner.destinations()),
@@ -52,13 +53,13 @@ pub(super) fn install(forwarder: &dyn Forwarder, planner: &Planner, events: &mut
 }
 
 impl OwnFlows<'_> {
-    /// The forwarder, to be changed.
+    /// Notes flow activity and returns the forwarder.
     fn change(&mut self) -> &dyn Forwarder {
         *self.busy = Some(self.now);
         self.forwarder
     }
 
-    /// Gives the backends of these records a place in the plan.
+    /// Adds the backends of these records to the plan.
     fn register(&mut self, records: &[Record]) {
         let mut is_new = false;
         for record in records {
@@ -69,35 +70,35 @@ impl OwnFlows<'_> {
         }
     }
 
-    /// Records have come: those that neither the table in force nor the pending one gives us are not believed, and those that no table at
-    /// all gives us stay for a while. That a table before gave us the row is no reason to believe it: not everybody who records what becomes
-    /// of the flow knows of that table, a member that has just started least of all.
-    fn mark_strangers(&mut self, records: &[Record]) {
-        let mut former = Vec::new();
-        let mut has_strangers = false;
+    /// Marks received records as stale unless we hold them in the current or pending table, and defers the sweep if no
+    /// table at all assigns them to us. A previous table does not keep a record up to date, because members that update
+    /// the flow may not know that table, especially one that has just started.
+    fn mark_unheld(&mut self, records: &[Record]) {
+        let mut stale = Vec::new();
+        let mut has_orphans = false;
         for Record { key, created_at, .. } in records {
-            if !self.planner.rows.gives_from_now_on(self.local, key, *created_at) {
-                former.push(*key);
-                has_strangers |= !self.planner.rows.gives(self.local, key, *created_at);
+            if !self.planner.rows.is_current_or_pending_holder(self.local, key, *created_at) {
+                stale.push(*key);
+                has_orphans |= !self.planner.rows.gives(self.local, key, *created_at);
             }
         }
-        if !former.is_empty() {
-            self.forwarder.set_former(&former, true);
+        if !stale.is_empty() {
+            self.forwarder.set_former(&stale, true);
         }
-        if has_strangers {
-            self.aftermath.note_strangers(self.now);
+        if has_orphans {
+            self.handover.defer_orphan_sweep(self.now);
         }
     }
 
-    /// Somebody tells our cache of a flow of which we have something from former times, too: whatever of that `is_over` goes, before it could
-    /// take the place of what the cache knows.
-    fn forget_former(&self, key: &FlowKey, is_over: impl FnOnce(&Record) -> bool) {
-        if let Some(former) = self.forwarder.get(key)
-            && former.flags.has(FlowFlags::STALE)
-            && !self.planner.rows.gives_from_now_on(self.local, key, former.created_at)
-            && is_over(&former)
+    /// Removes a stale record of a flow that we no longer hold if `is_over` accepts it. It could otherwise override the
+    /// cache update that has just arrived.
+    fn remove_stale(&self, key: &FlowKey, is_over: impl FnOnce(&Record) -> bool) {
+        if let Some(stale) = self.forwarder.get(key)
+            && stale.flags.has(FlowFlags::STALE)
+            && !self.planner.rows.is_current_or_pending_holder(self.local, key, stale.created_at)
+            && is_over(&stale)
         {
-            self.forwarder.remove(key, former.created_at, Duration::ZERO);
+            self.forwarder.remove(key, stale.created_at, Duration::ZERO);
         }
     }
 }
@@ -112,7 +113,7 @@ impl Flows for OwnFlows<'_> {
         if answers.contains(&Upserted::UnknownBackend) {
             self.register(records);
             let second = self.forwarder.upsert(records);
-            // What the first round applied is stale in the second, and applied all the same.
+            // Records that the first pass applied are `Stale` in the second, so keep their first result.
             let is_unknown = |answer: &Upserted| *answer == Upserted::UnknownBackend;
             answers = second
                 .into_iter()
@@ -120,13 +121,13 @@ impl Flows for OwnFlows<'_> {
                 .map(|(second, first)| if is_unknown(&first) { second } else { first })
                 .collect();
         }
-        // Whoever has an older record may have seen a later packet.
+        // The sender of an older record may have seen a later packet.
         let stale = answers.iter().zip(records).filter(|(answer, _)| **answer == Upserted::Stale);
         let seen: Vec<(FlowKey, u32)> = stale.map(|(_, record)| (record.key, record.idle_ms)).collect();
         if !seen.is_empty() {
             self.forwarder.touch(&seen);
         }
-        self.mark_strangers(records);
+        self.mark_unheld(records);
         answers
     }
 
@@ -149,7 +150,7 @@ impl Flows for OwnFlows<'_> {
     fn cache(&mut self, record: &Record) {
         self.register(&[*record]);
         if self.caches {
-            self.forget_former(&record.key, |former| former.is_replaced_by(record));
+            self.remove_stale(&record.key, |stale| stale.is_replaced_by(record));
             self.change().upsert_cache(&[*record]);
         }
     }
@@ -162,7 +163,7 @@ impl Flows for OwnFlows<'_> {
     }
 
     fn uncache(&mut self, key: &FlowKey, min_idle_ms: u32) {
-        self.forget_former(key, |former| former.idle_ms >= min_idle_ms);
+        self.remove_stale(key, |stale| stale.idle_ms >= min_idle_ms);
         self.change().remove_cache(&[*key]);
     }
 }

@@ -1,10 +1,10 @@
-//! How a member goes in good order.
+//! Graceful leave.
 //!
 //! ```text
-//!  STAYS ── told ──► TOLD ── it ranks no more ──► HANDS OVER ── others have it all, or LEAVE_AT_MOST ──► READY ── LEAVE_GRACE ──► GONE
+//!  STAYING ─leave─► REQUESTED ─── unranked ───► HANDING OVER ─── handed over, or LEAVE_TIMEOUT ────────► READY ── LEAVE_GRACE ──► GONE
 //!                     │                             ▲   │                                                 │ ▲
-//!                     │                             └───┼── another table: others are its heirs ──────────┘ │
-//!                     └───────────────── told again ────┴───────────────────────────────────────────────────┘
+//!                     │                             └───┼── table switch: new holders ────────────────────┘ │
+//!                     └──────────────── leave again ────┴───────────────────────────────────────────────────┘
 //! ```
 
 use std::time::{Duration, Instant};
@@ -13,22 +13,22 @@ use phalanx_membership::MemberState;
 
 use super::{Control, Event};
 
-/// How long a member that ranks no more waits for its transfers and for the others to switch before it goes anyway, and how long it
-/// stays after that for packets that were on their way.
-const LEAVE_AT_MOST: Duration = Duration::from_secs(10);
+/// An unranked member waits up to `LEAVE_TIMEOUT` for its transfers and for the other members to switch. It then stays
+/// for `LEAVE_GRACE` to forward packets in flight.
+const LEAVE_TIMEOUT: Duration = Duration::from_secs(10);
 const LEAVE_GRACE: Duration = Duration::from_millis(500);
 
-/// See the module's picture.
+/// This member's progress in leaving. The module documentation has the state diagram.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) enum Leave {
     #[default]
-    Stays,
-    Told,
-    HandsOver {
+    Staying,
+    Requested,
+    HandingOver {
         since: Instant,
     },
     Ready {
-        /// Since when it has handed over, if it has.
+        /// The start of the handover, if there was one.
         since: Option<Instant>,
         at: Instant,
     },
@@ -36,53 +36,54 @@ pub(super) enum Leave {
 }
 
 impl Leave {
-    /// What follows when the operator says so, for the first time or again.
-    const fn told(self, now: Instant) -> Self {
+    /// The state after a leave request from the operator. A second request skips the waiting.
+    const fn after_request(self, now: Instant) -> Self {
         match self {
-            Self::Stays => Self::Told,
-            Self::Told => Self::Ready { since: None, at: now },
-            Self::HandsOver { since } => Self::Ready { since: Some(since), at: now },
+            Self::Staying => Self::Requested,
+            Self::Requested => Self::Ready { since: None, at: now },
+            Self::HandingOver { since } => Self::Ready { since: Some(since), at: now },
             Self::Ready { since, .. } => Self::Ready { since, at: now },
             Self::Gone => Self::Gone,
         }
     }
 
-    /// Another table is in force.
-    pub(super) const fn heirs_changed(self) -> Self {
+    /// The state after a table switch, which may give our rows other holders.
+    pub(super) const fn table_switched(self) -> Self {
         match self {
-            Self::Ready { since: Some(since), .. } => Self::HandsOver { since },
-            Self::Ready { since: None, .. } => Self::Told,
+            Self::Ready { since: Some(since), .. } => Self::HandingOver { since },
+            Self::Ready { since: None, .. } => Self::Requested,
             other => other,
         }
     }
 
-    /// Whether nothing more is taken into the cache: who is gone is not heard when it says what it has seen, so from here on the owners
-    /// see it themselves.
+    /// Whether the cache is closed. A departed member can no longer report the packets that it forwards, so from here
+    /// on they must go through their owners.
     pub(super) const fn is_over(self) -> bool {
         matches!(self, Self::Ready { .. } | Self::Gone)
     }
 }
 
 impl Control {
-    /// Whether we were told to leave.
+    /// Whether a leave was requested.
     pub fn leaving(&self) -> bool {
-        self.leave != Leave::Stays
+        self.leave != Leave::Staying
     }
 
-    /// Begins to leave: [`Event::ReadyToLeave`] comes once what we hold is handed over. Told twice, it comes without waiting.
+    /// Starts a graceful leave. [`Event::ReadyToLeave`] follows once our records are handed over, or at once after a
+    /// second call.
     pub fn begin_leave(&mut self, now: Instant) {
-        self.leave = self.leave.told(now);
+        self.leave = self.leave.after_request(now);
     }
 
     pub(super) fn leave_if_due(&mut self, now: Instant) {
         let local = self.view.get(self.settings.local);
-        let ranks_no_more = local.is_some_and(|local| local.state == MemberState::Leaving);
-        if self.leave == Leave::Told && ranks_no_more {
-            self.leave = Leave::HandsOver { since: now };
+        let is_unranked = local.is_some_and(|local| local.state == MemberState::Leaving);
+        if self.leave == Leave::Requested && is_unranked {
+            self.leave = Leave::HandingOver { since: now };
         }
-        if let Leave::HandsOver { since } = self.leave
-            && ranks_no_more
-            && (self.handed_over(now) || now.duration_since(since) >= LEAVE_AT_MOST)
+        if let Leave::HandingOver { since } = self.leave
+            && is_unranked
+            && (self.handed_over(now) || now.duration_since(since) >= LEAVE_TIMEOUT)
         {
             self.leave = Leave::Ready { since: Some(since), at: now + LEAVE_GRACE };
             self.forwarder.flush_cache();
@@ -93,13 +94,13 @@ impl Control {
         }
     }
 
-    /// Whether the others have all that a leaving member held.
+    /// Whether the new holders have all records of this leaving member.
     fn handed_over(&mut self, now: Instant) -> bool {
-        // Where nobody ranks, who joins is the heir.
-        let has_heir = self.view.ranked().next().is_some()
+        // If no member is ranked, wait for a joining member to take the records.
+        let has_successor = self.view.ranked().next().is_some()
             || self.view.members.iter().all(|member| member.state != MemberState::Joining);
-        // What nobody was to send, because other holders were to be there that are lost since, goes now or with us.
-        has_heir && !self.transferring && self.everybody_switched() && self.took_leave(now)
+        // The final comparison sends records that no transfer covered because their other holders were lost.
+        has_successor && !self.transferring && self.all_switched() && self.final_comparison_done(now)
     }
 }
 
@@ -109,22 +110,26 @@ mod tests {
 
     #[expect(
         clippy::disallowed_methods,
-        reason = "an Instant cannot be made otherwise; only differences count"
+        reason = "there is no other way to get an Instant; only differences matter"
     )]
     #[test]
-    fn whatever_happens_in_any_state_leads_where_the_picture_says() {
+    fn every_transition_matches_the_diagram() {
         let now = Instant::now();
-        let (then, hands_over) = (now - LEAVE_GRACE, Leave::HandsOver { since: now });
+        let (then, handing_over) = (now - LEAVE_GRACE, Leave::HandingOver { since: now });
         let ready = |since, at| Leave::Ready { since, at };
-        for (from, told, heirs_changed) in [
-            (Leave::Stays, Leave::Told, Leave::Stays),
-            (Leave::Told, ready(None, now), Leave::Told),
-            (hands_over, ready(Some(now), now), hands_over),
-            (ready(None, then), ready(None, now), Leave::Told),
-            (ready(Some(now), then), ready(Some(now), now), hands_over),
+        for (from, after_request, table_switched) in [
+            (Leave::Staying, Leave::Requested, Leave::Staying),
+            (Leave::Requested, ready(None, now), Leave::Requested),
+            (handing_over, ready(Some(now), now), handing_over),
+            (ready(None, then), ready(None, now), Leave::Requested),
+            (ready(Some(now), then), ready(Some(now), now), handing_over),
             (Leave::Gone, Leave::Gone, Leave::Gone),
         ] {
-            assert_eq!((from.told(now), from.heirs_changed()), (told, heirs_changed), "{from:?}");
+            assert_eq!(
+                (from.after_request(now), from.table_switched()),
+                (after_request, table_switched),
+                "{from:?}"
+            );
         }
     }
 }

@@ -1,15 +1,15 @@
-//! Holders compare what they hold, and send each other what one of them lacks (docs/design/membership.md, "Repair").
+//! Anti-entropy: holders compare row digests and send each other missing records (docs/design/membership.md, "Repair").
 //!
 //! ```text
-//!   owner                                   backup                     former holder                     new holder
-//!     │ every REPAIR_EVERY, at rest:           │                             │ its window may close:           │
-//!     │ digests of the rows they share ───────►│                             │ digests of what it has ────────►│
+//!   owner                                   backup                     previous holder                   new holder
+//!     │ every REPAIR_EVERY, at rest:           │                             │ before handover ends:           │
+//!     │ digests of the rows they share ───────►│                             │ digests of its records ────────►│
 //!     │◄──────────── the rows that differ ─────│                             │◄── the rows that differ ────────│
-//!     │◄──────────── its entries of them ──────│                             │ its entries of them ───────────►│
-//!     │ its entries of them ──────────────────►│                             │ drops them all                  │
+//!     │◄──────────── its records of them ──────│                             │ its records of them ───────────►│
+//!     │ its records of them ──────────────────►│                             │ drops them all                  │
 //! ```
-//! It only ever adds: an entry is copied with its idle time, and records are ordered by their versions. What has ended is not taken
-//! again for as long as its end is remembered (120 s), and who offers it is told of the end.
+//! Repair only adds records. They are copied with their idle time, and the newer version wins. An ended flow is
+//! rejected for the lifetime of its tombstone (120 s), and its sender is notified of the end.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -20,53 +20,53 @@ use phalanx_replication::{Digests, FlowVersion, Ranking, RowDigest, TransferPlan
 
 use super::Control;
 
-/// How often an owner compares its rows with their backups: four times while an end is remembered, so that an end that was lost is
-/// told again before the entry could come back.
+/// Interval at which an owner compares its rows with their backups. It is a quarter of a tombstone's lifetime, so that
+/// a lost end is repeated before the record could return.
 pub const REPAIR_EVERY: Duration = Duration::from_secs(30);
 
-/// A change of table is followed by a comparison after this: what was in flight across it should have arrived by then.
+/// Delay between a table switch and the next comparison, which lets records in flight arrive.
 const AFTER_CHANGE: Duration = Duration::from_secs(2);
 
-/// While views change or transfers are under way a comparison would find what is being sent anyway; it is put off by this.
-const NOT_NOW: Duration = Duration::from_secs(2);
+/// A comparison is postponed by this while views change or transfers run, because it would only find records in flight.
+const POSTPONE_BY: Duration = Duration::from_secs(2);
 
-/// A former holder whose questions are not answered for this long (a new holder is cut off) lets go all the same.
+/// A previous holder drops its records after this time even without a reply, as when a new holder is partitioned.
 const ANSWER_WAIT: Duration = Duration::from_secs(10);
 
-/// What is under way.
+/// The state of the comparisons in progress.
 #[derive(Debug, Default)]
 pub(super) struct Repair {
     next: Option<Instant>,
     pub(super) round: u64,
     asked: Vec<(MemberId, Digests)>,
     differing: Vec<(MemberId, BTreeSet<u32>)>,
-    /// The round of the latest comparison with our backups; a farewell may follow before they answer.
+    /// The round of the latest comparison with our backups. A final comparison may start before they reply.
     compared: u64,
-    /// Flows of the comparison under way that we do not know to be protected: by backup, with the row.
-    doubtful: BTreeMap<MemberId, Vec<(u32, FlowVersion)>>,
-    /// The handover window is about to close: its round, the answers that are missing, and since when.
-    farewell: Option<(u64, usize, Instant)>,
+    /// The flows of the current comparison that are not known to be protected, by backup and with their rows.
+    unconfirmed: BTreeMap<MemberId, Vec<(u32, FlowVersion)>>,
+    /// The final comparison before the handover ends: its round, the number of missing replies, and its start.
+    final_round: Option<(u64, usize, Instant)>,
     counters: RepairCounters,
 }
 
-/// What comparing has come to, since the start.
+/// Repair counters since startup.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct RepairCounters {
-    /// Comparisons made, as owner.
+    /// Comparisons that this member started as an owner.
     pub rounds: u64,
     /// Rows that were found to differ.
     pub rows: u64,
-    /// Records sent because of it.
+    /// Records sent for differing rows.
     pub records: u64,
 }
 
-/// Half-open and reset flows come and go faster than they could be compared.
+/// Whether a record takes part in comparisons. Half-open and reset flows are too short-lived.
 fn counts(record: &Record) -> bool {
     record.created_at != 0 && matches!(record.state, FlowState::Established | FlowState::Closing)
 }
 
 impl Control {
-    /// What comparing has come to.
+    /// The repair counters.
     pub const fn repair_counters(&self) -> &RepairCounters {
         &self.repair.counters
     }
@@ -76,19 +76,19 @@ impl Control {
     }
 
     pub(super) fn handle_differing(&mut self, now: Instant, from: MemberId, round: u64, rows: Vec<u32>) {
-        if let Some((farewell, missing, _)) = &mut self.repair.farewell
-            && *farewell == round
+        if let Some((final_round, missing, _)) = &mut self.repair.final_round
+            && *final_round == round
         {
             *missing = missing.saturating_sub(1);
         }
         let rows: BTreeSet<u32> = rows.into_iter().collect();
-        // A backup that holds the same of a row has acknowledged it, whoever told it.
+        // A matching digest acknowledges the row's records, whichever member sent them to the backup.
         if round == self.repair.compared
             && rows.len() < phalanx_replication::codec::MAX_ROWS
-            && let Some(doubtful) = self.repair.doubtful.get(&from)
+            && let Some(unconfirmed) = self.repair.unconfirmed.get(&from)
         {
             let held: Vec<FlowVersion> =
-                doubtful.iter().filter(|(row, _)| !rows.contains(row)).map(|(_, held)| *held).collect();
+                unconfirmed.iter().filter(|(row, _)| !rows.contains(row)).map(|(_, held)| *held).collect();
             let (replicator, mut flows) = self.with_flows(now);
             replicator.handle_compared(now, &mut flows, from, &held);
         }
@@ -97,7 +97,7 @@ impl Control {
         }
     }
 
-    /// Compares what is due, answers what was asked, and sends what was found missing.
+    /// Replies to peers' digests, sends the records of differing rows, and starts a comparison if one is due.
     pub(super) fn repair_if_due(&mut self, now: Instant) {
         self.answer_digests(now);
         self.send_differing(now);
@@ -105,38 +105,38 @@ impl Control {
         if next > now {
             return;
         }
-        if self.transferring || self.view.pending.is_some() || !self.everybody_switched() {
-            self.repair.next = Some(now + NOT_NOW);
+        if self.transferring || self.view.pending.is_some() || !self.all_switched() {
+            self.repair.next = Some(now + POSTPONE_BY);
             return;
         }
         self.repair.next = Some(now + REPAIR_EVERY);
         self.repair.counters.rounds += 1;
         let (local, table) = (self.settings.local, self.planner.rows.current());
         let last = table.row_count().saturating_sub(1);
-        // Whoever is a backup of ours is asked, also where we have nothing: it may have what we lack.
+        // Ask every backup of our rows, even if we have no records there, because it may have some that we lack.
         let backups: BTreeSet<MemberId> = (0..table.row_count())
             .map(|row| table.holders(row))
             .filter(|holders| holders[0] == Some(local))
             .flat_map(|[_, backups @ ..]| backups.into_iter().flatten())
             .collect();
         let mut held: BTreeMap<MemberId, Vec<Record>> = backups.iter().map(|&id| (id, Vec::new())).collect();
-        let mut doubtful: BTreeMap<MemberId, Vec<(u32, FlowVersion)>> = BTreeMap::new();
+        let mut unconfirmed: BTreeMap<MemberId, Vec<(u32, FlowVersion)>> = BTreeMap::new();
         self.forwarder.visit(&RowSet::All, &mut |record| {
             let row = table.row_of(&record.key, record.created_at);
             let [owner, backups @ ..] = table.holders(row);
             if owner == Some(local) && counts(record) {
-                let doubted =
+                let is_unconfirmed =
                     !record.flags.has(FlowFlags::PROTECTED) || self.replicator.is_unprotected(&record.key);
                 for backup in backups.into_iter().flatten() {
-                    if doubted {
+                    if is_unconfirmed {
                         let version = (record.key, record.created_at, record.update);
-                        doubtful.entry(backup).or_default().push((row, version));
+                        unconfirmed.entry(backup).or_default().push((row, version));
                     }
                     held.entry(backup).or_default().push(*record);
                 }
             }
         });
-        self.repair.doubtful = doubtful;
+        self.repair.unconfirmed = unconfirmed;
         self.repair.round += 1;
         self.repair.compared = self.repair.round;
         for (backup, records) in held {
@@ -145,7 +145,7 @@ impl Control {
         }
     }
 
-    /// Looks up what the peers that asked should hold the same of, in one pass over the flow table.
+    /// Replies to all queued digests, with one scan of the flow table.
     fn answer_digests(&mut self, now: Instant) {
         let asked = std::mem::take(&mut self.repair.asked);
         if asked.is_empty() {
@@ -154,11 +154,11 @@ impl Control {
         let (local, table) = (self.settings.local, self.planner.rows.current());
         let listed: Vec<BTreeSet<u32>> =
             asked.iter().map(|(_, digests)| digests.rows.iter().map(|(row, ..)| *row).collect()).collect();
-        let concerns = |place: usize, row: u32| {
-            let (from, digests) = &asked[place];
+        let concerns = |index: usize, row: u32| {
+            let (from, digests) = &asked[index];
             let holders = table.holders(row);
             if digests.former {
-                holders.contains(&Some(local)) && listed[place].contains(&row)
+                holders.contains(&Some(local)) && listed[index].contains(&row)
             } else {
                 holders[0] == Some(*from)
                     && holders[1..].contains(&Some(local))
@@ -169,19 +169,19 @@ impl Control {
         self.forwarder.visit(&RowSet::All, &mut |record| {
             if counts(record) {
                 let row = table.row_of(&record.key, record.created_at);
-                for (place, ours) in ours.iter_mut().enumerate() {
-                    if concerns(place, row) {
+                for (index, ours) in ours.iter_mut().enumerate() {
+                    if concerns(index, row) {
                         ours.entry(row).or_default().add(record);
                     }
                 }
             }
         });
-        for (place, ours) in ours.into_iter().enumerate() {
-            let (from, digests) = &asked[place];
+        for (index, ours) in ours.into_iter().enumerate() {
+            let (from, digests) = &asked[index];
             let theirs: BTreeMap<u32, RowDigest> = digests
                 .rows
                 .iter()
-                .filter(|(row, ..)| concerns(place, *row))
+                .filter(|(row, ..)| concerns(index, *row))
                 .map(|&(row, count, sum)| (row, RowDigest { count, sum }))
                 .collect();
             let mut rows = phalanx_replication::differing_rows(&ours, &theirs);
@@ -195,7 +195,7 @@ impl Control {
         self.send_differing(now);
     }
 
-    /// Sends what we have of the rows of which a peer has something else.
+    /// Sends our records of the rows in which a peer differs.
     fn send_differing(&mut self, now: Instant) {
         let differing = std::mem::take(&mut self.repair.differing);
         if differing.iter().all(|(_, rows)| rows.is_empty()) {
@@ -206,7 +206,7 @@ impl Control {
         self.forwarder.visit(&RowSet::All, &mut |record| {
             let row = table.row_of(&record.key, record.created_at);
             for (to, rows) in &differing {
-                // A peer that holds the row no more has no use for it.
+                // Skip a peer that no longer holds the row.
                 if counts(record) && rows.contains(&row) && table.holders(row).contains(&Some(*to)) {
                     holders.entry(*to).or_default().push(*record);
                 }
@@ -218,13 +218,16 @@ impl Control {
         }
     }
 
-    /// Whether the new holders have all that we are about to drop: asks them first, and sends what they lack (case \[656\]).
-    /// A peer that is late is asked too: it may have begun flows for us, of which only the open window has us ask it.
-    pub(super) fn took_leave(&mut self, now: Instant) -> bool {
-        if let Some((_, missing, since)) = self.repair.farewell {
+    /// Runs the final comparison, which sends the new holders any record that they lack before we drop it (case
+    /// \[656\]). Returns `true` once it has finished or timed out.
+    ///
+    /// Peers with late acknowledgements are included. They may have recorded flows for us, and we hand packets off to
+    /// them only during the handover.
+    pub(super) fn final_comparison_done(&mut self, now: Instant) -> bool {
+        if let Some((_, missing, since)) = self.repair.final_round {
             let answered = missing == 0 && self.repair.differing.is_empty() && !self.transferring;
             if answered || now.saturating_duration_since(since) >= ANSWER_WAIT {
-                self.repair.farewell = None;
+                self.repair.final_round = None;
                 return true;
             }
             return false;
@@ -250,20 +253,20 @@ impl Control {
         if missing == 0 {
             return true;
         }
-        self.repair.farewell = Some((self.repair.round, missing, now));
+        self.repair.final_round = Some((self.repair.round, missing, now));
         false
     }
 
-    /// Another table is in force: who was asked may hold the rows no more.
+    /// Handles a table switch: abandons the comparisons in progress, whose peers may no longer hold the rows.
     pub(super) fn table_changed(&mut self, now: Instant) {
-        self.repair.doubtful.clear();
-        self.repair.farewell = None;
-        // Who leaves has other heirs now.
-        self.leave = self.leave.heirs_changed();
+        self.repair.unconfirmed.clear();
+        self.repair.final_round = None;
+        // If we are leaving, our rows may have other holders now.
+        self.leave = self.leave.table_switched();
         self.compare_soon(now);
     }
 
-    /// What fell between two tables, or came while we were away, is looked for soon.
+    /// Schedules an early comparison, to find records missed during a switch or our absence.
     pub(super) fn compare_soon(&mut self, now: Instant) {
         let soon = now + AFTER_CHANGE;
         self.repair.next = Some(self.repair.next.map_or(soon, |next| next.min(soon)));

@@ -1,4 +1,4 @@
-//! Another table is in force: what that means to the flows that are here, found in one pass over them.
+//! Applies a table switch to the local records, in one scan of the flow table.
 
 use std::collections::BTreeSet;
 use std::time::Instant;
@@ -10,21 +10,21 @@ use phalanx_replication::{Change, FlowVersion, changed_rows, plan};
 use super::{Control, Event, loses_members};
 use crate::planner::{TableChange, TableRanking};
 
-/// What it means to the flows of one row.
+/// The effect of a switch on the flows of one row.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
-struct Meaning {
-    /// Nobody tells us of them any more.
+struct RowEffect {
+    /// We no longer receive their updates.
     is_lost: bool,
-    /// Their time begins anew.
-    begins_anew: bool,
-    /// They go to others.
+    /// Their idle timers restart.
+    restarts_timers: bool,
+    /// They may have to be transferred.
     moves: bool,
-    /// Our backups have them, too.
-    came_ahead: bool,
+    /// Our backups have them already.
+    backups_have_it: bool,
 }
 
 impl Control {
-    /// Sends what the new table moves, unless that was done ahead, and opens the handover window.
+    /// Transfers the records that the new table moves, unless they were sent ahead, and starts the handover.
     pub(super) fn switch(
         &mut self,
         now: Instant,
@@ -33,37 +33,38 @@ impl Control {
     ) {
         let caches = self.caches();
         let change = table_change.seen_by(self.settings.local, &caches);
-        let rows = self.meanings(table_change, &change, planned_before);
-        let concerned = (0_u32..).zip(&rows).filter(|(_, meaning)| **meaning != Meaning::default());
+        let rows = self.row_effects(table_change, &change, planned_before);
+        let concerned = (0_u32..).zip(&rows).filter(|(_, effect)| **effect != RowEffect::default());
         let concerned = RowSet::from_rows(concerned.map(|(row, _)| row));
-        // Then nobody has told us of half-closed connections for a while, and their packets go to the lost for a while longer.
+        // A member left alone has had no updates of half-closed connections for a while, and their packets still go to
+        // the lost members for some time.
         let is_alone = self.planner.rows.lost_half() && table_change.new.table.members().len() == 1;
-        let (mut lost, mut anew) = (Vec::new(), Vec::new());
+        let (mut lost, mut restarted) = (Vec::new(), Vec::new());
         let (mut moving, mut ahead): (Vec<Record>, Vec<FlowVersion>) = Default::default();
         self.forwarder.visit(&concerned, &mut |record| {
-            let Some(meaning) = rows.get(change.new.row_of(&record.key, record.created_at) as usize) else {
+            let Some(effect) = rows.get(change.new.row_of(&record.key, record.created_at) as usize) else {
                 return;
             };
             let mut record = *record;
-            if meaning.is_lost && !record.flags.has(FlowFlags::STALE) {
+            if effect.is_lost && !record.flags.has(FlowFlags::STALE) {
                 lost.push(record.key);
             }
             let may_live =
                 record.state == FlowState::Established || is_alone && record.state == FlowState::Closing;
-            if meaning.begins_anew && may_live {
+            if effect.restarts_timers && may_live {
                 record.idle_ms = 0;
-                anew.push((record.key, 0));
+                restarted.push((record.key, 0));
             }
-            if meaning.moves {
+            if effect.moves {
                 moving.push(record);
             }
-            let is_told = !record.flags.has(FlowFlags::PROTECTED) && record.state != FlowState::HalfOpen;
-            if meaning.came_ahead && is_told && record.created_at != 0 {
+            let is_unmarked = !record.flags.has(FlowFlags::PROTECTED) && record.state != FlowState::HalfOpen;
+            if effect.backups_have_it && is_unmarked && record.created_at != 0 {
                 ahead.push((record.key, record.created_at, record.update));
             }
         });
         self.forwarder.set_former(&lost, true);
-        self.forwarder.touch(&anew);
+        self.forwarder.touch(&restarted);
         if !table_change.was_planned {
             self.send_moving(now, &change, moving);
         }
@@ -76,41 +77,42 @@ impl Control {
             self.offer_cached(now, &table_change.old, &change);
         }
         self.table_changed(now);
-        self.aftermath.begin(now, self.planner.rows.previous().next().is_some());
+        self.handover.begin(now, self.planner.rows.previous().next().is_some());
     }
 
-    /// Of each row.
-    fn meanings(
+    /// The effect of the switch on each row.
+    fn row_effects(
         &self,
         table_change: &TableChange,
         change: &Change<'_>,
         planned_before: Option<&TableRanking>,
-    ) -> Vec<Meaning> {
+    ) -> Vec<RowEffect> {
         let local = Some(self.settings.local);
         let loses = loses_members(table_change);
         let is_lost = self.lost_rows(planned_before);
-        let meaning = |row| {
+        let effect = |row| {
             let (old, new) = (change.old.holders(row), change.new.holders(row));
             let was_sent = table_change.was_planned
                 || change.ahead.as_ref().is_some_and(|ahead| ahead.ranking.holders(row).contains(&local));
             let mut backups = new[1..].iter().flatten();
             let has_held =
                 |backup: &MemberId| old.contains(&Some(*backup)) && change.survivors.keeps_state(*backup);
-            Meaning {
+            RowEffect {
                 is_lost: is_lost(row),
-                // Who owns a row is the only one to know when its live flows were last seen, however it goes. Who is lost may have
-                // forwarded any flow, by its table or its cache, and told nobody. Of what has ended all holders hear in time; it must
-                // go in time too, whatever changes, since its tuple will be used again.
-                begins_anew: loses || old[0] != new[0],
+                // Only a row's owner knows the idle times of its live flows, so they restart with a new owner. A lost
+                // member may have forwarded any flow, from its table or cache, without reporting it. Ended flows are
+                // exempt: all holders get their touches, and they must expire on time because their tuples will be
+                // reused.
+                restarts_timers: loses || old[0] != new[0],
                 moves: false,
-                // Whoever sent them to us has sent them to our backups, or is one. The same if our backups held the row before, as we
-                // did. The next comparison finds those they refused.
-                came_ahead: new[0] == local
+                // The member that sent us the records also sent them to our backups, or is one of them. Backups that
+                // held the row together with us have them too. The next comparison finds any that they refused.
+                backups_have_it: new[0] == local
                     && new != old
                     && (was_sent || old.contains(&local) && new[1].is_some() && backups.all(has_held)),
             }
         };
-        let mut rows: Vec<Meaning> = (0..change.new.row_count()).map(meaning).collect();
+        let mut rows: Vec<RowEffect> = (0..change.new.row_count()).map(effect).collect();
         if !table_change.was_planned {
             for row in changed_rows(change) {
                 rows[row as usize].moves = true;
@@ -119,7 +121,7 @@ impl Control {
         rows
     }
 
-    /// Sends our part of what a planned change moves (claims 19 and 20).
+    /// Starts our transfers for a planned change (claims 19 and 20).
     pub(super) fn send_ahead(&mut self, now: Instant, planned: &TableChange) {
         let caches = self.caches();
         let change = planned.seen_by(self.settings.local, &caches);
@@ -130,14 +132,14 @@ impl Control {
     }
 
     fn send_moving(&mut self, now: Instant, change: &Change<'_>, records: Vec<Record>) {
-        // What the forwarder has just recorded gets its birth by its event.
+        // Handle pending events first, because they assign the creation times of new records.
         self.take_events(now);
         let transfer = plan(change, records);
         self.events.push_back(Event::Planned(transfer.len()));
         self.send(now, transfer);
     }
 
-    /// Members with a cache of all associations.
+    /// The members with `cache = "all"`.
     pub(super) fn caches(&self) -> BTreeSet<MemberId> {
         self.view.members.iter().filter(|member| member.metadata.cache).map(|member| member.id).collect()
     }

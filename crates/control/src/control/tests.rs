@@ -1,4 +1,4 @@
-//! Some members in one place: views are given, frames go from one to the other, time is told.
+//! Tests of several members in one process, with scripted views, direct frame delivery and virtual time.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -18,23 +18,23 @@ use phalanx_forwarder::{FlowTable as _, Handoff};
 use phalanx_membership::{MemberState, Metadata, Wish};
 use phalanx_replication::TransferPlan;
 
-use super::aftermath::{STRANGERS_STAY, SWEEP_AFTER};
-use super::room::expected_records;
+use super::handover::{ORPHAN_GRACE, SWEEP_AFTER};
+use super::preallocation::expected_records;
 use super::*;
 use crate::planner::Fixed;
 
 mod aging;
-mod cached;
+mod cache_recovery;
 mod clocks;
-mod doubts;
 mod floods;
-mod left_behind;
+mod handover;
 mod load;
 mod missing;
-mod window;
+mod stale;
+mod udp_eviction;
 
 const FLOWS: u16 = 60;
-/// What a member's flow table takes.
+/// The capacity of a member's flow table.
 const LIMIT: usize = 10_000;
 const IDLE: Duration = Duration::from_secs(900);
 const LINGER: Duration = Duration::from_secs(20);
@@ -76,36 +76,36 @@ fn record(n: u16) -> Record {
     }
 }
 
-struct Site {
+struct Cluster {
     now: Instant,
-    /// What the forwarders tell the time by: the milliseconds that have passed.
+    /// The forwarders' clock, in elapsed milliseconds.
     elapsed_ms: Arc<AtomicU64>,
     members: BTreeMap<u32, (Control, Arc<MemoryForwarder>)>,
-    /// Pairs that are cut off from each other.
+    /// Pairs of members that are partitioned from each other.
     cut: Vec<(u32, u32)>,
-    said: Vec<(u32, Event)>,
+    emitted: Vec<(u32, Event)>,
 }
 
-impl Site {
+impl Cluster {
     fn new(ids: &[u32]) -> Self {
         Self::with_backups(ids, 1)
     }
 
     #[expect(
         clippy::disallowed_methods,
-        reason = "an Instant cannot be made otherwise; only differences count"
+        reason = "there is no other way to get an Instant; only differences matter"
     )]
     fn with_backups(ids: &[u32], backups: usize) -> Self {
         let now = Instant::now();
-        let mut site = Self {
+        let mut cluster = Self {
             now,
             elapsed_ms: Arc::default(),
             members: BTreeMap::new(),
             cut: Vec::new(),
-            said: Vec::new(),
+            emitted: Vec::new(),
         };
         // Flows may have been idle since before the start.
-        site.elapsed_ms.store(IDLE.as_millis() as u64, Ordering::Relaxed);
+        cluster.elapsed_ms.store(IDLE.as_millis() as u64, Ordering::Relaxed);
         for &id in ids {
             let fixed = Fixed {
                 local: MemberId(id),
@@ -123,7 +123,7 @@ impl Site {
             let mut planner = Planner::new(fixed).expect("64 rows");
             planner.set_services(&[service()]);
             let limits = TableLimits { flows: LIMIT, half_open: 1000, ..TableLimits::default() };
-            let clock = Clock::Told(Arc::clone(&site.elapsed_ms));
+            let clock = Clock::Told(Arc::clone(&cluster.elapsed_ms));
             let forwarder =
                 Arc::new(MemoryForwarder::with_clock(planner.plan(), limits, clock).expect("a plan"));
             let rate = NonZeroU32::new(1_000_000).expect("not zero");
@@ -137,17 +137,17 @@ impl Site {
                 replication: true,
             };
             let control = Control::new(settings, planner, replicator, forwarder.clone());
-            site.members.insert(id, (control, forwarder));
+            cluster.members.insert(id, (control, forwarder));
         }
         for &a in ids {
             for &b in ids.iter().filter(|b| **b != a) {
-                site.members.get_mut(&a).expect("there").0.handle_connected(now, MemberId(b));
+                cluster.members.get_mut(&a).expect("there").0.handle_connected(now, MemberId(b));
             }
         }
-        site
+        cluster
     }
 
-    /// Everybody suspects a member, or no more; each judges by itself whether to believe that.
+    /// Sets whether all members suspect `id`. Each member decides for itself whether to trust the suspicion.
     fn suspect(&mut self, id: u32, suspected: bool) {
         for (local, (control, _)) in &mut self.members {
             let mut view = View::clone(control.view());
@@ -160,7 +160,7 @@ impl Site {
         self.deliver();
     }
 
-    /// All have this view: active members, those that wish to be active, and a name for each.
+    /// Gives all members a view with these active and joining members, and with these current and pending digests.
     fn see(&mut self, active: &[u32], joining: &[u32], digest: u64, pending: Option<u64>) {
         let member = |id: u32, state, wish| MemberView {
             id: MemberId(id),
@@ -196,7 +196,7 @@ impl Site {
         self.deliver();
     }
 
-    /// Frames go until there are none.
+    /// Delivers frames until there are none left.
     fn deliver(&mut self) {
         loop {
             let mut frames = Vec::new();
@@ -205,7 +205,7 @@ impl Site {
                     frames.push((id, to.0, frame));
                 }
                 while let Some(event) = control.poll_event() {
-                    self.said.push((id, event));
+                    self.emitted.push((id, event));
                 }
             }
             if frames.is_empty() {
@@ -246,7 +246,7 @@ impl Site {
         self.forwarder(id).get(&key(n)).is_some()
     }
 
-    /// Every flow is at its holders.
+    /// Stores every flow at its holders.
     fn open(&self) {
         for n in 0..FLOWS {
             for holder in self.holders(n) {
@@ -255,7 +255,7 @@ impl Site {
         }
     }
 
-    /// How many flows are at their holders and nowhere else.
+    /// The number of flows that are at all their holders and nowhere else.
     fn held(&self) -> usize {
         let exactly = |n: &u16| {
             let holders = self.holders(*n);
@@ -265,128 +265,128 @@ impl Site {
     }
 
     fn ready_for(&self, id: u32, name: u64) -> bool {
-        self.said
-            .iter()
-            .any(|(who, event)| *who == id && matches!(event, Event::ReadyFor(said) if *said == Digest(name)))
+        self.emitted.iter().any(|(who, event)| {
+            *who == id && matches!(event, Event::ReadyFor(emitted) if *emitted == Digest(name))
+        })
     }
 }
 
 #[test]
-fn a_planned_join_is_ready_before_it_is_in_force_and_no_sooner() {
-    let mut site = Site::new(&[1, 2, 3]);
-    site.see(&[1, 2], &[], 1, None);
-    site.open();
-    site.cut = vec![(1, 3)];
-    site.see(&[1, 2], &[3], 1, Some(2));
-    site.pass(TICK);
-    assert!(site.ready_for(2, 2) && site.ready_for(3, 2), "they have sent what they had to");
-    assert!(!site.ready_for(1, 2), "what it sent has not arrived");
-    let before = (0..FLOWS).filter(|n| site.holders(*n).contains(&3)).count();
-    assert_eq!(before, 0, "the table in force is as it was");
+fn planned_join_is_ready_only_when_its_transfers_are_acknowledged() {
+    let mut cluster = Cluster::new(&[1, 2, 3]);
+    cluster.see(&[1, 2], &[], 1, None);
+    cluster.open();
+    cluster.cut = vec![(1, 3)];
+    cluster.see(&[1, 2], &[3], 1, Some(2));
+    cluster.pass(TICK);
+    assert!(cluster.ready_for(2, 2) && cluster.ready_for(3, 2), "their transfers are done");
+    assert!(!cluster.ready_for(1, 2), "its transfer has not arrived");
+    let before = (0..FLOWS).filter(|n| cluster.holders(*n).contains(&3)).count();
+    assert_eq!(before, 0, "the current table is unchanged");
     // The link is back: a new connection.
-    site.cut.clear();
+    cluster.cut.clear();
     for (a, b) in [(1, 3), (3, 1)] {
-        let now = site.now;
-        site.members.get_mut(&a).expect("there").0.handle_connected(now, MemberId(b));
+        let now = cluster.now;
+        cluster.members.get_mut(&a).expect("there").0.handle_connected(now, MemberId(b));
     }
-    site.pass(2 * TICK);
-    assert!(site.ready_for(1, 2));
+    cluster.pass(2 * TICK);
+    assert!(cluster.ready_for(1, 2));
 
-    site.said.clear();
-    site.see(&[1, 2, 3], &[], 2, None);
-    assert!((0..FLOWS).any(|n| site.holders(n).contains(&3)));
-    assert!((0..FLOWS).all(|n| site.holders(n).into_iter().all(|holder| site.has(holder, n))));
+    cluster.emitted.clear();
+    cluster.see(&[1, 2, 3], &[], 2, None);
+    assert!((0..FLOWS).any(|n| cluster.holders(n).contains(&3)));
+    assert!((0..FLOWS).all(|n| cluster.holders(n).into_iter().all(|holder| cluster.has(holder, n))));
     assert!(
-        !site.said.iter().any(|(_, event)| matches!(event, Event::Planned(_))),
+        !cluster.emitted.iter().any(|(_, event)| matches!(event, Event::Planned(_))),
         "nothing is left to be sent"
     );
     let protected = |n: &u16| {
-        let owner = site.forwarder(site.holders(*n)[0]);
+        let owner = cluster.forwarder(cluster.holders(*n)[0]);
         owner.get(&key(*n)).is_some_and(|record| record.flags.has(FlowFlags::PROTECTED))
     };
-    assert!((0..FLOWS).filter(|n| site.holders(*n)[0] == 3).all(|n| protected(&n)));
-    site.pass(LINGER + 2 * TICK);
-    assert_eq!(site.held(), usize::from(FLOWS), "the former holders have let go");
+    assert!((0..FLOWS).filter(|n| cluster.holders(*n)[0] == 3).all(|n| protected(&n)));
+    cluster.pass(LINGER + 2 * TICK);
+    assert_eq!(cluster.held(), usize::from(FLOWS), "the previous holders have dropped their records");
 }
 
 #[test]
-fn who_cannot_reach_a_joiner_goes_on_without_after_a_while_and_says_so() {
-    let mut site = Site::new(&[1, 2, 3]);
-    site.see(&[1, 2], &[], 1, None);
-    site.open();
-    site.cut = vec![(1, 3)];
-    site.see(&[1, 2], &[3], 1, Some(2));
-    site.pass(crate::change::STUCK_AFTER - TICK);
-    let stuck = |site: &Site| {
-        site.said.iter().any(|(who, event)| {
+fn transfer_to_an_unreachable_joiner_is_reported_as_stuck() {
+    let mut cluster = Cluster::new(&[1, 2, 3]);
+    cluster.see(&[1, 2], &[], 1, None);
+    cluster.open();
+    cluster.cut = vec![(1, 3)];
+    cluster.see(&[1, 2], &[3], 1, Some(2));
+    cluster.pass(crate::change::STUCK_AFTER - TICK);
+    let stuck = |cluster: &Cluster| {
+        cluster.emitted.iter().any(|(who, event)| {
             matches!(event, Event::StuckFor(Digest(2), peers) if *who == 1 && *peers == [MemberId(3)])
         })
     };
-    assert!(!stuck(&site));
-    site.pass(2 * TICK);
-    assert!(stuck(&site));
+    assert!(!stuck(&cluster));
+    cluster.pass(2 * TICK);
+    assert!(stuck(&cluster));
 }
 
 #[test]
-fn a_change_that_is_dropped_leaves_no_entry_behind() {
-    let mut site = Site::new(&[1, 2, 3]);
-    site.see(&[1, 2], &[], 1, None);
-    site.open();
-    site.see(&[1, 2], &[3], 1, Some(2));
-    assert!((0..FLOWS).any(|n| site.has(3, n)));
-    site.see(&[1, 2], &[], 1, None);
-    site.pass(SWEEP_AFTER + 2 * TICK);
-    assert_eq!(site.held(), usize::from(FLOWS));
+fn cancelled_change_leaves_no_records_behind() {
+    let mut cluster = Cluster::new(&[1, 2, 3]);
+    cluster.see(&[1, 2], &[], 1, None);
+    cluster.open();
+    cluster.see(&[1, 2], &[3], 1, Some(2));
+    assert!((0..FLOWS).any(|n| cluster.has(3, n)));
+    cluster.see(&[1, 2], &[], 1, None);
+    cluster.pass(SWEEP_AFTER + 2 * TICK);
+    assert_eq!(cluster.held(), usize::from(FLOWS));
 }
 
 #[test]
-fn what_one_holder_lost_comes_back_with_the_next_comparison_and_not_before() {
-    let mut site = Site::new(&[1, 2, 3]);
-    site.see(&[1, 2, 3], &[], 1, None);
-    site.open();
+fn next_comparison_restores_records_that_one_holder_lost() {
+    let mut cluster = Cluster::new(&[1, 2, 3]);
+    cluster.see(&[1, 2, 3], &[], 1, None);
+    cluster.open();
     // The comparison that follows a change finds nothing.
-    site.pass(Duration::from_secs(4));
+    cluster.pass(Duration::from_secs(4));
     for n in 0..FLOWS {
         // Owners and backups in turn.
-        let lost = site.holders(n)[usize::from(n % 2)];
-        assert!(site.forwarder(lost).remove(&key(n), 0, Duration::ZERO));
+        let lost = cluster.holders(n)[usize::from(n % 2)];
+        assert!(cluster.forwarder(lost).remove(&key(n), 0, Duration::ZERO));
     }
-    assert_eq!(site.held(), 0);
-    site.pass(REPAIR_EVERY - Duration::from_secs(4));
-    assert_eq!(site.held(), 0, "the twin: without a comparison nothing comes back");
-    site.pass(Duration::from_secs(5));
-    assert_eq!(site.held(), usize::from(FLOWS));
-    let repaired: u64 = site.members.values().map(|(control, _)| control.repair_counters().records).sum();
+    assert_eq!(cluster.held(), 0);
+    cluster.pass(REPAIR_EVERY - Duration::from_secs(4));
+    assert_eq!(cluster.held(), 0, "negative control: nothing is restored before the comparison");
+    cluster.pass(Duration::from_secs(5));
+    assert_eq!(cluster.held(), usize::from(FLOWS));
+    let repaired: u64 = cluster.members.values().map(|(control, _)| control.repair_counters().records).sum();
     assert!(repaired >= u64::from(FLOWS));
     // Once more: there is nothing to do.
-    site.pass(REPAIR_EVERY + 4 * TICK);
-    let again: u64 = site.members.values().map(|(control, _)| control.repair_counters().records).sum();
+    cluster.pass(REPAIR_EVERY + 4 * TICK);
+    let again: u64 = cluster.members.values().map(|(control, _)| control.repair_counters().records).sum();
     assert_eq!(again, repaired);
 }
 
 #[test]
-fn claim_19_case_656_who_lost_a_row_sends_what_the_new_holder_lacks_before_it_drops_it() {
-    let mut site = Site::new(&[1, 2, 3]);
-    site.see(&[1, 2], &[], 1, None);
-    site.open();
-    site.see(&[1, 2], &[3], 1, Some(2));
-    site.see(&[1, 2, 3], &[], 2, None);
-    site.pass(Duration::from_secs(4));
-    let lost: Vec<u16> = (0..FLOWS).filter(|n| site.holders(*n).contains(&3)).collect();
-    // The newcomer, and the one that stayed, forget; only who lost the row has the flow.
+fn claim_19_case_656_previous_holder_sends_missing_records_before_dropping_them() {
+    let mut cluster = Cluster::new(&[1, 2, 3]);
+    cluster.see(&[1, 2], &[], 1, None);
+    cluster.open();
+    cluster.see(&[1, 2], &[3], 1, Some(2));
+    cluster.see(&[1, 2, 3], &[], 2, None);
+    cluster.pass(Duration::from_secs(4));
+    let lost: Vec<u16> = (0..FLOWS).filter(|n| cluster.holders(*n).contains(&3)).collect();
+    // Both current holders lose the record, so only the previous holder has it.
     for &n in &lost {
-        for holder in site.holders(n) {
-            site.forwarder(holder).remove(&key(n), 0, Duration::ZERO);
+        for holder in cluster.holders(n) {
+            cluster.forwarder(holder).remove(&key(n), 0, Duration::ZERO);
         }
     }
-    site.pass(LINGER + 4 * TICK);
+    cluster.pass(LINGER + 4 * TICK);
     assert!(lost.len() > 10);
-    assert_eq!(site.held(), usize::from(FLOWS));
+    assert_eq!(cluster.held(), usize::from(FLOWS));
 }
 
-/// What member 1 does with an acknowledgement of a flow that it does not know.
-fn unknown(site: &Site, port: u16) -> &'static str {
-    let member = site.forwarder(1);
+/// The outcome at member 1 for an ACK of an unknown flow.
+fn unknown(cluster: &Cluster, port: u16) -> &'static str {
+    let member = cluster.forwarder(1);
     member.renew_lease(Duration::from_secs(600));
     let before = member.counters();
     member.inject(&frame(&format!("ip4 198.51.100.8>192.0.2.1 tcp {port}>80 A")), Link::Ethernet, 1);
@@ -399,92 +399,93 @@ fn unknown(site: &Site, port: u16) -> &'static str {
     }
 }
 
-/// A member that is cut off and comes back owns everything until it hears from the others: it must ask them, not guess.
+/// A member that returns from a partition owns every row until gossip arrives. It must ask the lost members instead of
+/// guessing.
 #[test]
-fn who_has_lost_half_of_the_members_asks_them_until_it_is_sure_that_they_are_down() {
-    let mut site = Site::new(&[1, 2, 3]);
+fn after_losing_half_of_the_members_they_are_asked_until_presumed_down() {
+    let mut cluster = Cluster::new(&[1, 2, 3]);
     let services = [vec![RankedBackend { id: backend(), weight: 1 }]];
-    let now = site.now;
-    site.members.get_mut(&1).expect("there").0.set_usable(now, &services);
-    site.see(&[1, 2, 3], &[], 1, None);
-    site.pass(LINGER + 4 * TICK);
-    // One of three is an ordinary failure; of the rows that were its alone nothing is left to ask.
-    site.see(&[1, 2], &[], 2, None);
-    site.pass(LINGER + 4 * TICK);
-    site.see(&[1], &[], 3, None);
-    site.pass(LINGER + 4 * TICK);
-    // Cut off for long, and back: the first packets go to who may hold them.
-    assert!((0..FLOWS).all(|n| unknown(&site, 2000 + n) == "asked"));
-    site.pass(TICK);
-    assert!((0..FLOWS).all(|n| unknown(&site, 2000 + n) == "asked"));
-    // Packets come, and the other member does not: it is down.
-    site.pass(crate::lost::DOUBT + TICK);
-    assert!((0..FLOWS).all(|n| unknown(&site, 2000 + n) == "recovered"));
-    // Silence: perhaps it was cut off again.
-    site.pass(crate::lost::SILENCE + TICK);
-    assert!((0..FLOWS).all(|n| unknown(&site, 3000 + n) == "asked"));
-    // It is met again. Nobody is asked but who is in the table.
-    site.see(&[1, 2], &[], 4, None);
-    site.pass(LINGER + 4 * TICK);
-    assert!(!site.members[&1].0.planner().rows.lost_half());
+    let now = cluster.now;
+    cluster.members.get_mut(&1).expect("there").0.set_usable(now, &services);
+    cluster.see(&[1, 2, 3], &[], 1, None);
+    cluster.pass(LINGER + 4 * TICK);
+    // Losing one of three members is an ordinary failure.
+    cluster.see(&[1, 2], &[], 2, None);
+    cluster.pass(LINGER + 4 * TICK);
+    cluster.see(&[1], &[], 3, None);
+    cluster.pass(LINGER + 4 * TICK);
+    // After a long partition, the first packets go to the members that may hold their flows.
+    assert!((0..FLOWS).all(|n| unknown(&cluster, 2000 + n) == "asked"));
+    cluster.pass(TICK);
+    assert!((0..FLOWS).all(|n| unknown(&cluster, 2000 + n) == "asked"));
+    // Packets arrive but the other member does not return, so it is presumed down.
+    cluster.pass(crate::partition_guard::GUARD_TIME + TICK);
+    assert!((0..FLOWS).all(|n| unknown(&cluster, 2000 + n) == "recovered"));
+    // Traffic stops, which may be another partition.
+    cluster.pass(crate::partition_guard::TRAFFIC_TIMEOUT + TICK);
+    assert!((0..FLOWS).all(|n| unknown(&cluster, 3000 + n) == "asked"));
+    // The other member returns, which ends the guard.
+    cluster.see(&[1, 2], &[], 4, None);
+    cluster.pass(LINGER + 4 * TICK);
+    assert!(!cluster.members[&1].0.planner().rows.lost_half());
 }
 
-/// Members 3 and 4 are lost, and believed to be down; rows change hands; then another one is lost.
+/// Members 3 and 4 are lost and presumed down, their rows move, and then another member is lost.
 #[test]
-fn who_was_lost_before_the_last_one_and_is_believed_to_be_down_is_asked_no_more() {
-    for believed in [true, false] {
-        let mut site = Site::new(&[1, 2, 3, 4, 5]);
+fn members_presumed_down_are_not_asked_after_a_later_loss() {
+    for presumed_down in [true, false] {
+        let mut cluster = Cluster::new(&[1, 2, 3, 4, 5]);
         let services = [vec![RankedBackend { id: backend(), weight: 1 }]];
-        let now = site.now;
-        site.members.get_mut(&1).expect("there").0.set_usable(now, &services);
-        site.see(&[1, 2, 3, 4, 5], &[], 1, None);
-        site.pass(LINGER + 4 * TICK);
-        site.see(&[1, 2, 5], &[], 2, None);
-        site.see(&[1, 2], &[], 3, None);
-        if believed {
+        let now = cluster.now;
+        cluster.members.get_mut(&1).expect("there").0.set_usable(now, &services);
+        cluster.see(&[1, 2, 3, 4, 5], &[], 1, None);
+        cluster.pass(LINGER + 4 * TICK);
+        cluster.see(&[1, 2, 5], &[], 2, None);
+        cluster.see(&[1, 2], &[], 3, None);
+        if presumed_down {
             let packet = frame("ip4 198.51.100.8>192.0.2.1 tcp 2000>80 A");
-            site.forwarder(1).inject(&packet, Link::Ethernet, 1);
-            site.pass(crate::lost::DOUBT + 4 * TICK);
+            cluster.forwarder(1).inject(&packet, Link::Ethernet, 1);
+            cluster.pass(crate::partition_guard::GUARD_TIME + 4 * TICK);
         }
-        assert!(site.members[&1].0.planner().rows.lost_half());
-        site.see(&[1], &[], 4, None);
-        let plan = site.members[&1].0.planner().plan();
-        let doubted = plan.members.iter().filter(|member| member.liveness == Liveness::Suspect);
-        let doubted: Vec<u32> = doubted.map(|member| member.id.0).collect();
-        assert_eq!(doubted, if believed { vec![2] } else { vec![2, 3, 4, 5] });
-        // Nobody else stands in the rows by which it asks.
+        assert!(cluster.members[&1].0.planner().rows.lost_half());
+        cluster.see(&[1], &[], 4, None);
+        let plan = cluster.members[&1].0.planner().plan();
+        let suspected = plan.members.iter().filter(|member| member.liveness == Liveness::Suspect);
+        let suspected: Vec<u32> = suspected.map(|member| member.id.0).collect();
+        assert_eq!(suspected, if presumed_down { vec![2] } else { vec![2, 3, 4, 5] });
+        // Members that are presumed down are not previous holders.
         let asked = plan.previous.expect("rows");
-        let slot_of_3 = site.members[&1].0.planner().rows.slot_of(MemberId(3));
-        assert_eq!(asked.iter().any(|row| row.ranks.contains(&slot_of_3)), !believed);
+        let slot_of_3 = cluster.members[&1].0.planner().rows.slot_of(MemberId(3));
+        assert_eq!(asked.iter().any(|row| row.ranks.contains(&slot_of_3)), !presumed_down);
     }
 }
 
 #[test]
-fn who_has_lost_less_than_half_asks_nobody_who_is_gone() {
-    let mut site = Site::new(&[1, 2, 3, 4]);
-    let now = site.now;
+fn lost_minority_is_not_asked() {
+    let mut cluster = Cluster::new(&[1, 2, 3, 4]);
+    let now = cluster.now;
     let services = [vec![RankedBackend { id: backend(), weight: 1 }]];
-    site.members.get_mut(&1).expect("there").0.set_usable(now, &services);
-    site.see(&[1, 2, 3, 4], &[], 1, None);
-    site.pass(LINGER + 4 * TICK);
-    site.see(&[1, 2, 3], &[], 2, None);
-    site.pass(LINGER + 4 * TICK);
-    let plan = site.members[&1].0.planner().plan();
+    cluster.members.get_mut(&1).expect("there").0.set_usable(now, &services);
+    cluster.see(&[1, 2, 3, 4], &[], 1, None);
+    cluster.pass(LINGER + 4 * TICK);
+    cluster.see(&[1, 2, 3], &[], 2, None);
+    cluster.pass(LINGER + 4 * TICK);
+    let plan = cluster.members[&1].0.planner().plan();
     assert!(plan.members.iter().all(|member| member.liveness != Liveness::Suspect));
     assert!(plan.previous.is_none());
 }
 
 #[test]
-fn flows_that_the_backup_refused_are_told_again_and_protected_once_there_is_room() {
-    let mut site = Site::new(&[1, 2]);
-    let now = site.now;
+fn refused_flows_are_retransmitted_until_the_backup_has_room() {
+    let mut cluster = Cluster::new(&[1, 2]);
+    let now = cluster.now;
     let services = [vec![RankedBackend { id: backend(), weight: 1 }]];
-    site.members.get_mut(&1).expect("there").0.set_usable(now, &services);
-    site.see(&[1, 2], &[], 1, None);
-    site.pass(LINGER + 4 * TICK);
+    cluster.members.get_mut(&1).expect("there").0.set_usable(now, &services);
+    cluster.see(&[1, 2], &[], 1, None);
+    cluster.pass(LINGER + 4 * TICK);
     let filler: Vec<Record> = (0..LIMIT as u16).map(|n| record(10_000 + n)).collect();
-    site.forwarder(2).upsert(&filler);
-    let owner = site.forwarder(1);
+    cluster.forwarder(2).upsert(&filler);
+    let owner = cluster.forwarder(1);
     owner.renew_lease(Duration::from_secs(600));
     for port in 2000..2040 {
         for flags in ["S", "A"] {
@@ -492,15 +493,15 @@ fn flows_that_the_backup_refused_are_told_again_and_protected_once_there_is_room
             owner.inject(&frame(&line), Link::Ethernet, 1);
         }
     }
-    let unprotected = |site: &Site| site.members[&1].0.replicator().unprotected();
-    site.pass(2 * TELL_AGAIN_EVERY);
-    assert!(unprotected(&site) > 0, "there is no room");
+    let unprotected = |cluster: &Cluster| cluster.members[&1].0.replicator().unprotected();
+    cluster.pass(2 * RETRANSMIT_EVERY);
+    assert!(unprotected(&cluster) > 0, "there is no room");
     for record in &filler {
-        site.forwarder(2).remove(&record.key, record.created_at, Duration::ZERO);
+        cluster.forwarder(2).remove(&record.key, record.created_at, Duration::ZERO);
     }
-    site.pass(TELL_AGAIN_EVERY + 2 * TICK);
-    assert_eq!(unprotected(&site), 0);
-    assert!(site.members[&1].0.replicator().counters().told_again > 0);
+    cluster.pass(RETRANSMIT_EVERY + 2 * TICK);
+    assert_eq!(unprotected(&cluster), 0);
+    assert!(cluster.members[&1].0.replicator().counters().retransmitted > 0);
 }
 
 /// The holders of each row.
@@ -529,27 +530,27 @@ fn a_member_expects_its_share_of_the_flows_that_the_others_hold() {
     let expected = |old, new, held| expected_records(MemberId(3), old, new, held);
     assert_eq!(expected(&pair, &joined, 2_000), 500, "half of the rows, of 1,000 flows that are held twice");
     assert_eq!(expected_records(MemberId(2), &alone, &pair, 1_000), 1_000, "all of them, as owner or backup");
-    assert_eq!(expected(&joined, &joined, 2_000), 0, "what it holds it is not sent");
+    assert_eq!(expected(&joined, &joined, 2_000), 0, "it holds these rows already");
     assert_eq!(expected(&joined, &pair, 2_000), 0);
-    assert_eq!(expected(&Rows(vec![[None; 3]; 4]), &joined, 2_000), 0, "nobody held anything by a table");
+    assert_eq!(expected(&Rows(vec![[None; 3]; 4]), &joined, 2_000), 0, "the old table has no holders");
 }
 
 #[test]
-fn a_joiner_has_room_for_what_it_will_be_sent_before_it_asks_to_join() {
-    let mut site = Site::new(&[1, 2, 3]);
-    let made = |site: &Site| {
-        let made = site.said.iter().filter(|(_, event)| matches!(event, Event::RoomMade));
+fn joiner_preallocates_before_it_requests_to_join() {
+    let mut cluster = Cluster::new(&[1, 2, 3]);
+    let made = |cluster: &Cluster| {
+        let made = cluster.emitted.iter().filter(|(_, event)| matches!(event, Event::RoomMade));
         made.map(|(who, _)| *who).collect::<Vec<_>>()
     };
-    site.see(&[], &[1, 2, 3], 1, None);
-    site.pass(TICK);
-    assert_eq!(made(&site), [], "nobody is active");
-    site.see(&[1, 2], &[3], 2, None);
-    assert_eq!(made(&site), [], "its forwarder was not asked yet");
-    site.pass(TICK);
-    assert_eq!(made(&site), [3]);
-    site.see(&[1, 2], &[3], 2, Some(3));
-    site.see(&[1, 2, 3], &[], 3, None);
-    site.pass(4 * TICK);
-    assert_eq!(made(&site), [3], "once is enough");
+    cluster.see(&[], &[1, 2, 3], 1, None);
+    cluster.pass(TICK);
+    assert_eq!(made(&cluster), [], "nobody is active");
+    cluster.see(&[1, 2], &[3], 2, None);
+    assert_eq!(made(&cluster), [], "its forwarder has not been polled yet");
+    cluster.pass(TICK);
+    assert_eq!(made(&cluster), [3]);
+    cluster.see(&[1, 2], &[3], 2, Some(3));
+    cluster.see(&[1, 2, 3], &[], 3, None);
+    cluster.pass(4 * TICK);
+    assert_eq!(made(&cluster), [3], "it preallocates only once");
 }

@@ -1,4 +1,4 @@
-//! Positions of backends in the plan: each keeps its own for as long as a flow may name it, and then another one gets it.
+//! Allocates the indexes of backends in the plan. An index is reused only when no flow can refer to it any more.
 
 use std::collections::HashMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -8,10 +8,10 @@ use phalanx_forwarder::PlanBackend;
 
 use super::Destination;
 
-/// All backends that the plan has a position for.
+/// All backends that have an index in the plan.
 #[derive(Clone)]
 pub(super) struct Backends {
-    /// Our address, by which tunnels leave.
+    /// Our address, the source of tunnel packets.
     address: IpAddr,
     positions: Vec<PlanBackend>,
     indexes: HashMap<BackendId, BackendIndex>,
@@ -23,7 +23,7 @@ impl Backends {
         Self { address, positions: Vec::new(), indexes: HashMap::new(), vacant: Vec::new() }
     }
 
-    /// Gives a backend a position; whether it had none.
+    /// Gives a backend an index. Returns whether it is new.
     pub(super) fn register(&mut self, id: BackendId) -> bool {
         if self.indexes.contains_key(&id) {
             return false;
@@ -43,7 +43,7 @@ impl Backends {
         true
     }
 
-    /// Takes the positions of those that are `over`; how many those are.
+    /// Frees the indexes of the backends that `over` selects, and returns their number.
     pub(super) fn forget(&mut self, over: impl Fn(&BackendId, BackendIndex) -> bool) -> usize {
         let before = self.indexes.len();
         let (positions, vacant) = (&mut self.positions, &mut self.vacant);
@@ -55,7 +55,7 @@ impl Backends {
             }
             stays
         });
-        // In what order a map is gone through is chance, and a run must be one that can be repeated.
+        // Hash map order is random, and runs must be reproducible.
         self.vacant.sort_unstable_by_key(|index| std::cmp::Reverse(index.0));
         before - self.indexes.len()
     }
@@ -64,7 +64,7 @@ impl Backends {
         self.indexes.get(id).copied()
     }
 
-    /// The backend at a position.
+    /// The backend at `index`.
     pub(super) fn get(&self, index: BackendIndex) -> Option<BackendId> {
         self.positions.get(index.0 as usize).filter(|backend| !backend.is_vacant()).map(|backend| backend.id)
     }
@@ -77,7 +77,7 @@ impl Backends {
         self.positions.clone()
     }
 
-    /// Whom to find next hops to; those that belong to a service are missed if there is none.
+    /// The backends' destinations. Only those that belong to a service need a next hop.
     pub(super) fn destinations(&self, is_served: impl Fn(&BackendId) -> bool) -> Vec<Destination> {
         let destination = |backend: &PlanBackend| Destination {
             address: backend.id.ip(),

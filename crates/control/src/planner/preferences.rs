@@ -1,14 +1,15 @@
-//! Which backends of a service each site prefers, now and of late: a site that is lost has heard of no change since.
+//! The recent history of each site's preferred backends for a service. A lost site has missed all changes since it was
+//! last reachable.
 
 use std::collections::VecDeque;
 use std::time::Instant;
 
 use phalanx_flow::RankedBackend;
 
-/// A list for each site of the cluster, in its order.
+/// One list per site, in cluster order.
 type BySite = Vec<Vec<RankedBackend>>;
 
-/// The oldest first, each with the time from which it counts.
+/// The lists, oldest first, each with the time when it took effect.
 #[derive(Clone, Default)]
 pub(super) struct Preferences(VecDeque<(Instant, BySite)>);
 
@@ -19,13 +20,13 @@ impl Preferences {
         }
     }
 
-    /// Those of the site with this number at that time, or the earliest that are known.
+    /// The backends that site number `site` preferred at `time`, or else the earliest known ones.
     pub(super) fn at(&self, time: Instant, site: u8) -> Option<&[RankedBackend]> {
         let (_, lists) = self.0.iter().rfind(|(since, _)| *since <= time).or(self.0.front())?;
         lists.get(usize::from(site).checked_sub(1)?).map(Vec::as_slice)
     }
 
-    /// Forgets those that were replaced at a time which `counts` no more.
+    /// Drops the lists that were replaced at a time that `counts` rejects.
     pub(super) fn expire(&mut self, counts: impl Fn(Instant) -> bool) {
         while self.0.get(1).is_some_and(|(since, _)| !counts(*since)) {
             self.0.pop_front();

@@ -1,4 +1,4 @@
-//! Who holds which rows: now, before, and once a planned change is in force.
+//! The current, previous and pending row tables.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::Hasher as _;
@@ -15,9 +15,9 @@ use siphasher::sip::SipHasher24;
 
 use super::table::{SentAhead, TableChange, TableRanking};
 use super::{Destination, Fixed};
-use crate::lost::Lost;
+use crate::legacy;
+use crate::partition_guard::LostMembers;
 use crate::shared::SharedTables;
-use crate::versions;
 
 mod past;
 mod snapshot;
@@ -30,46 +30,46 @@ struct Pending {
     base: Arc<TableRanking>,
     ranking: Arc<TableRanking>,
     boots: BTreeMap<MemberId, u64>,
-    /// All that it moves has been sent by us.
+    /// We have finished all our transfers for it.
     sent: bool,
 }
 
-/// The active members of another side, met when a partition heals, and their table. Until both sides are one, each owns every row for
-/// itself, so what one side does not know, or would rather know better, the other is asked for.
-struct Met {
+/// The active members on the other side of a healing partition, and their table. Until the sides merge, each owns every
+/// row, so each asks the other about flows that it does not know or is unsure of.
+struct OtherSide {
     members: Vec<RankedMember>,
     rows: Arc<[Row]>,
 }
 
-/// Who holds which rows, by all tables that count. It knows members, and nothing of services.
+/// The holders of each row, in all tables that apply. It knows members but not services.
 pub struct Rows {
     local: MemberId,
     /// Our data address.
     address: IpAddr,
     seed: FlowSeed,
     backups: usize,
-    /// By number, from 1 on, where owners stand at the site of entry.
+    /// The sites, numbered from 1, if owners are placed at the entry site.
     sites: Arc<[String]>,
     shared: Option<Arc<SharedTables>>,
-    /// By slot.
+    /// Indexed by slot.
     members: Vec<PlanMember>,
     current: Arc<TableRanking>,
-    /// The same as forwarders read it.
+    /// `current` in the forwarder's format.
     rows: Arc<[Row]>,
     past: PastTables,
     pending: Option<Pending>,
-    lost: Lost,
-    met: Option<Met>,
+    lost: LostMembers,
+    other_side: Option<OtherSide>,
     boots: BTreeMap<MemberId, u64>,
     view_digest: u64,
-    /// Whether members of version 0.1 are in the view.
-    has_first: bool,
-    /// Half of the others are suspected, and that is believed: rather our site is cut off.
+    /// Whether the view has legacy members (version 0.1).
+    has_legacy: bool,
+    /// Half of the other members are treated as suspected, which suggests that our site is partitioned.
     is_cut_off: bool,
 }
 
 impl Rows {
-    /// Nobody ranks yet.
+    /// Creates an empty table, in which no member is ranked.
     pub(super) fn new(fixed: &Fixed) -> Result<Self, RankingError> {
         let table = RowTable::new(fixed.scoring, fixed.rows, fixed.site_rule, &[])?;
         Ok(Self {
@@ -89,52 +89,54 @@ impl Rows {
             current: Arc::new(TableRanking::new(Arc::new(table), fixed.seed, fixed.backups)),
             past: PastTables::default(),
             pending: None,
-            lost: Lost::default(),
-            met: None,
+            lost: LostMembers::default(),
+            other_side: None,
             boots: BTreeMap::new(),
             view_digest: 0,
-            has_first: false,
+            has_legacy: false,
             is_cut_off: false,
         })
     }
 
-    /// What is computed is shared with the other planners of this process that have been given `tables`.
+    /// Shares computed row tables with the other planners in this process that use `tables`.
     pub(super) fn share(&mut self, tables: Arc<SharedTables>) {
         self.shared = Some(tables);
     }
 
-    /// The rows in force, as forwarders read them.
-    pub(super) const fn in_force(&self) -> &Arc<[Row]> {
+    /// The current rows in the forwarder's format.
+    pub(super) const fn current_rows(&self) -> &Arc<[Row]> {
         &self.rows
     }
 
-    /// Whether members of version 0.1 are in the view.
-    pub(super) const fn has_first(&self) -> bool {
-        self.has_first
+    /// Whether the view has legacy members (version 0.1).
+    pub(super) const fn has_legacy(&self) -> bool {
+        self.has_legacy
     }
 
-    /// The members by slot, and the rows whose holders are asked besides.
+    /// The members by slot, and the rows of the previous holders.
     pub(super) fn to_plan(&self) -> (Vec<PlanMember>, Option<Arc<[Row]>>) {
         let mut members = self.members.clone();
         let mut previous = self.past.asked_rows();
-        if let Some((doubted, rows)) = self.lost.doubted(self.boots.len()) {
-            for member in members.iter_mut().filter(|member| doubted.contains(&member.id)) {
+        if let Some((suspected, rows)) = self.lost.suspected(self.boots.len()) {
+            for member in members.iter_mut().filter(|member| suspected.contains(&member.id)) {
                 member.liveness = Liveness::Suspect;
             }
             previous = Some(rows);
         }
-        // The smaller side rather lacks what the larger one has than what its own table before still moves.
-        if let Some(met) = &self.met
-            && (previous.is_none() || met.members.len() >= self.boots.len())
+        // On the smaller side of a partition, the other side is more likely to have an unknown flow than a previous
+        // holder is.
+        if let Some(other_side) = &self.other_side
+            && (previous.is_none() || other_side.members.len() >= self.boots.len())
         {
-            previous = Some(&met.rows);
+            previous = Some(&other_side.rows);
         }
-        // Suspected holders of before are asked for what nobody else knows. So a connection that began elsewhere waits for the link.
+        // Unknown flows go to suspected previous holders. A connection that began elsewhere thus waits for the link to
+        // return.
         let previous = previous.or(self.is_cut_off.then_some(&self.rows));
         (members, previous.map(Arc::clone))
     }
 
-    /// Whom hand-offs go to, by slot.
+    /// The destinations of hand-offs, by slot.
     pub(super) fn destinations(&self) -> Vec<Destination> {
         let destination = |member: &PlanMember| Destination {
             address: member.address,
@@ -171,13 +173,14 @@ impl Rows {
         Ok(Arc::new(table))
     }
 
-    /// Takes over a view. `Some` if who owns what changed, or if somebody lost its flow table.
+    /// Applies a view. Returns a change if row ownership changed or a member lost its flow table.
     ///
-    /// The old table stays as a previous one: the handover window is open until [`Self::close_window`]. `complete`: everybody has
-    /// switched to the old table, and we have sent all it moved. [`Self::set_pending`] must follow.
+    /// The old table stays as a previous table until [`Self::end_handover`] ends the handover. `complete` means that
+    /// all members have switched to the old table and that our transfers for it are done. [`Self::set_pending`] must
+    /// follow.
     pub fn set_view(&mut self, view: &View, complete: bool) -> Result<Option<TableChange>, RankingError> {
         let change = self.take_view(view, complete);
-        self.past.ask_who_lives(&self.members, &self.rows);
+        self.past.update_asked_rows(&self.members, &self.rows);
         change
     }
 
@@ -198,16 +201,16 @@ impl Rows {
                 None => self.members.push(seen),
             }
         }
-        self.has_first = view.members.iter().any(versions::is_first);
+        self.has_legacy = view.members.iter().any(legacy::is_legacy);
         self.is_cut_off = !view.distrusts_itself && view.doubts_half(self.local);
         self.view_digest = view.digest.0;
         self.lost.remove(|id| view.get(id).is_some_and(|member| member.known));
-        self.meet(view)?;
+        self.track_other_side(view)?;
 
         let first = self.boots.is_empty();
         let mut owners: Vec<(&MemberView, u32)> = view.ranked().collect();
         if owners.is_empty() && first {
-            // We have come when nobody ranks: those that leave have all the flows.
+            // We joined while no member is ranked, so the leaving members have all the flows.
             owners.extend(view.leaving().filter(|(member, _)| member.id != self.local));
         }
         let ranked: Vec<RankedMember> =
@@ -215,26 +218,27 @@ impl Rows {
         let boots: BTreeMap<MemberId, u64> =
             owners.iter().map(|(member, _)| (member.id, member.boot)).collect();
         let old_members = self.current.table.members();
-        // Where nobody ranks, the table in force stands until somebody does: those it names still have its flows.
+        // If no member is ranked, keep the current table, because its holders still have the flows.
         if ranked.is_empty() || same_members(&old_members, &ranked) && boots == self.boots {
             return Ok(None);
         }
         let live: BTreeSet<MemberId> = view.members.iter().map(|member| member.id).collect();
-        // A member that came back without its flow table counts as dead in the old table from the moment it is seen, joining or active.
-        let blank = view
+        // A member that restarted without its flow table counts as down in the old table as soon as it is seen, whether
+        // joining or active.
+        let without_flows = view
             .members
             .iter()
             .filter(|member| self.boots.get(&member.id) != Some(&member.boot))
             .map(|member| member.id);
-        let survivors = Survivors { live, blank: blank.collect(), suspects: view.suspects() };
+        let survivors = Survivors { live, without_flows: without_flows.collect(), suspects: view.suspects() };
         let gone = old_members.iter().map(|member| member.id).filter(|id| view.get(*id).is_none());
-        // The last table whose holders have got all there is.
+        // The last table whose holders received all their records.
         let rows = self.past.asked_rows().filter(|_| !complete).unwrap_or(&self.rows);
         self.lost.add(gone, (Arc::clone(rows), old_members.len()));
         let departed = old_members.iter().any(|old| !ranked.iter().any(|member| member.id == old.id));
 
         let old = if first {
-            // We have just come: what was before us is everybody else's table.
+            // We have just joined, so the previous table is that of the other members.
             self.without_us(&ranked)?
         } else {
             Arc::clone(&self.current)
@@ -254,54 +258,62 @@ impl Rows {
             self.past.add(Past { ranking: Arc::clone(&old), rows, was_complete, boots });
         }
         let members = &self.members;
-        self.past.leave_out_reborn(view, |id| slot_of(members, id));
-        // A newcomer's own idea of who was blank before it came is wrong: only it is.
-        let survivors =
-            if first { Survivors { blank: BTreeSet::from([self.local]), ..survivors } } else { survivors };
+        self.past.remove_restarted(view, |id| slot_of(members, id));
+        // A newcomer has no earlier boot numbers to compare with. Only its own flow table is empty.
+        let survivors = if first {
+            Survivors { without_flows: BTreeSet::from([self.local]), ..survivors }
+        } else {
+            survivors
+        };
         let new = Arc::clone(&self.current);
         Ok(Some(TableChange { old, new, survivors, departed, was_planned, ahead }))
     }
 
-    /// The table of the others among these.
+    /// The table of `ranked` without the local member.
     fn without_us(&self, ranked: &[RankedMember]) -> Result<Arc<TableRanking>, RankingError> {
         let others: Vec<RankedMember> =
             ranked.iter().copied().filter(|member| member.id != self.local).collect();
         Ok(self.rank(self.row_table(&others)?))
     }
 
-    /// The others have gone on without us: theirs is the one before, whatever ours were. Whether it was taken note of.
+    /// Makes the table without us the previous one, because the other members continued without us. Returns whether it
+    /// did.
     pub fn note_absence(&mut self) -> Result<bool, RankingError> {
-        // Sides that were apart have tables of their own.
-        let were_apart = self.lost_half() || self.met.is_some();
+        // The sides of a partition have their own tables.
+        let were_apart = self.lost_half() || self.other_side.is_some();
         if were_apart || !self.boots.contains_key(&self.local) || self.boots.len() < 2 {
             return Ok(false);
         }
         let ranking = self.without_us(&self.current.table.members())?;
         let rows = ranking.to_rows(|id| self.slot_of(id));
         self.past.add(Past { ranking, rows, was_complete: true, boots: self.boots.clone() });
-        self.past.ask_who_lives(&self.members, &self.rows);
+        self.past.update_asked_rows(&self.members, &self.rows);
         Ok(true)
     }
 
-    /// Takes note of another side's members.
-    fn meet(&mut self, view: &View) -> Result<(), RankingError> {
+    /// Tracks the members on the other side of a healing partition.
+    fn track_other_side(&mut self, view: &View) -> Result<(), RankingError> {
         let others = view.members.iter().filter(|member| {
             member.state == MemberState::Active && !member.admitted && member.metadata.weight > 0
         });
         let members: Vec<RankedMember> =
             others.map(|member| self.ranked_member(member, member.metadata.weight)).collect();
         if members.is_empty() || !view.ranked().any(|(member, _)| member.id == self.local) {
-            self.met = None;
-        } else if !self.met.as_ref().is_some_and(|met| same_members(&met.members, &members)) {
+            self.other_side = None;
+        } else if !self
+            .other_side
+            .as_ref()
+            .is_some_and(|other_side| same_members(&other_side.members, &members))
+        {
             let rows = self.row_table(&members)?.to_rows(|id| self.slot_of(id)).into();
-            self.met = Some(Met { members, rows });
+            self.other_side = Some(OtherSide { members, rows });
         }
         Ok(())
     }
 
-    /// Takes over what of the view is pending. `Some`, the change to come, if something is to be sent for it.
+    /// Applies the pending part of a view. Returns the planned change if it needs new transfers.
     ///
-    /// Until a change is in force, the pending table only says who else is told of flows.
+    /// Until the switch, the pending table only adds recipients for replication.
     pub fn set_pending(&mut self, view: &View) -> Result<Option<TableChange>, RankingError> {
         if view.pending.is_none() {
             self.pending = None;
@@ -319,13 +331,14 @@ impl Rows {
         }
         let table = self.row_table(&wanted)?;
         let new = self.rank(table);
-        let blank = view.members.iter().filter(|member| self.boots.get(&member.id) != Some(&member.boot));
+        let without_flows =
+            view.members.iter().filter(|member| self.boots.get(&member.id) != Some(&member.boot));
         let change = TableChange {
             old: Arc::clone(&self.current),
             new: Arc::clone(&new),
             survivors: Survivors {
                 live: view.members.iter().map(|member| member.id).collect(),
-                blank: blank.map(|member| member.id).collect(),
+                without_flows: without_flows.map(|member| member.id).collect(),
                 suspects: view.suspects(),
             },
             departed: false,
@@ -336,7 +349,7 @@ impl Rows {
         Ok(Some(change))
     }
 
-    /// Who would own what if we joined those who rank in this view.
+    /// The table that would result if we joined the ranked members of `view`.
     pub fn joined(&self, view: &View) -> Result<Arc<TableRanking>, RankingError> {
         let us = view.get(self.local).map(|own| (own, own.metadata.weight));
         let us = us.filter(|(_, weight)| *weight > 0);
@@ -345,7 +358,7 @@ impl Rows {
         Ok(self.rank(self.row_table(&members)?))
     }
 
-    /// All that the pending table moves has been sent by us, and is kept up to date.
+    /// Notes that our transfers for the pending table are done. Replication keeps the records up to date.
     pub fn pending_is_sent(&mut self) {
         if let Some(pending) = &mut self.pending {
             pending.sent = true;
@@ -362,50 +375,50 @@ impl Rows {
         })
     }
 
-    /// Ends the handover window.
-    pub fn close_window(&mut self) {
+    /// Ends the handover.
+    pub fn end_handover(&mut self) {
         self.past = PastTables::default();
-        self.lost.close_window(self.boots.len());
+        self.lost.end_handover(self.boots.len());
     }
 
-    /// Whether half of the members or more are lost, and not met again.
+    /// Whether at least half of the members are lost and have not returned.
     pub fn lost_half(&self) -> bool {
         self.lost.is_half(self.boots.len())
     }
 
-    /// Whether those that are lost may live after all: then they are asked for flows that nobody here knows. Says whether the plan has
-    /// changed.
-    pub fn doubt_lost(&mut self, doubted: bool) -> bool {
-        self.lost.doubt(doubted) && self.lost_half()
+    /// Sets whether lost members are treated as suspected, so that unknown flows are handed off to them. Returns
+    /// whether the plan changed.
+    pub fn suspect_lost(&mut self, suspected: bool) -> bool {
+        self.lost.set_suspected(suspected) && self.lost_half()
     }
 
-    /// The tables before, oldest first, while the handover window is open.
+    /// The previous tables during a handover, oldest first.
     pub fn previous(&self) -> impl Iterator<Item = Arc<TableRanking>> {
         self.past.rankings().map(Arc::clone)
     }
 
-    /// Whether the table in force gives `member` the flow.
+    /// Whether `member` holds the flow in the current table.
     pub fn gives_now(&self, member: MemberId, key: &FlowKey, created_at: u64) -> bool {
         self.current.gives(member, self.current.row_of(key, created_at))
     }
 
-    /// Whether the table in force gives `member` the flow, or one before it that still counts.
+    /// Whether `member` holds the flow in the current or a previous table.
     pub fn gives(&self, member: MemberId, key: &FlowKey, created_at: u64) -> bool {
         // All tables have the same rows.
         let row = self.current.row_of(key, created_at);
         self.current.gives(member, row) || self.past.rankings().any(|table| table.gives(member, row))
     }
 
-    /// Whether the table in force gives `member` the flow, or that of the pending view.
-    pub fn gives_from_now_on(&self, member: MemberId, key: &FlowKey, created_at: u64) -> bool {
+    /// Whether `member` holds the flow in the current or the pending table.
+    pub fn is_current_or_pending_holder(&self, member: MemberId, key: &FlowKey, created_at: u64) -> bool {
         let row = self.current.row_of(key, created_at);
         let pending = self.pending.as_ref().map(|pending| &pending.ranking);
         [&self.current].into_iter().chain(pending).any(|table| table.gives(member, row))
     }
 
-    /// Whether any table that counts gives `member` the flow: as [`Self::gives`], or that of the pending view.
-    pub fn gives_or_will(&self, member: MemberId, key: &FlowKey, created_at: u64) -> bool {
-        self.gives(member, key, created_at) || self.gives_from_now_on(member, key, created_at)
+    /// Whether `member` holds the flow in the current, pending or a previous table.
+    pub fn is_holder_in_any_table(&self, member: MemberId, key: &FlowKey, created_at: u64) -> bool {
+        self.gives(member, key, created_at) || self.is_current_or_pending_holder(member, key, created_at)
     }
 
     /// The table of the pending view, while a change is planned.
@@ -413,12 +426,12 @@ impl Rows {
         self.pending.as_ref().map(|pending| Arc::clone(&pending.ranking))
     }
 
-    /// The table whose holders are asked for flows that the present ones do not know, while the handover window is open.
+    /// The previous table whose holders are asked about unknown flows during a handover.
     pub fn asked(&self) -> Option<Arc<TableRanking>> {
         self.past.asked().map(Arc::clone)
     }
 
-    /// The table in force.
+    /// The current table.
     pub fn current(&self) -> Arc<TableRanking> {
         Arc::clone(&self.current)
     }
@@ -437,12 +450,12 @@ pub fn are_apart(site: &str, other: &str) -> bool {
     !site.is_empty() && !other.is_empty() && site != other
 }
 
-/// The number of a site among these, from 1 on; 0 if it is none of them.
+/// The number of `site` in `sites`, starting at 1, or 0 if it is not listed.
 pub(super) fn site_number(sites: &[String], site: &str) -> u8 {
     sites.iter().position(|known| known == site).map_or(0, |place| place as u8 + 1)
 }
 
-/// What stands for a site where only equality counts: every member must find the same.
+/// A hash of a site's name, for uses that only compare sites. It must be equal on all members.
 fn site_digest(site: &str) -> u32 {
     let mut hasher = SipHasher24::new();
     hasher.write(site.as_bytes());

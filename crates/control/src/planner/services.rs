@@ -1,4 +1,4 @@
-//! The services of a plan, and which backends their slots have, had and are about to have.
+//! The services of a plan, with their current and previous slot tables.
 
 use std::collections::{HashMap, HashSet, VecDeque};
 use std::net::IpAddr;
@@ -13,22 +13,23 @@ use super::backends::Backends;
 use super::preferences::Preferences;
 use super::{REMAPPED, service_key};
 
-/// Before a member is suspected it was last heard this long ago, and may not have heard of a change of backends that was made as long before.
-const LAST_HEARD: Duration = Duration::from_secs(1);
+/// Time between the last contact with a member and its suspicion. The member may have missed backend changes made
+/// within this time.
+const SUSPICION_DELAY: Duration = Duration::from_secs(1);
 
-/// Changes of a service's backends that are remembered, at most.
-const MAX_FORMER_SLOTS: usize = 8;
+/// Maximum number of previous slot tables per service.
+const MAX_PREVIOUS_SLOTS: usize = 8;
 
-/// A service as the configuration has it: where it is and how its flows age.
+/// A configured service: its address, backends and flow timeouts.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Service {
-    /// Virtual address.
+    /// The VIP.
     pub address: IpAddr,
     /// Port.
     pub port: u16,
     /// IP protocol number: 6 or 17.
     pub protocol: u8,
-    /// All its backends, those that take no new flows among them.
+    /// All its backends, including those that take no new flows.
     pub backends: Vec<BackendId>,
     /// A flow that no holder has seen for this long is idle.
     pub idle: Duration,
@@ -38,14 +39,14 @@ pub struct Service {
     pub reset_linger: Duration,
     /// How long a half-open flow is kept after its last packet.
     pub half_open: Duration,
-    /// Fragment the outer packet where the path to the backend is too narrow.
+    /// Fragment the outer packet if it exceeds the path MTU to the backend.
     pub fragment: bool,
-    /// Members differ in what they choose, so a backup is told of a connection at its first packet: else it would choose anew if the owner is lost
-    /// before the second.
+    /// Replicate a connection at its first packet. This is needed if members pick different backends, because the
+    /// backup would pick another one if the owner were lost before the second packet.
     pub replicate_syn: bool,
 }
 
-/// Address, port and protocol of a service, as they stand in its flows' keys.
+/// A service's VIP, port and protocol, in the format of a flow key.
 pub(super) type ServiceName = ([u8; 16], [u8; 2], u8);
 
 /// The service of a flow.
@@ -54,7 +55,7 @@ pub(super) const fn name_of(key: &FlowKey) -> ServiceName {
 }
 
 impl Service {
-    /// What it is to a client.
+    /// The VIP, port and protocol that identify the service.
     pub(super) fn name(&self) -> ServiceName {
         (phalanx_flow::key::octets(self.address).0, self.port.to_be_bytes(), self.protocol)
     }
@@ -65,21 +66,22 @@ impl Service {
 pub(super) struct ServicePlan {
     pub(super) config: Service,
     key: [u64; 2],
-    /// What `slots` was made of.
+    /// The backends that `slots` was built from.
     usable: Vec<RankedBackend>,
     pub(super) slots: Arc<Slots>,
-    /// What `slots` was, and until when, oldest first: for as long as a member may have been lost that went by it.
-    former_slots: VecDeque<(Arc<Slots>, Instant)>,
+    /// Previous values of `slots` and when each was replaced, oldest first. They are kept while a lost member may have
+    /// used them.
+    previous_slots: VecDeque<(Arc<Slots>, Instant)>,
     preferences: Preferences,
-    /// What `slots` is at the site that was lost.
+    /// The slot table of the lost site.
     lost_slots: Option<Arc<Slots>>,
     remapped: Option<Remapped>,
     pub(super) failed: Vec<BackendId>,
-    /// Backends that flows still name and the configuration does not.
-    pub(super) left_behind: Vec<BackendId>,
+    /// Backends that flows still use but the configuration lacks.
+    pub(super) removed_backends: Vec<BackendId>,
 }
 
-/// Slots that have changed not long ago.
+/// Recently remapped slots.
 #[derive(Clone)]
 struct Remapped {
     between: VecDeque<Arc<Slots>>,
@@ -95,30 +97,33 @@ impl ServicePlan {
             key,
             usable: Vec::new(),
             slots: Arc::new(Slots::new(BackendList::new(key, &[]), |_| BackendIndex::NONE)),
-            former_slots: VecDeque::new(),
+            previous_slots: VecDeque::new(),
             preferences: Preferences::default(),
             lost_slots: None,
             remapped: None,
             failed: Vec::new(),
-            left_behind: Vec::new(),
+            removed_backends: Vec::new(),
         }
     }
 
-    /// The slots with these backends; `None` if they are its backends.
+    /// Builds the slot table for `usable`, or returns `None` if those are the current backends.
     pub(super) fn slots_of(&self, usable: &[RankedBackend], backends: &Backends) -> Option<Slots> {
         let index_of = |id: &BackendId| backends.index(id).unwrap_or(BackendIndex::NONE);
         (self.usable != usable).then(|| Slots::new(BackendList::new(self.key, usable), index_of))
     }
 
-    /// The site with this number is lost.
-    fn lose_site(&mut self, site: u8, last_heard: Instant, backends: &Backends) {
-        // An unknown datagram rather begins a flow of our own clients, and the link to those backends may be what is lost.
-        let usable =
-            self.preferences.at(last_heard, site).filter(|_| self.config.protocol == phalanx_flow::key::TCP);
+    /// Builds the slot table that the lost site `site` used at `last_contact`.
+    fn lose_site(&mut self, site: u8, last_contact: Instant, backends: &Backends) {
+        // TCP only: an unknown datagram more likely starts a flow of a local client, and the lost site's backends may
+        // be unreachable.
+        let usable = self
+            .preferences
+            .at(last_contact, site)
+            .filter(|_| self.config.protocol == phalanx_flow::key::TCP);
         self.lost_slots = usable.and_then(|usable| self.slots_of(usable, backends)).map(Arc::new);
     }
 
-    /// The slots that would change if `slots` followed.
+    /// The slots that differ between the current table and `slots`.
     pub(super) fn changes_to(&self, slots: &Arc<Slots>) -> SlotSet {
         SlotSet::differing([Arc::clone(&self.slots), Arc::clone(slots)])
     }
@@ -127,42 +132,52 @@ impl ServicePlan {
         let Some(slots) = self.slots_of(usable, backends) else { return };
         self.usable = usable.to_vec();
         let slots = Arc::new(slots);
-        let former = std::mem::replace(&mut self.slots, Arc::clone(&slots));
+        let previous = std::mem::replace(&mut self.slots, Arc::clone(&slots));
         let mut between = match self.remapped.take() {
             Some(still) if still.until > now => still.between,
-            _ => VecDeque::from([Arc::clone(&former)]),
+            _ => VecDeque::from([Arc::clone(&previous)]),
         };
         between.push_back(slots);
-        if between.len() > MAX_FORMER_SLOTS {
+        if between.len() > MAX_PREVIOUS_SLOTS {
             between.pop_front();
         }
         let set = Arc::new(SlotSet::differing(between.iter().cloned()));
         self.remapped = Some(Remapped { between, set, until: now + REMAPPED });
-        // A service without backends says nothing.
-        if !former.is_empty() {
-            self.former_slots.push_back((former, now));
+        // A table without backends forwarded no flow.
+        if !previous.is_empty() {
+            self.previous_slots.push_back((previous, now));
         }
-        if self.former_slots.len() > MAX_FORMER_SLOTS {
-            self.former_slots.pop_front();
+        if self.previous_slots.len() > MAX_PREVIOUS_SLOTS {
+            self.previous_slots.pop_front();
         }
     }
 
-    /// The slots at a time, if they have changed since.
+    /// The slot table at `time`, if it has been replaced since.
     fn slots_at(&self, time: Instant) -> Option<&Arc<Slots>> {
-        self.former_slots.iter().find(|(_, until)| *until > time).map(|(slots, _)| slots)
+        self.previous_slots.iter().find(|(_, until)| *until > time).map(|(slots, _)| slots)
     }
 
-    /// What forwarders are told of it; `last_heard`: when a member was that is missing.
-    fn to_plan(&self, backends: &Backends, last_heard: Option<Instant>, replicate_syn: bool) -> PlanService {
+    /// The service in the forwarder's format. `last_contact` is when a missing member was last reachable.
+    fn to_plan(
+        &self,
+        backends: &Backends,
+        last_contact: Option<Instant>,
+        replicate_syn: bool,
+    ) -> PlanService {
         let config = &self.config;
         PlanService {
             address: config.address,
             port: config.port,
             protocol: config.protocol,
             slots: Arc::clone(&self.slots),
-            earlier: self.lost_slots.as_ref().or_else(|| self.slots_at(last_heard?)).map(Arc::clone),
+            earlier: self.lost_slots.as_ref().or_else(|| self.slots_at(last_contact?)).map(Arc::clone),
             remapped: self.remapped.as_ref().map(|remapped| Arc::clone(&remapped.set)),
-            failed: self.failed.iter().chain(&self.left_behind).filter_map(|id| backends.index(id)).collect(),
+            failed: self
+                .failed
+                .iter()
+                .chain(&self.removed_backends)
+                .filter_map(|id| backends.index(id))
+                .collect(),
             idle: config.idle,
             linger: config.linger,
             reset_linger: config.reset_linger,
@@ -177,15 +192,15 @@ impl ServicePlan {
 #[derive(Clone, Default)]
 pub(super) struct Services {
     plans: Vec<ServicePlan>,
-    places: HashMap<ServiceName, usize>,
-    /// The backends of all, those that take no new flows among them.
+    indexes: HashMap<ServiceName, usize>,
+    /// The backends of all services, including those that take no new flows.
     backends: HashSet<BackendId>,
-    /// When the member that was suspected or lost last was last heard, and until when that counts.
-    last_heard: Option<(Instant, Instant)>,
+    /// The time when the latest suspected or lost member was last reachable, and the time when that expires.
+    last_contact: Option<(Instant, Instant)>,
 }
 
 impl Services {
-    /// Takes over those of a configuration.
+    /// Applies the services of a configuration.
     pub(super) fn set(&mut self, configs: &[Service], seed: FlowSeed) {
         let old = std::mem::take(&mut self.plans);
         let mut old: HashMap<ServiceName, ServicePlan> =
@@ -197,7 +212,7 @@ impl Services {
                 None => ServicePlan::new(config.clone(), seed),
             })
             .collect();
-        self.places = configs.iter().enumerate().map(|(place, config)| (config.name(), place)).collect();
+        self.indexes = configs.iter().enumerate().map(|(index, config)| (config.name(), index)).collect();
         self.backends = configs.iter().flat_map(|config| config.backends.iter().copied()).collect();
     }
 
@@ -205,88 +220,88 @@ impl Services {
         self.plans.iter()
     }
 
-    pub(super) fn get(&self, place: usize) -> Option<&ServicePlan> {
-        self.plans.get(place)
+    pub(super) fn get(&self, index: usize) -> Option<&ServicePlan> {
+        self.plans.get(index)
     }
 
-    pub(super) fn get_mut(&mut self, place: usize) -> Option<&mut ServicePlan> {
-        self.plans.get_mut(place)
+    pub(super) fn get_mut(&mut self, index: usize) -> Option<&mut ServicePlan> {
+        self.plans.get_mut(index)
     }
 
-    /// Which of them has this name.
+    /// The index of the service `name`.
     pub(super) fn position(&self, name: &ServiceName) -> Option<usize> {
-        self.places.get(name).copied()
+        self.indexes.get(name).copied()
     }
 
-    /// Whether any has this backend.
+    /// Whether any service has this backend.
     pub(super) fn have(&self, id: &BackendId) -> bool {
         self.backends.contains(id)
     }
 
-    /// The positions that the slots of now and of before name.
+    /// The backend indexes that any current or previous slot table uses.
     pub(super) fn positions(&self) -> HashSet<BackendIndex> {
-        let former = |plan: &ServicePlan| {
-            let slots = plan.former_slots.iter().map(|(slots, _)| slots).chain(&plan.lost_slots);
+        let previous = |plan: &ServicePlan| {
+            let slots = plan.previous_slots.iter().map(|(slots, _)| slots).chain(&plan.lost_slots);
             slots.map(Arc::clone).collect::<Vec<_>>()
         };
         let slots =
-            self.plans.iter().flat_map(|plan| former(plan).into_iter().chain([Arc::clone(&plan.slots)]));
+            self.plans.iter().flat_map(|plan| previous(plan).into_iter().chain([Arc::clone(&plan.slots)]));
         slots.flat_map(|slots| slots.backends().to_vec()).collect()
     }
 
     /// See [`Planner::set_usable_elsewhere`](super::Planner::set_usable_elsewhere).
     pub(super) fn set_usable_elsewhere(&mut self, usable: &[Vec<Vec<RankedBackend>>], now: Instant) {
-        for (place, plan) in self.plans.iter_mut().enumerate() {
-            let lists = usable.iter().map(|of_site| of_site.get(place).cloned().unwrap_or_default());
+        for (index, plan) in self.plans.iter_mut().enumerate() {
+            let lists = usable.iter().map(|of_site| of_site.get(index).cloned().unwrap_or_default());
             plan.preferences.set(now, lists.collect());
         }
     }
 
     /// See [`Planner::note_lost_site`](super::Planner::note_lost_site).
     pub(super) fn lose_site(&mut self, site: u8, backends: &Backends) {
-        let Some((last_heard, _)) = self.last_heard else { return };
+        let Some((last_contact, _)) = self.last_contact else { return };
         for plan in &mut self.plans {
-            plan.lose_site(site, last_heard, backends);
+            plan.lose_site(site, last_contact, backends);
         }
     }
 
-    /// A site's preference counts for as long as its loss is the last one.
+    /// Drops the lost site's slot tables. They apply only while its loss is the latest one.
     fn forget_lost_site(&mut self) {
         self.plans.iter_mut().for_each(|plan| plan.lost_slots = None);
     }
 
     /// See [`Planner::note_missing`](super::Planner::note_missing).
     pub(super) fn note_missing(&mut self, now: Instant, newly: bool, agreed: Option<Instant>) {
-        let last_heard = match self.last_heard {
+        let last_contact = match self.last_contact {
             Some((at, _)) if !newly => at,
             _ => {
                 self.forget_lost_site();
-                agreed.max(now.checked_sub(LAST_HEARD)).unwrap_or(now)
+                agreed.max(now.checked_sub(SUSPICION_DELAY)).unwrap_or(now)
             }
         };
-        self.last_heard = Some((last_heard, now + REMAPPED));
+        self.last_contact = Some((last_contact, now + REMAPPED));
     }
 
     /// See [`Planner::expire`](super::Planner::expire).
     pub(super) fn expire(&mut self, now: Instant) -> bool {
-        let mut changed = self.last_heard.take_if(|(_, until)| *until <= now).is_some();
+        let mut changed = self.last_contact.take_if(|(_, until)| *until <= now).is_some();
         if changed {
             self.forget_lost_site();
         }
-        let counts_from = self.last_heard.map(|(at, _)| at);
+        let counts_from = self.last_contact.map(|(at, _)| at);
         let counts =
-            |until: Instant| until + LAST_HEARD > now || counts_from.is_some_and(|from| until > from);
+            |until: Instant| until + SUSPICION_DELAY > now || counts_from.is_some_and(|from| until > from);
         for plan in &mut self.plans {
-            plan.former_slots.retain(|(_, until)| counts(*until));
+            plan.previous_slots.retain(|(_, until)| counts(*until));
             plan.preferences.expire(counts);
             changed |= plan.remapped.take_if(|remapped| remapped.until <= now).is_some();
         }
         changed
     }
 
-    /// What forwarders are told of them.
+    /// The services in the forwarder's format.
     pub(super) fn to_plan(&self, backends: &Backends, replicate_syn: bool) -> Vec<PlanService> {
-        let last_heard = self.last_heard.map(|(at, _)| at);
-        self.plans.iter().map(|plan| plan.to_plan(backends, last_heard, replicate_syn)).collect()
+        let last_contact = self.last_contact.map(|(at, _)| at);
+        self.plans.iter().map(|plan| plan.to_plan(backends, last_contact, replicate_syn)).collect()
     }
 }

@@ -1,4 +1,4 @@
-//! Row tables as the replicator asks for them, and their changes.
+//! Adapts row tables and their changes to the replicator's interface.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -8,59 +8,60 @@ use phalanx_flow::row_table::{RowTable, SiteRule};
 use phalanx_flow::{FlowKey, FlowSeed, MemberId, MemberSlot, Row, flow_hash};
 use phalanx_replication::{Ahead, Change, Holders, MAX_HOLDERS, Ranking, Survivors};
 
-/// A row table as the replicator asks for it.
+/// A row table that implements [`Ranking`].
 #[derive(Clone)]
 pub struct TableRanking {
     /// The table.
     pub table: Arc<RowTable>,
     seed: FlowSeed,
-    /// Who holds what, as places in `ids`: with 65,536 rows it fits a processor's second cache, where the table does not. For each of a
-    /// million records it is asked several times in a row.
+    /// Each row's holders, as indexes into `ids`. With 65,536 rows this fits in the CPU's L2 cache, which `table` does
+    /// not. A transfer reads it several times for each of a million records.
     holders: Box<[[u16; MAX_HOLDERS]]>,
     ids: Box<[MemberId]>,
 }
 
-/// No member: more members than that cannot be.
-const NOBODY: u16 = u16::MAX;
+/// Marks an empty rank. No cluster has this many members.
+const NO_MEMBER: u16 = u16::MAX;
 
 impl TableRanking {
     pub(super) fn new(table: Arc<RowTable>, seed: FlowSeed, backups: usize) -> Self {
         let ids: Box<[MemberId]> = table.members().iter().map(|member| member.id).collect();
-        let place = |id: MemberId| {
-            ids.binary_search(&id).ok().and_then(|place| u16::try_from(place).ok()).unwrap_or(NOBODY)
+        let index = |id: MemberId| {
+            ids.binary_search(&id).ok().and_then(|index| u16::try_from(index).ok()).unwrap_or(NO_MEMBER)
         };
         let holders = (0..table.row_count() as u32).map(|row| {
             let mut ranked = table.ranking(row);
             if let Some(others) = ranked.get_mut(backups + 1..) {
                 others.fill(None);
             }
-            ranked.map(|id| id.map_or(NOBODY, place))
+            ranked.map(|id| id.map_or(NO_MEMBER, index))
         });
         Self { holders: holders.collect(), table, seed, ids }
     }
 
-    /// The rows that flows can have: where each is a site's, those of sites with members.
+    /// The rows that can have flows. If rows belong to sites, these are the rows of sites that have members.
     pub fn used_rows(&self) -> impl Iterator<Item = u32> {
         let by_site = self.is_by_site();
         let sites: BTreeSet<u32> = self.table.members().iter().map(|member| member.site).collect();
         (0..self.row_count()).filter(move |row| !by_site || sites.contains(&(row & SITES)))
     }
 
-    /// The rows as a forwarder reads them. Rows of sites do not name a second backup: it does not hear of all that the first one does.
+    /// The rows in the forwarder's format. Rows of sites have no second backup, because it does not receive all updates
+    /// that the first one does.
     pub(super) fn to_rows(&self, slot_of: impl Fn(MemberId) -> MemberSlot) -> Arc<[Row]> {
         let mut rows = self.table.to_rows(slot_of);
         for (row, [.., third]) in rows.iter_mut().zip(&self.holders) {
-            if *third != NOBODY && !self.is_by_site() {
+            if *third != NO_MEMBER && !self.is_by_site() {
                 row.flags |= Row::THIRD_HOLDS;
             }
         }
         rows.into()
     }
 
-    /// Whether `member` is to hold the flows of `row`.
+    /// Whether `member` is a holder of `row`.
     pub(super) fn gives(&self, member: MemberId, row: u32) -> bool {
-        let is_member = |place: &u16| self.ids.get(usize::from(*place)) == Some(&member);
-        self.holders.get(row as usize).is_some_and(|places| places.iter().any(is_member))
+        let is_member = |index: &u16| self.ids.get(usize::from(*index)) == Some(&member);
+        self.holders.get(row as usize).is_some_and(|indexes| indexes.iter().any(is_member))
     }
 }
 
@@ -70,8 +71,8 @@ impl Ranking for TableRanking {
     }
 
     fn holders(&self, row: u32) -> Holders {
-        let Some(places) = self.holders.get(row as usize) else { return Holders::default() };
-        places.map(|place| self.ids.get(usize::from(place)).copied())
+        let Some(indexes) = self.holders.get(row as usize) else { return Holders::default() };
+        indexes.map(|index| self.ids.get(usize::from(index)).copied())
     }
 
     fn row_count(&self) -> u32 {
@@ -83,24 +84,24 @@ impl Ranking for TableRanking {
     }
 }
 
-/// A change of the row table: what transfers are computed from.
+/// A change of the row table, from which transfers are computed.
 pub struct TableChange {
-    /// Before.
+    /// The table before the change.
     pub old: Arc<TableRanking>,
-    /// From now on.
+    /// The table after the change.
     pub new: Arc<TableRanking>,
-    /// Who lives, and who has an empty flow table.
+    /// The live members, and which of them have an empty flow table.
     pub survivors: Survivors,
-    /// Whether somebody who owned rows has left.
+    /// Whether a member of the old table is missing from the new one.
     pub departed: bool,
-    /// The change was planned, and what it moves has been, or is being, sent for the pending table.
+    /// The change was planned, so its transfers are done or in progress.
     pub was_planned: bool,
-    /// What we have sent whole for a pending table before.
+    /// The transfer that we completed for an earlier pending table.
     pub ahead: Option<SentAhead>,
 }
 
 impl TableChange {
-    /// The change as `local` sees it; `caches`: members with a cache of all associations.
+    /// The change from the perspective of `local`. `caches` are the members with `cache = "all"`.
     pub fn seen_by<'a>(&'a self, local: MemberId, caches: &'a BTreeSet<MemberId>) -> Change<'a> {
         let ahead = self.ahead.as_ref().map(|sent| Ahead {
             base: &*sent.base,
@@ -113,10 +114,10 @@ impl TableChange {
 
 /// See [`phalanx_replication::Ahead`].
 pub struct SentAhead {
-    /// The table that was in force when it was sent.
+    /// The table that was current when the transfer was sent.
     pub base: Arc<TableRanking>,
     /// The pending table.
     pub ranking: Arc<TableRanking>,
-    /// Who still has what it was sent.
+    /// The members that have not restarted since, and so still have the records.
     pub members: BTreeSet<MemberId>,
 }

@@ -54,7 +54,7 @@ fn view(digest: u64, members: Vec<MemberView>) -> View {
     View { members, digest: Digest(digest), pending: None, distrusts_itself: false }
 }
 
-/// `member`, which wishes to be active with this weight.
+/// `member` with a request to become active with `weight`.
 fn wishing(member: MemberView, weight: u32) -> MemberView {
     MemberView { wish: Some(Wish { active: true, weight, serial: 2 }), ..member }
 }
@@ -73,7 +73,7 @@ fn joining() -> View {
 fn of_three() -> Planner {
     let mut planner = Planner::new(fixed(1)).unwrap();
     planner.rows.set_view(&view(1, vec![active(1), active(2), active(3)]), true).unwrap().unwrap();
-    planner.rows.close_window();
+    planner.rows.end_handover();
     planner
 }
 
@@ -82,7 +82,7 @@ fn id_at(plan: &Plan, slot: MemberSlot) -> Option<MemberId> {
 }
 
 #[test]
-fn who_is_down_keeps_its_position_and_needs_no_next_hop() {
+fn down_member_keeps_its_slot_and_needs_no_next_hop() {
     let mut planner = of_three();
     assert!(planner.destinations().members.iter().all(|member| member.is_needed));
     planner.rows.set_view(&view(2, vec![active(1), active(3)]), true).unwrap().unwrap();
@@ -91,15 +91,15 @@ fn who_is_down_keeps_its_position_and_needs_no_next_hop() {
 }
 
 #[test]
-fn a_newcomer_takes_the_table_of_the_others_for_the_one_before() {
+fn newcomer_uses_the_others_table_as_its_previous_table() {
     let mut planner = Planner::new(fixed(1)).unwrap();
     let change =
         planner.rows.set_view(&view(1, vec![active(1), active(2), active(3)]), true).unwrap().unwrap();
-    assert_eq!(change.survivors.blank, BTreeSet::from([MemberId(1)]));
+    assert_eq!(change.survivors.without_flows, BTreeSet::from([MemberId(1)]));
     let old: Vec<MemberId> = change.old.table.members().iter().map(|member| member.id).collect();
     assert_eq!(old, [MemberId(2), MemberId(3)]);
     let plan = planner.plan();
-    let previous = plan.previous.clone().expect("the window is open");
+    let previous = plan.previous.clone().expect("a handover is in progress");
     for (row, before) in plan.rows.iter().zip(previous.iter()) {
         assert_ne!(id_at(&plan, before.owner()), Some(MemberId(1)));
         if id_at(&plan, row.owner()) != Some(MemberId(1)) {
@@ -121,7 +121,7 @@ fn rotated_keys_reach_the_next_plan() {
 }
 
 #[test]
-fn rows_name_their_third_as_a_holder_with_two_backups_unless_they_are_of_sites() {
+fn second_backup_is_named_only_in_rows_without_sites() {
     for (backups, site_rule, holds) in
         [(2, SiteRule::Any, true), (1, SiteRule::Any, false), (2, SiteRule::Entry, false)]
     {
@@ -136,18 +136,18 @@ fn rows_name_their_third_as_a_holder_with_two_backups_unless_they_are_of_sites()
 }
 
 #[test]
-fn a_member_alone_has_nobody_before_it() {
+fn single_member_has_no_previous_table() {
     let mut planner = Planner::new(fixed(1)).unwrap();
     planner.rows.set_view(&view(1, vec![active(1)]), true).unwrap().unwrap();
     assert!(planner.rows.previous().next().is_none());
 }
 
 #[test]
-fn suspicion_diverts_and_moves_nothing_while_a_confirmation_does() {
+fn rows_move_on_confirmation_but_not_on_suspicion() {
     let mut planner = of_three();
     let before = planner.plan();
-    let doubted = member(2, 1, MemberState::Active, Liveness::Suspect);
-    assert!(planner.rows.set_view(&view(1, vec![active(1), doubted, active(3)]), true).unwrap().is_none());
+    let suspected = member(2, 1, MemberState::Active, Liveness::Suspect);
+    assert!(planner.rows.set_view(&view(1, vec![active(1), suspected, active(3)]), true).unwrap().is_none());
     let plan = planner.plan();
     assert!(Arc::ptr_eq(&before.rows, &plan.rows), "the table keeps its Arc");
     assert_eq!(plan.members[usize::from(planner.rows.slot_of(MemberId(2)).0)].liveness, Liveness::Suspect);
@@ -167,12 +167,12 @@ fn suspicion_diverts_and_moves_nothing_while_a_confirmation_does() {
     }
 }
 
-/// `id`, active on another side.
-fn met(id: u32) -> MemberView {
+/// Member `id`, active on the other side of a partition.
+fn other_side(id: u32) -> MemberView {
     MemberView { admitted: false, ..wishing(active(id), 100) }
 }
 
-/// Whom member 1 asks first, with `members` in its view.
+/// The previous owners in member 1's plan, with `members` in its view.
 fn asked_among(planner: &mut Planner, members: Vec<MemberView>) -> BTreeSet<Option<MemberId>> {
     let view = pending(2, members);
     planner.rows.set_view(&view, true).unwrap();
@@ -183,38 +183,38 @@ fn asked_among(planner: &mut Planner, members: Vec<MemberView>) -> BTreeSet<Opti
 }
 
 #[test]
-fn members_of_another_side_are_asked_by_their_own_table_until_the_sides_are_one() {
+fn other_side_of_a_partition_is_asked_by_its_own_table_until_the_merge() {
     let mut planner = of_three();
     let ids = |ids: &[u32]| ids.iter().map(|id| Some(MemberId(*id))).collect::<BTreeSet<_>>();
     planner.rows.set_view(&view(2, vec![active(1)]), true).unwrap().unwrap();
-    planner.rows.close_window();
-    assert_eq!(asked_among(&mut planner, vec![active(1)]), ids(&[1, 2, 3]), "the table before");
-    assert_eq!(asked_among(&mut planner, vec![active(1), met(2), met(3)]), ids(&[2, 3]));
+    planner.rows.end_handover();
+    assert_eq!(asked_among(&mut planner, vec![active(1)]), ids(&[1, 2, 3]), "the previous table");
+    assert_eq!(asked_among(&mut planner, vec![active(1), other_side(2), other_side(3)]), ids(&[2, 3]));
     let alive =
         |plan: &Plan, id: u32| plan.members[usize::from(planner.rows.slot_of(MemberId(id)).0)].liveness;
     assert_eq!(alive(&planner.plan(), 2), Liveness::Alive);
-    // One now: each asks by the table before again, in which member 1 was alone.
+    // After the merge, the previous table is the one in which member 1 was alone.
     assert_eq!(asked_among(&mut planner, vec![active(1), active(2), active(3)]), ids(&[1]));
 }
 
 #[test]
-fn a_joiner_has_nothing_to_be_asked_for_and_a_smaller_side_less_than_the_table_before() {
+fn joiner_is_never_asked_and_a_smaller_side_only_outside_a_handover() {
     let mut planner = of_three();
     let joiner = member(4, 1, MemberState::Joining, Liveness::Alive);
     assert!(
         asked_among(&mut planner, vec![active(1), active(2), active(3), wishing(joiner, 100)]).is_empty()
     );
     let one = BTreeSet::from([Some(MemberId(4))]);
-    assert_eq!(asked_among(&mut planner, vec![active(1), active(2), active(3), met(4)]), one);
-    // Member 3 is lost: what it had is on its way.
-    let asked = asked_among(&mut planner, vec![active(1), active(2), met(4)]);
+    assert_eq!(asked_among(&mut planner, vec![active(1), active(2), active(3), other_side(4)]), one);
+    // Member 3 is lost, which starts a handover.
+    let asked = asked_among(&mut planner, vec![active(1), active(2), other_side(4)]);
     assert_eq!(asked, [1, 2, 3].map(|id| Some(MemberId(id))).into());
-    planner.rows.close_window();
-    assert_eq!(asked_among(&mut planner, vec![active(1), active(2), met(4)]), one);
+    planner.rows.end_handover();
+    assert_eq!(asked_among(&mut planner, vec![active(1), active(2), other_side(4)]), one);
 }
 
 #[test]
-fn a_new_boot_changes_no_row_and_loses_the_flows_all_the_same() {
+fn new_boot_moves_no_row_but_loses_the_flows() {
     let mut planner = of_three();
     let restarted = member(2, 2, MemberState::Active, Liveness::Alive);
     let change = planner
@@ -222,36 +222,36 @@ fn a_new_boot_changes_no_row_and_loses_the_flows_all_the_same() {
         .set_view(&view(2, vec![active(1), restarted.clone(), active(3)]), true)
         .unwrap()
         .unwrap();
-    assert_eq!(change.survivors.blank, BTreeSet::from([MemberId(2)]));
+    assert_eq!(change.survivors.without_flows, BTreeSet::from([MemberId(2)]));
     assert_eq!(change.old.table.changed_rows(&change.new.table).count(), 0);
     // Another generation of the same boot is the same member with its state.
     let renewed = MemberView { generation: 9, ..restarted };
     assert!(planner.rows.set_view(&view(2, vec![active(1), renewed, active(3)]), true).unwrap().is_none());
 }
 
-/// The ids in a row of the table that is asked, in its order.
+/// The ids of a row's previous holders, in rank order.
 fn asked_in(plan: &Plan, row: usize) -> Vec<Option<MemberId>> {
-    let ranks = plan.previous.as_ref().expect("a window is open")[row].ranks;
+    let ranks = plan.previous.as_ref().expect("a handover is in progress")[row].ranks;
     ranks.into_iter().filter(|slot| slot.is_some()).map(|slot| id_at(plan, slot)).collect()
 }
 
 #[test]
-fn who_came_back_without_its_flows_is_not_asked_for_them_and_the_others_keep_their_places() {
+fn restarted_member_is_not_a_previous_holder_and_others_keep_their_ranks() {
     let back = |boot| {
         let mut planner = of_three();
         let restarted = member(2, boot, MemberState::Joining, Liveness::Alive);
         planner.rows.set_view(&view(2, vec![active(1), restarted, active(3)]), true).unwrap().unwrap();
         planner.plan()
     };
-    let (same, reborn) = (back(1), back(2));
+    let (same, rebooted) = (back(1), back(2));
     let mut first = 0;
     for row in 0..same.rows.len() {
         let mut before = asked_in(&same, row);
-        assert!(before.contains(&Some(MemberId(2))), "the twin: with its flows it is asked");
+        assert!(before.contains(&Some(MemberId(2))), "negative control: with its flows it is asked");
         first += usize::from(before[0] == Some(MemberId(2)));
         before.retain(|id| *id != Some(MemberId(2)));
-        assert_eq!(asked_in(&reborn, row), before);
-        let [was, is] = [&same, &reborn].map(|plan| plan.previous.as_ref().unwrap()[row]);
+        assert_eq!(asked_in(&rebooted, row), before);
+        let [was, is] = [&same, &rebooted].map(|plan| plan.previous.as_ref().unwrap()[row]);
         assert!(was.ranks.iter().zip(is.ranks).all(|(was, is)| *was == is || !is.is_some()));
         assert_eq!(was.name(), is.name());
     }
@@ -259,10 +259,10 @@ fn who_came_back_without_its_flows_is_not_asked_for_them_and_the_others_keep_the
 }
 
 #[test]
-fn where_half_are_believed_to_be_out_of_reach_they_are_still_asked_for_what_nobody_else_knows() {
+fn unknown_flows_go_to_suspects_if_half_of_the_members_are_suspected() {
     let asks = |third| {
         let mut planner = of_three();
-        planner.rows.close_window();
+        planner.rows.end_handover();
         let of = |id, liveness| member(id, 1, MemberState::Active, liveness);
         planner
             .rows
@@ -274,31 +274,31 @@ fn where_half_are_believed_to_be_out_of_reach_they_are_still_asked_for_what_nobo
 }
 
 #[test]
-fn a_member_that_joins_again_has_lost_what_it_held_before_it_is_active() {
+fn rejoining_member_counts_as_empty_before_it_is_active() {
     let mut planner = of_three();
     let joining = member(2, 2, MemberState::Joining, Liveness::Alive);
     let change = planner.rows.set_view(&view(2, vec![active(1), joining, active(3)]), true).unwrap().unwrap();
     assert!(change.survivors.live.contains(&MemberId(2)));
     assert!(
         !change.survivors.keeps_state(MemberId(2)),
-        "else nobody would send what it owned to the new backups"
+        "otherwise no member would send its rows to the new backups"
     );
     assert!(change.survivors.keeps_state(MemberId(3)));
 }
 
 #[test]
-fn where_nobody_ranks_for_a_while_who_had_the_flows_hands_them_on() {
+fn last_holder_hands_over_after_a_time_without_ranked_members() {
     let mut planner = of_three();
     planner.rows.set_view(&view(2, vec![active(1)]), true).unwrap().unwrap();
-    planner.rows.close_window();
+    planner.rows.end_handover();
     let leaving = member(1, 1, MemberState::Leaving, Liveness::Alive);
-    let reborn = |state| member(2, 2, state, Liveness::Alive);
-    let nobody = view(3, vec![leaving.clone(), reborn(MemberState::Joining)]);
-    assert!(planner.rows.set_view(&nobody, true).unwrap().is_none());
+    let rebooted = |state| member(2, 2, state, Liveness::Alive);
+    let none_ranked = view(3, vec![leaving.clone(), rebooted(MemberState::Joining)]);
+    assert!(planner.rows.set_view(&none_ranked, true).unwrap().is_none());
     let ours = planner.rows.slot_of(MemberId(1));
-    assert!(planner.plan().rows.iter().all(|row| row.owner() == ours), "its flows are here still");
+    assert!(planner.plan().rows.iter().all(|row| row.owner() == ours), "it still has the flows");
 
-    let one = view(4, vec![leaving, reborn(MemberState::Active)]);
+    let one = view(4, vec![leaving, rebooted(MemberState::Active)]);
     let change = planner.rows.set_view(&one, true).unwrap().unwrap();
     let old: Vec<MemberId> = change.old.table.members().iter().map(|member| member.id).collect();
     assert_eq!(old, [MemberId(1)]);
@@ -307,7 +307,7 @@ fn where_nobody_ranks_for_a_while_who_had_the_flows_hands_them_on() {
 }
 
 #[test]
-fn who_comes_when_nobody_ranks_asks_those_that_leave() {
+fn member_that_joins_an_unranked_cluster_asks_the_leaving_members() {
     let leaving = || member(1, 1, MemberState::Leaving, Liveness::Alive);
     let ours = |state| member(2, 1, state, Liveness::Alive);
     let mut planner = Planner::new(fixed(2)).unwrap();
@@ -317,13 +317,13 @@ fn who_comes_when_nobody_ranks_asks_those_that_leave() {
     assert_eq!(change.old.table.members().len(), 1);
     let asked = asked_in(&planner.plan(), 0);
     assert_eq!(asked[0], Some(MemberId(1)));
-    // The twin: it leaves itself, and never had anything.
+    // Negative control: the local member is the leaving one, and never had any flows.
     let mut planner = Planner::new(fixed(2)).unwrap();
     assert!(planner.rows.set_view(&view(1, vec![ours(MemberState::Leaving)]), false).unwrap().is_none());
 }
 
 #[test]
-fn a_leaving_member_ranks_no_more_and_stays_reachable() {
+fn leaving_member_is_unranked_but_reachable() {
     let mut planner = of_three();
     let leaving = member(2, 1, MemberState::Leaving, Liveness::Alive);
     let change = planner.rows.set_view(&view(2, vec![active(1), leaving, active(3)]), true).unwrap().unwrap();
@@ -352,8 +352,11 @@ fn service(backends: &[u8]) -> Service {
     }
 }
 
-/// A moment to count from.
-#[expect(clippy::disallowed_methods, reason = "an Instant cannot be made otherwise; only differences count")]
+/// The start of virtual time.
+#[expect(
+    clippy::disallowed_methods,
+    reason = "there is no other way to get an Instant; only differences matter"
+)]
 fn start() -> Instant {
     Instant::now()
 }
@@ -363,7 +366,7 @@ fn ranked(service: &Service) -> Vec<RankedBackend> {
 }
 
 #[test]
-fn slots_that_change_are_unsettled_for_a_while_and_no_others() {
+fn only_changed_slots_are_remapped_and_only_for_a_while() {
     let mut planner = of_three();
     let now = start();
     let two = service(&[1, 2]);
@@ -390,7 +393,7 @@ fn slots_that_change_are_unsettled_for_a_while_and_no_others() {
 }
 
 #[test]
-fn what_slots_were_when_a_member_was_last_heard_counts_for_a_while_after_it_is_missing() {
+fn slots_from_the_last_contact_apply_while_a_member_is_missing() {
     let begun = start() + Duration::from_secs(100);
     let after = |milliseconds| begun + Duration::from_millis(milliseconds);
     let mut planner = of_three();
@@ -398,17 +401,17 @@ fn what_slots_were_when_a_member_was_last_heard_counts_for_a_while_after_it_is_m
     planner.set_services(std::slice::from_ref(&two));
     planner.set_usable(0, &ranked(&two), after(0));
     let before = planner.plan().services[0].slots.clone();
-    // Which slots count: none but those in force, those from before, or others.
+    // The slot table for unknown flows: none besides the current one, `before`, or another.
     let earlier = |planner: &Planner| {
         let earlier = planner.plan().services[0].earlier.clone();
         earlier.map(|slots| if Arc::ptr_eq(&slots, &before) { "before" } else { "others" })
     };
-    // A service that has just got its first backends had no others, whoever is missing.
+    // A service that has just got its first backends has no earlier table.
     planner.note_missing(after(500), true, None);
     assert_eq!(earlier(&planner), None);
     assert!(planner.expire(after(20_000)));
 
-    // Backends change before the member is found missing, but after it was last heard; and again after.
+    // Backends change between the last contact and the suspicion, and again afterwards.
     let one = service(&[2]);
     planner.set_usable(0, &ranked(&one), after(99_500));
     assert_eq!(earlier(&planner), None, "nobody is missing");
@@ -416,19 +419,19 @@ fn what_slots_were_when_a_member_was_last_heard_counts_for_a_while_after_it_is_m
     assert_eq!(earlier(&planner), Some("before"));
     planner.set_usable(0, &ranked(&two), after(101_000));
     planner.note_missing(after(104_000), false, None);
-    assert_eq!(earlier(&planner), Some("before"), "it is still the same one");
+    assert_eq!(earlier(&planner), Some("before"), "the same member is still missing");
     let _ = planner.expire(after(113_000));
-    assert_eq!(earlier(&planner), Some("before"), "its time counts from when it was missing last");
-    // Another one, which was heard after the first change.
+    assert_eq!(earlier(&planner), Some("before"), "the timer restarts while it is missing");
+    // Another member goes missing, which was reachable after the first change.
     planner.note_missing(after(101_500), true, None);
     assert_eq!(earlier(&planner), Some("others"));
     assert!(planner.expire(after(111_500)));
     assert_eq!(earlier(&planner), None);
-    // The twin: what had changed long before.
+    // Negative control: the last change was long ago.
     planner.note_missing(after(200_000), true, None);
     assert_eq!(earlier(&planner), None);
 
-    // It changed half a second before, and the one that is missing has said that it knows; or has not.
+    // Backends changed half a second before the suspicion. The missing member has gossiped the new list, or has not.
     for (agreed, expected) in [(Some(after(299_510)), None), (None, Some("others"))] {
         planner.set_usable(0, &ranked(&two), after(290_000));
         assert!(!planner.expire(after(299_000)) || earlier(&planner).is_none());
@@ -440,7 +443,7 @@ fn what_slots_were_when_a_member_was_last_heard_counts_for_a_while_after_it_is_m
 }
 
 #[test]
-fn what_began_at_a_site_that_was_lost_goes_by_the_backends_that_it_preferred() {
+fn flows_of_a_lost_site_use_the_backends_that_it_preferred() {
     let now = start();
     let both = service(&[1, 2]);
     let prefers = |last: u8| vec![ranked(&service(&[last]))];
@@ -456,7 +459,7 @@ fn what_began_at_a_site_that_was_lost_goes_by_the_backends_that_it_preferred() {
         planner.set_usable(0, &prefers(1)[0], now);
         planner.set_usable_elsewhere(&[prefers(1), prefers(1)], now);
         planner.set_usable_elsewhere(&[prefers(1), prefers(2)], now + Duration::from_secs(5));
-        // Of this change it has not heard any more.
+        // The lost site misses this change.
         let now = now + Duration::from_secs(10);
         planner.set_usable_elsewhere(&[prefers(1), prefers(1)], now);
         let _ = planner.expire(now);
@@ -476,22 +479,22 @@ fn what_began_at_a_site_that_was_lost_goes_by_the_backends_that_it_preferred() {
     assert_eq!(earlier(TCP, restarted), Some(both.backends[1]));
     let mut drained = of(3, "b", Liveness::Alive);
     Arc::make_mut(&mut drained.metadata).weight = 0;
-    assert_eq!(earlier(TCP, drained), Some(both.backends[1]), "it lives and decides nothing");
+    assert_eq!(earlier(TCP, drained), Some(both.backends[1]), "the remaining member owns no rows");
     assert_eq!(
         earlier(UDP, of(3, "b", Liveness::Suspect)),
         None,
-        "flows of our own clients would begin there"
+        "flows of local clients would start on those backends"
     );
-    assert_eq!(earlier(TCP, of(3, "b", Liveness::Alive)), None, "the twin: one of its members lives");
+    assert_eq!(earlier(TCP, of(3, "b", Liveness::Alive)), None, "negative control: one member is alive");
     for (newly, expected) in [(false, Some(both.backends[1])), (true, None)] {
         let mut planner = lost(TCP, of(3, "b", Liveness::Suspect));
         planner.note_missing(now + Duration::from_secs(15), newly, None);
-        assert_eq!(earlier_of(&planner), expected, "the last loss counts");
+        assert_eq!(earlier_of(&planner), expected, "only the latest loss applies");
     }
 }
 
 #[test]
-fn backends_keep_their_position_whoever_comes_or_goes() {
+fn backend_indexes_are_stable_across_changes() {
     let mut planner = of_three();
     let now = start();
     let two = service(&[1, 2]);
@@ -511,7 +514,7 @@ fn backends_keep_their_position_whoever_comes_or_goes() {
 }
 
 #[test]
-fn the_position_of_a_backend_that_left_is_given_away_once_no_flow_names_it() {
+fn index_of_a_removed_backend_is_reused_once_no_flow_uses_it() {
     let mut planner = of_three();
     let now = start();
     let two = service(&[1, 2]);
@@ -524,13 +527,13 @@ fn the_position_of_a_backend_that_left_is_given_away_once_no_flow_names_it() {
     let other = service(&[2]);
     planner.set_services(std::slice::from_ref(&other));
     planner.set_usable(0, &ranked(&other), now);
-    assert!(planner.has_strays());
-    // A member that is missing may have gone by the slots of before.
+    assert!(planner.has_unlisted_backends());
+    // A missing member may have used the previous slot table.
     assert_eq!(planner.forget_backends(&HashSet::new()), 0);
     let _ = planner.expire(now + REMAPPED);
-    assert_eq!(planner.forget_backends(&HashSet::from([left])), 0, "a flow names it");
+    assert_eq!(planner.forget_backends(&HashSet::from([left])), 0, "a flow uses it");
     assert_eq!(planner.forget_backends(&HashSet::new()), 1);
-    assert!(!planner.has_strays());
+    assert!(!planner.has_unlisted_backends());
     assert_eq!(position(&planner, left), None);
     let next = BackendId::new([10, 0, 1, 99].into(), Method::IpIp, 0);
     assert!(planner.register(next));
@@ -538,7 +541,7 @@ fn the_position_of_a_backend_that_left_is_given_away_once_no_flow_names_it() {
 }
 
 #[test]
-fn thousands_of_backends_that_come_and_go_take_no_more_positions_than_are_there_at_once() {
+fn backend_churn_does_not_grow_the_plan() {
     let mut planner = of_three();
     for round in 0..10_u16 {
         let ids = (0..1000_u16).map(|n| {
@@ -554,7 +557,7 @@ fn thousands_of_backends_that_come_and_go_take_no_more_positions_than_are_there_
 }
 
 #[test]
-fn a_planned_change_moves_no_row_until_it_is_in_force_and_is_sent_once() {
+fn planned_change_is_sent_once_and_moves_no_row_before_the_switch() {
     let mut planner = of_three();
     let before = planner.plan().rows;
     assert!(planner.rows.set_view(&joining(), true).unwrap().is_none());
@@ -562,14 +565,18 @@ fn a_planned_change_moves_no_row_until_it_is_in_force_and_is_sent_once() {
     let mut joiner = Planner::new(fixed(4)).unwrap();
     joiner.rows.set_view(&joining(), true).unwrap().expect("the table of the others");
     let foreseen = joiner.rows.joined(&joining()).unwrap();
-    assert_eq!(foreseen.table.members(), change.new.table.members(), "what a joiner makes room for");
-    assert!(change.survivors.blank.contains(&MemberId(4)));
+    assert_eq!(
+        foreseen.table.members(),
+        change.new.table.members(),
+        "the table that a joiner preallocates for"
+    );
+    assert!(change.survivors.without_flows.contains(&MemberId(4)));
     assert!(change.old.table.changed_rows(&change.new.table).count() > 0);
-    assert!(Arc::ptr_eq(&planner.plan().rows, &before), "the forwarder goes on as it was");
-    assert!(planner.rows.set_pending(&joining()).unwrap().is_none(), "once is enough");
+    assert!(Arc::ptr_eq(&planner.plan().rows, &before), "the forwarder's rows are unchanged");
+    assert!(planner.rows.set_pending(&joining()).unwrap().is_none(), "it is sent only once");
 
     let joined = view(2, vec![active(1), active(2), active(3), active(4)]);
-    let switch = planner.rows.set_view(&joined, true).unwrap().expect("it is in force");
+    let switch = planner.rows.set_view(&joined, true).unwrap().expect("the table switches");
     assert!(switch.was_planned);
     assert!(planner.rows.set_pending(&joined).unwrap().is_none());
     assert!(planner.rows.pending().is_none());
@@ -577,7 +584,7 @@ fn a_planned_change_moves_no_row_until_it_is_in_force_and_is_sent_once() {
 }
 
 #[test]
-fn a_crash_in_the_midst_of_a_planned_change_is_not_taken_for_it() {
+fn crash_during_a_planned_change_is_an_unplanned_change() {
     for sent in [false, true] {
         let mut planner = of_three();
         planner.rows.set_view(&joining(), true).unwrap();
@@ -592,7 +599,7 @@ fn a_crash_in_the_midst_of_a_planned_change_is_not_taken_for_it() {
         };
         let crash = planner.rows.set_view(&without(3), false).unwrap().expect("rows move at once");
         assert!(!crash.was_planned);
-        assert_eq!(crash.ahead.is_some(), sent, "only what was sent whole counts as sent");
+        assert_eq!(crash.ahead.is_some(), sent, "only a completed transfer counts as sent");
         let next = planner.rows.set_pending(&without(3)).unwrap().expect("another pending table");
         assert_eq!(next.old.table.members(), crash.new.table.members());
         assert_eq!(next.ahead.is_some(), sent);
@@ -600,7 +607,7 @@ fn a_crash_in_the_midst_of_a_planned_change_is_not_taken_for_it() {
 }
 
 #[test]
-fn a_change_that_is_dropped_leaves_nothing_behind() {
+fn cancelled_change_leaves_no_table_behind() {
     let mut planner = of_three();
     planner.rows.set_view(&joining(), true).unwrap();
     planner.rows.set_pending(&joining()).unwrap().unwrap();
@@ -612,7 +619,7 @@ fn a_change_that_is_dropped_leaves_nothing_behind() {
 }
 
 #[test]
-fn the_last_table_at_rest_is_asked_and_no_more_than_four_are_kept() {
+fn last_complete_table_is_asked_and_at_most_four_are_kept() {
     let mut planner = of_three();
     let at_rest = planner.rows.current();
     let lose = |planner: &mut Planner, ids: &[u32], complete| {
@@ -626,7 +633,7 @@ fn the_last_table_at_rest_is_asked_and_no_more_than_four_are_kept() {
     lose(&mut planner, &[1], false);
     assert!(
         Arc::ptr_eq(&planner.rows.asked().unwrap(), &at_rest),
-        "who came after it may not have got all yet"
+        "later holders may not have all records yet"
     );
     let newer = planner.rows.current();
     lose(&mut planner, &[1, 2], true);
@@ -636,22 +643,22 @@ fn the_last_table_at_rest_is_asked_and_no_more_than_four_are_kept() {
     assert_eq!(planner.rows.previous().count(), 4);
 }
 
-/// Rows as ids, for each row the first two.
+/// The ids of each row's previous owner and backup.
 fn holders_before(plan: &Plan) -> Vec<[Option<MemberId>; 2]> {
-    let rows = plan.previous.as_ref().expect("a window is open");
+    let rows = plan.previous.as_ref().expect("a handover is in progress");
     rows.iter().map(|row| [id_at(plan, row.ranks[0]), id_at(plan, row.ranks[1])]).collect()
 }
 
-/// Chaos broke two connections of rows whose owner and backup, by a table of eighty seconds ago, were gone for long.
+/// Connections would break if their packets went to previous holders that have long been gone.
 #[test]
-fn where_owner_and_backup_of_the_table_that_is_asked_are_gone_the_next_table_is() {
+fn next_table_is_asked_if_previous_owner_and_backup_are_gone() {
     let mut planner = of_three();
     let see = |planner: &mut Planner, ids: &[u32], complete| {
         planner.rows.set_view(&view(9, ids.iter().copied().map(active).collect()), complete).unwrap();
         holders_before(&planner.plan())
     };
     see(&mut planner, &[1, 2, 3, 4, 5], false);
-    planner.rows.close_window();
+    planner.rows.end_handover();
     let at_rest = see(&mut planner, &[1, 3, 4, 5], true);
     let asked = see(&mut planner, &[1, 4, 5], false);
     let gone = |holders: &[Option<MemberId>; 2]| {
@@ -660,13 +667,13 @@ fn where_owner_and_backup_of_the_table_that_is_asked_are_gone_the_next_table_is(
     let is_gone = |row: &usize| gone(&at_rest[*row]);
     let (lost, kept): (Vec<usize>, Vec<usize>) = (0..at_rest.len()).partition(is_gone);
     assert!(lost.len() > 10 && kept.len() > 10, "{} {}", lost.len(), kept.len());
-    assert!(kept.iter().all(|row| asked[*row] == at_rest[*row]), "who lives is asked, whatever came since");
-    assert!(lost.iter().all(|row| !gone(&asked[*row])), "somebody who lives");
+    assert!(kept.iter().all(|row| asked[*row] == at_rest[*row]), "a live previous holder is still asked");
+    assert!(lost.iter().all(|row| !gone(&asked[*row])), "a live member is asked");
 }
 
-/// Of who is in the view but has not said what it is, its own table is not known yet: the doubts have to last until then.
+/// A returning member's table is unknown until its metadata arrives, so the guard must last until then.
 #[test]
-fn the_lost_are_doubted_until_they_have_said_that_they_are_back() {
+fn lost_members_stay_suspected_until_their_metadata_returns() {
     let mut planner = of_three();
     planner.rows.set_view(&view(2, vec![active(1)]), true).unwrap().unwrap();
     let suspects = |planner: &Planner| {
@@ -682,7 +689,7 @@ fn the_lost_are_doubted_until_they_have_said_that_they_are_back() {
 }
 
 #[test]
-fn the_lost_are_asked_by_the_last_table_whose_holders_had_got_everything() {
+fn lost_members_are_asked_by_the_last_complete_table() {
     let asks_the_joiner = |complete| {
         let mut planner = of_three();
         planner.rows.set_view(&view(2, [1, 2, 3, 4].map(active).to_vec()), true).unwrap();
@@ -692,17 +699,17 @@ fn the_lost_are_asked_by_the_last_table_whose_holders_had_got_everything() {
     assert_eq!([true, false].map(asks_the_joiner), [true, false]);
 }
 
-/// Chaos broke a connection of a row whose owner was about to leave: with the one that had died half a minute before, half were gone, and
-/// the table that had that one was asked in the place of the last.
+/// If a leave counted together with an earlier crash, the table from before the crash would be asked instead of the
+/// last one, which breaks the leaving member's connections.
 #[test]
-fn who_leaves_makes_no_half_of_the_lost() {
+fn graceful_leave_does_not_count_as_a_loss() {
     let mut planner = of_three();
     let see = |planner: &mut Planner, members: Vec<MemberView>| {
         planner.rows.set_view(&view(9, members), true).unwrap();
         (planner.rows.lost_half(), holders_before(&planner.plan()))
     };
     see(&mut planner, [1, 2, 3, 4].map(active).to_vec());
-    planner.rows.close_window();
+    planner.rows.end_handover();
     assert!(!see(&mut planner, [1, 2, 3].map(active).to_vec()).0, "one of four was lost");
     let leaving = member(3, 1, MemberState::Leaving, Liveness::Alive);
     let (half, asked) = see(&mut planner, vec![active(1), active(2), leaving]);
@@ -713,7 +720,7 @@ fn who_leaves_makes_no_half_of_the_lost() {
 }
 
 #[test]
-fn large_hand_offs_go_in_fragments_as_long_as_nobody_runs_the_first_version() {
+fn hand_offs_are_fragmented_only_without_legacy_members() {
     let running = |id, version: &str| MemberView {
         metadata: Arc::new(Metadata { version: version.to_owned(), weight: 100, ..Metadata::default() }),
         ..active(id)

@@ -1,10 +1,10 @@
-//! Items, of a fixed size each, and the backends they name.
+//! Encoding of the fixed-size items and of the backend dictionary that they refer to.
 
 use std::collections::HashMap;
 
 use phalanx_flow::{BackendId, FlowFlags, FlowKey, FlowState, Method, Record};
 
-use super::{BACKEND, CodecError, ITEM, Item, MAX_ITEMS, NO_BACKEND};
+use super::{BACKEND_LEN, CodecError, ITEM_LEN, Item, MAX_ITEMS, NO_BACKEND};
 
 pub(super) const ASSOCIATE: u8 = 1;
 const END: u8 = 2;
@@ -12,11 +12,11 @@ const TOUCH: u8 = 3;
 const HINT: u8 = 4;
 const IDLE_QUERY: u8 = 5;
 const IDLE_REPLY: u8 = 6;
-const LESSON: u8 = 7;
+const CACHE_FILL: u8 = 7;
 
-/// Bit 0 of an item's fourth byte: meant for the cache.
+/// Bit 0 of an item's fourth byte: the item is for the cache.
 pub(super) const BIT_CACHE: u8 = 1;
-/// Bit 1 of an item's fourth byte: an answer without an entry.
+/// Bit 1 of an item's fourth byte: the member that replies to an idle query has no record.
 const BIT_ABSENT: u8 = 2;
 
 pub(super) fn encode_items(
@@ -24,14 +24,14 @@ pub(super) fn encode_items(
     number: u64,
     items: impl ExactSizeIterator<Item = Item> + Clone,
 ) {
-    assert!(items.len() <= MAX_ITEMS, "callers keep to MAX_ITEMS");
+    assert!(items.len() <= MAX_ITEMS, "a frame has at most MAX_ITEMS items");
     let count = items.len() as u16;
     let mut dictionary = Dictionary::default();
-    let places: Vec<u16> = items
+    let indexes: Vec<u16> = items
         .clone()
         .map(|item| match item {
-            Item::Associate { record, .. } | Item::Hint { record } | Item::Lesson { record, .. } => {
-                dictionary.place(&record.backend)
+            Item::Associate { record, .. } | Item::Hint { record } | Item::CacheFill { record, .. } => {
+                dictionary.index(&record.backend)
             }
             _ => NO_BACKEND,
         })
@@ -46,44 +46,44 @@ pub(super) fn encode_items(
         bytes.extend_from_slice(&backend.port);
         bytes.extend_from_slice(&[backend.method, backend.family]);
     }
-    for (item, place) in items.zip(places) {
-        bytes.extend_from_slice(&encode_item(&item, place));
+    for (item, index) in items.zip(indexes) {
+        bytes.extend_from_slice(&encode_item(&item, index));
     }
 }
 
-/// Backends that are looked for one after the other before the map is asked: most services have no more, and to compare is cheaper than
-/// to hash.
-pub(super) const COMPARED: usize = 16;
+/// Number of backends that are searched linearly before the hash map is used. Most services have no more, and comparing
+/// is cheaper than hashing.
+pub(super) const LINEAR_SEARCH_LEN: usize = 16;
 
-/// The backends of one frame, each once.
+/// The distinct backends of one frame.
 #[derive(Default)]
 struct Dictionary {
     backends: Vec<BackendId>,
-    places: HashMap<BackendId, u16>,
+    indexes: HashMap<BackendId, u16>,
 }
 
 impl Dictionary {
-    fn place(&mut self, backend: &BackendId) -> u16 {
-        let near = self.backends.iter().take(COMPARED).position(|known| known == backend);
-        if let Some(place) = near {
-            return place as u16;
+    fn index(&mut self, backend: &BackendId) -> u16 {
+        let near = self.backends.iter().take(LINEAR_SEARCH_LEN).position(|known| known == backend);
+        if let Some(index) = near {
+            return index as u16;
         }
-        *self.places.entry(*backend).or_insert_with(|| {
+        *self.indexes.entry(*backend).or_insert_with(|| {
             self.backends.push(*backend);
-            // No more backends than items, and those are fewer than NO_BACKEND.
+            // The cast is lossless: there are no more backends than items, and fewer items than `NO_BACKEND`.
             (self.backends.len() - 1) as u16
         })
     }
 }
 
-/// The fields an item may have, in wire order; what a kind does not use is zero.
+/// An item's fields in wire order. Fields that its kind does not use are zero.
 pub(super) struct Fields {
     pub(super) kind: u8,
     state: u8,
     flags: u8,
     pub(super) bits: u8,
     backend: u16,
-    /// Of a lesson.
+    /// Used only by a cache fill.
     token: u16,
     created_at: u64,
     update: u32,
@@ -91,7 +91,7 @@ pub(super) struct Fields {
 }
 
 #[inline]
-fn encode_item(item: &Item, place: u16) -> [u8; ITEM] {
+fn encode_item(item: &Item, index: u16) -> [u8; ITEM_LEN] {
     let none = Fields {
         kind: 0,
         state: 0,
@@ -108,7 +108,7 @@ fn encode_item(item: &Item, place: u16) -> [u8; ITEM] {
         state: record.state as u8,
         flags: record.flags.with(FlowFlags::LOCAL, false).0,
         bits,
-        backend: place,
+        backend: index,
         token: 0,
         created_at: record.created_at,
         update: record.update,
@@ -119,7 +119,7 @@ fn encode_item(item: &Item, place: u16) -> [u8; ITEM] {
             of_record(ASSOCIATE, record, if cache { BIT_CACHE } else { 0 })
         }
         Item::Hint { ref record } => of_record(HINT, record, 0),
-        Item::Lesson { ref record, token } => Fields { token, ..of_record(LESSON, record, 0) },
+        Item::CacheFill { ref record, token } => Fields { token, ..of_record(CACHE_FILL, record, 0) },
         Item::End { created_at, idle_ms, cache, .. } => {
             Fields { kind: END, created_at, idle_ms, bits: if cache { BIT_CACHE } else { 0 }, ..none }
         }
@@ -133,7 +133,7 @@ fn encode_item(item: &Item, place: u16) -> [u8; ITEM] {
         }
     };
     let key = item.key();
-    let mut bytes = [0; ITEM];
+    let mut bytes = [0; ITEM_LEN];
     bytes[0] = fields.kind;
     bytes[1] = fields.state;
     bytes[2] = fields.flags;
@@ -152,11 +152,11 @@ fn encode_item(item: &Item, place: u16) -> [u8; ITEM] {
     bytes
 }
 
-/// The number of a body and what `decode` makes of each of its items.
+/// Decodes a body into its sequence number or chunk id, and the result of `decode` for each item.
 #[inline]
 pub(super) fn decode_items<T>(
     body: &[u8],
-    mut decode: impl FnMut(&[u8; ITEM], &[BackendId]) -> Result<T, CodecError>,
+    mut decode: impl FnMut(&[u8; ITEM_LEN], &[BackendId]) -> Result<T, CodecError>,
 ) -> Result<(u64, Vec<T>), CodecError> {
     let mut reader = Reader(body);
     let number = u64::from_le_bytes(reader.take()?);
@@ -165,8 +165,8 @@ pub(super) fn decode_items<T>(
     if reader.take::<4>()? != [0; 4] {
         return Err(CodecError::Unknown("batch head"));
     }
-    // Checked before anything is allocated: the body is as long as it says, so the lists below are no longer than it.
-    if count > MAX_ITEMS || backends > count || reader.0.len() != backends * BACKEND + count * ITEM {
+    // Validate the counts before allocating, so that the body's real length bounds the allocations.
+    if count > MAX_ITEMS || backends > count || reader.0.len() != backends * BACKEND_LEN + count * ITEM_LEN {
         return Err(CodecError::Length);
     }
     let mut dictionary = Vec::with_capacity(backends);
@@ -191,12 +191,12 @@ pub(super) fn decode_items<T>(
 
 impl Fields {
     #[inline]
-    pub(super) fn decode(bytes: &[u8; ITEM]) -> Result<Self, CodecError> {
+    pub(super) fn decode(bytes: &[u8; ITEM_LEN]) -> Result<Self, CodecError> {
         let mut reader = Reader(bytes);
         let [kind, state, flags, bits] = reader.take()?;
         let backend = u16::from_le_bytes(reader.take()?);
         let token = u16::from_le_bytes(reader.take()?);
-        if token != 0 && kind != LESSON {
+        if token != 0 && kind != CACHE_FILL {
             return Err(CodecError::Unknown("item"));
         }
         let created_at = u64::from_le_bytes(reader.take()?);
@@ -227,11 +227,11 @@ impl Fields {
     }
 }
 
-/// Where the key begins in an item.
+/// Offset of the flow key in an item.
 const KEY: usize = 24;
 
 #[inline]
-pub(super) fn key_of(bytes: &[u8; ITEM]) -> Result<FlowKey, CodecError> {
+pub(super) fn key_of(bytes: &[u8; ITEM_LEN]) -> Result<FlowKey, CodecError> {
     let mut reader = Reader(&bytes[KEY..]);
     let key = FlowKey {
         source: reader.take()?,
@@ -248,7 +248,7 @@ pub(super) fn key_of(bytes: &[u8; ITEM]) -> Result<FlowKey, CodecError> {
     if matches!(key.family, 4 | 6) { Ok(key) } else { Err(CodecError::Unknown("family")) }
 }
 
-pub(super) fn decode_item(bytes: &[u8; ITEM], dictionary: &[BackendId]) -> Result<Item, CodecError> {
+pub(super) fn decode_item(bytes: &[u8; ITEM_LEN], dictionary: &[BackendId]) -> Result<Item, CodecError> {
     let fields = Fields::decode(bytes)?;
     let key = key_of(bytes)?;
     let Fields { bits, created_at, idle_ms, .. } = fields;
@@ -257,7 +257,7 @@ pub(super) fn decode_item(bytes: &[u8; ITEM], dictionary: &[BackendId]) -> Resul
             Item::Associate { record: fields.record(key, dictionary)?, cache: bits & BIT_CACHE != 0 }
         }
         HINT => Item::Hint { record: fields.record(key, dictionary)? },
-        LESSON => Item::Lesson { record: fields.record(key, dictionary)?, token: fields.token },
+        CACHE_FILL => Item::CacheFill { record: fields.record(key, dictionary)?, token: fields.token },
         END => Item::End { key, created_at, idle_ms, cache: bits & BIT_CACHE != 0 },
         TOUCH => Item::Touch { key, created_at, idle_ms },
         IDLE_QUERY => Item::IdleQuery { key, created_at },
@@ -268,7 +268,7 @@ pub(super) fn decode_item(bytes: &[u8; ITEM], dictionary: &[BackendId]) -> Resul
     })
 }
 
-/// Takes fixed-size pieces off the front.
+/// Reads fixed-size fields from the front of a slice.
 struct Reader<'a>(&'a [u8]);
 
 impl Reader<'_> {

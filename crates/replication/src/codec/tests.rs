@@ -76,14 +76,14 @@ fn decode_all(pieces: &[&[u8]]) -> Result<Vec<Frame>, CodecError> {
         while let Some(frame) = decoder.poll_frame()? {
             frames.push(frame);
         }
-        assert!(decoder.buffer.len() - decoder.start <= HEAD + MAX_BODY);
+        assert!(decoder.buffer.len() - decoder.start <= HEADER_LEN + MAX_BODY);
     }
     Ok(frames)
 }
 
 proptest! {
     #[test]
-    fn what_is_encoded_decodes_the_same_however_the_stream_is_cut(
+    fn frames_round_trip_however_the_stream_is_split(
         frames in prop::collection::vec(any_frame(), 0..6),
         piece in 1usize..400,
     ) {
@@ -117,39 +117,43 @@ proptest! {
     }
 
     #[test]
-    fn a_cut_frame_is_not_a_frame(frame in any_frame(), cut in any::<prop::sample::Index>()) {
+    fn truncated_frame_is_not_decoded(frame in any_frame(), cut in any::<prop::sample::Index>()) {
         let bytes = encode(&frame);
         prop_assert_eq!(decode_all(&[&bytes[..cut.index(bytes.len())]]), Ok(vec![]));
     }
 }
 
 #[test]
-fn a_frame_that_says_it_is_too_long_is_refused_before_its_body_comes() {
+fn oversized_frame_is_rejected_before_its_body_arrives() {
     for (kind, limit) in [(KIND_BATCH, MAX_BODY), (KIND_CHUNK, MAX_BODY), (KIND_CONTROL, MAX_CONTROL)] {
-        let head = |length: usize| {
-            let mut head = MAGIC.to_vec();
-            head.extend_from_slice(&[VERSION, kind, 0, 0]);
-            head.extend_from_slice(&(length as u32).to_le_bytes());
-            head
+        let header = |length: usize| {
+            let mut header = MAGIC.to_vec();
+            header.extend_from_slice(&[VERSION, kind, 0, 0]);
+            header.extend_from_slice(&(length as u32).to_le_bytes());
+            header
         };
-        assert_eq!(decode_all(&[&head(limit + 1)]), Err(CodecError::Length));
-        assert_eq!(decode_all(&[&head(limit)]), Ok(vec![]), "the twin: the longest waits for its body");
+        assert_eq!(decode_all(&[&header(limit + 1)]), Err(CodecError::Length));
+        assert_eq!(decode_all(&[&header(limit)]), Ok(vec![]), "negative control: the maximum is accepted");
     }
 }
 
 #[test]
-fn a_control_message_cannot_ask_for_more_than_its_limit() {
-    // Ack with a list that says it has 2^60 entries.
+fn control_message_cannot_allocate_beyond_its_limit() {
+    // An `Ack` whose list declares 2^60 entries.
     let mut body = 0u32.to_le_bytes().to_vec();
     body.extend_from_slice(&7u64.to_le_bytes());
     body.extend_from_slice(&(1u64 << 60).to_le_bytes());
     assert_eq!(decode_body(KIND_CONTROL, &body), Err(CodecError::Signal));
     let fine = encode(&Frame::Signal(Signal::Ack { seq: 7, refused: vec![] }));
-    assert_eq!(fine[HEAD..HEAD + 12], body[..12], "the twin differs only in the length of the list");
+    assert_eq!(
+        fine[HEADER_LEN..HEADER_LEN + 12],
+        body[..12],
+        "a valid message differs only in the list's length"
+    );
 }
 
 #[test]
-fn foreign_versions_and_streams_are_refused_by_name() {
+fn other_versions_and_protocols_get_specific_errors() {
     let frame = Frame::Signal(Signal::Ack { seq: 1, refused: vec![] });
     let mut version = encode(&frame);
     version[4] = VERSION + 1;
@@ -162,11 +166,11 @@ fn foreign_versions_and_streams_are_refused_by_name() {
 fn every_reserved_byte_and_number_is_checked() {
     let frame = Frame::Batch { seq: 1, items: vec![Item::Associate { record: record(1, 1), cache: false }] };
     let bytes = encode(&frame);
-    let item = bytes.len() - ITEM;
-    let dictionary = item - BACKEND;
+    let item = bytes.len() - ITEM_LEN;
+    let dictionary = item - BACKEND_LEN;
     for (place, value) in [
-        (6, 1),               // frame head
-        (HEAD + 12, 1),       // batch head
+        (6, 1),               // frame header
+        (HEADER_LEN + 12, 1), // batch header
         (dictionary + 18, 9), // method
         (dictionary + 19, 5), // family of the backend
         (item, 99),           // kind
@@ -194,7 +198,7 @@ fn a_transfer_table_carries_associations_only() {
 }
 
 #[test]
-fn the_protected_flag_stays_at_home() {
+fn protected_flag_is_not_sent() {
     let mut ours = record(1, 1);
     ours.flags = FlowFlags(FlowFlags::PROTECTED | FlowFlags::DEVIATES);
     let bytes = encode(&Frame::Batch { seq: 1, items: vec![Item::Associate { record: ours, cache: false }] });
@@ -215,6 +219,6 @@ fn a_full_chunk_fits_into_a_frame() {
         .collect();
     let frame = Frame::Chunk { id: 1, records, cached: Vec::new() };
     let bytes = encode(&frame);
-    assert_eq!(bytes.len(), HEAD + MAX_BODY);
+    assert_eq!(bytes.len(), HEADER_LEN + MAX_BODY);
     assert_eq!(decode_all(&[&bytes]), Ok(vec![frame]));
 }

@@ -1,7 +1,7 @@
-//! Flows whose entry is idle here and waits for what another holder knows.
+//! Idle records that wait for another holder's reply before they are removed.
 //!
 //! ```text
-//!                    Expired, another holder lives
+//!                    Expired, another holder is live
 //!  (not waiting) ────────────────────────────────► WAITING ──┐ retry: ask again
 //!        ▲                                            │  ▲───┘
 //!        │  newer packet there: touch                 │
@@ -9,21 +9,21 @@
 //!        │  owner:  idle there too, or no entry there, at every backup in turn: remove, announce the end
 //!        │  owner:  no answer in BACKUP_WAIT: remove here, announce nothing
 //!        │  others: no entry at the owner, or no end from it in OWNER_WAIT: remove here
-//!        │  both:   the flow lives again, is replaced, or its end is announced
+//!        │  both:   the flow sees a packet, is replaced, or its end is announced
 //!        └────────────────────────────────────────────┘
 //! ```
-//! Every path out of WAITING is bounded in time, so that nothing becomes immortal.
+//! Every path out of WAITING has a timeout, so no record stays forever.
 
 use std::collections::{BTreeSet, HashMap};
 use std::time::{Duration, Instant};
 
 use phalanx_flow::{FlowKey, MemberId, Record};
 
-/// A question without an answer is asked again after this: several round trips, and short beside any linger.
+/// Retry interval of an idle query: several round trips, and short compared with any linger time.
 pub(super) const RETRY: Duration = Duration::from_secs(1);
-/// How long an owner waits for its backup's answer; a live peer answers in milliseconds.
+/// Time that an owner waits for its backup's reply. A live peer replies in milliseconds.
 pub(super) const BACKUP_WAIT: Duration = Duration::from_secs(5);
-/// How long another holder keeps an entry that its owner should end: the owner's own wait, and time for a reconnect.
+/// Time that another holder waits for the owner to end the flow: the owner's own wait, plus time for a reconnect.
 pub(super) const OWNER_WAIT: Duration = Duration::from_secs(30);
 
 /// One idle entry.
@@ -31,11 +31,11 @@ pub(super) const OWNER_WAIT: Duration = Duration::from_secs(30);
 pub(super) struct Waiting {
     /// The entry as it was when it expired.
     pub(super) record: Record,
-    /// When that was.
+    /// The time when it expired.
     pub(super) since: Instant,
-    /// Who was asked last.
+    /// The member that was queried last.
     pub(super) asked: Option<MemberId>,
-    /// Who has answered that it has not seen it either.
+    /// Members that have replied that they saw no later packet.
     pub(super) idle_at: BTreeSet<MemberId>,
     next: Instant,
 }
@@ -51,7 +51,7 @@ impl IdleFlows {
         self.waiting.len()
     }
 
-    /// Takes an expired entry; `false` if this life of the flow is waiting already.
+    /// Adds an expired record. Returns `false` if a record with the same creation time is already waiting.
     pub(super) fn insert(&mut self, now: Instant, record: Record) -> bool {
         if self.waiting.get(&record.key).is_some_and(|known| known.record.created_at == record.created_at) {
             return false;
@@ -75,21 +75,21 @@ impl IdleFlows {
         Some(waiting)
     }
 
-    /// Stops waiting for lives of `key` up to `created_at`.
-    pub(super) fn remove_life(&mut self, key: &FlowKey, created_at: u64) {
+    /// Stops waiting for `key` if its record was created at or before `created_at`.
+    pub(super) fn remove_up_to(&mut self, key: &FlowKey, created_at: u64) {
         if self.waiting.get(key).is_some_and(|waiting| waiting.record.created_at <= created_at) {
             self.remove(key);
         }
     }
 
     /// Notes that `peer` has not seen the flow either.
-    pub(super) fn is_idle_at(&mut self, key: &FlowKey, peer: MemberId) {
+    pub(super) fn note_idle_at(&mut self, key: &FlowKey, peer: MemberId) {
         if let Some(waiting) = self.waiting.get_mut(key) {
             waiting.idle_at.insert(peer);
         }
     }
 
-    /// Notes that `peer` has been asked, and that it is to be asked again after [`RETRY`].
+    /// Notes that `peer` was queried, and schedules the next query after [`RETRY`].
     pub(super) fn asked(&mut self, now: Instant, key: &FlowKey, peer: Option<MemberId>) {
         if let Some(waiting) = self.waiting.get_mut(key) {
             self.timers.remove(&(waiting.next, *key));
@@ -99,12 +99,12 @@ impl IdleFlows {
         }
     }
 
-    /// When [`IdleFlows::due`] next has something.
+    /// The earliest time at which [`IdleFlows::due`] returns a flow.
     pub(super) fn next_timeout(&self) -> Option<Instant> {
         self.timers.first().map(|&(at, _)| at)
     }
 
-    /// The flows whose time has come.
+    /// The flows whose timer has expired.
     pub(super) fn due(&self, now: Instant) -> Vec<FlowKey> {
         self.timers.iter().take_while(|&&(at, _)| at <= now).map(|&(_, key)| key).collect()
     }

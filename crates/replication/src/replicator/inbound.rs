@@ -1,4 +1,4 @@
-//! What peers say, and what follows from it here.
+//! Handling of frames received from peers.
 
 use std::collections::BTreeSet;
 use std::time::Instant;
@@ -6,13 +6,13 @@ use std::time::Instant;
 use phalanx_flow::key::UDP;
 use phalanx_flow::{FlowFlags, FlowKey, FlowState, MemberId, Record};
 
-use super::ending::IDLE_SLACK_MS;
-use super::telling::TIME;
+use super::expiry::IDLE_SLACK_MS;
+use super::fanout::CLOCK_KEY;
 use super::{
     Event, FlowVersion, Flows, Frame, Holders, Item, Refusal, Replicator, Signal, Unprotected, Upserted,
 };
 
-/// Records that a peer's frame did not get into the table, by their places in it.
+/// The records of a peer's frame that were refused, by index in the frame.
 type Refused = Vec<(u16, Refusal)>;
 
 pub(super) fn version(record: &Record) -> FlowVersion {
@@ -27,12 +27,12 @@ impl Replicator {
         }
         match frame {
             Frame::Batch { seq, items } => {
-                let refused = self.take_items(flows, from, items);
+                let refused = self.apply_items(flows, from, items);
                 self.acknowledge(from, Signal::Ack { seq, refused });
             }
             Frame::Chunk { id, records, cached } => {
                 let applied_before = self.counters.applied;
-                let refused = self.take_records(flows, from, records, &cached);
+                let refused = self.apply_chunk(flows, from, records, &cached);
                 self.counters.applied_of_transfers += self.counters.applied - applied_before;
                 self.acknowledge(from, Signal::ChunkAck { id, refused });
             }
@@ -49,24 +49,24 @@ impl Replicator {
         }
     }
 
-    /// A part of a transfer table. Nearly always all of it is to be held, and is handed on as it is.
-    fn take_records(
+    /// Applies a chunk of a transfer table. Usually all its records go to the flow table, in one call.
+    fn apply_chunk(
         &mut self,
         flows: &mut dyn Flows,
         from: MemberId,
         records: Vec<Record>,
         cached: &[u16],
     ) -> Refused {
-        let is_barred = |record: &Record| {
-            !self.ended.is_empty() && self.bars(&record.key, record.created_at, record.idle_ms).is_some()
+        let is_rejected = |record: &Record| {
+            !self.ended.is_empty() && self.rejects(&record.key, record.created_at, record.idle_ms).is_some()
         };
-        let is_plain = |record: &Record| record.created_at != 0 && !is_barred(record);
+        let is_plain = |record: &Record| record.created_at != 0 && !is_rejected(record);
         if !cached.is_empty() || !records.iter().all(is_plain) {
-            let items = (0_u16..).zip(records).map(|(place, record)| Item::Associate {
+            let items = (0_u16..).zip(records).map(|(index, record)| Item::Associate {
                 record,
-                cache: cached.binary_search(&place).is_ok(),
+                cache: cached.binary_search(&index).is_ok(),
             });
-            return self.take_items(flows, from, items.collect());
+            return self.apply_items(flows, from, items.collect());
         }
         self.counters.items_received += records.len() as u64;
         for record in &records {
@@ -77,35 +77,35 @@ impl Replicator {
         refused
     }
 
-    fn take_items(&mut self, flows: &mut dyn Flows, from: MemberId, items: Vec<Item>) -> Refused {
+    fn apply_items(&mut self, flows: &mut dyn Flows, from: MemberId, items: Vec<Item>) -> Refused {
         self.counters.items_received += items.len() as u64;
         let mut refused = Refused::new();
-        // Those that follow each other are held at once, which is cheaper.
-        let (mut places, mut records) = (Vec::new(), Vec::new());
-        for (place, item) in (0_u16..).zip(items) {
+        // Store consecutive records in one call, which is cheaper.
+        let (mut indexes, mut records) = (Vec::new(), Vec::new());
+        for (index, item) in (0_u16..).zip(items) {
             if let Item::Associate { record, cache: false } = item
                 && record.created_at != 0
-                && self.bars(&record.key, record.created_at, record.idle_ms).is_none()
+                && self.rejects(&record.key, record.created_at, record.idle_ms).is_none()
             {
                 self.follow_clock(record.created_at);
-                places.push(place);
+                indexes.push(index);
                 records.push(record);
                 continue;
             }
-            self.hold(flows, from, &records, places.drain(..), &mut refused);
+            self.hold(flows, from, &records, indexes.drain(..), &mut refused);
             records.clear();
-            self.take_item(flows, from, place, item, &mut refused);
+            self.apply_item(flows, from, index, item, &mut refused);
         }
-        self.hold(flows, from, &records, places.drain(..), &mut refused);
+        self.hold(flows, from, &records, indexes.drain(..), &mut refused);
         refused
     }
 
-    /// An item that is no plain record to be held.
-    fn take_item(
+    /// Applies an item that is not a plain record for the flow table.
+    fn apply_item(
         &mut self,
         flows: &mut dyn Flows,
         from: MemberId,
-        place: u16,
+        index: u16,
         item: Item,
         refused: &mut Refused,
     ) {
@@ -113,32 +113,32 @@ impl Replicator {
             Item::Associate { record, .. } if record.created_at == 0 => self.counters.misplaced += 1,
             Item::Associate { record, cache } => {
                 self.follow_clock(record.created_at);
-                if let Some(seen) = self.bars(&record.key, record.created_at, record.idle_ms) {
-                    self.counters.barred += 1;
-                    // Who still tells of it has missed its end.
+                if let Some(seen) = self.rejects(&record.key, record.created_at, record.idle_ms) {
+                    self.counters.rejected += 1;
+                    // The sender has missed the flow's end.
                     if !cache {
                         self.push_end(from, record.key, record.created_at, seen, false);
                     }
                 } else {
                     if !record.flags.has(FlowFlags::RECOVERED) {
-                        self.forget_earlier(flows, &record.key, record.created_at);
+                        self.remove_earlier_connection(flows, &record.key, record.created_at);
                     }
                     flows.cache(&record);
                 }
             }
-            Item::Lesson { record, token } => {
+            Item::CacheFill { record, token } => {
                 self.follow_clock(record.created_at);
                 if record.created_at != 0
-                    && self.bars(&record.key, record.created_at, record.idle_ms).is_none()
+                    && self.rejects(&record.key, record.created_at, record.idle_ms).is_none()
                 {
                     flows.learn(&record, token);
                 }
             }
-            Item::Hint { record } => self.take_hint(flows, from, place, record, refused),
+            Item::Hint { record } => self.apply_hint(flows, from, index, record, refused),
             Item::End { key, created_at, idle_ms, cache } => {
                 self.follow_clock(created_at);
                 let min_idle_ms = idle_ms.saturating_sub(IDLE_SLACK_MS);
-                // An entry that has seen a packet since lives.
+                // Keep a record that has seen a later packet.
                 let is_over = cache
                     || flows.remove(&key, created_at, min_idle_ms)
                     || flows.get(&key).is_none_or(|record| record.created_at != created_at);
@@ -147,27 +147,27 @@ impl Replicator {
                 }
                 let has_cache =
                     self.view.as_ref().is_some_and(|view| view.caches.contains(&self.config.local));
-                // Who has no cache of everything is told this only when the tuple is used again.
+                // A member without `cache = "all"` receives an end for its cache only when the tuple is reused.
                 if cache && !has_cache {
-                    self.forget_earlier(flows, &key, created_at);
+                    self.remove_earlier_connection(flows, &key, created_at);
                 }
                 if cache || has_cache {
                     flows.uncache(&key, min_idle_ms);
                 }
             }
-            Item::Touch { key: TIME, created_at, .. } => self.events.push_back(Event::Time(created_at)),
+            Item::Touch { key: CLOCK_KEY, created_at, .. } => self.events.push_back(Event::Time(created_at)),
             Item::Touch { key, created_at, idle_ms } => {
-                if self.bars(&key, created_at, idle_ms).is_none() {
+                if self.rejects(&key, created_at, idle_ms).is_none() {
                     flows.touch(&key, idle_ms);
                 }
             }
             Item::IdleQuery { key, created_at } => {
-                // A later birth is another life of the tuple: of the one asked for we have nothing.
+                // A later record belongs to a later use of the tuple, not to the queried flow.
                 let alive = flows
                     .get(&key)
                     .filter(|record| record.created_at != 0 && record.created_at <= created_at);
                 let idle_ms = alive.map(|record| record.idle_ms);
-                // That we have nothing of a row that is not ours says nothing: we may have started anew.
+                // Only a holder replies that it has no record. Any other member may just have restarted.
                 if alive.is_some() || self.holders(&key, created_at).contains(&Some(self.config.local)) {
                     self.push(from, Item::IdleReply { key, created_at, idle_ms });
                 }
@@ -178,12 +178,13 @@ impl Replicator {
         }
     }
 
-    /// What a member of version 0.1 did for a flow that it did not know. Whatever it says, the flow is recovered, and born here and now.
-    fn take_hint(
+    /// Records the backend that a legacy member chose for an unknown flow. The record is always flagged as recovered,
+    /// and gets a new local creation time.
+    fn apply_hint(
         &mut self,
         flows: &mut dyn Flows,
         from: MemberId,
-        place: u16,
+        index: u16,
         mut record: Record,
         refused: &mut Refused,
     ) {
@@ -201,37 +202,37 @@ impl Replicator {
             }
             answer => {
                 let answer = answer.copied().unwrap_or(Upserted::Full);
-                refused.extend(self.not_taken(flows, from, &record, answer).map(|why| (place, why)));
+                refused.extend(self.handle_not_stored(flows, from, &record, answer).map(|why| (index, why)));
             }
         }
     }
 
-    /// Takes records that are to be held here, each with its place in the peer's frame.
+    /// Stores records in the flow table. `indexes` has each record's index in the peer's frame.
     fn hold(
         &mut self,
         flows: &mut dyn Flows,
         from: MemberId,
         records: &[Record],
-        places: impl IntoIterator<Item = u16>,
+        indexes: impl IntoIterator<Item = u16>,
         refused: &mut Refused,
     ) {
         if records.is_empty() {
             return;
         }
-        self.note_moved(flows, records);
+        self.detect_reused_tuples(flows, records);
         let answers = flows.upsert(records).into_iter().chain(std::iter::repeat(Upserted::Full));
-        for ((record, place), answer) in records.iter().zip(places).zip(answers) {
+        for ((record, index), answer) in records.iter().zip(indexes).zip(answers) {
             if answer == Upserted::Applied {
                 self.counters.applied += 1;
-                self.pass_on(flows, record, from);
+                self.forward_to_holders(flows, record, from);
             } else {
-                refused.extend(self.not_taken(flows, from, record, answer).map(|why| (place, why)));
+                refused.extend(self.handle_not_stored(flows, from, record, answer).map(|why| (index, why)));
             }
         }
     }
 
-    /// The table has not taken a peer's record; why the peer is told so, if it is.
-    fn not_taken(
+    /// Handles a peer's record that the flow table did not store. Returns the refusal to report to the peer, if any.
+    fn handle_not_stored(
         &mut self,
         flows: &mut dyn Flows,
         from: MemberId,
@@ -241,9 +242,9 @@ impl Replicator {
         match answer {
             Upserted::Applied => None,
             Upserted::Stale => {
-                self.open_by(flows, record);
+                self.establish_from_peer(flows, record);
                 self.correct(flows, from, record);
-                // What our backup sends it holds, and we may have heard of it from elsewhere.
+                // A backup holds the record that it sends, even if we received it from another member first.
                 if self.backups_of_own(&record.key, record.created_at).contains(&Some(from)) {
                     self.note_held(flows, from, version(record));
                 }
@@ -254,19 +255,22 @@ impl Replicator {
         }
     }
 
-    /// While we could not be reached another member has recovered a flow that we know from its SYN, and the client's answer came to it alone:
-    /// ours is open too, or would end as one that was never answered. The same if it has taken the second datagram for a first one.
-    fn open_by(&mut self, flows: &mut dyn Flows, theirs: &Record) {
+    /// Advances our half-open record if the peer's record shows that the flow went on.
+    ///
+    /// While we were unreachable, another member may have recovered a flow whose SYN we recorded, and only that member
+    /// saw the client's ACK. Our record would then expire as half-open. The same happens if it took a UDP flow's second
+    /// datagram for the first.
+    fn establish_from_peer(&mut self, flows: &mut dyn Flows, theirs: &Record) {
         let went_on = theirs.key.protocol == UDP && theirs.state == FlowState::Established;
         if !theirs.flags.has(FlowFlags::RECOVERED) && !went_on {
             return;
         }
-        let is_asked_for = |ours: &Record| {
+        let is_half_open = |ours: &Record| {
             ours.state == FlowState::HalfOpen && ours.created_at != 0 && ours.backend == theirs.backend
         };
-        let Some(ours) = flows.get(&theirs.key).filter(is_asked_for) else { return };
+        let Some(ours) = flows.get(&theirs.key).filter(is_half_open) else { return };
         let record = Record {
-            // It has seen no more than that answer yet, or all that followed.
+            // A half-open recovered record has seen only the client's ACK, which establishes the connection.
             state: if theirs.state == FlowState::HalfOpen { FlowState::Established } else { theirs.state },
             update: ours.update.wrapping_add(1),
             idle_ms: ours.idle_ms.min(theirs.idle_ms),
@@ -278,8 +282,9 @@ impl Replicator {
         }
     }
 
-    /// A holder that tells of an older record with the same backend is told ours. Else it would wait for the next comparison; and none would
-    /// help one that has guessed right what began at another site, and holds it in another row.
+    /// Sends our record to a holder that sent an older one with the same backend. The holder would otherwise wait for
+    /// the next comparison. No comparison helps a holder that has guessed the right backend for a flow from another
+    /// site, because it holds the flow in another row.
     fn correct(&mut self, flows: &dyn Flows, peer: MemberId, theirs: &Record) {
         let is_better = |ours: &Record| ours.backend == theirs.backend && theirs.is_replaced_by(ours);
         if let Some(ours) = flows.get(&theirs.key).filter(is_better)
@@ -290,16 +295,16 @@ impl Replicator {
         }
     }
 
-    /// Births are given by many clocks, and ours is never behind one that it has heard of.
+    /// Advances the local clock, so that it is never behind a creation time received from a peer.
     fn follow_clock(&mut self, created_at: u64) {
         if !self.clock.observe(self.wall_ms(), created_at) {
             self.counters.clock_ahead += 1;
         }
     }
 
-    /// See [`Births::bars`](super::ended::Births::bars), of a packet that was seen this long ago.
-    pub(super) fn bars(&self, key: &FlowKey, created_at: u64, idle_ms: u32) -> Option<Instant> {
-        self.ended.bars(key, created_at, self.seen(idle_ms, self.now))
+    /// Calls [`CreationTimes::rejects`](super::tombstones::CreationTimes::rejects) for a record with the idle time `idle_ms`.
+    pub(super) fn rejects(&self, key: &FlowKey, created_at: u64, idle_ms: u32) -> Option<Instant> {
+        self.ended.rejects(key, created_at, self.seen(idle_ms, self.now))
     }
 
     fn acknowledge(&mut self, to: MemberId, acknowledgement: Signal) {
@@ -312,10 +317,10 @@ impl Replicator {
         let Some((_, items)) = self.peers.get_mut(&from).and_then(|peer| peer.inflight.remove(&seq)) else {
             return;
         };
-        let refused: BTreeSet<u16> = refused.into_iter().map(|(place, _)| place).collect();
-        for (place, item) in (0u16..).zip(items) {
+        let refused: BTreeSet<u16> = refused.into_iter().map(|(index, _)| index).collect();
+        for (index, item) in (0u16..).zip(items) {
             if let Item::Associate { record, cache: false } = item
-                && !refused.contains(&place)
+                && !refused.contains(&index)
             {
                 self.note_held(flows, from, version(&record));
             }
@@ -324,7 +329,7 @@ impl Replicator {
     }
 
     fn handle_chunk_ack(&mut self, flows: &mut dyn Flows, from: MemberId, id: u64, refused: Refused) {
-        let refused: BTreeSet<u16> = refused.into_iter().map(|(place, _)| place).collect();
+        let refused: BTreeSet<u16> = refused.into_iter().map(|(index, _)| index).collect();
         let transfer = self.peers.get_mut(&from).and_then(|peer| peer.transfer.as_mut());
         let Some(transfer) = transfer else { return };
         let is_ahead = transfer.is_ahead();
@@ -347,7 +352,7 @@ impl Replicator {
         }
     }
 
-    /// A comparison has shown that `peer` holds these.
+    /// Treats `held` as acknowledged by `peer`, after a comparison has shown that the peer has these versions.
     pub fn handle_compared(
         &mut self,
         now: Instant,
@@ -370,14 +375,14 @@ impl Replicator {
         }
     }
 
-    /// A peer's record was news to us: the other holders may not have it either, so tell them, all but the one it came from.
+    /// Forwards a newly applied record to the other holders, except its sender, because they may lack it too.
     ///
-    /// Between owner and backups this costs nothing. It repairs what moved while views differed, or while one change followed another
-    /// before its transfers were done: who receives a record late gives it to who should have it now. It ends, because what is no
-    /// news goes no further. What comes ahead of a planned change is no news to the present holders: one of them sent it.
-    fn pass_on(&mut self, flows: &mut dyn Flows, record: &Record, from: MemberId) {
+    /// This adds no traffic between owner and backups. It repairs records that moved while views differed, or while one
+    /// change followed another before its transfers had finished. Forwarding terminates, because only records that were
+    /// applied are forwarded. A record sent ahead of a planned change is not forwarded: a current holder sent it.
+    fn forward_to_holders(&mut self, flows: &mut dyn Flows, record: &Record, from: MemberId) {
         if !self.is_own(&record.key, record.created_at) {
-            // Its tuple was used again by way of another site: what we owned is over.
+            // The tuple was reused through another site, so the flow that we owned has ended.
             self.forget_unprotected(&record.key, record.created_at);
         }
         let local = Some(self.config.local);
@@ -386,14 +391,14 @@ impl Replicator {
         if !holders.contains(&local) && self.pending_holders(row).contains(&local) {
             return;
         }
-        // While nothing moves an owner tells all other holders by itself.
-        let at_rest = self.view.as_ref().is_some_and(|view| view.tables().count() == 1);
-        if at_rest && holders[0] == Some(from) && holders.contains(&local) {
+        // Outside a change, the owner replicates to all other holders itself.
+        let is_steady = self.view.as_ref().is_some_and(|view| view.tables().count() == 1);
+        if is_steady && holders[0] == Some(from) && holders.contains(&local) {
             return;
         }
         let backups = self.backups_of_own(&record.key, record.created_at);
         if let Some(flow) = self.unprotected.get_mut(&record.key) {
-            // It has taken the place of what was counted.
+            // This record replaces the version that was counted as unprotected.
             flow.version = (record.created_at, record.update);
         }
         let missing = backups.map(|backup| backup.filter(|&to| to != from));
@@ -403,7 +408,7 @@ impl Replicator {
         } else if backups.contains(&Some(from)) {
             self.note_held(flows, from, version(record));
         }
-        // What we sent ahead was without it.
+        // The transfer that we sent ahead did not include this record.
         let ahead = if holders[0] == local { self.pending_holders(row) } else { Holders::default() };
         let ahead = ahead.into_iter().flatten().filter(|to| !holders.contains(&Some(*to)));
         for to in holders.into_iter().flatten().chain(ahead).filter(|&to| to != from) {

@@ -1,7 +1,7 @@
-//! What waits to be sent to one peer, one slot per flow.
+//! The send queue of one peer, with one slot per flow.
 //!
-//! However long a peer is away, a flow takes one slot: a later record replaces an earlier one of the same flow, an end takes the
-//! record it ends with it, and an end is sent before the record of the flow's next life.
+//! A flow takes one slot however long the peer is disconnected. A newer record replaces an older one, an end cancels
+//! the record that it ends, and an end is sent before the record of the tuple's next connection.
 
 use std::collections::VecDeque;
 use std::collections::hash_map::Entry;
@@ -13,19 +13,19 @@ use super::aged;
 use crate::codec::Item;
 use crate::flow_map::FlowMap;
 
-/// What is to be told of one flow, in this order.
+/// The queued items of one flow, in sending order.
 #[derive(Debug, Default)]
 struct Slot {
     end: Option<End>,
     associate: Option<Associate>,
-    /// Birth and when a packet was seen, as idle milliseconds at a time.
+    /// The creation time, the idle time in milliseconds, and when the idle time was read.
     touch: Option<(u64, u32, Instant)>,
 }
 
 #[derive(Clone, Copy, Debug)]
 struct End {
     created_at: u64,
-    /// When a packet was seen, as idle milliseconds at a time.
+    /// The idle time as of `at`.
     idle_ms: u32,
     at: Instant,
     cache: bool,
@@ -39,7 +39,7 @@ struct Associate {
     purpose: Purpose,
 }
 
-/// Best first: what the receiver does with a record.
+/// The receiver's use of a record. When two are merged, the first variant wins.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Purpose {
     Hold,
@@ -58,17 +58,17 @@ impl Outbox {
         Self { slots: FlowMap::default(), order: VecDeque::new(), capacity }
     }
 
-    /// How many flows wait.
+    /// The number of queued flows.
     pub(super) fn len(&self) -> usize {
         self.slots.len()
     }
 
-    /// Everything that is kept.
+    /// The number of objects kept in memory.
     pub(super) fn remembered(&self) -> usize {
         self.slots.len() + self.order.len()
     }
 
-    /// The records that wait to be held by the peer.
+    /// The queued records for the peer's flow table.
     pub(super) fn records(&self) -> impl Iterator<Item = &Record> {
         let waiting = self.slots.values().filter_map(|slot| slot.associate.as_ref());
         waiting.filter(|waiting| waiting.purpose == Purpose::Hold).map(|waiting| &waiting.record)
@@ -79,7 +79,7 @@ impl Outbox {
         self.order.clear();
     }
 
-    /// Takes an item to be sent; idle times in it are as of `at`. `false`: there is no room and it was dropped.
+    /// Queues an item whose idle time is as of `at`. Returns `false` if the outbox is full and the item was dropped.
     pub(super) fn push(&mut self, at: Instant, item: Item) -> bool {
         let full = self.slots.len() >= self.capacity;
         let slot = match self.slots.entry(*item.key()) {
@@ -94,9 +94,9 @@ impl Outbox {
         true
     }
 
-    /// Takes back an item that was sent and not acknowledged: what has been said since stands. It goes first.
+    /// Requeues an unacknowledged item at the front. Items queued for its flow since then take precedence.
     pub(super) fn push_back_unacknowledged(&mut self, at: Instant, item: Item) {
-        // Room is not asked for: the item had its slot, and the window that was in flight is bounded.
+        // No capacity check: the item had a slot before, and the window in flight is bounded.
         let slot = match self.slots.entry(*item.key()) {
             Entry::Occupied(slot) => slot.into_mut(),
             Entry::Vacant(slot) => {
@@ -109,10 +109,10 @@ impl Outbox {
         newer.for_each_item(*item.key(), |at, item| slot.merge(at, item));
     }
 
-    /// Drops what tells of a life of `key` up to `created_at`: it has ended, and somebody else said so.
+    /// Drops the queued record and touch of `key` up to `created_at`, because the flow has ended.
     pub(super) fn forget(&mut self, key: &FlowKey, created_at: u64) {
         if let Some(slot) = self.slots.get_mut(key) {
-            slot.drop_life(created_at);
+            slot.drop_up_to(created_at);
         }
     }
 
@@ -141,7 +141,7 @@ impl Slot {
                 });
             }
             Item::End { created_at, idle_ms, cache, .. } => {
-                self.drop_life(created_at);
+                self.drop_up_to(created_at);
                 let new = End { created_at, idle_ms, at, cache };
                 self.end = Some(match self.end {
                     Some(known) if known.created_at > created_at => {
@@ -152,8 +152,8 @@ impl Slot {
                 });
             }
             Item::Touch { created_at, idle_ms, .. } => self.touch = Some((created_at, idle_ms, at)),
-            // Questions and answers have a queue of their own: they are not worth repeating.
-            Item::IdleQuery { .. } | Item::IdleReply { .. } | Item::Lesson { .. } | Item::Hint { .. } => {}
+            // Queries and replies have their own queue, and are not retransmitted.
+            Item::IdleQuery { .. } | Item::IdleReply { .. } | Item::CacheFill { .. } | Item::Hint { .. } => {}
         }
     }
 
@@ -174,7 +174,7 @@ impl Slot {
         }
     }
 
-    fn drop_life(&mut self, created_at: u64) {
+    fn drop_up_to(&mut self, created_at: u64) {
         if self.associate.is_some_and(|known| known.record.created_at <= created_at) {
             self.associate = None;
         }
@@ -183,7 +183,8 @@ impl Slot {
         }
     }
 
-    /// The slot's items in the order in which they are to be applied, with the time of their idle times.
+    /// Calls `f` for the slot's items in the order in which they must be applied, with the time when each idle time was
+    /// read.
     fn for_each_item(self, key: FlowKey, mut f: impl FnMut(Instant, Item)) {
         if let Some(End { created_at, idle_ms, at, cache }) = self.end {
             f(at, Item::End { key, created_at, idle_ms, cache });
@@ -203,10 +204,10 @@ impl Slot {
     }
 }
 
-/// `item`, whose idle time was read at `at`, as it is at `now`.
+/// Advances the idle time of `item` from `at` to `now`.
 pub(super) fn aged_item(mut item: Item, at: Instant, now: Instant) -> Item {
     match &mut item {
-        Item::Associate { record, .. } | Item::Hint { record } | Item::Lesson { record, .. } => {
+        Item::Associate { record, .. } | Item::Hint { record } | Item::CacheFill { record, .. } => {
             record.idle_ms = aged(record.idle_ms, at, now)
         }
         Item::Touch { idle_ms, .. } | Item::End { idle_ms, .. } => *idle_ms = aged(*idle_ms, at, now),
@@ -242,7 +243,7 @@ mod tests {
     }
 
     #[test]
-    fn a_later_record_replaces_an_earlier_one_and_not_the_other_way_round() {
+    fn newer_record_replaces_older_one_in_either_order() {
         for items in [[associate(1, 5, 1), associate(1, 5, 2)], [associate(1, 5, 2), associate(1, 5, 1)]] {
             let (now, mut outbox) = outbox(&items);
             assert_eq!(outbox.take(now, 100), [associate(1, 5, 2)]);
@@ -250,22 +251,22 @@ mod tests {
     }
 
     #[test]
-    fn an_end_takes_the_life_it_ends_and_goes_before_the_next() {
+    fn end_cancels_its_record_and_precedes_the_next_connection() {
         let (now, mut outbox) =
             outbox(&[associate(1, 5, 1), end(1, 5), associate(1, 5, 2), associate(1, 6, 0)]);
         assert_eq!(outbox.take(now, 100), [end(1, 5), associate(1, 6, 0)]);
     }
 
     #[test]
-    fn a_record_of_an_ended_life_is_not_taken_after_its_end() {
+    fn record_of_an_ended_flow_is_not_queued() {
         let (now, mut outbox) = outbox(&[end(1, 5), associate(1, 5, 2)]);
         assert_eq!(outbox.take(now, 100), [end(1, 5)]);
     }
 
     #[test]
-    fn what_comes_back_unacknowledged_goes_first_and_overwrites_nothing_said_since() {
+    fn requeued_items_go_first_and_overwrite_nothing_newer() {
         let (now, mut outbox) = outbox(&[associate(1, 5, 3), associate(3, 5, 1), end(4, 5)]);
-        // In the order in which a lost connection gives them back: last sent, first back.
+        // A disconnect requeues items in reverse sending order.
         for item in [associate(4, 5, 2), associate(1, 5, 2), associate(2, 5, 1)] {
             outbox.push_back_unacknowledged(now, item);
         }
@@ -274,7 +275,7 @@ mod tests {
     }
 
     #[test]
-    fn an_end_that_comes_back_does_not_take_the_next_life_with_it() {
+    fn requeued_end_does_not_cancel_the_next_connection() {
         let (now, mut outbox) = outbox(&[associate(1, 6, 1)]);
         outbox.push_back_unacknowledged(now, end(1, 5));
         outbox.push_back_unacknowledged(now, associate(1, 5, 4));
@@ -282,7 +283,7 @@ mod tests {
     }
 
     #[test]
-    fn to_hold_a_record_goes_before_to_cache_it() {
+    fn flow_table_record_wins_over_cache_record() {
         let Item::Associate { record, .. } = associate(1, 5, 1) else { unreachable!("an association") };
         let cache = Item::Associate { record, cache: true };
         for items in [[cache, associate(1, 5, 1)], [associate(1, 5, 1), cache]] {
@@ -290,7 +291,7 @@ mod tests {
             assert_eq!(outbox.take(now, 100), [associate(1, 5, 1)]);
         }
         let (now, mut outbox) = outbox(&[cache]);
-        assert_eq!(outbox.take(now, 100), [cache], "the twin: alone it is sent");
+        assert_eq!(outbox.take(now, 100), [cache], "negative control: a cache record alone is sent");
     }
 
     #[test]
@@ -303,7 +304,7 @@ mod tests {
     }
 
     #[test]
-    fn a_full_outbox_takes_nothing_of_new_flows_and_all_of_old_ones() {
+    fn full_outbox_rejects_new_flows_but_updates_queued_ones() {
         let items: Vec<_> = (0..10).map(|n| associate(n, 5, 1)).collect();
         let (now, mut outbox) = outbox(&items);
         assert!(!outbox.push(now, associate(10, 5, 1)));

@@ -1,4 +1,4 @@
-//! What is kept of one peer.
+//! Per-peer replication state.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Instant;
@@ -7,13 +7,13 @@ use super::outbox::Outbox;
 use super::sending::Transfer;
 use super::{FrameDecoder, Item, MAX_BACKLOG, Signal};
 
-/// What is kept of one peer.
+/// The connection state and send queues of one peer.
 pub(super) struct Peer {
     pub(super) connected: bool,
     pub(super) decoder: FrameDecoder,
     pub(super) controls: VecDeque<Signal>,
-    /// Idle queries and replies; worth nothing after a reconnect.
-    pub(super) asks: VecDeque<Item>,
+    /// Idle queries, idle replies, cache fills and clock messages. A disconnect discards them.
+    pub(super) best_effort: VecDeque<Item>,
     pub(super) outbox: Outbox,
     /// Whether records were dropped since the outbox was last empty.
     pub(super) overflowed: bool,
@@ -28,7 +28,7 @@ impl Peer {
             connected: false,
             decoder: FrameDecoder::new(),
             controls: VecDeque::new(),
-            asks: VecDeque::new(),
+            best_effort: VecDeque::new(),
             outbox: Outbox::new(MAX_BACKLOG),
             overflowed: false,
             next_seq: 1,
@@ -38,11 +38,11 @@ impl Peer {
     }
 
     pub(super) fn remembered(&self) -> usize {
-        let waiting = self.controls.len() + self.asks.len() + self.outbox.remembered();
+        let waiting = self.controls.len() + self.best_effort.len() + self.outbox.remembered();
         1 + waiting + self.inflight.values().map(|(_, items)| 1 + items.len()).sum::<usize>()
     }
 
-    /// Items on their way.
+    /// The number of items in flight.
     pub(super) fn unacknowledged(&self) -> usize {
         self.inflight.values().map(|(_, items)| items.len()).sum()
     }
@@ -51,7 +51,7 @@ impl Peer {
         self.connected = false;
         self.decoder = FrameDecoder::new();
         self.controls.clear();
-        self.asks.clear();
+        self.best_effort.clear();
         while let Some((_, (at, items))) = self.inflight.pop_last() {
             for item in items.into_iter().rev() {
                 if !matches!(item, Item::IdleQuery { .. } | Item::IdleReply { .. }) {

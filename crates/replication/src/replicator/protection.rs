@@ -1,4 +1,5 @@
-//! Which flows of ours their backups have not acknowledged, and what they have acknowledged ahead of a switch.
+//! Tracks the owned flows that a backup has not acknowledged (unprotected flows), and acknowledgements that arrive
+//! ahead of a table switch.
 
 use std::time::{Duration, Instant};
 
@@ -8,21 +9,21 @@ use super::inbound::version;
 use super::sending::{Chunk, Transfer};
 use super::{FlowVersion, Flows, Holders, Item, MAX_HOLDERS, Replicator, ViewInput};
 
-/// How many acknowledgements ahead of a switch are kept beyond two for each unprotected flow, before those that are of no use are dropped.
+/// Acknowledgements ahead of a switch are pruned when there are more than two per unprotected flow plus this many.
 const AHEAD_SPARE: usize = 16_384;
 
-/// Birth and update of a record.
+/// The creation time and update counter of a record.
 pub(super) type Version = (u64, u32);
 
-/// What a flow's backups have not acknowledged.
+/// A version of a flow's record that awaits acknowledgement.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Unprotected {
     pub(super) version: Version,
-    /// The backups that have not; nobody, if there is no backup at all.
+    /// The backups that have not acknowledged it. Empty if the flow has no backup.
     pub(super) missing: [Option<MemberId>; MAX_HOLDERS - 1],
-    /// While a switch is under way: who has acknowledged this version ahead of it.
+    /// Used during a switch: the members that acknowledged this version ahead of it.
     ahead: [Option<MemberId>; MAX_HOLDERS - 1],
-    /// Since when the flow has been unprotected, whatever its version was.
+    /// The time when the flow became unprotected, in this version or an earlier one.
     pub(super) since: Instant,
 }
 
@@ -36,23 +37,24 @@ impl Unprotected {
     }
 }
 
-/// New flows are protected within milliseconds: so long they say nothing of how safe the member is to lose, of which a busy one always has some.
+/// Grace period for new flows. They are normally protected within milliseconds, and a busy member always has some, so
+/// they do not show whether the member is safe to lose.
 pub(super) const PROTECTED_WITHIN: Duration = Duration::from_millis(250);
 
 impl Replicator {
-    /// Whether a flow of ours has been unprotected for longer than new ones are.
+    /// Whether an owned flow has been unprotected for longer than the grace period of new flows.
     pub fn lacks_backups(&self, now: Instant) -> bool {
         self.unprotected.values().any(|flow| now.saturating_duration_since(flow.since) >= PROTECTED_WITHIN)
     }
 
-    /// The peers whose acknowledgements are late. What they tell us is late too, then.
+    /// The peers whose acknowledgements are late. Their own records reach us late too.
     pub fn late_peers(&self, now: Instant) -> impl Iterator<Item = MemberId> {
         let is_late =
             move |(sent, _): &(Instant, _)| now.saturating_duration_since(*sent) >= PROTECTED_WITHIN;
         self.peers.iter().filter(move |(_, peer)| peer.inflight.values().any(is_late)).map(|(id, _)| *id)
     }
 
-    /// A version of a flow of ours that these backups have not acknowledged.
+    /// Marks a version of an owned flow as unacknowledged by the `missing` backups.
     pub(super) fn note_unprotected(
         &mut self,
         key: FlowKey,
@@ -63,8 +65,8 @@ impl Replicator {
         self.unprotected.insert(key, Unprotected::new(since, version, missing));
     }
 
-    /// After a switch from `old`: who is a backup now may have acknowledged flows before it was, and what waits for it is unprotected
-    /// from now on.
+    /// Recomputes the unprotected flows after a switch from the view `old`. A new backup may have acknowledged flows
+    /// ahead of the switch, and flows still queued for it become unprotected.
     pub(super) fn review_unprotected(&mut self, flows: &mut dyn Flows, old: Option<&ViewInput>) {
         for transfer in self.peers.values_mut().filter_map(|peer| peer.transfer.as_mut()) {
             transfer.handle_switch();
@@ -95,7 +97,7 @@ impl Replicator {
             let holders = old.map_or_else(Holders::default, |old| {
                 old.ranking.holders(old.ranking.row_of(&key, created_at))
             });
-            // Who was no holder before is sent the flow now, unless it was ahead.
+            // A new holder lacks the flow, unless it acknowledged it ahead of the switch.
             let ahead = std::mem::take(&mut flow.ahead);
             flow.missing = backups.map(|backup| {
                 backup.filter(|&backup| {
@@ -131,35 +133,36 @@ impl Replicator {
         }
     }
 
-    /// Notes what `peer` holds of a flow in `row`, if it will be a backup of it.
+    /// Notes an acknowledgement from `peer` if it is a backup of `row` in the pending table.
     pub(super) fn note_ahead(&mut self, row: u32, peer: MemberId, held: FlowVersion) {
         if self.unprotected.is_empty() || !self.pending_holders(row)[1..].contains(&Some(peer)) {
             return;
         }
         self.ahead.push((peer, held));
-        self.bound_ahead();
+        self.prune_ahead();
     }
 
-    /// The same for a whole chunk: which of its flows the peer will be a backup of is looked at when the change comes into force.
+    /// Notes that `peer` acknowledged a whole chunk ahead of a switch. The switch determines which of its flows the
+    /// peer backs up.
     pub(super) fn note_chunk_ahead(&mut self, peer: MemberId, chunk: Chunk) {
         let is_planned = self.view.as_ref().is_some_and(|view| view.pending.is_some());
         if self.unprotected.is_empty() || !is_planned || chunk.records().next().is_none() {
             return;
         }
         self.ahead_chunks.push((peer, chunk));
-        self.bound_ahead();
+        self.prune_ahead();
     }
 
-    /// What is kept of acknowledgements ahead of a switch, flow by flow.
-    pub(super) fn noted_ahead(&self) -> usize {
+    /// The number of records acknowledged ahead of a switch that are kept in memory.
+    pub(super) fn ahead_len(&self) -> usize {
         self.ahead.len() + self.ahead_chunks.iter().map(|(_, chunk)| chunk.len()).sum::<usize>()
     }
 
-    fn bound_ahead(&mut self) {
-        if self.noted_ahead() <= 2 * self.unprotected.len() + AHEAD_SPARE {
+    fn prune_ahead(&mut self) {
+        if self.ahead_len() <= 2 * self.unprotected.len() + AHEAD_SPARE {
             return;
         }
-        // Each flow has been told of again and again, or most are protected by now.
+        // Most acknowledgements are obsolete: their flows were replicated repeatedly, or are protected by now.
         let chunks = std::mem::take(&mut self.ahead_chunks);
         let of_chunks =
             chunks.iter().flat_map(|(peer, chunk)| chunk.records().map(|record| (*peer, version(record))));
@@ -170,7 +173,8 @@ impl Replicator {
         });
     }
 
-    /// A backup of a flow of ours is being sent this version. What is known of a later one, or was known before, stays.
+    /// Notes that `backup` lacks an owned flow and is being sent it. If the flow is already unprotected, its version is
+    /// kept.
     pub(super) fn note_missing(&mut self, key: FlowKey, version: Version, backup: MemberId) {
         let flow =
             self.unprotected.entry(key).or_insert(Unprotected::new(self.now, version, Default::default()));
@@ -181,7 +185,7 @@ impl Replicator {
         }
     }
 
-    /// `peer` holds this version: if it is the last backup of a flow of ours that had not said so, the flow is protected.
+    /// Notes that `peer` has this version. An owned flow becomes protected when its last backup has acknowledged it.
     pub(super) fn note_held(&mut self, flows: &mut dyn Flows, peer: MemberId, held: FlowVersion) {
         let (key, created_at, update) = held;
         let row = self.row_of(&key, created_at);
@@ -203,7 +207,7 @@ impl Replicator {
                     return;
                 }
             }
-            // It is protected, or nobody knows who else lacks it: then the next comparison says.
+            // The flow is protected already, or the other backup's state is unknown until the next comparison.
             None if backups.iter().flatten().count() > 1 => return,
             None => {}
         }

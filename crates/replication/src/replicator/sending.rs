@@ -1,4 +1,4 @@
-//! Transfer tables on their way to one peer, and the pace of all of them.
+//! Outgoing transfer tables, and the rate limit that they share.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::num::NonZeroU32;
@@ -8,18 +8,18 @@ use std::time::{Duration, Instant};
 use phalanx_flow::{MemberId, Record};
 
 use super::aged;
-use super::ended::Births;
+use super::tombstones::CreationTimes;
 use crate::codec::{MAX_ITEMS, encode_chunk};
 
-/// Chunks on their way to one peer without an acknowledgement: what a 10 ms path carries of 3 million records a second.
+/// Maximum number of unacknowledged chunks per peer: enough for 3 million records per second on a 10 ms path.
 pub(super) const CHUNK_WINDOW: usize = 32;
-/// A chunk is a twentieth of a second's records, so that pacing is smooth, and at most a frame.
+/// A chunk has at most a twentieth of a second's records, so that pacing is smooth.
 const CHUNKS_PER_SECOND: u32 = 20;
-/// Records in one chunk at most: whatever is made of a chunk on its way stays in a processor's second cache.
+/// Maximum number of records in a chunk, so that the buffers that process it fit in the CPU's L2 cache.
 const MAX_CHUNK: u32 = 1024;
 const _: () = assert!(MAX_CHUNK as usize <= MAX_ITEMS);
 
-/// How far a transfer to one member has come; counted in records.
+/// The progress of a transfer to one member, in records.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TransferProgress {
     /// The receiver.
@@ -30,11 +30,11 @@ pub struct TransferProgress {
     pub acked: usize,
     /// Of `acked`, those the receiver refused (its table is full, or it cannot reach the backend).
     pub refused: usize,
-    /// All that is to be sent.
+    /// All records of the transfer.
     pub total: usize,
 }
 
-/// Records to be sent, that stay where they are until all of them are acknowledged.
+/// Records to send. They stay in place until all of them are acknowledged.
 #[derive(Debug)]
 struct Table {
     records: Vec<Record>,
@@ -48,34 +48,33 @@ struct Table {
 #[derive(Debug)]
 pub(super) struct Chunk {
     table: Arc<Table>,
-    /// Which of the table's records.
-    places: Vec<u32>,
-    /// Whether the peer lost its connection since: send it again.
-    again: bool,
+    /// Indexes into the table's records.
+    indexes: Vec<u32>,
+    /// The connection was lost after the chunk was sent, so it must be retransmitted.
+    resend: bool,
 }
 
 impl Chunk {
-    /// How many records it has.
     pub(super) fn len(&self) -> usize {
-        self.places.len()
+        self.indexes.len()
     }
 
-    /// Its records that are to be held, in their order; none if they are for a cache.
+    /// The chunk's records for the flow table, in order. Empty if the chunk is for a cache.
     pub(super) fn records(&self) -> impl Iterator<Item = &Record> {
-        let places = if self.table.cache { &[][..] } else { &self.places[..] };
-        places.iter().map(|place| &self.table.records[*place as usize])
+        let indexes = if self.table.cache { &[][..] } else { &self.indexes[..] };
+        indexes.iter().map(|index| &self.table.records[*index as usize])
     }
 
-    /// The records that the receiver holds if it refused those at these places.
+    /// The records that the receiver has stored, given the indexes that it refused.
     pub(super) fn held(&self, refused: &BTreeSet<u16>) -> impl Iterator<Item = &Record> {
-        (0_u16..).zip(self.records()).filter(|(place, _)| !refused.contains(place)).map(|(_, record)| record)
+        (0_u16..).zip(self.records()).filter(|(index, _)| !refused.contains(index)).map(|(_, record)| record)
     }
 
     fn encode(&self, id: u64, now: Instant) -> Vec<u8> {
         let Table { records, at, cache } = &*self.table;
         let passed_ms = aged(0, *at, now);
-        let records = self.places.iter().map(|place| {
-            let mut record = records[*place as usize];
+        let records = self.indexes.iter().map(|index| {
+            let mut record = records[*index as usize];
             record.idle_ms = record.idle_ms.saturating_add(passed_ms);
             (record, *cache)
         });
@@ -83,7 +82,7 @@ impl Chunk {
     }
 }
 
-/// A chunk as it goes out.
+/// An encoded chunk.
 pub(super) struct Encoded {
     pub(super) bytes: Vec<u8>,
     pub(super) records: usize,
@@ -92,12 +91,12 @@ pub(super) struct Encoded {
 /// The transfer table for one peer.
 #[derive(Debug, Default)]
 pub(super) struct Transfer {
-    /// What is not sent yet, and where in the first table that begins.
+    /// Tables with unsent records. `next` is the index of the first unsent record in the first table.
     queue: VecDeque<Arc<Table>>,
     next: usize,
     inflight: BTreeMap<u64, Chunk>,
-    again: BTreeSet<u64>,
-    /// No record of it is one that the peer holds as backup by the table in force.
+    resend: BTreeSet<u64>,
+    /// The peer is not a backup of any of these records in the current table.
     is_ahead: bool,
     sent: usize,
     acked: usize,
@@ -106,24 +105,23 @@ pub(super) struct Transfer {
 }
 
 impl Transfer {
-    /// A transfer of nothing yet.
     pub(super) fn new() -> Self {
         Self { is_ahead: true, ..Self::default() }
     }
 
-    /// Adds records; `is_ahead`: the peer is no backup of any of them by the table in force.
+    /// Adds records. `is_ahead` means that the peer is not a backup of any of them in the current table.
     pub(super) fn add(&mut self, at: Instant, records: Vec<Record>, cache: bool, is_ahead: bool) {
         self.total += records.len();
         self.is_ahead &= is_ahead;
         self.queue.push_back(Arc::new(Table { records, at, cache }));
     }
 
-    /// Another table is in force.
+    /// Handles a switch to another row table.
     pub(super) fn handle_switch(&mut self) {
         self.is_ahead = false;
     }
 
-    /// Whether all that it acknowledges is acknowledged ahead of a switch.
+    /// Whether all acknowledgements of this transfer come ahead of a switch.
     pub(super) fn is_ahead(&self) -> bool {
         self.is_ahead
     }
@@ -132,7 +130,7 @@ impl Transfer {
         self.queue.is_empty() && self.inflight.is_empty()
     }
 
-    /// The records to be held that are not acknowledged yet.
+    /// The unacknowledged records for the peer's flow table.
     pub(super) fn records(&self) -> impl Iterator<Item = &Record> {
         let begins = std::iter::once(self.next).chain(std::iter::repeat(0));
         let queued = self.queue.iter().zip(begins).filter(|(table, _)| !table.cache);
@@ -149,36 +147,36 @@ impl Transfer {
         TransferProgress { to, sent: self.sent, acked: self.acked, refused: self.refused, total: self.total }
     }
 
-    /// Marks all that is on its way to be sent again.
+    /// Marks all chunks in flight for retransmission.
     pub(super) fn handle_disconnected(&mut self) {
         for (&id, chunk) in &mut self.inflight {
-            chunk.again = true;
-            self.again.insert(id);
+            chunk.resend = true;
+            self.resend.insert(id);
         }
     }
 
-    /// How many records a chunk may have that begins with what is to be sent next.
+    /// The number of unsent records in the first table. A chunk never spans two tables.
     fn available(&self) -> usize {
         self.queue.front().map_or(0, |table| table.records.len() - self.next)
     }
 
-    /// The next records to be sent, at most `max`, of one table, without those that have ended.
-    fn take(&mut self, max: usize, ended: &Births) -> Option<Chunk> {
+    /// Takes up to `max` records from the first table, skipping flows that have ended.
+    fn take(&mut self, max: usize, ended: &CreationTimes) -> Option<Chunk> {
         let table = Arc::clone(self.queue.front()?);
-        let mut places = Vec::with_capacity(max.min(self.available()));
-        while places.len() < max
+        let mut indexes = Vec::with_capacity(max.min(self.available()));
+        while indexes.len() < max
             && let Some(record) = table.records.get(self.next)
         {
             let seen = || {
                 let idle = Duration::from_millis(record.idle_ms.into());
                 table.at.checked_sub(idle).unwrap_or(table.at)
             };
-            if !ended.is_empty() && ended.bars(&record.key, record.created_at, seen()).is_some() {
+            if !ended.is_empty() && ended.rejects(&record.key, record.created_at, seen()).is_some() {
                 self.sent += 1;
                 self.acked += 1;
             } else {
-                // A table of 2^32 records would be 344 GB.
-                places.push(self.next as u32);
+                // The cast is lossless in practice: a table of 2^32 records would take 344 GB.
+                indexes.push(self.next as u32);
             }
             self.next += 1;
         }
@@ -186,32 +184,33 @@ impl Transfer {
             self.queue.pop_front();
             self.next = 0;
         }
-        (!places.is_empty()).then_some(Chunk { table, places, again: false })
+        (!indexes.is_empty()).then_some(Chunk { table, indexes, resend: false })
     }
 
-    /// Whether there is something to be sent now, pace aside.
+    /// Whether there is a chunk to send, ignoring the rate limit.
     pub(super) fn wants_to_send(&self) -> bool {
-        !self.again.is_empty() || (!self.queue.is_empty() && self.inflight.len() < CHUNK_WINDOW)
+        !self.resend.is_empty() || (!self.queue.is_empty() && self.inflight.len() < CHUNK_WINDOW)
     }
 
-    /// The next chunk, its name from `next_id`; `None` if there is nothing to send or the pace forbids it.
+    /// The next chunk, or `None` if there is none or the rate limit is reached. A new chunk takes its id from
+    /// `next_id`.
     pub(super) fn poll_chunk(
         &mut self,
         now: Instant,
-        pace: &mut Pace,
+        pace: &mut Pacer,
         next_id: &mut u64,
-        ended: &Births,
+        ended: &CreationTimes,
     ) -> Option<Encoded> {
-        if let Some(&id) = self.again.first() {
+        if let Some(&id) = self.resend.first() {
             let chunk = self.inflight.get_mut(&id)?;
             if !pace.take(now, chunk.len()) {
                 return None;
             }
-            self.again.remove(&id);
-            chunk.again = false;
+            self.resend.remove(&id);
+            chunk.resend = false;
             return Some(Encoded { bytes: chunk.encode(id, now), records: chunk.len() });
         }
-        // A part of a table may have ended as a whole.
+        // Loop, because all remaining flows of a table may have ended.
         while self.wants_to_send() && pace.take(now, pace.chunk().min(self.available())) {
             let Some(chunk) = self.take(pace.chunk(), ended) else { continue };
             let id = *next_id;
@@ -224,10 +223,10 @@ impl Transfer {
         None
     }
 
-    /// Takes the acknowledgement of a chunk and returns it; `None` if it is not on its way.
+    /// Handles the acknowledgement of a chunk. Returns the chunk, or `None` if it is not in flight.
     pub(super) fn handle_ack(&mut self, id: u64, refused: &BTreeSet<u16>) -> Option<Chunk> {
         let chunk = self.inflight.remove(&id)?;
-        self.again.remove(&id);
+        self.resend.remove(&id);
         self.acked += chunk.len();
         self.refused += refused.len().min(chunk.len());
         Some(chunk)
@@ -236,20 +235,20 @@ impl Transfer {
 
 /// A token bucket over all transfers of one member, in records.
 #[derive(Debug)]
-pub(super) struct Pace {
+pub(super) struct Pacer {
     rate: u32,
     /// Records that may be sent, in billionths.
     tokens: u128,
     at: Instant,
 }
 
-/// One record in the unit of [`Pace::tokens`]: a rate in records per second times nanoseconds gives it exactly.
+/// One record in the unit of [`Pacer::tokens`]: a rate in records per second times nanoseconds gives it exactly.
 const RECORD: u128 = 1_000_000_000;
 
-impl Pace {
+impl Pacer {
     pub(super) fn new(now: Instant, rate: NonZeroU32) -> Self {
         let mut pace = Self { rate: rate.get(), tokens: 0, at: now };
-        // As much as the longest frame has, or what a twentieth of a second allows.
+        // Start with a twentieth of a second's records, but at most one full frame.
         pace.tokens = u128::from((rate.get() / CHUNKS_PER_SECOND).clamp(1, MAX_ITEMS as u32)) * RECORD;
         pace
     }
@@ -259,7 +258,7 @@ impl Pace {
         (self.rate / CHUNKS_PER_SECOND).clamp(1, MAX_CHUNK) as usize
     }
 
-    /// How much the bucket holds: two chunks, or what comes in while a driver sleeps for a twentieth of a second.
+    /// The bucket size: two chunks, or the tokens that accrue while a driver sleeps for a twentieth of a second.
     fn capacity(&self) -> u128 {
         (2 * self.chunk() as u128).max(u128::from(self.rate / CHUNKS_PER_SECOND)) * RECORD
     }
@@ -280,7 +279,7 @@ impl Pace {
         true
     }
 
-    /// When a whole chunk may be sent.
+    /// The time when the bucket has tokens for a whole chunk.
     pub(super) fn next_timeout(&self) -> Instant {
         let missing = (self.chunk() as u128 * RECORD).saturating_sub(self.tokens);
         let wait = missing.div_ceil(u128::from(self.rate));

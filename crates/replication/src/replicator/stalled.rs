@@ -1,7 +1,7 @@
-//! Flows that are counted as unprotected though nothing is on its way that could be acknowledged.
+//! Retransmission of stalled flows: unprotected flows with nothing in flight that a backup could acknowledge.
 //!
-//! A peer refused them; or, after members had been cut off from each other, what it acknowledged was another record of the flow than
-//! the one that was counted. Nobody would ever protect them.
+//! A flow stalls if a peer refused its record, or if after a partition the peer acknowledged another record than the
+//! counted one. Without a retransmission it would stay unprotected forever.
 
 use std::time::{Duration, Instant};
 
@@ -9,17 +9,20 @@ use phalanx_flow::{FlowKey, MemberId, Record};
 
 use super::{Flows, Replicator, Unprotected};
 
-/// A record is sent within this, unless its peer is overrun: then to tell it again only takes the place of what waits.
+/// A record is sent within this time unless the peer is overloaded. In that case a retransmission only replaces the
+/// queued record.
 const SENT_WITHIN: Duration = Duration::from_secs(1);
 
 impl Replicator {
-    /// Some of them, at most `limit`: those of which a backup that has not acknowledged them is connected and has acknowledged all it was
-    /// sent at that time, and those that have no backup. In the order of their keys: in what order a full peer is told decides what it takes, and a run must be
-    /// one that can be repeated. If there are more, the next call goes on where this one ends.
+    /// Returns up to `limit` stalled flows. A flow is stalled if it has no backup, or if a missing backup is connected
+    /// and has acknowledged everything that was sent to it at the time.
+    ///
+    /// The flows are sorted by key, because the order decides what a nearly full peer accepts and runs must be
+    /// reproducible. If there are more than `limit`, the next call continues after the last one.
     pub(super) fn stalled(&mut self, limit: usize) -> Vec<FlowKey> {
         let is_quiet = |backup: MemberId, since: Instant| {
             self.peers.get(&backup).is_some_and(|peer| {
-                // To a busy peer far away something is always on its way.
+                // A busy, distant peer always has batches in flight, so check the age of the oldest.
                 let is_past = match peer.inflight.values().next() {
                     Some((oldest, _)) => *oldest > since + SENT_WITHIN,
                     None => peer.outbox.len() == 0,
@@ -27,14 +30,14 @@ impl Replicator {
                 peer.connected && is_past && peer.transfer.is_none()
             })
         };
-        // Where there is no backup nothing is on its way, and what is gone from the table would count for good.
+        // Include flows without a backup. Otherwise one that has left the flow table would be counted forever.
         let waits = |flow: &Unprotected| {
             let mut missing = flow.missing.into_iter().flatten().peekable();
             missing.peek().is_none() || missing.any(|backup| is_quiet(backup, flow.since))
         };
         let waiting = self.unprotected.iter().filter(|(_, flow)| waits(flow)).map(|(key, _)| *key);
         let mut stalled: Vec<FlowKey> = waiting.collect();
-        let last = self.told_last;
+        let last = self.stalled_cursor;
         let turn = |key: &FlowKey| (Some(*key) <= last, *key);
         let more = stalled.len() > limit;
         if more {
@@ -42,16 +45,16 @@ impl Replicator {
             stalled.truncate(limit);
         }
         stalled.sort_unstable_by_key(turn);
-        self.told_last = stalled.last().copied().filter(|_| more);
+        self.stalled_cursor = stalled.last().copied().filter(|_| more);
         stalled
     }
 
-    /// Tells of stalled flows again, of `limit` at the most, if there is anybody to tell. Those that are in the table no more are no longer
-    /// counted.
-    pub fn tell_stalled(&mut self, flows: &dyn Flows, limit: usize) {
+    /// Retransmits up to `limit` stalled flows that have a backup. Flows that have left the flow table stop counting as
+    /// unprotected.
+    pub fn retransmit_stalled(&mut self, flows: &dyn Flows, limit: usize) {
         for key in self.stalled(limit) {
             let record =
-                flows.get(&key).filter(|record| record.created_at != 0 && self.is_worth_telling(record));
+                flows.get(&key).filter(|record| record.created_at != 0 && self.needs_replication(record));
             let has_no_backup = |record: &Record| {
                 self.is_own(&key, record.created_at)
                     && self.backups_of_own(&key, record.created_at).iter().all(Option::is_none)
@@ -61,7 +64,7 @@ impl Replicator {
             }
             self.unprotected.remove(&key);
             if let Some(record) = record {
-                self.counters.told_again += 1;
+                self.counters.retransmitted += 1;
                 self.replicate(record);
             }
         }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use phalanx_flow::{FlowEventKind, FlowFlags, FlowState, MemberId};
 use proptest::prelude::*;
 
-use super::ending::IDLE_SLACK_MS;
+use super::expiry::IDLE_SLACK_MS;
 use super::idle::{BACKUP_WAIT, OWNER_WAIT};
 use super::*;
 use crate::codec::CodecError;
@@ -14,7 +14,7 @@ use crate::testing::{TestRanking, backend, epoch, key, record};
 
 mod backups;
 mod corrections;
-mod moved;
+mod tuple_reuse;
 mod world;
 use world::{Node, World};
 
@@ -24,7 +24,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(60))]
 
     #[test]
-    fn every_established_flow_ends_up_at_owner_and_backup_over_a_network_that_loses_connections(
+    fn established_flows_reach_all_holders_despite_lost_connections(
         seed: u64,
         backups in 1usize..=2,
     ) {
@@ -65,7 +65,7 @@ proptest! {
         let mut members = vec![(1, 1), (2, 1), (3, 1), (4, 1)];
         let mut next = 5;
         for _ in 0..4 {
-            // Joins, leaves and weights, one after another before the transfers of the last are done.
+            // Several joins, leaves and weight changes, before the transfers of the last change have finished.
             for _ in 0..=world.random(2) {
                 match world.random(3) {
                     0 => {
@@ -94,7 +94,7 @@ proptest! {
             world.switch(&members);
         }
         world.exchange();
-        world.close_window();
+        world.end_handover();
         world.exchange();
         for n in 0..80 {
             prop_assert_eq!(world.has(n), world.sorted_holders(n));
@@ -105,7 +105,7 @@ proptest! {
 }
 
 #[test]
-fn without_replication_the_backup_has_nothing_and_all_count_as_unprotected() {
+fn without_replication_all_flows_stay_unprotected() {
     let outcome = |enabled| {
         let mut world = World::with(&[1, 2, 3], |world| world.enabled = enabled);
         for n in 0..30 {
@@ -120,7 +120,7 @@ fn without_replication_the_backup_has_nothing_and_all_count_as_unprotected() {
 }
 
 #[test]
-fn a_flow_counts_as_unprotected_since_its_first_version_was() {
+fn unprotected_time_counts_from_the_first_version() {
     let mut world = World::new(&[1, 2]);
     let n = world.flow_of(1, 2);
     world.disconnect(1, 2);
@@ -138,7 +138,7 @@ fn a_flow_counts_as_unprotected_since_its_first_version_was() {
 }
 
 #[test]
-fn without_replication_transfer_tables_are_not_sent_either() {
+fn without_replication_no_transfer_table_is_sent() {
     let outcome = |enabled| {
         let mut world = World::with(&[1, 2], |world| world.enabled = enabled);
         for n in 0..60 {
@@ -156,7 +156,7 @@ fn without_replication_transfer_tables_are_not_sent_either() {
 }
 
 #[test]
-fn half_open_flows_make_no_traffic_unless_they_deviate_or_the_policy_says_so() {
+fn half_open_flows_are_replicated_only_if_urgent_or_by_policy() {
     let frames = |policy, at_once| {
         let mut world = World::with(&[1, 2], |world| world.policy = policy);
         for n in 0..20 {
@@ -172,7 +172,7 @@ fn half_open_flows_make_no_traffic_unless_they_deviate_or_the_policy_says_so() {
 }
 
 #[test]
-fn a_syn_flood_that_is_reset_and_pushed_out_makes_no_traffic() {
+fn reset_or_evicted_syn_flood_is_not_replicated() {
     let frames = |established| {
         let mut world = World::new(&[1, 2]);
         for n in 0..20 {
@@ -195,7 +195,7 @@ fn a_syn_flood_that_is_reset_and_pushed_out_makes_no_traffic() {
 }
 
 #[test]
-fn every_flow_gets_a_birth_and_events_made_before_the_stamp_get_the_same() {
+fn every_flow_gets_one_unique_creation_time() {
     let mut world = World::new(&[1, 2]);
     let n = world.flow_of(1, 2);
     // `open` sends New and Changed before the forwarder has applied the stamp.
@@ -204,7 +204,7 @@ fn every_flow_gets_a_birth_and_events_made_before_the_stamp_get_the_same() {
     let created_at = world.record(1, n).unwrap().created_at;
     assert_ne!(created_at, 0);
     assert_eq!(world.record(2, n).unwrap().created_at, created_at);
-    let births: BTreeSet<_> = (0..50)
+    let times: BTreeSet<_> = (0..50)
         .map(|n| {
             let [owner, _] = world.holders(n);
             world.syn(owner, n, 1, false);
@@ -212,11 +212,11 @@ fn every_flow_gets_a_birth_and_events_made_before_the_stamp_get_the_same() {
             world.record(owner, n).unwrap().created_at
         })
         .collect();
-    assert_eq!(births.len(), 50);
+    assert_eq!(times.len(), 50);
 }
 
 #[test]
-fn an_end_reaches_backup_and_caches_and_what_is_older_does_not_come_back() {
+fn end_reaches_backup_and_caches_and_rejects_older_records() {
     let mut world = World::with(&[1, 2, 3], |world| world.caches = [MemberId(3)].into());
     let n = world.flow_of(1, 2);
     world.open(n, 1);
@@ -232,7 +232,7 @@ fn an_end_reaches_backup_and_caches_and_what_is_older_does_not_come_back() {
     assert_eq!(world.has(n), [0; 0]);
     assert!(!world.node(3).table.cache.contains_key(&key(n)));
 
-    // Somebody who was away, and has not heard of the end, tells of it once more.
+    // A member that missed the end sends the record again.
     world.kill(3);
     world.start(3);
     let live = world.live();
@@ -244,22 +244,24 @@ fn an_end_reaches_backup_and_caches_and_what_is_older_does_not_come_back() {
     }
     world.exchange();
     assert_eq!(world.has(n), [0; 0]);
-    assert!(world.node(1).replicator.counters().barred > 0 && world.node(2).replicator.counters().barred > 0);
+    assert!(
+        world.node(1).replicator.counters().rejected > 0 && world.node(2).replicator.counters().rejected > 0
+    );
 
-    // The twin: the tuple's next connection is taken.
+    // Negative control: the tuple's next connection is accepted.
     world.open(n, 2);
     world.exchange();
     assert_eq!(world.has(n), [1, 2]);
 }
 
 #[test]
-fn an_end_does_not_take_what_has_seen_a_packet_since() {
+fn end_does_not_remove_a_flow_that_saw_a_later_packet() {
     for seen_since in [false, true] {
         let mut world = World::new(&[1, 2]);
         let n = world.flow_of(1, 2);
         world.open(n, 1);
         world.exchange();
-        // The owner is cut off, and ends by itself what the other goes on to forward.
+        // The partitioned owner ends a flow that the backup still forwards.
         world.disconnect(1, 2);
         world.switch(&[(1, 1)]);
         world.advance(SECOND * 60);
@@ -283,7 +285,7 @@ fn an_end_does_not_take_what_has_seen_a_packet_since() {
         world.exchange();
         assert_eq!(world.has(n), if seen_since { vec![2] } else { vec![] });
         if seen_since {
-            // It is taken again by who has ended it.
+            // The member that ended the flow accepts it again.
             let record = world.record(2, n).unwrap();
             let offer =
                 TransferPlan { holders: [(MemberId(1), vec![record])].into(), ..TransferPlan::default() };
@@ -295,7 +297,7 @@ fn an_end_does_not_take_what_has_seen_a_packet_since() {
 }
 
 #[test]
-fn a_state_that_changed_on_a_cache_hit_of_a_holder_is_held_and_told() {
+fn holder_stores_and_replicates_a_state_change_on_a_cache_hit() {
     let mut world = World::new(&[1, 2]);
     let n = world.flow_of(1, 2);
     let mut cached = record(n, 1);
@@ -307,7 +309,7 @@ fn a_state_that_changed_on_a_cache_hit_of_a_holder_is_held_and_told() {
 }
 
 #[test]
-fn an_end_and_the_next_life_of_the_tuple_arrive_in_order_after_a_long_absence() {
+fn end_and_reused_tuple_arrive_in_order_after_a_reconnect() {
     let mut world = World::new(&[1, 2]);
     let n = world.flow_of(1, 2);
     world.open(n, 1);
@@ -328,14 +330,14 @@ fn an_end_and_the_next_life_of_the_tuple_arrive_in_order_after_a_long_absence() 
 }
 
 #[test]
-fn stale_never_overwrites_and_recovered_never_overwrites_what_a_syn_made() {
+fn older_or_recovered_record_never_replaces_one_from_a_syn() {
     let mut world = World::new(&[1, 2, 3]);
     let n = world.flow_of(1, 2);
     world.open(n, 1);
     world.exchange();
     let made_by_syn = world.record(1, n).unwrap();
 
-    // A hint of a member of version 0.1, which does not hold it, with another backend.
+    // A legacy member that is not a holder sends a hint with another backend.
     let mut hint = record(n, 9);
     hint.created_at = 0;
     world.hint(1, hint);
@@ -354,7 +356,7 @@ fn stale_never_overwrites_and_recovered_never_overwrites_what_a_syn_made() {
     world.exchange();
     assert_eq!(world.record(2, n).unwrap().state, FlowState::Closing);
 
-    // The twins: where nobody knows the flow the hint is recorded, and a SYN's record then replaces it.
+    // Negative controls: a hint for an unknown flow is recorded, and a SYN's record then replaces it.
     let m = (n + 1..).find(|&m| world.holders(m) == [1, 2]).unwrap();
     hint.key = key(m);
     world.hint(1, hint);
@@ -402,9 +404,10 @@ fn touches_reach_the_owner_with_their_age() {
     assert_eq!(world.record(1, n).unwrap().idle_ms, 7_000);
 }
 
-/// The backup must know what the owner sees: once it owns the flow itself, it could not tell it from one that nobody has used for long.
+/// The backup needs the owner's idle time of an ended flow. After a failover it would otherwise take the flow for long
+/// unused.
 #[test]
-fn touches_of_what_has_ended_reach_the_backup_too_and_those_of_what_lives_do_not() {
+fn touches_reach_the_backup_only_for_ended_flows() {
     for state in [FlowState::Closing, FlowState::Established] {
         let mut world = World::new(&[1, 2, 3]);
         let n = world.flow_of(1, 2);
@@ -420,7 +423,7 @@ fn touches_of_what_has_ended_reach_the_backup_too_and_those_of_what_lives_do_not
         world.exchange();
         let expected = if state == FlowState::Closing { 0 } else { 10_000 };
         assert_eq!(world.record(2, n).unwrap().idle_ms, expected, "{state:?} at the backup");
-        // Whoever else forwards it tells both.
+        // A member that is not a holder reports to both holders.
         world.advance(SECOND * 10);
         world.event(3, FlowEventKind::Touched, false, seen);
         world.exchange();
@@ -429,7 +432,8 @@ fn touches_of_what_has_ended_reach_the_backup_too_and_those_of_what_lives_do_not
     }
 }
 
-/// Whoever forwards by its cache, cut off from the owner, is the only one to see the flow: without a word of it both holders forget it.
+/// A member that forwards from its cache while partitioned from the owner is the only one that sees the flow. Without
+/// its touches, both holders would expire it.
 #[test]
 fn touches_reach_the_backup_while_the_owner_is_suspected() {
     for suspected in [true, false] {
@@ -453,7 +457,7 @@ fn touches_reach_the_backup_while_the_owner_is_suspected() {
 }
 
 #[test]
-fn a_packet_that_comes_while_the_backup_is_asked_keeps_the_flow() {
+fn packet_during_an_idle_query_keeps_the_flow() {
     let mut world = World::new(&[1, 2]);
     let n = world.flow_of(1, 2);
     world.open(n, 1);
@@ -465,7 +469,7 @@ fn a_packet_that_comes_while_the_backup_is_asked_keeps_the_flow() {
 }
 
 #[test]
-fn an_owner_whose_backup_does_not_answer_lets_go_in_bounded_time_and_ends_nothing_elsewhere() {
+fn owner_removes_flow_silently_if_its_idle_query_times_out() {
     let mut world = World::new(&[1, 2]);
     let n = world.flow_of(1, 2);
     world.open(n, 1);
@@ -479,14 +483,14 @@ fn an_owner_whose_backup_does_not_answer_lets_go_in_bounded_time_and_ends_nothin
     world.connect(1, 2);
     world.exchange();
     assert_eq!(world.has(n), [2], "no end was announced");
-    // The backup's entry is not immortal: its owner says that it has none.
+    // The backup's record expires too, because the owner replies that it has none.
     world.expired(2, n);
     world.exchange();
     assert_eq!(world.has(n), [0; 0]);
 }
 
 #[test]
-fn a_backup_keeps_what_its_owner_has_and_drops_what_nobody_answers_for() {
+fn backup_keeps_an_idle_flow_only_while_the_owner_confirms_it() {
     let mut world = World::new(&[1, 2]);
     let n = world.flow_of(1, 2);
     world.open(n, 1);
@@ -495,7 +499,7 @@ fn a_backup_keeps_what_its_owner_has_and_drops_what_nobody_answers_for() {
     world.advance(SECOND);
     world.expired(2, n);
     world.exchange();
-    assert_eq!(world.record(2, n).unwrap().idle_ms, 1_000, "refreshed by the owner's");
+    assert_eq!(world.record(2, n).unwrap().idle_ms, 1_000, "refreshed from the owner's idle time");
 
     world.advance(SECOND * 100);
     world.disconnect(1, 2);
@@ -507,9 +511,9 @@ fn a_backup_keeps_what_its_owner_has_and_drops_what_nobody_answers_for() {
 }
 
 #[test]
-fn a_full_peer_says_so_and_the_flow_stays_unprotected() {
+fn flow_refused_by_a_full_peer_stays_unprotected() {
     let outcome = |capacity| {
-        let mut world = World::ranked_by(&[1, 2], TestRanking::by_hand(&[[1, 2]]), |_| {});
+        let mut world = World::ranked_by(&[1, 2], TestRanking::explicit(&[[1, 2]]), |_| {});
         world.node(2).table.capacity = Some(capacity);
         for n in 0..10 {
             world.open(n, 1);
@@ -529,7 +533,7 @@ fn a_full_peer_says_so_and_the_flow_stays_unprotected() {
 
 #[test]
 fn a_record_whose_backend_the_peer_cannot_reach_stays_unprotected() {
-    let mut world = World::ranked_by(&[1, 2], TestRanking::by_hand(&[[1, 2]]), |_| {});
+    let mut world = World::ranked_by(&[1, 2], TestRanking::explicit(&[[1, 2]]), |_| {});
     world.node(2).table.unknown_backend = Some(backend(5));
     world.open(1, 5);
     world.open(2, 6);
@@ -551,7 +555,7 @@ fn acknowledged_means_applied() {
 }
 
 #[test]
-fn many_changes_of_one_flow_take_one_slot_while_the_peer_is_away() {
+fn changes_of_one_flow_share_a_slot_while_disconnected() {
     let mut world = World::new(&[1, 2]);
     let n = world.flow_of(1, 2);
     world.disconnect(1, 2);
@@ -570,8 +574,8 @@ fn many_changes_of_one_flow_take_one_slot_while_the_peer_is_away() {
 }
 
 #[test]
-fn a_backlog_is_bounded_and_says_when_it_overflows() {
-    let mut world = World::ranked_by(&[1, 2], TestRanking::by_hand(&[[1, 2]]), |_| {});
+fn backlog_is_bounded_and_reports_overflow() {
+    let mut world = World::ranked_by(&[1, 2], TestRanking::explicit(&[[1, 2]]), |_| {});
     world.disconnect(1, 2);
     for n in 0..MAX_BACKLOG as u32 + 10 {
         let mut record = record(n as u16, 1);
@@ -600,7 +604,7 @@ fn a_fin_seen_on_a_cache_hit_reaches_owner_and_backup() {
     assert_eq!(
         world.record(1, n).unwrap().state,
         FlowState::Established,
-        "the twin: a packet is only a touch"
+        "negative control: an unchanged record changes no state"
     );
     cached.state = FlowState::Closing;
     cached.update += 1;
@@ -612,10 +616,10 @@ fn a_fin_seen_on_a_cache_hit_reaches_owner_and_backup() {
 }
 
 #[test]
-fn associations_go_to_the_holders_of_both_tables_while_the_window_is_open() {
+fn records_reach_holders_of_both_tables_during_a_handover() {
     let mut world = World::new(&[1, 2, 3]);
-    let old = Arc::new(TestRanking::by_hand(&[[3, 2]]));
-    world.ranking = Arc::new(TestRanking::by_hand(&[[1, 2]]));
+    let old = Arc::new(TestRanking::explicit(&[[3, 2]]));
+    world.ranking = Arc::new(TestRanking::explicit(&[[1, 2]]));
     let live = world.live();
     for id in 1..=3 {
         let view = world.view(Some(old.clone()), &live);
@@ -624,13 +628,13 @@ fn associations_go_to_the_holders_of_both_tables_while_the_window_is_open() {
     world.open(1, 1);
     world.exchange();
     assert_eq!(world.has(1), [1, 2, 3]);
-    world.close_window();
+    world.end_handover();
     world.open(2, 1);
     world.exchange();
-    assert_eq!(world.has(2), [1, 2], "the twin: not after it has closed");
+    assert_eq!(world.has(2), [1, 2], "negative control: not after the handover");
 }
 
-/// Whether every one of these flows is at both its holders, with one version.
+/// Whether both holders have the same version of each of these flows.
 fn all_held(world: &World, flows: std::ops::Range<u16>) -> bool {
     flows.clone().all(|n| {
         let [owner, backup] = world.holders(n);
@@ -640,8 +644,8 @@ fn all_held(world: &World, flows: std::ops::Range<u16>) -> bool {
 }
 
 #[test]
-fn a_planned_change_is_ready_before_it_is_in_force_and_costs_nothing_then() {
-    for told in [true, false] {
+fn planned_change_is_transferred_before_the_switch() {
+    for replicated in [true, false] {
         let mut world = World::new(&[1, 2, 3]);
         for n in 0..60 {
             world.open(n, 1);
@@ -650,8 +654,8 @@ fn a_planned_change_is_ready_before_it_is_in_force_and_costs_nothing_then() {
         world.start(4);
         let pending = world.plan(&[(1, 1), (2, 1), (3, 1), (4, 1)]);
         world.exchange();
-        if !told {
-            // The twin: what happens after the snapshot is told to the present holders only.
+        if !replicated {
+            // Negative control: changes after the snapshot go only to the current holders.
             let live = world.live();
             for id in 1..=4 {
                 let view = world.view(None, &live);
@@ -666,23 +670,23 @@ fn a_planned_change_is_ready_before_it_is_in_force_and_costs_nothing_then() {
             world.change(owner, n, FlowState::Closing);
         }
         world.exchange();
-        assert_eq!(world.unprotected(), 0, "the present backups are told first");
+        assert_eq!(world.unprotected(), 0, "the current backups have acknowledged everything");
         let frames = world.frames;
-        world.put_in_force(pending);
+        world.activate(pending);
         world.exchange();
         assert_eq!(world.frames, frames, "nothing is left to be sent");
-        assert_eq!(all_held(&world, 0..120), told);
+        assert_eq!(all_held(&world, 0..120), replicated);
         assert_eq!(world.unprotected(), 0);
     }
 }
 
-/// One change follows another: what an owner inherits it may get only when it has sent ahead what it had.
+/// When one change follows another, an owner may receive inherited records after it has sent its own ahead.
 #[test]
-fn what_an_owner_is_sent_while_a_change_is_planned_goes_on_to_the_next_holders() {
+fn owner_forwards_received_records_to_pending_holders() {
     for owns in [true, false] {
         let mut world = World::new(&[1, 2, 3]);
-        world.ranking = Arc::new(TestRanking::by_hand(&[if owns { [1, 2] } else { [3, 1] }]));
-        let pending: Arc<dyn crate::Ranking> = Arc::new(TestRanking::by_hand(&[[4, 2]]));
+        world.ranking = Arc::new(TestRanking::explicit(&[if owns { [1, 2] } else { [3, 1] }]));
+        let pending: Arc<dyn crate::Ranking> = Arc::new(TestRanking::explicit(&[[4, 2]]));
         world.start(4);
         let live = world.live();
         for id in 1..=4 {
@@ -695,14 +699,14 @@ fn what_an_owner_is_sent_while_a_change_is_planned_goes_on_to_the_next_holders()
         world.send(2, sent);
         world.exchange();
         assert!(world.has(1).contains(&1));
-        assert_eq!(world.has(1).contains(&4), owns, "the twin: a backup leaves that to the owner");
+        assert_eq!(world.has(1).contains(&4), owns, "negative control: a backup leaves that to the owner");
     }
 }
 
 #[test]
-fn a_guess_that_another_record_has_replaced_is_not_counted_for_ever() {
+fn replaced_guess_stops_counting_as_unprotected() {
     let mut world = World::new(&[1, 2]);
-    world.ranking = Arc::new(TestRanking::by_hand(&[[1, 0]]));
+    world.ranking = Arc::new(TestRanking::explicit(&[[1, 0]]));
     let alone = [MemberId(1)].into();
     let view = world.view(None, &alone);
     world.set_view(1, view);
@@ -712,7 +716,7 @@ fn a_guess_that_another_record_has_replaced_is_not_counted_for_ever() {
     world.event(1, FlowEventKind::New, false, guess);
     world.exchange();
     assert_eq!(world.node(1).replicator.unprotected(), 1, "there is no backup");
-    // Somebody who was cut off has it from its SYN.
+    // A member that was partitioned has the record from the flow's SYN.
     let known = record(1, 1);
     let sent = TransferPlan { holders: [(MemberId(1), vec![known])].into(), ..TransferPlan::default() };
     world.send(2, sent);
@@ -726,7 +730,7 @@ fn a_guess_that_another_record_has_replaced_is_not_counted_for_ever() {
 }
 
 #[test]
-fn what_waits_for_the_next_backup_is_unprotected_once_it_is_the_backup() {
+fn flows_queued_for_a_pending_backup_are_unprotected_after_the_switch() {
     let mut world = World::new(&[1, 2]);
     world.start(3);
     let pending = world.plan(&[(1, 1), (3, 1)]);
@@ -739,7 +743,7 @@ fn what_waits_for_the_next_backup_is_unprotected_once_it_is_the_backup() {
     world.exchange();
     assert_eq!(world.unprotected(), 0, "2 holds them all");
     let kept: Vec<u16> = (0..40).filter(|&n| world.holders(n) == [1, 2]).collect();
-    world.put_in_force(pending);
+    world.activate(pending);
     world.exchange();
     let owned = kept.iter().filter(|&&n| world.holders(n) == [1, 3]).count();
     assert!(owned > 5);
@@ -751,8 +755,8 @@ fn what_waits_for_the_next_backup_is_unprotected_once_it_is_the_backup() {
     assert!(all_held(&world, 0..40));
 }
 
-/// Member 2 cannot be told of what member 1 has recorded, and a change is planned that makes member 3 the backup: the world, the change, and
-/// the flows.
+/// Member 1 cannot replicate to member 2, and a planned change makes member 3 the backup. Returns the world, the
+/// pending table and the flows.
 fn cut_off_backup_with_another_planned() -> (World, std::sync::Arc<TestRanking>, Vec<u16>) {
     let mut world = World::new(&[1, 2]);
     world.start(3);
@@ -768,10 +772,10 @@ fn cut_off_backup_with_another_planned() -> (World, std::sync::Arc<TestRanking>,
 }
 
 #[test]
-fn a_backup_that_is_cut_off_is_replaced_by_one_that_has_acknowledged_already() {
+fn acknowledgements_ahead_of_a_switch_protect_flows_after_it() {
     let (mut world, pending, owned) = cut_off_backup_with_another_planned();
     assert_eq!(world.unprotected(), owned.len());
-    world.put_in_force(pending);
+    world.activate(pending);
     world.exchange();
     let kept = owned.iter().filter(|&&n| world.holders(n) == [1, 3]).count();
     assert!(kept > 0);
@@ -789,7 +793,7 @@ fn after_a_crash_every_flow_has_two_holders_again() {
     world.switch(&[(1, 1), (3, 1)]);
     assert!(world.unprotected() > 0);
     world.exchange();
-    world.close_window();
+    world.end_handover();
     for n in 0..100 {
         assert_eq!(world.has(n), [1, 3]);
     }
@@ -797,7 +801,7 @@ fn after_a_crash_every_flow_has_two_holders_again() {
 }
 
 #[test]
-fn transfers_keep_to_the_rate_and_show_how_far_they_are() {
+fn transfers_respect_the_rate_and_report_progress() {
     let mut world = World::new(&[1]);
     world.kill(1);
     world.start_with(1, Config { local: MemberId(1), transfer_rate: NonZeroU32::new(1000).unwrap() });
@@ -830,7 +834,7 @@ fn transfers_keep_to_the_rate_and_show_how_far_they_are() {
 }
 
 #[test]
-fn a_transfer_goes_on_after_a_reconnect_and_counts_nothing_twice() {
+fn transfer_resumes_after_a_reconnect_without_double_counting() {
     let mut world = World::new(&[1]);
     for n in 0..20_000 {
         world.open(n, 1);
@@ -850,7 +854,7 @@ fn a_transfer_goes_on_after_a_reconnect_and_counts_nothing_twice() {
 }
 
 #[test]
-fn a_transfer_to_a_member_that_dies_is_dropped_and_all_is_done() {
+fn transfer_to_a_lost_member_is_dropped() {
     let mut world = World::new(&[1]);
     for n in 0..100 {
         world.open(n, 1);
@@ -884,7 +888,7 @@ fn flows_that_end_while_they_wait_are_not_transferred() {
     world.connect(1, 2);
     world.exchange();
     assert_eq!(world.node(2).table.flows.len(), 3);
-    assert_eq!(world.node(2).replicator.counters().barred, 0);
+    assert_eq!(world.node(2).replicator.counters().rejected, 0);
     assert!(world.node(1).events.contains(&Event::AllDone));
 }
 
@@ -899,7 +903,7 @@ fn bad_bytes_close_the_connection_and_change_nothing() {
         replicator.handle_data(now, flows, MemberId(2), b"GET / HTTP"),
         Err(PeerError::Codec(CodecError::Magic))
     );
-    // The twin: after a reconnect the stream begins anew.
+    // Negative control: a reconnect resets the decoder.
     replicator.handle_disconnected(now, MemberId(2));
     replicator.handle_connected(now, MemberId(2));
     assert_eq!(replicator.handle_data(now, flows, MemberId(2), b"PHXR"), Ok(()));
@@ -920,7 +924,7 @@ fn an_end_leaves_an_entry_that_has_seen_a_packet_since() {
         let bytes = codec::encode(&Frame::Batch { seq: 0, items: vec![end] });
         let now = world.now;
         let Node { replicator, table, .. } = world.node(1);
-        replicator.ended = Births::new(10, SECOND);
+        replicator.ended = CreationTimes::new(10, SECOND);
         table.at(now).upsert(&[kept]);
         replicator.handle_data(now, &mut table.at(now), MemberId(2), &bytes).unwrap();
         (replicator.ended.get(&of.key) == Some(of.created_at), table.flows.contains_key(&kept.key))
@@ -928,17 +932,17 @@ fn an_end_leaves_an_entry_that_has_seen_a_packet_since() {
     assert_eq!(end(&kept, 10_001), (false, true), "it has seen a packet since");
     assert_eq!(end(&kept, 10_000), (true, false));
     assert_eq!(end(&kept, 0), (true, false), "whenever it was seen");
-    // What is not there has ended.
+    // A flow without a record counts as ended.
     assert_eq!(
         end(&Record { created_at: kept.created_at - 1, ..kept }, 0),
         (true, true),
-        "the tuple's next life"
+        "the tuple's next connection stays"
     );
     assert_eq!(end(&record(2, 1), 10_001), (true, true));
 }
 
 #[test]
-fn who_offers_a_flow_that_has_ended_is_told_of_its_end() {
+fn sender_of_an_ended_flow_is_notified_of_the_end() {
     let mut world = World::new(&[1, 2]);
     world.open(1, 1);
     world.exchange();
@@ -947,19 +951,19 @@ fn who_offers_a_flow_that_has_ended_is_told_of_its_end() {
     world.expired(owner, 1);
     world.advance(2 * SECOND);
     assert_eq!(world.has(1), []);
-    // The backup has missed it, and offers what it has in a comparison.
+    // The backup has missed the end, and sends its record in a comparison.
     world.node(backup).table.flows.insert(key(1), kept);
     let table = BTreeMap::from([(MemberId(owner), vec![Record { idle_ms: 2_000, ..kept.0 }])]);
     let offer = TransferPlan { holders: table, ..TransferPlan::default() };
-    world.nodes.get_mut(&backup).unwrap().replicator.ended = Births::new(10, SECOND);
+    world.nodes.get_mut(&backup).unwrap().replicator.ended = CreationTimes::new(10, SECOND);
     world.send(backup, offer);
     world.exchange();
     assert_eq!(world.has(1), [], "neither holds it");
-    assert_eq!(world.node(owner).replicator.counters().barred, 1);
+    assert_eq!(world.node(owner).replicator.counters().rejected, 1);
 }
 
 #[test]
-fn rows_are_compared_in_as_many_parts_as_a_message_can_take() {
+fn large_comparison_is_split_into_several_messages() {
     let mut world = World::new(&[1, 2]);
     let digest = RowDigest { count: 1, sum: 7 };
     let many = codec::MAX_ROWS as u32 + 10;
@@ -984,7 +988,7 @@ fn rows_are_compared_in_as_many_parts_as_a_message_can_take() {
     world.exchange();
     let answer = Event::Differing { from: MemberId(2), round: 5, rows: vec![4] };
     assert_eq!(world.node(1).events.last(), Some(&answer));
-    // The twin: nobody is asked who is not connected.
+    // Negative control: a disconnected peer gets no request.
     world.disconnect(1, 2);
     assert_eq!(world.node(1).replicator.compare(MemberId(2), 6, false, [0, 65_535], &held), 0);
 }
@@ -992,40 +996,41 @@ fn rows_are_compared_in_as_many_parts_as_a_message_can_take() {
 #[test]
 fn tombstones_are_bounded_in_number_and_time() {
     let start = epoch();
-    let mut ended = Births::new(3, SECOND * 10);
+    let mut ended = CreationTimes::new(3, SECOND * 10);
     for n in 0..4 {
         ended.insert(start, key(n), 100, start - SECOND);
     }
-    let bars = |ended: &Births, n, created_at, seen| ended.bars(&key(n), created_at, seen).is_some();
+    let rejects =
+        |ended: &CreationTimes, n, created_at, seen| ended.rejects(&key(n), created_at, seen).is_some();
     let seen = start - 2 * SECOND;
-    assert!(!bars(&ended, 0, 100, seen), "the oldest made room");
-    assert!(bars(&ended, 3, 100, seen) && bars(&ended, 3, 99, seen));
-    assert!(!bars(&ended, 3, 101, seen), "a later life is not barred");
-    assert!(!bars(&ended, 3, 0, seen), "nor one that has no birth yet");
-    assert!(!bars(&ended, 3, 100, start), "nor one that has been seen since");
+    assert!(!rejects(&ended, 0, 100, seen), "the oldest tombstone was evicted");
+    assert!(rejects(&ended, 3, 100, seen) && rejects(&ended, 3, 99, seen));
+    assert!(!rejects(&ended, 3, 101, seen), "a later connection is accepted");
+    assert!(!rejects(&ended, 3, 0, seen), "a record without a creation time is accepted");
+    assert!(!rejects(&ended, 3, 100, start), "a record with a later packet is accepted");
     ended.expire(start + SECOND * 10);
-    assert!(!bars(&ended, 3, 100, seen));
+    assert!(!rejects(&ended, 3, 100, seen));
 }
 
 #[test]
-fn what_was_acknowledged_for_a_change_that_was_dropped_does_not_count_in_a_later_one() {
+fn acknowledgements_for_a_cancelled_change_do_not_count_later() {
     let (mut world, pending, owned) = cut_off_backup_with_another_planned();
     let remembered = world.node(1).replicator.remembered();
-    // Whoever was sent something for it sweeps that now.
+    // The change is cancelled, so its receivers may drop the records.
     let live = world.live();
     for id in 1..=3 {
         let view = world.view(None, &live);
         world.set_view(id, view);
     }
-    assert!(world.node(1).replicator.remembered() < remembered, "it is forgotten");
-    world.put_in_force(pending);
+    assert!(world.node(1).replicator.remembered() < remembered, "the acknowledgements are dropped");
+    world.activate(pending);
     let kept = owned.iter().filter(|&&n| world.holders(n) == [1, 3]).count();
     assert!(kept > 0);
-    assert_eq!(world.node(1).replicator.unprotected(), kept, "nobody knows whether 3 still has them");
+    assert_eq!(world.node(1).replicator.unprotected(), kept, "member 3 may no longer have them");
 }
 
 #[test]
-fn what_a_joiner_acknowledged_whole_chunks_of_is_protected_at_the_switch_but_for_what_changed_since() {
+fn chunks_acknowledged_ahead_protect_unchanged_flows_at_the_switch() {
     let mut world = World::new(&[1]);
     for n in 0..100 {
         world.open(n, 1);
@@ -1035,22 +1040,22 @@ fn what_a_joiner_acknowledged_whole_chunks_of_is_protected_at_the_switch_but_for
     world.start(2);
     let pending = world.plan(&[(1, 1), (2, 1)]);
     world.exchange();
-    assert_eq!(world.node(1).replicator.noted_ahead(), 100);
+    assert_eq!(world.node(1).replicator.ahead_len(), 100);
     world.disconnect(1, 2);
     world.change(1, 7, FlowState::Closing);
     world.change(1, 8, FlowState::Closing);
-    world.put_in_force(pending);
+    world.activate(pending);
     world.exchange();
     let changed = [7, 8].into_iter().filter(|&n| world.holders(n) == [1, 2]).count();
     assert_eq!(world.node(1).replicator.unprotected(), changed);
-    assert_eq!(world.node(1).replicator.noted_ahead(), 0);
+    assert_eq!(world.node(1).replicator.ahead_len(), 0);
     world.connect(1, 2);
     world.exchange();
     assert_eq!(world.unprotected(), 0);
 }
 
 #[test]
-fn acknowledgements_ahead_of_a_change_that_does_not_come_are_not_kept() {
+fn acknowledgements_for_a_cancelled_change_are_freed() {
     let mut world = World::new(&[1]);
     for n in 0..100 {
         world.open(n, 1);
@@ -1058,11 +1063,11 @@ fn acknowledgements_ahead_of_a_change_that_does_not_come_are_not_kept() {
     world.start(2);
     let _ = world.plan(&[(1, 1), (2, 1)]);
     world.exchange();
-    assert_eq!(world.node(1).replicator.noted_ahead(), 100);
+    assert_eq!(world.node(1).replicator.ahead_len(), 100);
     let live = world.live();
     let view = world.view(None, &live);
     world.set_view(1, view);
-    assert_eq!(world.node(1).replicator.noted_ahead(), 0);
+    assert_eq!(world.node(1).replicator.ahead_len(), 0);
 }
 
 #[test]
@@ -1071,22 +1076,22 @@ fn each_stalled_flow_has_its_turn() {
     let replicator = &mut world.node(1).replicator;
     for n in 0..40 {
         if replicator.is_own(&key(n), 0) {
-            // Nothing is on its way that could be acknowledged.
+            // Nothing is in flight that could be acknowledged.
             replicator.note_missing(key(n), (1, 0), MemberId(2));
         }
     }
     let count = replicator.unprotected();
     assert!(count > 6, "{count}");
-    let mut told = BTreeSet::new();
+    let mut replicated = BTreeSet::new();
     for _ in 0..count.div_ceil(3) {
-        told.extend(replicator.stalled(3));
+        replicated.extend(replicator.stalled(3));
     }
-    assert_eq!(told.len(), count);
-    assert_eq!(replicator.stalled(count).len(), count, "all at once, if they may be");
+    assert_eq!(replicated.len(), count);
+    assert_eq!(replicator.stalled(count).len(), count, "all at once, if the limit allows");
 }
 
 #[test]
-fn a_flow_is_found_to_be_stalled_though_later_ones_are_on_their_way() {
+fn stalled_flow_is_detected_while_later_ones_are_in_flight() {
     let mut world = World::new(&[1, 2]);
     let own: Vec<u16> = (0..40).filter(|n| world.holders(*n)[0] == 1).collect();
     world.node(1).replicator.note_missing(key(own[0]), (1, 0), MemberId(2));
@@ -1097,28 +1102,28 @@ fn a_flow_is_found_to_be_stalled_though_later_ones_are_on_their_way() {
     assert_eq!(replicator.stalled(10), [key(own[0])]);
 }
 
-/// A SYN takes out what has ended, and records nothing where there is no lease: the daemon hears of neither.
+/// A SYN removes an ended record, and creates no new one without a lease. The daemon gets no event for either.
 #[test]
-fn where_there_is_no_backup_only_what_is_still_there_counts_as_unprotected() {
+fn without_a_backup_removed_flows_stop_counting_as_unprotected() {
     let mut world = World::new(&[1]);
     for n in 0..10 {
         world.open(n, 1);
     }
     world.exchange();
     world.node(1).table.flows.remove(&key(3));
-    let told_again = |world: &mut World| {
+    let retransmitted = |world: &mut World| {
         let (now, unprotected) = (world.now, world.unprotected());
         let node = world.node(1);
         assert_eq!(node.replicator.stalled(100).len(), unprotected);
-        node.replicator.tell_stalled(&node.table.at(now), 100);
-        (world.unprotected(), world.node(1).replicator.counters().told_again)
+        node.replicator.retransmit_stalled(&node.table.at(now), 100);
+        (world.unprotected(), world.node(1).replicator.counters().retransmitted)
     };
-    assert_eq!(told_again(&mut world), (9, 0), "there is nobody to tell of the others");
-    assert_eq!(told_again(&mut world), (9, 0));
+    assert_eq!(retransmitted(&mut world), (9, 0), "there is no backup to retransmit to");
+    assert_eq!(retransmitted(&mut world), (9, 0));
 }
 
 #[test]
-fn a_clock_that_was_behind_at_the_start_is_brought_forward_and_never_back() {
+fn raise_clock_moves_forward_and_never_back() {
     let start = epoch();
     let config = Config { local: MemberId(1), transfer_rate: NonZeroU32::MAX };
     let mut replicator = Replicator::new(config, start, 1_000);

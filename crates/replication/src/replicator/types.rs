@@ -1,4 +1,4 @@
-//! What goes into a [`Replicator`](super::Replicator) and what comes out.
+//! The input and output types of a [`Replicator`](super::Replicator).
 
 use std::collections::BTreeSet;
 use std::num::NonZeroU32;
@@ -10,57 +10,57 @@ use super::TransferProgress;
 use crate::codec::{CodecError, Digests};
 use crate::ranking::Ranking;
 
-/// When a new flow is told to its backup.
+/// The point at which a new flow is replicated to its backup.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub enum Policy {
-    /// When the client has answered the server; a SYN flood makes no replication traffic.
+    /// When the client completes the handshake, so that a SYN flood causes no replication traffic.
     #[default]
     Established,
-    /// At the SYN, as the founding document has it \[430\].
+    /// At the SYN, as in paragraph \[430\] of the founding document.
     Syn,
 }
 
-/// What does not change while a daemon runs.
+/// Settings that are fixed while a daemon runs.
 #[derive(Clone, Copy, Debug)]
 pub struct Config {
     /// This member.
     pub local: MemberId,
-    /// Records of transfer tables a second, over all receivers together.
+    /// The transfer rate limit in records per second, for all receivers together.
     pub transfer_rate: NonZeroU32,
 }
 
 /// The cluster as the local member sees it.
 #[derive(Clone)]
 pub struct ViewInput {
-    /// Who owns and backs up what.
+    /// The current row table.
     pub ranking: Arc<dyn Ranking>,
-    /// The tables before the last switches, while the handover window is open.
+    /// The previous tables, during a handover.
     pub previous: Vec<Arc<dyn Ranking>>,
     /// The table of the pending view, while a change is planned.
     pub pending: Option<Arc<dyn Ranking>>,
-    /// Members not confirmed down, the local one among them or not.
+    /// Members that are not confirmed down. The local member may be included or not.
     pub live: BTreeSet<MemberId>,
-    /// Of these, those that SWIM suspects: hints go past them.
+    /// The live members that SWIM suspects. Touches also go to the holder after a suspected one.
     pub suspects: BTreeSet<MemberId>,
     /// Members with `cache = "all"`.
     pub caches: BTreeSet<MemberId>,
-    /// When a new flow is told to its backup.
+    /// The point at which a new flow is replicated to its backup.
     pub policy: Policy,
-    /// `false` is the lab's `--no-replication` twin: nothing is sent at all, neither associations nor transfer tables.
+    /// `false` disables sending of all records and transfer tables, for the lab's `--no-replication` negative control.
     pub enabled: bool,
 }
 
 impl ViewInput {
-    /// All tables whose holders are told of a flow, the one in force first.
+    /// All tables whose holders receive a flow's records, the current one first.
     pub(super) fn tables(&self) -> impl Iterator<Item = &dyn Ranking> {
         [&self.ranking].into_iter().chain(&self.pending).chain(&self.previous).map(|table| &**table)
     }
 }
 
-/// What a driver may want to know or act on.
+/// A notification for the driver.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Event {
-    /// A peer would give this birth to a connection now: let ours be born later.
+    /// The creation time that a peer would give a connection now. Local creation times should be later.
     Time(u64),
     /// A peer refused records: its table is full or it cannot reach their backend. The flows stay unprotected.
     PeerFull {
@@ -69,34 +69,34 @@ pub enum Event {
         /// How many records.
         refused: usize,
     },
-    /// So much waits for a peer that records were dropped: when it is back, send it all that it should hold
-    /// ([`crate::transfer::plan_refill`]).
+    /// The queue for a peer overflowed and records were dropped. The driver should send it all records that it should
+    /// hold ([`crate::transfer::plan_refill`]).
     Overflow {
         /// The peer.
         peer: MemberId,
     },
-    /// A peer says what it holds of some rows: compare, answer with [`Replicator::answer`](super::Replicator::answer), and send it what
-    /// it lacks.
+    /// A peer sent its row digests. The driver should compare them, reply with
+    /// [`Replicator::answer`](super::Replicator::answer), and send the records that the peer lacks.
     Digests {
         /// The peer.
         from: MemberId,
-        /// What it holds.
+        /// The peer's digests.
         digests: Digests,
     },
-    /// A peer holds other things of these rows than we said: send it what we have.
+    /// A peer's digests differ from ours in these rows. The driver should send it our records of them.
     Differing {
         /// The peer.
         from: MemberId,
-        /// The [`Digests::round`] it answers.
+        /// The [`Digests::round`] of the request.
         round: u64,
         /// The rows.
         rows: Vec<u32>,
     },
-    /// The transfer table to this member has been acknowledged whole.
+    /// This member has acknowledged its whole transfer table.
     TransferDone {
         /// The receiver.
         to: MemberId,
-        /// How far it came, refused records among them.
+        /// The final counts, including refused records.
         progress: TransferProgress,
     },
     /// The receiver is no longer alive; the next view's plan replaces the transfer.
@@ -106,11 +106,11 @@ pub enum Event {
         /// Records it has not acknowledged.
         records: usize,
     },
-    /// No transfer is under way any more.
+    /// All transfers have finished.
     AllDone,
 }
 
-/// Why a peer's bytes were not taken. Nothing of the offending frame was applied; close the connection.
+/// The reason why a peer's bytes were rejected. Nothing of the offending frame was applied. Close the connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PeerError {
     /// The bytes are not this protocol.
@@ -121,12 +121,12 @@ pub enum PeerError {
     NotConnected,
 }
 
-/// Counters, all since the start.
+/// Counters since the start of the replicator.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Counters {
-    /// Items sent, repetitions included.
+    /// Items sent, including retransmissions.
     pub items_sent: u64,
-    /// Of those, records in transfer tables.
+    /// The part of `items_sent` that was in transfer tables.
     pub transferred: u64,
     /// Items received.
     pub items_received: u64,
@@ -134,24 +134,24 @@ pub struct Counters {
     pub frames_sent: u64,
     /// Records received that made the local table newer.
     pub applied: u64,
-    /// Of those, records in transfer tables.
+    /// The part of `applied` that was in transfer tables.
     pub applied_of_transfers: u64,
-    /// Records received of flows that have ended, not applied.
-    pub barred: u64,
+    /// Received records that a tombstone rejected, because their flow has ended.
+    pub rejected: u64,
     /// Records that peers refused (full, or backend unknown).
     pub refused: u64,
-    /// Flows not told of at their first packet, because there were too many.
-    pub put_off: u64,
-    /// Flows told again because nothing was on its way that could have protected them.
-    pub told_again: u64,
-    /// Records not queued because too much waits for the peer.
+    /// Flows that the rate limit kept from being replicated at their first packet.
+    pub rate_limited: u64,
+    /// Stalled flows that were retransmitted.
+    pub retransmitted: u64,
+    /// Records dropped because the peer's queue was full.
     pub overflowed: u64,
-    /// Births more than a day ahead of our clock, not followed.
+    /// Creation times that were more than a day ahead of our clock, and so were not followed.
     pub clock_ahead: u64,
-    /// Records received without a birth, or hints for flows we do not hold; not applied.
+    /// Records that had no creation time, and hints for flows that we do not hold. Neither are applied.
     pub misplaced: u64,
-    /// Frames received while replication is switched off.
+    /// Frames received while replication is disabled.
     pub ignored: u64,
-    /// Idle entries removed because nobody answered in time.
+    /// Idle records removed because their idle query timed out.
     pub unanswered: u64,
 }

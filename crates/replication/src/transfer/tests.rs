@@ -8,13 +8,13 @@ const X: u32 = 2;
 const Y: u32 = 3;
 const N: u32 = 9;
 
-/// One row before and after; what M sends, to whom, and what it does locally.
+/// Changes the holders of a single row. Returns the members that M sends to, and M's local action.
 fn one_row(old: [u32; 2], new: [u32; 2], live: &[u32]) -> (Vec<u32>, LocalAction) {
     one_row_among(old, new, &Survivors::all(live.iter().map(|&id| MemberId(id))))
 }
 
 fn one_row_among(old: [u32; 2], new: [u32; 2], survivors: &Survivors) -> (Vec<u32>, LocalAction) {
-    let (old, new) = (TestRanking::by_hand(&[old]), TestRanking::by_hand(&[new]));
+    let (old, new) = (TestRanking::explicit(&[old]), TestRanking::explicit(&[new]));
     let caches = BTreeSet::new();
     let change = Change { local: MemberId(M), old: &old, new: &new, survivors, caches: &caches, ahead: None };
     let plan = plan(&change, [record(1, 1)]);
@@ -34,25 +34,29 @@ fn claim_19_case_654_we_stay_owner_and_the_new_member_is_our_backup() {
 
 #[test]
 fn claim_19_case_656_the_new_member_is_backup_and_we_lose_the_flow() {
-    // Old owner M: it sends, and keeps the entry as former holder until the window closes (the document deletes it at once).
-    assert_eq!(one_row([M, X], [X, N], &[M, X, N]), (vec![N], LocalAction::Former));
-    // Old backup M loses it likewise, and the owner X is the one that sends.
-    assert_eq!(one_row([X, M], [X, N], &[M, X, N]), (vec![], LocalAction::Former));
-    let ranking = TestRanking::by_hand(&[[X, N]]);
-    let dropped: Vec<_> = former_entries(MemberId(M), &ranking, [(key(1), 0)]).collect();
+    // As the old owner, M sends the record and keeps it until the handover ends. The founding document deletes it at
+    // once.
+    assert_eq!(one_row([M, X], [X, N], &[M, X, N]), (vec![N], LocalAction::LoseRow));
+    // As the old backup, M also loses the row, but the owner X sends.
+    assert_eq!(one_row([X, M], [X, N], &[M, X, N]), (vec![], LocalAction::LoseRow));
+    let ranking = TestRanking::explicit(&[[X, N]]);
+    let dropped: Vec<_> = orphaned_keys(MemberId(M), &ranking, [(key(1), 0)]).collect();
     assert_eq!(dropped, [key(1)]);
-    let kept: Vec<_> = former_entries(MemberId(N), &ranking, [(key(1), 0)]).collect();
+    let kept: Vec<_> = orphaned_keys(MemberId(N), &ranking, [(key(1), 0)]).collect();
     assert_eq!(kept, []);
 }
 
 #[test]
-fn what_we_sent_ahead_is_not_sent_again_and_what_others_should_have_sent_is() {
+fn only_our_own_transfers_count_as_sent_ahead() {
     let survivors = Survivors::all([M, X, N].map(MemberId));
     let caches = BTreeSet::new();
-    let (sent, old, new) =
-        (TestRanking::by_hand(&[[N, M]]), TestRanking::by_hand(&[[M, X]]), TestRanking::by_hand(&[[M, N]]));
+    let (sent, old, new) = (
+        TestRanking::explicit(&[[N, M]]),
+        TestRanking::explicit(&[[M, X]]),
+        TestRanking::explicit(&[[M, N]]),
+    );
     let receivers = |base: [u32; 2], members: &[u32]| {
-        let base = TestRanking::by_hand(&[base]);
+        let base = TestRanking::explicit(&[base]);
         let members = members.iter().map(|&id| MemberId(id)).collect();
         let ahead = Some(Ahead { base: &base, ranking: &sent, members: &members });
         let local = MemberId(M);
@@ -60,7 +64,7 @@ fn what_we_sent_ahead_is_not_sent_again_and_what_others_should_have_sent_is() {
         plan(&change, [record(1, 1)]).holders.into_keys().collect::<Vec<_>>()
     };
     assert_eq!(receivers([M, X], &[M, N]), []);
-    assert_eq!(receivers([M, X], &[M]), [MemberId(N)], "it has started again since");
+    assert_eq!(receivers([M, X], &[M]), [MemberId(N)], "N has restarted since");
     assert_eq!(
         receivers([X, M], &[M, N]),
         [MemberId(N)],
@@ -76,13 +80,13 @@ fn claim_20_case_752_our_backup_left_and_another_takes_its_place() {
 #[test]
 fn claim_20_case_754_the_owner_left_and_we_its_backup_own_the_flow() {
     assert_eq!(one_row([X, M], [M, Y], &[M, Y]), (vec![Y], LocalAction::Promote));
-    // The twin: the owner leaves gracefully, still lives, and is the one that sends.
+    // Negative control: an owner that leaves gracefully is still live, and sends the record itself.
     assert_eq!(one_row([X, M], [M, Y], &[M, X, Y]), (vec![], LocalAction::Promote));
 }
 
 #[test]
 fn claim_20_transfer_tables_go_to_all_remaining_members_where_caches_are_on() {
-    let (old, new) = (TestRanking::by_hand(&[[X, M]]), TestRanking::by_hand(&[[M, Y]]));
+    let (old, new) = (TestRanking::explicit(&[[X, M]]), TestRanking::explicit(&[[M, Y]]));
     let survivors = Survivors::all([M, Y, N].map(MemberId));
     let plan_with = |caches: &[u32]| {
         let caches = caches.iter().map(|&id| MemberId(id)).collect();
@@ -101,14 +105,14 @@ fn claim_20_transfer_tables_go_to_all_remaining_members_where_caches_are_on() {
     assert_eq!(
         all.caches.keys().collect::<Vec<_>>(),
         [&MemberId(N)],
-        "not the dead one, and holders only once"
+        "lost members and holders get no cache records"
     );
-    assert!(plan_with(&[]).caches.is_empty(), "the twin: no caches, nothing but the holders");
+    assert!(plan_with(&[]).caches.is_empty(), "negative control: without caches only holders receive it");
 }
 
 #[test]
 fn claim_20_case_750_caches_flush_what_the_departed_owned_and_no_more() {
-    let (old, new) = (TestRanking::by_hand(&[[X, M]]), TestRanking::by_hand(&[[M, Y]]));
+    let (old, new) = (TestRanking::explicit(&[[X, M]]), TestRanking::explicit(&[[M, Y]]));
     let caches = BTreeSet::new();
     let flushed = |live: &[u32]| {
         let survivors = Survivors::all(live.iter().map(|&id| MemberId(id)));
@@ -127,8 +131,8 @@ fn claim_20_case_750_caches_flush_what_the_departed_owned_and_no_more() {
 }
 
 #[test]
-fn a_cache_offers_what_no_surviving_holder_can_send() {
-    let (old, new) = (TestRanking::by_hand(&[[X, M]]), TestRanking::by_hand(&[[Y, N]]));
+fn cache_sends_only_flows_without_a_surviving_holder() {
+    let (old, new) = (TestRanking::explicit(&[[X, M]]), TestRanking::explicit(&[[Y, N]]));
     let caches = BTreeSet::new();
     let offered = |live: &[u32]| {
         let survivors = Survivors::all(live.iter().map(|&id| MemberId(id)));
@@ -147,23 +151,23 @@ fn a_cache_offers_what_no_surviving_holder_can_send() {
 }
 
 #[test]
-fn the_backup_sends_in_the_place_of_an_owner_that_it_suspects() {
+fn backup_sends_in_place_of_a_suspected_owner() {
     let sent = |suspect: u32| {
         let mut survivors = Survivors::all([M, X, Y, N].map(MemberId));
         survivors.suspects.insert(MemberId(suspect));
         one_row_among([X, M], [X, N], &survivors).0
     };
     assert_eq!(sent(X), [N]);
-    assert_eq!(sent(Y), [0; 0], "the twin");
+    assert_eq!(sent(Y), [0; 0], "negative control");
 }
 
 #[test]
-fn a_member_that_started_again_is_sent_everything_it_held() {
-    let ranking = TestRanking::by_hand(&[[M, X], [X, M], [M, Y]]);
+fn restarted_member_is_sent_all_its_rows() {
+    let ranking = TestRanking::explicit(&[[M, X], [X, M], [M, Y]]);
     let caches = BTreeSet::new();
-    let rows = |blank: &[u32]| {
+    let rows = |without_flows: &[u32]| {
         let mut survivors = Survivors::all([M, X, Y].map(MemberId));
-        survivors.blank.extend(blank.iter().map(|&id| MemberId(id)));
+        survivors.without_flows.extend(without_flows.iter().map(|&id| MemberId(id)));
         let change = Change {
             local: MemberId(M),
             old: &ranking,
@@ -174,7 +178,7 @@ fn a_member_that_started_again_is_sent_everything_it_held() {
         };
         let rows: Vec<_> = changed_rows(&change).collect();
         let sent = plan(&change, (0..60).map(|n| record(n, 1)));
-        assert!(sent.holders.keys().all(|to| blank.contains(&to.0)));
+        assert!(sent.holders.keys().all(|to| without_flows.contains(&to.0)));
         (rows, sent.len())
     };
     let held =
@@ -190,11 +194,11 @@ fn an_early_record_is_offered_by_the_new_owner_to_its_backup() {
 }
 
 #[test]
-fn who_still_has_a_flow_by_an_earlier_table_sends_it_where_no_old_holder_is_left() {
-    assert_eq!(one_row([X, Y], [N, 8], &[M, N, 8]), (vec![8, N], LocalAction::Former));
+fn earlier_holder_sends_if_no_old_holder_is_left() {
+    assert_eq!(one_row([X, Y], [N, 8], &[M, N, 8]), (vec![8, N], LocalAction::LoseRow));
     assert_eq!(one_row([X, Y], [M, N], &[M, N]), (vec![N], LocalAction::Keep));
-    // The twin: who held it last sends it.
-    assert_eq!(one_row([X, Y], [N, 8], &[M, Y, N, 8]), (vec![], LocalAction::Former));
+    // Negative control: a surviving old holder sends it instead.
+    assert_eq!(one_row([X, Y], [N, 8], &[M, Y, N, 8]), (vec![], LocalAction::LoseRow));
 }
 
 /// A member in a random change: weight before and after (0: not ranked), and what happened to it.
@@ -216,7 +220,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(400))]
 
     #[test]
-    fn after_any_change_exactly_the_new_owner_and_backups_hold_what_an_old_holder_kept(
+    fn after_any_change_exactly_the_new_holders_have_the_surviving_records(
         fates in any_fates(),
         backups in 1usize..=2,
     ) {
@@ -228,12 +232,13 @@ proptest! {
         let mut survivors = Survivors::default();
         for (&id, fate) in ids.iter().zip(&fates) {
             if !fate.crashed { survivors.live.insert(MemberId(id)); }
-            if fate.restarted && !fate.crashed { survivors.blank.insert(MemberId(id)); }
+            if fate.restarted && !fate.crashed { survivors.without_flows.insert(MemberId(id)); }
         }
         let caches = BTreeSet::new();
         let records: Vec<_> = (0..150).map(|n| record(n, 1)).collect();
 
-        // What everyone holds before, by the old table; then every survivor plans by itself, and all tables are applied.
+        // Fill the flow tables by the old row table. Then each survivor plans independently, and all transfers are
+        // applied.
         let mut tables: BTreeMap<MemberId, BTreeMap<FlowKey, Record>> =
             survivors.live.iter().map(|&member| (member, BTreeMap::new())).collect();
         for record in &records {
@@ -254,7 +259,8 @@ proptest! {
         }
         for &(to, record) in &sent {
             let twice = tables.get_mut(&to).unwrap().insert(record.key, record);
-            // A backup that has it is sent it again only by who inherits the row from a dead owner, to hear that it has.
+            // Only a member that inherits the row from a lost owner sends a duplicate, to get the other backup's
+            // acknowledgement.
             let row = new.row_of(&record.key, record.created_at);
             let inherited = old.holders(row)[0].is_some_and(|owner| !survivors.keeps_state(owner));
             prop_assert!(
@@ -263,7 +269,7 @@ proptest! {
             );
         }
         for (&member, table) in &mut tables {
-            let dropped: Vec<_> = former_entries(member, &new, table.keys().map(|key| (*key, 0)).collect::<Vec<_>>()).collect();
+            let dropped: Vec<_> = orphaned_keys(member, &new, table.keys().map(|key| (*key, 0)).collect::<Vec<_>>()).collect();
             for key in dropped {
                 table.remove(&key);
             }
@@ -277,7 +283,7 @@ proptest! {
             };
             prop_assert_eq!(has, should);
         }
-        // Lost only what no old holder kept.
+        // A flow is lost only if no old holder kept its table.
         for key in &lost {
             prop_assert!(holders_of(&old, old.row_of(key, 0)).all(|holder| !survivors.keeps_state(holder)));
         }

@@ -3,16 +3,16 @@
 use super::*;
 
 #[test]
-fn connections_are_born_by_the_clock_that_is_ahead_as_soon_as_members_are_connected() {
-    let mut site = Site::new(&[1, 2]);
+fn members_follow_the_fastest_clock_once_connected() {
+    let mut cluster = Cluster::new(&[1, 2]);
     for (id, wall_ms) in [(1, 1_000_000), (2, 1_005_000)] {
-        site.forwarder(id).engine().set_wall_ms(wall_ms);
+        cluster.forwarder(id).engine().set_wall_ms(wall_ms);
     }
-    let ahead = site.forwarder(2).timestamp();
-    assert!(site.forwarder(1).timestamp() < ahead);
+    let ahead = cluster.forwarder(2).timestamp();
+    assert!(cluster.forwarder(1).timestamp() < ahead);
     for (a, b) in [(1, 2), (2, 1)] {
-        site.members.get_mut(&a).expect("there").0.handle_connected(site.now, MemberId(b));
+        cluster.members.get_mut(&a).expect("there").0.handle_connected(cluster.now, MemberId(b));
     }
-    site.deliver();
-    assert_eq!([1, 2].map(|id| site.forwarder(id).timestamp()), [ahead; 2]);
+    cluster.deliver();
+    assert_eq!([1, 2].map(|id| cluster.forwarder(id).timestamp()), [ahead; 2]);
 }

@@ -1,11 +1,11 @@
-//! What a flood costs: packets of as many flows as there are packets, none of which anybody knows.
+//! Tests of the cost of a flood, in which every packet belongs to a different unknown flow.
 
 use phalanx_forwarder::memory::Output;
 use phalanx_forwarder::{NextHop, NextHops};
 
 use super::*;
 
-/// What the packets of a flood are, without the client's port.
+/// The packet type of a flood.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Kind {
     Datagram,
@@ -25,18 +25,18 @@ impl Kind {
     }
 }
 
-/// The last bytes of the MAC addresses of members are their ids; of backends, this.
+/// The last byte of the backends' MAC address. For a member, that byte is its id.
 const BACKENDS: u8 = 255;
 
-impl Site {
-    /// Members that serve TCP and UDP, and know the ways to each other.
+impl Cluster {
+    /// Creates members that serve TCP and UDP and have a lease.
     fn serving(ids: &[u32]) -> Self {
-        let mut site = Self::new(ids);
+        let mut cluster = Self::new(ids);
         let udp = Service { protocol: phalanx_flow::key::UDP, ..service() };
-        for (control, forwarder) in site.members.values_mut() {
+        for (control, forwarder) in cluster.members.values_mut() {
             control.set_services(&[service(), udp.clone()]);
             control.set_usable(
-                site.now,
+                cluster.now,
                 &[
                     vec![RankedBackend { id: backend(), weight: 1 }],
                     vec![RankedBackend { id: backend(), weight: 1 }],
@@ -44,10 +44,10 @@ impl Site {
             );
             forwarder.renew_lease(Duration::from_secs(3600));
         }
-        site
+        cluster
     }
 
-    fn show_ways(&self) {
+    fn set_next_hops(&self) {
         let hop = |to: u8| {
             let destination_mac = [2, 0, 0, 0, 0, to];
             Some(NextHop { interface: 1, source_mac: [2; 6], destination_mac, mtu: 1600 })
@@ -60,7 +60,7 @@ impl Site {
         }
     }
 
-    /// A packet comes to `member` and goes on from there: how often it was handed off, and whether it came to a backend.
+    /// Injects a packet at `member` and follows it. Returns the number of hand-offs, and whether it reached a backend.
     fn carry(&self, member: u32, packet: Vec<u8>) -> (usize, bool) {
         let (mut at, mut packet, mut hand_offs) = (member, packet, 0);
         loop {
@@ -75,62 +75,64 @@ impl Site {
         }
     }
 
-    /// What members have told each other of flows.
-    fn told(&self) -> u64 {
+    /// The number of replication items that all members have sent.
+    fn items_sent(&self) -> u64 {
         self.members.values().map(|(control, _)| control.replicator().counters().items_sent).sum()
     }
 }
 
-/// What 80,000 packets in one second cost, or so many slower: hand-offs, and what members told each other of their flows.
-fn cost(kind: Kind, is_young: bool, seconds: u32) -> (usize, u64) {
+/// Sends 80,000 packets over `seconds`, during a handover if `in_handover`. Returns the number of hand-offs and of
+/// replication items.
+fn cost(kind: Kind, in_handover: bool, seconds: u32) -> (usize, u64) {
     const PACKETS: u32 = 80_000;
-    let mut site = Site::serving(&[1, 2, 3]);
-    site.see(&[1, 2], &[], 1, None);
-    site.pass(LINGER + 4 * TICK);
-    site.see(&[1, 2], &[3], 1, Some(2));
-    site.see(&[1, 2, 3], &[], 2, None);
-    if !is_young {
-        site.pass(LINGER + 20 * TICK);
+    let mut cluster = Cluster::serving(&[1, 2, 3]);
+    cluster.see(&[1, 2], &[], 1, None);
+    cluster.pass(LINGER + 4 * TICK);
+    cluster.see(&[1, 2], &[3], 1, Some(2));
+    cluster.see(&[1, 2, 3], &[], 2, None);
+    if !in_handover {
+        cluster.pass(LINGER + 20 * TICK);
     }
-    site.show_ways();
-    let before = site.told();
+    cluster.set_next_hops();
+    let before = cluster.items_sent();
     let (mut hand_offs, mut arrived) = (0, 0);
     for n in 0..PACKETS {
-        let (handed, came) = site.carry(1 + n % 3, kind.packet(n));
+        let (handed, came) = cluster.carry(1 + n % 3, kind.packet(n));
         hand_offs += handed;
         arrived += u32::from(came);
         if n % (PACKETS / seconds) == 0 {
-            site.pass(2 * TICK);
+            cluster.pass(2 * TICK);
         }
     }
-    site.pass(2 * TICK);
-    // While rows change hands others may know more of a segment's connection, and its client sends it again.
-    let may_be_dropped = kind == Kind::Acknowledgement && is_young;
+    cluster.pass(2 * TICK);
+    // During a handover a segment may be dropped, because another member may know its connection. The client
+    // retransmits it.
+    let may_be_dropped = kind == Kind::Acknowledgement && in_handover;
     assert!(arrived == PACKETS || may_be_dropped, "{kind:?}: {arrived}");
-    (hand_offs, site.told() - before)
+    (hand_offs, cluster.items_sent() - before)
 }
 
-/// Each member tells of 4,096 such flows a second at the most, to two others.
-const MOST_TOLD: u64 = 3 * 2 * 4_096;
+/// Each of three members replicates at most 4,096 first packets per second, to two peers.
+const MAX_ITEMS_SENT: u64 = 3 * 2 * 4_096;
 
 #[test]
-fn a_flood_is_not_replicated_flow_by_flow_however_young_the_members_are() {
-    for (kind, is_young) in
+fn flood_replication_is_rate_limited_even_during_a_handover() {
+    for (kind, in_handover) in
         [(Kind::Datagram, true), (Kind::Acknowledgement, true), (Kind::Acknowledgement, false)]
     {
-        let (_, told) = cost(kind, is_young, 1);
-        assert!(told <= 2 * MOST_TOLD, "{kind:?}, young: {is_young}: {told}");
+        let (_, items_sent) = cost(kind, in_handover, 1);
+        assert!(items_sent <= 2 * MAX_ITEMS_SENT, "{kind:?}, young: {in_handover}: {items_sent}");
     }
-    // The twin: as many flows that come in the course of time are told of.
-    let (_, told) = cost(Kind::Acknowledgement, false, 10);
-    assert!(told >= 80_000, "{told}");
+    // Negative control: the same flows are replicated if they arrive more slowly.
+    let (_, items_sent) = cost(Kind::Acknowledgement, false, 10);
+    assert!(items_sent >= 80_000, "{items_sent}");
 }
 
 #[test]
-fn packets_that_begin_flows_are_told_to_nobody_at_rest() {
+fn first_packets_are_not_replicated_in_steady_state() {
     for kind in [Kind::Datagram, Kind::Syn] {
-        let (hand_offs, told) = cost(kind, false, 1);
-        assert_eq!(told, 0, "{kind:?}");
+        let (hand_offs, items_sent) = cost(kind, false, 1);
+        assert_eq!(items_sent, 0, "{kind:?}");
         assert!(hand_offs < 80_000, "only to their owners: {hand_offs}");
     }
 }

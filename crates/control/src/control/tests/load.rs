@@ -1,38 +1,38 @@
-//! What a member costs that has nothing to do, and one that has thousands of services.
+//! Tests of the cost of an idle member, and of one with thousands of services.
 
 use std::collections::HashSet;
 
 use super::*;
-use crate::control::{BUSY_REST, IDLE_REST};
+use crate::control::{BUSY_POLL_INTERVAL, IDLE_POLL_INTERVAL};
 
 #[test]
-fn a_member_is_asked_for_due_work_often_while_flows_come_and_seldom_else() {
-    let mut site = Site::new(&[1, 2]);
+fn poll_interval_is_short_only_during_flow_activity() {
+    let mut cluster = Cluster::new(&[1, 2]);
     let usable = [vec![RankedBackend { id: backend(), weight: 1 }]];
-    let now = site.now;
-    site.members.get_mut(&1).expect("there").0.set_usable(now, &usable);
-    site.see(&[1, 2], &[], 1, None);
-    site.pass(LINGER + 20 * TICK);
-    let rest = |site: &Site| site.members[&1].0.rest();
-    assert_eq!(rest(&site), IDLE_REST);
-    site.forwarder(1).renew_lease(Duration::from_secs(60));
-    let syn = (0..FLOWS).find(|n| site.holders(*n)[0] == 1).expect("a flow of its own");
+    let now = cluster.now;
+    cluster.members.get_mut(&1).expect("there").0.set_usable(now, &usable);
+    cluster.see(&[1, 2], &[], 1, None);
+    cluster.pass(LINGER + 20 * TICK);
+    let rest = |cluster: &Cluster| cluster.members[&1].0.rest();
+    assert_eq!(rest(&cluster), IDLE_POLL_INTERVAL);
+    cluster.forwarder(1).renew_lease(Duration::from_secs(60));
+    let syn = (0..FLOWS).find(|n| cluster.holders(*n)[0] == 1).expect("a flow of its own");
     for flags in ["S", "A"] {
         let line = format!("ip4 198.51.100.7>192.0.2.1 tcp {}>80 {flags}", 1024 + syn);
-        assert_eq!(rest(&site), IDLE_REST, "a SYN alone is no work");
-        site.forwarder(1).inject(&frame(&line), Link::Ethernet, 1);
-        site.pass(TICK);
+        assert_eq!(rest(&cluster), IDLE_POLL_INTERVAL, "a SYN alone is no work");
+        cluster.forwarder(1).inject(&frame(&line), Link::Ethernet, 1);
+        cluster.pass(TICK);
     }
-    assert_eq!(rest(&site), BUSY_REST);
-    site.pass(2 * TICK);
-    assert_eq!(rest(&site), IDLE_REST);
+    assert_eq!(rest(&cluster), BUSY_POLL_INTERVAL);
+    cluster.pass(2 * TICK);
+    assert_eq!(rest(&cluster), IDLE_POLL_INTERVAL);
 }
 
 #[test]
 fn ten_thousand_services_change_their_backends_at_once() {
-    let mut site = Site::new(&[1, 2]);
-    site.see(&[1, 2], &[], 1, None);
-    let now = site.now;
+    let mut cluster = Cluster::new(&[1, 2]);
+    cluster.see(&[1, 2], &[], 1, None);
+    let now = cluster.now;
     let backends = |n: u32| {
         let of = |m: u32| BackendId::new([10, 1 + m as u8, (n >> 8) as u8, n as u8].into(), Method::IpIp, 0);
         vec![of(1), of(2), of(3)]
@@ -44,7 +44,7 @@ fn ten_thousand_services_change_their_backends_at_once() {
             ..service()
         })
         .collect();
-    let control = &mut site.members.get_mut(&1).expect("there").0;
+    let control = &mut cluster.members.get_mut(&1).expect("there").0;
     control.set_services(&services);
     let ranked = |count: usize| -> Vec<Vec<RankedBackend>> {
         let ranked = |id: &BackendId| RankedBackend { id: *id, weight: 1 };

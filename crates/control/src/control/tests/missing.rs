@@ -1,11 +1,11 @@
-//! What backends were when a member was last heard, once it is missing.
+//! Tests that unknown flows use the backends from when a missing member was last reachable.
 
 use phalanx_flow::slots::RankedBackend;
 
 use super::*;
 
-impl Site {
-    /// These are the usable backends of the service, at every member.
+impl Cluster {
+    /// Sets the service's usable backends on every member.
     fn use_backends(&mut self, backends: &[u8]) {
         let id = |&last: &u8| BackendId::new([10, 0, 1, last].into(), Method::L2, 0);
         let ranked: Vec<RankedBackend> =
@@ -16,58 +16,58 @@ impl Site {
         self.deliver();
     }
 
-    /// By whose slots member 1 forwards what nobody knows, if not by those in force.
-    fn goes_by_earlier(&self) -> bool {
+    /// Whether member 1 hashes unknown flows with an earlier slot table.
+    fn uses_earlier_slots(&self) -> bool {
         self.members[&1].0.planner().plan().services[0].earlier.is_some()
     }
 }
 
-fn site() -> Site {
-    let mut site = Site::new(&[1, 2, 3]);
-    site.see(&[1, 2, 3], &[], 1, None);
-    site.use_backends(&[1, 2]);
-    site.pass(LINGER + 4 * TICK);
-    site
+fn cluster() -> Cluster {
+    let mut cluster = Cluster::new(&[1, 2, 3]);
+    cluster.see(&[1, 2, 3], &[], 1, None);
+    cluster.use_backends(&[1, 2]);
+    cluster.pass(LINGER + 4 * TICK);
+    cluster
 }
 
 #[test]
-fn backends_that_change_while_a_member_is_missing_do_not_change_where_what_it_knew_goes() {
-    let mut site = site();
-    site.use_backends(&[2, 3]);
-    assert!(!site.goes_by_earlier(), "the twin: nobody is missing");
-    site.pass(Duration::from_secs(20));
-    site.suspect(3, true);
-    assert!(!site.goes_by_earlier(), "nothing has changed since it was heard");
-    site.use_backends(&[1, 3]);
-    assert!(site.goes_by_earlier());
+fn backend_changes_do_not_remap_the_flows_of_a_missing_member() {
+    let mut cluster = cluster();
+    cluster.use_backends(&[2, 3]);
+    assert!(!cluster.uses_earlier_slots(), "negative control: no member is missing");
+    cluster.pass(Duration::from_secs(20));
+    cluster.suspect(3, true);
+    assert!(!cluster.uses_earlier_slots(), "nothing has changed since it was last reachable");
+    cluster.use_backends(&[1, 3]);
+    assert!(cluster.uses_earlier_slots());
     // It is confirmed down, and the others have its rows.
-    site.see(&[1, 2], &[], 2, None);
-    assert!(site.goes_by_earlier());
-    site.pass(Duration::from_secs(9));
-    assert!(site.goes_by_earlier());
-    site.pass(Duration::from_secs(2));
-    assert!(!site.goes_by_earlier());
+    cluster.see(&[1, 2], &[], 2, None);
+    assert!(cluster.uses_earlier_slots());
+    cluster.pass(Duration::from_secs(9));
+    assert!(cluster.uses_earlier_slots());
+    cluster.pass(Duration::from_secs(2));
+    assert!(!cluster.uses_earlier_slots());
 }
 
 #[test]
-fn who_is_lost_without_having_been_suspected_is_missing_too() {
-    let mut site = site();
-    site.use_backends(&[2, 3]);
-    site.see(&[1, 2], &[], 2, None);
-    assert!(site.goes_by_earlier());
+fn member_lost_without_a_suspicion_counts_as_missing() {
+    let mut cluster = cluster();
+    cluster.use_backends(&[2, 3]);
+    cluster.see(&[1, 2], &[], 2, None);
+    assert!(cluster.uses_earlier_slots());
 }
 
 #[test]
-fn a_suspicion_is_new_for_half_a_second_and_the_next_one_again() {
-    let mut site = site();
-    let is_new = |site: &Site| site.forwarder(1).engine().plan().plan.has_new_suspect;
-    assert!(!is_new(&site));
+fn each_suspicion_is_new_for_half_a_second() {
+    let mut cluster = cluster();
+    let is_new = |cluster: &Cluster| cluster.forwarder(1).engine().plan().plan.has_new_suspect;
+    assert!(!is_new(&cluster));
     for _ in 0..2 {
-        site.suspect(3, true);
-        assert!(is_new(&site));
-        site.pass(TICK);
-        site.suspect(3, true);
-        assert!(!is_new(&site));
-        site.suspect(3, false);
+        cluster.suspect(3, true);
+        assert!(is_new(&cluster));
+        cluster.pass(TICK);
+        cluster.suspect(3, true);
+        assert!(!is_new(&cluster));
+        cluster.suspect(3, false);
     }
 }

@@ -1,4 +1,4 @@
-//! Tables that were in force, while the handover window is open: who is asked for flows that the present holders do not know.
+//! The previous tables during a handover. Their holders are asked about flows that the current holders do not know.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -10,44 +10,44 @@ use phalanx_membership::View;
 
 use super::super::table::TableRanking;
 
-/// Earlier tables that still count, at most: a cluster that changes faster than its windows close forgets the oldest.
+/// Maximum number of previous tables. If changes come faster than handovers end, the oldest is dropped.
 const MAX_PAST: usize = 4;
 
-/// A table that was in force.
+/// A previous table.
 pub(super) struct Past {
     pub(super) ranking: Arc<TableRanking>,
     pub(super) rows: Arc<[Row]>,
-    /// When it was left, everybody had switched to it and we had sent all it moved.
+    /// When it was replaced, all members had switched to it and our transfers for it were done.
     pub(super) was_complete: bool,
-    /// Whom it ranked, in which lives, as far as those have not ended.
+    /// The boot numbers of its ranked members, except those that have restarted since.
     pub(super) boots: BTreeMap<MemberId, u64>,
 }
 
 impl Past {
-    /// Who has come back without its flow table has nothing of this table's flows, and is not asked for any.
-    fn leave_out_reborn(&mut self, view: &View, slot_of: impl Fn(MemberId) -> MemberSlot) {
-        let is_reborn = |id: &MemberId, boot: &u64| view.get(*id).is_some_and(|now| now.boot != *boot);
-        let reborn: Vec<MemberSlot> =
-            self.boots.extract_if(.., |id, boot| is_reborn(id, boot)).map(|(id, _)| slot_of(id)).collect();
-        if reborn.is_empty() {
+    /// Removes members that restarted without their flow table, because they have none of this table's flows.
+    fn remove_restarted(&mut self, view: &View, slot_of: impl Fn(MemberId) -> MemberSlot) {
+        let is_restarted = |id: &MemberId, boot: &u64| view.get(*id).is_some_and(|now| now.boot != *boot);
+        let rebooted: Vec<MemberSlot> =
+            self.boots.extract_if(.., |id, boot| is_restarted(id, boot)).map(|(id, _)| slot_of(id)).collect();
+        if rebooted.is_empty() {
             return;
         }
-        // The others keep their places, by which members that still go by this table say who was asked.
-        let left = |slot: MemberSlot| if reborn.contains(&slot) { MemberSlot::NONE } else { slot };
+        // The others keep their ranks, because members that still use this table record visited holders by rank.
+        let left = |slot: MemberSlot| if rebooted.contains(&slot) { MemberSlot::NONE } else { slot };
         let rows = self.rows.iter().map(|row| Row { ranks: row.ranks.map(left), ..*row });
         self.rows = rows.collect();
     }
 }
 
-/// By which rows holders of before are asked, and of what they were made.
+/// The rows that name the previous holders, and the inputs that they were computed from.
 struct Asked {
-    /// The table that is asked, those after it, and the one in force.
+    /// The selected previous table, the later ones, and the current one.
     of: Vec<Arc<[Row]>>,
     gone: BTreeSet<MemberSlot>,
     rows: Arc<[Row]>,
 }
 
-/// See the module's doc. Empty while no window is open.
+/// The previous tables. Empty outside a handover.
 #[derive(Default)]
 pub(super) struct PastTables {
     /// Oldest first.
@@ -63,9 +63,9 @@ impl PastTables {
         }
     }
 
-    pub(super) fn leave_out_reborn(&mut self, view: &View, slot_of: impl Fn(MemberId) -> MemberSlot) {
+    pub(super) fn remove_restarted(&mut self, view: &View, slot_of: impl Fn(MemberId) -> MemberSlot) {
         for past in &mut self.tables {
-            past.leave_out_reborn(view, &slot_of);
+            past.remove_restarted(view, &slot_of);
         }
     }
 
@@ -74,24 +74,24 @@ impl PastTables {
         self.tables.iter().map(|past| &past.ranking)
     }
 
-    /// The one whose holders are asked.
+    /// The table whose holders are asked.
     pub(super) fn asked(&self) -> Option<&Arc<TableRanking>> {
         self.tables.get(self.asked_at()).map(|past| &past.ranking)
     }
 
-    /// Its rows, as [`Self::ask_who_lives`] has left them.
+    /// The rows of the previous holders, as computed by [`Self::update_asked_rows`].
     pub(super) fn asked_rows(&self) -> Option<&Arc<[Row]>> {
         self.asked.as_ref().map(|asked| &asked.rows)
     }
 
-    /// Where the last table is that was complete, whose holders had got all there was; if there is none, the oldest.
+    /// The index of the last table whose holders received all their records, or else of the oldest.
     fn asked_at(&self) -> usize {
         self.tables.iter().rposition(|past| past.was_complete).unwrap_or(0)
     }
 
-    /// Whoever was owner and backup of a row and is in the view no more cannot be asked: then the table after that one says who is, in the end
-    /// the one in force (`rows`).
-    pub(super) fn ask_who_lives(&mut self, members: &[PlanMember], rows: &Arc<[Row]>) {
+    /// Recomputes the rows of the previous holders. If a row's owner and backup have both left the view, the next table
+    /// supplies the row, and finally the current one (`rows`).
+    pub(super) fn update_asked_rows(&mut self, members: &[PlanMember], rows: &Arc<[Row]>) {
         let Some(asked) = self.tables.get(self.asked_at()..).filter(|past| !past.is_empty()) else {
             self.asked = None;
             return;

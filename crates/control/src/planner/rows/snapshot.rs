@@ -1,4 +1,4 @@
-//! What is in force, written down for the process after this one.
+//! Saves and restores the current row table across a restart of the daemon.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -10,23 +10,24 @@ use phalanx_forwarder::PlanMember;
 use serde::{Deserialize, Serialize};
 
 use super::{PastTables, Rows};
-use crate::lost::Lost;
+use crate::partition_guard::LostMembers;
 
-/// What a planner needs to go on where another one, of an earlier process, has ended.
+/// The state that a planner needs to resume from an earlier process.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Snapshot {
     /// By slot: id, data address, and whether it was in the view.
     pub members: Vec<(u32, IpAddr, bool)>,
-    /// Who ranks: id, weight, the number of its site, and its boot.
+    /// The ranked members: id, weight, site number and boot number.
     pub ranked: Vec<(u32, u32, u32, u64)>,
-    /// Digest of the view, for version 0.1 alone, should it go on from here.
+    /// The view's digest. Only version 0.1 uses it, if it resumes from this snapshot.
     pub view_digest: u64,
 }
 
 impl Rows {
-    /// What is in force, for [`Self::restore`]. `None` while the local member does not rank: then nothing of it is worth going on with.
+    /// Saves the current table for [`Self::restore`]. Returns `None` if the local member is not ranked, because there
+    /// is nothing to resume.
     ///
-    /// The table before is not in it: a restart within a handover window does not ask its holders.
+    /// Previous tables are not saved, so a member that restarts during a handover does not ask previous holders.
     pub fn snapshot(&self) -> Option<Snapshot> {
         if !self.boots.contains_key(&self.local) {
             return None;
@@ -49,7 +50,8 @@ impl Rows {
         })
     }
 
-    /// Goes on where the planner that made the snapshot has ended, as if it had only been stopped: the next view is a change from there.
+    /// Resumes from a snapshot as if the process had only been paused. The next view is treated as a change from this
+    /// state.
     pub fn restore(&mut self, snapshot: &Snapshot) -> Result<(), RankingError> {
         let ranked: Vec<RankedMember> = snapshot
             .ranked
@@ -65,24 +67,24 @@ impl Rows {
                 id: MemberId(id),
                 address,
                 liveness: if in_view { Liveness::Alive } else { Liveness::Down },
-                // The next view says.
+                // The next view sets this.
                 is_abroad: false,
             })
             .collect();
-        // Nobody has said yet what it runs.
-        self.has_first = true;
+        // The members' versions are unknown until the next view.
+        self.has_legacy = true;
         self.boots = snapshot.ranked.iter().map(|&(id, _, _, boot)| (MemberId(id), boot)).collect();
         self.view_digest = snapshot.view_digest;
         self.current = self.rank(Arc::new(table));
         self.rows = self.current.to_rows(|id| self.slot_of(id));
         self.past = PastTables::default();
         self.pending = None;
-        self.lost = Lost::default();
-        self.met = None;
+        self.lost = LostMembers::default();
+        self.other_side = None;
         Ok(())
     }
 
-    /// Forgets everybody but the local member, as if nothing had been restored.
+    /// Resets to only the local member, as if nothing had been restored.
     pub fn forget(&mut self) -> Result<(), RankingError> {
         self.restore(&Snapshot { members: vec![(self.local.0, self.address, true)], ..Snapshot::default() })
     }

@@ -46,7 +46,7 @@ fn an_acknowledgement_of_an_earlier_version_counts_for_neither_backup() {
 }
 
 #[test]
-fn each_backup_is_told_once() {
+fn each_backup_receives_a_record_once() {
     let frames = |backups| {
         let mut world = World::with_backups(&[1, 2, 3], backups);
         let n = world.flow_of(1, 2);
@@ -59,7 +59,7 @@ fn each_backup_is_told_once() {
 }
 
 #[test]
-fn losing_owner_and_backup_at_once_loses_nothing_with_two_backups_and_something_with_one() {
+fn only_two_backups_survive_losing_owner_and_backup_together() {
     let lost = |backups| {
         let mut world = opened(backups);
         let [owner, backup] = world.holders(0);
@@ -72,7 +72,7 @@ fn losing_owner_and_backup_at_once_loses_nothing_with_two_backups_and_something_
         let left: Vec<(u32, u32)> = world.nodes.keys().map(|&id| (id, 1)).collect();
         world.switch(&left);
         world.exchange();
-        world.close_window();
+        world.end_handover();
         let lost = (0..FLOWS).filter(|&n| world.has(n).is_empty()).count();
         for n in (0..FLOWS).filter(|&n| !world.has(n).is_empty()) {
             assert_eq!(world.has(n), world.sorted_holders(n));
@@ -106,7 +106,7 @@ fn a_flow_is_idle_only_when_neither_backup_has_seen_it() {
 }
 
 #[test]
-fn a_planned_change_protects_with_both_next_backups_before_it_is_in_force() {
+fn planned_change_reaches_both_pending_backups_before_the_switch() {
     let mut world = opened(2);
     world.start(6);
     let members: Vec<(u32, u32)> = (1..=6).map(|id| (id, 1)).collect();
@@ -118,21 +118,21 @@ fn a_planned_change_protects_with_both_next_backups_before_it_is_in_force() {
     }
     world.exchange();
     let frames = world.frames;
-    world.put_in_force(pending);
+    world.activate(pending);
     world.exchange();
     assert_eq!((world.frames, world.unprotected()), (frames, 0));
-    world.close_window();
+    world.end_handover();
     for n in 0..FLOWS {
         assert_eq!(world.has(n), world.sorted_holders(n));
     }
 }
 
 #[test]
-fn a_comparison_protects_once_both_backups_hold_the_same() {
+fn comparison_protects_a_flow_once_both_backups_match() {
     let held_by = |answers: &[u32]| {
         let mut world = World::with_backups(&[1, 2, 3, 4], 2);
         let n = world.flow_of(1, 2);
-        // All hold it, and nobody has acknowledged it.
+        // All holders have the record, and none has acknowledged it.
         let mut of_all = record(n, 1);
         (of_all.created_at, of_all.update) = (7, 3);
         let now = world.now;
@@ -149,23 +149,23 @@ fn a_comparison_protects_once_both_backups_hold_the_same() {
     let world = World::with_backups(&[1, 2, 3, 4], 2);
     let holders = world.sorted_holders(world.flow_of(1, 2));
     let [second] = holders.iter().copied().filter(|&id| id > 2).collect::<Vec<_>>()[..] else { panic!() };
-    let stranger = 7 - second;
-    assert_eq!(held_by(&[2]), (false, 1), "now it is known that somebody may lack it");
+    let non_holder = 7 - second;
+    assert_eq!(held_by(&[2]), (false, 1), "the other backup may lack it");
     assert_eq!(held_by(&[second, second]), (false, 1));
-    assert_eq!(held_by(&[2, stranger]), (false, 1));
+    assert_eq!(held_by(&[2, non_holder]), (false, 1));
     assert_eq!(held_by(&[2, second]), (true, 0));
-    assert_eq!(held_by(&[stranger]), (false, 0), "who holds none of our rows says nothing of them");
+    assert_eq!(held_by(&[non_holder]), (false, 0), "a reply from a non-holder is ignored");
 }
 
 #[test]
-fn what_one_backup_sends_says_nothing_of_the_other() {
+fn record_from_one_backup_does_not_acknowledge_for_the_other() {
     let mut world = World::with_backups(&[1, 2, 3], 2);
     let n = world.flow_of(1, 2);
     let mut kept = record(n, 1);
     (kept.created_at, kept.update) = (7, 3);
     let now = world.now;
     world.node(2).table.flows.insert(key(n), (kept, now));
-    // The owner hears of a flow that it has forgotten; the second backup cannot be reached.
+    // The owner receives a flow that it has lost, while the second backup is unreachable.
     world.disconnect(1, 3);
     world.disconnect(2, 3);
     let offer = TransferPlan { holders: [(MemberId(1), vec![kept])].into(), ..TransferPlan::default() };
@@ -173,7 +173,7 @@ fn what_one_backup_sends_says_nothing_of_the_other() {
     world.exchange();
     let protected = |world: &World| world.record(1, n).unwrap().flags.has(FlowFlags::PROTECTED);
     assert_eq!((world.has(n), protected(&world), world.unprotected()), (vec![1, 2], false, 1));
-    // It is sent once more, and is no news.
+    // The same record arrives again, and is not applied.
     world.send(2, offer);
     world.exchange();
     assert_eq!((protected(&world), world.unprotected()), (false, 1));
@@ -183,7 +183,7 @@ fn what_one_backup_sends_says_nothing_of_the_other() {
 }
 
 #[test]
-fn of_a_flow_that_nobody_has_acknowledged_one_of_two_backups_proves_nothing() {
+fn duplicate_from_a_backup_protects_only_with_a_single_backup() {
     let protected = |backups| {
         let mut world = World::with_backups(&[1, 2, 3], backups);
         let n = world.flow_of(1, 2);
@@ -203,12 +203,12 @@ fn of_a_flow_that_nobody_has_acknowledged_one_of_two_backups_proves_nothing() {
 }
 
 #[test]
-fn who_inherits_a_flow_from_a_lost_owner_counts_on_the_other_backup_once_that_has_answered() {
+fn new_owner_waits_for_the_other_backup_to_acknowledge() {
     let mut world = World::with_backups(&[1, 2, 3, 4], 2);
     let n = (0..1000).find(|&n| world.holders(n) == [1, 2] && world.sorted_holders(n) == [1, 2, 3]).unwrap();
     world.open(n, 1);
     world.exchange();
-    // The owner's last word reaches one of them.
+    // The owner's last update reaches only one backup.
     for other in [1, 2, 4] {
         world.disconnect(other, 3);
     }

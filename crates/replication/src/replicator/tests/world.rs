@@ -1,4 +1,4 @@
-//! Replicators over fake forwarder tables and a network that loses connections.
+//! A test cluster: replicators with fake flow tables, on a network that drops connections.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::num::NonZeroU32;
@@ -10,7 +10,7 @@ use phalanx_flow::{FlowEvent, FlowEventKind, FlowFlags, FlowKey, FlowState, Memb
 use super::super::*;
 use crate::ranking::{Ranking, Survivors};
 use crate::testing::{TestRanking, backend, epoch, key, mix};
-use crate::transfer::{Change, former_entries, plan};
+use crate::transfer::{Change, orphaned_keys, plan};
 
 pub(super) const WALL_MS: u64 = 1_800_000_000_000;
 
@@ -21,7 +21,7 @@ pub(super) struct Table {
     pub(super) cache: BTreeMap<FlowKey, Record>,
     pub(super) capacity: Option<usize>,
     pub(super) unknown_backend: Option<phalanx_flow::BackendId>,
-    /// While set, its member takes nothing from the others.
+    /// While set, nothing is delivered to this member.
     pub(super) stuck: bool,
 }
 
@@ -55,13 +55,13 @@ impl Table {
         }
     }
 
-    /// The table as it is now.
+    /// Borrows the table with its clock set to `now`.
     pub(super) fn at(&mut self, now: Instant) -> At<'_> {
         At { table: self, now }
     }
 }
 
-/// A table at one time.
+/// A table at a fixed time.
 pub(super) struct At<'a> {
     table: &'a mut Table,
     now: Instant,
@@ -126,7 +126,7 @@ pub(super) struct Node {
 pub(super) struct World {
     pub(super) now: Instant,
     pub(super) nodes: BTreeMap<u32, Node>,
-    /// Bytes under way from one to another, for pairs that are connected.
+    /// Bytes in flight between connected members, by sender and receiver.
     wires: BTreeMap<(u32, u32), VecDeque<u8>>,
     pub(super) ranking: Arc<TestRanking>,
     pub(super) caches: BTreeSet<MemberId>,
@@ -141,7 +141,7 @@ pub(super) struct World {
 pub(super) const ROWS: u32 = 32;
 
 impl World {
-    /// `ids` are up, connected and ranked.
+    /// Creates a cluster in which `ids` are running, connected and ranked.
     pub(super) fn new(ids: &[u32]) -> Self {
         Self::with(ids, |_| {})
     }
@@ -150,7 +150,7 @@ impl World {
         Self::ranked_by(ids, TestRanking::new(ids, ROWS), set_up)
     }
 
-    /// Members `ids` with so many backups a row.
+    /// Creates a cluster with `backups` backups per row.
     pub(super) fn with_backups(ids: &[u32], backups: usize) -> Self {
         Self::ranked_by(ids, TestRanking::new(ids, ROWS).with_backups(backups), |_| {})
     }
@@ -229,7 +229,7 @@ impl World {
         }
     }
 
-    /// SIGKILL: it is gone with its table and all that was under way.
+    /// Removes a member as SIGKILL would, with its table and all data in flight.
     pub(super) fn kill(&mut self, id: u32) {
         for other in self.nodes.keys().copied().collect::<Vec<_>>() {
             self.disconnect(id, other);
@@ -266,7 +266,7 @@ impl World {
         self.random = mix(seed);
     }
 
-    /// Lets one node carry out what its replicator asks; whether it asked for anything.
+    /// Collects a node's frames and events. Returns whether it sent a frame.
     fn drive(&mut self, id: u32) -> bool {
         let Some(node) = self.nodes.get_mut(&id) else { return false };
         let mut busy = false;
@@ -283,7 +283,7 @@ impl World {
         busy
     }
 
-    /// Delivers some of the bytes under way, or loses a connection with all of them.
+    /// Delivers some of the bytes in flight. With `loss`, it may also drop a connection and its remaining bytes.
     fn deliver(&mut self) -> bool {
         let now = self.now;
         let mut busy = false;
@@ -309,10 +309,10 @@ impl World {
         busy
     }
 
-    /// Runs without the passing of time until nobody has anything to say.
+    /// Exchanges frames until the network is quiet, without advancing time.
     pub(super) fn exchange(&mut self) {
         for round in 0.. {
-            assert!(round < 100_000, "it never ends");
+            assert!(round < 100_000, "the exchange does not terminate");
             let mut busy = false;
             for id in self.nodes.keys().copied().collect::<Vec<_>>() {
                 busy |= self.drive(id);
@@ -324,7 +324,7 @@ impl World {
         }
     }
 
-    /// Lets time pass, with every timeout on the way.
+    /// Advances time, and handles every timeout on the way.
     pub(super) fn advance(&mut self, by: Duration) {
         let end = self.now + by;
         self.exchange();
@@ -341,7 +341,7 @@ impl World {
             if self.now == end {
                 return;
             }
-            // A timeout that does not move forward would never end.
+            // Guarantee progress if a timeout does not move forward.
             self.now += Duration::from_micros(1);
         }
     }
@@ -355,7 +355,7 @@ impl World {
         [owner, backup].map(|member| member.map_or(0, |member| member.0))
     }
 
-    /// All who should have the flow, in order of their names.
+    /// The holders of flow `n`, sorted by id.
     pub(super) fn sorted_holders(&self, n: u16) -> Vec<u32> {
         let holders = self.ranking.holders(self.ranking.row_of(&key(n), 0));
         let mut holders: Vec<u32> = holders.into_iter().flatten().map(|member| member.0).collect();
@@ -375,7 +375,7 @@ impl World {
         node.replicator.handle_event(now, &mut node.table.at(now), event);
     }
 
-    /// Member 3 tells `owner` what it did for a flow that it did not know, as version 0.1 does.
+    /// Member 3 sends `owner` a hint for an unknown flow, as a legacy member does.
     pub(super) fn hint(&mut self, owner: u32, record: Record) {
         let bytes = codec::encode(&Frame::Batch { seq: 1 << 40, items: vec![Item::Hint { record }] });
         let now = self.now;
@@ -418,14 +418,14 @@ impl World {
         self.node(id).table.flows.get_mut(&key(n)).unwrap().1 = now;
     }
 
-    /// SYN and ACK through the owner.
+    /// Passes a SYN and an ACK through the owner.
     pub(super) fn open(&mut self, n: u16, to: u8) {
         let [owner, _] = self.holders(n);
         self.syn(owner, n, to, false);
         self.change(owner, n, FlowState::Established);
     }
 
-    /// The forwarder of `id` says that its entry is idle.
+    /// The forwarder of `id` reports that its record has expired.
     pub(super) fn expired(&mut self, id: u32, n: u16) {
         let now = self.now;
         let record = self.node(id).table.get(now, &key(n)).unwrap();
@@ -436,7 +436,7 @@ impl World {
         self.nodes.get(&id).and_then(|node| node.table.get(self.now, &key(n)))
     }
 
-    /// Who has the flow in its table.
+    /// The members that have flow `n` in their flow tables.
     pub(super) fn has(&self, n: u16) -> Vec<u32> {
         self.nodes
             .iter()
@@ -449,14 +449,14 @@ impl World {
         self.nodes.values().map(|node| node.replicator.unprotected()).sum()
     }
 
-    /// `id` sends this to others.
+    /// Starts a transfer from member `id`.
     pub(super) fn send(&mut self, id: u32, plan: TransferPlan) {
         let now = self.now;
         let node = self.node(id);
         node.replicator.begin_transfer(now, &mut node.table.at(now), plan);
     }
 
-    /// Every member's daemon learns of a new ranking, with the old one as previous, and begins its transfers.
+    /// Switches every member to a new ranking, with the old one as the previous table, and starts the transfers.
     pub(super) fn switch(&mut self, members: &[(u32, u32)]) {
         let new = Arc::new(self.rank(members));
         let old = std::mem::replace(&mut self.ranking, new);
@@ -479,7 +479,7 @@ impl World {
         }
     }
 
-    /// Every member's daemon learns of a planned change and sends ahead what it moves; nothing is in force.
+    /// Announces a planned change to every member and starts the transfers ahead of it. The current table stays.
     pub(super) fn plan(&mut self, members: &[(u32, u32)]) -> Arc<TestRanking> {
         let pending = Arc::new(self.rank(members));
         let survivors = Survivors::all(self.live());
@@ -502,8 +502,8 @@ impl World {
         pending
     }
 
-    /// The planned change is in force, and nobody sends anything for it.
-    pub(super) fn put_in_force(&mut self, pending: Arc<TestRanking>) {
+    /// Switches to the pending table without any further transfer.
+    pub(super) fn activate(&mut self, pending: Arc<TestRanking>) {
         let old = std::mem::replace(&mut self.ranking, pending);
         let live = self.live();
         for id in self.nodes.keys().copied().collect::<Vec<_>>() {
@@ -512,15 +512,15 @@ impl World {
         }
     }
 
-    /// The handover window closes: former holders drop what they lost.
-    pub(super) fn close_window(&mut self) {
+    /// Ends the handover: previous holders drop the records of rows that they lost.
+    pub(super) fn end_handover(&mut self) {
         let live = self.live();
         for id in self.nodes.keys().copied().collect::<Vec<_>>() {
             let view = self.view(None, &live);
             self.set_view(id, view);
             let table = &mut self.nodes.get_mut(&id).unwrap().table;
             let keys: Vec<_> = table.flows.keys().map(|key| (*key, 0)).collect();
-            for key in former_entries(MemberId(id), &*self.ranking, keys) {
+            for key in orphaned_keys(MemberId(id), &*self.ranking, keys) {
                 table.flows.remove(&key);
             }
         }

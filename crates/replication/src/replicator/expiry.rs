@@ -1,11 +1,11 @@
-//! How flows end: by the owner's word, when no holder has seen them.
+//! Flow expiry: the owner announces a flow's end when no holder has seen a packet of it.
 
 use std::time::{Duration, Instant};
 
 use phalanx_flow::{FlowKey, FlowState, MemberId, Record};
 
-use super::ended::SEEN_SLACK;
 use super::idle::{BACKUP_WAIT, OWNER_WAIT};
+use super::tombstones::SEEN_SLACK;
 use super::{Flows, Item, Replicator, aged};
 
 /// [`SEEN_SLACK`] in milliseconds.
@@ -14,27 +14,29 @@ pub(super) const IDLE_SLACK_MS: u32 = SEEN_SLACK.as_millis() as u32;
 impl Replicator {
     pub(super) fn expire(&mut self, flows: &mut dyn Flows, record: Record, at_once: bool) {
         match record.state {
-            // Half-open entries are many and worth little, and a reset flow has its answer: both go without asking.
+            // Half-open records are numerous and of little value, and a reset is final. Remove both without an idle
+            // query.
             FlowState::HalfOpen | FlowState::Reset => {
                 let announce = self.is_own(&record.key, record.created_at)
-                    && (at_once || self.is_worth_telling(&record));
+                    && (at_once || self.needs_replication(&record));
                 self.remove(flows, &record, self.now, announce);
             }
             FlowState::Established | FlowState::Closing => {
                 if self.idle.insert(self.now, record) {
-                    self.ask_again(flows, &record.key);
+                    self.query_idle(flows, &record.key);
                 }
             }
         }
     }
 
-    /// Asks who else holds the waiting flow, or ends the waiting.
-    pub(super) fn ask_again(&mut self, flows: &mut dyn Flows, key: &FlowKey) {
+    /// Sends the next idle query for a waiting flow, or removes the flow if no holder is left to ask or the wait has
+    /// timed out.
+    pub(super) fn query_idle(&mut self, flows: &mut dyn Flows, key: &FlowKey) {
         let Some(waiting) = self.idle.get(key).cloned() else { return };
         let own = self.is_own(key, waiting.record.created_at);
         let waited = self.now.saturating_duration_since(waiting.since);
         let holders = self.holders(key, waiting.record.created_at);
-        // An owner asks its backups, one after the other, and a backup the owner.
+        // An owner asks its backups in turn. A backup asks the owner.
         let asked = if own { &holders[1..] } else { &holders[..1] };
         let other = asked.iter().copied().flatten().find(|member| {
             *member != self.config.local
@@ -43,7 +45,7 @@ impl Replicator {
                 && !waiting.idle_at.contains(member)
         });
         match other {
-            // Nobody else can have seen it, or nobody has.
+            // There is no other holder, or none has seen a packet.
             None => {
                 self.idle.remove(key);
                 self.remove(flows, &waiting.record, waiting.since, own);
@@ -78,12 +80,12 @@ impl Replicator {
                 self.idle.remove(key);
                 flows.touch(key, theirs);
             }
-            // The owner has it and will end it; it is asked again meanwhile, in case a packet passes there.
+            // The owner has the record and will announce its end. Keep querying, in case it sees a packet.
             Some(_) if !self.is_own(key, created_at) => {}
             // Another backup may have seen it.
             _ if self.is_own(key, created_at) => {
-                self.idle.is_idle_at(key, from);
-                self.ask_again(flows, key);
+                self.idle.note_idle_at(key, from);
+                self.query_idle(flows, key);
             }
             _ => {
                 self.idle.remove(key);
@@ -92,18 +94,18 @@ impl Replicator {
         }
     }
 
-    /// When a packet was seen, if that was `idle_ms` before `at`.
+    /// The time of the last packet, given the idle time `idle_ms` at `at`.
     pub(super) fn seen(&self, idle_ms: u32, at: Instant) -> Instant {
         at.checked_sub(Duration::from_millis(idle_ms.into())).unwrap_or(self.started)
     }
 
-    /// Removes an entry here that was idle at `at`, unless it lives or is of another life by now.
+    /// Removes a record that was idle at `at`, unless it has seen a packet or its tuple was reused since.
     fn remove(&mut self, flows: &mut dyn Flows, record: &Record, at: Instant, announce: bool) {
         let (key, created_at) = (record.key, record.created_at);
         if !flows.remove(&key, created_at, record.idle_ms) {
             return;
         }
-        // Whichever record was counted: of datagrams an earlier one may have taken its place.
+        // Remove it whatever its version: for UDP, an earlier record may have replaced the counted one.
         self.unprotected.remove(&key);
         if announce {
             self.announce_end(key, created_at, self.seen(record.idle_ms, at));
@@ -111,7 +113,7 @@ impl Replicator {
     }
 
     fn announce_end(&mut self, key: FlowKey, created_at: u64, seen: Instant) {
-        let (holders, caches) = self.audience(&key, created_at);
+        let (holders, caches) = self.recipients(&key, created_at);
         self.note_end(&key, created_at, seen);
         for to in holders {
             self.push_end(to, key, created_at, seen, false);
@@ -121,7 +123,7 @@ impl Replicator {
         }
     }
 
-    /// Tells `to` that a flow of which a packet was last seen at `seen` has ended.
+    /// Notifies `to` of the end of a flow whose last packet was at `seen`.
     pub(super) fn push_end(
         &mut self,
         to: MemberId,
@@ -133,10 +135,11 @@ impl Replicator {
         self.push(to, Item::End { key, created_at, idle_ms: aged(0, seen, self.now), cache });
     }
 
-    /// The flow has ended, whoever said so: nothing older is to be told or taken any more, unless a packet was seen since.
+    /// Adds a tombstone and drops all pending work for the flow. Its records are no longer sent or accepted, unless
+    /// they have seen a later packet.
     pub(super) fn note_end(&mut self, key: &FlowKey, created_at: u64, seen: Instant) {
         self.ended.insert(self.now, *key, created_at, seen);
-        self.idle.remove_life(key, created_at);
+        self.idle.remove_up_to(key, created_at);
         self.forget_unprotected(key, created_at);
         for peer in self.peers.values_mut() {
             peer.outbox.forget(key, created_at);

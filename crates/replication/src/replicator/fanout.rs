@@ -1,30 +1,30 @@
-//! Who is told of a flow, and whether it is worth telling.
+//! Decides which flows are replicated, and to which members.
 
 use phalanx_flow::{FlowFlags, FlowKey, FlowState, MemberId, Record};
 
 use super::{Event, Item, Peer, Policy, Replicator};
 use crate::ranking::holders_of;
 
-/// No flow's key. A touch of it tells the time, and means nothing to earlier releases.
-pub(super) const TIME: FlowKey = FlowKey { family: 6, ..FlowKey::NONE };
+/// A key that no flow has. A touch with this key carries the sender's clock, and earlier releases ignore it.
+pub(super) const CLOCK_KEY: FlowKey = FlowKey { family: 6, ..FlowKey::NONE };
 
 impl Replicator {
-    /// Tells a peer that has just connected which `created_at` a connection would get here. Its clock may be behind, and its first SYN may be of a
-    /// tuple whose last record it does not meet.
+    /// Sends a newly connected peer the creation time that a connection would get here. The peer's clock may be behind,
+    /// and its first SYN may reuse a tuple whose last record it does not see.
     pub fn tell_time(&mut self, to: MemberId, created_at: u64) {
         if self.is_enabled()
             && let Some(peer) = self.peers.get_mut(&to)
         {
-            peer.asks.push_back(Item::Touch { key: TIME, created_at, idle_ms: 0 });
+            peer.best_effort.push_back(Item::Touch { key: CLOCK_KEY, created_at, idle_ms: 0 });
         }
     }
 
-    /// Tells all who should know of the flow, and counts it as unprotected if it is ours.
+    /// Sends the record to all its recipients, and counts the flow as unprotected if we own it.
     pub(super) fn replicate(&mut self, record: Record) {
-        if !self.may_tell(&record) {
+        if !self.passes_rate_limit(&record) {
             return;
         }
-        let (holders, caches) = self.audience(&record.key, record.created_at);
+        let (holders, caches) = self.recipients(&record.key, record.created_at);
         if self.is_own(&record.key, record.created_at) {
             let missing = self.backups_of_own(&record.key, record.created_at);
             self.note_unprotected(record.key, (record.created_at, record.update), missing);
@@ -39,12 +39,13 @@ impl Replicator {
         }
     }
 
-    /// Rule 9: all who are not told of this connection forget the tuple's earlier ones. Nobody remembers who has learned them.
-    pub(super) fn unteach(&mut self, record: &Record) {
-        if !self.may_tell(record) {
+    /// Rule 9: invalidates the tuple's earlier connections on all members that do not receive this record. No member
+    /// tracks which caches have them.
+    pub(super) fn invalidate_reused_tuple(&mut self, record: &Record) {
+        if !self.passes_rate_limit(record) {
             return;
         }
-        let (holders, caches) = self.audience(&record.key, record.created_at);
+        let (holders, caches) = self.recipients(&record.key, record.created_at);
         let live = self.view.iter().flat_map(|view| view.live.iter().copied());
         let others: Vec<MemberId> = live.filter(|to| !holders.contains(to) && !caches.contains(to)).collect();
         for to in others {
@@ -52,8 +53,9 @@ impl Replicator {
         }
     }
 
-    /// The other holders of a flow under the table in force, the pending one and the earlier ones, and the other members with a cache: all who are told of the flow.
-    pub(super) fn audience(&self, key: &FlowKey, created_at: u64) -> (Vec<MemberId>, Vec<MemberId>) {
+    /// The recipients of a flow's records: its other holders in the current, pending and previous tables, and the other
+    /// members with `cache = "all"`.
+    pub(super) fn recipients(&self, key: &FlowKey, created_at: u64) -> (Vec<MemberId>, Vec<MemberId>) {
         let Some(view) = &self.view else { return Default::default() };
         let reachable = |member: &MemberId| *member != self.config.local && view.live.contains(member);
         let mut holders: Vec<MemberId> = Vec::with_capacity(4);
@@ -73,8 +75,8 @@ impl Replicator {
         (holders, caches)
     }
 
-    /// Tells the owner, under every table, that a packet was seen; and its backups, while it is suspected and may hear nothing of us, or of
-    /// a flow that has ended.
+    /// Reports a packet to the flow's owner in every table. The backups get the report too if the flow has ended, or if
+    /// the owner is suspected and so may not receive it.
     pub(super) fn touch(&mut self, record: &Record) {
         let Some(view) = &self.view else { return };
         let mut holders: Vec<MemberId> = Vec::with_capacity(4);
@@ -94,15 +96,15 @@ impl Replicator {
         }
     }
 
-    /// Queues an item for a peer that lives; without replication, nowhere.
+    /// Queues an item for a live peer. Does nothing if replication is disabled.
     pub(super) fn push(&mut self, to: MemberId, item: Item) {
         if to == self.config.local || !self.is_enabled() || !self.is_live(to) {
             return;
         }
         let peer = self.peers.entry(to).or_insert_with(Peer::new);
-        if matches!(item, Item::IdleQuery { .. } | Item::IdleReply { .. } | Item::Lesson { .. }) {
+        if matches!(item, Item::IdleQuery { .. } | Item::IdleReply { .. } | Item::CacheFill { .. }) {
             if peer.connected {
-                peer.asks.push_back(item);
+                peer.best_effort.push_back(item);
             }
             return;
         }
@@ -114,9 +116,10 @@ impl Replicator {
         }
     }
 
-    /// Whether others need to know the flow: not while it is half-open and agrees with the consistent table, unless the policy says
-    /// so, and not when it was reset in that state (a SYN flood from addresses that answer with RST is a flood all the same).
-    pub(super) fn is_worth_telling(&self, record: &Record) -> bool {
+    /// Whether the flow needs to be replicated. A half-open flow does not, unless it is flagged as recovered or
+    /// deviating, or the policy is [`Policy::Syn`]. Nor does one that was reset while half-open, because the spoofed
+    /// addresses of a SYN flood may answer with RSTs.
+    pub(super) fn needs_replication(&self, record: &Record) -> bool {
         if self.view.as_ref().is_some_and(|view| view.policy == Policy::Syn)
             || record.flags.has(FlowFlags::DEVIATES)
             || record.flags.has(FlowFlags::RECOVERED)
@@ -131,10 +134,11 @@ impl Replicator {
         }
     }
 
-    /// Whether others are told of the flow now: of one that only had its first packet not while there are too many of them.
-    pub(super) fn may_tell(&mut self, record: &Record) -> bool {
-        let tells = record.state != FlowState::HalfOpen || self.first_packets.admit(self.now);
-        self.counters.put_off += u64::from(!tells);
-        tells
+    /// Applies the rate limit for flows that have had only their first packet. Returns whether to replicate the record
+    /// now.
+    pub(super) fn passes_rate_limit(&mut self, record: &Record) -> bool {
+        let allowed = record.state != FlowState::HalfOpen || self.first_packets.admit(self.now);
+        self.counters.rate_limited += u64::from(!allowed);
+        allowed
     }
 }

@@ -1,10 +1,10 @@
-//! A tuple that is used again by way of another site. Each site has one member, and that of site 1 is the best of all.
+//! Tuples that are reused through another site. Each site has one member, and site 1 has the global owner.
 
 use super::world::WALL_MS;
 use super::*;
 use crate::testing::{TestRanking, record};
 
-/// Of a connection that began at this site, in this millisecond.
+/// The record of a connection that began at `site`, `at_ms` after the start.
 fn began(site: u64, at_ms: u64, state: FlowState) -> Record {
     Record {
         created_at: (WALL_MS + at_ms) << phalanx_flow::TIMESTAMP_MS_BITS | site,
@@ -13,13 +13,13 @@ fn began(site: u64, at_ms: u64, state: FlowState) -> Record {
     }
 }
 
-/// Whether the owner of `earlier`, at site 3, still has it when site 2 has told of `later`.
-fn is_kept(earlier: Record, silence: Duration, later: Record, caches: &[u32]) -> bool {
-    let ranking = TestRanking::by_hand(&[[1, 2], [1, 2], [2, 1], [3, 1]]).by_site();
+/// Whether the owner of `earlier`, at site 3, still has it after site 2 has replicated `later`.
+fn is_kept(earlier: Record, idle_time: Duration, later: Record, caches: &[u32]) -> bool {
+    let ranking = TestRanking::explicit(&[[1, 2], [1, 2], [2, 1], [3, 1]]).by_site();
     let caches = caches.iter().copied().map(MemberId).collect();
     let mut world = World::ranked_by(&[1, 2, 3], ranking, |world| world.caches = caches);
     for (owner, record) in [(3, earlier), (2, later)] {
-        world.advance(silence);
+        world.advance(idle_time);
         let now = world.now;
         world.node(owner).table.flows.insert(record.key, (record, now));
         world.event(owner, FlowEventKind::Changed, true, record);
@@ -29,7 +29,7 @@ fn is_kept(earlier: Record, silence: Duration, later: Record, caches: &[u32]) ->
 }
 
 #[test]
-fn the_holders_of_the_connection_before_forget_it() {
+fn holders_of_the_previous_connection_remove_it() {
     let later = began(2, 100, FlowState::Established);
     for caches in [&[][..], &[3]] {
         assert!(!is_kept(began(3, 0, FlowState::Closing), Duration::ZERO, later, caches));
@@ -41,7 +41,7 @@ fn the_holders_of_the_connection_before_forget_it() {
 }
 
 #[test]
-fn a_connection_stays_that_is_in_use_or_of_which_the_later_record_is_a_guess() {
+fn previous_connection_stays_if_fresh_or_if_the_later_record_is_a_guess() {
     let (earlier, later) = (began(3, 0, FlowState::Established), began(2, 100, FlowState::Established));
     let guess = Record { flags: FlowFlags(FlowFlags::RECOVERED), ..later };
     for caches in [&[][..], &[3]] {

@@ -1,17 +1,18 @@
-//! Tuples that are used again by way of another site (rule 9 of docs/design/decision.md).
+//! Tuples that are reused through another site (rule 9 in docs/design/decision.md).
 //!
-//! The next connection has other holders than the one before, and only the best member of all is among both. If that one is lost, the others
-//! would go by the record of before. So whoever meets the two has them forget it.
+//! The new connection has other holders than the previous one, and only the global owner holds both. If it were lost,
+//! the others would forward by the previous record. So any member that sees both records invalidates the previous one
+//! on them.
 
+use phalanx_flow::cache_fill::FRESH_MS;
 use phalanx_flow::key::TCP;
-use phalanx_flow::learn::FRESH_MS;
 use phalanx_flow::{FlowFlags, FlowKey, Record};
 
 use super::{Flows, Replicator};
 
 impl Replicator {
-    /// These records are about to meet those of the flow table.
-    pub(super) fn note_moved(&mut self, flows: &dyn Flows, records: &[Record]) {
+    /// Detects reused tuples among records that are about to be stored in the flow table.
+    pub(super) fn detect_reused_tuples(&mut self, flows: &dyn Flows, records: &[Record]) {
         if !self.is_by_site() {
             return;
         }
@@ -22,14 +23,19 @@ impl Replicator {
             if !later.flags.has(FlowFlags::RECOVERED)
                 && self.row_of(&earlier.key, earlier.created_at) != self.row_of(&later.key, later.created_at)
             {
-                self.unteach(later);
+                self.invalidate_reused_tuple(later);
             }
         }
     }
 
-    /// A SYN has begun a connection at `created_at`: an earlier one is over, whoever holds it. One that is in use stays, since it may be the
-    /// same, whose SYN was sent twice.
-    pub(super) fn forget_earlier(&mut self, flows: &mut dyn Flows, key: &FlowKey, created_at: u64) {
+    /// Removes the tuple's earlier connection, because a SYN has opened a new one at `created_at`. A fresh live record
+    /// stays: it may be the same connection, whose SYN was retransmitted.
+    pub(super) fn remove_earlier_connection(
+        &mut self,
+        flows: &mut dyn Flows,
+        key: &FlowKey,
+        created_at: u64,
+    ) {
         if !self.is_by_site() || key.protocol != TCP {
             return;
         }

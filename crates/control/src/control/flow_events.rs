@@ -1,4 +1,4 @@
-//! What others are told of flows, and what follows from what they say.
+//! Passes the forwarder's events to the replicator, and handles the replicator's events.
 
 use std::time::Instant;
 
@@ -7,64 +7,65 @@ use phalanx_forwarder::RowSet;
 use phalanx_membership::MemberView;
 use phalanx_replication::{Event as ReplicationEvent, TransferPlan, plan_refill};
 
-use super::{COUNTERS_EVERY, Control, EVENTS_AT_ONCE, Event, TELL_AGAIN_EVERY, TOLD_AGAIN_AT_ONCE};
+use super::{COUNTERS_EVERY, Control, EVENT_BATCH, Event, RETRANSMIT_BATCH, RETRANSMIT_EVERY};
 
 impl Control {
     pub(super) fn take_events(&mut self, now: Instant) {
         let mut events = Vec::new();
-        self.forwarder.poll_events(&mut events, EVENTS_AT_ONCE);
+        self.forwarder.poll_events(&mut events, EVENT_BATCH);
         if self.resumed.is_some() {
-            // Before the first view nobody can be asked whether a flow lives. It expires again.
+            // Before the first view there is no peer to send an idle query to. The flow will expire again.
             events.retain(|event| event.kind != FlowEventKind::Expired);
         }
         if !events.is_empty() {
             self.busy = Some(now);
         }
         for event in events {
-            // What we begin in a suspected owner's place is its holders' to keep.
+            // A flow that we record in place of a suspected owner is an orphan here: its holders keep it.
             if matches!(event.kind, FlowEventKind::New | FlowEventKind::Moved)
                 && event.record.flags.has(FlowFlags::STALE)
                 && !self.is_ours(&event.record)
             {
-                self.aftermath.note_strangers(now);
+                self.handover.defer_orphan_sweep(now);
             }
-            self.tell(now, event);
+            self.handle_flow_event(now, event);
         }
     }
 
-    /// The others hear what has happened to a flow, if it concerns them.
-    pub(super) fn tell(&mut self, now: Instant, event: FlowEvent) {
+    /// Passes a flow event to the replicator, which notifies the members concerned.
+    pub(super) fn handle_flow_event(&mut self, now: Instant, event: FlowEvent) {
         let (replicator, mut flows) = self.with_flows(now);
         replicator.handle_event(now, &mut flows, event);
     }
 
-    /// Sends records to who should have them.
+    /// Starts a transfer.
     pub(super) fn send(&mut self, now: Instant, transfer: TransferPlan) {
         let (replicator, mut flows) = self.with_flows(now);
         replicator.begin_transfer(now, &mut flows, transfer);
         self.transferring = true;
     }
 
-    /// Looks for what events would have said, if their queue overflowed; and whether packets come, if many members were lost.
-    pub(super) fn look_at_counters_if_due(&mut self, now: Instant) {
-        if !self.look_at_counters.is_due(now, COUNTERS_EVERY) {
+    /// Reads the forwarder's counters. Updates the partition guard from the packet counts, and scans the flow table if
+    /// events were lost.
+    pub(super) fn read_counters_if_due(&mut self, now: Instant) {
+        if !self.counters_timer.is_due(now, COUNTERS_EVERY) {
             return;
         }
         let counters = self.forwarder.counters();
-        let doubted = self.traffic.look(now, &counters);
-        if self.planner.rows.doubt_lost(doubted) {
-            self.events.push_back(Event::Doubting(doubted));
+        let suspected = self.traffic.sample(now, &counters);
+        if self.planner.rows.suspect_lost(suspected) {
+            self.events.push_back(Event::Doubting(suspected));
             self.install();
         }
         if counters.events_lost > self.events_lost {
             self.events_lost = counters.events_lost;
-            self.find_missed(now);
-            self.follow_up(now);
+            self.replay_unprotected(now);
+            self.drain_replicator_events(now);
         }
     }
 
-    /// Events are missing: whatever is not protected is looked at as if it had just changed.
-    pub(super) fn find_missed(&mut self, now: Instant) {
+    /// Recovers from lost events by replaying an event for every unprotected record.
+    pub(super) fn replay_unprotected(&mut self, now: Instant) {
         let mut missed = Vec::new();
         self.forwarder.visit(&RowSet::All, &mut |record| {
             if !record.flags.has(FlowFlags::PROTECTED) {
@@ -75,22 +76,22 @@ impl Control {
         for record in missed {
             let is_new = record.state == FlowState::HalfOpen;
             let kind = if is_new { FlowEventKind::New } else { FlowEventKind::Changed };
-            self.tell(now, FlowEvent::new(kind, record));
+            self.handle_flow_event(now, FlowEvent::new(kind, record));
         }
     }
 
-    /// The forwarder has seen packets while it had no daemon, and nobody was told: tells the owners, once there are any. Whose row has never
-    /// changed hands hears of it in no other way, and would take its flow for idle.
-    pub(super) fn tell_seen_if_due(&mut self, now: Instant) {
+    /// Reports the packets that the forwarder saw without a daemon, once other members are active. An owner whose row
+    /// has not moved has no other source for them, and would expire the flow as idle.
+    pub(super) fn report_seen_if_due(&mut self, now: Instant) {
         let local = self.settings.local;
         let is_back = self.view.get(local).is_some_and(MemberView::is_in_force);
         let others = self.view.members.iter().any(|member| member.is_in_force() && member.id != local);
-        if !self.to_tell_seen || !is_back || !others {
+        if !self.has_unreported_packets || !is_back || !others {
             return;
         }
-        self.to_tell_seen = false;
-        // Who was looked for what had changed when nobody else was in the view told nobody.
-        self.find_missed(now);
+        self.has_unreported_packets = false;
+        // The first scan had no recipients if no other member was in the view then.
+        self.replay_unprotected(now);
         let mut seen = Vec::new();
         self.forwarder.visit(&RowSet::All, &mut |record| {
             if record.created_at != 0 && matches!(record.state, FlowState::Established | FlowState::Closing) {
@@ -101,22 +102,22 @@ impl Control {
             seen.extend(self.forwarder.cached());
         }
         for record in seen {
-            self.tell(now, FlowEvent::new(FlowEventKind::Touched, record));
+            self.handle_flow_event(now, FlowEvent::new(FlowEventKind::Touched, record));
         }
     }
 
-    /// Tells of flows again that are unprotected though nothing is on its way.
-    pub(super) fn tell_again_if_due(&mut self, now: Instant) {
-        if !self.tell_again.is_due(now, TELL_AGAIN_EVERY) {
+    /// Retransmits unprotected flows that have nothing in flight.
+    pub(super) fn retransmit_if_due(&mut self, now: Instant) {
+        if !self.retransmit_timer.is_due(now, RETRANSMIT_EVERY) {
             return;
         }
         let (replicator, flows) = self.with_flows(now);
-        replicator.tell_stalled(&flows, TOLD_AGAIN_AT_ONCE);
-        self.follow_up(now);
+        replicator.retransmit_stalled(&flows, RETRANSMIT_BATCH);
+        self.drain_replicator_events(now);
     }
 
-    /// Does what follows from what the replicator has heard.
-    pub(super) fn follow_up(&mut self, now: Instant) {
+    /// Handles all pending events of the replicator.
+    pub(super) fn drain_replicator_events(&mut self, now: Instant) {
         while let Some(event) = self.replicator.poll_event() {
             self.handle_replication(event, now);
         }
@@ -133,7 +134,7 @@ impl Control {
             ReplicationEvent::Overflow { peer } => {
                 let mut records = Vec::new();
                 self.forwarder.visit(&RowSet::All, &mut |record| records.push(*record));
-                // Also what it is to hold once a planned change is in force.
+                // Include the records that the peer holds in the pending table.
                 let tables: Vec<_> =
                     [self.planner.rows.current()].into_iter().chain(self.planner.rows.pending()).collect();
                 let mut records_sent = 0;

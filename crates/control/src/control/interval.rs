@@ -1,13 +1,13 @@
-//! What is done now and then.
+//! A timer for periodic work.
 
 use std::time::{Duration, Instant};
 
-/// When something was last done.
+/// The time when the timer last fired.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Every(Option<Instant>);
+pub(super) struct Interval(Option<Instant>);
 
-impl Every {
-    /// Whether a `period` has passed since this last said so. At first it has.
+impl Interval {
+    /// Fires on the first call, and then whenever `period` has passed since it last fired.
     pub(super) fn is_due(&mut self, now: Instant, period: Duration) -> bool {
         let is_due = self.0.is_none_or(|last| now.saturating_duration_since(last) >= period);
         if is_due {

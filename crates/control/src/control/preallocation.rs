@@ -1,4 +1,4 @@
-//! Room in the flow table for what the others will send: memory that the kernel clears before it gives it, while records would wait for it.
+//! Preallocates flow table memory for expected transfers, so that records do not wait while the kernel zeroes pages.
 
 use phalanx_flow::MemberId;
 use phalanx_membership::MemberState;
@@ -6,40 +6,42 @@ use phalanx_replication::Ranking;
 
 use super::{Control, Event};
 
-/// How far a joiner is with its room. It asks to join when it is made, so that nobody's change waits for it.
+/// A joining member's progress in preallocating. It requests to join only afterwards, so that no change waits for it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) enum RoomToJoin {
-    /// Nobody was met.
+pub(super) enum Preallocation {
+    /// No other member is known yet.
     #[default]
     None,
-    /// It is being made, since the others said that they hold so many flows.
+    /// Preallocation is in progress, based on this number of records at the other members.
     For(u64),
-    /// It was made, or is made with the change.
+    /// Preallocation is done, or happens with the change.
     Made,
 }
 
 impl Control {
-    /// What others will send us when `new` follows `old`, by what they say that they have.
+    /// Preallocates for the change from `old` to `new`, based on the flow counts that the other members gossip.
     pub(super) fn make_room(&self, old: &dyn Ranking, new: &dyn Ranking) {
         self.forwarder.make_room(expected_records(self.settings.local, old, new, self.held_by_others()));
     }
 
-    /// The flows that the other members hold, those counted twice that two of them hold.
+    /// The number of records at the other members. A flow with two holders counts twice.
     fn held_by_others(&self) -> u64 {
         let others = self.view.members.iter().filter(|member| member.id != self.settings.local);
         others.map(|member| member.metadata.flows).sum()
     }
 
-    /// A joiner makes room when it has met the others.
-    pub(super) fn make_room_to_join(&mut self) {
+    /// Starts the preallocation once this joining member has found the others.
+    pub(super) fn preallocate_to_join(&mut self) {
         let own = self.view.get(self.settings.local);
-        if self.room == RoomToJoin::Made || !own.is_some_and(|own| own.state == MemberState::Joining) {
+        if self.preallocation == Preallocation::Made
+            || !own.is_some_and(|own| own.state == MemberState::Joining)
+        {
             return;
         }
         let held = self.held_by_others();
         let met = self.view.ranked().chain(self.view.leaving()).next().is_some();
-        if met && self.room != RoomToJoin::For(held) {
-            self.room = RoomToJoin::For(held);
+        if met && self.preallocation != Preallocation::For(held) {
+            self.preallocation = Preallocation::For(held);
             match self.planner.rows.joined(&self.view) {
                 Ok(joined) => self.make_room(&*self.planner.rows.current(), &*joined),
                 Err(error) => self.events.push_back(Event::Unranked(error)),
@@ -47,16 +49,16 @@ impl Control {
         }
     }
 
-    pub(super) fn say_if_room_is_made(&mut self) {
-        if matches!(self.room, RoomToJoin::For(_)) && self.forwarder.has_room() {
-            self.room = RoomToJoin::Made;
+    pub(super) fn report_if_preallocated(&mut self) {
+        if matches!(self.preallocation, Preallocation::For(_)) && self.forwarder.has_room() {
+            self.preallocation = Preallocation::Made;
             self.events.push_back(Event::RoomMade);
         }
     }
 }
 
-/// How many records `local` will be sent when `new` follows `old`, if the other members hold so many: each row has as many flows as any
-/// other, and each flow is held as often as its row has holders.
+/// Estimates the number of records that `local` receives in the change from `old` to `new`, if the other members have
+/// `held` records. It assumes that flows are spread evenly over the rows, and that every holder has each record.
 pub(super) fn expected_records(local: MemberId, old: &dyn Ranking, new: &dyn Ranking, held: u64) -> usize {
     let (mut copies, mut gained) = (0_u64, 0_u64);
     for row in 0..new.row_count() {

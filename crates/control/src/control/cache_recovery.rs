@@ -1,44 +1,45 @@
-//! What a cache has to offer when members are lost (claim 20, \[750\]).
+//! Recovery of flows from the cache when members are lost (claim 20, \[750\]).
 //!
-//! Owner and backup that are lost in one moment are confirmed down one after the other, and what the first owned may be flushed from the
-//! cache by then: what stood in it is kept for a while, and offered again when the next one is confirmed, by the table that counted before the
-//! first.
+//! An owner and a backup that fail together are confirmed down one after the other, and the first one's flows may be
+//! flushed from the cache in between. A snapshot of the cache is therefore kept for a while. At the next confirmation
+//! it is offered again, by the table from before the first loss.
 
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use phalanx_flow::learn::FRESH_MS;
+use phalanx_flow::cache_fill::FRESH_MS;
 use phalanx_flow::{FlowKey, Record};
 use phalanx_replication::{
     Change, Flows as _, Ranking as _, aged, cache_entries_of_departed, plan_cache_offers,
 };
 
 use super::Control;
-use super::former::is_doubted;
+use super::stale::is_suspected;
 use crate::planner::TableRanking;
 
-/// Members that are lost in one moment are confirmed down within this of each other: some probe rounds, also under load. Far shorter than
-/// an end is remembered (120 s), so that nothing is offered that has ended.
-const KEPT_FOR: Duration = Duration::from_secs(10);
+/// Members that fail together are confirmed down within this time: a few probe rounds, even under load. It is far
+/// shorter than a tombstone's lifetime (120 s), so no ended flow is restored.
+const SNAPSHOT_LIFETIME: Duration = Duration::from_secs(10);
 
-/// What stood in the cache when somebody was lost.
-pub(super) struct Kept {
-    /// When somebody was last lost: the time of the idle times.
+/// The cache's content when a member was lost.
+pub(super) struct CacheSnapshot {
+    /// The time of the latest loss. The records' idle times are as of this time.
     at: Instant,
-    /// The table that was in force before.
+    /// The table from before the first loss.
     base: Arc<TableRanking>,
     records: HashMap<FlowKey, Record>,
 }
 
-fn is_silent(record: &Record) -> bool {
+fn is_idle(record: &Record) -> bool {
     u64::from(record.idle_ms) >= FRESH_MS
 }
 
 impl Control {
-    /// Members are gone: offers what the cache has of flows all of whose holders are, and flushes what the departed owned.
+    /// Handles departed members: sends cached flows that lost all their holders to the new holders, and flushes the
+    /// flows that the departed members owned.
     pub(super) fn offer_cached(&mut self, now: Instant, old: &Arc<TableRanking>, change: &Change<'_>) {
-        let mut kept = self.kept_cached.take().unwrap_or_else(|| Kept {
+        let mut kept = self.cache_snapshot.take().unwrap_or_else(|| CacheSnapshot {
             at: now,
             base: Arc::clone(old),
             records: HashMap::new(),
@@ -48,16 +49,16 @@ impl Control {
         }
         kept.at = now;
         let cached = self.flush_departed(change, &kept.base);
-        // Nobody tells a cache that a tuple is used again: where a connection has ended there, whoever recovers the next one knows
-        // better. What was only learned may have ended unheard if it was silent.
-        let counts = |record: &Record| record.state.is_live() && (self.settings.cache || !is_silent(record));
+        // A cache is not notified of a reused tuple, so an ended record must not override a recovered one of the next
+        // connection. An idle record from a cache fill may have ended unnoticed.
+        let counts = |record: &Record| record.state.is_live() && (self.settings.cache || !is_idle(record));
         kept.records.extend(cached.into_iter().map(|record| (record.key, record)));
         kept.records.retain(|_, record| counts(record));
         let change = Change { old: &*kept.base, ..*change };
         let mut records: Vec<Record> = kept.records.values().copied().collect();
         records.sort_by_key(|record| record.key);
         let offers = plan_cache_offers(&change, records.iter().copied());
-        // What is ours from now on nobody else need send us.
+        // Store the records that we hold from now on directly.
         let is_ours = |record: &Record| {
             let row = change.new.row_of(&record.key, record.created_at);
             change.sender(row).is_none() && change.receivers(row).any(|member| member == change.local)
@@ -66,18 +67,20 @@ impl Control {
         let (_, mut flows) = self.with_flows(now);
         flows.upsert(&records);
         self.send(now, offers);
-        self.kept_cached = Some(kept);
+        self.cache_snapshot = Some(kept);
     }
 
-    /// Flushes what the departed owned from the cache, where `flush_on_leave` is set, and returns all that stood in it. What packets go by
-    /// stays (rule 1), and what nobody would send again: the others own it, or no holder by `base` is heard.
+    /// Returns the cache's content, and with `flush_on_leave` flushes the flows that departed members owned. Fresh
+    /// entries stay (rule 1). So do entries that no member would send again: those of other owners, and those without a
+    /// reachable holder in `base`.
     fn flush_departed(&self, change: &Change<'_>, base: &TableRanking) -> Vec<Record> {
         let cached = self.forwarder.cached();
         if self.settings.flush_on_leave && self.settings.cache {
-            let is_heard = |id| change.survivors.keeps_state(id) && !self.view.get(id).is_none_or(is_doubted);
+            let is_reachable =
+                |id| change.survivors.keeps_state(id) && !self.view.get(id).is_none_or(is_suspected);
             let is_spare = |record: &Record| {
                 let holders = base.holders(base.row_of(&record.key, record.created_at));
-                is_silent(record) && holders.into_iter().flatten().any(is_heard)
+                is_idle(record) && holders.into_iter().flatten().any(is_reachable)
             };
             let spare = cached.iter().copied().filter(is_spare);
             let departed: Vec<FlowKey> = cache_entries_of_departed(change, spare).collect();
@@ -86,8 +89,8 @@ impl Control {
         cached
     }
 
-    /// Lets go of what is kept.
+    /// Drops the cache snapshot once it has expired.
     pub(super) fn forget_cached_if_due(&mut self, now: Instant) {
-        self.kept_cached.take_if(|kept| now.saturating_duration_since(kept.at) >= KEPT_FOR);
+        self.cache_snapshot.take_if(|kept| now.saturating_duration_since(kept.at) >= SNAPSHOT_LIFETIME);
     }
 }

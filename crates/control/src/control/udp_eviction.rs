@@ -1,8 +1,8 @@
-//! Flows of datagrams whose backend is in the configuration no more leave it.
+//! Evicts UDP flows from backends that were removed from the configuration.
 //!
-//! Nobody ends such a flow, so that it would stay for as long as its client goes on. But a backend that this member does not have may as
-//! well be one that it has not heard of yet, with the others' new configuration. So nothing is done while members' lists differ, and the list
-//! of a member that is gone counts for a while.
+//! A UDP flow has no end, so it would stay on such a backend for as long as its client sends. However, a backend that
+//! this member lacks may also be a new one in the other members' configuration. Nothing is evicted while members'
+//! backend lists differ, and a lost member's list stays valid for a while.
 
 use std::collections::{BTreeSet, HashMap};
 use std::time::{Duration, Instant};
@@ -13,56 +13,57 @@ use phalanx_membership::{Digest, View};
 
 use super::Control;
 
-/// Members' lists seldom change alone: a configuration goes from one to the next.
+/// Delay before a scan after a backend list has changed, because a new configuration reaches the members one by one.
 pub(super) const AFTER_CHANGE: Duration = Duration::from_secs(2);
 
-/// Where such flows were found they are looked for again, until there are none.
-const AGAIN: Duration = Duration::from_secs(10);
+/// Scan interval for as long as such flows are found.
+const RESCAN_EVERY: Duration = Duration::from_secs(10);
 
-/// A member that alone had its list comes back within this, or the others get that list: its loss is no reason to move flows.
-pub(super) const LOST_LIST: Duration = Duration::from_secs(60);
+/// Time for which a list that only a lost member had stays valid. Within it the member returns or the others get its
+/// list, so its loss moves no flows.
+pub(super) const LOST_LIST_LIFETIME: Duration = Duration::from_secs(60);
 
-/// What members say of their lists of backends.
+/// The digests of the members' backend lists.
 fn lists(view: &View) -> impl Iterator<Item = Digest> + '_ {
     view.members.iter().filter(|member| member.known).map(|member| member.metadata.backends)
 }
 
 impl Control {
-    /// The view has changed from `before`.
-    pub(super) fn note_lists(&mut self, now: Instant, before: &View) {
+    /// Schedules a scan if the members' backend lists differ from those in `before`.
+    pub(super) fn note_backend_lists(&mut self, now: Instant, before: &View) {
         if !lists(before).eq(lists(&self.view)) {
-            self.left_behind_at = Some(now + AFTER_CHANGE);
+            self.eviction_scan_at = Some(now + AFTER_CHANGE);
         }
         let mut gone =
             before.members.iter().filter(|member| member.known && self.view.get(member.id).is_none());
         if gone.any(|member| lists(&self.view).all(|list| list != member.metadata.backends)) {
-            self.lost_list_until = Some(now + LOST_LIST);
+            self.lost_list_until = Some(now + LOST_LIST_LIFETIME);
         }
     }
 
-    pub(super) fn find_left_behind_if_due(&mut self, now: Instant) {
-        if self.left_behind_at.is_none_or(|due| now < due) {
+    pub(super) fn scan_for_eviction_if_due(&mut self, now: Instant) {
+        if self.eviction_scan_at.is_none_or(|due| now < due) {
             return;
         }
-        self.left_behind_at = self.lost_list_until.filter(|until| now < *until);
+        self.eviction_scan_at = self.lost_list_until.filter(|until| now < *until);
         let first = lists(&self.view).next();
-        let agreed = self.left_behind_at.is_none() && lists(&self.view).all(|list| Some(list) == first);
-        let found = if agreed { self.left_behind() } else { HashMap::new() };
+        let agreed = self.eviction_scan_at.is_none() && lists(&self.view).all(|list| Some(list) == first);
+        let found = if agreed { self.removed_backends() } else { HashMap::new() };
         if !found.is_empty() {
-            self.left_behind_at = Some(now + AGAIN);
+            self.eviction_scan_at = Some(now + RESCAN_EVERY);
         }
         let mut changed = false;
         for service in 0..self.planner.services().count() {
             let backends: Vec<BackendId> = found.get(&service).into_iter().flatten().copied().collect();
-            changed |= self.planner.set_left_behind(service, &backends);
+            changed |= self.planner.set_removed(service, &backends);
         }
         if changed {
             self.install();
         }
     }
 
-    /// By service the backends that its flows name and its configuration does not.
-    fn left_behind(&self) -> HashMap<usize, BTreeSet<BackendId>> {
+    /// For each UDP service, the backends that its flows use but its configuration lacks.
+    fn removed_backends(&self) -> HashMap<usize, BTreeSet<BackendId>> {
         let datagrams =
             self.planner.services().enumerate().filter(|(_, service)| service.protocol == key::UDP);
         let services: HashMap<_, _> = datagrams

@@ -1,19 +1,19 @@
-//! What is done when it is due, in any order: each turn begins with another one, so that none comes to rely on what is before it.
+//! Runs the periodic tasks. Each turn starts with a different task, so that none comes to depend on their order.
 
 use std::time::Instant;
 
 use super::Control;
 
-const DUE: [fn(&mut Control, Instant); 13] = [
+const TASKS: [fn(&mut Control, Instant); 13] = [
     Control::report_if_due,
-    |control, _| control.say_if_room_is_made(),
-    Control::look_at_counters_if_due,
+    |control, _| control.report_if_preallocated(),
+    Control::read_counters_if_due,
     Control::expire_if_due,
     Control::repair_if_due,
-    Control::tell_again_if_due,
-    Control::find_left_behind_if_due,
-    Control::close_window_if_due,
-    Control::believe_if_due,
+    Control::retransmit_if_due,
+    Control::scan_for_eviction_if_due,
+    Control::end_handover_if_due,
+    Control::clear_stale_if_due,
     Control::sweep_if_due,
     Control::forget_cached_if_due,
     Control::forget_backends_if_due,
@@ -21,9 +21,9 @@ const DUE: [fn(&mut Control, Instant); 13] = [
 ];
 
 impl Control {
-    pub(super) fn do_what_is_due(&mut self, now: Instant) {
+    pub(super) fn run_timers(&mut self, now: Instant) {
         self.turn = self.turn.wrapping_add(1);
-        let (before, first) = DUE.split_at(self.turn % DUE.len());
+        let (before, first) = TASKS.split_at(self.turn % TASKS.len());
         for act in first.iter().chain(before) {
             act(self, now);
         }

@@ -1,5 +1,8 @@
-//! The long runs behind `docs/operating/membership.md`: `cargo run --release -p phalanx-membership --example trials -- all`.
-//! The second argument is the only size of cluster to try, if given, and the third the only profile. Exits with status 1 if a target of the LAN profile is missed.
+//! Produces the measurements in `docs/operating/membership.md`:
+//! `cargo run --release -p phalanx-membership --example trials -- all`.
+//!
+//! The optional second and third arguments select one cluster size and one profile. The exit status is 1 if the LAN
+//! profile misses a target.
 use std::{
     env,
     process::ExitCode,
@@ -18,10 +21,7 @@ const TRIALS: u64 = 100;
 fn main() -> ExitCode {
     let mode = env::args().nth(1).unwrap_or_else(|| "all".to_owned());
     let only = env::args().nth(2).and_then(|members| members.parse().ok());
-    #[expect(
-        clippy::disallowed_methods,
-        reason = "virtual time has to start somewhere; nothing depends on where"
-    )]
+    #[expect(clippy::disallowed_methods, reason = "virtual time needs an arbitrary starting instant")]
     let epoch = Instant::now();
     let result = match mode.as_str() {
         "kill" => kills(epoch, only),

@@ -1,4 +1,4 @@
-//! What the operator and the driver say, once, at the start.
+//! The configuration that a member starts with.
 
 use std::{net::SocketAddr, time::Duration};
 
@@ -6,56 +6,60 @@ use phalanx_flow::MemberId;
 use ring::digest::{SHA256, digest};
 use serde::{Deserialize, Serialize};
 
-use crate::{item::Metadata, seal::KeyRing};
+use crate::{crypto::KeyRing, item::Metadata};
 
-/// Longest site name and longest version, in bytes: an item must fit one gossip datagram together with others.
+/// The maximum length of a site name or version, in bytes. Several metadata items must fit into one gossip datagram.
 pub const MAX_NAME_BYTES: usize = 64;
 
-/// Most seeds that are asked; a cluster needs a few well-known members, not all of them.
+/// The maximum number of seeds. A cluster needs only a few well-known members.
 pub const MAX_SEEDS: usize = 256;
 
-/// Everything a member needs to know of itself before it can look for others.
+/// The configuration of one member.
 #[derive(Clone, Debug)]
 pub struct Config {
-    /// This member's name, unique in the cluster.
+    /// This member's ID, unique in the cluster.
     pub id: MemberId,
-    /// The address others reach this member's gossip socket at; the data address, never a wildcard.
+    /// The address of this member's gossip socket. It must be the data address, not a wildcard.
     pub address: SocketAddr,
-    /// Grows with every start that lost the flow table; a start that adopted one keeps the boot of that table.
+    /// Increases with every start that lost the flow table. A start that adopts a table keeps that table's boot number.
     pub boot: u64,
-    /// Grows with every start of the process, whatever became of the flow table; microseconds since 1970 do.
-    /// Orders this process's datagrams and metadata after those of its earlier lives.
-    /// If the clock ran backwards, the others say so and the member continues above what they have seen.
+    /// Increases with every start of the process, for example microseconds since 1970.
+    ///
+    /// Peers use it to order this process's datagrams and metadata after those of earlier processes. If the clock ran
+    /// backwards, they report the latest session they have seen, and the member continues above it.
     pub session: u64,
-    /// The cluster's name; mixed into the datagram keys, so that two clusters with one key file stay apart.
+    /// The cluster's name. It is an input to key derivation, so two clusters that share a key file stay separate.
     pub cluster: String,
-    /// Gossip addresses to join through; own address ignored, at most [`MAX_SEEDS`].
+    /// Gossip addresses to join through, at most [`MAX_SEEDS`]. The member ignores its own address.
     pub seeds: Vec<SocketAddr>,
-    /// The cluster keys: the first seals, all open.
+    /// The cluster keys. The first one encrypts, and all of them decrypt.
     pub keys: KeyRing,
-    /// How fast failures are found; equal on all members, [`Timing::lan`] or [`Timing::wan`].
+    /// The failure detector's timing, [`Timing::lan`] or [`Timing::wan`]. It must be equal on all members.
     pub timing: Timing,
-    /// What this member says of itself to begin with.
+    /// The initial metadata that this member publishes.
     pub metadata: Metadata,
-    /// What must be equal everywhere.
+    /// Digests of the settings that must be equal on all members.
     pub shared: Shared,
-    /// Every how much an active member repeats its metadata: the ID message of claim 18. Default 5 s.
-    /// Above 64 members it is stretched in proportion, so that the ID messages of a large cluster do not crowd its datagrams.
+    /// The interval at which an active member republishes its metadata (the ID message of claim 18). Default 5 s.
+    ///
+    /// Above 64 members the interval grows in proportion, so that ID messages do not fill the gossip datagrams.
     pub id_interval: Duration,
-    /// How long the seeds are tried before the joining member with the lowest id turns active alone, time in which this member did not
-    /// run not counted. Default 2 s.
+    /// How long joining members try the seeds before the one with the lowest ID bootstraps a cluster. Time during which
+    /// the member was paused does not count. Default 2 s.
     pub bootstrap_wait: Duration,
-    /// This start adopted the flow table of an earlier one with the same `boot`: the member tells the others from its first word on that it
-    /// is active, and is so itself when it has met them. Default false.
+    /// This start adopted the flow table of an earlier one with the same `boot`. The member advertises itself as active
+    /// from its first message, and becomes active locally once it has found its peers. Default false.
     pub resume: bool,
-    /// Wait for [`crate::Membership::activate`] instead of turning active as soon as the cluster is known. Default false.
+    /// Wait for [`crate::Membership::activate`] instead of becoming active as soon as the cluster is known. Default
+    /// false.
     pub hold_joining: bool,
-    /// Ask to join an active cluster only once [`crate::Membership::report_room`] was called, or after 10 s. Default false.
+    /// Delay the request to join an active cluster until [`crate::Membership::report_room`] is called, for at most 10
+    /// s. Default false.
     pub waits_for_room: bool,
 }
 
 impl Config {
-    /// A configuration with the defaults of every field that has one.
+    /// Creates a configuration with default values for all other fields.
     pub fn new(id: MemberId, address: SocketAddr, keys: KeyRing) -> Self {
         Self {
             id,
@@ -91,70 +95,73 @@ impl Config {
     }
 }
 
-/// A configuration that cannot work. Nothing was started; the operator corrects the field named.
+/// An invalid configuration. Nothing was started, and the message names the field to correct.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ConfigError {
-    /// Others could not reach it.
+    /// The gossip address is a wildcard or has no port, so peers could not reach it.
     #[error(
         "the gossip address {0} cannot be reached by others: give the data address and a port, not a wildcard"
     )]
     Address(SocketAddr),
-    /// More than [`MAX_SEEDS`].
+    /// There are more than [`MAX_SEEDS`] seeds.
     #[error("{0} seeds are too many: name at most {MAX_SEEDS} members to join through")]
     Seeds(usize),
-    /// A name longer than [`MAX_NAME_BYTES`].
+    /// A name is longer than [`MAX_NAME_BYTES`].
     #[error("{field} is {bytes} bytes long: use at most {MAX_NAME_BYTES}")]
     NameTooLong {
-        /// Which.
+        /// The name of the field.
         field: &'static str,
-        /// Its length.
+        /// The length of its value.
         bytes: usize,
     },
-    /// More than [`MAX_EXCEPTIONS`](crate::MAX_EXCEPTIONS).
+    /// The metadata excludes more than [`MAX_EXCEPTIONS`](crate::MAX_EXCEPTIONS) VIPs from ARP and NDP replies.
     #[error("{0} addresses are too many to be named as those without answers")]
     Exceptions(usize),
-    /// Below 100 ms.
+    /// [`Config::id_interval`] is below 100 ms.
     #[error("id_interval is below 100 ms: the ID messages would crowd the probes, use 5 s")]
     IdInterval,
-    /// Times that contradict each other.
+    /// The timing values are inconsistent.
     #[error("timing: {0}")]
     Timing(&'static str),
 }
 
-/// How fast failures are found, and how surely.
+/// The timing of failure detection and gossip.
 ///
-/// Probes are fast and confirmation is slow, because suspicion alone already diverts traffic.
-/// Measured figures for both profiles stand in `docs/operating/membership.md`.
+/// Probes are fast and confirmation is slow, because a suspicion already diverts traffic.
+/// `docs/operating/membership.md` has measurements for both profiles.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Timing {
-    /// The profile's name, as messages to the operator use it.
+    /// The profile's name, for messages to the operator.
     pub name: String,
-    /// One member is probed every so often. LAN 100 ms, WAN 600 ms.
+    /// The interval between probes, each of which goes to one member. LAN 100 ms, WAN 600 ms.
     pub probe_period: Duration,
-    /// After this long without an answer others are asked to probe; above the usual round trip, below the period. LAN 30 ms, WAN 200 ms.
+    /// How long a direct probe may go unanswered before indirect probes start. It should be above the usual round trip,
+    /// and must be below the probe period. LAN 30 ms, WAN 200 ms.
     pub probe_timeout: Duration,
-    /// How many others are asked. 3.
+    /// The number of members that are asked to probe indirectly. 3 in both profiles.
     pub indirect_probes: u8,
-    /// From suspicion to confirmation; the suspected member can refute it in between. LAN 2 s, WAN 6 s.
+    /// How long a suspected member has to refute the suspicion before it is confirmed down. LAN 2 s, WAN 6 s.
     pub confirm_after: Duration,
-    /// How long a member may own after the last proof that others hear it; below `confirm_after`. LAN 1.5 s, WAN 4.5 s.
+    /// How long a member may act as owner after sending a probe that was acknowledged. It must be below
+    /// `confirm_after`. LAN 1.5 s, WAN 4.5 s.
     pub lease: Duration,
-    /// News is passed on every so often. LAN 50 ms, WAN 150 ms.
+    /// The interval between gossip rounds. LAN 50 ms, WAN 150 ms.
     pub gossip_interval: Duration,
-    /// How often one piece of news is passed on by each member: at least 15, or the last to hear it hears it seconds late.
+    /// How many times each member retransmits an update. Below 15, the last member receives it seconds late.
     pub max_transmissions: u8,
-    /// Members held to be down are tried again every so often, two at a time: heals partitions. LAN 5 s, WAN 15 s.
+    /// The interval at which two members that are considered down are contacted, which heals partitions. LAN 5 s, WAN
+    /// 15 s.
     pub retry_down: Duration,
-    /// Seeds are tried again every so often while nobody is known. LAN 500 ms, WAN 1 s.
+    /// The interval between hellos to the seeds while no peer is known. LAN 500 ms, WAN 1 s.
     pub hello_alone: Duration,
-    /// Seeds that are not members are tried again every so often. LAN 5 s, WAN 15 s.
+    /// The interval between hellos to seeds that are not members. LAN 5 s, WAN 15 s.
     pub hello_others: Duration,
-    /// The whole state is compared with one other member every so often. LAN 10 s, WAN 30 s.
+    /// The interval between full state exchanges with one peer. LAN 10 s, WAN 30 s.
     pub push_pull: Duration,
 }
 
 impl Timing {
-    /// Members within a few milliseconds of each other.
+    /// The profile for members within a few milliseconds of each other.
     pub fn lan() -> Self {
         Self {
             name: "lan".to_owned(),
@@ -172,7 +179,7 @@ impl Timing {
         }
     }
 
-    /// Members in several data centres, round trips up to 160 ms.
+    /// The profile for members in several data centres, with round trips of up to 160 ms.
     pub fn wan() -> Self {
         Self {
             name: "wan".to_owned(),
@@ -191,7 +198,7 @@ impl Timing {
     }
 
     fn validate(&self) -> Result<(), ConfigError> {
-        let refuse = |sentence| Err(ConfigError::Timing(sentence));
+        let refuse = |message| Err(ConfigError::Timing(message));
         if self.probe_period.is_zero() || self.gossip_interval.is_zero() || self.hello_alone.is_zero() {
             return refuse("probe_period, gossip_interval and hello_alone must not be 0");
         }
@@ -215,39 +222,39 @@ impl Timing {
     }
 }
 
-/// 64 bits of a SHA-256: enough to notice a difference nobody made on purpose, all traffic being authenticated.
+/// The first 64 bits of a SHA-256 hash. All traffic is authenticated, so it only has to detect accidental differences.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Digest(pub u64);
 
 impl Digest {
-    /// The digest of `bytes`.
+    /// Computes the digest of `bytes`.
     pub fn of(bytes: &[u8]) -> Self {
         let hash = digest(&SHA256, bytes);
         Self(hash.as_ref().iter().take(8).fold(0, |sum, byte| sum << 8 | u64::from(*byte)))
     }
 }
 
-/// Digests of what must be equal on every member, field by field so that a difference can be named.
+/// Digests of the settings that must be equal on all members. Each has its own, so that errors can name the setting.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Shared {
     /// The seed of the flow hash.
     pub hash_seed: Digest,
-    /// The scoring and its parameters.
+    /// The scoring function and its parameters.
     pub scoring: Digest,
     /// The number of rows.
     pub rows: Digest,
-    /// Where backups are looked for: it takes part in the ranking.
+    /// The rule for the backup's site, which affects the ranking.
     pub backup_site: Digest,
-    /// How many backups a flow has.
+    /// The number of backups per flow.
     pub backups: Digest,
-    /// The port of handed-off packets.
+    /// The UDP port for hand-offs.
     pub handoff_port: Digest,
-    /// The services' addresses, ports and protocols; not their backends.
+    /// The VIPs, ports and protocols of the services, without their backends.
     pub services: Digest,
 }
 
 impl Shared {
-    /// One digest of everything, with the timing, on which the leases depend.
+    /// Combines all digests with that of the timing, on which leases depend.
     pub(crate) fn digest(&self, timing: Digest) -> Digest {
         let fields = [
             self.hash_seed,
@@ -266,7 +273,7 @@ impl Shared {
         Digest::of(&bytes)
     }
 
-    /// The first field in which `other` differs.
+    /// Returns the first field in which `other` differs.
     pub(crate) fn first_difference(&self, other: &Self) -> Option<SharedField> {
         if self.hash_seed != other.hash_seed {
             Some(SharedField::HashSeed)
@@ -288,7 +295,7 @@ impl Shared {
     }
 }
 
-/// A part of the configuration that must be equal on every member.
+/// A setting that must be equal on all members.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum SharedField {
     /// [`Shared::hash_seed`].
@@ -310,7 +317,7 @@ pub enum SharedField {
 }
 
 impl SharedField {
-    /// What to call it: the field's name in the configuration file, or what of the file it stands for.
+    /// Returns the configuration key, or a description if the setting has no single key.
     pub fn name(self) -> &'static str {
         match self {
             Self::HashSeed => "cluster.hash_seed",
@@ -326,7 +333,7 @@ impl SharedField {
 }
 
 pub(crate) fn timing_digest(timing: &Timing) -> Digest {
-    // Only what leases depend on: a member may gossip or retry at its own pace.
+    // Only values that affect leases are included. Gossip and retry intervals may differ between members.
     let mut bytes = Vec::with_capacity(64);
     for part in [timing.probe_period, timing.probe_timeout, timing.confirm_after, timing.lease] {
         bytes.extend_from_slice(&part.as_nanos().to_be_bytes());
@@ -344,7 +351,7 @@ mod tests {
     }
 
     #[test]
-    fn the_defaults_and_both_profiles_are_good() {
+    fn defaults_and_both_profiles_are_valid() {
         assert_eq!(good().validate(), Ok(()));
         assert_eq!(Config { timing: Timing::wan(), ..good() }.validate(), Ok(()));
     }
@@ -356,7 +363,7 @@ mod tests {
             change(&mut config);
             config.validate().unwrap_err().to_string()
         };
-        for (sentence, word) in [
+        for (message, word) in [
             (bad(|config| config.address = ([0, 0, 0, 0], 1).into()), "gossip address"),
             (bad(|config| config.address.set_port(0)), "gossip address"),
             (bad(|config| config.seeds = vec![config.address; 257]), "seeds"),
@@ -369,12 +376,12 @@ mod tests {
             (bad(|config| config.timing.gossip_interval = Duration::ZERO), "gossip_interval"),
             (bad(|config| config.timing.push_pull = Duration::ZERO), "push_pull"),
         ] {
-            assert!(sentence.contains(word), "{sentence}");
+            assert!(message.contains(word), "{message}");
         }
     }
 
     #[test]
-    fn what_must_be_equal_is_digested_field_by_field() {
+    fn shared_settings_are_compared_by_field() {
         let base = Shared::default();
         let fields: [(SharedField, Shared); 7] = [
             (SharedField::HashSeed, Shared { hash_seed: Digest(1), ..base.clone() }),

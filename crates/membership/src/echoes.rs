@@ -1,6 +1,7 @@
-//! Who gets a hand-off echo when, and which ones are lost.
+//! Schedules hand-off echoes, which test the path through a peer's forwarder, and detects their loss.
 //!
-//! Gossip has one pace for the whole cluster, that of its slowest link. Echoes are the second rhythm: within a site they go as on a LAN.
+//! Gossip runs at one rate for the whole cluster, set for its slowest link. Echoes to neighbours (members of the same
+//! site) run at LAN rate regardless.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -9,38 +10,40 @@ use phalanx_flow::MemberId;
 
 use crate::view::{MemberView, View};
 
-/// Echoes to at most this many members of a [`Circle`] at a time, in turn, so that the cost stays the same in a large cluster.
-const AT_A_TIME: usize = 4;
+/// The maximum number of echoes per [`PeerGroup`] and period. Peers take turns, so the cost does not grow with the
+/// cluster.
+const MAX_PER_ROUND: usize = 4;
 
 /// The probe period of a LAN.
-pub(crate) const QUICK: Duration = Duration::from_millis(100);
+pub(crate) const LAN_PROBE_PERIOD: Duration = Duration::from_millis(100);
 
-/// An echo that has not come back after this long is lost.
+/// An echo without a reply after this time is lost.
 pub(crate) const TIMEOUT: Duration = Duration::from_millis(250);
 
-/// The same of a neighbour that has just answered sooner, where gossip is too slow to find its death in a LAN's time.
+/// The timeout for a neighbour that recently replied promptly. It applies only if gossip is slower than on a LAN.
 const SHORT_TIMEOUT: Duration = Duration::from_millis(75);
 
-/// An answer is prompt within this. Where that of a prompt neighbour is not, the next echo does not wait for its turn.
+/// A reply within this time is prompt. If a usually prompt neighbour misses it, the next echo is sent at once.
 const PROMPT: Duration = Duration::from_millis(37);
 
-/// Echoes lost in a row that make a path suspect: one may be lost by chance.
+/// The number of consecutive lost echoes that makes a path suspect. A single loss may be chance.
 pub(crate) const ECHO_LOSSES: u8 = 3;
 
-/// Who gets echoes in a turn of its own.
+/// A group of peers with its own echo schedule.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Circle {
-    /// Members of our site, quickly.
+enum PeerGroup {
+    /// Members of this site, which get echoes at LAN rate.
     Neighbours,
-    /// Others that did not answer, and the members of their sites, quickly too: all of them may be gone.
-    Doubtful,
-    /// The rest, at the gossip's pace.
-    Distant,
+    /// Remote members that missed an echo, and the rest of their sites. They get echoes at LAN rate, because the whole
+    /// site may be down.
+    Unresponsive,
+    /// All other members, which get echoes at the gossip's probe rate.
+    Remote,
 }
 
 #[derive(Debug)]
-struct Turn {
-    circle: Circle,
+struct Schedule {
+    group: PeerGroup,
     period: Duration,
     due: Instant,
     next: usize,
@@ -50,10 +53,10 @@ struct Turn {
 struct Sent {
     to: MemberId,
     at: Instant,
-    /// It goes to a neighbour that has just answered promptly.
+    /// The receiver is a neighbour that recently replied promptly.
     is_urgent: bool,
-    /// When another one follows, unless this one is back.
-    again: Option<Instant>,
+    /// The time to send a follow-up echo if this one is still unanswered.
+    follow_up_at: Option<Instant>,
 }
 
 impl Sent {
@@ -62,43 +65,48 @@ impl Sent {
     }
 }
 
-/// Echoes under way, sans-io.
+/// The echo scheduler and the echoes in flight (sans-io).
 ///
-/// A driver gives it what came back ([`handle_answer`](Self::handle_answer)), then asks [`poll_lost`](Self::poll_lost) and
-/// [`poll_due`](Self::poll_due), at [`poll_timeout`](Self::poll_timeout) or soon after. Answers and losses are for
-/// [`Membership::handle_echo_result`](crate::Membership::handle_echo_result).
+/// At [`poll_timeout`](Self::poll_timeout), or soon after, the driver passes replies to
+/// [`handle_answer`](Self::handle_answer), then calls [`poll_lost`](Self::poll_lost) and [`poll_due`](Self::poll_due).
+/// It reports both replies and losses to [`Membership::handle_echo_result`](crate::Membership::handle_echo_result).
 #[derive(Debug)]
 pub struct Echoes {
     local: MemberId,
-    turns: [Turn; 3],
+    schedules: [Schedule; 3],
     last_token: u64,
     gossip_is_slow: bool,
-    /// By token.
+    /// Echoes in flight, by token.
     sent: BTreeMap<u64, Sent>,
-    /// For how many echoes more a member's last prompt answer counts. They run out, so a path that has become slow is heard again.
+    /// The number of further echoes for which a peer counts as prompt. It runs out, so that replies over a path that
+    /// has become slow are accepted again.
     prompt: BTreeMap<MemberId, u8>,
-    /// Who has not answered the latest echo.
+    /// Peers whose latest echo was lost.
     silent: BTreeSet<MemberId>,
 }
 
 impl Echoes {
-    /// Those of member `local`, whose gossip has this probe period.
+    /// Creates the scheduler for member `local`. `probe_period` is that of the gossip.
     pub fn new(local: MemberId, probe_period: Duration, now: Instant) -> Self {
-        let quick = probe_period.min(QUICK);
-        let turns = [(Circle::Neighbours, quick), (Circle::Doubtful, quick), (Circle::Distant, probe_period)]
-            .map(|(circle, period)| Turn { circle, period, due: now, next: 0 });
+        let quick = probe_period.min(LAN_PROBE_PERIOD);
+        let schedules = [
+            (PeerGroup::Neighbours, quick),
+            (PeerGroup::Unresponsive, quick),
+            (PeerGroup::Remote, probe_period),
+        ]
+        .map(|(group, period)| Schedule { group, period, due: now, next: 0 });
         Self {
             local,
-            turns,
+            schedules,
             last_token: 0,
-            gossip_is_slow: probe_period > QUICK,
+            gossip_is_slow: probe_period > LAN_PROBE_PERIOD,
             prompt: BTreeMap::new(),
             sent: BTreeMap::new(),
             silent: BTreeSet::new(),
         }
     }
 
-    /// Who has answered, if it is in time.
+    /// Handles an echo reply. Returns the peer, unless the echo is unknown or was already reported lost.
     pub fn handle_answer(&mut self, now: Instant, token: u64) -> Option<MemberId> {
         let Sent { to: peer, at, .. } = self.sent.remove(&token)?;
         if self.gossip_is_slow && now < at + PROMPT {
@@ -108,14 +116,15 @@ impl Echoes {
         Some(peer)
     }
 
-    /// The next member whose echo is lost.
+    /// Returns the next peer whose echo has timed out.
     pub fn poll_lost(&mut self, now: Instant) -> Option<MemberId> {
         let (_, Sent { to: peer, .. }) = self.sent.extract_if(.., |_, sent| now >= sent.lost_at()).next()?;
         self.silent.insert(peer);
         Some(peer)
     }
 
-    /// Whose turn it is, each with the token to send; of those members of the view that the forwarder `has`.
+    /// Returns the peers that are due for an echo, each with its token. `has` tells whether the forwarder knows a
+    /// member.
     pub fn poll_due(
         &mut self,
         now: Instant,
@@ -129,25 +138,27 @@ impl Echoes {
         self.prompt.retain(|id, left| *left > 0 && view.are_neighbours(self.local, *id));
         let own_site = view.site_of(self.local);
         let silent_sites: BTreeSet<&str> = self.silent.iter().filter_map(|id| view.site_of(*id)).collect();
-        let circle = |member: &MemberView| match member.site() {
-            Some(site) if Some(site) == own_site => Circle::Neighbours,
-            Some(site) if silent_sites.contains(site) => Circle::Doubtful,
-            _ if self.silent.contains(&member.id) => Circle::Doubtful,
-            _ => Circle::Distant,
+        let group = |member: &MemberView| match member.site() {
+            Some(site) if Some(site) == own_site => PeerGroup::Neighbours,
+            Some(site) if silent_sites.contains(site) => PeerGroup::Unresponsive,
+            _ if self.silent.contains(&member.id) => PeerGroup::Unresponsive,
+            _ => PeerGroup::Remote,
         };
         let peers =
             view.members.iter().filter(|member| member.id != self.local && member.known && has(member.id));
-        let peers: Vec<(MemberId, Circle)> = peers.map(|member| (member.id, circle(member))).collect();
-        let overdue =
-            self.sent.values_mut().filter_map(|sent| sent.again.take_if(|at| *at <= now).map(|_| sent.to));
+        let peers: Vec<(MemberId, PeerGroup)> = peers.map(|member| (member.id, group(member))).collect();
+        let overdue = self
+            .sent
+            .values_mut()
+            .filter_map(|sent| sent.follow_up_at.take_if(|at| *at <= now).map(|_| sent.to));
         let mut due: Vec<MemberId> =
             overdue.filter(|peer| self.prompt.contains_key(peer) && has(*peer)).collect();
-        for turn in self.turns.iter_mut().filter(|turn| turn.due <= now) {
-            turn.due = now + turn.period;
-            let among = peers.iter().filter(|(_, circle)| *circle == turn.circle);
+        for schedule in self.schedules.iter_mut().filter(|schedule| schedule.due <= now) {
+            schedule.due = now + schedule.period;
+            let among = peers.iter().filter(|(_, group)| *group == schedule.group);
             let count = among.clone().count();
-            for (peer, _) in among.cycle().skip(turn.next % count.max(1)).take(count.min(AT_A_TIME)) {
-                turn.next = turn.next.wrapping_add(1);
+            for (peer, _) in among.cycle().skip(schedule.next % count.max(1)).take(count.min(MAX_PER_ROUND)) {
+                schedule.next = schedule.next.wrapping_add(1);
                 if !due.contains(peer) {
                     due.push(*peer);
                 }
@@ -156,22 +167,24 @@ impl Echoes {
         due.into_iter().map(|peer| (peer, self.send(now, peer))).collect()
     }
 
-    /// Notes an echo to `to`; its token.
+    /// Records an echo to `to` and returns its token.
     fn send(&mut self, now: Instant, to: MemberId) -> u64 {
         let left = self.prompt.get_mut(&to).filter(|left| **left > 0);
         let is_urgent = left.map(|left| *left -= 1).is_some();
         self.last_token += 1;
-        self.sent
-            .insert(self.last_token, Sent { to, at: now, is_urgent, again: is_urgent.then(|| now + PROMPT) });
+        self.sent.insert(
+            self.last_token,
+            Sent { to, at: now, is_urgent, follow_up_at: is_urgent.then(|| now + PROMPT) },
+        );
         self.last_token
     }
 
-    /// When the next turn is, or an urgent echo is overdue or lost.
+    /// Returns the time of the next round, or of an urgent echo's follow-up or timeout if that is earlier.
     pub fn poll_timeout(&self) -> Instant {
-        let [neighbours, doubtful, distant] = &self.turns;
+        let [neighbours, unresponsive, remote] = &self.schedules;
         let urgent = self.sent.values().filter(|sent| sent.is_urgent);
-        let urgent = urgent.map(|sent| sent.again.unwrap_or_else(|| sent.lost_at()));
-        urgent.fold(neighbours.due.min(doubtful.due).min(distant.due), Instant::min)
+        let urgent = urgent.map(|sent| sent.follow_up_at.unwrap_or_else(|| sent.lost_at()));
+        urgent.fold(neighbours.due.min(unresponsive.due).min(remote.due), Instant::min)
     }
 }
 
@@ -186,13 +199,14 @@ mod tests {
         Instant::now()
     }
 
-    /// Echoes that each of the others gets from member 1 in six seconds of a WAN's gossip, while the `dead` answer none.
+    /// Counts the echoes from member 1 to each peer over six seconds with the WAN profile. The `dead` peers never
+    /// reply.
     fn echoes(sites: &str, dead: &[u32]) -> Vec<u32> {
         let start = epoch();
         let view = over_sites(sites, &[]);
         let mut echoes = Echoes::new(MemberId(1), Timing::wan().probe_period, start);
         let mut counts = vec![0; sites.len() - 1];
-        for now in (0..60).map(|step| start + step * QUICK) {
+        for now in (0..60).map(|step| start + step * LAN_PROBE_PERIOD) {
             while let Some(peer) = echoes.poll_lost(now) {
                 assert!(dead.contains(&peer.0), "{peer} has answered");
             }
@@ -207,23 +221,23 @@ mod tests {
     }
 
     #[test]
-    fn members_of_our_site_get_echoes_as_often_as_in_a_lan_whatever_the_others_get() {
+    fn neighbours_get_echoes_at_lan_rate() {
         assert_eq!(echoes("aabbc", &[]), [60, 10, 10, 10]);
-        assert_eq!(echoes("aaaaaaaaa", &[]), [30; 8], "many take turns");
+        assert_eq!(echoes("aaaaaaaaa", &[]), [30; 8], "peers take turns");
     }
 
     #[test]
-    fn where_one_member_is_silent_its_whole_site_is_asked_quickly() {
+    fn lost_echo_speeds_up_echoes_to_that_site() {
         assert_eq!(echoes("aabbc", &[3]), [60, 58, 58, 10]);
     }
 
     #[test]
-    fn a_silent_site_takes_no_echoes_from_our_neighbours() {
+    fn dead_site_does_not_reduce_echoes_to_neighbours() {
         assert_eq!(echoes("aaabbbbbb", &[4, 5, 6, 7, 8, 9])[..2], [60, 60]);
     }
 
     #[test]
-    fn a_prompt_neighbour_that_dies_has_lost_three_echoes_before_two_more_turns_have_come() {
+    fn dead_prompt_neighbour_is_detected_within_two_periods() {
         let third_lost_after = |sites: &str| {
             let (start, view) = (epoch(), over_sites(sites, &[]));
             let mut echoes = Echoes::new(MemberId(1), Timing::wan().probe_period, start);
@@ -235,21 +249,21 @@ mod tests {
                 lost += std::iter::from_fn(|| echoes.poll_lost(now)).count();
                 echoes.poll_due(now, &view, |_| true);
             }
-            now - (start + QUICK)
+            now - (start + LAN_PROBE_PERIOD)
         };
-        assert!(third_lost_after("aa") < 2 * QUICK);
-        assert!(third_lost_after("ab") > 4 * QUICK, "the twin: it is no neighbour");
+        assert!(third_lost_after("aa") < 2 * LAN_PROBE_PERIOD);
+        assert!(third_lost_after("ab") > 4 * LAN_PROBE_PERIOD, "negative control: a remote peer");
     }
 
     #[test]
-    fn a_prompt_neighbour_is_missed_sooner_and_heard_again_when_it_has_become_slow() {
+    fn short_timeout_ends_when_neighbour_becomes_slow() {
         let lost = |sites: &str, timing: Timing| {
             let (start, view) = (epoch(), over_sites(sites, &[]));
             let mut echoes = Echoes::new(MemberId(1), timing.probe_period, start);
             let is_lost = |step: &u32| {
                 let now = start + *step * Duration::from_secs(1);
                 let (_, token) = echoes.poll_due(now, &view, |_| true)[0];
-                let back = if *step == 0 { now } else { now + 2 * QUICK };
+                let back = if *step == 0 { now } else { now + 2 * LAN_PROBE_PERIOD };
                 echoes.poll_lost(back);
                 echoes.handle_answer(back, token).is_none()
             };

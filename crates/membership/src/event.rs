@@ -1,4 +1,4 @@
-//! What comes out of a [`crate::Membership`].
+//! The outputs of a [`crate::Membership`].
 
 use std::{fmt, net::SocketAddr, time::Duration};
 
@@ -10,110 +10,110 @@ use crate::{
     wire::Refusal,
 };
 
-/// A sealed datagram to send.
+/// An encrypted datagram to send.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Transmit {
-    /// To whom.
+    /// The destination.
     pub to: SocketAddr,
     /// At most [`crate::wire::MAX_DATAGRAM_BYTES`] bytes.
     pub payload: Vec<u8>,
 }
 
-/// What the driver should know of. The view has changed already when an event about it comes out.
+/// An event for the driver. The view already reflects the change that an event reports.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Event {
-    /// A member has come into the view (in whatever state), or come back.
+    /// A member has entered or re-entered the view, in any state.
     MemberUp(MemberId),
-    /// A member has gone out of the view, or out of its boot.
+    /// A member has left the view, or has restarted with a new boot number.
     MemberDown {
-        /// Who.
+        /// The member.
         id: MemberId,
-        /// Why.
+        /// The cause.
         reason: DownReason,
     },
-    /// What packets should believe of a member has changed.
+    /// The liveness that the forwarder should assume for a member has changed.
     Liveness {
-        /// Of whom.
+        /// The member.
         id: MemberId,
         /// `Alive` or `Suspect`.
         liveness: Liveness,
     },
     /// A member's address, state, or metadata other than counters has changed.
     MemberChanged(MemberId),
-    /// What ranks has changed.
+    /// The set of ranked members or their weights has changed. The value is the new [`crate::View::digest`].
     ViewChanged(Digest),
-    /// A change is planned, under this name, or another one, or none any more: [`crate::View::pending`]. Once this member has sent
-    /// all it has to send, [`crate::Membership::report_done`].
+    /// [`crate::View::pending`] has changed. The driver calls [`crate::Membership::report_done`] once this member has
+    /// finished its transfers for the pending view.
     PendingChanged(Option<Digest>),
-    /// Our own state has changed.
+    /// This member's state has changed.
     StateChanged(MemberState),
-    /// The others have been told that we have gone; nothing comes out any more.
+    /// The peers have been notified that this member left. No further output follows.
     Left,
-    /// We cannot join. The driver ends the program with [`Refusal::sentence`] and exit status 2.
+    /// A peer has refused to let this member join. [`Refusal::sentence`] explains the cause to the operator.
     Refused {
-        /// Who says so.
+        /// The refusing member.
         by: MemberId,
-        /// Why.
+        /// The cause.
         reason: Refusal,
     },
-    /// Something the operator should see.
+    /// A warning for the operator.
     Warning(Warning),
-    /// It is time to exchange the whole state with a member: send it [`crate::Membership::push_pull_request`] on a stream.
+    /// A full state exchange is due. The driver sends [`crate::Membership::push_pull_request`] to the peer on a stream.
     PushPull {
-        /// With whom.
+        /// The peer.
         with: MemberId,
         /// Its transfer (QUIC) address.
         address: SocketAddr,
     },
-    /// Half of the lease has gone by since the last proof that somebody hears us: others may suspect this member and act for it. Said once,
-    /// until the next proof.
+    /// No probe has been acknowledged for half of the lease, so peers may suspect this member and act in its place. The
+    /// event is not repeated until another probe is acknowledged.
     Unheard,
-    /// The process did not run for longer than its lease: packets received meanwhile must be thrown away.
+    /// The process was paused for longer than its lease. The driver must discard the packets that queued up meanwhile.
     Stalled {
-        /// For how long.
+        /// The length of the pause.
         late: Duration,
     },
 }
 
-/// Why a member has gone.
+/// The reason why a member is down.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum DownReason {
-    /// It was suspected and did not refute it.
+    /// It did not refute a suspicion in time.
     Confirmed,
-    /// It said that it would.
+    /// It left gracefully.
     Left,
-    /// It has come back under a new boot, without the flow table it had.
+    /// It restarted with a new boot number, and has lost its flow table.
     Restarted,
 }
 
-/// Something the operator should see; displays as one sentence.
+/// A warning for the operator. It displays as one sentence.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Warning {
-    /// Its backend lists differ from ours: new connections may go to different backends.
+    /// The member's backend lists differ from ours, so new connections may go to different backends.
     BackendsDiffer(MemberId),
-    /// A member differs in what must be equal, as happens while a change is rolled out.
+    /// A member differs in a setting that must be equal, as happens during a rolling configuration change.
     SharedDiffers {
-        /// Who.
+        /// The member.
         id: MemberId,
-        /// In what.
+        /// The setting.
         field: SharedField,
     },
-    /// Its round trip is above half of the probe timeout.
+    /// A member's round-trip time is repeatedly above half of the probe timeout.
     SlowPath {
-        /// Whose.
+        /// The member.
         id: MemberId,
-        /// How long.
+        /// The latest round-trip time.
         round_trip: Duration,
         /// The probe timeout.
         probe_timeout: Duration,
         /// The profile in use.
         profile: String,
     },
-    /// Gossip reaches it but the hand-off echo does not.
+    /// Gossip reaches the member, but hand-off echoes do not return.
     EchoFails(MemberId),
-    /// We have waited for it too long, and went on with a planned change without its word.
+    /// The member did not report ready in time, and a planned change went ahead without it.
     NotReady(MemberId),
-    /// We suspect half of the others or more, and so rather ourselves.
+    /// This member suspects at least half of its peers, and assumes that its own link is at fault.
     DistrustsItself,
 }
 
@@ -155,39 +155,39 @@ impl fmt::Display for Warning {
     }
 }
 
-/// What happened, counted since the start.
+/// Counters since the start.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Counters {
-    /// Datagrams that came in.
+    /// Datagrams received.
     pub received: u64,
-    /// Datagrams that went out.
+    /// Datagrams sent.
     pub sent: u64,
-    /// Bytes that went out, sealed.
+    /// Bytes sent, after encryption.
     pub sent_bytes: u64,
-    /// Dropped: not ours, or under a key we do not have.
+    /// Datagrams dropped because of an unknown protocol, version or key.
     pub foreign: u64,
-    /// Dropped: does not authenticate, or does not decode once opened.
+    /// Datagrams dropped because they failed authentication or decoding.
     pub damaged: u64,
-    /// Dropped: seen before, or too old to tell.
+    /// Datagrams dropped as replays.
     pub replayed: u64,
-    /// Dropped: of an earlier process of its sender.
+    /// Datagrams dropped because they belong to an earlier session or hello, or are older than the replay window.
     pub stale: u64,
-    /// Dropped: our own, come back to us.
+    /// Datagrams dropped because this process sent them itself.
     pub own: u64,
-    /// Dropped: from who cannot join.
+    /// Datagrams dropped because their sender is not allowed to join.
     pub refused: u64,
-    /// Dropped: came while our forwarder was not alive, or after we left.
+    /// Datagrams dropped while the local forwarder was down, or after this member left.
     pub not_alive: u64,
-    /// Probes that neither the member nor those asked to help got an answer to.
+    /// Probes with neither a direct nor an indirect acknowledgement.
     pub failed_probes: u64,
-    /// Members that became suspect in our eyes.
+    /// Times this member began to suspect a peer.
     pub suspicions: u64,
-    /// Members confirmed down in our eyes.
+    /// Times this member saw a peer confirmed down.
     pub confirmations: u64,
-    /// Times we renewed our identity because others held us to be down.
+    /// Times this member renewed its identity because peers considered it down.
     pub renewals: u64,
-    /// Times we did not run for longer than a probe timeout.
+    /// Times this process was paused for longer than the probe timeout.
     pub late: u64,
-    /// Times we did not run for longer than the lease.
+    /// Times this process was paused for longer than the lease.
     pub stalls: u64,
 }

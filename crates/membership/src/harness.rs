@@ -1,6 +1,6 @@
-//! Clusters in virtual time: a seeded network with latency, loss and partitions, and processes that die, stall and start again.
+//! A test harness that runs a cluster in virtual time, with latency, loss, partitions, crashes, pauses and restarts.
 //!
-//! One thread, one ordered queue, one generator: the same seed gives the same run.
+//! It uses one thread, one ordered queue and one random number generator, so the same seed gives the same run.
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -18,11 +18,11 @@ use crate::{
 /// The network between the members.
 #[derive(Clone, Copy, Debug)]
 pub struct Network {
-    /// Shortest one-way latency.
+    /// The minimum one-way latency.
     pub latency_min: Duration,
-    /// Longest one-way latency; each datagram takes a random time in between, so datagrams overtake each other.
+    /// The maximum one-way latency. Each datagram gets a random latency, so datagrams are reordered.
     pub latency_max: Duration,
-    /// Share of datagrams lost, 0 to 1, each by itself.
+    /// The probability that a datagram is lost, from 0 to 1.
     pub loss: f64,
 }
 
@@ -38,41 +38,41 @@ impl Network {
     }
 }
 
-/// A datagram as the network saw it.
+/// A datagram on the simulated network.
 #[derive(Clone, Debug)]
 pub struct Datagram {
     /// Its source.
     pub from: SocketAddr,
-    /// Where it goes and what it is.
+    /// Its destination and payload.
     pub transmit: Transmit,
 }
 
 /// One process.
 #[derive(Debug)]
 pub struct Node {
-    /// As it was last started.
+    /// The configuration of its latest start.
     pub config: Config,
-    /// Everything it said happened, since it was last started.
+    /// The events that it has emitted since its latest start.
     pub events: Vec<(Instant, Event)>,
     membership: Option<Membership>,
-    stalled: Option<Vec<Happening>>,
+    stalled: Option<Vec<SimEvent>>,
     group: u32,
     wake: Option<Instant>,
-    /// How far its clock is behind.
+    /// How far its clock lags behind virtual time.
     behind: Duration,
-    tape: Tape,
+    input_log: InputLog,
 }
 
-/// All that a process was told since it was started: whoever is told the same is the same.
+/// All inputs of a process since its start. Replaying them reproduces its state.
 #[derive(Clone, Debug, Default)]
-struct Tape {
+struct InputLog {
     seed: u64,
     started: Option<Instant>,
     inputs: Vec<(Instant, Input)>,
 }
 
 #[derive(Clone, Debug)]
-enum Happening {
+enum SimEvent {
     Arrival(Datagram),
     Wake { node: usize },
     Resume { node: usize },
@@ -83,34 +83,34 @@ enum Happening {
 /// A cluster in virtual time.
 #[derive(Debug)]
 pub struct Cluster {
-    /// The nodes, in the order in which they were added; a dead one keeps its place.
+    /// The nodes in the order they were added. A killed node keeps its index.
     pub nodes: Vec<Node>,
-    /// May be changed at any time.
+    /// The network's properties, which a test may change at any time.
     pub network: Network,
-    /// Whether push-pull streams work. Default true.
+    /// Enables push-pull streams. Default true.
     pub push_pull: bool,
-    /// Whether members report at once that they are ready for a pending view, as if they had no flows. Default true.
+    /// Members report ready for a pending view at once, as if they had no flows. Default true.
     pub ready: bool,
-    /// Whether what members are told is kept, for [`Self::put_back`]. Push-pull is not. Default false.
+    /// Records all inputs except push-pull, for [`Self::restore_snapshot`]. Default false.
     pub record: bool,
-    /// If `Some`, every datagram sent is kept here.
+    /// If `Some`, collects every datagram that is sent.
     pub tap: Option<Vec<Datagram>>,
     now: Instant,
     rng: StdRng,
-    queue: BTreeMap<(Instant, u64), Happening>,
+    queue: BTreeMap<(Instant, u64), SimEvent>,
     sequence: u64,
     by_address: HashMap<SocketAddr, usize>,
 }
 
-/// The gossip address of the member that [`config`] describes.
+/// Returns the gossip address that [`config`] gives to member `id`.
 pub fn address(id: u32) -> SocketAddr {
     let [_, a, b, c] = id.to_be_bytes();
     SocketAddr::from(([10, a, b, c], 7946))
 }
 
-/// A usable configuration: weight 1, seeds are members 1 to 3, one key.
+/// Returns a valid configuration with weight 1, one key, and members 1 to 3 as seeds.
 pub fn config(id: u32, timing: &Timing) -> Config {
-    // One key is neither none nor too many.
+    // A ring of one key is always valid.
     let keys = KeyRing::new(vec![[42; 32]]).unwrap_or_else(|error| unreachable!("{error}"));
     let mut transfer_address = address(id);
     transfer_address.set_port(7947);
@@ -130,7 +130,7 @@ pub fn config(id: u32, timing: &Timing) -> Config {
 }
 
 impl Cluster {
-    /// An empty cluster. `epoch` is when virtual time starts; nothing depends on its value.
+    /// Creates an empty cluster. Virtual time starts at `epoch`, whose value does not affect the run.
     pub fn new(epoch: Instant, seed: u64, network: Network) -> Self {
         Self {
             nodes: Vec::new(),
@@ -147,12 +147,12 @@ impl Cluster {
         }
     }
 
-    /// Virtual time.
+    /// Returns the virtual time.
     pub fn now(&self) -> Instant {
         self.now
     }
 
-    /// Starts a member that was not there before; returns its place in [`Self::nodes`].
+    /// Starts a new member and returns its index in [`Self::nodes`].
     pub fn add(&mut self, config: Config) -> Result<usize, ConfigError> {
         self.nodes.push(Node {
             config: config.clone(),
@@ -162,14 +162,14 @@ impl Cluster {
             group: 0,
             wake: None,
             behind: Duration::ZERO,
-            tape: Tape::default(),
+            input_log: InputLog::default(),
         });
         let node = self.nodes.len() - 1;
         self.start(node, config)?;
         Ok(node)
     }
 
-    /// Starts node `node` (again).
+    /// Starts or restarts `node`.
     pub fn start(&mut self, node: usize, config: Config) -> Result<(), ConfigError> {
         let seed = self.rng.random();
         let membership = Membership::new(config.clone(), seed, self.now)?;
@@ -181,19 +181,19 @@ impl Cluster {
         entry.stalled = None;
         entry.wake = None;
         entry.behind = Duration::ZERO;
-        entry.tape = Tape { seed, started: Some(self.now), inputs: Vec::new() };
+        entry.input_log = InputLog { seed, started: Some(self.now), inputs: Vec::new() };
         self.drain(node);
         Ok(())
     }
 
-    /// Puts the machine of node `node` back to a snapshot that was taken, with its memory, at the time `to`: its clock and its generator
-    /// go on from there. Needs [`Self::record`] since before it was started.
-    pub fn put_back(&mut self, node: usize, to: Instant) -> Result<(), ConfigError> {
+    /// Restores `node` to a VM snapshot taken at time `to`, including its clock and random number generator.
+    /// [`Self::record`] must have been set before the node started.
+    pub fn restore_snapshot(&mut self, node: usize, to: Instant) -> Result<(), ConfigError> {
         let entry = &mut self.nodes[node];
-        let started = entry.tape.started.unwrap_or(to);
-        let mut membership = Membership::new(entry.config.clone(), entry.tape.seed, started)?;
-        entry.tape.inputs.retain(|(at, _)| *at <= to);
-        for (at, input) in entry.tape.inputs.clone() {
+        let started = entry.input_log.started.unwrap_or(to);
+        let mut membership = Membership::new(entry.config.clone(), entry.input_log.seed, started)?;
+        entry.input_log.inputs.retain(|(at, _)| *at <= to);
+        for (at, input) in entry.input_log.inputs.clone() {
             membership.handle(at, input);
             while membership.poll_event().is_some() || membership.poll_transmit().is_some() {}
         }
@@ -205,7 +205,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// Ends node `node` without a word.
+    /// Kills `node` without notifying its peers.
     pub fn kill(&mut self, node: usize) {
         let entry = &mut self.nodes[node];
         entry.membership = None;
@@ -217,25 +217,25 @@ impl Cluster {
         }
     }
 
-    /// Node `node` does not run for so long; what arrives waits in its socket.
+    /// Pauses `node` for `length`. Incoming datagrams queue up in its socket.
     pub fn stall(&mut self, node: usize, length: Duration) {
         self.nodes[node].stalled = Some(Vec::new());
-        self.push(self.now + length, Happening::Resume { node });
+        self.push(self.now + length, SimEvent::Resume { node });
     }
 
-    /// Datagrams and streams pass only between nodes of one group. All start in group 0.
+    /// Moves `node` into a partition. Datagrams and streams pass only within a group, and all nodes start in group 0.
     pub fn set_group(&mut self, node: usize, group: u32) {
         self.nodes[node].group = group;
     }
 
-    /// All nodes hear each other again.
+    /// Heals all partitions.
     pub fn heal(&mut self) {
         for node in &mut self.nodes {
             node.group = 0;
         }
     }
 
-    /// The data address of node `node` changes while it runs.
+    /// Changes the data address of a running node.
     pub fn change_address(&mut self, node: usize, address: SocketAddr) -> Result<(), ConfigError> {
         let old = std::mem::replace(&mut self.nodes[node].config.address, address);
         self.by_address.remove(&old);
@@ -243,12 +243,12 @@ impl Cluster {
         self.with(node, |membership, now| membership.change_address(now, address)).unwrap_or(Ok(()))
     }
 
-    /// The state machine of node `node`, if it runs.
+    /// Returns the state machine of `node`, if it is running.
     pub fn membership(&self, node: usize) -> Option<&Membership> {
         self.nodes[node].membership.as_ref()
     }
 
-    /// Does something with the state machine of node `node`, if it runs, and carries out what comes of it.
+    /// Calls `act` on the state machine of `node`, if it is running, and processes the outputs.
     pub fn with<R>(&mut self, node: usize, act: impl FnOnce(&mut Membership, Instant) -> R) -> Option<R> {
         let now = self.now - self.nodes[node].behind;
         let result = self.nodes[node].membership.as_mut().map(|membership| act(membership, now));
@@ -256,19 +256,19 @@ impl Cluster {
         result
     }
 
-    /// Puts a datagram on the network; it arrives now.
+    /// Delivers a datagram without delay or loss.
     pub fn inject(&mut self, datagram: Datagram) {
-        self.push(self.now, Happening::Arrival(datagram));
+        self.push(self.now, SimEvent::Arrival(datagram));
     }
 
-    /// Lets virtual time pass.
+    /// Advances virtual time.
     pub fn run_for(&mut self, length: Duration) {
         let until = self.now + length;
         while self.step(until) {}
         self.now = until;
     }
 
-    /// Lets virtual time pass until `done`, looked at every 10 ms, or until `limit` has passed; returns the time it took.
+    /// Advances virtual time in steps of 10 ms until `done` holds. Returns the time taken, or `None` after `limit`.
     pub fn run_until(&mut self, limit: Duration, mut done: impl FnMut(&Self) -> bool) -> Option<Duration> {
         let from = self.now;
         loop {
@@ -282,7 +282,7 @@ impl Cluster {
         }
     }
 
-    /// Whether every running node is active and they all have the same view of exactly themselves, nobody suspected.
+    /// Returns true if all running nodes are active and share one view that lists exactly them, with no suspicions.
     pub fn agrees(&self) -> bool {
         let mut digest: Option<Digest> = None;
         let running = self.nodes.iter().filter_map(|node| node.membership.as_ref());
@@ -302,85 +302,88 @@ impl Cluster {
         })
     }
 
-    fn push(&mut self, at: Instant, happening: Happening) {
+    fn push(&mut self, at: Instant, sim_event: SimEvent) {
         self.sequence += 1;
-        self.queue.insert((at, self.sequence), happening);
+        self.queue.insert((at, self.sequence), sim_event);
     }
 
     fn step(&mut self, until: Instant) -> bool {
         let Some(entry) = self.queue.first_entry().filter(|entry| entry.key().0 <= until) else {
             return false;
         };
-        // Something late (a stalled node's) happens now, not then.
+        // Virtual time never goes backwards, even for an overdue event of a paused node.
         self.now = self.now.max(entry.key().0);
-        let happening = entry.remove();
-        self.happen(happening);
+        let sim_event = entry.remove();
+        self.dispatch(sim_event);
         true
     }
 
-    fn happen(&mut self, happening: Happening) {
-        let node = match &happening {
-            Happening::Resume { node } => return self.resume(*node),
-            Happening::Wake { node } => *node,
-            Happening::Arrival(datagram) => match self.by_address.get(&datagram.transmit.to) {
+    fn dispatch(&mut self, sim_event: SimEvent) {
+        let node = match &sim_event {
+            SimEvent::Resume { node } => return self.resume(*node),
+            SimEvent::Wake { node } => *node,
+            SimEvent::Arrival(datagram) => match self.by_address.get(&datagram.transmit.to) {
                 Some(node) => *node,
                 None => return,
             },
-            Happening::PushPullRequest { to, .. } | Happening::PushPullReply { to, .. } => *to,
+            SimEvent::PushPullRequest { to, .. } | SimEvent::PushPullReply { to, .. } => *to,
         };
         if let Some(waiting) = &mut self.nodes[node].stalled {
-            waiting.push(happening);
+            waiting.push(sim_event);
             return;
         }
         let real = self.now;
         let entry = &mut self.nodes[node];
         let now = real - entry.behind;
         let Some(membership) = &mut entry.membership else { return };
-        match happening {
-            Happening::Wake { .. } => {
+        match sim_event {
+            SimEvent::Wake { .. } => {
                 if entry.wake.is_none_or(|at| at > real) {
                     return;
                 }
                 entry.wake = None;
                 if self.record {
-                    entry.tape.inputs.push((now, Input::Timeout));
+                    entry.input_log.inputs.push((now, Input::Timeout));
                 }
-                // It may have been put off since, but a driver that wakes early is allowed.
+                // The deadline may have moved since, but a driver is allowed to wake early.
                 membership.handle_timeout(now);
             }
-            Happening::Arrival(Datagram { from, transmit }) => {
+            SimEvent::Arrival(Datagram { from, transmit }) => {
                 if self.record {
-                    entry.tape.inputs.push((now, Input::Datagram { from, bytes: transmit.payload.clone() }));
+                    entry
+                        .input_log
+                        .inputs
+                        .push((now, Input::Datagram { from, bytes: transmit.payload.clone() }));
                 }
                 membership.handle_datagram(now, from, &transmit.payload);
             }
-            Happening::PushPullRequest { from, to, bytes } => {
+            SimEvent::PushPullRequest { from, to, bytes } => {
                 if let Ok(bytes) = membership.handle_push_pull(now, &bytes) {
-                    self.stream(to, from, |to| Happening::PushPullReply { to, bytes });
+                    self.stream(to, from, |to| SimEvent::PushPullReply { to, bytes });
                 }
             }
-            Happening::PushPullReply { bytes, .. } => drop(membership.handle_push_pull_reply(now, &bytes)),
-            Happening::Resume { .. } => {}
+            SimEvent::PushPullReply { bytes, .. } => drop(membership.handle_push_pull_reply(now, &bytes)),
+            SimEvent::Resume { .. } => {}
         }
         self.drain(node);
     }
 
     fn resume(&mut self, node: usize) {
         let mut waiting = self.nodes[node].stalled.take().unwrap_or_default();
-        // A driver may look at its timer or at its socket first; both must do.
+        // A driver may check its timer or its socket first. Both orders must work.
         if self.rng.random() {
-            waiting.sort_by_key(|happening| !matches!(happening, Happening::Wake { .. }));
+            waiting.sort_by_key(|sim_event| !matches!(sim_event, SimEvent::Wake { .. }));
         }
-        for happening in waiting {
-            self.happen(happening);
+        for sim_event in waiting {
+            self.dispatch(sim_event);
         }
     }
 
-    /// Something on a reliable stream: a few round trips late, and only within a group.
-    fn stream(&mut self, from: usize, to: usize, happening: impl FnOnce(usize) -> Happening) {
+    /// Sends a message on a reliable stream. It takes a few round trips and does not cross partitions.
+    fn stream(&mut self, from: usize, to: usize, sim_event: impl FnOnce(usize) -> SimEvent) {
         if self.nodes[from].group == self.nodes[to].group {
             let at = self.now + self.network.latency_max * 3;
-            self.push(at, happening(to));
+            self.push(at, sim_event(to));
         }
     }
 
@@ -388,7 +391,7 @@ impl Cluster {
         let real = self.now;
         let Network { latency_min, latency_max, loss } = self.network;
         let group = self.nodes[node].group;
-        let mut wishes = Vec::new();
+        let mut push_pull_targets = Vec::new();
         let entry = &mut self.nodes[node];
         let now = real - entry.behind;
         let Some(membership) = &mut entry.membership else { return };
@@ -396,12 +399,12 @@ impl Cluster {
         while let Some(event) = membership.poll_event() {
             if let (Event::PendingChanged(Some(name)), true) = (&event, self.ready) {
                 if self.record {
-                    entry.tape.inputs.push((now, Input::Done(*name)));
+                    entry.input_log.inputs.push((now, Input::Done(*name)));
                 }
                 membership.report_done(now, *name);
             }
             if let Event::PushPull { address, .. } = event {
-                wishes.push(address);
+                push_pull_targets.push(address);
             } else {
                 entry.events.push((real, event));
             }
@@ -413,7 +416,7 @@ impl Cluster {
         let wake = membership.poll_timeout().map(|at| at + entry.behind);
         if let Some(at) = wake.filter(|at| entry.wake.is_none_or(|known| *at < known)) {
             entry.wake = Some(at);
-            self.push(at, Happening::Wake { node });
+            self.push(at, SimEvent::Wake { node });
         }
         for transmit in sent {
             let datagram = Datagram { from, transmit };
@@ -424,18 +427,18 @@ impl Cluster {
                 self.by_address.get(&datagram.transmit.to).is_some_and(|to| self.nodes[*to].group == group);
             if reachable && !self.rng.random_bool(loss) {
                 let late = self.rng.random_range(latency_min..=latency_max);
-                self.push(real + late, Happening::Arrival(datagram));
+                self.push(real + late, SimEvent::Arrival(datagram));
             }
         }
         if !self.push_pull {
-            wishes.clear();
+            push_pull_targets.clear();
         }
-        for address in wishes {
+        for address in push_pull_targets {
             let to =
                 self.nodes.iter().position(|node| node.config.metadata.transfer_address == Some(address));
             let request = self.nodes[node].membership.as_ref().map(Membership::push_pull_request);
             if let (Some(to), Some(bytes)) = (to, request) {
-                self.stream(node, to, |to| Happening::PushPullRequest { from: node, to, bytes });
+                self.stream(node, to, |to| SimEvent::PushPullRequest { from: node, to, bytes });
             }
         }
     }

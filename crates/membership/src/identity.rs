@@ -1,11 +1,11 @@
-//! Who a member is, as gossip names it.
+//! The identity under which a member appears in gossip.
 
 use std::{fmt, net::SocketAddr};
 
 use phalanx_flow::MemberId;
 use serde::{Deserialize, Serialize};
 
-/// Serialises a [`MemberId`] as its number; `flow` has no dependencies and so no `serde`.
+/// Serialises a [`MemberId`] as a number, because `flow` does not depend on `serde`.
 pub(crate) mod member_id {
     use phalanx_flow::MemberId;
     use serde::{Deserialize, Deserializer, Serializer};
@@ -19,31 +19,31 @@ pub(crate) mod member_id {
     }
 }
 
-/// One life of one member.
+/// A member's ID and address, with the counters that distinguish its restarts and rejoins.
 ///
-/// `foca` keeps one entry per [`MemberId`]; of two identities with the same id the later one wins: the higher boot, then the higher
-/// generation, then (two processes that were given the same numbers by mistake) the higher address.
+/// `foca` keeps one entry per [`MemberId`]. Of two identities with the same ID, the higher boot wins, then the higher
+/// generation. The address breaks ties between two processes that were given the same numbers by mistake.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Identity {
-    /// The member's name, the same in every life.
+    /// The member's ID, which is stable across restarts.
     #[serde(with = "member_id")]
     pub id: MemberId,
-    /// The data address and gossip port: gossip is bound to the address that packets are handed off to, so that alive means
-    /// the packet path is.
+    /// The data address and gossip port. Gossip uses the same address as hand-offs, so that probes test the packet
+    /// path.
     pub address: SocketAddr,
-    /// Grows with every start that lost the flow table: a new boot is the crash of the old one and a join.
+    /// Increases with every start that lost the flow table. Peers treat a new boot as a crash followed by a join.
     pub boot: u64,
-    /// Grows whenever SWIM renews the identity: the same member with its state.
+    /// Increases whenever SWIM renews the identity. The member keeps its state.
     pub generation: u32,
 }
 
 impl Identity {
-    /// Whether `self` is a later life than `other`.
+    /// Returns true if `self` is a later identity than `other`.
     pub fn supersedes(&self, other: &Self) -> bool {
         (self.boot, self.generation, self.address) > (other.boot, other.generation, other.address)
     }
 
-    /// The same member with its state, under the next generation.
+    /// Returns this identity with a generation above both its own and `generation`.
     #[must_use]
     pub(crate) fn renewed_beyond(self, generation: u32) -> Self {
         Self { generation: self.generation.max(generation).saturating_add(1), ..self }

@@ -1,4 +1,4 @@
-//! What members say of themselves: versioned items, last writer wins, on foca's custom broadcasts.
+//! Member metadata. Each member publishes a versioned item through foca's custom broadcasts, and the last writer wins.
 
 use std::{
     cmp::Ordering,
@@ -15,42 +15,45 @@ use crate::{
     identity::{Identity, member_id},
 };
 
-/// Largest encoded item: several must fit one datagram.
+/// The maximum size of an encoded item. Several must fit into one datagram.
 pub const MAX_ITEM_BYTES: usize = 400;
 
-/// Most members whose items are kept, alive or not: bounds what a peer gone mad can make us hold.
+/// The maximum number of items kept, including those of dead members. It bounds the memory that a faulty peer can use
+/// up.
 pub const MAX_ITEMS: usize = 8192;
 
-/// Addresses that a member names at most as those for which it does not answer neighbours: they must fit the item.
+/// The maximum number of VIPs that a member can exclude from its ARP and NDP replies. The list must fit into an item.
 pub const MAX_EXCEPTIONS: usize = 12;
 
-/// What a member says of itself; its driver fills it in.
+/// The metadata that a member publishes. The driver provides it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Metadata {
-    /// Its share relative to the others'; 0 is a director, which dispatches and never owns.
-    /// A driver says the weight it wants; in a view it is the one in force, and [`crate::MemberView::wish`] the one wanted.
+    /// The member's relative share of the rows. A member with weight 0 is a director, which forwards but owns no rows.
+    ///
+    /// The driver sets the desired weight. In a view this field has the effective weight, and
+    /// [`crate::MemberView::wish`] has the desired one.
     pub weight: u32,
-    /// Where it stands; at most [`MAX_NAME_BYTES`] bytes.
+    /// The name of its site, at most [`MAX_NAME_BYTES`] bytes.
     pub site: String,
-    /// Its admin REST address, if others may know it.
+    /// The address of its admin REST API, if it is published.
     pub admin_address: Option<SocketAddr>,
     /// Its QUIC address, for transfers and for push-pull.
     pub transfer_address: Option<SocketAddr>,
     /// SHA-256 of its QUIC certificate, which its peers pin.
     pub fingerprint: [u8; 32],
-    /// Whether it wants every association (`cache = "all"`).
+    /// True if it caches the records of all flows (`cache = "all"`).
     pub cache: bool,
     /// Its software version; at most [`MAX_NAME_BYTES`] bytes.
     pub version: String,
-    /// Digest of its backend lists: a difference is a warning on every member.
+    /// The digest of its backend lists. A difference causes a warning on every member.
     pub backends: Digest,
-    /// Flows it holds.
+    /// The number of flows that it holds.
     pub flows: u64,
-    /// Flows it owns whose backup has not acknowledged.
+    /// The number of flows that it owns and whose backup has not acknowledged them.
     pub unprotected: u64,
-    /// Whether it answers neighbours on its segment (ARP, neighbour discovery) who ask for a service's address. `None`: for none of them;
-    /// else for all but those with these names, which their driver gives them, [`MAX_EXCEPTIONS`] at most.
-    // It travels behind the item, where version 0.1 reads nothing.
+    /// The VIPs for which it replies to ARP and NDP requests. `None` means no VIP. `Some` means all VIPs except the
+    /// listed ones, which are at most [`MAX_EXCEPTIONS`] identifiers chosen by the driver.
+    // Encoded after the item, where version 0.1 ignores it.
     #[serde(skip)]
     pub answers: Option<Vec<u32>>,
 }
@@ -68,9 +71,9 @@ impl Metadata {
         }
     }
 
-    /// Whether `other` differs in more than the counters, which need not be told at once.
+    /// Returns true if `other` differs in anything but the counters, which need not be published at once.
     pub(crate) fn differs_from(&self, other: &Self) -> bool {
-        // All fields by name, so that a new one is not forgotten here.
+        // The pattern is exhaustive, so that adding a field causes a compile error here.
         let Self {
             weight,
             site,
@@ -96,45 +99,48 @@ impl Metadata {
     }
 }
 
-/// Where a member stands in its life in the cluster.
+/// A member's stage in its life cycle.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum MemberState {
-    /// Known and probed, owns nothing yet.
+    /// The member is known and probed, but owns no rows yet.
     Joining,
-    /// Ranks, if its weight is above 0.
+    /// The member is ranked for rows, if its weight is above 0.
     Active,
-    /// Ranks no more, still there to hand over what it held.
+    /// The member is no longer ranked, and is handing over its records.
     Leaving,
 }
 
-/// What a member asks to become; it is so when every active member has sent what follows from it, and the member says so itself
+/// A member's request for a planned change: a join, a leave or a new weight.
+///
+/// The member applies the change itself, once every active member has finished the resulting transfers
 /// (docs/design/membership.md).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Wish {
-    /// To be active, or to be so no more: a join or a new weight, or a leave.
+    /// True for a join or a new weight, and false for a leave.
     pub active: bool,
-    /// With this weight.
+    /// The requested weight.
     pub weight: u32,
-    /// No two wishes of one boot have the same, so that a wish made again is a change of its own.
+    /// Unique within a boot, so that a repeated request counts as a new change.
     pub serial: u64,
 }
 
-/// One member's word on itself, as it travels.
+/// The wire format of one member's state and metadata.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Item {
     pub(crate) head: ItemHead,
     pub(crate) state: MemberState,
-    /// The serial of the wish that is in force.
+    /// The serial of the last [`Wish`] that took effect.
     pub(crate) serial: u64,
     pub(crate) wish: Option<Wish>,
     pub(crate) view_digest: Digest,
-    /// The pending view for which this member has sent all it has to send; 0: none.
+    /// The pending view for which the member has finished its transfers, or 0.
     pub(crate) done: Digest,
     pub(crate) metadata: Metadata,
 }
 
 impl Item {
-    /// The item, and behind it what version 0.1 does not know: it reads an item's fields and passes on the bytes as they came.
+    /// Encodes the item, followed by the fields added after version 0.1. Legacy members ignore the trailing bytes, but
+    /// relay them unchanged.
     pub(crate) fn encode(&self) -> Vec<u8> {
         let mut bytes = postcard::to_stdvec(self).unwrap_or_default();
         if self.metadata.answers.is_some() {
@@ -145,7 +151,7 @@ impl Item {
 
     fn decode(bytes: &[u8]) -> Result<Self, ItemError> {
         let (mut item, more): (Self, &[u8]) = postcard::take_from_bytes(bytes).map_err(|_| ItemError)?;
-        // What a later version puts there instead is not for us.
+        // Ignore trailing bytes that do not decode. They may come from a later version.
         let answers =
             postcard::take_from_bytes::<Option<Vec<u32>>>(more).ok().and_then(|(answers, _)| answers);
         item.metadata.answers = answers.filter(|exceptions| exceptions.len() <= MAX_EXCEPTIONS);
@@ -153,7 +159,7 @@ impl Item {
     }
 }
 
-/// The part that is decoded first: most items received are known already.
+/// The header of an item. It is decoded first, because most received items are already known.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ItemHead {
     #[serde(with = "member_id")]
@@ -179,9 +185,9 @@ impl foca::Invalidates for ItemHead {
     }
 }
 
-/// A known item, ready to be passed on as it came.
+/// A decoded item, with its original bytes for relaying.
 #[derive(Clone, Debug)]
-pub(crate) struct Known {
+pub(crate) struct StoredItem {
     pub(crate) head: ItemHead,
     pub(crate) state: MemberState,
     pub(crate) serial: u64,
@@ -192,46 +198,46 @@ pub(crate) struct Known {
     pub(crate) bytes: Arc<[u8]>,
 }
 
-/// The newest item of every member, our own included.
+/// The newest item of every member, including this one.
 #[derive(Debug)]
 pub(crate) struct Items {
     own: MemberId,
-    known: BTreeMap<MemberId, Known>,
+    known: BTreeMap<MemberId, StoredItem>,
     changed: Vec<MemberId>,
-    /// Somebody holds an item of ours from a later session than this one.
-    outlived_by: u64,
+    /// The highest session, later than the current one, that a peer has relayed in an item with our ID; or 0.
+    newer_session: u64,
 }
 
 impl Items {
     pub(crate) fn new(own: MemberId) -> Self {
-        Self { own, known: BTreeMap::new(), changed: Vec::new(), outlived_by: 0 }
+        Self { own, known: BTreeMap::new(), changed: Vec::new(), newer_session: 0 }
     }
 
-    pub(crate) fn get(&self, id: MemberId) -> Option<&Known> {
+    pub(crate) fn get(&self, id: MemberId) -> Option<&StoredItem> {
         self.known.get(&id)
     }
 
-    pub(crate) fn iter(&self) -> impl Iterator<Item = &Known> {
+    pub(crate) fn iter(&self) -> impl Iterator<Item = &StoredItem> {
         self.known.values()
     }
 
-    /// Whose items changed since last asked.
+    /// Returns the members whose items have changed since the last call.
     pub(crate) fn take_changed(&mut self) -> Vec<MemberId> {
         std::mem::take(&mut self.changed)
     }
 
-    /// The session of a later item of ours, if somebody holds one, since last asked.
-    pub(crate) fn take_outlived_by(&mut self) -> Option<u64> {
-        Some(std::mem::take(&mut self.outlived_by)).filter(|session| *session != 0)
+    /// Returns the session of a newer item with our ID, if one has arrived since the last call.
+    pub(crate) fn take_newer_session(&mut self) -> Option<u64> {
+        Some(std::mem::take(&mut self.newer_session)).filter(|session| *session != 0)
     }
 
-    /// Drops items of members that are neither in the view nor of use for healing.
+    /// Drops the items of all other members for which `keep` returns false.
     pub(crate) fn retain(&mut self, keep: impl Fn(MemberId) -> bool) {
         let own = self.own;
         self.known.retain(|id, _| *id == own || keep(*id));
     }
 
-    /// Takes an item in if it is newer than what is known; `ours` if it comes from this member itself.
+    /// Stores an item if it is newer than the known one. `ours` is true if this member has just published it.
     pub(crate) fn receive(&mut self, bytes: &[u8], ours: bool) -> Result<Option<ItemHead>, ItemError> {
         if bytes.len() > MAX_ITEM_BYTES {
             return Err(ItemError);
@@ -240,7 +246,7 @@ impl Items {
         if head.id == self.own && !ours {
             let session = self.known.get(&head.id).map_or(0, |known| known.head.session);
             if head.session > session {
-                self.outlived_by = self.outlived_by.max(head.session);
+                self.newer_session = self.newer_session.max(head.session);
             }
             return Ok(None);
         }
@@ -253,7 +259,7 @@ impl Items {
         item.metadata.validate().map_err(|_| ItemError)?;
         self.known.insert(
             head.id,
-            Known {
+            StoredItem {
                 head,
                 state: item.state,
                 serial: item.serial,
@@ -269,17 +275,17 @@ impl Items {
     }
 }
 
-/// An item that does not decode. The rest of its datagram is dropped with it.
+/// An item could not be decoded. The rest of its datagram is dropped too.
 #[derive(Clone, Copy, Debug, thiserror::Error)]
 #[error("a metadata item does not decode")]
 pub(crate) struct ItemError;
 
-/// The items, shared with foca, which keeps its handler to itself.
-/// The lock is never contended: both ends live in one [`crate::Membership`].
+/// The items, shared with foca, which gives no access to its broadcast handler. The lock is never contended, because
+/// both handles belong to one [`crate::Membership`].
 #[derive(Clone, Debug)]
-pub(crate) struct Board(Arc<Mutex<Items>>);
+pub(crate) struct SharedItems(Arc<Mutex<Items>>);
 
-impl Board {
+impl SharedItems {
     pub(crate) fn new(own: MemberId) -> Self {
         Self(Arc::new(Mutex::new(Items::new(own))))
     }
@@ -289,7 +295,7 @@ impl Board {
     }
 }
 
-impl foca::BroadcastHandler<Identity> for Board {
+impl foca::BroadcastHandler<Identity> for SharedItems {
     type Key = ItemHead;
     type Error = ItemError;
 
@@ -341,17 +347,17 @@ mod tests {
     }
 
     #[test]
-    fn version_0_1_reads_an_item_that_says_more_and_we_read_one_that_says_less() {
+    fn items_are_compatible_with_version_0_1() {
         for answers in [None, Some(vec![]), Some(vec![7, 8])] {
-            let said = item(answers);
-            // So it reads items.
-            let old: Item = postcard::from_bytes(&said.encode()).unwrap();
+            let published = item(answers);
+            // Decode the way version 0.1 does.
+            let old: Item = postcard::from_bytes(&published.encode()).unwrap();
             assert_eq!(old, item(None));
-            assert_eq!(Item::decode(&said.encode()).unwrap(), said);
+            assert_eq!(Item::decode(&published.encode()).unwrap(), published);
         }
         let old = postcard::to_stdvec(&item(Some(vec![7]))).unwrap();
         assert_eq!(Item::decode(&old).unwrap(), item(None));
-        // What is not ours to read takes nothing away from the item.
+        // Unknown trailing bytes do not invalidate the item.
         assert_eq!(Item::decode(&[old, vec![0xff; 9]].concat()).unwrap(), item(None));
     }
 }

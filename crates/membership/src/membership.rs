@@ -1,4 +1,4 @@
-//! The state machine.
+//! The membership state machine.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -13,19 +13,19 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     config::{Config, ConfigError, Digest, Shared, SharedField, timing_digest},
+    crypto::{Crypto, KeyRing, SessionId},
     echoes::ECHO_LOSSES,
     event::{Counters, Event, Transmit, Warning},
     identity::Identity,
-    item::{Board, MemberState, Metadata, Wish},
-    seal::{KeyRing, Life, Seal},
-    strangers::Strangers,
+    incompatible_peers::IncompatiblePeers,
+    item::{MemberState, Metadata, SharedItems, Wish},
     view::View,
     wire::{KIND_CONTACT, MAX_PUSH_PULL_MEMBERS, PushPull, PushPullError},
 };
 
 mod change;
 mod join;
-mod proof;
+mod lease;
 mod publish;
 mod receive;
 mod refresh;
@@ -35,50 +35,50 @@ mod tasks;
 
 use swim::{Io, Ping, Swim};
 
-/// Changed metadata is told at once, but not more often than this for every [`SPACING_CROWD`] members: when many join together,
-/// every join changes every member's view digest.
+/// The minimum interval between metadata updates, per [`PUBLISH_SPACING_MEMBERS`] members. When many members join
+/// together, every join changes every member's view digest.
 const PUBLISH_SPACING: Duration = Duration::from_millis(250);
 
 /// See [`PUBLISH_SPACING`].
-const SPACING_CROWD: usize = 16;
+const PUBLISH_SPACING_MEMBERS: usize = 16;
 
-/// Above this many members the ID messages are stretched in proportion.
-const ID_CROWD: usize = 64;
+/// Above this cluster size, the interval between ID messages grows in proportion.
+const ID_INTERVAL_MEMBERS: usize = 64;
 
-/// Probes whose answers still count.
+/// The number of recent probes whose acknowledgements are still accepted.
 const PINGS_KEPT: usize = 16;
 
-/// Former members that are remembered beside twice the present ones, so that a healed partition knows itself again at once.
-const STRANGERS_KEPT: usize = 64;
+/// Members are remembered up to twice the cluster size plus this number, so that a partition heals quickly.
+const FORMER_MEMBERS_KEPT: usize = 64;
 
-/// Gossip intervals by which the word that we leave goes ahead of the word that we are down: as long as news takes to reach the last of
-/// a hundred members.
-const LEAVE_AHEAD: u32 = 5;
+/// The number of gossip intervals between publishing `Leaving` and announcing that this member is down. An update takes
+/// that long to reach all of a hundred members.
+const LEAVE_NOTICE_INTERVALS: u32 = 5;
 
-/// Datagrams that repeat the news of our leaving, one a gossip interval.
+/// The number of gossip rounds that announce this member's departure.
 const LEAVE_REPEATS: u8 = 4;
 
-/// Gossip intervals in which the others are heard again, all of them, by who could hear none: each says within a few that it lives, and answers
-/// the next echo.
-const RECOVERY: u32 = 16;
+/// The number of gossip intervals that an isolated member allows for hearing from all peers again. Each peer refutes
+/// its suspicion within a few intervals, and replies to the next echo.
+const RECOVERY_INTERVALS: u32 = 16;
 
-/// Who has had no answer for so many probe periods is not heard, or so few hear it that it makes no difference.
-const HEARD: u32 = 3;
+/// A member that has had no acknowledgement for this many probe periods considers itself unreachable.
+const ACK_PROBE_PERIODS: u32 = 3;
 
-/// Slow answers in a row that are worth a warning.
+/// The number of consecutive slow acknowledgements that triggers a warning.
 const SLOW_ANSWERS: u8 = 8;
 
-/// Who is in the cluster.
+/// The membership state machine of one member.
 ///
 /// ```text
-///             seeds answer, the cluster is known, and it has made ready for us,
-///             or nobody is active and ours is the lowest id
+///             the cluster is known and ready for this member,
+///             or no member is active and this one has the lowest ID
 ///   Joining ------------------------------------------------> Active
-///      |                                                         | begin_leave, and the others have made ready,
+///      |                                                         | begin_leave, and the peers are ready,
 ///      |                   begin_leave, leave                    v or leave
 ///      '----------------------------------------------------> Leaving ---> left (Event::Left)
 /// ```
-/// What planned changes wait for is drawn in `membership/change.rs`.
+/// `membership/change.rs` has the diagram for planned changes.
 ///
 /// - Getters: [`view`](Self::view), [`identity`](Self::identity), [`state`](Self::state),
 ///   [`is_resuming`](Self::is_resuming), [`lease_valid_until`](Self::lease_valid_until), [`counters`](Self::counters),
@@ -96,15 +96,15 @@ pub struct Membership {
     timing_digest: Digest,
     shared_digest: Digest,
     swim: SwimBox,
-    /// Grows when `swim` is made anew: timers of the old one mean nothing to the new one.
+    /// Increases when `swim` is recreated, which invalidates the old instance's timers.
     epoch: u32,
     io: Io,
-    board: Board,
+    items: SharedItems,
     rng: StdRng,
-    /// The last word of [`Self::stir`].
-    stirred: u64,
-    seal: Seal,
-    strangers: Strangers,
+    /// The latest value passed to [`Self::stir`].
+    entropy: u64,
+    crypto: Crypto,
+    incompatible_peers: IncompatiblePeers,
     tasks: BTreeMap<(Instant, u64), Task>,
     sequence: u64,
     transmits: VecDeque<Transmit>,
@@ -112,14 +112,14 @@ pub struct Membership {
     counters: Counters,
 
     state: MemberState,
-    /// Weight and serial in force, and what we wish instead.
+    /// The effective weight and serial, and the requested change.
     weight: u32,
     serial: u64,
     wish: Option<Wish>,
-    /// The pending view for which we have sent all we have to send.
+    /// The pending view for which this member has finished its transfers.
     done: Digest,
     waiting: change::Waiting,
-    /// Members of our side, by boot: see [`crate::MemberView::admitted`].
+    /// The boot number of each admitted member. See [`crate::MemberView::admitted`].
     met: BTreeMap<MemberId, u64>,
     departed: bool,
     started: Instant,
@@ -130,42 +130,42 @@ pub struct Membership {
     view: View,
     signature: u64,
     rebuild: bool,
-    links: Links,
-    acquaintances: BTreeMap<MemberId, SocketAddr>,
+    connectivity: Connectivity,
+    known_addresses: BTreeMap<MemberId, SocketAddr>,
     echo_losses: BTreeMap<MemberId, u8>,
-    /// Slow answers in a row, and when the last one that counts came.
+    /// For each peer, the number of consecutive slow acknowledgements and the time of the last one counted.
     slow_answers: BTreeMap<MemberId, (u8, Option<Instant>)>,
-    /// When members that we hear were last told that they are suspected.
-    told_doubted: BTreeMap<MemberId, Instant>,
-    /// Since when members are suspected, whoever began.
+    /// The last time each reachable peer was notified that it is suspected.
+    suspicion_notified: BTreeMap<MemberId, Instant>,
+    /// The start of each current suspicion, whichever member raised it.
     suspected_since: BTreeMap<MemberId, Instant>,
-    /// As whom members were heard last, and when.
+    /// The identity and arrival time of each peer's latest datagram.
     heard: BTreeMap<MemberId, (Identity, Instant)>,
     warned_backends: BTreeMap<MemberId, (Digest, Digest)>,
     warned_shared: BTreeMap<MemberId, SharedField>,
 
     pings: VecDeque<Ping>,
     lease: Option<Instant>,
-    /// When the last probe went out that was answered.
-    proven: Option<Instant>,
-    /// [`Event::Unheard`] was said, and nobody has heard us since.
+    /// The send time of the latest acknowledged probe.
+    last_acked_probe: Option<Instant>,
+    /// [`Event::Unheard`] was emitted, and no probe has been acknowledged since.
     unheard: bool,
     frozen: Option<Instant>,
     joining: join::Joining,
 }
 
-/// What we think of our own links, by how many of the others we doubt ([`View::judge`]).
+/// This member's assessment of its own connectivity, based on how many peers are unresponsive ([`View::judge`]).
 #[derive(Clone, Copy, Debug)]
-enum Links {
-    /// Whoever we doubt is doubted.
-    Sound,
-    /// Rather than so many others we doubt ourselves.
-    Doubtful,
-    /// They were doubtful, and the others are being heard again, one after the other: nobody is doubted before that time.
+enum Connectivity {
+    /// Connectivity is good, so unresponsive peers are suspected.
+    Healthy,
+    /// So many peers are unresponsive that this member assumes it is isolated.
+    Isolated,
+    /// Peers are becoming reachable again, one by one. None is suspected before this time.
     Recovering(Instant),
 }
 
-/// foca's type has no `Debug` of its own.
+/// Adds the `Debug` implementation that foca's type lacks.
 struct SwimBox(Swim);
 
 impl std::fmt::Debug for SwimBox {
@@ -184,14 +184,14 @@ enum Task {
     Leave(u8),
 }
 
-/// Everything that can be put into a [`Membership`] from outside, so that a driver can record it and a test replay it.
+/// An input to a [`Membership`] as a value, so that a driver can record it and a test can replay it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Input {
     /// [`Membership::handle_datagram`].
     Datagram {
         /// Its source address.
         from: SocketAddr,
-        /// As received.
+        /// Its payload.
         bytes: Vec<u8>,
     },
     /// [`Membership::handle_timeout`].
@@ -200,9 +200,9 @@ pub enum Input {
     PushPullReply(Vec<u8>),
     /// [`Membership::handle_echo_result`].
     Echo {
-        /// Whose forwarder.
+        /// The ID of the member whose forwarder was tested.
         peer: u32,
-        /// Whether it answered.
+        /// True if the reply arrived in time.
         ok: bool,
     },
     /// [`Membership::set_forwarder_alive`].
@@ -218,28 +218,29 @@ pub enum Input {
 }
 
 impl Membership {
-    /// A member that starts to look for the others. `rng_seed` must come from the operating system: it salts the datagram keys.
+    /// Creates a member that starts to look for its peers. `rng_seed` must come from the operating system, because it
+    /// salts the datagram keys.
     pub fn new(config: Config, rng_seed: u64, now: Instant) -> Result<Self, ConfigError> {
         config.validate()?;
         let mut rng = StdRng::seed_from_u64(rng_seed);
-        let life = Life { sender: config.id, session: config.session, salt: rng.random() };
-        let seal = Seal::new(&config.keys, &config.cluster, life)
+        let session_id = SessionId { sender: config.id, session: config.session, salt: rng.random() };
+        let crypto = Crypto::new(&config.keys, &config.cluster, session_id)
             .ok_or(ConfigError::Timing("the cryptographic library refuses to derive a key"))?;
         let identity = Identity { id: config.id, address: config.address, boot: config.boot, generation: 0 };
-        let board = Board::new(config.id);
+        let items = SharedItems::new(config.id);
         let swim_rng = StdRng::seed_from_u64(rng.random());
         let timing_digest = timing_digest(&config.timing);
         let mut this = Self {
             timing_digest,
             shared_digest: config.shared.digest(timing_digest),
-            swim: SwimBox(swim::new(identity, &config.timing, swim_rng, board.clone())),
+            swim: SwimBox(swim::new(identity, &config.timing, swim_rng, items.clone())),
             epoch: 0,
             io: Io::default(),
-            board,
+            items,
             rng,
-            stirred: 0,
-            seal,
-            strangers: Strangers::default(),
+            entropy: 0,
+            crypto,
+            incompatible_peers: IncompatiblePeers::default(),
             tasks: BTreeMap::new(),
             sequence: 0,
             transmits: VecDeque::new(),
@@ -260,18 +261,18 @@ impl Membership {
             view: View::default(),
             signature: 0,
             rebuild: true,
-            links: Links::Sound,
-            acquaintances: BTreeMap::new(),
+            connectivity: Connectivity::Healthy,
+            known_addresses: BTreeMap::new(),
             echo_losses: BTreeMap::new(),
             slow_answers: BTreeMap::new(),
-            told_doubted: BTreeMap::new(),
+            suspicion_notified: BTreeMap::new(),
             suspected_since: BTreeMap::new(),
             heard: BTreeMap::new(),
             warned_backends: BTreeMap::new(),
             warned_shared: BTreeMap::new(),
             pings: VecDeque::new(),
             lease: None,
-            proven: None,
+            last_acked_probe: None,
             unheard: false,
             frozen: None,
             joining: join::Joining::default(),
@@ -279,7 +280,7 @@ impl Membership {
         };
         this.publish(now);
         let interval = this.config.id_interval;
-        // Spread, so that members started together do not all speak at once for ever.
+        // Jitter keeps members that start together from sending in lockstep.
         let first_id = this.jitter(interval);
         this.schedule(now + first_id, Task::Id);
         let first_push_pull = this.jitter(this.config.timing.push_pull);
@@ -290,51 +291,52 @@ impl Membership {
         Ok(this)
     }
 
-    /// The members that are not confirmed down, this one included.
+    /// Returns the members that are not confirmed down, including this one.
     pub fn view(&self) -> &View {
         &self.view
     }
 
-    /// Who we are now.
+    /// Returns this member's current identity.
     pub fn identity(&self) -> Identity {
         *self.swim.0.identity()
     }
 
-    /// Where we stand.
+    /// Returns this member's state.
     pub fn state(&self) -> MemberState {
         self.state
     }
 
-    /// Whether this start goes on with an earlier one's flow table ([`Config::resume`]) and has not met the others yet: until then the view
-    /// is of no use, and the lease is the one that the earlier start had.
+    /// Returns true if this start adopted a flow table ([`Config::resume`]) and has not found its peers yet. Until then
+    /// the view is incomplete, and the previous process's lease applies.
     pub fn is_resuming(&self) -> bool {
         self.config.resume && self.state == MemberState::Joining
     }
 
-    /// Until when this member may own. `None` before the first proof that others hear it, and while the forwarder is not alive.
+    /// Returns the time until which this member may act as owner. It is `None` before the first acknowledged probe, and
+    /// while the forwarder is down.
     ///
-    /// Renewed by every answer to a probe, from the time the probe was sent, and while nobody else is known, or only such as ask
-    /// to join.
-    /// Runs out before the others confirm this member down ([`crate::Timing::lease`]).
+    /// Each acknowledged probe renews the lease, counted from the time it was sent. The lease also renews itself while
+    /// this member is alone or knows only joiners. It expires before peers can confirm this member down
+    /// ([`crate::Timing::lease`]).
     pub fn lease_valid_until(&self) -> Option<Instant> {
         if self.frozen.is_some() || self.departed || self.is_resuming() { None } else { self.lease }
     }
 
-    /// What happened so far.
+    /// Returns the counters.
     pub fn counters(&self) -> &Counters {
         &self.counters
     }
 
-    /// Any input; what it answers, for a push-pull request, comes from [`Self::handle_push_pull`] only.
+    /// Handles any [`Input`]. Push-pull requests need a reply, so they go to [`Self::handle_push_pull`] instead.
     pub fn handle(&mut self, now: Instant, input: Input) {
         match input {
             Input::Datagram { from, bytes } => self.handle_datagram(now, from, &bytes),
             Input::Timeout => self.handle_timeout(now),
-            // What a broken reply changes is nothing, and who replays one knows.
+            // A malformed reply changes no state, so the error can be ignored.
             Input::PushPullReply(bytes) => drop(self.handle_push_pull_reply(now, &bytes)),
             Input::Echo { peer, ok } => self.handle_echo_result(now, MemberId(peer), ok),
             Input::ForwarderAlive(alive) => self.set_forwarder_alive(now, alive),
-            // Likewise: metadata too long changes nothing.
+            // Invalid metadata changes no state, so the error can be ignored.
             Input::Metadata(metadata) => drop(self.update_metadata(now, metadata)),
             Input::Leave => self.leave(now),
             Input::BeginLeave => self.begin_leave(now),
@@ -342,7 +344,7 @@ impl Membership {
         }
     }
 
-    /// A datagram arrived on the gossip socket.
+    /// Handles a datagram from the gossip socket.
     pub fn handle_datagram(&mut self, now: Instant, from: SocketAddr, datagram: &[u8]) {
         self.catch_up(now);
         self.counters.received += 1;
@@ -354,7 +356,7 @@ impl Membership {
         self.update(now);
     }
 
-    /// The time of [`Self::poll_timeout`] has come.
+    /// Runs the timers that are due. Call it at [`Self::poll_timeout`].
     pub fn handle_timeout(&mut self, now: Instant) {
         self.catch_up(now);
         if self.frozen.is_some() {
@@ -367,25 +369,26 @@ impl Membership {
         self.update(now);
     }
 
-    /// A peer's push-pull request arrived on an authenticated stream; returns the reply.
+    /// Handles a peer's push-pull request from an authenticated stream, and returns the reply.
     pub fn handle_push_pull(&mut self, now: Instant, request: &[u8]) -> Result<Vec<u8>, PushPullError> {
         self.apply_push_pull(now, request)?;
         Ok(self.push_pull_request())
     }
 
-    /// The reply to our push-pull request arrived.
+    /// Handles the reply to this member's push-pull request.
     pub fn handle_push_pull_reply(&mut self, now: Instant, reply: &[u8]) -> Result<(), PushPullError> {
         self.apply_push_pull(now, reply)
     }
 
-    /// An echo through `peer`'s forwarder came back, or did not in time. One a probe period is expected.
+    /// Handles the reply to, or the loss of, an echo through `peer`'s forwarder. About one per probe period is
+    /// expected.
     pub fn handle_echo_result(&mut self, now: Instant, peer: MemberId, ok: bool) {
         self.catch_up(now);
         if !self.is_member(peer) {
             return;
         }
         if ok {
-            self.echoed(now, peer);
+            self.handle_echo_reply(now, peer);
         }
         let losses = self.echo_losses.entry(peer).or_default();
         let failing = *losses >= ECHO_LOSSES;
@@ -400,13 +403,13 @@ impl Membership {
         self.update(now);
     }
 
-    /// Says something new of ourselves. Counters are told with the next ID message, everything else at once; another weight is a
-    /// planned change, and in force when the others have made ready for it.
+    /// Updates this member's metadata. Counters are published with the next ID message, and other fields at once. A new
+    /// weight is a planned change, which takes effect when the peers are ready.
     pub fn update_metadata(&mut self, now: Instant, metadata: Metadata) -> Result<(), ConfigError> {
         metadata.validate()?;
         self.publish_soon |= self.config.metadata.differs_from(&metadata);
         self.config.metadata = metadata;
-        self.wish_weight(now);
+        self.request_weight(now);
         self.publish_if_due(now);
         self.update(now);
         Ok(())
@@ -414,18 +417,19 @@ impl Membership {
 
     /// Replaces the cluster keys.
     pub fn set_keys(&mut self, keys: &KeyRing) {
-        self.seal.set_keys(keys);
+        self.crypto.set_keys(keys);
         self.config.keys = keys.clone();
     }
 
-    /// Replaces what must be equal everywhere, while a change is rolled out: members stay members, joiners are measured by it.
+    /// Replaces the shared settings during a rolling change. Existing members stay, and joiners must match the new
+    /// settings.
     pub fn set_shared(&mut self, shared: Shared) {
         self.shared_digest = shared.digest(self.timing_digest);
         self.config.shared = shared;
         self.warned_shared.clear();
     }
 
-    /// The data address has changed; the same member with its state.
+    /// Changes the data address. The member keeps its ID and its state.
     pub fn change_address(&mut self, now: Instant, address: SocketAddr) -> Result<(), ConfigError> {
         if address.ip().is_unspecified() || address.port() == 0 {
             return Err(ConfigError::Address(address));
@@ -439,8 +443,8 @@ impl Membership {
         Ok(())
     }
 
-    /// Whether the forwarder answers its own driver. While it does not, this member neither hears nor says anything, so that the others
-    /// suspect it as if it were gone: alive means the packet path is.
+    /// Reports whether the local forwarder is responding. While it is not, this member neither sends nor receives
+    /// gossip, so that its peers suspect it and fail over.
     pub fn set_forwarder_alive(&mut self, now: Instant, alive: bool) {
         match (self.frozen, alive) {
             (None, false) => {
@@ -456,7 +460,7 @@ impl Membership {
         }
     }
 
-    /// Turns active at once, asking nobody, if [`Config::hold_joining`] kept it from doing so by itself.
+    /// Makes a joining member active at once, without a planned change. It is meant for [`Config::hold_joining`].
     pub fn activate(&mut self, now: Instant) {
         if self.state == MemberState::Joining {
             self.activate_alone(now);
@@ -464,41 +468,43 @@ impl Membership {
         }
     }
 
-    /// Asks to rank no more, and stays to hand over what it holds. [`Event::StateChanged`] says when the others have made ready.
+    /// Requests to leave the ranking, while staying in the cluster to hand over records. [`Event::StateChanged`]
+    /// follows when the peers are ready.
     pub fn begin_leave(&mut self, now: Instant) {
         match self.state {
             MemberState::Joining => {
                 self.wish = None;
                 self.enter(now, MemberState::Leaving);
             }
-            MemberState::Active if self.wish.is_none_or(|wish| wish.active) => self.wish_to_leave(now),
+            MemberState::Active if self.wish.is_none_or(|wish| wish.active) => self.request_leave(now),
             MemberState::Active | MemberState::Leaving => return,
         }
         self.update(now);
     }
 
-    /// Goes. [`Event::Left`] comes when the others have been told.
+    /// Leaves the cluster. [`Event::Left`] follows when the peers have been notified.
     pub fn leave(&mut self, now: Instant) {
-        // Who leaves says so, whatever became of its forwarder.
+        // Announce the departure even if the forwarder is down.
         self.set_forwarder_alive(now, true);
         if self.state != MemberState::Leaving {
             self.wish = None;
             self.enter(now, MemberState::Leaving);
             self.update(now);
         }
-        // The word that we leave goes ahead of the word that we are down, so that the others know the reason.
+        // Gossip the `Leaving` state before going down, so that peers do not count a failure.
         self.drive(now, |swim, io| swim.gossip(io));
-        self.schedule(now + self.config.timing.gossip_interval * LEAVE_AHEAD, Task::Leave(0));
+        self.schedule(now + self.config.timing.gossip_interval * LEAVE_NOTICE_INTERVALS, Task::Leave(0));
     }
 
-    /// Our whole state, to send to a peer; also the reply to its request.
+    /// Encodes the full state for a push-pull request or reply.
     pub fn push_pull_request(&self) -> Vec<u8> {
         let members = self.swim.0.iter_members().take(MAX_PUSH_PULL_MEMBERS - 1).cloned();
-        let items = self.board.lock();
+        let items = self.items.lock();
         let message = PushPull {
             shared: self.shared_digest,
             from: self.identity(),
-            // Who is down is left out: across a healing partition each side would condemn the other again.
+            // Down members are omitted. Otherwise both sides of a healing partition would declare each other down
+            // again.
             members: members.collect(),
             items: items
                 .iter()
@@ -510,17 +516,17 @@ impl Membership {
         encode(&message)
     }
 
-    /// What to send next.
+    /// Returns the next datagram to send.
     pub fn poll_transmit(&mut self) -> Option<Transmit> {
         self.transmits.pop_front()
     }
 
-    /// What happened next.
+    /// Returns the next event.
     pub fn poll_event(&mut self) -> Option<Event> {
         self.events.pop_front()
     }
 
-    /// When to call [`Self::handle_timeout`]; `None` while there is nothing to wait for.
+    /// Returns the time to call [`Self::handle_timeout`], or `None` if no timer is running.
     pub fn poll_timeout(&self) -> Option<Instant> {
         if self.frozen.is_some() {
             return None;
@@ -530,7 +536,7 @@ impl Membership {
 
     fn send(&mut self, to: SocketAddr, kind: u8, body: &[u8]) {
         let digest = self.shared_digest.0.to_be_bytes();
-        if let Some(payload) = self.seal.sealer.seal(&[&[kind], &digest, body]) {
+        if let Some(payload) = self.crypto.encryptor.encrypt(&[&[kind], &digest, body]) {
             self.counters.sent += 1;
             self.counters.sent_bytes += payload.len() as u64;
             self.transmits.push_back(Transmit { to, payload });
@@ -542,7 +548,7 @@ impl Membership {
     }
 }
 
-/// Everything we encode is ours, and `postcard` into a vector fails only for types it cannot describe.
+/// Encoding into a vector fails only for types that `postcard` does not support, and this crate has none.
 fn encode<T: Serialize>(message: &T) -> Vec<u8> {
     postcard::to_stdvec(message).unwrap_or_default()
 }

@@ -1,4 +1,5 @@
-//! Figures: how fast a death is noticed, how seldom a life is doubted. Called by the tests (short) and by `cargo xtask membership` (long).
+//! Measures failure detection times and false positives. The tests run short trials, and `cargo xtask membership` runs
+//! long ones.
 
 use std::time::{Duration, Instant};
 
@@ -9,10 +10,10 @@ use crate::{
     harness::{Cluster, Network, config},
 };
 
-/// Longest a cluster may take to find itself before a trial gives up; cold starts of 100 take seconds.
+/// How long a cluster may take to converge before a trial fails. A cold start of 100 members takes seconds.
 const AGREE_LIMIT: Duration = Duration::from_secs(120);
 
-/// Why a trial has no figures.
+/// The reason why a trial produced no result.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum TrialError {
     /// The members could not be started.
@@ -21,30 +22,30 @@ pub enum TrialError {
     /// The members did not agree on one view in time.
     #[error("{members} members did not agree within {AGREE_LIMIT:?} (seed {seed})")]
     Disagreement {
-        /// How many.
+        /// The cluster size.
         members: u32,
-        /// Of the trial.
+        /// The trial's seed.
         seed: u64,
     },
-    /// Somebody never noticed.
+    /// A member never detected the failure.
     #[error("member {0} did not notice (seed {1})")]
     Unnoticed(MemberId, u64),
 }
 
-/// How long after a kill what happened.
+/// Detection times, measured from the moment a member is killed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Kill {
-    /// The first of the others suspects it.
+    /// Until the first peer suspects it.
     pub first_suspicion: Duration,
-    /// The last one does: from here on all traffic is diverted.
+    /// Until all peers suspect it, so that all traffic is diverted.
     pub suspected: Duration,
-    /// The first one holds it to be down.
+    /// Until the first peer confirms it down.
     pub first_confirmation: Duration,
-    /// The last one does.
+    /// Until all peers confirm it down.
     pub confirmed: Duration,
 }
 
-/// A cluster of members 1 to `members`, started together, that agree.
+/// Starts members 1 to `members` together, and runs until they agree on a view.
 pub fn started(
     epoch: Instant,
     timing: &Timing,
@@ -57,12 +58,12 @@ pub fn started(
         cluster.add(config(id, timing))?;
     }
     cluster.run_until(AGREE_LIMIT, Cluster::agrees).ok_or(TrialError::Disagreement { members, seed })?;
-    // What the start left to be passed on would help or hinder; let it pass.
+    // Let the gossip from the start die down, so that it does not skew the measurement.
     cluster.run_for(timing.gossip_interval * 40);
     Ok(cluster)
 }
 
-/// Kills one of `members` and measures.
+/// Kills one of `members` and measures the detection times.
 pub fn kill(
     epoch: Instant,
     timing: &Timing,
@@ -73,7 +74,7 @@ pub fn kill(
     let mut cluster = started(epoch, timing, network, members, seed)?;
     let victim = (seed % u64::from(members)) as usize;
     let id = cluster.nodes[victim].config.id;
-    // Anywhere in the probe period, so that the trials do not all start in step.
+    // Vary the phase within the probe period between trials.
     cluster.run_for(timing.probe_period.mul_f64((seed % 97) as f64 / 97.0));
     for node in &mut cluster.nodes {
         node.events.clear();
@@ -110,24 +111,24 @@ pub fn kill(
     figures.ok_or(TrialError::Unnoticed(id, seed))
 }
 
-/// What a quiet cluster did.
+/// Statistics of a cluster without failures.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct Quiet {
-    /// Times a member held a live one to be down.
+    /// Times a member confirmed a live peer down.
     pub false_confirmations: u64,
-    /// Times a member's liveness turned to suspect.
+    /// Times a member began to suspect a peer.
     pub suspicions: u64,
     /// Times a member renewed its identity.
     pub renewals: u64,
     /// Datagrams sent per member and second.
     pub datagrams_per_second: f64,
-    /// Bytes sent per member and second, sealed, without UDP and IP headers.
+    /// Bytes sent per member and second, after encryption and without UDP and IP headers.
     pub bytes_per_second: f64,
-    /// Shortest remaining lease seen, looked at once a second at every member.
+    /// The shortest remaining lease, sampled once per second on every member.
     pub shortest_lease: Duration,
 }
 
-/// Leaves `members` alone for `length` of virtual time.
+/// Runs `members` without failures for `length` of virtual time.
 pub fn quiet(
     epoch: Instant,
     timing: &Timing,
@@ -176,18 +177,18 @@ pub fn quiet(
     Ok(result)
 }
 
-/// What a process that stood still for a while caused.
+/// The effects of pausing one member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Stall {
-    /// How many of the others suspected it.
+    /// The number of peers that suspected it.
     pub suspected_by: usize,
-    /// How many members (it included) held a live member to be down.
+    /// The number of members, including the paused one, that confirmed a live member down.
     pub confirmed_by: usize,
-    /// From its waking until nobody suspects anybody.
+    /// The time from the end of the pause until all members agree again.
     pub recovered: Option<Duration>,
 }
 
-/// Stops one of `members` for `length` and measures.
+/// Pauses one of `members` for `length` and measures the effects.
 pub fn stall(
     epoch: Instant,
     timing: &Timing,
@@ -218,7 +219,7 @@ pub fn stall(
     })
 }
 
-/// The smallest of `sorted` that at least `share` of them do not exceed.
+/// Returns the `share` quantile of `sorted`, by the nearest-rank method.
 pub fn quantile(sorted: &[Duration], share: f64) -> Duration {
     let rank = (sorted.len() as f64 * share).ceil() as usize;
     sorted.get(rank.saturating_sub(1)).or(sorted.last()).copied().unwrap_or_default()

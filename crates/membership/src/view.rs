@@ -1,4 +1,4 @@
-//! The set of members, as this member sees it.
+//! The cluster as one member sees it.
 
 use std::{collections::BTreeSet, net::SocketAddr, sync::Arc};
 
@@ -9,78 +9,80 @@ use crate::{
     item::{MemberState, Metadata, Wish},
 };
 
-/// The members that are not confirmed down, this one included, sorted by id.
+/// The members that are not confirmed down, including this one.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct View {
-    /// Sorted by id; the local member is among them.
+    /// The members, sorted by ID.
     pub members: Vec<MemberView>,
-    /// Digest of (id, boot, weight, serial, site) of the active members: what ranks. Equal on all members that agree on it,
-    /// in whatever order they learned it.
+    /// The digest of the ranking's inputs: ID, boot, weight, serial and site of each active member. It does not depend
+    /// on the order in which a member learned them.
     pub digest: Digest,
-    /// While a change is planned: the digest this view will have once all that is wished is in force. It names the pending view.
+    /// The digest that the view will have once all requested changes take effect. It identifies the pending view, and
+    /// is `None` if no change is planned.
     pub pending: Option<Digest>,
-    /// This member suspects too many at once to trust its own judgement, so every [`MemberView::liveness`] is `Alive`.
+    /// So many peers are unresponsive that this member assumes its own link is at fault. Every [`MemberView::liveness`]
+    /// is then `Alive`.
     pub distrusts_itself: bool,
 }
 
 /// One member of a view.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MemberView {
-    /// Its name.
+    /// Its ID.
     pub id: MemberId,
     /// Its data address and gossip port.
     pub address: SocketAddr,
-    /// A new boot has lost the flow table of the old one.
+    /// Its boot number, which changes when it loses its flow table.
     pub boot: u64,
-    /// A new generation of the same boot is the same member with its state.
+    /// Its generation, which changes when it renews its identity and keeps its state.
     pub generation: u32,
-    /// Where it stands in its life; `Joining` until its metadata is known.
+    /// Its state, which is `Joining` until its metadata is known.
     pub state: MemberState,
-    /// What it says of itself; defaults (weight 0) until known.
+    /// Its metadata, or the defaults (weight 0) until that is known.
     pub metadata: Arc<Metadata>,
-    /// The serial of the wish that is in force.
+    /// The serial of its last [`Wish`] that took effect.
     pub serial: u64,
-    /// What it wants to become.
+    /// The change that it has requested.
     pub wish: Option<Wish>,
-    /// Whether it belongs to our side. Active members of another side, met when a partition heals, rank when both sides have
-    /// sent each other what they hold.
+    /// False for an active member of another partition. Such a member is ranked only after both sides have exchanged
+    /// their records.
     pub admitted: bool,
-    /// The pending view for which it has sent all it has to send; 0: none.
+    /// The pending view for which it has finished its transfers, or 0.
     pub done: Digest,
-    /// Whether `metadata` is its own word.
+    /// True if its metadata has been received.
     pub known: bool,
-    /// The digest of the view it had when it last spoke: who has switched.
+    /// The view digest that it last published, which shows whether it has switched.
     pub view_digest: Digest,
-    /// What packets should believe: `Alive` or `Suspect`.
+    /// The liveness that the forwarder should assume: `Alive` or `Suspect`.
     pub liveness: Liveness,
-    /// SWIM suspects it, whether or not this member trusts its own judgement.
+    /// SWIM suspects it. Unlike `liveness`, this ignores [`View::distrusts_itself`].
     pub suspected: bool,
-    /// Gossip reaches it but hand-off echoes do not come back.
+    /// Its hand-off echoes do not return.
     pub echo_failing: bool,
 }
 
 impl MemberView {
-    /// Its site, if it names one.
+    /// Returns its site, if it has one.
     pub(crate) fn site(&self) -> Option<&str> {
         Some(&*self.metadata.site).filter(|site| !site.is_empty())
     }
 
-    /// Whether its probes or its echoes fail.
-    pub fn is_doubted(&self) -> bool {
+    /// Returns true if it is unresponsive: SWIM suspects it or its echoes fail.
+    pub fn is_unresponsive(&self) -> bool {
         self.suspected || self.echo_failing
     }
 
-    /// Whether it is active, on our side.
+    /// Returns true if it is active and admitted.
     pub fn is_in_force(&self) -> bool {
         self.state == MemberState::Active && self.admitted
     }
 
-    /// The weight it has in the pending view; `None` if it is not active there.
+    /// Returns its weight in the pending view, or `None` if it is not active there.
     pub fn pending_weight(&self) -> Option<u32> {
         self.wanted().map(|(weight, _)| weight)
     }
 
-    /// What the member is to be when all wishes are in force: weight and serial.
+    /// Returns its weight and serial in the pending view.
     fn wanted(&self) -> Option<(u32, u64)> {
         match (self.state, self.wish) {
             (MemberState::Leaving, _) | (MemberState::Joining, None) => None,
@@ -93,19 +95,19 @@ impl MemberView {
         self.is_in_force().then_some((self.metadata.weight, self.serial))
     }
 
-    /// Whether it has sent all it has to send for the pending view `name`, or has switched to it.
+    /// Returns true if it has finished its transfers for the pending view `name`, or has switched to that view.
     pub fn is_ready_for(&self, name: Digest) -> bool {
         self.done == name || self.view_digest == name
     }
 }
 
 impl View {
-    /// The member called `id`.
+    /// Returns the member with this ID.
     pub fn get(&self, id: MemberId) -> Option<&MemberView> {
         self.members.binary_search_by_key(&id, |member| member.id).ok().and_then(|at| self.members.get(at))
     }
 
-    /// The members that packets go past.
+    /// Returns the members that the forwarder bypasses.
     pub fn suspects(&self) -> BTreeSet<MemberId> {
         self.members
             .iter()
@@ -114,22 +116,23 @@ impl View {
             .collect()
     }
 
-    /// The members that own rows, with their weights.
+    /// Returns the members that own rows, with their weights.
     pub fn ranked(&self) -> impl Iterator<Item = (&MemberView, u32)> {
         self.weighted(|member| member.in_force().map(|(weight, _)| weight))
     }
 
-    /// The members that owned rows and hand them over. Where nobody ranks they have all flows still.
+    /// Returns the members that are handing over their rows. If no member is ranked, they still hold all flows.
     pub fn leaving(&self) -> impl Iterator<Item = (&MemberView, u32)> {
         self.weighted(|member| (member.state == MemberState::Leaving).then_some(member.metadata.weight))
     }
 
-    /// The members that will own rows in the pending view, with their weights there.
+    /// Returns the members that own rows in the pending view, with their weights there.
     pub fn pending_ranked(&self) -> impl Iterator<Item = (&MemberView, u32)> {
         self.weighted(MemberView::pending_weight)
     }
 
-    /// The members with a weight above 0, of those that have one. If none is, all of them count alike: somebody must know the connections.
+    /// Returns the members whose `weight` is above 0. If all weights are 0 they count as 1, because every flow needs a
+    /// holder.
     fn weighted(
         &self,
         weight: impl Fn(&MemberView) -> Option<u32>,
@@ -141,7 +144,7 @@ impl View {
         })
     }
 
-    /// Sorts, decides whether to believe the suspicions, and computes the digest.
+    /// Sorts the members, sets their liveness and computes the digests.
     pub(crate) fn new(mut members: Vec<MemberView>, own: MemberId) -> Self {
         members.sort_unstable_by_key(|member| member.id);
         let mut view = Self { members, digest: Digest::default(), pending: None, distrusts_itself: false };
@@ -150,15 +153,16 @@ impl View {
         view
     }
 
-    /// Decides as the member called `own` whether to believe the suspicions: sets each [`MemberView::liveness`].
+    /// Sets [`Self::distrusts_itself`] and each [`MemberView::liveness`], from the perspective of member `own`.
     pub fn judge(&mut self, own: MemberId) {
-        let is_doubted = |member: &MemberView| member.id != own && member.is_doubted();
-        // Neighbours that answer show that our own link is sound, whatever has become of those to other sites.
-        let (neighbours, doubted) = self.count(own, |member| self.are_neighbours(own, member.id));
-        let hears_site = doubted < neighbours && !distrusts_itself(neighbours, doubted);
-        self.distrusts_itself = self.doubts_half(own) && !hears_site && !self.misses_one_site(own);
+        let is_unresponsive = |member: &MemberView| member.id != own && member.is_unresponsive();
+        // Responsive neighbours prove that the local link works, even if the links to other sites are down.
+        let (neighbours, unresponsive) = self.count(own, |member| self.are_neighbours(own, member.id));
+        let site_is_reachable = unresponsive < neighbours && !distrusts_itself(neighbours, unresponsive);
+        self.distrusts_itself =
+            self.doubts_half(own) && !site_is_reachable && !self.only_one_site_is_unresponsive(own);
         for member in &mut self.members {
-            member.liveness = if is_doubted(member) && !self.distrusts_itself {
+            member.liveness = if is_unresponsive(member) && !self.distrusts_itself {
                 Liveness::Suspect
             } else {
                 Liveness::Alive
@@ -166,41 +170,44 @@ impl View {
         }
     }
 
-    /// Whether the member called `own` doubts so many that rather it is cut off, alone or with its site.
+    /// Returns true if so many peers of `own` are unresponsive that it, or its site, is probably partitioned.
     pub fn doubts_half(&self, own: MemberId) -> bool {
-        let (others, doubted) = self.count(own, |_| true);
-        distrusts_itself(others, doubted)
+        let (others, unresponsive) = self.count(own, |_| true);
+        distrusts_itself(others, unresponsive)
     }
 
-    /// Whether all whom the member called `own` doubts are of one other site, and a third site answers: its own link would fail them alike.
-    fn misses_one_site(&self, own: MemberId) -> bool {
+    /// Returns true if all unresponsive peers are in one remote site, and a peer elsewhere responds. A failure of the
+    /// local link would affect both.
+    fn only_one_site_is_unresponsive(&self, own: MemberId) -> bool {
         let others = || self.members.iter().filter(move |member| member.id != own);
-        let missed = others().find(|member| member.is_doubted()).and_then(MemberView::site);
+        let missed = others().find(|member| member.is_unresponsive()).and_then(MemberView::site);
         let is_elsewhere = |member: &&MemberView| member.site() != missed;
         missed.is_some()
             && missed != self.site_of(own)
-            && others().filter(is_elsewhere).all(|member| !member.is_doubted())
+            && others().filter(is_elsewhere).all(|member| !member.is_unresponsive())
             && others().any(|member| is_elsewhere(&member))
     }
 
-    /// How many of the others are such, and how many of those are doubted.
-    fn count(&self, own: MemberId, is_such: impl Fn(&MemberView) -> bool) -> (usize, usize) {
-        let such = self.members.iter().filter(|member| member.id != own && is_such(member));
-        such.fold((0, 0), |(all, doubted), member| (all + 1, doubted + usize::from(member.is_doubted())))
+    /// Returns the number of peers that match the predicate, and how many of them are unresponsive.
+    fn count(&self, own: MemberId, predicate: impl Fn(&MemberView) -> bool) -> (usize, usize) {
+        let matching = self.members.iter().filter(|member| member.id != own && predicate(member));
+        matching.fold((0, 0), |(all, unresponsive), member| {
+            (all + 1, unresponsive + usize::from(member.is_unresponsive()))
+        })
     }
 
-    /// The site of a member, if it names one.
+    /// Returns a member's site, if it has one.
     pub(crate) fn site_of(&self, id: MemberId) -> Option<&str> {
         self.get(id)?.site()
     }
 
-    /// Whether both name the same site.
+    /// Returns true if both members are in the same named site.
     pub(crate) fn are_neighbours(&self, one: MemberId, other: MemberId) -> bool {
         self.site_of(one).is_some_and(|site| self.site_of(other) == Some(site))
     }
 
-    /// Goes on as if too many were doubted to believe it, if any is.
-    pub(crate) fn distrust(&mut self) {
+    /// Clears all suspicions, and sets [`Self::distrusts_itself`] if there were any.
+    pub(crate) fn suppress_suspicions(&mut self) {
         for member in &mut self.members {
             self.distrusts_itself |= member.liveness == Liveness::Suspect;
             member.liveness = Liveness::Alive;
@@ -213,7 +220,7 @@ impl View {
         self.pending = (pending != self.digest).then_some(pending);
     }
 
-    /// Takes in what member `after.id` says anew of itself; returns what it said before, if that differs. Its liveness stays.
+    /// Replaces a member's entry but keeps its liveness. Returns the old and the new entry.
     pub(crate) fn replace(&mut self, after: MemberView) -> Option<(MemberView, &MemberView)> {
         let at = self.members.binary_search_by_key(&after.id, |member| member.id).ok()?;
         let member = self.members.get_mut(at)?;
@@ -227,12 +234,12 @@ impl View {
     }
 }
 
-/// Whether who doubts `doubted` of `others` should rather doubt itself: half of them or more.
+/// Returns true if at least half of the peers are unresponsive, so that the local link is the more likely fault.
 ///
-/// A single doubted member is always believed: with one or two others, half would be every failure there can be, and an HA pair
-/// would never divert (docs/design/membership.md).
-pub(crate) const fn distrusts_itself(others: usize, doubted: usize) -> bool {
-    doubted >= 2 && doubted * 2 >= others
+/// A single unresponsive peer never counts. With one or two peers, any failure is half of them, and an HA pair would
+/// never fail over (docs/design/membership.md).
+pub(crate) const fn distrusts_itself(others: usize, unresponsive: usize) -> bool {
+    unresponsive >= 2 && unresponsive * 2 >= others
 }
 
 fn digest(members: &[MemberView], ranked: impl Fn(&MemberView) -> Option<(u32, u64)>) -> Digest {
@@ -243,7 +250,7 @@ fn digest(members: &[MemberView], ranked: impl Fn(&MemberView) -> Option<(u32, u
         bytes.extend_from_slice(&member.boot.to_be_bytes());
         bytes.extend_from_slice(&weight.to_be_bytes());
         bytes.extend_from_slice(&serial.to_be_bytes());
-        // The length first, so that no two lists of members encode alike. MAX_NAME_BYTES fits.
+        // The length prefix makes the encoding unambiguous. `MAX_NAME_BYTES` fits into it.
         bytes.extend_from_slice(&(member.metadata.site.len() as u32).to_be_bytes());
         bytes.extend_from_slice(member.metadata.site.as_bytes());
     }
@@ -274,7 +281,7 @@ pub(crate) mod tests {
         }
     }
 
-    /// The view of member 1, with a member for each letter, which names its site.
+    /// Builds member 1's view. Each letter of `sites` is the site of one member.
     pub(crate) fn over_sites(sites: &str, suspects: &[u32]) -> View {
         let of = |(id, site): (u32, char)| MemberView {
             metadata: Arc::new(Metadata { site: site.to_string(), ..Metadata::default() }),
@@ -285,7 +292,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn the_digest_ignores_order_generation_and_who_does_not_rank() {
+    fn digest_ignores_order_generation_and_unranked_members() {
         let a = View::new(vec![member(1), member(2), member(3)], MemberId(1));
         let renewed = MemberView { generation: 9, address: ([10, 9, 9, 9], 1).into(), ..member(2) };
         let joining = MemberView { state: MemberState::Joining, ..member(4) };
@@ -295,7 +302,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn who_has_weight_0_owns_rows_only_where_nobody_has_more() {
+    fn weight_0_owns_rows_only_if_all_weights_are_0() {
         let ranked = |weights: &[u32]| {
             let metadata = |weight| Arc::new(Metadata { weight, ..Metadata::default() });
             let of = |(id, weight): (u32, &u32)| MemberView { metadata: metadata(*weight), ..member(id) };
@@ -307,7 +314,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn the_digest_sees_boot_weight_site_and_membership() {
+    fn digest_covers_boot_weight_site_and_membership() {
         let base = View::new(vec![member(1), member(2)], MemberId(1)).digest;
         let metadata =
             |weight, site: &str| Arc::new(Metadata { weight, site: site.to_owned(), ..Metadata::default() });
@@ -325,7 +332,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn the_pending_view_is_named_by_the_digest_it_will_have() {
+    fn pending_digest_equals_digest_after_change() {
         let wish = |active, weight, serial| Some(Wish { active, weight, serial });
         let joiner = MemberView { state: MemberState::Joining, wish: wish(true, 5, 7), ..member(3) };
         let leaver = MemberView { wish: wish(false, 1, 8), ..member(2) };
@@ -343,9 +350,9 @@ pub(crate) mod tests {
         let after = View::new(vec![with(1, 9, 9), with(3, 5, 7)], MemberId(1));
         assert_eq!(before.pending, Some(after.digest));
         assert_eq!(after.pending, None);
-        // One of them has switched, and the name of the pending view is the same still.
+        // The pending digest stays the same after some of the requests have taken effect.
         let between = View::new(vec![with(1, 9, 9), member(2), joiner], MemberId(1));
-        assert_ne!(between.pending, before.pending, "the leave was not wished here");
+        assert_ne!(between.pending, before.pending, "this view has no leave request");
         let leaving = MemberView { state: MemberState::Leaving, ..member(2) };
         let joiner = MemberView { state: MemberState::Joining, wish: wish(true, 5, 7), ..member(3) };
         let between = View::new(vec![with(1, 9, 9), leaving, joiner], MemberId(1));
@@ -353,11 +360,11 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn who_waits_without_a_wish_or_leaves_is_in_no_pending_view() {
+    fn idle_joiner_or_leaving_member_creates_no_pending_view() {
         let idle = MemberView { state: MemberState::Joining, ..member(2) };
         let gone = MemberView { state: MemberState::Leaving, ..member(3) };
         assert_eq!(View::new(vec![member(1), idle, gone], MemberId(1)).pending, None);
-        // The twin: a member of another side is.
+        // Negative control: a member of another partition does create a pending view.
         let foreign = MemberView { admitted: false, ..member(2) };
         let view = View::new(vec![member(1), foreign], MemberId(1));
         assert_eq!(view.pending, Some(View::new(vec![member(1), member(2)], MemberId(1)).digest));
@@ -365,7 +372,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn one_doubted_member_is_believed_and_half_of_many_are_not() {
+    fn suspicions_are_suppressed_if_half_of_peers_fail() {
         let doubt = |ids: &[u32], count: u32| {
             let members =
                 (1..=count).map(|id| MemberView { suspected: ids.contains(&id), ..member(id) }).collect();
@@ -383,17 +390,17 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn who_hears_its_own_site_believes_that_others_are_gone() {
+    fn responsive_neighbours_keep_remote_suspicions_valid() {
         assert!(!over_sites("aabbc", &[3, 4, 5]).distrusts_itself);
-        assert!(!over_sites("aaabbb", &[3, 4, 5, 6]).distrusts_itself, "and one neighbour");
-        assert!(over_sites("aaaab", &[2, 3]).distrusts_itself, "half of its own");
-        assert!(over_sites("aabbb", &[2, 3]).distrusts_itself, "its only neighbour");
-        assert!(over_sites("abbb", &[2, 3]).distrusts_itself, "it has none");
+        assert!(!over_sites("aaabbb", &[3, 4, 5, 6]).distrusts_itself, "one neighbour is down too");
+        assert!(over_sites("aaaab", &[2, 3]).distrusts_itself, "half of its neighbours are down");
+        assert!(over_sites("aabbb", &[2, 3]).distrusts_itself, "its only neighbour is down");
+        assert!(over_sites("abbb", &[2, 3]).distrusts_itself, "it has no neighbours");
     }
 
     #[test]
-    fn who_has_no_neighbour_believes_that_one_site_is_gone_if_it_hears_a_third() {
+    fn lone_member_suspects_a_site_if_a_third_responds() {
         assert!(!over_sites("abbc", &[2, 3]).distrusts_itself);
-        assert!(over_sites("abbcc", &[2, 3, 4]).distrusts_itself, "some of the third are silent too");
+        assert!(over_sites("abbcc", &[2, 3, 4]).distrusts_itself, "part of the third site is down too");
     }
 }

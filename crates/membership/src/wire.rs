@@ -1,4 +1,4 @@
-//! What members say to each other beside foca's own messages.
+//! The wire format of the messages that are not foca's.
 
 use std::net::SocketAddr;
 
@@ -11,23 +11,23 @@ use crate::{
     item::MemberState,
 };
 
-/// Largest gossip datagram: below the smallest path MTU in practice, IPv6 and UDP headers included.
+/// The maximum size of a gossip datagram. With IPv6 and UDP headers it fits common path MTUs.
 pub const MAX_DATAGRAM_BYTES: usize = 1400;
 
-/// Largest push-pull message, in bytes; some 8,000 members.
+/// The maximum size of a push-pull message, enough for about 8,000 members.
 pub const MAX_PUSH_PULL_BYTES: usize = 4 << 20;
 
-/// Most member entries in a push-pull message.
+/// The maximum number of members in a push-pull message.
 pub(crate) const MAX_PUSH_PULL_MEMBERS: usize = 8192;
 
-/// The first byte of a sealed datagram's plain text. The digest of what must be equal everywhere follows, then the message.
+/// The first plaintext byte of a foca message. The digest of the shared settings follows, then the message.
 pub(crate) const KIND_FOCA: u8 = 0;
-/// A [`Contact`] message follows.
+/// The first plaintext byte of a [`Contact`] message.
 pub(crate) const KIND_CONTACT: u8 = 1;
-/// Kind and digest.
+/// The size of the kind byte and the digest.
 pub(crate) const PREFIX_BYTES: usize = 9;
 
-/// What the sender knows of its peer's own id.
+/// The receiver's identity, as the sender knows it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct KnownAs {
     pub(crate) boot: u64,
@@ -35,52 +35,52 @@ pub(crate) struct KnownAs {
     pub(crate) down: bool,
 }
 
-/// Who says hello, and with which configuration.
+/// The body of a hello or welcome: the sender's identity and settings.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Greeting {
-    /// Chosen by who says hello, repeated by who answers: an answer recorded earlier is no answer.
+    /// Chosen for each hello and echoed in the reply, so that replayed replies are rejected.
     pub(crate) nonce: u64,
     pub(crate) identity: Identity,
     pub(crate) state: MemberState,
     pub(crate) shared: Shared,
     pub(crate) timing: Digest,
-    /// What the sender knows of the receiver, if it knows whom it is talking to.
+    /// The receiver's identity, if the sender knows one.
     pub(crate) you: Option<KnownAs>,
 }
 
-/// Messages that need no membership.
+/// Messages that can be exchanged with a process that is not a member.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Contact {
-    /// To a seed, while alone and from time to time after.
+    /// Sent to seeds, frequently while the sender is alone and occasionally afterwards.
     Hello(Greeting),
-    /// The answer: here I am, announce yourself.
+    /// The reply to a hello, which invites the receiver to announce itself.
     Welcome(Greeting),
-    /// The answer to who cannot join.
+    /// The reply to a hello from a process that cannot join.
     Refused {
         nonce: u64,
         #[serde(with = "member_id")]
         by: MemberId,
         reason: Refusal,
     },
-    /// The items the sender knows, to a joiner, as many as fit.
+    /// As many known items as fit, sent to a joiner.
     State(Vec<Vec<u8>>),
-    /// The receiver's datagrams look older than what was heard from it before.
+    /// The receiver's datagrams are older than ones that it sent before.
     Stale { newest: u64 },
-    /// The receiver is suspected, and has been heard of since: in foca's words, so that it refutes that at once.
+    /// The receiver is reachable but suspected. It passes this update to foca, which refutes it at once.
     Doubted(foca::Member<Identity>),
 }
 
-/// Why a member cannot join.
+/// The reason why a member cannot join.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Refusal {
-    /// A part of the configuration differs that must be equal on every member.
+    /// It differs in a setting that must be equal on all members.
     Differs(SharedField),
-    /// A live member at another address has the same id.
+    /// A live member at another address has the same ID.
     IdInUse(SocketAddr),
 }
 
 impl Refusal {
-    /// One sentence for the operator of the member refused: the field and what to do.
+    /// Returns a message for the refused member's operator, with the cause and the remedy.
     pub fn sentence(self, by: MemberId) -> String {
         match self {
             Self::Differs(field) => format!(
@@ -94,7 +94,7 @@ impl Refusal {
     }
 }
 
-/// The whole state, both ways, over an authenticated stream.
+/// A member's full state, exchanged in both directions over an authenticated stream.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct PushPull {
     pub(crate) shared: Digest,
@@ -103,16 +103,16 @@ pub(crate) struct PushPull {
     pub(crate) items: Vec<Vec<u8>>,
 }
 
-/// A push-pull message that was not applied; nothing changed.
+/// A push-pull message was rejected. Nothing has changed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PushPullError {
-    /// Longer than [`MAX_PUSH_PULL_BYTES`]: not from one of us.
+    /// The message is longer than [`MAX_PUSH_PULL_BYTES`].
     #[error("a push-pull message of {0} bytes is too long")]
     TooLong(usize),
-    /// It does not decode: the peer speaks another version, or is not one of us.
+    /// The message could not be decoded. The peer runs another version or another program.
     #[error("a push-pull message does not decode")]
     Malformed,
-    /// The peer is not a member and differs in what must be equal: it is, or will be, refused.
+    /// The peer is not a member, and differs in a setting that must be equal.
     #[error("a push-pull message comes from member {0}, whose configuration differs in what must be equal")]
     Refused(MemberId),
 }

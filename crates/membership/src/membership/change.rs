@@ -1,15 +1,16 @@
-//! Planned changes, as far as this member asks for them or goes along with them (docs/design/membership.md).
+//! Planned changes: requesting them, and waiting until the cluster is ready (docs/design/membership.md).
 //!
 //! ```text
-//!              wish (join, leave, weight)                   all are ready for the pending view,
-//!   in force ─────────────────────────────► waiting ──────  or nobody has come further for PATIENCE ──► switch: in force
+//!              request (join, leave, weight)                all are ready for the pending view,
+//!   in force ─────────────────────────────► waiting ──────  or there is no progress for PATIENCE ─────► switch: in force
 //!      ▲                                       │
-//!      └── the wish is withdrawn ◄─────────────┘
+//!      └── the request is withdrawn ◄──────────┘
 //!
-//!   foreign member ── all are ready for the pending view, or PATIENCE ──► admitted
+//!   other partition ── all are ready for the pending view, or PATIENCE ──► admitted
 //! ```
-//! The member that wishes is the coordinator of its change: it alone decides when it is in force, and says so in its item.
-//! If it dies, the wish dies with its item. Whoever is *ready* has sent all it has to send, and says that in its own item.
+//! A member publishes its request (a [`Wish`]) in its item and coordinates the change itself: it alone decides when the
+//! change takes effect. If it dies, the request disappears with its item. A member is *ready* when it has finished its
+//! transfers for the pending view, and publishes that in its own item.
 
 use std::time::{Duration, Instant};
 
@@ -23,25 +24,25 @@ use crate::{
     view::MemberView,
 };
 
-/// How long a joiner, or who changes its weight, or a side that meets another, waits for others of whom none comes further. They
-/// report themselves ready when their transfers are done or stuck, so who says nothing for this long has a fault of its own.
+/// How long a join, a weight change or a merge of partitions waits while no further member becomes ready. Members
+/// report ready even if their transfers are stuck, so one that stays silent for this long is faulty.
 const PATIENCE: Duration = Duration::from_secs(120);
 
-/// The same for a member that leaves: whoever told it to is waiting.
+/// The timeout for a leave. It is shorter than [`PATIENCE`], because an operator is waiting.
 const LEAVE_PATIENCE: Duration = Duration::from_secs(30);
 
-/// How far the others have come with the pending view.
+/// The cluster's progress towards the pending view.
 #[derive(Debug, Default)]
 pub(super) struct Waiting {
-    /// The pending view, and how many are ready for it.
+    /// The pending view, and the number of members that are ready for it.
     seen: Option<(Digest, usize)>,
-    /// When that was last news.
+    /// The last time `seen` changed.
     since: Option<Instant>,
 }
 
 impl Membership {
-    /// Says that this member has sent all it has to send for the pending view called `name`: from now on every other member that
-    /// knows of it may switch. Nothing happens if the pending view has another name by now.
+    /// Reports that this member has finished its transfers for the pending view `name`, so that peers may switch to it.
+    /// The call is ignored if the pending view has changed since.
     pub fn report_done(&mut self, now: Instant, name: Digest) {
         if self.view.pending == Some(name) && self.done != name {
             self.done = name;
@@ -50,26 +51,26 @@ impl Membership {
         }
     }
 
-    /// The weight this member asks for, if it is active, or has now.
+    /// Returns the requested weight, or the effective one if there is no request.
     fn wanted_weight(&self) -> u32 {
         self.wish.map_or(self.weight, |wish| wish.weight)
     }
 
-    /// Asks to be active, with the weight of our metadata.
-    pub(super) fn wish_to_join(&mut self, now: Instant) {
-        self.wish(now, true, self.config.metadata.weight);
+    /// Requests to join, with the weight in the metadata.
+    pub(super) fn request_join(&mut self, now: Instant) {
+        self.request_change(now, true, self.config.metadata.weight);
     }
 
-    /// Asks to be active no more.
-    pub(super) fn wish_to_leave(&mut self, now: Instant) {
-        self.wish(now, false, self.weight);
+    /// Requests to leave.
+    pub(super) fn request_leave(&mut self, now: Instant) {
+        self.request_change(now, false, self.weight);
     }
 
-    /// Brings the wish in line with the weight in our metadata.
-    pub(super) fn wish_weight(&mut self, now: Instant) {
+    /// Updates the request to match the weight in the metadata.
+    pub(super) fn request_weight(&mut self, now: Instant) {
         let wanted = self.config.metadata.weight;
         match (self.state, self.wish) {
-            // Who leaves wants no other weight, and who has not asked yet says it when it does.
+            // The weight is irrelevant to a leave, and a joiner sends it with its join request.
             (_, Some(Wish { active: false, .. }))
             | (MemberState::Joining, None)
             | (MemberState::Leaving, _) => {}
@@ -78,27 +79,29 @@ impl Membership {
                 self.wish = None;
                 self.publish(now);
             }
-            _ => self.wish(now, true, wanted),
+            _ => self.request_change(now, true, wanted),
         }
     }
 
-    fn wish(&mut self, now: Instant, active: bool, weight: u32) {
+    fn request_change(&mut self, now: Instant, active: bool, weight: u32) {
         self.wish = Some(Wish { active, weight, serial: self.next_serial() });
         self.publish(now);
     }
 
-    /// The first of a boot is the boot, so that a start that resumes says the same as the one before. Later ones, and those of a start
-    /// that has the boot and does not resume, are above all that this boot has used: a session begins at the time of day in microseconds,
-    /// and no process says that much.
+    /// Returns the serial for a new request.
+    ///
+    /// The first serial of a boot is the boot number, so that a resuming process publishes the same serial as its
+    /// predecessor. All others derive from the session. They exceed every earlier serial of this boot, because a
+    /// session starts at the time of day in microseconds and no process publishes once per microsecond.
     fn next_serial(&self) -> u64 {
         let first = self.config.session == self.config.boot || self.is_resuming();
         if first && self.state == MemberState::Joining && self.wish.is_none() {
             return self.config.boot;
         }
-        self.seal.sealer.life().session.wrapping_add(self.version).wrapping_add(1)
+        self.crypto.encryptor.session_id().session.wrapping_add(self.version).wrapping_add(1)
     }
 
-    /// Turns active with the weight of our metadata, without asking: there is nobody to ask.
+    /// Becomes active with the weight in the metadata, without a planned change.
     pub(super) fn activate_alone(&mut self, now: Instant) {
         self.wish = None;
         self.weight = self.config.metadata.weight;
@@ -106,7 +109,7 @@ impl Membership {
         self.enter(now, MemberState::Active);
     }
 
-    /// Puts our wish in force.
+    /// Applies this member's requested change.
     fn switch(&mut self, now: Instant, wish: Wish) {
         self.wish = None;
         self.weight = wish.weight;
@@ -118,8 +121,9 @@ impl Membership {
         }
     }
 
-    /// Puts our wish in force, or admits members of another side, if it is time; whether anything changed.
-    pub(super) fn change(&mut self, now: Instant) -> bool {
+    /// Applies the requested change and admits members of another partition, once the cluster is ready. Returns true if
+    /// anything changed.
+    pub(super) fn advance_change(&mut self, now: Instant) -> bool {
         if self.frozen.is_some() || self.departed {
             return false;
         }
@@ -129,7 +133,7 @@ impl Membership {
             return false;
         };
         let (mut ready, mut missing) = (0, None);
-        // Where nobody is active those that leave have all the flows.
+        // If no member is active, the leaving members hold all flows.
         let is_active = |member: &MemberView| member.state == MemberState::Active;
         let holders =
             if self.view.members.iter().any(is_active) { MemberState::Active } else { MemberState::Leaving };
@@ -144,7 +148,7 @@ impl Membership {
             }
         }
         if let Some(missing) = missing
-            && !self.patience_is_over(now, name, ready, missing)
+            && !self.has_timed_out(now, name, ready, missing)
         {
             return false;
         }
@@ -157,8 +161,8 @@ impl Membership {
         true
     }
 
-    /// Whether nobody has come further for too long; a warning says whom we do not wait for any more.
-    fn patience_is_over(&mut self, now: Instant, name: Digest, ready: usize, missing: MemberId) -> bool {
+    /// Returns true if no member has become ready for too long, and warns about the `missing` one.
+    fn has_timed_out(&mut self, now: Instant, name: Digest, ready: usize, missing: MemberId) -> bool {
         let leaves = self.wish.is_some_and(|wish| !wish.active);
         let patience = if leaves { LEAVE_PATIENCE } else { PATIENCE };
         if self.waiting.seen != Some((name, ready)) {
@@ -172,7 +176,7 @@ impl Membership {
         over
     }
 
-    /// Takes the members of another side for ours.
+    /// Admits all members of the other partition.
     fn admit_all(&mut self) {
         for member in self.view.members.iter().filter(|member| !member.admitted) {
             self.met.insert(member.id, member.boot);
@@ -180,9 +184,9 @@ impl Membership {
         self.rebuild = true;
     }
 
-    /// Notes who is of our side: who joined while we looked on, and, as long as we have no table of our own, everybody.
-    pub(super) fn meet(&mut self, id: MemberId) {
-        let items = self.board.lock();
+    /// Admits `id` without a merge if it is joining, or if this member is joining and so has no table of its own.
+    pub(super) fn admit_if_joining(&mut self, id: MemberId) {
+        let items = self.items.lock();
         if let Some(item) = items.get(id)
             && (item.state == MemberState::Joining || self.state == MemberState::Joining)
         {

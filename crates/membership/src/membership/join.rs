@@ -1,4 +1,4 @@
-//! Finding the others: hellos, welcomes, refusals, cold start, and coming back after a time apart.
+//! Peer discovery: the hello handshake, refusals, cluster bootstrap, and rejoining after a partition.
 
 use std::{
     collections::VecDeque,
@@ -13,58 +13,62 @@ use rand::RngExt;
 use super::{Membership, Task};
 use crate::{
     config::SharedField,
+    crypto::ENCRYPTION_OVERHEAD,
     event::{Event, Warning},
     identity::Identity,
+    incompatible_peers::Obstacle,
     item::MemberState,
-    seal::SEAL_OVERHEAD,
-    strangers::Obstacle,
     wire::{Contact, Greeting, KnownAs, MAX_DATAGRAM_BYTES, PREFIX_BYTES, Refusal},
 };
 
-/// Hellos whose answers are believed: an answer comes within a round trip, and a hello goes out ten times a second at most.
+/// The number of recent hellos whose replies are accepted. A reply takes one round trip, and at most ten hellos are
+/// sent per second.
 const NONCES_KEPT: usize = 32;
 
-/// A joiner whose first hello met no cluster says it so many times as often as a member that is alone: it has `bootstrap_wait` to meet somebody,
-/// also where many datagrams are lost.
-const JOINER_HURRIES: u32 = 5;
+/// A joiner whose first hello found no cluster retries this many times faster than a member that is alone. It must find
+/// the cluster within `bootstrap_wait`, even under heavy loss.
+const JOINER_SPEEDUP: u32 = 5;
 
-/// Most datagrams of items in answer to one hello: enough for some hundred members; push-pull brings the rest.
+/// The maximum number of state datagrams in reply to one hello. That covers a few hundred members, and push-pull
+/// delivers the rest.
 const MAX_STATE_DATAGRAMS: usize = 16;
 
-/// Most former members that are tried while alone, beside the seeds.
-const ACQUAINTANCES_TRIED: usize = 3;
+/// The maximum number of former members that get a hello, in addition to the seeds, while this member is alone.
+const FORMER_MEMBERS_TRIED: usize = 3;
 
-/// A joiner that was refused, or welcomed by who has joined, does not turn active alone for this long: the cluster it should be in is there.
-const ANSWER_HOLDS: Duration = Duration::from_secs(10);
+/// A joiner does not bootstrap for this long after a refusal or an active member's welcome, since a cluster exists.
+const BOOTSTRAP_HOLD_OFF: Duration = Duration::from_secs(10);
 
-/// Rounds of gossip that a member which resumes lets pass after it has met somebody, before it is active: meanwhile it hears of the others.
-const RESUMES_AFTER: u32 = 4;
+/// The number of gossip rounds that a resuming member waits after finding its first peer, to learn about the others.
+const RESUME_ROUNDS: u32 = 4;
 
-/// How long a joiner waits for the metadata of members it has heard of, before it goes ahead without.
+/// How long a joiner waits for missing metadata of other members before it proceeds.
 const METADATA_WAIT: Duration = Duration::from_secs(1);
 
-/// How long a joiner waits at most for room for what it will be sent: kernels clear some 400 MB a second at least, two million flows.
+/// How long a joiner waits for its table memory to be reserved. Kernels zero at least 400 MB, or two million flows, per
+/// second.
 const ROOM_WAIT: Duration = Duration::from_secs(10);
 
-/// Hellos without an answer after which one that is alone goes on under a new life: those who are there may hold its datagrams to be old ones.
-const HELLOS_A_LIFE: u32 = 10;
+/// A member that is alone starts a new session after this many unanswered hellos, in case peers drop its datagrams as
+/// stale.
+const HELLOS_PER_SESSION: u32 = 10;
 
 #[derive(Debug, Default)]
 pub(super) struct Joining {
     nonces: VecDeque<u64>,
     met_active: Option<Instant>,
     answered: Option<Instant>,
-    told: Option<Refusal>,
+    reported_refusal: Option<Refusal>,
     id_in_use_since: Option<Instant>,
     pub(super) may_answer_stale: bool,
     has_room: bool,
-    /// Hellos since anybody was there.
+    /// The number of hellos sent since a peer was last known.
     hellos_alone: u32,
 }
 
 impl Joining {
-    /// What is waited for takes as much longer.
-    pub(super) fn put_off(&mut self, by: Duration) {
+    /// Extends the running waits by the length of a pause.
+    pub(super) fn postpone(&mut self, by: Duration) {
         for since in
             [&mut self.met_active, &mut self.answered, &mut self.id_in_use_since].into_iter().flatten()
         {
@@ -81,8 +85,8 @@ impl Membership {
                 self.warn_shared(peer.id, field);
             } else {
                 self.counters.refused += 1;
-                self.meet_stranger(now, from, Obstacle::Differs(field));
-                // Of two joiners that differ, the one with the higher id gives way.
+                self.record_incompatible(now, from, Obstacle::Differs(field));
+                // If two joiners differ, the one with the higher ID is refused.
                 if self.state != MemberState::Joining || self.config.id < peer.id {
                     let (nonce, by, reason) = (hello.nonce, self.config.id, Refusal::Differs(field));
                     self.send_contact(peer.address, &Contact::Refused { nonce, by, reason });
@@ -90,8 +94,8 @@ impl Membership {
                 return;
             }
         }
-        self.strangers.understand(from);
-        self.heed(now, hello.you);
+        self.incompatible_peers.record_valid(from);
+        self.reconcile_identity(now, hello.you);
         let welcome = Contact::Welcome(self.greeting(hello.nonce, peer.address, Some(peer.id)));
         self.send_contact(peer.address, &welcome);
         if hello.state == MemberState::Joining || !self.is_member(peer.id) {
@@ -104,18 +108,18 @@ impl Membership {
             self.counters.stale += 1;
             return;
         }
-        self.strangers.answered(from);
+        self.incompatible_peers.record_reply(from);
         if let Some(field) = self.difference(welcome) {
             if !self.is_member(welcome.identity.id) {
-                self.meet_stranger(now, from, Obstacle::Differs(field));
+                self.record_incompatible(now, from, Obstacle::Differs(field));
                 return;
             }
             self.warn_shared(welcome.identity.id, field);
         }
-        self.strangers.understand(from);
-        self.heed(now, welcome.you);
+        self.incompatible_peers.record_valid(from);
+        self.reconcile_identity(now, welcome.you);
         if welcome.state == MemberState::Active {
-            // What comes next may be lost as well.
+            // Delay the bootstrap, because the following datagrams may be lost.
             self.joining.answered = Some(now);
         }
         let known = self.swim.0.iter_members().any(|member| *member.id() == welcome.identity);
@@ -136,11 +140,11 @@ impl Membership {
             self.counters.stale += 1;
             return;
         }
-        self.strangers.answered(from);
+        self.incompatible_peers.record_reply(from);
         if let Refusal::Differs(field) = reason
             && !self.is_member(by)
         {
-            self.meet_stranger(now, from, Obstacle::Differs(field));
+            self.record_incompatible(now, from, Obstacle::Differs(field));
         }
         self.joining.answered = Some(now);
         if self.state != MemberState::Joining {
@@ -150,20 +154,20 @@ impl Membership {
             return;
         }
         if let Refusal::IdInUse(_) = reason {
-            // It may be ourselves before a restart, under another address, about to be confirmed down.
+            // The other process may be our predecessor at another address, which will soon be confirmed down.
             let since = *self.joining.id_in_use_since.get_or_insert(now);
             if now.saturating_duration_since(since) < self.config.timing.confirm_after * 2 {
                 return;
             }
         }
-        if self.joining.told != Some(reason) {
-            self.joining.told = Some(reason);
+        if self.joining.reported_refusal != Some(reason) {
+            self.joining.reported_refusal = Some(reason);
             self.events.push_back(Event::Refused { by, reason });
         }
     }
 
-    /// Says hello to the seeds that are not members, or to somebody, so that islands find each other.
-    pub(super) fn hello(&mut self, now: Instant) {
+    /// Sends hellos to seeds that are not members, or else to a random member, so that separate clusters merge.
+    pub(super) fn send_hellos(&mut self, now: Instant) {
         let alone = self.swim.0.num_members() == 0;
         let joining = self.state == MemberState::Joining;
         let own = self.config.address;
@@ -176,20 +180,20 @@ impl Membership {
             .filter(|seed| **seed != own && (alone || !member_at(seed)))
             .copied()
             .collect();
-        // Joiners that have met each other are no nearer to the cluster than one that is alone: a whole site may have started at once.
-        let seeks = joining && (alone || self.joining.met_active.is_none() && !targets.is_empty());
+        // Joiners that know only each other keep searching, because a whole site may have started at once.
+        let is_searching = joining && (alone || self.joining.met_active.is_none() && !targets.is_empty());
         let pick = |rng: &mut rand::rngs::StdRng, from: &[SocketAddr]| match from.len() {
             0 => None,
             length => Some(from[rng.random_range(0..length)]),
         };
         if alone {
-            let former: Vec<_> = self.acquaintances.values().copied().filter(|at| *at != own).collect();
-            for _ in 0..ACQUAINTANCES_TRIED {
+            let former: Vec<_> = self.known_addresses.values().copied().filter(|at| *at != own).collect();
+            for _ in 0..FORMER_MEMBERS_TRIED {
                 targets.extend(pick(&mut self.rng, &former));
             }
         } else {
-            // In a cluster one absent seed is enough at a time; a joiner also asks a member, for the items it lacks.
-            if !seeks {
+            // A cluster member tries one absent seed at a time. A joiner also asks a member for missing items.
+            if !is_searching {
                 targets = pick(&mut self.rng, &targets).into_iter().collect();
             }
             if joining || targets.is_empty() {
@@ -201,9 +205,9 @@ impl Membership {
         targets.sort_unstable();
         targets.dedup();
         self.joining.hellos_alone = if alone { self.joining.hellos_alone + 1 } else { 0 };
-        if self.joining.hellos_alone == HELLOS_A_LIFE {
+        if self.joining.hellos_alone == HELLOS_PER_SESSION {
             self.joining.hellos_alone = 0;
-            self.renew_life(now, 0);
+            self.renew_session(now, 0);
         }
 
         let nonce = self.rng.random();
@@ -213,19 +217,20 @@ impl Membership {
         }
         for target in targets {
             if self.config.seeds.contains(&target) {
-                self.strangers.ask(now, target);
+                self.incompatible_peers.record_hello(now, target);
             }
             let hello = Contact::Hello(self.greeting(nonce, target, None));
             self.send_contact(target, &hello);
         }
         let timing = &self.config.timing;
-        let interval = if seeks && now.saturating_duration_since(self.started) >= timing.hello_alone / 2 {
-            timing.hello_alone / JOINER_HURRIES
-        } else if alone || joining {
-            timing.hello_alone
-        } else {
-            timing.hello_others
-        };
+        let interval =
+            if is_searching && now.saturating_duration_since(self.started) >= timing.hello_alone / 2 {
+                timing.hello_alone / JOINER_SPEEDUP
+            } else if alone || joining {
+                timing.hello_alone
+            } else {
+                timing.hello_others
+            };
         let next = self.jitter(interval);
         self.schedule(now + next, Task::Hello);
     }
@@ -252,21 +257,21 @@ impl Membership {
     }
 
     fn send_state(&mut self, to: SocketAddr) {
-        const ROOM: usize = MAX_DATAGRAM_BYTES - SEAL_OVERHEAD - PREFIX_BYTES - 8;
+        const CAPACITY: usize = MAX_DATAGRAM_BYTES - ENCRYPTION_OVERHEAD - PREFIX_BYTES - 8;
         let mut batches = vec![Vec::new()];
-        let mut room = ROOM;
-        let items = self.board.lock();
+        let mut space = CAPACITY;
+        let items = self.items.lock();
         for item in items.iter().filter(|item| self.view.get(item.head.id).is_some()) {
-            // Each is preceded by its length, two bytes at most.
+            // Each item has a length prefix of at most two bytes.
             let length = item.bytes.len() + 2;
-            if length > room {
+            if length > space {
                 if batches.len() == MAX_STATE_DATAGRAMS {
                     break;
                 }
                 batches.push(Vec::new());
-                room = ROOM;
+                space = CAPACITY;
             }
-            room = room.saturating_sub(length);
+            space = space.saturating_sub(length);
             if let Some(batch) = batches.last_mut() {
                 batch.push(item.bytes.to_vec());
             }
@@ -288,8 +293,8 @@ impl Membership {
         }
     }
 
-    /// Renews our identity if what a peer knows of us would win over it or is down.
-    fn heed(&mut self, now: Instant, you: Option<KnownAs>) {
+    /// Renews this member's identity if a peer knows a later one, or considers the current one down.
+    fn reconcile_identity(&mut self, now: Instant, you: Option<KnownAs>) {
         let Some(you) = you else { return };
         let own = self.identity();
         let same_boot = you.boot == own.boot
@@ -298,8 +303,8 @@ impl Membership {
             self.counters.renewals += 1;
             self.change_identity(now, own.renewed_beyond(you.generation));
         } else if you.boot > own.boot && self.state == MemberState::Joining {
-            // Our clock ran backwards: an earlier start had a higher boot.
-            // Or what was adopted is older than a start without it: then it is of no use.
+            // An earlier start had a higher boot number. Either the clock ran backwards, or the adopted table predates
+            // that start and is useless.
             self.config.boot = you.boot.saturating_add(1);
             self.config.resume = false;
             self.change_identity(now, Identity { boot: self.config.boot, generation: 0, ..own });
@@ -315,15 +320,16 @@ impl Membership {
         self.schedule(now, Task::Hello);
     }
 
-    /// Says that there is room for what the others will send this member once it asks to join: see [`crate::Config::waits_for_room`].
+    /// Reports that table memory is reserved for the records that peers will transfer. See
+    /// [`crate::Config::waits_for_room`].
     pub fn report_room(&mut self, now: Instant) {
         if !std::mem::replace(&mut self.joining.has_room, true) {
             self.update(now);
         }
     }
 
-    /// Asks to join, or turns active alone, if it is time to; whether anything changed.
-    pub(super) fn step(&mut self, now: Instant) -> bool {
+    /// Requests to join, or bootstraps a cluster, if it is time. Returns true if anything changed.
+    pub(super) fn advance_join(&mut self, now: Instant) -> bool {
         if self.state != MemberState::Joining
             || self.config.hold_joining
             || self.frozen.is_some()
@@ -334,35 +340,37 @@ impl Membership {
         let own = self.config.id;
         let others = || self.view.members.iter().filter(|member| member.id != own);
         let all_known = others().all(|member| member.known);
-        // Of joiners the lowest begins. But all of them wait for one that resumes, which they know as active.
-        let begins = self.is_resuming() || others().all(|member| member.id > own);
+        // The joiner with the lowest ID bootstraps. A resuming member goes first, because the joiners see it as active.
+        let may_bootstrap = self.is_resuming() || others().all(|member| member.id > own);
         if others().any(|member| member.known && member.state != MemberState::Joining) {
             if self.joining.met_active.is_none() {
                 self.joining.met_active = Some(now);
-                self.wish_push_pull();
+                self.request_push_pull();
             }
             let met = self.joining.met_active.unwrap_or(now);
             let waited = now.saturating_duration_since(met);
-            // Who resumes has a table of all who were there. It comes back to one of all who are there: who is met first names the others.
+            // A resuming member's table covers the whole cluster, so it waits to learn about all members before
+            // replacing it.
             let has_heard =
-                !self.is_resuming() || waited >= self.config.timing.gossip_interval * RESUMES_AFTER;
+                !self.is_resuming() || waited >= self.config.timing.gossip_interval * RESUME_ROUNDS;
             if self.wish.is_some() || !(all_known && has_heard || waited >= METADATA_WAIT) {
                 return false;
             }
             if self.is_resuming() {
-                // It is what the others know it as; if they have taken it out meanwhile, they meet it as another side.
+                // Peers already see this member as active. If they have removed it, they merge with it as with a
+                // partition.
                 self.activate_alone(now);
                 return true;
             }
             let has_room = !self.config.waits_for_room || self.joining.has_room || waited >= ROOM_WAIT;
             if has_room {
-                self.wish_to_join(now);
+                self.request_join(now);
             }
             return has_room;
         }
         self.joining.met_active = None;
         if self.wish.take().is_some() {
-            // Whom we asked is gone.
+            // All active members are gone, so withdraw the join request.
             self.publish(now);
         }
         let waited = now.saturating_duration_since(self.started);
@@ -370,9 +378,9 @@ impl Membership {
         let answered = self
             .joining
             .answered
-            .is_some_and(|at| now.saturating_duration_since(at) < ANSWER_HOLDS.max(wait));
-        // Who has not said yet may be active: it is given as long again.
-        if answered || waited < wait || !all_known && waited < wait * 2 || !begins {
+            .is_some_and(|at| now.saturating_duration_since(at) < BOOTSTRAP_HOLD_OFF.max(wait));
+        // A member whose metadata is missing may be active, so wait twice as long.
+        if answered || waited < wait || !all_known && waited < wait * 2 || !may_bootstrap {
             return false;
         }
         self.activate_alone(now);

@@ -1,10 +1,10 @@
-//! What we say of ourselves, and the exchange of everything known.
+//! Publishes this member's item, and exchanges the full state by push-pull.
 
 use std::time::Instant;
 
 use rand::RngExt;
 
-use super::{Membership, PUBLISH_SPACING, SPACING_CROWD, STRANGERS_KEPT};
+use super::{FORMER_MEMBERS_KEPT, Membership, PUBLISH_SPACING, PUBLISH_SPACING_MEMBERS};
 use crate::{
     event::Event,
     item::{Item, ItemHead, MemberState, Metadata},
@@ -13,7 +13,7 @@ use crate::{
 
 impl Membership {
     pub(super) fn publish_if_due(&mut self, now: Instant) {
-        let spacing = PUBLISH_SPACING * (self.view.members.len() / SPACING_CROWD).max(1) as u32;
+        let spacing = PUBLISH_SPACING * (self.view.members.len() / PUBLISH_SPACING_MEMBERS).max(1) as u32;
         let spaced = self.published.is_none_or(|at| now.saturating_duration_since(at) >= spacing);
         if self.publish_soon && spaced {
             self.publish(now);
@@ -29,10 +29,10 @@ impl Membership {
             head: ItemHead {
                 id: identity.id,
                 boot: identity.boot,
-                session: self.seal.sealer.life().session,
+                session: self.crypto.encryptor.session_id().session,
                 version: self.version,
             },
-            // Who resumes never stopped being what the others know it as.
+            // To its peers, a resuming member has been active throughout.
             state: if self.is_resuming() { MemberState::Active } else { self.state },
             serial: if self.is_resuming() { self.config.boot } else { self.serial },
             wish: self.wish,
@@ -48,7 +48,7 @@ impl Membership {
             },
         };
         let bytes = item.encode();
-        // Refused only if it were too long, which validated metadata never is.
+        // foca rejects only oversized items, and validated metadata always fits.
         self.drive(now, |swim, _| swim.add_broadcast(&bytes).map(|_| ()));
     }
 
@@ -58,19 +58,19 @@ impl Membership {
         self.publish(now);
     }
 
-    /// Keeps what is remembered of former members in proportion to the present ones.
-    pub(super) fn forget_strangers(&mut self) {
-        let most = self.view.members.len() * 2 + STRANGERS_KEPT;
-        if self.acquaintances.len() > most {
-            self.acquaintances.retain(|id, _| self.view.get(*id).is_some());
+    /// Limits the state kept about former members in proportion to the cluster size.
+    pub(super) fn prune_former_members(&mut self) {
+        let most = self.view.members.len() * 2 + FORMER_MEMBERS_KEPT;
+        if self.known_addresses.len() > most {
+            self.known_addresses.retain(|id, _| self.view.get(*id).is_some());
         }
-        let mut items = self.board.lock();
+        let mut items = self.items.lock();
         if items.iter().count() > most {
             items.retain(|id| self.view.get(id).is_some());
         }
     }
 
-    pub(super) fn wish_push_pull(&mut self) {
+    pub(super) fn request_push_pull(&mut self) {
         let own = self.config.id;
         let candidates: Vec<_> = self
             .view
@@ -96,13 +96,13 @@ impl Membership {
         }
         let members = message.members.into_iter().filter(|member| match member.state() {
             foca::State::Alive => true,
-            foca::State::Suspect => !self.knows_better(message.from.id, member.id().id),
+            foca::State::Suspect => !self.is_contradicted_by_echoes(message.from.id, member.id().id),
             foca::State::Down => false,
         });
         let members: Vec<_> = members.chain([foca::Member::alive(message.from)]).collect();
         self.drive(now, |swim, io| swim.apply_many(members.into_iter(), true, io));
-        let mut items = self.board.lock();
-        // One that does not decode is left out; the others stand for themselves.
+        let mut items = self.items.lock();
+        // An item that fails to decode does not affect the others.
         let bad = message.items.iter().filter(|item| items.receive(item, false).is_err()).count();
         drop(items);
         self.counters.damaged += u64::from(bad > 0);

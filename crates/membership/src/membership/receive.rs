@@ -1,4 +1,4 @@
-//! From a datagram to whom it is for: opened, judged, or noted as a stranger's.
+//! The receive path: decrypts, filters and dispatches gossip datagrams.
 
 use std::{borrow::Cow, net::SocketAddr, time::Instant};
 
@@ -8,38 +8,38 @@ use rand::RngExt;
 
 use super::{
     Membership,
-    swim::{self, Credit},
+    swim::{self, UpdateVerdict},
 };
 use crate::{
     config::SharedField,
+    crypto::{DecryptError, Decrypted},
     event::Warning,
     identity::Identity,
+    incompatible_peers::{IncompatiblePeer, Obstacle},
     item::MemberState,
-    seal::{Opened, Unopened},
-    strangers::{Obstacle, Stranger},
     wire::{Contact, KIND_CONTACT, KIND_FOCA, PREFIX_BYTES, Refusal},
 };
 
 impl Membership {
-    /// Opens a datagram and gives it to whom it is for.
+    /// Decrypts a datagram and dispatches it.
     pub(super) fn receive(&mut self, now: Instant, from: SocketAddr, datagram: &[u8]) {
-        // A socket bound to an IPv6 wildcard names IPv4 peers by their mapped addresses.
+        // A socket bound to the IPv6 wildcard reports IPv4 peers by their mapped addresses.
         let from = SocketAddr::new(from.ip().to_canonical(), from.port());
-        match self.seal.open(datagram) {
-            Ok(opened) => self.receive_opened(now, from, opened),
-            Err(Unopened::Foreign) => self.receive_foreign(now, from, Obstacle::OtherProgram),
-            Err(Unopened::OtherKey) => self.receive_foreign(now, from, Obstacle::OtherKey),
-            Err(Unopened::OtherVersion(version)) => {
+        match self.crypto.decrypt(datagram) {
+            Ok(decrypted) => self.receive_decrypted(now, from, decrypted),
+            Err(DecryptError::Foreign) => self.receive_foreign(now, from, Obstacle::OtherProgram),
+            Err(DecryptError::OtherKey) => self.receive_foreign(now, from, Obstacle::OtherKey),
+            Err(DecryptError::OtherVersion(version)) => {
                 self.receive_foreign(now, from, Obstacle::OtherVersion(version));
             }
-            Err(Unopened::Damaged) => {
+            Err(DecryptError::Damaged) => {
                 self.counters.damaged += 1;
-                self.meet_stranger(now, from, Obstacle::OtherCluster);
+                self.record_incompatible(now, from, Obstacle::OtherCluster);
             }
-            Err(Unopened::Replayed) => self.counters.replayed += 1,
-            Err(Unopened::Stale { sender, newest }) => {
+            Err(DecryptError::Replayed) => self.counters.replayed += 1,
+            Err(DecryptError::Stale { sender, newest }) => {
                 self.counters.stale += 1;
-                // At most one a tick, so that replayed datagrams cannot make us talk.
+                // Reply at most once per tick, so that replayed datagrams cannot trigger a flood.
                 if sender != self.config.id && std::mem::take(&mut self.joining.may_answer_stale) {
                     self.send_contact(from, &Contact::Stale { newest });
                 }
@@ -49,84 +49,85 @@ impl Membership {
 
     fn receive_foreign(&mut self, now: Instant, from: SocketAddr, why: Obstacle) {
         self.counters.foreign += 1;
-        self.meet_stranger(now, from, why);
+        self.record_incompatible(now, from, why);
     }
 
-    /// Notes a datagram that we cannot deal with. Who sent one that we cannot open gets one that it cannot open: so both sides know.
-    pub(super) fn meet_stranger(&mut self, now: Instant, from: SocketAddr, why: Obstacle) {
+    /// Records a datagram from an incompatible peer. If it could not be decrypted, a hello may go back, so that the
+    /// peer detects the mismatch too.
+    pub(super) fn record_incompatible(&mut self, now: Instant, from: SocketAddr, why: Obstacle) {
         let is_seed = self.config.seeds.contains(&from);
-        if self.strangers.note(now, from, is_seed, why) {
+        if self.incompatible_peers.record_rejected(now, from, is_seed, why) {
             let nonce = self.rng.random();
             let hello = Contact::Hello(self.greeting(nonce, from, None));
             self.send_contact(from, &hello);
         }
     }
 
-    /// Who should be in one cluster with this member and is not understood, and seeds that say nothing: for as long as it is so.
-    pub fn strangers(&self, now: Instant) -> Vec<Stranger> {
-        self.strangers.list(now, |address| self.config.seeds.contains(address))
+    /// Returns the peers that are currently incompatible with this member, and the seeds that do not reply.
+    pub fn strangers(&self, now: Instant) -> Vec<IncompatiblePeer> {
+        self.incompatible_peers.list(now, |address| self.config.seeds.contains(address))
     }
 
-    /// The members that differ from this one in what must be equal, as happens while a change is rolled out: for as long as they do.
+    /// Returns a warning for each member that currently differs in a shared setting, as during a rolling change.
     pub fn differing(&self) -> impl Iterator<Item = Warning> + '_ {
         let differs =
             |(id, field): (&MemberId, &SharedField)| Warning::SharedDiffers { id: *id, field: *field };
         self.warned_shared.iter().map(differs)
     }
 
-    fn receive_opened(&mut self, now: Instant, from: SocketAddr, mut opened: Opened) {
-        let sender = opened.life.sender;
-        if opened.life == self.seal.sealer.life() {
+    fn receive_decrypted(&mut self, now: Instant, from: SocketAddr, mut decrypted: Decrypted) {
+        let sender = decrypted.session_id.sender;
+        if decrypted.session_id == self.crypto.encryptor.session_id() {
             self.counters.own += 1;
             return;
         }
-        let plain = std::mem::take(&mut opened.plain);
+        let plain = std::mem::take(&mut decrypted.plain);
         let Some((prefix, body)) = plain.split_first_chunk::<PREFIX_BYTES>() else {
             self.counters.damaged += 1;
             return;
         };
         let [kind, digest @ ..] = *prefix;
-        if self.id_in_use(sender, from, opened.is_new_life) {
+        if self.id_in_use(sender, from, decrypted.is_new_session) {
             self.counters.refused += 1;
-            self.meet_stranger(now, from, Obstacle::IdInUse(sender));
+            self.record_incompatible(now, from, Obstacle::IdInUse(sender));
             if kind == KIND_CONTACT
                 && let Ok(control) = postcard::from_bytes(body)
             {
-                self.contact_of_twin(now, from, sender, control);
+                self.handle_duplicate_id(now, from, sender, control);
             }
             return;
         }
-        self.seal.accept(&mut opened);
+        self.crypto.accept(&mut decrypted);
         if u64::from_be_bytes(digest) == self.shared_digest.0 {
             self.warned_shared.remove(&sender);
         }
         match kind {
-            // Who is a member stays one while a change is rolled out; who is not is refused when it says hello.
+            // Existing members may differ during a rolling change. Other senders get a refusal in reply to their hello.
             KIND_FOCA if u64::from_be_bytes(digest) != self.shared_digest.0 && !self.is_member(sender) => {
                 self.counters.refused += 1;
             }
             KIND_FOCA => {
-                let believed = self.believed(now, sender, body);
-                if !self.drive(now, |swim, io| swim.handle_data(&believed, io)) {
+                let filtered = self.filter_updates(now, sender, body);
+                if !self.drive(now, |swim, io| swim.handle_data(&filtered, io)) {
                     self.counters.damaged += 1;
                 }
-                self.strangers.understand(from);
-                self.strangers.answered(from);
-                self.tell_if_doubted(now, sender);
+                self.incompatible_peers.record_valid(from);
+                self.incompatible_peers.record_reply(from);
+                self.notify_if_suspected(now, sender);
             }
             KIND_CONTACT => match postcard::from_bytes(body) {
-                Ok(control) => self.contact(now, from, sender, control),
+                Ok(control) => self.handle_contact(now, from, sender, control),
                 Err(_) => self.counters.damaged += 1,
             },
             _ => self.counters.damaged += 1,
         }
     }
 
-    /// A word of a process whose id a live member has, perhaps this one.
-    fn contact_of_twin(&mut self, now: Instant, from: SocketAddr, sender: MemberId, contact: Contact) {
+    /// Handles a message from a process that uses the ID of a live member, possibly this one.
+    fn handle_duplicate_id(&mut self, now: Instant, from: SocketAddr, sender: MemberId, contact: Contact) {
         match contact {
             Contact::Hello(hello) => {
-                // Of two joiners with one id, the one with the higher address gives way.
+                // If two joiners have the same ID, the one with the higher address is refused.
                 if sender == self.config.id
                     && self.state == MemberState::Joining
                     && self.config.address > from
@@ -137,7 +138,7 @@ impl Membership {
                 let (nonce, by, reason) = (hello.nonce, self.config.id, Refusal::IdInUse(at));
                 self.send_contact(from, &Contact::Refused { nonce, by, reason });
             }
-            // Whoever has our id is the one to say so, if nobody else is there.
+            // Accept a refusal from the process that has our ID, since there may be no other member.
             Contact::Refused { nonce, by, reason } if sender == self.config.id => {
                 self.handle_refused(now, from, nonce, by, reason);
             }
@@ -145,50 +146,53 @@ impl Membership {
         }
     }
 
-    /// Notes who is heard, and judges what it says of others. That somebody is down is denied if we have heard it ourselves in the meantime, or
-    /// suspect it for too short a time for anybody to have confirmed it; and if we do not suspect it at all it is a suspicion.
+    /// Records that `sender` is reachable, and filters the membership updates in its datagram.
     ///
-    /// Who was cut off has confirmed everybody down, and says so as soon as its link is back. It will hear that it is wrong from those
-    /// members; believed by others, it would tear the cluster apart. Who says of itself that it goes, or is known to leave, is believed.
-    fn believed<'a>(&mut self, now: Instant, sender: MemberId, body: &'a [u8]) -> Cow<'a, [u8]> {
+    /// An isolated member confirms all its peers down, and gossips that when its link returns. Accepting those updates
+    /// would break up the cluster. A `Down` update is therefore dropped if its subject was heard recently, or has not
+    /// been suspected long enough to be confirmed. It is downgraded to a suspicion if the subject is not suspected
+    /// here. Updates about the sender itself or a leaving member are always accepted.
+    fn filter_updates<'a>(&mut self, now: Instant, sender: MemberId, body: &'a [u8]) -> Cow<'a, [u8]> {
         let Some(source) = swim::source(body).filter(|source| source.id == sender) else {
             return Cow::Borrowed(body);
         };
         self.heard.insert(sender, (source, now));
-        self.meet_renewed(now, source);
-        let lately = |at: Instant| now.saturating_duration_since(at) < self.config.timing.confirm_after / 2;
-        swim::judged(body, |news| {
-            let about = *news.id();
+        self.apply_renewed_identity(now, source);
+        let recent = |at: Instant| now.saturating_duration_since(at) < self.config.timing.confirm_after / 2;
+        swim::filter_message(body, |update| {
+            let about = *update.id();
             let leaves =
                 || self.view.get(about.id).is_some_and(|member| member.state == MemberState::Leaving);
-            if news.state() == State::Alive || about.id == sender || leaves() {
-                return Credit::Believed;
+            if update.state() == State::Alive || about.id == sender || leaves() {
+                return UpdateVerdict::Accept;
             }
-            let suspicion =
-                |credit| if self.knows_better(sender, about.id) { Credit::Denied } else { credit };
-            if news.state() == State::Suspect {
-                return suspicion(Credit::Believed);
+            let suspicion = |verdict| {
+                if self.is_contradicted_by_echoes(sender, about.id) { UpdateVerdict::Drop } else { verdict }
+            };
+            if update.state() == State::Suspect {
+                return suspicion(UpdateVerdict::Accept);
             }
-            if self.heard.get(&about.id).is_some_and(|(identity, at)| *identity == about && lately(*at)) {
-                return Credit::Denied;
+            if self.heard.get(&about.id).is_some_and(|(identity, at)| *identity == about && recent(*at)) {
+                return UpdateVerdict::Drop;
             }
             match self.swim.0.iter_membership_state().find(|member| *member.id() == about) {
-                Some(member) if member.state() == State::Alive => suspicion(Credit::Suspected),
+                Some(member) if member.state() == State::Alive => suspicion(UpdateVerdict::Downgrade),
                 Some(member)
                     if member.state() == State::Suspect
-                        && self.suspected_since.get(&about.id).is_none_or(|since| lately(*since)) =>
+                        && self.suspected_since.get(&about.id).is_none_or(|since| recent(*since)) =>
                 {
-                    Credit::Denied
+                    UpdateVerdict::Drop
                 }
-                _ => Credit::Believed,
+                _ => UpdateVerdict::Accept,
             }
         })
     }
 
-    /// Who has renewed its identity says so in each datagram; but `foca` reads none that is for who we were before. Two members that renewed
-    /// theirs in one moment, because a side that was cut off held both to be down, would write to each other's former ones until they
-    /// confirmed each other down.
-    fn meet_renewed(&mut self, now: Instant, source: Identity) {
+    /// Applies a sender's renewed identity before foca sees the datagram.
+    ///
+    /// foca ignores datagrams addressed to our previous identity. Two members that renew at the same time, as after a
+    /// partition, would otherwise keep addressing each other's old identities until both were confirmed down.
+    fn apply_renewed_identity(&mut self, now: Instant, source: Identity) {
         let is_former = |member: &foca::Member<Identity>| {
             let known = member.id();
             known.id == source.id
@@ -203,33 +207,34 @@ impl Membership {
         }
     }
 
-    /// Tells a member that we hear and suspect all the same. The word of the suspicion went round while it could not be reached, and is
-    /// said no more: without this it would be confirmed down though it answers every probe (Lifeguard's "buddy system").
-    fn tell_if_doubted(&mut self, now: Instant, sender: MemberId) {
+    /// Notifies a reachable peer that it is suspected (Lifeguard's "buddy system"). Gossip about the suspicion may have
+    /// ended while the peer was unreachable. It would then be confirmed down although it acknowledges every probe.
+    fn notify_if_suspected(&mut self, now: Instant, sender: MemberId) {
         if !self.view.get(sender).is_some_and(|member| member.suspected) {
             return;
         }
         let pause = self.config.timing.gossip_interval;
-        if self.told_doubted.get(&sender).is_some_and(|at| now.saturating_duration_since(*at) < pause) {
+        if self.suspicion_notified.get(&sender).is_some_and(|at| now.saturating_duration_since(*at) < pause) {
             return;
         }
         let doubted =
             |member: &&foca::Member<Identity>| member.id().id == sender && member.state() == State::Suspect;
         let Some(doubted) = self.swim.0.iter_membership_state().find(doubted).cloned() else { return };
-        self.told_doubted.insert(sender, now);
+        self.suspicion_notified.insert(sender, now);
         self.send_contact(doubted.id().address, &Contact::Doubted(doubted));
     }
 
-    /// Whether a datagram comes from a second process with the id of a live member, or with ours.
-    fn id_in_use(&self, sender: MemberId, from: SocketAddr, is_new_life: bool) -> bool {
+    /// Returns true if a datagram comes from a second process with the ID of this member or of a live peer.
+    fn id_in_use(&self, sender: MemberId, from: SocketAddr, is_new_session: bool) -> bool {
         if sender == self.config.id {
             return true;
         }
-        // A restart that moved looks the same until the member it was is suspected.
-        is_new_life && self.view.get(sender).is_some_and(|member| member.address != from && !member.suspected)
+        // A restart at a new address looks like a duplicate until the old process is suspected.
+        is_new_session
+            && self.view.get(sender).is_some_and(|member| member.address != from && !member.suspected)
     }
 
-    fn contact(&mut self, now: Instant, from: SocketAddr, sender: MemberId, contact: Contact) {
+    fn handle_contact(&mut self, now: Instant, from: SocketAddr, sender: MemberId, contact: Contact) {
         match contact {
             Contact::Hello(hello) if hello.identity.id == sender => self.handle_hello(now, from, &hello),
             Contact::Welcome(welcome) if welcome.identity.id == sender => {
@@ -240,14 +245,14 @@ impl Membership {
                 self.handle_refused(now, from, nonce, by, reason);
             }
             Contact::State(list) => {
-                let mut items = self.board.lock();
+                let mut items = self.items.lock();
                 let bad = list.iter().filter(|item| items.receive(item, false).is_err()).count();
                 drop(items);
                 self.counters.damaged += u64::from(bad > 0);
             }
-            Contact::Stale { newest } => self.outlive(now, newest),
+            Contact::Stale { newest } => self.supersede_session(now, newest),
             Contact::Doubted(doubted) => {
-                // Nobody is told of others this way.
+                // This message may only be about its receiver.
                 if *doubted.id() == self.identity() && doubted.state() == State::Suspect {
                     self.drive(now, |swim, io| swim.apply_many(std::iter::once(doubted), false, io));
                 }

@@ -1,11 +1,11 @@
-//! From foca's state and the members' items to a view, and from one view to the next.
+//! Builds the view from foca's state and the members' items, and emits events for its changes.
 
 use std::{cmp::Ordering, sync::Arc, time::Instant};
 
 use foca::State;
 use phalanx_flow::{MemberId, member::Liveness};
 
-use super::{ECHO_LOSSES, Links, Membership, RECOVERY, swim};
+use super::{Connectivity, ECHO_LOSSES, Membership, RECOVERY_INTERVALS, swim};
 use crate::{
     config::Digest,
     event::{DownReason, Event, Warning},
@@ -15,20 +15,21 @@ use crate::{
 };
 
 impl Membership {
-    /// Brings the view, the lease and our own state up to date. Every input ends here.
+    /// Updates the view, the lease and this member's state. It runs after every input.
     pub(super) fn update(&mut self, now: Instant) {
-        let outlived_by = self.board.lock().take_outlived_by();
-        if let Some(session) = outlived_by {
-            self.outlive(now, session);
+        let newer_session = self.items.lock().take_newer_session();
+        if let Some(session) = newer_session {
+            self.supersede_session(now, session);
         }
-        // Each round is caused by a change of our own state: three states, a wish before each, and the admission of others.
+        // Each further round follows a local change: three states, a request before each, and the admission of a
+        // partition.
         for _ in 0..8 {
             self.refresh(now);
-            if !self.step(now) && !self.change(now) {
+            if !self.advance_join(now) && !self.advance_change(now) {
                 break;
             }
         }
-        // Nobody else knows of anything: nobody else will own what we own. Who asks to join has nothing yet.
+        // The lease needs no probes if there are no peers except joiners, since no other member can own our rows.
         let own = self.config.id;
         let is_new = |member: &MemberView| member.known && member.state == MemberState::Joining;
         if self.view.members.iter().all(|member| member.id == own || is_new(member))
@@ -41,7 +42,7 @@ impl Membership {
 
     fn refresh(&mut self, now: Instant) {
         let signature = swim::signature(&self.swim.0);
-        let mut changed = self.board.lock().take_changed();
+        let mut changed = self.items.lock().take_changed();
         let before = (self.view.digest, self.view.distrusts_itself, self.view.pending);
         let rebuilt = signature != self.signature || self.rebuild;
         if rebuilt {
@@ -49,9 +50,9 @@ impl Membership {
         } else if changed.is_empty() {
             return;
         } else {
-            // The usual case, many times a second in a large cluster: somebody says something new of itself.
+            // The common case, many times per second in a large cluster: only metadata has changed.
             for id in &changed {
-                self.meet(*id);
+                self.admit_if_joining(*id);
                 self.replace(*id);
             }
         }
@@ -64,7 +65,7 @@ impl Membership {
         }
         if before.0 != self.view.digest {
             self.events.push_back(Event::ViewChanged(self.view.digest));
-            // So that the others learn who has switched.
+            // Publish the new digest, so that peers see that this member has switched.
             self.publish_soon = true;
         }
         self.publish_if_due(now);
@@ -80,46 +81,51 @@ impl Membership {
     fn rebuild(&mut self, now: Instant, signature: u64) {
         self.signature = signature;
         if self.view.members.len() > 1 && self.swim.0.num_members() == 0 && !self.departed {
-            self.forget_everyone();
-            // To whoever it was that went, and may be back: the next hello was to go to one of many, some time.
+            self.recreate_swim();
+            // The lost peer may be back already, and the regular hello could be seconds away.
             self.hello_soon(now);
             self.signature = swim::signature(&self.swim.0);
         }
         self.rebuild = false;
         let members: Vec<Identity> = self.swim.0.iter_members().map(|member| *member.id()).collect();
         for member in members {
-            // Echoes that an earlier start did not answer are no word on this one.
+            // Echo losses from before a restart do not count against the new process.
             if self.view.get(member.id).is_some_and(|known| known.boot != member.boot) {
                 self.echo_losses.remove(&member.id);
             }
-            self.meet(member.id);
+            self.admit_if_joining(member.id);
         }
         let mut view = self.build();
-        self.judge_links(now, &mut view);
+        self.update_connectivity(now, &mut view);
         let suspected = |id: &MemberId| view.get(*id).is_some_and(|member| member.suspected);
         self.suspected_since.retain(|id, _| suspected(id));
         for member in view.members.iter().filter(|member| member.suspected) {
             self.suspected_since.entry(member.id).or_insert(now);
         }
         let old = std::mem::replace(&mut self.view, view);
-        self.tell(&old);
+        self.emit_changes(&old);
     }
 
-    /// Who could hear nobody hears one after the other again, and at some time doubts but a few: those it has not heard yet.
-    /// If they are few because others were confirmed down there is nothing to wait for.
-    fn judge_links(&mut self, now: Instant, view: &mut View) {
-        let is_heard = |id| view.get(id).is_some_and(|member| !member.is_doubted());
-        self.links = match self.links {
-            _ if view.distrusts_itself => Links::Doubtful,
-            Links::Doubtful if !self.view.members.iter().any(|old| old.is_doubted() && is_heard(old.id)) => {
-                Links::Sound
+    /// Updates [`Connectivity`]. After isolation, peers become reachable one by one, so the last few must not be
+    /// suspected at once. There is no such grace period if the number of unresponsive peers fell only because some were
+    /// confirmed down.
+    fn update_connectivity(&mut self, now: Instant, view: &mut View) {
+        let is_reachable = |id| view.get(id).is_some_and(|member| !member.is_unresponsive());
+        self.connectivity = match self.connectivity {
+            _ if view.distrusts_itself => Connectivity::Isolated,
+            Connectivity::Isolated
+                if !self.view.members.iter().any(|old| old.is_unresponsive() && is_reachable(old.id)) =>
+            {
+                Connectivity::Healthy
             }
-            Links::Doubtful => Links::Recovering(now + self.config.timing.gossip_interval * RECOVERY),
-            Links::Recovering(until) if until <= now => Links::Sound,
-            links => links,
+            Connectivity::Isolated => {
+                Connectivity::Recovering(now + self.config.timing.gossip_interval * RECOVERY_INTERVALS)
+            }
+            Connectivity::Recovering(until) if until <= now => Connectivity::Healthy,
+            connectivity => connectivity,
         };
-        if let Links::Recovering(_) = self.links {
-            view.distrust();
+        if let Connectivity::Recovering(_) = self.connectivity {
+            view.suppress_suspicions();
         }
     }
 
@@ -127,16 +133,16 @@ impl Membership {
         let Some(known) = self.view.get(id) else { return };
         let identity =
             Identity { id, address: known.address, boot: known.boot, generation: known.generation };
-        let after = self.member_view(&self.board.lock(), &identity, known.suspected);
-        let told = self.view.replace(after).is_some_and(|(before, after)| differs(&before, after));
-        if told && id != self.config.id {
+        let after = self.member_view(&self.items.lock(), &identity, known.suspected);
+        let has_changed = self.view.replace(after).is_some_and(|(before, after)| differs(&before, after));
+        if has_changed && id != self.config.id {
             self.events.push_back(Event::MemberChanged(id));
         }
     }
 
     fn build(&self) -> View {
         let own = self.identity();
-        let items = self.board.lock();
+        let items = self.items.lock();
         let mut members = Vec::with_capacity(self.swim.0.num_members() + 1);
         members.push(self.member_view(&items, &own, false));
         for member in self.swim.0.iter_membership_state() {
@@ -148,7 +154,7 @@ impl Membership {
     }
 
     fn member_view(&self, items: &Items, identity: &Identity, suspected: bool) -> MemberView {
-        // What an earlier boot said of itself is no word on this one.
+        // An item from an earlier boot does not describe this process.
         let item = items.get(identity.id).filter(|item| item.head.boot == identity.boot);
         MemberView {
             id: identity.id,
@@ -171,8 +177,8 @@ impl Membership {
         }
     }
 
-    /// Tells what is different from the `old` view. Both are sorted by id.
-    fn tell(&mut self, old: &View) {
+    /// Emits events for the differences from the `old` view. Both views are sorted by ID.
+    fn emit_changes(&mut self, old: &View) {
         let own = self.config.id;
         let (mut before, mut after) = (old.members.iter().peekable(), self.view.members.iter().peekable());
         let mut gone = Vec::new();
@@ -197,7 +203,7 @@ impl Membership {
                     gone.push(before.id);
                 }
                 (None, Some(after)) if after.id != own => {
-                    self.acquaintances.insert(after.id, after.address);
+                    self.known_addresses.insert(after.id, after.address);
                     self.events.push_back(Event::MemberUp(after.id));
                     if after.liveness == Liveness::Suspect {
                         self.counters.suspicions += 1;
@@ -213,7 +219,7 @@ impl Membership {
                         self.events.push_back(Event::MemberChanged(after.id));
                     }
                     if before.address != after.address {
-                        self.acquaintances.insert(after.id, after.address);
+                        self.known_addresses.insert(after.id, after.address);
                     }
                     if before.liveness != after.liveness {
                         self.counters.suspicions += u64::from(after.liveness == Liveness::Suspect);
@@ -227,7 +233,7 @@ impl Membership {
             self.met.remove(&id);
             self.echo_losses.remove(&id);
             self.slow_answers.remove(&id);
-            self.told_doubted.remove(&id);
+            self.suspicion_notified.remove(&id);
             self.heard.remove(&id);
             self.warned_backends.remove(&id);
             self.warned_shared.remove(&id);
@@ -247,13 +253,13 @@ impl Membership {
         }
     }
 
-    /// Whether `id` is a member now, in whatever state.
+    /// Returns true if `id` is in the view, in any state.
     pub(super) fn is_member(&self, id: MemberId) -> bool {
         self.view.get(id).is_some()
     }
 }
 
-/// Whether there is more to tell than counters and digests.
+/// Returns true if the member has changed in anything but counters and digests.
 fn differs(before: &MemberView, after: &MemberView) -> bool {
     before.address != after.address
         || before.state != after.state

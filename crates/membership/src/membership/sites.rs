@@ -1,4 +1,5 @@
-//! A site judges its own members: it tells the others of a death, and does not take their word for one.
+//! Failure detection across sites. A site reports its own members' failures, and ignores remote suspicions of members
+//! that it can reach.
 
 use std::time::Instant;
 
@@ -6,12 +7,15 @@ use foca::{Member, State};
 use phalanx_flow::MemberId;
 
 use super::Membership;
-use crate::echoes::QUICK;
+use crate::echoes::LAN_PROBE_PERIOD;
 
 impl Membership {
-    /// The echoes of `peer` have begun to fail. If it is a neighbour, members far away hear of that long before their own probes would tell.
+    /// Gossips a suspicion of a neighbour whose echoes have begun to fail. Remote members would take much longer to
+    /// detect the failure with their own probes.
     pub(super) fn report_neighbour(&mut self, now: Instant, peer: MemberId) {
-        if self.config.timing.probe_period <= QUICK || !self.view.are_neighbours(self.config.id, peer) {
+        if self.config.timing.probe_period <= LAN_PROBE_PERIOD
+            || !self.view.are_neighbours(self.config.id, peer)
+        {
             return;
         }
         let Some(member) = self.swim.0.iter_members().find(|member| member.id().id == peer) else { return };
@@ -22,8 +26,9 @@ impl Membership {
         });
     }
 
-    /// Whether a suspicion that `sender` tells of says more about a link between sites than about the `suspect`, who answers our echoes.
-    pub(super) fn knows_better(&self, sender: MemberId, suspect: MemberId) -> bool {
+    /// Returns true if a suspicion from `sender` is better explained by a bad link between sites, because `suspect`
+    /// replies to our echoes.
+    pub(super) fn is_contradicted_by_echoes(&self, sender: MemberId, suspect: MemberId) -> bool {
         let answers = |id: MemberId| self.echo_losses.get(&id) == Some(&0);
         let [ours, senders] = [self.config.id, sender].map(|id| self.view.site_of(id));
         ours != senders

@@ -1,4 +1,4 @@
-//! foca, and what it needs around it.
+//! The adapter for foca, the SWIM library.
 
 use std::{
     borrow::Cow,
@@ -11,24 +11,24 @@ use rand::{RngExt, SeedableRng, rngs::StdRng};
 
 use crate::{
     config::Timing,
+    crypto::ENCRYPTION_OVERHEAD,
     identity::Identity,
-    item::Board,
-    seal::SEAL_OVERHEAD,
+    item::SharedItems,
     wire::{KIND_FOCA, MAX_DATAGRAM_BYTES, PREFIX_BYTES},
 };
 
 use super::{Membership, PINGS_KEPT, SwimBox, Task};
 
-pub(crate) type Swim = foca::Foca<Identity, PostcardCodec, StdRng, Board>;
+pub(crate) type Swim = foca::Foca<Identity, PostcardCodec, StdRng, SharedItems>;
 
-/// What foca asks for while it handles one input.
+/// The outputs that foca produces while it handles one input.
 #[derive(Debug, Default)]
 pub(crate) struct Io {
     pub(crate) sends: Vec<(Identity, Vec<u8>)>,
     pub(crate) timers: Vec<(Timer<Identity>, Duration)>,
-    /// Probes that went out.
+    /// Probes sent.
     pub(crate) pings: Vec<(ProbeNumber, MemberId)>,
-    /// Answers that came in, direct ones or through others.
+    /// Acknowledgements received, direct or indirect.
     pub(crate) acks: Vec<(ProbeNumber, MemberId)>,
     pub(crate) failed_probes: u64,
     pub(crate) renewals: u64,
@@ -49,7 +49,7 @@ impl Runtime<Identity> for Io {
             }) => self.acks.push((*probe_number, origin.id)),
             Notification::ProbeFailed(..) => self.failed_probes += 1,
             Notification::Rejoin(_) => self.renewals += 1,
-            // The view is read from foca's state after each input, suspicion being notified of nowhere.
+            // foca has no notification for suspicions, so the view is read from its state after each input.
             _ => {}
         }
     }
@@ -63,10 +63,11 @@ impl Runtime<Identity> for Io {
     }
 }
 
-/// Keeps foca 2.0.0 from telling a member that it is down whose suspicion was refuted in time.
+/// Works around foca 2.0.0 telling a member that it is down although it refuted the suspicion in time.
 ///
-/// `handle_timer(ChangeSuspectToDown)` sends `TurnUndead` also when the member's incarnation has moved on; the healthy member then
-/// abandons its identity. The notification comes before the send, so: no notification, no send.
+/// `handle_timer(ChangeSuspectToDown)` sends `TurnUndead` even if the member's incarnation has advanced, and the
+/// healthy member then abandons its identity. A real confirmation notifies `MemberDown` first, so this wrapper drops
+/// sends that come without that notification.
 struct Guard<'a> {
     io: &'a mut Io,
     down: bool,
@@ -97,10 +98,10 @@ pub(crate) fn handle_timer(swim: &mut Swim, io: &mut Io, timer: Timer<Identity>)
     }
 }
 
-/// How long a member that went down is remembered as such, so that old news of it is not believed and a partition heals.
+/// How long a down member is remembered, so that outdated updates about it are rejected and partitions can heal.
 const REMEMBER_DOWN: Duration = Duration::from_secs(24 * 3600);
 
-pub(crate) fn new(identity: Identity, timing: &Timing, rng: StdRng, board: Board) -> Swim {
+pub(crate) fn new(identity: Identity, timing: &Timing, rng: StdRng, items: SharedItems) -> Swim {
     let at_least_one =
         |count: usize| std::num::NonZeroUsize::new(count).unwrap_or(std::num::NonZeroUsize::MIN);
     let periodic =
@@ -113,17 +114,17 @@ pub(crate) fn new(identity: Identity, timing: &Timing, rng: StdRng, board: Board
             .unwrap_or(std::num::NonZeroU8::MIN),
         suspect_to_down_after: timing.confirm_after,
         remove_down_after: Some(REMEMBER_DOWN),
-        max_packet_size: at_least_one(MAX_DATAGRAM_BYTES - SEAL_OVERHEAD - PREFIX_BYTES),
-        // Partitions never heal without.
+        max_packet_size: at_least_one(MAX_DATAGRAM_BYTES - ENCRYPTION_OVERHEAD - PREFIX_BYTES),
+        // Required for partitions to heal.
         notify_down_members: true,
         periodic_announce: periodic(Duration::from_secs(30), 1),
         periodic_announce_to_down_members: periodic(timing.retry_down, 2),
         periodic_gossip: periodic(timing.gossip_interval, 3),
     };
-    foca::Foca::with_custom_broadcast(identity, config, rng, PostcardCodec, board)
+    foca::Foca::with_custom_broadcast(identity, config, rng, PostcardCodec, items)
 }
 
-/// Who made a datagram of foca's, as it says.
+/// Returns the sender named in the header of a foca message.
 pub(crate) fn source(body: &[u8]) -> Option<Identity> {
     Some(header(body)?.0.src)
 }
@@ -132,24 +133,28 @@ fn header(body: &[u8]) -> Option<(Header<Identity>, &[u8])> {
     postcard::take_from_bytes(body).ok()
 }
 
-/// What becomes of a piece of news.
+/// The filter's verdict on one membership update.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Credit {
-    /// It is believed.
-    Believed,
-    /// That the member is down is taken for a suspicion, which it can refute.
-    Suspected,
-    /// It is left out.
-    Denied,
+pub(crate) enum UpdateVerdict {
+    /// Apply the update.
+    Accept,
+    /// Turn `Down` into a suspicion, which the member can refute.
+    Downgrade,
+    /// Drop the update.
+    Drop,
 }
 
-/// A datagram of foca's with its news as they are judged. What cannot be read is left for foca to refuse.
-pub(crate) fn judged(body: &[u8], judge: impl Fn(&Member<Identity>) -> Credit) -> Cow<'_, [u8]> {
-    rewritten(body, judge).map_or(Cow::Borrowed(body), Cow::Owned)
+/// Filters the membership updates in a foca message. A malformed message is returned unchanged, for foca to reject.
+pub(crate) fn filter_message(
+    body: &[u8],
+    filter: impl Fn(&Member<Identity>) -> UpdateVerdict,
+) -> Cow<'_, [u8]> {
+    rewrite_message(body, filter).map_or(Cow::Borrowed(body), Cow::Owned)
 }
 
-/// A header, how many news there are, the news, and broadcasts (`Foca::handle_data`); `None` if all are believed.
-fn rewritten(body: &[u8], judge: impl Fn(&Member<Identity>) -> Credit) -> Option<Vec<u8>> {
+/// Rewrites a foca message, or returns `None` if nothing changes. The layout is the header, the number of updates, the
+/// updates and the broadcasts (`Foca::handle_data`).
+fn rewrite_message(body: &[u8], filter: impl Fn(&Member<Identity>) -> UpdateVerdict) -> Option<Vec<u8>> {
     let (header, after_header) = header(body)?;
     if header.message == Message::Broadcast {
         return None;
@@ -157,26 +162,26 @@ fn rewritten(body: &[u8], judge: impl Fn(&Member<Identity>) -> Credit) -> Option
     let (count, mut rest) = after_header.split_first_chunk()?;
     let count = u16::from_be_bytes(*count);
     let (mut left, mut changed) = (count, false);
-    let mut news = Vec::with_capacity(rest.len());
+    let mut updates = Vec::with_capacity(rest.len());
     for _ in 0..count {
         let (member, after): (Member<Identity>, &[u8]) = postcard::take_from_bytes(rest).ok()?;
-        let credit = judge(&member);
-        changed |= credit != Credit::Believed;
-        match credit {
-            Credit::Believed => news.extend_from_slice(&rest[..rest.len() - after.len()]),
-            Credit::Suspected => {
+        let verdict = filter(&member);
+        changed |= verdict != UpdateVerdict::Accept;
+        match verdict {
+            UpdateVerdict::Accept => updates.extend_from_slice(&rest[..rest.len() - after.len()]),
+            UpdateVerdict::Downgrade => {
                 let suspected = Member::new(*member.id(), member.incarnation(), State::Suspect);
-                news = postcard::to_extend(&suspected, news).ok()?;
+                updates = postcard::to_extend(&suspected, updates).ok()?;
             }
-            Credit::Denied => left -= 1,
+            UpdateVerdict::Drop => left -= 1,
         }
         rest = after;
     }
     let head = &body[..body.len() - after_header.len()];
-    changed.then(|| [head, &left.to_be_bytes(), &news, rest].concat())
+    changed.then(|| [head, &left.to_be_bytes(), &updates, rest].concat())
 }
 
-/// A number that changes whenever something does that a view shows.
+/// Hashes foca's member list, to detect when the view must be rebuilt.
 pub(crate) fn signature(swim: &Swim) -> u64 {
     swim.iter_membership_state().fold(swim.num_members() as u64, |sum, member| {
         let id = member.id();
@@ -185,12 +190,12 @@ pub(crate) fn signature(swim: &Swim) -> u64 {
             mixed = (mixed ^ part).wrapping_mul(0x9e37_79b9_7f4a_7c15);
             mixed ^= mixed >> 29;
         }
-        // A sum, because foca shuffles its list.
+        // A sum is independent of order, and foca shuffles its list.
         sum.wrapping_add(mixed)
     })
 }
 
-/// A probe on its way, to measure its round trip and to know what an answer proves.
+/// A probe in flight. Its send time gives the round-trip time and the start of the lease.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Ping {
     pub(crate) number: ProbeNumber,
@@ -199,17 +204,19 @@ pub(crate) struct Ping {
 }
 
 impl Membership {
-    /// Lets foca handle one input and carries out what it asks for.
+    /// Passes one input to foca and processes its outputs. Returns false if foca reported an error.
     pub(super) fn drive(
         &mut self,
         now: Instant,
         input: impl FnOnce(&mut Swim, &mut Io) -> Result<(), foca::Error>,
     ) -> bool {
-        // Its errors are either bad input, which the caller counts, or a probe cycle that lost its timers, from which it recovers.
+        // An error is either bad input, which the caller counts, or an interrupted probe cycle, from which foca
+        // recovers.
         let before = *self.swim.0.identity();
         let good = input(&mut self.swim.0, &mut self.io).is_ok();
         if before != *self.swim.0.identity() {
-            // With another identity foca 2.0.0 probes nobody until it hears from somebody. If those it holds to be up are gone, nobody speaks.
+            // After an identity change, foca 2.0.0 stops probing until it receives input. If all peers are dead, none
+            // would come.
             drop(self.swim.0.apply_many(std::iter::empty(), false, &mut self.io));
         }
         let io = std::mem::take(&mut self.io);
@@ -220,7 +227,7 @@ impl Membership {
             }
         }
         for (number, from) in io.acks {
-            self.answered(now, number, from);
+            self.handle_ack(now, number, from);
         }
         self.counters.failed_probes += io.failed_probes;
         self.counters.renewals += io.renewals;
@@ -239,13 +246,13 @@ impl Membership {
         self.rebuild = true;
     }
 
-    /// Starts foca anew with the next generation: nobody is left that knew the old one, and what it would tell of the others (that they
-    /// are down) would make them all rejoin once we meet again.
-    pub(super) fn forget_everyone(&mut self) {
+    /// Recreates foca with the next generation after all peers are lost. The old instance would gossip that they are
+    /// down when the partition heals, and force them all to rejoin.
+    pub(super) fn recreate_swim(&mut self) {
         let identity = self.identity().renewed_beyond(0);
         let rng = StdRng::seed_from_u64(self.rng.random());
         self.epoch = self.epoch.wrapping_add(1);
-        self.swim = SwimBox(new(identity, &self.config.timing, rng, self.board.clone()));
+        self.swim = SwimBox(new(identity, &self.config.timing, rng, self.items.clone()));
         self.pings.clear();
         self.rebuild = true;
     }

@@ -1,10 +1,10 @@
-//! What is due, and when.
+//! Timers and periodic tasks.
 
 use std::time::{Duration, Instant};
 
 use rand::RngExt;
 
-use super::{ID_CROWD, LEAVE_REPEATS, Links, Membership, Task, swim};
+use super::{Connectivity, ID_INTERVAL_MEMBERS, LEAVE_REPEATS, Membership, Task, swim};
 use crate::event::Event;
 
 impl Membership {
@@ -13,13 +13,13 @@ impl Membership {
         self.tasks.insert((at, self.sequence), task);
     }
 
-    /// Between half of `interval` and all of it.
+    /// Returns a random duration between half of `interval` and all of it.
     pub(super) fn jitter(&mut self, interval: Duration) -> Duration {
         interval.mul_f64(self.rng.random_range(0.5..=1.0))
     }
 
-    /// If this process did not run in time, behaves as if time had stood still: what others sent meanwhile waits in the socket, and
-    /// must be heard before they are judged by their silence.
+    /// Postpones all timers if this process was paused. Peers' datagrams are waiting in the socket, and must be read
+    /// before any probe times out.
     pub(super) fn catch_up(&mut self, now: Instant) {
         if self.frozen.is_some() {
             return;
@@ -33,19 +33,19 @@ impl Membership {
         self.counters.late += 1;
         if late > self.config.timing.lease {
             self.counters.stalls += 1;
-            // A machine that is put back to a snapshot looks like this, too, and must not use a nonce again.
-            self.renew_life(now, 0);
+            // A restored VM snapshot also looks like a long pause, and must not reuse a nonce.
+            self.renew_session(now, 0);
             self.events.push_back(Event::Stalled { late });
         }
     }
 
-    /// Puts off everything that was to happen by the time this member neither ran nor heard anybody. That includes turning active alone:
-    /// the silence of seeds counts only while their answers could have been heard.
+    /// Postpones all timers by the time during which this member could not receive. That includes the bootstrap,
+    /// because the seeds' replies could not have been seen.
     pub(super) fn shift(&mut self, by: Duration) {
         self.started += by;
-        self.joining.put_off(by);
-        self.strangers.put_off(by);
-        if let Links::Recovering(until) = &mut self.links {
+        self.joining.postpone(by);
+        self.incompatible_peers.postpone(by);
+        if let Connectivity::Recovering(until) = &mut self.connectivity {
             *until += by;
         }
         let tasks = std::mem::take(&mut self.tasks);
@@ -57,25 +57,25 @@ impl Membership {
             Task::Swim { epoch, timer } if epoch == self.epoch => {
                 self.drive(now, |swim, io| swim::handle_timer(swim, io, timer));
             }
-            // Of a foca that is no more.
+            // The timer belongs to an earlier foca instance.
             Task::Swim { .. } => {}
             _ if self.departed && !matches!(task, Task::Leave(_)) => {}
             Task::Tick => {
                 self.joining.may_answer_stale = true;
                 self.publish_if_due(now);
-                self.notice_unheard(now);
-                self.rebuild |= matches!(self.links, Links::Recovering(until) if until <= now);
+                self.check_reachability(now);
+                self.rebuild |= matches!(self.connectivity, Connectivity::Recovering(until) if until <= now);
                 self.schedule(now + self.config.timing.gossip_interval, Task::Tick);
             }
-            Task::Hello => self.hello(now),
+            Task::Hello => self.send_hellos(now),
             Task::Id => {
                 self.publish(now);
-                self.forget_strangers();
-                let stretch = (self.view.members.len() / ID_CROWD).max(1) as u32;
+                self.prune_former_members();
+                let stretch = (self.view.members.len() / ID_INTERVAL_MEMBERS).max(1) as u32;
                 self.schedule(now + self.config.id_interval * stretch, Task::Id);
             }
             Task::PushPull => {
-                self.wish_push_pull();
+                self.request_push_pull();
                 let next = self.jitter(self.config.timing.push_pull);
                 self.schedule(now + next, Task::PushPull);
             }

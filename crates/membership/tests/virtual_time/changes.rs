@@ -1,4 +1,4 @@
-//! Planned changes in virtual time: nothing is in force before everybody is ready, and nothing stays half done.
+//! Planned changes take effect only when all members are ready, and never remain half done.
 use std::time::{Duration, Instant};
 
 use phalanx_flow::MemberId;
@@ -14,15 +14,12 @@ fn lan(id: u32) -> Config {
     config(id, &Timing::lan())
 }
 
-#[expect(
-    clippy::disallowed_methods,
-    reason = "virtual time has to start somewhere; nothing depends on where"
-)]
+#[expect(clippy::disallowed_methods, reason = "virtual time needs an arbitrary starting instant")]
 fn started(members: u32, seed: u64) -> Cluster {
     trial::started(Instant::now(), &Timing::lan(), Network::lan(0.01), members, seed).unwrap()
 }
 
-/// The same, and from now on nobody is ready before it is told to be.
+/// Starts a cluster whose members report ready only when the test calls `report`.
 fn held(members: u32, seed: u64) -> Cluster {
     let mut cluster = started(members, seed);
     cluster.ready = false;
@@ -42,7 +39,7 @@ fn ranked(cluster: &Cluster, node: usize) -> Vec<(u32, u32)> {
     view.ranked().map(|(member, weight)| (member.id.0, weight)).collect()
 }
 
-/// `node` reports that it is ready for whatever is pending in its eyes.
+/// Makes `node` report ready for its current pending view.
 fn report(cluster: &mut Cluster, node: usize) {
     if let Some(name) = pending(cluster, node) {
         cluster.with(node, |membership, now| membership.report_done(now, name));
@@ -64,7 +61,7 @@ fn one_name(cluster: &Cluster, nodes: std::ops::Range<usize>) -> Digest {
 }
 
 #[test]
-fn a_joiner_ranks_only_when_the_last_member_is_ready_and_then_in_one_step() {
+fn joiner_is_ranked_only_when_all_are_ready() {
     for seed in 0..10 {
         let mut cluster = held(3, seed);
         let joiner = cluster.add(lan(4)).unwrap();
@@ -79,16 +76,12 @@ fn a_joiner_ranks_only_when_the_last_member_is_ready_and_then_in_one_step() {
         report(&mut cluster, 2);
         let took = cluster.run_until(5 * SECOND, Cluster::agrees).expect("the joiner joins");
         assert!(took < SECOND, "seed {seed}: {took:?}");
-        assert_eq!(
-            cluster.membership(0).unwrap().view().digest,
-            name,
-            "the view has the digest it was named by"
-        );
+        assert_eq!(cluster.membership(0).unwrap().view().digest, name, "the new view has the pending digest");
     }
 }
 
 #[test]
-fn a_joiner_that_waits_for_room_asks_when_it_has_it_or_ten_seconds_after_it_met_somebody() {
+fn joiner_waits_up_to_ten_seconds_for_table_memory() {
     for told in [true, false] {
         let mut cluster = held(3, 4);
         let joiner = cluster.add(Config { waits_for_room: true, ..lan(4) }).unwrap();
@@ -101,7 +94,7 @@ fn a_joiner_that_waits_for_room_asks_when_it_has_it_or_ten_seconds_after_it_met_
             assert_ne!(pending(&cluster), None);
         } else {
             cluster.run_for(3 * SECOND);
-            assert_ne!(pending(&cluster), None, "it goes on without");
+            assert_ne!(pending(&cluster), None, "the joiner proceeds after the timeout");
         }
         report_all(&mut cluster);
         cluster.run_until(5 * SECOND, Cluster::agrees).expect("the joiner joins");
@@ -109,7 +102,7 @@ fn a_joiner_that_waits_for_room_asks_when_it_has_it_or_ten_seconds_after_it_met_
 }
 
 #[test]
-fn a_word_for_another_pending_view_is_no_word() {
+fn ready_report_for_outdated_view_is_ignored() {
     let mut cluster = held(2, 1);
     let first = cluster.add(lan(3)).unwrap();
     cluster.run_for(2 * SECOND);
@@ -119,16 +112,16 @@ fn a_word_for_another_pending_view_is_no_word() {
     let second = cluster.add(lan(4)).unwrap();
     cluster.run_for(2 * SECOND);
     assert_ne!(one_name(&cluster, 0..4), old);
-    // The second member says now what was asked of it before the second joiner came: it is too late for that.
+    // A late report for the earlier pending view must be ignored.
     cluster.with(1, |membership, now| membership.report_done(now, old));
     cluster.run_for(2 * SECOND);
     assert_eq!([state(&cluster, first), state(&cluster, second)], [MemberState::Joining; 2]);
     report_all(&mut cluster);
-    cluster.run_until(5 * SECOND, Cluster::agrees).expect("both join under one name");
+    cluster.run_until(5 * SECOND, Cluster::agrees).expect("both join with one pending view");
 }
 
 #[test]
-fn a_joiner_that_dies_takes_its_change_with_it() {
+fn death_of_joiner_cancels_its_change() {
     let mut cluster = held(3, 2);
     let before = cluster.membership(0).unwrap().view().digest;
     let joiner = cluster.add(lan(4)).unwrap();
@@ -143,7 +136,7 @@ fn a_joiner_that_dies_takes_its_change_with_it() {
 }
 
 #[test]
-fn a_member_that_dies_while_others_wait_for_it_makes_a_new_pending_view() {
+fn death_during_change_creates_new_pending_view() {
     for seed in 0..5 {
         let mut cluster = held(4, seed);
         let joiner = cluster.add(lan(5)).unwrap();
@@ -154,7 +147,7 @@ fn a_member_that_dies_while_others_wait_for_it_makes_a_new_pending_view() {
         }
         cluster.kill(3);
         cluster.run_for(5 * SECOND);
-        // The dead one is out of both views, and what was sent for the old pending view counts no more.
+        // The dead member is removed from both views, which invalidates the reports for the old pending view.
         let ranks: Vec<_> = ranked(&cluster, 0).into_iter().map(|(id, _)| id).collect();
         assert_eq!(ranks, [1, 2, 3]);
         assert_eq!(state(&cluster, joiner), MemberState::Joining);
@@ -165,7 +158,7 @@ fn a_member_that_dies_while_others_wait_for_it_makes_a_new_pending_view() {
 }
 
 #[test]
-fn a_new_weight_is_in_force_when_all_are_ready_and_may_be_withdrawn_before() {
+fn weight_change_waits_for_all_and_can_be_withdrawn() {
     let mut cluster = held(3, 3);
     let weigh = |cluster: &mut Cluster, weight| {
         let metadata = Metadata { weight, ..cluster.nodes[1].config.metadata.clone() };
@@ -179,7 +172,7 @@ fn a_new_weight_is_in_force_when_all_are_ready_and_may_be_withdrawn_before() {
     assert!((0..3).all(|node| ranked(&cluster, node) == [(1, 1), (2, 1), (3, 1)]));
     weigh(&mut cluster, 1);
     assert!((0..3).all(|node| pending(&cluster, node).is_none()));
-    // The same wish again is another change: the word given for the first one does not count.
+    // Repeating the request is a new change, so the earlier report does not count.
     weigh(&mut cluster, 7);
     assert_ne!(one_name(&cluster, 0..3), name);
     report(&mut cluster, 1);
@@ -192,7 +185,7 @@ fn a_new_weight_is_in_force_when_all_are_ready_and_may_be_withdrawn_before() {
 }
 
 #[test]
-fn a_member_that_leaves_ranks_until_all_are_ready() {
+fn leaving_member_is_ranked_until_all_are_ready() {
     let mut cluster = held(3, 4);
     cluster.with(2, |membership, now| membership.begin_leave(now));
     cluster.run_for(5 * SECOND);
@@ -204,7 +197,7 @@ fn a_member_that_leaves_ranks_until_all_are_ready() {
 }
 
 #[test]
-fn who_joins_when_nobody_ranks_waits_for_those_that_leave() {
+fn joiner_waits_for_leaving_members_if_none_is_active() {
     let mut cluster = held(1, 6);
     cluster.with(0, |membership, now| membership.begin_leave(now));
     report_all(&mut cluster);
@@ -213,16 +206,16 @@ fn who_joins_when_nobody_ranks_waits_for_those_that_leave() {
     cluster.run_for(3 * SECOND);
     report(&mut cluster, joiner);
     cluster.run_for(SECOND);
-    assert_eq!(state(&cluster, joiner), MemberState::Joining, "the flows are with who leaves");
+    assert_eq!(state(&cluster, joiner), MemberState::Joining, "the leaving member holds the flows");
     let lease = cluster.membership(0).unwrap().lease_valid_until();
-    assert!(lease.is_some_and(|until| until > cluster.now()), "nobody else would act for it");
+    assert!(lease.is_some_and(|until| until > cluster.now()), "the only holder keeps its lease");
     report(&mut cluster, 0);
     cluster.run_for(SECOND);
     assert_eq!(state(&cluster, joiner), MemberState::Active);
 }
 
 #[test]
-fn who_is_never_ready_is_not_waited_for_for_ever_and_is_named() {
+fn change_times_out_and_names_unready_member() {
     for (leave, patience) in [(true, 30 * SECOND), (false, 120 * SECOND)] {
         let mut cluster = held(3, 5);
         let node = if leave {
@@ -246,7 +239,7 @@ fn who_is_never_ready_is_not_waited_for_for_ever_and_is_named() {
 }
 
 #[test]
-fn both_sides_of_a_partition_keep_their_own_table_until_each_is_ready_for_the_other() {
+fn partitions_merge_only_when_all_are_ready() {
     for (left, members) in [(2, 4), (1, 3), (3, 5)] {
         for seed in 0..60 {
             let mut cluster = started(members, seed);
@@ -263,7 +256,7 @@ fn both_sides_of_a_partition_keep_their_own_table_until_each_is_ready_for_the_ot
                 let name = cluster.membership(0).unwrap().view().pending;
                 name.is_some() && (0..members).all(|node| pending(cluster, node) == name)
             });
-            assert!(met.is_some(), "all see the merged view coming, under one name");
+            assert!(met.is_some(), "all members have the same pending view");
             cluster.run_for(3 * SECOND);
             let now: Vec<_> = (0..members).map(|node| ranked(&cluster, node)).collect();
             assert_eq!(now, sides, "{left} of {members}, seed {seed}: nobody has switched");
@@ -279,7 +272,7 @@ fn both_sides_of_a_partition_keep_their_own_table_until_each_is_ready_for_the_ot
 }
 
 #[test]
-fn twenty_that_join_at_once_join_together() {
+fn twenty_members_can_join_at_once() {
     let mut cluster = started(3, 6);
     for id in 4..=23 {
         cluster.add(lan(id)).unwrap();

@@ -1,4 +1,4 @@
-//! What a hostile or broken network can deliver: counted, dropped, and without effect.
+//! Replayed, corrupt and foreign datagrams are counted and dropped, and have no other effect.
 use std::time::{Duration, Instant};
 
 use phalanx_flow::MemberId;
@@ -10,10 +10,7 @@ use phalanx_membership::{
 use proptest::prelude::*;
 
 fn epoch() -> Instant {
-    #[expect(
-        clippy::disallowed_methods,
-        reason = "virtual time has to start somewhere; nothing depends on where"
-    )]
+    #[expect(clippy::disallowed_methods, reason = "virtual time needs an arbitrary starting instant")]
     Instant::now()
 }
 
@@ -36,13 +33,13 @@ fn replayed_datagrams_are_counted_and_change_nothing() {
     }
     cluster.run_for(Duration::ZERO);
     let after = cluster.membership(0).unwrap().counters();
-    // The last few may have been on their way when the recording ended.
+    // The last few may still have been in flight when the recording ended.
     assert!(after.replayed - before.replayed >= count - 5);
     assert!(cluster.agrees());
 }
 
 #[test]
-fn the_datagrams_of_an_earlier_life_are_stale() {
+fn datagrams_of_earlier_session_are_stale() {
     let mut cluster = started(3);
     cluster.tap = Some(Vec::new());
     cluster.run_for(Duration::from_secs(1));
@@ -64,7 +61,7 @@ fn the_datagrams_of_an_earlier_life_are_stale() {
 }
 
 #[test]
-fn damaged_and_foreign_datagrams_are_counted_apart() {
+fn damaged_and_foreign_datagrams_are_counted_separately() {
     let mut cluster = started(2);
     cluster.tap = Some(Vec::new());
     cluster.run_for(Duration::from_secs(1));
@@ -72,7 +69,7 @@ fn damaged_and_foreign_datagrams_are_counted_apart() {
         cluster.tap.take().unwrap().into_iter().find(|datagram| datagram.transmit.to == address(1)).unwrap();
     let mut damaged = good.clone();
     *damaged.transmit.payload.last_mut().unwrap() ^= 1;
-    // What was seen is found before anything is deciphered; this one claims to be new.
+    // The replay check precedes decryption, so give the datagram a new counter.
     damaged.transmit.payload[28] ^= 0x40;
     let foreign =
         Datagram { transmit: Transmit { to: address(1), payload: b"GET / HTTP/1.1".to_vec() }, ..good };
@@ -115,7 +112,7 @@ fn keys_rotate_in_a_running_cluster() {
     }
     assert!(cluster.agrees());
     assert!(cluster.nodes.iter().all(|node| node.events.is_empty()));
-    // The twin: a member that did not follow is out.
+    // Negative control: a member that still uses the old key is removed.
     cluster.with(4, |membership, _| membership.set_keys(&KeyRing::new(vec![old]).unwrap()));
     cluster.run_for(Duration::from_secs(5));
     assert_eq!(cluster.membership(0).unwrap().view().members.len(), 4);
@@ -129,7 +126,7 @@ proptest! {
     #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn no_datagram_and_no_stream_makes_it_panic(bytes in proptest::collection::vec(any::<u8>(), 0..400)) {
+    fn arbitrary_input_does_not_panic(bytes in proptest::collection::vec(any::<u8>(), 0..400)) {
         let now = epoch();
         let mut membership = lone(now);
         membership.handle_datagram(now, address(2), &bytes);
@@ -139,7 +136,7 @@ proptest! {
     }
 
     #[test]
-    fn no_damaged_push_pull_makes_it_panic(at in any::<prop::sample::Index>(), to in any::<u8>(), cut in any::<prop::sample::Index>()) {
+    fn damaged_push_pull_does_not_panic(at in any::<prop::sample::Index>(), to in any::<u8>(), cut in any::<prop::sample::Index>()) {
         let now = epoch();
         let mut other = Membership::new(config(2, &Timing::lan()), 2, now).unwrap();
         let mut request = other.push_pull_request();

@@ -1,4 +1,4 @@
-//! How fast a death is noticed and how seldom a life is doubted: short versions of `cargo xtask membership`.
+//! Failure detection times and false positives. These are short versions of `cargo xtask membership`.
 use std::time::{Duration, Instant};
 
 use phalanx_membership::{
@@ -8,10 +8,7 @@ use phalanx_membership::{
 };
 
 fn epoch() -> Instant {
-    #[expect(
-        clippy::disallowed_methods,
-        reason = "virtual time has to start somewhere; nothing depends on where"
-    )]
+    #[expect(clippy::disallowed_methods, reason = "virtual time needs an arbitrary starting instant")]
     Instant::now()
 }
 
@@ -45,7 +42,7 @@ fn a_killed_member_of_ten_is_suspected_in_800_ms_and_confirmed_in_3_s() {
     );
     assert!(quantile(&suspected, 0.99) <= Duration::from_millis(800));
     assert!(quantile(&confirmed, 0.99) <= Duration::from_secs(3));
-    // The twin: nobody can confirm before the suspect had its time to refute.
+    // Lower bound: the suspected member gets its full time to refute.
     assert!(confirmed[0] >= Timing::lan().confirm_after);
 }
 
@@ -58,14 +55,14 @@ fn a_killed_member_of_a_hundred_is_suspected_in_800_ms_and_confirmed_in_3_s() {
 }
 
 #[test]
-fn nobody_is_confirmed_down_by_mistake_at_five_percent_loss() {
+fn five_percent_loss_causes_no_false_confirmation() {
     let quiet =
         trial::quiet(epoch(), &Timing::lan(), Network::lan(0.05), 10, 1, Duration::from_secs(300)).unwrap();
     println!("{quiet:?}");
     assert_eq!(quiet.false_confirmations, 0);
     assert_eq!(quiet.renewals, 0);
     assert!(quiet.shortest_lease > Duration::from_millis(500));
-    // The twin: the losses do hurt, or the test would prove nothing.
+    // Negative control: heavy loss does cause suspicions.
     let storm = trial::quiet(epoch(), &Timing::lan(), Network::lan(0.6), 10, 1, Duration::from_secs(60)).ok();
     assert!(storm.is_none_or(|storm| storm.suspicions > 0));
 }
@@ -90,19 +87,19 @@ fn a_process_stalled_for_five_seconds_is_confirmed_down_and_comes_back() {
             trial::stall(epoch(), &Timing::lan(), Network::lan(0.01), 10, seed, Duration::from_secs(5))
                 .unwrap();
         println!("{stall:?}");
-        // It is; and it confirms nobody itself, though it heard nobody for five seconds.
+        // All nine peers confirm it down. It confirms none of them, although it received nothing for five seconds.
         assert_eq!(stall.confirmed_by, 9, "seed {seed}");
         assert!(stall.recovered.is_some_and(|after| after < Duration::from_secs(3)), "seed {seed}");
     }
 }
 
 #[test]
-fn the_wan_profile_confirms_nobody_by_mistake_over_a_wan() {
+fn wan_profile_has_no_false_confirmation_on_a_wan() {
     let quiet =
         trial::quiet(epoch(), &Timing::wan(), Network::wan(0.05), 10, 1, Duration::from_secs(300)).unwrap();
     println!("{quiet:?}");
     assert_eq!(quiet.false_confirmations, 0);
-    // The twin: the LAN profile's probes time out there.
+    // Negative control: the LAN profile's probes time out on this network.
     let lan =
         trial::quiet(epoch(), &Timing::lan(), Network::wan(0.05), 10, 1, Duration::from_secs(60)).unwrap();
     assert!(lan.suspicions > quiet.suspicions);

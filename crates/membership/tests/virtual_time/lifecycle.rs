@@ -1,4 +1,4 @@
-//! Coming, going, coming back: every way a member can, in virtual time.
+//! Joins, leaves, crashes, partitions and restarts, in virtual time.
 use std::time::{Duration, Instant};
 
 use phalanx_flow::{MemberId, member::Liveness};
@@ -12,10 +12,7 @@ use phalanx_membership::{
 const SECOND: Duration = Duration::from_secs(1);
 
 fn epoch() -> Instant {
-    #[expect(
-        clippy::disallowed_methods,
-        reason = "virtual time has to start somewhere; nothing depends on where"
-    )]
+    #[expect(clippy::disallowed_methods, reason = "virtual time needs an arbitrary starting instant")]
     Instant::now()
 }
 
@@ -29,27 +26,31 @@ fn empty(seed: u64) -> Cluster {
 
 fn started(members: u32, seed: u64) -> Cluster {
     let mut cluster = trial::started(epoch(), &Timing::lan(), Network::lan(0.01), members, seed).unwrap();
-    forget(&mut cluster);
+    clear_events(&mut cluster);
     cluster
 }
 
-fn forget(cluster: &mut Cluster) {
+fn clear_events(cluster: &mut Cluster) {
     for node in &mut cluster.nodes {
         node.events.clear();
     }
 }
 
-/// Whether any of `nodes` said `event`.
-fn said(cluster: &Cluster, nodes: impl IntoIterator<Item = usize>, wanted: impl Fn(&Event) -> bool) -> bool {
-    nodes.into_iter().any(|node| cluster.nodes[node].events.iter().any(|(_, event)| wanted(event)))
-}
-
-fn all_say(
+/// Returns true if any of `nodes` emitted a matching event.
+fn emitted(
     cluster: &Cluster,
     nodes: impl IntoIterator<Item = usize>,
     wanted: impl Fn(&Event) -> bool,
 ) -> bool {
-    nodes.into_iter().all(|node| said(cluster, [node], &wanted))
+    nodes.into_iter().any(|node| cluster.nodes[node].events.iter().any(|(_, event)| wanted(event)))
+}
+
+fn all_emitted(
+    cluster: &Cluster,
+    nodes: impl IntoIterator<Item = usize>,
+    wanted: impl Fn(&Event) -> bool,
+) -> bool {
+    nodes.into_iter().all(|node| emitted(cluster, [node], &wanted))
 }
 
 fn down(event: &Event) -> bool {
@@ -66,12 +67,12 @@ fn agrees_within(cluster: &mut Cluster, within: Duration) -> Duration {
     })
 }
 
-/// A later start of the same member that lost its flow table.
-fn reborn(id: u32) -> Config {
+/// Returns the configuration for a restart that lost the flow table.
+fn restarted(id: u32) -> Config {
     Config { boot: 2, session: 2, ..lan(id) }
 }
 
-/// A later start of the same member that adopted its flow table.
+/// Returns the configuration for a restart that adopted the flow table.
 fn adopted(id: u32) -> Config {
     Config { session: 2, ..lan(id) }
 }
@@ -85,8 +86,8 @@ fn three_members_started_at_the_same_moment_become_one_cluster() {
             cluster.add(lan(id)).unwrap();
         }
         first = first.max(agrees_within(&mut cluster, 10 * SECOND));
-        assert!(!said(&cluster, 0..3, down), "seed {seed}");
-        // Who turned active when nobody else was.
+        assert!(!emitted(&cluster, 0..3, down), "seed {seed}");
+        // Only one member may bootstrap, so the first two activation times must differ.
         let early = cluster.nodes.iter().map(|node| {
             node.events
                 .iter()
@@ -105,7 +106,7 @@ fn three_members_started_at_the_same_moment_become_one_cluster() {
 }
 
 #[test]
-fn nobody_turns_active_alone_before_bootstrap_wait_or_when_told_to_hold() {
+fn bootstrap_respects_bootstrap_wait_and_hold_joining() {
     let mut cluster = empty(1);
     cluster.add(lan(7)).unwrap();
     cluster.add(Config { hold_joining: true, seeds: Vec::new(), ..lan(8) }).unwrap();
@@ -118,7 +119,7 @@ fn nobody_turns_active_alone_before_bootstrap_wait_or_when_told_to_hold() {
     assert_eq!(cluster.membership(1).unwrap().state(), MemberState::Active);
 }
 
-/// Stalls a joiner from its first moment and then over and over, so that it runs a fifth of the time, for longer than `bootstrap_wait`.
+/// Pauses a joiner for longer than `bootstrap_wait`, and then repeatedly, so that it runs a fifth of the time.
 fn starve(cluster: &mut Cluster, node: usize, mut check: impl FnMut(&Cluster)) {
     let stall = |cluster: &mut Cluster, length| {
         cluster.stall(node, length);
@@ -134,24 +135,24 @@ fn starve(cluster: &mut Cluster, node: usize, mut check: impl FnMut(&Cluster)) {
 }
 
 #[test]
-fn a_joiner_that_is_starved_does_not_make_a_cluster_of_its_own() {
+fn starved_joiner_does_not_bootstrap() {
     for seed in 0..50 {
         let mut cluster = started(2, seed);
         let joiner = cluster.add(lan(3)).unwrap();
-        let in_company = |cluster: &Cluster| {
+        let assert_not_alone = |cluster: &Cluster| {
             let membership = cluster.membership(joiner).unwrap();
             let (state, known) = (membership.state(), membership.view().members.len());
             assert!(state == MemberState::Joining || known == 3, "seed {seed}: {state:?} among {known}");
         };
-        starve(&mut cluster, joiner, in_company);
+        starve(&mut cluster, joiner, assert_not_alone);
         agrees_within(&mut cluster, 10 * SECOND);
-        assert!(!said(&cluster, [0, 1, joiner], down), "seed {seed}");
+        assert!(!emitted(&cluster, [0, 1, joiner], down), "seed {seed}");
     }
 }
 
-/// Seed 2225 of the simulator: it was active after two seconds, beside the cluster that it had not heard.
+/// Under heavy loss, a joiner must still find the cluster within `bootstrap_wait`.
 #[test]
-fn a_joiner_does_not_make_a_cluster_of_its_own_where_many_datagrams_are_lost() {
+fn joiner_does_not_bootstrap_under_heavy_loss() {
     let lossy = Network::lan(0.4);
     for seed in 0..100 {
         let mut cluster = started(1, seed);
@@ -164,7 +165,7 @@ fn a_joiner_does_not_make_a_cluster_of_its_own_where_many_datagrams_are_lost() {
 }
 
 #[test]
-fn joiners_that_meet_each_other_first_do_not_make_a_cluster_of_their_own_where_most_seeds_are_down() {
+fn joiners_find_cluster_when_most_seeds_are_down() {
     for seed in 0..30 {
         let mut cluster = started(1, seed);
         cluster.network = Network::lan(0.2);
@@ -176,9 +177,9 @@ fn joiners_that_meet_each_other_first_do_not_make_a_cluster_of_their_own_where_m
     }
 }
 
-/// The twin: where nobody answers, a starved member turns active too, after it has tried for `bootstrap_wait` of its own time.
+/// Negative control: if no seed replies, a starved member bootstraps after running for `bootstrap_wait`.
 #[test]
-fn a_starved_member_that_is_alone_turns_active_all_the_same() {
+fn starved_member_bootstraps_if_alone() {
     let mut cluster = empty(1);
     let node = cluster.add(lan(2)).unwrap();
     let active = |cluster: &Cluster| cluster.membership(node).unwrap().state() == MemberState::Active;
@@ -186,7 +187,7 @@ fn a_starved_member_that_is_alone_turns_active_all_the_same() {
     cluster.run_for(3 * SECOND);
     let took = cluster.run_until(5 * SECOND, active).expect("it turns active");
     assert!(took >= 2 * SECOND, "{took:?} after it began to run");
-    // With a fifth of the time it takes five times as long, and no longer.
+    // Repeated pauses delay the bootstrap only by their own length.
     let mut cluster = empty(2);
     let node = cluster.add(lan(2)).unwrap();
     starve(&mut cluster, node, |_| ());
@@ -194,7 +195,7 @@ fn a_starved_member_that_is_alone_turns_active_all_the_same() {
 }
 
 #[test]
-fn two_who_bootstrapped_apart_merge() {
+fn separately_bootstrapped_members_merge() {
     let mut cluster = empty(3);
     for id in 1..=2 {
         let node = cluster.add(lan(id)).unwrap();
@@ -207,7 +208,7 @@ fn two_who_bootstrapped_apart_merge() {
 }
 
 #[test]
-fn two_members_survive_each_other() {
+fn member_of_pair_survives_peer_crash() {
     let mut cluster = started(2, 5);
     cluster.kill(1);
     let suspected = cluster
@@ -228,7 +229,7 @@ fn two_members_survive_each_other() {
     assert_eq!(survivor.view().members.len(), 1);
     assert_eq!(survivor.state(), MemberState::Active);
     assert!(survivor.lease_valid_until().unwrap() > cluster.now() + SECOND);
-    cluster.start(1, reborn(2)).unwrap();
+    cluster.start(1, restarted(2)).unwrap();
     assert!(agrees_within(&mut cluster, 5 * SECOND) < 2 * SECOND);
 }
 
@@ -244,32 +245,32 @@ fn an_isolated_member_loses_its_lease_before_the_others_confirm_it_down() {
             .find(|(_, event)| matches!(event, Event::MemberDown { id: MemberId(1), .. }))
             .unwrap()
             .0;
-        // It was alive and well when it was cut off, so its lease ran for no longer than this.
+        // The member's lease cannot have lasted longer than this after the partition began.
         assert!(first_down > cut + Timing::lan().lease, "seed {seed}");
-        assert!(all_say(&cluster, 1..5, down));
-        // It suspects everybody, and so rather itself.
-        assert!(said(&cluster, [0], |event| *event == Event::Warning(Warning::DistrustsItself)));
+        assert!(all_emitted(&cluster, 1..5, down));
+        // All peers are unresponsive, so the member assumes that it is isolated.
+        assert!(emitted(&cluster, [0], |event| *event == Event::Warning(Warning::DistrustsItself)));
     }
 }
 
 #[test]
-fn who_was_isolated_comes_back_without_shaking_the_others() {
+fn isolated_member_rejoins_without_disruption() {
     for seed in 0..10 {
         let mut cluster = started(5, seed);
         cluster.set_group(0, 1);
         cluster.run_for(30 * SECOND);
         assert_eq!(cluster.membership(0).unwrap().view().members.len(), 1);
-        forget(&mut cluster);
+        clear_events(&mut cluster);
         cluster.heal();
         let took = agrees_within(&mut cluster, 20 * SECOND);
         assert!(took < 2 * SECOND, "seed {seed}: {took:?}");
         cluster.run_for(10 * SECOND);
-        assert!(!said(&cluster, 0..5, down), "seed {seed}");
+        assert!(!emitted(&cluster, 0..5, down), "seed {seed}");
     }
 }
 
 #[test]
-fn who_is_left_alone_owns_though_somebody_asks_to_join() {
+fn sole_member_has_lease_while_peer_joins() {
     for active in [false, true] {
         let mut cluster = started(2, 1);
         cluster.ready = false;
@@ -278,14 +279,14 @@ fn who_is_left_alone_owns_though_somebody_asks_to_join() {
         let leased = |cluster: &Cluster| {
             cluster.membership(0).unwrap().lease_valid_until().is_some_and(|until| until > cluster.now())
         };
-        assert!(!leased(&cluster), "the other may live, and hold this one to be down");
+        assert!(!leased(&cluster), "the peer may be alive and consider this member down");
         if active {
-            // The twin: it comes with the tables it had.
+            // Negative control: the peer returns as an active member with its tables.
             cluster.start(1, Config { resume: true, ..adopted(2) }).unwrap();
         } else {
-            cluster.start(1, reborn(2)).unwrap();
+            cluster.start(1, restarted(2)).unwrap();
         }
-        // Too short for a probe and its answer.
+        // This is too short for a probe and its acknowledgement.
         let known = cluster.run_until(Duration::from_millis(90), |cluster| {
             let view = cluster.membership(0).unwrap().view();
             view.get(MemberId(2)).is_some_and(|other| other.known && !other.suspected)
@@ -296,58 +297,58 @@ fn who_is_left_alone_owns_though_somebody_asks_to_join() {
 }
 
 #[test]
-fn who_is_left_alone_says_hello_at_once() {
+fn member_sends_hello_on_losing_last_peer() {
     for seed in 0..20 {
         let mut cluster = started(2, seed);
-        // It is back just after the other has confirmed it down.
+        // The pause ends just after the peer has confirmed the member down.
         cluster.stall(0, Duration::from_millis(2_400));
         cluster.run_for(Duration::from_millis(2_400));
-        assert!(said(&cluster, [1], down), "seed {seed}");
+        assert!(emitted(&cluster, [1], down), "seed {seed}");
         let took = agrees_within(&mut cluster, 10 * SECOND);
         assert!(took < Duration::from_millis(1_200), "seed {seed}: {took:?}");
     }
 }
 
-/// It is told that it was held to be down, takes another identity, and nobody is there any more to say a word to it.
+/// The member learns that it was confirmed down and renews its identity. No peer is left to send it anything.
 #[test]
-fn who_wakes_when_the_last_other_member_is_gone_finds_that_out() {
+fn member_detects_loss_of_last_peer_after_pause() {
     for seed in 0..20 {
         let mut cluster = started(2, seed);
         cluster.stall(0, 9 * SECOND);
         cluster.run_for(4 * SECOND);
-        assert!(said(&cluster, [1], down), "seed {seed}");
+        assert!(emitted(&cluster, [1], down), "seed {seed}");
         cluster.kill(1);
         cluster.run_for(5 * SECOND);
         let took = cluster.run_until(30 * SECOND, Cluster::agrees);
         assert!(took.is_some_and(|took| took < 4 * SECOND), "seed {seed}: {took:?}");
         let generation = cluster.membership(0).unwrap().identity().generation;
-        assert!(generation > 0, "seed {seed}: it was told");
+        assert!(generation > 0, "seed {seed}: the member renewed its identity");
     }
 }
 
-/// The word of the suspicion is said no more when the network heals, so who hears the suspect must tell it.
+/// Gossip about the suspicion has ended when the network heals, so peers must notify the suspected member directly.
 #[test]
-fn who_was_cut_off_for_less_than_the_confirmation_time_is_believed_at_once() {
+fn suspicion_is_refuted_promptly_after_short_partition() {
     for members in [2, 3, 5, 10] {
         for seed in 0..10 {
             let mut cluster = started(members, seed);
             cluster.set_group(0, 1);
             cluster.run_for(Duration::from_millis(1_500));
-            assert!(said(&cluster, 1..members as usize, |event| {
+            assert!(emitted(&cluster, 1..members as usize, |event| {
                 matches!(event, Event::Liveness { id: MemberId(1), liveness: Liveness::Suspect })
             }));
             cluster.heal();
             let took = agrees_within(&mut cluster, 5 * SECOND);
             assert!(took < SECOND, "{members} members, seed {seed}: {took:?}");
             cluster.run_for(5 * SECOND);
-            assert!(!said(&cluster, 0..members as usize, down), "{members} members, seed {seed}");
+            assert!(!emitted(&cluster, 0..members as usize, down), "{members} members, seed {seed}");
         }
     }
 }
 
-/// It hears one after the other again, and holds none that it has not heard yet to be lost: that one may have acted for it meanwhile.
+/// Peers become reachable one by one. The member must not bypass the last ones, which may have acted in its place.
 #[test]
-fn who_was_cut_off_suspects_nobody_while_it_comes_back() {
+fn member_suspects_no_peer_while_recovering_from_isolation() {
     for members in [3, 5, 10] {
         for seed in 0..20 {
             let mut cluster = started(members, seed);
@@ -355,26 +356,26 @@ fn who_was_cut_off_suspects_nobody_while_it_comes_back() {
             cluster.run_for(Duration::from_millis(1_200));
             let distrusts = cluster.membership(0).unwrap().view().distrusts_itself;
             assert!(distrusts, "{members} members, seed {seed}");
-            forget(&mut cluster);
+            clear_events(&mut cluster);
             cluster.heal();
             agrees_within(&mut cluster, 5 * SECOND);
-            let suspects = said(&cluster, [0], |event| matches!(event, Event::Liveness { .. }));
+            let suspects = emitted(&cluster, [0], |event| matches!(event, Event::Liveness { .. }));
             assert!(!suspects, "{members} members, seed {seed}");
         }
     }
 }
 
 #[test]
-fn who_can_hear_again_and_not_one_member_diverts_from_that_one() {
+fn recovered_member_still_detects_dead_peer() {
     for seed in 0..10 {
         let mut cluster = started(5, seed);
         cluster.set_group(0, 1);
         cluster.run_for(Duration::from_millis(1_200));
         cluster.kill(1);
-        forget(&mut cluster);
+        clear_events(&mut cluster);
         cluster.heal();
         let diverts = |cluster: &Cluster| {
-            said(cluster, [0], |event| match event {
+            emitted(cluster, [0], |event| match event {
                 Event::Liveness { id, liveness } => *id == MemberId(2) && *liveness == Liveness::Suspect,
                 Event::MemberDown { id, .. } => *id == MemberId(2),
                 _ => false,
@@ -385,16 +386,16 @@ fn who_can_hear_again_and_not_one_member_diverts_from_that_one() {
     }
 }
 
-/// Half of the others are lost, one after the other: once the first is confirmed down the second is few.
+/// Two of four peers fail in turn. Once the first is confirmed down, the second is less than half of the rest.
 #[test]
-fn whoever_is_doubted_beside_a_member_that_is_confirmed_down_is_suspected_at_once() {
+fn second_failure_is_suspected_once_first_is_confirmed() {
     for seed in 0..10 {
         let mut cluster = started(5, seed);
         cluster.kill(1);
         cluster.run_for(Duration::from_millis(400));
         cluster.kill(2);
-        forget(&mut cluster);
-        cluster.run_until(5 * SECOND, |cluster| said(cluster, [0], down)).unwrap();
+        clear_events(&mut cluster);
+        cluster.run_until(5 * SECOND, |cluster| emitted(cluster, [0], down)).unwrap();
         let view = cluster.membership(0).unwrap().view();
         assert!(!view.distrusts_itself, "seed {seed}");
         let other = view.get(MemberId(2)).or_else(|| view.get(MemberId(3)));
@@ -402,26 +403,26 @@ fn whoever_is_doubted_beside_a_member_that_is_confirmed_down_is_suspected_at_onc
     }
 }
 
-/// It has confirmed all others down, and says so as soon as its link is back.
+/// The isolated member has confirmed its peers down, and gossips that when its link returns.
 #[test]
-fn who_was_cut_off_does_not_make_the_others_lose_each_other_when_it_is_back() {
+fn down_updates_from_isolated_member_are_ignored() {
     let another_down = |event: &Event| matches!(event, Event::MemberDown { id, .. } if *id != MemberId(1));
     for members in [3, 5, 10] {
         for seed in 0..20 {
             let mut cluster = started(members, seed);
             cluster.set_group(0, 1);
-            let alone = cluster.run_until(10 * SECOND, |cluster| said(cluster, [0], another_down));
+            let alone = cluster.run_until(10 * SECOND, |cluster| emitted(cluster, [0], another_down));
             assert!(alone.is_some(), "{members} members, seed {seed}");
             cluster.heal();
             agrees_within(&mut cluster, 10 * SECOND);
-            let lost = said(&cluster, 1..members as usize, another_down);
+            let lost = emitted(&cluster, 1..members as usize, another_down);
             assert!(!lost, "{members} members, seed {seed}");
         }
     }
 }
 
 #[test]
-fn a_cluster_cut_in_two_lives_on_and_heals() {
+fn partitioned_cluster_keeps_running_and_heals() {
     for (left, members) in [(5, 10), (3, 10), (1, 2), (4, 5)] {
         let (mut slowest, mut shaken) = (Duration::ZERO, 0);
         for seed in 0..5 {
@@ -439,10 +440,10 @@ fn a_cluster_cut_in_two_lives_on_and_heals() {
                 assert_eq!(membership.state(), MemberState::Active);
                 assert!(membership.lease_valid_until().unwrap() > cluster.now());
             }
-            forget(&mut cluster);
+            clear_events(&mut cluster);
             cluster.heal();
             slowest = slowest.max(agrees_within(&mut cluster, 60 * SECOND));
-            shaken += usize::from(said(&cluster, 0..members as usize, down));
+            shaken += usize::from(emitted(&cluster, 0..members as usize, down));
         }
         println!("{left} of {members}: healed within {slowest:?}; shaken in {shaken} of 5");
         assert!(slowest < 15 * SECOND);
@@ -457,12 +458,12 @@ fn a_restart_without_state_is_a_crash_and_a_join() {
             let before = cluster.membership(0).unwrap().view().digest;
             cluster.kill(4);
             cluster.run_for(pause);
-            cluster.start(4, reborn(5)).unwrap();
+            cluster.start(4, restarted(5)).unwrap();
             let took = agrees_within(&mut cluster, 10 * SECOND);
             assert!(took < 2 * SECOND, "pause {pause:?} seed {seed}: {took:?}");
             let reason = if pause < SECOND { DownReason::Restarted } else { DownReason::Confirmed };
             let expected = Event::MemberDown { id: MemberId(5), reason };
-            assert!(all_say(&cluster, 0..4, |event| *event == expected), "pause {pause:?} seed {seed}");
+            assert!(all_emitted(&cluster, 0..4, |event| *event == expected), "pause {pause:?} seed {seed}");
             assert_ne!(cluster.membership(0).unwrap().view().digest, before);
             assert_eq!(cluster.membership(0).unwrap().view().get(MemberId(5)).unwrap().boot, 2);
         }
@@ -484,7 +485,7 @@ fn a_restart_with_state_is_the_same_member() {
             cluster.start(4, adopted(5)).unwrap();
             agrees_within(&mut cluster, 5 * SECOND);
             cluster.run_for(5 * SECOND);
-            assert!(!said(&cluster, 0..5, down), "pause {pause:?} seed {seed}");
+            assert!(!emitted(&cluster, 0..5, down), "pause {pause:?} seed {seed}");
             assert_eq!(ranked(&cluster), before);
         }
     }
@@ -506,7 +507,7 @@ fn a_clock_that_ran_backwards_does_not_keep_a_member_out() {
 }
 
 #[test]
-fn a_change_of_address_is_no_change_of_member() {
+fn address_change_keeps_membership() {
     for seed in 0..10 {
         let mut cluster = started(5, seed);
         let before = cluster.membership(0).unwrap().view().digest;
@@ -514,37 +515,39 @@ fn a_change_of_address_is_no_change_of_member() {
         cluster.change_address(4, moved).unwrap();
         agrees_within(&mut cluster, 5 * SECOND);
         cluster.run_for(5 * SECOND);
-        assert!(!said(&cluster, 0..5, down), "seed {seed}");
+        assert!(!emitted(&cluster, 0..5, down), "seed {seed}");
         for node in 0..5 {
             let view = cluster.membership(node).unwrap().view();
             assert_eq!(view.digest, before);
             assert_eq!(view.get(MemberId(5)).unwrap().address, moved);
         }
-        assert!(all_say(&cluster, 0..4, |event| *event == Event::MemberChanged(MemberId(5))));
+        assert!(all_emitted(&cluster, 0..4, |event| *event == Event::MemberChanged(MemberId(5))));
     }
 }
 
 #[test]
-fn a_graceful_leave_is_known_at_once_and_as_such() {
+fn graceful_leave_is_reported_promptly_as_leave() {
     let mut slowest = Duration::ZERO;
     for seed in 0..20 {
         let mut cluster = started(10, seed);
         let from = cluster.now();
         cluster.with(4, |membership, now| membership.leave(now));
-        cluster.run_until(5 * SECOND, |cluster| said(cluster, [4], |event| *event == Event::Left)).unwrap();
+        cluster
+            .run_until(5 * SECOND, |cluster| emitted(cluster, [4], |event| *event == Event::Left))
+            .unwrap();
         assert!(cluster.now() - from < SECOND);
         cluster.kill(4);
         cluster.run_for(2 * SECOND);
         let others = || (0..10).filter(|node| *node != 4);
         let left = Event::MemberDown { id: MemberId(5), reason: DownReason::Left };
-        assert!(all_say(&cluster, others(), |event| *event == left), "seed {seed}");
-        assert!(!said(&cluster, others(), |event| matches!(event, Event::Liveness { .. })), "seed {seed}");
+        assert!(all_emitted(&cluster, others(), |event| *event == left), "seed {seed}");
+        assert!(!emitted(&cluster, others(), |event| matches!(event, Event::Liveness { .. })), "seed {seed}");
         for node in others() {
             let at = cluster.nodes[node].events.iter().find(|(_, event)| *event == left).unwrap().0;
             slowest = slowest.max(at - from);
         }
-        // And it may come back.
-        cluster.start(4, reborn(5)).unwrap();
+        // The member can rejoin afterwards.
+        cluster.start(4, restarted(5)).unwrap();
         agrees_within(&mut cluster, 5 * SECOND);
     }
     println!("slowest {slowest:?}");
@@ -552,7 +555,7 @@ fn a_graceful_leave_is_known_at_once_and_as_such() {
 }
 
 #[test]
-fn who_begins_to_leave_ranks_no_more_and_is_still_there() {
+fn leaving_member_is_unranked_but_stays_in_view() {
     let mut cluster = started(3, 1);
     cluster.with(2, |membership, now| membership.begin_leave(now));
     cluster.run_for(SECOND);
@@ -561,7 +564,7 @@ fn who_begins_to_leave_ranks_no_more_and_is_still_there() {
         assert_eq!(view.members.len(), 3);
         assert_eq!(view.ranked().map(|(member, _)| member.id.0).collect::<Vec<_>>(), [1, 2]);
     }
-    assert!(!said(&cluster, 0..3, down));
+    assert!(!emitted(&cluster, 0..3, down));
 }
 
 #[test]
@@ -588,14 +591,14 @@ fn a_joiner_that_differs_is_refused_with_the_field_named() {
         assert!(sentence.starts_with(field.name()), "{sentence}");
         assert_eq!(cluster.membership(node).unwrap().state(), MemberState::Joining);
         assert!((0..3).all(|node| cluster.membership(node).unwrap().view().members.len() == 3));
-        // The twin: put right, it joins.
+        // Negative control: the member joins once its configuration is corrected.
         cluster.start(node, Config { session: 2, ..lan(4) }).unwrap();
         agrees_within(&mut cluster, 5 * SECOND);
     }
 }
 
 #[test]
-fn of_two_joiners_that_differ_one_gives_way() {
+fn one_of_two_incompatible_joiners_is_refused() {
     let mut cluster = empty(1);
     cluster.add(lan(1)).unwrap();
     let mut wrong = lan(2);
@@ -604,8 +607,8 @@ fn of_two_joiners_that_differ_one_gives_way() {
     cluster.run_for(8 * SECOND);
     assert_eq!(cluster.membership(0).unwrap().state(), MemberState::Active);
     assert_eq!(cluster.membership(1).unwrap().state(), MemberState::Joining);
-    assert!(said(&cluster, [1], |event| matches!(event, Event::Refused { .. })));
-    assert!(!said(&cluster, [0], |event| matches!(event, Event::Refused { .. })));
+    assert!(emitted(&cluster, [1], |event| matches!(event, Event::Refused { .. })));
+    assert!(!emitted(&cluster, [0], |event| matches!(event, Event::Refused { .. })));
 }
 
 #[test]
@@ -617,10 +620,10 @@ fn members_stay_members_while_a_shared_setting_is_rolled_out() {
         cluster.with(node, |membership, _| membership.set_shared(shared.clone()));
     }
     cluster.run_for(20 * SECOND);
-    assert!(!said(&cluster, 0..5, down));
+    assert!(!emitted(&cluster, 0..5, down));
     assert!(cluster.agrees());
-    // Half way, it is said; to a member asked by one that differs, sooner or later.
-    assert!(said(&cluster, 0..5, |event| matches!(
+    // Halfway through the rollout, a hello eventually reveals the difference.
+    assert!(emitted(&cluster, 0..5, |event| matches!(
         event,
         Event::Warning(Warning::SharedDiffers { field: SharedField::Services, .. })
     )));
@@ -628,7 +631,7 @@ fn members_stay_members_while_a_shared_setting_is_rolled_out() {
         (0..5).map(|node| cluster.membership(node).unwrap().differing().count()).sum::<usize>()
     };
     cluster.run_for(120 * SECOND);
-    assert!(differing(&cluster) >= 3, "it stands for as long as it is so");
+    assert!(differing(&cluster) >= 3, "the warning lasts as long as the difference");
     for node in 3..5 {
         cluster.with(node, |membership, _| membership.set_shared(shared.clone()));
     }
@@ -639,16 +642,16 @@ fn members_stay_members_while_a_shared_setting_is_rolled_out() {
 #[test]
 fn a_second_process_with_the_id_of_a_live_member_is_refused() {
     let mut cluster = started(3, 1);
-    let mut twin = Config { address: address(77), session: 5, boot: 5, ..lan(2) };
-    twin.metadata.transfer_address = None;
-    let node = cluster.add(twin).unwrap();
+    let mut duplicate = Config { address: address(77), session: 5, boot: 5, ..lan(2) };
+    duplicate.metadata.transfer_address = None;
+    let node = cluster.add(duplicate).unwrap();
     cluster.run_for(20 * SECOND);
     let refused = Event::Refused { by: MemberId(1), reason: Refusal::IdInUse(address(2)) };
-    assert!(said(&cluster, [node], |event| {
+    assert!(emitted(&cluster, [node], |event| {
         matches!((event, &refused), (Event::Refused { reason: a, .. }, Event::Refused { reason: b, .. }) if a == b)
     }));
-    assert!(!said(&cluster, 0..3, down));
-    // The twin of the twin: a member that has moved while it was down may come back at once.
+    assert!(!emitted(&cluster, 0..3, down));
+    // Negative control: a member that restarts at a new address can rejoin.
     cluster.kill(node);
     cluster.kill(1);
     cluster.run_for(Duration::from_millis(100));
@@ -666,7 +669,7 @@ fn differing_backends_are_a_warning_on_every_member() {
     cluster.with(2, |membership, now| membership.update_metadata(now, metadata)).unwrap().unwrap();
     cluster.run_for(SECOND);
     let warned = |event: &Event| matches!(event, Event::Warning(Warning::BackendsDiffer(_)));
-    assert!(all_say(&cluster, 0..3, warned));
+    assert!(all_emitted(&cluster, 0..3, warned));
     let count = |cluster: &Cluster, node: usize| {
         cluster.nodes[node].events.iter().filter(|(_, event)| warned(event)).count()
     };
@@ -675,7 +678,7 @@ fn differing_backends_are_a_warning_on_every_member() {
 }
 
 #[test]
-fn metadata_reaches_everybody_and_late_joiners_with_push_pull_or_without() {
+fn metadata_reaches_all_members_with_or_without_push_pull() {
     for push_pull in [true, false] {
         let mut cluster = started(10, 1);
         cluster.push_pull = push_pull;
@@ -704,7 +707,7 @@ fn metadata_reaches_everybody_and_late_joiners_with_push_pull_or_without() {
 }
 
 #[test]
-fn counters_travel_with_the_id_message_and_digests_of_views_show_who_has_switched() {
+fn id_message_carries_counters_and_view_digest() {
     let mut cluster = started(3, 1);
     let counted = Metadata { flows: 12, unprotected: 3, ..lan(2).metadata };
     cluster.with(1, |membership, now| membership.update_metadata(now, counted)).unwrap().unwrap();
@@ -715,27 +718,27 @@ fn counters_travel_with_the_id_message_and_digests_of_views_show_who_has_switche
         assert_eq!((second.metadata.flows, second.metadata.unprotected), (12, 3));
         assert!(view.members.iter().all(|member| member.view_digest == view.digest));
     }
-    assert!(!said(&cluster, 0..3, |event| matches!(event, Event::MemberChanged(_))));
+    assert!(!emitted(&cluster, 0..3, |event| matches!(event, Event::MemberChanged(_))));
 }
 
 #[test]
-fn a_dead_forwarder_is_a_dead_member_until_it_lives() {
+fn member_is_down_while_its_forwarder_is_down() {
     let mut cluster = started(4, 1);
     cluster.with(3, |membership, now| membership.set_forwarder_alive(now, false));
     assert_eq!(cluster.membership(3).unwrap().lease_valid_until(), None);
     cluster.run_for(SECOND);
     let suspected =
         |event: &Event| *event == Event::Liveness { id: MemberId(4), liveness: Liveness::Suspect };
-    assert!(all_say(&cluster, 0..3, suspected));
+    assert!(all_emitted(&cluster, 0..3, suspected));
     cluster.run_for(3 * SECOND);
-    assert!(all_say(&cluster, 0..3, down));
+    assert!(all_emitted(&cluster, 0..3, down));
     cluster.with(3, |membership, now| membership.set_forwarder_alive(now, true));
     agrees_within(&mut cluster, 5 * SECOND);
-    assert!(!said(&cluster, [3], down));
+    assert!(!emitted(&cluster, [3], down));
 }
 
 #[test]
-fn a_path_that_fails_the_echo_is_suspect_here_and_only_here() {
+fn failed_echoes_cause_only_local_suspicion() {
     let mut cluster = started(4, 1);
     let echo = |cluster: &mut Cluster, ok| {
         cluster.with(0, |membership, now| membership.handle_echo_result(now, MemberId(2), ok))
@@ -745,13 +748,13 @@ fn a_path_that_fails_the_echo_is_suspect_here_and_only_here() {
     }
     echo(&mut cluster, true);
     echo(&mut cluster, false);
-    assert!(!said(&cluster, [0], |event| matches!(event, Event::Liveness { .. })));
+    assert!(!emitted(&cluster, [0], |event| matches!(event, Event::Liveness { .. })));
     echo(&mut cluster, false);
     echo(&mut cluster, false);
     cluster.run_for(5 * SECOND);
     let member = cluster.membership(0).unwrap().view().get(MemberId(2)).unwrap().clone();
     assert_eq!((member.liveness, member.suspected, member.echo_failing), (Liveness::Suspect, false, true));
-    assert!(said(&cluster, [0], |event| *event == Event::Warning(Warning::EchoFails(MemberId(2)))));
+    assert!(emitted(&cluster, [0], |event| *event == Event::Warning(Warning::EchoFails(MemberId(2)))));
     assert_eq!(cluster.membership(2).unwrap().view().get(MemberId(2)).unwrap().liveness, Liveness::Alive);
     echo(&mut cluster, true);
     assert_eq!(cluster.membership(0).unwrap().view().get(MemberId(2)).unwrap().liveness, Liveness::Alive);
@@ -763,13 +766,13 @@ fn a_stall_beyond_the_lease_is_reported_and_one_below_is_not() {
         let mut cluster = started(3, 1);
         cluster.stall(2, length);
         cluster.run_for(length + SECOND);
-        assert_eq!(said(&cluster, [2], |event| matches!(event, Event::Stalled { .. })), reported);
-        assert!(!said(&cluster, [2], down));
+        assert_eq!(emitted(&cluster, [2], |event| matches!(event, Event::Stalled { .. })), reported);
+        assert!(!emitted(&cluster, [2], down));
     }
 }
 
 #[test]
-fn who_is_heard_by_nobody_notices_before_its_lease_is_over() {
+fn isolated_member_notices_before_its_lease_expires() {
     let unheard = |event: &Event| matches!(event, Event::Unheard);
     let mut cluster = started(4, 1);
     cluster.run_for(5 * SECOND);
@@ -781,14 +784,19 @@ fn who_is_heard_by_nobody_notices_before_its_lease_is_over() {
             .map(|(at, _)| *at)
             .collect::<Vec<_>>()
     };
-    assert!((0..4).all(|node| times(&cluster, node).is_empty()), "the twin: all are heard");
+    assert!(
+        (0..4).all(|node| times(&cluster, node).is_empty()),
+        "negative control: all members are reachable"
+    );
     for round in 1..=2 {
         cluster.set_group(2, 1);
         let cut_off = cluster.now();
         cluster.run_for(SECOND);
-        let said = times(&cluster, 2);
-        assert_eq!(said.len(), round, "once for each time");
-        assert!(said.last().expect("said").duration_since(cut_off) < Timing::lan().lease / 2 + SECOND / 10);
+        let emitted = times(&cluster, 2);
+        assert_eq!(emitted.len(), round, "one event per partition");
+        assert!(
+            emitted.last().expect("an event").duration_since(cut_off) < Timing::lan().lease / 2 + SECOND / 10
+        );
         assert!([0, 1, 3].iter().all(|node| times(&cluster, *node).is_empty()));
         cluster.heal();
         cluster.run_for(3 * SECOND);
@@ -796,7 +804,7 @@ fn who_is_heard_by_nobody_notices_before_its_lease_is_over() {
 }
 
 #[test]
-fn a_round_trip_too_long_for_the_profile_is_said_and_the_profile_named() {
+fn slow_path_warning_suggests_wan_profile() {
     let slow =
         Network { latency_min: Duration::from_millis(9), latency_max: Duration::from_millis(10), loss: 0.0 };
     for (network, warned) in [(slow, true), (Network::lan(0.0), false)] {
@@ -814,14 +822,14 @@ fn a_round_trip_too_long_for_the_profile_is_said_and_the_profile_named() {
 }
 
 #[test]
-fn a_member_that_was_stopped_is_no_reason_for_another_profile() {
+fn paused_peer_causes_no_slow_path_warning() {
     let mut cluster = started(2, 1);
     for _ in 0..5 {
-        // Below the confirmation time: it stays a member, and answers at once what it was asked meanwhile.
+        // The pause is too short for a confirmation. Afterwards the member acknowledges its backlog in one burst.
         cluster.stall(1, SECOND * 3 / 2);
         cluster.run_for(2 * SECOND);
     }
-    assert!(!said(&cluster, 0..2, |event| matches!(event, Event::Warning(Warning::SlowPath { .. }))));
+    assert!(!emitted(&cluster, 0..2, |event| matches!(event, Event::Warning(Warning::SlowPath { .. }))));
 }
 
 #[test]
@@ -838,7 +846,7 @@ fn the_same_seed_gives_the_same_run() {
 }
 
 #[test]
-fn every_command_in_every_state_leads_where_the_diagram_says() {
+fn commands_follow_the_state_diagram() {
     use MemberState::{Active, Joining, Leaving};
     type Command = fn(&mut Membership, Instant);
     let commands: [(&str, Command); 4] = [
@@ -849,7 +857,7 @@ fn every_command_in_every_state_leads_where_the_diagram_says() {
     ];
     let table = [
         (Joining, [Active, Leaving, Leaving, Joining]),
-        // A leave is planned: its own word that it has sent what it holds is still missing, and is given below.
+        // A leave is a planned change, so it waits for the member's own `report_done` below.
         (Active, [Active, Active, Leaving, Active]),
         (Leaving, [Leaving, Leaving, Leaving, Leaving]),
     ];
@@ -867,7 +875,7 @@ fn every_command_in_every_state_leads_where_the_diagram_says() {
             assert_eq!(membership.state(), expected, "{name} in {from:?}");
             if let Some(pending) = membership.view().pending {
                 membership.report_done(now, Digest(pending.0 ^ 1));
-                assert_eq!(membership.state(), expected, "done with something else");
+                assert_eq!(membership.state(), expected, "a report for another view is ignored");
                 membership.report_done(now, pending);
                 assert_eq!(membership.state(), Leaving, "done");
             }
@@ -875,7 +883,7 @@ fn every_command_in_every_state_leads_where_the_diagram_says() {
     }
 }
 
-/// Member 2 dies and is started again half a second later; whether the others ever saw another view than the one with all three.
+/// Kills member 2 and restarts it after half a second. Returns true if its peers saw the view change.
 fn others_saw_another_view(seed: u64, again: Config) -> bool {
     let mut cluster = started(3, seed);
     cluster.kill(1);
@@ -887,28 +895,28 @@ fn others_saw_another_view(seed: u64, again: Config) -> bool {
         assert_eq!(
             cluster.membership(1).unwrap().lease_valid_until(),
             None,
-            "the lease is the earlier start's"
+            "the previous process's lease still applies"
         );
     }
     agrees_within(&mut cluster, 10 * SECOND);
     assert!(!cluster.membership(1).unwrap().is_resuming());
-    // The lease comes with the first probe that is answered.
+    // The first acknowledged probe starts the lease.
     cluster.run_for(SECOND);
     assert!(cluster.membership(1).unwrap().lease_valid_until().is_some());
-    said(&cluster, [0, 2], |event| matches!(event, Event::ViewChanged(_)) || down(event))
+    emitted(&cluster, [0, 2], |event| matches!(event, Event::ViewChanged(_)) || down(event))
 }
 
 #[test]
-fn a_start_that_resumes_is_active_to_the_others_from_its_first_word_on() {
+fn resuming_member_stays_active_for_its_peers() {
     for seed in 0..20 {
         assert!(!others_saw_another_view(seed, Config { resume: true, ..adopted(2) }), "seed {seed}");
     }
 }
 
-/// With a table of those alone whom it has met by then it would ask the wrong members, and take itself for the owner of most rows.
+/// With a partial view, the member would hand off to the wrong peers and consider itself the owner of most rows.
 #[test]
-fn a_start_that_resumes_is_active_once_it_knows_all_who_are_there() {
-    // Datagrams overtake each other, and some are lost.
+fn resuming_member_activates_with_complete_view() {
+    // This network reorders and drops datagrams.
     let busy = Network {
         latency_min: Duration::from_micros(100),
         latency_max: Duration::from_millis(12),
@@ -928,12 +936,12 @@ fn a_start_that_resumes_is_active_once_it_knows_all_who_are_there() {
 }
 
 #[test]
-fn a_start_that_does_not_resume_is_seen_joining_even_with_its_old_boot() {
+fn restart_without_resume_rejoins_even_with_same_boot() {
     assert!(others_saw_another_view(1, adopted(2)));
 }
 
 #[test]
-fn a_start_whose_tables_are_older_than_what_the_others_know_does_not_resume() {
+fn member_with_outdated_tables_does_not_resume() {
     let mut cluster = started(3, 5);
     cluster.kill(1);
     cluster.start(1, Config { boot: 7, session: 7, ..lan(2) }).unwrap();

@@ -1,6 +1,6 @@
-//! Who should be understood and is not: members of what was meant to be one cluster, and seeds that say nothing.
+//! Tracks incompatible peers (wrong key, cluster name, version or settings) and seeds that do not reply.
 //!
-//! Each such side is a cluster of its own, active and content, so nothing else would tell the operator.
+//! Each side of such a mismatch can form a healthy cluster of its own, so nothing else would alert the operator.
 
 use std::{
     collections::BTreeMap,
@@ -11,59 +11,60 @@ use std::{
 
 use phalanx_flow::MemberId;
 
-use crate::{config::SharedField, seal::VERSION};
+use crate::{config::SharedField, crypto::VERSION};
 
-/// Strangers beside the seeds that are remembered: what anybody can send must not fill memory, nor a log.
-const MAX_STRANGERS: usize = 16;
+/// The maximum number of tracked peers, apart from seeds. Unauthenticated traffic must not fill memory or the log.
+const MAX_TRACKED_PEERS: usize = 16;
 
-/// A stranger is worth a word when so many of its datagrams came over so long a time: one may be damaged, or of a process that has ended.
-const DATAGRAMS: u32 = 3;
-const PERSISTS: Duration = Duration::from_secs(2);
+/// A peer is reported after this many datagrams and [`REPORT_AFTER`]. A single datagram may be corrupt, or come from a
+/// process that has exited.
+const REPORT_AFTER_DATAGRAMS: u32 = 3;
+const REPORT_AFTER: Duration = Duration::from_secs(2);
 
-/// A stranger that is silent for this long is forgotten.
+/// An incompatible peer is forgotten after this long without a datagram.
 const FORGOTTEN_AFTER: Duration = Duration::from_secs(60);
 
-/// A seed is silent when so many hellos over so long a time got no answer: members that are started one after the other need some seconds.
-const HELLOS: u32 = 5;
+/// A seed is reported after this many unanswered hellos and [`SILENT_AFTER`], which allows for a staggered start.
+const SILENT_AFTER_HELLOS: u32 = 5;
 const SILENT_AFTER: Duration = Duration::from_secs(10);
 
-/// Of so many datagrams of a stranger one is answered by a greeting, so that it hears that it is not understood either. If each was, two
-/// strangers would greet each other for ever.
-const DATAGRAMS_A_GREETING: u32 = 2;
+/// One in this many undecryptable datagrams gets a hello in reply, so that the peer detects the mismatch too. Replying
+/// to each one would cause an endless exchange.
+const DATAGRAMS_PER_HELLO: u32 = 2;
 
-/// Why somebody is not understood.
+/// The reason why this member cannot communicate with a peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Obstacle {
-    /// It seals its gossip with a key that is not in our ring.
+    /// The peer encrypts with a key that is not in our ring.
     OtherKey,
-    /// The key is ours and the gossip does not open: the cluster's name goes into the seal.
+    /// The key is known but decryption fails, which indicates another cluster name.
     OtherCluster,
-    /// It speaks another version of the gossip's format.
+    /// The peer uses another version of the gossip format.
     OtherVersion(u8),
-    /// What comes from a seed's address is not gossip of ours.
+    /// A seed's address sends something other than Phalanx gossip.
     OtherProgram,
-    /// It has the id of another member, or ours.
+    /// The peer uses the ID of this member or of another live one.
     IdInUse(MemberId),
-    /// A part of the configuration differs that must be equal on every member.
+    /// The peer differs in a setting that must be equal on all members.
     Differs(SharedField),
-    /// A seed from which nothing comes.
+    /// A seed sends nothing.
     Silent,
-    /// A seed that is heard and answers no hello of ours.
+    /// A seed's gossip arrives, but the seed does not reply to our hellos.
     Deaf,
 }
 
-/// An address at which somebody should be understood and is not; displays as one sentence for the operator.
+/// A peer that this member cannot communicate with. It displays as one sentence for the operator.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Stranger {
-    /// Where.
+pub struct IncompatiblePeer {
+    /// The peer's gossip address.
     pub address: SocketAddr,
-    /// Whether it is one of our seeds.
+    /// True if the address is one of this member's seeds.
     pub is_seed: bool,
-    /// Why.
+    /// The cause.
     pub why: Obstacle,
 }
 
-impl fmt::Display for Stranger {
+impl fmt::Display for IncompatiblePeer {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { address, is_seed, why } = self;
         let who = if *is_seed { "the seed" } else { "the member at" };
@@ -111,73 +112,80 @@ impl fmt::Display for Stranger {
     }
 }
 
-/// What came from an address that we cannot deal with.
+/// The rejected datagrams from one address.
 #[derive(Debug)]
-struct Heard {
+struct RejectedDatagrams {
     why: Obstacle,
     datagrams: u32,
     first: Instant,
     last: Instant,
 }
 
-/// What became of the hellos to a seed.
+/// The unanswered hellos to one seed.
 #[derive(Debug)]
-struct Asked {
+struct UnansweredHellos {
     since: Instant,
     unanswered: u32,
-    /// Something that we understand has come from there since.
+    /// A valid datagram has arrived from the seed since the first of these hellos.
     heard: bool,
 }
 
-/// What is known of strangers and of seeds.
+/// The state of all incompatible peers and unresponsive seeds.
 #[derive(Debug, Default)]
-pub(crate) struct Strangers {
-    heard: BTreeMap<SocketAddr, Heard>,
-    asked: BTreeMap<SocketAddr, Asked>,
+pub(crate) struct IncompatiblePeers {
+    heard: BTreeMap<SocketAddr, RejectedDatagrams>,
+    asked: BTreeMap<SocketAddr, UnansweredHellos>,
 }
 
-impl Strangers {
-    /// A datagram came from `address` that we cannot deal with. Whether to greet it, so that it hears the same of us.
-    pub(crate) fn note(&mut self, now: Instant, address: SocketAddr, is_seed: bool, why: Obstacle) -> bool {
+impl IncompatiblePeers {
+    /// Records a rejected datagram from `address`. Returns true if the caller should reply with a hello.
+    pub(crate) fn record_rejected(
+        &mut self,
+        now: Instant,
+        address: SocketAddr,
+        is_seed: bool,
+        why: Obstacle,
+    ) -> bool {
         self.heard.retain(|_, heard| now.saturating_duration_since(heard.last) < FORGOTTEN_AFTER);
-        // What other programs send to our port is theirs, unless we wanted to speak with them.
+        // Ignore other programs' traffic unless it comes from a seed.
         let is_known = self.heard.contains_key(&address);
-        if !is_seed && (why == Obstacle::OtherProgram || !is_known && self.heard.len() >= MAX_STRANGERS) {
+        if !is_seed && (why == Obstacle::OtherProgram || !is_known && self.heard.len() >= MAX_TRACKED_PEERS) {
             return false;
         }
-        // Somebody is there.
+        // The address is not silent.
         self.asked.remove(&address);
-        let new = Heard { why, datagrams: 0, first: now, last: now };
+        let new = RejectedDatagrams { why, datagrams: 0, first: now, last: now };
         let heard = self.heard.entry(address).or_insert(new);
         heard.why = why;
         heard.last = now;
         heard.datagrams = heard.datagrams.saturating_add(1);
-        // Saturated, it is greeted no more; that takes years.
+        // Hellos stop when the counter saturates, which takes years.
         matches!(why, Obstacle::OtherKey | Obstacle::OtherCluster | Obstacle::OtherVersion(_))
-            && heard.datagrams.is_multiple_of(DATAGRAMS_A_GREETING)
+            && heard.datagrams.is_multiple_of(DATAGRAMS_PER_HELLO)
     }
 
-    /// A hello went to a seed.
-    pub(crate) fn ask(&mut self, now: Instant, seed: SocketAddr) {
-        let asked = self.asked.entry(seed).or_insert(Asked { since: now, unanswered: 0, heard: false });
+    /// Records a hello to a seed.
+    pub(crate) fn record_hello(&mut self, now: Instant, seed: SocketAddr) {
+        let asked =
+            self.asked.entry(seed).or_insert(UnansweredHellos { since: now, unanswered: 0, heard: false });
         asked.unanswered = asked.unanswered.saturating_add(1);
     }
 
-    /// What came from `address` was understood.
-    pub(crate) fn understand(&mut self, address: SocketAddr) {
+    /// Records a valid datagram from `address`.
+    pub(crate) fn record_valid(&mut self, address: SocketAddr) {
         self.heard.remove(&address);
         if let Some(asked) = self.asked.get_mut(&address) {
             asked.heard = true;
         }
     }
 
-    /// `address` has answered a hello, whatever it said.
-    pub(crate) fn answered(&mut self, address: SocketAddr) {
+    /// Records any reply from `address` to a hello.
+    pub(crate) fn record_reply(&mut self, address: SocketAddr) {
         self.asked.remove(&address);
     }
 
-    /// What is waited for takes as much longer.
-    pub(crate) fn put_off(&mut self, by: Duration) {
+    /// Extends the running waits by the length of a pause.
+    pub(crate) fn postpone(&mut self, by: Duration) {
         self.asked.values_mut().for_each(|asked| asked.since += by);
         for heard in self.heard.values_mut() {
             heard.first += by;
@@ -185,15 +193,17 @@ impl Strangers {
         }
     }
 
-    /// Who is worth a word now.
-    pub(crate) fn list(&self, now: Instant, is_seed: impl Fn(&SocketAddr) -> bool) -> Vec<Stranger> {
+    /// Returns the peers that should be reported now.
+    pub(crate) fn list(&self, now: Instant, is_seed: impl Fn(&SocketAddr) -> bool) -> Vec<IncompatiblePeer> {
         let lasts = |since: Instant, long: Duration| now.saturating_duration_since(since) >= long;
-        let is_silent = |asked: &Asked| asked.unanswered >= HELLOS && lasts(asked.since, SILENT_AFTER);
+        let is_silent = |asked: &UnansweredHellos| {
+            asked.unanswered >= SILENT_AFTER_HELLOS && lasts(asked.since, SILENT_AFTER)
+        };
         let heard = self.heard.iter().filter(|(address, heard)| {
-            heard.datagrams >= DATAGRAMS
-                && lasts(heard.first, PERSISTS)
+            heard.datagrams >= REPORT_AFTER_DATAGRAMS
+                && lasts(heard.first, REPORT_AFTER)
                 && !lasts(heard.last, FORGOTTEN_AFTER)
-                // It was there, and is no more.
+                // A seed that has since gone silent is listed as silent below.
                 && !self.asked.get(*address).is_some_and(is_silent)
         });
         let heard = heard.map(|(address, heard)| (*address, heard.why));
@@ -203,7 +213,7 @@ impl Strangers {
             });
         heard
             .chain(silent)
-            .map(|(address, why)| Stranger { address, is_seed: is_seed(&address), why })
+            .map(|(address, why)| IncompatiblePeer { address, is_seed: is_seed(&address), why })
             .collect()
     }
 }

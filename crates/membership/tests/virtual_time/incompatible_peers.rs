@@ -1,4 +1,4 @@
-//! Members that do not understand each other, and machines that were put back to an earlier time.
+//! Incompatible peers, and members that are restored from a VM snapshot.
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
@@ -12,10 +12,7 @@ use phalanx_membership::{
 const SECOND: Duration = Duration::from_secs(1);
 
 fn epoch() -> Instant {
-    #[expect(
-        clippy::disallowed_methods,
-        reason = "virtual time has to start somewhere; nothing depends on where"
-    )]
+    #[expect(clippy::disallowed_methods, reason = "virtual time needs an arbitrary starting instant")]
     Instant::now()
 }
 
@@ -27,21 +24,21 @@ fn empty(seed: u64) -> Cluster {
     Cluster::new(epoch(), seed, Network::lan(0.01))
 }
 
-/// Whom node `node` does not understand, by member id.
-fn strangers(cluster: &Cluster, node: usize) -> Vec<(u32, Obstacle)> {
+/// Returns the incompatible peers of `node`, by member ID.
+fn incompatible_peers(cluster: &Cluster, node: usize) -> Vec<(u32, Obstacle)> {
     let list = cluster.membership(node).unwrap().strangers(cluster.now());
     let mut list: Vec<_> = list
         .into_iter()
-        .map(|stranger| {
-            let id = (1..100).find(|id| address(*id) == stranger.address).unwrap();
-            (id, stranger.why)
+        .map(|peer| {
+            let id = (1..100).find(|id| address(*id) == peer.address).unwrap();
+            (id, peer.why)
         })
         .collect();
     list.sort_unstable_by_key(|(id, _)| *id);
     list
 }
 
-/// A member with `odd`'s configuration beside a cluster of 1 and 2, which do not have it as a seed.
+/// Starts a member with the configuration `odd` next to a cluster of members 1 and 2, which do not have it as a seed.
 fn beside_a_cluster(odd: Config) -> (Cluster, usize) {
     let mut cluster = empty(1);
     for id in 1..=2 {
@@ -54,7 +51,7 @@ fn beside_a_cluster(odd: Config) -> (Cluster, usize) {
 }
 
 #[test]
-fn both_sides_know_who_has_another_key_another_cluster_name_or_other_settings() {
+fn both_sides_report_wrong_key_name_or_settings() {
     let other_key = Config { keys: KeyRing::new(vec![[1; 32]]).unwrap(), ..lan(9) };
     let other_name = Config { cluster: "other".to_owned(), ..lan(9) };
     let mut other_services = lan(9);
@@ -66,21 +63,21 @@ fn both_sides_know_who_has_another_key_another_cluster_name_or_other_settings() 
     ] {
         let (mut cluster, node) = beside_a_cluster(odd.clone());
         for _ in 0..8 {
-            assert_eq!(strangers(&cluster, 0), [(9, why)]);
-            assert_eq!(strangers(&cluster, node), [(1, why)]);
-            assert_eq!(strangers(&cluster, 1), [], "it was not asked");
+            assert_eq!(incompatible_peers(&cluster, 0), [(9, why)]);
+            assert_eq!(incompatible_peers(&cluster, node), [(1, why)]);
+            assert_eq!(incompatible_peers(&cluster, 1), [], "member 2 got no hello");
             cluster.run_for(10 * SECOND);
         }
-        // Mended, it is forgotten on both sides.
+        // Both sides clear the warning once the configuration is corrected.
         cluster.start(node, Config { session: 2, boot: 2, ..lan(9) }).unwrap();
         cluster.run_until(20 * SECOND, Cluster::agrees).unwrap();
         cluster.run_for(SECOND);
-        assert_eq!((strangers(&cluster, 0), strangers(&cluster, node)), (vec![], vec![]));
+        assert_eq!((incompatible_peers(&cluster, 0), incompatible_peers(&cluster, node)), (vec![], vec![]));
     }
 }
 
 #[test]
-fn greetings_of_strangers_come_to_an_end() {
+fn hellos_between_incompatible_peers_stop() {
     let other_key = Config { keys: KeyRing::new(vec![[1; 32]]).unwrap(), ..lan(9) };
     let (mut cluster, node) = beside_a_cluster(other_key.clone());
     // From now on neither has the other as a seed.
@@ -91,36 +88,36 @@ fn greetings_of_strangers_come_to_an_end() {
     let sent = cluster.tap.take().unwrap();
     assert!(sent.iter().all(|datagram| datagram.transmit.to != address(9)));
     cluster.run_for(40 * SECOND);
-    assert_eq!(strangers(&cluster, 0), [], "and it is forgotten");
+    assert_eq!(incompatible_peers(&cluster, 0), [], "the peer is forgotten");
 }
 
 #[test]
-fn a_seed_where_nobody_is_is_named_until_somebody_comes() {
+fn silent_seed_is_reported_until_it_replies() {
     let mut cluster = empty(1);
     cluster.add(Config { seeds: vec![address(1), address(2), address(3)], ..lan(1) }).unwrap();
     cluster.add(Config { seeds: vec![address(1)], ..lan(2) }).unwrap();
     cluster.run_for(5 * SECOND);
-    assert_eq!(strangers(&cluster, 0), [], "who is started a little later is no stranger");
+    assert_eq!(incompatible_peers(&cluster, 0), [], "a seed that starts late is not reported");
     cluster.run_for(40 * SECOND);
-    assert_eq!(strangers(&cluster, 0), [(3, Obstacle::Silent)]);
+    assert_eq!(incompatible_peers(&cluster, 0), [(3, Obstacle::Silent)]);
     cluster.add(lan(3)).unwrap();
     cluster.run_until(20 * SECOND, Cluster::agrees).unwrap();
-    assert_eq!(strangers(&cluster, 0), []);
+    assert_eq!(incompatible_peers(&cluster, 0), []);
 }
 
-/// The new key seals here before the others have it.
+/// The member encrypts with a new key before its peers have that key.
 #[test]
-fn a_key_that_was_moved_to_the_front_too_early_is_named() {
+fn premature_key_rotation_is_reported() {
     let keys = KeyRing::new(vec![[1; 32], [42; 32]]).unwrap();
     let (cluster, node) = beside_a_cluster(Config { keys, ..lan(9) });
-    assert_eq!(strangers(&cluster, 0), [(9, Obstacle::OtherKey)]);
+    assert_eq!(incompatible_peers(&cluster, 0), [(9, Obstacle::OtherKey)]);
     let mut cluster = cluster;
     cluster.run_for(5 * SECOND);
-    assert_eq!(strangers(&cluster, node), [(1, Obstacle::Deaf)]);
+    assert_eq!(incompatible_peers(&cluster, node), [(1, Obstacle::Deaf)]);
 }
 
 #[test]
-fn a_copied_id_is_refused_also_by_the_member_that_has_it() {
+fn member_refuses_duplicate_of_its_own_id() {
     for together in [false, true] {
         let mut cluster = empty(3);
         let original = Config { seeds: vec![address(7)], ..lan(1) };
@@ -139,12 +136,12 @@ fn a_copied_id_is_refused_also_by_the_member_that_has_it() {
         assert_eq!((refused(0), refused(1)), (false, true), "together: {together}");
         assert_eq!(cluster.membership(0).unwrap().state(), MemberState::Active);
         assert_eq!(cluster.membership(1).unwrap().state(), MemberState::Joining);
-        assert_eq!(strangers(&cluster, 0), [(7, Obstacle::IdInUse(MemberId(1)))]);
+        assert_eq!(incompatible_peers(&cluster, 0), [(7, Obstacle::IdInUse(MemberId(1)))]);
     }
 }
 
 #[test]
-fn who_differs_waits_outside_until_the_others_follow() {
+fn joiner_with_new_settings_waits_for_rollout() {
     let mut cluster = empty(1);
     for id in 1..=3 {
         cluster.add(lan(id)).unwrap();
@@ -152,7 +149,7 @@ fn who_differs_waits_outside_until_the_others_follow() {
     cluster.run_until(10 * SECOND, Cluster::agrees).unwrap();
     let mut shared = lan(1).shared;
     shared.services = Digest(7);
-    // Restarted with the new settings, it is not let in, and goes on asking.
+    // The member restarts with the new settings, is refused, and keeps retrying.
     cluster.kill(2);
     cluster.run_for(5 * SECOND);
     cluster.start(2, Config { shared: shared.clone(), boot: 2, session: 1000, ..lan(3) }).unwrap();
@@ -162,11 +159,11 @@ fn who_differs_waits_outside_until_the_others_follow() {
     for node in 0..2 {
         cluster.with(node, |membership, _| membership.set_shared(shared.clone()));
     }
-    cluster.run_until(10 * SECOND, Cluster::agrees).expect("let in");
+    cluster.run_until(10 * SECOND, Cluster::agrees).expect("the member is admitted");
 }
 
 #[test]
-fn when_the_last_old_member_has_gone_those_that_wait_become_the_cluster() {
+fn refused_joiners_bootstrap_after_last_old_member_stops() {
     let mut cluster = empty(1);
     for id in 1..=3 {
         cluster.add(lan(id)).unwrap();
@@ -194,7 +191,7 @@ fn when_the_last_old_member_has_gone_those_that_wait_become_the_cluster() {
     cluster.run_until(10 * SECOND, Cluster::agrees).expect("all");
 }
 
-/// Session, salt and counter of each datagram that node 2 sent: with the cluster key they make key and nonce.
+/// Returns the session, salt and counter of each datagram from member 2. They determine the key and the nonce.
 fn nonces(cluster: &mut Cluster) -> Vec<Vec<u8>> {
     let sent = cluster.tap.replace(Vec::new()).unwrap_or_default();
     let of_second = sent.into_iter().filter(|datagram| datagram.from == address(2));
@@ -202,7 +199,7 @@ fn nonces(cluster: &mut Cluster) -> Vec<Vec<u8>> {
 }
 
 #[test]
-fn a_machine_put_back_to_a_snapshot_is_back_at_once_and_under_another_key_each_time() {
+fn restored_snapshot_rejoins_with_new_key() {
     let mut cluster = empty(1);
     (cluster.record, cluster.push_pull, cluster.tap) = (true, false, Some(Vec::new()));
     for id in 1..=3 {
@@ -219,42 +216,46 @@ fn a_machine_put_back_to_a_snapshot_is_back_at_once_and_under_another_key_each_t
         // Long enough to be confirmed down.
         cluster.kill(1);
         cluster.run_for(10 * SECOND);
-        cluster.put_back(1, snapshot).unwrap();
+        cluster.restore_snapshot(1, snapshot).unwrap();
         cluster.run_until(10 * SECOND, Cluster::agrees).expect("back in the cluster");
         cluster.run_for(5 * SECOND);
         let sent = nonces(&mut cluster);
         let again = sent.iter().filter(|nonce| used.contains(*nonce)).count();
         println!("{again} of {} with a nonce that was used", sent.len());
-        // Until the first answer.
+        // Nonces repeat only until the first reply arrives.
         assert!(again < 30, "{again}");
         used.extend(sent);
     }
 }
 
-/// Two machines made from one snapshot have the same generator, and may come to the same session.
+/// Two VMs restored from one snapshot have the same generator state, and may choose the same session.
 #[test]
-fn two_that_go_on_from_one_snapshot_seal_under_different_salts() {
+fn two_restores_of_one_snapshot_use_different_salts() {
     let start = epoch();
-    let salt_after = |stirred: u64, passed: Duration| {
+    let salt_after = |entropy: u64, passed: Duration| {
         let mut membership = Membership::new(lan(1), 7, start).unwrap();
         while membership.poll_transmit().is_some() {}
-        membership.stir(stirred);
+        membership.stir(entropy);
         membership.renew(start + passed);
         membership.handle_timeout(start + passed + SECOND / 100);
-        let sealed = std::iter::from_fn(|| membership.poll_transmit()).last().expect("a hello");
-        (sealed.payload[12..20].to_vec(), sealed.payload[20..28].to_vec())
+        let encrypted = std::iter::from_fn(|| membership.poll_transmit()).last().expect("a hello");
+        (encrypted.payload[12..20].to_vec(), encrypted.payload[20..28].to_vec())
     };
     let (session, salt) = salt_after(1, SECOND / 100);
-    assert_eq!(salt_after(1, SECOND / 100), (session.clone(), salt.clone()), "the twin: nothing differs");
-    for (stirred, passed) in [(2, SECOND / 100), (1, SECOND / 100 + Duration::from_nanos(1))] {
-        let (same, other) = salt_after(stirred, passed);
+    assert_eq!(
+        salt_after(1, SECOND / 100),
+        (session.clone(), salt.clone()),
+        "negative control: equal inputs"
+    );
+    for (entropy, passed) in [(2, SECOND / 100), (1, SECOND / 100 + Duration::from_nanos(1))] {
+        let (same, other) = salt_after(entropy, passed);
         assert_eq!(same, session);
         assert_ne!(other, salt);
     }
 }
 
 #[test]
-fn who_notices_that_its_clock_was_set_uses_no_nonce_again() {
+fn renewal_after_clock_jump_reuses_no_nonce() {
     let mut cluster = empty(1);
     cluster.tap = Some(Vec::new());
     for id in 1..=3 {
@@ -267,16 +268,16 @@ fn who_notices_that_its_clock_was_set_uses_no_nonce_again() {
         membership.renew(now);
     });
     cluster.run_for(5 * SECOND);
-    assert!(cluster.agrees(), "nobody minds");
+    assert!(cluster.agrees(), "the renewal does not disturb the cluster");
     assert!(nonces(&mut cluster).iter().all(|nonce| nonce[..16] != before[..16]));
 }
 
 #[test]
-fn a_partition_leaves_no_strangers_behind() {
+fn healed_partition_leaves_no_incompatible_peers() {
     let mut cluster = trial::started(epoch(), &Timing::lan(), Network::lan(0.01), 4, 1).unwrap();
     cluster.set_group(3, 1);
     cluster.run_for(30 * SECOND);
     cluster.heal();
     cluster.run_until(10 * SECOND, Cluster::agrees).unwrap();
-    assert!((0..4).all(|node| strangers(&cluster, node).is_empty()));
+    assert!((0..4).all(|node| incompatible_peers(&cluster, node).is_empty()));
 }

@@ -1,4 +1,4 @@
-//! Sealed datagrams: AES-256-GCM under the cluster key, with a replay window per sender and session.
+//! Gossip encryption: AES-256-GCM under the cluster key, with a replay window per sender and session.
 //!
 //! ```text
 //!  0      2      3       4         8          12          20       28          36
@@ -6,8 +6,9 @@
 //!  '---------------------------- authenticated, not encrypted -----------------'
 //! ```
 //!
-//! Every process seals under a key of its own, derived (HKDF-SHA-256, RFC 5869) from the cluster key, the cluster's name, the
-//! sender, its session and a random salt; so the counter alone is a nonce that never repeats (RFC 5116 §3.1), whatever the clock does.
+//! Every process encrypts with its own key, derived (HKDF-SHA-256, RFC 5869) from the cluster key, the cluster's name,
+//! the sender, its session and a random salt. The counter alone is therefore a unique nonce (RFC 5116 §3.1), even if
+//! the clock jumps.
 
 use std::collections::{BTreeMap, btree_map::Entry};
 
@@ -21,26 +22,28 @@ use ring::{
 /// Bytes before the ciphertext.
 const HEADER: usize = 36;
 
-/// Bytes that sealing adds.
-pub const SEAL_OVERHEAD: usize = HEADER + MAX_TAG_LEN;
+/// The number of bytes that the header and the tag add.
+pub const ENCRYPTION_OVERHEAD: usize = HEADER + MAX_TAG_LEN;
 
-/// Counters this far behind the newest are too old to be told from a replay.
-/// A large cluster's member sends some 100 datagrams a second to all others together: ten seconds' worth.
+/// The size of the replay window. Older counters are rejected. A member of a large cluster sends about 100 datagrams
+/// per second in total, so the window covers ten seconds.
 const WINDOW: u64 = 1024;
 
-/// Most senders whose windows are kept; only holders of the key can add one.
+/// The maximum number of senders with a replay window. Only authenticated senders get one.
 const MAX_SENDERS: usize = 8192;
 
-/// Most keys in a ring: rotating needs two.
+/// The maximum number of keys in a ring. Rotation needs two.
 pub const MAX_KEYS: usize = 8;
 
-/// The format's version: the third byte of a datagram.
+/// The format version, which is the third byte of a datagram.
 pub(crate) const VERSION: u8 = 2;
 
 const MAGIC: [u8; 4] = [b'P', b'X', VERSION, 0];
 
-/// The cluster keys. The first one seals, all of them open, so that keys rotate without downtime: append the new key everywhere,
-/// then move it to the front everywhere, then remove the old one everywhere.
+/// The cluster keys. The first one encrypts, and all of them decrypt.
+///
+/// To rotate keys without downtime, append the new key on all members, then move it to the front on all members, then
+/// remove the old key.
 #[derive(Clone, PartialEq, Eq)]
 pub struct KeyRing {
     keys: Vec<[u8; 32]>,
@@ -48,15 +51,15 @@ pub struct KeyRing {
 
 impl std::fmt::Debug for KeyRing {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        // Never the keys themselves.
+        // Keep key material out of logs.
         write!(f, "KeyRing({} keys)", self.keys.len())
     }
 }
 
-/// A key file that cannot be used. Nothing changed; the operator corrects the line named.
+/// An invalid key file. Nothing has changed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum KeyError {
-    /// No line holds a key.
+    /// The file contains no key.
     #[error(
         "the key file holds no key: write 64 hexadecimal digits on a line, e.g. from `openssl rand -hex 32`"
     )]
@@ -66,16 +69,16 @@ pub enum KeyError {
         "line {line} of the key file is not a key: a key is 64 hexadecimal digits, e.g. from `openssl rand -hex 32`"
     )]
     Malformed {
-        /// Counted from 1.
+        /// The line number, counted from 1.
         line: usize,
     },
-    /// More than [`MAX_KEYS`].
+    /// The file contains more than [`MAX_KEYS`] keys.
     #[error("the key file holds {0} keys: keep the one in use and the next, at most {MAX_KEYS}")]
     TooMany(usize),
 }
 
 impl KeyRing {
-    /// A ring of `keys`, the first of which seals.
+    /// Creates a ring whose first key encrypts.
     pub fn new(keys: Vec<[u8; 32]>) -> Result<Self, KeyError> {
         match keys.len() {
             0 => Err(KeyError::Empty),
@@ -84,7 +87,8 @@ impl KeyRing {
         }
     }
 
-    /// Reads a key file: a key of 64 hexadecimal digits a line; blank lines and lines that start with `#` are skipped.
+    /// Parses a key file, which has one key of 64 hexadecimal digits per line. Blank lines and lines that start with
+    /// `#` are skipped.
     pub fn parse(text: &str) -> Result<Self, KeyError> {
         let mut keys = Vec::new();
         for (index, line) in text.lines().enumerate() {
@@ -96,7 +100,7 @@ impl KeyRing {
         Self::new(keys)
     }
 
-    /// The cookies of hand-off datagrams under each key, the first to send, all to accept.
+    /// Returns the hand-off cookie of each key. A member sends the first one and accepts all of them.
     pub fn cookies(&self) -> impl Iterator<Item = u64> + '_ {
         self.keys.iter().map(|key| {
             let hash = tagged_hash(b"phalanx hand-off cookie", key);
@@ -131,7 +135,7 @@ fn tagged_hash(tag: &[u8], key: &[u8; 32]) -> [u8; 32] {
 
 type KeyId = [u8; 4];
 
-/// A ring as the sealer and the opener use it.
+/// The keys with their IDs, and the cluster name for key derivation.
 #[derive(Debug)]
 struct Ring {
     keys: Vec<(KeyId, [u8; 32])>,
@@ -155,10 +159,13 @@ impl Ring {
         self.keys.iter().find(|(known, _)| *known == id).map(|(_, key)| key)
     }
 
-    /// The key of one process; `None` only if the library refuses, which it has no reason to.
-    fn derive(&self, key: &[u8; 32], life: Life) -> Option<LessSafeKey> {
-        let (sender, session, salt) =
-            (life.sender.0.to_be_bytes(), life.session.to_be_bytes(), life.salt.to_be_bytes());
+    /// Derives the key of one session. Returns `None` only if `ring` fails, which is not expected.
+    fn derive(&self, key: &[u8; 32], session_id: SessionId) -> Option<LessSafeKey> {
+        let (sender, session, salt) = (
+            session_id.sender.0.to_be_bytes(),
+            session_id.session.to_be_bytes(),
+            session_id.salt.to_be_bytes(),
+        );
         let info = [b"phalanx gossip".as_slice(), &self.cluster, &sender, &session, &salt];
         let pseudorandom = Salt::new(HKDF_SHA256, b"phalanx").extract(key);
         let okm = pseudorandom.expand(&info, &AES_256_GCM).ok()?;
@@ -166,9 +173,9 @@ impl Ring {
     }
 }
 
-/// One process of one member.
+/// Identifies one session of one member, and with it the derived key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Life {
+pub(crate) struct SessionId {
     pub(crate) sender: MemberId,
     pub(crate) session: u64,
     pub(crate) salt: u64,
@@ -180,35 +187,35 @@ fn nonce(counter: u64) -> Nonce {
     Nonce::assume_unique_for_key(bytes)
 }
 
-/// Seals what this process sends.
+/// Encrypts the datagrams that this process sends.
 #[derive(Debug)]
-pub(crate) struct Sealer {
-    life: Life,
+pub(crate) struct Encryptor {
+    session_id: SessionId,
     key_id: KeyId,
     key: LessSafeKey,
     counter: u64,
 }
 
-impl Sealer {
-    fn new(ring: &Ring, life: Life, counter: u64) -> Option<Self> {
+impl Encryptor {
+    fn new(ring: &Ring, session_id: SessionId, counter: u64) -> Option<Self> {
         let (key_id, key) = ring.keys.first()?;
-        Some(Self { life, key_id: *key_id, key: ring.derive(key, life)?, counter })
+        Some(Self { session_id, key_id: *key_id, key: ring.derive(key, session_id)?, counter })
     }
 
-    pub(crate) fn life(&self) -> Life {
-        self.life
+    pub(crate) fn session_id(&self) -> SessionId {
+        self.session_id
     }
 
-    /// Seals `parts`, one after the other; `None` once 2^64 datagrams were sent, which takes longer than anything runs.
-    pub(crate) fn seal(&mut self, parts: &[&[u8]]) -> Option<Vec<u8>> {
+    /// Encrypts the concatenation of `parts`. Returns `None` after 2^64 datagrams, which no process reaches.
+    pub(crate) fn encrypt(&mut self, parts: &[&[u8]]) -> Option<Vec<u8>> {
         self.counter = self.counter.checked_add(1)?;
         let length = parts.iter().map(|part| part.len()).sum::<usize>();
-        let mut out = Vec::with_capacity(SEAL_OVERHEAD + length);
+        let mut out = Vec::with_capacity(ENCRYPTION_OVERHEAD + length);
         out.extend_from_slice(&MAGIC);
         out.extend_from_slice(&self.key_id);
-        out.extend_from_slice(&self.life.sender.0.to_be_bytes());
-        out.extend_from_slice(&self.life.session.to_be_bytes());
-        out.extend_from_slice(&self.life.salt.to_be_bytes());
+        out.extend_from_slice(&self.session_id.sender.0.to_be_bytes());
+        out.extend_from_slice(&self.session_id.session.to_be_bytes());
+        out.extend_from_slice(&self.session_id.salt.to_be_bytes());
         out.extend_from_slice(&self.counter.to_be_bytes());
         for part in parts {
             out.extend_from_slice(part);
@@ -220,153 +227,160 @@ impl Sealer {
     }
 }
 
-/// Why a datagram was not opened.
+/// The reason why a datagram was rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Unopened {
-    /// Not gossip of phalanx.
+pub(crate) enum DecryptError {
+    /// It is not Phalanx gossip.
     Foreign,
-    /// Another version of the format.
+    /// It has another format version.
     OtherVersion(u8),
-    /// Under a key we do not have.
+    /// Its key is not in the ring.
     OtherKey,
-    /// It does not authenticate.
+    /// It failed authentication.
     Damaged,
-    /// Seen before.
+    /// It was received before.
     Replayed,
-    /// Authentic, but of an earlier process of its sender, or of one that has sent much more since; `newest` is the latest session heard.
+    /// It is authentic, but belongs to an earlier session or is older than the replay window. `newest` is the sender's
+    /// latest known session.
     Stale { sender: MemberId, newest: u64 },
 }
 
 /// An authentic datagram that is not a replay.
 #[derive(Debug)]
-pub(crate) struct Opened {
-    pub(crate) life: Life,
-    /// Nothing of this process was accepted before.
-    pub(crate) is_new_life: bool,
+pub(crate) struct Decrypted {
+    pub(crate) session_id: SessionId,
+    /// No datagram of this session has been accepted yet.
+    pub(crate) is_new_session: bool,
     pub(crate) plain: Vec<u8>,
     counter: u64,
     key_id: KeyId,
-    /// Derived for this datagram; kept when it is accepted.
+    /// The key, if it was derived for this datagram. It is cached when the datagram is accepted.
     derived: Option<LessSafeKey>,
 }
 
 #[derive(Debug)]
 struct Sender {
-    life: Life,
+    session_id: SessionId,
     keys: Vec<(KeyId, LessSafeKey)>,
     window: Window,
 }
 
-/// Seals what this process sends and opens what others sent.
+/// Encrypts outgoing datagrams, and decrypts incoming ones with replay protection.
 #[derive(Debug)]
-pub(crate) struct Seal {
+pub(crate) struct Crypto {
     ring: Ring,
-    pub(crate) sealer: Sealer,
+    pub(crate) encryptor: Encryptor,
     senders: BTreeMap<MemberId, Sender>,
 }
 
-impl Seal {
-    /// `None` only if the library refuses to derive a key.
-    pub(crate) fn new(ring: &KeyRing, cluster: &str, life: Life) -> Option<Self> {
+impl Crypto {
+    /// Returns `None` only if key derivation fails.
+    pub(crate) fn new(ring: &KeyRing, cluster: &str, session_id: SessionId) -> Option<Self> {
         let ring = Ring::new(ring, cluster);
-        let sealer = Sealer::new(&ring, life, 0)?;
-        Some(Self { ring, sealer, senders: BTreeMap::new() })
+        let encryptor = Encryptor::new(&ring, session_id, 0)?;
+        Some(Self { ring, encryptor, senders: BTreeMap::new() })
     }
 
-    /// Replaces the keys; windows stay, so that what was seen stays seen.
+    /// Replaces the keys. The replay windows are kept.
     pub(crate) fn set_keys(&mut self, ring: &KeyRing) {
         let cluster = std::mem::take(&mut self.ring.cluster);
         self.ring = Ring { cluster, ..Ring::new(ring, "") };
-        // The counter goes on: the same life may come back to a key it used before.
-        if let Some(sealer) = Sealer::new(&self.ring, self.sealer.life, self.sealer.counter) {
-            self.sealer = sealer;
+        // Keep the counter, because this session may return to a key that it has used before.
+        if let Some(encryptor) = Encryptor::new(&self.ring, self.encryptor.session_id, self.encryptor.counter)
+        {
+            self.encryptor = encryptor;
         }
         for sender in self.senders.values_mut() {
             sender.keys.retain(|(id, _)| self.ring.get(*id).is_some());
         }
     }
 
-    /// Continues under a later session and another salt.
+    /// Switches to a new session and salt.
     pub(crate) fn renew(&mut self, session: u64, salt: u64) {
-        let life = Life { session, salt, ..self.sealer.life };
-        if let Some(sealer) = Sealer::new(&self.ring, life, self.sealer.counter) {
-            self.sealer = sealer;
+        let session_id = SessionId { session, salt, ..self.encryptor.session_id };
+        if let Some(encryptor) = Encryptor::new(&self.ring, session_id, self.encryptor.counter) {
+            self.encryptor = encryptor;
         }
     }
 
-    /// Opens a datagram without marking it as seen: [`Self::accept`] does, once its sender turned out to be who it says.
-    pub(crate) fn open(&self, datagram: &[u8]) -> Result<Opened, Unopened> {
-        let header = datagram.first_chunk::<HEADER>().ok_or(Unopened::Foreign)?;
-        let (magic, rest) = header.split_first_chunk::<4>().ok_or(Unopened::Foreign)?;
+    /// Decrypts a datagram without updating the replay window. Call [`Self::accept`] after checking the sender for a
+    /// duplicate ID.
+    pub(crate) fn decrypt(&self, datagram: &[u8]) -> Result<Decrypted, DecryptError> {
+        let header = datagram.first_chunk::<HEADER>().ok_or(DecryptError::Foreign)?;
+        let (magic, rest) = header.split_first_chunk::<4>().ok_or(DecryptError::Foreign)?;
         match *magic {
             MAGIC => {}
-            [b'P', b'X', version, 0] => return Err(Unopened::OtherVersion(version)),
-            _ => return Err(Unopened::Foreign),
+            [b'P', b'X', version, 0] => return Err(DecryptError::OtherVersion(version)),
+            _ => return Err(DecryptError::Foreign),
         }
-        let (key_id, rest) = rest.split_first_chunk::<4>().ok_or(Unopened::Foreign)?;
-        let (sender, rest) = rest.split_first_chunk::<4>().ok_or(Unopened::Foreign)?;
-        let (session, rest) = rest.split_first_chunk::<8>().ok_or(Unopened::Foreign)?;
-        let (salt, rest) = rest.split_first_chunk::<8>().ok_or(Unopened::Foreign)?;
+        let (key_id, rest) = rest.split_first_chunk::<4>().ok_or(DecryptError::Foreign)?;
+        let (sender, rest) = rest.split_first_chunk::<4>().ok_or(DecryptError::Foreign)?;
+        let (session, rest) = rest.split_first_chunk::<8>().ok_or(DecryptError::Foreign)?;
+        let (salt, rest) = rest.split_first_chunk::<8>().ok_or(DecryptError::Foreign)?;
         let counter =
-            rest.first_chunk::<8>().map(|bytes| u64::from_be_bytes(*bytes)).ok_or(Unopened::Foreign)?;
-        let key = self.ring.get(*key_id).ok_or(Unopened::OtherKey)?;
-        let life = Life {
+            rest.first_chunk::<8>().map(|bytes| u64::from_be_bytes(*bytes)).ok_or(DecryptError::Foreign)?;
+        let key = self.ring.get(*key_id).ok_or(DecryptError::OtherKey)?;
+        let session_id = SessionId {
             sender: MemberId(u32::from_be_bytes(*sender)),
             session: u64::from_be_bytes(*session),
             salt: u64::from_be_bytes(*salt),
         };
 
-        let known = self.senders.get(&life.sender);
-        let same = known.filter(|known| known.life == life);
+        let known = self.senders.get(&session_id.sender);
+        let same = known.filter(|known| known.session_id == session_id);
         if same.is_some_and(|known| known.window.has_seen(counter)) {
-            return Err(Unopened::Replayed);
+            return Err(DecryptError::Replayed);
         }
         let kept = same.and_then(|known| known.keys.iter().find(|(id, _)| id == key_id));
         let derived = match kept {
             Some(_) => None,
-            None => Some(self.ring.derive(key, life).ok_or(Unopened::Damaged)?),
+            None => Some(self.ring.derive(key, session_id).ok_or(DecryptError::Damaged)?),
         };
         let key = match (&derived, kept) {
             (Some(key), _) | (None, Some((_, key))) => key,
-            (None, None) => return Err(Unopened::Damaged),
+            (None, None) => return Err(DecryptError::Damaged),
         };
-        let mut plain = datagram.get(HEADER..).ok_or(Unopened::Damaged)?.to_vec();
+        let mut plain = datagram.get(HEADER..).ok_or(DecryptError::Damaged)?.to_vec();
         let length = key
             .open_in_place(nonce(counter), Aad::from(header), &mut plain)
-            .map_err(|_| Unopened::Damaged)?
+            .map_err(|_| DecryptError::Damaged)?
             .len();
         plain.truncate(length);
-        // A machine that was put back to a snapshot goes on with the counters it had then.
-        let is_old =
-            |known: &&Sender| known.life > life || known.life == life && known.window.is_past(counter);
+        // A VM restored from a snapshot continues with old counters, which fall behind the window.
+        let is_old = |known: &&Sender| {
+            known.session_id > session_id || known.session_id == session_id && known.window.is_past(counter)
+        };
         if let Some(known) = known.filter(is_old) {
-            return Err(Unopened::Stale { sender: life.sender, newest: known.life.session });
+            return Err(DecryptError::Stale { sender: session_id.sender, newest: known.session_id.session });
         }
-        Ok(Opened { life, is_new_life: same.is_none(), plain, counter, key_id: *key_id, derived })
+        Ok(Decrypted { session_id, is_new_session: same.is_none(), plain, counter, key_id: *key_id, derived })
     }
 
-    /// Marks a datagram as seen, and its sender's earlier processes as over.
-    pub(crate) fn accept(&mut self, opened: &mut Opened) {
-        if self.senders.len() >= MAX_SENDERS && !self.senders.contains_key(&opened.life.sender) {
+    /// Marks a datagram as seen, and supersedes the sender's earlier sessions.
+    pub(crate) fn accept(&mut self, decrypted: &mut Decrypted) {
+        if self.senders.len() >= MAX_SENDERS && !self.senders.contains_key(&decrypted.session_id.sender) {
             return;
         }
-        let sender = match self.senders.entry(opened.life.sender) {
+        let sender = match self.senders.entry(decrypted.session_id.sender) {
             Entry::Occupied(entry) => entry.into_mut(),
-            Entry::Vacant(entry) => {
-                entry.insert(Sender { life: opened.life, keys: Vec::new(), window: Window::default() })
-            }
+            Entry::Vacant(entry) => entry.insert(Sender {
+                session_id: decrypted.session_id,
+                keys: Vec::new(),
+                window: Window::default(),
+            }),
         };
-        if sender.life != opened.life {
-            *sender = Sender { life: opened.life, keys: Vec::new(), window: Window::default() };
+        if sender.session_id != decrypted.session_id {
+            *sender =
+                Sender { session_id: decrypted.session_id, keys: Vec::new(), window: Window::default() };
         }
-        sender.window.mark(opened.counter);
-        if let Some(key) = opened.derived.take() {
-            sender.keys.push((opened.key_id, key));
+        sender.window.mark(decrypted.counter);
+        if let Some(key) = decrypted.derived.take() {
+            sender.keys.push((decrypted.key_id, key));
         }
     }
 }
 
-/// Which of the last [`WINDOW`] counters were seen.
+/// A bitmap of the last [`WINDOW`] counters.
 #[derive(Debug, Default)]
 struct Window {
     newest: u64,
@@ -374,7 +388,7 @@ struct Window {
 }
 
 impl Window {
-    /// Whether it is too old to tell whether it was seen.
+    /// Returns true if `counter` is older than the window.
     fn is_past(&self, counter: u64) -> bool {
         self.newest.saturating_sub(counter) >= WINDOW
     }

@@ -1,0 +1,113 @@
+//! Renews the lease from acknowledged probes, and starts a new session when peers may be dropping our datagrams as
+//! stale.
+
+use std::time::Instant;
+
+use phalanx_flow::MemberId;
+use rand::RngExt;
+
+use super::{ACK_PROBE_PERIODS, Membership, SLOW_ANSWERS};
+use crate::echoes;
+use crate::event::{Event, Warning};
+
+impl Membership {
+    /// Adds fresh randomness from the operating system. The driver calls it whenever it wakes.
+    ///
+    /// Restoring a VM snapshot also restores the random number generator. Without fresh input, each restore would
+    /// derive the same datagram keys.
+    pub fn stir(&mut self, random: u64) {
+        self.entropy = random;
+    }
+
+    /// Switches to new datagram keys. The driver calls it when the clock jumps, which can indicate a restored VM
+    /// snapshot.
+    pub fn renew(&mut self, now: Instant) {
+        self.catch_up(now);
+        self.renew_session(now, 0);
+        self.update(now);
+    }
+
+    /// Handles a probe's acknowledgement, which proves that this member was reachable when it sent the probe.
+    pub(super) fn handle_ack(&mut self, now: Instant, number: foca::ProbeNumber, from: MemberId) {
+        let Some(at) = self.pings.iter().position(|ping| ping.number == number && ping.to == from) else {
+            return;
+        };
+        let Some(ping) = self.pings.remove(at) else { return };
+        let lease = ping.at + self.config.timing.lease;
+        self.lease = Some(self.lease.map_or(lease, |until| until.max(lease)));
+        self.last_acked_probe = self.last_acked_probe.max(Some(ping.at));
+        self.unheard = false;
+        let round_trip = now.saturating_duration_since(ping.at);
+        let apart = self.config.timing.probe_period / 2;
+        let (slow, last) = self.slow_answers.entry(from).or_default();
+        let counts = last.is_none_or(|last| now.saturating_duration_since(last) >= apart);
+        if round_trip <= self.config.timing.probe_timeout / 2 {
+            *slow = 0;
+        } else if *slow <= SLOW_ANSWERS && counts {
+            // A peer that was paused acknowledges its backlog in one burst. Count the burst as one slow reply.
+            *last = Some(now);
+            *slow += 1;
+            if *slow == SLOW_ANSWERS {
+                self.events.push_back(Event::Warning(Warning::SlowPath {
+                    id: from,
+                    round_trip,
+                    probe_timeout: self.config.timing.probe_timeout,
+                    profile: self.config.timing.name.clone(),
+                }));
+            }
+        }
+    }
+
+    /// Handles an echo reply. In a partitioned site most probes fail, so a neighbour's reply extends the lease. It
+    /// never starts a lease, because forwarders also reply to members that are considered down.
+    pub(super) fn handle_echo_reply(&mut self, now: Instant, by: MemberId) {
+        let (own, view) = (self.config.id, &self.view);
+        if let Some(until) = self.lease.as_mut().filter(|until| now < **until)
+            && view.are_neighbours(own, by)
+            && !view.distrusts_itself
+            && view.doubts_half(own)
+        {
+            *until = (*until).max(now + self.config.timing.lease.saturating_sub(echoes::TIMEOUT));
+        }
+    }
+
+    pub(super) fn check_reachability(&mut self, now: Instant) {
+        let renewed_late = |until| now + self.config.timing.lease / 2 >= until;
+        if !self.unheard && self.lease.is_some_and(renewed_late) {
+            self.unheard = true;
+            self.events.push_back(Event::Unheard);
+            // Peers may be dropping our datagrams as stale, which a new session fixes.
+            self.renew_session(now, 0);
+        }
+    }
+
+    /// Returns true if a recent probe was acknowledged.
+    fn is_reachable(&self, now: Instant) -> bool {
+        let recent = self.config.timing.probe_period * ACK_PROBE_PERIODS;
+        self.last_acked_probe.is_some_and(|at| now.saturating_duration_since(at) < recent)
+    }
+
+    /// Starts a session later than both `newest` and the current one. It has new datagram keys, and its items supersede
+    /// all earlier ones.
+    pub(super) fn renew_session(&mut self, now: Instant, newest: u64) {
+        let session = newest.max(self.crypto.encryptor.session_id().session).saturating_add(1);
+        // The elapsed nanoseconds differ between two processes restored from the same snapshot.
+        let passed = now.saturating_duration_since(self.started).as_nanos() as u64;
+        let salt = self.rng.random::<u64>() ^ self.entropy ^ passed.wrapping_mul(0x9e37_79b9_7f4a_7c15);
+        self.crypto.renew(session, salt);
+        self.publish(now);
+    }
+
+    /// Handles a peer's report that it has seen session `newest` from this member, by continuing above it.
+    ///
+    /// If `newest` is the current session, the peer has seen higher counters than ours, which indicates a restored VM
+    /// snapshot. A replayed datagram causes the same report, so it counts only while no probe is acknowledged.
+    pub(super) fn supersede_session(&mut self, now: Instant, newest: u64) {
+        let session = self.crypto.encryptor.session_id().session;
+        if newest > session || newest == session && !self.is_reachable(now) {
+            self.renew_session(now, newest);
+            // Peers dropped the hellos of the old session.
+            self.hello_soon(now);
+        }
+    }
+}

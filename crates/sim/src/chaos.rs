@@ -1,7 +1,7 @@
-//! Chaos, as the lab has it: one change after the other, each as soon as the members say that one of them may go.
+//! Generates chaos runs like the lab's: one change after another, each as soon as the cluster can tolerate a failure.
 //!
-//! Nothing of it is more than the promise covers, so hardly a connection that breaks is [excused](crate::checks::sticky). Handover windows stay open and tables of before
-//! pile up, which a run of a minute hardly comes to.
+//! Every change is within the guarantee, so almost no broken connection is [excused](crate::checks::sticky). Handover
+//! windows overlap and previous tables accumulate, which rarely happens in an ordinary one-minute run.
 
 use std::time::Duration;
 
@@ -12,13 +12,13 @@ use crate::schedule::{Change, Schedule};
 use crate::settings::{Settings, pick, stream};
 use crate::world::World;
 
-/// Fewest members with a weight that one may be taken from: two are left, who hold everything twice.
-const LEAST_OWNERS: usize = 3;
+/// A member is removed only if at least this many have a weight. Two then remain, so every flow still has a backup.
+const MIN_OWNERS: usize = 3;
 
-/// Fewest backends that one may be taken from.
-const LEAST_BACKENDS: usize = 3;
+/// A backend is drained only if at least this many are usable.
+const MIN_BACKENDS: usize = 3;
 
-/// Draws the steps of a run.
+/// Generates the random steps of a chaos run.
 pub(crate) struct Steps(StdRng);
 
 impl Steps {
@@ -26,7 +26,7 @@ impl Steps {
         Self(stream(settings.seed, 24))
     }
 
-    /// What happens next to a world that is protected, by the time from now.
+    /// Returns the next step for a fully replicated cluster, with times relative to now.
     pub(crate) fn next(&mut self, world: &World) -> Schedule {
         let calm = self.time(0, 1_500);
         loop {
@@ -37,11 +37,11 @@ impl Steps {
         }
     }
 
-    fn time(&mut self, least_ms: u64, most_ms: u64) -> Duration {
-        Duration::from_millis(self.0.random_range(least_ms..most_ms))
+    fn time(&mut self, min_ms: u64, max_ms: u64) -> Duration {
+        Duration::from_millis(self.0.random_range(min_ms..max_ms))
     }
 
-    /// A step; empty if the kind that was drawn cannot happen now.
+    /// Picks a random step. The result is empty if that kind of step is not possible now.
     fn draw(&mut self, world: &World) -> Schedule {
         let at_once = |change| vec![(Duration::ZERO, change)];
         let owners: Vec<usize> = world.running().filter(|node| world.nodes[*node].weight > 0).collect();
@@ -61,10 +61,10 @@ impl Steps {
             9 => at_once(Change::Loss(self.0.random_range(0.01..0.05), self.time(500, 4_000))),
             10 => match world.running().find(|node| world.nodes[*node].weight == 0) {
                 Some(drained) => at_once(Change::Reweight(drained, 1)),
-                None if owners.len() >= LEAST_OWNERS => at_once(Change::Reweight(node, 0)),
+                None if owners.len() >= MIN_OWNERS => at_once(Change::Reweight(node, 0)),
                 None => Schedule::new(),
             },
-            _ if owners.len() < LEAST_OWNERS => Schedule::new(),
+            _ if owners.len() < MIN_OWNERS => Schedule::new(),
             11 => at_once(Change::Crash(node)),
             12 => at_once(Change::CrashDaemon(node)),
             13 => at_once(Change::Leave(node)),
@@ -77,7 +77,8 @@ impl Steps {
                 };
                 vec![(Duration::ZERO, end), (self.time(50, 2_000), start)]
             }
-            // Shorter than it takes to confirm a death: two clusters that both get packets are more than is promised.
+            // The partition ends before a confirmation. A split brain with traffic on both sides is outside the
+            // guarantee.
             16 => {
                 vec![(Duration::ZERO, Change::Partition(vec![node])), (self.time(100, 1_000), Change::Heal)]
             }
@@ -87,20 +88,20 @@ impl Steps {
         }
     }
 
-    /// A backend drains, or gets new connections again.
+    /// Drains a random backend, or restores it if it is drained.
     fn backend(&mut self, world: &World) -> Option<Change> {
         let backend = self.0.random_range(0..world.backends.len());
         if !world.backends[backend].usable {
             return Some(Change::BackendBack(backend));
         }
         let usable = world.backends.iter().filter(|backend| backend.usable).count();
-        (usable >= LEAST_BACKENDS).then_some(Change::BackendDrain(backend))
+        (usable >= MIN_BACKENDS).then_some(Change::BackendDrain(backend))
     }
 
-    /// A site dies, or is cut off from the others, both ways or one, for less time than it takes to confirm a death.
+    /// Crashes a site, or partitions it in one or both directions for less than the confirmation time.
     fn site(&mut self, world: &World, owners: &[usize], site: usize) -> Schedule {
         let is_there = |node: &usize| node % world.settings.sites == site;
-        if owners.iter().filter(|node| !is_there(node)).count() < LEAST_OWNERS - 1 {
+        if owners.iter().filter(|node| !is_there(node)).count() < MIN_OWNERS - 1 {
             return Schedule::new();
         }
         let (there, others): (Vec<usize>, Vec<usize>) = (0..world.nodes.len()).partition(is_there);

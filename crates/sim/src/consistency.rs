@@ -1,4 +1,4 @@
-//! What the second owner buys: the same schedules for plain ECMP, for local tables, and for Phalanx.
+//! Compares connection consistency of plain ECMP, local flow tables and Phalanx under the same schedules.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -7,10 +7,10 @@ use crate::runner::run_schedule;
 use crate::schedule::{Change, PACED, Schedule};
 use crate::settings::{Balancer, Settings};
 
-/// One kind of change under test.
+/// A kind of change under test: its name and its steps.
 pub type Kind = (&'static str, fn(&Settings) -> Vec<Change>);
 
-/// The kinds of change in the table. Each comes alone, to a site at rest.
+/// The table's rows. Each change is applied on its own to a settled cluster.
 pub const KINDS: [Kind; 8] = [
     ("backend drained", |_| vec![Change::BackendDrain(1)]),
     ("backend added", |settings| vec![Change::BackendAdd(settings.backends[0])]),
@@ -22,16 +22,16 @@ pub const KINDS: [Kind; 8] = [
     ("router spreads anew", |_| vec![Change::Rehash]),
 ];
 
-/// Connections broken and connections open, of one balancer and one kind of change.
+/// The result for one balancer and one kind of change.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Cell {
-    /// Broken by the change, whoever might be excused.
+    /// Connections that the change broke, including excused ones.
     pub broken: u64,
-    /// Open when it came.
+    /// Connections that were open at the time of the change.
     pub open: u64,
 }
 
-/// The table: by kind, then by balancer.
+/// The results, indexed by kind of change and balancer.
 pub type Table = BTreeMap<(usize, usize), Cell>;
 
 /// The balancers compared, in the order of the columns.
@@ -41,7 +41,7 @@ pub const BALANCERS: [(Balancer, &str); 3] = [
     (Balancer::Phalanx, "Phalanx"),
 ];
 
-/// A site of four members whose backends have changed since its connections were opened (two drained, one added), and then one change.
+/// Builds a schedule that drains two backends and adds one after the connections are open, and then applies `changes`.
 pub(crate) fn schedule(settings: &Settings, changes: Vec<Change>) -> Schedule {
     let mut schedule = vec![
         (Duration::from_secs(8), Change::BackendDrain(0)),
@@ -55,7 +55,7 @@ pub(crate) fn schedule(settings: &Settings, changes: Vec<Change>) -> Schedule {
     schedule
 }
 
-/// The settings of one seed: as Phalanx would have them, the same for all.
+/// Returns the settings for one seed, with four members. Only the balancer differs between columns.
 pub(crate) fn settings(seed: u64, balancer: Balancer) -> Settings {
     Settings {
         balancer,
@@ -79,7 +79,7 @@ pub fn cell(row: usize, column: usize, from: u64, count: u64) -> Cell {
         let settings = settings(seed, balancer);
         let before = schedule(&settings, Vec::new());
         let schedule = schedule(&settings, changes(&settings));
-        // What the change of backends before it broke is not this change's.
+        // Do not count connections that the initial backend changes broke.
         let first = schedule.get(before.len()).map(|(at, _)| *at).unwrap_or_default();
         let report = run_schedule(settings, schedule, false);
         cell.broken += report.broken_since(first);

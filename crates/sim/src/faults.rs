@@ -1,7 +1,7 @@
-//! Faults planted on purpose, to show which checker sees them.
+//! Planted faults, which test that the checkers detect bugs.
 //!
-//! All of them sit between the cores: in the forwarder's wrapper ([`crate::forwarder`]), in the frames between members, in the views a
-//! member is given, or in what it does with a packet. The cores themselves know nothing of them.
+//! Faults are injected between the core crates: in the forwarder's wrapper ([`crate::forwarder`]), in replication
+//! frames, in views, or around the packet decision. The core crates contain no fault code.
 
 pub(crate) mod decision;
 
@@ -12,75 +12,75 @@ use phalanx_flow::member::Liveness;
 use phalanx_membership::{MemberView, View};
 use phalanx_replication::codec::{Frame, Item, Signal};
 
-/// What is broken.
+/// A planted fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Fault {
-    /// One member ranks the other way round where two members have even ids between them.
+    /// One member swaps owner and backup in rows where one of their IDs is odd and the other even.
     WrongTieBreak,
-    /// One member never acknowledges what it was told.
+    /// One member never acknowledges replication.
     DroppedAck,
-    /// Owners do not tell the backup of a new flow.
+    /// Owners do not replicate new flows to the backup.
     ForgottenBackup,
-    /// One member stays with the second plan it got.
+    /// One member keeps an outdated row table after the cluster has started.
     StaleTable,
-    /// A lease never runs out.
+    /// Leases never expire.
     NoLease,
-    /// A SYN is forwarded by the cache.
+    /// A SYN is forwarded by a cached record.
     CacheUsedForSyn,
-    /// A recovered record replaces one made by a SYN.
+    /// A guessed record replaces one that a SYN created.
     RecoveredOverwrites,
-    /// A member that comes back without its flow table is taken for one that refuted a suspicion.
+    /// A restart without the flow table is treated as a refuted suspicion.
     BootTakenForRefutation,
     /// There is no handover window.
     NoWindow,
-    /// Whoever forwards a flow of another owner does not tell it.
+    /// A member that forwards another owner's flow does not report its activity.
     NoTouches,
-    /// Transfer tables are acknowledged and not applied.
+    /// Transfer tables are acknowledged but not applied.
     TransferLost,
     /// Hand-offs are not counted.
     HopsNotCounted,
-    /// Who is suspected gets traffic as before.
+    /// Suspected members are not bypassed.
     SuspicionIgnored,
-    /// Entries of rows that were lost stay for ever.
+    /// Records of rows that a member no longer holds are never dropped.
     FormerKept,
-    /// An owner takes an entry for idle without asking.
+    /// Idle queries never report activity, so owners expire flows that are active elsewhere.
     IdleNotAsked,
-    /// A backup never becomes the owner of its entries: it forgets them when the owner goes.
+    /// A backup drops its records when their owner is removed, instead of taking over.
     BackupForgets,
-    /// Records name their backend wrongly after a change of backends: the consistent choice is put in.
+    /// Replicated records get the hashed backend instead of their own.
     BackendRecomputed,
-    /// What the index has of a connection counts for ever.
+    /// Microflow cache entries never expire.
     IndexNeverEnds,
-    /// Hand-offs tell no record.
+    /// Hand-offs carry no record.
     RecordNotCarried,
-    /// A member where a SYN or an end passed goes on using its record.
+    /// A member keeps using its cached record after it has handed off a SYN, FIN or RST.
     RecordNotForgotten,
-    /// Other sites are not asked.
+    /// Remote sites are not asked.
     SitesNotAsked,
-    /// The last place goes by the table of backends, though it has a record.
+    /// The last member on the path uses the hashed backend although it has a record.
     LastPlacePicks,
-    /// An acting owner that does not know a connection picks, and asks nobody.
+    /// An acting owner picks a backend for an unknown connection without asking other members.
     PickedUnasked,
-    /// A connection begins where its SYN enters, and not at its acting owner.
+    /// The member where a SYN enters creates the record, instead of the acting owner.
     SynTakenAnywhere,
-    /// The SYN of a used tuple goes straight to its backend.
+    /// The SYN of a reused tuple goes straight to its backend, bypassing the other holder.
     SynNotPassedOn,
-    /// Flows are taught whose packets come by several ways.
+    /// Caches are filled with flows whose packets arrive by several paths.
     SpreadTaught,
-    /// Every member forwards by its record of an ended connection.
+    /// Every member uses its record of an ended connection.
     EndedUsedAnywhere,
-    /// A member forwards what it does not hold, and never says so.
+    /// A member never reports the flows that it forwards without holding them.
     NoReports,
-    /// What a member has learned stays in its cache when the holders are lost.
+    /// A member that becomes the holder of a cached flow does not move the record into its flow table.
     NotInherited,
-    /// Who has learned a connection is not told that its tuple has another backend now.
+    /// Cached records are not invalidated when their tuple moves to another backend.
     NotUntaught,
-    /// A holder uses its records after any silence, even if it was away or had lost their rows. It takes a course of its own to show.
+    /// Records are never marked stale after a pause or the loss of a row. Only a dedicated schedule exposes this fault.
     AbsenceIgnored,
 }
 
 impl Fault {
-    /// Those that drawn schedules show.
+    /// The faults that random schedules expose.
     pub const ALL: [Self; 30] = [
         Self::WrongTieBreak,
         Self::DroppedAck,
@@ -114,7 +114,7 @@ impl Fault {
         Self::NotUntaught,
     ];
 
-    /// What it is called in tables and on the command line.
+    /// Returns the name used in reports and on the command line.
     pub fn name(self) -> &'static str {
         match self {
             Self::WrongTieBreak => "wrong-tie-break",
@@ -151,12 +151,12 @@ impl Fault {
         }
     }
 
-    /// The fault of that name.
+    /// Looks up a fault by name.
     pub fn named(name: &str) -> Option<Self> {
         Self::ALL.into_iter().chain([Self::AbsenceIgnored]).find(|fault| fault.name() == name)
     }
 
-    /// Whether only one member has it: the second, which every cluster has.
+    /// Returns true if the fault affects `member`. Single-member faults affect member 2, which every cluster has.
     pub fn concerns(self, member: MemberId) -> bool {
         match self {
             Self::WrongTieBreak | Self::StaleTable | Self::DroppedAck => member == MemberId(2),
@@ -165,7 +165,7 @@ impl Fault {
     }
 }
 
-/// The view a faulty member believes in, who believed in `before`.
+/// Applies a fault to a new view. `before` is the member's previous view.
 pub(crate) fn view(fault: Option<Fault>, view: Arc<View>, before: &View) -> Arc<View> {
     let change = |change: &dyn Fn(&mut MemberView)| {
         let mut view = View::clone(&view);
@@ -175,7 +175,7 @@ pub(crate) fn view(fault: Option<Fault>, view: Arc<View>, before: &View) -> Arc<
     match fault {
         Some(Fault::BootTakenForRefutation) => change(&|member| {
             if let Some(was) = before.get(member.id).filter(|was| was.boot != member.boot) {
-                // As if it had been there all the time.
+                // Hide the restart.
                 let (state, admitted) = (was.state, was.admitted);
                 *member = MemberView { boot: was.boot, state, admitted, ..member.clone() };
             }
@@ -185,7 +185,7 @@ pub(crate) fn view(fault: Option<Fault>, view: Arc<View>, before: &View) -> Arc<
     }
 }
 
-/// What a faulty member sends in the place of a frame, and what it tells itself in the place of its answer.
+/// Applies a fault to an outgoing frame. Returns the frame to send, and a forged reply for the sender.
 pub(crate) fn frame(fault: Fault, local: MemberId, frame: Frame) -> (Option<Frame>, Option<Frame>) {
     let keep = |frame: Frame, wanted: fn(&Item) -> bool| match frame {
         Frame::Batch { seq, items } => {

@@ -1,4 +1,4 @@
-//! A forwarder in virtual time: the engine of the host's forwarders, without packets' bytes.
+//! A forwarder in virtual time. It runs the real forwarder engine on parsed packets, without packet bytes.
 
 use std::collections::HashSet;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -17,17 +17,17 @@ use phalanx_forwarder::{
 };
 
 use crate::faults::{Fault, decision};
-use crate::index::Index;
+use crate::microflow_cache::MicroflowCache;
 
-/// See the module's doc.
+/// The forwarder of a simulated member.
 pub struct SimForwarder {
     engine: Engine,
     local: MemberId,
     fault: Option<Fault>,
     elapsed_ms: Arc<AtomicU64>,
-    index: Index,
+    microflow_cache: MicroflowCache,
     installs: AtomicU64,
-    /// What [`Fault::CacheUsedForSyn`] looks at: the engine does not show its cache.
+    /// A copy of the cache, for [`Fault::CacheUsedForSyn`].
     cached: Mutex<std::collections::BTreeMap<FlowKey, BackendId>>,
 }
 
@@ -36,7 +36,7 @@ fn lock<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
 }
 
 impl SimForwarder {
-    /// A forwarder with empty tables whose clock stands at 0.
+    /// Creates a forwarder with empty tables and its clock at 0.
     pub(crate) fn new(
         local: MemberId,
         plan: Plan,
@@ -52,52 +52,52 @@ impl SimForwarder {
             local,
             fault: fault.filter(|fault| fault.concerns(local)),
             elapsed_ms,
-            index: Index::new(fault == Some(Fault::IndexNeverEnds)),
+            microflow_cache: MicroflowCache::new(fault == Some(Fault::IndexNeverEnds)),
             installs: AtomicU64::new(0),
             cached: Mutex::default(),
         })
     }
 
-    /// Says how late it is.
+    /// Sets the forwarder's clock.
     pub(crate) fn set_elapsed(&self, elapsed: Duration) {
         self.elapsed_ms.store(elapsed.as_millis() as u64, Ordering::Relaxed);
     }
 
-    /// Decides on one packet and records what is to be recorded.
-    pub(crate) fn rule(&self, packet: &Packet, arrival: &Arrival) -> Decision {
+    /// Decides on one packet and updates the tables.
+    pub(crate) fn decide(&self, packet: &Packet, arrival: &Arrival) -> Decision {
         let mut arrival = *arrival;
-        decision::seen(self.fault, &mut arrival);
-        decision::ruled(self.fault, &self.engine, packet, &arrival, |arrival| {
-            self.index.rule(&self.engine, packet, arrival)
+        decision::corrupt_arrival(self.fault, &mut arrival);
+        decision::decide_with_fault(self.fault, &self.engine, packet, &arrival, |arrival| {
+            self.microflow_cache.decide(&self.engine, packet, arrival)
         })
     }
 
-    /// The index forgets a flow that `change` ends or gives another backend.
+    /// Runs `change`, and evicts the flow from the microflow cache if it has ended or has another backend.
     fn change_cache(&self, key: &FlowKey, change: impl FnOnce()) {
         let cached = || self.engine.reading(key).cached;
         let before = cached();
         change();
         if before.zip(cached()).is_some_and(|(old, new)| outdates_index(&old, &new)) {
-            self.index.forget(&self.engine, key);
+            self.microflow_cache.forget(&self.engine, key);
         }
     }
 
-    /// The backend of a cached flow, where [`Fault::CacheUsedForSyn`] is planted.
+    /// Returns a cached flow's backend if [`Fault::CacheUsedForSyn`] is planted.
     pub(crate) fn cached_for_syn(&self, key: &FlowKey) -> Option<BackendId> {
         (self.fault == Some(Fault::CacheUsedForSyn)).then(|| lock(&self.cached).get(key).copied()).flatten()
     }
 
-    /// The plan in force.
+    /// Returns the installed plan.
     pub fn plan(&self) -> Arc<CompiledPlan> {
         self.engine.plan()
     }
 
-    /// Whether the member may own.
+    /// Returns true if the member has a lease.
     pub fn is_leased(&self) -> bool {
         self.engine.is_leased()
     }
 
-    /// Every flow, in order.
+    /// Returns all records, sorted by key.
     pub fn flows(&self) -> Vec<Record> {
         let mut flows = Vec::new();
         self.engine.visit(&RowSet::All, &mut |record| flows.push(*record));
@@ -159,7 +159,7 @@ impl FlowTable for SimForwarder {
                     let entries = before.flow.zip(self.engine.reading(&record.key).flow);
                     if before.cached.is_some() || entries.is_some_and(|(old, new)| outdates_index(&old, &new))
                     {
-                        self.index.forget(&self.engine, &record.key);
+                        self.microflow_cache.forget(&self.engine, &record.key);
                     }
                 }
                 upserted
@@ -168,14 +168,14 @@ impl FlowTable for SimForwarder {
     }
 
     fn remove(&self, key: &FlowKey, created_at: u64, min_idle: Duration) -> bool {
-        // Only what is dropped as a former holder's goes without having been idle; the end of a flow that another member announces
-        // does too, so those are told apart by the row.
+        // Both a previous holder's sweep and a peer's notice of a flow's end remove records without a minimum idle
+        // time. The row distinguishes the two.
         if self.fault == Some(Fault::FormerKept) && min_idle.is_zero() && !self.holds(key) {
             return false;
         }
         let removed = self.engine.remove(key, created_at, min_idle);
         if removed {
-            self.index.forget(&self.engine, key);
+            self.microflow_cache.forget(&self.engine, key);
         }
         removed
     }
@@ -214,13 +214,13 @@ impl FlowTable for SimForwarder {
     fn remove_cache(&self, keys: &[FlowKey]) {
         self.engine.remove_cache(keys);
         for key in keys {
-            self.index.forget(&self.engine, key);
+            self.microflow_cache.forget(&self.engine, key);
         }
     }
 
-    fn learn(&self, lessons: &[(Record, u16)]) {
-        for lesson in lessons {
-            self.change_cache(&lesson.0.key, || self.engine.learn(&[*lesson]));
+    fn learn(&self, fills: &[(Record, u16)]) {
+        for fill in fills {
+            self.change_cache(&fill.0.key, || self.engine.learn(&[*fill]));
         }
     }
 
@@ -231,7 +231,7 @@ impl FlowTable for SimForwarder {
     fn flush_cache(&self) -> Vec<Record> {
         let flushed = self.engine.flush_cache();
         for record in &flushed {
-            self.index.forget(&self.engine, &record.key);
+            self.microflow_cache.forget(&self.engine, &record.key);
         }
         flushed
     }
@@ -251,9 +251,9 @@ impl Forwarder for SimForwarder {
         match self.fault {
             Some(Fault::WrongTieBreak) => Self::swap_ranks(&mut plan),
             Some(Fault::NoWindow) => plan.previous = None,
-            // The first views of a cold start come within a second.
+            // Let the cold start finish, since its first views come in quick succession.
             Some(Fault::StaleTable) if installs > 8 && self.elapsed_ms.load(Ordering::Relaxed) > 9_000 => {
-                // Backends and positions must stay right, or the engine refuses what follows.
+                // Keep the new backends and member slots, or the engine would reject later input.
                 let old = self.engine.plan();
                 if plan.members.len() == old.plan.members.len() {
                     plan.rows = Arc::clone(&old.plan.rows);
@@ -263,7 +263,7 @@ impl Forwarder for SimForwarder {
             _ => {}
         }
         self.engine.install(plan)?;
-        self.index.start_plan();
+        self.microflow_cache.start_plan();
         Ok(())
     }
 
@@ -302,14 +302,14 @@ impl Forwarder for SimForwarder {
     }
 
     fn send_echo(&self, _: MemberSlot, _: u64) -> Result<(), SendError> {
-        // The world carries echoes by itself: they are answered by who has a forwarder.
+        // `World` simulates echoes itself.
         Ok(())
     }
 
     fn poll_echoes(&self, _: &mut Vec<u64>) {}
 
     fn send_probe(&self, _: &BackendId, _: &[u8]) -> Result<(), SendError> {
-        // Health is told to members by the schedule.
+        // The schedule determines backend health.
         Ok(())
     }
 

@@ -1,25 +1,27 @@
-//! A whole site in virtual time, from one seed: members, router, clients, backends; checkers, replay and shortening of what fails.
+//! A deterministic simulator of a whole cluster: members, router, clients and backends in virtual time.
 //!
-//! Everything that decides is the real code: `membership`, `control`, `replication`, the engine of the forwarders, `flow::decide`.
-//! What is simulated is what lies between and around: clocks, datagrams, streams, a router, clients and backends.
+//! All decisions are made by the real code: `membership`, `control`, `replication`, the forwarder engine and
+//! `flow::decide`. Clocks, datagrams, streams, the router, clients and backends are simulated. Checkers verify
+//! invariants, and a failing run can be replayed and shrunk from its seed.
 //!
 //! ```text
 //!  Settings, Schedule (from a seed) ──► World ──► Report: violations, connections broken by kind of change
-//!                                        │ asks after every ruling, change and sample
+//!                                        │ calls them after every decision, change and sample
 //!                                        ▼
 //!                                     Checkers
 //! ```
 //!
-//! Invariant: one thread, one queue, generators that follow from the seed: the same seed gives the same run.
-//! Invariant: members see the world only through the cores' own inputs; checkers see all of it and change nothing.
+//! Invariants:
+//! - There is one thread and one queue, and all randomness derives from the seed, so the same seed gives the same run.
+//! - Members see the world only through the core crates' inputs. Checkers see all of it and change nothing.
 
 mod chaos;
 pub mod checks;
 pub mod consistency;
 pub mod faults;
 pub mod forwarder;
-mod index;
 pub mod losses;
+mod microflow_cache;
 pub mod planted;
 pub mod runner;
 pub mod schedule;

@@ -1,4 +1,4 @@
-//! Owner and backup lost at the same instant: what is saved with one backup, with caches, and with two backups.
+//! Measures how many connections survive the simultaneous loss of owner and backup, with caches or a second backup.
 
 use std::time::Duration;
 
@@ -7,8 +7,8 @@ use crate::runner::run_schedule;
 use crate::schedule::{Change, PACED};
 use crate::settings::{Balancer, Settings};
 
-/// A configuration under test: its name, the backups of a flow, the share of members with a cache of everything, and whether the others
-/// learn.
+/// A configuration under test: its name, the number of backups, the share of members with `cache = "all"`, and whether
+/// cache fill is on.
 pub type Case = (&'static str, usize, f64, bool);
 
 /// The rows of the table.
@@ -19,20 +19,21 @@ pub const CASES: [Case; 4] = [
     ("`backups = 2`, `cache = \"off\"`", 2, 0.0, false),
 ];
 
-/// What became of the connections of one case.
+/// The connection counts of one case.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Loss {
-    /// Open when two of four members died.
+    /// Connections that were open when two of four members died.
     pub open: u64,
-    /// Of these, whose owner and first backup they were.
+    /// Open connections that lost both their owner and their first backup.
     pub orphans: u64,
-    /// Of the orphans, broken.
+    /// Orphans that broke.
     pub broken_orphans: u64,
-    /// Broken in all.
+    /// All connections that broke.
     pub broken: u64,
 }
 
-/// Runs `count` seeds of one case: four members at rest, most connections off the consistent choice, then two members die at once.
+/// Runs `count` seeds of one case. Two of four members die at once, while most connections are not on their hashed
+/// backend.
 pub fn loss((_, backups, caches, learns): Case, from: u64, count: u64) -> Loss {
     let mut loss = Loss::default();
     for seed in from..from + count {

@@ -1,4 +1,4 @@
-//! `cargo xtask sim`: see `docs/testing.md`.
+//! The command line of `cargo xtask sim`. See `docs/testing.md`.
 
 use std::collections::BTreeMap;
 use std::process::ExitCode;
@@ -10,90 +10,90 @@ use phalanx_sim::runner::{self, Options};
 use phalanx_sim::schedule::ROUND;
 use phalanx_sim::settings::Settings;
 use phalanx_sim::shrink::shrink;
-use phalanx_sim::sites::Toll;
+use phalanx_sim::sites::Totals;
 use phalanx_sim::world::Report;
 use phalanx_sim::{consistency, losses, planted, sites};
 
-/// Runs a whole site in virtual time, from seeds.
+/// Simulate a cluster in virtual time, deterministically for each seed.
 #[derive(Debug, Parser)]
 #[command(name = "cargo xtask sim", bin_name = "cargo xtask sim")]
 struct Cli {
-    /// How many seeds.
+    /// Number of seeds to run.
     #[arg(long, default_value_t = 300)]
     seeds: u64,
-    /// The first of them.
+    /// First seed.
     #[arg(long, default_value_t = 0)]
     from: u64,
-    /// Members at the start, instead of as many as the seed says.
+    /// Initial number of members (default: derived from the seed).
     #[arg(long)]
     members: Option<usize>,
-    /// Tell the story of this seed.
+    /// Print the event log of this seed.
     #[arg(long)]
     trace: Option<u64>,
-    /// Tell every packet of this flow in it.
+    /// Also log every packet of this flow.
     #[arg(long, requires = "trace")]
     flow: Option<usize>,
-    /// Run only the changes before this time, in seconds.
+    /// Apply only the changes before this time, in seconds.
     #[arg(long)]
     until: Option<f64>,
-    /// Instead of a minute or two, let so many days pass, with few packets and a change every quarter of an hour.
+    /// Simulate this many days, with sparse traffic and a change about every 15 minutes.
     #[arg(long)]
     days: Option<f64>,
-    /// Instead of a few changes at any time, one after the other for so many minutes, as in the lab's chaos.
+    /// Apply one change after another for this many minutes, like the lab's chaos mode.
     #[arg(long, value_name = "MINUTES", conflicts_with_all = ["days", "incident", "incidents", "shrink", "until"], value_parser = clap::value_parser!(u32).range(1..))]
     chaos: Option<u32>,
-    /// Connections of both families, ICMP errors about them, and in half of the seeds a member whose list of backends is not the others'.
+    /// Add IPv6 and ICMP errors, and in half of the seeds a member with an outdated backend list.
     #[arg(long)]
     mixed: bool,
-    /// Most tuples are used again and again, and three times as many changes come.
+    /// Reuse most tuples repeatedly, and apply three times as many changes.
     #[arg(long)]
     harsh: bool,
-    /// The router spreads each packet anew, not each connection.
+    /// Make the router balance per packet instead of per connection.
     #[arg(long)]
     sprays: bool,
-    /// Busy clients fall silent now and then, for nearly the idle timeout.
+    /// Make busy clients pause occasionally for nearly the idle timeout.
     #[arg(long)]
     pauses: bool,
-    /// Members learn nothing of what they hand off (`cache = "off"`).
+    /// Disable cache fill (`cache = "off"`).
     #[arg(long)]
     unlearned: bool,
-    /// Run each seed twice, and say which take another course the second time.
+    /// Run each seed twice and report any that are not deterministic.
     #[arg(long)]
     twice: bool,
     /// Print a digest of each seed's event trace. Equal digests from two builds show that a refactoring changed no behaviour.
     #[arg(long)]
     digests: bool,
-    /// Switch replication off.
+    /// Disable replication, as a negative control.
     #[arg(long)]
     twin: bool,
     /// Plant this fault.
     #[arg(long, value_parser = |name: &str| Fault::named(name).ok_or("no such fault"))]
     fault: Option<Fault>,
-    /// Plant each fault in turn (or the one named), and say which checker catches it in how many seeds.
+    /// Plant each fault in turn (or the one given with --fault), and report which checkers catch it.
     #[arg(long)]
     faults: bool,
-    /// Make the table of docs/consistency.md.
+    /// Print the comparison table of docs/consistency.md.
     #[arg(long)]
     consistency: bool,
-    /// Make the table of owner and backup lost at once, in docs/consistency.md.
+    /// Print the table for simultaneous loss of owner and backup in docs/consistency.md.
     #[arg(long)]
     losses: bool,
-    /// Let each thing that may happen to a site happen alone, and count what breaks, excused or not.
+    /// Run each site incident on its own, and count all broken connections, including excused ones.
     #[arg(long, requires = "sites")]
     incidents: bool,
-    /// Let only this one happen, as that table calls it.
+    /// Run only this incident, named as in the output of --incidents.
     #[arg(long, requires = "sites", value_parser = |name: &str| sites::Incident::named(name).ok_or("no such incident"))]
     incident: Option<sites::Incident>,
-    /// Backups of every flow, 1 or 2.
+    /// Backups per flow, 1 or 2.
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u8).range(1..=2))]
     backups: u8,
-    /// Sites with clients and members in each; owners stand where connections enter, and routes change.
+    /// Number of sites. With several, flows are owned at their entry site and routes change.
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u8).range(1..=15))]
     sites: u8,
-    /// Shorten the schedule of this seed as far as it still fails, and tell its story.
+    /// Shrink the schedule of this failing seed, and print its event log.
     #[arg(long)]
     shrink: Option<u64>,
-    /// Threads.
+    /// Number of threads.
     #[arg(long, default_value_t = 2)]
     threads: usize,
 }
@@ -113,7 +113,7 @@ fn main() -> ExitCode {
         rounds: cli.days.map(|days| (days * 86_400.0 / ROUND.as_secs_f64()).ceil().max(2.0) as u32),
         chaos: cli.chaos.map(|minutes| Duration::from_secs(60) * minutes),
         fault: cli.fault,
-        story: cli.trace.is_some(),
+        event_log: cli.trace.is_some(),
         watched: cli.flow,
         until: cli.until,
         twice: cli.twice,
@@ -123,7 +123,7 @@ fn main() -> ExitCode {
         return trace(seed, options);
     }
     if let Some(seed) = cli.shrink {
-        return shortened(seed, options);
+        return shrink_seed(seed, options);
     }
     if cli.faults {
         return faults(&cli, options);
@@ -155,7 +155,7 @@ fn main() -> ExitCode {
         }
         lost += report.lost();
         live += report.live;
-        off += report.off_choice;
+        off += report.off_hash;
         packets += report.packets;
         hand_offs += report.hand_offs;
         errors = [errors[0] + report.errors[0], errors[1] + report.errors[1]];
@@ -172,7 +172,7 @@ fn main() -> ExitCode {
         }
         if let Some(first) = report.violations.first() {
             println!("seed {}: {} at {:.3?}: {}", report.seed, first.checker, first.at, first.what);
-            println!("  cargo xtask sim --trace {}{}", report.seed, again(&options));
+            println!("  cargo xtask sim --trace {}{}", report.seed, replay_arguments(&options));
             failed.push(report.seed);
         }
     });
@@ -204,7 +204,7 @@ fn trace(seed: u64, options: Options) -> ExitCode {
         println!("{:>9.3} {change}", at.as_secs_f64());
     }
     let report = runner::run(seed, options);
-    for (at, line) in &report.story {
+    for (at, line) in &report.event_log {
         println!("{:>9.3} {line}", at.as_secs_f64());
     }
     println!("broken: {:?}; converged in {:?}", report.broken_by, report.converged_in);
@@ -214,8 +214,8 @@ fn trace(seed: u64, options: Options) -> ExitCode {
     if report.violations.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
-/// The arguments that make a run the same as under these options.
-fn again(options: &Options) -> String {
+/// Returns the command-line arguments that reproduce a run with these options.
+fn replay_arguments(options: &Options) -> String {
     let mut words = String::new();
     if let Some(members) = options.members {
         words += &format!(" --members {members}");
@@ -257,7 +257,7 @@ fn again(options: &Options) -> String {
     words
 }
 
-fn shortened(seed: u64, options: Options) -> ExitCode {
+fn shrink_seed(seed: u64, options: Options) -> ExitCode {
     let settings = options.settings(seed);
     let report = runner::run(seed, options);
     let Some(first) = report.violations.first() else {
@@ -270,7 +270,7 @@ fn shortened(seed: u64, options: Options) -> ExitCode {
     }
     println!("-- its story:");
     let report = runner::run_schedule(settings, schedule, true);
-    for (at, line) in &report.story {
+    for (at, line) in &report.event_log {
         println!("{:>9.3} {line}", at.as_secs_f64());
     }
     ExitCode::FAILURE
@@ -339,8 +339,8 @@ fn print_losses(cli: &Cli) {
 fn print_incidents(cli: &Cli) {
     let settings = || (cli.from..cli.from + cli.seeds).map(|seed| sites::settings(seed, cli.sites.into()));
     let print = |name: &str, run: &dyn Fn(Settings) -> Report| {
-        let Toll { opened, broken, longest_stall, neighbours_suspected, undecided } =
-            sites::toll(cli.sites.into(), settings().map(run));
+        let Totals { opened, broken, longest_stall, neighbours_suspected, undecided } =
+            sites::totals(cli.sites.into(), settings().map(run));
         println!(
             "| {name} | {broken} of {opened} | {longest_stall:.1?} | {neighbours_suspected} | {undecided} |"
         );

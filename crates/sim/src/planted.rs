@@ -1,4 +1,4 @@
-//! Which checker catches which planted fault.
+//! Determines which checkers catch each planted fault.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -7,17 +7,17 @@ use crate::faults::Fault;
 use crate::runner::{self, Options};
 use crate::world::Report;
 
-/// In how many seeds each checker caught a fault: it found something that it does not find in the same seed without the fault.
+/// For each checker, the number of seeds in which it reported a violation only with the fault planted.
 pub type Caught = BTreeMap<&'static str, u64>;
 
-/// What became of one fault.
+/// The result for one fault.
 #[derive(Clone, Debug)]
 pub struct Row {
-    /// Which.
+    /// The fault.
     pub fault: Fault,
-    /// Who caught it.
+    /// The checkers that caught it.
     pub caught: Caught,
-    /// How many seeds it took until somebody did, and how long they ran, one after the other.
+    /// The number of seeds until it was first caught, and their total run time.
     pub first: Option<(u64, Duration)>,
 }
 
@@ -25,7 +25,7 @@ fn checkers(report: &Report) -> BTreeSet<&'static str> {
     report.violations.iter().map(|violation| violation.checker).collect()
 }
 
-/// What the checkers find in a seed with the fault and not without.
+/// Returns the checkers that report a violation for `seed` with the fault, but not without it.
 pub fn caught_in(seed: u64, fault: Fault, options: Options) -> BTreeSet<&'static str> {
     let faulty = checkers(&runner::run(seed, Options { fault: Some(fault), ..options }));
     if faulty.is_empty() {
@@ -35,7 +35,7 @@ pub fn caught_in(seed: u64, fault: Fault, options: Options) -> BTreeSet<&'static
     faulty.difference(&clean).copied().collect()
 }
 
-/// Runs seeds without a fault and then with each of `faults` in turn, and gives `each` row as soon as it is there.
+/// Runs the seeds without a fault and then with each of `faults`. Calls `each` as soon as a row is complete.
 pub fn table(
     faults: &[Fault],
     from: u64,

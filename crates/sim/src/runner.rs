@@ -1,4 +1,4 @@
-//! Many runs, on as many threads as there are.
+//! Runs seeds, in parallel if requested.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, PoisonError};
@@ -12,47 +12,47 @@ use crate::settings::Settings;
 use crate::sites::{self, Incident};
 use crate::world::{Report, World};
 
-/// What is asked of each run.
+/// The options of a run.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Options {
-    /// Members at the start, instead of as many as the seed says.
+    /// The initial number of members. By default it is derived from the seed.
     pub members: Option<usize>,
-    /// Backups of every flow beyond the first.
+    /// The number of backups per flow beyond the first.
     pub more_backups: usize,
-    /// Sites.
+    /// The number of sites.
     pub sites: usize,
-    /// Only this happens, to the first of them.
+    /// Apply only this incident, to the first site.
     pub incident: Option<Incident>,
-    /// Replication is switched off: the twin.
+    /// Disable replication, as a negative control.
     pub twin: bool,
-    /// Broken on purpose.
+    /// The fault to plant.
     pub fault: Option<Fault>,
-    /// Instead of a minute or two, so many rounds of four hours each.
+    /// Run this many rounds of four hours each.
     pub rounds: Option<u32>,
-    /// Instead of a few changes at any time, one after the other for so long, each once all connections have their backup.
+    /// Apply changes for this long, each as soon as all connections are replicated.
     pub chaos: Option<Duration>,
-    /// Both families, ICMP errors, a member with another list of backends.
+    /// Add IPv6, ICMP errors and a member with an outdated backend list.
     pub mixed: bool,
-    /// Most tuples are used again and again, and many changes come.
+    /// Reuse most tuples repeatedly, and apply more changes.
     pub harsh: bool,
-    /// The router spreads each packet anew.
+    /// Make the router balance per packet.
     pub sprays: bool,
-    /// Busy clients fall silent for nearly the idle timeout.
+    /// Make busy clients pause for nearly the idle timeout.
     pub pauses: bool,
-    /// Members learn nothing of what they hand off.
+    /// Disable cache fill.
     pub unlearned: bool,
-    /// Tell the story.
-    pub story: bool,
-    /// Tell every packet of this flow in it.
+    /// Record an event log.
+    pub event_log: bool,
+    /// Log every packet of this flow.
     pub watched: Option<usize>,
-    /// Run only the changes before this time, in seconds.
+    /// Apply only the changes before this time, in seconds.
     pub until: Option<f64>,
-    /// Run each seed twice: nothing but the seed may decide what happens.
+    /// Run each seed twice, to check that it is deterministic.
     pub twice: bool,
 }
 
 impl Options {
-    /// What happens under these options; a run of days lays out each round when it begins.
+    /// Returns the initial schedule. A multi-day run generates each round's changes when the round begins.
     pub fn schedule(&self, settings: &Settings) -> Schedule {
         let mut schedule = match self.incident {
             Some(incident) => incident.schedule(settings),
@@ -64,9 +64,9 @@ impl Options {
         schedule
     }
 
-    /// The settings of a seed under these options.
+    /// Returns the settings of a seed with these options.
     pub fn settings(&self, seed: u64) -> Settings {
-        // As in the lab.
+        // Chaos runs use the lab's cluster size.
         let members = self.members.or(self.chaos.map(|_| (3 * self.sites).max(4)));
         let settings = Settings::from_seed(seed, members);
         let settings = match self.rounds {
@@ -96,10 +96,7 @@ impl Options {
     }
 }
 
-#[expect(
-    clippy::disallowed_methods,
-    reason = "an Instant can be had in no other way; nothing of a run depends on which it is"
-)]
+#[expect(clippy::disallowed_methods, reason = "virtual time needs an arbitrary starting instant")]
 fn epoch() -> Instant {
     Instant::now()
 }
@@ -109,18 +106,18 @@ pub fn run(seed: u64, options: Options) -> Report {
     let settings = options.settings(seed);
     let schedule = options.schedule(&settings);
     let started = epoch();
-    let mut world = World::new(settings, schedule, started, options.story);
+    let mut world = World::new(settings, schedule, started, options.event_log);
     world.watched = options.watched;
     let report = world.run();
     Report { took: epoch().saturating_duration_since(started), ..report }
 }
 
-/// Runs a schedule of one's own.
-pub fn run_schedule(settings: Settings, schedule: Schedule, story: bool) -> Report {
-    World::new(settings, schedule, epoch(), story).run()
+/// Runs a custom schedule.
+pub fn run_schedule(settings: Settings, schedule: Schedule, event_log: bool) -> Report {
+    World::new(settings, schedule, epoch(), event_log).run()
 }
 
-/// Runs seeds `from` to `from + count` on `threads` threads and gives `each` report as it comes, in no order.
+/// Runs `count` seeds starting at `from` on `threads` threads, and passes the reports to `each` in any order.
 pub fn run_many(from: u64, count: u64, threads: usize, options: Options, each: impl FnMut(Report) + Send) {
     let next = AtomicU64::new(from);
     let each = Mutex::new(each);

@@ -1,4 +1,4 @@
-//! What happens to a site, and when.
+//! Schedules: the changes that a run applies, and their times.
 
 use std::fmt;
 use std::time::Duration;
@@ -8,60 +8,60 @@ use rand::{RngExt as _, seq::SliceRandom as _};
 
 use crate::settings::{Settings, pick, stream};
 
-/// One thing that happens. What makes no sense at its time (a crash of who is down) does nothing, so that a schedule may be shortened
-/// anywhere.
+/// A change to the cluster, the network or the traffic. A change that does not apply, such as the crash of a dead
+/// member, is ignored, so that any part of a schedule can be removed.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Change {
-    /// A member's machine dies.
+    /// A member's host crashes.
     Crash(usize),
-    /// Only its daemon dies; the program in its kernel goes on forwarding.
+    /// A member's daemon crashes, while its XDP program keeps forwarding.
     CrashDaemon(usize),
-    /// A member that is down starts: again without its flow table, or for the first time.
+    /// A member starts with an empty flow table.
     Start(usize),
-    /// A daemon starts again over the tables its forwarder has kept.
+    /// A daemon restarts and adopts its forwarder's tables.
     Adopt(usize),
-    /// A member is told to leave.
+    /// A member begins a graceful leave.
     Leave(usize),
     /// A member gets another weight.
     Reweight(usize, u32),
-    /// A member does not run for so long.
+    /// A member is paused for this long.
     Stall(usize, Duration),
-    /// Only its daemon does not; the program in its kernel goes on forwarding.
+    /// A member's daemon is paused for this long, while its XDP program keeps forwarding.
     StallDaemon(usize, Duration),
-    /// Nothing reaches a member and nothing leaves it, until all hear each other again.
+    /// A member loses all connectivity, including to the router, until [`Self::Heal`].
     Unplug(usize),
-    /// These members and the others do not hear each other.
+    /// These members are partitioned from the others.
     Partition(Vec<usize>),
-    /// All hear each other again.
+    /// All partitions and link failures end.
     Heal,
-    /// Two members do not hear each other.
+    /// The link between two members fails.
     Cut(usize, usize),
-    /// Nothing one member sends reaches the other, but it hears it.
+    /// The link from the first member to the second fails in that direction only.
     CutOneWay(usize, usize),
-    /// Nothing that these members send reaches the others, but they hear them.
+    /// An asymmetric partition: these members still receive, but their packets do not reach the others.
     Mute(Vec<usize>),
-    /// Packets between sites take so long from now on.
+    /// The latency between sites changes to this value.
     SiteDelay(Duration),
-    /// A share of all datagrams among members is lost for so long.
+    /// This share of the datagrams between members is lost for this long.
     Loss(f64, Duration),
-    /// Streams of a member deliver late for so long.
+    /// A member's streams are delayed by the first duration, for the second duration.
     Slow(usize, Duration, Duration),
-    /// A backend comes into the configuration.
+    /// A backend is added to the configuration.
     BackendAdd(usize),
     /// A backend gets no new flows.
     BackendDrain(usize),
-    /// A backend dies; health checks find out.
+    /// A backend dies, and health checks detect that.
     BackendFail(usize),
-    /// A backend that died or drained is back.
+    /// A failed or drained backend returns to service.
     BackendBack(usize),
-    /// The router spreads all flows anew.
+    /// The router changes its ECMP hash.
     Rehash,
-    /// So many connections are opened at once.
+    /// This many connections open at once.
     Burst(usize),
 }
 
 impl Change {
-    /// How long it goes on by itself.
+    /// Returns the duration of a change that ends by itself, or else zero.
     pub const fn length(&self) -> Duration {
         match self {
             Self::Stall(_, length)
@@ -72,7 +72,7 @@ impl Change {
         }
     }
 
-    /// The kind of change, for tables.
+    /// Returns the name of this kind of change, for reports.
     pub fn kind(&self) -> &'static str {
         match self {
             Self::Crash(_) => "crash",
@@ -141,31 +141,31 @@ impl fmt::Display for Change {
 /// Changes by virtual time since the start.
 pub type Schedule = Vec<(Duration, Change)>;
 
-/// When the first connections are opened: a cold start takes two to four seconds.
+/// The time at which the first connections open. A cold start takes two to four seconds.
 pub const FLOWS_FROM: Duration = Duration::from_secs(5);
 
-/// When backends change so that live flows get off the consistent choice.
-const DEVIATE_AT: Duration = Duration::from_secs(8);
+/// The time at which backends change, so that live flows are no longer on their hashed backend.
+const REMAP_BACKENDS_AT: Duration = Duration::from_secs(8);
 
-/// When what is under test begins.
+/// The time of the first change under test.
 const CHANGES_FROM: Duration = Duration::from_secs(11);
 
-/// Half of the runs leave this much time between changes: as long as it takes until all is as it should be again.
+/// Half of the runs leave this much time between changes, which lets the cluster settle.
 pub const PACED: Duration = Duration::from_secs(9);
 
-/// Makes a schedule.
+/// Generates a random schedule.
 pub fn generate(settings: &Settings) -> Schedule {
     let mut rng = stream(settings.seed, 2);
-    let mut made = Maker::new(settings);
-    made.deviate(&mut rng);
+    let mut builder = ScheduleBuilder::new(settings);
+    builder.remap_backends(&mut rng);
     let paced = rng.random_bool(0.5);
     let count = if paced { rng.random_range(2..=3) } else { rng.random_range(3..=7) };
     let mut at = CHANGES_FROM;
     for _ in 0..count * settings.changes {
         if settings.changes > 1 {
-            made.turn_backends(&mut rng, at);
+            builder.churn_backends(&mut rng, at);
         }
-        made.one(&mut rng, at);
+        builder.add_random_change(&mut rng, at);
         let pause = if paced {
             PACED + Duration::from_millis(rng.random_range(0..1500))
         } else {
@@ -173,65 +173,66 @@ pub fn generate(settings: &Settings) -> Schedule {
         };
         at += pause;
     }
-    made.schedule.sort_by_key(|(at, _)| *at);
-    made.schedule
+    builder.schedule.sort_by_key(|(at, _)| *at);
+    builder.schedule
 }
 
-/// How long one round of a run of days is.
+/// The length of one round of a multi-day run.
 pub const ROUND: Duration = Duration::from_secs(4 * 3_600);
 
-/// When changes begin in a round, and the pauses between them.
+/// The time of a round's first change under test.
 pub(crate) const ROUND_FROM: Duration = Duration::from_secs(600);
 const ROUND_PAUSES: [u64; 2] = [180, 1_200];
 
-/// Makes the schedule of one round of a run of days, from its start; `up` says of each member whether it runs, `usable` the same of backends.
+/// Generates one round of a multi-day run, with times relative to its start. `up` and `usable` give the current state
+/// of each member and backend.
 pub fn round(settings: &Settings, round: u32, up: &[bool], usable: &[bool]) -> Schedule {
     let mut rng = stream(settings.seed, 1_000 + u64::from(round));
-    let mut made = Maker::new(settings);
-    for (member, up) in made.members.iter_mut().zip(up) {
-        *member = if *up { Belief::Up } else { Belief::Down };
+    let mut builder = ScheduleBuilder::new(settings);
+    for (member, up) in builder.members.iter_mut().zip(up) {
+        *member = if *up { ExpectedState::Up } else { ExpectedState::Down };
     }
-    made.backends = usable.to_vec();
-    made.spare_backends.clear();
-    // What was opened before is off the consistent choice from here on.
+    builder.backends = usable.to_vec();
+    builder.spare_backends.clear();
+    // Swap the backends, so that existing flows are no longer on their hashed backend.
     for (backend, usable) in usable.iter().enumerate() {
-        made.backends[backend] = !usable;
+        builder.backends[backend] = !usable;
         let change = if *usable { Change::BackendDrain } else { Change::BackendBack };
-        made.add(ROUND_FROM / 2, change(backend));
+        builder.add(ROUND_FROM / 2, change(backend));
     }
     let mut at = ROUND_FROM;
     for _ in 0..rng.random_range(4..=7) {
-        made.one(&mut rng, at);
+        builder.add_random_change(&mut rng, at);
         let [least, most] = ROUND_PAUSES;
         at += Duration::from_secs(rng.random_range(least..most));
     }
-    made.schedule.sort_by_key(|(at, _)| *at);
-    made.schedule
+    builder.schedule.sort_by_key(|(at, _)| *at);
+    builder.schedule
 }
 
-/// What the maker believes of the site as it goes.
-struct Maker {
+/// Builds a schedule, and tracks the expected state of members and backends.
+struct ScheduleBuilder {
     schedule: Schedule,
-    members: Vec<Belief>,
+    members: Vec<ExpectedState>,
     backends: Vec<bool>,
     spare_backends: Vec<usize>,
     weights: u32,
-    /// Of which a member's is the remainder of its number.
+    /// The number of sites. A node's site is its index modulo this number.
     sites: usize,
 }
 
 #[derive(Clone, Copy, PartialEq)]
-enum Belief {
+enum ExpectedState {
     Never,
     Up,
     Down,
-    Zombie,
+    DaemonDown,
 }
 
-impl Maker {
+impl ScheduleBuilder {
     fn new(settings: &Settings) -> Self {
-        let mut members = vec![Belief::Up; settings.members];
-        members.resize(settings.members + settings.spares, Belief::Never);
+        let mut members = vec![ExpectedState::Up; settings.members];
+        members.resize(settings.members + settings.spares, ExpectedState::Never);
         let [now, later] = settings.backends;
         Self {
             schedule: Vec::new(),
@@ -247,24 +248,24 @@ impl Maker {
         self.schedule.push((at, change));
     }
 
-    /// Drains about half of the backends and adds others: those flows stay where they are, off the consistent choice.
-    fn deviate(&mut self, rng: &mut StdRng) {
+    /// Drains about half of the backends and adds others, so that existing flows are no longer on their hashed backend.
+    fn remap_backends(&mut self, rng: &mut StdRng) {
         let mut all: Vec<usize> = (0..self.backends.len()).collect();
         all.shuffle(rng);
         let count = (self.backends.len()).div_ceil(2);
         for backend in all.into_iter().take(count) {
             self.backends[backend] = false;
-            self.add(DEVIATE_AT, Change::BackendDrain(backend));
+            self.add(REMAP_BACKENDS_AT, Change::BackendDrain(backend));
         }
         for backend in self.spare_backends.split_off(1) {
             self.backends.resize(self.backends.len().max(backend + 1), false);
             self.backends[backend] = true;
-            self.add(DEVIATE_AT + Duration::from_millis(200), Change::BackendAdd(backend));
+            self.add(REMAP_BACKENDS_AT + Duration::from_millis(200), Change::BackendAdd(backend));
         }
     }
 
-    /// Some backends come or go: most live flows are off the consistent choice then.
-    fn turn_backends(&mut self, rng: &mut StdRng, at: Duration) {
+    /// Drains or restores random backends, so that most live flows are not on their hashed backend.
+    fn churn_backends(&mut self, rng: &mut StdRng, at: Duration) {
         for backend in 0..self.backends.len() {
             if rng.random_bool(0.3) {
                 self.backends[backend] = !self.backends[backend];
@@ -274,25 +275,27 @@ impl Maker {
         }
     }
 
-    fn having(&self, belief: Belief) -> Vec<usize> {
-        (0..self.members.len()).filter(|node| self.members[*node] == belief).collect()
+    fn nodes_in(&self, state: ExpectedState) -> Vec<usize> {
+        (0..self.members.len()).filter(|node| self.members[*node] == state).collect()
     }
 
-    fn one(&mut self, rng: &mut StdRng, at: Duration) {
-        let up = self.having(Belief::Up);
-        let down: Vec<usize> = [self.having(Belief::Down), self.having(Belief::Never)].concat();
-        let zombies = self.having(Belief::Zombie);
+    fn add_random_change(&mut self, rng: &mut StdRng, at: Duration) {
+        let up = self.nodes_in(ExpectedState::Up);
+        let down: Vec<usize> =
+            [self.nodes_in(ExpectedState::Down), self.nodes_in(ExpectedState::Never)].concat();
+        let without_daemon = self.nodes_in(ExpectedState::DaemonDown);
         let later =
             |rng: &mut StdRng, from: u64, to: u64| at + Duration::from_millis(rng.random_range(from..to));
-        if !zombies.is_empty() && rng.random_bool(0.7) {
-            let node = *pick(rng, &zombies);
+        if !without_daemon.is_empty() && rng.random_bool(0.7) {
+            let node = *pick(rng, &without_daemon);
             let change = if rng.random_bool(0.8) { Change::Adopt(node) } else { Change::Crash(node) };
-            self.members[node] = if matches!(change, Change::Adopt(_)) { Belief::Up } else { Belief::Down };
+            self.members[node] =
+                if matches!(change, Change::Adopt(_)) { ExpectedState::Up } else { ExpectedState::Down };
             return self.add(at, change);
         }
         if up.len() < 2 {
             if let Some(node) = down.first() {
-                self.members[*node] = Belief::Up;
+                self.members[*node] = ExpectedState::Up;
                 self.add(at, Change::Start(*node));
             }
             return;
@@ -303,21 +306,21 @@ impl Maker {
         }
         match rng.random_range(0..100) {
             0..=19 => {
-                self.members[node] = Belief::Down;
+                self.members[node] = ExpectedState::Down;
                 self.add(at, Change::Crash(node));
                 if rng.random_bool(0.4) {
-                    self.members[node] = Belief::Up;
+                    self.members[node] = ExpectedState::Up;
                     let back = later(rng, 200, 8_000);
                     self.add(back, Change::Start(node));
                 }
             }
             20..=37 if !down.is_empty() => {
                 let node = *pick(rng, &down);
-                self.members[node] = Belief::Up;
+                self.members[node] = ExpectedState::Up;
                 self.add(at, Change::Start(node));
             }
             38..=49 => {
-                self.members[node] = Belief::Down;
+                self.members[node] = ExpectedState::Down;
                 self.add(at, Change::Leave(node));
             }
             50..=55 => {
@@ -356,7 +359,7 @@ impl Maker {
             82..=90 => self.backend(rng, at),
             91..=93 => self.add(at, Change::Rehash),
             94..=96 => {
-                self.members[node] = Belief::Zombie;
+                self.members[node] = ExpectedState::DaemonDown;
                 self.add(at, Change::CrashDaemon(node));
             }
             _ => {
@@ -366,9 +369,9 @@ impl Maker {
         }
     }
 
-    /// A whole site dies, and comes back or not; or it is cut off from the others for a while, both ways or one.
+    /// Crashes a whole site and possibly restarts it, or partitions it temporarily in one or both directions.
     fn site(&mut self, rng: &mut StdRng, at: Duration, site: usize) {
-        let mut there = self.having(Belief::Up);
+        let mut there = self.nodes_in(ExpectedState::Up);
         there.retain(|node| node % self.sites == site);
         let back = at + Duration::from_millis(rng.random_range(300..9_000));
         if rng.random_bool(0.5) {
@@ -388,7 +391,7 @@ impl Maker {
             if returns {
                 self.add(back, Change::Start(node));
             } else {
-                self.members[node] = Belief::Down;
+                self.members[node] = ExpectedState::Down;
             }
         }
     }

@@ -1,4 +1,4 @@
-//! What a run is made of: everything that is fixed before virtual time starts.
+//! The settings of a run, which are fixed before virtual time starts.
 
 use std::time::Duration;
 
@@ -12,73 +12,73 @@ use rand::{RngExt as _, SeedableRng as _};
 
 use crate::faults::Fault;
 
-/// Members of a site that starts by itself before anything else happens, however long that takes.
+/// A cluster with more members than this finishes its cold start before the schedule begins.
 pub const LARGE: usize = 64;
 
-/// Lives of records in a run of a minute: short, so that records come and go in it.
+/// The record timeouts of an ordinary run. They are short, so that records expire within a minute.
 const IDLE: Duration = Duration::from_secs(12);
 const LINGER: Duration = Duration::from_secs(6);
 const HALF_OPEN: Duration = Duration::from_secs(5);
 
-/// A generator of its own for each use, so that a shortened schedule does not change what else is random.
-pub fn stream(seed: u64, use_of_it: u64) -> StdRng {
+/// Returns a separate generator for each purpose, so that shrinking a schedule does not change other random choices.
+pub fn stream(seed: u64, purpose: u64) -> StdRng {
     StdRng::seed_from_u64(
-        seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) ^ use_of_it.wrapping_mul(0xd6e8_feb8_6659_fd93),
+        seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) ^ purpose.wrapping_mul(0xd6e8_feb8_6659_fd93),
     )
 }
 
-/// Who spreads connections over the backends.
+/// The kind of load balancer to simulate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Balancer {
-    /// The router alone: ECMP straight to the backends, no load balancer.
+    /// No load balancer: the router uses ECMP directly to the backends.
     Ecmp,
-    /// Members with consistent hashing and a flow table of their own each, of which the others know nothing.
+    /// Members with consistent hashing and local flow tables, without replication.
     LocalTables,
     /// Phalanx.
     Phalanx,
 }
 
-/// How the router spreads flows when its next hops change.
+/// The router's ECMP algorithm.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Rehash {
-    /// Hash modulo the number of next hops: a change moves almost every flow.
+    /// The hash modulo the number of next hops. A change moves almost every flow.
     Modulo,
-    /// Only the flows of a next hop that goes move, and a share to one that comes.
+    /// Resilient hashing. Only the flows of a removed next hop move, or a fair share to a new one.
     Resilient,
 }
 
-/// Everything that is fixed for a run; all of it follows from the seed and the size.
+/// The settings of a run. They derive from the seed and the cluster size.
 #[derive(Clone, Debug)]
 pub struct Settings {
-    /// Names the run.
+    /// The seed, which identifies the run.
     pub seed: u64,
-    /// Members that start the cluster.
+    /// The initial number of members.
     pub members: usize,
-    /// Members that may join later.
+    /// The number of members that may join later.
     pub spares: usize,
-    /// Rows of the members' table; 65,536 in production.
+    /// The number of rows. Production uses 65,536.
     pub rows: usize,
-    /// Ranking.
+    /// The function that ranks members for each row.
     pub scoring: Scoring,
-    /// Of flow hash and rankings.
+    /// The seed of the flow hash and the rankings.
     pub hash_seed: FlowSeed,
-    /// Where holders stand.
+    /// The rule that places holders in sites.
     pub site_rule: SiteRule,
-    /// Sites, with clients in each; 1: nobody cares where packets enter.
+    /// The number of sites, each with its own clients. With 1, the entry site is irrelevant.
     pub sites: usize,
-    /// What a packet takes longer from one site to another.
+    /// The extra one-way latency between sites.
     pub site_delay: Duration,
-    /// All clients speak TCP, lose the first answer, and enter at the next site from then on.
+    /// All clients use TCP, lose the first SYN-ACK, and then enter at the next site.
     pub detours: bool,
     /// Members prefer the backends of their own site.
     pub near: bool,
-    /// Backups of every flow.
+    /// The number of backups per flow.
     pub backups: usize,
-    /// Timing of the membership.
+    /// The membership timing profile.
     pub timing: Timing,
-    /// Backends at first, and those that may come later.
+    /// The number of initial backends, and of those that may be added.
     pub backends: [usize; 2],
-    /// Connections opened at first.
+    /// The number of initial connections.
     pub flows: usize,
     /// Idle timeout of both services.
     pub idle: Duration,
@@ -86,68 +86,68 @@ pub struct Settings {
     pub linger: Duration,
     /// Linger after a RST.
     pub reset_linger: Duration,
-    /// Life of what was only asked for.
+    /// The timeout of half-open connections.
     pub half_open: Duration,
-    /// One-way latency between any two.
+    /// The minimum and maximum one-way latency.
     pub latency: [Duration; 2],
-    /// Share of packets lost, each by itself: among members, and between clients and members.
+    /// The probability of packet loss between members, and on the clients' paths.
     pub loss: [f64; 2],
-    /// Share of datagrams and packets delivered twice.
+    /// The probability that a datagram or packet is duplicated.
     pub duplicates: f64,
-    /// Which members have a cache of everything: a share.
+    /// The share of members with `cache = "all"`.
     pub caches: f64,
-    /// Members learn the records of what they hand off.
+    /// Enables cache fill.
     pub learns: bool,
     /// `replicate = "syn"`.
     pub replicate_syn: bool,
-    /// Off: the twin.
+    /// Enables replication. Negative controls turn it off.
     pub replication: bool,
-    /// Records of transfer tables a second and member.
+    /// The transfer rate of each member, in records per second.
     pub transfer_rate: u32,
-    /// What the router does when next hops change.
+    /// The router's ECMP algorithm.
     pub rehash: Rehash,
-    /// Clocks of day differ by up to this, either way.
+    /// The maximum offset of a wall clock, in either direction.
     pub skew: Duration,
-    /// Monotonic clocks run fast or slow by up to so many millionths.
+    /// The maximum drift of a monotonic clock, in parts per million.
     pub drift_ppm: i64,
-    /// Room in the flow tables of ordinary members.
+    /// The table sizes of ordinary members.
     pub limits: TableLimits,
-    /// One member has room for this many flows only.
+    /// If set, one member's flow table holds only this many flows.
     pub cramped: Option<usize>,
     /// Weights of the members are drawn from 1 to this.
     pub weights: u32,
-    /// Who balances.
+    /// The kind of load balancer.
     pub balancer: Balancer,
-    /// What is broken on purpose.
+    /// The planted fault.
     pub fault: Option<Fault>,
-    /// What is due by time alone is late in the drivers by at most this.
+    /// The interval of the control task's timer while no events are waiting.
     pub idle_tick: Duration,
-    /// A view that has changed is acted upon after this, with whatever has changed meanwhile; the daemon's control task takes the latest when
-    /// it comes to it.
+    /// The delay before a changed view is applied. It coalesces changes, as the daemon's control task does.
     pub view_pause: Duration,
     /// The share of connections over IPv6.
     pub ipv6: f64,
-    /// Pauses between ICMP errors about live connections, at the least and at the most.
+    /// The minimum and maximum interval between ICMP errors about live connections.
     pub icmp: Option<[Duration; 2]>,
-    /// One member hears of backends so much later than the others, and until then has none in its configuration that came after the start.
+    /// One member receives backend changes this much later than the others. Until then its configuration has only the
+    /// initial backends.
     pub laggard: Option<Duration>,
-    /// The share of clients that use their tuple again and again, beyond those that any run has.
+    /// The additional share of clients that reuse their tuple repeatedly.
     pub reuse: f64,
-    /// So many times as many changes, and backends that come and go between them.
+    /// A multiplier for the number of changes. Above 1, backends also change between them.
     pub changes: u32,
-    /// The router spreads each packet anew, not each connection.
+    /// The router balances per packet instead of per connection.
     pub sprays: bool,
-    /// Busy clients fall silent now and then, for nearly the idle timeout; and the cluster rests for two of those.
+    /// Busy clients occasionally pause for nearly the idle timeout, and the cluster settles for two idle timeouts.
     pub pauses: bool,
-    /// Rounds of traffic, changes, rest and silence, each [`schedule::ROUND`](crate::schedule::ROUND) long; one in a common run, which does
-    /// not wait for the end of it.
+    /// The number of rounds, each [`schedule::ROUND`](crate::schedule::ROUND) long. An ordinary run has one, and ends
+    /// as soon as its checks are done.
     pub rounds: u32,
-    /// For so long one change follows the other, each once all connections have their backup. The router asks daemons whether they live.
+    /// Apply changes for this long, each as soon as all connections are replicated. The router probes the daemons.
     pub chaos: Option<Duration>,
 }
 
 impl Settings {
-    /// The settings of a seed; with `members` members if that is given.
+    /// Derives the settings from a seed. `members` overrides the cluster size.
     pub fn from_seed(seed: u64, members: Option<usize>) -> Self {
         let mut rng = stream(seed, 1);
         let members = members.unwrap_or_else(|| *pick(&mut rng, &[2, 3, 3, 4, 4, 5, 5, 6, 8]));
@@ -213,13 +213,14 @@ impl Settings {
         }
     }
 
-    /// The same site with what wears records out most: tuples that are used again at once, and change upon change.
+    /// Adds the heaviest stress on records: immediate tuple reuse and many changes.
     #[must_use]
     pub fn harsh(self) -> Self {
         Self { reuse: 0.7, changes: 3, ..self }
     }
 
-    /// Several sites, where owners stand at that of entry, and routes between them change. Of three seeds one has them far apart.
+    /// Spreads the cluster over several sites, with `owner_site = "entry"` and changing routes. One seed in three has
+    /// WAN latency.
     #[must_use]
     pub fn over_sites(self, sites: usize) -> Self {
         if sites < 2 {
@@ -239,7 +240,7 @@ impl Settings {
         if close.seed % 3 == 2 { close.far_apart(delay) } else { close }
     }
 
-    /// The same sites with this delay between them, the timing for that, and timeouts that outlast its confirmations as others do a LAN's.
+    /// Adds latency between sites, selects the WAN profile, and scales the timeouts with its confirmation time.
     #[must_use]
     pub fn far_apart(self, site_delay: Duration) -> Self {
         let far = Self { site_delay, timing: Timing::wan(), ..self };
@@ -251,18 +252,17 @@ impl Settings {
         }
     }
 
-    /// Whether the cluster starts by itself before anything else happens, however long that takes.
-    pub(crate) fn starts_slowly(&self) -> bool {
+    /// Returns true if the schedule waits for the cold start to finish.
+    pub(crate) fn waits_for_cold_start(&self) -> bool {
         self.members > LARGE || !self.site_delay.is_zero()
     }
 
-    /// The names of the sites, if it counts where packets enter.
+    /// Returns the site names, or none if there is only one site.
     pub(crate) fn site_names(&self) -> Vec<String> {
         if self.sites < 2 { Vec::new() } else { (1..=self.sites).map(|site| format!("s{site}")).collect() }
     }
 
-    /// The same site with connections of both families, ICMP errors about them, and a member whose list of backends is not that of the
-    /// others.
+    /// Adds IPv6, ICMP errors and, in half of the seeds, a member with an outdated backend list.
     #[must_use]
     pub fn mixed(self) -> Self {
         let mut rng = stream(self.seed, 20);
@@ -274,7 +274,7 @@ impl Settings {
         }
     }
 
-    /// The same site for days: the slower of the two timings that the daemon has, its timeouts, and clients that send seldom.
+    /// Adapts the settings for a multi-day run: the WAN profile, the daemon's timeouts and sparse traffic.
     #[must_use]
     pub fn for_days(self, rounds: u32) -> Self {
         Self {
@@ -289,7 +289,7 @@ impl Settings {
         }
     }
 
-    /// The same sites for chaos: members alike, links that lose nothing unless told to, and the daemon's lingers.
+    /// Adapts the settings for a chaos run: equal members, no background loss and the daemon's linger times.
     #[must_use]
     pub fn for_chaos(self, length: Duration) -> Self {
         Self {
@@ -307,19 +307,19 @@ impl Settings {
         }
     }
 
-    /// How much longer detection and what depends on it may take than among members of one network.
+    /// Returns the factor by which failure detection is slower than with the LAN profile.
     pub fn slowness(&self) -> u32 {
         let lan = Timing::lan().confirm_after.as_millis();
         (self.timing.confirm_after.as_millis() / lan.max(1)) as u32
     }
 
-    /// How much longer clients pause than in a run of a minute.
+    /// Returns the factor by which clients send less often than in an ordinary run.
     pub(crate) fn sparseness(&self) -> u32 {
         if self.chaos.is_some() { 1 } else { (self.idle.as_secs() / IDLE.as_secs()) as u32 }
     }
 }
 
-/// One of `choices`, all equally likely.
+/// Picks one of `choices` uniformly.
 pub(crate) fn pick<'a, T>(rng: &mut StdRng, choices: &'a [T]) -> &'a T {
     &choices[rng.random_range(0..choices.len())]
 }

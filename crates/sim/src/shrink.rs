@@ -1,12 +1,13 @@
-//! Shortening a schedule that fails: what is left is what it takes.
+//! Shrinks a failing schedule to the changes that cause the failure.
 
 use crate::runner::run_schedule;
 use crate::schedule::Schedule;
 use crate::settings::Settings;
 
-/// Leaves out changes as long as `checker` still finds a violation: halves first, then smaller parts, then single ones.
+/// Removes changes as long as `checker` still reports a violation: halves first, then smaller parts, then single
+/// changes.
 ///
-/// Everything else that is random comes from generators of its own, so most of the run stays the same.
+/// All other randomness comes from separate generators, so most of the run stays the same.
 pub fn shrink(settings: &Settings, schedule: Schedule, checker: &str) -> Schedule {
     let fails = |schedule: &Schedule| {
         let report = run_schedule(settings.clone(), schedule.clone(), false);

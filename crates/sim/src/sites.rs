@@ -1,4 +1,4 @@
-//! One thing happens to a cluster of several sites at rest. Every connection that breaks is counted, whoever might be excused.
+//! Applies one incident to a settled multi-site cluster, and counts all broken connections, including excused ones.
 
 use std::fmt;
 use std::time::Duration;
@@ -9,36 +9,36 @@ use crate::schedule::{Change, Schedule};
 use crate::settings::{Balancer, Settings};
 use crate::world::Report;
 
-/// When all that followed the cluster's start is over.
+/// The time by which the cluster has settled after its start.
 const AT_REST: Duration = Duration::from_secs(45);
 
-/// Members of each site.
+/// The number of members per site.
 const MEMBERS: usize = 3;
 
-/// Connections that are opened at each step of an incident, and as many a moment before it.
+/// The number of connections that open at each step of an incident, and also one second before it.
 const BURST: usize = 20;
 
-/// What happens to the first site.
+/// An incident at the first site. Durations are in seconds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Incident {
     /// One of its members crashes.
     LosesMember,
-    /// All of them do.
+    /// All its members crash.
     Dies,
-    /// Its links carry nothing for so many seconds.
+    /// The site is partitioned in both directions.
     Cut(u64),
-    /// They lose what it sends.
+    /// The site's outgoing packets are lost.
     Mute(u64),
-    /// They lose what it is sent.
+    /// The site's incoming packets are lost.
     Deaf(u64),
-    /// Packets between sites take longer than any probe waits.
+    /// The latency between sites exceeds the probe timeout.
     Slow(u64),
-    /// A quarter of all connections enter elsewhere.
+    /// A quarter of all connections move to another entry site.
     Reroute,
 }
 
 impl Incident {
-    /// Shorter than a death takes to be confirmed, longer, and longer than the idle timeout.
+    /// Returns all incidents. Durations are below the confirmation time, above it, and above the idle timeout.
     pub fn all() -> impl Iterator<Item = Self> {
         let lasting = [Self::Cut, Self::Mute, Self::Deaf, Self::Slow]
             .into_iter()
@@ -46,12 +46,12 @@ impl Incident {
         [Self::LosesMember, Self::Dies, Self::Reroute].into_iter().chain(lasting)
     }
 
-    /// The one of that name.
+    /// Looks up an incident by name.
     pub fn named(name: &str) -> Option<Self> {
         Self::all().find(|incident| incident.to_string() == name)
     }
 
-    /// Its changes, by seconds from its beginning.
+    /// Returns the incident's changes, with their offsets in seconds.
     fn changes(self, settings: &Settings) -> Vec<(u64, Change)> {
         let (here, others): (Vec<usize>, _) =
             (0..settings.members).partition(|node| node % settings.sites == 0);
@@ -69,7 +69,8 @@ impl Incident {
         }
     }
 
-    /// Backends change, so that most connections are off the consistent choice; then it happens, while more are opened.
+    /// Builds the schedule. Backends change first, so that most connections are not on their hashed backend. More
+    /// connections open during the incident.
     pub fn schedule(self, settings: &Settings) -> Schedule {
         let mut schedule = consistency::schedule(settings, Vec::new());
         for (after, change) in self.changes(settings) {
@@ -84,7 +85,7 @@ impl Incident {
         schedule
     }
 
-    /// Runs it.
+    /// Runs the incident.
     pub fn run(self, settings: Settings) -> Report {
         let schedule = self.schedule(&settings);
         run_schedule(settings, schedule, false)
@@ -105,44 +106,45 @@ impl fmt::Display for Incident {
     }
 }
 
-/// So many sites, 20 ms apart.
+/// Returns the settings for a cluster whose sites are 20 ms apart.
 pub fn settings(seed: u64, sites: usize) -> Settings {
     let settings = Settings { members: MEMBERS * sites, ..consistency::settings(seed, Balancer::Phalanx) };
     settings.over_sites(sites).far_apart(Duration::from_millis(20))
 }
 
-/// What a SYN costs that is sent again by way of another site, since its answer was lost. With `near` sites prefer their own backends.
+/// Runs connections whose first SYN-ACK is lost and whose SYN is retransmitted through another site. With `near`, sites
+/// prefer their own backends.
 pub fn detour(settings: Settings, near: bool) -> Report {
     let answered = AT_REST + Duration::from_secs(5);
     let schedule = vec![(AT_REST, Change::Burst(settings.flows)), (answered, Change::Heal)];
     run_schedule(Settings { near, detours: true, flows: 0, ..settings }, schedule, false)
 }
 
-/// What several runs showed together.
+/// The totals of several runs.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Toll {
-    /// Connections.
+pub struct Totals {
+    /// Connections opened.
     pub opened: u64,
-    /// Those that broke.
+    /// Connections broken.
     pub broken: u64,
     /// See [`Report::longest_stall`].
     pub longest_stall: Duration,
-    /// How often a member suspected one of its own site.
+    /// The number of times a member suspected a peer in its own site.
     pub neighbours_suspected: usize,
-    /// Packets of [`Report::undecided_at`], from the incident on.
+    /// The packets in [`Report::undecided_at`] since the start of the incident.
     pub undecided: usize,
 }
 
-/// Of runs with so many sites.
-pub fn toll(sites: usize, reports: impl Iterator<Item = Report>) -> Toll {
-    let mut toll = Toll::default();
+/// Sums up the reports of runs with this number of sites.
+pub fn totals(sites: usize, reports: impl Iterator<Item = Report>) -> Totals {
+    let mut totals = Totals::default();
     for report in reports {
-        toll.opened += report.opened;
-        toll.broken += report.broken() + report.lost();
-        toll.longest_stall = toll.longest_stall.max(report.longest_stall);
-        toll.undecided += report.undecided_at.iter().filter(|at| **at >= AT_REST).count();
-        toll.neighbours_suspected +=
+        totals.opened += report.opened;
+        totals.broken += report.broken() + report.lost();
+        totals.longest_stall = totals.longest_stall.max(report.longest_stall);
+        totals.undecided += report.undecided_at.iter().filter(|at| **at >= AT_REST).count();
+        totals.neighbours_suspected +=
             report.suspicions.iter().filter(|(_, by, whom)| by % sites == whom % sites).count();
     }
-    toll
+    totals
 }

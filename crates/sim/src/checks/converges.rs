@@ -1,6 +1,7 @@
-//! *Converges*: within the bound all is as it should be, and no client waits for an answer any more, nor goes on asking a dead backend.
+//! The `converges` checker: once the cluster has settled, no client is stuck waiting or keeps sending to a dead
+//! backend.
 //!
-//! That the members agree in time is found by the run itself ([`crate::world::World::disagreement`]), which waits for it.
+//! The run itself checks that the members agree in time ([`crate::world::World::disagreement`]).
 
 use std::time::Duration;
 
@@ -8,38 +9,44 @@ use super::{Checker, Findings};
 use crate::world::World;
 use crate::world::traffic::{Phase, Profile};
 
-/// See the module's doc.
+/// Checks that no client is stuck after the cluster has settled.
 #[derive(Debug)]
 pub struct Converges;
 
-/// A client whose packet has waited this long at rest waits for ever: retransmissions come every 1.6 s at the least.
-const WAITS: Duration = Duration::from_secs(8);
+/// A client that has waited this long in a settled cluster is stuck, since it retransmits at least every 1.6 s.
+const MAX_WAIT: Duration = Duration::from_secs(8);
 
 impl Checker for Converges {
     fn name(&self) -> &'static str {
         "converges"
     }
 
-    fn at_rest(&mut self, world: &World, findings: &mut Findings) {
-        // Before that nobody could serve anybody.
+    fn on_settled(&mut self, world: &World, findings: &mut Findings) {
+        // No client could be served before this time.
         let steady = world.running().map(|node| world.nodes[node].steady_since).min().unwrap_or_default();
         for (number, flow) in world.flows.iter().enumerate() {
             let waits = flow.waiting_since.map(|since| world.now.saturating_sub(since.max(steady)));
-            // A datagram that is lost is not sent again: the next one is answered.
+            // UDP clients do not retransmit, so a reply may take until the next datagram.
             let most = match flow.profile {
-                Profile::Datagrams(every) => (WAITS * world.settings.slowness()).max(every * 2),
-                _ => WAITS * world.settings.slowness(),
+                Profile::Datagrams(every) => (MAX_WAIT * world.settings.slowness()).max(every * 2),
+                _ => MAX_WAIT * world.settings.slowness(),
             };
-            // What was lost with all its holders may have been guessed to be a dead backend's.
+            // A flow that lost all its holders may have been hashed to a dead backend.
             if flow.is_live() && !flow.lost && waits.is_some_and(|waits| waits > most) {
                 findings.violate(format!("flow {number} ({}) waits for an answer since {waits:?}", flow.key));
             }
-            let deserted = flow.deserted.map(|since| world.now.saturating_sub(since.max(steady)));
-            // While no backend is good, dead ones are asked like the others.
+            let backend_dead_since =
+                flow.backend_dead_since.map(|since| world.now.saturating_sub(since.max(steady)));
+            // If no backend is healthy, members fail open and use dead ones too.
             let others = world.backends.iter().any(|backend| backend.alive && backend.usable);
-            if others && flow.phase == Phase::Opening && deserted.is_some_and(|deserted| deserted > most) {
-                findings
-                    .violate(format!("flow {number} ({}) asks a dead backend since {deserted:?}", flow.key));
+            if others
+                && flow.phase == Phase::Opening
+                && backend_dead_since.is_some_and(|backend_dead_since| backend_dead_since > most)
+            {
+                findings.violate(format!(
+                    "flow {number} ({}) asks a dead backend since {backend_dead_since:?}",
+                    flow.key
+                ));
             }
         }
     }

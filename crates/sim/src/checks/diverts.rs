@@ -1,4 +1,4 @@
-//! *Diverts*: who died or stands still gets no more packets from the others soon after, long before anybody may confirm that it is down.
+//! The `diverts` checker: members stop handing packets to a dead or paused peer long before it is confirmed down.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -11,33 +11,35 @@ use phalanx_membership::View;
 
 use super::{Checker, Findings};
 use crate::schedule::Change;
-use crate::world::{Ruling, World};
+use crate::world::{PacketDecision, World};
 
-/// See the module's doc.
+/// Checks that members bypass a failed peer promptly.
 #[derive(Debug, Default)]
 pub struct Diverts {
-    /// When messages among members were last lost or late.
+    /// The last time that extra loss, delay or a partition was in effect.
     noise: Option<Duration>,
-    /// Since when members distrust themselves, by their place, and then since when they do so though they doubt few: they hear others
-    /// again, and wait for the last.
+    /// The time since which each node has assumed that it is isolated. The flag is true for the recovery phase, in
+    /// which fewer than half of its peers are still unresponsive.
     distrusting: BTreeMap<(usize, bool), Duration>,
-    /// When a member first handed a packet to one that is silent since this time, because it suspected the other holder too.
+    /// The first time a node handed a packet to a failed peer because it suspected both holders. The key is the node
+    /// and the time of the failure.
     mistaken: BTreeMap<(usize, Duration), Duration>,
 }
 
-/// From a member's last sign of life until all others suspect it and send its packets to the next in their rows.
+/// The time allowed from a member's failure until all peers suspect and bypass it.
 ///
-/// Whoever is first to probe it suspects it a probe period later and spreads that; confirmation takes 2 s more.
-/// Among members far apart both take longer.
+/// The first peer to probe it suspects it one probe period later and gossips that. Confirmation takes another 2 s. Both
+/// take longer with the WAN profile.
 pub const DIVERTED: Duration = Duration::from_millis(1_000);
 
-/// Who was cut off from others may be suspected by them, and confirmed down, after it hears them again; until it has joined again it may
-/// suspect too many to trust itself.
+/// The grace period after network faults. A member may be confirmed down even after a partition has healed, and may
+/// assume that it is isolated until it has rejoined.
 const QUIET: Duration = Duration::from_secs(8);
 
-/// If who has this view distrusts itself: whether it doubts less than half of the others all the same.
+/// Returns `None` unless the member assumes that it is isolated, and then whether fewer than half of its peers are
+/// unresponsive.
 fn distrusts(view: &View) -> Option<bool> {
-    let doubted = view.members.iter().filter(|member| member.is_doubted()).count();
+    let doubted = view.members.iter().filter(|member| member.is_unresponsive()).count();
     view.distrusts_itself.then_some(doubted * 2 < view.members.len().saturating_sub(1))
 }
 
@@ -46,11 +48,11 @@ impl Checker for Diverts {
         "diverts"
     }
 
-    fn changed(&mut self, world: &World, _: &Change, findings: &mut Findings) {
-        self.sampled(world, findings);
+    fn after_change(&mut self, world: &World, _: &Change, findings: &mut Findings) {
+        self.on_sample(world, findings);
     }
 
-    fn sampled(&mut self, world: &World, _: &mut Findings) {
+    fn on_sample(&mut self, world: &World, _: &mut Findings) {
         if world.is_noisy() {
             self.noise = Some(world.now);
         }
@@ -66,13 +68,13 @@ impl Checker for Diverts {
         }
     }
 
-    fn ruled(&mut self, world: &World, ruling: &Ruling<'_>, findings: &mut Findings) {
+    fn on_decision(&mut self, world: &World, decided: &PacketDecision<'_>, findings: &mut Findings) {
         let (Verdict::HandOff(hand_off), Outcome::HandedOff) =
-            (ruling.decision.verdict, ruling.decision.outcome)
+            (decided.decision.verdict, decided.decision.outcome)
         else {
             return;
         };
-        let sender = &world.nodes[ruling.node];
+        let sender = &world.nodes[decided.node];
         let (Some(forwarder), Some(process)) = (&sender.forwarder, &sender.process) else { return };
         let plan = forwarder.plan();
         let node_of = |slot: MemberSlot| plan.member(slot).and_then(|member| world.node_of(member.id));
@@ -86,37 +88,37 @@ impl Checker for Diverts {
         {
             return;
         }
-        // A lost probe or two, and it suspects another one until that has said that it lives.
+        // A lost probe or two can add a false suspicion, until the peer refutes it.
         if let Some(few) = distrusts(&process.last_view) {
-            let since = self.distrusting.get(&(ruling.node, few)).copied().unwrap_or(world.now);
+            let since = self.distrusting.get(&(decided.node, few)).copied().unwrap_or(world.now);
             if world.now.saturating_sub(since) < diverted {
                 return;
             }
         }
-        // Who has just come, nobody may have heard of yet.
+        // A member that has just started may not be known to its peers yet.
         let lives = |node: usize| {
             let node = &world.nodes[node];
             node.runs() && world.now.saturating_sub(node.steady_since) >= diverted
         };
-        // Who suspects half of the others or more distrusts itself instead.
+        // A member that suspects at least half of its peers assumes that it is isolated, and bypasses none.
         let known = process.last_view.members.iter().filter_map(|member| world.node_of(member.id));
         let (mut count, mut dead) = (0_usize, 0_usize);
         for node in known {
             count += 1;
             dead += usize::from(!lives(node));
         }
-        let key = &ruling.decision.key;
+        let key = &decided.decision.key;
         let site = site_of(hand_off.meta);
-        let row = plan.plan.rows[plan.plan.row_function.row_of(key, ruling.decision.hash, site) as usize];
+        let row = plan.plan.rows[plan.plan.row_function.row_of(key, decided.decision.hash, site) as usize];
         let next = [row.owner(), row.backup()].into_iter().filter_map(node_of).find(|node| *node != to);
-        // Who hands off is no other holder while it has no lease.
-        let lives = next.is_some_and(|node| lives(node) && (node != ruling.node || forwarder.is_leased()));
-        // The other holder may be the one that has lost a probe.
+        // The sender counts as the other holder only while it has a lease.
+        let lives = next.is_some_and(|node| lives(node) && (node != decided.node || forwarder.is_leased()));
+        // The other holder may be falsely suspected after a lost probe.
         let is_suspected =
             |slot| plan.member(slot).is_some_and(|member| member.liveness == Liveness::Suspect);
         if lives && is_suspected(row.owner()) && is_suspected(row.backup()) {
             let first =
-                self.mistaken.entry((ruling.node, world.now.saturating_sub(silent))).or_insert(world.now);
+                self.mistaken.entry((decided.node, world.now.saturating_sub(silent))).or_insert(world.now);
             if world.now.saturating_sub(*first) < diverted {
                 return;
             }
@@ -124,8 +126,8 @@ impl Checker for Diverts {
         if lives && dead * 2 < count.saturating_sub(1) {
             findings.violate(format!(
                 "m{} hands flow {} off to m{}, which is silent for {silent:?}",
-                ruling.node + 1,
-                ruling.packet.flow,
+                decided.node + 1,
+                decided.packet.flow,
                 to + 1
             ));
         }

@@ -1,4 +1,5 @@
-//! *Held*: after quiescence exactly owner and backups hold each flow, with equal content, and the owner knows that it is protected.
+//! The `held` checker: in a settled cluster, exactly the owner and the backups hold each flow, their records are equal,
+//! and the owner knows that the flow is replicated.
 
 use std::time::Duration;
 
@@ -13,12 +14,12 @@ use crate::world::World;
 use crate::world::node::backend_number;
 use crate::world::traffic::Phase;
 
-/// See the module's doc.
+/// Checks the placement and content of every live flow's records.
 #[derive(Debug)]
 pub struct Held;
 
-/// A holder that sees no packets of a live flow asks, once its entry has been idle for a quarter and a second more than the timeout, and is
-/// told; it looks for idle entries once a second, and question and answer are up to 2 s late each where a peer is slow.
+/// Slack for a record's idle time. A holder that sees no packets sends an idle query one second after 5/4 of the
+/// timeout. It scans once per second, and a slow peer delays the query and the reply by up to 2 s each.
 const IDLE_SLACK: Duration = Duration::from_millis(6_500);
 
 impl Checker for Held {
@@ -26,8 +27,8 @@ impl Checker for Held {
         "held"
     }
 
-    fn at_rest(&mut self, world: &World, findings: &mut Findings) {
-        // Where nobody ranks there are no holders, and who has something keeps it.
+    fn on_settled(&mut self, world: &World, findings: &mut Findings) {
+        // If no member is ranked there are no holders, and members keep the records they have.
         if world.ranked() == 0 {
             return;
         }
@@ -39,16 +40,16 @@ impl Checker for Held {
             return;
         };
         for (number, flow) in world.flows.iter().enumerate() {
-            // What was opened, or changed, a moment ago may be on its way; what was lost and found again is a recovered one.
+            // Skip flows whose creation or last change may still be replicating, and flows whose backend was guessed.
             let old = flow.established.is_some_and(|at| world.now.saturating_sub(at).as_secs() >= 2);
-            let told = world.now.saturating_sub(flow.changed) >= REPLICATED;
-            // What nobody with a daemon has seen for so long is over, as far as members can know.
-            let life =
+            let replicated = world.now.saturating_sub(flow.changed) >= REPLICATED;
+            // A flow has expired if no member with a running daemon has seen it within its timeout.
+            let timeout =
                 if flow.phase == Phase::HalfClosed { world.settings.linger } else { world.settings.idle };
-            let over = world.now.saturating_sub(flow.forwarded) > life;
+            let over = world.now.saturating_sub(flow.forwarded) > timeout;
             if !flow.is_live()
                 || !old
-                || !told
+                || !replicated
                 || over
                 || flow.excused
                 || flow.guessed
@@ -63,7 +64,7 @@ impl Checker for Held {
                     Some((node, phalanx_forwarder::FlowTable::get(&**forwarder, &flow.key)?))
                 })
                 .collect();
-            // Rule 11: what somebody still forwards by a record is not lost.
+            // Rule 11: a flow is not lost while some member still forwards it by a record.
             let is_lost = flow.lost && world.now.saturating_sub(flow.forwarded) > REPLICATED;
             if !(held.is_empty() && is_lost) {
                 check(world, &table, number, &held, findings);
@@ -80,10 +81,10 @@ fn check(
     findings: &mut Findings,
 ) {
     let flow = &world.flows[number];
-    // Where owners stand at the site of entry a flow that enters elsewhere again has two records, each with its own holders. The best member
-    // of all has the one that counts.
-    let best = table.holders(table.row_of(&flow.key, 0))[0].and_then(|id| world.node_of(id));
-    let record = held.iter().find(|(node, _)| Some(*node) == best).or(held.first());
+    // With `owner_site = "entry"`, a flow that enters at a second site has two records, each with its own holders. The
+    // global owner has the one that counts.
+    let global_owner = table.holders(table.row_of(&flow.key, 0))[0].and_then(|id| world.node_of(id));
+    let record = held.iter().find(|(node, _)| Some(*node) == global_owner).or(held.first());
     let created_at = record.map_or(0, |(_, record)| record.created_at);
     let is_same =
         |record: &Record| world.settings.sites == 1 || site_of(record.created_at) == site_of(created_at);
@@ -95,32 +96,32 @@ fn check(
         .flatten()
         .filter_map(|id| world.node_of(id))
         .collect();
-    let who = format!("flow {number} ({}) of b{:?}", flow.key, flow.backend);
+    let label = format!("flow {number} ({}) of b{:?}", flow.key, flow.backend);
     for holder in &holders {
         if !held.iter().any(|(node, _)| node == holder) {
             let names: Vec<usize> = holders.iter().map(|node| node + 1).collect();
-            return findings.violate(format!("{who}: m{} of {names:?} does not hold it", holder + 1));
+            return findings.violate(format!("{label}: m{} of {names:?} does not hold it", holder + 1));
         }
     }
     if let Some((node, _)) = held.iter().find(|(node, _)| !holders.contains(node)) {
-        return findings.violate(format!("{who}: m{} holds it and is no holder", node + 1));
+        return findings.violate(format!("{label}: m{} holds it and is no holder", node + 1));
     }
     let Some((_, first)) = held.iter().find(|(node, _)| Some(node) == holders.first()) else { return };
     for (node, record) in held {
         let same = |record: &Record| (record.backend, record.created_at, record.update, record.state);
         if same(record) != same(first) {
-            return findings.violate(format!("{who}: m{} has {record:?}, the owner {first:?}", node + 1));
+            return findings.violate(format!("{label}: m{} has {record:?}, the owner {first:?}", node + 1));
         }
         let idle_ms = (world.settings.idle * 5 / 4 + IDLE_SLACK).as_millis();
         if u128::from(record.idle_ms) > idle_ms {
-            return findings.violate(format!("{who}: m{} saw it {} ms ago", node + 1, record.idle_ms));
+            return findings.violate(format!("{label}: m{} saw it {} ms ago", node + 1, record.idle_ms));
         }
     }
     if Some(backend_number(&first.backend)) != flow.backend {
-        return findings.violate(format!("{who}: held with {:?}", first.backend));
+        return findings.violate(format!("{label}: held with {:?}", first.backend));
     }
     let is_open = first.state != FlowState::HalfOpen;
     if is_open && holders.len() > 1 && !first.flags.has(FlowFlags::PROTECTED) {
-        findings.violate(format!("{who}: unprotected"));
+        findings.violate(format!("{label}: unprotected"));
     }
 }

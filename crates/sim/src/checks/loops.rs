@@ -1,12 +1,13 @@
-//! *No loop*: a packet is handed off [`MAX_HAND_OFFS`] times at the most, whatever the views; with several sites once more.
+//! The `no-loop` checker: a packet is handed off at most [`MAX_HAND_OFFS`] times, or once more with several sites, even
+//! if views differ.
 
 use phalanx_flow::Verdict;
 use phalanx_flow::rules::MAX_HAND_OFFS;
 
 use super::{Checker, Findings};
-use crate::world::{Ruling, World};
+use crate::world::{PacketDecision, World};
 
-/// See the module's doc.
+/// Checks the hop limit.
 #[derive(Debug)]
 pub struct NoLoop;
 
@@ -15,11 +16,11 @@ impl Checker for NoLoop {
         "no-loop"
     }
 
-    fn ruled(&mut self, world: &World, ruling: &Ruling<'_>, findings: &mut Findings) {
-        let hand_offs = ruling.packet.path.len() - 1;
+    fn on_decision(&mut self, world: &World, decided: &PacketDecision<'_>, findings: &mut Findings) {
+        let hand_offs = decided.packet.path.len() - 1;
         let most = usize::from(MAX_HAND_OFFS) + usize::from(world.settings.sites > 1);
-        if matches!(ruling.decision.verdict, Verdict::HandOff(_)) && hand_offs >= most {
-            findings.violate(format!("flow {} by {:?}", ruling.packet.flow, ruling.packet.path));
+        if matches!(decided.decision.verdict, Verdict::HandOff(_)) && hand_offs >= most {
+            findings.violate(format!("flow {} by {:?}", decided.packet.flow, decided.packet.path));
         }
     }
 }

@@ -1,4 +1,4 @@
-//! *No immortal*: what ended or idled is gone everywhere. *No growth*: nothing leaks.
+//! The `no-immortal` and `no-growth` checkers, which detect leaked records and leaked memory.
 
 use std::collections::BTreeMap;
 
@@ -7,7 +7,7 @@ use phalanx_forwarder::Forwarder as _;
 use super::{Checker, Findings};
 use crate::world::World;
 
-/// What ended or idled is gone everywhere.
+/// Checks that all members remove the records of ended and idle flows.
 #[derive(Debug)]
 pub struct NoImmortal;
 
@@ -16,7 +16,7 @@ impl Checker for NoImmortal {
         "no-immortal"
     }
 
-    fn emptied(&mut self, world: &World, findings: &mut Findings) {
+    fn on_drained(&mut self, world: &World, findings: &mut Findings) {
         for (node, member) in world.nodes.iter().enumerate() {
             let Some(forwarder) = &member.forwarder else { continue };
             for record in forwarder.flows() {
@@ -30,15 +30,15 @@ impl Checker for NoImmortal {
     }
 }
 
-/// Nothing leaks: when all flows are gone, no member waits for anything, and none knows more than there is; and what it remembers does not
-/// grow from one such moment to the next.
+/// Checks that no member has outstanding work once all flows are gone, and that its state does not grow from round to
+/// round.
 #[derive(Debug, Default)]
 pub struct NoGrowth {
-    /// What each member remembered the first time, by its place: things the replicator keeps, and the membership written out in characters.
+    /// Each node's first measurement: the replicator's entry count, and the length of the membership's `Debug` output.
     first: BTreeMap<usize, [usize; 2]>,
 }
 
-/// What may come and go at such a moment: tombstones of the last flows; and numbers that have become longer, members that have come.
+/// The allowed growth of each measurement. It covers tombstones of the last flows, longer numbers and new members.
 const SLACK: [usize; 2] = [60, 20_000];
 
 impl NoGrowth {
@@ -65,7 +65,7 @@ impl Checker for NoGrowth {
         "no-growth"
     }
 
-    fn emptied(&mut self, world: &World, findings: &mut Findings) {
+    fn on_drained(&mut self, world: &World, findings: &mut Findings) {
         for node in world.running() {
             let Some(process) = &world.nodes[node].process else { continue };
             let replicator = process.control.replicator();

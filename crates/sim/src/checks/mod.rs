@@ -1,4 +1,4 @@
-//! What must be true of a run, one type for each promise.
+//! The checkers, one for each invariant.
 
 pub mod converges;
 pub mod diverts;
@@ -12,78 +12,78 @@ use std::time::Duration;
 
 use crate::schedule::Change;
 use crate::world::event::Packet;
-use crate::world::{Ruling, World};
+use crate::world::{PacketDecision, World};
 
-/// One promise that was not kept.
+/// A violation of an invariant.
 #[derive(Clone, Debug)]
 pub struct Violation {
-    /// Which checker says so.
+    /// The name of the checker.
     pub checker: &'static str,
-    /// When.
+    /// The virtual time.
     pub at: Duration,
-    /// What was seen.
+    /// A description.
     pub what: String,
 }
 
-/// What checkers found.
+/// The results of the checkers.
 #[derive(Debug, Default)]
 pub struct Findings {
-    /// Promises not kept, at most `MOST` of each checker.
+    /// The violations, at most `MAX_VIOLATIONS` per checker.
     pub violations: Vec<Violation>,
-    /// Flows of which every holder was lost: what becomes of them is nobody's fault.
+    /// Flows that broke for a reason outside the guarantee, such as the loss of all holders.
     pub excused: Vec<usize>,
-    /// Flows of which the last copy within anybody's reach has just been lost, through nobody's fault.
+    /// Flows whose last reachable record has just been lost unavoidably.
     pub lost: Vec<usize>,
-    /// When.
+    /// The current virtual time.
     pub(crate) now: Duration,
-    /// Who is asked.
+    /// The name of the checker that is running.
     pub(crate) checker: &'static str,
 }
 
-/// More of one kind say nothing more.
-const MOST: usize = 8;
+/// Further violations of one checker add no information.
+const MAX_VIOLATIONS: usize = 8;
 
 impl Findings {
-    /// Notes a violation found by the checker that is asked.
+    /// Records a violation for the running checker.
     pub fn violate(&mut self, what: String) {
         self.violate_as(self.checker, self.now, what);
     }
 
     pub(crate) fn violate_as(&mut self, checker: &'static str, at: Duration, what: String) {
-        if self.violations.iter().filter(|known| known.checker == checker).count() < MOST {
+        if self.violations.iter().filter(|known| known.checker == checker).count() < MAX_VIOLATIONS {
             self.violations.push(Violation { checker, at, what });
         }
     }
 }
 
-/// Looks at a run as it goes, and says what is not as it should be. All methods but the name have a default that looks at nothing.
+/// Observes a run and reports violations. Every hook does nothing by default.
 pub trait Checker {
-    /// What it is called in tables.
+    /// Returns the name used in reports.
     fn name(&self) -> &'static str;
 
-    /// A member ruled on a packet.
-    fn ruled(&mut self, _world: &World, _ruling: &Ruling<'_>, _findings: &mut Findings) {}
+    /// Called when a member has decided on a packet.
+    fn on_decision(&mut self, _world: &World, _ruling: &PacketDecision<'_>, _findings: &mut Findings) {}
 
-    /// A packet of an open connection has come to another backend than its own.
-    fn astray(&mut self, _world: &World, _packet: &Packet, _backend: usize, _findings: &mut Findings) {}
+    /// Called when a packet of an open connection reaches the wrong backend.
+    fn on_misrouted(&mut self, _world: &World, _packet: &Packet, _backend: usize, _findings: &mut Findings) {}
 
-    /// A change is about to be carried out.
-    fn changing(&mut self, _world: &World, _change: &Change, _findings: &mut Findings) {}
+    /// Called before a change is applied.
+    fn before_change(&mut self, _world: &World, _change: &Change, _findings: &mut Findings) {}
 
-    /// A change was carried out.
-    fn changed(&mut self, _world: &World, _change: &Change, _findings: &mut Findings) {}
+    /// Called after a change is applied.
+    fn after_change(&mut self, _world: &World, _change: &Change, _findings: &mut Findings) {}
 
-    /// A little time has passed.
-    fn sampled(&mut self, _world: &World, _findings: &mut Findings) {}
+    /// Called periodically.
+    fn on_sample(&mut self, _world: &World, _findings: &mut Findings) {}
 
-    /// All changes are over and have had the time they need; clients go on.
-    fn at_rest(&mut self, _world: &World, _findings: &mut Findings) {}
+    /// Called when the cluster has settled after the last change, while clients are still sending.
+    fn on_settled(&mut self, _world: &World, _findings: &mut Findings) {}
 
-    /// All clients have ended, and every timeout is over.
-    fn emptied(&mut self, _world: &World, _findings: &mut Findings) {}
+    /// Called when all clients have stopped and all timeouts have expired.
+    fn on_drained(&mut self, _world: &World, _findings: &mut Findings) {}
 }
 
-/// All checkers, in the order of `docs/testing.md`.
+/// Returns all checkers, in the order of `docs/testing.md`.
 pub fn all() -> Vec<Box<dyn Checker>> {
     vec![
         Box::new(owner::OneOwner),
@@ -97,7 +97,7 @@ pub fn all() -> Vec<Box<dyn Checker>> {
     ]
 }
 
-/// The names of all checkers, and of what the drivers themselves notice.
+/// The names of all checkers, and of the errors that the simulated drivers report.
 pub const NAMES: [&str; 10] = [
     "one-owner",
     "no-loop",

@@ -1,13 +1,13 @@
-//! *One owner*: after quiescence every member names the same holders for every row, to its forwarder too; and at no time does a forwarder
-//! take a flow as owner whose daemon has not run for so long that another member has taken over its rows.
+//! The `one-owner` checker. In a settled cluster, all forwarders have the same holders for every row. At no time does a
+//! forwarder create a flow as owner after its daemon has stalled and another member has taken over its rows.
 
 use phalanx_flow::decide::Action;
 use phalanx_flow::{MemberId, MemberSlot};
 
 use super::{Checker, Findings};
-use crate::world::{Ruling, World};
+use crate::world::{PacketDecision, World};
 
-/// See the module's doc.
+/// Checks that every row has one owner.
 #[derive(Debug)]
 pub struct OneOwner;
 
@@ -18,31 +18,31 @@ impl Checker for OneOwner {
         "one-owner"
     }
 
-    fn ruled(&mut self, world: &World, ruling: &Ruling<'_>, findings: &mut Findings) {
-        let node = &world.nodes[ruling.node];
+    fn on_decision(&mut self, world: &World, decided: &PacketDecision<'_>, findings: &mut Findings) {
+        let node = &world.nodes[decided.node];
         let silent = world.now.saturating_sub(node.ran);
-        // What is recorded without a lease is told to nobody.
-        let takes = ruling.decision.action == Action::Insert && ruling.decision.event.is_some();
+        // A record created without a lease raises no event and is not replicated.
+        let takes = decided.decision.action == Action::Insert && decided.decision.event.is_some();
         if !takes || silent < world.settings.timing.confirm_after {
             return;
         }
-        let heir = world.running().find(|other| {
+        let successor = world.running().find(|other| {
             let view = world.nodes[*other].process.as_ref().map(|process| &process.last_view);
-            *other != ruling.node
-                && world.linked(*other, ruling.node)
+            *other != decided.node
+                && world.linked(*other, decided.node)
                 && view.is_some_and(|view| view.get(node.id).is_none())
         });
-        if let Some(heir) = heir {
+        if let Some(successor) = successor {
             findings.violate(format!(
                 "m{} takes flow {} though its daemon has not run for {silent:?} and m{} holds it to be down",
-                ruling.node + 1,
-                ruling.packet.flow,
-                heir + 1
+                decided.node + 1,
+                decided.packet.flow,
+                successor + 1
             ));
         }
     }
 
-    fn at_rest(&mut self, world: &World, findings: &mut Findings) {
+    fn on_settled(&mut self, world: &World, findings: &mut Findings) {
         let mut first: Option<(usize, Ranks)> = None;
         for node in world.running() {
             let Some(forwarder) = &world.nodes[node].forwarder else { continue };

@@ -1,11 +1,15 @@
-//! *Sticky*: the promise of docs/design/decision.md, and that no record is lost without need.
+//! The `sticky` checker: the invariant of docs/design/decision.md holds, and no record is lost avoidably.
 //!
-//! In one site nothing but a full table excuses a packet that goes astray while a holder within reach has its record, unless all holders
-//! were lost before.
-//! Else it is excused only if its record was lost through no fault of the members: at the moment of some change
-//! no running member that holds it could be reached any more, and either more than one member was lost at once, or the last trouble (or
-//! the connection's opening) was so recent that its second holder could not have it yet.
-//! In chaos neither excuses a connection of TCP, but one that was opened as its owner was lost and is taken for its tuple's last use.
+//! With one site, a misrouted packet is a violation if a reachable holder has its record. The only exceptions are a
+//! full table and an earlier loss of all holders.
+//!
+//! Otherwise a misrouted packet is excused only if its record was lost unavoidably. That requires a change after which
+//! no running holder was reachable, and one of these conditions:
+//! - Several members were lost at once.
+//! - The previous fault, or the start of the connection, was too recent for a second holder to have the record.
+//!
+//! In chaos runs these conditions excuse no TCP connection. The exception is one that opened just as its owner was
+//! lost, and is mistaken for the previous connection on its tuple.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -19,53 +23,53 @@ use crate::schedule::Change;
 use crate::world::event::Packet;
 use crate::world::node::backend_number;
 use crate::world::traffic::Phase;
-use crate::world::{Ruling, World};
+use crate::world::{PacketDecision, World};
 
-/// How long replication of one flow may take where all is well.
+/// The time allowed for replicating one flow in a healthy cluster.
 pub(super) const REPLICATED: Duration = Duration::from_millis(500);
 
-/// How long after a change a second holder may still be missing: detection, confirmation, transfer.
+/// The time allowed for restoring the second holder after a change: detection, confirmation and transfer.
 const RESTORED: Duration = Duration::from_millis(7_500);
 
-/// How long members that were apart may take to believe in each other again: retries to who is down, greetings, the join.
+/// The time allowed for merging after a partition: retries to down members, hellos and the join.
 const MERGED: Duration = Duration::from_secs(25);
 
-/// See the module's doc.
+/// Checks that each connection stays on its backend.
 #[derive(Debug, Default)]
 pub struct Sticky {
-    /// When the last change was that may leave flows with one holder.
+    /// The time of the last change that may have left flows with one holder.
     trouble: Duration,
-    /// Flows that members lost, and by when they must have found them again (never, if nobody has them).
+    /// For each flow, the members that have lost access to its record.
     lost: Vec<Option<Loss>>,
-    /// Who held what before the change that is carried out now.
+    /// The members that each member could reach before the current change.
     reach: Vec<BTreeSet<usize>>,
-    /// Flows, by place and life, for which a full table had no room when something changed: what became of them since is its doing, also
-    /// when its member is gone. Until they are replicated.
-    roomless: BTreeMap<usize, u32>,
-    /// Since when, and until when, what some members learn may not be known to others.
+    /// Flows (index and `life`) that did not fit into a full table at the time of a change. They stay excused until
+    /// they are replicated, even if that member is gone.
+    overflowed: BTreeMap<usize, u32>,
+    /// The start and end of the period in which a partition may hide new records from some members.
     apart: Option<(Duration, Duration)>,
-    /// Of packets on their way to another backend: whether a holder was within reach when they were sent there.
-    sent_astray: BTreeMap<PacketName, bool>,
+    /// For each misrouted packet in flight, whether a holder was reachable when it was forwarded.
+    misrouted_in_flight: BTreeMap<PacketId, bool>,
 }
 
-/// Flow, life, number and path.
-type PacketName = (usize, u32, u32, Vec<u16>);
+/// The flow, `life`, sequence number and path of a packet.
+type PacketId = (usize, u32, u32, Vec<u16>);
 
-fn name(packet: &Packet) -> PacketName {
+fn name(packet: &Packet) -> PacketId {
     (packet.flow, packet.life, packet.sequence, packet.path.clone())
 }
 
 #[derive(Clone, Debug)]
 struct Loss {
-    /// Of which use of the tuple.
+    /// The affected connection on the tuple.
     life: u32,
-    /// Members that could not reach a holder; empty: there is none.
+    /// The members that cannot reach a holder. It is empty if no holder is left.
     by: BTreeSet<usize>,
     until: Option<Duration>,
 }
 
-/// The members with a daemon that have the flow as it is and are to hold it by their table: what was sent ahead of a change is nobody's
-/// to ask for yet, and what former holders still have is kept as long as may be, but promised to nobody.
+/// Returns the running members that have the flow's correct record and hold it by their current table. Records
+/// transferred ahead of a change, or kept by previous holders, are not covered by the guarantee.
 fn holders(world: &World, flow: usize) -> BTreeSet<usize> {
     let entry = &world.flows[flow];
     world
@@ -73,7 +77,7 @@ fn holders(world: &World, flow: usize) -> BTreeSet<usize> {
         .filter(|node| {
             record(world, *node, &entry.key).is_some_and(|record| {
                 Some(backend_number(&record.backend)) == entry.backend
-                    && is_to_hold(world, *node, &entry.key, record.created_at)
+                    && is_current_holder(world, *node, &entry.key, record.created_at)
             })
         })
         .collect()
@@ -84,43 +88,45 @@ fn record(world: &World, node: usize, key: &FlowKey) -> Option<Record> {
     phalanx_forwarder::FlowTable::get(&**forwarder, key)
 }
 
-/// Whether the table that is in force at `node` gives it the flow.
-fn is_to_hold(world: &World, node: usize, key: &FlowKey, created_at: u64) -> bool {
+/// Returns true if the current table of `node` makes it a holder of the flow.
+fn is_current_holder(world: &World, node: usize, key: &FlowKey, created_at: u64) -> bool {
     let process = world.nodes[node].process.as_ref();
     process.is_some_and(|process| {
         process.control.planner().rows.gives_now(world.nodes[node].id, key, created_at)
     })
 }
 
-/// Whether the flow is one that a full table could not take: it goes on by the consistent choice, and that is counted.
-fn found_no_room(world: &World, node: usize, key: &FlowKey, backend: Option<usize>) -> bool {
+/// Returns true if the full table of `node` rejected the flow. Such a flow is counted, and goes to the hashed backend.
+fn was_table_full(world: &World, node: usize, key: &FlowKey, backend: Option<usize>) -> bool {
     let Some(forwarder) = &world.nodes[node].forwarder else { return false };
     let full = phalanx_forwarder::Forwarder::counters(&**forwarder).table_full > 0;
     let (id, process) = (world.nodes[node].id, &world.nodes[node].process);
     let has_row = process
         .as_ref()
-        .is_none_or(|process| process.control.planner().rows.gives(id, key, world.birth_of(key)));
+        .is_none_or(|process| process.control.planner().rows.gives(id, key, world.created_at_of(key)));
     let record = phalanx_forwarder::FlowTable::get(&**forwarder, key);
-    // What the table of half-open flows has is replicated to nobody.
+    // Half-open records are not replicated.
     let has_it = record.is_some_and(|record| {
         record.state != FlowState::HalfOpen && Some(backend_number(&record.backend)) == backend
     });
     full && has_row && !has_it && world.nodes[node].is_cramped()
 }
 
-/// When a packet of the connection was last forwarded by a member from which those that this packet came by have heard of it, or may now.
-fn last_heard_of(world: &World, packet: &Packet) -> Duration {
+/// Returns the last time the flow was forwarded by a member that could report it to the members on this packet's path.
+fn last_reported_activity(world: &World, packet: &Packet) -> Duration {
     let flow = &world.flows[packet.flow];
-    let told = flow.unheard.iter().filter(|(node, (life, _))| {
-        let may_tell = |by: &u16| world.can_tell(**node, usize::from(*by));
+    let told = flow.unreported.iter().filter(|(node, (life, _))| {
+        let may_tell = |by: &u16| world.can_notify(**node, usize::from(*by));
         world.nodes[**node].runs() && world.nodes[**node].life() == *life && packet.path.iter().any(may_tell)
     });
     told.map(|(_, (_, at))| *at).fold(flow.forwarded, Duration::max)
 }
 
-/// For each member, which members it exchanges packets with, or would if it did not stand still; itself among them.
+/// Returns the members that each member can reach, including itself. A paused member gets the set it would have if it
+/// ran.
 ///
-/// Who was `apart` reaches another when it has admitted it: before that, neither asks the other for anything.
+/// After a partition (`apart`), a peer counts only once it is admitted, because no packets are handed to it before
+/// that.
 fn reach(world: &World, apart: bool) -> Vec<BTreeSet<usize>> {
     (0..world.nodes.len())
         .map(|from| {
@@ -134,26 +140,28 @@ fn reach(world: &World, apart: bool) -> Vec<BTreeSet<usize>> {
         .collect()
 }
 
-/// Whether the member that forwarded the packet could have asked one that has its record and holds it by both their tables: the two
-/// are linked, and believe in each other.
+/// Returns true if the member that forwarded the packet could have asked a holder with the record. Both tables must
+/// name that holder, and the two members must be linked and consider each other alive.
 fn is_within_reach(world: &World, packet: &Packet) -> bool {
-    let believes = |node: usize, other: usize| {
+    let considers_alive = |node: usize, other: usize| {
         let view = world.nodes[node].process.as_ref().map(|process| &process.last_view);
         view.and_then(|view| view.get(world.nodes[other].id))
-            .is_some_and(|it| it.is_in_force() && !it.is_doubted())
+            .is_some_and(|it| it.is_in_force() && !it.is_unresponsive())
     };
     let Some(last) = packet.path.last().copied().map(usize::from) else { return false };
-    let is_reached =
-        |holder: usize| world.linked(last, holder) && believes(last, holder) && believes(holder, last);
+    let is_reached = |holder: usize| {
+        world.linked(last, holder) && considers_alive(last, holder) && considers_alive(holder, last)
+    };
     let Some(process) = &world.nodes[last].process else { return false };
     let key = &world.flows[packet.flow].key;
-    let is_place = |holder: &usize| process.control.planner().rows.gives_now(world.nodes[*holder].id, key, 0);
-    holders(world, packet.flow).into_iter().filter(is_place).any(is_reached)
+    let is_holder =
+        |holder: &usize| process.control.planner().rows.gives_now(world.nodes[*holder].id, key, 0);
+    holders(world, packet.flow).into_iter().filter(is_holder).any(is_reached)
 }
 
-/// Whether the one member that knew the connection was lost before it could tell anybody, and the packet went by a record of the tuple's last
-/// use (docs/limits.md).
-fn is_mistaken_for_last_use(world: &World, packet: &Packet) -> bool {
+/// Returns true if the only member with the connection's record was lost before replicating it, and the packet followed
+/// the record of the tuple's previous connection (docs/limits.md).
+fn is_mistaken_for_previous_connection(world: &World, packet: &Packet) -> bool {
     let flow = &world.flows[packet.flow];
     let knows = |node| {
         record(world, node, &flow.key)
@@ -180,7 +188,7 @@ impl Sticky {
         self.apart.is_some_and(|(_, until)| until >= world.now)
     }
 
-    /// Who is out of somebody's reach now may have recorded a SYN of the connection a moment ago, and told nobody yet.
+    /// Excuses a connection in its handshake, because a member that just became unreachable may have its only record.
     fn note_opening(&mut self, world: &World, flow: usize, after: &[BTreeSet<usize>]) {
         let lost_some =
             |node: &usize| self.reach.get(*node).is_some_and(|before| !before.is_subset(&after[*node]));
@@ -192,29 +200,30 @@ impl Sticky {
         }
     }
 
-    fn note_roomless(&mut self, world: &World) {
+    fn note_overflowed(&mut self, world: &World) {
         for (number, flow) in world.flows.iter().enumerate().filter(|(_, flow)| flow.backend.is_some()) {
-            if (0..world.nodes.len()).any(|node| found_no_room(world, node, &flow.key, flow.backend)) {
-                self.roomless.insert(number, flow.life);
+            if (0..world.nodes.len()).any(|node| was_table_full(world, node, &flow.key, flow.backend)) {
+                self.overflowed.insert(number, flow.life);
             } else {
-                // Who has it as half-open forgets it soon.
+                // A half-open record expires soon, so it does not count as a copy.
                 let held = holders(world, number);
                 let open = held.iter().filter(|node| {
                     let record = record(world, **node, &flow.key);
                     record.is_some_and(|record| record.state != FlowState::HalfOpen)
                 });
                 if open.count() > 1 {
-                    self.roomless.remove(&number);
+                    self.overflowed.remove(&number);
                 }
             }
         }
     }
 
-    /// Whether the connection was opened, or is being opened, while members were apart, and was forwarded by one that has not heard of it.
-    fn is_unheard_of(&self, world: &World, packet: &Packet) -> bool {
+    /// Returns true if the connection was opened during a partition, and a member without its record forwarded the
+    /// packet.
+    fn is_hidden_by_partition(&self, world: &World, packet: &Packet) -> bool {
         let Some((since, until)) = self.apart else { return false };
         let held = holders(world, packet.flow);
-        // The backend may not have heard yet that it is open.
+        // The handshake may not have completed at the backend yet.
         let opened = world.flows[packet.flow].established.unwrap_or(world.now);
         opened + REPLICATED >= since
             && until >= world.now
@@ -227,25 +236,25 @@ impl Checker for Sticky {
         "sticky"
     }
 
-    fn ruled(&mut self, world: &World, ruling: &Ruling<'_>, _: &mut Findings) {
-        let Ruling { packet, backend, .. } = *ruling;
+    fn on_decision(&mut self, world: &World, decided: &PacketDecision<'_>, _: &mut Findings) {
+        let PacketDecision { packet, backend, .. } = *decided;
         if backend.zip(world.flows[packet.flow].backend).is_some_and(|(to, own)| to != own) {
-            self.sent_astray.insert(name(packet), is_within_reach(world, packet));
+            self.misrouted_in_flight.insert(name(packet), is_within_reach(world, packet));
         }
     }
 
-    fn changing(&mut self, world: &World, _: &Change, _: &mut Findings) {
+    fn before_change(&mut self, world: &World, _: &Change, _: &mut Findings) {
         self.reach = reach(world, self.were_apart(world));
         if world.settings.cramped.is_some() {
-            self.note_roomless(world);
+            self.note_overflowed(world);
         }
     }
 
-    fn changed(&mut self, world: &World, change: &Change, findings: &mut Findings) {
+    fn after_change(&mut self, world: &World, change: &Change, findings: &mut Findings) {
         let after = reach(world, self.were_apart(world));
         self.lost.resize(world.flows.len(), None);
         let calm = world.now.saturating_sub(self.trouble) >= RESTORED * world.settings.slowness()
-            && !world.is_troubled();
+            && !world.has_active_fault();
         for flow in 0..world.flows.len() {
             let entry = &world.flows[flow];
             if entry.backend.is_none() && entry.phase == Phase::Opening {
@@ -288,15 +297,15 @@ impl Checker for Sticky {
         }
     }
 
-    fn sampled(&mut self, world: &World, _: &mut Findings) {
-        // Only in trouble can anybody be apart.
-        if world.is_troubled() && !world.all_linked() {
+    fn on_sample(&mut self, world: &World, _: &mut Findings) {
+        // `all_linked` is expensive, and can be false only during a fault.
+        if world.has_active_fault() && !world.all_linked() {
             let since =
                 self.apart.filter(|(_, until)| *until >= world.now).map_or(world.now, |(since, _)| since);
             self.apart = Some((since, world.now + MERGED * world.settings.slowness()));
         }
-        // As long as members are apart, what one side lost stays lost to it.
-        if world.is_troubled() {
+        // A record that one side cannot reach stays excused for as long as the fault lasts.
+        if world.has_active_fault() {
             let until = world.now + MERGED * world.settings.slowness();
             for loss in self.lost.iter_mut().flatten() {
                 if loss.until.is_some_and(|known| known > world.now) {
@@ -306,9 +315,9 @@ impl Checker for Sticky {
         }
     }
 
-    fn astray(&mut self, world: &World, packet: &Packet, backend: usize, findings: &mut Findings) {
+    fn on_misrouted(&mut self, world: &World, packet: &Packet, backend: usize, findings: &mut Findings) {
         let flow = &world.flows[packet.flow];
-        // A connection that was asked for twice may be answered twice; the client has taken the first answer.
+        // A retransmitted SYN may reach two backends. The client uses the first reply.
         if flow.established.is_none() && flow.asked.len() > 1 && flow.asked.contains(&backend) {
             return findings.excused.push(packet.flow);
         }
@@ -321,25 +330,28 @@ impl Checker for Sticky {
                 });
             loss.life == packet.life && now && here
         });
-        if world.settings.chaos.is_some() && is_mistaken_for_last_use(world, packet) {
+        if world.settings.chaos.is_some() && is_mistaken_for_previous_connection(world, packet) {
             return findings.excused.push(packet.flow);
         }
-        // What no member has seen a packet of for so long is over, as far as members can know.
+        // A flow has expired if no member has seen a packet within its timeout.
         let life = match flow.phase {
-            // Its client has answered, and nobody has heard that yet.
+            // The client has sent its ACK, but no member has seen it yet.
             Phase::Open if flow.established.is_none() => world.settings.half_open,
             Phase::HalfClosed | Phase::Closing => world.settings.linger,
             _ => world.settings.idle,
         };
-        let over = world.now.saturating_sub(last_heard_of(world, packet)) > life;
-        let no_room = self.roomless.get(&packet.flow) == Some(&packet.life)
-            || (0..world.nodes.len()).any(|node| found_no_room(world, node, &flow.key, flow.backend));
-        let was_within_reach =
-            self.sent_astray.get(&name(packet)).copied().unwrap_or_else(|| is_within_reach(world, packet));
-        // Of several sites in trouble at once four hand-offs do not reach all.
+        let over = world.now.saturating_sub(last_reported_activity(world, packet)) > life;
+        let table_full = self.overflowed.get(&packet.flow) == Some(&packet.life)
+            || (0..world.nodes.len()).any(|node| was_table_full(world, node, &flow.key, flow.backend));
+        let was_within_reach = self
+            .misrouted_in_flight
+            .get(&name(packet))
+            .copied()
+            .unwrap_or_else(|| is_within_reach(world, packet));
+        // If several sites have faults at once, the hop limit may not allow asking all of them.
         let is_promised = world.settings.chaos.is_some() && flow.key.protocol == TCP
             || world.settings.sites == 1 && !flow.lost && !flow.excused && was_within_reach;
-        if no_room || !is_promised && (excused || over || self.is_unheard_of(world, packet)) {
+        if table_full || !is_promised && (excused || over || self.is_hidden_by_partition(world, packet)) {
             return findings.excused.push(packet.flow);
         }
         let held: Vec<usize> = holders(world, packet.flow).into_iter().map(|node| node + 1).collect();

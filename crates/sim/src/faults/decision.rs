@@ -1,4 +1,4 @@
-//! Faults of the packet decision, planted around it.
+//! Faults that are planted around the packet decision.
 
 use phalanx_flow::decide::{Action, Began, Decision, Outcome, Tables as _};
 use phalanx_flow::packet::{Packet, PacketKind};
@@ -8,23 +8,26 @@ use phalanx_forwarder::engine::Engine;
 
 use super::Fault;
 
-/// Bits of [`Arrival::meta`]: the record's backend; which sites were asked, or changes of the record; that something is told at all.
+/// Bits of [`Arrival::meta`]: the record's backend, the site cursor or update counter, and the flag that metadata is
+/// present.
 const BACKEND: u64 = 0xffff_ffff << 32;
-const ASKED: u64 = 15 << 8;
-const SAID: u64 = 1 << 16;
+const SITE_CURSOR: u64 = 15 << 8;
+const HAS_META: u64 = 1 << 16;
 
-/// A packet's way as a faulty member sees it.
-pub(crate) fn seen(fault: Option<Fault>, arrival: &mut Arrival) {
+/// Applies a fault to the hand-off metadata of an incoming packet.
+pub(crate) fn corrupt_arrival(fault: Option<Fault>, arrival: &mut Arrival) {
     match fault {
         Some(Fault::HopsNotCounted) => arrival.hops = 0,
-        Some(Fault::RecordNotCarried) if arrival.meta & BACKEND != 0 => arrival.meta &= !(BACKEND | ASKED),
-        Some(Fault::SitesNotAsked) if arrival.meta & BACKEND == 0 => arrival.meta |= ASKED | SAID,
+        Some(Fault::RecordNotCarried) if arrival.meta & BACKEND != 0 => {
+            arrival.meta &= !(BACKEND | SITE_CURSOR)
+        }
+        Some(Fault::SitesNotAsked) if arrival.meta & BACKEND == 0 => arrival.meta |= SITE_CURSOR | HAS_META,
         _ => {}
     }
 }
 
-/// Decides by `rule`, and does what a faulty member does then.
-pub(crate) fn ruled(
+/// Decides on a packet with `rule`, and applies a fault to the result.
+pub(crate) fn decide_with_fault(
     fault: Option<Fault>,
     engine: &Engine,
     packet: &Packet,
@@ -34,20 +37,20 @@ pub(crate) fn ruled(
     let Some(fault) = fault else { return rule(arrival) };
     let key = &packet.key;
     let own = engine.get(key);
-    let (mut context, mut sound) = (PacketContext::NEW, Decision::PASS);
-    decide_into(&mut context, &mut sound, packet, arrival, &engine.reading(key));
-    let to = |backend| Decision { verdict: Verdict::Forward(backend), ..sound };
+    let (mut context, mut correct) = (PacketContext::NEW, Decision::PASS);
+    decide_into(&mut context, &mut correct, packet, arrival, &engine.reading(key));
+    let to = |backend| Decision { verdict: Verdict::Forward(backend), ..correct };
     let last = Arrival { hops: MAX_HAND_OFFS + 1, ..*arrival };
     let learned = || engine.cached().into_iter().filter(|record| record.key == *key);
     match (fault, context.rule()) {
         (Fault::LastPlacePicks, 3) => {
-            to(engine.reading(key).consistent(sound.service, sound.hash as u16, Began::Now).backend)
+            to(engine.reading(key).consistent(correct.service, correct.hash as u16, Began::Now).backend)
         }
-        (Fault::PickedUnasked, 2) if own.is_none() && sound.outcome == Outcome::Asked => rule(&last),
+        (Fault::PickedUnasked, 2) if own.is_none() && correct.outcome == Outcome::Asked => rule(&last),
         (Fault::SynTakenAnywhere, 2) if packet.kind == PacketKind::TcpSyn => rule(&last),
         (Fault::SynNotPassedOn, 5) | (Fault::NoReports, 12) => {
             rule(arrival);
-            to(sound.entry.backend)
+            to(correct.entry.backend)
         }
         (Fault::EndedUsedAnywhere, 2) if packet.kind != PacketKind::TcpSyn => {
             let ended = own.filter(|own| !own.state.is_live());
@@ -55,11 +58,13 @@ pub(crate) fn ruled(
             let decision = rule(arrival);
             backend.map_or(decision, to)
         }
-        (Fault::NotInherited, _) if sound.outcome == Outcome::CacheHit && sound.action == Action::Insert => {
+        (Fault::NotInherited, _)
+            if correct.outcome == Outcome::CacheHit && correct.action == Action::Insert =>
+        {
             let used: Vec<Record> = learned().map(|record| Record { idle_ms: 0, ..record }).collect();
             engine.remove_cache(&[*key]);
             engine.upsert_cache(&used);
-            Decision { action: Action::UpdateCache, event: None, ..sound }
+            Decision { action: Action::UpdateCache, event: None, ..correct }
         }
         (Fault::RecordNotForgotten, _) => {
             let learned: Vec<Record> = learned().collect();

@@ -1,4 +1,4 @@
-//! How each [`Change`] is carried out.
+//! Applies each [`Change`] to the world.
 
 use std::time::Duration;
 
@@ -10,25 +10,25 @@ use super::event::Event;
 use crate::schedule::Change;
 use crate::settings::{Balancer, stream};
 
-/// Health checks and reloads reach members within this, each by itself.
+/// The range of delays with which a health check result or a reload reaches each member.
 const HEALTH_LAG: [Duration; 2] = [Duration::from_millis(100), Duration::from_millis(1_500)];
 
-/// A forwarder without its daemon keeps the lease for this long, as with XDP.
-const ALONE: Duration = Duration::from_millis(100);
-/// And stands in for this long.
-const LATE: Duration = Duration::from_millis(500);
+/// A forwarder keeps its lease for this long without its daemon, as the XDP program does.
+const LEASE_WITHOUT_DAEMON: Duration = Duration::from_millis(100);
+/// A forwarder without its daemon still decides for this long where no other member can (rule 10).
+const STAND_IN_WITHOUT_DAEMON: Duration = Duration::from_millis(500);
 
 impl World {
     pub(super) fn change(&mut self, index: usize) {
         let Some((_, change)) = self.schedule.get(index).cloned() else { return };
-        self.tell(|| format!("-- {change}"));
-        self.check(|checker, world, findings| checker.changing(world, &change, findings));
+        self.log(|| format!("-- {change}"));
+        self.check(|checker, world, findings| checker.before_change(world, &change, findings));
         self.last_change = change.kind();
-        self.carry_out(&change);
-        self.check(|checker, world, findings| checker.changed(world, &change, findings));
+        self.apply_change(&change);
+        self.check(|checker, world, findings| checker.after_change(world, &change, findings));
     }
 
-    fn carry_out(&mut self, change: &Change) {
+    fn apply_change(&mut self, change: &Change) {
         match *change {
             Change::Crash(node) => {
                 self.crash(node);
@@ -67,10 +67,10 @@ impl World {
             Change::Reweight(node, weight) => self.nodes[node].weight = weight,
             Change::Stall(node, length) => self.stall(node, length),
             Change::StallDaemon(node, length) => {
-                self.nodes[node].tell_time(self.now);
+                self.nodes[node].sync_forwarder_clock(self.now);
                 self.stall(node, length);
-                self.leave_forwarder_alone(node);
-                (self.nodes[node].forwards_on, self.nodes[node].silent_since) = (true, None);
+                self.stop_lease_renewal(node);
+                (self.nodes[node].keeps_forwarding, self.nodes[node].silent_since) = (true, None);
             }
             Change::Unplug(node) => {
                 (self.nodes[node].group, self.nodes[node].is_unplugged) = (1, true);
@@ -82,7 +82,7 @@ impl World {
                 }
             }
             Change::Heal => {
-                self.is_meeting |= !self.all_linked();
+                self.is_merging |= !self.all_linked();
                 self.cuts.clear();
                 self.nodes.iter_mut().for_each(|node| node.group = 0);
                 for node in 0..self.nodes.len() {
@@ -91,7 +91,7 @@ impl World {
                     }
                 }
                 self.unblock();
-                self.hear_from_who_was_apart();
+                self.credit_partitioned_activity();
             }
             Change::Cut(a, b) => {
                 self.cuts.extend([(a, b), (b, a)]);
@@ -107,11 +107,11 @@ impl World {
             Change::SiteDelay(delay) => self.settings.site_delay = delay,
             Change::Loss(share, length) => {
                 self.extra_loss = share;
-                self.push_in(length, Event::Calm(None));
+                self.push_in(length, Event::EndImpairment(None));
             }
             Change::Slow(node, late, length) => {
                 self.nodes[node].slow = late;
-                self.push_in(length, Event::Calm(Some(node)));
+                self.push_in(length, Event::EndImpairment(Some(node)));
             }
             Change::BackendAdd(backend) | Change::BackendBack(backend) => {
                 self.backends[backend].alive = true;
@@ -127,7 +127,7 @@ impl World {
                 self.backends[backend].connections.clear();
                 let phalanx = self.settings.balancer == Balancer::Phalanx;
                 for flow in &mut self.flows {
-                    if flow.backend == Some(backend) && !(phalanx && flow.asks_on(self.now)) {
+                    if flow.backend == Some(backend) && !(phalanx && flow.retries_elsewhere(self.now)) {
                         flow.orphaned = true;
                         flow.waiting_since = None;
                     }
@@ -139,21 +139,23 @@ impl World {
         }
     }
 
-    /// Whether `to` can be told anything by `from`. Members that were apart have no stream until they have met again.
-    pub fn can_tell(&self, from: usize, to: usize) -> bool {
+    /// Returns true if `from` can send to `to` on a stream. After a partition, the members must first find each other
+    /// again.
+    pub fn can_notify(&self, from: usize, to: usize) -> bool {
         let process = self.nodes[to].process.as_ref();
         let has_met = || process.is_none_or(|process| process.last_view.get(self.nodes[from].id).is_some());
-        self.linked(from, to) && (!self.is_meeting || has_met())
+        self.linked(from, to) && (!self.is_merging || has_met())
     }
 
-    /// What members saw while they were cut off is known to the others once all have met again.
-    pub(super) fn hear_from_who_was_apart(&mut self) {
-        if !self.is_meeting || !self.running().all(|from| self.running().all(|to| self.can_tell(from, to))) {
+    /// Credits each flow with the activity that members saw during a partition, once all of them have reconnected.
+    pub(super) fn credit_partitioned_activity(&mut self) {
+        if !self.is_merging || !self.running().all(|from| self.running().all(|to| self.can_notify(from, to)))
+        {
             return;
         }
-        self.is_meeting = false;
+        self.is_merging = false;
         for flow in &mut self.flows {
-            for (node, (life, at)) in std::mem::take(&mut flow.unheard) {
+            for (node, (life, at)) in std::mem::take(&mut flow.unreported) {
                 if self.nodes[node].process.is_some() && self.nodes[node].life == life {
                     flow.forwarded = flow.forwarded.max(at);
                 }
@@ -164,10 +166,11 @@ impl World {
     fn spread_health(&mut self, backend: usize, usable: bool) {
         let [least, most] = HEALTH_LAG;
         for node in 0..self.nodes.len() {
-            // What changes together reaches a member together.
+            // Simultaneous changes reach a member together.
             let mut lag = stream(self.settings.seed ^ self.now.as_secs(), 16 + node as u64);
             let mut late = lag.random_range(least..=most);
-            // It stays behind for as long as its configuration is not that of the others. Its own checks see a failure all the same.
+            // A lagging member stays behind until its configuration is reloaded. Its own health checks still detect
+            // failures on time.
             let lacks = &self.nodes[node].lacks;
             if lacks.contains(&backend) || !lacks.is_empty() && self.backends[backend].alive {
                 late += self.settings.laggard.unwrap_or_default();
@@ -189,12 +192,12 @@ impl World {
         self.announce_to_router(node, false, life);
     }
 
-    /// The daemon of `node` ends without a word; its forwarder too, or not.
+    /// Kills the daemon of `node`, and its forwarder too if `forwarder` is true.
     pub(super) fn end_daemon(&mut self, node: usize, forwarder: bool) {
-        self.leave_forwarder_alone(node);
+        self.stop_lease_renewal(node);
         let (now, entry) = (self.now, &mut self.nodes[node]);
         if let Some(process) = entry.process.take() {
-            entry.note = process.control.planner().rows.snapshot();
+            entry.checkpoint = process.control.planner().rows.snapshot();
         }
         entry.stalled = None;
         entry.stalls += 1;
@@ -205,13 +208,13 @@ impl World {
         self.orphan_links(node);
     }
 
-    /// The daemon of `node` renews the lease no more.
-    fn leave_forwarder_alone(&self, node: usize) {
+    /// Shortens the forwarder's lease to what remains once the daemon stops renewing it.
+    fn stop_lease_renewal(&self, node: usize) {
         let entry = &self.nodes[node];
         if let (Some(process), Some(forwarder)) = (&entry.process, &entry.forwarder) {
             let left = process.lease_left(entry.clock(self.epoch, self.now));
-            forwarder.renew_lease(left.min(ALONE));
-            forwarder.stand_in(left.min(LATE));
+            forwarder.renew_lease(left.min(LEASE_WITHOUT_DAEMON));
+            forwarder.stand_in(left.min(STAND_IN_WITHOUT_DAEMON));
         }
     }
 
@@ -227,12 +230,12 @@ impl World {
         entry.stalls += 1;
         let (stall, life) = (entry.stalls, entry.life);
         self.push_in(length, Event::Resume { node, stall });
-        // The router's probes are not answered either.
+        // A paused member does not reply to the router's probes either.
         self.announce_to_router(node, false, life);
     }
 
     pub(super) fn resume(&mut self, node: usize, stall: u64) {
-        // Those of the start come as this too: a cold start is spread over a little time.
+        // The staggered cold start uses this event too.
         if stall == u64::MAX {
             return self.start_daemon(node);
         }
@@ -241,16 +244,16 @@ impl World {
         }
         let Some(mut waiting) = self.nodes[node].stalled.take() else { return };
         self.nodes[node].steady_since = self.now;
-        self.nodes[node].forwards_on = false;
+        self.nodes[node].keeps_forwarding = false;
         let is_late =
             self.nodes[node].silent_since.take().is_some_and(|since| self.now > since + STALE_AFTER);
-        self.nodes[node].tell_time(self.now);
-        self.tell(|| format!("m{} runs again", node + 1));
-        // What has waited for so long, or for longer than its lease, forwarders throw away.
+        self.nodes[node].sync_forwarder_clock(self.now);
+        self.log(|| format!("m{} runs again", node + 1));
+        // Forwarders discard their backlog after a long pause, or if the lease has expired.
         if is_late || self.nodes[node].forwarder.as_ref().is_some_and(|forwarder| !forwarder.is_leased()) {
             waiting.retain(|event| !matches!(event, Event::AtMember { .. }));
         }
-        // A driver may look at its timers or at its sockets first; both must do.
+        // A driver may check its timers or its sockets first. Both orders must work.
         if self.network.random() {
             waiting.sort_by_key(|event| !matches!(event, Event::Wake { .. } | Event::Tick { .. }));
         } else if self.network.random() {
@@ -261,7 +264,7 @@ impl World {
             if self.nodes[node].stalled.is_some() || self.nodes[node].life != life {
                 break;
             }
-            self.happen(event);
+            self.dispatch(event);
         }
         self.announce_to_router(node, true, life);
     }

@@ -1,18 +1,18 @@
-//! When the next step of [chaos](crate::chaos) comes.
+//! Paces the steps of a [chaos](crate::chaos) run.
 
 use std::time::Duration;
 
 use super::{SAMPLE, World};
 use crate::chaos::Steps;
 
-/// What members say sooner after a change may be of the time before it.
-const CALM: Duration = Duration::from_millis(1_500);
+/// The minimum wait after a change. Before that, the members' status may not reflect the change yet.
+const MIN_WAIT: Duration = Duration::from_millis(1_500);
 
-/// A cluster that is not protected after this long is a fault of its own.
+/// It is a violation if the cluster is not fully replicated after this time.
 const PROTECTED_WITHIN: Duration = Duration::from_secs(60);
 
 impl World {
-    /// Makes one step after the other for so long.
+    /// Applies one step after another for `length`.
     pub(super) fn run_chaos(&mut self, length: Duration) {
         let (mut steps, until) = (Steps::new(&self.settings), self.now + length);
         while self.now < until && self.wait_until_protected() {
@@ -24,7 +24,7 @@ impl World {
     }
 
     fn wait_until_protected(&mut self) -> bool {
-        self.run_for(CALM);
+        self.run_for(MIN_WAIT);
         let until = self.now + PROTECTED_WITHIN;
         while let Some(reason) = self.why_not_protected() {
             if self.now >= until {

@@ -1,4 +1,4 @@
-//! What the daemon's drivers do between the cores and the world: `crates/phalanx/src/daemon` in virtual time.
+//! Connects the core crates to the simulated world, as `crates/phalanx/src/daemon` connects them to the real one.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,15 +17,16 @@ use crate::faults::{self, Fault};
 use crate::schedule::Change;
 use crate::settings::Balancer;
 
-/// The daemon's control task looks at its forwarder this often; here only when something waits there, and else every [`idle_tick`](crate::settings::Settings::idle_tick).
+/// The interval at which the daemon's control task polls its forwarder. The simulator uses it only while events are
+/// waiting, and [`idle_tick`](crate::settings::Settings::idle_tick) otherwise.
 const TICK: Duration = Duration::from_millis(2);
 
-/// From `Left` to the end of the process, and to the router's knowing it.
+/// The time from `Left` until the router withdraws the member's route.
 const ROUTE_WITHDRAWN: Duration = Duration::from_millis(200);
 
 impl World {
-    /// What the forwarder of `at` has seen while it had no daemon is known from now on.
-    fn hear_from_tables(&mut self, at: usize) {
+    /// Credits each flow with the activity that the forwarder of `at` saw while it had no daemon.
+    fn credit_forwarder_activity(&mut self, at: usize) {
         let Some(forwarder) = self.nodes[at].forwarder.clone() else { return };
         for flow in &mut self.flows {
             if let Some(record) = phalanx_forwarder::FlowTable::get(&*forwarder, &flow.key) {
@@ -35,7 +36,7 @@ impl World {
         }
     }
 
-    /// Starts the daemon of `node`, over the forwarder it has.
+    /// Starts the daemon of node `at`, which adopts the node's forwarder if there is one.
     pub(super) fn start_daemon(&mut self, at: usize) {
         if self.settings.balancer != Balancer::Phalanx {
             self.nodes[at].life += 1;
@@ -63,9 +64,9 @@ impl World {
         match node::start(&self.settings, entry, &self.tables, epoch, now, seed) {
             Ok(process) => {
                 entry.process = Some(process);
-                self.hear_from_tables(at);
+                self.credit_forwarder_activity(at);
             }
-            Err(error) => return self.tell(|| format!("m{} does not start: {error}", at + 1)),
+            Err(error) => return self.log(|| format!("m{} does not start: {error}", at + 1)),
         }
         let life = self.nodes[at].life;
         self.push_in(Duration::from_secs(1), Event::Second { node: at, life });
@@ -75,7 +76,7 @@ impl World {
         self.schedule_tick(at, self.settings.idle_tick);
     }
 
-    // Inputs of the membership.
+    // Membership inputs.
 
     fn with_membership<R>(
         &mut self,
@@ -115,13 +116,13 @@ impl World {
     }
 
     pub(super) fn push_pull_back(&mut self, at: usize, bytes: &[u8]) {
-        // A reply that does not decode changes nothing.
+        // A malformed reply changes no state.
         self.with_membership(at, |membership, clock| {
             let _ = membership.handle_push_pull_reply(clock, bytes);
         });
     }
 
-    /// Once a second a member says what has changed of itself.
+    /// Updates a member's metadata. It runs once per second.
     pub(super) fn second(&mut self, at: usize, life: u64) {
         let entry = &mut self.nodes[at];
         let (weight, backends) = (entry.weight, node::list_digest(entry));
@@ -158,7 +159,7 @@ impl World {
         self.push(self.nodes[at].when(self.epoch, next), Event::EchoTurn { node: at, life });
     }
 
-    /// An echo has come to the forwarder of `at`, which answers without its daemon.
+    /// Handles an echo at the forwarder of `at`, which replies without its daemon.
     pub(super) fn echo(&mut self, from: usize, at: usize, token: u64) {
         if self.nodes[at].forwarder.is_some() && self.delivers(at, from) {
             let late = self.latency_between(at, from);
@@ -173,7 +174,7 @@ impl World {
         self.with_membership(at, |membership, clock| membership.handle_echo_result(clock, peer, true));
     }
 
-    // Outputs of the membership.
+    // Membership outputs.
 
     pub(super) fn after_membership(&mut self, at: usize) {
         let (epoch, now) = (self.epoch, self.now);
@@ -192,7 +193,7 @@ impl World {
         let pause = self.settings.view_pause;
         let view = if pause.is_zero() { changed_view(process) } else { None };
         let look = !pause.is_zero() && !std::mem::replace(&mut process.view_due, true);
-        // While it resumes the earlier start's lease is as good as it was, until it ends.
+        // While a member is resuming, the previous process's lease stays valid until it expires.
         let left = (!process.membership.is_resuming()).then(|| process.lease_left(clock));
         let due = process.membership.poll_timeout();
         if let Some((forwarder, left)) = self.nodes[at].forwarder.as_ref().zip(left) {
@@ -235,7 +236,7 @@ impl World {
         self.nodes.get(at)?.process.is_some().then_some(at)
     }
 
-    /// What has changed of the view meanwhile is acted upon.
+    /// Applies the view changes that have accumulated.
     pub(super) fn view_due(&mut self, at: usize, life: u64) {
         let entry = &mut self.nodes[at];
         let Some(process) = entry.process.as_mut().filter(|_| entry.life == life) else { return };
@@ -256,48 +257,48 @@ impl World {
                 self.push_in(late, Event::PushPull { from: at, to, bytes });
             }
             MemberEvent::Left => {
-                self.tell(|| format!("m{name} has left"));
-                // With nobody there to be given anything it is gone as it would be in a crash.
+                self.log(|| format!("m{name} has left"));
+                // If no other member could take over its records, the checkers treat the leave like a crash.
                 let id = self.nodes[at].id;
                 let alone = self.nodes[at].process.as_ref().is_some_and(|process| {
                     process.last_view.members.iter().all(|other| other.id == id || !other.is_in_force())
                 });
                 let gone = Change::Leave(at);
                 if alone {
-                    self.check(|checker, world, findings| checker.changing(world, &gone, findings));
+                    self.check(|checker, world, findings| checker.before_change(world, &gone, findings));
                 }
                 self.end_daemon(at, true);
                 if alone {
-                    self.check(|checker, world, findings| checker.changed(world, &gone, findings));
+                    self.check(|checker, world, findings| checker.after_change(world, &gone, findings));
                 }
                 let life = self.nodes[at].life;
                 self.push_in(ROUTE_WITHDRAWN, Event::RouterSees { node: at, up: false, life });
             }
             MemberEvent::Refused { by, reason } => {
-                self.tell(|| format!("m{name} is refused by m{by}: {reason:?}"));
+                self.log(|| format!("m{name} is refused by m{by}: {reason:?}"));
             }
             MemberEvent::Stalled { late } => {
-                self.tell(|| format!("m{name} notices that it stood still for {late:?}"));
+                self.log(|| format!("m{name} notices that it stood still for {late:?}"));
             }
             MemberEvent::Unheard => {
-                self.tell(|| format!("m{name} is heard by nobody"));
+                self.log(|| format!("m{name} is heard by nobody"));
                 let clock = self.nodes[at].clock(self.epoch, self.now);
                 if let Some(process) = self.nodes[at].process.as_mut() {
                     process.control.handle_unheard(clock);
                 }
             }
-            MemberEvent::MemberUp(id) => self.tell(|| format!("m{name} sees m{id} come")),
+            MemberEvent::MemberUp(id) => self.log(|| format!("m{name} sees m{id} come")),
             MemberEvent::MemberDown { id, reason } => {
-                self.tell(|| format!("m{name} sees m{id} go: {reason:?}"));
+                self.log(|| format!("m{name} sees m{id} go: {reason:?}"));
             }
             MemberEvent::Liveness { id, liveness } => {
                 if liveness == Liveness::Suspect {
                     self.suspicions.extend(self.node_of(id).map(|whom| (self.now, at, whom)));
                 }
-                self.tell(|| format!("m{name} holds m{id} to be {liveness:?}"));
+                self.log(|| format!("m{name} holds m{id} to be {liveness:?}"));
             }
             MemberEvent::StateChanged(state) => {
-                self.tell(|| format!("m{name} is {state:?}"));
+                self.log(|| format!("m{name} is {state:?}"));
                 if state == phalanx_membership::MemberState::Active {
                     let life = self.nodes[at].life;
                     self.announce_to_router(at, true, life);
@@ -342,7 +343,7 @@ impl World {
         self.after_control(at);
     }
 
-    /// [`Fault::BackupForgets`].
+    /// Implements [`Fault::BackupForgets`].
     fn forget_as_backup(&mut self, at: usize, view: &View) {
         let id = self.nodes[at].id;
         let (Some(process), Some(forwarder)) = (&self.nodes[at].process, &self.nodes[at].forwarder) else {
@@ -359,7 +360,7 @@ impl World {
 
     // Control.
 
-    /// Asks for the forwarder's events at the control task's next tick.
+    /// Schedules a prompt tick of the control task, to collect the forwarder's events.
     pub(super) fn tick_soon(&mut self, at: usize) {
         self.schedule_tick(at, TICK);
     }
@@ -429,18 +430,18 @@ impl World {
                 }
             }
             ControlEvent::ReadyToLeave => {
-                self.tell(|| format!("m{name} has handed over what it held"));
+                self.log(|| format!("m{name} has handed over what it held"));
                 self.with_membership(at, |membership, clock| membership.leave(clock));
             }
             ControlEvent::RoomMade => {
                 self.with_membership(at, |membership, clock| membership.report_room(clock));
             }
             ControlEvent::ReadyFor(pending) => {
-                self.tell(|| format!("m{name} is ready for view {:016x}", pending.0));
+                self.log(|| format!("m{name} is ready for view {:016x}", pending.0));
                 self.with_membership(at, |membership, clock| membership.report_done(clock, pending));
             }
             ControlEvent::StuckFor(pending, peers) => {
-                self.tell(|| format!("m{name} goes on to view {:016x} without {peers:?}", pending.0));
+                self.log(|| format!("m{name} goes on to view {:016x} without {peers:?}", pending.0));
                 self.with_membership(at, |membership, clock| membership.report_done(clock, pending));
             }
             ControlEvent::NotInstalled(error) => {
@@ -452,21 +453,21 @@ impl World {
                 self.findings.violate_as("install", self.now, line);
             }
             ControlEvent::WindowClosed(dropped) => {
-                self.tell(|| format!("m{name} closes its handover window, {dropped} entries dropped"));
+                self.log(|| format!("m{name} closes its handover window, {dropped} entries dropped"));
             }
             ControlEvent::Planned(records) => {
-                self.tell(|| format!("m{name} has a new table and sends {records} records"));
+                self.log(|| format!("m{name} has a new table and sends {records} records"));
             }
-            ControlEvent::Replication(event) => self.tell(|| format!("m{name}: {event:?}")),
+            ControlEvent::Replication(event) => self.log(|| format!("m{name}: {event:?}")),
             ControlEvent::Refilled(to, records) => {
-                self.tell(|| format!("m{name} refills m{to} with {records} records"));
+                self.log(|| format!("m{name} refills m{to} with {records} records"));
             }
-            ControlEvent::Missed(flows) => self.tell(|| format!("m{name} missed events of {flows} flows")),
+            ControlEvent::Missed(flows) => self.log(|| format!("m{name} missed events of {flows} flows")),
             _ => {}
         }
     }
 
-    /// Tells a running member to leave.
+    /// Starts the graceful leave of a running member.
     pub(super) fn begin_leave(&mut self, at: usize) {
         let clock = self.nodes[at].clock(self.epoch, self.now);
         let Some(process) = self.nodes[at].process.as_mut() else { return };
@@ -476,7 +477,7 @@ impl World {
         self.after_control(at);
     }
 
-    /// A member hears how a backend is.
+    /// Delivers a backend's health status to a member.
     pub(super) fn health(&mut self, at: usize, backend: usize, usable: bool) {
         let clock = self.nodes[at].clock(self.epoch, self.now);
         let dead = self.backends.get(backend).is_some_and(|backend| !backend.alive);
@@ -488,7 +489,7 @@ impl World {
         }
         entry.usable[backend] = usable;
         entry.dead[backend] = dead;
-        // A backend that comes is heard of with the configuration that has it.
+        // A lagging member learns about a new backend through a configuration reload.
         let reloaded = entry.lacks.contains(&backend).then(|| {
             entry.lacks = 0..0;
             node::services(&self.settings, entry)
@@ -507,7 +508,7 @@ impl World {
     }
 }
 
-/// The view, if it is not the one that is acted by.
+/// Returns the membership's view if it differs from the one last applied.
 fn changed_view(process: &mut node::Process) -> Option<Arc<View>> {
     let view = process.membership.view();
     if process.membership.is_resuming() || *view == *process.last_view {

@@ -1,4 +1,4 @@
-//! What the queue of virtual time holds.
+//! The events in the simulator's queue.
 
 use std::cmp::Ordering;
 use std::net::SocketAddr;
@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use phalanx_flow::Arrival;
 
-/// What a packet of a client is.
+/// The kind of a client's packet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
     /// TCP with SYN.
@@ -21,26 +21,26 @@ pub enum Kind {
     Rst,
     /// UDP.
     Datagram,
-    /// An ICMP error about what the backend sent: from a router on the way to the client, for the service's address.
+    /// An ICMP error about a backend's reply, sent to the VIP by a router on the path to the client.
     IcmpError,
 }
 
 /// A packet on its way from a client to a backend.
 #[derive(Clone, Debug)]
 pub struct Packet {
-    /// Whose.
+    /// The index of its flow.
     pub flow: usize,
-    /// Of which connection on that tuple.
+    /// The number of its connection on the flow's tuple.
     pub life: u32,
-    /// What it is.
+    /// Its kind.
     pub kind: Kind,
-    /// The client's count; answers repeat it.
+    /// The client's sequence number, which replies echo.
     pub sequence: u32,
-    /// The members it came by.
+    /// The nodes that it has visited.
     pub path: Vec<u16>,
 }
 
-/// What a backend answers, straight to the client.
+/// A backend's reply, which goes directly to the client (DSR).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Reply {
     SynAck,
@@ -48,12 +48,12 @@ pub(crate) enum Reply {
     Reset,
 }
 
-/// Something that happens at a moment of virtual time.
+/// An event in virtual time.
 #[derive(Clone, Debug)]
 pub(crate) enum Event {
     Change(usize),
-    /// Loss or lateness is over.
-    Calm(Option<usize>),
+    /// Ends the extra loss (`None`) or a node's stream delay.
+    EndImpairment(Option<usize>),
     Sample,
 
     // Members.
@@ -69,7 +69,7 @@ pub(crate) enum Event {
         node: usize,
         life: u64,
     },
-    /// What has changed in a view is acted upon.
+    /// Applies the view changes that have accumulated.
     View {
         node: usize,
         life: u64,
@@ -165,10 +165,10 @@ pub(crate) enum Event {
         flow: usize,
         token: u64,
     },
-    /// Somebody on the way to a client cannot pass on what a backend sent.
+    /// A router on the path to a client sends an ICMP error.
     IcmpTurn,
-    /// A backend still waits for the client's word that the connection is open.
-    SynAckAgain {
+    /// A backend retransmits its SYN-ACK if the handshake is still incomplete.
+    SynAckRetransmit {
         flow: usize,
         life: u32,
         sequence: u32,
@@ -178,7 +178,7 @@ pub(crate) enum Event {
 }
 
 impl Event {
-    /// What it carries from one member to another.
+    /// Returns the bytes that the event carries between members.
     pub(crate) fn bytes(&self) -> &[u8] {
         match self {
             Self::Datagram { bytes, .. }
@@ -189,7 +189,7 @@ impl Event {
         }
     }
 
-    /// The member that must run for this to happen; what it is for waits while it stands still.
+    /// Returns the node that handles the event. The event waits while that node is paused.
     pub(crate) fn node(&self) -> Option<usize> {
         match self {
             Self::Wake { node, .. }
@@ -213,7 +213,7 @@ impl Event {
     }
 }
 
-/// An event with its time; the sequence keeps equal times in order.
+/// An event with its time. The sequence number orders events with equal times.
 #[derive(Debug)]
 pub(crate) struct Timed {
     pub(crate) at: Duration,
@@ -236,7 +236,7 @@ impl PartialOrd for Timed {
 }
 
 impl Ord for Timed {
-    /// The earliest is the greatest, as a heap wants it.
+    /// Reverses the order, because `BinaryHeap` is a max-heap.
     fn cmp(&self, other: &Self) -> Ordering {
         (other.at, other.sequence).cmp(&(self.at, self.sequence))
     }

@@ -1,4 +1,4 @@
-//! A site in virtual time: one thread, one ordered queue, generators that follow from one seed.
+//! The simulated world and its event loop: one thread, one ordered queue, and generators derived from one seed.
 
 mod changes;
 mod chaos;
@@ -31,25 +31,25 @@ use node::Node;
 pub use run::Report;
 use traffic::{Backend, Flow, Phase};
 
-/// What a member did with a packet.
-pub struct Ruling<'a> {
-    /// Which member.
+/// A member's decision on a packet, as passed to the checkers.
+pub struct PacketDecision<'a> {
+    /// The member's node index.
     pub node: usize,
-    /// The packet, its path so far included.
+    /// The packet, including its path so far.
     pub packet: &'a Packet,
-    /// How it came.
+    /// The hand-off metadata that it arrived with.
     pub arrival: &'a Arrival,
-    /// What was decided.
+    /// The decision.
     pub decision: &'a Decision,
-    /// The backend to which it goes, if to one.
+    /// The backend, if the packet is forwarded to one.
     pub backend: Option<usize>,
 }
 
-/// See the module's doc.
+/// The state of one run: members, network, router, clients and backends.
 pub struct World {
-    /// What is fixed.
+    /// The run's settings.
     pub settings: Settings,
-    /// What happens.
+    /// The changes to apply.
     pub schedule: Schedule,
     /// Virtual time since the start.
     pub now: Duration,
@@ -57,61 +57,61 @@ pub struct World {
     tables: Arc<SharedTables>,
     queue: BinaryHeap<Timed>,
     sequence: u64,
-    /// Of all that happened so far, bytes among members included: equal runs have equal ones.
+    /// A hash of all events so far, including the bytes sent between members. Equal runs have equal hashes.
     trace: DefaultHasher,
     network: StdRng,
     traffic: StdRng,
-    /// What [`Settings::mixed`] adds.
+    /// The generator for the features that [`Settings::mixed`] adds.
     extras: StdRng,
     seeds: StdRng,
-    /// The members' machines; who is down keeps its place.
+    /// The members' hosts. A dead member keeps its index.
     pub nodes: Vec<Node>,
-    /// The servers.
+    /// The backends.
     pub backends: Vec<Backend>,
     /// The connections.
     pub flows: Vec<Flow>,
     by_key: BTreeMap<FlowKey, usize>,
-    /// From whom nothing reaches whom, beside what groups say.
+    /// Failed links as (from, to) pairs, in addition to the partitions that [`Node::group`] defines.
     cuts: BTreeSet<(usize, usize)>,
     extra_loss: f64,
-    /// Links were healed, and not all members have met again.
-    is_meeting: bool,
+    /// A partition has healed, but not all members have reconnected yet.
+    is_merging: bool,
     links: BTreeMap<u64, streams::Link>,
     pairs: BTreeMap<(usize, usize), u64>,
     next_link: u64,
     next_hops: Vec<usize>,
     salt: u64,
     local_tables: Vec<BTreeMap<FlowKey, usize>>,
-    /// Clients that ended by their own will, or will.
+    /// Clients are closing their connections for the end of the round.
     ending: bool,
     /// Connections that were opened.
     pub opened: u64,
     /// Connections that never opened.
     pub refused: u64,
-    /// The kind of change that came last.
+    /// The kind of the most recent change.
     last_change: &'static str,
     broken_by: BTreeMap<&'static str, [u64; 2]>,
     broken_at: Vec<Duration>,
     suspicions: Vec<(Duration, usize, usize)>,
     longest_stall: Duration,
-    /// Flows whose owner and backup died before anybody had noticed.
+    /// Flows whose owner and backup both died before either failure was detected.
     orphans: BTreeSet<usize>,
     checkers: Vec<Box<dyn Checker>>,
     findings: Findings,
-    story: Option<Vec<(Duration, String)>>,
-    /// The flow of which the story tells every packet.
+    event_log: Option<Vec<(Duration, String)>>,
+    /// The flow whose packets are all logged.
     pub watched: Option<usize>,
     watched_was: String,
     packets: u64,
     hand_offs: u64,
     undecided_at: Vec<Duration>,
-    /// ICMP errors that came to their connection's backend, and to another.
+    /// The number of ICMP errors that reached the right backend, and the wrong one.
     errors: [u64; 2],
 }
 
 impl World {
-    /// A site before its first moment. `epoch` is what its clocks show then; nothing depends on it.
-    pub fn new(settings: Settings, schedule: Schedule, epoch: Instant, told: bool) -> Self {
+    /// Creates a world at time zero. Its clocks start at `epoch`, whose value does not affect the run.
+    pub fn new(settings: Settings, schedule: Schedule, epoch: Instant, keep_log: bool) -> Self {
         let seed = settings.seed;
         let nodes = settings.members + settings.spares;
         let mut rng = stream(seed, 3);
@@ -129,7 +129,7 @@ impl World {
             boot: 0,
             stalled: None,
             stalls: 0,
-            forwards_on: false,
+            keeps_forwarding: false,
             is_unplugged: false,
             group: 0,
             slow: Duration::ZERO,
@@ -150,7 +150,7 @@ impl World {
             dead: Vec::new(),
             lacks: 0..0,
             leaving: false,
-            note: None,
+            checkpoint: None,
             steady_since: Duration::ZERO,
             silent_since: Some(Duration::ZERO),
             ran: Duration::ZERO,
@@ -181,7 +181,7 @@ impl World {
             by_key: BTreeMap::new(),
             cuts: BTreeSet::new(),
             extra_loss: 0.0,
-            is_meeting: false,
+            is_merging: false,
             links: BTreeMap::new(),
             pairs: BTreeMap::new(),
             next_link: 1,
@@ -197,7 +197,7 @@ impl World {
             longest_stall: Duration::ZERO,
             orphans: BTreeSet::new(),
             findings: Findings::default(),
-            story: told.then(Vec::new),
+            event_log: keep_log.then(Vec::new),
             watched: None,
             watched_was: String::new(),
             packets: 0,
@@ -206,7 +206,7 @@ impl World {
             errors: [0; 2],
             settings,
         };
-        if !world.settings.starts_slowly() {
+        if !world.settings.waits_for_cold_start() {
             world.plan_changes(Duration::ZERO);
         }
         for node in 0..world.settings.members {
@@ -216,7 +216,7 @@ impl World {
         world
     }
 
-    /// Puts the schedule into the queue, so much later than it says.
+    /// Queues the schedule's changes, delayed by `later`.
     fn plan_changes(&mut self, later: Duration) {
         for index in 0..self.schedule.len() {
             self.schedule[index].0 += later;
@@ -224,36 +224,36 @@ impl World {
         }
     }
 
-    // Small questions, for checkers too.
+    // Queries, which the checkers use too.
 
-    /// Whether what `from` sends reaches `to`, as far as the network is concerned.
+    /// Returns true if the network delivers packets from `from` to `to`.
     pub fn reaches(&self, from: usize, to: usize) -> bool {
         self.nodes[from].group == self.nodes[to].group && !self.cuts.contains(&(from, to))
     }
 
-    /// Whether both hear each other.
+    /// Returns true if the network delivers packets in both directions.
     pub fn linked(&self, a: usize, b: usize) -> bool {
         a == b || (self.reaches(a, b) && self.reaches(b, a))
     }
 
-    /// Whether all members that run exchange packets with each other, and none stands still.
+    /// Returns true if all running members are linked, and no member is paused.
     pub fn all_linked(&self) -> bool {
         let running: Vec<usize> = self.running().collect();
         running.iter().all(|a| running.iter().all(|b| self.linked(*a, *b)))
             && self.nodes.iter().all(|node| node.stalled.is_none())
     }
 
-    /// The place of a member.
+    /// Returns a member's node index.
     pub fn node_of(&self, id: MemberId) -> Option<usize> {
         (id.0 as usize).checked_sub(1).filter(|at| *at < self.nodes.len())
     }
 
-    /// The members whose daemons run and do not stand still.
+    /// Returns the nodes whose daemons are running and not paused.
     pub fn running(&self) -> impl Iterator<Item = usize> {
         (0..self.nodes.len()).filter(|node| self.nodes[*node].runs())
     }
 
-    /// The backend that new flows on this tuple would get, as a running member sees it.
+    /// Returns the hashed backend for this tuple, as a running member computes it.
     pub fn consistent(&self, key: &FlowKey) -> Option<usize> {
         let node = self.running().next()?;
         let process = self.nodes[node].process.as_ref()?;
@@ -261,30 +261,30 @@ impl World {
         backend.map(|backend| node::backend_number(&backend))
     }
 
-    /// Live flows, and those of them that sit off the consistent choice.
-    pub fn off_choice(&self) -> (usize, usize) {
+    /// Returns the number of live flows, and of those that are not on their hashed backend.
+    pub fn off_hash(&self) -> (usize, usize) {
         let live = self.flows.iter().filter(|flow| flow.is_live());
         live.fold((0, 0), |(all, off), flow| {
             (all + 1, off + usize::from(self.consistent(&flow.key) != flow.backend))
         })
     }
 
-    /// Whether something is wrong right now that does not end by itself at once.
-    pub fn is_troubled(&self) -> bool {
+    /// Returns true during a partition, link failure, pause, leave, or extra loss or delay.
+    pub fn has_active_fault(&self) -> bool {
         let troubled = |node: &Node| {
             node.group != 0 || node.stalled.is_some() || node.slow > Duration::ZERO || node.leaving
         };
         self.extra_loss > 0.0 || !self.cuts.is_empty() || self.nodes.iter().any(troubled)
     }
 
-    /// Whether messages among members are lost or late beyond what is usual.
+    /// Returns true if messages between members are lost or delayed more than usual.
     pub fn is_noisy(&self) -> bool {
         self.extra_loss > 0.0
             || !self.cuts.is_empty()
             || self.nodes.iter().any(|node| node.group != 0 || node.slow > Duration::ZERO)
     }
 
-    /// When the clocks started.
+    /// Returns the instant at which the clocks started.
     pub fn epoch(&self) -> Instant {
         self.epoch
     }
@@ -300,56 +300,57 @@ impl World {
         self.push(self.now + after, event);
     }
 
-    /// One-way latency of one packet.
+    /// Draws the one-way latency of one packet.
     pub(super) fn latency(&mut self) -> Duration {
         let [least, most] = self.settings.latency;
         self.network.random_range(least..=most)
     }
 
-    /// The same from a member to another one, or to a backend: both are dealt out to the sites in turn.
+    /// Draws the latency from a member to another member or a backend. Both are assigned to sites round-robin.
     pub(super) fn latency_between(&mut self, from: usize, to: usize) -> Duration {
         let crosses = from % self.settings.sites != to % self.settings.sites;
         self.latency() + if crosses { self.settings.site_delay } else { Duration::ZERO }
     }
 
-    pub(super) fn tell(&mut self, line: impl FnOnce() -> String) {
-        if let Some(story) = &mut self.story {
-            story.push((self.now, line()));
+    pub(super) fn log(&mut self, line: impl FnOnce() -> String) {
+        if let Some(event_log) = &mut self.event_log {
+            event_log.push((self.now, line()));
         }
     }
 
-    /// Lets virtual time pass.
+    /// Advances virtual time.
     pub(super) fn run_for(&mut self, length: Duration) {
         let until = self.now + length;
         while self.queue.peek().is_some_and(|next| next.at <= until) {
             let Some(Timed { at, sequence, event }) = self.queue.pop() else { break };
             (at, sequence, event.bytes()).hash(&mut self.trace);
-            // What was put off happens now, not then.
+            // Virtual time never goes backwards, even for an overdue event.
             self.now = self.now.max(at);
-            self.happen(event);
+            self.dispatch(event);
         }
         self.now = until;
     }
 
-    pub(super) fn happen(&mut self, event: Event) {
+    pub(super) fn dispatch(&mut self, event: Event) {
         if let Some(node) = event.node()
-            && !(self.nodes[node].forwards_on && matches!(event, Event::AtMember { .. } | Event::Echo { .. }))
+            && !(self.nodes[node].keeps_forwarding
+                && matches!(event, Event::AtMember { .. } | Event::Echo { .. }))
             && let Some(waiting) = &mut self.nodes[node].stalled
         {
             waiting.push(event);
             return;
         }
         if let Some(node) = event.node() {
-            self.nodes[node].tell_time(self.now);
+            self.nodes[node].sync_forwarder_clock(self.now);
         }
         self.watch();
         match event {
             Event::Change(index) => self.change(index),
-            Event::Calm(None) => self.extra_loss = 0.0,
-            Event::Calm(Some(node)) => self.nodes[node].slow = Duration::ZERO,
+            Event::EndImpairment(None) => self.extra_loss = 0.0,
+            Event::EndImpairment(Some(node)) => self.nodes[node].slow = Duration::ZERO,
             Event::Sample => {
-                self.hear_from_who_was_apart();
-                self.check(|checker, world, findings| checker.sampled(world, findings));
+                self.credit_partitioned_activity();
+                self.check(|checker, world, findings| checker.on_sample(world, findings));
                 self.push_in(SAMPLE, Event::Sample);
             }
             Event::Wake { node, life } => self.wake(node, life),
@@ -379,8 +380,8 @@ impl World {
             }
             Event::IcmpTurn => self.icmp_turn(),
             Event::Client { flow, token } => self.client(flow, token),
-            Event::SynAckAgain { flow, life, sequence, backend, tries } => {
-                self.syn_ack_again(flow, life, sequence, backend, tries);
+            Event::SynAckRetransmit { flow, life, sequence, backend, tries } => {
+                self.retransmit_syn_ack(flow, life, sequence, backend, tries);
             }
         }
     }
@@ -403,7 +404,7 @@ impl World {
             let late = self.latency();
             return self.push_in(late, Event::AtBackend { backend: node::backend_number(&backend), packet });
         }
-        let decision = forwarder.rule(&parsed, arrival);
+        let decision = forwarder.decide(&parsed, arrival);
         if decision.event.is_some() {
             self.tick_soon(node);
         }
@@ -415,20 +416,20 @@ impl World {
         }
         let in_time = self.nodes.iter().all(|node| node.slow.is_zero());
         let apart =
-            (self.is_meeting || self.is_noisy()) && self.running().any(|other| !self.can_tell(node, other));
+            (self.is_merging || self.is_noisy()) && self.running().any(|other| !self.can_notify(node, other));
         match decision.outcome {
             Outcome::Recovered => self.flows[packet.flow].guessed = true,
-            // A datagram of a flow that was known.
+            // The member has treated a datagram of an existing flow as a new flow.
             Outcome::New if packet.kind != event::Kind::Syn && self.flows[packet.flow].backend.is_some() => {
                 self.flows[packet.flow].guessed = true;
             }
             Outcome::Hit | Outcome::CacheHit | Outcome::New => {
                 let flow = &mut self.flows[packet.flow];
                 flow.guessed = false;
-                // What a forwarder without a daemon sees, others hear of when the daemon is back; and late, if streams are late.
+                // Peers learn about this activity only if the daemon is running and streams are not delayed.
                 if self.nodes[node].process.is_some() && in_time {
                     if apart {
-                        flow.unheard.insert(node, (self.nodes[node].life, self.now));
+                        flow.unreported.insert(node, (self.nodes[node].life, self.now));
                     } else {
                         flow.forwarded = self.now;
                     }
@@ -437,15 +438,15 @@ impl World {
             _ => {}
         }
         if self.watched == Some(packet.flow) {
-            self.tell_ruling(node, &packet, &decision, &forwarder.plan());
+            self.log_decision(node, &packet, &decision, &forwarder.plan());
         }
         let plan = forwarder.plan();
         let backend = match decision.verdict {
             Verdict::Forward(index) => plan.backend(index).map(|backend| node::backend_number(&backend.id)),
             _ => None,
         };
-        let ruling = Ruling { node, packet: &packet, arrival, decision: &decision, backend };
-        self.check(|checker, world, findings| checker.ruled(world, &ruling, findings));
+        let decided = PacketDecision { node, packet: &packet, arrival, decision: &decision, backend };
+        self.check(|checker, world, findings| checker.on_decision(world, &decided, findings));
         match decision.verdict {
             Verdict::Forward(_) => {
                 if let Some(backend) = backend {
@@ -466,12 +467,12 @@ impl World {
                     self.push_in(late, Event::AtMember { node: to, packet, arrival });
                 }
             }
-            // Nobody sets `on_failure = "reset"` here, sends pings or fragments.
+            // The simulator generates no pings or fragments, and never sets `on_failure = "reset"`.
             Verdict::Pass | Verdict::Drop(_) | Verdict::EchoReply | Verdict::Reset | Verdict::Hold => {}
         }
     }
 
-    /// Whether one datagram from `from` comes to `to`.
+    /// Decides whether one datagram from `from` reaches `to`.
     pub(super) fn delivers(&mut self, from: usize, to: usize) -> bool {
         let [loss, _] = self.settings.loss;
         self.reaches(from, to) && !self.network.random_bool((loss + self.extra_loss).min(1.0))
@@ -497,7 +498,7 @@ impl World {
         }
         for violation in &findings.violations[before..] {
             let line = format!("!! {}: {}", violation.checker, violation.what);
-            self.tell(|| line);
+            self.log(|| line);
         }
         self.checkers = checkers;
         self.findings = findings;
@@ -505,23 +506,23 @@ impl World {
 
     pub(super) fn delivered(&mut self, backend: usize, packet: &Packet) {
         let flow = &self.flows[packet.flow];
-        let astray = flow.life == packet.life
+        let misrouted = flow.life == packet.life
             && packet.kind != event::Kind::Syn
             && flow.phase != Phase::Over
             && flow.backend.is_some_and(|has| has != backend);
-        if !astray {
+        if !misrouted {
             return;
         }
         let line = format!(
             "flow {} ({}) of b{:?} came to b{backend} by {:?}: {:?} {}",
             packet.flow, flow.key, flow.backend, packet.path, packet.kind, packet.sequence
         );
-        self.tell(|| line);
+        self.log(|| line);
         if flow_is_down(&self.flows[packet.flow]) {
             return;
         }
-        self.check(|checker, world, findings| checker.astray(world, packet, backend, findings));
-        // Nobody answers these with a RST.
+        self.check(|checker, world, findings| checker.on_misrouted(world, packet, backend, findings));
+        // No RST follows a datagram or comes from a dead backend, so mark the flow as broken here.
         let is_dead = self.backends.get(backend).is_some_and(|server| !server.alive);
         if packet.kind == event::Kind::Datagram || is_dead && packet.kind != event::Kind::IcmpError {
             self.break_flow(packet.flow, Some(backend));
@@ -540,7 +541,7 @@ impl World {
         let key = entry.key;
         self.broken_by.entry(self.last_change).or_default()[usize::from(excused)] += 1;
         let word = if excused { " (nothing could have saved it)" } else { "" };
-        self.tell(|| format!("flow {flow} ({key}) is broken{word}"));
+        self.log(|| format!("flow {flow} ({key}) is broken{word}"));
     }
 }
 
@@ -548,8 +549,8 @@ fn flow_is_down(flow: &Flow) -> bool {
     flow.broken || flow.orphaned
 }
 
-/// Members that a packet comes by at the most, whatever they do with it.
+/// The maximum number of members that a packet visits, even if a fault makes it loop.
 const TTL: usize = 16;
 
-/// How often checkers look at the whole.
+/// The interval between calls of [`Checker::on_sample`].
 pub(super) const SAMPLE: Duration = Duration::from_millis(250);

@@ -1,4 +1,4 @@
-//! One member: its process, its forwarder, its clocks.
+//! A simulated member: its daemon, forwarder and clocks.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -21,66 +21,67 @@ use super::event::Event;
 use crate::forwarder::SimForwarder;
 use crate::settings::Settings;
 
-/// The two services' addresses: one for connections, one for datagrams.
-pub const SERVICE: Ipv4Addr = Ipv4Addr::new(203, 0, 113, 1);
+/// The IPv4 VIP of the TCP and UDP services.
+pub const VIP_V4: Ipv4Addr = Ipv4Addr::new(203, 0, 113, 1);
 
-/// The same for clients that use IPv6.
-pub const SERVICE_6: Ipv6Addr = Ipv6Addr::new(0x2001, 0xdb8, 1, 0, 0, 0, 0, 1);
+/// The IPv6 VIP of the TCP and UDP services.
+pub const VIP_V6: Ipv6Addr = Ipv6Addr::new(0x2001, 0xdb8, 1, 0, 0, 0, 0, 1);
 
-/// Ports of the two services.
+/// The port of the TCP service.
 pub const TCP_PORT: u16 = 443;
-/// See [`TCP_PORT`].
+/// The port of the UDP service.
 pub const UDP_PORT: u16 = 4433;
 
-/// Members of a large cluster that everybody knows from the start; of a small one, all are.
+/// The maximum number of seeds. In a smaller cluster every member is a seed.
 const SEEDS: usize = 16;
 
 /// Wall-clock time when virtual time starts.
 pub(super) const WALL_MS: u64 = 1_800_000_000_000;
 
-/// Boots and sessions are times of day in microseconds: a process that goes on under later sessions does not come up to the next one's.
+/// The gap between the boot and session numbers of consecutive starts. Real ones are microsecond timestamps, so session
+/// renewals never catch up with the next start.
 const STARTS_APART: u64 = 1 << 20;
 
-/// A process and what belongs to it alone.
+/// The state of a daemon, which is lost when it exits.
 pub struct Process {
-    /// Who is in the cluster.
+    /// The membership state machine.
     pub membership: Membership,
-    /// What to make of it.
+    /// The control plane.
     pub control: Control,
-    /// The view it acts by.
+    /// The view that was last applied.
     pub last_view: Arc<View>,
     pub(super) slots: BTreeMap<MemberId, MemberSlot>,
     pub(super) echoes: Echoes,
-    /// Streams that are open, by the peer's place.
+    /// The open streams, by the peer's node index.
     pub(super) links: BTreeMap<usize, u64>,
     pub(super) dialling: BTreeSet<usize>,
     pub(super) wake: Option<Duration>,
     pub(super) tick: Option<Duration>,
-    /// Whether its view will be looked at.
+    /// An [`Event::View`] is scheduled.
     pub(super) view_due: bool,
     pub(super) metadata: Metadata,
 }
 
-/// One member's machine.
+/// A member's host.
 pub struct Node {
-    /// Its name.
+    /// The member's ID.
     pub id: MemberId,
     pub(super) address: SocketAddr,
     /// The daemon, while it runs.
     pub process: Option<Process>,
-    /// The flow table, while packets are carried; it may outlive the daemon.
+    /// The forwarder with its tables. It may outlive the daemon.
     pub forwarder: Option<Arc<SimForwarder>>,
-    /// Counts processes: what was meant for an earlier one is ignored.
+    /// Increases with each daemon start. Events for an earlier daemon are ignored.
     pub(super) life: u64,
-    /// Counts flow tables.
+    /// Increases with each new flow table.
     pub boot: u64,
     pub(super) stalled: Option<Vec<Event>>,
     pub(super) stalls: u64,
-    /// What stands still is its daemon alone.
-    pub(super) forwards_on: bool,
-    /// The router does not reach it.
+    /// Only the daemon is paused, and the forwarder keeps running.
+    pub(super) keeps_forwarding: bool,
+    /// The router cannot reach the host.
     pub(super) is_unplugged: bool,
-    /// Members hear each other within a group only.
+    /// The host's partition. Members reach each other only within a group.
     pub group: u32,
     pub(super) slow: Duration,
     pub(crate) weight: u32,
@@ -89,25 +90,25 @@ pub struct Node {
     pub(super) cramped: Option<usize>,
     pub(super) drift_ppm: i64,
     pub(super) skew_ms: i64,
-    /// Whether this member gives new flows to each backend, as far as it has heard.
+    /// For each backend, whether this member currently sends new flows to it.
     pub(super) usable: Vec<bool>,
-    /// Whether this member knows each backend to be dead.
+    /// For each backend, whether this member knows that it is dead.
     pub(super) dead: Vec<bool>,
-    /// Backends that are not in its configuration, though they are in those of the others.
+    /// The backends that the other members' configurations have and this one lacks.
     pub(super) lacks: Range<usize>,
     pub(super) leaving: bool,
-    /// What the last daemon left beside its pinned tables.
-    pub(super) note: Option<Snapshot>,
-    /// Since when it has run without a break; the end of the last stall or start.
+    /// The checkpoint that the last daemon saved with its pinned tables.
+    pub(super) checkpoint: Option<Snapshot>,
+    /// The time of the last start, or the end of the last pause.
     pub steady_since: Duration,
-    /// Since when it has carried no packets: dead, or standing still.
+    /// The time at which it stopped forwarding, if it is dead or paused.
     pub silent_since: Option<Duration>,
-    /// When its daemon last did anything for the membership, leases included.
+    /// The last time its daemon ran the membership state machine, which renews the lease.
     pub ran: Duration,
 }
 
 impl Process {
-    /// How long its lease lasts from `clock` on.
+    /// Returns the remaining lease at time `clock`.
     pub(super) fn lease_left(&self, clock: Instant) -> Duration {
         let until = self.membership.lease_valid_until();
         until.map(|until| until.saturating_duration_since(clock)).unwrap_or_default()
@@ -115,27 +116,27 @@ impl Process {
 }
 
 impl Node {
-    /// Whether it carries packets and can be talked to now.
+    /// Returns true if the daemon is running and not paused.
     pub fn runs(&self) -> bool {
         self.process.is_some() && self.stalled.is_none()
     }
 
-    /// Which of its processes it is.
+    /// Returns the start counter of its daemon.
     pub fn life(&self) -> u64 {
         self.life
     }
 
-    /// Whether it is in the middle of a stall.
+    /// Returns true if it is paused.
     pub fn is_stalled(&self) -> bool {
         self.stalled.is_some()
     }
 
-    /// Whether it has room for few flows only.
+    /// Returns true if it has an undersized flow table.
     pub fn is_cramped(&self) -> bool {
         self.cramped.is_some()
     }
 
-    /// This member's clock at virtual time `at`.
+    /// Returns this member's clock at virtual time `at`.
     pub(super) fn clock(&self, epoch: Instant, at: Duration) -> Instant {
         epoch + self.elapsed(at)
     }
@@ -145,7 +146,7 @@ impl Node {
         Duration::from_nanos((nanos + nanos * i128::from(self.drift_ppm) / 1_000_000).max(0) as u64)
     }
 
-    /// When this member's clock shows `then`, or shortly after.
+    /// Returns the virtual time at which this member's clock shows `then`, rounded up.
     pub(super) fn when(&self, epoch: Instant, then: Instant) -> Duration {
         let shown = then.saturating_duration_since(epoch).as_nanos() as i128;
         let nanos = shown * 1_000_000 / i128::from(1_000_000 + self.drift_ppm);
@@ -153,43 +154,43 @@ impl Node {
     }
 
     /// Sets the forwarder's clock.
-    pub(super) fn tell_time(&self, at: Duration) {
+    pub(super) fn sync_forwarder_clock(&self, at: Duration) {
         if let Some(forwarder) = &self.forwarder {
             forwarder.set_elapsed(self.elapsed(at));
         }
     }
 }
 
-/// The gossip address of node `node`.
+/// Returns the gossip address of `node`.
 pub(super) fn address(node: usize) -> SocketAddr {
     let [_, a, b, c] = (node as u32 + 1).to_be_bytes();
     SocketAddr::from(([10, a, b, c], 7946))
 }
 
-/// The node that has this gossip address.
+/// Returns the node with this gossip address.
 pub(super) fn at_address(address: SocketAddr) -> Option<usize> {
     let IpAddr::V4(ip) = address.ip() else { return None };
     let [_, a, b, c] = ip.octets();
     (u32::from_be_bytes([0, a, b, c]) as usize).checked_sub(1)
 }
 
-/// Backend number `backend`.
+/// Returns the ID of the backend with this index.
 pub fn backend_id(backend: usize) -> BackendId {
     BackendId::new(IpAddr::V4(Ipv4Addr::new(198, 51, 100, backend as u8 + 1)), Method::Gue, 6080)
 }
 
-/// The number of a backend.
+/// Returns the index of a backend.
 pub fn backend_number(id: &BackendId) -> usize {
     usize::from(phalanx_flow::key::unmapped(id.address)[3]) - 1
 }
 
-/// The addresses of services.
+/// Returns the VIPs.
 fn addresses(settings: &Settings) -> Vec<IpAddr> {
-    let both = [IpAddr::V4(SERVICE), IpAddr::V6(SERVICE_6)];
+    let both = [IpAddr::V4(VIP_V4), IpAddr::V6(VIP_V6)];
     both.into_iter().take(if settings.ipv6 > 0.0 { 2 } else { 1 }).collect()
 }
 
-/// The services, for the planner.
+/// Returns the services, for the planner.
 pub(super) fn services(settings: &Settings, node: &Node) -> Vec<Service> {
     let backends: Vec<BackendId> =
         (0..node.usable.len()).filter(|backend| !node.lacks.contains(backend)).map(backend_id).collect();
@@ -212,12 +213,12 @@ pub(super) fn services(settings: &Settings, node: &Node) -> Vec<Service> {
         .collect()
 }
 
-/// What new flows go to, as a member sees it: all backends if none is good.
+/// Returns each service's backends for new flows, as this member sees them. If none is usable, it fails open to all.
 pub(super) fn usable_lists(settings: &Settings, node: &Node) -> Vec<Vec<RankedBackend>> {
     usable_lists_at((node.id.0 as usize - 1) % settings.sites, settings, node)
 }
 
-/// The same where sites count, for each.
+/// Returns the result of [`usable_lists`] for every site, if sites prefer their own backends.
 pub(super) fn usable_elsewhere(settings: &Settings, node: &Node) -> Vec<Vec<Vec<RankedBackend>>> {
     let sites = if settings.near { settings.sites } else { 0 };
     (0..sites).map(|site| usable_lists_at(site, settings, node)).collect()
@@ -235,7 +236,8 @@ fn usable_lists_at(site: usize, settings: &Settings, node: &Node) -> Vec<Vec<Ran
     vec![list; 2 * addresses(settings).len()]
 }
 
-/// Whom flows are to leave, as a member sees it: datagrams every backend that is dead, unless all are, and connections none.
+/// Returns each service's backends whose flows must move. For UDP these are the dead ones, unless no backend is usable.
+/// TCP flows never move.
 pub(super) fn failed_lists(settings: &Settings, node: &Node) -> Vec<Vec<BackendId>> {
     let known = || (0..node.usable.len()).filter(|backend| !node.lacks.contains(backend));
     let open = !known().any(|backend| node.usable[backend]);
@@ -244,12 +246,12 @@ pub(super) fn failed_lists(settings: &Settings, node: &Node) -> Vec<Vec<BackendI
     addresses(settings).iter().flat_map(|_| [Vec::new(), dead.clone()]).collect()
 }
 
-/// What a member says of its list of backends.
+/// Returns a stand-in for the digest of the member's backend lists.
 pub(super) fn list_digest(node: &Node) -> Digest {
     Digest(node.lacks.len() as u64)
 }
 
-/// Starts node `node`'s daemon: over the forwarder it has, or with a new one.
+/// Starts the daemon of `node`. It adopts the node's forwarder, or creates a new one.
 pub(super) fn start(
     settings: &Settings,
     node: &mut Node,
@@ -280,7 +282,7 @@ pub(super) fn start(
     let clock = node.clock(epoch, now);
     let mut planner = Planner::new(fixed).map_err(|error| error.to_string())?.sharing(Arc::clone(tables));
     if let Some(forwarder) = &node.forwarder {
-        // The table names backends by position.
+        // Records refer to backends by index, so the adopted indexes must be kept.
         for backend in &forwarder.plan().plan.backends {
             planner.register(backend.id);
         }
@@ -294,8 +296,10 @@ pub(super) fn start(
         planner.set_failed(service, failed);
     }
     planner.expire(clock + REMAPPED);
-    let resumed = match (&node.forwarder, &node.note) {
-        (Some(_), Some(note)) => planner.rows.restore(note).map(|()| Some(node.boot * STARTS_APART)),
+    let resumed = match (&node.forwarder, &node.checkpoint) {
+        (Some(_), Some(checkpoint)) => {
+            planner.rows.restore(checkpoint).map(|()| Some(node.boot * STARTS_APART))
+        }
         _ => Ok(None),
     };
     let resumed = resumed.map_err(|error| error.to_string())?;
@@ -314,7 +318,7 @@ pub(super) fn start(
         }
     };
     node.forwarder = Some(Arc::clone(&forwarder));
-    node.tell_time(now);
+    node.sync_forwarder_clock(now);
     if resumed.is_some() {
         phalanx_control::doubt_all(&*forwarder);
     }
@@ -340,7 +344,7 @@ pub(super) fn start(
         waits_for_room: true,
         ..Config::new(node.id, node.address, keys)
     };
-    if resumed.is_some() && node.note.as_ref().is_some_and(|note| note.ranked.len() == 1) {
+    if resumed.is_some() && node.checkpoint.as_ref().is_some_and(|checkpoint| checkpoint.ranked.len() == 1) {
         config.bootstrap_wait = Duration::ZERO;
     }
     let membership = Membership::new(config, rng_seed, clock).map_err(|error| error.to_string())?;

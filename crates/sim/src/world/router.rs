@@ -1,4 +1,4 @@
-//! The router in front of the members, and the two balancers Phalanx is compared with.
+//! The ECMP router in front of the members, and the two balancers that Phalanx is compared with.
 
 use std::borrow::Cow;
 use std::time::Duration;
@@ -11,13 +11,13 @@ use super::event::{Event, Kind, Packet};
 use super::traffic::Flow;
 use crate::settings::{Balancer, Rehash};
 
-/// A router finds out within this that a next hop does not answer.
+/// The range of times that the router takes to detect a dead next hop.
 const DETECTION: [Duration; 2] = [Duration::from_millis(300), Duration::from_millis(900)];
 
-/// A next hop that came is used after this.
+/// The range of times that the router takes to start using a new next hop.
 const ANNOUNCED: [Duration; 2] = [Duration::from_millis(50), Duration::from_millis(600)];
 
-/// SplitMix64's finisher over a key: what routers hash with is not what members hash with.
+/// The router's flow hash, which is independent of the members'. It ends with SplitMix64's finaliser.
 pub(super) fn mix(key: &FlowKey, salt: u64) -> u64 {
     let mut state = salt;
     for part in [&key.source[12..], &key.destination[12..], &key.source_port, &key.destination_port] {
@@ -31,13 +31,13 @@ pub(super) fn mix(key: &FlowKey, salt: u64) -> u64 {
     z ^ (z >> 31)
 }
 
-/// The best of `choices` for a key by rendezvous.
+/// Picks one of `choices` by rendezvous hashing.
 fn best(key: &FlowKey, salt: u64, choices: impl Iterator<Item = usize>) -> Option<usize> {
     choices.max_by_key(|choice| mix(key, salt ^ (*choice as u64 + 1).wrapping_mul(0x2545_f491_4f6c_dd1d)))
 }
 
 impl World {
-    /// The router will find out that `node` answers (or not) as the process of that life.
+    /// Schedules the router's detection that `node` is up or down. It is ignored if the node's `life` changes first.
     pub(super) fn announce_to_router(&mut self, node: usize, up: bool, life: u64) {
         let [least, most] = if up { ANNOUNCED } else { DETECTION };
         let late = self.network.random_range(least..=most);
@@ -49,7 +49,7 @@ impl World {
         if entry.life != life {
             return;
         }
-        // Who was declared dead while it stood still, or came back meanwhile, is seen as it is now.
+        // Ignore the event if the node's state has changed again since it was scheduled.
         let answers = self.carries(node);
         if up != answers {
             return;
@@ -64,10 +64,10 @@ impl World {
             return;
         }
         let word = if up { "adds" } else { "drops" };
-        self.tell(|| format!("the router {word} m{}", node + 1));
+        self.log(|| format!("the router {word} m{}", node + 1));
     }
 
-    /// Whether a next hop answers the router's probes.
+    /// Returns true if a next hop replies to the router's probes.
     fn carries(&self, node: usize) -> bool {
         let entry = &self.nodes[node];
         if self.settings.balancer != Balancer::Phalanx {
@@ -79,8 +79,8 @@ impl World {
         entry.forwarder.is_some() && entry.stalled.is_none()
     }
 
-    /// The members of the site where a client's packets enter: its own, or for one in four another one until routes change again. If that has
-    /// no member, the next one.
+    /// Returns the next hops at the flow's entry site. That is the client's own site, or for one flow in four another
+    /// site until routes change. If the site has no next hop, the following site is used.
     fn next_hops_of(&self, Flow { key, detoured, .. }: &Flow) -> Cow<'_, [usize]> {
         let sites = self.settings.sites as u64;
         if sites == 1 {
@@ -96,7 +96,7 @@ impl World {
         Cow::Owned(found.unwrap_or_default())
     }
 
-    /// A client's packet has come to the router.
+    /// Handles a client's packet at the router.
     pub(super) fn at_router(&mut self, packet: Packet) {
         let key = self.flows[packet.flow].key;
         if self.settings.balancer == Balancer::Ecmp {
@@ -115,7 +115,7 @@ impl World {
             }
             return;
         }
-        // An error comes from somewhere else: whoever it comes to knows as little as the router.
+        // An ICMP error has another source address, so ECMP may send it to any member.
         let salt = match packet.kind {
             Kind::IcmpError => self.salt ^ u64::from(packet.sequence),
             _ if self.settings.sprays => self.salt ^ self.network.random::<u64>(),
@@ -135,7 +135,7 @@ impl World {
         }
     }
 
-    /// A member that has consistent hashing and its own table only.
+    /// Handles a packet at a member of [`Balancer::LocalTables`].
     pub(super) fn at_local_table(&mut self, node: usize, packet: Packet) {
         if !self.carries(node) {
             return;

@@ -1,4 +1,4 @@
-//! A run from its first moment to its last.
+//! The phases of a run, and its report.
 
 use std::collections::BTreeMap;
 use std::hash::Hasher as _;
@@ -18,89 +18,91 @@ use crate::checks::Violation;
 use crate::schedule::{self, Change, FLOWS_FROM, ROUND, ROUND_FROM, Schedule};
 use crate::settings::Balancer;
 
-/// How long a site may take after the last change until all members agree, all is transferred and every window is closed; see
-/// `docs/testing.md`.
-pub(crate) const CONVERGES: Duration = Duration::from_secs(45);
+/// The time allowed after the last change until all members agree, transfers are complete and handover windows are
+/// closed. See `docs/testing.md`.
+pub(crate) const CONVERGENCE_LIMIT: Duration = Duration::from_secs(45);
 
-/// How long a cluster that starts slowly has for that.
-const STARTS: Duration = Duration::from_secs(120);
+/// The time allowed for the cold start of a large or WAN cluster.
+const COLD_START_LIMIT: Duration = Duration::from_secs(120);
 
-/// How long it is left alone after that before what is held is looked at.
+/// The wait between convergence and the checks on the settled cluster.
 const REST: Duration = Duration::from_secs(2);
 
-/// So many idle timeouts after the end of all traffic nothing may be remembered: one, the waits for other holders' answers, and slack.
+/// All records must be gone this many idle timeouts after traffic ends. That covers the timeout itself, idle queries to
+/// other holders, and slack.
 const FORGOTTEN_AFTER: u32 = 5;
 
-/// What a run showed.
+/// The results of a run.
 #[derive(Clone, Debug, Default)]
 pub struct Report {
-    /// Of the run.
+    /// The run's seed.
     pub seed: u64,
-    /// What is not as it should be.
+    /// The violations that the checkers found.
     pub violations: Vec<Violation>,
     /// Connections opened.
     pub opened: u64,
-    /// Connections that were broken, by the kind of the change before: \[avoidable, unavoidable\].
+    /// Broken connections by the kind of the preceding change: \[avoidable, unavoidable\].
     pub broken_by: BTreeMap<&'static str, [u64; 2]>,
-    /// When each connection was broken.
+    /// The time at which each connection broke.
     pub broken_at: Vec<Duration>,
-    /// When a member dropped a packet that it might not decide on, as without a lease.
+    /// The times at which a member dropped a packet because it had no authority to decide, for example without a lease.
     pub undecided_at: Vec<Duration>,
-    /// What happened, and when.
+    /// The changes that were applied.
     pub schedule: Schedule,
-    /// When a member began to send packets past another one; both by their places.
+    /// Each suspicion's time, suspecting node and suspected node.
     pub suspicions: Vec<(Duration, usize, usize)>,
-    /// The longest that a client of TCP waited for an answer.
+    /// The longest time that a TCP client waited for a reply.
     pub longest_stall: Duration,
-    /// Flows whose owner and first backup died before anybody had noticed, and those of them that broke.
+    /// The number of flows whose owner and first backup died before either failure was detected, and of those that
+    /// broke.
     pub orphans: [u64; 2],
-    /// Live flows when the changes under test began, and those off the consistent choice.
+    /// The number of live flows when the changes under test began.
     pub live: usize,
-    /// See [`Self::live`].
-    pub off_choice: usize,
-    /// From the last change until all was as it should be.
+    /// The number of those live flows that were not on their hashed backend.
+    pub off_hash: usize,
+    /// The time from the last change until the cluster had settled.
     pub converged_in: Option<Duration>,
-    /// Packets that members ruled on, and hand-offs.
+    /// The number of packet decisions.
     pub packets: u64,
-    /// See [`Self::packets`].
+    /// The number of hand-offs.
     pub hand_offs: u64,
-    /// ICMP errors that came to their connection's backend, and to another.
+    /// The number of ICMP errors that reached the right backend, and the wrong one.
     pub errors: [u64; 2],
-    /// Names the whole course of the run: when everything happened, and every byte that members sent each other.
+    /// A hash of the whole run: the time of every event, and every byte sent between members.
     pub trace: u64,
-    /// Virtual time that has passed.
+    /// The run's length in virtual time.
     pub virtual_time: Duration,
-    /// How long the run took.
+    /// The run's length in real time.
     pub took: Duration,
-    /// The story, if it was to be told.
-    pub story: Vec<(Duration, String)>,
+    /// The event log, if it was requested.
+    pub event_log: Vec<(Duration, String)>,
 }
 
 impl Report {
-    /// Connections broken that need not have been.
+    /// Returns the number of connections that broke avoidably.
     pub fn broken(&self) -> u64 {
         self.broken_by.values().map(|[avoidable, _]| avoidable).sum()
     }
 
-    /// Connections broken from then on, whatever could have saved them.
+    /// Returns the number of connections that broke since `from`, including excused ones.
     pub fn broken_since(&self, from: Duration) -> u64 {
         self.broken_at.iter().filter(|at| **at >= from).count() as u64
     }
 
-    /// Connections broken because every holder was lost.
+    /// Returns the number of connections that broke unavoidably, for example because all holders were lost.
     pub fn lost(&self) -> u64 {
         self.broken_by.values().map(|[_, lost]| lost).sum()
     }
 }
 
 impl World {
-    /// Runs to the end.
+    /// Runs the simulation to its end.
     pub fn run(mut self) -> Report {
         let mut report = Report { seed: self.settings.seed, ..Report::default() };
         self.push(SAMPLE, Event::Sample);
         self.run_for(FLOWS_FROM);
-        if self.settings.starts_slowly() {
-            while self.now < STARTS && self.disagreement().is_some() {
+        if self.settings.waits_for_cold_start() {
+            while self.now < COLD_START_LIMIT && self.disagreement().is_some() {
                 self.run_for(SAMPLE);
             }
             self.plan_changes(self.now - FLOWS_FROM);
@@ -129,11 +131,11 @@ impl World {
         report.undecided_at = self.undecided_at;
         report.hand_offs = self.hand_offs;
         report.errors = self.errors;
-        report.story = self.story.unwrap_or_default();
+        report.event_log = self.event_log.unwrap_or_default();
         report
     }
 
-    /// What happens in this round of a run of days is laid out.
+    /// Schedules the changes for one round of a multi-day run.
     fn begin_round(&mut self, round: u32) {
         self.ending = false;
         let up: Vec<bool> = self.nodes.iter().map(|node| node.process.is_some()).collect();
@@ -141,7 +143,7 @@ impl World {
         self.plan_from_now(schedule::round(&self.settings, round, &up, &usable));
     }
 
-    /// Adds these changes to the schedule, their times counted from now.
+    /// Adds changes to the schedule, with times relative to now.
     pub(super) fn plan_from_now(&mut self, changes: Schedule) {
         for (after, change) in changes {
             self.push(self.now + after, Event::Change(self.schedule.len()));
@@ -149,34 +151,34 @@ impl World {
         }
     }
 
-    /// Connections are opened, what is to happen happens, all comes to rest, and all connections end.
+    /// Runs one round: opens connections, applies the changes, lets the cluster settle, and ends all connections.
     fn round(&mut self, report: &mut Report) {
         let flows = self.settings.flows;
         self.open(flows, Duration::from_secs(2));
         if self.settings.icmp.is_some() {
             self.push_in(Duration::from_secs(2), Event::IcmpTurn);
         }
-        // In a run of days backends change first, and then rest.
+        // In a multi-day run, the backend changes come well before the changes under test.
         let days = self.settings.rounds > 1;
         let after = self.now + if days { ROUND_FROM - SAMPLE } else { Duration::from_secs(5) };
         let first = self.schedule.iter().map(|(at, _)| *at).find(|at| *at > after);
         if let Some(first) = first {
             self.run_until(first - Duration::from_millis(1));
         }
-        (report.live, report.off_choice) = self.off_choice();
+        (report.live, report.off_hash) = self.off_hash();
         let last = self.schedule.last().map(|(at, _)| *at).unwrap_or_default();
         self.run_until(last);
         if let Some(length) = self.settings.chaos {
             self.run_chaos(length);
-            (report.live, report.off_choice) = self.off_choice();
+            (report.live, report.off_hash) = self.off_hash();
         }
-        self.mend();
+        self.repair();
         if self.settings.balancer != Balancer::Phalanx {
             return self.run_for(Duration::from_secs(10));
         }
         let from = self.now;
-        // Chaos has the daemon's linger, for which windows stay open.
-        let bound = CONVERGES * self.settings.slowness()
+        // Chaos runs use the daemon's linger time, which keeps handover windows open for longer.
+        let bound = CONVERGENCE_LIMIT * self.settings.slowness()
             + self.settings.chaos.map_or(Duration::ZERO, |_| self.settings.linger);
         while self.now < from + bound && self.disagreement().is_some() {
             self.run_for(SAMPLE);
@@ -190,26 +192,27 @@ impl World {
             }
         }
         self.run_for(if self.settings.pauses { self.settings.idle * 2 } else { REST });
-        self.check(|checker, world, findings| checker.at_rest(world, findings));
+        self.check(|checker, world, findings| checker.on_settled(world, findings));
         self.end_traffic();
         let end = self.now + self.settings.idle * FORGOTTEN_AFTER;
         self.run_for(self.settings.linger);
         while self.now < end && !self.is_empty() {
             self.run_for(SAMPLE * 4);
         }
-        // The last word of the last end is still to be acknowledged.
+        // Wait until the end of the last flow is acknowledged.
         self.run_for(Duration::from_secs(1));
-        self.check(|checker, world, findings| checker.emptied(world, findings));
+        self.check(|checker, world, findings| checker.on_drained(world, findings));
     }
 
-    /// The birth of a connection, as a member has it that knows it.
-    pub(crate) fn birth_of(&self, key: &phalanx_flow::FlowKey) -> u64 {
+    /// Returns the latest creation time that any member has for the flow, or 0.
+    pub(crate) fn created_at_of(&self, key: &phalanx_flow::FlowKey) -> u64 {
         let records = self.nodes.iter().filter_map(|node| node.forwarder.as_ref());
-        let births = records.filter_map(|forwarder| phalanx_forwarder::FlowTable::get(&**forwarder, key));
-        births.map(|record| record.created_at).max().unwrap_or_default()
+        let timestamps = records.filter_map(|forwarder| phalanx_forwarder::FlowTable::get(&**forwarder, key));
+        timestamps.map(|record| record.created_at).max().unwrap_or_default()
     }
 
-    /// Somebody has died: notes the live flows whose owner and first backup, by the table in force, are both gone.
+    /// Records the live flows whose owner and first backup in the current table are both dead. It runs after each
+    /// crash.
     pub(super) fn note_orphans(&mut self) {
         let Some(table) = self
             .running()
@@ -222,7 +225,7 @@ impl World {
             id.and_then(|id| self.node_of(id)).is_some_and(|node| self.nodes[node].process.is_none())
         };
         let orphans = self.flows.iter().enumerate().filter(|(_, flow)| {
-            let [owner, backup, _] = table.holders(table.row_of(&flow.key, self.birth_of(&flow.key)));
+            let [owner, backup, _] = table.holders(table.row_of(&flow.key, self.created_at_of(&flow.key)));
             flow.is_live() && gone(owner) && gone(backup)
         });
         let orphans: Vec<usize> = orphans.map(|(number, _)| number).collect();
@@ -235,22 +238,23 @@ impl World {
         }
     }
 
-    /// What the schedule left broken is mended: partitions, dead daemons over live forwarders, members that stand still.
-    fn mend(&mut self) {
+    /// Undoes the faults that the schedule left behind: heals partitions, restarts crashed daemons, and waits for
+    /// pauses to end.
+    fn repair(&mut self) {
         self.run_for(Duration::from_millis(500));
-        let zombies: Vec<usize> = (0..self.nodes.len())
+        let without_daemon: Vec<usize> = (0..self.nodes.len())
             .filter(|node| self.nodes[*node].process.is_none() && self.nodes[*node].forwarder.is_some())
             .collect();
         let nobody = self.nodes.iter().all(|node| node.process.is_none());
-        let mut mending = vec![Change::Heal];
-        mending.extend(zombies.into_iter().map(Change::Adopt));
+        let mut repairs = vec![Change::Heal];
+        repairs.extend(without_daemon.into_iter().map(Change::Adopt));
         if nobody && self.settings.balancer == Balancer::Phalanx {
-            mending.push(Change::Start(0));
+            repairs.push(Change::Start(0));
         }
-        for change in mending {
+        for change in repairs {
             self.schedule.push((self.now, change));
             let index = self.schedule.len() - 1;
-            self.happen(Event::Change(index));
+            self.dispatch(Event::Change(index));
         }
         let longest = Duration::from_secs(10);
         let until = self.now + longest;
@@ -261,11 +265,11 @@ impl World {
         }
     }
 
-    /// Why the site is not at rest yet.
+    /// Returns the reason why the cluster has not settled yet.
     pub fn disagreement(&self) -> Option<String> {
         let is_busy = |node: &Node| {
             let (name, control) = (node.id, &node.process.as_ref()?.control);
-            // While nobody ranks none closes.
+            // Handover windows stay open while no member is ranked.
             if control.window_open() && self.ranked() > 0 {
                 return Some(format!("m{name} has its handover window open"));
             }
@@ -274,7 +278,7 @@ impl World {
         self.why_not_protected().or_else(|| self.nodes.iter().find_map(is_busy))
     }
 
-    /// Why no member may go yet.
+    /// Returns the reason why the cluster cannot tolerate the loss of a member yet.
     pub(super) fn why_not_protected(&self) -> Option<String> {
         let mut digest = None;
         let count = self.nodes.iter().filter(|node| node.process.is_some()).count();
@@ -309,7 +313,7 @@ impl World {
                 return Some(format!("m{name} is not connected with all"));
             }
             let replicator = process.control.replicator();
-            // In chaos so many connections begin that some always wait for their backup's answer.
+            // In chaos runs connections open so often that some always await their backup's acknowledgement.
             let is_unprotected = match self.settings.chaos {
                 Some(_) => {
                     self.settings.replication && replicator.lacks_backups(node.clock(self.epoch, self.now))
@@ -330,16 +334,16 @@ impl World {
         None
     }
 
-    /// Members that own rows: all that run, if none of them has a weight.
+    /// Returns the number of members that own rows. If all weights are 0, every running member does.
     pub fn ranked(&self) -> usize {
         let running = || self.nodes.iter().filter(|node| node.process.is_some());
         let weighted = running().filter(|node| node.weight > 0).count();
         if weighted > 0 { weighted } else { running().count() }
     }
 
-    /// All clients end, each in its way.
+    /// Makes all clients end their connections.
     fn end_traffic(&mut self) {
-        self.tell(|| "-- all clients end".to_owned());
+        self.log(|| "-- all clients end".to_owned());
         self.ending = true;
         for flow in 0..self.flows.len() {
             if self.flows[flow].phase == Phase::Opening {
@@ -350,14 +354,14 @@ impl World {
             self.client_timer(flow, late);
         }
         self.run_for(Duration::from_secs(4));
-        // Who still waits for an answer gives up.
+        // Clients that are still waiting for a reply give up.
         for flow in &mut self.flows {
             flow.phase = Phase::Over;
             flow.stop_waiting();
         }
     }
 
-    /// Whether no member remembers any flow.
+    /// Returns true if no member has any record.
     fn is_empty(&self) -> bool {
         self.nodes.iter().filter_map(|node| node.forwarder.as_ref()).all(|forwarder| {
             let counters = phalanx_forwarder::Forwarder::counters(&**forwarder);

@@ -1,4 +1,4 @@
-//! The members' streams: reliable and ordered, until they break.
+//! The streams between members, which are reliable and ordered until they break.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -11,26 +11,26 @@ use super::World;
 use super::event::Event;
 use crate::faults;
 
-/// A stream whose other end is silent ends after this (the daemon's idle timeout).
-const SILENCE: Duration = Duration::from_secs(6);
+/// The daemon's idle timeout for a connection.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(6);
 
-/// Pause before a lost connection is dialled again; the daemon's is 50 ms to 1 s.
-const AGAIN: [Duration; 2] = [Duration::from_millis(50), Duration::from_secs(1)];
+/// The range of delays before a lost connection is redialled, as in the daemon.
+const REDIAL_DELAY: [Duration; 2] = [Duration::from_millis(50), Duration::from_secs(1)];
 
-/// One connection between two members.
+/// A connection between two members.
 #[derive(Debug)]
 pub(super) struct Link {
     ends: [usize; 2],
-    /// When the last bytes towards each end arrive: what follows does not overtake.
+    /// The arrival time of the latest bytes at each end. Later bytes must not overtake them.
     last: [Duration; 2],
-    /// Bytes that cannot get through now, with where they go.
+    /// The bytes that a partition is holding back, with their destination.
     held: VecDeque<(usize, Vec<u8>)>,
     blocked: bool,
-    /// Counts the times it was blocked: a silence that ended does not break it later.
+    /// The number of times the link was blocked. It lets the idle timeout of an earlier outage be ignored.
     silences: u64,
-    /// The end whose process is gone: what has not come through by now is not sent again.
+    /// The end whose process has exited, and so retransmits nothing.
     gone: Option<usize>,
-    /// Something it had sent is missing: what comes later is of no use.
+    /// Some bytes from the exited process were lost, so later ones cannot be delivered.
     gap: bool,
 }
 
@@ -39,7 +39,7 @@ fn pair(a: usize, b: usize) -> (usize, usize) {
 }
 
 impl World {
-    /// A member wants a connection with a peer of its view.
+    /// Tries to connect node `at` to a peer in its view.
     pub(super) fn dial(&mut self, at: usize, peer: usize) {
         let peer_id = MemberId(peer as u32 + 1);
         let Some(process) = self.nodes[at].process.as_mut() else { return };
@@ -53,7 +53,7 @@ impl World {
             .as_ref()
             .is_some_and(|process| process.last_view.get(id).is_some_and(|member| member.known));
         if self.nodes[peer].runs() && self.linked(at, peer) && known {
-            // A new connection replaces what the peer still has of an earlier one.
+            // A new connection replaces any earlier one that the peer still has.
             if let Some(old) = self.pairs.get(&pair(at, peer)).copied() {
                 self.break_link(old, None);
             }
@@ -73,18 +73,18 @@ impl World {
                 },
             );
             self.pairs.insert(pair(at, peer), link);
-            // Both ends know at once: whoever knows later would find frames it cannot place.
-            self.happen(Event::Up { node: at, peer, link });
-            self.happen(Event::Up { node: peer, peer: at, link });
+            // Notify both ends at once, so that neither receives frames on an unknown connection.
+            self.dispatch(Event::Up { node: at, peer, link });
+            self.dispatch(Event::Up { node: peer, peer: at, link });
             return;
         }
-        self.dial_again(at, peer);
+        self.redial(at, peer);
     }
 
-    fn dial_again(&mut self, at: usize, peer: usize) {
+    fn redial(&mut self, at: usize, peer: usize) {
         let Some(process) = self.nodes[at].process.as_mut() else { return };
         if process.dialling.insert(peer) {
-            let [least, most] = AGAIN;
+            let [least, most] = REDIAL_DELAY;
             let late = self.network.random_range(least..=most);
             self.push_in(late, Event::Dial { node: at, peer });
         }
@@ -110,10 +110,11 @@ impl World {
         process.links.remove(&peer);
         process.control.handle_disconnected(clock, MemberId(peer as u32 + 1));
         self.after_control(at);
-        self.dial_again(at, peer);
+        self.redial(at, peer);
     }
 
-    /// A connection ends at both ends; what is on its way is lost. `silence` if it ends for want of an answer since then.
+    /// Closes a connection at both ends and drops the bytes in flight. For an idle timeout, `silence` identifies the
+    /// outage, which must still be going on.
     pub(super) fn break_link(&mut self, link: u64, silence: Option<u64>) {
         let over = |link: &Link| silence.is_some_and(|silence| !link.blocked || link.silences != silence);
         if self.links.get(&link).is_none_or(over) {
@@ -121,24 +122,24 @@ impl World {
         }
         let Some(Link { ends: [a, b], .. }) = self.links.remove(&link) else { return };
         self.pairs.remove(&pair(a, b));
-        self.happen(Event::Lost { node: a, peer: b, link });
-        self.happen(Event::Lost { node: b, peer: a, link });
+        self.dispatch(Event::Lost { node: a, peer: b, link });
+        self.dispatch(Event::Lost { node: b, peer: a, link });
     }
 
-    /// A member closes its connection with a peer that is in its view no more.
+    /// Closes the connection to a peer that has left the view.
     pub(super) fn hang_up(&mut self, at: usize, peer: usize) {
         if let Some(link) = self.nodes[at].process.as_ref().and_then(|process| process.links.get(&peer)) {
             let link = *link;
             if self.linked(at, peer) {
                 self.break_link(link, None);
             } else {
-                // The peer does not hear of it.
-                self.happen(Event::Lost { node: at, peer, link });
+                // The peer is unreachable, so only this end sees the close.
+                self.dispatch(Event::Lost { node: at, peer, link });
             }
         }
     }
 
-    /// The process at one end is gone: the other finds out by silence, or when it is back.
+    /// Handles the exit of a daemon. Its peers notice by idle timeout, or when it reconnects.
     pub(super) fn orphan_links(&mut self, at: usize) {
         let links: Vec<u64> =
             self.links.iter().filter(|(_, link)| link.ends.contains(&at)).map(|(id, _)| *id).collect();
@@ -149,7 +150,7 @@ impl World {
                 state.gap |= state.held.len() < before;
                 state.gone = Some(at);
             }
-            let late = self.network.random_range(Duration::from_millis(1)..SILENCE);
+            let late = self.network.random_range(Duration::from_millis(1)..IDLE_TIMEOUT);
             self.push_in(late, Event::Break { link, silence: None });
         }
     }
@@ -163,12 +164,12 @@ impl World {
         self.transmit(*link, at, peer, &bytes);
     }
 
-    /// What a faulty member sends in the place of `bytes`.
+    /// Applies the planted fault to an outgoing frame.
     fn with_fault(&mut self, at: usize, to: MemberId, bytes: Vec<u8>) -> Option<Vec<u8>> {
         let Some(fault) = self.settings.fault else { return Some(bytes) };
         let mut decoder = FrameDecoder::new();
         decoder.handle_data(&bytes);
-        // Our own bytes decode.
+        // Locally encoded frames always decode.
         let Ok(Some(frame)) = decoder.poll_frame() else { return Some(bytes) };
         let (frame, answer) = faults::frame(fault, self.nodes[at].id, frame);
         if let Some(answer) = answer {
@@ -182,7 +183,7 @@ impl World {
 
     fn transmit(&mut self, link: u64, from: usize, to: usize, bytes: &[u8]) {
         let late = self.latency_between(from, to) + self.nodes[from].slow + self.nodes[to].slow;
-        // Streams are cut anywhere.
+        // A stream may split a frame at any byte.
         let cut = if self.network.random_bool(0.1) { self.network.random_range(1..bytes.len()) } else { 0 };
         let Some(state) = self.links.get_mut(&link) else { return };
         let last = &mut state.last[usize::from(state.ends[1] == to)];
@@ -208,7 +209,7 @@ impl World {
             if !std::mem::replace(&mut state.blocked, true) {
                 state.silences += 1;
                 let silence = Some(state.silences);
-                self.push_in(SILENCE, Event::Break { link, silence });
+                self.push_in(IDLE_TIMEOUT, Event::Break { link, silence });
             }
             return;
         }
@@ -233,7 +234,7 @@ impl World {
         self.after_control(to);
     }
 
-    /// What was held goes on where members hear each other again.
+    /// Resumes the blocked connections whose partition has healed.
     pub(super) fn unblock(&mut self) {
         let links: Vec<(u64, [usize; 2])> =
             self.links.iter().filter(|(_, link)| link.blocked).map(|(id, link)| (*id, link.ends)).collect();
@@ -242,7 +243,7 @@ impl World {
                 if let Some(state) = self.links.get_mut(&link) {
                     state.blocked = false;
                 }
-                // Until then what comes waits behind what is held.
+                // Until the flush, new bytes queue behind the held ones.
                 let late = self.latency_between(a, b);
                 self.push_in(late, Event::Flush { link });
             }

@@ -1,66 +1,66 @@
-//! Clients and backends: the truth that members do not know.
+//! Simulated clients and backends. They have the true state of each connection, which the checkers compare against.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::time::Duration;
 
-use phalanx_flow::learn::FRESH_MS;
+use phalanx_flow::cache_fill::FRESH_MS;
 use phalanx_flow::{Arrival, FlowKey};
 use rand::RngExt as _;
 
 use super::World;
 use super::event::{Event, Kind, Packet, Reply};
-use super::node::{SERVICE, SERVICE_6, TCP_PORT, UDP_PORT};
+use super::node::{TCP_PORT, UDP_PORT, VIP_V4, VIP_V6};
 use crate::settings::pick;
 
-/// First retransmission of data, and the longest pause (Linux: 200 ms and doubling).
+/// The initial and maximum retransmission timeout for data. As in Linux, it starts at 200 ms and doubles.
 const RETRANSMIT: [Duration; 2] = [Duration::from_millis(200), Duration::from_millis(1_600)];
 
-/// First retransmission of a SYN; doubling.
-const SYN_AGAIN: Duration = Duration::from_secs(1);
+/// The initial retransmission timeout for a SYN, which doubles.
+const SYN_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// SYNs sent before a client gives up.
+/// The number of SYNs that a client sends before it gives up.
 const SYNS: u32 = 6;
 
-/// SYN-ACKs that a backend sends again, doubling from [`SYN_AGAIN`] (Linux: `tcp_synack_retries`).
+/// The number of SYN-ACK retransmissions (Linux: `tcp_synack_retries`). Their timeout doubles from [`SYN_TIMEOUT`].
 const SYN_ACKS: u32 = 5;
 
-/// Between two acknowledgements of a download.
-const PIECE: Duration = Duration::from_millis(200);
+/// The interval between a downloading client's ACKs.
+const DOWNLOAD_ACK_INTERVAL: Duration = Duration::from_millis(200);
 
-/// How a client behaves.
+/// A client's traffic pattern.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Profile {
-    /// Data every so often, to the end.
+    /// Sends data at this interval until the round ends.
     Steady(Duration),
-    /// A few packets of data, then a FIN.
+    /// Sends a few data packets, then a FIN.
     Short(u32),
-    /// A FIN early, then acknowledgements and no data, as in a half-closed download.
+    /// Sends an early FIN, then bare ACKs at this interval, as in a half-closed download.
     HalfClosed(Duration),
-    /// As [`Self::HalfClosed`] for so many acknowledgements, and then again and again on the same tuple.
+    /// Sends this many ACKs after an early FIN, then repeats on the same tuple.
     Downloading(u32),
-    /// A few packets, then a RST.
+    /// Sends a few packets, then a RST.
     Resetting(u32),
-    /// As [`Self::Short`], and then again and again on the same tuple.
+    /// Sends a few data packets and a FIN, then repeats on the same tuple.
     Reusing(u32),
-    /// Nothing any more once it is established: it idles out.
+    /// Goes idle soon after the handshake, so that its record expires.
     Silent,
-    /// Datagrams every so often.
+    /// Sends UDP datagrams at this interval.
     Datagrams(Duration),
 }
 
-/// How far a client is.
+/// The state of a client's connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Phase {
-    /// Its connection is not open yet.
+    /// The connection is not open yet.
     Opening,
-    /// Its connection is open.
+    /// The connection is open.
     Open,
-    /// It has sent a FIN and goes on acknowledging.
+    /// The client has sent a FIN and keeps sending ACKs.
     HalfClosed,
-    /// Its last packet of this connection waits for an answer.
+    /// The client is waiting for the reply to its last packet.
     Closing,
-    /// It sends nothing more on this connection.
+    /// The client sends nothing more on this connection.
     Over,
 }
 
@@ -69,43 +69,44 @@ pub enum Phase {
 pub struct Flow {
     /// Its tuple.
     pub key: FlowKey,
-    /// What it does.
+    /// The client's traffic pattern.
     pub profile: Profile,
-    /// How far it is.
+    /// The state of the connection.
     pub phase: Phase,
-    /// Which connection on its tuple it is.
+    /// The number of earlier connections on this tuple.
     pub life: u32,
-    /// Who has it: who answered first.
+    /// The backend that replied first.
     pub backend: Option<usize>,
-    /// When its backend heard from the client that it is open.
+    /// The time at which the handshake completed at the backend.
     pub established: Option<Duration>,
-    /// It was reset by a backend that did not know it.
+    /// A packet reached the wrong backend and broke the connection.
     pub broken: bool,
-    /// It was broken, and nothing could have saved it.
+    /// The connection broke for a reason outside the guarantee.
     pub excused: bool,
-    /// The last copy of it was lost, and nothing could have kept it.
+    /// Its last record was lost unavoidably.
     pub lost: bool,
-    /// Nobody knew it when its last packet came, and it went by the consistent choice: until the next one it is held as half-open.
+    /// No member knew the flow at its last packet, which went to the hashed backend. Its record is half-open until the
+    /// next packet.
     pub guessed: bool,
-    /// When a member with a daemon last forwarded a packet of it by what it knew.
+    /// The last time a member with a running daemon forwarded one of its packets by a record.
     pub forwarded: Duration,
-    /// When a member last had to tell others of a change of its state.
+    /// The last time a member had a state change of this flow to replicate.
     pub changed: Duration,
-    /// As [`Self::forwarded`], for members that were cut off from others and could not tell: by place, in which life, and when.
-    pub unheard: BTreeMap<usize, (u64, Duration)>,
+    /// Activity that partitioned members could not report yet: each node's `life` and the time of the last packet.
+    pub unreported: BTreeMap<usize, (u64, Duration)>,
     /// Its backend died.
     pub orphaned: bool,
-    /// Since when the backend is dead that its datagrams went to, and no other has answered.
-    pub deserted: Option<Duration>,
-    /// Since when its last packet waits for an answer.
+    /// The time at which a UDP flow's backend died, if no other backend has replied since.
+    pub backend_dead_since: Option<Duration>,
+    /// The time since which the client has been waiting for a reply.
     pub waiting_since: Option<Duration>,
-    /// When its client last sent something.
+    /// The last time the client sent a packet.
     pub last_sent: Duration,
-    /// Backends that were asked for this connection.
+    /// The backends that received a SYN or datagram of this connection.
     pub asked: BTreeSet<usize>,
-    /// Its packets enter one site further on.
+    /// Its packets enter at the next site.
     pub(super) detoured: bool,
-    /// Datagrams that came to backends.
+    /// The number of datagrams that reached a backend.
     heard: u32,
     sequence: u32,
     unanswered: Option<(Kind, u32)>,
@@ -115,37 +116,38 @@ pub struct Flow {
 }
 
 impl Flow {
-    /// Whether the client counts on it.
+    /// Returns true if the connection is open and still expected to work.
     pub fn is_live(&self) -> bool {
         matches!(self.phase, Phase::Open | Phase::HalfClosed) && !self.broken && !self.orphaned
     }
 
-    /// Its backend has died: a client of datagrams goes on asking, and takes whoever answers next. Whether it is one.
-    pub(super) fn asks_on(&mut self, now: Duration) -> bool {
+    /// Handles the death of the flow's backend. A UDP client keeps sending and accepts the next backend that replies.
+    /// Returns true for such a client.
+    pub(super) fn retries_elsewhere(&mut self, now: Duration) -> bool {
         let goes_on = matches!(self.profile, Profile::Datagrams(_)) && self.is_live();
         if goes_on {
             self.phase = Phase::Opening;
-            self.deserted = Some(now);
+            self.backend_dead_since = Some(now);
             (self.backend, self.established, self.heard) = (None, None, 0);
         }
         goes_on
     }
 
-    /// Its client waits for nothing any more.
+    /// Makes the client stop waiting for a reply.
     pub(super) fn stop_waiting(&mut self) {
         self.unanswered = None;
         self.waiting_since = None;
     }
 }
 
-/// A server.
+/// A simulated backend.
 #[derive(Clone, Debug, Default)]
 pub struct Backend {
-    /// It answers.
+    /// It replies to packets.
     pub alive: bool,
-    /// New flows are meant to go to it.
+    /// It should receive new flows.
     pub usable: bool,
-    /// The connections it has, by tuple: which life.
+    /// The `life` of its open connection on each tuple.
     pub(super) connections: BTreeMap<FlowKey, u32>,
 }
 
@@ -156,13 +158,13 @@ impl World {
             let number = self.flows.len() as u32;
             let [_, a, b, c] = number.to_be_bytes();
             let port = self.traffic.random_range(1_024..u16::MAX);
-            let newer = self.settings.ipv6 > 0.0 && self.extras.random_bool(self.settings.ipv6);
-            let [client, address] = if newer {
+            let is_ipv6 = self.settings.ipv6 > 0.0 && self.extras.random_bool(self.settings.ipv6);
+            let [client, address] = if is_ipv6 {
                 let [one, other] = [a, b].map(u16::from);
                 let host = u16::from_be_bytes([1, c]);
-                [Ipv6Addr::new(0x2001, 0xdb8, 2, 0, 0, one, other, host), SERVICE_6].map(IpAddr::V6)
+                [Ipv6Addr::new(0x2001, 0xdb8, 2, 0, 0, one, other, host), VIP_V6].map(IpAddr::V6)
             } else {
-                [Ipv4Addr::new(100, a, b, c), SERVICE].map(IpAddr::V4)
+                [Ipv4Addr::new(100, a, b, c), VIP_V4].map(IpAddr::V4)
             };
             let profile = self.profile();
             let (protocol, service) = match profile {
@@ -185,9 +187,9 @@ impl World {
                 guessed: false,
                 forwarded: self.now,
                 changed: self.now,
-                unheard: BTreeMap::new(),
+                unreported: BTreeMap::new(),
                 orphaned: false,
-                deserted: None,
+                backend_dead_since: None,
                 waiting_since: None,
                 last_sent: self.now,
                 asked: BTreeSet::new(),
@@ -216,7 +218,7 @@ impl World {
         }
         let rng = &mut self.traffic;
         let seldom = idle.mul_f64(rng.random_range(0.3..0.75));
-        // In a long run connections must come and go all the time.
+        // A chaos run needs a steady turnover of connections.
         if self.settings.chaos.is_some() && rng.random_bool(0.6) {
             let count = rng.random_range(1..30);
             return if rng.random() { Profile::Downloading(count) } else { Profile::Reusing(count / 4) };
@@ -242,7 +244,7 @@ impl World {
         self.push_in(after, Event::Client { flow, token });
     }
 
-    /// A client's timer: it sends again, or sends what comes next.
+    /// Handles a client's timer by retransmitting or sending the next packet.
     pub(super) fn client(&mut self, flow: usize, token: u64) {
         let entry = &mut self.flows[flow];
         if entry.token != token || entry.broken || entry.orphaned {
@@ -260,32 +262,34 @@ impl World {
             let tries = entry.tries;
             self.send(flow, kind, sequence);
             let pause = match kind {
-                Kind::Syn => SYN_AGAIN * 2_u32.pow(tries.min(5)),
+                Kind::Syn => SYN_TIMEOUT * 2_u32.pow(tries.min(5)),
                 _ => (RETRANSMIT[0] * 2_u32.pow(tries.min(5))).min(RETRANSMIT[1]),
             };
             return self.client_timer(flow, pause);
         }
         match (entry.phase, entry.profile) {
-            (Phase::Opening, Profile::Datagrams(_)) => self.say(flow, Kind::Datagram),
-            (Phase::Opening, _) => self.say(flow, Kind::Syn),
-            (Phase::Open, Profile::Steady(_) | Profile::Datagrams(_)) if self.ending => self.wind_up(flow),
-            (Phase::Open, Profile::Datagrams(_)) => self.say(flow, Kind::Datagram),
+            (Phase::Opening, Profile::Datagrams(_)) => self.send_new(flow, Kind::Datagram),
+            (Phase::Opening, _) => self.send_new(flow, Kind::Syn),
+            (Phase::Open, Profile::Steady(_) | Profile::Datagrams(_)) if self.ending => {
+                self.end_connection(flow)
+            }
+            (Phase::Open, Profile::Datagrams(_)) => self.send_new(flow, Kind::Datagram),
             (Phase::Open, Profile::Short(count) | Profile::Reusing(count)) if entry.sent > count => {
                 entry.phase = Phase::Closing;
-                self.say(flow, Kind::Fin);
+                self.send_new(flow, Kind::Fin);
             }
             (Phase::Open, Profile::Resetting(count)) if entry.sent > count => {
                 entry.phase = Phase::Over;
-                self.say(flow, Kind::Rst);
+                self.send_new(flow, Kind::Rst);
                 self.flows[flow].unanswered = None;
                 self.flows[flow].waiting_since = None;
             }
             (Phase::Open, Profile::HalfClosed(_) | Profile::Downloading(_)) if entry.sent > 3 => {
                 entry.phase = Phase::HalfClosed;
-                self.say(flow, Kind::Fin);
+                self.send_new(flow, Kind::Fin);
             }
             (Phase::Open, Profile::Silent) if entry.sent > 2 => entry.phase = Phase::Over,
-            (Phase::Open, _) => self.say(flow, Kind::Data),
+            (Phase::Open, _) => self.send_new(flow, Kind::Data),
             (Phase::HalfClosed, _) if self.ending => entry.phase = Phase::Over,
             (Phase::HalfClosed, Profile::HalfClosed(every)) => {
                 let sequence = entry.sequence;
@@ -297,7 +301,7 @@ impl World {
                 entry.sent += 1;
                 let sequence = entry.sequence;
                 self.send(flow, Kind::Ack, sequence);
-                self.client_timer(flow, PIECE);
+                self.client_timer(flow, DOWNLOAD_ACK_INTERVAL);
             }
             (Phase::Over, Profile::Reusing(_) | Profile::Downloading(_)) if !self.ending => {
                 entry.life += 1;
@@ -305,25 +309,25 @@ impl World {
                 entry.backend = None;
                 entry.established = None;
                 entry.asked.clear();
-                entry.unheard.clear();
+                entry.unreported.clear();
                 entry.heard = 0;
                 entry.sent = 0;
                 (entry.broken, entry.excused, entry.lost) = (false, false, false);
                 (entry.orphaned, entry.guessed, entry.forwarded) = (false, false, self.now);
-                self.say(flow, Kind::Syn);
+                self.send_new(flow, Kind::Syn);
             }
             _ => {}
         }
     }
 
-    /// Ends a connection as connections end: most by a FIN, some by a RST, some by silence.
-    fn wind_up(&mut self, flow: usize) {
+    /// Ends a connection: most with a FIN, some with a RST, and some by going idle.
+    fn end_connection(&mut self, flow: usize) {
         let choice = self.traffic.random_range(0..10);
         let datagrams = matches!(self.flows[flow].profile, Profile::Datagrams(_));
         match choice {
             0..=5 if !datagrams => {
                 self.flows[flow].phase = Phase::Closing;
-                self.say(flow, Kind::Fin);
+                self.send_new(flow, Kind::Fin);
             }
             6..=7 if !datagrams => {
                 self.flows[flow].phase = Phase::Over;
@@ -334,8 +338,8 @@ impl World {
         }
     }
 
-    /// Sends something new that wants an answer.
-    fn say(&mut self, flow: usize, kind: Kind) {
+    /// Sends a new packet that expects a reply.
+    fn send_new(&mut self, flow: usize, kind: Kind) {
         let now = self.now;
         let entry = &mut self.flows[flow];
         entry.sequence += 1;
@@ -346,8 +350,8 @@ impl World {
         let sequence = entry.sequence;
         self.send(flow, kind, sequence);
         let pause = match kind {
-            Kind::Syn => SYN_AGAIN,
-            // A datagram is not sent again: the next one is another.
+            Kind::Syn => SYN_TIMEOUT,
+            // Datagrams are not retransmitted.
             Kind::Datagram => match self.flows[flow].profile {
                 Profile::Datagrams(every) if self.flows[flow].phase == Phase::Open => {
                     self.flows[flow].unanswered = None;
@@ -379,7 +383,7 @@ impl World {
         self.push_in(late, Event::AtRouter(packet));
     }
 
-    /// What the backend of some live connection sent does not fit, or does not get through: an error about it comes by the router.
+    /// Sends an ICMP error about a random live connection through the router.
     pub(super) fn icmp_turn(&mut self) {
         let Some([least, most]) = self.settings.icmp.filter(|_| !self.ending) else { return };
         let late = self.extras.random_range(least..=most);
@@ -399,7 +403,7 @@ impl World {
         self.push_in(late, Event::AtRouter(packet));
     }
 
-    /// A packet has come to a backend.
+    /// Handles a packet at a backend.
     pub(super) fn at_backend(&mut self, backend: usize, packet: Packet) {
         self.delivered(backend, &packet);
         if packet.kind == Kind::IcmpError {
@@ -416,14 +420,17 @@ impl World {
         }
         let known = server.connections.get(&key) == Some(&packet.life);
         let reply = match packet.kind {
-            // A SYN that comes late, of a connection that is over, opens nothing that anybody uses.
+            // Ignore a late packet that would open an earlier connection on the tuple.
             Kind::Syn | Kind::Datagram if !current => None,
             Kind::Syn | Kind::Datagram => {
                 server.connections.insert(key, packet.life);
                 self.flows[packet.flow].asked.insert(backend);
                 if packet.kind == Kind::Syn {
                     let Packet { flow, life, sequence, .. } = packet;
-                    self.push_in(SYN_AGAIN, Event::SynAckAgain { flow, life, sequence, backend, tries: 1 });
+                    self.push_in(
+                        SYN_TIMEOUT,
+                        Event::SynAckRetransmit { flow, life, sequence, backend, tries: 1 },
+                    );
                 }
                 Some(if packet.kind == Kind::Syn { Reply::SynAck } else { Reply::Ack })
             }
@@ -434,7 +441,7 @@ impl World {
                 None
             }
             Kind::IcmpError => None,
-            // Who was asked too, and whose answer the client did not take, expects other numbers.
+            // A second backend that also got the SYN expects other sequence numbers.
             _ if current && entry.backend.is_some_and(|taken| taken != backend) => Some(Reply::Reset),
             _ if known => {
                 let entry = &mut self.flows[packet.flow];
@@ -448,7 +455,7 @@ impl World {
         if packet.kind == Kind::Datagram && current {
             let entry = &mut self.flows[packet.flow];
             entry.heard += 1;
-            // The second one is what makes members tell each other of it.
+            // Members replicate a UDP flow at its second datagram.
             if entry.backend == Some(backend) && entry.heard > 1 && entry.established.is_none() {
                 entry.established = Some(now);
             }
@@ -467,7 +474,7 @@ impl World {
         }
     }
 
-    pub(super) fn syn_ack_again(
+    pub(super) fn retransmit_syn_ack(
         &mut self,
         flow: usize,
         life: u32,
@@ -481,12 +488,12 @@ impl World {
             && entry.established.is_none();
         if waits && tries <= SYN_ACKS {
             self.reply(flow, life, sequence, backend, Reply::SynAck);
-            let pause = SYN_AGAIN * 2_u32.pow(tries);
-            self.push_in(pause, Event::SynAckAgain { flow, life, sequence, backend, tries: tries + 1 });
+            let pause = SYN_TIMEOUT * 2_u32.pow(tries);
+            self.push_in(pause, Event::SynAckRetransmit { flow, life, sequence, backend, tries: tries + 1 });
         }
     }
 
-    /// An answer has come to a client.
+    /// Handles a reply at a client.
     pub(super) fn at_client(&mut self, flow: usize, life: u32, sequence: u32, backend: usize, reply: Reply) {
         let entry = &mut self.flows[flow];
         if entry.life != life || entry.broken {
@@ -502,15 +509,15 @@ impl World {
         let stall = entry.waiting_since.filter(|_| entry.unanswered.is_some()).map(|since| self.now - since);
         if let Some(stall) = stall.filter(|stall| *stall > self.longest_stall) {
             self.longest_stall = stall;
-            self.tell(|| format!("flow {flow} has waited for {stall:.3?}, longer than any before"));
+            self.log(|| format!("flow {flow} has waited for {stall:.3?}, longer than any before"));
         }
         let entry = &mut self.flows[flow];
-        // It answered and died.
+        // The backend died after it had replied.
         entry.orphaned |= entry.phase == Phase::Opening && reply != Reply::Reset && is_dead;
         match reply {
             Reply::SynAck => {
                 if entry.phase == Phase::Open && entry.backend == Some(backend) {
-                    // The backend has not heard our answer.
+                    // The backend has not received the ACK.
                     let sequence = entry.sequence;
                     return self.send(flow, Kind::Ack, sequence);
                 }
@@ -530,9 +537,9 @@ impl World {
             }
             Reply::Ack => {
                 if entry.phase == Phase::Opening {
-                    // The first answer to a datagram.
+                    // This is the first reply to a UDP flow.
                     entry.phase = Phase::Open;
-                    entry.deserted = None;
+                    entry.backend_dead_since = None;
                     entry.backend = Some(backend);
                     entry.waiting_since = None;
                     self.opened += 1;
@@ -565,7 +572,7 @@ impl World {
         }
     }
 
-    /// Both ends are done. After a while the client may use the tuple again.
+    /// Closes a connection at both ends. The client may reuse the tuple later.
     fn close(&mut self, flow: usize) {
         let entry = &mut self.flows[flow];
         entry.phase = Phase::Over;
@@ -574,13 +581,13 @@ impl World {
         }
         let mut gap = Duration::from_millis(self.traffic.random_range(5..6_000)) * self.settings.sparseness();
         if self.settings.chaos.is_some() {
-            // Never sooner than the rules count on, and now and then when the last record is gone.
+            // Reuse a tuple only after its record is no longer fresh, and sometimes after the record has expired.
             gap = Duration::from_millis(FRESH_MS) + gap * *pick(&mut self.traffic, &[1, 1, 1, 4, 20]);
         }
         self.client_timer(flow, gap);
     }
 
-    /// How long a client waits before it sends the next thing.
+    /// Draws the time until a client's next packet.
     fn pause(&mut self, flow: usize) -> Duration {
         match self.flows[flow].profile {
             Profile::Steady(_) if self.settings.pauses && self.traffic.random_ratio(1, 16) => {
@@ -593,7 +600,7 @@ impl World {
         }
     }
 
-    /// How a packet looks to a member.
+    /// Builds the parsed packet that a forwarder would see.
     pub(super) fn parsed(&self, packet: &Packet) -> phalanx_flow::packet::Packet {
         use phalanx_flow::packet::{PacketKind, tcp_flags};
         let (kind, payload) = match packet.kind {
@@ -615,7 +622,7 @@ impl World {
         }
     }
 
-    /// A packet from the wire, for `node`.
+    /// Delivers a packet from the router to `node`.
     pub(super) fn pass_to_member(&mut self, node: usize, packet: Packet) {
         let late = self.latency();
         self.push_in(late, Event::AtMember { node, packet, arrival: Arrival::WIRE });

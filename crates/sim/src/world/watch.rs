@@ -1,4 +1,4 @@
-//! What the story says of the one flow that is watched.
+//! Logs the packets and records of the flow that `--flow` selects.
 
 use phalanx_flow::decide::Decision;
 use phalanx_flow::entry::site_of;
@@ -11,22 +11,22 @@ use super::event::Packet;
 use super::node::{WALL_MS, backend_number};
 
 impl World {
-    /// Tells of the watched flow whenever somebody's record of it has changed.
+    /// Logs the watched flow's records whenever one of them has changed.
     pub(super) fn watch(&mut self) {
         let Some(flow) = self.watched.and_then(|flow| self.flows.get(flow)) else { return };
         let held = self.nodes.iter().filter_map(|node| {
             let record = node.forwarder.as_ref()?.get(&flow.key)?;
-            Some(format!(" m{}: {};", node.id, described(&record)))
+            Some(format!(" m{}: {};", node.id, describe(&record)))
         });
         let held: String = held.collect();
         if held != self.watched_was {
-            self.tell(|| format!("held by{held}"));
+            self.log(|| format!("held by{held}"));
             self.watched_was = held;
         }
     }
 
-    /// Tells what `node` does with one of its packets.
-    pub(super) fn tell_ruling(
+    /// Logs the decision of `node` on a packet of the watched flow.
+    pub(super) fn log_decision(
         &mut self,
         node: usize,
         packet: &Packet,
@@ -43,13 +43,13 @@ impl World {
         let to = to.unwrap_or_else(|| format!("{:?}", decision.verdict));
         let event = decision.event.map(|event| format!(", says {event:?}")).unwrap_or_default();
         let (kind, sequence, outcome) = (packet.kind, packet.sequence, decision.outcome);
-        self.tell(|| format!("m{} rules on {kind:?} {sequence}: {outcome:?} {to}{event}", node + 1));
+        self.log(|| format!("m{} rules on {kind:?} {sequence}: {outcome:?} {to}{event}", node + 1));
     }
 }
 
-/// Backend, state, birth in milliseconds of the run, site and marks.
-fn described(record: &Record) -> String {
-    let born = (record.created_at >> TIMESTAMP_MS_BITS).wrapping_sub(WALL_MS).cast_signed();
+/// Formats a record: backend, state, creation time in milliseconds since the start, update counter, site and flags.
+fn describe(record: &Record) -> String {
+    let created_ms = (record.created_at >> TIMESTAMP_MS_BITS).wrapping_sub(WALL_MS).cast_signed();
     let marks = [
         (FlowFlags::RECOVERED, " guessed"),
         (FlowFlags::STALE, " former"),
@@ -58,5 +58,5 @@ fn described(record: &Record) -> String {
     let marks: String =
         marks.iter().filter(|(flag, _)| record.flags.has(*flag)).map(|(_, word)| *word).collect();
     let (backend, site) = (backend_number(&record.backend), site_of(record.created_at));
-    format!("b{backend} {:?} {born}/{} s{site}{marks}", record.state, record.update)
+    format!("b{backend} {:?} {created_ms}/{} s{site}{marks}", record.state, record.update)
 }

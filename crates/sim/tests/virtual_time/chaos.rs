@@ -1,4 +1,4 @@
-//! One change after the other, with tuples that are used again all the time.
+//! Chaos runs: continuous changes, with constant tuple reuse.
 
 use std::time::Duration;
 
@@ -9,7 +9,7 @@ fn chaos(sites: usize) -> Options {
 }
 
 #[test]
-fn no_change_breaks_a_connection_while_the_windows_of_those_before_are_open() {
+fn overlapping_handovers_break_no_connection() {
     for sites in 1..=3 {
         runner::run_many(0, 2, 2, chaos(sites), |report| {
             let (changes, opened) = (report.schedule.len(), report.opened);

@@ -1,6 +1,6 @@
-//! Runs of the simulator, in virtual time. One binary links faster than several, and runs all tests in parallel.
+//! The simulator's tests. One binary links faster than several, and runs all tests in parallel.
 
-mod absence;
 mod chaos;
 mod seeds;
 mod sites;
+mod stale_records;

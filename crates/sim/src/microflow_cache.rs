@@ -1,36 +1,36 @@
-//! The index in front of a forwarder's tables, as the program in the kernel has it.
+//! A model of the XDP program's microflow cache, which sits in front of the flow tables.
 
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Mutex, PoisonError};
 
 use phalanx_flow::decide::{Decision, Outcome, new_flow};
-use phalanx_flow::index::{Found, Line, Sought, answers, is_noted, line_of};
+use phalanx_flow::microflow_cache::{Found, Line, Sought, answers, is_noted, line_of};
 use phalanx_flow::packet::Packet;
 use phalanx_flow::{Arrival, FlowKey, Verdict, flow_hash};
 use phalanx_forwarder::engine::Engine;
 
-/// So few lines that some are full.
+/// The cache is kept small, so that some lines fill up.
 const BITS: u8 = 5;
 
-/// See the module's doc.
-pub(crate) struct Index {
+/// The microflow cache of one simulated forwarder.
+pub(crate) struct MicroflowCache {
     lines: Mutex<Vec<Line>>,
     plans: AtomicU32,
-    /// A fault: time stands still here.
+    /// A planted fault that stops the cache's clock.
     never_ends: bool,
 }
 
-impl Index {
+impl MicroflowCache {
     pub(crate) fn new(never_ends: bool) -> Self {
         Self { lines: Mutex::new(vec![Line::default(); 1 << BITS]), plans: AtomicU32::new(0), never_ends }
     }
 
-    /// Another plan is in force.
+    /// Invalidates all entries, because a new plan was installed.
     pub(crate) fn start_plan(&self) {
         self.plans.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Shows the flow's line.
+    /// Calls `then` with the flow's cache line.
     fn line<T>(&self, engine: &Engine, key: &FlowKey, then: impl FnOnce(Sought, &mut Line) -> T) -> T {
         let hash = flow_hash(engine.plan().plan.seed, key);
         let now_ms = if self.never_ends { 0 } else { engine.now_ms() };
@@ -39,13 +39,13 @@ impl Index {
         then(sought, &mut lines[line_of(hash, BITS) as usize])
     }
 
-    /// The record of a flow goes.
+    /// Evicts a flow.
     pub(crate) fn forget(&self, engine: &Engine, key: &FlowKey) {
         self.line(engine, key, Sought::forget);
     }
 
-    /// Decides on one packet, by the index alone if it can.
-    pub(crate) fn rule(&self, engine: &Engine, packet: &Packet, arrival: &Arrival) -> Decision {
+    /// Decides on one packet, from the cache if possible.
+    pub(crate) fn decide(&self, engine: &Engine, packet: &Packet, arrival: &Arrival) -> Decision {
         if arrival.hops == 0 && answers(packet) {
             let found = self.line(engine, &packet.key, |sought, line| sought.find(line));
             if found.is_some() {
@@ -53,7 +53,7 @@ impl Index {
                 return Decision { verdict, outcome: Outcome::Hit, key: packet.key, ..Decision::PASS };
             }
         }
-        // Without a record there is no word, and a new connection does not look for one.
+        // A flow without a record has no cache entry, so the path for new connections skips the cache.
         let is_new = arrival.hops == 0 && new_flow(packet, &engine.reading(&packet.key)).is_some();
         let decision = engine.batch().rule(packet, arrival);
         if !is_new {

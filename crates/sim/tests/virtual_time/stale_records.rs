@@ -1,4 +1,4 @@
-//! A holder is away while clients use their tuples again, for other backends. It is back before it has been told.
+//! A holder is away while clients reuse their tuples with other backends, and returns before replication has caught up.
 
 use std::time::Duration;
 
@@ -9,7 +9,7 @@ use phalanx_sim::settings::Settings;
 
 const SECOND: Duration = Duration::from_secs(1);
 
-/// Connections that break in five runs, excused or not.
+/// Returns the number of connections that break in five runs, including excused ones.
 fn broken(goes: &Change, away: Duration, comes: &Change, fault: Option<Fault>) -> u64 {
     let (gone, back) = (SECOND * 15, SECOND * 15 + away);
     let run = |seed| {
@@ -31,16 +31,16 @@ fn broken(goes: &Change, away: Duration, comes: &Change, fault: Option<Fault>) -
 
 /// Rule 1.
 #[test]
-fn a_holder_that_stood_still_asks_before_it_uses_a_silent_record() {
+fn paused_holder_confirms_idle_record_before_use() {
     let away = SECOND * 8;
-    let [marked, twin] = [None, Some(Fault::AbsenceIgnored)]
+    let [marked, without_marks] = [None, Some(Fault::AbsenceIgnored)]
         .map(|fault| broken(&Change::Stall(0, away), away, &Change::Heal, fault));
-    println!("{marked} break, and {twin} without marks");
-    assert!(marked == 0 && twin > 0);
+    println!("{marked} break, and {without_marks} without marks");
+    assert!(marked == 0 && without_marks > 0);
 }
 
 /// Rule 8.
 #[test]
-fn an_owner_that_is_back_at_once_asks_before_it_uses_an_ended_record() {
+fn restarted_owner_confirms_ended_record_before_use() {
     assert_eq!(broken(&Change::CrashDaemon(0), SECOND * 3 / 2, &Change::Adopt(0), None), 0);
 }

@@ -1,4 +1,5 @@
-//! Detects steps of the wall clock, for example by NTP on a host without an RTC battery, or after a VM snapshot is restored.
+//! Detects steps of the wall clock, for example by NTP on a host without an RTC battery, or after a VM snapshot is
+//! restored.
 
 use std::time::{Duration, Instant, SystemTime};
 

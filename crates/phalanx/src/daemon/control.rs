@@ -1,4 +1,5 @@
-//! The control task: drives [`phalanx_control::Control`] with events from membership, peers, health checks and the operator.
+//! The control task: drives [`phalanx_control::Control`] with events from membership, peers, health checks and the
+//! operator.
 //!
 //! ```text
 //!   MembershipEvent ─┐                        ┌─► forwarder: plans, tables (by the core itself)
@@ -70,7 +71,7 @@ pub enum Request {
     Explain(FlowKey, oneshot::Sender<super::status::FlowFacts>),
 }
 
-/// Why the control task has ended.
+/// The reason why the control task ended.
 #[derive(Debug)]
 pub enum End {
     /// The member left the cluster.

@@ -7,7 +7,7 @@
 //!                       │  Responder: VIP states │
 //!                       └────────────────────────┘
 //! ```
-//! Each member gossips its *offer*: the set of VIPs that it can answer for. All members compute the same ranking from
+//! Each member gossips its *offer*, which defines the VIPs it can answer for. All members compute the same ranking from
 //! the offers, and the first member answers. It hands off the packets that it receives as it would those from a router.
 //!
 //! A dedicated thread keeps replies from waiting for other work.

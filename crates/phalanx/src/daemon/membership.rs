@@ -222,7 +222,8 @@ impl Worker {
         }
     }
 
-    /// Adds fresh entropy and checks for clock steps. A VM restored from a snapshot resumes with an old clock and RNG state.
+    /// Adds fresh entropy and checks for clock steps. A VM restored from a snapshot resumes with an old clock and RNG
+    /// state.
     fn reseed_and_check_clock(&mut self) {
         let mut random = [0; 8];
         if rustix::rand::getrandom(&mut random, rustix::rand::GetRandomFlags::empty()).is_ok() {

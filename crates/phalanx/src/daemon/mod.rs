@@ -69,7 +69,7 @@ use crate::config::{self, BackupSite, CacheMode, Config, OwnerSite, Profile, Rep
 use crate::health::{HealthDriver, ProbeSender};
 use crate::limits;
 
-/// How the daemon ended.
+/// The reason why the daemon exited.
 #[derive(Debug)]
 pub enum Ended {
     /// The member left the cluster on request.

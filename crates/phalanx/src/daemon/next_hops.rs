@@ -49,7 +49,8 @@ pub struct NextHopDriver {
     thread: Option<JoinHandle<()>>,
 }
 
-/// The results that the thread publishes: unreachable destinations, and the members that send to this host as an L2 backend.
+/// The results that the thread publishes: unreachable destinations, and the members that send to this host as an L2
+/// backend.
 #[derive(Debug, Default)]
 struct Published {
     unresolved: BTreeSet<IpAddr>,

@@ -44,7 +44,8 @@ const MESSAGE_BYTES: usize = 2048;
 pub(super) struct PathMtuDriver(Vec<JoinHandle<()>>);
 
 impl PathMtuDriver {
-    /// Starts listening for errors about the destinations of `next_hops`, and wakes that driver when it learns a path MTU.
+    /// Starts listening for errors about the destinations of `next_hops`, and wakes that driver when it learns a path
+    /// MTU.
     pub(super) fn start(
         config: &Config,
         next_hops: &NextHopDriver,

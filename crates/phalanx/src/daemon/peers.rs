@@ -107,7 +107,8 @@ pub type Link = u64;
 const FRAMES: u8 = b'F';
 const REQUEST: u8 = b'R';
 
-/// Returns true if [`Peers::request`] failed because the peer reset the stream, as versions that do not know the request do.
+/// Returns true if [`Peers::request`] failed because the peer reset the stream, as versions that do not know the
+/// request do.
 pub fn is_unsupported(error: &anyhow::Error) -> bool {
     matches!(
         error.downcast_ref::<quinn::ReadToEndError>(),

@@ -22,7 +22,8 @@ use super::notices::{Notices, Weight};
 use super::status::{Shared, Source};
 use crate::config::Config;
 
-/// The route protocol number by which routing daemons recognize the routes. It is unassigned in `/etc/iproute2/rt_protos`.
+/// The route protocol number by which routing daemons recognize the routes. It is unassigned in
+/// `/etc/iproute2/rt_protos`.
 const PROTOCOL: u8 = 80;
 
 /// The device's name. The kernel fills in the first free number, so members on one host do not collide.

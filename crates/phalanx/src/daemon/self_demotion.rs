@@ -127,7 +127,7 @@ impl PeerReply {
     }
 }
 
-/// Whether this member owns flows.
+/// The state machine of self-demotion, as in the diagram above.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum DemotionState {
     /// The member owns its share of the flows.

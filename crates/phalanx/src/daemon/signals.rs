@@ -17,7 +17,8 @@ pub fn hold_reloads() {
 
 /// Blocks or unblocks SIGHUP for the calling thread.
 fn mask_hangup(how: i32) {
-    // SAFETY: all-zero bytes are a valid `sigset_t`, `sigemptyset` initializes it, and it outlives the calls that borrow it.
+    // SAFETY: all-zero bytes are a valid `sigset_t`, `sigemptyset` initializes it, and it outlives the calls that
+    // borrow it.
     unsafe {
         let mut hangup: libc::sigset_t = std::mem::zeroed();
         libc::sigemptyset(&raw mut hangup);

@@ -11,7 +11,7 @@ use super::Started;
 use super::resume::Adopted;
 use crate::config::{CacheMode, Config, PinDir};
 
-/// Where the member's programs and tables are pinned; `None`: nowhere.
+/// Returns the directory where the member's BPF programs and maps are pinned, or `None` if nothing is pinned.
 pub(super) fn pin_directory(config: &Config) -> Option<PathBuf> {
     match &config.forwarder.pin_dir {
         PinDir::Off => None,
@@ -20,22 +20,22 @@ pub(super) fn pin_directory(config: &Config) -> Option<PathBuf> {
     }
 }
 
-/// The sizes of its tables.
+/// Returns the configured table sizes.
 fn limits(config: &Config) -> TableLimits {
     TableLimits {
         flows: config.forwarder.max_flows as usize,
         half_open: config.forwarder.max_half_open as usize,
         cached: match config.member.cache {
-            // The kernel makes room for all of them at once, 128 bytes each.
+            // The kernel preallocates all entries, at 128 bytes each.
             CacheMode::Learned => (config.forwarder.max_flows as usize / 8).max(128),
             CacheMode::All => TableLimits::default().cached,
-            // Nothing is put into it.
+            // The cache stays empty.
             CacheMode::Off => 128,
         },
     }
 }
 
-/// Starts it with the settings of the configuration.
+/// Starts the forwarder with the configured settings.
 pub(super) fn start(config: &Config, plan: Plan) -> anyhow::Result<Started> {
     let forwarder = &config.forwarder;
     let pins = pin_directory(config);
@@ -52,7 +52,7 @@ pub(super) fn start(config: &Config, plan: Plan) -> anyhow::Result<Started> {
         pins,
         object: forwarder.bpf_object.clone(),
     };
-    // Its sentences say the causes themselves.
+    // The error's message already includes its causes, so drop the source chain.
     let started = XdpForwarder::start(&settings, plan).map_err(|error| anyhow::anyhow!("{error}"))?;
     let forwarder = Arc::new(started);
     let adopted = forwarder
@@ -70,26 +70,26 @@ mod tests {
     use super::*;
     use crate::config::tests::small;
 
-    /// What the loader gives these maps as `max_entries`.
+    /// Returns the `max_entries` that the loader gives these maps.
     fn entries<const N: usize>(config: &Config, maps: [&str; N]) -> [u32; N] {
         let sizes = map_sizes(&limits(config), 1);
         maps.map(|name| sizes.iter().find(|(map, _)| *map == name).expect("it is sized").1)
     }
 
     #[test]
-    fn told_nothing_a_member_has_room_for_a_million_flows_of_each_family() {
+    fn default_tables_hold_a_million_flows_per_family() {
         assert_eq!(entries(&small(""), ["FLOWS4", "FLOWS6"]), [1_000_000; 2]);
-        // Sets of eight.
+        // Each map entry is a set of eight flows.
         assert_eq!(entries(&small(""), ["HALF_OPEN"]), [65_536 / 8]);
     }
 
     #[test]
-    fn the_tables_have_the_room_that_the_configuration_names() {
+    fn table_sizes_follow_the_configuration() {
         let config = small("max_flows = 5000\nmax_half_open = 4096");
         assert_eq!(entries(&config, ["FLOWS4", "FLOWS6", "HALF_OPEN"]), [5000, 5000, 512]);
         assert_eq!(entries(&config, ["CACHE"]), [625]);
         let mut off = config;
         off.member.cache = CacheMode::Off;
-        assert_eq!(entries(&off, ["CACHE"]), [128], "nothing is put there");
+        assert_eq!(entries(&off, ["CACHE"]), [128], "the cache is off");
     }
 }

@@ -11,7 +11,7 @@ use super::overrides::deadline_effect;
 use super::{ControlDriver, Reply};
 use crate::config::{MAX_WEIGHT, ServiceConfig};
 use crate::daemon::overrides::{MAX_DURATION, MAX_NAME, OverrideRequest, OverrideValue, Subject, names};
-use crate::sentences::counted;
+use crate::messages::counted;
 
 impl ControlDriver {
     /// Performs or refuses an action. The reply may be delayed until the action completes.

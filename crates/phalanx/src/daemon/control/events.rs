@@ -12,7 +12,7 @@ use phalanx_replication::Event as ReplicationEvent;
 use super::{ControlDriver, End};
 use crate::daemon::membership::Command;
 use crate::daemon::notices::Weight;
-use crate::sentences::counted;
+use crate::messages::counted;
 
 /// How long a dead member stays listed if it does not return.
 const LOST_KEPT: Duration = Duration::from_secs(24 * 3600);

@@ -1,4 +1,5 @@
-//! Tracks which services' backends this member reaches, and demotes it if another member reaches more. See [`DemotionState`].
+//! Tracks which services' backends this member reaches, and demotes it if another member reaches more. See
+//! [`DemotionState`].
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::net::IpAddr;
@@ -155,7 +156,8 @@ impl ControlDriver {
         Outage { blocked: self.shared.notices.is_unready_except(TOPIC), services, all }
     }
 
-    /// Returns `None` until replies to the last query have arrived, and then the member that serves more, if there is one.
+    /// Returns `None` until replies to the last query have arrived, and then the member that serves more, if there is
+    /// one.
     fn take_replies(&mut self) -> Option<Option<MemberId>> {
         let reach = &mut self.state.reach;
         let replies = match reach.replies.as_mut()?.try_recv() {

@@ -62,14 +62,15 @@ impl ControlDriver {
         self.shared.notices.history().add(ChangeLevel::Info, "configuration reloaded");
     }
 
-    /// Runs every step of a reload that can fail, and returns the new keys. Only the last step changes anything: it puts the new services
-    /// in force in the forwarder.
+    /// Runs every step of a reload that can fail, and returns the new keys. Only the last step changes anything: it
+    /// puts the new services in force in the forwarder.
     fn try_reload(&mut self, now: Instant, new: &Config) -> anyhow::Result<KeyRing> {
         let keys =
             KeyRing::new(new.cluster.keys.iter().map(|key| key.0).collect()).context("cluster.key_file")?;
         self.checks.prepare(new)?;
         let new = Config { services: self.state.exchange.overrides.apply(now, &new.services), ..new.clone() };
-        // As after `HealthDriver::reload`: checked backends keep their state, and added ones are unhealthy until they pass a check.
+        // As after `HealthDriver::reload`: checked backends keep their state, and added ones are unhealthy until they
+        // pass a check.
         let checks = self.checks.statuses();
         let healthy: HashSet<_> = checks
             .iter()

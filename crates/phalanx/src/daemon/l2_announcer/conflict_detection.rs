@@ -17,7 +17,8 @@ const FIRST_PROBE_DELAY: Duration = Duration::from_secs(5);
 /// How long to wait for replies to a probe.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Schedules probes and collects their replies. Call [`Self::poll_probe`] and [`Self::poll_verdict`] about once per second.
+/// Schedules probes and collects their replies. Call [`Self::poll_probe`] and [`Self::poll_verdict`] about once per
+/// second.
 #[derive(Debug)]
 pub(super) struct ConflictDetector {
     probe_at: Instant,

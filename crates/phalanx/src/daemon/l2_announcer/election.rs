@@ -31,7 +31,8 @@ impl Candidates {
     }
 }
 
-/// Hashes a VIP to 32 bits, because the gossiped exception list ([`phalanx_membership::Metadata::answers`]) has little space.
+/// Hashes a VIP to 32 bits, because the gossiped exception list ([`phalanx_membership::Metadata::answers`]) has little
+/// space.
 pub(super) fn vip_hash(address: IpAddr) -> u32 {
     Digest::of(&bytes(address)).0 as u32
 }

@@ -82,7 +82,8 @@ impl Responder {
         }
     }
 
-    /// Applies an election result. Returns `Some(true)` if this member acquired the VIP, and `Some(false)` if it released it.
+    /// Applies an election result. Returns `Some(true)` if this member acquired the VIP, and `Some(false)` if it
+    /// released it.
     pub(super) fn assign(&mut self, now: Instant, address: IpAddr, election: Election) -> Option<bool> {
         match (self.holds(Some(address)), election) {
             (false, Election::Local) => {

@@ -24,7 +24,8 @@ pub enum Obstacle {
     NoSource(NoSource),
     /// The route's interface has no carrier.
     NoCarrier(String),
-    /// The method is `l2`, but the route has a gateway. That router would route the packet by its VIP, back to the members.
+    /// The method is `l2`, but the route has a gateway. That router would route the packet by its VIP, back to the
+    /// members.
     BehindRouter(IpAddr),
     /// The method is `l2`, but the route's interface is not Ethernet.
     NotEthernet(String),
@@ -37,7 +38,8 @@ pub enum Obstacle {
 }
 
 impl Obstacle {
-    /// Returns true if the fault is in this member or its network. Other members could not reach a faulty destination either.
+    /// Returns true if the fault is in this member or its network. Other members could not reach a faulty destination
+    /// either.
     pub const fn is_ours(&self) -> bool {
         !matches!(self, Self::Resolving | Self::NoReply(_))
     }

@@ -24,8 +24,8 @@ const IN: &str = "phx-in";
 /// The largest possible MTU, so that every packet received from the network fits.
 const MTU: u16 = u16::MAX;
 
-/// The outer source address of IPv6 tunnels to this host, from the discard prefix (RFC 6666). These packets never leave the host, and
-/// `ip6tnl0` drops packets from a local address (`ip6_tnl_rcv_ctl` in net/ipv6/ip6_tunnel.c).
+/// The outer source address of IPv6 tunnels to this host, from the discard prefix (RFC 6666). These packets never leave
+/// the host, and `ip6tnl0` drops packets from a local address (`ip6_tnl_rcv_ctl` in net/ipv6/ip6_tunnel.c).
 pub(super) const OWN_TUNNEL_SOURCE: IpAddr = IpAddr::V6(Ipv6Addr::new(0x100, 0, 0, 0, 0, 0, 0, 1));
 
 /// The sysctls for the veth pair, relative to `/proc/sys/net`. This member's health checks have a local source address

@@ -269,7 +269,8 @@ impl Resolver {
         (last, obstacle)
     }
 
-    /// Selects the outer source address of a tunnel that cannot use `member.address`. The outer error is a failed netlink request.
+    /// Selects the outer source address of a tunnel that cannot use `member.address`. The outer error is a failed
+    /// netlink request.
     fn select_source(
         &mut self,
         backend: IpAddr,
@@ -298,7 +299,8 @@ impl Resolver {
             tracing::debug!(address = %destination.address, "next hop: {error}");
             before.cloned().unwrap_or(RouteResult::Unusable(Obstacle::NoRoute))
         };
-        // An unencapsulated packet keeps the client's source address, so routing rules for the member's address do not apply.
+        // An unencapsulated packet keeps the client's source address, so routing rules for the member's address do not
+        // apply.
         let applies =
             |source: &IpAddr| !destination.is_on_link() && source.is_ipv4() == destination.address.is_ipv4();
         let mut source = destination.source.filter(applies);

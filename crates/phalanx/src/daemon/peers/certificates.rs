@@ -81,7 +81,8 @@ pub(super) fn client_config(identity: &Identity) -> anyhow::Result<quinn::Client
     Ok(config)
 }
 
-/// Accepts any certificate whose holder proves possession of the key. The caller checks the fingerprint after the handshake.
+/// Accepts any certificate whose holder proves possession of the key. The caller checks the fingerprint after the
+/// handshake.
 #[derive(Debug)]
 struct Pinned(Arc<rustls::crypto::CryptoProvider>);
 

@@ -13,7 +13,7 @@ use phalanx_membership::{MemberState, View};
 use super::members::state_name;
 use super::{Source, Status};
 use crate::daemon::notices::Weight;
-use crate::sentences::counted;
+use crate::messages::counted;
 
 /// A forwarder without a heartbeat for this long counts as dead. Its threads wake ten times per second.
 const FORWARDER_DEAD: Duration = Duration::from_millis(500);
@@ -142,7 +142,8 @@ fn loss_risks(status: &Status, local: MemberId) -> Vec<String> {
     reasons
 }
 
-/// Lists facts that may interest the operator but put no connection at risk. A host that is switched off has no connections.
+/// Lists facts that may interest the operator but put no connection at risk. A host that is switched off has no
+/// connections.
 fn notes(status: &Status) -> Vec<String> {
     let mut notes = Vec::new();
     if !status.unresolved.is_empty() {

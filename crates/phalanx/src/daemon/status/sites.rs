@@ -21,7 +21,8 @@ impl Rows {
     /// Estimates how many flows would be lost with the member's site. The member holds `flows`, of which `unprotected`
     /// are not replicated yet.
     ///
-    /// Flows are spread evenly over a member's rows, so the share of single-site rows gives the share of single-site flows.
+    /// Flows are spread evenly over a member's rows, so the share of single-site rows gives the share of single-site
+    /// flows.
     fn lost_with_site(&self, flows: u64, unprotected: u64) -> u64 {
         let [owned, backed_up, single_site] = [self.owned, self.backed_up, self.single_site].map(u64::from);
         flows * single_site / (owned + backed_up).max(1) + unprotected * (owned - single_site) / owned.max(1)

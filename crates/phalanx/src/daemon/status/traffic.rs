@@ -43,7 +43,8 @@ pub(super) struct Readings {
     recent: Option<(Sums, Sums, Duration)>,
 }
 
-/// Totals per service and backend, and per service. The latter are precomputed, so that each service need not scan all pairs.
+/// Totals per service and backend, and per service. The latter are precomputed, so that each service need not scan all
+/// pairs.
 struct Sums {
     totals: Arc<Totals>,
     services: HashMap<ServiceKey, Traffic>,

@@ -1,4 +1,4 @@
-//! One change among 1,000 members or backends, beside the full rebuild: `cargo xtask bench ranking`.
+//! Compares an incremental change among 1,000 members or backends with a full rebuild: `cargo xtask bench ranking`.
 //!
 //! The limit is 10 ms for a change.
 
@@ -32,9 +32,9 @@ fn member_table(members: &[RankedMember], rule: SiteRule) -> RowTable {
     RowTable::new(Scoring::Rendezvous { key: KEY }, ROWS, rule, members).expect("the members differ")
 }
 
-/// A name, and the weight of the n-th.
+/// A name, and a function that returns the weight of entry `n`.
 type Weights = (&'static str, fn(u32) -> u32);
-/// A name, and what is done to the table.
+/// A name, and a function that changes the table.
 type Change<'a, T> = (&'static str, &'a dyn Fn(&mut T));
 
 const WEIGHTS: [Weights; 2] = [("equal", |_| 1), ("distinct", |n| n)];

@@ -17,13 +17,13 @@ use phalanx::config::ForwarderKind;
 use phalanx::lab::world::Host;
 use phalanx::lab::{self, Action, Event, Lab, LabOptions, Report};
 
-/// On a busy machine things take their time.
+/// The timeout for conditions that should hold soon. It is generous because the machine may be busy.
 pub const SOON: Duration = Duration::from_secs(30);
 
-/// Waits until something is `done`.
+/// Polls until `done` returns true.
 ///
 /// # Panics
-/// If it is not within [`SOON`]; `what` says what was waited for.
+/// If that takes longer than [`SOON`]. The message includes `what`.
 pub fn until(what: &str, mut done: impl FnMut() -> bool) {
     let start = Instant::now();
     while !done() {
@@ -32,10 +32,10 @@ pub fn until(what: &str, mut done: impl FnMut() -> bool) {
     }
 }
 
-/// The program whose members the tests run: `PHALANX_PROGRAM`, or what `cargo build --bin phalanx` made.
+/// Returns the binary under test: `PHALANX_PROGRAM`, or the output of `cargo build --bin phalanx`.
 ///
 /// # Panics
-/// If it is not there, with what to do.
+/// If the binary does not exist.
 pub fn program() -> PathBuf {
     let target = std::env::var_os("CARGO_TARGET_DIR")
         .map_or_else(|| Path::new(env!("CARGO_MANIFEST_DIR")).join("../target"), PathBuf::from);
@@ -50,10 +50,10 @@ pub fn program() -> PathBuf {
     })
 }
 
-/// The site that most tests begin with: three members, three backends, `connections` long-lived connections and some short ones.
-/// Runs for `after` beyond the last event.
+/// Returns the options that most tests start from: three members, three backends, `connections` long-lived connections
+/// and some short ones. The run ends 4 s after the last event.
 pub fn site(connections: u32, events: &[Event]) -> LabOptions {
-    /// Enough to suspect (0.8 s), confirm (2 s), and move what is to be moved on a busy machine.
+    /// Long enough to suspect a member (0.8 s), confirm it down (2 s) and transfer its flows on a busy machine.
     const AFTER_LAST: Duration = Duration::from_secs(4);
     let last = events.iter().map(|event| event.at).max().unwrap_or_default();
     let keep = std::env::var_os("PHALANX_KEEP").map(|directory| {
@@ -70,8 +70,8 @@ pub fn site(connections: u32, events: &[Event]) -> LabOptions {
     }
 }
 
-/// A site of one member with an XDP program and one backend, where a server listens. `keep`: where the member's files stay, if not where
-/// [`site()`] says. `prepare` sees the member's host before the member starts.
+/// Starts a lab with one XDP member and one backend, and returns it with the backend's listener. `keep` overrides the
+/// directory for the member's files. `prepare` runs on the member's host before the member starts.
 ///
 /// # Panics
 /// If the site cannot be built.
@@ -88,8 +88,8 @@ pub fn xdp_site(keep: Option<&Path>, prepare: impl Fn(&Host)) -> (Lab, TcpListen
     )
 }
 
-/// A site of one member and one backend, where a server listens, and otherwise as `options` say. `prepare` sees the member's host before
-/// the member starts.
+/// Starts a lab with one member, one backend and otherwise `options`, and returns it with the backend's listener.
+/// `prepare` runs on the member's host before the member starts.
 ///
 /// # Panics
 /// If the site cannot be built.
@@ -101,8 +101,8 @@ pub fn small_site(options: LabOptions, prepare: impl Fn(&Host)) -> (Lab, TcpList
     (lab, server)
 }
 
-/// A site with replication switched off: what it breaks shows that the test could fail.
-pub fn twin(options: LabOptions) -> LabOptions {
+/// Disables replication, for a negative control: the connections that break show that the test can fail.
+pub fn without_replication(options: LabOptions) -> LabOptions {
     LabOptions { replication: false, ..options }
 }
 
@@ -111,8 +111,8 @@ pub fn at(seconds: f64, action: Action) -> Event {
     Event { at: Duration::from_secs_f64(seconds), action }
 }
 
-/// Two backends come and one goes within the first second: of the connections open until then about two thirds are no longer where
-/// the consistent table would put them, and only state keeps them alive.
+/// Prepends events that add two backends and drain one within the first second. About two thirds of the existing
+/// connections then *deviate*: they are not on their hashed backend, and depend on their flow records.
 pub fn deviating(then: &[Event]) -> Vec<Event> {
     let mut events = vec![
         at(0.3, Action::AddBackend(None)),
@@ -123,7 +123,7 @@ pub fn deviating(then: &[Event]) -> Vec<Event> {
     events
 }
 
-/// Runs the site and prints the report, which the test's output shows when it fails.
+/// Runs the lab and prints the report, which appears in the output of a failing test.
 ///
 /// # Panics
 /// If the site cannot be built or run.
@@ -131,21 +131,21 @@ pub fn run(options: LabOptions) -> Report {
     checked(options, |_| ())
 }
 
-/// Runs the site, prints the report, and gives it to `check`. If the one or the other fails, prints how the members' logs end, too.
+/// Runs the lab, prints the report, and passes it to `check`. On a panic, also prints the end of each member's log.
 fn checked(mut options: LabOptions, check: impl FnOnce(&Report)) -> Report {
     let temporary = site::directory();
     let keep = options.keep.get_or_insert_with(|| temporary.path().to_owned());
-    let _logs = LogsOfAFailure(keep.clone());
+    let _logs = PrintLogsOnPanic(keep.clone());
     let report = lab::run(options).unwrap_or_else(|error| panic!("the lab failed: {error:#}"));
     println!("{report}\n");
     check(&report);
     report
 }
 
-/// Prints, dropped in a panic, the end of each log in a directory.
-pub struct LogsOfAFailure(pub PathBuf);
+/// Prints the end of each log in a directory if it is dropped during a panic.
+pub struct PrintLogsOnPanic(pub PathBuf);
 
-impl Drop for LogsOfAFailure {
+impl Drop for PrintLogsOnPanic {
     fn drop(&mut self) {
         const LINES: usize = 60;
         if !std::thread::panicking() {
@@ -166,32 +166,31 @@ impl Drop for LogsOfAFailure {
     }
 }
 
-/// Runs the site and insists that no connection broke.
+/// Runs the lab and asserts that no connection broke.
 ///
 /// # Panics
-/// If one did, if one was not opened or did not end in good order, or if anything else went wrong.
+/// If a connection broke, failed to open or did not close normally, or if the lab reported another problem.
 pub fn lossless(options: LabOptions) -> Report {
     let wanted = u64::from(options.connections + options.uploads);
     checked(options, |report| assert_lossless(report, wanted))
 }
 
-/// Insists that so many connections or more were opened, and that none broke.
+/// Asserts that at least `wanted` connections were opened, and that none broke.
 ///
 /// # Panics
-/// If it is not so.
+/// If the assertion fails.
 pub fn assert_lossless(report: &Report, wanted: u64) {
     assert_eq!(report.broken, 0, "broken connections: {:?}", report.broken_causes);
-    assert_eq!(report.problems, [""; 0], "problems beside connections");
+    assert_eq!(report.problems, [""; 0], "problems other than broken connections");
     assert!(!report.interrupted);
     assert!(report.opened >= wanted, "{} connections opened, {wanted} wanted", report.opened);
     assert_eq!((report.opened, report.completed), (report.attempted, report.attempted));
 }
 
-/// As [`lossless`], and insists that at least a third of the live connections deviated when the first member came or went:
-/// without that a load balancer without any state would break nothing either.
+/// Like [`lossless`], but also asserts that at least a third of the open connections deviated at the first membership
+/// change. Otherwise a stateless load balancer would pass too.
 ///
-/// # Panics
-/// If it is not so.
+/// If the assertion fails.
 pub fn lossless_with_a_third_deviating(options: LabOptions) -> Report {
     let report = lossless(options);
     let share = report.deviating_share.expect("a share");
@@ -199,21 +198,24 @@ pub fn lossless_with_a_third_deviating(options: LabOptions) -> Report {
     report
 }
 
-/// Runs the site and insists that connections broke, and that nothing else went wrong.
+/// Runs the lab and asserts that connections broke, and that there was no other problem.
 ///
 /// # Panics
-/// If none did, or if something did go wrong.
+/// If no connection broke, or the lab reported a problem.
 pub fn lossy(options: LabOptions) -> Report {
     checked(options, |report| {
-        assert!(report.broken > 0, "nothing broke: the test that has this twin proves nothing");
-        assert_eq!(report.problems, [""; 0], "problems beside connections");
+        assert!(
+            report.broken > 0,
+            "nothing broke: the test that this negative control belongs to proves nothing"
+        );
+        assert_eq!(report.problems, [""; 0], "problems other than broken connections");
     })
 }
 
-/// Insists that [`Action::Upgrade`] came to each member, and that a third of the live connections deviated each time.
+/// Asserts that [`Action::Upgrade`] reached every member, and that a third of the open connections deviated each time.
 ///
 /// # Panics
-/// If it is not so.
+/// If the assertion fails.
 pub fn assert_every_member_was_upgraded(report: &Report) {
     for id in 1..=report.members {
         let what = format!("upgrade {id}");
@@ -223,7 +225,7 @@ pub fn assert_every_member_was_upgraded(report: &Report) {
     }
 }
 
-/// Replaces `from` by `to` in the configuration of member `id` that the lab has left in `directory`.
+/// Replaces the first `from` with `to` in the configuration file of member `id` in `directory`.
 ///
 /// # Panics
 /// If the file cannot be read or written, or does not have `from`.
@@ -234,7 +236,7 @@ pub fn configuration(directory: &Path, id: u32, from: &str, to: &str) {
     std::fs::write(&file, text.replacen(from, to, 1)).expect("write");
 }
 
-/// Looks after the lab until `done`.
+/// Polls the lab until `done` returns true.
 ///
 /// # Panics
 /// If that takes longer than `within`.
@@ -250,7 +252,7 @@ pub fn poll_until(lab: &mut Lab, within: Duration, what: &str, mut done: impl Fn
     }
 }
 
-/// A user and group without any rights (Debian's nobody and nogroup).
+/// The ID of an unprivileged user and group (Debian's nobody and nogroup).
 pub const NOBODY: u32 = 65_534;
 
 /// A temporary directory that every user may enter and write to.
@@ -263,7 +265,7 @@ pub fn open_directory() -> tempfile::TempDir {
         .permissions(PermissionsExt::from_mode(0o777))
         .tempdir_in("/tmp")
         .expect("a directory");
-    // The mask may have taken something away.
+    // The umask may have cleared some permission bits.
     std::fs::set_permissions(directory.path(), PermissionsExt::from_mode(0o777)).expect("chmod");
     directory
 }

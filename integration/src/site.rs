@@ -1,4 +1,4 @@
-//! What tests that start their members themselves begin with.
+//! Building blocks for tests that start their members without a `Lab`.
 
 use std::time::Duration;
 
@@ -7,7 +7,7 @@ use phalanx::lab::member::{BackendLine, CACHE, ClusterFile, SITE};
 use phalanx::lab::world::{Host, INNER_MTU, Topology, World, WorldOptions};
 use tempfile::TempDir;
 
-/// Hosts on one segment.
+/// Returns options for a network with all hosts on one segment.
 pub const fn hosts(members: u32, backends: u32) -> WorldOptions {
     WorldOptions {
         topology: Topology::Lan,
@@ -27,7 +27,7 @@ pub const fn hosts(members: u32, backends: u32) -> WorldOptions {
     }
 }
 
-/// A cluster of all members of `world` with all its backends, by raw sockets.
+/// Returns the settings for a raw-socket cluster of all members and backends in `world`.
 pub fn cluster_file(world: &World) -> ClusterFile {
     let backend = |host: &Host| BackendLine {
         number: host.number,
@@ -57,10 +57,10 @@ pub fn cluster_file(world: &World) -> ClusterFile {
     }
 }
 
-/// A directory for a test's files, which goes with it.
+/// Creates a temporary directory for a test's files.
 ///
 /// # Panics
-/// If there can be none.
+/// If it cannot be created.
 pub fn directory() -> TempDir {
     tempfile::Builder::new().prefix("phalanx-integration-").tempdir().expect("a directory")
 }

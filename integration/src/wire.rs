@@ -1,12 +1,12 @@
-//! One real interface for a forwarder, in network namespaces, with a packet socket at the other end of its cable.
+//! A real interface for a forwarder under test, with a packet socket at the other end of its veth pair.
 //!
 //! ```text
-//!  host: eth0, 10.0.0.1, OUR_MAC ═════ veth ═════ eth0: the world, all of it behind one packet socket
+//!  host: eth0, 10.0.0.1, OUR_MAC ═════ veth ═════ eth0: the rest of the network, as one packet socket
 //!   forwarder's frames ─► ROUTER_MAC      kernel's packets to clients ─► CLIENTS_MAC      what the kernel forwards ─► KERNEL_MAC
 //! ```
 //!
-//! The host forwards (`ip_forward = 1`) and has a route to the services, so that a packet which the kernel handles beside the
-//! forwarder comes out a second time, and is counted.
+//! The host has `ip_forward = 1` and a route to the VIPs. If the kernel handles a packet as well as the forwarder, a
+//! second copy comes out and is counted.
 
 use std::io::{self, ErrorKind, Write as _};
 use std::net::IpAddr;
@@ -21,23 +21,24 @@ use phalanx_forwarder::conformance::frames::{OUR_MAC, ROUTER_MAC};
 use phalanx_netlink::{Address, Mac, NextHop, Route, Veth};
 use socket2::{Domain, Protocol, SockAddr, Socket, Type};
 
-/// Where the host's routes to the clients lead.
+/// The next hop of the host's routes to clients.
 pub const CLIENTS_MAC: [u8; 6] = [2, 0, 0, 0, 0, 3];
-/// Where the host's routes to everything else lead, the services' addresses included.
+/// The next hop of the host's default routes, which also cover the VIPs.
 pub const KERNEL_MAC: [u8; 6] = [2, 0, 0, 0, 0, 4];
 /// The interface at both ends.
 pub const INTERFACE: &str = "eth0";
 
-/// The largest frame that a packet socket is handed: a merged one.
+/// The largest frame that a packet socket can receive, which is one merged by GRO or GSO.
 const FRAME_BYTES: usize = 66 << 10;
-/// How long an exchange waits for what it expects. Far more than it takes on a machine that does other things too.
-const PATIENCE: Duration = Duration::from_secs(5);
-/// How long it waits for frames to be counted that the forwarder may never see, because its filter leaves them to the kernel.
-const UNSEEN: Duration = Duration::from_millis(150);
-/// How long the interface must be silent before an exchange ends: a second copy of a frame comes with the first.
-const SILENCE: Duration = Duration::from_millis(5);
+/// How long an exchange waits for the expected frames. It is generous because the machine may be busy.
+const TIMEOUT: Duration = Duration::from_secs(5);
+/// How long an exchange waits for frames to be counted. The forwarder never counts those that its filter leaves to the
+/// kernel.
+const UNCOUNTED_WAIT: Duration = Duration::from_millis(150);
+/// An exchange ends once the interface has been idle for this long. A duplicate frame arrives right after the original.
+const IDLE_WAIT: Duration = Duration::from_millis(5);
 
-/// The cable and its two ends.
+/// A veth pair between the forwarder's namespace and the test's packet socket.
 #[derive(Debug)]
 pub struct Wire {
     host: Netns,
@@ -48,10 +49,10 @@ pub struct Wire {
 }
 
 impl Wire {
-    /// A host and its cable. Needs root.
+    /// Creates the namespaces and the veth pair. Needs root.
     ///
     /// # Panics
-    /// If they cannot be made: it is part of a test.
+    /// If the setup fails.
     pub fn new() -> Self {
         let host = Netns::new("host").expect("these tests need root");
         let far = Netns::new("far").expect("a namespace");
@@ -109,38 +110,38 @@ impl Wire {
         Self { host, far, index, socket, by_kernel: AtomicU64::new(0) }
     }
 
-    /// The forwarder's side.
+    /// The forwarder's namespace.
     pub fn host(&self) -> &Netns {
         &self.host
     }
 
-    /// The world's side.
+    /// The namespace at the other end of the veth pair.
     pub fn far(&self) -> &Netns {
         &self.far
     }
 
-    /// The number of the forwarder's interface.
+    /// The index of the forwarder's interface.
     pub fn index(&self) -> u32 {
         self.index
     }
 
-    /// Frames that the kernel forwarded beside the forwarder, so far.
+    /// The number of frames that the host's kernel has forwarded so far.
     pub fn by_kernel(&self) -> u64 {
         self.by_kernel.load(Ordering::Relaxed)
     }
 
-    /// Puts a frame on the cable.
+    /// Sends a frame to the forwarder's interface.
     ///
     /// # Panics
-    /// If it does not fit.
+    /// If the frame cannot be sent whole.
     pub fn send(&self, frame: &[u8]) {
         let sent =
             (&self.socket).write(frame).unwrap_or_else(|error| panic!("{} bytes: {error}", frame.len()));
         assert_eq!(sent, frame.len());
     }
 
-    /// Sends frames to the forwarder and collects what comes out: waits for `expected` frames, and for `count` to have grown by as
-    /// many as were sent; what the forwarder does not see it cannot count, so that is not waited for as long.
+    /// Sends frames to the forwarder and collects its output. Waits for `expected` frames, and for `count` to grow by
+    /// the number of frames sent. The wait for `count` is shorter, because the forwarder may never see some frames.
     pub fn exchange(&self, frames: &[Vec<u8>], expected: usize, count: &dyn Fn() -> u64) -> Vec<Emitted> {
         let before = count();
         for frame in frames {
@@ -148,10 +149,10 @@ impl Wire {
         }
         let start = Instant::now();
         let mut emitted = Vec::new();
-        while start.elapsed() < PATIENCE {
+        while start.elapsed() < TIMEOUT {
             self.receive(&mut emitted);
             let counted = count() - before >= frames.len() as u64;
-            if emitted.len() >= expected && (counted || start.elapsed() >= UNSEEN) {
+            if emitted.len() >= expected && (counted || start.elapsed() >= UNCOUNTED_WAIT) {
                 break;
             }
         }
@@ -159,7 +160,7 @@ impl Wire {
         emitted
     }
 
-    /// Takes frames from the cable until it is silent; whether there were any.
+    /// Receives frames until the interface is idle. Returns true if there were any.
     fn receive(&self, emitted: &mut Vec<Emitted>) -> bool {
         let mut buffer = vec![0; FRAME_BYTES];
         let mut any = false;
@@ -178,7 +179,7 @@ impl Wire {
                 Some(&KERNEL_MAC) => {
                     self.by_kernel.fetch_add(1, Ordering::Relaxed);
                 }
-                // The host's own: neighbour discovery and the like.
+                // Ignore the host's own traffic, such as neighbour discovery.
                 _ => {}
             }
         }
@@ -191,15 +192,15 @@ impl Default for Wire {
     }
 }
 
-/// How many packets a forwarder has seen.
+/// Returns the number of packets that a forwarder has processed.
 pub fn seen(counters: &Counters) -> u64 {
     counters.outcomes.iter().sum()
 }
 
-/// An address.
+/// Parses an IP address.
 ///
 /// # Panics
-/// If it is none.
+/// If `text` is not an IP address.
 pub fn ip(text: &str) -> IpAddr {
     text.parse().expect("an address")
 }
@@ -208,7 +209,7 @@ pub fn ip(text: &str) -> IpAddr {
 fn packet_socket(interface: u32) -> io::Result<Socket> {
     let protocol = (libc::ETH_P_ALL as u16).to_be();
     let socket = Socket::new(Domain::PACKET, Type::RAW, Some(Protocol::from(i32::from(protocol))))?;
-    // SAFETY: a `sockaddr_ll` is written whole where there is room for any address, and its length is said.
+    // SAFETY: the storage fits any socket address. The closure writes a whole `sockaddr_ll` and sets its length.
     let ((), address) = unsafe {
         SockAddr::try_init(|storage, length| {
             let mut address: libc::sockaddr_ll = std::mem::zeroed();
@@ -236,15 +237,15 @@ fn packet_socket(interface: u32) -> io::Result<Socket> {
         return Err(io::Error::last_os_error());
     }
     socket.set_recv_buffer_size(8 << 20)?;
-    socket.set_read_timeout(Some(SILENCE))?;
+    socket.set_read_timeout(Some(IDLE_WAIT))?;
     Ok(socket)
 }
 
-/// Receives one frame, with the VLAN tag that the kernel takes off and tells apart (packet(7), `PACKET_AUXDATA`)
-/// to sockets that have this option.
+/// Receives one frame and reinserts its VLAN tag. The kernel strips the tag, and reports it separately to sockets that
+/// have `PACKET_AUXDATA` set (packet(7)).
 ///
 /// # Errors
-/// What `recvmsg` says; `WouldBlock` if nothing comes within the socket's timeout.
+/// Returns the error of `recvmsg`, which is `WouldBlock` if the socket's timeout expires.
 pub fn receive_one(socket: &Socket, buffer: &mut [u8]) -> io::Result<Vec<u8>> {
     let mut part = libc::iovec { iov_base: buffer.as_mut_ptr().cast(), iov_len: buffer.len() };
     // Aligned as control messages must be.
@@ -259,14 +260,14 @@ pub fn receive_one(socket: &Socket, buffer: &mut [u8]) -> io::Result<Vec<u8>> {
     let length = unsafe { libc::recvmsg(socket.as_raw_fd(), &raw mut message, 0) };
     let Ok(length) = usize::try_from(length) else { return Err(io::Error::last_os_error()) };
     let mut frame = buffer[..length].to_vec();
-    // SAFETY: the kernel has filled the control bytes and said how many.
+    // SAFETY: `recvmsg` has filled the control buffer and set its length.
     let first = unsafe { libc::CMSG_FIRSTHDR(&raw const message) };
     // SAFETY: not null, so it is a header within the control bytes.
     if !first.is_null() && unsafe { (*first).cmsg_type } == libc::PACKET_AUXDATA {
-        // SAFETY: a message of this type carries this record.
-        let told = unsafe { libc::CMSG_DATA(first).cast::<libc::tpacket_auxdata>().read_unaligned() };
-        if told.tp_status & libc::TP_STATUS_VLAN_VALID != 0 {
-            let tag = [told.tp_vlan_tpid.to_be_bytes(), told.tp_vlan_tci.to_be_bytes()].concat();
+        // SAFETY: a `PACKET_AUXDATA` control message contains a `tpacket_auxdata`.
+        let auxdata = unsafe { libc::CMSG_DATA(first).cast::<libc::tpacket_auxdata>().read_unaligned() };
+        if auxdata.tp_status & libc::TP_STATUS_VLAN_VALID != 0 {
+            let tag = [auxdata.tp_vlan_tpid.to_be_bytes(), auxdata.tp_vlan_tci.to_be_bytes()].concat();
             frame.splice(12..12, tag);
         }
     }

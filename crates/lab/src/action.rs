@@ -1,70 +1,72 @@
-//! What can be done to the site.
+//! The changes and faults that the lab can apply to a running cluster.
 
 use std::fmt;
 use std::time::Duration;
 
-/// Something done to the site.
+/// A change or fault that the lab applies.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Action {
-    /// SIGKILL to a member's daemon; its host and links stay.
+    /// Sends SIGKILL to a member's daemon. Its host and links stay up.
     Kill(u32),
-    /// SIGKILL, and the member's links are cut.
+    /// Sends SIGKILL to a member's daemon and takes its links down.
     Crash(u32),
-    /// SIGSTOP, and SIGCONT after this long.
+    /// Sends SIGSTOP to a member's daemon, and SIGCONT after the given time.
     Pause(u32, Duration),
-    /// Starts a member: one that is down, or (`None`) a new one.
+    /// Starts a member that is down, or a new member if `None`.
     Join(Option<u32>),
-    /// SIGTERM, and the router withdraws the next hop at once.
+    /// Sends SIGTERM to a member's daemon. The router withdraws the next hop immediately.
     Leave(u32),
-    /// SIGKILL, and the same member is started again at once.
+    /// Sends SIGKILL to a member's daemon and restarts it immediately.
     Restart(u32),
-    /// A member, or (`None`) every member in turn, is stopped and started again, each once the members say that one may go: with raw sockets
-    /// it leaves and joins, with XDP it is killed and adopts its tables (docs/operating/upgrade.md). If it ran
-    /// [`upgrade_from`](super::LabOptions::upgrade_from), it runs the present program then.
+    /// Restarts a member, or every member in turn if `None`, each time after the cluster reports that it is safe to
+    /// lose one. With raw sockets the member leaves and rejoins. With XDP it is killed and adopts its pinned tables
+    /// (docs/operating/upgrade.md). A member that ran [`upgrade_from`](super::LabOptions::upgrade_from) runs the
+    /// current binary afterwards.
     Upgrade(Option<u32>),
-    /// A member leaves once the members say that one may go, and comes back with the program of
+    /// Makes a member leave once the cluster is safe to lose one, and restarts it with the binary in
     /// [`upgrade_from`](super::LabOptions::upgrade_from).
     Downgrade(u32),
-    /// A backend is added to every member's configuration: one that is not in it, or (`None`) a new one.
+    /// Adds a backend to every member's configuration, or undrains it if it is already listed. `None` adds a new one.
     AddBackend(Option<u32>),
-    /// A backend gets no new flows.
+    /// Drains a backend, so that it gets no new flows.
     DrainBackend(u32),
-    /// A backend's links are cut: what it serves breaks. Shows that the instrument sees it.
+    /// Takes a backend's links down. Its connections break, which shows that the lab detects broken connections.
     CrashBackend(u32),
-    /// SIGHUP to one member, or to all.
+    /// Sends SIGHUP to one member, or to all if `None`.
     Reload(Option<u32>),
-    /// The router sends all packets by one member, or (`None`) by all again.
+    /// Makes the router send all packets to one member, or restores ECMP if `None`.
     Enter(Option<u32>),
-    /// Nothing reaches a member and nothing leaves it for this long; its process runs on.
+    /// Drops all packets to and from a member for the given time. Its daemon keeps running.
     Partition(u32, Duration),
-    /// A member and the other members do not reach each other for this long; clients and backends reach all of them.
+    /// Partitions a member from the other members for the given time. Clients and backends still reach all members.
     Split(u32, Duration),
-    /// So many of a hundred packets are lost on every member's link, both ways, for this long.
+    /// Drops this percentage of packets on every member's link, in both directions, for the given time.
     Loss(u32, Duration),
-    /// A member gets weight 0: it gives its flows away and goes on dispatching.
+    /// Sets a member's weight to 0. It gives up its rows but keeps forwarding.
     Drain(u32),
-    /// A drained member gets its weight back.
+    /// Restores a drained member's weight.
     Undrain(u32),
-    /// A backend, or (`None`) each, fails its health check and goes on serving what it has.
+    /// Makes a backend, or all if `None`, fail the health check while still serving connections.
     FailBackend(Option<u32>),
-    /// A backend that failed its health check, or (`None`) each, passes it again.
+    /// Makes a backend, or all if `None`, pass the health check again.
     MendBackend(Option<u32>),
-    /// Nothing goes from a site to another one, nor back, for this long.
+    /// Partitions a site from all other sites for the given time.
     CutSite(u32, Duration),
-    /// What a site sends to others is lost for this long; what they send arrives.
+    /// Asymmetric partition: drops a site's packets to other sites for the given time. Packets to the site still
+    /// arrive.
     MuteSite(u32, Duration),
-    /// All members of a site crash.
+    /// Crashes all members of a site.
     CrashSite(u32),
-    /// Packets of a site's clients enter at another site for this long.
+    /// Routes the packets of a site's clients to another site for the given time.
     Reroute(u32, Duration),
 }
 
-/// An action and its time.
+/// An action and the time at which it is applied.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Event {
-    /// Time since the long-lived connections were all open.
+    /// Time since all long-lived connections were open.
     pub at: Duration,
-    /// What is done.
+    /// The action to apply.
     pub action: Action,
 }
 
@@ -117,7 +119,7 @@ impl fmt::Display for Action {
 }
 
 impl Action {
-    /// The kind of change, as reports group them.
+    /// The kind of action. Reports group actions by it.
     pub const fn kind(&self) -> &'static str {
         match self {
             Self::Kill(_) => "kill",
@@ -147,7 +149,7 @@ impl Action {
         }
     }
 
-    /// The kind of a change that is told in words, as [`fmt::Display`] tells it.
+    /// Returns the kind of an action from its [`fmt::Display`] text.
     pub fn kind_of(words: &str) -> Option<&'static str> {
         const KINDS: [&str; 24] = [
             "kill",
@@ -175,7 +177,7 @@ impl Action {
             "fail backend",
             "mend backend",
         ];
-        // Of these the words are not the kind and a target.
+        // These texts do not start with their kind.
         match words {
             "add a backend" => return Some("add backend"),
             "fail all backends" => return Some("fail backend"),
@@ -187,7 +189,7 @@ impl Action {
         })
     }
 
-    /// Whether it takes a member away, brings one, or moves flows between members.
+    /// Returns true if the action removes or adds a member, or moves flows between members.
     pub const fn changes_members(&self) -> bool {
         match self {
             Self::Kill(_)
@@ -223,7 +225,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_kind_of_a_change_is_found_in_its_words() {
+    fn kind_is_recovered_from_display_text() {
         let length = Duration::from_secs(1);
         for action in [
             Action::Kill(1),

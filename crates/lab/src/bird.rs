@@ -1,4 +1,4 @@
-//! BIRD on each router and beside each member: a router sends packets to who announces the service's address.
+//! Runs BIRD on each router and member host. A router forwards to the members that advertise the VIP.
 //!
 //! ```text
 //!   member ── route in table 100 ──► its BIRD ══ BGP, BFD ══► the router's BIRD ──► one route, a next hop for each member
@@ -14,27 +14,27 @@ use anyhow::{Context as _, Result};
 use super::netns::Netns;
 use super::world::{Host, World, clients_of};
 
-/// What a member's section needs.
+/// Lines that the `[member]` section needs for BGP.
 pub const MEMBER_LINES: &str = "route_table = 100\n";
 
-/// What docs/operating/routers.md shows for this member, beside this router.
+/// The member's BIRD configuration, exactly as docs/operating/routers.md shows it.
 const MEMBER: &str = include_str!("bird/member.conf");
 const MEMBER_ADDRESS: &str = "10.0.1.11";
 const ROUTER_ADDRESS: &str = "10.0.1.1";
 
-/// What a member in reserve has in place of [`EXPORT`]: docs/operating/sites.md shows it.
+/// Replaces [`EXPORT`] on the members of a reserve site, as docs/operating/sites.md shows.
 const RESERVE: &str = include_str!("bird/reserve.conf");
 const EXPORT: &str = "export all;";
 
-/// The second is where Debian has it, and where only root's PATH leads.
+/// Debian installs BIRD in /usr/sbin, which is only on root's `PATH`.
 const PROGRAMS: [&str; 2] = ["bird", "/usr/sbin/bird"];
 
-/// The BIRDs of all hosts; they end when this is dropped.
+/// The BIRD processes of all hosts. They are killed on drop.
 #[derive(Debug)]
 pub struct Birds(Vec<Bird>);
 
 impl Birds {
-    /// Starts one on each router and one on every member's host. Their configurations and logs are in `directory`.
+    /// Starts BIRD on each router and member host, with configurations and logs in `directory`.
     pub fn start(world: &World, directory: &Path) -> Result<Self> {
         let program = program()?;
         let mut birds = Vec::new();
@@ -48,7 +48,7 @@ impl Birds {
         Ok(Self(birds))
     }
 
-    /// Takes those off the list that ended by themselves, and says how.
+    /// Removes the processes that have exited, and returns a message for each.
     pub fn poll_exit(&mut self) -> Result<Vec<String>> {
         let mut ended = Vec::new();
         for at in (0..self.0.len()).rev() {
@@ -72,7 +72,7 @@ struct Bird {
 
 impl Bird {
     fn start(program: &str, netns: &Netns, directory: &Path, configuration: &str) -> Result<Self> {
-        // Relative to the directory: the whole path of a socket has 107 bytes at most (unix(7)).
+        // Paths are relative to the directory, because a socket path is limited to 107 bytes (unix(7)).
         let file = |kind: &str| format!("bird-{}.{kind}", netns.name());
         let text = format!("log \"{}\" all;\n{configuration}", file("log"));
         fs::write(directory.join(file("conf")), text).context("cannot write a configuration for BIRD")?;
@@ -87,7 +87,7 @@ impl Bird {
 
 impl Drop for Bird {
     fn drop(&mut self) {
-        // One that has ended already cannot be killed, and that is well.
+        // This fails only if the process has already exited.
         let _ = self.child.kill();
         let _ = self.child.wait();
     }
@@ -105,7 +105,8 @@ fn program() -> Result<&'static str> {
         .context("the topology bgp needs BIRD, which is not installed: apt-get install bird2")
 }
 
-/// How many next hops each site's router has to the service while the first `members` serve: these, or who else has some.
+/// Returns the number of next hops to the VIP that each site's router should have while the first `members` members
+/// run: the site's own members, or else the other sites that have members.
 pub(crate) fn next_hops(world: &World, members: u32) -> Vec<usize> {
     let hosts = || world.members.iter().filter(|host| host.number <= members);
     let of = |site| hosts().filter(|host| host.site == site && !is_in_reserve(world, site)).count();
@@ -118,7 +119,8 @@ fn is_in_reserve(world: &World, site: usize) -> bool {
     world.options.reserve_site == Some(site as u32 + 1)
 }
 
-/// The manual's configuration for a member's host. For IPv6 it says: the same with `ipv6`, and a session between IPv6 addresses.
+/// Builds a member host's configuration from the manual's. For IPv6 the manual prescribes `ipv6` in place of `ipv4`,
+/// and a session between IPv6 addresses.
 fn members(host: &Host, v6: bool, in_reserve: bool) -> String {
     let (head, sessions) = MEMBER.split_once("\n\n").unwrap_or_default();
     let head = head.replace(MEMBER_ADDRESS, &host.v4.to_string());
@@ -130,8 +132,8 @@ fn members(host: &Host, v6: bool, in_reserve: bool) -> String {
     format!("{head}\n\n{sessions}")
 }
 
-/// The router of a site spreads packets over all members there that announce an address; while none does, over the other sites that have it.
-/// What nobody announces it drops without a word, so that clients ask again.
+/// Builds a router's configuration. It uses ECMP over the site's members that advertise the VIP, or over the other
+/// sites if there are none. It silently drops packets for a VIP that is not advertised, so that clients retransmit.
 fn routers(world: &World, site: usize) -> String {
     let v6 = world.options.ipv6;
     let (family, services) = if v6 { ("ipv6", "2001:db8::/32") } else { ("ipv4", "192.0.2.0/24") };
@@ -171,7 +173,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_manual_shows_what_the_lab_runs() {
+    fn manual_shows_the_configuration_that_the_lab_runs() {
         let manual = include_str!("../../../docs/operating/routers.md");
         assert!(manual.contains(&format!("## BIRD\n\n```text\n{MEMBER}```\n")), "{MEMBER}");
         assert!(manual.contains(MEMBER_LINES) && MEMBER.contains(EXPORT));

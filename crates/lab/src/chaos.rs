@@ -1,8 +1,9 @@
-//! Chaos: a schedule of changes that follows from a seed, one or two at a time, never more than the promise covers.
+//! The chaos schedule: a seeded sequence of changes, one or two at a time, that stays within Phalanx's guarantee.
 //!
-//! The promise is that no connection breaks as long as one holder of it lives. So the schedule never takes a second member before what
-//! the first one held has two holders again; *when* that is the members say themselves (see `site/chaos.rs`), so the schedule is a list
-//! of steps and not of times. *What* is done, to whom and in which order depends on nothing but the seed and the site.
+//! The guarantee is that no connection breaks while one of its holders is alive. The schedule therefore never removes a
+//! second member before the first one's flows have two holders again. The members report when that is (see
+//! `site/chaos.rs`), so the schedule is a list of steps without times. The actions, their targets and their order
+//! depend only on the seed and the layout.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -10,12 +11,12 @@ use std::time::Duration;
 use super::action::Action;
 use super::world::Topology;
 
-/// The site as the schedule needs to know it.
+/// The layout that a schedule is generated for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ChaosSite {
-    /// Part of what the schedule follows from, so that two topologies do not run the same story.
+    /// Mixed into the seed, so that different topologies get different schedules.
     pub topology: Topology,
-    /// Sites; members are dealt out to them in turn.
+    /// The number of sites. Members are assigned to them round-robin.
     pub sites: u32,
     /// Members that run at the start, at least 3.
     pub members: u32,
@@ -24,28 +25,29 @@ pub struct ChaosSite {
 }
 
 impl ChaosSite {
-    /// The number of the site where a member is.
+    /// Returns the number of a member's site.
     const fn site_of(&self, member: u32) -> u32 {
         (member - 1) % self.sites + 1
     }
 
-    /// Hosts for members: one more than at the start.
+    /// The number of member hosts: one more than the initial members.
     pub const fn member_hosts(&self) -> u32 {
         self.members + 1
     }
 
-    /// Hosts for backends: so many more than at the start that two thirds can be newer than the oldest connections.
+    /// The number of backend hosts. There are enough spare ones that two thirds of the backends can be newer than the
+    /// oldest connections.
     pub const fn backend_hosts(&self) -> u32 {
         2 * self.backends
     }
 }
 
-/// One or two changes made together, once the cluster is protected and then this much later.
+/// One or two changes that are applied together, after the cluster has become safe to lose a member.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Step {
-    /// Time to let pass once the cluster is protected.
-    pub calm: Duration,
-    /// What is done, in this order: at most one of it takes a member away, brings one, or moves flows, and backends change before it.
+    /// The delay between the cluster becoming safe and the step.
+    pub delay: Duration,
+    /// The actions, in order. At most one affects members, and a backend change comes first.
     pub actions: Vec<Action>,
 }
 
@@ -55,39 +57,39 @@ impl Step {
         self.actions.iter().map(Action::kind).collect::<Vec<_>>().join(" + ")
     }
 
-    /// What is done, in words.
+    /// Describes the step's actions.
     pub fn what(&self) -> String {
         self.actions.iter().map(Action::to_string).collect::<Vec<_>>().join(" + ")
     }
 }
 
-/// Fewest members that own flows: the one that a change takes away leaves two, who hold everything twice.
-const LEAST_OWNERS: usize = 3;
-/// And fewest that are left when a site goes.
-const LEAST_LEFT: usize = 2;
-/// Of a third of the live connections the backend must not be the consistent choice. Of the oldest it must be more: of those that come
-/// and go few deviate, and shares are never quite even.
-const LEAST_DEVIATING: f64 = 0.44;
-/// How many steps have a second change, of a hundred.
-const TWO_AT_A_TIME: u64 = 30;
+/// The minimum number of owners before one is removed. The remaining two can still hold every flow twice.
+const MIN_OWNERS: usize = 3;
+/// The minimum number of owners that must remain when a site crashes.
+const MIN_OWNERS_AFTER_SITE_CRASH: usize = 2;
+/// A third of all open connections must deviate from their hashed backend. The target for the oldest connections is
+/// higher, because few short connections deviate and the hash never divides them exactly evenly.
+const MIN_DEVIATING_SHARE: f64 = 0.44;
+/// The percentage of steps that have a second change.
+const SECOND_CHANGE_PERCENT: u64 = 30;
 
 /// The schedule: an endless iterator over steps.
 #[derive(Clone, Debug)]
 pub struct Schedule {
     site: ChaosSite,
-    dice: Dice,
-    /// Members that run, and those of them with weight 0.
+    rng: SplitMix64,
+    /// `running` holds the members that run, and `drained` those with weight 0.
     running: BTreeSet<u32>,
     drained: BTreeSet<u32>,
-    /// Backends in the configuration, and those of them without new flows.
+    /// `backends` holds the configured backends, `unused` the drained ones, and `failing` the unhealthy ones.
     backends: BTreeSet<u32>,
     unused: BTreeSet<u32>,
     failing: BTreeSet<u32>,
-    /// The first steps, made when there is nothing else yet: the backends change.
+    /// The opening steps, which change the backends. They are stored in reverse order.
     opening: Vec<Step>,
-    /// Kinds that have not come since the last round through all of them.
+    /// The kinds that have not yet been drawn in the current round.
     due: Vec<Kind>,
-    /// What the loss of a step still lasts is no time for another.
+    /// The current step already injects packet loss, and must not do so twice.
     loss_made: bool,
 }
 
@@ -133,11 +135,11 @@ const KINDS: [Kind; 16] = [
     Kind::FailBackend,
     Kind::MendBackend,
 ];
-/// What comes besides where there are several sites.
-const KINDS_OF_SITES: [Kind; 4] = [Kind::CutSite, Kind::MuteSite, Kind::CrashSite, Kind::Reroute];
+/// Additional kinds for labs with several sites.
+const SITE_KINDS: [Kind; 4] = [Kind::CutSite, Kind::MuteSite, Kind::CrashSite, Kind::Reroute];
 
 impl Kind {
-    const fn is_gentle(self) -> bool {
+    const fn spares_members(self) -> bool {
         matches!(
             self,
             Self::Loss
@@ -151,24 +153,24 @@ impl Kind {
 }
 
 impl Schedule {
-    /// The schedule of a seed on a site.
+    /// Creates the schedule for a seed and a layout.
     pub fn new(seed: u64, site: ChaosSite) -> Self {
         let topology = match site.topology {
             Topology::Lan => 1,
             Topology::Routed => 2,
             Topology::Bgp => 3,
         };
-        let mut dice = Dice(seed);
-        // Where there is one site, schedules are those of before there were several.
+        let mut rng = SplitMix64(seed);
+        // The number of sites is mixed in only if there are several, which keeps single-site schedules stable.
         let sites = (site.sites > 1).then_some(site.sites);
         for part in [topology, site.members, site.backends].into_iter().chain(sites) {
-            dice = Dice(dice.next() ^ u64::from(part));
+            rng = SplitMix64(rng.next() ^ u64::from(part));
         }
         let second = Duration::from_secs(1);
-        let step = |action| Step { calm: second / 2, actions: vec![action] };
+        let step = |action| Step { delay: second / 2, actions: vec![action] };
         let mut schedule = Self {
             site,
-            dice,
+            rng,
             running: (1..=site.members).collect(),
             drained: BTreeSet::new(),
             backends: (1..=site.backends).collect(),
@@ -178,20 +180,21 @@ impl Schedule {
             due: Vec::new(),
             loss_made: false,
         };
-        // From here on most of the connections that were opened first are held by state alone.
+        // After these steps, most of the initial connections depend on their flow records.
         let first = site.backends + 1;
         for action in
             [Action::AddBackend(Some(first)), Action::AddBackend(Some(first + 1)), Action::DrainBackend(1)]
         {
-            schedule.take_over(action);
+            schedule.apply_to_model(action);
             schedule.opening.push(step(action));
         }
         schedule.opening.reverse();
         schedule
     }
 
-    /// The share of the connections opened at the start whose backend is not what the consistent table of these would give: an old
-    /// backend in use keeps a connection it has unless a new one scores higher, which is as likely for each of all in use.
+    /// Estimates the share of the initial connections that are not on their hashed backend. An initial backend that is
+    /// still in use keeps a slot unless a new backend scores higher, and every backend is equally likely to score
+    /// highest.
     fn deviating(&self, unused: &BTreeSet<u32>, failing: &BTreeSet<u32>) -> f64 {
         let used = |number: &&u32| !unused.contains(number) && !failing.contains(number);
         let old = self.backends.iter().filter(used).filter(|number| **number <= self.site.backends).count();
@@ -199,10 +202,11 @@ impl Schedule {
         1.0 - old as f64 / (self.site.backends as usize + new) as f64
     }
 
-    /// Whether enough deviates with these out of use, whether or not a failing backend is mended.
+    /// Returns true if enough connections deviate with the `unused` backends drained, whether or not a failing backend
+    /// recovers.
     fn deviates_enough(&self, unused: &BTreeSet<u32>) -> bool {
         let least = self.deviating(unused, &self.failing).min(self.deviating(unused, &BTreeSet::new()));
-        least >= LEAST_DEVIATING
+        least >= MIN_DEVIATING_SHARE
     }
 
     fn in_use(&self) -> usize {
@@ -213,56 +217,57 @@ impl Schedule {
         self.running.difference(&self.drained).copied().collect()
     }
 
-    /// What a kind of change is done to, if it can be done now.
+    /// Picks a target for a kind of change, or returns `None` if the change is not possible now.
     fn choose(&mut self, kind: Kind) -> Option<Action> {
         let owners = self.owners();
-        let seconds = |dice: &mut Dice, from: u64, to: u64| Duration::from_millis(dice.between(from, to));
-        let enough = owners.len() >= LEAST_OWNERS;
+        let seconds = |rng: &mut SplitMix64, from: u64, to: u64| Duration::from_millis(rng.between(from, to));
+        let enough = owners.len() >= MIN_OWNERS;
         match kind {
-            Kind::Kill if enough => self.dice.pick(&owners).map(Action::Kill),
-            Kind::Crash if enough => self.dice.pick(&owners).map(Action::Crash),
-            Kind::Restart if enough => self.dice.pick(&owners).map(Action::Restart),
-            Kind::Leave if enough => self.dice.pick(&owners).map(Action::Leave),
-            Kind::Drain if enough && self.drained.is_empty() => self.dice.pick(&owners).map(Action::Drain),
+            Kind::Kill if enough => self.rng.pick(&owners).map(Action::Kill),
+            Kind::Crash if enough => self.rng.pick(&owners).map(Action::Crash),
+            Kind::Restart if enough => self.rng.pick(&owners).map(Action::Restart),
+            Kind::Leave if enough => self.rng.pick(&owners).map(Action::Leave),
+            Kind::Drain if enough && self.drained.is_empty() => self.rng.pick(&owners).map(Action::Drain),
             Kind::Undrain => {
-                // One may have gone with its site.
+                // A drained member may have crashed with its site.
                 let drained: Vec<u32> = self.drained.intersection(&self.running).copied().collect();
-                self.dice.pick(&drained).map(Action::Undrain)
+                self.rng.pick(&drained).map(Action::Undrain)
             }
-            // From well below the time in which a member is suspected to well above the time in which it is confirmed down.
+            // The lengths range from well below the time to suspect a member to well above the time to confirm it down.
             Kind::Pause if enough => {
-                let id = self.dice.pick(&owners)?;
-                Some(Action::Pause(id, seconds(&mut self.dice, 200, 6000)))
+                let id = self.rng.pick(&owners)?;
+                Some(Action::Pause(id, seconds(&mut self.rng, 200, 6000)))
             }
             Kind::Partition if enough => {
-                let id = self.dice.pick(&owners)?;
-                Some(Action::Partition(id, seconds(&mut self.dice, 200, 6000)))
+                let id = self.rng.pick(&owners)?;
+                Some(Action::Partition(id, seconds(&mut self.rng, 200, 6000)))
             }
-            // Shorter than it takes to confirm that a member is down: two clusters that both get packets are more than is promised.
+            // Shorter than the time to confirm a member down. The guarantee does not cover a split brain in which both
+            // sides receive packets.
             Kind::Split if enough => {
-                let id = self.dice.pick(&owners)?;
-                Some(Action::Split(id, seconds(&mut self.dice, 100, 1000)))
+                let id = self.rng.pick(&owners)?;
+                Some(Action::Split(id, seconds(&mut self.rng, 100, 1000)))
             }
             Kind::Join => {
                 let down: Vec<u32> =
                     (1..=self.site.member_hosts()).filter(|id| !self.running.contains(id)).collect();
-                self.dice.pick(&down).map(|id| Action::Join(Some(id)))
+                self.rng.pick(&down).map(|id| Action::Join(Some(id)))
             }
             Kind::Loss => {
-                let share = self.dice.between(1, 5) as u32;
-                Some(Action::Loss(share, seconds(&mut self.dice, 500, 4000)))
+                let share = self.rng.between(1, 5) as u32;
+                Some(Action::Loss(share, seconds(&mut self.rng, 500, 4000)))
             }
             Kind::Reload => {
                 let running: Vec<u32> = self.running.iter().copied().collect();
-                let one = self.dice.between(0, 1) == 1;
-                Some(Action::Reload(one.then(|| self.dice.pick(&running)).flatten()))
+                let one = self.rng.between(0, 1) == 1;
+                Some(Action::Reload(one.then(|| self.rng.pick(&running)).flatten()))
             }
             Kind::AddBackend => {
                 let mut rest: Vec<u32> = (1..=self.site.backend_hosts())
                     .filter(|number| !self.backends.contains(number))
                     .collect();
                 rest.extend(&self.unused);
-                let number = self.dice.pick(&rest)?;
+                let number = self.rng.pick(&rest)?;
                 let mut unused = self.unused.clone();
                 unused.remove(&number);
                 (number > self.site.backends || self.deviates_enough(&unused))
@@ -270,26 +275,26 @@ impl Schedule {
             }
             Kind::DrainBackend if self.in_use() > 2 => {
                 let used: Vec<u32> = self.usable();
-                let number = self.dice.pick(&used)?;
+                let number = self.rng.pick(&used)?;
                 let mut unused = self.unused.clone();
                 unused.insert(number);
                 self.deviates_enough(&unused).then_some(Action::DrainBackend(number))
             }
             Kind::FailBackend if self.in_use() > 2 && self.failing.is_empty() => {
                 let used: Vec<u32> = self.usable();
-                let number = self.dice.pick(&used)?;
+                let number = self.rng.pick(&used)?;
                 let failing = BTreeSet::from([number]);
-                (self.deviating(&self.unused, &failing) >= LEAST_DEVIATING)
+                (self.deviating(&self.unused, &failing) >= MIN_DEVIATING_SHARE)
                     .then_some(Action::FailBackend(Some(number)))
             }
             Kind::MendBackend => {
                 let failing: Vec<u32> = self.failing.iter().copied().collect();
-                self.dice.pick(&failing).map(|number| Action::MendBackend(Some(number)))
+                self.rng.pick(&failing).map(|number| Action::MendBackend(Some(number)))
             }
-            // Each side serves what enters there for as long as it lasts.
+            // During the partition, each side serves the traffic that enters there.
             Kind::CutSite | Kind::MuteSite if enough => {
-                let number = self.dice.between(1, self.site.sites.into()) as u32;
-                let length = seconds(&mut self.dice, 200, 6000);
+                let number = self.rng.between(1, self.site.sites.into()) as u32;
+                let length = seconds(&mut self.rng, 200, 6000);
                 let cut = kind == Kind::CutSite;
                 Some(if cut { Action::CutSite(number, length) } else { Action::MuteSite(number, length) })
             }
@@ -297,14 +302,14 @@ impl Schedule {
                 let goes = |id: &u32, number: u32| self.site.site_of(*id) == number;
                 let leaves_enough = |number: &u32| {
                     let left = owners.iter().filter(|id| !goes(id, *number)).count();
-                    left < owners.len() && left >= LEAST_LEFT
+                    left < owners.len() && left >= MIN_OWNERS_AFTER_SITE_CRASH
                 };
                 let sites: Vec<u32> = (1..=self.site.sites).filter(leaves_enough).collect();
-                self.dice.pick(&sites).map(Action::CrashSite)
+                self.rng.pick(&sites).map(Action::CrashSite)
             }
             Kind::Reroute => {
-                let number = self.dice.between(1, self.site.sites.into()) as u32;
-                Some(Action::Reroute(number, seconds(&mut self.dice, 500, 6000)))
+                let number = self.rng.between(1, self.site.sites.into()) as u32;
+                Some(Action::Reroute(number, seconds(&mut self.rng, 500, 6000)))
             }
             _ => None,
         }
@@ -315,8 +320,8 @@ impl Schedule {
         self.backends.difference(&unusable).copied().collect()
     }
 
-    /// Takes over what an action leaves behind once it is over.
-    fn take_over(&mut self, action: Action) {
+    /// Updates the model of the cluster with the lasting effect of an action.
+    fn apply_to_model(&mut self, action: Action) {
         match action {
             Action::Kill(id) | Action::Crash(id) | Action::Leave(id) => {
                 self.running.remove(&id);
@@ -351,18 +356,18 @@ impl Schedule {
         }
     }
 
-    /// An action of a kind that is still due in this round, of those that `fits`.
+    /// Draws an action from the kinds that are still due in this round and that satisfy `fits`.
     fn draw(&mut self, fits: impl Fn(Kind) -> bool) -> Option<Action> {
         let mut tried = Vec::new();
         loop {
             let candidates: Vec<usize> = (0..self.due.len())
                 .filter(|at| fits(self.due[*at]) && !tried.contains(&self.due[*at]))
                 .collect();
-            let at = self.dice.pick(&candidates)?;
+            let at = self.rng.pick(&candidates)?;
             let kind = self.due[at];
             if let Some(action) = self.choose(kind) {
                 self.due.remove(at);
-                self.take_over(action);
+                self.apply_to_model(action);
                 self.loss_made |= kind == Kind::Loss;
                 return Some(action);
             }
@@ -379,44 +384,44 @@ impl Iterator for Schedule {
             return Some(step);
         }
         self.loss_made = false;
-        // While nobody may be taken away, most kinds have to wait: somebody is soon to come back.
-        let few = self.owners().len() < LEAST_OWNERS;
-        if few && self.dice.between(0, 1) == 0 {
+        // With too few owners most kinds are impossible, so make it likely that a member returns soon.
+        let few = self.owners().len() < MIN_OWNERS;
+        if few && self.rng.between(0, 1) == 0 {
             self.due.extend([Kind::Join, Kind::Undrain]);
         }
-        // More members go in a round than come, and several sites would soon be one.
+        // A round removes more members than it adds. Without extra joins, only one site would soon have members.
         let is_thin = self.site.sites > 1 && self.running.len() * 3 <= self.site.members as usize * 2;
-        let refills = is_thin && self.dice.between(0, 3) != 0;
+        let refills = is_thin && self.rng.between(0, 3) != 0;
         if refills {
             self.due.push(Kind::Join);
         }
         let first = match self.draw(|kind| !refills || kind == Kind::Join) {
             Some(action) => action,
             None => {
-                // Whatever of the last round could not be done yet is the likelier in the next.
+                // Kinds left over from the last round stay in the list, so they are more likely in this one.
                 self.due.extend(KINDS);
                 if self.site.sites > 1 {
-                    self.due.extend(KINDS_OF_SITES);
+                    self.due.extend(SITE_KINDS);
                 }
                 self.draw(|_| true)?
             }
         };
         let mut actions = vec![first];
-        if self.dice.between(0, 99) < TWO_AT_A_TIME {
-            // The second is a gentle one, and not the undoing of the first.
+        if self.rng.between(0, 99) < SECOND_CHANGE_PERCENT {
+            // The second change does not affect members, and does not undo the first.
             let loss_made = self.loss_made;
-            let gentle = |kind: Kind| kind.is_gentle() && !(loss_made && kind == Kind::Loss);
+            let gentle = |kind: Kind| kind.spares_members() && !(loss_made && kind == Kind::Loss);
             if !is_backend_change(first)
                 && let Some(action) = self.draw(gentle)
             {
                 actions.insert(if is_backend_change(action) { 0 } else { 1 }, action);
             }
         }
-        Some(Step { calm: Duration::from_millis(self.dice.between(500, 2000)), actions })
+        Some(Step { delay: Duration::from_millis(self.rng.between(500, 2000)), actions })
     }
 }
 
-/// Whether the consistent table changes by it.
+/// Returns true if the action changes the backend table.
 pub const fn is_backend_change(action: Action) -> bool {
     matches!(
         action,
@@ -424,11 +429,11 @@ pub const fn is_backend_change(action: Action) -> bool {
     )
 }
 
-/// SplitMix64 (Steele, Lea and Flood, OOPSLA 2014): the same numbers on every platform and in every version.
+/// SplitMix64 (Steele, Lea and Flood, OOPSLA 2014). It yields the same numbers on every platform and in every version.
 #[derive(Clone, Debug)]
-pub(crate) struct Dice(pub(crate) u64);
+pub(crate) struct SplitMix64(pub(crate) u64);
 
-impl Dice {
+impl SplitMix64 {
     const fn next(&mut self) -> u64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let value = (self.0 ^ (self.0 >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -458,19 +463,19 @@ mod tests {
     }
 
     #[test]
-    fn the_same_seed_and_site_give_the_same_schedule_and_others_give_another() {
+    fn schedule_depends_only_on_seed_and_layout() {
         assert_eq!(steps(7, Topology::Lan), steps(7, Topology::Lan));
         assert_ne!(steps(7, Topology::Lan), steps(8, Topology::Lan));
         assert_ne!(steps(7, Topology::Lan), steps(7, Topology::Routed));
         assert_ne!(
             steps(1, Topology::Routed),
             steps(2, Topology::Lan),
-            "seed and site do not make up for each other"
+            "a different seed must not cancel out a different topology"
         );
     }
 
     #[test]
-    fn a_schedule_is_endless_and_every_kind_of_change_comes_soon() {
+    fn schedule_is_endless_and_soon_covers_every_kind() {
         for seed in 0..50 {
             let steps = steps(seed, Topology::Lan);
             assert_eq!(steps.len(), 300, "seed {seed}");
@@ -483,17 +488,17 @@ mod tests {
     const SITES: ChaosSite = ChaosSite { sites: 3, members: 6, ..site(Topology::Routed) };
 
     #[test]
-    fn with_several_sites_what_is_done_to_them_comes_soon_too() {
+    fn multi_site_schedule_soon_covers_site_faults() {
         for seed in 0..50 {
             let steps: Vec<Step> = Schedule::new(seed, SITES).take(100).collect();
             let kinds: BTreeSet<&str> =
                 steps.iter().flat_map(|step| &step.actions).map(Action::kind).collect();
-            assert_eq!(kinds.len(), KINDS.len() + KINDS_OF_SITES.len(), "seed {seed}: only {kinds:?}");
+            assert_eq!(kinds.len(), KINDS.len() + SITE_KINDS.len(), "seed {seed}: only {kinds:?}");
         }
     }
 
     #[test]
-    fn most_of_the_time_all_sites_have_members() {
+    fn all_sites_usually_have_members() {
         let site = ChaosSite { members: 9, ..SITES };
         let mut schedule = Schedule::new(1, site);
         let whole = (0..1000).filter(|_| {
@@ -503,9 +508,9 @@ mod tests {
         assert!(whole.count() > 700);
     }
 
-    /// Follows a schedule by the rules of the promise, without the schedule's own book.
+    /// Checks the schedule against an independent model of the cluster.
     #[test]
-    fn a_schedule_never_takes_more_than_the_promise_covers() {
+    fn schedule_stays_within_the_guarantee() {
         for (seed, site) in (0..200).flat_map(|seed| [(seed, site(Topology::Routed)), (seed, SITES)]) {
             let mut running: BTreeSet<u32> = (1..=site.members).collect();
             let mut drained = BTreeSet::new();
@@ -513,7 +518,7 @@ mod tests {
                 assert!((1..=2).contains(&step.actions.len()));
                 let member_changes = step.actions.iter().filter(|action| action.changes_members()).count();
                 assert!(member_changes <= 1, "seed {seed}: {step:?}");
-                assert!(step.calm >= Duration::from_millis(500));
+                assert!(step.delay >= Duration::from_millis(500));
                 for action in step.actions {
                     let owners: BTreeSet<u32> = running.difference(&drained).copied().collect();
                     match action {
@@ -545,9 +550,9 @@ mod tests {
         }
     }
 
-    /// By the real table: of connections opened with the first backends, more than a third are elsewhere than it would put them.
+    /// Uses the real backend table rather than the schedule's estimate.
     #[test]
-    fn after_the_first_steps_a_third_of_the_old_connections_always_deviates() {
+    fn a_third_of_initial_connections_deviates_after_opening_steps() {
         use phalanx_flow::slots::{BackendTable, RankedBackend};
         use phalanx_flow::{BackendId, Method};
         let id = |number: u32| {

@@ -1,4 +1,4 @@
-//! The picture of a run in chaos: connections and stalls over time, and what was done when.
+//! Draws the chart of a chaos run: changes, connections and stalls over time.
 
 use super::action::Action;
 use super::report::Report;
@@ -6,18 +6,18 @@ use super::svg::{AXIS, BAD, DARK, GOOD, GREY, GRID, INK, PALE, Svg, thousands};
 
 const WIDTH: f64 = 1200.0;
 const LEFT: f64 = 64.0;
-/// Where the axis of time ends and the total begins.
+/// The x coordinate at which the time axis ends. The total is shown to the right of it.
 const RIGHT: f64 = 1060.0;
-/// Tops and heights of the three lanes: changes, connections, stalls.
+/// The top and height of each of the three lanes.
 const CHANGES: (f64, f64) = (86.0, 118.0);
 const CONNECTIONS: (f64, f64) = (232.0, 110.0);
 const STALLS: (f64, f64) = (388.0, 190.0);
 const HEIGHT: f64 = 640.0;
 
-/// Rows of the lane of changes.
+/// Row labels in the lane of changes.
 const ROWS: [&str; 5] = ["dies or stops", "cut off", "comes or goes", "reload, loss", "backends"];
 
-/// The row of a change by its kind.
+/// Returns the row for a kind of change.
 fn row(kind: &str) -> usize {
     match kind {
         "kill" | "crash" | "pause" | "restart" => 0,
@@ -28,7 +28,7 @@ fn row(kind: &str) -> usize {
     }
 }
 
-/// Draws the run; `None` if it was not chaos.
+/// Renders the run as SVG, or returns `None` if it was not a chaos run.
 pub fn draw(report: &Report) -> Option<String> {
     let chaos = report.chaos.as_ref()?;
     let from = report.events.first().map_or(0.0, |event| event.at_s).min(0.0);
@@ -61,7 +61,7 @@ pub fn draw(report: &Report) -> Option<String> {
         .into_iter()
         .find(|step| (to - from) / step <= 16.0)
         .unwrap_or(600.0);
-    // Negative zero would be shown as such.
+    // Adding 0.0 turns -0.0 into 0.0, which prints without a sign.
     let mut second = (from / step).ceil() * step + 0.0;
     while second <= to {
         svg.text(x(second), STALLS.0 + STALLS.1 + 18.0, "middle", AXIS, 11, &format!("{second} s"));
@@ -92,7 +92,7 @@ fn changes(svg: &mut Svg, report: &Report, x: impl Fn(f64) -> f64) {
             let y = top + step * (row(kind) as f64 + 0.5);
             let colour = if event.broken > 0 { BAD } else { DARK };
             svg.put(&format!("<circle cx=\"{here:.1}\" cy=\"{y:.1}\" r=\"3.5\" fill=\"{colour}\"/>"));
-            // A run of minutes has no room for words.
+            // Longer runs leave no room for labels.
             if report.duration_s <= 90.0 {
                 svg.put(&format!(
                     "<text x=\"{:.1}\" y=\"{:.1}\" font-size=\"9\" fill=\"{INK}\">{kind}</text>",
@@ -119,7 +119,7 @@ fn connections(svg: &mut Svg, report: &Report, x: impl Fn(f64) -> f64) {
         svg.line((LEFT, y(count)), (RIGHT, y(count)), GRID);
         svg.text(LEFT - 8.0, y(count) + 4.0, "end", AXIS, 11, &thousands(count));
     }
-    let line = |of: fn(&super::changes::Sample) -> u64| -> Vec<(f64, f64)> {
+    let line = |of: fn(&super::chaos_report::Sample) -> u64| -> Vec<(f64, f64)> {
         chaos.samples.iter().map(|sample| (x(sample.at_s), y(of(sample)))).collect()
     };
     svg.path(&line(|sample| sample.live), DARK);
@@ -128,7 +128,7 @@ fn connections(svg: &mut Svg, report: &Report, x: impl Fn(f64) -> f64) {
 }
 
 fn stalls(svg: &mut Svg, report: &Report, x: impl Fn(f64) -> f64) {
-    /// A longer gap is drawn as long as this: the steps of TCP's retransmission are what there is to see.
+    /// Longer gaps are clipped, so that TCP's retransmission steps stay visible.
     const TALLEST_MS: f64 = 4000.0;
     let Some(chaos) = &report.chaos else { return };
     let (top, height) = STALLS;
@@ -174,12 +174,12 @@ fn stalls(svg: &mut Svg, report: &Report, x: impl Fn(f64) -> f64) {
 
 #[cfg(test)]
 mod tests {
-    use super::super::changes::{ChaosReport, Sample, StallSecond};
+    use super::super::chaos_report::{ChaosReport, Sample, StallSecond};
     use super::super::report::EventReport;
     use super::*;
 
     #[test]
-    fn the_picture_of_chaos_says_what_the_report_says() {
+    fn chart_shows_the_figures_of_the_report() {
         let event = |at_s, what: &str, broken| EventReport {
             at_s,
             what: what.to_owned(),

@@ -11,90 +11,93 @@ use phalanx_forwarder::ForwarderKind;
 use super::action::{Action, Event};
 use super::scenario::{self, ScenarioArgs};
 use super::world::{CLIENT_MTU, INNER_MTU, MAX_SITES, Topology};
-use super::{LabOptions, chart, complain, member, privilege, run};
+use super::{LabOptions, chart, member, print_error, privilege, run};
 
-/// Members in chaos, unless told otherwise: one may be down and another drained, and three still own flows.
+/// The default number of members in a chaos run: one can be down and another drained while two still own flows.
 const CHAOS_MEMBERS: u32 = 4;
 
-/// How `phalanx lab` is called.
+/// Arguments of `phalanx lab`.
 #[derive(Clone, Debug, clap::Args)]
 pub struct LabArgs {
-    /// How the site is laid out.
+    /// The network topology.
     #[arg(long, value_enum, default_value_t)]
     topology: Topology,
-    /// Sites, each with clients and a router of its own, behind links with a delay; members and backends are dealt out to them in turn.
+    /// Number of sites, each with its own clients and router, connected by links with a delay. Members and backends are
+    /// assigned to them round-robin.
     #[arg(long, default_value_t = 1, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..=i64::from(MAX_SITES)))]
     sites: u32,
-    /// How long packets take from one site to another.
+    /// One-way delay between sites.
     #[arg(long, default_value = "20ms", value_parser = humantime::parse_duration)]
     site_delay: Duration,
-    /// How many of 100 packets are lost on their way from one site to another.
+    /// Packet loss between sites, in percent.
     #[arg(long, default_value_t = 0, value_name = "PERCENT", value_parser = clap::value_parser!(u32).range(0..100))]
     site_loss: u32,
-    /// MTU of the links between sites; default: that of --mtu. 1420 is what WireGuard has.
+    /// MTU of the links between sites; default: the value of --mtu. WireGuard uses 1420.
     #[arg(long, value_parser = clap::value_parser!(u32).range(1280..=9000))]
     site_mtu: Option<u32>,
-    /// A site whose members announce a longer way: clients enter at others while these serve. With --topology bgp.
+    /// Make this site a reserve: its members advertise a longer AS path, so clients use it only if the other sites are
+    /// down. Needs --topology bgp.
     #[arg(long, value_name = "SITE")]
     reserve_site: Option<u32>,
-    /// Which forwarder members have; xdp needs root.
+    /// The members' forwarder; xdp needs root.
     #[arg(long, default_value = "rawsock", value_parser = parse_forwarder, value_name = "rawsock|xdp")]
     forwarder: ForwarderKind,
-    /// How members reach backends; default: l2 for lan, ipip for routed.
+    /// Forwarding method to backends; default: l2 for lan, ipip for routed.
     #[arg(long, value_parser = parse_method, value_name = "l2|ipip|gue")]
     method: Option<Method>,
-    /// Members at the start; default: 3 a site, with --chaos 4 at the least.
+    /// Initial number of members; default: 3 per site, and at least 4 with --chaos.
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..=99))]
     members: Option<u32>,
-    /// Backends at the start.
+    /// Initial number of backends.
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=99))]
     backends: u32,
     /// Long-lived connections.
     #[arg(long, default_value_t = 2000)]
     connections: u32,
-    /// Connections beside those that upload full-size segments.
+    /// Additional long-lived connections that upload full-size segments.
     #[arg(long, default_value_t = 0, value_name = "COUNT")]
     upload: u32,
     /// Short connections per second.
     #[arg(long, default_value_t = 50)]
     short_rate: u32,
-    /// Mean time between an answer and the next request of a connection.
+    /// Mean time between a reply and the next request on a connection.
     #[arg(long, default_value = "400ms", value_parser = humantime::parse_duration)]
     interval: Duration,
     /// Long-lived connections opened per second at the start.
     #[arg(long, default_value_t = 1000, value_parser = clap::value_parser!(u32).range(1..))]
     ramp: u32,
-    /// Length of the run after they are all open; default: 10 s after the last event.
+    /// Length of the run once all long-lived connections are open; default: until 10 s after the last event.
     #[arg(long, value_parser = humantime::parse_duration)]
     duration: Option<Duration>,
-    /// How long the router uses a dead next hop; with --topology bgp that is up to BIRD.
+    /// Time that the router takes to detect a dead next hop. With --topology bgp, BIRD detects it instead.
     #[arg(long, default_value = "300ms", value_parser = humantime::parse_duration)]
     router_detect: Duration,
-    /// MTU between members and backends; 1500 leaves no room for encapsulation, so hand-offs are fragmented then.
+    /// MTU between members and backends; 1500 leaves no room for encapsulation, so hand-offs are fragmented.
     #[arg(long, default_value_t = INNER_MTU, value_parser = clap::value_parser!(u32).range(i64::from(CLIENT_MTU)..=9000))]
     mtu: u32,
-    /// Give the service an IPv6 address.
+    /// Use an IPv6 VIP.
     #[arg(long)]
     ipv6: bool,
-    /// Switch replication off: connections break when members die. Shows that the lab can tell.
+    /// Disable replication, so that connections break when a member fails. Shows that the lab detects this.
     #[arg(long)]
     no_replication: bool,
-    /// Switch the client's segmentation and checksum offloads off.
+    /// Disable the client's segmentation and checksum offloads.
     #[arg(long)]
     no_client_offloads: bool,
-    /// Keep ICMP errors from the client; packets too large for the way to a backend are then fragmented, unless --server-mss is given.
+    /// Drop ICMP errors at the client. Packets that exceed the path MTU to a backend are then fragmented, unless
+    /// --server-mss is given.
     #[arg(long)]
     filter_icmp: bool,
-    /// The largest segment the servers announce, in bytes.
+    /// The MSS that the servers advertise, in bytes.
     #[arg(long)]
     server_mss: Option<u32>,
-    /// How members share the flows.
+    /// The scoring function that assigns flows to members.
     #[arg(long, default_value = "rendezvous", value_parser = ["rendezvous", "crc8-highest", "crc8-lowest"])]
     scoring: String,
-    /// What members keep of each other's flows; without a value, all of them.
+    /// Which flows of other members each member caches; without a value, all of them.
     #[arg(long, default_value = member::CACHE, default_missing_value = "all", num_args = 0..=1, value_parser = ["learned", "off", "all"])]
     cache: String,
-    /// Members beside the owner that hold each connection; default: 1.
+    /// Number of backups per connection; default: 1.
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..=2))]
     backups: Option<u32>,
     /// Read the events from a file.
@@ -102,43 +105,43 @@ pub struct LabArgs {
     scenario: Option<PathBuf>,
     #[command(flatten)]
     events: ScenarioArgs,
-    /// Change the site at random, as this number decides, one or two changes at a time and never more than the promise covers.
+    /// Apply random changes from this seed, one or two at a time, within the limits that Phalanx guarantees to survive.
     #[arg(long, value_name = "SEED", conflicts_with_all = ["scenario", "no_events", "direct", "upgrade_from", "ScenarioArgs"])]
     chaos: Option<u64>,
-    /// Draw connections and stalls over time into this file, as SVG; with --chaos only.
+    /// Write an SVG chart of connections and stalls over time to this file. Needs --chaos.
     #[arg(long, value_name = "FILE", requires = "chaos")]
     picture: Option<PathBuf>,
-    /// Start the members with another version's program, and have --upgrade go on with this one. Without an event a backend is added, one
-    /// drained, every member upgraded, and the first one taken back.
+    /// Start the members with this binary of another version; --upgrade then switches them to the current one. If no
+    /// event is given, the lab adds a backend, drains one, upgrades every member, and downgrades the first.
     #[arg(long, value_name = "PROGRAM", conflicts_with = "direct")]
     upgrade_from: Option<PathBuf>,
-    /// Connections beside those that say something only now and then; default: none, with --upgrade-from a quarter of --connections.
+    /// Additional connections that are mostly idle; default: none, or a quarter of --connections with --upgrade-from.
     #[arg(long, value_name = "COUNT")]
     idle: Option<u32>,
-    /// Connections at a time whose client has ended its side and still receives.
+    /// Additional concurrent connections whose client has closed its side and still receives data.
     #[arg(long, default_value_t = 0, value_name = "COUNT")]
     half_closed: u32,
-    /// Have members check the health of backends.
+    /// Enable health checks of the backends.
     #[arg(long)]
     health_checks: bool,
-    /// Do nothing to the site. Without this, without an event and without --duration, a backend is added after 2 s,
-    /// backend 1 drained after 5 s, and member 2 killed after 9 s; with --topology bgp member 3 leaves after 14 s, and all backends fail
-    /// their health checks from 19 s to 25 s.
+    /// Apply no events. If this flag, events and --duration are all absent, the lab adds a backend after 2 s, drains
+    /// backend 1 after 5 s, and kills member 2 after 9 s. With --topology bgp, member 3 also leaves after 14 s, and all
+    /// backends fail their health checks from 19 s to 25 s.
     #[arg(long)]
     no_events: bool,
     /// Print the report as JSON.
     #[arg(long)]
     json: bool,
-    /// Show no progress.
+    /// Do not show progress.
     #[arg(long, short)]
     quiet: bool,
-    /// Leave configurations and logs behind in this directory.
+    /// Keep configurations and logs in this directory.
     #[arg(long, value_name = "DIR")]
     keep: Option<PathBuf>,
     /// Log level of the members.
     #[arg(long, default_value = "info")]
     log_level: String,
-    /// Let the router spread packets over the backends themselves, without any member: shows the instrument alone.
+    /// Start no members, and let the router use ECMP directly over the backends. This tests the lab itself.
     #[arg(long, hide = true)]
     direct: bool,
 }
@@ -162,7 +165,7 @@ fn parse_method(text: &str) -> Result<Method, String> {
 }
 
 impl LabArgs {
-    /// What the command line asks for.
+    /// Converts the arguments to [`LabOptions`].
     pub fn options(&self) -> Result<LabOptions> {
         let members = self.members.unwrap_or((3 * self.sites).max(self.chaos.map_or(0, |_| CHAOS_MEMBERS)));
         let events = match &self.scenario {
@@ -175,11 +178,11 @@ impl LabArgs {
                     && self.chaos.is_none() =>
                 {
                     match self.upgrade_from {
-                        Some(_) => scenario::upgrade_story(self.backends),
+                        Some(_) => scenario::upgrade_scenario(self.backends),
                         None if self.topology == Topology::Bgp => {
-                            scenario::announced_story(members, self.backends)
+                            scenario::bgp_scenario(members, self.backends)
                         }
-                        None => scenario::story(members, self.backends),
+                        None => scenario::default_scenario(members, self.backends),
                     }
                 }
                 events => events,
@@ -241,24 +244,24 @@ impl LabArgs {
     }
 }
 
-/// What the command line is to print, and whether that is good news.
+/// The result of `phalanx lab`.
 #[derive(Clone, Debug)]
 pub struct Outcome {
     /// The report.
     pub text: String,
-    /// No connection broke, and nothing else went wrong.
+    /// True if no connection broke, no other problem occurred, and the run was not interrupted.
     pub is_good: bool,
 }
 
-/// Runs the lab as the command line asks.
+/// Runs the lab with the given arguments.
 ///
-/// Call it while the process has one thread: it may start the program again in a user namespace.
+/// Call this while the process has only one thread, because it may re-execute the program in a user namespace.
 pub fn command(args: &LabArgs) -> Result<Outcome> {
     let report = prepare(args).and_then(run)?;
     if let Some((file, svg)) = args.picture.as_ref().zip(chart::draw(&report))
         && let Err(error) = std::fs::write(file, svg)
     {
-        complain(&format!("phalanx lab: cannot write {}: {error}", file.display()));
+        print_error(&format!("phalanx lab: cannot write {}: {error}", file.display()));
     }
     let text = if args.json {
         serde_json::to_string_pretty(&report).context("the report cannot be written as JSON")?
@@ -271,14 +274,14 @@ pub fn command(args: &LabArgs) -> Result<Outcome> {
 
 fn prepare(args: &LabArgs) -> Result<LabOptions> {
     let options = args.options()?;
-    // SAFETY: no preconditions.
+    // SAFETY: `geteuid` has no preconditions.
     if options.forwarder == ForwarderKind::Xdp && unsafe { libc::geteuid() } != 0 {
         bail!(
             "XDP programs cannot be loaded from a user namespace: run the lab as root, or without --forwarder xdp"
         );
     }
     privilege::become_root()?;
-    // The first signal ends the run in good order, the second one at once.
+    // The first signal ends the run gracefully. A second one exits immediately.
     for signal in [signal_hook::consts::SIGINT, signal_hook::consts::SIGTERM, signal_hook::consts::SIGHUP] {
         let twice = options.interrupt.clone();
         signal_hook::flag::register_conditional_shutdown(signal, 1, twice).context("cannot catch signals")?;
@@ -305,32 +308,32 @@ mod tests {
     }
 
     #[test]
-    fn the_defaults_of_the_command_line_are_those_of_the_library() {
+    fn command_line_defaults_match_library_defaults() {
         let (line, library) = (options(&["--no-events"]).unwrap(), LabOptions::default());
         assert_eq!(
             format!("{:?}", LabOptions { progress: false, ..line }),
             format!("{library:?}"),
-            "but for progress"
+            "all options except progress must match"
         );
     }
 
     #[test]
-    fn the_number_of_backups_reaches_the_members() {
+    fn backups_flag_reaches_the_configuration() {
         assert_eq!(options(&["--backups", "2"]).unwrap().cluster_lines(), "backups = 2");
     }
 
     #[test]
-    fn told_nothing_the_lab_changes_the_backends_and_then_kills_a_member() {
+    fn default_scenario_changes_backends_then_kills_a_member() {
         let actions = |words: &[&str]| {
             let events = options(words).unwrap().events;
             events.iter().map(|event| event.action).collect::<Vec<_>>()
         };
-        let story = [Action::AddBackend(None), Action::DrainBackend(1), Action::Kill(2)];
-        assert_eq!(actions(&[]), story);
-        assert_eq!(actions(&["--no-replication"]), story, "the twin goes through the same");
-        assert_eq!(actions(&["--members", "1"]), story[..2], "the only member is not killed");
+        let expected = [Action::AddBackend(None), Action::DrainBackend(1), Action::Kill(2)];
+        assert_eq!(actions(&[]), expected);
+        assert_eq!(actions(&["--no-replication"]), expected, "the negative control runs the same scenario");
+        assert_eq!(actions(&["--members", "1"]), expected[..2], "the only member is not killed");
         let announced = [Action::Leave(3), Action::FailBackend(None), Action::MendBackend(None)];
-        assert_eq!(actions(&["--topology", "bgp"]), [story, announced].concat());
+        assert_eq!(actions(&["--topology", "bgp"]), [expected, announced].concat());
         for quiet in [&["--no-events"][..], &["--duration", "5s"], &["--direct"]] {
             assert!(actions(quiet).is_empty(), "{quiet:?}");
         }
@@ -338,7 +341,7 @@ mod tests {
     }
 
     #[test]
-    fn told_what_to_upgrade_from_it_upgrades_every_member_and_takes_one_back() {
+    fn upgrade_scenario_upgrades_all_members_and_downgrades_one() {
         let options = options(&["--upgrade-from", "old"]).unwrap();
         let actions: Vec<_> = options.events.iter().map(|event| event.action).collect();
         let changes = [Action::AddBackend(None), Action::DrainBackend(1)];
@@ -348,7 +351,7 @@ mod tests {
     }
 
     #[test]
-    fn the_run_ends_ten_seconds_after_the_last_event() {
+    fn run_ends_ten_seconds_after_the_last_event() {
         let options = options(&["--kill", "2@5s", "--add-backend", "1s"]).unwrap();
         assert_eq!(options.duration(), Duration::from_secs(15));
         assert_eq!(options.events.len(), 2);
@@ -356,7 +359,7 @@ mod tests {
     }
 
     #[test]
-    fn what_makes_no_sense_is_refused() {
+    fn invalid_arguments_are_rejected() {
         for words in [
             &["--kill", "5s"][..],
             &["--members", "0"],
@@ -370,7 +373,7 @@ mod tests {
     }
 
     #[test]
-    fn filtered_icmp_means_fragments_unless_the_servers_announce_small_segments() {
+    fn icmp_filter_enables_fragmentation_unless_mss_is_set() {
         assert!(options(&["--filter-icmp"]).unwrap().service_lines.contains("fragment"));
         assert!(options(&["--filter-icmp", "--server-mss", "1400"]).unwrap().service_lines.is_empty());
     }

@@ -1,4 +1,4 @@
-//! Member processes: their configuration files, their lives and their deaths.
+//! Member processes: writes their configuration files, and starts, signals and stops them.
 
 use std::fmt::Write as _;
 use std::fs::{self, File, OpenOptions};
@@ -19,64 +19,64 @@ use super::metrics::ADMIN;
 use super::netns::Netns;
 use super::world::{INTERFACE, SERVICE_PORT};
 
-/// What all members are told.
+/// The settings from which the members' configuration files are generated.
 #[derive(Clone, Debug)]
 pub struct ClusterFile {
-    /// Addresses of the members to find the cluster by.
+    /// The seed addresses through which members find the cluster.
     pub seeds: Vec<IpAddr>,
-    /// Whether owners tell backups of their flows.
+    /// The value of `cluster.replication`.
     pub replication: bool,
     /// "rendezvous" or one of the CRCs.
     pub scoring: String,
-    /// Its `cache`.
+    /// The value of `member.cache`.
     pub cache: String,
     /// "l2", "ipip" or "gue".
     pub method: String,
-    /// The service's address.
+    /// The VIP.
     pub service: IpAddr,
     /// The backends.
     pub backends: Vec<BackendLine>,
     /// The member's site.
     pub site: String,
-    /// The timing of the gossip.
+    /// The gossip timing profile.
     pub profile: &'static str,
-    /// Lines to add to the member's section.
+    /// Extra lines for the `[member]` section.
     pub member_lines: String,
-    /// Lines to add to the service's section.
+    /// Extra lines for the `[[service]]` section.
     pub service_lines: String,
-    /// Lines to add to the cluster's section.
+    /// Extra lines for the `[cluster]` section.
     pub cluster_lines: String,
-    /// Which forwarder.
+    /// The members' forwarder.
     pub forwarder: ForwarderKind,
-    /// Lines to add to the forwarder's section.
+    /// Extra lines for the `[forwarder]` section.
     pub forwarder_lines: String,
-    /// Where this member pins its programs and tables.
+    /// The directory in which the member pins its BPF programs and maps.
     pub pin_dir: Option<PathBuf>,
     /// "tcp" or "udp".
     pub protocol: &'static str,
-    /// The log's level, as in `[log] level`.
+    /// The value of `log.level`.
     pub log_level: String,
 }
 
 /// One backend in the configuration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct BackendLine {
-    /// Its number in the lab.
+    /// The backend's number in the lab.
     pub number: u32,
-    /// Where it is.
+    /// The backend's address.
     pub address: IpAddr,
-    /// Its weight.
+    /// The backend's weight.
     pub weight: u32,
-    /// Whether it gets no new flows.
+    /// A drained backend gets no new flows.
     pub drain: bool,
-    /// The number of its site, where that counts.
+    /// The index of the backend's site, if members prefer local backends.
     pub site: Option<usize>,
 }
 
-/// The site of all members, where there is one.
+/// The site name in a lab with a single site.
 pub const SITE: &str = "lab";
 
-/// The name of one of several.
+/// Returns the name of the site with this index, in a lab with several sites.
 pub fn site_name(site: usize) -> String {
     format!("site{}", site + 1)
 }
@@ -84,11 +84,11 @@ pub fn site_name(site: usize) -> String {
 /// The default of a member's `cache`.
 pub const CACHE: &str = "learned";
 
-/// The seed of the lab's flow hash: the same in every run, so that runs compare.
+/// The seed of the flow hash. It is fixed so that runs are comparable.
 pub const HASH_SEED: &str = "00112233445566778899aabbccddeeff";
 
 impl ClusterFile {
-    /// The configuration file of one member.
+    /// Renders one member's configuration file.
     pub fn to_toml(&self, id: u32, address: IpAddr, weight: u32, key_file: &Path) -> String {
         let pin_dir = self
             .pin_dir
@@ -96,7 +96,7 @@ impl ClusterFile {
             .filter(|_| !self.forwarder_lines.contains("pin_dir"))
             .map(|directory| format!("pin_dir = \"{}\"\n", directory.display()))
             .unwrap_or_default();
-        // A version that had another default may not know this one.
+        // Omit the default value, because an older version may not accept it.
         let cache = if self.cache == CACHE { String::new() } else { format!("cache = \"{}\"\n", self.cache) };
         let seeds: Vec<String> = self.seeds.iter().map(|seed| format!("\"{seed}\"")).collect();
         let mut text = format!(
@@ -139,26 +139,26 @@ impl ClusterFile {
     }
 }
 
-/// How a member's process is.
+/// The state of a member's process.
 #[derive(Debug)]
-pub enum Life {
+pub enum ProcessState {
     /// Not started, or dead.
     Down,
     /// Running.
     Running(Child),
     /// Stopped by SIGSTOP.
     Paused(Child),
-    /// Told to leave.
+    /// Sent SIGTERM, and not yet exited.
     Leaving(Child),
 }
 
 /// One member: its host and its process.
 #[derive(Debug)]
 pub struct Member {
-    /// Its id.
+    /// The member's ID.
     pub id: u32,
-    /// How its process is.
-    pub life: Life,
+    /// The state of the member's process.
+    pub process_state: ProcessState,
     netns: Arc<Netns>,
     program: PathBuf,
     config: PathBuf,
@@ -166,18 +166,18 @@ pub struct Member {
     started: Option<Instant>,
 }
 
-/// Bytes of a socket's whole path at most (unix(7)).
+/// The maximum length of a Unix socket path, in bytes (unix(7)).
 const SOCKET_PATH: usize = 107;
 
-/// Until a process that was just started has come to its first instructions, a signal that it will handle ends it.
-const BEGINS_WITHIN: Duration = Duration::from_millis(100);
+/// The time that a new process needs to install its signal handlers. A SIGHUP before that kills it.
+const SIGNAL_SETUP_TIME: Duration = Duration::from_millis(100);
 
 impl Member {
-    /// A member that is down; its files are in `directory`.
+    /// Creates a member that is not running. Its files go in `directory`.
     pub fn new(id: u32, netns: Arc<Netns>, program: &Path, directory: &Path) -> Self {
         Self {
             id,
-            life: Life::Down,
+            process_state: ProcessState::Down,
             netns,
             program: program.to_owned(),
             config: directory.join(format!("member{id}.toml")),
@@ -186,24 +186,25 @@ impl Member {
         }
     }
 
-    /// Where it takes actions, if its configuration is [`with_socket`](Self::with_socket).
+    /// The path of the admin socket that [`with_socket`](Self::with_socket) configures.
     pub fn socket(&self) -> PathBuf {
         std::path::absolute(self.config.with_extension("sock")).unwrap_or_default()
     }
 
-    /// Its configuration with a socket for actions beside its files, and never the one of a daemon that serves this machine.
+    /// Adds an admin socket next to the member's files to a configuration, so that the member never uses the socket of
+    /// a production daemon on this machine.
     pub fn with_socket(&self, text: &str) -> String {
         let path = self.socket();
         let path = path.to_str().filter(|path| path.len() <= SOCKET_PATH).unwrap_or_default();
         text.replacen("[admin]\n", &format!("[admin]\nsocket = \"{path}\"\n"), 1)
     }
 
-    /// Has it run another program from its next start on.
+    /// Sets the binary for the next start.
     pub fn set_program(&mut self, program: &Path) {
         program.clone_into(&mut self.program);
     }
 
-    /// Writes its configuration, in one step.
+    /// Replaces the member's configuration file atomically.
     pub fn configure(&self, text: &str) -> Result<()> {
         let draft = self.config.with_extension("new");
         fs::write(&draft, text)
@@ -211,32 +212,33 @@ impl Member {
             .with_context(|| format!("cannot write {}", self.config.display()))
     }
 
-    /// Starts its process. Call this from a thread that lives as long as the lab.
+    /// Starts the process. Call this from a thread that lives as long as the lab.
     pub fn start(&mut self) -> Result<()> {
         let log = OpenOptions::new().create(true).append(true).open(&self.log)?;
         let mut command = Command::new(&self.program);
         command.arg("run").arg("--config").arg(&self.config);
-        // The log is a file: colours would be in the way of who reads it, the lab's messages included.
+        // The log goes to a file that the lab quotes in its messages, so it must have no colour codes.
         command.env("NO_COLOR", "1").stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
-        self.life = Life::Running(self.netns.spawn(&mut command)?);
+        self.process_state = ProcessState::Running(self.netns.spawn(&mut command)?);
         self.started = Some(Instant::now());
         Ok(())
     }
 
-    /// Whether its process runs and is not stopped.
+    /// Returns true if the process runs and is neither paused nor leaving.
     pub const fn is_running(&self) -> bool {
-        matches!(self.life, Life::Running(_))
+        matches!(self.process_state, ProcessState::Running(_))
     }
 
-    /// Whether it has a process at all.
+    /// Returns true if the process exists, in any state.
     pub const fn has_process(&self) -> bool {
-        !matches!(self.life, Life::Down)
+        !matches!(self.process_state, ProcessState::Down)
     }
 
-    /// SIGKILL, and waits for the end.
+    /// Sends SIGKILL and waits for the process to exit.
     pub fn kill(&mut self) -> Result<()> {
-        if let Life::Running(mut child) | Life::Paused(mut child) | Life::Leaving(mut child) =
-            std::mem::replace(&mut self.life, Life::Down)
+        if let ProcessState::Running(mut child)
+        | ProcessState::Paused(mut child)
+        | ProcessState::Leaving(mut child) = std::mem::replace(&mut self.process_state, ProcessState::Down)
         {
             child.kill()?;
             child.wait()?;
@@ -244,48 +246,50 @@ impl Member {
         Ok(())
     }
 
-    /// SIGSTOP.
+    /// Sends SIGSTOP.
     pub fn pause(&mut self) -> Result<()> {
         self.signal(libc::SIGSTOP)?;
-        self.life = match std::mem::replace(&mut self.life, Life::Down) {
-            Life::Running(child) => Life::Paused(child),
+        self.process_state = match std::mem::replace(&mut self.process_state, ProcessState::Down) {
+            ProcessState::Running(child) => ProcessState::Paused(child),
             other => other,
         };
         Ok(())
     }
 
-    /// SIGCONT.
+    /// Sends SIGCONT.
     pub fn resume(&mut self) -> Result<()> {
         self.signal(libc::SIGCONT)?;
-        self.life = match std::mem::replace(&mut self.life, Life::Down) {
-            Life::Paused(child) => Life::Running(child),
+        self.process_state = match std::mem::replace(&mut self.process_state, ProcessState::Down) {
+            ProcessState::Paused(child) => ProcessState::Running(child),
             other => other,
         };
         Ok(())
     }
 
-    /// SIGTERM: it leaves in its own time.
+    /// Sends SIGTERM, which starts a graceful leave. Does not wait for it.
     pub fn leave(&mut self) -> Result<()> {
         self.signal(libc::SIGTERM)?;
-        self.life = match std::mem::replace(&mut self.life, Life::Down) {
-            Life::Running(child) | Life::Paused(child) => Life::Leaving(child),
+        self.process_state = match std::mem::replace(&mut self.process_state, ProcessState::Down) {
+            ProcessState::Running(child) | ProcessState::Paused(child) => ProcessState::Leaving(child),
             other => other,
         };
         Ok(())
     }
 
-    /// SIGHUP: it reads its configuration again. One that has just been started is given the time to begin.
+    /// Sends SIGHUP to reload the configuration. If the process has just started, waits for its signal handlers first.
     pub fn reload(&self) -> Result<()> {
-        let begins = self.started.map(|at| BEGINS_WITHIN.saturating_sub(at.elapsed()));
+        let begins = self.started.map(|at| SIGNAL_SETUP_TIME.saturating_sub(at.elapsed()));
         std::thread::sleep(begins.unwrap_or_default());
         self.signal(libc::SIGHUP)
     }
 
     fn signal(&self, signal: i32) -> Result<()> {
-        let (Life::Running(child) | Life::Paused(child) | Life::Leaving(child)) = &self.life else {
+        let (ProcessState::Running(child) | ProcessState::Paused(child) | ProcessState::Leaving(child)) =
+            &self.process_state
+        else {
             return Ok(());
         };
-        // SAFETY: the process is our child and not yet waited for, so its number is still its own.
+        // SAFETY: `kill` takes no pointers. The child has not been reaped, so its PID has not been reused.
         if unsafe { libc::kill(child.id().cast_signed(), signal) } == 0 {
             Ok(())
         } else {
@@ -294,15 +298,16 @@ impl Member {
         }
     }
 
-    /// Notices a process that ended by itself. `Some` says how, unless it was told to leave and did so in good order.
+    /// Checks whether the process has exited. Returns a description of the exit, unless it was a successful graceful
+    /// leave.
     pub fn poll_exit(&mut self) -> Result<Option<String>> {
-        let (child, leaving) = match &mut self.life {
-            Life::Running(child) | Life::Paused(child) => (child, false),
-            Life::Leaving(child) => (child, true),
-            Life::Down => return Ok(None),
+        let (child, leaving) = match &mut self.process_state {
+            ProcessState::Running(child) | ProcessState::Paused(child) => (child, false),
+            ProcessState::Leaving(child) => (child, true),
+            ProcessState::Down => return Ok(None),
         };
         let Some(status) = child.try_wait()? else { return Ok(None) };
-        self.life = Life::Down;
+        self.process_state = ProcessState::Down;
         if leaving && status.success() {
             return Ok(None);
         }
@@ -311,11 +316,11 @@ impl Member {
             (None, Some(signal)) => format!("signal {signal}"),
             (None, None) => "an unknown end".to_owned(),
         };
-        Ok(Some(format!("member {} ended with {how}{}", self.id, self.last_words())))
+        Ok(Some(format!("member {} ended with {how}{}", self.id, self.log_tail())))
     }
 
-    /// The last lines of its log, to go into a message.
-    pub fn last_words(&self) -> String {
+    /// Returns the last lines of the member's log, for use in a message.
+    pub fn log_tail(&self) -> String {
         let text = fs::read_to_string(&self.log).unwrap_or_default();
         let lines: Vec<&str> = text.lines().rev().take(3).collect();
         lines.iter().rev().fold(String::new(), |text, line| text + "\n    " + line)
@@ -324,12 +329,12 @@ impl Member {
 
 impl Drop for Member {
     fn drop(&mut self) {
-        // Nothing more can be done about a process that cannot be killed; it dies with the lab's thread.
+        // If this fails, the process still dies with the lab's thread.
         let _ = self.kill();
     }
 }
 
-/// Writes a new cluster key that only its owner may read.
+/// Writes a new cluster key to a file that only its owner can read.
 pub fn write_key(path: &Path) -> Result<()> {
     let mut key = [0; 32];
     File::open("/dev/urandom").and_then(|mut file| std::io::Read::read_exact(&mut file, &mut key))?;
@@ -371,7 +376,7 @@ mod tests {
     }
 
     #[test]
-    fn a_members_file_is_toml_and_says_what_it_was_told() {
+    fn configuration_is_valid_toml_with_the_given_settings() {
         let text = example().to_toml(2, "10.0.1.12".parse().unwrap(), 50, Path::new("/tmp/key"));
         let file: toml::Table = text.parse().unwrap();
         assert_eq!(file["member"]["id"].as_integer(), Some(2));

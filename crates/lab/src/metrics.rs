@@ -1,4 +1,4 @@
-//! Asking members' admin API, from inside their namespaces.
+//! Queries the members' admin API from inside their namespaces.
 
 use std::collections::BTreeMap;
 use std::io::{Read as _, Write as _};
@@ -13,19 +13,19 @@ use serde::de::DeserializeOwned;
 
 use super::netns::Netns;
 
-/// Where every member's admin API listens, each in its own namespace.
+/// The address of every member's admin API, each in its own namespace.
 pub const ADMIN: SocketAddr = SocketAddr::new(std::net::IpAddr::V4(Ipv4Addr::LOCALHOST), 7980);
-/// A daemon on this machine that takes longer is stopped or dead.
+/// A local daemon that takes longer to reply is paused or dead.
 const TIMEOUT: Duration = Duration::from_millis(500);
-/// For the counters of a report, which no later answer makes up for.
-const LAST_TIMEOUT: Duration = Duration::from_secs(3);
-/// How often a starting member is asked whether it is ready, and a ready one for its counters.
+/// The timeout for the final scrape, which cannot be repeated later.
+const FINAL_SCRAPE_TIMEOUT: Duration = Duration::from_secs(3);
+/// How often the lab polls a starting member for readiness. Ready members are scraped every [`SCRAPE_PERIOD`].
 const READY_PERIOD: Duration = Duration::from_millis(50);
 const SCRAPE_PERIOD: Duration = Duration::from_secs(1);
-/// An answer that is longer is none of ours.
-const MAX_ANSWER_BYTES: u64 = 16 << 20;
+/// The admin API never sends a longer response.
+const MAX_RESPONSE_BYTES: u64 = 16 << 20;
 
-/// Asks the daemon in `netns`; returns status and body.
+/// Sends a GET request to the daemon in `netns`, and returns the status and body.
 pub fn get(netns: &Netns, path: &str) -> Result<(u16, String)> {
     get_within(netns, path, TIMEOUT)
 }
@@ -34,12 +34,12 @@ fn get_within(netns: &Netns, path: &str, timeout: Duration) -> Result<(u16, Stri
     exchange(netns.connect(ADMIN, TIMEOUT)?, path, timeout)
 }
 
-/// As [`get`], for an answer in JSON; `None` if there is none, or one that is not what was asked for.
+/// Sends a GET request and parses the JSON body. Returns `None` on any error or a status other than 200.
 pub fn ask<T: DeserializeOwned>(netns: &Netns, path: &str) -> Option<T> {
     ask_within(netns, path, TIMEOUT)
 }
 
-/// The same for what the daemon has to ask others for.
+/// Like [`ask`] with a custom timeout, for requests that make the daemon query other members.
 pub(crate) fn ask_within<T: DeserializeOwned>(netns: &Netns, path: &str, timeout: Duration) -> Option<T> {
     let (status, body) = get_within(netns, path, timeout).ok()?;
     (status == 200).then(|| serde_json::from_str(&body).ok())?
@@ -50,7 +50,7 @@ fn exchange(mut stream: TcpStream, path: &str, timeout: Duration) -> Result<(u16
     stream.set_write_timeout(Some(TIMEOUT))?;
     write!(stream, "GET {path} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n")?;
     let mut answer = Vec::new();
-    stream.take(MAX_ANSWER_BYTES).read_to_end(&mut answer)?;
+    stream.take(MAX_RESPONSE_BYTES).read_to_end(&mut answer)?;
     parse(&answer)
 }
 
@@ -68,7 +68,7 @@ fn parse(answer: &[u8]) -> Result<(u16, String)> {
     Ok((status, body.to_owned()))
 }
 
-/// The samples of a Prometheus text: name with labels, and value.
+/// Parses Prometheus text format into pairs of a name with its labels and a value.
 pub fn samples(text: &str) -> impl Iterator<Item = (&str, f64)> {
     text.lines().filter(|line| !line.starts_with('#')).filter_map(|line| {
         let (name, value) = line.trim().rsplit_once(' ')?;
@@ -76,7 +76,7 @@ pub fn samples(text: &str) -> impl Iterator<Item = (&str, f64)> {
     })
 }
 
-/// The value of a label in a sample's name.
+/// Returns the value of a label in a sample's name.
 pub fn label<'a>(name: &'a str, label: &str) -> Option<&'a str> {
     let labels = name.split_once('{')?.1.strip_suffix('}')?;
     labels.split(',').find_map(|pair| {
@@ -85,33 +85,33 @@ pub fn label<'a>(name: &'a str, label: &str) -> Option<&'a str> {
     })
 }
 
-/// Counters of one member over all its starts.
+/// One member's counters, accumulated across restarts.
 #[derive(Clone, Debug, Default)]
 struct Counters {
-    /// Sums of starts that ended.
+    /// Sums from earlier processes.
     before: BTreeMap<String, f64>,
-    /// The present start's.
+    /// Values from the current process.
     now: BTreeMap<String, f64>,
 }
 
 impl Counters {
     fn handle_sample(&mut self, name: &str, value: f64) {
         let last = self.now.insert(name.to_owned(), value).unwrap_or_default();
-        // A counter that went back belongs to a new start. Gauges (no `_total`) are not summed.
+        // A counter that decreased indicates a restart. Gauges (no `_total`) are not summed.
         if value < last && name.contains("_total") {
             *self.before.entry(name.to_owned()).or_default() += last;
         }
     }
 }
 
-/// What the lab wants to know of a member.
+/// Selects what the scraper requests from a member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Interest {
-    /// Nothing: it is not running.
+    /// Nothing, because the member is not running.
     Nothing,
-    /// Whether it is ready.
+    /// The member's readiness.
     Ready,
-    /// Its counters.
+    /// The member's metrics.
     Counters,
 }
 
@@ -123,18 +123,19 @@ struct Target {
     scraped: Option<Instant>,
 }
 
-/// Asks all members from a thread of its own, so that a stopped one delays nobody.
+/// Polls all members on a separate thread, so that a paused member does not block the lab.
 #[derive(Clone, Debug)]
 pub struct Scraper {
     targets: Arc<Mutex<Vec<Target>>>,
-    /// Milliseconds between two looks at a member's counters.
+    /// Milliseconds between two scrapes of a member.
     period_ms: Arc<AtomicU64>,
-    /// Held for a round. Beside another one it would miss the answers that this waits for, or take a late one for a member's new start.
+    /// Serializes rounds. A concurrent round would miss the replies that another is waiting for, or mistake a late
+    /// reply for a restart.
     turn: Arc<Mutex<()>>,
 }
 
 impl Scraper {
-    /// Starts to ask nothing of the members in these namespaces.
+    /// Starts the thread for the members in these namespaces, each with [`Interest::Nothing`].
     pub fn start(members: impl Iterator<Item = Arc<Netns>>) -> Result<Self> {
         let targets = members
             .map(|netns| Target {
@@ -150,7 +151,7 @@ impl Scraper {
         let Self { targets, period_ms, turn } = scraper.clone();
         let weak = Arc::downgrade(&targets);
         thread::Builder::new().name("lab-scraper".to_owned()).spawn(move || {
-            // The thread ends when the last handle has gone.
+            // The thread exits when the last handle is dropped.
             while let Some(targets) = weak.upgrade() {
                 let period = Duration::from_millis(period_ms.load(Ordering::Relaxed));
                 Self { targets, period_ms: Arc::clone(&period_ms), turn: Arc::clone(&turn) }
@@ -161,7 +162,7 @@ impl Scraper {
         Ok(scraper)
     }
 
-    /// Says how often ready members are asked for their counters.
+    /// Sets how often ready members are scraped.
     pub fn set_period(&self, period: Duration) {
         self.period_ms.store(period.as_millis() as u64, Ordering::Relaxed);
     }
@@ -170,7 +171,7 @@ impl Scraper {
         self.targets.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Asks for counters that are `period` old, and waits `timeout` for each member's.
+    /// Scrapes the members whose last scrape is at least `period` old, waiting up to `timeout` for each.
     fn round(&self, period: Duration, timeout: Duration) {
         let _turn = self.turn.lock().unwrap_or_else(PoisonError::into_inner);
         let count = self.targets().len();
@@ -190,7 +191,7 @@ impl Scraper {
                 Interest::Ready => {
                     if matches!(get(&netns, "/healthz"), Ok((200, _))) {
                         let mut targets = self.targets();
-                        // It may have been killed meanwhile.
+                        // The member may have been killed in the meantime.
                         if targets[index].interest == Interest::Ready {
                             targets[index].interest = Interest::Counters;
                         }
@@ -210,27 +211,27 @@ impl Scraper {
         }
     }
 
-    /// Says what is of interest of the member at `index`.
+    /// Sets what to request from the member at `index`.
     pub fn set_interest(&self, index: usize, interest: Interest) {
         self.targets()[index].interest = interest;
     }
 
-    /// Whether the member at `index` has said that it is ready.
+    /// Returns true if the member at `index` has reported that it is ready.
     pub fn is_ready(&self, index: usize) -> bool {
         self.targets()[index].interest == Interest::Counters
     }
 
-    /// The present value of a sample of the member at `index`.
+    /// Returns the latest value of a sample from the member at `index`.
     pub fn value(&self, index: usize, name: &str) -> Option<f64> {
         self.targets()[index].counters.now.get(name).copied()
     }
 
-    /// Asks every running member once more, now.
+    /// Scrapes every ready member immediately.
     pub fn refresh(&self) {
-        self.round(Duration::ZERO, LAST_TIMEOUT);
+        self.round(Duration::ZERO, FINAL_SCRAPE_TIMEOUT);
     }
 
-    /// Counters by name and labels, summed over members and their starts.
+    /// Returns counters by name and labels, summed over members and restarts.
     pub fn totals(&self) -> BTreeMap<String, f64> {
         let mut totals: BTreeMap<String, f64> = BTreeMap::new();
         for target in self.targets().iter() {
@@ -247,7 +248,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn samples_are_read_and_comments_are_not() {
+    fn samples_are_parsed_and_comments_skipped() {
         let text =
             "# HELP a b\n# TYPE a counter\na_total{verdict=\"forward\",x=\"1\"} 12\nb 1.5\nodd\n# EOF\n";
         let found: Vec<_> = samples(text).collect();
@@ -258,7 +259,7 @@ mod tests {
     }
 
     #[test]
-    fn a_restarted_members_counters_add_up_and_gauges_do_not() {
+    fn counters_accumulate_across_restarts_but_gauges_do_not() {
         let mut counters = Counters::default();
         for value in [5.0, 9.0, 2.0] {
             counters.handle_sample("packets_total", value);
@@ -270,7 +271,7 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_is_split_into_status_and_body() {
+    fn response_is_split_into_status_and_body() {
         assert_eq!(parse(b"HTTP/1.1 200 OK\r\nA: b\r\n\r\nhello").unwrap(), (200, "hello".to_owned()));
         assert!(parse(b"HTTP/1.1 200 OK\r\n").is_err());
         assert!(parse(b"nonsense\r\n\r\n").is_err());

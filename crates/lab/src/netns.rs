@@ -1,4 +1,4 @@
-//! Network namespaces without names: held by a descriptor, gone with the process that holds it.
+//! Anonymous network namespaces. Each is held by a file descriptor and disappears with the process that holds it.
 
 use std::fs::{self, File};
 use std::io;
@@ -13,7 +13,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, anyhow};
 use phalanx_netlink::Netlink;
 
-/// A network namespace of our own.
+/// A network namespace that this process created.
 #[derive(Debug)]
 pub struct Netns {
     name: String,
@@ -21,7 +21,7 @@ pub struct Netns {
 }
 
 impl Netns {
-    /// Makes a namespace; `name` is for messages only.
+    /// Creates a namespace. `name` is used only in messages and in names of threads, interfaces and files.
     pub fn new(name: &str) -> Result<Self> {
         let make = || -> io::Result<OwnedFd> {
             // SAFETY: unshare changes only the namespaces of this thread, which ends right after.
@@ -42,29 +42,29 @@ impl Netns {
         Ok(netns)
     }
 
-    /// What it is called in messages.
+    /// The namespace's name within the lab.
     pub fn name(&self) -> &str {
         &self.name
     }
 
-    /// Another handle on the same namespace, for a thread of its own.
+    /// Returns another handle to the namespace, for use by another thread.
     pub fn try_clone(&self) -> io::Result<Self> {
         Ok(Self { name: self.name.clone(), fd: self.fd.try_clone()? })
     }
 
-    /// Moves the calling thread in, for good.
-    pub fn enter_for_good(&self) -> io::Result<()> {
+    /// Moves the calling thread into the namespace permanently.
+    pub fn enter_permanently(&self) -> io::Result<()> {
         set_namespace(self.fd.as_raw_fd())
     }
 
-    /// Runs `body` inside, on a thread of its own. What it opens there (sockets) stays there.
+    /// Runs `body` on a temporary thread in the namespace. Sockets that it opens stay in the namespace.
     pub fn enter<T: Send>(&self, body: impl FnOnce() -> T + Send) -> Result<T> {
-        thread::scope(|scope| scope.spawn(|| self.enter_for_good().map(|()| body())).join())
+        thread::scope(|scope| scope.spawn(|| self.enter_permanently().map(|()| body())).join())
             .map_err(|_| anyhow!("a thread in the network namespace {} panicked", self.name))?
             .with_context(|| format!("cannot enter the network namespace {}", self.name))
     }
 
-    /// Starts a thread inside.
+    /// Starts a thread in the namespace.
     pub fn spawn_thread<T: Send + 'static>(
         &self,
         body: impl FnOnce() -> T + Send + 'static,
@@ -76,7 +76,8 @@ impl Netns {
         })?)
     }
 
-    /// Starts a process inside that is killed when the calling *thread* ends, so call this from one that lives as long as the lab.
+    /// Starts a process in the namespace. It is killed when the calling *thread* exits, so call this from a thread that
+    /// lives as long as the lab.
     pub fn spawn(&self, command: &mut Command) -> Result<Child> {
         let fd = self.fd.as_raw_fd();
         let parent = std::process::id().cast_signed();
@@ -99,12 +100,12 @@ impl Netns {
         })
     }
 
-    /// A conversation with the kernel about this namespace; usable from any thread.
+    /// Opens a netlink socket in the namespace. Any thread can use it.
     pub fn netlink(&self) -> Result<Netlink> {
         Ok(self.enter(Netlink::open)??)
     }
 
-    /// Writes kernel settings, as paths under `/proc/sys`.
+    /// Writes sysctls, given as paths under `/proc/sys`.
     pub fn sysctl(&self, settings: &[(&str, &str)]) -> Result<()> {
         self.enter(|| {
             settings.iter().try_for_each(|(path, value)| {
@@ -114,13 +115,13 @@ impl Netns {
         })?
     }
 
-    /// A listening socket inside.
+    /// Opens a non-blocking TCP listener in the namespace.
     pub fn listen(&self, address: SocketAddr, backlog: i32) -> Result<TcpListener> {
         self.enter(|| listen(address, backlog))?
             .with_context(|| format!("cannot listen on {address} in the namespace {}", self.name))
     }
 
-    /// A TCP connection from inside.
+    /// Opens a TCP connection from the namespace.
     pub fn connect(&self, address: SocketAddr, timeout: Duration) -> Result<TcpStream> {
         Ok(self.enter(|| TcpStream::connect_timeout(&address, timeout))??)
     }

@@ -1,4 +1,4 @@
-//! What a run of the lab is told.
+//! The options of a lab run.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -12,35 +12,35 @@ use super::action::Event;
 use super::member;
 use super::world::{INNER_MTU, Topology};
 
-/// The lab's servers answer checks on the service's port.
+/// The lab's servers answer health checks on the service's port.
 const HEALTH_CHECKS: &str =
     "\n[service.health]\nkind = \"http\"\npath = \"/\"\ninterval = \"1s\"\ntimeout = \"3s\"\n";
 
-/// Longer than a busy machine may keep the others from answering: a member that starts a cluster of its own while the others run has
-/// nobody to ask, and what deviates is lost.
-const PATIENT_BOOTSTRAP: &str = "bootstrap_wait = \"5s\"";
+/// Longer than a busy machine may delay the other members' replies. A member that gave up and formed its own cluster
+/// could not ask them for records, and would break the connections that deviate from their hashed backend.
+const LONG_BOOTSTRAP_WAIT: &str = "bootstrap_wait = \"5s\"";
 
-/// An address that is announced leads to a healthy backend.
+/// Advertises the VIP only while it has a healthy backend.
 const WITHDRAWN: &str = "\nall_down = \"withdraw\"";
 
-/// What the lab is to do. `LabOptions::default()` is the README's run without events.
+/// The options of a lab run. `LabOptions::default()` is the README's run without events.
 #[derive(Clone, Debug)]
 pub struct LabOptions {
-    /// How the site is laid out.
+    /// The network topology.
     pub topology: Topology,
-    /// Sites, 1 to 8, each with clients and a router of its own.
+    /// The number of sites, 1 to 8. Each has its own clients and router.
     pub sites: u32,
-    /// How long packets take from one site to another.
+    /// One-way delay between sites.
     pub site_delay: Duration,
-    /// How many of 100 packets are lost on that way.
+    /// Packet loss between sites, in percent.
     pub site_loss: u32,
-    /// MTU of the links between sites, in bytes; `None`: as between members.
+    /// MTU of the links between sites, in bytes. `None` means [`mtu`](Self::mtu).
     pub site_mtu: Option<u32>,
-    /// The number of a site whose clients enter at others while these serve.
+    /// The number of a reserve site, which receives client traffic only if the other sites are down.
     pub reserve_site: Option<u32>,
-    /// Which forwarder members have.
+    /// The members' forwarder.
     pub forwarder: ForwarderKind,
-    /// How members reach backends; `None`: `l2` on one segment, `ipip` when routed.
+    /// The forwarding method to backends. `None` means `l2` on a single segment and `ipip` otherwise.
     pub method: Option<Method>,
     /// Members at the start, 1 to 99.
     pub members: u32,
@@ -48,67 +48,67 @@ pub struct LabOptions {
     pub backends: u32,
     /// Long-lived connections.
     pub connections: u32,
-    /// Long-lived connections beside those that upload full-size segments.
+    /// Additional long-lived connections that upload full-size segments.
     pub uploads: u32,
-    /// Connections beside those that say something only now and then.
+    /// Additional connections that are mostly idle.
     pub idle: u32,
-    /// Connections at a time, beside those, whose client has ended its side and still receives.
+    /// Additional concurrent connections whose client has closed its side and still receives data.
     pub half_closed: u32,
     /// Short connections per second.
     pub short_rate: u32,
-    /// Mean time between an answer and the next request of a connection.
+    /// Mean time between a reply and the next request on a connection.
     pub interval: Duration,
     /// Long-lived connections opened per second at the start.
     pub ramp: u32,
-    /// Length of the run after they are all open; `None`: 10 s after the last event.
+    /// The length of the run once all long-lived connections are open. `None` means until 10 s after the last event.
     pub duration: Option<Duration>,
-    /// How long the router uses a dead next hop.
+    /// The time that the router takes to detect a dead next hop.
     pub router_detect: Duration,
     /// MTU between members and backends, in bytes.
     pub mtu: u32,
-    /// The service has an IPv6 address.
+    /// Use an IPv6 VIP.
     pub ipv6: bool,
-    /// Whether owners tell backups of their flows.
+    /// The value of `cluster.replication`.
     pub replication: bool,
-    /// Whether the client's interface keeps the kernel's default offloads.
+    /// Keeps the kernel's default offloads on the client's interface.
     pub client_offloads: bool,
-    /// ICMP does not reach the client.
+    /// Drops ICMP errors at the client.
     pub filter_icmp: bool,
-    /// The largest segment the servers announce, in bytes.
+    /// The MSS that the servers advertise, in bytes.
     pub server_mss: Option<u32>,
     /// "rendezvous", "crc8-highest" or "crc8-lowest".
     pub scoring: String,
-    /// The members' `cache`.
+    /// The value of `member.cache`.
     pub cache: String,
-    /// Lines to add to the service's section of every member's configuration.
+    /// Extra lines for the `[[service]]` section.
     pub service_lines: String,
-    /// Lines to add to the cluster's section of every member's configuration.
+    /// Extra lines for the `[cluster]` section.
     pub cluster_lines: String,
-    /// Lines to add to the forwarder's section of every member's configuration.
+    /// Extra lines for the `[forwarder]` section.
     pub forwarder_lines: String,
-    /// The service is for datagrams; the caller brings its own servers and clients, so `traffic` must be off.
+    /// Makes the service UDP. The caller must provide servers and clients, so `traffic` must be off.
     pub udp: bool,
     /// Log level of the members.
     pub log_level: String,
-    /// What is done, in order of time.
+    /// The events to apply, in chronological order.
     pub events: Vec<Event>,
-    /// Changes as this seed decides, in place of events.
+    /// The seed of a chaos schedule, which replaces `events`.
     pub chaos: Option<u64>,
-    /// Members check the backends' health.
+    /// Enable health checks of the backends.
     pub health_checks: bool,
-    /// The router spreads packets over the backends themselves, and no member is started: shows the instrument alone.
+    /// Start no members, and let the router use ECMP directly over the backends. This tests the lab itself.
     pub direct: bool,
-    /// The lab's own servers and clients run; without them the caller brings its own.
+    /// Runs the lab's own servers and clients. If false, the caller provides them.
     pub traffic: bool,
-    /// The program to start members and decapsulators with; `None`: this one.
+    /// The binary for members and decapsulators. `None` means the current executable.
     pub program: Option<PathBuf>,
-    /// Another version's program, which members run until they are upgraded.
+    /// A binary of another version, which members run until they are upgraded.
     pub upgrade_from: Option<PathBuf>,
     /// Show progress on standard error.
     pub progress: bool,
-    /// Leave configurations and logs behind in this directory.
+    /// Keep configurations and logs in this directory.
     pub keep: Option<PathBuf>,
-    /// Turns true when the run is to end early.
+    /// Set this flag to end the run early.
     pub interrupt: Arc<AtomicBool>,
 }
 
@@ -162,18 +162,19 @@ impl Default for LabOptions {
 }
 
 impl LabOptions {
-    /// How members reach backends.
+    /// The forwarding method to backends.
     pub fn method(&self) -> Method {
         let is_routed = self.sites > 1 || self.topology == Topology::Routed;
         self.method.unwrap_or(if is_routed { Method::IpIp } else { Method::L2 })
     }
 
-    /// Whether owners stand where connections enter: with several sites, unless the cluster's lines say where backups do.
+    /// Returns true if flows are owned at their entry site. That is the case with several sites, unless `cluster_lines`
+    /// sets `backup_site`.
     pub fn has_owners_at_entry(&self) -> bool {
         self.sites > 1 && !self.cluster_lines.contains("backup_site")
     }
 
-    /// Lines to add to the cluster's section.
+    /// Returns the extra lines for the `[cluster]` section.
     pub fn cluster_lines(&self) -> String {
         let mut lines = self.cluster_lines.clone();
         if self.has_owners_at_entry() {
@@ -185,43 +186,43 @@ impl LabOptions {
 
     /// The profile of the members' gossip (docs/operating/membership.md).
     pub fn profile(&self) -> &'static str {
-        /// There and back this takes as long as a LAN may.
+        /// The largest one-way delay whose round trip the LAN profile tolerates.
         const LAN: Duration = Duration::from_micros(7_500);
         if self.sites > 1 && self.site_delay > LAN { "wan" } else { "lan" }
     }
 
-    /// Connections that are opened at the start and live to the end.
+    /// Returns the number of connections that stay open for the whole run.
     pub fn long_lived(&self) -> u64 {
         u64::from(self.connections) + u64::from(self.uploads) + u64::from(self.idle)
     }
 
-    /// Whether BIRD tells the router who serves.
-    pub fn is_announced(&self) -> bool {
+    /// Returns true if members advertise the VIP to the router through BIRD.
+    pub fn uses_bgp(&self) -> bool {
         self.topology == Topology::Bgp && !self.direct
     }
 
-    /// Lines to add to the service's section, with the health checks.
+    /// Returns the extra lines for the `[[service]]` section, including the health checks.
     pub fn service_lines(&self) -> String {
-        let withdrawn = if self.is_announced() { WITHDRAWN } else { "" };
-        let health = if self.health_checks || self.is_announced() { HEALTH_CHECKS } else { "" };
+        let withdrawn = if self.uses_bgp() { WITHDRAWN } else { "" };
+        let health = if self.health_checks || self.uses_bgp() { HEALTH_CHECKS } else { "" };
         format!("{}{withdrawn}{health}", self.service_lines)
     }
 
-    /// The site in chaos: members and backends to spare, every kind of connection, health checks.
+    /// Turns the run into a chaos run, with idle and half-closed connections and with health checks.
     pub fn with_chaos(self, seed: u64) -> Self {
         Self {
             chaos: Some(seed),
             idle: self.connections / 4,
             half_closed: self.connections / 10,
             health_checks: true,
-            cluster_lines: format!("{}\n{PATIENT_BOOTSTRAP}", self.cluster_lines),
+            cluster_lines: format!("{}\n{LONG_BOOTSTRAP_WAIT}", self.cluster_lines),
             ..self
         }
     }
 
     /// Length of the run after all long-lived connections are open.
     pub fn duration(&self) -> Duration {
-        /// Long enough to see what an event did: three times the confirmation time on a LAN, and some.
+        /// Long enough to see the effect of an event: more than three times the confirmation time on a LAN.
         const AFTER_LAST: Duration = Duration::from_secs(10);
         const CHAOS: Duration = Duration::from_secs(60);
         let last = self.events.iter().map(|event| event.at).max().unwrap_or_default();

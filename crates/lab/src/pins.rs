@@ -1,4 +1,4 @@
-//! A BPF file system of the lab's own, in which members with XDP programs pin them: gone with the lab, and seen by nobody else.
+//! A private BPF file system in which XDP members pin their programs and maps. It disappears with the lab.
 
 use std::ffi::CString;
 use std::os::unix::ffi::OsStrExt as _;
@@ -14,7 +14,8 @@ pub struct Pins {
 }
 
 impl Pins {
-    /// Mounts one below `directory`, in a mount namespace of the calling thread's own: what it starts later sees it, and nobody else does.
+    /// Mounts the file system below `directory`, in a new mount namespace for the calling thread. Only threads and
+    /// processes that it starts later can see the mount.
     pub fn mount(directory: &Path) -> Result<Self> {
         let directory = directory.join("bpf");
         std::fs::create_dir_all(&directory)
@@ -22,7 +23,7 @@ impl Pins {
         let path = CString::new(directory.as_os_str().as_bytes())?;
         let (bpf, root) = (c"bpf".as_ptr(), c"/".as_ptr());
         let none = std::ptr::null;
-        // SAFETY: strings that end with a zero, and no data.
+        // SAFETY: every pointer is null or points to a NUL-terminated string that outlives the call.
         let mounted = unsafe {
             libc::unshare(libc::CLONE_NEWNS) == 0
                 && libc::mount(none(), root, none(), libc::MS_REC | libc::MS_PRIVATE, none().cast()) == 0
@@ -34,7 +35,7 @@ impl Pins {
         Ok(Self { path, directory })
     }
 
-    /// Where a member pins.
+    /// Returns a member's pin directory.
     pub fn of(&self, member: u32) -> PathBuf {
         self.directory.join(format!("member{member}"))
     }
@@ -42,7 +43,7 @@ impl Pins {
 
 impl Drop for Pins {
     fn drop(&mut self) {
-        // SAFETY: a string that ends with a zero. What is still in use goes with its last user.
+        // SAFETY: `path` is NUL-terminated. `MNT_DETACH` defers the cleanup until the last user is gone.
         unsafe { libc::umount2(self.path.as_ptr(), libc::MNT_DETACH) };
         let _ = std::fs::remove_dir(&self.directory);
     }

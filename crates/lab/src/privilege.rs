@@ -1,4 +1,4 @@
-//! Root, or root of a user namespace of our own.
+//! Obtains the privileges that the lab needs, in a user namespace if the caller is not root.
 
 use std::fs;
 use std::io;
@@ -7,13 +7,13 @@ use std::process::Command;
 
 use anyhow::{Context as _, Result, bail};
 
-/// Set in the environment of the program that runs again in its user namespace.
+/// Set in the environment when the program re-executes itself in a user namespace.
 const MARK: &str = "PHALANX_LAB_ROOTLESS";
 
-/// Makes sure that the caller may make network namespaces: as root nothing happens, otherwise the program starts again in a user
-/// namespace in which it is root, with the same arguments, and this never returns.
+/// Ensures that the caller can create network namespaces. For root this does nothing. Otherwise it re-executes the
+/// program with the same arguments, as root of a new user namespace, and returns only on error.
 ///
-/// Call it while the process has one thread.
+/// Call this while the process has only one thread.
 pub fn become_root() -> Result<()> {
     // SAFETY: these calls have no preconditions and cannot fail.
     let (uid, gid) = unsafe { (libc::geteuid(), libc::getegid()) };
@@ -39,7 +39,7 @@ pub fn become_root() -> Result<()> {
     Err(error).context("cannot start again in the user namespace")
 }
 
-/// Lets the process open as many files as the system allows, and says whether `wanted` is within that.
+/// Raises the limit on open files as far as possible, and fails if it stays below `wanted`.
 pub fn raise_file_limit(wanted: u64) -> Result<()> {
     let mut limit = libc::rlimit { rlim_cur: 0, rlim_max: 0 };
     // SAFETY: the pointer is to a live rlimit.
@@ -47,7 +47,7 @@ pub fn raise_file_limit(wanted: u64) -> Result<()> {
         return Err(io::Error::last_os_error()).context("cannot read the limit of open files");
     }
     if limit.rlim_max < wanted {
-        // Root may raise the hard limit too; whether it could is seen below.
+        // Root can raise the hard limit too.
         let raised = libc::rlimit { rlim_cur: wanted, rlim_max: wanted };
         // SAFETY: the pointer is to a live rlimit.
         if unsafe { libc::setrlimit(libc::RLIMIT_NOFILE, &raw const raised) } == 0 {

@@ -1,4 +1,4 @@
-//! What the lab says at the end.
+//! The final report of a lab run.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -6,54 +6,54 @@ use std::time::Duration;
 
 use serde::Serialize;
 
-use super::changes::ChaosReport;
+use super::chaos_report::ChaosReport;
 use super::traffic::{Window, percentile};
 use super::world::Topology;
 
 /// The result of a run. Serialized it is the output of `--json`.
 #[derive(Clone, Debug, Default, Serialize)]
 pub struct Report {
-    /// How the site was laid out.
+    /// The network topology.
     pub topology: Topology,
-    /// How members reached backends.
+    /// The forwarding method to backends.
     pub method: String,
-    /// Sites.
+    /// The number of sites.
     pub sites: u32,
-    /// Packets of clients that went from one site to another, each time that they did.
+    /// Client packets sent between sites. A packet that crosses twice counts twice.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub crossed: Option<u64>,
-    /// Of these, the ones that begin a connection.
+    /// The SYNs among the packets in `crossed`.
     pub syns_crossed: Option<u64>,
-    /// Which forwarder members had.
+    /// The members' forwarder.
     pub forwarder: String,
-    /// The versions that members ran, by their own word.
+    /// The versions that the members reported.
     pub versions: Vec<String>,
     /// Members at the start.
     pub members: u32,
     /// Backends at the start.
     pub backends: u32,
-    /// Whether owners told backups of their flows.
+    /// True if replication was enabled.
     pub replication: bool,
     /// Length of the run after all long-lived connections were open, in seconds.
     pub duration_s: f64,
-    /// Connects tried.
+    /// Connection attempts.
     pub attempted: u64,
     /// Connections opened.
     pub opened: u64,
-    /// Connections that said all they had to say, every byte checked at both ends.
+    /// Connections that finished normally, with every byte verified at both ends.
     pub completed: u64,
     /// Connections that broke: a failed connect, any error, a wrong byte, or 30 s without progress.
     pub broken: u64,
-    /// Why they broke, and how many each.
+    /// The number of broken connections by cause.
     pub broken_causes: BTreeMap<String, u64>,
     /// Bytes of payload checked at both ends.
     pub bytes: u64,
-    /// Share of the live connections whose backend is not the one the consistent table would give: at the first event that took a
-    /// member away or brought one, otherwise at the end. 0 to 1.
+    /// The share (0 to 1) of open connections that *deviate*, meaning that they are not on their hashed backend. It is
+    /// measured at the first membership change, or at the end if there is none.
     pub deviating_share: Option<f64>,
-    /// The same at the end.
+    /// The share of deviating connections at the end of the run.
     pub deviating_share_at_end: Option<f64>,
-    /// The time before the first event, and each event with what was measured until the next.
+    /// Measurements for the time before the first event, and for the time from each event to the next.
     pub events: Vec<EventReport>,
     /// Packets that members handed off to each other.
     pub handed_off: u64,
@@ -61,35 +61,36 @@ pub struct Report {
     pub verdicts: BTreeMap<String, u64>,
     /// Packets dropped by reason, all members together.
     pub drops: BTreeMap<String, u64>,
-    /// Packets of flows that nobody knew.
+    /// Packets of flows that no member knew, which were sent to the hashed backend.
     pub recovered: u64,
     /// Flows that were not recorded because a flow table was full.
     pub table_full: u64,
-    /// What went wrong beside connections: members that ended by themselves, configurations that were refused.
+    /// Problems other than broken connections, such as members that exited unexpectedly or rejected their
+    /// configuration.
     pub problems: Vec<String>,
-    /// Whether the run was ended by a signal before its time.
+    /// True if a signal ended the run early.
     pub interrupted: bool,
-    /// What was measured by kind of change, where the run was chaos.
+    /// Results by kind of change, for a chaos run.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub chaos: Option<ChaosReport>,
 }
 
-/// What was measured from one event to the next.
+/// Measurements from one event to the next.
 #[derive(Clone, Debug, Default, Serialize)]
 pub struct EventReport {
-    /// Time since all long-lived connections were open, in seconds; below 0 while they were opened.
+    /// Seconds since all long-lived connections were open. Negative while they were being opened.
     pub at_s: f64,
-    /// What was done; "start" for the time before the first event.
+    /// A description of the event, or "start" for the time before the first event.
     pub what: String,
-    /// Live connections at that moment.
+    /// Open connections at the time of the event.
     pub live: u64,
-    /// As [`Report::deviating_share`], at that moment, before it was done.
+    /// The share of deviating connections just before the event. See [`Report::deviating_share`].
     pub deviating_share: Option<f64>,
     /// 99th percentile over the connections of their longest gap, in milliseconds.
     pub stall_p99_ms: Option<f64>,
     /// The longest gap of any connection, in milliseconds.
     pub stall_max_ms: Option<f64>,
-    /// Connects.
+    /// The number of connections established.
     pub connects: u64,
     /// Median time to connect, in milliseconds.
     pub connect_p50_ms: Option<f64>,
@@ -102,7 +103,7 @@ pub struct EventReport {
 }
 
 impl EventReport {
-    /// Adds what was measured in the event's window.
+    /// Fills in the measurements from the event's window.
     pub fn measure(&mut self, window: &Window) {
         let ms = |duration: Option<Duration>| {
             duration.map(|duration| (duration.as_secs_f64() * 1e6).round() / 1e3)
@@ -118,7 +119,7 @@ impl EventReport {
 }
 
 impl Report {
-    /// How often a client's packet went from one site to another, on average.
+    /// Returns the average number of times that a client packet crossed between sites.
     pub fn crossings(&self) -> Option<f64> {
         let forwarded = ["hit", "new", "cache_hit", "recovered"].map(|verdict| self.verdicts.get(verdict));
         let forwarded: u64 = forwarded.into_iter().flatten().sum();
@@ -217,7 +218,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_report_ends_with_the_number_that_matters() {
+    fn report_ends_with_the_broken_count() {
         let mut report = Report { broken: 3, ..Report::default() };
         report.broken_causes.insert("client: connection reset".to_owned(), 3);
         let mut event = EventReport { what: "kill 2".to_owned(), ..EventReport::default() };

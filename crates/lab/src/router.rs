@@ -1,4 +1,4 @@
-//! The router: spreads the service's packets over next hops, and drops a dead one a while later, as BFD would.
+//! A simulated router. It maintains an ECMP route to the VIP and removes a dead next hop after a delay, as BFD would.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -10,7 +10,7 @@ use phalanx_netlink::{Netlink, NextHop, Route};
 use super::netns::Netns;
 use super::world::{Host, World};
 
-/// The route to the service and the next hops it should have.
+/// The route to the VIP and the state of its next hops.
 #[derive(Debug)]
 pub struct Router {
     netlink: Netlink,
@@ -41,12 +41,12 @@ enum State {
     Out,
     /// In the route.
     In,
-    /// In the route, dead since then: nobody has noticed yet.
+    /// Dead since this time, but still in the route because the failure has not been detected yet.
     Dying(Instant),
 }
 
 impl Router {
-    /// A router without next hops that notices a death after `detect`.
+    /// Creates a router without next hops that detects a failure after `detect`.
     pub fn new(netns: &Netns, service: IpAddr, detect: Duration) -> Result<Self> {
         Ok(Self {
             netlink: netns.netlink()?,
@@ -58,12 +58,13 @@ impl Router {
         })
     }
 
-    /// Tells it of a next hop that it may use once it is alive.
+    /// Adds a next hop. The router uses it once it is reported alive.
     pub fn add(&mut self, number: u32, hop: NextHop) {
         self.hops.push(Hop { number, hop, state: State::Out });
     }
 
-    /// Says whether a next hop answers. An answering one is used at once; a silent one is dropped after the detection time.
+    /// Reports a next hop's liveness. A live one is used immediately, and a dead one is removed after the detection
+    /// time.
     pub fn handle_liveness(&mut self, number: u32, alive: bool, now: Instant) {
         for hop in self.hops.iter_mut().filter(|hop| hop.number == number) {
             hop.state = match (hop.state, alive) {
@@ -74,24 +75,24 @@ impl Router {
         }
     }
 
-    /// Takes a next hop out at once: it said that it leaves.
+    /// Removes a next hop immediately, as for a graceful leave.
     pub fn withdraw(&mut self, number: u32) {
         for hop in self.hops.iter_mut().filter(|hop| hop.number == number) {
             hop.state = State::Out;
         }
     }
 
-    /// Sends all packets by one next hop, or (`None`) by all again. One that is dead or has been withdrawn stays unused.
+    /// Sends all packets to one next hop, or restores ECMP if `None`. A dead or withdrawn next hop stays unused.
     pub fn pin(&mut self, number: Option<u32>) {
         self.pinned = number;
     }
 
-    /// Whether a next hop is in use.
+    /// Returns true if a next hop is in use.
     pub fn uses(&self, number: u32) -> bool {
         self.hops.iter().any(|hop| hop.number == number && hop.state != State::Out)
     }
 
-    /// Drops what has been dead for long enough and makes the route so.
+    /// Removes next hops whose detection time has passed, and updates the kernel's route.
     pub fn poll(&mut self, now: Instant) -> Result<()> {
         self.drop_dead(now);
         self.install(self.wanted())
@@ -131,49 +132,53 @@ impl Router {
     }
 }
 
-/// A router for each site. Clients' packets enter at their own site, and at the next one that serves while theirs has no member, as with an
-/// address that is announced from several.
+/// One router per site, simulating anycast. Client packets enter at their own site, or at the next site that has
+/// members if theirs has none.
 #[derive(Debug)]
 pub struct Routers {
     sites: Vec<Router>,
-    /// From each site to each.
-    ways: Vec<Vec<NextHop>>,
+    /// The next hop from each site to each other site.
+    inter_site_hops: Vec<Vec<NextHop>>,
     rerouted: BTreeSet<usize>,
 }
 
 impl Routers {
-    /// The routers of `world`, without next hops.
+    /// Creates the routers of `world`, without next hops.
     pub fn new(world: &World, detect: Duration) -> Result<Self> {
         let sites = world.routers().map(|router| Router::new(router, world.service(), detect));
-        Ok(Self { sites: sites.collect::<Result<_>>()?, ways: world.ways.clone(), rerouted: BTreeSet::new() })
+        Ok(Self {
+            sites: sites.collect::<Result<_>>()?,
+            inter_site_hops: world.inter_site_hops.clone(),
+            rerouted: BTreeSet::new(),
+        })
     }
 
-    /// As [`Router::add`], at the host's site.
+    /// Calls [`Router::add`] on the router of the host's site.
     pub fn add(&mut self, host: &Host, hop: NextHop) {
         self.sites[host.site].add(host.number, hop);
     }
 
-    /// As [`Router::handle_liveness`].
+    /// Calls [`Router::handle_liveness`] on every router.
     pub fn handle_liveness(&mut self, number: u32, alive: bool, now: Instant) {
         self.sites.iter_mut().for_each(|router| router.handle_liveness(number, alive, now));
     }
 
-    /// As [`Router::withdraw`].
+    /// Calls [`Router::withdraw`] on every router.
     pub fn withdraw(&mut self, number: u32) {
         self.sites.iter_mut().for_each(|router| router.withdraw(number));
     }
 
-    /// As [`Router::pin`].
+    /// Calls [`Router::pin`] on every router.
     pub fn pin(&mut self, number: Option<u32>) {
         self.sites.iter_mut().for_each(|router| router.pin(number));
     }
 
-    /// Has the clients of these sites enter at another one, and all others' at their own.
+    /// Routes the clients of these sites to another site. All other clients enter at their own site.
     pub fn reroute(&mut self, sites: BTreeSet<usize>) {
         self.rerouted = sites;
     }
 
-    /// As [`Router::poll`].
+    /// Removes next hops whose detection time has passed, and updates every site's route.
     pub fn poll(&mut self, now: Instant) -> Result<()> {
         self.sites.iter_mut().for_each(|router| router.drop_dead(now));
         let own: Vec<Vec<NextHop>> = self.sites.iter().map(Router::wanted).collect();
@@ -181,7 +186,7 @@ impl Routers {
         for (at, router) in self.sites.iter_mut().enumerate() {
             let serves = |site: &usize| !own[*site].is_empty() && !self.rerouted.contains(site);
             let hops = match (0..count).map(|far| (at + far) % count).find(serves) {
-                Some(site) if site != at => vec![self.ways[at][site]],
+                Some(site) if site != at => vec![self.inter_site_hops[at][site]],
                 _ => own[at].clone(),
             };
             router.install(hops)?;

@@ -1,4 +1,4 @@
-//! What is done to the site, and when.
+//! Scenarios: lists of timed events, from the command line, a file or the defaults.
 
 use std::path::Path;
 use std::str::FromStr;
@@ -9,56 +9,55 @@ use serde::Deserialize;
 
 use super::action::{Action, Event};
 
-/// Length of what lasts, if none is given.
+/// The default length of a temporary fault.
 const DEFAULT_LENGTH: Duration = Duration::from_secs(5);
 
-/// What the lab does when it is told nothing: first the backends change, so that many connections sit where the consistent table
-/// would not put them; then a member dies. A load balancer without state breaks those connections.
-pub fn story(members: u32, backends: u32) -> Vec<Event> {
-    /// A site that would have none left loses none.
-    const LEAST: u32 = 2;
+/// The default scenario. It changes the backends, so that many connections are no longer on their hashed backend, and
+/// then kills a member. A stateless load balancer would break those connections.
+pub fn default_scenario(members: u32, backends: u32) -> Vec<Event> {
+    /// The last member is never killed, and the last backend is never drained.
+    const MIN_COUNT: u32 = 2;
     let at = |seconds, action| Event { at: Duration::from_secs(seconds), action };
     let mut events = vec![at(2, Action::AddBackend(None))];
-    if backends >= LEAST {
+    if backends >= MIN_COUNT {
         events.push(at(5, Action::DrainBackend(1)));
     }
-    if members >= LEAST {
+    if members >= MIN_COUNT {
         events.push(at(9, Action::Kill(2)));
     }
     events
 }
 
-/// What the lab does when BGP tells the router who serves: a member dies, another one leaves, and the service has no healthy backend for a
-/// while.
-pub fn announced_story(members: u32, backends: u32) -> Vec<Event> {
-    /// The one that dies, the one that leaves, and one that serves.
-    const LEAST: u32 = 3;
+/// The default scenario for the BGP topology. One member is killed, another leaves, and then the service has no healthy
+/// backend for a while.
+pub fn bgp_scenario(members: u32, backends: u32) -> Vec<Event> {
+    /// One member is killed, one leaves, and one must keep serving.
+    const MIN_COUNT: u32 = 3;
     let at = |seconds, action| Event { at: Duration::from_secs(seconds), action };
-    let mut events = story(members, backends);
-    if members >= LEAST {
+    let mut events = default_scenario(members, backends);
+    if members >= MIN_COUNT {
         events.push(at(14, Action::Leave(3)));
     }
     events.extend([at(19, Action::FailBackend(None)), at(25, Action::MendBackend(None))]);
     events
 }
 
-/// What the lab does when it is told nothing but the program to upgrade from: the backends change, then every member is upgraded, and at
-/// last one goes back.
-pub fn upgrade_story(backends: u32) -> Vec<Event> {
-    let mut events = story(1, backends);
+/// The default scenario for `--upgrade-from`. It changes the backends, upgrades every member, and then downgrades one.
+pub fn upgrade_scenario(backends: u32) -> Vec<Event> {
+    let mut events = default_scenario(1, backends);
     let at = |seconds, action| Event { at: Duration::from_secs(seconds), action };
     events.extend([at(9, Action::Upgrade(None)), at(12, Action::Downgrade(1))]);
     events
 }
 
-/// Where and when, as on the command line: `2@5s`, `5s` where no target is needed, `2@5s+3s` with a length.
+/// An event's target and time in command-line syntax: `2@5s`, `5s` without a target, or `2@5s+3s` with a length.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct When {
     /// The member or backend.
     pub target: Option<u32>,
-    /// Time since the long-lived connections were all open.
+    /// Time since all long-lived connections were open.
     pub at: Duration,
-    /// How long it lasts.
+    /// The length of a temporary fault.
     pub length: Option<Duration>,
 }
 
@@ -88,31 +87,31 @@ impl FromStr for When {
     }
 }
 
-/// The events as the command line names them.
+/// The command-line flags that add events.
 #[derive(Clone, Debug, Default, clap::Args)]
 pub struct ScenarioArgs {
-    /// Kill a member's daemon (SIGKILL); its host and links stay.
+    /// Kill a member's daemon (SIGKILL); its host and links stay up.
     #[arg(long, value_name = "ID@TIME")]
     pub kill: Vec<When>,
-    /// Kill a member's daemon and cut its links.
+    /// Kill a member's daemon and take its links down.
     #[arg(long, value_name = "ID@TIME")]
     pub crash: Vec<When>,
-    /// Stop a member's daemon (SIGSTOP) for a length of time (5 s if none is given).
+    /// Pause a member's daemon (SIGSTOP) for a length of time (default: 5 s).
     #[arg(long, value_name = "ID@TIME[+LENGTH]")]
     pub pause: Vec<When>,
     /// Start a member that is down, or a new one.
     #[arg(long, value_name = "[ID@]TIME")]
     pub join: Vec<When>,
-    /// Have a member leave (SIGTERM).
+    /// Make a member leave gracefully (SIGTERM).
     #[arg(long, value_name = "ID@TIME")]
     pub leave: Vec<When>,
-    /// Kill a member's daemon and start it again at once.
+    /// Kill a member's daemon and restart it immediately.
     #[arg(long, value_name = "ID@TIME")]
     pub restart: Vec<When>,
-    /// Stop a member and start it again, or every member one after the other, each once the members say that one may go.
+    /// Upgrade a member, or every member in turn, each time after the cluster reports that it is safe to lose one.
     #[arg(long, value_name = "[ID@]TIME")]
     pub upgrade: Vec<When>,
-    /// Have an upgraded member go back to the program of --upgrade-from.
+    /// Downgrade a member to the binary given by --upgrade-from.
     #[arg(long, value_name = "ID@TIME", requires = "upgrade_from")]
     pub downgrade: Vec<When>,
     /// Add a backend to every member's configuration.
@@ -121,52 +120,53 @@ pub struct ScenarioArgs {
     /// Drain a backend: its flows stay, new ones go elsewhere.
     #[arg(long, value_name = "ID@TIME")]
     pub drain_backend: Vec<When>,
-    /// Cut a backend's links. This breaks connections, and shows that the lab sees it.
+    /// Take a backend's links down. This breaks its connections, and shows that the lab detects it.
     #[arg(long, value_name = "ID@TIME")]
     pub crash_backend: Vec<When>,
-    /// Have a member, or all, read its configuration again (SIGHUP).
+    /// Reload the configuration of one member, or of all (SIGHUP).
     #[arg(long, value_name = "[ID@]TIME")]
     pub reload: Vec<When>,
-    /// Have the router send all packets by one member, or by all again.
+    /// Make the router send all packets to one member; without an ID, restore ECMP.
     #[arg(long, value_name = "[ID@]TIME")]
     pub enter: Vec<When>,
-    /// Cut a member off from everything for a length of time (5 s if none is given); its process runs on.
+    /// Isolate a member from the whole network for a length of time (default: 5 s); its daemon keeps running.
     #[arg(long, value_name = "ID@TIME[+LENGTH]")]
     pub partition: Vec<When>,
-    /// Cut a member off from the other members only, for a length of time.
+    /// Partition a member from the other members only, for a length of time.
     #[arg(long, value_name = "ID@TIME[+LENGTH]")]
     pub split: Vec<When>,
-    /// Lose so many of a hundred packets on every member's link, for a length of time.
+    /// Drop this percentage of packets on every member's link, for a length of time.
     #[arg(long, value_name = "PERCENT@TIME[+LENGTH]")]
     pub loss: Vec<When>,
-    /// Give a member weight 0: it gives its flows away and goes on dispatching.
+    /// Set a member's weight to 0: it gives up its flows but keeps forwarding.
     #[arg(long, value_name = "ID@TIME")]
     pub drain: Vec<When>,
-    /// Give a drained member its weight back.
+    /// Restore a drained member's weight.
     #[arg(long, value_name = "ID@TIME")]
     pub undrain: Vec<When>,
-    /// Have a backend, or all, fail the health check and go on serving.
+    /// Make one backend, or all, fail the health check while still serving.
     #[arg(long, value_name = "[ID@]TIME")]
     pub fail_backend: Vec<When>,
-    /// Have it, or all, pass again.
+    /// Make one backend, or all, pass the health check again.
     #[arg(long, value_name = "[ID@]TIME")]
     pub mend_backend: Vec<When>,
-    /// Cut the links between a site and all others for a length of time (5 s if none is given).
+    /// Partition a site from all other sites for a length of time (default: 5 s).
     #[arg(long, value_name = "SITE@TIME[+LENGTH]")]
     pub cut_sites: Vec<When>,
-    /// Lose what a site sends to others for a length of time; what they send arrives.
+    /// Asymmetric partition: drop a site's packets to other sites for a length of time; packets to the site still
+    /// arrive.
     #[arg(long, value_name = "SITE@TIME[+LENGTH]")]
     pub mute_site: Vec<When>,
-    /// Kill all members of a site and cut their links.
+    /// Kill all members of a site and take their links down.
     #[arg(long, value_name = "SITE@TIME")]
     pub crash_site: Vec<When>,
-    /// Have the packets of a site's clients enter at another site for a length of time.
+    /// Route the packets of a site's clients to another site for a length of time.
     #[arg(long, value_name = "SITE@TIME[+LENGTH]")]
     pub reroute: Vec<When>,
 }
 
 impl ScenarioArgs {
-    /// The events, in order of time.
+    /// Returns the events in chronological order.
     pub fn events(&self) -> Result<Vec<Event>> {
         let lists: [(&str, &[When]); 24] = [
             ("kill", &self.kill),
@@ -205,12 +205,13 @@ impl ScenarioArgs {
     }
 }
 
-/// What ends by itself.
-const LASTING: [&str; 7] = ["pause", "partition", "split", "loss", "cut-sites", "mute-site", "reroute"];
+/// The events that take a length of time.
+const TEMPORARY_EVENTS: [&str; 7] =
+    ["pause", "partition", "split", "loss", "cut-sites", "mute-site", "reroute"];
 
 fn event(name: &str, when: When) -> Result<Event> {
-    if when.length.is_some() && !LASTING.contains(&name) {
-        bail!("{name} takes no length of time; these do: {}", LASTING.join(", "));
+    if when.length.is_some() && !TEMPORARY_EVENTS.contains(&name) {
+        bail!("{name} takes no length of time; these do: {}", TEMPORARY_EVENTS.join(", "));
     }
     let length = when.length.unwrap_or(DEFAULT_LENGTH);
     let target = when
@@ -272,7 +273,7 @@ struct FileEvent {
     r#for: Option<Duration>,
 }
 
-/// The events of a scenario file, in order of time.
+/// Reads a scenario file and returns its events in chronological order.
 pub fn read(path: &Path) -> Result<Vec<Event>> {
     let text = std::fs::read_to_string(path)
         .with_context(|| format!("cannot read the scenario {}", path.display()))?;
@@ -295,7 +296,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn times_on_the_command_line_name_target_time_and_length() {
+    fn target_time_and_length_are_parsed() {
         let when = |text: &str| text.parse::<When>();
         let seconds = Duration::from_secs;
         assert_eq!(when("2@5s"), Ok(When { target: Some(2), at: seconds(5), length: None }));
@@ -307,7 +308,7 @@ mod tests {
     }
 
     #[test]
-    fn a_scenario_file_says_the_same_as_the_command_line() {
+    fn scenario_file_matches_command_line() {
         let file = parse(
             "[[event]]\nat = \"5s\"\ndo = \"pause\"\ntarget = 2\nfor = \"1s\"\n\
              [[event]]\nat = \"1s\"\ndo = \"add-backend\"\n",
@@ -323,7 +324,7 @@ mod tests {
     }
 
     #[test]
-    fn a_scenario_that_makes_no_sense_is_refused_with_a_reason() {
+    fn invalid_scenario_is_rejected_with_a_reason() {
         for (text, reason) in [
             ("[[event]]\nat = \"1s\"\ndo = \"kill\"\n", "needs a target"),
             ("[[event]]\nat = \"1s\"\ndo = \"explode\"\ntarget = 1\n", "there is no event"),

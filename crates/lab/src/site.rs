@@ -1,4 +1,4 @@
-//! A site with its members: how it is built and looked after. What is done to it, and what is seen of it, is in the modules.
+//! Builds and supervises a running lab. The submodules apply actions to it and collect the results.
 
 use std::collections::{BTreeSet, HashSet};
 use std::net::IpAddr;
@@ -33,36 +33,36 @@ mod deviating;
 mod directory;
 mod progress;
 mod run;
-mod sites;
+mod site_faults;
 mod summary;
 mod upgrade;
 
-/// How often the lab looks at the clock, its children and the router.
+/// How often the lab polls its timers, child processes and routers.
 const TICK: Duration = Duration::from_millis(10);
-/// A cluster that has not found itself by then will not.
+/// The time limit for the cluster to form.
 const START_TIMEOUT: Duration = Duration::from_secs(30);
-/// How long members are given to leave at the end.
+/// The time that members get to leave at the end of a run.
 const LEAVE_TIMEOUT: Duration = Duration::from_millis(1500);
-/// Descriptors beside two for each connection.
+/// File descriptors needed in addition to two per connection.
 const SPARE_FILES: u64 = 2048;
 /// Weight of every member and backend.
 const WEIGHT: u32 = 100;
 /// UDP port of method "gue" (the configuration's default).
 pub(crate) const GUE_PORT: u16 = 6080;
-/// Members and backends that chaos needs: one goes and two are left.
-const LEAST_FOR_CHAOS: u32 = 3;
+/// Chaos needs this many members and backends, so that two remain when one is removed.
+const MIN_FOR_CHAOS: u32 = 3;
 
-/// A site with its members, and optionally its traffic.
+/// A running lab: the network, its members, and optionally the traffic.
 ///
-/// [`super::run`] does it all, and [`Lab::run`] what comes after [`Lab::new`]. Callers with traffic of their own use, in this order:
-/// [`Lab::new`], [`Lab::world`] to put servers and clients into its namespaces, [`Lab::start_members`], [`Lab::carry_out`] and
-/// [`Lab::poll`] (often), [`Lab::finish`].
+/// [`super::run`] does everything, and [`Lab::run`] does everything after [`Lab::new`]. Callers with their own traffic
+/// call, in this order: [`Lab::new`], [`Lab::world`] to put servers and clients into the namespaces,
+/// [`Lab::start_members`], [`Lab::carry_out`] and [`Lab::poll`] (frequently), and [`Lab::finish`].
 #[derive(Debug)]
 pub struct Lab {
     // Dropped in this order: processes first, then the files they use, then the namespaces.
     members: Vec<Member>,
     decapsulators: Vec<Decapsulator>,
-    /// Where they tell the router who serves; its route is then theirs.
+    /// With BGP, BIRD manages the route to the VIP instead of `router`.
     birds: Option<Birds>,
     traffic: Option<Traffic>,
     scraper: Scraper,
@@ -74,14 +74,14 @@ pub struct Lab {
     program: PathBuf,
     backends: Vec<BackendLine>,
     resumes: Vec<(Instant, u32)>,
-    lasting: Vec<chaos::Lasting>,
-    /// What is done to whole sites.
-    abroad: Vec<sites::Lasting>,
-    /// Members whose links are whole again and which the router does not use yet.
+    link_faults: Vec<chaos::ActiveFault>,
+    /// Active faults that affect whole sites.
+    site_faults: Vec<site_faults::ActiveFault>,
+    /// Members whose links are restored, with the time at which the router starts to use them again.
     returning: Vec<(Instant, u32)>,
     drained: BTreeSet<u32>,
     failing: BTreeSet<u32>,
-    chaos: chaos::Book,
+    chaos: chaos::State,
     problems: Vec<String>,
     windows: Vec<EventReport>,
     deviating: Option<f64>,
@@ -89,13 +89,13 @@ pub struct Lab {
     start: Instant,
     shown: Option<Instant>,
     last_event: String,
-    /// The connections that were said to be broken.
-    told_broken: HashSet<u64>,
-    questions: Vec<broken::Question>,
+    /// The broken connections that have already been printed.
+    printed_broken: HashSet<u64>,
+    explain_requests: Vec<broken::ExplainRequest>,
 }
 
 impl Lab {
-    /// Builds the site: namespaces, links, servers, decapsulators. No member runs yet.
+    /// Builds the namespaces, links, servers and decapsulators. Starts no members.
     pub fn new(options: LabOptions) -> Result<Self> {
         let method = options.method();
         if method == Method::L2 && (options.topology == Topology::Routed || options.sites > 1) {
@@ -116,8 +116,8 @@ impl Lab {
         }
         if options.chaos.is_some() {
             let site = Self::chaos_site(&options);
-            if site.members < LEAST_FOR_CHAOS || site.backends < LEAST_FOR_CHAOS {
-                bail!("chaos needs {LEAST_FOR_CHAOS} members and {LEAST_FOR_CHAOS} backends or more");
+            if site.members < MIN_FOR_CHAOS || site.backends < MIN_FOR_CHAOS {
+                bail!("chaos needs {MIN_FOR_CHAOS} members and {MIN_FOR_CHAOS} backends or more");
             }
             highest = (highest.0.max(site.member_hosts()), highest.1.max(site.backend_hosts()));
         }
@@ -152,7 +152,7 @@ impl Lab {
         let xdp = options.forwarder == ForwarderKind::Xdp && !options.direct;
         let pins = xdp.then(|| Pins::mount(&directory.path)).transpose()?;
         let mut router = Routers::new(&world, options.router_detect)?;
-        let birds = options.is_announced().then(|| Birds::start(&world, &directory.path)).transpose()?;
+        let birds = options.uses_bgp().then(|| Birds::start(&world, &directory.path)).transpose()?;
         let hops = if options.direct { &world.backends } else { &world.members };
         for host in hops.iter().filter(|_| birds.is_none()) {
             router.add(host, host.next_hop(options.ipv6));
@@ -177,12 +177,12 @@ impl Lab {
             program,
             backends: Vec::new(),
             resumes: Vec::new(),
-            lasting: Vec::new(),
-            abroad: Vec::new(),
+            link_faults: Vec::new(),
+            site_faults: Vec::new(),
             returning: Vec::new(),
             drained: BTreeSet::new(),
             failing: BTreeSet::new(),
-            chaos: chaos::Book::default(),
+            chaos: chaos::State::default(),
             problems: Vec::new(),
             windows: Vec::new(),
             deviating: None,
@@ -190,8 +190,8 @@ impl Lab {
             start: Instant::now(),
             shown: None,
             last_event: String::new(),
-            told_broken: HashSet::new(),
-            questions: Vec::new(),
+            printed_broken: HashSet::new(),
+            explain_requests: Vec::new(),
             options,
         };
         lab.backends = (1..=lab.options.backends).map(|number| lab.backend_line(number)).collect();
@@ -199,23 +199,24 @@ impl Lab {
         Ok(lab)
     }
 
-    /// The site.
+    /// The lab's network.
     pub const fn world(&self) -> &World {
         &self.world
     }
 
-    /// What it was told. Its events are carried out by [`super::run`] only.
+    /// The lab's options. Only [`Lab::run`] applies the events in them.
     pub const fn options(&self) -> &LabOptions {
         &self.options
     }
 
-    /// What went wrong so far, beside connections.
+    /// The problems so far, other than broken connections.
     pub fn problems(&self) -> &[String] {
         &self.problems
     }
 
     fn backend_address(&self, number: u32) -> IpAddr {
-        // Frames are rewritten within one family; tunnels carry either, and here always over IPv4.
+        // With `l2` the backend needs the VIP's address family. Tunnels carry either family, and always run over IPv4
+        // here.
         let v6 = self.options.ipv6 && self.options.method() == Method::L2;
         let host = self.world.backends.get(number as usize - 1);
         host.map_or(IpAddr::V4(std::net::Ipv4Addr::UNSPECIFIED), |host| host.address(v6))
@@ -227,7 +228,7 @@ impl Lab {
         BackendLine { number, address: self.backend_address(number), weight: WEIGHT, drain: false, site }
     }
 
-    /// Starts the first members and waits until each sees all others.
+    /// Starts the initial members and waits until each sees all the others.
     pub fn start_members(&mut self) -> Result<()> {
         if self.options.direct {
             for number in 1..=self.options.backends {
@@ -256,11 +257,11 @@ impl Lab {
                         .is_some_and(|alive| (alive - wanted).abs() < 0.5)
             };
             if (0..count).all(sees_all) {
-                self.say(&format!(
+                self.print_progress(&format!(
                     "{count} members found each other in {:.1} s",
                     start.elapsed().as_secs_f64()
                 ));
-                return self.wait_until_announced();
+                return self.wait_until_advertised();
             }
             self.check_interrupt()?;
             if start.elapsed() > START_TIMEOUT {
@@ -270,7 +271,7 @@ impl Lab {
                         let member = &self.members[index];
                         let state =
                             if self.scraper.is_ready(index) { "does not see all" } else { "is not ready" };
-                        format!("member {} {state}{}", member.id, member.last_words())
+                        format!("member {} {state}{}", member.id, member.log_tail())
                     })
                     .collect();
                 bail!("the cluster did not form in {} s: {}", START_TIMEOUT.as_secs(), late.join("; "));
@@ -279,8 +280,8 @@ impl Lab {
         }
     }
 
-    /// Waits until each router has heard of all members that run.
-    fn wait_until_announced(&mut self) -> Result<()> {
+    /// Waits until BGP has installed the expected next hops on every router.
+    fn wait_until_advertised(&mut self) -> Result<()> {
         let start = Instant::now();
         let wanted = bird::next_hops(&self.world, self.options.members);
         while self.birds.is_some() {
@@ -289,7 +290,7 @@ impl Lab {
                 .map(|router| Ok(next_hops(router, self.world.service())?.len()))
                 .collect::<Result<Vec<_>>>()?;
             if hops == wanted {
-                self.say(&format!(
+                self.print_progress(&format!(
                     "BGP has told the routers of them in {:.1} s",
                     start.elapsed().as_secs_f64()
                 ));
@@ -349,9 +350,9 @@ impl Lab {
             let site = if several { member::site_name(host.site) } else { file.site.clone() };
             let file = ClusterFile { pin_dir, site, ..file.clone() };
             let text = file.to_toml(member.id, host.v4, weight, &key);
-            // Version 0.1 has no such socket.
-            let knows_it = self.options.upgrade_from.is_none();
-            member.configure(&if knows_it { member.with_socket(&text) } else { text })
+            // Version 0.1 has no admin socket.
+            let has_admin_socket = self.options.upgrade_from.is_none();
+            member.configure(&if has_admin_socket { member.with_socket(&text) } else { text })
         })
     }
 
@@ -363,23 +364,23 @@ impl Lab {
             .with_context(|| format!("there is no member {id} in this lab: it has 1 to {count}"))
     }
 
-    /// Looks after processes and the router. Call it every few hundredths of a second.
+    /// Supervises the processes and updates the routers. Call this every few tens of milliseconds.
     pub fn poll(&mut self) -> Result<()> {
         let now = Instant::now();
         for at in (0..self.resumes.len()).rev() {
             if self.resumes[at].0 <= now {
                 let (_, id) = self.resumes.swap_remove(at);
                 let (index, member) = self.member(id)?;
-                // It may have been killed meanwhile.
+                // The member may have been killed in the meantime.
                 if member.has_process() {
                     member.resume()?;
                     self.scraper.set_interest(index, Interest::Ready);
-                    self.say(&format!("member {id} goes on"));
+                    self.print_progress(&format!("member {id} goes on"));
                 }
             }
         }
-        self.end_weather(now)?;
-        self.end_abroad(now);
+        self.end_link_faults(now)?;
+        self.end_site_faults(now);
         self.returning.retain(|(at, _)| *at > now);
         let mut ended = Vec::new();
         for (index, member) in self.members.iter_mut().enumerate() {
@@ -390,7 +391,7 @@ impl Lab {
             }
             let alive = member.is_running()
                 && self.scraper.is_ready(index)
-                && !Self::is_cut(&self.lasting, member.id)
+                && !Self::is_cut(&self.link_faults, member.id)
                 && !self.returning.iter().any(|(_, id)| *id == member.id);
             self.router.handle_liveness(member.id, alive, now);
         }
@@ -398,10 +399,10 @@ impl Lab {
             ended.extend(birds.poll_exit()?);
         }
         for how in ended {
-            self.say(&how);
+            self.print_progress(&how);
             self.problems.push(how);
         }
-        // A decapsulator that ended is told once, and taken off the list.
+        // Remove a decapsulator that has exited, so that it is reported only once.
         for at in (0..self.decapsulators.len()).rev() {
             if let Some(status) = self.decapsulators[at].child.try_wait()? {
                 let gone = self.decapsulators.swap_remove(at);
@@ -422,7 +423,7 @@ impl Lab {
 
     fn stop_members(&mut self) {
         for member in &mut self.members {
-            // A member that cannot be told to leave is killed when it is dropped.
+            // If the signal fails, the member is killed on drop.
             let _ = member.leave();
         }
         let start = Instant::now();

@@ -1,4 +1,4 @@
-//! The few shapes that the project's pictures are made of, and its colours.
+//! A minimal SVG writer and the colour palette for the project's charts.
 
 use std::fmt::Write as _;
 
@@ -6,20 +6,20 @@ use std::fmt::Write as _;
 pub const PALE: &str = "#a9c4e6";
 /// A dark blue.
 pub const DARK: &str = "#2f5d9b";
-/// For what is as it should be.
+/// Green, for good results.
 pub const GOOD: &str = "#177245";
-/// For what is not.
+/// Red, for bad results.
 pub const BAD: &str = "#b3261e";
-/// For words.
+/// The text colour.
 pub const INK: &str = "#111111";
-/// For words that say less.
+/// The colour of secondary text.
 pub const GREY: &str = "#555555";
-/// For the numbers of an axis.
+/// The colour of axis labels.
 pub const AXIS: &str = "#777777";
-/// For the lines of a grid.
+/// The colour of grid lines.
 pub const GRID: &str = "#e5e5e5";
 
-/// A picture in the making.
+/// An SVG document under construction.
 #[derive(Clone, Debug)]
 pub struct Svg(String);
 
@@ -32,13 +32,13 @@ impl Svg {
         ))
     }
 
-    /// Adds an element as it is.
+    /// Appends an element verbatim.
     pub fn put(&mut self, element: &str) {
         self.0.push_str(element);
         self.0.push('\n');
     }
 
-    /// Words at a point; `anchor` is "start", "middle" or "end".
+    /// Adds text. `anchor` is "start", "middle" or "end".
     pub fn text(&mut self, x: f64, y: f64, anchor: &str, fill: &str, size: u32, words: &str) {
         let words = escaped(words);
         self.put(&format!(
@@ -82,7 +82,7 @@ impl Svg {
         ));
     }
 
-    /// The whole picture.
+    /// Closes the document and returns it.
     pub fn finish(mut self) -> String {
         self.0.push_str("</svg>\n");
         self.0
@@ -102,7 +102,7 @@ fn escaped(words: &str) -> String {
     escaped
 }
 
-/// 12345 as 12,345.
+/// Formats a number with thousands separators, such as 12,345.
 pub fn thousands(number: u64) -> String {
     let digits = number.to_string();
     let mut grouped = String::new();
@@ -125,7 +125,7 @@ mod tests {
     }
 
     #[test]
-    fn words_cannot_break_out_of_a_picture() {
+    fn text_is_escaped() {
         let mut svg = Svg::new(10.0, 10.0);
         svg.text(1.0, 2.0, "start", INK, 10, "a < b & c > d");
         let picture = svg.finish();

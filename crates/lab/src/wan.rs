@@ -1,4 +1,4 @@
-//! The links between sites, each with a delay: packets may be lost there, and those of clients are counted.
+//! Simulates the WAN links between sites. They delay packets, can drop them, and count those of clients.
 //!
 //! ```text
 //!   site 1's router          relay          site 2's router
@@ -6,7 +6,7 @@
 //!   │ site2 (TUN)  │══►│ waits 20 ms  │══►│ site1 (TUN)  │   and the same for each other pair
 //!   └──────────────┘   └──────────────┘   └──────────────┘
 //! ```
-//! A relay of the lab's own, because many kernels lack `netem`.
+//! The lab relays the packets in user space, because many kernels lack `netem`.
 
 use std::collections::VecDeque;
 use std::net::IpAddr;
@@ -22,22 +22,23 @@ use phalanx_flow::key::UDP;
 use phalanx_flow::packet::{Link, PacketKind, parse};
 use phalanx_netlink::Tun;
 
-use super::chaos::Dice;
+use super::chaos::SplitMix64;
 use super::netns::Netns;
 use super::site::GUE_PORT;
 
-/// Packets that a link holds while the relay has no processor.
+/// The number of packets that a link queues while the relay waits for a CPU.
 pub(crate) const QUEUE: u32 = 10_000;
-/// What is read from one link before the others have their turn.
-const TURN: usize = 64;
-/// The relay looks this often whether it should end.
-const LOOK: Duration = Duration::from_millis(100);
+/// The maximum number of packets read from one link before moving to the next.
+const READ_BATCH: usize = 64;
+/// How often the relay checks whether it should stop.
+const STOP_POLL_PERIOD: Duration = Duration::from_millis(100);
 
 const IP_IN_IP: [u8; 2] = [4, 41];
-/// A hand-off of a whole packet is as long as this in UDP: its headers, and IP and TCP without options. One that only probes is shorter.
-const LEAST_HAND_OFF: usize = 8 + GENEVE_LENGTH + 40;
+/// The minimum UDP length of a hand-off that carries a packet: UDP and Geneve headers, plus IP and TCP without options.
+/// Probes are shorter.
+const MIN_HAND_OFF_LENGTH: usize = 8 + GENEVE_LENGTH + 40;
 
-/// The relay. It ends when this is dropped.
+/// The relay thread. It stops on drop.
 #[derive(Debug)]
 pub struct Wan {
     shared: Arc<Shared>,
@@ -47,15 +48,15 @@ pub struct Wan {
 #[derive(Debug, Default)]
 struct Shared {
     stop: AtomicBool,
-    /// A bit for each site whose packets do not reach others.
+    /// A bitmask of the sites whose outgoing packets are dropped.
     mute: AtomicU64,
-    /// A bit for each site that others' packets do not reach.
+    /// A bitmask of the sites whose incoming packets are dropped.
     deaf: AtomicU64,
     crossed: AtomicU64,
     syns_crossed: AtomicU64,
 }
 
-/// One end of a link: what the router of site `from` sends to site `to`, by their places.
+/// One end of a link: the device through which site `from` sends to site `to`. Both are site indexes.
 #[derive(Debug)]
 pub(crate) struct End {
     from: usize,
@@ -64,14 +65,14 @@ pub(crate) struct End {
 }
 
 impl End {
-    /// Makes the interface `name` on the router of site `from`.
+    /// Creates the interface `name` on the router of site `from`.
     pub(crate) fn new(router: &Netns, name: &str, from: usize, to: usize) -> Result<Self> {
         Ok(Self { from, to, device: router.enter(|| Tun::open(name))?? })
     }
 }
 
 impl Wan {
-    /// Carries packets from each end to its other one, after `delay`; `loss` of 100 never arrive.
+    /// Starts relaying packets from each end to its opposite, with `delay` and `loss` percent of packet loss.
     pub(crate) fn start(ends: Vec<End>, service: IpAddr, delay: Duration, loss: u32) -> Result<Self> {
         let shared = Arc::new(Shared::default());
         let own = Arc::clone(&shared);
@@ -81,19 +82,19 @@ impl Wan {
         Ok(Self { shared, relay: Some(relay) })
     }
 
-    /// Says which sites' packets do not reach others, and which ones others' packets do not reach; by their places.
+    /// Drops the packets from the sites in `mute` and to the sites in `deaf`. Both hold site indexes.
     pub(crate) fn cut(&self, mute: impl Iterator<Item = usize>, deaf: impl Iterator<Item = usize>) {
         let bits = |sites: &mut dyn Iterator<Item = usize>| sites.fold(0, |bits, site| bits | 1 << site);
         self.shared.mute.store(bits(&mut { mute }), Ordering::Relaxed);
         self.shared.deaf.store(bits(&mut { deaf }), Ordering::Relaxed);
     }
 
-    /// Clients' packets that went from one site to another; those that went twice count twice.
+    /// The number of client packets sent between sites. A packet that crosses twice counts twice.
     pub fn crossed(&self) -> u64 {
         self.shared.crossed.load(Ordering::Relaxed)
     }
 
-    /// Of these, the ones that begin a connection.
+    /// The number of client SYNs sent between sites.
     pub fn syns_crossed(&self) -> u64 {
         self.shared.syns_crossed.load(Ordering::Relaxed)
     }
@@ -115,25 +116,25 @@ fn relay(ends: &[End], service: IpAddr, delay: Duration, loss: u32, shared: &Sha
             ends.iter().position(|other| (other.from, other.to) == (end.to, end.from)).unwrap_or_default()
         })
         .collect();
-    // All wait equally long: what came first goes first.
+    // All packets have the same delay, so the queue is ordered by due time.
     let mut waiting: VecDeque<(Instant, usize, Vec<u8>)> = VecDeque::new();
     let mut buffer = vec![0; usize::from(u16::MAX)];
-    let mut dice = Dice(0);
+    let mut rng = SplitMix64(0);
     while !shared.stop.load(Ordering::Relaxed) {
         while let Some((_, to, packet)) = waiting.pop_front_if(|(due, ..)| *due <= Instant::now()) {
-            // A link that is full loses packets.
+            // A full link drops the packet.
             let _ = ends[to].device.send(&packet);
         }
         let next = waiting.front().map(|(due, ..)| due.saturating_duration_since(Instant::now()));
-        wait(ends, next.unwrap_or(LOOK).min(LOOK));
+        wait(ends, next.unwrap_or(STOP_POLL_PERIOD).min(STOP_POLL_PERIOD));
         for (place, end) in ends.iter().enumerate() {
-            for _ in 0..TURN {
+            for _ in 0..READ_BATCH {
                 let Ok(length) = end.device.receive(&mut buffer) else { break };
                 let (mute, deaf) = (shared.mute.load(Ordering::Relaxed), shared.deaf.load(Ordering::Relaxed));
-                if (mute >> end.from | deaf >> end.to) & 1 != 0 || dice.between(1, 100) <= loss.into() {
+                if (mute >> end.from | deaf >> end.to) & 1 != 0 || rng.between(1, 100) <= loss.into() {
                     continue;
                 }
-                if let Some(packet) = clients(&buffer[..length], service) {
+                if let Some(packet) = client_packet(&buffer[..length], service) {
                     shared.syns_crossed.fetch_add(is_syn(packet).into(), Ordering::Relaxed);
                     shared.crossed.fetch_add(1, Ordering::Relaxed);
                 }
@@ -143,20 +144,20 @@ fn relay(ends: &[End], service: IpAddr, delay: Duration, loss: u32, shared: &Sha
     }
 }
 
-/// Waits until a packet comes, for this long at the most.
+/// Waits up to `length` for a packet.
 fn wait(ends: &[End], length: Duration) {
     let end =
         |end: &End| libc::pollfd { fd: end.device.as_fd().as_raw_fd(), events: libc::POLLIN, revents: 0 };
     let mut ends: Vec<libc::pollfd> = ends.iter().map(end).collect();
     let length = libc::timespec { tv_sec: 0, tv_nsec: length.as_nanos() as libc::c_long };
-    // SAFETY: as many descriptors as are said; all that is pointed to lives through the call.
+    // SAFETY: the count is the length of `ends`, and both `ends` and `length` outlive the call.
     unsafe {
         libc::ppoll(ends.as_mut_ptr(), ends.len() as libc::nfds_t, &raw const length, std::ptr::null())
     };
 }
 
-/// The client's packet that an IP packet is or carries, on its way to a member or a backend.
-fn clients(packet: &[u8], service: IpAddr) -> Option<&[u8]> {
+/// Returns the client packet that `packet` is or encapsulates, if any.
+fn client_packet(packet: &[u8], service: IpAddr) -> Option<&[u8]> {
     let (protocol, destination, length) = match packet.first().map(|byte| byte >> 4) {
         Some(4) if packet.len() >= 20 => (packet[9], &packet[16..20], usize::from(packet[0] & 15) * 4),
         Some(6) if packet.len() >= 40 => (packet[6], &packet[24..40], 40),
@@ -175,7 +176,7 @@ fn clients(packet: &[u8], service: IpAddr) -> Option<&[u8]> {
     let (&[_, _, a, b, c, d, ..], inner) = packet.get(length..)?.split_first_chunk::<8>()?;
     match (protocol, u16::from_be_bytes([a, b])) {
         (UDP, GUE_PORT) => Some(inner),
-        (UDP, GENEVE_PORT) if usize::from(u16::from_be_bytes([c, d])) >= LEAST_HAND_OFF => {
+        (UDP, GENEVE_PORT) if usize::from(u16::from_be_bytes([c, d])) >= MIN_HAND_OFF_LENGTH => {
             inner.get(GENEVE_LENGTH..)
         }
         _ => None,
@@ -191,7 +192,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn packets_of_clients_are_told_from_what_members_and_servers_say() {
+    fn client_packets_are_distinguished_from_other_traffic() {
         let service: IpAddr = "192.0.2.1".parse().unwrap();
         let packet = |protocol: u8, destination: [u8; 4], port: u16, length: u16| {
             let mut packet = vec![0; 128];
@@ -212,11 +213,11 @@ mod tests {
             (6, [198, 18, 0, 2], 80, 0, false),
         ] {
             assert_eq!(
-                clients(&packet(protocol, destination, port, length), service).is_some(),
+                client_packet(&packet(protocol, destination, port, length), service).is_some(),
                 expected,
                 "{port}"
             );
         }
-        assert!(clients(&[], service).is_none() && clients(&[0x45; 12], service).is_none());
+        assert!(client_packet(&[], service).is_none() && client_packet(&[0x45; 12], service).is_none());
     }
 }

@@ -1,4 +1,4 @@
-//! The site: namespaces, links and addresses.
+//! The lab's network: namespaces, links and addresses.
 //!
 //! ```text
 //!   lan                                        routed
@@ -6,8 +6,8 @@
 //!            (bridge) ╚═ backend 1..M                             ├─ member 2    subnet of
 //!                                                                 └─ backend 1   its own
 //! ```
-//! Several sites are each as `routed`, with a client and a router of their own, and the routers reach each other.
-//! All links are veth pairs with the kernel's default offloads; every host has IPv4 and IPv6 addresses.
+//! With several sites, each is laid out as `routed` with its own client and router, and the routers are connected. All
+//! links within a site are veth pairs with the kernel's default offloads. Every host has IPv4 and IPv6 addresses.
 
 use std::iter::once;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener};
@@ -25,38 +25,38 @@ use phalanx_netlink::{
 use super::netns::Netns;
 use super::wan::Wan;
 
-mod abroad;
+mod inter_site;
 
 /// The interface of every host.
 pub const INTERFACE: &str = "eth0";
 /// The service's port.
 pub const SERVICE_PORT: u16 = 80;
-/// MTU of the client's link, and of all where 1,500 is asked for.
+/// MTU of the client's link, and the smallest MTU that `--mtu` accepts.
 pub const CLIENT_MTU: u32 = 1500;
-/// MTU between members and backends by default: room for every encapsulation.
+/// The default MTU between members and backends. It leaves room for any encapsulation.
 pub const INNER_MTU: u32 = 1700;
-/// Hosts of a kind at most: they share a byte of the address plan.
+/// The maximum number of members, and of backends. On a LAN both are numbered within one byte of the address.
 pub const MAX_HOSTS: u32 = 99;
-/// Sites at the most.
+/// The maximum number of sites.
 pub const MAX_SITES: u32 = 8;
-/// Connections that wait to be accepted by a server.
+/// The servers' listen backlog.
 const BACKLOG: i32 = 4096;
 
-/// How the site is laid out.
+/// The network topology.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum, serde::Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Topology {
     /// Members and backends on one segment.
     #[default]
     Lan,
-    /// Every member and every backend on a subnet of its own behind the router.
+    /// Every member and backend on its own subnet behind the router.
     Routed,
-    /// As lan, or with several sites as routed, and BGP tells the routers who serves: BIRD runs on them and beside each member.
+    /// Like lan (or routed, with several sites), but members advertise the VIP over BGP, using BIRD.
     Bgp,
 }
 
 impl Topology {
-    /// As on the command line.
+    /// The topology's name on the command line.
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::Lan => "lan",
@@ -66,20 +66,20 @@ impl Topology {
     }
 }
 
-/// What to build.
+/// The parameters of the network.
 #[derive(Clone, Copy, Debug)]
 pub struct WorldOptions {
-    /// Sites, 1 to 8; members and backends are dealt out to them in turn.
+    /// The number of sites, 1 to 8. Members and backends are assigned to them round-robin.
     pub sites: u32,
-    /// How long packets take from one site to another.
+    /// One-way delay between sites.
     pub site_delay: Duration,
-    /// How many of 100 packets are lost on that way.
+    /// Packet loss between sites, in percent.
     pub site_loss: u32,
     /// MTU of the links between sites, in bytes.
     pub site_mtu: u32,
-    /// The number of a site whose members announce a longer way than others; with BGP only.
+    /// The number of a site whose members advertise a longer AS path. Only valid with BGP.
     pub reserve_site: Option<u32>,
-    /// How it is laid out.
+    /// The network topology.
     pub topology: Topology,
     /// Hosts for members, 0 to 99.
     pub members: u32,
@@ -87,72 +87,72 @@ pub struct WorldOptions {
     pub backends: u32,
     /// MTU of the links of members, and of backends in `routed`, in bytes.
     pub mtu: u32,
-    /// The service has an IPv6 address.
+    /// Use an IPv6 VIP.
     pub ipv6: bool,
-    /// The client's interface keeps the kernel's default offloads.
+    /// Keeps the kernel's default offloads on the client's interface.
     pub client_offloads: bool,
-    /// Members have XDP programs.
+    /// Prepares the links for members that use XDP.
     pub xdp: bool,
-    /// ICMP does not reach the client.
+    /// Drops ICMP errors at the client.
     pub filter_icmp: bool,
-    /// The largest segment the servers announce, in bytes: how operators live with filtered ICMP.
+    /// The MSS that the servers advertise, in bytes. Operators lower it to cope with filtered ICMP.
     pub server_mss: Option<u32>,
 }
 
 impl WorldOptions {
-    /// Whether members and backends are on one segment: several sites are all routed.
+    /// Returns true if members and backends share one segment. Labs with several sites are always routed.
     const fn has_segment(&self) -> bool {
         self.sites == 1 && !matches!(self.topology, Topology::Routed)
     }
 }
 
-/// One host of the site.
+/// A member's or backend's host.
 #[derive(Debug)]
 pub struct Host {
-    /// Its number, from 1.
+    /// The host's number, starting at 1.
     pub number: u32,
-    /// The place of its site.
+    /// The index of the host's site.
     pub site: usize,
-    /// Its namespace.
+    /// The host's network namespace.
     pub netns: Arc<Netns>,
-    /// Its IPv4 address.
+    /// The host's IPv4 address.
     pub v4: IpAddr,
-    /// Its IPv6 address.
+    /// The host's IPv6 address.
     pub v6: IpAddr,
     gateway_v4: IpAddr,
     gateway_v6: IpAddr,
     prefix_v4: u8,
     server_mss: Option<u32>,
-    /// The router's interface towards it, by which packets are routed.
+    /// The router's layer 3 interface towards the host.
     router_link: u32,
-    /// The router's end of its link; on a segment not the same.
+    /// The router's end of the host's veth pair. On a shared segment this is a port of the bridge `router_link`.
     pub port: u32,
 }
 
 impl Host {
-    /// Its address of the service's family (`v6`), or IPv4.
+    /// Returns the host's IPv6 address if `v6` is set, or else its IPv4 address.
     pub const fn address(&self, v6: bool) -> IpAddr {
         if v6 { self.v6 } else { self.v4 }
     }
 
-    /// The router's address on its network, of this family.
+    /// Returns the host's default gateway for the address family.
     pub const fn gateway(&self, v6: bool) -> IpAddr {
         if v6 { self.gateway_v6 } else { self.gateway_v4 }
     }
 
-    /// The next hop by which the router reaches it.
+    /// Returns the router's next hop to the host.
     pub const fn next_hop(&self, v6: bool) -> NextHop {
         NextHop::via(self.router_link, self.address(v6))
     }
 
-    /// Cuts its link: nothing it sends arrives any more, and nothing reaches it.
+    /// Takes the host's link down.
     pub fn cut(&self) -> Result<()> {
         let mut netlink = self.netns.netlink()?;
         let index = netlink.link(INTERFACE)?.index;
         Ok(netlink.set_down(index)?)
     }
 
-    /// Sets its link up, with addresses and routes (which go when a link is cut).
+    /// Brings the host's link up, and restores the addresses and routes that taking it down removed.
     pub fn restore(&self) -> Result<()> {
         let mut netlink = self.netns.netlink()?;
         let index = netlink.link(INTERFACE)?.index;
@@ -168,41 +168,41 @@ impl Host {
     }
 }
 
-/// A site beside the first one.
+/// The client and router namespaces of one site.
 #[derive(Debug)]
-pub struct Abroad {
-    /// Where its clients are.
-    pub client: Netns,
-    /// Its router's namespace.
-    pub router: Netns,
-}
-
-/// The whole site.
-#[derive(Debug)]
-pub struct World {
-    /// What was built.
-    pub options: WorldOptions,
-    /// Where the clients are.
+pub struct SiteNamespaces {
+    /// The clients' namespace.
     pub client: Netns,
     /// The router's namespace.
     pub router: Netns,
-    /// The same of further sites.
-    pub abroad: Vec<Abroad>,
-    /// From each site's router to each.
-    pub(crate) ways: Vec<Vec<NextHop>>,
-    /// The links between sites, where there are some.
+}
+
+/// The lab's whole network.
+#[derive(Debug)]
+pub struct World {
+    /// The options that the network was built with.
+    pub options: WorldOptions,
+    /// The namespace of the first site's clients.
+    pub client: Netns,
+    /// The namespace of the first site's router.
+    pub router: Netns,
+    /// The namespaces of the other sites.
+    pub other_sites: Vec<SiteNamespaces>,
+    /// The next hop from each site's router to each other site.
+    pub(crate) inter_site_hops: Vec<Vec<NextHop>>,
+    /// The links between sites, if there are several sites.
     pub wan: Option<Wan>,
     /// Hosts for members, in order of number.
     pub members: Vec<Host>,
     /// Hosts for backends, in order of number.
     pub backends: Vec<Host>,
-    /// The programs of the router's interfaces, where members have some.
-    #[expect(dead_code, reason = "they are attached for as long as these are open")]
+    /// Links to the pass-through XDP programs on the router's interfaces, if members use XDP.
+    #[expect(dead_code, reason = "the programs stay attached while these are open")]
     passes: Vec<OwnedFd>,
 }
 
 impl World {
-    /// Builds it all. Nothing has a name outside of this process, and all goes with it.
+    /// Builds the network. Its namespaces are anonymous and disappear with this process.
     pub fn build(options: WorldOptions) -> Result<Self> {
         for (what, count) in [("members", options.members), ("backends", options.backends)] {
             if count > MAX_HOSTS {
@@ -227,19 +227,29 @@ impl World {
         for hosts in [&mut members, &mut backends] {
             hosts.sort_by_key(|host| host.number);
         }
-        let (ways, wan) = abroad::connect(&options, &sites, members.iter().chain(&backends))?;
-        let Abroad { client, router } = sites.remove(0);
-        Ok(Self { options, client, router, abroad: sites, ways, wan, members, backends, passes })
+        let (inter_site_hops, wan) = inter_site::connect(&options, &sites, members.iter().chain(&backends))?;
+        let SiteNamespaces { client, router } = sites.remove(0);
+        Ok(Self {
+            options,
+            client,
+            router,
+            other_sites: sites,
+            inter_site_hops,
+            wan,
+            members,
+            backends,
+            passes,
+        })
     }
 
-    /// A router and what is behind it; the hosts go to the others' lists.
+    /// Builds one site, and appends its hosts to `members` and `backends`.
     fn site(
         options: WorldOptions,
         site: usize,
         members: &mut Vec<Host>,
         backends: &mut Vec<Host>,
         passes: &mut Vec<OwnedFd>,
-    ) -> Result<Abroad> {
+    ) -> Result<SiteNamespaces> {
         let router = Netns::new(&format!("router{}", site + 1))?;
         router.sysctl(COMMON)?;
         router.sysctl(&[
@@ -268,17 +278,17 @@ impl World {
             backends.push(builder.backend(number)?);
         }
         passes.append(&mut builder.passes);
-        Ok(Abroad { client, router })
+        Ok(SiteNamespaces { client, router })
     }
 
     /// The routers of all sites.
     pub fn routers(&self) -> impl Iterator<Item = &Netns> {
-        once(&self.router).chain(self.abroad.iter().map(|site| &site.router))
+        once(&self.router).chain(self.other_sites.iter().map(|site| &site.router))
     }
 
-    /// Where the clients of each site are.
+    /// The client namespaces of all sites.
     pub fn clients(&self) -> impl Iterator<Item = &Netns> {
-        once(&self.client).chain(self.abroad.iter().map(|site| &site.client))
+        once(&self.client).chain(self.other_sites.iter().map(|site| &site.client))
     }
 
     /// The router of a host's site.
@@ -286,17 +296,17 @@ impl World {
         self.routers().nth(host.site).unwrap_or(&self.router)
     }
 
-    /// The service's address.
+    /// The VIP.
     pub const fn service(&self) -> IpAddr {
         service_address(self.options.ipv6)
     }
 
-    /// The service's address and port.
+    /// The VIP and the service's port.
     pub const fn target(&self) -> SocketAddr {
         SocketAddr::new(self.service(), SERVICE_PORT)
     }
 
-    /// The next hops by which the first site's router reaches an address that is announced to it.
+    /// Returns the next hops of the first site's router for an advertised address.
     pub fn next_hops(&self, address: IpAddr) -> Result<Vec<NextHop>> {
         next_hops(&self.router, address)
     }
@@ -310,18 +320,18 @@ impl World {
     }
 }
 
-/// The next hops by which a router reaches an address that is announced to it.
+/// Returns a router's next hops for an advertised address.
 pub(crate) fn next_hops(router: &Netns, address: IpAddr) -> Result<Vec<NextHop>> {
     let routes = router.netlink()?.routes(Family::of(address))?;
     Ok(routes.into_iter().filter(|route| route.destination == address).flat_map(|route| route.hops).collect())
 }
 
-/// Lets one processor receive all that comes to interfaces that will be made in `netns`, as one queue of a network card would have it.
+/// Uses RPS to steer all packets of future interfaces in `netns` to one CPU, as a single NIC queue would.
 ///
-/// A client's last packet of the handshake and its first data may else be received by two processors at once, and Linux may take the
-/// latter for a segment of no connection while the former makes a socket of the request: chaos lost one connection of some 100,000 to a reset
-/// by its own backend, 40 us after the SYN-ACK. Kernels before 6.3 have no such setting.
-fn one_processor(netns: &Netns, number: u32) -> Result<()> {
+/// Otherwise two CPUs may process a client's final handshake ACK and its first data at once. Linux can then find no
+/// connection for the data while the ACK is turning the request into a socket, and sends a RST. That broke about one
+/// connection in 100,000, 40 us after the SYN-ACK. Kernels before 6.3 lack this setting.
+fn steer_to_one_cpu(netns: &Netns, number: u32) -> Result<()> {
     const SETTING: &str = "net/core/rps_default_mask";
     if !std::fs::exists(format!("/proc/sys/{SETTING}"))? {
         return Ok(());
@@ -331,7 +341,7 @@ fn one_processor(netns: &Netns, number: u32) -> Result<()> {
     netns.sysctl(&[(SETTING, &format!("{mask:x}"))])
 }
 
-/// The service's address, from the blocks for documentation (RFC 5737, RFC 3849).
+/// Returns the VIP, which is in a documentation range (RFC 5737, RFC 3849).
 const fn service_address(v6: bool) -> IpAddr {
     if v6 {
         IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1))
@@ -340,7 +350,7 @@ const fn service_address(v6: bool) -> IpAddr {
     }
 }
 
-/// Settings of every host: packets may leave by another way than they came, and IPv6 addresses are usable at once.
+/// Sysctls for every host. They allow asymmetric routing, and make IPv6 addresses usable immediately.
 const COMMON: &[(&str, &str)] = &[
     ("net/ipv4/conf/all/rp_filter", "0"),
     ("net/ipv4/conf/default/rp_filter", "0"),
@@ -364,17 +374,17 @@ impl Builder<'_> {
         let client = Netns::new("client")?;
         client.sysctl(COMMON)?;
         client.sysctl(&[
-            // Thousands of connections to one address and port, also right after others ended.
+            // Allow thousands of connections to one destination, even right after others have closed.
             ("net/ipv4/ip_local_port_range", "1024 65535"),
             ("net/ipv4/tcp_tw_reuse", "1"),
             ("net/ipv4/tcp_no_metrics_save", "1"),
-            // A socket's hash travels with its packets through a veth and is what the router spreads them by; drawing a new one
-            // after a timeout would move the connection to another next hop, which no router does.
+            // A socket's hash travels with its packets through a veth, and the router uses it for ECMP. Rehashing after
+            // a timeout would move the connection to another next hop, which a real router would not do.
             ("net/core/txrehash", "0"),
         ])?;
         let link = self.link(&client, "client", CLIENT_MTU)?;
         let (v4, v6) = clients_of(self.site);
-        self.give(link, v4(1), 24, v6(1))?;
+        self.add_addresses(link, v4(1), 24, v6(1))?;
         let host = Host {
             number: 0,
             site: self.site,
@@ -401,14 +411,14 @@ impl Builder<'_> {
         Ok(client)
     }
 
-    /// The bridge of a LAN, which is the router's interface on it.
+    /// Creates the bridge of a LAN. It is also the router's interface on that LAN.
     fn segment(&mut self) -> Result<()> {
         if self.options.has_segment() {
             self.netlink.create_bridge("lan")?;
             let bridge = self.netlink.link("lan")?.index;
             self.netlink.set_mtu(bridge, self.options.mtu)?;
             self.netlink.set_up(bridge)?;
-            self.give(bridge, v4(10, 0, 1, 0)(1), 24, v6(1, 0)(1))?;
+            self.add_addresses(bridge, v4(10, 0, 1, 0)(1), 24, v6(1, 0)(1))?;
             self.bridge = Some(bridge);
         }
         Ok(())
@@ -424,13 +434,13 @@ impl Builder<'_> {
         let netns = Netns::new(&format!("backend{number}"))?;
         netns.sysctl(COMMON)?;
         netns.sysctl(&[
-            // The service's address is on loopback and must not be announced on the segment.
+            // The VIP is on loopback, and the backend must not answer ARP for it.
             ("net/ipv4/conf/all/arp_ignore", "1"),
             ("net/ipv4/conf/all/arp_announce", "2"),
             ("net/core/somaxconn", "65535"),
             ("net/ipv4/tcp_max_syn_backlog", "65535"),
         ])?;
-        one_processor(&netns, number)?;
+        steer_to_one_cpu(&netns, number)?;
         let mut netlink = netns.netlink()?;
         let loopback = netlink.link("lo")?.index;
         let service = service_address(self.options.ipv6);
@@ -439,7 +449,7 @@ impl Builder<'_> {
             address: service,
             prefix: if service.is_ipv4() { 32 } else { 128 },
         })?;
-        // On a LAN replies go straight to the client's network: full segments there, whatever members need.
+        // On a LAN only DSR replies and unencapsulated packets use this link, so it has the client's MTU.
         let mtu = if self.options.has_segment() { CLIENT_MTU } else { self.options.mtu };
         self.host(netns, number, 2, 100, mtu)
     }
@@ -456,7 +466,7 @@ impl Builder<'_> {
             None => {
                 let plan_v4 = v4(10, subnet, number_byte, 0);
                 let plan_v6 = v6(u16::from(subnet), number_byte.into());
-                self.give(link, plan_v4(1), 24, plan_v6(1))?;
+                self.add_addresses(link, plan_v4(1), 24, plan_v6(1))?;
                 (plan_v4, plan_v6, 2, link)
             }
         };
@@ -477,7 +487,7 @@ impl Builder<'_> {
         Ok(host)
     }
 
-    /// A pair from the router to `INTERFACE` in `netns`; returns the router's end.
+    /// Creates a veth pair from the router to `INTERFACE` in `netns`, and returns the index of the router's end.
     fn link(&mut self, netns: &Netns, name: &str, mtu: u32) -> Result<u32> {
         self.netlink.create_veth(&Veth {
             name,
@@ -489,7 +499,7 @@ impl Builder<'_> {
         })?;
         let index = self.netlink.link(name)?.index;
         self.netlink.set_up(index)?;
-        // The settings for interfaces to come do not reach those made before them.
+        // The `default` sysctls do not apply to interfaces that already exist.
         let setting = format!("net/ipv4/conf/{name}/rp_filter");
         self.router.sysctl(&[(&setting, "0")])?;
         if self.options.xdp {
@@ -506,19 +516,19 @@ impl Builder<'_> {
         Ok(index)
     }
 
-    fn give(&mut self, index: u32, v4: IpAddr, prefix_v4: u8, v6: IpAddr) -> Result<()> {
+    fn add_addresses(&mut self, index: u32, v4: IpAddr, prefix_v4: u8, v6: IpAddr) -> Result<()> {
         self.netlink.add_address(&Address { index, address: v4, prefix: prefix_v4 })?;
         self.netlink.add_address(&Address { index, address: v6, prefix: 64 })?;
         Ok(())
     }
 }
 
-/// Addresses of the network where a site's clients are.
+/// Returns functions that map a host byte to an IPv4 and an IPv6 address in a site's client network.
 pub(crate) fn clients_of(site: usize) -> (impl Fn(u8) -> IpAddr + Copy, impl Fn(u8) -> IpAddr + Copy) {
     (v4(198, 18, site as u8, 0), v6(0, site as u16))
 }
 
-/// The site of a client with one of these addresses.
+/// Returns the index of the site that a client address belongs to.
 pub(crate) fn site_of_client(address: IpAddr) -> usize {
     match address {
         IpAddr::V4(address) => address.octets()[2].into(),
@@ -526,17 +536,17 @@ pub(crate) fn site_of_client(address: IpAddr) -> usize {
     }
 }
 
-/// Addresses of an IPv4 network by their last byte.
+/// Returns a function that maps a host byte to an address in an IPv4 network.
 fn v4(a: u8, b: u8, c: u8, _: u8) -> impl Fn(u8) -> IpAddr + Copy {
     move |d| IpAddr::V4(Ipv4Addr::new(a, b, c, d))
 }
 
-/// Addresses of an IPv6 network by their last byte.
+/// Returns a function that maps a host byte to an address in an IPv6 network.
 fn v6(site: u16, subnet: u16) -> impl Fn(u8) -> IpAddr + Copy {
     move |host| IpAddr::V6(Ipv6Addr::new(0xfd00, site, subnet, 0, 0, 0, 0, host.into()))
 }
 
-/// Drops ICMP and ICMPv6 errors before the host's kernel sees them (neighbour discovery stays).
+/// Drops ICMP packets and ICMPv6 errors before the host's IP stack sees them. Neighbour discovery still works.
 pub fn filter_icmp(host: &Netns) -> Result<()> {
     /// `TC_ACT_SHOT`, and `TC_ACT_UNSPEC` as a classic program returns it.
     const DROP: u32 = 2;

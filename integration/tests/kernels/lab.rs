@@ -2,7 +2,7 @@
 
 use std::process::{Command, Stdio};
 
-use phalanx_integration::{LogsOfAFailure, program};
+use phalanx_integration::{PrintLogsOnPanic, program};
 use serde_json::Value;
 
 use crate::site::require_guest;
@@ -13,7 +13,7 @@ const CONNECTIONS: u64 = 100;
 fn lab_breaks_nothing(forwarder: &str) {
     require_guest();
     let directory = phalanx_integration::site::directory();
-    let _logs = LogsOfAFailure(directory.path().to_owned());
+    let _logs = PrintLogsOnPanic(directory.path().to_owned());
     let output = Command::new(program())
         .args(["lab", "--quiet", "--json", "--short-rate", "10", "--forwarder", forwarder])
         .args(["--connections", &CONNECTIONS.to_string(), "--keep"])

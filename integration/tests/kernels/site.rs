@@ -29,7 +29,7 @@ use phalanx::lab::metrics;
 use phalanx::lab::netns::Netns;
 use phalanx::lab::pins::Pins;
 use phalanx_integration::wire::ip;
-use phalanx_integration::{LogsOfAFailure, program};
+use phalanx_integration::{PrintLogsOnPanic, program};
 use phalanx_netlink::{Address, Mac, Netlink, NextHop, Route, Veth, face_xdp, merge_received};
 use socket2::SockRef;
 use tempfile::TempDir;
@@ -97,7 +97,7 @@ pub(crate) struct Site {
     daemons: Cell<u32>,
     configs: Cell<u32>,
     // Dropped in this order: the directory goes last.
-    _logs: LogsOfAFailure,
+    _logs: PrintLogsOnPanic,
     pins: Pins,
     directory: TempDir,
 }
@@ -139,7 +139,7 @@ impl Site {
             neighbour,
             daemons: Cell::new(0),
             configs: Cell::new(0),
-            _logs: LogsOfAFailure(directory.path().to_owned()),
+            _logs: PrintLogsOnPanic(directory.path().to_owned()),
             pins,
             directory,
         };

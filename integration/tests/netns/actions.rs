@@ -1,4 +1,4 @@
-//! What operators tell a cluster with commands, at one member: every member does it, and no connection breaks. Needs root.
+//! Operator commands: one that is sent to any member takes effect on all of them, and breaks no connection. Needs root.
 
 use std::collections::BTreeSet;
 use std::io::{ErrorKind, Read as _, Write as _};
@@ -13,29 +13,29 @@ use phalanx::lab::metrics;
 use phalanx::lab::router::Router;
 use phalanx::lab::world::World;
 use phalanx_integration::site::{cluster_file, directory, hosts};
-use phalanx_integration::{LogsOfAFailure, SOON, program, until};
+use phalanx_integration::{PrintLogsOnPanic, SOON, program, until};
 use serde_json::Value;
 use tempfile::TempDir;
 
 const MEMBERS: u32 = 3;
 
-/// Connections that are opened to see where they go. If two backends took them, one would get none of them once in 2^40 times.
+/// The number of connections opened to see which backends are in use. The chance of missing one of two is 2^-40.
 const MANY: usize = 40;
 
-/// A connection, both ends of it.
+/// Both ends of a connection.
 struct Connection {
     backend: u32,
     client: TcpStream,
     server: TcpStream,
 }
 
-/// Members and two backends; each member takes actions on a socket of its own.
+/// Three members, each with its own admin socket, and two backends.
 struct Site {
     members: Vec<Member>,
     router: Router,
     servers: Vec<(u32, TcpListener)>,
     world: World,
-    _logs: LogsOfAFailure,
+    _logs: PrintLogsOnPanic,
     _directory: TempDir,
 }
 
@@ -63,7 +63,7 @@ impl Site {
             router,
             servers,
             world,
-            _logs: LogsOfAFailure(path.to_owned()),
+            _logs: PrintLogsOnPanic(path.to_owned()),
             _directory: directory,
         };
         site.until_ready(&[1, 2, 3]);
@@ -78,7 +78,7 @@ impl Site {
             .unwrap_or_default()
     }
 
-    /// Waits until these members see each other and nothing is to be handed over, and has the router use them and no others.
+    /// Routes to exactly these members, and waits until they see each other and are safe to lose.
     fn until_ready(&mut self, members: &[u32]) {
         self.route(members);
         until("the members are one cluster", || {
@@ -109,15 +109,15 @@ impl Site {
         output
     }
 
-    /// Does what must go well, without a warning.
-    fn does(&self, member: u32, words: &[&str]) -> String {
+    /// Runs a command that must succeed without warnings, and returns its output.
+    fn run_ok(&self, member: u32, words: &[&str]) -> String {
         let output = self.phalanx(member, words);
         assert!(output.status.success() && output.stderr.is_empty(), "{output:?}");
         text(&output.stdout)
     }
 
-    /// Does what must be refused; why it was.
-    fn refuses(&self, member: u32, words: &[&str]) -> String {
+    /// Runs a command that must be refused, and returns its error output.
+    fn run_refused(&self, member: u32, words: &[&str]) -> String {
         let output = self.phalanx(member, words);
         assert_eq!(output.status.code(), Some(1), "{output:?}");
         text(&output.stderr)
@@ -149,20 +149,20 @@ impl Site {
         self.world.backends[number - 1].v4.to_string()
     }
 
-    /// What a member shows of the override of the first backend.
+    /// Returns the override of the first backend, as a member reports it.
     fn overridden(&self, member: u32) -> Value {
         self.ask(member, "/v1/services")["services"][0]["backends"][0]["overridden"].clone()
     }
 }
 
 impl Connection {
-    /// Both ends hear each other.
-    fn works(&mut self) {
-        let mut heard = [0; 4];
+    /// Asserts that data flows in both directions.
+    fn assert_works(&mut self) {
+        let mut buffer = [0; 4];
         self.client.write_all(b"ping").expect("the client writes");
-        self.server.read_exact(&mut heard).expect("the server reads");
+        self.server.read_exact(&mut buffer).expect("the server reads");
         self.server.write_all(b"pong").expect("the server writes");
-        self.client.read_exact(&mut heard).expect("the client reads");
+        self.client.read_exact(&mut buffer).expect("the client reads");
     }
 }
 
@@ -175,21 +175,21 @@ fn text(bytes: &[u8]) -> String {
 }
 
 #[test]
-fn a_backend_that_is_drained_at_one_member_gets_nothing_from_any_until_it_is_undrained() {
+fn backend_drain_applies_to_all_members_until_undrained() {
     let mut site = Site::start(true);
     let mut old = site.connect_often();
     assert_eq!(backends(&old), [1, 2].into(), "both take connections before");
     let first = site.backend(1);
-    let said = site.does(1, &["drain", &first]);
-    assert!(said.contains("takes no new connections on any member"), "{said}");
+    let message = site.run_ok(1, &["drain", &first]);
+    assert!(message.contains("takes no new connections on any member"), "{message}");
     old.extend(site.connect_often());
     assert_eq!(backends(&old[MANY..]), [2].into());
-    old.iter_mut().for_each(Connection::works);
+    old.iter_mut().for_each(Connection::assert_works);
     for member in 1..=MEMBERS {
         until("every member shows it", || site.overridden(member)["author"] == "alice");
     }
 
-    // Who starts without a memory of it hears of it; and no file undoes it.
+    // A restarted member learns the override from its peers, and a reload does not clear it.
     site.route(&[1, 3]);
     site.members[1].kill().expect("SIGKILL");
     site.members[1].start().expect("start");
@@ -200,36 +200,39 @@ fn a_backend_that_is_drained_at_one_member_gets_nothing_from_any_until_it_is_und
     assert_eq!(backends(&site.connect_often()), [2].into());
 
     // A refused action changes nothing.
-    let said = site.refuses(3, &["drain", "web", &site.backend(2)]);
-    assert!(said.contains("the last good backend of service web") && said.contains("--force"), "{said}");
-    let said = site.refuses(3, &["drain", "10.9.9.9"]);
-    assert!(said.contains(&format!("web {first}")), "{said}");
+    let message = site.run_refused(3, &["drain", "web", &site.backend(2)]);
+    assert!(
+        message.contains("the last good backend of service web") && message.contains("--force"),
+        "{message}"
+    );
+    let message = site.run_refused(3, &["drain", "10.9.9.9"]);
+    assert!(message.contains(&format!("web {first}")), "{message}");
     assert_eq!(backends(&site.connect_often()), [2].into());
 
-    // Another member takes it back.
-    site.does(3, &["undrain", &first]);
+    // A different member clears the override.
+    site.run_ok(3, &["undrain", &first]);
     assert_eq!(backends(&site.connect_often()), [1, 2].into());
-    old.iter_mut().for_each(Connection::works);
+    old.iter_mut().for_each(Connection::assert_works);
 }
 
 #[test]
-fn a_drain_ends_by_itself_and_resets_what_is_left_at_its_deadline() {
+fn timed_drain_expires_and_resets_connections_at_its_deadline() {
     let site = Site::start(true);
     let mut old = site.connect_often();
     assert_eq!(backends(&old), [1, 2].into());
-    site.does(2, &["drain", &site.backend(1), "--deadline", "3s", "--for", "8s"]);
+    site.run_ok(2, &["drain", &site.backend(1), "--deadline", "3s", "--for", "8s"]);
     let begin = Instant::now();
-    old.iter_mut().for_each(Connection::works);
+    old.iter_mut().for_each(Connection::assert_works);
     assert!(begin.elapsed() < Duration::from_secs(2), "this machine is too slow for this test");
     sleep(Duration::from_secs(5).saturating_sub(begin.elapsed()));
     for connection in &mut old {
         if connection.backend == 2 {
-            connection.works();
+            connection.assert_works();
             continue;
         }
         // The RST answers the client's next packet.
         let _ = connection.client.write_all(b"ping");
-        let error = connection.client.read(&mut [0]).expect_err("its time is over");
+        let error = connection.client.read(&mut [0]).expect_err("the drain deadline has passed");
         assert_eq!(error.kind(), ErrorKind::ConnectionReset);
     }
     assert_eq!(backends(&site.connect_often()), [2].into());
@@ -238,31 +241,31 @@ fn a_drain_ends_by_itself_and_resets_what_is_left_at_its_deadline() {
 }
 
 #[test]
-fn a_member_that_is_drained_owns_nothing_and_the_last_one_is_not() {
+fn member_drain_moves_all_rows_and_is_refused_for_the_last_owner() {
     let site = Site::start(true);
     let mut old = site.connect_often();
     let owned = |member: usize| site.ask(1, "/v1/members")["members"][member - 1]["rows_owned"].as_u64();
     assert!(owned(3) > Some(0));
-    site.does(1, &["drain", "--member", "3"]);
+    site.run_ok(1, &["drain", "--member", "3"]);
     until("member 3 owns nothing", || owned(3) == Some(0));
-    site.does(1, &["drain", "--member", "2"]);
-    let said = site.refuses(2, &["drain", "--member", "1"]);
-    assert!(said.contains("the last member that owns connections"), "{said}");
-    site.does(2, &["undrain", "--member", "3"]);
+    site.run_ok(1, &["drain", "--member", "2"]);
+    let message = site.run_refused(2, &["drain", "--member", "1"]);
+    assert!(message.contains("the last member that owns connections"), "{message}");
+    site.run_ok(2, &["undrain", "--member", "3"]);
     until("member 3 has its share again", || owned(3) > Some(0));
-    old.iter_mut().for_each(Connection::works);
+    old.iter_mut().for_each(Connection::assert_works);
 }
 
-/// Browsers reach the socket by a tunnel, and any page may have a name of its own point at the tunnel's near end.
+/// Browsers reach the socket through a tunnel, and any web page can point its own host name at the tunnel's local end.
 #[test]
-fn the_socket_obeys_no_web_page_but_the_members_own() {
+fn admin_socket_rejects_foreign_hosts_and_origins() {
     let site = Site::start(true);
     let backend = site.backend(1);
     let ask = |headers: &str| {
         let body = format!("{{\"backend\": \"{backend}\"}}");
         let mut stream = UnixStream::connect(site.members[0].socket()).expect("connects");
         let head = format!("POST /v1/drain HTTP/1.1\r\n{headers}connection: close\r\n");
-        // In one piece: who refuses a head does not wait for the body.
+        // Send the request in one write, because a server that rejects the headers does not wait for the body.
         let request = format!("{head}content-length: {}\r\n\r\n{body}", body.len());
         stream.write_all(request.as_bytes()).expect("writes");
         let mut answer = String::new();
@@ -276,18 +279,18 @@ fn the_socket_obeys_no_web_page_but_the_members_own() {
     until("the backend is drained", || site.overridden(1) != Value::Null);
 }
 
-/// Opens connections, has member 1 leave, and returns how that went.
+/// Opens connections, makes member 1 leave, and returns the command's output.
 fn leave(replication: bool) -> (Site, Vec<Connection>, Output) {
     let mut site = Site::start(replication);
     let old = site.connect_often();
-    // Without a backup nobody is ever safe to lose; with one this is what an operator does first.
+    // Take the member out of the route first, as an operator would. Without replication no member is ever safe to lose.
     site.route(&[2, 3]);
     let output = site.phalanx(1, &["leave", "--wait"]);
     (site, old, output)
 }
 
 #[test]
-fn a_leave_that_is_waited_for_says_that_it_was_safe() {
+fn leave_with_wait_reports_that_it_was_safe() {
     let (mut site, mut old, output) = leave(true);
     assert!(output.status.success(), "{output:?}");
     assert!(text(&output.stdout).contains("has left: safe, no connection broke"), "{output:?}");
@@ -295,11 +298,11 @@ fn a_leave_that_is_waited_for_says_that_it_was_safe() {
         site.members[0].poll_exit().expect("poll");
         !site.members[0].has_process()
     });
-    old.iter_mut().for_each(Connection::works);
+    old.iter_mut().for_each(Connection::assert_works);
 }
 
 #[test]
-fn a_leave_without_replication_says_how_many_connections_broke() {
+fn leave_without_replication_reports_broken_connections() {
     let (_site, _old, output) = leave(false);
     assert_eq!(output.status.code(), Some(1), "{output:?}");
     assert!(text(&output.stdout).contains("connections broke"), "{output:?}");

@@ -1,15 +1,14 @@
-//! Changes as a seed decides, one or two at a time, with each forwarder and in each topology: a short run of what `phalanx lab --chaos` does
-//! for as long as one likes. Needs root itself, for XDP.
+//! Short runs of `phalanx lab --chaos` with each forwarder, on a LAN and over routed links. XDP needs real root.
 
 use std::time::Duration;
 
 use phalanx::config::ForwarderKind;
 use phalanx::lab::{LabOptions, Topology};
-use phalanx_integration::{lossless, lossy, site, twin};
+use phalanx_integration::{lossless, lossy, site, without_replication};
 
 const SEED: u64 = 4;
-/// Some eight steps, of which two make the connections deviate: each waits until the members say that one of them may go, which takes
-/// longer where other work keeps these from the processor (once nine seconds for the first).
+/// Time for about eight steps, including the opening ones that make connections deviate. Each step waits until the
+/// cluster is safe to lose a member, which can take nine seconds on a busy machine.
 const RUN: Duration = Duration::from_secs(40);
 const STEPS: u64 = 4;
 const CONNECTIONS: u32 = 400;
@@ -49,5 +48,5 @@ fn chaos_with_xdp_over_routed_links_breaks_nothing() {
 
 #[test]
 fn chaos_breaks_connections_without_replication() {
-    lossy(twin(chaos(ForwarderKind::Rawsock, Topology::Lan)));
+    lossy(without_replication(chaos(ForwarderKind::Rawsock, Topology::Lan)));
 }

@@ -1,4 +1,4 @@
-//! The decapsulator, with packets encapsulated by hand, in namespaces of the test's own.
+//! Tests the decapsulator with hand-built packets in private namespaces.
 
 use std::io::ErrorKind;
 use std::net::{IpAddr, SocketAddr, UdpSocket};
@@ -18,7 +18,7 @@ fn ip(text: &str) -> IpAddr {
     text.parse().expect("an address")
 }
 
-/// A sender (10.0.0.1) and a backend (10.0.0.2) that has the service's addresses on loopback and a decapsulator running.
+/// Creates a sender (10.0.0.1) and a backend (10.0.0.2). The backend has the VIPs on loopback and runs a decapsulator.
 fn pair(kind: DeviceKind) -> (Netns, Netns) {
     let sender = Netns::new("sender").expect("these tests need root");
     let backend = Netns::new("backend").expect("backend");
@@ -55,7 +55,7 @@ fn pair(kind: DeviceKind) -> (Netns, Netns) {
     netlink.add_address(&Address { index: loopback, address: ip("2001:db8::1"), prefix: 128 }).expect("v6");
     let device = "decap".to_owned();
     let args = DecapArgs { device: device.clone(), kind, gue_port: GUE_PORT };
-    // The thread lives as long as the test's process: a decapsulator only ends with it.
+    // The decapsulator never returns, so its thread runs until the test process exits.
     drop(backend.spawn_thread(move || decap::run(&args)).expect("spawn"));
     let start = Instant::now();
     while !netlink.link(&device).is_ok_and(|link| link.up) {
@@ -95,7 +95,7 @@ fn ip6(text: &str) -> [u8; 16] {
 }
 
 #[test]
-fn every_tunnel_brings_its_packet_to_the_services_address() {
+fn every_tunnel_delivers_to_the_vip() {
     for kind in [DeviceKind::Tun, DeviceKind::Veth] {
         let (sender, backend) = pair(kind);
         for (service, number) in [("192.0.2.1:80", 4), ("[2001:db8::1]:80", 41)] {
@@ -114,7 +114,7 @@ fn every_tunnel_brings_its_packet_to_the_services_address() {
                     let socket = socket.expect("enter").expect("socket");
                     let label = format!("{kind:?} {method} {service} in {outer}");
                     let target = SocketAddr::new(outer, port).into();
-                    // Twins: garbage, and an address that is not the backend's, reach nobody.
+                    // Negative controls: garbage and packets for another address must not be delivered.
                     socket.send_to(&[0xff; 100], &target).expect(&label);
                     socket.send_to(&inner(NOBODY.parse().expect("nobody"), b"no"), &target).expect(&label);
                     socket.send_to(&inner(service, label.as_bytes()), &target).expect(&label);

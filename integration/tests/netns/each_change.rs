@@ -8,7 +8,8 @@ use std::time::Duration;
 use phalanx::config::ForwarderKind;
 use phalanx::lab::{Action, Event, LabOptions};
 use phalanx_integration::{
-    assert_every_member_was_upgraded, at, deviating, lossless_with_a_third_deviating, lossy, site, twin,
+    assert_every_member_was_upgraded, at, deviating, lossless_with_a_third_deviating, lossy, site,
+    without_replication,
 };
 
 const CONNECTIONS: u32 = 200;
@@ -77,7 +78,7 @@ macro_rules! tests_with {
 
             #[test]
             fn host_crash_without_replication_breaks_connections() {
-                lossy(twin(options($forwarder, &[at(2.0, Action::Crash(2))])));
+                lossy(without_replication(options($forwarder, &[at(2.0, Action::Crash(2))])));
             }
 
             #[test]

@@ -1,4 +1,4 @@
-//! Health checks on real interfaces: answers straight from the service's address, on hosts whose kernel would not take them.
+//! Health checks on real interfaces. Replies come directly from the VIP, even to hosts whose kernel would reject them.
 
 use std::io::{Read as _, Write as _};
 use std::net::{IpAddr, TcpListener};
@@ -18,13 +18,13 @@ use phalanx_netlink::{Address, FrameSender, Mac, Netlink, Veth};
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 
-/// The hardware addresses of the two ends.
+/// The MAC addresses of the veth pair's two ends.
 const MEMBER: [u8; 6] = [2, 0, 0, 0, 0, 1];
 const BACKEND: [u8; 6] = [2, 0, 0, 0, 0, 2];
 
-struct Anything;
+struct PermissiveEnvironment;
 
-impl Environment for Anything {
+impl Environment for PermissiveEnvironment {
     fn interface_exists(&self, _: &str) -> bool {
         true
     }
@@ -34,7 +34,7 @@ impl Environment for Anything {
     }
 }
 
-/// A forwarder with one backend: it sends what is for that one, and loses what is for others.
+/// A stub forwarder that delivers probes to one backend and drops those for any other.
 struct Link {
     backend: IpAddr,
     interface: u32,
@@ -88,14 +88,15 @@ fn config_of(service: &str, backends: &[&str], kind: &str) -> Config {
     for backend in backends {
         text.push_str(&format!("[[service.backend]]\naddress = \"{backend}\"\n"));
     }
-    Config::parse(Path::new("test.toml"), &text, &Anything).unwrap_or_else(|errors| panic!("{errors:?}"))
+    Config::parse(Path::new("test.toml"), &text, &PermissiveEnvironment)
+        .unwrap_or_else(|errors| panic!("{errors:?}"))
 }
 
 /// A member's namespace and a backend's, joined by a veth pair. The backend has 192.0.2.1.
 fn pair() -> (Netns, Netns) {
     let member = Netns::new("member").expect("a namespace: these tests need root");
     let backend = Netns::new("backend").expect("a namespace");
-    // As backends have it: they ask for the member by an address of their own.
+    // As on real backends, ARP requests must not use the VIP as their source.
     backend.sysctl(&[("net/ipv4/conf/all/arp_announce", "2")]).expect("sysctl");
     member
         .enter(|| {
@@ -130,7 +131,7 @@ fn pair() -> (Netns, Netns) {
     (member, backend)
 }
 
-/// Serves HTTP on the service's address until the test ends; status 200 while `good`, else 503.
+/// Serves HTTP on the VIP until the test ends. The status is 200 while `good` is set, and 503 otherwise.
 fn serve(backend: &Netns, good: Arc<AtomicBool>) {
     let listener: TcpListener =
         backend.enter(|| TcpListener::bind("192.0.2.1:80").expect("bind")).expect("enter");
@@ -147,7 +148,7 @@ fn serve(backend: &Netns, good: Arc<AtomicBool>) {
 
 fn in_runtime<T: Send>(member: &Netns, body: impl AsyncFnOnce() -> T + Send) -> T {
     let run = || {
-        // One thread: the others would be in another namespace.
+        // Use a single thread, because only this thread is known to be in the namespace.
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("runtime");
         runtime.block_on(body())
     };
@@ -159,7 +160,7 @@ fn link(backend: &str) -> Arc<Link> {
     Arc::new(Link { backend: ip(backend), interface, frames: FrameSender::open().expect("a packet socket") })
 }
 
-/// Resets that the kernel has sent in the calling thread's namespace.
+/// Returns the number of RSTs that the kernel has sent in the calling thread's namespace.
 fn resets() -> u64 {
     let text = std::fs::read_to_string("/proc/thread-self/net/snmp").expect("counters");
     let mut tcp = text.lines().filter_map(|line| line.strip_prefix("Tcp: "));
@@ -173,7 +174,7 @@ async fn next(changes: &mut mpsc::UnboundedReceiver<HealthChange>) -> HealthChan
 }
 
 #[test]
-fn a_check_goes_through_the_forwarder_to_its_own_backend_and_no_other() {
+fn check_reaches_only_its_own_backend_through_the_forwarder() {
     let (member, backend) = pair();
     let good = Arc::new(AtomicBool::new(true));
     serve(&backend, Arc::clone(&good));
@@ -188,7 +189,7 @@ fn a_check_goes_through_the_forwarder_to_its_own_backend_and_no_other() {
         )
         .expect("start");
 
-        // 10.0.0.3 gets no packet, and falls; the other one is served, so nothing is said of it.
+        // 10.0.0.3 receives no probes and becomes unhealthy. 10.0.0.2 stays healthy, so it causes no change.
         let change = next(&mut changes).await;
         assert_eq!((change.backend.ip(), change.healthy), (ip("10.0.0.3"), false), "{change:?}");
         assert!(change.reason.contains("no answer"), "{change:?}");
@@ -196,7 +197,7 @@ fn a_check_goes_through_the_forwarder_to_its_own_backend_and_no_other() {
         assert!(statuses[0].healthy && statuses[0].good > 0 && statuses[0].bad == 0, "{statuses:?}");
         assert!(!statuses[1].healthy && statuses[1].good == 0, "{statuses:?}");
 
-        // The right server with the wrong answer is not healthy, and is again once it answers right.
+        // A wrong status makes the backend unhealthy, and the right one makes it healthy again.
         good.store(false, Ordering::Relaxed);
         let change = next(&mut changes).await;
         assert_eq!((change.backend.ip(), change.healthy), (ip("10.0.0.2"), false), "{change:?}");
@@ -205,23 +206,23 @@ fn a_check_goes_through_the_forwarder_to_its_own_backend_and_no_other() {
         let change = next(&mut changes).await;
         assert_eq!((change.backend.ip(), change.healthy), (ip("10.0.0.2"), true), "{change:?}");
 
-        // A reload with other checks keeps what is known, and forgets who is gone.
+        // A reload with a different check keeps the health state, and forgets removed backends.
         driver.reload(&config(&["10.0.0.2"], "kind = \"tcp\"")).expect("reload");
         let statuses = driver.statuses();
         assert_eq!(statuses.len(), 1);
         assert!(statuses[0].healthy);
         timeout(Duration::from_millis(500), changes.recv()).await.expect_err("tcp goes on being good");
         assert!(driver.statuses()[0].good > 2, "{:?}", driver.statuses());
-        assert_eq!(resets(), 0, "the kernel has no part in it");
+        assert_eq!(resets(), 0, "the kernel must not reset the checks");
     });
 }
 
-/// Starts the checks of a living backend and a dead one, and waits until they are told apart.
-async fn tells_them_apart() {
+/// Checks a live backend and a dead one, and asserts that only the dead one becomes unhealthy.
+async fn assert_only_dead_backend_fails() {
     let (sender, mut changes) = mpsc::unbounded_channel();
     let config = config(&["10.0.0.2", "10.0.0.3"], "kind = \"tcp\"");
     let start = || HealthDriver::start(&config, link("10.0.0.2"), sender.clone(), Notices::default());
-    // Two members on one host are in nobody's way.
+    // Two members on one host must not interfere with each other.
     let drivers = [start().expect("start"), start().expect("start")];
     for _ in &drivers {
         let change = next(&mut changes).await;
@@ -232,10 +233,10 @@ async fn tells_them_apart() {
         assert!(living.healthy && living.good > 0 && living.bad == 0, "{living:?}");
         assert!(!dead.healthy && dead.good == 0, "{dead:?}");
     }
-    assert_eq!(resets(), 0, "the kernel has no part in it");
+    assert_eq!(resets(), 0, "the kernel must not reset the checks");
 }
 
-/// Waits until the checks have come that far.
+/// Polls until `done` returns true.
 async fn until(done: impl Fn() -> bool) {
     let wait = async {
         while !done() {
@@ -246,7 +247,7 @@ async fn until(done: impl Fn() -> bool) {
 }
 
 #[test]
-fn a_udp_service_is_checked_at_a_tcp_port_of_its_backends() {
+fn udp_service_is_checked_on_a_tcp_port() {
     let (member, backend) = pair();
     serve(&backend, Arc::new(AtomicBool::new(true)));
     in_runtime(&member, async || {
@@ -260,13 +261,13 @@ fn a_udp_service_is_checked_at_a_tcp_port_of_its_backends() {
         )
         .expect("start");
         until(|| driver.statuses()[0].good >= 2).await;
-        // Nobody listens there.
+        // No server listens on port 81.
         driver.reload(&config_of(dns, &["10.0.0.2"], "kind = \"tcp\"\nport = 81")).expect("reload");
         until(|| driver.statuses()[0].last_bad.contains("refused")).await;
     });
 }
 
-/// Serves HTTPS on the service's address until the test ends, to who names `www.example.org`.
+/// Serves HTTPS on the VIP until the test ends. The status is 200 only if the SNI is `www.example.org`.
 fn serve_tls(backend: &Netns) {
     let own = rcgen::generate_simple_self_signed(["other.example.org".to_owned()]).expect("a certificate");
     let key = rustls::pki_types::PrivatePkcs8KeyDer::from(own.signing_key.serialize_der());
@@ -293,7 +294,7 @@ fn serve_tls(backend: &Netns) {
 }
 
 #[test]
-fn an_https_check_names_the_server() {
+fn https_check_sends_sni() {
     let (member, backend) = pair();
     serve_tls(&backend);
     in_runtime(&member, async || {
@@ -310,7 +311,7 @@ fn an_https_check_names_the_server() {
 }
 
 #[test]
-fn the_services_address_may_be_one_of_the_member() {
+fn checks_work_when_the_member_has_the_vip() {
     let (member, backend) = pair();
     serve(&backend, Arc::new(AtomicBool::new(true)));
     in_runtime(&member, async || {
@@ -318,14 +319,14 @@ fn the_services_address_may_be_one_of_the_member() {
         let index = netlink.link("lo").expect("lo").index;
         netlink.set_up(index).expect("up");
         netlink.add_address(&Address { index, address: ip("192.0.2.1"), prefix: 32 }).expect("address");
-        tells_them_apart().await;
+        assert_only_dead_backend_fails().await;
     });
 }
 
 #[test]
-fn answers_may_come_in_where_the_reverse_path_filter_wants_none() {
+fn checks_work_with_strict_reverse_path_filter() {
     let (member, backend) = pair();
     serve(&backend, Arc::new(AtomicBool::new(true)));
     member.sysctl(&[("net/ipv4/conf/all/rp_filter", "1")]).expect("sysctl");
-    in_runtime(&member, async || tells_them_apart().await);
+    in_runtime(&member, async || assert_only_dead_backend_fails().await);
 }

@@ -1,4 +1,4 @@
-//! The lab reads what members have counted.
+//! Tests the lab's scraper.
 
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::sync::Arc;
@@ -9,7 +9,7 @@ use std::time::Duration;
 use phalanx::lab::metrics::{ADMIN, Interest, Scraper};
 use phalanx::lab::netns::Netns;
 
-/// A member that says `count` as it was when it was asked, and takes this long to answer.
+/// A fake member that reads `count` when a request arrives, and replies after `delay`.
 fn slow_member(count: &Arc<AtomicU32>, delay: Duration) -> Arc<Netns> {
     let netns = Netns::new("member").expect("a namespace: these tests need root");
     let (listener, count) = (netns.listen(ADMIN, 8).expect("listen"), Arc::clone(count));
@@ -18,7 +18,7 @@ fn slow_member(count: &Arc<AtomicU32>, delay: Duration) -> Arc<Netns> {
             BufReader::new(&stream).lines().map_while(Result::ok).find(String::is_empty);
             let answer = format!("HTTP/1.1 200 OK\r\n\r\npackets_total {}\n", count.load(Ordering::SeqCst));
             thread::sleep(delay);
-            // Who asked may have given up.
+            // The client may have timed out.
             let _ = stream.write_all(answer.as_bytes());
         }
     });
@@ -26,7 +26,7 @@ fn slow_member(count: &Arc<AtomicU32>, delay: Duration) -> Arc<Netns> {
 }
 
 #[test]
-fn a_report_has_the_last_counters_of_members_that_are_slow_to_answer() {
+fn refresh_gets_final_counters_from_slow_members() {
     for delay_ms in [100, 600] {
         let count = Arc::new(AtomicU32::new(0));
         let members = [(); 2].map(|()| slow_member(&count, Duration::from_millis(delay_ms)));

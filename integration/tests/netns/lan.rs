@@ -1,5 +1,4 @@
-//! Two members on a LAN where no router spreads packets: one answers ARP and neighbour discovery for the service, as with VRRP.
-//! Needs root.
+//! Two members on a LAN without ECMP. One answers ARP and neighbour discovery for the VIP, as with VRRP. Needs root.
 
 use std::io::{Read as _, Write as _};
 use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream};
@@ -14,18 +13,19 @@ use phalanx::lab::metrics;
 use phalanx::lab::netns::Netns;
 use phalanx::lab::world::{CLIENT_MTU, Host, INTERFACE, SERVICE_PORT, World, WorldOptions};
 use phalanx_integration::site::{cluster_file, directory, hosts};
-use phalanx_integration::{LogsOfAFailure, SOON, program, until};
+use phalanx_integration::{PrintLogsOnPanic, SOON, program, until};
 use phalanx_netlink::{Address, Mac};
 use serde_json::Value;
 use tempfile::TempDir;
 
-/// Connections that are open all the time.
+/// The number of long-lived connections.
 const CONNECTIONS: usize = 100;
 
 /// A connection that makes no progress for this long is broken.
-const PATIENCE: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 
-/// A client connects sooner if it has lost no more than two packets: it asks again after one second and after three (RFC 6298 §5.5).
+/// A connect that loses at most two packets is faster than this, because the client retransmits after 1 s and 3 s (RFC
+/// 6298 §5.5).
 const TWO_LOST: Duration = Duration::from_millis(6500);
 
 /// Two members, a backend and a client on one segment.
@@ -34,16 +34,16 @@ struct Lan {
     service: SocketAddr,
     _server: JoinHandle<()>,
     world: World,
-    _logs: LogsOfAFailure,
+    _logs: PrintLogsOnPanic,
     _directory: TempDir,
 }
 
 impl Lan {
-    /// Both members run. Those in `answering` have `answer_arp`.
+    /// Starts both members, with `answer_arp` set on those in `answering`.
     fn start(forwarder: ForwarderKind, ipv6: bool, answering: &[u32]) -> Self {
         let world = World::build(WorldOptions { ipv6, xdp: forwarder == ForwarderKind::Xdp, ..hosts(3, 1) })
             .expect("a site: these tests need root");
-        // The service has an address of the segment's own subnet, which no host answers for.
+        // The VIP is in the segment's subnet, but no host's kernel answers for it.
         let service: IpAddr = if ipv6 { "fd00:1::200" } else { "10.0.1.200" }.parse().expect("an address");
         let backend = &world.backends[0];
         let mut netlink = backend.netns.netlink().expect("netlink");
@@ -83,7 +83,7 @@ impl Lan {
             member.start().expect("start");
             members.push(member);
         }
-        // The client is a host like any other on the segment.
+        // The client is an ordinary host on the segment.
         let mut netlink = world.members[2].netns.netlink().expect("netlink");
         let index = netlink.link(INTERFACE).expect("an interface").index;
         netlink.set_mtu(index, CLIENT_MTU).expect("an MTU");
@@ -91,7 +91,7 @@ impl Lan {
             members,
             service,
             _server: std::thread::spawn(move || serve(&listener)),
-            _logs: LogsOfAFailure(path.to_owned()),
+            _logs: PrintLogsOnPanic(path.to_owned()),
             world,
             _directory: directory,
         };
@@ -111,16 +111,16 @@ impl Lan {
         &self.world.members[id as usize - 1]
     }
 
-    /// Who answers for the service, as member `id` sees it.
+    /// Returns the member that answers for the VIP, according to member `id`.
     fn answers(&self, id: u32) -> Option<u64> {
         self.ask(id, "/v1/services")?["services"][0]["answered_by"].as_u64()
     }
 
-    /// Who answers once both members have said that they can.
+    /// Waits until both members have agreed for two seconds on which one answers, and returns that member.
     fn first(&self) -> u32 {
         const STEADY: Duration = Duration::from_secs(2);
         let mut first = (None, Instant::now());
-        until("somebody answers for good", || {
+        until("both members agree on which one answers", || {
             let now = self.answers(1).filter(|first| self.answers(2) == Some(*first));
             if now != first.0 {
                 first = (now, Instant::now());
@@ -130,13 +130,13 @@ impl Lan {
         first.0.expect("a member") as u32
     }
 
-    fn until_told_by_both(&self, first: u32) {
+    fn until_both_report(&self, first: u32) {
         until(&format!("member {first} answers"), || {
             [1, 2].iter().all(|id| self.answers(*id) == Some(first.into()))
         });
     }
 
-    /// Both run, and either may go.
+    /// Waits until both members are safe to lose.
     fn until_safe(&self) {
         until("the members are safe to lose", || {
             [1, 2]
@@ -145,29 +145,29 @@ impl Lan {
         });
     }
 
-    /// Where the client sends the service's packets.
+    /// Returns the MAC address that the client has cached for the VIP.
     fn neighbour(&self) -> Option<Mac> {
         let mut netlink = self.client().netlink().expect("netlink");
         let index = netlink.link(INTERFACE).expect("an interface").index;
         netlink.neighbour(index, self.service.ip()).expect("a neighbour").and_then(|neighbour| neighbour.mac)
     }
 
-    /// Until the client has heard that the service is at member `id`, without asking.
-    fn until_heard(&self, id: u32) {
+    /// Waits until the client maps the VIP to the MAC address of member `id`.
+    fn until_client_resolves_to(&self, id: u32) {
         let mut netlink = self.host(id).netns.netlink().expect("netlink");
         let mac = netlink.link(INTERFACE).expect("an interface").mac;
         until(&format!("the client sends to member {id}"), || self.neighbour() == mac);
     }
 
-    /// Forgets where the service is, so that the next packet asks.
-    fn forget(&self) {
+    /// Deletes the client's neighbour entry for the VIP, so that the next packet resolves it again.
+    fn flush_neighbour(&self) {
         let mut netlink = self.client().netlink().expect("netlink");
         let index = netlink.link(INTERFACE).expect("an interface").index;
         let _ = netlink.delete_neighbour(index, self.service.ip());
     }
 }
 
-/// Sends back what comes, until the client closes.
+/// Echoes data until the client closes.
 fn serve(listener: &TcpListener) {
     for stream in listener.incoming() {
         let Ok(mut stream) = stream else { return };
@@ -178,43 +178,44 @@ fn serve(listener: &TcpListener) {
     }
 }
 
-/// What the clients met since last asked.
+/// The clients' statistics since they were last taken.
 #[derive(Clone, Copy, Debug, Default)]
-struct Seen {
+struct ClientStats {
     broken: usize,
     connects: usize,
-    /// Times that all open connections were answered.
+    /// The number of times that every long-lived connection got a reply.
     rounds: usize,
     longest_connect: Duration,
     longest_stall: Duration,
 }
 
-/// Many connections that are open all the time, and others that come and go.
+/// Generates long-lived and short-lived connections.
 struct Clients {
-    seen: Arc<Mutex<Seen>>,
+    seen: Arc<Mutex<ClientStats>>,
     stop: Arc<AtomicBool>,
     threads: Vec<JoinHandle<std::io::Result<()>>>,
 }
 
 impl Clients {
     fn start(netns: &Netns, service: SocketAddr) -> Self {
-        let (seen, stop) = (Arc::<Mutex<Seen>>::default(), Arc::<AtomicBool>::default());
-        let run = |body: fn(SocketAddr, &Mutex<Seen>, &AtomicBool)| {
+        let (seen, stop) = (Arc::<Mutex<ClientStats>>::default(), Arc::<AtomicBool>::default());
+        let run = |body: fn(SocketAddr, &Mutex<ClientStats>, &AtomicBool)| {
             let (seen, stop) = (Arc::clone(&seen), Arc::clone(&stop));
             netns.spawn_thread(move || body(service, &seen, &stop)).expect("a thread")
         };
-        let threads = vec![run(hold), run(come_and_go)];
+        let threads = vec![run(run_long_lived), run(run_short_lived)];
         let clients = Self { seen, stop, threads };
         sleep(Duration::from_secs(1));
         clients
     }
 
-    fn take(&self) -> Seen {
+    fn take(&self) -> ClientStats {
         std::mem::take(&mut *self.seen.lock().expect("the clients"))
     }
 
-    /// Insists that nothing broke since last asked; says what was met. What is under way ends first, and what begins now.
-    fn check(&self, what: &str) -> Seen {
+    /// Waits for the current and the next exchanges to finish, asserts that nothing has broken since the last call, and
+    /// returns the statistics.
+    fn check(&self, what: &str) -> ClientStats {
         let now = || *self.seen.lock().expect("the clients");
         let before = now();
         until(&format!("clients go on after this: {what}"), || {
@@ -243,20 +244,20 @@ impl Drop for Clients {
 }
 
 fn connect(service: SocketAddr) -> std::io::Result<TcpStream> {
-    let stream = TcpStream::connect_timeout(&service, PATIENCE)?;
-    stream.set_read_timeout(Some(PATIENCE))?;
+    let stream = TcpStream::connect_timeout(&service, TIMEOUT)?;
+    stream.set_read_timeout(Some(TIMEOUT))?;
     stream.set_nodelay(true)?;
     Ok(stream)
 }
 
-/// Whether the server sends back what it is sent.
+/// Returns true if the server echoes `sent`.
 fn receive(stream: &mut TcpStream, sent: u64) -> bool {
     let mut bytes = [0; 8];
     stream.read_exact(&mut bytes).is_ok() && bytes == sent.to_be_bytes()
 }
 
-/// Sends by all connections at a time, then waits for all answers.
-fn hold(service: SocketAddr, seen: &Mutex<Seen>, stop: &AtomicBool) {
+/// Repeatedly sends on all long-lived connections, and then waits for all replies.
+fn run_long_lived(service: SocketAddr, seen: &Mutex<ClientStats>, stop: &AtomicBool) {
     let mut streams: Vec<TcpStream> = (0..CONNECTIONS).filter_map(|_| connect(service).ok()).collect();
     seen.lock().expect("the clients").broken += CONNECTIONS - streams.len();
     for round in 0_u64.. {
@@ -265,7 +266,7 @@ fn hold(service: SocketAddr, seen: &Mutex<Seen>, stop: &AtomicBool) {
         }
         let start = Instant::now();
         for stream in &mut streams {
-            // What is wrong with it shows when it is read.
+            // Any failure shows up in the read below.
             let _ = stream.write_all(&round.to_be_bytes());
         }
         let before = streams.len();
@@ -279,8 +280,8 @@ fn hold(service: SocketAddr, seen: &Mutex<Seen>, stop: &AtomicBool) {
     }
 }
 
-/// Connects, says a word, and closes.
-fn come_and_go(service: SocketAddr, seen: &Mutex<Seen>, stop: &AtomicBool) {
+/// Repeatedly connects, exchanges one message, and closes.
+fn run_short_lived(service: SocketAddr, seen: &Mutex<ClientStats>, stop: &AtomicBool) {
     while !stop.load(Ordering::Relaxed) {
         let start = Instant::now();
         let stream = connect(service);
@@ -298,22 +299,22 @@ fn come_and_go(service: SocketAddr, seen: &Mutex<Seen>, stop: &AtomicBool) {
 }
 
 #[test]
-fn the_next_member_answers_when_the_first_one_dies_leaves_or_stands_still() {
+fn vip_fails_over_on_kill_leave_and_pause() {
     members_come_and_go(ForwarderKind::Rawsock, false);
 }
 
 #[test]
-fn the_same_with_ipv6() {
+fn vip_fails_over_with_ipv6() {
     members_come_and_go(ForwarderKind::Rawsock, true);
 }
 
 #[test]
-fn the_same_with_xdp() {
+fn vip_fails_over_with_xdp() {
     members_come_and_go(ForwarderKind::Xdp, false);
 }
 
 #[test]
-fn the_same_with_xdp_and_ipv6() {
+fn vip_fails_over_with_xdp_and_ipv6() {
     members_come_and_go(ForwarderKind::Xdp, true);
 }
 
@@ -323,26 +324,26 @@ fn members_come_and_go(forwarder: ForwarderKind, ipv6: bool) {
     let other = 3 - first;
     let at = first as usize - 1;
     let clients = Clients::start(lan.client(), lan.service);
-    lan.until_heard(first);
+    lan.until_client_resolves_to(first);
     lan.until_safe();
     clients.check("both run");
 
     lan.members[at].kill().expect("SIGKILL");
     let killed = Instant::now();
-    lan.until_heard(other);
+    lan.until_client_resolves_to(other);
     println!("the client has heard of the other one after {} ms", killed.elapsed().as_millis());
     sleep(Duration::from_secs(3));
     let seen = clients.check("the first one was killed");
     assert!(seen.longest_connect < TWO_LOST, "{seen:?}");
 
     lan.members[at].start().expect("start");
-    lan.until_heard(first);
-    lan.until_told_by_both(first);
+    lan.until_client_resolves_to(first);
+    lan.until_both_report(first);
     lan.until_safe();
     clients.check("it is back");
 
     lan.members[at].leave().expect("SIGTERM");
-    lan.until_heard(other);
+    lan.until_client_resolves_to(other);
     assert!(lan.members[at].has_process(), "the other one has the address before it goes");
     until("it has left", || {
         assert_eq!(lan.members[at].poll_exit().expect("poll"), None);
@@ -352,50 +353,52 @@ fn members_come_and_go(forwarder: ForwarderKind, ipv6: bool) {
     clients.check("it has left");
 
     lan.members[at].start().expect("start");
-    lan.until_heard(first);
+    lan.until_client_resolves_to(first);
     lan.until_safe();
     clients.check("it is back again");
 
     lan.members[at].pause().expect("SIGSTOP");
-    lan.until_heard(other);
+    lan.until_client_resolves_to(other);
     lan.members[at].resume().expect("SIGCONT");
-    lan.until_heard(first);
-    lan.until_told_by_both(first);
-    clients.check("it stood still");
+    lan.until_client_resolves_to(first);
+    lan.until_both_report(first);
+    clients.check("the first member was paused");
 
-    // A client that has not heard anything asks.
-    lan.forget();
+    // A client without a neighbour entry must get a reply to its own request.
+    lan.flush_neighbour();
     sleep(Duration::from_millis(500));
-    lan.until_heard(first);
+    lan.until_client_resolves_to(first);
     clients.check("the client has asked");
 }
 
 #[test]
-fn two_members_that_lost_each_other_agree_again_on_one() {
+fn one_member_answers_after_a_partition_heals() {
     let lan = Lan::start(ForwarderKind::Rawsock, false, &[1, 2]);
     let first = lan.first();
     let other = 3 - first;
     let clients = Clients::start(lan.client(), lan.service);
     lan.until_safe();
     lan.host(first).cut().expect("a link that is down");
-    lan.until_heard(other);
-    // Each has found the other one dead.
+    lan.until_client_resolves_to(other);
+    // Wait until each member has confirmed the other down.
     sleep(Duration::from_secs(4));
     lan.host(first).restore().expect("a link that is up");
-    lan.until_heard(first);
+    lan.until_client_resolves_to(first);
     assert_eq!(lan.first(), first);
     clients.check("a link was down");
 }
 
-/// The twin: without another one that answers, the address is lost with its member.
+/// Negative control: if only one member has `answer_arp`, the VIP is lost with it.
 #[test]
-fn where_one_member_answers_nobody_takes_its_place() {
+fn vip_is_lost_without_a_second_answering_member() {
     let mut lan = Lan::start(ForwarderKind::Rawsock, false, &[2]);
-    lan.until_told_by_both(2);
+    lan.until_both_report(2);
     let connect = |timeout| lan.client().connect(lan.service, timeout);
     connect(SOON).expect("a connection");
     lan.members[1].kill().expect("SIGKILL");
     until("nobody answers", || lan.answers(1).is_none());
-    lan.forget();
-    lan.client().connect(lan.service, Duration::from_secs(4)).expect_err("somebody answers");
+    lan.flush_neighbour();
+    lan.client()
+        .connect(lan.service, Duration::from_secs(4))
+        .expect_err("no member should answer for the VIP");
 }

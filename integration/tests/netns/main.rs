@@ -1,7 +1,8 @@
-//! Tests that run real processes and real traffic in network namespaces. They need root; see the library for the rest.
+//! Tests that run real processes and real traffic in network namespaces. They need root. The library's documentation
+//! explains how to run them.
 
 mod actions;
-mod announcing;
+mod advertising;
 mod backend_setup;
 mod chaos;
 mod cluster;
@@ -10,7 +11,7 @@ mod each_change;
 mod health;
 mod hosts;
 mod lab_counters;
-mod lab_instrument;
+mod lab_self_test;
 mod lan;
 mod netlink;
 mod rawsock;

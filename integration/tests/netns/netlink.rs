@@ -1,4 +1,4 @@
-//! The rtnetlink wrapper against the kernel, in a network namespace of the test's own.
+//! Tests the rtnetlink wrapper against the kernel, in a private network namespace.
 
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
@@ -48,7 +48,7 @@ fn pair(netlink: &mut Netlink) -> (u32, u32) {
 }
 
 #[test]
-fn a_veth_takes_xdp_frames_only_if_its_other_end_has_a_program_and_a_bridge_never() {
+fn veth_accepts_xdp_frames_only_if_its_peer_has_a_program() {
     in_namespace(|| {
         let mut netlink = Netlink::open().expect("open");
         let (left, right) = pair(&mut netlink);
@@ -67,7 +67,7 @@ fn a_veth_takes_xdp_frames_only_if_its_other_end_has_a_program_and_a_bridge_neve
 }
 
 #[test]
-fn links_are_made_changed_listed_and_deleted() {
+fn links_are_created_changed_listed_and_deleted() {
     in_namespace(|| {
         let mut netlink = Netlink::open().expect("open");
         let (left, right) = pair(&mut netlink);
@@ -122,7 +122,7 @@ fn multipath_routes_are_replaced_in_place_and_looked_up() {
 }
 
 #[test]
-fn a_marked_packet_uses_the_table_of_its_rule() {
+fn marked_packet_uses_the_table_of_its_rule() {
     in_namespace(|| {
         let mut netlink = Netlink::open().expect("open");
         let (left, _) = pair(&mut netlink);
@@ -133,15 +133,15 @@ fn a_marked_packet_uses_the_table_of_its_rule() {
         netlink.add_rule(&rule).expect("rule");
         let marked = Lookup { mark: 7, ..Lookup::to(ip("198.51.100.1")) };
         assert_eq!(netlink.lookup(&marked).expect("marked").gateway, Some(ip("10.0.0.77")));
-        assert!(netlink.lookup(&Lookup::to(ip("198.51.100.1"))).is_err(), "an unmarked one has no way");
+        assert!(netlink.lookup(&Lookup::to(ip("198.51.100.1"))).is_err(), "an unmarked packet has no route");
         netlink.delete_rule(&rule).expect("delete");
         assert!(netlink.lookup(&marked).is_err());
     });
 }
 
-/// Whatever decides on a packet's way is heard of, also where the kernel tells nothing of the routes themselves.
+/// The monitor must report every change that affects routing, even if the kernel sends no route notification.
 #[test]
-fn rules_and_nexthop_objects_are_seen_to_change() {
+fn monitor_reports_rule_and_nexthop_changes() {
     in_namespace(|| {
         let mut netlink = Netlink::open().expect("open");
         let (left, _) = pair(&mut netlink);
@@ -149,7 +149,7 @@ fn rules_and_nexthop_objects_are_seen_to_change() {
             let status = std::process::Command::new("ip").args(arguments.split_whitespace()).status();
             assert!(status.expect("iproute2").success(), "ip {arguments}");
         };
-        // Else a route that uses the object is told, too.
+        // In compatibility mode the kernel would also send a notification for each route that uses the object.
         std::fs::write("/proc/sys/net/ipv4/nexthop_compat_mode", "0").expect("Linux 5.8 or newer");
         run("nexthop add id 7 via 10.0.0.7 dev left");
         run("route add 198.51.100.0/24 nhid 7");
@@ -165,14 +165,14 @@ fn rules_and_nexthop_objects_are_seen_to_change() {
             let way = netlink.lookup(&Lookup::to(ip("198.51.100.1")));
             assert_eq!(way.ok().and_then(|hop| hop.gateway), gateway.map(ip), "{change}");
         }
-        assert!(!links.poll().expect("poll").any(), "routes are no news of links");
+        assert!(!links.poll().expect("poll").any(), "a route change must not wake the link monitor");
         let route = netlink.lookup_route(&Lookup::to(ip("10.0.0.9"))).expect("the network's own route");
         assert_eq!((route.destination, route.prefix, route.hops[0].index), (ip("10.0.0.0"), 24, left));
     });
 }
 
 #[test]
-fn neighbours_are_set_asked_for_and_seen_to_change() {
+fn neighbours_are_set_resolved_and_monitored() {
     in_namespace(|| {
         let mut netlink = Netlink::open().expect("open");
         let (left, _) = pair(&mut netlink);
@@ -188,7 +188,7 @@ fn neighbours_are_set_asked_for_and_seen_to_change() {
             netlink.resolve_neighbour(left, ip(unknown)).expect("ask");
             let found = netlink.neighbour(left, ip(unknown)).expect("get").expect("being asked");
             assert_eq!((found.usable_mac(), found.state), (None, Reachability::Incomplete));
-            // Nobody answers: after three questions, a second apart, it has failed, and the monitor says so.
+            // No host replies, so the entry fails after three requests that are a second apart.
             let start = Instant::now();
             loop {
                 assert!(start.elapsed() < Duration::from_secs(20), "the neighbour never failed");
@@ -203,7 +203,7 @@ fn neighbours_are_set_asked_for_and_seen_to_change() {
 }
 
 #[test]
-fn a_classic_program_on_ingress_is_added_replaced_listed_and_drops() {
+fn classic_bpf_filter_is_added_replaced_listed_and_deleted() {
     in_namespace(|| {
         let mut netlink = Netlink::open().expect("open");
         let (left, _) = pair(&mut netlink);
@@ -222,7 +222,7 @@ fn a_classic_program_on_ingress_is_added_replaced_listed_and_drops() {
         assert_eq!(found[0].program.as_ref(), Some(&filter.program));
         netlink.delete_bpf_filter(left, 1, 1).expect("delete");
         assert!(netlink.filters(left).expect("list").iter().all(|filter| filter.handle == 0));
-        // Twin: a program that the kernel's checker refuses.
+        // Negative control: the kernel rejects an empty program.
         filter.program.clear();
         assert!(netlink.add_bpf_filter(&filter).is_err());
         netlink.delete_clsact(left).expect("delete clsact");
@@ -230,7 +230,7 @@ fn a_classic_program_on_ingress_is_added_replaced_listed_and_drops() {
 }
 
 #[test]
-fn a_tun_device_goes_with_who_made_it_and_its_routes_go_with_it() {
+fn closing_a_tun_device_removes_it_and_its_routes() {
     in_namespace(|| {
         let mut netlink = Netlink::open().expect("open");
         let tuns = ["own%d", "own%d"].map(|name| Tun::open(name).expect("a TUN device"));

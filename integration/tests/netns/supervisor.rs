@@ -1,4 +1,4 @@
-//! What a member tells its supervisor, by the protocol of systemd. Needs root.
+//! Tests a member's readiness and watchdog notifications to systemd (sd_notify). Needs root.
 
 use std::io;
 use std::os::unix::fs::PermissionsExt;
@@ -9,12 +9,12 @@ use std::time::{Duration, Instant};
 use phalanx::lab::{Lab, LabOptions, metrics};
 use phalanx_integration::program;
 
-/// On a busy machine things take their time.
+/// A generous timeout, because the machine may be busy.
 const SOON: Duration = Duration::from_secs(20);
-/// So long a supervisor waits for signs of life; they come four times as often.
+/// The watchdog timeout. A member sends four keep-alives in this time.
 const WATCHDOG: Duration = Duration::from_secs(1);
 
-/// A supervisor that listens, and the program as it would start it.
+/// A fake supervisor: a notification socket, and a script that starts the program with systemd's environment.
 struct Supervisor {
     socket: UnixDatagram,
     directory: tempfile::TempDir,
@@ -37,8 +37,8 @@ impl Supervisor {
         Self { socket, directory }
     }
 
-    /// The next message, if one comes `within`.
-    fn hear(&self, within: Duration) -> Option<String> {
+    /// Returns the next message, if one arrives within `within`.
+    fn receive(&self, within: Duration) -> Option<String> {
         self.socket.set_read_timeout(Some(within.max(Duration::from_millis(1)))).expect("a time");
         let mut buffer = [0; 4096];
         match self.socket.recv(&mut buffer) {
@@ -48,19 +48,24 @@ impl Supervisor {
         }
     }
 
-    /// Listens until a message has the line, and returns all that came, it included.
-    fn hear_until(&self, line: &str) -> Vec<String> {
+    /// Receives messages until one contains `line`, and returns all of them.
+    fn receive_until(&self, line: &str) -> Vec<String> {
         let start = Instant::now();
-        let mut heard = Vec::new();
-        while !heard.last().is_some_and(|message: &String| message.lines().any(|said| said == line)) {
+        let mut received = Vec::new();
+        while !received
+            .last()
+            .is_some_and(|message: &String| message.lines().any(|candidate| candidate == line))
+        {
             let left = SOON.saturating_sub(start.elapsed());
-            heard.push(self.hear(left).unwrap_or_else(|| panic!("no {line} within {SOON:?}, but {heard:?}")));
+            received.push(
+                self.receive(left).unwrap_or_else(|| panic!("no {line} within {SOON:?}, but {received:?}")),
+            );
         }
-        heard
+        received
     }
 }
 
-/// A site whose only member has this supervisor, and does not run yet.
+/// Builds a lab whose only member uses this supervisor. Does not start the member.
 fn site(supervisor: &Supervisor) -> Lab {
     let options = phalanx_integration::site(0, &[]);
     let program = Some(supervisor.directory.path().join("phalanx"));
@@ -68,49 +73,49 @@ fn site(supervisor: &Supervisor) -> Lab {
 }
 
 #[test]
-fn a_member_says_ready_when_it_is_and_not_before() {
+fn ready_is_sent_only_once_the_member_is_ready() {
     let supervisor = Supervisor::new();
     let mut lab = site(&supervisor);
     let netns = lab.world().members[0].netns.try_clone().expect("a namespace");
-    let (heard, status) = std::thread::scope(|scope| {
+    let (received, status) = std::thread::scope(|scope| {
         let listener = scope.spawn(|| {
-            let heard = supervisor.hear_until("READY=1");
-            (heard, metrics::get(&netns, "/healthz").map(|(status, _)| status))
+            let received = supervisor.receive_until("READY=1");
+            (received, metrics::get(&netns, "/healthz").map(|(status, _)| status))
         });
         lab.start_members().expect("start");
         listener.join().expect("a listener")
     });
-    assert_eq!(status.expect("an answer"), 200, "{heard:?}");
+    assert_eq!(status.expect("an answer"), 200, "{received:?}");
     let joins = |message: &String| message.contains("STATUS=Not ready: this member is joining, not active");
-    assert!(heard.iter().any(joins), "{heard:?}");
+    assert!(received.iter().any(joins), "{received:?}");
 }
 
 #[test]
-fn a_member_gives_no_sign_of_life_while_one_of_its_loops_stands_still() {
+fn watchdog_is_not_fed_while_a_loop_is_stalled() {
     let supervisor = Supervisor::new();
     let mut lab = site(&supervisor);
     lab.start_members().expect("start");
     let process = std::fs::read_to_string(supervisor.directory.path().join("pid")).expect("a process");
     let process = Path::new("/proc").join(process.trim());
-    supervisor.hear_until("READY=1");
+    supervisor.receive_until("READY=1");
     for (thread, name) in
         [("phalanx", "the control task"), ("membership", "the membership"), ("phalanx-rx-0", "the forwarder")]
     {
         let frozen = Frozen::thread(&process, thread);
-        supervisor.hear_until(&format!("STATUS=Stands still: {name}"));
-        let heard = supervisor.hear(WATCHDOG);
-        assert_eq!(heard, None, "{name} stands still");
+        supervisor.receive_until(&format!("STATUS=Stands still: {name}"));
+        let received = supervisor.receive(WATCHDOG);
+        assert_eq!(received, None, "no keep-alive is expected while {name} is stalled");
         drop(frozen);
-        // The twin: it goes on, and so does the sign.
-        supervisor.hear_until("WATCHDOG=1");
+        // Control: the keep-alives resume when the thread does.
+        supervisor.receive_until("WATCHDOG=1");
     }
 }
 
-/// A thread of another process that is stopped until this is dropped, while the process's others go on.
+/// A thread of another process that is stopped until this is dropped. The other threads keep running.
 struct Frozen(libc::pid_t);
 
 impl Frozen {
-    /// Stops the thread of this name; of several the oldest, which runs the control task if they have the program's.
+    /// Stops the oldest thread with this name. Among threads named after the program, that one runs the control task.
     fn thread(process: &Path, name: &str) -> Self {
         let threads = std::fs::read_dir(process.join("task")).expect("threads").flatten();
         let thread = threads
@@ -120,7 +125,7 @@ impl Frozen {
             .filter_map(|thread| thread.file_name().to_string_lossy().parse().ok())
             .min();
         let thread: libc::pid_t = thread.unwrap_or_else(|| panic!("there is no thread {name}"));
-        // SAFETY: neither call has us give or take memory; the status is not asked for.
+        // SAFETY: neither call accesses our memory, because the address, data and status arguments are null.
         let stopped = unsafe {
             libc::ptrace(libc::PTRACE_ATTACH, thread, 0, 0) == 0
                 && libc::waitpid(thread, std::ptr::null_mut(), libc::__WALL) == thread
@@ -132,7 +137,7 @@ impl Frozen {
 
 impl Drop for Frozen {
     fn drop(&mut self) {
-        // SAFETY: as above. If the process is gone there is nothing to let go.
+        // SAFETY: `PTRACE_DETACH` accesses none of our memory. It fails harmlessly if the process has exited.
         unsafe { libc::ptrace(libc::PTRACE_DETACH, self.0, 0, 0) };
     }
 }

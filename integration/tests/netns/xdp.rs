@@ -1,7 +1,7 @@
-//! The kernel's program against the suite and the fixture table that every forwarder is held to. Needs root.
+//! Runs the forwarder conformance suite and the packet fixtures against the XDP program. Needs root.
 //!
 //! ```text
-//!  BPF_PROG_TEST_RUN ─► phalanx (on `us`) ─► what it returns, and the frame then
+//!  BPF_PROG_TEST_RUN ─► phalanx (on `us`) ─► the XDP action and the resulting frame
 //!  `router` ══ veth ══ `us`: frames that user space sends (too big, TTL, held fragments), and in the live harness all of them
 //! ```
 //! Both ends of the pair are in one network namespace, which goes with the test's thread.
@@ -23,31 +23,31 @@ use phalanx_integration::wire::receive_one;
 use phalanx_netlink::{Address, Mac, Netlink, NextHop, Route, Veth};
 use socket2::{Domain, Protocol, Socket, Type};
 
-/// What the kernel routes to clients itself goes to this address, so that it is not taken for a frame of the forwarder's.
+/// The next hop of the kernel's routes to clients, which distinguishes its packets from the forwarder's frames.
 const CLIENTS_MAC: [u8; 6] = [2, 0, 0, 0, 0, 3];
-/// How long what is expected may take to come, on a busy machine.
-const PATIENCE: Duration = Duration::from_secs(5);
-/// How long is waited for what is not expected.
+/// The timeout for expected frames on a busy machine.
+const TIMEOUT: Duration = Duration::from_secs(5);
+/// How long to wait for unexpected frames.
 const QUIET: Duration = Duration::from_millis(30);
-/// A packet waits for a next hop for a second at the most (`crates/forwarder-xdp/src/punts.rs`).
-const GIVEN_UP: Duration = Duration::from_millis(1_500);
-/// Hand-offs are larger than what is handed off.
+/// A packet waits at most a second for its next hop (`crates/forwarder-xdp/src/punts.rs`).
+const PUNT_TIMEOUT: Duration = Duration::from_millis(1_500);
+/// Leaves room for the hand-off headers.
 const MTU: u32 = 2_000;
 
-/// What an XDP program returns (`include/uapi/linux/bpf.h`).
+/// XDP actions (`include/uapi/linux/bpf.h`).
 const XDP_DROP: u32 = 1;
 const XDP_PASS: u32 = 2;
 const XDP_TX: u32 = 3;
 
-/// Fixtures that no run of a program can express, with the reason.
+/// Fixtures that cannot be run against an XDP program, each with the reason.
 const NOT_EXPRESSIBLE: &[(&str, &str)] = &[(
     "a frame that ends in the Ethernet header is the kernel's",
     "neither a link nor BPF_PROG_TEST_RUN takes a frame shorter than an Ethernet header (bpf_prog_test_run_xdp, packet_snd)",
 )];
 
-/// How frames reach the program.
+/// The method by which frames reach the program.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Way {
+enum InputMethod {
     TestRun,
     Live,
 }
@@ -60,11 +60,11 @@ struct Xdp {
     router: Socket,
     interface: u32,
     netlink: Netlink,
-    way: Way,
+    input_method: InputMethod,
 }
 
 impl Xdp {
-    fn start(plan: Plan, limits: TableLimits, way: Way) -> Self {
+    fn start(plan: Plan, limits: TableLimits, input_method: InputMethod) -> Self {
         let mut netlink = Netlink::open().expect("netlink");
         netlink
             .create_veth(&Veth {
@@ -103,12 +103,13 @@ impl Xdp {
             object: None,
         };
         let forwarder = XdpForwarder::start(&config, plan).unwrap_or_else(|error| panic!("{error}"));
-        Self { forwarder, _pass: pass, router: packet_socket(router), interface: us, netlink, way }
+        Self { forwarder, _pass: pass, router: packet_socket(router), interface: us, netlink, input_method }
     }
 
-    /// Whether it is as new, with this plan: loading the program for each of the fixtures would take minutes. What is known of fragments
-    /// stays, and what is presumed of used tuples, which a visit does not show.
-    fn again(&self, plan: Plan) -> bool {
+    /// Resets the forwarder with a new plan, because reloading the program for every fixture would take minutes.
+    /// Returns true if the tables are empty. Fragment state and the presumed state of reused tuples remain, since a
+    /// visit does not show them.
+    fn reset(&self, plan: Plan) -> bool {
         self.forwarder.install(plan).expect("a plan");
         let mut keys = Vec::new();
         self.forwarder.visit(&RowSet::All, &mut |record| keys.push(record.key));
@@ -123,7 +124,7 @@ impl Xdp {
         counters.half_open == 0
     }
 
-    /// Runs the program over a frame; what it sends.
+    /// Runs the program on a frame, and returns the frame that it transmits, if any.
     fn test_run(&self, frame: &[u8]) -> Option<Vec<u8>> {
         let passed = || self.forwarder.counters().outcome(Outcome::Passed);
         let before = passed();
@@ -138,19 +139,20 @@ impl Xdp {
         };
         match returned {
             XDP_DROP | XDP_PASS => {
-                // What was handed off and is for nobody here is counted as passed, but the kernel has no use for it.
+                // A hand-off for no local service is counted as passed but dropped, because the kernel has no use for
+                // it.
                 let counted = passed() > before;
                 assert!(counted || returned == XDP_DROP, "a frame is passed that is not counted as passed");
                 assert!(returned == XDP_DROP || after == frame, "a frame that is passed is as it came");
                 None
             }
-            // Everything leaves by the interface it came in on: `XDP_TX`, never a redirection.
+            // Every frame leaves through its ingress interface, so the action is `XDP_TX` and never a redirect.
             XDP_TX => Some(after),
             other => panic!("the program returned {other}"),
         }
     }
 
-    /// A frame that came out of `us`, if one does before `until`.
+    /// Returns the next frame sent by `us`, if one arrives before `until`.
     fn receive(&self, until: Instant) -> Option<Emitted> {
         loop {
             let left = until.saturating_duration_since(Instant::now());
@@ -159,7 +161,7 @@ impl Xdp {
                 .expect("a timeout for receiving");
             match receive_one(&self.router, &mut [0; 4096]) {
                 Ok(bytes) => {
-                    if let Some(emitted) = sorted(bytes) {
+                    if let Some(emitted) = classify(bytes) {
                         return Some(emitted);
                     }
                 }
@@ -173,8 +175,8 @@ impl Xdp {
     }
 }
 
-/// A frame of the forwarder's or a packet to a client; nothing for what the kernel says of its own, which goes to groups of hosts.
-fn sorted(frame: Vec<u8>) -> Option<Emitted> {
+/// Classifies a frame as the forwarder's or as a packet to a client. Returns `None` for the kernel's own multicast.
+fn classify(frame: Vec<u8>) -> Option<Emitted> {
     if frame[0] & 1 != 0 {
         None
     } else if frame[..6] == CLIENTS_MAC {
@@ -184,12 +186,12 @@ fn sorted(frame: Vec<u8>) -> Option<Emitted> {
     }
 }
 
-/// A socket on the router's end that hears what comes in there, but not itself.
+/// Opens a packet socket on the router's end that receives only incoming frames.
 fn packet_socket(interface: u32) -> Socket {
     /// `PACKET_IGNORE_OUTGOING` (`include/uapi/linux/if_packet.h`).
     const IGNORE_OUTGOING: libc::c_int = 23;
     let everything = i32::from((libc::ETH_P_ALL as u16).to_be());
-    // Of no protocol until it is bound, so that it hears no other interface.
+    // Use protocol 0 until the socket is bound, so that it receives nothing from other interfaces.
     let socket = Socket::new(Domain::PACKET, Type::RAW, Some(Protocol::from(0))).expect("a packet socket");
     let address = libc::sockaddr_ll {
         sll_family: libc::AF_PACKET as u16,
@@ -201,7 +203,7 @@ fn packet_socket(interface: u32) -> Socket {
         sll_addr: [0; 8],
     };
     let one: libc::c_int = 1;
-    // SAFETY: what the pointers point to lives through the calls, and has these lengths.
+    // SAFETY: `one` and `address` outlive the calls, and are passed with their sizes.
     unsafe {
         for option in [IGNORE_OUTGOING, libc::PACKET_AUXDATA] {
             let set = libc::setsockopt(
@@ -219,7 +221,7 @@ fn packet_socket(interface: u32) -> Socket {
     socket
 }
 
-/// One forwarder for several cases.
+/// A forwarder that is shared by several cases.
 struct Shared(Rc<Xdp>);
 
 impl Harness for Shared {
@@ -235,21 +237,22 @@ impl Harness for Shared {
         let mut emitted = Vec::new();
         let before = self.0.forwarder.counters();
         for frame in frames {
-            match self.0.way {
-                Way::TestRun => emitted.extend(self.0.test_run(frame).map(Emitted::Frame)),
-                Way::Live => {
+            match self.0.input_method {
+                InputMethod::TestRun => emitted.extend(self.0.test_run(frame).map(Emitted::Frame)),
+                InputMethod::Live => {
                     self.0.router.send(frame).expect("send");
                 }
             }
         }
-        let until = Instant::now() + PATIENCE;
+        let until = Instant::now() + TIMEOUT;
         while emitted.len() < expected
             && let Some(more) = self.0.receive(until)
         {
             emitted.push(more);
         }
-        // What user space was given comes out or is dropped; only a fragment without its first one stays there.
-        let until = Instant::now() + GIVEN_UP;
+        // Wait until user space has sent or dropped every punted packet. Only fragments that lack their first fragment
+        // stay there.
+        let until = Instant::now() + PUNT_TIMEOUT;
         let is_done = || {
             let after = self.0.forwarder.counters();
             let dropped = |counters: &Counters| -> u64 { counters.drops.iter().sum() };
@@ -292,7 +295,7 @@ fn cases() -> Vec<Case> {
 }
 
 #[test]
-fn the_loaded_program_decides_and_rewrites_every_fixture_as_the_host_does() {
+fn xdp_program_matches_every_fixture() {
     in_namespace(|| {
         let cases = cases();
         assert!(cases.len() >= 210, "{} cases", cases.len());
@@ -300,17 +303,17 @@ fn the_loaded_program_decides_and_rewrites_every_fixture_as_the_host_does() {
         let differing: Vec<(Case, Case)> = cases
             .into_iter()
             .filter_map(|case| {
-                // What is known of fragments, and how many were made, is not forgotten.
+                // Fragment state and counters survive a reset, so these cases need a new forwarder.
                 let fragments = case.verdict.contains("fragmented")
                     || case.frames.iter().any(|frame| frame.contains(" id="));
                 let played = fixtures::play(&case, &mut |plan, limits| match &running {
-                    Some((same, xdp)) if *same == limits && !fragments && xdp.again(plan.clone()) => {
+                    Some((same, xdp)) if *same == limits && !fragments && xdp.reset(plan.clone()) => {
                         Box::new(Shared(Rc::clone(xdp)))
                     }
                     _ => {
-                        // The one before goes first: interfaces have names.
+                        // Drop the previous forwarder first, because the new one reuses its interface names.
                         running = None;
-                        let xdp = Rc::new(Xdp::start(plan, limits, Way::TestRun));
+                        let xdp = Rc::new(Xdp::start(plan, limits, InputMethod::TestRun));
                         running = Some((limits, Rc::clone(&xdp)));
                         Box::new(Shared(xdp))
                     }
@@ -320,7 +323,7 @@ fn the_loaded_program_decides_and_rewrites_every_fixture_as_the_host_does() {
             .collect();
         let names: Vec<&str> = differing.iter().map(|(case, _)| case.name.as_str()).collect();
         let listed: Vec<&str> = NOT_EXPRESSIBLE.iter().map(|(name, _)| *name).collect();
-        let told: String = differing
+        let differences: String = differing
             .iter()
             .filter(|(case, _)| !listed.contains(&case.name.as_str()))
             .map(|(expected, played)| {
@@ -330,17 +333,17 @@ fn the_loaded_program_decides_and_rewrites_every_fixture_as_the_host_does() {
                 )
             })
             .collect();
-        assert_eq!(names, listed, "fixtures that differ, and those that may\n{told}");
+        assert_eq!(names, listed, "fixtures that differ, and those that may\n{differences}");
     });
 }
 
 #[test]
-fn a_fixture_whose_bytes_are_wrong_differs() {
+fn corrupted_fixture_is_detected() {
     in_namespace(|| {
         let mut case =
             cases().into_iter().find(|case| case.name.starts_with("a retransmitted SYN goes")).expect("it");
         let mut start = |plan, limits| -> Box<dyn Harness> {
-            Box::new(Shared(Rc::new(Xdp::start(plan, limits, Way::TestRun))))
+            Box::new(Shared(Rc::new(Xdp::start(plan, limits, InputMethod::TestRun))))
         };
         assert_eq!(fixtures::play(&case, &mut start), case);
         case.output[0].replace_range(0..2, "04");
@@ -351,8 +354,10 @@ fn a_fixture_whose_bytes_are_wrong_differs() {
 }
 
 #[test]
-fn the_forwarder_in_the_kernel_conforms_with_live_frames() {
+fn xdp_forwarder_conforms_with_live_frames() {
     in_namespace(|| {
-        conformance::run(&mut |plan, limits| Box::new(Shared(Rc::new(Xdp::start(plan, limits, Way::Live)))));
+        conformance::run(&mut |plan, limits| {
+            Box::new(Shared(Rc::new(Xdp::start(plan, limits, InputMethod::Live))))
+        });
     });
 }

@@ -1,7 +1,7 @@
-//! Members with XDP programs whose daemons die and come back: the kernel goes on, and the new daemon goes on with what is there.
+//! Daemon restarts with XDP: the kernel keeps forwarding, and the new daemon adopts the pinned tables.
 //!
-//! Needs root itself, not only a user namespace. In every run at least a third of the connections sit where the consistent table would
-//! not put them, and the twin that pins nothing breaks connections.
+//! Needs real root, not only a user namespace. In every run at least a third of the connections are not on their hashed
+//! backend, and the negative controls without pins break connections.
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
@@ -12,35 +12,36 @@ use phalanx::lab::report::EventReport;
 use phalanx::lab::{Action, Event, Lab, LabOptions, Report};
 use phalanx_integration::{
     assert_every_member_was_upgraded, at, deviating, lossless_with_a_third_deviating, lossy, open_directory,
-    poll_until, program, site, twin,
+    poll_until, program, site, without_replication,
 };
 
 const CONNECTIONS: u32 = 300;
-/// What a daemon says that goes on with pinned tables.
+/// The log message of a daemon that adopts pinned tables.
 const ADOPTED: &str = "going on with the pinned tables of an earlier start";
 
 fn xdp(events: &[Event], keep: &Path) -> LabOptions {
     LabOptions {
         forwarder: ForwarderKind::Xdp,
         keep: Some(keep.to_owned()),
-        // So that a test allocates no hundreds of megabytes.
+        // The default would allocate hundreds of megabytes.
         forwarder_lines: "max_flows = 65536".to_owned(),
         ..site(CONNECTIONS, events)
     }
 }
 
-/// The twin: the programs end with the process.
+/// Negative control: without pins, the programs are detached when the process exits.
 fn without_pins(options: LabOptions) -> LabOptions {
     LabOptions { forwarder_lines: format!("{}\npin_dir = \"\"", options.forwarder_lines), ..options }
 }
 
-/// One member that everything goes through, the router never gives it up, and its daemon is dead for three seconds.
+/// A single member whose daemon is down for three seconds, while the router keeps sending to it.
 fn alone_and_dead_for_three_seconds(keep: &Path) -> LabOptions {
     let events = deviating(&[at(2.0, Action::Kill(1)), at(5.0, Action::Join(Some(1)))]);
     LabOptions {
         members: 1,
         router_detect: Duration::from_secs(3600),
-        // A connect of this time waits for the daemon, because nobody may own; that is said by the other tests.
+        // New connections would wait for the daemon, because a member without a lease picks no backend. Other tests
+        // cover that.
         short_rate: 0,
         ..xdp(&events, keep)
     }
@@ -55,11 +56,11 @@ fn log(keep: &Path, member: u32) -> String {
 }
 
 #[test]
-fn while_no_daemon_runs_the_kernel_forwards_known_flows_and_the_next_daemon_adopts_them() {
+fn kernel_forwards_without_a_daemon_and_the_next_daemon_adopts_its_flows() {
     let keep = open_directory();
     let report = lossless_with_a_third_deviating(alone_and_dead_for_three_seconds(keep.path()));
-    // Requests are 0.4 s apart: whoever had waited for the daemon had waited for most of three seconds.
-    // A stall counts where it ends, and a wait for the daemon would end once it is back.
+    // Requests are 0.4 s apart, so a connection that waited for the daemon would stall for almost three seconds. Check
+    // both windows, because such a stall could be attributed to either.
     for event in ["kill 1", "join 1"] {
         let longest = window(&report, event).stall_p99_ms.expect("connections were live");
         assert!(longest < 1_000.0, "packets did not go on while no daemon ran: {longest} ms, {event}");
@@ -68,10 +69,10 @@ fn while_no_daemon_runs_the_kernel_forwards_known_flows_and_the_next_daemon_adop
 }
 
 #[test]
-fn without_pins_nothing_is_forwarded_while_no_daemon_runs_and_connections_break() {
+fn without_pins_forwarding_stops_with_the_daemon() {
     let keep = open_directory();
     let report = lossy(without_pins(alone_and_dead_for_three_seconds(keep.path())));
-    // A stall counts where it ends: once the daemon is back.
+    // The stall is attributed to the window in which the daemon returns.
     let longest = window(&report, "join 1").stall_p99_ms.expect("connections were live");
     assert!(longest > 1_000.0, "only {longest} ms");
     assert!(!log(keep.path(), 1).contains(ADOPTED));
@@ -85,19 +86,19 @@ fn one_of_three_restarted(keep: &Path) -> LabOptions {
 }
 
 #[test]
-fn a_restarted_daemon_is_the_same_member_with_its_flows() {
+fn restarted_daemon_keeps_its_membership_and_flows() {
     let keep = open_directory();
     lossless_with_a_third_deviating(one_of_three_restarted(keep.path()));
     let log = log(keep.path(), 2);
     assert!(log.contains(ADOPTED), "{log}");
-    // It was a member from its first word on, and never a newcomer that the others send what they have.
+    // The daemon must resume as the same member, rather than join as a new one and receive its flows by transfer.
     assert!(!log.contains("their flows are forgotten"), "{log}");
 }
 
 #[test]
-fn a_restarted_daemon_without_pins_and_replication_breaks_connections() {
+fn restart_without_pins_and_replication_breaks_connections() {
     let keep = open_directory();
-    lossy(without_pins(twin(one_of_three_restarted(keep.path()))));
+    lossy(without_pins(without_replication(one_of_three_restarted(keep.path()))));
 }
 
 fn upgrade(keep: &Path) -> LabOptions {
@@ -108,7 +109,7 @@ fn upgrade(keep: &Path) -> LabOptions {
 }
 
 #[test]
-fn a_rolling_upgrade_of_every_member_breaks_nothing_and_each_goes_on_with_its_flows() {
+fn rolling_upgrade_adopts_flows_and_breaks_nothing() {
     let keep = open_directory();
     let report = lossless_with_a_third_deviating(upgrade(keep.path()));
     assert_every_member_was_upgraded(&report);
@@ -118,13 +119,13 @@ fn a_rolling_upgrade_of_every_member_breaks_nothing_and_each_goes_on_with_its_fl
 }
 
 #[test]
-fn a_rolling_upgrade_without_pins_and_replication_breaks_connections() {
+fn rolling_upgrade_without_pins_and_replication_breaks_connections() {
     let keep = open_directory();
-    lossy(without_pins(twin(upgrade(keep.path()))));
+    lossy(without_pins(without_replication(upgrade(keep.path()))));
 }
 
 #[test]
-fn a_daemon_that_was_dead_for_longer_than_the_others_wait_comes_back_without_breaking_anything() {
+fn daemon_returning_after_being_confirmed_down_breaks_nothing() {
     let keep = open_directory();
     let events = deviating(&[at(2.0, Action::Kill(2)), at(7.0, Action::Join(Some(2)))]);
     lossless_with_a_third_deviating(xdp(&events, keep.path()));
@@ -132,7 +133,7 @@ fn a_daemon_that_was_dead_for_longer_than_the_others_wait_comes_back_without_bre
 }
 
 #[test]
-fn an_upgrade_to_another_object_replaces_the_program_under_load_and_breaks_nothing() {
+fn new_object_replaces_the_program_under_load() {
     let keep = open_directory();
     let object = keep.path().join("phalanx-xdp.o");
     std::fs::write(&object, phalanx_forwarder_xdp::object::OBJECT).expect("write");
@@ -143,7 +144,7 @@ fn an_upgrade_to_another_object_replaces_the_program_under_load_and_breaks_nothi
     let upgrade = std::thread::spawn({
         let (object, keep) = (object, keep.path().to_owned());
         move || {
-            // All members have loaded the old one when the first of them says that it is active.
+            // A member that logs that it is active has loaded the old object.
             let started = || {
                 (1..=3).all(|id| {
                     std::fs::read_to_string(keep.join(format!("member{id}.log")))
@@ -155,7 +156,7 @@ fn an_upgrade_to_another_object_replaces_the_program_under_load_and_breaks_nothi
                 assert!(begun.elapsed() < Duration::from_secs(60), "a member does not become active");
                 std::thread::sleep(Duration::from_millis(20));
             }
-            // The same program in another file: what a linker may append, and nobody reads.
+            // Trailing bytes change the file but not the program in it.
             let new = [phalanx_forwarder_xdp::object::OBJECT, b"another build"].concat();
             let draft = object.with_extension("new");
             std::fs::write(&draft, new).and_then(|()| std::fs::rename(&draft, &object)).expect("replace");
@@ -167,7 +168,7 @@ fn an_upgrade_to_another_object_replaces_the_program_under_load_and_breaks_nothi
     assert!(log.contains(ADOPTED) && log.contains("in the place of the one before"), "{log}");
 }
 
-/// Runs `phalanx detach` where member 1 runs, for its configuration or its directory of pins.
+/// Runs `phalanx detach` on member 1's host, with its configuration or its pin directory.
 fn detach(lab: &Lab, option: &str, path: &Path) -> Output {
     let mut command = Command::new(program());
     command.args(["detach", option]).arg(path);
@@ -177,7 +178,7 @@ fn detach(lab: &Lab, option: &str, path: &Path) -> Output {
 }
 
 #[test]
-fn detach_is_refused_while_the_daemon_lives_and_leaves_nothing_of_a_dead_one() {
+fn detach_is_refused_while_the_daemon_runs_and_cleans_up_afterwards() {
     let keep = open_directory();
     let mut lab = Lab::new(LabOptions {
         members: 1,
@@ -193,9 +194,9 @@ fn detach_is_refused_while_the_daemon_lives_and_leaves_nothing_of_a_dead_one() {
 
     let configuration = keep.path().join("member1.toml");
     let refused = detach(&lab, "--config", &configuration);
-    let said = String::from_utf8_lossy(&refused.stderr).into_owned();
-    assert_eq!(refused.status.code(), Some(2), "{said}");
-    assert!(said.contains("its daemon runs") && said.lines().count() == 1, "{said}");
+    let stderr_text = String::from_utf8_lossy(&refused.stderr).into_owned();
+    assert_eq!(refused.status.code(), Some(2), "{stderr_text}");
+    assert!(stderr_text.contains("its daemon runs") && stderr_text.lines().count() == 1, "{stderr_text}");
     assert!(is_pinned("link-eth0"));
 
     lab.carry_out(Action::Kill(1)).expect("kill");
@@ -207,7 +208,7 @@ fn detach_is_refused_while_the_daemon_lives_and_leaves_nothing_of_a_dead_one() {
     let again = detach(&lab, "--config", &configuration);
     assert!(String::from_utf8_lossy(&again.stdout).contains("nothing to detach"), "{again:?}");
 
-    // The interface is free: another program can be attached, which the kernel refuses while one is.
+    // The kernel allows one program per interface, so a successful attach shows that ours is gone.
     let netns = &lab.world().members[0].netns;
     let interface = netns.netlink().expect("netlink").link("eth0").expect("eth0").index;
     let mut attached = Err(std::io::Error::other("not tried"));

@@ -1,4 +1,4 @@
-//! A member whose interface has no native XDP: it says so, and forwards all the same. Needs root.
+//! A member whose interface lacks native XDP logs a warning and forwards in generic mode. Needs root.
 
 use std::io::{Read as _, Write as _};
 use std::net::TcpListener;
@@ -9,7 +9,7 @@ use phalanx::lab::world::{Host, INTERFACE};
 use phalanx::lab::{Lab, metrics};
 use phalanx_integration::{open_directory, poll_until, xdp_site};
 
-/// Puts a bridge in the place of the interface, which becomes its only port: the bridge's driver has no native XDP.
+/// Replaces the host's interface with a bridge that has it as its only port. Bridges support only generic XDP.
 fn bridge(host: &Host) {
     const PORT: &str = "wire0";
     let mut netlink = host.netns.netlink().expect("netlink");
@@ -24,11 +24,11 @@ fn bridge(host: &Host) {
     netlink.set_mac(bridge, wire.mac.expect("a MAC address")).expect("the same MAC address");
     netlink.set_master(wire.index, Some(bridge)).expect("a port");
     netlink.set_up(wire.index).expect("up");
-    // Brings it up, and the addresses and routes that went with the old interface.
+    // Bring the bridge up, with the addresses and routes of the old interface.
     host.restore().expect("addresses");
 }
 
-/// Opens a connection and says something over it, which the server says back.
+/// Opens a connection, and asserts that the server echoes the data sent over it.
 fn exchange(lab: &mut Lab, server: &TcpListener) {
     const LENGTH: usize = 20_000;
     let mut connection = None;
@@ -39,9 +39,9 @@ fn exchange(lab: &mut Lab, server: &TcpListener) {
     let mut client = connection.expect("a connection");
     let echo = || {
         let (mut accepted, _) = server.accept().expect("accept");
-        let mut said = [0; LENGTH];
-        accepted.read_exact(&mut said).expect("read");
-        accepted.write_all(&said).expect("write");
+        let mut received = [0; LENGTH];
+        accepted.read_exact(&mut received).expect("read");
+        accepted.write_all(&received).expect("write");
     };
     std::thread::scope(|scope| {
         scope.spawn(echo);
@@ -63,20 +63,23 @@ fn log(keep: &Path) -> String {
 }
 
 #[test]
-fn in_generic_mode_a_member_warns_and_forwards() {
+fn generic_mode_warns_and_forwards() {
     let keep = open_directory();
     let (mut lab, server) = xdp_site(Some(keep.path()), bridge);
     exchange(&mut lab, &server);
     let log = log(keep.path());
     let warning = log.lines().find(|line| line.contains("generic mode")).unwrap_or_else(|| panic!("{log}"));
     assert!(warning.contains("WARN") && warning.contains(INTERFACE), "{warning}");
-    assert!(value(&lab, "phalanx_packets_total{verdict=\"new\"}") >= 1.0, "it was not we who forwarded");
-    assert!(value(&lab, "phalanx_packets_total{verdict=\"hit\"}") >= 10.0, "nor what followed");
+    assert!(value(&lab, "phalanx_packets_total{verdict=\"new\"}") >= 1.0, "the SYN was not forwarded by XDP");
+    assert!(
+        value(&lab, "phalanx_packets_total{verdict=\"hit\"}") >= 10.0,
+        "the data was not forwarded by XDP"
+    );
 }
 
-/// The twin: the same site on an interface that has it.
+/// Control: an interface with native XDP causes no warning.
 #[test]
-fn in_native_mode_a_member_forwards_without_a_warning() {
+fn native_mode_forwards_without_a_warning() {
     let keep = open_directory();
     let (mut lab, server) = xdp_site(Some(keep.path()), |_| ());
     exchange(&mut lab, &server);

@@ -1,4 +1,4 @@
-//! Changes of neighbours and routes: members with XDP programs follow them within a second. Needs root.
+//! XDP members follow neighbour and route changes within a second. Needs root.
 
 use std::net::{IpAddr, Ipv4Addr, TcpListener};
 use std::time::{Duration, Instant};
@@ -7,10 +7,10 @@ use phalanx::lab::Lab;
 use phalanx_integration::{poll_until, xdp_site};
 use phalanx_netlink::{Mac, NextHop, Route};
 
-/// What the issue promises, and what a busy machine may add.
+/// One second, plus a margin for a busy machine.
 const WITHIN: Duration = Duration::from_millis(1_500);
 
-/// One member, one backend, and a server on the service's address there.
+/// One member, and one backend that listens on the VIP.
 struct Site {
     lab: Lab,
     _server: TcpListener,
@@ -24,7 +24,8 @@ fn start() -> Site {
 }
 
 impl Site {
-    /// Whether a new connection can be opened within this time, tried often: a SYN that is lost is sent again only after a second.
+    /// Returns true if a connection can be opened in time. It makes many short attempts, because TCP retransmits a lost
+    /// SYN only after a second.
     fn connects_within(&mut self, within: Duration) -> bool {
         let start = Instant::now();
         while start.elapsed() < within {
@@ -37,9 +38,9 @@ impl Site {
         false
     }
 
-    /// Returns when packets go where nobody answers.
-    fn ends(&mut self) {
-        poll_until(&mut self.lab, WITHIN, "packets go on where no way leads", |lab| {
+    /// Waits until connections start to fail.
+    fn until_connects_fail(&mut self) {
+        poll_until(&mut self.lab, WITHIN, "connections fail", |lab| {
             let target = lab.world().target();
             lab.world().client.connect(target, Duration::from_millis(100)).is_err()
         });
@@ -62,11 +63,11 @@ fn packets_follow_a_neighbour_to_its_new_mac_within_a_second() {
     let host = site.lab.world().backends[0].netns.netlink().expect("netlink").link("eth0").expect("eth0");
     let new = Mac([2, 0xab, 0, 0, 0, 9]);
     site.lab.world().backends[0].netns.netlink().expect("netlink").set_mac(host.index, new).expect("set");
-    // The twin: as long as the neighbour is thought to be at its old MAC, nothing arrives.
+    // Negative control: nothing arrives while the neighbour entry has the old MAC address.
     let old = host.mac.expect("a MAC");
     let (mut netlink, index) = site.member();
     netlink.set_neighbour(index, site.backend(), old).expect("set");
-    site.ends();
+    site.until_connects_fail();
     assert!(!site.connects_within(Duration::from_millis(500)));
     netlink.set_neighbour(index, site.backend(), new).expect("set");
     assert!(site.connects_within(WITHIN), "packets did not follow");
@@ -76,13 +77,13 @@ fn packets_follow_a_neighbour_to_its_new_mac_within_a_second() {
 fn packets_follow_a_route_away_and_back_within_a_second() {
     let mut site = start();
     let (mut netlink, index) = site.member();
-    // A way by a router that is not there.
+    // A route through a gateway that does not exist.
     let nowhere = IpAddr::V4(Ipv4Addr::new(10, 0, 1, 250));
     let away = Route::new(site.backend(), 32, vec![NextHop::via(index, nowhere)]);
     netlink.set_neighbour(index, nowhere, Mac([2, 0xab, 0, 0, 0, 10])).expect("set");
     netlink.add_route(&away).expect("add");
     let start = Instant::now();
-    site.ends();
+    site.until_connects_fail();
     println!("followed away after {:?}", start.elapsed());
     assert!(!site.connects_within(Duration::from_millis(500)));
     netlink.delete_route(&away).expect("delete");

@@ -1,4 +1,4 @@
-//! What an XDP member says where it cannot start: one sentence that names what is in the way, and exit status 2. Needs root.
+//! An XDP member that cannot start prints one line that names the cause, and exits with status 2. Needs root.
 
 use std::os::fd::OwnedFd;
 use std::os::unix::process::CommandExt as _;
@@ -13,7 +13,7 @@ use phalanx_netlink::Veth;
 const CAP_SYS_ADMIN: i32 = 21;
 const CAP_SYS_RESOURCE: i32 = 24;
 const CAP_BPF: i32 = 39;
-/// What timeout(1) says of a daemon that ran until it was stopped. It had started, then.
+/// The exit status of timeout(1) if it had to stop the daemon, which means that the daemon started.
 const RAN: Option<i32> = Some(124);
 
 fn configuration(interfaces: &str, more: &str) -> String {
@@ -52,7 +52,7 @@ fn start_with(netns: &Netns, text: &str, without: &'static [i32], arguments: &[&
     start_by("timeout", netns, text, without, arguments)
 }
 
-/// `timeout` is the command that ends it, with its first arguments.
+/// `timeout` is the wrapper command that stops the daemon, including any leading arguments.
 fn start_by(timeout: &str, netns: &Netns, text: &str, without: &'static [i32], arguments: &[&str]) -> Output {
     let directory = open_directory();
     let file = directory.path().join("phalanx.toml");
@@ -61,10 +61,10 @@ fn start_by(timeout: &str, netns: &Netns, text: &str, without: &'static [i32], a
     let mut words = timeout.split(' ');
     let mut command = Command::new(words.next().expect("a command"));
     command.args(words);
-    // Loading the programs takes a second, or some on a busy machine.
+    // Loading the programs takes a second, or several on a busy machine.
     command.arg("10s").arg(program()).args(["run", "--config"]).arg(&file).args(arguments);
     command.env("NO_COLOR", "1").stdout(Stdio::piped()).stderr(Stdio::piped());
-    // SAFETY: system calls only.
+    // SAFETY: the closure only makes system calls and does not allocate, so it is safe between fork and exec.
     unsafe {
         command.pre_exec(move || {
             for capability in without {
@@ -78,41 +78,43 @@ fn start_by(timeout: &str, netns: &Netns, text: &str, without: &'static [i32], a
     netns.spawn(&mut command).expect("spawn").wait_with_output().expect("wait")
 }
 
-/// The one sentence of a daemon that refused to start.
+/// Asserts that the daemon refused to start, and returns its single error line.
 fn refusal(output: &Output) -> String {
-    let said = String::from_utf8_lossy(&output.stderr).into_owned();
-    println!("{said}");
-    assert_eq!(output.status.code(), Some(2), "{said}");
-    let errors: Vec<&str> =
-        said.lines().filter(|line| line.contains("ERROR") || line.contains("forwarder.kind")).collect();
-    assert_eq!(errors.len(), 1, "one sentence: {said}");
+    let stderr_text = String::from_utf8_lossy(&output.stderr).into_owned();
+    println!("{stderr_text}");
+    assert_eq!(output.status.code(), Some(2), "{stderr_text}");
+    let errors: Vec<&str> = stderr_text
+        .lines()
+        .filter(|line| line.contains("ERROR") || line.contains("forwarder.kind"))
+        .collect();
+    assert_eq!(errors.len(), 1, "expected one line: {stderr_text}");
     errors[0].to_owned()
 }
 
-fn says(sentence: &str, words: &[&str]) {
+fn assert_contains_all(message: &str, words: &[&str]) {
     for word in words {
-        assert!(sentence.contains(word), "{sentence:?} does not say {word:?}");
+        assert!(message.contains(word), "{message:?} does not contain {word:?}");
     }
 }
 
 #[test]
-fn without_cap_bpf_it_names_the_capabilities() {
+fn missing_cap_bpf_is_named() {
     let text = configuration("[\"eth0\"]", "pin_dir = \"\"");
-    let sentence = refusal(&start(&host(1500), &text, &[CAP_SYS_ADMIN, CAP_BPF]));
-    says(&sentence, &["forwarder.kind", "no permission for XDP", "CAP_BPF", "rawsock"]);
-    // The twin: as root the same file runs.
+    let message = refusal(&start(&host(1500), &text, &[CAP_SYS_ADMIN, CAP_BPF]));
+    assert_contains_all(&message, &["forwarder.kind", "no permission for XDP", "CAP_BPF", "rawsock"]);
+    // Control: the same configuration starts with all capabilities.
     assert_eq!(start(&host(1500), &text, &[]).status.code(), RAN);
 }
 
 #[test]
-fn with_few_open_files_it_raises_the_limit_or_says_what_it_needs() {
+fn low_file_limit_is_raised_or_reported() {
     let text = configuration("[\"eth0\"]", "pin_dir = \"\"");
     let start = |limit: &str| {
         start_by(&format!("prlimit --nofile={limit} timeout"), &host(1500), &text, &[CAP_SYS_RESOURCE], &[])
     };
     assert_eq!(start("64:1024").status.code(), RAN);
-    let sentence = refusal(&start("64:64"));
-    says(&sentence, &["64 open files are too few for XDP", "ulimit -n", "LimitNOFILE"]);
+    let message = refusal(&start("64:64"));
+    assert_contains_all(&message, &["64 open files are too few for XDP", "ulimit -n", "LimitNOFILE"]);
 }
 
 #[test]
@@ -122,61 +124,61 @@ fn another_program_is_named_and_never_replaced() {
     let other: OwnedFd =
         netns.enter(|| phalanx_forwarder_xdp::attach_pass(eth0)).expect("enter").expect("attach");
     let text = configuration("[\"eth0\"]", "pin_dir = \"\"");
-    let sentence = refusal(&start(&netns, &text, &[]));
-    says(&sentence, &["interfaces", "eth0", "another XDP program already", "id "]);
+    let message = refusal(&start(&netns, &text, &[]));
+    assert_contains_all(&message, &["interfaces", "eth0", "another XDP program already", "id "]);
     let still = netns.enter(|| phalanx_forwarder_xdp::attach_pass(eth0)).expect("enter");
     assert!(still.is_err(), "the other program is still there");
-    // The twin: once it is gone the same file runs.
+    // Control: the same configuration starts once the other program is detached.
     drop(other);
     std::thread::sleep(std::time::Duration::from_millis(300));
     assert_eq!(start(&netns, &text, &[]).status.code(), RAN);
 }
 
 #[test]
-fn an_interface_whose_mtu_is_too_large_for_native_xdp_is_named() {
+fn mtu_too_large_for_native_xdp_is_named() {
     let text = configuration("[\"eth0\"]", "pin_dir = \"\"");
-    let sentence = refusal(&start(&host(9000), &text, &[]));
-    says(&sentence, &["interfaces", "eth0", "takes no XDP program", "MTU"]);
+    let message = refusal(&start(&host(9000), &text, &[]));
+    assert_contains_all(&message, &["interfaces", "eth0", "takes no XDP program", "MTU"]);
 }
 
 #[test]
-fn a_directory_that_is_no_bpf_file_system_is_named() {
+fn pin_dir_outside_bpffs_is_named() {
     let directory: &Path = Path::new("/tmp/phalanx-no-bpf-file-system");
     let text = configuration("[\"eth0\"]", &format!("pin_dir = \"{}\"", directory.display()));
-    let sentence = refusal(&start(&host(1500), &text, &[]));
-    says(&sentence, &["pin_dir", "/tmp/phalanx-no-bpf-file-system", "mount -t bpf"]);
+    let message = refusal(&start(&host(1500), &text, &[]));
+    assert_contains_all(&message, &["pin_dir", "/tmp/phalanx-no-bpf-file-system", "mount -t bpf"]);
     assert!(!directory.exists(), "nothing is left behind");
 }
 
 #[test]
-fn an_object_that_is_none_is_named() {
+fn invalid_object_is_named() {
     let text = configuration("[\"eth0\"]", "pin_dir = \"\"\nbpf_object = \"/etc/hostname\"");
-    let sentence = refusal(&start(&host(1500), &text, &[]));
-    says(&sentence, &["XDP object", "/etc/hostname"]);
-    // What the command line says counts before what the file says.
-    let sentence = refusal(&start_with(&host(1500), &text, &[], &["--bpf-object", "/etc/os-release"]));
-    says(&sentence, &["XDP object", "/etc/os-release"]);
+    let message = refusal(&start(&host(1500), &text, &[]));
+    assert_contains_all(&message, &["XDP object", "/etc/hostname"]);
+    // The command line overrides the configuration file.
+    let message = refusal(&start_with(&host(1500), &text, &[], &["--bpf-object", "/etc/os-release"]));
+    assert_contains_all(&message, &["XDP object", "/etc/os-release"]);
 }
 
 #[test]
-fn where_the_driver_has_no_native_mode_it_runs_in_generic_mode_and_warns() {
+fn driver_without_native_xdp_falls_back_to_generic_mode() {
     let netns = host(1500);
     netns.netlink().expect("netlink").create_bridge("br0").expect("a bridge");
     let output = start(&netns, &configuration("[\"br0\"]", "pin_dir = \"\""), &[]);
-    let said = String::from_utf8_lossy(&output.stderr).into_owned();
-    assert_eq!(output.status.code(), RAN, "{said}");
-    says(&said, &["WARN", "br0", "generic mode"]);
-    // The twin: a veth has native mode, and is not warned about.
+    let stderr_text = String::from_utf8_lossy(&output.stderr).into_owned();
+    assert_eq!(output.status.code(), RAN, "{stderr_text}");
+    assert_contains_all(&stderr_text, &["WARN", "br0", "generic mode"]);
+    // Control: a veth supports native mode and causes no warning.
     let output = start(&netns, &configuration("[\"eth0\"]", "pin_dir = \"\""), &[]);
-    let said = String::from_utf8_lossy(&output.stderr).into_owned();
-    assert_eq!(output.status.code(), RAN, "{said}");
-    assert!(!said.contains("generic mode"), "{said}");
+    let stderr_text = String::from_utf8_lossy(&output.stderr).into_owned();
+    assert_eq!(output.status.code(), RAN, "{stderr_text}");
+    assert!(!stderr_text.contains("generic mode"), "{stderr_text}");
 }
 
 #[test]
-fn it_runs_on_several_interfaces() {
+fn daemon_starts_on_several_interfaces() {
     let netns = host(1500);
     let output = start(&netns, &configuration("[\"eth0\", \"peer0\"]", "pin_dir = \"\""), &[]);
-    let said = String::from_utf8_lossy(&output.stderr).into_owned();
-    assert_eq!(output.status.code(), RAN, "{said}");
+    let stderr_text = String::from_utf8_lossy(&output.stderr).into_owned();
+    assert_eq!(output.status.code(), RAN, "{stderr_text}");
 }

@@ -1,18 +1,18 @@
-//! What is done to the site.
+//! Applies actions to a running lab.
 
 use std::time::Instant;
 
 use anyhow::{Context as _, Result, bail};
 
 use super::super::action::Action;
+use super::super::fault_injection::{LinkFault, v4_addresses};
 use super::super::member::Member;
 use super::super::metrics::Interest;
-use super::super::weather::{Weather, v4_addresses};
 use super::Lab;
-use super::sites::Trouble;
+use super::site_faults::SiteFault;
 
 impl Lab {
-    /// Does something to the site.
+    /// Applies an action.
     pub fn carry_out(&mut self, action: Action) -> Result<()> {
         match action {
             Action::Kill(id) => {
@@ -91,22 +91,22 @@ impl Lab {
             }
             Action::Enter(id) => {
                 if let Some(id) = id {
-                    // Only to have a clear message where there is none.
+                    // Fail with a clear message if there is no such member.
                     self.member(id)?;
                 }
                 self.router.pin(id);
             }
             Action::Partition(id, length) => {
                 self.member(id)?;
-                self.begin_weather(Weather::Cut, Some(id), length)?;
+                self.begin_link_fault(LinkFault::Cut, Some(id), length)?;
             }
             Action::Split(id, length) => {
                 self.member(id)?;
                 let others = self.world.members.iter().filter(|host| host.number != id).map(|host| host.v4);
                 let others = v4_addresses(others);
-                self.begin_weather(Weather::Split(others), Some(id), length)?;
+                self.begin_link_fault(LinkFault::Split(others), Some(id), length)?;
             }
-            Action::Loss(share, length) => self.begin_weather(Weather::Loss(share), None, length)?,
+            Action::Loss(share, length) => self.begin_link_fault(LinkFault::Loss(share), None, length)?,
             Action::Drain(id) | Action::Undrain(id) => {
                 self.member(id)?;
                 if matches!(action, Action::Drain(_)) {
@@ -117,18 +117,18 @@ impl Lab {
                 self.configure_all()?;
                 self.member(id)?.1.reload()?;
             }
-            Action::CutSite(number, length) => self.begin_abroad(Trouble::Cut, number, length)?,
-            Action::MuteSite(number, length) => self.begin_abroad(Trouble::Mute, number, length)?,
+            Action::CutSite(number, length) => self.begin_site_fault(SiteFault::Cut, number, length)?,
+            Action::MuteSite(number, length) => self.begin_site_fault(SiteFault::Mute, number, length)?,
             Action::CrashSite(number) => self.crash_site(number)?,
-            Action::Reroute(number, length) => self.begin_abroad(Trouble::Reroute, number, length)?,
+            Action::Reroute(number, length) => self.begin_site_fault(SiteFault::Reroute, number, length)?,
             Action::FailBackend(number) => self.set_failing(number, true)?,
             Action::MendBackend(number) => self.set_failing(number, false)?,
         }
-        // What the router must know at once, it learns at once.
+        // Update the routers now rather than at the next tick.
         self.poll()
     }
 
-    /// Has a backend, or all, fail the members' health checks or pass them.
+    /// Makes a backend, or all if `None`, fail or pass the health checks.
     fn set_failing(&mut self, number: Option<u32>, fails: bool) -> Result<()> {
         let count = self.world.backends.len() as u32;
         if let Some(number) = number.filter(|number| !(1..=count).contains(number)) {
@@ -136,7 +136,7 @@ impl Lab {
         }
         let traffic = self.traffic.as_ref().context("the lab's own servers do not run")?;
         for number in number.map_or(1..=count, |number| number..=number) {
-            traffic.set_ill(number, fails);
+            traffic.set_failing_checks(number, fails);
             if fails {
                 self.failing.insert(number);
             } else {

@@ -1,4 +1,4 @@
-//! What the members know of a connection that broke, asked at once: later they have forgotten it.
+//! Asks the members to explain a broken connection immediately, before its records expire.
 
 use std::sync::Arc;
 use std::thread::{self, JoinHandle};
@@ -9,34 +9,38 @@ use phalanx_admin::Explain;
 use super::super::metrics;
 use super::Lab;
 
-/// More of them than this are only counted: they broke for the same reason.
-const TOLD: usize = 20;
+/// Further broken connections are only counted, because they usually have the same cause.
+const MAX_LISTED: usize = 20;
 
-/// A member asks the others, and waits for those that are dead.
+/// The member queries the other members, and waits for any that are dead.
 const EXPLAINED_WITHIN: Duration = Duration::from_secs(5);
 
-/// A question to one member, asked beside the lab's loop, which must go on meanwhile. It ends with a line to say.
-pub(super) type Question = JoinHandle<String>;
+/// An explain request to one member. It runs on a thread so that the main loop continues, and returns a line to print.
+pub(super) type ExplainRequest = JoinHandle<String>;
 
 impl Lab {
-    /// Says which connections broke since the last call, and what each member says of them.
-    pub(super) fn tell_broken(&mut self) {
-        for question in self.questions.extract_if(.., |question| question.is_finished()).collect::<Vec<_>>() {
-            self.tell_answer(question);
+    /// Prints the connections that broke since the last call, and each member's explanation of them.
+    pub(super) fn print_broken(&mut self) {
+        for request_thread in self
+            .explain_requests
+            .extract_if(.., |request_thread| request_thread.is_finished())
+            .collect::<Vec<_>>()
+        {
+            self.print_explanation(request_thread);
         }
         let Some(traffic) = self.traffic.as_ref().filter(|_| self.options.progress) else { return };
-        if traffic.ledger().counts().broken as usize <= self.told_broken.len()
-            || self.told_broken.len() >= TOLD
+        if traffic.ledger().counts().broken as usize <= self.printed_broken.len()
+            || self.printed_broken.len() >= MAX_LISTED
         {
             return;
         }
         for broken in traffic.ledger().broken() {
-            if self.told_broken.len() >= TOLD || !self.told_broken.insert(broken.id) {
+            if self.printed_broken.len() >= MAX_LISTED || !self.printed_broken.insert(broken.id) {
                 continue;
             }
             let kind = broken.live.map_or("connecting", |live| live.kind.name());
             let backend = broken.backend.map_or_else(|| "none".to_owned(), |backend| backend.to_string());
-            self.say(&format!(
+            self.print_progress(&format!(
                 "broken: connection {} ({kind}, backend {backend}): {}",
                 broken.id, broken.cause
             ));
@@ -46,31 +50,32 @@ impl Lab {
             {
                 let (netns, path) = (Arc::clone(&self.world.members[index].netns), path.clone());
                 let (connection, member) = (broken.id, member.id);
-                self.questions.push(thread::spawn(move || {
+                self.explain_requests.push(thread::spawn(move || {
                     let answer: Option<Explain> = metrics::ask_within(&netns, &path, EXPLAINED_WITHIN);
-                    let said = answer.as_ref().map_or_else(|| "no answer".to_owned(), sentence);
-                    format!("  member {member} of connection {connection}: {said}")
+                    let explanation =
+                        answer.as_ref().map_or_else(|| "no answer".to_owned(), format_explanation);
+                    format!("  member {member} of connection {connection}: {explanation}")
                 }));
             }
         }
     }
 
-    /// Waits for the answers that are still to come.
-    pub(super) fn tell_last_answers(&mut self) {
-        for question in std::mem::take(&mut self.questions) {
-            self.tell_answer(question);
+    /// Waits for the outstanding explanations and prints them.
+    pub(super) fn print_pending_explanations(&mut self) {
+        for request_thread in std::mem::take(&mut self.explain_requests) {
+            self.print_explanation(request_thread);
         }
     }
 
-    fn tell_answer(&self, question: Question) {
-        if let Ok(line) = question.join() {
-            self.say(&line);
+    fn print_explanation(&self, request_thread: ExplainRequest) {
+        if let Ok(line) = request_thread.join() {
+            self.print_progress(&line);
         }
     }
 }
 
-/// One line of what a member says.
-fn sentence(explain: &Explain) -> String {
+/// Formats a member's explanation as one line.
+fn format_explanation(explain: &Explain) -> String {
     let id = |id: Option<u32>| id.map_or_else(|| "none".to_owned(), |id| id.to_string());
     let holders: Vec<String> = explain
         .holders

@@ -1,8 +1,8 @@
-//! Chaos on a running site: when the next step may come, and what each one did.
+//! Runs a chaos schedule: decides when each step may start, and records its effects.
 //!
-//! A step waits until whatever lasts of the one before is over and the members say, each by its own admin API, that the cluster is
-//! protected: everybody sees the same members, nobody is suspected, no flow lacks its backup, no transfer is under way. Then every flow
-//! has two holders again, and one may go.
+//! A step waits until the previous step's faults have ended and every member's admin API reports that the cluster is
+//! *protected*: all members have the same view, none is suspected, every flow is replicated, and no transfer is in
+//! progress. Every flow then has two holders again, so the cluster can lose a member.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -10,49 +10,50 @@ use std::time::{Duration, Instant};
 use anyhow::Result;
 
 use super::super::action::Action;
-use super::super::changes::{BrokenReport, ChangeNote, ChaosReport, Sample};
 use super::super::chaos::{ChaosSite, Schedule, Step, is_backend_change};
+use super::super::chaos_report::{BrokenReport, ChangeNote, ChaosReport, Sample};
+use super::super::fault_injection::LinkFault;
 use super::super::metrics;
 use super::super::netns::Netns;
-use super::super::weather::Weather;
 use super::Lab;
 
-/// A view can be this old until the status shows it, and a death as old until it is suspected (0.8 s on a LAN): what members say sooner
-/// after a change may be of the time before it.
-const CALM: Duration = Duration::from_millis(1500);
-/// The members are asked this often while a step waits for them, and must say so twice.
-const ASK_PERIOD: Duration = Duration::from_millis(250);
-/// A cluster that is not protected after this long is a fault of its own.
+/// The status can lag behind the view, and suspicion behind a failure (0.8 s on a LAN). A report within this time of a
+/// change may describe the state before it.
+const SETTLE_TIME: Duration = Duration::from_millis(1500);
+/// How often the members are polled while a step waits. They must report being protected twice in a row.
+const POLL_PERIOD: Duration = Duration::from_millis(250);
+/// The lab reports a problem if the cluster is not protected after this long.
 const PROTECTED_WITHIN: Duration = Duration::from_secs(60);
-/// No step begins when there is less left than this: its consequences are to be seen.
+/// No step starts with less than this time left, so that its effects can be observed.
 const LAST_STEP: Duration = Duration::from_secs(8);
-/// A router's BFD session that went down sends once a second until it is up (RFC 5880 §6.8.3), so it takes that long to come up again.
+/// A BFD session that is down sends one packet per second (RFC 5880 §6.8.3), so it takes that long to come up again.
 const SESSION_UP: Duration = Duration::from_secs(1);
-/// A flow that is half-open has one holder unless the backends change: nothing covers it if they do while its owner goes. So of two
-/// changes made together that of the backends comes first, by this much, which is far more than a handshake takes.
+/// A half-open flow has only one holder unless the backends have changed, so it is not covered if they change just as
+/// its owner fails. In a step with two changes, the backend change therefore comes this much earlier, which is far
+/// longer than a handshake.
 const BACKENDS_FIRST: Duration = Duration::from_millis(500);
-/// How often the live connections and the flows without a backup are sampled.
+/// How often open connections and unreplicated flows are sampled.
 const SAMPLE_PERIOD: Duration = Duration::from_millis(250);
 
-/// What chaos has done and seen so far.
+/// The measurements of a chaos run so far.
 #[derive(Debug, Default)]
-pub(super) struct Book {
+pub(super) struct State {
     notes: Vec<ChangeNote>,
     samples: Vec<Sample>,
     sampled: Option<Instant>,
 }
 
-/// Weather and when it ends.
+/// An active link fault and its end time.
 #[derive(Debug)]
-pub(super) struct Lasting {
+pub(super) struct ActiveFault {
     pub(super) until: Instant,
-    pub(super) weather: Weather,
-    /// The member it is about; `None`: all.
+    pub(super) fault: LinkFault,
+    /// The affected member, or `None` for all members.
     pub(super) member: Option<u32>,
 }
 
 impl Lab {
-    /// The site that a schedule is made for.
+    /// Returns the layout to generate a schedule for.
     pub(super) const fn chaos_site(options: &super::LabOptions) -> ChaosSite {
         ChaosSite {
             topology: options.topology,
@@ -62,15 +63,15 @@ impl Lab {
         }
     }
 
-    /// Goes through the schedule of `seed` until the run's time is over.
+    /// Runs the schedule for `seed` until the run's time is up.
     pub(super) fn chaos(&mut self, seed: u64) -> Result<()> {
         let duration = self.options.duration();
         for step in Schedule::new(seed, Self::chaos_site(&self.options)) {
             if !self.wait_until_protected()? {
                 break;
             }
-            let calm = Instant::now();
-            while calm.elapsed() < step.calm && !self.is_interrupted() {
+            let delay = Instant::now();
+            while delay.elapsed() < step.delay && !self.is_interrupted() {
                 self.step_and_sample()?;
             }
             if self.start.elapsed() + LAST_STEP > duration || self.is_interrupted() {
@@ -78,7 +79,7 @@ impl Lab {
             }
             self.make(&step)?;
         }
-        while (self.start.elapsed() < duration || self.something_lasts()) && !self.is_interrupted() {
+        while (self.start.elapsed() < duration || self.has_active_fault()) && !self.is_interrupted() {
             self.step_and_sample()?;
         }
         self.wait_until_protected().map(drop)
@@ -90,7 +91,7 @@ impl Lab {
         if self.deviating.is_none() && step.actions.iter().any(Action::changes_members) {
             self.deviating = share;
         }
-        self.say(&what);
+        self.print_progress(&what);
         self.chaos.notes.push(ChangeNote {
             window: self.windows.len() - 1,
             kind: step.kind(),
@@ -115,45 +116,46 @@ impl Lab {
         self.scraper.totals().get(name).copied().unwrap_or_default() as u64
     }
 
-    /// What was done last, in words.
+    /// Describes the most recent change.
     pub(super) fn last_change(&self) -> &str {
         self.windows.last().map_or("the start", |window| &window.what)
     }
 
-    fn something_lasts(&self) -> bool {
+    fn has_active_fault(&self) -> bool {
         !self.resumes.is_empty()
-            || !self.lasting.is_empty()
-            || !self.abroad.is_empty()
+            || !self.link_faults.is_empty()
+            || !self.site_faults.is_empty()
             || !self.returning.is_empty()
     }
 
-    /// Waits until every member says that one may go; `false` if the run's time is over before.
+    /// Waits until the cluster is safe to lose a member. Returns `false` if the run is interrupted or times out first.
     pub(super) fn wait_until_protected(&mut self) -> Result<bool> {
         let begun = Instant::now();
         let mut lasted = begun;
         let mut asked: Option<Instant> = None;
         let mut protected_since: Option<Instant> = None;
-        let mut complained = false;
-        // Members all of whose flows have been protected at some moment since the change: connections come all the time, and each is
-        // without a backup for some milliseconds; those that the change concerns had theirs then.
+        let mut timeout_reported = false;
+        // The members that have had all flows replicated at some moment since the change. That is enough: new
+        // connections keep arriving and are unreplicated for a few milliseconds each, but those that the change
+        // affected were replicated at that moment.
         let mut all_protected = BTreeSet::new();
         loop {
             self.step_and_sample()?;
             if self.is_interrupted() {
                 return Ok(false);
             }
-            if self.something_lasts() {
+            if self.has_active_fault() {
                 lasted = Instant::now();
             }
-            if lasted.elapsed() < CALM {
+            if lasted.elapsed() < SETTLE_TIME {
                 all_protected.clear();
             }
-            if asked.is_none_or(|asked| asked.elapsed() >= ASK_PERIOD) {
+            if asked.is_none_or(|asked| asked.elapsed() >= POLL_PERIOD) {
                 asked = Some(Instant::now());
                 match self.why_not_protected(&mut all_protected) {
                     None => {
                         let since = *protected_since.get_or_insert_with(Instant::now);
-                        if lasted.elapsed() >= CALM && since.elapsed() >= ASK_PERIOD {
+                        if lasted.elapsed() >= SETTLE_TIME && since.elapsed() >= POLL_PERIOD {
                             if let Some(note) = self.chaos.notes.last_mut() {
                                 note.protected_after_s = Some(since.duration_since(begun).as_secs_f64());
                             }
@@ -164,8 +166,8 @@ impl Lab {
                     Some(reason) => {
                         protected_since = None;
                         self.last_event = format!("{}; waiting: {reason}", self.last_change());
-                        if lasted.elapsed() > PROTECTED_WITHIN && !complained {
-                            complained = true;
+                        if lasted.elapsed() > PROTECTED_WITHIN && !timeout_reported {
+                            timeout_reported = true;
                             self.problems.push(format!(
                                 "the cluster was not protected {} s after {}: {reason}",
                                 PROTECTED_WITHIN.as_secs(),
@@ -175,14 +177,15 @@ impl Lab {
                     }
                 }
             }
-            // Once the time is over there is no next step to wait for; but the last one's consequences are waited for.
-            if complained && self.start.elapsed() > self.options.duration() {
+            // After the end of the run, keep waiting for the last step's effects, but only until `PROTECTED_WITHIN` has
+            // passed.
+            if timeout_reported && self.start.elapsed() > self.options.duration() {
                 return Ok(false);
             }
         }
     }
 
-    /// Why a member may not go now, as the members say; `None` if one may.
+    /// Returns the reason why the cluster cannot safely lose a member now, or `None` if it can.
     fn why_not_protected(&self, all_protected: &mut BTreeSet<u32>) -> Option<String> {
         let mut unprotected = None;
         let running: BTreeSet<u64> = self
@@ -215,7 +218,7 @@ impl Lab {
             if digest.get_or_insert_with(|| its.clone()) != &its {
                 return Some(format!("member {id} has another view"));
             }
-            // Without replication nothing is ever protected.
+            // Without replication no member is ever safe to lose, so do not wait for it.
             if health["safe_to_lose"] == true || !self.options.replication {
                 all_protected.insert(id);
             } else if !all_protected.contains(&id) || !is_only_unprotected(&health["reasons"]) {
@@ -255,53 +258,53 @@ impl Lab {
         Ok(())
     }
 
-    /// Begins weather on the links of one member, or of all.
-    pub(super) fn begin_weather(
+    /// Injects a fault on one member's link, or on all if `None`.
+    pub(super) fn begin_link_fault(
         &mut self,
-        weather: Weather,
+        fault: LinkFault,
         member: Option<u32>,
         length: Duration,
     ) -> Result<()> {
         for (router, port) in self.ports(member) {
-            weather.begin(&mut router.netlink()?, port)?;
+            fault.begin(&mut router.netlink()?, port)?;
         }
-        self.lasting.push(Lasting { until: Instant::now() + length, weather, member });
+        self.link_faults.push(ActiveFault { until: Instant::now() + length, fault, member });
         Ok(())
     }
 
-    /// Ends the weather whose time has come.
-    pub(super) fn end_weather(&mut self, now: Instant) -> Result<()> {
-        for at in (0..self.lasting.len()).rev() {
-            if self.lasting[at].until <= now {
-                let over = self.lasting.swap_remove(at);
-                if over.weather == Weather::Cut {
+    /// Removes the link faults that have expired.
+    pub(super) fn end_link_faults(&mut self, now: Instant) -> Result<()> {
+        for at in (0..self.link_faults.len()).rev() {
+            if self.link_faults[at].until <= now {
+                let over = self.link_faults.swap_remove(at);
+                if over.fault == LinkFault::Cut {
                     self.returning.extend(over.member.map(|id| (now + SESSION_UP, id)));
                 }
                 for (router, port) in self.ports(over.member) {
-                    over.weather.end(&mut router.netlink()?, port)?;
+                    over.fault.end(&mut router.netlink()?, port)?;
                 }
             }
         }
         Ok(())
     }
 
-    /// The routers' ends of the links of one member, or of all.
+    /// Returns the router-side interface of one member's link, or of all if `None`.
     fn ports(&self, member: Option<u32>) -> impl Iterator<Item = (&Netns, u32)> {
         let hosts = self.world.members.iter().filter(move |host| member.is_none_or(|id| host.number == id));
         hosts.map(|host| (self.world.router_of(host), host.port))
     }
 
-    /// Whether nothing reaches a member.
-    pub(super) fn is_cut(lasting: &[Lasting], id: u32) -> bool {
-        lasting.iter().any(|it| it.weather == Weather::Cut && it.member == Some(id))
+    /// Returns true if a member is isolated from the whole network.
+    pub(super) fn is_cut(link_faults: &[ActiveFault], id: u32) -> bool {
+        link_faults.iter().any(|it| it.fault == LinkFault::Cut && it.member == Some(id))
     }
 
-    /// Counters are wanted more often: how long flows are without a backup is a matter of fractions of a second.
-    pub(super) fn watch_closely(&self) {
+    /// Scrapes more often, because flows stay unreplicated only for fractions of a second.
+    pub(super) fn use_fast_scraping(&self) {
         self.scraper.set_period(SAMPLE_PERIOD);
     }
 
-    /// The report on chaos, from the run's ledger.
+    /// Builds the chaos report from the run's ledger.
     pub(super) fn chaos_report(&mut self, seed: u64, ledger: &super::super::traffic::Ledger) -> ChaosReport {
         let book = std::mem::take(&mut self.chaos);
         let opened_before_s = self.start.saturating_duration_since(ledger.opened_at()).as_secs_f64();
@@ -328,7 +331,7 @@ impl Lab {
     }
 }
 
-/// Whether all that keeps a member from being safe to lose is that some flow's backup has not acknowledged it yet.
+/// Returns true if unacknowledged flows are the only reason why a member is not safe to lose.
 fn is_only_unprotected(reasons: &serde_json::Value) -> bool {
     reasons.as_array().is_some_and(|reasons| {
         reasons

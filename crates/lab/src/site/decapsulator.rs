@@ -1,4 +1,4 @@
-//! `phalanx decap` on every backend, where packets come in a tunnel.
+//! Runs `phalanx decap` on every backend if the forwarding method is a tunnel.
 
 use std::process::{Child, Command, Stdio};
 use std::thread::sleep;
@@ -9,9 +9,9 @@ use phalanx_flow::Method;
 
 use super::{GUE_PORT, Lab, TICK};
 
-/// A decapsulator makes its device at once.
+/// The time limit for a decapsulator to create its device.
 const DECAP_TIMEOUT: Duration = Duration::from_secs(5);
-/// The device that a decapsulator makes.
+/// The name of the decapsulator's device.
 const DECAP_DEVICE: &str = "phx-decap";
 
 /// A backend's `phalanx decap`, killed when dropped.
@@ -23,7 +23,7 @@ pub(super) struct Decapsulator {
 
 impl Drop for Decapsulator {
     fn drop(&mut self) {
-        // One that has ended already cannot be killed, and that is well.
+        // This fails only if the process has already exited.
         let _ = self.child.kill();
         let _ = self.child.wait();
     }

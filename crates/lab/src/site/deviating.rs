@@ -1,21 +1,22 @@
-//! Which connections only state keeps alive: their backend is not the one that a member without any would pick.
+//! Measures the share of *deviating* connections. These are not on their hashed backend, so they depend on flow
+//! records.
 
 use std::net::{IpAddr, SocketAddr};
 
+use super::super::hashed_backend::HashedBackendTable;
 use super::super::member::BackendLine;
 use super::super::metrics;
-use super::super::share::ConsistentTable;
 use super::super::world::site_of_client;
 use super::{GUE_PORT, Lab};
 
-/// Flows a member is asked about, to see that it and the lab compute the same table.
+/// The number of flows for which the lab checks that a member computes the same hashed backend.
 const CROSS_CHECKS: usize = 4;
 
 impl Lab {
-    /// The share of live connections whose backend is not the one the consistent table would give now.
+    /// Returns the share of open connections that are not on their current hashed backend.
     pub fn deviating_share(&mut self) -> Option<f64> {
         let target = self.world.target();
-        // One that fails its health check gets no new flows either.
+        // An unhealthy backend gets no new flows, like a drained one.
         let usable: Vec<BackendLine> = self
             .backends
             .iter()
@@ -24,7 +25,7 @@ impl Lab {
         if usable.iter().all(|line| line.drain) {
             return None;
         }
-        let table = ConsistentTable::new(target, self.options.method(), GUE_PORT, &usable);
+        let table = HashedBackendTable::new(target, self.options.method(), GUE_PORT, &usable);
         let live = self.traffic.as_ref()?.ledger().live();
         if self.options.direct {
             return None;

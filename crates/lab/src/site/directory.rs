@@ -4,11 +4,11 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result};
 
-/// Where configurations and logs are.
+/// The directory that holds configurations and logs.
 #[derive(Debug)]
 pub(super) struct Directory {
     pub(super) path: PathBuf,
-    /// Deletes it when dropped; `None` where the caller keeps it.
+    /// Deletes the directory on drop. `None` if the caller keeps it.
     _temporary: Option<tempfile::TempDir>,
 }
 
@@ -17,7 +17,7 @@ impl Directory {
         match keep {
             Some(path) => {
                 std::fs::create_dir_all(path).with_context(|| format!("cannot make {}", path.display()))?;
-                // A key of an earlier run would be in the way.
+                // `write_key` does not overwrite the key of an earlier run.
                 let _ = std::fs::remove_file(path.join("cluster.key"));
                 let path = path.canonicalize()?;
                 Ok(Self { path, _temporary: None })

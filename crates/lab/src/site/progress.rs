@@ -1,21 +1,21 @@
-//! What a run says while it goes on, on stderr.
+//! Prints the progress of a run to stderr.
 
 use std::io::{self, IsTerminal as _, Write as _};
 use std::time::{Duration, Instant};
 
-use super::super::complain;
+use super::super::print_error;
 use super::Lab;
 
-/// How often progress is shown: on a terminal, and elsewhere.
+/// How often progress is shown on a terminal. Other outputs use [`LOG_PROGRESS_PERIOD`].
 const PROGRESS_PERIOD: Duration = Duration::from_secs(1);
 const LOG_PROGRESS_PERIOD: Duration = Duration::from_secs(5);
 
 impl Lab {
-    /// Says a line, with the time.
-    pub(super) fn say(&self, text: &str) {
+    /// Prints a line with a timestamp.
+    pub(super) fn print_progress(&self, text: &str) {
         if self.options.progress {
             self.clear_line();
-            complain(&format!("{:>6.1} s  {text}", self.start.elapsed().as_secs_f64()));
+            print_error(&format!("{:>6.1} s  {text}", self.start.elapsed().as_secs_f64()));
         }
     }
 
@@ -25,7 +25,7 @@ impl Lab {
         }
     }
 
-    /// Says how the connections fare, now and then.
+    /// Prints the connection counts if the progress period has passed.
     pub(super) fn show(&mut self) {
         if !self.options.progress {
             return;
@@ -59,7 +59,7 @@ impl Lab {
         if terminal {
             let _ = io::stderr().write_all(format!("\r\x1b[2K{line}").as_bytes());
         } else {
-            complain(&line);
+            print_error(&line);
         }
     }
 }

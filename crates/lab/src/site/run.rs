@@ -1,4 +1,4 @@
-//! The run: what happens when, and what is measured meanwhile.
+//! The main loop of a run: applies the events and opens a measurement window for each.
 
 use std::collections::VecDeque;
 use std::thread::sleep;
@@ -11,11 +11,11 @@ use super::super::report::{EventReport, Report};
 use super::super::traffic::TrafficOptions;
 use super::{Lab, TICK};
 
-/// Connections may take 30 s to be declared broken, and need a moment to end.
+/// A connection can take 30 s to be declared broken, and needs some more time to close.
 const FINISH_TIMEOUT: Duration = Duration::from_secs(40);
 
 impl Lab {
-    /// Runs everything that it was told, and reports.
+    /// Runs the whole scenario and returns the report.
     pub fn run(mut self) -> Result<Report> {
         self.start_members()?;
         let total = self.options.long_lived();
@@ -58,7 +58,7 @@ impl Lab {
         self.open_window("start");
         match self.options.chaos {
             Some(seed) => {
-                self.watch_closely();
+                self.use_fast_scraping();
                 self.chaos(seed)?;
             }
             None => self.events()?,
@@ -70,7 +70,7 @@ impl Lab {
         let mut events: VecDeque<Event> = self.options.events.iter().copied().collect();
         events.make_contiguous().sort_by_key(|event| event.at);
         let duration = self.options.duration();
-        // An upgrade takes as long as it takes, and what comes after it comes as much later.
+        // Later events are postponed by the time that an upgrade takes.
         let mut later = Duration::ZERO;
         while self.start.elapsed() < duration + later && !self.is_interrupted() {
             while events.front().is_some_and(|event| event.at + later <= self.start.elapsed()) {
@@ -79,7 +79,7 @@ impl Lab {
                 if event.action.changes_members() && self.deviating.is_none() {
                     self.deviating = share;
                 }
-                self.say(&event.action.to_string());
+                self.print_progress(&event.action.to_string());
                 self.last_event = event.action.to_string();
                 let begun = Instant::now();
                 if let Err(error) = self.carry_out(event.action) {
@@ -96,7 +96,7 @@ impl Lab {
 
     pub(super) fn step(&mut self) -> Result<()> {
         self.poll()?;
-        self.tell_broken();
+        self.print_broken();
         self.show();
         sleep(TICK);
         Ok(())
@@ -120,10 +120,11 @@ impl Lab {
         deviating_share
     }
 
-    /// Ends the traffic, asks the members for their last counters, ends them too, and reports.
+    /// Stops the traffic, scrapes the members a last time, stops them, and returns the report.
     pub fn finish(mut self) -> Result<Report> {
         let duration = self.start.elapsed();
-        // A window of its own: when all connections say their last word at once, they wait for each other.
+        // The shutdown gets its own window, because all connections make their last exchange at once and delay each
+        // other.
         let at_end = self.open_window("ending");
         if let Some(traffic) = &self.traffic {
             traffic.stop();
@@ -139,7 +140,7 @@ impl Lab {
             }
             self.step()?;
         }
-        self.tell_last_answers();
+        self.print_pending_explanations();
         self.scraper.refresh();
         self.clear_line();
         let report = self.report(duration, at_end)?;

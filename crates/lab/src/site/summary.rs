@@ -1,4 +1,4 @@
-//! The report, from what the members and the connections counted.
+//! Builds the report from the members' metrics and the connection ledger.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! An upgrade as docs/operating/upgrade.md tells it: one member after the other, each once the members say that one may go.
+//! A rolling upgrade as in docs/operating/upgrade.md: one member at a time, each after the cluster is safe to lose one.
 
 use std::time::{Duration, Instant};
 
@@ -8,11 +8,11 @@ use super::super::action::Action;
 use super::Lab;
 use phalanx_forwarder::ForwarderKind;
 
-/// A member that leaves waits for nobody for longer than 30 s, and then goes within 10 s (docs/operating/member-out.md).
+/// A leaving member waits at most 30 s for its peers, and then exits within 10 s (docs/operating/member-out.md).
 const GONE_WITHIN: Duration = Duration::from_secs(45);
 
 impl Lab {
-    /// Stops a member, or one after the other every one that runs, and starts it again with the present program.
+    /// Restarts a member, or every running member in turn, with the current binary.
     pub(super) fn upgrade(&mut self, id: Option<u32>) -> Result<()> {
         let is_meant = |member: &u32| id.is_none_or(|id| id == *member);
         let running = self.members.iter().filter(|member| member.has_process()).map(|member| member.id);
@@ -23,7 +23,7 @@ impl Lab {
             let program = self.program.clone();
             self.member(id)?.1.set_program(&program);
             match self.options.forwarder {
-                // Its flows outlive it.
+                // The pinned flow tables survive the restart.
                 ForwarderKind::Xdp => self.carry_out(Action::Restart(id))?,
                 ForwarderKind::Rawsock => self.leave_and_join(id)?,
             }
@@ -31,27 +31,27 @@ impl Lab {
         self.wait_until_protected().map(drop)
     }
 
-    /// Takes a member out and starts it again with the program that it ran first.
+    /// Makes a member leave, and restarts it with the older binary.
     pub(super) fn downgrade(&mut self, id: u32) -> Result<()> {
         let old = self.options.upgrade_from.clone().context("there is no program to go back to")?;
         let old = old.canonicalize()?;
         if self.wait_to_replace("downgrade", id)? {
             self.member(id)?.1.set_program(&old);
-            // An older program need not know what a later one has pinned.
+            // The older version may not understand what the newer one has pinned.
             self.leave_and_join(id)?;
         }
         self.wait_until_protected().map(drop)
     }
 
-    /// Waits until one may go, and opens its window; `false` if the run's time is over before.
+    /// Waits until the cluster is safe to lose a member, and opens a window. Returns `false` if the run ends first.
     fn wait_to_replace(&mut self, how: &str, id: u32) -> Result<bool> {
         let is_protected = self.wait_until_protected()?;
         if is_protected {
             let what = format!("{how} {id}");
-            // The event itself has opened it if it is for this member alone.
+            // An event for a single member has already opened its window.
             if self.last_change() != what {
                 self.open_window(&what);
-                self.say(&what);
+                self.print_progress(&what);
             }
             self.last_event = what;
         }
@@ -63,7 +63,7 @@ impl Lab {
         let begun = Instant::now();
         while self.member(id)?.1.has_process() && !self.is_interrupted() {
             if begun.elapsed() > GONE_WITHIN {
-                bail!("it does not go within {GONE_WITHIN:?}{}", self.member(id)?.1.last_words());
+                bail!("it does not go within {GONE_WITHIN:?}{}", self.member(id)?.1.log_tail());
             }
             self.step()?;
         }

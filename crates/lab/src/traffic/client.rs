@@ -1,4 +1,4 @@
-//! The clients: one thread in the client's namespace, one task a connection.
+//! The clients: one thread in the client's namespace, with one task per connection.
 
 use std::io;
 use std::net::SocketAddr;
@@ -16,25 +16,25 @@ use super::server::describe;
 use super::wire::{BANNER_BYTES, Banner, Hello, MAX_LENGTH, REPLY_BYTES, Request, TRICKLE_BYTES, reply};
 use super::{Broken, Kind, Ledger, TrafficOptions};
 
-/// A connection that makes no progress for this long is broken (the definition).
+/// A connection that makes no progress for this long counts as broken.
 const NO_PROGRESS: Duration = Duration::from_secs(30);
 /// Requests of a short connection.
 const SHORT_REQUESTS: u64 = 4;
-/// Bytes of a small request: 32 to 511; of a small reply: up to 1,535, so that some need two segments.
+/// Sizes as (minimum, range). Requests have 32 to 511 bytes. Replies have up to 1,535, so that some need two segments.
 const SMALL_REQUEST: (u64, u64) = (32, 480);
 const SMALL_REPLY: (u64, u64) = (16, 1520);
 /// Bytes of an upload's request: dozens of full-size segments.
 const UPLOAD_BYTES: u32 = 64 * 1024;
 const _: () = assert!(UPLOAD_BYTES <= MAX_LENGTH);
-/// Mean time between two exchanges of an idle connection: many changes pass by between them.
+/// The mean time between two exchanges on an idle connection. It is long enough to span several changes.
 const IDLE_INTERVAL: Duration = Duration::from_secs(15);
-/// A half-closed connection receives a piece this often, and 30 to 89 pieces: 3 to 9 s.
+/// A half-closed connection receives 30 to 89 pieces at this interval, which takes 3 to 9 s.
 const PAUSE: Duration = Duration::from_millis(100);
 const PIECES: (u64, u64) = (30, 60);
 const _: () = assert!((PIECES.0 + PIECES.1) as u32 * TRICKLE_BYTES <= MAX_LENGTH);
 
-/// Opens and drives connections until `stop` turns true and all have ended. Runs on the calling thread, in whose namespace the
-/// sockets are made.
+/// Opens and drives connections until `stop` is set and all have ended. Runs on the calling thread, and creates the
+/// sockets in that thread's namespace.
 pub(super) fn run(
     options: TrafficOptions,
     ledger: Arc<Ledger>,
@@ -62,7 +62,7 @@ pub(super) fn run(
                 loop {
                     let id = ids.fetch_add(1, Ordering::Relaxed);
                     connection(id, kind, options, ledger.clone(), stop.clone()).await;
-                    // Of these there are always so many: the next takes the place of the last.
+                    // Each half-closed connection is replaced when it ends, which keeps their number constant.
                     if kind != Kind::HalfClosed || *stop.borrow() {
                         break;
                     }
@@ -75,7 +75,7 @@ pub(super) fn run(
             let gap = Duration::from_secs(1) / options.short_rate;
             while !*stop.borrow() {
                 tasks.spawn(connection(new_id(), Kind::Short, options, ledger.clone(), stop.clone()));
-                // Finished tasks are taken out as we go, so that a long run does not pile them up.
+                // Reap finished tasks, so that they do not accumulate in a long run.
                 while tasks.try_join_next().is_some() {}
                 next = (next + gap).max(Instant::now());
                 tokio::time::sleep_until(next).await;
@@ -107,18 +107,18 @@ async fn connection(
 struct Progress<'a> {
     id: u64,
     backend: Option<u32>,
-    /// When the present wait began: what breaks a connection came after.
+    /// The start of the current wait. A failure is attributed to this time.
     waiting_since: Instant,
     ledger: &'a Ledger,
 }
 
 impl Progress<'_> {
-    /// Waits for `step` and books the time as a gap, also when it fails.
+    /// Waits for `step` and records the time as a gap, even if it fails.
     async fn gap<T>(&mut self, what: &str, step: impl Future<Output = io::Result<T>>) -> Result<T, String> {
         self.gap_beyond(Duration::ZERO, what, step).await
     }
 
-    /// As [`Progress::gap`], where this long a wait is what was asked for.
+    /// Like [`Progress::gap`], but records only the time beyond the `expected` delay.
     async fn gap_beyond<T>(
         &mut self,
         expected: Duration,
@@ -138,7 +138,7 @@ impl Progress<'_> {
     }
 }
 
-/// The whole of a connection; an error says why it is broken.
+/// Runs a connection to its end. The error describes why it broke.
 async fn converse(
     id: u64,
     kind: Kind,
@@ -180,12 +180,12 @@ async fn converse(
     let (mut sent, mut received) = (0u64, 0u64);
     let mut buffer = Vec::new();
     for number in 0u64.. {
-        let dice = mix(own ^ number.wrapping_mul(3));
+        let random = mix(own ^ number.wrapping_mul(3));
         let request = match kind {
             Kind::Upload => Request { length: UPLOAD_BYTES, reply: 16, pause_ms: 0 },
             Kind::Long | Kind::Short | Kind::Idle | Kind::HalfClosed => Request {
-                length: (SMALL_REQUEST.0 + dice % SMALL_REQUEST.1) as u32,
-                reply: (SMALL_REPLY.0 + (dice >> 32) % SMALL_REPLY.1) as u32,
+                length: (SMALL_REQUEST.0 + random % SMALL_REQUEST.1) as u32,
+                reply: (SMALL_REPLY.0 + (random >> 32) % SMALL_REPLY.1) as u32,
                 pause_ms: 0,
             },
         };
@@ -216,21 +216,21 @@ async fn converse(
         if kind == Kind::Short && number + 1 == SHORT_REQUESTS || *stop.borrow() {
             break;
         }
-        // Half to one and a half of the interval, so that connections do not march in step.
+        // Pause for 0.5 to 1.5 times the interval, so that connections do not synchronize.
         let half = interval / 2;
-        let pause = half + interval.mul_f64((mix(dice) >> 40) as f64 / (1u64 << 24) as f64);
+        let pause = half + interval.mul_f64((mix(random) >> 40) as f64 / (1u64 << 24) as f64);
         tokio::select! {
             () = sleep(pause) => {}
-            // The last exchange after the stop shows that the connection lives to the end.
+            // One more exchange after the stop shows that the connection survived to the end.
             _ = stop.wait_for(|stop| *stop) => {}
         }
     }
-    // Our end, and then the server's: both sides agree that all was said.
+    // Close our side and wait for the server's FIN, which confirms that no data is outstanding.
     stream.shutdown().await.map_err(|error| describe("client", &error))?;
     expect_end(stream, Duration::ZERO, progress).await
 }
 
-/// The server's end, which may take this long.
+/// Waits for the server to close. A delay of `expected` does not count as a gap.
 async fn expect_end(
     mut stream: TcpStream,
     expected: Duration,
@@ -243,17 +243,17 @@ async fn expect_end(
     }
 }
 
-/// Asks once, ends our side, and receives for some seconds: from then on members see nothing of the connection but acknowledgements.
+/// Sends one request, closes the sending side, and receives for several seconds. Members then see only ACKs.
 async fn receive_half_closed(
     id: u64,
     mut stream: TcpStream,
     progress: &mut Progress<'_>,
 ) -> Result<(), String> {
     let (own, server) = (pattern::client_seed(id), pattern::server_seed(id));
-    let dice = mix(own);
+    let random = mix(own);
     let request = Request {
-        length: (SMALL_REQUEST.0 + dice % SMALL_REQUEST.1) as u32,
-        reply: TRICKLE_BYTES * (PIECES.0 + (dice >> 32) % PIECES.1) as u32,
+        length: (SMALL_REQUEST.0 + random % SMALL_REQUEST.1) as u32,
+        reply: TRICKLE_BYTES * (PIECES.0 + (random >> 32) % PIECES.1) as u32,
         pause_ms: PAUSE.as_millis() as u32,
     };
     let mut buffer = request.to_bytes(id, 0).to_vec();
@@ -285,6 +285,6 @@ async fn receive_half_closed(
         received += count as u64;
     }
     progress.ledger.note_bytes(u64::from(request.length) + u64::from(request.reply));
-    // The server waits after the last piece as after every other.
+    // The server also pauses after the last piece.
     expect_end(stream, PAUSE, progress).await
 }

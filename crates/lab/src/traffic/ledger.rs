@@ -1,4 +1,4 @@
-//! How the connections fared.
+//! Records the outcome and timing of every connection.
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
@@ -6,31 +6,31 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-/// What a connection is for.
+/// The kind of connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
     /// Lives to the end of the run.
     Long,
     /// Lives to the end of the run and sends full-size segments.
     Upload,
-    /// A few requests.
+    /// Closes after a few requests.
     Short,
-    /// Lives to the end of the run and says little.
+    /// Lives to the end of the run and is mostly idle.
     Idle,
-    /// The client has ended its side and receives for some seconds.
+    /// The client closes its side and receives for several seconds.
     HalfClosed,
 }
 
 impl Kind {
-    /// Whether it lives to the end of the run.
-    pub const fn lives_long(self) -> bool {
+    /// Returns true if the connection stays open to the end of the run.
+    pub const fn is_long_lived(self) -> bool {
         match self {
             Self::Long | Self::Upload | Self::Idle => true,
             Self::Short | Self::HalfClosed => false,
         }
     }
 
-    /// Its name in reports.
+    /// The kind's name in reports.
     pub const fn name(self) -> &'static str {
         match self {
             Self::Long => "long",
@@ -42,99 +42,100 @@ impl Kind {
     }
 }
 
-/// A connection that did not fare well.
+/// A connection that broke.
 #[derive(Clone, Debug)]
 pub struct Broken {
-    /// Its number.
+    /// The connection's ID.
     pub id: u64,
-    /// Why, in a few words that are the same for the same cause.
+    /// A short description of the cause. Reports group connections by it.
     pub cause: String,
-    /// The server saw it, not the client.
+    /// True if the server detected the failure, and false if the client did.
     pub by_server: bool,
-    /// The backend that had it, as far as known.
+    /// The backend that serves the connection, if known.
     pub backend: Option<u32>,
-    /// When it began to wait for what never came; `None`: when it was noticed.
+    /// The start of the wait that failed. If `None`, the failure is attributed to the time at which it was detected.
     pub since: Option<Instant>,
-    /// What it was, if it was open; filled in by the ledger.
+    /// The connection's details, if it was open. The ledger fills this in.
     pub live: Option<Live>,
 }
 
 impl Broken {
-    /// Connection `id`, noticed now.
+    /// Describes a failure of connection `id` that was detected just now.
     pub const fn new(id: u64, cause: String, by_server: bool, backend: Option<u32>) -> Self {
         Self { id, cause, by_server, backend, since: None, live: None }
     }
 }
 
-/// A connection in progress.
+/// An open connection.
 #[derive(Clone, Copy, Debug)]
 pub struct Live {
-    /// What it is for.
+    /// The kind of connection.
     pub kind: Kind,
     /// The client's address and port.
     pub source: SocketAddr,
-    /// The backend that has it, once it said so.
+    /// The backend that serves the connection, if known.
     pub backend: Option<u32>,
 }
 
 /// Totals so far.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Counts {
-    /// Connects tried.
+    /// Connection attempts.
     pub attempted: u64,
     /// Connections that were opened.
     pub opened: u64,
-    /// Connections the servers took.
+    /// Connections that the servers accepted.
     pub accepted: u64,
-    /// Connections that said all they had to say.
+    /// Connections that finished normally, with every byte verified at both ends.
     pub completed: u64,
     /// Connections that broke.
     pub broken: u64,
-    /// Connections in progress.
+    /// Open connections.
     pub live: u64,
-    /// Long-lived ones and uploads among them that know their backend.
+    /// Open long-lived connections whose backend is known.
     pub long_live: u64,
     /// Bytes of payload checked at both ends.
     pub bytes: u64,
 }
 
-/// What was measured between two events.
+/// Measurements between two events.
 #[derive(Clone, Debug, Default)]
 pub struct Window {
-    /// The longest gap of each connection in progress, sorted.
+    /// The longest gap of each connection, sorted. A gap is the time spent waiting for the peer.
     pub stalls: Vec<Duration>,
-    /// The times that connects took, sorted.
+    /// The time that each connect took, sorted.
     pub connects: Vec<Duration>,
     /// Connections that broke.
     pub broken: u64,
 }
 
-/// What happened in one second.
+/// The gaps that ended in one second.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Second {
-    /// The longest gap that ended in it.
+    /// The longest gap.
     pub longest: Duration,
-    /// Gaps of at least `STALL` that ended in it.
+    /// The number of gaps of at least `STALL`.
     pub stalls: u64,
 }
 
-/// A gap this long is a stall: no shorter than the first retransmission of Linux (RTO_MIN, include/net/tcp.h).
+/// A gap of at least this length is a stall. It is Linux's minimum retransmission timeout (RTO_MIN, include/net/tcp.h).
 const STALL: Duration = Duration::from_millis(200);
 
-/// The book that clients and servers write and the lab reads.
+/// The record of all connections. Clients and servers write it, and the lab reads it.
 ///
-/// A gap belongs to the window in which its middle lies: a request sent just before a member dies waits mostly after.
+/// A gap belongs to the window that contains its midpoint, because a request sent just before a member fails does most
+/// of its waiting afterwards.
 #[derive(Debug)]
 pub struct Ledger {
     attempted: AtomicU64,
     accepted: AtomicU64,
     bytes: AtomicU64,
-    book: Mutex<Book>,
+    state: Mutex<State>,
 }
 
 #[derive(Debug)]
-struct Book {
-    /// Starts of the windows, the first at the beginning.
+struct State {
+    /// The start time of each window.
     windows: Vec<Instant>,
     live: HashMap<u64, Live>,
     long_live: u64,
@@ -144,18 +145,18 @@ struct Book {
     /// Longest gap by window and connection.
     gaps: Vec<HashMap<u64, Duration>>,
     connects: Vec<Vec<Duration>>,
-    /// Seconds since the book was opened.
+    /// Gaps by second since the ledger was created.
     seconds: Vec<Second>,
 }
 
 impl Ledger {
-    /// An empty book whose first window starts now.
+    /// Creates an empty ledger whose first window starts now.
     pub(super) fn new() -> Self {
         Self {
             attempted: AtomicU64::new(0),
             accepted: AtomicU64::new(0),
             bytes: AtomicU64::new(0),
-            book: Mutex::new(Book {
+            state: Mutex::new(State {
                 windows: vec![Instant::now()],
                 live: HashMap::new(),
                 long_live: 0,
@@ -169,17 +170,17 @@ impl Ledger {
         }
     }
 
-    fn book(&self) -> MutexGuard<'_, Book> {
-        // A writer that panicked was one connection's task; what it wrote stays true.
-        self.book.lock().unwrap_or_else(PoisonError::into_inner)
+    fn state(&self) -> MutexGuard<'_, State> {
+        // A panic in one connection's task does not invalidate what has been recorded.
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Opens a new window.
     pub fn start_window(&self) {
-        let mut book = self.book();
-        book.windows.push(Instant::now());
-        book.gaps.push(HashMap::new());
-        book.connects.push(Vec::new());
+        let mut state = self.state();
+        state.windows.push(Instant::now());
+        state.gaps.push(HashMap::new());
+        state.connects.push(Vec::new());
     }
 
     pub(super) fn note_attempt(&self) {
@@ -202,62 +203,62 @@ impl Ledger {
         start: Instant,
         took: Duration,
     ) {
-        let mut book = self.book();
-        book.opened += 1;
-        book.live.insert(id, Live { kind, source, backend: None });
-        let window = book.window_of(start, took);
-        if let Some(connects) = book.connects.get_mut(window) {
+        let mut state = self.state();
+        state.opened += 1;
+        state.live.insert(id, Live { kind, source, backend: None });
+        let window = state.window_of(start, took);
+        if let Some(connects) = state.connects.get_mut(window) {
             connects.push(took);
         }
     }
 
     pub(super) fn note_backend(&self, id: u64, backend: u32) {
-        let mut book = self.book();
-        if let Some(live) = book.live.get_mut(&id) {
+        let mut state = self.state();
+        if let Some(live) = state.live.get_mut(&id) {
             live.backend = Some(backend);
-            if live.kind.lives_long() {
-                book.long_live += 1;
+            if live.kind.is_long_lived() {
+                state.long_live += 1;
             }
         }
     }
 
     pub(super) fn note_gap(&self, id: u64, start: Instant, gap: Duration) {
-        let mut book = self.book();
-        let window = book.window_of(start, gap);
-        if let Some(gaps) = book.gaps.get_mut(window) {
+        let mut state = self.state();
+        let window = state.window_of(start, gap);
+        if let Some(gaps) = state.gaps.get_mut(window) {
             let longest = gaps.entry(id).or_default();
             *longest = gap.max(*longest);
         }
-        let end = (start + gap).saturating_duration_since(book.windows[0]).as_secs() as usize;
-        if book.seconds.len() <= end {
-            book.seconds.resize(end + 1, Second::default());
+        let end = (start + gap).saturating_duration_since(state.windows[0]).as_secs() as usize;
+        if state.seconds.len() <= end {
+            state.seconds.resize(end + 1, Second::default());
         }
-        let second = &mut book.seconds[end];
+        let second = &mut state.seconds[end];
         second.longest = second.longest.max(gap);
         second.stalls += u64::from(gap >= STALL);
     }
 
     pub(super) fn note_completed(&self, id: u64) {
-        let mut book = self.book();
-        book.end(id);
-        book.completed += 1;
+        let mut state = self.state();
+        state.end(id);
+        state.completed += 1;
     }
 
     pub(super) fn note_broken(&self, mut broken: Broken) {
-        /// Half of the wait for what breaks a connection at once, and of what a client of TCP lets pass before it asks again: a
-        /// connection that hears nothing for 30 s broke at their beginning, and one that is reset broke when it was.
-        const SOON: Duration = Duration::from_secs(2);
-        let mut book = self.book();
-        broken.live = book.live.get(&broken.id).copied();
+        /// Caps the wait that is used to find the failure's window. A connection that times out after 30 s broke at the
+        /// start of that wait, and one that is reset promptly broke about when the reset came.
+        const MAX_ATTRIBUTED_WAIT: Duration = Duration::from_secs(2);
+        let mut state = self.state();
+        broken.live = state.live.get(&broken.id).copied();
         if !broken.by_server {
-            book.end(broken.id);
+            state.end(broken.id);
         }
         let window = match broken.since {
-            Some(since) => book.window_of(since, since.elapsed().min(SOON)),
-            None => book.windows.len() - 1,
+            Some(since) => state.window_of(since, since.elapsed().min(MAX_ATTRIBUTED_WAIT)),
+            None => state.windows.len() - 1,
         };
-        // Both ends may see it: one connection breaks once, and the client's word comes first.
-        match book.broken.entry(broken.id) {
+        // Both ends may report the failure. Count it once, and prefer the client's report.
+        match state.broken.entry(broken.id) {
             std::collections::hash_map::Entry::Occupied(mut entry) => {
                 let (at, known) = entry.get_mut();
                 if known.by_server {
@@ -273,61 +274,61 @@ impl Ledger {
 
     /// Totals so far.
     pub fn counts(&self) -> Counts {
-        let book = self.book();
+        let state = self.state();
         Counts {
             attempted: self.attempted.load(Ordering::Relaxed),
-            opened: book.opened,
+            opened: state.opened,
             accepted: self.accepted.load(Ordering::Relaxed),
-            completed: book.completed,
-            broken: book.broken.len() as u64,
-            live: book.live.len() as u64,
-            long_live: book.long_live,
+            completed: state.completed,
+            broken: state.broken.len() as u64,
+            live: state.live.len() as u64,
+            long_live: state.long_live,
             bytes: self.bytes.load(Ordering::Relaxed),
         }
     }
 
-    /// The connections in progress.
+    /// Returns the open connections.
     pub fn live(&self) -> Vec<Live> {
-        self.book().live.values().copied().collect()
+        self.state().live.values().copied().collect()
     }
 
     /// The connections that broke.
     pub fn broken(&self) -> Vec<Broken> {
-        self.book().broken.values().map(|(_, broken)| broken.clone()).collect()
+        self.state().broken.values().map(|(_, broken)| broken.clone()).collect()
     }
 
     /// The connections that broke, each with the number of its window.
     pub fn broken_by_window(&self) -> Vec<(usize, Broken)> {
-        self.book().broken.values().cloned().collect()
+        self.state().broken.values().cloned().collect()
     }
 
-    /// What happened second by second, the first when the book was opened.
+    /// Returns the gaps of each second since the ledger was created.
     pub fn seconds(&self) -> Vec<Second> {
-        self.book().seconds.clone()
+        self.state().seconds.clone()
     }
 
-    /// When the book was opened.
+    /// The time at which the ledger was created.
     pub fn opened_at(&self) -> Instant {
-        self.book().windows[0]
+        self.state().windows[0]
     }
 
-    /// What was measured, window by window.
+    /// Returns the measurements of each window.
     pub fn windows(&self) -> Vec<Window> {
-        let book = self.book();
-        (0..book.windows.len())
+        let state = self.state();
+        (0..state.windows.len())
             .map(|index| {
-                let mut stalls: Vec<_> = book.gaps[index].values().copied().collect();
+                let mut stalls: Vec<_> = state.gaps[index].values().copied().collect();
                 stalls.sort_unstable();
-                let mut connects = book.connects[index].clone();
+                let mut connects = state.connects[index].clone();
                 connects.sort_unstable();
-                let broken = book.broken.values().filter(|(window, _)| *window == index).count() as u64;
+                let broken = state.broken.values().filter(|(window, _)| *window == index).count() as u64;
                 Window { stalls, connects, broken }
             })
             .collect()
     }
 }
 
-impl Book {
+impl State {
     fn window_of(&self, start: Instant, gap: Duration) -> usize {
         let middle = start + gap / 2;
         self.windows.partition_point(|window| *window <= middle).saturating_sub(1)
@@ -335,7 +336,7 @@ impl Book {
 
     fn end(&mut self, id: u64) {
         if let Some(live) = self.live.remove(&id)
-            && live.kind.lives_long()
+            && live.kind.is_long_lived()
             && live.backend.is_some()
         {
             self.long_live -= 1;
@@ -343,7 +344,7 @@ impl Book {
     }
 }
 
-/// The value that a share of the sorted values does not exceed; `None` if there are none.
+/// Returns the nearest-rank percentile for `share` (0 to 1), or `None` if there are no values.
 pub fn percentile(sorted: &[Duration], share: f64) -> Option<Duration> {
     let rank = (sorted.len() as f64 * share).ceil() as usize;
     sorted.get(rank.saturating_sub(1).min(sorted.len().saturating_sub(1))).copied()
@@ -362,7 +363,7 @@ mod tests {
     }
 
     #[test]
-    fn a_gap_belongs_to_the_window_of_its_middle() {
+    fn gap_belongs_to_the_window_of_its_midpoint() {
         let ledger = Ledger::new();
         std::thread::sleep(Duration::from_millis(20));
         let before = Instant::now() - Duration::from_millis(10);
@@ -376,7 +377,7 @@ mod tests {
     }
 
     #[test]
-    fn a_connection_breaks_once_whoever_sees_it() {
+    fn failure_seen_by_both_ends_counts_once() {
         let ledger = Ledger::new();
         for id in [1, 2] {
             ledger.note_opened(id, Kind::Long, source(), Instant::now(), Duration::ZERO);
@@ -394,7 +395,7 @@ mod tests {
     }
 
     #[test]
-    fn percentiles_of_few_values_are_values() {
+    fn percentile_uses_nearest_rank() {
         let ms = Duration::from_millis;
         assert_eq!(percentile(&[], 0.99), None);
         assert_eq!(percentile(&[ms(5)], 0.99), Some(ms(5)));

@@ -1,15 +1,16 @@
-//! The traffic: real TCP connections whose every byte is checked at both ends, and the ledger of how they fared.
+//! The lab's traffic: real TCP connections whose every byte is verified at both ends, and a ledger of their outcomes.
 //!
 //! ```text
 //!   client namespace                         backends' namespaces
 //!  ┌───────────────────┐   through the      ┌──────────────────┐
 //!  │ thread lab-client │ ─ members ───────► │ thread lab-server│  one thread, sockets made inside
-//!  │ a task a          │ ◄───────────────── │ a task a         │
-//!  │ connection        │   straight back    │ connection       │
+//!  │ one task per      │ ◄───────────────── │ one task per     │
+//!  │ connection        │   DSR replies      │ connection       │
 //!  └────────┬──────────┘                    └────────┬─────────┘
 //!           └────────────► Ledger ◄──────────────────┘
 //! ```
-//! *Broken* means: a connect that fails, any error, a wrong byte, or 30 s without progress. Clients never retry.
+//! A connection is *broken* after a failed connect, any error, a wrong byte, or 30 s without progress. Clients never
+//! retry.
 
 mod client;
 mod ledger;
@@ -30,29 +31,29 @@ pub use ledger::{Broken, Counts, Kind, Ledger, Live, Second, Window, percentile}
 
 use super::netns::Netns;
 
-/// What traffic to make.
+/// The traffic to generate.
 #[derive(Clone, Copy, Debug)]
 pub struct TrafficOptions {
     /// The service.
     pub target: SocketAddr,
     /// Long-lived connections.
     pub connections: u32,
-    /// Connections that upload full-size segments, beside those.
+    /// Additional long-lived connections that upload full-size segments.
     pub uploads: u32,
-    /// Connections that say something only now and then, beside those.
+    /// Additional connections that are mostly idle.
     pub idle: u32,
-    /// Connections at a time whose client has ended its side and still receives, beside those; each lasts some seconds.
+    /// Additional concurrent connections whose client has closed its side and still receives data for several seconds.
     pub half_closed: u32,
     /// Short connections per second.
     pub short_rate: u32,
-    /// Mean time between an answer and the next request of a connection.
+    /// Mean time between a reply and the next request on a connection.
     pub interval: Duration,
     /// Connections opened per second at the start.
     pub ramp: u32,
 }
 
 impl TrafficOptions {
-    /// What the clients at one of `places` do of it, by its place.
+    /// Divides the traffic evenly among `places` sites, and returns the part for the site with index `place`.
     pub fn share(self, place: u32, places: u32) -> Self {
         let of = |all: u32| all / places + u32::from(place < all % places);
         Self {
@@ -71,29 +72,29 @@ impl TrafficOptions {
 #[derive(Debug)]
 pub struct Traffic {
     ledger: Arc<Ledger>,
-    ill: server::Ill,
+    failing: server::FailingBackends,
     stop_clients: watch::Sender<bool>,
     stop_servers: watch::Sender<bool>,
     clients: Vec<JoinHandle<std::io::Result<std::io::Result<()>>>>,
-    /// Connections have one number each, wherever their clients are.
+    /// The source of connection IDs, which are unique across sites.
     ids: Arc<AtomicU64>,
     server: Option<JoinHandle<std::io::Result<()>>>,
 }
 
 impl Traffic {
-    /// Starts the servers on sockets made in their namespaces (each with its backend's number), and nothing else yet.
+    /// Starts the servers, but no clients. Each listener is paired with its backend's number.
     pub fn new(listeners: Vec<(u32, TcpListener)>) -> Result<Self> {
         let ledger = Arc::new(Ledger::new());
         let (stop_clients, _) = watch::channel(false);
         let (stop_servers, stopped) = watch::channel(false);
-        let ill = server::Ill::default();
-        let (book, sick) = (ledger.clone(), ill.clone());
+        let failing = server::FailingBackends::default();
+        let (book, failing_backends) = (ledger.clone(), failing.clone());
         let server = thread::Builder::new()
             .name("lab-server".to_owned())
-            .spawn(move || server::serve(listeners, book, sick, stopped))?;
+            .spawn(move || server::serve(listeners, book, failing_backends, stopped))?;
         Ok(Self {
             ledger,
-            ill,
+            failing,
             stop_clients,
             stop_servers,
             clients: Vec::new(),
@@ -110,27 +111,27 @@ impl Traffic {
         Ok(())
     }
 
-    /// Has a backend fail its health checks, or pass them again; it serves on all the same.
-    pub fn set_ill(&self, backend: u32, ill: bool) {
-        let mut set = self.ill.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
-        if ill {
+    /// Makes a backend fail or pass its health checks. It keeps serving connections either way.
+    pub fn set_failing_checks(&self, backend: u32, failing: bool) {
+        let mut set = self.failing.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
+        if failing {
             set.insert(backend)
         } else {
             set.remove(&backend)
         };
     }
 
-    /// How the connections fare.
+    /// The record of all connections.
     pub fn ledger(&self) -> &Arc<Ledger> {
         &self.ledger
     }
 
-    /// Has the clients end their connections after one more exchange.
+    /// Makes the clients close their connections after one more exchange.
     pub fn stop(&self) {
         self.stop_clients.send_replace(true);
     }
 
-    /// Whether all connections have ended after [`Traffic::stop`].
+    /// Returns true once all connections have ended after [`Traffic::stop`].
     pub fn is_finished(&self) -> bool {
         self.clients.iter().all(JoinHandle::is_finished)
     }
@@ -158,7 +159,7 @@ impl Traffic {
 
 impl Drop for Traffic {
     fn drop(&mut self) {
-        // Not joined: after an error or Ctrl-C nobody waits 30 s for connections that hang.
+        // Do not join the threads: after an error or Ctrl-C, that could wait 30 s for stalled connections.
         self.stop_clients.send_replace(true);
         self.stop_servers.send_replace(true);
     }

@@ -1,11 +1,11 @@
-//! Bytes that say where they belong: a stream's every byte follows from its seed and its position.
+//! Verifiable byte streams. Every byte is a function of the stream's seed and its offset.
 
-/// The stream that the client of connection `id` sends.
+/// The seed of the stream that the client of connection `id` sends.
 pub(super) const fn client_seed(id: u64) -> u64 {
     mix(id ^ 0x636c_6965_6e74_0000)
 }
 
-/// The stream that the server sends it.
+/// The seed of the stream that the server of connection `id` sends.
 pub(super) const fn server_seed(id: u64) -> u64 {
     mix(id ^ 0x7365_7276_6572_0000)
 }
@@ -18,7 +18,7 @@ pub(super) const fn mix(value: u64) -> u64 {
     value ^ (value >> 31)
 }
 
-/// The bytes at `offset` of the stream `seed`.
+/// Fills `buffer` with the bytes at `offset` of the stream `seed`.
 pub(super) fn fill(seed: u64, offset: u64, buffer: &mut [u8]) {
     let mut word = offset / 8;
     let mut skip = (offset % 8) as usize;
@@ -35,7 +35,7 @@ pub(super) fn fill(seed: u64, offset: u64, buffer: &mut [u8]) {
     }
 }
 
-/// Where `bytes` first differs from the stream `seed` at `offset`.
+/// Compares `bytes` with the stream `seed` at `offset`, and returns the stream offset of the first difference.
 pub(super) fn first_difference(seed: u64, offset: u64, bytes: &[u8]) -> Option<u64> {
     let mut expected = [0; 1024];
     for (index, chunk) in bytes.chunks(expected.len()).enumerate() {
@@ -55,7 +55,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_stream_is_the_same_however_it_is_cut() {
+    fn stream_does_not_depend_on_chunking() {
         let mut whole = [0; 5000];
         fill(7, 0, &mut whole);
         for (start, length) in [(0, 1), (1, 7), (3, 13), (8, 8), (1023, 1025), (4999, 1)] {
@@ -66,7 +66,7 @@ mod tests {
     }
 
     #[test]
-    fn one_wrong_byte_is_found_where_it_is() {
+    fn wrong_byte_is_located() {
         let mut bytes = vec![0; 3000];
         fill(9, 100, &mut bytes);
         assert_eq!(first_difference(9, 100, &bytes), None);
@@ -75,7 +75,7 @@ mod tests {
             assert_eq!(first_difference(9, 100, &bytes), Some(100 + place as u64));
             bytes[place] ^= 1;
         }
-        // Another stream, and the right one at another place, are wrong at once.
+        // A wrong seed or a wrong offset is detected too.
         assert!(first_difference(8, 100, &bytes).is_some());
         assert!(first_difference(9, 101, &bytes).is_some());
         assert_ne!(client_seed(1), server_seed(1));

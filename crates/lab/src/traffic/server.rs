@@ -1,7 +1,7 @@
 //! The servers: one thread serves all backends, on sockets made in their namespaces.
 //!
-//! A server says which backend it is, checks every byte the client sends, and answers with its own stream.
-//! It answers health checks too, and says that it is ill when the lab wants it to be, while it serves on.
+//! A server sends its backend's number, verifies every byte from the client, and replies with its own stream. It also
+//! answers health checks, and fails them on request while it keeps serving.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -20,52 +20,52 @@ use super::wire::{
 };
 use super::{Broken, Ledger};
 
-/// Room for one request.
+/// The maximum initial size of a connection's buffer.
 const BUFFER_BYTES: usize = 64 * 1024;
 
-/// Backends that are to fail their health checks.
-pub(super) type Ill = Arc<Mutex<BTreeSet<u32>>>;
+/// The backends that currently fail their health checks.
+pub(super) type FailingBackends = Arc<Mutex<BTreeSet<u32>>>;
 
-/// Serves until `stop` turns true. Runs on the calling thread.
+/// Serves on the calling thread until `stop` is set.
 pub(super) fn serve(
     listeners: Vec<(u32, StdListener)>,
     ledger: Arc<Ledger>,
-    ill: Ill,
+    failing: FailingBackends,
     mut stop: watch::Receiver<bool>,
 ) -> io::Result<()> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     runtime.block_on(async move {
         for (backend, listener) in listeners {
             let listener = TcpListener::from_std(listener)?;
-            tokio::spawn(accept(backend, listener, ledger.clone(), ill.clone()));
+            tokio::spawn(accept(backend, listener, ledger.clone(), failing.clone()));
         }
         let _ = stop.wait_for(|stop| *stop).await;
         Ok(())
     })
 }
 
-async fn accept(backend: u32, listener: TcpListener, ledger: Arc<Ledger>, ill: Ill) {
+async fn accept(backend: u32, listener: TcpListener, ledger: Arc<Ledger>, failing: FailingBackends) {
     loop {
         match listener.accept().await {
             Ok((stream, _)) => {
-                tokio::spawn(connection(backend, stream, ledger.clone(), ill.clone()));
+                tokio::spawn(connection(backend, stream, ledger.clone(), failing.clone()));
             }
-            // The client gave up before we took it, or descriptors ran out: the client sees it and counts it.
+            // The client gave up or file descriptors ran out. The client counts the failure.
             Err(_) => tokio::time::sleep(Duration::from_millis(10)).await,
         }
     }
 }
 
-async fn connection(backend: u32, mut stream: TcpStream, ledger: Arc<Ledger>, ill: Ill) {
+async fn connection(backend: u32, mut stream: TcpStream, ledger: Arc<Ledger>, failing: FailingBackends) {
     let _ = stream.set_nodelay(true);
     let mut hello = [0; HELLO_BYTES];
-    // Before the client named itself there is no connection to blame: the client counts it by itself.
+    // The connection's ID is unknown before the hello, so leave it to the client to count this failure.
     if stream.read_exact(&mut hello).await.is_err() {
         return;
     }
     if hello.starts_with(HEALTH_CHECK) {
-        let well = !ill.lock().unwrap_or_else(PoisonError::into_inner).contains(&backend);
-        answer_check(&mut stream, well).await;
+        let healthy = !failing.lock().unwrap_or_else(PoisonError::into_inner).contains(&backend);
+        answer_check(&mut stream, healthy).await;
         return;
     }
     ledger.note_accepted();
@@ -80,7 +80,7 @@ async fn connection(backend: u32, mut stream: TcpStream, ledger: Arc<Ledger>, il
     }
 }
 
-/// The whole of a connection; an error says why it is broken.
+/// Runs a connection to its end. The error describes why it broke.
 async fn converse(
     backend: u32,
     stream: &mut TcpStream,
@@ -98,7 +98,7 @@ async fn converse(
     loop {
         let mut header = [0; HEADER_BYTES];
         if !read_or_end(stream, &mut header).await.map_err(|error| describe("server", &error))? {
-            // The client is done: so are we, and it waits for our end.
+            // The client has closed its side and waits for our FIN.
             let _ = stream.shutdown().await;
             return Ok(());
         }
@@ -133,24 +133,24 @@ async fn converse(
     }
 }
 
-/// Answers a health check. Who checks sees for itself when the answer does not arrive.
-async fn answer_check(stream: &mut TcpStream, well: bool) {
-    /// A check says no more than that; then it waits.
-    const MOST: usize = 4096;
+/// Answers a health check. Errors are ignored, because the checker notices a missing reply.
+async fn answer_check(stream: &mut TcpStream, healthy: bool) {
+    /// The maximum size of a health check request.
+    const MAX_REQUEST_BYTES: usize = 4096;
     let (mut seen, mut part) = (Vec::new(), [0; 512]);
-    while !seen.windows(4).any(|window| window == b"\r\n\r\n") && seen.len() < MOST {
+    while !seen.windows(4).any(|window| window == b"\r\n\r\n") && seen.len() < MAX_REQUEST_BYTES {
         match stream.read(&mut part).await {
             Ok(0) | Err(_) => return,
             Ok(count) => seen.extend_from_slice(&part[..count]),
         }
     }
-    let status = if well { "200 OK" } else { "503 Service Unavailable" };
+    let status = if healthy { "200 OK" } else { "503 Service Unavailable" };
     let answer = format!("HTTP/1.1 {status}\r\nContent-Length: 0\r\nConnection: close\r\n\r\n");
     let _ = stream.write_all(answer.as_bytes()).await;
     let _ = stream.shutdown().await;
 }
 
-/// Fills `buffer`, or says `false` if the stream ended before its first byte.
+/// Fills `buffer`, or returns `false` if the stream ends before the first byte.
 async fn read_or_end(stream: &mut TcpStream, buffer: &mut [u8]) -> io::Result<bool> {
     let first = stream.read(buffer).await?;
     if first == 0 {
@@ -160,7 +160,7 @@ async fn read_or_end(stream: &mut TcpStream, buffer: &mut [u8]) -> io::Result<bo
     Ok(true)
 }
 
-/// A short name of an error, so that equal causes count together.
+/// Returns a short name for an error, so that reports can group equal causes.
 pub(super) fn describe(side: &str, error: &io::Error) -> String {
     let what = match error.kind() {
         io::ErrorKind::ConnectionReset => "connection reset".to_owned(),

@@ -1,14 +1,14 @@
-//! What clients and servers of the lab say to each other.
+//! The protocol between the lab's clients and servers.
 //!
 //! ```text
 //!   client: hello    "PHXC", largest request, connection
 //!   server: banner   "PHXB", backend
-//!   client: request  length, length of the reply, pause, check; then so many bytes of the client's stream
-//!   server: reply    check; then so many bytes of the server's stream, with a pause after every few where one is asked for
-//!   ... and when the client ends its side, the server ends its own.
+//!   client: request  length, length of the reply, pause, check; then that many bytes of the client's stream
+//!   server: reply    check; then the requested bytes of the server's stream, with pauses if requested
+//!   ... when the client closes its side, the server closes too.
 //! ```
-//! Checks depend on connection and number, so that a reply to anything else is wrong.
-//! Whoever says "GET " in place of a hello is a health check, and is answered in HTTP.
+//! The check values depend on the connection and the request number, so a reply to any other request is rejected. A
+//! connection that starts with "GET " instead of a hello is a health check, and gets an HTTP response.
 
 use super::pattern::mix;
 
@@ -22,7 +22,7 @@ pub(super) const HEADER_BYTES: usize = 20;
 pub(super) const REPLY_BYTES: usize = 8;
 /// Bytes of a reply between two pauses.
 pub(super) const TRICKLE_BYTES: u32 = 256;
-/// How a health check begins.
+/// The first bytes of a health check.
 pub(super) const HEALTH_CHECK: &[u8] = b"GET ";
 /// Longest request or reply.
 pub(super) const MAX_LENGTH: u32 = 1 << 20;
@@ -30,7 +30,7 @@ pub(super) const MAX_LENGTH: u32 = 1 << 20;
 const BANNER_MAGIC: [u8; 4] = *b"PHXB";
 const HELLO_MAGIC: [u8; 4] = *b"PHXC";
 
-/// Says which backend serves.
+/// The server's first message, which identifies the backend.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Banner {
     pub(super) backend: u32,
@@ -50,7 +50,7 @@ impl Banner {
     }
 }
 
-/// Names the connection.
+/// The client's first message, which identifies the connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Hello {
     pub(super) largest: u32,
@@ -76,12 +76,12 @@ impl Hello {
     }
 }
 
-/// Heads a request.
+/// The header of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Request {
     pub(super) length: u32,
     pub(super) reply: u32,
-    /// Milliseconds to wait after every [`TRICKLE_BYTES`] of the reply; 0: the reply comes at once.
+    /// Milliseconds to pause after every [`TRICKLE_BYTES`] of the reply, or 0 for no pauses.
     pub(super) pause_ms: u32,
 }
 
@@ -116,7 +116,7 @@ impl Request {
     }
 }
 
-/// Heads the reply to request `number`.
+/// Returns the header of the reply to request `number`.
 pub(super) const fn reply(id: u64, number: u64) -> [u8; REPLY_BYTES] {
     mix(mix(!id) ^ number).to_be_bytes()
 }
@@ -126,7 +126,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn headers_survive_the_wire_and_damaged_ones_do_not() {
+    fn headers_round_trip_and_corruption_is_detected() {
         let banner = Banner { backend: 3 };
         assert_eq!(Banner::from_bytes(&banner.to_bytes()), Some(banner));
         assert_eq!(Banner::from_bytes(&[0; BANNER_BYTES]), None);

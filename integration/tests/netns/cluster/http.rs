@@ -1,4 +1,4 @@
-//! nginx as the servers and wrk as the client, with every body compared, and a slow download of our own.
+//! HTTP traffic from wrk and a slow download against nginx. Every response body is verified.
 
 use std::fs;
 use std::io::{Read as _, Write as _};
@@ -15,12 +15,12 @@ use serde_json::Value;
 
 /// Bytes of the file that wrk fetches: more than one window.
 const SMALL_BYTES: usize = 40_000;
-/// Bytes of the file that is fetched slowly: more than fits into the buffers on the way.
+/// The size of the slow download, which exceeds all buffers on the path.
 const LARGE_BYTES: usize = 24 << 20;
 const WRK_CONNECTIONS: u32 = 100;
 const WRK_DURATION: Duration = Duration::from_secs(10);
-/// Compares every body with the file, and prints what it counted as JSON. One request a connection every 0.1 s or so, so that the
-/// clients do not keep the machine to themselves.
+/// Compares every body with the file and prints the counts as JSON. Each connection sends a request about every 0.1 s,
+/// so that the clients do not saturate the machine.
 const WRK_SCRIPT: &str = r#"
 local threads = {}
 function setup(thread) table.insert(threads, thread) end
@@ -48,18 +48,18 @@ function done(summary, latency, requests)
 end
 "#;
 
-/// A process that ends with the test.
+/// A child process that is killed on drop.
 struct Process(Child);
 
 impl Drop for Process {
     fn drop(&mut self) {
-        // One that has ended already cannot be killed, and that is well.
+        // This fails only if the process has already exited.
         let _ = self.0.kill();
         let _ = self.0.wait();
     }
 }
 
-/// Bytes that say where they belong: no two stretches of the file are alike.
+/// Generates content in which no two ranges are equal, so that misplaced bytes are detected.
 fn body(length: usize) -> Vec<u8> {
     (0..length.div_ceil(8) as u64)
         .flat_map(|word| word.wrapping_mul(0x9e37_79b9_7f4a_7c15).rotate_left(29).to_le_bytes())
@@ -96,10 +96,10 @@ fn start_nginx(netns: &Netns, number: u32, directory: &Path, target: SocketAddr)
     process
 }
 
-/// What came of it.
+/// The results of wrk and of the slow download.
 struct Outcome {
     wrk: Value,
-    /// Whether the slow download got the file, byte by byte.
+    /// `Ok` if the slow download matched the file.
     download: Result<(), String>,
 }
 
@@ -113,19 +113,19 @@ impl Outcome {
     }
 }
 
-/// Fetches `path` in small steps for `at_least` this long, and compares it with the file.
+/// Downloads `path` slowly, over about `at_least`, and compares it with the file.
 fn download(client: &Netns, target: SocketAddr, path: &Path, at_least: Duration) -> Result<(), String> {
-    let say = |error: std::io::Error| error.to_string();
-    let expected = fs::read(path).map_err(say)?;
+    let describe = |error: std::io::Error| error.to_string();
+    let expected = fs::read(path).map_err(describe)?;
     let mut stream = client.connect(target, Duration::from_secs(5)).map_err(|error| format!("{error:#}"))?;
-    stream.set_read_timeout(Some(Duration::from_secs(30))).map_err(say)?;
+    stream.set_read_timeout(Some(Duration::from_secs(30))).map_err(describe)?;
     let name = path.file_name().unwrap_or_default().display();
-    write!(stream, "GET /{name} HTTP/1.1\r\nHost: phalanx\r\nConnection: close\r\n\r\n").map_err(say)?;
+    write!(stream, "GET /{name} HTTP/1.1\r\nHost: phalanx\r\nConnection: close\r\n\r\n").map_err(describe)?;
     let mut answer = Vec::with_capacity(expected.len() + 1024);
     let mut buffer = vec![0; 256 << 10];
     let pause = at_least / (expected.len() / buffer.len()) as u32;
     loop {
-        let count = stream.read(&mut buffer).map_err(say)?;
+        let count = stream.read(&mut buffer).map_err(describe)?;
         if count == 0 {
             break;
         }
@@ -178,7 +178,7 @@ fn run(options: LabOptions) -> Outcome {
 
     let mut events = lab.options().events.clone();
     events.sort_by_key(|event| event.at);
-    // Descriptors stay valid while the lab lives; the thread has one of its own.
+    // The thread gets its own handle to the client's namespace.
     let download = lab
         .world()
         .client
@@ -224,21 +224,21 @@ fn killed() -> LabOptions {
     )
 }
 
-fn assert_whole(outcome: &Outcome) {
+fn assert_no_errors(outcome: &Outcome) {
     assert_eq!(outcome.errors(), 0, "{}", outcome.wrk);
-    // Ten seconds, a hundred connections, about ten requests a second each; half of it is allowed for.
+    // Each connection makes about ten requests per second. Require half of that.
     let expected = WRK_DURATION.as_secs() * u64::from(WRK_CONNECTIONS) * 10;
     assert!(outcome.count("good") > expected / 2, "only {} bodies", outcome.count("good"));
     assert_eq!(outcome.download, Ok(()));
 }
 
 #[test]
-fn nginx_and_wrk_notice_nothing_of_a_death_on_a_lan() {
-    assert_whole(&run(killed()));
+fn nginx_and_wrk_are_unaffected_by_a_kill() {
+    assert_no_errors(&run(killed()));
 }
 
 #[test]
-fn wrk_notices_a_death_without_replication() {
+fn wrk_sees_errors_without_replication() {
     let outcome = run(LabOptions { replication: false, ..killed() });
     assert!(outcome.errors() > 0, "nothing broke: the other tests prove nothing: {}", outcome.wrk);
 }

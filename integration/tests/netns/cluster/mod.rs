@@ -1,12 +1,12 @@
-//! Clusters of real processes in network namespaces: what is done to them, and what breaks. See the library for what they need.
+//! Clusters of real processes under changes and faults. The library's documentation lists the prerequisites.
 
+mod backend_failures;
 mod changes;
-mod datagrams;
-mod deaths;
-mod failures;
-mod forming;
+mod failover;
+mod formation;
 mod http;
 mod limits;
 mod packets;
 mod refusals;
 mod rootless;
+mod udp;

@@ -1,10 +1,10 @@
-//! What packets may look like and which way they may take.
+//! Packet sizes, address families, scoring functions, caches and entry points.
 
 use std::time::Duration;
 
 use phalanx::lab::{Action, LabOptions, Report, Topology};
 use phalanx_flow::Method;
-use phalanx_integration::{at, deviating, lossless_with_a_third_deviating, lossy, site, twin};
+use phalanx_integration::{at, deviating, lossless_with_a_third_deviating, lossy, site, without_replication};
 
 const CONNECTIONS: u32 = 600;
 
@@ -16,13 +16,13 @@ fn routed(method: Method, options: LabOptions) -> LabOptions {
     LabOptions { topology: Topology::Routed, method: Some(method), ..options }
 }
 
-/// Full-size segments, and no link that has room for encapsulation.
+/// Uploads full-size segments over links that have no room for encapsulation.
 fn uploads() -> LabOptions {
     LabOptions {
         uploads: 20,
         mtu: 1500,
         interval: Duration::from_millis(100),
-        // Those that are opened later deviate less; few of them, and enough others that the share is no matter of luck.
+        // Short connections rarely deviate. Keep them few, so that the deviating share reliably exceeds a third.
         short_rate: 10,
         ..site(200, &deviating(&[at(1.5, Action::Kill(2))]))
     }
@@ -31,13 +31,13 @@ fn uploads() -> LabOptions {
 #[test]
 fn uploads_with_an_mtu_of_1500_everywhere_break_nothing_on_a_lan() {
     let report = lossless_with_a_third_deviating(uploads());
-    assert!(report.bytes > 20 << 20, "{} bytes are no uploads", report.bytes);
+    assert!(report.bytes > 20 << 20, "{} bytes are too few for uploads", report.bytes);
 }
 
 #[test]
 fn uploads_with_an_mtu_of_1500_everywhere_break_nothing_over_ipip() {
     let report = lossless_with_a_third_deviating(routed(Method::IpIp, uploads()));
-    assert!(report.bytes > 20 << 20, "{} bytes are no uploads", report.bytes);
+    assert!(report.bytes > 20 << 20, "{} bytes are too few for uploads", report.bytes);
 }
 
 #[test]
@@ -55,7 +55,7 @@ fn uploads_break_nothing_when_icmp_is_filtered_and_packets_may_be_fragmented() {
 }
 
 #[test]
-fn uploads_break_nothing_when_icmp_is_filtered_and_servers_announce_small_segments() {
+fn uploads_break_nothing_when_icmp_is_filtered_and_mss_is_lowered() {
     lossless_with_a_third_deviating(LabOptions {
         filter_icmp: true,
         server_mss: Some(1400),
@@ -63,9 +63,9 @@ fn uploads_break_nothing_when_icmp_is_filtered_and_servers_announce_small_segmen
     });
 }
 
-/// The twin of the two before: the client never learns that its segments are too large for the tunnel.
+/// Negative control for the ICMP filter tests: the client never learns that its segments are too large for the tunnel.
 #[test]
-fn uploads_break_when_icmp_is_filtered_and_nothing_is_done_about_it() {
+fn uploads_break_when_icmp_is_filtered_without_a_workaround() {
     let report = lossy(LabOptions {
         filter_icmp: true,
         uploads: 10,
@@ -89,19 +89,19 @@ fn ipv6_breaks_nothing_over_gue() {
 }
 
 #[test]
-fn the_documents_crc_breaks_nothing() {
+fn crc8_scoring_breaks_nothing() {
     lossless_with_a_third_deviating(LabOptions { scoring: "crc8-highest".to_owned(), ..killed() });
 }
 
 #[test]
-fn the_documents_crc_breaks_connections_without_replication() {
-    lossy(twin(LabOptions { scoring: "crc8-highest".to_owned(), ..killed() }));
+fn crc8_scoring_breaks_connections_without_replication() {
+    lossy(without_replication(LabOptions { scoring: "crc8-highest".to_owned(), ..killed() }));
 }
 
 #[test]
-fn caches_spare_hand_offs_and_break_nothing() {
-    // With four members half of the packets enter by one that holds nothing of their flow. What opens or closes is handed off with a cache
-    // too, so the connections are few and busy.
+fn caches_reduce_hand_offs_and_break_nothing() {
+    // With four members, half of the packets enter at a member that does not hold their flow. SYNs and FINs are handed
+    // off even with a cache, so the test uses few, busy connections.
     let options = |cache: &str| LabOptions {
         members: 4,
         cache: cache.to_owned(),
@@ -111,7 +111,7 @@ fn caches_spare_hand_offs_and_break_nothing() {
     };
     let without = lossless_with_a_third_deviating(options("off"));
     assert_eq!(without.verdicts.get("cache_hit"), None);
-    // Some 0.3 of them on a machine that has time, and more where a member that is not scheduled loses its lease.
+    // A cache leaves about 30 % of the hand-offs on an idle machine, and more if a starved member loses its lease.
     let handed_off = |report: &Report| report.verdicts.get("handed_off").copied().unwrap_or(0);
     let without = handed_off(&without);
     for cache in ["all", "learned"] {
@@ -122,11 +122,11 @@ fn caches_spare_hand_offs_and_break_nothing() {
     }
 }
 
-/// Two members, so that each flow's backup is the one that is not its owner; all packets enter by member 2.
+/// With two members, each is the backup of the other's flows. All packets enter at member 2.
 fn enter_by_the_backup(interval: Duration) -> LabOptions {
     let events = deviating(&[
         at(1.0, Action::Enter(Some(2))),
-        // Four times the idle timeout later only member 1 can say where its flows go, and those it was the backup of.
+        // After four idle timeouts, only member 1 is left to provide the records, as either owner or backup.
         at(9.0, Action::Kill(2)),
         at(9.0, Action::Enter(None)),
     ]);
@@ -134,24 +134,24 @@ fn enter_by_the_backup(interval: Duration) -> LabOptions {
         members: 2,
         interval,
         service_lines: "idle_timeout = \"2s\"".to_owned(),
-        // Short connections would tell nothing here.
+        // Short connections would not test the timeout.
         short_rate: 0,
         ..site(CONNECTIONS, &events)
     }
 }
 
 #[test]
-fn a_flow_that_enters_through_its_backup_for_longer_than_the_idle_timeout_stays_with_its_owner() {
+fn flow_entering_at_its_backup_does_not_expire_at_its_owner() {
     lossless_with_a_third_deviating(enter_by_the_backup(Duration::from_millis(400)));
 }
 
 #[test]
-fn a_flow_that_enters_through_its_backup_is_lost_without_replication() {
-    lossy(twin(enter_by_the_backup(Duration::from_millis(400))));
+fn flow_entering_at_its_backup_is_lost_without_replication() {
+    lossy(without_replication(enter_by_the_backup(Duration::from_millis(400))));
 }
 
-/// The other twin: silent for longer than the idle timeout, a flow is forgotten, so the timeout was in force.
+/// Negative control: an idle flow does expire, which shows that the timeout was in effect.
 #[test]
-fn a_flow_that_is_silent_for_longer_than_the_idle_timeout_is_forgotten() {
+fn idle_flow_expires() {
     lossy(enter_by_the_backup(Duration::from_secs(6)));
 }

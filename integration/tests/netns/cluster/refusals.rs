@@ -1,4 +1,4 @@
-//! What bad input gets: one clear sentence that names the field and what to do, and exit status 2.
+//! Invalid input produces exit status 2 and a one-line error that names the field and the fix.
 
 use std::os::unix::fs::{PermissionsExt, chown};
 use std::os::unix::process::CommandExt as _;
@@ -30,7 +30,7 @@ method = "ipip"
 address = "127.0.0.3"
 "#;
 
-/// Runs the program with `text` as its configuration; it must end by itself.
+/// Runs the program with `text` as its configuration. It is expected to exit on its own.
 fn start(directory: &Path, text: &str, verb: &[&str], prepare: impl FnOnce(&mut Command)) -> Output {
     let file = directory.join("phalanx.toml");
     std::fs::write(&file, text).expect("write");
@@ -38,7 +38,7 @@ fn start(directory: &Path, text: &str, verb: &[&str], prepare: impl FnOnce(&mut 
     if !key.exists() {
         phalanx::keys::generate(&key).expect("a key");
     }
-    // Should it run after all, it is ended, and the status is 124 (timeout(1)).
+    // If the daemon starts after all, timeout(1) stops it and exits with status 124.
     let mut command = Command::new("timeout");
     command.arg("10s").arg(directory.join("phalanx")).args(verb).arg(&file);
     prepare(&mut command);
@@ -51,28 +51,28 @@ fn directory() -> tempfile::TempDir {
     directory
 }
 
-/// The sentence of the only mistake, as both `run` and `check` say it.
-fn mistake(from: &str, to: &str) -> String {
+/// Introduces one error into the configuration, and returns the message that both `run` and `check` print.
+fn error_message(from: &str, to: &str) -> String {
     let directory = directory();
     assert!(GOOD.contains(from), "{from} is not in the good file");
     let text = GOOD.replacen(from, to, 1);
-    let mut sentences = Vec::new();
+    let mut messages = Vec::new();
     for verb in [&["run", "--config"][..], &["check"]] {
         let output = start(directory.path(), &text, verb, |_| ());
-        let said = String::from_utf8(output.stderr).expect("UTF-8");
-        assert_eq!(output.status.code(), Some(2), "{verb:?}: {said}");
-        // `check` counts them in a line of its own.
-        let lines: Vec<&str> = said.lines().filter(|line| !line.ends_with(": 1 error")).collect();
-        assert_eq!(lines.len(), 1, "{verb:?} says one sentence: {said}");
-        sentences.push(lines[0].to_owned());
+        let stderr_text = String::from_utf8(output.stderr).expect("UTF-8");
+        assert_eq!(output.status.code(), Some(2), "{verb:?}: {stderr_text}");
+        // `check` prints the error count on an extra line.
+        let lines: Vec<&str> = stderr_text.lines().filter(|line| !line.ends_with(": 1 error")).collect();
+        assert_eq!(lines.len(), 1, "{verb:?} must print one line: {stderr_text}");
+        messages.push(lines[0].to_owned());
     }
-    assert_eq!(sentences[0], sentences[1], "run and check say the same");
-    println!("{}", sentences[0]);
-    sentences.remove(0)
+    assert_eq!(messages[0], messages[1], "run and check must print the same message");
+    println!("{}", messages[0]);
+    messages.remove(0)
 }
 
 #[test]
-fn every_mistake_in_a_configuration_gets_a_sentence_and_status_2() {
+fn configuration_errors_print_one_line_and_exit_with_2() {
     for (from, to, words) in [
         ("\"2@127.0.0.2\"", "\"1@127.0.0.2\"", &["member.seeds", "id 1 stands for", "unique"][..]),
         ("id = 1", "id = 1\nwieght = 5", &["member.wieght", "unknown field", "write weight"]),
@@ -90,15 +90,15 @@ fn every_mistake_in_a_configuration_gets_a_sentence_and_status_2() {
         ("\"lo\"", "\"nothere0\"", &["forwarder.interfaces", "no interface nothere0", "ip link"]),
         ("cluster.key", "nothere.key", &["cluster.key_file", "phalanx keygen"]),
     ] {
-        let sentence = mistake(from, to);
+        let message = error_message(from, to);
         for word in words {
-            assert!(sentence.contains(word), "{sentence:?} does not say {word:?}");
+            assert!(message.contains(word), "{message:?} does not contain {word:?}");
         }
     }
 }
 
 #[test]
-fn without_permission_for_raw_sockets_a_member_says_so_and_ends_with_status_2() {
+fn missing_raw_socket_permission_is_reported_with_exit_status_2() {
     let directory = directory();
     let run = |prepare: fn(&mut Command)| {
         start(directory.path(), GOOD, &["run", "--config"], |command| {
@@ -112,18 +112,18 @@ fn without_permission_for_raw_sockets_a_member_says_so_and_ends_with_status_2() 
     let output = run(|command| {
         command.uid(NOBODY).gid(NOBODY);
     });
-    let said = String::from_utf8(output.stderr).expect("UTF-8");
-    println!("{said}");
-    assert_eq!(output.status.code(), Some(2), "{said}");
-    assert_eq!(said.lines().count(), 1, "one sentence: {said}");
+    let stderr_text = String::from_utf8(output.stderr).expect("UTF-8");
+    println!("{stderr_text}");
+    assert_eq!(output.status.code(), Some(2), "{stderr_text}");
+    assert_eq!(stderr_text.lines().count(), 1, "expected one line: {stderr_text}");
     for word in ["forwarder.kind", "no permission for raw sockets", "CAP_NET_RAW"] {
-        assert!(said.contains(word), "{said:?} does not say {word:?}");
+        assert!(stderr_text.contains(word), "{stderr_text:?} does not contain {word:?}");
     }
 }
 
-/// The twin: the same file, checked by who may, is good.
+/// Control: the unmodified configuration passes `check`.
 #[test]
-fn the_good_file_is_good() {
+fn valid_configuration_is_accepted() {
     let directory = directory();
     let output = start(directory.path(), GOOD, &["check"], |_| ());
     assert_eq!(output.status.code(), Some(0), "{output:?}");

@@ -1,4 +1,4 @@
-//! The lab's command line, as a user without any rights runs it.
+//! Runs `phalanx lab` as an unprivileged user.
 
 use std::fs;
 use std::os::unix::process::CommandExt as _;
@@ -16,14 +16,14 @@ fn lab(words: &[&str]) -> Output {
     command.env("TMPDIR", directory.path()).current_dir(directory.path());
     command.uid(NOBODY).gid(NOBODY);
     let output = command.output().expect("run");
-    // Nothing is left behind but the program.
+    // Only the copied binary may remain.
     let left: Vec<_> =
         fs::read_dir(directory.path()).expect("read").map(|entry| entry.expect("entry").path()).collect();
     assert_eq!(left, [copy], "the lab cleans up");
     output
 }
 
-const STORY: &[&str] =
+const SCENARIO: &[&str] =
     &["--add-backend", "300ms", "--add-backend", "500ms", "--drain-backend", "1@800ms", "--kill", "2@2s"];
 
 fn report(output: &Output) -> Value {
@@ -33,8 +33,8 @@ fn report(output: &Output) -> Value {
 }
 
 #[test]
-fn without_root_the_lab_runs_in_a_user_namespace_and_breaks_nothing() {
-    let output = lab(STORY);
+fn rootless_lab_breaks_nothing() {
+    let output = lab(SCENARIO);
     let report = report(&output);
     assert_eq!(report["broken"], 0);
     assert!(report["opened"].as_u64().expect("a number") >= 300);
@@ -43,18 +43,18 @@ fn without_root_the_lab_runs_in_a_user_namespace_and_breaks_nothing() {
 }
 
 #[test]
-fn without_root_and_without_replication_the_lab_says_what_broke_by_its_exit_status() {
-    let output = lab(&[STORY, &["--no-replication"]].concat());
+fn rootless_lab_without_replication_exits_with_1() {
+    let output = lab(&[SCENARIO, &["--no-replication"]].concat());
     let report = report(&output);
     assert!(report["broken"].as_u64().expect("a number") > 0);
     assert_eq!(output.status.code(), Some(1));
 }
 
 #[test]
-fn without_root_the_lab_says_in_one_sentence_that_xdp_needs_it() {
+fn rootless_lab_reports_that_xdp_needs_root() {
     let output = lab(&["--forwarder", "xdp"]);
-    let said = String::from_utf8_lossy(&output.stderr).into_owned();
-    assert_eq!(said.trim().lines().count(), 1, "{said}");
-    assert!(said.contains("XDP") && said.contains("as root"), "{said}");
+    let stderr_text = String::from_utf8_lossy(&output.stderr).into_owned();
+    assert_eq!(stderr_text.trim().lines().count(), 1, "{stderr_text}");
+    assert!(stderr_text.contains("XDP") && stderr_text.contains("as root"), "{stderr_text}");
     assert_ne!(output.status.code(), Some(0));
 }

@@ -1,4 +1,4 @@
-//! Interfaces that go and come back under a running member.
+//! Interfaces that disappear and return while a member runs.
 
 use std::net::TcpListener;
 use std::os::fd::AsFd as _;
@@ -10,8 +10,8 @@ use phalanx::lab::{Lab, LabOptions, metrics};
 use phalanx_integration::{poll_until, site, small_site};
 use phalanx_netlink::{Mac, Veth};
 
-/// Far more than it takes, for a machine that does other things too.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(20);
+/// A generous timeout, because the machine may be busy.
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(20);
 
 fn start(forwarder_lines: &str) -> (Lab, TcpListener) {
     let options = LabOptions { forwarder_lines: forwarder_lines.to_owned(), ..site(0, &[]) };
@@ -22,7 +22,7 @@ fn start(forwarder_lines: &str) -> (Lab, TcpListener) {
 
 /// Waits until the member is ready and a connection can be opened.
 pub(crate) fn until_it_serves(lab: &mut Lab) {
-    poll_until(lab, PATIENCE, "a connection", |lab| {
+    poll_until(lab, TIMEOUT, "a connection", |lab| {
         let world = lab.world();
         health(lab).0 == 200 && world.client.connect(world.target(), Duration::from_millis(300)).is_ok()
     });
@@ -32,17 +32,17 @@ fn health(lab: &Lab) -> (u16, String) {
     metrics::get(&lab.world().members[0].netns, "/healthz").unwrap_or_default()
 }
 
-/// Waits until the member says that it is not ready, and why.
-pub(crate) fn until_it_names(lab: &mut Lab, cause: &str) {
-    poll_until(lab, PATIENCE, cause, |lab| {
+/// Waits until the member reports that it is not ready because of `cause`.
+pub(crate) fn until_not_ready_because(lab: &mut Lab, cause: &str) {
+    poll_until(lab, TIMEOUT, cause, |lab| {
         let (status, body) = health(lab);
         status == 503 && body.contains(cause)
     });
 }
 
-/// Removes the member's interface, and its other end with it. Returns its MAC address.
+/// Deletes the member's veth pair, and returns the MAC address of the member's end.
 pub(crate) fn remove(lab: &Lab) -> Mac {
-    // A bridge without an address of its own takes another one when its ports change, of which backends do not hear.
+    // Fix the bridge's MAC address. Otherwise it changes with the ports, and the backends would keep the old one.
     let mut router = lab.world().router.netlink().expect("netlink");
     let segment = router.link("lan").expect("lan");
     router.set_mac(segment.index, segment.mac.expect("a MAC address")).expect("set");
@@ -52,8 +52,9 @@ pub(crate) fn remove(lab: &Lab) -> Mac {
     link.mac.expect("a MAC address")
 }
 
-/// Makes it again, with its addresses and routes; and with its MAC address, which the router remembers for up to a minute.
-pub(crate) fn make_again(lab: &Lab, mac: Mac) {
+/// Recreates the member's interface with its addresses and routes. It keeps its MAC address, which the router caches
+/// for up to a minute.
+pub(crate) fn recreate_interface(lab: &Lab, mac: Mac) {
     let (world, member) = (lab.world(), &lab.world().members[0]);
     let mut router = world.router.netlink().expect("netlink");
     let veth = Veth {
@@ -72,7 +73,7 @@ pub(crate) fn make_again(lab: &Lab, mac: Mac) {
     member.restore().expect("addresses and routes");
 }
 
-/// Packets that a host's interface has received.
+/// Returns the number of packets that a host's interface has received.
 pub(crate) fn received(host: &Netns) -> u64 {
     let devices = host.enter(|| std::fs::read_to_string("/proc/thread-self/net/dev"));
     let devices = devices.expect("enter").expect("the devices' counters");
@@ -80,20 +81,20 @@ pub(crate) fn received(host: &Netns) -> u64 {
     line.split_whitespace().nth(1).expect("packets").parse().expect("a number")
 }
 
-/// With one thread, and with two, whose sockets share the interface's flows and cannot be bound to another.
+/// Also tests two threads, whose sockets share the interface's flows and cannot be rebound to another interface.
 #[test]
-fn a_member_forwards_again_when_its_interface_was_made_again() {
+fn forwarding_resumes_on_a_recreated_interface() {
     for threads in [1, 2] {
         let (mut lab, _server) = start(&format!("threads = {threads}"));
-        // On a host that forwards, packets that the kernel handles as well go round between it and the router.
+        // With IP forwarding on, any packet that the kernel handles too loops between the host and the router.
         lab.world().members[0].netns.sysctl(&[("net/ipv4/ip_forward", "1")]).expect("sysctl");
         let mac = remove(&lab);
-        until_it_names(&mut lab, "there is no interface eth0");
-        make_again(&lab, mac);
+        until_not_ready_because(&mut lab, "there is no interface eth0");
+        recreate_interface(&lab, mac);
         until_it_serves(&mut lab);
         let host = &lab.world().members[0].netns;
         let before = received(host);
-        lab.world().client.connect(lab.world().target(), PATIENCE).expect("a connection");
+        lab.world().client.connect(lab.world().target(), TIMEOUT).expect("a connection");
         std::thread::sleep(Duration::from_millis(300));
         let packets = received(host) - before;
         assert!(packets < 50, "{packets} packets came in for one handshake: the kernel forwards them too");
@@ -101,23 +102,23 @@ fn a_member_forwards_again_when_its_interface_was_made_again() {
 }
 
 #[test]
-fn a_member_is_not_ready_while_its_interface_is_down() {
+fn member_is_not_ready_while_its_interface_is_down() {
     let (mut lab, _server) = start("");
     let member = || &lab.world().members[0];
     member().cut().expect("down");
-    until_it_names(&mut lab, "interface eth0 is down");
+    until_not_ready_because(&mut lab, "interface eth0 is down");
     lab.world().members[0].restore().expect("up");
     until_it_serves(&mut lab);
 }
 
-/// The interface is there, and its cable is not plugged in at the other end.
+/// Taking the router's end down leaves the member's interface up but without a carrier.
 #[test]
-fn a_member_is_not_ready_without_a_carrier_nor_without_its_address() {
+fn member_is_not_ready_without_carrier_or_address() {
     let (mut lab, _server) = start("");
     let port = lab.world().members[0].port;
     let mut router = lab.world().router.netlink().expect("netlink");
     router.set_down(port).expect("down");
-    until_it_names(&mut lab, "interface eth0 has no carrier");
+    until_not_ready_because(&mut lab, "interface eth0 has no carrier");
     router.set_up(port).expect("up");
     until_it_serves(&mut lab);
 
@@ -126,7 +127,7 @@ fn a_member_is_not_ready_without_a_carrier_nor_without_its_address() {
     let address = netlink.addresses().expect("list").into_iter().find(|found| found.address == own);
     let address = address.expect("the member's address");
     netlink.delete_address(&address).expect("delete");
-    until_it_names(&mut lab, "member.address");
+    until_not_ready_because(&mut lab, "member.address");
     lab.world().members[0].restore().expect("its address");
     until_it_serves(&mut lab);
 }

@@ -1,4 +1,4 @@
-//! Full tables, floods and long lists.
+//! Full flow tables and packet floods.
 
 use std::fs;
 use std::io::{Read as _, Write as _};
@@ -13,14 +13,14 @@ use phalanx_forwarder::conformance::frames::frame;
 use phalanx_integration::site;
 use socket2::{Domain, Protocol, Socket, Type};
 
-const PATIENCE: Duration = Duration::from_secs(60);
-/// How long a flood lasts at the most, and how many packets it has.
+const TIMEOUT: Duration = Duration::from_secs(60);
+/// A flood ends after this time or after [`FLOOD_PACKETS`] packets.
 const FLOOD: Duration = Duration::from_secs(4);
 const FLOOD_PACKETS: u64 = 200_000;
-/// The least that the configuration takes.
-const LEAST_FLOWS: usize = 1024;
+/// The smallest `max_flows` that the configuration accepts.
+const MIN_FLOWS: usize = 1024;
 
-/// Answers every byte, for as long as the listeners' namespace lives.
+/// Echoes every byte on every connection, on background threads.
 fn echo(listener: TcpListener) {
     listener.set_nonblocking(false).expect("blocking");
     thread::spawn(move || {
@@ -33,7 +33,7 @@ fn echo(listener: TcpListener) {
     });
 }
 
-/// Members, backends that answer, and nothing else.
+/// Starts members and echo servers, without the lab's own traffic.
 fn quiet_site(options: LabOptions) -> Lab {
     let mut lab = Lab::new(LabOptions { traffic: false, ..options }).expect("a lab");
     for (_, listener) in lab.world().listeners().expect("servers") {
@@ -44,13 +44,13 @@ fn quiet_site(options: LabOptions) -> Lab {
 }
 
 fn connect(lab: &Lab) -> TcpStream {
-    let stream = lab.world().client.connect(lab.world().target(), PATIENCE).expect("a connection");
+    let stream = lab.world().client.connect(lab.world().target(), TIMEOUT).expect("a connection");
     stream.set_nodelay(true).expect("an option");
-    stream.set_read_timeout(Some(PATIENCE)).expect("an option");
+    stream.set_read_timeout(Some(TIMEOUT)).expect("an option");
     stream
 }
 
-/// Sends a byte and waits for it to come back; how long that took.
+/// Returns the round-trip time of one byte.
 fn ping(stream: &mut TcpStream) -> Duration {
     let start = Instant::now();
     stream.write_all(&[7]).expect("an open connection");
@@ -58,14 +58,14 @@ fn ping(stream: &mut TcpStream) -> Duration {
     start.elapsed()
 }
 
-/// Sends packets of as many flows as there are packets, until told to stop or [`FLOOD_PACKETS`]; how many.
+/// Sends one packet per flow until `stop` is set or [`FLOOD_PACKETS`] are sent. The thread returns the count.
 fn flood(lab: &Lab, what: &str, stop: &Arc<AtomicBool>) -> thread::JoinHandle<std::io::Result<u64>> {
     let template = frame(&format!("ip4 198.18.0.2>{} {what}", lab.world().service()))[14..].to_vec();
     let (to, stop) = (SocketAddr::new(lab.world().service(), 0), Arc::clone(stop));
     lab.world()
         .client
         .spawn_thread(move || {
-            // IPPROTO_RAW: the packet brings its header (raw(7)).
+            // With IPPROTO_RAW the packet includes its IP header (raw(7)).
             let socket = Socket::new(Domain::IPV4, Type::RAW, Some(Protocol::from(libc::IPPROTO_RAW)))
                 .expect("a raw socket");
             let (mut packet, mut sent) = (template, 0_u64);
@@ -82,9 +82,9 @@ fn flood(lab: &Lab, what: &str, stop: &Arc<AtomicBool>) -> thread::JoinHandle<st
         .expect("a thread")
 }
 
-/// Whether a flood is stopped in time is for the cores' own tests; here are real packets, queues and processors.
+/// The core crates test the timing of the rate limits. This test adds real packets, queues and CPUs.
 #[test]
-fn open_connections_are_answered_while_datagrams_flood_a_young_cluster() {
+fn open_connections_survive_a_udp_flood_on_a_new_cluster() {
     let backends: String =
         (101..=103).map(|host| format!("[[service.backend]]\naddress = \"10.0.1.{host}\"\n")).collect();
     let datagrams = format!(
@@ -104,30 +104,33 @@ fn open_connections_are_answered_while_datagrams_flood_a_young_cluster() {
     stop.store(true, Ordering::Relaxed);
     let sent = thread.join().expect("the thread").expect("the namespace");
     println!("{sent} datagrams in {:?}, the longest answer took {longest:?}", start.elapsed());
-    assert!(sent > 1_000, "{sent} datagrams are no flood");
+    assert!(sent > 1_000, "{sent} datagrams are too few for a flood");
 }
 
 #[test]
-fn a_full_flow_table_is_said_by_the_member_that_is_full_and_only_once() {
+fn full_flow_table_is_logged_once_by_the_full_member() {
     let directory = tempfile::tempdir().expect("a directory");
     let lab = quiet_site(LabOptions {
         members: 2,
-        forwarder_lines: format!("max_flows = {LEAST_FLOWS}"),
+        forwarder_lines: format!("max_flows = {MIN_FLOWS}"),
         keep: Some(directory.path().to_owned()),
         ..site(0, &[])
     });
-    let said = |member: &phalanx::lab::world::Host| {
+    let warns_table_full = |member: &phalanx::lab::world::Host| {
         let members: Option<serde_json::Value> = metrics::ask(&member.netns, "/v1/members");
         members.is_some_and(|members| members["warnings"].to_string().contains("flow table is full"))
     };
-    assert!(!lab.world().members.iter().any(said), "the twin: there is room");
-    let mut streams: Vec<TcpStream> = (0..LEAST_FLOWS * 3 / 2).map(|_| connect(&lab)).collect();
+    assert!(
+        !lab.world().members.iter().any(warns_table_full),
+        "no warning is expected while the table has room"
+    );
+    let mut streams: Vec<TcpStream> = (0..MIN_FLOWS * 3 / 2).map(|_| connect(&lab)).collect();
     for stream in &mut streams {
         ping(stream);
     }
     let start = Instant::now();
-    while !lab.world().members.iter().all(said) {
-        assert!(start.elapsed() < PATIENCE, "nobody says that its table is full");
+    while !lab.world().members.iter().all(warns_table_full) {
+        assert!(start.elapsed() < TIMEOUT, "not every member warns of a full table");
         thread::sleep(Duration::from_millis(100));
     }
     // Peers offer their flows again every five seconds.

@@ -1,4 +1,4 @@
-//! The service's address and its backends on the members themselves: two machines that do everything.
+//! Members that also have the VIP and act as backends, as in a deployment with only two machines.
 
 use std::collections::BTreeSet;
 use std::io::{Read as _, Write as _};
@@ -10,29 +10,29 @@ use phalanx::lab::{Lab, LabOptions, metrics};
 use phalanx_integration::{open_directory, poll_until, site};
 use phalanx_netlink::Address;
 
-/// So many connections leave out one of three backends once in two million runs.
+/// The chance that this many connections miss one of three backends is below one in two million.
 const CONNECTIONS: usize = 40;
-/// Far more than it takes, for a machine that does other things too.
-const PATIENCE: Duration = Duration::from_secs(20);
-/// More than one merged frame.
+/// A generous timeout, because the machine may be busy.
+const TIMEOUT: Duration = Duration::from_secs(20);
+/// Larger than one frame merged by GRO.
 const UPLOAD: usize = 200_000;
 
-/// Reads each connection to its end and answers with the server's number and what came.
+/// Reads each connection to EOF, and replies with the server's number and the received data.
 fn serve(number: u8, listener: TcpListener) {
-    // Else it goes round and round while nobody comes, and takes a processor from all tests after this one.
+    // A non-blocking listener would return immediately when no client is waiting.
     listener.set_nonblocking(false).expect("blocking");
     std::thread::spawn(move || {
         while let Ok((mut stream, _)) = listener.accept() {
             std::thread::spawn(move || {
-                let mut said = Vec::new();
-                let _ = stream.read_to_end(&mut said);
-                let _ = stream.write_all(&[&[number][..], &said].concat());
+                let mut received = Vec::new();
+                let _ = stream.read_to_end(&mut received);
+                let _ = stream.write_all(&[&[number][..], &received].concat());
             });
         }
     });
 }
 
-/// Members that have the service's address and a server each, and one more backend, on one segment.
+/// Starts members that each have the VIP and a server, plus one separate backend, on one segment.
 fn machines(members: u32, forwarder: ForwarderKind, keep: &std::path::Path, health: &str) -> Lab {
     let own: String = ["10.0.1.11", "10.0.1.12"][..members as usize]
         .iter()
@@ -70,7 +70,7 @@ fn machines(members: u32, forwarder: ForwarderKind, keep: &std::path::Path, heal
     lab
 }
 
-/// Makes connections one after the other, and returns who served them.
+/// Makes connections sequentially, and returns the numbers of the servers that handled them.
 fn served(lab: &Lab) -> BTreeSet<u8> {
     let one = |_| {
         let start = Instant::now();
@@ -101,22 +101,22 @@ fn members_are_backends_of_each_other_and_of_themselves() {
     let keep = open_directory();
     let health = "[service.health]\nkind = \"tcp\"\ninterval = \"200ms\"\n";
     let mut lab = machines(2, ForwarderKind::Rawsock, keep.path(), health);
-    poll_until(&mut lab, PATIENCE, "every member finds every backend healthy", |lab| healthy(lab) == 6);
+    poll_until(&mut lab, TIMEOUT, "every member finds every backend healthy", |lab| healthy(lab) == 6);
     assert_eq!(served(&lab), BTreeSet::from([1, 2, 3]));
-    // They are taken for healthy until three checks in a row have failed.
+    // Backends start out healthy, so wait long enough for three checks in a row to fail.
     std::thread::sleep(Duration::from_secs(2));
     assert_eq!(healthy(&lab), 6);
-    // The twin: without its server a member is a dead backend, for itself and for the other one.
+    // Negative control: without the VIP, a member is an unhealthy backend both to itself and to its peer.
     let netns = &lab.world().members[0].netns;
     let mut netlink = netns.netlink().expect("netlink");
     let index = netlink.link("lo").expect("lo").index;
     let address = Address { index, address: lab.world().target().ip(), prefix: 32 };
     netlink.delete_address(&address).expect("no address");
-    poll_until(&mut lab, PATIENCE, "both members find one backend dead", |lab| healthy(lab) == 4);
+    poll_until(&mut lab, TIMEOUT, "both members find one backend dead", |lab| healthy(lab) == 4);
 }
 
 #[test]
-fn a_member_with_xdp_is_a_backend_of_its_own() {
+fn xdp_member_is_its_own_backend() {
     let keep = open_directory();
     let lab = machines(1, ForwarderKind::Xdp, keep.path(), "");
     assert_eq!(served(&lab), BTreeSet::from([1, 3]));

@@ -1,14 +1,14 @@
-//! Members on hosts as they are: bridges, tunnels, other programs' filters, narrow links. Needs root.
+//! Members on realistic hosts, with bridges, tunnels, third-party filters and small MTUs. Needs root.
 
+mod incompatible_peers;
 mod interfaces;
 mod load;
 mod local;
 mod next_hops;
 mod path_mtu;
 mod ready;
-mod referee;
-mod strangers;
 mod tc;
 mod traffic;
 mod tunnel_source;
+mod wire_format;
 mod xdp;

@@ -1,4 +1,4 @@
-//! Routes and neighbours as hosts have them.
+//! Members follow the host's routes and neighbour entries.
 
 use std::fs::File;
 use std::io::Read as _;
@@ -14,11 +14,11 @@ use phalanx_integration::{poll_until, site, small_site};
 
 use super::interfaces::received;
 
-/// Far more than it takes, for a machine that does other things too.
-const PATIENCE: Duration = Duration::from_secs(20);
+/// A generous timeout, because the machine may be busy.
+const TIMEOUT: Duration = Duration::from_secs(20);
 
-/// An address of the member's network where nobody is.
-const NOBODY: &str = "10.1.1.250";
+/// An unused address in the member's subnet.
+const UNUSED_ADDRESS: &str = "10.1.1.250";
 
 fn start(topology: Topology, prepare: impl Fn(&Host)) -> (Lab, TcpListener) {
     small_site(LabOptions { topology, ..site(0, &[]) }, prepare)
@@ -49,15 +49,15 @@ fn health(lab: &Lab) -> (u16, String) {
 }
 
 fn until_connected(lab: &mut Lab) {
-    poll_until(lab, PATIENCE, "a connection", connects);
+    poll_until(lab, TIMEOUT, "a connection", connects);
 }
 
 fn until_cut_off(lab: &mut Lab) {
-    poll_until(lab, PATIENCE, "no connection", |lab| !connects(lab));
+    poll_until(lab, TIMEOUT, "no connection", |lab| !connects(lab));
 }
 
 fn until_not_ready(lab: &mut Lab, cause: &str) {
-    poll_until(lab, PATIENCE, cause, |lab| {
+    poll_until(lab, TIMEOUT, cause, |lab| {
         let (status, body) = health(lab);
         status == 503 && body.contains(cause)
     });
@@ -69,18 +69,18 @@ fn dropped_without_next_hop(lab: &Lab) -> f64 {
     metrics::samples(&text).find(|(sample, _)| *sample == name).map_or(0.0, |(_, value)| value)
 }
 
-/// A packet that still says the service's address would come back from any router, until its time to live is over.
+/// An `l2` packet is still addressed to the VIP, so a router would send it back until its TTL expires.
 #[test]
-fn an_l2_backend_behind_a_router_gets_nothing_and_is_named() {
+fn l2_backend_behind_a_router_is_skipped_and_reported() {
     let (mut lab, _server) = start(Topology::Lan, |_| ());
     until_connected(&mut lab);
-    // The twin: the same member without such a route forwards, and drops nothing.
+    // Baseline: without the route, the member forwards normally.
     let (dropped, address) = (dropped_without_next_hop(&lab), backend(&lab));
     ip(member(&lab), &format!("route add {address} via 10.0.1.1 dev eth0"));
     until_not_ready(&mut lab, &format!("{address}: method l2 needs a network that this host is on itself"));
     let before = received(member(&lab));
     assert!(!connects(&lab));
-    // One SYN, and what the cluster says of itself; a SYN that goes round comes 60 times.
+    // Expect one SYN and some background traffic. A looping SYN would arrive 60 times.
     assert!(received(member(&lab)) - before < 30, "{} packets came in", received(member(&lab)) - before);
     assert!(dropped_without_next_hop(&lab) > dropped);
     ip(member(&lab), &format!("route del {address}"));
@@ -89,7 +89,7 @@ fn an_l2_backend_behind_a_router_gets_nothing_and_is_named() {
 }
 
 #[test]
-fn neighbours_that_are_never_asked_about_are_used_as_the_kernel_uses_them() {
+fn static_neighbour_entries_are_used() {
     let (mut lab, _server) = start(Topology::Lan, |_| ());
     until_connected(&mut lab);
     let mac = lab.world().backends[0].netns.netlink().expect("netlink").link(INTERFACE).expect("eth0").mac;
@@ -98,7 +98,7 @@ fn neighbours_that_are_never_asked_about_are_used_as_the_kernel_uses_them() {
         let set = |lab: &Lab, mac: &str| {
             ip(member(lab), &format!("neigh replace {address} lladdr {mac} dev eth0 nud {state}"));
         };
-        // That the entry is what counts shows where it is wrong.
+        // A wrong MAC address must stop the traffic, which shows that the entry is used.
         set(&lab, "02:ab:00:00:00:0a");
         until_cut_off(&mut lab);
         set(&lab, &mac.to_string());
@@ -107,7 +107,7 @@ fn neighbours_that_are_never_asked_about_are_used_as_the_kernel_uses_them() {
 }
 
 #[test]
-fn a_member_without_a_way_to_any_backend_is_not_ready() {
+fn member_without_a_route_to_any_backend_is_not_ready() {
     let (mut lab, _server) = start(Topology::Routed, |_| ());
     until_connected(&mut lab);
     ip(member(&lab), "route del default");
@@ -126,35 +126,40 @@ fn a_member_without_a_way_to_any_backend_is_not_ready() {
 fn packets_follow_nexthop_objects_rules_and_tables() {
     let (mut lab, _server) = start(Topology::Routed, |_| ());
     until_connected(&mut lab);
-    // A router that is not there: what goes to it is lost.
-    ip(member(&lab), &format!("neigh replace {NOBODY} lladdr 02:ab:00:00:00:0a dev eth0 nud permanent"));
-    ip(member(&lab), &format!("nexthop add id 7 via {NOBODY} dev eth0"));
+    // This gateway does not exist, so packets to it are lost.
+    ip(
+        member(&lab),
+        &format!("neigh replace {UNUSED_ADDRESS} lladdr 02:ab:00:00:00:0a dev eth0 nud permanent"),
+    );
+    ip(member(&lab), &format!("nexthop add id 7 via {UNUSED_ADDRESS} dev eth0"));
     ip(member(&lab), "route add 10.2.1.2 nhid 7");
     until_cut_off(&mut lab);
     ip(member(&lab), "nexthop replace id 7 via 10.1.1.1 dev eth0");
     until_connected(&mut lab);
-    // Hosts with two uplinks choose the way by the source address.
-    ip(member(&lab), &format!("route add default via {NOBODY} dev eth0 table 77"));
+    // Hosts with two uplinks route by source address.
+    ip(member(&lab), &format!("route add default via {UNUSED_ADDRESS} dev eth0 table 77"));
     ip(member(&lab), "rule add from 10.1.1.2 lookup 77");
     until_cut_off(&mut lab);
     ip(member(&lab), "rule del from 10.1.1.2 lookup 77");
     until_connected(&mut lab);
 }
 
-/// The kernel would send every flow to one of both; a member that finds one silent takes the other.
+/// The kernel would hash each flow to one of the two gateways. A member avoids the one that does not resolve.
 #[test]
-fn of_two_routers_the_one_that_answers_is_used() {
+fn multipath_route_uses_the_reachable_gateway() {
     let (mut lab, _server) = start(Topology::Routed, |host| {
-        let hops = format!("nexthop via {NOBODY} dev eth0 weight 255 nexthop via 10.1.1.1 dev eth0 weight 1");
+        let hops = format!(
+            "nexthop via {UNUSED_ADDRESS} dev eth0 weight 255 nexthop via 10.1.1.1 dev eth0 weight 1"
+        );
         ip(&host.netns, &format!("route add 10.2.1.2 {hops}"));
     });
     until_connected(&mut lab);
-    // The twin: without the other one nobody answers, and that is said.
-    ip(member(&lab), &format!("route replace 10.2.1.2 via {NOBODY} dev eth0"));
-    until_not_ready(&mut lab, &format!("the router {NOBODY} on the way does not answer on eth0"));
+    // Negative control: with only the dead gateway, the member reports it as unreachable.
+    ip(member(&lab), &format!("route replace 10.2.1.2 via {UNUSED_ADDRESS} dev eth0"));
+    until_not_ready(&mut lab, &format!("the router {UNUSED_ADDRESS} on the way does not answer on eth0"));
 }
 
-/// A device whose packets have no Ethernet header.
+/// Creates a TUN device, whose packets have no Ethernet header.
 fn tun(netns: &Netns) -> File {
     let open = || -> std::io::Result<File> {
         let file = File::options().read(true).write(true).open("/dev/net/tun")?;
@@ -164,7 +169,7 @@ fn tun(netns: &Netns) -> File {
             *place = libc::c_char::from_ne_bytes([*byte]);
         }
         request.ifr_ifru.ifru_flags = (libc::IFF_TUN | libc::IFF_NO_PI) as i16;
-        // SAFETY: the request is of the type that this call reads.
+        // SAFETY: `TUNSETIFF` takes a pointer to an `ifreq`, and `request` outlives the call.
         let result = unsafe { libc::ioctl(file.as_raw_fd(), libc::TUNSETIFF, &raw mut request) };
         if result < 0 { Err(std::io::Error::last_os_error()) } else { Ok(file) }
     };
@@ -172,7 +177,7 @@ fn tun(netns: &Netns) -> File {
 }
 
 #[test]
-fn a_way_without_ethernet_gets_packets_without_its_header() {
+fn layer_3_device_gets_packets_without_ethernet_header() {
     let (mut lab, _server) = start(Topology::Routed, |_| ());
     until_connected(&mut lab);
     let mut device = tun(member(&lab));
@@ -190,11 +195,12 @@ fn a_way_without_ethernet_gets_packets_without_its_header() {
     });
     let start = Instant::now();
     loop {
-        assert!(start.elapsed() < PATIENCE, "nothing of the service came through the device");
-        // This succeeds until the daemon has heard of the route.
+        assert!(start.elapsed() < TIMEOUT, "nothing of the service came through the device");
+        // This succeeds until the daemon has noticed the new route.
         connects(&lab);
         let found = packets.try_iter().any(|packet| {
-            // IPv4 without options, protocol IP in IP (RFC 2003), to the backend; within, a packet to the service.
+            // Match IPv4 without options and with protocol IP-in-IP (RFC 2003), to the backend, carrying a packet for
+            // the VIP.
             let IpAddr::V4(service) = target.ip() else { panic!("an IPv4 service") };
             packet.first() == Some(&0x45)
                 && packet.get(9) == Some(&4)

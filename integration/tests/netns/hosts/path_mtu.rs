@@ -1,5 +1,5 @@
-//! A link behind the first router takes less than the members' own: uploads get through, whichever way they go. And datagrams, which
-//! nothing ties to a backend, leave one that is gone.
+//! Path MTU discovery: uploads succeed when a link behind the first router has a smaller MTU than the member's. Also
+//! tests that UDP flows move away from a removed backend.
 
 use std::io::{Read as _, Write as _};
 use std::net::{IpAddr, Shutdown, SocketAddr, TcpListener, UdpSocket};
@@ -12,16 +12,16 @@ use phalanx_flow::Method;
 use phalanx_integration::{configuration, poll_until, site};
 use tempfile::TempDir;
 
-/// What members have: room for any tunnel.
-const WIDE: u32 = 1600;
+/// The members' MTU, which leaves room for any tunnel.
+const MEMBER_MTU: u32 = 1600;
 /// Enough for hundreds of full segments.
 const UPLOAD: usize = 500_000;
-/// A client sends again what is lost after 0.2 s, 0.4 s, ...; the machine may be busy.
-pub(super) const PATIENCE: Duration = Duration::from_secs(20);
-/// The kernel verifies its programs anew at each start, which takes a busy machine long.
-pub(super) const STARTS: Duration = Duration::from_secs(90);
-/// What hangs does so for longer than any of that takes.
-const HANGS: Duration = Duration::from_secs(4);
+/// Allows for several retransmissions (after 0.2 s, 0.4 s and so on) on a busy machine.
+pub(super) const TIMEOUT: Duration = Duration::from_secs(20);
+/// The kernel verifies the XDP programs at every start, which is slow on a busy machine.
+pub(super) const START_TIMEOUT: Duration = Duration::from_secs(90);
+/// An upload that takes longer than this counts as stalled.
+const STALL_TIMEOUT: Duration = Duration::from_secs(4);
 
 pub(super) fn options(forwarder: ForwarderKind, method: Method, ipv6: bool) -> LabOptions {
     let small = if forwarder == ForwarderKind::Xdp { "max_flows = 65536" } else { "" };
@@ -30,7 +30,7 @@ pub(super) fn options(forwarder: ForwarderKind, method: Method, ipv6: bool) -> L
         forwarder,
         forwarder_lines: small.to_owned(),
         method: Some(method),
-        mtu: WIDE,
+        mtu: MEMBER_MTU,
         ipv6,
         members: 1,
         backends: 1,
@@ -39,15 +39,15 @@ pub(super) fn options(forwarder: ForwarderKind, method: Method, ipv6: bool) -> L
     }
 }
 
-/// Makes the link between the router and a host narrower, at both ends.
-pub(super) fn narrow(lab: &Lab, host: &Host, mtu: u32) {
+/// Sets the MTU at both ends of the link between the router and a host.
+pub(super) fn set_link_mtu(lab: &Lab, host: &Host, mtu: u32) {
     lab.world().router.netlink().expect("netlink").set_mtu(host.port, mtu).expect("set");
     let mut netlink = host.netns.netlink().expect("netlink");
     let index = netlink.link("eth0").expect("eth0").index;
     netlink.set_mtu(index, mtu).expect("set");
 }
 
-/// Uploads through the service; whether all of it arrives in this time.
+/// Uploads through the VIP, and returns true if all data arrives in time.
 pub(super) fn uploads(lab: &mut Lab, server: &TcpListener, within: Duration) -> bool {
     let start = Instant::now();
     let target = lab.world().target();
@@ -55,12 +55,12 @@ pub(super) fn uploads(lab: &mut Lab, server: &TcpListener, within: Duration) -> 
         lab.poll().expect("poll");
         match lab.world().client.connect(target, Duration::from_millis(500)) {
             Ok(client) => break client,
-            Err(error) => assert!(start.elapsed() < PATIENCE, "the site does not work at all: {error:#}"),
+            Err(error) => assert!(start.elapsed() < TIMEOUT, "the site does not work at all: {error:#}"),
         }
     };
     let start = Instant::now();
     let own = client.local_addr().expect("an address");
-    // One that the client has given up may wait before it.
+    // Skip connections that the client has abandoned.
     let mut server = loop {
         let (server, from) = server.accept().expect("accept");
         if from == own {
@@ -71,7 +71,7 @@ pub(super) fn uploads(lab: &mut Lab, server: &TcpListener, within: Duration) -> 
     client.set_write_timeout(Some(within)).expect("timeout");
     let client = std::thread::spawn(move || {
         let sent = client.write_all(&vec![7; UPLOAD]);
-        // Its other end may be gone by then.
+        // The server may already have closed.
         let _ = client.shutdown(Shutdown::Write);
         sent.is_ok()
     });
@@ -83,7 +83,7 @@ pub(super) fn uploads(lab: &mut Lab, server: &TcpListener, within: Duration) -> 
             Ok(length) => arrived += length,
         }
     }
-    // What the client still has to send is of no use to anybody: this ends it.
+    // Closing the server's socket unblocks a client that is still sending.
     drop(server);
     let _ = client.join();
     lab.poll().expect("poll");
@@ -99,7 +99,8 @@ pub(super) fn start(options: LabOptions) -> (Lab, TcpListener) {
     (lab, server)
 }
 
-/// The member has an IPv6 address, and so has the backend: tunnels go over IPv6. The directory has the member's configuration.
+/// Starts a lab in which the member and the backend have IPv6 addresses, so that tunnels run over IPv6. The returned
+/// directory holds the member's configuration.
 fn start_over_v6(options: LabOptions) -> (Lab, TcpListener, TempDir) {
     let directory = tempfile::tempdir().expect("a directory");
     let (mut lab, server) = start(LabOptions { keep: Some(directory.path().to_owned()), ..options });
@@ -112,8 +113,8 @@ fn start_over_v6(options: LabOptions) -> (Lab, TcpListener, TempDir) {
     }
     configuration(directory.path(), 1, &format!("seeds = [\"{}\"]", own[0]), "seeds = []");
     lab.carry_out(Action::Restart(1)).expect("restart");
-    // Until then the kernel's program goes on by what the daemon before has left.
-    poll_until(&mut lab, STARTS, "the member is back", |_| {
+    // Until the new daemon is active, the XDP program keeps using the previous daemon's plan.
+    poll_until(&mut lab, START_TIMEOUT, "the member is back", |_| {
         let log = std::fs::read_to_string(directory.path().join("member1.log")).unwrap_or_default();
         log.matches("this member is active").count() == 2
     });
@@ -121,64 +122,68 @@ fn start_over_v6(options: LabOptions) -> (Lab, TcpListener, TempDir) {
 }
 
 #[test]
-fn uploads_get_through_a_narrow_link_behind_the_router() {
+fn uploads_pass_a_small_mtu_behind_the_router() {
     for forwarder in [ForwarderKind::Rawsock, ForwarderKind::Xdp] {
         for method in [Method::IpIp, Method::Gue] {
             println!("{forwarder:?} {method:?}");
             let (mut lab, server) = start(options(forwarder, method, false));
-            narrow(&lab, &lab.world().backends[0], 1400);
-            assert!(uploads(&mut lab, &server, PATIENCE), "{forwarder:?} {method:?}: it hangs");
+            set_link_mtu(&lab, &lab.world().backends[0], 1400);
+            assert!(uploads(&mut lab, &server, TIMEOUT), "{forwarder:?} {method:?}: it hangs");
         }
     }
 }
 
-/// The twin: the same uploads where the member does not hear the router.
+/// Negative control: the member never receives the router's ICMP errors.
 #[test]
-fn uploads_hang_where_the_routers_messages_are_filtered() {
+fn uploads_stall_when_icmp_to_the_member_is_filtered() {
     let (mut lab, server) = start(options(ForwarderKind::Rawsock, Method::IpIp, false));
     filter_icmp(&lab.world().members[0].netns).expect("a filter");
-    narrow(&lab, &lab.world().backends[0], 1400);
-    assert!(!uploads(&mut lab, &server, HANGS), "the link is not narrow: the other tests show nothing");
+    set_link_mtu(&lab, &lab.world().backends[0], 1400);
+    assert!(
+        !uploads(&mut lab, &server, STALL_TIMEOUT),
+        "the link is not narrow: the other tests show nothing"
+    );
 }
 
-/// No IPv6 client sends packets of less than 1,280 bytes, and these do not fit with a header of 40: they go in fragments.
+/// IPv6 clients never lower their MTU below 1,280 bytes. Such packets do not fit with a 40-byte outer header, so the
+/// member fragments them.
 #[test]
-fn uploads_get_through_tunnels_that_are_too_narrow_for_ipv6() {
+fn uploads_pass_tunnels_below_the_ipv6_minimum_mtu() {
     for forwarder in [ForwarderKind::Rawsock, ForwarderKind::Xdp] {
         for method in [Method::IpIp, Method::Gue] {
             println!("{forwarder:?} {method:?}");
             let (mut lab, server, _directory) = start_over_v6(options(forwarder, method, true));
-            narrow(&lab, &lab.world().backends[0], 1300);
-            assert!(uploads(&mut lab, &server, PATIENCE), "{forwarder:?} {method:?}: it hangs");
+            set_link_mtu(&lab, &lab.world().backends[0], 1300);
+            assert!(uploads(&mut lab, &server, TIMEOUT), "{forwarder:?} {method:?}: it hangs");
         }
     }
 }
 
-/// Each connection enters by the member that does not own it, or by the one that does: half of them are handed off over the narrow link.
+/// All packets enter at member 1, so about half of the connections are handed off over the link with the small MTU.
 #[test]
-fn uploads_are_handed_off_through_a_narrow_link() {
+fn uploads_are_handed_off_over_a_small_mtu() {
     for forwarder in [ForwarderKind::Rawsock, ForwarderKind::Xdp] {
         let (mut lab, server) = start(LabOptions {
             members: 2,
-            // Else the members soon forward the uploads themselves.
+            // With a cache, the entry member would soon stop handing packets off.
             cache: "off".to_owned(),
             ..options(forwarder, Method::IpIp, false)
         });
-        narrow(&lab, &lab.world().members[1], 1400);
+        set_link_mtu(&lab, &lab.world().members[1], 1400);
         lab.carry_out(Action::Enter(Some(1))).expect("enter");
         for _ in 0..6 {
-            assert!(uploads(&mut lab, &server, PATIENCE), "{forwarder:?}: it hangs");
+            assert!(uploads(&mut lab, &server, TIMEOUT), "{forwarder:?}: it hangs");
         }
     }
 }
 
-/// Answers every datagram with one byte, its number.
+/// Replies to every datagram with the backend's number, as one byte.
 fn answer(host: &Host, target: SocketAddr) {
     let socket = host.netns.enter(|| UdpSocket::bind(target)).expect("enter").expect("bind");
     let number = host.number as u8;
     std::thread::spawn(move || {
         let mut buffer = [0; 64];
-        // It ends with the test's process.
+        // The thread runs until the test process exits.
         while let Ok((_, from)) = socket.recv_from(&mut buffer) {
             let _ = socket.send_to(&[number], from);
         }
@@ -186,7 +191,7 @@ fn answer(host: &Host, target: SocketAddr) {
 }
 
 #[test]
-fn datagrams_leave_a_backend_that_was_removed_and_stay_while_it_drains() {
+fn udp_flows_leave_a_removed_backend_but_not_a_drained_one() {
     for forwarder in [ForwarderKind::Rawsock, ForwarderKind::Xdp] {
         let directory = tempfile::tempdir().expect("a directory");
         let mut lab = Lab::new(LabOptions {
@@ -208,11 +213,11 @@ fn datagrams_leave_a_backend_that_was_removed_and_stay_while_it_drains() {
         };
         let clients: Vec<UdpSocket> =
             lab.world().client.enter(|| (0..40).map(client).collect()).expect("enter");
-        // Who answers each client; 0: nobody did.
+        // Returns the backend that replied to each client, or 0 if none did.
         let ask = || -> Vec<u8> {
             let answers = clients.iter().map(|client| {
                 let mut buffer = [0; 8];
-                // What was lost is asked again.
+                // Retry lost datagrams.
                 let mut asked = (0..5).map(|_| {
                     let _ = client.send(b"who?");
                     client.recv(&mut buffer).map_or(0, |_| buffer[0])
@@ -239,7 +244,7 @@ fn datagrams_leave_a_backend_that_was_removed_and_stay_while_it_drains() {
             configuration(directory.path(), member, &section, "\n");
         }
         lab.carry_out(Action::Reload(None)).expect("reload");
-        poll_until(&mut lab, PATIENCE, "datagrams leave the backend that was removed", |_| {
+        poll_until(&mut lab, TIMEOUT, "datagrams leave the backend that was removed", |_| {
             ask().iter().all(|number| *number == 2)
         });
     }

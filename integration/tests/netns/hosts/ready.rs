@@ -1,4 +1,4 @@
-//! When `/healthz` says ready, and when it must not; what the admin API shows, held against the pages that say so.
+//! Tests when `/healthz` reports ready, and compares the admin API's output with the manual.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, TcpListener};
@@ -10,20 +10,20 @@ use phalanx_integration::{configuration, poll_until, site};
 use phalanx_netlink::{Mac, Route, RouteKind};
 use serde_json::Value;
 
-/// On a busy machine things take their time. Nothing here measures how much.
+/// A generous timeout, because the machine may be busy.
 const SOON: Duration = Duration::from_secs(30);
 const CONNECT: Duration = Duration::from_secs(10);
 
 const CHECKED: &str = "\n[service.health]\nkind = \"tcp\"\ninterval = \"300ms\"\ntimeout = \"300ms\"\n";
 
-/// Members and two backends on one segment, whose kernels accept connections.
+/// Starts members and two listening backends on one segment.
 fn start(members: u32, keep: &Path, service_lines: &str) -> (Lab, Vec<(u32, TcpListener)>) {
     let (mut lab, servers) = build(members, keep, service_lines);
     lab.start_members().expect("a cluster");
     (lab, servers)
 }
 
-/// The same before any member runs.
+/// Builds the lab for [`start`] without starting any member.
 fn build(members: u32, keep: &Path, service_lines: &str) -> (Lab, Vec<(u32, TcpListener)>) {
     let options = LabOptions {
         members,
@@ -38,24 +38,24 @@ fn build(members: u32, keep: &Path, service_lines: &str) -> (Lab, Vec<(u32, TcpL
     (lab, servers)
 }
 
-fn said(lab: &Lab, number: usize, path: &str) -> Option<(u16, Value)> {
+fn response(lab: &Lab, number: usize, path: &str) -> Option<(u16, Value)> {
     let (status, body) = metrics::get(&lab.world().members[number - 1].netns, path).ok()?;
     Some((status, serde_json::from_str(&body).expect("JSON")))
 }
 
 fn is_ready(lab: &Lab, number: usize) -> bool {
-    said(lab, number, "/healthz").is_some_and(|(status, _)| status == 200)
+    response(lab, number, "/healthz").is_some_and(|(status, _)| status == 200)
 }
 
-/// The status of a member that is asked, and not one that does not answer.
+/// Returns true only for a 503 response, and not if the member fails to respond.
 fn is_not_ready(lab: &Lab, number: usize) -> bool {
-    said(lab, number, "/healthz").is_some_and(|(status, _)| status == 503)
+    response(lab, number, "/healthz").is_some_and(|(status, _)| status == 503)
 }
 
-/// The weights in force, as member 1 sees them.
+/// Returns the members' effective weights, as member 1 sees them.
 fn weights(lab: &Lab) -> Vec<u64> {
-    let Some((_, said)) = said(lab, 1, "/v1/members") else { return Vec::new() };
-    let members = said["members"].as_array().expect("members");
+    let Some((_, response)) = response(lab, 1, "/v1/members") else { return Vec::new() };
+    let members = response["members"].as_array().expect("members");
     members.iter().map(|member| member["weight"].as_u64().expect("a weight")).collect()
 }
 
@@ -65,8 +65,8 @@ fn connect_often(lab: &Lab, times: usize) {
     }
 }
 
-/// Takes the way to the backends from these members, and from them alone.
-fn lose_backends(lab: &Lab, members: &[usize]) {
+/// Makes the backends unreachable from these members only.
+fn add_unreachable_routes(lab: &Lab, members: &[usize]) {
     for number in members {
         let mut netlink = lab.world().members[number - 1].netns.netlink().expect("netlink");
         for backend in &lab.world().backends {
@@ -76,50 +76,52 @@ fn lose_backends(lab: &Lab, members: &[usize]) {
     }
 }
 
-fn find_backends(lab: &Lab, members: &[usize]) {
+fn remove_unreachable_routes(lab: &Lab, members: &[usize]) {
     for number in members {
         let mut netlink = lab.world().members[number - 1].netns.netlink().expect("netlink");
         for backend in &lab.world().backends {
             let route = Route { kind: RouteKind::Unreachable, ..Route::new(backend.v4, 32, Vec::new()) };
-            netlink.delete_route(&route).expect("a route less");
+            netlink.delete_route(&route).expect("delete the route");
         }
     }
 }
 
 #[test]
-fn who_loses_its_way_to_the_backends_leaves_its_flows_to_the_others_until_it_is_back() {
+fn member_without_backend_routes_demotes_itself_until_they_return() {
     let keep = tempfile::tempdir().expect("a directory");
     let (mut lab, _servers) = start(3, keep.path(), "");
-    lose_backends(&lab, &[1]);
-    poll_until(&mut lab, SOON, "member 1 stands back", |lab| weights(lab) == [0, 100, 100]);
+    add_unreachable_routes(&lab, &[1]);
+    poll_until(&mut lab, SOON, "member 1 demotes itself", |lab| weights(lab) == [0, 100, 100]);
     poll_until(&mut lab, SOON, "it alone is not ready", |lab| {
         is_not_ready(lab, 1) && is_ready(lab, 2) && is_ready(lab, 3)
     });
-    // The router spreads them over all three still.
+    // The router still sends packets to all three members.
     connect_often(&lab, 60);
-    find_backends(&lab, &[1]);
+    remove_unreachable_routes(&lab, &[1]);
     poll_until(&mut lab, SOON, "member 1 serves again", |lab| weights(lab) == [100; 3] && is_ready(lab, 1));
     connect_often(&lab, 30);
 }
 
 #[test]
-fn when_all_lose_their_way_nobody_stands_back() {
+fn no_member_demotes_itself_when_all_lose_their_routes() {
     let keep = tempfile::tempdir().expect("a directory");
     let (mut lab, _servers) = start(2, keep.path(), "");
-    lose_backends(&lab, &[1, 2]);
-    poll_until(&mut lab, SOON, "both say so", |lab| is_not_ready(lab, 1) && is_not_ready(lab, 2));
-    // One may have been asked before the other had noticed, and comes back.
-    poll_until(&mut lab, SOON, "both own", |lab| weights(lab) == [100, 100]);
-    find_backends(&lab, &[1, 2]);
+    add_unreachable_routes(&lab, &[1, 2]);
+    poll_until(&mut lab, SOON, "both members are not ready", |lab| {
+        is_not_ready(lab, 1) && is_not_ready(lab, 2)
+    });
+    // One member may demote itself before the other notices the failure, but it then restores its weight.
+    poll_until(&mut lab, SOON, "both members have their weight", |lab| weights(lab) == [100, 100]);
+    remove_unreachable_routes(&lab, &[1, 2]);
     poll_until(&mut lab, SOON, "both are ready", |lab| is_ready(lab, 1) && is_ready(lab, 2));
     connect_often(&lab, 10);
 }
 
 #[test]
-fn who_alone_fails_all_checks_stands_back_and_a_dead_backend_is_no_reason() {
+fn member_demotes_itself_only_if_it_alone_fails_all_checks() {
     let keep = tempfile::tempdir().expect("a directory");
     let (mut lab, mut servers) = start(2, keep.path(), CHECKED);
-    // Frames to nobody: a fault of the switch between member 1 and the backends, which no route shows.
+    // A wrong MAC address simulates a switch fault between member 1 and the backends, which routes do not reveal.
     let nobody = Mac([2, 0, 0, 0, 0, 0x99]);
     let member = &lab.world().members[0];
     let mut netlink = member.netns.netlink().expect("netlink");
@@ -127,26 +129,26 @@ fn who_alone_fails_all_checks_stands_back_and_a_dead_backend_is_no_reason() {
     for backend in &lab.world().backends {
         netlink.set_neighbour(index, backend.v4, nobody).expect("a neighbour");
     }
-    poll_until(&mut lab, SOON, "member 1 stands back", |lab| weights(lab) == [0, 100]);
+    poll_until(&mut lab, SOON, "member 1 demotes itself", |lab| weights(lab) == [0, 100]);
     poll_until(&mut lab, SOON, "it alone is not ready", |lab| is_not_ready(lab, 1) && is_ready(lab, 2));
     connect_often(&lab, 30);
     for backend in &lab.world().backends {
-        netlink.delete_neighbour(index, backend.v4).expect("a neighbour less");
+        netlink.delete_neighbour(index, backend.v4).expect("delete the neighbour");
     }
     poll_until(&mut lab, SOON, "member 1 serves again", |lab| weights(lab) == [100, 100]);
 
     servers.clear();
     let fails_open = |lab: &Lab| {
         (1..=2).all(|number| {
-            said(lab, number, "/v1/services")
-                .is_some_and(|(_, said)| said["services"][0]["fail_open"] == true)
+            response(lab, number, "/v1/services")
+                .is_some_and(|(_, response)| response["services"][0]["fail_open"] == true)
         })
     };
     poll_until(&mut lab, SOON, "all checks fail", fails_open);
     for _ in 0..20 {
         lab.poll().expect("poll");
         assert_eq!(weights(&lab), [100, 100]);
-        for (_, health) in [1, 2].iter().filter_map(|number| said(&lab, *number, "/healthz")) {
+        for (_, health) in [1, 2].iter().filter_map(|number| response(&lab, *number, "/healthz")) {
             assert!(!health["reasons"].to_string().contains("reaches no backend"), "{health}");
         }
         std::thread::sleep(Duration::from_millis(100));
@@ -154,14 +156,14 @@ fn who_alone_fails_all_checks_stands_back_and_a_dead_backend_is_no_reason() {
 }
 
 #[test]
-fn a_backend_that_is_switched_off_keeps_no_member_from_being_safe_to_lose() {
+fn dead_backend_does_not_affect_safe_to_lose() {
     let keep = tempfile::tempdir().expect("a directory");
     let (mut lab, _servers) = build(2, keep.path(), "");
     let dead = lab.world().backends[1].v4;
     lab.carry_out(Action::CrashBackend(2)).expect("cut off");
     lab.start_members().expect("a cluster");
     let is_noted = |lab: &Lab, number| {
-        said(lab, number, "/healthz").is_some_and(|(_, health)| {
+        response(lab, number, "/healthz").is_some_and(|(_, health)| {
             health["safe_to_lose"] == true && health["notes"].to_string().contains(&dead.to_string())
         })
     };
@@ -169,7 +171,7 @@ fn a_backend_that_is_switched_off_keeps_no_member_from_being_safe_to_lose() {
 }
 
 #[test]
-fn a_reload_leaves_what_waits_for_a_restart_as_it_is() {
+fn reload_ignores_settings_that_need_a_restart() {
     let keep = tempfile::tempdir().expect("a directory");
     let (mut lab, _servers) = start(1, keep.path(), CHECKED);
     let counted = |lab: &Lab, name: &str| {
@@ -195,8 +197,8 @@ fn a_reload_leaves_what_waits_for_a_restart_as_it_is() {
     assert!((counted(&lab, "phalanx_backend_healthy") - 2.0).abs() < 0.1);
 }
 
-/// `name{label="value"}` for every value that the pages give a label of a metric, and `name` where there is none.
-fn promised() -> BTreeSet<String> {
+/// Returns the metrics that the manual documents: every `name`, and `name{label="value"}` for each listed label value.
+fn documented() -> BTreeSet<String> {
     let admin = include_str!("../../../../docs/operating/admin.md");
     let counters = include_str!("../../../../docs/operating/counters.md");
     let cells = |line: &str| -> Vec<String> {
@@ -204,9 +206,9 @@ fn promised() -> BTreeSet<String> {
     };
     let code =
         |cell: &str| -> Vec<String> { cell.split('`').skip(1).step_by(2).map(str::to_owned).collect() };
-    let mut promised = BTreeSet::new();
+    let mut documented = BTreeSet::new();
     for line in admin.lines().filter(|line| line.starts_with("| `phalanx_")) {
-        promised.extend(code(&cells(line)[0]));
+        documented.extend(code(&cells(line)[0]));
     }
     let mut metric = "";
     for line in counters.lines() {
@@ -216,19 +218,19 @@ fn promised() -> BTreeSet<String> {
                 .find(|metric| line.contains(metric))
                 .unwrap_or_default();
         } else if line.starts_with("| `") && !metric.is_empty() {
-            promised.extend(code(&cells(line)[0]).iter().map(|value| format!("{metric}=\"{value}\"}}")));
+            documented.extend(code(&cells(line)[0]).iter().map(|value| format!("{metric}=\"{value}\"}}")));
         }
     }
-    promised
+    documented
 }
 
 #[test]
-fn a_running_member_sends_what_the_pages_promise_and_nothing_else() {
+fn exported_metrics_match_the_manual() {
     let keep = tempfile::tempdir().expect("a directory");
     let (mut lab, _servers) = start(2, keep.path(), CHECKED);
     let connection = lab.world().client.connect(lab.world().target(), CONNECT).expect("a connection");
-    let promised = promised();
-    assert!(promised.len() > 60, "the pages are not understood: {promised:?}");
+    let documented = documented();
+    assert!(documented.len() > 60, "cannot parse the manual's tables: {documented:?}");
     let sent = |lab: &Lab| -> BTreeSet<String> {
         let (_, text) = metrics::get(&lab.world().members[0].netns, "/metrics").expect("metrics");
         let names = metrics::samples(&text).flat_map(|(sample, _)| {
@@ -240,10 +242,10 @@ fn a_running_member_sends_what_the_pages_promise_and_nothing_else() {
         names.flatten().collect()
     };
     let sent = sent(&lab);
-    let difference: Vec<_> = promised.symmetric_difference(&sent).collect();
-    assert!(difference.is_empty(), "promised or sent, and not both: {difference:?}");
+    let difference: Vec<_> = documented.symmetric_difference(&sent).collect();
+    assert!(difference.is_empty(), "metrics that are only documented or only exported: {difference:?}");
 
-    // By these a backend is drained.
+    // Operators watch this gauge while draining a backend.
     let flows = |lab: &Lab| -> f64 {
         let of = |number: usize| {
             let (_, text) = metrics::get(&lab.world().members[number].netns, "/metrics").expect("metrics");
@@ -254,7 +256,7 @@ fn a_running_member_sends_what_the_pages_promise_and_nothing_else() {
         };
         of(0) + of(1)
     };
-    // Owner and backup have it both.
+    // Both the owner and the backup count the flow.
     poll_until(&mut lab, SOON, "the connection is counted", |lab| flows(lab) >= 2.0);
     drop(connection);
 }

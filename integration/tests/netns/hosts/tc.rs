@@ -1,4 +1,4 @@
-//! Other programs on tc, and what a member that has left leaves there.
+//! Coexistence with third-party tc programs, and the drop filter that a member leaves behind.
 
 use std::time::{Duration, Instant};
 
@@ -11,7 +11,7 @@ use phalanx_netlink::{BpfFilter, BpfInstruction, LoadedProgram, Tcx};
 
 const FRAMES: usize = 20;
 
-/// What another agent's program says to every frame: the kernel shall have it.
+/// A third-party program that passes every frame to the kernel (`TC_ACT_OK`).
 const ACCEPT: BpfInstruction = BpfInstruction { code: 0x06, jt: 0, jf: 0, k: 0 };
 
 fn syns() -> Vec<Vec<u8>> {
@@ -24,7 +24,7 @@ fn start() -> RawsockForwarder {
     RawsockForwarder::start(&config, world.plan()).expect("the forwarder starts")
 }
 
-/// Has it forward, and returns what twenty packets make: frames of ours, and frames that the kernel forwarded.
+/// Sends SYNs, and returns how many frames the forwarder sent and how many the kernel forwarded.
 fn copies(wire: &Wire, forwarder: &RawsockForwarder) -> (usize, u64) {
     forwarder.set_next_hops(World { backend: 1, ..World::default() }.next_hops(wire.index()));
     forwarder.renew_lease(Duration::from_secs(600));
@@ -33,7 +33,7 @@ fn copies(wire: &Wire, forwarder: &RawsockForwarder) -> (usize, u64) {
     (ours, wire.by_kernel() - before)
 }
 
-/// A filter of another agent, in the place that comes first.
+/// Adds a third-party filter with the highest priority.
 fn add_filter(wire: &Wire) {
     let mut netlink = wire.host().netlink().expect("netlink");
     netlink.ensure_clsact(wire.index()).expect("clsact");
@@ -50,28 +50,33 @@ fn add_program(wire: &Wire) {
 }
 
 #[test]
-fn who_accepts_every_packet_before_us_or_after_makes_none_go_twice() {
+fn third_party_accept_programs_cause_no_duplicates() {
     let wire = Wire::new();
     add_filter(&wire);
     add_program(&wire);
     let forwarder = wire.host().enter(start).expect("enter");
     assert_eq!(copies(&wire, &forwarder), (FRAMES, 0));
-    // Whoever comes later and goes first is noticed.
+    // The forwarder detects a program that was later attached ahead of its own.
     add_program(&wire);
-    assert_eq!(copies(&wire, &forwarder), (FRAMES, FRAMES as u64), "the twin: this is what it would do");
+    assert_eq!(
+        copies(&wire, &forwarder),
+        (FRAMES, FRAMES as u64),
+        "negative control: the kernel now forwards duplicates"
+    );
     assert_eq!(forwarder.look_after_interfaces(), [""; 0]);
     assert_eq!(copies(&wire, &forwarder), (FRAMES, 0));
 }
 
-/// Takes from the calling thread, for good, what tcx needs.
-fn give_up_bpf() {
+/// Permanently drops the capabilities that tcx needs from the calling thread.
+fn drop_bpf_capabilities() {
     /// include/uapi/linux/capability.h
     const SYS_ADMIN: u32 = 21;
     const BPF: u32 = 39;
-    // _LINUX_CAPABILITY_VERSION_3; 0 is the calling thread. Two records of effective, permitted and inheritable ones.
+    // _LINUX_CAPABILITY_VERSION_3, and 0 for the calling thread. The data is two records of effective, permitted and
+    // inheritable sets.
     let mut header = [0x2008_0522_u32, 0];
     let mut data = [0_u32; 6];
-    // SAFETY: capget(2) writes two such records in version 3, and capset(2) reads them and changes this thread only.
+    // SAFETY: with version 3, capget(2) writes and capset(2) reads two records, which is the size of `data`.
     let results = unsafe {
         let read = libc::syscall(libc::SYS_capget, header.as_mut_ptr(), data.as_mut_ptr());
         data[0] &= !(1 << SYS_ADMIN);
@@ -82,11 +87,11 @@ fn give_up_bpf() {
 }
 
 #[test]
-fn without_tcx_the_drop_is_the_first_filter_and_comes_back_when_another_agent_removes_it() {
+fn without_tcx_the_drop_filter_comes_first_and_is_restored() {
     let wire = Wire::new();
     add_filter(&wire);
     let body = || {
-        give_up_bpf();
+        drop_bpf_capabilities();
         let forwarder = start();
         let mut netlink = phalanx_netlink::Netlink::open().expect("netlink");
         let filters = netlink.filters(wire.index()).expect("filters");
@@ -96,7 +101,11 @@ fn without_tcx_the_drop_is_the_first_filter_and_comes_back_when_another_agent_re
         assert_eq!(copies(&wire, &forwarder), (FRAMES, 0));
 
         netlink.delete_clsact(wire.index()).expect("delete");
-        assert_eq!(copies(&wire, &forwarder), (FRAMES, FRAMES as u64), "the twin: this is what it would do");
+        assert_eq!(
+            copies(&wire, &forwarder),
+            (FRAMES, FRAMES as u64),
+            "negative control: the kernel now forwards duplicates"
+        );
         assert_eq!(forwarder.look_after_interfaces(), [""; 0]);
         assert_eq!(copies(&wire, &forwarder), (FRAMES, 0));
     };
@@ -104,11 +113,11 @@ fn without_tcx_the_drop_is_the_first_filter_and_comes_back_when_another_agent_re
 }
 
 #[test]
-fn who_cannot_be_passed_by_is_named() {
+fn program_that_cannot_be_preceded_is_reported() {
     let wire = Wire::new();
     add_program(&wire);
     let body = || {
-        give_up_bpf();
+        drop_bpf_capabilities();
         start().look_after_interfaces()
     };
     let named = wire.host().enter(body).expect("enter");
@@ -116,7 +125,7 @@ fn who_cannot_be_passed_by_is_named() {
 }
 
 #[test]
-fn a_drop_that_a_member_leaves_behind_ends_by_itself() {
+fn drop_filter_left_after_leaving_expires() {
     let wire = Wire::new();
     let hand_off = (ip("10.0.0.1"), 6081);
     let leave = |life| {

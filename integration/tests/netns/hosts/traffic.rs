@@ -1,4 +1,4 @@
-//! What members say they forward, held against what a client sent.
+//! Compares the members' traffic counters with what a client sent.
 
 use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::thread::sleep;
@@ -9,23 +9,24 @@ use phalanx::lab::{Lab, LabOptions, metrics};
 use phalanx_integration::{SOON, poll_until, site};
 use serde_json::Value;
 
-/// The service beside the lab's, with the same backends.
+/// The port of a second service, which has the same backends.
 const OTHER: u16 = 443;
 /// Headers of IPv4 and UDP.
 const HEADERS: u64 = 20 + 8;
 
-/// Between the datagrams of two sockets: interfaces of a test hold 256 frames, and lose what is more.
+/// The pause between sockets. The test interfaces queue only 256 frames and drop the rest.
 const PAUSE: Duration = Duration::from_millis(5);
 
-/// Sends `each` datagrams of `length` bytes from each of `sockets` sockets; packets, bytes and connections.
+/// Sends `each` datagrams of `length` bytes from each of `sockets` sockets. Returns the packets, bytes and connections
+/// sent.
 fn send(lab: &Lab, to: SocketAddr, sockets: u64, each: u64, length: usize) -> [u64; 3] {
     let send = move || {
-        // All are open at once: a port that was closed may be given again, and would be the same connection.
+        // Open all sockets at once. A closed socket's port could be reused, and would count as the same connection.
         let open = |_| UdpSocket::bind((IpAddr::from([0; 4]), 0)).expect("a socket");
         let sockets: Vec<UdpSocket> = (0..sockets).map(open).collect();
         for socket in &sockets {
             for _ in 0..each {
-                // That nobody listens comes back as an error of the next one.
+                // No server listens, so a send can fail with the ICMP error of the previous datagram.
                 while socket.send_to(&vec![7; length], to).is_err() {}
             }
             sleep(PAUSE);
@@ -36,19 +37,20 @@ fn send(lab: &Lab, to: SocketAddr, sockets: u64, each: u64, length: usize) -> [u
     [packets, packets * (HEADERS + length as u64), sockets]
 }
 
-/// What the members forwarded for a service, all together: as the service's, as the sum of its backends, and as metrics.
+/// Returns a service's counters summed over all members, from three sources: the service, its backends, and the
+/// metrics.
 fn counted(lab: &Lab, service: &str) -> [[u64; 3]; 3] {
     let names = ["packets", "bytes", "connections"];
     let mut sums = [[0; 3]; 3];
     for member in &lab.world().members {
-        let said: Value = metrics::ask(&member.netns, "/v1/services").expect("an answer");
-        let services = said["services"].as_array().expect("services");
-        let service_said = services.iter().find(|said| said["name"] == service).expect("the service");
-        let backends = service_said["backends"].as_array().expect("backends");
+        let json: Value = metrics::ask(&member.netns, "/v1/services").expect("an answer");
+        let services = json["services"].as_array().expect("services");
+        let service_json = services.iter().find(|json| json["name"] == service).expect("the service");
+        let backends = service_json["backends"].as_array().expect("backends");
         let (_, text) = metrics::get(&member.netns, "/metrics").expect("metrics");
         for (place, name) in names.into_iter().enumerate() {
-            let number = |said: &Value| said["traffic"][name].as_u64().expect("a number");
-            sums[0][place] += number(service_said);
+            let number = |json: &Value| json["traffic"][name].as_u64().expect("a number");
+            sums[0][place] += number(service_json);
             sums[1][place] += backends.iter().map(number).sum::<u64>();
             let start = format!("phalanx_backend_{name}_total{{service=\"{service}\"");
             let samples = metrics::samples(&text).filter(|(sample, _)| sample.starts_with(&start));
@@ -59,7 +61,7 @@ fn counted(lab: &Lab, service: &str) -> [[u64; 3]; 3] {
 }
 
 fn services_that_share_backends_are_counted_apart(forwarder: ForwarderKind) {
-    // The lab writes its backends last, so they are those of the service that is added here.
+    // The lab appends its backends at the end of the file, so they belong to the service added here.
     let web = [101, 102].map(|host| format!("[[service.backend]]\naddress = \"10.0.1.{host}\"\n")).concat();
     let other =
         "[[service]]\nname = \"other\"\naddress = \"192.0.2.1\"\nprotocol = \"udp\"\nmethod = \"l2\"\n";
@@ -90,11 +92,11 @@ fn services_that_share_backends_are_counted_apart(forwarder: ForwarderKind) {
 }
 
 #[test]
-fn with_raw_sockets_services_that_share_backends_are_counted_apart_as_the_client_sent() {
+fn rawsock_counts_traffic_per_service() {
     services_that_share_backends_are_counted_apart(ForwarderKind::Rawsock);
 }
 
 #[test]
-fn with_xdp_services_that_share_backends_are_counted_apart_as_the_client_sent() {
+fn xdp_counts_traffic_per_service() {
     services_that_share_backends_are_counted_apart(ForwarderKind::Xdp);
 }

@@ -7,11 +7,11 @@ use std::process::{Command, Stdio};
 use phalanx::config::ForwarderKind;
 use phalanx::lab::{Action, Lab, LabOptions};
 use phalanx_flow::Method;
-use phalanx_integration::{LogsOfAFailure, configuration, poll_until, program};
+use phalanx_integration::{PrintLogsOnPanic, configuration, poll_until, program};
 use phalanx_netlink::{Address, Route};
 use socket2::{Domain, Protocol, Socket, Type};
 
-use super::path_mtu::{PATIENCE, STARTS, narrow, options, start, uploads};
+use super::path_mtu::{START_TIMEOUT, TIMEOUT, options, set_link_mtu, start, uploads};
 
 /// Uploads, and returns the outer source address of the last tunnel packet that reached the backend.
 fn outer_source(lab: &mut Lab, server: &TcpListener, method: Method, backend: IpAddr) -> IpAddr {
@@ -20,7 +20,7 @@ fn outer_source(lab: &mut Lab, server: &TcpListener, method: Method, backend: Ip
     let open = || Socket::new(domain, Type::RAW, Some(Protocol::from(protocol)));
     let capture = lab.world().backends[0].netns.enter(open).expect("enter").expect("a raw socket");
     capture.set_nonblocking(true).expect("set nonblocking");
-    assert!(uploads(lab, server, PATIENCE), "the upload hangs");
+    assert!(uploads(lab, server, TIMEOUT), "the upload hangs");
     let senders = std::iter::from_fn(|| capture.recv_from(&mut [MaybeUninit::uninit(); 64]).ok());
     senders.last().and_then(|(_, sender)| sender.as_socket()).expect("a tunnel packet").ip()
 }
@@ -35,7 +35,7 @@ fn sibling(address: IpAddr) -> IpAddr {
 
 fn source_follows_the_route(forwarder: ForwarderKind, method: Method, backend_is_ipv6: bool) {
     let directory = tempfile::tempdir().expect("a directory");
-    let _logs = LogsOfAFailure(directory.path().to_owned());
+    let _logs = PrintLogsOnPanic(directory.path().to_owned());
     let keep = Some(directory.path().to_owned());
     let (mut lab, server) = start(LabOptions { keep, ..options(forwarder, method, false) });
     let log = || std::fs::read_to_string(directory.path().join("member1.log")).unwrap_or_default();
@@ -48,7 +48,7 @@ fn source_follows_the_route(forwarder: ForwarderKind, method: Method, backend_is
     configuration(directory.path(), 1, &line(changed.v4), &line(changed.v6));
     configuration(directory.path(), 1, &format!("seeds = [\"{}\"]", member.v4), "seeds = []");
     lab.carry_out(Action::Restart(1)).expect("restart");
-    poll_until(&mut lab, STARTS, "the member is back", |_| {
+    poll_until(&mut lab, START_TIMEOUT, "the member is back", |_| {
         log().matches("this member is active").count() == 2
     });
     let check = |lab: &Lab| {
@@ -70,7 +70,7 @@ fn source_follows_the_route(forwarder: ForwarderKind, method: Method, backend_is
     let assigned = addresses.into_iter().find(|own| own.address == first).expect("the member's address");
     netlink.delete_address(&assigned).expect("delete the address");
     let warning = format!("{backend_address} cannot be reached: no source address");
-    poll_until(&mut lab, PATIENCE, "the log has the warning", |_| log().contains(&warning));
+    poll_until(&mut lab, TIMEOUT, "the log has the warning", |_| log().contains(&warning));
     assert!(check(&lab).contains(&warning), "{}", check(&lab));
 
     // The member follows a new address, and then the route's preferred source.
@@ -88,8 +88,8 @@ fn source_follows_the_route(forwarder: ForwarderKind, method: Method, backend_is
     }
 
     // The router's ICMP errors go to that source, and the member must accept them.
-    narrow(&lab, &lab.world().backends[0], 1400);
-    assert!(uploads(&mut lab, &server, PATIENCE), "the upload hangs behind a narrow link");
+    set_link_mtu(&lab, &lab.world().backends[0], 1400);
+    assert!(uploads(&mut lab, &server, TIMEOUT), "the upload hangs behind a narrow link");
 }
 
 #[test]

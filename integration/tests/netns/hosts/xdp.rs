@@ -1,4 +1,4 @@
-//! XDP on hosts that are no row of plain cards: bridges, merged packets, large ones, interfaces and programs that come and go.
+//! XDP with bridges, GRO, jumbo frames, and interfaces and programs that change at run time.
 
 use std::io::{Read as _, Write as _};
 use std::net::TcpListener;
@@ -13,14 +13,14 @@ use phalanx_forwarder_xdp::attach_pass;
 use phalanx_integration::{at, lossless, open_directory, poll_until, site};
 use phalanx_netlink::{NextHop, Route, Veth, merge_received};
 
-use super::interfaces::{PATIENCE, make_again, remove, until_it_names, until_it_serves};
+use super::interfaces::{TIMEOUT, recreate_interface, remove, until_it_serves, until_not_ready_because};
 
 fn xdp(options: LabOptions) -> LabOptions {
     let forwarder_lines = format!("max_flows = 65536\n{}", options.forwarder_lines);
     LabOptions { forwarder: ForwarderKind::Xdp, forwarder_lines, ..options }
 }
 
-/// One member and one backend, with a server that answers; `prepare` sees the member's host before the member starts.
+/// Starts one member and one listening backend. `prepare` runs before the member starts.
 fn start(options: LabOptions, prepare: impl Fn(&Lab)) -> (Lab, TcpListener) {
     let mut lab =
         Lab::new(LabOptions { members: 1, backends: 1, traffic: false, ..xdp(options) }).expect("a lab");
@@ -36,12 +36,12 @@ fn value(lab: &Lab, name: &str) -> f64 {
     metrics::samples(&text).find(|(sample, _)| *sample == name).map_or(0.0, |(_, value)| value)
 }
 
-/// Sends much over one connection, all of which has to arrive.
+/// Uploads `length` bytes over one connection, and asserts that all arrive.
 fn upload(lab: &Lab, server: &TcpListener, length: usize) {
     server.set_nonblocking(false).expect("a socket option");
-    let mut client = lab.world().client.connect(lab.world().target(), PATIENCE).expect("a connection");
+    let mut client = lab.world().client.connect(lab.world().target(), TIMEOUT).expect("a connection");
     let own = client.local_addr().expect("an address");
-    // Those that were opened to see whether the site works come before ours.
+    // Skip the connections that were opened to test readiness.
     let mut accepted = loop {
         let (accepted, from) = server.accept().expect("accept");
         if from == own {
@@ -50,17 +50,17 @@ fn upload(lab: &Lab, server: &TcpListener, length: usize) {
     };
     std::thread::scope(|scope| {
         scope.spawn(move || {
-            client.set_write_timeout(Some(PATIENCE)).expect("a timeout");
+            client.set_write_timeout(Some(TIMEOUT)).expect("a timeout");
             client.write_all(&vec![7; length]).expect("it is sent");
         });
-        accepted.set_read_timeout(Some(PATIENCE)).expect("a timeout");
+        accepted.set_read_timeout(Some(TIMEOUT)).expect("a timeout");
         let mut received = Vec::new();
         accepted.read_to_end(&mut received).expect("it arrives");
         assert!(received.len() == length && received.iter().all(|byte| *byte == 7), "{}", received.len());
     });
 }
 
-/// Puts a bridge in the place of the member's interface, which becomes its port: XDP runs in generic mode there.
+/// Replaces the host's interface with a bridge that has it as its only port. Bridges support only generic XDP.
 fn bridge(host: &Host) {
     const PORT: &str = "wire0";
     let mut netlink = host.netns.netlink().expect("netlink");
@@ -78,20 +78,21 @@ fn bridge(host: &Host) {
     host.restore().expect("addresses");
 }
 
-/// All packets enter by member 2, which hands off those of the flows that the other two hold, and no link has room for a hand-off's headers.
+/// All packets enter at member 2, which hands off the flows that it does not hold. No link has room for the hand-off
+/// headers.
 #[test]
-fn hand_offs_that_were_fragmented_on_their_way_arrive() {
+fn fragmented_hand_offs_are_delivered() {
     let report = lossless(xdp(LabOptions {
         members: 3,
         uploads: 10,
         mtu: 1500,
         interval: Duration::from_millis(100),
         short_rate: 0,
-        // Else member 2 soon forwards them itself.
+        // With a cache, the entry member would soon stop handing packets off.
         cache: "off".to_owned(),
         ..site(20, &[at(0.1, Action::Enter(Some(2)))])
     }));
-    assert!(report.bytes > 10 << 20, "{} bytes are no uploads", report.bytes);
+    assert!(report.bytes > 10 << 20, "{} bytes are too few for uploads", report.bytes);
     assert!(
         report.verdicts.get("handed_off").is_some_and(|packets| *packets > 1_000),
         "{:?}",
@@ -99,10 +100,11 @@ fn hand_offs_that_were_fragmented_on_their_way_arrive() {
     );
 }
 
-/// A second way from the member to the backend: by an interface `name` that is a bridge, or a plain one.
-fn second_way(lab: &Lab, name: &str, is_bridge: bool) {
+/// Adds a second path from the member to the backend, through a bridge or a plain interface called `name`.
+fn add_second_path(lab: &Lab, name: &str, is_bridge: bool) {
     let (world, member) = (lab.world(), &lab.world().members[0]);
-    // Else it answers for its address there too, and the router sends to an interface that is not the member's.
+    // Otherwise the host answers ARP on the new interface too, and the router sends to an interface without the XDP
+    // program.
     member.netns.sysctl(&[("net/ipv4/conf/all/arp_ignore", "1")]).expect("sysctl");
     let mut router = world.router.netlink().expect("netlink");
     let cable = if is_bridge { "wire1" } else { name };
@@ -133,23 +135,23 @@ fn second_way(lab: &Lab, name: &str, is_bridge: bool) {
 }
 
 #[test]
-fn packets_go_by_interfaces_that_take_none_from_xdp_and_the_interface_is_named() {
+fn egress_without_xdp_support_is_used_and_reported() {
     for is_bridge in [true, false] {
         let keep = open_directory();
         let options = LabOptions { keep: Some(keep.path().to_owned()), ..site(0, &[]) };
-        let (mut lab, server) = start(options, |lab| second_way(lab, "way1", is_bridge));
+        let (mut lab, server) = start(options, |lab| add_second_path(lab, "way1", is_bridge));
         upload(&lab, &server, 300_000);
-        assert!(value(&lab, "phalanx_punted_total") > 200.0, "they did not go that way");
-        poll_until(&mut lab, PATIENCE, "a warning", |_| {
+        assert!(value(&lab, "phalanx_punted_total") > 200.0, "the packets did not take the second path");
+        poll_until(&mut lab, TIMEOUT, "a warning", |_| {
             let log = std::fs::read_to_string(keep.path().join("member1.log")).expect("the member's log");
             log.lines().any(|line| line.contains("WARN") && line.contains("XDP cannot send on way1"))
         });
     }
 }
 
-/// The twin: by an interface that takes them the program sends them itself.
+/// Control: if the egress interface accepts XDP frames, the program sends them itself.
 #[test]
-fn packets_that_xdp_can_send_do_not_go_through_the_daemon() {
+fn packets_that_xdp_can_send_bypass_the_daemon() {
     let (lab, server) = start(site(0, &[]), |_| ());
     let before = value(&lab, "phalanx_punted_total");
     upload(&lab, &server, 300_000);
@@ -157,7 +159,7 @@ fn packets_that_xdp_can_send_do_not_go_through_the_daemon() {
 }
 
 #[test]
-fn uploads_get_through_a_bridge_whose_port_merges_packets() {
+fn uploads_pass_a_bridge_whose_port_has_gro() {
     let keep = open_directory();
     let options = LabOptions {
         keep: Some(keep.path().to_owned()),
@@ -172,15 +174,15 @@ fn uploads_get_through_a_bridge_whose_port_merges_packets() {
     });
     upload(&lab, &server, 3_000_000);
     assert!(value(&lab, "phalanx_punted_total") > 20.0, "nothing was merged: this test shows nothing");
-    poll_until(&mut lab, PATIENCE, "a warning", |_| {
+    poll_until(&mut lab, TIMEOUT, "a warning", |_| {
         let log = std::fs::read_to_string(keep.path().join("member1.log")).expect("the member's log");
         log.lines().any(|line| line.contains("WARN") && line.contains("ethtool -K wire0 gro off"))
     });
 }
 
 #[test]
-fn a_client_is_told_what_fits_a_tunnel_when_its_packets_are_larger_than_most() {
-    // As much as a driver with native XDP takes, on the other side of each link.
+fn oversized_jumbo_packets_get_packet_too_big() {
+    // An MTU that still allows native XDP at the other end of each link.
     const JUMBO: u32 = 3_000;
     let options = LabOptions {
         topology: Topology::Routed,
@@ -206,31 +208,31 @@ fn a_client_is_told_what_fits_a_tunnel_when_its_packets_are_larger_than_most() {
 }
 
 #[test]
-fn the_program_is_attached_anew_to_an_interface_that_was_made_again() {
+fn program_is_reattached_to_a_recreated_interface() {
     let (mut lab, _server) = start(site(0, &[]), |_| ());
     let mac = remove(&lab);
-    until_it_names(&mut lab, "there is no interface eth0");
-    make_again(&lab, mac);
+    until_not_ready_because(&mut lab, "there is no interface eth0");
+    recreate_interface(&lab, mac);
     until_it_serves(&mut lab);
 }
 
 #[test]
-fn a_member_is_not_ready_while_another_program_has_its_interface() {
+fn member_is_not_ready_while_another_program_is_attached() {
     let (mut lab, _server) = start(site(0, &[]), |_| ());
-    // Else the member sees the new interface first, and puts its own program there.
+    // Pause the member, or it would attach its own program to the new interface first.
     lab.carry_out(Action::Pause(1, Duration::from_secs(1))).expect("SIGSTOP");
     let mac = remove(&lab);
-    make_again(&lab, mac);
+    recreate_interface(&lab, mac);
     let netns = &lab.world().members[0].netns;
     let index = netns.netlink().expect("netlink").link(INTERFACE).expect("eth0").index;
     let other = netns.enter(|| attach_pass(index)).expect("enter").expect("no other program is there yet");
-    until_it_names(&mut lab, "another XDP program");
+    until_not_ready_because(&mut lab, "another XDP program");
     drop(other);
     until_it_serves(&mut lab);
 }
 
 #[test]
-fn pins_that_somebody_removed_are_pinned_again() {
+fn removed_pins_are_restored() {
     let keep = open_directory();
     let (mut lab, _server) = start(LabOptions { keep: Some(keep.path().to_owned()), ..site(0, &[]) }, |_| ());
     let pins = keep.path().join("bpf/member1");
@@ -238,6 +240,6 @@ fn pins_that_somebody_removed_are_pinned_again() {
     for pin in [&link, &table] {
         std::fs::remove_file(pin).expect("it was pinned");
     }
-    poll_until(&mut lab, PATIENCE, "the pins", |_| link.exists() && table.exists());
+    poll_until(&mut lab, TIMEOUT, "the pins", |_| link.exists() && table.exists());
     until_it_serves(&mut lab);
 }

@@ -1,5 +1,5 @@
-//! A bulk transfer over kernel TCP, byte for byte, with the default offloads on every interface: merged frames and unfinished
-//! checksums by every method, and through the hand-off.
+//! Verifies bulk transfers over kernel TCP with the default offloads on every interface. This covers merged (GSO)
+//! frames and partial checksums, with every forwarding method and through a hand-off.
 //!
 //! ```text
 //!  client 10.0.0.100 ─┐                      ┌─ member 1, 10.0.0.1 (hands off)     every link 1,500 bytes
@@ -24,23 +24,23 @@ use phalanx_netlink::{Address, Mac, NextHop as Hop, Route, Veth, switch_offloads
 
 const GUE_PORT: u16 = 6080;
 const INTERFACE: &str = "eth0";
-/// What the client sends, and what it gets back afterwards.
+/// The client uploads this many bytes, and then downloads [`DOWNLOAD_BYTES`].
 const UPLOAD_BYTES: usize = 8 << 20;
 const DOWNLOAD_BYTES: usize = 1 << 20;
 /// A connection without progress for this long is broken.
-const PATIENCE: Duration = Duration::from_secs(10);
+const TIMEOUT: Duration = Duration::from_secs(10);
 /// Payload of a full segment of 1,500 bytes.
 const SEGMENT: u64 = 1448;
 
-/// How a transfer goes.
+/// The parameters of a transfer.
 #[derive(Clone, Copy, Debug)]
-struct Way {
+struct TransferOptions {
     method: Method,
     /// The backend's address.
     backend: &'static str,
-    /// Whether the packets enter by a member that hands them off.
+    /// Packets enter at a member that hands them off.
     handed_off: bool,
-    /// Whether the client leaves segmentation and checksums to its interface.
+    /// The client's interface has segmentation and checksum offloads enabled.
     offloads: bool,
 }
 
@@ -85,22 +85,31 @@ fn host(switch: &Netns, bridge: u32, number: u8) -> Host {
     Host { netns, index, mac }
 }
 
-/// The world's plan with one backend, as `member` sees it.
-fn plan(way: Way, member: u16) -> Plan {
-    let world = World { row: if way.handed_off { vec![2, 1] } else { vec![1, 2] }, ..World::default() };
-    let backend = ip(way.backend);
-    let port = if way.method == Method::Gue { GUE_PORT } else { 0 };
+/// Returns the test plan with a single backend, as `member` sees it.
+fn plan(options: TransferOptions, member: u16) -> Plan {
+    let world = World { row: if options.handed_off { vec![2, 1] } else { vec![1, 2] }, ..World::default() };
+    let backend = ip(options.backend);
+    let port = if options.method == Method::Gue { GUE_PORT } else { 0 };
     let source = if backend.is_ipv4() { format!("10.0.0.{member}") } else { format!("fd00::{member}") };
     Plan {
         local: MemberSlot(member - 1),
-        backends: vec![PlanBackend { id: BackendId::new(backend, way.method, port), source: ip(&source) }],
+        backends: vec![PlanBackend {
+            id: BackendId::new(backend, options.method, port),
+            source: ip(&source),
+        }],
         ..world.plan()
     }
 }
 
-fn start(way: Way, member: u16, host: &Host, others: &[&Host], backend: &Host) -> RawsockForwarder {
+fn start(
+    options: TransferOptions,
+    member: u16,
+    host: &Host,
+    others: &[&Host],
+    backend: &Host,
+) -> RawsockForwarder {
     let config = Config::new(vec![INTERFACE.to_owned()], ip(&format!("10.0.0.{member}")));
-    let start = || RawsockForwarder::start(&config, plan(way, member));
+    let start = || RawsockForwarder::start(&config, plan(options, member));
     let forwarder = host.netns.enter(start).expect("enter").expect("the forwarder starts");
     let to = |other: &Host| {
         Some(NextHop { interface: host.index, source_mac: host.mac, destination_mac: other.mac, mtu: 1500 })
@@ -114,7 +123,7 @@ fn start(way: Way, member: u16, host: &Host, others: &[&Host], backend: &Host) -
     forwarder
 }
 
-/// Bytes that show where they were in the stream.
+/// Generates pseudo-random bytes, so that misplaced data is detected.
 fn pattern(length: usize, seed: u32) -> Vec<u8> {
     let mut state = seed;
     let next = || {
@@ -142,23 +151,23 @@ fn serve(listener: &TcpListener) -> Vec<u8> {
     let (mut stream, _) = loop {
         match listener.accept() {
             Ok(accepted) => break accepted,
-            Err(error) => assert!(start.elapsed() < PATIENCE, "no client came: {error}"),
+            Err(error) => assert!(start.elapsed() < TIMEOUT, "no client came: {error}"),
         }
         std::thread::sleep(Duration::from_millis(1));
     };
     stream.set_nonblocking(false).expect("blocking");
-    stream.set_read_timeout(Some(PATIENCE)).expect("timeout");
+    stream.set_read_timeout(Some(TIMEOUT)).expect("timeout");
     let mut got = Vec::new();
     stream.read_to_end(&mut got).expect("the upload");
-    // The client has said that it is done: what follows rests on its acknowledgements alone.
+    // The client has sent its FIN, so from here on the forwarder sees only ACKs.
     stream.write_all(&pattern(DOWNLOAD_BYTES, 2)).expect("the download");
     got
 }
 
 fn call(service: SocketAddr) -> Vec<u8> {
-    let mut stream = TcpStream::connect_timeout(&service, PATIENCE).expect("connect");
-    stream.set_read_timeout(Some(PATIENCE)).expect("timeout");
-    stream.set_write_timeout(Some(PATIENCE)).expect("timeout");
+    let mut stream = TcpStream::connect_timeout(&service, TIMEOUT).expect("connect");
+    stream.set_read_timeout(Some(TIMEOUT)).expect("timeout");
+    stream.set_write_timeout(Some(TIMEOUT)).expect("timeout");
     stream.write_all(&pattern(UPLOAD_BYTES, 1)).expect("the upload");
     stream.shutdown(Shutdown::Write).expect("shutdown");
     let mut got = Vec::new();
@@ -166,15 +175,15 @@ fn call(service: SocketAddr) -> Vec<u8> {
     got
 }
 
-/// Carries out one transfer of each family, compares every byte, and returns what the two members counted.
-fn transfer(way: Way) -> [Counters; 2] {
+/// Runs one transfer per address family, verifies every byte, and returns both members' counters.
+fn transfer(options: TransferOptions) -> [Counters; 2] {
     let switch = Netns::new("switch").expect("these tests need root");
     let mut netlink = switch.netlink().expect("netlink");
     netlink.create_bridge("bridge").expect("bridge");
     let bridge = netlink.link("bridge").expect("bridge").index;
     netlink.set_up(bridge).expect("up");
     let [client, first, second, backend] = [100, 1, 2, 50].map(|number| host(&switch, bridge, number));
-    if !way.offloads {
+    if !options.offloads {
         client.netns.enter(|| switch_offloads_off(INTERFACE)).expect("enter").expect("offloads off");
     }
 
@@ -187,22 +196,23 @@ fn transfer(way: Way) -> [Counters; 2] {
         let hop = Hop::via(client.index, ip(member));
         here.add_route(&Route::new(ip(service), prefix, vec![hop])).expect("route");
     }
-    if way.method != Method::L2 {
+    if options.method != Method::L2 {
         let args = DecapArgs { device: "decap".to_owned(), kind: DeviceKind::Auto, gue_port: GUE_PORT };
-        // The thread lives as long as the test's process: a decapsulator only ends with it.
+        // The decapsulator never returns, so its thread runs until the test process exits.
         drop(backend.netns.spawn_thread(move || decap::run(&args)).expect("spawn"));
         let start = Instant::now();
         while !there.link("decap").is_ok_and(|link| link.up) {
-            assert!(start.elapsed() < PATIENCE, "the decapsulator makes no device");
+            assert!(start.elapsed() < TIMEOUT, "the decapsulator makes no device");
             std::thread::sleep(Duration::from_millis(10));
         }
     }
 
     let members = [&first, &second];
-    let forwarders = [start(way, 1, &first, &members, &backend), start(way, 2, &second, &members, &backend)];
+    let forwarders =
+        [start(options, 1, &first, &members, &backend), start(options, 2, &second, &members, &backend)];
     for (service, ..) in services {
         let service = SocketAddr::new(ip(service), 80);
-        let label = format!("{way:?} {service}");
+        let label = format!("{options:?} {service}");
         let listener = backend.netns.enter(|| TcpListener::bind(service)).expect("enter").expect("bind");
         let (uploaded, downloaded) = std::thread::scope(|scope| {
             let server = scope.spawn(|| serve(&listener));
@@ -216,11 +226,11 @@ fn transfer(way: Way) -> [Counters; 2] {
     }
     let counters = [forwarders[0].counters(), forwarders[1].counters()];
     let [entered, _] = &counters;
-    let expected = if way.handed_off { Outcome::HandedOff } else { Outcome::Hit };
-    assert!(entered.outcome(expected) > 100, "{way:?}: {entered:?}");
-    if way.handed_off {
+    let expected = if options.handed_off { Outcome::HandedOff } else { Outcome::Hit };
+    assert!(entered.outcome(expected) > 100, "{options:?}: {entered:?}");
+    if options.handed_off {
         assert_eq!(entered.outcome(Outcome::Hit), 0, "{entered:?}");
-        assert!(counters[1].handoffs_in > 100, "{way:?}: {:?}", counters[1]);
+        assert!(counters[1].handoffs_in > 100, "{options:?}: {:?}", counters[1]);
     }
     for counters in &counters {
         assert_eq!(counters.dropped(phalanx_forwarder::Drop::Malformed), 0, "{counters:?}");
@@ -229,55 +239,56 @@ fn transfer(way: Way) -> [Counters; 2] {
     counters
 }
 
-/// Segments of both uploads, had the client cut them itself.
+/// The number of segments that both uploads would have without segmentation offload.
 const SEGMENTS: u64 = 2 * UPLOAD_BYTES as u64 / SEGMENT;
 
 fn packets(counters: &Counters) -> u64 {
     counters.outcomes.iter().sum()
 }
 
-fn way(method: Method, backend: &'static str, handed_off: bool) -> Way {
-    Way { method, backend, handed_off, offloads: true }
+fn options(method: Method, backend: &'static str, handed_off: bool) -> TransferOptions {
+    TransferOptions { method, backend, handed_off, offloads: true }
 }
 
 #[test]
-fn merged_frames_stay_whole_in_a_segment() {
-    let [member, _] = transfer(way(Method::L2, "10.0.0.50", false));
+fn merged_frames_stay_whole_with_l2() {
+    let [member, _] = transfer(options(Method::L2, "10.0.0.50", false));
     assert!(packets(&member) < SEGMENTS / 2, "no merged frames came: {member:?}");
     assert_eq!(member.segmented, 0, "{member:?}");
 }
 
 #[test]
-fn merged_frames_are_cut_for_ipip() {
+fn merged_frames_are_segmented_for_ipip() {
     for backend in ["10.0.0.50", "fd00::50"] {
-        let [member, _] = transfer(way(Method::IpIp, backend, false));
+        let [member, _] = transfer(options(Method::IpIp, backend, false));
         assert!(member.segmented > 100, "no merged frames came: {member:?}");
         assert!(packets(&member) < SEGMENTS, "{member:?}");
     }
 }
 
 #[test]
-fn merged_frames_are_cut_for_gue() {
+fn merged_frames_are_segmented_for_gue() {
     for backend in ["10.0.0.50", "fd00::50"] {
-        let [member, _] = transfer(way(Method::Gue, backend, false));
+        let [member, _] = transfer(options(Method::Gue, backend, false));
         assert!(member.segmented > 100, "no merged frames came: {member:?}");
     }
 }
 
 #[test]
-fn merged_frames_are_cut_for_the_hand_off_whatever_the_method_behind_it() {
+fn merged_frames_are_segmented_for_hand_offs() {
     for method in [Method::L2, Method::IpIp, Method::Gue] {
-        let [entered, owner] = transfer(way(method, "10.0.0.50", true));
+        let [entered, owner] = transfer(options(method, "10.0.0.50", true));
         assert!(entered.segmented > 100, "no merged frames came: {entered:?}");
         assert!(owner.outcome(Outcome::Hit) > SEGMENTS / 2, "{owner:?}");
     }
 }
 
-/// The twin: a client that merges nothing shows that it was merged frames which the others counted.
+/// Negative control: this shows that the other tests really counted merged frames.
 #[test]
-fn without_offloads_nothing_is_cut() {
+fn nothing_is_segmented_without_offloads() {
     for handed_off in [false, true] {
-        let [member, _] = transfer(Way { offloads: false, ..way(Method::IpIp, "10.0.0.50", handed_off) });
+        let [member, _] =
+            transfer(TransferOptions { offloads: false, ..options(Method::IpIp, "10.0.0.50", handed_off) });
         assert_eq!(member.segmented, 0, "{member:?}");
         assert!(packets(&member) > SEGMENTS, "{member:?}");
     }

@@ -1,4 +1,4 @@
-//! The suite that every forwarder passes, and the table of packets, over a packet socket and a veth pair.
+//! Runs the forwarder conformance suite and the packet fixtures over a packet socket and a veth pair.
 
 use std::sync::Arc;
 
@@ -27,7 +27,7 @@ impl Harness for Rawsock {
     }
 }
 
-/// A forwarder on the wire's host, whose namespace the calling thread is in.
+/// Starts a forwarder. The calling thread must be in the wire's host namespace.
 fn start(wire: &Arc<Wire>, plan: Plan, limits: TableLimits) -> Box<dyn Harness> {
     let config =
         Config { limits, ring_bytes: 1 << 20, ..Config::new(vec![INTERFACE.to_owned()], ip("10.0.0.1")) };
@@ -35,7 +35,7 @@ fn start(wire: &Arc<Wire>, plan: Plan, limits: TableLimits) -> Box<dyn Harness> 
     Box::new(Rawsock { forwarder, wire: Arc::clone(wire) })
 }
 
-/// Runs `body` on a thread in the namespace of a new wire's host.
+/// Creates a `Wire`, and runs `body` on a thread in its host namespace.
 fn on_host(body: impl FnOnce(&Arc<Wire>) + Send + 'static) {
     let wire = Arc::new(Wire::new());
     let thread = {
@@ -49,18 +49,18 @@ fn on_host(body: impl FnOnce(&Arc<Wire>) + Send + 'static) {
 }
 
 #[test]
-fn the_raw_socket_forwarder_conforms() {
+fn rawsock_forwarder_conforms() {
     on_host(|wire| {
         conformance::run(&mut |plan, limits| start(wire, plan, limits));
         assert_eq!(wire.by_kernel(), 0, "the kernel forwarded what is ours");
     });
 }
 
-/// The table's frames that no Ethernet interface delivers: shorter than an Ethernet header.
+/// Fixtures that are shorter than an Ethernet header, which no interface delivers.
 const TOO_SHORT: &[&str] = &["a frame that ends in the Ethernet header is the kernel's"];
 
 #[test]
-fn every_fixture_comes_out_of_a_real_interface_as_the_table_says() {
+fn every_fixture_matches_on_a_real_interface() {
     let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../crates/flow/fixtures/packets.txt");
     let text = std::fs::read_to_string(path).expect("the table");
     let (_, cases) = fixtures::read(&text);
@@ -79,7 +79,8 @@ fn every_fixture_comes_out_of_a_real_interface_as_the_table_says() {
             let mut played = fixtures::play(case, &mut |plan, limits| start(wire, plan, limits));
             let by_kernel = wire.by_kernel() - before;
             if kernels {
-                // Most of what is the kernel's is not seen here, because the filter leaves it alone; some the kernel answers.
+                // The socket filter hides most passed frames from the forwarder, and the kernel replies to some of
+                // them.
                 expected.verdict.clone_from(&played.verdict);
                 assert!(
                     ["", "passed"].contains(&played.verdict.as_str()),
@@ -99,7 +100,7 @@ fn every_fixture_comes_out_of_a_real_interface_as_the_table_says() {
         }
         assert!(failures.is_empty(), "{} of {}\n{}", failures.len(), cases.len(), failures.concat());
         assert_eq!(too_short, TOO_SHORT);
-        // The twin: what is not ours the kernel does handle, so that a second copy of what is ours would be seen.
+        // Control: the kernel does handle other traffic, so a duplicate of ours would have been seen.
         assert!(handled_by_kernel >= 4, "{handled_by_kernel} frames were handled by the kernel");
     });
 }

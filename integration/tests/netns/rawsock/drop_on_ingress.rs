@@ -1,4 +1,5 @@
-//! Every frame has one owner: what the forwarder takes is dropped on tc ingress, also while no forwarder lives.
+//! The forwarder's frames are dropped on tc ingress, so that the kernel never handles them too, even while no forwarder
+//! runs.
 
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
@@ -14,7 +15,7 @@ use phalanx_integration::wire::{INTERFACE, Wire, ip, seen};
 use phalanx_integration::{open_directory, program};
 use phalanx_netlink::{BpfFilter, BpfInstruction, Mac, Reachability, Tcx};
 
-/// Enough that one that comes out twice is no chance.
+/// Enough frames to rule out a chance result.
 const FRAMES: usize = 100;
 
 fn syns(from_port: usize) -> Vec<Vec<u8>> {
@@ -22,7 +23,7 @@ fn syns(from_port: usize) -> Vec<Vec<u8>> {
     (from_port..from_port + FRAMES).map(|port| frame(&line(port))).collect()
 }
 
-/// What a hundred SYNs make: frames of the forwarder's, and frames that the kernel forwarded.
+/// Sends SYNs, and returns how many frames the forwarder sent and how many the kernel forwarded.
 fn copies(wire: &Wire, from_port: usize, expected: usize, count: &dyn Fn() -> u64) -> (usize, u64) {
     let before = wire.by_kernel();
     let emitted = wire.exchange(&syns(from_port), expected, count);
@@ -35,7 +36,7 @@ fn tcx(wire: &Wire) -> Tcx {
     wire.host().enter(Tcx::open).expect("enter").expect("tcx")
 }
 
-/// The drops on the interface, by the beginnings of their names: "drop" of a member, "left" of one that has left.
+/// Lists the interface's drop programs by kind: "drop" for a member, and "left" for a member that has left.
 fn drops(wire: &Wire) -> Vec<String> {
     let programs = tcx(wire).programs(wire.index()).expect("programs");
     programs.iter().map(|program| program.name[4..8].to_owned()).collect()
@@ -44,7 +45,7 @@ fn drops(wire: &Wire) -> Vec<String> {
 /// Handles of the filters on clsact.
 fn filters(wire: &Wire) -> Vec<u32> {
     let mut netlink = wire.host().netlink().expect("netlink");
-    // One line stands for each priority as a whole.
+    // The kernel also lists an entry with handle 0 for each priority.
     let filters = netlink.filters(wire.index()).unwrap_or_default();
     filters.into_iter().map(|filter| filter.handle).filter(|handle| *handle != 0).collect()
 }
@@ -63,25 +64,25 @@ fn start(wire: &Wire) -> RawsockForwarder {
 }
 
 #[test]
-fn a_host_that_forwards_sends_no_packet_twice() {
+fn forwarding_host_sends_no_duplicates() {
     let wire = Wire::new();
     let forwarder = start(&wire);
     let count = || seen(&forwarder.counters());
     assert_eq!(copies(&wire, 1000, FRAMES, &count), (FRAMES, 0));
-    // What is not ours the kernel forwards, and we do not.
+    // Traffic for other addresses is forwarded only by the kernel.
     let foreign = vec![frame("ip4 10.9.0.1>192.0.2.77 tcp 1>80 S"); FRAMES];
     assert_eq!(wire.exchange(&foreign, 0, &count), []);
     assert_eq!(wire.by_kernel(), FRAMES as u64);
-    // The twin: without the drop every packet goes twice, and this test sees it.
+    // Negative control: without the drop program, every packet is sent twice.
     let [program] = &tcx(&wire).programs(wire.index()).expect("programs")[..] else { panic!("one drop") };
     tcx(&wire).detach(wire.index(), program.id).expect("detach");
     assert_eq!(copies(&wire, 2000, FRAMES, &count), (FRAMES, FRAMES as u64));
 }
 
-/// A switch floods frames to a station it has lost: if the members forwarded each other's again, every packet to such a backend would
-/// become a storm.
+/// A switch floods frames for an unknown MAC address. If members forwarded each other's flooded frames, every packet to
+/// such a backend would cause a storm.
 #[test]
-fn frames_that_a_switch_floods_are_not_forwarded_again() {
+fn flooded_frames_are_not_forwarded() {
     let wire = Wire::new();
     let forwarder = start(&wire);
     let count = || seen(&forwarder.counters());
@@ -91,16 +92,16 @@ fn frames_that_a_switch_floods_are_not_forwarded_again() {
         assert_eq!(wire.exchange(&flooded, 0, &count), []);
     }
     assert_eq!(wire.by_kernel(), 0);
-    // The twin: the same frames, to our address.
+    // Control: the same frames are forwarded if they are addressed to our MAC address.
     assert_eq!(copies(&wire, 1000, FRAMES, &count), (FRAMES, 0));
 }
 
 #[test]
-fn a_forwarder_that_stops_in_good_order_takes_its_drop_along_and_leaves_others_filters_alone() {
+fn shutdown_removes_only_its_own_drop_program() {
     let wire = Wire::new();
     let mut netlink = wire.host().netlink().expect("netlink");
     netlink.ensure_clsact(wire.index()).expect("clsact");
-    // An operator's: `return TC_ACT_UNSPEC`, which leaves the frame to the next filter.
+    // An operator's filter that returns `TC_ACT_UNSPEC`, which passes the frame to the next filter.
     let program = vec![BpfInstruction { code: 0x06, jt: 0, jf: 0, k: u32::MAX }];
     let filter = BpfFilter { index: wire.index(), priority: 1, handle: 1, program };
     netlink.add_bpf_filter(&filter).expect("add");
@@ -114,7 +115,7 @@ fn a_forwarder_that_stops_in_good_order_takes_its_drop_along_and_leaves_others_f
 }
 
 #[test]
-fn two_forwarders_in_one_process_are_two_drops_on_two_interfaces() {
+fn forwarders_in_one_process_have_separate_drop_programs() {
     let (one, other) = (Wire::new(), Wire::new());
     let first = start(&one);
     let second = start(&other);
@@ -147,7 +148,7 @@ method = "l2"
 address = "10.0.0.50"
 "#;
 
-/// A member's process that ends with the test.
+/// A member's process, which is killed on drop.
 struct Member(Child);
 
 impl Member {
@@ -161,7 +162,7 @@ impl Member {
     }
 
     fn signal(&self, signal: i32) {
-        // SAFETY: the process is our child and not yet waited for, so its number is still its own.
+        // SAFETY: `kill` takes no pointers. The child has not been reaped, so its PID has not been reused.
         let result = unsafe { libc::kill(self.0.id().cast_signed(), signal) };
         assert_eq!(result, 0);
     }
@@ -188,14 +189,14 @@ fn wait_until_it_forwards(wire: &Wire, directory: &Path) {
     }
 }
 
-/// Runs `phalanx detach` where the member runs, and returns whether it was content, and what it said.
+/// Runs `phalanx detach` on the member's host, and returns its success and its output.
 fn detach(wire: &Wire, directory: &Path) -> (bool, String) {
     let mut command = Command::new(program());
     command.arg("detach").arg("--config").arg(directory.join("phalanx.toml"));
     command.stdout(Stdio::piped()).stderr(Stdio::piped());
     let output = wire.host().spawn(&mut command).expect("spawn").wait_with_output().expect("wait");
-    let said = [output.stdout, output.stderr].concat();
-    (output.status.success(), String::from_utf8_lossy(&said).into_owned())
+    let text = [output.stdout, output.stderr].concat();
+    (output.status.success(), String::from_utf8_lossy(&text).into_owned())
 }
 
 /// A host with a member's configuration and a neighbour for its backend.
@@ -210,7 +211,7 @@ fn site() -> (Wire, tempfile::TempDir) {
 }
 
 #[test]
-fn after_a_sigkill_the_drop_stays_until_the_next_start_adopts_it_or_it_is_detached() {
+fn drop_program_survives_sigkill_until_adopted_or_detached() {
     let (wire, directory) = site();
     let mut member = Member::start(&wire, directory.path());
     wait_until_it_forwards(&wire, directory.path());
@@ -222,7 +223,7 @@ fn after_a_sigkill_the_drop_stays_until_the_next_start_adopts_it_or_it_is_detach
     member.signal(libc::SIGKILL);
     member.wait();
     assert_eq!(drops(&wire), ["drop"]);
-    assert_eq!(copies(&wire, 4000, 0, &|| 0), (0, 0), "nobody forwards, the kernel least of all");
+    assert_eq!(copies(&wire, 4000, 0, &|| 0), (0, 0), "neither a forwarder nor the kernel may forward");
 
     let mut member = Member::start(&wire, directory.path());
     let by_kernel = wire.by_kernel();
@@ -230,20 +231,20 @@ fn after_a_sigkill_the_drop_stays_until_the_next_start_adopts_it_or_it_is_detach
     assert_eq!(drops(&wire), ["drop"], "one, and no second");
     assert_eq!(copies(&wire, 5000, FRAMES, &|| 0), (FRAMES, 0));
     assert_eq!(wire.by_kernel(), by_kernel, "at no moment of the start did the kernel forward");
-    let (is_done, said) = detach(&wire, directory.path());
-    assert!(!is_done && said.contains("its daemon runs"), "{said}");
+    let (is_done, text) = detach(&wire, directory.path());
+    assert!(!is_done && text.contains("its daemon runs"), "{text}");
 
     member.signal(libc::SIGKILL);
     member.wait();
-    let (is_done, said) = detach(&wire, directory.path());
-    assert!(is_done && said.contains("tc ingress of eth0 is gone"), "{said}");
+    let (is_done, text) = detach(&wire, directory.path());
+    assert!(is_done && text.contains("tc ingress of eth0 is gone"), "{text}");
     assert_eq!(copies(&wire, 6000, 0, &|| 0), (0, FRAMES as u64), "the kernel has these packets again");
-    let (is_done, said) = detach(&wire, directory.path());
-    assert!(is_done && said.contains("nothing to detach"), "{said}");
+    let (is_done, text) = detach(&wire, directory.path());
+    assert!(is_done && text.contains("nothing to detach"), "{text}");
 }
 
 #[test]
-fn a_member_that_has_left_leaves_a_drop_until_it_is_back_or_detached() {
+fn drop_program_stays_after_leave_until_restart_or_detach() {
     let (wire, directory) = site();
     let mut member = Member::start(&wire, directory.path());
     wait_until_it_forwards(&wire, directory.path());
@@ -262,7 +263,7 @@ fn a_member_that_has_left_leaves_a_drop_until_it_is_back_or_detached() {
 
     member.signal(libc::SIGTERM);
     member.wait();
-    let (is_done, said) = detach(&wire, directory.path());
-    assert!(is_done && said.contains("tc ingress of eth0 is gone"), "{said}");
+    let (is_done, text) = detach(&wire, directory.path());
+    assert!(is_done && text.contains("tc ingress of eth0 is gone"), "{text}");
     assert_eq!(copies(&wire, 6000, 0, &|| 0), (0, FRAMES as u64), "the kernel has these packets again");
 }

@@ -1,4 +1,4 @@
-//! Where something cannot be done, the forwarder refuses by name when it starts, and changes nothing.
+//! A forwarder that cannot start names the cause and leaves the host unchanged.
 
 use std::net::{IpAddr, UdpSocket};
 
@@ -11,30 +11,30 @@ fn config() -> Config {
     Config { ring_bytes: 1 << 20, ..Config::new(vec![INTERFACE.to_owned()], ip("10.0.0.1")) }
 }
 
-/// The sentence by which a start on the wire's host is refused.
+/// Asserts that the forwarder fails to start on the wire's host, and returns the error message.
 fn refusal(wire: &Wire, config: &Config, plan: Plan) -> String {
     let refused = wire.host().enter(|| RawsockForwarder::start(config, plan)).expect("enter");
-    let sentence = refused.expect_err("the start is refused").to_string();
-    println!("{sentence}");
+    let message = refused.expect_err("the start is refused").to_string();
+    println!("{message}");
     let mut netlink = wire.host().netlink().expect("netlink");
     assert!(netlink.filters(wire.index()).is_ok_and(|filters| filters.is_empty()), "a drop was left behind");
-    sentence
+    message
 }
 
 fn on(interface: &str) -> Config {
     Config { interfaces: vec![interface.to_owned()], ..config() }
 }
 
-/// The twin of all that follow: nothing is wrong with what they change one thing of.
+/// Control: the configuration that the other tests modify is valid.
 #[test]
-fn a_good_configuration_is_not_refused() {
+fn valid_configuration_starts() {
     let wire = Wire::new();
     let start = || RawsockForwarder::start(&config(), World::default().plan());
     drop(wire.host().enter(start).expect("enter").expect("the start succeeds"));
 }
 
 #[test]
-fn interfaces_that_cannot_be_used_are_named() {
+fn unusable_interfaces_are_named() {
     let wire = Wire::new();
     let mut netlink = wire.host().netlink().expect("netlink");
     let plan = || World::default().plan();
@@ -48,14 +48,14 @@ fn interfaces_that_cannot_be_used_are_named() {
         refusal(&wire, &config(), plan()),
         "interfaces: the MTU of eth0 is 1279; it must be at least 1280"
     );
-    // IPv6 left the interface with an MTU that is not its own, and took its addresses along: another wire for what follows.
+    // The small MTU disabled IPv6 and removed its addresses, so continue with a new wire.
     let wire = Wire::new();
     let made = wire.host().enter(tun).expect("enter").expect("a TUN device");
     assert_eq!(refusal(&wire, &on("tun0"), plan()), "interfaces: tun0 is not an Ethernet interface");
     drop(made);
 }
 
-/// A device whose packets have no Ethernet header; it is gone when its file is.
+/// Creates a TUN device, whose packets have no Ethernet header. Closing the file removes it.
 fn tun() -> std::io::Result<std::fs::File> {
     use std::os::fd::AsRawFd as _;
     let file = std::fs::File::options().read(true).write(true).open("/dev/net/tun")?;
@@ -65,26 +65,26 @@ fn tun() -> std::io::Result<std::fs::File> {
         *place = libc::c_char::from_ne_bytes([*byte]);
     }
     request.ifr_ifru.ifru_flags = (libc::IFF_TUN | libc::IFF_NO_PI) as i16;
-    // SAFETY: the request is of the type that this call reads.
+    // SAFETY: `TUNSETIFF` takes a pointer to an `ifreq`, and `request` outlives the call.
     let result = unsafe { libc::ioctl(file.as_raw_fd(), libc::TUNSETIFF, &raw mut request) };
     if result < 0 { Err(std::io::Error::last_os_error()) } else { Ok(file) }
 }
 
 #[test]
-fn a_data_address_that_is_not_ours_or_taken_is_named() {
+fn foreign_or_busy_data_address_is_named() {
     let wire = Wire::new();
     let elsewhere: IpAddr = ip("10.0.0.77");
     let mut plan = World::default().plan();
     plan.members[0].address = elsewhere;
-    let sentence = refusal(&wire, &Config { data_address: elsewhere, ..config() }, plan.clone());
-    assert!(sentence.starts_with("cannot receive hand-offs on 10.0.0.77 port 6081: "), "{sentence}");
+    let message = refusal(&wire, &Config { data_address: elsewhere, ..config() }, plan.clone());
+    assert!(message.starts_with("cannot receive hand-offs on 10.0.0.77 port 6081: "), "{message}");
     assert_eq!(
         refusal(&wire, &config(), plan),
         "the data address 10.0.0.1 is not the one that the plan gives the local member"
     );
     let taken = wire.host().enter(|| UdpSocket::bind("10.0.0.1:6081")).expect("enter").expect("bind");
-    let sentence = refusal(&wire, &config(), World::default().plan());
-    assert!(sentence.starts_with("cannot receive hand-offs on 10.0.0.1 port 6081: "), "{sentence}");
+    let message = refusal(&wire, &config(), World::default().plan());
+    assert!(message.starts_with("cannot receive hand-offs on 10.0.0.1 port 6081: "), "{message}");
     drop(taken);
 }
 
@@ -97,13 +97,13 @@ fn too_many_vips_are_refused_with_the_limit() {
         address: IpAddr::V4(std::net::Ipv4Addr::from(0xc633_0000 + n)),
         ..service.clone()
     }));
-    let sentence = refusal(&wire, &config(), plan);
-    assert!(sentence.contains("VIPs exceed the limit of 2048"), "{sentence}");
+    let message = refusal(&wire, &config(), plan);
+    assert!(message.contains("VIPs exceed the limit of 2048"), "{message}");
 }
 
-/// Merged frames cannot be taken apart where the kernel does not say how they were put together.
+/// Merged frames cannot be segmented without the offload metadata in the virtio-net header.
 #[test]
-fn a_kernel_that_does_not_tell_of_merged_frames_is_refused() {
+fn kernel_without_vnet_headers_is_refused() {
     let wire = Wire::new();
     let start = |old: bool| {
         if old {
@@ -111,16 +111,20 @@ fn a_kernel_that_does_not_tell_of_merged_frames_is_refused() {
         }
         RawsockForwarder::start(&config(), World::default().plan()).err().map(|error| error.to_string())
     };
-    let sentence = wire.host().enter(|| start(true)).expect("enter").expect("the start is refused");
+    let message = wire.host().enter(|| start(true)).expect("enter").expect("the start is refused");
     for word in
         ["open a packet socket on eth0", "how frames were merged", "PACKET_VNET_HDR", "Invalid argument"]
     {
-        assert!(sentence.contains(word), "{sentence:?} does not say {word:?}");
+        assert!(message.contains(word), "{message:?} does not contain {word:?}");
     }
-    assert_eq!(wire.host().enter(|| start(false)).expect("enter"), None, "the twin");
+    assert_eq!(
+        wire.host().enter(|| start(false)).expect("enter"),
+        None,
+        "control: it starts without the seccomp filter"
+    );
 }
 
-/// Has the kernel refuse `PACKET_VNET_HDR` to the calling thread, as kernels did that knew it not (seccomp(2)).
+/// Uses seccomp(2) to make `PACKET_VNET_HDR` fail for the calling thread, as it does on kernels that lack it.
 fn refuse_offload_headers() {
     const fn step(code: u32, jt: u8, jf: u8, k: u32) -> libc::sock_filter {
         libc::sock_filter { code: code as u16, jt, jf, k }
@@ -143,7 +147,7 @@ fn refuse_offload_headers() {
         step(RETURN, 0, 0, libc::SECCOMP_RET_ALLOW),
     ];
     let program = libc::sock_fprog { len: program.len() as u16, filter: program.as_mut_ptr() };
-    // SAFETY: the program lives until the calls return; both bind the calling thread and those it starts.
+    // SAFETY: `program` outlives both calls. They affect only the calling thread and the threads that it starts.
     let result = unsafe {
         let none: libc::c_ulong = 0;
         let one: libc::c_ulong = 1;
@@ -155,11 +159,11 @@ fn refuse_offload_headers() {
 }
 
 #[test]
-fn without_its_capabilities_the_permission_is_named() {
+fn missing_capabilities_are_named() {
     let wire = Wire::new();
     let refused = |without: u32| {
         let start = || {
-            give_up(without);
+            drop_capabilities(without);
             RawsockForwarder::start(&config(), World::default().plan()).err().map(|error| error.to_string())
         };
         wire.host().enter(start).expect("enter")
@@ -167,20 +171,20 @@ fn without_its_capabilities_the_permission_is_named() {
     /// include/uapi/linux/capability.h
     const CAP_NET_ADMIN: u32 = 12;
     const CAP_NET_RAW: u32 = 13;
-    /// It stands for the other one where programs are attached.
+    /// The kernel accepts this in place of `CAP_NET_ADMIN` for attaching programs.
     const CAP_SYS_ADMIN: u32 = 21;
     for capabilities in [1 << CAP_NET_RAW, 1 << CAP_NET_ADMIN | 1 << CAP_SYS_ADMIN] {
-        let sentence = refused(capabilities).expect("the start is refused");
+        let message = refused(capabilities).expect("the start is refused");
         assert!(
-            sentence.starts_with("no permission for raw sockets: the process needs CAP_NET_RAW"),
-            "{sentence}"
+            message.starts_with("no permission for raw sockets: the process needs CAP_NET_RAW"),
+            "{message}"
         );
     }
-    assert_eq!(refused(0), None, "the twin: with both it starts");
+    assert_eq!(refused(0), None, "control: it starts with both capabilities");
 }
 
-/// Takes capabilities from the calling thread, for good.
-fn give_up(capabilities: u32) {
+/// Drops effective capabilities from the calling thread.
+fn drop_capabilities(capabilities: u32) {
     #[repr(C)]
     struct Header {
         version: u32,
@@ -196,11 +200,11 @@ fn give_up(capabilities: u32) {
     // _LINUX_CAPABILITY_VERSION_3; 0 is the calling thread.
     let mut header = Header { version: 0x2008_0522, pid: 0 };
     let mut data = [Data::default(); 2];
-    // SAFETY: capget(2) writes two such records in version 3.
+    // SAFETY: with version 3, capget(2) writes two records, which is the size of `data`.
     let read = unsafe { libc::syscall(libc::SYS_capget, &raw mut header, data.as_mut_ptr()) };
     assert_eq!(read, 0);
     data[0].effective &= !capabilities;
-    // SAFETY: capset(2) reads two such records in version 3, and changes the calling thread only.
+    // SAFETY: with version 3, capset(2) reads two records, which is the size of `data`.
     let written = unsafe { libc::syscall(libc::SYS_capset, &raw mut header, data.as_ptr()) };
     assert_eq!(written, 0, "{}", std::io::Error::last_os_error());
 }

@@ -1,4 +1,4 @@
-//! BIRD tells each site's router where packets may enter, as docs/operating/sites.md says.
+//! Anycast over several sites with BIRD, as docs/operating/sites.md describes.
 
 use std::time::Duration;
 
@@ -10,18 +10,21 @@ fn announced(count: u32, then: &[phalanx::lab::Event]) -> LabOptions {
 }
 
 #[test]
-fn when_a_site_dies_its_clients_enter_at_another_that_announces_the_address() {
+fn clients_of_a_crashed_site_enter_at_another() {
     let report = lossless(announced(3, &[at(2.0, Action::CrashSite(1))]));
-    assert!(report.crossings().expect("several sites") > 0.1, "they had to");
+    assert!(
+        report.crossings().expect("several sites") > 0.1,
+        "the crashed site's clients must cross to another site"
+    );
 }
 
 #[test]
-fn two_sites_are_cut_off_from_each_other_and_each_serves_its_own_clients() {
+fn partitioned_sites_serve_their_own_clients() {
     lossless(announced(2, &[at(2.0, Action::CutSite(1, Duration::from_secs(3)))]));
 }
 
 #[test]
-fn a_site_in_reserve_gets_packets_once_the_other_one_is_gone() {
+fn reserve_site_takes_over_from_a_crashed_site() {
     let options = announced(2, &[at(3.0, Action::CrashSite(1))]);
     lossless(LabOptions { reserve_site: Some(2), ..options });
 }

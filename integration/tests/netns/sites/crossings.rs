@@ -1,4 +1,4 @@
-//! What members say they sent to another site, held against what the links between the sites saw.
+//! Compares the members' cross-site counters with the packets seen on the links between sites.
 
 use std::net::UdpSocket;
 use std::thread::sleep;
@@ -12,7 +12,7 @@ use serde_json::Value;
 const SOCKETS: u64 = 40;
 const EACH: u64 = 10;
 
-/// What all members together sent to members of the other site, and to backends there.
+/// Returns the total packets sent to members and to backends at the other site.
 fn counted(lab: &Lab) -> [u64; 2] {
     ["member", "backend"].map(|to| {
         let name = format!("phalanx_crossings_total{{to=\"{to}\"}}");
@@ -23,7 +23,7 @@ fn counted(lab: &Lab) -> [u64; 2] {
     })
 }
 
-/// The one backend of the clients' site takes nothing new, so all goes to the other site's.
+/// Drains the only backend at the clients' site, so that all traffic goes to the other site.
 fn crossings_are_counted(forwarder: ForwarderKind) {
     let options = LabOptions { traffic: false, udp: true, backends: 2, forwarder, ..super::sites(2, &[]) };
     let mut lab = Lab::new(options).expect("a lab");
@@ -31,8 +31,8 @@ fn crossings_are_counted(forwarder: ForwarderKind) {
     lab.carry_out(Action::DrainBackend(1)).expect("a reload");
     poll_until(&mut lab, SOON, "all members know of the drain", |lab| {
         lab.world().members.iter().all(|host| {
-            let said: Option<Value> = metrics::ask(&host.netns, "/v1/services");
-            said.is_some_and(|said| said["services"][0]["backends"][0]["drain"] == true)
+            let json: Option<Value> = metrics::ask(&host.netns, "/v1/services");
+            json.is_some_and(|json| json["services"][0]["backends"][0]["drain"] == true)
         })
     });
     let target = lab.world().target();
@@ -43,7 +43,7 @@ fn crossings_are_counted(forwarder: ForwarderKind) {
             for socket in &sockets {
                 socket.send_to(&[7; 100], target).expect("sent");
             }
-            // Interfaces of a test hold 256 frames, and lose what is more.
+            // The test interfaces queue only 256 frames and drop the rest.
             sleep(Duration::from_millis(10));
         }
     };
@@ -52,17 +52,17 @@ fn crossings_are_counted(forwarder: ForwarderKind) {
     poll_until(&mut lab, SOON, "every crossing is counted", |lab| {
         let [to_members, to_backends] = counted(lab);
         let crossed = lab.world().wan.as_ref().expect("links between sites").crossed();
-        // Each has to cross, and a member of the other site may be the one that sends it on.
+        // Every packet must cross, either to a backend or to a member that then forwards it.
         crossed >= packets && to_backends > 0 && to_members + to_backends == crossed
     });
 }
 
 #[test]
-fn what_raw_sockets_send_to_another_site_is_counted() {
+fn rawsock_counts_cross_site_packets() {
     crossings_are_counted(ForwarderKind::Rawsock);
 }
 
 #[test]
-fn what_xdp_sends_to_another_site_is_counted() {
+fn xdp_counts_cross_site_packets() {
     crossings_are_counted(ForwarderKind::Xdp);
 }

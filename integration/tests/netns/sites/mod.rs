@@ -1,16 +1,16 @@
-//! A cluster over several sites: links with a delay between them, which break; clients whose packets enter elsewhere; a site that dies.
+//! A cluster over several sites, with WAN delay, partitions, rerouted clients and site failures.
 
 use std::time::Duration;
 
 use phalanx::config::ForwarderKind;
 use phalanx::lab::{Action, Event, LabOptions, Topology};
-use phalanx_integration::{at, lossless, lossy, site, twin};
+use phalanx_integration::{at, lossless, lossy, site, without_replication};
 
 mod bgp;
 mod crossings;
 mod wireguard;
 
-/// Half of what a connection waits for an answer from another site.
+/// The one-way delay between sites.
 const DELAY: Duration = Duration::from_millis(20);
 
 fn sites(count: u32, then: &[Event]) -> LabOptions {
@@ -26,7 +26,7 @@ fn sites(count: u32, then: &[Event]) -> LabOptions {
 }
 
 #[test]
-fn a_site_is_cut_off_its_clients_enter_elsewhere_and_another_one_dies_and_nothing_breaks() {
+fn reroutes_partitions_and_a_site_crash_break_nothing() {
     let length = Duration::from_secs(2);
     let events = [
         at(1.0, Action::Reroute(1, length)),
@@ -40,7 +40,8 @@ fn a_site_is_cut_off_its_clients_enter_elsewhere_and_another_one_dies_and_nothin
         let event = report.events.iter().find(|event| event.what.starts_with(what)).expect("the event");
         event.stall_max_ms.expect("connections")
     };
-    // The delay is there, and so are the cuts: what began while clients entered elsewhere has its backend there.
+    // The stalls show that the delay and the partitions took effect. Connections opened during a reroute have their
+    // backend at the other site.
     let there_and_back = 2.0 * DELAY.as_secs_f64() * 1e3;
     let length = length.as_secs_f64() * 1e3;
     assert!(
@@ -48,9 +49,9 @@ fn a_site_is_cut_off_its_clients_enter_elsewhere_and_another_one_dies_and_nothin
     );
 }
 
-/// With its twin: as long as owners stand anywhere, and connections go to any backend, packets cross all the time.
+/// Includes a negative control: with owners and backends at any site, packets cross all the time.
 #[test]
-fn while_routes_stay_packets_stay_in_their_site() {
+fn packets_stay_in_their_site_while_routes_are_stable() {
     let quiet = || LabOptions { duration: Some(Duration::from_secs(6)), members: 6, ..site(400, &[]) };
     let crossings = |cluster_lines: &str| {
         let options = LabOptions {
@@ -66,13 +67,14 @@ fn while_routes_stay_packets_stay_in_their_site() {
     let ((at_entry, syns_at_entry), (anywhere, syns_anywhere)) =
         (crossings(""), crossings("backup_site = \"other\""));
     assert!(at_entry <= 0.06 && anywhere > 0.4, "{at_entry} {anywhere}");
-    // One crosses only on a tuple that was used before, or while its owner is suspected.
+    // A SYN crosses only if its tuple was used before, or while its owner is suspected.
     assert!(syns_at_entry * 10 < syns_anywhere, "SYNs: {syns_at_entry} {syns_anywhere}");
 }
 
-/// One pause in 14 is longer than two seconds. Were the way abroad kept after it, a packet would cross 0.7 times.
+/// One pause in 14 is longer than two seconds. If flows kept using the remote site afterwards, packets would cross 0.7
+/// times on average.
 #[test]
-fn after_a_silence_packets_stay_in_their_site_again() {
+fn packets_return_to_their_site_after_an_idle_period() {
     let report = lossless(LabOptions {
         members: 9,
         backends: 6,
@@ -87,16 +89,16 @@ fn after_a_silence_packets_stay_in_their_site_again() {
 }
 
 #[test]
-fn links_that_lose_packets_make_connections_from_elsewhere_wait_and_break_none() {
+fn wan_loss_stalls_rerouted_connections_but_breaks_none() {
     let options = sites(2, &[at(1.0, Action::Reroute(1, Duration::from_secs(3)))]);
     let report = lossless(LabOptions { site_loss: 3, duration: Some(Duration::from_secs(5)), ..options });
     let rerouted = report.events.iter().find(|event| event.what.starts_with("reroute")).expect("the event");
-    // Linux sends a segment again after 200 ms at the earliest.
+    // Linux's minimum retransmission timeout is 200 ms.
     assert!(rerouted.stall_max_ms >= Some(200.0), "{:?}", rerouted.stall_max_ms);
 }
 
 #[test]
-fn the_same_with_xdp() {
+fn site_crash_breaks_nothing_with_xdp() {
     let options = sites(2, &[at(2.0, Action::CrashSite(2))]);
     lossless(LabOptions {
         forwarder: ForwarderKind::Xdp,
@@ -106,6 +108,6 @@ fn the_same_with_xdp() {
 }
 
 #[test]
-fn without_replication_a_site_that_dies_takes_connections_with_it() {
-    lossy(twin(sites(2, &[at(2.0, Action::CrashSite(2))])));
+fn site_crash_breaks_connections_without_replication() {
+    lossy(without_replication(sites(2, &[at(2.0, Action::CrashSite(2))])));
 }

@@ -1,4 +1,4 @@
-//! Between two sites all that members send to each other and to backends goes through WireGuard, set up as docs/operating/sites.md says.
+//! Sends all member traffic between two sites through WireGuard, set up as docs/operating/sites.md describes.
 
 use std::fs;
 use std::io::Write as _;
@@ -13,7 +13,7 @@ use phalanx_netlink::{NextHop, Route};
 
 const PAGE: &str = include_str!("../../../../docs/operating/sites.md");
 
-/// WireGuard in user space, on each site's router. It ends with the thread that started it.
+/// A user-space WireGuard process on each site's router. Each dies with the thread that started it.
 struct Tunnels(Vec<Child>);
 
 impl Tunnels {
@@ -64,7 +64,7 @@ impl Drop for Tunnels {
     }
 }
 
-/// What `wg` makes of some words and its input.
+/// Runs `wg` with these arguments and this input, and returns its output.
 fn key(words: &[&str], input: &str) -> String {
     let mut command = Command::new("wg");
     let mut child =
@@ -75,7 +75,7 @@ fn key(words: &[&str], input: &str) -> String {
 }
 
 #[test]
-fn through_wireguard_nothing_crosses_in_plain_and_nothing_breaks() {
+fn wireguard_carries_all_cross_site_traffic_and_breaks_nothing() {
     let lab = Lab::new(LabOptions { uploads: 20, ..super::sites(2, &[]) }).expect("a lab");
     let _tunnels = Tunnels::start(lab.world());
     let report = lab.run().expect("a run");

@@ -1,4 +1,4 @@
-//! A client that a generator makes of a running member's `/openapi.json`.
+//! Tests a client that is generated from a running member's `/openapi.json`.
 
 use std::fs;
 use std::process::Command;
@@ -7,7 +7,7 @@ use phalanx::lab::metrics;
 
 use super::site::{Site, output};
 
-/// Runs what must go well.
+/// Runs a command that must succeed.
 fn run(site: &Site, command: &mut Command) {
     let output = output(&site.world.members[0].netns, command.current_dir(site.directory.path()));
     println!("{}", String::from_utf8_lossy(&output.stdout));
@@ -15,7 +15,7 @@ fn run(site: &Site, command: &mut Command) {
 }
 
 #[test]
-fn a_generated_client_reads_a_member_its_errors_too_and_drains_a_backend() {
+fn generated_client_reads_state_and_errors_and_drains_a_backend() {
     let site = Site::start();
     let (status, description) =
         metrics::get(&site.world.members[0].netns, "/openapi.json").expect("an answer");

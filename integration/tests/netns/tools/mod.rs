@@ -1,4 +1,5 @@
-//! Other people's tools on a running cluster: Prometheus, and a client that a generator makes. Needs root, and the tools in `PATH`.
+//! Third-party tools against a running cluster: Prometheus and a generated API client. Needs root, and the tools in
+//! `PATH`.
 
 mod generated_client;
 mod prometheus;

@@ -1,4 +1,5 @@
-//! A real Prometheus beside a cluster: the dashboard's queries find their data, and a fault raises the alert that names it.
+//! Runs a real Prometheus against a cluster. The dashboard's queries must return data, and faults must raise their
+//! alerts.
 
 use std::fs;
 use std::process::{Child, Command, Stdio};
@@ -8,19 +9,19 @@ use serde_json::Value;
 
 use super::site::{COUNT, Site, output};
 
-/// Where it answers, in the router's network.
+/// Prometheus listens here, in the router's namespace.
 const ADDRESS: &str = "127.0.0.1:9090";
 
-/// What an operator copies into Prometheus' configuration.
+/// The manual page with the example Prometheus configuration.
 const MANUAL: &str = include_str!("../../../../docs/operating/monitoring.md");
 const ALERTS: &str = include_str!("../../../../packaging/monitoring/alerts.yml");
 const DASHBOARD: &str = include_str!("../../../../packaging/monitoring/dashboard.json");
 
-/// Prometheus (Debian's package has it and promtool), which ends with this.
+/// A Prometheus process, which is killed on drop. Debian's package also provides promtool.
 struct Prometheus(Child);
 
 impl Prometheus {
-    /// Starts it as the manual says, in a hurry: it looks every second, and no alert waits for longer than two.
+    /// Starts Prometheus with the manual's configuration, sped up to scrape every second and fire alerts after two.
     fn start(site: &Site) -> Self {
         let directory = site.directory.path();
         let example = MANUAL.split_once("```yaml\n").and_then(|(_, rest)| rest.split_once("```"));
@@ -52,13 +53,13 @@ impl Prometheus {
 
 impl Drop for Prometheus {
     fn drop(&mut self) {
-        // It has no more to say, and what it wrote goes with the site.
+        // No graceful shutdown is needed, because the data is deleted with the test directory.
         let _ = self.0.kill();
         let _ = self.0.wait();
     }
 }
 
-/// The values that a query finds, each with its labels; or what is wrong with it.
+/// Returns the samples that a query finds. Fails if the query is invalid or finds no number.
 fn query(site: &Site, expression: &str) -> Result<Vec<Value>, String> {
     let mut command = Command::new("promtool");
     command.args(["query", "instant", "-o", "json", &format!("http://{ADDRESS}"), expression]);
@@ -86,34 +87,34 @@ fn metrics(text: &str) -> impl Iterator<Item = &str> {
         .filter(|word| word.starts_with("phalanx_"))
 }
 
-/// Whether an alert is raised, for what has these labels.
+/// Returns true if an alert with these labels is firing.
 fn is_raised(site: &Site, alert: &str, labels: &str) -> bool {
     query(site, &format!("ALERTS{{alertname=\"{alert}\", alertstate=\"firing\"{labels}}}")).is_ok()
 }
 
 #[test]
-fn prometheus_finds_data_for_every_panel_and_raises_the_alert_that_names_the_fault() {
+fn dashboard_has_data_and_faults_raise_their_alerts() {
     let mut site = Site::start();
     let _prometheus = Prometheus::start(&site);
     until("Prometheus reaches all members", || query(&site, &format!("sum(up) == {COUNT}")).is_ok());
 
     let queries = queries();
     assert!(queries.len() >= 9, "{queries:?}");
-    // A rate needs two looks.
+    // A rate needs two scrapes.
     until("the dashboard has data", || queries.iter().all(|expression| query(&site, expression).is_ok()));
     for name in metrics(ALERTS) {
         query(&site, name).expect("a metric that an alert is about");
     }
-    // The twins: what does not exist is missed, and so is what cannot be read.
+    // Negative controls: an unknown metric and an invalid query must both fail.
     query(&site, "sum(rate(phalanx_paquets_total[10s]))").expect_err("there is no such metric");
     query(&site, "sum(rate(phalanx_packets_total))").expect_err("a rate over no time");
 
     until("all is well", || query(&site, "ALERTS{alertstate=\"firing\"}").is_err());
-    site.traffic.set_ill(2, true);
+    site.traffic.set_failing_checks(2, true);
     let backend = format!(", backend=\"{}\"", site.world.backends[1].v4);
     until("an alert names the backend", || is_raised(&site, "PhalanxBackendUnhealthy", &backend));
     assert!(!is_raised(&site, "PhalanxMemberLost", ""));
     site.kill(2);
-    until("an alert tells of the member", || is_raised(&site, "PhalanxMemberLost", ""));
+    until("the lost-member alert fires", || is_raised(&site, "PhalanxMemberLost", ""));
     site.finish();
 }

@@ -1,4 +1,5 @@
-//! A cluster with traffic whose members an operator's tools reach as in the field: over the network, and by their Unix sockets.
+//! A cluster with traffic, whose members are reachable as in production: over the network and through their Unix
+//! sockets.
 
 use std::path::PathBuf;
 use std::process::{Command, Output, Stdio};
@@ -11,23 +12,23 @@ use phalanx::lab::router::Router;
 use phalanx::lab::traffic::{Traffic, TrafficOptions};
 use phalanx::lab::world::World;
 use phalanx_integration::site::{cluster_file, directory, hosts};
-use phalanx_integration::{LogsOfAFailure, program, until};
+use phalanx_integration::{PrintLogsOnPanic, program, until};
 use serde_json::Value;
 use tempfile::TempDir;
 
-/// Members, and backends.
+/// The number of members, and of backends.
 pub(crate) const COUNT: u32 = 2;
 
 /// Connections that stay open.
 const CONNECTIONS: u32 = 50;
 
-/// Members and backends that serve connections all the time.
+/// Members and backends with continuous traffic.
 pub(crate) struct Site {
     members: Vec<Member>,
     router: Router,
     pub(crate) traffic: Traffic,
     pub(crate) world: World,
-    _logs: LogsOfAFailure,
+    _logs: PrintLogsOnPanic,
     pub(crate) directory: TempDir,
 }
 
@@ -49,7 +50,7 @@ impl Site {
             router.handle_liveness(host.number, true, Instant::now());
             let mut member = Member::new(host.number, host.netns.clone(), &program(), directory.path());
             let text = member.with_socket(&file.to_toml(host.number, host.v4, 100, &key));
-            // What the lab itself would have its members listen on.
+            // Replace the lab's loopback listener with one that is reachable from other hosts.
             let reachable = "listen = \"0.0.0.0:7980\"\nallow_remote = true";
             member.configure(&text.replacen(&format!("listen = \"{ADMIN}\""), reachable, 1)).expect("write");
             member.start().expect("start");
@@ -82,31 +83,31 @@ impl Site {
             router,
             traffic,
             world,
-            _logs: LogsOfAFailure(directory.path().to_owned()),
+            _logs: PrintLogsOnPanic(directory.path().to_owned()),
             directory,
         }
     }
 
-    /// The Unix socket by which a member takes actions.
+    /// Returns the path of a member's admin socket.
     pub(crate) fn socket(&self, member: u32) -> PathBuf {
         self.members[member as usize - 1].socket()
     }
 
-    /// Kills a member, and has the router notice.
+    /// Kills a member and removes it from the route.
     pub(crate) fn kill(&mut self, member: u32) {
         self.members[member as usize - 1].kill().expect("SIGKILL");
         self.router.withdraw(member);
         self.router.poll(Instant::now()).expect("a route");
     }
 
-    /// Ends the traffic, of which nothing may have broken.
+    /// Stops the traffic and asserts that no connection broke.
     pub(crate) fn finish(self) {
         let counts = self.traffic.join().expect("the end of the traffic").counts();
         assert_eq!(counts.broken, 0, "broken connections");
     }
 }
 
-/// Runs a command in a host's network, and returns how it ended and what it said.
+/// Runs a command in a host's namespace, and returns its status and output.
 pub(crate) fn output(netns: &Netns, command: &mut Command) -> Output {
     let child = netns.spawn(command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped()));
     child.expect("it is in PATH").wait_with_output().expect("an end")

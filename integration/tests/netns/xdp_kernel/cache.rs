@@ -1,4 +1,4 @@
-//! The cache of other members' flows: a table of its own, with a bound of its own.
+//! The cache of other members' flows is a separate table with its own size limit.
 
 use std::collections::HashSet;
 use std::ops::Range;
@@ -11,7 +11,7 @@ use phalanx_forwarder::{FlowTable as _, Forwarder as _, Upserted};
 
 use super::{XDP_TX, ack, half_open, key, start};
 
-/// Not the size that the object's source names, so that what is measured is what was asked for.
+/// Differs from the default in the BPF source, which shows that the configured size is applied.
 const CACHED: u32 = 2_048;
 
 fn established(number: u32) -> Record {
@@ -23,8 +23,8 @@ fn records(numbers: Range<u32>) -> Vec<Record> {
 }
 
 #[test]
-fn a_cache_that_overflows_forgets_its_oldest_entries_and_no_flow() {
-    // The table of flows is full, too: whatever the cache took of it would be missed.
+fn full_cache_evicts_its_oldest_entries_and_no_flows() {
+    // Fill the flow table too, so that any space that the cache took from it would evict a flow.
     const FLOWS: u32 = 1_024;
     const OVERFLOW: u32 = 4 * CACHED;
     let site = start(TableLimits { flows: FLOWS as usize, half_open: 1024, cached: CACHED as usize });
@@ -38,13 +38,13 @@ fn a_cache_that_overflows_forgets_its_oldest_entries_and_no_flow() {
     site.forwarder.upsert_cache(&records(cached.clone()));
     let counters = site.forwarder.counters();
     assert_eq!(counters.flows, u64::from(FLOWS));
-    // The kernel forgets some at a time, so the cache is never quite full (`kernel/bpf/bpf_lru_list.c`).
+    // The kernel evicts in batches, so the cache is never completely full (`kernel/bpf/bpf_lru_list.c`).
     let (least, most) = (u64::from(CACHED) * 3 / 4, u64::from(CACHED));
     assert!((least..=most).contains(&counters.cached), "{} entries", counters.cached);
     assert_eq!(site.known(flows.clone()).len(), FLOWS as usize);
-    assert_eq!(site.known(cached.clone()), [0; 0], "what is cached is no flow of ours");
+    assert_eq!(site.known(cached.clone()), [0; 0], "cached entries must not be in the flow table");
 
-    // By packets: flows by the table, what came last by the cache, and what came first not at all.
+    // Check with packets: flows hit the flow table, the newest cache entry hits the cache, and the oldest misses.
     let run = |number: u32| {
         let before = site.forwarder.counters();
         let frame = ack(number);
@@ -61,7 +61,7 @@ fn a_cache_that_overflows_forgets_its_oldest_entries_and_no_flow() {
     assert_eq!(run(cached.end - 1), (XDP_TX, Some(Outcome::CacheHit)));
     assert_ne!(run(cached.start).1, Some(Outcome::CacheHit), "the oldest");
 
-    // Nearly all that is left is of the last that came.
+    // Almost all remaining entries are among the most recent ones.
     let left: HashSet<_> = site.forwarder.flush_cache().into_iter().map(|record| record.key).collect();
     let last = (cached.end - CACHED..cached.end).filter(|number| left.contains(&key(*number))).count();
     assert!(last as u64 >= least, "{last} of {} entries are of the last {CACHED}", left.len());

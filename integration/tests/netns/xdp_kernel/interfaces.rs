@@ -1,4 +1,4 @@
-//! Several interfaces at once: attached to, adopted on, let go of and detached from, with packets coming in on each.
+//! Attaches, adopts, releases and detaches programs on several interfaces, with packets arriving on each.
 
 use std::collections::HashSet;
 use std::io::{Read as _, Write as _};
@@ -22,12 +22,12 @@ use super::{packet_socket, syn, try_forwarder};
 const LIMITS: TableLimits = TableLimits { flows: 1024, half_open: 1024, cached: 1024 };
 const SECOND_MAC: [u8; 6] = [2, 0, 0, 0, 0, 0x21];
 
-/// An interface of the host, and the other end of its wire.
+/// A host interface and the other end of its veth pair.
 struct Wire {
     interface: u32,
     mac: [u8; 6],
     far: Socket,
-    /// At the far end, so that what the near end transmits from its program is taken.
+    /// A program on the far end. A veth needs one to receive frames from `XDP_TX`.
     _pass: OwnedFd,
 }
 
@@ -48,7 +48,7 @@ impl Wire {
     }
 }
 
-/// Two wires, of which the first leads to every backend.
+/// A host with two interfaces. All backends are reached through the first.
 struct Host {
     netns: Netns,
     wires: [Wire; 2],
@@ -62,13 +62,13 @@ impl Host {
         Ok(forwarder)
     }
 
-    /// Of which program each interface is.
+    /// Returns the ID of the program attached to each interface.
     fn programs(&self) -> [Option<u32>; 2] {
         let ids = || self.wires.each_ref().map(|wire| attached_program(wire.interface).expect("netlink"));
         self.netns.enter(ids).expect("enter")
     }
 
-    /// Sends the first packet of a new connection to each interface: whose came out to the backends within `within`.
+    /// Sends a SYN to each interface, and returns for each whether it was forwarded to a backend within `within`.
     fn forwards(&mut self, within: Duration) -> [bool; 2] {
         let numbers = [(); 2].map(|()| self.clients.next().expect("a number"));
         for (wire, number) in self.wires.iter().zip(numbers) {
@@ -80,7 +80,7 @@ impl Host {
         let (mut came, mut bytes) = (HashSet::new(), [0; 2048]);
         while start.elapsed() < within && came.len() < numbers.len() {
             let Ok(length) = (&self.wires[0].far).read(&mut bytes) else { continue };
-            // Addresses, ports: as in one of ours, by `l2`.
+            // With `l2`, the forwarded frame has the SYN's addresses and ports.
             came.extend(
                 numbers.into_iter().filter(|number| bytes[26..38] == syn(*number)[26..38] && length > 38),
             );
@@ -88,8 +88,8 @@ impl Host {
         numbers.map(|number| came.contains(&number))
     }
 
-    /// That of each interface is what it should be, which takes the kernel a moment where a link has gone.
-    fn comes_to(&self, wanted: [Option<u32>; 2]) {
+    /// Waits until the attached programs are `wanted`. The kernel detaches a program shortly after its link is closed.
+    fn until_programs_are(&self, wanted: [Option<u32>; 2]) {
         let start = Instant::now();
         while self.programs() != wanted {
             assert!(start.elapsed() < Duration::from_secs(5), "{:?}, not {wanted:?}", self.programs());
@@ -102,9 +102,9 @@ const SOON: Duration = Duration::from_secs(5);
 const NEVER: Duration = Duration::from_millis(200);
 
 #[test]
-fn of_several_interfaces_each_is_attached_adopted_and_detached_while_packets_come_in_on_all() {
+fn several_interfaces_are_attached_adopted_and_detached() {
     let keep = open_directory();
-    // In a mount namespace of this thread's own.
+    // The mount is private to this thread.
     let file_system = Pins::mount(keep.path()).expect("a BPF file system");
     let pins = file_system.of(1);
     let netns = Netns::new("host").expect("a namespace");
@@ -122,7 +122,7 @@ fn of_several_interfaces_each_is_attached_adopted_and_detached_while_packets_com
     drop(first);
     assert_eq!((host.programs(), host.forwards(SOON)), ([Some(old); 2], [true; 2]), "without a daemon");
 
-    // The far end of the second wire has a program of another's: whoever wants that interface too changes nothing on the others.
+    // `peer1` has another program. A start that includes it must fail without changing the other interfaces.
     let refused = host.start(&["eth0", "eth1", "peer1"], &pins).map(|_| ());
     assert!(matches!(&refused, Err(StartError::Occupied { name, .. }) if name == "peer1"), "{refused:?}");
     assert_eq!((host.programs(), host.forwards(SOON)), ([Some(old); 2], [true; 2]), "after a refusal");
@@ -130,14 +130,14 @@ fn of_several_interfaces_each_is_attached_adopted_and_detached_while_packets_com
     let second = host.start(&both, &pins).expect("it starts");
     let new = second.program_id().expect("an id");
     assert!(second.adopted().is_some() && new != old);
-    assert_eq!(second.counters().half_open, 6, "of both interfaces, of the three times before");
+    assert_eq!(second.counters().half_open, 6, "three rounds of SYNs on two interfaces");
     assert_eq!((host.programs(), host.forwards(SOON)), ([Some(new); 2], [true; 2]));
     second.leave_attached();
     drop(second);
 
-    // Without the first interface in the configuration it is let go of, and frames to its address are no longer ours.
+    // An interface that is removed from the configuration is released, and its frames are no longer forwarded.
     let third = host.start(&["eth1"], &pins).expect("it starts");
-    host.comes_to([None, third.program_id().ok()]);
+    host.until_programs_are([None, third.program_id().ok()]);
     assert_eq!(host.forwards(SOON.min(NEVER * 5)), [false, true]);
     third.leave_attached();
     drop(third);
@@ -147,6 +147,6 @@ fn of_several_interfaces_each_is_attached_adopted_and_detached_while_packets_com
     drop(fourth);
 
     assert!(detach(&pins).expect("detach"));
-    host.comes_to([None; 2]);
+    host.until_programs_are([None; 2]);
     assert_eq!(host.forwards(NEVER), [false; 2]);
 }

@@ -1,4 +1,4 @@
-//! What the kernel's program leaves to user space and what user space finds out about it, with the program in the kernel. Needs root.
+//! Tests how the loaded XDP program and user space interact: punts, tables, events and counters. Needs root.
 
 mod cache;
 mod interfaces;
@@ -27,11 +27,11 @@ use phalanx_integration::open_directory;
 use phalanx_netlink::{Mac, Veth};
 use socket2::{Domain, Socket, Type};
 
-/// What an XDP program returns (`include/uapi/linux/bpf.h`).
+/// XDP actions (`include/uapi/linux/bpf.h`).
 const XDP_PASS: u32 = 2;
 const XDP_TX: u32 = 3;
 
-/// The forwarder on eth0, and the other end of the wire.
+/// A forwarder on eth0, and the other end of its veth pair.
 struct Site {
     forwarder: XdpForwarder,
     wire: Socket,
@@ -43,7 +43,7 @@ fn start(limits: TableLimits) -> Site {
     start_pinned(limits, None)
 }
 
-/// What it pins there outlives the forwarder.
+/// Starts a forwarder whose programs and maps outlive it if `pins` is set.
 fn start_pinned(limits: TableLimits, pins: Option<PathBuf>) -> Site {
     let netns = Netns::new("host").expect("a namespace");
     let mut netlink = netns.netlink().expect("netlink");
@@ -88,7 +88,7 @@ fn try_forwarder(
     Ok(forwarder)
 }
 
-/// Everything that comes out of an interface.
+/// Opens a packet socket that receives all frames on an interface.
 fn packet_socket(interface: u32) -> Socket {
     let everything = (libc::ETH_P_ALL as u16).to_be();
     let socket =
@@ -103,14 +103,14 @@ fn packet_socket(interface: u32) -> Socket {
         sll_addr: [0; 8],
     };
     let size = size_of::<libc::sockaddr_ll>() as u32;
-    // SAFETY: the address lives through the call, with its true length.
+    // SAFETY: `address` outlives the call, and `size` is its size.
     let bound = unsafe { libc::bind(socket.as_raw_fd(), (&raw const address).cast(), size) };
     assert_eq!(bound, 0, "{}", std::io::Error::last_os_error());
     socket.set_read_timeout(Some(Duration::from_millis(10))).expect("a timeout");
     socket
 }
 
-/// Where the client of connection `number` is.
+/// Returns the client address and port of connection `number`.
 fn client(number: u32) -> (IpAddr, u16) {
     (IpAddr::V4(Ipv4Addr::from(0x0a09_0000 + number / 50_000)), (10_000 + number % 50_000) as u16)
 }
@@ -121,7 +121,7 @@ fn syn(number: u32) -> Vec<u8> {
     frame(&format!("ip4 {client}>192.0.2.1 tcp {port}>80 S"))
 }
 
-/// Its answer to the server's.
+/// The client's ACK that completes the handshake of connection `number`.
 fn ack(number: u32) -> Vec<u8> {
     let (client, port) = client(number);
     frame(&format!("ip4 {client}>192.0.2.1 tcp {port}>80 A"))
@@ -131,7 +131,7 @@ fn key(number: u32) -> FlowKey {
     FlowKey::new(6, client(number), (ip("192.0.2.1"), 80)).expect("a key")
 }
 
-/// A half-open flow as another member tells of it, whose birth and update follow from its number.
+/// A half-open record as another member would replicate it. Its creation time and update count derive from `number`.
 fn half_open(number: u32) -> Record {
     Record {
         key: key(number),
@@ -145,17 +145,17 @@ fn half_open(number: u32) -> Record {
 }
 
 impl Site {
-    /// Has the program process the first packets of these connections, where it has this site's routes and no others.
+    /// Runs the program on the SYNs of these connections.
     fn open(&self, numbers: Range<u32>) {
         self.process(numbers.map(syn));
     }
 
-    /// From now on each SYN makes an event.
-    fn tell_of_syns(&self) {
+    /// Installs a plan in which every SYN generates an event.
+    fn enable_syn_events(&self) {
         self.forwarder.install(World { replicate_syn: true, ..World::default() }.plan()).expect("a plan");
     }
 
-    /// Has the program process these frames there.
+    /// Runs the program on these frames, inside the namespace so that it sees only the test's routes.
     fn process(&self, frames: impl Iterator<Item = Vec<u8>> + Send) {
         self.netns
             .enter(|| {
@@ -166,19 +166,19 @@ impl Site {
             .expect("enter");
     }
 
-    /// Which of these connections are known.
+    /// Returns the connections among `numbers` that have a record.
     fn known(&self, numbers: Range<u32>) -> Vec<u32> {
         numbers.filter(|number| self.forwarder.get(&key(*number)).is_some()).collect()
     }
 
-    /// Whether an IPv4 frame to a TCP port of the service comes out of the wire within `within`.
-    fn comes(&self, within: Duration) -> bool {
+    /// Returns true if the forwarder sends an IPv4 packet for the VIP within `within`.
+    fn forwards_within(&self, within: Duration) -> bool {
         let start = Instant::now();
         let mut bytes = [0; 2048];
         while start.elapsed() < within {
             let Ok(length) = (&self.wire).read(&mut bytes) else { continue };
             let frame = &bytes[..length];
-            // As it was, or behind the header of a tunnel.
+            // The packet is either unencapsulated or behind a tunnel header.
             let to_service = [30, 50].iter().any(|at| frame.get(*at..at + 4) == Some(&[192, 0, 2, 1]));
             if frame.get(12..14) == Some(&[8, 0]) && to_service {
                 return true;
@@ -187,7 +187,7 @@ impl Site {
         false
     }
 
-    /// What the program returns for the first packet of a connection that was sent to this MAC address.
+    /// Returns the program's XDP action for a SYN that is sent to this MAC address.
     fn returned(&self, to: [u8; 6]) -> u32 {
         let mut frame = syn(0);
         frame[..6].copy_from_slice(&to);
@@ -202,31 +202,31 @@ impl Site {
 }
 
 #[test]
-fn a_packet_without_a_next_hop_waits_in_user_space_until_there_is_one() {
+fn packet_without_next_hop_waits_in_user_space() {
     let site = start(TableLimits { flows: 1024, half_open: 1024, cached: 1024 });
     site.open(0..1);
-    assert!(!site.comes(Duration::from_millis(100)), "nobody knows the way");
+    assert!(!site.forwards_within(Duration::from_millis(100)), "there is no next hop yet");
     let counters = site.forwarder.counters();
-    // The kernel's routes say nothing of a backend on the same segment.
+    // The program does no FIB lookup for an `l2` backend.
     assert_eq!((counters.fib_lookups, counters.punted), (0, 1));
     site.forwarder.set_next_hops(World::default().next_hops(site.interface));
-    assert!(site.comes(Duration::from_millis(500)), "it was lost");
+    assert!(site.forwards_within(Duration::from_millis(500)), "it was lost");
     assert_eq!(site.dropped(Reason::NoNextHop), 0);
-    // From now on none waits.
+    // With next hops installed, no further packet is punted.
     site.open(1..2);
     assert_eq!(site.forwarder.counters().punted, 1);
 }
 
 #[test]
-fn a_packet_whose_next_hop_never_comes_is_given_up_and_counted() {
+fn packet_whose_next_hop_never_resolves_is_dropped_and_counted() {
     let site = start(TableLimits { flows: 1024, half_open: 1024, cached: 1024 });
     site.open(0..1);
-    assert!(!site.comes(Duration::from_millis(1_500)));
+    assert!(!site.forwards_within(Duration::from_millis(1_500)));
     assert_eq!(site.dropped(Reason::NoNextHop), 1);
 }
 
 #[test]
-fn half_open_flows_that_are_pushed_out_are_counted_and_others_are_not() {
+fn only_evicted_half_open_flows_count_as_evicted() {
     let limits = TableLimits { flows: 1024, half_open: 1024, cached: 1024 };
     let site = start(limits);
     site.forwarder.set_next_hops(World::default().next_hops(site.interface));
@@ -238,7 +238,7 @@ fn half_open_flows_that_are_pushed_out_are_counted_and_others_are_not() {
     let counters = site.forwarder.counters();
     assert!(counters.half_open <= 1024 && counters.half_open > 256, "{}", counters.half_open);
     assert_eq!(counters.half_open_evicted, u64::from(FLOOD) - counters.half_open);
-    // One that is sent again is none that was pushed out, nor does it push out others.
+    // A retransmitted SYN neither counts as an eviction nor causes one.
     for _ in 0..1_000 {
         site.open(FLOOD - 1..FLOOD);
     }
@@ -248,7 +248,7 @@ fn half_open_flows_that_are_pushed_out_are_counted_and_others_are_not() {
 }
 
 #[test]
-fn of_a_full_set_the_oldest_half_open_flow_gives_way_and_a_free_place_is_taken_before() {
+fn full_half_open_set_evicts_its_oldest_flow() {
     // One set of eight.
     let site = start(TableLimits { flows: 1024, half_open: 8, cached: 1024 });
     site.forwarder.set_next_hops(World::default().next_hops(site.interface));
@@ -257,49 +257,49 @@ fn of_a_full_set_the_oldest_half_open_flow_gives_way_and_a_free_place_is_taken_b
     assert_eq!((site.known(0..8).len(), evicted()), (8, 0));
     site.open(8..10);
     assert_eq!((site.known(0..10), evicted()), ((2..10).collect(), 2), "the oldest two");
-    // One in the middle becomes established, and one is removed: two places.
+    // Establishing one flow and removing another frees two slots.
     site.process(std::iter::once(ack(5)));
     assert!(site.forwarder.remove(&key(7), 0, Duration::ZERO));
     let counters = site.forwarder.counters();
     assert_eq!((counters.flows, counters.half_open), (1, 6));
     site.open(10..12);
-    assert_eq!((site.known(0..12), evicted()), (vec![2, 3, 4, 5, 6, 8, 9, 10, 11], 2), "nobody gave way");
+    assert_eq!((site.known(0..12), evicted()), (vec![2, 3, 4, 5, 6, 8, 9, 10, 11], 2), "no flow is evicted");
     site.open(12..15);
     assert_eq!((site.known(0..15), evicted()), (vec![5, 6, 8, 9, 10, 11, 12, 13, 14], 5), "the oldest three");
-    // Records of other members take their turn likewise.
+    // Replicated records evict the oldest flow too.
     assert_eq!(site.forwarder.upsert(&[half_open(15)]), [Upserted::Applied]);
     assert_eq!((site.known(0..16), evicted()), (vec![5, 8, 9, 10, 11, 12, 13, 14, 15], 6));
-    let told = site.forwarder.get(&key(15)).expect("it was just recorded");
-    assert_eq!((told.created_at, told.update, told.state), (16, 15, FlowState::HalfOpen));
-    assert_eq!(told.backend, half_open(15).backend);
+    let reported = site.forwarder.get(&key(15)).expect("it was just recorded");
+    assert_eq!((reported.created_at, reported.update, reported.state), (16, 15, FlowState::HalfOpen));
+    assert_eq!(reported.backend, half_open(15).backend);
 }
 
-/// Runs both at once, each on a processor of its own: else the scheduler may have one wait for the other.
-fn beside(first: impl FnOnce() + Send, second: impl FnOnce() + Send) {
-    fn stay_on(processor: usize) {
-        // SAFETY: a set of CPUs is plain bits, and lives through the call.
+/// Runs both closures at once, each pinned to its own CPU so that the scheduler cannot serialize them.
+fn run_on_two_cpus(first: impl FnOnce() + Send, second: impl FnOnce() + Send) {
+    fn pin_to_cpu(cpu: usize) {
+        // SAFETY: all-zero is a valid `cpu_set_t`, and `set` outlives the calls.
         let result = unsafe {
             let mut set: libc::cpu_set_t = std::mem::zeroed();
-            libc::CPU_SET(processor, &mut set);
+            libc::CPU_SET(cpu, &mut set);
             libc::sched_setaffinity(0, size_of_val(&set), &raw const set)
         };
-        assert_eq!(result, 0, "two processors are needed: {}", std::io::Error::last_os_error());
+        assert_eq!(result, 0, "this test needs two CPUs: {}", std::io::Error::last_os_error());
     }
     std::thread::scope(|scope| {
         scope.spawn(|| {
-            stay_on(0);
+            pin_to_cpu(0);
             first();
         });
         scope.spawn(|| {
-            stay_on(1);
+            pin_to_cpu(1);
             second();
         });
     });
 }
 
 #[test]
-fn a_flow_whose_first_packet_two_processors_have_at_once_is_recorded_once() {
-    // As many as come in this time: on a busy machine each may wait long for the other.
+fn syn_seen_on_two_cpus_at_once_is_recorded_once() {
+    // Limit the time, because on a busy machine each thread may wait long for the other.
     const TIME: Duration = Duration::from_secs(4);
     const FLOWS: u32 = 40_000;
     let site = start(TableLimits { flows: 1024, half_open: 1 << 19, ..TableLimits::default() });
@@ -309,7 +309,7 @@ fn a_flow_whose_first_packet_two_processors_have_at_once_is_recorded_once() {
     let run = |own: usize| {
         site.process((0..FLOWS).map_while(|number| {
             let frame = syn(number);
-            // Both begin with each at the same moment.
+            // Both threads process each SYN at the same moment.
             arrived[own].store(number + 1, Ordering::SeqCst);
             while arrived[1 - own].load(Ordering::SeqCst) <= number {
                 if start.elapsed() > TIME {
@@ -319,7 +319,7 @@ fn a_flow_whose_first_packet_two_processors_have_at_once_is_recorded_once() {
             Some(frame)
         }));
     };
-    beside(|| run(0), || run(1));
+    run_on_two_cpus(|| run(0), || run(1));
     let mut records = HashMap::<FlowKey, u32>::new();
     site.forwarder.visit_half_open(&mut |key, _| *records.entry(*key).or_default() += 1);
     assert!(records.len() > 100, "hardly any was processed twice: this test shows nothing");
@@ -330,14 +330,14 @@ fn a_flow_whose_first_packet_two_processors_have_at_once_is_recorded_once() {
 }
 
 #[test]
-fn whoever_reads_the_table_while_it_changes_sees_no_record_that_is_of_two_flows() {
+fn concurrent_reader_sees_no_torn_record() {
     const CHANGES: u32 = 200_000;
-    // So many that a flow is pushed out before it comes again, out of one set: each place is overwritten all the time.
+    // More flows than the single set holds, so that every slot is constantly overwritten.
     const FLOWS: u32 = 12;
     let site = start(TableLimits { flows: 1024, half_open: 8, cached: 1024 });
     let done = AtomicBool::new(false);
     let (mut whole, mut torn) = (0, 0);
-    beside(
+    run_on_two_cpus(
         || {
             for number in 0..CHANGES {
                 assert_eq!(site.forwarder.upsert(&[half_open(number % FLOWS)]), [Upserted::Applied]);
@@ -361,14 +361,14 @@ fn whoever_reads_the_table_while_it_changes_sees_no_record_that_is_of_two_flows(
 }
 
 #[test]
-fn half_open_flows_outlive_their_daemon_and_are_told_apart_from_established_ones_afterwards() {
+fn half_open_flows_survive_a_daemon_restart() {
     let keep = open_directory();
-    // In a mount namespace of this thread's own.
+    // The mount is private to this thread.
     let file_system = Pins::mount(keep.path()).expect("a BPF file system");
     let pins = file_system.of(1);
     let limits = TableLimits { flows: 1024, half_open: 1024, cached: 1024 };
     let mut site = start_pinned(limits, Some(pins.clone()));
-    site.tell_of_syns();
+    site.enable_syn_events();
     site.forwarder.set_next_hops(World::default().next_hops(site.interface));
     site.open(0..20);
     site.forwarder.leave_attached();
@@ -376,15 +376,19 @@ fn half_open_flows_outlive_their_daemon_and_are_told_apart_from_established_ones
     assert!(site.forwarder.adopted().is_some());
     let counters = site.forwarder.counters();
     assert_eq!((site.known(0..30), counters.half_open), ((0..20).collect(), 20));
-    // What the kernel told the daemon before is no news: it may be minutes old, and be stamped as of now.
+    // Events for the previous daemon must be discarded. They may be minutes old, but would get the current time.
     assert_eq!(events(&site.forwarder), []);
     site.process((0..5).map(ack));
     site.open(4..21);
     assert!(!events(&site.forwarder).is_empty());
     let counters = site.forwarder.counters();
     assert_eq!((counters.flows, counters.half_open, counters.half_open_evicted), (5, 16, 0));
-    assert_eq!((counters.outcome(Outcome::New), counters.outcome(Outcome::Recovered)), (22, 0), "one anew");
-    // The twin: tables of another size are not adopted, and their flows are forgotten.
+    assert_eq!(
+        (counters.outcome(Outcome::New), counters.outcome(Outcome::Recovered)),
+        (22, 0),
+        "one flow is created twice"
+    );
+    // Negative control: tables of a different size are not adopted, and their flows are lost.
     site.forwarder.leave_attached();
     site.forwarder = forwarder(&site.netns, TableLimits { half_open: 2048, ..limits }, Some(pins));
     assert!(site.forwarder.adopted().is_none() && site.known(0..30).is_empty());
@@ -396,9 +400,9 @@ fn events(forwarder: &XdpForwarder) -> Vec<FlowEvent> {
     events
 }
 
-/// What a member's configuration says when it says nothing of sizes; `phalanx`'s own tests follow it to here.
+/// Uses the default flow limits. The configuration's own tests check that these reach the forwarder.
 #[test]
-fn the_kernel_makes_the_tables_of_flows_as_large_as_it_is_told() {
+fn kernel_maps_have_the_configured_sizes() {
     let keep = open_directory();
     let file_system = Pins::mount(keep.path()).expect("a BPF file system");
     let pins = file_system.of(1);
@@ -411,24 +415,24 @@ fn the_kernel_makes_the_tables_of_flows_as_large_as_it_is_told() {
     assert_eq!(pinned_entries(&pins, "NOTHING"), None);
 }
 
-/// A switch floods what is for a host that it does not know; if members forwarded it, each would forward what the others had forwarded.
+/// A switch floods frames for unknown MAC addresses. If members forwarded them, they would forward each other's output.
 #[test]
-fn a_frame_for_another_hosts_mac_is_left_alone_and_counted_and_the_same_for_ours_is_forwarded() {
+fn frame_for_another_mac_is_passed_and_counted() {
     const OTHER: [u8; 6] = [2, 0, 0, 0, 0, 9];
     let site = start(TableLimits { flows: 1024, half_open: 1024, cached: 1024 });
     let hops = World::default().next_hops(site.interface);
     site.forwarder.set_next_hops(hops.clone());
     assert_eq!(site.returned(OTHER), XDP_PASS);
-    // The kernel sends frames to groups of its own accord (MLD, router solicitations).
+    // The kernel sends multicast frames on its own (MLD, router solicitations), so the count is not exact.
     let passed = site.forwarder.counters().outcome(Outcome::Passed);
     assert_eq!(site.returned([0xff; 6]), XDP_PASS);
     let counters = site.forwarder.counters();
     assert_eq!((counters.other_host, counters.half_open), (1, 0), "{counters:?}");
-    assert!(counters.outcome(Outcome::Passed) > passed, "of the group's");
+    assert!(counters.outcome(Outcome::Passed) > passed, "the broadcast counts as passed");
     assert_eq!(site.returned(OUR_MAC), XDP_TX);
     let counters = site.forwarder.counters();
     assert_eq!((counters.other_host, counters.half_open), (1, 1), "{counters:?}");
-    // The interface is given that address: what was another's is ours, and the other way round.
+    // After the interface's MAC address changes, the two addresses swap roles.
     let mut netlink = site.netns.netlink().expect("netlink");
     netlink.set_mac(site.interface, Mac(OTHER)).expect("a MAC address");
     site.forwarder.set_next_hops(hops);
@@ -437,25 +441,25 @@ fn a_frame_for_another_hosts_mac_is_left_alone_and_counted_and_the_same_for_ours
 
 /// The ring has room for some 43,000 events of the 60,000 here.
 #[test]
-fn a_full_ring_loses_events_which_is_counted_and_a_scan_finds_every_flow() {
+fn full_ring_counts_lost_events_and_a_scan_finds_every_flow() {
     const FLOWS: u32 = 60_000;
-    // With less room some sets would be full.
+    // With a smaller table, some sets would overflow.
     let site = start(TableLimits { flows: 1024, half_open: 1 << 19, ..TableLimits::default() });
-    site.tell_of_syns();
+    site.enable_syn_events();
     site.forwarder.set_next_hops(World::default().next_hops(site.interface));
     site.open(0..FLOWS);
     assert_eq!(site.forwarder.counters().half_open_evicted, 0);
-    let told: HashSet<FlowKey> = events(&site.forwarder).iter().map(|event| event.record.key).collect();
+    let reported: HashSet<FlowKey> = events(&site.forwarder).iter().map(|event| event.record.key).collect();
     let lost = site.forwarder.counters().events_lost;
     assert!(lost > 0, "the ring was not full: this test shows nothing");
-    assert_eq!(told.len() as u64 + lost, u64::from(FLOWS), "every event that is missing is counted");
+    assert_eq!(reported.len() as u64 + lost, u64::from(FLOWS), "every event that is missing is counted");
     let mut found = HashSet::new();
     site.forwarder.visit(&RowSet::All, &mut |record| {
-        // What the control plane's scan looks for.
+        // The control plane's scan looks for unreplicated flows.
         if !record.flags.has(FlowFlags::PROTECTED) {
             found.insert(record.key);
         }
     });
-    assert_eq!(found.len(), FLOWS as usize, "the scan finds what the events said and what they did not");
-    assert!(found.is_superset(&told) && told.len() < found.len());
+    assert_eq!(found.len(), FLOWS as usize, "the scan finds every flow, with or without an event");
+    assert!(found.is_superset(&reported) && reported.len() < found.len());
 }

@@ -1,4 +1,5 @@
-//! What is promised of every packet: none sees two plans, none of a known flow is told of, and one without a next hop asks the kernel.
+//! Per-packet guarantees: a packet sees only one plan, a known flow generates no events, and a missing next hop causes
+//! a FIB lookup.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -10,24 +11,24 @@ use phalanx_forwarder::engine::TableLimits;
 use phalanx_forwarder::{FlowTable as _, Plan, RowSet};
 use phalanx_netlink::{Address, Mac, NextHop, Route};
 
-use super::{XDP_TX, ack, beside, start, syn};
+use super::{XDP_TX, ack, run_on_two_cpus, start, syn};
 
 const LIMITS: TableLimits = TableLimits { flows: 1024, half_open: 1024, cached: 1024 };
 
-/// A plan in which everything is handed off to `member`, and says so by its cookie.
+/// Returns a plan that hands every packet off to `member`, with a cookie that identifies the plan.
 fn all_to(member: u32) -> Plan {
     let mut plan = World { row: vec![member, 1], ..World::default() }.plan();
     plan.handoff.cookie = word(member);
     plan
 }
 
-/// A word that is in no frame by chance.
+/// A cookie that does not occur in a frame by chance.
 fn word(member: u32) -> u64 {
     u64::from_be_bytes([0xd0 + member as u8; 8])
 }
 
 #[test]
-fn while_plans_change_every_packet_sees_one_of_them_whole() {
+fn packets_see_one_whole_plan_during_plan_changes() {
     const CHANGES: usize = 150;
     let site = start(LIMITS);
     site.forwarder.set_next_hops(World::default().next_hops(site.interface));
@@ -35,7 +36,7 @@ fn while_plans_change_every_packet_sees_one_of_them_whole() {
     site.forwarder.install(plans[0].1.clone()).expect("install");
     let done = std::sync::atomic::AtomicBool::new(false);
     let mut seen = [0_u32; 2];
-    beside(
+    run_on_two_cpus(
         || {
             for change in 0..CHANGES {
                 site.forwarder.install(plans[change % 2].1.clone()).expect("install");
@@ -63,21 +64,21 @@ fn while_plans_change_every_packet_sees_one_of_them_whole() {
 }
 
 #[test]
-fn of_a_known_flow_no_packet_goes_to_user_space_nor_makes_an_event() {
+fn known_flow_causes_no_punts_or_events() {
     const PACKETS: u32 = 2_000;
     let site = start(LIMITS);
     site.forwarder.set_next_hops(World::default().next_hops(site.interface));
     site.process([syn(0), ack(0)].into_iter());
-    let told = || {
+    let reported = || {
         let mut events = Vec::new();
         while site.forwarder.poll_events(&mut events, 4_096) {}
         events.len()
     };
-    // The twin: what is new is told, in batches.
-    assert_eq!(told(), 1, "that it is established");
+    // Control: establishing the flow does generate an event.
+    assert_eq!(reported(), 1, "one event for the established flow");
     site.process((0..PACKETS).map(|_| ack(0)));
     let counters = site.forwarder.counters();
-    assert_eq!((told(), counters.punted, counters.events_lost), (0, 0, 0));
+    assert_eq!((reported(), counters.punted, counters.events_lost), (0, 0, 0));
     assert_eq!(counters.outcome(Outcome::Hit), u64::from(PACKETS) + 1);
     let mut records = 0;
     site.forwarder.visit(&RowSet::All, &mut |_| records += 1);
@@ -85,7 +86,7 @@ fn of_a_known_flow_no_packet_goes_to_user_space_nor_makes_an_event() {
 }
 
 #[test]
-fn a_next_hop_that_only_the_kernel_knows_is_looked_up_there_and_counted_packet_by_packet() {
+fn unknown_next_hop_causes_a_counted_fib_lookup_per_packet() {
     const GATEWAY: Mac = Mac([2, 0, 0, 0, 0, 0x31]);
     let site = start(LIMITS);
     let world = World { backend: 1, ..World::default() };
@@ -98,7 +99,7 @@ fn a_next_hop_that_only_the_kernel_knows_is_looked_up_there_and_counted_packet_b
     let backends: IpAddr = ip("10.0.1.0");
     let route = Route::new(backends, 24, vec![NextHop::via(site.interface, gateway)]);
     netlink.add_route(&route).expect("a route");
-    // The kernel answers for a host that forwards alone (`bpf_ipv4_fib_lookup` in net/core/filter.c).
+    // FIB lookups work only if IP forwarding is enabled (`bpf_ipv4_fib_lookup` in net/core/filter.c).
     site.netns.sysctl(&[("net/ipv4/ip_forward", "1")]).expect("sysctl");
 
     for number in 0..3 {
@@ -111,17 +112,17 @@ fn a_next_hop_that_only_the_kernel_knows_is_looked_up_there_and_counted_packet_b
     }
     let counters = site.forwarder.counters();
     let asked = (counters.fib_lookups, counters.punted, counters.outcome(Outcome::New));
-    assert_eq!(asked, (3, 0, 3), "all of them asked, and none waited");
-    // With next hops the share falls.
+    assert_eq!(asked, (3, 0, 3), "every packet causes a lookup, and none is punted");
+    // With next hops installed, there are no further lookups.
     site.forwarder.set_next_hops(World::default().next_hops(site.interface));
     site.open(3..9);
     let counters = site.forwarder.counters();
     assert_eq!((counters.fib_lookups, counters.outcome(Outcome::New)), (3, 9));
-    // The twin: without the route it is not sent.
+    // Negative control: without the route, the packet is not sent.
     netlink.delete_route(&route).expect("deleted");
     site.forwarder.set_next_hops(World { resolved: false, ..world }.next_hops(site.interface));
     site.open(9..10);
     let counters = site.forwarder.counters();
     assert_eq!((counters.fib_lookups, counters.punted), (4, 1));
-    assert!(!site.comes(Duration::from_millis(50)));
+    assert!(!site.forwards_within(Duration::from_millis(50)));
 }

@@ -1,7 +1,7 @@
-//! An independent referee: parsers that share no line with ours judge what a forwarder puts on the wire, as captured there.
+//! Verifies a forwarder's captured output with third-party parsers that share no code with ours.
 //!
 //! ```text
-//!  forwarder on `host` ═════ veth ═════ `far`: the referee sends a client's packets, and captures what comes out (pnet_datalink, pnet_packet)
+//!  forwarder on `host` ═════ veth ═════ `far`: sends client packets and captures the output (pnet_datalink, pnet_packet)
 //! ```
 
 use std::net::IpAddr;
@@ -26,9 +26,9 @@ use pnet_packet::tcp::TcpPacket;
 use pnet_packet::udp::UdpPacket;
 use pnet_packet::{ipv4, tcp, udp};
 
-/// How long a frame may take on a busy machine.
-const PATIENCE: Duration = Duration::from_secs(5);
-/// What a veth with an XDP program takes, and room for every tunnel.
+/// The timeout for a frame on a busy machine.
+const TIMEOUT: Duration = Duration::from_secs(5);
+/// Small enough for a veth with an XDP program, and large enough for every tunnel.
 const MTU: u32 = 2_000;
 /// Time to live of outer packets (RFC 1700).
 const OUTER_TTL: u8 = 64;
@@ -39,37 +39,37 @@ const UDP: usize = 8;
 /// Geneve's own header, before its options (RFC 8926 §3.1).
 const GENEVE: usize = 8;
 
-/// How the client's packet is to travel.
+/// The expected encapsulation of the client's packet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Way {
-    /// As it is.
+enum Encapsulation {
+    /// No encapsulation.
     Plain,
-    /// In an IP packet.
+    /// IP-in-IP.
     InIp,
-    /// In UDP to this port.
+    /// UDP to this port.
     InUdp(u16),
-    /// To another member, in Geneve over UDP to this port.
+    /// A hand-off to another member, in Geneve over UDP to this port.
     HandedOff(u16),
 }
 
-/// Where a packet is to go, and how.
+/// The expected encapsulation and destination of a packet.
 #[derive(Clone, Copy, Debug)]
 struct Expected {
-    way: Way,
+    encapsulation: Encapsulation,
     to: &'static str,
 }
 
-/// Backends by their index in the world's plan; the last is the second member.
+/// One entry per backend in the test plan, followed by one for the second member.
 const EXPECTED: [Expected; 6] = [
-    Expected { way: Way::Plain, to: "10.0.1.1" },
-    Expected { way: Way::InIp, to: "10.0.1.2" },
-    Expected { way: Way::InUdp(5555), to: "10.0.1.3" },
-    Expected { way: Way::InIp, to: "fd00:1::4" },
-    Expected { way: Way::InUdp(5555), to: "fd00:1::5" },
-    Expected { way: Way::HandedOff(HANDOFF_PORT), to: "10.0.0.2" },
+    Expected { encapsulation: Encapsulation::Plain, to: "10.0.1.1" },
+    Expected { encapsulation: Encapsulation::InIp, to: "10.0.1.2" },
+    Expected { encapsulation: Encapsulation::InUdp(5555), to: "10.0.1.3" },
+    Expected { encapsulation: Encapsulation::InIp, to: "fd00:1::4" },
+    Expected { encapsulation: Encapsulation::InUdp(5555), to: "fd00:1::5" },
+    Expected { encapsulation: Encapsulation::HandedOff(HANDOFF_PORT), to: "10.0.0.2" },
 ];
 
-/// A client's packets: the first of a connection, one with data that may not be fragmented, and a datagram, of both families.
+/// Client packets: a SYN and a data segment in each address family, and an IPv4 datagram.
 const CLIENTS: [&str; 5] = [
     "ip4 10.9.0.1>192.0.2.1 tcp 40000>80 S",
     "ip4 10.9.0.1>192.0.2.1 df tcp 40000>80 A len=1000",
@@ -82,7 +82,7 @@ fn ensure(holds: bool, what: &str) -> Result<(), String> {
     if holds { Ok(()) } else { Err(what.to_owned()) }
 }
 
-/// An IP header's essentials, whichever its family, and where its payload starts.
+/// The fields that IPv4 and IPv6 headers have in common, and the header's length.
 struct Ip {
     source: IpAddr,
     destination: IpAddr,
@@ -92,7 +92,7 @@ struct Ip {
     header: usize,
 }
 
-/// Reads an IP packet that is to fill `bytes`, and judges what must be true of every one.
+/// Parses an IP packet that must fill `bytes` exactly, and validates its header.
 fn read_ip(bytes: &[u8]) -> Result<Ip, String> {
     if bytes.first().is_some_and(|first| first >> 4 == 4) {
         let packet = Ipv4Packet::new(bytes).ok_or("too short for IPv4")?;
@@ -123,8 +123,8 @@ fn read_ip(bytes: &[u8]) -> Result<Ip, String> {
     })
 }
 
-/// Judges the checksum of the client's segment or datagram.
-fn judge_transport(ip: &Ip, bytes: &[u8]) -> Result<(), String> {
+/// Validates the TCP or UDP checksum of the client's packet.
+fn validate_transport(ip: &Ip, bytes: &[u8]) -> Result<(), String> {
     let right = match (ip.protocol, ip.source, ip.destination) {
         (Protocols::Tcp, IpAddr::V4(from), IpAddr::V4(to)) => TcpPacket::new(bytes)
             .map(|packet| tcp::ipv4_checksum(&packet, &from, &to) == packet.get_checksum()),
@@ -137,8 +137,8 @@ fn judge_transport(ip: &Ip, bytes: &[u8]) -> Result<(), String> {
     ensure(right == Some(true), "transport checksum")
 }
 
-/// Judges a frame that came out, for the client's packet `sent`: the sentence names what is wrong.
-fn judge(captured: &[u8], sent: &[u8], expected: Expected) -> Result<(), String> {
+/// Validates the output frame for the client packet `sent`. The error names the wrong field.
+fn validate(captured: &[u8], sent: &[u8], expected: Expected) -> Result<(), String> {
     let ethernet = EthernetPacket::new(captured).ok_or("too short for Ethernet")?;
     ensure(ethernet.get_source().octets() == OUR_MAC, "source MAC")?;
     ensure(ethernet.get_destination().octets() == ROUTER_MAC, "destination MAC")?;
@@ -148,23 +148,23 @@ fn judge(captured: &[u8], sent: &[u8], expected: Expected) -> Result<(), String>
 
     let payload = &ethernet.payload()[outer.header..];
     let is_v4 = sent[0] >> 4 == 4;
-    let inner = match expected.way {
-        Way::Plain => ethernet.payload(),
-        Way::InIp => {
+    let inner = match expected.encapsulation {
+        Encapsulation::Plain => ethernet.payload(),
+        Encapsulation::InIp => {
             let protocol = if is_v4 { Protocols::Ipv4 } else { Protocols::Ipv6 };
             ensure(outer.protocol == protocol, "outer protocol")?;
             payload
         }
-        Way::InUdp(port) | Way::HandedOff(port) => {
+        Encapsulation::InUdp(port) | Encapsulation::HandedOff(port) => {
             ensure(outer.protocol == Protocols::Udp, "outer protocol")?;
             let datagram = UdpPacket::new(payload).ok_or("too short for UDP")?;
             ensure(usize::from(datagram.get_length()) == payload.len(), "UDP length")?;
             ensure(datagram.get_destination() == port, "UDP port")?;
             ensure(datagram.get_source() >= FIRST_SOURCE_PORT, "UDP source port")?;
-            // None: what is inside has its own (RFC 768, RFC 6935 §5).
+            // The checksum is zero, because the inner packet has its own (RFC 768, RFC 6935 §5).
             ensure(datagram.get_checksum() == 0, "outer UDP checksum")?;
             let data = &payload[UDP..];
-            if matches!(expected.way, Way::HandedOff(_)) {
+            if matches!(expected.encapsulation, Encapsulation::HandedOff(_)) {
                 let [first, _, t0, t1, ..] = *data else { return Err("too short for Geneve".to_owned()) };
                 let kind = if is_v4 { EtherTypes::Ipv4 } else { EtherTypes::Ipv6 };
                 ensure(first >> 6 == 0 && u16::from_be_bytes([t0, t1]) == kind.0, "Geneve header")?;
@@ -174,7 +174,7 @@ fn judge(captured: &[u8], sent: &[u8], expected: Expected) -> Result<(), String>
             }
         }
     };
-    if expected.way != Way::Plain {
+    if expected.encapsulation != Encapsulation::Plain {
         let own = if outer.source.is_ipv4() { "10.0.0.1" } else { "fd00::1" };
         ensure(outer.source == ip(own), "outer source")?;
         ensure(outer.destination == ip(expected.to), "outer destination")?;
@@ -182,33 +182,33 @@ fn judge(captured: &[u8], sent: &[u8], expected: Expected) -> Result<(), String>
         ensure(!outer.fragments, "outer DF")?;
     }
 
-    // Inside is what the client has sent. A backend gets it one hop later; only the header's checksum knows of that.
+    // The inner packet must be the client's. Forwarding to a backend changes only the TTL and the header checksum.
     let packet = read_ip(inner)?;
     let before = read_ip(sent)?;
-    let hops = u8::from(!matches!(expected.way, Way::HandedOff(_)));
+    let hops = u8::from(!matches!(expected.encapsulation, Encapsulation::HandedOff(_)));
     ensure(packet.ttl + hops == before.ttl, "the client's TTL")?;
-    judge_transport(&packet, &inner[packet.header..])?;
+    validate_transport(&packet, &inner[packet.header..])?;
     let mut restored = inner.to_vec();
     let changing: Range<usize> = if is_v4 { 8..12 } else { 7..8 };
-    // Its protocol stands between TTL and checksum, and is compared like the rest.
+    // The IPv4 protocol field lies between the TTL and the checksum, so compare it separately.
     let protocol = restored.get(9).copied();
     restored[changing.clone()].copy_from_slice(&sent[changing]);
     ensure(restored == sent && (!is_v4 || protocol == Some(sent[9])), "the client's packet")
 }
 
-/// The bytes that the referee has no word on: what spreads flows over queues and paths, and what members tell each other.
-fn is_free(at: usize, captured: &[u8], expected: Expected) -> bool {
-    if expected.way == Way::Plain {
+/// Returns true for bytes that the validator does not check: entropy for ECMP and RSS, and hand-off metadata.
+fn is_unchecked(at: usize, captured: &[u8], expected: Expected) -> bool {
+    if expected.encapsulation == Encapsulation::Plain {
         return false;
     }
     let is_v6 = captured[ETHERNET] >> 4 == 6;
     let udp = ETHERNET + if is_v6 { 40 } else { 20 };
     let geneve = udp + UDP;
-    match expected.way {
+    match expected.encapsulation {
         // Traffic class and flow label.
         _ if is_v6 && (ETHERNET..ETHERNET + 4).contains(&at) => true,
-        Way::InUdp(_) | Way::HandedOff(_) if (udp..udp + 2).contains(&at) => true,
-        Way::HandedOff(_) => {
+        Encapsulation::InUdp(_) | Encapsulation::HandedOff(_) if (udp..udp + 2).contains(&at) => true,
+        Encapsulation::HandedOff(_) => {
             let options = usize::from(captured[geneve] & 0x3f) * 4;
             (geneve..geneve + GENEVE + options).contains(&at)
         }
@@ -216,13 +216,13 @@ fn is_free(at: usize, captured: &[u8], expected: Expected) -> bool {
     }
 }
 
-/// The referee's end of the cable.
-struct Referee {
+/// The validator's end of the veth pair.
+struct Capture {
     sender: Box<dyn DataLinkSender>,
     receiver: Box<dyn DataLinkReceiver>,
 }
 
-impl Referee {
+impl Capture {
     fn on(wire: &Wire) -> Self {
         let channel = wire.far().enter(|| {
             let interfaces = pnet_datalink::interfaces();
@@ -239,12 +239,12 @@ impl Referee {
         }
     }
 
-    /// Sends a frame, and returns the one that the forwarder makes of it.
+    /// Sends a frame and returns the forwarder's output.
     fn exchange(&mut self, frame: &[u8]) -> Vec<u8> {
         self.sender.send_to(frame, None).expect("room").expect("sent");
         let start = Instant::now();
-        while start.elapsed() < PATIENCE {
-            // Its own frames are captured, too, and what the host's kernel says of itself.
+        while start.elapsed() < TIMEOUT {
+            // The capture also includes our own frames and the host kernel's traffic.
             if let Ok(captured) = self.receiver.next()
                 && captured[..6] == ROUTER_MAC
                 && captured[6..12] == OUR_MAC
@@ -262,45 +262,45 @@ fn plan(at: usize) -> Plan {
     World { backend, row, mtu: MTU as u16, ..World::default() }.plan()
 }
 
-/// Has everything judged that a forwarder on the wire's host sends.
-fn judge_all(wire: &Wire, start: &dyn Fn(Plan) -> Box<dyn Forwarder>) {
-    let mut referee = Referee::on(wire);
+/// Sends every client packet with every encapsulation, and validates the forwarder's output.
+fn validate_all(wire: &Wire, start: &dyn Fn(Plan) -> Box<dyn Forwarder>) {
+    let mut capture = Capture::on(wire);
     let forwarder = start(plan(0));
     forwarder.renew_lease(Duration::from_secs(600));
     let world = World { mtu: MTU as u16, ..World::default() };
     forwarder.set_next_hops(world.next_hops(wire.index()));
-    let mut judged = 0;
+    let mut validated = 0;
     for (at, expected) in EXPECTED.into_iter().enumerate() {
         forwarder.install(plan(at)).expect("a plan");
         forwarder.set_next_hops(world.next_hops(wire.index()));
         for line in CLIENTS {
-            // A flow of its own for each way.
+            // Use a separate flow for each encapsulation.
             let line = line.replace("40000>", &format!("{}>", 40_000 + at));
             let sent = frame(&line);
-            let captured = referee.exchange(&sent);
+            let captured = capture.exchange(&sent);
             let sent = &sent[ETHERNET..];
-            let verdict = judge(&captured, sent, expected);
+            let verdict = validate(&captured, sent, expected);
             assert_eq!(verdict, Ok(()), "{line} by {expected:?}: {captured:02x?}");
-            judged += 1;
-            // The twin: the same frame with any one bit changed is refused, but where the referee has no word.
+            validated += 1;
+            // Negative control: a flipped bit in any checked byte must make the validation fail.
             for place in 0..captured.len() {
                 for bit in [0x01, 0x10, 0x80] {
                     let mut damaged = captured.clone();
                     damaged[place] ^= bit;
-                    let refused = judge(&damaged, sent, expected).is_err();
+                    let refused = validate(&damaged, sent, expected).is_err();
                     assert!(
-                        refused || is_free(place, &captured, expected),
-                        "{line} by {expected:?}: byte {place} is damaged, and nobody minds"
+                        refused || is_unchecked(place, &captured, expected),
+                        "{line} by {expected:?}: byte {place} is corrupted, but validation passes"
                     );
                 }
             }
-            assert!(judge(&captured[..captured.len() - 1], sent, expected).is_err(), "it is cut");
+            assert!(validate(&captured[..captured.len() - 1], sent, expected).is_err(), "it is cut");
         }
     }
-    assert_eq!(judged, EXPECTED.len() * CLIENTS.len());
+    assert_eq!(validated, EXPECTED.len() * CLIENTS.len());
 }
 
-/// Runs `body` on a thread in the namespace of a new wire's host.
+/// Creates a `Wire`, and runs `body` on a thread in its host namespace.
 fn on_host(body: impl FnOnce(&Wire) + Send + 'static) {
     let wire = Arc::new(Wire::new());
     let mut near = wire.host().netlink().expect("netlink");
@@ -322,9 +322,9 @@ fn on_host(body: impl FnOnce(&Wire) + Send + 'static) {
 const LIMITS: TableLimits = TableLimits { flows: 4096, half_open: 4096, cached: 128 };
 
 #[test]
-fn what_raw_sockets_send_is_right_in_the_eyes_of_others() {
+fn rawsock_output_passes_independent_parsers() {
     on_host(|wire| {
-        judge_all(wire, &|plan| {
+        validate_all(wire, &|plan| {
             let config = phalanx_forwarder_rawsock::Config {
                 limits: LIMITS,
                 ring_bytes: 1 << 20,
@@ -336,9 +336,9 @@ fn what_raw_sockets_send_is_right_in_the_eyes_of_others() {
 }
 
 #[test]
-fn what_the_kernels_program_sends_is_right_in_the_eyes_of_others() {
+fn xdp_output_passes_independent_parsers() {
     on_host(|wire| {
-        judge_all(wire, &|plan| {
+        validate_all(wire, &|plan| {
             let config = phalanx_forwarder_xdp::Config {
                 interfaces: vec![INTERFACE.to_owned()],
                 limits: LIMITS,

@@ -1,26 +1,27 @@
-//! How sites reach each other.
+//! Connects the sites to each other.
 
 use std::net::{IpAddr, Ipv6Addr};
 
 use anyhow::Result;
 use phalanx_netlink::{NextHop, Route};
 
-use super::{Abroad, Host, WorldOptions, clients_of, service_address};
+use super::{Host, SiteNamespaces, WorldOptions, clients_of, service_address};
 use crate::wan::{End, QUEUE, Wan};
 
-/// Connects the sites' routers, and tells each where the others' hosts are; from each to each, and the relay if there are several.
+/// Links the sites' routers and adds routes to the hosts of other sites. Returns the next hop from each site to each
+/// other site, and the relay if there are several sites.
 pub(super) fn connect<'a>(
     options: &WorldOptions,
-    sites: &[Abroad],
+    sites: &[SiteNamespaces],
     hosts: impl Iterator<Item = &'a Host> + Clone,
 ) -> Result<(Vec<Vec<NextHop>>, Option<Wan>)> {
-    let (mut ends, mut ways) = (Vec::new(), Vec::new());
-    for (from, Abroad { router, .. }) in sites.iter().enumerate() {
+    let (mut ends, mut inter_site_hops) = (Vec::new(), Vec::new());
+    for (from, SiteNamespaces { router, .. }) in sites.iter().enumerate() {
         let mut netlink = router.netlink()?;
-        let mut ways_from = Vec::new();
+        let mut hops_from_site = Vec::new();
         for to in 0..sites.len() {
             if to == from {
-                ways_from.push(NextHop::direct(0));
+                hops_from_site.push(NextHop::direct(0));
                 continue;
             }
             let name = format!("site{}", to + 1);
@@ -36,18 +37,18 @@ pub(super) fn connect<'a>(
                 let (network, prefix) = network_of(address);
                 netlink.add_route(&Route::new(network, prefix, vec![way]))?;
             }
-            ways_from.push(way);
+            hops_from_site.push(way);
         }
-        ways.push(ways_from);
+        inter_site_hops.push(hops_from_site);
     }
     let service = service_address(options.ipv6);
     let wan = (sites.len() > 1)
         .then(|| Wan::start(ends, service, options.site_delay, options.site_loss))
         .transpose()?;
-    Ok((ways, wan))
+    Ok((inter_site_hops, wan))
 }
 
-/// The network of an address of the lab's plan.
+/// Returns the subnet of an address in the lab's address plan.
 fn network_of(address: IpAddr) -> (IpAddr, u8) {
     match address {
         IpAddr::V4(address) => {

@@ -1,4 +1,4 @@
-//! Which backend the consistent table gives: how many live connections would be lost without state.
+//! Computes each connection's hashed backend, to find the share of connections that would break without flow records.
 
 use std::net::SocketAddr;
 
@@ -10,18 +10,18 @@ use super::member::{BackendLine, HASH_SEED};
 use super::traffic::Live;
 use super::world::site_of_client;
 
-/// The backend table that every member computes from the present configuration.
+/// The backend table that every member computes from the current configuration.
 #[derive(Debug)]
-pub struct ConsistentTable {
+pub struct HashedBackendTable {
     seed: FlowSeed,
     target: SocketAddr,
-    /// Of each site; of one, if it does not count where connections enter.
+    /// One table per site, or a single table if the entry site does not affect the choice.
     tables: Vec<BackendTable>,
     numbers: Vec<(BackendId, u32)>,
 }
 
-impl ConsistentTable {
-    /// The table of the lab's one service.
+impl HashedBackendTable {
+    /// Builds the table for the lab's only service.
     pub fn new(target: SocketAddr, method: Method, gue_port: u16, backends: &[BackendLine]) -> Self {
         let seed = u128::from_str_radix(HASH_SEED, 16).unwrap_or_default();
         let seed = FlowSeed([(seed >> 64) as u64, seed as u64]);
@@ -50,7 +50,7 @@ impl ConsistentTable {
         }
     }
 
-    /// The number of the backend that a new connection from `source` would get from a member without state.
+    /// Returns the number of the hashed backend for a connection from `source`.
     pub fn backend_of(&self, source: SocketAddr) -> Option<u32> {
         let key =
             FlowKey::new(key::TCP, (source.ip(), source.port()), (self.target.ip(), self.target.port()))?;
@@ -61,7 +61,7 @@ impl ConsistentTable {
         self.numbers.iter().find(|(id, _)| *id == best).map(|(_, number)| *number)
     }
 
-    /// The share of the connections whose backend is another one; `None` if none has a backend yet.
+    /// Returns the share of connections that are not on their hashed backend, or `None` if no backend is known yet.
     pub fn deviating_share(&self, live: &[Live]) -> Option<f64> {
         let mut known = 0u32;
         let mut deviating = 0u32;
@@ -76,7 +76,7 @@ impl ConsistentTable {
     }
 }
 
-/// The weight of a site's backends, or of those that take new connections.
+/// Returns the total weight of a site's backends, excluding drained ones if `usable` is set.
 fn of_site(backends: &[BackendLine], site: usize, usable: bool) -> u32 {
     let there = backends.iter().filter(|backend| backend.site == Some(site) && !(usable && backend.drain));
     there.map(|backend| backend.weight).sum()
@@ -100,10 +100,10 @@ mod tests {
     }
 
     #[test]
-    fn draining_one_of_three_backends_makes_its_connections_deviate_and_no_other() {
+    fn draining_a_backend_makes_only_its_connections_deviate() {
         let target = "192.0.2.1:80".parse().unwrap();
         let mut lines = backends(3);
-        let before = ConsistentTable::new(target, Method::L2, 6080, &lines);
+        let before = HashedBackendTable::new(target, Method::L2, 6080, &lines);
         let live: Vec<Live> = (2000..5000)
             .map(|port| {
                 let source = SocketAddr::from(([198, 18, 0, 2], port));
@@ -112,7 +112,7 @@ mod tests {
             .collect();
         assert_eq!(before.deviating_share(&live), Some(0.0));
         lines[1].drain = true;
-        let after = ConsistentTable::new(target, Method::L2, 6080, &lines);
+        let after = HashedBackendTable::new(target, Method::L2, 6080, &lines);
         let drained = live.iter().filter(|live| live.backend == Some(2)).count() as f64 / live.len() as f64;
         assert!((0.28..0.39).contains(&drained), "{drained}");
         assert_eq!(after.deviating_share(&live), Some(drained));

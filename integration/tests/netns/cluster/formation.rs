@@ -1,4 +1,4 @@
-//! How a cluster comes to be, and who is not let in.
+//! Cluster formation, and the admission or rejection of joining members.
 
 use std::collections::BTreeSet;
 use std::net::{SocketAddr, TcpStream, UdpSocket};
@@ -9,7 +9,7 @@ use phalanx::lab::{Action, Lab, LabOptions, Topology, metrics};
 use phalanx_integration::{at, configuration, poll_until, site};
 use serde_json::Value;
 
-/// A cluster without traffic: `members` are started at the same moment, and there is a host for one more.
+/// Starts `members` members simultaneously, without traffic and with one spare host.
 fn start(members: u32, topology: Topology) -> (Lab, tempfile::TempDir) {
     let keep = tempfile::tempdir().expect("a directory");
     let options = LabOptions {
@@ -18,7 +18,7 @@ fn start(members: u32, topology: Topology) -> (Lab, tempfile::TempDir) {
         traffic: false,
         connections: 0,
         keep: Some(keep.path().to_owned()),
-        // Never carried out: it makes a host for one more member.
+        // This event never fires. It makes the lab create a spare member host.
         ..site(0, &[at(3600.0, Action::Join(None))])
     };
     let mut lab = Lab::new(options).expect("a site");
@@ -27,8 +27,8 @@ fn start(members: u32, topology: Topology) -> (Lab, tempfile::TempDir) {
     (lab, keep)
 }
 
-/// What member `number` (from 1) says of the members.
-fn said_by(lab: &Lab, number: usize) -> Option<Value> {
+/// Returns the `/v1/members` response of member `number`, counted from 1.
+fn members_response(lab: &Lab, number: usize) -> Option<Value> {
     let netns = &lab.world().members[number - 1].netns;
     let (status, body) = metrics::get(netns, "/v1/members").ok()?;
     (status == 200).then(|| serde_json::from_str(&body).expect("JSON"))
@@ -39,106 +39,106 @@ fn sample(lab: &Lab, number: usize, name: &str) -> f64 {
     metrics::samples(&text).filter(|(sample, _)| sample.starts_with(name)).map(|(_, value)| value).sum()
 }
 
-/// Every member says the same: `count` active members, one view.
+/// Returns true if the first `count` members have the same view, with `count` active members.
 fn agree(lab: &Lab, count: usize) -> bool {
     let mut views = BTreeSet::new();
     for number in 1..=count {
-        let Some(said) = said_by(lab, number) else { return false };
-        let listed = said["members"].as_array().expect("members");
+        let Some(response) = members_response(lab, number) else { return false };
+        let listed = response["members"].as_array().expect("members");
         let active =
             listed.iter().filter(|member| member["state"] == "active" && member["liveness"] == "alive");
         if active.count() != count {
             return false;
         }
-        views.insert(said["view_digest"].as_str().expect("a digest").to_owned());
+        views.insert(response["view_digest"].as_str().expect("a digest").to_owned());
     }
     views.len() == 1
 }
 
 #[test]
-fn three_members_started_at_the_same_moment_form_one_cluster() {
+fn simultaneously_started_members_form_one_cluster() {
     for round in 0..3 {
         let begin = Instant::now();
         let (mut lab, _keep) = start(3, if round == 0 { Topology::Routed } else { Topology::Lan });
         println!("round {round}: one cluster after {:?}", begin.elapsed());
-        // It stays one.
+        // The cluster must stay intact.
         let until = Instant::now() + Duration::from_secs(1);
         while Instant::now() < until {
             lab.poll().expect("poll");
             sleep(Duration::from_millis(100));
-            assert!(agree(&lab, 3), "{:?}", said_by(&lab, 1));
+            assert!(agree(&lab, 3), "{:?}", members_response(&lab, 1));
         }
         assert_eq!(lab.problems(), [""; 0]);
     }
 }
 
-/// Starts a fourth member whose configuration is changed in one place; it must wait outside and say why, which is returned.
-fn waits_outside(from: &str, to: &str) -> String {
+/// Starts a fourth member with one configuration change. Asserts that it waits without joining, and returns its reason.
+fn wait_reason(from: &str, to: &str) -> String {
     let (mut lab, keep) = start(3, Topology::Lan);
     configuration(keep.path(), 4, from, to);
     lab.carry_out(Action::Join(Some(4))).expect("start");
     let health = |lab: &Lab| metrics::get(&lab.world().members[3].netns, "/healthz").ok();
-    let says_why = |lab: &Lab| {
-        health(lab).is_some_and(|(status, said)| status == 503 && said.contains("the same on every member"))
+    let reports_reason = |lab: &Lab| {
+        health(lab)
+            .is_some_and(|(status, response)| status == 503 && response.contains("the same on every member"))
     };
-    poll_until(&mut lab, Duration::from_secs(30), "a reason", says_why);
+    poll_until(&mut lab, Duration::from_secs(30), "a reason", reports_reason);
     assert_eq!(lab.problems(), [""; 0], "it goes on asking");
-    let mut said = None;
+    let mut response = None;
     poll_until(&mut lab, Duration::from_secs(10), "the others go on, and it says why", |lab| {
-        said = health(lab);
-        said.is_some() && agree(lab, 3)
+        response = health(lab);
+        response.is_some() && agree(lab, 3)
     });
-    said.expect("an answer").1
+    response.expect("an answer").1
 }
 
-/// Starts a fourth member whose configuration is changed in one place, and returns what it said when it was refused.
+/// Starts a fourth member with one configuration change. Asserts that it exits, and returns its error message.
 fn refused(from: &str, to: &str) -> String {
     let (mut lab, keep) = start(3, Topology::Lan);
     configuration(keep.path(), 4, from, to);
     lab.carry_out(Action::Join(Some(4))).expect("start");
     poll_until(&mut lab, Duration::from_secs(10), "a refusal", |lab| !lab.problems().is_empty());
-    let said = lab.problems()[0].clone();
-    println!("{said}");
-    assert!(said.contains("member 4 ended with exit status 2"), "{said}");
+    let response = lab.problems()[0].clone();
+    println!("{response}");
+    assert!(response.contains("member 4 ended with exit status 2"), "{response}");
     assert!(agree(&lab, 3), "the others go on");
-    said
+    response
 }
 
 #[test]
-fn a_joiner_whose_seed_differs_waits_outside_and_names_it() {
-    let said = waits_outside("00112233445566778899aabbccddeeff", "10112233445566778899aabbccddeeff");
-    assert!(said.contains("cluster.hash_seed"), "{said}");
+fn joiner_with_different_hash_seed_waits_and_names_it() {
+    let response = wait_reason("00112233445566778899aabbccddeeff", "10112233445566778899aabbccddeeff");
+    assert!(response.contains("cluster.hash_seed"), "{response}");
 }
 
 #[test]
-fn a_joiner_whose_services_differ_waits_outside_and_names_them() {
-    let said = waits_outside("port = 80", "port = 8080");
-    assert!(said.contains("[[service]]"), "{said}");
+fn joiner_with_different_services_waits_and_names_them() {
+    let response = wait_reason("port = 80", "port = 8080");
+    assert!(response.contains("[[service]]"), "{response}");
 }
 
 #[test]
-fn a_joiner_whose_scoring_differs_waits_outside_and_names_it() {
-    let said = waits_outside("\"rendezvous\"", "\"crc8-lowest\"");
-    assert!(said.contains("cluster.scoring"), "{said}");
+fn joiner_with_different_scoring_waits_and_names_it() {
+    let response = wait_reason("\"rendezvous\"", "\"crc8-lowest\"");
+    assert!(response.contains("cluster.scoring"), "{response}");
 }
 
 #[test]
-fn a_joiner_whose_id_is_in_use_is_refused() {
-    let said = refused("id = 4", "id = 2");
-    assert!(said.contains("member.id") && said.contains("in use"), "{said}");
+fn joiner_with_duplicate_id_is_refused() {
+    let response = refused("id = 4", "id = 2");
+    assert!(response.contains("member.id") && response.contains("in use"), "{response}");
 }
 
-/// The twin of the refusals: the same member with the right configuration is let in, also when its backends differ, which is
-/// said as a warning.
+/// Control for the rejection tests: a compatible member is admitted. Different backends only cause a warning.
 #[test]
-fn a_joiner_with_other_backends_is_let_in_with_a_warning() {
+fn joiner_with_different_backends_is_admitted_with_a_warning() {
     let (mut lab, keep) = start(3, Topology::Lan);
     configuration(keep.path(), 4, "10.0.1.103", "10.0.1.104");
     lab.carry_out(Action::Join(Some(4))).expect("start");
     poll_until(&mut lab, Duration::from_secs(10), "four members", |lab| agree(lab, 4));
     let warns = |lab: &Lab| {
-        let said = said_by(lab, 1).expect("an answer");
-        said["warnings"]
+        let response = members_response(lab, 1).expect("an answer");
+        response["warnings"]
             .as_array()
             .expect("warnings")
             .iter()
@@ -148,7 +148,7 @@ fn a_joiner_with_other_backends_is_let_in_with_a_warning() {
 }
 
 #[test]
-fn a_member_with_another_key_is_not_let_in_and_its_datagrams_are_counted() {
+fn joiner_with_different_key_is_ignored_and_counted() {
     let (mut lab, keep) = start(3, Topology::Lan);
     let before = sample(&lab, 1, "phalanx_gossip_dropped_total{reason=\"foreign\"}");
     let key = keep.path().join("other.key");
@@ -163,7 +163,7 @@ fn a_member_with_another_key_is_not_let_in_and_its_datagrams_are_counted() {
 }
 
 #[test]
-fn what_is_not_ours_is_dropped_and_counted_and_harms_nobody() {
+fn garbage_datagrams_are_dropped_and_counted() {
     let (mut lab, _keep) = start(3, Topology::Lan);
     let target = lab.world().members[0].v4;
     let dropped = |lab: &Lab| sample(lab, 1, "phalanx_gossip_dropped_total");
@@ -174,7 +174,7 @@ fn what_is_not_ours_is_dropped_and_counted_and_harms_nobody() {
         .client
         .enter(|| {
             let socket = UdpSocket::bind("0.0.0.0:0").expect("bind");
-            // Bytes that follow from their number: short and long, with the hand-off's first bytes and without.
+            // Deterministic garbage of varying length. Half of it starts like a hand-off.
             for number in 0..200u32 {
                 let mut bytes: Vec<u8> =
                     (0..number * 7 % 1400).map(|place| (place * 31 + number * 17) as u8).collect();
@@ -183,11 +183,11 @@ fn what_is_not_ours_is_dropped_and_counted_and_harms_nobody() {
                     bytes[..4].copy_from_slice(&[0x05, 0, 0x08, 0x00]);
                 }
                 for port in [7946, 7947, 6081] {
-                    // The kernel may answer that a port is closed; that is well too.
+                    // An ICMP port unreachable error is harmless here.
                     let _ = socket.send_to(&bytes, SocketAddr::new(target, port));
                 }
             }
-            // A stream that says nothing good to the admin port is refused: it listens on loopback only.
+            // The admin API listens only on loopback, so a remote connection is refused.
             let admin = SocketAddr::new(target, 7980);
             TcpStream::connect_timeout(&admin, Duration::from_secs(1)).expect_err("the admin API is local");
         })
@@ -200,7 +200,7 @@ fn what_is_not_ours_is_dropped_and_counted_and_harms_nobody() {
 }
 
 #[test]
-fn a_configuration_that_went_bad_is_refused_on_reload_and_the_old_one_stays() {
+fn invalid_reload_is_refused_and_keeps_the_old_configuration() {
     let (mut lab, keep) = start(3, Topology::Lan);
     let reloads =
         |lab: &Lab, result: &str| sample(lab, 1, &format!("phalanx_reloads_total{{result=\"{result}\"}}"));
@@ -214,7 +214,8 @@ fn a_configuration_that_went_bad_is_refused_on_reload_and_the_old_one_stays() {
     poll_until(&mut lab, Duration::from_secs(10), "a reload", |lab| reloads(lab, "done") > 0.5);
     poll_until(&mut lab, Duration::from_secs(10), "half the weight everywhere", |lab| {
         (1..=3).all(|number| {
-            said_by(lab, number).is_some_and(|said| said["members"][0]["weight"] == 50) && agree(lab, 3)
+            members_response(lab, number).is_some_and(|response| response["members"][0]["weight"] == 50)
+                && agree(lab, 3)
         })
     });
 }

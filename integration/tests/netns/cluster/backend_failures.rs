@@ -1,10 +1,10 @@
-//! Backends that fail their checks.
+//! Backends that fail their health checks.
 
 use phalanx::lab::{Action, LabOptions, Report};
 use phalanx_integration::{at, run, site};
 
-/// Three hundred connections to three backends under check; backend 2 is cut off after a second. The checks are patient: those of a
-/// busy machine are answered late, and no other backend may fail.
+/// Opens 300 connections to three health-checked backends, and disconnects backend 2 after a second. The check timeout
+/// is long, so that the other backends stay healthy on a busy machine.
 fn with_a_backend_cut_off(on_failure: &str) -> Report {
     let checks = format!(
         "[service.health]\nkind = \"tcp\"\ninterval = \"200ms\"\ntimeout = \"1s\"\nfall = 2\non_failure = \"{on_failure}\""
@@ -12,14 +12,14 @@ fn with_a_backend_cut_off(on_failure: &str) -> Report {
     let events = [at(1.0, Action::CrashBackend(2))];
     let report =
         run(LabOptions { service_lines: checks, short_rate: 0, connections: 300, ..site(300, &events) });
-    // A third, give or take what the slots' hash gives.
+    // About a third, depending on the hash.
     assert!((60..=140).contains(&report.broken), "{report}");
     assert_eq!(report.completed + report.broken, 300, "the other backends' connections go on: {report}");
     report
 }
 
 #[test]
-fn a_failed_backends_connections_are_reset_where_the_operator_says_so() {
+fn failed_backend_connections_are_reset_if_configured() {
     let report = with_a_backend_cut_off("reset");
     assert!(report.broken_causes.keys().all(|cause| cause.contains("reset")), "{report}");
     let resets = report.verdicts.get("reset").copied().unwrap_or_default();
@@ -27,7 +27,7 @@ fn a_failed_backends_connections_are_reset_where_the_operator_says_so() {
 }
 
 #[test]
-fn a_failed_backends_connections_are_kept_where_he_does_not() {
+fn failed_backend_connections_are_kept_if_configured() {
     let report = with_a_backend_cut_off("keep");
     assert!(report.broken_causes.keys().all(|cause| !cause.contains("reset")), "{report}");
 }

@@ -1,4 +1,4 @@
-//! The lab's own instrument, without any member: the router spreads the connections over the backends itself.
+//! Tests the lab's own measurements without any member. The router uses ECMP directly over the backends.
 
 use std::time::Duration;
 
@@ -16,7 +16,7 @@ fn options() -> LabOptions {
 }
 
 #[test]
-fn a_site_left_alone_breaks_nothing_however_it_is_laid_out() {
+fn undisturbed_lab_breaks_nothing_in_any_topology() {
     for (topology, ipv6, client_offloads) in [
         (Topology::Lan, false, true),
         (Topology::Lan, true, true),
@@ -32,10 +32,10 @@ fn a_site_left_alone_breaks_nothing_however_it_is_laid_out() {
 }
 
 #[test]
-fn a_backend_that_is_cut_off_breaks_its_connections_and_no_other() {
+fn backend_crash_breaks_only_its_connections() {
     let crash = Event { at: Duration::from_millis(500), action: Action::CrashBackend(2) };
     let report = lab::run(LabOptions { events: vec![crash], short_rate: 0, ..options() }).expect("run");
-    // A third, give or take what chance gives the router's hash.
+    // About a third, depending on the router's hash.
     assert!((60..=140).contains(&report.broken), "{report}");
     assert_eq!(report.completed + report.broken, 300, "{report}");
     assert!(report.broken_causes.keys().all(|cause| cause.starts_with("client: ")), "{report}");

@@ -1,4 +1,4 @@
-//! Members that cannot understand each other.
+//! Members with incompatible keys, IDs or services.
 
 use std::time::Duration;
 
@@ -6,10 +6,10 @@ use phalanx::lab::{Action, Lab, LabOptions, metrics};
 use phalanx_integration::{at, configuration, poll_until, site};
 use serde_json::Value;
 
-/// Generous: the machine may be busy.
+/// A generous timeout, because the machine may be busy.
 const SOON: Duration = Duration::from_secs(40);
 
-/// A cluster of `members`, and a host for one more.
+/// Starts a cluster of `members` members, with one spare host.
 fn cluster(members: u32) -> (Lab, tempfile::TempDir) {
     let keep = tempfile::tempdir().expect("a directory");
     let options = LabOptions {
@@ -17,7 +17,7 @@ fn cluster(members: u32) -> (Lab, tempfile::TempDir) {
         traffic: false,
         connections: 0,
         keep: Some(keep.path().to_owned()),
-        // Never carried out: it makes the host.
+        // This event never fires. It makes the lab create a spare member host.
         ..site(0, &[at(3600.0, Action::Join(None))])
     };
     let mut lab = Lab::new(options).expect("a site");
@@ -32,15 +32,15 @@ fn ask(lab: &Lab, number: u32, path: &str) -> Option<(u16, Value)> {
 }
 
 fn active(lab: &Lab, number: u32) -> usize {
-    let said = ask(lab, number, "/v1/members").map(|(_, said)| said);
-    let members = said.and_then(|said| said["members"].as_array().cloned()).unwrap_or_default();
+    let response = ask(lab, number, "/v1/members").map(|(_, response)| response);
+    let members = response.and_then(|response| response["members"].as_array().cloned()).unwrap_or_default();
     members.iter().filter(|member| member["state"] == "active").count()
 }
 
-/// Whether member `number` has a warning that says all of `words`.
+/// Returns true if member `number` has a warning that contains all of `words`.
 fn warns(lab: &Lab, number: u32, words: &[&str]) -> bool {
-    let said = ask(lab, number, "/v1/members").map(|(_, said)| said);
-    let warnings = said.and_then(|said| said["warnings"].as_array().cloned()).unwrap_or_default();
+    let response = ask(lab, number, "/v1/members").map(|(_, response)| response);
+    let warnings = response.and_then(|response| response["warnings"].as_array().cloned()).unwrap_or_default();
     warnings.iter().any(|warning| words.iter().all(|word| warning.to_string().contains(word)))
 }
 
@@ -61,29 +61,29 @@ fn members_with_different_keys_name_each_other_in_a_warning() {
     assert_eq!(lab.problems(), [""; 0]);
 }
 
-/// Nobody else is there to say that the id is taken.
+/// There is no third member that could report the conflict.
 #[test]
-fn a_copied_id_is_refused_by_the_member_that_has_it() {
+fn duplicate_id_is_refused_by_the_member_that_has_it() {
     let (mut lab, keep) = cluster(1);
     configuration(keep.path(), 2, "id = 2", "id = 1");
     lab.carry_out(Action::Join(Some(2))).expect("start");
     poll_until(&mut lab, SOON, "a refusal", |lab| !lab.problems().is_empty());
-    let said = lab.problems()[0].clone();
+    let response = lab.problems()[0].clone();
     assert!(
-        said.contains("exit status 2") && said.contains("member.id") && said.contains("in use"),
-        "{said}"
+        response.contains("exit status 2") && response.contains("member.id") && response.contains("in use"),
+        "{response}"
     );
     poll_until(&mut lab, SOON, "the first goes on", |lab| active(lab, 1) == 1);
 }
 
 #[test]
-fn a_member_with_other_services_waits_outside_until_the_others_have_the_same() {
+fn member_with_different_services_joins_once_the_others_match() {
     let (mut lab, keep) = cluster(2);
     configuration(keep.path(), 3, "port = 80", "port = 8080");
     lab.carry_out(Action::Join(Some(3))).expect("start");
     poll_until(&mut lab, SOON, "a reason", |lab| {
         ask(lab, 3, "/healthz")
-            .is_some_and(|(status, said)| status == 503 && said.to_string().contains("[[service]]"))
+            .is_some_and(|(status, response)| status == 503 && response.to_string().contains("[[service]]"))
     });
     poll_until(&mut lab, SOON, "the others go on", |lab| active(lab, 1) == 2);
     assert_eq!(lab.problems(), [""; 0], "it waits");

@@ -1,4 +1,4 @@
-//! A service for datagrams: whoever sends from one address and port always reaches the same server.
+//! A UDP service: datagrams from one source address and port always reach the same backend.
 
 use std::net::{SocketAddr, UdpSocket};
 use std::sync::Arc;
@@ -10,12 +10,12 @@ use phalanx::lab::{Action, Lab, LabOptions};
 use phalanx_integration::{at, site};
 
 const CLIENTS: usize = 300;
-/// Time between two datagrams of a client, and how many of them before and after each event.
+/// The time between a client's datagrams. [`ROUNDS`] of them are sent before and after each event.
 const PERIOD: Duration = Duration::from_millis(50);
 const ROUNDS: usize = 10;
 const ROUNDS_AFTER_DEATH: usize = 80;
 
-/// Answers every datagram with the backend's number and what came, until told to stop.
+/// Echoes every datagram, prefixed with the backend's number, until `stop` is set.
 fn serve(lab: &Lab, stop: &Arc<AtomicBool>) -> Vec<thread::JoinHandle<()>> {
     let target = lab.world().target();
     lab.world()
@@ -61,11 +61,11 @@ impl Client {
             let [a, b, c, d, w, x, y, z] = *buffer.first_chunk().expect("8 bytes");
             let backend = u32::from_be_bytes([a, b, c, d]);
             let echoed = u32::from_be_bytes([w, x, y, z]);
-            assert!(echoed < number, "an answer to what was never asked");
+            assert!(echoed < number, "a reply to a datagram that was never sent");
             self.answered = self.answered.max(echoed);
             self.moved |= *self.first.get_or_insert(backend) != backend;
         }
-        // A full queue or an ICMP error is a datagram lost, and those are allowed.
+        // A full queue or an ICMP error only loses a datagram, which is allowed.
         let _ = self.socket.send(&number.to_be_bytes());
     }
 }
@@ -81,7 +81,7 @@ fn run(replication: bool) -> Outcome {
         udp: true,
         traffic: false,
         replication,
-        // Never carried out by the lab: they make two more hosts for backends.
+        // These events never fire. They make the lab create two spare backend hosts.
         ..site(0, &[at(3600.0, Action::AddBackend(None)), at(3600.0, Action::AddBackend(None))])
     })
     .expect("a site");
@@ -120,7 +120,7 @@ fn run(replication: bool) -> Outcome {
 }
 
 #[test]
-fn datagrams_stay_with_their_server_when_backends_change_and_a_member_dies() {
+fn udp_flows_keep_their_backend_across_backend_changes_and_a_kill() {
     let outcome = run(true);
     assert!(outcome.on_drained * 5 > CLIENTS, "{} clients on the drained backend", outcome.on_drained);
     assert_eq!(outcome.moved, 0, "clients whose server changed");
@@ -128,7 +128,7 @@ fn datagrams_stay_with_their_server_when_backends_change_and_a_member_dies() {
 }
 
 #[test]
-fn datagrams_change_their_server_without_replication() {
+fn udp_flows_change_backend_without_replication() {
     let outcome = run(false);
     assert!(outcome.moved > 0, "no server changed: the other test proves nothing");
     assert_eq!(outcome.silent, 0, "clients without an answer in the last second");

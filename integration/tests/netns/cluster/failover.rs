@@ -1,14 +1,14 @@
-//! Members that die, stop or come back, with at least a third of the connections held by state alone.
+//! Members that are killed, paused or restarted while at least a third of the connections depend on their flow records.
 
 use std::time::Duration;
 
 use phalanx::lab::{Action, LabOptions, Topology};
 use phalanx_flow::Method;
-use phalanx_integration::{at, deviating, lossless_with_a_third_deviating, lossy, site, twin};
+use phalanx_integration::{at, deviating, lossless_with_a_third_deviating, lossy, site, without_replication};
 
-/// The number.
+/// The lab's default load.
 const CONNECTIONS: u32 = 2000;
-/// Where the number is not what counts.
+/// A lighter load, for tests in which the number of connections does not matter.
 const FEWER: u32 = 600;
 
 fn one_of_three_killed() -> LabOptions {
@@ -26,7 +26,7 @@ fn one_of_three_members_killed_breaks_nothing_on_a_lan() {
 
 #[test]
 fn one_of_three_members_killed_breaks_connections_without_replication_on_a_lan() {
-    lossy(twin(one_of_three_killed()));
+    lossy(without_replication(one_of_three_killed()));
 }
 
 #[test]
@@ -36,7 +36,7 @@ fn one_of_three_members_killed_breaks_nothing_over_ipip() {
 
 #[test]
 fn one_of_three_members_killed_breaks_connections_without_replication_over_ipip() {
-    lossy(twin(routed(one_of_three_killed(), Method::IpIp)));
+    lossy(without_replication(routed(one_of_three_killed(), Method::IpIp)));
 }
 
 #[test]
@@ -44,7 +44,7 @@ fn one_of_three_members_killed_breaks_nothing_over_gue() {
     lossless_with_a_third_deviating(routed(one_of_three_killed(), Method::Gue));
 }
 
-/// The second dies when the first has been confirmed down (2 s) and its flows have new backups.
+/// The second member is killed after the first has been confirmed down (2 s) and its flows have new backups.
 fn two_of_four_killed() -> LabOptions {
     let events = deviating(&[at(2.0, Action::Kill(2)), at(7.0, Action::Kill(3))]);
     LabOptions { members: 4, ..site(CONNECTIONS, &events) }
@@ -57,7 +57,7 @@ fn two_of_four_members_killed_five_seconds_apart_break_nothing_on_a_lan() {
 
 #[test]
 fn two_of_four_members_killed_five_seconds_apart_break_connections_without_replication() {
-    lossy(twin(two_of_four_killed()));
+    lossy(without_replication(two_of_four_killed()));
 }
 
 #[test]
@@ -65,18 +65,19 @@ fn two_of_four_members_killed_five_seconds_apart_break_nothing_over_ipip() {
     lossless_with_a_third_deviating(routed(two_of_four_killed(), Method::IpIp));
 }
 
-/// Every tenth connection loses its owner and its first backup, and only what a third member holds of it keeps it where it is. Two of
-/// five are less than half: the others do not wait to see whether it is not they who were cut off.
+/// A tenth of the connections lose both their owner and their first backup, and survive only through a second backup.
+/// Two of five is a minority, so the survivors do not wait to rule out that they were partitioned themselves.
 fn two_of_five_killed_at_once(backups: u32) -> LabOptions {
     let events = deviating(&[at(6.0, Action::Kill(2)), at(6.0, Action::Kill(3))]);
     let options = site(FEWER, &events);
     LabOptions {
         members: 5,
         cluster_lines: format!("backups = {backups}"),
-        // While the cluster forms, who held a row a moment before is told of its flows too, and keeps them for one linger: that must
-        // be over, or these copies would save what a third holder is to save.
+        // While the cluster forms, previous holders also receive records, and keep them for the linger time. That must
+        // have passed, or those copies would hide a missing second backup.
         service_lines: "linger = \"2s\"".to_owned(),
-        // Nobody answers these clients until both are confirmed down (2 s); then they send again after 3.2 or 6.4 s (RFC 6298 §5.5).
+        // These clients get no reply until both members are confirmed down (2 s). They retransmit after 3.2 or 6.4 s
+        // (RFC 6298 §5.5).
         duration: options.duration.map(|duration| duration + Duration::from_secs(3)),
         ..options
     }
@@ -90,32 +91,32 @@ fn two_of_five_members_killed_at_once_break_nothing_with_two_backups() {
 #[test]
 fn two_of_five_members_killed_at_once_break_connections_with_one_backup() {
     let report = lossy(two_of_five_killed_at_once(1));
-    assert!(report.broken >= 10, "half of a tenth of the connections deviate and are nobody's any more");
+    assert!(report.broken >= 10, "about 5 % of the connections deviate and lose both holders");
 }
 
-/// The host and its links die too: nothing answers in its place, not even with an ICMP error.
+/// The host's links go down too, so it sends nothing, not even ICMP errors.
 fn one_of_three_crashed() -> LabOptions {
     site(FEWER, &deviating(&[at(2.0, Action::Crash(2))]))
 }
 
 #[test]
-fn a_crashed_host_breaks_nothing() {
+fn host_crash_breaks_nothing() {
     lossless_with_a_third_deviating(routed(one_of_three_crashed(), Method::IpIp));
 }
 
-fn backend_drained_at_the_moment_of_a_death() -> LabOptions {
+fn simultaneous_drain_and_kill() -> LabOptions {
     let moment = 2.0;
     site(FEWER, &deviating(&[at(moment, Action::DrainBackend(2)), at(moment, Action::Kill(2))]))
 }
 
 #[test]
-fn a_backend_drained_at_the_moment_a_member_dies_breaks_nothing() {
-    lossless_with_a_third_deviating(backend_drained_at_the_moment_of_a_death());
+fn simultaneous_drain_and_kill_break_nothing() {
+    lossless_with_a_third_deviating(simultaneous_drain_and_kill());
 }
 
 #[test]
-fn a_backend_drained_at_the_moment_a_member_dies_breaks_connections_without_replication() {
-    lossy(twin(backend_drained_at_the_moment_of_a_death()));
+fn simultaneous_drain_and_kill_break_connections_without_replication() {
+    lossy(without_replication(simultaneous_drain_and_kill()));
 }
 
 fn one_stopped_for_five_seconds() -> LabOptions {
@@ -125,30 +126,30 @@ fn one_stopped_for_five_seconds() -> LabOptions {
 }
 
 #[test]
-fn a_member_stopped_for_five_seconds_and_back_breaks_nothing() {
+fn five_second_pause_breaks_nothing() {
     lossless_with_a_third_deviating(one_stopped_for_five_seconds());
 }
 
 #[test]
-fn a_member_stopped_for_five_seconds_and_back_breaks_connections_without_replication() {
-    lossy(twin(one_stopped_for_five_seconds()));
+fn five_second_pause_breaks_connections_without_replication() {
+    lossy(without_replication(one_stopped_for_five_seconds()));
 }
 
 fn one_restarted_at_once() -> LabOptions {
     LabOptions {
-        // Longer than a busy machine may keep the others from answering: a member that starts a cluster of its own over there has
-        // nobody to ask, and what deviates is lost.
+        // On a busy machine, a restarted member must not give up on its seeds. If it formed its own cluster, it could
+        // not ask the others for records, and deviating connections would break.
         cluster_lines: "bootstrap_wait = \"5s\"".to_owned(),
         ..site(FEWER, &deviating(&[at(2.0, Action::Restart(2))]))
     }
 }
 
 #[test]
-fn a_member_restarted_at_once_with_the_same_id_breaks_nothing() {
+fn immediate_restart_breaks_nothing() {
     lossless_with_a_third_deviating(one_restarted_at_once());
 }
 
 #[test]
-fn a_member_restarted_at_once_with_the_same_id_breaks_connections_without_replication() {
-    lossy(twin(one_restarted_at_once()));
+fn immediate_restart_breaks_connections_without_replication() {
+    lossy(without_replication(one_restarted_at_once()));
 }

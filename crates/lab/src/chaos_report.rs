@@ -1,4 +1,4 @@
-//! What the lab says of chaos: by kind of change, by connection that broke, and over time.
+//! The report of a chaos run: results by kind of change, by broken connection, and over time.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -10,124 +10,126 @@ use serde::Serialize;
 use super::report::{EventReport, millis, share};
 use super::traffic::{Second, Window, percentile};
 
-/// Connections that broke are told one by one up to this many; a twin breaks hundreds.
-const TOLD: usize = 200;
-/// The first steps change the backends; until they are made nothing deviates.
+/// The report lists at most this many broken connections. A negative control breaks hundreds.
+const MAX_LISTED: usize = 200;
+/// The first steps change the backends. No connection deviates from its hashed backend before they are done.
 const OPENING_STEPS: usize = 3;
 
-/// What one change did, noted while it happened.
+/// Measurements of one change, recorded during the run.
 #[derive(Clone, Debug, Default)]
 pub struct ChangeNote {
-    /// Its window in the ledger.
+    /// The index of the change's window in the ledger.
     pub window: usize,
-    /// Its kind, or its kinds.
+    /// The kind of change, or both kinds if two were applied together.
     pub kind: String,
-    /// Time for which some flow lacked its backup, in seconds.
+    /// Seconds during which at least one flow was not replicated.
     pub unprotected_s: f64,
-    /// Time until every flow had two holders again and everybody agreed, in seconds.
+    /// Seconds until every flow had two holders again and all members had the same view.
     pub protected_after_s: Option<f64>,
-    /// Packets handed off before it.
+    /// The hand-off counter before the change.
     pub handed_off_before: u64,
-    /// Packets of flows that nobody knew before it.
+    /// The counter of packets of unknown flows before the change.
     pub recovered_before: u64,
 }
 
-/// The state of the site at a moment.
+/// The state of the cluster at one point in time.
 #[derive(Clone, Copy, Debug, Default, Serialize)]
 pub struct Sample {
     /// Time since all long-lived connections were open, in seconds.
     pub at_s: f64,
-    /// Connections in progress.
+    /// Open connections.
     pub live: u64,
-    /// Connections that broke until then.
+    /// Connections that had broken by then.
     pub broken: u64,
-    /// Flows whose backup had not acknowledged them, all members together.
+    /// Flows that their backup had not acknowledged, summed over all members.
     pub unprotected: u64,
 }
 
-/// What happened to connections in one second.
+/// The stalls of one second.
 #[derive(Clone, Copy, Debug, Default, Serialize)]
 pub struct StallSecond {
-    /// Its beginning: time since all long-lived connections were open, in seconds.
+    /// The start of the second, in seconds since all long-lived connections were open.
     pub at_s: f64,
-    /// The longest gap of any connection that ended in it, in milliseconds.
+    /// The longest gap that ended in this second, in milliseconds.
     pub longest_ms: f64,
-    /// Gaps of 200 ms or more that ended in it.
+    /// The number of gaps of 200 ms or more that ended in this second.
     pub stalls: u64,
 }
 
 /// A connection that broke.
 #[derive(Clone, Debug, Serialize)]
 pub struct BrokenReport {
-    /// Its number.
+    /// The connection's ID.
     pub id: u64,
-    /// What it was for; `None` if it was never opened.
+    /// The kind of connection, or `None` if it was never established.
     pub kind: Option<String>,
     /// The client's address and port.
     pub source: Option<SocketAddr>,
-    /// The backend that had it.
+    /// The backend that served the connection.
     pub backend: Option<u32>,
-    /// Why it broke.
+    /// The cause of the failure.
     pub cause: String,
-    /// The change made last before.
+    /// The most recent change before the connection broke.
     pub during: String,
 }
 
-/// What all changes of a kind did together.
+/// Aggregated measurements of all changes of one kind.
 #[derive(Clone, Debug, Default, Serialize)]
 pub struct KindReport {
-    /// The kind; two kinds if two changes were made at once.
+    /// The kind of change, or both kinds if two were applied together.
     pub kind: String,
-    /// How many changes.
+    /// The number of changes.
     pub changes: u64,
     /// Connections that broke.
     pub broken: u64,
-    /// Median over connections and changes of their longest gap, in milliseconds.
+    /// The median of the longest gap per connection and change, in milliseconds.
     pub stall_p50_ms: Option<f64>,
-    /// Its 99th percentile.
+    /// The 99th percentile of the longest gap per connection and change, in milliseconds.
     pub stall_p99_ms: Option<f64>,
-    /// The longest.
+    /// The longest gap, in milliseconds.
     pub stall_max_ms: Option<f64>,
-    /// Connects.
+    /// The number of connections established.
     pub connects: u64,
     /// Median time to connect, in milliseconds.
     pub connect_p50_ms: Option<f64>,
-    /// Its 99th percentile.
+    /// The 99th percentile of the time to connect, in milliseconds.
     pub connect_p99_ms: Option<f64>,
-    /// The longest.
+    /// The longest time to connect, in milliseconds.
     pub connect_max_ms: Option<f64>,
     /// Packets handed off.
     pub handed_off: u64,
-    /// Packets of flows that nobody knew.
+    /// Packets of flows that no member knew, which were sent to the hashed backend.
     pub recovered: u64,
-    /// Time for which some flow lacked its backup, in seconds, sampled four times a second.
+    /// Seconds during which at least one flow was not replicated, sampled four times per second.
     pub unprotected_s: f64,
-    /// Longest time until every flow had two holders again and everybody agreed, in seconds.
+    /// The longest time until every flow had two holders again and all members had the same view, in seconds.
     pub protected_after_max_s: Option<f64>,
 }
 
-/// The report on chaos.
+/// The report of a chaos run.
 #[derive(Clone, Debug, Default, Serialize)]
 pub struct ChaosReport {
-    /// What the schedule followed from.
+    /// The seed of the schedule.
     pub seed: u64,
-    /// Steps made; each is one change or two.
+    /// The number of steps applied. Each step is one or two changes.
     pub steps: u64,
-    /// The smallest share of deviating connections at any step but the first, which make them deviate. 0 to 1.
+    /// The smallest share (0 to 1) of connections that were not on their hashed backend, at any step after the opening
+    /// ones.
     pub least_deviating_share: Option<f64>,
-    /// By kind of change.
+    /// Results by kind of change.
     pub kinds: Vec<KindReport>,
     /// The connections that broke, at most 200 of them.
     pub broken: Vec<BrokenReport>,
-    /// The site over time, four times a second.
+    /// The state of the cluster, sampled four times per second.
     pub samples: Vec<Sample>,
     /// Stalls over time.
     pub stalls: Vec<StallSecond>,
 }
 
 impl ChaosReport {
-    /// Puts together what was noted (`notes`, `events` of the same windows), measured (`windows`), and seen over `time`: samples, the
-    /// ledger's seconds, and how long before the start the ledger was opened. `totals` are hand-offs and recovered packets at the end.
+    /// Builds the report. `notes`, `events` and `windows` describe the same windows. `time` holds the samples, the
+    /// ledger's seconds, and how many seconds before the start the ledger was created. `totals` holds the final counts
+    /// of hand-offs and recovered packets.
     pub fn new(
         seed: u64,
         notes: Vec<ChangeNote>,
@@ -138,7 +140,7 @@ impl ChaosReport {
         totals: [u64; 2],
     ) -> Self {
         broken.sort_by_key(|broken| broken.id);
-        broken.truncate(TOLD);
+        broken.truncate(MAX_LISTED);
         let deviating =
             notes.iter().skip(OPENING_STEPS).filter_map(|note| events.get(note.window)?.deviating_share);
         let least_deviating_share = deviating.reduce(f64::min);
@@ -274,7 +276,7 @@ mod tests {
     }
 
     #[test]
-    fn changes_of_a_kind_are_told_together() {
+    fn changes_of_one_kind_are_aggregated() {
         let notes = vec![
             note(1, "kill", 10),
             ChangeNote { unprotected_s: 0.5, protected_after_s: Some(4.0), ..note(2, "join", 30) },
@@ -307,7 +309,7 @@ mod tests {
     }
 
     #[test]
-    fn a_connection_that_broke_is_told_with_its_story() {
+    fn broken_connection_is_listed_with_details() {
         let broken = BrokenReport {
             id: 17,
             kind: Some("half-closed".to_owned()),

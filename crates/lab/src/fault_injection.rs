@@ -1,29 +1,30 @@
-//! What goes wrong on the links: packets are lost, a member is cut off, or members do not reach each other.
+//! Injects faults on the members' links: packet loss, isolation of a member, and partitions between members.
 //!
-//! It happens on the router's ends of the members' links, in tc's clsact hooks and by classic BPF, both ways: there every packet passes
-//! as a frame, in both topologies and with both forwarders (what a member's XDP program redirects never sees that host's packet filter,
-//! and what raw sockets receive is taken before it). It needs no program and no kernel module beside what members need anyway.
+//! The faults are classic BPF filters in tc's clsact hooks, in both directions, on the router's end of each link. Every
+//! packet passes there as an Ethernet frame, with any topology and forwarder. The member's own packet filter would not
+//! work, because XDP redirects and raw sockets bypass it. This needs no tools or kernel modules beyond those that
+//! members need.
 
 use std::net::{IpAddr, Ipv4Addr};
 
 use anyhow::Result;
 use phalanx_netlink::{BpfFilter, BpfInstruction, Netlink};
 
-/// One kind of weather. Kinds do not disturb each other; two of one kind on one link do not add up.
+/// A fault on a link. Different kinds can be active together, but two of the same kind on one link do not add up.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Weather {
-    /// So many of a hundred packets are lost.
+pub enum LinkFault {
+    /// Drops this percentage of packets.
     Loss(u32),
-    /// All are.
+    /// Drops all packets.
     Cut,
-    /// All between the link's host and these are.
+    /// Drops all packets between the link's host and these addresses.
     Split(Vec<Ipv4Addr>),
 }
 
 /// `TC_ACT_SHOT`, and `TC_ACT_UNSPEC` as a classic program returns it.
 const DROP: u32 = 2;
 const PASS: u32 = u32::MAX;
-/// Our filters' handle; the priority says which kind.
+/// The handle of all our filters. The priority identifies the kind of fault.
 const HANDLE: u32 = 1;
 
 /// Classic BPF, include/uapi/linux/bpf_common.h.
@@ -34,7 +35,7 @@ const JUMP_GREATER_OR_EQUAL: u16 = 0x35;
 const RETURN: u16 = 0x06;
 /// `SKF_AD_OFF + SKF_AD_RANDOM` (include/uapi/linux/filter.h): 32 random bits.
 const RANDOM: u32 = (-0x1000_i32 + 56) as u32;
-/// Where EtherType, IPv4 source and IPv4 destination are in a frame without tags.
+/// Offsets in an untagged Ethernet frame.
 const ETHER_TYPE: u32 = 12;
 const IPV4_SOURCE: u32 = 26;
 const IPV4_DESTINATION: u32 = 30;
@@ -43,7 +44,7 @@ const fn op(code: u16, jt: u8, jf: u8, k: u32) -> BpfInstruction {
     BpfInstruction { code, jt, jf, k }
 }
 
-impl Weather {
+impl LinkFault {
     const fn priority(&self) -> u16 {
         match self {
             Self::Loss(_) => 1,
@@ -52,22 +53,22 @@ impl Weather {
         }
     }
 
-    /// Begins on a link, named by the router's interface.
+    /// Installs the fault on the router's interface `index`.
     pub fn begin(&self, netlink: &mut Netlink, index: u32) -> Result<()> {
         netlink.ensure_clsact(index)?;
         let filter = |program| BpfFilter { index, priority: self.priority(), handle: HANDLE, program };
-        // What the router receives comes from the member, and what it sends goes there.
+        // Ingress packets come from the member, so the peer is their destination. On egress it is their source.
         netlink.replace_bpf_filter(&filter(self.program(IPV4_DESTINATION)))?;
         Ok(netlink.replace_bpf_filter_on_egress(&filter(self.program(IPV4_SOURCE)))?)
     }
 
-    /// Ends on a link.
+    /// Removes the fault from the router's interface `index`.
     pub fn end(&self, netlink: &mut Netlink, index: u32) -> Result<()> {
         netlink.delete_bpf_filter(index, self.priority(), HANDLE)?;
         Ok(netlink.delete_bpf_filter_on_egress(index, self.priority(), HANDLE)?)
     }
 
-    /// The program of one direction; `other` is where the other host's address stands.
+    /// Builds the filter for one direction. `other` is the offset of the peer's address in the frame.
     fn program(&self, other: u32) -> Vec<BpfInstruction> {
         match self {
             Self::Loss(percent) => {
@@ -98,7 +99,7 @@ impl Weather {
     }
 }
 
-/// The IPv4 addresses among these.
+/// Keeps only the IPv4 addresses.
 pub fn v4_addresses(addresses: impl Iterator<Item = IpAddr>) -> Vec<Ipv4Addr> {
     addresses
         .filter_map(|address| match address {
@@ -112,9 +113,9 @@ pub fn v4_addresses(addresses: impl Iterator<Item = IpAddr>) -> Vec<Ipv4Addr> {
 mod tests {
     use super::*;
 
-    /// Runs a program on a frame, with this for its random number.
-    fn verdict(weather: &Weather, other: u32, frame: &[u8], random: u32) -> u32 {
-        let program = weather.program(other);
+    /// Interprets the fault's filter on a frame, with `random` as the random number.
+    fn verdict(fault: &LinkFault, other: u32, frame: &[u8], random: u32) -> u32 {
+        let program = fault.program(other);
         let (mut at, mut accumulator) = (0, 0u32);
         loop {
             let BpfInstruction { code, jt, jf, k } = program[at];
@@ -147,21 +148,23 @@ mod tests {
     }
 
     #[test]
-    fn as_many_packets_are_lost_as_asked_for() {
+    fn loss_rate_matches_the_request() {
         let frame = frame(0x0800, Ipv4Addr::LOCALHOST, Ipv4Addr::LOCALHOST);
         let lost = (0..1000u32)
-            .filter(|step| verdict(&Weather::Loss(5), IPV4_SOURCE, &frame, step * (u32::MAX / 1000)) == DROP)
+            .filter(|step| {
+                verdict(&LinkFault::Loss(5), IPV4_SOURCE, &frame, step * (u32::MAX / 1000)) == DROP
+            })
             .count();
         assert!((49..=51).contains(&lost), "{lost}");
-        assert_eq!(verdict(&Weather::Loss(100), IPV4_SOURCE, &frame, u32::MAX - 1), DROP);
-        assert_eq!(verdict(&Weather::Cut, IPV4_SOURCE, &frame, 0), DROP);
+        assert_eq!(verdict(&LinkFault::Loss(100), IPV4_SOURCE, &frame, u32::MAX - 1), DROP);
+        assert_eq!(verdict(&LinkFault::Cut, IPV4_SOURCE, &frame, 0), DROP);
     }
 
     #[test]
-    fn a_split_parts_members_and_leaves_everybody_else_alone() {
+    fn split_drops_only_packets_between_members() {
         let [a, b, c, client] = [1, 2, 3, 9].map(|last| Ipv4Addr::new(10, 0, 1, last));
-        let split = Weather::Split(vec![b, c]);
-        // From the member: its destination counts. To the member: its source.
+        let split = LinkFault::Split(vec![b, c]);
+        // The filter checks the destination of packets from the member, and the source of packets to it.
         for (other, from, to, expected) in [
             (IPV4_DESTINATION, a, b, DROP),
             (IPV4_DESTINATION, a, c, DROP),

@@ -1,6 +1,6 @@
 //! The routes for operator actions: drain, undrain, weight and leave.
 //!
-//! Only the daemon's Unix socket accepts actions ([`Door::Acts`]). On other listeners these routes refuse, and name
+//! Only the daemon's Unix socket accepts actions ([`AccessLevel::ReadWrite`]). On other listeners these routes refuse, and name
 //! that socket.
 
 use std::sync::Arc;
@@ -20,22 +20,22 @@ use crate::types::ErrorBody;
 
 /// The rights of a listener's clients.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Door {
+pub enum AccessLevel {
     /// Clients can read the status, and actions are refused.
-    Tells {
+    ReadOnly {
         /// The Unix socket that accepts actions, if there is one.
         socket: Option<String>,
     },
     /// Clients can read the status and perform actions. This is for the Unix socket, whose file permissions restrict
     /// access.
-    Acts,
+    ReadWrite,
 }
 
-impl Door {
+impl AccessLevel {
     fn to_response(&self) -> Actions {
         match self {
-            Self::Tells { socket } => Actions { taken: false, socket: socket.clone() },
-            Self::Acts => Actions { taken: true, socket: None },
+            Self::ReadOnly { socket } => Actions { taken: false, socket: socket.clone() },
+            Self::ReadWrite => Actions { taken: true, socket: None },
         }
     }
 }
@@ -57,27 +57,27 @@ pub enum Action {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Refusal {
     /// The request is invalid. Holds the offending field and a message.
-    Wrong(&'static str, String),
+    Invalid(&'static str, String),
     /// The backend, service or member does not exist. Holds the offending field and a message that lists the valid
     /// values.
     Unknown(&'static str, String),
     /// The action is unsafe, or impossible in the current state.
-    Harmful(String),
+    Conflict(String),
 }
 
 impl From<Refusal> for ApiError {
     fn from(refusal: Refusal) -> Self {
         let (status, parameter, error) = match refusal {
-            Refusal::Wrong(field, error) => (StatusCode::BAD_REQUEST, Some(field), error),
+            Refusal::Invalid(field, error) => (StatusCode::BAD_REQUEST, Some(field), error),
             Refusal::Unknown(field, error) => (StatusCode::NOT_FOUND, Some(field), error),
-            Refusal::Harmful(error) => (StatusCode::CONFLICT, None, error),
+            Refusal::Conflict(error) => (StatusCode::CONFLICT, None, error),
         };
         Self(status, ErrorBody { error, parameter: parameter.map(str::to_owned) })
     }
 }
 
 /// Returns the action routes for a listener with these rights.
-pub(crate) fn routes<S: AdminSource>(access: &Door) -> Router<Arc<S>> {
+pub(crate) fn routes<S: AdminSource>(access: &AccessLevel) -> Router<Arc<S>> {
     let actions: [(&str, MethodRouter<Arc<S>>); _] = [
         ("/v1/drain", post(drain::<S>)),
         ("/v1/undrain", post(undrain::<S>)),
@@ -87,8 +87,8 @@ pub(crate) fn routes<S: AdminSource>(access: &Door) -> Router<Arc<S>> {
     let status_route = Router::new().route("/v1/actions", get(taken).layer(Extension(access.to_response())));
     actions.into_iter().fold(status_route, |router, (path, action)| {
         let action = match access {
-            Door::Acts => action.layer(middleware::from_fn(own_page_only)),
-            Door::Tells { socket } => {
+            AccessLevel::ReadWrite => action.layer(middleware::from_fn(own_page_only)),
+            AccessLevel::ReadOnly { socket } => {
                 let error = read_only_message(path, socket.as_deref());
                 post(async move || ApiError(StatusCode::FORBIDDEN, ErrorBody { error, parameter: None }))
             }

@@ -11,7 +11,7 @@
 //! | `GET /healthz` | [`Health`]; status 503 while the member is not ready |
 //! | `GET /metrics` | [`metrics::text`], in the requested [`metrics::Format`] |
 //! | `GET /v1/actions` | [`Actions`]: whether this listener accepts the POST routes |
-//! | `POST /v1/drain`, `/v1/undrain`, `/v1/weight`, `/v1/leave` | [`Done`]; only with [`Door::Acts`] |
+//! | `POST /v1/drain`, `/v1/undrain`, `/v1/weight`, `/v1/leave` | [`Done`]; only with [`AccessLevel::ReadWrite`] |
 //! | `GET /openapi.json` | an OpenAPI document of these routes, generated from the code |
 //! | `GET /`, for a browser | the web page (`page/`), which displays the other routes' data |
 //!
@@ -31,7 +31,7 @@ mod source;
 mod tests;
 pub mod types;
 
-pub use actions::{Action, Door, Refusal};
+pub use actions::{AccessLevel, Action, Refusal};
 pub use host_check::local_names_only;
 pub use metrics::{Metric, MetricKind, Sample};
 pub use orders::{Actions, Done, LeaveOrder, Order};

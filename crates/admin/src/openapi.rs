@@ -70,7 +70,7 @@ fn name_formats(schema: &mut RefOr<Schema>) {
 mod tests {
     use serde_json::Value;
 
-    use crate::actions::Door;
+    use crate::actions::AccessLevel;
     use crate::tests::{ask, order};
 
     /// Action requests, some of which succeed and some of which are refused.
@@ -189,7 +189,7 @@ mod tests {
             find_mismatches(&description, schema, &answer, path, &mut found);
         }
         for (path, body) in ORDERS {
-            let (status, answer) = order(&Door::Acts, path, body).await;
+            let (status, answer) = order(&AccessLevel::ReadWrite, path, body).await;
             let responses = &description["paths"][path]["post"]["responses"];
             let schema = &responses[status.as_u16().to_string()]["content"]["application/json"]["schema"];
             find_mismatches(

@@ -44,7 +44,7 @@ mod tests {
     use axum::body::Body;
 
     use crate::tests::{Fake, answer, read_only};
-    use crate::{Actions, Door, ErrorBody, router};
+    use crate::{AccessLevel, Actions, ErrorBody, router};
 
     use super::*;
 
@@ -53,7 +53,8 @@ mod tests {
         let request = Request::post("/v1/leave").header(header::HOST, "localhost:7980");
         let request = headers.iter().fold(request, |request, (name, value)| request.header(*name, *value));
         let request = request.body(Body::from("{\"force\": true}")).expect("a request");
-        let (status, _, body) = answer(router(Arc::new(Fake { ready: true }), &Door::Acts), request).await;
+        let (status, _, body) =
+            answer(router(Arc::new(Fake { ready: true }), &AccessLevel::ReadWrite), request).await;
         (status, body)
     }
 
@@ -96,13 +97,13 @@ mod tests {
 
     #[tokio::test]
     async fn actions_route_reports_access_level_and_socket() {
-        let ask = async |access: &Door| -> Actions {
+        let ask = async |access: &AccessLevel| -> Actions {
             let request = Request::get("/v1/actions").body(Body::empty()).expect("a request");
             let (status, _, body) = answer(router(Arc::new(Fake { ready: true }), access), request).await;
             assert_eq!(status, StatusCode::OK);
             serde_json::from_str(&body).expect("an answer")
         };
-        assert_eq!(ask(&Door::Acts).await, Actions { taken: true, socket: None });
+        assert_eq!(ask(&AccessLevel::ReadWrite).await, Actions { taken: true, socket: None });
         let socket = Some("/run/phalanx/admin.sock".to_owned());
         assert_eq!(ask(&read_only()).await, Actions { taken: false, socket });
     }

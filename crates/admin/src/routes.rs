@@ -13,7 +13,7 @@ use axum::routing::get;
 use axum::{Json, Router};
 use utoipa::OpenApi as _;
 
-use crate::actions::{self, Door};
+use crate::actions::{self, AccessLevel};
 use crate::metrics::{self, Format};
 use crate::openapi::Description;
 use crate::page;
@@ -22,7 +22,7 @@ use crate::source::{AdminSource, FlowQuery};
 use crate::types::{Changes, ErrorBody, Explain, Health, Members, Services};
 
 /// Returns the admin API for `source`, on a listener with the rights in `access`.
-pub fn router<S: AdminSource>(source: Arc<S>, access: &Door) -> Router {
+pub fn router<S: AdminSource>(source: Arc<S>, access: &AccessLevel) -> Router {
     let page = page::FILES.iter().fold(Router::new(), |router, file| {
         router.route(file.path, get(move || std::future::ready(file.answer())))
     });

@@ -130,7 +130,7 @@ impl AdminSource for Fake {
                 Err(Refusal::Unknown("member", "there is no such member: there is 1".into()))
             }
             Action::Leave(LeaveOrder { force: false, .. }) => {
-                Err(Refusal::Harmful("no other member is there: use --force".into()))
+                Err(Refusal::Conflict("no other member is there: use --force".into()))
             }
             Action::Leave(order) => Ok(Done {
                 done: "this member leaves".into(),
@@ -151,8 +151,8 @@ impl AdminSource for Fake {
 }
 
 /// Returns the rights of a TCP listener.
-pub(crate) fn read_only() -> Door {
-    Door::Tells { socket: Some("/run/phalanx/admin.sock".into()) }
+pub(crate) fn read_only() -> AccessLevel {
+    AccessLevel::ReadOnly { socket: Some("/run/phalanx/admin.sock".into()) }
 }
 
 pub(crate) async fn ask(method: &str, uri: &str, ready: bool) -> (StatusCode, String) {
@@ -237,7 +237,7 @@ async fn other_routes_and_methods_are_answered_in_json() {
     assert!(serde_json::from_str::<ErrorBody>(&body).unwrap().error.contains("GET"));
 }
 
-pub(crate) async fn order(access: &Door, path: &str, body: &str) -> (StatusCode, String) {
+pub(crate) async fn order(access: &AccessLevel, path: &str, body: &str) -> (StatusCode, String) {
     let request = Request::post(path).body(Body::from(body.to_owned())).unwrap();
     let (status, _, body) = answer(router(Arc::new(Fake { ready: true }), access), request).await;
     (status, body)
@@ -250,18 +250,21 @@ fn error_in(body: &str) -> String {
 #[tokio::test]
 async fn only_unix_socket_accepts_actions() {
     let body = r#"{"force": true, "wait": true}"#;
-    let (status, reply) = order(&Door::Acts, "/v1/leave", body).await;
+    let (status, reply) = order(&AccessLevel::ReadWrite, "/v1/leave", body).await;
     assert_eq!(status, StatusCode::OK, "{reply}");
     assert_eq!(serde_json::from_str::<Done>(&reply).unwrap().broken, Some(7));
     let (status, reply) = order(&read_only(), "/v1/leave", body).await;
     assert_eq!(status, StatusCode::FORBIDDEN);
     assert!(error_in(&reply).contains("curl --unix-socket /run/phalanx/admin.sock"), "{reply}");
-    let (status, reply) = order(&Door::Tells { socket: None }, "/v1/leave", body).await;
+    let (status, reply) = order(&AccessLevel::ReadOnly { socket: None }, "/v1/leave", body).await;
     assert_eq!(status, StatusCode::FORBIDDEN);
     assert!(error_in(&reply).contains("this member has none"), "{reply}");
     // The Unix socket also serves the read-only routes.
     let request = Request::get("/v1/members").body(Body::empty()).unwrap();
-    assert_eq!(answer(router(Arc::new(Fake { ready: true }), &Door::Acts), request).await.0, StatusCode::OK);
+    assert_eq!(
+        answer(router(Arc::new(Fake { ready: true }), &AccessLevel::ReadWrite), request).await.0,
+        StatusCode::OK
+    );
 }
 
 #[tokio::test]
@@ -271,11 +274,12 @@ async fn refused_or_malformed_action_explains_why() {
         ("{\"farce\": true}", StatusCode::BAD_REQUEST, "unknown field `farce`"),
         ("leave", StatusCode::BAD_REQUEST, "see /openapi.json"),
     ] {
-        let (status, reply) = order(&Door::Acts, "/v1/leave", body).await;
+        let (status, reply) = order(&AccessLevel::ReadWrite, "/v1/leave", body).await;
         assert_eq!(status, wanted, "{body}: {reply}");
         assert!(error_in(&reply).contains(words), "{body}: {reply}");
     }
-    let (status, reply) = order(&Door::Acts, "/v1/weight", "{\"member\": 9, \"weight\": 5}").await;
+    let (status, reply) =
+        order(&AccessLevel::ReadWrite, "/v1/weight", "{\"member\": 9, \"weight\": 5}").await;
     let body: ErrorBody = serde_json::from_str(&reply).unwrap();
     assert_eq!((status, body.parameter.as_deref()), (StatusCode::NOT_FOUND, Some("member")));
     let (status, reply) = ask("GET", "/v1/leave", true).await;

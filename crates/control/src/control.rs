@@ -36,7 +36,7 @@ use leave::Leave;
 use preallocation::Preallocation;
 use repair::Repair;
 pub use repair::{REPAIR_EVERY, RepairCounters};
-pub use stale::doubt_all;
+pub use stale::mark_all_stale;
 
 /// Maximum number of forwarder events per call, so that a burst does not delay views and frames.
 const EVENT_BATCH: usize = 16_384;
@@ -208,7 +208,7 @@ impl Control {
 
     /// Resumes from an earlier process with the boot number `boot`. The forwarder has that process's flows and the
     /// planner was [restored](crate::planner::Rows::restore), so the first view is treated as a change from that state.
-    /// Call [`doubt_all`] first.
+    /// Call [`mark_all_stale`] first.
     #[must_use]
     pub const fn resumed(mut self, boot: u64) -> Self {
         self.resumed = Some(boot);
@@ -236,8 +236,8 @@ impl Control {
     }
 
     /// Whether a handover is in progress, so that previous tables still apply.
-    pub const fn window_open(&self) -> bool {
-        self.handover.window_open()
+    pub const fn in_handover(&self) -> bool {
+        self.handover.in_handover()
     }
 
     /// This member's progress in the planned change, if there is one.
@@ -343,7 +343,7 @@ impl Control {
 
     /// Handles the loss of contact with all peers for half of the lease, after which they may take over this member's
     /// rows.
-    pub fn handle_unheard(&mut self, now: Instant) {
+    pub fn handle_isolation(&mut self, now: Instant) {
         // With two members, it is more likely that the other one is down.
         if self.view.members.len() > 2 {
             self.begin_stale_period(now);
@@ -480,9 +480,9 @@ impl Control {
         }
     }
 
-    /// See [`Planner::set_usable_elsewhere`].
-    pub fn set_usable_elsewhere(&mut self, now: Instant, usable: &[Vec<Vec<RankedBackend>>]) {
-        self.planner.set_usable_elsewhere(usable, now);
+    /// See [`Planner::set_usable_by_site`].
+    pub fn set_usable_by_site(&mut self, now: Instant, usable: &[Vec<Vec<RankedBackend>>]) {
+        self.planner.set_usable_by_site(usable, now);
     }
 
     /// Sets the failed backends whose flows are evicted, with one list per service in configuration order. TCP
@@ -605,7 +605,7 @@ impl Control {
     }
 
     /// The creation time of a flow's record. For an unknown flow, a timestamp that has only the local site number.
-    pub fn birth_of(&self, key: &FlowKey) -> u64 {
+    pub fn created_at_of(&self, key: &FlowKey) -> u64 {
         self.forwarder.get(key).map_or(self.planner.site().into(), |record| record.created_at)
     }
 

@@ -23,6 +23,8 @@ mod partition_guard;
 pub mod planner;
 pub mod shared;
 
-pub use control::{Control, Event, REPAIR_EVERY, RepairCounters, Settings, doubt_all, forget_flows};
-pub use planner::{Destination, Destinations, Fixed, Planner, Service, Snapshot, TableRanking, are_apart};
+pub use control::{Control, Event, REPAIR_EVERY, RepairCounters, Settings, forget_flows, mark_all_stale};
+pub use planner::{
+    Destination, Destinations, Planner, PlannerSettings, Service, Snapshot, TableRanking, are_different_sites,
+};
 pub use shared::SharedTables;

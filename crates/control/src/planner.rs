@@ -24,7 +24,7 @@ mod services;
 mod table;
 
 use backends::Backends;
-pub use rows::{Rows, Snapshot, are_apart};
+pub use rows::{Rows, Snapshot, are_different_sites};
 pub use services::Service;
 use services::{ServiceName, Services, name_of};
 pub use table::{SentAhead, TableChange, TableRanking};
@@ -38,7 +38,7 @@ const SUSPICION_IS_NEW: Duration = Duration::from_millis(500);
 
 /// Planner settings that are fixed while the daemon runs.
 #[derive(Clone, Debug)]
-pub struct Fixed {
+pub struct PlannerSettings {
     /// This member's id.
     pub local: MemberId,
     /// Our data address, the source of packets to members and backends.
@@ -98,7 +98,7 @@ impl Destination {
 
 /// Keeps the rows, services and backends from which each [`Plan`] is built.
 pub struct Planner {
-    fixed: Fixed,
+    fixed: PlannerSettings,
     /// The row tables, which assign flows to holders.
     pub rows: Rows,
     services: Services,
@@ -111,7 +111,7 @@ pub struct Planner {
 
 impl Planner {
     /// Creates a planner that knows only the local member, and no backends.
-    pub fn new(fixed: Fixed) -> Result<Self, RankingError> {
+    pub fn new(fixed: PlannerSettings) -> Result<Self, RankingError> {
         Ok(Self {
             rows: Rows::new(&fixed)?,
             services: Services::default(),
@@ -221,8 +221,8 @@ impl Planner {
 
     /// Sets the backends for new flows at every site: one entry per site in cluster order, each with one list per
     /// service.
-    pub fn set_usable_elsewhere(&mut self, usable: &[Vec<Vec<RankedBackend>>], now: Instant) {
-        self.services.set_usable_elsewhere(usable, now);
+    pub fn set_usable_by_site(&mut self, usable: &[Vec<Vec<RankedBackend>>], now: Instant) {
+        self.services.set_usable_by_site(usable, now);
     }
 
     /// Detects the loss of a remote site, whose last owners are suspected, gone or restarted without their flows. Its

@@ -14,7 +14,7 @@ pub use hand_off::{
     GENEVE_LENGTH, GENEVE_PORT, HandOffError, HandOffFlags, HandOffHeader, hand_off_bytes, parse_hand_off,
 };
 pub use icmp::{IcmpError, ReplyError, echo_reply, icmp_error, tcp_reset, too_big};
-pub use open::{OpenError, open};
+pub use open::{DecapError, open};
 
 use crate::Method;
 use crate::checksum;

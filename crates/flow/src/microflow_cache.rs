@@ -17,12 +17,12 @@ use crate::entry::FlowState;
 use crate::packet::{Fragment, Packet, PacketKind, tcp_flags};
 
 /// The number of words in a line, which is the cache's associativity.
-pub const PLACES: usize = 8;
+pub const WORDS_PER_LINE: usize = 8;
 
 /// One set of the microflow cache, the size of a CPU cache line. An all-zero line is empty.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[repr(C, align(64))]
-pub struct Line(pub [u64; PLACES]);
+pub struct Line(pub [u64; WORDS_PER_LINE]);
 
 /// The bit offsets of a word's fields.
 const BACKEND_SHIFT: u32 = 8;
@@ -45,7 +45,7 @@ pub const fn line_of(hash: u64, bits: u8) -> u32 {
 
 /// The lookup key for a connection at one moment: a word with only the tag and the time set.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Sought(u64);
+pub struct MicroflowKey(u64);
 
 /// The result of a lookup in the microflow cache.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -53,10 +53,10 @@ pub struct Found {
     /// The connection's backend, or [`BackendIndex::NONE`] for a miss.
     pub backend: BackendIndex,
     /// The backend came from a record in the cache, and not from the flow table.
-    pub is_learned: bool,
+    pub is_from_cache: bool,
 }
 
-impl Sought {
+impl MicroflowKey {
     /// The key for the connection with this flow hash. `plans` counts the plans installed so far.
     #[inline(always)]
     pub const fn new(hash: u64, plans: u32, now_ms: u64) -> Self {
@@ -95,7 +95,7 @@ impl Sought {
         if to.backend.0 >= MAX_BACKENDS {
             return;
         }
-        let new = self.0 | (to.backend.0 as u64) << BACKEND_SHIFT | (to.is_learned as u64) << CACHED_SHIFT;
+        let new = self.0 | (to.backend.0 as u64) << BACKEND_SHIFT | (to.is_from_cache as u64) << CACHED_SHIFT;
         for word in &mut line.0 {
             if self.is_in(*word) {
                 *word = new;
@@ -123,12 +123,12 @@ impl Sought {
 
 impl Found {
     /// A miss.
-    pub const NOTHING: Self = Self { backend: BackendIndex::NONE, is_learned: false };
+    pub const NOTHING: Self = Self { backend: BackendIndex::NONE, is_from_cache: false };
 
     #[inline(always)]
     const fn of(word: u64) -> Self {
         let backend = (word >> BACKEND_SHIFT) as u32 & (MAX_BACKENDS - 1);
-        Self { backend: BackendIndex(backend), is_learned: word >> CACHED_SHIFT & 1 != 0 }
+        Self { backend: BackendIndex(backend), is_from_cache: word >> CACHED_SHIFT & 1 != 0 }
     }
 
     /// Whether the lookup was a hit.
@@ -167,33 +167,33 @@ pub const fn is_noted(packet: &Packet, arrival: &Arrival, decision: &Decision) -
 mod tests {
     use super::*;
 
-    const TO: Found = Found { backend: BackendIndex(8191), is_learned: true };
+    const TO: Found = Found { backend: BackendIndex(8191), is_from_cache: true };
     const NOW_MS: u64 = 1_234_567_890;
 
     fn filled_line() -> Line {
         let mut line = Line::default();
-        Sought::new(77, 5, NOW_MS).note(&mut line, TO);
+        MicroflowKey::new(77, 5, NOW_MS).note(&mut line, TO);
         line
     }
 
     #[test]
     fn connection_is_found_for_one_second_only() {
         let line = filled_line();
-        assert_eq!(Sought::new(77, 5, NOW_MS).find(&line), TO);
-        assert_eq!(Sought::new(77, 5, NOW_MS + 900).find(&line), TO);
+        assert_eq!(MicroflowKey::new(77, 5, NOW_MS).find(&line), TO);
+        assert_eq!(MicroflowKey::new(77, 5, NOW_MS + 900).find(&line), TO);
         // The time field wraps every 16 s.
         for later_ms in (1_024..60_000).step_by(32) {
-            assert!(!Sought::new(77, 5, NOW_MS + later_ms).find(&line).is_some(), "{later_ms} ms");
+            assert!(!MicroflowKey::new(77, 5, NOW_MS + later_ms).find(&line).is_some(), "{later_ms} ms");
         }
-        assert!(!Sought::new(78, 5, NOW_MS).find(&line).is_some(), "another connection");
-        assert!(!Sought::new(77, 6, NOW_MS).find(&line).is_some(), "another plan");
+        assert!(!MicroflowKey::new(78, 5, NOW_MS).find(&line).is_some(), "another connection");
+        assert!(!MicroflowKey::new(77, 6, NOW_MS).find(&line).is_some(), "another plan");
     }
 
     #[test]
     fn connection_occupies_one_word_until_removed() {
         let mut line = filled_line();
-        let key = Sought::new(77, 5, NOW_MS);
-        let other = Found { backend: BackendIndex(3), is_learned: false };
+        let key = MicroflowKey::new(77, 5, NOW_MS);
+        let other = Found { backend: BackendIndex(3), is_from_cache: false };
         key.note(&mut line, other);
         assert_eq!(key.find(&line), other);
         assert_eq!(line.0.iter().filter(|word| **word != 0).count(), 1);
@@ -205,21 +205,21 @@ mod tests {
     fn full_line_accepts_a_connection_once_a_word_expires() {
         let mut line = Line::default();
         for hash in 0..9 {
-            Sought::new(hash, 0, NOW_MS).note(&mut line, TO);
+            MicroflowKey::new(hash, 0, NOW_MS).note(&mut line, TO);
         }
         let known = |line: &Line, now_ms| {
-            (0..10).filter(|hash| Sought::new(*hash, 0, now_ms).find(line).is_some()).count()
+            (0..10).filter(|hash| MicroflowKey::new(*hash, 0, now_ms).find(line).is_some()).count()
         };
-        assert_eq!(known(&line, NOW_MS), PLACES);
-        Sought::new(9, 0, NOW_MS + 2_000).note(&mut line, TO);
+        assert_eq!(known(&line, NOW_MS), WORDS_PER_LINE);
+        MicroflowKey::new(9, 0, NOW_MS + 2_000).note(&mut line, TO);
         assert_eq!(known(&line, NOW_MS + 2_000), 1);
     }
 
     #[test]
     fn backend_index_too_large_for_a_word_is_not_stored() {
         let mut line = Line::default();
-        Sought::new(77, 5, NOW_MS)
-            .note(&mut line, Found { backend: BackendIndex(MAX_BACKENDS), is_learned: false });
+        MicroflowKey::new(77, 5, NOW_MS)
+            .note(&mut line, Found { backend: BackendIndex(MAX_BACKENDS), is_from_cache: false });
         assert_eq!(line, Line::default());
     }
 }

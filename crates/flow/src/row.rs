@@ -22,7 +22,7 @@ impl Row {
     pub const SITE_STANDBY: u16 = 1;
 
     /// The third member is a second backup, and also holds the row's records (`backups = 2`).
-    pub const THIRD_HOLDS: u16 = 2;
+    pub const HAS_SECOND_BACKUP: u16 = 2;
 
     /// The bit position of the name in `flags`.
     const NAME_SHIFT: u32 = 4;
@@ -93,7 +93,7 @@ impl Row {
     /// The third member of the ranking, if it is a holder.
     #[inline(always)]
     pub const fn second_backup(&self) -> MemberSlot {
-        if self.flags & Self::THIRD_HOLDS == 0 { MemberSlot::NONE } else { self.ranks[2] }
+        if self.flags & Self::HAS_SECOND_BACKUP == 0 { MemberSlot::NONE } else { self.ranks[2] }
     }
 }
 

@@ -318,7 +318,7 @@ fn start_forwarder(path: &Path) -> Result<RawsockForwarder> {
             id: MemberId(1),
             address: MEMBER,
             liveness: Liveness::Alive,
-            is_abroad: false,
+            is_remote: false,
         }],
         has_new_suspect: false,
         rows: vec![Row { ranks, flags: 0 }; row_function.row_count() as usize].into(),

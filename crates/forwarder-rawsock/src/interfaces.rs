@@ -10,7 +10,7 @@ use std::os::fd::OwnedFd;
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, Sender};
 
-use phalanx_forwarder::{Deaf, Deafness};
+use phalanx_forwarder::{FaultCause, InterfaceFault};
 use phalanx_netlink::{Link, Netlink, has_lro, nics};
 
 use crate::error::StartError;
@@ -120,14 +120,14 @@ impl Interfaces {
     }
 
     /// Rebinds to interfaces that were recreated. Returns those on which the forwarder cannot receive.
-    pub(crate) fn follow(&mut self, ingress: &mut Ingress, selection: &Selection) -> Vec<Deaf> {
+    pub(crate) fn follow(&mut self, ingress: &mut Ingress, selection: &Selection) -> Vec<InterfaceFault> {
         // Close the rings that the threads have replaced.
         self.old_rings.try_iter().for_each(drop);
         let before: Vec<u32> = self.all.iter().map(|interface| interface.index).collect();
         let mut faults = Vec::new();
         for position in 0..self.all.len() {
             if let Err(why) = self.follow_one(position, ingress, selection) {
-                faults.push(Deaf { interface: self.all[position].name.clone(), why });
+                faults.push(InterfaceFault { interface: self.all[position].name.clone(), why });
             }
         }
         // An interface that was renamed still exists. Remove its drop filter, so that the kernel gets its packets
@@ -145,10 +145,10 @@ impl Interfaces {
         position: usize,
         ingress: &mut Ingress,
         selection: &Selection,
-    ) -> Result<(), Deafness> {
+    ) -> Result<(), FaultCause> {
         let to_fault = |error: StartError| match error {
-            StartError::NoInterface(_) => Deafness::Gone,
-            other => Deafness::Unfit(other.to_string()),
+            StartError::NoInterface(_) => FaultCause::Gone,
+            other => FaultCause::Unusable(other.to_string()),
         };
         let link = usable(ingress.netlink(), &self.all[position].name).map_err(to_fault)?;
         // An interface that moved to another namespace and back has its old index, but the sockets are no longer bound
@@ -164,8 +164,8 @@ impl Interfaces {
             );
         }
         match link {
-            Link { up: false, .. } => Err(Deafness::Down),
-            Link { running: false, .. } => Err(Deafness::NoCarrier),
+            Link { up: false, .. } => Err(FaultCause::Down),
+            Link { running: false, .. } => Err(FaultCause::NoCarrier),
             _ => Ok(()),
         }
     }

@@ -27,15 +27,15 @@ use std::time::Duration;
 use phalanx_flow::{BackendId, MemberSlot};
 use phalanx_forwarder::engine::{Engine, TableLimits};
 use phalanx_forwarder::{
-    Counters, Deaf, Drop as Reason, FlowTable, Forwarder, ForwarderKind, InstallError, Plan, SendError,
-    delegate_flow_table, delegate_forwarder, rewrite,
+    Counters, Drop as Reason, FlowTable, Forwarder, ForwarderKind, InstallError, InterfaceFault, Plan,
+    SendError, delegate_flow_table, delegate_forwarder, rewrite,
 };
 use phalanx_netlink::FrameSender;
 
 pub use error::StartError;
 use filter::Selection;
 use filter::ingress::Ingress;
-pub use filter::ingress::{detach, drop_after_leaving, forget_leaving};
+pub use filter::ingress::{cancel_drop_after_leaving, detach, drop_after_leaving};
 use interfaces::Interfaces;
 use worker::{ClientSockets, Shared, Worker};
 
@@ -267,7 +267,7 @@ impl Forwarder for RawsockForwarder {
         })
     }
 
-    fn follow_interfaces(&self) -> Vec<Deaf> {
+    fn follow_interfaces(&self) -> Vec<InterfaceFault> {
         let mut reception = lock(&self.reception);
         let Reception { ingress, selection, interfaces } = &mut *reception;
         let faults = interfaces.follow(ingress, selection);
@@ -275,7 +275,7 @@ impl Forwarder for RawsockForwarder {
         faults
     }
 
-    fn set_fellows(&self, peer_macs: &[[u8; 6]]) -> bool {
+    fn set_peer_macs(&self, peer_macs: &[[u8; 6]]) -> bool {
         let mut reception = lock(&self.reception);
         let selection = reception.selection.clone().with_peer_macs(peer_macs.to_vec());
         match reception.select(selection) {
@@ -287,7 +287,7 @@ impl Forwarder for RawsockForwarder {
         }
     }
 
-    fn look_after_interfaces(&self) -> Vec<String> {
+    fn repair_ingress_filters(&self) -> Vec<String> {
         let Reception { ingress, selection, interfaces } = &mut *lock(&self.reception);
         interfaces.repair_drop_filters(ingress, selection)
     }

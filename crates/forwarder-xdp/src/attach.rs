@@ -9,8 +9,8 @@ use std::io;
 use std::os::fd::{AsFd as _, OwnedFd};
 use std::path::{Path, PathBuf};
 
-use phalanx_forwarder::{Deaf, Deafness, NextHop, NextHops, Slow};
-use phalanx_netlink::{Link as Interface, Netdev, Netlink, merges_packets, nics};
+use phalanx_forwarder::{FaultCause, InterfaceFault, NextHop, NextHops, SlowInterface};
+use phalanx_netlink::{Link as Interface, Netdev, Netlink, has_gro, nics};
 
 use crate::link::{Link, Mode};
 use crate::{StartError, attached_program};
@@ -111,25 +111,25 @@ impl Attachments {
     }
 
     /// Reattaches the program wherever it was detached, and returns the interfaces that cannot receive packets.
-    pub(crate) fn follow(&mut self) -> Vec<Deaf> {
+    pub(crate) fn follow(&mut self) -> Vec<InterfaceFault> {
         let mut deaf = Vec::new();
         for mut attachment in std::mem::take(&mut self.all) {
             if let Err(why) = self.follow_one(&mut attachment) {
-                deaf.push(Deaf { interface: attachment.name.clone(), why });
+                deaf.push(InterfaceFault { interface: attachment.name.clone(), why });
             }
             self.all.push(attachment);
         }
         deaf
     }
 
-    fn follow_one(&mut self, attachment: &mut Attachment) -> Result<(), Deafness> {
+    fn follow_one(&mut self, attachment: &mut Attachment) -> Result<(), FaultCause> {
         let interface = self.netlink.link(&attachment.name).map_err(|error| {
-            if error.is_not_found() { Deafness::Gone } else { Deafness::Unfit(error.to_string()) }
+            if error.is_not_found() { FaultCause::Gone } else { FaultCause::Unusable(error.to_string()) }
         })?;
         let on = attachment.link.as_ref().and_then(|link| link.interface().ok().flatten());
         if on != Some(interface.index) || attachment.mode == Mode::Native && !self.is_tx_delivered(&interface)
         {
-            self.attach(attachment, &interface).map_err(|error| Deafness::Unfit(error.to_string()))?;
+            self.attach(attachment, &interface).map_err(|error| FaultCause::Unusable(error.to_string()))?;
             tracing::info!(
                 interface = attachment.name,
                 index = interface.index,
@@ -146,8 +146,8 @@ impl Attachments {
             }
         }
         match interface {
-            Interface { up: false, .. } => Err(Deafness::Down),
-            Interface { running: false, .. } => Err(Deafness::NoCarrier),
+            Interface { up: false, .. } => Err(FaultCause::Down),
+            Interface { running: false, .. } => Err(FaultCause::NoCarrier),
             _ => Ok(()),
         }
     }
@@ -198,22 +198,22 @@ impl Attachments {
     /// drivers send to a wire.
     fn is_tx_delivered(&mut self, interface: &Interface) -> bool {
         interface.kind.as_deref() != Some("veth")
-            || self.takes_frames().is_none_or(|known| known.get(&interface.index) == Some(&true))
+            || self.accepts_xdp_frames().is_none_or(|known| known.get(&interface.index) == Some(&true))
     }
 
     /// Returns by index whether each interface supports XDP transmission, or `None` if the kernel does not report it.
-    fn takes_frames(&mut self) -> Option<HashMap<u32, bool>> {
-        let asked = self.netdev.as_mut()?.takes_frames();
+    fn accepts_xdp_frames(&mut self) -> Option<HashMap<u32, bool>> {
+        let asked = self.netdev.as_mut()?.accepts_xdp_frames();
         asked.inspect_err(|error| tracing::debug!(%error, "which interfaces take frames is not known")).ok()
     }
 
     /// Returns the receiving interfaces, and the interfaces of these next hops, whose packets take a slow path.
-    pub(crate) fn slow(&mut self, egresses: &Egresses, next_hops: &NextHops) -> Vec<Slow> {
+    pub(crate) fn slow(&mut self, egresses: &Egresses, next_hops: &NextHops) -> Vec<SlowInterface> {
         let links = self.netlink.links().unwrap_or_default();
         let mut slow = Vec::new();
         for attachment in self.all.iter().filter(|attachment| attachment.mode == Mode::Generic) {
             let ours = &attachment.name;
-            slow.extend(merging(&links, attachment.index).into_iter().map(|nic| Slow {
+            slow.extend(merging(&links, attachment.index).into_iter().map(|nic| SlowInterface {
                 why: format!(
                     "{nic} merges packets (GRO) before XDP sees them on {ours}, and the daemon has to cut them apart: switch that off \
                      (ethtool -K {nic} gro off)"
@@ -236,7 +236,7 @@ impl Attachments {
             let why = format!(
                 "XDP cannot send on {name}, which leads to members or backends: the daemon sends these packets, several times slower"
             );
-            Some(Slow { interface: name.clone(), why })
+            Some(SlowInterface { interface: name.clone(), why })
         }));
         slow
     }
@@ -245,7 +245,7 @@ impl Attachments {
     pub(crate) fn egresses(&mut self) -> Egresses {
         Egresses {
             any: self.all.iter().all(|attachment| attachment.mode == Mode::Generic),
-            known: self.takes_frames(),
+            known: self.accepts_xdp_frames(),
             only: match &self.all[..] {
                 [only] => Some(only.index),
                 _ => None,
@@ -258,7 +258,7 @@ impl Attachments {
 /// (`netif_elide_gro` in include/linux/netdevice.h).
 fn merging(links: &[Interface], index: u32) -> Vec<String> {
     let below = nics(links, index).into_iter().filter(|nic| nic.index != index);
-    below.filter(|nic| merges_packets(&nic.name)).map(|nic| nic.name.clone()).collect()
+    below.filter(|nic| has_gro(&nic.name)).map(|nic| nic.name.clone()).collect()
 }
 
 /// Opens the link that an earlier process pinned, if it belongs to this interface. The name may have moved to another

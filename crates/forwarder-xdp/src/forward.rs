@@ -7,11 +7,11 @@ use std::time::Duration;
 use phalanx_flow::{
     BackendId, FlowEntry, FlowEvent, FlowFlags, FlowKey, Learner, MemberId, MemberSlot, Record, flow_hash,
 };
-use phalanx_forwarder::engine::Reading;
-use phalanx_forwarder::engine::entry::{entry_of, is_replaced, is_told, outdates_index, record_of};
+use phalanx_forwarder::engine::FlowSnapshot;
+use phalanx_forwarder::engine::entry::{entry_of, invalidates_microflow, is_replaced, is_told, record_of};
 use phalanx_forwarder::{
-    Counters, Deaf, Drop as Reason, FlowTable, Forwarder, InstallError, NextHops, Plan, RowSet, SendError,
-    Slow, Totals, Upserted, rewrite,
+    Counters, Drop as Reason, FlowTable, Forwarder, InstallError, InterfaceFault, NextHops, Plan, RowSet,
+    SendError, SlowInterface, Totals, Upserted, rewrite,
 };
 
 use crate::abi::{self, Change, change};
@@ -49,7 +49,7 @@ impl XdpForwarder {
                 if current.flags.has(FlowFlags::STALE) {
                     // The sender treats this member as a holder and has no newer record, so the local one is up to
                     // date.
-                    self.set_former(&[record.key], false);
+                    self.set_stale(&[record.key], false);
                 }
                 return Upserted::Stale;
             }
@@ -58,7 +58,7 @@ impl XdpForwarder {
                 entry.last_passed_ms = current.last_passed_ms;
             }
         }
-        let is_outdated = known.as_ref().is_some_and(|(current, _)| outdates_index(current, &entry));
+        let is_outdated = known.as_ref().is_some_and(|(current, _)| invalidates_microflow(current, &entry));
         let was_cached = self.maps.delete(Kind::Cached, &record.key);
         if is_outdated || was_cached {
             replaced.push(record.key);
@@ -143,7 +143,7 @@ impl FlowTable for XdpForwarder {
         self.maps.apply.make(&[Change { update, created_at, ..Change::new(change::PROTECT, key) }]);
     }
 
-    fn set_former(&self, keys: &[FlowKey], stale: bool) {
+    fn set_stale(&self, keys: &[FlowKey], stale: bool) {
         let changes: Vec<Change> = keys
             .iter()
             .map(|key| Change { update: u32::from(stale), ..Change::new(change::STALE, key) })
@@ -188,7 +188,7 @@ impl FlowTable for XdpForwarder {
             if current.is_none_or(|current| is_replaced(&current, names.name(current.backend), record)) {
                 let entry = entry_of(record, backend, now_ms);
                 let _ = self.maps.cache.put(&record.key, &entry);
-                replaced.extend(current.filter(|old| outdates_index(old, &entry)).map(|_| record.key));
+                replaced.extend(current.filter(|old| invalidates_microflow(old, &entry)).map(|_| record.key));
             }
         }
         self.maps.invalidate_microflows(&replaced);
@@ -205,7 +205,7 @@ impl FlowTable for XdpForwarder {
                 let entry = FlowEntry { token: *token, ..entry_of(record, backend, now_ms) };
                 // If a SYN has removed the entry in the meantime, it must not be recreated.
                 let _ = self.maps.cache.table.replace(&record.key, &entry);
-                replaced.extend(known.filter(|old| outdates_index(old, &entry)).map(|_| record.key));
+                replaced.extend(known.filter(|old| invalidates_microflow(old, &entry)).map(|_| record.key));
             }
         }
         self.maps.invalidate_microflows(&replaced);
@@ -229,7 +229,7 @@ impl FlowTable for XdpForwarder {
         self.records_of(&found)
     }
 
-    fn named_backends(&self) -> HashSet<BackendId> {
+    fn referenced_backends(&self) -> HashSet<BackendId> {
         self.backends_in_entries()
     }
 
@@ -296,7 +296,7 @@ impl Forwarder for XdpForwarder {
         self.rewrite_plan();
     }
 
-    fn follow_interfaces(&self) -> Vec<Deaf> {
+    fn follow_interfaces(&self) -> Vec<InterfaceFault> {
         // The program must know a new interface's MAC address before it receives packets there.
         let macs_changed = lock(&self.links).refresh();
         // An adopted plan stays active until this process installs its first.
@@ -320,7 +320,7 @@ impl Forwarder for XdpForwarder {
         deaf
     }
 
-    fn slow_interfaces(&self) -> Vec<Slow> {
+    fn slow_interfaces(&self) -> Vec<SlowInterface> {
         let (egresses, next_hops) = (lock(&self.egresses).clone(), self.engine.next_hops());
         let mut attached = lock(&self.attached);
         attached.as_mut().map_or_else(Vec::new, |attached| attached.interfaces.slow(&egresses, &next_hops))
@@ -342,7 +342,7 @@ impl Forwarder for XdpForwarder {
         }
     }
 
-    fn read(&self, key: &FlowKey) -> Reading {
+    fn read(&self, key: &FlowKey) -> FlowSnapshot {
         self.reading(key)
     }
 
@@ -413,7 +413,7 @@ impl Forwarder for XdpForwarder {
                 *sum += value;
             }
             counters.handoffs_in += cpu.handoffs_in;
-            counters.handoffs_abroad += cpu.outcomes[abi::HANDOFFS_REMOTE];
+            counters.handoffs_cross_site += cpu.outcomes[abi::HANDOFFS_REMOTE];
             counters.table_full += cpu.table_full;
             counters.events_lost += cpu.events_lost;
             counters.fib_lookups += cpu.fib_lookups;

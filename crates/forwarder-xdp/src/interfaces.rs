@@ -1,6 +1,6 @@
 //! The MAC addresses and MTUs of the receiving interfaces.
 
-use phalanx_forwarder::{Deaf, Deafness};
+use phalanx_forwarder::{FaultCause, InterfaceFault};
 use phalanx_netlink::{Link, Netlink, stack};
 
 use crate::abi::{MAX_MACS, NO_MAC};
@@ -61,7 +61,7 @@ impl Interfaces {
     }
 
     /// The interfaces that would lose traffic because [`Self::macs`] has no room for some of their addresses.
-    pub(crate) fn overflowing(&self) -> Vec<Deaf> {
+    pub(crate) fn overflowing(&self) -> Vec<InterfaceFault> {
         overflowing(&self.all)
     }
 
@@ -111,7 +111,7 @@ fn distinct_macs(links: &[Interface]) -> Vec<[u8; 6]> {
     distinct
 }
 
-fn overflowing(links: &[Interface]) -> Vec<Deaf> {
+fn overflowing(links: &[Interface]) -> Vec<InterfaceFault> {
     let all = distinct_macs(links);
     let left_out = all.get(MAX_MACS..).unwrap_or_default();
     let affected = links.iter().filter(|link| link.port_macs.iter().any(|mac| left_out.contains(mac)));
@@ -120,7 +120,9 @@ fn overflowing(links: &[Interface]) -> Vec<Deaf> {
          use fewer ports, another bond mode, or forwarder.kind = \"rawsock\"",
         all.len()
     );
-    affected.map(|link| Deaf { interface: link.name.clone(), why: Deafness::Unfit(why.clone()) }).collect()
+    affected
+        .map(|link| InterfaceFault { interface: link.name.clone(), why: FaultCause::Unusable(why.clone()) })
+        .collect()
 }
 
 #[cfg(test)]

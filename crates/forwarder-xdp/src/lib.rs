@@ -67,7 +67,7 @@ use events::Events;
 use interfaces::Interfaces;
 use maps::{Kind, Maps, now_ms};
 pub use pass::attach_pass;
-pub use pins::{detach, pinned_entries, usual_directory};
+pub use pins::{default_pin_directory, detach, pinned_entries};
 use reinject::Reinjector;
 use relink::Relinker;
 use scan::{Counted, Scan};

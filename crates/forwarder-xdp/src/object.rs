@@ -140,7 +140,7 @@ pub fn map_sizes(limits: &TableLimits, slot_blocks: u32) -> [(&'static str, u32)
 /// Returns the number of lines in the microflow cache, a power of two. With two entries for each flow that the flow
 /// table can hold, few lines are ever full.
 fn microflow_lines(limits: &TableLimits) -> u32 {
-    let lines = (2 * limits.flows).div_ceil(microflow_cache::PLACES).next_power_of_two();
+    let lines = (2 * limits.flows).div_ceil(microflow_cache::WORDS_PER_LINE).next_power_of_two();
     u32::try_from(lines).unwrap_or(MAX_MICROFLOW_LINES).min(MAX_MICROFLOW_LINES)
 }
 

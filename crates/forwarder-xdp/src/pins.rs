@@ -37,7 +37,7 @@ const BPF_FS_MAGIC: i64 = 0xcafe_4a11;
 
 /// Returns a member's default pin directory below `/sys/fs/bpf`, and mounts the BPF file system if necessary. Returns
 /// `None` if it cannot be mounted.
-pub fn usual_directory(name: &str) -> Option<PathBuf> {
+pub fn default_pin_directory(name: &str) -> Option<PathBuf> {
     let root = Path::new(BPF_FS);
     if !is_bpf_fs(root) {
         // SAFETY: the strings are NUL-terminated, and the data argument may be null.

@@ -3,7 +3,7 @@
 use std::collections::HashSet;
 
 use phalanx_flow::{BackendId, BackendIndex, FlowEntry, FlowKey};
-use phalanx_forwarder::engine::Reading;
+use phalanx_forwarder::engine::FlowSnapshot;
 
 use crate::map::Map;
 use crate::maps::now_ms;
@@ -11,7 +11,7 @@ use crate::tables::AnyFlows as _;
 use crate::{XdpForwarder, read};
 
 impl XdpForwarder {
-    /// See [`phalanx_forwarder::FlowTable::named_backends`].
+    /// See [`phalanx_forwarder::FlowTable::referenced_backends`].
     pub(crate) fn backends_in_entries(&self) -> HashSet<BackendId> {
         let mut named = HashSet::new();
         for (_, table) in self.maps.tables() {
@@ -26,7 +26,7 @@ impl XdpForwarder {
     }
 
     /// See [`phalanx_forwarder::Forwarder::read`].
-    pub(crate) fn reading(&self, key: &FlowKey) -> Reading {
+    pub(crate) fn reading(&self, key: &FlowKey) -> FlowSnapshot {
         let plan = self.engine.plan();
         let names = read(&self.names);
         // The kernel's backend indexes differ from the plan's.
@@ -37,7 +37,7 @@ impl XdpForwarder {
         let now_ms = now_ms();
         let lasts =
             |term: &Map<u32, u64>| term.get(&0).ok().flatten().is_some_and(|until_ms| now_ms < until_ms);
-        Reading {
+        FlowSnapshot {
             leased: lasts(&self.maps.lease),
             stands_in: lasts(&self.maps.stands_in),
             now_ms,

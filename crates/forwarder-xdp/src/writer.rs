@@ -469,7 +469,7 @@ impl Writer {
                 hop,
                 liveness: member.liveness as u8,
                 family,
-                remote: member.is_abroad.into(),
+                remote: member.is_remote.into(),
                 reserved: 0,
             });
             let key = MemberKey { id: member.id.0, plan: next };

@@ -122,7 +122,7 @@ pub struct Counters {
     /// Hand-offs received.
     pub handoffs_in: u64,
     /// Packets handed off to members of other sites.
-    pub handoffs_abroad: u64,
+    pub handoffs_cross_site: u64,
     /// Flows that were not recorded because the flow table was full.
     pub table_full: u64,
     /// Half-open flows evicted by newer ones.
@@ -169,8 +169,8 @@ pub struct SharedCounters {
     drops: [AtomicU64; DROPS],
     /// See [`Counters::handoffs_in`].
     pub handoffs_in: AtomicU64,
-    /// See [`Counters::handoffs_abroad`].
-    pub handoffs_abroad: AtomicU64,
+    /// See [`Counters::handoffs_cross_site`].
+    pub handoffs_cross_site: AtomicU64,
     /// See [`Counters::table_full`].
     pub table_full: AtomicU64,
     /// See [`Counters::half_open_evicted`].
@@ -215,7 +215,7 @@ impl SharedCounters {
             outcomes: self.outcomes.each_ref().map(load),
             drops: self.drops.each_ref().map(load),
             handoffs_in: load(&self.handoffs_in),
-            handoffs_abroad: load(&self.handoffs_abroad),
+            handoffs_cross_site: load(&self.handoffs_cross_site),
             table_full: load(&self.table_full),
             half_open_evicted: load(&self.half_open_evicted),
             events_lost: load(&self.events_lost),

@@ -4,16 +4,16 @@ use std::fmt;
 
 /// A configured interface on which the forwarder cannot receive.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Deaf {
+pub struct InterfaceFault {
     /// The interface's name.
     pub interface: String,
     /// The cause.
-    pub why: Deafness,
+    pub why: FaultCause,
 }
 
 /// The reason why a forwarder cannot receive on an interface.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Deafness {
+pub enum FaultCause {
     /// No interface has this name. The forwarder binds to it again when it reappears.
     Gone,
     /// The interface is administratively down.
@@ -21,35 +21,35 @@ pub enum Deafness {
     /// The interface has no carrier.
     NoCarrier,
     /// The interface exists, but the forwarder cannot use it. The message gives the cause and the remedy.
-    Unfit(String),
+    Unusable(String),
 }
 
 /// An interface that forwards packets more slowly than it could.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Slow {
+pub struct SlowInterface {
     /// The interface's name.
     pub interface: String,
     /// A message for the operator, with the cause and the remedy.
     pub why: String,
 }
 
-impl fmt::Display for Deaf {
+impl fmt::Display for InterfaceFault {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { interface, why } = self;
         match why {
-            Deafness::Gone => {
+            FaultCause::Gone => {
                 write!(
                     f,
                     "there is no interface {interface} at the moment: no packets come in there until it is back"
                 )
             }
-            Deafness::Down => {
+            FaultCause::Down => {
                 write!(f, "interface {interface} is down: set it up (ip link set {interface} up)")
             }
-            Deafness::NoCarrier => {
+            FaultCause::NoCarrier => {
                 write!(f, "interface {interface} has no carrier: look at its cable, or at the other end")
             }
-            Deafness::Unfit(sentence) => write!(f, "no packets come in on {interface}: {sentence}"),
+            FaultCause::Unusable(sentence) => write!(f, "no packets come in on {interface}: {sentence}"),
         }
     }
 }

@@ -24,8 +24,8 @@ pub use phalanx_flow::Upserted;
 use phalanx_flow::{BackendId, FlowEvent, FlowKey, MemberSlot, Record};
 
 pub use counters::{Counters, Drop};
-pub use engine::Reading;
-pub use interface::{Deaf, Deafness, Slow};
+pub use engine::FlowSnapshot;
+pub use interface::{FaultCause, InterfaceFault, SlowInterface};
 pub use kind::{ForwarderKind, MAX_VIPS, MAX_XDP_SERVICES};
 pub use plan::{Handoff, NextHop, NextHops, Plan, PlanBackend, PlanMember, PlanService, SlotSet, Slots};
 pub use traffic::{Route, Totals, Traffic};
@@ -105,8 +105,8 @@ impl RowSet {
 /// The flow table and the cache of one member, in user space or in the kernel.
 ///
 /// - Commands: [`upsert`](Self::upsert), [`remove`](Self::remove), [`stamp`](Self::stamp), [`protect`](Self::protect),
-///   [`touch`](Self::touch), [`set_former`](Self::set_former), and the cache's.
-/// - Queries: [`get`](Self::get), [`visit`](Self::visit), [`cached`](Self::cached), [`named_backends`](Self::named_backends).
+///   [`touch`](Self::touch), [`set_stale`](Self::set_former), and the cache's.
+/// - Queries: [`get`](Self::get), [`visit`](Self::visit), [`cached`](Self::cached), [`referenced_backends`](Self::named_backends).
 pub trait FlowTable: Send + Sync {
     /// Writes records from other members or from the daemon to the flow table, unless it has newer ones.
     ///
@@ -141,7 +141,7 @@ pub trait FlowTable: Send + Sync {
 
     /// Sets or clears [`STALE`](phalanx_flow::FlowFlags::STALE) in the flows' entries. Any upsert clears it too, even
     /// that of an older record.
-    fn set_former(&self, keys: &[FlowKey], stale: bool);
+    fn set_stale(&self, keys: &[FlowKey], stale: bool);
 
     /// Refreshes entries with the idle times, in milliseconds, that another holder reports. An entry's idle time never
     /// grows.
@@ -167,7 +167,7 @@ pub trait FlowTable: Send + Sync {
     fn get(&self, key: &FlowKey) -> Option<Record>;
 
     /// The backends that the flow table or the cache refers to. The plan may reuse the indexes of all others.
-    fn named_backends(&self) -> HashSet<BackendId>;
+    fn referenced_backends(&self) -> HashSet<BackendId>;
 
     /// Calls `visitor` for every flow of the given rows, including half-open ones, in no particular order.
     fn visit(&self, rows: &RowSet, visitor: &mut dyn FnMut(&Record));
@@ -193,12 +193,12 @@ pub trait Forwarder: FlowTable {
     ///
     /// The daemon calls this after every link change and periodically, in the network namespace in which the forwarder
     /// was started.
-    fn follow_interfaces(&self) -> Vec<Deaf> {
+    fn follow_interfaces(&self) -> Vec<InterfaceFault> {
         Vec::new()
     }
 
     /// The interfaces that forward packets more slowly than they could.
-    fn slow_interfaces(&self) -> Vec<Slow> {
+    fn slow_interfaces(&self) -> Vec<SlowInterface> {
         Vec::new()
     }
 
@@ -214,7 +214,7 @@ pub trait Forwarder: FlowTable {
 
     /// A snapshot of everything that [`phalanx_flow::decide()`] reads for this flow, so that the daemon can predict a
     /// decision without a packet.
-    fn read(&self, key: &FlowKey) -> Reading;
+    fn read(&self, key: &FlowKey) -> FlowSnapshot;
 
     /// Appends at most `limit` pending events, and returns whether more are waiting.
     ///
@@ -235,13 +235,13 @@ pub trait Forwarder: FlowTable {
     /// balanced, so the forwarder leaves them to the kernel.
     ///
     /// Returns false if the forwarder cannot distinguish such frames from a router's.
-    fn set_fellows(&self, peer_macs: &[[u8; 6]]) -> bool {
+    fn set_peer_macs(&self, peer_macs: &[[u8; 6]]) -> bool {
         peer_macs.is_empty()
     }
 
     /// Checks for other programs on the interfaces that could pass the forwarder's packets to the kernel as well, and
     /// repairs what it can. Returns a description of each remaining conflict. The daemon calls this periodically.
-    fn look_after_interfaces(&self) -> Vec<String> {
+    fn repair_ingress_filters(&self) -> Vec<String> {
         Vec::new()
     }
 

@@ -124,7 +124,7 @@ macro_rules! delegate_forwarder {
             self.$engine.stand_in(term);
         }
 
-        fn read(&self, key: &phalanx_flow::FlowKey) -> $crate::engine::Reading {
+        fn read(&self, key: &phalanx_flow::FlowKey) -> $crate::engine::FlowSnapshot {
             self.$engine.reading(key)
         }
 
@@ -183,8 +183,8 @@ macro_rules! delegate_flow_table {
             self.$engine.protect(key, created_at, update);
         }
 
-        fn set_former(&self, keys: &[phalanx_flow::FlowKey], stale: bool) {
-            self.$engine.set_former(keys, stale);
+        fn set_stale(&self, keys: &[phalanx_flow::FlowKey], stale: bool) {
+            self.$engine.set_stale(keys, stale);
         }
 
         fn touch(&self, flows: &[(phalanx_flow::FlowKey, u32)]) {
@@ -219,8 +219,8 @@ macro_rules! delegate_flow_table {
             self.$engine.visit(rows, visitor);
         }
 
-        fn named_backends(&self) -> std::collections::HashSet<phalanx_flow::BackendId> {
-            self.$engine.named_backends()
+        fn referenced_backends(&self) -> std::collections::HashSet<phalanx_flow::BackendId> {
+            self.$engine.referenced_backends()
         }
     };
 }

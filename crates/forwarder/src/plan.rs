@@ -56,7 +56,7 @@ pub struct PlanMember {
     /// Whether traffic may go to it.
     pub liveness: Liveness,
     /// Whether it is at a remote site.
-    pub is_abroad: bool,
+    pub is_remote: bool,
 }
 
 /// The settings of the hand-off tunnel between members.

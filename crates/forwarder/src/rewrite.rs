@@ -18,7 +18,7 @@ use std::sync::atomic::Ordering;
 
 use phalanx_flow::decide::Outcome;
 use phalanx_flow::encap::{
-    self, EncapError, HandOffError, HandOffHeader, IcmpError, LinkHeader, OpenError, Outer, icmp_error,
+    self, DecapError, EncapError, HandOffError, HandOffHeader, IcmpError, LinkHeader, Outer, icmp_error,
     parse_hand_off,
 };
 use phalanx_flow::packet::{
@@ -263,8 +263,8 @@ impl<S: Sink> Processor<'_, '_, S> {
         }
         let packet = match encap::open(frame, outer, inner) {
             Ok(packet) => packet,
-            Err(OpenError::Parse(_)) => return self.bad_hand_off(Drop::Malformed),
-            Err(OpenError::NoRoom | OpenError::Congestion) => return self.bad_hand_off(Drop::BadHandoff),
+            Err(DecapError::Parse(_)) => return self.bad_hand_off(Drop::Malformed),
+            Err(DecapError::NoRoom | DecapError::Congestion) => return self.bad_hand_off(Drop::BadHandoff),
         };
         self.batch.engine().counters.handoffs_in.fetch_add(1, Ordering::Relaxed);
         let arrival = Arrival {
@@ -332,9 +332,9 @@ impl<S: Sink> Processor<'_, '_, S> {
                 self.send(frame, packet, encapsulation, &next_hop, offload);
             }
             Target::Member { member, next_hop, hand_off, bypassed } => {
-                if member.is_abroad {
+                if member.is_remote {
                     let packets = traffic_of(packet, offload).packets;
-                    self.batch.engine().counters.handoffs_abroad.fetch_add(packets, Ordering::Relaxed);
+                    self.batch.engine().counters.handoffs_cross_site.fetch_add(packets, Ordering::Relaxed);
                 }
                 let plan = &self.batch.plan().plan;
                 let mut header = HandOffHeader::new(hand_off.hops, hand_off.meta, plan.handoff.cookie)

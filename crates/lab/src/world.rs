@@ -19,7 +19,8 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
 use phalanx_netlink::{
-    Address, BpfFilter, BpfInstruction, Family, Netlink, NextHop, Route, Veth, face_xdp, switch_offloads_off,
+    Address, BpfFilter, BpfInstruction, Family, Netlink, NextHop, Route, Veth, prepare_xdp_peer,
+    switch_offloads_off,
 };
 
 use super::netns::Netns;
@@ -504,7 +505,7 @@ impl Builder<'_> {
         self.router.sysctl(&[(&setting, "0")])?;
         if self.options.xdp {
             self.router
-                .enter(|| face_xdp(name))?
+                .enter(|| prepare_xdp_peer(name))?
                 .context("cannot prepare the router's interfaces for XDP")?;
             #[cfg(feature = "xdp")]
             self.passes.push(

@@ -53,9 +53,9 @@ pub struct Config {
     /// Wait for [`crate::Membership::activate`] instead of becoming active as soon as the cluster is known. Default
     /// false.
     pub hold_joining: bool,
-    /// Delay the request to join an active cluster until [`crate::Membership::report_room`] is called, for at most 10
+    /// Delay the request to join an active cluster until [`crate::Membership::report_table_reserved`] is called, for at most 10
     /// s. Default false.
-    pub waits_for_room: bool,
+    pub waits_for_table_memory: bool,
 }
 
 impl Config {
@@ -76,7 +76,7 @@ impl Config {
             bootstrap_wait: Duration::from_secs(2),
             resume: false,
             hold_joining: false,
-            waits_for_room: false,
+            waits_for_table_memory: false,
         }
     }
 

@@ -34,7 +34,7 @@ const DATAGRAMS_PER_HELLO: u32 = 2;
 
 /// The reason why this member cannot communicate with a peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Obstacle {
+pub enum Incompatibility {
     /// The peer encrypts with a key that is not in our ring.
     OtherKey,
     /// The key is known but decryption fails, which indicates another cluster name.
@@ -61,7 +61,7 @@ pub struct IncompatiblePeer {
     /// True if the address is one of this member's seeds.
     pub is_seed: bool,
     /// The cause.
-    pub why: Obstacle,
+    pub why: Incompatibility,
 }
 
 impl fmt::Display for IncompatiblePeer {
@@ -69,41 +69,41 @@ impl fmt::Display for IncompatiblePeer {
         let Self { address, is_seed, why } = self;
         let who = if *is_seed { "the seed" } else { "the member at" };
         match why {
-            Obstacle::OtherKey => write!(
+            Incompatibility::OtherKey => write!(
                 f,
                 "{who} {address} has another key than this member, so they are not one cluster: copy one cluster.key_file to all members \
                  (`phalanx keygen` is run once for a cluster)"
             ),
-            Obstacle::OtherCluster => write!(
+            Incompatibility::OtherCluster => write!(
                 f,
                 "{who} {address} has this member's key and another cluster.name, so they are not one cluster: give all members the same \
                  name, or each cluster a key of its own"
             ),
-            Obstacle::OtherVersion(version) => write!(
+            Incompatibility::OtherVersion(version) => write!(
                 f,
                 "{who} {address} speaks version {version} of the gossip protocol and this member version {VERSION}, so they are not one \
                  cluster: run versions of phalanx that work together"
             ),
-            Obstacle::OtherProgram => write!(
+            Incompatibility::OtherProgram => write!(
                 f,
                 "at the seed {address} another program than phalanx answers: correct member.seeds, or give one of the two another port \
                  (cluster.gossip_port)"
             ),
-            Obstacle::IdInUse(id) => write!(
+            Incompatibility::IdInUse(id) => write!(
                 f,
                 "{who} {address} and another live member both have member.id {id}: give every member an id of its own"
             ),
-            Obstacle::Differs(field) => write!(
+            Incompatibility::Differs(field) => write!(
                 f,
                 "{} of {who} {address} differs from this member's, which keeps them apart: make it the same on every member",
                 field.name()
             ),
-            Obstacle::Silent => write!(
+            Incompatibility::Silent => write!(
                 f,
                 "nobody answers at the seed {address}: look whether a member runs there, with this address and cluster.gossip_port, and \
                  whether firewalls let its UDP pass in both directions"
             ),
-            Obstacle::Deaf => write!(
+            Incompatibility::Deaf => write!(
                 f,
                 "the seed {address} is heard and does not answer this member: look whether its cluster.key_file has the first key of this \
                  member's, and whether firewalls let UDP pass in both directions"
@@ -115,7 +115,7 @@ impl fmt::Display for IncompatiblePeer {
 /// The rejected datagrams from one address.
 #[derive(Debug)]
 struct RejectedDatagrams {
-    why: Obstacle,
+    why: Incompatibility,
     datagrams: u32,
     first: Instant,
     last: Instant,
@@ -144,12 +144,14 @@ impl IncompatiblePeers {
         now: Instant,
         address: SocketAddr,
         is_seed: bool,
-        why: Obstacle,
+        why: Incompatibility,
     ) -> bool {
         self.heard.retain(|_, heard| now.saturating_duration_since(heard.last) < FORGOTTEN_AFTER);
         // Ignore other programs' traffic unless it comes from a seed.
         let is_known = self.heard.contains_key(&address);
-        if !is_seed && (why == Obstacle::OtherProgram || !is_known && self.heard.len() >= MAX_TRACKED_PEERS) {
+        if !is_seed
+            && (why == Incompatibility::OtherProgram || !is_known && self.heard.len() >= MAX_TRACKED_PEERS)
+        {
             return false;
         }
         // The address is not silent.
@@ -160,8 +162,10 @@ impl IncompatiblePeers {
         heard.last = now;
         heard.datagrams = heard.datagrams.saturating_add(1);
         // Hellos stop when the counter saturates, which takes years.
-        matches!(why, Obstacle::OtherKey | Obstacle::OtherCluster | Obstacle::OtherVersion(_))
-            && heard.datagrams.is_multiple_of(DATAGRAMS_PER_HELLO)
+        matches!(
+            why,
+            Incompatibility::OtherKey | Incompatibility::OtherCluster | Incompatibility::OtherVersion(_)
+        ) && heard.datagrams.is_multiple_of(DATAGRAMS_PER_HELLO)
     }
 
     /// Records a hello to a seed.
@@ -207,10 +211,9 @@ impl IncompatiblePeers {
                 && !self.asked.get(*address).is_some_and(is_silent)
         });
         let heard = heard.map(|(address, heard)| (*address, heard.why));
-        let silent =
-            self.asked.iter().filter(|(_, asked)| is_silent(asked)).map(|(address, asked)| {
-                (*address, if asked.heard { Obstacle::Deaf } else { Obstacle::Silent })
-            });
+        let silent = self.asked.iter().filter(|(_, asked)| is_silent(asked)).map(|(address, asked)| {
+            (*address, if asked.heard { Incompatibility::Deaf } else { Incompatibility::Silent })
+        });
         heard
             .chain(silent)
             .map(|(address, why)| IncompatiblePeer { address, is_seed: is_seed(&address), why })

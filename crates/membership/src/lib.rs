@@ -26,7 +26,7 @@ pub use crypto::{KeyError, KeyRing};
 pub use echoes::Echoes;
 pub use event::{Counters, DownReason, Event, Transmit, Warning};
 pub use identity::Identity;
-pub use incompatible_peers::{IncompatiblePeer, Obstacle};
+pub use incompatible_peers::{Incompatibility, IncompatiblePeer};
 pub use item::{MAX_EXCEPTIONS, MemberState, Metadata, Wish};
 pub use membership::{Input, Membership};
 pub use view::{MemberView, View};

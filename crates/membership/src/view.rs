@@ -22,7 +22,7 @@ pub struct View {
     pub pending: Option<Digest>,
     /// So many peers are unresponsive that this member assumes its own link is at fault. Every [`MemberView::liveness`]
     /// is then `Alive`.
-    pub distrusts_itself: bool,
+    pub assumes_isolated: bool,
 }
 
 /// One member of a view.
@@ -55,7 +55,7 @@ pub struct MemberView {
     pub view_digest: Digest,
     /// The liveness that the forwarder should assume: `Alive` or `Suspect`.
     pub liveness: Liveness,
-    /// SWIM suspects it. Unlike `liveness`, this ignores [`View::distrusts_itself`].
+    /// SWIM suspects it. Unlike `liveness`, this ignores [`View::assumes_isolated`].
     pub suspected: bool,
     /// Its hand-off echoes do not return.
     pub echo_failing: bool,
@@ -147,22 +147,22 @@ impl View {
     /// Sorts the members, sets their liveness and computes the digests.
     pub(crate) fn new(mut members: Vec<MemberView>, own: MemberId) -> Self {
         members.sort_unstable_by_key(|member| member.id);
-        let mut view = Self { members, digest: Digest::default(), pending: None, distrusts_itself: false };
+        let mut view = Self { members, digest: Digest::default(), pending: None, assumes_isolated: false };
         view.judge(own);
         view.compute_digests();
         view
     }
 
-    /// Sets [`Self::distrusts_itself`] and each [`MemberView::liveness`], from the perspective of member `own`.
+    /// Sets [`Self::assumes_isolated`] and each [`MemberView::liveness`], from the perspective of member `own`.
     pub fn judge(&mut self, own: MemberId) {
         let is_unresponsive = |member: &MemberView| member.id != own && member.is_unresponsive();
         // Responsive neighbours prove that the local link works, even if the links to other sites are down.
         let (neighbours, unresponsive) = self.count(own, |member| self.are_neighbours(own, member.id));
-        let site_is_reachable = unresponsive < neighbours && !distrusts_itself(neighbours, unresponsive);
-        self.distrusts_itself =
-            self.doubts_half(own) && !site_is_reachable && !self.only_one_site_is_unresponsive(own);
+        let site_is_reachable = unresponsive < neighbours && !assumes_isolated(neighbours, unresponsive);
+        self.assumes_isolated =
+            self.half_are_unresponsive(own) && !site_is_reachable && !self.only_one_site_is_unresponsive(own);
         for member in &mut self.members {
-            member.liveness = if is_unresponsive(member) && !self.distrusts_itself {
+            member.liveness = if is_unresponsive(member) && !self.assumes_isolated {
                 Liveness::Suspect
             } else {
                 Liveness::Alive
@@ -171,9 +171,9 @@ impl View {
     }
 
     /// Returns true if so many peers of `own` are unresponsive that it, or its site, is probably partitioned.
-    pub fn doubts_half(&self, own: MemberId) -> bool {
+    pub fn half_are_unresponsive(&self, own: MemberId) -> bool {
         let (others, unresponsive) = self.count(own, |_| true);
-        distrusts_itself(others, unresponsive)
+        assumes_isolated(others, unresponsive)
     }
 
     /// Returns true if all unresponsive peers are in one remote site, and a peer elsewhere responds. A failure of the
@@ -206,10 +206,10 @@ impl View {
         self.site_of(one).is_some_and(|site| self.site_of(other) == Some(site))
     }
 
-    /// Clears all suspicions, and sets [`Self::distrusts_itself`] if there were any.
+    /// Clears all suspicions, and sets [`Self::assumes_isolated`] if there were any.
     pub(crate) fn suppress_suspicions(&mut self) {
         for member in &mut self.members {
-            self.distrusts_itself |= member.liveness == Liveness::Suspect;
+            self.assumes_isolated |= member.liveness == Liveness::Suspect;
             member.liveness = Liveness::Alive;
         }
     }
@@ -238,7 +238,7 @@ impl View {
 ///
 /// A single unresponsive peer never counts. With one or two peers, any failure is half of them, and an HA pair would
 /// never fail over (docs/design/membership.md).
-pub(crate) const fn distrusts_itself(others: usize, unresponsive: usize) -> bool {
+pub(crate) const fn assumes_isolated(others: usize, unresponsive: usize) -> bool {
     unresponsive >= 2 && unresponsive * 2 >= others
 }
 
@@ -380,27 +380,27 @@ pub(crate) mod tests {
         };
         for count in [2, 3, 10] {
             let view = doubt(&[2], count);
-            assert!(!view.distrusts_itself);
+            assert!(!view.assumes_isolated);
             assert_eq!(view.get(MemberId(2)).map(|m| m.liveness), Some(Liveness::Suspect));
         }
         let view = doubt(&[2, 3], 5);
-        assert!(view.distrusts_itself);
+        assert!(view.assumes_isolated);
         assert!(view.members.iter().all(|m| m.liveness == Liveness::Alive));
-        assert!(!doubt(&[2, 3], 6).distrusts_itself);
+        assert!(!doubt(&[2, 3], 6).assumes_isolated);
     }
 
     #[test]
     fn responsive_neighbours_keep_remote_suspicions_valid() {
-        assert!(!over_sites("aabbc", &[3, 4, 5]).distrusts_itself);
-        assert!(!over_sites("aaabbb", &[3, 4, 5, 6]).distrusts_itself, "one neighbour is down too");
-        assert!(over_sites("aaaab", &[2, 3]).distrusts_itself, "half of its neighbours are down");
-        assert!(over_sites("aabbb", &[2, 3]).distrusts_itself, "its only neighbour is down");
-        assert!(over_sites("abbb", &[2, 3]).distrusts_itself, "it has no neighbours");
+        assert!(!over_sites("aabbc", &[3, 4, 5]).assumes_isolated);
+        assert!(!over_sites("aaabbb", &[3, 4, 5, 6]).assumes_isolated, "one neighbour is down too");
+        assert!(over_sites("aaaab", &[2, 3]).assumes_isolated, "half of its neighbours are down");
+        assert!(over_sites("aabbb", &[2, 3]).assumes_isolated, "its only neighbour is down");
+        assert!(over_sites("abbb", &[2, 3]).assumes_isolated, "it has no neighbours");
     }
 
     #[test]
     fn lone_member_suspects_a_site_if_a_third_responds() {
-        assert!(!over_sites("abbc", &[2, 3]).distrusts_itself);
-        assert!(over_sites("abbcc", &[2, 3, 4]).distrusts_itself, "part of the third site is down too");
+        assert!(!over_sites("abbc", &[2, 3]).assumes_isolated);
+        assert!(over_sites("abbcc", &[2, 3, 4]).assumes_isolated, "part of the third site is down too");
     }
 }

@@ -61,7 +61,7 @@ impl Error {
 
     /// Whether the destination is unreachable: it has no route (`ENETUNREACH`), or one of type unreachable, prohibit or
     /// blackhole.
-    pub fn is_no_way(&self) -> bool {
+    pub fn is_unreachable(&self) -> bool {
         matches!(
             (self, self.errno()),
             (Self::Kernel { .. }, Some(libc::ENETUNREACH | libc::EHOSTUNREACH | libc::EACCES | libc::EINVAL))

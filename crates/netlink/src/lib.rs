@@ -36,7 +36,7 @@ pub use link::{Link, Mac, Veth};
 pub use monitor::{Changes, Monitor, Waker};
 pub use neighbour::{Neighbour, Reachability};
 pub use netdev::Netdev;
-pub use offload::{face_xdp, has_lro, merge_received, merges_packets, switch_offloads_off};
+pub use offload::{has_gro, has_lro, merge_received, prepare_xdp_peer, switch_offloads_off};
 pub use route::{Family, Hop, Lookup, MAIN_TABLE, NextHop, Route, RouteKind, STATIC};
 pub use rule::Rule;
 pub use socket::Netlink;

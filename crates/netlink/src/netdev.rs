@@ -114,7 +114,7 @@ impl Netdev {
 
     /// Reports for each interface index whether the interface accepts frames that XDP programs redirect to it
     /// (`ndo-xmit`). For a veth this shows whether its peer accepts XDP frames at all.
-    pub fn takes_frames(&mut self) -> Result<HashMap<u32, bool>> {
+    pub fn accepts_xdp_frames(&mut self) -> Result<HashMap<u32, bool>> {
         let replies =
             self.exchange("ask which interfaces take XDP frames", GET_DEVICE, Vec::new(), NLM_F_DUMP)?;
         Ok(replies.iter().filter_map(device).collect())

@@ -25,7 +25,7 @@ struct Value {
 }
 
 /// Whether an interface has generic receive offload (GRO) on; false if it cannot be queried.
-pub fn merges_packets(interface: &str) -> bool {
+pub fn has_gro(interface: &str) -> bool {
     ethtool(interface, GET_GRO, 0).is_ok_and(|merges| merges != 0)
 }
 
@@ -49,7 +49,7 @@ pub fn switch_offloads_off(interface: &str) -> io::Result<()> {
 
 /// Prepares a veth whose peer has an XDP program. It switches segmentation and transmit checksum offload off, so that
 /// the program sees packets as they would arrive from a wire.
-pub fn face_xdp(interface: &str) -> io::Result<()> {
+pub fn prepare_xdp_peer(interface: &str) -> io::Result<()> {
     switch(interface, &[SET_TSO, SET_GSO, SET_SEND_CHECKSUMS], false)
 }
 

@@ -137,7 +137,7 @@ fn megabytes(records: u64) -> f64 {
 
 /// Bytes of one record in a transfer table.
 fn record_bytes() -> usize {
-    codec::ITEM
+    codec::ITEM_LEN
 }
 
 fn summary(what: &str, ratios: &mut [f64], target: f64) {

@@ -270,7 +270,7 @@ pub(crate) fn raw_socket_permission() -> Result<(), String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::tests::Machine;
+    use crate::config::tests::FakeHost;
 
     const EXAMPLE: &str = include_str!("../../../docs/operating/phalanx.toml");
 
@@ -279,7 +279,7 @@ mod tests {
 
     #[test]
     fn packaged_config_is_valid_only_after_editing() {
-        let parse = |text: &str| Config::parse("phalanx.toml".as_ref(), text, &Machine);
+        let parse = |text: &str| Config::parse("phalanx.toml".as_ref(), text, &FakeHost);
         assert!(parse(INSTALLED).is_err());
         let in_use = |line: &str| match line.strip_prefix('#') {
             Some(setting) if !setting.starts_with(' ') => setting.to_owned() + "\n",
@@ -297,7 +297,7 @@ mod tests {
         let manual = include_str!("../../../docs/operating/lan.md");
         let example = manual.split("```toml\n").nth(1).and_then(|rest| rest.split("```").next()).unwrap();
         let text = example.replace("PRINTED BY phalanx keygen", "6b1f0a5d2c8e49738f1d3b7a90c2e4f6");
-        let config = Config::parse("phalanx.toml".as_ref(), &text, &Machine);
+        let config = Config::parse("phalanx.toml".as_ref(), &text, &FakeHost);
         let config = config.unwrap_or_else(|errors| panic!("{errors:?}"));
         assert!(config.member.answer_arp);
         assert_eq!((warnings(&config), config.warnings.len()), (vec![], 0), "{:?}", config.warnings);
@@ -306,7 +306,7 @@ mod tests {
     fn warnings_with(from: &str, to: &str) -> Vec<String> {
         assert!(EXAMPLE.contains(from), "{from} is not in the example");
         let text = EXAMPLE.replacen(from, to, 1);
-        let config = Config::parse("cluster.toml".as_ref(), &text, &Machine);
+        let config = Config::parse("cluster.toml".as_ref(), &text, &FakeHost);
         warnings(&config.unwrap_or_else(|errors| panic!("{errors:?}")))
     }
 
@@ -347,7 +347,7 @@ mod tests {
         assert_eq!(found, [""; 0]);
         let text =
             EXAMPLE.replace("route_table", "#").replace("all_down = \"use\"", "all_down = \"withdraw\"");
-        let found = |text: &str| warnings(&Config::parse("cluster.toml".as_ref(), text, &Machine).unwrap());
+        let found = |text: &str| warnings(&Config::parse("cluster.toml".as_ref(), text, &FakeHost).unwrap());
         assert_eq!(found(&text.replace("answer_arp = false", "answer_arp = true")), [""; 0]);
         let [warning] = &found(&text)[..] else { panic!("one warning") };
         assert!(warning.contains("service web") && warning.contains("set member.route_table"), "{warning}");

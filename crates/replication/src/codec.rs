@@ -25,13 +25,13 @@ pub const HEADER_LEN: usize = 12;
 /// Maximum number of items in a frame, and so of records in a chunk of a transfer table.
 pub const MAX_ITEMS: usize = 4096;
 /// Size of an item in bytes.
-pub const ITEM: usize = 64;
+pub const ITEM_LEN: usize = 64;
 /// Size of a dictionary entry in bytes.
 const BACKEND_LEN: usize = 20;
 /// Size of the body's own header, which precedes the dictionary and the items.
 const BODY_HEADER_LEN: usize = 16;
 /// Maximum body size, reached when every item has a different backend.
-pub const MAX_BODY: usize = BODY_HEADER_LEN + MAX_ITEMS * (ITEM + BACKEND_LEN);
+pub const MAX_BODY: usize = BODY_HEADER_LEN + MAX_ITEMS * (ITEM_LEN + BACKEND_LEN);
 /// The dictionary index of an item without a backend.
 const NO_BACKEND: u16 = u16::MAX;
 /// Maximum size of a control message. It fits an acknowledgement that refuses every item, with an index and a reason
@@ -267,7 +267,7 @@ pub(crate) fn encode_chunk(
 
 /// Buffer size for `items` items and the backends of a typical service.
 const fn body_capacity(items: usize) -> usize {
-    BODY_HEADER_LEN + items * ITEM + LINEAR_SEARCH_LEN * BACKEND_LEN
+    BODY_HEADER_LEN + items * ITEM_LEN + LINEAR_SEARCH_LEN * BACKEND_LEN
 }
 
 /// Starts a frame: writes a header with length zero, and reserves `capacity` bytes for the body.

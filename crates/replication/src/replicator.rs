@@ -201,8 +201,8 @@ impl Replicator {
     }
 
     /// The number of objects of any kind kept in memory, for detecting leaks.
-    pub fn remembered(&self) -> usize {
-        let peers: usize = self.peers.values().map(Peer::remembered).sum();
+    pub fn object_count(&self) -> usize {
+        let peers: usize = self.peers.values().map(Peer::object_count).sum();
         let flows = self.unprotected.len() + self.ahead_len() + self.idle.len();
         peers + flows + self.stamps.len() + self.ended.len() + self.events.len()
     }

@@ -10,8 +10,8 @@ use phalanx_flow::packet::Packet;
 use phalanx_flow::{
     Arrival, BackendId, FlowEvent, FlowEventKind, FlowFlags, FlowKey, MemberId, MemberSlot, Record,
 };
-use phalanx_forwarder::engine::entry::outdates_index;
-use phalanx_forwarder::engine::{Clock, CompiledPlan, Engine, Reading, TableLimits};
+use phalanx_forwarder::engine::entry::invalidates_microflow;
+use phalanx_forwarder::engine::{Clock, CompiledPlan, Engine, FlowSnapshot, TableLimits};
 use phalanx_forwarder::{
     Counters, FlowTable, Forwarder, InstallError, NextHops, Plan, RowSet, SendError, Upserted,
 };
@@ -77,7 +77,7 @@ impl SimForwarder {
         let cached = || self.engine.reading(key).cached;
         let before = cached();
         change();
-        if before.zip(cached()).is_some_and(|(old, new)| outdates_index(&old, &new)) {
+        if before.zip(cached()).is_some_and(|(old, new)| invalidates_microflow(&old, &new)) {
             self.microflow_cache.forget(&self.engine, key);
         }
     }
@@ -152,12 +152,13 @@ impl FlowTable for SimForwarder {
                 self.engine.upsert(&records)
             }
             _ => {
-                let before: Vec<Reading> =
+                let before: Vec<FlowSnapshot> =
                     records.iter().map(|record| self.engine.reading(&record.key)).collect();
                 let upserted = self.engine.upsert(records);
                 for (record, before) in records.iter().zip(before) {
                     let entries = before.flow.zip(self.engine.reading(&record.key).flow);
-                    if before.cached.is_some() || entries.is_some_and(|(old, new)| outdates_index(&old, &new))
+                    if before.cached.is_some()
+                        || entries.is_some_and(|(old, new)| invalidates_microflow(&old, &new))
                     {
                         self.microflow_cache.forget(&self.engine, &record.key);
                     }
@@ -180,8 +181,8 @@ impl FlowTable for SimForwarder {
         removed
     }
 
-    fn named_backends(&self) -> HashSet<BackendId> {
-        self.engine.named_backends()
+    fn referenced_backends(&self) -> HashSet<BackendId> {
+        self.engine.referenced_backends()
     }
 
     fn stamp(&self, key: &FlowKey, created_at: u64) -> bool {
@@ -192,9 +193,9 @@ impl FlowTable for SimForwarder {
         self.engine.protect(key, created_at, update);
     }
 
-    fn set_former(&self, keys: &[FlowKey], former: bool) {
+    fn set_stale(&self, keys: &[FlowKey], former: bool) {
         if !former || self.fault != Some(Fault::AbsenceIgnored) {
-            self.engine.set_former(keys, former);
+            self.engine.set_stale(keys, former);
         }
     }
 
@@ -282,7 +283,7 @@ impl Forwarder for SimForwarder {
         self.engine.stand_in(term);
     }
 
-    fn read(&self, key: &FlowKey) -> Reading {
+    fn read(&self, key: &FlowKey) -> FlowSnapshot {
         self.engine.reading(key)
     }
 

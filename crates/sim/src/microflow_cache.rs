@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Mutex, PoisonError};
 
 use phalanx_flow::decide::{Decision, Outcome, new_flow};
-use phalanx_flow::microflow_cache::{Found, Line, Sought, answers, is_noted, line_of};
+use phalanx_flow::microflow_cache::{Found, Line, MicroflowKey, answers, is_noted, line_of};
 use phalanx_flow::packet::Packet;
 use phalanx_flow::{Arrival, FlowKey, Verdict, flow_hash};
 use phalanx_forwarder::engine::Engine;
@@ -31,17 +31,17 @@ impl MicroflowCache {
     }
 
     /// Calls `then` with the flow's cache line.
-    fn line<T>(&self, engine: &Engine, key: &FlowKey, then: impl FnOnce(Sought, &mut Line) -> T) -> T {
+    fn line<T>(&self, engine: &Engine, key: &FlowKey, then: impl FnOnce(MicroflowKey, &mut Line) -> T) -> T {
         let hash = flow_hash(engine.plan().plan.seed, key);
         let now_ms = if self.never_ends { 0 } else { engine.now_ms() };
-        let sought = Sought::new(hash, self.plans.load(Ordering::Relaxed), now_ms);
+        let sought = MicroflowKey::new(hash, self.plans.load(Ordering::Relaxed), now_ms);
         let mut lines = self.lines.lock().unwrap_or_else(PoisonError::into_inner);
         then(sought, &mut lines[line_of(hash, BITS) as usize])
     }
 
     /// Evicts a flow.
     pub(crate) fn forget(&self, engine: &Engine, key: &FlowKey) {
-        self.line(engine, key, Sought::forget);
+        self.line(engine, key, MicroflowKey::forget);
     }
 
     /// Decides on one packet, from the cache if possible.
@@ -59,8 +59,8 @@ impl MicroflowCache {
         if !is_new {
             self.line(engine, &packet.key, |sought, line| match decision.verdict {
                 Verdict::Forward(backend) if is_noted(packet, arrival, &decision) => {
-                    let is_learned = decision.outcome == Outcome::CacheHit;
-                    sought.note(line, Found { backend, is_learned });
+                    let is_from_cache = decision.outcome == Outcome::CacheHit;
+                    sought.note(line, Found { backend, is_from_cache });
                 }
                 _ => sought.forget(line),
             });

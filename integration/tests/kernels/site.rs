@@ -30,7 +30,7 @@ use phalanx::lab::netns::Netns;
 use phalanx::lab::pins::Pins;
 use phalanx_integration::wire::ip;
 use phalanx_integration::{PrintLogsOnPanic, program};
-use phalanx_netlink::{Address, Mac, Netlink, NextHop, Route, Veth, face_xdp, merge_received};
+use phalanx_netlink::{Address, Mac, Netlink, NextHop, Route, Veth, merge_received, prepare_xdp_peer};
 use socket2::SockRef;
 use tempfile::TempDir;
 
@@ -379,7 +379,7 @@ pub(crate) fn cable(near: (&Host, &str), far: (&Host, &str), mtu: u32) {
     };
     near.0.netlink().create_veth(&veth).expect("create a veth pair");
     for (host, device) in [near, far] {
-        let set_offloads = || face_xdp(device).and_then(|()| merge_received(device));
+        let set_offloads = || prepare_xdp_peer(device).and_then(|()| merge_received(device));
         host.netns.enter(set_offloads).expect("enter the namespace").expect("set offloads");
     }
 }

@@ -56,7 +56,7 @@ fn veth_accepts_xdp_frames_only_if_its_peer_has_a_program() {
         let bridge = netlink.link("bridge").expect("bridge").index;
         let mut netdev = Netdev::open().expect("open").expect("a kernel that has the family");
         let mut takes = || {
-            let known = netdev.takes_frames().expect("ask");
+            let known = netdev.accepts_xdp_frames().expect("ask");
             [left, right, bridge].map(|index| known[&index])
         };
         assert_eq!(takes(), [false; 3]);

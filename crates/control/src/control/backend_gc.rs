@@ -12,7 +12,7 @@ impl Control {
     /// Frees the indexes that no flow needs any more.
     pub(super) fn forget_backends_if_due(&mut self, now: Instant) {
         if self.forget_backends.is_due(now, FORGET_EVERY) && self.planner.has_unlisted_backends() {
-            let named = self.forwarder.named_backends();
+            let named = self.forwarder.referenced_backends();
             if self.planner.forget_backends(&named) > 0 {
                 self.install();
             }

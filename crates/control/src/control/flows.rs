@@ -79,11 +79,11 @@ impl OwnFlows<'_> {
         for Record { key, created_at, .. } in records {
             if !self.planner.rows.is_current_or_pending_holder(self.local, key, *created_at) {
                 stale.push(*key);
-                has_orphans |= !self.planner.rows.gives(self.local, key, *created_at);
+                has_orphans |= !self.planner.rows.is_holder(self.local, key, *created_at);
             }
         }
         if !stale.is_empty() {
-            self.forwarder.set_former(&stale, true);
+            self.forwarder.set_stale(&stale, true);
         }
         if has_orphans {
             self.handover.defer_orphan_sweep(self.now);

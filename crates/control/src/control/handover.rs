@@ -66,7 +66,7 @@ impl HandoverTimers {
         }
     }
 
-    pub(super) const fn window_open(&self) -> bool {
+    pub(super) const fn in_handover(&self) -> bool {
         self.started_at.is_some()
     }
 
@@ -136,7 +136,7 @@ mod tests {
         after.skip(5 * SECOND);
         assert_eq!([64, 65].map(|s| after.linger_has_passed(now + s * SECOND, 60 * SECOND)), [false, true]);
         after.begin(now, false);
-        assert!(!after.window_open(), "there is no previous table");
+        assert!(!after.in_handover(), "there is no previous table");
     }
 
     #[test]

@@ -14,23 +14,23 @@ use crate::planner::TableRanking;
 
 /// Marks all records in `forwarder` as stale, so that those of an earlier process are verified until peers have sent
 /// theirs. Call this before anything renews the lease. Without a lease, the forwarder does not trust them anyway.
-pub fn doubt_all(forwarder: &dyn Forwarder) {
-    set_former(forwarder, &RowSet::All, true);
+pub fn mark_all_stale(forwarder: &dyn Forwarder) {
+    set_stale(forwarder, &RowSet::All, true);
 }
 
 /// Sets or clears the stale mark of the records in `rows`.
-fn set_former(forwarder: &dyn Forwarder, rows: &RowSet, stale: bool) {
+fn set_stale(forwarder: &dyn Forwarder, rows: &RowSet, stale: bool) {
     let mut keys = Vec::new();
     forwarder.visit(rows, &mut |record| {
         if record.flags.has(FlowFlags::STALE) != stale {
             keys.push(record.key);
         }
     });
-    forwarder.set_former(&keys, stale);
+    forwarder.set_stale(&keys, stale);
 }
 
 /// Whether `member` is suspected, even if we suspect so many members that forwarding treats them as alive
-/// ([`View::distrusts_itself`](phalanx_membership::View::distrusts_itself)).
+/// ([`View::assumes_isolated`](phalanx_membership::View::distrusts_itself)).
 pub(super) fn is_suspected(member: &MemberView) -> bool {
     member.suspected || member.liveness == Liveness::Suspect
 }
@@ -47,11 +47,11 @@ impl Control {
         let local = Some(self.settings.local);
         let (current, pending) = (self.planner.rows.current(), self.planner.rows.pending());
         let past: Vec<_> = self.planner.rows.previous().collect();
-        let gives = move |table: &TableRanking, row| table.holders(row).contains(&local);
+        let is_holder = move |table: &TableRanking, row| table.holders(row).contains(&local);
         move |row| {
-            !gives(&current, row)
-                && !pending.as_ref().is_some_and(|table| gives(table, row))
-                && past.iter().map(|table| &**table).chain(planned_before).any(|table| gives(table, row))
+            !is_holder(&current, row)
+                && !pending.as_ref().is_some_and(|table| is_holder(table, row))
+                && past.iter().map(|table| &**table).chain(planned_before).any(|table| is_holder(table, row))
         }
     }
 
@@ -60,7 +60,7 @@ impl Control {
         let is_lost = self.lost_rows(planned_before);
         let rows =
             RowSet::from_rows((0..self.planner.rows.current().row_count()).filter(|row| is_lost(*row)));
-        set_former(&*self.forwarder, &rows, true);
+        set_stale(&*self.forwarder, &rows, true);
         drop(is_lost);
         // Any records that were sent ahead of the change are now orphans.
         self.handover.sweep_soon(now);
@@ -93,7 +93,7 @@ impl Control {
 
     /// Marks all records as stale. Only records received from now on are trusted.
     pub(super) fn begin_stale_period(&mut self, now: Instant) {
-        doubt_all(&*self.forwarder);
+        mark_all_stale(&*self.forwarder);
         self.handover.begin_stale_period(now);
         // Members that took over our rows may have recorded guesses for flows that we know.
         self.compare_soon(now);
@@ -116,7 +116,7 @@ impl Control {
     pub(super) fn clear_stale_in_held_rows(&self) {
         let (local, current) = (Some(self.settings.local), self.planner.rows.current());
         let ours = (0..current.row_count()).filter(|row| current.holders(*row).contains(&local));
-        set_former(&*self.forwarder, &RowSet::from_rows(ours), false);
+        set_stale(&*self.forwarder, &RowSet::from_rows(ours), false);
     }
 
     /// Drops orphans once our transfers are done. They receive no updates, so they could misroute a reused tuple.
@@ -144,7 +144,7 @@ impl Control {
             // Mark the orphans as stale while they stay. A previous table that has just expired may have assigned them
             // to us.
             let keys: Vec<FlowKey> = stale.into_iter().map(|(key, _)| key).collect();
-            self.forwarder.set_former(&keys, true);
+            self.forwarder.set_stale(&keys, true);
             return 0;
         }
         for (key, created_at) in &stale {

@@ -63,7 +63,7 @@ impl Control {
                 ahead.push((record.key, record.created_at, record.update));
             }
         });
-        self.forwarder.set_former(&lost, true);
+        self.forwarder.set_stale(&lost, true);
         self.forwarder.touch(&restarted);
         if !table_change.was_planned {
             self.send_moving(now, &change, moving);

@@ -21,7 +21,7 @@ use phalanx_replication::TransferPlan;
 use super::handover::{ORPHAN_GRACE, SWEEP_AFTER};
 use super::preallocation::expected_records;
 use super::*;
-use crate::planner::Fixed;
+use crate::planner::PlannerSettings;
 
 mod aging;
 mod cache_recovery;
@@ -107,7 +107,7 @@ impl Cluster {
         // Flows may have been idle since before the start.
         cluster.elapsed_ms.store(IDLE.as_millis() as u64, Ordering::Relaxed);
         for &id in ids {
-            let fixed = Fixed {
+            let fixed = PlannerSettings {
                 local: MemberId(id),
                 address: IpAddr::from([10, 0, 0, id as u8]),
                 seed: FlowSeed([1, 2]),
@@ -185,7 +185,7 @@ impl Cluster {
         let mut members: Vec<_> = members.collect();
         members.sort_by_key(|member| member.id);
         let pending = pending.map(Digest);
-        self.show(View { members, digest: Digest(digest), pending, distrusts_itself: false });
+        self.show(View { members, digest: Digest(digest), pending, assumes_isolated: false });
     }
 
     fn show(&mut self, view: View) {

@@ -14,7 +14,7 @@ use phalanx_replication::{Ranking as _, Survivors};
 use siphasher::sip::SipHasher24;
 
 use super::table::{SentAhead, TableChange, TableRanking};
-use super::{Destination, Fixed};
+use super::{Destination, PlannerSettings};
 use crate::legacy;
 use crate::partition_guard::LostMembers;
 use crate::shared::SharedTables;
@@ -70,7 +70,7 @@ pub struct Rows {
 
 impl Rows {
     /// Creates an empty table, in which no member is ranked.
-    pub(super) fn new(fixed: &Fixed) -> Result<Self, RankingError> {
+    pub(super) fn new(fixed: &PlannerSettings) -> Result<Self, RankingError> {
         let table = RowTable::new(fixed.scoring, fixed.rows, fixed.site_rule, &[])?;
         Ok(Self {
             local: fixed.local,
@@ -83,7 +83,7 @@ impl Rows {
                 id: fixed.local,
                 address: fixed.address,
                 liveness: Liveness::Alive,
-                is_abroad: false,
+                is_remote: false,
             }],
             rows: table.to_rows(|_| MemberSlot::NONE).into(),
             current: Arc::new(TableRanking::new(Arc::new(table), fixed.seed, fixed.backups)),
@@ -194,7 +194,7 @@ impl Rows {
                 id: member.id,
                 address: member.address.ip(),
                 liveness: member.liveness,
-                is_abroad: are_apart(own_site, &member.metadata.site),
+                is_remote: are_different_sites(own_site, &member.metadata.site),
             };
             match self.members.iter_mut().find(|known| known.id == member.id) {
                 Some(known) => *known = seen,
@@ -202,7 +202,7 @@ impl Rows {
             }
         }
         self.has_legacy = view.members.iter().any(legacy::is_legacy);
-        self.is_cut_off = !view.distrusts_itself && view.doubts_half(self.local);
+        self.is_cut_off = !view.assumes_isolated && view.half_are_unresponsive(self.local);
         self.view_digest = view.digest.0;
         self.lost.remove(|id| view.get(id).is_some_and(|member| member.known));
         self.track_other_side(view)?;
@@ -398,27 +398,27 @@ impl Rows {
     }
 
     /// Whether `member` holds the flow in the current table.
-    pub fn gives_now(&self, member: MemberId, key: &FlowKey, created_at: u64) -> bool {
-        self.current.gives(member, self.current.row_of(key, created_at))
+    pub fn is_current_holder(&self, member: MemberId, key: &FlowKey, created_at: u64) -> bool {
+        self.current.is_holder(member, self.current.row_of(key, created_at))
     }
 
     /// Whether `member` holds the flow in the current or a previous table.
-    pub fn gives(&self, member: MemberId, key: &FlowKey, created_at: u64) -> bool {
+    pub fn is_holder(&self, member: MemberId, key: &FlowKey, created_at: u64) -> bool {
         // All tables have the same rows.
         let row = self.current.row_of(key, created_at);
-        self.current.gives(member, row) || self.past.rankings().any(|table| table.gives(member, row))
+        self.current.is_holder(member, row) || self.past.rankings().any(|table| table.is_holder(member, row))
     }
 
     /// Whether `member` holds the flow in the current or the pending table.
     pub fn is_current_or_pending_holder(&self, member: MemberId, key: &FlowKey, created_at: u64) -> bool {
         let row = self.current.row_of(key, created_at);
         let pending = self.pending.as_ref().map(|pending| &pending.ranking);
-        [&self.current].into_iter().chain(pending).any(|table| table.gives(member, row))
+        [&self.current].into_iter().chain(pending).any(|table| table.is_holder(member, row))
     }
 
     /// Whether `member` holds the flow in the current, pending or a previous table.
     pub fn is_holder_in_any_table(&self, member: MemberId, key: &FlowKey, created_at: u64) -> bool {
-        self.gives(member, key, created_at) || self.is_current_or_pending_holder(member, key, created_at)
+        self.is_holder(member, key, created_at) || self.is_current_or_pending_holder(member, key, created_at)
     }
 
     /// The table of the pending view, while a change is planned.
@@ -446,7 +446,7 @@ fn same_members(old: &[RankedMember], new: &[RankedMember]) -> bool {
 }
 
 /// Whether two sites are known and not the same.
-pub fn are_apart(site: &str, other: &str) -> bool {
+pub fn are_different_sites(site: &str, other: &str) -> bool {
     !site.is_empty() && !other.is_empty() && site != other
 }
 

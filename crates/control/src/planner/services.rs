@@ -249,8 +249,8 @@ impl Services {
         slots.flat_map(|slots| slots.backends().to_vec()).collect()
     }
 
-    /// See [`Planner::set_usable_elsewhere`](super::Planner::set_usable_elsewhere).
-    pub(super) fn set_usable_elsewhere(&mut self, usable: &[Vec<Vec<RankedBackend>>], now: Instant) {
+    /// See [`Planner::set_usable_by_site`](super::Planner::set_usable_elsewhere).
+    pub(super) fn set_usable_by_site(&mut self, usable: &[Vec<Vec<RankedBackend>>], now: Instant) {
         for (index, plan) in self.plans.iter_mut().enumerate() {
             let lists = usable.iter().map(|of_site| of_site.get(index).cloned().unwrap_or_default());
             plan.preferences.set(now, lists.collect());

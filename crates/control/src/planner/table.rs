@@ -52,14 +52,14 @@ impl TableRanking {
         let mut rows = self.table.to_rows(slot_of);
         for (row, [.., third]) in rows.iter_mut().zip(&self.holders) {
             if *third != NO_MEMBER && !self.is_by_site() {
-                row.flags |= Row::THIRD_HOLDS;
+                row.flags |= Row::HAS_SECOND_BACKUP;
             }
         }
         rows.into()
     }
 
     /// Whether `member` is a holder of `row`.
-    pub(super) fn gives(&self, member: MemberId, row: u32) -> bool {
+    pub(super) fn is_holder(&self, member: MemberId, row: u32) -> bool {
         let is_member = |index: &u16| self.ids.get(usize::from(*index)) == Some(&member);
         self.holders.get(row as usize).is_some_and(|indexes| indexes.iter().any(is_member))
     }

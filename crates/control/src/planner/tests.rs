@@ -10,8 +10,8 @@ use phalanx_forwarder::PlanMember;
 
 use super::*;
 
-fn fixed(local: u32) -> Fixed {
-    Fixed {
+fn fixed(local: u32) -> PlannerSettings {
+    PlannerSettings {
         local: MemberId(local),
         address: IpAddr::from([10, 0, 0, local as u8]),
         seed: FlowSeed([1, 2]),
@@ -51,7 +51,7 @@ fn active(id: u32) -> MemberView {
 }
 
 fn view(digest: u64, members: Vec<MemberView>) -> View {
-    View { members, digest: Digest(digest), pending: None, distrusts_itself: false }
+    View { members, digest: Digest(digest), pending: None, assumes_isolated: false }
 }
 
 /// `member` with a request to become active with `weight`.
@@ -125,7 +125,7 @@ fn second_backup_is_named_only_in_rows_without_sites() {
     for (backups, site_rule, holds) in
         [(2, SiteRule::Any, true), (1, SiteRule::Any, false), (2, SiteRule::Entry, false)]
     {
-        let mut planner = Planner::new(Fixed { backups, site_rule, ..fixed(1) }).unwrap();
+        let mut planner = Planner::new(PlannerSettings { backups, site_rule, ..fixed(1) }).unwrap();
         planner.rows.set_view(&view(1, vec![active(1), active(2), active(3)]), true).unwrap().unwrap();
         let plan = planner.plan();
         assert!(
@@ -453,15 +453,15 @@ fn flows_of_a_lost_site_use_the_backends_that_it_preferred() {
         ..member(id, 1, MemberState::Active, liveness)
     };
     let lost = |protocol: u8, last_of_b: MemberView| {
-        let fixed = Fixed { sites: sites.clone().into(), site: "a".to_owned(), ..fixed(1) };
+        let fixed = PlannerSettings { sites: sites.clone().into(), site: "a".to_owned(), ..fixed(1) };
         let mut planner = Planner::new(fixed).unwrap();
         planner.set_services(&[Service { protocol, ..both.clone() }]);
         planner.set_usable(0, &prefers(1)[0], now);
-        planner.set_usable_elsewhere(&[prefers(1), prefers(1)], now);
-        planner.set_usable_elsewhere(&[prefers(1), prefers(2)], now + Duration::from_secs(5));
+        planner.set_usable_by_site(&[prefers(1), prefers(1)], now);
+        planner.set_usable_by_site(&[prefers(1), prefers(2)], now + Duration::from_secs(5));
         // The lost site misses this change.
         let now = now + Duration::from_secs(10);
-        planner.set_usable_elsewhere(&[prefers(1), prefers(1)], now);
+        planner.set_usable_by_site(&[prefers(1), prefers(1)], now);
         let _ = planner.expire(now);
         let with = |last| view(1, vec![of(1, "a", Liveness::Alive), of(2, "b", Liveness::Suspect), last]);
         planner.note_missing(now, true, None);

@@ -16,7 +16,7 @@ use crate::rules::first_timestamp;
 ///
 /// `Some` stands for this decision: forward to [`Hit::backend`], with the outcome [`Outcome::Hit`](super::Outcome::Hit)
 /// and an [`Action::Update`](super::Action::Update) that sets the timestamps to now. The function reads a row only if a
-/// report of the flow is due ([`Hit::is_known_to_owner`]).
+/// report of the flow is due ([`Hit::is_owner_report_due`]).
 #[inline(always)]
 pub fn hit<T: Tables>(packet: &Packet, tables: &T) -> Option<Hit> {
     if !matches!(packet.kind, PacketKind::Tcp { .. } | PacketKind::Datagram)
@@ -37,7 +37,7 @@ pub fn hit<T: Tables>(packet: &Packet, tables: &T) -> Option<Hit> {
     // Rule 1. During a handover the row's holders may have changed since the entry's stale flag was last updated.
     let idle_time_ms = low(local.now_ms).wrapping_sub(entry.last_passed_ms);
     let is_up_to_date =
-        local.leased && local.site == 0 && !entry.flags.has(FlowFlags::STALE) && !tables.is_changing();
+        local.leased && local.site == 0 && !entry.flags.has(FlowFlags::STALE) && !tables.is_in_handover();
     if !is_up_to_date && u64::from(idle_time_ms) >= FRESH_MS {
         return None;
     }
@@ -45,14 +45,14 @@ pub fn hit<T: Tables>(packet: &Packet, tables: &T) -> Option<Hit> {
     if changed {
         return None;
     }
-    let is_known_to_owner = is_unreported(&entry, &service, local.now_ms);
-    if is_known_to_owner {
+    let is_owner_report_due = is_unreported(&entry, &service, local.now_ms);
+    if is_owner_report_due {
         let row = tables.row(tables.hashed_row_of(&packet.key, local.seed, site_of(entry.created_at)));
         if row.owner() != local.slot {
             return None;
         }
     }
-    Some(Hit { backend: entry.backend, service: service.index, is_known_to_owner })
+    Some(Hit { backend: entry.backend, service: service.index, is_owner_report_due })
 }
 
 /// The result of [`hit`].
@@ -63,7 +63,7 @@ pub struct Hit {
     /// The index of the flow's service.
     pub service: u32,
     /// A report of the flow was due and this member is its owner, so the caller also sets `last_reported_ms` to now.
-    pub is_known_to_owner: bool,
+    pub is_owner_report_due: bool,
 }
 
 /// The fast path for a SYN from the wire, if this member owns the row, has its lease and has no record of the flow.

@@ -151,7 +151,7 @@ pub trait Tables {
     fn fragment_ports(&self, key: &FlowKey) -> Option<[[u8; 2]; 2]>;
     /// Whether a handover is in progress.
     #[inline(always)]
-    fn is_changing(&self) -> bool {
+    fn is_in_handover(&self) -> bool {
         self.previous_row(0).is_some()
     }
     /// The time of day, in the format of [`FlowEntry::created_at`].

@@ -5,7 +5,7 @@ use crate::packet::{Frame, Link, Packet, ParseError, parse};
 
 /// The reason why a tunnel packet could not be decapsulated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum OpenError {
+pub enum DecapError {
     /// The frame is shorter than the packet's headers claim.
     NoRoom,
     /// The outer header is marked Congestion Experienced, but the inner packet is not ECN-capable. RFC 6040 §4.2
@@ -22,18 +22,18 @@ pub enum OpenError {
 /// in IP, and [`Packet::payload_offset`] for GUE. A congestion mark on the outer header is copied to the inner one (RFC
 /// 6040 §4.2).
 #[inline(always)]
-pub fn open<F: Frame>(frame: &mut F, outer: &Packet, inner_offset: usize) -> Result<Packet, OpenError> {
+pub fn open<F: Frame>(frame: &mut F, outer: &Packet, inner_offset: usize) -> Result<Packet, DecapError> {
     let end = usize::from(outer.l3_offset).wrapping_add(usize::from(outer.l3_length));
     if inner_offset > end || !frame.truncate(end) || !frame.move_head(inner_offset as isize) {
-        return Err(OpenError::NoRoom);
+        return Err(DecapError::NoRoom);
     }
     let mut packet = match parse(frame, Link::Ip) {
         Ok(packet) => packet,
-        Err(error) => return Err(OpenError::Parse(error)),
+        Err(error) => return Err(DecapError::Parse(error)),
     };
     // 0: not ECN-capable, 1 and 2: capable, 3: congestion experienced.
     let ecn = match (outer.tos & 3, packet.tos & 3) {
-        (3, 0) => return Err(OpenError::Congestion),
+        (3, 0) => return Err(DecapError::Congestion),
         (3, _) => 3,
         (1, 2) => 1,
         (_, inner) => inner,
@@ -48,7 +48,7 @@ pub fn open<F: Frame>(frame: &mut F, outer: &Packet, inner_offset: usize) -> Res
             packet.tos = tos;
             Ok(packet)
         }
-        _ => Err(OpenError::NoRoom),
+        _ => Err(DecapError::NoRoom),
     }
 }
 

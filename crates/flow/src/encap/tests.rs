@@ -243,7 +243,7 @@ fn hand_off_round_trips() {
                 assert_eq!(read.ports(), Some(([1, 2], [3, 4])));
                 let (opened, left) = on(&frame, Link::Ethernet, |f, p| open(f, p, inner));
                 assert_eq!(left, bytes);
-                assert_eq!(opened, parse(bytes.as_slice(), Link::Ip).map_err(OpenError::Parse));
+                assert_eq!(opened, parse(bytes.as_slice(), Link::Ip).map_err(DecapError::Parse));
             }
         }
     }
@@ -375,7 +375,7 @@ fn outer_congestion_mark_is_copied_to_the_inner_packet() {
                     assert_eq!(checksum_error(&left), None);
                     assert!(family == 4 || left[1] & 0xf == 7, "the flow label stays");
                 }
-                None => assert_eq!(opened, Err(OpenError::Congestion)),
+                None => assert_eq!(opened, Err(DecapError::Congestion)),
             }
         }
     }

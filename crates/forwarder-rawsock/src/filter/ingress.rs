@@ -290,7 +290,7 @@ pub fn drop_after_leaving(
 }
 
 /// Removes the filters of [`drop_after_leaving`] from every interface, when the member starts again.
-pub fn forget_leaving(hand_off: (IpAddr, u16)) -> Result<()> {
+pub fn cancel_drop_after_leaving(hand_off: (IpAddr, u16)) -> Result<()> {
     clean(hand_off, &[DropKind::Left]).map(drop)
 }
 

@@ -3,7 +3,7 @@
 
 use aya_ebpf::macros::xdp;
 use aya_ebpf::programs::XdpContext;
-use phalanx_flow::microflow_cache::Sought;
+use phalanx_flow::microflow_cache::MicroflowKey;
 use phalanx_flow::packet::{Frame, Reader};
 use phalanx_flow::{BackendIndex, FlowEntry, FlowFlags, FlowKey, FlowSeed, FlowState, flow_hash};
 
@@ -81,7 +81,7 @@ fn apply(counters: &mut CpuCounters, header: &Header, plans: u32, change: &Chang
 fn invalidate_microflow(counters: &mut CpuCounters, header: &Header, plans: u32, key: &FlowKey) {
     let hash = flow_hash(FlowSeed(header.seed), key);
     if let Some(line) = line(hash, header) {
-        Sought::new(hash, plans, coarse_ms(counters)).forget(line);
+        MicroflowKey::new(hash, plans, coarse_ms(counters)).forget(line);
     }
 }
 

@@ -81,8 +81,8 @@ fn count(counters: &mut CpuCounters, outcome: Outcome) {
 
 /// Counts a hit or a cache hit. Unlike [`count`] it needs no mask, because both indexes are constants.
 #[inline(always)]
-fn count_hit(counters: &mut CpuCounters, is_learned: bool) {
-    let outcome = if is_learned { Outcome::CacheHit } else { Outcome::Hit };
+fn count_hit(counters: &mut CpuCounters, is_from_cache: bool) {
+    let outcome = if is_from_cache { Outcome::CacheHit } else { Outcome::Hit };
     let counter = &mut counters.outcomes[outcome as usize];
     *counter = counter.wrapping_add(1);
 }

@@ -426,7 +426,7 @@ impl<const FAST: bool> Tables for View<'_, FAST> {
     }
 
     #[inline(always)]
-    fn is_changing(&self) -> bool {
+    fn is_in_handover(&self) -> bool {
         self.header.previous != NO_BLOCK
     }
 

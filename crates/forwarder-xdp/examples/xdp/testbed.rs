@@ -363,7 +363,7 @@ fn plan(members: u32, ours: bool) -> Plan {
     let mut plan = World { backend: 1, learns: true, ..World::default() }.plan();
     plan.members = (1..=members)
         .map(|id| PlanMember {
-            is_abroad: false,
+            is_remote: false,
             id: MemberId(id),
             address: IpAddr::V4((0x0a00_0000 + id).into()),
             liveness: Liveness::Alive,

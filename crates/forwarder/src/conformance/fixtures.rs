@@ -151,7 +151,7 @@ pub fn play(case: &Case, start: &mut Start<'_>) -> Case {
     harness.forwarder().renew_lease(Duration::from_secs(if leased { 60 } else { 0 }));
     harness.forwarder().stand_in(Duration::from_secs(if stands_in { 60 } else { 0 }));
     harness.forwarder().upsert(&records);
-    harness.forwarder().set_former(&stale, true);
+    harness.forwarder().set_stale(&stale, true);
     harness.forwarder().upsert_cache(&cached);
     let before = harness.forwarder().counters();
     let emitted = harness.exchange(&input, case.output.len());

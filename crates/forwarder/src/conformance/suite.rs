@@ -329,7 +329,7 @@ fn stale_records(start: &mut Start<'_>) {
     let mut harness = begin(start, &world);
     let flow = key(FLOW);
     harness.forwarder().upsert(&[record(flow, 1, FlowState::Established)]);
-    harness.forwarder().set_former(&[flow], true);
+    harness.forwarder().set_stale(&[flow], true);
     let is_stale = |forwarder: &dyn Forwarder| {
         forwarder.get(&flow).is_some_and(|record| record.flags.has(FlowFlags::STALE))
     };
@@ -355,7 +355,7 @@ fn stale_records(start: &mut Start<'_>) {
     assert!(!is_stale(harness.forwarder()));
     assert_eq!(destination(&mut *harness, ACK), ip("10.0.1.2"));
     // At the hop limit the member forwards by its stale record.
-    harness.forwarder().set_former(&[flow], true);
+    harness.forwarder().set_stale(&[flow], true);
     let last = format!("{HANDED} hops=4 {{{ACK}}}");
     assert_eq!(destination(&mut *harness, &last), ip("10.0.1.2"));
     // A packet returns to a legacy member that alone has its record.

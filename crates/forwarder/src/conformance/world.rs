@@ -28,7 +28,7 @@ pub const OUR_ADDRESS: &str = "10.0.0.1";
 pub struct World {
     /// The ranking of every row, by member id.
     pub row: Vec<u32>,
-    /// The flags of every row, such as [`Row::THIRD_HOLDS`].
+    /// The flags of every row, such as [`Row::HAS_SECOND_BACKUP`].
     pub row_flags: u16,
     /// The ranking of every row of the previous table, during a handover.
     pub previous: Option<Vec<u32>>,
@@ -149,7 +149,7 @@ impl World {
             row_function,
             members: (1..=4)
                 .map(|id| PlanMember {
-                    is_abroad: false,
+                    is_remote: false,
                     id: MemberId(id),
                     address: ip(&format!("10.0.0.{id}")),
                     liveness: liveness(id),

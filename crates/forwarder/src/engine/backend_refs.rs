@@ -18,8 +18,8 @@ impl Engine {
         referenced
     }
 
-    /// See [`crate::FlowTable::named_backends`].
-    pub fn named_backends(&self) -> HashSet<BackendId> {
+    /// See [`crate::FlowTable::referenced_backends`].
+    pub fn referenced_backends(&self) -> HashSet<BackendId> {
         let plan = self.plan();
         self.referenced_indexes().into_iter().filter_map(|index| Some(plan.backend(index)?.id)).collect()
     }

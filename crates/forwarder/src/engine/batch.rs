@@ -115,12 +115,12 @@ impl<'a> View<'a, '_> {
     #[inline]
     fn fast_path(&self, decision: &mut Decision, packet: &Packet) -> bool {
         self.hash.set(flow_hash(self.plan().plan.seed, &packet.key));
-        let Some(Hit { backend, service, is_known_to_owner }) = hit(packet, self) else { return false };
+        let Some(Hit { backend, service, is_owner_report_due }) = hit(packet, self) else { return false };
         let now_ms = self.batch.now_ms;
         self.with_shard(|shard, hash| {
             if let Some(entry) = shard.get_mut(hash, &packet.key) {
                 (entry.last_seen_ms, entry.last_passed_ms) = (now_ms, low(now_ms));
-                if is_known_to_owner {
+                if is_owner_report_due {
                     entry.last_reported_ms = low(now_ms);
                 }
             }
@@ -219,7 +219,7 @@ impl Tables for View<'_, '_> {
         (self.batch.now_ms < *until_ms).then_some(*ports)
     }
 
-    fn is_changing(&self) -> bool {
+    fn is_in_handover(&self) -> bool {
         !self.is_isolated.get() && self.plan().plan.previous.is_some()
     }
 

@@ -63,7 +63,7 @@ pub fn is_replaced(entry: &FlowEntry, backend: Option<BackendId>, record: &Recor
 
 /// Whether a change by the daemon invalidates the flow in the microflow cache: its backend has changed, or it is no
 /// longer established.
-pub fn outdates_index(before: &FlowEntry, after: &FlowEntry) -> bool {
+pub fn invalidates_microflow(before: &FlowEntry, after: &FlowEntry) -> bool {
     let is_established = |entry: &FlowEntry| entry.flow_state() == FlowState::Established;
     before.is_other_than(after.backend) || is_established(before) && !is_established(after)
 }

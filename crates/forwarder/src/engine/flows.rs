@@ -129,8 +129,8 @@ impl Engine {
         });
     }
 
-    /// See [`crate::FlowTable::set_former`].
-    pub fn set_former(&self, keys: &[FlowKey], stale: bool) {
+    /// See [`crate::FlowTable::set_stale`].
+    pub fn set_stale(&self, keys: &[FlowKey], stale: bool) {
         for key in keys {
             self.with_entry(key, |entry| entry.flags = entry.flags.with(FlowFlags::STALE, stale));
         }

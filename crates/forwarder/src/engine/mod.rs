@@ -42,7 +42,7 @@ pub use fragment_queue::{HeldFrame, WaitingFrames};
 use miss_rate_limit::MISSES_PER_SECOND;
 pub use prefetch::{GROUP, Prefetcher};
 use rate_limiter::RateLimiter;
-pub use snapshot::Reading;
+pub use snapshot::FlowSnapshot;
 use table::FlowTable;
 pub use table::TableLimits;
 

@@ -12,7 +12,7 @@ use super::{CompiledPlan, Engine};
 /// The tables at one moment, as far as they concern one flow. It has no fragment state, because the caller knows the
 /// ports.
 #[derive(Clone, Debug)]
-pub struct Reading {
+pub struct FlowSnapshot {
     /// The plan in force.
     pub plan: Arc<CompiledPlan>,
     /// Whether the lease is valid.
@@ -27,7 +27,7 @@ pub struct Reading {
     pub cached: Option<FlowEntry>,
 }
 
-impl Tables for Reading {
+impl Tables for FlowSnapshot {
     fn local(&self) -> Local {
         let plan = &self.plan.plan;
         Local {
@@ -112,10 +112,10 @@ impl Tables for Reading {
 
 impl Engine {
     /// See [`crate::Forwarder::read`].
-    pub fn reading(&self, key: &FlowKey) -> Reading {
+    pub fn reading(&self, key: &FlowKey) -> FlowSnapshot {
         let hash = self.hash(key);
         let shard = self.table.shard(hash);
-        Reading {
+        FlowSnapshot {
             plan: self.plan(),
             leased: self.is_leased(),
             stands_in: self.stands_in(),

@@ -271,7 +271,7 @@ fn hand_offs_with_a_record_bypass_the_rate_limit() {
     while engine.miss_limiter.admit(engine.now_ms()) {}
     let stale = Record { flags: FlowFlags(FlowFlags::STALE), ..record(FLOW, FlowState::Established, 0) };
     engine.upsert(&[stale]);
-    engine.set_former(&[stale.key], true);
+    engine.set_stale(&[stale.key], true);
     assert_eq!(rule(&engine, ACK).outcome, Outcome::Asked);
     assert_eq!(
         rule(&engine, "ip4 10.9.0.1>192.0.2.1 tcp 40001>80 A").outcome,
@@ -286,7 +286,7 @@ fn backend_index_is_freed_only_when_unreferenced() {
     let mut plan = World::default().plan();
     plan.backends[1] = PlanBackend::VACANT;
     engine.upsert(&[record(FLOW, FlowState::Established, 0)]);
-    assert_eq!(engine.named_backends(), [backends()[1]].into());
+    assert_eq!(engine.referenced_backends(), [backends()[1]].into());
     assert!(matches!(engine.install(plan.clone()), Err(InstallError::Inconsistent(_))));
     engine.remove(&key(FLOW), 0, Duration::ZERO);
     engine.install(plan).expect("no entry refers to the backend");

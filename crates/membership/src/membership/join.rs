@@ -16,7 +16,7 @@ use crate::{
     crypto::ENCRYPTION_OVERHEAD,
     event::{Event, Warning},
     identity::Identity,
-    incompatible_peers::Obstacle,
+    incompatible_peers::Incompatibility,
     item::MemberState,
     wire::{Contact, Greeting, KnownAs, MAX_DATAGRAM_BYTES, PREFIX_BYTES, Refusal},
 };
@@ -85,7 +85,7 @@ impl Membership {
                 self.warn_shared(peer.id, field);
             } else {
                 self.counters.refused += 1;
-                self.record_incompatible(now, from, Obstacle::Differs(field));
+                self.record_incompatible(now, from, Incompatibility::Differs(field));
                 // If two joiners differ, the one with the higher ID is refused.
                 if self.state != MemberState::Joining || self.config.id < peer.id {
                     let (nonce, by, reason) = (hello.nonce, self.config.id, Refusal::Differs(field));
@@ -111,7 +111,7 @@ impl Membership {
         self.incompatible_peers.record_reply(from);
         if let Some(field) = self.difference(welcome) {
             if !self.is_member(welcome.identity.id) {
-                self.record_incompatible(now, from, Obstacle::Differs(field));
+                self.record_incompatible(now, from, Incompatibility::Differs(field));
                 return;
             }
             self.warn_shared(welcome.identity.id, field);
@@ -144,7 +144,7 @@ impl Membership {
         if let Refusal::Differs(field) = reason
             && !self.is_member(by)
         {
-            self.record_incompatible(now, from, Obstacle::Differs(field));
+            self.record_incompatible(now, from, Incompatibility::Differs(field));
         }
         self.joining.answered = Some(now);
         if self.state != MemberState::Joining {
@@ -321,8 +321,8 @@ impl Membership {
     }
 
     /// Reports that table memory is reserved for the records that peers will transfer. See
-    /// [`crate::Config::waits_for_room`].
-    pub fn report_room(&mut self, now: Instant) {
+    /// [`crate::Config::waits_for_table_memory`].
+    pub fn report_table_reserved(&mut self, now: Instant) {
         if !std::mem::replace(&mut self.joining.has_room, true) {
             self.update(now);
         }
@@ -362,7 +362,8 @@ impl Membership {
                 self.activate_alone(now);
                 return true;
             }
-            let has_room = !self.config.waits_for_room || self.joining.has_room || waited >= ROOM_WAIT;
+            let has_room =
+                !self.config.waits_for_table_memory || self.joining.has_room || waited >= ROOM_WAIT;
             if has_room {
                 self.request_join(now);
             }

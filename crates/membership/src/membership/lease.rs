@@ -15,7 +15,7 @@ impl Membership {
     ///
     /// Restoring a VM snapshot also restores the random number generator. Without fresh input, each restore would
     /// derive the same datagram keys.
-    pub fn stir(&mut self, random: u64) {
+    pub fn add_entropy(&mut self, random: u64) {
         self.entropy = random;
     }
 
@@ -64,8 +64,8 @@ impl Membership {
         let (own, view) = (self.config.id, &self.view);
         if let Some(until) = self.lease.as_mut().filter(|until| now < **until)
             && view.are_neighbours(own, by)
-            && !view.distrusts_itself
-            && view.doubts_half(own)
+            && !view.assumes_isolated
+            && view.half_are_unresponsive(own)
         {
             *until = (*until).max(now + self.config.timing.lease.saturating_sub(echoes::TIMEOUT));
         }

@@ -15,7 +15,7 @@ use crate::{
     crypto::{DecryptError, Decrypted},
     event::Warning,
     identity::Identity,
-    incompatible_peers::{IncompatiblePeer, Obstacle},
+    incompatible_peers::{Incompatibility, IncompatiblePeer},
     item::MemberState,
     wire::{Contact, KIND_CONTACT, KIND_FOCA, PREFIX_BYTES, Refusal},
 };
@@ -27,14 +27,14 @@ impl Membership {
         let from = SocketAddr::new(from.ip().to_canonical(), from.port());
         match self.crypto.decrypt(datagram) {
             Ok(decrypted) => self.receive_decrypted(now, from, decrypted),
-            Err(DecryptError::Foreign) => self.receive_foreign(now, from, Obstacle::OtherProgram),
-            Err(DecryptError::OtherKey) => self.receive_foreign(now, from, Obstacle::OtherKey),
+            Err(DecryptError::Foreign) => self.receive_foreign(now, from, Incompatibility::OtherProgram),
+            Err(DecryptError::OtherKey) => self.receive_foreign(now, from, Incompatibility::OtherKey),
             Err(DecryptError::OtherVersion(version)) => {
-                self.receive_foreign(now, from, Obstacle::OtherVersion(version));
+                self.receive_foreign(now, from, Incompatibility::OtherVersion(version));
             }
             Err(DecryptError::Damaged) => {
                 self.counters.damaged += 1;
-                self.record_incompatible(now, from, Obstacle::OtherCluster);
+                self.record_incompatible(now, from, Incompatibility::OtherCluster);
             }
             Err(DecryptError::Replayed) => self.counters.replayed += 1,
             Err(DecryptError::Stale { sender, newest }) => {
@@ -47,14 +47,14 @@ impl Membership {
         }
     }
 
-    fn receive_foreign(&mut self, now: Instant, from: SocketAddr, why: Obstacle) {
+    fn receive_foreign(&mut self, now: Instant, from: SocketAddr, why: Incompatibility) {
         self.counters.foreign += 1;
         self.record_incompatible(now, from, why);
     }
 
     /// Records a datagram from an incompatible peer. If it could not be decrypted, a hello may go back, so that the
     /// peer detects the mismatch too.
-    pub(super) fn record_incompatible(&mut self, now: Instant, from: SocketAddr, why: Obstacle) {
+    pub(super) fn record_incompatible(&mut self, now: Instant, from: SocketAddr, why: Incompatibility) {
         let is_seed = self.config.seeds.contains(&from);
         if self.incompatible_peers.record_rejected(now, from, is_seed, why) {
             let nonce = self.rng.random();
@@ -64,7 +64,7 @@ impl Membership {
     }
 
     /// Returns the peers that are currently incompatible with this member, and the seeds that do not reply.
-    pub fn strangers(&self, now: Instant) -> Vec<IncompatiblePeer> {
+    pub fn incompatible_peers(&self, now: Instant) -> Vec<IncompatiblePeer> {
         self.incompatible_peers.list(now, |address| self.config.seeds.contains(address))
     }
 
@@ -89,7 +89,7 @@ impl Membership {
         let [kind, digest @ ..] = *prefix;
         if self.id_in_use(sender, from, decrypted.is_new_session) {
             self.counters.refused += 1;
-            self.record_incompatible(now, from, Obstacle::IdInUse(sender));
+            self.record_incompatible(now, from, Incompatibility::IdInUse(sender));
             if kind == KIND_CONTACT
                 && let Ok(control) = postcard::from_bytes(body)
             {

@@ -43,7 +43,7 @@ impl Membership {
     fn refresh(&mut self, now: Instant) {
         let signature = swim::signature(&self.swim.0);
         let mut changed = self.items.lock().take_changed();
-        let before = (self.view.digest, self.view.distrusts_itself, self.view.pending);
+        let before = (self.view.digest, self.view.assumes_isolated, self.view.pending);
         let rebuilt = signature != self.signature || self.rebuild;
         if rebuilt {
             self.rebuild(now, signature);
@@ -69,7 +69,7 @@ impl Membership {
             self.publish_soon = true;
         }
         self.publish_if_due(now);
-        if self.view.distrusts_itself && !before.1 {
+        if self.view.assumes_isolated && !before.1 {
             self.events.push_back(Event::Warning(Warning::DistrustsItself));
         }
         if rebuilt || changed.contains(&self.config.id) {
@@ -112,7 +112,7 @@ impl Membership {
     fn update_connectivity(&mut self, now: Instant, view: &mut View) {
         let is_reachable = |id| view.get(id).is_some_and(|member| !member.is_unresponsive());
         self.connectivity = match self.connectivity {
-            _ if view.distrusts_itself => Connectivity::Isolated,
+            _ if view.assumes_isolated => Connectivity::Isolated,
             Connectivity::Isolated
                 if !self.view.members.iter().any(|old| old.is_unresponsive() && is_reachable(old.id)) =>
             {

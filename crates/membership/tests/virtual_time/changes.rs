@@ -84,12 +84,12 @@ fn joiner_is_ranked_only_when_all_are_ready() {
 fn joiner_waits_up_to_ten_seconds_for_table_memory() {
     for told in [true, false] {
         let mut cluster = held(3, 4);
-        let joiner = cluster.add(Config { waits_for_room: true, ..lan(4) }).unwrap();
+        let joiner = cluster.add(Config { waits_for_table_memory: true, ..lan(4) }).unwrap();
         let pending = |cluster: &Cluster| cluster.membership(0).unwrap().view().pending;
         cluster.run_for(9 * SECOND);
         assert_eq!((state(&cluster, joiner), pending(&cluster)), (MemberState::Joining, None));
         if told {
-            cluster.with(joiner, |membership, now| membership.report_room(now));
+            cluster.with(joiner, |membership, now| membership.report_table_reserved(now));
             cluster.run_for(SECOND / 2);
             assert_ne!(pending(&cluster), None);
         } else {

@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use phalanx_flow::MemberId;
 use phalanx_membership::{
-    Config, Digest, Event, KeyRing, MemberState, Membership, Obstacle, Refusal, SharedField, Timing,
+    Config, Digest, Event, Incompatibility, KeyRing, MemberState, Membership, Refusal, SharedField, Timing,
     harness::{Cluster, Network, address, config},
     trial,
 };
@@ -25,8 +25,8 @@ fn empty(seed: u64) -> Cluster {
 }
 
 /// Returns the incompatible peers of `node`, by member ID.
-fn incompatible_peers(cluster: &Cluster, node: usize) -> Vec<(u32, Obstacle)> {
-    let list = cluster.membership(node).unwrap().strangers(cluster.now());
+fn incompatible_peers(cluster: &Cluster, node: usize) -> Vec<(u32, Incompatibility)> {
+    let list = cluster.membership(node).unwrap().incompatible_peers(cluster.now());
     let mut list: Vec<_> = list
         .into_iter()
         .map(|peer| {
@@ -57,9 +57,9 @@ fn both_sides_report_wrong_key_name_or_settings() {
     let mut other_services = lan(9);
     other_services.shared.services = Digest(7);
     for (odd, why) in [
-        (other_key, Obstacle::OtherKey),
-        (other_name, Obstacle::OtherCluster),
-        (other_services, Obstacle::Differs(SharedField::Services)),
+        (other_key, Incompatibility::OtherKey),
+        (other_name, Incompatibility::OtherCluster),
+        (other_services, Incompatibility::Differs(SharedField::Services)),
     ] {
         let (mut cluster, node) = beside_a_cluster(odd.clone());
         for _ in 0..8 {
@@ -99,7 +99,7 @@ fn silent_seed_is_reported_until_it_replies() {
     cluster.run_for(5 * SECOND);
     assert_eq!(incompatible_peers(&cluster, 0), [], "a seed that starts late is not reported");
     cluster.run_for(40 * SECOND);
-    assert_eq!(incompatible_peers(&cluster, 0), [(3, Obstacle::Silent)]);
+    assert_eq!(incompatible_peers(&cluster, 0), [(3, Incompatibility::Silent)]);
     cluster.add(lan(3)).unwrap();
     cluster.run_until(20 * SECOND, Cluster::agrees).unwrap();
     assert_eq!(incompatible_peers(&cluster, 0), []);
@@ -110,10 +110,10 @@ fn silent_seed_is_reported_until_it_replies() {
 fn premature_key_rotation_is_reported() {
     let keys = KeyRing::new(vec![[1; 32], [42; 32]]).unwrap();
     let (cluster, node) = beside_a_cluster(Config { keys, ..lan(9) });
-    assert_eq!(incompatible_peers(&cluster, 0), [(9, Obstacle::OtherKey)]);
+    assert_eq!(incompatible_peers(&cluster, 0), [(9, Incompatibility::OtherKey)]);
     let mut cluster = cluster;
     cluster.run_for(5 * SECOND);
-    assert_eq!(incompatible_peers(&cluster, node), [(1, Obstacle::Deaf)]);
+    assert_eq!(incompatible_peers(&cluster, node), [(1, Incompatibility::Deaf)]);
 }
 
 #[test]
@@ -136,7 +136,7 @@ fn member_refuses_duplicate_of_its_own_id() {
         assert_eq!((refused(0), refused(1)), (false, true), "together: {together}");
         assert_eq!(cluster.membership(0).unwrap().state(), MemberState::Active);
         assert_eq!(cluster.membership(1).unwrap().state(), MemberState::Joining);
-        assert_eq!(incompatible_peers(&cluster, 0), [(7, Obstacle::IdInUse(MemberId(1)))]);
+        assert_eq!(incompatible_peers(&cluster, 0), [(7, Incompatibility::IdInUse(MemberId(1)))]);
     }
 }
 
@@ -235,7 +235,7 @@ fn two_restores_of_one_snapshot_use_different_salts() {
     let salt_after = |entropy: u64, passed: Duration| {
         let mut membership = Membership::new(lan(1), 7, start).unwrap();
         while membership.poll_transmit().is_some() {}
-        membership.stir(entropy);
+        membership.add_entropy(entropy);
         membership.renew(start + passed);
         membership.handle_timeout(start + passed + SECOND / 100);
         let encrypted = std::iter::from_fn(|| membership.poll_transmit()).last().expect("a hello");
@@ -264,7 +264,7 @@ fn renewal_after_clock_jump_reuses_no_nonce() {
     cluster.run_until(10 * SECOND, Cluster::agrees).unwrap();
     let before = nonces(&mut cluster).pop().unwrap();
     cluster.with(1, |membership, now| {
-        membership.stir(1);
+        membership.add_entropy(1);
         membership.renew(now);
     });
     cluster.run_for(5 * SECOND);

@@ -354,7 +354,7 @@ fn member_suspects_no_peer_while_recovering_from_isolation() {
             let mut cluster = started(members, seed);
             cluster.set_group(0, 1);
             cluster.run_for(Duration::from_millis(1_200));
-            let distrusts = cluster.membership(0).unwrap().view().distrusts_itself;
+            let distrusts = cluster.membership(0).unwrap().view().assumes_isolated;
             assert!(distrusts, "{members} members, seed {seed}");
             clear_events(&mut cluster);
             cluster.heal();
@@ -397,7 +397,7 @@ fn second_failure_is_suspected_once_first_is_confirmed() {
         clear_events(&mut cluster);
         cluster.run_until(5 * SECOND, |cluster| emitted(cluster, [0], down)).unwrap();
         let view = cluster.membership(0).unwrap().view();
-        assert!(!view.distrusts_itself, "seed {seed}");
+        assert!(!view.assumes_isolated, "seed {seed}");
         let other = view.get(MemberId(2)).or_else(|| view.get(MemberId(3)));
         assert!(other.is_none_or(|other| other.liveness == Liveness::Suspect), "seed {seed}");
     }

@@ -273,7 +273,7 @@ fn segment(backend: IpAddr, route: Option<RouteInfo>) -> Option<String> {
 mod tests {
     use std::path::Path;
 
-    use super::super::tests::{Machine, SMALL};
+    use super::super::tests::{FakeHost, SMALL};
     use super::super::{Config, ConfigError};
     use super::*;
     use crate::keys::{ClusterKey, KeyFileError};
@@ -288,7 +288,7 @@ mod tests {
         }
 
         fn read_keys(&self, path: &Path) -> Result<Vec<ClusterKey>, KeyFileError> {
-            Machine.read_keys(path)
+            FakeHost.read_keys(path)
         }
 
         fn network(&self) -> Option<&dyn Network> {

@@ -8,9 +8,9 @@ use super::*;
 use crate::keys::KeyFileError;
 
 /// A host with `eth0` and a readable key file `cluster.key`.
-pub(crate) struct Machine;
+pub(crate) struct FakeHost;
 
-impl Environment for Machine {
+impl Environment for FakeHost {
     fn interface_exists(&self, name: &str) -> bool {
         name == "eth0"
     }
@@ -47,7 +47,7 @@ address = "10.0.2.21"
 "#;
 
 fn parse(text: &str) -> Result<Config, Vec<ConfigError>> {
-    Config::parse(Path::new("/etc/phalanx/phalanx.toml"), text, &Machine)
+    Config::parse(Path::new("/etc/phalanx/phalanx.toml"), text, &FakeHost)
 }
 
 pub(super) fn good(text: &str) -> Config {
@@ -104,7 +104,7 @@ fn minimal_file_gets_documented_defaults() {
 #[test]
 fn example_and_manual_cover_every_field() {
     let path = Path::new("/etc/phalanx/phalanx.toml");
-    let (config, found) = build::build_with_known(path, EXAMPLE, &Machine);
+    let (config, found) = build::build_with_known(path, EXAMPLE, &FakeHost);
     assert_eq!(found.errors, []);
     assert_eq!(config.services[1].idle_timeout, Duration::from_secs(60), "the default of UDP");
     assert_eq!(config.member.seeds[2].id, Some(MemberId(3)));

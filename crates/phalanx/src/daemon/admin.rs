@@ -19,7 +19,7 @@ use axum::Router;
 use hyper::server::conn::http1;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
-use phalanx_admin::Door;
+use phalanx_admin::AccessLevel;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpListener;
 use tokio::sync::watch;
@@ -63,11 +63,12 @@ impl AdminServer {
             })?;
         let (actions, file) = open_socket(config.socket.as_deref())?.unzip();
         let socket = config.socket.as_deref().filter(|_| actions.is_some());
-        let access = Door::Tells { socket: socket.map(|path| shown(&path.to_string_lossy())) };
+        let access = AccessLevel::ReadOnly { socket: socket.map(|path| shown(&path.to_string_lossy())) };
         let router = phalanx_admin::router(Arc::clone(&source), &access);
         let router = if listen.ip().is_loopback() { phalanx_admin::local_names_only(router) } else { router };
         // Browsers reach the Unix socket through a tunnel that listens on loopback.
-        let read_write = phalanx_admin::local_names_only(phalanx_admin::router(source, &Door::Acts));
+        let read_write =
+            phalanx_admin::local_names_only(phalanx_admin::router(source, &AccessLevel::ReadWrite));
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         let (stop, stopped) = watch::channel(());
         let thread = std::thread::Builder::new().name("admin".to_owned()).spawn(move || {

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant, SystemTime};
 
 use phalanx_flow::MemberId;
-use phalanx_membership::{MemberState, Membership, Obstacle};
+use phalanx_membership::{Incompatibility, MemberState, Membership};
 
 use super::clock::{Step, WallClock};
 use super::notices::{Notices, Weight};
@@ -38,9 +38,9 @@ impl CompatibilityMonitor {
     pub(super) fn update(&mut self, membership: &Membership, now: Instant) {
         let joins = membership.state() == MemberState::Joining;
         let mut current = Vec::new();
-        for peer in membership.strangers(now) {
+        for peer in membership.incompatible_peers(now) {
             // A joining member cannot join while its settings differ.
-            let cannot_join = joins && matches!(peer.why, Obstacle::Differs(_));
+            let cannot_join = joins && matches!(peer.why, Incompatibility::Differs(_));
             let severity = if cannot_join { Weight::NotReady } else { Weight::Warning };
             current.push((format!("gossip with {}", peer.address), severity, peer.to_string()));
         }

@@ -19,7 +19,7 @@ pub(super) fn watch(forwarder: &Arc<dyn Forwarder>, notices: Notices) {
     tokio::spawn(async move {
         while let Ok(Some(others)) = tokio::task::spawn_blocking({
             let forwarder = Weak::clone(&forwarder);
-            move || Some(forwarder.upgrade()?.look_after_interfaces())
+            move || Some(forwarder.upgrade()?.repair_ingress_filters())
         })
         .await
         {

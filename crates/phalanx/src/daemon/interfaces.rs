@@ -11,7 +11,7 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
-use phalanx_forwarder::{Deaf, Deafness, Forwarder, Slow};
+use phalanx_forwarder::{FaultCause, Forwarder, InterfaceFault, SlowInterface};
 use phalanx_netlink::{Lookup, Monitor, Netlink, RouteKind, Waker};
 
 use super::notices::{Notices, Weight};
@@ -99,12 +99,19 @@ struct InterfaceNotices {
 
 impl InterfaceNotices {
     /// Sets notices for interfaces that receive nothing or are slow, and clears those that no longer apply.
-    fn update(&mut self, notices: &Notices, deaf: &[Deaf], slow: &[Slow], interfaces: usize, now: Instant) {
+    fn update(
+        &mut self,
+        notices: &Notices,
+        deaf: &[InterfaceFault],
+        slow: &[SlowInterface],
+        interfaces: usize,
+        now: Instant,
+    ) {
         let mut topics = BTreeSet::new();
         let mut unavailable = BTreeMap::new();
         for one in deaf {
             // A link without carrier is only a warning while another interface works.
-            let spare = one.why == Deafness::NoCarrier && deaf.len() < interfaces;
+            let spare = one.why == FaultCause::NoCarrier && deaf.len() < interfaces;
             let severity = if spare { Weight::Warning } else { Weight::NotReady };
             let topic = format!("interface {}", one.interface);
             notices.set(&topic, severity, &one.to_string());
@@ -125,7 +132,7 @@ impl InterfaceNotices {
             );
             topics.insert(topic.clone());
         }
-        for Slow { interface, why } in slow {
+        for SlowInterface { interface, why } in slow {
             let topic = format!("speed of {interface}");
             notices.set(&topic, Weight::Warning, why);
             topics.insert(topic);
@@ -152,7 +159,7 @@ fn report_address(notices: &Notices, address: IpAddr, is_local: bool) {
 fn has_address(netlink: &mut Netlink, address: IpAddr) -> bool {
     match netlink.lookup(&Lookup::to(address)) {
         Ok(hop) => hop.kind == RouteKind::Local,
-        Err(error) => !error.is_no_way(),
+        Err(error) => !error.is_unreachable(),
     }
 }
 
@@ -160,15 +167,15 @@ fn has_address(netlink: &mut Netlink, address: IpAddr) -> bool {
 mod tests {
     use super::*;
 
-    fn deaf(interface: &str, why: Deafness) -> Deaf {
-        Deaf { interface: interface.to_owned(), why }
+    fn deaf(interface: &str, why: FaultCause) -> InterfaceFault {
+        InterfaceFault { interface: interface.to_owned(), why }
     }
 
     #[test]
     fn member_is_not_ready_while_an_interface_is_unavailable() {
         let (notices, mut reported, start) =
             (Notices::default(), InterfaceNotices::default(), Instant::now());
-        for why in [Deafness::Gone, Deafness::Down, Deafness::Unfit("its MTU is 576".to_owned())] {
+        for why in [FaultCause::Gone, FaultCause::Down, FaultCause::Unusable("its MTU is 576".to_owned())] {
             reported.update(&notices, &[deaf("eth0", why)], &[], 2, start);
             assert_eq!(notices.of(Weight::NotReady).len(), 1);
         }
@@ -180,11 +187,11 @@ mod tests {
     fn partitioned_member_rejoins_before_it_is_ready() {
         let (notices, mut reported, start) =
             (Notices::default(), InterfaceNotices::default(), Instant::now());
-        let mut update = |deaf: &[Deaf], ms: u64| {
+        let mut update = |deaf: &[InterfaceFault], ms: u64| {
             reported.update(&notices, deaf, &[], 1, start + Duration::from_millis(ms));
             notices.of(Weight::NotReady).len()
         };
-        let cut = [deaf("eth0", Deafness::Down)];
+        let cut = [deaf("eth0", FaultCause::Down)];
         let ready = [
             update(&cut, 0),
             update(&cut, 3_000),
@@ -200,9 +207,9 @@ mod tests {
     #[test]
     fn lost_carrier_is_a_warning_unless_all_links_are_down() {
         let (notices, mut reported, now) = (Notices::default(), InterfaceNotices::default(), Instant::now());
-        reported.update(&notices, &[deaf("eth1", Deafness::NoCarrier)], &[], 2, now);
+        reported.update(&notices, &[deaf("eth1", FaultCause::NoCarrier)], &[], 2, now);
         assert_eq!((notices.of(Weight::NotReady).len(), notices.of(Weight::Warning).len()), (0, 1));
-        let both = [deaf("eth0", Deafness::NoCarrier), deaf("eth1", Deafness::NoCarrier)];
+        let both = [deaf("eth0", FaultCause::NoCarrier), deaf("eth1", FaultCause::NoCarrier)];
         reported.update(&notices, &both, &[], 2, now);
         assert_eq!((notices.of(Weight::NotReady).len(), notices.of(Weight::Warning).len()), (2, 0));
     }
@@ -210,7 +217,7 @@ mod tests {
     #[test]
     fn slow_interface_is_a_warning_until_it_recovers() {
         let (notices, mut reported, now) = (Notices::default(), InterfaceNotices::default(), Instant::now());
-        let slow = Slow { interface: "br0".to_owned(), why: "XDP cannot send on br0".to_owned() };
+        let slow = SlowInterface { interface: "br0".to_owned(), why: "XDP cannot send on br0".to_owned() };
         reported.update(&notices, &[], &[slow], 1, now);
         assert_eq!((notices.of(Weight::NotReady).len(), notices.of(Weight::Warning).len()), (0, 1));
         reported.update(&notices, &[], &[], 1, now);

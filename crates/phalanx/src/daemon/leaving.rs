@@ -36,9 +36,10 @@ pub(super) fn install_drop_filter(config: &Config, peer_macs: Vec<[u8; 6]>) {
 
 /// Removes the filter when the member starts again.
 pub(super) fn remove_drop_filter(config: &Config) {
-    if let Err(error) =
-        phalanx_forwarder_rawsock::forget_leaving((config.member.address, config.cluster.handoff_port))
-    {
+    if let Err(error) = phalanx_forwarder_rawsock::cancel_drop_after_leaving((
+        config.member.address,
+        config.cluster.handoff_port,
+    )) {
         tracing::warn!(%error, "the drop of when this member left stays until it ends by itself");
     }
 }

@@ -62,7 +62,7 @@ pub enum Command {
     Metadata(Metadata),
     /// See [`Membership::begin_leave`].
     BeginLeave,
-    /// See [`Membership::report_room`].
+    /// See [`Membership::report_table_reserved`].
     RoomMade,
     /// See [`Membership::report_done`].
     Done(Digest),
@@ -227,7 +227,7 @@ impl Worker {
     fn reseed_and_check_clock(&mut self) {
         let mut random = [0; 8];
         if rustix::rand::getrandom(&mut random, rustix::rand::GetRandomFlags::empty()).is_ok() {
-            self.membership.stir(u64::from_ne_bytes(random));
+            self.membership.add_entropy(u64::from_ne_bytes(random));
         }
         if let Some(step) = self.compatibility.detect_clock_step() {
             match step {
@@ -258,7 +258,7 @@ impl Worker {
                 }
             }
             Command::BeginLeave => self.membership.begin_leave(now),
-            Command::RoomMade => self.membership.report_room(now),
+            Command::RoomMade => self.membership.report_table_reserved(now),
             Command::Done(name) => self.membership.report_done(now, name),
             Command::Leave => self.membership.leave(now),
             Command::Keys(keys) => self.membership.set_keys(&keys),

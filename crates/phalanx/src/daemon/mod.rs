@@ -40,7 +40,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
 use anyhow::Context as _;
-use phalanx_control::{Control, Fixed, Planner};
+use phalanx_control::{Control, Planner, PlannerSettings};
 use phalanx_flow::BackendId;
 use phalanx_flow::row_table::SiteRule;
 use phalanx_flow::score::{Best, Scoring};
@@ -183,7 +183,7 @@ async fn run_in_runtime(config: Config, clock: &Handle) -> anyhow::Result<Ended>
     });
     if let Some(Resumed { boot, .. }) = resumed {
         tracing::info!(boot, "going on with the pinned tables of an earlier start");
-        phalanx_control::doubt_all(&*started.forwarder);
+        phalanx_control::mark_all_stale(&*started.forwarder);
     }
     let ended = run_member(config, keys, planner, Arc::clone(&started.forwarder), resumed, clock).await;
     // A member that has left is in no table, so its pins are removed. After any other exit, adopted programs keep
@@ -327,10 +327,10 @@ impl ProbeSender for Probes {
     }
 }
 
-fn fixed(config: &Config, keys: &KeyRing) -> Fixed {
+fn fixed(config: &Config, keys: &KeyRing) -> PlannerSettings {
     let cluster = &config.cluster;
     let mut cookies = keys.cookies();
-    Fixed {
+    PlannerSettings {
         local: config.member.id,
         address: config.member.address,
         seed: cluster.hash_seed,
@@ -407,7 +407,7 @@ fn membership_config(
             Some(Resumed { alone: true, .. }) => Duration::ZERO,
             _ => config.cluster.bootstrap_wait,
         },
-        waits_for_room: true,
+        waits_for_table_memory: true,
         ..MembershipConfig::new(config.member.id, config.gossip_address(), keys)
     }
 }

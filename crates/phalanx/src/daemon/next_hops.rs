@@ -213,7 +213,7 @@ impl Task {
 
     fn update_peer_macs(&self, peer_macs: &[[u8; 6]]) {
         const TOPIC: &str = "backend of other members";
-        if self.forwarder.set_fellows(peer_macs) {
+        if self.forwarder.set_peer_macs(peer_macs) {
             self.notices.clear(TOPIC);
         } else {
             self.notices.set(

@@ -125,7 +125,7 @@ impl Listener {
         let Some(report) = read(message) else { return };
         let is_ours = {
             let destinations = self.destinations.lock().unwrap_or_else(PoisonError::into_inner);
-            report.is_of(self.local, self.handoff_port, &destinations)
+            report.matches_sent_packet(self.local, self.handoff_port, &destinations)
         };
         let TooBig { destination, mtu, .. } = report;
         if !is_ours {

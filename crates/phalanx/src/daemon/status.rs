@@ -26,7 +26,7 @@ use super::overrides::Overrides;
 use super::peers::Peers;
 use super::routes::Routes;
 use crate::config::{Config, ServiceConfig};
-use crate::health::CheckBoard;
+use crate::health::HealthStatusHandle;
 
 mod explain;
 mod members;
@@ -112,7 +112,7 @@ pub struct Shared {
     /// The lease that lets this member own flows.
     pub lease: Arc<Lease>,
     /// The results of the health checks.
-    pub checks: CheckBoard,
+    pub checks: HealthStatusHandle,
     /// The kernel routes that advertise the VIPs, if `member.route_table` is set.
     pub routes: Option<Routes>,
 }
@@ -205,7 +205,7 @@ impl AdminSource for Source {
         let (reply, answer) = oneshot::channel();
         // If the control task has ended, `reply` is dropped and the next line reports that.
         let _ = self.requests.send(Request::Act(action, reply));
-        answer.await.unwrap_or_else(|_| Err(Refusal::Harmful("this member is ending".to_owned())))
+        answer.await.unwrap_or_else(|_| Err(Refusal::Conflict("this member is ending".to_owned())))
     }
 
     async fn metrics(self: Arc<Self>) -> Vec<Sample> {

@@ -9,10 +9,10 @@ use phalanx_flow::member::Liveness;
 use phalanx_flow::packet::{Packet, PacketKind, tcp_flags};
 use phalanx_flow::rules::{HopReason, PacketContext};
 use phalanx_flow::{Arrival, BackendIndex, Decision, FlowKey, MemberId, MemberSlot, Verdict, decide_into};
-use phalanx_forwarder::engine::Reading;
+use phalanx_forwarder::engine::FlowSnapshot;
 
 /// Decides on the flow's next packet, or on its first one, as if it came from a router. The context records the reasons.
-fn decision(reading: &Reading, key: &FlowKey, first: bool) -> (Decision, PacketContext) {
+fn decision(reading: &FlowSnapshot, key: &FlowKey, first: bool) -> (Decision, PacketContext) {
     let kind = match (key.protocol, first) {
         (TCP, true) => PacketKind::TcpSyn,
         (TCP, false) => PacketKind::Tcp { flags: tcp_flags::ACK },
@@ -25,14 +25,14 @@ fn decision(reading: &Reading, key: &FlowKey, first: bool) -> (Decision, PacketC
 }
 
 /// Returns the acting owner of the flow's row. If this member has the flow's record, the row is that of its entry site.
-pub(super) fn acting_owner(reading: &Reading, key: &FlowKey) -> Option<MemberId> {
+pub(super) fn acting_owner(reading: &FlowSnapshot, key: &FlowKey) -> Option<MemberId> {
     let (_, context) = decision(reading, key, false);
     reading.plan.member(context.acting_owner()).map(|member| member.id)
 }
 
 /// Describes what happens to the flow's next packet, and why. If no member has a record (`known` is false), it
 /// describes the first packet.
-pub(super) fn describe(reading: &Reading, key: &FlowKey, known: bool) -> String {
+pub(super) fn describe(reading: &FlowSnapshot, key: &FlowKey, known: bool) -> String {
     let next = decision(reading, key, false);
     if known {
         return describe_decision(reading, &next);
@@ -51,7 +51,7 @@ pub(super) fn describe(reading: &Reading, key: &FlowKey, known: bool) -> String 
     format!("nobody has the flow: {action}{older}")
 }
 
-fn describe_decision(reading: &Reading, (decision, context): &(Decision, PacketContext)) -> String {
+fn describe_decision(reading: &FlowSnapshot, (decision, context): &(Decision, PacketContext)) -> String {
     let (action, rule) = (describe_action(reading, decision, context.hop_reason()), context.rule());
     if rule == 0 { action } else { format!("{action} (rule {rule})") }
 }
@@ -73,7 +73,7 @@ const fn role(reason: HopReason) -> &'static str {
     }
 }
 
-fn describe_action(reading: &Reading, decision: &Decision, hop_reason: Option<HopReason>) -> String {
+fn describe_action(reading: &FlowSnapshot, decision: &Decision, hop_reason: Option<HopReason>) -> String {
     let backend = |index: BackendIndex| -> IpAddr {
         let found = reading.plan.backend(index).map(|backend| backend.id.ip());
         found.unwrap_or(IpAddr::V4(std::net::Ipv4Addr::UNSPECIFIED))
@@ -139,9 +139,9 @@ mod tests {
 
     const FLOW: &str = "tcp 10.9.0.1 40000 192.0.2.1 80";
 
-    fn reading(world: &World) -> Reading {
+    fn reading(world: &World) -> FlowSnapshot {
         let plan = CompiledPlan::new(world.plan()).expect("a plan");
-        Reading {
+        FlowSnapshot {
             plan: Arc::new(plan),
             leased: true,
             stands_in: false,
@@ -220,7 +220,7 @@ mod tests {
             ),
         ];
         for (world, line, flags, expected) in cases {
-            let reading = Reading { flow: flags.map(entry), ..reading(world) };
+            let reading = FlowSnapshot { flow: flags.map(entry), ..reading(world) };
             assert_eq!(describe(&reading, &key(line), flags.is_some()), expected, "{line} {flags:?}");
         }
         let acting = |world: &World, line: &str| acting_owner(&reading(world), &key(line)).map(|id| id.0);
@@ -242,7 +242,10 @@ mod tests {
         plan.rows = plan.rows.iter().zip(0..).map(of_site).collect();
         let plan = Arc::new(CompiledPlan::new(plan).expect("a plan"));
         let acting = |flow| {
-            acting_owner(&Reading { plan: Arc::clone(&plan), flow, ..reading(&World::default()) }, &key(FLOW))
+            acting_owner(
+                &FlowSnapshot { plan: Arc::clone(&plan), flow, ..reading(&World::default()) },
+                &key(FLOW),
+            )
         };
         assert_eq!(acting(Some(FlowEntry { created_at: 2, ..entry(0) })), Some(MemberId(2)));
         assert_eq!(acting(None), Some(MemberId(1)), "a new one would begin here");
@@ -252,7 +255,7 @@ mod tests {
     fn member_without_lease_hands_off_and_explains_why() {
         let leased = reading(&World::default());
         assert!(describe(&leased, &key(FLOW), false).contains("this member, its owner, would send"));
-        let without = Reading { leased: false, ..leased };
+        let without = FlowSnapshot { leased: false, ..leased };
         assert!(
             describe(&without, &key(FLOW), false)
                 .ends_with("off to member 2, since it has no lease itself (rule 2)")

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use phalanx_forwarder::Plan;
 use phalanx_forwarder::engine::TableLimits;
-use phalanx_forwarder_xdp::{Config as Settings, XdpForwarder, usual_directory};
+use phalanx_forwarder_xdp::{Config as Settings, XdpForwarder, default_pin_directory};
 
 use super::Started;
 use super::resume::Adopted;
@@ -16,7 +16,7 @@ pub(super) fn pin_directory(config: &Config) -> Option<PathBuf> {
     match &config.forwarder.pin_dir {
         PinDir::Off => None,
         PinDir::At(directory) => Some(directory.clone()),
-        PinDir::Usual => usual_directory(&format!("{}-{}", config.cluster.name, config.member.id)),
+        PinDir::Usual => default_pin_directory(&format!("{}-{}", config.cluster.name, config.member.id)),
     }
 }
 

@@ -58,9 +58,9 @@ pub struct BackendCheck {
     /// The reason for the most recent failure. Empty if no check has failed.
     pub last_bad: String,
     /// The start of the last successful check, if any. The backend was alive at some point after this time.
-    pub good_at: Option<std::time::Instant>,
+    pub last_success_at: Option<std::time::Instant>,
     /// The end of the first failed check since the last success. `None` while checks succeed.
-    pub bad_since: Option<std::time::Instant>,
+    pub failing_since: Option<std::time::Instant>,
 }
 
 impl BackendCheck {
@@ -69,13 +69,13 @@ impl BackendCheck {
         match result {
             Ok(()) => {
                 self.good += 1;
-                self.good_at = Some(began);
-                self.bad_since = None;
+                self.last_success_at = Some(began);
+                self.failing_since = None;
             }
             Err(bad) => {
                 self.bad += 1;
                 self.last_bad = bad.to_string();
-                self.bad_since.get_or_insert_with(std::time::Instant::now);
+                self.failing_since.get_or_insert_with(std::time::Instant::now);
             }
         }
     }
@@ -83,9 +83,9 @@ impl BackendCheck {
 
 /// A shared handle through which other tasks read the state of all checked backends.
 #[derive(Clone, Debug, Default)]
-pub struct CheckBoard(Arc<ArcSwap<Vec<Arc<Mutex<BackendCheck>>>>>);
+pub struct HealthStatusHandle(Arc<ArcSwap<Vec<Arc<Mutex<BackendCheck>>>>>);
 
-impl CheckBoard {
+impl HealthStatusHandle {
     /// Returns the state of each checked backend, like [`HealthDriver::statuses`].
     pub fn statuses(&self) -> Vec<BackendCheck> {
         self.0.load().iter().map(|status| lock(status).clone()).collect()
@@ -126,7 +126,7 @@ pub struct HealthDriver {
     local_errors: Arc<LocalErrorReporter>,
     ports: Arc<Ports>,
     running: Vec<Running>,
-    board: CheckBoard,
+    board: HealthStatusHandle,
     /// The tasks that receive replies. Empty until a service has a health check.
     receivers: Vec<JoinHandle<()>>,
 }
@@ -147,7 +147,7 @@ impl HealthDriver {
             local_errors: Arc::new(LocalErrorReporter::new(notices)),
             ports: Arc::default(),
             running: Vec::new(),
-            board: CheckBoard::default(),
+            board: HealthStatusHandle::default(),
             receivers: Vec::new(),
         };
         driver.apply(config, Health::assumed)?;
@@ -185,7 +185,7 @@ impl HealthDriver {
     }
 
     /// Returns a handle through which other tasks can read the statuses at any time.
-    pub fn board(&self) -> CheckBoard {
+    pub fn board(&self) -> HealthStatusHandle {
         self.board.clone()
     }
 
@@ -230,8 +230,8 @@ impl HealthDriver {
             good: 0,
             bad: 0,
             last_bad: String::new(),
-            good_at: None,
-            bad_since: None,
+            last_success_at: None,
+            failing_since: None,
         }));
         let send_error = LastSendError::default();
         let connect = {

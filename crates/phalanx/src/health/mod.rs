@@ -29,7 +29,7 @@ mod usable;
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-pub use driver::{BackendCheck, CheckBoard, HealthChange, HealthDriver, HealthError};
+pub use driver::{BackendCheck, HealthChange, HealthDriver, HealthError, HealthStatusHandle};
 pub use state::Health;
 pub(crate) use tls::server_name;
 pub use usable::{Candidate, Usable, usable_backends};

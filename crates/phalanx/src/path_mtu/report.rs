@@ -108,7 +108,7 @@ impl TooBig {
 
     /// Returns true if a member at `local` sends packets like the quoted one to one of `destinations`. All members
     /// receive hand-offs on `handoff_port`. A destination's own source address takes precedence over `local`.
-    pub fn is_of(&self, local: IpAddr, handoff_port: u16, destinations: &Destinations) -> bool {
+    pub fn matches_sent_packet(&self, local: IpAddr, handoff_port: u16, destinations: &Destinations) -> bool {
         let carried = |to: &Destination| match to.backend {
             None => Some(Payload::Udp(handoff_port)),
             Some(backend) => payload_to(&backend),

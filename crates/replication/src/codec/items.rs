@@ -4,7 +4,7 @@ use std::collections::HashMap;
 
 use phalanx_flow::{BackendId, FlowFlags, FlowKey, FlowState, Method, Record};
 
-use super::{BACKEND_LEN, CodecError, ITEM, Item, MAX_ITEMS, NO_BACKEND};
+use super::{BACKEND_LEN, CodecError, ITEM_LEN, Item, MAX_ITEMS, NO_BACKEND};
 
 pub(super) const ASSOCIATE: u8 = 1;
 const END: u8 = 2;
@@ -91,7 +91,7 @@ pub(super) struct Fields {
 }
 
 #[inline]
-fn encode_item(item: &Item, index: u16) -> [u8; ITEM] {
+fn encode_item(item: &Item, index: u16) -> [u8; ITEM_LEN] {
     let none = Fields {
         kind: 0,
         state: 0,
@@ -133,7 +133,7 @@ fn encode_item(item: &Item, index: u16) -> [u8; ITEM] {
         }
     };
     let key = item.key();
-    let mut bytes = [0; ITEM];
+    let mut bytes = [0; ITEM_LEN];
     bytes[0] = fields.kind;
     bytes[1] = fields.state;
     bytes[2] = fields.flags;
@@ -156,7 +156,7 @@ fn encode_item(item: &Item, index: u16) -> [u8; ITEM] {
 #[inline]
 pub(super) fn decode_items<T>(
     body: &[u8],
-    mut decode: impl FnMut(&[u8; ITEM], &[BackendId]) -> Result<T, CodecError>,
+    mut decode: impl FnMut(&[u8; ITEM_LEN], &[BackendId]) -> Result<T, CodecError>,
 ) -> Result<(u64, Vec<T>), CodecError> {
     let mut reader = Reader(body);
     let number = u64::from_le_bytes(reader.take()?);
@@ -166,7 +166,7 @@ pub(super) fn decode_items<T>(
         return Err(CodecError::Unknown("batch head"));
     }
     // Validate the counts before allocating, so that the body's real length bounds the allocations.
-    if count > MAX_ITEMS || backends > count || reader.0.len() != backends * BACKEND_LEN + count * ITEM {
+    if count > MAX_ITEMS || backends > count || reader.0.len() != backends * BACKEND_LEN + count * ITEM_LEN {
         return Err(CodecError::Length);
     }
     let mut dictionary = Vec::with_capacity(backends);
@@ -191,7 +191,7 @@ pub(super) fn decode_items<T>(
 
 impl Fields {
     #[inline]
-    pub(super) fn decode(bytes: &[u8; ITEM]) -> Result<Self, CodecError> {
+    pub(super) fn decode(bytes: &[u8; ITEM_LEN]) -> Result<Self, CodecError> {
         let mut reader = Reader(bytes);
         let [kind, state, flags, bits] = reader.take()?;
         let backend = u16::from_le_bytes(reader.take()?);
@@ -231,7 +231,7 @@ impl Fields {
 const KEY: usize = 24;
 
 #[inline]
-pub(super) fn key_of(bytes: &[u8; ITEM]) -> Result<FlowKey, CodecError> {
+pub(super) fn key_of(bytes: &[u8; ITEM_LEN]) -> Result<FlowKey, CodecError> {
     let mut reader = Reader(&bytes[KEY..]);
     let key = FlowKey {
         source: reader.take()?,
@@ -248,7 +248,7 @@ pub(super) fn key_of(bytes: &[u8; ITEM]) -> Result<FlowKey, CodecError> {
     if matches!(key.family, 4 | 6) { Ok(key) } else { Err(CodecError::Unknown("family")) }
 }
 
-pub(super) fn decode_item(bytes: &[u8; ITEM], dictionary: &[BackendId]) -> Result<Item, CodecError> {
+pub(super) fn decode_item(bytes: &[u8; ITEM_LEN], dictionary: &[BackendId]) -> Result<Item, CodecError> {
     let fields = Fields::decode(bytes)?;
     let key = key_of(bytes)?;
     let Fields { bits, created_at, idle_ms, .. } = fields;

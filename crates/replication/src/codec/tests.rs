@@ -166,7 +166,7 @@ fn other_versions_and_protocols_get_specific_errors() {
 fn every_reserved_byte_and_number_is_checked() {
     let frame = Frame::Batch { seq: 1, items: vec![Item::Associate { record: record(1, 1), cache: false }] };
     let bytes = encode(&frame);
-    let item = bytes.len() - ITEM;
+    let item = bytes.len() - ITEM_LEN;
     let dictionary = item - BACKEND_LEN;
     for (place, value) in [
         (6, 1),               // frame header

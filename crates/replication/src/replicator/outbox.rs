@@ -64,7 +64,7 @@ impl Outbox {
     }
 
     /// The number of objects kept in memory.
-    pub(super) fn remembered(&self) -> usize {
+    pub(super) fn object_count(&self) -> usize {
         self.slots.len() + self.order.len()
     }
 

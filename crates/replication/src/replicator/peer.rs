@@ -37,8 +37,8 @@ impl Peer {
         }
     }
 
-    pub(super) fn remembered(&self) -> usize {
-        let waiting = self.controls.len() + self.best_effort.len() + self.outbox.remembered();
+    pub(super) fn object_count(&self) -> usize {
+        let waiting = self.controls.len() + self.best_effort.len() + self.outbox.object_count();
         1 + waiting + self.inflight.values().map(|(_, items)| 1 + items.len()).sum::<usize>()
     }
 

@@ -1015,14 +1015,14 @@ fn tombstones_are_bounded_in_number_and_time() {
 #[test]
 fn acknowledgements_for_a_cancelled_change_do_not_count_later() {
     let (mut world, pending, owned) = cut_off_backup_with_another_planned();
-    let remembered = world.node(1).replicator.remembered();
+    let object_count = world.node(1).replicator.object_count();
     // The change is cancelled, so its receivers may drop the records.
     let live = world.live();
     for id in 1..=3 {
         let view = world.view(None, &live);
         world.set_view(id, view);
     }
-    assert!(world.node(1).replicator.remembered() < remembered, "the acknowledgements are dropped");
+    assert!(world.node(1).replicator.object_count() < object_count, "the acknowledgements are dropped");
     world.activate(pending);
     let kept = owned.iter().filter(|&&n| world.holders(n) == [1, 3]).count();
     assert!(kept > 0);

@@ -40,7 +40,7 @@ const QUIET: Duration = Duration::from_secs(8);
 /// unresponsive.
 fn distrusts(view: &View) -> Option<bool> {
     let doubted = view.members.iter().filter(|member| member.is_unresponsive()).count();
-    view.distrusts_itself.then_some(doubted * 2 < view.members.len().saturating_sub(1))
+    view.assumes_isolated.then_some(doubted * 2 < view.members.len().saturating_sub(1))
 }
 
 impl Checker for Diverts {

@@ -44,15 +44,15 @@ const SLACK: [usize; 2] = [60, 20_000];
 impl NoGrowth {
     fn grows(&mut self, world: &World, node: usize, findings: &mut Findings) {
         let Some(process) = &world.nodes[node].process else { return };
-        let remembered =
-            [process.control.replicator().remembered(), format!("{:?}", process.membership).len()];
-        let first = self.first.entry(node).or_insert(remembered);
+        let object_count =
+            [process.control.replicator().object_count(), format!("{:?}", process.membership).len()];
+        let first = self.first.entry(node).or_insert(object_count);
         for (at, kind) in ["things in its replicator", "characters of membership"].into_iter().enumerate() {
-            if remembered[at] > first[at] + SLACK[at] {
+            if object_count[at] > first[at] + SLACK[at] {
                 findings.violate(format!(
                     "m{} has {} {kind}, at first {}",
                     node + 1,
-                    remembered[at],
+                    object_count[at],
                     first[at]
                 ));
             }

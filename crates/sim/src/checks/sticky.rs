@@ -92,7 +92,7 @@ fn record(world: &World, node: usize, key: &FlowKey) -> Option<Record> {
 fn is_current_holder(world: &World, node: usize, key: &FlowKey, created_at: u64) -> bool {
     let process = world.nodes[node].process.as_ref();
     process.is_some_and(|process| {
-        process.control.planner().rows.gives_now(world.nodes[node].id, key, created_at)
+        process.control.planner().rows.is_current_holder(world.nodes[node].id, key, created_at)
     })
 }
 
@@ -103,7 +103,7 @@ fn was_table_full(world: &World, node: usize, key: &FlowKey, backend: Option<usi
     let (id, process) = (world.nodes[node].id, &world.nodes[node].process);
     let has_row = process
         .as_ref()
-        .is_none_or(|process| process.control.planner().rows.gives(id, key, world.created_at_of(key)));
+        .is_none_or(|process| process.control.planner().rows.is_holder(id, key, world.created_at_of(key)));
     let record = phalanx_forwarder::FlowTable::get(&**forwarder, key);
     // Half-open records are not replicated.
     let has_it = record.is_some_and(|record| {
@@ -155,7 +155,7 @@ fn is_within_reach(world: &World, packet: &Packet) -> bool {
     let Some(process) = &world.nodes[last].process else { return false };
     let key = &world.flows[packet.flow].key;
     let is_holder =
-        |holder: &usize| process.control.planner().rows.gives_now(world.nodes[*holder].id, key, 0);
+        |holder: &usize| process.control.planner().rows.is_current_holder(world.nodes[*holder].id, key, 0);
     holders(world, packet.flow).into_iter().filter(is_holder).any(is_reached)
 }
 

@@ -284,7 +284,7 @@ impl World {
                 self.log(|| format!("m{name} is heard by nobody"));
                 let clock = self.nodes[at].clock(self.epoch, self.now);
                 if let Some(process) = self.nodes[at].process.as_mut() {
-                    process.control.handle_unheard(clock);
+                    process.control.handle_isolation(clock);
                 }
             }
             MemberEvent::MemberUp(id) => self.log(|| format!("m{name} sees m{id} come")),
@@ -434,7 +434,7 @@ impl World {
                 self.with_membership(at, |membership, clock| membership.leave(clock));
             }
             ControlEvent::RoomMade => {
-                self.with_membership(at, |membership, clock| membership.report_room(clock));
+                self.with_membership(at, |membership, clock| membership.report_table_reserved(clock));
             }
             ControlEvent::ReadyFor(pending) => {
                 self.log(|| format!("m{name} is ready for view {:016x}", pending.0));
@@ -502,7 +502,7 @@ impl World {
             process.control.set_services(&services);
         }
         process.control.set_usable(clock, &lists);
-        process.control.set_usable_elsewhere(clock, &elsewhere);
+        process.control.set_usable_by_site(clock, &elsewhere);
         process.control.set_failed(&failed);
         self.after_control(at);
     }

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use phalanx_control::planner::REMAPPED;
 use phalanx_control::{
-    Control, Fixed, Planner, Service, Settings as ControlSettings, SharedTables, Snapshot,
+    Control, Planner, PlannerSettings, Service, Settings as ControlSettings, SharedTables, Snapshot,
 };
 use phalanx_flow::slots::RankedBackend;
 use phalanx_flow::{BackendId, MemberId, MemberSlot, Method};
@@ -260,7 +260,7 @@ pub(super) fn start(
     now: Duration,
     rng_seed: u64,
 ) -> Result<Process, String> {
-    let fixed = Fixed {
+    let fixed = PlannerSettings {
         local: node.id,
         address: node.address.ip(),
         seed: settings.hash_seed,
@@ -291,7 +291,7 @@ pub(super) fn start(
     for (service, usable) in usable_lists(settings, node).iter().enumerate() {
         planner.set_usable(service, usable, clock);
     }
-    planner.set_usable_elsewhere(&usable_elsewhere(settings, node), clock);
+    planner.set_usable_by_site(&usable_elsewhere(settings, node), clock);
     for (service, failed) in failed_lists(settings, node).iter().enumerate() {
         planner.set_failed(service, failed);
     }
@@ -320,7 +320,7 @@ pub(super) fn start(
     node.forwarder = Some(Arc::clone(&forwarder));
     node.sync_forwarder_clock(now);
     if resumed.is_some() {
-        phalanx_control::doubt_all(&*forwarder);
+        phalanx_control::mark_all_stale(&*forwarder);
     }
     let metadata = Metadata {
         weight: node.weight,
@@ -341,7 +341,7 @@ pub(super) fn start(
         timing: settings.timing.clone(),
         metadata: metadata.clone(),
         shared: Shared { rows: Digest(settings.rows as u64), ..Shared::default() },
-        waits_for_room: true,
+        waits_for_table_memory: true,
         ..Config::new(node.id, node.address, keys)
     };
     if resumed.is_some() && node.checkpoint.as_ref().is_some_and(|checkpoint| checkpoint.ranked.len() == 1) {

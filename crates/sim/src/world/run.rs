@@ -270,7 +270,7 @@ impl World {
         let is_busy = |node: &Node| {
             let (name, control) = (node.id, &node.process.as_ref()?.control);
             // Handover windows stay open while no member is ranked.
-            if control.window_open() && self.ranked() > 0 {
+            if control.in_handover() && self.ranked() > 0 {
                 return Some(format!("m{name} has its handover window open"));
             }
             control.is_sweeping().then(|| format!("m{name} has entries to sweep"))

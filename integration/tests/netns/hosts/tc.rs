@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use phalanx_forwarder::Forwarder as _;
 use phalanx_forwarder::conformance::frames::frame;
 use phalanx_forwarder::conformance::world::World;
-use phalanx_forwarder_rawsock::{Config, RawsockForwarder, drop_after_leaving, forget_leaving};
+use phalanx_forwarder_rawsock::{Config, RawsockForwarder, cancel_drop_after_leaving, drop_after_leaving};
 use phalanx_integration::wire::{INTERFACE, Wire, ip, seen};
 use phalanx_netlink::{BpfFilter, BpfInstruction, LoadedProgram, Tcx};
 
@@ -63,7 +63,7 @@ fn third_party_accept_programs_cause_no_duplicates() {
         (FRAMES, FRAMES as u64),
         "negative control: the kernel now forwards duplicates"
     );
-    assert_eq!(forwarder.look_after_interfaces(), [""; 0]);
+    assert_eq!(forwarder.repair_ingress_filters(), [""; 0]);
     assert_eq!(copies(&wire, &forwarder), (FRAMES, 0));
 }
 
@@ -106,7 +106,7 @@ fn without_tcx_the_drop_filter_comes_first_and_is_restored() {
             (FRAMES, FRAMES as u64),
             "negative control: the kernel now forwards duplicates"
         );
-        assert_eq!(forwarder.look_after_interfaces(), [""; 0]);
+        assert_eq!(forwarder.repair_ingress_filters(), [""; 0]);
         assert_eq!(copies(&wire, &forwarder), (FRAMES, 0));
     };
     wire.host().enter(body).expect("enter");
@@ -118,7 +118,7 @@ fn program_that_cannot_be_preceded_is_reported() {
     add_program(&wire);
     let body = || {
         drop_bpf_capabilities();
-        start().look_after_interfaces()
+        start().repair_ingress_filters()
     };
     let named = wire.host().enter(body).expect("enter");
     assert!(named.len() == 1 && named[0].contains("tcx") && named[0].contains(INTERFACE), "{named:?}");
@@ -140,7 +140,7 @@ fn drop_filter_left_after_leaving_expires() {
     };
     leave(Duration::from_secs(600));
     assert_eq!(forwarded(), 0);
-    wire.host().enter(|| forget_leaving(hand_off)).expect("enter").expect("forgotten");
+    wire.host().enter(|| cancel_drop_after_leaving(hand_off)).expect("enter").expect("forgotten");
     assert_eq!(forwarded(), FRAMES as u64);
 
     leave(Duration::from_millis(1500));

@@ -122,7 +122,7 @@ fn orphans_are_swept_without_a_table_change() {
     cluster.see(&[1, 2, 3], &[], 1, None);
     cluster.open();
     cluster.pass(LINGER + 4 * TICK);
-    assert!(cluster.members.values().all(|(control, _)| !control.window_open() && !control.is_sweeping()));
+    assert!(cluster.members.values().all(|(control, _)| !control.in_handover() && !control.is_sweeping()));
     // The sender had another view, or its frames were delayed.
     let records: Vec<Record> = (0..FLOWS).map(record).collect();
     let late = TransferPlan { holders: [(MemberId(3), records)].into(), ..TransferPlan::default() };
@@ -194,7 +194,7 @@ fn records_left_after_the_handover_are_stale() {
     let now = cluster.now;
     cluster.control(1).handover.orphans = Some(now + ORPHAN_GRACE);
     cluster.pass(8 * TICK);
-    assert!(!cluster.members[&1].0.window_open());
+    assert!(!cluster.members[&1].0.in_handover());
     assert!(lost.iter().all(|n| cluster.has(1, *n) && cluster.is_stale(1, *n)));
     let held = (0..FLOWS).filter(|n| cluster.holders(*n).contains(&1)).all(|n| !cluster.is_stale(1, n));
     assert!(held, "negative control: held records are not stale");

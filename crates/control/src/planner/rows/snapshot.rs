@@ -68,7 +68,7 @@ impl Rows {
                 address,
                 liveness: if in_view { Liveness::Alive } else { Liveness::Down },
                 // The next view sets this.
-                is_abroad: false,
+                is_remote: false,
             })
             .collect();
         // The members' versions are unknown until the next view.

@@ -6,7 +6,7 @@ const OUTSIDER: MemberSlot = MemberSlot(3);
 
 /// The same world with two backups and with one.
 fn both(world: &World) -> [World; 2] {
-    [Row::THIRD_HOLDS, 0].map(|flags| World { flags, ..world.clone() })
+    [Row::HAS_SECOND_BACKUP, 0].map(|flags| World { flags, ..world.clone() })
 }
 
 #[test]

@@ -71,7 +71,7 @@ fn hit_equals_the_full_decision() {
 fn assert_equals_full_decision(packet: &Packet, world: &World, found: Hit) {
     let decision = decide(packet, &Arrival::WIRE, world);
     let previous = world.flow.unwrap();
-    let reported = if found.is_known_to_owner { low(NOW_MS) } else { previous.last_reported_ms };
+    let reported = if found.is_owner_report_due { low(NOW_MS) } else { previous.last_reported_ms };
     let seen = FlowEntry {
         last_seen_ms: NOW_MS,
         last_passed_ms: low(NOW_MS),

@@ -5,7 +5,7 @@ use aya_ebpf::macros::xdp;
 use aya_ebpf::programs::XdpContext;
 use phalanx_flow::decide::{Outcome, hit};
 use phalanx_flow::encap::{EncapError, Outer, encapsulate};
-use phalanx_flow::microflow_cache::{Found, Sought, answers};
+use phalanx_flow::microflow_cache::{Found, MicroflowKey, answers};
 use phalanx_flow::packet::{Fragment, Link, Packet, PacketKind, Reader as _, parse, parse_plain};
 use phalanx_flow::{Arrival, FlowSeed, Method, flow_hash};
 
@@ -92,7 +92,7 @@ fn fast_path(
     let lookups = Lookups::new();
     let view = View::<true>::new(header, plan, coarse_ms(counters), words, &lookups);
     let hash = flow_hash(FlowSeed(header.seed), &view.key(packet.key.family));
-    let sought = Sought::new(hash, plans, view.now_ms);
+    let sought = MicroflowKey::new(hash, plans, view.now_ms);
     // If the microflow cache is smaller than the header says, some flows have no line and use the flow tables.
     let mut line = line(hash, header);
     let mut found = match &line {
@@ -106,7 +106,7 @@ fn fast_path(
         && !handed_off
         && let Some(hit) = hit(packet, &view)
     {
-        (found.backend, reported) = (hit.backend, hit.is_known_to_owner);
+        (found.backend, reported) = (hit.backend, hit.is_owner_report_due);
     }
     if let Some(backend) = backend(plan, found.backend)
         && backend.hop.is_direct()
@@ -125,7 +125,7 @@ fn fast_path(
                         sought.note(line, found);
                     }
                 }
-                count_hit(counters, found.is_learned);
+                count_hit(counters, found.is_from_cache);
                 if let Some(stats) = stats {
                     stats.count(packet.l3_length);
                 }

@@ -6,7 +6,7 @@ use aya_ebpf::bindings::xdp_action::XDP_DROP;
 use aya_ebpf::macros::xdp;
 use aya_ebpf::programs::XdpContext;
 use phalanx_flow::decide::Outcome;
-use phalanx_flow::encap::{HandOffError, HandOffFlags, OpenError, open, parse_hand_off};
+use phalanx_flow::encap::{HandOffError, HandOffFlags, DecapError, open, parse_hand_off};
 use phalanx_flow::packet::Reader as _;
 use phalanx_flow::{Arrival, FlowEntry};
 
@@ -62,8 +62,8 @@ fn decapsulate(ctx: &XdpContext, counters: &mut CpuCounters, work: &mut Work) ->
             work.bare = 1;
             return tail_call(ctx, stage::GATHER);
         }
-        Err(OpenError::Parse(_)) => drops::MALFORMED,
-        Err(OpenError::NoRoom | OpenError::Congestion) => drops::BAD_HANDOFF,
+        Err(DecapError::Parse(_)) => drops::MALFORMED,
+        Err(DecapError::NoRoom | DecapError::Congestion) => drops::BAD_HANDOFF,
     };
     count(counters, Outcome::Dropped);
     drop(counters, reason)

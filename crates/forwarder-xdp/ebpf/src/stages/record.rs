@@ -7,7 +7,7 @@ use aya_ebpf::bindings::xdp_action::XDP_DROP;
 use aya_ebpf::macros::xdp;
 use aya_ebpf::programs::XdpContext;
 use phalanx_flow::decide::{Action, Decision, Outcome};
-use phalanx_flow::microflow_cache::{Found, Sought, is_noted};
+use phalanx_flow::microflow_cache::{Found, MicroflowKey, is_noted};
 use phalanx_flow::{FlowEntry, FlowEventKind, FlowFlags, FlowKey, FlowState, Learner, Verdict};
 
 use super::decide::carry_out;
@@ -94,10 +94,10 @@ fn record(counters: &mut CpuCounters, header: &Header, work: &Work) {
 fn update_microflow_cache(counters: &mut CpuCounters, header: &Header, work: &Work) {
     let decision = &work.decision;
     let Some(line) = line(decision.hash, header) else { return };
-    let sought = Sought::new(decision.hash, work.plans, coarse_ms(counters));
+    let sought = MicroflowKey::new(decision.hash, work.plans, coarse_ms(counters));
     match decision.verdict {
         Verdict::Forward(backend) if is_noted(&work.packet, &work.arrival, decision) => {
-            sought.note(line, Found { backend, is_learned: matches!(decision.outcome, Outcome::CacheHit) });
+            sought.note(line, Found { backend, is_from_cache: matches!(decision.outcome, Outcome::CacheHit) });
         }
         _ => sought.forget(line),
     }

@@ -19,7 +19,7 @@ pub(super) fn datagrams(start: &mut Start<'_>) {
 
 pub(super) fn second_backup(start: &mut Start<'_>) {
     let world = World { liveness: vec![(2, Liveness::Suspect)], backend: 1, ..World::default() };
-    let mut harness = begin(start, &World { row_flags: Row::THIRD_HOLDS, ..world.clone() });
+    let mut harness = begin(start, &World { row_flags: Row::HAS_SECOND_BACKUP, ..world.clone() });
     let segment = "ip4 10.9.0.1>192.0.2.1 tcp 40000>80 A";
     assert_eq!(destination(&mut *harness, segment), ip("10.0.0.3"));
     harness.forwarder().install(world.plan()).expect("a good plan");

@@ -41,7 +41,7 @@ impl ControlDriver {
     fn prepare_weight(&self, order: &Order) -> Result<(OverrideRequest, Done), Refusal> {
         refuse_if(order.deadline_ms.is_some(), "deadline_ms", "a deadline belongs to a drain: leave it out")?;
         let weight = order.weight.filter(|weight| *weight <= MAX_WEIGHT).ok_or_else(|| {
-            Refusal::Wrong("weight", format!("give a weight from 0 to {MAX_WEIGHT}; the usual one is 100"))
+            Refusal::Invalid("weight", format!("give a weight from 0 to {MAX_WEIGHT}; the usual one is 100"))
         })?;
         self.prepare_override(order, OverrideValue::Weight(weight))
     }
@@ -130,7 +130,7 @@ impl ControlDriver {
         let file = self.file_config.value_of(self.config.member.id, &subject);
         let is_set = overrides.get(now, &subject).is_some();
         if !is_set && file.as_deref() == Some("drain") {
-            return Err(Refusal::Harmful(format!(
+            return Err(Refusal::Conflict(format!(
                 "{name} is drained by the file of this member, and by no command: set drain = false there, and reload"
             )));
         }
@@ -153,7 +153,7 @@ impl ControlDriver {
             (Some(id), None) if order.service.is_none() => {
                 let member = names::member(self.core.view(), id)?;
                 if self.is_override_unsupported(member.id) {
-                    return Err(Refusal::Harmful(format!(
+                    return Err(Refusal::Conflict(format!(
                         "{} runs version {}, which does not know this command: set member.weight in its file, and reload",
                         self.name_of(member.id),
                         member.metadata.version
@@ -166,7 +166,7 @@ impl ControlDriver {
                     names::backend(&self.config.services, order.service.as_deref(), backend)?;
                 Ok(Subject::Backend(service.name.clone(), backend.address))
             }
-            _ => Err(Refusal::Wrong("backend", "name either a backend or a member".to_owned())),
+            _ => Err(Refusal::Invalid("backend", "name either a backend or a member".to_owned())),
         }
     }
 
@@ -187,7 +187,7 @@ impl ControlDriver {
             (false, true) => "the others fail their checks",
             (false, false) => "no other one takes new connections",
         };
-        Err(Refusal::Harmful(format!(
+        Err(Refusal::Conflict(format!(
             "{address} is the last good backend of service {}: {why}; nothing has changed, and --force does it all the same",
             service.name
         )))
@@ -206,7 +206,7 @@ impl ControlDriver {
         if others {
             return Ok(());
         }
-        Err(Refusal::Harmful(format!(
+        Err(Refusal::Conflict(format!(
             "{} is the last member that owns connections; nothing has changed, and --force does it all the same",
             self.name_of(id)
         )))
@@ -218,7 +218,7 @@ impl ControlDriver {
             return Ok(Done { done: format!("{name} leaves already"), ..Done::default() });
         }
         if !order.force && !self.has_live_successor() {
-            return Err(Refusal::Harmful(format!(
+            return Err(Refusal::Conflict(format!(
                 "no other member can take over from {name}, so its connections would break: start another one first, or use --force"
             )));
         }
@@ -271,7 +271,7 @@ impl ControlDriver {
 }
 
 fn refuse_if(condition: bool, field: &'static str, message: &str) -> Result<(), Refusal> {
-    if condition { Err(Refusal::Wrong(field, message.to_owned())) } else { Ok(()) }
+    if condition { Err(Refusal::Invalid(field, message.to_owned())) } else { Ok(()) }
 }
 
 /// Validates a duration from a request.

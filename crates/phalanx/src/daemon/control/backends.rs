@@ -110,7 +110,7 @@ impl ControlDriver {
         })
     }
 
-    /// See [`phalanx_control::Control::set_usable_elsewhere`].
+    /// See [`phalanx_control::Control::set_usable_by_site`].
     fn usable_elsewhere(&self) -> Vec<Vec<Vec<RankedBackend>>> {
         let Config { cluster, services, .. } = &self.config;
         if !services.iter().any(|service| prefers_site(&self.config, service)) {
@@ -146,7 +146,7 @@ impl ControlDriver {
         let (usable, open): (Vec<Vec<RankedBackend>>, Vec<bool>) =
             self.config.services.iter().map(|service| self.usable(service)).unzip();
         self.core.set_usable(now, &usable);
-        self.core.set_usable_elsewhere(now, &self.usable_elsewhere());
+        self.core.set_usable_by_site(now, &self.usable_elsewhere());
         let failed: Vec<Vec<BackendId>> =
             self.config.services.iter().map(|service| self.failed(service)).collect();
         self.core.set_failed(&failed);
@@ -177,7 +177,7 @@ impl ControlDriver {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::tests::Machine;
+    use crate::config::tests::FakeHost;
 
     /// Returns the weights for new flows at `site`, with two backends in each of two sites and those in `bad` unhealthy.
     fn weights(site: &str, owner_site: &str, bad: &[u8]) -> Vec<(u8, u32)> {
@@ -194,7 +194,7 @@ mod tests {
             backend(23, "b"),
             backend(24, "b")
         );
-        let config = Config::parse("phalanx.toml".as_ref(), &text, &Machine);
+        let config = Config::parse("phalanx.toml".as_ref(), &text, &FakeHost);
         let config = config.unwrap_or_else(|errors| panic!("{errors:?}"));
         let last = |id: &BackendId| match id.ip() {
             std::net::IpAddr::V4(address) => address.octets()[3],

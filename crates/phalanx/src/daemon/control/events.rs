@@ -68,7 +68,7 @@ impl ControlDriver {
                     Warn,
                     "no other member answers this one: it may be cut off, and asks what they know before it serves their connections",
                 );
-                self.core.handle_unheard(Instant::now());
+                self.core.handle_isolation(Instant::now());
             }
             other => tracing::debug!(?other, "membership"),
         }

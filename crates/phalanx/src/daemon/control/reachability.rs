@@ -144,7 +144,7 @@ impl ControlDriver {
                     continue;
                 }
                 if no_route || failing {
-                    let failed = checks.get(&service.name).and_then(|check| check.bad_since);
+                    let failed = checks.get(&service.name).and_then(|check| check.failing_since);
                     let since = missing().max().flatten().max(failed).unwrap_or(now);
                     services.insert(ServiceKey::of(service), since);
                 } else {
@@ -204,7 +204,7 @@ impl ControlDriver {
             if service.health.is_none() {
                 return Some(0);
             }
-            let last = checks.get(&service.name)?.good_at?;
+            let last = checks.get(&service.name)?.last_success_at?;
             Some(now.saturating_duration_since(last).as_micros().div_ceil(1000) as u64)
         };
         Serves {
@@ -220,17 +220,17 @@ impl ControlDriver {
 #[derive(Default)]
 struct ServiceChecks {
     /// The start of the latest check that any backend passed.
-    good_at: Option<Instant>,
+    last_success_at: Option<Instant>,
     /// When the most recent backend began to fail.
-    bad_since: Option<Instant>,
+    failing_since: Option<Instant>,
 }
 
 fn checks_by_service(statuses: &[BackendCheck]) -> HashMap<String, ServiceChecks> {
     let mut checks: HashMap<String, ServiceChecks> = HashMap::new();
     for status in statuses {
         let service = checks.entry(status.service.clone()).or_default();
-        service.good_at = service.good_at.max(status.good_at);
-        service.bad_since = service.bad_since.max(status.bad_since);
+        service.last_success_at = service.last_success_at.max(status.last_success_at);
+        service.failing_since = service.failing_since.max(status.failing_since);
     }
     checks
 }

@@ -94,7 +94,7 @@ impl ControlDriver {
                     .insert(format!("echoes of {}", member.id), Warning::EchoFails(member.id).to_string());
             }
         }
-        if view.distrusts_itself {
+        if view.assumes_isolated {
             view_problems.insert("own links".to_owned(), Warning::DistrustsItself.to_string());
         }
         let notices = &self.shared.notices;

@@ -281,7 +281,7 @@ impl Resolver {
             Ok(Hop { kind: RouteKind::Unicast, source, .. }) => {
                 Ok(source_address::for_tunnel(source, |source| vips.contains(source)))
             }
-            Err(error) if !error.is_no_way() => Err(error),
+            Err(error) if !error.is_unreachable() => Err(error),
             Ok(_) | Err(_) => Ok(Err(NoSource::NoRoute)),
         }
     }
@@ -317,7 +317,7 @@ impl Resolver {
         }
         let lookup = Lookup { source, ..Lookup::to(destination.address) };
         let mut result = self.netlink.lookup(&lookup);
-        if lookup.source.is_some() && result.as_ref().is_err_and(phalanx_netlink::Error::is_no_way) {
+        if lookup.source.is_some() && result.as_ref().is_err_and(phalanx_netlink::Error::is_unreachable) {
             // The lookup fails if the source address is currently on no interface.
             result = self.netlink.lookup(&Lookup::to(destination.address));
         }
@@ -341,7 +341,7 @@ impl Resolver {
             }
             Ok(hop) if hop.kind == RouteKind::Unicast => hop,
             Ok(_) => return RouteResult::Unusable(Obstacle::NoRoute),
-            Err(error) if error.is_no_way() => return RouteResult::Unusable(Obstacle::NoRoute),
+            Err(error) if error.is_unreachable() => return RouteResult::Unusable(Obstacle::NoRoute),
             Err(error) => return unchanged(error),
         };
         let first = self.path(destination, hop.index, hop.gateway, hop.mtu, now);

@@ -63,7 +63,7 @@ pub fn backend<'a>(
                 list(&all),
                 all[0]
             );
-            Err(Refusal::Wrong("service", message))
+            Err(Refusal::Invalid("service", message))
         }
     }
 }
@@ -133,7 +133,7 @@ mod tests {
         assert_eq!(found(None, "10.0.2.21"), web(21));
         assert_eq!(found(None, "::ffff:10.0.2.21"), web(21));
         assert_eq!(found(Some("web"), "10.0.2.22"), web(22));
-        let Err(Refusal::Wrong("service", error)) = found(None, "10.0.2.22") else { panic!("one of two") };
+        let Err(Refusal::Invalid("service", error)) = found(None, "10.0.2.22") else { panic!("one of two") };
         assert!(error.contains("a backend of web and dns"), "{error}");
     }
 

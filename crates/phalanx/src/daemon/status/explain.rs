@@ -37,7 +37,7 @@ impl FlowFacts {
     pub fn of(control: &ControlDriver, key: &FlowKey) -> Self {
         let planner = control.core.planner();
         let table = planner.rows.current();
-        let created_at = control.core.birth_of(key);
+        let created_at = control.core.created_at_of(key);
         let row = table.row_of(key, created_at);
         let [owner, backup, second_backup] = table.holders(row);
         let liveness = |id: MemberId| control.view().get(id).map_or(Liveness::Down, |member| member.liveness);

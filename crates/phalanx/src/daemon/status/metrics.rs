@@ -28,7 +28,7 @@ impl Source {
         for site in status.sites(self.local, &status.rows()) {
             push(&metrics::SITE_LOSS_BREAKS, &[&site.name], site.loss_breaks);
         }
-        push(&metrics::CROSSINGS, &["member"], forwarder.handoffs_abroad);
+        push(&metrics::CROSSINGS, &["member"], forwarder.handoffs_cross_site);
         push(&metrics::CROSSINGS, &["backend"], self.cross_site_packets(&traffic));
         push(&metrics::CHANGE_PENDING, &[], u64::from(status.view.pending.is_some()));
         push(&metrics::REPAIRED_RECORDS, &[], status.repair.records);

@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use phalanx_admin::Traffic as TrafficStatus;
-use phalanx_control::are_apart;
+use phalanx_control::are_different_sites;
 use phalanx_flow::BackendId;
 use phalanx_forwarder::{Route, Totals, Traffic};
 
@@ -84,7 +84,8 @@ impl Source {
         let status = self.shared.status.load();
         let site = status.view.get(self.local).map_or("", |local| &local.metadata.site);
         let of_service = |service: &ServiceConfig| {
-            let cross_site = service.backends.iter().filter(|backend| are_apart(site, &backend.site));
+            let cross_site =
+                service.backends.iter().filter(|backend| are_different_sites(site, &backend.site));
             let key = ServiceKey::of(service);
             cross_site.map(|backend| (key, service.backend_id(backend))).collect::<Vec<_>>()
         };

@@ -31,8 +31,8 @@ fn status(target: &Target) -> Arc<Mutex<BackendCheck>> {
         good: 0,
         bad: 0,
         last_bad: String::new(),
-        good_at: None,
-        bad_since: None,
+        last_success_at: None,
+        failing_since: None,
     }))
 }
 
@@ -113,8 +113,8 @@ async fn last_success_time_is_the_start_of_the_check() {
     while lock(&status).good == 0 {
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
-    let good_at = lock(&status).good_at;
-    assert!(good_at.is_some() && good_at <= *lock(&began));
+    let last_success_at = lock(&status).last_success_at;
+    assert!(last_success_at.is_some() && last_success_at <= *lock(&began));
     task.abort();
 }
 
@@ -131,7 +131,7 @@ async fn driver_without_checks_opens_no_socket() {
     let gone = text.find("[service.gone]").unwrap();
     let end = text[gone..].find("[[service.backend]]").unwrap();
     let text = format!("{}{}", &text[..gone], &text[gone + end..]);
-    let config = Config::parse("phalanx.toml".as_ref(), &text, &crate::config::tests::Machine).unwrap();
+    let config = Config::parse("phalanx.toml".as_ref(), &text, &crate::config::tests::FakeHost).unwrap();
     let (changes, _) = mpsc::unbounded_channel();
     let driver = HealthDriver::start(&config, Arc::new(Nowhere), changes, Notices::default()).unwrap();
     assert!(driver.receivers.is_empty());

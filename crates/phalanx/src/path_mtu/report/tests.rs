@@ -79,7 +79,7 @@ fn report_is_parsed_for_every_encapsulation() {
             };
             assert_eq!(report, TooBig { source: local, destination, carried, mtu: 1400 });
             let known = destinations(family, method.unwrap_or(Method::L2));
-            assert!(report.is_of(local, HANDOFF_PORT, &known), "{report:?}");
+            assert!(report.matches_sent_packet(local, HANDOFF_PORT, &known), "{report:?}");
         }
     }
 }
@@ -89,9 +89,9 @@ fn report_about_a_tunnel_of_the_other_family_must_quote_its_source() {
     for (family, other) in [(4, 6), (6, 4)] {
         let report = read(family, &message(family, Some(Method::IpIp), 1400)).unwrap();
         let (member_address, mut known) = (hosts(other)[0], destinations(family, Method::IpIp));
-        assert!(!report.is_of(member_address, HANDOFF_PORT, &known));
+        assert!(!report.matches_sent_packet(member_address, HANDOFF_PORT, &known));
         known.backends[0].source = Some(hosts(family)[0]);
-        assert!(report.is_of(member_address, HANDOFF_PORT, &known));
+        assert!(report.matches_sent_packet(member_address, HANDOFF_PORT, &known));
     }
 }
 
@@ -112,7 +112,10 @@ fn report_about_a_foreign_packet_is_ignored() {
         let [local, backend, member] = hosts(family);
         let report = read(family, &message(family, Some(Method::Gue), 1400)).unwrap();
         let known = destinations(family, Method::Gue);
-        assert!(report.is_of(local, HANDOFF_PORT, &known), "control: the unmodified report matches");
+        assert!(
+            report.matches_sent_packet(local, HANDOFF_PORT, &known),
+            "control: the unmodified report matches"
+        );
         let others = [
             TooBig { source: member, ..report },
             TooBig { destination: member, ..report },
@@ -121,10 +124,10 @@ fn report_about_a_foreign_packet_is_ignored() {
             TooBig { carried: Payload::Udp(53), ..report },
         ];
         for other in others {
-            assert!(!other.is_of(local, HANDOFF_PORT, &known), "{other:?}");
+            assert!(!other.matches_sent_packet(local, HANDOFF_PORT, &known), "{other:?}");
         }
         // With `l2` the member forwards the client's packets, and sends none of its own.
-        assert!(!report.is_of(local, HANDOFF_PORT, &destinations(family, Method::L2)));
+        assert!(!report.matches_sent_packet(local, HANDOFF_PORT, &destinations(family, Method::L2)));
         assert_eq!(report.destination, backend);
         // The quoted packet does not exceed the reported MTU.
         assert_eq!(read(family, &message(family, Some(Method::Gue), 1500)), None);

@@ -55,7 +55,7 @@ pub fn for_health_check(
         .into_iter()
         .filter(|destination| destination.is_ipv4() == vip.is_ipv4())
         .filter_map(route_source)
-        .find(|source| *source != vip && is_routable(*source))
+        .find(|source| *source != vip && (is_routable(*source) || backend.is_loopback()))
 }
 
 /// A documentation address of the family of `address` (RFC 5737, RFC 3849), for looking up the default route. Nothing is sent to it.
@@ -94,6 +94,13 @@ mod tests {
             assert_eq!(source(bad), Err(NoSource::NoAddress), "{bad}");
         }
         assert_eq!(source("2001:db8::1"), Err(NoSource::Vip(vip)));
+    }
+
+    #[test]
+    fn health_check_comes_from_loopback_only_for_a_backend_there() {
+        let (member, vip, loopback) = (ip("fd00::1"), ip("192.0.2.1"), ip("127.0.0.1"));
+        assert_eq!(for_health_check(member, vip, loopback, |_| Some(loopback)), Some(loopback));
+        assert_eq!(for_health_check(member, vip, ip("10.0.0.2"), |_| Some(loopback)), None);
     }
 
     #[test]

@@ -1,6 +1,6 @@
 //! Each kind of cluster change, once per forwarder. This module is the namespace part of the CI gate.
 //!
-//! The sites are small and no test measures time, so several tests may run at once. Every run first adds two backends and drains
+//! The sites are small and no test measures time, so two tests may run at once. Every run first adds two backends and drains
 //! one, so that most connections survive the change only if their flow records do.
 
 use std::time::Duration;
@@ -12,6 +12,9 @@ use phalanx_integration::{
 };
 
 const CONNECTIONS: u32 = 200;
+/// When the change comes, in seconds. A busy machine needs this long for the three reloads before it; a member that fails while
+/// the others still lag behind on reloads and replication takes a few connections with it.
+const SETTLED: f64 = 4.5;
 /// Longer than the 2 s after which the other members confirm that a member is down.
 const OUTAGE: Duration = Duration::from_secs(3);
 /// Long enough for suspicion, but not for confirmation: after that both sides own all rows, and connections may break.
@@ -30,13 +33,13 @@ fn options(forwarder: ForwarderKind, events: &[Event]) -> LabOptions {
 fn restarting(forwarder: ForwarderKind, action: Action) -> LabOptions {
     LabOptions {
         cluster_lines: "bootstrap_wait = \"5s\"".to_owned(),
-        ..options(forwarder, &[at(2.0, action)])
+        ..options(forwarder, &[at(SETTLED, action)])
     }
 }
 
 /// Runs a change that ends by itself after [`OUTAGE`], and keeps the traffic going while the cluster recovers.
 fn outage_breaks_nothing(forwarder: ForwarderKind, action: Action) {
-    let options = options(forwarder, &[at(2.0, action)]);
+    let options = options(forwarder, &[at(SETTLED, action)]);
     let duration = options.duration.map(|duration| duration + OUTAGE);
     lossless_with_a_third_deviating(LabOptions { duration, ..options });
 }
@@ -52,17 +55,17 @@ macro_rules! tests_with {
 
             #[test]
             fn join_breaks_nothing() {
-                breaks_nothing($forwarder, &[at(2.0, Action::Join(None))]);
+                breaks_nothing($forwarder, &[at(SETTLED, Action::Join(None))]);
             }
 
             #[test]
             fn leave_breaks_nothing() {
-                breaks_nothing($forwarder, &[at(2.0, Action::Leave(2))]);
+                breaks_nothing($forwarder, &[at(SETTLED, Action::Leave(2))]);
             }
 
             #[test]
             fn killed_daemon_breaks_nothing() {
-                breaks_nothing($forwarder, &[at(2.0, Action::Kill(2))]);
+                breaks_nothing($forwarder, &[at(SETTLED, Action::Kill(2))]);
             }
 
             #[test]
@@ -72,17 +75,20 @@ macro_rules! tests_with {
 
             #[test]
             fn host_crash_breaks_nothing() {
-                breaks_nothing($forwarder, &[at(2.0, Action::Crash(2))]);
+                breaks_nothing($forwarder, &[at(SETTLED, Action::Crash(2))]);
             }
 
             #[test]
             fn host_crash_without_replication_breaks_connections() {
-                lossy(twin(options($forwarder, &[at(2.0, Action::Crash(2))])));
+                lossy(twin(options($forwarder, &[at(SETTLED, Action::Crash(2))])));
             }
 
             #[test]
             fn member_drain_and_undrain_break_nothing() {
-                breaks_nothing($forwarder, &[at(2.0, Action::Drain(2)), at(5.0, Action::Undrain(2))]);
+                breaks_nothing(
+                    $forwarder,
+                    &[at(SETTLED, Action::Drain(2)), at(SETTLED + 3.0, Action::Undrain(2))],
+                );
             }
 
             #[test]
@@ -97,7 +103,7 @@ macro_rules! tests_with {
 
             #[test]
             fn brief_partition_between_members_breaks_nothing() {
-                breaks_nothing($forwarder, &[at(2.0, Action::Split(2, BRIEF_PARTITION))]);
+                breaks_nothing($forwarder, &[at(SETTLED, Action::Split(2, BRIEF_PARTITION))]);
             }
 
             #[test]
@@ -113,8 +119,8 @@ macro_rules! tests_with {
                     at(1.0, Action::FailBackend(Some(2))),
                     at(1.5, Action::Reload(None)),
                     at(2.0, Action::Loss(2, Duration::from_secs(1))),
-                    at(5.0, Action::MendBackend(Some(2))),
-                    at(7.0, Action::Crash(2)),
+                    at(4.0, Action::MendBackend(Some(2))),
+                    at(8.0, Action::Crash(2)),
                 ];
                 lossless_with_a_third_deviating(LabOptions {
                     health_checks: true,

@@ -7,7 +7,7 @@ use phalanx_flow::MemberId;
 use phalanx_membership::{Incompatibility, MemberState, Membership};
 
 use super::clock::{Step, WallClock};
-use super::notices::{Notices, Weight};
+use super::notices::{Notices, Severity};
 
 /// A sample is discarded if the monotonic clock and the wall clock were read further apart than this.
 const MAX_SAMPLE_GAP: Duration = Duration::from_millis(50);
@@ -41,20 +41,20 @@ impl CompatibilityMonitor {
         for peer in membership.incompatible_peers(now) {
             // A joining member cannot join while its settings differ.
             let cannot_join = joins && matches!(peer.why, Incompatibility::Differs(_));
-            let severity = if cannot_join { Weight::NotReady } else { Weight::Warning };
+            let severity = if cannot_join { Severity::NotReady } else { Severity::Warning };
             current.push((format!("gossip with {}", peer.address), severity, peer.to_string()));
         }
         for differing in membership.differing() {
             let message = differing.to_string();
-            current.push((message.clone(), Weight::Warning, message));
+            current.push((message.clone(), Severity::Warning, message));
         }
         for member in membership.view().members.iter().filter(|member| member.id != self.local) {
             if let Some(message) = self.clock.warning_about(member.id, member.boot) {
-                current.push((format!("clock of member {}", member.id), Weight::Warning, message));
+                current.push((format!("clock of member {}", member.id), Severity::Warning, message));
             }
         }
         if let Some(message) = self.clock.warning() {
-            current.push(("clock".to_owned(), Weight::Warning, message));
+            current.push(("clock".to_owned(), Severity::Warning, message));
         }
         let topics: BTreeSet<String> = current.iter().map(|(topic, ..)| topic.clone()).collect();
         for ended in self.active_topics.difference(&topics) {
@@ -99,8 +99,8 @@ mod tests {
             }
         }
         watch.update(&both[0], now);
-        assert_eq!(notices.of(Weight::NotReady), [""; 0]);
-        notices.of(Weight::Warning)
+        assert_eq!(notices.of(Severity::NotReady), [""; 0]);
+        notices.of(Severity::Warning)
     }
 
     #[test]

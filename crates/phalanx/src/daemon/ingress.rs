@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use phalanx_forwarder::Forwarder;
 
-use super::notices::{Notices, Weight};
+use super::notices::{Notices, Severity};
 
 /// The check interval. Other agents reinstall their filters when they start, or every few minutes.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
@@ -31,7 +31,7 @@ pub(super) fn watch(forwarder: &Arc<dyn Forwarder>, notices: Notices) {
                      Remove it or move it behind; with CAP_BPF and CAP_SYS_ADMIN on Linux 6.6 or later the member goes first by itself",
                     others.join(", ")
                 );
-                notices.set(TOPIC, Weight::Warning, &message);
+                notices.set(TOPIC, Severity::Warning, &message);
             }
             tokio::time::sleep(CHECK_INTERVAL).await;
         }

@@ -14,7 +14,7 @@ use anyhow::Context as _;
 use phalanx_forwarder::{FaultCause, Forwarder, InterfaceFault, SlowInterface};
 use phalanx_netlink::{Lookup, Monitor, Netlink, RouteKind, Waker};
 
-use super::notices::{Notices, Weight};
+use super::notices::{Notices, Severity};
 
 /// The polling interval when no event arrives. Offload settings change without a notification.
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
@@ -112,7 +112,7 @@ impl InterfaceNotices {
         for one in deaf {
             // A link without carrier is only a warning while another interface works.
             let spare = one.why == FaultCause::NoCarrier && deaf.len() < interfaces;
-            let severity = if spare { Weight::Warning } else { Weight::NotReady };
+            let severity = if spare { Severity::Warning } else { Severity::NotReady };
             let topic = format!("interface {}", one.interface);
             notices.set(&topic, severity, &one.to_string());
             if !spare {
@@ -127,14 +127,14 @@ impl InterfaceNotices {
         for topic in self.rejoining.keys() {
             notices.set(
                 topic,
-                Weight::NotReady,
+                Severity::NotReady,
                 &format!("{topic} is back: this member meets the others first"),
             );
             topics.insert(topic.clone());
         }
         for SlowInterface { interface, why } in slow {
             let topic = format!("speed of {interface}");
-            notices.set(&topic, Weight::Warning, why);
+            notices.set(&topic, Severity::Warning, why);
             topics.insert(topic);
         }
         for ended in self.topics.difference(&topics) {
@@ -151,7 +151,7 @@ fn report_address(notices: &Notices, address: IpAddr, is_local: bool) {
         let message = format!(
             "member.address {address} is not an address of this host at the moment: other members cannot reach this one"
         );
-        notices.set(ADDRESS_TOPIC, Weight::NotReady, &message);
+        notices.set(ADDRESS_TOPIC, Severity::NotReady, &message);
     }
 }
 
@@ -177,10 +177,10 @@ mod tests {
             (Notices::default(), InterfaceNotices::default(), Instant::now());
         for why in [FaultCause::Gone, FaultCause::Down, FaultCause::Unusable("its MTU is 576".to_owned())] {
             reported.update(&notices, &[deaf("eth0", why)], &[], 2, start);
-            assert_eq!(notices.of(Weight::NotReady).len(), 1);
+            assert_eq!(notices.of(Severity::NotReady).len(), 1);
         }
         reported.update(&notices, &[], &[], 2, start + PARTITION_AFTER / 2);
-        assert_eq!(notices.of(Weight::NotReady), [""; 0]);
+        assert_eq!(notices.of(Severity::NotReady), [""; 0]);
     }
 
     #[test]
@@ -189,7 +189,7 @@ mod tests {
             (Notices::default(), InterfaceNotices::default(), Instant::now());
         let mut update = |deaf: &[InterfaceFault], ms: u64| {
             reported.update(&notices, deaf, &[], 1, start + Duration::from_millis(ms));
-            notices.of(Weight::NotReady).len()
+            notices.of(Severity::NotReady).len()
         };
         let cut = [deaf("eth0", FaultCause::Down)];
         let ready = [
@@ -208,10 +208,10 @@ mod tests {
     fn lost_carrier_is_a_warning_unless_all_links_are_down() {
         let (notices, mut reported, now) = (Notices::default(), InterfaceNotices::default(), Instant::now());
         reported.update(&notices, &[deaf("eth1", FaultCause::NoCarrier)], &[], 2, now);
-        assert_eq!((notices.of(Weight::NotReady).len(), notices.of(Weight::Warning).len()), (0, 1));
+        assert_eq!((notices.of(Severity::NotReady).len(), notices.of(Severity::Warning).len()), (0, 1));
         let both = [deaf("eth0", FaultCause::NoCarrier), deaf("eth1", FaultCause::NoCarrier)];
         reported.update(&notices, &both, &[], 2, now);
-        assert_eq!((notices.of(Weight::NotReady).len(), notices.of(Weight::Warning).len()), (2, 0));
+        assert_eq!((notices.of(Severity::NotReady).len(), notices.of(Severity::Warning).len()), (2, 0));
     }
 
     #[test]
@@ -219,9 +219,9 @@ mod tests {
         let (notices, mut reported, now) = (Notices::default(), InterfaceNotices::default(), Instant::now());
         let slow = SlowInterface { interface: "br0".to_owned(), why: "XDP cannot send on br0".to_owned() };
         reported.update(&notices, &[], &[slow], 1, now);
-        assert_eq!((notices.of(Weight::NotReady).len(), notices.of(Weight::Warning).len()), (0, 1));
+        assert_eq!((notices.of(Severity::NotReady).len(), notices.of(Severity::Warning).len()), (0, 1));
         reported.update(&notices, &[], &[], 1, now);
-        assert_eq!(notices.of(Weight::Warning), [""; 0]);
+        assert_eq!(notices.of(Severity::Warning), [""; 0]);
     }
 
     #[test]
@@ -232,8 +232,8 @@ mod tests {
         assert!(has_address(&mut netlink, own));
         assert!(!has_address(&mut netlink, foreign));
         report_address(&notices, foreign, false);
-        assert_eq!(notices.of(Weight::NotReady).len(), 1);
+        assert_eq!(notices.of(Severity::NotReady).len(), 1);
         report_address(&notices, foreign, true);
-        assert_eq!(notices.of(Weight::NotReady), [""; 0]);
+        assert_eq!(notices.of(Severity::NotReady), [""; 0]);
     }
 }

@@ -27,7 +27,7 @@ use phalanx_membership::View;
 use phalanx_netlink::{DiscoverySocket, Family, FrameSender, Heard, Netlink, Waker};
 
 use super::advertisement::{POLL_INTERVAL, VipEvaluator, VipStates};
-use super::notices::{Notices, Weight};
+use super::notices::{Notices, Severity};
 use super::status::{Shared, Source};
 use crate::config::Config;
 
@@ -229,7 +229,7 @@ impl Worker {
                 let message = format!(
                     "member.answer_arp: cannot join the multicast groups of all IPv6 VIPs, so neighbour solicitations may be missed: {error}"
                 );
-                self.notices.set(GROUPS_TOPIC, Weight::Warning, &message);
+                self.notices.set(GROUPS_TOPIC, Severity::Warning, &message);
             }
         }
         if found != self.segments {
@@ -238,7 +238,7 @@ impl Worker {
             self.responder.reannounce(now);
         }
         match off_link_warning(&self.addresses, &self.segments) {
-            Some(message) => self.notices.set(TOPIC, Weight::Warning, &message),
+            Some(message) => self.notices.set(TOPIC, Severity::Warning, &message),
             None => self.notices.clear(TOPIC),
         }
     }
@@ -329,7 +329,7 @@ impl Worker {
             }
         }
         match self.conflicts.poll_verdict(now) {
-            Some(Err(message)) => self.notices.set(CONFLICT_TOPIC, Weight::Warning, &message),
+            Some(Err(message)) => self.notices.set(CONFLICT_TOPIC, Severity::Warning, &message),
             Some(Ok(())) => self.notices.clear(CONFLICT_TOPIC),
             None => {}
         }

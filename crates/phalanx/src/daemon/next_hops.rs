@@ -23,7 +23,7 @@ use phalanx_netlink::{Changes, Monitor, Netlink, Reachability, Waker};
 use self::obstacle::report_unreachable;
 pub use self::obstacle::{Obstacle, Role, Unreachable};
 use self::resolver::Resolver;
-use super::notices::{Notices, Weight};
+use super::notices::{Notices, Severity};
 use crate::path_mtu::learned::PathMtus;
 
 /// The interval at which neighbours are checked for due probes.
@@ -218,7 +218,7 @@ impl Task {
         } else {
             self.notices.set(
                 TOPIC,
-                Weight::Warning,
+                Severity::Warning,
                 "this host is a backend of other members by method l2, and this forwarder takes what they send it for clients' packets: \
                  use method ipip or gue, or forwarder.kind = \"rawsock\"",
             );

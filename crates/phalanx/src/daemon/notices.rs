@@ -13,7 +13,7 @@ use super::history::History;
 
 /// The severity of a notice.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Weight {
+pub enum Severity {
     /// The member works, but the operator should fix something.
     Warning,
     /// The member cannot serve, so routers must use another one.
@@ -23,13 +23,13 @@ pub enum Weight {
 /// The active notices, shared by all drivers. Reads are lock-free.
 #[derive(Clone, Debug, Default)]
 pub struct Notices {
-    active: Arc<ArcSwap<BTreeMap<String, (Weight, String)>>>,
+    active: Arc<ArcSwap<BTreeMap<String, (Severity, String)>>>,
     history: History,
 }
 
 impl Notices {
     /// Sets the notice for `topic` (such as `"interface eth0"`), replacing any previous one.
-    pub fn set(&self, topic: &str, severity: Weight, message: &str) {
+    pub fn set(&self, topic: &str, severity: Severity, message: &str) {
         let notice = (severity, message.to_owned());
         if self.active.load().get(topic) == Some(&notice) {
             return;
@@ -40,10 +40,10 @@ impl Notices {
             notices
         });
         match severity {
-            Weight::Warning => tracing::warn!("{message}"),
-            Weight::NotReady => tracing::error!("not ready: {message}"),
+            Severity::Warning => tracing::warn!("{message}"),
+            Severity::NotReady => tracing::error!("not ready: {message}"),
         }
-        let level = if severity == Weight::Warning { ChangeLevel::Warning } else { ChangeLevel::Error };
+        let level = if severity == Severity::Warning { ChangeLevel::Warning } else { ChangeLevel::Error };
         self.history.add(level, message);
     }
 
@@ -83,14 +83,14 @@ impl Notices {
     }
 
     /// Returns the active messages of one severity, ordered by topic.
-    pub fn of(&self, severity: Weight) -> Vec<String> {
+    pub fn of(&self, severity: Severity) -> Vec<String> {
         let all = self.active.load();
         all.values().filter(|(own, _)| *own == severity).map(|(_, message)| message.clone()).collect()
     }
 
     /// Returns true if a notice other than `topic` makes the member not ready.
     pub fn is_unready_except(&self, topic: &str) -> bool {
-        self.active.load().iter().any(|(own, (severity, _))| *severity == Weight::NotReady && own != topic)
+        self.active.load().iter().any(|(own, (severity, _))| *severity == Severity::NotReady && own != topic)
     }
 }
 
@@ -101,16 +101,16 @@ mod tests {
     #[test]
     fn topic_has_one_message_until_it_is_cleared() {
         let notices = Notices::default();
-        notices.set("interface eth0", Weight::NotReady, "eth0 is gone");
-        notices.set("interface eth1", Weight::Warning, "eth1 merges packets");
-        notices.clone().set("interface eth0", Weight::NotReady, "eth0 is down");
-        assert_eq!(notices.of(Weight::NotReady), ["eth0 is down"]);
-        assert_eq!(notices.of(Weight::Warning), ["eth1 merges packets"]);
+        notices.set("interface eth0", Severity::NotReady, "eth0 is gone");
+        notices.set("interface eth1", Severity::Warning, "eth1 merges packets");
+        notices.clone().set("interface eth0", Severity::NotReady, "eth0 is down");
+        assert_eq!(notices.of(Severity::NotReady), ["eth0 is down"]);
+        assert_eq!(notices.of(Severity::Warning), ["eth1 merges packets"]);
         assert!(notices.is_unready_except("interface eth1") && !notices.is_unready_except("interface eth0"));
         assert!(
             notices.resolve("interface eth0", "eth0 is back") && !notices.resolve("interface eth0", "again")
         );
         notices.clear("nothing was said of this");
-        assert_eq!(notices.of(Weight::NotReady), [""; 0]);
+        assert_eq!(notices.of(Severity::NotReady), [""; 0]);
     }
 }

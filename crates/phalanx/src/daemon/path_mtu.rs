@@ -19,7 +19,7 @@ use tokio::net::UdpSocket;
 use tokio::task::JoinHandle;
 
 use super::next_hops::NextHopDriver;
-use super::notices::{Notices, Weight};
+use super::notices::{Notices, Severity};
 use crate::config::Config;
 use crate::path_mtu::learned::{KEPT, PathMtus};
 use crate::path_mtu::report::TooBig;
@@ -75,7 +75,7 @@ impl PathMtuDriver {
                     let message = format!(
                         "routers that have a smaller MTU are not heard, so uploads through them hang: no raw ICMP socket: {error}"
                     );
-                    notices.set("path MTU", Weight::Warning, &message);
+                    notices.set("path MTU", Severity::Warning, &message);
                 }
             }
         }

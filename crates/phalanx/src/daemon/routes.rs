@@ -18,7 +18,7 @@ use phalanx_admin::{Announcement, ChangeLevel};
 use phalanx_netlink::{Netlink, NextHop, Route, Tun};
 
 use super::advertisement::{POLL_INTERVAL, VipEvaluator, VipStates};
-use super::notices::{Notices, Weight};
+use super::notices::{Notices, Severity};
 use super::status::{Shared, Source};
 use crate::config::Config;
 
@@ -133,7 +133,7 @@ impl Table {
         self.renewed = now;
         match self.change(vip_states) {
             Ok(()) => self.notices.clear(TOPIC),
-            Err(message) => self.notices.set(TOPIC, Weight::Warning, &message),
+            Err(message) => self.notices.set(TOPIC, Severity::Warning, &message),
         }
     }
 

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use super::notices::{Notices, Weight};
+use super::notices::{Notices, Severity};
 
 /// The table counts as full for this long after the last refused flow. Peers retry refused records every few seconds.
 const FULL_FOR: Duration = Duration::from_secs(60);
@@ -24,7 +24,7 @@ impl TableFullMonitor {
             self.last_refusal = Some(now);
             notices.set(
                 TOPIC,
-                Weight::Warning,
+                Severity::Warning,
                 "this member's flow table is full: raise forwarder.max_flows, which takes a restart. Connections that find no room work, \
                  and break when backends or members change",
             );
@@ -43,7 +43,7 @@ mod tests {
     fn warning_lasts_until_a_while_after_the_last_refusal() {
         let (notices, now) = (Notices::default(), Instant::now());
         let mut table_full = TableFullMonitor::default();
-        let warnings = |notices: &Notices| notices.of(Weight::Warning).len();
+        let warnings = |notices: &Notices| notices.of(Severity::Warning).len();
         table_full.update(now, 0, &notices);
         assert_eq!(warnings(&notices), 0);
         table_full.update(now, 7, &notices);

@@ -5,7 +5,7 @@ use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 use super::lock;
-use crate::daemon::notices::{Notices, Weight};
+use crate::daemon::notices::{Notices, Severity};
 
 /// The notice is cleared after this long without a local error. One success is not enough, because some checks may
 /// succeed throughout.
@@ -31,7 +31,7 @@ impl LocalErrorReporter {
         let sentence = format!(
             "this member cannot make all of its health checks, and backends keep the health that they had: {cause}"
         );
-        self.notices.set(TOPIC, Weight::Warning, &sentence);
+        self.notices.set(TOPIC, Severity::Warning, &sentence);
     }
 
     /// Records that a check ran, whatever its result.
@@ -77,9 +77,9 @@ mod tests {
         local_errors.record_check(start);
         local_errors.record_error(start, "no ports");
         local_errors.record_check(start + QUIET_PERIOD / 2);
-        assert!(notices.of(Weight::Warning)[0].ends_with("had: no ports"));
+        assert!(notices.of(Severity::Warning)[0].ends_with("had: no ports"));
         local_errors.record_check(start + QUIET_PERIOD);
-        assert_eq!(notices.of(Weight::Warning), [""; 0]);
+        assert_eq!(notices.of(Severity::Warning), [""; 0]);
     }
 
     #[test]

@@ -11,7 +11,7 @@ use phalanx_flow::slots::RankedBackend;
 
 use super::ControlDriver;
 use crate::config::{BackendConfig, Config, OnFailure, OwnerSite, Protocol, ServiceConfig};
-use crate::daemon::notices::Weight;
+use crate::daemon::notices::Severity;
 use crate::health::{Candidate, HealthChange, usable_backends};
 
 /// Returns the backends for new flows that enter at `site`, and whether the service fails open because none is healthy.
@@ -162,7 +162,7 @@ impl ControlDriver {
                 let message = format!(
                     "no backend of service {service} passes its checks, so all of them are used: see whether they run"
                 );
-                self.shared.notices.set(&topic(service), Weight::Warning, &message);
+                self.shared.notices.set(&topic(service), Severity::Warning, &message);
             }
         }
         for (service, _) in self.state.fail_open.iter().filter(|(_, open)| **open) {

@@ -11,7 +11,7 @@ use phalanx_replication::Event as ReplicationEvent;
 
 use super::{ControlDriver, End};
 use crate::daemon::membership::Command;
-use crate::daemon::notices::Weight;
+use crate::daemon::notices::Severity;
 use crate::messages::counted;
 
 /// How long a dead member stays listed if it does not return.
@@ -105,7 +105,7 @@ impl ControlDriver {
                 let message = format!(
                     "{name} is down: its backups have taken over its connections; see whether its machine and its daemon run"
                 );
-                self.shared.notices.set(&topic_of(id), Weight::Warning, &message);
+                self.shared.notices.set(&topic_of(id), Severity::Warning, &message);
             }
         }
     }
@@ -132,7 +132,7 @@ impl ControlDriver {
             ControlEvent::NotInstalled(error) => {
                 // Later plans will be refused too. A notice logs the error only once.
                 let message = format!("the forwarder refused a plan, the one before goes on: {error}");
-                self.shared.notices.set(REFUSED_PLAN, Weight::Warning, &message);
+                self.shared.notices.set(REFUSED_PLAN, Severity::Warning, &message);
             }
             ControlEvent::Unranked(error) => tracing::error!("the view cannot be ranked: {error}"),
             ControlEvent::ViewChanged => {

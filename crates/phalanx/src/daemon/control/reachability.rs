@@ -12,7 +12,7 @@ use tokio::sync::oneshot;
 
 use super::{ControlDriver, PeerRequest};
 use crate::daemon::next_hops::{Obstacle, Role};
-use crate::daemon::notices::Weight;
+use crate::daemon::notices::Severity;
 use crate::daemon::peers::{Peers, is_unsupported};
 use crate::daemon::self_demotion::{DemotionState, MAX_NAMED, Outage, PeerReply, Query, Serves, ServiceKey};
 use crate::health::BackendCheck;
@@ -89,7 +89,7 @@ impl ControlDriver {
         match demotion {
             DemotionState::Demoted { better, .. } if !self.state.reach.outage.services.is_empty() => {
                 let message = self.demotion_message(better);
-                self.shared.notices.set(TOPIC, Weight::NotReady, &message);
+                self.shared.notices.set(TOPIC, Severity::NotReady, &message);
             }
             // The member stays demoted for a while, and the cause has already been reported.
             DemotionState::Demoted { .. } => {}

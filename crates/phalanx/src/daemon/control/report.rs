@@ -10,7 +10,7 @@ use super::{ConfigSummary, ControlDriver};
 use crate::config::Config;
 use crate::daemon::l2_announcer::L2Announcer;
 use crate::daemon::membership::Command;
-use crate::daemon::notices::Weight;
+use crate::daemon::notices::Severity;
 use crate::daemon::status::Status;
 
 /// How long a one-off warning stays in the status.
@@ -108,7 +108,7 @@ impl ControlDriver {
         for (topic, message) in view_problems {
             let since = self.state.view_problems.entry(topic.clone()).or_insert(now);
             if now.duration_since(*since) >= REPORT_AFTER {
-                notices.set(&topic, Weight::Warning, &message);
+                notices.set(&topic, Severity::Warning, &message);
             }
         }
     }

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::net::IpAddr;
 
-use super::super::notices::{Notices, Weight};
+use super::super::notices::{Notices, Severity};
 use crate::source_address::NoSource;
 
 /// The most addresses listed in one message. The rest are only counted.
@@ -118,7 +118,7 @@ pub(super) fn report_unreachable(
         let topic = format!("{role:?}s: {why}");
         notices.set(
             &topic,
-            Weight::Warning,
+            Severity::Warning,
             &format!("{} cannot be reached: {why}", names(*role, addresses)),
         );
         current.insert(topic);
@@ -128,7 +128,7 @@ pub(super) fn report_unreachable(
         && reachable == 0
     {
         let message = format!("no backend of any service can be reached: {}: {}", first.address, first.why);
-        notices.set(NO_BACKEND, Weight::NotReady, &message);
+        notices.set(NO_BACKEND, Severity::NotReady, &message);
         current.insert(NO_BACKEND.to_owned());
     }
     for ended in topics.difference(&current) {
@@ -163,7 +163,7 @@ mod tests {
     fn reported(unreachable: &[Unreachable], reachable: usize) -> (Vec<String>, Vec<String>) {
         let notices = Notices::default();
         report_unreachable(&notices, &mut BTreeSet::new(), &unreachable.iter().cloned().collect(), reachable);
-        (notices.of(Weight::NotReady), notices.of(Weight::Warning))
+        (notices.of(Severity::NotReady), notices.of(Severity::Warning))
     }
 
     #[test]
@@ -196,8 +196,8 @@ mod tests {
     fn notices_are_cleared_while_a_destination_is_resolving() {
         let (notices, mut topics) = (Notices::default(), BTreeSet::new());
         report_unreachable(&notices, &mut topics, &BTreeSet::from([backend(1, Obstacle::NoRoute)]), 0);
-        assert_eq!((notices.of(Weight::NotReady).len(), notices.of(Weight::Warning).len()), (1, 1));
+        assert_eq!((notices.of(Severity::NotReady).len(), notices.of(Severity::Warning).len()), (1, 1));
         report_unreachable(&notices, &mut topics, &BTreeSet::from([backend(1, Obstacle::Resolving)]), 0);
-        assert_eq!((notices.of(Weight::NotReady).len(), notices.of(Weight::Warning).len()), (0, 0));
+        assert_eq!((notices.of(Severity::NotReady).len(), notices.of(Severity::Warning).len()), (0, 0));
     }
 }

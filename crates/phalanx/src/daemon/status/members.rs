@@ -9,7 +9,7 @@ use phalanx_membership::{MemberState, MemberView};
 
 use super::{Source, liveness_name};
 use crate::daemon::l2_announcer::Candidates;
-use crate::daemon::notices::Weight;
+use crate::daemon::notices::Severity;
 use crate::daemon::overrides::Subject;
 
 pub(super) fn state_name(state: MemberState) -> &'static str {
@@ -85,7 +85,7 @@ impl Source {
             local: self.local.0,
             view_digest: format!("{:016x}", status.view.digest.0),
             pending_view: status.view.pending.map(|name| format!("{:016x}", name.0)),
-            warnings: [Weight::NotReady, Weight::Warning]
+            warnings: [Severity::NotReady, Severity::Warning]
                 .into_iter()
                 .flat_map(|weight| self.shared.notices.of(weight))
                 .chain(status.warnings.iter().cloned())

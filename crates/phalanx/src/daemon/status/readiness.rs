@@ -12,7 +12,7 @@ use phalanx_membership::{MemberState, View};
 
 use super::members::state_name;
 use super::{Source, Status};
-use crate::daemon::notices::Weight;
+use crate::daemon::notices::Severity;
 use crate::messages::counted;
 
 /// A forwarder without a heartbeat for this long counts as dead. Its threads wake ten times per second.
@@ -96,7 +96,7 @@ impl Source {
         if status.at.elapsed() > CONTROL_DEAD {
             reasons.push("the control task stands still: restart this member".to_owned());
         }
-        reasons.extend(self.shared.notices.of(Weight::NotReady));
+        reasons.extend(self.shared.notices.of(Severity::NotReady));
         reasons
     }
 }

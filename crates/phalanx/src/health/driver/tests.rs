@@ -4,7 +4,7 @@ use tokio::net::{TcpListener, TcpStream};
 
 use super::*;
 use crate::config::{HealthKind, OnFailure};
-use crate::daemon::notices::Weight;
+use crate::daemon::notices::Severity;
 
 fn target(interval_ms: u64, rise: u32, fall: u32) -> Target {
     Target {
@@ -169,12 +169,12 @@ async fn local_error_does_not_change_backend_health() {
         send_error: LastSendError::default(),
     };
     let task = tokio::spawn(run(target, Health::healthy(1, 1), reports, connect));
-    while notices.of(Weight::Warning).is_empty() {
+    while notices.of(Severity::Warning).is_empty() {
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
     changes.try_recv().unwrap_err();
     assert!(lock(&status).healthy && lock(&status).bad == 0);
-    assert!(notices.of(Weight::Warning)[0].contains("file descriptor"));
+    assert!(notices.of(Severity::Warning)[0].contains("file descriptor"));
     // Negative control: a refusal by the backend does make it unhealthy.
     left.store(true, Ordering::Relaxed);
     assert!(!changes.recv().await.unwrap().healthy);

@@ -1,8 +1,8 @@
-# `promtool test rules` runs this: a site where all is well, and one for each alert.
+# Tests for `promtool test rules`: a healthy cluster, and one that triggers every alert.
 rule_files: [alerts.yml]
 evaluation_interval: 15s
 tests:
-  - name: nothing is said of a site that is well
+  - name: no alert fires for a healthy cluster
     interval: 15s
     input_series:
       - { series: 'phalanx_members{instance="a", state="down"}', values: "0x40" }
@@ -20,7 +20,7 @@ tests:
       - { series: 'phalanx_reloads_total{instance="a", result="done"}', values: "0x20 1x20" }
     promql_expr_test:
       - { expr: 'count(ALERTS{alertstate="firing"})', eval_time: 9m, exp_samples: [] }
-  - name: each alert fires for what it is there for
+  - name: each alert fires on its condition
     interval: 15s
     input_series:
       - { series: 'phalanx_members{instance="a", state="down"}', values: "1x40" }

@@ -1,4 +1,4 @@
-# Alerts on a Phalanx cluster, for Prometheus' `rule_files`. What each metric means: docs/operating/admin.md.
+# Prometheus alerting rules for a Phalanx cluster; add this file to `rule_files`. docs/operating/admin.md describes the metrics.
 groups:
   - name: phalanx
     rules:
@@ -7,60 +7,60 @@ groups:
         for: 1m
         labels: { severity: warning }
         annotations:
-          summary: "{{ $value }} members went without a word"
-          description: "`phalanx members` names them. Their connections go on with the others."
+          summary: "{{ $value }} members have failed or are unreachable"
+          description: "`phalanx members` lists them. Their connections have failed over to the other members."
       - alert: PhalanxConnectionsUnprotected
-        # Each new connection is one of them for a moment: on a busy site there are always some.
+        # Every new connection is briefly unreplicated, so a busy cluster always has some.
         expr: max(phalanx_cluster_unprotected_flows) > 0.01 * sum(phalanx_flows)
         for: 1m
         labels: { severity: warning }
         annotations:
           summary: "{{ $value }} connections have no backup"
-          description: "The loss of one more member would break them. /healthz on each member says what is missing."
+          description: "They are not replicated, and would break if their owner failed. See /healthz on each member for the cause."
       - alert: PhalanxMemberWithoutLease
         expr: phalanx_lease_valid == 0
         for: 30s
         labels: { severity: critical }
         annotations:
-          summary: "{{ $labels.instance }} serves no new connections"
-          description: "Its log and /healthz say why."
+          summary: "{{ $labels.instance }} has no lease and cannot own new connections"
+          description: "See its log and /healthz for the cause."
       - alert: PhalanxPacketPathFails
         expr: sum by (member) (increase(phalanx_echoes_lost_total[1m])) > 10
         for: 1m
         labels: { severity: critical }
         annotations:
-          summary: "Member {{ $labels.member }} does not answer hand-offs"
-          description: "Its gossip may still be well: look for a filter, an MTU or a route between the members' data addresses."
+          summary: "Member {{ $labels.member }} does not reply to hand-off probes"
+          description: "Gossip may still work. Check the firewall rules, MTU and routes between the members' data addresses."
       - alert: PhalanxChangeStuck
         expr: max(phalanx_change_pending) == 1
         for: 5m
         labels: { severity: warning }
         annotations:
-          summary: "A change of members does not come into force"
-          description: "`phalanx members` says who is not ready."
+          summary: "A membership change has been pending for 5 minutes"
+          description: "`phalanx members` shows which members are not ready."
       - alert: PhalanxServiceDown
         expr: max by (service) (phalanx_service_fail_open) == 1
         for: 30s
         labels: { severity: critical }
         annotations:
           summary: "No backend of {{ $labels.service }} is healthy"
-          description: "All of them get packets. `phalanx services` has the reason for each."
+          description: "The service fails open and uses all backends. `phalanx services` shows why each health check fails."
       - alert: PhalanxBackendUnhealthy
         expr: max by (service, backend) (phalanx_backend_healthy) == 0
         for: 1m
         labels: { severity: warning }
         annotations:
-          summary: "Backend {{ $labels.backend }} of {{ $labels.service }} is unhealthy for every member"
-          description: "`phalanx services` has the reason."
+          summary: "Backend {{ $labels.backend }} of {{ $labels.service }} is unhealthy on every member"
+          description: "`phalanx services` shows why the health check fails."
       - alert: PhalanxTableFull
         expr: increase(phalanx_table_full_total[5m]) > 0
         labels: { severity: critical }
         annotations:
           summary: "The flow table of {{ $labels.instance }} is full"
-          description: "Connections that it does not record break when backends change. Raise `max_flows`."
+          description: "New connections are not recorded, and may break when the backends change. Raise `max_flows`."
       - alert: PhalanxReloadRefused
         expr: increase(phalanx_reloads_total{result="refused"}[10m]) > 0
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.instance }} goes on with its old configuration"
-          description: "`phalanx check` names the mistake."
+          summary: "{{ $labels.instance }} refused a reload and still uses its previous configuration"
+          description: "See its log or run `phalanx check` for the error."

@@ -1,6 +1,6 @@
-"""Connections for a trial: `serve ADDRESS PORT` echoes what it hears, `connect ADDRESS PORT COUNT` keeps COUNT connections talking.
+""""Traffic for the trial: `serve ADDRESS PORT` runs an echo server, and `connect ADDRESS PORT COUNT` keeps COUNT connections active."
 
-The client opens ten short ones a second beside them. At SIGTERM it ends all, says how they fared, and fails if one broke.
+The client also opens ten short connections per second. On SIGTERM it closes all, prints a summary, and fails if any broke.
 """
 
 import asyncio
@@ -8,18 +8,18 @@ import os
 import signal
 import sys
 
-# A connection that waits longer for its bytes is broken.
-PATIENCE = 20
-WORD = 64
+# A connection that waits more seconds than this for its echo counts as broken.
+TIMEOUT = 20
+MESSAGE_SIZE = 64
 
 
 async def echo(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
     try:
-        while heard := await reader.read(WORD):
-            writer.write(heard)
+        while data := await reader.read(MESSAGE_SIZE):
+            writer.write(data)
             await writer.drain()
     except ConnectionError:
-        # The client's end tells it.
+        # The client reports the broken connection.
         pass
     finally:
         writer.close()
@@ -38,19 +38,19 @@ class Clients:
         self.broken: list[str] = []
         self.stall = 0.0
 
-    async def talk(self, seconds: float) -> None:
-        """One connection that lasts so long, or to the end."""
+    async def run_connection(self, seconds: float) -> None:
+        """Runs one connection for this many seconds, or until the trial ends."""
         clock = asyncio.get_running_loop().time
         try:
-            reader, writer = await asyncio.wait_for(asyncio.open_connection(*self.target), PATIENCE)
+            reader, writer = await asyncio.wait_for(asyncio.open_connection(*self.target), TIMEOUT)
             self.opened += 1
             end = clock() + seconds
             while clock() < end and not self.ended.is_set():
-                said, word = clock(), os.urandom(WORD)
-                writer.write(word)
-                if await asyncio.wait_for(reader.readexactly(WORD), PATIENCE) != word:
-                    raise ValueError("other bytes than were sent")
-                self.stall = max(self.stall, clock() - said)
+                sent_at, message = clock(), os.urandom(MESSAGE_SIZE)
+                writer.write(message)
+                if await asyncio.wait_for(reader.readexactly(MESSAGE_SIZE), TIMEOUT) != message:
+                    raise ValueError("the echo differs from the bytes sent")
+                self.stall = max(self.stall, clock() - sent_at)
                 await asyncio.sleep(0.2)
             writer.close()
         except (OSError, EOFError, ValueError, asyncio.TimeoutError) as error:
@@ -58,12 +58,12 @@ class Clients:
 
     async def run(self, count: int) -> None:
         asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, self.ended.set)
-        tasks = [asyncio.create_task(self.talk(float("inf"))) for _ in range(count)]
+        tasks = [asyncio.create_task(self.run_connection(float("inf"))) for _ in range(count)]
         while not self.ended.is_set():
-            tasks.append(asyncio.create_task(self.talk(1)))
+            tasks.append(asyncio.create_task(self.run_connection(1)))
             await asyncio.sleep(0.1)
         await asyncio.gather(*tasks)
-        print(f"{self.opened} connections opened, {len(self.broken)} broken, the longest stall {self.stall:.2f} s", *self.broken[:5])
+        print(f"{self.opened} connections opened, {len(self.broken)} broken, longest stall {self.stall:.2f} s", *self.broken[:5])
         if self.broken or self.opened < count:
             sys.exit(1)
 

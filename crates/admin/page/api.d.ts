@@ -1,4 +1,4 @@
-// The answers of the routes, made from crates/admin/src/{types,orders}.rs by their tests: see src/page/tests.rs.
+// The API's JSON types. Generated from crates/admin/src/{types,orders}.rs by a test in src/page/tests.rs.
 
 /** The response of `/v1/members`. */
 export interface Members {

@@ -1,34 +1,34 @@
-// The dialog that asks before the cluster is told something, tells it, and shows the answer.
+// The dialog that confirms an action, sends it and shows the result.
 
-import { ask, input, part } from "./ask.js";
-import * as orders from "./orders.js";
-import { draw, element } from "./tree.js";
+import { request } from "./http.js";
+import * as actions from "./actions.js";
+import { byId, input, render, element } from "./dom.js";
 
 /**
- * @typedef {import('./orders.js').Target} Target
- * @typedef {import('./orders.js').Field} Field
+ * @typedef {import('./actions.js').Target} Target
+ * @typedef {import('./actions.js').Field} Field
  */
 
-/** All members are told within this time. */
-const PATIENCE_MS = 15_000;
+/** The timeout for an action, which includes notifying all members. */
+const TIMEOUT_MS = 15_000;
 
-/** Who hands over millions of connections before it leaves takes its time. */
-const LEAVE_PATIENCE_MS = 3_600_000;
+/** The timeout for a leave, which may have to transfer millions of connections. */
+const LEAVE_TIMEOUT_MS = 3_600_000;
 
 /** @type {Field[]} */
 const FIELDS = ["weight", "deadline", "lasts", "author"];
 
-/** Where the reader's name is kept, on the reader's own machine. */
-const NAME = "phalanx-author";
+/** The `localStorage` key of the operator's name. */
+const AUTHOR_KEY = "phalanx-author";
 
 /**
- * The reader's name as it was given last, and from now on `name`. A browser may keep nothing, and then it is asked for each time.
+ * Stores the operator's name, if given, and returns it. Without `localStorage` the operator enters it each time.
  * @param {string} [name]
  */
 function author(name) {
   try {
-    if (name !== undefined) localStorage.setItem(NAME, name);
-    return localStorage.getItem(NAME) ?? "";
+    if (name !== undefined) localStorage.setItem(AUTHOR_KEY, name);
+    return localStorage.getItem(AUTHOR_KEY) ?? "";
   } catch {
     return name ?? "";
   }
@@ -37,50 +37,50 @@ function author(name) {
 /** @type {Target | null} */
 let target = null;
 
-const dialog = () => /** @type {HTMLDialogElement} */ (part("dialog"));
+const dialog = () => /** @type {HTMLDialogElement} */ (byId("dialog"));
 
 /**
- * Asks about a target, unless it is gone.
- * @param {import('./model.js').Reading} reading
+ * Opens the dialog for a target, unless the target no longer exists.
+ * @param {import('./model.js').Snapshot} snapshot
  * @param {Target} about
  */
-export function open(reading, about) {
-  const question = orders.question(reading, about);
-  if (question === null) return;
+export function open(snapshot, about) {
+  const confirmation = actions.confirmation(snapshot, about);
+  if (confirmation === null) return;
   target = about;
-  draw(part("dialog-title"), [question.title]);
-  draw(part("will"), question.says.map((sentence) => element("p", {}, sentence)));
-  draw(part("outcome"), []);
-  draw(part("do"), [question.does]);
+  render(byId("dialog-title"), [confirmation.title]);
+  render(byId("effects"), confirmation.effects.map((sentence) => element("p", {}, sentence)));
+  render(byId("outcome"), []);
+  render(byId("do"), [confirmation.button]);
   for (const field of FIELDS) {
-    part(`${field}-field`).hidden = !question.fields.includes(field);
-    input(field).disabled = !question.fields.includes(field);
+    byId(`${field}-field`).hidden = !confirmation.fields.includes(field);
+    input(field).disabled = !confirmation.fields.includes(field);
   }
-  input("weight").value = String(question.weight);
+  input("weight").value = String(confirmation.weight);
   input("deadline").value = "";
   input("lasts").value = "";
   input("author").value = author();
-  stage("asks");
+  stage("confirm");
   dialog().showModal();
-  // What ends a member is nothing to press Enter on by chance.
-  if (about.verb === "leave") part("close").focus();
+  // Focus Cancel, so that an accidental Enter does not stop the member.
+  if (about.verb === "leave") byId("close").focus();
 }
 
 /**
- * What can be done in the dialog now.
- * @param {"asks" | "waits" | "refused" | "done"} now
+ * Shows the controls that apply in this stage of the dialog.
+ * @param {"confirm" | "pending" | "refused" | "done"} now
  */
 function stage(now) {
-  part("will").hidden = now === "done";
-  part("choices").hidden = now === "done";
+  byId("effects").hidden = now === "done";
+  byId("choices").hidden = now === "done";
   input("do").hidden = now === "done";
-  input("do").disabled = now === "waits";
+  input("do").disabled = now === "pending";
   input("force").hidden = now !== "refused";
-  draw(part("close"), [now === "done" || now === "waits" ? "Close" : "Cancel"]);
+  render(byId("close"), [now === "done" || now === "pending" ? "Close" : "Cancel"]);
 }
 
 /**
- * Tells the member what has been chosen.
+ * Sends the action with the values in the form.
  * @param {boolean} force
  */
 async function send(force) {
@@ -90,65 +90,65 @@ async function send(force) {
   const chosen = (field) => input(field).value;
   const choice = { weight: chosen("weight"), deadline: chosen("deadline"), lasts: chosen("lasts"), author: chosen("author") };
   if (!input("author").disabled) author(choice.author);
-  const { path, order } = orders.request(sent, choice, force);
-  stage("waits");
-  say("", [sent.verb === "leave" ? "It hands over what it has. You may close this: it goes on." : "The members are told."]);
-  const outcome = await tell(path, order, sent.verb === "leave" ? LEAVE_PATIENCE_MS : PATIENCE_MS);
-  // The reader may have asked for something else meanwhile.
+  const { path, order } = actions.request(sent, choice, force);
+  stage("pending");
+  showOutcome("", [sent.verb === "leave" ? "Transferring connections. The member continues to leave if you close this dialog." : "Notifying the other members..."]);
+  const outcome = await submit(path, order, sent.verb === "leave" ? LEAVE_TIMEOUT_MS : TIMEOUT_MS);
+  // The operator may have closed the dialog or opened another one in the meantime.
   if (target !== sent || !dialog().open) return;
   stage(outcome.stage);
-  say(outcome.mood, outcome.sentences);
-  if (outcome.stage === "done") part("close").focus();
+  showOutcome(outcome.tone, outcome.sentences);
+  if (outcome.stage === "done") byId("close").focus();
 }
 
 /**
  * @param {string} path
  * @param {object} order
- * @param {number} patience_ms
- * @returns {Promise<{ stage: "asks" | "refused" | "done", mood: string, sentences: string[] }>}
+ * @param {number} timeout_ms
+ * @returns {Promise<{ stage: "confirm" | "refused" | "done", tone: string, sentences: string[] }>}
  */
-async function tell(path, order, patience_ms) {
+async function submit(path, order, timeout_ms) {
   try {
-    const { status, text } = await ask(path, patience_ms, order);
+    const { status, text } = await request(path, timeout_ms, order);
     if (status === 200) {
       /** @type {import('./api').Done} */
       const { done, warnings, broken } = JSON.parse(text);
-      return { stage: "done", mood: warnings.length > 0 || (broken ?? 0) > 0 ? "warn" : "good", sentences: [done, ...warnings] };
+      return { stage: "done", tone: warnings.length > 0 || (broken ?? 0) > 0 ? "warn" : "good", sentences: [done, ...warnings] };
     }
-    const { said, forcible } = orders.refusal(/** @type {import('./api').ErrorBody} */ (JSON.parse(text)).error);
-    return { stage: forcible ? "refused" : "asks", mood: "bad", sentences: [said] };
+    const { message, forcible } = actions.refusal(/** @type {import('./api').ErrorBody} */ (JSON.parse(text)).error);
+    return { stage: forcible ? "refused" : "confirm", tone: "bad", sentences: [message] };
   } catch {
-    return { stage: "asks", mood: "bad", sentences: ["No answer has come: the changes on this page and the member's log say whether it was done."] };
+    return { stage: "confirm", tone: "bad", sentences: ["The member did not respond. Check Changes on this page or the member's log to see whether the action was applied."] };
   }
 }
 
 /**
- * @param {string} mood
+ * @param {string} tone
  * @param {string[]} sentences
  */
-function say(mood, sentences) {
-  part("outcome").className = mood;
-  draw(part("outcome"), sentences.map((sentence) => element("p", {}, sentence)));
+function showOutcome(tone, sentences) {
+  byId("outcome").className = tone;
+  render(byId("outcome"), sentences.map((sentence) => element("p", {}, sentence)));
 }
 
 /**
- * Has the page's controls open the dialog.
- * @param {() => import('./model.js').Reading | null} reading what is known now
- * @param {() => void} changed called when something has been done
+ * Connects the page's action buttons to the dialog.
+ * @param {() => import('./model.js').Snapshot | null} snapshot returns the latest snapshot
+ * @param {() => void} changed called after an action
  */
-export function start(reading, changed) {
-  part("columns").addEventListener("click", (event) => {
-    const now = reading();
+export function start(snapshot, changed) {
+  byId("columns").addEventListener("click", (event) => {
+    const now = snapshot();
     const data = event.target instanceof HTMLElement ? event.target.dataset : {};
-    const verb = /** @type {orders.Verb | undefined} */ (data["verb"]);
+    const verb = /** @type {actions.Verb | undefined} */ (data["verb"]);
     if (verb === undefined || now === null) return;
     const { member, service = "", backend = "" } = /** @type {Record<string, string | undefined>} */ (data);
     open(now, member === undefined ? { verb, service, backend } : { verb, member: Number(member) });
   });
-  part("order").addEventListener("submit", (event) => {
+  byId("order").addEventListener("submit", (event) => {
     event.preventDefault();
     void send(false).then(changed);
   });
-  part("force").addEventListener("click", () => void send(true).then(changed));
-  part("close").addEventListener("click", () => dialog().close());
+  byId("force").addEventListener("click", () => void send(true).then(changed));
+  byId("close").addEventListener("click", () => dialog().close());
 }

@@ -1,57 +1,57 @@
-// Asks the member again and again, and shows what it says.
+// Polls the member and renders its status.
 
-import { ask, input, part } from "./ask.js";
+import { request } from "./http.js";
 import * as dialog from "./dialog.js";
 import { memberTable, ORDERS } from "./members.js";
 import * as model from "./model.js";
 import { serviceList } from "./services.js";
-import { draw } from "./tree.js";
-import { clock } from "./units.js";
+import { byId, input, render } from "./dom.js";
+import { timeOfDay } from "./units.js";
 import * as view from "./view.js";
 
 /**
- * @typedef {import('./model.js').Reading} Reading
- * @typedef {import('./members.js').Wish} Wish
+ * @typedef {import('./model.js').Snapshot} Snapshot
+ * @typedef {import('./members.js').Filter} Filter
  */
 
-/** Readings are at least so far apart: the member knows something new four times a second, and people read slower. */
-const PAUSE_MS = 2000;
+/** The minimum polling interval. The member's data changes more often, but faster updates are hard to read. */
+const POLL_INTERVAL_MS = 2000;
 
-/** A member that takes long to answer is asked less often: it spends at most a tenth of its time on this page. */
-const SPARING = 10;
+/** The interval is at least this multiple of the response time, so the page takes at most a tenth of the member's time. */
+const BACKOFF_FACTOR = 10;
 
-/** Who has not answered by then does not answer. */
-const PATIENCE_MS = 5000;
+/** The timeout for a status request. */
+const TIMEOUT_MS = 5000;
 
-/** Explaining asks other members, which may take their time. */
-const EXPLAIN_PATIENCE_MS = 15_000;
+/** The timeout for an explain request, which queries other members. */
+const EXPLAIN_TIMEOUT_MS = 15_000;
 
-/** @type {Reading | null} */
+/** @type {Snapshot | null} */
 let before = null;
-/** @type {Reading | null} */
+/** @type {Snapshot | null} */
 let now = null;
 /**
- * When the last answer came; `null` before the first.
+ * The time of the last response, or `null` before the first.
  * @type {Date | null}
  */
 let answered = null;
 let timer = 0;
-let asking = false;
+let polling = false;
 
-/** @type {Wish} */
-const wish = { words: "", only: false, order: "id", reverse: false };
+/** @type {Filter} */
+const filter = { words: "", problemsOnly: false, order: "id", reverse: false };
 
 /**
- * The text of an answer that is good; `/healthz` answers with 503, too.
+ * Returns the body of a successful response. For `/healthz`, status 503 also counts as success.
  * @param {string} path
  */
 async function read(path) {
-  const { status, text } = await ask(path, PATIENCE_MS);
+  const { status, text } = await request(path, TIMEOUT_MS);
   if (status !== 200 && !(path === "healthz" && status === 503)) throw new Error(`${path}: status ${status}`);
   return text;
 }
 
-/** @returns {Promise<Reading>} */
+/** @returns {Promise<Snapshot>} */
 async function readAll() {
   const paths = ["v1/members", "v1/services", "healthz", "v1/changes", "v1/actions", "metrics"];
   const [members = "", services = "", health = "", changes = "", actions = "", metrics = ""] = await Promise.all(paths.map(read));
@@ -66,109 +66,109 @@ async function readAll() {
   };
 }
 
-async function look() {
+async function poll() {
   clearTimeout(timer);
-  if (asking) return;
-  asking = true;
+  if (polling) return;
+  polling = true;
   const begun = performance.now();
-  let pause = PAUSE_MS;
+  let pause = POLL_INTERVAL_MS;
   try {
-    const reading = await readAll();
-    pause = Math.max(PAUSE_MS, SPARING * (performance.now() - begun));
-    announce(now, reading);
-    [before, now] = [now, reading];
+    const snapshot = await readAll();
+    pause = Math.max(POLL_INTERVAL_MS, BACKOFF_FACTOR * (performance.now() - begun));
+    announce(now, snapshot);
+    [before, now] = [now, snapshot];
     answered = new Date();
     show();
-    tellSilence(false);
+    showUnresponsive(false);
   } catch {
-    // What was last known stays in sight.
-    tellSilence(true);
+    // Keep showing the last known status.
+    showUnresponsive(true);
   }
-  asking = false;
-  if (!document.hidden) timer = setTimeout(look, pause);
+  polling = false;
+  if (!document.hidden) timer = setTimeout(poll, pause);
 }
 
 /** @param {boolean} silent */
-function tellSilence(silent) {
-  const since = answered ? ` since ${clock(answered, new Date())}: what you see is from then` : "";
-  const text = silent ? `This member does not answer${since}. It is asked again every ${PAUSE_MS / 1000} s.` : "";
+function showUnresponsive(silent) {
+  const since = answered ? ` since ${timeOfDay(answered, new Date())}, so the data below is stale` : "";
+  const text = silent ? `No response from this member${since}. Retrying every ${POLL_INTERVAL_MS / 1000} s.` : "";
   document.body.classList.toggle("silent", silent);
-  draw(part("silent"), text ? [text] : []);
+  render(byId("silent"), text ? [text] : []);
 }
 
 /**
- * Says the latest bad news to who does not see the page.
- * @param {Reading | null} earlier
- * @param {Reading} reading
+ * Announces the latest warning or error to screen readers.
+ * @param {Snapshot | null} earlier
+ * @param {Snapshot} snapshot
  */
-function announce(earlier, reading) {
+function announce(earlier, snapshot) {
   const last = earlier?.changes.at(-1)?.number ?? Infinity;
-  const news = reading.changes.filter((change) => change.number > last && change.level !== "info").at(-1);
-  if (news) draw(part("said"), [news.text]);
+  const latest = snapshot.changes.filter((change) => change.number > last && change.level !== "info").at(-1);
+  if (latest) render(byId("announcer"), [latest.text]);
 }
 
 function show() {
   if (!now) return;
   const { members } = now;
-  const glance = view.glance(now);
-  draw(part("who"), [`cluster ${members.cluster}, member ${members.local}`]);
-  draw(part("fresh"), answered ? [`as of ${clock(answered, answered)}`] : []);
-  draw(part("glance"), glance);
-  draw(part("only-tells"), view.onlyTells(now));
-  draw(part("attention"), view.attention(now));
-  draw(part("member-table"), memberTable(now, wish));
-  draw(part("service-list"), serviceList(now, wish));
-  draw(part("under-way"), view.underWay(now));
-  draw(part("change-list"), view.changeList(now));
-  draw(part("rates"), view.rateTable(before, now));
-  draw(part("service"), view.serviceChoice(now));
-  const alarm = document.querySelector("#glance .bad") ? "(!) " : "";
+  const summary = view.summary(now);
+  render(byId("identity"), [`cluster ${members.cluster}, member ${members.local}`]);
+  render(byId("updated"), answered ? [`as of ${timeOfDay(answered, answered)}`] : []);
+  render(byId("summary"), summary);
+  render(byId("read-only"), view.readOnlyNotice(now));
+  render(byId("warnings"), view.warnings(now));
+  render(byId("member-table"), memberTable(now, filter));
+  render(byId("service-list"), serviceList(now, filter));
+  render(byId("in-progress"), view.inProgress(now));
+  render(byId("change-list"), view.changeList(now));
+  render(byId("rates"), view.rateTable(before, now));
+  render(byId("service"), view.serviceChoice(now));
+  const alarm = document.querySelector("#summary .bad") ? "(!) " : "";
   document.title = `${alarm}${members.cluster}, member ${members.local} - Phalanx`;
 }
 
 async function explain() {
   const [protocol = "", destination = ""] = input("service").value.split(" ");
   const query = new URLSearchParams({ src: model.client(input("client").value, input("port").value), dst: destination, protocol });
-  let complaint = "";
+  let error = "";
   /** @type {ReturnType<typeof view.explanation>} */
   let shown = { facts: [], holders: [] };
   try {
-    const { status, text } = await ask(`v1/explain?${query}`, EXPLAIN_PATIENCE_MS);
+    const { status, text } = await request(`v1/explain?${query}`, EXPLAIN_TIMEOUT_MS);
     if (status === 200) {
       shown = view.explanation(JSON.parse(text));
     } else {
-      complaint = /** @type {model.ErrorBody} */ (JSON.parse(text)).error.replace(/^src/, "the client").replace(/^dst/, "the service");
+      error = /** @type {model.ErrorBody} */ (JSON.parse(text)).error.replace(/^src/, "the client").replace(/^dst/, "the service");
     }
   } catch {
-    complaint = "this member does not answer: try again";
+    error = "no response from this member: try again";
   }
-  draw(part("complaint"), complaint ? [complaint] : []);
-  input("client").setAttribute("aria-invalid", String(complaint.startsWith("the client")));
-  if (complaint) input("client").focus();
-  draw(part("facts"), shown.facts);
-  draw(part("holders"), shown.holders);
+  render(byId("explain-error"), error ? [error] : []);
+  input("client").setAttribute("aria-invalid", String(error.startsWith("the client")));
+  if (error) input("client").focus();
+  render(byId("facts"), shown.facts);
+  render(byId("holders"), shown.holders);
 }
 
-part("filter").addEventListener("submit", (event) => event.preventDefault());
-part("filter").addEventListener("input", () => {
-  wish.words = input("words").value.trim();
-  wish.only = input("only").checked;
+byId("filter").addEventListener("submit", (event) => event.preventDefault());
+byId("filter").addEventListener("input", () => {
+  filter.words = input("words").value.trim();
+  filter.problemsOnly = input("only").checked;
   show();
 });
-part("member-table").addEventListener("click", (event) => {
+byId("member-table").addEventListener("click", (event) => {
   const order = event.target instanceof HTMLElement ? event.target.dataset["order"] : undefined;
   if (order === undefined || !(order in ORDERS)) return;
-  wish.reverse = wish.order === order && !wish.reverse;
-  wish.order = /** @type {import('./members.js').Order} */ (order);
+  filter.reverse = filter.order === order && !filter.reverse;
+  filter.order = /** @type {import('./members.js').Order} */ (order);
   show();
 });
-part("question").addEventListener("submit", (event) => {
+byId("explain-form").addEventListener("submit", (event) => {
   event.preventDefault();
   void explain();
 });
 document.addEventListener("visibilitychange", () => {
   if (document.hidden) clearTimeout(timer);
-  else void look();
+  else void poll();
 });
-dialog.start(() => now, () => void look());
-void look();
+dialog.start(() => now, () => void poll());
+void poll();

@@ -1,59 +1,59 @@
-// The table of members: a tree for `draw`.
+// Renders the member table.
 
 import * as model from "./model.js";
-import { badge, cell, controls, needsLook, notes, some, verbs, whole } from "./parts.js";
-import { element } from "./tree.js";
-import { roughly } from "./units.js";
+import { badge, cell, controls, hasProblem, notes, abbreviate, verbs, nowrapClass } from "./table.js";
+import { element } from "./dom.js";
+import { roughDuration } from "./units.js";
 
 /**
- * @typedef {import('./tree.js').Tree} Tree
- * @typedef {import('./model.js').Reading} Reading
- * @typedef {import('./model.js').Mood} Mood
+ * @typedef {import('./dom.js').Tree} Tree
+ * @typedef {import('./model.js').Snapshot} Snapshot
+ * @typedef {import('./model.js').Tone} Tone
  * @typedef {keyof typeof ORDERS} Order
  */
 
 /**
- * What the reader wants to see.
- * @typedef {object} Wish
- * @property {string} words only what has these words
- * @property {boolean} only only what needs a look
- * @property {Order} order how members are sorted
- * @property {boolean} reverse the other way round
+ * The user's filter and sort settings.
+ * @typedef {object} Filter
+ * @property {string} words show only rows that contain these words
+ * @property {boolean} problemsOnly show only rows with problems
+ * @property {Order} order the sort key for members
+ * @property {boolean} reverse reverse the sort order
  */
 
-/** @type {Record<Mood, number>} */
+/** @type {Record<Tone, number>} */
 const WORST_FIRST = { bad: 0, warn: 1, idle: 2, good: 3 };
 
 /**
- * A row of the table of members.
+ * A row of the member table.
  * @typedef {object} Row
  * @property {number} id
- * @property {boolean} here
+ * @property {boolean} isLocal
  * @property {string} address
  * @property {string} site
- * @property {{ mood: Mood, text: string }} state
+ * @property {{ tone: Tone, text: string }} state
  * @property {number | null} share
  * @property {number | null} flows
  * @property {number | null} losses
- * @property {string[]} answers addresses for which it answers neighbours
- * @property {model.MemberStatus | null} member none if it is gone
+ * @property {string[]} answers the VIPs for which it answers ARP or NDP
+ * @property {model.MemberStatus | null} member `null` for a lost member
  */
 
 /**
- * By what members can be sorted.
+ * The comparator for each sort key.
  * @type {Record<"id" | "site" | "state" | "share" | "flows" | "losses", (a: Row, b: Row) => number>}
  */
 export const ORDERS = {
   id: (a, b) => a.id - b.id,
   site: (a, b) => a.site.localeCompare(b.site) || a.id - b.id,
-  state: (a, b) => WORST_FIRST[a.state.mood] - WORST_FIRST[b.state.mood] || a.id - b.id,
+  state: (a, b) => WORST_FIRST[a.state.tone] - WORST_FIRST[b.state.tone] || a.id - b.id,
   share: (a, b) => (b.share ?? -1) - (a.share ?? -1) || a.id - b.id,
   flows: (a, b) => (b.flows ?? -1) - (a.flows ?? -1) || a.id - b.id,
   losses: (a, b) => (b.losses ?? -1) - (a.losses ?? -1) || a.id - b.id,
 };
 
 /**
- * @param {Reading} reading
+ * @param {Snapshot} snapshot
  * @returns {Row[]}
  */
 function rows({ members }) {
@@ -61,7 +61,7 @@ function rows({ members }) {
   return [
     ...members.members.map((member) => ({
       id: member.id,
-      here: member.id === members.local,
+      isLocal: member.id === members.local,
       address: member.address,
       site: member.site,
       state: model.memberState(member, members),
@@ -73,10 +73,10 @@ function rows({ members }) {
     })),
     ...model.lost(members).map((gone) => ({
       id: gone.id,
-      here: false,
+      isLocal: false,
       address: gone.address ?? "",
       site: "",
-      state: { mood: /** @type {Mood} */ ("bad"), text: `lost ${roughly(gone.lost_ms)} ago` },
+      state: { tone: /** @type {Tone} */ ("bad"), text: `lost ${roughDuration(gone.lost_ms)} ago` },
       share: null,
       flows: null,
       losses: null,
@@ -87,17 +87,17 @@ function rows({ members }) {
 }
 
 /**
- * The members as a table.
- * @param {Reading} reading
- * @param {Wish} wish
+ * Renders the member table.
+ * @param {Snapshot} snapshot
+ * @param {Filter} filter
  * @returns {Tree[]}
  */
-export function memberTable(reading, wish) {
-  const shown = rows(reading)
-    .filter((row) => !wish.only || needsLook(row.state.mood) || (row.losses ?? 0) > 0)
-    .filter((row) => model.matches(wish.words, [row.id, row.address, row.site, row.state.text]))
-    .sort((a, b) => ORDERS[wish.order](a, b) * (wish.reverse ? -1 : 1));
-  if (shown.length === 0) return [element("p", { class: "none" }, "No member is like that.")];
+export function memberTable(snapshot, filter) {
+  const shown = rows(snapshot)
+    .filter((row) => !filter.problemsOnly || hasProblem(row.state.tone) || (row.losses ?? 0) > 0)
+    .filter((row) => model.matches(filter.words, [row.id, row.address, row.site, row.state.text]))
+    .sort((a, b) => ORDERS[filter.order](a, b) * (filter.reverse ? -1 : 1));
+  if (shown.length === 0) return [element("p", { class: "none" }, "No members match the filter.")];
   /**
    * @param {Order} order
    * @param {string} title
@@ -105,42 +105,42 @@ export function memberTable(reading, wish) {
    */
   const head = (order, title, kind = "") => element(
     "th",
-    { scope: "col", class: kind, "aria-sort": wish.order === order && (wish.reverse ? "descending" : "ascending") },
+    { scope: "col", class: kind, "aria-sort": filter.order === order && (filter.reverse ? "descending" : "ascending") },
     element("button", { type: "button", "data-order": order }, title),
   );
-  const acts = reading.actions.taken;
+  const hasActions = snapshot.actions.taken;
   return [element(
     "table",
     { class: "full" },
     element("thead", {}, element("tr", {}, head("id", "Member"), head("site", "Site"), head("state", "State"),
       head("share", "Share", "number"), head("flows", "Connections", "number"), head("losses", "No backup", "number"),
-      acts && element("th", { scope: "col" }, element("span", { class: "unseen" }, "What to do")))),
-    element("tbody", {}, ...shown.flatMap((row) => memberRow(row, acts))),
+      hasActions && element("th", { scope: "col" }, element("span", { class: "visually-hidden" }, "Actions")))),
+    element("tbody", {}, ...shown.flatMap((row) => memberRow(row, hasActions))),
   )];
 }
 
 /**
  * @param {Row} row
- * @param {boolean} acts whether there are controls
+ * @param {boolean} hasActions whether to show action buttons
  */
-function memberRow(row, acts) {
+function memberRow(row, hasActions) {
   const share = row.share === null ? element("td", { class: "number", "data-name": "Share" }, "-")
     : element("td", { class: "number share", "data-name": "Share", "--share": row.share.toFixed(4) }, `${(row.share * 100).toFixed(1)} %`);
-  const asked = row.answers.some((address) => address.includes(":")) ? "neighbours" : "ARP";
+  const protocol = row.answers.some((address) => address.includes(":")) ? "ARP/NDP" : "ARP";
   const { member } = row;
   const shown = element(
     "tr",
-    { key: String(row.id), class: needsLook(row.state.mood) ? row.state.mood : false },
-    element("th", { scope: "row" }, String(row.id), row.here && element("span", { class: "here" }, "this one"),
-      element("span", { class: `address ${whole(row.address)}` }, row.address)),
+    { key: String(row.id), class: hasProblem(row.state.tone) ? row.state.tone : false },
+    element("th", { scope: "row" }, String(row.id), row.isLocal && element("span", { class: "local" }, "this member"),
+      element("span", { class: `address ${nowrapClass(row.address)}` }, row.address)),
     element("td", { class: "site", "data-name": "Site" }, row.site || "-"),
-    element("td", { class: "how" }, badge(row.state)),
+    element("td", { class: "state-cell" }, badge(row.state)),
     share,
     cell("Connections", row.flows),
     cell("No backup", row.losses),
-    acts && (member === null ? element("td", { class: "controls" })
-      : controls(`member ${row.id}`, { "data-member": String(row.id) }, [...verbs(member), ...(row.here ? [/** @type {const} */ ("leave")] : [])])),
+    hasActions && (member === null ? element("td", { class: "controls" })
+      : controls(`member ${row.id}`, { "data-member": String(row.id) }, [...verbs(member), ...(row.isLocal ? [/** @type {const} */ ("leave")] : [])])),
   );
-  const answers = row.answers.length > 0 ? `answers ${asked} for ${some(row.answers)}` : "";
-  return [shown, ...notes(String(row.id), acts ? 7 : 6, member?.overridden ?? null, answers)];
+  const answers = row.answers.length > 0 ? `answers ${protocol} for ${abbreviate(row.answers)}` : "";
+  return [shown, ...notes(String(row.id), hasActions ? 7 : 6, member?.overridden ?? null, answers)];
 }

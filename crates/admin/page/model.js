@@ -1,6 +1,6 @@
-// What the answers of the routes mean: numbers and sentences, without any document.
+// Derives figures and status text from API responses. Does not use the DOM.
 
-import { counted, exactly, roughly } from "./units.js";
+import { counted, exactDuration, roughDuration } from "./units.js";
 
 /**
  * @typedef {import('./api').Members} Members
@@ -19,24 +19,24 @@ import { counted, exactly, roughly } from "./units.js";
  */
 
 /**
- * Everything that was read at one time.
- * @typedef {object} Reading
+ * The responses of one polling round.
+ * @typedef {object} Snapshot
  * @property {Members} members
  * @property {Services} services
  * @property {Health} health
  * @property {Change[]} changes
- * @property {Actions} actions whether this page may act
+ * @property {Actions} actions whether this listener accepts actions
  * @property {string} metrics the text of `/metrics`
- * @property {number} at when, in milliseconds on any clock that only goes forward
+ * @property {number} at the time of the poll, in milliseconds on a monotonic clock
  */
 
 /**
- * How a member or backend is: `good`, `idle` (on purpose or for a moment), `warn` or `bad`.
- * @typedef {"good" | "idle" | "warn" | "bad"} Mood
+ * The condition of a member or backend: `good`, `idle` (deliberately or briefly out of service), `warn` or `bad`.
+ * @typedef {"good" | "idle" | "warn" | "bad"} Tone
  */
 
 /**
- * An address and a port as they are written together.
+ * Formats an address and a port.
  * @param {string} address
  * @param {string | number} port
  */
@@ -45,7 +45,7 @@ export function socket(address, port) {
 }
 
 /**
- * A client as `/v1/explain` wants it. Who pastes address and port into one field means both.
+ * Formats the `src` parameter of `/v1/explain`. If the port is empty, the address field may contain both.
  * @param {string} address
  * @param {string} port
  */
@@ -54,7 +54,7 @@ export function client(address, port) {
 }
 
 /**
- * The values of a metric that has one label, by the label's value.
+ * Returns the samples of a metric with one label, keyed by the label's value.
  * @param {string} metrics
  * @param {string} name
  * @returns {Map<string, number>}
@@ -70,14 +70,14 @@ export function values(metrics, name) {
   return found;
 }
 
-/** What was read longer ago says little of the rate now: nobody has looked at the page meanwhile. */
+/** An older snapshot, taken before the page was hidden, is not used to compute rates. */
 const RECENT_MS = 60_000;
 
 /**
- * How fast a counter grew between two readings, a second, by its label. `null`: not known, because there is one reading only or
- * the member started anew in between.
- * @param {Reading | null} before
- * @param {Reading} now
+ * Returns a counter's increase per second between two snapshots, for each label. The rate is `null` if there is no recent
+ * earlier snapshot, or if the daemon restarted in between.
+ * @param {Snapshot | null} before
+ * @param {Snapshot} now
  * @param {string} name
  * @returns {{ label: string, total: number, rate: number | null }[]}
  */
@@ -91,108 +91,108 @@ export function rates(before, now, name) {
 }
 
 /**
- * Flow records that other members have not acknowledged yet, by member.
- * @param {Reading} now
+ * Returns the number of unacknowledged transfer records for each receiving member.
+ * @param {Snapshot} now
  */
 export function transfers(now) {
   return [...values(now.metrics, "phalanx_transfer_pending_records")].filter(([, records]) => records > 0);
 }
 
 /**
- * What a member is, in a few words.
+ * Summarises a member's state.
  * @param {MemberStatus} member
  * @param {Members} members
- * @returns {{ mood: Mood, text: string }}
+ * @returns {{ tone: Tone, text: string }}
  */
 export function memberState(member, members) {
   const notes = [member.state];
-  if (member.waits !== null) notes.push(`waits ${member.waits}`);
+  if (member.waits !== null) notes.push(member.waits.startsWith("to ") ? `waiting ${member.waits}` : `changing to ${member.waits}`);
   if (member.weight === 0) notes.push(member.overridden ? `drained by ${member.overridden.author}` : "director");
   const differs = member.view_digest !== "" && member.view_digest !== members.view_digest;
-  if (member.liveness === "suspect") return { mood: "warn", text: `suspected: does not answer` };
-  if (member.liveness === "down") return { mood: "bad", text: "lost" };
-  if (differs && members.pending_view === null) notes.push("sees other members");
-  return { mood: member.state === "active" && member.waits === null ? "good" : "idle", text: notes.join(", ") };
+  if (member.liveness === "suspect") return { tone: "warn", text: "suspected: not responding" };
+  if (member.liveness === "down") return { tone: "bad", text: "lost" };
+  if (differs && members.pending_view === null) notes.push("view differs");
+  return { tone: member.state === "active" && member.waits === null ? "good" : "idle", text: notes.join(", ") };
 }
 
 /**
- * What a backend is, and why.
+ * Summarises a backend's state, with the reason if it is down.
  * @param {BackendStatus} backend
- * @returns {{ mood: Mood, text: string }}
+ * @returns {{ tone: Tone, text: string }}
  */
 export function backendState(backend) {
   const drained = backend.drain || backend.weight === 0;
   if (backend.health === "unhealthy") {
     const why = backend.reason ?? "no check has passed yet";
-    return { mood: drained ? "warn" : "bad", text: `${drained ? "drained, " : ""}down: ${why}` };
+    return { tone: drained ? "warn" : "bad", text: `${drained ? "drained, " : ""}down: ${why}` };
   }
-  if (drained) return { mood: "idle", text: backend.overridden ? `drained by ${backend.overridden.author}` : "drained" };
-  return { mood: "good", text: backend.health === "healthy" ? "healthy" : "not checked" };
+  if (drained) return { tone: "idle", text: backend.overridden ? `drained by ${backend.overridden.author}` : "drained" };
+  return { tone: "good", text: backend.health === "healthy" ? "healthy" : "not checked" };
 }
 
 /**
- * What an operator has set over the files: what counts, who says so, how long, and what the file says.
- * @param {Override} set
+ * Describes an override: its value, author and expiry, and the value in the configuration file.
+ * @param {Override} override
  * @param {string} when
  */
-export function overridden(set, when) {
-  const parts = [`${set.says}, set by ${set.author} on member ${set.member} at ${when}`];
-  if (set.resets_in_ms !== null) parts.push(`its connections end ${set.resets_in_ms > 0 ? `in ${roughly(set.resets_in_ms)}` : "now"}`);
-  parts.push(set.ends_in_ms === null ? "it lasts until somebody takes it back" : `the files count again in ${roughly(set.ends_in_ms)}`);
-  if (set.file !== null) parts.push(`the file here says ${set.file}`);
+export function overridden(override, when) {
+  const parts = [`${override.says}, set by ${override.author} on member ${override.member} at ${when}`];
+  if (override.resets_in_ms !== null) parts.push(`connections are reset ${override.resets_in_ms > 0 ? `in ${roughDuration(override.resets_in_ms)}` : "now"}`);
+  parts.push(override.ends_in_ms === null ? "no expiry" : `expires in ${roughDuration(override.ends_in_ms)}`);
+  if (override.file !== null) parts.push(`this member's configuration file has ${override.file}`);
   return parts.join("; ");
 }
 
 /**
- * Whose address it is on the segment, and whether routers hear of it from here.
+ * Describes how a service's VIP is advertised: by ARP or NDP, and to routers.
  * @param {ServiceStatus} service
- * @returns {{ mood: Mood, text: string }[]}
+ * @returns {{ tone: Tone, text: string }[]}
  */
-export function ways(service) {
-  /** @type {{ mood: Mood, text: string }[]} */
+export function advertisements(service) {
+  /** @type {{ tone: Tone, text: string }[]} */
   const found = [];
   if (service.answered_by !== undefined) {
-    const asked = service.address.includes(":") ? "neighbour discovery" : "ARP";
-    found.push({ mood: "good", text: `member ${service.answered_by} answers ${asked} for it` });
+    const protocol = service.address.includes(":") ? "NDP" : "ARP";
+    found.push({ tone: "good", text: `member ${service.answered_by} answers ${protocol} for the VIP` });
   }
   if (service.announcement) {
     const { announced, reason } = service.announcement;
-    found.push(announced ? { mood: "good", text: "announced to routers by this member" }
-      : { mood: "warn", text: `not announced to routers by this member${reason === null ? "" : `: ${reason}`}` });
+    found.push(announced ? { tone: "good", text: "advertised to routers by this member" }
+      : { tone: "warn", text: `not advertised to routers by this member${reason === null ? "" : `: ${reason}`}` });
   }
   return found;
 }
 
 /**
- * Whether a service's connections go somewhere.
+ * Summarises whether a service has usable backends.
  * @param {ServiceStatus} service
- * @returns {{ mood: Mood, text: string }}
+ * @returns {{ tone: Tone, text: string }}
  */
 export function serviceState(service) {
-  const moods = service.backends.map((backend) => backendState(backend).mood);
-  const good = moods.filter((mood) => mood === "good").length;
-  if (service.fail_open) return { mood: "bad", text: "no healthy backend: all are used" };
-  if (good === 0) return { mood: "bad", text: "no backend takes new connections" };
-  const down = moods.filter((mood) => mood === "bad" || mood === "warn").length;
-  if (down > 0) return { mood: "warn", text: `${down} of ${moods.length} backends down` };
-  const drained = moods.length - good;
-  return { mood: "good", text: counted(good, "backend") + (drained > 0 ? `, and ${drained} drained` : "") };
+  const tones = service.backends.map((backend) => backendState(backend).tone);
+  const good = tones.filter((tone) => tone === "good").length;
+  if (service.fail_open) return { tone: "bad", text: "no healthy backend: failing open to all" };
+  if (good === 0) return { tone: "bad", text: "no backend accepts new connections" };
+  const down = tones.filter((tone) => tone === "bad" || tone === "warn").length;
+  if (down > 0) return { tone: "warn", text: `${down} of ${tones.length} backends down` };
+  const drained = tones.length - good;
+  return { tone: "good", text: counted(good, "backend") + (drained > 0 ? `, and ${drained} drained` : "") };
 }
 
 /**
- * Connections that no other member has: what losing members would break now.
+ * Counts the connections that are not yet replicated, which a member's failure would break.
  * @param {Members} members
  */
 export function unprotected(members) {
   const losses = members.members.filter((member) => member.unprotected_flows > 0);
   const total = losses.reduce((sum, member) => sum + member.unprotected_flows, 0);
-  // Each new connection is one of them for a moment: on a busy site there are always some.
-  const areNew = total <= members.members.reduce((sum, member) => sum + member.flows, 0) / 100;
-  return { total, losses, areNew };
+  // Every new connection is briefly unreplicated, so a busy cluster always has some.
+  const areOnlyNew = total <= members.members.reduce((sum, member) => sum + member.flows, 0) / 100;
+  return { total, losses, areOnlyNew };
 }
 
 /**
- * Members that are gone and not in the view under another life.
+ * Returns the lost members that have not rejoined.
  * @param {Members} members
  */
 export function lost(members) {
@@ -200,7 +200,7 @@ export function lost(members) {
 }
 
 /**
- * Whether all `words` stand somewhere in `texts`.
+ * Returns true if all `words` occur in `texts`.
  * @param {string} words
  * @param {(string | number)[]} texts
  */
@@ -210,33 +210,33 @@ export function matches(words, texts) {
 }
 
 /**
- * The answer to "what happens to this connection", line by line and column by column as `phalanx explain` prints it.
+ * Formats an explain response with the same lines and columns as `phalanx explain`.
  * @param {Explain} answer
  * @returns {{ facts: [string, string][], ranking: string[][], holders: string[][], silent: string }}
  */
 export function explanation(answer) {
   /** @param {string | number | null | undefined} value */
-  const some = (value) => (value === null || value === undefined ? "none" : String(value));
+  const orNone = (value) => (value === null || value === undefined ? "none" : String(value));
   /** @type {[string, string][]} */
   const facts = [
     ["flow", `${answer.protocol} ${answer.source} -> ${answer.destination}`],
-    ["service", some(answer.service)],
+    ["service", orNone(answer.service)],
     ["row", `${answer.row} (flow hash ${answer.hash})`],
   ];
   if (answer.site !== undefined) facts.push(["entered at", answer.site]);
-  facts.push(["owner", some(answer.owner)], ["backup", some(answer.backup)]);
+  facts.push(["owner", orNone(answer.owner)], ["backup", orNone(answer.backup)]);
   if (answer.second_backup !== undefined) facts.push(["second backup", String(answer.second_backup)]);
-  if (answer.acting_owner !== answer.owner) facts.push(["acting owner", some(answer.acting_owner)]);
-  if (answer.slot !== null) facts.push(["consistent", `${some(answer.consistent_backend)} (slot ${answer.slot})`]);
+  if (answer.acting_owner !== answer.owner) facts.push(["acting owner", orNone(answer.acting_owner)]);
+  if (answer.slot !== null) facts.push(["consistent", `${orNone(answer.consistent_backend)} (slot ${answer.slot})`]);
   const note = answer.deviates ? " (deviates: only state keeps this flow alive)" : "";
-  facts.push(["recorded", `${some(answer.recorded_backend)}${note}`], ["here", answer.verdict]);
+  facts.push(["recorded", `${orNone(answer.recorded_backend)}${note}`], ["here", answer.verdict]);
   const sites = answer.ranking.some((ranked) => ranked.site !== undefined);
   const ranking = answer.ranking.map((ranked, index) =>
     [index + 1, ranked.member, ranked.score, ranked.weight, ranked.liveness, ...(sites ? [ranked.site ?? "-"] : [])].map(String));
   /** @param {boolean} value */
   const yes = (value) => (value ? "yes" : "no");
   const holders = answer.holders.map((holder) => [
-    String(holder.member), holder.role, holder.backend, holder.state, exactly(holder.idle_ms), yes(holder.protected), yes(holder.recovered),
+    String(holder.member), holder.role, holder.backend, holder.state, exactDuration(holder.idle_ms), yes(holder.protected), yes(holder.recovered),
   ]);
   return {
     facts,

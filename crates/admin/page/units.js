@@ -1,4 +1,4 @@
-// Numbers and times as people read them.
+// Formats numbers and times.
 
 /** @param {number} count */
 export function number(count) {
@@ -15,10 +15,10 @@ export function counted(count, one, many = `${one}s`) {
 }
 
 /**
- * About how long, in one unit.
+ * Formats an approximate duration in a single unit.
  * @param {number} ms
  */
-export function roughly(ms) {
+export function roughDuration(ms) {
   const seconds = Math.round(ms / 1000);
   if (seconds < 100) return `${seconds} s`;
   if (seconds < 5400) return `${Math.round(seconds / 60)} min`;
@@ -26,10 +26,10 @@ export function roughly(ms) {
 }
 
 /**
- * A length of time as the command line writes it: `1m 1s 500ms`.
+ * Formats a duration as the CLI does: `1m 1s 500ms`.
  * @param {number} ms
  */
-export function exactly(ms) {
+export function exactDuration(ms) {
   /** @type {[string, number][]} */
   const units = [["h", 3_600_000], ["m", 60_000], ["s", 1000], ["ms", 1]];
   const days = Math.floor(ms / 86_400_000);
@@ -43,27 +43,27 @@ export function exactly(ms) {
 }
 
 /**
- * The time of day, with the date where it is another one.
+ * Formats a time of day, with the date unless it is today.
  * @param {Date} at
  * @param {Date} now
  */
-export function clock(at, now) {
+export function timeOfDay(at, now) {
   const time = at.toLocaleTimeString("en-GB");
   return at.toDateString() === now.toDateString() ? time : `${at.toLocaleDateString("en-GB", { day: "numeric", month: "short" })} ${time}`;
 }
 
-/** What stands behind a number of thousands, millions and so on. */
-const LARGE = ["", "k", "M", "G", "T", "P"];
+/** The SI prefixes. */
+const SI_PREFIXES = ["", "k", "M", "G", "T", "P"];
 
 /**
- * A rate in at most three digits and a letter, so that a column of them keeps its width.
+ * Formats a rate as at most three digits and an SI prefix, so that the column keeps its width.
  * @param {number} value
  * @returns {[string, string]}
  */
 export function short(value) {
   let [rest, large] = [value, 0];
-  // What would be rounded to 1000 has the next letter.
-  while (rest >= 999.5 && large < LARGE.length - 1) [rest, large] = [rest / 1000, large + 1];
+  // A value that would round to 1000 gets the next prefix.
+  while (rest >= 999.5 && large < SI_PREFIXES.length - 1) [rest, large] = [rest / 1000, large + 1];
   const isWhole = rest >= 9.95 || (large === 0 && Number.isInteger(rest));
-  return [isWhole ? String(Math.round(rest)) : rest.toFixed(1), LARGE[large] ?? ""];
+  return [isWhole ? String(Math.round(rest)) : rest.toFixed(1), SI_PREFIXES[large] ?? ""];
 }

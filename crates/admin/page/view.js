@@ -1,42 +1,42 @@
-// What is to be seen of a reading, beside its members and services: trees for `draw`.
+// Renders everything except the member table and the services.
 
 import * as model from "./model.js";
-import { some } from "./parts.js";
-import { element } from "./tree.js";
-import { clock, counted, number } from "./units.js";
+import { abbreviate } from "./table.js";
+import { element } from "./dom.js";
+import { timeOfDay, counted, number } from "./units.js";
 
 /**
- * @typedef {import('./tree.js').Tree} Tree
- * @typedef {import('./model.js').Reading} Reading
- * @typedef {import('./model.js').Mood} Mood
+ * @typedef {import('./dom.js').Tree} Tree
+ * @typedef {import('./model.js').Snapshot} Snapshot
+ * @typedef {import('./model.js').Tone} Tone
  */
 
 /**
- * The first things that an operator asks.
- * @param {Reading} reading
+ * Renders the summary tiles.
+ * @param {Snapshot} snapshot
  * @returns {Tree[]}
  */
-export function glance({ members, services, health }) {
+export function summary({ members, services, health }) {
   const suspects = members.members.filter((member) => member.liveness !== "alive");
   const lost = model.lost(members);
   const trouble = [
-    suspects.length > 0 && `suspected: ${some(suspects.map((member) => String(member.id)))}`,
-    lost.length > 0 && `lost: ${some(lost.map((gone) => String(gone.id)))}`,
+    suspects.length > 0 && `suspected: ${abbreviate(suspects.map((member) => String(member.id)))}`,
+    lost.length > 0 && `lost: ${abbreviate(lost.map((gone) => String(gone.id)))}`,
   ].filter(Boolean);
   const alive = members.members.length - suspects.length;
-  const dead = services.services.filter((service) => model.serviceState(service).mood === "bad");
-  const { total, losses, areNew } = model.unprotected(members);
-  const breaks = losses.map((member) => `${number(member.unprotected_flows)} with member ${member.id}`);
+  const dead = services.services.filter((service) => model.serviceState(service).tone === "bad");
+  const { total, losses, areOnlyNew } = model.unprotected(members);
+  const breaks = losses.map((member) => `${number(member.unprotected_flows)} on member ${member.id}`);
   const ready = health.ready ? (health.safe_to_lose ? "ready, safe to lose" : "ready, not safe to lose now") : "not ready";
   return [
-    tile("Members", `${alive} of ${alive + suspects.length + lost.length} alive`, trouble.join("; ") || "all answer",
+    tile("Members", `${alive} of ${alive + suspects.length + lost.length} alive`, trouble.join("; ") || "all responding",
       lost.length > 0 ? "bad" : suspects.length > 0 ? "warn" : "good"),
     tile("Services", dead.length > 0 ? `${dead.length} of ${services.services.length} without a healthy backend`
       : counted(services.services.length, "service"),
-      dead.length > 0 ? some(dead.map((service) => service.name)) : "each has a healthy backend", dead.length > 0 ? "bad" : "good"),
+      dead.length > 0 ? abbreviate(dead.map((service) => service.name)) : "each has a healthy backend", dead.length > 0 ? "bad" : "good"),
     tile("Connections without a backup", number(total),
-      total === 0 ? "The loss of one member breaks none." : areNew ? "They get one in a moment." : `A loss now would break ${some(breaks)}.`, areNew ? "good" : "warn"),
-    tile(`This member, ${members.local}`, ready, health.reasons[0] ?? "nothing is in its way",
+      total === 0 ? "No single member failure breaks a connection." : areOnlyNew ? "New connections, being replicated." : `At risk if their member fails: ${abbreviate(breaks)}.`, areOnlyNew ? "good" : "warn"),
+    tile(`This member (${members.local})`, ready, health.reasons[0] ?? "no problems",
       !health.ready ? "bad" : health.safe_to_lose ? "good" : "warn"),
   ];
 }
@@ -45,62 +45,62 @@ export function glance({ members, services, health }) {
  * @param {string} title
  * @param {string} value
  * @param {string} detail
- * @param {Mood} mood
+ * @param {Tone} tone
  */
-function tile(title, value, detail, mood) {
-  return element("div", { class: `tile ${mood}` }, element("h2", {}, title), element("p", { class: "value" }, value), element("p", {}, detail));
+function tile(title, value, detail, tone) {
+  return element("div", { class: `tile ${tone}` }, element("h2", {}, title), element("p", { class: "value" }, value), element("p", {}, detail));
 }
 
 /**
- * What the operator should mend, as the member says it.
- * @param {Reading} reading
+ * Renders the member's warnings and the reasons why it is not ready.
+ * @param {Snapshot} snapshot
  * @returns {Tree[]}
  */
-export function attention({ members, health }) {
+export function warnings({ members, health }) {
   const sentences = new Set([...(health.ready ? [] : health.reasons), ...members.warnings, ...health.notes]);
   if (sentences.size === 0) return [];
   return [element("ul", {}, ...[...sentences].map((sentence) => element("li", {}, sentence)))];
 }
 
 /**
- * How to get what this address does not do.
- * @param {Reading} reading
+ * Renders the notice on a read-only listener, which explains how to reach the actions.
+ * @param {Snapshot} snapshot
  * @returns {Tree[]}
  */
-export function onlyTells({ actions, members }) {
+export function readOnlyNotice({ actions, members }) {
   if (actions.taken) return [];
-  if (actions.socket === null) return ["This member takes no actions: its log says why."];
+  if (actions.socket === null) return ["Read-only. This member has no admin socket for actions; see its log for the cause."];
   const host = members.members.find((member) => member.id === members.local)?.address ?? "HOST";
   const tunnel = element("code", {}, `ssh -L ${TUNNEL}:${actions.socket} root@${host}`);
-  return ["This address only tells. To drain, weigh or take out: ", tunnel, `, then open localhost:${TUNNEL}.`];
+  return ["Read-only. To drain, set weights or remove a member, run ", tunnel, `, then open localhost:${TUNNEL}.`];
 }
 
-/** Where a tunnel to the socket may begin: the usual port has this address, or a tunnel to it. */
+/** The local port to suggest for the SSH tunnel. The default admin port may be in use for this page. */
 const TUNNEL = 7981;
 
 /**
- * What is going on between the members now.
- * @param {Reading} reading
+ * Renders the pending membership change and the transfers in progress.
+ * @param {Snapshot} snapshot
  * @returns {Tree[]}
  */
-export function underWay(reading) {
-  const { members } = reading;
+export function inProgress(snapshot) {
+  const { members } = snapshot;
   const items = [];
   if (members.pending_view !== null) {
     const waiting = members.members.filter((member) => member.state === "active" && !member.ready);
     const names = waiting.map((member) => String(member.id));
-    items.push(`A change of members is planned${names.length > 0 ? `; not ready yet: ${some(names)}` : ""}.`);
+    items.push(`A membership change is pending${names.length > 0 ? `; waiting for members: ${abbreviate(names)}` : ""}.`);
   }
-  for (const [member, records] of model.transfers(reading)) {
-    items.push(`${counted(records, "record")} of connections on the way to member ${member}.`);
+  for (const [member, records] of model.transfers(snapshot)) {
+    items.push(`Transferring ${counted(records, "flow record")} to member ${member}.`);
   }
-  if (items.length === 0) items.push("Nothing is planned, and nothing is being transferred from here.");
+  if (items.length === 0) items.push("No pending membership change or outgoing transfer.");
   return [element("ul", {}, ...items.map((item) => element("li", {}, item)))];
 }
 
 /**
- * The latest changes first.
- * @param {Reading} reading
+ * Renders the change log, newest first.
+ * @param {Snapshot} snapshot
  * @returns {Tree[]}
  */
 export function changeList({ changes }) {
@@ -108,57 +108,57 @@ export function changeList({ changes }) {
   return [element("ol", {}, ...[...changes].reverse().map((change) => element(
     "li",
     { key: String(change.number), class: change.level },
-    element("time", { datetime: new Date(change.at_ms).toISOString() }, clock(new Date(change.at_ms), new Date())),
-    change.level !== "info" && element("span", { class: "unseen" }, `${change.level}: `),
+    element("time", { datetime: new Date(change.at_ms).toISOString() }, timeOfDay(new Date(change.at_ms), new Date())),
+    change.level !== "info" && element("span", { class: "visually-hidden" }, `${change.level}: `),
     element("span", {}, change.text),
   )))];
 }
 
 /**
- * What `verdict` says in `/metrics`, in words.
+ * A description of each value of the `verdict` label in `/metrics`.
  * @type {Record<string, string>}
  */
 const VERDICTS = {
-  passed: "to no service: left to the kernel",
+  passed: "matches no service, passed to the kernel",
   dropped: "dropped",
-  echo: "pings and tests, answered here",
-  new: "first of a connection",
+  echo: "ping or probe, answered by this member",
+  new: "new connection",
   hit: "known connection",
-  cache_hit: "another member's connection, learned",
-  recovered: "unknown connection, by the consistent table",
+  cache_hit: "another member's connection, from the cache",
+  recovered: "unknown connection, sent to its hashed backend",
   handed_off: "handed off to the owner",
-  asked: "sent to a member that may know more",
+  asked: "handed off to a member that may have the record",
   fragment_handed_off: "fragment, handed off",
-  held: "fragment that waits for its first",
+  held: "fragment, held until the first one arrives",
   icmp_steered: "ICMP error, to its connection's backend",
   reset: "reset: the backend has failed",
 };
 
 /**
- * @param {Reading | null} before
- * @param {Reading} now
+ * @param {Snapshot | null} before
+ * @param {Snapshot} now
  * @returns {Tree[]}
  */
 export function rateTable(before, now) {
-  const packets = model.rates(before, now, "phalanx_packets_total").map((rate) => ({ ...rate, says: VERDICTS[rate.label] ?? "" }));
-  const drops = model.rates(before, now, "phalanx_drops_total").map((rate) => ({ ...rate, says: "dropped" }));
+  const packets = model.rates(before, now, "phalanx_packets_total").map((rate) => ({ ...rate, description: VERDICTS[rate.label] ?? "" }));
+  const drops = model.rates(before, now, "phalanx_drops_total").map((rate) => ({ ...rate, description: "dropped" }));
   const seen = [...packets, ...drops].filter((rate) => rate.total > 0);
-  if (seen.length === 0) return [element("p", { class: "none" }, "No packet has come yet.")];
+  if (seen.length === 0) return [element("p", { class: "none" }, "No packets received yet.")];
   return [element(
     "table",
-    { "aria-label": "Packets a second by verdict, and dropped ones by reason" },
-    element("tbody", {}, ...seen.map(({ label, rate, says }) => element(
+    { "aria-label": "Packets per second by verdict, and drops by reason" },
+    element("tbody", {}, ...seen.map(({ label, rate, description }) => element(
       "tr",
       {},
-      element("th", { scope: "row" }, element("code", {}, label), " ", element("span", { class: "says" }, says)),
+      element("th", { scope: "row" }, element("code", {}, label), " ", element("span", { class: "hint" }, description)),
       element("td", { class: "number" }, rate === null ? "..." : rate > 0 && rate < 10 ? rate.toFixed(1) : number(Math.round(rate))),
     ))),
   )];
 }
 
 /**
- * The services to choose from.
- * @param {Reading} reading
+ * Renders the service options of the explain form.
+ * @param {Snapshot} snapshot
  * @returns {Tree[]}
  */
 export function serviceChoice({ services }) {
@@ -177,7 +177,7 @@ export function explanation(answer) {
   return {
     facts: [element("dl", {}, ...facts.map(([name, value]) => element("div", {}, element("dt", {}, name), element("dd", {}, value))))],
     holders: [
-      holders.length > 0 ? plainTable("Who holds it", holders) : element("p", {}, "No member holds the flow."),
+      holders.length > 0 ? plainTable("Holders", holders) : element("p", {}, "No member holds the flow."),
       silent !== "" && element("p", {}, `Did not answer: ${silent}`),
       plainTable("Ranking", ranking),
     ].flatMap((tree) => tree || []),
@@ -186,7 +186,7 @@ export function explanation(answer) {
 
 /**
  * @param {string} title
- * @param {string[][]} lines the first one has the names of the columns
+ * @param {string[][]} lines the header row, followed by the data rows
  */
 function plainTable(title, [head = [], ...lines]) {
   return element(

@@ -100,17 +100,17 @@ pub(crate) fn routes<S: AdminSource>(access: &AccessLevel) -> Router<Arc<S>> {
 fn read_only_message(path: &str, socket: Option<&str>) -> String {
     match socket {
         Some(socket) => format!(
-            "actions are taken only on the Unix socket {socket}: use the phalanx command on that host, or \
+            "this listener is read-only; actions are accepted only on the Unix socket {socket}: use the phalanx command on that host, or \
              curl --unix-socket {socket} -X POST http://localhost{path}"
         ),
-        None => "actions are taken only on a Unix socket, and this member has none: its log says why, and \
-                 admin.socket names another"
+        None => "actions are accepted only on a Unix socket, and this member has none: see its log for the cause, or \
+                 set admin.socket to another path"
             .to_owned(),
     }
 }
 
 async fn only_post() -> ApiError {
-    let error = "this route acts, and only answers POST";
+    let error = "this route performs an action and accepts only POST";
     ApiError(StatusCode::METHOD_NOT_ALLOWED, ErrorBody { error: error.into(), parameter: None })
 }
 
@@ -122,13 +122,13 @@ fn read<T: DeserializeOwned + Default>(body: &Bytes) -> Result<T, ApiError> {
     let order = Json::from_bytes(body).map(|Json(order)| order);
     order.map_err(|error| {
         let error =
-            format!("the order cannot be read, see /openapi.json for its fields: {}", error.body_text());
+            format!("invalid request body, see /openapi.json for its fields: {}", error.body_text());
         ApiError(StatusCode::BAD_REQUEST, ErrorBody { error, parameter: None })
     })
 }
 
 /// Reports whether this listener accepts actions, and otherwise which socket does.
-#[utoipa::path(get, tag = "actions", path = "/v1/actions", responses((status = 200, description = "Whether they are", body = Actions)))]
+#[utoipa::path(get, tag = "actions", path = "/v1/actions", responses((status = 200, description = "Whether this listener accepts actions", body = Actions)))]
 pub(crate) async fn taken(Extension(actions): Extension<Actions>) -> Json<Actions> {
     Json(actions)
 }
@@ -140,11 +140,11 @@ pub(crate) async fn taken(Extension(actions): Extension<Actions>) -> Json<Action
     path = "/v1/drain",
     request_body = Order,
     responses(
-        (status = 200, description = "All members have been told, but for those that `warnings` names", body = Done),
-        (status = 400, description = "The order cannot be read, or makes no sense", body = Problem),
-        (status = 403, description = "Only the Unix socket takes actions, and none from other web pages", body = Problem),
+        (status = 200, description = "Applied on all members, except those listed in `warnings`", body = Done),
+        (status = 400, description = "The request is malformed or invalid", body = Problem),
+        (status = 403, description = "The listener is read-only, or the request is cross-origin", body = Problem),
         (status = 404, description = "There is no such backend or member", body = Problem),
-        (status = 409, description = "It would do harm", body = Problem),
+        (status = 409, description = "The action is unsafe or not possible now; nothing was changed", body = Problem),
     )
 )]
 pub(crate) async fn drain<S: AdminSource>(
@@ -161,11 +161,11 @@ pub(crate) async fn drain<S: AdminSource>(
     path = "/v1/undrain",
     request_body = Order,
     responses(
-        (status = 200, description = "All members have been told, but for those that `warnings` names", body = Done),
-        (status = 400, description = "The order cannot be read, or makes no sense", body = Problem),
-        (status = 403, description = "Only the Unix socket takes actions, and none from other web pages", body = Problem),
+        (status = 200, description = "Applied on all members, except those listed in `warnings`", body = Done),
+        (status = 400, description = "The request is malformed or invalid", body = Problem),
+        (status = 403, description = "The listener is read-only, or the request is cross-origin", body = Problem),
         (status = 404, description = "There is no such backend or member", body = Problem),
-        (status = 409, description = "It would do harm", body = Problem),
+        (status = 409, description = "The action is unsafe or not possible now; nothing was changed", body = Problem),
     )
 )]
 pub(crate) async fn undrain<S: AdminSource>(
@@ -182,11 +182,11 @@ pub(crate) async fn undrain<S: AdminSource>(
     path = "/v1/weight",
     request_body = Order,
     responses(
-        (status = 200, description = "All members have been told, but for those that `warnings` names", body = Done),
-        (status = 400, description = "The order cannot be read, or makes no sense", body = Problem),
-        (status = 403, description = "Only the Unix socket takes actions, and none from other web pages", body = Problem),
+        (status = 200, description = "Applied on all members, except those listed in `warnings`", body = Done),
+        (status = 400, description = "The request is malformed or invalid", body = Problem),
+        (status = 403, description = "The listener is read-only, or the request is cross-origin", body = Problem),
         (status = 404, description = "There is no such backend or member", body = Problem),
-        (status = 409, description = "It would do harm", body = Problem),
+        (status = 409, description = "The action is unsafe or not possible now; nothing was changed", body = Problem),
     )
 )]
 pub(crate) async fn weight<S: AdminSource>(
@@ -203,10 +203,10 @@ pub(crate) async fn weight<S: AdminSource>(
     path = "/v1/leave",
     request_body = LeaveOrder,
     responses(
-        (status = 200, description = "It leaves, or has left", body = Done),
-        (status = 400, description = "The order cannot be read", body = Problem),
-        (status = 403, description = "Only the Unix socket takes actions, and none from other web pages", body = Problem),
-        (status = 409, description = "It would break connections", body = Problem),
+        (status = 200, description = "The member is leaving, or has left", body = Done),
+        (status = 400, description = "The request is malformed", body = Problem),
+        (status = 403, description = "The listener is read-only, or the request is cross-origin", body = Problem),
+        (status = 409, description = "Leaving would break connections", body = Problem),
     )
 )]
 pub(crate) async fn leave<S: AdminSource>(

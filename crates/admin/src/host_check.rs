@@ -32,7 +32,7 @@ async fn check(request: Request, next: Next) -> Response {
     if !is_foreign {
         return next.run(request).await;
     }
-    let error = "the Host of this request is neither an address nor localhost: ask by address, as in http://127.0.0.1:7980";
+    let error = "the Host header must be an IP address or localhost: use a URL such as http://127.0.0.1:7980";
     let body = ErrorBody { error: error.into(), parameter: None };
     // Version 0.1 never sent this error, so no client expects it as `application/json`.
     with_problem_type(ApiError(StatusCode::MISDIRECTED_REQUEST, body).into_response())

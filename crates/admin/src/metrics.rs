@@ -45,48 +45,48 @@ macro_rules! metrics {
 }
 
 metrics! {
-    PACKETS = Counter "phalanx_packets" ["verdict"] "Packets decided on, by verdict";
+    PACKETS = Counter "phalanx_packets" ["verdict"] "Packets processed, by verdict";
     DROPS = Counter "phalanx_drops" ["reason"] "Packets dropped, by reason";
     FLOWS = Gauge "phalanx_flows" ["state"] "Flows in the flow table, by state";
     UNPROTECTED_FLOWS = Gauge "phalanx_unprotected_flows" [] "Flows whose backup has not acknowledged them";
-    CLUSTER_UNPROTECTED_FLOWS = Gauge "phalanx_cluster_unprotected_flows" [] "Flows of all members whose backup has not acknowledged them, as each member last said";
-    CHANGE_PENDING = Gauge "phalanx_change_pending" [] "1 while a change of members is planned and not yet in force, else 0";
-    REPAIRED_RECORDS = Counter "phalanx_repaired_records" [] "Flow records sent because a comparison of holders showed a difference";
+    CLUSTER_UNPROTECTED_FLOWS = Gauge "phalanx_cluster_unprotected_flows" [] "Flows of all members whose backup has not acknowledged them, as each member last reported";
+    CHANGE_PENDING = Gauge "phalanx_change_pending" [] "1 while a membership change is pending, else 0";
+    REPAIRED_RECORDS = Counter "phalanx_repaired_records" [] "Flow records sent to repair a difference between holders";
     CACHED_FLOWS = Gauge "phalanx_cached_flows" [] "Flows of other members in the cache";
-    HANDOFFS = Counter "phalanx_handoffs" ["direction"] "Packets handed off to other members (out) and by them (in)";
-    CROSSINGS = Counter "phalanx_crossings" ["to"] "Packets of clients that this member sent to another site, by whom they went to (member or backend)";
-    SITE_LOSS_BREAKS = Gauge "phalanx_site_loss_breaks" ["site"] "Connections that would break if all members of the site died now, about";
-    RECOVERED = Counter "phalanx_recovered" [] "Packets of flows nobody knew, forwarded by the consistent table";
+    HANDOFFS = Counter "phalanx_handoffs" ["direction"] "Packets handed off to other members (out) and received from them (in)";
+    CROSSINGS = Counter "phalanx_crossings" ["to"] "Client packets that this member sent to another site, by destination (member or backend)";
+    SITE_LOSS_BREAKS = Gauge "phalanx_site_loss_breaks" ["site"] "Estimated connections that would break if all members of the site failed now";
+    RECOVERED = Counter "phalanx_recovered" [] "Packets forwarded to the hashed backend because no member had a record of the flow";
     TABLE_FULL = Counter "phalanx_table_full" [] "Flows not recorded because the flow table was full";
-    HALF_OPEN_EVICTED = Counter "phalanx_half_open_evicted" [] "Half-open flows pushed out by newer ones";
-    EVENTS_LOST = Counter "phalanx_events_lost" [] "Events of the forwarder that found their queue full";
+    HALF_OPEN_EVICTED = Counter "phalanx_half_open_evicted" [] "Half-open flows evicted by newer ones";
+    EVENTS_LOST = Counter "phalanx_events_lost" [] "Forwarder events dropped because the queue was full";
     FOUND_BY_SCAN = Counter "phalanx_found_by_scan" [] "Flows found by a scan of the table after events were lost or a restart";
-    OTHER_HOST = Counter "phalanx_other_host" [] "XDP: frames for another host's MAC address, left alone";
-    FIB_LOOKUPS = Counter "phalanx_fib_lookups" [] "Packets whose next hop was unknown, so that the kernel's routes were asked";
-    PUNTED = Counter "phalanx_punted" [] "Packets that the program in the kernel left to the daemon";
-    FRAGMENTED = Counter "phalanx_fragmented" ["path"] "Packets fragmented outside, by path (handoff or backend)";
-    MEMBERS = Gauge "phalanx_members" ["state"] "Members by what this one believes of them (alive, suspect, down: gone without a word and not back)";
+    OTHER_HOST = Counter "phalanx_other_host" [] "Frames that XDP ignored because they were for another host's MAC address";
+    FIB_LOOKUPS = Counter "phalanx_fib_lookups" [] "Packets that needed a kernel route lookup because their next hop was unknown";
+    PUNTED = Counter "phalanx_punted" [] "Packets that the XDP program passed to the daemon";
+    FRAGMENTED = Counter "phalanx_fragmented" ["path"] "Packets fragmented after encapsulation, by path (handoff or backend)";
+    MEMBERS = Gauge "phalanx_members" ["state"] "Members by liveness as this member sees it (alive, suspect, or down: failed and not rejoined)";
     VIEW_CHANGES = Counter "phalanx_view_changes" [] "Changes of this member's view";
-    LEASE_VALID = Gauge "phalanx_lease_valid" [] "1 while this member's lease stands, else 0";
+    LEASE_VALID = Gauge "phalanx_lease_valid" [] "1 while this member's lease is valid, else 0";
     BACKEND_HEALTHY = Gauge "phalanx_backend_healthy" ["service", "backend"] "1 while the backend is healthy or not checked, else 0";
     BACKEND_FLOWS = Gauge "phalanx_backend_flows" ["service", "backend"] "Flows to the backend in this member's flow table";
     BACKEND_PACKETS = Counter "phalanx_backend_packets" ["service", "backend"] "Packets that this member forwarded to the backend";
-    BACKEND_BYTES = Counter "phalanx_backend_bytes" ["service", "backend"] "Bytes of these IP packets, as the clients sent them";
+    BACKEND_BYTES = Counter "phalanx_backend_bytes" ["service", "backend"] "Bytes that this member forwarded to the backend, in IP packets as the clients sent them";
     BACKEND_CONNECTIONS = Counter "phalanx_backend_connections" ["service", "backend"] "New connections that this member forwarded to the backend";
     SERVICE_FAIL_OPEN = Gauge "phalanx_service_fail_open" ["service"] "1 while no backend of the service is healthy and all are used, else 0";
-    HEALTH_CHECKS = Counter "phalanx_health_checks" ["service", "backend", "result"] "Health checks made, by result (good or bad)";
-    REPLICATED_RECORDS = Counter "phalanx_replicated_records" ["direction"] "Flow records sent to (out) and applied for (in) other members as flows change";
+    HEALTH_CHECKS = Counter "phalanx_health_checks" ["service", "backend", "result"] "Health checks run, by result (good or bad)";
+    REPLICATED_RECORDS = Counter "phalanx_replicated_records" ["direction"] "Flow records replicated to (out) and from (in) other members as flows change";
     REPLICATION_PENDING = Gauge "phalanx_replication_pending_records" [] "Flow records waiting to be sent or acknowledged";
     TRANSFER_RECORDS = Counter "phalanx_transfer_records" ["direction"] "Flow records in transfer tables, sent (out) and applied (in)";
     TRANSFER_PENDING = Gauge "phalanx_transfer_pending_records" ["member"] "Flow records in transfer tables that the member has not yet acknowledged";
-    TRANSFERS = Counter "phalanx_transfers" ["result"] "Transfer tables that came to an end, by result (done, given_up)";
+    TRANSFERS = Counter "phalanx_transfers" ["result"] "Transfer tables finished, by result (done, given_up)";
     GOSSIP_DATAGRAMS = Counter "phalanx_gossip_datagrams" ["direction"] "Gossip datagrams received and accepted (in) and sent (out)";
     GOSSIP_DROPPED = Counter "phalanx_gossip_dropped" ["reason"] "Gossip datagrams dropped, by reason (foreign, damaged, replayed, stale)";
     ECHOES_LOST = Counter "phalanx_echoes_lost" ["member"] "Hand-off echoes that the member's forwarder did not answer";
     RELOADS = Counter "phalanx_reloads" ["result"] "Reloads of the configuration, by result (done, refused)";
-    LOG_LINES_DROPPED = Counter "phalanx_log_lines_dropped" [] "Lines of the log dropped because stderr took too few";
-    BUILD_INFO = Gauge "phalanx_build_info" ["version", "forwarder"] "1, with the program's version and forwarder";
-    START_TIME = Gauge "phalanx_start_time_seconds" [] "When the daemon started, in seconds since 1970";
+    LOG_LINES_DROPPED = Counter "phalanx_log_lines_dropped" [] "Log lines dropped because stderr was not read fast enough";
+    BUILD_INFO = Gauge "phalanx_build_info" ["version", "forwarder"] "Always 1, labelled with the version and forwarder";
+    START_TIME = Gauge "phalanx_start_time_seconds" [] "Start time of the daemon, in seconds since the Unix epoch";
 }
 
 /// One value of a metric.

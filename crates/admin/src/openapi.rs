@@ -11,7 +11,7 @@ use crate::{actions, routes};
     modifiers(&FormatNames),
     info(
         title = "Phalanx",
-        description = "What a member of a Phalanx cluster says of itself and of the others, and what it can be told to do. Only its Unix socket takes actions."
+        description = "The admin API of a Phalanx member: the status of the member and its cluster, and operator actions. Actions are accepted only on the member's Unix socket."
     ),
     paths(
         routes::members,
@@ -132,7 +132,7 @@ mod tests {
                     known => known == kind,
                 };
                 if !is_right {
-                    found.push(format!("{at} is no {kind}"));
+                    found.push(format!("{at} must not be of type {kind}"));
                 }
             }
         }
@@ -160,7 +160,7 @@ mod tests {
         let (_, routes) = json("/nothing").await;
         let route_list = routes["error"].as_str().unwrap_or_default();
         for path in &paths {
-            assert!(route_list.contains(path.as_str()), "{path} is no route");
+            assert!(route_list.contains(path.as_str()), "{path} is not a route");
         }
         // The document describes neither itself nor the web page.
         assert_eq!(route_list.matches('/').count() - route_list.matches("/v1/").count() - 2, paths.len());
@@ -210,6 +210,6 @@ mod tests {
             "",
             &mut found,
         );
-        assert!(found.contains(&".news".to_owned()) && found.contains(&".cluster is no integer".to_owned()));
+        assert!(found.contains(&".news".to_owned()) && found.contains(&".cluster must not be of type integer".to_owned()));
     }
 }

@@ -25,7 +25,7 @@ pub(crate) async fn own_page_only(request: Request, next: Next) -> Response {
     {
         return next.run(request).await;
     }
-    let error = "another web page has sent this, and nothing was done: only this member's own page, the phalanx command and programs may act";
+    let error = "cross-origin request from another web page refused, nothing was changed: use this member's web UI, the phalanx command or a client other than a browser";
     ApiError(StatusCode::FORBIDDEN, ErrorBody { error: error.into(), parameter: None }).into_response()
 }
 

@@ -20,16 +20,16 @@ const SCRIPT: &str = "text/javascript; charset=utf-8";
 /// The files that the document loads.
 pub(crate) const FILES: &[File] = &[
     File { path: "/page/main.js", kind: SCRIPT, text: include_str!("../page/main.js") },
-    File { path: "/page/ask.js", kind: SCRIPT, text: include_str!("../page/ask.js") },
+    File { path: "/page/http.js", kind: SCRIPT, text: include_str!("../page/http.js") },
     File { path: "/page/dialog.js", kind: SCRIPT, text: include_str!("../page/dialog.js") },
     File { path: "/page/members.js", kind: SCRIPT, text: include_str!("../page/members.js") },
-    File { path: "/page/orders.js", kind: SCRIPT, text: include_str!("../page/orders.js") },
-    File { path: "/page/parts.js", kind: SCRIPT, text: include_str!("../page/parts.js") },
+    File { path: "/page/actions.js", kind: SCRIPT, text: include_str!("../page/actions.js") },
+    File { path: "/page/table.js", kind: SCRIPT, text: include_str!("../page/table.js") },
     File { path: "/page/services.js", kind: SCRIPT, text: include_str!("../page/services.js") },
     File { path: "/page/units.js", kind: SCRIPT, text: include_str!("../page/units.js") },
     File { path: "/page/view.js", kind: SCRIPT, text: include_str!("../page/view.js") },
     File { path: "/page/model.js", kind: SCRIPT, text: include_str!("../page/model.js") },
-    File { path: "/page/tree.js", kind: SCRIPT, text: include_str!("../page/tree.js") },
+    File { path: "/page/dom.js", kind: SCRIPT, text: include_str!("../page/dom.js") },
     File {
         path: "/page/style.css",
         kind: "text/css; charset=utf-8",

@@ -78,19 +78,19 @@ pub(crate) async fn changes<S: AdminSource>(State(source): State<Arc<S>>) -> Jso
     path = "/v1/explain",
     params(
         ("src" = String, Query, description = "The client's address and port", example = "198.51.100.7:1234"),
-        ("dst" = String, Query, description = "The service's address and port", example = "192.0.2.1:80"),
-        ("protocol" = Option<String>, Query, description = "`tcp`, or `udp`", example = "tcp"),
+        ("dst" = String, Query, description = "The VIP and port", example = "192.0.2.1:80"),
+        ("protocol" = Option<String>, Query, description = "`tcp` (default) or `udp`", example = "tcp"),
     ),
     responses(
-        (status = 200, description = "What happens", body = Explain),
-        (status = 400, description = "A parameter is missing or cannot be read", body = Problem),
+        (status = 200, description = "The flow's holders, backend and verdict", body = Explain),
+        (status = 400, description = "A parameter is missing or invalid", body = Problem),
     )
 )]
 pub(crate) async fn explain<S: AdminSource>(
     State(source): State<Arc<S>>,
     query: Result<Query<HashMap<String, String>>, QueryRejection>,
 ) -> Result<Json<Explain>, ApiError> {
-    let Query(query) = query.map_err(|_| bad_request(None, "the query cannot be read: write it as in /v1/explain?src=198.51.100.7:1234&dst=192.0.2.1:80&protocol=tcp"))?;
+    let Query(query) = query.map_err(|_| bad_request(None, "invalid query string: use the form /v1/explain?src=198.51.100.7:1234&dst=192.0.2.1:80&protocol=tcp"))?;
     let flow = flow(&query)?;
     Ok(Json(source.explain(flow).await))
 }
@@ -101,8 +101,8 @@ pub(crate) async fn explain<S: AdminSource>(
     tag = "member",
     path = "/healthz",
     responses(
-        (status = 200, description = "They may", body = Health),
-        (status = 503, description = "They may not, for these reasons", body = Health),
+        (status = 200, description = "The member is ready", body = Health),
+        (status = 503, description = "The member is not ready; `reasons` lists why", body = Health),
     )
 )]
 pub(crate) async fn health<S: AdminSource>(State(source): State<Arc<S>>) -> (StatusCode, Json<Health>) {
@@ -127,7 +127,7 @@ pub(crate) async fn metrics_text<S: AdminSource>(
         Err(_) => Err(ApiError(
             StatusCode::INTERNAL_SERVER_ERROR,
             ErrorBody {
-                error: "the metrics could not be written as text: report this".into(),
+                error: "cannot encode the metrics: please report this bug".into(),
                 parameter: None,
             },
         )),
@@ -147,12 +147,12 @@ async fn index(headers: HeaderMap) -> Response {
 }
 
 async fn no_route() -> ApiError {
-    let error = "there is nothing here: ask for /v1/members, /v1/services, /v1/changes, /v1/explain, /healthz, /metrics, /v1/actions or /openapi.json, or open / in a browser; /v1/drain, /v1/undrain, /v1/weight and /v1/leave act";
+    let error = "no such route: GET /v1/members, /v1/services, /v1/changes, /v1/explain, /healthz, /metrics, /v1/actions or /openapi.json, or open / in a browser; for actions, POST to /v1/drain, /v1/undrain, /v1/weight or /v1/leave";
     ApiError(StatusCode::NOT_FOUND, ErrorBody { error: error.into(), parameter: None })
 }
 
 async fn no_method() -> ApiError {
-    let error = "this route only answers GET: the configuration file changes things, and SIGHUP applies it";
+    let error = "this route accepts only GET: to change settings, edit the configuration file and send SIGHUP";
     ApiError(StatusCode::METHOD_NOT_ALLOWED, ErrorBody { error: error.into(), parameter: None })
 }
 
@@ -166,7 +166,7 @@ fn flow(query: &HashMap<String, String>) -> Result<FlowQuery, ApiError> {
     if let Some(unknown) = query.keys().find(|key| !known.contains(&key.as_str())) {
         return Err(bad_request(
             Some(unknown),
-            format!("there is no parameter {unknown}: use src, dst and protocol"),
+            format!("unknown parameter {unknown}: use src, dst and protocol"),
         ));
     }
     let source = socket(query, "src", "198.51.100.7:1234")?;
@@ -174,14 +174,14 @@ fn flow(query: &HashMap<String, String>) -> Result<FlowQuery, ApiError> {
     if source.is_ipv4() != destination.is_ipv4() {
         return Err(bad_request(
             Some("dst"),
-            "src and dst are of different families: give both as IPv4 or both as IPv6",
+            "src and dst have different address families: give both as IPv4 or both as IPv6",
         ));
     }
     let protocol = match query.get("protocol").map(String::as_str) {
         None | Some("tcp") => 6,
         Some("udp") => 17,
         Some(other) => {
-            return Err(bad_request(Some("protocol"), format!("protocol is {other}: write tcp or udp")));
+            return Err(bad_request(Some("protocol"), format!("unknown protocol {other}: use tcp or udp")));
         }
     };
     Ok(FlowQuery { source, destination, protocol })
@@ -191,7 +191,7 @@ fn socket(query: &HashMap<String, String>, parameter: &str, example: &str) -> Re
     let Some(text) = query.get(parameter) else {
         return Err(bad_request(
             Some(parameter),
-            format!("{parameter} is missing: add for example {parameter}={example}"),
+            format!("{parameter} is missing: add, for example, {parameter}={example}"),
         ));
     };
     // Servers that listen on IPv6 log their IPv4 clients as ::ffff:198.51.100.7 (RFC 4291 §2.5.5.2).
@@ -200,7 +200,7 @@ fn socket(query: &HashMap<String, String>, parameter: &str, example: &str) -> Re
         bad_request(
             Some(parameter),
             format!(
-                "{parameter} is not an address with a port: write it like {example} or [2001:db8::7]:1234"
+                "{parameter} is not an address with a port: use the form {example} or [2001:db8::7]:1234"
             ),
         )
     })

@@ -88,7 +88,7 @@ impl AdminSource for Fake {
     }
 
     fn changes(&self) -> Changes {
-        let (at_ms, text) = (1_766_192_728_000, "member 2 answers again".into());
+        let (at_ms, text) = (1_766_192_728_000, "member 2 is responding again".into());
         Changes { changes: vec![Change { number: 7, at_ms, level: ChangeLevel::Info, text }] }
     }
 
@@ -112,29 +112,29 @@ impl AdminSource for Fake {
             deviates: false,
             holders: Vec::new(),
             silent: Vec::new(),
-            verdict: "passed to the kernel: it goes to no service".into(),
+            verdict: "passed to the kernel: it matches no service".into(),
         }
     }
 
     fn health(&self) -> Health {
-        let reasons = if self.ready { vec![] } else { vec!["the forwarder does not answer".to_owned()] };
+        let reasons = if self.ready { vec![] } else { vec!["the forwarder is not responding".to_owned()] };
         Health { ready: self.ready, safe_to_lose: false, reasons, notes: Vec::new() }
     }
 
     async fn act(self: Arc<Self>, action: Action) -> Result<Done, Refusal> {
         match action {
             Action::Drain(Order { member: Some(1), .. }) => {
-                Ok(Done { done: "member 1 owns nothing".into(), ..Done::default() })
+                Ok(Done { done: "member 1 is drained".into(), ..Done::default() })
             }
             Action::Drain(_) | Action::Undrain(_) | Action::Weight(_) => {
-                Err(Refusal::Unknown("member", "there is no such member: there is 1".into()))
+                Err(Refusal::Unknown("member", "no such member: the only member is 1".into()))
             }
             Action::Leave(LeaveOrder { force: false, .. }) => {
-                Err(Refusal::Conflict("no other member is there: use --force".into()))
+                Err(Refusal::Conflict("this is the last member: use --force".into()))
             }
             Action::Leave(order) => Ok(Done {
-                done: "this member leaves".into(),
-                warnings: vec!["so it is".into()],
+                done: "this member is leaving".into(),
+                warnings: vec!["done".into()],
                 broken: order.wait.then_some(7),
             }),
         }
@@ -210,8 +210,8 @@ async fn invalid_query_names_parameter_and_fix() {
         ("", "src", "src is missing: add"),
         ("?src=198.51.100.7:1", "dst", "dst is missing: add"),
         ("?src=198.51.100.7&dst=192.0.2.1:80", "src", "not an address with a port"),
-        ("?src=198.51.100.7:1&dst=[2001:db8::1]:80", "dst", "different families"),
-        ("?src=198.51.100.7:1&dst=192.0.2.1:80&protocol=sctp", "protocol", "write tcp or udp"),
+        ("?src=198.51.100.7:1&dst=[2001:db8::1]:80", "dst", "different address families"),
+        ("?src=198.51.100.7:1&dst=192.0.2.1:80&protocol=sctp", "protocol", "use tcp or udp"),
         ("?src=198.51.100.7:1&dst=192.0.2.1:80&proto=udp", "proto", "use src, dst and protocol"),
     ] {
         let body = refused(&format!("/v1/explain{query}")).await;
@@ -320,7 +320,7 @@ async fn metrics_are_one_family_each_with_help_type_and_escaped_labels() {
     assert_eq!(
         lines,
         [
-            "# HELP phalanx_packets_total Packets decided on, by verdict",
+            "# HELP phalanx_packets_total Packets processed, by verdict",
             "# TYPE phalanx_packets_total counter",
             "phalanx_packets_total{verdict=\"forward\"} 10",
             "phalanx_packets_total{verdict=\"hand_off\"} 18446744073709551615",
@@ -436,7 +436,7 @@ fn the_manual_explains_every_metric_and_no_other() {
             let row = manual.lines().find(|line| line.starts_with(&format!("| `{name}`"))).unwrap();
             assert!(row.contains(&format!("`{label}`")), "the manual lacks label {label} of {name}");
         }
-        assert!(!names.contains(&name), "{name} is there twice");
+        assert!(!names.contains(&name), "{name} is defined twice");
         names.push(name);
     }
     let rows = manual.lines().filter(|line| line.starts_with("| `phalanx_")).count();

@@ -1,6 +1,6 @@
-// The page in Chromium, beside a real cluster: `cargo xtask page --browser` runs it.
+// Tests the page in Chromium against a lab cluster. Run by `cargo xtask page --browser`.
 //
-//   node browser.js PHALANX steer|story [DIRECTORY]     PHALANX is the program; pictures go to DIRECTORY
+//   node browser.js PHALANX steer|story [DIRECTORY]     PHALANX is the binary; screenshots go to DIRECTORY
 //
 // The browser runs in the network namespace of the lab's member 1 and reaches nothing else.
 
@@ -9,28 +9,28 @@ import { Buffer } from "node:buffer";
 import { execFileSync, spawn } from "node:child_process";
 import { mkdirSync, mkdtempSync, readFileSync, readdirSync, rmSync, writeFileSync } from "node:fs";
 import process from "node:process";
-import { Browser, rest } from "./chromium.js";
+import { Browser, sleep } from "./chromium.js";
 import * as steer from "./steer.js";
 import * as story from "./story.js";
 
 /** @typedef {import('node:child_process').ChildProcess} ChildProcess */
 
 /**
- * A cluster and who looks at it.
+ * A lab cluster and the browser connected to it.
  * @typedef {object} Site
  * @property {Browser} browser
- * @property {(name: string, size: { width: number, height: number }, scheme: "light" | "dark") => Promise<void>} picture
- * @property {(...words: string[]) => string} phalanx runs the program beside member 1
+ * @property {(name: string, size: { width: number, height: number }, scheme: "light" | "dark") => Promise<void>} screenshot
+ * @property {(...args: string[]) => string} phalanx runs the CLI in member 1's namespace
  */
 
-/** Nothing here takes longer. */
+/** The timeout for a whole scenario. */
 const LIMIT_MS = 180_000;
 
-/** Where a tunnel to member 1's socket for actions begins, as `ssh -L` makes one. */
+/** The script that forwards a TCP port to member 1's admin socket, as `ssh -L` does. */
 const TUNNEL = new URL("tunnel.js", import.meta.url).pathname;
 
 /**
- * The process that runs with this file.
+ * Waits for a process with this file among its arguments, and returns its PID.
  * @param {string} file
  */
 async function processOf(file) {
@@ -39,37 +39,37 @@ async function processOf(file) {
       try {
         if (readFileSync(`/proc/${pid}/cmdline`, "utf8").split("\0").includes(file)) return pid;
       } catch {
-        // It has ended meanwhile.
+        // The process has exited.
       }
     }
-    await rest(100);
+    await sleep(100);
   }
-  throw new Error(`no process runs with ${file}`);
+  throw new Error(`no process has the argument ${file}`);
 }
 
 async function main() {
   const [, , program, which, directory] = process.argv;
-  assert(program && (which === "steer" || which === "story"), "say which program to run, and what to see: target/debug/phalanx steer");
-  const { STORY, see } = which === "steer" ? steer : story;
+  assert(program && (which === "steer" || which === "story"), "usage: node browser.js PHALANX steer|story [DIRECTORY]");
+  const { LAB_ARGUMENTS, run } = which === "steer" ? steer : story;
   if (directory) mkdirSync(directory, { recursive: true });
   const files = mkdtempSync("/tmp/phalanx-page-");
   const env = { ...process.env, PHALANX_SOCKET: `${files}/lab/member1.sock`, SUDO_USER: "alice" };
   /** @type {ChildProcess[]} */
   const children = [];
   const limit = setTimeout(() => {
-    console.error("it takes too long");
+    console.error("the scenario timed out");
     for (const child of children) child.kill("SIGKILL");
     process.exit(1);
   }, LIMIT_MS);
   try {
-    const lab = spawn(program, ["lab", ...STORY, "--keep", `${files}/lab`], { stdio: ["ignore", "ignore", "inherit"] });
+    const lab = spawn(program, ["lab", ...LAB_ARGUMENTS, "--keep", `${files}/lab`], { stdio: ["ignore", "ignore", "inherit"] });
     children.push(lab);
     const member = await processOf(`${files}/lab/member1.toml`);
     const inside = ["--net", "--target", member];
     children.unshift(spawn("nsenter", [...inside, process.execPath, TUNNEL, "7981", env.PHALANX_SOCKET], { stdio: ["ignore", "inherit", "inherit"] }));
-    const words = ["--headless=new", "--no-sandbox", "--disable-gpu", "--hide-scrollbars", "--no-first-run", "--disable-background-networking",
+    const args = ["--headless=new", "--no-sandbox", "--disable-gpu", "--hide-scrollbars", "--no-first-run", "--disable-background-networking",
       "--disable-component-update", "--remote-debugging-pipe", `--user-data-dir=${files}/browser`, "about:blank"];
-    const chromium = spawn("nsenter", [...inside, "chromium", ...words], { stdio: ["ignore", "ignore", "ignore", "pipe", "pipe"] });
+    const chromium = spawn("nsenter", [...inside, "chromium", ...args], { stdio: ["ignore", "ignore", "ignore", "pipe", "pipe"] });
     children.unshift(chromium);
     const browser = new Browser(chromium);
     const { targetInfos } = await browser.call("Target.getTargets");
@@ -77,17 +77,17 @@ async function main() {
     browser.session = (await browser.call("Target.attachToTarget", { targetId: target.targetId, flatten: true })).sessionId;
 
     /** @type {string[]} */
-    const complaints = [];
-    browser.on("Runtime.exceptionThrown", ({ exceptionDetails }) => complaints.push(JSON.stringify(exceptionDetails)));
+    const errors = [];
+    browser.on("Runtime.exceptionThrown", ({ exceptionDetails }) => errors.push(JSON.stringify(exceptionDetails)));
     browser.on("Log.entryAdded", ({ entry }) => {
-      // Those of a member that does not answer are what the page is to live with.
-      if (entry.source !== "network") complaints.push(`${entry.source}: ${entry.text}`);
+      // Network errors are expected while the member is unresponsive.
+      if (entry.source !== "network") errors.push(`${entry.source}: ${entry.text}`);
     });
     for (const domain of ["Runtime", "Log", "Page", "Accessibility"]) await browser.call(`${domain}.enable`);
 
-    /** @type {Site["picture"]} */
-    const picture = async (name, size, scheme) => {
-      await browser.look(size, scheme);
+    /** @type {Site["screenshot"]} */
+    const screenshot = async (name, size, scheme) => {
+      await browser.setScreen(size, scheme);
       if (!directory) return;
       const { cssContentSize } = await browser.call("Page.getLayoutMetrics");
       const clip = { x: 0, y: 0, width: size.width, height: Math.min(cssContentSize.height, 4000), scale: 1 };
@@ -95,13 +95,13 @@ async function main() {
       writeFileSync(`${directory}/${name}.png`, Buffer.from(data, "base64"));
     };
     /** @type {Site["phalanx"]} */
-    const phalanx = (...words) => execFileSync("nsenter", [...inside, program, ...words], { encoding: "utf8", env });
-    await see({ browser, picture, phalanx });
-    assert.deepEqual(complaints, [], "the browser complains");
-    console.log("ok   the browser has nothing to complain about");
+    const phalanx = (...args) => execFileSync("nsenter", [...inside, program, ...args], { encoding: "utf8", env });
+    await run({ browser, screenshot, phalanx });
+    assert.deepEqual(errors, [], "the browser logged errors");
+    console.log("ok   the browser logged no errors");
   } finally {
     clearTimeout(limit);
-    // The lab ends its members, and with them the namespaces.
+    // The lab stops its members, which removes the namespaces.
     for (const child of children) child.kill("SIGTERM");
     await Promise.all(children.map((child) => child.exitCode ?? new Promise((done) => child.on("exit", done))));
     rmSync(files, { recursive: true, force: true });

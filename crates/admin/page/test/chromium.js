@@ -1,22 +1,22 @@
-// Chromium, told what to do over two pipes (Chrome DevTools Protocol).
+// Controls Chromium over two pipes, with the Chrome DevTools Protocol.
 
 import assert from "node:assert/strict";
 
 /** @typedef {import('node:child_process').ChildProcess} ChildProcess */
 
 export const PHONE = { width: 360, height: 740 };
-export const DESK = { width: 1280, height: 860 };
-export const WALL = { width: 1920, height: 1080 };
+export const DESKTOP = { width: 1280, height: 860 };
+export const WIDE = { width: 1920, height: 1080 };
 
 /** @param {number} ms */
-export const rest = (ms) => new Promise((done) => setTimeout(done, ms));
+export const sleep = (ms) => new Promise((done) => setTimeout(done, ms));
 
 export class Browser {
   /** @type {Map<number, { done: (result: any) => void, failed: (error: Error) => void }>} */
   #waiting = new Map();
   /** @type {Map<string, (event: any) => void>} */
   #listeners = new Map();
-  #rest = "";
+  #buffer = "";
   #next = 1;
   /** @type {string | undefined} */
   session;
@@ -26,14 +26,14 @@ export class Browser {
     this.child = child;
     const decoder = new TextDecoder();
     child.stdio[4]?.on("data", (data) => {
-      const messages = (this.#rest + decoder.decode(data, { stream: true })).split("\0");
-      this.#rest = messages.pop() ?? "";
-      for (const message of messages) this.#hear(JSON.parse(message));
+      const messages = (this.#buffer + decoder.decode(data, { stream: true })).split("\0");
+      this.#buffer = messages.pop() ?? "";
+      for (const message of messages) this.#receive(JSON.parse(message));
     });
   }
 
   /** @param {any} message */
-  #hear(message) {
+  #receive(message) {
     if (message.id === undefined) {
       this.#listeners.get(message.method)?.(message.params);
       return;
@@ -64,7 +64,7 @@ export class Browser {
   }
 
   /**
-   * The value of an expression in the page.
+   * Evaluates an expression in the page.
    * @param {string} expression
    * @returns {Promise<any>}
    */
@@ -75,7 +75,7 @@ export class Browser {
   }
 
   /**
-   * The text that a reader sees in a part of the page.
+   * Returns the visible text of an element.
    * @param {string} selector
    * @returns {Promise<string>}
    */
@@ -84,7 +84,7 @@ export class Browser {
   }
 
   /**
-   * Waits until a part of the page says something.
+   * Waits until an element's text matches.
    * @param {string} selector
    * @param {RegExp} expected
    * @param {number} [seconds]
@@ -98,20 +98,20 @@ export class Browser {
         console.log(`ok   ${selector}: ${expected}`);
         return text;
       }
-      await rest(100);
+      await sleep(100);
     }
-    throw new Error(`${selector} does not say ${expected} within ${seconds} s, but: ${text}`);
+    throw new Error(`${selector} did not match ${expected} within ${seconds} s; its text is: ${text}`);
   }
 
   /**
    * @param {{ width: number, height: number }} size
    * @param {"light" | "dark"} scheme
    */
-  async look(size, scheme) {
+  async setScreen(size, scheme) {
     await this.call("Emulation.setDeviceMetricsOverride", { ...size, deviceScaleFactor: 1, mobile: size === PHONE });
     await this.call("Emulation.setEmulatedMedia", { features: [{ name: "prefers-color-scheme", value: scheme }] });
     const wide = await this.value("document.documentElement.scrollWidth");
-    assert(wide <= size.width, `the page is ${wide} wide on a screen of ${size.width}`);
+    assert(wide <= size.width, `the page is ${wide} px wide on a screen of ${size.width} px`);
   }
 
   /**
@@ -127,15 +127,15 @@ export class Browser {
   }
 
   /**
-   * Opens a page once somebody serves it.
+   * Opens a page, retrying until the server is up.
    * @param {string} url
    */
   async open(url) {
     for (let tries = 0; tries < 100; tries++) {
       const { errorText } = await this.call("Page.navigate", { url });
       if (!errorText) return;
-      await rest(200);
+      await sleep(200);
     }
-    throw new Error(`nobody serves ${url}`);
+    throw new Error(`cannot load ${url}`);
   }
 }

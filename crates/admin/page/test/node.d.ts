@@ -1,4 +1,4 @@
-// What the tests use of node: Debian has no package with its types.
+// Types for the Node.js APIs that the tests use. Debian does not package them.
 
 declare module "node:test" {
   export function test(name: string, body: () => void | Promise<void>): void;

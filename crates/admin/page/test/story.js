@@ -1,64 +1,64 @@
-// A cluster loses a member, and the page shows it; then it shows a large one.
+// Tests how the page shows a member's failure, and then a large cluster.
 
 import assert from "node:assert/strict";
-import { DESK, PHONE, WALL, rest } from "./chromium.js";
+import { DESKTOP, PHONE, WIDE, sleep } from "./chromium.js";
 
 /**
  * @typedef {import('./chromium.js').Browser} Browser
  * @typedef {import('./browser.js').Site} Site
  */
 
-/** What happens to the cluster, counted from when its connections are open. */
-export const STORY = [
+/** The lab's arguments. Event times count from when all connections are open. */
+export const LAB_ARGUMENTS = [
   "--members", "3", "--backends", "3", "--connections", "600", "--health-checks", "--quiet",
   "--fail-backend", "1@10s", "--kill", "2@18s", "--join", "2@34s", "--pause", "1@46s+9s", "--duration", "150s",
 ];
 
 /** @param {Site} site */
-export async function see({ browser, picture, phalanx }) {
+export async function run({ browser, screenshot, phalanx }) {
   await browser.open("http://localhost:7981/");
-  await seeTheStory(browser, picture, phalanx);
-  await seeALargeCluster(browser, picture);
+  await checkEvents(browser, screenshot, phalanx);
+  await checkLargeCluster(browser, screenshot);
 }
 
 /**
- * Sees the cluster's story on the page.
+ * Checks that the page shows each of the lab's events.
  * @param {Browser} browser
- * @param {(name: string, size: { width: number, height: number }, scheme: "light" | "dark") => Promise<void>} picture
- * @param {(...words: string[]) => string} phalanx runs the program beside member 1
+ * @param {(name: string, size: { width: number, height: number }, scheme: "light" | "dark") => Promise<void>} screenshot
+ * @param {(...args: string[]) => string} phalanx runs the CLI in member 1's namespace
  */
-async function seeTheStory(browser, picture, phalanx) {
-  await browser.until("#glance", /3 of 3 alive/);
-  await browser.until("#member-table tbody tr:first-child", /^1 ?this one/);
+async function checkEvents(browser, screenshot, phalanx) {
+  await browser.until("#summary", /3 of 3 alive/);
+  await browser.until("#member-table tbody tr:first-child", /^1 ?this member/);
   await browser.until("#rates", /hit known connection [1-9]/);
-  await browser.look(DESK, "light");
+  await browser.setScreen(DESKTOP, "light");
   await checkNames(browser);
   phalanx("drain", "10.0.1.103");
   await browser.until("#service-list", /drain, set by alice on member 1/);
 
   await browser.until("#service-list", /1 of 3 backends down .* down: status 503 instead of 200/);
-  await browser.until("#glance", /lost: 2|suspected: 2/);
-  await browser.until("#glance", /2 of 3 alive lost: 2/);
+  await browser.until("#summary", /lost: 2|suspected: 2/);
+  await browser.until("#summary", /2 of 3 alive lost: 2/);
   await browser.until("#change-list", /member 2 \([0-9.]+\) does not answer/);
-  await browser.until("#said", /./);
+  await browser.until("#announcer", /./);
   assert.match(await browser.value("document.title"), /^\(!\) lab, member 1/);
-  await picture("lost-light", DESK, "light");
-  await picture("lost-dark", DESK, "dark");
-  await picture("lost-phone", PHONE, "dark");
+  await screenshot("lost-light", DESKTOP, "light");
+  await screenshot("lost-dark", DESKTOP, "dark");
+  await screenshot("lost-phone", PHONE, "dark");
 
   await explainByKeyboard(browser, phalanx);
-  await picture("explain-phone", PHONE, "light");
-  await picture("explain-wide", WALL, "light");
-  await browser.until("#glance", /3 of 3 alive/);
+  await screenshot("explain-phone", PHONE, "light");
+  await screenshot("explain-wide", WIDE, "light");
+  await browser.until("#summary", /3 of 3 alive/);
 
-  await browser.until("#silent", /does not answer since [0-9:]+/);
-  await picture("silent", DESK, "light");
+  await browser.until("#silent", /No response from this member since [0-9:]+/);
+  await screenshot("silent", DESKTOP, "light");
   await browser.until("#silent", /^$/);
   await hide(browser);
 }
 
 /**
- * Every control and every part of the page has a name for who hears it.
+ * Checks that every control and region has an accessible name.
  * @param {Browser} browser
  */
 async function checkNames(browser) {
@@ -76,9 +76,9 @@ async function checkNames(browser) {
 }
 
 /**
- * Asks about a connection without a mouse, and gets what the command line prints.
+ * Fills in the explain form by keyboard, and compares the result with the CLI's output.
  * @param {Browser} browser
- * @param {(...words: string[]) => string} phalanx
+ * @param {(...args: string[]) => string} phalanx
  */
 async function explainByKeyboard(browser, phalanx) {
   await browser.value("document.activeElement.blur()");
@@ -88,50 +88,50 @@ async function explainByKeyboard(browser, phalanx) {
     assert(++steps < 60, "the tab key does not lead to the form");
   }
   const outline = await browser.value("getComputedStyle(document.activeElement).outlineStyle");
-  assert.equal(outline, "solid", "who uses the keyboard sees where it is");
+  assert.equal(outline, "solid", "keyboard focus is visible");
   await browser.press("Enter", "\r");
-  await browser.until("#complaint", /^the client is not an address with a port: write it like/);
+  await browser.until("#explain-error", /^the client is not an address with a port/);
   await browser.call("Input.insertText", { text: "198.51.100.7" });
   await browser.press("Tab");
   await browser.call("Input.insertText", { text: "40000" });
   await browser.press("Enter", "\r");
   await browser.until("#facts", /flow tcp 198\.51\.100\.7:40000/);
-  assert.equal(await browser.text("#complaint"), "");
+  assert.equal(await browser.text("#explain-error"), "");
   const service = (await browser.value("document.getElementById('service').value")).split(" ")[1];
   const printed = phalanx("explain", "198.51.100.7:40000", service).split("\n\n")[0] ?? "";
   const shown = await browser.text("#facts");
   assert.equal(shown.trim(), printed.replace(/\s+/g, " ").trim());
-  console.log("ok   the form says what phalanx explain says");
+  console.log("ok   the form matches phalanx explain");
 }
 
 /**
- * Nobody is asked while nobody looks.
+ * Checks that the page does not poll while it is hidden.
  * @param {Browser} browser
  */
 async function hide(browser) {
   /** @param {boolean} hidden */
-  const turn = (hidden) => browser.value(`Object.defineProperty(document, "hidden", { value: ${hidden}, configurable: true });
+  const setHidden = (hidden) => browser.value(`Object.defineProperty(document, "hidden", { value: ${hidden}, configurable: true });
     document.dispatchEvent(new Event("visibilitychange")); performance.clearResourceTimings()`);
-  const asked = () => browser.value("performance.getEntriesByType('resource').length");
-  await turn(true);
-  await rest(1000);
+  const requestCount = () => browser.value("performance.getEntriesByType('resource').length");
+  await setHidden(true);
+  await sleep(1000);
   await browser.value("performance.clearResourceTimings()");
-  await rest(5000);
-  assert.equal(await asked(), 0, "a hidden page asks");
-  await turn(false);
-  await rest(2500);
-  assert(await asked() > 0, "a page that is seen again does not ask");
-  console.log("ok   a hidden page does not ask, and goes on when it is seen");
+  await sleep(5000);
+  assert.equal(await requestCount(), 0, "a hidden page must not poll");
+  await setHidden(false);
+  await sleep(2500);
+  assert(await requestCount() > 0, "polling must resume when the page is visible");
+  console.log("ok   a hidden page does not poll, and resumes when visible");
 }
 
 const MARKUP = '<img src=x onerror="document.title=1"><b>bold</b>&amp;';
 
 /**
- * The answers of a large cluster in place of the member's own, with markup for names.
+ * Replaces the member's responses with those of a large cluster whose names contain markup.
  * @param {Browser} browser
- * @param {(name: string, size: { width: number, height: number }, scheme: "light" | "dark") => Promise<void>} picture
+ * @param {(name: string, size: { width: number, height: number }, scheme: "light" | "dark") => Promise<void>} screenshot
  */
-async function seeALargeCluster(browser, picture) {
+async function checkLargeCluster(browser, screenshot) {
   /** @type {import('../model.js').Members} */
   const members = await browser.value("fetch('v1/members').then((answer) => answer.json())");
   /** @type {import('../model.js').Services} */
@@ -165,14 +165,14 @@ async function seeALargeCluster(browser, picture) {
     });
   });
   await browser.call("Fetch.enable", { patterns: [{ urlPattern: "*/v1/members" }, { urlPattern: "*/v1/services" }] });
-  await browser.until("#glance", /of 64 alive/);
+  await browser.until("#summary", /of 64 alive/);
   const text = await browser.value("document.querySelector('#service-list').textContent + document.querySelector('#member-table').textContent");
-  // A site, a service, and why each of eight backends is down.
+  // The markup occurs in one site name, one service name, and the reasons of eight backends.
   assert.equal(text.split(MARKUP).length - 1, 1 + 1 + 8, "names with markup are shown as they are");
   assert.equal(await browser.value("document.querySelectorAll('main img, main b').length"), 0);
-  for (const size of [PHONE, DESK, WALL]) await browser.look(size, "light");
-  await picture("large-phone", PHONE, "light");
-  await picture("large-wide", WALL, "dark");
+  for (const size of [PHONE, DESKTOP, WIDE]) await browser.setScreen(size, "light");
+  await screenshot("large-phone", PHONE, "light");
+  await screenshot("large-wide", WIDE, "dark");
   await browser.value("document.getElementById('only').click()");
   assert.equal(await browser.value("document.querySelectorAll('#member-table tbody tr').length"), 1);
   assert.equal(await browser.value("document.querySelectorAll('.service').length"), 1);

@@ -1,4 +1,4 @@
-// What `ssh -L PORT:SOCKET` does at its near end: node tunnel.js PORT SOCKET
+// Forwards a local port to a Unix socket, like `ssh -L PORT:SOCKET`: node tunnel.js PORT SOCKET
 
 import { connect, createServer } from "node:net";
 import process from "node:process";
@@ -6,7 +6,7 @@ import process from "node:process";
 const [, , port, socket] = process.argv;
 createServer((client) => {
   const member = connect({ path: socket ?? "" });
-  // Either end may leave when it wants to.
+  // Either side may close the connection at any time.
   for (const [from, to] of /** @type {const} */ ([[client, member], [member, client]])) {
     from.on("error", () => to.destroy());
     from.pipe(to);

@@ -116,7 +116,7 @@ fn typescript_types_match_rust_types() {
 
 /// Translates the structs and enums of a file like `types.rs` to TypeScript.
 fn typescript(rust: &str) -> String {
-    let mut out = "// The answers of the routes, made from crates/admin/src/{types,orders}.rs by their tests: see src/page/tests.rs.\n".to_owned();
+    let mut out = "// The API's JSON types. Generated from crates/admin/src/{types,orders}.rs by a test in src/page/tests.rs.\n".to_owned();
     let (mut doc, mut absent, mut names) = (Vec::new(), false, None::<Vec<String>>);
     for line in rust.lines().map(str::trim) {
         let comment =

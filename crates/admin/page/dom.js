@@ -1,16 +1,16 @@
-// What is to be seen, as plain data, and how it gets into the document: by text nodes and attributes, never as markup.
+// A minimal virtual DOM. It creates only elements, text nodes and attributes, and never parses markup.
 
 /**
- * An element or a text.
+ * An element or a text node.
  * @typedef {string | Branch} Tree
  * @typedef {{ tag: string, attributes: Record<string, string>, children: Tree[] }} Branch
  */
 
 /**
- * An element. An attribute `key` tells it from its siblings: it keeps its node, with the reader's focus, when they change places.
- * One whose name begins with `--` becomes a property for the style sheet.
+ * Creates an element. The attribute `key` identifies it among its siblings, so that it keeps its node and focus when they are reordered.
+ * An attribute whose name begins with `--` becomes a CSS custom property.
  * @param {string} tag
- * @param {Record<string, string | false>} attributes those that are `false` are left out
+ * @param {Record<string, string | false>} attributes `false` omits an attribute
  * @param {...(Tree | false | null)} children
  * @returns {Branch}
  */
@@ -32,7 +32,7 @@ function isTree(child) {
 }
 
 /**
- * All text of a tree, with a space between elements.
+ * Returns the text of a tree, with a space between elements.
  * @param {Tree} tree
  * @returns {string}
  */
@@ -41,11 +41,11 @@ export function textOf(tree) {
 }
 
 /**
- * Makes `parent` show `trees` and nothing else. What is as it was stays untouched: focus, selection, what the reader has opened.
+ * Updates the children of `parent` to match `trees`. It reuses nodes, which preserves focus, selection and expanded sections.
  * @param {Element} parent
  * @param {Tree[]} trees
  */
-export function draw(parent, trees) {
+export function render(parent, trees) {
   /** @type {Map<string, Element>} */
   const known = new Map();
   for (const child of parent.children) {
@@ -54,7 +54,7 @@ export function draw(parent, trees) {
   }
   let next = parent.firstChild;
   for (const tree of trees) {
-    const node = fitting(next, known, tree);
+    const node = nodeFor(next, known, tree);
     if (node === next) {
       next = node.nextSibling;
     } else {
@@ -65,7 +65,7 @@ export function draw(parent, trees) {
     } else {
       const drawn = /** @type {HTMLElement} */ (node);
       setAttributes(drawn, tree.attributes);
-      draw(drawn, tree.children);
+      render(drawn, tree.children);
     }
   }
   while (next) {
@@ -76,13 +76,13 @@ export function draw(parent, trees) {
 }
 
 /**
- * The node that is to show `tree`: the one that did before, or a new one.
+ * Returns the existing node for `tree`, or creates one.
  * @param {ChildNode | null} next
  * @param {Map<string, Element>} known
  * @param {Tree} tree
  * @returns {ChildNode}
  */
-function fitting(next, known, tree) {
+function nodeFor(next, known, tree) {
   if (typeof tree === "string") {
     return next?.nodeType === 3 ? next : document.createTextNode(tree);
   }
@@ -93,7 +93,7 @@ function fitting(next, known, tree) {
 }
 
 /**
- * Attributes that the reader changes by using the page are set once, when the element is made.
+ * Updates a node's attributes. `open` is set only on creation, because the user toggles it.
  * @param {HTMLElement} node
  * @param {Record<string, string>} attributes
  */
@@ -114,3 +114,16 @@ function setAttributes(node, attributes) {
     if (!wanted.has(name)) node.removeAttribute(name);
   }
 }
+
+/**
+ * Returns the element with this id.
+ * @param {string} id
+ */
+export function byId(id) {
+  const found = document.getElementById(id);
+  if (!found) throw new Error(`the page has no element with id ${id}`);
+  return found;
+}
+
+/** @param {string} id */
+export const input = (id) => /** @type {HTMLInputElement} */ (byId(id));

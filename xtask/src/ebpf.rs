@@ -56,28 +56,28 @@ fn run_one(task: Task, root: &Path, object: &Object) -> Result<()> {
         Task::Build => {
             fs::write(&committed, build(root, object)?)?;
             fs::write(&sources, (object.digest)(root)?)?;
-            println!("{} bytes in {}", fs::metadata(&committed)?.len(), committed.display());
+            println!("wrote {} bytes to {}", fs::metadata(&committed)?.len(), committed.display());
         }
         Task::Check => {
             if fs::read_to_string(&sources)? != (object.digest)(root)? {
                 bail!(
-                    "the sources of {} have changed since it was built: cargo xtask ebpf build",
+                    "the sources of {} have changed since it was built: run cargo xtask ebpf build",
                     object.name
                 );
             }
             if fs::read(&committed)? != build(root, object)? {
                 bail!(
-                    "{} is not what its sources build to: another toolchain, or cargo xtask ebpf build",
+                    "{} differs from a fresh build of its sources: check the toolchain version, or run cargo xtask ebpf build",
                     object.name
                 );
             }
-            println!("{} is what its sources build to", object.name);
+            println!("{} matches its sources", object.name);
         }
         Task::Disasm => {
             let tool = tool("PHALANX_OBJDUMP", "/usr/lib/llvm-22/bin/llvm-objdump", "llvm-objdump");
             let status = Command::new(tool).arg("-d").arg("--no-show-raw-insn").arg(&committed).status()?;
             if !status.success() {
-                bail!("llvm-objdump ended with {status}");
+                bail!("llvm-objdump failed with {status}");
             }
         }
     }
@@ -101,8 +101,8 @@ fn build(root: &Path, object: &Object) -> Result<Vec<u8>> {
         .or_else(|| std::env::var_os("HOME").map(|home| PathBuf::from(home).join(".cargo")));
     // Remap paths, so that the object does not depend on the build machine. These flags override those of
     // .cargo/config.toml.
-    let registry = registry(cargo_home.as_deref().unwrap_or(Path::new("/")))?;
-    let flags = [
+    let registries = registries(cargo_home.as_deref().unwrap_or(Path::new("/")))?;
+    let mut flags = vec![
         "-Ctarget-cpu=v3".to_owned(),
         "-Cdebuginfo=2".to_owned(),
         "-Clink-arg=--btf".to_owned(),
@@ -110,8 +110,8 @@ fn build(root: &Path, object: &Object) -> Result<Vec<u8>> {
         "-Clink-arg=--disable-expand-memcpy-in-order".to_owned(),
         "-Clinker=bpf-linker".to_owned(),
         format!("--remap-path-prefix={}=.", root.display()),
-        format!("--remap-path-prefix={}=registry", registry.display()),
     ];
+    flags.extend(registries.iter().map(|path| format!("--remap-path-prefix={}=registry", path.display())));
     let status = Command::new("cargo")
         .args(["build", "--release", "--locked", "--target", TARGET])
         .current_dir(&workspace)
@@ -125,7 +125,7 @@ fn build(root: &Path, object: &Object) -> Result<Vec<u8>> {
         .status()
         .context("cannot run cargo")?;
     if !status.success() {
-        bail!("the program was not built ({status}); its toolchain is described in docs/design/xdp.md");
+        bail!("cannot build the BPF object ({status}); the toolchain is described in docs/design/xdp.md");
     }
     let built = directory.join(TARGET).join("release").join(object.name);
     let stripped = directory.join(object.name).with_extension("o");
@@ -136,16 +136,20 @@ fn build(root: &Path, object: &Object) -> Result<Vec<u8>> {
         .status()
         .context("cannot run llvm-objcopy")?;
     if !status.success() {
-        bail!("llvm-objcopy ended with {status}");
+        bail!("llvm-objcopy failed with {status}");
     }
     Ok(fs::read(stripped)?)
 }
 
-/// The directory where cargo unpacks the registry's crates. Its name varies between machines.
-fn registry(cargo_home: &Path) -> Result<PathBuf> {
+/// The directories where cargo unpacks crates, one per registry. Their names vary between machines.
+fn registries(cargo_home: &Path) -> Result<Vec<PathBuf>> {
     let sources = cargo_home.join("registry/src");
-    let mut directories =
+    let entries =
         fs::read_dir(&sources).with_context(|| format!("cannot read {}", sources.display()))?;
-    let first = directories.next().context("cargo has unpacked no crates yet: run cargo fetch")??;
-    Ok(first.path())
+    let mut directories = entries.map(|entry| Ok(entry?.path())).collect::<Result<Vec<_>>>()?;
+    if directories.is_empty() {
+        bail!("cargo has not unpacked any crates yet: run cargo fetch");
+    }
+    directories.sort();
+    Ok(directories)
 }

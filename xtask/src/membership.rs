@@ -56,12 +56,12 @@ pub(crate) fn run(root: &Path, long: bool) -> Result<()> {
         let workers: Vec<_> = (0..PARALLEL_RUNS).map(|_| scope.spawn(work)).collect();
         workers.into_iter().try_for_each(|worker| match worker.join() {
             Ok(result) => result,
-            Err(_) => bail!("a worker of the trials panicked"),
+            Err(_) => bail!("a trial's worker thread panicked"),
         })
     })?;
     let missed = missed.into_inner().unwrap_or_else(PoisonError::into_inner);
     if !missed.is_empty() {
-        bail!("membership: targets missed or no figures: {}", missed.join(", "));
+        bail!("membership: targets missed or results missing: {}", missed.join(", "));
     }
     println!("membership: all targets met, in {} s", started.elapsed().as_secs());
     Ok(())

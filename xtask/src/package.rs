@@ -84,7 +84,7 @@ pub(crate) fn run(root: &Path, program: Option<&Path>) -> Result<()> {
     if output.exists() {
         fs::remove_dir_all(&output).with_context(|| format!("cannot empty {}", output.display()))?;
     }
-    fs::create_dir_all(&output).with_context(|| format!("cannot make {}", output.display()))?;
+    fs::create_dir_all(&output).with_context(|| format!("cannot create {}", output.display()))?;
     let tree = output.join("root");
     let mut staged = stage(root, &program, &manifest, &tree)?;
     staged.sort();
@@ -198,7 +198,7 @@ fn gzip(bytes: &[u8]) -> Result<Vec<u8>> {
         .stdout(Stdio::piped())
         .spawn()
         .context("cannot start gzip")?;
-    let mut input = child.stdin.take().context("gzip has no input")?;
+    let mut input = child.stdin.take().context("cannot open gzip's stdin")?;
     std::thread::scope(|scope| {
         let writer = scope.spawn(move || input.write_all(bytes));
         let packed = child.wait_with_output()?;
@@ -234,15 +234,15 @@ fn compare(package: &Path, found: &[Entry], staged: &[Entry]) -> Result<()> {
         eprintln!("{}: {problem}", package.display());
     }
     if !problems.is_empty() {
-        bail!("{} does not hold what it should", package.display());
+        bail!("{} does not have the expected contents", package.display());
     }
     Ok(())
 }
 
 fn differences(found: &[Entry], staged: &[Entry]) -> Vec<String> {
     let (found, staged): (BTreeSet<_>, BTreeSet<_>) = (found.iter().collect(), staged.iter().collect());
-    let missing = staged.difference(&found).map(|entry| format!("should have {entry:?}"));
-    missing.chain(found.difference(&staged).map(|entry| format!("has {entry:?}"))).collect()
+    let missing = staged.difference(&found).map(|entry| format!("missing {entry:?}"));
+    missing.chain(found.difference(&staged).map(|entry| format!("unexpected {entry:?}"))).collect()
 }
 
 #[cfg(test)]

@@ -24,7 +24,7 @@ pub(crate) enum Browser {
 pub(crate) fn run(root: &Path, browser: Option<Browser>, pictures: Option<&Path>) -> Result<()> {
     let page = root.join(PAGE);
     // The project's settings enable strict mode and the checks for unused code.
-    execute(Command::new("tsc").arg("--project").arg(&page)).context("apt-get install node-typescript")?;
+    execute(Command::new("tsc").arg("--project").arg(&page)).context("the type check failed; if tsc is missing: apt-get install node-typescript")?;
     execute(Command::new("node").arg("--test").arg(page.join("test/page.test.js")))?;
     let Some(browser) = browser else { return Ok(()) };
     execute(&mut cargo(root, &["build", "--bin", "phalanx"]))?;
@@ -35,7 +35,7 @@ pub(crate) fn run(root: &Path, browser: Option<Browser>, pictures: Option<&Path>
         let mut command = Command::new("node");
         command.arg(page.join("test/browser.js")).arg(target(root).join("debug/phalanx"));
         execute(command.arg(name).args(pictures))
-            .context("it needs root, and Chromium: apt-get install chromium")?;
+            .context("the browser test failed; it needs root and Chromium (apt-get install chromium)")?;
     }
     Ok(())
 }

@@ -46,12 +46,12 @@ pub(crate) fn run(root: &Path, files: Option<(&Path, &Path)>) -> Result<()> {
         Some((run, control)) => (read(run)?, read(control)?),
         None => (lab(root, &[])?, lab(root, &["--no-replication"])?),
     };
-    let runs = [parse(&run, "replication on")?, parse(&control, "the twin: replication off")?];
+    let runs = [parse(&run, "replication on")?, parse(&control, "control: replication off")?];
     let svg = draw(&runs);
     let path = root.join(PICTURE);
     std::fs::create_dir_all(path.parent().unwrap_or(root))?;
     std::fs::write(&path, svg).with_context(|| format!("cannot write {}", path.display()))?;
-    println!("{PICTURE}: {} broken, {} in the twin", runs[0].broken, runs[1].broken);
+    println!("{PICTURE}: {} broken, {} in the negative control", runs[0].broken, runs[1].broken);
     Ok(())
 }
 
@@ -68,7 +68,7 @@ fn lab(root: &Path, arguments: &[&str]) -> Result<Value> {
     println!("$ cargo {} {}", words.join(" "), arguments.join(" "));
     let output = cargo(root, &words).args(arguments).output().context("cannot start the lab")?;
     serde_json::from_slice(&output.stdout)
-        .with_context(|| format!("the lab made no report: {}", String::from_utf8_lossy(&output.stderr)))
+        .with_context(|| format!("the lab produced no report: {}", String::from_utf8_lossy(&output.stderr)))
 }
 
 fn parse(report: &Value, title: &'static str) -> Result<Run> {
@@ -164,7 +164,7 @@ fn draw(runs: &[Run; 2]) -> String {
         svg.text(middle, top + 82.0, "middle", colour, 52, &thousands(run.broken));
         svg.text(middle, top + 106.0, "middle", colour, 15, "broken");
         svg.text(middle, top + 132.0, "middle", GREY, 12, run.title);
-        let deviating = format!("{:.0} % off the consistent table", run.deviating * 100.0);
+        let deviating = format!("{:.0} % off their hashed backend", run.deviating * 100.0);
         svg.text(middle, top + 150.0, "middle", GREY, 12, &deviating);
     }
     let base = TOP + 2.0 * LANE + LANE_GAP;
@@ -174,7 +174,7 @@ fn draw(runs: &[Run; 2]) -> String {
         svg.text(x(second), base + 18.0, "middle", AXIS, 11, &format!("{second} s"));
         second += 5.0;
     }
-    let note = "seconds since 2,000 long-lived connections were open; short ones come and go all the time";
+    let note = "seconds since 2,000 long-lived connections opened; short connections open and close throughout";
     svg.text(LEFT, base + 36.0, "start", GREY, 12, note);
     svg.finish()
 }

@@ -114,18 +114,18 @@ pub(crate) fn run(root: &Path) -> Result<()> {
     let counters = text_of("docs/operating/counters.md")?;
     let metadata = crate::package::metadata(root, &[])?;
     let checks = [
-        ("dependencies point down, and cores stay pure", dependencies(&manifests)),
+        ("crate dependencies follow the layering, and core crates do no I/O", dependencies(&manifests)),
         (
-            "licences, sources and versions are as deny.toml says",
+            "licences, sources and versions comply with deny.toml",
             deny::check(&metadata, text_of("deny.toml")?)?,
         ),
-        ("cores ban clocks, and every crate has the workspace's lints", lints(&manifests, &sources)),
+        ("core crates ban clocks, and every crate has the workspace's lints", lints(&manifests, &sources)),
         ("no test is ignored", ignored(&sources)),
         ("links between documents resolve", links::check(&sources, &paths)),
-        ("every claim is shown by tests", claims::check(claims)),
-        ("tests and files that pages name exist", pages::named(&sources)),
-        ("operators find every page of theirs in their index", pages::indexed(&sources)),
-        ("the README shows what the lab prints", pages::sample(text_of("README.md")?)),
+        ("every claim is backed by tests", claims::check(claims)),
+        ("tests and files that the docs refer to exist", pages::named(&sources)),
+        ("the operating index links to every operating page", pages::indexed(&sources)),
+        ("the README's lab output matches the lab's format", pages::sample(text_of("README.md")?)),
         ("every drop reason and verdict is documented", documented(counters)),
     ];
     let mut count = 0;
@@ -215,7 +215,7 @@ fn dependencies(manifests: &Manifests) -> Problems {
         let mut problem =
             |text: String| problems.push(format!("{}: {text}", directory.join("Cargo.toml").display()));
         let Some((_, allowed)) = ARROWS.iter().find(|(known, _)| known == name) else {
-            problem(format!("{name} is new: say in ARROWS of xtask/src/tidy.rs which crates it may name"));
+            problem(format!("{name} is a new crate: list its allowed dependencies in ARROWS in xtask/src/tidy.rs"));
             continue;
         };
         let normal = names(manifest, &["dependencies", "build-dependencies"]);
@@ -226,21 +226,21 @@ fn dependencies(manifests: &Manifests) -> Problems {
         for dependency in &normal {
             if manifests.contains_key(*dependency) && !allowed.contains(dependency) {
                 problem(format!(
-                    "{name} names {dependency}, but that arrow does not point down (docs/architecture.md)"
+                    "{name} depends on {dependency}, which violates the layering (docs/architecture.md)"
                 ));
             }
             let only = ONLY_IN.iter().find(|(known, _)| known == dependency);
             if let Some((_, places)) = only.filter(|(_, places)| !places.contains(&name.as_str())) {
-                problem(format!("{name} names {dependency}, which lives in {} only", places.join(" and ")));
+                problem(format!("{name} depends on {dependency}, which is allowed only in {}", places.join(" and ")));
             }
             if name == "phalanx-flow" {
-                problem(format!("{name} names {dependency}, but it has no dependencies"));
+                problem(format!("{name} depends on {dependency}, but must have no dependencies"));
             }
         }
         if CORES.contains(&name.as_str()) {
             for dependency in every.iter().filter(|dependency| NOT_IN_CORES.contains(dependency)) {
                 problem(format!(
-                    "{name} is a core and names {dependency}: put the input and output into a driver"
+                    "{name} is a core crate and depends on {dependency}: move the I/O to a driver crate"
                 ));
             }
         }
@@ -260,7 +260,7 @@ fn lints(manifests: &Manifests, sources: &[Source]) -> Problems {
         // `flow` has stricter lints of its own, and a manifest cannot both inherit and add.
         if !inherits && !library.contains("#![forbid(unsafe_code)]") {
             problems.push(format!(
-                "{}: write [lints] workspace = true, or lints of its own and #![forbid(unsafe_code)]",
+                "{}: set [lints] workspace = true, or define the crate's own lints and #![forbid(unsafe_code)]",
                 directory.join("Cargo.toml").display()
             ));
         }
@@ -278,7 +278,7 @@ fn lints(manifests: &Manifests, sources: &[Source]) -> Problems {
             .filter_map(|method| method.get("path").and_then(|path| path.as_str()).map(str::to_owned))
             .collect();
         for method in BANNED_IN_CORES.iter().filter(|method| !banned.contains(**method)) {
-            problems.push(format!("{}: ban {method}, since {name} is a core", clippy.display()));
+            problems.push(format!("{}: ban {method}, since {name} is a core crate", clippy.display()));
         }
     }
     problems

@@ -56,7 +56,7 @@ impl Birds {
                 let bird = self.0.swap_remove(at);
                 let log = fs::read_to_string(&bird.log).unwrap_or_default();
                 let last = log.lines().last().unwrap_or_default();
-                ended.push(format!("the BIRD of {} ended with {status}: {last}", bird.host));
+                ended.push(format!("BIRD on {} exited with {status}: {last}", bird.host));
             }
         }
         Ok(ended)
@@ -75,7 +75,7 @@ impl Bird {
         // Paths are relative to the directory, because a socket path is limited to 107 bytes (unix(7)).
         let file = |kind: &str| format!("bird-{}.{kind}", netns.name());
         let text = format!("log \"{}\" all;\n{configuration}", file("log"));
-        fs::write(directory.join(file("conf")), text).context("cannot write a configuration for BIRD")?;
+        fs::write(directory.join(file("conf")), text).context("cannot write the BIRD configuration")?;
         let log = directory.join(file("log"));
         let errors = OpenOptions::new().create(true).append(true).open(&log)?;
         let mut command = Command::new(program);
@@ -102,7 +102,7 @@ fn program() -> Result<&'static str> {
     PROGRAMS
         .into_iter()
         .find(runs)
-        .context("the topology bgp needs BIRD, which is not installed: apt-get install bird2")
+        .context("the bgp topology needs BIRD, which is not installed: apt-get install bird2")
 }
 
 /// Returns the number of next hops to the VIP that each site's router should have while the first `members` members

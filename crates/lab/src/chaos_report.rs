@@ -204,7 +204,7 @@ impl fmt::Display for ChaosReport {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         writeln!(
             f,
-            "chaos of seed {}: {} steps, always at least {} deviating",
+            "chaos with seed {}: {} steps, always at least {} deviating",
             self.seed,
             self.steps,
             share(self.least_deviating_share)

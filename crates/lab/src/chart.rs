@@ -15,7 +15,7 @@ const STALLS: (f64, f64) = (388.0, 190.0);
 const HEIGHT: f64 = 640.0;
 
 /// Row labels in the lane of changes.
-const ROWS: [&str; 5] = ["dies or stops", "cut off", "comes or goes", "reload, loss", "backends"];
+const ROWS: [&str; 5] = ["crash, pause", "partition", "join, leave", "reload, loss", "backends"];
 
 /// Returns the row for a kind of change.
 fn row(kind: &str) -> usize {
@@ -46,7 +46,7 @@ pub fn draw(report: &Report) -> Option<String> {
     );
     svg.text(LEFT, 30.0, "start", INK, 17, &title);
     let what = format!(
-        "{} changes, {} connections opened, every byte checked at both ends, always at least {:.0} % off the consistent table",
+        "{} changes, {} connections opened, every byte checked at both ends, always at least {:.0} % off their hashed backend",
         chaos.steps,
         thousands(report.opened),
         chaos.least_deviating_share.unwrap_or_default() * 100.0,
@@ -67,7 +67,7 @@ pub fn draw(report: &Report) -> Option<String> {
         svg.text(x(second), STALLS.0 + STALLS.1 + 18.0, "middle", AXIS, 11, &format!("{second} s"));
         second += step;
     }
-    let note = "seconds since the long-lived connections were open";
+    let note = "seconds since the long-lived connections opened";
     svg.text(LEFT, HEIGHT - 18.0, "start", GREY, 12, note);
 
     let colour = if report.broken == 0 { GOOD } else { BAD };
@@ -146,7 +146,7 @@ fn stalls(svg: &mut Svg, report: &Report, x: impl Fn(f64) -> f64) {
     let words = format!(
         "longest stall of any connection in each second, in ms{}",
         if longest > tallest {
-            format!(" (cut at {tallest:.0}; the longest was {longest:.0})")
+            format!(" (clipped at {tallest:.0}; the longest was {longest:.0})")
         } else {
             String::new()
         }
@@ -154,7 +154,7 @@ fn stalls(svg: &mut Svg, report: &Report, x: impl Fn(f64) -> f64) {
     svg.text(LEFT + 16.0, top - 6.0, "start", GREY, 12, &words);
     svg.rect(LEFT + 620.0, top - 16.0, 11.0, 11.0, DARK);
     let words =
-        format!("stalls of 200 ms and more that ended in it (full height: {})", thousands(most as u64));
+        format!("stalls of 200 ms or more, by the second in which they ended (full height: {})", thousands(most as u64));
     svg.text(LEFT + 636.0, top - 6.0, "start", GREY, 12, &words);
     let width = (x(1.0) - x(0.0)).max(0.8);
     for second in &chaos.stalls {
@@ -223,6 +223,6 @@ mod tests {
             assert!(svg.contains(shown), "{shown}");
         }
         assert!(!svg.contains(">opening<"));
-        assert!(draw(&Report::default()).is_none(), "a run without chaos has no such picture");
+        assert!(draw(&Report::default()).is_none(), "a run without chaos has no chart");
     }
 }

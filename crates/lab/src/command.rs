@@ -150,8 +150,8 @@ fn parse_forwarder(text: &str) -> Result<ForwarderKind, String> {
     match text {
         "rawsock" if cfg!(feature = "rawsock") => Ok(ForwarderKind::Rawsock),
         "xdp" if cfg!(feature = "xdp") => Ok(ForwarderKind::Xdp),
-        "rawsock" | "xdp" => Err("this program was built without that forwarder".to_owned()),
-        _ => Err("a forwarder is rawsock or xdp".to_owned()),
+        "rawsock" | "xdp" => Err("this binary was built without that forwarder".to_owned()),
+        _ => Err("expected rawsock or xdp".to_owned()),
     }
 }
 
@@ -160,7 +160,7 @@ fn parse_method(text: &str) -> Result<Method, String> {
         "l2" => Ok(Method::L2),
         "ipip" => Ok(Method::IpIp),
         "gue" => Ok(Method::Gue),
-        _ => Err("a method is l2, ipip or gue".to_owned()),
+        _ => Err("expected l2, ipip or gue".to_owned()),
     }
 }
 
@@ -264,7 +264,7 @@ pub fn command(args: &LabArgs) -> Result<Outcome> {
         print_error(&format!("phalanx lab: cannot write {}: {error}", file.display()));
     }
     let text = if args.json {
-        serde_json::to_string_pretty(&report).context("the report cannot be written as JSON")?
+        serde_json::to_string_pretty(&report).context("cannot serialise the report as JSON")?
     } else {
         report.to_string()
     };
@@ -284,8 +284,8 @@ fn prepare(args: &LabArgs) -> Result<LabOptions> {
     // The first signal ends the run gracefully. A second one exits immediately.
     for signal in [signal_hook::consts::SIGINT, signal_hook::consts::SIGTERM, signal_hook::consts::SIGHUP] {
         let twice = options.interrupt.clone();
-        signal_hook::flag::register_conditional_shutdown(signal, 1, twice).context("cannot catch signals")?;
-        signal_hook::flag::register(signal, options.interrupt.clone()).context("cannot catch signals")?;
+        signal_hook::flag::register_conditional_shutdown(signal, 1, twice).context("cannot install the signal handlers")?;
+        signal_hook::flag::register(signal, options.interrupt.clone()).context("cannot install the signal handlers")?;
     }
     Ok(options)
 }

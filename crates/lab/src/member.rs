@@ -314,9 +314,9 @@ impl Member {
         let how = match (status.code(), status.signal()) {
             (Some(code), _) => format!("exit status {code}"),
             (None, Some(signal)) => format!("signal {signal}"),
-            (None, None) => "an unknown end".to_owned(),
+            (None, None) => "an unknown status".to_owned(),
         };
-        Ok(Some(format!("member {} ended with {how}{}", self.id, self.log_tail())))
+        Ok(Some(format!("member {} exited with {how}{}", self.id, self.log_tail())))
     }
 
     /// Returns the last lines of the member's log, for use in a message.

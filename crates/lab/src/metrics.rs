@@ -56,14 +56,14 @@ fn exchange(mut stream: TcpStream, path: &str, timeout: Duration) -> Result<(u16
 
 fn parse(answer: &[u8]) -> Result<(u16, String)> {
     let text = String::from_utf8_lossy(answer);
-    let (head, body) = text.split_once("\r\n\r\n").context("the admin API's answer has no end of header")?;
+    let (head, body) = text.split_once("\r\n\r\n").context("the admin API's response has incomplete headers")?;
     let status = head
         .split_ascii_whitespace()
         .nth(1)
         .and_then(|status| status.parse().ok())
-        .context("the admin API's answer has no status")?;
+        .context("the admin API's response has no status code")?;
     if head.to_ascii_lowercase().contains("transfer-encoding: chunked") {
-        bail!("the admin API answers in chunks, which the lab does not read");
+        bail!("the admin API sent a chunked response, which the lab does not support");
     }
     Ok((status, body.to_owned()))
 }

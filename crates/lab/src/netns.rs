@@ -31,9 +31,9 @@ impl Netns {
             File::open("/proc/thread-self/ns/net").map(OwnedFd::from)
         };
         let fd = thread::scope(|scope| scope.spawn(make).join())
-            .map_err(|_| anyhow!("the thread that makes a network namespace panicked"))?
+            .map_err(|_| anyhow!("the thread that creates a network namespace panicked"))?
             .with_context(|| {
-                format!("cannot make the network namespace {name}: run as root, or allow user namespaces")
+                format!("cannot create the network namespace {name}: run as root, or allow user namespaces")
             })?;
         let netns = Self { name: name.to_owned(), fd };
         let mut netlink = netns.netlink()?;

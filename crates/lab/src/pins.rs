@@ -19,7 +19,7 @@ impl Pins {
     pub fn mount(directory: &Path) -> Result<Self> {
         let directory = directory.join("bpf");
         std::fs::create_dir_all(&directory)
-            .with_context(|| format!("cannot make {}", directory.display()))?;
+            .with_context(|| format!("cannot create {}", directory.display()))?;
         let path = CString::new(directory.as_os_str().as_bytes())?;
         let (bpf, root) = (c"bpf".as_ptr(), c"/".as_ptr());
         let none = std::ptr::null;

@@ -26,17 +26,17 @@ pub fn become_root() -> Result<()> {
     // SAFETY: unshare takes no pointers; it fails in a process of several threads.
     if unsafe { libc::unshare(libc::CLONE_NEWUSER | libc::CLONE_NEWNET | libc::CLONE_NEWNS) } != 0 {
         return Err(io::Error::last_os_error()).context(
-            "this kernel does not let you make a user namespace (look at /proc/sys/user/max_user_namespaces and at \
+            "this kernel does not let you create a user namespace (check /proc/sys/user/max_user_namespaces and \
              kernel.apparmor_restrict_unprivileged_userns): run the lab as root",
         );
     }
     // A group map by an unprivileged process is allowed only after giving up setgroups (user_namespaces(7)).
-    fs::write("/proc/self/setgroups", "deny").context("cannot give up setgroups")?;
-    fs::write("/proc/self/uid_map", format!("0 {uid} 1")).context("cannot map the user")?;
-    fs::write("/proc/self/gid_map", format!("0 {gid} 1")).context("cannot map the group")?;
+    fs::write("/proc/self/setgroups", "deny").context("cannot disable setgroups")?;
+    fs::write("/proc/self/uid_map", format!("0 {uid} 1")).context("cannot map the user ID")?;
+    fs::write("/proc/self/gid_map", format!("0 {gid} 1")).context("cannot map the group ID")?;
     let program = std::env::current_exe()?;
     let error = Command::new(program).args(std::env::args_os().skip(1)).env(MARK, "1").exec();
-    Err(error).context("cannot start again in the user namespace")
+    Err(error).context("cannot re-execute in the user namespace")
 }
 
 /// Raises the limit on open files as far as possible, and fails if it stays below `wanted`.
@@ -44,7 +44,7 @@ pub fn raise_file_limit(wanted: u64) -> Result<()> {
     let mut limit = libc::rlimit { rlim_cur: 0, rlim_max: 0 };
     // SAFETY: the pointer is to a live rlimit.
     if unsafe { libc::getrlimit(libc::RLIMIT_NOFILE, &raw mut limit) } != 0 {
-        return Err(io::Error::last_os_error()).context("cannot read the limit of open files");
+        return Err(io::Error::last_os_error()).context("cannot read the open file limit");
     }
     if limit.rlim_max < wanted {
         // Root can raise the hard limit too.
@@ -61,7 +61,7 @@ pub fn raise_file_limit(wanted: u64) -> Result<()> {
     limit.rlim_cur = limit.rlim_max;
     // SAFETY: the pointer is to a live rlimit.
     if unsafe { libc::setrlimit(libc::RLIMIT_NOFILE, &raw const limit) } != 0 {
-        return Err(io::Error::last_os_error()).context("cannot raise the limit of open files");
+        return Err(io::Error::last_os_error()).context("cannot raise the open file limit");
     }
     Ok(())
 }

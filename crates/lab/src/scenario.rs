@@ -66,7 +66,7 @@ impl FromStr for When {
 
     fn from_str(text: &str) -> Result<Self, String> {
         let example =
-            "write TARGET@TIME as in 2@5s, TIME alone as in 5s, or TARGET@TIME+LENGTH as in 2@5s+3s";
+            "use TARGET@TIME as in 2@5s, TIME alone as in 5s, or TARGET@TIME+LENGTH as in 2@5s+3s";
         let (target, rest) = match text.split_once('@') {
             Some((target, rest)) => {
                 let target = target.trim();
@@ -211,7 +211,7 @@ const TEMPORARY_EVENTS: [&str; 7] =
 
 fn event(name: &str, when: When) -> Result<Event> {
     if when.length.is_some() && !TEMPORARY_EVENTS.contains(&name) {
-        bail!("{name} takes no length of time; these do: {}", TEMPORARY_EVENTS.join(", "));
+        bail!("{name} takes no duration; the events that do are: {}", TEMPORARY_EVENTS.join(", "));
     }
     let length = when.length.unwrap_or(DEFAULT_LENGTH);
     let target = when
@@ -235,7 +235,7 @@ fn event(name: &str, when: When) -> Result<Event> {
         "split" => Action::Split(target?, length),
         "loss" => match target? {
             share @ 1..=100 => Action::Loss(share, length),
-            share => bail!("loss takes 1 to 100 of a hundred packets, not {share}"),
+            share => bail!("loss must be a percentage from 1 to 100, not {share}"),
         },
         "drain" => Action::Drain(target?),
         "undrain" => Action::Undrain(target?),
@@ -246,9 +246,9 @@ fn event(name: &str, when: When) -> Result<Event> {
         "crash-site" => Action::CrashSite(target?),
         "reroute" => Action::Reroute(target?, length),
         _ => bail!(
-            "there is no event {name:?}: kill, crash, pause, join, leave, restart, upgrade, downgrade, add-backend, \
+            "unknown event {name:?}: expected kill, crash, pause, join, leave, restart, upgrade, downgrade, add-backend, \
              drain-backend, crash-backend, fail-backend, mend-backend, reload, enter, partition, split, loss, drain, undrain, \
-             cut-sites, mute-site, crash-site and reroute are"
+             cut-sites, mute-site, crash-site or reroute"
         ),
     };
     Ok(Event { at: when.at, action })
@@ -277,7 +277,7 @@ struct FileEvent {
 pub fn read(path: &Path) -> Result<Vec<Event>> {
     let text = std::fs::read_to_string(path)
         .with_context(|| format!("cannot read the scenario {}", path.display()))?;
-    parse(&text).with_context(|| format!("the scenario {} is wrong", path.display()))
+    parse(&text).with_context(|| format!("invalid scenario {}", path.display()))
 }
 
 fn parse(text: &str) -> Result<Vec<Event>> {
@@ -327,8 +327,8 @@ mod tests {
     fn invalid_scenario_is_rejected_with_a_reason() {
         for (text, reason) in [
             ("[[event]]\nat = \"1s\"\ndo = \"kill\"\n", "needs a target"),
-            ("[[event]]\nat = \"1s\"\ndo = \"explode\"\ntarget = 1\n", "there is no event"),
-            ("[[event]]\nat = \"1s\"\ndo = \"kill\"\ntarget = 1\nfor = \"1s\"\n", "no length"),
+            ("[[event]]\nat = \"1s\"\ndo = \"explode\"\ntarget = 1\n", "unknown event"),
+            ("[[event]]\nat = \"1s\"\ndo = \"kill\"\ntarget = 1\nfor = \"1s\"\n", "no duration"),
             ("[[event]]\nat = \"soon\"\ndo = \"kill\"\ntarget = 1\n", "at"),
             ("[[event]]\nat = \"1s\"\ndo = \"kill\"\ntarget = 1\nwho = 2\n", "who"),
             ("[[event]]\nat = \"1s\"\ndo = \"downgrade\"\n", "needs a target"),

@@ -100,7 +100,7 @@ impl Lab {
         let method = options.method();
         if method == Method::L2 && (options.topology == Topology::Routed || options.sites > 1) {
             bail!(
-                "method l2 needs members and backends on one segment: use ipip or gue, or the topology lan"
+                "method l2 needs members and backends on one segment: use ipip or gue, or the lan topology"
             );
         }
         privilege::raise_file_limit(2 * options.long_lived() + SPARE_FILES)?;
@@ -117,7 +117,7 @@ impl Lab {
         if options.chaos.is_some() {
             let site = Self::chaos_site(&options);
             if site.members < MIN_FOR_CHAOS || site.backends < MIN_FOR_CHAOS {
-                bail!("chaos needs {MIN_FOR_CHAOS} members and {MIN_FOR_CHAOS} backends or more");
+                bail!("chaos needs at least {MIN_FOR_CHAOS} members and {MIN_FOR_CHAOS} backends");
             }
             highest = (highest.0.max(site.member_hosts()), highest.1.max(site.backend_hosts()));
         }
@@ -139,7 +139,7 @@ impl Lab {
         })?;
         let program = match &options.program {
             Some(program) => program.clone(),
-            None => std::env::current_exe().context("cannot find this program's own file")?,
+            None => std::env::current_exe().context("cannot find the path of this executable")?,
         };
         let first = match &options.upgrade_from {
             Some(old) => {
@@ -270,7 +270,7 @@ impl Lab {
                     .map(|index| {
                         let member = &self.members[index];
                         let state =
-                            if self.scraper.is_ready(index) { "does not see all" } else { "is not ready" };
+                            if self.scraper.is_ready(index) { "does not see all members" } else { "is not ready" };
                         format!("member {} {state}{}", member.id, member.log_tail())
                     })
                     .collect();
@@ -291,7 +291,7 @@ impl Lab {
                 .collect::<Result<Vec<_>>>()?;
             if hops == wanted {
                 self.print_progress(&format!(
-                    "BGP has told the routers of them in {:.1} s",
+                    "routers learned the members' routes by BGP in {:.1} s",
                     start.elapsed().as_secs_f64()
                 ));
                 break;
@@ -303,7 +303,7 @@ impl Lab {
             self.check_interrupt()?;
             if start.elapsed() > START_TIMEOUT {
                 bail!(
-                    "BGP has told the routers of {hops:?} next hops of {wanted:?} in {} s: --keep leaves BIRD's logs behind",
+                    "the routers learned only {hops:?} of {wanted:?} next hops by BGP in {} s: use --keep to keep BIRD's logs",
                     START_TIMEOUT.as_secs()
                 );
             }
@@ -375,7 +375,7 @@ impl Lab {
                 if member.has_process() {
                     member.resume()?;
                     self.scraper.set_interest(index, Interest::Ready);
-                    self.print_progress(&format!("member {id} goes on"));
+                    self.print_progress(&format!("member {id} resumed"));
                 }
             }
         }
@@ -407,7 +407,7 @@ impl Lab {
             if let Some(status) = self.decapsulators[at].child.try_wait()? {
                 let gone = self.decapsulators.swap_remove(at);
                 self.problems
-                    .push(format!("the decapsulator of backend {} ended with {status}", gone.backend));
+                    .push(format!("the decapsulator of backend {} exited with {status}", gone.backend));
             }
         }
         self.router.poll(now)

@@ -214,12 +214,12 @@ impl World {
             bail!("the lab has 1 to {MAX_SITES} sites, not {}", options.sites);
         }
         if options.sites > 1 && options.topology == Topology::Lan {
-            bail!("several sites have routed links between them: use the topology routed or bgp");
+            bail!("several sites need routed links between them: use the routed or bgp topology");
         }
         if let Some(number) = options.reserve_site
             && (options.topology != Topology::Bgp || !(1..=options.sites).contains(&number))
         {
-            bail!("a site in reserve is one of several with the topology bgp");
+            bail!("a reserve site needs the bgp topology, and must be one of the lab's sites");
         }
         let (mut members, mut backends, mut passes) = (Vec::new(), Vec::new(), Vec::new());
         let mut sites = (0..options.sites as usize)
@@ -404,7 +404,7 @@ impl Builder<'_> {
         if !self.options.client_offloads {
             client
                 .enter(|| switch_offloads_off(INTERFACE))?
-                .context("cannot switch the client's offloads off")?;
+                .context("cannot disable the client's offloads")?;
         }
         if self.options.filter_icmp {
             filter_icmp(&client)?;
@@ -511,7 +511,7 @@ impl Builder<'_> {
             self.passes.push(
                 self.router
                     .enter(|| phalanx_forwarder_xdp::attach_pass(index))?
-                    .context("cannot give the router's interfaces an XDP program")?,
+                    .context("cannot attach an XDP program to the router's interfaces")?,
             );
         }
         Ok(index)

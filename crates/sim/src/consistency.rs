@@ -17,9 +17,9 @@ pub const KINDS: [Kind; 8] = [
     ("member joins", |settings| vec![Change::Start(settings.members)]),
     ("member leaves", |_| vec![Change::Leave(1)]),
     ("member crashes", |_| vec![Change::Crash(1)]),
-    ("member crashes and comes back", |_| vec![Change::Crash(1), Change::Start(1)]),
-    ("member stands still for 4 s", |_| vec![Change::Stall(1, Duration::from_secs(4))]),
-    ("router spreads anew", |_| vec![Change::Rehash]),
+    ("member crashes and restarts", |_| vec![Change::Crash(1), Change::Start(1)]),
+    ("member pauses for 4 s", |_| vec![Change::Stall(1, Duration::from_secs(4))]),
+    ("router rehashes", |_| vec![Change::Rehash]),
 ];
 
 /// The result for one balancer and one kind of change.

@@ -219,9 +219,9 @@ impl FlowTable for SimForwarder {
         }
     }
 
-    fn learn(&self, fills: &[(Record, u16)]) {
+    fn fill_cache(&self, fills: &[(Record, u16)]) {
         for fill in fills {
-            self.change_cache(&fill.0.key, || self.engine.learn(&[*fill]));
+            self.change_cache(&fill.0.key, || self.engine.fill_cache(&[*fill]));
         }
     }
 
@@ -279,8 +279,8 @@ impl Forwarder for SimForwarder {
         self.engine.renew_lease(term);
     }
 
-    fn stand_in(&self, term: Duration) {
-        self.engine.stand_in(term);
+    fn set_lease_grace(&self, term: Duration) {
+        self.engine.set_lease_grace(term);
     }
 
     fn read(&self, key: &FlowKey) -> FlowSnapshot {
@@ -296,7 +296,7 @@ impl Forwarder for SimForwarder {
         }
         if self.fault == Some(Fault::SpreadTaught) {
             for event in events.iter_mut().filter(|event| event.kind == FlowEventKind::CacheFill) {
-                event.at_once = false;
+                event.urgent = false;
             }
         }
         has_more

@@ -67,7 +67,7 @@ struct Cli {
     #[arg(long)]
     twin: bool,
     /// Plant this fault.
-    #[arg(long, value_parser = |name: &str| Fault::named(name).ok_or("no such fault"))]
+    #[arg(long, value_parser = |name: &str| Fault::named(name).ok_or("unknown fault"))]
     fault: Option<Fault>,
     /// Plant each fault in turn (or the one given with --fault), and report which checkers catch it.
     #[arg(long)]
@@ -82,7 +82,7 @@ struct Cli {
     #[arg(long, requires = "sites")]
     incidents: bool,
     /// Run only this incident, named as in the output of --incidents.
-    #[arg(long, requires = "sites", value_parser = |name: &str| sites::Incident::named(name).ok_or("no such incident"))]
+    #[arg(long, requires = "sites", value_parser = |name: &str| sites::Incident::named(name).ok_or("unknown incident"))]
     incident: Option<sites::Incident>,
     /// Backups per flow, 1 or 2.
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u8).range(1..=2))]
@@ -178,7 +178,7 @@ fn main() -> ExitCode {
     });
     println!(
         "{} seeds: {} failed; {opened} connections, {broken} broken, {lost} lost with all holders; {off} of {live} live flows off \
-         the consistent choice; {packets} rulings, {hand_offs} hand-offs; slowest to converge {slowest:.1?}",
+         their hashed backend; {packets} packet decisions, {hand_offs} hand-offs; slowest to converge {slowest:.1?}",
         cli.seeds,
         failed.len()
     );
@@ -189,7 +189,7 @@ fn main() -> ExitCode {
         );
     }
     if options.mixed {
-        println!("  {} ICMP errors came to their connection's backend, {} to another", errors[0], errors[1]);
+        println!("  {} ICMP errors reached their connection's backend, {} another backend", errors[0], errors[1]);
     }
     for (checker, (seeds, first)) in &by_checker {
         println!("  {checker:12} in {seeds} seeds, first {first}");
@@ -268,7 +268,7 @@ fn shrink_seed(seed: u64, options: Options) -> ExitCode {
     for (at, change) in &schedule {
         println!("{:>9.3} {change}", at.as_secs_f64());
     }
-    println!("-- its story:");
+    println!("-- event log:");
     let report = runner::run_schedule(settings, schedule, true);
     for (at, line) in &report.event_log {
         println!("{:>9.3} {line}", at.as_secs_f64());
@@ -277,14 +277,14 @@ fn shrink_seed(seed: u64, options: Options) -> ExitCode {
 }
 
 fn faults(cli: &Cli, options: Options) -> ExitCode {
-    println!("| fault | caught by, in so many of {} seeds | first caught after |\n|---|---|---|", cli.seeds);
+    println!("| fault | caught by (checker, and seeds out of {}) | first caught after |\n|---|---|---|", cli.seeds);
     let mut missed = false;
     let faults = cli.fault.map_or_else(|| Fault::ALL.to_vec(), |fault| vec![fault]);
     let options = Options { fault: None, ..options };
     planted::table(&faults, cli.from, cli.seeds, cli.threads, options, |row| {
         let words: Vec<String> =
             row.caught.iter().map(|(checker, seeds)| format!("*{checker}* {seeds}")).collect();
-        let words = if words.is_empty() { "nobody".to_owned() } else { words.join(", ") };
+        let words = if words.is_empty() { "none".to_owned() } else { words.join(", ") };
         let first = match row.first {
             Some((1, took)) => format!("1 seed, {:.1} s", took.as_secs_f64()),
             Some((seeds, took)) => format!("{seeds} seeds, {:.1} s", took.as_secs_f64()),
@@ -320,7 +320,7 @@ fn consistency(cli: &Cli) {
 
 fn print_losses(cli: &Cli) {
     println!(
-        "| configuration | open | owner and backup lost | of these saved | broken in all |\n|---|---|---|---|---|"
+        "| configuration | open | owner and backup lost | of which saved | total broken |\n|---|---|---|---|---|"
     );
     for case in losses::CASES {
         let loss = losses::loss(case, cli.from, cli.seeds);
@@ -345,13 +345,13 @@ fn print_incidents(cli: &Cli) {
             "| {name} | {broken} of {opened} | {longest_stall:.1?} | {neighbours_suspected} | {undecided} |"
         );
     };
-    println!("| what happens | broken | longest stall | neighbours suspected | packets undecided |");
+    println!("| incident | broken | longest stall | neighbours suspected | packets dropped as not_joined |");
     println!("|---|---|---|---|---|");
     for incident in sites::Incident::all() {
         print(&incident.to_string(), &|settings| incident.run(settings));
     }
     for (near, backends) in [(true, "backends with a site"), (false, "backends without")] {
-        print(&format!("every SYN is sent again by way of another site, {backends}"), &|settings| {
+        print(&format!("every SYN is retransmitted through another site, {backends}"), &|settings| {
             sites::detour(settings, near)
         });
     }

@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Mutex, PoisonError};
 
 use phalanx_flow::decide::{Decision, Outcome, new_flow};
-use phalanx_flow::microflow_cache::{Found, Line, MicroflowKey, answers, is_noted, line_of};
+use phalanx_flow::microflow_cache::{MicroflowEntry, Line, MicroflowKey, is_eligible, is_cacheable, line_of};
 use phalanx_flow::packet::Packet;
 use phalanx_flow::{Arrival, FlowKey, Verdict, flow_hash};
 use phalanx_forwarder::engine::Engine;
@@ -46,7 +46,7 @@ impl MicroflowCache {
 
     /// Decides on one packet, from the cache if possible.
     pub(crate) fn decide(&self, engine: &Engine, packet: &Packet, arrival: &Arrival) -> Decision {
-        if arrival.hops == 0 && answers(packet) {
+        if arrival.hops == 0 && is_eligible(packet) {
             let found = self.line(engine, &packet.key, |sought, line| sought.find(line));
             if found.is_some() {
                 let verdict = Verdict::Forward(found.backend);
@@ -58,11 +58,11 @@ impl MicroflowCache {
         let decision = engine.batch().rule(packet, arrival);
         if !is_new {
             self.line(engine, &packet.key, |sought, line| match decision.verdict {
-                Verdict::Forward(backend) if is_noted(packet, arrival, &decision) => {
+                Verdict::Forward(backend) if is_cacheable(packet, arrival, &decision) => {
                     let is_from_cache = decision.outcome == Outcome::CacheHit;
-                    sought.note(line, Found { backend, is_from_cache });
+                    sought.insert(line, MicroflowEntry { backend, is_from_cache });
                 }
-                _ => sought.forget(line),
+                _ => sought.remove(line),
             });
         }
         decision

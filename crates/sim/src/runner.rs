@@ -90,7 +90,7 @@ impl Options {
             fault: self.fault,
             sprays: self.sprays,
             pauses: self.pauses,
-            learns: !self.unlearned,
+            uses_cache_fill: !self.unlearned,
             ..settings
         }
     }
@@ -131,7 +131,7 @@ pub fn run_many(from: u64, count: u64, threads: usize, options: Options, each: i
                     }
                     let mut report = run(seed, options);
                     if options.twice && run(seed, options).trace != report.trace {
-                        let what = "another run of this seed went another way".to_owned();
+                        let what = "a second run of this seed produced a different trace".to_owned();
                         let at = report.virtual_time;
                         report.violations.push(Violation { checker: "repeats", at, what });
                     }

@@ -107,32 +107,32 @@ impl fmt::Display for Change {
         match self {
             Self::Crash(node) => write!(f, "{} crashes", name(node)),
             Self::CrashDaemon(node) => {
-                write!(f, "the daemon of {} crashes, its forwarder goes on", name(node))
+                write!(f, "the daemon of {} crashes, its forwarder keeps running", name(node))
             }
             Self::Start(node) => write!(f, "{} starts", name(node)),
-            Self::Adopt(node) => write!(f, "the daemon of {} starts again over its tables", name(node)),
-            Self::Leave(node) => write!(f, "{} is told to leave", name(node)),
+            Self::Adopt(node) => write!(f, "the daemon of {} restarts with its pinned tables", name(node)),
+            Self::Leave(node) => write!(f, "{} starts to leave", name(node)),
             Self::Reweight(node, weight) => write!(f, "{} gets weight {weight}", name(node)),
-            Self::Stall(node, time) => write!(f, "{} stands still for {time:?}", name(node)),
+            Self::Stall(node, time) => write!(f, "{} pauses for {time:?}", name(node)),
             Self::StallDaemon(node, time) => {
-                write!(f, "the daemon of {} stands still for {time:?}", name(node))
+                write!(f, "the daemon of {} pauses for {time:?}", name(node))
             }
             Self::Unplug(node) => write!(f, "{} is unplugged", name(node)),
-            Self::Partition(nodes) => write!(f, "{} are cut off from the others", names(nodes)),
-            Self::Mute(nodes) => write!(f, "{} do not reach the others", names(nodes)),
-            Self::Heal => write!(f, "all hear each other again"),
-            Self::Cut(a, b) => write!(f, "{} and {} do not hear each other", name(a), name(b)),
-            Self::CutOneWay(a, b) => write!(f, "{} does not reach {}", name(a), name(b)),
-            Self::SiteDelay(delay) => write!(f, "sites are {delay:?} apart"),
+            Self::Partition(nodes) => write!(f, "{} are partitioned from the others", names(nodes)),
+            Self::Mute(nodes) => write!(f, "{} cannot reach the others", names(nodes)),
+            Self::Heal => write!(f, "all partitions heal"),
+            Self::Cut(a, b) => write!(f, "{} and {} cannot reach each other", name(a), name(b)),
+            Self::CutOneWay(a, b) => write!(f, "{} cannot reach {}", name(a), name(b)),
+            Self::SiteDelay(delay) => write!(f, "the delay between sites is {delay:?}"),
             Self::Loss(share, time) => write!(f, "{:.0} % of datagrams are lost for {time:?}", share * 100.0),
             Self::Slow(node, late, time) => {
-                write!(f, "streams of {} are {late:?} late for {time:?}", name(node))
+                write!(f, "streams of {} are delayed by {late:?} for {time:?}", name(node))
             }
             Self::BackendAdd(backend) => write!(f, "b{backend} is added"),
             Self::BackendDrain(backend) => write!(f, "b{backend} drains"),
             Self::BackendFail(backend) => write!(f, "b{backend} fails"),
-            Self::BackendBack(backend) => write!(f, "b{backend} is back"),
-            Self::Rehash => write!(f, "the router spreads all flows anew"),
+            Self::BackendBack(backend) => write!(f, "b{backend} recovers"),
+            Self::Rehash => write!(f, "the router rehashes all flows"),
             Self::Burst(flows) => write!(f, "{flows} connections are opened"),
         }
     }

@@ -97,7 +97,7 @@ pub struct Settings {
     /// The share of members with `cache = "all"`.
     pub caches: f64,
     /// Enables cache fill.
-    pub learns: bool,
+    pub uses_cache_fill: bool,
     /// `replicate = "syn"`.
     pub replicate_syn: bool,
     /// Enables replication. Negative controls turn it off.
@@ -187,7 +187,7 @@ impl Settings {
             loss: [loss, *pick(&mut rng, &[0.0, 0.0, 0.005])],
             duplicates: *pick(&mut rng, &[0.0, 0.0, 0.01]),
             caches: *pick(&mut rng, &[0.0, 0.0, 0.5, 1.0]),
-            learns: true,
+            uses_cache_fill: true,
             replicate_syn: rng.random_bool(0.1),
             replication: true,
             transfer_rate: *pick(&mut rng, &[200_000, 200_000, 400]),

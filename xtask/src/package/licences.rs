@@ -18,9 +18,9 @@ const NAMES: [&str; 6] = ["license", "licence", "copying", "copyright", "notice"
 pub(super) fn collect(root: &Path) -> Result<String> {
     let compiler = text(Command::new("rustc").arg("-vV"), "rustc")?;
     let host =
-        compiler.lines().find_map(|line| line.strip_prefix("host: ")).context("rustc names no host")?;
+        compiler.lines().find_map(|line| line.strip_prefix("host: ")).context("rustc did not report its host target")?;
     let metadata = manifest::metadata(root, &["--filter-platform", host])?;
-    let linked = linked(&metadata).context("cargo metadata has no tree of dependencies")?;
+    let linked = linked(&metadata).context("cargo metadata returned no dependency graph")?;
     let mut list = String::new();
     let mut texts: BTreeMap<String, Vec<String>> = BTreeMap::new();
     for package in metadata["packages"].as_array().into_iter().flatten() {
@@ -65,7 +65,7 @@ fn linked(metadata: &Value) -> Option<BTreeSet<&str>> {
 }
 
 fn texts_of(manifest: &Path) -> Result<Vec<String>> {
-    let directory = manifest.parent().context("a manifest without a directory")?;
+    let directory = manifest.parent().context("a manifest path has no parent directory")?;
     let mut texts = Vec::new();
     for entry in fs::read_dir(directory).with_context(|| format!("cannot list {}", directory.display()))? {
         let entry = entry?;

@@ -15,16 +15,15 @@ pub(super) struct Manifest {
     pub(super) version: String,
     pub(super) description: String,
     pub(super) licence: String,
-    pub(super) repository: String,
 }
 
 impl Manifest {
     /// Reads the fields of the `phalanx` package.
     pub(super) fn read(root: &Path) -> Result<Self> {
         let metadata = metadata(root, &["--no-deps"])?;
-        let packages = metadata["packages"].as_array().context("cargo metadata names no packages")?;
+        let packages = metadata["packages"].as_array().context("cargo metadata returned no packages")?;
         let program =
-            packages.iter().find(|package| package["name"] == "phalanx").context("there is no phalanx")?;
+            packages.iter().find(|package| package["name"] == "phalanx").context("the workspace has no package named phalanx")?;
         let field = |name: &str| {
             let value =
                 program[name].as_str().with_context(|| format!("phalanx has no {name} in Cargo.toml"))?;
@@ -35,7 +34,6 @@ impl Manifest {
             version: field("version")?,
             description: field("description")?,
             licence: field("license")?,
-            repository: field("repository")?,
         })
     }
 

@@ -36,7 +36,6 @@ pub(super) fn build(
         ("phalanx_version", manifest.version.clone()),
         ("phalanx_summary", manifest.summary().to_owned()),
         ("phalanx_licence", manifest.licence.clone()),
-        ("phalanx_url", manifest.repository.clone()),
         ("phalanx_tree", output_directory.join("root").display().to_string()),
         ("phalanx_files", list.display().to_string()),
     ];
@@ -59,8 +58,8 @@ pub(super) fn entries(package: &Path) -> Result<Vec<Entry>> {
         query(&["--queryformat", "[%{FILEMODES:perms} %{FILEUSERNAME}/%{FILEGROUPNAME} %{FILENAMES}\n]"])?;
     let files = list.lines().map(|line| {
         let mut words = line.splitn(3, ' ');
-        let (mode, owner) = words.next().zip(words.next()).context("a line without an owner")?;
-        let path = words.next().context("a line without a name")?;
+        let (mode, owner) = words.next().zip(words.next()).context("a line of the package listing has no owner")?;
+        let path = words.next().context("a line of the package listing has no name")?;
         Ok(Entry {
             path: path.to_owned(),
             mode: mode.to_owned(),

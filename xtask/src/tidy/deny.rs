@@ -30,7 +30,7 @@ pub(super) fn check(metadata: &Value, deny: &str) -> Result<Problems> {
             Some(source) => problems.push(format!("{name} comes from {source}: take it from crates.io")),
             // Check for wildcard versions only in workspace packages, where they can be fixed.
             None => problems.extend(wildcards(package).map(|wild| {
-                format!("{name} takes any version of {wild}: name the one that it was written for")
+                format!("{name} has a wildcard dependency on {wild}: specify a version")
             })),
         }
     }

@@ -29,7 +29,7 @@ pub(super) fn indexed(sources: &[Source]) -> Problems {
     pages(sources)
         .filter(|page| page.path.parent() == Some(directory) && page.path != index)
         .filter(|page| !linked.contains(&page.path))
-        .map(|page| format!("{}: no link leads to {}", index.display(), page.path.display()))
+        .map(|page| format!("{}: missing a link to {}", index.display(), page.path.display()))
         .collect()
 }
 
@@ -47,7 +47,7 @@ pub(super) fn named(sources: &[Source]) -> Problems {
             for path in line.split('`').skip(1).step_by(2) {
                 let is_file = path.ends_with(".rs") && path.contains('/');
                 if is_file && !sources.iter().any(|source| source.path.ends_with(path)) {
-                    problems.push(format!("{at}: there is no {path}"));
+                    problems.push(format!("{at}: {path} does not exist"));
                 }
             }
         }

@@ -34,10 +34,10 @@ impl Lab {
             }
             Action::Join(id) => {
                 let next = self.members.iter().find(|member| !member.has_process()).map(|member| member.id);
-                let id = id.or(next).context("there is no member left to join: all run")?;
+                let id = id.or(next).context("no member can join: all are running")?;
                 let (index, member) = self.member(id)?;
                 if member.has_process() {
-                    bail!("member {id} runs already");
+                    bail!("member {id} is already running");
                 }
                 self.world.members[index].restore()?;
                 self.members[index].start()?;
@@ -84,10 +84,10 @@ impl Lab {
             Action::Reload(Some(id)) => self.member(id)?.1.reload()?,
             Action::Reload(None) => self.reload_all()?,
             Action::Enter(_) if self.birds.is_some() => {
-                bail!("with the topology bgp BIRD decides by whom packets enter");
+                bail!("cannot set the entry member: in the bgp topology, BIRD controls the routes");
             }
             Action::Enter(_) if self.options.sites > 1 => {
-                bail!("with several sites packets enter where their clients are: --reroute changes that");
+                bail!("cannot set the entry member: with several sites, packets enter at their client's site; use --reroute instead");
             }
             Action::Enter(id) => {
                 if let Some(id) = id {
@@ -134,7 +134,7 @@ impl Lab {
         if let Some(number) = number.filter(|number| !(1..=count).contains(number)) {
             bail!("there is no backend {number} in this lab");
         }
-        let traffic = self.traffic.as_ref().context("the lab's own servers do not run")?;
+        let traffic = self.traffic.as_ref().context("the lab's built-in backend servers are not running")?;
         for number in number.map_or(1..=count, |number| number..=number) {
             traffic.set_failing_checks(number, fails);
             if fails {

@@ -53,8 +53,8 @@ impl Lab {
                 self.explain_requests.push(thread::spawn(move || {
                     let answer: Option<Explain> = metrics::ask_within(&netns, &path, EXPLAINED_WITHIN);
                     let explanation =
-                        answer.as_ref().map_or_else(|| "no answer".to_owned(), format_explanation);
-                    format!("  member {member} of connection {connection}: {explanation}")
+                        answer.as_ref().map_or_else(|| "no response".to_owned(), format_explanation);
+                    format!("  member {member} on connection {connection}: {explanation}")
                 }));
             }
         }
@@ -89,12 +89,12 @@ fn format_explanation(explain: &Explain) -> String {
         })
         .collect();
     format!(
-        "row {}, owner {}, backup {}, acting owner {}, consistent {}; held by {}",
+        "row {}, owner {}, backup {}, acting owner {}, hashed backend {}; held by {}",
         explain.row,
         id(explain.owner),
         id(explain.backup),
         id(explain.acting_owner),
         explain.consistent_backend.map_or_else(|| "none".to_owned(), |backend| backend.to_string()),
-        if holders.is_empty() { "nobody".to_owned() } else { holders.join("; ") },
+        if holders.is_empty() { "no member".to_owned() } else { holders.join("; ") },
     )
 }

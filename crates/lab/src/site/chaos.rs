@@ -202,7 +202,7 @@ impl Lab {
             }
             let ask = |path| metrics::ask::<serde_json::Value>(&self.world.members[index].netns, path);
             let (Some(health), Some(view)) = (ask("/healthz"), ask("/v1/members")) else {
-                return Some(format!("member {id} does not answer"));
+                return Some(format!("member {id} does not respond"));
             };
             let seen: BTreeSet<u64> = view["members"]
                 .as_array()
@@ -212,11 +212,11 @@ impl Lab {
                 .filter_map(|other| other["id"].as_u64())
                 .collect();
             if seen != running {
-                return Some(format!("member {id} sees {seen:?} active and not {running:?}"));
+                return Some(format!("member {id} sees {seen:?} as active, expected {running:?}"));
             }
             let its = view["view_digest"].as_str().unwrap_or_default().to_owned();
             if digest.get_or_insert_with(|| its.clone()) != &its {
-                return Some(format!("member {id} has another view"));
+                return Some(format!("member {id} has a different view"));
             }
             // Without replication no member is ever safe to lose, so do not wait for it.
             if health["safe_to_lose"] == true || !self.options.replication {

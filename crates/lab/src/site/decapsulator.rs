@@ -46,10 +46,10 @@ impl Lab {
             let start = Instant::now();
             while !netlink.link(DECAP_DEVICE).is_ok_and(|link| link.up) {
                 if let Some(status) = process.child.try_wait()? {
-                    bail!("the decapsulator of backend {} ended with {status}", host.number);
+                    bail!("the decapsulator of backend {} exited with {status}", host.number);
                 }
                 if start.elapsed() > DECAP_TIMEOUT {
-                    bail!("the decapsulator of backend {} makes no device", host.number);
+                    bail!("the decapsulator of backend {} did not create its device", host.number);
                 }
                 sleep(TICK);
             }

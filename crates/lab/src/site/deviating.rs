@@ -50,7 +50,7 @@ impl Lab {
                 let ours = table.backend_of(source).map(|number| self.backend_address(number));
                 if theirs.is_some() && theirs != ours {
                     self.problems.push(format!(
-                        "the lab and member {} disagree on the consistent backend of {source}: {ours:?}, {theirs:?}",
+                        "the lab and member {} disagree on the hashed backend of {source}: {ours:?}, {theirs:?}",
                         index + 1
                     ));
                     break;

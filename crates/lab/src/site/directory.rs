@@ -16,7 +16,7 @@ impl Directory {
     pub(super) fn new(keep: Option<&Path>) -> Result<Self> {
         match keep {
             Some(path) => {
-                std::fs::create_dir_all(path).with_context(|| format!("cannot make {}", path.display()))?;
+                std::fs::create_dir_all(path).with_context(|| format!("cannot create {}", path.display()))?;
                 // `write_key` does not overwrite the key of an earlier run.
                 let _ = std::fs::remove_file(path.join("cluster.key"));
                 let path = path.canonicalize()?;

@@ -135,7 +135,7 @@ impl Lab {
                 break;
             }
             if stopping.elapsed() > FINISH_TIMEOUT {
-                self.problems.push("connections did not end".to_owned());
+                self.problems.push("connections did not close in time".to_owned());
                 break;
             }
             self.step()?;

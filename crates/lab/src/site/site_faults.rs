@@ -31,7 +31,7 @@ impl Lab {
     fn site_at(&self, number: u32) -> Result<usize> {
         let count = self.options.sites;
         if count == 1 {
-            bail!("this lab has one site: say how many with --sites");
+            bail!("this lab has only one site: use --sites to create more");
         }
         if !(1..=count).contains(&number) {
             bail!("there is no site {number} in this lab: it has 1 to {count}");
@@ -43,7 +43,7 @@ impl Lab {
     pub(super) fn begin_site_fault(&mut self, fault: SiteFault, number: u32, length: Duration) -> Result<()> {
         let site = self.site_at(number)?;
         if self.birds.is_some() && fault == SiteFault::Reroute {
-            bail!("with the topology bgp BIRD decides where packets enter");
+            bail!("cannot reroute: in the bgp topology, BIRD controls the routes");
         }
         self.site_faults.push(ActiveFault { until: Instant::now() + length, site, fault });
         self.apply_site_faults();

@@ -33,7 +33,7 @@ impl Lab {
 
     /// Makes a member leave, and restarts it with the older binary.
     pub(super) fn downgrade(&mut self, id: u32) -> Result<()> {
-        let old = self.options.upgrade_from.clone().context("there is no program to go back to")?;
+        let old = self.options.upgrade_from.clone().context("there is no earlier binary to downgrade to")?;
         let old = old.canonicalize()?;
         if self.wait_to_replace("downgrade", id)? {
             self.member(id)?.1.set_program(&old);
@@ -63,7 +63,7 @@ impl Lab {
         let begun = Instant::now();
         while self.member(id)?.1.has_process() && !self.is_interrupted() {
             if begun.elapsed() > GONE_WITHIN {
-                bail!("it does not go within {GONE_WITHIN:?}{}", self.member(id)?.1.log_tail());
+                bail!("the member did not exit within {GONE_WITHIN:?}{}", self.member(id)?.1.log_tail());
             }
             self.step()?;
         }

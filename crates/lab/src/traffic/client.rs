@@ -152,7 +152,7 @@ async fn converse(
     let mut stream = match timeout(NO_PROGRESS, TcpStream::connect(options.target)).await {
         Ok(Ok(stream)) => stream,
         Ok(Err(error)) => return Err(describe("connect", &error)),
-        Err(_) => return Err(format!("connect: no answer for {} s", NO_PROGRESS.as_secs())),
+        Err(_) => return Err(format!("connect: no response for {} s", NO_PROGRESS.as_secs())),
     };
     let source: SocketAddr = stream.local_addr().map_err(|error| describe("connect", &error))?;
     ledger.note_opened(id, kind, source, start.into_std(), start.elapsed());
@@ -239,7 +239,7 @@ async fn expect_end(
     let mut rest = [0; 1];
     match progress.gap_beyond(expected, "client", stream.read(&mut rest)).await? {
         0 => Ok(()),
-        _ => Err("client: more bytes than were asked for".to_owned()),
+        _ => Err("client: more bytes than were requested".to_owned()),
     }
 }
 

@@ -142,16 +142,16 @@ impl Traffic {
         for client in self.clients.drain(..) {
             client
                 .join()
-                .map_err(|_| anyhow!("the clients' thread panicked"))?
+                .map_err(|_| anyhow!("the client thread panicked"))?
                 .context("cannot enter the client's namespace")?
-                .context("the clients could not run")?;
+                .context("cannot run the clients")?;
         }
         self.stop_servers.send_replace(true);
         if let Some(server) = self.server.take() {
             server
                 .join()
-                .map_err(|_| anyhow!("the servers' thread panicked"))?
-                .context("the servers could not run")?;
+                .map_err(|_| anyhow!("the server thread panicked"))?
+                .context("cannot run the servers")?;
         }
         Ok(self.ledger.clone())
     }

@@ -87,7 +87,7 @@ async fn converse(
     hello: &[u8; HELLO_BYTES],
     id: &mut Option<u64>,
 ) -> Result<(), String> {
-    let hello = Hello::from_bytes(hello).ok_or("server: the client's greeting is wrong")?;
+    let hello = Hello::from_bytes(hello).ok_or("server: invalid client greeting")?;
     *id = Some(hello.id);
     let banner: [u8; BANNER_BYTES] = Banner { backend }.to_bytes();
     stream.write_all(&banner).await.map_err(|error| describe("server", &error))?;
@@ -167,7 +167,7 @@ pub(super) fn describe(side: &str, error: &io::Error) -> String {
         io::ErrorKind::ConnectionRefused => "connection refused".to_owned(),
         io::ErrorKind::UnexpectedEof => "ended early".to_owned(),
         io::ErrorKind::BrokenPipe => "broken pipe".to_owned(),
-        io::ErrorKind::TimedOut => "the kernel gave up".to_owned(),
+        io::ErrorKind::TimedOut => "timed out".to_owned(),
         io::ErrorKind::HostUnreachable => "host unreachable".to_owned(),
         io::ErrorKind::NetworkUnreachable => "network unreachable".to_owned(),
         _ => error.to_string(),

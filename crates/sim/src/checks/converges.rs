@@ -33,7 +33,7 @@ impl Checker for Converges {
             };
             // A flow that lost all its holders may have been hashed to a dead backend.
             if flow.is_live() && !flow.lost && waits.is_some_and(|waits| waits > most) {
-                findings.violate(format!("flow {number} ({}) waits for an answer since {waits:?}", flow.key));
+                findings.violate(format!("flow {number} ({}) has been waiting for a reply since {waits:?}", flow.key));
             }
             let backend_dead_since =
                 flow.backend_dead_since.map(|since| world.now.saturating_sub(since.max(steady)));
@@ -44,7 +44,7 @@ impl Checker for Converges {
                 && backend_dead_since.is_some_and(|backend_dead_since| backend_dead_since > most)
             {
                 findings.violate(format!(
-                    "flow {number} ({}) asks a dead backend since {backend_dead_since:?}",
+                    "flow {number} ({}) still goes to a backend that has been dead since {backend_dead_since:?}",
                     flow.key
                 ));
             }

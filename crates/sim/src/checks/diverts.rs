@@ -125,7 +125,7 @@ impl Checker for Diverts {
         }
         if lives && dead * 2 < count.saturating_sub(1) {
             findings.violate(format!(
-                "m{} hands flow {} off to m{}, which is silent for {silent:?}",
+                "m{} hands flow {} off to m{}, which has been unresponsive for {silent:?}",
                 decided.node + 1,
                 decided.packet.flow,
                 to + 1

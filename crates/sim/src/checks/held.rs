@@ -104,7 +104,7 @@ fn check(
         }
     }
     if let Some((node, _)) = held.iter().find(|(node, _)| !holders.contains(node)) {
-        return findings.violate(format!("{label}: m{} holds it and is no holder", node + 1));
+        return findings.violate(format!("{label}: m{} has its record but is not a holder", node + 1));
     }
     let Some((_, first)) = held.iter().find(|(node, _)| Some(node) == holders.first()) else { return };
     for (node, record) in held {

@@ -34,7 +34,7 @@ impl Checker for OneOwner {
         });
         if let Some(successor) = successor {
             findings.violate(format!(
-                "m{} takes flow {} though its daemon has not run for {silent:?} and m{} holds it to be down",
+                "m{} acts as the owner of flow {}, but its daemon has not run for {silent:?} and m{} considers it down",
                 decided.node + 1,
                 decided.packet.flow,
                 successor + 1
@@ -55,7 +55,7 @@ impl Checker for OneOwner {
                     let row = ranks.iter().zip(expected).position(|(a, b)| a != b);
                     if let Some(row) = row {
                         findings.violate(format!(
-                            "row {row} of m{} is {:?}, of m{} {:?}",
+                            "row {row} is different: m{} has {:?}, m{} has {:?}",
                             node + 1,
                             ranks[row],
                             other + 1,

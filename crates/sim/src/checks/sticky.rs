@@ -357,7 +357,7 @@ impl Checker for Sticky {
         let held: Vec<usize> = holders(world, packet.flow).into_iter().map(|node| node + 1).collect();
         let path: Vec<u16> = packet.path.iter().map(|node| node + 1).collect();
         findings.violate(format!(
-            "flow {} ({}) of b{:?} came to b{backend} by {path:?} ({:?}); held by {held:?}; last forwarded at {:?}",
+            "flow {} ({}) of b{:?} reached b{backend} via {path:?} ({:?}); held by {held:?}; last forwarded at {:?}",
             packet.flow, flow.key, flow.backend, packet.kind, flow.forwarded
         ));
     }

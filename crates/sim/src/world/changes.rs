@@ -214,7 +214,7 @@ impl World {
         if let (Some(process), Some(forwarder)) = (&entry.process, &entry.forwarder) {
             let left = process.lease_left(entry.clock(self.epoch, self.now));
             forwarder.renew_lease(left.min(LEASE_WITHOUT_DAEMON));
-            forwarder.stand_in(left.min(STAND_IN_WITHOUT_DAEMON));
+            forwarder.set_lease_grace(left.min(STAND_IN_WITHOUT_DAEMON));
         }
     }
 
@@ -248,7 +248,7 @@ impl World {
         let is_late =
             self.nodes[node].silent_since.take().is_some_and(|since| self.now > since + STALE_AFTER);
         self.nodes[node].sync_forwarder_clock(self.now);
-        self.log(|| format!("m{} runs again", node + 1));
+        self.log(|| format!("m{} resumes", node + 1));
         // Forwarders discard their backlog after a long pause, or if the lease has expired.
         if is_late || self.nodes[node].forwarder.as_ref().is_some_and(|forwarder| !forwarder.is_leased()) {
             waiting.retain(|event| !matches!(event, Event::AtMember { .. }));

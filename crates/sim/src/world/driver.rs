@@ -66,7 +66,7 @@ impl World {
                 entry.process = Some(process);
                 self.credit_forwarder_activity(at);
             }
-            Err(error) => return self.log(|| format!("m{} does not start: {error}", at + 1)),
+            Err(error) => return self.log(|| format!("m{} fails to start: {error}", at + 1)),
         }
         let life = self.nodes[at].life;
         self.push_in(Duration::from_secs(1), Event::Second { node: at, life });
@@ -198,7 +198,7 @@ impl World {
         let due = process.membership.poll_timeout();
         if let Some((forwarder, left)) = self.nodes[at].forwarder.as_ref().zip(left) {
             forwarder.renew_lease(left);
-            forwarder.stand_in(left);
+            forwarder.set_lease_grace(left);
         }
         if look {
             let life = self.nodes[at].life;
@@ -278,24 +278,24 @@ impl World {
                 self.log(|| format!("m{name} is refused by m{by}: {reason:?}"));
             }
             MemberEvent::Stalled { late } => {
-                self.log(|| format!("m{name} notices that it stood still for {late:?}"));
+                self.log(|| format!("m{name} detects that it was paused for {late:?}"));
             }
             MemberEvent::Unheard => {
-                self.log(|| format!("m{name} is heard by nobody"));
+                self.log(|| format!("m{name} gets no reply from any peer"));
                 let clock = self.nodes[at].clock(self.epoch, self.now);
                 if let Some(process) = self.nodes[at].process.as_mut() {
                     process.control.handle_isolation(clock);
                 }
             }
-            MemberEvent::MemberUp(id) => self.log(|| format!("m{name} sees m{id} come")),
+            MemberEvent::MemberUp(id) => self.log(|| format!("m{name} sees m{id} join")),
             MemberEvent::MemberDown { id, reason } => {
-                self.log(|| format!("m{name} sees m{id} go: {reason:?}"));
+                self.log(|| format!("m{name} removes m{id}: {reason:?}"));
             }
             MemberEvent::Liveness { id, liveness } => {
                 if liveness == Liveness::Suspect {
                     self.suspicions.extend(self.node_of(id).map(|whom| (self.now, at, whom)));
                 }
-                self.log(|| format!("m{name} holds m{id} to be {liveness:?}"));
+                self.log(|| format!("m{name} considers m{id} {liveness:?}"));
             }
             MemberEvent::StateChanged(state) => {
                 self.log(|| format!("m{name} is {state:?}"));
@@ -430,7 +430,7 @@ impl World {
                 }
             }
             ControlEvent::ReadyToLeave => {
-                self.log(|| format!("m{name} has handed over what it held"));
+                self.log(|| format!("m{name} has transferred its records"));
                 self.with_membership(at, |membership, clock| membership.leave(clock));
             }
             ControlEvent::RoomMade => {
@@ -441,7 +441,7 @@ impl World {
                 self.with_membership(at, |membership, clock| membership.report_done(clock, pending));
             }
             ControlEvent::StuckFor(pending, peers) => {
-                self.log(|| format!("m{name} goes on to view {:016x} without {peers:?}", pending.0));
+                self.log(|| format!("m{name} switches to view {:016x} without {peers:?}", pending.0));
                 self.with_membership(at, |membership, clock| membership.report_done(clock, pending));
             }
             ControlEvent::NotInstalled(error) => {

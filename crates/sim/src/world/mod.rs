@@ -86,8 +86,6 @@ pub struct World {
     ending: bool,
     /// Connections that were opened.
     pub opened: u64,
-    /// Connections that never opened.
-    pub refused: u64,
     /// The kind of the most recent change.
     last_change: &'static str,
     broken_by: BTreeMap<&'static str, [u64; 2]>,
@@ -189,7 +187,6 @@ impl World {
             salt: seed,
             ending: false,
             opened: 0,
-            refused: 0,
             last_change: "start",
             broken_by: BTreeMap::new(),
             broken_at: Vec::new(),
@@ -254,10 +251,10 @@ impl World {
     }
 
     /// Returns the hashed backend for this tuple, as a running member computes it.
-    pub fn consistent(&self, key: &FlowKey) -> Option<usize> {
+    pub fn hashed_backend(&self, key: &FlowKey) -> Option<usize> {
         let node = self.running().next()?;
         let process = self.nodes[node].process.as_ref()?;
-        let (_, backend) = process.control.planner().consistent(key)?;
+        let (_, backend) = process.control.planner().hashed_backend(key)?;
         backend.map(|backend| node::backend_number(&backend))
     }
 
@@ -265,7 +262,7 @@ impl World {
     pub fn off_hash(&self) -> (usize, usize) {
         let live = self.flows.iter().filter(|flow| flow.is_live());
         live.fold((0, 0), |(all, off), flow| {
-            (all + 1, off + usize::from(self.consistent(&flow.key) != flow.backend))
+            (all + 1, off + usize::from(self.hashed_backend(&flow.key) != flow.backend))
         })
     }
 
@@ -514,7 +511,7 @@ impl World {
             return;
         }
         let line = format!(
-            "flow {} ({}) of b{:?} came to b{backend} by {:?}: {:?} {}",
+            "flow {} ({}) of b{:?} reached b{backend} via {:?}: {:?} {}",
             packet.flow, flow.key, flow.backend, packet.path, packet.kind, packet.sequence
         );
         self.log(|| line);
@@ -540,8 +537,8 @@ impl World {
         let excused = entry.excused;
         let key = entry.key;
         self.broken_by.entry(self.last_change).or_default()[usize::from(excused)] += 1;
-        let word = if excused { " (nothing could have saved it)" } else { "" };
-        self.log(|| format!("flow {flow} ({key}) is broken{word}"));
+        let note = if excused { " (unavoidable)" } else { "" };
+        self.log(|| format!("flow {flow} ({key}) is broken{note}"));
     }
 }
 

@@ -275,7 +275,7 @@ pub(super) fn start(
             cookie: 1,
             old_cookie: None,
             fragment: false,
-            learns: settings.learns,
+            uses_cache_fill: settings.uses_cache_fill,
         },
         replicate_syn: settings.replicate_syn,
     };

@@ -63,8 +63,8 @@ impl World {
         } else {
             return;
         }
-        let word = if up { "adds" } else { "drops" };
-        self.log(|| format!("the router {word} m{}", node + 1));
+        let verb = if up { "adds" } else { "removes" };
+        self.log(|| format!("the router {verb} m{}", node + 1));
     }
 
     /// Returns true if a next hop replies to the router's probes.

@@ -285,32 +285,32 @@ impl World {
         for (at, node) in self.nodes.iter().enumerate() {
             let name = at + 1;
             if node.is_stalled() {
-                return Some(format!("m{name} stands still"));
+                return Some(format!("m{name} is paused"));
             }
             let Some(process) = &node.process else { continue };
             if process.metadata.weight != node.weight {
-                return Some(format!("m{name} has not told of its weight yet"));
+                return Some(format!("m{name} has not announced its weight yet"));
             }
             if process.membership.state() != MemberState::Active {
                 return Some(format!("m{name} is {:?}", process.membership.state()));
             }
             let view = process.membership.view();
             if *digest.get_or_insert(view.digest) != view.digest || view.members.len() != count {
-                return Some(format!("m{name} has another view: {} of {count} members", view.members.len()));
+                return Some(format!("m{name} has a different view: {} of {count} members", view.members.len()));
             }
             if let Some(other) =
                 view.members.iter().find(|other| !other.known || other.liveness != Liveness::Alive)
             {
-                return Some(format!("m{name} holds m{} to be {:?}", other.id, other.liveness));
+                return Some(format!("m{name} considers m{} {:?}", other.id, other.liveness));
             }
             if view.pending.is_some() {
-                return Some(format!("m{name} knows of a change that is planned"));
+                return Some(format!("m{name} has a pending membership change"));
             }
             if process.control.replicator().transfers().next().is_some() {
                 return Some(format!("m{name} is sending transfer tables"));
             }
             if count > 1 && process.links.len() + 1 < count {
-                return Some(format!("m{name} is not connected with all"));
+                return Some(format!("m{name} is not connected to all peers"));
             }
             let replicator = process.control.replicator();
             // In chaos runs connections open so often that some always await their backup's acknowledgement.
@@ -343,7 +343,7 @@ impl World {
 
     /// Makes all clients end their connections.
     fn end_traffic(&mut self) {
-        self.log(|| "-- all clients end".to_owned());
+        self.log(|| "-- all clients close".to_owned());
         self.ending = true;
         for flow in 0..self.flows.len() {
             if self.flows[flow].phase == Phase::Opening {

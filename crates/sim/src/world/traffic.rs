@@ -100,8 +100,6 @@ pub struct Flow {
     pub backend_dead_since: Option<Duration>,
     /// The time since which the client has been waiting for a reply.
     pub waiting_since: Option<Duration>,
-    /// The last time the client sent a packet.
-    pub last_sent: Duration,
     /// The backends that received a SYN or datagram of this connection.
     pub asked: BTreeSet<usize>,
     /// Its packets enter at the next site.
@@ -191,7 +189,6 @@ impl World {
                 orphaned: false,
                 backend_dead_since: None,
                 waiting_since: None,
-                last_sent: self.now,
                 asked: BTreeSet::new(),
                 detoured: false,
                 heard: 0,
@@ -256,7 +253,6 @@ impl World {
                 entry.phase = Phase::Over;
                 entry.unanswered = None;
                 entry.waiting_since = None;
-                self.refused += 1;
                 return;
             }
             let tries = entry.tries;
@@ -368,8 +364,6 @@ impl World {
     }
 
     fn send(&mut self, flow: usize, kind: Kind, sequence: u32) {
-        let now = self.now;
-        self.flows[flow].last_sent = now;
         let packet = Packet { flow, life: self.flows[flow].life, kind, sequence, path: Vec::new() };
         let [_, loss] = self.settings.loss;
         if self.network.random_bool(loss) {
@@ -509,7 +503,7 @@ impl World {
         let stall = entry.waiting_since.filter(|_| entry.unanswered.is_some()).map(|since| self.now - since);
         if let Some(stall) = stall.filter(|stall| *stall > self.longest_stall) {
             self.longest_stall = stall;
-            self.log(|| format!("flow {flow} has waited for {stall:.3?}, longer than any before"));
+            self.log(|| format!("flow {flow} stalled for {stall:.3?}, the longest stall so far"));
         }
         let entry = &mut self.flows[flow];
         // The backend died after it had replied.

@@ -41,9 +41,9 @@ impl World {
             _ => None,
         };
         let to = to.unwrap_or_else(|| format!("{:?}", decision.verdict));
-        let event = decision.event.map(|event| format!(", says {event:?}")).unwrap_or_default();
+        let event = decision.event.map(|event| format!(", emits {event:?}")).unwrap_or_default();
         let (kind, sequence, outcome) = (packet.kind, packet.sequence, decision.outcome);
-        self.log(|| format!("m{} rules on {kind:?} {sequence}: {outcome:?} {to}{event}", node + 1));
+        self.log(|| format!("m{} decides {kind:?} {sequence}: {outcome:?} {to}{event}", node + 1));
     }
 }
 
@@ -52,7 +52,7 @@ fn describe(record: &Record) -> String {
     let created_ms = (record.created_at >> TIMESTAMP_MS_BITS).wrapping_sub(WALL_MS).cast_signed();
     let marks = [
         (FlowFlags::RECOVERED, " guessed"),
-        (FlowFlags::STALE, " former"),
+        (FlowFlags::STALE, " stale"),
         (FlowFlags::PROTECTED, " protected"),
     ];
     let marks: String =

@@ -146,7 +146,7 @@ fn checkers_cover_leases_and_suspicion() {
 fn ipv6_icmp_and_differing_backend_lists_pass_all_checkers() {
     let reports = assert_no_violations(0..60, Options { mixed: true, ..Options::default() });
     let right: u64 = reports.iter().map(|report| report.errors[0]).sum();
-    assert!(right > 10_000, "only {right} ICMP errors came to their connection's backend");
+    assert!(right > 10_000, "only {right} ICMP errors reached their connection's backend");
 }
 
 /// Negative control: without replication, ICMP errors and IPv6 packets are misrouted too.
@@ -176,7 +176,7 @@ fn large_cluster_passes_all_checkers() {
 fn state_does_not_grow_over_hours() {
     let options = Options { members: Some(2), rounds: Some(2), ..Options::default() };
     let report = runner::run(1, options);
-    assert!(report.virtual_time.as_secs() >= 8 * 3_600, "only {:?} went by", report.virtual_time);
+    assert!(report.virtual_time.as_secs() >= 8 * 3_600, "only {:?} elapsed", report.virtual_time);
     assert!(report.opened > 50 && report.off_hash * 3 >= report.live, "{report:?}");
     assert!(report.violations.is_empty(), "{:?}", report.violations);
 }
@@ -282,9 +282,9 @@ fn regression_seeds_pass_all_checkers() {
         (sprays, 873, "a segment waits at a paused member while the other holder is lost"),
         (sprays, 1201, "a tuple is reused while the microflow cache still has its ended connection"),
         (sprays, 4717, "a SYN is retransmitted to a new owner, and its ACK reaches the previous one"),
-        (mixed, 2123, "a backend fails and is back while a cache still names it"),
+        (mixed, 2123, "a backend fails and recovers while a cache still names it"),
         (mixed, 8125, "the only member that has a backend in its list leaves"),
-        (mixed, 414, "a SYN comes to a backup that has lost most of the others"),
+        (mixed, 414, "a SYN reaches a backup that has lost most of the others"),
         (mixed, 1135, "one holder is dead and the other suspected by mistake"),
         (mixed, 2097, "an ICMP error is about datagrams that have left a failed backend"),
     ] {

@@ -23,22 +23,20 @@ fn main() {
 How much of the flow space each member owns, for 2 to 8 members, by scoring.
 Printed by `cargo run -p phalanx-flow --example shares`.
 
-**Why `crc8` is not the default:** a CRC is affine, so the scores of two members differ, on every connection, by the same xor; who \
-wins hangs on a few bits, and so of three equal members one gets half of all flows, of eight one can get half too, and of two \
-whose ids have the same CRC one gets nothing, whatever the traffic, while `rendezvous` keeps every member within the noise of \
+**Why `crc8` is not the default:** a CRC is affine, so the scores of two members differ, on every connection, by the same xor; a few bits therefore decide the winner. Whatever the traffic, one of three equal members gets half of all flows, one of eight can also get half, and one of two whose ids have the same CRC gets nothing. `rendezvous` keeps every member within the noise of \
 65,536 draws.
 Weights distort it further: they are factors, and not shares.
 
 Shares are percentages of the rows, which the flow hash (or the CRC of the tuple) fills evenly, in the order of the ids, which are \
 1, 2, 3, ... .
-*Off* is the largest ratio of a member's share to what its weight deserves, or of the deserved to the share, less one.
+*Deviation* is the largest ratio of a member's share to the share expected from its weight, or the inverse ratio, minus one.
 "
     );
     for (title, weight) in
         [("Equal weights", (|_| 1) as fn(u32) -> u32), ("Unequal weights: 1, 2, 3, ...", |n| n)]
     {
         println!("\n## {title}\n");
-        println!("| members | scoring | shares in % | deserved in % | off |");
+        println!("| members | scoring | shares in % | expected in % | deviation |");
         println!("|---|---|---|---|---|");
         for count in 2..=8 {
             for (name, scoring, rows) in SCORINGS {
@@ -47,26 +45,29 @@ Shares are percentages of the rows, which the flow hash (or the CRC of the tuple
                     .collect();
                 let shares = shares(scoring, rows, &members);
                 let total: u32 = members.iter().map(|member| member.weight).sum();
-                let deserved: Vec<f64> =
+                let expected: Vec<f64> =
                     members.iter().map(|member| f64::from(member.weight) / f64::from(total)).collect();
                 let off = shares
                     .iter()
-                    .zip(&deserved)
-                    .map(|(share, deserved)| (share / deserved).max(deserved / share) - 1.0)
+                    .zip(&expected)
+                    .map(|(share, expected)| (share / expected).max(expected / share) - 1.0)
                     .fold(0.0, f64::max);
-                let off =
-                    if off.is_finite() { format!("{:.1} %", off * 100.0) } else { "one gets none".into() };
+                let off = if off.is_finite() {
+                    format!("{:.1} %", off * 100.0)
+                } else {
+                    "one member has no rows".into()
+                };
                 println!(
                     "| {count} | {name} | {} | {} | {off} |",
                     percentages(&shares),
-                    percentages(&deserved)
+                    percentages(&expected)
                 );
             }
         }
     }
     println!("\n## The largest share of one of three equal members, over the ids 1 to 255\n");
-    println!("Deserved: 33.3 %.\n");
-    println!("| scoring | least | median | most |");
+    println!("Expected: 33.3 %.\n");
+    println!("| scoring | minimum | median | maximum |");
     println!("|---|---|---|---|");
     for (name, scoring, rows) in SCORINGS {
         // Rendezvous has more rows, so it samples fewer triples. Its noise is the same for all triples.
@@ -88,7 +89,7 @@ Shares are percentages of the rows, which the flow hash (or the CRC of the tuple
 
 /// The fraction of the rows that each member owns, in the order of `members`.
 fn shares(scoring: Scoring, rows: usize, members: &[RankedMember]) -> Vec<f64> {
-    let table = RowTable::new(scoring, rows, SiteRule::Any, members).expect("the members differ");
+    let table = RowTable::new(scoring, rows, SiteRule::Any, members).expect("the member ids are distinct");
     members
         .iter()
         .map(|member| {

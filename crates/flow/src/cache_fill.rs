@@ -25,18 +25,18 @@ const CACHE_FILL_AFTER_MS: u16 = 100;
 /// The sender of a hand-off, and its request for a cache fill.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[repr(C)]
-pub struct Learner {
+pub struct Requester {
     /// The member that handed the packet off.
     pub member: MemberId,
     /// Distinguishes the reply from a late reply to an earlier request. 0: no cache fill is requested.
     pub token: u16,
 }
 
-impl Learner {
+impl Requester {
     /// No sender and no request.
     pub const NONE: Self = Self { member: MemberId(0), token: 0 };
 
-    /// A value of [`FlowEntry::learner`]: the flow's packets arrive through several members, because a router sprays
+    /// A value of [`FlowEntry::requester`]: the flow's packets arrive through several members, because a router sprays
     /// them. None of those members gets a cache fill, since it could miss the SYN that reuses the tuple and still
     /// receive later packets.
     pub const SEVERAL: MemberId = MemberId(u32::MAX);
@@ -87,32 +87,37 @@ impl FlowEntry {
 
     /// Whether exactly one other member is known to hand the flow off.
     #[inline(always)]
-    pub const fn has_learner(&self) -> bool {
-        self.learner.0.wrapping_add(1) > 1
+    pub const fn has_requester(&self) -> bool {
+        self.requester.0.wrapping_add(1) > 1
     }
 
-    /// Records that `learner` handed off a packet of a flow that this member forwards.
+    /// Records that `requester` handed off a packet of a flow that this member forwards.
     ///
     /// Returns whether a cache fill is due, and whether packets have arrived by several paths since the last one.
-    /// `was_fresh` means that the flow's previous packet passed recently. If no learner is recorded, that packet came
+    /// `was_fresh` means that the flow's previous packet passed recently. If no requester is recorded, that packet came
     /// directly from the wire.
     #[inline(always)]
-    pub const fn note_learner(&mut self, learner: Learner, was_fresh: bool, now_ms: u64) -> (bool, bool) {
+    pub const fn track_requester(
+        &mut self,
+        requester: Requester,
+        was_fresh: bool,
+        now_ms: u64,
+    ) -> (bool, bool) {
         let now = stamp(now_ms);
         let since_ms = now.wrapping_sub(self.token);
         if self.token == 0 || since_ms as u64 > FRESH_MS {
             self.token = now;
-            self.learner = if was_fresh { Learner::SEVERAL } else { learner.member };
+            self.requester = if was_fresh { Requester::SEVERAL } else { requester.member };
             return (false, false);
         }
-        let is_sprayed = self.learner.0 != learner.member.0;
+        let is_sprayed = self.requester.0 != requester.member.0;
         if since_ms < CACHE_FILL_AFTER_MS {
             if is_sprayed {
-                self.learner = Learner::SEVERAL;
+                self.requester = Requester::SEVERAL;
             }
             return (false, is_sprayed);
         }
-        (self.token, self.learner) = (now, learner.member);
+        (self.token, self.requester) = (now, requester.member);
         (true, is_sprayed)
     }
 }
@@ -145,8 +150,8 @@ mod tests {
         assert!(!entry.is_recent(10_000 + FRESH_MS));
     }
 
-    fn by(member: u32) -> Learner {
-        Learner { member: MemberId(member), token: 1 }
+    fn by(member: u32) -> Requester {
+        Requester { member: MemberId(member), token: 1 }
     }
 
     #[test]
@@ -154,30 +159,34 @@ mod tests {
         let mut entry = ENTRY;
         let at = (0..20).map(|n| 100_000 + n * 20);
         let filled: Vec<u64> =
-            at.filter(|at| entry.note_learner(by(3), false, *at) == (true, false)).collect();
+            at.filter(|at| entry.track_requester(by(3), false, *at) == (true, false)).collect();
         assert_eq!(filled, [100_100, 100_200, 100_300]);
         // After a pause the delay starts again.
-        assert_eq!(entry.note_learner(by(4), false, 110_000), (false, false));
-        assert_eq!(entry.learner, MemberId(4));
+        assert_eq!(entry.track_requester(by(4), false, 110_000), (false, false));
+        assert_eq!(entry.requester, MemberId(4));
     }
 
     #[test]
     fn flow_that_just_arrived_directly_counts_as_sprayed_once() {
         let mut entry = ENTRY;
-        assert_eq!(entry.note_learner(by(3), true, 100_000), (false, false));
-        assert_eq!(entry.note_learner(by(3), true, 100_200), (true, true), "the router may use both paths");
-        assert_eq!(entry.note_learner(by(3), true, 100_400), (true, false), "the flow was only rerouted");
+        assert_eq!(entry.track_requester(by(3), true, 100_000), (false, false));
+        assert_eq!(
+            entry.track_requester(by(3), true, 100_200),
+            (true, true),
+            "the router may use both paths"
+        );
+        assert_eq!(entry.track_requester(by(3), true, 100_400), (true, false), "the flow was only rerouted");
     }
 
     #[test]
     fn spraying_is_detected_and_cleared_when_one_sender_remains() {
         let mut entry = ENTRY;
         for (at, member) in [(0, 3), (20, 4), (40, 3)] {
-            entry.note_learner(by(member), false, 100_000 + at);
+            entry.track_requester(by(member), false, 100_000 + at);
         }
-        assert_eq!(entry.learner, Learner::SEVERAL);
-        assert_eq!(entry.note_learner(by(3), false, 100_400), (true, true));
-        assert_eq!(entry.note_learner(by(3), false, 100_800), (true, false), "the flow was only rerouted");
-        assert_eq!(entry.note_learner(by(4), false, 101_200), (true, true));
+        assert_eq!(entry.requester, Requester::SEVERAL);
+        assert_eq!(entry.track_requester(by(3), false, 100_400), (true, true));
+        assert_eq!(entry.track_requester(by(3), false, 100_800), (true, false), "the flow was only rerouted");
+        assert_eq!(entry.track_requester(by(4), false, 101_200), (true, true));
     }
 }

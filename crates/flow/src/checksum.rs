@@ -39,7 +39,7 @@ pub const fn finish_udp(sum: u64) -> u16 {
 /// The sum of `N` bytes. `N` must be even.
 #[inline(always)]
 pub const fn of<const N: usize>(bytes: &[u8; N]) -> u64 {
-    const { assert!(N.is_multiple_of(2), "an odd byte belongs to the end of the data") };
+    const { assert!(N.is_multiple_of(2), "the length must be even") };
     let mut sum = 0u64;
     let mut i = 0usize;
     while i < N / 2 {

@@ -211,7 +211,7 @@ pub fn forward_l2<F: Frame>(
     if packet.ttl <= 1 {
         return Err(EncapError::TtlExpired);
     }
-    make_room(frame, packet, 0)?;
+    expand_head(frame, packet, 0)?;
     decrement_ttl(frame, packet.key.family, ETHERNET)?;
     headers::ethernet(frame, link, packet.key.family)
 }
@@ -285,7 +285,7 @@ fn wrap<F: Frame>(
     if forwarded && packet.ttl <= 1 {
         return Err(EncapError::TtlExpired);
     }
-    make_room(frame, packet, added)?;
+    expand_head(frame, packet, added)?;
     let inner = ETHERNET.wrapping_add(added);
     if forwarded {
         decrement_ttl(frame, packet.key.family, inner)?;
@@ -306,7 +306,7 @@ fn wrap<F: Frame>(
 /// Removes trailing padding, and moves the frame's start to leave room for an Ethernet header and `added` bytes before
 /// the IP packet.
 #[inline(always)]
-fn make_room<F: Frame>(frame: &mut F, packet: &Packet, added: usize) -> Result<(), EncapError> {
+fn expand_head<F: Frame>(frame: &mut F, packet: &Packet, added: usize) -> Result<(), EncapError> {
     let l3 = usize::from(packet.l3_offset);
     let end = l3.wrapping_add(usize::from(packet.l3_length));
     if frame.len() != end {

@@ -58,8 +58,8 @@ impl FlowFlags {
     /// The record is a guess: no member knew the flow, so it went to the hashed backend. A guess never replaces a live
     /// record that a SYN created.
     pub const RECOVERED: u8 = 1;
-    /// The backend differed from the hashed backend when the record was created. This version never sets the flag, but
-    /// accepts it from peers.
+    /// Reserved: the backend differed from the hashed backend when the record was created. This version never sets the
+    /// bit, but it is part of the wire format and of pinned tables, and is honoured when received.
     pub const DEVIATES: u8 = 2;
     /// The backup has acknowledged the current version of the record.
     pub const PROTECTED: u8 = 4;
@@ -136,11 +136,11 @@ pub struct FlowEntry {
     pub state: u8,
     /// Bits of [`FlowFlags`].
     pub flags: FlowFlags,
-    /// In the cache: the token of the last cache fill request ([`Learner::token`](crate::Learner::token)). In the flow
+    /// In the cache: the token of the last cache fill request ([`Requester::token`](crate::Requester::token)). In the flow
     /// table: the time when another member began to hand the flow off, or last received a cache fill.
     pub token: u16,
     /// In the flow table: the member that hands the flow off.
-    pub learner: MemberId,
+    pub requester: MemberId,
 }
 
 const _: () = assert!(size_of::<FlowEntry>() == 40);
@@ -166,7 +166,7 @@ pub(crate) const NO_ENTRY: FlowEntry = FlowEntry {
     state: FlowState::HalfOpen as u8,
     flags: FlowFlags(0),
     token: 0,
-    learner: MemberId(0),
+    requester: MemberId(0),
 };
 
 /// The entry of a new flow.

@@ -1,6 +1,6 @@
 //! The events that a forwarder reports to its daemon.
 
-use crate::{Learner, Record};
+use crate::{Record, Requester};
 
 /// A flow event. Forwarders deliver these to the daemon in batches.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -11,17 +11,17 @@ pub struct FlowEvent {
     /// remapped, or it replaced another record.
     ///
     /// For [`FlowEventKind::CacheFill`] it means instead that the flow's packets arrive by several paths.
-    pub at_once: bool,
+    pub urgent: bool,
     /// The flow's record after the event.
     pub record: Record,
     /// For [`FlowEventKind::CacheFill`]: the member that requested the record.
-    pub learner: Learner,
+    pub requester: Requester,
 }
 
 impl FlowEvent {
-    /// An event without `at_once` and without a cache fill request.
+    /// An event without `urgent` and without a cache fill request.
     pub const fn new(kind: FlowEventKind, record: Record) -> Self {
-        Self { kind, at_once: false, record, learner: Learner::NONE }
+        Self { kind, urgent: false, record, requester: Requester::NONE }
     }
 }
 
@@ -52,7 +52,7 @@ impl FlowEventKind {
     /// Whether the forwarder queues the event for the daemon. A new flow that need not be replicated yet requires no
     /// action, so it takes no queue space from other events.
     #[inline(always)]
-    pub const fn is_queued(self, at_once: bool) -> bool {
-        at_once || !matches!(self, Self::New)
+    pub const fn is_queued(self, urgent: bool) -> bool {
+        urgent || !matches!(self, Self::New)
     }
 }

@@ -59,7 +59,7 @@ pub mod slots;
 mod wire_version;
 
 pub use backend::{BackendId, BackendIndex, Method};
-pub use cache_fill::Learner;
+pub use cache_fill::Requester;
 pub use decide::{Arrival, Decision, Verdict};
 pub use entry::{FlowEntry, FlowFlags, FlowState, TIMESTAMP_MS_BITS};
 pub use event::{FlowEvent, FlowEventKind};

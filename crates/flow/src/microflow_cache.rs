@@ -49,7 +49,7 @@ pub struct MicroflowKey(u64);
 
 /// The result of a lookup in the microflow cache.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Found {
+pub struct MicroflowEntry {
     /// The connection's backend, or [`BackendIndex::NONE`] for a miss.
     pub backend: BackendIndex,
     /// The backend came from a record in the cache, and not from the flow table.
@@ -77,7 +77,7 @@ impl MicroflowKey {
 
     /// Looks the connection up in `line`.
     #[inline(always)]
-    pub fn find(self, line: &Line) -> Found {
+    pub fn find(self, line: &Line) -> MicroflowEntry {
         let mut found = 0;
         for word in line.0 {
             if self.is_in(word) {
@@ -85,13 +85,13 @@ impl MicroflowKey {
                 break;
             }
         }
-        if found != 0 && self.is_fresh(found) { Found::of(found) } else { Found::NOTHING }
+        if found != 0 && self.is_fresh(found) { MicroflowEntry::of(found) } else { MicroflowEntry::MISS }
     }
 
     /// Stores the connection's backend with the current time. Does nothing if all words of the line are in use by other
     /// connections.
     #[inline(always)]
-    pub fn note(self, line: &mut Line, to: Found) {
+    pub fn insert(self, line: &mut Line, to: MicroflowEntry) {
         if to.backend.0 >= MAX_BACKENDS {
             return;
         }
@@ -112,7 +112,7 @@ impl MicroflowKey {
 
     /// Removes the connection from `line`.
     #[inline(always)]
-    pub fn forget(self, line: &mut Line) {
+    pub fn remove(self, line: &mut Line) {
         for word in &mut line.0 {
             if self.is_in(*word) {
                 *word = 0;
@@ -121,9 +121,9 @@ impl MicroflowKey {
     }
 }
 
-impl Found {
+impl MicroflowEntry {
     /// A miss.
-    pub const NOTHING: Self = Self { backend: BackendIndex::NONE, is_from_cache: false };
+    pub const MISS: Self = Self { backend: BackendIndex::NONE, is_from_cache: false };
 
     #[inline(always)]
     const fn of(word: u64) -> Self {
@@ -141,7 +141,7 @@ impl Found {
 /// Whether the microflow cache may decide this packet from the wire. It may not if the packet is a fragment, or starts
 /// or ends a connection.
 #[inline(always)]
-pub const fn answers(packet: &Packet) -> bool {
+pub const fn is_eligible(packet: &Packet) -> bool {
     let is_mid_flow = match packet.kind {
         PacketKind::Tcp { flags } => flags & (tcp_flags::FIN | tcp_flags::RST) == 0,
         PacketKind::Datagram => true,
@@ -153,26 +153,26 @@ pub const fn answers(packet: &Packet) -> bool {
 /// Whether this decision may be stored in the microflow cache. It may not if other members also hand off packets of the
 /// connection, because the record must then see every packet.
 #[inline(always)]
-pub const fn is_noted(packet: &Packet, arrival: &Arrival, decision: &Decision) -> bool {
-    answers(packet)
+pub const fn is_cacheable(packet: &Packet, arrival: &Arrival, decision: &Decision) -> bool {
+    is_eligible(packet)
         && arrival.hops == 0
         && matches!(decision.outcome, Outcome::Hit | Outcome::CacheHit)
         && matches!(decision.action, Action::Update | Action::UpdateCache)
         && decision.event.is_none()
         && decision.entry.state == FlowState::Established as u8
-        && !decision.entry.has_learner()
+        && !decision.entry.has_requester()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    const TO: Found = Found { backend: BackendIndex(8191), is_from_cache: true };
+    const TO: MicroflowEntry = MicroflowEntry { backend: BackendIndex(8191), is_from_cache: true };
     const NOW_MS: u64 = 1_234_567_890;
 
     fn filled_line() -> Line {
         let mut line = Line::default();
-        MicroflowKey::new(77, 5, NOW_MS).note(&mut line, TO);
+        MicroflowKey::new(77, 5, NOW_MS).insert(&mut line, TO);
         line
     }
 
@@ -193,11 +193,11 @@ mod tests {
     fn connection_occupies_one_word_until_removed() {
         let mut line = filled_line();
         let key = MicroflowKey::new(77, 5, NOW_MS);
-        let other = Found { backend: BackendIndex(3), is_from_cache: false };
-        key.note(&mut line, other);
+        let other = MicroflowEntry { backend: BackendIndex(3), is_from_cache: false };
+        key.insert(&mut line, other);
         assert_eq!(key.find(&line), other);
         assert_eq!(line.0.iter().filter(|word| **word != 0).count(), 1);
-        key.forget(&mut line);
+        key.remove(&mut line);
         assert_eq!(line, Line::default());
     }
 
@@ -205,13 +205,13 @@ mod tests {
     fn full_line_accepts_a_connection_once_a_word_expires() {
         let mut line = Line::default();
         for hash in 0..9 {
-            MicroflowKey::new(hash, 0, NOW_MS).note(&mut line, TO);
+            MicroflowKey::new(hash, 0, NOW_MS).insert(&mut line, TO);
         }
         let known = |line: &Line, now_ms| {
             (0..10).filter(|hash| MicroflowKey::new(*hash, 0, now_ms).find(line).is_some()).count()
         };
         assert_eq!(known(&line, NOW_MS), WORDS_PER_LINE);
-        MicroflowKey::new(9, 0, NOW_MS + 2_000).note(&mut line, TO);
+        MicroflowKey::new(9, 0, NOW_MS + 2_000).insert(&mut line, TO);
         assert_eq!(known(&line, NOW_MS + 2_000), 1);
     }
 
@@ -219,7 +219,7 @@ mod tests {
     fn backend_index_too_large_for_a_word_is_not_stored() {
         let mut line = Line::default();
         MicroflowKey::new(77, 5, NOW_MS)
-            .note(&mut line, Found { backend: BackendIndex(MAX_BACKENDS), is_from_cache: false });
+            .insert(&mut line, MicroflowEntry { backend: BackendIndex(MAX_BACKENDS), is_from_cache: false });
         assert_eq!(line, Line::default());
     }
 }

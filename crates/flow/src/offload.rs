@@ -35,10 +35,12 @@ impl core::fmt::Display for OffloadError {
     fn fmt(&self, f: &mut core::fmt::Formatter<'_>) -> core::fmt::Result {
         match self {
             Self::Parse(error) => error.fmt(f),
-            Self::Unsupported => f.write_str("neither TCP nor UDP, or not whole"),
-            Self::Size => f.write_str("no room for payload"),
-            Self::Range => f.write_str("checksum beyond the packet"),
-            Self::DontFragment => f.write_str("must not be fragmented"),
+            Self::Unsupported => {
+                f.write_str("the packet is not unfragmented TCP or UDP, or has unsupported extension headers")
+            }
+            Self::Size => f.write_str("the segment size or MTU leaves no room for payload"),
+            Self::Range => f.write_str("the checksum range extends beyond the packet"),
+            Self::DontFragment => f.write_str("the packet has DF set and cannot be fragmented"),
         }
     }
 }

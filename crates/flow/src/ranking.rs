@@ -337,7 +337,7 @@ impl<I: Copy + Ord, const K: usize> Ranking<I, K> {
                     self.candidate_set.scan(row, best, other);
                     continue;
                 }
-                take_out(best, index);
+                remove_candidate(best, index);
             }
             if candidate.weight != 0 {
                 self.candidate_set.offer(row, best, other, self.candidate_set.ranked(row, index, candidate));
@@ -347,7 +347,7 @@ impl<I: Copy + Ord, const K: usize> Ranking<I, K> {
 }
 
 /// Removes the candidate at `index` from a row, if it is there, and closes the gap.
-fn take_out<const K: usize>(best: &mut [Ranked; K], index: u32) {
+fn remove_candidate<const K: usize>(best: &mut [Ranked; K], index: u32) {
     if !best.iter().any(|ranked| ranked.index == index) {
         return;
     }

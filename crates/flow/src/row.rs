@@ -11,7 +11,7 @@ pub const RANKS: usize = 3;
 pub struct Row {
     /// The members, best first. Ranks beyond the number of members hold [`MemberSlot::NONE`].
     pub ranks: [MemberSlot; RANKS],
-    /// Flag bits such as [`Row::SITE_STANDBY`], and the row's [name](Row::named).
+    /// Flag bits such as [`Row::SITE_STANDBY`], and the row's [name](Row::with_names).
     pub flags: u16,
 }
 
@@ -35,7 +35,7 @@ impl Row {
     /// A hand-off refers to members by rank. The name lets its receiver find the matching row even if it uses another
     /// table.
     #[must_use]
-    pub const fn named(self, [owner, backup, third]: [MemberId; RANKS]) -> Self {
+    pub const fn with_names(self, [owner, backup, third]: [MemberId; RANKS]) -> Self {
         if owner.0 == 0 {
             // The row has no members.
             return self;
@@ -48,7 +48,7 @@ impl Row {
         Self { flags: self.flags | name << Self::NAME_SHIFT, ..self }
     }
 
-    /// The row's name: see [`Self::named`].
+    /// The row's name: see [`Self::with_names`].
     #[inline(always)]
     pub const fn name(&self) -> u16 {
         self.flags >> Self::NAME_SHIFT

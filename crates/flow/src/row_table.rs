@@ -60,7 +60,7 @@ impl fmt::Display for RankingError {
         match self {
             Self::Rows(rows) => write!(
                 f,
-                "{rows} rows: rendezvous takes a power of two of at most 65,536, crc8 takes exactly 256"
+                "invalid row count {rows}: rendezvous needs a power of two up to 65,536, and crc8 needs exactly 256"
             ),
             Self::Duplicate(id) => write!(f, "two members have the id {id}"),
             Self::Unknown(id) => write!(f, "no member has the id {id}"),
@@ -253,7 +253,7 @@ impl RowTable {
                     ranks,
                     flags: if is_home(owner) && is_home(third) { Row::SITE_STANDBY } else { 0 },
                 };
-                row.named(
+                row.with_names(
                     positions.map(|position| ids.get(position as usize).copied().unwrap_or(MemberId(0))),
                 )
             })

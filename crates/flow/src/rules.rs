@@ -16,7 +16,8 @@
 use core::hint::black_box;
 
 pub use self::context::PacketContext;
-use self::context::{Env, Facts};
+use self::facts::Facts;
+use self::input::Env;
 use self::outcome::Resolution;
 pub use self::route::HopReason;
 use self::step::Step;
@@ -25,6 +26,7 @@ use crate::decide::{Arrival, Decision, Tables};
 use crate::packet::Packet;
 
 mod context;
+mod facts;
 mod fragments;
 mod hand_off;
 mod holders;

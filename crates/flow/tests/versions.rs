@@ -23,7 +23,8 @@ fn record(
 ) -> Record {
     let address = |last: u8| IpAddr::from([192, 0, 2, last]);
     Record {
-        key: FlowKey::new(protocol, (address(1), 4000), (address(2), 443)).expect("of one family"),
+        key: FlowKey::new(protocol, (address(1), 4000), (address(2), 443))
+            .expect("both addresses have the same family"),
         backend: BackendId::new(address(backend), Method::L2, 0),
         created_at,
         update,
@@ -162,7 +163,7 @@ fn entry(record: &Record) -> FlowEntry {
         state: record.state as u8,
         flags: record.flags,
         token: 0,
-        learner: phalanx_flow::MemberId(0),
+        requester: phalanx_flow::MemberId(0),
     }
 }
 

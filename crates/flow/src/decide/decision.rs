@@ -3,7 +3,7 @@
 use super::Arrival;
 use crate::entry::NO_ENTRY;
 use crate::packet::{Packet, PacketKind};
-use crate::{BackendIndex, FlowEntry, FlowEventKind, FlowKey, Learner, MemberId, MemberSlot, WireVersion};
+use crate::{BackendIndex, FlowEntry, FlowEventKind, FlowKey, MemberId, MemberSlot, Requester, WireVersion};
 
 /// The action that the forwarder takes on a packet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -59,8 +59,8 @@ impl HandOff {
     /// and of the member in the slot `bypassed`.
     pub const fn arrival(&self, sender: MemberId, bypassed: Option<MemberId>) -> Arrival {
         let Self { hops, known, wire_version, meta, rows, ports, token, .. } = *self;
-        let learner = Learner { member: sender, token };
-        Arrival { hops, bypassed, known, wire_version, ports, meta, rows, learner }
+        let requester = Requester { member: sender, token };
+        Arrival { hops, bypassed, known, wire_version, ports, meta, rows, requester }
     }
 }
 
@@ -151,12 +151,12 @@ pub struct Decision {
     pub entry: FlowEntry,
     /// The event to report to the daemon.
     pub event: Option<FlowEventKind>,
-    /// The event's [`FlowEvent::at_once`](crate::FlowEvent::at_once).
-    pub at_once: bool,
+    /// The event's [`FlowEvent::urgent`](crate::FlowEvent::urgent).
+    pub urgent: bool,
     /// Remove the key from the cache.
     pub erase_cache: bool,
     /// Store the ports of a fragmented packet under its fragment key.
-    pub learn_fragment: bool,
+    pub store_fragment_ports: bool,
 }
 
 impl Decision {
@@ -170,9 +170,9 @@ impl Decision {
         action: Action::Keep,
         entry: NO_ENTRY,
         event: None,
-        at_once: false,
+        urgent: false,
         erase_cache: false,
-        learn_fragment: false,
+        store_fragment_ports: false,
     };
 
     /// Resets the decision to [`Self::PASS`] for the next packet. `entry` is left as it is, because every action or
@@ -184,9 +184,9 @@ impl Decision {
         self.service = u32::MAX;
         self.action = Action::Keep;
         self.event = None;
-        self.at_once = false;
+        self.urgent = false;
         self.erase_cache = false;
-        self.learn_fragment = false;
+        self.store_fragment_ports = false;
         self.end(Verdict::Pass, Outcome::Passed);
     }
 

@@ -29,7 +29,7 @@ pub fn hit<T: Tables>(packet: &Packet, tables: &T) -> Option<Hit> {
     let local = tables.local();
     // Checking the state first lets the compiler remove most of `advance`.
     if entry.state != FlowState::Established as u8
-        || entry.has_learner()
+        || entry.has_requester()
         || must_evict(&entry, tables, &service)
     {
         return None;
@@ -89,17 +89,17 @@ pub fn new_flow<T: Tables>(packet: &Packet, tables: &T) -> Option<NewFlow> {
     }
     // Read early, so that the memory accesses for the row, the slot and the flow table overlap.
     #[expect(clippy::cast_possible_truncation, reason = "the slot is the low 16 bits of the hash")]
-    let choice = tables.consistent(service.index, hash as u16, Began::Now);
+    let choice = tables.hashed_choice(service.index, hash as u16, Began::Now);
     let is_used = tables.flow(&packet.key).is_some() || tables.cached(&packet.key).is_some();
     if is_used || choice.backend == BackendIndex::NONE {
         return None;
     }
-    let at_once = choice.remapped || service.replicate_syn;
+    let urgent = choice.remapped || service.replicate_syn;
     let entry = FlowEntry {
         created_at: first_timestamp(tables) | u64::from(local.site),
         ..picked(choice.backend, local.now_ms)
     };
-    Some(NewFlow { entry, at_once, hash })
+    Some(NewFlow { entry, urgent, hash })
 }
 
 /// The result of [`new_flow`].
@@ -107,8 +107,8 @@ pub fn new_flow<T: Tables>(packet: &Packet, tables: &T) -> Option<NewFlow> {
 pub struct NewFlow {
     /// The entry to insert. Its backend receives the packet.
     pub entry: FlowEntry,
-    /// See [`Decision::at_once`](super::Decision::at_once).
-    pub at_once: bool,
+    /// See [`Decision::urgent`](super::Decision::urgent).
+    pub urgent: bool,
     /// The flow hash.
     pub hash: u64,
 }

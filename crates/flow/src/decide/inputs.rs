@@ -5,7 +5,7 @@ use core::cmp::Ordering;
 use crate::entry::low;
 use crate::member::Liveness;
 use crate::{
-    BackendIndex, FlowEntry, FlowKey, FlowSeed, Learner, MemberId, MemberSlot, Row, WireVersion, flow_hash,
+    BackendIndex, FlowEntry, FlowKey, FlowSeed, MemberId, MemberSlot, Requester, Row, WireVersion, flow_hash,
 };
 
 /// The way a packet reached this member: from the wire, or in a hand-off with these header fields.
@@ -23,11 +23,11 @@ pub struct Arrival {
     pub ports: Option<[[u8; 2]; 2]>,
     /// The hand-off's metadata: the members that the packet has visited and the newest record that it has met. 0: none.
     pub meta: u64,
-    /// The [names](crate::Row::named) of the rows that `meta` refers to, in the sender's current and previous table. 0:
+    /// The [names](crate::Row::with_names) of the rows that `meta` refers to, in the sender's current and previous table. 0:
     /// the sender named no rows.
     pub rows: u32,
     /// The sender, with a token if it requests a cache fill.
-    pub learner: Learner,
+    pub requester: Requester,
 }
 
 impl Arrival {
@@ -40,7 +40,7 @@ impl Arrival {
         ports: None,
         meta: 0,
         rows: 0,
-        learner: Learner::NONE,
+        requester: Requester::NONE,
     };
 }
 
@@ -59,7 +59,7 @@ pub struct Local {
     /// The forwarder's monotonic clock, in milliseconds.
     pub now_ms: u64,
     /// This member requests cache fills for the flows that it hands off (`cache = "learned"`).
-    pub learns: bool,
+    pub uses_cache_fill: bool,
 }
 
 /// The result of looking up a packet's destination among the services.
@@ -115,7 +115,7 @@ pub trait Tables {
     fn local(&self) -> Local;
     /// Whether this member may act without a lease, because it lost the lease only through its daemon being late.
     /// Called only if no other member can decide.
-    fn stands_in(&self) -> bool {
+    fn in_lease_grace(&self) -> bool {
         false
     }
     /// Whether a member has been suspected for so short a time that the suspicion may well be false.
@@ -146,7 +146,7 @@ pub trait Tables {
     /// Whether this service's flows must be evicted from the backend. Called only if [`Service::evict_failed`] is set.
     fn has_failed(&self, service: u32, backend: BackendIndex) -> bool;
     /// The hashed backend: the entry for `slot` in the service's consistent-hashing table.
-    fn consistent(&self, service: u32, slot: u16, began: Began) -> Choice;
+    fn hashed_choice(&self, service: u32, slot: u16, began: Began) -> Choice;
     /// The ports of a fragmented packet, by [`Packet::fragment_key`](crate::packet::Packet::fragment_key).
     fn fragment_ports(&self, key: &FlowKey) -> Option<[[u8; 2]; 2]>;
     /// Whether a handover is in progress.
@@ -159,7 +159,7 @@ pub trait Tables {
     /// The backend's name in hand-offs ([`BackendId::short_name`](crate::BackendId::short_name)), or 0 if it has none.
     fn name_of(&self, backend: BackendIndex) -> u32;
     /// The backend with this name, or [`BackendIndex::NONE`] if it is unknown.
-    fn named(&self, name: u32) -> BackendIndex;
+    fn backend_by_name(&self, name: u32) -> BackendIndex;
     /// Compares two backends in an order that all members share.
     fn compare(&self, one: BackendIndex, other: BackendIndex) -> Ordering;
 }

@@ -18,7 +18,7 @@
 //! ```
 
 use crate::WireVersion;
-use crate::cache_fill::Learner;
+use crate::cache_fill::Requester;
 use crate::member::MemberId;
 use crate::packet::{ETHERTYPE_IPV4, ETHERTYPE_IPV6, Reader};
 
@@ -94,7 +94,7 @@ pub struct HandOffHeader {
     pub hops: u8,
     /// Bits of [`HandOffFlags`].
     pub flags: HandOffFlags,
-    /// The token of a cache fill request, or 0. See [`Self::learner`].
+    /// The token of a cache fill request, or 0. See [`Self::requester`].
     pub token: u16,
     /// [`Arrival::rows`](crate::Arrival::rows), in 24 bits.
     pub rows: u32,
@@ -122,7 +122,7 @@ impl HandOffHeader {
     /// Sets the sender's id, and its token if it requests a cache fill.
     #[inline(always)]
     #[must_use]
-    pub const fn with_sender(self, sender: Learner) -> Self {
+    pub const fn with_sender(self, sender: Requester) -> Self {
         Self { bypassed: sender.member, token: sender.token, ..self }
     }
 
@@ -135,8 +135,8 @@ impl HandOffHeader {
 
     /// The sender, with a token if it requests a cache fill.
     #[inline(always)]
-    pub const fn learner(&self) -> Learner {
-        Learner { member: self.bypassed, token: self.token }
+    pub const fn requester(&self) -> Requester {
+        Requester { member: self.bypassed, token: self.token }
     }
 
     /// Sets `member` as the bypassed member.

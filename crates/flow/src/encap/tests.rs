@@ -373,7 +373,7 @@ fn outer_congestion_mark_is_copied_to_the_inner_packet() {
                     assert_eq!(opened.unwrap().tos, 0xa0 | ecn);
                     assert_eq!(parse(left.as_slice(), Link::Ip).unwrap().tos, 0xa0 | ecn);
                     assert_eq!(checksum_error(&left), None);
-                    assert!(family == 4 || left[1] & 0xf == 7, "the flow label stays");
+                    assert!(family == 4 || left[1] & 0xf == 7, "the flow label is unchanged");
                 }
                 None => assert_eq!(opened, Err(DecapError::Congestion)),
             }

@@ -3,8 +3,8 @@
 //! All fragments of a packet go to the acting owner of the row for hash(source, destination, protocol, id). That member learns the
 //! ports from the first fragment, and includes them in any further hand-off.
 
-use super::context::Env;
 use super::holders::{acting_pair, row_names};
+use super::input::Env;
 use super::meta::HandOffMeta;
 use crate::decide::{Decision, HandOff, Outcome, ServiceMatch, Tables, Verdict};
 use crate::hash::flow_hash;
@@ -29,7 +29,7 @@ impl<T: Tables> Env<'_, T> {
             return None;
         }
         if matches!(self.packet.fragment, Fragment::First { .. }) {
-            decision.learn_fragment = true;
+            decision.store_fragment_ports = true;
             return Some([self.packet.key.source_port, self.packet.key.destination_port]);
         }
         let ports = self.tables.fragment_ports(&fragment_key);

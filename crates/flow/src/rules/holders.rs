@@ -3,7 +3,7 @@
 //! A *holder mask* is a set of members. Bits 0 to 2 are the three ranks of the row in the current table, and bits 3 to 5 those of
 //! the row in the previous table.
 
-use super::context::Env;
+use super::input::Env;
 use super::records::Records;
 use crate::decide::Tables;
 use crate::entry::site_of;
@@ -124,7 +124,7 @@ impl Holders {
         }
         // The sender may be a holder in our table only; mark it visited.
         if arrival.hops > 1 {
-            visited |= self.holder_mask(env.tables.slot_of(arrival.learner.member));
+            visited |= self.holder_mask(env.tables.slot_of(arrival.requester.member));
         }
         (visited, abstained)
     }

@@ -1,10 +1,12 @@
 //! Stage 1: finds the packet's flow and service, and decodes the metadata of its hand-off.
 
-use super::context::Env;
 use super::meta::HandOffMeta;
 use crate::decide::{Arrival, Decision, DropReason, Local, Outcome, Service, ServiceMatch, Tables, Verdict};
 use crate::hash::flow_hash;
-use crate::packet::{Fragment, Packet, PacketKind};
+use crate::key::UDP;
+use crate::member::Liveness;
+use crate::packet::{Fragment, Packet, PacketKind, tcp_flags};
+use crate::row::Row;
 use crate::{FlowKey, FlowSeed, MemberSlot};
 
 /// The result of classification.
@@ -34,7 +36,7 @@ impl Input {
             site: 0,
             seed: FlowSeed([0; 2]),
             now_ms: 0,
-            learns: false,
+            uses_cache_fill: false,
         },
         service: Service { index: 0, idle_ms: 0, linger_ms: 0, replicate_syn: false, evict_failed: false },
         meta_in: HandOffMeta::EMPTY,
@@ -84,10 +86,86 @@ impl Input {
 /// Decides on a packet to a VIP that has no service for the packet's protocol and port.
 #[inline(always)]
 const fn answer_without_service(decision: &mut Decision, packet: &Packet) {
-    decision.learn_fragment = false;
+    decision.store_fragment_ports = false;
     match packet.kind {
         PacketKind::EchoRequest => decision.end(Verdict::EchoReply, Outcome::Echo),
         PacketKind::Other | PacketKind::LaterFragment => decision.refuse(DropReason::Protocol),
         _ => decision.refuse(DropReason::NoService),
+    }
+}
+
+/// What every stage after the first one reads.
+pub(super) struct Env<'a, T> {
+    pub(super) tables: &'a T,
+    pub(super) packet: &'a Packet,
+    pub(super) arrival: &'a Arrival,
+    pub(super) input: &'a Input,
+}
+
+impl<T: Tables> Env<'_, T> {
+    #[inline(always)]
+    pub(super) const fn is_syn(&self) -> bool {
+        matches!(self.packet.kind, PacketKind::TcpSyn)
+    }
+
+    #[inline(always)]
+    pub(super) const fn is_icmp_error(&self) -> bool {
+        matches!(self.packet.kind, PacketKind::IcmpError)
+    }
+
+    #[inline(always)]
+    pub(super) const fn is_fin_or_rst(&self) -> bool {
+        self.packet.tcp_flags() & (tcp_flags::RST | tcp_flags::FIN) != 0
+    }
+
+    /// The flow is UDP. The packet itself may be an ICMP error about that flow.
+    #[inline(always)]
+    pub(super) const fn is_udp(&self) -> bool {
+        self.packet.key.protocol == UDP
+    }
+
+    /// The packet has not reached the hop limit.
+    #[inline(always)]
+    pub(super) const fn has_hops_left(&self) -> bool {
+        self.arrival.hops < super::MAX_HAND_OFFS
+    }
+
+    #[inline(always)]
+    pub(super) const fn is_local(&self, slot: MemberSlot) -> bool {
+        slot.0 == self.input.local.slot.0
+    }
+
+    /// Whether a member can decide: it is not suspected or, if it is this member, it has its lease.
+    #[inline(always)]
+    pub(super) fn is_alive(&self, slot: MemberSlot) -> bool {
+        slot.is_some()
+            && if self.is_local(slot) {
+                self.input.local.leased
+            } else {
+                matches!(self.tables.liveness(slot), Liveness::Alive)
+            }
+    }
+
+    #[inline(always)]
+    pub(super) fn first_alive(&self, [first, second]: [MemberSlot; 2]) -> MemberSlot {
+        if self.is_alive(first) {
+            first
+        } else if self.is_alive(second) {
+            second
+        } else {
+            MemberSlot::NONE
+        }
+    }
+
+    /// The number of the flow's row at `site`. The row at site 0 is owned by the global owner.
+    #[inline(always)]
+    pub(super) fn row_number(&self, site: u8) -> u32 {
+        self.tables.row_of(&self.input.key, self.input.hash, site)
+    }
+
+    /// The flow's row at `site`, in the current table.
+    #[inline(always)]
+    pub(super) fn row_at(&self, site: u8) -> Row {
+        self.tables.row(self.row_number(site))
     }
 }

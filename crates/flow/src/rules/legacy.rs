@@ -3,7 +3,8 @@
 //! A legacy member hands a packet off at most twice, and sends only a record's [`WireVersion`]. It returns a packet to the
 //! member named in [`Arrival::bypassed`](crate::Arrival::bypassed) if that member has the newer record.
 
-use super::context::{Env, Facts};
+use super::facts::Facts;
+use super::input::Env;
 use super::records::Source;
 use super::route::{Hop, HopReason};
 use crate::WireVersion;

@@ -1,12 +1,14 @@
 //! Stage 6: carries the step out. It sets the verdict, the change to the flow table or the cache, and the event for the daemon.
 
-use super::context::{Env, Facts, PacketContext};
+use super::context::PacketContext;
+use super::facts::Facts;
 use super::holders::origin_site;
+use super::input::Env;
 use super::records::{Candidate, Source};
 use super::route::Route;
 use super::step::Step;
 use super::timestamp::{self, earlier_timestamp, first_timestamp, later_timestamp};
-use crate::cache_fill::Learner;
+use crate::cache_fill::Requester;
 use crate::decide::{
     Action, Arrival, Began, Choice, Decision, DropReason, HandOff, Outcome, Tables, Verdict, is_unreported,
 };
@@ -106,7 +108,7 @@ impl<'a, T: Tables> Resolution<'a, T> {
             // Rules 3 and 11: a holder stores a record that it got from the cache or from the hand-off.
             decision.insert(entry);
             decision.event = self.replicated(FlowEventKind::Changed);
-            decision.at_once = true;
+            decision.urgent = true;
         } else if source == Source::Cache {
             decision.action = Action::UpdateCache;
             if changed {
@@ -120,14 +122,14 @@ impl<'a, T: Tables> Resolution<'a, T> {
     #[inline(always)]
     fn offer_cache_fill(&self, decision: &mut Decision, entry: &mut FlowEntry, was_fresh: bool) {
         let env = &self.facts.env;
-        let learner = env.arrival.learner;
-        if env.arrival.hops == 0 && entry.has_learner() {
-            entry.learner = Learner::SEVERAL;
-        } else if learner.is_some() && entry.state == FlowState::Established as u8 {
-            let (is_due, is_sprayed) = entry.note_learner(learner, was_fresh, env.input.local.now_ms);
+        let requester = env.arrival.requester;
+        if env.arrival.hops == 0 && entry.has_requester() {
+            entry.requester = Requester::SEVERAL;
+        } else if requester.is_some() && entry.state == FlowState::Established as u8 {
+            let (is_due, is_sprayed) = entry.track_requester(requester, was_fresh, env.input.local.now_ms);
             if is_due && decision.event.is_none() {
                 decision.event = Some(FlowEventKind::CacheFill);
-                decision.at_once = is_sprayed;
+                decision.urgent = is_sprayed;
             }
         }
     }
@@ -145,7 +147,7 @@ impl<'a, T: Tables> Resolution<'a, T> {
         if env.is_syn() || env.is_fin_or_rst() {
             self.invalidate_own_record(decision);
         } else if !env.is_icmp_error()
-            && env.input.local.learns
+            && env.input.local.uses_cache_fill
             && is_at_entry
             && (records.own.source != Source::FlowTable || records.is_obsolete(&records.own))
         {
@@ -207,7 +209,7 @@ impl<'a, T: Tables> Resolution<'a, T> {
             ..picked(choice.backend, env.input.local.now_ms)
         });
         decision.event = self.replicated(FlowEventKind::New);
-        decision.at_once = choice.remapped || is_guess || env.input.service.replicate_syn;
+        decision.urgent = choice.remapped || is_guess || env.input.service.replicate_syn;
     }
 
     /// The new record is one tick older than the failed one. It therefore replaces that record, and two members that reselect at
@@ -219,7 +221,7 @@ impl<'a, T: Tables> Resolution<'a, T> {
         let site = origin_site(&self.facts.env, failed.created_at);
         decision.entry.created_at = earlier_timestamp(failed.created_at) | u64::from(site);
         decision.entry.flags = failed.flags.with(FlowFlags::LOCAL, false);
-        decision.at_once = true;
+        decision.urgent = true;
     }
 
     /// Rules 5 and 6, at the acting owner.
@@ -245,7 +247,7 @@ impl<'a, T: Tables> Resolution<'a, T> {
         let has_moved = newest.entry.is_other_than(backend) && newest.entry.is_recent(now_ms)
             || self.began_at_other_site(newest);
         decision.event = self.replicated(if has_moved { FlowEventKind::Moved } else { FlowEventKind::New });
-        decision.at_once =
+        decision.urgent =
             choice.remapped || newest.is_some() || !holders.is_holder || env.input.service.replicate_syn;
 
         // A site standby is not a holder, so it always sends its record on: the client's next packet goes to the backup.
@@ -264,7 +266,7 @@ impl<'a, T: Tables> Resolution<'a, T> {
     fn take_over(&self, decision: &mut Decision) {
         let Facts { env, records, holders } = &self.facts;
         let (newest, meta) = (&records.newest, &env.input.meta_in);
-        let backend = env.tables.named(meta.backend);
+        let backend = env.tables.backend_by_name(meta.backend);
         let received_at = timestamp::from_wire(meta.created_at, env.tables.timestamp());
         let own_looks_newer = newest.source != Source::HandOff;
         // Replication may have overtaken the SYN.
@@ -286,7 +288,7 @@ impl<'a, T: Tables> Resolution<'a, T> {
         });
         if own_looks_newer {
             decision.event = self.replicated(FlowEventKind::New);
-            decision.at_once = true;
+            decision.urgent = true;
         }
         if self.began_at_other_site(&records.own) {
             decision.event = self.replicated(FlowEventKind::Moved);
@@ -318,7 +320,7 @@ impl<'a, T: Tables> Resolution<'a, T> {
     #[inline(always)]
     fn hashed_backend(&self, began: Began) -> Choice {
         let env = &self.facts.env;
-        env.tables.consistent(env.input.service.index, env.input.hash as u16, began)
+        env.tables.hashed_choice(env.input.service.index, env.input.hash as u16, began)
     }
 
     /// A new record is stale from the start if another member holds the row, or may take it over.

@@ -2,7 +2,7 @@
 
 use core::cmp::Ordering;
 
-use super::context::Env;
+use super::input::Env;
 use super::meta::MAX_UPDATE;
 use super::timestamp::{self, earlier_timestamp};
 use crate::cache_fill::FRESH_MS;
@@ -142,7 +142,10 @@ impl Records {
             state: meta.state,
             update: meta.update.into(),
             flags: FlowFlags(0).with(FlowFlags::RECOVERED, meta.guessed),
-            ..picked(env.tables.named(meta.backend), env.input.local.now_ms.saturating_sub(idle_time_ms))
+            ..picked(
+                env.tables.backend_by_name(meta.backend),
+                env.input.local.now_ms.saturating_sub(idle_time_ms),
+            )
         };
         let mut received = Candidate { entry, source: Source::HandOff, idle_time_ms };
         if own.is_some() && !supersedes(env, &received, own) {

@@ -2,7 +2,7 @@
 //!
 //! [`Facts::route`] lists the candidates in order of priority. Those that exist only with several sites are in `sites`.
 
-use super::context::Facts;
+use super::facts::Facts;
 use super::holders::OWNER_AND_BACKUP;
 use crate::decide::Tables;
 use crate::member::{Liveness, MemberSlot};
@@ -114,7 +114,7 @@ impl<T: Tables> Facts<'_, T> {
             // The legacy protocol overrides all of them.
             next: first_hop![self.legacy_sender_with_newer_record(), hop],
             site_cursor: hop.remote_site.max(self.env.input.meta_in.site_cursor),
-            has_authority: self.env.input.local.leased || !hop.is_some() && self.env.tables.stands_in(),
+            has_authority: self.env.input.local.leased || !hop.is_some() && self.env.tables.in_lease_grace(),
         }
     }
 

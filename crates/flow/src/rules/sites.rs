@@ -8,7 +8,7 @@
 //! flow began. The row at site 0 names it.
 
 use super::MAX_HAND_OFFS;
-use super::context::Facts;
+use super::facts::Facts;
 use super::records::Source;
 use super::route::{Hop, HopReason};
 use crate::decide::Tables;

@@ -1,6 +1,6 @@
 //! Stage 5: chooses the rule that applies to the packet. In each function the first guard that holds wins.
 
-use super::context::Facts;
+use super::facts::Facts;
 use super::records::Source;
 use super::route::{HopReason, Route};
 use crate::FlowFlags;

@@ -10,7 +10,7 @@ use crate::entry::{FlowEntry, FlowState, TIMESTAMP_MS_BITS, low, picked};
 use crate::member::{Liveness, MemberId};
 use crate::packet::{Fragment, Link, parse, samples, tcp_flags};
 use crate::{
-    BackendIndex, FlowEventKind, FlowFlags, FlowKey, FlowSeed, Learner, MemberSlot, Row, WireVersion,
+    BackendIndex, FlowEventKind, FlowFlags, FlowKey, FlowSeed, MemberSlot, Requester, Row, WireVersion,
 };
 
 mod backups;
@@ -42,7 +42,7 @@ struct World {
     ranks: [MemberSlot; 3],
     local: MemberSlot,
     leased: bool,
-    stands_in: bool,
+    in_lease_grace: bool,
     suspect: Option<MemberSlot>,
     also_suspect: Option<MemberSlot>,
     has_new_suspect: bool,
@@ -58,7 +58,7 @@ struct World {
     /// A backend that has failed, and a backend that this member does not know.
     failed: Option<BackendIndex>,
     unknown: Option<BackendIndex>,
-    learns: bool,
+    uses_cache_fill: bool,
     /// The member's site with `owner_site = "entry"`, where each site has its own row. Otherwise 0.
     site: u8,
     /// The flags of every row.
@@ -73,11 +73,11 @@ impl Tables for World {
             site: self.site,
             seed: FlowSeed([1, 2]),
             now_ms: NOW_MS,
-            learns: self.learns,
+            uses_cache_fill: self.uses_cache_fill,
         }
     }
-    fn stands_in(&self) -> bool {
-        self.stands_in
+    fn in_lease_grace(&self) -> bool {
+        self.in_lease_grace
     }
     fn has_new_suspect(&self) -> bool {
         self.has_new_suspect
@@ -127,7 +127,7 @@ impl Tables for World {
     fn has_failed(&self, _: u32, backend: BackendIndex) -> bool {
         self.failed == Some(backend)
     }
-    fn consistent(&self, _: u32, _: u16, _: Began) -> Choice {
+    fn hashed_choice(&self, _: u32, _: u16, _: Began) -> Choice {
         Choice { backend: HASHED, remapped: false }
     }
     fn fragment_ports(&self, _: &FlowKey) -> Option<[[u8; 2]; 2]> {
@@ -139,7 +139,7 @@ impl Tables for World {
     fn name_of(&self, backend: BackendIndex) -> u32 {
         backend.0 + 100
     }
-    fn named(&self, name: u32) -> BackendIndex {
+    fn backend_by_name(&self, name: u32) -> BackendIndex {
         let backend = BackendIndex(name - 100);
         if self.unknown == Some(backend) { BackendIndex::NONE } else { backend }
     }
@@ -154,7 +154,7 @@ impl World {
             ranks: [OWNER, BACKUP, THIRD],
             local,
             leased: true,
-            stands_in: false,
+            in_lease_grace: false,
             suspect: None,
             also_suspect: None,
             has_new_suspect: false,
@@ -166,14 +166,14 @@ impl World {
             named: false,
             failed: None,
             unknown: None,
-            learns: true,
+            uses_cache_fill: true,
             site: 0,
             flags: 0,
         }
     }
 
     fn name(&self, row: Row) -> Row {
-        if self.named { row.named(row.ranks.map(|slot| MemberId(slot.0.into()))) } else { row }
+        if self.named { row.with_names(row.ranks.map(|slot| MemberId(slot.0.into()))) } else { row }
     }
 
     fn decide(&self, arrival: &Arrival, flags: u8) -> Decision {
@@ -277,7 +277,7 @@ fn rule_4_last_member_picks_after_previous_holders_were_asked() {
     let backup = World { suspect: Some(OWNER), ..World::of(BACKUP) };
     let picks = backup.decide_wire(ACK);
     assert_eq!((picks.verdict, picks.outcome), (Verdict::Forward(HASHED), Outcome::Recovered));
-    assert!(picks.entry.flags.has(FlowFlags::RECOVERED) && picks.at_once);
+    assert!(picks.entry.flags.has(FlowFlags::RECOVERED) && picks.urgent);
     let in_handover = World { previous: Some([THIRD, OWNER, BACKUP]), ..backup };
     assert_eq!(handed_to(&in_handover.decide_wire(ACK)), Some(THIRD));
 }
@@ -347,7 +347,7 @@ fn rule_6_syn_replaces_a_record_from_a_clock_that_is_ahead() {
     let other = World { flow: later(50_000), ..World::of(BACKUP) };
     let decision = other.handed_off_by(&owner, tcp_flags::SYN);
     assert_eq!((decision.verdict, decision.event), (Verdict::Forward(HASHED), Some(FlowEventKind::New)));
-    assert!(decision.entry.created_at > ahead && decision.at_once, "the record is replicated to the owner");
+    assert!(decision.entry.created_at > ahead && decision.urgent, "the record is replicated to the owner");
 }
 
 #[test]
@@ -355,12 +355,13 @@ fn rule_7_sender_gets_a_cache_fill_for_an_established_connection() {
     let third = World::of(THIRD).decide_wire(ACK);
     let Verdict::HandOff(hand_off) = third.verdict else { panic!("{third:?}") };
     assert!(hand_off.token != 0 && third.action == Action::Await);
-    let learner = Learner { member: MemberId(2), token: hand_off.token };
+    let requester = Requester { member: MemberId(2), token: hand_off.token };
     let asked = |state: FlowState| {
         let since = low(NOW_MS - 600) as u16 | 1;
-        let known = |entry| FlowEntry { state: state as u8, token: since, learner: learner.member, ..entry };
+        let known =
+            |entry| FlowEntry { state: state as u8, token: since, requester: requester.member, ..entry };
         let owner = World { flow: idle_for(0).map(known), ..World::of(OWNER) };
-        owner.decide(&Arrival { learner, ..hops(1) }, ACK).event
+        owner.decide(&Arrival { requester, ..hops(1) }, ACK).event
     };
     assert_eq!(asked(FlowState::Established), Some(FlowEventKind::CacheFill));
     assert_ne!(
@@ -398,7 +399,7 @@ fn rule_8_fin_goes_to_the_owner_and_only_the_owner_uses_an_ended_record() {
     assert_eq!(
         handed_to(&with(OWNER, ended(idle_for(FRESH_MS))).decide_wire(ACK)),
         Some(BACKUP),
-        "the record has been idle since"
+        "the ended record is no longer fresh"
     );
     assert_eq!(handed_to(&with(BACKUP, ended(idle_for(0))).decide_wire(ACK)), Some(OWNER));
 }
@@ -434,7 +435,7 @@ fn rule_10_member_without_a_lease_uses_fresh_records_and_never_picks() {
 
 #[test]
 fn rule_10_last_member_decides_if_daemons_are_only_late() {
-    let late = |local| World { leased: false, stands_in: true, ..World::of(local) };
+    let late = |local| World { leased: false, in_lease_grace: true, ..World::of(local) };
     let owner = late(OWNER);
     for flags in [tcp_flags::SYN, ACK] {
         assert_eq!(handed_to(&owner.decide_wire(flags)), Some(BACKUP), "a reachable holder is asked first");
@@ -467,7 +468,7 @@ fn rule_10_only_holder_picks_without_a_lease_but_does_not_replicate() {
 fn rule_11_holder_moves_a_cached_record_into_its_flow_table() {
     let holder = World { cached: idle_for(0), ..World::of(BACKUP) }.decide_wire(ACK);
     assert_eq!((holder.verdict, holder.action, holder.erase_cache), (FORWARDED, Action::Insert, true));
-    assert_eq!((holder.event, holder.at_once), (Some(FlowEventKind::Changed), true));
+    assert_eq!((holder.event, holder.urgent), (Some(FlowEventKind::Changed), true));
     let third = World { cached: idle_for(0), ..World::of(THIRD) }.decide_wire(ACK);
     assert_eq!(third.action, Action::UpdateCache, "negative control");
 }

@@ -16,7 +16,7 @@ use phalanx_flow::member::Liveness;
 use phalanx_flow::packet::{Fragment, Packet, PacketKind, tcp_flags};
 use phalanx_flow::rules::MAX_HAND_OFFS;
 use phalanx_flow::{
-    Arrival, BackendIndex, FlowEntry, FlowKey, FlowState, Learner, MemberId, MemberSlot, Row, WireVersion,
+    Arrival, BackendIndex, FlowEntry, FlowKey, FlowState, MemberId, MemberSlot, Requester, Row, WireVersion,
     decide,
 };
 
@@ -87,12 +87,12 @@ fn any_member(rng: &mut Rng, id: MemberId, members: usize, key: FlowKey) -> Memb
             1 => ServiceMatch::AddressOnly,
             _ => SERVICE,
         },
-        consistent: if rng.one_in(10) { BackendIndex::NONE } else { BackendIndex(rng.below(5) as u32) },
+        hashed_choice: if rng.one_in(10) { BackendIndex::NONE } else { BackendIndex(rng.below(5) as u32) },
         earlier: None,
         flow: any_entry(rng, key),
         cached: any_entry(rng, key),
         ports: rng.one_in(2).then_some(FLOW_PORTS),
-        learns: rng.one_in(2),
+        uses_cache_fill: rng.one_in(2),
         failed: rng.one_in(2).then(|| BackendIndex(rng.below(5) as u32)),
         unknown: rng.one_in(4).then(|| 1 + rng.below(5) as u32),
         slots,
@@ -120,7 +120,7 @@ fn any_case(seed: u64) -> (Vec<Member>, Packet, Arrival, usize) {
             meta: if rng.one_in(2) { rng.next_u64() | 1 << 16 } else { 0 },
             rows: if rng.one_in(2) { rng.next_u64() as u32 } else { 0 },
             ports: rng.one_in(3).then_some(FLOW_PORTS),
-            learner: Learner { member: MemberId(rng.below(7) as u32), token: rng.below(3) as u16 },
+            requester: Requester { member: MemberId(rng.below(7) as u32), token: rng.below(3) as u16 },
         }
     };
     let at = rng.below(members);
@@ -189,12 +189,12 @@ fn with_equal_views(rng: &mut Rng) -> (Vec<Member>, Vec<usize>) {
         previous: None,
         liveness: (0..members).map(liveness).collect(),
         service: SERVICE,
-        consistent: BackendIndex(0),
+        hashed_choice: BackendIndex(0),
         earlier: None,
         flow: None,
         cached: None,
         ports: None,
-        learns: false,
+        uses_cache_fill: false,
         failed: None,
         unknown: None,
     });
@@ -218,9 +218,9 @@ fn backends_of_a_connection(rng: &mut Rng, members: &mut [Member], running: &[us
             reached.push(backend.0);
         }
         // The hashed backend changes during the connection, on all members at once.
-        let consistent = BackendIndex(rng.below(5) as u32);
+        let hashed_choice = BackendIndex(rng.below(5) as u32);
         for member in members.iter_mut() {
-            member.consistent = consistent;
+            member.hashed_choice = hashed_choice;
         }
     }
     reached
@@ -242,7 +242,7 @@ fn backends_after_failure(rng: &mut Rng, members: &mut [Member], running: &[usiz
     let datagram = packet(PacketKind::Datagram, Fragment::Whole);
     let gone = BackendIndex(3);
     for member in members.iter_mut() {
-        member.consistent = BackendIndex(1);
+        member.hashed_choice = BackendIndex(1);
         member.flow = Some((datagram.key, entry(gone.0, FlowState::Established)));
     }
     let mut unaware = running.to_vec();

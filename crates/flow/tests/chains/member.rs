@@ -50,13 +50,13 @@ pub(crate) struct Member {
     pub(crate) previous: Option<Vec<Row>>,
     pub(crate) liveness: Vec<Liveness>,
     pub(crate) service: ServiceMatch,
-    pub(crate) consistent: BackendIndex,
+    pub(crate) hashed_choice: BackendIndex,
     /// The backend for guesses, if the backends have changed since a member was last reachable.
     pub(crate) earlier: Option<BackendIndex>,
     pub(crate) flow: Option<(FlowKey, FlowEntry)>,
     pub(crate) cached: Option<(FlowKey, FlowEntry)>,
     pub(crate) ports: Option<[[u8; 2]; 2]>,
-    pub(crate) learns: bool,
+    pub(crate) uses_cache_fill: bool,
     /// A backend that has failed.
     pub(crate) failed: Option<BackendIndex>,
     /// The name of a backend that this member does not know.
@@ -74,7 +74,7 @@ impl Tables for Member {
             site: self.site,
             seed: SEED,
             now_ms: NOW_MS,
-            learns: self.learns,
+            uses_cache_fill: self.uses_cache_fill,
         }
     }
     fn service(&self, _: &FlowKey) -> ServiceMatch {
@@ -103,9 +103,9 @@ impl Tables for Member {
     fn cached(&self, key: &FlowKey) -> Option<FlowEntry> {
         self.cached.filter(|(known, _)| known == key).map(|(_, entry)| entry)
     }
-    fn consistent(&self, _: u32, _: u16, began: Began) -> Choice {
+    fn hashed_choice(&self, _: u32, _: u16, began: Began) -> Choice {
         let earlier = self.earlier.filter(|_| began == Began::Earlier);
-        Choice { backend: earlier.unwrap_or(self.consistent), remapped: false }
+        Choice { backend: earlier.unwrap_or(self.hashed_choice), remapped: false }
     }
     fn fragment_ports(&self, _: &FlowKey) -> Option<[[u8; 2]; 2]> {
         self.ports
@@ -116,7 +116,7 @@ impl Tables for Member {
     fn name_of(&self, backend: BackendIndex) -> u32 {
         backend.0 + 1
     }
-    fn named(&self, name: u32) -> BackendIndex {
+    fn backend_by_name(&self, name: u32) -> BackendIndex {
         if self.unknown == Some(name) { BackendIndex::NONE } else { BackendIndex(name.wrapping_sub(1)) }
     }
     fn compare(&self, one: BackendIndex, other: BackendIndex) -> Ordering {
@@ -174,7 +174,7 @@ pub(crate) fn entry(backend: u32, state: FlowState) -> FlowEntry {
         state: state as u8,
         flags: FlowFlags(0),
         token: 0,
-        learner: MemberId(0),
+        requester: MemberId(0),
     }
 }
 
@@ -215,7 +215,7 @@ pub(crate) fn follow(
         if decision.erase_cache {
             member.cached = None;
         }
-        if decision.learn_fragment {
+        if decision.store_fragment_ports {
             member.ports = Some([decision.key.source_port, decision.key.destination_port]);
         }
         chain.last = decision.verdict;

@@ -68,7 +68,7 @@ fn apply(counters: &mut CpuCounters, header: &Header, plans: u32, change: &Chang
             state: FlowState::HalfOpen as u8,
             flags: FlowFlags(change.flags as u8),
             token: 0,
-            learner: phalanx_flow::MemberId(0),
+            requester: phalanx_flow::MemberId(0),
         }),
         (_, Some(entry)) => apply_to(entry, change),
         (_, None) => Changed::No,
@@ -81,7 +81,7 @@ fn apply(counters: &mut CpuCounters, header: &Header, plans: u32, change: &Chang
 fn invalidate_microflow(counters: &mut CpuCounters, header: &Header, plans: u32, key: &FlowKey) {
     let hash = flow_hash(FlowSeed(header.seed), key);
     if let Some(line) = line(hash, header) {
-        MicroflowKey::new(hash, plans, coarse_ms(counters)).forget(line);
+        MicroflowKey::new(hash, plans, coarse_ms(counters)).remove(line);
     }
 }
 

@@ -6,8 +6,8 @@ use core::arch::asm;
 use phalanx_flow::{FlowEntry, FlowKey};
 
 use crate::abi::{Key4, written};
+use crate::keys::{Aligned, in_map};
 use crate::maps::{CACHE, FLOWS4, FLOWS6, WRITTEN};
-use crate::tables::{Aligned, in_map};
 
 /// `BPF_ANY`: insert or overwrite.
 const ANY: u64 = 0;

@@ -10,8 +10,8 @@ use phalanx_flow::{FlowEntry, FlowKey, FlowSeed, flow_hash};
 use crate::abi::{CpuCounters, Header, written};
 use crate::flows::count_written;
 use crate::half_open_set::{Candidates, HalfOpenFlow, HalfOpenSet, Order, SET_FLOWS, set_of, tag_of};
+use crate::keys::in_map;
 use crate::maps::HALF_OPEN;
-use crate::tables::in_map;
 
 /// The number of attempts to take a lock. They last a few microseconds, while a change takes less than a tenth of one.
 /// The limit avoids waiting for a descheduled virtual CPU, and the verifier follows each attempt to the end of the

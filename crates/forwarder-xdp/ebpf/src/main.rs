@@ -11,7 +11,7 @@
 #![no_std]
 #![no_main]
 #![feature(asm_experimental_arch, core_intrinsics)]
-#![expect(internal_features, reason = "offsets that are constants need no mask: see `frame.rs`")]
+#![expect(internal_features, reason = "constant offsets need no mask: see `frame.rs`")]
 
 #[path = "../../src/abi.rs"]
 #[expect(dead_code, reason = "only the loader uses some items")]
@@ -25,6 +25,8 @@ mod frame;
 mod half_open;
 #[path = "../../src/half_open_set.rs"]
 mod half_open_set;
+mod keys;
+mod lookups;
 mod maps;
 mod stages;
 mod tables;

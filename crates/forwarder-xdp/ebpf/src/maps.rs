@@ -15,7 +15,7 @@ use crate::abi::{
 };
 use crate::backend_stats::{BackendStats, RowStarts};
 use crate::half_open_set::HalfOpenSet;
-use crate::tables::Lookups;
+use crate::lookups::Lookups;
 
 /// The number of plans activated so far. Its lowest bit selects the active plan.
 #[map]

@@ -1,6 +1,5 @@
 //! The [`Tables`] implementation over the BPF maps.
 
-use core::arch::asm;
 use core::cell::Cell;
 use core::cmp::Ordering;
 
@@ -21,51 +20,12 @@ use crate::abi::{
 use crate::flows;
 use crate::frame::read;
 use crate::half_open;
+use crate::keys::{Aligned, halves, in_map, of_words, opaque};
+use crate::lookups::{FoundIn, Lookups};
 use crate::maps::{
     BACKEND_NAMES, CACHE, FAILED, FRAGMENTS, FRONT_SERVICES, LEASE, MEMBER_SLOTS, MEMBERS, NAMED, ROW_TABLE,
     SERVICES, SLOT_TABLE, STANDS_IN,
 };
-
-/// The table in which an entry was found.
-#[derive(Clone, Copy, PartialEq, Eq)]
-#[repr(u8)]
-pub(crate) enum FoundIn {
-    Nowhere,
-    Flows,
-    HalfOpen,
-    Cache,
-}
-
-/// The lookup results for one packet that later lookups and [`crate::stages`] need.
-///
-/// The full decision keeps it in a map. On the stack its values would be part of the verifier's state, and the verifier would follow
-/// each later stage of the decision once for each combination of them.
-#[repr(C)]
-pub(crate) struct Lookups {
-    /// The service's current block in the slot table.
-    block: Cell<u32>,
-    /// The service's block for flows that began earlier.
-    earlier: Cell<u32>,
-    /// The [`FlowEntry::last_passed_ms`] of the entry that was found.
-    pub(crate) passed_ms: Cell<u32>,
-    /// The table that has that entry.
-    pub(crate) found_in: Cell<FoundIn>,
-}
-
-// SAFETY: each CPU has its own, and an XDP program runs to its end on the CPU where it began.
-unsafe impl Sync for Lookups {}
-
-impl Lookups {
-    #[inline(always)]
-    pub(crate) const fn new() -> Self {
-        Self {
-            block: Cell::new(NO_BLOCK),
-            earlier: Cell::new(NO_BLOCK),
-            passed_ms: Cell::new(0),
-            found_in: Cell::new(FoundIn::Nowhere),
-        }
-    }
-}
 
 /// The maps as one packet sees them. `FAST` is for the fast paths, whose flow table leaves out half-open flows.
 pub(crate) struct View<'a, const FAST: bool> {
@@ -77,81 +37,6 @@ pub(crate) struct View<'a, const FAST: bool> {
     /// With `FAST`, the entry that was found, so that it can be updated in place.
     found: Cell<Option<*mut FlowEntry>>,
     lookups: &'a Lookups,
-}
-
-/// Aligns a map key. Keys are built from words, because with bytes LLVM would reload values that are already in
-/// registers.
-#[repr(C, align(8))]
-pub(crate) struct Aligned<T>(pub(crate) T);
-
-/// Converts a flow key to five words.
-#[inline(always)]
-pub(crate) fn words(key: &FlowKey) -> [u64; 5] {
-    let [s0, s1] = key.source_port;
-    let [d0, d1] = key.destination_port;
-    let (a, b) = halves(&key.source);
-    let (c, d) = halves(&key.destination);
-    [a, b, c, d, u64::from_ne_bytes([s0, s1, d0, d1, key.protocol, key.family, 0, 0])]
-}
-
-/// Loads the words of a key that is in memory.
-#[inline(always)]
-pub(crate) fn in_map(key: &FlowKey) -> [u64; 5] {
-    const { assert!(size_of::<FlowKey>() == 40 && align_of::<FlowKey>() == 8) };
-    // SAFETY: a key consists of five aligned words, as asserted above.
-    unsafe { core::ptr::from_ref(key).cast::<[u64; 5]>().read() }
-}
-
-/// Converts a key to five words that stay in registers. LLVM would otherwise split it into bytes, and spill each to the
-/// stack.
-#[inline(always)]
-pub(crate) fn in_words(key: &FlowKey) -> [u64; 5] {
-    let [a, b, c, d, e] = words(key);
-    if key.family == 4 {
-        // The other two words are constants in IPv4-mapped addresses: see `mapped`.
-        return [a, opaque(b), c, opaque(d), opaque(e)];
-    }
-    [opaque(a), opaque(b), opaque(c), opaque(d), opaque(e)]
-}
-
-/// Returns `word` unchanged, but hides its value from the optimiser.
-#[inline(always)]
-pub(crate) fn opaque(word: u64) -> u64 {
-    let mut word = word;
-    // SAFETY: the assembly contains no instruction.
-    unsafe { asm!("/* {0} */", inout(reg) word, options(pure, nomem, nostack, preserves_flags)) };
-    word
-}
-
-/// Builds a key from its words. `family` should be a compile-time constant.
-#[inline(always)]
-pub(crate) fn of_words(words: [u64; 5], family: u8) -> FlowKey {
-    let [a, b, c, d, e] = words;
-    let [s0, s1, d0, d1, protocol, ..] = e.to_ne_bytes();
-    FlowKey {
-        source: join(a, b),
-        destination: join(c, d),
-        source_port: [s0, s1],
-        destination_port: [d0, d1],
-        protocol,
-        family,
-        reserved: [0; 2],
-    }
-}
-
-/// Builds an address from its two words.
-#[inline(always)]
-fn join(first: u64, second: u64) -> [u8; 16] {
-    let [a, b, c, d, e, f, g, h] = first.to_ne_bytes();
-    let [i, j, k, l, m, n, o, p] = second.to_ne_bytes();
-    [a, b, c, d, e, f, g, h, i, j, k, l, m, n, o, p]
-}
-
-/// Splits an address into two words.
-#[inline(always)]
-pub(crate) fn halves(address: &[u8; 16]) -> (u64, u64) {
-    let [a, b, c, d, e, f, g, h, i, j, k, l, m, n, o, p] = *address;
-    (u64::from_ne_bytes([a, b, c, d, e, f, g, h]), u64::from_ne_bytes([i, j, k, l, m, n, o, p]))
 }
 
 /// Returns the program's clock, `CLOCK_MONOTONIC_COARSE`, in milliseconds. Each CPU reads it once per tick, because
@@ -270,7 +155,7 @@ impl<const FAST: bool> Tables for View<'_, FAST> {
             },
             seed: FlowSeed(self.header.seed),
             now_ms: self.now_ms,
-            learns: self.header.flags & CACHE_FILL != 0,
+            uses_cache_fill: self.header.flags & CACHE_FILL != 0,
         }
     }
 
@@ -280,7 +165,7 @@ impl<const FAST: bool> Tables for View<'_, FAST> {
     }
 
     #[inline(always)]
-    fn stands_in(&self) -> bool {
+    fn in_lease_grace(&self) -> bool {
         self.now_ms < STANDS_IN.get(0).copied().unwrap_or(0)
     }
 
@@ -405,7 +290,7 @@ impl<const FAST: bool> Tables for View<'_, FAST> {
     }
 
     #[inline(always)]
-    fn consistent(&self, _service: u32, slot: u16, began: Began) -> Choice {
+    fn hashed_choice(&self, _service: u32, slot: u16, began: Began) -> Choice {
         // The decision always asks about the service that it looked up last, whose blocks are in `lookups`.
         let block =
             if matches!(began, Began::Now) { self.lookups.block.get() } else { self.lookups.earlier.get() };
@@ -441,7 +326,7 @@ impl<const FAST: bool> Tables for View<'_, FAST> {
     }
 
     #[inline(always)]
-    fn named(&self, name: u32) -> BackendIndex {
+    fn backend_by_name(&self, name: u32) -> BackendIndex {
         // SAFETY: the active plan's entries are never changed.
         match unsafe { NAMED.get(&NamedKey { name, plan: self.plan }) } {
             Some(index) => BackendIndex(*index),

@@ -79,11 +79,11 @@ pub struct RawEvent {
     /// A `FlowEventKind`, or [`EVENT_ECHO`].
     pub kind: u8,
     /// 1 if the daemon must replicate the record immediately.
-    pub at_once: u8,
-    /// The cache fill token of the [`Learner`](phalanx_flow::Learner).
+    pub urgent: u8,
+    /// The cache fill token of the [`Requester`](phalanx_flow::Requester).
     pub token: u16,
     /// The id of the member that requested the cache fill.
-    pub learner: u32,
+    pub requester: u32,
 }
 
 const _: () = assert!(size_of::<RawEvent>() == 88);

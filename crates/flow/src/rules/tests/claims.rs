@@ -77,7 +77,7 @@ fn claim_16_end_of_a_connection_is_reported_wherever_it_arrives() {
 
 #[test]
 fn claim_17_without_a_cache_other_members_always_hand_off_to_the_owner() {
-    let third = World { learns: false, ..World::of(THIRD) };
+    let third = World { uses_cache_fill: false, ..World::of(THIRD) };
     for flags in [ACK, FIN, tcp_flags::RST, tcp_flags::SYN | tcp_flags::ACK] {
         let decision = third.decide_wire(flags);
         assert_eq!(handed_to(&decision), Some(OWNER), "{flags:#x}");

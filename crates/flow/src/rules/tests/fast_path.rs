@@ -81,7 +81,7 @@ fn assert_equals_full_decision(packet: &Packet, world: &World, found: Hit) {
     let actual = (decision.verdict, decision.outcome, decision.action, decision.entry);
     let expected = (Verdict::Forward(found.backend), Outcome::Hit, Action::Update, seen);
     assert_eq!(actual, expected, "{world:?} {packet:?}");
-    let side_effects = (decision.event, decision.erase_cache, decision.learn_fragment);
+    let side_effects = (decision.event, decision.erase_cache, decision.store_fragment_ports);
     assert_eq!(side_effects, (None, false, false), "{world:?} {packet:?}");
 }
 
@@ -131,9 +131,9 @@ fn new_flow_equals_the_full_decision() {
                             action: Action::Insert,
                             entry: found.entry,
                             event: Some(FlowEventKind::New),
-                            at_once: found.at_once,
+                            urgent: found.urgent,
                             erase_cache: true,
-                            learn_fragment: false,
+                            store_fragment_ports: false,
                         };
                         assert_eq!(decision, expected, "{packet:?}");
                     }

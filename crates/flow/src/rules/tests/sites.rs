@@ -107,7 +107,7 @@ fn site_standby_starts_connections_while_the_owner_is_suspected() {
     let (site_standby, backup) = (at(THIRD, Row::SITE_STANDBY), at(BACKUP, Row::SITE_STANDBY));
     let began =
         follow_path(&[site_standby.clone(), backup.clone(), site_standby.clone()], Some(tcp_flags::SYN));
-    assert_eq!((handed_to(&began), began.at_once), (Some(BACKUP), true));
+    assert_eq!((handed_to(&began), began.urgent), (Some(BACKUP), true));
     let stored = backup.decide(&arrival(&began), tcp_flags::SYN);
     assert_eq!((stored.verdict, stored.entry.created_at), (Verdict::Forward(HASHED), began.entry.created_at));
     // The backup has the tuple's previous connection, with a timestamp from a clock that is ahead.

@@ -39,11 +39,11 @@ fn visited_mask_refers_to_the_senders_rows() {
 
 #[test]
 fn sender_is_not_asked_again_even_if_its_own_table_omits_it() {
-    let sender = Learner { member: MemberId(NEWCOMER.0.into()), token: 0 };
+    let sender = Requester { member: MemberId(NEWCOMER.0.into()), token: 0 };
     let at_owner =
-        |learner| with_new_table(OWNER).decide(&Arrival { learner, meta: EMPTY_META, ..hops(2) }, ACK);
+        |requester| with_new_table(OWNER).decide(&Arrival { requester, meta: EMPTY_META, ..hops(2) }, ACK);
     assert_eq!(handed_to(&at_owner(sender)), Some(BACKUP));
-    assert_eq!(handed_to(&at_owner(Learner::NONE)), Some(NEWCOMER), "negative control");
+    assert_eq!(handed_to(&at_owner(Requester::NONE)), Some(NEWCOMER), "negative control");
 }
 
 #[test]

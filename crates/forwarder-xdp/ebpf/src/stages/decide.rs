@@ -9,8 +9,9 @@ use phalanx_flow::rules::{gather, resolve};
 
 use super::{count, counters, drop, header, tail_call, work};
 use crate::abi::{CpuCounters, drops, punt, stage};
+use crate::lookups::Lookups;
 use crate::maps::Work;
-use crate::tables::{Lookups, View, coarse_ms};
+use crate::tables::{View, coarse_ms};
 
 /// Runs the first half of the decision.
 // Inlined into the wrapper that the macro generates: without BTF the kernel forbids tail calls in a subprogram.
@@ -46,7 +47,7 @@ fn finish(ctx: &XdpContext, counters: &mut CpuCounters, work: &mut Work) -> u32 
     if needs_recording(&work.decision, &work.lookups) {
         return tail_call(ctx, stage::RECORD);
     }
-    carry_out(ctx, counters, work)
+    execute(ctx, counters, work)
 }
 
 /// Returns true if the decision changes a table. Most packets arrive in the same clock tick as an earlier packet of
@@ -58,12 +59,12 @@ fn needs_recording(decision: &Decision, lookups: &Lookups) -> bool {
         Action::Update | Action::UpdateCache => lookups.passed_ms.get() != decision.entry.last_passed_ms,
         Action::Insert | Action::Await => true,
     };
-    acts || decision.event.is_some() || decision.learn_fragment || decision.erase_cache
+    acts || decision.event.is_some() || decision.store_fragment_ports || decision.erase_cache
 }
 
 /// Carries out the decision's verdict.
 #[inline(always)]
-pub(super) fn carry_out(ctx: &XdpContext, counters: &mut CpuCounters, work: &mut Work) -> u32 {
+pub(super) fn execute(ctx: &XdpContext, counters: &mut CpuCounters, work: &mut Work) -> u32 {
     match work.decision.verdict {
         Verdict::Forward(_) => tail_call(ctx, stage::FORWARD),
         Verdict::HandOff(_) => tail_call(ctx, stage::HAND_OFF),

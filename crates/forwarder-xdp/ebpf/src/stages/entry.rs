@@ -5,7 +5,7 @@ use aya_ebpf::macros::xdp;
 use aya_ebpf::programs::XdpContext;
 use phalanx_flow::decide::{Outcome, hit};
 use phalanx_flow::encap::{EncapError, Outer, encapsulate};
-use phalanx_flow::microflow_cache::{Found, MicroflowKey, answers};
+use phalanx_flow::microflow_cache::{MicroflowEntry, MicroflowKey, is_eligible};
 use phalanx_flow::packet::{Fragment, Link, Packet, PacketKind, Reader as _, parse, parse_plain};
 use phalanx_flow::{Arrival, FlowSeed, Method, flow_hash};
 
@@ -13,8 +13,10 @@ use super::send::{backend, link_in_words, transmit};
 use super::{count, count_hit, counters, drop, header, line, stats, tail_call, work};
 use crate::abi::{CpuCounters, Header, MAC_BITS, MAC_GROUP, MAX_MACS, drops, stage};
 use crate::frame::{XdpFrame, read};
+use crate::keys::{halves, in_words, of_words, opaque};
+use crate::lookups::Lookups;
 use crate::maps::{ACTIVE, Work};
-use crate::tables::{Lookups, View, coarse_ms, halves, in_words, is_service_address, of_words, opaque};
+use crate::tables::{View, coarse_ms, is_service_address};
 
 /// The attached program, which includes the IPv4 fast path.
 #[xdp]
@@ -57,7 +59,7 @@ pub(super) fn start_work(plans: u32) -> Option<&'static mut Work> {
     work.bare = 0;
     work.echo = 0;
     // This equals `Arrival::WIRE`. The exhaustive pattern ensures that no field is forgotten.
-    let Arrival { hops, bypassed, known, wire_version, meta, rows, ports, learner } = &mut work.arrival;
+    let Arrival { hops, bypassed, known, wire_version, meta, rows, ports, requester } = &mut work.arrival;
     *hops = 0;
     *bypassed = None;
     *known = false;
@@ -65,7 +67,7 @@ pub(super) fn start_work(plans: u32) -> Option<&'static mut Work> {
     *meta = 0;
     *rows = 0;
     *ports = None;
-    learner.token = 0;
+    requester.token = 0;
     Some(work)
 }
 
@@ -92,12 +94,12 @@ fn fast_path(
     let lookups = Lookups::new();
     let view = View::<true>::new(header, plan, coarse_ms(counters), words, &lookups);
     let hash = flow_hash(FlowSeed(header.seed), &view.key(packet.key.family));
-    let sought = MicroflowKey::new(hash, plans, view.now_ms);
+    let microflow_key = MicroflowKey::new(hash, plans, view.now_ms);
     // If the microflow cache is smaller than the header says, some flows have no line and use the flow tables.
     let mut line = line(hash, header);
     let mut found = match &line {
-        Some(line) if answers(packet) => sought.find(line),
-        _ => Found::NOTHING,
+        Some(line) if is_eligible(packet) => microflow_key.find(line),
+        _ => MicroflowEntry::MISS,
     };
     let microflow_hit = found.is_some();
     let handed_off = !microflow_hit && is_handed_off(packet, words, header);
@@ -122,7 +124,7 @@ fn fast_path(
                 if !microflow_hit {
                     view.touch(reported);
                     if let Some(line) = &mut line {
-                        sought.note(line, found);
+                        microflow_key.insert(line, found);
                     }
                 }
                 count_hit(counters, found.is_from_cache);

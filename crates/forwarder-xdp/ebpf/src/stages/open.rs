@@ -6,7 +6,7 @@ use aya_ebpf::bindings::xdp_action::XDP_DROP;
 use aya_ebpf::macros::xdp;
 use aya_ebpf::programs::XdpContext;
 use phalanx_flow::decide::Outcome;
-use phalanx_flow::encap::{HandOffError, HandOffFlags, DecapError, open, parse_hand_off};
+use phalanx_flow::encap::{DecapError, HandOffError, HandOffFlags, open, parse_hand_off};
 use phalanx_flow::packet::Reader as _;
 use phalanx_flow::{Arrival, FlowEntry};
 
@@ -39,7 +39,7 @@ pub fn phalanx_open(ctx: XdpContext) -> u32 {
                     Some((source, destination)) => Some([source, destination]),
                     None => None,
                 },
-                learner: hand_off.learner(),
+                requester: hand_off.requester(),
             };
             // The barrier lets the verifier merge the paths through the header's options.
             return decapsulate(&ctx, counters, black_box(work));
@@ -96,9 +96,9 @@ fn echo_in(
             (*ptr).key = work.packet.key;
             (*ptr).entry = FlowEntry { created_at: u64::from_be_bytes(token), ..EMPTY };
             (*ptr).kind = EVENT_ECHO;
-            (*ptr).at_once = 0;
+            (*ptr).urgent = 0;
             (*ptr).token = 0;
-            (*ptr).learner = 0;
+            (*ptr).requester = 0;
         }
         event.submit(0);
     } else {
@@ -117,5 +117,5 @@ const EMPTY: FlowEntry = FlowEntry {
     state: 0,
     flags: phalanx_flow::FlowFlags(0),
     token: 0,
-    learner: phalanx_flow::MemberId(0),
+    requester: phalanx_flow::MemberId(0),
 };

@@ -7,16 +7,17 @@ use aya_ebpf::bindings::xdp_action::XDP_DROP;
 use aya_ebpf::macros::xdp;
 use aya_ebpf::programs::XdpContext;
 use phalanx_flow::decide::{Action, Decision, Outcome};
-use phalanx_flow::microflow_cache::{Found, MicroflowKey, is_noted};
-use phalanx_flow::{FlowEntry, FlowEventKind, FlowFlags, FlowKey, FlowState, Learner, Verdict};
+use phalanx_flow::microflow_cache::{MicroflowEntry, MicroflowKey, is_cacheable};
+use phalanx_flow::{FlowEntry, FlowEventKind, FlowFlags, FlowKey, FlowState, Requester, Verdict};
 
-use super::decide::carry_out;
+use super::decide::execute;
 use super::{NO_WAKEUP, counters, header, line, work};
 use crate::abi::{CpuCounters, FRAGMENT_LIFE_MS, Header, Ports, RawEvent};
 use crate::flows;
 use crate::half_open;
+use crate::lookups::FoundIn;
 use crate::maps::{CACHE, EVENTS, FRAGMENTS, Work};
-use crate::tables::{FoundIn, coarse_ms};
+use crate::tables::coarse_ms;
 
 /// `BPF_ANY`: insert or overwrite.
 const ANY: u64 = 0;
@@ -29,13 +30,13 @@ pub fn phalanx_record(ctx: XdpContext) -> u32 {
     let Some(header) = header(work.plan) else { return XDP_DROP };
     record(counters, header, work);
     update_microflow_cache(counters, header, work);
-    carry_out(&ctx, counters, work)
+    execute(&ctx, counters, work)
 }
 
 #[inline(always)]
 fn record(counters: &mut CpuCounters, header: &Header, work: &Work) {
     let decision = &work.decision;
-    if decision.learn_fragment
+    if decision.store_fragment_ports
         && let Some(key) = work.packet.fragment_key()
     {
         let ports = [decision.key.source_port, decision.key.destination_port];
@@ -85,7 +86,7 @@ fn record(counters: &mut CpuCounters, header: &Header, work: &Work) {
         return;
     }
     if let Some(kind) = decision.event {
-        send_event(counters, kind, decision.at_once, work.arrival.learner, &decision.key, &decision.entry);
+        send_event(counters, kind, decision.urgent, work.arrival.requester, &decision.key, &decision.entry);
     }
 }
 
@@ -94,12 +95,15 @@ fn record(counters: &mut CpuCounters, header: &Header, work: &Work) {
 fn update_microflow_cache(counters: &mut CpuCounters, header: &Header, work: &Work) {
     let decision = &work.decision;
     let Some(line) = line(decision.hash, header) else { return };
-    let sought = MicroflowKey::new(decision.hash, work.plans, coarse_ms(counters));
+    let microflow_key = MicroflowKey::new(decision.hash, work.plans, coarse_ms(counters));
     match decision.verdict {
-        Verdict::Forward(backend) if is_noted(&work.packet, &work.arrival, decision) => {
-            sought.note(line, Found { backend, is_from_cache: matches!(decision.outcome, Outcome::CacheHit) });
+        Verdict::Forward(backend) if is_cacheable(&work.packet, &work.arrival, decision) => {
+            microflow_key.insert(
+                line,
+                MicroflowEntry { backend, is_from_cache: matches!(decision.outcome, Outcome::CacheHit) },
+            );
         }
-        _ => sought.forget(line),
+        _ => microflow_key.remove(line),
     }
 }
 
@@ -135,7 +139,7 @@ fn update(header: &Header, decision: &Decision, found_in: FoundIn) {
             (*entry).last_reported_ms = last_reported_ms;
             (*entry).last_passed_ms = last_passed_ms;
             (*entry).token = decision.entry.token;
-            (*entry).learner = decision.entry.learner;
+            (*entry).requester = decision.entry.requester;
             if decision.event.is_some() {
                 (*entry).update = decision.entry.update;
                 (*entry).state = decision.entry.state;
@@ -152,12 +156,12 @@ fn update(header: &Header, decision: &Decision, found_in: FoundIn) {
 pub(super) fn send_event(
     counters: &mut CpuCounters,
     kind: FlowEventKind,
-    at_once: bool,
-    learner: Learner,
+    urgent: bool,
+    requester: Requester,
     key: &FlowKey,
     entry: &FlowEntry,
 ) {
-    if !kind.is_queued(at_once) {
+    if !kind.is_queued(urgent) {
         return;
     }
     let Some(mut event) = EVENTS.reserve::<RawEvent>(0) else {
@@ -169,9 +173,9 @@ pub(super) fn send_event(
     unsafe {
         copy(&raw mut (*ptr).key, key);
         copy(&raw mut (*ptr).entry, entry);
-        // The last eight bytes: `kind`, `at_once`, `token` and `learner`.
-        let flags = kind as u64 | (at_once as u64) << 8;
-        let rest = flags | (learner.token as u64) << 16 | (learner.member.0 as u64) << 32;
+        // The last eight bytes: `kind`, `urgent`, `token` and `requester`.
+        let flags = kind as u64 | (urgent as u64) << 8;
+        let rest = flags | (requester.token as u64) << 16 | (requester.member.0 as u64) << 32;
         (&raw mut (*ptr).kind).cast::<u64>().write(rest);
     }
     event.submit(NO_WAKEUP);

@@ -6,7 +6,7 @@ use aya_ebpf::helpers::generated::bpf_fib_lookup;
 use aya_ebpf::macros::xdp;
 use aya_ebpf::programs::XdpContext;
 use phalanx_flow::encap::{EncapError, HandOffHeader, LinkHeader, Outer, encapsulate, hand_off};
-use phalanx_flow::{BackendIndex, Learner, MemberId, MemberSlot, Method, Verdict};
+use phalanx_flow::{BackendIndex, MemberId, MemberSlot, Method, Requester, Verdict};
 
 use super::{counters, drop, header, stats, tail_call, work};
 use crate::abi::{
@@ -14,8 +14,8 @@ use crate::abi::{
     punt, stage,
 };
 use crate::frame::{XdpFrame, load};
+use crate::keys::in_map;
 use crate::maps::{BACKENDS, MEMBERS, Work};
-use crate::tables::in_map;
 
 /// Sends the packet to its backend.
 #[xdp]
@@ -68,7 +68,7 @@ pub fn phalanx_hand_off(ctx: XdpContext) -> u32 {
         .with_wire_version(to.wire_version)
         .with_rows(to.rows);
     if let Some(local) = self::member(work.plan, MemberSlot(header.local_slot)) {
-        geneve = geneve.with_sender(Learner { member: MemberId(local.id), token: to.token });
+        geneve = geneve.with_sender(Requester { member: MemberId(local.id), token: to.token });
     }
     if let Some(bypassed) = self::member(work.plan, to.bypassed) {
         geneve = geneve.bypassing(MemberId(bypassed.id)).with_known(to.known);

@@ -6,7 +6,7 @@ use aya_ebpf::programs::XdpContext;
 use phalanx_flow::decide::{Outcome, new_flow};
 use phalanx_flow::encap::{Outer, encapsulate, is_forwardable};
 use phalanx_flow::packet::{Packet, parse_plain};
-use phalanx_flow::{FlowEventKind, FlowKey, Learner, Method};
+use phalanx_flow::{FlowEventKind, FlowKey, Method, Requester};
 
 use super::entry::start_work;
 use super::record::send_event;
@@ -15,8 +15,10 @@ use super::{count, counters, drop, header, stats, tail_call};
 use crate::abi::{CpuCounters, Header, drops, stage};
 use crate::frame::{XdpFrame, read};
 use crate::half_open::{self, Put};
+use crate::keys::{Aligned, in_words, of_words};
+use crate::lookups::Lookups;
 use crate::maps::ACTIVE;
-use crate::tables::{Aligned, Lookups, View, coarse_ms, in_words, of_words};
+use crate::tables::{View, coarse_ms};
 
 /// Handles an IPv4 SYN whose destination MAC address [`super::entry::phalanx`] has checked.
 #[xdp]
@@ -73,7 +75,7 @@ fn record_and_send(
     if half_open::put_new(counters, header, new.hash, words, &new.entry) != Put::Done {
         return None;
     }
-    send_event(counters, FlowEventKind::New, new.at_once, Learner::NONE, key, &new.entry);
+    send_event(counters, FlowEventKind::New, new.urgent, Requester::NONE, key, &new.entry);
     count(counters, Outcome::New);
     let port = u16::from_be_bytes(backend.port_be);
     let (source, destination) = (read(&backend.source), read(&backend.address));

@@ -4,8 +4,8 @@
 use std::path::Path;
 
 use libfuzzer_sys::fuzz_target;
-use phalanx::config::{Config, Environment};
-use phalanx::keys::{ClusterKey, KeyFileError};
+use phalanx_config::{Config, Environment};
+use phalanx_config::keys::{ClusterKey, KeyFileError};
 
 /// A host that has every interface, and whose key files contain no keys.
 struct FakeHost;
@@ -22,7 +22,7 @@ impl Environment for FakeHost {
 
 fuzz_target!(|text: &str| {
     if let Err(errors) = Config::parse(Path::new("phalanx.toml"), text, &FakeHost) {
-        assert!(!errors.is_empty(), "refused without a reason");
+        assert!(!errors.is_empty(), "rejected without a reason");
         for error in errors {
             let _ = error.to_string();
         }

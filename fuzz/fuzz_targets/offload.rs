@@ -12,10 +12,10 @@ fuzz_target!(|input: (u16, u16, Vec<u8>)| {
     let (size, mtu, mut packet) = input;
     let mut buffer = Vec::new();
     let _ = segment(&packet, size, HEADROOM, &mut buffer, |made| {
-        assert!(parse(&made[HEADROOM..], Link::Ip).is_ok(), "a segment that does not parse");
+        assert!(parse(&made[HEADROOM..], Link::Ip).is_ok(), "a segment does not parse");
     });
     let _ = fragment(&packet, mtu, 1, HEADROOM, &mut buffer, |made| {
-        assert!(made.len() - HEADROOM <= usize::from(mtu).max(packet.len()), "a fragment that does not fit");
+        assert!(made.len() - HEADROOM <= usize::from(mtu).max(packet.len()), "a fragment exceeds the MTU");
     });
     let _ = finish_checksum(&mut packet, usize::from(size), usize::from(mtu));
 });

@@ -13,9 +13,9 @@ use std::path::{Path, PathBuf};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use phalanx::config::ForwarderKind;
 use phalanx::lab::world::Host;
 use phalanx::lab::{self, Action, Event, Lab, LabOptions, Report};
+use phalanx_forwarder::ForwarderKind;
 
 /// The timeout for conditions that should hold soon. It is generous because the machine may be busy.
 pub const SOON: Duration = Duration::from_secs(30);

@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use phalanx::config::ForwarderKind;
 use phalanx::lab::member::{BackendLine, CACHE, ClusterFile, SITE};
 use phalanx::lab::world::{Host, INNER_MTU, Topology, World, WorldOptions};
+use phalanx_forwarder::ForwarderKind;
 use tempfile::TempDir;
 
 /// Returns options for a network with all hosts on one segment.

@@ -52,19 +52,51 @@ const ARROWS: &[(&str, &[&str])] = &[
             "phalanx-forwarder-xdp",
         ],
     ),
+    ("phalanx-config", &["phalanx-flow", "phalanx-forwarder", "phalanx-membership", "phalanx-netlink"]),
+    ("phalanx-status", &["phalanx-admin", "phalanx-flow", "phalanx-forwarder", "phalanx-membership"]),
+    (
+        "phalanx-host",
+        &[
+            "phalanx-config",
+            "phalanx-control",
+            "phalanx-flow",
+            "phalanx-forwarder",
+            "phalanx-forwarder-rawsock",
+            "phalanx-netlink",
+            "phalanx-status",
+        ],
+    ),
+    ("phalanx-health", &["phalanx-config", "phalanx-flow", "phalanx-forwarder", "phalanx-status"]),
+    (
+        "phalanx-advertise",
+        &[
+            "phalanx-admin",
+            "phalanx-config",
+            "phalanx-flow",
+            "phalanx-health",
+            "phalanx-membership",
+            "phalanx-netlink",
+            "phalanx-status",
+        ],
+    ),
     (
         "phalanx",
         &[
-            "phalanx-flow",
-            "phalanx-membership",
-            "phalanx-replication",
-            "phalanx-control",
-            "phalanx-netlink",
             "phalanx-admin",
+            "phalanx-advertise",
+            "phalanx-config",
+            "phalanx-control",
+            "phalanx-flow",
             "phalanx-forwarder",
             "phalanx-forwarder-rawsock",
             "phalanx-forwarder-xdp",
+            "phalanx-health",
+            "phalanx-host",
             "phalanx-lab",
+            "phalanx-membership",
+            "phalanx-netlink",
+            "phalanx-replication",
+            "phalanx-status",
         ],
     ),
     // These crates may depend on any other.
@@ -81,7 +113,10 @@ const NOT_IN_CORES: &[&str] = &["tokio", "quinn", "libc", "aya", "rustix", "sock
 
 /// Dependencies that only the listed crates may have. The program uses tokio and QUIC, and the lab needs tokio for
 /// thousands of clients.
-const ONLY_IN: &[(&str, &[&str])] = &[("tokio", &["phalanx", "phalanx-lab"]), ("quinn", &["phalanx"])];
+const ONLY_IN: &[(&str, &[&str])] = &[
+    ("tokio", &["phalanx", "phalanx-host", "phalanx-health", "phalanx-advertise", "phalanx-lab"]),
+    ("quinn", &["phalanx"]),
+];
 
 /// The methods that the `clippy.toml` of a core crate must ban.
 const BANNED_IN_CORES: &[&str] =
@@ -215,7 +250,9 @@ fn dependencies(manifests: &Manifests) -> Problems {
         let mut problem =
             |text: String| problems.push(format!("{}: {text}", directory.join("Cargo.toml").display()));
         let Some((_, allowed)) = ARROWS.iter().find(|(known, _)| known == name) else {
-            problem(format!("{name} is a new crate: list its allowed dependencies in ARROWS in xtask/src/tidy.rs"));
+            problem(format!(
+                "{name} is a new crate: list its allowed dependencies in ARROWS in xtask/src/tidy.rs"
+            ));
             continue;
         };
         let normal = names(manifest, &["dependencies", "build-dependencies"]);
@@ -231,7 +268,10 @@ fn dependencies(manifests: &Manifests) -> Problems {
             }
             let only = ONLY_IN.iter().find(|(known, _)| known == dependency);
             if let Some((_, places)) = only.filter(|(_, places)| !places.contains(&name.as_str())) {
-                problem(format!("{name} depends on {dependency}, which is allowed only in {}", places.join(" and ")));
+                problem(format!(
+                    "{name} depends on {dependency}, which is allowed only in {}",
+                    places.join(" and ")
+                ));
             }
             if name == "phalanx-flow" {
                 problem(format!("{name} depends on {dependency}, but must have no dependencies"));

@@ -6,6 +6,8 @@
 //!   frames for peers.
 //! - [`change`] tracks this member's part in a planned change.
 //! - [`planner`] builds the forwarder's plan from views, services and usable backends.
+//! - [`overrides`] merges the drains and weights that operators set at runtime.
+//! - [`self_demotion`] decides when a member that cannot reach the backends gives up its flows.
 //!
 //! ```text
 //!   membership: View ──┐                        ┌─► Planner ──► Forwarder: plan, tables
@@ -19,8 +21,10 @@
 pub mod change;
 pub mod control;
 mod legacy;
+pub mod overrides;
 mod partition_guard;
 pub mod planner;
+pub mod self_demotion;
 pub mod shared;
 
 pub use control::{Control, Event, REPAIR_EVERY, RepairCounters, Settings, forget_flows, mark_all_stale};
@@ -28,3 +32,13 @@ pub use planner::{
     Destination, Destinations, Planner, PlannerSettings, Service, Snapshot, TableRanking, are_different_sites,
 };
 pub use shared::SharedTables;
+
+/// The start of virtual time.
+#[expect(
+    clippy::disallowed_methods,
+    reason = "there is no other way to get an Instant; only differences matter"
+)]
+#[cfg(test)]
+fn test_epoch() -> std::time::Instant {
+    std::time::Instant::now()
+}

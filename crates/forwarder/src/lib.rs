@@ -15,6 +15,7 @@ mod kind;
 pub mod memory;
 pub mod plan;
 pub mod rewrite;
+mod service_key;
 pub mod traffic;
 
 use std::collections::HashSet;
@@ -28,6 +29,7 @@ pub use engine::FlowSnapshot;
 pub use interface::{FaultCause, InterfaceFault, SlowInterface};
 pub use kind::{ForwarderKind, MAX_VIPS, MAX_XDP_SERVICES};
 pub use plan::{Handoff, NextHop, NextHops, Plan, PlanBackend, PlanMember, PlanService, SlotSet, Slots};
+pub use service_key::ServiceKey;
 pub use traffic::{Route, Totals, Traffic};
 
 /// After a longer pause, other members may have taken over. The member then marks its records as stale and discards
@@ -38,13 +40,13 @@ pub const STALE_AFTER: Duration = Duration::from_millis(800);
 #[derive(Debug, thiserror::Error)]
 pub enum InstallError {
     /// The plan is inconsistent, which is a bug in the daemon.
-    #[error("the plan is wrong: {0}")]
+    #[error("inconsistent forwarding plan: {0}")]
     Inconsistent(String),
     /// The plan exceeds a limit of the forwarder, which the message names.
     #[error("{0}")]
     Limit(String),
     /// The kernel refused a table. The message gives the reason.
-    #[error("the kernel refused the plan's {table}: {source}")]
+    #[error("the kernel rejected an update to {table}: {source}")]
     Kernel {
         /// The name of the table.
         table: &'static str,
@@ -57,16 +59,16 @@ pub enum InstallError {
 #[derive(Debug, thiserror::Error)]
 pub enum SendError {
     /// The backend or member is not in the plan.
-    #[error("not in the plan")]
+    #[error("the destination is not in the forwarding plan")]
     Unknown,
     /// The next hop is not resolved yet; try again.
-    #[error("no next hop yet")]
+    #[error("the next hop is not resolved yet")]
     NoNextHop,
     /// The packet exceeds the path MTU.
-    #[error("too big for the path")]
+    #[error("the packet exceeds the path MTU")]
     TooBig,
     /// The socket returned an error.
-    #[error("send: {0}")]
+    #[error("cannot send: {0}")]
     Io(#[from] std::io::Error),
 }
 
@@ -152,7 +154,7 @@ pub trait FlowTable: Send + Sync {
 
     /// Applies cache fills ([`phalanx_flow::cache_fill`]). Each record is stored only if the flow's cache entry still
     /// has its token.
-    fn learn(&self, fills: &[(Record, u16)]);
+    fn fill_cache(&self, fills: &[(Record, u16)]);
 
     /// Removes flows from the cache.
     fn remove_cache(&self, keys: &[FlowKey]);
@@ -176,7 +178,7 @@ pub trait FlowTable: Send + Sync {
 /// Forwards packets according to a [`Plan`], and owns a [`FlowTable`].
 ///
 /// - Commands: [`install`](Self::install), [`set_next_hops`](Self::set_next_hops), [`follow_interfaces`](Self::follow_interfaces),
-///   [`renew_lease`](Self::renew_lease), [`stand_in`](Self::stand_in), [`remember`](Self::remember).
+///   [`renew_lease`](Self::renew_lease), [`set_lease_grace`](Self::stand_in), [`remember`](Self::remember).
 /// - Queries: [`read`](Self::read), [`counters`](Self::counters), [`traffic`](Self::traffic).
 /// - Outputs: [`poll_events`](Self::poll_events), [`poll_echoes`](Self::poll_echoes).
 ///
@@ -206,7 +208,7 @@ pub trait Forwarder: FlowTable {
     fn renew_lease(&self, term: Duration);
 
     /// For `term` from now, lets the member decide without a lease where no other member can (rule 10).
-    fn stand_in(&self, term: Duration);
+    fn set_lease_grace(&self, term: Duration);
 
     /// Stores the daemon's opaque checkpoint for as long as the flow table exists, replacing the previous one. Does
     /// nothing if the table ends with the process.

@@ -10,9 +10,9 @@ use anyhow::{Context as _, anyhow, bail};
 use phalanx_admin::{Done, ErrorBody, Health, LeaveOrder, Order};
 use serde::Serialize;
 
-use crate::config::{ADMIN_SOCKET, shown};
-use crate::http;
 use crate::output::{print, print_error};
+use phalanx_config::{ADMIN_SOCKET, shown};
+use phalanx_health::http;
 
 /// The daemon applies an action and notifies all members within this time.
 const TIMEOUT: Duration = Duration::from_secs(10);

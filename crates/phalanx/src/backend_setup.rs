@@ -15,11 +15,10 @@ use std::process::ExitCode;
 use anyhow::Result;
 
 use self::host::Host;
-pub(crate) use self::steps::PLACEHOLDER_ADDRESS;
 use self::steps::{Method, Outer, Setup};
-use crate::cli::EXIT_USAGE;
-use crate::config::GUE_PORT;
+use crate::output::EXIT_USAGE;
 use crate::output::{print, print_error};
+use phalanx_config::GUE_PORT;
 
 /// The arguments of `phalanx backend-setup`.
 #[derive(Clone, Debug, clap::Args)]

@@ -10,13 +10,12 @@ use phalanx_netlink::Netlink;
 use rustix::io::Errno;
 use rustix::net::{AddressFamily, SocketType, socket};
 
-use crate::cli::report_config_errors;
-use crate::config::{
+use crate::output::report_config_errors;
+use crate::output::{print, print_error};
+use phalanx_config::{
     AllDown, Config, ConfigErrorKind, ForwarderKind, OwnerSite, ScoringKind, first, printable,
 };
-use crate::daemon::l2_announcer;
-use crate::output::{print, print_error};
-use crate::path_mtu;
+use phalanx_host::path_mtu;
 
 /// The MTU between members, in bytes, that fits a client's 1,500-byte packet plus the hand-off headers.
 const HANDOFF_MTU: u32 = 1600;
@@ -106,7 +105,7 @@ pub fn warnings(config: &Config) -> Vec<String> {
     if !config.admin.listen.ip().is_loopback() {
         out.push("admin.listen: everyone who reaches this address can read the admin API".to_owned());
     }
-    if config.cluster.backup_site == crate::config::BackupSite::Other && config.member.site.is_empty() {
+    if config.cluster.backup_site == phalanx_config::BackupSite::Other && config.member.site.is_empty() {
         out.push("member.site: is empty though cluster.backup_site = \"other\": name the site".to_owned());
     }
     let (at_entry, sites) = (config.cluster.owner_site == OwnerSite::Entry, &config.cluster.sites);
@@ -173,7 +172,7 @@ fn host_warnings(config: &Config) -> Vec<String> {
     }
     if config.member.answer_arp {
         // Skip these warnings if the kernel cannot be queried.
-        out.extend(l2_announcer::obstacles(config).unwrap_or_default());
+        out.extend(phalanx_advertise::obstacles(config).unwrap_or_default());
     }
     for name in &config.forwarder.interfaces {
         let link = Netlink::open().and_then(|mut netlink| netlink.link(name));
@@ -270,7 +269,7 @@ pub(crate) fn raw_socket_permission() -> Result<(), String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::tests::FakeHost;
+    use phalanx_config::fixtures::FakeHost;
 
     const EXAMPLE: &str = include_str!("../../../docs/operating/phalanx.toml");
 

@@ -7,15 +7,13 @@ use std::process::ExitCode;
 use clap::{Parser, Subcommand};
 
 use crate::check::Show;
-use crate::config::{Config, ConfigError, parse_socket, printable};
 #[cfg(feature = "lab")]
 use crate::lab;
 use crate::messages::causes;
-use crate::output::{print, print_error};
-use crate::{actions, backend_setup, check, daemon, decap, detach, keys, logging, query};
-
-/// The exit status when the configuration or the host must be fixed first.
-pub const EXIT_USAGE: u8 = 2;
+use crate::output::{EXIT_USAGE, print, print_error, report_config_errors};
+use crate::{actions, backend_setup, check, daemon, decap, detach, logging, query};
+use phalanx_config::keys;
+use phalanx_config::{Config, ConfigError, parse_socket, printable};
 
 /// A clustered L4 load balancer that keeps connections alive when a member crashes, joins or leaves.
 #[derive(Debug, Parser)]
@@ -236,14 +234,6 @@ fn keygen(file: &Path) -> ExitCode {
         }
         Err(error) => fail(&error.to_string()),
     }
-}
-
-/// Prints each configuration error on its own line, and returns the exit status.
-pub(crate) fn report_config_errors(errors: &[ConfigError]) -> ExitCode {
-    for error in errors {
-        print_error(&error.to_string());
-    }
-    ExitCode::from(EXIT_USAGE)
 }
 
 /// Prints the result of a query.

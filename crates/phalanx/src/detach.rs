@@ -8,10 +8,10 @@ use std::time::{Duration, Instant};
 
 use phalanx_netlink::{Family, Netlink, Rule};
 
-use crate::cli::{EXIT_USAGE, report_config_errors};
-use crate::config::{Config, printable};
 use crate::daemon;
+use crate::output::{EXIT_USAGE, report_config_errors};
 use crate::output::{print, print_error};
+use phalanx_config::{Config, printable};
 
 /// The policy routing rule that version 0.1 used for health checks. A killed 0.1 daemon leaves it behind.
 const LEGACY_RULE: Rule = Rule { family: Family::V4, mark: 0x5058_0001, table: 0x5058, priority: 1000 };

@@ -10,8 +10,8 @@ use std::sync::OnceLock;
 use tracing_appender::non_blocking::{ErrorCounter, NonBlockingBuilder, WorkerGuard};
 use tracing_subscriber::EnvFilter;
 
-use crate::config::{LogConfig, LogFormat, shown};
-use crate::log_levels::{EXPECTED, Levels};
+use phalanx_config::log_levels::{EXPECTED, Levels, with_moved_targets};
+use phalanx_config::{LogConfig, LogFormat, shown};
 
 mod journal;
 
@@ -33,7 +33,9 @@ pub fn start(config: &LogConfig) -> Logging {
     let dropped = writer.error_counter();
     let builder = tracing_subscriber::fmt()
         // The level was checked with the configuration.
-        .with_env_filter(EnvFilter::try_new(filter).unwrap_or_else(|_| EnvFilter::new("info")))
+        .with_env_filter(
+            EnvFilter::try_new(with_moved_targets(&filter)).unwrap_or_else(|_| EnvFilter::new("info")),
+        )
         .with_writer(writer)
         .with_ansi(std::io::stderr().is_terminal());
     let started = match config.format {

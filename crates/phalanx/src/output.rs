@@ -6,6 +6,19 @@
 use std::io::{self, Write as _};
 use std::process::ExitCode;
 
+use phalanx_config::ConfigError;
+
+/// The exit status when the configuration or the host must be fixed first.
+pub(crate) const EXIT_USAGE: u8 = 2;
+
+/// Prints each configuration error on its own line, and returns the exit status.
+pub(crate) fn report_config_errors(errors: &[ConfigError]) -> ExitCode {
+    for error in errors {
+        print_error(&error.to_string());
+    }
+    ExitCode::from(EXIT_USAGE)
+}
+
 /// Writes to stdout. A broken pipe counts as success.
 pub(crate) fn print(text: &str) -> ExitCode {
     match ignore_broken_pipe(io::stdout().write_all(text.as_bytes()).and_then(|()| io::stdout().flush())) {

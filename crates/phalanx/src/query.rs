@@ -11,8 +11,8 @@ use phalanx_admin::{
 };
 use serde::de::DeserializeOwned;
 
-use crate::config::shown;
-use crate::http;
+use phalanx_config::shown;
+use phalanx_health::http;
 
 pub(crate) mod traffic;
 
@@ -20,7 +20,7 @@ pub(crate) mod traffic;
 const TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The default port of the admin API.
-const PORT: u16 = crate::config::ADMIN_PORT;
+const PORT: u16 = phalanx_config::ADMIN_PORT;
 
 /// Resolves `admin`, which may be `localhost:7980`, `127.0.0.1` or a URL copied from a browser.
 fn sockets(admin: &str) -> anyhow::Result<Vec<SocketAddr>> {

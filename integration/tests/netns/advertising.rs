@@ -6,11 +6,11 @@ use std::net::{IpAddr, SocketAddr, TcpListener};
 use std::thread::sleep;
 use std::time::Duration;
 
-use phalanx::config::ForwarderKind;
 use phalanx::lab::bird::{self, Birds};
 use phalanx::lab::member::{ClusterFile, Member, write_key};
 use phalanx::lab::world::{SERVICE_PORT, Topology, World, WorldOptions};
 use phalanx::lab::{Action, LabOptions, metrics};
+use phalanx_forwarder::ForwarderKind;
 use phalanx_integration::site::{cluster_file, directory, hosts};
 use phalanx_integration::{PrintLogsOnPanic, at, lossless, program, site, until};
 use phalanx_netlink::{Address, Family, NextHop};

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use phalanx::config::ForwarderKind;
 use phalanx::lab::{LabOptions, Topology};
+use phalanx_forwarder::ForwarderKind;
 use phalanx_integration::{lossless, lossy, site, without_replication};
 
 const SEED: u64 = 4;

@@ -5,8 +5,8 @@
 
 use std::time::Duration;
 
-use phalanx::config::ForwarderKind;
 use phalanx::lab::{Action, Event, LabOptions};
+use phalanx_forwarder::ForwarderKind;
 use phalanx_integration::{
     assert_every_member_was_upgraded, at, deviating, lossless_with_a_third_deviating, lossy, site,
     without_replication,

@@ -7,14 +7,14 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use phalanx::config::{ClusterKey, Config, Environment};
-use phalanx::daemon::notices::Notices;
-use phalanx::health::{HealthChange, HealthDriver, ProbeSender};
-use phalanx::keys::KeyFileError;
 use phalanx::lab::netns::Netns;
+use phalanx_config::keys::KeyFileError;
+use phalanx_config::{ClusterKey, Config, Environment};
 use phalanx_flow::BackendId;
 use phalanx_forwarder::SendError;
+use phalanx_health::{HealthChange, HealthDriver, ProbeSender};
 use phalanx_netlink::{Address, FrameSender, Mac, Netlink, Veth};
+use phalanx_status::Notices;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 

@@ -7,11 +7,11 @@ use std::sync::{Arc, Mutex};
 use std::thread::{JoinHandle, sleep};
 use std::time::{Duration, Instant};
 
-use phalanx::config::ForwarderKind;
 use phalanx::lab::member::{BackendLine, ClusterFile, Member, write_key};
 use phalanx::lab::metrics;
 use phalanx::lab::netns::Netns;
 use phalanx::lab::world::{CLIENT_MTU, Host, INTERFACE, SERVICE_PORT, World, WorldOptions};
+use phalanx_forwarder::ForwarderKind;
 use phalanx_integration::site::{cluster_file, directory, hosts};
 use phalanx_integration::{PrintLogsOnPanic, SOON, program, until};
 use phalanx_netlink::{Address, Mac};

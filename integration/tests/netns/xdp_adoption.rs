@@ -7,9 +7,9 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
 use std::time::{Duration, Instant};
 
-use phalanx::config::ForwarderKind;
 use phalanx::lab::report::EventReport;
 use phalanx::lab::{Action, Event, Lab, LabOptions, Report};
+use phalanx_forwarder::ForwarderKind;
 use phalanx_integration::{
     assert_every_member_was_upgraded, at, deviating, lossless_with_a_third_deviating, lossy, open_directory,
     poll_until, program, site, without_replication,

@@ -57,7 +57,7 @@ fn start_by(timeout: &str, netns: &Netns, text: &str, without: &'static [i32], a
     let directory = open_directory();
     let file = directory.path().join("phalanx.toml");
     std::fs::write(&file, text).expect("write");
-    phalanx::keys::generate(&directory.path().join("cluster.key")).expect("a key");
+    phalanx_config::keys::generate(&directory.path().join("cluster.key")).expect("a key");
     let mut words = timeout.split(' ');
     let mut command = Command::new(words.next().expect("a command"));
     command.args(words);

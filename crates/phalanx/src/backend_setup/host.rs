@@ -10,7 +10,8 @@ use anyhow::{Context as _, Result, bail, ensure};
 use rustix::thread::{CapabilitySet, capabilities};
 use serde::Deserialize;
 
-use super::steps::{Action, LABEL, PLACEHOLDER_ADDRESS, Step, Sysctl, Tunnel, gue_listing};
+use super::steps::{Action, LABEL, Step, Sysctl, Tunnel, gue_listing};
+use phalanx_host::PLACEHOLDER_ADDRESS;
 
 /// Searched after `PATH`, which often lacks them for users other than root.
 const SYSTEM_DIRECTORIES: [&str; 2] = ["/usr/sbin", "/sbin"];

@@ -7,11 +7,7 @@ use std::net::{IpAddr, Ipv4Addr};
 use clap::ValueEnum;
 use serde::{Deserialize, Serialize};
 
-/// An address for a device that receives clients' IPv4 packets. It has host scope, so it never appears on the wire.
-///
-/// The reverse path filter drops such packets on a device without an IPv4 address, even in loose mode (`__fib_validate_source` in
-/// net/ipv4/fib_frontend.c). With an address, loose mode on that device is enough, and `all.rp_filter` can stay as it is.
-pub(crate) const PLACEHOLDER_ADDRESS: Ipv4Addr = Ipv4Addr::new(127, 0, 80, 1);
+use phalanx_host::PLACEHOLDER_ADDRESS;
 
 /// The label of the IPv4 VIPs that this command and its script add.
 pub(super) const LABEL: &str = "lo:phalanx";

@@ -27,7 +27,7 @@ use tokio::task::AbortHandle;
 
 use self::socket::SocketFile;
 use super::status::Source;
-use crate::config::{ADMIN_SOCKET, AdminConfig, shown};
+use phalanx_config::{ADMIN_SOCKET, AdminConfig, shown};
 
 mod socket;
 
@@ -196,7 +196,7 @@ mod tests {
     use tokio::net::TcpStream;
 
     use super::*;
-    use crate::http;
+    use phalanx_health::http;
 
     const TIMEOUT: Duration = Duration::from_secs(30);
 

@@ -7,7 +7,7 @@ use phalanx_flow::MemberId;
 use phalanx_membership::{Incompatibility, MemberState, Membership};
 
 use super::clock::{Step, WallClock};
-use super::notices::{Notices, Severity};
+use phalanx_status::{Notices, Severity};
 
 /// A sample is discarded if the monotonic clock and the wall clock were read further apart than this.
 const MAX_SAMPLE_GAP: Duration = Duration::from_millis(50);

@@ -23,53 +23,37 @@ use phalanx_membership::{Digest, Metadata, View};
 use tokio::runtime::Handle;
 use tokio::sync::{mpsc, oneshot};
 
-use super::l2_announcer::L2Announcer;
+use super::file_config::FileConfig;
 use super::membership::{Command, MembershipDriver, MembershipEvent};
-use super::next_hops::NextHopDriver;
 use super::peers::{Link, Peer, PeerEvent, Peers};
+use super::request::{FlowFacts, Reply, Request};
 use super::resume;
-use super::routes::{Routes, WITHDRAWN_FOR};
-use super::status::Shared;
+use super::rpc::{HeldFlow, PeerRequest};
+use super::snapshot::{DriverCounters, Shared};
 use super::table_full::TableFullMonitor;
-use crate::config::{Config, ServiceConfig};
-use crate::health::{HealthChange, HealthDriver};
+use phalanx_advertise::L2Announcer;
+use phalanx_advertise::{Routes, VipInputs, WITHDRAWN_FOR};
+use phalanx_config::{Config, ServiceSpec};
+use phalanx_health::{HealthChange, HealthDriver};
+use phalanx_host::NextHopDriver;
 
 mod actions;
 mod backends;
 mod events;
+mod explain;
+mod names;
 mod overrides;
 mod reachability;
 mod reload;
 mod report;
-mod rpc;
 
 pub use backends::{services, usable_of};
 use overrides::OverrideSync;
-pub use overrides::{FileConfig, format_value};
 use reachability::Reachability;
-pub use rpc::{HeldFlow, PeerRequest};
 
 /// The refresh intervals of the admin API's status and of the gossiped metadata.
 const STATUS_EVERY: Duration = Duration::from_millis(250);
 const METADATA_EVERY: Duration = Duration::from_secs(1);
-
-/// The channel for the result of an action.
-pub type Reply = oneshot::Sender<Result<Done, Refusal>>;
-
-/// A request from the operator.
-#[derive(Debug)]
-pub enum Request {
-    /// Apply this configuration (SIGHUP).
-    Reload(Box<Config>),
-    /// The configuration file is invalid, so nothing changes. The errors have already been logged.
-    ReloadRefused,
-    /// Leave the cluster, then exit (SIGTERM).
-    Leave,
-    /// Perform an admin action and reply with its result.
-    Act(Action, Reply),
-    /// Look a flow up in the row and backend tables.
-    Explain(FlowKey, oneshot::Sender<super::status::FlowFacts>),
-}
 
 /// The reason why the control task ended.
 #[derive(Debug)]
@@ -102,6 +86,8 @@ pub struct ControlDriver {
     pub shared: Arc<Shared>,
     /// Runs the backend health checks.
     pub checks: HealthDriver,
+    /// The state of the services, from which VIP advertisement is computed.
+    pub vip_inputs: Arc<VipInputs>,
     /// The kernel routes that advertise the VIPs, if `member.route_table` is set.
     pub routes: Option<Routes>,
     /// The ARP and NDP responder for the VIPs, if `member.answer_arp` is set.
@@ -122,7 +108,7 @@ pub struct State {
     view_problems: BTreeMap<String, Instant>,
     /// The checkpoint last stored with the forwarder.
     checkpoint: Vec<u8>,
-    counters: super::status::DriverCounters,
+    counters: DriverCounters,
     reach: Reachability,
     /// Members that failed without leaving, and when they were confirmed dead.
     lost: BTreeMap<MemberId, Instant>,
@@ -143,7 +129,7 @@ pub struct State {
 /// The services that the admin API shows, and the digest of their backends that this member gossips.
 #[derive(Clone)]
 struct ConfigSummary {
-    services: Arc<Vec<ServiceConfig>>,
+    services: Arc<Vec<ServiceSpec>>,
     backends: Digest,
 }
 
@@ -230,7 +216,7 @@ impl ControlDriver {
         self.forwarder.renew_lease(Duration::ZERO);
         self.forwarder.stand_in(Duration::ZERO);
         if matches!(end, End::Left) {
-            super::leaving::install_drop_filter(&self.config, self.next_hops.peer_macs());
+            phalanx_host::leaving::install_drop_filter(&self.config, self.next_hops.peer_macs());
             self.notify_leave_waiters(broken);
         }
         end
@@ -352,7 +338,7 @@ impl ControlDriver {
             Request::Leave => self.leave(),
             Request::Act(action, reply) => self.act(action, reply),
             Request::Explain(key, reply) => {
-                let facts = super::status::FlowFacts::of(self, &key);
+                let facts = FlowFacts::of(self, &key);
                 let _ = reply.send(facts);
             }
         }

@@ -26,8 +26,8 @@ use tokio::sync::{mpsc, oneshot};
 
 use super::clock::Step;
 use super::compatibility::CompatibilityMonitor;
-use super::lease::Lease;
-use super::notices::Notices;
+use phalanx_status::Notices;
+use phalanx_status::{FORWARDER_DEAD, Lease};
 
 /// The interval at which the thread handles commands, echoes, the forwarder and timers. They share one wake-up, because
 /// wake-ups dominate an idle member's CPU time. Datagrams are handled at once.
@@ -41,9 +41,6 @@ pub const XDP_LEASE: Duration = Duration::from_millis(100);
 /// For this long after its last renewal the daemon counts as late rather than dead. Its XDP program keeps creating
 /// records wherever no other member can.
 const LATE_GRACE: Duration = Duration::from_millis(500);
-
-/// A forwarder without a heartbeat for this long counts as dead. Its threads wake ten times per second.
-const FORWARDER_DEAD: Duration = Duration::from_millis(500);
 
 /// The thread's nice value. It uses little CPU, and all other work depends on it.
 const MEMBERSHIP_NICE: i32 = -15;

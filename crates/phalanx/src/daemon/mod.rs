@@ -4,38 +4,24 @@
 //! that order. It then runs the control task, which connects them, until the member has left.
 
 mod admin;
-mod advertisement;
 mod clock;
 mod compatibility;
 pub mod control;
-mod history;
-mod ingress;
-mod interfaces;
-pub mod l2_announcer;
-mod lease;
-mod leaving;
+mod file_config;
+mod forwarder;
 pub mod membership;
-pub mod next_hops;
-pub mod notices;
-pub mod overrides;
 mod panics;
-mod path_mtu;
 pub mod peers;
-#[cfg(feature = "rawsock")]
-mod rawsock;
+mod request;
 mod resume;
-mod routes;
-pub mod self_demotion;
+mod rpc;
 mod signals;
+mod snapshot;
 pub mod status;
 mod supervisor;
 mod table_full;
-mod verdict;
-#[cfg(feature = "xdp")]
-mod xdp;
 
 use std::num::NonZeroU32;
-use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
@@ -45,29 +31,28 @@ use phalanx_flow::BackendId;
 use phalanx_flow::row_table::SiteRule;
 use phalanx_flow::score::{Best, Scoring};
 use phalanx_forwarder::engine::wall_ms;
-use phalanx_forwarder::{Forwarder, Handoff, Plan, SendError};
-use phalanx_membership::{Config as MembershipConfig, Digest, KeyRing, Metadata, Timing};
+use phalanx_forwarder::{Forwarder, Handoff, SendError};
+use phalanx_membership::{Config as MembershipConfig, Digest, KeyRing, Metadata};
 use phalanx_replication::{Policy, Replicator};
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 
 use self::admin::AdminServer;
-use self::control::{ControlDriver, End, FileConfig, Inboxes, State};
-use self::interfaces::InterfaceDriver;
-use self::l2_announcer::L2Announcer;
-use self::lease::Lease;
+use self::control::{ControlDriver, End, Inboxes, State};
+use self::file_config::FileConfig;
+pub use self::forwarder::{detach, pin_directory};
 use self::membership::{MembershipDriver, XDP_LEASE};
-use self::next_hops::NextHopDriver;
-use self::notices::Notices;
-use self::path_mtu::PathMtuDriver;
 use self::peers::{Identity, Peers};
-use self::resume::{Adopted, Resumed};
-use self::routes::Routes;
+use self::resume::Resumed;
 pub use self::signals::hold_reloads;
-use self::status::{DriverCounters, Shared, Source, Status};
-use crate::config::{self, BackupSite, CacheMode, Config, OwnerSite, Profile, Replicate, ScoringKind};
-use crate::health::{HealthDriver, ProbeSender};
+use self::snapshot::{DriverCounters, Shared, Status};
+use self::status::Source;
 use crate::limits;
+use phalanx_advertise::{L2Announcer, Routes, VipInputs};
+use phalanx_config::{BackupSite, CacheMode, Config, ForwarderKind, OwnerSite, Replicate, ScoringKind};
+use phalanx_health::{HealthDriver, ProbeSender};
+use phalanx_host::{InterfaceDriver, NextHopDriver, PathMtuDriver, ingress, leaving};
+use phalanx_status::{Lease, Notices, Readiness};
 
 /// The reason why the daemon exited.
 #[derive(Debug)]
@@ -76,59 +61,6 @@ pub enum Ended {
     Left,
     /// The cluster refused the member. The message gives the cause and the remedy. The exit status is 2.
     Refused(String),
-}
-
-/// Returns the directory where the member's BPF programs and maps are pinned, or `None` if nothing is pinned.
-pub fn pin_directory(config: &Config) -> Option<PathBuf> {
-    match config.forwarder.kind {
-        #[cfg(feature = "xdp")]
-        config::ForwarderKind::Xdp => xdp::pin_directory(config),
-        _ => None,
-    }
-}
-
-/// Removes the objects that a dead daemon left pinned, and returns true if there were any. Fails with `WouldBlock` if
-/// the daemon is running.
-pub fn detach(directory: &Path) -> std::io::Result<bool> {
-    #[cfg(feature = "xdp")]
-    return phalanx_forwarder_xdp::detach(directory);
-    #[cfg(not(feature = "xdp"))]
-    {
-        let _ = directory;
-        Err(std::io::Error::other("this program was built without the feature xdp"))
-    }
-}
-
-/// A running forwarder.
-struct Started {
-    forwarder: Arc<dyn Forwarder>,
-    /// The pinned state adopted from an earlier process.
-    adopted: Option<Adopted>,
-    /// Stops the forwarder. If the argument is true, the pinned programs and maps stay in place.
-    end: Box<dyn FnOnce(bool) + Send>,
-}
-
-/// Starts the forwarder that the configuration names.
-fn start_forwarder(config: &Config, plan: Plan) -> anyhow::Result<Started> {
-    match config.forwarder.kind {
-        #[cfg(feature = "rawsock")]
-        config::ForwarderKind::Rawsock => {
-            let forwarder = rawsock::start(config, plan)?;
-            Ok(Started { forwarder, adopted: None, end: Box::new(|_| ()) })
-        }
-        #[cfg(not(feature = "rawsock"))]
-        config::ForwarderKind::Rawsock => {
-            let _ = plan;
-            anyhow::bail!("forwarder.kind = \"rawsock\": this program was built without the feature rawsock")
-        }
-        #[cfg(feature = "xdp")]
-        config::ForwarderKind::Xdp => xdp::start(config, plan),
-        #[cfg(not(feature = "xdp"))]
-        config::ForwarderKind::Xdp => {
-            let _ = plan;
-            anyhow::bail!("forwarder.kind = \"xdp\": this program was built without the feature xdp")
-        }
-    }
 }
 
 /// Runs a member until it is told to leave (SIGTERM or SIGINT). SIGHUP reloads the configuration from its file.
@@ -170,7 +102,7 @@ async fn run_in_runtime(config: Config, clock: &Handle) -> anyhow::Result<Ended>
     }
     // No flows exist yet, so no slot of the first tables needs to count as remapped.
     planner.expire(now + phalanx_control::planner::REMAPPED);
-    let started = start_forwarder(&config, planner.plan())?;
+    let started = forwarder::start(&config, planner.plan())?;
     leaving::remove_drop_filter(&config);
     let adopted = started.adopted.is_some();
     let resumed = started.adopted.as_ref().and_then(|adopted| {
@@ -222,8 +154,8 @@ async fn run_member(
     let settings = membership_config(&config, keys, metadata.clone(), resumed);
     let longest_lease = match config.forwarder.kind {
         // An XDP program outlives this process, so its lease must be short.
-        config::ForwarderKind::Xdp => XDP_LEASE,
-        config::ForwarderKind::Rawsock => Duration::MAX,
+        ForwarderKind::Xdp => XDP_LEASE,
+        ForwarderKind::Rawsock => Duration::MAX,
     };
     let lease = Arc::new(Lease::default());
     let membership = MembershipDriver::start(
@@ -240,8 +172,21 @@ async fn run_member(
     let health = HealthDriver::start(&config, probes, health_changes, notices.clone())?;
     let (requests, requests_inbox) = mpsc::unbounded_channel();
 
+    let confirm_after = config.cluster.profile.timing().confirm_after;
+    let readiness = Arc::new(Readiness::new(
+        config.member.id,
+        confirm_after,
+        Arc::clone(&forwarder),
+        Arc::clone(&lease),
+        notices.clone(),
+    ));
+    let status = first_status(&config, &planner);
+    readiness.update(status.at, Arc::clone(&status.view), snapshot::loss_risks(&status, config.member.id));
+    let vip_inputs =
+        Arc::new(VipInputs::new(Arc::clone(&readiness), health.board(), Arc::clone(&status.services)));
     let shared = Arc::new(Shared {
-        status: arc_swap::ArcSwap::from_pointee(first_status(&config, &planner)),
+        status: arc_swap::ArcSwap::from_pointee(status),
+        readiness: Arc::clone(&readiness),
         notices: notices.clone(),
         lease,
         checks: health.board(),
@@ -254,11 +199,11 @@ async fn run_member(
     let _admin = AdminServer::start(&config.admin, Arc::clone(&source))?;
     signals::spawn(config.file.clone(), requests)?;
     if let Some(routes) = &routes {
-        routes.clone().spawn(Arc::clone(&source), Arc::clone(&shared));
+        routes.clone().spawn(Arc::clone(&vip_inputs));
     }
     let l2_announcer =
-        L2Announcer::start(&config, Arc::clone(&source), Arc::clone(&shared)).context("member.answer_arp")?;
-    supervisor::spawn(source);
+        L2Announcer::start(&config, Arc::clone(&vip_inputs), notices.clone()).context("member.answer_arp")?;
+    supervisor::spawn(readiness);
 
     let replicator = Replicator::new(
         phalanx_replication::Config {
@@ -306,6 +251,7 @@ async fn run_member(
         metadata,
         shared,
         checks: health,
+        vip_inputs,
         routes,
         l2_announcer,
         health: Arc::default(),
@@ -378,13 +324,6 @@ fn metadata(config: &Config, identity: &Identity) -> Metadata {
     }
 }
 
-fn timing(config: &Config) -> Timing {
-    match config.cluster.profile {
-        Profile::Lan => Timing::lan(),
-        Profile::Wan => Timing::wan(),
-    }
-}
-
 fn membership_config(
     config: &Config,
     keys: KeyRing,
@@ -400,7 +339,7 @@ fn membership_config(
         session: now_us,
         cluster: config.cluster.name.clone(),
         seeds: config.member.seeds.iter().map(|seed| seed.address).collect(),
-        timing: timing(config),
+        timing: config.cluster.profile.timing(),
         metadata,
         shared: config.cluster_digests().shared(),
         bootstrap_wait: match resumed {

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 use siphasher::sip::SipHasher24;
 use std::hash::Hasher as _;
 
-use crate::config::{Config, OwnerSite};
+use phalanx_config::{Config, OwnerSite};
 
 /// The format version of [`Checkpoint`]. Tables with another version are not resumed.
 const VERSION: u8 = 1;

@@ -5,8 +5,8 @@ use std::path::{Path, PathBuf};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc;
 
-use super::control::Request;
-use crate::config::Config;
+use super::request::Request;
+use phalanx_config::Config;
 
 /// Blocks SIGHUP until the daemon can handle it. A configuration rollout may signal members that are still starting,
 /// and an unhandled SIGHUP kills the process. Call this before any thread is spawned, because threads inherit the

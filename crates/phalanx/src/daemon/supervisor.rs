@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use self::notify::{NotifySocket, State};
-use super::status::{Condition, Source};
+use phalanx_status::{Condition, Readiness};
 
 mod notify;
 
@@ -21,7 +21,7 @@ const PINGS_PER_TIMEOUT: u32 = 4;
 
 /// Spawns the reporting task if a supervisor listens. It runs on the runtime, so the pings stop if the runtime stalls
 /// or ends.
-pub(super) fn spawn(source: Arc<Source>) {
+pub(super) fn spawn(readiness: Arc<Readiness>) {
     let (socket, watchdog_timeout) = match notify::from_environment() {
         Ok(Some(found)) => found,
         Ok(None) => return,
@@ -33,7 +33,7 @@ pub(super) fn spawn(source: Arc<Source>) {
     tokio::spawn(async move {
         let mut notifier = Notifier::default();
         loop {
-            notifier.update(&source.condition(), Instant::now(), watchdog_timeout, &socket);
+            notifier.update(&readiness.condition(), Instant::now(), watchdog_timeout, &socket);
             tokio::time::sleep(POLL_INTERVAL).await;
         }
     });
@@ -109,7 +109,7 @@ fn status_line(condition: &Condition) -> String {
         "Leaves: the others take over its connections".to_owned()
     } else if !condition.obstacles.is_empty() {
         format!("Not ready: {}", condition.obstacles.join("; "))
-    } else if condition.safe_to_lose {
+    } else if condition.loss_risks.is_empty() {
         "Ready, and safe to lose".to_owned()
     } else {
         "Ready, and not safe to lose now".to_owned()
@@ -127,7 +127,7 @@ mod tests {
     }
 
     fn ready() -> Condition {
-        Condition { safe_to_lose: true, ..Condition::default() }
+        Condition::default()
     }
 
     /// Reports the conditions one second apart, and returns the notifications for each.

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use super::notices::{Notices, Severity};
+use phalanx_status::{Notices, Severity};
 
 /// The table counts as full for this long after the last refused flow. Peers retry refused records every few seconds.
 const FULL_FOR: Duration = Duration::from_secs(60);

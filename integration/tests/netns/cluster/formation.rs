@@ -152,7 +152,7 @@ fn joiner_with_different_key_is_ignored_and_counted() {
     let (mut lab, keep) = start(3, Topology::Lan);
     let before = sample(&lab, 1, "phalanx_gossip_dropped_total{reason=\"foreign\"}");
     let key = keep.path().join("other.key");
-    phalanx::keys::generate(&key).expect("a key");
+    phalanx_config::keys::generate(&key).expect("a key");
     configuration(keep.path(), 4, "cluster.key", "other.key");
     lab.carry_out(Action::Join(Some(4))).expect("start");
     poll_until(&mut lab, Duration::from_secs(10), "foreign datagrams", |lab| {

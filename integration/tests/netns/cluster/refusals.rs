@@ -36,7 +36,7 @@ fn start(directory: &Path, text: &str, verb: &[&str], prepare: impl FnOnce(&mut 
     std::fs::write(&file, text).expect("write");
     let key = directory.join("cluster.key");
     if !key.exists() {
-        phalanx::keys::generate(&key).expect("a key");
+        phalanx_config::keys::generate(&key).expect("a key");
     }
     // If the daemon starts after all, timeout(1) stops it and exits with status 124.
     let mut command = Command::new("timeout");

@@ -51,7 +51,7 @@ fn address(lab: &Lab, number: u32) -> String {
 #[test]
 fn members_with_different_keys_name_each_other_in_a_warning() {
     let (mut lab, keep) = cluster(1);
-    phalanx::keys::generate(&keep.path().join("other.key")).expect("a key");
+    phalanx_config::keys::generate(&keep.path().join("other.key")).expect("a key");
     configuration(keep.path(), 2, "cluster.key", "other.key");
     lab.carry_out(Action::Join(Some(2))).expect("start");
     let (first, second) = (address(&lab, 1), address(&lab, 2));

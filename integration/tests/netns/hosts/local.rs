@@ -5,8 +5,8 @@ use std::io::{Read as _, Write as _};
 use std::net::{Shutdown, TcpListener};
 use std::time::{Duration, Instant};
 
-use phalanx::config::ForwarderKind;
 use phalanx::lab::{Lab, LabOptions, metrics};
+use phalanx_forwarder::ForwarderKind;
 use phalanx_integration::{open_directory, poll_until, site};
 use phalanx_netlink::Address;
 

@@ -162,12 +162,12 @@ fn dead_backend_does_not_affect_safe_to_lose() {
     let dead = lab.world().backends[1].v4;
     lab.carry_out(Action::CrashBackend(2)).expect("cut off");
     lab.start_members().expect("a cluster");
-    let is_noted = |lab: &Lab, number| {
+    let has_checkpoint = |lab: &Lab, number| {
         response(lab, number, "/healthz").is_some_and(|(_, health)| {
             health["safe_to_lose"] == true && health["notes"].to_string().contains(&dead.to_string())
         })
     };
-    poll_until(&mut lab, SOON, "safe to lose, and a note", |lab| is_noted(lab, 1));
+    poll_until(&mut lab, SOON, "safe to lose, and a note", |lab| has_checkpoint(lab, 1));
 }
 
 #[test]

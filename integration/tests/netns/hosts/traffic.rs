@@ -4,8 +4,8 @@ use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::thread::sleep;
 use std::time::Duration;
 
-use phalanx::config::ForwarderKind;
 use phalanx::lab::{Lab, LabOptions, metrics};
+use phalanx_forwarder::ForwarderKind;
 use phalanx_integration::{SOON, poll_until, site};
 use serde_json::Value;
 

@@ -4,9 +4,9 @@ use std::mem::MaybeUninit;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener};
 use std::process::{Command, Stdio};
 
-use phalanx::config::ForwarderKind;
 use phalanx::lab::{Action, Lab, LabOptions};
 use phalanx_flow::Method;
+use phalanx_forwarder::ForwarderKind;
 use phalanx_integration::{PrintLogsOnPanic, configuration, poll_until, program};
 use phalanx_netlink::{Address, Route};
 use socket2::{Domain, Protocol, Socket, Type};

@@ -5,10 +5,10 @@ use std::net::TcpListener;
 use std::os::fd::AsFd as _;
 use std::time::Duration;
 
-use phalanx::config::ForwarderKind;
 use phalanx::lab::world::{Host, INTERFACE};
 use phalanx::lab::{Action, Lab, LabOptions, Topology, metrics};
 use phalanx_flow::Method;
+use phalanx_forwarder::ForwarderKind;
 use phalanx_forwarder_xdp::attach_pass;
 use phalanx_integration::{at, lossless, open_directory, poll_until, site};
 use phalanx_netlink::{NextHop, Route, Veth, merge_received};

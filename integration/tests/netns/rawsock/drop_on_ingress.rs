@@ -205,7 +205,7 @@ fn site() -> (Wire, tempfile::TempDir) {
     let mut netlink = wire.host().netlink().expect("netlink");
     netlink.set_neighbour(wire.index(), ip("10.0.0.50"), Mac(ROUTER_MAC)).expect("set");
     let directory = open_directory();
-    phalanx::keys::generate(&directory.path().join("cluster.key")).expect("a key");
+    phalanx_config::keys::generate(&directory.path().join("cluster.key")).expect("a key");
     std::fs::write(directory.path().join("phalanx.toml"), CONFIGURATION).expect("write");
     (wire, directory)
 }

@@ -4,8 +4,8 @@ use std::net::UdpSocket;
 use std::thread::sleep;
 use std::time::Duration;
 
-use phalanx::config::ForwarderKind;
 use phalanx::lab::{Action, Lab, LabOptions, metrics};
+use phalanx_forwarder::ForwarderKind;
 use phalanx_integration::{SOON, poll_until};
 use serde_json::Value;
 

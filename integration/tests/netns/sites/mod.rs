@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use phalanx::config::ForwarderKind;
 use phalanx::lab::{Action, Event, LabOptions, Topology};
+use phalanx_forwarder::ForwarderKind;
 use phalanx_integration::{at, lossless, lossy, site, without_replication};
 
 mod bgp;

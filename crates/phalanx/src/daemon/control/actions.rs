@@ -9,9 +9,9 @@ use phalanx_forwarder::RowSet;
 
 use super::overrides::deadline_effect;
 use super::{ControlDriver, Reply};
-use crate::config::{MAX_WEIGHT, ServiceConfig};
-use crate::daemon::overrides::{MAX_DURATION, MAX_NAME, OverrideRequest, OverrideValue, Subject, names};
-use crate::messages::counted;
+use phalanx_config::counted;
+use phalanx_config::{MAX_WEIGHT, ServiceSpec};
+use phalanx_control::overrides::{MAX_DURATION, MAX_NAME, OverrideRequest, OverrideValue, Subject, names};
 
 impl ControlDriver {
     /// Performs or refuses an action. The reply may be delayed until the action completes.
@@ -171,7 +171,7 @@ impl ControlDriver {
     }
 
     /// Refuses to drain the last usable backend of a service.
-    fn refuse_last_backend(&self, service: &ServiceConfig, address: std::net::IpAddr) -> Result<(), Refusal> {
+    fn refuse_last_backend(&self, service: &ServiceSpec, address: std::net::IpAddr) -> Result<(), Refusal> {
         let has_other = |healthy: bool| {
             service.backends.iter().any(|one| {
                 let is_healthy = self

@@ -10,14 +10,14 @@ use phalanx_flow::BackendId;
 use phalanx_flow::slots::RankedBackend;
 
 use super::ControlDriver;
-use crate::config::{BackendConfig, Config, OnFailure, OwnerSite, Protocol, ServiceConfig};
-use crate::daemon::notices::Severity;
-use crate::health::{Candidate, HealthChange, usable_backends};
+use phalanx_config::{BackendSpec, Config, OnFailure, OwnerSite, Protocol, ServiceSpec};
+use phalanx_health::{Candidate, HealthChange, usable_backends};
+use phalanx_status::Severity;
 
 /// Returns the backends for new flows that enter at `site`, and whether the service fails open because none is healthy.
 pub fn usable_of(
     config: &Config,
-    service: &ServiceConfig,
+    service: &ServiceSpec,
     site: &str,
     healthy: impl Fn(&BackendId) -> bool,
 ) -> (Vec<RankedBackend>, bool) {
@@ -42,14 +42,14 @@ pub fn usable_of(
 }
 
 /// Returns true if the service's new flows prefer backends at their entry site.
-fn prefers_site(config: &Config, service: &ServiceConfig) -> bool {
+fn prefers_site(config: &Config, service: &ServiceSpec) -> bool {
     config.cluster.owner_site == OwnerSite::Entry
         && service.backends.iter().any(|backend| !backend.site.is_empty())
 }
 
 /// Zeroes the weights of remote backends, if at least `local_percent` of the weight at `site` is usable.
-fn prefer_local(site: &str, service: &ServiceConfig, weights: &mut [u32]) {
-    let is_local = |backend: &BackendConfig| backend.site == site;
+fn prefer_local(site: &str, service: &ServiceSpec, weights: &mut [u32]) {
+    let is_local = |backend: &BackendSpec| backend.site == site;
     let local = || service.backends.iter().zip(&*weights).filter(|(backend, _)| is_local(backend));
     // Draining backends count as missing capacity, like failed ones, because the others must take their share.
     let all: u64 = local().map(|(backend, _)| u64::from(backend.weight)).sum();
@@ -65,7 +65,7 @@ fn prefer_local(site: &str, service: &ServiceConfig, weights: &mut [u32]) {
 
 /// Converts the configured services to the core's representation.
 pub fn services(config: &Config) -> Vec<Service> {
-    let service = |service: &ServiceConfig| Service {
+    let service = |service: &ServiceSpec| Service {
         address: service.address,
         port: service.port,
         protocol: service.protocol.number(),
@@ -100,11 +100,11 @@ impl ControlDriver {
     }
 
     /// Returns the backends for new flows at this member's site, and whether the service fails open.
-    pub(super) fn usable(&self, service: &ServiceConfig) -> (Vec<RankedBackend>, bool) {
+    pub(super) fn usable(&self, service: &ServiceSpec) -> (Vec<RankedBackend>, bool) {
         self.usable_at(&self.config.member.site, service)
     }
 
-    fn usable_at(&self, site: &str, service: &ServiceConfig) -> (Vec<RankedBackend>, bool) {
+    fn usable_at(&self, site: &str, service: &ServiceSpec) -> (Vec<RankedBackend>, bool) {
         usable_of(&self.config, service, site, |id| {
             self.health.get(&(service.name.clone(), *id)).copied().unwrap_or(true)
         })
@@ -123,7 +123,7 @@ impl ControlDriver {
     /// Returns the backends whose flows are evicted: those whose drain deadline has passed, and those that fail their
     /// checks, unless all do (fail open). A UDP flow can move to another backend. Eviction ends a TCP connection, so a
     /// failed check causes it only with `on_failure = "reset"`.
-    pub(super) fn failed(&self, service: &ServiceConfig) -> Vec<BackendId> {
+    pub(super) fn failed(&self, service: &ServiceSpec) -> Vec<BackendId> {
         let reset = service.health.as_ref().is_some_and(|health| health.on_failure == OnFailure::Reset);
         let evict = reset || service.protocol == Protocol::Udp;
         let mut failed = self.overdue(service);
@@ -177,7 +177,7 @@ impl ControlDriver {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::tests::FakeHost;
+    use phalanx_config::fixtures::FakeHost;
 
     /// Returns the weights for new flows at `site`, with two backends in each of two sites and those in `bad` unhealthy.
     fn weights(site: &str, owner_site: &str, bad: &[u8]) -> Vec<(u8, u32)> {

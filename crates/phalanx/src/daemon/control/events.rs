@@ -11,8 +11,8 @@ use phalanx_replication::Event as ReplicationEvent;
 
 use super::{ControlDriver, End};
 use crate::daemon::membership::Command;
-use crate::daemon::notices::Severity;
-use crate::messages::counted;
+use phalanx_config::counted;
+use phalanx_status::Severity;
 
 /// How long a dead member stays listed if it does not return.
 const LOST_KEPT: Duration = Duration::from_secs(24 * 3600);

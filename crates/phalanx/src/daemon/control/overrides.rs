@@ -13,31 +13,15 @@ use phalanx_flow::{BackendId, MemberId};
 use phalanx_forwarder::engine::wall_ms;
 use tokio::sync::mpsc;
 
+use super::names;
 use super::{ControlDriver, PeerRequest, Reply};
-use crate::config::{Config, Protocol, ServiceConfig};
-use crate::daemon::overrides::{
-    Due, OverrideRequest, OverrideValue, Overrides, Subject, WireOverride, names,
-};
+use crate::daemon::file_config::{format_value, with_overrides};
 use crate::daemon::peers::{Peers, is_unsupported};
+use phalanx_config::{Config, Protocol, ServiceSpec};
+use phalanx_control::overrides::{Due, OverrideRequest, OverrideValue, Overrides, Subject, WireOverride};
 
 /// The interval of the periodic exchange, which goes to one peer at a time.
 const EXCHANGE_EVERY: Duration = Duration::from_secs(5);
-
-/// The configuration file's values of the settings that overrides can change.
-#[derive(Clone, Debug, PartialEq)]
-pub struct FileConfig {
-    /// The services.
-    pub services: Vec<ServiceConfig>,
-    /// The member's weight.
-    pub weight: u32,
-}
-
-impl FileConfig {
-    /// Extracts the values from a configuration that has no overrides applied.
-    pub fn of(config: &Config) -> Self {
-        Self { services: config.services.clone(), weight: config.member.weight }
-    }
-}
 
 /// The result of an exchange with one member.
 enum SyncResult {
@@ -224,13 +208,13 @@ impl ControlDriver {
 
     pub(super) fn apply_to_config(&mut self, now: Instant) {
         let overrides = &self.state.exchange.overrides;
-        self.config.services = overrides.apply(now, &self.file_config.services);
+        self.config.services = with_overrides(overrides, now, &self.file_config.services);
         self.config.member.weight = overrides.weight_of(now, self.config.member.id, self.file_config.weight);
         self.state.config_summary = None;
     }
 
     /// Returns the service's backends whose drain deadline has passed.
-    pub(super) fn overdue(&self, service: &ServiceConfig) -> Vec<BackendId> {
+    pub(super) fn overdue(&self, service: &ServiceSpec) -> Vec<BackendId> {
         let addresses = self.state.exchange.overrides.overdue(Instant::now(), &service.name).into_iter();
         addresses.map(|address| BackendId::new(address, service.method, service.gue_port)).collect()
     }
@@ -266,33 +250,6 @@ impl ControlDriver {
                     names::arguments(subject)
                 );
                 self.report(Warn, &message);
-            }
-        }
-    }
-}
-
-/// Formats an override's value as the admin API shows it.
-pub fn format_value(value: OverrideValue) -> String {
-    match value {
-        OverrideValue::File => "what the file says".to_owned(),
-        OverrideValue::Drain => "drain".to_owned(),
-        OverrideValue::Weight(weight) => format!("weight {weight}"),
-    }
-}
-
-impl FileConfig {
-    /// Formats the file's value for `subject` like an override's value. Returns `None` if the file has no such subject.
-    pub fn value_of(&self, local: MemberId, subject: &Subject) -> Option<String> {
-        match subject {
-            Subject::Member(id) => (*id == local.0).then(|| format_value(OverrideValue::Weight(self.weight))),
-            Subject::Backend(name, address) => {
-                let service = self.services.iter().find(|service| service.name == *name)?;
-                let backend = service.backends.iter().find(|backend| backend.address == *address)?;
-                Some(format_value(if backend.drain {
-                    OverrideValue::Drain
-                } else {
-                    OverrideValue::Weight(backend.weight)
-                }))
             }
         }
     }

@@ -11,11 +11,13 @@ use phalanx_membership::MemberState;
 use tokio::sync::oneshot;
 
 use super::{ControlDriver, PeerRequest};
-use crate::daemon::next_hops::{Obstacle, Role};
-use crate::daemon::notices::Severity;
 use crate::daemon::peers::{Peers, is_unsupported};
-use crate::daemon::self_demotion::{DemotionState, MAX_NAMED, Outage, PeerReply, Query, Serves, ServiceKey};
-use crate::health::BackendCheck;
+use phalanx_control::self_demotion::{
+    DemotionState, MAX_NAMED, Outage, PeerReply, Query, Serves, ServiceKey,
+};
+use phalanx_health::BackendCheck;
+use phalanx_host::{Obstacle, Role};
+use phalanx_status::Severity;
 
 /// How long a backend must be unreachable to count. Shorter gaps occur at startup and while a route is replaced.
 const UNREACHABLE_GRACE: Duration = Duration::from_secs(1);
@@ -106,7 +108,7 @@ impl ControlDriver {
             .config
             .services
             .iter()
-            .filter(|service| unserved.contains_key(&ServiceKey::of(service)))
+            .filter(|service| unserved.contains_key(&service.key()))
             .map(|service| service.name.as_str())
             .take(3)
             .collect();
@@ -146,7 +148,7 @@ impl ControlDriver {
                 if no_route || failing {
                     let failed = checks.get(&service.name).and_then(|check| check.failing_since);
                     let since = missing().max().flatten().max(failed).unwrap_or(now);
-                    services.insert(ServiceKey::of(service), since);
+                    services.insert(service.key(), since);
                 } else {
                     serves_any = true;
                 }
@@ -197,7 +199,7 @@ impl ControlDriver {
         let now = Instant::now();
         let checks = checks_by_service(&self.checks.statuses());
         let answered = |key: &ServiceKey| {
-            let service = self.config.services.iter().find(|service| ServiceKey::of(service) == *key)?;
+            let service = self.config.services.iter().find(|service| service.key() == *key)?;
             if services.contains_key(key) {
                 return None;
             }

@@ -10,8 +10,8 @@ use phalanx_membership::KeyRing;
 
 use super::backends::{services, usable_of};
 use super::{ControlDriver, FileConfig};
-use crate::config::{ClusterConfig, Config, MemberConfig, ServiceConfig};
 use crate::daemon::membership::Command;
+use phalanx_config::{ClusterConfig, Config, MemberConfig, ServiceSpec};
 
 /// Merges the reloadable settings of `new` into `old`. Settings that need a restart keep their old values.
 fn reloaded(old: &Config, new: Config) -> Config {
@@ -68,7 +68,14 @@ impl ControlDriver {
         let keys =
             KeyRing::new(new.cluster.keys.iter().map(|key| key.0).collect()).context("cluster.key_file")?;
         self.checks.prepare(new)?;
-        let new = Config { services: self.state.exchange.overrides.apply(now, &new.services), ..new.clone() };
+        let new = Config {
+            services: crate::daemon::file_config::with_overrides(
+                &self.state.exchange.overrides,
+                now,
+                &new.services,
+            ),
+            ..new.clone()
+        };
         // As after `HealthDriver::reload`: checked backends keep their state, and added ones are unhealthy until they
         // pass a check.
         let checks = self.checks.statuses();
@@ -77,7 +84,7 @@ impl ControlDriver {
             .filter(|check| check.healthy)
             .map(|check| (&check.service, check.backend))
             .collect();
-        let usable = |service: &ServiceConfig| {
+        let usable = |service: &ServiceSpec| {
             let is_healthy = |id: &_| service.health.is_none() || healthy.contains(&(&service.name, *id));
             usable_of(&new, service, &new.member.site, is_healthy).0
         };
@@ -90,8 +97,8 @@ impl ControlDriver {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::ClusterKey;
-    use crate::config::tests::small;
+    use phalanx_config::ClusterKey;
+    use phalanx_config::fixtures::small;
 
     #[test]
     fn reload_applies_only_reloadable_settings() {

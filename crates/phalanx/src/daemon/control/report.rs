@@ -7,11 +7,11 @@ use std::time::{Duration, Instant};
 use phalanx_membership::{Digest, Warning};
 
 use super::{ConfigSummary, ControlDriver};
-use crate::config::Config;
-use crate::daemon::l2_announcer::L2Announcer;
 use crate::daemon::membership::Command;
-use crate::daemon::notices::Severity;
-use crate::daemon::status::Status;
+use crate::daemon::snapshot::{Status, loss_risks};
+use phalanx_advertise::L2Announcer;
+use phalanx_config::Config;
+use phalanx_status::Severity;
 
 /// How long a one-off warning stays in the status.
 const WARNING_KEPT: Duration = Duration::from_secs(60);
@@ -142,6 +142,12 @@ impl ControlDriver {
                 .map(|(id, at)| (*id, self.state.addresses.get(id).copied(), *at))
                 .collect(),
         };
+        self.shared.readiness.update(
+            now,
+            Arc::clone(&status.view),
+            loss_risks(&status, self.config.member.id),
+        );
+        self.vip_inputs.update(Arc::clone(&status.services), Arc::clone(&status.fail_open));
         self.shared.status.store(Arc::new(status));
     }
 }

@@ -11,76 +11,10 @@ use phalanx_flow::{FlowKey, FlowState, MemberId, flow_hash};
 use phalanx_replication::Ranking as _;
 use tokio::sync::oneshot;
 
+use super::verdict;
 use super::{Source, liveness_name};
-use crate::config::OwnerSite;
-use crate::daemon::control::{ControlDriver, HeldFlow, PeerRequest, Request};
-use crate::daemon::verdict;
-
-/// The result of looking a flow up in the control task's row and backend tables.
-#[derive(Clone, Debug)]
-pub struct FlowFacts {
-    service: Option<String>,
-    hash: u64,
-    row: u32,
-    site: Option<String>,
-    ranking: Vec<Ranked>,
-    owner: Option<MemberId>,
-    backup: Option<MemberId>,
-    second_backup: Option<MemberId>,
-    slot: Option<u32>,
-    consistent: Option<IpAddr>,
-    previous_owner: Option<MemberId>,
-}
-
-impl FlowFacts {
-    /// Looks the flow up in the current tables.
-    pub fn of(control: &ControlDriver, key: &FlowKey) -> Self {
-        let planner = control.core.planner();
-        let table = planner.rows.current();
-        let created_at = control.core.created_at_of(key);
-        let row = table.row_of(key, created_at);
-        let [owner, backup, second_backup] = table.holders(row);
-        let liveness = |id: MemberId| control.view().get(id).map_or(Liveness::Down, |member| member.liveness);
-        let ranked = table.table.members();
-        let ranking = table
-            .table
-            .full_ranking(row)
-            .into_iter()
-            .map(|(id, score)| Ranked {
-                member: id.0,
-                score: score.to_string(),
-                weight: ranked.iter().find(|member| member.id == id).map_or(0, |member| member.weight),
-                liveness: liveness_name(liveness(id)).to_owned(),
-                site: control
-                    .view()
-                    .get(id)
-                    .map(|member| member.metadata.site.clone())
-                    .filter(|site| !site.is_empty()),
-            })
-            .collect();
-        let consistent = planner.consistent(key);
-        Self {
-            hash: flow_hash(control.config.cluster.hash_seed, key),
-            row,
-            site: entry_site(control, row),
-            ranking,
-            owner,
-            backup,
-            second_backup,
-            slot: consistent.as_ref().map(|_| u32::from(planner.slot(key))),
-            service: consistent.map(|(service, _)| control.config.services[service].name.clone()),
-            consistent: consistent.and_then(|(_, backend)| backend).map(|backend| backend.ip()),
-            previous_owner: planner.rows.asked().and_then(|table| table.holders(row)[0]),
-        }
-    }
-}
-
-/// Returns the entry site of a row's connections, if `owner_site = "entry"`.
-fn entry_site(control: &ControlDriver, row: u32) -> Option<String> {
-    let cluster = &control.config.cluster;
-    let index = ((row & SITES) as usize).checked_sub(1).filter(|_| cluster.owner_site == OwnerSite::Entry)?;
-    cluster.sites.get(index).cloned()
-}
+use crate::daemon::request::Request;
+use crate::daemon::rpc::{HeldFlow, PeerRequest};
 
 fn flow_state_name(state: u8) -> &'static str {
     match FlowState::from_u8(state) {

@@ -8,17 +8,10 @@ use phalanx_flow::MemberId;
 use phalanx_membership::{MemberState, MemberView};
 
 use super::{Source, liveness_name};
-use crate::daemon::l2_announcer::Candidates;
-use crate::daemon::notices::Severity;
-use crate::daemon::overrides::Subject;
-
-pub(super) fn state_name(state: MemberState) -> &'static str {
-    match state {
-        MemberState::Joining => "joining",
-        MemberState::Active => "active",
-        MemberState::Leaving => "leaving",
-    }
-}
+use phalanx_advertise::Candidates;
+use phalanx_control::overrides::Subject;
+use phalanx_status::Severity;
+use phalanx_status::state_name;
 
 /// Describes the planned change that a member has requested, or the merge that it waits for.
 fn waits(member: &MemberView) -> Option<String> {

@@ -12,8 +12,8 @@ use phalanx_forwarder::{Counters, Drop, Totals, Traffic};
 use super::services::removed;
 use super::traffic::by_address;
 use super::{Source, Status, liveness_name};
-use crate::daemon::self_demotion::ServiceKey;
 use crate::logging;
+use phalanx_forwarder::ServiceKey;
 
 impl Source {
     pub(super) fn samples(&self) -> Vec<Sample> {
@@ -92,7 +92,7 @@ impl Source {
             let mut flows_to: BTreeMap<IpAddr, u64> = BTreeMap::new();
             for backend in &service.backends {
                 let id = service.backend_id(backend);
-                let flows = flows.get(&(ServiceKey::of(service), id)).copied().unwrap_or_default();
+                let flows = flows.get(&(service.key(), id)).copied().unwrap_or_default();
                 *flows_to.entry(backend.address).or_default() += flows;
                 let healthy = status.health.get(&(service.name.clone(), id)).copied().unwrap_or(true);
                 let address = backend.address.to_string();
@@ -105,7 +105,7 @@ impl Source {
                 let labels = [&*service.name, &*address.to_string()];
                 push(&metrics::BACKEND_FLOWS, &labels, flows);
                 let Traffic { packets, bytes, connections } =
-                    traffic.get(&(ServiceKey::of(service), address)).copied().unwrap_or_default();
+                    traffic.get(&(service.key(), address)).copied().unwrap_or_default();
                 push(&metrics::BACKEND_PACKETS, &labels, packets);
                 push(&metrics::BACKEND_BYTES, &labels, bytes);
                 push(&metrics::BACKEND_CONNECTIONS, &labels, connections);

@@ -5,8 +5,8 @@ use std::time::Instant;
 use phalanx_admin::Override;
 
 use super::{Source, Status};
-use crate::daemon::control::format_value;
-use crate::daemon::overrides::Subject;
+use crate::daemon::file_config::format_value;
+use phalanx_control::overrides::Subject;
 
 impl Source {
     /// Returns the active override of `subject`.

@@ -10,10 +10,10 @@ use phalanx_forwarder::RowSet;
 
 use super::traffic::Readings;
 use super::{Source, Status};
-use crate::config::ServiceConfig;
-use crate::daemon::l2_announcer::Candidates;
-use crate::daemon::overrides::Subject;
-use crate::daemon::self_demotion::ServiceKey;
+use phalanx_advertise::Candidates;
+use phalanx_config::ServiceSpec;
+use phalanx_control::overrides::Subject;
+use phalanx_forwarder::ServiceKey;
 
 /// The minimum interval between counts of the flows per backend, because each count scans the flow table.
 const BACKEND_FLOWS_EVERY: Duration = Duration::from_secs(2);
@@ -49,7 +49,7 @@ impl Source {
     fn service_status(
         &self,
         status: &Status,
-        service: &ServiceConfig,
+        service: &ServiceSpec,
         flows: &BackendFlows,
         reasons: &HashMap<(String, BackendId), String>,
         candidates: &Candidates,
@@ -64,7 +64,7 @@ impl Source {
                 _ => BackendHealth::Healthy,
             }
         };
-        let key = ServiceKey::of(service);
+        let key = service.key();
         let flows_to = |id: &BackendId| flows.get(&(key, *id)).copied().unwrap_or_default();
         let mut backends: Vec<BackendStatus> = service
             .backends
@@ -99,7 +99,7 @@ impl Source {
             address: service.address,
             port: service.port,
             protocol: service.protocol.as_str().to_owned(),
-            method: crate::config::method_name(service.method).to_owned(),
+            method: phalanx_config::method_name(service.method).to_owned(),
             announcement: self.shared.routes.as_ref().map(|routes| routes.announcement(service.address)),
             answered_by: candidates.elected(service.address).map(|id| id.0),
             fail_open: status.fail_open.get(&service.name).copied().unwrap_or_default(),
@@ -129,8 +129,8 @@ impl Source {
 }
 
 /// Returns the backends that were removed from the service but still have flows.
-pub(super) fn removed(service: &ServiceConfig, flows: &BackendFlows) -> Vec<(BackendId, u64)> {
-    let key = ServiceKey::of(service);
+pub(super) fn removed(service: &ServiceSpec, flows: &BackendFlows) -> Vec<(BackendId, u64)> {
+    let key = service.key();
     let is_configured =
         |id: &BackendId| service.backends.iter().any(|backend| service.backend_id(backend) == *id);
     let mut removed: Vec<(BackendId, u64)> = flows

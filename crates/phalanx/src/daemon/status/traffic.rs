@@ -12,8 +12,8 @@ use phalanx_flow::BackendId;
 use phalanx_forwarder::{Route, Totals, Traffic};
 
 use super::Source;
-use crate::config::ServiceConfig;
-use crate::daemon::self_demotion::ServiceKey;
+use phalanx_config::ServiceSpec;
+use phalanx_forwarder::ServiceKey;
 
 /// The sampling interval of the totals, which is independent of queries.
 const READ_EVERY: Duration = Duration::from_secs(1);
@@ -83,10 +83,10 @@ impl Source {
     fn remote_backends(&self) -> RemoteBackends {
         let status = self.shared.status.load();
         let site = status.view.get(self.local).map_or("", |local| &local.metadata.site);
-        let of_service = |service: &ServiceConfig| {
+        let of_service = |service: &ServiceSpec| {
             let cross_site =
                 service.backends.iter().filter(|backend| are_different_sites(site, &backend.site));
-            let key = ServiceKey::of(service);
+            let key = service.key();
             cross_site.map(|backend| (key, service.backend_id(backend))).collect::<Vec<_>>()
         };
         status.services.iter().flat_map(of_service).collect()

@@ -1,0 +1,349 @@
+//! Answers ARP and NDP for the VIPs, so that a LAN needs no ECMP router. This is the job that VRRP usually does.
+//!
+//! ```text
+//!   control ── view ──► ┌────────────────────────┐ ◄── ARP, NDP ────────────── segment
+//!           ◄─ offer ── │ thread "neighbours"    │
+//!   status ── VIPs ───► │  Candidates: election  │ ── replies, announcements ► segment
+//!                       │  Responder: VIP states │
+//!                       └────────────────────────┘
+//! ```
+//! Each member gossips its *offer*, which defines the VIPs it can answer for. All members compute the same ranking from
+//! the offers, and the first member answers. It hands off the packets that it receives as it would those from a router.
+//!
+//! A dedicated thread keeps replies from waiting for other work.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::thread::JoinHandle;
+use std::time::{Duration, Instant};
+
+use anyhow::Context as _;
+use arc_swap::ArcSwap;
+use phalanx_flow::MemberId;
+use phalanx_membership::View;
+use phalanx_netlink::{DiscoverySocket, Family, FrameSender, Heard, Netlink, Waker};
+use phalanx_status::ChangeLevel;
+
+use crate::vip_states::{POLL_INTERVAL, VipEvaluator, VipInputs, VipStates};
+use phalanx_config::Config;
+use phalanx_status::{Notices, Severity};
+
+mod conflict_detection;
+mod election;
+mod offer;
+mod packets;
+mod responder;
+mod segments;
+
+use conflict_detection::ConflictDetector;
+pub use election::Candidates;
+pub use offer::obstacles;
+use offer::{off_link_warning, offer};
+use responder::{Election, Responder};
+use segments::Segment;
+
+/// The interval at which interfaces, their addresses and their multicast groups are refreshed.
+const SEGMENTS_EVERY: Duration = Duration::from_secs(5);
+
+/// The most packets handled per round, so that a flood cannot starve the thread's other work.
+const PACKETS_AT_ONCE: usize = 256;
+/// The most announcements sent per round, and the pause between rounds. A member that takes over many VIPs must not
+/// flood the segment.
+const ANNOUNCEMENTS_AT_ONCE: usize = 64;
+const ANNOUNCEMENT_PAUSE: Duration = Duration::from_millis(5);
+
+/// The longest packet of interest is a solicitation with options.
+const PACKET_BYTES: usize = 512;
+
+const TOPIC: &str = "member.answer_arp";
+const GROUPS_TOPIC: &str = "multicast groups";
+const CONFLICT_TOPIC: &str = "other hosts that answer ARP";
+
+/// Owns the announcer thread.
+pub struct L2Announcer {
+    state: Arc<ThreadState>,
+    waker: Waker,
+    thread: Option<JoinHandle<()>>,
+}
+
+/// The state shared by the control task and the announcer thread.
+#[derive(Default)]
+struct ThreadState {
+    view: ArcSwap<View>,
+    /// See [`phalanx_membership::Metadata::answers`].
+    offer: Mutex<Option<Vec<u32>>>,
+    /// Whether this member holds any VIP.
+    holds: AtomicBool,
+    leaving: AtomicBool,
+    stop: AtomicBool,
+}
+
+impl L2Announcer {
+    /// Starts the thread. Returns `None` unless `member.answer_arp` is set.
+    pub fn start(config: &Config, inputs: Arc<VipInputs>, notices: Notices) -> anyhow::Result<Option<Self>> {
+        if !config.member.answer_arp {
+            return Ok(None);
+        }
+        let socket = DiscoverySocket::open().context("open sockets for ARP and neighbour discovery")?;
+        let waker = socket.waker();
+        let state = Arc::<ThreadState>::default();
+        let mut worker = Worker {
+            local: config.member.id,
+            interfaces: config.forwarder.interfaces.clone(),
+            state: Arc::clone(&state),
+            notices,
+            socket,
+            sender: FrameSender::open().context("open a packet socket")?,
+            netlink: Netlink::open()?,
+            addresses: BTreeSet::new(),
+            segments: BTreeMap::new(),
+            view: Arc::default(),
+            candidates: Candidates::default(),
+            responder: Responder::default(),
+            conflicts: ConflictDetector::new(Instant::now()),
+        };
+        let thread =
+            std::thread::Builder::new().name("neighbours".to_owned()).spawn(move || worker.run(&inputs))?;
+        Ok(Some(Self { state, waker, thread: Some(thread) }))
+    }
+
+    /// Passes a new membership view to the thread.
+    pub fn set_view(&self, view: Arc<View>) {
+        self.state.view.store(view);
+        self.waker.wake();
+    }
+
+    /// Returns the offer to gossip: the hashes of the VIPs that this member cannot answer for, or `None` if it can
+    /// answer for none.
+    pub fn offer(&self) -> Option<Vec<u32>> {
+        self.state.offer.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    /// Withdraws the offer, so that other members take over. Returns true if this member holds any VIP.
+    pub fn withdraw(&self) -> bool {
+        self.state.leaving.store(true, Ordering::Relaxed);
+        self.state.set_offer(None);
+        self.state.holds.load(Ordering::Relaxed)
+    }
+}
+
+impl Drop for L2Announcer {
+    fn drop(&mut self) {
+        self.state.stop.store(true, Ordering::Relaxed);
+        self.waker.wake();
+        if let Some(thread) = self.thread.take() {
+            let _ = thread.join();
+        }
+    }
+}
+
+impl ThreadState {
+    fn set_offer(&self, offer: Option<Vec<u32>>) {
+        let offer = offer.filter(|_| !self.leaving.load(Ordering::Relaxed));
+        *self.offer.lock().unwrap_or_else(PoisonError::into_inner) = offer;
+    }
+}
+
+struct Worker {
+    local: MemberId,
+    interfaces: Vec<String>,
+    state: Arc<ThreadState>,
+    notices: Notices,
+    socket: DiscoverySocket,
+    sender: FrameSender,
+    netlink: Netlink,
+    /// The VIPs of all services.
+    addresses: BTreeSet<IpAddr>,
+    segments: BTreeMap<IpAddr, Segment>,
+    /// The view from which `candidates` was computed.
+    view: Arc<View>,
+    candidates: Candidates,
+    responder: Responder,
+    conflicts: ConflictDetector,
+}
+
+impl Worker {
+    fn run(&mut self, inputs: &VipInputs) {
+        let mut evaluator = VipEvaluator::default();
+        let mut poll_at = Instant::now();
+        let mut segments_at = poll_at;
+        while !self.state.stop.load(Ordering::Relaxed) {
+            let now = Instant::now();
+            if poll_at <= now {
+                poll_at = now + POLL_INTERVAL;
+                let vip_states = evaluator.evaluate(inputs);
+                let is_new = !vip_states.keys().eq(&self.addresses);
+                if is_new || segments_at <= now {
+                    segments_at = now + SEGMENTS_EVERY;
+                    self.refresh_segments(now, vip_states, is_new);
+                }
+                self.state.set_offer(offer(vip_states, &self.segments));
+                if is_new {
+                    self.assign(now);
+                }
+                self.detect_conflicts(now);
+            }
+            self.refresh_candidates(now);
+            self.receive_packets(now);
+            let is_busy = self.announce(now);
+            let due = self.responder.poll_timeout().unwrap_or(poll_at).min(poll_at);
+            let timeout =
+                if is_busy { ANNOUNCEMENT_PAUSE } else { due.saturating_duration_since(Instant::now()) };
+            if let Err(error) = self.socket.wait(timeout) {
+                tracing::warn!("waiting for neighbours: {error}");
+                std::thread::sleep(POLL_INTERVAL);
+            }
+        }
+    }
+
+    /// Finds the segment of each VIP, and updates the socket's filter and multicast groups.
+    fn refresh_segments(&mut self, now: Instant, vip_states: &VipStates, is_new: bool) {
+        if is_new {
+            self.addresses = vip_states.keys().copied().collect();
+            if let Err(error) = self.socket.select(&self.addresses) {
+                tracing::error!("neighbours who ask for the services' addresses are not heard: {error}");
+            }
+        }
+        let found = match segments::find(&mut self.netlink, &self.interfaces, &self.addresses) {
+            Ok(found) => found,
+            Err(error) => {
+                tracing::warn!("the members' interfaces: {error}");
+                return;
+            }
+        };
+        let ipv6 = found.iter().filter_map(|(address, segment)| match address {
+            IpAddr::V4(_) => None,
+            IpAddr::V6(address) => Some((segment.index, *address)),
+        });
+        match self.socket.set_groups(ipv6) {
+            Ok(()) => self.notices.clear(GROUPS_TOPIC),
+            Err(error) => {
+                let message = format!(
+                    "member.answer_arp: cannot join the multicast groups of all IPv6 VIPs, so neighbour solicitations may be missed: {error}"
+                );
+                self.notices.set(GROUPS_TOPIC, Severity::Warning, &message);
+            }
+        }
+        if found != self.segments {
+            self.segments = found;
+            // The VIPs may now have a different MAC address.
+            self.responder.reannounce(now);
+        }
+        match off_link_warning(&self.addresses, &self.segments) {
+            Some(message) => self.notices.set(TOPIC, Severity::Warning, &message),
+            None => self.notices.clear(TOPIC),
+        }
+    }
+
+    fn refresh_candidates(&mut self, now: Instant) {
+        let view = self.state.view.load_full();
+        if Arc::ptr_eq(&view, &self.view) {
+            return;
+        }
+        let candidates = Candidates::of(&view);
+        self.view = view;
+        if candidates == self.candidates {
+            return;
+        }
+        if candidates.has_newcomers(&self.candidates) {
+            self.responder.reannounce(now);
+        }
+        self.candidates = candidates;
+        self.assign(now);
+    }
+
+    /// Acquires and releases VIPs after a change of members or services.
+    fn assign(&mut self, now: Instant) {
+        let removed =
+            self.responder.addresses().into_iter().filter(|address| !self.addresses.contains(address));
+        let all: Vec<IpAddr> = removed.chain(self.addresses.iter().copied()).collect();
+        for address in all {
+            let elected = self.candidates.elected(address).filter(|_| self.addresses.contains(&address));
+            let election = match elected {
+                Some(elected) if elected == self.local => Election::Local,
+                Some(_) => Election::Peer,
+                None => Election::Vacant,
+            };
+            let Some(is_taken) = self.responder.assign(now, address, election) else { continue };
+            // Restart conflict detection, because the previous holder still answers for a moment.
+            self.conflicts = ConflictDetector::new(now);
+            let message = match elected {
+                _ if is_taken => format!("neighbours who ask for {address} are told this member"),
+                Some(elected) => format!("neighbours who ask for {address} are told member {elected}"),
+                None => format!("neighbours who ask for {address} get no answer any more"),
+            };
+            tracing::info!("{message}");
+            self.notices.history().add(ChangeLevel::Info, &message);
+        }
+        self.state.holds.store(self.responder.holds(None), Ordering::Relaxed);
+    }
+
+    fn receive_packets(&mut self, now: Instant) {
+        let mut buffer = [0; PACKET_BYTES];
+        for _ in 0..PACKETS_AT_ONCE {
+            let Some(received) = self.socket.receive(&mut buffer) else { return };
+            self.handle(now, &received, &buffer[..received.length.min(PACKET_BYTES)]);
+        }
+    }
+
+    fn handle(&mut self, now: Instant, received: &Heard, packet: &[u8]) {
+        let parsed = match received.family {
+            Family::V4 => packets::parse_arp(packet),
+            Family::V6 => packets::parse_ndp(packet, received.from.0),
+        };
+        let Some(parsed) = parsed else { return };
+        let here = |address: &IpAddr| self.segments.get(address).filter(|own| own.index == received.index);
+        if let Some(address) = parsed.claim
+            && here(&address).is_some_and(|own| own.mac != received.from.0)
+        {
+            if parsed.is_probe_reply {
+                self.conflicts.handle_reply(address, received.from.0);
+            } else {
+                self.responder.handle_claim(now, address);
+            }
+        }
+        if let Some(query) = parsed.query
+            && let Some(segment) = here(&query.address)
+            && self.responder.answers(now, query.address)
+        {
+            self.send(segment, &packets::reply(&query, segment.mac));
+        }
+    }
+
+    fn detect_conflicts(&mut self, now: Instant) {
+        if self.conflicts.poll_probe(now) {
+            for (address, segment) in &self.segments {
+                if let IpAddr::V4(v4) = address
+                    && self.responder.holds(Some(*address))
+                {
+                    self.send(segment, &packets::probe(*v4, segment.mac));
+                }
+            }
+        }
+        match self.conflicts.poll_verdict(now) {
+            Some(Err(message)) => self.notices.set(CONFLICT_TOPIC, Severity::Warning, &message),
+            Some(Ok(())) => self.notices.clear(CONFLICT_TOPIC),
+            None => {}
+        }
+    }
+
+    /// Sends a batch of due announcements. Returns true if more may be due.
+    fn announce(&mut self, now: Instant) -> bool {
+        for _ in 0..ANNOUNCEMENTS_AT_ONCE {
+            let Some(address) = self.responder.poll_announcement(now) else { return false };
+            if let Some(segment) = self.segments.get(&address) {
+                self.send(segment, &packets::announcement(address, segment.mac));
+            }
+        }
+        true
+    }
+
+    fn send(&self, segment: &Segment, frame: &[u8]) {
+        // A lost frame is harmless: requests are retried, and announcements are repeated.
+        if let Err(error) = self.sender.send(segment.index, frame) {
+            tracing::debug!("a frame to neighbours: {error}");
+        }
+    }
+}

@@ -1,0 +1,99 @@
+//! Computes which VIPs this member can answer for, and explains why it cannot answer for the others.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+use phalanx_membership::MAX_EXCEPTIONS;
+use phalanx_netlink::Netlink;
+
+use super::election;
+use super::segments::{self, Segment};
+use crate::vip_states::VipStates;
+use phalanx_config::Config;
+
+/// Returns the hashes of the VIPs that this member cannot answer for, because they are withdrawn or on none of its
+/// segments. Returns `None` if it can answer for no VIP.
+pub(super) fn offer(vip_states: &VipStates, segments: &BTreeMap<IpAddr, Segment>) -> Option<Vec<u32>> {
+    let (on_link, off_link): (Vec<_>, Vec<_>) =
+        vip_states.iter().partition(|(address, _)| segments.contains_key(*address));
+    let withdrawn: Vec<_> = on_link.iter().filter(|(_, reason)| reason.is_some()).collect();
+    if withdrawn.len() == on_link.len() {
+        return None;
+    }
+    // If the list is too long, truncate the off-link VIPs first. They are probably on no other member's segment either.
+    let exceptions = withdrawn.into_iter().chain(&off_link).take(MAX_EXCEPTIONS);
+    Some(exceptions.map(|(address, _)| election::vip_hash(**address)).collect())
+}
+
+/// Lists the host settings that currently prevent correct answers. Each message is one sentence without a full stop.
+pub fn obstacles(config: &Config) -> phalanx_netlink::Result<Vec<String>> {
+    let addresses: BTreeSet<IpAddr> = config.services.iter().map(|service| service.address).collect();
+    let mut netlink = Netlink::open()?;
+    let found = segments::find(&mut netlink, &config.forwarder.interfaces, &addresses)?;
+    let own = netlink.addresses()?;
+    let own = own.into_iter().map(|own| own.address).find(|own| own.is_ipv4() && addresses.contains(own));
+    let kernel_answers = own.filter(|_| !ignores_arp()).map(|address| {
+        format!(
+            "member.answer_arp: this machine has {address}, and its kernel answers for it whoever ranks first: set \
+             net.ipv4.conf.all.arp_ignore = 1"
+        )
+    });
+    Ok(off_link_warning(&addresses, &found).into_iter().chain(kernel_answers).collect())
+}
+
+/// Returns true if the kernel answers ARP only on the interface that has the address (`arp_ignore` in
+/// Documentation/networking/ip-sysctl.rst).
+fn ignores_arp() -> bool {
+    std::fs::read_to_string("/proc/sys/net/ipv4/conf/all/arp_ignore").is_ok_and(|value| value.trim() != "0")
+}
+
+/// Returns a warning about the VIPs that are on none of this member's segments.
+pub(super) fn off_link_warning(
+    addresses: &BTreeSet<IpAddr>,
+    segments: &BTreeMap<IpAddr, Segment>,
+) -> Option<String> {
+    let mut off_link = addresses.iter().filter(|address| !segments.contains_key(*address));
+    let first = off_link.next()?;
+    let more = match off_link.count() {
+        0 => String::new(),
+        more => format!(" (and {more} more)"),
+    };
+    Some(format!(
+        "member.answer_arp: {first}{more} is in no subnet of forwarder.interfaces, so no neighbour asks for it: give an \
+         interface an address of its subnet, or let a router lead there"
+    ))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn offer_excludes_withdrawn_and_off_link_vips() {
+        let address = |last: u8| IpAddr::from([192, 0, 2, last]);
+        let segment = Segment { index: 1, mac: [0; 6] };
+        let segments: BTreeMap<_, _> = (1..=40).map(|last| (address(last), segment)).collect();
+        let down = || Some("no backend".to_owned());
+        let vip_states = |list: &[(u8, Option<String>)]| -> VipStates {
+            list.iter().map(|(last, reason)| (address(*last), reason.clone())).collect()
+        };
+        let hashes = |list: &[u8]| Some(list.iter().map(|last| election::vip_hash(address(*last))).collect());
+        assert_eq!(offer(&vip_states(&[(1, None), (2, None)]), &segments), hashes(&[]));
+        assert_eq!(offer(&vip_states(&[(1, None), (2, down()), (99, None)]), &segments), hashes(&[2, 99]));
+        assert_eq!(offer(&vip_states(&[(1, down()), (2, down())]), &segments), None);
+        assert_eq!(offer(&vip_states(&[(99, None)]), &segments), None);
+        let many: VipStates = (1..=99).map(|last| (address(last), None)).collect();
+        assert_eq!(offer(&many, &segments).map(|hashes| hashes.len()), Some(MAX_EXCEPTIONS));
+    }
+
+    #[test]
+    fn off_link_vips_share_one_warning() {
+        let address = |last: u8| IpAddr::from([192, 0, 2, last]);
+        let segments = BTreeMap::from([(address(1), Segment { index: 1, mac: [0; 6] })]);
+        let warning =
+            |list: &[u8]| off_link_warning(&list.iter().map(|last| address(*last)).collect(), &segments);
+        assert_eq!(warning(&[1]), None);
+        assert!(warning(&[1, 2]).is_some_and(|text| text.contains("192.0.2.2 is in no subnet")));
+        assert!(warning(&[1, 2, 3]).is_some_and(|text| text.contains("192.0.2.2 (and 1 more) is")));
+    }
+}

@@ -1,0 +1,214 @@
+//! Installs a kernel route for each advertised VIP, for a routing daemon (BIRD, FRR) to announce.
+//!
+//! ```text
+//!   ready? ────────┐
+//!   all_down ──────┼─► Routes ──► member.route_table ──► BIRD, FRR ──► routers
+//!   leaving ───────┘
+//! ```
+//! The routes point to a TUN device that this process owns. However the process ends, the kernel removes the device and
+//! its routes, so a dead daemon leaves none behind. No packet uses the routes, because no routing rule refers to their
+//! table.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use phalanx_admin::{Announcement, ChangeLevel};
+use phalanx_netlink::{Netlink, NextHop, Route, Tun};
+
+use crate::vip_states::{POLL_INTERVAL, VipEvaluator, VipInputs, VipStates};
+use phalanx_config::Config;
+use phalanx_status::{Notices, Severity};
+
+/// The route protocol number by which routing daemons recognize the routes. It is unassigned in
+/// `/etc/iproute2/rt_protos`.
+const PROTOCOL: u8 = 80;
+
+/// The device's name. The kernel fills in the first free number, so members on one host do not collide.
+const DEVICE: &str = "phalanx%d";
+
+/// The interval at which routes that another program deleted are restored.
+const RENEW_EVERY: Duration = Duration::from_secs(10);
+
+/// How long a leaving member keeps serving after it has withdrawn its VIPs, so that routers can converge.
+pub const WITHDRAWN_FOR: Duration = Duration::from_secs(1);
+
+const TOPIC: &str = "routes";
+
+/// The routes of this member. Clones share them.
+#[derive(Clone, Debug)]
+pub struct Routes(Arc<Mutex<Table>>);
+
+#[derive(Debug)]
+struct Table {
+    netlink: Netlink,
+    device: Tun,
+    table: u32,
+    notices: Notices,
+    /// The VIPs that have a route.
+    installed: BTreeSet<IpAddr>,
+    /// The desired state at the last reconciliation.
+    vip_states: VipStates,
+    /// The VIPs whose route the kernel refused, with the reasons.
+    refused: BTreeMap<IpAddr, String>,
+    renewed: Instant,
+    /// The member is leaving, and advertises nothing any more.
+    closed: bool,
+}
+
+impl Routes {
+    /// Creates the device, without any routes yet. Returns `None` unless `member.route_table` is set.
+    pub fn open(config: &Config, notices: Notices) -> phalanx_netlink::Result<Option<Self>> {
+        let Some(table) = config.member.route_table else { return Ok(None) };
+        let table = Table {
+            netlink: Netlink::open()?,
+            device: Tun::open(DEVICE)?,
+            table,
+            notices,
+            installed: BTreeSet::new(),
+            vip_states: VipStates::new(),
+            refused: BTreeMap::new(),
+            renewed: Instant::now(),
+            closed: false,
+        };
+        Ok(Some(Self(Arc::new(Mutex::new(table)))))
+    }
+
+    /// Spawns the task that keeps the routes in step with the member's state. It ends with the runtime.
+    pub fn spawn(self, inputs: Arc<VipInputs>) {
+        tokio::spawn(async move {
+            let mut evaluator = VipEvaluator::default();
+            loop {
+                self.lock().reconcile(evaluator.evaluate(&inputs), Instant::now());
+                tokio::time::sleep(POLL_INTERVAL).await;
+            }
+        });
+    }
+
+    /// Withdraws all routes permanently. Returns true if there were any.
+    pub fn withdraw(&self) -> bool {
+        let mut table = self.lock();
+        let is_announced = !table.installed.is_empty();
+        let addresses = table.vip_states.keys().chain(&table.installed);
+        let vip_states = addresses.map(|address| (*address, Some("this member leaves".to_owned()))).collect();
+        table.reconcile(&vip_states, Instant::now());
+        table.closed = true;
+        is_announced
+    }
+
+    /// Reports whether a VIP has a route, and the reason if it has none.
+    pub fn announcement(&self, address: IpAddr) -> Announcement {
+        let table = self.lock();
+        if table.installed.contains(&address) {
+            return Announcement { announced: true, reason: None };
+        }
+        let withdrawn = table.vip_states.get(&address).cloned().flatten();
+        let reason = withdrawn.or_else(|| table.refused.get(&address).cloned());
+        Announcement { announced: false, reason }
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Table> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Table {
+    /// Adds and deletes routes to match `vip_states`. The next call retries what fails.
+    fn reconcile(&mut self, vip_states: &VipStates, now: Instant) {
+        if self.closed {
+            return;
+        }
+        if self.vip_states != *vip_states {
+            self.vip_states.clone_from(vip_states);
+        }
+        let wanted = |address: &IpAddr| vip_states.get(address).is_some_and(Option::is_none);
+        let is_due = now.saturating_duration_since(self.renewed) >= RENEW_EVERY;
+        let count = vip_states.values().filter(|reason| reason.is_none()).count();
+        let is_in_sync = count == self.installed.len() && self.installed.iter().all(wanted);
+        if is_in_sync && !is_due {
+            return;
+        }
+        self.renewed = now;
+        match self.change(vip_states) {
+            Ok(()) => self.notices.clear(TOPIC),
+            Err(message) => self.notices.set(TOPIC, Severity::Warning, &message),
+        }
+    }
+
+    fn change(&mut self, vip_states: &VipStates) -> Result<(), String> {
+        self.refused.clear();
+        let index = self.device().map_err(|error| {
+            let message = format!("the services' addresses are not announced: {error}");
+            self.refused = vip_states.keys().map(|address| (*address, error.to_string())).collect();
+            message
+        })?;
+        let mut failure = None;
+        for address in self.installed.clone() {
+            let reason = match vip_states.get(&address) {
+                Some(None) => continue,
+                Some(Some(reason)) => reason,
+                None => "no service has it any more",
+            };
+            match self.netlink.delete_route(&self.route(address, index)) {
+                Err(error) if !error.is_not_found() => failure = Some(error.to_string()),
+                _ => {
+                    self.installed.remove(&address);
+                    self.report(&format!("{address} is no longer announced: {reason}"));
+                }
+            }
+        }
+        for (address, _) in vip_states.iter().filter(|(_, reason)| reason.is_none()) {
+            let (reason, message) = match self.netlink.add_route(&self.route(*address, index)) {
+                Ok(()) => {
+                    if self.installed.insert(*address) {
+                        self.report(&format!(
+                            "{address} is announced: table {} has a route to it",
+                            self.table
+                        ));
+                    }
+                    continue;
+                }
+                Err(error) if error.is_exists() && self.installed.contains(address) => continue,
+                Err(error) if error.is_exists() => {
+                    let message = format!(
+                        "table {} has another route to {address}, which stays announced whatever becomes of this member: \
+                         delete it, or name another table in member.route_table",
+                        self.table
+                    );
+                    (message.clone(), message)
+                }
+                Err(error) => (error.to_string(), format!("{address} is not announced: {error}")),
+            };
+            self.refused.insert(*address, reason);
+            failure = Some(message);
+        }
+        failure.map_or(Ok(()), Err)
+    }
+
+    /// Returns the device's index. Recreates the device if it was removed, and sets it up if it is down.
+    fn device(&mut self) -> phalanx_netlink::Result<u32> {
+        let link = match self.netlink.link(self.device.name()) {
+            Err(error) if error.is_not_found() => {
+                self.device = Tun::open(DEVICE)?;
+                self.netlink.link(self.device.name())?
+            }
+            link => link?,
+        };
+        if !link.up {
+            self.netlink.set_up(link.index)?;
+        }
+        Ok(link.index)
+    }
+
+    fn route(&self, address: IpAddr, index: u32) -> Route {
+        let prefix = if address.is_ipv4() { 32 } else { 128 };
+        let route = Route::new(address, prefix, vec![NextHop::direct(index)]);
+        Route { table: self.table, protocol: PROTOCOL, ..route }
+    }
+
+    fn report(&self, message: &str) {
+        tracing::info!("{message}");
+        self.notices.history().add(ChangeLevel::Info, message);
+    }
+}

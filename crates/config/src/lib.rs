@@ -1,0 +1,172 @@
+//! The configuration: one TOML file per member.
+//!
+//! [`Config::load`] reads the file and reports all errors at once, each with its line number, so later code needs no
+//! further validation. The fields are documented here for developers and in `docs/operating/configuration.md` for
+//! operators. A test checks that the manual covers every field.
+//!
+//! `docs/claims.md` introduces the patent application that some fields refer to.
+
+use std::net::{Ipv4Addr, SocketAddr};
+use std::path::{Path, PathBuf};
+
+use phalanx_flow::MemberId;
+
+mod build;
+mod characters;
+mod digest;
+mod environment;
+mod error;
+mod file;
+#[cfg(any(test, feature = "fixtures"))]
+pub mod fixtures;
+mod host_checks;
+pub mod keys;
+pub mod log_levels;
+mod reader;
+mod server_name;
+mod service;
+mod settings;
+mod show;
+pub mod source_address;
+mod spec;
+mod suggestions;
+mod syntax;
+#[cfg(test)]
+mod tests;
+mod values;
+
+pub use digest::{ClusterDigests, FieldDigest};
+pub use environment::{Environment, Network, RouteInfo, System};
+pub use error::{ConfigError, ConfigErrorKind, ConfigWarning};
+pub use phalanx_forwarder::ForwarderKind;
+
+pub use characters::{counted, printable, shown};
+pub use keys::ClusterKey;
+pub use server_name::server_name;
+pub use settings::{
+    AdminConfig, BackupSite, CacheMode, ClusterConfig, ForwarderConfig, LogConfig, LogFormat, MemberConfig,
+    OwnerSite, PinDir, Profile, Replicate, ScoringKind, Seed,
+};
+pub use spec::{AllDown, BackendSpec, HealthKind, HealthSpec, OnFailure, Protocol, ServiceSpec, method_name};
+pub use values::{nearest, parse_socket};
+
+/// Default UDP port for gossip.
+pub const GOSSIP_PORT: u16 = 7946;
+/// Default UDP port of the QUIC connections between members.
+pub const TRANSFER_PORT: u16 = 7947;
+/// Default UDP port for hand-offs: the Geneve port (RFC 8926 §3.3).
+pub const HANDOFF_PORT: u16 = 6081;
+/// Default UDP port of a GUE decapsulator, as assigned by IANA.
+pub const GUE_PORT: u16 = 6080;
+/// Default port of the admin API.
+pub const ADMIN_PORT: u16 = 7980;
+/// Default Unix socket of the admin API, in the directory that phalanx.service creates.
+pub const ADMIN_SOCKET: &str = "/run/phalanx/admin.sock";
+/// Default weight of a member or backend. It allows reductions in steps of 1 %.
+pub const DEFAULT_WEIGHT: u32 = 100;
+/// Maximum weight of a member or backend: 16 bits, so that a score multiplied by a weight cannot overflow.
+pub const MAX_WEIGHT: u32 = 65_535;
+
+/// Maximum number of seeds. A few are enough to join a cluster.
+pub const MAX_SEEDS: usize = 256;
+
+/// A complete, validated configuration.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Config {
+    /// The path of the configuration file.
+    pub file: PathBuf,
+    /// Settings of this member.
+    pub member: MemberConfig,
+    /// Cluster-wide settings.
+    pub cluster: ClusterConfig,
+    /// The packet path.
+    pub forwarder: ForwarderConfig,
+    /// The admin API.
+    pub admin: AdminConfig,
+    /// Logging.
+    pub log: LogConfig,
+    /// The services, in the order of the file; at least one.
+    pub services: Vec<ServiceSpec>,
+    /// Settings that are valid but risky, or that cannot work in the host's current state, ordered by line.
+    pub warnings: Vec<ConfigWarning>,
+}
+
+impl Config {
+    /// Reads and validates `path`, including the interfaces and the key file that it names on this host. Returns all
+    /// errors at once.
+    pub fn load(path: &Path) -> Result<Self, Vec<ConfigError>> {
+        let text = file::read(path).map_err(|error| vec![error])?;
+        Self::parse(path, &text, &System::default())
+    }
+
+    /// Validates `text`, which was read from `path`, against the host that `environment` describes.
+    pub fn parse(path: &Path, text: &str, environment: &dyn Environment) -> Result<Self, Vec<ConfigError>> {
+        build::build(path, text, environment)
+    }
+
+    /// Logs the warnings that were found while loading the file.
+    pub fn log_warnings(&self) {
+        for warning in first(self.warnings.iter().map(ToString::to_string)) {
+            tracing::warn!("{warning}");
+        }
+    }
+
+    /// The member's gossip socket.
+    pub fn gossip_address(&self) -> SocketAddr {
+        SocketAddr::new(self.member.address, self.cluster.gossip_port)
+    }
+
+    /// The member's QUIC socket.
+    pub fn transfer_address(&self) -> SocketAddr {
+        SocketAddr::new(self.member.address, self.cluster.transfer_port)
+    }
+
+    /// Returns digests of the settings that must or should be equal on all members.
+    pub fn cluster_digests(&self) -> ClusterDigests {
+        ClusterDigests::of(self)
+    }
+
+    /// Returns the sections in which `new` has changes that a reload (SIGHUP) cannot apply. A reload changes only
+    /// services, their backends, the member's weight and the cluster keys.
+    pub fn needs_restart(&self, new: &Self) -> Vec<&'static str> {
+        let (old_member, new_member) =
+            (self.member.clone(), MemberConfig { weight: self.member.weight, ..new.member.clone() });
+        let new_cluster = ClusterConfig {
+            keys: self.cluster.keys.clone(),
+            key_file: self.cluster.key_file.clone(),
+            ..new.cluster.clone()
+        };
+        let mut fields = Vec::new();
+        for (same, field) in [
+            (old_member == new_member, "[member]"),
+            (self.cluster == new_cluster, "[cluster]"),
+            (self.forwarder == new.forwarder, "[forwarder]"),
+            (self.admin == new.admin, "[admin]"),
+            (self.log == new.log, "[log]"),
+        ] {
+            if !same {
+                fields.push(field);
+            }
+        }
+        fields
+    }
+}
+
+/// The most warnings that are reported at once. More usually have one repeated cause.
+const MAX_WARNINGS: usize = 20;
+
+/// Keeps the first warnings, and replaces the rest with a line that counts them.
+pub fn first(lines: impl Iterator<Item = String>) -> Vec<String> {
+    let mut lines: Vec<String> = lines.collect();
+    if lines.len() > MAX_WARNINGS {
+        let more = lines.len() - MAX_WARNINGS;
+        lines.truncate(MAX_WARNINGS);
+        lines.push(format!("there are {more} more warnings"));
+    }
+    lines
+}
+
+/// Converts an IPv4 address to the member ID that it stands for.
+pub(crate) const fn id_of(address: Ipv4Addr) -> MemberId {
+    MemberId(address.to_bits())
+}

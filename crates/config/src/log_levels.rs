@@ -1,0 +1,335 @@
+//! Parses and validates log levels and filters.
+//!
+//! `tracing-subscriber` treats any word that is not a level as a module name. `level = "warning"` would enable only a
+//! module `warning`, which does not exist, and would suppress everything else, including errors. A filter that matches
+//! nothing is therefore rejected.
+
+use tracing_subscriber::EnvFilter;
+use tracing_subscriber::filter::LevelFilter;
+
+use crate::{nearest, shown};
+
+/// The valid values, worded for error messages.
+pub const EXPECTED: &str =
+    "\"error\", \"warn\", \"info\", \"debug\" or \"trace\", or a filter like \"info,phalanx=debug\"";
+
+/// The accepted level names and aliases, each with its canonical name.
+const LEVELS: [(&str, &str); 14] = [
+    ("off", "off"),
+    ("error", "error"),
+    ("err", "error"),
+    ("warn", "warn"),
+    ("warning", "warn"),
+    ("info", "info"),
+    ("debug", "debug"),
+    ("trace", "trace"),
+    ("0", "off"),
+    ("1", "error"),
+    ("2", "warn"),
+    ("3", "info"),
+    ("4", "debug"),
+    ("5", "trace"),
+];
+
+/// The crates in this program that log, by their target names.
+const CRATES: [&str; 28] = [
+    "aya",
+    "aya_obj",
+    "netlink_packet_route",
+    "netlink_sys",
+    "phalanx",
+    "phalanx_admin",
+    "phalanx_advertise",
+    "phalanx_config",
+    "phalanx_control",
+    "phalanx_flow",
+    "phalanx_forwarder",
+    "phalanx_forwarder_rawsock",
+    "phalanx_forwarder_xdp",
+    "phalanx_health",
+    "phalanx_host",
+    "phalanx_integration",
+    "phalanx_membership",
+    "phalanx_netlink",
+    // The name of `phalanx_replication` in version 0.1. Filters that use it remain valid.
+    "phalanx_rebalancer",
+    "phalanx_replication",
+    "phalanx_sim",
+    "phalanx_status",
+    "quinn",
+    "quinn_proto",
+    "quinn_udp",
+    "tracing_log",
+    "tracing_subscriber",
+    "xtask",
+];
+
+/// The top-level modules of the program, in this or an earlier release.
+const MODULES: &[&str] = &[
+    "act",
+    "actions",
+    "backend_setup",
+    "check",
+    "cli",
+    "config",
+    "daemon",
+    "decap",
+    "detach",
+    "health",
+    "http",
+    "keys",
+    "lab",
+    "limits",
+    "log_levels",
+    "logging",
+    "messages",
+    "output",
+    "path_mtu",
+    "query",
+    "sentences",
+];
+
+/// Log targets of releases 0.1 and 0.2 whose code has moved, each with its current target. A filter that selects the old
+/// target also selects the new one.
+const MOVED: [(&str, &str); 12] = [
+    ("phalanx::config", "phalanx_config"),
+    ("phalanx::health", "phalanx_health"),
+    ("phalanx::daemon::ingress", "phalanx_host::ingress"),
+    ("phalanx::daemon::interfaces", "phalanx_host::interfaces"),
+    ("phalanx::daemon::leaving", "phalanx_host::leaving"),
+    ("phalanx::daemon::neighbours", "phalanx_advertise::l2_announcer"),
+    ("phalanx::daemon::next_hops", "phalanx_host::next_hops"),
+    ("phalanx::daemon::notices", "phalanx_status::notices"),
+    ("phalanx::daemon::path_mtu", "phalanx_host::path_mtu"),
+    ("phalanx::daemon::rawsock", "phalanx::daemon::forwarder::rawsock"),
+    ("phalanx::daemon::routes", "phalanx_advertise::routes"),
+    ("phalanx::daemon::xdp", "phalanx::daemon::forwarder::xdp"),
+];
+
+/// A validated log filter.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Levels {
+    /// The filter in `tracing-subscriber` syntax.
+    pub filter: String,
+    /// Warnings about directives that have no effect or hide errors. Each is a sentence without the final full stop.
+    pub warnings: Vec<String>,
+}
+
+impl Levels {
+    /// Parses a level or a filter. One that would disable logging by accident is rejected, with the level that was
+    /// probably meant.
+    pub fn parse(text: &str) -> Result<Self, Option<&'static str>> {
+        let near = nearest(text, LEVELS.iter().filter(|(name, _)| name.len() > 1).map(|(name, _)| *name));
+        let refused = || near.or_else(|| text.trim().eq_ignore_ascii_case("verbose").then_some("debug"));
+        if text.contains(['[', '{']) {
+            // Filters on spans and fields are for experts, so only their syntax is checked.
+            let filter = text.trim().to_owned();
+            return match EnvFilter::builder().parse(&filter) {
+                Ok(_) => Ok(Self { filter, warnings: Vec::new() }),
+                Err(_) => Err(refused()),
+            };
+        }
+        let (mut directives, mut warnings) = (Vec::new(), Vec::new());
+        let (mut matches_something, mut logs_errors) = (false, false);
+        for directive in text.split(',').map(str::trim).filter(|directive| !directive.is_empty()) {
+            let (target, name) = match directive.split_once('=') {
+                Some((target, level)) => (Some(target.trim()), level.trim()),
+                None if level(directive).is_some() => (None, directive),
+                // A target without a level enables all levels.
+                None => (Some(directive), ""),
+            };
+            let name = if name.is_empty() { "trace" } else { name };
+            let level = level(name).ok_or_else(refused)?;
+            let Some(target) = target else {
+                (matches_something, logs_errors) = (true, level != "off" || logs_errors);
+                if level == "off" {
+                    warnings.push("nothing is logged where \"off\" counts, errors included".to_owned());
+                }
+                directives.push(level.to_owned());
+                continue;
+            };
+            if logs(target) {
+                matches_something = true;
+                logs_errors |= "phalanx".starts_with(target) && level != "off";
+            } else {
+                let target = shown(target);
+                warnings.push(format!(
+                    "nothing that logs is named {target}, so that part has no effect: remove it"
+                ));
+            }
+            directives.push(format!("{target}={level}"));
+        }
+        let filter = directives.join(",");
+        if !matches_something || EnvFilter::builder().parse(&filter).is_err() {
+            return Err(refused());
+        }
+        if !logs_errors && warnings.is_empty() {
+            warnings.push("errors of other parts are not logged: put \"error,\" in front".to_owned());
+        }
+        Ok(Self { filter, warnings })
+    }
+}
+
+/// Extends a filter, so that its directives for the log targets of earlier releases also apply to the current ones.
+pub fn with_moved_targets(filter: &str) -> String {
+    let mut directives: Vec<(&str, &str)> =
+        filter.split(',').filter_map(|directive| directive.split_once('=')).collect();
+    // Of two directives for one target the later wins, so the more specific one must come last.
+    directives.sort_by_key(|(target, _)| target.len());
+    let mut added = String::new();
+    for (target, level) in directives.into_iter().filter(|(target, _)| target.starts_with("phalanx::")) {
+        for (old, new) in MOVED {
+            if let Some(below) = target.strip_prefix(old).or_else(|| old.starts_with(target).then_some("")) {
+                added.extend([new, below, "=", level, ","]);
+            }
+        }
+    }
+    added + filter
+}
+
+fn level(name: &str) -> Option<&'static str> {
+    let name = name.to_ascii_lowercase();
+    let level = LEVELS.iter().find(|(known, _)| *known == name).map(|(_, level)| *level)?;
+    debug_assert!(level.parse::<LevelFilter>().is_ok(), "{level}");
+    Some(level)
+}
+
+/// Returns true if some log target in this program may start with `target`.
+fn logs(target: &str) -> bool {
+    match target.split_once("::") {
+        None => !target.is_empty() && CRATES.iter().any(|name| name.starts_with(target)),
+        Some(("phalanx", module)) => {
+            let module = module.split("::").next().unwrap_or(module);
+            MODULES.iter().any(|name| name.starts_with(module))
+        }
+        Some((name, _)) => CRATES.contains(&name),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use super::*;
+
+    fn filter(text: &str) -> String {
+        Levels::parse(text).unwrap_or_else(|near| panic!("{text:?}: {near:?}")).filter
+    }
+
+    #[test]
+    fn level_aliases_are_normalised() {
+        for (text, means) in [
+            ("info", "info"),
+            (" info", "info"),
+            ("INFO\n", "info"),
+            ("warning", "warn"),
+            ("Warning", "warn"),
+            ("err", "error"),
+            ("3", "info"),
+            ("info, phalanx = Debug", "info,phalanx=debug"),
+            ("info,", "info"),
+            ("phalanx", "phalanx=trace"),
+            ("phalanx::daemon=warning,error", "phalanx::daemon=warn,error"),
+            ("info,phalanx_rebalancer::codec=debug", "info,phalanx_rebalancer::codec=debug"),
+        ] {
+            assert_eq!(filter(text), means, "{text:?}");
+            assert_eq!(Levels::parse(text).unwrap().warnings, [""; 0], "{text:?}");
+        }
+    }
+
+    #[test]
+    fn filter_that_would_disable_logging_is_rejected() {
+        for text in [
+            "",
+            " ",
+            ",",
+            "verbose",
+            "inof",
+            "all",
+            "phalnax=debug",
+            "info=phalanx",
+            "a=b=c",
+            "phalanx=loud",
+            "[x",
+        ] {
+            assert!(Levels::parse(text).is_err(), "{text:?}");
+        }
+        assert_eq!(Levels::parse("inof"), Err(Some("info")));
+        assert_eq!(Levels::parse("verbose"), Err(Some("debug")));
+    }
+
+    #[test]
+    fn ineffective_or_error_hiding_filter_is_a_warning() {
+        for (text, words) in [
+            ("info,phalnax=debug", "named phalnax"),
+            ("info,verbose", "named verbose"),
+            ("info,phalanx::deamon=debug", "named phalanx::deamon"),
+            ("off", "errors included"),
+            ("quinn=debug", "errors of other parts"),
+        ] {
+            let warnings = Levels::parse(text).unwrap().warnings;
+            assert!(warnings.len() == 1 && warnings[0].contains(words), "{text}: {warnings:?}");
+        }
+        assert_eq!(Levels::parse("info,[request{id=1}]=trace").unwrap().warnings, [""; 0]);
+    }
+
+    /// Negative control: `tracing-subscriber` itself accepts a misspelt level, and then logs nothing.
+    #[test]
+    fn env_filter_treats_a_misspelt_level_as_a_module() {
+        let filter = EnvFilter::builder().parse("inof").expect("EnvFilter accepts it");
+        assert_eq!(filter.to_string(), "inof=trace");
+    }
+
+    #[test]
+    fn filter_for_a_moved_module_selects_its_new_target() {
+        let enables = |filter: &str, target| {
+            let targets: tracing_subscriber::filter::Targets = filter.parse().unwrap();
+            targets.would_enable(target, &tracing::Level::DEBUG)
+        };
+        for (filter, target, is_enabled) in [
+            ("info,phalanx::health=debug", "phalanx_health::driver", true),
+            ("info,phalanx::health::driver=debug", "phalanx_health::driver", true),
+            ("info,phalanx::health::tap=debug", "phalanx_health::driver", false),
+            ("info,phalanx::daemon=debug", "phalanx_host::next_hops", true),
+            ("phalanx::daemon::routes=warn,phalanx::daemon=debug", "phalanx_advertise::routes", false),
+            ("phalanx::daemon=debug,phalanx_advertise::routes=warn", "phalanx_advertise::routes", false),
+        ] {
+            assert_eq!(enables(&with_moved_targets(filter), target), is_enabled, "{filter}");
+            assert!(!enables(filter, target), "negative control: {filter}");
+        }
+    }
+
+    #[test]
+    fn module_list_covers_the_program() {
+        for line in include_str!("../../phalanx/src/lib.rs").lines() {
+            if let Some(name) = line.split_once("mod ").and_then(|(_, name)| name.strip_suffix(';')) {
+                assert!(MODULES.contains(&name), "{name} is missing");
+            }
+        }
+    }
+
+    #[test]
+    fn crate_list_covers_all_logging_dependencies() {
+        let lock: toml::Table = include_str!("../../../Cargo.lock").parse().unwrap();
+        let packages = lock["package"].as_array().unwrap();
+        let dependencies = |package: &toml::Value| -> Vec<String> {
+            let all =
+                package.get("dependencies").and_then(toml::Value::as_array).cloned().unwrap_or_default();
+            all.iter().filter_map(|name| Some(name.as_str()?.split(' ').next()?.to_owned())).collect()
+        };
+        let (mut waiting, mut seen) = (vec!["phalanx".to_owned()], BTreeSet::new());
+        while let Some(name) = waiting.pop() {
+            if !seen.insert(name.clone()) {
+                continue;
+            }
+            for package in packages.iter().filter(|package| package["name"].as_str() == Some(&name)) {
+                let dependencies = dependencies(package);
+                if dependencies.iter().any(|name| name == "tracing" || name == "log") {
+                    let name = name.replace('-', "_");
+                    assert!(CRATES.contains(&name.as_str()), "{name} may log, and is missing here");
+                }
+                waiting.extend(dependencies);
+            }
+        }
+    }
+}

@@ -1,0 +1,266 @@
+//! Reads the services, their health checks and their backends.
+
+use std::collections::HashMap;
+use std::net::IpAddr;
+
+use phalanx_flow::Method;
+
+use crate::server_name;
+
+use super::build::{HOUR, INVALID_ADDRESS, MINUTE, MS, SECOND};
+use super::error::ConfigErrorKind as Kind;
+use super::host_checks::HostChecks;
+use super::reader::{At, Section};
+use super::values;
+use super::{
+    AllDown, BackendSpec, DEFAULT_WEIGHT, GUE_PORT, HealthKind, HealthSpec, MAX_WEIGHT, OnFailure, Protocol,
+    ServiceSpec, method_name,
+};
+
+pub(super) fn services(root: &mut Section<'_, '_>, host: &HostChecks<'_>) -> Vec<ServiceSpec> {
+    let sections = root.sections("service");
+    if sections.is_empty() {
+        root.fail(1, "service", Kind::Missing, "there is no service: add at least one [[service]]");
+    }
+    let mut names: HashMap<String, usize> = HashMap::new();
+    let mut sockets: HashMap<(IpAddr, u16, Protocol), (String, usize)> = HashMap::new();
+    let mut out = Vec::new();
+    for mut section in sections {
+        let service = service(&mut section, host);
+        let line = section.line();
+        if let Some(first) = names.get(&service.name).filter(|_| !service.name.is_empty()) {
+            let message =
+                format!("two services are named {} (the other in line {first}): rename one", service.name);
+            section.fail(line, "name", Kind::Duplicate, message);
+        }
+        names.entry(service.name.clone()).or_insert(line);
+        if service.address != INVALID_ADDRESS && service.port != 0 {
+            let key = (service.address, service.port, service.protocol);
+            if let Some((other, first)) = sockets.get(&key) {
+                let message = format!(
+                    "{} port {} over {} is already service {other} (line {first}): merge their backends or \
+                     change one",
+                    service.address,
+                    service.port,
+                    service.protocol.as_str()
+                );
+                section.fail(line, "address", Kind::Duplicate, message);
+            }
+            sockets.entry(key).or_insert((service.name.clone(), line));
+        }
+        section.finish();
+        out.push(service);
+    }
+    host.check_loops(root, &out);
+    host.sources(root, &out);
+    out
+}
+
+fn service(section: &mut Section<'_, '_>, host: &HostChecks<'_>) -> ServiceSpec {
+    let name = section.require("name", "\"web\"", values::name).map(|at| at.value).unwrap_or_default();
+    let address = section.require("address", "\"192.0.2.1\"", values::unicast);
+    if let Some(address) = &address {
+        host.service(section, address);
+    }
+    let address = address.map_or(INVALID_ADDRESS, |at| at.value);
+    let port = section.require("port", "80", values::port).map_or(0, |at| at.value);
+    let protocol = section.choice("protocol", &[("tcp", Protocol::Tcp), ("udp", Protocol::Udp)]);
+    let method = section
+        .require("method", "\"ipip\"", |value| {
+            values::choice(value, &[("l2", Method::L2), ("ipip", Method::IpIp), ("gue", Method::Gue)])
+        })
+        .map(|at| at.value);
+    let gue_port = section.take("gue_port", values::port);
+    if let (Some(at), Some(method)) = (&gue_port, method)
+        && method != Method::Gue
+    {
+        let message =
+            format!("counts only with method = \"gue\", not \"{}\": remove it", method_name(method));
+        section.fail(at.line, "gue_port", Kind::Conflict, message);
+    }
+    let idle = match protocol {
+        Protocol::Tcp => 15 * MINUTE,
+        Protocol::Udp => MINUTE,
+    };
+    let idle = section.duration("idle_timeout", SECOND..=7 * 24 * HOUR, idle);
+    let linger = section.duration("linger", SECOND..=HOUR, MINUTE);
+    let reset_linger = section.duration("reset_linger", 100 * MS..=10 * MINUTE, 5 * SECOND);
+    let half_open = section.duration("half_open_timeout", SECOND..=5 * MINUTE, 10 * SECOND);
+    let fragment = section.boolean("fragment", false);
+    let local_percent = section.integer("local_percent", 1..=100, 50);
+    let all_down = section.take("all_down", |value| {
+        values::choice(value, &[("use", AllDown::Use), ("withdraw", AllDown::Withdraw)])
+    });
+    let health = section.section("health").map(|mut inner| {
+        let health = health(&mut inner, protocol, port);
+        inner.finish();
+        health
+    });
+    if let Some(At { value: AllDown::Withdraw, line }) = all_down
+        && health.is_none()
+    {
+        let message = "without checks no backend is ever found down: add [service.health]";
+        section.warn(line, "all_down", message);
+    }
+    let backends = backends(section, &name, address, method);
+    for backend in &backends {
+        host.backend(section, backend, method);
+    }
+    let backends = backends.into_iter().map(|(backend, _)| backend).collect();
+    ServiceSpec {
+        name,
+        address,
+        port,
+        protocol,
+        method: method.unwrap_or(Method::IpIp),
+        gue_port: gue_port.map_or(GUE_PORT, |at| at.value),
+        idle_timeout: idle.value,
+        linger: linger.value,
+        reset_linger: reset_linger.value,
+        half_open_timeout: half_open.value,
+        fragment,
+        local_percent,
+        all_down: all_down.map_or(AllDown::Use, |at| at.value),
+        health,
+        backends,
+    }
+}
+
+fn backends(
+    section: &mut Section<'_, '_>,
+    name: &str,
+    service: IpAddr,
+    method: Option<Method>,
+) -> Vec<(BackendSpec, usize)> {
+    let sections = section.sections("backend");
+    if sections.is_empty() {
+        let message = format!("service {name} has no backends: add at least one [[service.backend]]");
+        section.fail(section.line(), "backend", Kind::Missing, message);
+    }
+    let mut lines: HashMap<IpAddr, usize> = HashMap::new();
+    let mut out = Vec::new();
+    for mut section in sections {
+        let address = section.require("address", "\"10.0.2.21\"", values::unicast);
+        if let Some(At { value: address, line }) = address.clone() {
+            if let Some(first) = lines.get(&address) {
+                let message = format!(
+                    "service {name} has backend {address} twice (the other in line {first}): remove one and \
+                     add up the weights"
+                );
+                section.fail(line, "address", Kind::Duplicate, message);
+            }
+            lines.entry(address).or_insert(line);
+            if address == service {
+                let message = format!(
+                    "this is the service's own address: give the address by which {name}'s server is reached"
+                );
+                section.fail(line, "address", Kind::Conflict, message);
+            }
+            let families_differ = service != INVALID_ADDRESS && address.is_ipv4() != service.is_ipv4();
+            if method == Some(Method::L2) && families_differ {
+                let message = format!(
+                    "method \"l2\" needs service {service} and backend {address} in the same family: use an \
+                     address of the other family, or method \"ipip\" or \"gue\""
+                );
+                section.fail(line, "address", Kind::Conflict, message);
+            }
+        }
+        let weight = section.integer("weight", 0..=MAX_WEIGHT, DEFAULT_WEIGHT);
+        let drain = section.boolean("drain", false);
+        let site = section.take("site", values::site).map(|at| at.value).unwrap_or_default();
+        let section_line = section.line();
+        section.finish();
+        let line = address.as_ref().map_or(section_line, |at| at.line);
+        let address = address.map_or(INVALID_ADDRESS, |at| at.value);
+        out.push((BackendSpec { address, weight, drain, site }, line));
+    }
+    if !out.is_empty() && out.iter().all(|(backend, _)| backend.weight == 0 && !backend.drain) {
+        let message = format!("every backend of service {name} has weight 0: give one of them a weight");
+        section.fail(section.line(), "backend", Kind::Conflict, message);
+    }
+    out
+}
+
+/// `health.kind`.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Check {
+    Tcp,
+    Http,
+    Https,
+}
+
+/// Reads `[service.health]`. The checked port defaults to `service_port`.
+fn health(section: &mut Section<'_, '_>, protocol: Protocol, service_port: u16) -> HealthSpec {
+    let kind = section.require("kind", "\"tcp\"", |value| {
+        values::choice(value, &[("tcp", Check::Tcp), ("http", Check::Http), ("https", Check::Https)])
+    });
+    let http = kind.as_ref().is_some_and(|at| at.value != Check::Tcp);
+    let tls = kind.as_ref().is_some_and(|at| at.value == Check::Https);
+    let port = section.take("port", values::port);
+    if let Some(at) = &kind
+        && protocol == Protocol::Udp
+        && port.is_none()
+    {
+        let message = "checks are made over TCP, and this service is UDP: name a TCP port that its backends serve too, \
+                       like port = 53, or remove [service.health]";
+        section.fail(at.line, "kind", Kind::Conflict, message);
+    }
+    let path = section.take("path", |value| {
+        let text = values::string(value)?;
+        let plain = text.starts_with('/') && text.bytes().all(|byte| (0x21..0x7f).contains(&byte));
+        if plain {
+            Ok(text.to_owned())
+        } else {
+            Err(values::wrong("a path that starts with '/'".to_owned(), value))
+        }
+    });
+    let host = section.take("host", |value| {
+        let text = values::string(value)?;
+        let plain = !text.is_empty() && text.bytes().all(|byte| (0x21..0x7f).contains(&byte));
+        if plain { Ok(text.to_owned()) } else { Err(values::wrong("a host name".to_owned(), value)) }
+    });
+    let expect_status = section.take("expect_status", |value| values::integer(value, 100..=599));
+    if kind.is_some() && !http {
+        for (key, line) in [
+            ("path", path.as_ref().map(|at| at.line)),
+            ("host", host.as_ref().map(|at| at.line)),
+            ("expect_status", expect_status.as_ref().map(|at| at.line)),
+        ] {
+            if let Some(line) = line {
+                let message = "counts only with kind = \"http\" or \"https\": remove it or change the kind";
+                section.fail(line, key, Kind::Conflict, message);
+            }
+        }
+    }
+    if let Some(At { value: host, line }) = &host
+        && tls
+        && server_name(host).is_none()
+    {
+        let message = "TLS cannot carry this as the server's name: give one like www.example.org";
+        section.fail(*line, "host", Kind::Value, message);
+    }
+    let interval = section.duration("interval", 100 * MS..=10 * MINUTE, SECOND);
+    let timeout = section.duration("timeout", 10 * MS..=MINUTE, interval.value.min(SECOND));
+    HealthSpec {
+        kind: if http {
+            HealthKind::Http {
+                tls,
+                path: path.map_or_else(|| "/".to_owned(), |at| at.value),
+                host: host.map(|at| at.value),
+                expect_status: expect_status.map_or(200, |at| at.value as u16),
+            }
+        } else {
+            HealthKind::Tcp
+        },
+        port: port.map_or(service_port, |at| at.value),
+        interval: interval.value,
+        timeout: timeout.value,
+        rise: section.integer("rise", 1..=100, 2),
+        fall: section.integer("fall", 1..=100, 3),
+        on_failure: section
+            .take("on_failure", |value| {
+                values::choice(value, &[("keep", OnFailure::Keep), ("reset", OnFailure::Reset)])
+            })
+            .map_or(OnFailure::Keep, |at| at.value),
+    }
+}

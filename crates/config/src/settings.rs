@@ -1,0 +1,268 @@
+//! The sections of the configuration other than the services.
+
+use std::net::{IpAddr, SocketAddr};
+use std::path::PathBuf;
+use std::time::Duration;
+
+use phalanx_flow::{FlowSeed, MemberId};
+use phalanx_forwarder::ForwarderKind;
+use phalanx_membership::Timing;
+
+use crate::keys::ClusterKey;
+
+/// `[member]`: this member.
+#[derive(Clone, Debug, PartialEq)]
+pub struct MemberConfig {
+    /// The member's id: 1 to 4294967294, or an IPv4 address in quotes, which stands for its number (claims 5 and 6). Required.
+    /// Unique in the cluster.
+    pub id: MemberId,
+    /// The address for gossip, hand-offs and QUIC, and the outer source address of tunnels. Required.
+    pub address: IpAddr,
+    /// The member's share of the flows, relative to the other members: 0 to 65535, default 100. A member with weight 0
+    /// is a director: it dispatches packets but never owns a flow.
+    pub weight: u32,
+    /// The member's site, default empty. Used only with `cluster.backup_site = "other"` or
+    /// `cluster.owner_site = "entry"`.
+    pub site: String,
+    /// The caching policy for other members' flows, default learned. `all` avoids more hand-offs, but costs memory and
+    /// replication traffic.
+    pub cache: CacheMode,
+    /// Members to contact when joining: at most 256, default none. Without seeds the member stays alone until another
+    /// one contacts it. The list may include the member's own address.
+    pub seeds: Vec<Seed>,
+    /// The routing table into which the member writes VIP routes for a routing daemon to advertise: 1 to 4294967295
+    /// except 253 and 255. By default it writes no routes.
+    pub route_table: Option<u32>,
+    /// If true, the member answers ARP requests and neighbour solicitations for a VIP on its segments, provided that it
+    /// ranks first among the members that have this setting. Default false.
+    pub answer_arp: bool,
+    /// Has no effect, because peers now tell a member when its boot number is too low. Accepted for compatibility with
+    /// version 0.1.
+    pub state_dir: Option<PathBuf>,
+}
+
+/// One of `member.seeds`: `"address"`, `"address:port"`, or either with `id@` in front.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Seed {
+    /// The ID that the member at this address should have. It is checked for duplicates.
+    pub id: Option<MemberId>,
+    /// The seed's gossip address and port.
+    pub address: SocketAddr,
+}
+
+/// `member.cache`.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum CacheMode {
+    /// Cache the flows that this member hands off, so that it can forward their later packets itself.
+    #[default]
+    Learned,
+    /// Use no cache, as in Figure 5 of the patent application.
+    Off,
+    /// Receive the record of every flow in the cluster. This is the patent application's broadcast.
+    All,
+}
+
+/// `[cluster]`: cluster-wide settings. Fields marked *equal* must be the same on every member. A joining member that
+/// differs is refused, and the error names the field.
+#[derive(Clone, Debug, PartialEq)]
+pub struct ClusterConfig {
+    /// The cluster's name: 1 to 64 letters, digits, `-`, `_` and `.`; *equal*. Required.
+    pub name: String,
+    /// The key file, relative to the configuration file. Required. See `phalanx keygen`.
+    pub key_file: PathBuf,
+    /// The keys in the key file, in order. The first one encrypts, and all are accepted for decryption.
+    pub keys: Vec<ClusterKey>,
+    /// Seed of the flow hash: 32 hexadecimal digits; *equal*. Required. Changing it moves every flow.
+    pub hash_seed: FlowSeed,
+    /// The function that ranks members and backends, default rendezvous; *equal*.
+    pub scoring: ScoringKind,
+    /// Gossip timing, default lan; *equal*, because a member's lease must expire before its peers declare it dead.
+    pub profile: Profile,
+    /// UDP port for gossip: 1 to 65535, default 7946.
+    pub gossip_port: u16,
+    /// UDP port of QUIC between members, 1 to 65535, default 7947.
+    pub transfer_port: u16,
+    /// UDP port of handed-off packets, 1 to 65535, default 6081; *equal*.
+    pub handoff_port: u16,
+    /// If true, hand-offs that exceed the path MTU are fragmented between members. If false, the client receives an
+    /// ICMP error with a smaller MTU. By default they are fragmented once every member runs version 0.2 or later,
+    /// because XDP members of 0.1 lose the fragments.
+    pub handoff_fragment: Option<bool>,
+    /// The site that a flow's backup is chosen from, default any; *equal*.
+    pub backup_site: BackupSite,
+    /// The site that a flow's owner is chosen from, default any; *equal*.
+    pub owner_site: OwnerSite,
+    /// The names of all sites, 1 to 15; *equal*. Required with `owner_site = "entry"`, and ignored otherwise.
+    pub sites: Vec<String>,
+    /// Backups per flow: 1 or 2, default 1; *equal*. With 2, a flow survives the simultaneous loss of any two members.
+    /// Each member then stores 50 % more flows and sends each record twice.
+    pub backups: u32,
+    /// The time for which seeds are tried before the joining member with the lowest ID becomes active alone: 100 ms to
+    /// 10 min, default 2 s.
+    pub bootstrap_wait: Duration,
+    /// If true (the default), flows are replicated to backups. Without replication connections break when a member
+    /// dies, so false is meant only for the lab's negative control.
+    pub replication: bool,
+    /// The point at which a flow's record is sent to the backup, default established.
+    pub replicate: Replicate,
+    /// Flow records per second that this member sends in transfer tables: 100 to 100000000, default 100000.
+    pub transfer_rate: u32,
+    /// If true (the default), caches drop the entries of a departed member once its flows have new owners (case \[750\]
+    /// of the patent application).
+    pub flush_on_leave: bool,
+}
+
+/// `cluster.scoring`.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum ScoringKind {
+    /// Keyed SipHash-2-4, weighted logarithmically; 65,536 rows.
+    #[default]
+    Rendezvous,
+    /// The patent application's CRC-8, where the highest score wins; 256 rows. It distributes flows unevenly.
+    Crc8Highest,
+    /// CRC-8 where the lowest score wins; 256 rows.
+    Crc8Lowest,
+}
+
+impl ScoringKind {
+    /// Number of rows.
+    pub const fn rows(self) -> u32 {
+        match self {
+            Self::Rendezvous => 65_536,
+            Self::Crc8Highest | Self::Crc8Lowest => 256,
+        }
+    }
+
+    /// The name used in the configuration file.
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Rendezvous => "rendezvous",
+            Self::Crc8Highest => "crc8-highest",
+            Self::Crc8Lowest => "crc8-lowest",
+        }
+    }
+}
+
+/// `cluster.profile`.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Profile {
+    /// Round trips of a few milliseconds.
+    #[default]
+    Lan,
+    /// Round trips of up to a few hundred milliseconds.
+    Wan,
+}
+
+impl Profile {
+    /// The gossip timers of this profile.
+    pub fn timing(self) -> Timing {
+        match self {
+            Self::Lan => Timing::lan(),
+            Self::Wan => Timing::wan(),
+        }
+    }
+
+    /// The name used in the configuration file.
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Lan => "lan",
+            Self::Wan => "wan",
+        }
+    }
+}
+
+/// `cluster.backup_site`.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum BackupSite {
+    /// The second-ranked member, at any site.
+    #[default]
+    Any,
+    /// The best-ranked member outside the owner's site, if there is one.
+    Other,
+}
+
+/// `cluster.owner_site`.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum OwnerSite {
+    /// The best-ranked member, at any site.
+    #[default]
+    Any,
+    /// The best-ranked member of the site where the connection enters. The backup is the best-ranked member of the
+    /// other sites.
+    Entry,
+}
+
+/// `cluster.replicate`.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Replicate {
+    /// At the client's first packet with ACK and without SYN, so that a SYN flood causes no replication traffic.
+    #[default]
+    Established,
+    /// At the SYN, as in the patent application.
+    Syn,
+}
+
+/// `[forwarder]`: the packet path.
+#[derive(Clone, Debug, PartialEq)]
+pub struct ForwarderConfig {
+    /// The forwarder to use, default rawsock. It must be compiled in.
+    pub kind: ForwarderKind,
+    /// The interfaces on which packets are received; at least one. Required.
+    pub interfaces: Vec<String>,
+    /// Threads of the packet path: 1 to 64, default 1.
+    pub threads: u16,
+    /// The capacity of the flow table, per address family with XDP: 1024 to 67108864, default 1000000. When it is full,
+    /// the member falls back to the hashed backend and increments a counter.
+    pub max_flows: u32,
+    /// The maximum number of half-open flows: 1024 to 16777216, default 65536. The oldest is evicted first.
+    pub max_half_open: u32,
+    /// XDP only: the directory where programs and maps are pinned, so that they outlive the process.
+    pub pin_dir: PinDir,
+    /// XDP only: a BPF object to load instead of the embedded one, default none.
+    pub bpf_object: Option<PathBuf>,
+}
+
+/// `forwarder.pin_dir`.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub enum PinDir {
+    /// `/sys/fs/bpf/phalanx/CLUSTER-ID`, if a BPF file system is mounted or can be mounted.
+    #[default]
+    Usual,
+    /// Written as the empty string. Nothing is pinned, so programs and maps are removed when the process exits.
+    Off,
+    /// The given directory. It is an error if it is not on a BPF file system.
+    At(PathBuf),
+}
+
+/// `[admin]`: the admin API.
+#[derive(Clone, Debug, PartialEq)]
+pub struct AdminConfig {
+    /// The listen address, default `127.0.0.1:7980`. The API has no authentication, so this must be a loopback address
+    /// unless `allow_remote` is set.
+    pub listen: SocketAddr,
+    /// Allows `listen` to be a non-loopback address, default false.
+    pub allow_remote: bool,
+    /// The Unix socket, which also accepts actions; default [`ADMIN_SOCKET`](crate::ADMIN_SOCKET), and the empty string disables it. Any
+    /// user who can open the socket may run actions. If the default socket cannot be created, the member runs without
+    /// it.
+    pub socket: Option<PathBuf>,
+}
+
+/// `[log]`.
+#[derive(Clone, Debug, PartialEq)]
+pub struct LogConfig {
+    /// Plain text or one JSON object per line, default text.
+    pub format: LogFormat,
+    /// A log level, or a `tracing-subscriber` filter such as `info,phalanx=debug`. Default `info`.
+    pub level: String,
+}
+
+/// `log.format`.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum LogFormat {
+    /// Human-readable text.
+    #[default]
+    Text,
+    /// One JSON object per line.
+    Json,
+}

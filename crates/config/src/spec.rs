@@ -1,0 +1,190 @@
+//! The definition of a service, its backends and its health check. These types do not depend on TOML.
+
+use std::net::{IpAddr, SocketAddr};
+use std::time::Duration;
+
+use phalanx_flow::{BackendId, Method};
+use phalanx_forwarder::ServiceKey;
+
+/// `[[service]]`: one VIP, protocol and port. The set of services must be *equal* on all members.
+#[derive(Clone, Debug, PartialEq)]
+pub struct ServiceSpec {
+    /// The name in logs, metrics and the admin API. It must be unique, and has the same syntax as `cluster.name`.
+    /// Required.
+    pub name: String,
+    /// The VIP. Required.
+    pub address: IpAddr,
+    /// The port: 1 to 65535. Required.
+    pub port: u16,
+    /// TCP or UDP, default tcp.
+    pub protocol: Protocol,
+    /// The forwarding method by which packets reach the backends. Required.
+    pub method: Method,
+    /// UDP port of the backends' GUE decapsulator: 1 to 65535, default 6080. For method gue only.
+    pub gue_port: u16,
+    /// A flow expires after this time without packets: 1 s to 7 days, default 15 min for TCP and 60 s for UDP. A
+    /// connection that is idle for longer still survives as long as the backends are unchanged.
+    pub idle_timeout: Duration,
+    /// The time for which a flow is kept after its last packet, once a FIN was seen: 1 s to 1 h, default 60 s.
+    pub linger: Duration,
+    /// The time for which a flow is kept after its last packet, once a RST was seen: 100 ms to 10 min, default 5 s.
+    pub reset_linger: Duration,
+    /// The time for which a half-open flow is kept: 1 s to 5 min, default 10 s.
+    pub half_open_timeout: Duration,
+    /// If true, an encapsulated packet that exceeds the path MTU is fragmented at the outer header. If false (the
+    /// default), the client receives an ICMP "too big" error.
+    pub fragment: bool,
+    /// New connections use the backends of their entry site while at least this percentage of them, by weight, is
+    /// healthy: 1 to 100, default 50. Below that they use the backends of all sites.
+    pub local_percent: u32,
+    /// The behaviour when no backend is healthy, default use.
+    pub all_down: AllDown,
+    /// The health check. By default there is none, and all backends count as healthy.
+    pub health: Option<HealthSpec>,
+    /// The backends, in the order of the file; at least one.
+    pub backends: Vec<BackendSpec>,
+}
+
+/// `service.protocol`.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub enum Protocol {
+    /// TCP.
+    #[default]
+    Tcp,
+    /// UDP.
+    Udp,
+}
+
+impl Protocol {
+    /// IP protocol number.
+    pub const fn number(self) -> u8 {
+        match self {
+            Self::Tcp => phalanx_flow::key::TCP,
+            Self::Udp => phalanx_flow::key::UDP,
+        }
+    }
+
+    /// The name used in the configuration file.
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Tcp => "tcp",
+            Self::Udp => "udp",
+        }
+    }
+}
+
+/// `service.all_down`.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum AllDown {
+    /// All backends are used.
+    #[default]
+    Use,
+    /// The route to the VIP is withdrawn, which affects every service on it. Packets that still arrive use all
+    /// backends.
+    Withdraw,
+}
+
+impl AllDown {
+    /// The name used in the configuration file.
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Use => "use",
+            Self::Withdraw => "withdraw",
+        }
+    }
+}
+
+/// `[[service.backend]]`.
+#[derive(Clone, Debug, PartialEq)]
+pub struct BackendSpec {
+    /// The backend's own address. Required, and unique within the service.
+    pub address: IpAddr,
+    /// Share of the flows, relative to the service's other backends: 0 to 65535, default 100. 0 takes no new flows.
+    pub weight: u32,
+    /// If true, the backend keeps its flows but takes no new ones; default false. This acts like weight 0, but
+    /// preserves the configured weight.
+    pub drain: bool,
+    /// The backend's site, default empty. With `cluster.owner_site = "entry"`, connections that enter at this site
+    /// prefer the backend: see [`ServiceSpec::local_percent`].
+    pub site: String,
+}
+
+impl BackendSpec {
+    /// Weight for new flows.
+    pub const fn effective_weight(&self) -> u32 {
+        if self.drain { 0 } else { self.weight }
+    }
+}
+
+/// `[service.health]`: checks that every member sends through the forwarding path.
+#[derive(Clone, Debug, PartialEq)]
+pub struct HealthSpec {
+    /// The kind of check and its success criterion.
+    pub kind: HealthKind,
+    /// The TCP port that is checked: 1 to 65535, default the service's. Required for UDP services.
+    pub port: u16,
+    /// Time between checks of one backend: 100 ms to 10 min, default 1 s; jittered by up to a tenth.
+    pub interval: Duration,
+    /// The time limit of a check: 10 ms to 1 min, default the lesser of 1 s and the interval.
+    pub timeout: Duration,
+    /// Consecutive successful checks after which a backend is healthy again: 1 to 100, default 2.
+    pub rise: u32,
+    /// Consecutive failed checks after which a backend is unhealthy: 1 to 100, default 3.
+    pub fall: u32,
+    /// The treatment of an unhealthy backend's existing connections, default keep. New connections always go elsewhere.
+    pub on_failure: OnFailure,
+}
+
+/// `health.on_failure`.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum OnFailure {
+    /// Keep the connections, in case the backend recovers before the client gives up.
+    #[default]
+    Keep,
+    /// Answer the client's next packet with a RST, so that it can reconnect at once.
+    Reset,
+}
+
+/// `health.kind` and the fields that depend on it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum HealthKind {
+    /// The check passes if the backend accepts a TCP connection.
+    Tcp,
+    /// The check passes if a GET request returns the expected status.
+    Http {
+        /// True for kind `https`. The certificate is not verified.
+        tls: bool,
+        /// The request's path and query, default `/`.
+        path: String,
+        /// The Host header, which also supplies the TLS server name; default the VIP.
+        host: Option<String>,
+        /// The expected status: 100 to 599, default 200.
+        expect_status: u16,
+    },
+}
+
+impl ServiceSpec {
+    /// Returns the service's identity.
+    pub const fn key(&self) -> ServiceKey {
+        ServiceKey { address: self.address, port: self.port, protocol: self.protocol.number() }
+    }
+
+    /// Returns the ID that identifies one of the service's backends on the wire.
+    pub fn backend_id(&self, backend: &BackendSpec) -> BackendId {
+        BackendId::new(backend.address, self.method, self.gue_port)
+    }
+
+    /// The VIP and port.
+    pub const fn socket(&self) -> SocketAddr {
+        SocketAddr::new(self.address, self.port)
+    }
+}
+
+/// The name of a forwarding method as it is written in the file.
+pub const fn method_name(method: Method) -> &'static str {
+    match method {
+        Method::L2 => "l2",
+        Method::IpIp => "ipip",
+        Method::Gue => "gue",
+    }
+}

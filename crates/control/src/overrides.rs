@@ -1,0 +1,245 @@
+//! Cluster-wide overrides, which operators set at runtime and which take precedence over the configuration files.
+//!
+//! An override is a small record about one backend or member. Members exchange all their records and keep the latest
+//! for each subject (last writer wins), so the order and repetition of exchanges do not matter. Neither a reload nor a
+//! restart removes an override. It ends when it expires, or when a later record restores the file's value.
+//!
+//! This module is sans-io: times are arguments. Deadlines are sent as remaining durations, because the members' clocks
+//! differ.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::time::{Duration, Instant};
+
+use phalanx_flow::MemberId;
+use serde::{Deserialize, Serialize};
+
+/// The most records kept, including inactive ones. Operators set only a few; this bounds the memory that a faulty peer
+/// can consume.
+const MAX_RECORDS: usize = 4096;
+
+/// The maximum length of a service's or author's name, in bytes.
+pub const MAX_NAME: usize = 64;
+
+/// The maximum duration of an override.
+pub const MAX_DURATION: Duration = Duration::from_secs(365 * 24 * 3600);
+
+/// The backend or member that an override applies to.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum Subject {
+    /// A backend, by its service's name and its address.
+    Backend(String, IpAddr),
+    /// A member.
+    Member(u32),
+}
+
+/// The value of an override.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum OverrideValue {
+    /// The configuration file's value applies. This clears an earlier override.
+    File,
+    /// A backend takes no new connections. A member owns no connections at all.
+    Drain,
+    /// This weight replaces the file's.
+    Weight(u32),
+}
+
+/// Orders the records of one subject, identically on every member.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Version {
+    /// The Unix time at which the override was set, by the accepting member's clock. It is later than every version
+    /// that the member knew.
+    pub at_ms: u64,
+    /// The member that accepted the override. It breaks ties.
+    pub member: u32,
+}
+
+/// An override in the form that members exchange.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct WireOverride {
+    subject: Subject,
+    version: Version,
+    /// The override's value.
+    word: OverrideValue,
+    author: String,
+    /// The time left until the override expires.
+    ends_in_ms: Option<u64>,
+    /// Time left until the connections of a drained backend are reset.
+    resets_in_ms: Option<u64>,
+}
+
+/// An override as a member stores it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Override {
+    /// Of two records for one subject, the higher version wins.
+    pub version: Version,
+    /// The value that applies.
+    pub value: OverrideValue,
+    /// The operator who set the override.
+    pub author: String,
+    /// When the override expires.
+    pub ends: Option<Instant>,
+    /// When the remaining connections of a drained backend are reset.
+    pub resets: Option<Instant>,
+}
+
+impl Override {
+    /// Returns true if the override has neither expired nor been cleared.
+    pub fn is_active(&self, now: Instant) -> bool {
+        self.value != OverrideValue::File && self.ends.is_none_or(|ends| now < ends)
+    }
+}
+
+/// An operator's validated request to set an override.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct OverrideRequest {
+    /// The backend or member to override.
+    pub subject: Subject,
+    /// The value to set.
+    pub value: OverrideValue,
+    /// The operator who made the request.
+    pub author: String,
+    /// The override's duration. `None` means until it is replaced.
+    pub lasts: Option<Duration>,
+    /// The delay after which the connections of a drained backend are reset.
+    pub deadline: Option<Duration>,
+}
+
+/// All overrides that a member knows.
+///
+/// **Getters**: [`get`](Self::get), [`active`](Self::active), [`to_wire`](Self::to_wire),
+/// [`weight_of`](Self::weight_of), [`overdue`](Self::overdue). **Inputs**: [`merge`](Self::merge). **Commands**:
+/// [`set`](Self::set). **Outputs**: [`poll_due`](Self::poll_due).
+#[derive(Clone, Debug, Default)]
+pub struct Overrides {
+    records: BTreeMap<Subject, Override>,
+    /// The time of the last [`Self::poll_due`]. All deadlines up to then have been reported.
+    polled_at: Option<Instant>,
+}
+
+impl Overrides {
+    /// Sets an override on an operator's request. `wall_ms` is the Unix time in milliseconds.
+    pub fn set(&mut self, now: Instant, wall_ms: u64, member: MemberId, request: OverrideRequest) {
+        let OverrideRequest { subject, value, author, lasts, deadline } = request;
+        let newest = self.records.values().map(|record| record.version.at_ms).max().unwrap_or_default();
+        let version = Version { at_ms: wall_ms.max(newest.saturating_add(1)), member: member.0 };
+        let after = |time: Duration| now + time.min(MAX_DURATION);
+        let record = Override { version, value, author, ends: lasts.map(after), resets: deadline.map(after) };
+        self.records.insert(subject, record);
+        self.evict(now);
+    }
+
+    /// Merges another member's records. Returns the subjects for which it had a later version.
+    pub fn merge(&mut self, now: Instant, received: Vec<WireOverride>) -> Vec<Subject> {
+        let mut changed = Vec::new();
+        for WireOverride { subject, version, word: value, author, ends_in_ms, resets_in_ms } in received {
+            let is_later = self.records.get(&subject).is_none_or(|known| known.version < version);
+            let name = if let Subject::Backend(service, _) = &subject { service.len() } else { 0 };
+            if !is_later || name > MAX_NAME || author.len() > MAX_NAME {
+                continue;
+            }
+            // Backdate deadlines that have already passed, so that `poll_due` does not report them as new.
+            let over = self.polled_at.unwrap_or(now);
+            let after = |ms| if ms == 0 { over } else { now + Duration::from_millis(ms).min(MAX_DURATION) };
+            let record = Override {
+                version,
+                value,
+                author,
+                ends: ends_in_ms.map(after),
+                resets: resets_in_ms.map(after),
+            };
+            self.records.insert(subject.clone(), record);
+            changed.push(subject);
+        }
+        self.evict(now);
+        changed
+    }
+
+    /// Returns all records in the form that members exchange.
+    pub fn to_wire(&self, now: Instant) -> Vec<WireOverride> {
+        let left = |at: Instant| at.saturating_duration_since(now).as_millis() as u64;
+        let encode = |(subject, record): (&Subject, &Override)| WireOverride {
+            subject: subject.clone(),
+            version: record.version,
+            word: record.value,
+            author: record.author.clone(),
+            ends_in_ms: record.ends.map(left),
+            resets_in_ms: record.resets.map(left),
+        };
+        self.records.iter().map(encode).collect()
+    }
+
+    /// Returns the expiries and drain deadlines that have passed since the previous call.
+    pub fn poll_due(&mut self, now: Instant) -> Vec<(Subject, Due)> {
+        let since = self.polled_at.replace(now);
+        let is_new =
+            |at: &Option<Instant>| at.is_some_and(|at| at <= now && since.is_none_or(|since| since < at));
+        let mut due = Vec::new();
+        for (subject, record) in self.records.iter().filter(|(_, record)| record.value != OverrideValue::File)
+        {
+            if is_new(&record.ends) {
+                due.push((subject.clone(), Due::Ends));
+            } else if is_new(&record.resets) && record.is_active(now) {
+                due.push((subject.clone(), Due::Resets));
+            }
+        }
+        due
+    }
+
+    /// Returns the active override of `subject`.
+    pub fn get(&self, now: Instant, subject: &Subject) -> Option<&Override> {
+        self.records.get(subject).filter(|record| record.is_active(now))
+    }
+
+    /// Iterates over the active overrides.
+    pub fn active(&self, now: Instant) -> impl Iterator<Item = (&Subject, &Override)> {
+        self.records.iter().filter(move |(_, record)| record.is_active(now))
+    }
+
+    /// Returns true if there are no records, active or not.
+    pub fn is_empty(&self) -> bool {
+        self.records.is_empty()
+    }
+
+    /// Returns a member's effective weight, given the weight in its file.
+    pub fn weight_of(&self, now: Instant, member: MemberId, configured: u32) -> u32 {
+        match self.get(now, &Subject::Member(member.0)).map(|record| record.value) {
+            None | Some(OverrideValue::File) => configured,
+            Some(OverrideValue::Drain) => 0,
+            Some(OverrideValue::Weight(weight)) => weight,
+        }
+    }
+
+    /// Returns the service's backends whose drain deadline has passed, including those that the file no longer lists.
+    pub fn overdue(&self, now: Instant, service: &str) -> Vec<IpAddr> {
+        let is_due = |record: &Override| record.resets.is_some_and(|at| at <= now);
+        let due = self.active(now).filter(|(_, record)| is_due(record));
+        due.filter_map(|(subject, _)| match subject {
+            Subject::Backend(name, address) if name == service => Some(*address),
+            _ => None,
+        })
+        .collect()
+    }
+
+    /// Evicts the oldest records beyond [`MAX_RECORDS`], inactive ones first.
+    fn evict(&mut self, now: Instant) {
+        while self.records.len() > MAX_RECORDS {
+            let oldest =
+                self.records.iter().min_by_key(|(_, record)| (record.is_active(now), record.version));
+            let Some(subject) = oldest.map(|(subject, _)| subject.clone()) else { return };
+            self.records.remove(&subject);
+        }
+    }
+}
+
+/// A deadline of an override that has passed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Due {
+    /// The override expired, so the file's value applies again.
+    Ends,
+    /// The drain deadline passed, so the backend's connections are now reset.
+    Resets,
+}
+
+#[cfg(test)]
+mod tests;

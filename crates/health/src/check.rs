@@ -1,0 +1,232 @@
+//! Runs a single health check against one backend.
+
+use std::future::Future;
+use std::io;
+use std::time::Duration;
+
+use phalanx_forwarder::SendError;
+use tokio::io::{AsyncRead, AsyncWrite};
+
+use super::{local_error, tls};
+use crate::http;
+use phalanx_config::HealthKind;
+
+/// The reason why a check failed, worded for the log.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum CheckFailure {
+    /// The backend did not reply, or its HTTP response took too long.
+    #[error("no answer within {}", humantime::format_duration(*.0))]
+    Timeout(Duration),
+    /// The check timed out because its packets could not be sent.
+    #[error("nothing can be sent to it: {0}")]
+    Unsent(SendError),
+    /// This host lacks a resource to run the check, so the result says nothing about the backend.
+    #[error("not checked: {0}")]
+    Local(String),
+    /// The connection was refused or broke.
+    #[error("connection failed: {0}")]
+    Connect(io::Error),
+    /// The TLS handshake failed.
+    #[error("no TLS: {0}")]
+    Tls(io::Error),
+    /// The reply was not a valid HTTP response.
+    #[error("no HTTP answer: {0}")]
+    Http(io::Error),
+    /// The HTTP response had an unexpected status.
+    #[error("status {found} instead of {expected}")]
+    Status {
+        /// The status received.
+        found: u16,
+        /// The configured status.
+        expected: u16,
+    },
+}
+
+impl CheckFailure {
+    /// Replaces a timeout with the real cause if the check's last packet could not be sent.
+    pub(super) fn explained(self, unsent: Option<SendError>) -> Self {
+        match (self, unsent) {
+            (Self::Timeout(_), Some(SendError::Io(error))) => {
+                local_error::cause(&error).map_or(Self::Unsent(SendError::Io(error)), Self::Local)
+            }
+            (Self::Timeout(_), Some(unsent)) => Self::Unsent(unsent),
+            (bad, _) => bad,
+        }
+    }
+
+    /// Returns true if the backend replied and the reply failed the check.
+    pub(super) fn is_negative_reply(&self) -> bool {
+        match self {
+            Self::Timeout(_) | Self::Unsent(_) | Self::Local(_) => false,
+            Self::Connect(error) => {
+                matches!(error.kind(), io::ErrorKind::ConnectionRefused | io::ErrorKind::ConnectionReset)
+            }
+            Self::Tls(_) | Self::Http(_) | Self::Status { .. } => true,
+        }
+    }
+}
+
+/// Runs a check over the connection that `connect` opens, all within `timeout`. `host` is the default Host header.
+pub(super) async fn check<S: AsyncRead + AsyncWrite + Unpin>(
+    kind: &HealthKind,
+    host: &str,
+    timeout: Duration,
+    connect: impl Future<Output = io::Result<S>>,
+) -> Result<(), CheckFailure> {
+    let steps = async {
+        let failed =
+            |error| local_error::cause(&error).map_or(CheckFailure::Connect(error), CheckFailure::Local);
+        let stream = connect.await.map_err(failed)?;
+        match kind {
+            HealthKind::Tcp => Ok(()),
+            HealthKind::Http { tls: is_tls, path, host: configured, expect_status } => {
+                let host = configured.as_deref().unwrap_or(host);
+                let status = if *is_tls {
+                    let stream = tls::connect(stream, host).await.map_err(CheckFailure::Tls)?;
+                    http::status(stream, host, path).await
+                } else {
+                    http::status(stream, host, path).await
+                };
+                let found = status.map_err(CheckFailure::Http)?;
+                let expected = *expect_status;
+                if found == expected { Ok(()) } else { Err(CheckFailure::Status { found, expected }) }
+            }
+        }
+    };
+    tokio::time::timeout(timeout, steps).await.unwrap_or(Err(CheckFailure::Timeout(timeout)))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::SocketAddr;
+
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+    use tokio::net::{TcpListener, TcpStream};
+
+    use super::*;
+
+    const TIMEOUT: Duration = Duration::from_millis(300);
+
+    /// A server that answers every connection with `answer`, or never if it is empty.
+    async fn server(answer: &'static str) -> SocketAddr {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = listener.local_addr().unwrap();
+        tokio::spawn(async move {
+            let mut open = Vec::new();
+            loop {
+                let (mut stream, _) = listener.accept().await.unwrap();
+                if !answer.is_empty() {
+                    let mut buffer = [0; 512];
+                    let _ = stream.read(&mut buffer).await;
+                    let _ = stream.write_all(answer.as_bytes()).await;
+                }
+                open.push(stream);
+            }
+        });
+        address
+    }
+
+    fn http() -> HealthKind {
+        HealthKind::Http { tls: false, path: "/up".into(), host: None, expect_status: 200 }
+    }
+
+    fn https(host: &str) -> HealthKind {
+        HealthKind::Http { tls: true, path: "/up".into(), host: Some(host.into()), expect_status: 200 }
+    }
+
+    /// A TLS server with a self-signed certificate for another name. It returns 200 if the SNI is `www.example.org`,
+    /// and 404 otherwise.
+    async fn tls_server(version: &'static rustls::SupportedProtocolVersion) -> SocketAddr {
+        let own = rcgen::generate_simple_self_signed(["other.example.org".to_owned()]).unwrap();
+        let key = rustls::pki_types::PrivatePkcs8KeyDer::from(own.signing_key.serialize_der());
+        let settings =
+            rustls::ServerConfig::builder_with_provider(rustls::crypto::ring::default_provider().into())
+                .with_protocol_versions(&[version])
+                .unwrap()
+                .with_no_client_auth()
+                .with_single_cert(vec![own.cert.der().clone()], key.into())
+                .unwrap();
+        let acceptor = tokio_rustls::TlsAcceptor::from(std::sync::Arc::new(settings));
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = listener.local_addr().unwrap();
+        tokio::spawn(async move {
+            loop {
+                let (stream, _) = listener.accept().await.unwrap();
+                let Ok(mut stream) = acceptor.accept(stream).await else { continue };
+                let is_meant = stream.get_ref().1.server_name() == Some("www.example.org");
+                let _ = stream.read(&mut [0; 512]).await;
+                let line = if is_meant { "200 OK" } else { "404 Who" };
+                let answer = format!("HTTP/1.1 {line}\r\ncontent-length: 0\r\n\r\n");
+                let _ = stream.write_all(answer.as_bytes()).await;
+            }
+        });
+        address
+    }
+
+    #[tokio::test]
+    async fn https_sends_sni_and_accepts_any_certificate() {
+        const LONG: Duration = Duration::from_secs(10);
+        for version in [&rustls::version::TLS12, &rustls::version::TLS13] {
+            let address = tls_server(version).await;
+            check(&https("www.example.org:8443"), "h", LONG, TcpStream::connect(address)).await.unwrap();
+            let bad = check(&https("192.0.2.1"), "h", LONG, TcpStream::connect(address)).await.unwrap_err();
+            assert_eq!(bad.to_string(), "status 404 instead of 200");
+        }
+    }
+
+    #[tokio::test]
+    async fn https_fails_against_plain_http_server() {
+        let address = server("HTTP/1.1 400 Bad Request\r\ncontent-length: 0\r\n\r\n").await;
+        let bad = check(&https("www.example.org"), "h", TIMEOUT, TcpStream::connect(address)).await;
+        let bad = bad.unwrap_err();
+        assert!(matches!(bad, CheckFailure::Tls(_)) && bad.is_negative_reply(), "{bad}");
+    }
+
+    #[tokio::test]
+    async fn tcp_check_passes_only_with_a_listener() {
+        let address = server("").await;
+        check(&HealthKind::Tcp, "", TIMEOUT, TcpStream::connect(address)).await.unwrap();
+        let nobody = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
+        let bad = check(&HealthKind::Tcp, "", TIMEOUT, TcpStream::connect(nobody)).await.unwrap_err();
+        assert!(matches!(bad, CheckFailure::Connect(_)), "{bad}");
+    }
+
+    #[tokio::test]
+    async fn http_check_requires_the_expected_status() {
+        let address = server("HTTP/1.1 200 OK\r\ncontent-length: 100\r\n\r\n").await;
+        check(&http(), "h", TIMEOUT, TcpStream::connect(address)).await.unwrap();
+        let address = server("HTTP/1.1 503 Busy\r\ncontent-length: 0\r\n\r\n").await;
+        let bad = check(&http(), "h", TIMEOUT, TcpStream::connect(address)).await.unwrap_err();
+        assert_eq!(bad.to_string(), "status 503 instead of 200");
+    }
+
+    #[tokio::test]
+    async fn silent_server_passes_tcp_and_fails_http() {
+        let address = server("").await;
+        check(&HealthKind::Tcp, "", TIMEOUT, TcpStream::connect(address)).await.unwrap();
+        let bad = check(&http(), "h", TIMEOUT, TcpStream::connect(address)).await.unwrap_err();
+        assert_eq!(bad.to_string(), "no answer within 300ms");
+    }
+
+    #[tokio::test]
+    async fn non_http_reply_fails_http_check() {
+        let address = server("SSH-2.0-x\r\n").await;
+        let bad = check(&http(), "h", TIMEOUT, TcpStream::connect(address)).await.unwrap_err();
+        assert!(matches!(bad, CheckFailure::Http(_)), "{bad}");
+    }
+
+    #[tokio::test]
+    async fn local_error_is_not_blamed_on_the_backend() {
+        let lacking = std::future::ready(Err::<TcpStream, _>(io::Error::from_raw_os_error(libc::EMFILE)));
+        let bad = check(&HealthKind::Tcp, "", TIMEOUT, lacking).await.unwrap_err();
+        assert!(matches!(bad, CheckFailure::Local(_)), "{bad}");
+    }
+
+    #[tokio::test]
+    async fn pending_connection_times_out() {
+        let bad = check(&HealthKind::Tcp, "", TIMEOUT, std::future::pending::<io::Result<TcpStream>>())
+            .await
+            .unwrap_err();
+        assert!(matches!(bad, CheckFailure::Timeout(_)), "{bad}");
+    }
+}

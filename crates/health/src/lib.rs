@@ -1,0 +1,50 @@
+//! Backend health checks, which every member sends through the forwarding path.
+//!
+//! A check is a TCP connection from the member's address to the VIP. The forwarder sends its packets to the checked
+//! backend as it would a client's, and the backend replies directly to the member. A backend that is up but lacks the
+//! VIP or its decapsulator therefore fails the check, just as it would fail clients.
+//!
+//! ```text
+//!   check task ──► Connection (smoltcp) ──► ProbeSender ──► l2, ipip, gue ──► backend
+//!   (one per backend)     ▲                                                      │
+//!        │                └── Ports ◄── packet sockets ◄── direct reply from the VIP
+//!        └─► Health (rise, fall) ──► HealthChange
+//! ```
+//!
+//! Checks bypass the kernel's routing. The VIP may therefore be a local address, as it is with BIRD or keepalived, and
+//! replies may arrive on any interface. No kernel state outlives the process.
+//!
+//! The driver owns the packet sockets and one task per backend. It reports changes through an unbounded channel, which
+//! is safe because each backend changes at most twice per `interval × min(rise, fall)`.
+
+mod check;
+mod connection;
+mod driver;
+pub mod http;
+mod local_error;
+mod ports;
+mod state;
+mod tap;
+mod tls;
+mod usable;
+
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+pub use driver::{BackendCheck, HealthChange, HealthDriver, HealthError, HealthStatusHandle};
+pub use state::Health;
+pub use usable::{Candidate, Usable, usable_backends};
+
+use phalanx_flow::BackendId;
+use phalanx_forwarder::SendError;
+
+/// Sends packets to a backend by its forwarding method. The forwarder implements this.
+pub trait ProbeSender: Send + Sync + 'static {
+    /// Sends `ip_packet`, a complete IPv4 or IPv6 packet from this member to a VIP, to `backend` in the frame or tunnel
+    /// of its method. Must not block.
+    fn send_probe(&self, backend: BackendId, ip_packet: &[u8]) -> Result<(), SendError>;
+}
+
+/// Locks a mutex and ignores poisoning. The guarded data is valid after every statement, so a panic cannot corrupt it.
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}

@@ -1,0 +1,39 @@
+//! Periodically checks for other tc ingress programs that run before this member's drop filter, and so can pass its
+//! packets to the kernel.
+
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use phalanx_forwarder::Forwarder;
+
+use phalanx_status::{Notices, Severity};
+
+/// The check interval. Other agents reinstall their filters when they start, or every few minutes.
+const CHECK_INTERVAL: Duration = Duration::from_secs(5);
+
+const TOPIC: &str = "tc ingress";
+
+/// Checks at once, and then periodically until the forwarder is dropped.
+pub fn watch(forwarder: &Arc<dyn Forwarder>, notices: Notices) {
+    let forwarder = Arc::downgrade(forwarder);
+    tokio::spawn(async move {
+        while let Ok(Some(others)) = tokio::task::spawn_blocking({
+            let forwarder = Weak::clone(&forwarder);
+            move || Some(forwarder.upgrade()?.repair_ingress_filters())
+        })
+        .await
+        {
+            if others.is_empty() {
+                notices.clear(TOPIC);
+            } else {
+                let message = format!(
+                    "{} comes before the drop of this member: what it accepts the kernel handles as well, so that packets go twice. \
+                     Remove it or move it behind; with CAP_BPF and CAP_SYS_ADMIN on Linux 6.6 or later the member goes first by itself",
+                    others.join(", ")
+                );
+                notices.set(TOPIC, Severity::Warning, &message);
+            }
+            tokio::time::sleep(CHECK_INTERVAL).await;
+        }
+    });
+}

@@ -1,0 +1,239 @@
+//! Monitors the forwarder's interfaces and `member.address`. `/healthz` returns 503 while one of them is unavailable.
+//!
+//! This runs on a dedicated thread because the forwarder binds to interfaces synchronously. It subscribes only to link
+//! and address events, so frequent route and neighbour changes do not wake it.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::thread::JoinHandle;
+use std::time::{Duration, Instant};
+
+use anyhow::Context as _;
+use phalanx_forwarder::{FaultCause, Forwarder, InterfaceFault, SlowInterface};
+use phalanx_netlink::{Lookup, Monitor, Netlink, RouteKind, Waker};
+
+use phalanx_status::{Notices, Severity};
+
+/// The polling interval when no event arrives. Offload settings change without a notification.
+const POLL_INTERVAL: Duration = Duration::from_secs(5);
+/// The polling interval while there is a problem, and the delay after a netlink error.
+const RETRY: Duration = Duration::from_secs(1);
+
+/// After this long without an interface, the member counts as partitioned: the others have failed over.
+const PARTITION_AFTER: Duration = Duration::from_secs(1);
+/// How long a partitioned member stays not ready after its interface returns. Otherwise routers could send it packets
+/// before it has rejoined, and it would guess the backends of existing connections.
+const REJOIN_DELAY: Duration = Duration::from_secs(2);
+
+/// The notice topic for the member's own address.
+const ADDRESS_TOPIC: &str = "member.address";
+
+/// Owns the monitoring thread.
+pub struct InterfaceDriver {
+    stop: Arc<AtomicBool>,
+    waker: Waker,
+    thread: Option<JoinHandle<()>>,
+}
+
+impl InterfaceDriver {
+    /// Starts monitoring the forwarder's interfaces and the member's `address`. `interfaces` is the number configured.
+    pub fn start(
+        forwarder: Arc<dyn Forwarder>,
+        interfaces: usize,
+        address: IpAddr,
+        notices: Notices,
+    ) -> anyhow::Result<Self> {
+        let mut monitor = Monitor::open_for_links().context("watch the interfaces")?;
+        let mut netlink = Netlink::open().context("open a netlink socket for interfaces")?;
+        let waker = monitor.waker();
+        let stop = Arc::<AtomicBool>::default();
+        let thread = std::thread::Builder::new().name("interfaces".to_owned()).spawn({
+            let stop = Arc::clone(&stop);
+            move || {
+                let mut reported = InterfaceNotices::default();
+                while !stop.load(Ordering::Relaxed) {
+                    let deaf = forwarder.follow_interfaces();
+                    let is_local = has_address(&mut netlink, address);
+                    reported.update(
+                        &notices,
+                        &deaf,
+                        &forwarder.slow_interfaces(),
+                        interfaces,
+                        Instant::now(),
+                    );
+                    report_address(&notices, address, is_local);
+                    let is_healthy = deaf.is_empty() && reported.rejoining.is_empty() && is_local;
+                    let wait = if is_healthy { POLL_INTERVAL } else { RETRY };
+                    if let Err(error) = monitor.wait(wait) {
+                        tracing::warn!("watching the interfaces: {error}");
+                        std::thread::sleep(RETRY);
+                    }
+                }
+            }
+        })?;
+        Ok(Self { stop, waker, thread: Some(thread) })
+    }
+}
+
+impl Drop for InterfaceDriver {
+    fn drop(&mut self) {
+        self.stop.store(true, Ordering::Relaxed);
+        self.waker.wake();
+        if let Some(thread) = self.thread.take() {
+            let _ = thread.join();
+        }
+    }
+}
+
+/// The notices currently set about interfaces.
+#[derive(Default)]
+struct InterfaceNotices {
+    topics: BTreeSet<String>,
+    /// Unavailable interfaces by notice topic, and since when.
+    unavailable: BTreeMap<String, Instant>,
+    /// Interfaces that returned within the last [`REJOIN_DELAY`], and when.
+    rejoining: BTreeMap<String, Instant>,
+}
+
+impl InterfaceNotices {
+    /// Sets notices for interfaces that receive nothing or are slow, and clears those that no longer apply.
+    fn update(
+        &mut self,
+        notices: &Notices,
+        deaf: &[InterfaceFault],
+        slow: &[SlowInterface],
+        interfaces: usize,
+        now: Instant,
+    ) {
+        let mut topics = BTreeSet::new();
+        let mut unavailable = BTreeMap::new();
+        for one in deaf {
+            // A link without carrier is only a warning while another interface works.
+            let spare = one.why == FaultCause::NoCarrier && deaf.len() < interfaces;
+            let severity = if spare { Severity::Warning } else { Severity::NotReady };
+            let topic = format!("interface {}", one.interface);
+            notices.set(&topic, severity, &one.to_string());
+            if !spare {
+                unavailable.insert(topic.clone(), self.unavailable.get(&topic).copied().unwrap_or(now));
+            }
+            topics.insert(topic);
+        }
+        let partitioned = self.unavailable.iter().filter(|(_, since)| now - **since >= PARTITION_AFTER);
+        self.rejoining.extend(partitioned.map(|(topic, _)| (topic.clone(), now)));
+        self.rejoining.retain(|topic, since| !topics.contains(topic) && now - *since < REJOIN_DELAY);
+        self.unavailable = unavailable;
+        for topic in self.rejoining.keys() {
+            notices.set(
+                topic,
+                Severity::NotReady,
+                &format!("{topic} is back: this member meets the others first"),
+            );
+            topics.insert(topic.clone());
+        }
+        for SlowInterface { interface, why } in slow {
+            let topic = format!("speed of {interface}");
+            notices.set(&topic, Severity::Warning, why);
+            topics.insert(topic);
+        }
+        for ended in self.topics.difference(&topics) {
+            notices.clear(ended);
+        }
+        self.topics = topics;
+    }
+}
+
+fn report_address(notices: &Notices, address: IpAddr, is_local: bool) {
+    if is_local {
+        notices.clear(ADDRESS_TOPIC);
+    } else {
+        let message = format!(
+            "member.address {address} is not an address of this host at the moment: other members cannot reach this one"
+        );
+        notices.set(ADDRESS_TOPIC, Severity::NotReady, &message);
+    }
+}
+
+/// Returns true if the address is local to this host, either on an interface or through a local route.
+fn has_address(netlink: &mut Netlink, address: IpAddr) -> bool {
+    match netlink.lookup(&Lookup::to(address)) {
+        Ok(hop) => hop.kind == RouteKind::Local,
+        Err(error) => !error.is_unreachable(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn deaf(interface: &str, why: FaultCause) -> InterfaceFault {
+        InterfaceFault { interface: interface.to_owned(), why }
+    }
+
+    #[test]
+    fn member_is_not_ready_while_an_interface_is_unavailable() {
+        let (notices, mut reported, start) =
+            (Notices::default(), InterfaceNotices::default(), Instant::now());
+        for why in [FaultCause::Gone, FaultCause::Down, FaultCause::Unusable("its MTU is 576".to_owned())] {
+            reported.update(&notices, &[deaf("eth0", why)], &[], 2, start);
+            assert_eq!(notices.of(Severity::NotReady).len(), 1);
+        }
+        reported.update(&notices, &[], &[], 2, start + PARTITION_AFTER / 2);
+        assert_eq!(notices.of(Severity::NotReady), [""; 0]);
+    }
+
+    #[test]
+    fn partitioned_member_rejoins_before_it_is_ready() {
+        let (notices, mut reported, start) =
+            (Notices::default(), InterfaceNotices::default(), Instant::now());
+        let mut update = |deaf: &[InterfaceFault], ms: u64| {
+            reported.update(&notices, deaf, &[], 1, start + Duration::from_millis(ms));
+            notices.of(Severity::NotReady).len()
+        };
+        let cut = [deaf("eth0", FaultCause::Down)];
+        let ready = [
+            update(&cut, 0),
+            update(&cut, 3_000),
+            update(&[], 3_100),
+            update(&[], 5_000),
+            update(&[], 5_100),
+        ];
+        assert_eq!(ready, [1, 1, 1, 1, 0]);
+        // A later, short outage causes no delay.
+        assert_eq!([update(&cut, 9_000), update(&[], 9_100)], [1, 0]);
+    }
+
+    #[test]
+    fn lost_carrier_is_a_warning_unless_all_links_are_down() {
+        let (notices, mut reported, now) = (Notices::default(), InterfaceNotices::default(), Instant::now());
+        reported.update(&notices, &[deaf("eth1", FaultCause::NoCarrier)], &[], 2, now);
+        assert_eq!((notices.of(Severity::NotReady).len(), notices.of(Severity::Warning).len()), (0, 1));
+        let both = [deaf("eth0", FaultCause::NoCarrier), deaf("eth1", FaultCause::NoCarrier)];
+        reported.update(&notices, &both, &[], 2, now);
+        assert_eq!((notices.of(Severity::NotReady).len(), notices.of(Severity::Warning).len()), (2, 0));
+    }
+
+    #[test]
+    fn slow_interface_is_a_warning_until_it_recovers() {
+        let (notices, mut reported, now) = (Notices::default(), InterfaceNotices::default(), Instant::now());
+        let slow = SlowInterface { interface: "br0".to_owned(), why: "XDP cannot send on br0".to_owned() };
+        reported.update(&notices, &[], &[slow], 1, now);
+        assert_eq!((notices.of(Severity::NotReady).len(), notices.of(Severity::Warning).len()), (0, 1));
+        reported.update(&notices, &[], &[], 1, now);
+        assert_eq!(notices.of(Severity::Warning), [""; 0]);
+    }
+
+    #[test]
+    fn member_is_not_ready_without_its_address() {
+        let notices = Notices::default();
+        let mut netlink = Netlink::open().unwrap();
+        let (own, foreign) = ("127.0.0.1".parse().unwrap(), "192.0.2.77".parse().unwrap());
+        assert!(has_address(&mut netlink, own));
+        assert!(!has_address(&mut netlink, foreign));
+        report_address(&notices, foreign, false);
+        assert_eq!(notices.of(Severity::NotReady).len(), 1);
+        report_address(&notices, foreign, true);
+        assert_eq!(notices.of(Severity::NotReady), [""; 0]);
+    }
+}

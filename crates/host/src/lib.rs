@@ -1,0 +1,14 @@
+//! Integration with the Linux host: interfaces, next hops, path MTUs and local delivery.
+//!
+//! Each driver watches one part of the kernel's state, passes it to the forwarder, and reports problems as notices.
+
+pub mod ingress;
+mod interfaces;
+pub mod leaving;
+mod next_hops;
+pub mod path_mtu;
+mod path_mtu_driver;
+
+pub use interfaces::InterfaceDriver;
+pub use next_hops::{NextHopDriver, PLACEHOLDER_ADDRESS};
+pub use path_mtu_driver::PathMtuDriver;

@@ -1,0 +1,242 @@
+//! Maintains the forwarder's next hops: the egress interface and MAC addresses for each member and backend. They come
+//! from the kernel's routing and neighbour tables.
+//!
+//! This runs on a dedicated thread because netlink requests are synchronous. It sleeps until the plan or the kernel's
+//! tables change.
+
+mod obstacle;
+pub mod own_backend;
+mod resolver;
+
+pub use own_backend::PLACEHOLDER_ADDRESS;
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::thread::JoinHandle;
+use std::time::{Duration, Instant};
+
+use anyhow::Context as _;
+use phalanx_control::Destinations;
+use phalanx_forwarder::Forwarder;
+use phalanx_netlink::{Changes, Monitor, Netlink, Reachability, Waker};
+
+use self::obstacle::report_unreachable;
+pub use self::obstacle::{Obstacle, Role, Unreachable};
+use self::resolver::Resolver;
+use crate::path_mtu::learned::PathMtus;
+use phalanx_status::{Notices, Severity};
+
+/// The interval at which neighbours are checked for due probes.
+const TICK: Duration = Duration::from_secs(1);
+
+/// The interval at which all routes are reread without any event. The kernel learns path MTUs without a notification,
+/// and notifications can be lost.
+const REFRESH: Duration = Duration::from_secs(5);
+
+/// After reading the routes, the thread waits this multiple of the time that the read took. This limits it to a tenth
+/// of a CPU on a host with constant route churn. The first change is still handled at once.
+const PAUSE: u32 = 10;
+/// The corresponding multiple for the periodic refresh, when no event has arrived.
+const IDLE_PAUSE: u32 = 500;
+
+/// Owns the next-hop thread.
+pub struct NextHopDriver {
+    wanted: Arc<Mutex<Destinations>>,
+    resolved: Arc<Mutex<Destinations>>,
+    published: Arc<Mutex<Published>>,
+    stop: Arc<AtomicBool>,
+    waker: Waker,
+    thread: Option<JoinHandle<()>>,
+}
+
+/// The results that the thread publishes: unreachable destinations, and the members that send to this host as an L2
+/// backend.
+#[derive(Debug, Default)]
+struct Published {
+    unresolved: BTreeSet<IpAddr>,
+    unreachable: BTreeSet<Unreachable>,
+    peer_macs: Vec<[u8; 6]>,
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+fn with_sources(destinations: &Destinations, sources: &[Option<IpAddr>]) -> Destinations {
+    let mut destinations = destinations.clone();
+    for (backend, source) in destinations.backends.iter_mut().zip(sources) {
+        backend.source = source.or(backend.source);
+    }
+    destinations
+}
+
+impl NextHopDriver {
+    /// Starts resolving next hops for `forwarder`. Their MTUs are capped by `path_mtus`.
+    pub fn start(
+        forwarder: Arc<dyn Forwarder>,
+        path_mtus: Arc<PathMtus>,
+        notices: Notices,
+    ) -> anyhow::Result<Self> {
+        let wanted = Arc::<Mutex<Destinations>>::default();
+        let resolved = Arc::<Mutex<Destinations>>::default();
+        let published = Arc::<Mutex<Published>>::default();
+        let stop = Arc::<AtomicBool>::default();
+        let netlink = Netlink::open().context("open a netlink socket for routes and neighbours")?;
+        let monitor = Monitor::open().context("watch the kernel's routes and neighbours")?;
+        let waker = monitor.waker();
+        let task = Task {
+            monitor,
+            resolver: Resolver::new(netlink, Arc::clone(&path_mtus)),
+            path_mtus,
+            forwarder,
+            notices,
+            wanted: Arc::clone(&wanted),
+            resolved: Arc::clone(&resolved),
+            published: Arc::clone(&published),
+            stop: Arc::clone(&stop),
+        };
+        let thread = std::thread::Builder::new().name("next-hops".to_owned()).spawn(move || task.run())?;
+        Ok(Self { wanted, resolved, published, stop, waker, thread: Some(thread) })
+    }
+
+    /// Replaces the set of destinations to resolve.
+    pub fn set_destinations(&self, destinations: Destinations) {
+        *lock(&self.wanted) = destinations;
+        self.waker.wake();
+    }
+
+    /// The current destinations, each with the source address that the forwarder uses for it.
+    pub fn resolved(&self) -> Arc<Mutex<Destinations>> {
+        Arc::clone(&self.resolved)
+    }
+
+    /// Returns a handle that wakes the thread, for example after a new path MTU was learned.
+    pub fn waker(&self) -> Waker {
+        self.waker.clone()
+    }
+
+    /// The needed destinations that currently have no next hop.
+    pub fn unresolved(&self) -> Vec<IpAddr> {
+        lock(&self.published).unresolved.iter().copied().collect()
+    }
+
+    /// The needed destinations that are currently unreachable, with the reasons. This includes those whose last known
+    /// next hop is still in use.
+    pub fn unreachable(&self) -> BTreeSet<Unreachable> {
+        lock(&self.published).unreachable.clone()
+    }
+
+    /// The MAC addresses of the members that send to this host as an L2 backend.
+    pub fn peer_macs(&self) -> Vec<[u8; 6]> {
+        lock(&self.published).peer_macs.clone()
+    }
+}
+
+impl Drop for NextHopDriver {
+    fn drop(&mut self) {
+        self.stop.store(true, Ordering::Relaxed);
+        self.waker.wake();
+        if let Some(thread) = self.thread.take() {
+            let _ = thread.join();
+        }
+    }
+}
+
+/// The state of the next-hop thread.
+struct Task {
+    monitor: Monitor,
+    resolver: Resolver,
+    path_mtus: Arc<PathMtus>,
+    forwarder: Arc<dyn Forwarder>,
+    notices: Notices,
+    wanted: Arc<Mutex<Destinations>>,
+    resolved: Arc<Mutex<Destinations>>,
+    published: Arc<Mutex<Published>>,
+    stop: Arc<AtomicBool>,
+}
+
+impl Task {
+    fn run(mut self) {
+        let mut destinations = Destinations::default();
+        let mut topics = BTreeSet::new();
+        let mut is_stale = false;
+        // Routes are reread no sooner than `earliest` after a change, and at `latest` without one.
+        let (mut earliest, mut latest) = (Instant::now(), Instant::now() + REFRESH);
+        let mut tick = Instant::now() + TICK;
+        let mut learned = 0;
+        while !self.stop.load(Ordering::Relaxed) {
+            let until = if is_stale { earliest } else { latest.min(tick) };
+            let changes = self.wait(until.saturating_duration_since(Instant::now()));
+            let now = Instant::now();
+            is_stale |= changes.links || changes.addresses || changes.routes || now >= latest;
+            let paths = self.path_mtus.changes();
+            let mut is_new = changes.overrun || paths != learned;
+            learned = paths;
+            if changes.overrun {
+                self.resolver.reread_neighbours();
+            }
+            for neighbour in changes.neighbours.values() {
+                let matters = self.resolver.handle_neighbour(neighbour);
+                is_new |= matters;
+                // The route may have another gateway that works.
+                is_stale |= matters && neighbour.state == Reachability::Failed;
+            }
+            if let Some(wanted) = self.new_destinations(&destinations) {
+                self.resolver.read_new(&wanted, now);
+                destinations = wanted;
+                is_new = true;
+            }
+            if now >= tick {
+                tick = now + TICK;
+                self.resolver.probe_neighbours(now);
+            }
+            if is_stale && now >= earliest {
+                self.resolver.read(&destinations, now);
+                let took = now.elapsed();
+                (earliest, latest) = (now + took * PAUSE, now + REFRESH.max(took * IDLE_PAUSE));
+                (is_stale, is_new) = (false, true);
+            }
+            if is_new {
+                let hops = self.resolver.resolve(&destinations, now);
+                *lock(&self.resolved) = with_sources(&destinations, &hops.next_hops.sources);
+                self.forwarder.set_next_hops(hops.next_hops);
+                report_unreachable(&self.notices, &mut topics, &hops.unreachable, hops.reachable);
+                self.update_peer_macs(&hops.peer_macs);
+                *lock(&self.published) = Published {
+                    unresolved: hops.unresolved,
+                    unreachable: hops.unreachable,
+                    peer_macs: hops.peer_macs,
+                };
+            }
+        }
+    }
+
+    fn update_peer_macs(&self, peer_macs: &[[u8; 6]]) {
+        const TOPIC: &str = "backend of other members";
+        if self.forwarder.set_peer_macs(peer_macs) {
+            self.notices.clear(TOPIC);
+        } else {
+            self.notices.set(
+                TOPIC,
+                Severity::Warning,
+                "this host is a backend of other members by method l2, and this forwarder takes what they send it for clients' packets: \
+                 use method ipip or gue, or forwarder.kind = \"rawsock\"",
+            );
+        }
+    }
+
+    fn new_destinations(&self, known: &Destinations) -> Option<Destinations> {
+        let wanted = lock(&self.wanted);
+        (*wanted != *known).then(|| wanted.clone())
+    }
+
+    fn wait(&mut self, timeout: Duration) -> Changes {
+        self.monitor.wait(timeout).unwrap_or_else(|error| {
+            tracing::warn!("watching routes and neighbours: {error}");
+            std::thread::sleep(TICK);
+            Changes { routes: true, ..Changes::default() }
+        })
+    }
+}

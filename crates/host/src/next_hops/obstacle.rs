@@ -1,0 +1,203 @@
+//! The reasons why a destination is unreachable, and the notices that report them.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::net::IpAddr;
+
+use phalanx_config::source_address::NoSource;
+use phalanx_status::{Notices, Severity};
+
+/// The most addresses listed in one message. The rest are only counted.
+const MAX_LISTED: usize = 5;
+
+/// The notice topic for having no reachable backend at all.
+const NO_BACKEND: &str = "the way to backends";
+
+/// The reason why a destination is unreachable.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub enum Obstacle {
+    /// The kernel is still resolving the MAC address. This is not a failure yet.
+    Resolving,
+    /// There is no route, or the route rejects packets.
+    NoRoute,
+    /// A tunnel in another address family than `member.address` has no source address.
+    NoSource(NoSource),
+    /// The route's interface has no carrier.
+    NoCarrier(String),
+    /// The method is `l2`, but the route has a gateway. That router would route the packet by its VIP, back to the
+    /// members.
+    BehindRouter(IpAddr),
+    /// The method is `l2`, but the route's interface is not Ethernet.
+    NotEthernet(String),
+    /// The gateway does not answer ARP or NDP on this interface.
+    GatewayNoReply(IpAddr, String),
+    /// The destination is this host, and the veth pair that returns packets to the kernel could not be set up.
+    Own(String),
+    /// The destination itself does not answer ARP or NDP on this interface.
+    NoReply(String),
+}
+
+impl Obstacle {
+    /// Returns true if the fault is in this member or its network. Other members could not reach a faulty destination
+    /// either.
+    pub const fn is_ours(&self) -> bool {
+        !matches!(self, Self::Resolving | Self::NoReply(_))
+    }
+}
+
+impl fmt::Display for Obstacle {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Resolving => write!(f, "the kernel is asking for the hardware address"),
+            Self::NoRoute => write!(f, "this host has no route there"),
+            Self::NoSource(why) => f.write_str(&why.explain()),
+            Self::NoCarrier(interface) => {
+                write!(f, "the way there is interface {interface}, which has no carrier")
+            }
+            Self::BehindRouter(router) => write!(
+                f,
+                "method l2 needs a network that this host is on itself, and the way there leads by the router {router}: use method \
+                 ipip or gue, or look whether this host's own interface there is up"
+            ),
+            Self::NotEthernet(interface) => {
+                write!(
+                    f,
+                    "method l2 needs Ethernet, and the way there is interface {interface}: use method ipip or gue"
+                )
+            }
+            Self::GatewayNoReply(router, interface) => {
+                write!(f, "the router {router} on the way does not answer on {interface}")
+            }
+            Self::Own(why) => write!(f, "it is this host, and packets cannot be given to it: {why}"),
+            Self::NoReply(interface) => {
+                write!(
+                    f,
+                    "no answer on {interface} to the question for the hardware address (ARP, neighbour discovery)"
+                )
+            }
+        }
+    }
+}
+
+/// The kind of a destination.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub enum Role {
+    /// Another member.
+    Member,
+    /// A backend of a service.
+    Backend,
+}
+
+/// A needed destination that is currently unreachable.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Unreachable {
+    /// Whether the destination is a member or a backend.
+    pub role: Role,
+    /// The reason why it is unreachable.
+    pub why: Obstacle,
+    /// The destination's address.
+    pub address: IpAddr,
+}
+
+/// Sets one notice per role and reason, and clears those that no longer apply. `topics` keeps the active topics between
+/// calls.
+///
+/// The member is not ready if `reachable`, the number of reachable backends, is zero because of a local fault.
+pub(super) fn report_unreachable(
+    notices: &Notices,
+    topics: &mut BTreeSet<String>,
+    unreachable: &BTreeSet<Unreachable>,
+    reachable: usize,
+) {
+    let mut by_obstacle: BTreeMap<(Role, &Obstacle), Vec<IpAddr>> = BTreeMap::new();
+    for one in unreachable.iter().filter(|one| one.why != Obstacle::Resolving) {
+        by_obstacle.entry((one.role, &one.why)).or_default().push(one.address);
+    }
+    let mut current = BTreeSet::new();
+    for ((role, why), addresses) in &by_obstacle {
+        let topic = format!("{role:?}s: {why}");
+        notices.set(
+            &topic,
+            Severity::Warning,
+            &format!("{} cannot be reached: {why}", names(*role, addresses)),
+        );
+        current.insert(topic);
+    }
+    let ours = unreachable.iter().find(|one| one.role == Role::Backend && one.why.is_ours());
+    if let Some(first) = ours
+        && reachable == 0
+    {
+        let message = format!("no backend of any service can be reached: {}: {}", first.address, first.why);
+        notices.set(NO_BACKEND, Severity::NotReady, &message);
+        current.insert(NO_BACKEND.to_owned());
+    }
+    for ended in topics.difference(&current) {
+        notices.clear(ended);
+    }
+    *topics = current;
+}
+
+fn names(role: Role, addresses: &[IpAddr]) -> String {
+    let noun = match (role, addresses.len()) {
+        (Role::Member, 1) => "member",
+        (Role::Member, _) => "members",
+        (Role::Backend, 1) => "backend",
+        (Role::Backend, _) => "backends",
+    };
+    let named: Vec<String> = addresses.iter().take(MAX_LISTED).map(IpAddr::to_string).collect();
+    let more = match addresses.len() - named.len() {
+        0 => String::new(),
+        more => format!(" and {more} more"),
+    };
+    format!("{noun} {}{more}", named.join(", "))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn backend(last: u8, why: Obstacle) -> Unreachable {
+        Unreachable { role: Role::Backend, why, address: IpAddr::from([10, 0, 0, last]) }
+    }
+
+    fn reported(unreachable: &[Unreachable], reachable: usize) -> (Vec<String>, Vec<String>) {
+        let notices = Notices::default();
+        report_unreachable(&notices, &mut BTreeSet::new(), &unreachable.iter().cloned().collect(), reachable);
+        (notices.of(Severity::NotReady), notices.of(Severity::Warning))
+    }
+
+    #[test]
+    fn member_without_a_route_to_any_backend_is_not_ready() {
+        let both = [backend(1, Obstacle::NoRoute), backend(2, Obstacle::NoReply("eth1".to_owned()))];
+        let (not_ready, warnings) = reported(&both, 0);
+        assert_eq!(
+            not_ready,
+            ["no backend of any service can be reached: 10.0.0.1: this host has no route there"]
+        );
+        assert_eq!(warnings.len(), 2);
+        // Negative controls: one backend is reachable, or the only fault is the backend's own.
+        assert_eq!(reported(&both, 1).0, [""; 0]);
+        assert_eq!(reported(&both[1..], 0).0, [""; 0]);
+        assert_eq!(reported(&[], 0), (vec![], vec![]));
+    }
+
+    #[test]
+    fn destinations_with_one_reason_share_a_bounded_message() {
+        let router = IpAddr::from([10, 0, 9, 1]);
+        let many: Vec<Unreachable> = (1..=200).map(|n| backend(n, Obstacle::BehindRouter(router))).collect();
+        let (_, warnings) = reported(&many, 100);
+        let [message] = &warnings[..] else { panic!("{warnings:?}") };
+        for part in ["backends 10.0.0.1, 10.0.0.2,", "and 195 more cannot be reached", "router 10.0.9.1"] {
+            assert!(message.contains(part), "{message}");
+        }
+    }
+
+    #[test]
+    fn notices_are_cleared_while_a_destination_is_resolving() {
+        let (notices, mut topics) = (Notices::default(), BTreeSet::new());
+        report_unreachable(&notices, &mut topics, &BTreeSet::from([backend(1, Obstacle::NoRoute)]), 0);
+        assert_eq!((notices.of(Severity::NotReady).len(), notices.of(Severity::Warning).len()), (1, 1));
+        report_unreachable(&notices, &mut topics, &BTreeSet::from([backend(1, Obstacle::Resolving)]), 0);
+        assert_eq!((notices.of(Severity::NotReady).len(), notices.of(Severity::Warning).len()), (0, 0));
+    }
+}

@@ -1,0 +1,526 @@
+//! Computes next hops from the kernel's routes and neighbours.
+//!
+//! Routes are reread after a change that can affect them. Neighbour events are applied as they arrive, but only for the
+//! neighbours that this member sends to.
+
+use std::collections::{BTreeSet, HashMap, HashSet};
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use phalanx_control::{Destination, Destinations};
+use phalanx_forwarder::{NextHop, NextHops};
+use phalanx_netlink::{Hop, Link, Lookup, Mac, Neighbour, Netlink, Reachability, RouteKind};
+
+use super::obstacle::{Obstacle, Role, Unreachable};
+use super::own_backend::{OWN_TUNNEL_SOURCE, OwnBackend};
+use crate::path_mtu::learned::PathMtus;
+use phalanx_config::source_address::{self, NoSource};
+
+/// The interval at which neighbours are probed. With DSR the member sees no replies, and would not notice a changed MAC
+/// address otherwise.
+const CONFIRM_INTERVAL: Duration = Duration::from_secs(10);
+/// The probe interval for a neighbour that does not answer.
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+
+/// An interface index and a neighbour's address.
+type NeighbourKey = (u32, IpAddr);
+
+/// One path of a kernel route.
+#[derive(Clone, Debug, PartialEq, Eq)]
+struct RoutePath {
+    interface: u32,
+    /// The interface's name, for messages.
+    name: String,
+    source: Mac,
+    mtu: u16,
+    /// The address to resolve: the gateway's or the destination's own. `None` if the interface has no link-layer header.
+    neighbour: Option<IpAddr>,
+    is_router: bool,
+}
+
+/// The result of a route lookup for a destination.
+#[derive(Clone, Debug)]
+enum RouteResult {
+    /// A member with an address of this host. Nothing is ever sent to it.
+    Local,
+    /// A backend with an address of this host, and the next hop that loops packets back.
+    Own(NextHop),
+    /// The route's paths, with the kernel's choice first. Others are looked up only if that one does not work.
+    Paths(Vec<RoutePath>),
+    /// There is no usable route.
+    Unusable(Obstacle),
+}
+
+/// The state of a neighbour that this member sends to.
+#[derive(Clone, Copy, Debug)]
+struct NeighbourState {
+    /// The last valid MAC address. It is kept while the neighbour is probed or briefly does not answer.
+    mac: Option<Mac>,
+    resolution: Resolution,
+    /// The entry is static, and is never probed.
+    is_fixed: bool,
+    probed_at: Option<Instant>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Resolution {
+    Pending,
+    Resolved,
+    Failed,
+}
+
+impl NeighbourState {
+    const NEW: Self = Self { mac: None, resolution: Resolution::Pending, is_fixed: false, probed_at: None };
+
+    /// Applies the kernel's neighbour entry. Returns true if the MAC address or the reachability changed.
+    fn handle_neighbour(&mut self, neighbour: &Neighbour) -> bool {
+        let before = (self.mac, self.resolution);
+        self.is_fixed = neighbour.is_fixed();
+        match (neighbour.usable_mac(), neighbour.state) {
+            (Some(mac), _) => (self.mac, self.resolution) = (Some(mac), Resolution::Resolved),
+            (None, Reachability::Failed) => self.resolution = Resolution::Failed,
+            // The kernel has dropped the entry. Keep the last known state, and probe at the next tick.
+            (None, Reachability::Unknown) => self.probed_at = None,
+            (None, _) => {}
+        }
+        before != (self.mac, self.resolution)
+    }
+}
+
+/// The next hops and reachability of all destinations.
+#[derive(Debug, Default)]
+pub(super) struct ResolvedHops {
+    pub(super) next_hops: NextHops,
+    pub(super) unreachable: BTreeSet<Unreachable>,
+    /// The needed destinations that have no next hop at all.
+    pub(super) unresolved: BTreeSet<IpAddr>,
+    /// The number of reachable backends.
+    pub(super) reachable: usize,
+    /// The MAC addresses of the members that send client packets to this host, unencapsulated, as an L2 backend.
+    pub(super) peer_macs: Vec<[u8; 6]>,
+}
+
+pub(super) struct Resolver {
+    netlink: Netlink,
+    /// Path MTUs learned from ICMP, which may be lower than the egress interface's MTU.
+    path_mtus: Arc<PathMtus>,
+    found: HashMap<Destination, RouteResult>,
+    /// Outer source addresses of the tunnels that do not use `member.address`.
+    sources: HashMap<Destination, IpAddr>,
+    neighbours: HashMap<NeighbourKey, NeighbourState>,
+    /// The links as of the last time that the routes were read.
+    links: HashMap<u32, Link>,
+    own_backend: OwnBackend,
+}
+
+impl Resolver {
+    pub(super) fn new(netlink: Netlink, path_mtus: Arc<PathMtus>) -> Self {
+        Self {
+            netlink,
+            path_mtus,
+            found: HashMap::new(),
+            sources: HashMap::new(),
+            neighbours: HashMap::new(),
+            links: HashMap::new(),
+            own_backend: OwnBackend::default(),
+        }
+    }
+
+    /// Looks up the routes to all destinations again.
+    pub(super) fn read(&mut self, destinations: &Destinations, now: Instant) {
+        self.links.clear();
+        let before = std::mem::take(&mut self.found);
+        for destination in destinations.members.iter().chain(&destinations.backends) {
+            if !self.found.contains_key(destination) {
+                let found = self.find(destination, &destinations.vips, before.get(destination), now);
+                self.found.insert(*destination, found);
+            }
+        }
+        self.sources.retain(|destination, _| self.found.contains_key(destination));
+        let paths = self.found.values().filter_map(|found| match found {
+            RouteResult::Paths(paths) => Some(paths),
+            RouteResult::Local | RouteResult::Own(_) | RouteResult::Unusable(_) => None,
+        });
+        let keys: HashSet<NeighbourKey> = paths.flatten().filter_map(RoutePath::key).collect();
+        self.neighbours.retain(|key, _| keys.contains(key));
+    }
+
+    /// Looks up the routes to new destinations only.
+    pub(super) fn read_new(&mut self, destinations: &Destinations, now: Instant) {
+        for destination in destinations.members.iter().chain(&destinations.backends) {
+            if !self.found.contains_key(destination) {
+                let found = self.find(destination, &destinations.vips, None, now);
+                self.found.insert(*destination, found);
+            }
+        }
+    }
+
+    /// Applies a neighbour event. Returns true if it affects a next hop.
+    pub(super) fn handle_neighbour(&mut self, neighbour: &Neighbour) -> bool {
+        let entry = self.neighbours.get_mut(&(neighbour.index, neighbour.address));
+        entry.is_some_and(|entry| entry.handle_neighbour(neighbour))
+    }
+
+    /// Rereads every neighbour entry, after netlink events were lost.
+    pub(super) fn reread_neighbours(&mut self) {
+        for (&(interface, address), entry) in &mut self.neighbours {
+            let unknown = Neighbour { index: interface, address, mac: None, state: Reachability::Unknown };
+            match self.netlink.neighbour(interface, address) {
+                Ok(found) => _ = entry.handle_neighbour(&found.unwrap_or(unknown)),
+                Err(error) => tracing::debug!(%error, "next hops"),
+            }
+        }
+    }
+
+    /// Makes the kernel probe the neighbours that are due: often if they do not answer, and occasionally if they do.
+    pub(super) fn probe_neighbours(&mut self, now: Instant) {
+        for (&(interface, address), entry) in &mut self.neighbours {
+            let pause =
+                if entry.resolution == Resolution::Resolved { CONFIRM_INTERVAL } else { RETRY_INTERVAL };
+            if !entry.is_fixed
+                && entry.probed_at.is_none_or(|probed_at| now.duration_since(probed_at) >= pause)
+            {
+                entry.probed_at = Some(now);
+                if let Err(error) = self.netlink.resolve_neighbour(interface, address) {
+                    tracing::debug!(%error, "next hops");
+                }
+            }
+        }
+    }
+
+    /// Builds the next hops from the current routes and neighbours.
+    pub(super) fn resolve(&self, destinations: &Destinations, now: Instant) -> ResolvedHops {
+        let mut hops = ResolvedHops::default();
+        let mut of = |destinations: &[Destination], role: Role| -> Vec<Option<NextHop>> {
+            let one = |destination: &Destination| {
+                let (next_hop, obstacle) = self.choose(destination);
+                // The list of members includes this member.
+                let is_us = role == Role::Member && destination.source == Some(destination.address);
+                if destination.is_needed && !is_us {
+                    hops.reachable += usize::from(role == Role::Backend && obstacle.is_none());
+                    if let Some(why) = obstacle {
+                        let address = destination.address;
+                        if next_hop.is_none() {
+                            hops.unresolved.insert(address);
+                        }
+                        hops.unreachable.insert(Unreachable { role, why, address });
+                    }
+                }
+                let path_mtu = self.path_mtus.to(destination.address, now).unwrap_or(u16::MAX);
+                next_hop.map(|next_hop| NextHop { mtu: next_hop.mtu.min(path_mtu), ..next_hop })
+            };
+            destinations.iter().map(one).collect()
+        };
+        let members = of(&destinations.members, Role::Member);
+        let backends = of(&destinations.backends, Role::Backend);
+        hops.peer_macs = self.peer_macs(destinations, &members);
+        // The list stays empty where all tunnels use `member.address`, which saves the packet path a cache line.
+        let with_source = destinations.backends.iter().filter(|_| !self.sources.is_empty());
+        let sources = with_source.map(|backend| self.sources.get(backend).copied()).collect();
+        hops.next_hops = NextHops { members, backends, sources };
+        hops
+    }
+
+    /// Returns the MAC addresses of the on-link members, if this host is an L2 backend. Members behind a router are
+    /// omitted, because their frames carry the router's address.
+    fn peer_macs(&self, destinations: &Destinations, next_hops: &[Option<NextHop>]) -> Vec<[u8; 6]> {
+        let is_own = |backend: &Destination| matches!(self.found.get(backend), Some(RouteResult::Own(_)));
+        if !destinations.backends.iter().any(|backend| backend.is_on_link() && is_own(backend)) {
+            return Vec::new();
+        }
+        let is_neighbour = |member: &Destination| matches!(self.found.get(member), Some(RouteResult::Paths(paths)) if paths.iter().all(|path| !path.is_router));
+        let members = destinations.members.iter().zip(next_hops);
+        members
+            .filter(|(member, _)| is_neighbour(member))
+            .filter_map(|(_, next_hop)| Some(next_hop.as_ref()?.destination_mac))
+            .filter(|mac| *mac != [0; 6])
+            .collect()
+    }
+
+    /// Returns the first path whose neighbour answers. Otherwise returns the first with a known MAC address, if any,
+    /// and the obstacle.
+    fn choose(&self, destination: &Destination) -> (Option<NextHop>, Option<Obstacle>) {
+        let paths = match self.found.get(destination) {
+            Some(RouteResult::Paths(paths)) => paths,
+            Some(RouteResult::Local) => return (None, None),
+            Some(RouteResult::Own(next_hop)) => return (Some(*next_hop), None),
+            Some(RouteResult::Unusable(obstacle)) => return (None, Some(obstacle.clone())),
+            None => return (None, Some(Obstacle::Resolving)),
+        };
+        let mut last = None;
+        let mut obstacle = None;
+        for path in paths {
+            let Some(key) = path.key() else { return (Some(path.next_hop(Mac::default())), None) };
+            let entry = self.neighbours.get(&key).copied().unwrap_or(NeighbourState::NEW);
+            let next_hop = entry.mac.map(|mac| path.next_hop(mac));
+            if next_hop.is_some() && entry.resolution == Resolution::Resolved {
+                return (next_hop, None);
+            }
+            last = last.or(next_hop);
+            obstacle = obstacle.or_else(|| {
+                Some(match (entry.resolution, path.is_router) {
+                    (Resolution::Failed, true) => Obstacle::GatewayNoReply(key.1, path.name.clone()),
+                    (Resolution::Failed, false) => Obstacle::NoReply(path.name.clone()),
+                    _ => Obstacle::Resolving,
+                })
+            });
+        }
+        (last, obstacle)
+    }
+
+    /// Selects the outer source address of a tunnel that cannot use `member.address`. The outer error is a failed
+    /// netlink request.
+    fn select_source(
+        &mut self,
+        backend: IpAddr,
+        vips: &BTreeSet<IpAddr>,
+    ) -> phalanx_netlink::Result<Result<IpAddr, NoSource>> {
+        match self.netlink.lookup(&Lookup::to(backend)) {
+            Ok(Hop { kind: RouteKind::Local, .. }) => Ok(Ok(backend)),
+            Ok(Hop { kind: RouteKind::Unicast, source, .. }) => {
+                Ok(source_address::for_tunnel(source, |source| vips.contains(source)))
+            }
+            Err(error) if !error.is_unreachable() => Err(error),
+            Ok(_) | Err(_) => Ok(Err(NoSource::NoRoute)),
+        }
+    }
+
+    /// Looks up the route to a destination, and updates its entry in `sources`.
+    fn find(
+        &mut self,
+        destination: &Destination,
+        vips: &BTreeSet<IpAddr>,
+        before: Option<&RouteResult>,
+        now: Instant,
+    ) -> RouteResult {
+        // A failed request says nothing about the route, so the previous result stays.
+        let unchanged = |error: phalanx_netlink::Error| {
+            tracing::debug!(address = %destination.address, "next hop: {error}");
+            before.cloned().unwrap_or(RouteResult::Unusable(Obstacle::NoRoute))
+        };
+        // An unencapsulated packet keeps the client's source address, so routing rules for the member's address do not
+        // apply.
+        let applies =
+            |source: &IpAddr| !destination.is_on_link() && source.is_ipv4() == destination.address.is_ipv4();
+        let mut source = destination.source.filter(applies);
+        let is_tunnel = destination.backend.is_some_and(|_| !destination.is_on_link());
+        if is_tunnel && source.is_none() {
+            match self.select_source(destination.address, vips) {
+                Ok(Ok(selected)) => source = Some(selected),
+                Ok(Err(why)) => {
+                    self.sources.remove(destination);
+                    return RouteResult::Unusable(Obstacle::NoSource(why));
+                }
+                Err(error) => return unchanged(error),
+            }
+        }
+        let lookup = Lookup { source, ..Lookup::to(destination.address) };
+        let mut result = self.netlink.lookup(&lookup);
+        if lookup.source.is_some() && result.as_ref().is_err_and(phalanx_netlink::Error::is_unreachable) {
+            // The lookup fails if the source address is currently on no interface.
+            result = self.netlink.lookup(&Lookup::to(destination.address));
+        }
+        if let Ok(hop) = &result {
+            let is_own_ipv6 = is_tunnel && hop.kind == RouteKind::Local && destination.address.is_ipv6();
+            let outer = if is_own_ipv6 { Some(OWN_TUNNEL_SOURCE) } else { source };
+            match outer.filter(|_| outer != destination.source) {
+                Some(outer) => self.sources.insert(*destination, outer),
+                None => self.sources.remove(destination),
+            };
+        }
+        let hop = match result {
+            Ok(Hop { kind: RouteKind::Local, .. }) if destination.backend.is_none() => {
+                return RouteResult::Local;
+            }
+            Ok(Hop { kind: RouteKind::Local, .. }) => {
+                return match self.own_backend.next_hop(&mut self.netlink) {
+                    Ok(next_hop) => RouteResult::Own(next_hop),
+                    Err(why) => RouteResult::Unusable(Obstacle::Own(format!("{why:#}"))),
+                };
+            }
+            Ok(hop) if hop.kind == RouteKind::Unicast => hop,
+            Ok(_) => return RouteResult::Unusable(Obstacle::NoRoute),
+            Err(error) if error.is_unreachable() => return RouteResult::Unusable(Obstacle::NoRoute),
+            Err(error) => return unchanged(error),
+        };
+        let first = self.path(destination, hop.index, hop.gateway, hop.mtu, now);
+        let first_works = first.as_ref().is_ok_and(|path| {
+            path.key().is_none_or(|key| {
+                self.neighbours.get(&key).is_none_or(|entry| entry.resolution != Resolution::Failed)
+            })
+        });
+        let mut paths: Vec<RoutePath> = first.iter().cloned().collect();
+        if !first_works && let Ok(route) = self.netlink.lookup_route(&lookup) {
+            for hop in route.hops.iter().filter(|hop| hop.index != 0) {
+                let other = self.path(destination, hop.index, hop.gateway, route.mtu, now);
+                paths.extend(other.ok().filter(|other| !paths.contains(other)));
+            }
+        }
+        match first {
+            Err(obstacle) if paths.is_empty() => RouteResult::Unusable(obstacle),
+            _ => RouteResult::Paths(paths),
+        }
+    }
+
+    /// Builds the path through this interface and gateway, or returns why the destination's method cannot use it.
+    fn path(
+        &mut self,
+        destination: &Destination,
+        interface: u32,
+        router: Option<IpAddr>,
+        mtu: Option<u32>,
+        now: Instant,
+    ) -> Result<RoutePath, Obstacle> {
+        let router = router.filter(|router| *router != destination.address);
+        let link = match self.links.entry(interface) {
+            std::collections::hash_map::Entry::Occupied(link) => link.into_mut(),
+            std::collections::hash_map::Entry::Vacant(entry) => {
+                // The interface vanished after the route lookup. A link event will trigger another lookup.
+                let link = self.netlink.link_by_index(interface).map_err(|_| Obstacle::NoRoute)?;
+                entry.insert(link)
+            }
+        };
+        if destination.is_on_link() {
+            if let Some(router) = router {
+                return Err(Obstacle::BehindRouter(router));
+            }
+            if !link.ethernet {
+                return Err(Obstacle::NotEthernet(link.name.clone()));
+            }
+        }
+        if !link.running {
+            return Err(Obstacle::NoCarrier(link.name.clone()));
+        }
+        let mtu = mtu.map_or(link.mtu, |mtu| mtu.min(link.mtu)).min(u32::from(u16::MAX)) as u16;
+        let path = RoutePath {
+            interface,
+            name: link.name.clone(),
+            source: link.mac.filter(|_| link.ethernet).unwrap_or_default(),
+            mtu,
+            neighbour: link.ethernet.then(|| router.unwrap_or(destination.address)),
+            is_router: router.is_some(),
+        };
+        if let Some(key) = path.key()
+            && !self.neighbours.contains_key(&key)
+        {
+            let entry = self.add_neighbour(key, now);
+            self.neighbours.insert(key, entry);
+        }
+        Ok(path)
+    }
+
+    /// Reads a new neighbour's entry, and makes the kernel resolve it if necessary.
+    fn add_neighbour(&mut self, (interface, address): NeighbourKey, now: Instant) -> NeighbourState {
+        let mut entry = NeighbourState::NEW;
+        let mut read_entry = |netlink: &mut Netlink| match netlink.neighbour(interface, address) {
+            Ok(Some(neighbour)) => {
+                entry.handle_neighbour(&neighbour);
+            }
+            Ok(None) => {}
+            Err(error) => tracing::debug!(%error, "next hops"),
+        };
+        read_entry(&mut self.netlink);
+        if entry.mac.is_none() {
+            let requested = self.netlink.resolve_neighbour(interface, address);
+            // On an interface without ARP, resolution completes at once.
+            if requested.is_ok()
+                && let Ok(Some(neighbour)) = self.netlink.neighbour(interface, address)
+            {
+                entry.handle_neighbour(&neighbour);
+            }
+            entry.probed_at = Some(now);
+        }
+        entry
+    }
+}
+
+impl RoutePath {
+    fn key(&self) -> Option<NeighbourKey> {
+        self.neighbour.map(|neighbour| (self.interface, neighbour))
+    }
+
+    fn next_hop(&self, destination: Mac) -> NextHop {
+        NextHop {
+            interface: self.interface,
+            source_mac: self.source.0,
+            destination_mac: destination.0,
+            mtu: self.mtu,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MAC: Mac = Mac([2, 0, 0, 0, 0, 9]);
+
+    fn neighbour(state: Reachability, mac: Option<Mac>) -> Neighbour {
+        Neighbour { index: 4, address: IpAddr::from([10, 0, 0, 9]), mac, state }
+    }
+
+    #[test]
+    fn neighbour_keeps_its_mac_and_reports_only_real_changes() {
+        let mut entry = NeighbourState::NEW;
+        assert!(entry.handle_neighbour(&neighbour(Reachability::Reachable, Some(MAC))));
+        for state in [Reachability::Stale, Reachability::Reachable, Reachability::Permanent] {
+            assert!(!entry.handle_neighbour(&neighbour(state, Some(MAC))), "{state:?}");
+        }
+        assert!(!entry.handle_neighbour(&neighbour(Reachability::Incomplete, None)));
+        assert!(!entry.handle_neighbour(&neighbour(Reachability::Unknown, None)));
+        assert_eq!((entry.mac, entry.resolution, entry.probed_at), (Some(MAC), Resolution::Resolved, None));
+        assert!(entry.handle_neighbour(&neighbour(Reachability::Failed, None)));
+        assert_eq!((entry.mac, entry.resolution), (Some(MAC), Resolution::Failed));
+        let moved = Mac([2, 0, 0, 0, 0, 10]);
+        assert!(entry.handle_neighbour(&neighbour(Reachability::NoArp, Some(moved))));
+        assert_eq!((entry.mac, entry.resolution, entry.is_fixed), (Some(moved), Resolution::Resolved, true));
+    }
+
+    fn path(neighbour: Option<[u8; 4]>, is_router: bool) -> RoutePath {
+        let neighbour = neighbour.map(IpAddr::from);
+        RoutePath { interface: 4, name: "eth1".to_owned(), source: MAC, mtu: 1500, neighbour, is_router }
+    }
+
+    fn resolver(
+        paths: Vec<RoutePath>,
+        neighbours: &[([u8; 4], Option<Mac>, Resolution)],
+    ) -> (Resolver, Destination) {
+        let destination = Destination {
+            address: IpAddr::from([10, 0, 0, 9]),
+            source: None,
+            backend: None,
+            is_needed: true,
+        };
+        let mut resolver = Resolver::new(Netlink::open().unwrap(), Arc::default());
+        resolver.found.insert(destination, RouteResult::Paths(paths));
+        for (address, mac, resolution) in neighbours {
+            let entry = NeighbourState { mac: *mac, resolution: *resolution, ..NeighbourState::NEW };
+            resolver.neighbours.insert((4, IpAddr::from(*address)), entry);
+        }
+        (resolver, destination)
+    }
+
+    #[test]
+    fn gateway_that_answers_is_preferred() {
+        let paths = vec![path(Some([10, 0, 0, 1]), true), path(Some([10, 0, 0, 2]), true)];
+        let other = Mac([2, 0, 0, 0, 0, 2]);
+        let silent = ([10, 0, 0, 1], Some(MAC), Resolution::Failed);
+        let (both, destination) =
+            resolver(paths.clone(), &[silent, ([10, 0, 0, 2], Some(other), Resolution::Resolved)]);
+        let (next_hop, obstacle) = both.choose(&destination);
+        assert_eq!((next_hop.map(|hop| hop.destination_mac), obstacle), (Some(other.0), None));
+        // If no gateway answers, the kernel's choice is used and reported.
+        let (none, destination) = resolver(paths, &[silent, ([10, 0, 0, 2], None, Resolution::Failed)]);
+        let (next_hop, obstacle) = none.choose(&destination);
+        assert_eq!(next_hop.map(|hop| hop.destination_mac), Some(MAC.0));
+        assert_eq!(obstacle, Some(Obstacle::GatewayNoReply(IpAddr::from([10, 0, 0, 1]), "eth1".to_owned())));
+    }
+
+    #[test]
+    fn path_without_link_header_needs_no_neighbour() {
+        let (resolver, destination) = resolver(vec![path(None, false)], &[]);
+        let (next_hop, obstacle) = resolver.choose(&destination);
+        assert_eq!((next_hop.map(|hop| hop.destination_mac), obstacle), (Some([0; 6]), None));
+    }
+}

@@ -1,0 +1,156 @@
+//! Resolves the backend and member names that operators give, and lists the valid ones when a name is unknown.
+
+use std::net::{IpAddr, Ipv4Addr};
+use std::time::Instant;
+
+use phalanx_admin::{Order, Refusal};
+use phalanx_membership::{MemberView, View};
+
+use phalanx_config::{BackendSpec, ServiceSpec, shown};
+use phalanx_control::overrides::{Overrides, Subject};
+
+/// The most names listed in one message. The table of services shows the rest.
+const LISTED: usize = 12;
+
+/// Formats names as `a, b and c`, and truncates a long list.
+pub fn list(names: &[String]) -> String {
+    match names {
+        [] => "none".to_owned(),
+        [one] => one.clone(),
+        _ if names.len() > LISTED => {
+            format!("{} and {} others", names[..LISTED].join(", "), names.len() - LISTED)
+        }
+        [first @ .., last] => format!("{} and {last}", first.join(", ")),
+    }
+}
+
+/// Finds a backend by its address. `service` is required only if several services have that backend.
+pub fn backend<'a>(
+    services: &'a [ServiceSpec],
+    service: Option<&str>,
+    backend: &str,
+) -> Result<(&'a ServiceSpec, &'a BackendSpec), Refusal> {
+    let of: Vec<&ServiceSpec> =
+        services.iter().filter(|one| service.is_none_or(|name| one.name == name)).collect();
+    if let (Some(service), true) = (service, of.is_empty()) {
+        let all: Vec<String> = services.iter().map(|service| service.name.clone()).collect();
+        let message = format!("there is no service {}: there are {}", shown(service), list(&all));
+        return Err(Refusal::Unknown("service", message));
+    }
+    let address = backend.parse::<IpAddr>().map(|address| address.to_canonical()).ok();
+    let mut found = Vec::new();
+    for service in &of {
+        let backends = service.backends.iter();
+        found.extend(backends.filter(|one| Some(one.address) == address).map(|one| (*service, one)));
+    }
+    match found[..] {
+        [one] => Ok(one),
+        [] => {
+            // If the operator gave a service's name instead of an address, list only that service's backends.
+            let matching: Vec<&ServiceSpec> = of.iter().copied().filter(|one| one.name == backend).collect();
+            let matching = if matching.is_empty() { of } else { matching };
+            let pairs =
+                matching.iter().flat_map(|service| service.backends.iter().map(|one| (&service.name, one)));
+            let all: Vec<String> = pairs.map(|(service, one)| format!("{service} {}", one.address)).collect();
+            let message = format!("{} is no backend's address: name one of {}", shown(backend), list(&all));
+            Err(Refusal::Unknown("backend", message))
+        }
+        _ => {
+            let all: Vec<String> = found.iter().map(|(service, _)| service.name.clone()).collect();
+            let message = format!(
+                "{backend} is a backend of {}: name the service too, as in {} {backend}",
+                list(&all),
+                all[0]
+            );
+            Err(Refusal::Invalid("service", message))
+        }
+    }
+}
+
+/// Finds a member by its ID, or by its IPv4 address, which arrives as a 32-bit number.
+pub fn member(view: &View, id: u32) -> Result<&MemberView, Refusal> {
+    let address = IpAddr::V4(Ipv4Addr::from_bits(id));
+    let by_id = view.members.iter().find(|member| member.id.0 == id);
+    by_id.or_else(|| view.members.iter().find(|member| member.address.ip() == address)).ok_or_else(|| {
+        let all: Vec<String> = view.members.iter().map(|member| member.id.to_string()).collect();
+        Refusal::Unknown("member", format!("there is no member {id}: there are {}", list(&all)))
+    })
+}
+
+/// Finds the one active override that matches the request. Its subject may have left the configuration or the view.
+pub fn overridden_subject(overrides: &Overrides, now: Instant, order: &Order) -> Option<Subject> {
+    let address =
+        order.backend.as_ref().and_then(|name| name.parse::<IpAddr>().ok()).map(|name| name.to_canonical());
+    let is_match = |subject: &&Subject| match subject {
+        Subject::Member(id) => order.member == Some(*id),
+        Subject::Backend(service, at) => {
+            Some(*at) == address && order.service.as_ref().is_none_or(|name| name == service)
+        }
+    };
+    let mut matching = overrides.active(now).map(|(subject, _)| subject).filter(is_match);
+    matching.next().filter(|_| matching.next().is_none()).cloned()
+}
+
+/// Formats a subject for messages.
+pub fn of(subject: &Subject) -> String {
+    match subject {
+        Subject::Backend(service, address) => format!("backend {address} of service {service}"),
+        Subject::Member(id) => format!("member {id}"),
+    }
+}
+
+/// Formats a subject as command-line arguments.
+pub fn arguments(subject: &Subject) -> String {
+    match subject {
+        Subject::Backend(service, address) => format!("{service} {address}"),
+        Subject::Member(id) => format!("--member {id}"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use phalanx_config::fixtures::small;
+
+    /// `web` with two backends and `dns` with one of them.
+    fn services() -> Vec<ServiceSpec> {
+        let mut web = small("").services.remove(0);
+        let other = BackendSpec { address: [10, 0, 2, 22].into(), ..web.backends[0].clone() };
+        let dns = ServiceSpec { name: "dns".to_owned(), backends: vec![other.clone()], ..web.clone() };
+        web.backends.push(other);
+        vec![web, dns]
+    }
+
+    #[test]
+    fn unambiguous_address_needs_no_service() {
+        let services = services();
+        let found = |service, address: &str| {
+            backend(&services, service, address)
+                .map(|(service, backend)| (service.name.clone(), backend.address))
+        };
+        let web = |last: u8| Ok(("web".to_owned(), IpAddr::from([10, 0, 2, last])));
+        assert_eq!(found(None, "10.0.2.21"), web(21));
+        assert_eq!(found(None, "::ffff:10.0.2.21"), web(21));
+        assert_eq!(found(Some("web"), "10.0.2.22"), web(22));
+        let Err(Refusal::Invalid("service", error)) = found(None, "10.0.2.22") else { panic!("one of two") };
+        assert!(error.contains("a backend of web and dns"), "{error}");
+    }
+
+    #[test]
+    fn unknown_name_lists_the_valid_ones() {
+        let services = services();
+        for (service, address, field, expected) in [
+            (Some("wbe"), "10.0.2.21", "service", "there are web and dns"),
+            (Some("dns"), "10.0.2.21", "backend", "name one of dns 10.0.2.22"),
+            (None, "10.0.2.99", "backend", "web 10.0.2.21, web 10.0.2.22 and dns 10.0.2.22"),
+            (None, "dns", "backend", "dns is no backend's address: name one of dns 10.0.2.22"),
+        ] {
+            match backend(&services, service, address) {
+                Err(Refusal::Unknown(parameter, error)) => {
+                    assert!(parameter == field && error.contains(expected), "{error}");
+                }
+                other => panic!("{other:?}"),
+            }
+        }
+    }
+}

@@ -1,0 +1,95 @@
+//! Starts the XDP forwarder.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use phalanx_forwarder::Plan;
+use phalanx_forwarder::engine::TableLimits;
+use phalanx_forwarder_xdp::{Config as Settings, XdpForwarder, default_pin_directory};
+
+use super::Started;
+use crate::daemon::resume::Adopted;
+use phalanx_config::{CacheMode, Config, PinDir};
+
+/// Returns the directory where the member's BPF programs and maps are pinned, or `None` if nothing is pinned.
+pub(super) fn pin_directory(config: &Config) -> Option<PathBuf> {
+    match &config.forwarder.pin_dir {
+        PinDir::Off => None,
+        PinDir::At(directory) => Some(directory.clone()),
+        PinDir::Usual => default_pin_directory(&format!("{}-{}", config.cluster.name, config.member.id)),
+    }
+}
+
+/// Returns the configured table sizes.
+fn limits(config: &Config) -> TableLimits {
+    TableLimits {
+        flows: config.forwarder.max_flows as usize,
+        half_open: config.forwarder.max_half_open as usize,
+        cached: match config.member.cache {
+            // The kernel preallocates all entries, at 128 bytes each.
+            CacheMode::Learned => (config.forwarder.max_flows as usize / 8).max(128),
+            CacheMode::All => TableLimits::default().cached,
+            // The cache stays empty.
+            CacheMode::Off => 128,
+        },
+    }
+}
+
+/// Starts the forwarder with the configured settings.
+pub(super) fn start(config: &Config, plan: Plan) -> anyhow::Result<Started> {
+    let forwarder = &config.forwarder;
+    let pins = pin_directory(config);
+    if pins.is_none() && forwarder.pin_dir == PinDir::Usual {
+        tracing::warn!(
+            "there is no BPF file system on /sys/fs/bpf and none can be mounted: nothing is pinned, so connections depend on the other \
+             members while this daemon does not run"
+        );
+    }
+    let settings = Settings {
+        interfaces: forwarder.interfaces.clone(),
+        limits: limits(config),
+        data_address: config.member.address,
+        pins,
+        object: forwarder.bpf_object.clone(),
+    };
+    // The error's message already includes its causes, so drop the source chain.
+    let started = XdpForwarder::start(&settings, plan).map_err(|error| anyhow::anyhow!("{error}"))?;
+    let forwarder = Arc::new(started);
+    let adopted = forwarder
+        .adopted()
+        .map(|adopted| Adopted { note: adopted.note.clone(), backends: adopted.backends.clone() });
+    let handle = Arc::clone(&forwarder);
+    let end = Box::new(move |keep: bool| if keep { handle.leave_attached() } else { handle.shutdown() });
+    Ok(Started { forwarder, adopted, end })
+}
+
+#[cfg(test)]
+mod tests {
+    use phalanx_forwarder_xdp::object::map_sizes;
+
+    use super::*;
+    use phalanx_config::fixtures::small;
+
+    /// Returns the `max_entries` that the loader gives these maps.
+    fn entries<const N: usize>(config: &Config, maps: [&str; N]) -> [u32; N] {
+        let sizes = map_sizes(&limits(config), 1);
+        maps.map(|name| sizes.iter().find(|(map, _)| *map == name).expect("it is sized").1)
+    }
+
+    #[test]
+    fn default_tables_hold_a_million_flows_per_family() {
+        assert_eq!(entries(&small(""), ["FLOWS4", "FLOWS6"]), [1_000_000; 2]);
+        // Each map entry is a set of eight flows.
+        assert_eq!(entries(&small(""), ["HALF_OPEN"]), [65_536 / 8]);
+    }
+
+    #[test]
+    fn table_sizes_follow_the_configuration() {
+        let config = small("max_flows = 5000\nmax_half_open = 4096");
+        assert_eq!(entries(&config, ["FLOWS4", "FLOWS6", "HALF_OPEN"]), [5000, 5000, 512]);
+        assert_eq!(entries(&config, ["CACHE"]), [625]);
+        let mut off = config;
+        off.member.cache = CacheMode::Off;
+        assert_eq!(entries(&off, ["CACHE"]), [128], "the cache is off");
+    }
+}

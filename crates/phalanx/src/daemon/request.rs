@@ -1,0 +1,52 @@
+//! The requests that signals and the admin API send to the control task.
+
+use std::net::IpAddr;
+
+use phalanx_admin::{Action, Done, Ranked, Refusal};
+use phalanx_config::Config;
+use phalanx_flow::member::Liveness;
+use phalanx_flow::{FlowKey, MemberId};
+use tokio::sync::oneshot;
+
+/// The channel for the result of an action.
+pub type Reply = oneshot::Sender<Result<Done, Refusal>>;
+
+/// A request from the operator.
+#[derive(Debug)]
+pub enum Request {
+    /// Apply this configuration (SIGHUP).
+    Reload(Box<Config>),
+    /// The configuration file is invalid, so nothing changes. The errors have already been logged.
+    ReloadRefused,
+    /// Leave the cluster, then exit (SIGTERM).
+    Leave,
+    /// Perform an admin action and reply with its result.
+    Act(Action, Reply),
+    /// Look a flow up in the row and backend tables.
+    Explain(FlowKey, oneshot::Sender<FlowFacts>),
+}
+
+/// The result of looking a flow up in the control task's row and backend tables.
+#[derive(Clone, Debug)]
+pub struct FlowFacts {
+    pub(super) service: Option<String>,
+    pub(super) hash: u64,
+    pub(super) row: u32,
+    pub(super) site: Option<String>,
+    pub(super) ranking: Vec<Ranked>,
+    pub(super) owner: Option<MemberId>,
+    pub(super) backup: Option<MemberId>,
+    pub(super) second_backup: Option<MemberId>,
+    pub(super) slot: Option<u32>,
+    pub(super) consistent: Option<IpAddr>,
+    pub(super) previous_owner: Option<MemberId>,
+}
+
+/// The name of a liveness state in the admin API.
+pub(super) fn liveness_name(liveness: Liveness) -> &'static str {
+    match liveness {
+        Liveness::Alive => "alive",
+        Liveness::Suspect => "suspect",
+        Liveness::Down => "down",
+    }
+}

@@ -1,0 +1,55 @@
+//! The requests that members send each other over QUIC, apart from the replication stream.
+
+use phalanx_flow::Record;
+
+use phalanx_control::overrides::WireOverride;
+use phalanx_forwarder::ServiceKey;
+
+/// A request sent with `Peers::request`.
+#[derive(Debug, serde::Serialize, serde::Deserialize)]
+pub enum PeerRequest {
+    /// A membership push-pull exchange. It carries the sender's full state, and the reply carries the receiver's.
+    PushPull(Vec<u8>),
+    /// Asks for the receiver's record of a flow.
+    Flow {
+        /// The client's address and port.
+        source: std::net::SocketAddr,
+        /// The VIP and service port.
+        destination: std::net::SocketAddr,
+        /// IP protocol number.
+        protocol: u8,
+    },
+    /// Asks whether the receiver reaches backends of these services. Legacy members (0.1) end the stream without a reply.
+    Serves(Vec<ServiceKey>),
+    /// Carries all of the sender's overrides, and the reply carries the receiver's. Older versions end the stream
+    /// without a reply.
+    Overrides(Vec<WireOverride>),
+}
+
+/// A holder's reply to [`PeerRequest::Flow`].
+#[derive(Clone, Debug, serde::Serialize, serde::Deserialize)]
+pub struct HeldFlow {
+    /// The flow's backend.
+    pub backend: std::net::IpAddr,
+    /// [`phalanx_flow::FlowState`] by number.
+    pub state: u8,
+    /// No member had a record, so the backend was picked by hash in mid-flow.
+    pub recovered: bool,
+    /// The record is replicated: the backup has acknowledged it.
+    pub protected: bool,
+    /// The flow's idle time in milliseconds.
+    pub idle_ms: u32,
+}
+
+impl HeldFlow {
+    /// Builds the reply from a record.
+    pub fn of(record: &Record) -> Self {
+        Self {
+            backend: record.backend.ip(),
+            state: record.state as u8,
+            recovered: record.flags.has(phalanx_flow::FlowFlags::RECOVERED),
+            protected: record.flags.has(phalanx_flow::FlowFlags::PROTECTED),
+            idle_ms: record.idle_ms,
+        }
+    }
+}

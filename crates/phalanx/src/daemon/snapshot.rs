@@ -1,0 +1,139 @@
+//! The snapshots of the daemon's state that the control task publishes for the admin API.
+
+use std::collections::{BTreeMap, HashMap};
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Instant;
+
+use arc_swap::ArcSwap;
+use phalanx_advertise::Routes;
+use phalanx_config::{ServiceSpec, counted};
+use phalanx_control::TableRanking;
+use phalanx_control::overrides::Overrides;
+use phalanx_flow::member::Liveness;
+use phalanx_flow::{BackendId, MemberId};
+use phalanx_health::HealthStatusHandle;
+use phalanx_membership::View;
+use phalanx_replication::TransferProgress;
+use phalanx_status::{Lease, Notices, Readiness};
+
+use super::file_config::FileConfig;
+
+/// The counters that the drivers maintain.
+#[derive(Clone, Debug, Default)]
+pub struct DriverCounters {
+    /// The gossip counters.
+    pub membership: phalanx_membership::Counters,
+    /// Echoes lost, by peer.
+    pub echoes_lost: BTreeMap<MemberId, u64>,
+    /// Successful reloads.
+    pub reloads: u64,
+    /// Reloads that were refused.
+    pub reloads_refused: u64,
+    /// Transfer tables that were fully acknowledged.
+    pub transfers_done: u64,
+    /// Transfer tables that were abandoned because their receiver was gone.
+    pub transfers_given_up: u64,
+    /// Flows found by a scan, after events were lost or a restart.
+    pub found_by_scan: u64,
+    /// Members that failed without leaving, and have not returned.
+    pub lost_members: u64,
+}
+
+/// A snapshot of the daemon's state. Parts that change only by a reload or a health check are shared between snapshots.
+pub struct Status {
+    /// When the snapshot was taken.
+    pub at: Instant,
+    /// The membership view.
+    pub view: Arc<View>,
+    /// Recent warnings.
+    pub warnings: Vec<String>,
+    /// The services, with overrides applied.
+    pub services: Arc<Vec<ServiceSpec>>,
+    /// The configuration file's values, without overrides.
+    pub file_config: Arc<FileConfig>,
+    /// The overrides that operators have set.
+    pub overrides: Arc<Overrides>,
+    /// Health by service and backend.
+    pub health: Arc<HashMap<(String, BackendId), bool>>,
+    /// By service name, whether the service fails open because none of its backends is healthy.
+    pub fail_open: Arc<HashMap<String, bool>>,
+    /// The members and backends that have no next hop.
+    pub unresolved: Vec<IpAddr>,
+    /// The current row table.
+    pub table: Arc<TableRanking>,
+    /// Flows whose backup has not acknowledged them.
+    pub unprotected: u64,
+    /// Whether some of the unacknowledged flows are no longer new.
+    pub lacks_backups: bool,
+    /// The counters of record repair between holders.
+    pub repair: phalanx_control::RepairCounters,
+    /// The replication counters.
+    pub replication: phalanx_replication::Counters,
+    /// Records waiting to be sent or acknowledged.
+    pub replication_pending: u64,
+    /// Transfer tables under way.
+    pub transfers: Vec<TransferProgress>,
+    /// The number of view changes since the start.
+    pub view_changes: u64,
+    /// The drivers' counters.
+    pub counters: DriverCounters,
+    /// Members that failed without leaving and have not returned, each with its address and the time of its failure.
+    pub lost: Vec<(MemberId, Option<IpAddr>, Instant)>,
+}
+
+/// The state shared by the control task and the admin API.
+pub struct Shared {
+    /// The latest status snapshot.
+    pub status: ArcSwap<Status>,
+    /// The member's current problems.
+    pub notices: Notices,
+    /// The lease that lets this member own flows.
+    pub lease: Arc<Lease>,
+    /// Whether the member is ready and safe to lose.
+    pub readiness: Arc<Readiness>,
+    /// The results of the health checks.
+    pub checks: HealthStatusHandle,
+    /// The kernel routes that advertise the VIPs, if `member.route_table` is set.
+    pub routes: Option<Routes>,
+}
+
+/// Lists the reasons why connections could break if the member died now.
+pub(super) fn loss_risks(status: &Status, local: MemberId) -> Vec<String> {
+    let mut reasons = Vec::new();
+    let owners = status.table.table.members();
+    if owners.iter().all(|owner| owner.id == local) {
+        reasons.push("there is no other member to be the backup".to_owned());
+    }
+    if status.lacks_backups {
+        let flows = counted(
+            status.unprotected as usize,
+            "flow is not acknowledged by its backup yet",
+            "flows are not acknowledged by their backup yet",
+        );
+        reasons.push(flows);
+    }
+    let waiting: usize = status.transfers.iter().map(|transfer| transfer.total - transfer.acked).sum();
+    if waiting > 0 {
+        let records = counted(waiting, "record of transfer tables is", "records of transfer tables are");
+        reasons.push(format!("{records} on their way"));
+    }
+    if status.view.pending.is_some() {
+        reasons.push("a change of members is planned and not yet in force".to_owned());
+    }
+    if let Some(suspect) = status.view.members.iter().find(|member| member.liveness != Liveness::Alive) {
+        reasons.push(format!("member {} is suspected: it may be the backup", suspect.id));
+    }
+    reasons
+}
+
+/// Lists facts that may interest the operator but put no connection at risk. A host that is switched off has no
+/// connections.
+pub(super) fn notes(status: &Status) -> Vec<String> {
+    let mut notes = Vec::new();
+    if !status.unresolved.is_empty() {
+        let who: Vec<String> = status.unresolved.iter().map(IpAddr::to_string).collect();
+        notes.push(format!("no next hop for {}: switched off, or without a route", who.join(", ")));
+    }
+    notes
+}

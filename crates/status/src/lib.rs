@@ -1,0 +1,16 @@
+//! The state that a member's drivers share about the member itself: its [`Readiness`], its current problems
+//! ([`Notices`]) and the [`History`] of changes.
+//!
+//! Drivers write these values, and the admin API, the service manager and VIP advertisement read them. The crate knows
+//! neither side, so none of them has to import another.
+
+mod history;
+mod lease;
+mod notices;
+mod readiness;
+
+pub use history::History;
+pub use lease::Lease;
+pub use notices::{Notices, Severity};
+pub use phalanx_admin::ChangeLevel;
+pub use readiness::{Condition, FORWARDER_DEAD, Readiness, state_name};

@@ -64,7 +64,7 @@ pub fn read(text: &str) -> (String, Vec<Case>) {
             Some(("in", value)) => case.input.push(unhex(value)),
             Some(("verdict", value)) => value.clone_into(&mut case.verdict),
             Some(("out", value)) => case.output.push(value.to_owned()),
-            _ => assert!(line.is_empty(), "not a line of a case: {line:?}"),
+            _ => assert!(line.is_empty(), "invalid line in a test case: {line:?}"),
         }
     }
     (preface, cases)
@@ -97,7 +97,7 @@ pub fn write(preface: &str, cases: &[Case]) -> String {
 const FILL: u16 = 4096;
 
 fn other_flow(port: u16) -> FlowKey {
-    FlowKey::new(6, (ip("10.9.0.77"), port), (ip("192.0.2.1"), 80)).expect("one family")
+    FlowKey::new(6, (ip("10.9.0.77"), port), (ip("192.0.2.1"), 80)).expect("same address family")
 }
 
 /// Runs a case on a forwarder, and returns a copy with the actual results in place of the expected ones.
@@ -109,7 +109,7 @@ pub fn play(case: &Case, start: &mut Start<'_>) -> Case {
     let mut records = Vec::new();
     let mut cached = Vec::new();
     let mut stale = Vec::new();
-    let (mut leased, mut stands_in) = (true, false);
+    let (mut leased, mut in_lease_grace) = (true, false);
     let mut limits = TableLimits { flows: 4096, half_open: 4096, cached: 4096 };
     let input: Vec<Vec<u8>> = case.frames.iter().map(|line| frame(line)).collect();
     let subject = input.iter().find_map(|bytes| flow_of(bytes));
@@ -128,19 +128,19 @@ pub fn play(case: &Case, start: &mut Start<'_>) -> Case {
             "earlier" => world.earlier = Some(value.parse().expect("a backend")),
             "failed" => world.failed = Some(value.parse().expect("a backend")),
             "mtu" => world.mtu = value.parse().expect("an MTU"),
-            "unsettled" => world.remapped = true,
+            "remapped" => world.remapped = true,
             "replicate-syn" => world.replicate_syn = true,
             "fragment-hand-offs" => world.fragment_hand_offs = true,
             "unresolved" => world.resolved = false,
             "no-lease" => leased = false,
             // The daemon has not renewed the lease in time.
-            "late" => (leased, stands_in) = (false, true),
+            "late" => (leased, in_lease_grace) = (false, true),
             "full" => {
                 limits.flows = 1;
                 records.extend((1..=FILL).map(|port| record(other_flow(port), "established@0")));
             }
             // The daemon marks a record as stale when no table assigns its row to the member.
-            "former" => stale.extend(subject),
+            "stale" => stale.extend(subject),
             "flow" => records.push(record(subject.expect("a flow"), value)),
             "cache" => cached.push(record(subject.expect("a flow"), value)),
             other => panic!("unknown condition {other:?}"),
@@ -149,7 +149,7 @@ pub fn play(case: &Case, start: &mut Start<'_>) -> Case {
     let mut harness = start(world.plan(), limits);
     harness.forwarder().set_next_hops(world.next_hops(harness.interface()));
     harness.forwarder().renew_lease(Duration::from_secs(if leased { 60 } else { 0 }));
-    harness.forwarder().stand_in(Duration::from_secs(if stands_in { 60 } else { 0 }));
+    harness.forwarder().set_lease_grace(Duration::from_secs(if in_lease_grace { 60 } else { 0 }));
     harness.forwarder().upsert(&records);
     harness.forwarder().set_stale(&stale, true);
     harness.forwarder().upsert_cache(&cached);
@@ -226,7 +226,7 @@ fn record(key: FlowKey, text: &str) -> Record {
             "established" => FlowState::Established,
             "closing" => FlowState::Closing,
             "reset" => FlowState::Reset,
-            other => panic!("no state {other:?}"),
+            other => panic!("unknown state {other:?}"),
         },
         flags: FlowFlags(0),
         idle_ms: 0,
@@ -264,8 +264,8 @@ fn verdict(harness: &dyn Harness, before: &Counters, subject: Option<&FlowKey>) 
     let mut events = Vec::new();
     while harness.forwarder().poll_events(&mut events, 1024) {}
     for event in events {
-        let at_once = if event.at_once { ",at-once" } else { "" };
-        parts.push(format!("event:{:?}({}{at_once})", event.kind, describe(&event.record)));
+        let urgent = if event.urgent { ",urgent" } else { "" };
+        parts.push(format!("event:{:?}({}{urgent})", event.kind, describe(&event.record)));
     }
     if let Some(record) = subject.and_then(|key| harness.forwarder().get(key)) {
         parts.push(format!("entry({})", describe(&record)));

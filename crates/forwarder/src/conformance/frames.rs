@@ -8,7 +8,7 @@
 //!            icmp TYPE CODE [rest=N] [len=N] [quote=BYTES] [{ip packet that is quoted}]
 //!            proto=N [len=N]
 //!            payload [len=N] [of=PROTOCOL]     the payload of a non-first fragment; UDP by default
-//!            handoff PORT [hops=N] [cookie=N] [bypassed=ID | knows=ID | learner=ID] [ports=S,D] [echo=TOKEN | reply=TOKEN] [{ip packet}]
+//!            handoff PORT [hops=N] [cookie=N] [bypassed=ID | knows=ID | requester=ID] [ports=S,D] [echo=TOKEN | reply=TOKEN] [{ip packet}]
 //! at the end: [cut=BYTES] [pad=BYTES] [poke=OFFSET:HEX] of the whole frame
 //! ```
 
@@ -17,7 +17,7 @@ use std::net::IpAddr;
 use phalanx_flow::checksum;
 use phalanx_flow::encap::{HandOffFlags, HandOffHeader, hand_off_bytes};
 use phalanx_flow::key::{ICMP, ICMPV6, TCP, UDP, octets};
-use phalanx_flow::{Learner, MemberId, offload};
+use phalanx_flow::{Requester, MemberId};
 
 /// The MAC address of the forwarder's interface.
 pub const OUR_MAC: [u8; 6] = [2, 0, 0, 0, 0, 1];
@@ -244,7 +244,7 @@ fn transport(words: &mut Words<'_>, source: IpAddr, destination: IpAddr) -> (u8,
         "handoff" => (UDP, hand_off(words), None),
         _ => match word.split_once('=') {
             Some(("proto", value)) => (number(value) as u8, filler(words), None),
-            _ => panic!("a transport, not {word:?}"),
+            _ => panic!("expected a transport, not {word:?}"),
         },
     };
     // `of=` overrides the protocol, for example for a fragment of a TCP segment.
@@ -272,7 +272,7 @@ fn ports(words: &mut Words<'_>) -> Vec<u8> {
 }
 
 fn tcp_flag(c: char) -> u8 {
-    1 << "FSRPAUEC".find(c).expect("a TCP flag out of FSRPAUEC")
+    1 << "FSRPAUEC".find(c).expect("one of the TCP flags FSRPAUEC")
 }
 
 /// `len=N` bytes that count up.
@@ -287,7 +287,7 @@ fn hand_off(words: &mut Words<'_>) -> Vec<u8> {
     let mut inner = Vec::new();
     let mut family = 0;
     while let Some((name, value)) = words.option(&[
-        "hops", "cookie", "asked", "version", "bypassed", "knows", "learner", "ports", "echo", "reply",
+        "hops", "cookie", "asked", "version", "bypassed", "knows", "requester", "ports", "echo", "reply",
     ]) {
         match name {
             "hops" => header.hops = number(value) as u8,
@@ -299,9 +299,9 @@ fn hand_off(words: &mut Words<'_>) -> Vec<u8> {
                 header = HandOffHeader { meta: DIGEST, flags: HandOffFlags(0), ..header };
                 header = header.bypassing(MemberId(number(value) as u32)).with_known(name == "knows");
             }
-            "learner" => {
+            "requester" => {
                 let member = MemberId(number(value) as u32);
-                header = header.with_sender(Learner { member, token: TOKEN });
+                header = header.with_sender(Requester { member, token: TOKEN });
             }
             "ports" => {
                 let (source, destination) = value.split_once(',').expect("S,D");
@@ -335,35 +335,7 @@ fn number(text: &str) -> u64 {
         Some(digits) => u64::from_str_radix(digits, 16),
         None => text.parse(),
     }
-    .unwrap_or_else(|_| panic!("a number, not {text:?}"))
-}
-
-/// Replaces a frame's transport checksum with the pseudo-header sum, as the kernel leaves it for checksum offload. Also
-/// returns the checksum's start and the offset of its field.
-pub fn with_partial_checksum(mut frame: Vec<u8>) -> (Vec<u8>, (u16, u16)) {
-    let packet =
-        phalanx_flow::packet::parse(&frame[..], phalanx_flow::packet::Link::Ethernet).expect("a packet");
-    let (key, at) = (packet.key, usize::from(packet.l4_offset));
-    let field = if key.protocol == TCP { 16 } else { 6 };
-    let sum = checksum::pseudo_header(
-        key.family,
-        &key.source,
-        &key.destination,
-        key.protocol,
-        u32::from(packet.l4_length),
-    );
-    frame[at + field..at + field + 2].copy_from_slice(&checksum::fold(sum).to_be_bytes());
-    (frame, (packet.l4_offset, field as u16))
-}
-
-/// Whether an IP packet's checksums are valid.
-pub fn has_valid_checksums(packet: &[u8]) -> bool {
-    let header = usize::from(packet[0] & 15) * 4;
-    if packet[0] >> 4 == 4 && checksum::finish(checksum::of_slice(&packet[..header])) != 0 {
-        return false;
-    }
-    let mut copy = packet.to_vec();
-    offload::fill_checksum(&mut copy).is_err() || copy == packet
+    .unwrap_or_else(|_| panic!("expected a number, not {text:?}"))
 }
 
 struct Words<'a> {
@@ -416,6 +388,6 @@ impl<'a> Words<'a> {
     }
 
     fn done(&self) {
-        assert!(self.rest.is_empty(), "left over: {:?}", self.rest);
+        assert!(self.rest.is_empty(), "unparsed input: {:?}", self.rest);
     }
 }

@@ -245,7 +245,7 @@ fn events(start: &mut Start<'_>) {
     let mut harness = begin(start, &world);
     let kinds = |harness: &dyn Harness| -> Vec<(FlowEventKind, FlowState, bool)> {
         let events = take_events(harness.forwarder());
-        events.iter().map(|event| (event.kind, event.record.state, event.at_once)).collect()
+        events.iter().map(|event| (event.kind, event.record.state, event.urgent)).collect()
     };
     one(&mut *harness, SYN);
     assert_eq!(kinds(&*harness), [], "a half-open flow is not reported");

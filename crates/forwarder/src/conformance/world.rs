@@ -47,7 +47,7 @@ pub struct World {
     /// Fragment hand-offs that exceed the path MTU.
     pub fragment_hand_offs: bool,
     /// Request a cache fill for flows that are handed off.
-    pub learns: bool,
+    pub uses_cache_fill: bool,
     /// See [`Plan::has_new_suspect`].
     pub has_new_suspect: bool,
     /// The path MTU to all members and backends.
@@ -69,7 +69,7 @@ impl Default for World {
             failed: None,
             replicate_syn: false,
             fragment_hand_offs: false,
-            learns: false,
+            uses_cache_fill: false,
             has_new_suspect: false,
             mtu: 1500,
             resolved: true,
@@ -94,7 +94,7 @@ pub fn key(line: &str) -> FlowKey {
     let port = |text: &str| text.parse::<u16>().expect("a port");
     let protocol = if words[0] == "tcp" { 6 } else { 17 };
     FlowKey::new(protocol, (ip(words[1]), port(words[2])), (ip(words[3]), port(words[4])))
-        .expect("one family")
+        .expect("same address family")
 }
 
 /// The backends, by their index.
@@ -163,7 +163,7 @@ impl World {
                 cookie: COOKIE,
                 old_cookie: Some(COOKIE + 1),
                 fragment: self.fragment_hand_offs,
-                learns: self.learns,
+                uses_cache_fill: self.uses_cache_fill,
             },
             services: vec![
                 service("192.0.2.1", 80, 6),

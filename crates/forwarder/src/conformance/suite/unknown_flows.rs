@@ -13,7 +13,7 @@ pub(super) fn datagrams(start: &mut Start<'_>) {
     let mut harness = begin(start, &World { has_new_suspect: true, ..world.clone() });
     let datagram = "ip4 10.9.0.1>192.0.2.1 udp 40000>53 len=4";
     assert_eq!(destination(&mut *harness, datagram), ip("10.0.0.2"));
-    harness.forwarder().install(world.plan()).expect("a good plan");
+    harness.forwarder().install(world.plan()).expect("a valid plan");
     assert_eq!(destination(&mut *harness, datagram), ip("10.0.1.2"));
 }
 
@@ -22,7 +22,7 @@ pub(super) fn second_backup(start: &mut Start<'_>) {
     let mut harness = begin(start, &World { row_flags: Row::HAS_SECOND_BACKUP, ..world.clone() });
     let segment = "ip4 10.9.0.1>192.0.2.1 tcp 40000>80 A";
     assert_eq!(destination(&mut *harness, segment), ip("10.0.0.3"));
-    harness.forwarder().install(world.plan()).expect("a good plan");
+    harness.forwarder().install(world.plan()).expect("a valid plan");
     assert_eq!(destination(&mut *harness, segment), ip("10.0.1.2"));
 }
 

@@ -96,11 +96,6 @@ impl Phase {
             }
         }
     }
-
-    /// Whether we have reported that we are ready for the pending view.
-    pub fn is_reported(self) -> bool {
-        matches!(self, Self::Reported { .. })
-    }
 }
 
 #[cfg(test)]

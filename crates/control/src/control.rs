@@ -90,7 +90,7 @@ pub enum Event {
     /// A change transfers this many records to other members.
     Planned(usize),
     /// The flow table has memory for the expected transfers, so the membership layer may request to join.
-    RoomMade,
+    Preallocated,
     /// All transfers for this pending view are done. The membership layer must report that.
     ReadyFor(Digest),
     /// The membership layer must report readiness for this pending view, although these members do not acknowledge
@@ -99,14 +99,14 @@ pub enum Event {
     /// An event of the replicator.
     Replication(ReplicationEvent),
     /// The queue for a peer overflowed, so the peer gets a transfer table of this many records instead.
-    Refilled(MemberId, usize),
+    Resynchronised(MemberId, usize),
     /// The forwarder lost events, or an earlier process did not handle them. A scan found this many unprotected flows.
-    Missed(usize),
+    EventsLost(usize),
     /// At least half of the members were lost, so this member may be the partitioned one. `true` while it hands unknown
     /// flows to the lost members.
-    Doubting(bool),
+    PartitionSuspected(bool),
     /// The handover has ended, and this many records of lost rows were dropped.
-    WindowClosed(usize),
+    HandoverEnded(usize),
     /// This member's records are handed over, so the membership layer may announce its departure.
     ReadyToLeave,
 }
@@ -115,7 +115,7 @@ pub enum Event {
 ///
 /// - **Inputs**: call [`handle_view`](Self::handle_view), [`handle_connected`](Self::handle_connected),
 ///   [`handle_disconnected`](Self::handle_disconnected) and [`handle_data`](Self::handle_data) as events occur. Call
-///   [`handle_timeout`](Self::handle_timeout) after every [`rest`](Self::rest), because it polls the forwarder's
+///   [`handle_timeout`](Self::handle_timeout) after every [`poll_interval`](Self::poll_interval), because it polls the forwarder's
 ///   events. `now` must be monotonic.
 /// - **Outputs**: after every input, call [`poll_message`](Self::poll_message) and then
 ///   [`poll_event`](Self::poll_event) until each returns `None`.
@@ -294,7 +294,7 @@ impl Control {
         }
         if let Some(planned) = &planned {
             // Preallocate first, because it takes as long as the peers need to plan their transfers.
-            self.make_room(&*planned.old, &*planned.new);
+            self.preallocate(&*planned.old, &*planned.new);
         }
         self.preallocate_to_join();
         if change.as_ref().is_some_and(|change| change.departed) {
@@ -353,7 +353,7 @@ impl Control {
     /// Handles a new stream to `peer`.
     pub fn handle_connected(&mut self, now: Instant, peer: MemberId) {
         self.replicator.handle_connected(now, peer);
-        self.replicator.tell_time(peer, self.forwarder.timestamp());
+        self.replicator.send_clock(peer, self.forwarder.timestamp());
     }
 
     /// Handles the loss of the stream to `peer`.
@@ -401,7 +401,7 @@ impl Control {
     }
 
     /// The time until the next call of [`Self::handle_timeout`], unless another input arrives.
-    pub fn rest(&self) -> Duration {
+    pub fn poll_interval(&self) -> Duration {
         let since = self.ran.zip(self.busy).map(|(ran, busy)| ran.saturating_duration_since(busy));
         let is_busy = since.is_some_and(|since| since < BUSY_FOR) || self.transferring;
         if is_busy { BUSY_POLL_INTERVAL } else { IDLE_POLL_INTERVAL }
@@ -471,7 +471,7 @@ impl Control {
         }
         if !half_open.is_empty() {
             for record in half_open {
-                let event = FlowEvent { at_once: true, ..FlowEvent::new(FlowEventKind::Changed, record) };
+                let event = FlowEvent { urgent: true, ..FlowEvent::new(FlowEventKind::Changed, record) };
                 self.handle_flow_event(now, event);
             }
         }
@@ -601,7 +601,7 @@ impl Control {
         if !self.handover.in_stale_period() {
             self.clear_stale_in_held_rows();
         }
-        self.events.push_back(Event::WindowClosed(dropped));
+        self.events.push_back(Event::HandoverEnded(dropped));
     }
 
     /// The creation time of a flow's record. For an unknown flow, a timestamp that has only the local site number.
@@ -610,7 +610,7 @@ impl Control {
     }
 
     /// Whether we hold the flow in the current, pending or a previous table.
-    fn is_ours(&self, record: &Record) -> bool {
+    fn is_held(&self, record: &Record) -> bool {
         self.planner.rows.is_holder_in_any_table(self.settings.local, &record.key, record.created_at)
     }
 

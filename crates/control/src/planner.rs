@@ -267,7 +267,7 @@ impl Planner {
     }
 
     /// The index of a flow's service, and the flow's hashed backend.
-    pub fn consistent(&self, key: &FlowKey) -> Option<(usize, Option<BackendId>)> {
+    pub fn hashed_backend(&self, key: &FlowKey) -> Option<(usize, Option<BackendId>)> {
         let service = self.services.position(&name_of(key))?;
         let backend = self.services.get(service)?.slots.get(self.slot(key));
         Some((service, self.backends.get(backend)))
@@ -279,8 +279,8 @@ impl Planner {
     }
 
     /// Whether this member requests cache fills for the flows that it hands off (`cache = "learned"`).
-    pub const fn learns(&self) -> bool {
-        self.fixed.handoff.learns
+    pub const fn uses_cache_fill(&self) -> bool {
+        self.fixed.handoff.uses_cache_fill
     }
 
     /// Our site number with [`SiteRule::Entry`], and otherwise 0.

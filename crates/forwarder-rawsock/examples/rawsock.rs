@@ -78,7 +78,7 @@ fn main() -> Result<()> {
         None => ROUNDS,
     };
     if thread::available_parallelism()?.get() < 2 {
-        return Err("this benchmark needs two processors: one offers, one forwards".into());
+        return Err("this benchmark needs two CPUs: one to generate load and one to forward".into());
     }
     let [offering, forwarding, sinking] = [new_namespace()?, new_namespace()?, new_namespace()?];
 
@@ -170,7 +170,7 @@ struct Measured {
 fn report(measured: &[Vec<Measured>; 2], forwarder: &RawsockForwarder) {
     for (name, rounds) in ["reference", "forwarder"].iter().zip(measured) {
         println!(
-            "{name}: forwarded {} k packets/s, offered {}, thread time {} ns/packet, of all time {}",
+            "{name}: forwarded {} k packets/s, offered {}, thread time {} ns/packet, CPU share {}",
             spread(rounds.iter().map(|round| round.forwarded / 1e3), 0),
             spread(rounds.iter().map(|round| round.offered / 1e3), 0),
             spread(rounds.iter().map(|round| round.nanoseconds), 0),
@@ -188,7 +188,7 @@ fn report(measured: &[Vec<Measured>; 2], forwarder: &RawsockForwarder) {
     let idle = measured.iter().flatten().filter(|round| round.busy < BUSY).count();
     if idle > 0 {
         println!(
-            "NOTE: in {idle} of {} measurements the forwarding thread did not run all the time: it was out of work, or other processes ran",
+            "NOTE: in {idle} of {} measurements the forwarding thread was not always running: it was idle or preempted",
             2 * measured[0].len()
         );
     }
@@ -299,7 +299,7 @@ fn create_path(netlink: &mut Netlink, number: u8, offering: &OwnedFd, sinking: &
 fn drop_all(netlink: &mut Netlink, index: u32) -> Result<()> {
     netlink.ensure_clsact(index)?;
     // `return TC_ACT_SHOT`.
-    let program = vec![BpfInstruction { code: 0x06, jt: 0, jf: 0, k: 2 }];
+    let program = vec![BpfInstruction { code: phalanx_netlink::classic_bpf::RET, jt: 0, jf: 0, k: 2 }];
     Ok(netlink.add_bpf_filter(&BpfFilter { index, priority: 1, handle: 1, program })?)
 }
 
@@ -323,7 +323,13 @@ fn start_forwarder(path: &Path) -> Result<RawsockForwarder> {
         has_new_suspect: false,
         rows: vec![Row { ranks, flags: 0 }; row_function.row_count() as usize].into(),
         previous: None,
-        handoff: Handoff { port: HANDOFF_PORT, cookie: 1, old_cookie: None, fragment: false, learns: false },
+        handoff: Handoff {
+            port: HANDOFF_PORT,
+            cookie: 1,
+            old_cookie: None,
+            fragment: false,
+            uses_cache_fill: false,
+        },
         services: vec![PlanService {
             address: VIP.into(),
             port: PORT,
@@ -598,7 +604,7 @@ fn new_namespace() -> Result<OwnedFd> {
     let make = || -> Result<OwnedFd> {
         // SAFETY: unshare changes only the namespaces of this thread, which ends right after.
         succeeded(unsafe { libc::unshare(libc::CLONE_NEWNET) })
-            .map_err(|error| format!("cannot make a network namespace: {error}; run as root"))?;
+            .map_err(|error| format!("cannot create a network namespace: {error}; run as root"))?;
         Ok(File::open("/proc/thread-self/ns/net")?.into())
     };
     thread::scope(|scope| scope.spawn(make).join()).map_err(|_| "a thread panicked")?

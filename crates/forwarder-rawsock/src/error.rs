@@ -13,7 +13,7 @@ pub enum StartError {
     )]
     Permission,
     /// The configuration lists no interface.
-    #[error("interfaces: name at least one")]
+    #[error("interfaces: at least one interface is required")]
     NoInterfaces,
     /// There is no interface of that name. Check the spelling, and that it exists before the program starts.
     #[error("interfaces: there is no interface {0}")]
@@ -33,7 +33,7 @@ pub enum StartError {
     #[error("interfaces: {0} has large-receive-offload on; turn it off: ethtool -K {0} lro off")]
     LargeReceive(String),
     /// The plan gives the local member an address other than the data address.
-    #[error("the data address {0} is not the one that the plan gives the local member")]
+    #[error("internal error: the data address {0} differs from this member's address in the forwarding plan")]
     OtherAddress(IpAddr),
     /// The data address does not belong to this host, or the port is in use.
     #[error("cannot receive hand-offs on {address} port {port}: {source}")]
@@ -49,7 +49,7 @@ pub enum StartError {
     #[error(transparent)]
     Plan(#[from] phalanx_forwarder::InstallError),
     /// Another system call failed.
-    #[error("{operation}: {source}")]
+    #[error("cannot {operation}: {source}")]
     System {
         /// The operation that failed.
         operation: String,
@@ -57,7 +57,7 @@ pub enum StartError {
         source: io::Error,
     },
     /// The kernel refused the filter on tc ingress.
-    #[error("the drop on tc ingress of {name}: {source}")]
+    #[error("cannot install the tc ingress drop filter on {name}: {source}")]
     Ingress {
         /// The interface.
         name: String,

@@ -10,6 +10,10 @@ mod search;
 use std::net::{IpAddr, Ipv6Addr};
 
 use phalanx_netlink::BpfInstruction;
+use phalanx_netlink::classic_bpf::{
+    JEQ, JGE, JGT, JSET, JUMP, LD_B_ABS, LD_B_IND, LD_H_ABS, LD_H_IND, LD_MEM, LD_W_ABS, LD_W_IND, LDX_IMM,
+    LDX_MSH, RET, ST_MEM,
+};
 
 use search::{EXACT, Verdicts, search};
 
@@ -20,24 +24,6 @@ const IGNORE: u32 = 0;
 /// `TC_ACT_SHOT` and `TC_ACT_UNSPEC`, include/uapi/linux/pkt_cls.h.
 const TC_DROP: u32 = 2;
 const TC_NEXT: u32 = u32::MAX;
-
-/// Classic BPF opcodes, include/uapi/linux/bpf_common.h.
-const LD_H_ABS: u16 = 0x28;
-const LD_B_ABS: u16 = 0x30;
-const LD_W_ABS: u16 = 0x20;
-const LD_H_IND: u16 = 0x48;
-const LD_B_IND: u16 = 0x50;
-const LD_W_IND: u16 = 0x40;
-const LD_MEM: u16 = 0x60;
-const ST_MEM: u16 = 0x02;
-const LDX_IMM: u16 = 0x01;
-const LDX_MSH: u16 = 0xb1;
-const JEQ: u16 = 0x15;
-const JGE: u16 = 0x35;
-const JGT: u16 = 0x25;
-const JSET: u16 = 0x45;
-const JUMP: u16 = 0x05;
-const RET: u16 = 0x06;
 
 /// The number of instructions that match one peer's MAC address.
 const PEER_INSTRUCTIONS: usize = 5;

@@ -106,7 +106,9 @@ impl Interfaces {
             match ingress.repair(*index, selection) {
                 Ok(others) => before.extend(others.into_iter().map(|other| format!("{other} on {name}"))),
                 Err(error) if error.is_not_found() => {}
-                Err(error) => tracing::warn!(interface = name, %error, "cannot look at tc ingress"),
+                Err(error) => {
+                    tracing::warn!(interface = name, %error, "cannot check the tc ingress drop filter")
+                }
             }
         }
         before
@@ -115,7 +117,7 @@ impl Interfaces {
     /// Removes the drop filter from every interface.
     pub(crate) fn remove_drop_filters(&self, ingress: &mut Ingress) {
         for interface in &self.all {
-            remove_drop_filter(ingress, interface.index);
+            remove_drop_filter(ingress, &interface.name, interface.index);
         }
     }
 
@@ -132,9 +134,9 @@ impl Interfaces {
         }
         // An interface that was renamed still exists. Remove its drop filter, so that the kernel gets its packets
         // again.
-        for index in before {
+        for (index, Interface { name, .. }) in before.into_iter().zip(&self.all) {
             if self.all.iter().all(|interface| interface.index != index) {
-                remove_drop_filter(ingress, index);
+                remove_drop_filter(ingress, name, index);
             }
         }
         faults
@@ -160,7 +162,7 @@ impl Interfaces {
             tracing::info!(
                 interface = link.name,
                 index = link.index,
-                "bound to the interface that has the name now"
+                "interface was recreated; sockets rebound"
             );
         }
         match link {
@@ -205,7 +207,7 @@ fn open_rings(
     };
     let rings = (0..threads).map(open).collect::<Result<Vec<_>, _>>()?;
     ring::fan_out(&rings)
-        .map_err(|error| StartError::system(format!("share {} out to threads", link.name), error))?;
+        .map_err(|error| StartError::system(format!("set up packet fanout on {}", link.name), error))?;
     Ok(rings)
 }
 
@@ -234,11 +236,11 @@ fn usable(netlink: &mut Netlink, name: &str) -> Result<Link, StartError> {
     Ok(link)
 }
 
-fn remove_drop_filter(ingress: &mut Ingress, index: u32) {
+fn remove_drop_filter(ingress: &mut Ingress, name: &str, index: u32) {
     if let Err(error) = ingress.remove(index)
         && !error.is_not_found()
     {
-        tracing::warn!(index, %error, "the drop on tc ingress stays");
+        tracing::warn!(interface = name, index, %error, "cannot remove the tc ingress drop filter");
     }
 }
 

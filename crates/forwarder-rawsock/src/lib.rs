@@ -37,7 +37,7 @@ use filter::Selection;
 use filter::ingress::Ingress;
 pub use filter::ingress::{cancel_drop_after_leaving, detach, drop_after_leaving};
 use interfaces::Interfaces;
-use worker::{ClientSockets, Shared, Worker};
+use worker::{ClientSockets, Worker, WorkerState};
 
 /// include/uapi/linux/udp.h
 const UDP_NO_CHECK6_RX: libc::c_int = 102;
@@ -79,7 +79,7 @@ impl Config {
 #[derive(Debug)]
 pub struct RawsockForwarder {
     engine: Arc<Engine>,
-    shared: Arc<Shared>,
+    shared: Arc<WorkerState>,
     data_address: IpAddr,
     /// A copy of the sockets of `reception.interfaces`, so that reading the counters does not wait for a slow rebind.
     sockets: Mutex<Vec<Arc<OwnedFd>>>,
@@ -128,8 +128,8 @@ impl RawsockForwarder {
             (new_rings, old_rings),
         )?;
         let frames = FrameSender::open()
-            .map_err(|error| StartError::system("open a packet socket to send on", error))?;
-        let shared = Arc::new(Shared {
+            .map_err(|error| StartError::system("open a packet socket for sending", error))?;
+        let shared = Arc::new(WorkerState {
             engine: Arc::clone(&engine),
             stop: AtomicBool::new(false),
             discards: AtomicU64::new(0),
@@ -190,7 +190,7 @@ impl RawsockForwarder {
         self.shared.stop.store(true, Ordering::Relaxed);
         for thread in threads.drain(..) {
             if thread.join().is_err() {
-                tracing::error!("a forwarding thread had panicked");
+                tracing::error!("a forwarding thread panicked");
             }
         }
         let Reception { ingress, interfaces, .. } = &mut *lock(&self.reception);
@@ -210,7 +210,7 @@ impl Reception {
             if changed.is_err()
                 && let Err(error) = self.set_drop(&self.selection.clone())
             {
-                tracing::error!(%error, "cannot restore the drop on tc ingress");
+                tracing::error!(%error, "cannot restore the tc ingress drop filter");
             }
             changed
         });
@@ -254,7 +254,7 @@ impl Forwarder for RawsockForwarder {
             select(&plan, self.data_address)?.with_peer_macs(reception.selection.peer_macs.clone());
         if plan.handoff.port != reception.selection.hand_off.1 {
             return Err(InstallError::Inconsistent(
-                "the hand-off port changed; it needs a restart".to_owned(),
+                "changing the hand-off port requires a restart".to_owned(),
             ));
         }
         // The kernel goes first: its filters can be rolled back, and the engine's plan cannot.
@@ -262,7 +262,7 @@ impl Forwarder for RawsockForwarder {
         reception.select(selection)?;
         self.engine.install(plan).inspect_err(|_| {
             if let Err(error) = reception.select(previous) {
-                tracing::error!(%error, "cannot restore the filters after a refused plan");
+                tracing::error!(%error, "cannot restore the filters after a rejected forwarding plan");
             }
         })
     }
@@ -281,7 +281,7 @@ impl Forwarder for RawsockForwarder {
         match reception.select(selection) {
             Ok(()) => true,
             Err(error) => {
-                tracing::warn!(%error, "packets that other members send to this host as a backend are taken for clients'");
+                tracing::warn!(%error, "cannot filter by peer MAC address; packets that peers forward to a backend on this host are treated as client traffic");
                 false
             }
         }

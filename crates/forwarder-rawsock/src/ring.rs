@@ -56,7 +56,7 @@ impl Ring {
         set_option(&socket, libc::PACKET_VERSION, &(libc::tpacket_versions::TPACKET_V3 as c_int))?;
         set_option(&socket, libc::PACKET_VNET_HDR, &1_i32).map_err(|error| {
             io::Error::other(format!(
-                "the kernel does not say how frames were merged and which checksums are unfinished (PACKET_VNET_HDR): {error}"
+                "cannot enable PACKET_VNET_HDR, which reports GRO and checksum offload state: {error}"
             ))
         })?;
         set_option(&socket, libc::PACKET_RESERVE, &(RESERVE as u32))?;
@@ -239,7 +239,7 @@ impl Block<'_> {
             return None;
         }
         // SAFETY: the frame lies within the block, which user space owns, and no mutable reference to it exists yet.
-        prefetcher.note(unsafe { std::slice::from_raw_parts(self.start.add(start).as_ptr(), length) });
+        prefetcher.push(unsafe { std::slice::from_raw_parts(self.start.add(start).as_ptr(), length) });
         (header.tp_next_offset != 0).then(|| offset + header.tp_next_offset as usize)
     }
 }
@@ -404,7 +404,7 @@ pub(crate) fn attach_filter(socket: &OwnedFd, program: &[BpfInstruction]) -> io:
         }
         io::Error::new(
             error.kind(),
-            format!("no room for a socket filter, raise net.core.optmem_max: {error}"),
+            format!("not enough socket memory for the filter; raise net.core.optmem_max: {error}"),
         )
     })
 }

@@ -40,7 +40,7 @@ fn is_stale(pause: Duration, lease: Duration) -> bool {
 
 /// The state that the threads share with the forwarder.
 #[derive(Debug)]
-pub(crate) struct Shared {
+pub(crate) struct WorkerState {
     pub(crate) engine: Arc<Engine>,
     pub(crate) stop: AtomicBool,
     /// Counts calls of `discard_backlog`.
@@ -49,7 +49,7 @@ pub(crate) struct Shared {
     pub(crate) heartbeats: Vec<AtomicU64>,
 }
 
-impl Shared {
+impl WorkerState {
     /// Updates a thread's heartbeat. Returns whether the previous one is so old that the thread must have been paused.
     fn beat(&self, thread: usize) -> bool {
         let now_ms = self.engine.now_ms();
@@ -60,7 +60,7 @@ impl Shared {
 
 /// The state of one forwarding thread.
 pub(crate) struct Worker {
-    pub(crate) shared: Arc<Shared>,
+    pub(crate) shared: Arc<WorkerState>,
     pub(crate) index: usize,
     pub(crate) rings: Vec<(u32, Ring)>,
     /// `new_rings` delivers the rings of recreated interfaces, and `old_rings` returns the replaced ones to be closed.

@@ -33,7 +33,7 @@ impl Apply {
                     made.extend(answer.chunks_exact(size_of::<Change>()).map(|change| change[40] == 1))
                 }
                 Err(error) => {
-                    tracing::error!(%error, "the kernel makes no changes of flows");
+                    tracing::error!(%error, "cannot apply flow changes to the BPF maps");
                     made.extend(changes.iter().map(|_| false));
                 }
             }

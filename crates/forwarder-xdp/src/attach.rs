@@ -73,7 +73,7 @@ impl Attachments {
         names: &[String],
         pin: impl Fn(&str) -> Option<PathBuf>,
     ) -> Result<Self, StartError> {
-        let failed = |error| StartError::system("ask the kernel for interfaces", io::Error::other(error));
+        let failed = |error| StartError::system("query the network interfaces", io::Error::other(error));
         let mut netlink = Netlink::open().map_err(failed)?;
         let netdev = Netdev::open().map_err(failed)?;
         // Check all interfaces first. If one is unusable, the previous program stays attached to the others.
@@ -96,10 +96,7 @@ impl Attachments {
                 Attachment { name, pin, index: interface.index, mode: Mode::Native, link: None };
             match pinned {
                 Some(link) if link.replace(opened.program.as_fd()).is_ok() => {
-                    tracing::info!(
-                        interface = interface.name,
-                        "this program is attached in the place of the one before"
-                    );
+                    tracing::info!(interface = interface.name, "attached XDP program replaced");
                     attachment.mode = attached_program::mode(interface.index).unwrap_or(Mode::Native);
                     attachment.link = Some(link);
                 }
@@ -112,14 +109,14 @@ impl Attachments {
 
     /// Reattaches the program wherever it was detached, and returns the interfaces that cannot receive packets.
     pub(crate) fn follow(&mut self) -> Vec<InterfaceFault> {
-        let mut deaf = Vec::new();
+        let mut faults = Vec::new();
         for mut attachment in std::mem::take(&mut self.all) {
             if let Err(why) = self.follow_one(&mut attachment) {
-                deaf.push(InterfaceFault { interface: attachment.name.clone(), why });
+                faults.push(InterfaceFault { interface: attachment.name.clone(), why });
             }
             self.all.push(attachment);
         }
-        deaf
+        faults
     }
 
     fn follow_one(&mut self, attachment: &mut Attachment) -> Result<(), FaultCause> {
@@ -130,19 +127,15 @@ impl Attachments {
         if on != Some(interface.index) || attachment.mode == Mode::Native && !self.is_tx_delivered(&interface)
         {
             self.attach(attachment, &interface).map_err(|error| FaultCause::Unusable(error.to_string()))?;
-            tracing::info!(
-                interface = attachment.name,
-                index = interface.index,
-                "the program is attached anew"
-            );
+            tracing::info!(interface = attachment.name, index = interface.index, "XDP program reattached");
         } else if let (Some(link), Some(pin)) = (&attachment.link, &attachment.pin)
             && !pin.exists()
         {
             match link.pin(pin) {
                 Ok(()) => {
-                    tracing::warn!(pin = %pin.display(), "the attachment was not pinned any more: it is again")
+                    tracing::warn!(pin = %pin.display(), "XDP link pin was removed; pinned it again")
                 }
-                Err(error) => tracing::debug!(%error, pin = %pin.display(), "the attachment is not pinned"),
+                Err(error) => tracing::debug!(%error, pin = %pin.display(), "cannot pin XDP link"),
             }
         }
         match interface {
@@ -165,8 +158,12 @@ impl Attachments {
         refuse_if_occupied(name, interface.index)?;
         let is_tx_delivered = self.is_tx_delivered(interface);
         let program = self.program.as_fd();
-        let generic = |why: &str| {
-            tracing::warn!(interface = name, "{why}");
+        let generic = |reason: &str| {
+            tracing::warn!(
+                interface = name,
+                reason,
+                "XDP runs in generic mode, which is several times slower than native mode"
+            );
             Link::create(program, interface.index, Mode::Generic).map(|link| (link, Mode::Generic))
         };
         let attached = match Link::create(program, interface.index, Mode::Native) {
@@ -175,12 +172,11 @@ impl Attachments {
                 drop(native);
                 refuse_if_occupied(name, interface.index)?;
                 generic(
-                    "the other end of this veth takes nothing that XDP sends from the driver, since it has neither GRO nor an XDP program: \
-                     the program runs above the driver, several times slower; `ethtool -K OTHER_END gro on` mends it at the next start",
+                    "the veth peer has neither GRO nor an XDP program, so it drops frames sent by native XDP; run `ethtool -K PEER gro on` and restart",
                 )
             }
             Err(error) if error.raw_os_error() == Some(libc::EOPNOTSUPP) => {
-                generic("the driver has no native XDP: generic mode, which is several times slower")
+                generic("the driver does not support native XDP")
             }
             Err(error) => Err(error),
         };
@@ -204,7 +200,11 @@ impl Attachments {
     /// Returns by index whether each interface supports XDP transmission, or `None` if the kernel does not report it.
     fn accepts_xdp_frames(&mut self) -> Option<HashMap<u32, bool>> {
         let asked = self.netdev.as_mut()?.accepts_xdp_frames();
-        asked.inspect_err(|error| tracing::debug!(%error, "which interfaces take frames is not known")).ok()
+        asked
+            .inspect_err(
+                |error| tracing::debug!(%error, "cannot query which interfaces support XDP transmit"),
+            )
+            .ok()
     }
 
     /// Returns the receiving interfaces, and the interfaces of these next hops, whose packets take a slow path.
@@ -215,8 +215,7 @@ impl Attachments {
             let ours = &attachment.name;
             slow.extend(merging(&links, attachment.index).into_iter().map(|nic| SlowInterface {
                 why: format!(
-                    "{nic} merges packets (GRO) before XDP sees them on {ours}, and the daemon has to cut them apart: switch that off \
-                     (ethtool -K {nic} gro off)"
+                    "{nic} merges packets (GRO) before XDP sees them on {ours}, so the daemon must segment them again; turn GRO off (ethtool -K {nic} gro off)"
                 ),
                 interface: nic,
             }));
@@ -234,7 +233,7 @@ impl Attachments {
         slow.extend(leaving.into_iter().filter_map(|index| {
             let name = &links.iter().find(|link| link.index == index)?.name;
             let why = format!(
-                "XDP cannot send on {name}, which leads to members or backends: the daemon sends these packets, several times slower"
+                "XDP cannot send on {name}, which is the route to members or backends; the daemon sends these packets instead, which is several times slower"
             );
             Some(SlowInterface { interface: name.clone(), why })
         }));
@@ -282,7 +281,7 @@ fn attach_error(name: &str, index: u32, error: io::Error) -> StartError {
         Some(libc::EPERM | libc::EACCES) => StartError::Permission(error.to_string()),
         Some(libc::EBUSY | libc::EEXIST) => StartError::Occupied {
             name,
-            other: attached_program::of(index).unwrap_or_else(|| "by its network card".to_owned()),
+            other: attached_program::of(index).unwrap_or_else(|| "possibly offloaded to the NIC".to_owned()),
         },
         // Native XDP needs a frame to fit in a page. veth returns ERANGE, and most drivers EINVAL or EOPNOTSUPP.
         Some(libc::ERANGE | libc::EINVAL) => StartError::Attach {
@@ -311,7 +310,10 @@ mod tests {
         assert!(takes(false, known(false), Some(3), &HOP), "XDP_TX needs no redirect");
         assert!(!takes(false, None, None, &HOP), "support is not assumed if the kernel does not report it");
         let tunnel = NextHop { source_mac: [0; 6], destination_mac: [0; 6], ..HOP };
-        assert!(!takes(true, known(true), Some(3), &tunnel), "an interface without Ethernet takes no frames");
+        assert!(
+            !takes(true, known(true), Some(3), &tunnel),
+            "XDP cannot transmit on a non-Ethernet interface"
+        );
     }
 
     #[test]

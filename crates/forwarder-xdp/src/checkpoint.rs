@@ -42,7 +42,7 @@ impl Checkpoint {
             }
             Err(error) => return Err(error),
         };
-        tracing::trace!(fd = fd.as_raw_fd(), "note");
+        tracing::trace!(fd = fd.as_raw_fd(), "checkpoint map opened");
         Ok(Self(Map::from_fd(fd)))
     }
 
@@ -56,7 +56,7 @@ impl Checkpoint {
     /// Replaces the checkpoint in one system call, so a process that dies leaves either the old or the new one.
     pub(crate) fn write(&self, bytes: &[u8]) -> io::Result<()> {
         if bytes.len() > CHECKPOINT_BYTES {
-            return Err(io::Error::new(io::ErrorKind::InvalidInput, "the note is too long"));
+            return Err(io::Error::new(io::ErrorKind::InvalidInput, "the checkpoint is too large"));
         }
         let mut value = Box::new(Value { length: bytes.len() as u64, bytes: [0; CHECKPOINT_BYTES] });
         value.bytes[..bytes.len()].copy_from_slice(bytes);

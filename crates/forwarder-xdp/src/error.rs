@@ -14,10 +14,10 @@ pub enum StartError {
     )]
     Permission(String),
     /// The configuration names no interface.
-    #[error("interfaces: name at least one")]
+    #[error("interfaces: at least one interface is required")]
     NoInterfaces,
     /// There are more interfaces than the program has room for MAC addresses.
-    #[error("interfaces: {0} are too many, XDP takes {max} at most", max = crate::abi::MAX_MACS)]
+    #[error("interfaces: {0} are configured, but XDP supports at most {max}", max = crate::abi::MAX_MACS)]
     TooManyInterfaces(usize),
     /// There is no interface of that name.
     #[error("interfaces: there is no interface {0}")]
@@ -26,7 +26,7 @@ pub enum StartError {
     /// (`ip link set NAME xdp off`, or `phalanx detach` if a dead daemon with another configuration left it), or use
     /// the rawsock forwarder.
     #[error(
-        "interfaces: {name} has another XDP program already: {other}; detach it or use another interface"
+        "interfaces: {name} already has another XDP program: {other}; detach it or use another interface"
     )]
     Occupied {
         /// The interface.
@@ -35,7 +35,7 @@ pub enum StartError {
         other: String,
     },
     /// The interface does not accept the program, even in generic mode.
-    #[error("interfaces: {name} takes no XDP program: {source}")]
+    #[error("interfaces: cannot attach the XDP program to {name}: {source}")]
     Attach {
         /// The interface.
         name: String,
@@ -43,7 +43,7 @@ pub enum StartError {
         source: io::Error,
     },
     /// The plan's local member does not have this forwarder's data address. This is a bug in the caller.
-    #[error("{0} is not the address of the local member in the plan")]
+    #[error("internal error: the data address {0} differs from this member's address in the forwarding plan")]
     OtherAddress(IpAddr),
     /// The data address is not this host's, or the port is taken.
     #[error("cannot receive hand-offs on {address} port {port}: {source}")]
@@ -57,7 +57,7 @@ pub enum StartError {
     },
     /// The limit on open files is too low. Nothing was changed.
     #[error(
-        "{limit} open files are too few for XDP, which needs {needed}: raise the limit (`ulimit -n 1024`, or `LimitNOFILE=` of a service)"
+        "the limit on open files is {limit}, but XDP needs {needed}; raise it (`ulimit -n 1024`, or `LimitNOFILE=` in the systemd unit)"
     )]
     OpenFiles {
         /// The current limit.
@@ -66,7 +66,7 @@ pub enum StartError {
         needed: u64,
     },
     /// The object cannot be read or is incomplete. It is damaged or belongs to another version.
-    #[error("the XDP object {path}: {message}")]
+    #[error("cannot load the XDP object {path}: {message}")]
     Object {
         /// The object's path.
         path: String,
@@ -86,7 +86,7 @@ pub enum StartError {
         cause: String,
     },
     /// The kernel lacks something that the program needs.
-    #[error("Linux {kernel} is too old for XDP: it lacks {feature}, which Linux {since} and newer have")]
+    #[error("Linux {kernel} is too old for XDP: it lacks {feature} (added in Linux {since})")]
     Kernel {
         /// The running kernel's release.
         kernel: String,
@@ -96,10 +96,12 @@ pub enum StartError {
         since: &'static str,
     },
     /// Another running daemon uses this pin directory. Each member needs its own.
-    #[error("pin_dir: a running daemon uses {0}; stop it first, or give this member a directory of its own")]
+    #[error("pin_dir: a running daemon uses {0}; stop it first, or give this member its own directory")]
     PinsInUse(PathBuf),
     /// Pinning failed, usually because the directory is not on a BPF file system.
-    #[error("pin_dir: nothing can be pinned in {path}: {source}; mount one: mount -t bpf bpf /sys/fs/bpf")]
+    #[error(
+        "pin_dir: cannot pin BPF objects in {path}: {source}; to mount a BPF file system, run: mount -t bpf bpf /sys/fs/bpf"
+    )]
     Pin {
         /// The directory.
         path: PathBuf,
@@ -110,7 +112,7 @@ pub enum StartError {
     #[error(transparent)]
     Install(#[from] phalanx_forwarder::InstallError),
     /// A system call failed unexpectedly.
-    #[error("{operation}: {source}")]
+    #[error("cannot {operation}: {source}")]
     System {
         /// The operation that failed.
         operation: String,

@@ -13,7 +13,7 @@ pub(crate) fn ensure_fd_limit() -> Result<(), StartError> {
     let mut limit = libc::rlimit { rlim_cur: 0, rlim_max: 0 };
     // SAFETY: `limit` is a valid `rlimit` that outlives the call.
     if unsafe { libc::getrlimit(libc::RLIMIT_NOFILE, &raw mut limit) } != 0 {
-        return Err(StartError::system("read the limit of open files", io::Error::last_os_error()));
+        return Err(StartError::system("read the limit on open files", io::Error::last_os_error()));
     }
     if limit.rlim_cur >= NEEDED {
         return Ok(());
@@ -27,6 +27,6 @@ pub(crate) fn ensure_fd_limit() -> Result<(), StartError> {
         error if error.kind() == io::ErrorKind::PermissionDenied => {
             Err(StartError::OpenFiles { limit: limit.rlim_max, needed: NEEDED })
         }
-        error => Err(StartError::system("raise the limit of open files", error)),
+        error => Err(StartError::system("raise the limit on open files", error)),
     }
 }

@@ -5,10 +5,10 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use phalanx_flow::{
-    BackendId, FlowEntry, FlowEvent, FlowFlags, FlowKey, Learner, MemberId, MemberSlot, Record, flow_hash,
+    BackendId, FlowEntry, FlowEvent, FlowFlags, FlowKey, MemberId, MemberSlot, Record, Requester, flow_hash,
 };
 use phalanx_forwarder::engine::FlowSnapshot;
-use phalanx_forwarder::engine::entry::{entry_of, invalidates_microflow, is_replaced, is_told, record_of};
+use phalanx_forwarder::engine::entry::{entry_of, invalidates_microflow, is_replaced, is_visible, record_of};
 use phalanx_forwarder::{
     Counters, Drop as Reason, FlowTable, Forwarder, InstallError, InterfaceFault, NextHops, Plan, RowSet,
     SendError, SlowInterface, Totals, Upserted, rewrite,
@@ -101,7 +101,7 @@ impl XdpForwarder {
     /// Rewrites the active plan with the current next hops and interfaces.
     fn rewrite_plan(&self) {
         if let Err(error) = self.write() {
-            tracing::error!(%error, "the kernel did not take the next hops");
+            tracing::error!(%error, "cannot write next hops to the BPF maps");
         }
     }
 }
@@ -115,7 +115,7 @@ impl FlowTable for XdpForwarder {
         if let Some(ahead_ms) = self.engine.follow_timestamp(created_at)
             && let Err(error) = lock(&self.writer).set_ahead(&self.maps, ahead_ms)
         {
-            tracing::warn!(%error, "connections are born by our clock, though others are ahead of it");
+            tracing::warn!(%error, "cannot advance the XDP program's clock to match peers; new flows get local timestamps");
         }
     }
 
@@ -171,7 +171,7 @@ impl FlowTable for XdpForwarder {
             }
             self.caching.store(true, Ordering::Relaxed);
             if let Err(error) = self.write() {
-                tracing::error!(%error, "the kernel was not told that there is a cache");
+                tracing::error!(%error, "cannot enable the flow cache in the XDP program");
                 self.caching.store(false, Ordering::Relaxed);
                 return;
             }
@@ -194,7 +194,7 @@ impl FlowTable for XdpForwarder {
         self.maps.invalidate_microflows(&replaced);
     }
 
-    fn learn(&self, fills: &[(Record, u16)]) {
+    fn fill_cache(&self, fills: &[(Record, u16)]) {
         let mut replaced = Vec::new();
         let now_ms = now_ms();
         let names = read(&self.names);
@@ -235,7 +235,7 @@ impl FlowTable for XdpForwarder {
 
     fn get(&self, key: &FlowKey) -> Option<Record> {
         let names = read(&self.names);
-        let (entry, _) = self.maps.entry(key).filter(|(entry, _)| is_told(entry))?;
+        let (entry, _) = self.maps.entry(key).filter(|(entry, _)| is_visible(entry))?;
         self.record(&names, key, &entry, now_ms())
     }
 
@@ -250,7 +250,7 @@ impl FlowTable for XdpForwarder {
                     flow_hash(plan.plan.seed, key),
                     entry.created_at as u8,
                 );
-                if is_told(entry)
+                if is_visible(entry)
                     && rows.contains(row)
                     && let Some(record) = self.record(&names, key, entry, now_ms)
                 {
@@ -258,7 +258,7 @@ impl FlowTable for XdpForwarder {
                 }
             });
             if let Err(error) = read {
-                tracing::error!(%error, "the flow table cannot be read");
+                tracing::error!(%error, "cannot read the flow table");
             }
         }
     }
@@ -304,20 +304,20 @@ impl Forwarder for XdpForwarder {
         if macs_changed && installed {
             self.rewrite_plan();
         }
-        let mut deaf = lock(&self.attached).as_mut().map_or_else(Vec::new, |attached| {
-            let deaf = attached.interfaces.follow();
+        let mut faults = lock(&self.attached).as_mut().map_or_else(Vec::new, |attached| {
+            let faults = attached.interfaces.follow();
             attached.renew_pins();
-            deaf
+            faults
         });
         if self.refresh_egresses() && installed {
             self.rewrite_plan();
         }
         for overflowing in lock(&self.links).overflowing() {
-            if deaf.iter().all(|known| known.interface != overflowing.interface) {
-                deaf.push(overflowing);
+            if faults.iter().all(|known| known.interface != overflowing.interface) {
+                faults.push(overflowing);
             }
         }
-        deaf
+        faults
     }
 
     fn slow_interfaces(&self) -> Vec<SlowInterface> {
@@ -330,20 +330,20 @@ impl Forwarder for XdpForwarder {
         extend(&self.maps.lease, term);
     }
 
-    fn stand_in(&self, term: Duration) {
-        extend(&self.maps.stands_in, term);
+    fn set_lease_grace(&self, term: Duration) {
+        extend(&self.maps.lease_grace, term);
     }
 
-    fn remember(&self, note: &[u8]) {
-        if let Some(kept) = &self.note
-            && let Err(error) = kept.write(note)
+    fn save_checkpoint(&self, checkpoint: &[u8]) {
+        if let Some(kept) = &self.checkpoint
+            && let Err(error) = kept.write(checkpoint)
         {
-            tracing::error!(%error, "a restart will not go on with these flows");
+            tracing::error!(%error, "cannot save checkpoint; a restarted daemon will not resume with these flows");
         }
     }
 
     fn read(&self, key: &FlowKey) -> FlowSnapshot {
-        self.reading(key)
+        self.snapshot(key)
     }
 
     fn poll_events(&self, events: &mut Vec<FlowEvent>, limit: usize) -> bool {
@@ -357,8 +357,8 @@ impl Forwarder for XdpForwarder {
             if let (Some(kind), Some(record)) =
                 (kind_of(event.kind), self.record(&names, &event.key, &event.entry, now_ms))
             {
-                let learner = Learner { member: MemberId(event.learner), token: event.token };
-                events.push(FlowEvent { kind, at_once: event.at_once != 0, record, learner });
+                let requester = Requester { member: MemberId(event.requester), token: event.token };
+                events.push(FlowEvent { kind, urgent: event.urgent != 0, record, requester });
             }
         }
         true
@@ -394,7 +394,7 @@ impl Forwarder for XdpForwarder {
         let mut traffic = match lock(&self.maps.stats).read(names.all()) {
             Ok(totals) => totals.clone(),
             Err(error) => {
-                tracing::error!(%error, "what goes to backends cannot be read");
+                tracing::error!(%error, "cannot read per-backend traffic counters");
                 Totals::default()
             }
         };
@@ -436,6 +436,6 @@ impl Forwarder for XdpForwarder {
 fn extend(until: &Map<u32, u64>, term: Duration) {
     let until_ms = if term.is_zero() { 0 } else { now_ms() + term.as_millis() as u64 };
     if let Err(error) = until.put(&0, &until_ms) {
-        tracing::error!(%error, "the lease was not renewed");
+        tracing::error!(%error, "cannot renew the lease in the XDP program");
     }
 }

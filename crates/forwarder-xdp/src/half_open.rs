@@ -42,7 +42,10 @@ impl HalfOpen {
     pub(crate) fn open(map: &MapData, seed: FlowSeed, apply: Arc<Apply>) -> io::Result<Self> {
         let info = map.info().map_err(io::Error::other)?;
         if info.key_size() != 4 || info.value_size() as usize != size_of::<HalfOpenSet>() {
-            return Err(io::Error::new(io::ErrorKind::InvalidData, "keys or values of another size"));
+            return Err(io::Error::new(
+                io::ErrorKind::InvalidData,
+                "the BPF map has an unexpected key or value size",
+            ));
         }
         let sets = info.max_entries();
         // SAFETY: the kernel chooses an unused address, so the mapping replaces no existing memory.

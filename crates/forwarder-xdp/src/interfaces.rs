@@ -45,7 +45,7 @@ impl Interfaces {
         for link in &mut self.all {
             match read(&mut self.netlink, &link.name) {
                 Ok(now) => *link = now,
-                Err(error) => tracing::debug!(%error, "an interface cannot be read"),
+                Err(error) => tracing::debug!(%error, "cannot query interface"),
             }
         }
         self.macs() != before
@@ -145,8 +145,8 @@ mod tests {
     fn only_the_bond_whose_ports_do_not_fit_is_reported() {
         let links = [link("bond0", 1, 1..=8), link("eth0", 20, [])];
         assert!(distinct_macs(&links)[..MAX_MACS].contains(&[20; 6]));
-        let [deaf] = &overflowing(&links)[..] else { panic!("expected one interface") };
-        assert_eq!(deaf.interface, "bond0");
-        assert!(deaf.to_string().contains("9 MAC addresses"), "{deaf}");
+        let [fault] = &overflowing(&links)[..] else { panic!("expected one interface") };
+        assert_eq!(fault.interface, "bond0");
+        assert!(fault.to_string().contains("9 MAC addresses"), "{fault}");
     }
 }

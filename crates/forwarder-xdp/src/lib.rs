@@ -36,6 +36,7 @@ mod pins;
 mod punts;
 mod reinject;
 mod relink;
+mod running;
 mod scan;
 mod sender;
 mod slot_table;
@@ -129,20 +130,20 @@ pub struct XdpForwarder {
     counted: Mutex<Counted>,
     cpus: usize,
     adopted: Option<Adopted>,
-    note: Option<checkpoint::Checkpoint>,
+    checkpoint: Option<checkpoint::Checkpoint>,
     /// Adopted next hops stay in use for a while, until the daemon has resolved its own.
     adopted_hops: AdoptedHops,
     stop: Arc<AtomicBool>,
     table_full: AtomicU64,
     punts: Mutex<Option<JoinHandle<()>>>,
-    attached: Mutex<Option<pins::Attached>>,
+    attached: Mutex<Option<running::Attached>>,
 }
 
 /// The state that this process adopted from an earlier one.
 #[derive(Clone, Debug)]
 pub struct Adopted {
-    /// The last checkpoint ([`phalanx_forwarder::Forwarder::remember`]), or empty if there is none.
-    pub note: Vec<u8>,
+    /// The last checkpoint ([`phalanx_forwarder::Forwarder::save_checkpoint`]), or empty if there is none.
+    pub checkpoint: Vec<u8>,
     /// The backends that the adopted flows may refer to.
     pub backends: Vec<BackendId>,
 }
@@ -210,11 +211,12 @@ impl XdpForwarder {
         let slots = SlotTable::open(&loaded.ebpf)
             .map_err(|error| StartError::system("open the slot table", error))?;
         let seed = engine.plan().plan.seed;
-        let maps = Maps::open(&loaded.ebpf, seed).map_err(|error| StartError::system("open maps", error))?;
-        let note = match &config.pins {
+        let maps =
+            Maps::open(&loaded.ebpf, seed).map_err(|error| StartError::system("open the BPF maps", error))?;
+        let checkpoint = match &config.pins {
             Some(pins) => Some(
                 checkpoint::Checkpoint::open(&pins::tables(pins))
-                    .map_err(|error| StartError::system("open the note", error))?,
+                    .map_err(|error| StartError::system("open the checkpoint map", error))?,
             ),
             None => None,
         };
@@ -222,17 +224,20 @@ impl XdpForwarder {
         let (mut adopted, mut caching) = (None, false);
         let mut names = Names::default();
         let mut writer = if loaded.adopted {
-            let (writer, old_names, header) =
-                Writer::adopt(&maps, slots).map_err(|error| StartError::system("adopt the tables", error))?;
+            let (writer, old_names, header) = Writer::adopt(&maps, slots)
+                .map_err(|error| StartError::system("adopt the pinned maps", error))?;
             if header.seed == seed.0 {
                 names = old_names;
                 caching = header.caching != 0;
                 adopted = Some(Adopted {
-                    note: note.as_ref().and_then(|note| note.read().ok()).unwrap_or_default(),
+                    checkpoint: checkpoint
+                        .as_ref()
+                        .and_then(|checkpoint| checkpoint.read().ok())
+                        .unwrap_or_default(),
                     backends: names.all().to_vec(),
                 });
             } else {
-                tracing::warn!("the pinned tables are of another hash seed: their flows are forgotten");
+                tracing::warn!("pinned maps use a different hash seed; discarding their flows");
                 for (kind, table) in maps.tables() {
                     clear(&maps, kind, table);
                 }
@@ -251,9 +256,10 @@ impl XdpForwarder {
             writer.write(&maps, &mut names, &engine.plan(), &engine.next_hops(), host)?;
         }
         let events = maps::ring(&mut loaded.ebpf, "EVENTS")
-            .map_err(|error| StartError::system("open events", error))?;
+            .map_err(|error| StartError::system("open the event ring buffer", error))?;
         let mut punts = |name| {
-            maps::ring(&mut loaded.ebpf, name).map_err(|error| StartError::system("open punts", error))
+            maps::ring(&mut loaded.ebpf, name)
+                .map_err(|error| StartError::system("open the punt ring buffers", error))
         };
         let rings = [punts("PUNTS")?, punts("LARGE_PUNTS")?];
         let (address, port) = (config.data_address, engine.plan().plan.handoff.port);
@@ -262,7 +268,7 @@ impl XdpForwarder {
             port,
             source,
         })?;
-        let mut attached = pins::attach(config, loaded, relinker)?;
+        let mut attached = running::attach(config, loaded, relinker)?;
         maps.writes.set_attached();
         let egresses = attached.interfaces.egresses();
         let maps = Arc::new(maps);
@@ -270,9 +276,9 @@ impl XdpForwarder {
         let names = Arc::new(RwLock::new(names));
         let stop = Arc::new(AtomicBool::new(false));
         let frames = FrameSender::open()
-            .map_err(|error| StartError::system("open a packet socket to send on", error))?;
+            .map_err(|error| StartError::system("open a packet socket for sending", error))?;
         let frames = Arc::new(frames);
-        let entry = entry(&attached).map_err(|error| StartError::system("open the program", error))?;
+        let entry = entry(&attached).map_err(|error| StartError::system("open the XDP program", error))?;
         let worker = punts::Worker {
             rings,
             hand_offs,
@@ -309,7 +315,7 @@ impl XdpForwarder {
                 abandoned: AtomicBool::new(adopted.is_none()),
             },
             adopted,
-            note,
+            checkpoint,
             stop,
             table_full: AtomicU64::new(0),
             punts: Mutex::new(Some(punts)),
@@ -350,20 +356,20 @@ impl XdpForwarder {
 
     /// Stops the forwarder, but leaves pinned programs attached and their maps intact.
     pub fn leave_attached(&self) {
-        self.end(pins::Attached::keep);
+        self.end(running::Attached::keep);
     }
 
     /// Detaches the programs and discards the tables. Further calls do nothing.
     pub fn shutdown(&self) {
-        self.end(pins::Attached::remove);
+        self.end(running::Attached::remove);
     }
 
-    fn end(&self, how: fn(pins::Attached)) {
+    fn end(&self, how: fn(running::Attached)) {
         self.stop.store(true, Ordering::Relaxed);
         if let Some(thread) = lock(&self.punts).take()
             && thread.join().is_err()
         {
-            tracing::error!("the thread for packets from the kernel had panicked");
+            tracing::error!("the thread that handles packets punted by XDP panicked");
         }
         if let Some(attached) = lock(&self.attached).take() {
             how(attached);
@@ -382,12 +388,12 @@ impl XdpForwarder {
             return Ok(());
         }
         let blocks = slot_table::blocks_for(services);
-        let grown = if lock(&self.attached).as_ref().is_some_and(pins::Attached::is_pinned) {
+        let grown = if lock(&self.attached).as_ref().is_some_and(running::Attached::is_pinned) {
             writer.grow_slots(blocks, |table| {
                 lock(&self.attached).as_mut().ok_or(io::ErrorKind::NotConnected)?.switch_slot_table(table)
             })
         } else {
-            Err(io::Error::other("that needs a pin directory (forwarder.pin_dir), or a restart"))
+            Err(io::Error::other("enlarging it needs a pin directory (forwarder.pin_dir) or a restart"))
         };
         match (grown, writer.slots().blocks()) {
             (Ok(()), _) => tracing::info!(services, blocks, "slot table enlarged"),
@@ -430,7 +436,7 @@ fn check_limits(plan: &Plan) -> Result<(), InstallError> {
 }
 
 /// Returns a new descriptor for the attached program.
-fn entry(attached: &pins::Attached) -> io::Result<OwnedFd> {
+fn entry(attached: &running::Attached) -> io::Result<OwnedFd> {
     attached.program(abi::ENTRY)?.fd().map_err(io::Error::other)?.as_fd().try_clone_to_owned()
 }
 

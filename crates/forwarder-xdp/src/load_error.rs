@@ -6,7 +6,6 @@ use std::io;
 use aya::programs::ProgramError;
 
 use crate::StartError;
-use crate::object::chain;
 
 /// The lines of the verifier's log to quote. It states its objection last.
 const QUOTED_LINES: usize = 3;
@@ -34,6 +33,18 @@ pub(crate) fn refused(program: &'static str, error: &ProgramError) -> StartError
         other => chain(other),
     };
     StartError::Refused { program, kernel: kernel_release(), cause }
+}
+
+/// Formats an error with all its causes.
+pub(crate) fn chain(error: &dyn std::error::Error) -> String {
+    let mut text = error.to_string();
+    let mut source = error.source();
+    while let Some(cause) = source {
+        text.push_str(": ");
+        text.push_str(&cause.to_string());
+        source = cause.source();
+    }
+    text
 }
 
 fn cause(error: &io::Error, verifier_log: &str) -> String {

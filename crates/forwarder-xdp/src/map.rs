@@ -163,7 +163,7 @@ pub(crate) fn data(map: &AyaMap) -> io::Result<&MapData> {
         | AyaMap::PerCpuArray(data)
         | AyaMap::ProgramArray(data)
         | AyaMap::RingBuf(data) => Ok(data),
-        _ => Err(io::Error::new(io::ErrorKind::InvalidData, "a map of a kind that the program does not use")),
+        _ => Err(io::Error::new(io::ErrorKind::InvalidData, "the BPF map has an unexpected type")),
     }
 }
 
@@ -172,7 +172,10 @@ impl<K: Plain, V: Plain> Map<K, V> {
     pub(crate) fn new(map: &MapData) -> io::Result<Self> {
         let info = map.info().map_err(io::Error::other)?;
         if info.key_size() as usize != size_of::<K>() || info.value_size() as usize != size_of::<V>() {
-            return Err(io::Error::new(io::ErrorKind::InvalidData, "keys or values of another size"));
+            return Err(io::Error::new(
+                io::ErrorKind::InvalidData,
+                "the BPF map has an unexpected key or value size",
+            ));
         }
         Ok(Self { fd: map.fd().as_fd().try_clone_to_owned()?, types: PhantomData })
     }

@@ -56,7 +56,7 @@ const _: () = {
 pub(crate) struct Maps {
     pub(crate) active: Map<u32, u32>,
     pub(crate) lease: Map<u32, u64>,
-    pub(crate) stands_in: Map<u32, u64>,
+    pub(crate) lease_grace: Map<u32, u64>,
     pub(crate) headers: Map<u32, Header>,
     pub(crate) members: Map<u32, Member>,
     pub(crate) member_slots: Map<MemberKey, u32>,
@@ -102,7 +102,7 @@ impl Maps {
         Ok(Self {
             active: Map::new(map("ACTIVE")?)?,
             lease: Map::new(map("LEASE")?)?,
-            stands_in: Map::new(map("STANDS_IN")?)?,
+            lease_grace: Map::new(map("STANDS_IN")?)?,
             headers: Map::new(map("HEADERS")?)?,
             members: Map::new(map("MEMBERS")?)?,
             member_slots: Map::new(map("MEMBER_SLOTS")?)?,

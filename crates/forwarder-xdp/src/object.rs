@@ -14,7 +14,7 @@ use phalanx_forwarder::engine::TableLimits;
 
 use crate::abi::{APPLY, ENTRY, SLOTS, STAGES};
 use crate::half_open_set::SET_FLOWS;
-use crate::load_error::{kernel_release, refused};
+use crate::load_error::{chain, kernel_release, refused};
 use crate::maps::PINNED_MAPS;
 use crate::{Config, StartError, pins};
 
@@ -111,7 +111,7 @@ fn check_kernel(supports: impl Fn(BpfHelper) -> Result<bool, ProgramError>) -> R
                 return Err(if is_permission(&message) {
                     StartError::Permission(message)
                 } else {
-                    StartError::system("ask the kernel what it can do", io::Error::other(message))
+                    StartError::system("probe the kernel's BPF features", io::Error::other(message))
                 });
             }
         }
@@ -156,7 +156,7 @@ pub(crate) fn load(
 ) -> Result<Loaded, StartError> {
     check_kernel(|helper| is_helper_supported(ProgramType::Xdp, helper))?;
     let (bytes, path): (Cow<'static, [u8]>, String) = match &config.object {
-        None => (Cow::Borrowed(OBJECT), "that is compiled in".to_owned()),
+        None => (Cow::Borrowed(OBJECT), "(built in)".to_owned()),
         Some(path) => {
             let bytes = std::fs::read(path).map_err(|error| StartError::Object {
                 path: path.display().to_string(),
@@ -198,7 +198,7 @@ pub(crate) fn load(
     })?;
     let mut stages = match ebpf.take_map("STAGES").map(ProgramArray::try_from) {
         Some(Ok(stages)) => stages,
-        _ => return Err(StartError::Object { path, message: "it has no table of stages".to_owned() }),
+        _ => return Err(StartError::Object { path, message: "it has no tail call map STAGES".to_owned() }),
     };
     for (index, name) in (0_u32..).zip(STAGES) {
         let program = program(&mut ebpf, name, &path)?;
@@ -228,18 +228,6 @@ fn load_program(program: &mut Xdp, name: &'static str) -> Result<(), StartError>
     program.load().map_err(|error| refused(name, &error))
 }
 
-/// Formats an error with all its causes.
-pub(crate) fn chain(error: &dyn std::error::Error) -> String {
-    let mut text = error.to_string();
-    let mut source = error.source();
-    while let Some(cause) = source {
-        text.push_str(": ");
-        text.push_str(&cause.to_string());
-        source = cause.source();
-    }
-    text
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -250,9 +238,9 @@ mod tests {
             check_kernel(|helper| Ok(helper as u32 != missing as u32)).map_err(|error| error.to_string())
         };
         for (feature, helper, since) in NEEDED {
-            let sentence = lacks(helper).unwrap_err();
-            assert!(sentence.contains(feature) && sentence.contains(since), "{sentence}");
-            assert!(sentence.contains(&kernel_release()), "{sentence}");
+            let message = lacks(helper).unwrap_err();
+            assert!(message.contains(feature) && message.contains(since), "{message}");
+            assert!(message.contains(&kernel_release()), "{message}");
         }
         assert_eq!(lacks(BpfHelper::BPF_FUNC_trace_printk), Ok(()), "this helper is not required");
     }

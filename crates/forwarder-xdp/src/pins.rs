@@ -11,21 +11,16 @@
 use std::ffi::CString;
 use std::fs::File;
 use std::io;
-use std::os::fd::{AsFd as _, AsRawFd as _};
+use std::os::fd::AsRawFd as _;
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::{Path, PathBuf};
 
-use aya::Ebpf;
-use aya::maps::{MapData, MapInfo, ProgramArray};
-use aya::programs::Xdp;
+use aya::maps::{MapData, MapInfo};
 
-use crate::abi::{CpuCounters, ENTRY, ServiceKey, ServiceValue, VERSION};
-use crate::attach::Attachments;
+use crate::abi::{CpuCounters, ServiceKey, ServiceValue, VERSION};
 use crate::map::Map;
 use crate::maps::{CACHE, COUNTERS, PINNED_MAPS};
-use crate::object::Loaded;
-use crate::relink::Relinker;
-use crate::{Config, StartError, checkpoint, map, slot_table};
+use crate::{StartError, checkpoint, map, slot_table};
 
 /// The map of services, which has 1,024 entries in releases 0.1 and 0.2.
 const SERVICES: &str = "SERVICES";
@@ -102,7 +97,7 @@ pub(crate) fn claim(pins: &Path) -> Result<(Lock, bool), StartError> {
 }
 
 /// Returns the paths of the pinned links.
-fn pinned_links(pins: &Path) -> io::Result<Vec<PathBuf>> {
+pub(crate) fn pinned_links(pins: &Path) -> io::Result<Vec<PathBuf>> {
     let mut links = Vec::new();
     for entry in std::fs::read_dir(pins)? {
         let path = entry?.path();
@@ -113,7 +108,7 @@ fn pinned_links(pins: &Path) -> io::Result<Vec<PathBuf>> {
     Ok(links)
 }
 
-fn link_pin(pins: &Path, interface: &str) -> PathBuf {
+pub(crate) fn link_pin(pins: &Path, interface: &str) -> PathBuf {
     pins.join(format!("link-{}", file_name(interface)))
 }
 
@@ -159,7 +154,7 @@ pub(crate) fn prepare(directory: &Path, sizes: &[(&str, u32)]) -> Result<bool, S
         .filter(|name| directory.join(name).exists())
         .collect();
     if !left.is_empty() {
-        tracing::warn!(directory = %directory.display(), "pinned tables of another size are not adopted: their flows are forgotten");
+        tracing::warn!(directory = %directory.display(), "pinned maps have a different size and cannot be adopted; discarding their flows");
     }
     for name in left {
         std::fs::remove_file(directory.join(name)).map_err(failed)?;
@@ -197,89 +192,13 @@ fn max_entries(pin: &Path) -> Option<u32> {
     info(pin).map(|info| info.max_entries())
 }
 
-fn info(pin: &Path) -> Option<MapInfo> {
+pub(crate) fn info(pin: &Path) -> Option<MapInfo> {
     MapData::from_pin(pin).ok()?.info().ok()
 }
 
 /// Returns the capacity of a map of the forwarder whose pin directory is `pins`, or `None` if no such map is pinned.
 pub fn pinned_entries(pins: &Path, map: &str) -> Option<u32> {
     max_entries(&tables(pins).join(map))
-}
-
-/// The attached programs.
-pub(crate) struct Attached {
-    ebpf: Ebpf,
-    #[expect(dead_code, reason = "the kernel clears the table when its last descriptor is closed")]
-    stages: ProgramArray<MapData>,
-    pub(crate) interfaces: Attachments,
-    pins: Option<Pins>,
-    _lock: Option<Lock>,
-}
-
-/// The pin directory and the maps in it.
-struct Pins {
-    directory: PathBuf,
-    /// The path and id of each pinned map.
-    maps: Vec<(PathBuf, u32)>,
-    /// The error is why this object cannot be relinked.
-    relinker: io::Result<Relinker>,
-}
-
-impl Attached {
-    pub(crate) fn program(&self, name: &str) -> io::Result<&Xdp> {
-        program(&self.ebpf, name)
-    }
-
-    /// Makes the programs read another slot table. On an error they keep the previous one.
-    pub(crate) fn switch_slot_table(&mut self, table: &Map<u32, u32>) -> io::Result<()> {
-        let pins = self.pins.as_mut().ok_or_else(|| io::Error::other("nothing is pinned"))?;
-        let relinker = pins.relinker.as_mut().map_err(|error| io::Error::other(error.to_string()))?;
-        relinker.switch(&mut self.ebpf, &pins.directory, table)?;
-        let path = tables(&pins.directory).join(slot_table::NAME);
-        pins.maps.retain(|(known, _)| *known != path);
-        pins.maps.extend(info(&path).map(|info| (path, info.id())));
-        Ok(())
-    }
-
-    /// Whether maps and links are pinned, without which the slot table cannot be switched.
-    pub(crate) const fn is_pinned(&self) -> bool {
-        self.pins.is_some()
-    }
-
-    /// Restores pins that were removed. Without them, the flows would be lost if the daemon died.
-    pub(crate) fn renew_pins(&self) {
-        let Some(pins) = &self.pins else { return };
-        let missing: Vec<_> = pins.maps.iter().filter(|(path, _)| !path.exists()).collect();
-        if missing.is_empty() {
-            return;
-        }
-        let renewed = std::fs::create_dir_all(tables(&pins.directory))
-            .and_then(|()| missing.iter().try_for_each(|(path, id)| map::pin_by_id(*id, path)));
-        match renewed {
-            Ok(()) => tracing::warn!(
-                directory = %pins.directory.display(),
-                "{} of the pinned tables had been removed: they are pinned again", missing.len()
-            ),
-            Err(error) => tracing::debug!(%error, "the tables cannot be pinned again"),
-        }
-    }
-
-    /// Closes the descriptors and leaves the pins in place.
-    pub(crate) fn keep(self) {}
-
-    /// Detaches the programs and removes the pins.
-    pub(crate) fn remove(self) {
-        if let Some(pins) = &self.pins
-            && let Err(error) = remove(&pins.directory)
-            && error.kind() != io::ErrorKind::NotFound
-        {
-            tracing::warn!(%error, directory = %pins.directory.display(), "pins stay");
-        }
-    }
-}
-
-fn program<'e>(ebpf: &'e Ebpf, name: &str) -> io::Result<&'e Xdp> {
-    ebpf.program(name).ok_or(io::ErrorKind::NotFound)?.try_into().map_err(io::Error::other)
 }
 
 /// Removes the pins that a dead daemon left in `pins`. The kernel stops forwarding and discards the flows. Returns
@@ -306,44 +225,4 @@ pub(crate) fn remove(pins: &Path) -> io::Result<()> {
         std::fs::remove_file(link)?;
     }
     std::fs::remove_dir_all(pins)
-}
-
-/// Attaches the entry program to the interfaces. If an earlier process left a link, its program is replaced atomically.
-pub(crate) fn attach(
-    config: &Config,
-    loaded: Loaded,
-    relinker: Option<io::Result<Relinker>>,
-) -> Result<Attached, StartError> {
-    let Loaded { ebpf, stages, lock, .. } = loaded;
-    let open = || program(&ebpf, ENTRY)?.fd().map_err(io::Error::other)?.as_fd().try_clone_to_owned();
-    let entry = open().map_err(|error| StartError::system("find the program", error))?;
-    let pin = |name: &str| config.pins.as_ref().map(|pins| link_pin(pins, name));
-    let interfaces = Attachments::open(entry, &config.interfaces, pin)?;
-    let mut pins = None;
-    if let Some((directory, relinker)) = config.pins.as_ref().zip(relinker) {
-        // The old tail call table can be replaced only now, because the previous programs were still using it.
-        let failed = |path: PathBuf| move |source| StartError::Pin { path, source };
-        let path = directory.join("stages");
-        std::fs::rename(new_stages(directory), &path).map_err(failed(path.clone()))?;
-        // Remove the maps of other layout versions, and the links of interfaces that are no longer configured.
-        for entry in std::fs::read_dir(directory).map_err(failed(directory.clone()))?.flatten() {
-            let path = entry.path();
-            if path.is_dir() && path != tables(directory) {
-                std::fs::remove_dir_all(&path).map_err(failed(path))?;
-            }
-        }
-        let wanted: Vec<PathBuf> = config.interfaces.iter().map(|name| link_pin(directory, name)).collect();
-        let linked = pinned_links(directory).map_err(failed(directory.clone()))?;
-        for old in linked.into_iter().filter(|link| !wanted.contains(link)) {
-            std::fs::remove_file(&old).map_err(failed(old))?;
-        }
-        let tables =
-            PINNED_MAPS.into_iter().chain([checkpoint::NAME]).map(|name| tables(directory).join(name));
-        let maps = tables.chain([path]).map(|path| {
-            let id = MapData::from_pin(&path).ok().and_then(|map| map.info().ok()).map(|info| info.id());
-            id.map(|id| (path.clone(), id)).ok_or_else(|| failed(path)(io::ErrorKind::NotFound.into()))
-        });
-        pins = Some(Pins { directory: directory.clone(), maps: maps.collect::<Result<_, _>>()?, relinker });
-    }
-    Ok(Attached { ebpf, stages, interfaces, pins, _lock: lock })
 }

@@ -18,7 +18,7 @@ use aya::maps::{MapData, RingBuf};
 use phalanx_flow::decide::HandOff;
 use phalanx_flow::packet::{FrameBuf, HEADROOM, Link, parse};
 use phalanx_flow::{
-    Arrival, BackendIndex, Decision, FlowKey, Learner, MemberId, MemberSlot, Verdict, WireVersion,
+    Arrival, BackendIndex, Decision, FlowKey, MemberId, MemberSlot, Requester, Verdict, WireVersion,
 };
 use phalanx_forwarder::Drop as Reason;
 use phalanx_forwarder::engine::{Engine, HeldFrame, WaitingFrames};
@@ -122,7 +122,7 @@ impl PuntHandler {
         let whole = self.reinjector.whole(frame);
         let frame = whole.as_deref().unwrap_or(frame);
         if self.is_reachable(&head) {
-            return self.carry_out(&head, frame);
+            return self.execute(&head, frame);
         }
         if self.packets.len() >= MAX_WAITING {
             self.packets.pop_front();
@@ -135,7 +135,7 @@ impl PuntHandler {
     fn release_packets(&mut self) {
         for (until_ms, head, frame) in std::mem::take(&mut self.packets) {
             if self.is_reachable(&head) {
-                self.carry_out(&head, &frame);
+                self.execute(&head, &frame);
             } else if now_ms() < until_ms {
                 self.packets.push_back((until_ms, head, frame));
             } else {
@@ -170,7 +170,7 @@ impl PuntHandler {
             meta: head.meta,
             rows: 0,
             ports: None,
-            learner: Learner::NONE,
+            requester: Requester::NONE,
         };
         let held = HeldFrame {
             fragment,
@@ -205,7 +205,7 @@ impl PuntHandler {
         hop.is_some_and(Option::is_some)
     }
 
-    fn carry_out(&mut self, head: &PuntHeader, frame: &[u8]) {
+    fn execute(&mut self, head: &PuntHeader, frame: &[u8]) {
         let verdict = match head.why {
             punt::ECHO => Verdict::EchoReply,
             punt::RESET => Verdict::Reset,
@@ -231,7 +231,7 @@ impl PuntHandler {
         let mut process = |bytes: &mut [u8], link: Link| {
             let length = bytes.len().saturating_sub(HEADROOM);
             if let Some(mut frame) = FrameBuf::new(bytes, HEADROOM, length) {
-                rewrite::carry_out(&batch, scratch, &mut frame, link, head.ingress, &decision, sender);
+                rewrite::execute(&batch, scratch, &mut frame, link, head.ingress, &decision, sender);
             }
         };
         let mtu = crate::lock(&self.links).mtu(head.ingress).unwrap_or(usize::MAX);

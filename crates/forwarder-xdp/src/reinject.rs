@@ -75,7 +75,7 @@ impl Reinjector {
             // The program has either dropped and counted the fragment, or punted it again with its decision.
             Ok(_) => {}
             Err(error) => {
-                tracing::debug!(%error, "a held fragment was not decided");
+                tracing::debug!(%error, "cannot reinject queued fragment");
                 self.engine.counters.count_drop(Reason::Fragment);
             }
         }
@@ -92,7 +92,7 @@ impl Reinjector {
                 match self.handed_off(datagram.get(inner..).unwrap_or_default(), &header) {
                     Ok(_) => return,
                     Err(error) => {
-                        tracing::debug!(%error, %from, "a hand-off in fragments was not decided");
+                        tracing::debug!(%error, %from, "cannot reinject reassembled hand-off");
                         Reason::Malformed
                     }
                 }
@@ -188,7 +188,7 @@ mod tests {
             let whole = frame(line);
             let of_whole = parse(&whole[..], Link::Ethernet).expect("a packet");
             let short = prefix(&whole, Link::Ethernet).expect("a prefix");
-            let of_short = parse(&short[..], Link::Ethernet).expect("a packet too");
+            let of_short = parse(&short[..], Link::Ethernet).expect("the prefix parses");
             assert_eq!((of_short.key, of_short.fragment), (of_whole.key, of_whole.fragment), "{line}");
             assert_eq!(
                 (usize::from(of_short.l4_length), short.len() < MAX_FRAME_BYTES),

@@ -14,8 +14,9 @@ use aya::programs::Xdp;
 use aya::{Ebpf, EbpfLoader, VerifierLogLevel};
 
 use crate::abi::STAGES;
+use crate::load_error::chain;
 use crate::map::{self, Map};
-use crate::object::{Loaded, chain};
+use crate::object::Loaded;
 use crate::{pins, slot_table};
 
 /// The state needed to reload stages.
@@ -55,7 +56,7 @@ impl Relinker {
             if ids.unwrap_or_default().into_iter().any(|id| Some(id) == table_id) {
                 let stage = (0..).zip(STAGES).find(|(_, stage)| *stage == name);
                 let (index, name) = stage.ok_or_else(|| {
-                    io::Error::other(format!("{name} reads the slot table and is not a stage"))
+                    io::Error::other(format!("{name} reads the slot table but is not a tail call stage"))
                 })?;
                 let program = program.fd().map_err(io::Error::other)?.as_fd().try_clone_to_owned()?;
                 readers.push(Stage { index, name, program });
@@ -105,7 +106,9 @@ impl Relinker {
         let mut ebpf = loader.load(&self.object).map_err(|error| io::Error::other(chain(&error)))?;
         let load = |&Stage { index, name, .. }: &Stage| {
             let program = xdp(&mut ebpf, name)?;
-            program.load().map_err(|error| io::Error::other(format!("load {name}: {}", chain(&error))))?;
+            program
+                .load()
+                .map_err(|error| io::Error::other(format!("cannot load {name}: {}", chain(&error))))?;
             let program = program.fd().map_err(io::Error::other)?.as_fd().try_clone_to_owned()?;
             Ok(Stage { index, name, program })
         };

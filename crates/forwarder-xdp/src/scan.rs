@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use phalanx_flow::{FlowEvent, FlowEventKind};
 use phalanx_forwarder::engine::TableLimits;
-use phalanx_forwarder::engine::entry::{is_told, life};
+use phalanx_forwarder::engine::entry::{is_visible, lifetime};
 
 use crate::maps::{Kind, now_ms};
 use crate::tables::Walk;
@@ -63,11 +63,11 @@ impl XdpForwarder {
         let (kind, table) = tables[scan.table];
         let mut expired = Vec::new();
         let has_more = table.next_batch(&mut scan.walk, &mut |key, entry| {
-            let life = match kind {
+            let lifetime = match kind {
                 Kind::Cached => plan.service_of(key).map_or(Duration::ZERO, |service| service.idle),
-                Kind::Established | Kind::HalfOpen => life(&plan, key, entry),
+                Kind::Established | Kind::HalfOpen => lifetime(&plan, key, entry),
             };
-            if now_ms.saturating_sub(entry.last_seen_ms) > life.as_millis() as u64 {
+            if now_ms.saturating_sub(entry.last_seen_ms) > lifetime.as_millis() as u64 {
                 expired.push((*key, *entry));
             }
         });
@@ -76,7 +76,7 @@ impl XdpForwarder {
             // for too long. Such a flow has not expired.
             let promoted = kind == Kind::HalfOpen && self.maps.is_established(&key);
             match self.record(&names, &key, &entry, now_ms) {
-                Some(record) if kind != Kind::Cached && !promoted && is_told(&entry) => {
+                Some(record) if kind != Kind::Cached && !promoted && is_visible(&entry) => {
                     events.push(FlowEvent::new(FlowEventKind::Expired, record));
                 }
                 _ => {

@@ -33,7 +33,7 @@ impl Sink for Sender {
 
     fn copy(&mut self, interface: u32, frame: &[u8]) {
         if let Err(error) = self.frames.send(interface, frame) {
-            tracing::debug!(%error, interface, "a frame was not sent");
+            tracing::debug!(%error, interface, "cannot send frame");
             self.engine.counters.count_drop(Reason::Transmit);
         }
     }

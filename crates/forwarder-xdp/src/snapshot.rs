@@ -16,7 +16,7 @@ impl XdpForwarder {
         let mut named = HashSet::new();
         for (_, table) in self.maps.tables() {
             if let Err(error) = table.each(&mut |_, entry| named.extend([entry.backend])) {
-                tracing::error!(%error, "the flow table cannot be read");
+                tracing::error!(%error, "cannot read the flow table");
                 // The table's contents are unknown, so any backend may be in use.
                 return read(&self.names).all().iter().copied().collect();
             }
@@ -26,7 +26,7 @@ impl XdpForwarder {
     }
 
     /// See [`phalanx_forwarder::Forwarder::read`].
-    pub(crate) fn reading(&self, key: &FlowKey) -> FlowSnapshot {
+    pub(crate) fn snapshot(&self, key: &FlowKey) -> FlowSnapshot {
         let plan = self.engine.plan();
         let names = read(&self.names);
         // The kernel's backend indexes differ from the plan's.
@@ -39,7 +39,7 @@ impl XdpForwarder {
             |term: &Map<u32, u64>| term.get(&0).ok().flatten().is_some_and(|until_ms| now_ms < until_ms);
         FlowSnapshot {
             leased: lasts(&self.maps.lease),
-            stands_in: lasts(&self.maps.stands_in),
+            in_lease_grace: lasts(&self.maps.lease_grace),
             now_ms,
             flow: self.maps.entry(key).map(|(entry, _)| by_plan(entry)),
             cached: self.maps.cache.get(key).ok().flatten().map(by_plan),

@@ -261,7 +261,7 @@ impl Writer {
         let services: Vec<ServiceId> = plan.services.iter().map(ServiceId::from).collect();
         // A failure of the statistics must not stop forwarding.
         if let Err(error) = read.and_then(|()| stats.write(next, &services, names.by_number.len())) {
-            tracing::error!(%error, "what goes to backends is not counted right");
+            tracing::error!(%error, "cannot update per-backend traffic counters; they may be inaccurate");
         }
         drop(stats);
 
@@ -282,8 +282,8 @@ impl Writer {
             local_slot: plan.local.0,
             handoff_port_be: plan.handoff.port.to_be_bytes(),
             local_family,
-            caching: u8::from(caching || plan.handoff.learns),
-            flags: if plan.handoff.learns { CACHE_FILL } else { 0 }
+            caching: u8::from(caching || plan.handoff.uses_cache_fill),
+            flags: if plan.handoff.uses_cache_fill { CACHE_FILL } else { 0 }
                 | if plan.has_new_suspect { NEW_SUSPECT } else { 0 },
             microflow_bits: maps.microflow_bits,
             half_open_sets: maps.half_open.table.sets(),
@@ -370,7 +370,7 @@ impl Writer {
                     };
                     let Some(number) = unused.pop() else {
                         return Err(InstallError::Limit(format!(
-                            "the services and the flows have more than {MAX_BACKENDS} backends"
+                            "services and existing flows refer to more than {MAX_BACKENDS} backends"
                         )));
                     };
                     names.rename(number, backend.id);

@@ -40,16 +40,19 @@ impl fmt::Display for InterfaceFault {
             FaultCause::Gone => {
                 write!(
                     f,
-                    "there is no interface {interface} at the moment: no packets come in there until it is back"
+                    "interface {interface} does not exist; no packets are received on it until it reappears"
                 )
             }
             FaultCause::Down => {
-                write!(f, "interface {interface} is down: set it up (ip link set {interface} up)")
+                write!(f, "interface {interface} is down; bring it up (ip link set {interface} up)")
             }
             FaultCause::NoCarrier => {
-                write!(f, "interface {interface} has no carrier: look at its cable, or at the other end")
+                write!(
+                    f,
+                    "interface {interface} has no carrier; check the cable and the port at the other end"
+                )
             }
-            FaultCause::Unusable(sentence) => write!(f, "no packets come in on {interface}: {sentence}"),
+            FaultCause::Unusable(message) => write!(f, "cannot receive packets on {interface}: {message}"),
         }
     }
 }

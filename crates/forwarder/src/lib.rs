@@ -123,11 +123,11 @@ pub trait FlowTable: Send + Sync {
     fn follow_timestamp(&self, created_at: u64);
 
     /// Hints that this many records may arrive soon, so that a growable table can preallocate memory.
-    /// [`has_room`](Self::has_room) reports when that has finished.
-    fn make_room(&self, _records: usize) {}
+    /// [`is_preallocated`](Self::is_preallocated) reports when that has finished.
+    fn preallocate(&self, _records: usize) {}
 
     /// Whether all requested preallocation has finished.
-    fn has_room(&self) -> bool {
+    fn is_preallocated(&self) -> bool {
         true
     }
 
@@ -178,7 +178,7 @@ pub trait FlowTable: Send + Sync {
 /// Forwards packets according to a [`Plan`], and owns a [`FlowTable`].
 ///
 /// - Commands: [`install`](Self::install), [`set_next_hops`](Self::set_next_hops), [`follow_interfaces`](Self::follow_interfaces),
-///   [`renew_lease`](Self::renew_lease), [`set_lease_grace`](Self::stand_in), [`remember`](Self::remember).
+///   [`renew_lease`](Self::renew_lease), [`set_lease_grace`](Self::set_lease_grace), [`save_checkpoint`](Self::save_checkpoint).
 /// - Queries: [`read`](Self::read), [`counters`](Self::counters), [`traffic`](Self::traffic).
 /// - Outputs: [`poll_events`](Self::poll_events), [`poll_echoes`](Self::poll_echoes).
 ///
@@ -212,7 +212,7 @@ pub trait Forwarder: FlowTable {
 
     /// Stores the daemon's opaque checkpoint for as long as the flow table exists, replacing the previous one. Does
     /// nothing if the table ends with the process.
-    fn remember(&self, _checkpoint: &[u8]) {}
+    fn save_checkpoint(&self, _checkpoint: &[u8]) {}
 
     /// A snapshot of everything that [`phalanx_flow::decide()`] reads for this flow, so that the daemon can predict a
     /// decision without a packet.

@@ -120,12 +120,12 @@ macro_rules! delegate_forwarder {
             self.$engine.renew_lease(term);
         }
 
-        fn stand_in(&self, term: std::time::Duration) {
-            self.$engine.stand_in(term);
+        fn set_lease_grace(&self, term: std::time::Duration) {
+            self.$engine.set_lease_grace(term);
         }
 
         fn read(&self, key: &phalanx_flow::FlowKey) -> $crate::engine::FlowSnapshot {
-            self.$engine.reading(key)
+            self.$engine.snapshot(key)
         }
 
         fn poll_events(&self, events: &mut Vec<phalanx_flow::FlowEvent>, limit: usize) -> bool {
@@ -158,12 +158,12 @@ macro_rules! delegate_flow_table {
             self.$engine.follow_timestamp(created_at);
         }
 
-        fn make_room(&self, records: usize) {
-            self.$engine.make_room(records);
+        fn preallocate(&self, records: usize) {
+            self.$engine.preallocate(records);
         }
 
-        fn has_room(&self) -> bool {
-            self.$engine.has_room()
+        fn is_preallocated(&self) -> bool {
+            self.$engine.is_preallocated()
         }
 
         fn remove(
@@ -195,8 +195,8 @@ macro_rules! delegate_flow_table {
             self.$engine.upsert_cache(records);
         }
 
-        fn learn(&self, fills: &[(phalanx_flow::Record, u16)]) {
-            self.$engine.learn(fills);
+        fn fill_cache(&self, fills: &[(phalanx_flow::Record, u16)]) {
+            self.$engine.fill_cache(fills);
         }
 
         fn remove_cache(&self, keys: &[phalanx_flow::FlowKey]) {

@@ -71,7 +71,7 @@ pub struct Handoff {
     /// Fragment an outer packet that exceeds the path MTU between members, instead of sending the client an ICMP error.
     pub fragment: bool,
     /// Request a cache fill for flows that are handed off, so that this member can forward their later packets itself.
-    pub learns: bool,
+    pub uses_cache_fill: bool,
 }
 
 /// A service: one VIP, protocol and port.

@@ -24,7 +24,7 @@ use phalanx_flow::encap::{
 use phalanx_flow::packet::{
     Fragment, Frame, FrameBuf, HEADROOM, Link, Packet, PacketKind, ParseError, parse,
 };
-use phalanx_flow::{Arrival, Decision, Learner, Method, Verdict, offload};
+use phalanx_flow::{Arrival, Decision, Method, Requester, Verdict, offload};
 
 use crate::Drop;
 use crate::engine::{Batch, HeldFrame, Target, lock};
@@ -121,7 +121,7 @@ pub fn process<S: Sink>(
     if processor.is_hand_off(packet) {
         processor.receive_hand_off(frame, packet, offload);
     } else {
-        processor.rule(frame, packet, link, &Arrival::WIRE, offload);
+        processor.decide_and_execute(frame, packet, link, &Arrival::WIRE, offload);
     }
 }
 
@@ -139,7 +139,7 @@ pub fn process_datagram<S: Sink>(
 
 /// Executes a decision that the XDP program has already made, recorded and counted, for a packet that it passed to user
 /// space. Replies to Ethernet frames leave by the interface `ingress`.
-pub fn carry_out<S: Sink>(
+pub fn execute<S: Sink>(
     batch: &Batch<'_>,
     scratch: &mut Scratch,
     frame: &mut FrameBuf<'_>,
@@ -151,7 +151,7 @@ pub fn carry_out<S: Sink>(
     let Ok(packet) = parse(frame, link) else {
         return batch.engine().counters.count_drop(Drop::Malformed);
     };
-    Processor { batch, scratch, ingress, sink }.carry_out(
+    Processor { batch, scratch, ingress, sink }.execute(
         frame,
         &packet,
         link,
@@ -275,9 +275,9 @@ impl<S: Sink> Processor<'_, '_, S> {
             meta: header.meta,
             rows: header.rows,
             ports: header.ports().map(|(source, destination)| [source, destination]),
-            learner: header.learner(),
+            requester: header.requester(),
         };
-        self.rule(frame, &packet, Link::Ip, &arrival, Offload::NONE);
+        self.decide_and_execute(frame, &packet, Link::Ip, &arrival, Offload::NONE);
     }
 
     fn bad_hand_off(&self, reason: Drop) {
@@ -286,7 +286,7 @@ impl<S: Sink> Processor<'_, '_, S> {
     }
 
     #[inline]
-    fn rule(
+    fn decide_and_execute(
         &mut self,
         frame: &mut FrameBuf<'_>,
         packet: &Packet,
@@ -295,15 +295,15 @@ impl<S: Sink> Processor<'_, '_, S> {
         offload: Offload,
     ) {
         let mut decision = Decision::PASS;
-        self.batch.rule_into(&mut decision, packet, arrival);
-        self.carry_out(frame, packet, link, arrival, &decision, offload);
-        if decision.learn_fragment {
+        self.batch.decide_into(&mut decision, packet, arrival);
+        self.execute(frame, packet, link, arrival, &decision, offload);
+        if decision.store_fragment_ports {
             self.release(packet);
         }
     }
 
     #[inline]
-    fn carry_out(
+    fn execute(
         &mut self,
         frame: &mut FrameBuf<'_>,
         packet: &Packet,
@@ -341,7 +341,7 @@ impl<S: Sink> Processor<'_, '_, S> {
                     .with_wire_version(hand_off.wire_version)
                     .with_rows(hand_off.rows);
                 if let Some(local) = self.batch.plan().member(plan.local) {
-                    header = header.with_sender(Learner { member: local.id, token: hand_off.token });
+                    header = header.with_sender(Requester { member: local.id, token: hand_off.token });
                 }
                 if let Some(bypassed) = bypassed {
                     header = header.bypassing(bypassed).with_known(hand_off.known);
@@ -485,7 +485,13 @@ impl<S: Sink> Processor<'_, '_, S> {
                         ingress: held.ingress,
                         sink: &mut copies,
                     }
-                    .rule(frame, &packet, held.link, &held.arrival, Offload::NONE);
+                    .decide_and_execute(
+                        frame,
+                        &packet,
+                        held.link,
+                        &held.arrival,
+                        Offload::NONE,
+                    );
                 }
             });
         }

@@ -14,4 +14,3 @@ pub struct ServiceKey {
     /// The IP protocol number.
     pub protocol: u8,
 }
-

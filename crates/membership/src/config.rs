@@ -100,14 +100,14 @@ impl Config {
 pub enum ConfigError {
     /// The gossip address is a wildcard or has no port, so peers could not reach it.
     #[error(
-        "the gossip address {0} cannot be reached by others: give the data address and a port, not a wildcard"
+        "the gossip address {0} is not reachable by peers; use the data address and a port, not a wildcard"
     )]
     Address(SocketAddr),
     /// There are more than [`MAX_SEEDS`] seeds.
-    #[error("{0} seeds are too many: name at most {MAX_SEEDS} members to join through")]
+    #[error("too many seeds ({0}); list at most {MAX_SEEDS}")]
     Seeds(usize),
     /// A name is longer than [`MAX_NAME_BYTES`].
-    #[error("{field} is {bytes} bytes long: use at most {MAX_NAME_BYTES}")]
+    #[error("{field} is {bytes} bytes long; the limit is {MAX_NAME_BYTES}")]
     NameTooLong {
         /// The name of the field.
         field: &'static str,
@@ -115,10 +115,10 @@ pub enum ConfigError {
         bytes: usize,
     },
     /// The metadata excludes more than [`MAX_EXCEPTIONS`](crate::MAX_EXCEPTIONS) VIPs from ARP and NDP replies.
-    #[error("{0} addresses are too many to be named as those without answers")]
+    #[error("too many VIPs ({0}) are excluded from ARP and NDP replies")]
     Exceptions(usize),
     /// [`Config::id_interval`] is below 100 ms.
-    #[error("id_interval is below 100 ms: the ID messages would crowd the probes, use 5 s")]
+    #[error("id_interval is below 100 ms, so ID messages would crowd out probes; use 5 s")]
     IdInterval,
     /// The timing values are inconsistent.
     #[error("timing: {0}")]
@@ -204,12 +204,12 @@ impl Timing {
         }
         if self.probe_timeout.is_zero() || self.probe_timeout >= self.probe_period {
             return refuse(
-                "probe_timeout must be above 0 and below probe_period, or no other member can be asked in time",
+                "probe_timeout must be above 0 and below probe_period, to leave time for indirect probes",
             );
         }
         if self.lease >= self.confirm_after || self.lease < self.probe_period * 3 {
             return refuse(
-                "lease must be below confirm_after, or two members own one row, and at least three probe periods",
+                "lease must be at least three probe periods, and below confirm_after so that two members never own the same row",
             );
         }
         if self.indirect_probes == 0 || self.max_transmissions == 0 {
@@ -322,8 +322,8 @@ impl SharedField {
         match self {
             Self::HashSeed => "cluster.hash_seed",
             Self::Scoring => "cluster.scoring",
-            Self::Rows => "the number of rows (it follows from cluster.scoring)",
-            Self::Services => "the list of service addresses, ports and protocols ([[service]])",
+            Self::Rows => "the number of rows (derived from cluster.scoring)",
+            Self::Services => "the list of VIPs, ports and protocols ([[service]])",
             Self::Timing => "cluster.profile",
             Self::BackupSite => "cluster.owner_site, cluster.sites or cluster.backup_site",
             Self::HandoffPort => "cluster.handoff_port",

@@ -61,7 +61,7 @@ impl std::fmt::Debug for KeyRing {
 pub enum KeyError {
     /// The file contains no key.
     #[error(
-        "the key file holds no key: write 64 hexadecimal digits on a line, e.g. from `openssl rand -hex 32`"
+        "the key file contains no key; add a line of 64 hexadecimal digits, e.g. from `openssl rand -hex 32`"
     )]
     Empty,
     /// A line is not 64 hexadecimal digits.
@@ -73,7 +73,9 @@ pub enum KeyError {
         line: usize,
     },
     /// The file contains more than [`MAX_KEYS`] keys.
-    #[error("the key file holds {0} keys: keep the one in use and the next, at most {MAX_KEYS}")]
+    #[error(
+        "the key file contains {0} keys, but the limit is {MAX_KEYS}; keep only the current key and the next one"
+    )]
     TooMany(usize),
 }
 

@@ -194,7 +194,7 @@ mod tests {
     use crate::Timing;
     use crate::view::tests::over_sites;
 
-    #[expect(clippy::disallowed_methods, reason = "any instant will do")]
+    #[expect(clippy::disallowed_methods, reason = "virtual time needs an arbitrary starting instant")]
     fn epoch() -> Instant {
         Instant::now()
     }

@@ -49,7 +49,7 @@ pub enum Event {
     StateChanged(MemberState),
     /// The peers have been notified that this member left. No further output follows.
     Left,
-    /// A peer has refused to let this member join. [`Refusal::sentence`] explains the cause to the operator.
+    /// A peer has refused to let this member join. [`Refusal::message`] explains the cause to the operator.
     Refused {
         /// The refusing member.
         by: MemberId,
@@ -67,7 +67,7 @@ pub enum Event {
     },
     /// No probe has been acknowledged for half of the lease, so peers may suspect this member and act in its place. The
     /// event is not repeated until another probe is acknowledged.
-    Unheard,
+    ProbesUnanswered,
     /// The process was paused for longer than its lease. The driver must discard the packets that queued up meanwhile.
     Stalled {
         /// The length of the pause.
@@ -114,7 +114,7 @@ pub enum Warning {
     /// The member did not report ready in time, and a planned change went ahead without it.
     NotReady(MemberId),
     /// This member suspects at least half of its peers, and assumes that its own link is at fault.
-    DistrustsItself,
+    LocalFaultAssumed,
 }
 
 impl fmt::Display for Warning {
@@ -123,32 +123,30 @@ impl fmt::Display for Warning {
             Self::BackendsDiffer(id) => {
                 write!(
                     f,
-                    "the backends of member {id} differ from this member's: reload both from one configuration"
+                    "the backends of member {id} differ from this member's; reload both with the same configuration"
                 )
             }
             Self::SharedDiffers { id, field } => write!(
                 f,
-                "{} of member {id} differs from this member's: finish rolling out the change, it could not join again as it is",
+                "{} of member {id} differs from this member's; finish rolling out the change, because that member could not rejoin with its current value",
                 field.name()
             ),
             Self::SlowPath { id, round_trip, probe_timeout, profile } => write!(
                 f,
-                "member {id} takes {round_trip:?} to answer, again and again, above half of the probe timeout ({probe_timeout:?}) of \
-                 profile {profile:?}: if one of the machines is busy, give Phalanx processor time; if the path is that long, set \
-                 profile = \"wan\" on every member"
+                "the round-trip time to member {id} ({round_trip:?}) repeatedly exceeds half of the probe timeout ({probe_timeout:?}) of profile {profile:?}; if either host is overloaded, give Phalanx more CPU time; if this latency is normal, set profile = \"wan\" on every member"
             ),
             Self::EchoFails(id) => write!(
                 f,
-                "gossip reaches member {id} but hand-off packets do not come back: check its forwarder and the path's MTU and filters"
+                "gossip reaches member {id} but hand-off echoes get no reply; check its forwarder, the path MTU and any firewalls"
             ),
             Self::NotReady(id) => write!(
                 f,
-                "member {id} has not said for too long that it is ready for a planned change, which was made without its word: look at its log"
+                "member {id} did not report ready for a planned membership change in time, so the change went ahead without it; check its log"
             ),
-            Self::DistrustsItself => {
+            Self::LocalFaultAssumed => {
                 write!(
                     f,
-                    "this member suspects half of the others or more and ignores it: check its own links"
+                    "at least half of the peers are not responding, so this member assumes a local fault and ignores its suspicions; check its network links"
                 )
             }
         }

@@ -50,7 +50,7 @@ pub enum Incompatibility {
     /// A seed sends nothing.
     Silent,
     /// A seed's gossip arrives, but the seed does not reply to our hellos.
-    Deaf,
+    OneWay,
 }
 
 /// A peer that this member cannot communicate with. It displays as one sentence for the operator.
@@ -71,42 +71,36 @@ impl fmt::Display for IncompatiblePeer {
         match why {
             Incompatibility::OtherKey => write!(
                 f,
-                "{who} {address} has another key than this member, so they are not one cluster: copy one cluster.key_file to all members \
-                 (`phalanx keygen` is run once for a cluster)"
+                "{who} {address} uses a different cluster key, so it cannot form a cluster with this member; copy the same cluster.key_file to all members (run `phalanx keygen` only once per cluster)"
             ),
             Incompatibility::OtherCluster => write!(
                 f,
-                "{who} {address} has this member's key and another cluster.name, so they are not one cluster: give all members the same \
-                 name, or each cluster a key of its own"
+                "{who} {address} uses the same key but a different cluster.name, so it cannot form a cluster with this member; give all members the same name, or give each cluster its own key"
             ),
             Incompatibility::OtherVersion(version) => write!(
                 f,
-                "{who} {address} speaks version {version} of the gossip protocol and this member version {VERSION}, so they are not one \
-                 cluster: run versions of phalanx that work together"
+                "{who} {address} uses version {version} of the gossip protocol and this member uses version {VERSION}, so they cannot form a cluster; run compatible versions of phalanx"
             ),
             Incompatibility::OtherProgram => write!(
                 f,
-                "at the seed {address} another program than phalanx answers: correct member.seeds, or give one of the two another port \
-                 (cluster.gossip_port)"
+                "a program other than phalanx replies at the seed {address}; correct member.seeds, or move one of the two programs to another port (cluster.gossip_port)"
             ),
             Incompatibility::IdInUse(id) => write!(
                 f,
-                "{who} {address} and another live member both have member.id {id}: give every member an id of its own"
+                "{who} {address} and another live member both have member.id {id}; give every member a unique id"
             ),
             Incompatibility::Differs(field) => write!(
                 f,
-                "{} of {who} {address} differs from this member's, which keeps them apart: make it the same on every member",
+                "{} of {who} {address} differs from this member's, so they cannot form a cluster; make it the same on every member",
                 field.name()
             ),
             Incompatibility::Silent => write!(
                 f,
-                "nobody answers at the seed {address}: look whether a member runs there, with this address and cluster.gossip_port, and \
-                 whether firewalls let its UDP pass in both directions"
+                "no reply from the seed {address}; check that a member is running with this address and cluster.gossip_port, and that firewalls allow UDP on that port in both directions"
             ),
-            Incompatibility::Deaf => write!(
+            Incompatibility::OneWay => write!(
                 f,
-                "the seed {address} is heard and does not answer this member: look whether its cluster.key_file has the first key of this \
-                 member's, and whether firewalls let UDP pass in both directions"
+                "the seed {address} sends gossip but does not reply to this member; check that its cluster.key_file contains this member's first key, and that firewalls allow UDP in both directions"
             ),
         }
     }
@@ -212,7 +206,7 @@ impl IncompatiblePeers {
         });
         let heard = heard.map(|(address, heard)| (*address, heard.why));
         let silent = self.asked.iter().filter(|(_, asked)| is_silent(asked)).map(|(address, asked)| {
-            (*address, if asked.heard { Incompatibility::Deaf } else { Incompatibility::Silent })
+            (*address, if asked.heard { Incompatibility::OneWay } else { Incompatibility::Silent })
         });
         heard
             .chain(silent)

@@ -277,7 +277,7 @@ impl Items {
 
 /// An item could not be decoded. The rest of its datagram is dropped too.
 #[derive(Clone, Copy, Debug, thiserror::Error)]
-#[error("a metadata item does not decode")]
+#[error("cannot decode a metadata item")]
 pub(crate) struct ItemError;
 
 /// The items, shared with foca, which gives no access to its broadcast handler. The lock is never contended, because

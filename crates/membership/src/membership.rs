@@ -148,8 +148,8 @@ pub struct Membership {
     lease: Option<Instant>,
     /// The send time of the latest acknowledged probe.
     last_acked_probe: Option<Instant>,
-    /// [`Event::Unheard`] was emitted, and no probe has been acknowledged since.
-    unheard: bool,
+    /// [`Event::ProbesUnanswered`] was emitted, and no probe has been acknowledged since.
+    probes_unanswered: bool,
     frozen: Option<Instant>,
     joining: join::Joining,
 }
@@ -225,7 +225,7 @@ impl Membership {
         let mut rng = StdRng::seed_from_u64(rng_seed);
         let session_id = SessionId { sender: config.id, session: config.session, salt: rng.random() };
         let crypto = Crypto::new(&config.keys, &config.cluster, session_id)
-            .ok_or(ConfigError::Timing("the cryptographic library refuses to derive a key"))?;
+            .ok_or(ConfigError::Timing("cannot derive the gossip encryption key"))?;
         let identity = Identity { id: config.id, address: config.address, boot: config.boot, generation: 0 };
         let items = SharedItems::new(config.id);
         let swim_rng = StdRng::seed_from_u64(rng.random());
@@ -273,7 +273,7 @@ impl Membership {
             pings: VecDeque::new(),
             lease: None,
             last_acked_probe: None,
-            unheard: false,
+            probes_unanswered: false,
             frozen: None,
             joining: join::Joining::default(),
             config,

@@ -28,7 +28,7 @@ pub enum TrialError {
         seed: u64,
     },
     /// A member never detected the failure.
-    #[error("member {0} did not notice (seed {1})")]
+    #[error("member {0} did not detect the failure (seed {1})")]
     Unnoticed(MemberId, u64),
 }
 

@@ -67,7 +67,7 @@ pub(crate) enum Contact {
     /// The receiver's datagrams are older than ones that it sent before.
     Stale { newest: u64 },
     /// The receiver is reachable but suspected. It passes this update to foca, which refutes it at once.
-    Doubted(foca::Member<Identity>),
+    Suspected(foca::Member<Identity>),
 }
 
 /// The reason why a member cannot join.
@@ -81,14 +81,14 @@ pub enum Refusal {
 
 impl Refusal {
     /// Returns a message for the refused member's operator, with the cause and the remedy.
-    pub fn sentence(self, by: MemberId) -> String {
+    pub fn message(self, by: MemberId) -> String {
         match self {
             Self::Differs(field) => format!(
-                "{} differs from that of member {by}: make it the same on every member; until then this one waits outside",
+                "{} differs from that of member {by}; make it the same on every member. This member cannot join until then",
                 field.name()
             ),
             Self::IdInUse(address) => format!(
-                "member.id is already in use by a live member at {address}, says member {by}: give this member an id of its own"
+                "member.id is already in use by a live member at {address} (reported by member {by}); give this member a unique id"
             ),
         }
     }
@@ -110,10 +110,12 @@ pub enum PushPullError {
     #[error("a push-pull message of {0} bytes is too long")]
     TooLong(usize),
     /// The message could not be decoded. The peer runs another version or another program.
-    #[error("a push-pull message does not decode")]
+    #[error("cannot decode a push-pull message")]
     Malformed,
     /// The peer is not a member, and differs in a setting that must be equal.
-    #[error("a push-pull message comes from member {0}, whose configuration differs in what must be equal")]
+    #[error(
+        "rejected a push-pull message from member {0}, which differs in a setting that must be equal on all members"
+    )]
     Refused(MemberId),
 }
 

@@ -8,15 +8,11 @@ use std::time::Duration;
 
 use socket2::{Domain, SockFilter, Socket, Type};
 
+use crate::classic_bpf::{JEQ, LD_B_ABS, LD_W_ABS, RET};
 use crate::groups::Groups;
 use crate::monitor::Waker;
 use crate::{Family, Mac};
 
-/// Classic BPF opcodes, include/uapi/linux/bpf_common.h.
-const LD_B_ABS: u16 = 0x30;
-const LD_W_ABS: u16 = 0x20;
-const JEQ: u16 = 0x15;
-const RET: u16 = 0x06;
 /// A filter's return values: accept the whole packet, or reject it.
 const ACCEPT: u32 = u32::MAX;
 const REJECT: u32 = 0;

@@ -25,7 +25,7 @@ pub enum Error {
         hint: Option<String>,
     },
     /// The kernel's reply could not be understood.
-    #[error("cannot {operation}: the kernel's answer is not understood: {reason}")]
+    #[error("cannot {operation}: unexpected reply from the kernel: {reason}")]
     Answer {
         /// The operation that failed.
         operation: String,
@@ -34,7 +34,7 @@ pub enum Error {
     },
     /// No TUN device could be created: the kernel lacks support, or `/dev/net/tun` is missing or not accessible.
     #[error(
-        "cannot make a TUN device ({0}): this takes /dev/net/tun, the kernel module tun and CAP_NET_ADMIN"
+        "cannot create a TUN device ({0}); this requires /dev/net/tun, the kernel module tun and CAP_NET_ADMIN"
     )]
     Tun(io::Error),
     /// There is no such interface in this network namespace.

@@ -10,6 +10,7 @@
 //! names change with every release.
 
 mod address;
+pub mod classic_bpf;
 mod discovery;
 mod error;
 mod frame;
@@ -32,7 +33,7 @@ pub use address::Address;
 pub use discovery::{DiscoverySocket, Heard};
 pub use error::Error;
 pub use frame::FrameSender;
-pub use link::{Link, Mac, Veth};
+pub use link::{Link, Mac, Veth, XdpProgram};
 pub use monitor::{Changes, Monitor, Waker};
 pub use neighbour::{Neighbour, Reachability};
 pub use netdev::Netdev;

@@ -7,7 +7,7 @@ use netlink_packet_core::{NLM_F_CREATE, NLM_F_EXCL};
 use netlink_packet_route::RouteNetlinkMessage;
 use netlink_packet_route::link::{
     BondMode, InfoBond, InfoData, InfoKind, InfoVeth, LinkAttribute, LinkFlags, LinkInfo, LinkLayerType,
-    LinkMessage,
+    LinkMessage, LinkXdp, XdpAttached,
 };
 
 use crate::{Error, Netlink, Result};
@@ -54,6 +54,15 @@ pub struct Link {
     pub is_alb_bond: bool,
 }
 
+/// The XDP program that is attached to an interface.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct XdpProgram {
+    /// The program's id. If programs are attached in several modes, this is the first that the kernel reports.
+    pub id: u32,
+    /// The program runs in generic mode, and none is attached in another mode.
+    pub is_generic: bool,
+}
+
 /// The parameters of a veth pair to create.
 #[derive(Clone, Debug)]
 pub struct Veth<'a> {
@@ -91,6 +100,16 @@ impl Netlink {
     /// The interface with this index.
     pub fn link_by_index(&mut self, index: u32) -> Result<Link> {
         self.get_link(&format!("number {index}"), link_message(index))
+    }
+
+    /// The XDP program that is attached to the interface with this index, if there is one.
+    pub fn xdp_program(&mut self, index: u32) -> Result<Option<XdpProgram>> {
+        let replies = self.request(
+            &|| format!("look up the XDP program of link {index}"),
+            RouteNetlinkMessage::GetLink(link_message(index)),
+            0,
+        )?;
+        Ok(replies.into_iter().find_map(xdp_program_of))
     }
 
     fn get_link(&mut self, name: &str, message: LinkMessage) -> Result<Link> {
@@ -162,14 +181,14 @@ impl Netlink {
     /// Sets the length of the transmit queue, in packets.
     pub fn set_queue(&mut self, index: u32, packets: u32) -> Result<()> {
         self.set_attribute(index, LinkAttribute::TxQueueLen(packets), &|| {
-            format!("set the queue of link {index} to {packets} packets")
+            format!("set the transmit queue length of link {index} to {packets} packets")
         })
     }
 
     /// Sets the MAC address.
     pub fn set_mac(&mut self, index: u32, mac: Mac) -> Result<()> {
         self.set_attribute(index, LinkAttribute::Address(mac.0.to_vec()), &|| {
-            format!("set the address of link {index} to {mac}")
+            format!("set the MAC address of link {index} to {mac}")
         })
     }
 
@@ -177,7 +196,7 @@ impl Netlink {
     pub fn set_master(&mut self, index: u32, master: Option<u32>) -> Result<()> {
         self.set_attribute(index, LinkAttribute::Controller(master.unwrap_or(0)), &|| match master {
             Some(master) => format!("make link {index} a port of link {master}"),
-            None => format!("take link {index} out of its bridge"),
+            None => format!("remove link {index} from its bridge"),
         })
     }
 
@@ -231,6 +250,23 @@ fn veth_message(veth: &Veth<'_>) -> LinkMessage {
     message
 }
 
+fn xdp_program_of(message: RouteNetlinkMessage) -> Option<XdpProgram> {
+    let RouteNetlinkMessage::NewLink(message) = message else { return None };
+    let xdp = message.attributes.into_iter().find_map(|attribute| match attribute {
+        LinkAttribute::Xdp(xdp) => Some(xdp),
+        _ => None,
+    })?;
+    let id = xdp.iter().find_map(|attribute| match *attribute {
+        LinkXdp::ProgId(id) | LinkXdp::DrvProgId(id) | LinkXdp::SkbProgId(id) | LinkXdp::HwProgId(id)
+            if id != 0 =>
+        {
+            Some(id)
+        }
+        _ => None,
+    })?;
+    Some(XdpProgram { id, is_generic: xdp.contains(&LinkXdp::Attached(XdpAttached::SocketBuffer)) })
+}
+
 fn link_of(message: RouteNetlinkMessage) -> Option<Link> {
     let RouteNetlinkMessage::NewLink(message) = message else { return None };
     let layer = message.header.link_layer_type;
@@ -280,6 +316,21 @@ mod tests {
     use netlink_packet_core::Emitable;
 
     use super::*;
+
+    #[test]
+    fn xdp_attribute_gives_program_id_and_mode() {
+        let program = |mode, id: Option<LinkXdp>| {
+            let mut message = link_message(1);
+            message
+                .attributes
+                .push(LinkAttribute::Xdp(id.into_iter().chain([LinkXdp::Attached(mode)]).collect()));
+            xdp_program_of(RouteNetlinkMessage::NewLink(message))
+                .map(|program| (program.id, program.is_generic))
+        };
+        assert_eq!(program(XdpAttached::None, None), None);
+        assert_eq!(program(XdpAttached::Driver, Some(LinkXdp::DrvProgId(7))), Some((7, false)));
+        assert_eq!(program(XdpAttached::SocketBuffer, Some(LinkXdp::SkbProgId(8))), Some((8, true)));
+    }
 
     #[test]
     fn a_veth_request_names_both_ends_and_both_addresses() {

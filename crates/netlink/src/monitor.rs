@@ -104,7 +104,7 @@ impl Waker {
 }
 
 impl Monitor {
-    /// Starts to listen for changes of links, addresses, routes and neighbours.
+    /// Starts to subscribe to rtnetlink notifications of links, addresses, routes and neighbours.
     pub fn open() -> Result<Self> {
         Self::of(&[
             RTNLGRP_LINK,
@@ -119,7 +119,7 @@ impl Monitor {
         ])
     }
 
-    /// Starts to listen for changes of links and addresses only. These are rare even where routes and neighbours change
+    /// Starts to subscribe to rtnetlink notifications of links and addresses only. These are rare even where routes and neighbours change
     /// often.
     pub fn open_for_links() -> Result<Self> {
         Self::of(&[RTNLGRP_LINK, RTNLGRP_IPV4_IFADDR, RTNLGRP_IPV6_IFADDR])
@@ -139,7 +139,10 @@ impl Monitor {
             socket.set_non_blocking(true)?;
             Ok(Self { socket, waker: Waker::new()? })
         };
-        open().map_err(|source| Error::Socket { operation: "listen for changes".to_owned(), source })
+        open().map_err(|source| Error::Socket {
+            operation: "subscribe to rtnetlink notifications".to_owned(),
+            source,
+        })
     }
 
     /// A handle that interrupts [`Self::wait`] from another thread.
@@ -151,7 +154,8 @@ impl Monitor {
     ///
     /// If messages were lost to an overflow, everything counts as changed.
     pub fn wait(&mut self, timeout: Duration) -> Result<Changes> {
-        let error = |source| Error::Socket { operation: "listen for changes".to_owned(), source };
+        let error =
+            |source| Error::Socket { operation: "subscribe to rtnetlink notifications".to_owned(), source };
         let mut polled = [self.socket.as_raw_fd(), self.waker.as_raw_fd()].map(|fd| libc::pollfd {
             fd,
             events: libc::POLLIN,
@@ -178,7 +182,10 @@ impl Monitor {
 
     /// Returns the changes since the previous call, without waiting.
     pub fn poll(&mut self) -> Result<Changes> {
-        self.drain().map_err(|source| Error::Socket { operation: "listen for changes".to_owned(), source })
+        self.drain().map_err(|source| Error::Socket {
+            operation: "subscribe to rtnetlink notifications".to_owned(),
+            source,
+        })
     }
 
     fn drain(&mut self) -> io::Result<Changes> {

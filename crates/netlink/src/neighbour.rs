@@ -117,7 +117,7 @@ impl Netlink {
         message.header.flags = NeighbourFlags::Use;
         message.header.state = NeighbourState::None;
         self.request(
-            &|| format!("ask for the neighbour {address} on link {index}"),
+            &|| format!("resolve the neighbour {address} on link {index}"),
             RouteNetlinkMessage::NewNeighbour(message),
             NLM_F_CREATE,
         )

@@ -116,7 +116,7 @@ impl Netdev {
     /// (`ndo-xmit`). For a veth this shows whether its peer accepts XDP frames at all.
     pub fn accepts_xdp_frames(&mut self) -> Result<HashMap<u32, bool>> {
         let replies =
-            self.exchange("ask which interfaces take XDP frames", GET_DEVICE, Vec::new(), NLM_F_DUMP)?;
+            self.exchange("query the XDP features of the interfaces", GET_DEVICE, Vec::new(), NLM_F_DUMP)?;
         Ok(replies.iter().filter_map(device).collect())
     }
 

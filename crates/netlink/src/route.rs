@@ -207,12 +207,12 @@ impl Netlink {
 
     /// Looks up how the kernel would send a packet now (`ip route get`).
     pub fn lookup(&mut self, lookup: &Lookup) -> Result<Hop> {
-        let operation = || format!("find the way to {}", lookup.destination);
+        let operation = || format!("find the next hop to {}", lookup.destination);
         let replies = self.request(&operation, RouteNetlinkMessage::GetRoute(lookup_message(lookup)), 0)?;
-        replies
-            .into_iter()
-            .find_map(hop_of)
-            .ok_or_else(|| Error::Answer { operation: operation(), reason: "it names no way".to_owned() })
+        replies.into_iter().find_map(hop_of).ok_or_else(|| Error::Answer {
+            operation: operation(),
+            reason: "it contains no next hop".to_owned(),
+        })
     }
 
     /// Looks up the matching route with all its next hops (`ip route get fibmatch`). [`Self::lookup`] returns only the
@@ -222,10 +222,9 @@ impl Netlink {
         message.header.flags |= RouteFlags::FibMatch;
         let operation = || format!("find the route to {}", lookup.destination);
         let replies = self.request(&operation, RouteNetlinkMessage::GetRoute(message), 0)?;
-        replies
-            .into_iter()
-            .find_map(|reply| route_of(reply, Family::of(lookup.destination)))
-            .ok_or_else(|| Error::Answer { operation: operation(), reason: "it names no route".to_owned() })
+        replies.into_iter().find_map(|reply| route_of(reply, Family::of(lookup.destination))).ok_or_else(
+            || Error::Answer { operation: operation(), reason: "it contains no route".to_owned() },
+        )
     }
 }
 

@@ -52,7 +52,10 @@ impl LoadedProgram {
     pub fn load(name: &str, program: &[BpfInstruction], lifetime: Option<Duration>) -> io::Result<Self> {
         let end = lifetime.map(|lifetime| monotonic_now().saturating_add(lifetime).as_nanos() as u64);
         let program = translate::translate(program, end).ok_or_else(|| {
-            io::Error::new(io::ErrorKind::InvalidInput, "not a program that can be translated")
+            io::Error::new(
+                io::ErrorKind::InvalidInput,
+                "the classic BPF program cannot be translated to eBPF",
+            )
         })?;
         #[repr(C)]
         struct Attributes {

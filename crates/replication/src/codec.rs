@@ -50,19 +50,19 @@ const _: () = assert!(MAX_ITEMS * 8 + 64 <= MAX_CONTROL);
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum CodecError {
     /// A frame does not start with [`MAGIC`]: the peer uses another protocol, or the stream has lost its framing.
-    #[error("not a frame of this protocol")]
+    #[error("not a replication frame")]
     Magic,
     /// The peer uses another protocol version.
-    #[error("protocol version {0}, and we speak {VERSION}")]
+    #[error("the peer uses replication protocol version {0}, but this member uses {VERSION}")]
     Version(u8),
     /// The frame kind, item kind, state, method or address family is unknown, or a reserved byte is not zero.
-    #[error("unknown or damaged {0}")]
+    #[error("unknown or malformed {0}")]
     Unknown(&'static str),
     /// The declared body length exceeds the limit or does not match the body's contents.
     #[error("length out of bounds")]
     Length,
     /// A control message does not decode.
-    #[error("damaged control message")]
+    #[error("malformed control message")]
     Signal,
 }
 
@@ -346,7 +346,7 @@ fn body_length(header: &[u8; HEADER_LEN]) -> Result<usize, CodecError> {
         _ => return Err(CodecError::Unknown("frame")),
     };
     if [r0, r1] != [0, 0] {
-        return Err(CodecError::Unknown("frame head"));
+        return Err(CodecError::Unknown("frame header"));
     }
     let length = u32::from_le_bytes([l0, l1, l2, l3]) as usize;
     if length > limit { Err(CodecError::Length) } else { Ok(length) }

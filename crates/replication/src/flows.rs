@@ -31,7 +31,7 @@ pub trait Flows {
     fn cache(&mut self, record: &Record);
 
     /// Completes a cache fill: caches the record if the cache still has the request's `token`.
-    fn learn(&mut self, record: &Record, token: u16);
+    fn fill_cache(&mut self, record: &Record, token: u16);
 
     /// Removes the cache entry. Also removes a stale record of the flow if it has been idle for `min_idle_ms`.
     fn uncache(&mut self, key: &FlowKey, min_idle_ms: u32);

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use phalanx_flow::{FlowEvent, FlowEventKind, FlowKey, Learner, MemberId, Record, Upserted};
+use phalanx_flow::{FlowEvent, FlowEventKind, FlowKey, MemberId, Record, Requester, Upserted};
 
 use crate::codec::{self, Digests, Frame, FrameDecoder, Item, Refusal, Signal};
 use crate::digest::RowDigest;
@@ -274,14 +274,14 @@ impl Replicator {
                 if event.kind == FlowEventKind::Moved {
                     self.invalidate_reused_tuple(&record);
                 }
-                if event.at_once || self.needs_replication(&record) {
+                if event.urgent || self.needs_replication(&record) {
                     self.replicate(record);
                 }
             }
             FlowEventKind::Changed => {
                 self.ensure_timestamp(flows, &mut record);
                 self.idle.remove(&record.key);
-                if event.at_once || self.needs_replication(&record) {
+                if event.urgent || self.needs_replication(&record) {
                     self.replicate(record);
                 }
             }
@@ -291,8 +291,8 @@ impl Replicator {
             }
             FlowEventKind::CacheFill => {
                 self.ensure_timestamp(flows, &mut record);
-                let Learner { member, token } = event.learner;
-                if self.cache_fill.admit(self.now, event.at_once) {
+                let Requester { member, token } = event.requester;
+                if self.cache_fill.admit(self.now, event.urgent) {
                     self.push(member, Item::CacheFill { record, token });
                 }
             }
@@ -308,7 +308,7 @@ impl Replicator {
             FlowEventKind::Cached => self.replicate(record),
             FlowEventKind::Expired => {
                 self.ensure_timestamp(flows, &mut record);
-                self.expire(flows, record, event.at_once);
+                self.expire(flows, record, event.urgent);
             }
         }
     }

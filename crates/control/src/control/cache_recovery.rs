@@ -59,11 +59,11 @@ impl Control {
         records.sort_by_key(|record| record.key);
         let offers = plan_cache_offers(&change, records.iter().copied());
         // Store the records that we hold from now on directly.
-        let is_ours = |record: &Record| {
+        let is_held = |record: &Record| {
             let row = change.new.row_of(&record.key, record.created_at);
             change.sender(row).is_none() && change.receivers(row).any(|member| member == change.local)
         };
-        records.retain(is_ours);
+        records.retain(is_held);
         let (_, mut flows) = self.with_flows(now);
         flows.upsert(&records);
         self.send(now, offers);

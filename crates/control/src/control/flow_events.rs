@@ -24,7 +24,7 @@ impl Control {
             // A flow that we record in place of a suspected owner is an orphan here: its holders keep it.
             if matches!(event.kind, FlowEventKind::New | FlowEventKind::Moved)
                 && event.record.flags.has(FlowFlags::STALE)
-                && !self.is_ours(&event.record)
+                && !self.is_held(&event.record)
             {
                 self.handover.defer_orphan_sweep(now);
             }
@@ -54,7 +54,7 @@ impl Control {
         let counters = self.forwarder.counters();
         let suspected = self.traffic.sample(now, &counters);
         if self.planner.rows.suspect_lost(suspected) {
-            self.events.push_back(Event::Doubting(suspected));
+            self.events.push_back(Event::PartitionSuspected(suspected));
             self.install();
         }
         if counters.events_lost > self.events_lost {
@@ -72,7 +72,7 @@ impl Control {
                 missed.push(*record);
             }
         });
-        self.events.push_back(Event::Missed(missed.len()));
+        self.events.push_back(Event::EventsLost(missed.len()));
         for record in missed {
             let is_new = record.state == FlowState::HalfOpen;
             let kind = if is_new { FlowEventKind::New } else { FlowEventKind::Changed };
@@ -143,7 +143,7 @@ impl Control {
                     records_sent += refill.len();
                     self.send(now, refill);
                 }
-                self.events.push_back(Event::Refilled(peer, records_sent));
+                self.events.push_back(Event::Resynchronised(peer, records_sent));
             }
             _ => {}
         }

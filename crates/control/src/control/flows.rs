@@ -155,10 +155,10 @@ impl Flows for OwnFlows<'_> {
         }
     }
 
-    fn learn(&mut self, record: &Record, token: u16) {
+    fn fill_cache(&mut self, record: &Record, token: u16) {
         self.register(&[*record]);
         if self.caches {
-            self.change().learn(&[(*record, token)]);
+            self.change().fill_cache(&[(*record, token)]);
         }
     }
 

@@ -15,13 +15,13 @@ pub(super) enum Preallocation {
     /// Preallocation is in progress, based on this number of records at the other members.
     For(u64),
     /// Preallocation is done, or happens with the change.
-    Made,
+    Done,
 }
 
 impl Control {
     /// Preallocates for the change from `old` to `new`, based on the flow counts that the other members gossip.
-    pub(super) fn make_room(&self, old: &dyn Ranking, new: &dyn Ranking) {
-        self.forwarder.make_room(expected_records(self.settings.local, old, new, self.held_by_others()));
+    pub(super) fn preallocate(&self, old: &dyn Ranking, new: &dyn Ranking) {
+        self.forwarder.preallocate(expected_records(self.settings.local, old, new, self.held_by_others()));
     }
 
     /// The number of records at the other members. A flow with two holders counts twice.
@@ -33,7 +33,7 @@ impl Control {
     /// Starts the preallocation once this joining member has found the others.
     pub(super) fn preallocate_to_join(&mut self) {
         let own = self.view.get(self.settings.local);
-        if self.preallocation == Preallocation::Made
+        if self.preallocation == Preallocation::Done
             || !own.is_some_and(|own| own.state == MemberState::Joining)
         {
             return;
@@ -43,16 +43,16 @@ impl Control {
         if met && self.preallocation != Preallocation::For(held) {
             self.preallocation = Preallocation::For(held);
             match self.planner.rows.joined(&self.view) {
-                Ok(joined) => self.make_room(&*self.planner.rows.current(), &*joined),
+                Ok(joined) => self.preallocate(&*self.planner.rows.current(), &*joined),
                 Err(error) => self.events.push_back(Event::Unranked(error)),
             }
         }
     }
 
     pub(super) fn report_if_preallocated(&mut self) {
-        if matches!(self.preallocation, Preallocation::For(_)) && self.forwarder.has_room() {
-            self.preallocation = Preallocation::Made;
-            self.events.push_back(Event::RoomMade);
+        if matches!(self.preallocation, Preallocation::For(_)) && self.forwarder.is_preallocated() {
+            self.preallocation = Preallocation::Done;
+            self.events.push_back(Event::Preallocated);
         }
     }
 }

@@ -133,7 +133,7 @@ impl Control {
         let mut stale = Vec::new();
         let mut cached = Vec::new();
         self.forwarder.visit(&RowSet::All, &mut |record| {
-            if !self.is_ours(record) {
+            if !self.is_held(record) {
                 stale.push((record.key, record.created_at));
                 if self.settings.cache && record.created_at != 0 && record.state == FlowState::Established {
                     cached.push(*record);

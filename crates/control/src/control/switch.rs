@@ -20,7 +20,7 @@ struct RowEffect {
     /// They may have to be transferred.
     moves: bool,
     /// Our backups have them already.
-    backups_have_it: bool,
+    is_replicated: bool,
 }
 
 impl Control {
@@ -59,7 +59,7 @@ impl Control {
                 moving.push(record);
             }
             let is_unmarked = !record.flags.has(FlowFlags::PROTECTED) && record.state != FlowState::HalfOpen;
-            if effect.backups_have_it && is_unmarked && record.created_at != 0 {
+            if effect.is_replicated && is_unmarked && record.created_at != 0 {
                 ahead.push((record.key, record.created_at, record.update));
             }
         });
@@ -73,7 +73,7 @@ impl Control {
                 self.forwarder.protect(&key, created_at, update);
             }
         }
-        if table_change.departed && (self.settings.cache || self.planner.learns()) {
+        if table_change.departed && (self.settings.cache || self.planner.uses_cache_fill()) {
             self.offer_cached(now, &table_change.old, &change);
         }
         self.table_changed(now);
@@ -107,7 +107,7 @@ impl Control {
                 moves: false,
                 // The member that sent us the records also sent them to our backups, or is one of them. Backups that
                 // held the row together with us have them too. The next comparison finds any that they refused.
-                backups_have_it: new[0] == local
+                is_replicated: new[0] == local
                     && new != old
                     && (was_sent || old.contains(&local) && new[1].is_some() && backups.all(has_held)),
             }

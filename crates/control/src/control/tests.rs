@@ -61,7 +61,7 @@ fn service() -> Service {
 
 fn key(n: u16) -> FlowKey {
     let client = (IpAddr::from([198, 51, 100, 7]), 1024 + n);
-    FlowKey::new(phalanx_flow::key::TCP, client, (service().address, 80)).expect("one family")
+    FlowKey::new(phalanx_flow::key::TCP, client, (service().address, 80)).expect("same address family")
 }
 
 fn record(n: u16) -> Record {
@@ -117,16 +117,22 @@ impl Cluster {
                 sites: Arc::default(),
                 site: String::new(),
                 backups,
-                handoff: Handoff { port: 6081, cookie: 7, old_cookie: None, fragment: false, learns: true },
+                handoff: Handoff {
+                    port: 6081,
+                    cookie: 7,
+                    old_cookie: None,
+                    fragment: false,
+                    uses_cache_fill: true,
+                },
                 replicate_syn: false,
             };
             let mut planner = Planner::new(fixed).expect("64 rows");
             planner.set_services(&[service()]);
             let limits = TableLimits { flows: LIMIT, half_open: 1000, ..TableLimits::default() };
-            let clock = Clock::Told(Arc::clone(&cluster.elapsed_ms));
+            let clock = Clock::Manual(Arc::clone(&cluster.elapsed_ms));
             let forwarder =
                 Arc::new(MemoryForwarder::with_clock(planner.plan(), limits, clock).expect("a plan"));
-            let rate = NonZeroU32::new(1_000_000).expect("not zero");
+            let rate = NonZeroU32::new(1_000_000).expect("non-zero");
             let config = phalanx_replication::Config { local: MemberId(id), transfer_rate: rate };
             let replicator = Replicator::new(config, now, 1_700_000_000_000);
             let settings = Settings {
@@ -141,7 +147,7 @@ impl Cluster {
         }
         for &a in ids {
             for &b in ids.iter().filter(|b| **b != a) {
-                cluster.members.get_mut(&a).expect("there").0.handle_connected(now, MemberId(b));
+                cluster.members.get_mut(&a).expect("the member exists").0.handle_connected(now, MemberId(b));
             }
         }
         cluster
@@ -213,8 +219,8 @@ impl Cluster {
             }
             for (from, to, frame) in frames {
                 if !self.cut.contains(&(from, to)) && !self.cut.contains(&(to, from)) {
-                    let control = &mut self.members.get_mut(&to).expect("there").0;
-                    control.handle_data(self.now, MemberId(from), &frame).expect("good frames");
+                    let control = &mut self.members.get_mut(&to).expect("the member exists").0;
+                    control.handle_data(self.now, MemberId(from), &frame).expect("valid frames");
                 }
             }
         }
@@ -287,7 +293,7 @@ fn planned_join_is_ready_only_when_its_transfers_are_acknowledged() {
     cluster.cut.clear();
     for (a, b) in [(1, 3), (3, 1)] {
         let now = cluster.now;
-        cluster.members.get_mut(&a).expect("there").0.handle_connected(now, MemberId(b));
+        cluster.members.get_mut(&a).expect("the member exists").0.handle_connected(now, MemberId(b));
     }
     cluster.pass(2 * TICK);
     assert!(cluster.ready_for(1, 2));
@@ -406,7 +412,7 @@ fn after_losing_half_of_the_members_they_are_asked_until_presumed_down() {
     let mut cluster = Cluster::new(&[1, 2, 3]);
     let services = [vec![RankedBackend { id: backend(), weight: 1 }]];
     let now = cluster.now;
-    cluster.members.get_mut(&1).expect("there").0.set_usable(now, &services);
+    cluster.members.get_mut(&1).expect("the member exists").0.set_usable(now, &services);
     cluster.see(&[1, 2, 3], &[], 1, None);
     cluster.pass(LINGER + 4 * TICK);
     // Losing one of three members is an ordinary failure.
@@ -437,7 +443,7 @@ fn members_presumed_down_are_not_asked_after_a_later_loss() {
         let mut cluster = Cluster::new(&[1, 2, 3, 4, 5]);
         let services = [vec![RankedBackend { id: backend(), weight: 1 }]];
         let now = cluster.now;
-        cluster.members.get_mut(&1).expect("there").0.set_usable(now, &services);
+        cluster.members.get_mut(&1).expect("the member exists").0.set_usable(now, &services);
         cluster.see(&[1, 2, 3, 4, 5], &[], 1, None);
         cluster.pass(LINGER + 4 * TICK);
         cluster.see(&[1, 2, 5], &[], 2, None);
@@ -465,7 +471,7 @@ fn lost_minority_is_not_asked() {
     let mut cluster = Cluster::new(&[1, 2, 3, 4]);
     let now = cluster.now;
     let services = [vec![RankedBackend { id: backend(), weight: 1 }]];
-    cluster.members.get_mut(&1).expect("there").0.set_usable(now, &services);
+    cluster.members.get_mut(&1).expect("the member exists").0.set_usable(now, &services);
     cluster.see(&[1, 2, 3, 4], &[], 1, None);
     cluster.pass(LINGER + 4 * TICK);
     cluster.see(&[1, 2, 3], &[], 2, None);
@@ -480,7 +486,7 @@ fn refused_flows_are_retransmitted_until_the_backup_has_room() {
     let mut cluster = Cluster::new(&[1, 2]);
     let now = cluster.now;
     let services = [vec![RankedBackend { id: backend(), weight: 1 }]];
-    cluster.members.get_mut(&1).expect("there").0.set_usable(now, &services);
+    cluster.members.get_mut(&1).expect("the member exists").0.set_usable(now, &services);
     cluster.see(&[1, 2], &[], 1, None);
     cluster.pass(LINGER + 4 * TICK);
     let filler: Vec<Record> = (0..LIMIT as u16).map(|n| record(10_000 + n)).collect();
@@ -495,7 +501,7 @@ fn refused_flows_are_retransmitted_until_the_backup_has_room() {
     }
     let unprotected = |cluster: &Cluster| cluster.members[&1].0.replicator().unprotected();
     cluster.pass(2 * RETRANSMIT_EVERY);
-    assert!(unprotected(&cluster) > 0, "there is no room");
+    assert!(unprotected(&cluster) > 0, "the flow table is full");
     for record in &filler {
         cluster.forwarder(2).remove(&record.key, record.created_at, Duration::ZERO);
     }
@@ -528,7 +534,7 @@ fn a_member_expects_its_share_of_the_flows_that_the_others_hold() {
     let pair = Rows(vec![[one, two, None], [two, one, None], [one, two, None], [two, one, None]]);
     let joined = Rows(vec![[three, two, None], [two, three, None], [one, two, None], [two, one, None]]);
     let expected = |old, new, held| expected_records(MemberId(3), old, new, held);
-    assert_eq!(expected(&pair, &joined, 2_000), 500, "half of the rows, of 1,000 flows that are held twice");
+    assert_eq!(expected(&pair, &joined, 2_000), 500, "half of the rows, with two copies of 1,000 flows");
     assert_eq!(expected_records(MemberId(2), &alone, &pair, 1_000), 1_000, "all of them, as owner or backup");
     assert_eq!(expected(&joined, &joined, 2_000), 0, "it holds these rows already");
     assert_eq!(expected(&joined, &pair, 2_000), 0);
@@ -539,12 +545,12 @@ fn a_member_expects_its_share_of_the_flows_that_the_others_hold() {
 fn joiner_preallocates_before_it_requests_to_join() {
     let mut cluster = Cluster::new(&[1, 2, 3]);
     let made = |cluster: &Cluster| {
-        let made = cluster.emitted.iter().filter(|(_, event)| matches!(event, Event::RoomMade));
+        let made = cluster.emitted.iter().filter(|(_, event)| matches!(event, Event::Preallocated));
         made.map(|(who, _)| *who).collect::<Vec<_>>()
     };
     cluster.see(&[], &[1, 2, 3], 1, None);
     cluster.pass(TICK);
-    assert_eq!(made(&cluster), [], "nobody is active");
+    assert_eq!(made(&cluster), [], "no member is active");
     cluster.see(&[1, 2], &[3], 2, None);
     assert_eq!(made(&cluster), [], "its forwarder has not been polled yet");
     cluster.pass(TICK);

@@ -239,7 +239,7 @@ impl Rows {
 
         let old = if first {
             // We have just joined, so the previous table is that of the other members.
-            self.without_us(&ranked)?
+            self.without_local_member(&ranked)?
         } else {
             Arc::clone(&self.current)
         };
@@ -270,7 +270,7 @@ impl Rows {
     }
 
     /// The table of `ranked` without the local member.
-    fn without_us(&self, ranked: &[RankedMember]) -> Result<Arc<TableRanking>, RankingError> {
+    fn without_local_member(&self, ranked: &[RankedMember]) -> Result<Arc<TableRanking>, RankingError> {
         let others: Vec<RankedMember> =
             ranked.iter().copied().filter(|member| member.id != self.local).collect();
         Ok(self.rank(self.row_table(&others)?))
@@ -284,7 +284,7 @@ impl Rows {
         if were_apart || !self.boots.contains_key(&self.local) || self.boots.len() < 2 {
             return Ok(false);
         }
-        let ranking = self.without_us(&self.current.table.members())?;
+        let ranking = self.without_local_member(&self.current.table.members())?;
         let rows = ranking.to_rows(|id| self.slot_of(id));
         self.past.add(Past { ranking, rows, was_complete: true, boots: self.boots.clone() });
         self.past.update_asked_rows(&self.members, &self.rows);

@@ -21,7 +21,7 @@ fn fixed(local: u32) -> PlannerSettings {
         sites: Arc::default(),
         site: String::new(),
         backups: 1,
-        handoff: Handoff { port: 6081, cookie: 7, old_cookie: None, fragment: false, learns: false },
+        handoff: Handoff { port: 6081, cookie: 7, old_cookie: None, fragment: false, uses_cache_fill: false },
         replicate_syn: false,
     }
 }
@@ -414,7 +414,7 @@ fn slots_from_the_last_contact_apply_while_a_member_is_missing() {
     // Backends change between the last contact and the suspicion, and again afterwards.
     let one = service(&[2]);
     planner.set_usable(0, &ranked(&one), after(99_500));
-    assert_eq!(earlier(&planner), None, "nobody is missing");
+    assert_eq!(earlier(&planner), None, "no member is missing");
     planner.note_missing(after(100_000), true, None);
     assert_eq!(earlier(&planner), Some("before"));
     planner.set_usable(0, &ranked(&two), after(101_000));
@@ -563,7 +563,7 @@ fn planned_change_is_sent_once_and_moves_no_row_before_the_switch() {
     assert!(planner.rows.set_view(&joining(), true).unwrap().is_none());
     let change = planner.rows.set_pending(&joining()).unwrap().expect("there is something to send");
     let mut joiner = Planner::new(fixed(4)).unwrap();
-    joiner.rows.set_view(&joining(), true).unwrap().expect("the table of the others");
+    joiner.rows.set_view(&joining(), true).unwrap().expect("the table without this member");
     let foreseen = joiner.rows.joined(&joining()).unwrap();
     assert_eq!(
         foreseen.table.members(),
@@ -715,7 +715,7 @@ fn graceful_leave_does_not_count_as_a_loss() {
     let (half, asked) = see(&mut planner, vec![active(1), active(2), leaving]);
     assert!(!half, "and another one leaves");
     let is_asked = |id| asked.iter().flatten().any(|asked| *asked == Some(MemberId(id)));
-    assert!(is_asked(3) && !is_asked(4), "by the table in which the leaver was a holder");
+    assert!(is_asked(3) && !is_asked(4), "according to the table in which the leaver was a holder");
     assert!(see(&mut planner, vec![active(1)]).0, "one of two was lost");
 }
 

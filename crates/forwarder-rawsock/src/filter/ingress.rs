@@ -83,7 +83,7 @@ impl Ingress {
                 self.delete_filters(index, |handle| is_member_handle(handle) || handle == LEFT_HANDLE)
             }
             Err(error) => {
-                tracing::debug!(index, %error, "no tcx program, but a clsact filter");
+                tracing::debug!(index, %error, "cannot attach tcx program; falling back to a clsact filter");
                 self.install_filters(index, selection.drop_filters())?;
                 // A program from an earlier call would go on dropping VIPs that have been removed.
                 self.detach_programs(index, &[DropKind::Member]);
@@ -102,7 +102,7 @@ impl Ingress {
         self.install(index, selection)?;
         let now = self.predecessors(index)?.unwrap_or_default();
         if is_gone {
-            tracing::warn!(index, "another program had removed our drop on tc ingress; it is back");
+            tracing::warn!(index, "tc ingress drop filter was removed by another program; reinstalled it");
         }
         Ok(now)
     }
@@ -242,7 +242,7 @@ impl Ingress {
         let ours = programs.iter().filter(|program| names.contains(&program.name));
         ours.fold(false, |_, program| {
             if let Err(error) = tcx.detach(index, program.id) {
-                tracing::warn!(index, %error, "the drop on tc ingress stays");
+                tracing::warn!(index, %error, "cannot detach the tcx drop program");
             }
             true
         })

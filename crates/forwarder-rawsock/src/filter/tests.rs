@@ -36,7 +36,7 @@ fn run_on(program: &[BpfInstruction], frame: &[u8], packet_type: u32) -> u32 {
             },
             (LDX_IMM, _) => x = k,
             (ST_MEM, _) => memory[k as usize] = Some(a),
-            (LD_MEM, _) => a = memory[k as usize].expect("stored before"),
+            (LD_MEM, _) => a = memory[k as usize].expect("the scratch word was stored earlier"),
             (JEQ, _) => jump(a == k),
             (JGE, _) => jump(a >= k),
             (JGT, _) => jump(a > k),
@@ -177,7 +177,7 @@ fn both_programs_agree_on_truncated_frames() {
         for length in 0..whole.len() {
             let frame = &whole[..length];
             let taken = run(&selection.socket_program(), frame) == ACCEPT;
-            assert_eq!(run(&selection.drop_program(), frame) == TC_DROP, taken, "cut to {length}");
+            assert_eq!(run(&selection.drop_program(), frame) == TC_DROP, taken, "truncated to {length}");
         }
     }
 }

@@ -35,7 +35,7 @@ impl Contender {
 
     /// Calls `measure` while CPU 0 feeds these hand-offs to the program.
     pub(crate) fn beside<T>(&self, test_input: &TestInput, measure: impl FnOnce() -> T) -> Result<T> {
-        let harness: &Xdp = self.ebpf.program(HARNESS).ok_or("it was loaded")?.try_into()?;
+        let harness: &Xdp = self.ebpf.program(HARNESS).ok_or("the program is loaded")?.try_into()?;
         let mut config = self.config.borrow_mut();
         config.set(0, Config { state: 1, ..test_input.config }, 0)?;
         thread::scope(|scope| {
@@ -46,8 +46,8 @@ impl Contender {
             }
             let measured = measure();
             let was_beside = !contender.is_finished();
-            contender.join().map_err(|_| "the second processor's thread has panicked")???;
-            if was_beside { Ok(measured) } else { Err("the second processor was done too soon".into()) }
+            contender.join().map_err(|_| "the second CPU's thread panicked")???;
+            if was_beside { Ok(measured) } else { Err("the second CPU finished too early".into()) }
         })
     }
 }

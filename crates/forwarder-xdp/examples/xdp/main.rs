@@ -121,8 +121,8 @@ const CASES: &[Case] = &[
     run("hit", Subject::Owner, ACK, ONE).beside("minimal", ONE, Some(1.15)),
     run("hit", Subject::Owner, ACK, K64).in_use(K64).beside("minimal", K64, None),
     run("hit", Subject::Owner, ACK, K512).in_use(K512).beside("minimal", M1, Some(0.55)),
-    run("hit, half after a silence", Subject::Owner, ACK, M1).in_use(K512).beside("minimal", M1, None),
-    run("hit, a second processor writes", Subject::Owner, ACK, K64)
+    run("hit, half after idling", Subject::Owner, ACK, M1).in_use(K512).beside("minimal", M1, None),
+    run("hit, a second CPU writes", Subject::Owner, ACK, K64)
         .in_use(K64)
         .contested()
         .beside("minimal", K64, None),
@@ -160,7 +160,7 @@ fn main() -> Result<()> {
             "--object" => objects.push(Some(arguments.next().ok_or("--object needs a path")?.into())),
             number => {
                 rounds = number.parse().map_err(|_| {
-                    format!("a number of rounds, --json, --only NAME or --object PATH, not {number}")
+                    format!("expected a number of rounds, --json, --only NAME or --object PATH, not {number}")
                 })?
             }
         }
@@ -168,7 +168,7 @@ fn main() -> Result<()> {
     // SAFETY: `geteuid` takes no arguments and cannot fail.
     if unsafe { libc::geteuid() } != 0 {
         return Err(
-            "this benchmark needs root: it loads programs into the kernel and makes a network namespace"
+            "this benchmark needs root: it loads programs into the kernel and creates a network namespace"
                 .into(),
         );
     }
@@ -186,7 +186,7 @@ fn main() -> Result<()> {
     }
     let live = cases.iter().find(|case| case.live).copied();
     if live.is_some_and(|case| measure(&mut testbeds[0], &case).is_err_and(|error| not_permitted(&*error))) {
-        eprintln!("this kernel does not permit test runs with live frames: they are left out");
+        eprintln!("this kernel does not permit test runs with live frames; skipping them");
         cases.retain(|case| !case.live);
     }
     let mut reports: Vec<Report> = testbeds.iter().map(|_| Report::new(cases.clone())).collect();
@@ -258,7 +258,7 @@ fn measure_with_retries(testbed: &mut Testbed, case: &Case) -> Result<Measured> 
     loop {
         tries += 1;
         match measure(testbed, case) {
-            Err(error) if tries < TRIES => eprintln!("{}: {error}: once more", case.name),
+            Err(error) if tries < TRIES => eprintln!("{}: {error}; retrying", case.name),
             result => return result,
         }
     }
@@ -354,7 +354,7 @@ fn measure(testbed: &mut Testbed, case: &Case) -> Result<Measured> {
     std::thread::sleep(Duration::from_millis(1));
     let (arrived, apart) = testbed.sink_stats()?;
     if arrived * 10 < u64::from(packets) * 9 {
-        return Err(format!("of {packets} frames of {} {arrived} arrived", case.name).into());
+        return Err(format!("only {arrived} of {packets} frames arrived in case {}", case.name).into());
     }
     Ok(Measured { packet: apart, call })
 }

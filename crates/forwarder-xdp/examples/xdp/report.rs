@@ -100,12 +100,12 @@ impl Report {
 
     pub(crate) fn print(&self) {
         println!(
-            "{} rounds, each case once a round; medians, and lower to upper quartile.\n\
-             Test runs: ns a packet, gross (with the kernel's loop and the harness) and net (less \"harness alone\" of the same round).\n\
-             Ratios are those of each round. A target is for the gross ratio.\n",
+            "{} rounds, each case once per round; medians, and lower to upper quartile.\n\
+             Test runs: ns per packet, gross (with the kernel's loop and the harness) and net (less \"harness alone\" of the same round).\n\
+             Ratios are computed per round. Targets apply to the gross ratio.\n",
             self.rounds.len()
         );
-        println!("| test run | flows | ns gross | ns net | beside | ratio gross | ratio net | target |");
+        println!("| test run | flows | ns gross | ns net | reference | ratio gross | ratio net | target |");
         println!("|---|---|---|---|---|---|---|---|");
         for (index, case) in self.cases.iter().enumerate().filter(|(_, case)| !case.live) {
             let (beside, gross, net, target) = match (case.reference, self.ratios(index)) {
@@ -126,7 +126,7 @@ impl Report {
             );
         }
         println!(
-            "\n| live frames | flows | M packets/s | beside | ratio | ratio with the calls | ratio to minimal | target |"
+            "\n| live frames | flows | M packets/s | reference | ratio | ratio with the calls | ratio to minimal | target |"
         );
         println!("|---|---|---|---|---|---|---|---|");
         for (index, case) in self.cases.iter().enumerate().filter(|(_, case)| case.live) {

@@ -166,7 +166,8 @@ impl Testbed {
                 let fdinfo =
                     std::fs::read_to_string(format!("/proc/self/fdinfo/{}", fd.as_fd().as_raw_fd()))?;
                 let locked = fdinfo.lines().find_map(|line| line.strip_prefix("memlock:"));
-                bytes += locked.ok_or("the kernel does not say what a map takes")?.trim().parse::<u64>()?;
+                bytes +=
+                    locked.ok_or("the kernel does not report the map's memory use")?.trim().parse::<u64>()?;
             }
         }
         Ok(bytes / u64::from(MANY))
@@ -238,7 +239,7 @@ fn program_info(forwarder: &XdpForwarder) -> Result<ProgramInfo> {
     let wanted = forwarder.program_id()?;
     // Ignore errors, because the programs of an earlier load may disappear during the listing.
     let found = aya::programs::loaded_programs().flatten().find(|info| info.id() == wanted);
-    Ok(found.ok_or("the program is not among those that are loaded")?)
+    Ok(found.ok_or("the program is not loaded")?)
 }
 
 /// Pins the calling thread to a CPU.
@@ -337,7 +338,7 @@ fn forwarder(subject: Subject, interface: u32, object: Option<PathBuf>) -> Resul
     for numbers in numbers.chunks(4096) {
         let records: Vec<Record> = numbers.iter().map(|number| record(*number)).collect();
         if forwarder.upsert(&records).iter().any(|answer| *answer != Upserted::Applied) {
-            return Err("the flow table did not take all flows".into());
+            return Err("the flow table rejected some flows".into());
         }
     }
     Ok(forwarder)
@@ -347,7 +348,7 @@ fn record(number: u32) -> Record {
     let (address, port) = client(number);
     let key = FlowKey::new(6, (IpAddr::V4(address.into()), port), (IpAddr::V4(SERVICE.into()), 80));
     Record {
-        key: key.expect("one family"),
+        key: key.expect("same address family"),
         // This backend uses IPIP, like the minimal program.
         backend: backends()[1],
         created_at: 1,
@@ -360,7 +361,7 @@ fn record(number: u32) -> Record {
 
 /// Returns the plan of the first of `members`. It owns every row if `ours` is true, and none otherwise.
 fn plan(members: u32, ours: bool) -> Plan {
-    let mut plan = World { backend: 1, learns: true, ..World::default() }.plan();
+    let mut plan = World { backend: 1, uses_cache_fill: true, ..World::default() }.plan();
     plan.members = (1..=members)
         .map(|id| PlanMember {
             is_remote: false,

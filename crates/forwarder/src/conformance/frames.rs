@@ -17,7 +17,7 @@ use std::net::IpAddr;
 use phalanx_flow::checksum;
 use phalanx_flow::encap::{HandOffFlags, HandOffHeader, hand_off_bytes};
 use phalanx_flow::key::{ICMP, ICMPV6, TCP, UDP, octets};
-use phalanx_flow::{Requester, MemberId};
+use phalanx_flow::{MemberId, Requester};
 
 /// The MAC address of the forwarder's interface.
 pub const OUR_MAC: [u8; 6] = [2, 0, 0, 0, 0, 1];
@@ -287,7 +287,16 @@ fn hand_off(words: &mut Words<'_>) -> Vec<u8> {
     let mut inner = Vec::new();
     let mut family = 0;
     while let Some((name, value)) = words.option(&[
-        "hops", "cookie", "asked", "version", "bypassed", "knows", "requester", "ports", "echo", "reply",
+        "hops",
+        "cookie",
+        "asked",
+        "version",
+        "bypassed",
+        "knows",
+        "requester",
+        "ports",
+        "echo",
+        "reply",
     ]) {
         match name {
             "hops" => header.hops = number(value) as u8,

@@ -10,15 +10,15 @@ use std::sync::{Arc, MutexGuard};
 use arc_swap::Guard;
 use hashbrown::HashMap;
 use phalanx_flow::decide::{
-    Action, Began, Choice, Decision, HandOff, Hit, Local, OUTCOMES, Outcome, Service, ServiceMatch, Tables,
-    hit,
+    Action, Began, Choice, Decision, DropReason, HandOff, Hit, Local, OUTCOMES, Outcome, Service,
+    ServiceMatch, Tables, hit,
 };
 use phalanx_flow::entry::low;
 use phalanx_flow::member::Liveness;
-use phalanx_flow::packet::Packet;
+use phalanx_flow::packet::{Packet, PacketKind};
 use phalanx_flow::rules::PacketContext;
 use phalanx_flow::{
-    Arrival, BackendIndex, FlowEntry, FlowEvent, FlowKey, Learner, MemberId, MemberSlot, Row,
+    Arrival, BackendIndex, FlowEntry, FlowEvent, FlowKey, MemberId, MemberSlot, Requester, Row,
     TIMESTAMP_MS_BITS, Verdict, decide_into, flow_hash,
 };
 
@@ -90,12 +90,12 @@ pub struct Batch<'a> {
 
 /// The [`Tables`] for one packet. The flow's shard stays locked from the read to the write, which makes the update
 /// atomic.
-pub(super) struct View<'a, 'b> {
+struct View<'a, 'b> {
     batch: &'b Batch<'a>,
     hash: Cell<u64>,
     shard: RefCell<Option<MutexGuard<'a, Shard>>>,
     /// Makes all members appear down. See [`miss_rate_limit`].
-    pub(super) is_isolated: Cell<bool>,
+    is_isolated: Cell<bool>,
 }
 
 impl<'a> View<'a, '_> {
@@ -141,7 +141,7 @@ impl Tables for View<'_, '_> {
             site: self.plan().plan.site,
             seed: self.plan().plan.seed,
             now_ms: self.batch.now_ms,
-            learns: self.plan().plan.handoff.learns,
+            uses_cache_fill: self.plan().plan.handoff.uses_cache_fill,
         }
     }
 
@@ -149,8 +149,8 @@ impl Tables for View<'_, '_> {
         self.plan().plan.has_new_suspect
     }
 
-    fn stands_in(&self) -> bool {
-        self.batch.engine.stands_in()
+    fn in_lease_grace(&self) -> bool {
+        self.batch.engine.in_lease_grace()
     }
 
     #[inline]
@@ -196,7 +196,11 @@ impl Tables for View<'_, '_> {
 
     #[inline]
     fn flow(&self, key: &FlowKey) -> Option<FlowEntry> {
-        debug_assert_eq!(self.hash.get(), flow_hash(self.plan().plan.seed, key), "row_of comes first");
+        debug_assert_eq!(
+            self.hash.get(),
+            flow_hash(self.plan().plan.seed, key),
+            "row_of must be called first"
+        );
         self.with_shard(|shard, hash| shard.get(hash, key).copied())
     }
 
@@ -209,8 +213,8 @@ impl Tables for View<'_, '_> {
         self.plan().has_failed(service, backend)
     }
 
-    fn consistent(&self, service: u32, slot: u16, began: Began) -> Choice {
-        self.plan().consistent(service, slot, began)
+    fn hashed_choice(&self, service: u32, slot: u16, began: Began) -> Choice {
+        self.plan().hashed_choice(service, slot, began)
     }
 
     fn fragment_ports(&self, key: &FlowKey) -> Option<[[u8; 2]; 2]> {
@@ -232,8 +236,8 @@ impl Tables for View<'_, '_> {
         self.plan().name_of(backend)
     }
 
-    fn named(&self, name: u32) -> BackendIndex {
-        self.plan().named(name)
+    fn backend_by_name(&self, name: u32) -> BackendIndex {
+        self.plan().backend_by_name(name)
     }
 
     fn compare(&self, one: BackendIndex, other: BackendIndex) -> cmp::Ordering {
@@ -269,16 +273,16 @@ impl Batch<'_> {
     }
 
     /// Decides one packet, and applies the decision to the tables.
-    pub fn rule(&self, packet: &Packet, arrival: &Arrival) -> Decision {
+    pub fn decide(&self, packet: &Packet, arrival: &Arrival) -> Decision {
         let mut decision = Decision::PASS;
-        self.rule_into(&mut decision, packet, arrival);
+        self.decide_into(&mut decision, packet, arrival);
         decision
     }
 
-    /// Like [`Self::rule`], but overwrites the caller's `decision`. A [`Decision`] is too large to move for every
+    /// Like [`Self::decide`], but overwrites the caller's `decision`. A [`Decision`] is too large to move for every
     /// packet.
     #[inline]
-    pub fn rule_into(&self, decision: &mut Decision, packet: &Packet, arrival: &Arrival) {
+    pub fn decide_into(&self, decision: &mut Decision, packet: &Packet, arrival: &Arrival) {
         let view = View {
             batch: self,
             hash: Cell::new(0),
@@ -291,11 +295,11 @@ impl Batch<'_> {
         let mut context = PacketContext::NEW;
         decide_into(&mut context, decision, packet, arrival, &view);
         if miss_rate_limit::is_miss(decision) && !self.engine.miss_limiter.admit(self.now_ms) {
-            miss_rate_limit::decide_locally(&mut context, decision, packet, arrival, &view);
+            decide_locally(&mut context, decision, packet, arrival, &view);
         }
         self.engine.commit(
             packet,
-            arrival.learner,
+            arrival.requester,
             decision,
             &self.state.plan,
             self.now_ms,
@@ -370,14 +374,14 @@ impl Engine {
     fn commit(
         &self,
         packet: &Packet,
-        learner: Learner,
+        requester: Requester,
         decision: &Decision,
         plan: &CompiledPlan,
         now_ms: u64,
         shard: Option<MutexGuard<'_, Shard>>,
     ) {
-        if decision.learn_fragment {
-            self.learn_fragment(packet, decision, now_ms);
+        if decision.store_fragment_ports {
+            self.store_fragment_ports(packet, decision, now_ms);
         }
         if !decision.erase_cache && decision.action == Action::Keep && decision.event.is_none() {
             return;
@@ -429,15 +433,15 @@ impl Engine {
             }
         }
         if let Some(kind) = decision.event
-            && kind.is_queued(decision.at_once)
+            && kind.is_queued(decision.urgent)
             && !lost
             && let Some(record) = record(plan, &decision.key, &decision.entry, now_ms)
         {
-            self.push_event(FlowEvent { kind, at_once: decision.at_once, record, learner });
+            self.push_event(FlowEvent { kind, urgent: decision.urgent, record, requester });
         }
     }
 
-    fn learn_fragment(&self, packet: &Packet, decision: &Decision, now_ms: u64) {
+    fn store_fragment_ports(&self, packet: &Packet, decision: &Decision, now_ms: u64) {
         let mut fragments = lock(&self.fragments);
         let Some(key) = packet.fragment_key() else { return };
         let ports = [decision.key.source_port, decision.key.destination_port];
@@ -449,4 +453,24 @@ impl Engine {
             oldest.and_then(|oldest| fragments.ports.remove(&oldest));
         }
     }
+}
+
+/// Repeats the decision as if no other member were reachable, or drops a segment for which that is unsafe. See
+/// [`miss_rate_limit`].
+#[cold]
+fn decide_locally(
+    context: &mut PacketContext,
+    decision: &mut Decision,
+    packet: &Packet,
+    arrival: &Arrival,
+    view: &View<'_, '_>,
+) {
+    let plan = &view.plan().plan;
+    if matches!(packet.kind, PacketKind::Tcp { .. }) && (plan.previous.is_some() || plan.site != 0) {
+        decision.verdict = Verdict::Drop(DropReason::NotJoined);
+        decision.outcome = Outcome::Dropped;
+        return;
+    }
+    view.is_isolated.set(true);
+    decide_into(context, decision, packet, arrival, view);
 }

@@ -17,7 +17,7 @@ pub enum Clock {
     /// The time since this instant, by the system's monotonic clock.
     Since(Instant),
     /// Virtual time: the owner of the counter sets the elapsed milliseconds.
-    Told(Arc<AtomicU64>),
+    Manual(Arc<AtomicU64>),
 }
 
 impl Clock {
@@ -31,7 +31,7 @@ impl Clock {
     pub(super) fn elapsed_ms(&self) -> u64 {
         match self {
             Self::Since(start) => start.elapsed().as_millis() as u64,
-            Self::Told(elapsed_ms) => elapsed_ms.load(Ordering::Relaxed),
+            Self::Manual(elapsed_ms) => elapsed_ms.load(Ordering::Relaxed),
         }
     }
 }

@@ -8,7 +8,7 @@ use phalanx_flow::decide::{Began, Choice, Service, ServiceMatch};
 use phalanx_flow::member::Liveness;
 use phalanx_flow::{BackendId, BackendIndex, FlowKey, MemberId, MemberSlot, Row};
 
-use super::entry::{FLOW_STATES, shortest_lives};
+use super::entry::{FLOW_STATES, shortest_lifetimes};
 use crate::InstallError;
 use crate::plan::{Plan, PlanBackend, PlanMember, PlanService};
 
@@ -29,7 +29,7 @@ pub struct CompiledPlan {
     /// [`BackendIndex::NONE`].
     named: OnceLock<HashMap<u32, BackendIndex>>,
     /// The shortest lifetime of an entry in any service, indexed by [`phalanx_flow::FlowState`].
-    pub(super) shortest_life_ms: [u64; FLOW_STATES],
+    pub(super) shortest_lifetime_ms: [u64; FLOW_STATES],
 }
 
 impl CompiledPlan {
@@ -37,13 +37,13 @@ impl CompiledPlan {
     pub fn new(plan: Plan) -> Result<Self, InstallError> {
         let wrong = |what: &str| Err(InstallError::Inconsistent(what.to_owned()));
         let Some(local) = plan.members.get(usize::from(plan.local.0)) else {
-            return wrong("the local member is not in it");
+            return wrong("the local member is missing");
         };
         if plan.rows.len() != plan.row_function.row_count() as usize {
-            return wrong("the current table has another number of rows than the row function gives");
+            return wrong("the current table's row count does not match the row function");
         }
         if plan.previous.as_ref().is_some_and(|previous| previous.len() != plan.rows.len()) {
-            return wrong("the previous table has another number of rows than the current one");
+            return wrong("the previous and current tables differ in row count");
         }
         let local_address = phalanx_flow::key::octets(local.address);
         let mut services = HashMap::new();
@@ -64,9 +64,9 @@ impl CompiledPlan {
             (0_u16..).zip(&plan.members).map(|(slot, member)| (member.id, MemberSlot(slot))).collect();
         let backends = (0_u32..).zip(&plan.backends).filter(|(_, backend)| !backend.is_vacant());
         let backends = backends.map(|(index, backend)| (backend.id, BackendIndex(index))).collect();
-        let shortest_life_ms = shortest_lives(&plan.services);
+        let shortest_lifetime_ms = shortest_lifetimes(&plan.services);
         let named = OnceLock::new();
-        Ok(Self { plan, services, addresses, local_address, slots, backends, named, shortest_life_ms })
+        Ok(Self { plan, services, addresses, local_address, slots, backends, named, shortest_lifetime_ms })
     }
 
     /// The address at which this member receives hand-offs (IPv4-mapped for IPv4), and its family.
@@ -85,7 +85,7 @@ impl CompiledPlan {
     }
 
     /// The backend with this short name, as used in hand-offs. [`BackendIndex::NONE`] if there is none, or several.
-    pub fn named(&self, name: u32) -> BackendIndex {
+    pub fn backend_by_name(&self, name: u32) -> BackendIndex {
         let named = self.named.get_or_init(|| {
             let mut named = HashMap::new();
             for (id, index) in &self.backends {
@@ -100,7 +100,7 @@ impl CompiledPlan {
     /// A backend's short name for hand-offs, or 0 if another backend has the same one.
     pub fn name_of(&self, index: BackendIndex) -> u32 {
         let name = self.backend(index).map_or(0, |backend| backend.id.short_name());
-        if self.named(name) == index { name } else { 0 }
+        if self.backend_by_name(name) == index { name } else { 0 }
     }
 
     /// Orders two backends in the same way on every member. An unknown backend sorts last.
@@ -173,7 +173,7 @@ impl CompiledPlan {
         self.service(service).is_some_and(|service| service.failed.contains(&backend))
     }
 
-    pub(super) fn consistent(&self, service: u32, slot: u16, began: Began) -> Choice {
+    pub(super) fn hashed_choice(&self, service: u32, slot: u16, began: Began) -> Choice {
         let Some(service) = self.service(service) else {
             return Choice { backend: BackendIndex::NONE, remapped: false };
         };

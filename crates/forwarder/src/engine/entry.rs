@@ -28,7 +28,7 @@ pub fn entry_of(record: &Record, backend: BackendIndex, now_ms: u64) -> FlowEntr
         state: record.state as u8,
         flags: record.flags.with(FlowFlags::LOCAL, false),
         token: 0,
-        learner: phalanx_flow::MemberId(0),
+        requester: phalanx_flow::MemberId(0),
     }
 }
 
@@ -46,7 +46,7 @@ pub fn record_of(key: &FlowKey, entry: &FlowEntry, backend: BackendId, now_ms: u
 }
 
 /// Whether the daemon may see an entry. Guesses that version 0.1 left in pinned tables are hidden.
-pub fn is_told(entry: &FlowEntry) -> bool {
+pub fn is_visible(entry: &FlowEntry) -> bool {
     !entry.flags.has(FlowFlags::PRESUMED)
 }
 
@@ -72,18 +72,18 @@ pub fn invalidates_microflow(before: &FlowEntry, after: &FlowEntry) -> bool {
 pub(super) const FLOW_STATES: usize = 4;
 
 /// The shortest lifetime of a flow table entry in any service, for each state.
-pub(super) fn shortest_lives(services: &[PlanService]) -> [u64; FLOW_STATES] {
+pub(super) fn shortest_lifetimes(services: &[PlanService]) -> [u64; FLOW_STATES] {
     let mut lives = [ORPHAN_LIFE.as_millis() as u64; FLOW_STATES];
     for (number, shortest) in (0..).zip(&mut lives) {
         let Some(state) = FlowState::from_u8(number) else { continue };
         for service in services {
-            *shortest = (*shortest).min(life_in(service, state).as_millis() as u64);
+            *shortest = (*shortest).min(lifetime_in(service, state).as_millis() as u64);
         }
     }
     lives
 }
 
-fn life_in(service: &PlanService, state: FlowState) -> Duration {
+fn lifetime_in(service: &PlanService, state: FlowState) -> Duration {
     // Rule 12: a member reports a flow once per quarter of its timeout, so the last packet may be that much later than
     // a holder knows.
     let reported = |timeout: Duration| timeout + timeout / 4 + LATE_REPORT;
@@ -96,6 +96,6 @@ fn life_in(service: &PlanService, state: FlowState) -> Duration {
 }
 
 /// How long an entry of the flow table is kept after its last packet.
-pub fn life(plan: &CompiledPlan, key: &FlowKey, entry: &FlowEntry) -> Duration {
-    plan.service_of(key).map_or(ORPHAN_LIFE, |service| life_in(service, entry.flow_state()))
+pub fn lifetime(plan: &CompiledPlan, key: &FlowKey, entry: &FlowEntry) -> Duration {
+    plan.service_of(key).map_or(ORPHAN_LIFE, |service| lifetime_in(service, entry.flow_state()))
 }

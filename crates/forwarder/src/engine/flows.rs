@@ -84,14 +84,14 @@ impl Engine {
         }
     }
 
-    /// See [`crate::FlowTable::make_room`].
-    pub fn make_room(&self, records: usize) {
-        self.table.make_room(records);
+    /// See [`crate::FlowTable::preallocate`].
+    pub fn preallocate(&self, records: usize) {
+        self.table.preallocate(records);
     }
 
-    /// See [`crate::FlowTable::has_room`].
-    pub fn has_room(&self) -> bool {
-        self.table.has_room()
+    /// See [`crate::FlowTable::is_preallocated`].
+    pub fn is_preallocated(&self) -> bool {
+        self.table.is_preallocated()
     }
 
     /// See [`crate::FlowTable::remove`].
@@ -175,8 +175,8 @@ impl Engine {
         }
     }
 
-    /// See [`crate::FlowTable::learn`].
-    pub fn learn(&self, fills: &[(Record, u16)]) {
+    /// See [`crate::FlowTable::fill_cache`].
+    pub fn fill_cache(&self, fills: &[(Record, u16)]) {
         let plan = self.plan();
         let now_ms = self.now_ms();
         for (record, token) in fills {

@@ -159,7 +159,7 @@ mod tests {
         assert_eq!(
             lock(&pages.0).iter().filter(|page| page.block == MIN_BLOCK).count(),
             1,
-            "many share a page"
+            "small blocks share a page"
         );
         for (start, bytes, filling) in blocks {
             // SAFETY: the block is still allocated, and the first loop initialised it.

@@ -7,12 +7,8 @@
 //! During a handover, or with several sites, another member may have a record that this one never received. A segment
 //! above the limit is then dropped instead, and the client retransmits it.
 
-use phalanx_flow::decide::{DropReason, Outcome};
-use phalanx_flow::packet::{Packet, PacketKind};
-use phalanx_flow::rules::PacketContext;
-use phalanx_flow::{Arrival, Decision, Verdict, decide_into};
-
-use super::batch::View;
+use phalanx_flow::decide::Outcome;
+use phalanx_flow::{Decision, Verdict};
 
 /// The hand-offs per second that take about a tenth of one thread's time.
 pub(super) const MISSES_PER_SECOND: u32 = 16_384;
@@ -22,23 +18,4 @@ pub(super) const MISSES_PER_SECOND: u32 = 16_384;
 pub(super) fn is_miss(decision: &Decision) -> bool {
     // The upper half of `meta` is the short name of the record's backend, or 0 without a record.
     matches!((decision.outcome, decision.verdict), (Outcome::Asked, Verdict::HandOff(to)) if to.meta >> 32 == 0)
-}
-
-/// Repeats the decision as if no other member were reachable, or drops a segment for which that is unsafe.
-#[cold]
-pub(super) fn decide_locally(
-    context: &mut PacketContext,
-    decision: &mut Decision,
-    packet: &Packet,
-    arrival: &Arrival,
-    view: &View<'_, '_>,
-) {
-    let plan = &view.plan().plan;
-    if matches!(packet.kind, PacketKind::Tcp { .. }) && (plan.previous.is_some() || plan.site != 0) {
-        decision.verdict = Verdict::Drop(DropReason::NotJoined);
-        decision.outcome = Outcome::Dropped;
-        return;
-    }
-    view.is_isolated.set(true);
-    decide_into(context, decision, packet, arrival, view);
 }

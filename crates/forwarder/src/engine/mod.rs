@@ -1,6 +1,6 @@
 //! The user-space state that all forwarders share: flow table, plan, events, and the decision for one packet.
 //!
-//! [`Batch::rule`] neither parses nor sends. It calls [`decide_into`](phalanx_flow::decide_into) and applies the
+//! [`Batch::decide`] neither parses nor sends. It calls [`decide_into`](phalanx_flow::decide_into) and applies the
 //! decision to the flow table. [`Batch::target`] resolves the destination, and [`crate::rewrite`] builds the outgoing
 //! frame.
 
@@ -37,13 +37,14 @@ pub use batch::{Batch, Target};
 use clock::TimestampClock;
 pub use clock::{Clock, wall_ms};
 pub use compiled::CompiledPlan;
-use entry::{life, record_of};
+use entry::{lifetime, record_of};
 pub use fragment_queue::{HeldFrame, WaitingFrames};
 use miss_rate_limit::MISSES_PER_SECOND;
-pub use prefetch::{GROUP, Prefetcher};
+pub use prefetch::Prefetcher;
 use rate_limiter::RateLimiter;
 pub use snapshot::FlowSnapshot;
 use table::FlowTable;
+pub use table::GROUP;
 pub use table::TableLimits;
 
 /// The capacity of the event queue. Further events are counted as lost, and the daemon's scan finds their flows.
@@ -73,7 +74,7 @@ pub struct Engine {
     clock: Clock,
     timestamps: TimestampClock,
     lease_until_ms: AtomicU64,
-    stands_in_until_ms: AtomicU64,
+    lease_grace_until_ms: AtomicU64,
     lease_term_ms: AtomicU64,
     icmp_limiter: RateLimiter,
     miss_limiter: RateLimiter,
@@ -118,7 +119,7 @@ impl Engine {
             clock,
             timestamps: TimestampClock::started_now(),
             lease_until_ms: AtomicU64::new(0),
-            stands_in_until_ms: AtomicU64::new(0),
+            lease_grace_until_ms: AtomicU64::new(0),
             lease_term_ms: AtomicU64::new(0),
             icmp_limiter: RateLimiter::new(ERRORS_PER_SECOND),
             miss_limiter: RateLimiter::new(MISSES_PER_SECOND),
@@ -186,7 +187,9 @@ impl Engine {
         }
         let compiled = CompiledPlan::new(plan)?;
         if !self.keeps_backends(&old.plan.backends, &compiled.plan.backends) {
-            return Err(InstallError::Inconsistent("a backend lost its position".to_owned()));
+            return Err(InstallError::Inconsistent(
+                "the index of a backend that is still in use changed".to_owned(),
+            ));
         }
         // Members may have moved to other slots. Their next hops move with them until the daemon sets new ones.
         let known = &state.next_hops.members;
@@ -214,15 +217,15 @@ impl Engine {
         self.lease_until_ms.store(until_ms, Ordering::Relaxed);
     }
 
-    /// See [`crate::Forwarder::stand_in`].
-    pub fn stand_in(&self, term: Duration) {
+    /// See [`crate::Forwarder::set_lease_grace`].
+    pub fn set_lease_grace(&self, term: Duration) {
         let until_ms = if term.is_zero() { 0 } else { self.now_ms() + term.as_millis() as u64 };
-        self.stands_in_until_ms.store(until_ms, Ordering::Relaxed);
+        self.lease_grace_until_ms.store(until_ms, Ordering::Relaxed);
     }
 
     /// Whether the member may decide without a lease where no other member can (rule 10).
-    pub fn stands_in(&self) -> bool {
-        self.now_ms() < self.stands_in_until_ms.load(Ordering::Relaxed)
+    pub fn in_lease_grace(&self) -> bool {
+        self.now_ms() < self.lease_grace_until_ms.load(Ordering::Relaxed)
     }
 
     /// The term of the last lease, or zero if there was none.
@@ -291,11 +294,11 @@ impl Engine {
             for (key, _, entry) in shard.iter_mut() {
                 let idle_ms = now_ms.saturating_sub(entry.last_seen_ms);
                 // Nearly all entries are younger than this, which saves the service lookup.
-                if idle_ms <= plan.shortest_life_ms[entry.flow_state() as usize] {
+                if idle_ms <= plan.shortest_lifetime_ms[entry.flow_state() as usize] {
                     continue;
                 }
-                let life = life(&plan, key, entry);
-                if idle_ms > life.as_millis() as u64 {
+                let lifetime = lifetime(&plan, key, entry);
+                if idle_ms > lifetime.as_millis() as u64 {
                     expired.extend(record(&plan, key, entry, now_ms));
                 }
             }

@@ -11,11 +11,7 @@ use phalanx_flow::key::{TCP, UDP, mapped};
 use phalanx_flow::{FlowKey, FlowSeed, flow_hash};
 
 use super::Engine;
-use super::table::CandidateSlots;
-
-/// Frames per group: enough loads to keep memory busy, and few enough entries to stay in the CPU caches until they are
-/// used.
-pub const GROUP: usize = 16;
+use super::table::{CandidateSlots, GROUP};
 
 /// Collects upcoming frames and prefetches their entries. It affects only speed, never a decision.
 #[derive(Debug)]
@@ -23,33 +19,33 @@ pub struct Prefetcher<'e> {
     engine: &'e Engine,
     seed: FlowSeed,
     hashes: [u64; GROUP],
-    noted: usize,
+    count: usize,
     found: CandidateSlots,
 }
 
 impl<'e> Prefetcher<'e> {
     /// Creates a prefetcher for `engine`, whose flow hash uses `seed`.
     pub fn new(engine: &'e Engine, seed: FlowSeed) -> Self {
-        Self { engine, seed, hashes: [0; GROUP], noted: 0, found: CandidateSlots::default() }
+        Self { engine, seed, hashes: [0; GROUP], count: 0, found: CandidateSlots::default() }
     }
 
     /// Adds an Ethernet frame to the current group. Ignores it if the group is full.
     #[inline]
-    pub fn note(&mut self, frame: &[u8]) {
-        if let Some(place) = self.hashes.get_mut(self.noted)
+    pub fn push(&mut self, frame: &[u8]) {
+        if let Some(place) = self.hashes.get_mut(self.count)
             && let Some(key) = probable_key(frame)
         {
             *place = flow_hash(self.seed, &key);
             self.engine.table.prefetch_tags(*place);
-            self.noted += 1;
+            self.count += 1;
         }
     }
 
     /// Prefetches the entries of the current group, and starts a new group.
     #[inline]
     pub fn fetch(&mut self) {
-        self.engine.table.prefetch_entries(&self.hashes[..self.noted], &mut self.found);
-        self.noted = 0;
+        self.engine.table.prefetch_entries(&self.hashes[..self.count], &mut self.found);
+        self.count = 0;
     }
 }
 

@@ -18,7 +18,7 @@ pub struct FlowSnapshot {
     /// Whether the lease is valid.
     pub leased: bool,
     /// Whether the member may decide without a lease where no other member can (rule 10).
-    pub stands_in: bool,
+    pub in_lease_grace: bool,
     /// The forwarder's clock.
     pub now_ms: u64,
     /// The flow's entry in the flow table. Its backend is an index into `plan`.
@@ -36,7 +36,7 @@ impl Tables for FlowSnapshot {
             site: plan.site,
             seed: plan.seed,
             now_ms: self.now_ms,
-            learns: plan.handoff.learns,
+            uses_cache_fill: plan.handoff.uses_cache_fill,
         }
     }
 
@@ -44,8 +44,8 @@ impl Tables for FlowSnapshot {
         self.plan.plan.has_new_suspect
     }
 
-    fn stands_in(&self) -> bool {
-        self.stands_in
+    fn in_lease_grace(&self) -> bool {
+        self.in_lease_grace
     }
 
     fn service(&self, key: &FlowKey) -> ServiceMatch {
@@ -84,8 +84,8 @@ impl Tables for FlowSnapshot {
         self.plan.has_failed(service, backend)
     }
 
-    fn consistent(&self, service: u32, slot: u16, began: Began) -> Choice {
-        self.plan.consistent(service, slot, began)
+    fn hashed_choice(&self, service: u32, slot: u16, began: Began) -> Choice {
+        self.plan.hashed_choice(service, slot, began)
     }
 
     fn fragment_ports(&self, _: &FlowKey) -> Option<[[u8; 2]; 2]> {
@@ -101,8 +101,8 @@ impl Tables for FlowSnapshot {
         self.plan.name_of(backend)
     }
 
-    fn named(&self, name: u32) -> BackendIndex {
-        self.plan.named(name)
+    fn backend_by_name(&self, name: u32) -> BackendIndex {
+        self.plan.backend_by_name(name)
     }
 
     fn compare(&self, one: BackendIndex, other: BackendIndex) -> Ordering {
@@ -112,13 +112,13 @@ impl Tables for FlowSnapshot {
 
 impl Engine {
     /// See [`crate::Forwarder::read`].
-    pub fn reading(&self, key: &FlowKey) -> FlowSnapshot {
+    pub fn snapshot(&self, key: &FlowKey) -> FlowSnapshot {
         let hash = self.hash(key);
         let shard = self.table.shard(hash);
         FlowSnapshot {
             plan: self.plan(),
             leased: self.is_leased(),
-            stands_in: self.stands_in(),
+            in_lease_grace: self.in_lease_grace(),
             now_ms: self.now_ms(),
             flow: shard.get(hash, key).copied(),
             cached: shard.cache.peek(key).copied(),

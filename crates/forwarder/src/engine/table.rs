@@ -12,7 +12,10 @@ use lru::LruCache;
 use phalanx_flow::{FlowEntry, FlowKey, FlowState};
 
 use super::huge_pages::Pages;
-use super::prefetch::GROUP;
+
+/// Frames per prefetch group: enough loads to keep memory busy, and few enough entries to stay in the CPU caches until they are
+/// used.
+pub const GROUP: usize = 16;
 
 /// The number of shards: a power of two, and far more than there are forwarding threads, to keep lock contention low.
 const SHARDS: usize = 64;
@@ -89,7 +92,7 @@ impl Shard {
     }
 
     /// Performs the pending preallocation, if any.
-    fn make_room(&mut self) {
+    fn preallocate(&mut self) {
         let room =
             std::mem::take(&mut self.pending_reserve).min(self.max_flows.saturating_sub(self.flows.len()));
         self.flows.reserve(room, |slot| slot.1);
@@ -135,7 +138,7 @@ impl Shard {
     /// Prefetches the memory that writing these flows will touch: the tags, and the most likely slots for new entries.
     /// Each write would otherwise take two cache misses in a row.
     pub(crate) fn prefetch_for_writes(&mut self, hashes: impl Iterator<Item = u64>) {
-        self.make_room();
+        self.preallocate();
         let buckets = self.flows.num_buckets();
         if buckets != self.known_tags.1 {
             let Some((tags, _)) = self.tags() else { return };
@@ -424,20 +427,20 @@ impl FlowTable {
     ///
     /// The kernel has to clear about 190 MB for a million flows, which must not block the caller. A large request
     /// therefore runs on another thread, and an upsert that reaches a shard first does that shard's part.
-    pub(crate) fn make_room(&self, flows: usize) {
+    pub(crate) fn preallocate(&self, flows: usize) {
         let share = flows.div_ceil(SHARDS);
         for mut shard in self.shards() {
             // Flows do not spread evenly, so add a margin.
             shard.pending_reserve = share + share / 16;
         }
         let cells = Arc::clone(&self.shards);
-        let make = move || cells.iter().for_each(|cell| cell.lock().make_room());
+        let make = move || cells.iter().for_each(|cell| cell.lock().preallocate());
         if flows < BACKGROUND_THRESHOLD {
             return make();
         }
         let running = Arc::clone(&self.preallocating);
         running.fetch_add(1, Ordering::Relaxed);
-        let thread = std::thread::Builder::new().name("make room".to_owned()).spawn(move || {
+        let thread = std::thread::Builder::new().name("phalanx-reserve".to_owned()).spawn(move || {
             make();
             running.fetch_sub(1, Ordering::Release);
         });
@@ -448,7 +451,7 @@ impl FlowTable {
     }
 
     /// Whether all preallocation threads have finished.
-    pub(crate) fn has_room(&self) -> bool {
+    pub(crate) fn is_preallocated(&self) -> bool {
         self.preallocating.load(Ordering::Acquire) == 0
     }
 
@@ -470,7 +473,7 @@ mod tests {
         let table = FlowTable::new(limits);
         let room = || table.shards().map(|shard| shard.flows.capacity()).sum::<usize>();
         assert_eq!(room(), 0);
-        table.make_room(40_000);
+        table.preallocate(40_000);
         let made = room();
         assert!(made >= 40_000, "{made}");
         let entry = FlowEntry { state: FlowState::Established as u8, ..Decision::PASS.entry };
@@ -485,7 +488,7 @@ mod tests {
         }
         assert_eq!(room(), made);
         // A flow count reported by peers must not allocate more than the limit can use.
-        table.make_room(1 << 30);
+        table.preallocate(1 << 30);
         assert!(room() < 4 * limits.flows, "{}", room());
     }
 
@@ -493,14 +496,14 @@ mod tests {
     fn large_preallocation_runs_in_background_or_on_first_write() {
         let limits = TableLimits { flows: 1 << 20, ..TableLimits::default() };
         let table = FlowTable::new(limits);
-        assert!(table.has_room());
-        table.make_room(BACKGROUND_THRESHOLD);
+        assert!(table.is_preallocated());
+        table.preallocate(BACKGROUND_THRESHOLD);
         let (share, hash) = (BACKGROUND_THRESHOLD / SHARDS, 5);
         let mut shard = table.shard(hash);
         shard.prefetch_for_writes(std::iter::once(hash));
         assert!(shard.flows.capacity() >= share, "{}", shard.flows.capacity());
         drop(shard);
-        while !table.has_room() {
+        while !table.is_preallocated() {
             std::thread::yield_now();
         }
         assert!(table.shards().all(|shard| shard.flows.capacity() >= share));

@@ -3,7 +3,7 @@
 use phalanx_flow::FlowState;
 use phalanx_flow::packet::{Link, parse};
 
-use super::entry::shortest_lives;
+use super::entry::shortest_lifetimes;
 use super::miss_rate_limit::MISSES_PER_SECOND;
 use phalanx_flow::decide::{Decision, OUTCOMES, Outcome};
 use phalanx_flow::{Arrival, FlowFlags};
@@ -35,9 +35,9 @@ fn record(line: &str, state: FlowState, idle_ms: u32) -> Record {
     }
 }
 
-fn rule(engine: &Engine, line: &str) -> Decision {
+fn decide(engine: &Engine, line: &str) -> Decision {
     let packet = parse(&frame(line)[..], Link::Ethernet).expect("a packet");
-    engine.batch().rule(&packet, &Arrival::WIRE)
+    engine.batch().decide(&packet, &Arrival::WIRE)
 }
 
 fn events(engine: &Engine) -> Vec<FlowEvent> {
@@ -52,10 +52,10 @@ fn syn_flood_evicts_only_half_open_flows() {
     let established = record(FLOW, FlowState::Established, 0);
     assert_eq!(engine.upsert(&[established]), [Upserted::Applied]);
     for port in 1..=2000 {
-        let decision = rule(&engine, &format!("ip4 10.9.0.2>192.0.2.1 tcp {port}>80 S"));
+        let decision = decide(&engine, &format!("ip4 10.9.0.2>192.0.2.1 tcp {port}>80 S"));
         assert_eq!(decision.outcome, Outcome::New);
         let newest = engine.get(&key(&format!("tcp 10.9.0.2 {port} 192.0.2.1 80")));
-        assert!(newest.is_some(), "the newest stays: {port}");
+        assert!(newest.is_some(), "the newest flows are kept: {port}");
     }
     let counters = engine.read_counters();
     assert_eq!((counters.flows, counters.half_open), (1, 64));
@@ -68,7 +68,7 @@ fn syn_flood_evicts_only_half_open_flows() {
 fn half_open_flows_below_the_limit_are_kept() {
     let engine = engine(TableLimits { flows: 64, half_open: 1 << 16, cached: 64 });
     for port in 1..=500 {
-        rule(&engine, &format!("ip4 10.9.0.2>192.0.2.1 tcp {port}>80 S"));
+        decide(&engine, &format!("ip4 10.9.0.2>192.0.2.1 tcp {port}>80 S"));
     }
     let counters = engine.read_counters();
     assert_eq!((counters.half_open, counters.half_open_evicted), (500, 0));
@@ -80,8 +80,8 @@ fn flow_stays_half_open_when_table_is_full() {
     let lines = (1..=2000).map(|port| format!("tcp 10.9.0.2 {port} 192.0.2.1 80"));
     engine.upsert(&lines.map(|line| record(&line, FlowState::Established, 0)).collect::<Vec<_>>());
     let before = engine.read_counters();
-    rule(&engine, "ip4 10.9.0.1>192.0.2.1 tcp 40000>80 S");
-    assert_eq!(rule(&engine, ACK).outcome, Outcome::Hit);
+    decide(&engine, "ip4 10.9.0.1>192.0.2.1 tcp 40000>80 S");
+    assert_eq!(decide(&engine, ACK).outcome, Outcome::Hit);
     let after = engine.read_counters();
     assert_eq!((after.flows, after.half_open), (before.flows, 1));
     assert_eq!(after.table_full, before.table_full + 1);
@@ -96,21 +96,21 @@ fn flow_stuck_half_open_is_refreshed_without_events() {
     // The entry is one second short of the half-open timeout.
     engine.upsert(&[record(FLOW, FlowState::HalfOpen, 4_000)]);
     for _ in 0..3 {
-        assert_eq!(rule(&engine, ACK).outcome, Outcome::Hit);
+        assert_eq!(decide(&engine, ACK).outcome, Outcome::Hit);
         assert_eq!(events(&engine), [], "nothing changed");
     }
     let kept = engine.get(&key(FLOW)).expect("the flow");
     assert_eq!((kept.state, kept.update), (FlowState::HalfOpen, 0));
     assert!(kept.idle_ms < 4_000, "{} ms", kept.idle_ms);
     // The end is not reported either, because the start never was.
-    rule(&engine, "ip4 10.9.0.1>192.0.2.1 tcp 40000>80 R");
+    decide(&engine, "ip4 10.9.0.1>192.0.2.1 tcp 40000>80 R");
     assert_eq!(events(&engine), []);
     // Negative control: once there is room, the next packet establishes the flow and produces one event.
     for port in 1..=2000 {
         engine.remove(&key(&format!("tcp 10.9.0.2 {port} 192.0.2.1 80")), 0, Duration::ZERO);
     }
-    rule(&engine, ACK);
-    rule(&engine, ACK);
+    decide(&engine, ACK);
+    decide(&engine, ACK);
     assert_eq!(events(&engine).iter().map(|event| event.kind).collect::<Vec<_>>(), [FlowEventKind::Changed]);
     assert_eq!(engine.get(&key(FLOW)).map(|record| record.state), Some(FlowState::Established));
 }
@@ -156,7 +156,7 @@ fn touch_only_shortens_idle_time() {
 #[test]
 fn state_change_clears_the_acknowledgement() {
     let engine = engine(TableLimits::default());
-    rule(&engine, "ip4 10.9.0.1>192.0.2.1 tcp 40000>80 S");
+    decide(&engine, "ip4 10.9.0.1>192.0.2.1 tcp 40000>80 S");
     let created_at = engine.get(&key(FLOW)).expect("the flow").created_at;
     assert!(!engine.stamp(&key(FLOW), 8), "the creation time is set only once");
     let protected = |engine: &Engine| {
@@ -165,13 +165,13 @@ fn state_change_clears_the_acknowledgement() {
     };
     engine.protect(&key(FLOW), created_at, 0);
     assert!(protected(&engine));
-    rule(&engine, ACK);
+    decide(&engine, ACK);
     assert!(!protected(&engine), "the backup has not seen it established");
     engine.protect(&key(FLOW), created_at, 0);
     assert!(!protected(&engine), "the acknowledgement is for the previous version");
     engine.protect(&key(FLOW), created_at, 1);
     assert!(protected(&engine));
-    rule(&engine, ACK);
+    decide(&engine, ACK);
     assert!(protected(&engine), "nothing changed");
 }
 
@@ -184,7 +184,7 @@ fn packets_do_not_overwrite_a_newer_record() {
     std::thread::scope(|scope| {
         scope.spawn(|| {
             while !done.load(Ordering::Relaxed) {
-                assert_eq!(rule(&engine, ACK).outcome, Outcome::Hit);
+                assert_eq!(decide(&engine, ACK).outcome, Outcome::Hit);
             }
         });
         let lost = (1..=20_000).find(|update| {
@@ -220,27 +220,30 @@ fn upsert_preserves_order_across_shards() {
 #[test]
 fn shortest_lifetime_is_a_lower_bound() {
     let mut plan = World::default().plan();
-    let shortest = shortest_lives(&plan.services);
+    let shortest = shortest_lifetimes(&plan.services);
     for (number, shortest) in (0..).zip(shortest) {
         let state = FlowState::from_u8(number).expect("a state");
         let entry = FlowEntry { state: state as u8, ..Decision::PASS.entry };
         let compiled = CompiledPlan::new(plan.clone()).expect("a plan");
         for line in [FLOW, "tcp 10.9.0.1 40000 203.0.113.77 80"] {
-            assert!(life(&compiled, &key(line), &entry).as_millis() as u64 >= shortest, "{line} {state:?}");
+            assert!(
+                lifetime(&compiled, &key(line), &entry).as_millis() as u64 >= shortest,
+                "{line} {state:?}"
+            );
         }
     }
     plan.services[0].idle = Duration::from_millis(8);
-    assert_eq!(shortest_lives(&plan.services)[FlowState::Established as usize], 8 + 2 + 1_000);
+    assert_eq!(shortest_lifetimes(&plan.services)[FlowState::Established as usize], 8 + 2 + 1_000);
 }
 
 /// Decides `packets` packets of distinct flows within one second, and returns the count of each outcome.
 fn flood(plan: &Plan, kind: &str, packets: u32) -> [u64; OUTCOMES] {
-    let clock = Clock::Told(Arc::default());
+    let clock = Clock::Manual(Arc::default());
     let engine = Engine::with_clock(plan.clone(), TableLimits::default(), clock).expect("a plan");
     engine.renew_lease(Duration::from_secs(60));
     for n in 0..packets {
         let (host, port) = (1 + (n >> 14), 1024 + (n & 0x3fff));
-        rule(&engine, &format!("ip4 10.9.1.{host}>192.0.2.1 {}", kind.replace('?', &port.to_string())));
+        decide(&engine, &format!("ip4 10.9.1.{host}>192.0.2.1 {}", kind.replace('?', &port.to_string())));
     }
     engine.read_counters().outcomes
 }
@@ -272,9 +275,9 @@ fn hand_offs_with_a_record_bypass_the_rate_limit() {
     let stale = Record { flags: FlowFlags(FlowFlags::STALE), ..record(FLOW, FlowState::Established, 0) };
     engine.upsert(&[stale]);
     engine.set_stale(&[stale.key], true);
-    assert_eq!(rule(&engine, ACK).outcome, Outcome::Asked);
+    assert_eq!(decide(&engine, ACK).outcome, Outcome::Asked);
     assert_eq!(
-        rule(&engine, "ip4 10.9.0.1>192.0.2.1 tcp 40001>80 A").outcome,
+        decide(&engine, "ip4 10.9.0.1>192.0.2.1 tcp 40001>80 A").outcome,
         Outcome::Recovered,
         "negative control"
     );

@@ -47,7 +47,7 @@ const METADATA_WAIT: Duration = Duration::from_secs(1);
 
 /// How long a joiner waits for its table memory to be reserved. Kernels zero at least 400 MB, or two million flows, per
 /// second.
-const ROOM_WAIT: Duration = Duration::from_secs(10);
+const TABLE_MEMORY_WAIT: Duration = Duration::from_secs(10);
 
 /// A member that is alone starts a new session after this many unanswered hellos, in case peers drop its datagrams as
 /// stale.
@@ -61,7 +61,7 @@ pub(super) struct Joining {
     reported_refusal: Option<Refusal>,
     id_in_use_since: Option<Instant>,
     pub(super) may_answer_stale: bool,
-    has_room: bool,
+    is_table_reserved: bool,
     /// The number of hellos sent since a peer was last known.
     hellos_alone: u32,
 }
@@ -323,7 +323,7 @@ impl Membership {
     /// Reports that table memory is reserved for the records that peers will transfer. See
     /// [`crate::Config::waits_for_table_memory`].
     pub fn report_table_reserved(&mut self, now: Instant) {
-        if !std::mem::replace(&mut self.joining.has_room, true) {
+        if !std::mem::replace(&mut self.joining.is_table_reserved, true) {
             self.update(now);
         }
     }
@@ -362,12 +362,13 @@ impl Membership {
                 self.activate_alone(now);
                 return true;
             }
-            let has_room =
-                !self.config.waits_for_table_memory || self.joining.has_room || waited >= ROOM_WAIT;
-            if has_room {
+            let is_table_reserved = !self.config.waits_for_table_memory
+                || self.joining.is_table_reserved
+                || waited >= TABLE_MEMORY_WAIT;
+            if is_table_reserved {
                 self.request_join(now);
             }
-            return has_room;
+            return is_table_reserved;
         }
         self.joining.met_active = None;
         if self.wish.take().is_some() {

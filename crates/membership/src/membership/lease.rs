@@ -36,7 +36,7 @@ impl Membership {
         let lease = ping.at + self.config.timing.lease;
         self.lease = Some(self.lease.map_or(lease, |until| until.max(lease)));
         self.last_acked_probe = self.last_acked_probe.max(Some(ping.at));
-        self.unheard = false;
+        self.probes_unanswered = false;
         let round_trip = now.saturating_duration_since(ping.at);
         let apart = self.config.timing.probe_period / 2;
         let (slow, last) = self.slow_answers.entry(from).or_default();
@@ -73,9 +73,9 @@ impl Membership {
 
     pub(super) fn check_reachability(&mut self, now: Instant) {
         let renewed_late = |until| now + self.config.timing.lease / 2 >= until;
-        if !self.unheard && self.lease.is_some_and(renewed_late) {
-            self.unheard = true;
-            self.events.push_back(Event::Unheard);
+        if !self.probes_unanswered && self.lease.is_some_and(renewed_late) {
+            self.probes_unanswered = true;
+            self.events.push_back(Event::ProbesUnanswered);
             // Peers may be dropping our datagrams as stale, which a new session fixes.
             self.renew_session(now, 0);
         }

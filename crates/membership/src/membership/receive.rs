@@ -217,11 +217,11 @@ impl Membership {
         if self.suspicion_notified.get(&sender).is_some_and(|at| now.saturating_duration_since(*at) < pause) {
             return;
         }
-        let doubted =
+        let suspected =
             |member: &&foca::Member<Identity>| member.id().id == sender && member.state() == State::Suspect;
-        let Some(doubted) = self.swim.0.iter_membership_state().find(doubted).cloned() else { return };
+        let Some(suspected) = self.swim.0.iter_membership_state().find(suspected).cloned() else { return };
         self.suspicion_notified.insert(sender, now);
-        self.send_contact(doubted.id().address, &Contact::Doubted(doubted));
+        self.send_contact(suspected.id().address, &Contact::Suspected(suspected));
     }
 
     /// Returns true if a datagram comes from a second process with the ID of this member or of a live peer.
@@ -251,10 +251,10 @@ impl Membership {
                 self.counters.damaged += u64::from(bad > 0);
             }
             Contact::Stale { newest } => self.supersede_session(now, newest),
-            Contact::Doubted(doubted) => {
+            Contact::Suspected(suspected) => {
                 // This message may only be about its receiver.
-                if *doubted.id() == self.identity() && doubted.state() == State::Suspect {
-                    self.drive(now, |swim, io| swim.apply_many(std::iter::once(doubted), false, io));
+                if *suspected.id() == self.identity() && suspected.state() == State::Suspect {
+                    self.drive(now, |swim, io| swim.apply_many(std::iter::once(suspected), false, io));
                 }
             }
         }

@@ -70,7 +70,7 @@ impl Membership {
         }
         self.publish_if_due(now);
         if self.view.assumes_isolated && !before.1 {
-            self.events.push_back(Event::Warning(Warning::DistrustsItself));
+            self.events.push_back(Event::Warning(Warning::LocalFaultAssumed));
         }
         if rebuilt || changed.contains(&self.config.id) {
             changed = self.view.members.iter().map(|member| member.id).collect();

@@ -57,7 +57,7 @@ fn report_all(cluster: &mut Cluster) {
 fn one_name(cluster: &Cluster, nodes: std::ops::Range<usize>) -> Digest {
     let names: Vec<_> = nodes.map(|node| pending(cluster, node)).collect();
     assert!(names.iter().all(|name| *name == names[0]), "{names:?}");
-    names[0].expect("something is pending")
+    names[0].expect("a view is pending")
 }
 
 #[test]
@@ -259,12 +259,15 @@ fn partitions_merge_only_when_all_are_ready() {
             assert!(met.is_some(), "all members have the same pending view");
             cluster.run_for(3 * SECOND);
             let now: Vec<_> = (0..members).map(|node| ranked(&cluster, node)).collect();
-            assert_eq!(now, sides, "{left} of {members}, seed {seed}: nobody has switched");
+            assert_eq!(now, sides, "{left} of {members}, seed {seed}: no member has switched");
             for node in 1..members {
                 report(&mut cluster, node);
             }
             cluster.run_for(3 * SECOND);
-            assert!((0..members).all(|node| ranked(&cluster, node) == sides[node]), "one is not ready");
+            assert!(
+                (0..members).all(|node| ranked(&cluster, node) == sides[node]),
+                "one member is not ready"
+            );
             report(&mut cluster, 0);
             cluster.run_until(5 * SECOND, Cluster::agrees).expect("one cluster");
         }

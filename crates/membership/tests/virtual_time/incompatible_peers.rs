@@ -113,7 +113,7 @@ fn premature_key_rotation_is_reported() {
     assert_eq!(incompatible_peers(&cluster, 0), [(9, Incompatibility::OtherKey)]);
     let mut cluster = cluster;
     cluster.run_for(5 * SECOND);
-    assert_eq!(incompatible_peers(&cluster, node), [(1, Incompatibility::Deaf)]);
+    assert_eq!(incompatible_peers(&cluster, node), [(1, Incompatibility::OneWay)]);
 }
 
 #[test]
@@ -185,7 +185,7 @@ fn refused_joiners_bootstrap_after_last_old_member_stops() {
     }
     cluster.kill(2);
     let took = cluster.run_until(20 * SECOND, Cluster::agrees).expect("the new cluster");
-    println!("nobody served for {took:?}");
+    println!("no member was active for {took:?}");
     assert!(took < 12 * SECOND, "{took:?}");
     cluster.start(2, new(3)).unwrap();
     cluster.run_until(10 * SECOND, Cluster::agrees).expect("all");
@@ -221,7 +221,7 @@ fn restored_snapshot_rejoins_with_new_key() {
         cluster.run_for(5 * SECOND);
         let sent = nonces(&mut cluster);
         let again = sent.iter().filter(|nonce| used.contains(*nonce)).count();
-        println!("{again} of {} with a nonce that was used", sent.len());
+        println!("{again} of {} reused a nonce", sent.len());
         // Nonces repeat only until the first reply arrives.
         assert!(again < 30, "{again}");
         used.extend(sent);

@@ -100,7 +100,7 @@ fn three_members_started_at_the_same_moment_become_one_cluster() {
         alone += usize::from(early[1] == early[0]);
         assert!(cluster.membership(0).unwrap().state() == MemberState::Active);
     }
-    println!("slowest {first:?}; two at once in {alone} of 50");
+    println!("slowest {first:?}; two simultaneously in {alone} of 50");
     assert!(first < 4 * SECOND);
     assert_eq!(alone, 0);
 }
@@ -185,8 +185,8 @@ fn starved_member_bootstraps_if_alone() {
     let active = |cluster: &Cluster| cluster.membership(node).unwrap().state() == MemberState::Active;
     cluster.stall(node, 3 * SECOND);
     cluster.run_for(3 * SECOND);
-    let took = cluster.run_until(5 * SECOND, active).expect("it turns active");
-    assert!(took >= 2 * SECOND, "{took:?} after it began to run");
+    let took = cluster.run_until(5 * SECOND, active).expect("it becomes active");
+    assert!(took >= 2 * SECOND, "{took:?} after it started");
     // Repeated pauses delay the bootstrap only by their own length.
     let mut cluster = empty(2);
     let node = cluster.add(lan(2)).unwrap();
@@ -249,7 +249,7 @@ fn an_isolated_member_loses_its_lease_before_the_others_confirm_it_down() {
         assert!(first_down > cut + Timing::lan().lease, "seed {seed}");
         assert!(all_emitted(&cluster, 1..5, down));
         // All peers are unresponsive, so the member assumes that it is isolated.
-        assert!(emitted(&cluster, [0], |event| *event == Event::Warning(Warning::DistrustsItself)));
+        assert!(emitted(&cluster, [0], |event| *event == Event::Warning(Warning::LocalFaultAssumed)));
     }
 }
 
@@ -445,7 +445,7 @@ fn partitioned_cluster_keeps_running_and_heals() {
             slowest = slowest.max(agrees_within(&mut cluster, 60 * SECOND));
             shaken += usize::from(emitted(&cluster, 0..members as usize, down));
         }
-        println!("{left} of {members}: healed within {slowest:?}; shaken in {shaken} of 5");
+        println!("{left} of {members}: healed within {slowest:?}; disrupted in {shaken} of 5");
         assert!(slowest < 15 * SECOND);
     }
 }
@@ -584,11 +584,11 @@ fn a_joiner_that_differs_is_refused_with_the_field_named() {
         let node = cluster.add(wrong).unwrap();
         cluster.run_for(20 * SECOND);
         let refusal = cluster.nodes[node].events.iter().find_map(|(_, event)| match event {
-            Event::Refused { by, reason } => Some(reason.sentence(*by)),
+            Event::Refused { by, reason } => Some(reason.message(*by)),
             _ => None,
         });
-        let sentence = refusal.unwrap();
-        assert!(sentence.starts_with(field.name()), "{sentence}");
+        let message = refusal.unwrap();
+        assert!(message.starts_with(field.name()), "{message}");
         assert_eq!(cluster.membership(node).unwrap().state(), MemberState::Joining);
         assert!((0..3).all(|node| cluster.membership(node).unwrap().view().members.len() == 3));
         // Negative control: the member joins once its configuration is corrected.
@@ -773,14 +773,14 @@ fn a_stall_beyond_the_lease_is_reported_and_one_below_is_not() {
 
 #[test]
 fn isolated_member_notices_before_its_lease_expires() {
-    let unheard = |event: &Event| matches!(event, Event::Unheard);
+    let probes_unanswered = |event: &Event| matches!(event, Event::ProbesUnanswered);
     let mut cluster = started(4, 1);
     cluster.run_for(5 * SECOND);
     let times = |cluster: &Cluster, node: usize| {
         cluster.nodes[node]
             .events
             .iter()
-            .filter(|(_, event)| unheard(event))
+            .filter(|(_, event)| probes_unanswered(event))
             .map(|(at, _)| *at)
             .collect::<Vec<_>>()
     };
@@ -817,7 +817,7 @@ fn slow_path_warning_suggests_wan_profile() {
             _ => None,
         });
         assert_eq!(warning.is_some(), warned);
-        assert!(warning.is_none_or(|sentence| sentence.contains("profile = \"wan\"")));
+        assert!(warning.is_none_or(|message| message.contains("profile = \"wan\"")));
     }
 }
 

@@ -2,6 +2,10 @@
 //!
 //! The kernel has its own translator (`bpf_convert_filter`), but only for the hooks that accept classic programs.
 
+use crate::classic_bpf::{
+    JEQ, JGE, JGT, JSET, JUMP, LD_B_ABS, LD_B_IND, LD_H_ABS, LD_H_IND, LD_MEM, LD_W_ABS, LD_W_IND, LDX_IMM,
+    LDX_MSH, RET, ST_MEM,
+};
 use crate::tc::BpfInstruction;
 
 /// `struct bpf_insn`.
@@ -80,13 +84,13 @@ pub(super) fn translate(program: &[BpfInstruction], end: Option<u64>) -> Option<
             i16::try_from(target.checked_sub(starts[at] + emitted + 1)?).ok()
         };
         match code {
-            0x20 if k == PACKET_TYPE => out.push(ins(0x61, A, PACKET, PACKET_TYPE_AT, 0)),
+            LD_W_ABS if k == PACKET_TYPE => out.push(ins(0x61, A, PACKET, PACKET_TYPE_AT, 0)),
             // Absolute loads of 4, 2 and 1 bytes have the same opcodes in both instruction sets.
-            0x20 | 0x28 | 0x30 => out.push(ins(code as u8, 0, 0, 0, value)),
+            LD_W_ABS | LD_H_ABS | LD_B_ABS => out.push(ins(code as u8, 0, 0, 0, value)),
             // Loads relative to the index register also keep their opcodes.
-            0x40 | 0x48 | 0x50 => out.push(ins(code as u8, 0, X, 0, value)),
+            LD_W_IND | LD_H_IND | LD_B_IND => out.push(ins(code as u8, 0, X, 0, value)),
             // Load the length of an IPv4 header into the index register.
-            0xb1 => out.extend([
+            LDX_MSH => out.extend([
                 copy(SAVED, A),
                 ins(0x30, 0, 0, 0, value),
                 ins(0x57, A, 0, 0, 0x0f),
@@ -94,14 +98,14 @@ pub(super) fn translate(program: &[BpfInstruction], end: Option<u64>) -> Option<
                 copy(X, A),
                 copy(A, SAVED),
             ]),
-            0x05 => out.push(ins(0x05, 0, 0, jump(0, k as usize)?, 0)),
-            0x01 => out.push(ins(0xb7, X, 0, 0, value)),
-            0x02 => out.push(ins(0x63, FRAME, A, scratch_word(k)?, 0)),
-            0x60 => out.push(ins(0x61, A, FRAME, scratch_word(k)?, 0)),
+            JUMP => out.push(ins(0x05, 0, 0, jump(0, k as usize)?, 0)),
+            LDX_IMM => out.push(ins(0xb7, X, 0, 0, value)),
+            ST_MEM => out.push(ins(0x63, FRAME, A, scratch_word(k)?, 0)),
+            LD_MEM => out.push(ins(0x61, A, FRAME, scratch_word(k)?, 0)),
             // 32-bit comparisons have their own instruction class in eBPF, and only one target. A second jump is
             // emitted only where it is needed, because the verifier takes quadratic time to remove jumps with an offset
             // of 0.
-            0x15 | 0x25 | 0x35 | 0x45 => match negation(code).filter(|_| jt == 0) {
+            JEQ | JGT | JGE | JSET => match negation(code).filter(|_| jt == 0) {
                 Some(negated) => out.push(ins(negated, A, 0, jump(0, usize::from(jf))?, value)),
                 None => {
                     out.push(ins(code as u8 & 0xf0 | 0x06, A, 0, jump(0, usize::from(jt))?, value));
@@ -110,7 +114,7 @@ pub(super) fn translate(program: &[BpfInstruction], end: Option<u64>) -> Option<
                     }
                 }
             },
-            0x06 => out.extend([ins(0xb7, A, 0, 0, value), EXIT]),
+            RET => out.extend([ins(0xb7, A, 0, 0, value), EXIT]),
             _ => return None,
         }
     }
@@ -120,9 +124,9 @@ pub(super) fn translate(program: &[BpfInstruction], end: Option<u64>) -> Option<
 /// The 32-bit eBPF jump that is taken when a classic comparison is false: `JNE`, `JLE` or `JLT`.
 const fn negation(code: u16) -> Option<u8> {
     match code {
-        0x15 => Some(0x56),
-        0x25 => Some(0xb6),
-        0x35 => Some(0xa6),
+        JEQ => Some(0x56),
+        JGT => Some(0xb6),
+        JGE => Some(0xa6),
         _ => None,
     }
 }
@@ -135,13 +139,14 @@ fn scratch_word(index: u32) -> Option<i16> {
 /// The number of eBPF instructions that a classic instruction becomes.
 const fn length(instruction: &BpfInstruction) -> Option<usize> {
     match instruction.code {
-        0x20 | 0x28 | 0x30 | 0x40 | 0x48 | 0x50 | 0x05 | 0x01 | 0x02 | 0x60 => Some(1),
-        0x15 | 0x25 | 0x35 | 0x45 => {
+        LD_W_ABS | LD_H_ABS | LD_B_ABS | LD_W_IND | LD_H_IND | LD_B_IND | JUMP | LDX_IMM | ST_MEM
+        | LD_MEM => Some(1),
+        JEQ | JGT | JGE | JSET => {
             let is_negated = instruction.jt == 0 && negation(instruction.code).is_some();
             Some(if is_negated || instruction.jf == 0 { 1 } else { 2 })
         }
-        0x06 => Some(2),
-        0xb1 => Some(6),
+        RET => Some(2),
+        LDX_MSH => Some(6),
         _ => None,
     }
 }

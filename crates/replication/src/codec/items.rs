@@ -163,7 +163,7 @@ pub(super) fn decode_items<T>(
     let backends = usize::from(u16::from_le_bytes(reader.take()?));
     let count = usize::from(u16::from_le_bytes(reader.take()?));
     if reader.take::<4>()? != [0; 4] {
-        return Err(CodecError::Unknown("batch head"));
+        return Err(CodecError::Unknown("batch header"));
     }
     // Validate the counts before allocating, so that the body's real length bounds the allocations.
     if count > MAX_ITEMS || backends > count || reader.0.len() != backends * BACKEND_LEN + count * ITEM_LEN {
@@ -245,7 +245,7 @@ pub(super) fn key_of(bytes: &[u8; ITEM_LEN]) -> Result<FlowKey, CodecError> {
     if reader.take()? != [0; 2] {
         return Err(CodecError::Unknown("item"));
     }
-    if matches!(key.family, 4 | 6) { Ok(key) } else { Err(CodecError::Unknown("family")) }
+    if matches!(key.family, 4 | 6) { Ok(key) } else { Err(CodecError::Unknown("address family")) }
 }
 
 pub(super) fn decode_item(bytes: &[u8; ITEM_LEN], dictionary: &[BackendId]) -> Result<Item, CodecError> {

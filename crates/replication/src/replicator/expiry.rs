@@ -12,13 +12,13 @@ use super::{Flows, Item, Replicator, aged};
 pub(super) const IDLE_SLACK_MS: u32 = SEEN_SLACK.as_millis() as u32;
 
 impl Replicator {
-    pub(super) fn expire(&mut self, flows: &mut dyn Flows, record: Record, at_once: bool) {
+    pub(super) fn expire(&mut self, flows: &mut dyn Flows, record: Record, urgent: bool) {
         match record.state {
             // Half-open records are numerous and of little value, and a reset is final. Remove both without an idle
             // query.
             FlowState::HalfOpen | FlowState::Reset => {
                 let announce = self.is_own(&record.key, record.created_at)
-                    && (at_once || self.needs_replication(&record));
+                    && (urgent || self.needs_replication(&record));
                 self.remove(flows, &record, self.now, announce);
             }
             FlowState::Established | FlowState::Closing => {

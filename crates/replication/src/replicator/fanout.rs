@@ -11,7 +11,7 @@ pub(super) const CLOCK_KEY: FlowKey = FlowKey { family: 6, ..FlowKey::NONE };
 impl Replicator {
     /// Sends a newly connected peer the creation time that a connection would get here. The peer's clock may be behind,
     /// and its first SYN may reuse a tuple whose last record it does not see.
-    pub fn tell_time(&mut self, to: MemberId, created_at: u64) {
+    pub fn send_clock(&mut self, to: MemberId, created_at: u64) {
         if self.is_enabled()
             && let Some(peer) = self.peers.get_mut(&to)
         {

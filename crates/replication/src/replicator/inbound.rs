@@ -131,7 +131,7 @@ impl Replicator {
                 if record.created_at != 0
                     && self.rejects(&record.key, record.created_at, record.idle_ms).is_none()
                 {
-                    flows.learn(&record, token);
+                    flows.fill_cache(&record, token);
                 }
             }
             Item::Hint { record } => self.apply_hint(flows, from, index, record, refused),

@@ -50,8 +50,6 @@ pub(super) struct Chunk {
     table: Arc<Table>,
     /// Indexes into the table's records.
     indexes: Vec<u32>,
-    /// The connection was lost after the chunk was sent, so it must be retransmitted.
-    resend: bool,
 }
 
 impl Chunk {
@@ -149,10 +147,7 @@ impl Transfer {
 
     /// Marks all chunks in flight for retransmission.
     pub(super) fn handle_disconnected(&mut self) {
-        for (&id, chunk) in &mut self.inflight {
-            chunk.resend = true;
-            self.resend.insert(id);
-        }
+        self.resend.extend(self.inflight.keys());
     }
 
     /// The number of unsent records in the first table. A chunk never spans two tables.
@@ -184,7 +179,7 @@ impl Transfer {
             self.queue.pop_front();
             self.next = 0;
         }
-        (!indexes.is_empty()).then_some(Chunk { table, indexes, resend: false })
+        (!indexes.is_empty()).then_some(Chunk { table, indexes })
     }
 
     /// Whether there is a chunk to send, ignoring the rate limit.
@@ -202,12 +197,11 @@ impl Transfer {
         ended: &CreationTimes,
     ) -> Option<Encoded> {
         if let Some(&id) = self.resend.first() {
-            let chunk = self.inflight.get_mut(&id)?;
+            let chunk = self.inflight.get(&id)?;
             if !pace.take(now, chunk.len()) {
                 return None;
             }
             self.resend.remove(&id);
-            chunk.resend = false;
             return Some(Encoded { bytes: chunk.encode(id, now), records: chunk.len() });
         }
         // Loop, because all remaining flows of a table may have ended.

@@ -157,11 +157,11 @@ fn without_replication_no_transfer_table_is_sent() {
 
 #[test]
 fn half_open_flows_are_replicated_only_if_urgent_or_by_policy() {
-    let frames = |policy, at_once| {
+    let frames = |policy, urgent| {
         let mut world = World::with(&[1, 2], |world| world.policy = policy);
         for n in 0..20 {
             let [owner, _] = world.holders(n);
-            world.syn(owner, n, 1, at_once);
+            world.syn(owner, n, 1, urgent);
         }
         world.exchange();
         (world.frames > 0, world.unprotected())
@@ -824,7 +824,7 @@ fn transfers_respect_the_rate_and_report_progress() {
         world.advance(SECOND / 10);
     }
     let took = (world.now - started).as_secs_f64();
-    assert!((9.8..10.3).contains(&took), "{took} s for 10,000 records at 1,000 a second");
+    assert!((9.8..10.3).contains(&took), "{took} s for 10,000 records at 1,000 per second");
     let events = &world.node(1).events;
     assert!(
         matches!(events[..], [Event::TransferDone { to: MemberId(2), .. }, Event::AllDone]),
@@ -929,14 +929,14 @@ fn an_end_leaves_an_entry_that_has_seen_a_packet_since() {
         replicator.handle_data(now, &mut table.at(now), MemberId(2), &bytes).unwrap();
         (replicator.ended.get(&of.key) == Some(of.created_at), table.flows.contains_key(&kept.key))
     };
-    assert_eq!(end(&kept, 10_001), (false, true), "it has seen a packet since");
+    assert_eq!(end(&kept, 10_001), (false, true), "the flow has seen a packet since");
     assert_eq!(end(&kept, 10_000), (true, false));
-    assert_eq!(end(&kept, 0), (true, false), "whenever it was seen");
+    assert_eq!(end(&kept, 0), (true, false), "regardless of when it was last seen");
     // A flow without a record counts as ended.
     assert_eq!(
         end(&Record { created_at: kept.created_at - 1, ..kept }, 0),
         (true, true),
-        "the tuple's next connection stays"
+        "the tuple's next connection is kept"
     );
     assert_eq!(end(&record(2, 1), 10_001), (true, true));
 }

@@ -14,7 +14,7 @@ impl Cluster {
     }
 
     fn control(&mut self, id: u32) -> &mut Control {
-        &mut self.members.get_mut(&id).expect("there").0
+        &mut self.members.get_mut(&id).expect("the member exists").0
     }
 
     /// The flow's idle time at member `id`, in milliseconds.
@@ -109,7 +109,7 @@ fn older_record_still_updates_the_idle_time() {
         cluster.forwarder(2).upsert(&[Record { update: 1, idle_ms, ..record(n) }]);
         // Wait for a comparison.
         cluster.pass(Duration::from_secs(4));
-        let [owner, backup] = [1, 2].map(|id| cluster.forwarder(id).get(&key(n)).expect("there"));
+        let [owner, backup] = [1, 2].map(|id| cluster.forwarder(id).get(&key(n)).expect("the record exists"));
         assert_eq!((owner.update, backup.update), (2, 2));
         let expected = idle_ms.min(LONG_MS) + 4_000;
         assert_eq!((owner.idle_ms, backup.idle_ms), (expected, expected), "seen since: {seen_since}");
@@ -256,10 +256,10 @@ fn comparison_protects_only_records_that_the_backup_has() {
     let (held, missing) = half_held(&cluster);
     let protected =
         |cluster: &Cluster, of: &[u16]| of.iter().filter(|n| cluster.is_protected(1, **n)).count();
-    assert_eq!(protected(&cluster, &held), 0, "nobody has acknowledged anything");
+    assert_eq!(protected(&cluster, &held), 0, "no record has been acknowledged");
     cluster.pass(Duration::from_secs(4));
     assert_eq!(protected(&cluster, &held), held.len());
-    assert_eq!(protected(&cluster, &missing), 0, "there was no room for them");
+    assert_eq!(protected(&cluster, &missing), 0, "the flow table was full");
 }
 
 #[test]
@@ -365,7 +365,7 @@ fn recovered_elsewhere(backend: BackendId, state: FlowState) -> [Record; 2] {
     let now = cluster.now;
     cluster.control(2).send(now, sent);
     cluster.pass(TICK);
-    [1, 2].map(|id| cluster.forwarder(id).get(&key(n)).expect("there"))
+    [1, 2].map(|id| cluster.forwarder(id).get(&key(n)).expect("the record exists"))
 }
 
 #[test]
@@ -503,7 +503,7 @@ fn losing_the_last_owner_restarts_idle_timers() {
     cluster.show(view.clone());
     cluster.pass(4 * TICK);
     let idle_ms = |cluster: &Cluster| cluster.forwarder(2).get(&key(0)).expect("held").idle_ms;
-    assert!(idle_ms(&cluster) > 0, "its owner is there");
+    assert!(idle_ms(&cluster) > 0, "its owner is alive");
     view.members.remove(0);
     cluster.show(view);
     assert_eq!(idle_ms(&cluster), 0);

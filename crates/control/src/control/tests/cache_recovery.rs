@@ -10,7 +10,7 @@ use super::*;
 fn saved(between: Duration, state: FlowState, all: bool) -> (usize, usize) {
     let mut cluster = Cluster::new(&[1, 2, 3, 4, 5]);
     cluster.see(&[1, 2, 3, 4, 5], &[], 1, None);
-    cluster.members.get_mut(&5).expect("there").0.settings.cache = all;
+    cluster.members.get_mut(&5).expect("the member exists").0.settings.cache = all;
     cluster.open();
     cluster.pass(LINGER + 4 * TICK);
     let lost: Vec<u16> =
@@ -50,7 +50,7 @@ fn cache_restores_flows_whose_owner_and_backup_fail_together() {
 fn outlasts_its_owner(idle_ms: u64, is_backup_suspected: bool) -> bool {
     let mut cluster = Cluster::new(&[1, 2, 3, 4]);
     cluster.see(&[1, 2, 3, 4], &[], 1, None);
-    cluster.members.get_mut(&4).expect("there").0.settings.cache = true;
+    cluster.members.get_mut(&4).expect("the member exists").0.settings.cache = true;
     let n = (0..FLOWS).find(|n| cluster.holders(*n) == [2, 3]).expect("one of 60");
     cluster.forwarder(4).upsert_cache(&[Record { idle_ms: idle_ms as u32, ..record(n) }]);
     cluster.suspect(3, is_backup_suspected);
@@ -88,7 +88,7 @@ fn cache_fill_records_are_offered_only_while_fresh() {
 /// setting.
 fn joined(cache: bool) -> (Cluster, Vec<u16>) {
     let mut cluster = Cluster::new(&[1, 2, 3, 4]);
-    cluster.members.get_mut(&3).expect("there").0.settings.cache = cache;
+    cluster.members.get_mut(&3).expect("the member exists").0.settings.cache = cache;
     cluster.see(&[1, 2, 3], &[], 1, None);
     cluster.open();
     let held: Vec<u16> = (0..FLOWS).filter(|n| cluster.holders(*n).contains(&3)).collect();
@@ -120,7 +120,7 @@ fn cache_updates_also_apply_to_stale_records() {
     let (mut cluster, lost) = joined(true);
     let used_again = Record { created_at: record(lost[0]).created_at + 1, ..record(lost[0]) };
     let now = cluster.now;
-    let (_, mut flows) = cluster.members.get_mut(&3).expect("there").0.with_flows(now);
+    let (_, mut flows) = cluster.members.get_mut(&3).expect("the member exists").0.with_flows(now);
     flows.cache(&used_again);
     flows.uncache(&key(lost[1]), 0);
     // This member has seen a later packet than the member that ended the flow.

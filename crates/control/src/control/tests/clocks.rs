@@ -11,7 +11,7 @@ fn members_follow_the_fastest_clock_once_connected() {
     let ahead = cluster.forwarder(2).timestamp();
     assert!(cluster.forwarder(1).timestamp() < ahead);
     for (a, b) in [(1, 2), (2, 1)] {
-        cluster.members.get_mut(&a).expect("there").0.handle_connected(cluster.now, MemberId(b));
+        cluster.members.get_mut(&a).expect("the member exists").0.handle_connected(cluster.now, MemberId(b));
     }
     cluster.deliver();
     assert_eq!([1, 2].map(|id| cluster.forwarder(id).timestamp()), [ahead; 2]);

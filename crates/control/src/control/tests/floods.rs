@@ -121,7 +121,7 @@ fn flood_replication_is_rate_limited_even_during_a_handover() {
         [(Kind::Datagram, true), (Kind::Acknowledgement, true), (Kind::Acknowledgement, false)]
     {
         let (_, items_sent) = cost(kind, in_handover, 1);
-        assert!(items_sent <= 2 * MAX_ITEMS_SENT, "{kind:?}, young: {in_handover}: {items_sent}");
+        assert!(items_sent <= 2 * MAX_ITEMS_SENT, "{kind:?}, in handover: {in_handover}: {items_sent}");
     }
     // Negative control: the same flows are replicated if they arrive more slowly.
     let (_, items_sent) = cost(Kind::Acknowledgement, false, 10);

@@ -12,7 +12,7 @@ fn stalled_stream_to_a_holder_extends_the_handover() {
         cluster.pass(LINGER - 2 * TICK);
         cluster.cut = cut;
         let event = FlowEvent::new(FlowEventKind::Changed, record(0));
-        cluster.members.get_mut(&1).expect("there").0.handle_flow_event(cluster.now, event);
+        cluster.members.get_mut(&1).expect("the member exists").0.handle_flow_event(cluster.now, event);
         cluster.pass(4 * TICK);
         assert_eq!(cluster.members[&1].0.in_handover(), !cluster.cut.is_empty());
         cluster.pass(Duration::from_secs(10));

@@ -10,22 +10,22 @@ fn poll_interval_is_short_only_during_flow_activity() {
     let mut cluster = Cluster::new(&[1, 2]);
     let usable = [vec![RankedBackend { id: backend(), weight: 1 }]];
     let now = cluster.now;
-    cluster.members.get_mut(&1).expect("there").0.set_usable(now, &usable);
+    cluster.members.get_mut(&1).expect("the member exists").0.set_usable(now, &usable);
     cluster.see(&[1, 2], &[], 1, None);
     cluster.pass(LINGER + 20 * TICK);
-    let rest = |cluster: &Cluster| cluster.members[&1].0.rest();
-    assert_eq!(rest(&cluster), IDLE_POLL_INTERVAL);
+    let poll_interval = |cluster: &Cluster| cluster.members[&1].0.poll_interval();
+    assert_eq!(poll_interval(&cluster), IDLE_POLL_INTERVAL);
     cluster.forwarder(1).renew_lease(Duration::from_secs(60));
-    let syn = (0..FLOWS).find(|n| cluster.holders(*n)[0] == 1).expect("a flow of its own");
+    let syn = (0..FLOWS).find(|n| cluster.holders(*n)[0] == 1).expect("a flow that this member owns");
     for flags in ["S", "A"] {
         let line = format!("ip4 198.51.100.7>192.0.2.1 tcp {}>80 {flags}", 1024 + syn);
-        assert_eq!(rest(&cluster), IDLE_POLL_INTERVAL, "a SYN alone is no work");
+        assert_eq!(poll_interval(&cluster), IDLE_POLL_INTERVAL, "a SYN alone does not cause busy polling");
         cluster.forwarder(1).inject(&frame(&line), Link::Ethernet, 1);
         cluster.pass(TICK);
     }
-    assert_eq!(rest(&cluster), BUSY_POLL_INTERVAL);
+    assert_eq!(poll_interval(&cluster), BUSY_POLL_INTERVAL);
     cluster.pass(2 * TICK);
-    assert_eq!(rest(&cluster), IDLE_POLL_INTERVAL);
+    assert_eq!(poll_interval(&cluster), IDLE_POLL_INTERVAL);
 }
 
 #[test]
@@ -44,7 +44,7 @@ fn ten_thousand_services_change_their_backends_at_once() {
             ..service()
         })
         .collect();
-    let control = &mut cluster.members.get_mut(&1).expect("there").0;
+    let control = &mut cluster.members.get_mut(&1).expect("the member exists").0;
     control.set_services(&services);
     let ranked = |count: usize| -> Vec<Vec<RankedBackend>> {
         let ranked = |id: &BackendId| RankedBackend { id: *id, weight: 1 };
@@ -58,9 +58,9 @@ fn ten_thousand_services_change_their_backends_at_once() {
     assert_eq!(used.len(), 20_000);
     for n in [0, 9_999] {
         let client = (IpAddr::from([198, 51, 100, 7]), 1024);
-        let key =
-            FlowKey::new(phalanx_flow::key::TCP, client, (services[n].address, 80)).expect("one family");
-        let (service, backend) = control.planner().consistent(&key).expect("a service");
+        let key = FlowKey::new(phalanx_flow::key::TCP, client, (services[n].address, 80))
+            .expect("same address family");
+        let (service, backend) = control.planner().hashed_backend(&key).expect("a service");
         assert!(service == n && services[n].backends[..2].contains(&backend.expect("a backend")));
     }
 }

@@ -9,7 +9,7 @@ use crate::control::stale::mark_all_stale;
 impl Cluster {
     /// Sets member 1's generation, which increases when the others have declared it down, or it them.
     fn renew(&mut self, generation: u32) {
-        let control = &mut self.members.get_mut(&1).expect("there").0;
+        let control = &mut self.members.get_mut(&1).expect("the member exists").0;
         let mut view = View::clone(control.view());
         for member in view.members.iter_mut().filter(|member| member.id == MemberId(1)) {
             member.generation = generation;
@@ -62,7 +62,7 @@ fn records_of_an_earlier_process_are_marked_before_the_first_view() {
 fn isolated_member_keeps_records_stale_while_it_suspects_a_peer() {
     // With two members, it is more likely that the other one is down.
     let mut pair = cluster();
-    pair.members.get_mut(&1).expect("there").0.handle_isolation(pair.now);
+    pair.members.get_mut(&1).expect("the member exists").0.handle_isolation(pair.now);
     assert_eq!(pair.stale_count(), 0);
 
     let mut cluster = Cluster::new(&[1, 2, 3]);
@@ -76,7 +76,7 @@ fn isolated_member_keeps_records_stale_while_it_suspects_a_peer() {
         cluster.suspect(id, true);
     }
     assert!(cluster.members[&1].0.view().members.iter().all(|member| member.liveness == Liveness::Alive));
-    cluster.members.get_mut(&1).expect("there").0.handle_isolation(cluster.now);
+    cluster.members.get_mut(&1).expect("the member exists").0.handle_isolation(cluster.now);
     assert_eq!(cluster.stale_count(), had);
     // The marks stay while the peers that could send newer records are suspected.
     cluster.pass(STALE_PERIOD + 4 * TICK);
@@ -126,7 +126,7 @@ fn pause_does_not_age_flows() {
 fn records_stay_stale_while_the_member_is_alone() {
     let mut cluster = cluster();
     let alone = |cluster: &mut Cluster, generation| {
-        let control = &mut cluster.members.get_mut(&1).expect("there").0;
+        let control = &mut cluster.members.get_mut(&1).expect("the member exists").0;
         let mut view = View::clone(control.view());
         view.members.retain(|member| member.id == MemberId(1));
         view.members[0].generation = generation;
@@ -184,7 +184,7 @@ fn member_declared_down_asks_interim_holders_even_during_a_handover() {
         let mut cluster = Cluster::new(&[1, 2, 3, 4]);
         cluster.see(&[1, 2, 3], &[], 1, None);
         cluster.see(&[1, 2, 3, 4], &[], 2, None);
-        cluster.members.get_mut(&1).expect("there").0.handle_isolation(cluster.now);
+        cluster.members.get_mut(&1).expect("the member exists").0.handle_isolation(cluster.now);
         cluster.renew(generation);
         let asked = cluster.members[&1].0.planner().rows.asked().expect("a handover is in progress");
         asked.table.members().iter().map(|member| member.id.0).collect::<BTreeSet<u32>>()

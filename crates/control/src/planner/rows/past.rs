@@ -40,7 +40,7 @@ impl Past {
 }
 
 /// The rows that name the previous holders, and the inputs that they were computed from.
-struct Asked {
+struct PreviousHolders {
     /// The selected previous table, the later ones, and the current one.
     of: Vec<Arc<[Row]>>,
     gone: BTreeSet<MemberSlot>,
@@ -52,7 +52,7 @@ struct Asked {
 pub(super) struct PastTables {
     /// Oldest first.
     tables: Vec<Past>,
-    asked: Option<Asked>,
+    asked: Option<PreviousHolders>,
 }
 
 impl PastTables {
@@ -101,7 +101,7 @@ impl PastTables {
         let slots = (0..).map(MemberSlot).zip(members);
         let gone: BTreeSet<MemberSlot> =
             slots.filter(|(_, member)| is_gone(member)).map(|(slot, _)| slot).collect();
-        let is_same = |asked: &Asked| {
+        let is_same = |asked: &PreviousHolders| {
             asked.gone == gone && asked.of.iter().map(Arc::as_ptr).eq(of.iter().map(Arc::as_ptr))
         };
         if self.asked.as_ref().is_some_and(is_same) {
@@ -118,6 +118,6 @@ impl PastTables {
             let living = |(at, row)| *of.iter().filter_map(|rows| rows.get(at)).find(lives).unwrap_or(row);
             first.iter().enumerate().map(living).collect()
         };
-        self.asked = Some(Asked { of, gone, rows });
+        self.asked = Some(PreviousHolders { of, gone, rows });
     }
 }

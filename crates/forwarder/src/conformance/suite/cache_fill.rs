@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use phalanx_flow::decide::Outcome;
 use phalanx_flow::encap::parse_hand_off;
-use phalanx_flow::{FlowEventKind, FlowState, Requester, MemberId};
+use phalanx_flow::{FlowEventKind, FlowState, MemberId, Requester};
 
 use super::{
     ACK, FIN, FLOW, Harness, SYN, Start, World, begin, destination, frames, ip, key, one, record, take_events,

@@ -106,7 +106,7 @@ impl Flows for At<'_> {
         self.table.cache.insert(record.key, *record);
     }
 
-    fn learn(&mut self, record: &Record, _token: u16) {
+    fn fill_cache(&mut self, record: &Record, _token: u16) {
         self.cache(record);
     }
 
@@ -368,9 +368,9 @@ impl World {
         (0..).find(|&n| self.holders(n) == [owner, backup]).unwrap()
     }
 
-    pub(super) fn event(&mut self, id: u32, kind: FlowEventKind, at_once: bool, record: Record) {
+    pub(super) fn event(&mut self, id: u32, kind: FlowEventKind, urgent: bool, record: Record) {
         let now = self.now;
-        let event = FlowEvent { at_once, ..FlowEvent::new(kind, record) };
+        let event = FlowEvent { urgent, ..FlowEvent::new(kind, record) };
         let node = self.node(id);
         node.replicator.handle_event(now, &mut node.table.at(now), event);
     }
@@ -385,7 +385,7 @@ impl World {
     }
 
     /// The forwarder of `id` records a new half-open flow.
-    pub(super) fn syn(&mut self, id: u32, n: u16, to: u8, at_once: bool) {
+    pub(super) fn syn(&mut self, id: u32, n: u16, to: u8, urgent: bool) {
         let record = Record {
             key: key(n),
             backend: backend(to),
@@ -397,7 +397,7 @@ impl World {
         };
         let now = self.now;
         self.node(id).table.flows.insert(record.key, (record, now));
-        self.event(id, FlowEventKind::New, at_once, record);
+        self.event(id, FlowEventKind::New, urgent, record);
     }
 
     /// The forwarder of `id` sees a packet that changes the flow's state.

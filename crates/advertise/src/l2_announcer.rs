@@ -26,9 +26,9 @@ use phalanx_membership::View;
 use phalanx_netlink::{DiscoverySocket, Family, FrameSender, Heard, Netlink, Waker};
 use phalanx_status::ChangeLevel;
 
-use crate::vip_states::{POLL_INTERVAL, VipEvaluator, VipInputs, VipStates};
+use crate::vip_states::{POLL_INTERVAL, UNUSED_VIP, VipEvaluator, VipInputs, VipStates};
 use phalanx_config::Config;
-use phalanx_status::{Notices, Severity};
+use phalanx_status::{Notices, Severity, notice};
 
 mod conflict_detection;
 mod election;
@@ -59,7 +59,7 @@ const PACKET_BYTES: usize = 512;
 
 const TOPIC: &str = "member.answer_arp";
 const GROUPS_TOPIC: &str = "multicast groups";
-const CONFLICT_TOPIC: &str = "other hosts that answer ARP";
+const CONFLICT_TOPIC: &str = "ARP conflict";
 
 /// Owns the announcer thread.
 pub struct L2Announcer {
@@ -86,7 +86,7 @@ impl L2Announcer {
         if !config.member.answer_arp {
             return Ok(None);
         }
-        let socket = DiscoverySocket::open().context("open sockets for ARP and neighbour discovery")?;
+        let socket = DiscoverySocket::open().context("cannot open the ARP and NDP sockets")?;
         let waker = socket.waker();
         let state = Arc::<ThreadState>::default();
         let mut worker = Worker {
@@ -95,7 +95,7 @@ impl L2Announcer {
             state: Arc::clone(&state),
             notices,
             socket,
-            sender: FrameSender::open().context("open a packet socket")?,
+            sender: FrameSender::open().context("cannot open a packet socket")?,
             netlink: Netlink::open()?,
             addresses: BTreeSet::new(),
             segments: BTreeMap::new(),
@@ -192,7 +192,7 @@ impl Worker {
             let timeout =
                 if is_busy { ANNOUNCEMENT_PAUSE } else { due.saturating_duration_since(Instant::now()) };
             if let Err(error) = self.socket.wait(timeout) {
-                tracing::warn!("waiting for neighbours: {error}");
+                tracing::warn!(%error, "cannot poll the ARP and NDP sockets");
                 std::thread::sleep(POLL_INTERVAL);
             }
         }
@@ -203,13 +203,13 @@ impl Worker {
         if is_new {
             self.addresses = vip_states.keys().copied().collect();
             if let Err(error) = self.socket.select(&self.addresses) {
-                tracing::error!("neighbours who ask for the services' addresses are not heard: {error}");
+                tracing::error!(%error, "cannot set the socket filter; ARP and NDP requests for VIPs may be missed");
             }
         }
         let found = match segments::find(&mut self.netlink, &self.interfaces, &self.addresses) {
             Ok(found) => found,
             Err(error) => {
-                tracing::warn!("the members' interfaces: {error}");
+                tracing::warn!(%error, "cannot read interfaces and their addresses");
                 return;
             }
         };
@@ -220,10 +220,10 @@ impl Worker {
         match self.socket.set_groups(ipv6) {
             Ok(()) => self.notices.clear(GROUPS_TOPIC),
             Err(error) => {
-                let message = format!(
+                let detail = format!(
                     "member.answer_arp: cannot join the multicast groups of all IPv6 VIPs, so neighbour solicitations may be missed: {error}"
                 );
-                self.notices.set(GROUPS_TOPIC, Severity::Warning, &message);
+                notice!(self.notices, GROUPS_TOPIC, Severity::Warning, "cannot join multicast groups", &detail, %error);
             }
         }
         if found != self.segments {
@@ -232,7 +232,9 @@ impl Worker {
             self.responder.reannounce(now);
         }
         match off_link_warning(&self.addresses, &self.segments) {
-            Some(message) => self.notices.set(TOPIC, Severity::Warning, &message),
+            Some(detail) => {
+                notice!(self.notices, TOPIC, Severity::Warning, "VIP is not on a local subnet", &detail)
+            }
             None => self.notices.clear(TOPIC),
         }
     }
@@ -269,15 +271,24 @@ impl Worker {
             let Some(is_taken) = self.responder.assign(now, address, election) else { continue };
             // Restart conflict detection, because the previous holder still answers for a moment.
             self.conflicts = ConflictDetector::new(now);
-            let message = match elected {
-                _ if is_taken => format!("neighbours who ask for {address} are told this member"),
-                Some(elected) => format!("neighbours who ask for {address} are told member {elected}"),
-                None => format!("neighbours who ask for {address} get no answer any more"),
-            };
-            tracing::info!("{message}");
-            self.notices.history().add(ChangeLevel::Info, &message);
+            self.log_assignment(address, if is_taken { Some(self.local) } else { elected });
         }
         self.state.holds.store(self.responder.holds(None), Ordering::Relaxed);
+    }
+
+    /// Logs that `holder` now answers for `vip`, or that no member does, and adds the change to the history.
+    fn log_assignment(&self, vip: IpAddr, holder: Option<MemberId>) {
+        let (via, protocol) = if vip.is_ipv4() { ("arp", "ARP") } else { ("ndp", "NDP") };
+        let change = if let Some(member) = holder {
+            tracing::info!(%vip, %member, via, "VIP advertised");
+            format!("VIP {vip} is advertised by member {member} via {protocol}")
+        } else {
+            let reason =
+                if self.addresses.contains(&vip) { "no member can advertise it" } else { UNUSED_VIP };
+            tracing::info!(%vip, member = %self.local, via, reason, "VIP withdrawn");
+            format!("VIP {vip} is no longer advertised via {protocol}: {reason}")
+        };
+        self.notices.history().add(ChangeLevel::Info, &change);
     }
 
     fn receive_packets(&mut self, now: Instant) {
@@ -323,7 +334,15 @@ impl Worker {
             }
         }
         match self.conflicts.poll_verdict(now) {
-            Some(Err(message)) => self.notices.set(CONFLICT_TOPIC, Severity::Warning, &message),
+            Some(Err(detail)) => {
+                notice!(
+                    self.notices,
+                    CONFLICT_TOPIC,
+                    Severity::Warning,
+                    "another host answers ARP for a VIP",
+                    &detail
+                );
+            }
             Some(Ok(())) => self.notices.clear(CONFLICT_TOPIC),
             None => {}
         }
@@ -343,7 +362,7 @@ impl Worker {
     fn send(&self, segment: &Segment, frame: &[u8]) {
         // A lost frame is harmless: requests are retried, and announcements are repeated.
         if let Err(error) = self.sender.send(segment.index, frame) {
-            tracing::debug!("a frame to neighbours: {error}");
+            tracing::debug!(index = segment.index, %error, "cannot send ARP or NDP frame");
         }
     }
 }

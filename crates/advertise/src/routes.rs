@@ -15,11 +15,12 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use phalanx_admin::{Announcement, ChangeLevel};
+use phalanx_flow::MemberId;
 use phalanx_netlink::{Netlink, NextHop, Route, Tun};
 
-use crate::vip_states::{POLL_INTERVAL, VipEvaluator, VipInputs, VipStates};
+use crate::vip_states::{POLL_INTERVAL, UNUSED_VIP, VipEvaluator, VipInputs, VipStates};
 use phalanx_config::Config;
-use phalanx_status::{Notices, Severity};
+use phalanx_status::{Notices, Severity, notice};
 
 /// The route protocol number by which routing daemons recognize the routes. It is unassigned in
 /// `/etc/iproute2/rt_protos`.
@@ -34,7 +35,7 @@ const RENEW_EVERY: Duration = Duration::from_secs(10);
 /// How long a leaving member keeps serving after it has withdrawn its VIPs, so that routers can converge.
 pub const WITHDRAWN_FOR: Duration = Duration::from_secs(1);
 
-const TOPIC: &str = "routes";
+const TOPIC: &str = "VIP routes";
 
 /// The routes of this member. Clones share them.
 #[derive(Clone, Debug)]
@@ -42,6 +43,7 @@ pub struct Routes(Arc<Mutex<Table>>);
 
 #[derive(Debug)]
 struct Table {
+    member: MemberId,
     netlink: Netlink,
     device: Tun,
     table: u32,
@@ -62,6 +64,7 @@ impl Routes {
     pub fn open(config: &Config, notices: Notices) -> phalanx_netlink::Result<Option<Self>> {
         let Some(table) = config.member.route_table else { return Ok(None) };
         let table = Table {
+            member: config.member.id,
             netlink: Netlink::open()?,
             device: Tun::open(DEVICE)?,
             table,
@@ -91,7 +94,8 @@ impl Routes {
         let mut table = self.lock();
         let is_announced = !table.installed.is_empty();
         let addresses = table.vip_states.keys().chain(&table.installed);
-        let vip_states = addresses.map(|address| (*address, Some("this member leaves".to_owned()))).collect();
+        let vip_states =
+            addresses.map(|address| (*address, Some("this member is leaving".to_owned()))).collect();
         table.reconcile(&vip_states, Instant::now());
         table.closed = true;
         is_announced
@@ -132,14 +136,24 @@ impl Table {
         self.renewed = now;
         match self.change(vip_states) {
             Ok(()) => self.notices.clear(TOPIC),
-            Err(message) => self.notices.set(TOPIC, Severity::Warning, &message),
+            Err(detail) => {
+                notice!(
+                    self.notices,
+                    TOPIC,
+                    Severity::Warning,
+                    "cannot update VIP routes",
+                    &detail,
+                    table = self.table
+                );
+            }
         }
     }
 
     fn change(&mut self, vip_states: &VipStates) -> Result<(), String> {
         self.refused.clear();
         let index = self.device().map_err(|error| {
-            let message = format!("the services' addresses are not announced: {error}");
+            let message =
+                format!("cannot set up the device for VIP routes, so no VIP is advertised: {error}");
             self.refused = vip_states.keys().map(|address| (*address, error.to_string())).collect();
             message
         })?;
@@ -148,13 +162,17 @@ impl Table {
             let reason = match vip_states.get(&address) {
                 Some(None) => continue,
                 Some(Some(reason)) => reason,
-                None => "no service has it any more",
+                None => UNUSED_VIP,
             };
             match self.netlink.delete_route(&self.route(address, index)) {
-                Err(error) if !error.is_not_found() => failure = Some(error.to_string()),
+                Err(error) if !error.is_not_found() => {
+                    failure = Some(format!(
+                        "VIP {address} is still advertised, because its route cannot be deleted: {error}"
+                    ));
+                }
                 _ => {
                     self.installed.remove(&address);
-                    self.report(&format!("{address} is no longer announced: {reason}"));
+                    self.log_withdrawn(address, reason);
                 }
             }
         }
@@ -162,23 +180,20 @@ impl Table {
             let (reason, message) = match self.netlink.add_route(&self.route(*address, index)) {
                 Ok(()) => {
                     if self.installed.insert(*address) {
-                        self.report(&format!(
-                            "{address} is announced: table {} has a route to it",
-                            self.table
-                        ));
+                        self.log_advertised(*address);
                     }
                     continue;
                 }
                 Err(error) if error.is_exists() && self.installed.contains(address) => continue,
                 Err(error) if error.is_exists() => {
                     let message = format!(
-                        "table {} has another route to {address}, which stays announced whatever becomes of this member: \
-                         delete it, or name another table in member.route_table",
+                        "table {} already has another route to {address}, so the VIP stays advertised even if this member \
+                         fails; delete that route, or set member.route_table to another table",
                         self.table
                     );
                     (message.clone(), message)
                 }
-                Err(error) => (error.to_string(), format!("{address} is not announced: {error}")),
+                Err(error) => (error.to_string(), format!("VIP {address} is not advertised: {error}")),
             };
             self.refused.insert(*address, reason);
             failure = Some(message);
@@ -207,8 +222,19 @@ impl Table {
         Route { table: self.table, protocol: PROTOCOL, ..route }
     }
 
-    fn report(&self, message: &str) {
-        tracing::info!("{message}");
-        self.notices.history().add(ChangeLevel::Info, message);
+    fn log_advertised(&self, vip: IpAddr) {
+        let Self { member, table, .. } = *self;
+        tracing::info!(%vip, %member, via = "route", table, "VIP advertised");
+        self.notices
+            .history()
+            .add(ChangeLevel::Info, &format!("VIP {vip} is advertised via a route in table {table}"));
+    }
+
+    fn log_withdrawn(&self, vip: IpAddr, reason: &str) {
+        let Self { member, table, .. } = *self;
+        tracing::info!(%vip, %member, via = "route", table, reason, "VIP withdrawn");
+        self.notices
+            .history()
+            .add(ChangeLevel::Info, &format!("VIP {vip} is withdrawn from table {table}: {reason}"));
     }
 }

@@ -17,6 +17,9 @@ pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// clients to another site.
 const UNREADY_POLLS: u32 = 4;
 
+/// The withdrawal reason of a VIP that a reload has removed.
+pub(crate) const UNUSED_VIP: &str = "no service uses it any more";
+
 /// Maps each VIP to the reason why it is withdrawn, or to `None` if it is advertised.
 pub(crate) type VipStates = BTreeMap<IpAddr, Option<String>>;
 
@@ -116,9 +119,9 @@ fn compute_states(
         let reason = if !ready {
             Some("this member is not ready".to_owned())
         } else if may_withdraw(service) && fail_open.get(name) == Some(&true) {
-            Some(format!("no backend of service {name} passes its checks"))
+            Some(format!("no backend of service {name} passes its health checks"))
         } else if may_withdraw(service) && !proven.contains(name) {
-            Some(format!("no backend of service {name} has passed a check yet"))
+            Some(format!("no backend of service {name} has passed a health check yet"))
         } else {
             None
         };

@@ -15,22 +15,22 @@ use phalanx_config::HealthKind;
 #[derive(Debug, thiserror::Error)]
 pub(super) enum CheckFailure {
     /// The backend did not reply, or its HTTP response took too long.
-    #[error("no answer within {}", humantime::format_duration(*.0))]
+    #[error("no response within {}", humantime::format_duration(*.0))]
     Timeout(Duration),
     /// The check timed out because its packets could not be sent.
-    #[error("nothing can be sent to it: {0}")]
+    #[error("cannot send to the backend: {0}")]
     Unsent(SendError),
     /// This host lacks a resource to run the check, so the result says nothing about the backend.
-    #[error("not checked: {0}")]
+    #[error("check could not run: {0}")]
     Local(String),
     /// The connection was refused or broke.
     #[error("connection failed: {0}")]
     Connect(io::Error),
     /// The TLS handshake failed.
-    #[error("no TLS: {0}")]
+    #[error("TLS handshake failed: {0}")]
     Tls(io::Error),
     /// The reply was not a valid HTTP response.
-    #[error("no HTTP answer: {0}")]
+    #[error("no valid HTTP response: {0}")]
     Http(io::Error),
     /// The HTTP response had an unexpected status.
     #[error("status {found} instead of {expected}")]
@@ -107,18 +107,18 @@ mod tests {
 
     const TIMEOUT: Duration = Duration::from_millis(300);
 
-    /// A server that answers every connection with `answer`, or never if it is empty.
-    async fn server(answer: &'static str) -> SocketAddr {
+    /// A server that answers every connection with `response`, or never if it is empty.
+    async fn server(response: &'static str) -> SocketAddr {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         tokio::spawn(async move {
             let mut open = Vec::new();
             loop {
                 let (mut stream, _) = listener.accept().await.unwrap();
-                if !answer.is_empty() {
+                if !response.is_empty() {
                     let mut buffer = [0; 512];
                     let _ = stream.read(&mut buffer).await;
-                    let _ = stream.write_all(answer.as_bytes()).await;
+                    let _ = stream.write_all(response.as_bytes()).await;
                 }
                 open.push(stream);
             }
@@ -153,11 +153,11 @@ mod tests {
             loop {
                 let (stream, _) = listener.accept().await.unwrap();
                 let Ok(mut stream) = acceptor.accept(stream).await else { continue };
-                let is_meant = stream.get_ref().1.server_name() == Some("www.example.org");
+                let sni_matches = stream.get_ref().1.server_name() == Some("www.example.org");
                 let _ = stream.read(&mut [0; 512]).await;
-                let line = if is_meant { "200 OK" } else { "404 Who" };
-                let answer = format!("HTTP/1.1 {line}\r\ncontent-length: 0\r\n\r\n");
-                let _ = stream.write_all(answer.as_bytes()).await;
+                let line = if sni_matches { "200 OK" } else { "404 Not Found" };
+                let response = format!("HTTP/1.1 {line}\r\ncontent-length: 0\r\n\r\n");
+                let _ = stream.write_all(response.as_bytes()).await;
             }
         });
         address
@@ -186,8 +186,8 @@ mod tests {
     async fn tcp_check_passes_only_with_a_listener() {
         let address = server("").await;
         check(&HealthKind::Tcp, "", TIMEOUT, TcpStream::connect(address)).await.unwrap();
-        let nobody = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
-        let bad = check(&HealthKind::Tcp, "", TIMEOUT, TcpStream::connect(nobody)).await.unwrap_err();
+        let closed_port = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
+        let bad = check(&HealthKind::Tcp, "", TIMEOUT, TcpStream::connect(closed_port)).await.unwrap_err();
         assert!(matches!(bad, CheckFailure::Connect(_)), "{bad}");
     }
 
@@ -205,7 +205,7 @@ mod tests {
         let address = server("").await;
         check(&HealthKind::Tcp, "", TIMEOUT, TcpStream::connect(address)).await.unwrap();
         let bad = check(&http(), "h", TIMEOUT, TcpStream::connect(address)).await.unwrap_err();
-        assert_eq!(bad.to_string(), "no answer within 300ms");
+        assert_eq!(bad.to_string(), "no response within 300ms");
     }
 
     #[tokio::test]
@@ -217,8 +217,9 @@ mod tests {
 
     #[tokio::test]
     async fn local_error_is_not_blamed_on_the_backend() {
-        let lacking = std::future::ready(Err::<TcpStream, _>(io::Error::from_raw_os_error(libc::EMFILE)));
-        let bad = check(&HealthKind::Tcp, "", TIMEOUT, lacking).await.unwrap_err();
+        let out_of_descriptors =
+            std::future::ready(Err::<TcpStream, _>(io::Error::from_raw_os_error(libc::EMFILE)));
+        let bad = check(&HealthKind::Tcp, "", TIMEOUT, out_of_descriptors).await.unwrap_err();
         assert!(matches!(bad, CheckFailure::Local(_)), "{bad}");
     }
 

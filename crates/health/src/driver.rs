@@ -26,7 +26,9 @@ use phalanx_status::Notices;
 
 /// The packet sockets for health checks could not be opened. No state was changed.
 #[derive(Debug, thiserror::Error)]
-#[error("health checks need packet sockets ({0}): run with CAP_NET_RAW, or remove [service.health]")]
+#[error(
+    "cannot open packet sockets for health checks ({0}); run with CAP_NET_RAW, or remove [service.health]"
+)]
 pub struct HealthError(io::Error);
 
 /// A backend became healthy or unhealthy, or a newly added backend has failed `fall` checks without passing any.
@@ -300,7 +302,7 @@ fn source(member: IpAddr, service: SocketAddr, backend: BackendId) -> io::Result
     source_address::for_health_check(member, service.ip(), backend.ip(), route_source).ok_or_else(|| {
         io::Error::new(
             io::ErrorKind::AddrNotAvailable,
-            format!("this host has no address from which it would reach {}", service.ip()),
+            format!("this host has no source address for health checks to VIP {}", service.ip()),
         )
     })
 }
@@ -353,7 +355,7 @@ where
         // A new backend that never passes has no state change. Report it once anyway, because an operator is waiting
         // for it.
         if let Some(healthy) = changed.or_else(|| never_passed.then_some(false)) {
-            let reason = result.map_or_else(|bad| bad.to_string(), |()| "checks succeed".to_owned());
+            let reason = result.map_or_else(|bad| bad.to_string(), |()| "health check passed".to_owned());
             let (service, backend) = (target.service.clone(), target.backend);
             if changes.send(HealthChange { service, backend, healthy, reason }).is_err() {
                 return;

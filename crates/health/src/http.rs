@@ -63,7 +63,7 @@ async fn exchange(
         .map_err(|error| io::Error::new(io::ErrorKind::InvalidInput, error))?;
     let (mut sender, connection) =
         hyper::client::conn::http1::handshake(TokioIo::new(stream)).await.map_err(io::Error::other)?;
-    let answer = async {
+    let response = async {
         let response = sender.send_request(request).await.map_err(io::Error::other)?;
         let status = response.status().as_u16();
         let bytes = if body {
@@ -77,13 +77,13 @@ async fn exchange(
     // The connection makes progress only while it is polled, and dropping it closes it. Skip the shutdown, because the
     // side that sends the first FIN keeps a port in TIME_WAIT.
     let connection = connection.without_shutdown();
-    tokio::pin!(answer, connection);
+    tokio::pin!(response, connection);
     tokio::select! {
         biased;
-        answer = &mut answer => answer,
+        response = &mut response => response,
         ended = &mut connection => match ended {
             // All data has arrived, so the rest of the response can be read without the connection.
-            Ok(_) => answer.await,
+            Ok(_) => response.await,
             Err(error) => Err(io::Error::other(error)),
         },
     }
@@ -96,20 +96,20 @@ mod tests {
 
     use super::*;
 
-    /// A server that answers one connection with `answer`. Its task returns the request.
-    async fn server(answer: &'static [u8]) -> (SocketAddr, tokio::task::JoinHandle<String>) {
+    /// A server that responds to one connection with `response`. Its task returns the request.
+    async fn server(response: &'static [u8]) -> (SocketAddr, tokio::task::JoinHandle<String>) {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let task = tokio::spawn(async move {
             let (mut stream, _) = listener.accept().await.unwrap();
-            let mut asked = Vec::new();
+            let mut request = Vec::new();
             let mut buffer = [0; 1024];
-            while !asked.ends_with(b"\r\n\r\n") {
+            while !request.ends_with(b"\r\n\r\n") {
                 let count = stream.read(&mut buffer).await.unwrap();
-                asked.extend_from_slice(&buffer[..count]);
+                request.extend_from_slice(&buffer[..count]);
             }
-            stream.write_all(answer).await.unwrap();
-            String::from_utf8(asked).unwrap()
+            stream.write_all(response).await.unwrap();
+            String::from_utf8(request).unwrap()
         });
         (address, task)
     }
@@ -118,30 +118,30 @@ mod tests {
 
     #[tokio::test]
     async fn body_is_read_with_and_without_content_length() {
-        for answer in [
+        for response in [
             &b"HTTP/1.1 200 OK\r\ncontent-length: 5\r\n\r\nhello"[..],
             b"HTTP/1.1 200 OK\r\nconnection: close\r\n\r\nhello",
             b"HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n\r\n5\r\nhello\r\n0\r\n\r\n",
         ] {
-            let (address, asked) = server(answer).await;
+            let (address, request) = server(response).await;
             assert_eq!(get_from(address, "/x?y=1", SECOND).await.unwrap(), (200, b"hello".to_vec()));
-            let asked = asked.await.unwrap();
-            assert!(asked.starts_with("GET /x?y=1 HTTP/1.1\r\n"), "{asked}");
-            assert!(asked.contains(&format!("host: {address}\r\n")), "{asked}");
+            let request = request.await.unwrap();
+            assert!(request.starts_with("GET /x?y=1 HTTP/1.1\r\n"), "{request}");
+            assert!(request.contains(&format!("host: {address}\r\n")), "{request}");
         }
     }
 
     #[tokio::test]
     async fn truncated_or_non_http_response_is_an_error() {
-        for answer in [&b"HTTP/1.1 200 OK\r\ncontent-length: 9\r\n\r\nhello"[..], b"SSH-2.0-x\r\n", b""] {
-            let (address, _asked) = server(answer).await;
+        for response in [&b"HTTP/1.1 200 OK\r\ncontent-length: 9\r\n\r\nhello"[..], b"SSH-2.0-x\r\n", b""] {
+            let (address, _request) = server(response).await;
             assert!(get_from(address, "/", SECOND).await.is_err());
         }
     }
 
     #[tokio::test]
     async fn status_does_not_wait_for_the_body() {
-        let (address, _asked) = server(b"HTTP/1.1 503 Busy\r\ncontent-length: 900\r\n\r\n").await;
+        let (address, _request) = server(b"HTTP/1.1 503 Busy\r\ncontent-length: 900\r\n\r\n").await;
         let stream = TcpStream::connect(address).await.unwrap();
         assert_eq!(status(stream, "h", "/").await.unwrap(), 503);
     }

@@ -5,7 +5,7 @@ use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 use super::lock;
-use phalanx_status::{Notices, Severity};
+use phalanx_status::{Notices, Severity, notice};
 
 /// The notice is cleared after this long without a local error. One success is not enough, because some checks may
 /// succeed throughout.
@@ -28,10 +28,10 @@ impl LocalErrorReporter {
     /// Records that a local error prevented a check.
     pub(super) fn record_error(&self, now: Instant, cause: &str) {
         *lock(&self.last) = Some(now);
-        let sentence = format!(
-            "this member cannot make all of its health checks, and backends keep the health that they had: {cause}"
+        let detail = format!(
+            "this member cannot run all of its health checks, so the affected backends keep their last state: {cause}"
         );
-        self.notices.set(TOPIC, Severity::Warning, &sentence);
+        notice!(self.notices, TOPIC, Severity::Warning, "cannot run health checks", &detail, reason = cause);
     }
 
     /// Records that a check ran, whatever its result.
@@ -48,16 +48,15 @@ impl LocalErrorReporter {
 pub(super) fn cause(error: &io::Error) -> Option<String> {
     let cause = match error.raw_os_error() {
         Some(libc::EMFILE | libc::ENFILE) => {
-            "no file descriptor is left; raise the limit of open files (LimitNOFILE= of a systemd unit)"
-                .to_owned()
+            "out of file descriptors; raise the open file limit (LimitNOFILE= in the systemd unit)".to_owned()
         }
         Some(libc::EACCES | libc::EPERM) => {
-            format!("the kernel does not permit it ({error}); give the daemon CAP_NET_RAW and CAP_NET_ADMIN")
+            format!("the kernel denied permission ({error}); give the daemon CAP_NET_RAW and CAP_NET_ADMIN")
         }
-        Some(libc::ENOBUFS | libc::ENOMEM) => format!("the kernel has no memory for it ({error})"),
-        Some(libc::EADDRNOTAVAIL) => "the address that they are made from is not on this host".to_owned(),
+        Some(libc::ENOBUFS | libc::ENOMEM) => format!("the kernel is out of memory ({error})"),
+        Some(libc::EADDRNOTAVAIL) => "the source address is not assigned to this host".to_owned(),
         Some(libc::ENETDOWN | libc::ENODEV | libc::ENXIO) => {
-            format!("the interface towards the backends does not work ({error})")
+            format!("the interface to the backends is down or missing ({error})")
         }
         None if error.kind() == io::ErrorKind::AddrNotAvailable => error.to_string(),
         _ => return None,
@@ -77,7 +76,7 @@ mod tests {
         local_errors.record_check(start);
         local_errors.record_error(start, "no ports");
         local_errors.record_check(start + QUIET_PERIOD / 2);
-        assert!(notices.of(Severity::Warning)[0].ends_with("had: no ports"));
+        assert!(notices.of(Severity::Warning)[0].ends_with("state: no ports"));
         local_errors.record_check(start + QUIET_PERIOD);
         assert_eq!(notices.of(Severity::Warning), [""; 0]);
     }

@@ -13,6 +13,7 @@ use std::sync::{Arc, Mutex};
 use phalanx_flow::FlowKey;
 use phalanx_flow::key::TCP;
 use phalanx_flow::packet::{Link, parse};
+use phalanx_netlink::classic_bpf::RET;
 use socket2::{Domain, Protocol, SockFilter, Socket, Type};
 use tokio::sync::mpsc;
 
@@ -25,9 +26,6 @@ const PORTS: u16 = u16::MAX - FIRST_PORT + 1;
 /// A service's checks rotate through this many ports, so that a tuple is not reused at once, and use more only if all
 /// are busy. Services share the ports, and each port costs a file descriptor.
 const PREFERRED_PORTS: u16 = 64;
-
-/// `BPF_RET | BPF_K` (include/uapi/linux/bpf_common.h).
-const RETURN: u16 = 0x06;
 
 /// All ports in use.
 #[derive(Debug, Default)]
@@ -48,7 +46,7 @@ struct State {
 pub(super) struct Port {
     /// The address and port of this host.
     pub(super) local: SocketAddr,
-    answers: FlowKey,
+    reply_key: FlowKey,
     ports: Arc<Ports>,
 }
 
@@ -68,7 +66,7 @@ impl Ports {
         for at in usual.chain(PREFERRED_PORTS..PORTS) {
             let local = SocketAddr::new(source, FIRST_PORT + at);
             let key = FlowKey::new(TCP, (service.ip(), service.port()), (source, local.port()));
-            let Some(answers) = key.filter(|key| !waiting.contains_key(key)) else { continue };
+            let Some(reply_key) = key.filter(|key| !waiting.contains_key(key)) else { continue };
             if let Entry::Vacant(place) = listeners.entry(local) {
                 match reserve(local) {
                     Ok(socket) => drop(place.insert(socket)),
@@ -77,12 +75,12 @@ impl Ports {
                 }
             }
             *next = at.wrapping_add(1) % PREFERRED_PORTS;
-            waiting.insert(answers, inbox);
-            return Ok(Port { local, answers, ports: Arc::clone(self) });
+            waiting.insert(reply_key, inbox);
+            return Ok(Port { local, reply_key, ports: Arc::clone(self) });
         }
         Err(io::Error::new(
             io::ErrorKind::AddrNotAvailable,
-            format!("all ports from {FIRST_PORT} on are in use"),
+            format!("all source ports from {FIRST_PORT} up are in use"),
         ))
     }
 
@@ -99,7 +97,7 @@ impl Ports {
 
 impl Drop for Port {
     fn drop(&mut self) {
-        lock(&self.ports.0).waiting.remove(&self.answers);
+        lock(&self.ports.0).waiting.remove(&self.reply_key);
     }
 }
 
@@ -107,7 +105,7 @@ impl Drop for Port {
 fn reserve(local: SocketAddr) -> io::Result<Socket> {
     let socket = Socket::new(Domain::for_address(local), Type::STREAM, Some(Protocol::TCP))?;
     // This filter drops every packet.
-    socket.attach_filter(&[SockFilter::new(RETURN, 0, 0, 0)])?;
+    socket.attach_filter(&[SockFilter::new(RET, 0, 0, 0)])?;
     socket.bind(&local.into())?;
     socket.listen(1)?;
     Ok(socket)

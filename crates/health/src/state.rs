@@ -77,7 +77,7 @@ mod tests {
     /// Feeds `checks` to the state machine: `+` is a success, `-` a timeout and `x` a negative reply. In `expected`,
     /// `H` and `U` are changes to healthy and unhealthy, and `.` is no change.
     fn walk(mut health: Health, checks: &str, expected: &str) {
-        let answers: String = checks
+        let changes: String = checks
             .chars()
             .map(|check| match health.handle_check(check == '+', check == 'x') {
                 Some(true) => 'H',
@@ -85,7 +85,7 @@ mod tests {
                 None => '.',
             })
             .collect();
-        assert_eq!(answers, expected, "{checks}");
+        assert_eq!(changes, expected, "{checks}");
     }
 
     #[test]

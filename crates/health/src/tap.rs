@@ -7,6 +7,7 @@
 use std::io;
 use std::sync::Arc;
 
+use phalanx_netlink::classic_bpf::{JEQ, JGE, JSET, LD_B_ABS, LD_H_ABS, LD_H_IND, LDX_MSH, RET};
 use socket2::{Domain, SockAddr, SockFilter, Socket, Type};
 use tokio::io::unix::AsyncFd;
 
@@ -15,16 +16,6 @@ use super::ports::{FIRST_PORT, Ports};
 /// The capture size. A reply cannot exceed a connection's receive buffer, even after the NIC has merged segments.
 const PACKET_BYTES: usize = 16 << 10;
 
-/// Classic BPF opcodes (include/uapi/linux/bpf_common.h): absolute loads of one and two bytes, an indexed load, a load
-/// of the IPv4 header length into the index register, three conditional jumps, and return.
-const LOAD_BYTE: u16 = 0x30;
-const LOAD_HALF: u16 = 0x28;
-const LOAD_HALF_INDEXED: u16 = 0x48;
-const LOAD_HEADER_LENGTH: u16 = 0xb1;
-const JUMP_EQ: u16 = 0x15;
-const JUMP_GE: u16 = 0x35;
-const JUMP_SET: u16 = 0x45;
-const RETURN: u16 = 0x06;
 const TCP: u32 = phalanx_flow::key::TCP as u32;
 
 /// Opens one packet socket for IPv4 and one for IPv6.
@@ -39,18 +30,17 @@ type Instruction = (u16, u8, u8, u32);
 /// The IPv4 and IPv6 filters. They accept unfragmented TCP segments addressed to a health check port.
 fn filters() -> [Vec<Instruction>; 2] {
     let ours = u32::from(FIRST_PORT);
-    let end = [(RETURN, 0, 0, PACKET_BYTES as u32), (RETURN, 0, 0, 0)];
+    let end = [(RET, 0, 0, PACKET_BYTES as u32), (RET, 0, 0, 0)];
     let mut v4 = vec![
-        (LOAD_BYTE, 0, 0, 9),
-        (JUMP_EQ, 0, 6, TCP),
-        (LOAD_HALF, 0, 0, 6),
-        (JUMP_SET, 4, 0, 0x3fff),
-        (LOAD_HEADER_LENGTH, 0, 0, 0),
-        (LOAD_HALF_INDEXED, 0, 0, 2),
-        (JUMP_GE, 0, 1, ours),
+        (LD_B_ABS, 0, 0, 9),
+        (JEQ, 0, 6, TCP),
+        (LD_H_ABS, 0, 0, 6),
+        (JSET, 4, 0, 0x3fff),
+        (LDX_MSH, 0, 0, 0),
+        (LD_H_IND, 0, 0, 2),
+        (JGE, 0, 1, ours),
     ];
-    let mut v6 =
-        vec![(LOAD_BYTE, 0, 0, 6), (JUMP_EQ, 0, 3, TCP), (LOAD_HALF, 0, 0, 42), (JUMP_GE, 0, 1, ours)];
+    let mut v6 = vec![(LD_B_ABS, 0, 0, 6), (JEQ, 0, 3, TCP), (LD_H_ABS, 0, 0, 42), (JGE, 0, 1, ours)];
     v4.extend(end);
     v6.extend(end);
     [v4, v6]
@@ -87,7 +77,7 @@ pub(super) async fn receive_replies(socket: AsyncFd<Socket>, ports: Arc<Ports>) 
         let mut ready = match socket.readable().await {
             Ok(ready) => ready,
             Err(error) => {
-                tracing::error!(%error, "health checks hear no answers any more");
+                tracing::error!(%error, "cannot receive health check replies");
                 return;
             }
         };
@@ -107,8 +97,8 @@ mod tests {
         for filter in filters() {
             let refuses = filter.len() - 1;
             for (at, &(code, jt, jf, _)) in filter.iter().enumerate() {
-                let missed = if code == JUMP_SET { jt } else { jf };
-                if matches!(code, JUMP_EQ | JUMP_GE | JUMP_SET) {
+                let missed = if code == JSET { jt } else { jf };
+                if matches!(code, JEQ | JGE | JSET) {
                     assert_eq!(at + 1 + usize::from(missed), refuses);
                 }
             }

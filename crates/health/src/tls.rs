@@ -16,7 +16,8 @@ pub(super) async fn connect<S: AsyncRead + AsyncWrite + Unpin>(
     stream: S,
     host: &str,
 ) -> io::Result<TlsStream<S>> {
-    let name = server_name(host).ok_or_else(|| io::Error::other(format!("{host} is no name of a server")))?;
+    let name = server_name(host)
+        .ok_or_else(|| io::Error::other(format!("{host} is not a valid TLS server name")))?;
     let settings = SETTINGS.clone().map_err(io::Error::other)?;
     TlsConnector::from(settings).connect(name, stream).await
 }

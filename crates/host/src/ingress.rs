@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use phalanx_forwarder::Forwarder;
 
-use phalanx_status::{Notices, Severity};
+use phalanx_status::{Notices, Severity, notice};
 
 /// The check interval. Other agents reinstall their filters when they start, or every few minutes.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
@@ -26,12 +26,20 @@ pub fn watch(forwarder: &Arc<dyn Forwarder>, notices: Notices) {
             if others.is_empty() {
                 notices.clear(TOPIC);
             } else {
-                let message = format!(
-                    "{} comes before the drop of this member: what it accepts the kernel handles as well, so that packets go twice. \
-                     Remove it or move it behind; with CAP_BPF and CAP_SYS_ADMIN on Linux 6.6 or later the member goes first by itself",
-                    others.join(", ")
+                let programs = others.join(", ");
+                let detail = format!(
+                    "{programs} runs before this member's drop filter, so the kernel also handles the packets that it \
+                     accepts, which duplicates them. Remove it or move it after the drop filter; with CAP_BPF and \
+                     CAP_SYS_ADMIN on Linux 6.6 or later, the member puts its filter first automatically"
                 );
-                notices.set(TOPIC, Severity::Warning, &message);
+                notice!(
+                    notices,
+                    TOPIC,
+                    Severity::Warning,
+                    "another tc program runs before the drop filter",
+                    &detail,
+                    programs
+                );
             }
             tokio::time::sleep(CHECK_INTERVAL).await;
         }

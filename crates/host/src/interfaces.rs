@@ -14,7 +14,7 @@ use anyhow::Context as _;
 use phalanx_forwarder::{FaultCause, Forwarder, InterfaceFault, SlowInterface};
 use phalanx_netlink::{Lookup, Monitor, Netlink, RouteKind, Waker};
 
-use phalanx_status::{Notices, Severity};
+use phalanx_status::{Notices, Severity, notice};
 
 /// The polling interval when no event arrives. Offload settings change without a notification.
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
@@ -45,8 +45,8 @@ impl InterfaceDriver {
         address: IpAddr,
         notices: Notices,
     ) -> anyhow::Result<Self> {
-        let mut monitor = Monitor::open_for_links().context("watch the interfaces")?;
-        let mut netlink = Netlink::open().context("open a netlink socket for interfaces")?;
+        let mut monitor = Monitor::open_for_links().context("cannot subscribe to interface events")?;
+        let mut netlink = Netlink::open().context("cannot open a netlink socket for interfaces")?;
         let waker = monitor.waker();
         let stop = Arc::<AtomicBool>::default();
         let thread = std::thread::Builder::new().name("interfaces".to_owned()).spawn({
@@ -54,20 +54,20 @@ impl InterfaceDriver {
             move || {
                 let mut reported = InterfaceNotices::default();
                 while !stop.load(Ordering::Relaxed) {
-                    let deaf = forwarder.follow_interfaces();
+                    let faults = forwarder.follow_interfaces();
                     let is_local = has_address(&mut netlink, address);
                     reported.update(
                         &notices,
-                        &deaf,
+                        &faults,
                         &forwarder.slow_interfaces(),
                         interfaces,
                         Instant::now(),
                     );
                     report_address(&notices, address, is_local);
-                    let is_healthy = deaf.is_empty() && reported.rejoining.is_empty() && is_local;
+                    let is_healthy = faults.is_empty() && reported.rejoining.is_empty() && is_local;
                     let wait = if is_healthy { POLL_INTERVAL } else { RETRY };
                     if let Err(error) = monitor.wait(wait) {
-                        tracing::warn!("watching the interfaces: {error}");
+                        tracing::warn!(%error, "cannot read interface events");
                         std::thread::sleep(RETRY);
                     }
                 }
@@ -90,8 +90,11 @@ impl Drop for InterfaceDriver {
 /// The notices currently set about interfaces.
 #[derive(Default)]
 struct InterfaceNotices {
-    topics: BTreeSet<String>,
-    /// Unavailable interfaces by notice topic, and since when.
+    /// The interfaces that have a notice about a fault, or about rejoining after one.
+    faulty: BTreeSet<String>,
+    /// The interfaces that have a notice about slow forwarding.
+    slow: BTreeSet<String>,
+    /// Unavailable interfaces, and since when.
     unavailable: BTreeMap<String, Instant>,
     /// Interfaces that returned within the last [`REJOIN_DELAY`], and when.
     rejoining: BTreeMap<String, Instant>,
@@ -102,56 +105,72 @@ impl InterfaceNotices {
     fn update(
         &mut self,
         notices: &Notices,
-        deaf: &[InterfaceFault],
+        faults: &[InterfaceFault],
         slow: &[SlowInterface],
         interfaces: usize,
         now: Instant,
     ) {
-        let mut topics = BTreeSet::new();
+        let mut faulty = BTreeSet::new();
         let mut unavailable = BTreeMap::new();
-        for one in deaf {
+        for fault in faults {
+            let interface = &fault.interface;
             // A link without carrier is only a warning while another interface works.
-            let spare = one.why == FaultCause::NoCarrier && deaf.len() < interfaces;
-            let severity = if spare { Severity::Warning } else { Severity::NotReady };
-            let topic = format!("interface {}", one.interface);
-            notices.set(&topic, severity, &one.to_string());
-            if !spare {
-                unavailable.insert(topic.clone(), self.unavailable.get(&topic).copied().unwrap_or(now));
+            let is_redundant = fault.why == FaultCause::NoCarrier && faults.len() < interfaces;
+            let severity = if is_redundant { Severity::Warning } else { Severity::NotReady };
+            let detail = fault.to_string();
+            notice!(notices, &fault_topic(interface), severity, "interface unavailable", &detail, %interface);
+            if !is_redundant {
+                unavailable
+                    .insert(interface.clone(), self.unavailable.get(interface).copied().unwrap_or(now));
             }
-            topics.insert(topic);
+            faulty.insert(interface.clone());
         }
         let partitioned = self.unavailable.iter().filter(|(_, since)| now - **since >= PARTITION_AFTER);
-        self.rejoining.extend(partitioned.map(|(topic, _)| (topic.clone(), now)));
-        self.rejoining.retain(|topic, since| !topics.contains(topic) && now - *since < REJOIN_DELAY);
+        self.rejoining.extend(partitioned.map(|(interface, _)| (interface.clone(), now)));
+        self.rejoining.retain(|interface, since| !faulty.contains(interface) && now - *since < REJOIN_DELAY);
         self.unavailable = unavailable;
-        for topic in self.rejoining.keys() {
-            notices.set(
-                topic,
-                Severity::NotReady,
-                &format!("{topic} is back: this member meets the others first"),
-            );
-            topics.insert(topic.clone());
+        for interface in self.rejoining.keys() {
+            let detail =
+                format!("interface {interface} is available again; this member is rejoining the cluster");
+            let topic = fault_topic(interface);
+            notice!(notices, &topic, Severity::NotReady, "rejoining after interface outage", &detail, %interface);
+            faulty.insert(interface.clone());
         }
+        for interface in self.faulty.difference(&faulty) {
+            if notices.resolve(&fault_topic(interface), &format!("interface {interface} recovered")) {
+                tracing::info!(%interface, "interface recovered");
+            }
+        }
+        self.faulty = faulty;
+
         for SlowInterface { interface, why } in slow {
-            let topic = format!("speed of {interface}");
-            notices.set(&topic, Severity::Warning, why);
-            topics.insert(topic);
+            let topic = speed_topic(interface);
+            notice!(notices, &topic, Severity::Warning, "slow forwarding on interface", why, %interface);
         }
-        for ended in self.topics.difference(&topics) {
-            notices.clear(ended);
+        let slow: BTreeSet<String> = slow.iter().map(|slow| slow.interface.clone()).collect();
+        for interface in self.slow.difference(&slow) {
+            notices.clear(&speed_topic(interface));
         }
-        self.topics = topics;
+        self.slow = slow;
     }
+}
+
+fn fault_topic(interface: &str) -> String {
+    format!("interface {interface}")
+}
+
+fn speed_topic(interface: &str) -> String {
+    format!("speed of {interface}")
 }
 
 fn report_address(notices: &Notices, address: IpAddr, is_local: bool) {
     if is_local {
         notices.clear(ADDRESS_TOPIC);
     } else {
-        let message = format!(
-            "member.address {address} is not an address of this host at the moment: other members cannot reach this one"
+        let detail = format!(
+            "member.address {address} is currently not assigned to this host, so other members cannot reach this member"
         );
-        notices.set(ADDRESS_TOPIC, Severity::NotReady, &message);
+        notice!(notices, ADDRESS_TOPIC, Severity::NotReady, "member address missing", &detail, %address);
     }
 }
 
@@ -167,7 +186,7 @@ fn has_address(netlink: &mut Netlink, address: IpAddr) -> bool {
 mod tests {
     use super::*;
 
-    fn deaf(interface: &str, why: FaultCause) -> InterfaceFault {
+    fn fault(interface: &str, why: FaultCause) -> InterfaceFault {
         InterfaceFault { interface: interface.to_owned(), why }
     }
 
@@ -176,7 +195,7 @@ mod tests {
         let (notices, mut reported, start) =
             (Notices::default(), InterfaceNotices::default(), Instant::now());
         for why in [FaultCause::Gone, FaultCause::Down, FaultCause::Unusable("its MTU is 576".to_owned())] {
-            reported.update(&notices, &[deaf("eth0", why)], &[], 2, start);
+            reported.update(&notices, &[fault("eth0", why)], &[], 2, start);
             assert_eq!(notices.of(Severity::NotReady).len(), 1);
         }
         reported.update(&notices, &[], &[], 2, start + PARTITION_AFTER / 2);
@@ -187,11 +206,11 @@ mod tests {
     fn partitioned_member_rejoins_before_it_is_ready() {
         let (notices, mut reported, start) =
             (Notices::default(), InterfaceNotices::default(), Instant::now());
-        let mut update = |deaf: &[InterfaceFault], ms: u64| {
-            reported.update(&notices, deaf, &[], 1, start + Duration::from_millis(ms));
+        let mut update = |faults: &[InterfaceFault], ms: u64| {
+            reported.update(&notices, faults, &[], 1, start + Duration::from_millis(ms));
             notices.of(Severity::NotReady).len()
         };
-        let cut = [deaf("eth0", FaultCause::Down)];
+        let cut = [fault("eth0", FaultCause::Down)];
         let ready = [
             update(&cut, 0),
             update(&cut, 3_000),
@@ -207,9 +226,9 @@ mod tests {
     #[test]
     fn lost_carrier_is_a_warning_unless_all_links_are_down() {
         let (notices, mut reported, now) = (Notices::default(), InterfaceNotices::default(), Instant::now());
-        reported.update(&notices, &[deaf("eth1", FaultCause::NoCarrier)], &[], 2, now);
+        reported.update(&notices, &[fault("eth1", FaultCause::NoCarrier)], &[], 2, now);
         assert_eq!((notices.of(Severity::NotReady).len(), notices.of(Severity::Warning).len()), (0, 1));
-        let both = [deaf("eth0", FaultCause::NoCarrier), deaf("eth1", FaultCause::NoCarrier)];
+        let both = [fault("eth0", FaultCause::NoCarrier), fault("eth1", FaultCause::NoCarrier)];
         reported.update(&notices, &both, &[], 2, now);
         assert_eq!((notices.of(Severity::NotReady).len(), notices.of(Severity::Warning).len()), (2, 0));
     }

@@ -24,12 +24,13 @@ pub fn install_drop_filter(config: &Config, peer_macs: Vec<[u8; 6]>) {
         DROP_DURATION,
     ) {
         Ok(()) => tracing::info!(
-            "this host drops the services' packets for {} more, since routers may go on sending them; `phalanx detach` ends that at once",
-            humantime::format_duration(DROP_DURATION)
+            duration = %humantime::format_duration(DROP_DURATION),
+            "dropping VIP traffic while routers converge; run `phalanx detach` to stop early"
         ),
         Err(error) => tracing::warn!(
-            "this host handles the services' packets from now on, and may reset connections while routers go on sending them: a drop that \
-             ends by itself needs CAP_BPF ({error})"
+            %error,
+            "cannot install the temporary drop filter, which needs CAP_BPF; this host may reset connections while \
+             routers still send it VIP traffic"
         ),
     }
 }
@@ -40,6 +41,6 @@ pub fn remove_drop_filter(config: &Config) {
         config.member.address,
         config.cluster.handoff_port,
     )) {
-        tracing::warn!(%error, "the drop of when this member left stays until it ends by itself");
+        tracing::warn!(%error, "cannot remove the temporary drop filter of the previous run; it stays until it expires");
     }
 }

@@ -26,7 +26,7 @@ use self::obstacle::report_unreachable;
 pub use self::obstacle::{Obstacle, Role, Unreachable};
 use self::resolver::Resolver;
 use crate::path_mtu::learned::PathMtus;
-use phalanx_status::{Notices, Severity};
+use phalanx_status::{Notices, Severity, notice};
 
 /// The interval at which neighbours are checked for due probes.
 const TICK: Duration = Duration::from_secs(1);
@@ -83,8 +83,8 @@ impl NextHopDriver {
         let resolved = Arc::<Mutex<Destinations>>::default();
         let published = Arc::<Mutex<Published>>::default();
         let stop = Arc::<AtomicBool>::default();
-        let netlink = Netlink::open().context("open a netlink socket for routes and neighbours")?;
-        let monitor = Monitor::open().context("watch the kernel's routes and neighbours")?;
+        let netlink = Netlink::open().context("cannot open a netlink socket for routes and neighbours")?;
+        let monitor = Monitor::open().context("cannot subscribe to route and neighbour events")?;
         let waker = monitor.waker();
         let task = Task {
             monitor,
@@ -214,15 +214,18 @@ impl Task {
     }
 
     fn update_peer_macs(&self, peer_macs: &[[u8; 6]]) {
-        const TOPIC: &str = "backend of other members";
+        const TOPIC: &str = "local l2 backend";
         if self.forwarder.set_peer_macs(peer_macs) {
             self.notices.clear(TOPIC);
         } else {
-            self.notices.set(
+            let detail = "this host is an l2 backend of other members, but its forwarder cannot distinguish their \
+                          packets from client packets; use method ipip or gue, or set forwarder.kind = \"rawsock\"";
+            notice!(
+                self.notices,
                 TOPIC,
                 Severity::Warning,
-                "this host is a backend of other members by method l2, and this forwarder takes what they send it for clients' packets: \
-                 use method ipip or gue, or forwarder.kind = \"rawsock\"",
+                "forwarder does not support a local l2 backend",
+                detail
             );
         }
     }
@@ -234,7 +237,7 @@ impl Task {
 
     fn wait(&mut self, timeout: Duration) -> Changes {
         self.monitor.wait(timeout).unwrap_or_else(|error| {
-            tracing::warn!("watching routes and neighbours: {error}");
+            tracing::warn!(%error, "cannot read route and neighbour events");
             std::thread::sleep(TICK);
             Changes { routes: true, ..Changes::default() }
         })

@@ -23,7 +23,7 @@ use crate::path_mtu::learned::{KEPT, PathMtus};
 use crate::path_mtu::report::TooBig;
 use crate::path_mtu::set_option;
 use phalanx_config::Config;
-use phalanx_status::{Notices, Severity};
+use phalanx_status::{Notices, Severity, notice};
 
 /// `ICMP_FILTER` of `SOL_RAW` (raw(7)), and `ICMPV6_FILTER` of `IPPROTO_ICMPV6` (RFC 3542 §3.2). The value has one bit
 /// per ICMP type, and a set bit blocks that type.
@@ -72,10 +72,11 @@ impl PathMtuDriver {
                 // A kernel without IPv6 sends no tunnels over it.
                 Err(error) if error.raw_os_error() == Some(libc::EAFNOSUPPORT) => {}
                 Err(error) => {
-                    let message = format!(
-                        "routers that have a smaller MTU are not heard, so uploads through them hang: no raw ICMP socket: {error}"
+                    let detail = format!(
+                        "cannot open a raw ICMP socket ({error}), so this member does not learn path MTUs, and uploads \
+                         over a path with a smaller MTU hang"
                     );
-                    notices.set("path MTU", Severity::Warning, &message);
+                    notice!(notices, "path MTU", Severity::Warning, "path MTU discovery unavailable", &detail, %error);
                 }
             }
         }
@@ -111,7 +112,7 @@ impl Listener {
                     Ok(length) => self.handle_message(&buffer[..length]),
                     Err(error) if error.kind() == io::ErrorKind::WouldBlock => break,
                     Err(error) => {
-                        tracing::debug!("the raw ICMP socket: {error}");
+                        tracing::debug!(%error, "cannot read from the raw ICMP socket");
                         break;
                     }
                 }
@@ -129,12 +130,11 @@ impl Listener {
         };
         let TooBig { destination, mtu, .. } = report;
         if !is_ours {
-            tracing::debug!(%destination, mtu, "a router speaks of a packet that is none of ours");
+            tracing::debug!(%destination, mtu, "ignoring ICMP error about a packet that this member did not send");
         } else if self.learned.learn(destination, mtu, Instant::now()) {
             self.waker.wake();
             tracing::info!(
-                "a router on the way to {destination} takes packets of {mtu} bytes: larger ones are not sent there for {} minutes",
-                KEPT.as_secs() / 60
+                %destination, mtu, expires_in = %humantime::format_duration(KEPT), "path MTU lowered by ICMP error"
             );
         }
     }

@@ -50,7 +50,7 @@ fn serve_a_thousand_vips(forwarder: &str) {
     }
 
     member.process.leave().expect("stop the member");
-    within(120, "the member has left", || member.log().contains("this host drops the services' packets"));
+    within(120, "the member has left", || member.log().contains("dropping VIP traffic"));
     drop(member);
     let _member = site.start(&site.member, &config(&mixed));
     check(&mixed);

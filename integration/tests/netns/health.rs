@@ -192,7 +192,7 @@ fn check_reaches_only_its_own_backend_through_the_forwarder() {
         // 10.0.0.3 receives no probes and becomes unhealthy. 10.0.0.2 stays healthy, so it causes no change.
         let change = next(&mut changes).await;
         assert_eq!((change.backend.ip(), change.healthy), (ip("10.0.0.3"), false), "{change:?}");
-        assert!(change.reason.contains("no answer"), "{change:?}");
+        assert!(change.reason.contains("no response"), "{change:?}");
         let statuses = driver.statuses();
         assert!(statuses[0].healthy && statuses[0].good > 0 && statuses[0].bad == 0, "{statuses:?}");
         assert!(!statuses[1].healthy && statuses[1].good == 0, "{statuses:?}");

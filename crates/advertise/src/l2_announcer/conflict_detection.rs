@@ -60,8 +60,8 @@ impl ConflictDetector {
             let _ = write!(name, "{}{byte:02x}", if name.is_empty() { "" } else { ":" });
         }
         Some(Err(format!(
-            "the host with the hardware address {name} answers ARP for {address}, too, so clients may go there and not to the \
-             members: if it is a backend, set net.ipv4.conf.all.arp_ignore = 1 there"
+            "another host with MAC address {name} answers ARP for {address}, so clients may bypass the load balancer; \
+             if that host is a backend, set net.ipv4.conf.all.arp_ignore = 1 on it"
         )))
     }
 }

@@ -34,8 +34,8 @@ pub fn obstacles(config: &Config) -> phalanx_netlink::Result<Vec<String>> {
     let own = own.into_iter().map(|own| own.address).find(|own| own.is_ipv4() && addresses.contains(own));
     let kernel_answers = own.filter(|_| !ignores_arp()).map(|address| {
         format!(
-            "member.answer_arp: this machine has {address}, and its kernel answers for it whoever ranks first: set \
-             net.ipv4.conf.all.arp_ignore = 1"
+            "member.answer_arp: VIP {address} is assigned to this host, so its kernel answers ARP for it even while \
+             another member advertises it; set net.ipv4.conf.all.arp_ignore = 1"
         )
     });
     Ok(off_link_warning(&addresses, &found).into_iter().chain(kernel_answers).collect())
@@ -59,8 +59,8 @@ pub(super) fn off_link_warning(
         more => format!(" (and {more} more)"),
     };
     Some(format!(
-        "member.answer_arp: {first}{more} is in no subnet of forwarder.interfaces, so no neighbour asks for it: give an \
-         interface an address of its subnet, or let a router lead there"
+        "member.answer_arp: VIP {first}{more} is in no subnet of forwarder.interfaces, so it cannot be advertised by \
+         ARP or NDP; give an interface an address in the VIP's subnet, or route the VIP to the members"
     ))
 }
 

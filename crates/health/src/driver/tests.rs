@@ -123,7 +123,7 @@ async fn driver_without_checks_opens_no_socket() {
     struct Nowhere;
     impl ProbeSender for Nowhere {
         fn send_probe(&self, _: BackendId, _: &[u8]) -> Result<(), phalanx_forwarder::SendError> {
-            panic!("nothing is checked");
+            panic!("no probe should be sent");
         }
     }
     let text = include_str!("../../../../docs/operating/phalanx.toml");

@@ -5,13 +5,13 @@ use std::fmt;
 use std::net::IpAddr;
 
 use phalanx_config::source_address::NoSource;
-use phalanx_status::{Notices, Severity};
+use phalanx_status::{Notices, Severity, notice};
 
 /// The most addresses listed in one message. The rest are only counted.
 const MAX_LISTED: usize = 5;
 
 /// The notice topic for having no reachable backend at all.
-const NO_BACKEND: &str = "the way to backends";
+const NO_BACKEND: &str = "backend reachability";
 
 /// The reason why a destination is unreachable.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -48,32 +48,31 @@ impl Obstacle {
 impl fmt::Display for Obstacle {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Resolving => write!(f, "the kernel is asking for the hardware address"),
-            Self::NoRoute => write!(f, "this host has no route there"),
+            Self::Resolving => write!(f, "the kernel is still resolving the MAC address"),
+            Self::NoRoute => write!(f, "no route from this host"),
             Self::NoSource(why) => f.write_str(&why.explain()),
             Self::NoCarrier(interface) => {
-                write!(f, "the way there is interface {interface}, which has no carrier")
+                write!(f, "the egress interface {interface} has no carrier")
             }
             Self::BehindRouter(router) => write!(
                 f,
-                "method l2 needs a network that this host is on itself, and the way there leads by the router {router}: use method \
-                 ipip or gue, or look whether this host's own interface there is up"
+                "method l2 needs a directly connected backend, but the route goes through gateway {router}; use method \
+                 ipip or gue, or check that this host's interface on the backend's network is up"
             ),
             Self::NotEthernet(interface) => {
                 write!(
                     f,
-                    "method l2 needs Ethernet, and the way there is interface {interface}: use method ipip or gue"
+                    "method l2 needs Ethernet, but the route uses the non-Ethernet interface {interface}; use method ipip or gue"
                 )
             }
             Self::GatewayNoReply(router, interface) => {
-                write!(f, "the router {router} on the way does not answer on {interface}")
+                write!(f, "gateway {router} does not answer ARP or NDP on {interface}")
             }
-            Self::Own(why) => write!(f, "it is this host, and packets cannot be given to it: {why}"),
+            Self::Own(why) => {
+                write!(f, "the address belongs to this host, and local delivery cannot be set up: {why}")
+            }
             Self::NoReply(interface) => {
-                write!(
-                    f,
-                    "no answer on {interface} to the question for the hardware address (ARP, neighbour discovery)"
-                )
+                write!(f, "no ARP or NDP reply on {interface}")
             }
         }
     }
@@ -115,20 +114,21 @@ pub(super) fn report_unreachable(
     }
     let mut current = BTreeSet::new();
     for ((role, why), addresses) in &by_obstacle {
-        let topic = format!("{role:?}s: {why}");
-        notices.set(
-            &topic,
-            Severity::Warning,
-            &format!("{} cannot be reached: {why}", names(*role, addresses)),
-        );
+        let (subject, summary) = match role {
+            Role::Member => ("next hop to members", "no working next hop to member"),
+            Role::Backend => ("next hop to backends", "no working next hop to backend"),
+        };
+        let topic = format!("{subject}: {why}");
+        let detail = format!("{} cannot be reached: {why}", names(*role, addresses));
+        notice!(notices, &topic, Severity::Warning, summary, &detail, count = addresses.len(), reason = %why);
         current.insert(topic);
     }
     let ours = unreachable.iter().find(|one| one.role == Role::Backend && one.why.is_ours());
     if let Some(first) = ours
         && reachable == 0
     {
-        let message = format!("no backend of any service can be reached: {}: {}", first.address, first.why);
-        notices.set(NO_BACKEND, Severity::NotReady, &message);
+        let detail = format!("no backend of any service can be reached: {}: {}", first.address, first.why);
+        notice!(notices, NO_BACKEND, Severity::NotReady, "all backends unreachable", &detail, reason = %first.why);
         current.insert(NO_BACKEND.to_owned());
     }
     for ended in topics.difference(&current) {
@@ -172,7 +172,7 @@ mod tests {
         let (not_ready, warnings) = reported(&both, 0);
         assert_eq!(
             not_ready,
-            ["no backend of any service can be reached: 10.0.0.1: this host has no route there"]
+            ["no backend of any service can be reached: 10.0.0.1: no route from this host"]
         );
         assert_eq!(warnings.len(), 2);
         // Negative controls: one backend is reachable, or the only fault is the backend's own.
@@ -187,7 +187,7 @@ mod tests {
         let many: Vec<Unreachable> = (1..=200).map(|n| backend(n, Obstacle::BehindRouter(router))).collect();
         let (_, warnings) = reported(&many, 100);
         let [message] = &warnings[..] else { panic!("{warnings:?}") };
-        for part in ["backends 10.0.0.1, 10.0.0.2,", "and 195 more cannot be reached", "router 10.0.9.1"] {
+        for part in ["backends 10.0.0.1, 10.0.0.2,", "and 195 more cannot be reached", "gateway 10.0.9.1"] {
             assert!(message.contains(part), "{message}");
         }
     }

@@ -59,7 +59,7 @@ impl OwnBackend {
             _ => create_pair(netlink)?,
         };
         self.is_created = true;
-        let (source, destination) = out.mac.zip(inward.mac).context("interfaces without addresses")?;
+        let (source, destination) = out.mac.zip(inward.mac).context("the veth pair has no MAC addresses")?;
         Ok(NextHop { interface: out.index, source_mac: source.0, destination_mac: destination.0, mtu: MTU })
     }
 }
@@ -95,7 +95,7 @@ fn create_pair(netlink: &mut Netlink) -> anyhow::Result<(phalanx_netlink::Link, 
     }
     let index = netlink.link(IN)?.index;
     netlink.add_address(&Address { index, address: PLACEHOLDER_ADDRESS.into(), prefix: 32 })?;
-    merge_received(IN).with_context(|| format!("cannot switch GRO on for {IN}"))?;
+    merge_received(IN).with_context(|| format!("cannot enable GRO on {IN}"))?;
     for name in [IN, OUT] {
         let index = netlink.link(name)?.index;
         netlink.set_up(index)?;

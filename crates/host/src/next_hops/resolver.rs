@@ -168,7 +168,7 @@ impl Resolver {
             let unknown = Neighbour { index: interface, address, mac: None, state: Reachability::Unknown };
             match self.netlink.neighbour(interface, address) {
                 Ok(found) => _ = entry.handle_neighbour(&found.unwrap_or(unknown)),
-                Err(error) => tracing::debug!(%error, "next hops"),
+                Err(error) => tracing::debug!(%address, %error, "cannot read neighbour entry"),
             }
         }
     }
@@ -183,7 +183,7 @@ impl Resolver {
             {
                 entry.probed_at = Some(now);
                 if let Err(error) = self.netlink.resolve_neighbour(interface, address) {
-                    tracing::debug!(%error, "next hops");
+                    tracing::debug!(%address, %error, "cannot probe neighbour");
                 }
             }
         }
@@ -296,7 +296,7 @@ impl Resolver {
     ) -> RouteResult {
         // A failed request says nothing about the route, so the previous result stays.
         let unchanged = |error: phalanx_netlink::Error| {
-            tracing::debug!(address = %destination.address, "next hop: {error}");
+            tracing::debug!(address = %destination.address, %error, "route lookup failed");
             before.cloned().unwrap_or(RouteResult::Unusable(Obstacle::NoRoute))
         };
         // An unencapsulated packet keeps the client's source address, so routing rules for the member's address do not
@@ -418,7 +418,7 @@ impl Resolver {
                 entry.handle_neighbour(&neighbour);
             }
             Ok(None) => {}
-            Err(error) => tracing::debug!(%error, "next hops"),
+            Err(error) => tracing::debug!(%address, %error, "cannot read neighbour entry"),
         };
         read_entry(&mut self.netlink);
         if entry.mac.is_none() {

@@ -77,7 +77,7 @@ fn l2_backend_behind_a_router_is_skipped_and_reported() {
     // Baseline: without the route, the member forwards normally.
     let (dropped, address) = (dropped_without_next_hop(&lab), backend(&lab));
     ip(member(&lab), &format!("route add {address} via 10.0.1.1 dev eth0"));
-    until_not_ready(&mut lab, &format!("{address}: method l2 needs a network that this host is on itself"));
+    until_not_ready(&mut lab, &format!("{address}: method l2 needs a directly connected backend"));
     let before = received(member(&lab));
     assert!(!connects(&lab));
     // Expect one SYN and some background traffic. A looping SYN would arrive 60 times.
@@ -111,10 +111,7 @@ fn member_without_a_route_to_any_backend_is_not_ready() {
     let (mut lab, _server) = start(Topology::Routed, |_| ());
     until_connected(&mut lab);
     ip(member(&lab), "route del default");
-    until_not_ready(
-        &mut lab,
-        "no backend of any service can be reached: 10.2.1.2: this host has no route there",
-    );
+    until_not_ready(&mut lab, "no backend of any service can be reached: 10.2.1.2: no route from this host");
     lab.world().members[0].restore().expect("routes");
     until_connected(&mut lab);
     assert_eq!(health(&lab).0, 200);
@@ -156,7 +153,7 @@ fn multipath_route_uses_the_reachable_gateway() {
     until_connected(&mut lab);
     // Negative control: with only the dead gateway, the member reports it as unreachable.
     ip(member(&lab), &format!("route replace 10.2.1.2 via {UNUSED_ADDRESS} dev eth0"));
-    until_not_ready(&mut lab, &format!("the router {UNUSED_ADDRESS} on the way does not answer on eth0"));
+    until_not_ready(&mut lab, &format!("gateway {UNUSED_ADDRESS} does not answer ARP or NDP on eth0"));
 }
 
 /// Creates a TUN device, whose packets have no Ethernet header.

@@ -144,8 +144,7 @@ fn build(root: &Path, object: &Object) -> Result<Vec<u8>> {
 /// The directories where cargo unpacks crates, one per registry. Their names vary between machines.
 fn registries(cargo_home: &Path) -> Result<Vec<PathBuf>> {
     let sources = cargo_home.join("registry/src");
-    let entries =
-        fs::read_dir(&sources).with_context(|| format!("cannot read {}", sources.display()))?;
+    let entries = fs::read_dir(&sources).with_context(|| format!("cannot read {}", sources.display()))?;
     let mut directories = entries.map(|entry| Ok(entry?.path())).collect::<Result<Vec<_>>>()?;
     if directories.is_empty() {
         bail!("cargo has not unpacked any crates yet: run cargo fetch");

@@ -24,7 +24,8 @@ pub(crate) enum Browser {
 pub(crate) fn run(root: &Path, browser: Option<Browser>, pictures: Option<&Path>) -> Result<()> {
     let page = root.join(PAGE);
     // The project's settings enable strict mode and the checks for unused code.
-    execute(Command::new("tsc").arg("--project").arg(&page)).context("the type check failed; if tsc is missing: apt-get install node-typescript")?;
+    execute(Command::new("tsc").arg("--project").arg(&page))
+        .context("the type check failed; if tsc is missing: apt-get install node-typescript")?;
     execute(Command::new("node").arg("--test").arg(page.join("test/page.test.js")))?;
     let Some(browser) = browser else { return Ok(()) };
     execute(&mut cargo(root, &["build", "--bin", "phalanx"]))?;

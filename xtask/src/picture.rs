@@ -174,7 +174,8 @@ fn draw(runs: &[Run; 2]) -> String {
         svg.text(x(second), base + 18.0, "middle", AXIS, 11, &format!("{second} s"));
         second += 5.0;
     }
-    let note = "seconds since 2,000 long-lived connections opened; short connections open and close throughout";
+    let note =
+        "seconds since 2,000 long-lived connections opened; short connections open and close throughout";
     svg.text(LEFT, base + 36.0, "start", GREY, 12, note);
     svg.finish()
 }

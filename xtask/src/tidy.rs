@@ -66,7 +66,10 @@ const ARROWS: &[(&str, &[&str])] = &[
             "phalanx-status",
         ],
     ),
-    ("phalanx-health", &["phalanx-config", "phalanx-flow", "phalanx-forwarder", "phalanx-status"]),
+    (
+        "phalanx-health",
+        &["phalanx-config", "phalanx-flow", "phalanx-forwarder", "phalanx-netlink", "phalanx-status"],
+    ),
     (
         "phalanx-advertise",
         &[

@@ -132,10 +132,10 @@ export function request(target, choice, force) {
 }
 
 /**
- * Removes the CLI's `--force` hint from an error, and reports whether the action can be forced.
+ * Removes an error's last clause if it suggests the CLI's `--force`, and reports whether the action can be forced.
  * @param {string} error
  */
 export function refusal(error) {
-  const message = error.replace(/(, and --force does it all the same|, or use --force)$/, "");
+  const message = error.replace(/[;:,][^;:,]*--force\b[^;:,]*$/, "");
   return { message, forcible: message !== error };
 }

@@ -121,8 +121,7 @@ fn read<T: DeserializeOwned + Default>(body: &Bytes) -> Result<T, ApiError> {
     }
     let order = Json::from_bytes(body).map(|Json(order)| order);
     order.map_err(|error| {
-        let error =
-            format!("invalid request body, see /openapi.json for its fields: {}", error.body_text());
+        let error = format!("invalid request body, see /openapi.json for its fields: {}", error.body_text());
         ApiError(StatusCode::BAD_REQUEST, ErrorBody { error, parameter: None })
     })
 }

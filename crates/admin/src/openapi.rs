@@ -210,6 +210,9 @@ mod tests {
             "",
             &mut found,
         );
-        assert!(found.contains(&".news".to_owned()) && found.contains(&".cluster must not be of type integer".to_owned()));
+        assert!(
+            found.contains(&".news".to_owned())
+                && found.contains(&".cluster must not be of type integer".to_owned())
+        );
     }
 }

@@ -126,10 +126,7 @@ pub(crate) async fn metrics_text<S: AdminSource>(
         }
         Err(_) => Err(ApiError(
             StatusCode::INTERNAL_SERVER_ERROR,
-            ErrorBody {
-                error: "cannot encode the metrics: please report this bug".into(),
-                parameter: None,
-            },
+            ErrorBody { error: "cannot encode the metrics: please report this bug".into(), parameter: None },
         )),
     }
 }
@@ -152,7 +149,8 @@ async fn no_route() -> ApiError {
 }
 
 async fn no_method() -> ApiError {
-    let error = "this route accepts only GET: to change settings, edit the configuration file and send SIGHUP";
+    let error =
+        "this route accepts only GET: to change settings, edit the configuration file and send SIGHUP";
     ApiError(StatusCode::METHOD_NOT_ALLOWED, ErrorBody { error: error.into(), parameter: None })
 }
 

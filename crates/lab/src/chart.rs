@@ -153,8 +153,10 @@ fn stalls(svg: &mut Svg, report: &Report, x: impl Fn(f64) -> f64) {
     );
     svg.text(LEFT + 16.0, top - 6.0, "start", GREY, 12, &words);
     svg.rect(LEFT + 620.0, top - 16.0, 11.0, 11.0, DARK);
-    let words =
-        format!("stalls of 200 ms or more, by the second in which they ended (full height: {})", thousands(most as u64));
+    let words = format!(
+        "stalls of 200 ms or more, by the second in which they ended (full height: {})",
+        thousands(most as u64)
+    );
     svg.text(LEFT + 636.0, top - 6.0, "start", GREY, 12, &words);
     let width = (x(1.0) - x(0.0)).max(0.8);
     for second in &chaos.stalls {

@@ -284,8 +284,10 @@ fn prepare(args: &LabArgs) -> Result<LabOptions> {
     // The first signal ends the run gracefully. A second one exits immediately.
     for signal in [signal_hook::consts::SIGINT, signal_hook::consts::SIGTERM, signal_hook::consts::SIGHUP] {
         let twice = options.interrupt.clone();
-        signal_hook::flag::register_conditional_shutdown(signal, 1, twice).context("cannot install the signal handlers")?;
-        signal_hook::flag::register(signal, options.interrupt.clone()).context("cannot install the signal handlers")?;
+        signal_hook::flag::register_conditional_shutdown(signal, 1, twice)
+            .context("cannot install the signal handlers")?;
+        signal_hook::flag::register(signal, options.interrupt.clone())
+            .context("cannot install the signal handlers")?;
     }
     Ok(options)
 }

@@ -8,6 +8,7 @@
 use std::net::{IpAddr, Ipv4Addr};
 
 use anyhow::Result;
+use phalanx_netlink::classic_bpf::{JEQ, JGE, LD_H_ABS, LD_W_ABS, RET};
 use phalanx_netlink::{BpfFilter, BpfInstruction, Netlink};
 
 /// A fault on a link. Different kinds can be active together, but two of the same kind on one link do not add up.
@@ -27,12 +28,6 @@ const PASS: u32 = u32::MAX;
 /// The handle of all our filters. The priority identifies the kind of fault.
 const HANDLE: u32 = 1;
 
-/// Classic BPF, include/uapi/linux/bpf_common.h.
-const LOAD_WORD: u16 = 0x20;
-const LOAD_HALF: u16 = 0x28;
-const JUMP_EQUAL: u16 = 0x15;
-const JUMP_GREATER_OR_EQUAL: u16 = 0x35;
-const RETURN: u16 = 0x06;
 /// `SKF_AD_OFF + SKF_AD_RANDOM` (include/uapi/linux/filter.h): 32 random bits.
 const RANDOM: u32 = (-0x1000_i32 + 56) as u32;
 /// Offsets in an untagged Ethernet frame.
@@ -74,25 +69,25 @@ impl LinkFault {
             Self::Loss(percent) => {
                 let limit = (u64::from(u32::MAX) * u64::from(*percent) / 100) as u32;
                 vec![
-                    op(LOAD_WORD, 0, 0, RANDOM),
-                    op(JUMP_GREATER_OR_EQUAL, 0, 1, limit),
-                    op(RETURN, 0, 0, PASS),
-                    op(RETURN, 0, 0, DROP),
+                    op(LD_W_ABS, 0, 0, RANDOM),
+                    op(JGE, 0, 1, limit),
+                    op(RET, 0, 0, PASS),
+                    op(RET, 0, 0, DROP),
                 ]
             }
-            Self::Cut => vec![op(RETURN, 0, 0, DROP)],
+            Self::Cut => vec![op(RET, 0, 0, DROP)],
             Self::Split(others) => {
                 let mut program = vec![
-                    op(LOAD_HALF, 0, 0, ETHER_TYPE),
-                    op(JUMP_EQUAL, 1, 0, 0x0800),
-                    op(RETURN, 0, 0, PASS),
-                    op(LOAD_WORD, 0, 0, other),
+                    op(LD_H_ABS, 0, 0, ETHER_TYPE),
+                    op(JEQ, 1, 0, 0x0800),
+                    op(RET, 0, 0, PASS),
+                    op(LD_W_ABS, 0, 0, other),
                 ];
                 for address in others {
-                    program.push(op(JUMP_EQUAL, 0, 1, address.to_bits()));
-                    program.push(op(RETURN, 0, 0, DROP));
+                    program.push(op(JEQ, 0, 1, address.to_bits()));
+                    program.push(op(RET, 0, 0, DROP));
                 }
-                program.push(op(RETURN, 0, 0, PASS));
+                program.push(op(RET, 0, 0, PASS));
                 program
             }
         }
@@ -122,18 +117,18 @@ mod tests {
             at += 1;
             let jump = |taken: bool| usize::from(if taken { jt } else { jf });
             match code {
-                LOAD_WORD if k == RANDOM => accumulator = random,
-                LOAD_WORD => {
+                LD_W_ABS if k == RANDOM => accumulator = random,
+                LD_W_ABS => {
                     let bytes = &frame[k as usize..][..4];
                     accumulator = u32::from_be_bytes(bytes.try_into().unwrap());
                 }
-                LOAD_HALF => {
+                LD_H_ABS => {
                     let bytes = &frame[k as usize..][..2];
                     accumulator = u16::from_be_bytes(bytes.try_into().unwrap()).into();
                 }
-                JUMP_EQUAL => at += jump(accumulator == k),
-                JUMP_GREATER_OR_EQUAL => at += jump(accumulator >= k),
-                RETURN => return k,
+                JEQ => at += jump(accumulator == k),
+                JGE => at += jump(accumulator >= k),
+                RET => return k,
                 other => panic!("no such instruction here: {other:#x}"),
             }
         }

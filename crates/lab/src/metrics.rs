@@ -56,7 +56,8 @@ fn exchange(mut stream: TcpStream, path: &str, timeout: Duration) -> Result<(u16
 
 fn parse(answer: &[u8]) -> Result<(u16, String)> {
     let text = String::from_utf8_lossy(answer);
-    let (head, body) = text.split_once("\r\n\r\n").context("the admin API's response has incomplete headers")?;
+    let (head, body) =
+        text.split_once("\r\n\r\n").context("the admin API's response has incomplete headers")?;
     let status = head
         .split_ascii_whitespace()
         .nth(1)

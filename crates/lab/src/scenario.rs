@@ -65,8 +65,7 @@ impl FromStr for When {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let example =
-            "use TARGET@TIME as in 2@5s, TIME alone as in 5s, or TARGET@TIME+LENGTH as in 2@5s+3s";
+        let example = "use TARGET@TIME as in 2@5s, TIME alone as in 5s, or TARGET@TIME+LENGTH as in 2@5s+3s";
         let (target, rest) = match text.split_once('@') {
             Some((target, rest)) => {
                 let target = target.trim();

@@ -269,8 +269,11 @@ impl Lab {
                     .filter(|index| !sees_all(*index))
                     .map(|index| {
                         let member = &self.members[index];
-                        let state =
-                            if self.scraper.is_ready(index) { "does not see all members" } else { "is not ready" };
+                        let state = if self.scraper.is_ready(index) {
+                            "does not see all members"
+                        } else {
+                            "is not ready"
+                        };
                         format!("member {} {state}{}", member.id, member.log_tail())
                     })
                     .collect();

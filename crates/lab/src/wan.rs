@@ -41,12 +41,12 @@ const MIN_HAND_OFF_LENGTH: usize = 8 + GENEVE_LENGTH + 40;
 /// The relay thread. It stops on drop.
 #[derive(Debug)]
 pub struct Wan {
-    shared: Arc<Shared>,
+    shared: Arc<RelayState>,
     relay: Option<JoinHandle<()>>,
 }
 
 #[derive(Debug, Default)]
-struct Shared {
+struct RelayState {
     stop: AtomicBool,
     /// A bitmask of the sites whose outgoing packets are dropped.
     mute: AtomicU64,
@@ -74,7 +74,7 @@ impl End {
 impl Wan {
     /// Starts relaying packets from each end to its opposite, with `delay` and `loss` percent of packet loss.
     pub(crate) fn start(ends: Vec<End>, service: IpAddr, delay: Duration, loss: u32) -> Result<Self> {
-        let shared = Arc::new(Shared::default());
+        let shared = Arc::new(RelayState::default());
         let own = Arc::clone(&shared);
         let relay = thread::Builder::new()
             .name("lab-wan".to_owned())
@@ -109,7 +109,7 @@ impl Drop for Wan {
     }
 }
 
-fn relay(ends: &[End], service: IpAddr, delay: Duration, loss: u32, shared: &Shared) {
+fn relay(ends: &[End], service: IpAddr, delay: Duration, loss: u32, shared: &RelayState) {
     let others: Vec<usize> = ends
         .iter()
         .map(|end| {

@@ -18,6 +18,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
+use phalanx_netlink::classic_bpf::{JEQ, JGE, LD_B_ABS, LD_H_ABS, RET};
 use phalanx_netlink::{
     Address, BpfFilter, BpfInstruction, Family, Netlink, NextHop, Route, Veth, prepare_xdp_peer,
     switch_offloads_off,
@@ -553,24 +554,19 @@ pub fn filter_icmp(host: &Netns) -> Result<()> {
     const DROP: u32 = 2;
     const PASS: u32 = u32::MAX;
     let op = |code, jt, jf, k| BpfInstruction { code, jt, jf, k };
-    const LOAD_HALF: u16 = 0x28;
-    const LOAD_BYTE: u16 = 0x30;
-    const JUMP_EQUAL: u16 = 0x15;
-    const JUMP_GREATER_OR_EQUAL: u16 = 0x35;
-    const RETURN: u16 = 0x06;
     let program = vec![
-        op(LOAD_HALF, 0, 0, 12),
-        op(JUMP_EQUAL, 0, 2, 0x0800),
-        op(LOAD_BYTE, 0, 0, 23),
-        op(JUMP_EQUAL, 6, 5, 1),
-        op(JUMP_EQUAL, 0, 4, 0x86dd),
-        op(LOAD_BYTE, 0, 0, 20),
-        op(JUMP_EQUAL, 0, 2, 58),
+        op(LD_H_ABS, 0, 0, 12),
+        op(JEQ, 0, 2, 0x0800),
+        op(LD_B_ABS, 0, 0, 23),
+        op(JEQ, 6, 5, 1),
+        op(JEQ, 0, 4, 0x86dd),
+        op(LD_B_ABS, 0, 0, 20),
+        op(JEQ, 0, 2, 58),
         // ICMPv6 errors are types below 128 (RFC 4443 §2.1).
-        op(LOAD_BYTE, 0, 0, 54),
-        op(JUMP_GREATER_OR_EQUAL, 0, 1, 128),
-        op(RETURN, 0, 0, PASS),
-        op(RETURN, 0, 0, DROP),
+        op(LD_B_ABS, 0, 0, 54),
+        op(JGE, 0, 1, 128),
+        op(RET, 0, 0, PASS),
+        op(RET, 0, 0, DROP),
     ];
     let mut netlink = host.netlink()?;
     let index = netlink.link(INTERFACE)?.index;

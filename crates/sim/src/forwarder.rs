@@ -45,7 +45,7 @@ impl SimForwarder {
         wall_ms: u64,
     ) -> Result<Self, InstallError> {
         let elapsed_ms = Arc::new(AtomicU64::new(0));
-        let engine = Engine::with_clock(plan, limits, Clock::Told(Arc::clone(&elapsed_ms)))?;
+        let engine = Engine::with_clock(plan, limits, Clock::Manual(Arc::clone(&elapsed_ms)))?;
         engine.set_wall_ms(wall_ms);
         Ok(Self {
             engine,
@@ -74,7 +74,7 @@ impl SimForwarder {
 
     /// Runs `change`, and evicts the flow from the microflow cache if it has ended or has another backend.
     fn change_cache(&self, key: &FlowKey, change: impl FnOnce()) {
-        let cached = || self.engine.reading(key).cached;
+        let cached = || self.engine.snapshot(key).cached;
         let before = cached();
         change();
         if before.zip(cached()).is_some_and(|(old, new)| invalidates_microflow(&old, &new)) {
@@ -153,10 +153,10 @@ impl FlowTable for SimForwarder {
             }
             _ => {
                 let before: Vec<FlowSnapshot> =
-                    records.iter().map(|record| self.engine.reading(&record.key)).collect();
+                    records.iter().map(|record| self.engine.snapshot(&record.key)).collect();
                 let upserted = self.engine.upsert(records);
                 for (record, before) in records.iter().zip(before) {
-                    let entries = before.flow.zip(self.engine.reading(&record.key).flow);
+                    let entries = before.flow.zip(self.engine.snapshot(&record.key).flow);
                     if before.cached.is_some()
                         || entries.is_some_and(|(old, new)| invalidates_microflow(&old, &new))
                     {
@@ -284,7 +284,7 @@ impl Forwarder for SimForwarder {
     }
 
     fn read(&self, key: &FlowKey) -> FlowSnapshot {
-        self.engine.reading(key)
+        self.engine.snapshot(key)
     }
 
     fn poll_events(&self, events: &mut Vec<FlowEvent>, limit: usize) -> bool {

@@ -37,7 +37,8 @@ pub struct Loss {
 pub fn loss((_, backups, caches, uses_cache_fill): Case, from: u64, count: u64) -> Loss {
     let mut loss = Loss::default();
     for seed in from..from + count {
-        let settings = Settings { backups, caches, uses_cache_fill, ..consistency::settings(seed, Balancer::Phalanx) };
+        let settings =
+            Settings { backups, caches, uses_cache_fill, ..consistency::settings(seed, Balancer::Phalanx) };
         let mut schedule = consistency::schedule(&settings, Vec::new());
         let at = Duration::from_secs(9) + PACED;
         schedule.extend([(at, Change::Crash(1)), (at, Change::Crash(2))]);

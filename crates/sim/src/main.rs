@@ -189,7 +189,10 @@ fn main() -> ExitCode {
         );
     }
     if options.mixed {
-        println!("  {} ICMP errors reached their connection's backend, {} another backend", errors[0], errors[1]);
+        println!(
+            "  {} ICMP errors reached their connection's backend, {} another backend",
+            errors[0], errors[1]
+        );
     }
     for (checker, (seeds, first)) in &by_checker {
         println!("  {checker:12} in {seeds} seeds, first {first}");
@@ -277,7 +280,10 @@ fn shrink_seed(seed: u64, options: Options) -> ExitCode {
 }
 
 fn faults(cli: &Cli, options: Options) -> ExitCode {
-    println!("| fault | caught by (checker, and seeds out of {}) | first caught after |\n|---|---|---|", cli.seeds);
+    println!(
+        "| fault | caught by (checker, and seeds out of {}) | first caught after |\n|---|---|---|",
+        cli.seeds
+    );
     let mut missed = false;
     let faults = cli.fault.map_or_else(|| Fault::ALL.to_vec(), |fault| vec![fault]);
     let options = Options { fault: None, ..options };

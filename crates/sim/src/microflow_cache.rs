@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Mutex, PoisonError};
 
 use phalanx_flow::decide::{Decision, Outcome, new_flow};
-use phalanx_flow::microflow_cache::{MicroflowEntry, Line, MicroflowKey, is_eligible, is_cacheable, line_of};
+use phalanx_flow::microflow_cache::{Line, MicroflowEntry, MicroflowKey, is_cacheable, is_eligible, line_of};
 use phalanx_flow::packet::Packet;
 use phalanx_flow::{Arrival, FlowKey, Verdict, flow_hash};
 use phalanx_forwarder::engine::Engine;
@@ -41,7 +41,7 @@ impl MicroflowCache {
 
     /// Evicts a flow.
     pub(crate) fn forget(&self, engine: &Engine, key: &FlowKey) {
-        self.line(engine, key, MicroflowKey::forget);
+        self.line(engine, key, MicroflowKey::remove);
     }
 
     /// Decides on one packet, from the cache if possible.
@@ -54,8 +54,8 @@ impl MicroflowCache {
             }
         }
         // A flow without a record has no cache entry, so the path for new connections skips the cache.
-        let is_new = arrival.hops == 0 && new_flow(packet, &engine.reading(&packet.key)).is_some();
-        let decision = engine.batch().rule(packet, arrival);
+        let is_new = arrival.hops == 0 && new_flow(packet, &engine.snapshot(&packet.key)).is_some();
+        let decision = engine.batch().decide(packet, arrival);
         if !is_new {
             self.line(engine, &packet.key, |sought, line| match decision.verdict {
                 Verdict::Forward(backend) if is_cacheable(packet, arrival, &decision) => {

@@ -84,7 +84,9 @@ fn dependencies(work: &Path, tree: &Path) -> Result<String> {
     let program = tree.join(PROGRAM.trim_start_matches('/'));
     let said = text(Command::new("dpkg-shlibdeps").arg("-O").arg(program).current_dir(work), "dpkg-dev")?;
     let dependencies = said.trim().strip_prefix("shlibs:Depends=");
-    dependencies.map(str::to_owned).with_context(|| format!("unexpected output from dpkg-shlibdeps: {said:?}"))
+    dependencies
+        .map(str::to_owned)
+        .with_context(|| format!("unexpected output from dpkg-shlibdeps: {said:?}"))
 }
 
 /// The files in the package, as dpkg lists them.
@@ -95,7 +97,8 @@ pub(super) fn entries(package: &Path) -> Result<Vec<Entry>> {
     let list = text(Command::new("dpkg-deb").arg("--contents").arg(package), "dpkg")?;
     let files = list.lines().filter(|line| !line.starts_with('d')).map(|line| {
         let mut words = line.split_whitespace();
-        let (mode, owner) = words.next().zip(words.next()).context("a line of the package listing has no owner")?;
+        let (mode, owner) =
+            words.next().zip(words.next()).context("a line of the package listing has no owner")?;
         let path = words.nth(3).context("a line of the package listing has no name")?.trim_start_matches('.');
         Ok(Entry {
             path: path.to_owned(),

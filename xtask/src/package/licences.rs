@@ -17,8 +17,10 @@ const NAMES: [&str; 6] = ["license", "licence", "copying", "copyright", "notice"
 /// Returns a list of the crates with their licences, followed by each distinct licence text.
 pub(super) fn collect(root: &Path) -> Result<String> {
     let compiler = text(Command::new("rustc").arg("-vV"), "rustc")?;
-    let host =
-        compiler.lines().find_map(|line| line.strip_prefix("host: ")).context("rustc did not report its host target")?;
+    let host = compiler
+        .lines()
+        .find_map(|line| line.strip_prefix("host: "))
+        .context("rustc did not report its host target")?;
     let metadata = manifest::metadata(root, &["--filter-platform", host])?;
     let linked = linked(&metadata).context("cargo metadata returned no dependency graph")?;
     let mut list = String::new();

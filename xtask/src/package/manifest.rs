@@ -22,8 +22,10 @@ impl Manifest {
     pub(super) fn read(root: &Path) -> Result<Self> {
         let metadata = metadata(root, &["--no-deps"])?;
         let packages = metadata["packages"].as_array().context("cargo metadata returned no packages")?;
-        let program =
-            packages.iter().find(|package| package["name"] == "phalanx").context("the workspace has no package named phalanx")?;
+        let program = packages
+            .iter()
+            .find(|package| package["name"] == "phalanx")
+            .context("the workspace has no package named phalanx")?;
         let field = |name: &str| {
             let value =
                 program[name].as_str().with_context(|| format!("phalanx has no {name} in Cargo.toml"))?;

@@ -58,7 +58,8 @@ pub(super) fn entries(package: &Path) -> Result<Vec<Entry>> {
         query(&["--queryformat", "[%{FILEMODES:perms} %{FILEUSERNAME}/%{FILEGROUPNAME} %{FILENAMES}\n]"])?;
     let files = list.lines().map(|line| {
         let mut words = line.splitn(3, ' ');
-        let (mode, owner) = words.next().zip(words.next()).context("a line of the package listing has no owner")?;
+        let (mode, owner) =
+            words.next().zip(words.next()).context("a line of the package listing has no owner")?;
         let path = words.next().context("a line of the package listing has no name")?;
         Ok(Entry {
             path: path.to_owned(),

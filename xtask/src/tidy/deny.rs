@@ -29,9 +29,10 @@ pub(super) fn check(metadata: &Value, deny: &str) -> Result<Problems> {
             Some(CRATES_IO) => {}
             Some(source) => problems.push(format!("{name} comes from {source}: take it from crates.io")),
             // Check for wildcard versions only in workspace packages, where they can be fixed.
-            None => problems.extend(wildcards(package).map(|wild| {
-                format!("{name} has a wildcard dependency on {wild}: specify a version")
-            })),
+            None => problems.extend(
+                wildcards(package)
+                    .map(|wild| format!("{name} has a wildcard dependency on {wild}: specify a version")),
+            ),
         }
     }
     Ok(problems)

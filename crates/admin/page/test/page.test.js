@@ -226,8 +226,9 @@ test("the dialog describes the action, and the request has the form's values", (
 });
 
 test("a refusal's --force hint is removed, and makes the action forcible", () => {
-  const last = actions.refusal("10.0.2.1 is the last good backend of service web: nothing has changed, and --force does it all the same");
-  assert.deepEqual(last, { message: "10.0.2.1 is the last good backend of service web: nothing has changed", forcible: true });
+  const last = actions.refusal("10.0.2.1 is the last usable backend of service web; nothing was changed; use --force to drain it anyway");
+  assert.deepEqual(last, { message: "10.0.2.1 is the last usable backend of service web; nothing was changed", forcible: true });
+  assert.equal(actions.refusal("start another member first, or use --force").message, "start another member first");
   assert.equal(actions.refusal("there is no member 9").forcible, false);
 });
 

@@ -87,7 +87,9 @@ impl Lab {
                 bail!("cannot set the entry member: in the bgp topology, BIRD controls the routes");
             }
             Action::Enter(_) if self.options.sites > 1 => {
-                bail!("cannot set the entry member: with several sites, packets enter at their client's site; use --reroute instead");
+                bail!(
+                    "cannot set the entry member: with several sites, packets enter at their client's site; use --reroute instead"
+                );
             }
             Action::Enter(id) => {
                 if let Some(id) = id {

@@ -33,7 +33,10 @@ impl Checker for Converges {
             };
             // A flow that lost all its holders may have been hashed to a dead backend.
             if flow.is_live() && !flow.lost && waits.is_some_and(|waits| waits > most) {
-                findings.violate(format!("flow {number} ({}) has been waiting for a reply since {waits:?}", flow.key));
+                findings.violate(format!(
+                    "flow {number} ({}) has been waiting for a reply since {waits:?}",
+                    flow.key
+                ));
             }
             let backend_dead_since =
                 flow.backend_dead_since.map(|since| world.now.saturating_sub(since.max(steady)));

@@ -47,7 +47,9 @@ impl NoGrowth {
         let object_count =
             [process.control.replicator().object_count(), format!("{:?}", process.membership).len()];
         let first = self.first.entry(node).or_insert(object_count);
-        for (at, kind) in ["objects in its replicator", "characters of membership state"].into_iter().enumerate() {
+        for (at, kind) in
+            ["objects in its replicator", "characters of membership state"].into_iter().enumerate()
+        {
             if object_count[at] > first[at] + SLACK[at] {
                 findings.violate(format!(
                     "m{} has {} {kind}, initially {}",
@@ -75,13 +77,18 @@ impl Checker for NoGrowth {
                 findings.violate(format!("m{name} counts {} unprotected flows", replicator.unprotected()));
             }
             if replicator.waiting_idle() > 0 {
-                findings
-                    .violate(format!("m{name} is waiting for updates on {} idle flows", replicator.waiting_idle()));
+                findings.violate(format!(
+                    "m{name} is waiting for updates on {} idle flows",
+                    replicator.waiting_idle()
+                ));
             }
             for member in &process.last_view.members {
                 let (waiting, flying) = replicator.backlog(member.id);
                 if waiting + flying > 0 {
-                    findings.violate(format!("m{name} has {waiting} queued and {flying} in-flight items for m{}", member.id));
+                    findings.violate(format!(
+                        "m{name} has {waiting} queued and {flying} in-flight items for m{}",
+                        member.id
+                    ));
                 }
             }
         }

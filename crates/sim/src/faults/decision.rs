@@ -38,13 +38,13 @@ pub(crate) fn decide_with_fault(
     let key = &packet.key;
     let own = engine.get(key);
     let (mut context, mut correct) = (PacketContext::NEW, Decision::PASS);
-    decide_into(&mut context, &mut correct, packet, arrival, &engine.reading(key));
+    decide_into(&mut context, &mut correct, packet, arrival, &engine.snapshot(key));
     let to = |backend| Decision { verdict: Verdict::Forward(backend), ..correct };
     let last = Arrival { hops: MAX_HAND_OFFS + 1, ..*arrival };
     let learned = || engine.cached().into_iter().filter(|record| record.key == *key);
     match (fault, context.rule()) {
         (Fault::LastPlacePicks, 3) => {
-            to(engine.reading(key).hashed_choice(correct.service, correct.hash as u16, Began::Now).backend)
+            to(engine.snapshot(key).hashed_choice(correct.service, correct.hash as u16, Began::Now).backend)
         }
         (Fault::PickedUnasked, 2) if own.is_none() && correct.outcome == Outcome::Asked => rule(&last),
         (Fault::SynTakenAnywhere, 2) if packet.kind == PacketKind::TcpSyn => rule(&last),

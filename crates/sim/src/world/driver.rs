@@ -280,7 +280,7 @@ impl World {
             MemberEvent::Stalled { late } => {
                 self.log(|| format!("m{name} detects that it was paused for {late:?}"));
             }
-            MemberEvent::Unheard => {
+            MemberEvent::ProbesUnanswered => {
                 self.log(|| format!("m{name} gets no reply from any peer"));
                 let clock = self.nodes[at].clock(self.epoch, self.now);
                 if let Some(process) = self.nodes[at].process.as_mut() {
@@ -433,7 +433,7 @@ impl World {
                 self.log(|| format!("m{name} has transferred its records"));
                 self.with_membership(at, |membership, clock| membership.leave(clock));
             }
-            ControlEvent::RoomMade => {
+            ControlEvent::Preallocated => {
                 self.with_membership(at, |membership, clock| membership.report_table_reserved(clock));
             }
             ControlEvent::ReadyFor(pending) => {
@@ -452,17 +452,17 @@ impl World {
                 let line = format!("m{name}: {error}");
                 self.findings.violate_as("install", self.now, line);
             }
-            ControlEvent::WindowClosed(dropped) => {
+            ControlEvent::HandoverEnded(dropped) => {
                 self.log(|| format!("m{name} closes its handover window, {dropped} entries dropped"));
             }
             ControlEvent::Planned(records) => {
                 self.log(|| format!("m{name} has a new table and sends {records} records"));
             }
             ControlEvent::Replication(event) => self.log(|| format!("m{name}: {event:?}")),
-            ControlEvent::Refilled(to, records) => {
+            ControlEvent::Resynchronised(to, records) => {
                 self.log(|| format!("m{name} refills m{to} with {records} records"));
             }
-            ControlEvent::Missed(flows) => self.log(|| format!("m{name} missed events of {flows} flows")),
+            ControlEvent::EventsLost(flows) => self.log(|| format!("m{name} missed events of {flows} flows")),
             _ => {}
         }
     }

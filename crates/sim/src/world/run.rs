@@ -296,7 +296,10 @@ impl World {
             }
             let view = process.membership.view();
             if *digest.get_or_insert(view.digest) != view.digest || view.members.len() != count {
-                return Some(format!("m{name} has a different view: {} of {count} members", view.members.len()));
+                return Some(format!(
+                    "m{name} has a different view: {} of {count} members",
+                    view.members.len()
+                ));
             }
             if let Some(other) =
                 view.members.iter().find(|other| !other.known || other.liveness != Liveness::Alive)

@@ -10,5 +10,5 @@ pub mod path_mtu;
 mod path_mtu_driver;
 
 pub use interfaces::InterfaceDriver;
-pub use next_hops::{NextHopDriver, PLACEHOLDER_ADDRESS};
+pub use next_hops::{NextHopDriver, Obstacle, PLACEHOLDER_ADDRESS, Role, Unreachable, own_backend};
 pub use path_mtu_driver::PathMtuDriver;

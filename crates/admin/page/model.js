@@ -227,9 +227,9 @@ export function explanation(answer) {
   facts.push(["owner", orNone(answer.owner)], ["backup", orNone(answer.backup)]);
   if (answer.second_backup !== undefined) facts.push(["second backup", String(answer.second_backup)]);
   if (answer.acting_owner !== answer.owner) facts.push(["acting owner", orNone(answer.acting_owner)]);
-  if (answer.slot !== null) facts.push(["consistent", `${orNone(answer.consistent_backend)} (slot ${answer.slot})`]);
-  const note = answer.deviates ? " (deviates: only state keeps this flow alive)" : "";
-  facts.push(["recorded", `${orNone(answer.recorded_backend)}${note}`], ["here", answer.verdict]);
+  if (answer.slot !== null) facts.push(["hashed", `${orNone(answer.consistent_backend)} (slot ${answer.slot})`]);
+  const note = answer.deviates ? " (deviates: this flow breaks if its record is lost)" : "";
+  facts.push(["recorded", `${orNone(answer.recorded_backend)}${note}`], ["verdict", answer.verdict]);
   const sites = answer.ranking.some((ranked) => ranked.site !== undefined);
   const ranking = answer.ranking.map((ranked, index) =>
     [index + 1, ranked.member, ranked.score, ranked.weight, ranked.liveness, ...(sites ? [ranked.site ?? "-"] : [])].map(String));

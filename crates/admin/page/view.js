@@ -178,7 +178,7 @@ export function explanation(answer) {
     facts: [element("dl", {}, ...facts.map(([name, value]) => element("div", {}, element("dt", {}, name), element("dd", {}, value))))],
     holders: [
       holders.length > 0 ? plainTable("Holders", holders) : element("p", {}, "No member holds the flow."),
-      silent !== "" && element("p", {}, `Did not answer: ${silent}`),
+      silent !== "" && element("p", {}, `No response from members: ${silent}`),
       plainTable("Ranking", ranking),
     ].flatMap((tree) => tree || []),
   };

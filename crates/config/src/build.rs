@@ -46,8 +46,8 @@ pub(super) fn build(
     if errors.len() > MAX_ERRORS {
         let more = errors.len() - MAX_ERRORS;
         errors.truncate(MAX_ERRORS);
-        let more = counted(more, "more mistake", "more mistakes");
-        let message = format!("there are {more}: correct these first");
+        let more = counted(more, "more error", "more errors");
+        let message = format!("{more} not shown: fix the ones above first");
         let (file, field) = (file.to_owned(), String::new());
         errors.push(ConfigError { file, line: 0, field, kind: Kind::More, message });
     }
@@ -66,7 +66,7 @@ pub(super) fn build_with_known(file: &Path, text: &str, environment: &dyn Enviro
         if let Some(open) = syntax::open_list(&source, line, error.message()) {
             broken.insert(open);
             unreliable_from = open;
-            source.fail(open, "", Kind::Syntax, "the list that begins here has no closing ]");
+            source.fail(open, "", Kind::Syntax, "the list that starts here has no closing ]");
             break;
         }
         // Report one syntax error per line: any further ones follow from the first.
@@ -104,7 +104,7 @@ pub(super) fn build_with_known(file: &Path, text: &str, environment: &dyn Enviro
     let ClusterConfig { owner_site, sites, .. } = &config.cluster;
     if *owner_site == OwnerSite::Entry && !sites.is_empty() && !sites.contains(&config.member.site) {
         let message = format!(
-            "{} is not among cluster.sites: name the site where this member stands",
+            "{} is not in cluster.sites: set this member's site to one of those names",
             shown(&config.member.site)
         );
         source.fail(site_line, "member.site", Kind::Conflict, message);
@@ -120,8 +120,8 @@ pub(super) fn build_with_known(file: &Path, text: &str, environment: &dyn Enviro
             && seed.address == config.gossip_address()
         {
             let message = format!(
-                "{id}@{} is this member's own address, and member.id is {}: if the file was copied from another \
-                 member, give it the id {id}, since two members of one id cannot work together",
+                "{id}@{} has this member's address, but member.id is {}: if the file was copied from another member, \
+                 set member.id to {id}, because each member needs a unique ID",
                 seed.address.ip(),
                 config.member.id
             );
@@ -180,14 +180,16 @@ fn member<'a>(
     );
     let seeds = section.list("seeds", seed).unwrap_or_default();
     if seeds.len() > MAX_SEEDS {
-        let message =
-            format!("{} seeds are too many: name at most {MAX_SEEDS} members to join through", seeds.len());
+        let message = format!("too many seeds ({}): list at most {MAX_SEEDS}", seeds.len());
         section.fail(section.line(), "seeds", Kind::Range, message);
     }
     let route_table = section.take("route_table", |value| {
         let table = values::integer(value, 1..=u32::MAX)?;
         if RESERVED_TABLES.contains(&table) {
-            return Err((Kind::Value, format!("table {table} is the kernel's own: name another, like 100")));
+            return Err((
+                Kind::Value,
+                format!("table {table} is reserved by the kernel: use another, such as 100"),
+            ));
         }
         Ok(table)
     });
@@ -203,7 +205,7 @@ fn member<'a>(
             && seed.address.is_ipv4() != address.value.is_ipv4()
         {
             let message = format!(
-                "seed {} and member.address {} are of different families: give both as IPv4 or both as IPv6",
+                "seed {} and member.address {} are in different address families: use IPv4 for both or IPv6 for both",
                 seed.address.ip(),
                 address.value
             );
@@ -213,7 +215,7 @@ fn member<'a>(
             let first = *ids.entry(id).or_insert(seed.address.ip());
             if first != seed.address.ip() {
                 let message = format!(
-                    "id {id} stands for {first} and for {}: ids are unique in the cluster, change one of the two",
+                    "ID {id} is used for both {first} and {}: member IDs must be unique, so change one",
                     seed.address.ip()
                 );
                 section.fail(*line, "seeds", Kind::Duplicate, message);
@@ -223,7 +225,7 @@ fn member<'a>(
     if let Some(address) = &address {
         loopback(section, address, &seeds);
         if matches!(address.value, IpAddr::V6(v6) if v6.is_unicast_link_local()) {
-            let message = "a link-local address means nothing without its interface: give one that is routed";
+            let message = "a link-local address is ambiguous without its interface: use a routable address";
             section.fail(address.line, "address", Kind::Conflict, message);
         }
     }
@@ -255,11 +257,11 @@ fn loopback(section: &Section<'_, '_>, address: &At<IpAddr>, seeds: &[At<Seed>])
     if !address.value.is_loopback() {
         return;
     }
-    let reach = "give the address by which the other members and the backends reach this one";
+    let reach = "use an address that the other members and the backends can reach";
     match seeds.iter().find(|seed| !seed.value.address.ip().is_loopback()) {
         Some(seed) => {
             let message = format!(
-                "{} is each machine's own, so the member at {} cannot answer it: {reach}",
+                "{} is a loopback address, so the member at {} cannot reach it: {reach}",
                 address.value,
                 seed.value.address.ip()
             );
@@ -267,7 +269,7 @@ fn loopback(section: &Section<'_, '_>, address: &At<IpAddr>, seeds: &[At<Seed>])
         }
         None => {
             let message =
-                format!("{} is each machine's own, good only to try things out: {reach}", address.value);
+                format!("{} is a loopback address, suitable only for testing: {reach}", address.value);
             section.warn(address.line, "address", message);
         }
     }
@@ -278,7 +280,7 @@ fn cluster(section: &mut Section<'_, '_>, file: &Path, environment: &dyn Environ
     let key_file = section.require("key_file", "\"cluster.key\"", |value| {
         let written = values::string(value)?;
         if written.trim().is_empty() {
-            return Err((Kind::Value, "the path is empty: name the key file".to_owned()));
+            return Err((Kind::Value, "the path is empty: set it to the key file's path".to_owned()));
         }
         let path = file.parent().unwrap_or(Path::new("")).join(written);
         match environment.read_keys(&path) {
@@ -294,9 +296,9 @@ fn cluster(section: &mut Section<'_, '_>, file: &Path, environment: &dyn Environ
             // Do not quote the value: it is close to the secret seed, and errors are logged.
             let non_hex = text.chars().filter(|character| !character.is_ascii_hexdigit()).count();
             let (digits, lookalike) = (text.chars().count() - non_hex, describe_non_ascii(text));
-            let lookalike = lookalike.map(|lookalike| format!("; it has {lookalike}")).unwrap_or_default();
+            let lookalike = lookalike.map(|lookalike| format!("; it contains {lookalike}")).unwrap_or_default();
             let message = format!(
-                "give 32 hexadecimal digits, the same on all members, and nothing else: these are {digits} digits and \
+                "expected exactly 32 hexadecimal digits, the same on all members, but found {digits} digits and \
                  {non_hex} other characters{lookalike}"
             );
             (Kind::Value, message)
@@ -305,15 +307,16 @@ fn cluster(section: &mut Section<'_, '_>, file: &Path, environment: &dyn Environ
     if let Some(at) = &hash_seed
         && is_guessable(at.value)
     {
-        let message = "everybody can guess this seed, and who knows it can aim flows at one member: make one with \
-                       `phalanx keygen`; all members change it at once, and every flow moves";
+        let message = "this seed is easy to guess, which lets an attacker direct flows at one member: generate one \
+            with `phalanx keygen` (all members must change it at once, and every flow is rehashed)";
         section.warn(at.line, "hash_seed", message);
     }
     if let Some(At { value: (_, keys), line }) = &key_file
         && keys.len() > HANDOFF_KEYS
     {
         let message = format!(
-            "holds {} keys, and hand-offs know the first {HANDOFF_KEYS}: remove those that no member has in front",
+            "contains {} keys, but hand-offs accept only the first {HANDOFF_KEYS}: remove the keys that no member uses \
+             as its first key",
             keys.len()
         );
         section.warn(*line, "key_file", message);
@@ -327,7 +330,8 @@ fn cluster(section: &mut Section<'_, '_>, file: &Path, environment: &dyn Environ
         ("handoff_port", "transfer_port", (&handoff, &transfer)),
     ] {
         if at.0.value == at.1.value {
-            let message = format!("port {} is also cluster.{earlier}: give each its own", at.0.value);
+            let message =
+                format!("port {} is already used by cluster.{earlier}: choose a different port", at.0.value);
             section.fail(at.0.line, later, Kind::Duplicate, message);
         }
     }
@@ -378,19 +382,20 @@ fn sites(section: &mut Section<'_, '_>, scoring: ScoringKind) -> (OwnerSite, Vec
     });
     for At { value: name, line } in listed.unwrap_or_default() {
         if names.contains(&name) {
-            section.fail(line, "sites", Kind::Duplicate, format!("site {} stands here twice", shown(&name)));
+            section.fail(line, "sites", Kind::Duplicate, format!("site {} is listed twice", shown(&name)));
         }
         names.push(name);
     }
     if owner_site == OwnerSite::Entry {
         if names.is_empty() || names.len() > MAX_SITES {
             let message = format!(
-                "owner_site = \"entry\" needs the names of all sites, 1 to {MAX_SITES}: [\"..\", \"..\"]"
+                "owner_site = \"entry\" needs the names of all sites (1 to {MAX_SITES}): [\"..\", \"..\"]"
             );
             section.fail(section.line(), "sites", Kind::Range, message);
         }
         if scoring != ScoringKind::Rendezvous {
-            let message = "\"entry\" needs scoring = \"rendezvous\": the rows of crc8 are too few for sites";
+            let message =
+                "\"entry\" needs scoring = \"rendezvous\": crc8 has too few rows for multiple sites";
             section.fail(section.line(), "owner_site", Kind::Conflict, message);
         }
     }
@@ -423,7 +428,7 @@ fn forwarder(
         _ => Err((
             Kind::Environment,
             format!(
-                "this program was built without the forwarder {}: build it with that Cargo feature, or choose \
+                "this binary was built without the {} forwarder: rebuild it with that Cargo feature, or choose \
                  another kind",
                 values::show(value)
             ),
@@ -436,22 +441,22 @@ fn forwarder(
             section.line(),
             "interfaces",
             Kind::Range,
-            "the list is empty: name at least one interface to take packets from",
+            "the list is empty: add at least one interface to receive packets on",
         ),
         Some(list) => {
             for At { value: name, line } in list {
                 if interfaces.contains(&name) {
-                    let message = format!("interface {} stands here twice: remove one", shown(&name));
+                    let message = format!("interface {} is listed twice: remove one", shown(&name));
                     section.fail(line, "interfaces", Kind::Duplicate, message);
                 } else if !environment.interface_exists(&name) {
                     let lookalike = describe_non_ascii(&name).or_else(|| {
-                        (name.trim() != name).then(|| "a space before or behind it: remove it".to_owned())
+                        (name.trim() != name).then(|| "a leading or trailing space: remove it".to_owned())
                     });
                     let lookalike =
-                        lookalike.map(|lookalike| format!(" (it has {lookalike})")).unwrap_or_default();
+                        lookalike.map(|lookalike| format!(" (it contains {lookalike})")).unwrap_or_default();
                     let message = format!(
-                        "there is no interface {}{lookalike} on this machine (in this network namespace): `ip link` \
-                         shows those there are",
+                        "there is no interface {}{lookalike} on this host (in this network namespace): run `ip link` \
+                         to list the interfaces",
                         shown(&name)
                     );
                     host.no_interface(section, line, message);
@@ -487,14 +492,15 @@ fn admin(section: &mut Section<'_, '_>) -> AdminConfig {
     let allow_remote = section.boolean("allow_remote", false);
     if !listen.value.ip().is_loopback() && !allow_remote {
         let message = format!(
-            "{} is not a loopback address, and the admin API lets anyone in: listen on 127.0.0.1, or set \
+            "{} is not a loopback address, and the admin API has no authentication: listen on 127.0.0.1, or set \
              allow_remote = true behind a firewall",
             listen.value.ip()
         );
         section.fail(listen.line, "listen", Kind::Conflict, message);
     }
     if listen.value.port() == 0 {
-        let message = "port 0 is any free port, and nothing tells which: name one, like 7980";
+        let message =
+            "port 0 selects an arbitrary free port, which is not reported: set a fixed port, such as 7980";
         section.warn(listen.line, "listen", message);
     }
     let socket = section.take("socket", |value| {
@@ -502,9 +508,9 @@ fn admin(section: &mut Section<'_, '_>) -> AdminConfig {
         let problem = if path.is_empty() || path.starts_with('/') && path.len() <= MAX_SOCKET_PATH {
             return Ok(Some(PathBuf::from(path)).filter(|path| !path.as_os_str().is_empty()));
         } else if path.starts_with('/') {
-            format!("has {} bytes, and a socket's path has at most {MAX_SOCKET_PATH}", path.len())
+            format!("is {} bytes long, but a socket path can have at most {MAX_SOCKET_PATH}", path.len())
         } else {
-            "does not begin with /: write the whole path, or \"\" for no socket".to_owned()
+            "does not begin with /: use an absolute path, or \"\" to disable the socket".to_owned()
         };
         Err((Kind::Value, format!("{} {problem}", values::show(value))))
     });
@@ -523,7 +529,7 @@ fn log(section: &mut Section<'_, '_>) -> LogConfig {
             values::wrong_with_suggestion(
                 EXPECTED.to_owned(),
                 value,
-                near.map(|near| format!("\"{near}\" if that is meant")),
+                near.map(|near| format!("\"{near}\" if you meant that")),
             )
         })
     });
@@ -539,12 +545,12 @@ fn log(section: &mut Section<'_, '_>) -> LogConfig {
 /// known.
 fn seed(text: &str) -> Result<Seed, String> {
     let expected = || {
-        let lookalike = describe_non_ascii(text).map(|lookalike| format!("; it has {lookalike}"));
+        let lookalike = describe_non_ascii(text).map(|lookalike| format!("; it contains {lookalike}"));
         let lookalike =
-            lookalike.or_else(|| text.contains(',').then(|| "; each stands in quotes of its own".to_owned()));
+            lookalike.or_else(|| text.contains(',').then(|| "; put each seed in its own quotes".to_owned()));
         let lookalike = lookalike.unwrap_or_default();
         format!(
-            "give seeds as \"address\", \"address:port\" or \"id@address\", not \"{}\"{lookalike}",
+            "expected a seed as \"address\", \"address:port\" or \"id@address\", not \"{}\"{lookalike}",
             shown(text)
         )
     };
@@ -564,7 +570,10 @@ fn seed(text: &str) -> Result<Seed, String> {
         _ => return Err(expected()),
     };
     if !values::is_unicast(address.ip()) {
-        return Err(format!("seed {} is not the address of one host: give a unicast address", address.ip()));
+        return Err(format!(
+            "seed {} is not a unicast address: use the address of a single host",
+            address.ip()
+        ));
     }
     Ok(Seed { id, address })
 }

@@ -29,32 +29,32 @@ fn describe_character(character: char) -> Option<String> {
     let code = code(character);
     Some(match character {
         '“' | '”' | '„' | '‟' | '″' | '‶' | '«' | '»' | '＂' => {
-            format!("a curly quote {character} ({code}): write straight ones, \"")
+            format!("a curly quote {character} ({code}): replace it with a straight quote (\")")
         }
         '‘' | '’' | '‚' | '‛' | '′' | '´' | '‹' | '›' | '＇' | '`' => {
-            format!("a typographic quote {character} ({code}): write straight ones, \"")
+            format!("a typographic quote {character} ({code}): replace it with a straight quote (\")")
         }
-        '\u{a0}' | '\u{202f}' => format!("a no-break space ({code}): type a space in its place"),
+        '\u{a0}' | '\u{202f}' => format!("a no-break space ({code}): replace it with a plain space"),
         '\u{1680}' | '\u{2000}'..='\u{200a}' | '\u{205f}' | '\u{3000}' => {
-            format!("a typographic space ({code}): type a space in its place")
+            format!("a typographic space ({code}): replace it with a plain space")
         }
         '\u{2028}' | '\u{2029}' | '\u{85}' => {
-            format!("a line break that only word processors know ({code}): break the line anew")
+            format!("a Unicode line separator ({code}): replace it with a plain line break")
         }
-        '\u{200b}' => format!("a zero-width space ({code}), which nobody sees: remove it"),
+        '\u{200b}' => format!("a zero-width space ({code}): remove it"),
         _ if is_invisible(character) => {
-            format!("an invisible character ({code}): remove it, or type the line anew")
+            format!("an invisible character ({code}): remove it, or retype the line")
         }
         '\u{2010}'..='\u{2015}' | '−' | '﹣' => {
             format!("a typographic dash {character} ({code}): write -")
         }
-        '…' => format!("an ellipsis … ({code}): write out what it stands for"),
+        '…' => format!("an ellipsis … ({code}): replace it with the full text"),
         '！'..='～' => {
             let plain = char::from_u32(u32::from(character) - 0xfee0).unwrap_or(' ');
             format!("a full-width {character} ({code}): write {plain}")
         }
-        '、' | '،' => format!("a comma {character} of another script ({code}): write ,"),
-        '。' | '․' => format!("a dot {character} of another script ({code}): write ."),
+        '、' | '،' => format!("a non-ASCII comma {character} ({code}): write ,"),
+        '。' | '․' => format!("a non-ASCII dot {character} ({code}): write ."),
         _ => return None,
     })
 }

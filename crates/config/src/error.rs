@@ -65,8 +65,10 @@ pub struct ConfigWarning {
 impl ConfigError {
     pub(super) fn file(path: &Path, error: &std::io::Error) -> Self {
         let message = match error.kind() {
-            std::io::ErrorKind::IsADirectory => "this is a directory: name the file in it".to_owned(),
-            _ => format!("the file cannot be read ({error}): check the path and its permissions"),
+            std::io::ErrorKind::IsADirectory => {
+                "this is a directory: specify the configuration file".to_owned()
+            }
+            _ => format!("cannot read the file ({error}): check the path and its permissions"),
         };
         Self { file: path.to_owned(), line: 0, field: String::new(), kind: ConfigErrorKind::File, message }
     }

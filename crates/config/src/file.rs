@@ -29,7 +29,7 @@ pub(super) fn read(path: &Path) -> Result<String, ConfigError> {
 fn text(mut bytes: Vec<u8>) -> Result<String, (usize, String)> {
     if bytes.len() as u64 > MAX_BYTES {
         let message =
-            format!("the file is larger than {} MB: check that it is the right one", MAX_BYTES / 1_000_000);
+            format!("the file is larger than {} MB: check that the path is correct", MAX_BYTES / 1_000_000);
         return Err((0, message));
     }
     if let Some(encoding) = wide(&bytes) {
@@ -40,7 +40,7 @@ fn text(mut bytes: Vec<u8>) -> Result<String, (usize, String)> {
         bytes.drain(..3);
     }
     if let Some(at) = bytes.iter().position(|byte| *byte == 0) {
-        return Err((line_of(&bytes, at), "there is a zero byte: this is not a text file".to_owned()));
+        return Err((line_of(&bytes, at), "found a NUL byte: this is not a text file".to_owned()));
     }
     let mut text = String::from_utf8(bytes).map_err(|error| {
         let at = error.utf8_error().valid_up_to();
@@ -56,7 +56,7 @@ fn text(mut bytes: Vec<u8>) -> Result<String, (usize, String)> {
         text.pop();
     }
     if text.contains('\r') && !text.contains('\n') {
-        return Err((0, "the lines end in CR alone: save the file with the line ends of Unix".to_owned()));
+        return Err((0, "the lines end in CR alone: save the file with Unix (LF) line endings".to_owned()));
     }
     Ok(text)
 }

@@ -48,8 +48,8 @@ impl<'a> HostChecks<'a> {
         {
             (network, is_other_host) = (None, true);
             let message = format!(
-                "{} is not an address of this machine: add it to an interface or correct the field; if the file \
-                 is for another machine, check it there too, since interfaces and routes are that machine's",
+                "{} is not an address of this host: add it to an interface or correct the field; if the file is for \
+                 another host, also run the check there to verify its interfaces and routes",
                 member.value
             );
             section.warn(member.line, "address", message);
@@ -81,8 +81,8 @@ impl<'a> HostChecks<'a> {
     /// Checks an entry of `forwarder.interfaces`.
     pub(super) fn interface(&self, section: &Section<'_, '_>, name: &str, line: usize) {
         if name == "lo" {
-            let message = "lo carries only what this machine sends to itself: name the interface on which the \
-                           router's packets arrive";
+            let message =
+                "lo carries only local traffic: use the interface that receives packets from the router";
             section.warn(line, "interfaces", message);
         }
     }
@@ -97,31 +97,30 @@ impl<'a> HostChecks<'a> {
         };
         if address.is_loopback() {
             let message =
-                format!("{address} is each machine's own, so no client reaches it: give the virtual address");
+                format!("{address} is a loopback address, which clients cannot reach: use the service's VIP");
             section.fail(line, "address", Kind::Conflict, message);
         } else if self.member == Some(address) {
             let message = format!(
-                "{address} is also member.address, and a member takes every packet to a service's address: this \
-                 would cut its machine off, SSH included; give the service an address of its own"
+                "{address} is also member.address, and members intercept all packets to a VIP: this host would become \
+                 unreachable, even by SSH; use a dedicated address as the VIP"
             );
             section.fail(line, "address", Kind::Conflict, message);
         } else if self.others.contains(&address) {
             let message = format!(
-                "{address} is also a member (member.seeds), and members take every packet to a service's address: \
-                 this would cut that machine off, SSH included; give the service an address of its own"
+                "{address} is also a member (member.seeds), and members intercept all packets to a VIP: that host \
+                 would become unreachable, even by SSH; use a dedicated address as the VIP"
             );
             section.fail(line, "address", Kind::Conflict, message);
         } else if let Some(interface) = default_source_interface() {
             let message = format!(
-                "{address} is the address by which this machine itself speaks on {interface}, and a member takes \
-                 every packet to a service's address: this would cut the machine off, SSH included; give the \
-                 service an address of its own"
+                "{address} is this host's source address on {interface}, and members intercept all packets to a VIP: \
+                 this host would become unreachable, even by SSH; use a dedicated address as the VIP"
             );
             section.fail(line, "address", Kind::Conflict, message);
         } else if let Some(interface) = self.on_link_source_interface(address) {
             let message = format!(
-                "this machine has {address} on {interface}, and what it serves there itself, like SSH, cannot be \
-                 reached while the member runs: every packet to it goes to the backends"
+                "this host has {address} on {interface}: local services on that address, such as SSH, are unreachable \
+                 while the member runs, because it intercepts all packets to a VIP"
             );
             section.warn(line, "address", message);
         }
@@ -154,10 +153,9 @@ impl<'a> HostChecks<'a> {
         self.backends.borrow_mut().push((address, line));
         if address.is_loopback() {
             let own = self.member.filter(|member| !member.is_loopback());
-            let own = own.map(|member| format!(" ({member}, if it is this one)")).unwrap_or_default();
+            let own = own.map(|member| format!(" ({member}, if it is this host)")).unwrap_or_default();
             let message = format!(
-                "{address} is each machine's own, so no packet gets from a member to it: give the address by which \
-                 the others reach that machine{own}"
+                "{address} is a loopback address, so members cannot forward to it: use the backend's network address{own}"
             );
             if self.is_on_loopback() {
                 section.warn(line, FIELD, message);
@@ -184,8 +182,8 @@ impl<'a> HostChecks<'a> {
         for (address, line) in self.backends.borrow().iter() {
             if let Some(name) = names.get(address) {
                 let message = format!(
-                    "{address} is the address of service {name}, so packets come back to the members: give the address \
-                     by which the server itself is reached"
+                    "{address} is the VIP of service {name}, so packets would loop back to the members: use the \
+                     backend's own address"
                 );
                 root.warn(*line, "service.backend.address", message);
             }
@@ -248,8 +246,8 @@ impl<'a> HostChecks<'a> {
         }
         (self.is_xdp && method == Some(Method::L2)).then(|| {
             format!(
-                "{backend} is a member, and with forwarder.kind = \"xdp\" method \"l2\" does not reach a server there: \
-                 use \"ipip\" or \"gue\""
+                "{backend} is a member, and with forwarder.kind = \"xdp\" method \"l2\" cannot reach a backend on a \
+                 member: use \"ipip\" or \"gue\""
             )
         })
     }
@@ -261,11 +259,11 @@ fn segment(backend: IpAddr, route: Option<RouteInfo>) -> Option<String> {
         Some(RouteInfo { kind: RouteKind::Local, .. }) => None,
         Some(RouteInfo { kind: RouteKind::Unicast, gateway, .. }) => gateway.map(|gateway| {
             format!(
-                "method \"l2\" reaches backends on the member's own segments only, and the way to {backend} leads by \
-                 the router {gateway}: correct the address, or use method \"ipip\" or \"gue\""
+                "method \"l2\" needs a directly connected backend, but the route to {backend} goes through router \
+                 {gateway}: correct the address, or use method \"ipip\" or \"gue\""
             )
         }),
-        _ => Some(format!("this machine has no way to {backend}: add a route or correct the address")),
+        _ => Some(format!("this host has no route to {backend}: add a route or correct the address")),
     }
 }
 
@@ -337,7 +335,7 @@ mod tests {
     }
 
     fn refused(changes: &[(&str, &str)]) -> String {
-        let errors = read(changes).expect_err("it was accepted");
+        let errors = read(changes).expect_err("an invalid file was accepted");
         assert_eq!(errors.len(), 1, "{errors:?}");
         errors[0].to_string()
     }
@@ -358,19 +356,16 @@ mod tests {
         }
         // The VIP is the source address of the default route, but not `member.address`.
         let reported = refused(&[("10.0.1.11", "10.0.2.11"), ("192.0.2.1", "10.0.1.11")]);
-        assert!(
-            reported.contains("10.0.1.11 is the address by which this machine itself speaks on eth0"),
-            "{reported}"
-        );
+        assert!(reported.contains("10.0.1.11 is this host's source address on eth0"), "{reported}");
         // On another segment the host may hold the address only for the cluster, so this is a warning.
         let reported = warned(&[("192.0.2.1", "10.0.2.11")]);
         assert!(
-            reported.contains("this machine has 10.0.2.11 on eth1") && reported.contains("SSH"),
+            reported.contains("this host has 10.0.2.11 on eth1") && reported.contains("SSH"),
             "{reported}"
         );
         let reported = refused(&[("id = 1", "id = 1\nseeds = [\"10.0.1.12\"]"), ("192.0.2.1", "10.0.1.12")]);
         assert!(reported.contains("10.0.1.12 is also a member"), "{reported}");
-        assert!(refused(&[("192.0.2.1", "127.0.0.1")]).contains("no client reaches it"));
+        assert!(refused(&[("192.0.2.1", "127.0.0.1")]).contains("clients cannot reach"));
     }
 
     #[test]
@@ -399,7 +394,7 @@ mod tests {
                 && reported.contains("router 10.0.1.1"),
             "{reported}"
         );
-        assert!(warned(&[l2, ("10.0.2.21", "10.0.9.9")]).contains("no way to 10.0.9.9"));
+        assert!(warned(&[l2, ("10.0.2.21", "10.0.9.9")]).contains("no route to 10.0.9.9"));
         assert_eq!(warned(&[l2]), "");
         assert_eq!(warned(&[("10.0.2.21", "10.0.3.21")]), "", "a tunnel may cross routers");
     }
@@ -449,8 +444,7 @@ mod tests {
                     [[service.backend]]\naddress = \"192.0.2.1\"";
         let reported = warned(&[("\"10.0.2.21\"", &format!("\"10.0.2.21\"{more}"))]);
         assert!(
-            reported
-                .contains(":23: warning: service.backend.address: 192.0.2.1 is the address of service web"),
+            reported.contains(":23: warning: service.backend.address: 192.0.2.1 is the VIP of service web"),
             "{reported}"
         );
         assert_eq!(reported.lines().count(), 1);
@@ -466,7 +460,7 @@ mod tests {
         let reported =
             warned(&[("10.0.1.11", "10.0.1.99"), ("\"ipip\"", "\"l2\""), ("10.0.2.21", "10.0.3.21")]);
         assert!(
-            reported.contains("10.0.1.99 is not an address of this machine") && reported.lines().count() == 1,
+            reported.contains("10.0.1.99 is not an address of this host") && reported.lines().count() == 1,
             "{reported}"
         );
     }

@@ -45,19 +45,19 @@ pub enum KeyFileError {
     #[error("{}", io_message(.0))]
     Io(#[from] io::Error),
     /// The path is a directory.
-    #[error("is a directory: name the key file in it")]
+    #[error("is a directory: specify the key file")]
     Directory,
     /// Users other than the owner have access to the file.
-    #[error("may be read by others than its owner (mode {0:o}): run chmod 600 on it")]
+    #[error("is accessible to users other than its owner (mode {0:o}): run chmod 600 on it")]
     TooOpen(u32),
     /// The file is far too large to be a key file.
-    #[error("is too large to be a key file: check that it is the right one")]
+    #[error("is too large to be a key file: check that the path is correct")]
     TooLarge,
     /// The file contains NUL bytes.
-    #[error("is not a text file: copy it anew from another member")]
+    #[error("is not a text file: copy it again from another member")]
     NotText,
     /// A line is not a key.
-    #[error("line {line} is not a key{reason}: copy the line anew from another member")]
+    #[error("line {line} is not a key{reason}: copy the line again from another member")]
     Line {
         /// The line number, starting at 1.
         line: usize,
@@ -69,23 +69,22 @@ pub enum KeyFileError {
     Repeated(usize),
     /// The file contains no key.
     #[error(
-        "holds no key: copy the file anew from another member; only a new cluster needs a new key (`phalanx keygen`)"
+        "contains no key: copy the file again from another member; only a new cluster needs a new key (`phalanx keygen`)"
     )]
     Empty,
     /// The file contains more than [`MAX_KEYS`] keys.
-    #[error("holds more than {MAX_KEYS} keys: remove the old ones")]
+    #[error("contains more than {MAX_KEYS} keys: remove the old ones")]
     TooMany,
 }
 
 fn io_message(error: &io::Error) -> String {
     match error.kind() {
         io::ErrorKind::NotFound => {
-            "is not there: copy it from another member; only a new cluster needs a new key \
-                                    (`phalanx keygen`)"
+            "does not exist: copy it from another member; only a new cluster needs a new key (`phalanx keygen`)"
                 .to_owned()
         }
         io::ErrorKind::PermissionDenied => {
-            "may not be read by this user: run Phalanx as the owner of the file, or give it to this user"
+            "is not readable by this user: run Phalanx as the file's owner, or chown the file to this user"
                 .to_owned()
         }
         _ => format!("cannot be read ({error})"),
@@ -160,12 +159,12 @@ fn bare(line: &str) -> String {
             && value.chars().any(|character| character.is_alphanumeric())
     });
     let value = value.map_or(line, |(name, value)| if is_hexadecimal(name) { line } else { value });
-    let none_of_a_key = |character: char| {
+    let is_decoration = |character: char| {
         character.is_whitespace()
             || character.is_control()
             || "\"'`,;:“”„‘’\u{200b}\u{feff}\u{2060}".contains(character)
     };
-    value.chars().filter(|character| !none_of_a_key(*character)).collect()
+    value.chars().filter(|character| !is_decoration(*character)).collect()
 }
 
 /// Returns true if `name` is one hexadecimal byte, such as the first one of `00:01:02…`.
@@ -187,7 +186,7 @@ fn decode(word: &str) -> Result<ClusterKey, String> {
         Ok(Ok(key)) => Ok(ClusterKey(key)),
         Ok(Err(bytes)) => Err(format!(" (it has {} bytes, a key has {KEY_BYTES})", bytes.len())),
         Err(_) => Err(format!(
-            " ({} characters; a key has 44 of base64 or 64 of hexadecimal and no others)",
+            " ({} characters; a key is exactly 44 base64 characters or 64 hexadecimal digits)",
             word.chars().count()
         )),
     }
@@ -197,7 +196,7 @@ fn decode(word: &str) -> Result<ClusterKey, String> {
 pub fn generate(path: &Path) -> Result<(), KeyFileError> {
     let mut file = std::fs::OpenOptions::new().write(true).create_new(true).mode(0o600).open(path)?;
     let key: [u8; KEY_BYTES] = random()?;
-    writeln!(file, "# Phalanx cluster key: the first one seals, all of them open.\n{}", BASE64.encode(&key))?;
+    writeln!(file, "# Phalanx cluster keys: the first encrypts, and all decrypt.\n{}", BASE64.encode(&key))?;
     file.sync_all()?;
     Ok(())
 }
@@ -209,7 +208,7 @@ pub fn hash_seed() -> io::Result<String> {
 
 /// Returns random bytes from the kernel.
 fn random<const N: usize>() -> io::Result<[u8; N]> {
-    const { assert!(N <= 256, "getrandom(2) fills up to 256 bytes whole") };
+    const { assert!(N <= 256, "getrandom(2) fills at most 256 bytes in one call") };
     let mut bytes = [0; N];
     rustix::rand::getrandom(&mut bytes, rustix::rand::GetRandomFlags::empty())?;
     Ok(bytes)
@@ -293,7 +292,7 @@ mod tests {
             );
         }
         let denied = KeyFileError::Io(io::ErrorKind::PermissionDenied.into()).to_string();
-        assert!(denied.contains("may not be read by this user") && !denied.contains("keygen"));
+        assert!(denied.contains("is not readable by this user") && !denied.contains("keygen"));
         assert!(matches!(read(Path::new("/")), Err(KeyFileError::Directory)));
     }
 

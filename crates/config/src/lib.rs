@@ -107,7 +107,7 @@ impl Config {
     /// Logs the warnings that were found while loading the file.
     pub fn log_warnings(&self) {
         for warning in first(self.warnings.iter().map(ToString::to_string)) {
-            tracing::warn!("{warning}");
+            tracing::warn!(detail = %warning, "configuration warning");
         }
     }
 
@@ -161,7 +161,7 @@ pub fn first(lines: impl Iterator<Item = String>) -> Vec<String> {
     if lines.len() > MAX_WARNINGS {
         let more = lines.len() - MAX_WARNINGS;
         lines.truncate(MAX_WARNINGS);
-        lines.push(format!("there are {more} more warnings"));
+        lines.push(format!("{more} more warnings not shown"));
     }
     lines
 }

@@ -143,7 +143,11 @@ impl Levels {
             let Some(target) = target else {
                 (matches_something, logs_errors) = (true, level != "off" || logs_errors);
                 if level == "off" {
-                    warnings.push("nothing is logged where \"off\" counts, errors included".to_owned());
+                    warnings.push(
+                        "\"off\" disables logging, including errors, for all targets without their own \
+                        level"
+                            .to_owned(),
+                    );
                 }
                 directives.push(level.to_owned());
                 continue;
@@ -154,7 +158,7 @@ impl Levels {
             } else {
                 let target = shown(target);
                 warnings.push(format!(
-                    "nothing that logs is named {target}, so that part has no effect: remove it"
+                    "no log target is named {target}, so that directive has no effect: remove it"
                 ));
             }
             directives.push(format!("{target}={level}"));
@@ -164,7 +168,9 @@ impl Levels {
             return Err(refused());
         }
         if !logs_errors && warnings.is_empty() {
-            warnings.push("errors of other parts are not logged: put \"error,\" in front".to_owned());
+            warnings.push(
+                "errors from other targets are not logged: start the filter with \"error,\"".to_owned(),
+            );
         }
         Ok(Self { filter, warnings })
     }
@@ -264,8 +270,8 @@ mod tests {
             ("info,phalnax=debug", "named phalnax"),
             ("info,verbose", "named verbose"),
             ("info,phalanx::deamon=debug", "named phalanx::deamon"),
-            ("off", "errors included"),
-            ("quinn=debug", "errors of other parts"),
+            ("off", "including errors"),
+            ("quinn=debug", "errors from other targets"),
         ] {
             let warnings = Levels::parse(text).unwrap().warnings;
             assert!(warnings.len() == 1 && warnings[0].contains(words), "{text}: {warnings:?}");

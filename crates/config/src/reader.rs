@@ -168,7 +168,7 @@ impl<'a, 'i> Section<'a, 'i> {
             self.line,
             key,
             ConfigErrorKind::Missing,
-            format!("{section} lacks this field: add for example {key} = {example}"),
+            format!("{section} lacks this required field: add it, for example {key} = {example}"),
         );
     }
 
@@ -314,7 +314,7 @@ impl<'a, 'i> Section<'a, 'i> {
         let Some((value, line)) = self.ask(key) else { return Vec::new() };
         let head = self.field(key);
         let Some(array) = value.as_array() else {
-            let message = format!("there may be several of these: write [[{head}]]");
+            let message = format!("this section is repeatable and needs double brackets: write [[{head}]]");
             self.fail(line, key, ConfigErrorKind::Value, message);
             return Vec::new();
         };
@@ -344,7 +344,7 @@ impl<'a, 'i> Section<'a, 'i> {
             let message = if self.source.errors.borrow().len() > MAX_ERRORS_WITH_ADVICE {
                 "remove it".to_owned()
             } else if let Some(lookalike) = lookalike(name) {
-                format!("it has {lookalike}")
+                format!("it contains {lookalike}")
             } else {
                 suggestions::advice(&self.name, name, &self.asked)
             };

@@ -20,7 +20,7 @@ use super::{
 pub(super) fn services(root: &mut Section<'_, '_>, host: &HostChecks<'_>) -> Vec<ServiceSpec> {
     let sections = root.sections("service");
     if sections.is_empty() {
-        root.fail(1, "service", Kind::Missing, "there is no service: add at least one [[service]]");
+        root.fail(1, "service", Kind::Missing, "no service is defined: add at least one [[service]]");
     }
     let mut names: HashMap<String, usize> = HashMap::new();
     let mut sockets: HashMap<(IpAddr, u16, Protocol), (String, usize)> = HashMap::new();
@@ -30,7 +30,7 @@ pub(super) fn services(root: &mut Section<'_, '_>, host: &HostChecks<'_>) -> Vec
         let line = section.line();
         if let Some(first) = names.get(&service.name).filter(|_| !service.name.is_empty()) {
             let message =
-                format!("two services are named {} (the other in line {first}): rename one", service.name);
+                format!("two services are named {} (also on line {first}): rename one", service.name);
             section.fail(line, "name", Kind::Duplicate, message);
         }
         names.entry(service.name.clone()).or_insert(line);
@@ -75,7 +75,7 @@ fn service(section: &mut Section<'_, '_>, host: &HostChecks<'_>) -> ServiceSpec 
         && method != Method::Gue
     {
         let message =
-            format!("counts only with method = \"gue\", not \"{}\": remove it", method_name(method));
+            format!("applies only with method = \"gue\", not \"{}\": remove it", method_name(method));
         section.fail(at.line, "gue_port", Kind::Conflict, message);
     }
     let idle = match protocol {
@@ -99,7 +99,7 @@ fn service(section: &mut Section<'_, '_>, host: &HostChecks<'_>) -> ServiceSpec 
     if let Some(At { value: AllDown::Withdraw, line }) = all_down
         && health.is_none()
     {
-        let message = "without checks no backend is ever found down: add [service.health]";
+        let message = "has no effect without health checks: add [service.health]";
         section.warn(line, "all_down", message);
     }
     let backends = backends(section, &name, address, method);
@@ -144,16 +144,14 @@ fn backends(
         if let Some(At { value: address, line }) = address.clone() {
             if let Some(first) = lines.get(&address) {
                 let message = format!(
-                    "service {name} has backend {address} twice (the other in line {first}): remove one and \
-                     add up the weights"
+                    "service {name} has backend {address} twice (also on line {first}): remove one, and add its weight \
+                     to the other"
                 );
                 section.fail(line, "address", Kind::Duplicate, message);
             }
             lines.entry(address).or_insert(line);
             if address == service {
-                let message = format!(
-                    "this is the service's own address: give the address by which {name}'s server is reached"
-                );
+                let message = format!("this is the VIP of service {name}: use the backend's own address");
                 section.fail(line, "address", Kind::Conflict, message);
             }
             let families_differ = service != INVALID_ADDRESS && address.is_ipv4() != service.is_ipv4();
@@ -175,7 +173,8 @@ fn backends(
         out.push((BackendSpec { address, weight, drain, site }, line));
     }
     if !out.is_empty() && out.iter().all(|(backend, _)| backend.weight == 0 && !backend.drain) {
-        let message = format!("every backend of service {name} has weight 0: give one of them a weight");
+        let message =
+            format!("every backend of service {name} has weight 0: set a positive weight on at least one");
         section.fail(section.line(), "backend", Kind::Conflict, message);
     }
     out
@@ -201,8 +200,8 @@ fn health(section: &mut Section<'_, '_>, protocol: Protocol, service_port: u16) 
         && protocol == Protocol::Udp
         && port.is_none()
     {
-        let message = "checks are made over TCP, and this service is UDP: name a TCP port that its backends serve too, \
-                       like port = 53, or remove [service.health]";
+        let message = "health checks use TCP, but this service is UDP: set a TCP port that its backends also listen \
+            on, such as port = 53, or remove [service.health]";
         section.fail(at.line, "kind", Kind::Conflict, message);
     }
     let path = section.take("path", |value| {
@@ -227,7 +226,7 @@ fn health(section: &mut Section<'_, '_>, protocol: Protocol, service_port: u16) 
             ("expect_status", expect_status.as_ref().map(|at| at.line)),
         ] {
             if let Some(line) = line {
-                let message = "counts only with kind = \"http\" or \"https\": remove it or change the kind";
+                let message = "applies only with kind = \"http\" or \"https\": remove it or change the kind";
                 section.fail(line, key, Kind::Conflict, message);
             }
         }
@@ -236,7 +235,7 @@ fn health(section: &mut Section<'_, '_>, protocol: Protocol, service_port: u16) 
         && tls
         && server_name(host).is_none()
     {
-        let message = "TLS cannot carry this as the server's name: give one like www.example.org";
+        let message = "this is not a valid TLS server name (SNI): use a host name such as www.example.org";
         section.fail(*line, "host", Kind::Value, message);
     }
     let interval = section.duration("interval", 100 * MS..=10 * MINUTE, SECOND);

@@ -292,7 +292,8 @@ mod tests {
     use std::collections::BTreeSet;
 
     use super::*;
-    use crate::fixtures::{EXAMPLE, SMALL, good};
+    use crate::fixtures::{SMALL, good};
+    use crate::tests::EXAMPLE;
 
     /// Parses the output of `--show` after restoring the hash seed.
     fn read_again(shown: &str) -> Config {

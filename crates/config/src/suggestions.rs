@@ -38,7 +38,7 @@ pub(super) fn advice(section: &str, name: &str, asked: &BTreeSet<&'static str>) 
     }
     if let Some(own) = own {
         let form = if section.is_empty() { format!(", as {}", head(own)) } else { String::new() };
-        return format!("write {own} if that is meant{form}, or remove it");
+        return format!("write {own} if you meant that{form}, or remove it");
     }
     let all = KNOWN.iter().filter_map(|known| known.rsplit_once('.').map(|(_, field)| field));
     if let Some(elsewhere) = nearest(name, all).and_then(|field| elsewhere(section, field)) {
@@ -66,10 +66,10 @@ fn elsewhere(section: &str, name: &str) -> Option<String> {
         .find(|parent| section.strip_prefix(**parent).is_some_and(|rest| rest.starts_with('.')))
     {
         let (outer, inner) = (head(parent), head(section));
-        return Some(format!("{name} belongs to {outer}: write it there, above the first {inner}"));
+        return Some(format!("{name} belongs in {outer}: move it there, above the first {inner}"));
     }
     let heads: Vec<String> = sections.iter().map(|parent| head(parent)).collect();
-    (!heads.is_empty()).then(|| format!("{name} belongs to {}: write it there", heads.join(" or ")))
+    (!heads.is_empty()).then(|| format!("{name} belongs in {}: move it there", heads.join(" or ")))
 }
 
 /// Returns true if the field takes an integer.
@@ -100,13 +100,13 @@ mod tests {
             (
                 "service.backend",
                 "fragment",
-                "fragment belongs to [[service]]: write it there, above the first [[service.backend]]",
+                "fragment belongs in [[service]]: move it there, above the first [[service.backend]]",
             ),
-            ("service.backend", "port", "port belongs to [[service]]"),
-            ("service.backend", "interval", "interval belongs to [service.health]"),
+            ("service.backend", "port", "port belongs in [[service]]"),
+            ("service.backend", "interval", "interval belongs in [service.health]"),
             ("service.backend", "Address", "write address"),
-            ("service.backend", "adress", "write address if that is meant"),
-            ("service.backend", "fragmnet", "fragment belongs to [[service]]"),
+            ("service.backend", "adress", "write address if you meant that"),
+            ("service.backend", "fragmnet", "fragment belongs in [[service]]"),
             ("service.backend", "zzz", "remove it, or use one of address, drain, weight"),
         ] {
             let message = advice(section, name, &backend);
@@ -114,10 +114,10 @@ mod tests {
         }
         let root = asked(&["member", "cluster", "forwarder", "admin", "log", "service"]);
         for (name, words) in [
-            ("services", "write service if that is meant, as [[service]]"),
+            ("services", "write service if you meant that, as [[service]]"),
             ("backend", "write [[service.backend]], below its [[service]]"),
             ("health", "write [service.health], below its [[service]]"),
-            ("interfaces", "interfaces belongs to [forwarder]"),
+            ("interfaces", "interfaces belongs in [forwarder]"),
             ("Member", "write [member]"),
         ] {
             let message = advice("", name, &root);

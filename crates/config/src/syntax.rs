@@ -31,21 +31,19 @@ pub(super) fn cause(source: &Source<'_>, line: usize, parser: &str) -> String {
     let text = source.line_text(line);
     let code = without_comment(text);
     let diagnosis = if parser.contains("escape") {
-        Some(
-            "in double quotes a \\ begins an escape: write \\\\, or put the text in single quotes".to_owned(),
-        )
+        Some("in double quotes, \\ starts an escape sequence: write \\\\, or use single quotes".to_owned())
     } else if parser.starts_with("duplicate key") {
         Some(duplicate(source, line, code))
     } else if code.trim_start().starts_with("```") {
-        Some("this mark is Markdown's: remove the line".to_owned())
+        Some("this is a Markdown code fence: remove the line".to_owned())
     } else if let Some(lookalike) = lookalike(&outside_quotes(code)) {
-        Some(format!("there is {lookalike}"))
+        Some(format!("the line contains {lookalike}"))
     } else {
         in_line(code.trim())
     };
     match diagnosis {
         Some(diagnosis) => diagnosis,
-        None => format!("this is not TOML ({})", parser.trim_end_matches('.')),
+        None => format!("invalid TOML ({})", parser.trim_end_matches('.')),
     }
 }
 
@@ -87,27 +85,27 @@ fn duplicate(source: &Source<'_>, line: usize, code: &str) -> String {
     // A duplicate field is in the same section, so search upwards only as far as the section header.
     let own = |earlier: &usize| is_head || !source.line_text(*earlier).trim_start().starts_with('[');
     let first = (1..line).rev().take_while(own).find(same);
-    let first = first.map(|first| format!(" (also in line {first})")).unwrap_or_default();
+    let first = first.map(|first| format!(" (also on line {first})")).unwrap_or_default();
     let what = if is_head { "merge the two sections" } else { "remove one" };
-    format!("{} stands here twice{first}: {what}", shown(name))
+    format!("{} is defined twice{first}: {what}", shown(name))
 }
 
 /// Diagnoses a line that contains no lookalike characters.
 fn in_line(code: &str) -> Option<String> {
     if ["<<<<<<<", "=======", ">>>>>>>", "|||||||"].iter().any(|mark| code.starts_with(mark)) {
-        return Some("this is the mark of a merge conflict: decide for one of its two sides".to_owned());
+        return Some("this is a merge conflict marker: resolve the conflict".to_owned());
     }
     if code.starts_with("//") || code.starts_with(';') || code.starts_with("--") || code.starts_with("/*") {
-        return Some("a comment starts with #".to_owned());
+        return Some("TOML comments start with #".to_owned());
     }
     if code.starts_with('<') {
-        return Some("this is HTML or XML: the file may be another one than was meant".to_owned());
+        return Some("this is HTML or XML: check that this is the right file".to_owned());
     }
     if code.starts_with('{') {
         return Some("this is JSON: write TOML, as in docs/operating/phalanx.toml".to_owned());
     }
     if code.starts_with('[') && !code.contains('=') && !code.ends_with(']') {
-        return Some(format!("the head of a section ends with ]: {}", shown(code)));
+        return Some(format!("the section header has no closing ]: {}", shown(code)));
     }
     let Some((key, value)) = code.split_once('=') else {
         return without_equals_sign(code);
@@ -117,19 +115,19 @@ fn in_line(code: &str) -> Option<String> {
         return None;
     }
     if value.is_empty() {
-        return Some(format!("{} has no value: give one, or remove the line", shown(key)));
+        return Some(format!("{} has no value: set one, or remove the line", shown(key)));
     }
     if value.contains(" //") || value.contains(" /*") {
-        return Some("a comment starts with #".to_owned());
+        return Some("TOML comments start with #".to_owned());
     }
     if let Some((_, next)) = outside_quotes(value).split_once(',')
         && next.contains('=')
     {
-        return Some("each field stands in a line of its own".to_owned());
+        return Some("put each field on its own line".to_owned());
     }
     if let Some(rest) = value.strip_suffix([';', ',']) {
         return Some(format!(
-            "a line ends without {}: write {}",
+            "unexpected trailing '{}': write {}",
             &value[rest.len()..],
             shown(&format!("{key} = {rest}"))
         ));
@@ -143,7 +141,7 @@ fn in_line(code: &str) -> Option<String> {
             Some(format!("the closing quote {quote} is missing"))
         }
         '"' | '\'' if value.contains("\", \"") || value.contains("\",\"") => {
-            Some(format!("several values stand in a list: write {}", shown(&format!("{key} = [{value}]"))))
+            Some(format!("multiple values must be in a list: write {}", shown(&format!("{key} = [{value}]"))))
         }
         '"' | '\'' | '{' | '=' => None,
         _ => Some(without_quotes(key, value)),
@@ -161,7 +159,7 @@ fn without_equals_sign(code: &str) -> Option<String> {
     let is_key =
         !key.is_empty() && key.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"_-".contains(&byte));
     is_key.then(|| match value.trim() {
-        "" => format!("a section has its name in brackets: write [{key}]"),
+        "" => format!("a section name needs brackets: write [{key}]"),
         value => {
             let is_plain = value.starts_with(['"', '\'', '[']) || value.parse::<f64>().is_ok();
             let value = if is_plain || ["true", "false"].contains(&value) {
@@ -169,32 +167,35 @@ fn without_equals_sign(code: &str) -> Option<String> {
             } else {
                 format!("\"{value}\"")
             };
-            format!("a field and its value have = between them: write {}", shown(&format!("{key} = {value}")))
+            format!(
+                "expected = between the field and its value: write {}",
+                shown(&format!("{key} = {value}"))
+            )
         }
     })
 }
 
 fn item_without_quotes(item: &str) -> Option<String> {
     let plain = !item.is_empty() && !item.contains(['"', '\'', '[', '{']) && item.parse::<f64>().is_err();
-    plain.then(|| format!("text stands in quotes, in a list too: write \"{}\"", shown(item)))
+    plain.then(|| format!("strings in a list need quotes: write \"{}\"", shown(item)))
 }
 
 fn without_quotes(key: &str, value: &str) -> String {
     match value.to_ascii_lowercase().as_str() {
-        truth @ ("true" | "false") => return format!("{truth} is written in lower case"),
+        truth @ ("true" | "false") => return format!("{truth} must be lower case"),
         "yes" | "on" => return format!("write {} = true", shown(key)),
         "no" | "off" if key != "cache" => return format!("write {} = false", shown(key)),
         _ => {}
     }
     if is_number(key) {
         return match whole_number(value) {
-            Some(number) => format!("a number has digits only: write {} = {number}", shown(key)),
+            Some(number) => format!("a number must be plain digits: write {} = {number}", shown(key)),
             None => format!("{} takes one whole number, not {}", shown(key), shown(value)),
         };
     }
     // Hide the hash seed: it is a secret, and errors are logged.
     let value = if key == "hash_seed" { "…" } else { value.trim_matches(['"', '\'']) };
-    format!("text stands in quotes: write {}", shown(&format!("{key} = \"{value}\"")))
+    format!("strings need quotes: write {}", shown(&format!("{key} = \"{value}\"")))
 }
 
 #[cfg(test)]
@@ -217,7 +218,7 @@ mod tests {
     #[test]
     fn common_syntax_mistakes_get_a_correction() {
         for (line, words) in [
-            ("address = 10.0.1.11", "text stands in quotes: write address = \"10.0.1.11\""),
+            ("address = 10.0.1.11", "strings need quotes: write address = \"10.0.1.11\""),
             ("address = 2001:db8::1 # ours", "write address = \"2001:db8::1\""),
             ("hash_seed = 0a1b", "write hash_seed = \"…\""),
             ("name = web", "write name = \"web\""),
@@ -239,25 +240,25 @@ mod tests {
             ("<html>", "HTML"),
             ("{\"member\": 1}", "JSON"),
             ("name \"web\"", "write name = \"web\""),
-            ("port = 80;", "a line ends without ;: write port = 80"),
-            ("port = 80,", "a line ends without ,: write port = 80"),
+            ("port = 80;", "unexpected trailing ';': write port = 80"),
+            ("port = 80,", "unexpected trailing ',': write port = 80"),
             ("port =", "port has no value"),
-            ("drain = True", "true is written in lower case"),
+            ("drain = True", "true must be lower case"),
             ("drain = yes", "write drain = true"),
             ("name = \"web", "closing quote \" is missing"),
             ("max_flows = 1,000,000", "write max_flows = 1000000"),
             ("max_flows = 1M", "write max_flows = 1000000"),
             ("port = 080", "write port = 80"),
             ("port = 80-90", "port takes one whole number, not 80-90"),
-            ("port = 80 // http", "a comment starts with #"),
-            ("port = 80, protocol = \"tcp\"", "a line of its own"),
-            ("key_file = \"C:\\keys\"", "begins an escape"),
-            ("// old", "a comment starts with #"),
-            ("; old", "a comment starts with #"),
-            ("[member", "ends with ]"),
+            ("port = 80 // http", "TOML comments start with #"),
+            ("port = 80, protocol = \"tcp\"", "its own line"),
+            ("key_file = \"C:\\keys\"", "starts an escape sequence"),
+            ("// old", "TOML comments start with #"),
+            ("; old", "TOML comments start with #"),
+            ("[member", "no closing ]"),
             ("<<<<<<< HEAD", "merge conflict"),
-            ("a = 1\na = 2", "a stands here twice (also in line 1): remove one"),
-            ("[a]\nb = 1\n[a]\nc = 1", "[a] stands here twice (also in line 1): merge the two sections"),
+            ("a = 1\na = 2", "a is defined twice (also on line 1): remove one"),
+            ("[a]\nb = 1\n[a]\nc = 1", "[a] is defined twice (also on line 1): merge the two sections"),
         ] {
             let (_, message) = diagnosis(line);
             assert!(message.contains(words), "{line:?}: {message}");
@@ -266,7 +267,7 @@ mod tests {
 
     #[test]
     fn unrecognised_error_keeps_the_parser_message() {
-        assert!(diagnosis("port = = 80").1.starts_with("this is not TOML ("));
+        assert!(diagnosis("port = = 80").1.starts_with("invalid TOML ("));
         // Characters inside quotes or comments are not blamed.
         let (line, message) = diagnosis("name = \"a “b”\" # – \nport = 80 80");
         assert!(line == 2 && !message.contains("curly"), "{message}");

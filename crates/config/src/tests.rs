@@ -1,7 +1,9 @@
 //! Tests the meaning of valid files, and the message for each kind of error.
 
 use std::path::Path;
+use std::time::Duration;
 
+use phalanx_flow::FlowSeed;
 use phalanx_membership::{Digest, Shared};
 
 use super::*;
@@ -23,7 +25,7 @@ fn assert_error(message: &str, line: usize, words: &[&str]) {
     let head = format!("/etc/phalanx/phalanx.toml:{line}: ");
     assert!(message.starts_with(&head), "{message} does not name line {line}");
     for word in words {
-        assert!(message.contains(word), "{message} does not say {word}");
+        assert!(message.contains(word), "{message} does not contain {word}");
     }
     assert!(message.ends_with('.') && !message.contains('\n'), "{message} is not one sentence");
 }
@@ -99,7 +101,7 @@ fn unknown_field_gets_a_suggestion() {
     assert_error(
         &single_error("id = 1", "id = 1\nwieght = 1"),
         3,
-        &["member.wieght", "unknown field", "write weight if that is meant"],
+        &["member.wieght", "unknown field", "write weight if you meant that"],
     );
     assert_error(
         &single_error("port = 80", "port = 80\nzzz = 1"),
@@ -109,7 +111,7 @@ fn unknown_field_gets_a_suggestion() {
     assert_error(
         &single_error("[member]", "[membre]\nx = 1\n[member]"),
         1,
-        &["membre", "write member if that is meant"],
+        &["membre", "write member if you meant that"],
     );
 }
 
@@ -139,9 +141,9 @@ fn member_id_may_be_an_ipv4_address() {
 #[test]
 fn duplicate_member_ids_are_rejected() {
     let twice = single_error("id = 1", "id = 1\nseeds = [\"1@10.0.1.12\"]");
-    assert_error(&twice, 3, &["member.seeds", "id 1 stands for 10.0.1.11 and for 10.0.1.12", "unique"]);
+    assert_error(&twice, 3, &["member.seeds", "ID 1 is used for both 10.0.1.11 and 10.0.1.12", "unique"]);
     let others = single_error("id = 1", "id = 1\nseeds = [\"2@10.0.1.12\",\n\"2@10.0.1.13\"]");
-    assert_error(&others, 4, &["id 2 stands for 10.0.1.12 and for 10.0.1.13"]);
+    assert_error(&others, 4, &["ID 2 is used for both 10.0.1.12 and 10.0.1.13"]);
     good(&SMALL.replace("id = 1", "id = 1\nseeds = [\"1@10.0.1.11\", \"2@10.0.1.12\"]"));
 }
 
@@ -180,7 +182,7 @@ fn mismatched_address_families_are_rejected() {
     let errors = parse(&text.replace("ipip", "l2")).unwrap_err();
     assert_error(&errors[0].to_string(), 16, &["service.backend.address", "same family", "\"ipip\""]);
     let seed = single_error("id = 1", "id = 1\nseeds = [\"2001:db8::1\"]");
-    assert_error(&seed, 3, &["member.seeds", "different families"]);
+    assert_error(&seed, 3, &["member.seeds", "different address families"]);
 }
 
 #[test]
@@ -247,7 +249,7 @@ fn invalid_value_error_names_the_expected_form() {
         9,
         &["log.level", "\"info\""],
     );
-    assert_error(&single_error("10.0.2.21", "192.0.2.1"), 16, &["the service's own address"]);
+    assert_error(&single_error("10.0.2.21", "192.0.2.1"), 16, &["the VIP of service web"]);
     good(
         &SMALL.replace("[forwarder]", "[admin]\nlisten = \"0.0.0.0:7980\"\nallow_remote = true\n[forwarder]"),
     );
@@ -282,7 +284,7 @@ fn health_check_fields_are_validated() {
         &["service.health.kind", "UDP", "port = 53"],
     );
     let dns = with("kind = \"tcp\"\nport = 53", "udp").unwrap().services[0].health.clone();
-    assert_eq!((dns.unwrap().port, health.port), (53, 80), "by default the service's");
+    assert_eq!((dns.unwrap().port, health.port), (53, 80), "the default is the service's port");
     let https =
         with("kind = \"https\"\nhost = \"www.example.org\"", "tcp").unwrap().services[0].health.clone();
     assert!(matches!(https.unwrap().kind, HealthKind::Http { tls: true, .. }));
@@ -304,10 +306,10 @@ fn health_check_fields_are_validated() {
 
 #[test]
 fn answer_arp_is_opt_in_and_not_in_digests() {
-    let told = good(&SMALL.replace("id = 1", "id = 1\nanswer_arp = true"));
-    assert!(told.member.answer_arp && !good(SMALL).member.answer_arp);
+    let responder = good(&SMALL.replace("id = 1", "id = 1\nanswer_arp = true"));
+    assert!(responder.member.answer_arp && !good(SMALL).member.answer_arp);
     assert_eq!(
-        told.cluster_digests(),
+        responder.cluster_digests(),
         good(SMALL).cluster_digests(),
         "members without this setting must stay compatible"
     );
@@ -316,9 +318,11 @@ fn answer_arp_is_opt_in_and_not_in_digests() {
 #[test]
 fn route_table_must_not_be_reserved() {
     let with = |table: &str| format!("id = 1\nroute_table = {table}");
-    for (table, words) in
-        [("255", "table 255 is the kernel's own"), ("0", "0 is below 1"), ("\"main\"", "a whole number")]
-    {
+    for (table, words) in [
+        ("255", "table 255 is reserved by the kernel"),
+        ("0", "0 is below 1"),
+        ("\"main\"", "a whole number"),
+    ] {
         assert_error(&single_error("id = 1", &with(table)), 3, &["member.route_table", words]);
     }
     let config = good(&SMALL.replace("id = 1", &with("100")));
@@ -357,7 +361,7 @@ fn all_errors_are_reported_in_line_order() {
 fn syntax_error_has_a_line_and_no_follow_on_errors() {
     let errors = parse(&SMALL.replace("port = 80", "port = = 80")).unwrap_err();
     assert_eq!(errors.len(), 1, "{errors:#?}");
-    assert_error(&errors[0].to_string(), 13, &["not TOML"]);
+    assert_error(&errors[0].to_string(), 13, &["invalid TOML"]);
     // Two broken lines give two errors, and other errors are still found.
     let text =
         SMALL.replace("port = 80", "port = = 80").replace("id = 1", "id = = 1").replace("eth0", "eth7");
@@ -392,8 +396,8 @@ fn entry_owner_site_requires_a_site_list_with_own_site() {
     assert_eq!(with("a", "sites = [\"a\", \"b\"]").unwrap(), ["a", "b"]);
     for (site, lines, words) in [
         ("a", "", "needs the names of all sites"),
-        ("c", "sites = [\"a\", \"b\"]", "c is not among cluster.sites"),
-        ("a", "sites = [\"a\", \"a\"]", "site a stands here twice"),
+        ("c", "sites = [\"a\", \"b\"]", "c is not in cluster.sites"),
+        ("a", "sites = [\"a\", \"a\"]", "site a is listed twice"),
         ("a", "sites = [\"a\", \"b c\"]", "expected names of 1 to 64 letters"),
         ("a", "sites = [\"a\"]\nscoring = \"crc8-highest\"", "needs scoring"),
     ] {
@@ -502,7 +506,7 @@ fn reserved_member_ids_are_rejected_in_id_and_seeds() {
     }
     for id in ["0", "0.0.0.0", "4294967295", "255.255.255.255"] {
         let reported = single_error("id = 1", &format!("id = 1\nseeds = [\"{id}@10.0.1.12\"]"));
-        assert!(reported.contains("member.seeds") && reported.contains("no member"), "{reported}");
+        assert!(reported.contains("member.seeds") && reported.contains("reserved"), "{reported}");
     }
 }
 
@@ -568,7 +572,7 @@ fn partly_effective_settings_are_warnings() {
     let reported = warnings_for("[forwarder]", "[log]\nlevel = \"info,phalnax=debug\"\n[forwarder]");
     assert!(reported.len() == 1 && reported[0].contains("log.level"), "{reported:?}");
     let reported = warnings_for("cluster.key", "three.key");
-    assert!(reported.len() == 1 && reported[0].contains("cluster.key_file: holds 3 keys"), "{reported:?}");
+    assert!(reported.len() == 1 && reported[0].contains("cluster.key_file: contains 3 keys"), "{reported:?}");
 }
 
 #[test]
@@ -595,7 +599,7 @@ fn errors_are_truncated_after_twenty() {
     assert_eq!(parse(&services(20)).unwrap_err().len(), 20);
     let errors = parse(&services(57)).unwrap_err();
     assert_eq!((errors.len(), errors[20].kind), (21, ConfigErrorKind::More));
-    assert!(errors[20].to_string().contains("37 more mistakes"), "{}", errors[20]);
+    assert!(errors[20].to_string().contains("37 more errors"), "{}", errors[20]);
 }
 
 /// The CPU time that this thread has used.

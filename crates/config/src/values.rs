@@ -18,8 +18,8 @@ pub(super) type Read<T> = Result<T, (Kind, String)>;
 /// Builds the error for a value of the wrong type or form.
 pub(super) fn wrong(expected: String, value: &DeValue<'_>) -> (Kind, String) {
     let lookalike = value.as_str().and_then(describe_non_ascii);
-    let lookalike = lookalike.map(|lookalike| format!("; it has {lookalike}")).unwrap_or_default();
-    (Kind::Value, format!("give {expected}, not {}{lookalike}", show(value)))
+    let lookalike = lookalike.map(|lookalike| format!("; it contains {lookalike}")).unwrap_or_default();
+    (Kind::Value, format!("expected {expected}, not {}{lookalike}", show(value)))
 }
 
 /// Like [`wrong`], and appends the suggested replacement if there is one.
@@ -46,7 +46,7 @@ pub(super) fn show(value: &DeValue<'_>) -> String {
 }
 
 pub(super) fn string<'a>(value: &'a DeValue<'_>) -> Read<&'a str> {
-    value.as_str().ok_or_else(|| wrong("text in quotes".to_owned(), value))
+    value.as_str().ok_or_else(|| wrong("a string in quotes".to_owned(), value))
 }
 
 pub(super) fn integer(value: &DeValue<'_>, range: RangeInclusive<u32>) -> Read<u32> {
@@ -63,13 +63,13 @@ pub(super) fn integer(value: &DeValue<'_>, range: RangeInclusive<u32>) -> Read<u
     };
     match i64::from_str_radix(number.as_str(), number.radix()) {
         Ok(number) if number < i64::from(low) => {
-            Err((Kind::Range, format!("{number} is below {low}: give {expected}")))
+            Err((Kind::Range, format!("{number} is below {low}: expected {expected}")))
         }
         Ok(number) if number > i64::from(high) => {
-            Err((Kind::Range, format!("{number} is above {high}: give {expected}")))
+            Err((Kind::Range, format!("{number} is above {high}: expected {expected}")))
         }
         Ok(number) => Ok(u32::try_from(number).unwrap_or(low)),
-        Err(_) => Err((Kind::Range, format!("{} is too large: give {expected}", shown(&show(value))))),
+        Err(_) => Err((Kind::Range, format!("{} is too large: expected {expected}", shown(&show(value))))),
     }
 }
 
@@ -125,8 +125,8 @@ fn suggest_address(text: &str) -> Option<String> {
         Some(Ipv4Addr::from(octets).to_string())
     };
     found(trimmed, "without the spaces around it")
-        .or_else(|| found(plain, "without what stands around it"))
-        .or_else(|| found(trimmed.split('/').next()?, "without the length of the prefix"))
+        .or_else(|| found(plain, "without the brackets or extra quotes"))
+        .or_else(|| found(trimmed.split('/').next()?, "without the prefix length"))
         .or_else(|| found(trimmed.split('%').next()?, "without the interface"))
         .or_else(|| found(&parse_socket(trimmed)?.ip().to_string(), "without the port"))
         .or_else(|| found(&trimmed.replace(',', "."), "with dots"))
@@ -134,7 +134,7 @@ fn suggest_address(text: &str) -> Option<String> {
         .or_else(|| {
             let name = trimmed.chars().any(|character| character.is_ascii_alphabetic())
                 && trimmed.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-.".contains(&byte));
-            name.then(|| "its address: names are not looked up".to_owned())
+            name.then(|| "its IP address: host names are not resolved".to_owned())
         })
 }
 
@@ -174,7 +174,7 @@ pub(super) fn unicast(value: &DeValue<'_>) -> Read<IpAddr> {
     if is_unicast(address) {
         Ok(address)
     } else {
-        Err((Kind::Range, format!("{address} is not the address of one host: give a unicast address")))
+        Err((Kind::Range, format!("{address} is not a unicast address: use the address of a single host")))
     }
 }
 
@@ -185,7 +185,8 @@ pub(super) fn is_unicast(address: IpAddr) -> bool {
 
 pub(super) fn duration(value: &DeValue<'_>, range: RangeInclusive<Duration>) -> Read<Duration> {
     let (low, high) = (humantime::format_duration(*range.start()), humantime::format_duration(*range.end()));
-    let expected = format!("a time from \"{low}\" to \"{high}\", with its unit, like \"500ms\" or \"15m\"");
+    let expected =
+        format!("a duration from \"{low}\" to \"{high}\", with its unit, like \"500ms\" or \"15m\"");
     let Some(text) = value.as_str() else {
         let seconds = value.as_integer().map(|number| format!("{number}s"));
         let seconds =
@@ -205,13 +206,13 @@ pub(super) fn duration(value: &DeValue<'_>, range: RangeInclusive<Duration>) -> 
     let instead =
         suggest_duration(text, &range).map(|text| format!("; write \"{text}\"")).unwrap_or_default();
     if has_months(text) {
-        let message = format!("M stands for months, and minutes are m: give {expected}{instead}");
+        let message = format!("M means months, and m means minutes: expected {expected}{instead}");
         return Err((Kind::Range, message));
     }
     match time {
         Ok(time) => {
             let side = if time < *range.start() { format!("below {low}") } else { format!("above {high}") };
-            Err((Kind::Range, format!("{} is {side}: give {expected}", shown(text))))
+            Err((Kind::Range, format!("{} is {side}: expected {expected}", shown(text))))
         }
         Err(_) => {
             let (kind, message) = wrong(expected, value);
@@ -257,7 +258,7 @@ pub(super) fn choice<T: Copy>(value: &DeValue<'_>, choices: &[(&str, T)]) -> Rea
         wrong_with_suggestion(
             words.join(" or "),
             value,
-            near.map(|word| format!("\"{word}\" if that is meant")),
+            near.map(|word| format!("\"{word}\" if you meant that")),
         )
     })
 }
@@ -316,8 +317,7 @@ pub(super) fn usable_id(id: MemberId) -> Result<MemberId, String> {
     if id.0 == 0 || id.0 == u32::MAX {
         let address = Ipv4Addr::from(id.0);
         return Err(format!(
-            "the id {address} is the number {}, which stands for no member: give an id from 1 to {}, or the \
-             member's own IPv4 address",
+            "ID {address} equals {}, which is reserved: use an ID from 1 to {}, or the member's IPv4 address",
             id.0,
             u32::MAX - 1
         ));
@@ -343,21 +343,21 @@ mod tests {
         assert_eq!(with("\"::ffff:192.0.2.1\"", unicast), Ok(v4));
         assert_eq!(with("\"::ffff:c000:201\"", unicast), Ok(v4));
         assert_eq!(with("\"2001:db8::1\"", unicast), Ok("2001:db8::1".parse().unwrap()));
-        assert!(with("\"::ffff:224.0.0.1\"", unicast).unwrap_err().contains("one host"));
-        assert!(with("\"::ffff:0.0.0.0\"", unicast).unwrap_err().contains("one host"));
+        assert!(with("\"::ffff:224.0.0.1\"", unicast).unwrap_err().contains("not a unicast address"));
+        assert!(with("\"::ffff:0.0.0.0\"", unicast).unwrap_err().contains("not a unicast address"));
     }
 
     #[test]
     fn invalid_address_gets_a_suggestion() {
         for (written, words) in [
-            ("10.0.1.11/24", "write \"10.0.1.11\" (without the length of the prefix)"),
+            ("10.0.1.11/24", "write \"10.0.1.11\" (without the prefix length)"),
             (" 10.0.1.11 ", "write \"10.0.1.11\" (without the spaces"),
             ("[2001:db8::1]", "write \"2001:db8::1\""),
             ("10.0.1.11:80", "write \"10.0.1.11\" (without the port)"),
             ("fe80::1%eth0", "write \"fe80::1\" (without the interface)"),
             ("10,0,1,11", "write \"10.0.1.11\" (with dots)"),
             ("10.0.1.011", "write \"10.0.1.11\" (without leading zeros)"),
-            ("web1.example.org", "names are not looked up"),
+            ("web1.example.org", "host names are not resolved"),
             ("10.0.1.11\u{200b}", "zero-width space (U+200B)"),
             ("１0.0.1.11", "write 1"),
         ] {
@@ -401,7 +401,7 @@ mod tests {
             assert_eq!(read(written), Ok(Duration::from_secs(seconds)), "{written}");
         }
         for (written, words) in [
-            ("\"15M\"", "M stands for months"),
+            ("\"15M\"", "M means months"),
             ("\"15M\"", "write \"15m\""),
             ("\"1M\"", "months"),
             ("\"10S\"", "write \"10s\""),
@@ -459,7 +459,7 @@ mod tests {
         let choices = [("tcp", 1), ("udp", 2)];
         let read = |written: &str| with(written, |value| choice(value, &choices));
         assert_eq!(read("\"udp\""), Ok(2));
-        assert!(read("\"TCP\"").unwrap_err().contains("write \"tcp\" if that is meant"));
+        assert!(read("\"TCP\"").unwrap_err().contains("write \"tcp\" if you meant that"));
         assert!(!read("\"icmp\"").unwrap_err().contains("write"));
         assert!(read("6").unwrap_err().contains("not 6"));
     }

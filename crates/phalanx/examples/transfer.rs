@@ -56,12 +56,13 @@ const TICK: Duration = Duration::from_millis(10);
 
 fn main() -> Result<()> {
     let arguments: Vec<String> = std::env::args().skip(1).filter(|argument| argument != "--bench").collect();
-    let program = PathBuf::from(arguments.first().ok_or("name the program to start members with")?);
+    let program =
+        PathBuf::from(arguments.first().ok_or("the first argument must be the path of the phalanx binary")?);
     let rounds = arguments.get(1).map_or(Ok(ROUNDS), |text| text.parse())?;
     let flows = arguments.get(2).map_or(Ok(FLOWS), |text| text.parse())?;
     let part = arguments.get(3).map(String::as_str);
     if !matches!(part, None | Some("speed" | "forwarding")) {
-        return Err("the parts are speed and forwarding".into());
+        return Err("unknown benchmark: expected speed or forwarding".into());
     }
     if part != Some("forwarding") {
         speed(&program, rounds, flows)?;
@@ -108,7 +109,7 @@ fn forwarding(program: &Path, rounds: usize, flows: u64) -> Result<()> {
     thread::sleep(Duration::from_secs(1));
     let most = site.forwarded()?;
     let half = (most / 2.0) as u64;
-    println!("\nforwarded at most: {most:.0} packets/s; offered from here on: {half} packets/s");
+    println!("\nmaximum forwarding rate: {most:.0} packets/s; offered load: {half} packets/s");
     println!("round  packets/s without a transfer  with one  ratio");
     let mut ratios = Vec::new();
     for round in 1..=rounds {
@@ -118,7 +119,7 @@ fn forwarding(program: &Path, rounds: usize, flows: u64) -> Result<()> {
         let started = site.begin_join()?;
         let with = site.forwarded()?;
         if site.ended(started)?.is_some() {
-            return Err("the transfer was over before the packets were counted: take more flows".into());
+            return Err("the transfer finished before the packets were counted: use more flows".into());
         }
         site.load.offer(0);
         site.wait_for_end(started)?;
@@ -241,7 +242,7 @@ impl Site {
                 }
             }
             if begun.elapsed() > TIMEOUT {
-                return Err("member 1 sends member 2 nothing".into());
+                return Err("member 1 did not start a transfer to member 2".into());
             }
         }
     }
@@ -264,7 +265,7 @@ impl Site {
                 return Ok(took);
             }
             if begun.elapsed() > TIMEOUT {
-                return Err("the transfer does not end".into());
+                return Err("the transfer did not finish".into());
             }
         }
     }
@@ -278,7 +279,7 @@ impl Site {
         {
             self.tick()?;
             if begun.elapsed() > TIMEOUT {
-                return Err("member 1 does not notice that member 2 is dead".into());
+                return Err("member 1 did not detect the failure of member 2".into());
             }
         }
         Ok(())
@@ -373,7 +374,7 @@ async fn receive(
     config.transport_config(transport());
     let endpoint = quinn::Endpoint::server(config, address)?;
     ready.send(())?;
-    let connection = endpoint.accept().await.ok_or("nobody came")?.await?;
+    let connection = endpoint.accept().await.ok_or("no incoming connection")?.await?;
     let (mut send, mut receive) = connection.accept_bi().await?;
     while receive.read_chunk(64 << 10, true).await?.is_some() {}
     send.write_all(b"all").await?;
@@ -421,7 +422,7 @@ impl Load {
         let own = Arc::clone(&load);
         drop(lab.world().client.spawn_thread(move || {
             if let Err(error) = own.generate(service, flows) {
-                eprintln!("the generator: {error}");
+                eprintln!("traffic generator failed: {error}");
             }
         })?);
         Ok(load)

@@ -49,7 +49,7 @@ pub struct Subject {
 /// Parses a member ID as the configuration does: a number, or an IPv4 address that stands for one.
 fn member(text: &str) -> Result<u32, String> {
     let number = text.parse().ok().or_else(|| text.parse().ok().map(Ipv4Addr::to_bits));
-    number.ok_or_else(|| "give the member's id, as `phalanx members` shows it".to_owned())
+    number.ok_or_else(|| "expected a member ID, as shown by `phalanx members`".to_owned())
 }
 
 impl Subject {
@@ -177,7 +177,7 @@ pub(crate) fn leave(leave: &Leave) -> anyhow::Result<ExitCode> {
         }
         tokio::select! {
             done = order => done,
-            () = print_progress(&daemon.socket) => bail!("the progress ended before the leave"),
+            () = print_progress(&daemon.socket) => bail!("progress reporting stopped before the member left"),
         }
     })?;
     let printed = print_result(&done, daemon.json)?;
@@ -217,11 +217,11 @@ async fn post(socket: &Path, path: &str, order: &impl Serialize, timeout: Durati
     let (status, body) = http::request_unix(socket, path, Some(body), timeout).await.map_err(|error| {
         let why = match error.kind() {
             ErrorKind::NotFound | ErrorKind::ConnectionRefused => {
-                "no daemon takes actions there: is it running, and is that its admin.socket (--socket)?"
+                "cannot reach the daemon: is it running, and does --socket match its admin.socket?"
             }
-            ErrorKind::PermissionDenied => "you may not open it: use sudo, or be in its group",
-            ErrorKind::TimedOut => "the daemon does not answer in time: its log says what it does",
-            _ => "the daemon's answer did not arrive: its log says whether it has done it",
+            ErrorKind::PermissionDenied => "permission denied: use sudo, or join the socket's group",
+            ErrorKind::TimedOut => "the daemon did not respond in time: check its log",
+            _ => "no response from the daemon: check its log to see whether the action was applied",
         };
         anyhow!("{name}: {why}")
     })?;
@@ -229,11 +229,15 @@ async fn post(socket: &Path, path: &str, order: &impl Serialize, timeout: Durati
         let reported = serde_json::from_slice::<ErrorBody>(&body).map(|body| body.error);
         bail!(
             "{}",
-            reported.unwrap_or_else(|_| format!("{name} answers with status {status}: is it Phalanx?"))
+            reported.unwrap_or_else(|_| format!(
+                "{name} returned HTTP status {status}: check that it is a Phalanx \
+                admin socket"
+            ))
         );
     }
-    serde_json::from_slice(&body)
-        .with_context(|| format!("what {name} answers cannot be read: is it Phalanx of this version?"))
+    serde_json::from_slice(&body).with_context(|| {
+        format!("cannot parse the response from {name} (is it the same version of Phalanx?)")
+    })
 }
 
 #[cfg(test)]

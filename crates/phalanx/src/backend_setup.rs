@@ -115,7 +115,7 @@ fn check(setups: &[Setup]) -> Result<ExitCode> {
 fn vip(text: &str) -> Result<IpAddr, String> {
     let address: IpAddr = text
         .parse()
-        .map_err(|_| "give an address without prefix length or port, like 192.0.2.1 or 2001:db8::1")?;
+        .map_err(|_| "expected an address without prefix length or port, like 192.0.2.1 or 2001:db8::1")?;
     let address = address.to_canonical();
     let is_reserved = match address {
         IpAddr::V4(v4) => v4.is_broadcast(),

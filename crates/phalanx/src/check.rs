@@ -64,7 +64,7 @@ pub fn check(file: &Path, show: Show) -> ExitCode {
         return match text {
             Ok(text) => print(&text),
             Err(error) => {
-                print_error(&format!("{shown}: the configuration cannot be shown: {error}"));
+                print_error(&format!("{shown}: cannot print the configuration: {error}"));
                 ExitCode::FAILURE
             }
         };
@@ -84,59 +84,71 @@ pub fn warnings(config: &Config) -> Vec<String> {
     let mut out = Vec::new();
     if config.member.seeds.iter().all(|seed| seed.address.ip() == config.member.address) {
         out.push(
-            "member.seeds: names no other member, so this one is alone until another one calls".to_owned(),
+            "member.seeds: lists no other member, so this member runs alone until another one contacts it"
+                .to_owned(),
         );
     }
     if config.member.state_dir.is_some() {
-        out.push("member.state_dir: has no effect, a member keeps nothing on disk: leave it out".to_owned());
+        out.push(
+            "member.state_dir: has no effect, because a member stores nothing on disk: remove it".to_owned(),
+        );
     }
     if !config.cluster.replication {
         out.push(
-            "cluster.replication: is off, so connections break when a member dies: set it to true".to_owned(),
+            "cluster.replication: is off, so connections break when a member fails: set it to true"
+                .to_owned(),
         );
     }
     if config.cluster.scoring != ScoringKind::Rendezvous {
         out.push(
-            "cluster.scoring: the shares of crc8 are uneven (of three members one can get half): prefer \
+            "cluster.scoring: crc8 distributes flows unevenly (one of three members can get half): prefer \
              \"rendezvous\""
                 .to_owned(),
         );
     }
     if !config.admin.listen.ip().is_loopback() {
-        out.push("admin.listen: everyone who reaches this address can read the admin API".to_owned());
+        out.push("admin.listen: anyone who can reach this address can read the admin API".to_owned());
     }
     if config.cluster.backup_site == phalanx_config::BackupSite::Other && config.member.site.is_empty() {
-        out.push("member.site: is empty though cluster.backup_site = \"other\": name the site".to_owned());
+        out.push(
+            "member.site: is empty, but cluster.backup_site = \"other\" needs it: set this member's \
+            site"
+                .to_owned(),
+        );
     }
     let (at_entry, sites) = (config.cluster.owner_site == OwnerSite::Entry, &config.cluster.sites);
     for service in &config.services {
         let named = || service.backends.iter().map(|backend| &backend.site).filter(|site| !site.is_empty());
         if !at_entry && named().next().is_some() {
             out.push(format!(
-                "service {}: sites of backends have no effect without cluster.owner_site = \"entry\"",
+                "service {}: backend sites have no effect without cluster.owner_site = \"entry\"",
                 service.name
             ));
         }
         if let Some(site) = named().find(|site| at_entry && !sites.contains(site)) {
             out.push(format!(
-                "service {}: no connection prefers the backends of site {site}, which is not among cluster.sites",
+                "service {}: no connection prefers the backends of site {site}, which is not in cluster.sites",
                 service.name
             ));
         }
         let is_announced = config.member.route_table.is_some() || config.member.answer_arp;
         if service.all_down == AllDown::Withdraw && !is_announced {
             out.push(format!(
-                "service {}: all_down = \"withdraw\" withdraws nothing, since nothing is announced: set member.route_table or \
+                "service {}: all_down = \"withdraw\" has no effect, because this member does not advertise VIPs: set \
+                 member.route_table or \
                  member.answer_arp",
                 service.name
             ));
         }
         if service.backends.iter().all(|backend| backend.effective_weight() == 0) {
-            out.push(format!("service {}: every backend is drained, so it takes no new flows", service.name));
+            out.push(format!(
+                "service {}: every backend is drained, so it accepts no new flows",
+                service.name
+            ));
         }
         if service.linger > service.idle_timeout {
             out.push(format!(
-                "service {}: linger is longer than idle_timeout, which ends flows first",
+                "service {}: linger is longer than idle_timeout, so idle_timeout expires flows first",
                 service.name
             ));
         }
@@ -144,7 +156,7 @@ pub fn warnings(config: &Config) -> Vec<String> {
             && health.timeout > health.interval
         {
             out.push(format!(
-                "service {}: health.timeout is longer than health.interval, so checks are rarer than asked for",
+                "service {}: health.timeout is longer than health.interval, so checks can run less often than configured",
                 service.name
             ));
         }
@@ -197,8 +209,8 @@ fn path_warnings(config: &Config) -> Vec<String> {
     let narrow = |to: IpAddr| {
         let mtu = path_mtu::probe(from, to, HANDOFF_MTU as u16).ok().filter(|mtu| *mtu < HANDOFF_MTU)?;
         Some(format!(
-            "member.seeds: the path to {to} takes packets of {mtu} bytes: set the MTU between members to {HANDOFF_MTU} \
-             or more, or leave cluster.handoff_fragment out"
+            "member.seeds: the path to {to} has an MTU of {mtu} bytes: set the MTU between members to {HANDOFF_MTU} \
+             or more, or remove cluster.handoff_fragment"
         ))
     };
     std::thread::scope(|scope| {
@@ -213,7 +225,7 @@ fn mtu_warning(name: &str, mtu: u32, fragments: bool) -> Option<String> {
     let cost = if fragments {
         "hand-offs of full-size packets are fragmented"
     } else {
-        "clients are told a smaller MTU when a full-size packet is handed off"
+        "clients receive an ICMP error with a smaller MTU when a full-size packet is handed off"
     };
     (mtu < HANDOFF_MTU).then(|| {
         format!(
@@ -262,7 +274,9 @@ pub(crate) fn raw_socket_permission() -> Result<(), String> {
         Err(Errno::PERM | Errno::ACCESS) => Err("no permission for raw sockets: run as root, or give the \
              process CAP_NET_RAW and CAP_NET_ADMIN"
             .to_owned()),
-        Err(error) => Err(format!("raw sockets cannot be opened ({error}): is AF_PACKET in the kernel?")),
+        Err(error) => {
+            Err(format!("cannot open a raw socket ({error}): check that the kernel supports AF_PACKET"))
+        }
     }
 }
 
@@ -332,7 +346,7 @@ mod tests {
                 "address = \"10.0.2.31\"\ndrain = true",
                 "service dns: every backend is drained",
             ),
-            ("site = \"\" ", "site = \"a\" ", "service web: sites of backends"),
+            ("site = \"\" ", "site = \"a\" ", "service web: backend sites"),
         ] {
             let found = warnings_with(from, to);
             assert_eq!(found.len(), 1, "{from}: {found:?}");
@@ -357,7 +371,7 @@ mod tests {
         let lines = |count: usize| first((0..count).map(|line| line.to_string()));
         assert_eq!(lines(20).len(), 20);
         assert_eq!(lines(10_000).len(), 21);
-        assert_eq!(lines(10_000)[20], "there are 9980 more warnings");
+        assert_eq!(lines(10_000)[20], "9980 more warnings not shown");
     }
 
     #[test]

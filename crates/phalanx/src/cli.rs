@@ -13,7 +13,7 @@ use crate::messages::causes;
 use crate::output::{EXIT_USAGE, print, print_error, report_config_errors};
 use crate::{actions, backend_setup, check, daemon, decap, detach, logging, query};
 use phalanx_config::keys;
-use phalanx_config::{Config, ConfigError, parse_socket, printable};
+use phalanx_config::{Config, parse_socket, printable};
 
 /// A clustered L4 load balancer that keeps connections alive when a member crashes, joins or leaves.
 #[derive(Debug, Parser)]
@@ -130,8 +130,9 @@ pub struct Query {
 
 /// Parses an address with a port, including the forms that appear in server logs.
 fn endpoint(text: &str) -> Result<SocketAddr, String> {
-    parse_socket(text)
-        .ok_or_else(|| "give an address with a port, like 198.51.100.7:1234 or [2001:db8::7]:1234".to_owned())
+    parse_socket(text).ok_or_else(|| {
+        "expected an address with a port, like 198.51.100.7:1234 or [2001:db8::7]:1234".to_owned()
+    })
 }
 
 /// Parses the command line and runs the subcommand.
@@ -197,11 +198,11 @@ fn run(file: &Path, bpf_object: Option<PathBuf>) -> ExitCode {
     match daemon::run(config) {
         Ok(daemon::Ended::Left) => ExitCode::SUCCESS,
         Ok(daemon::Ended::Refused(reason)) => {
-            tracing::error!("{reason}");
+            tracing::error!(%reason, "cluster refused this member");
             ExitCode::from(EXIT_USAGE)
         }
         Err(error) => {
-            tracing::error!("{}", causes(&error));
+            tracing::error!(error = %causes(&error), "daemon failed");
             ExitCode::from(EXIT_USAGE)
         }
     }
@@ -226,10 +227,10 @@ fn keygen(file: &Path) -> ExitCode {
     let shown = printable(&file.to_string_lossy());
     match keys::generate(file).and_then(|()| Ok(keys::hash_seed()?)) {
         Ok(seed) => print(&format!(
-            "wrote {shown}: copy it to every member, readable by its owner only\nhash_seed = \"{seed}\"\n"
+            "wrote {shown}: copy it to every member, and keep it readable only by its owner\nhash_seed = \"{seed}\"\n"
         )),
         Err(keys::KeyFileError::Io(error)) => {
-            print_error(&format!("{shown}: the key file cannot be written ({error}): choose another path"));
+            print_error(&format!("{shown}: cannot write the key file ({error}): choose another path"));
             ExitCode::from(EXIT_USAGE)
         }
         Err(error) => fail(&error.to_string()),

@@ -74,11 +74,11 @@ pub fn run(args: &DecapArgs) -> Result<()> {
         let socket = Socket::new(Domain::for_address(address), Type::DGRAM, None)?;
         if address.is_ipv6() {
             socket.set_only_v6(true)?;
-            accept_zero_checksum(&socket).context("cannot take UDP over IPv6 without checksums")?;
+            accept_zero_checksum(&socket).context("cannot enable zero UDP checksums for IPv6")?;
         }
-        socket
-            .bind(&address.into())
-            .with_context(|| format!("cannot take UDP port {}: is a kernel fou on it?", args.gue_port))?;
+        socket.bind(&address.into()).with_context(|| {
+            format!("cannot bind UDP port {} (is a kernel FOU listener using it?)", args.gue_port)
+        })?;
         sources.push(Source::new(socket, Header::None)?);
     }
     let mut sink = Sink::open(args)?;
@@ -228,7 +228,7 @@ impl Sink {
             Err(error) if !error.is_exists() => return Err(error.into()),
             Ok(()) | Err(_) => {}
         }
-        let mac = netlink.link(name)?.mac.context("the veth has no hardware address")?;
+        let mac = netlink.link(name)?.mac.context("the veth has no MAC address")?;
         let feeder = netlink.link(&feeder)?;
         netlink.set_up(feeder.index)?;
         // With protocol 0 the socket only sends, and receives nothing.

@@ -20,7 +20,7 @@ const LEGACY_RULE: Rule = Rule { family: Family::V4, mark: 0x5058_0001, table: 0
 #[derive(Debug, thiserror::Error)]
 enum DetachError {
     /// The daemon is running and still uses its kernel state.
-    #[error("{0}: its daemon runs: stop it first (SIGTERM), which detaches by itself")]
+    #[error("{0}: the daemon is still running: stop it with SIGTERM, which also detaches it")]
     DaemonRunning(String),
     /// A system call failed.
     #[error("{0}: {1}")]
@@ -46,7 +46,7 @@ pub(crate) fn command(file: &Path, pin_dir: Option<PathBuf>) -> ExitCode {
         },
     };
     match removed {
-        Ok(removed) if removed.is_empty() => print("nothing to detach: no daemon has left anything here\n"),
+        Ok(removed) if removed.is_empty() => print("nothing to detach: no leftover kernel state was found\n"),
         Ok(removed) => print(&format!("detached: {}\n", removed.join("; "))),
         Err(error) => {
             print_error(&format!("phalanx: {error}"));
@@ -84,15 +84,15 @@ fn detach_all(config: &Config) -> Result<Vec<String>, DetachError> {
         .map_err(DetachError::of(format!("member {} at {address}", config.member.id)))?;
     if !interfaces.is_empty() {
         removed.push(format!(
-            "the drop on tc ingress of {} is gone, and this host has the services' packets again",
+            "removed the tc ingress drop filter from {}, so this host receives packets for the VIPs again",
             interfaces.join(", ")
         ));
     }
-    if daemon::next_hops::own_backend::remove() {
-        removed.push("the interfaces by which this host was a backend of its own are gone".to_owned());
+    if phalanx_host::own_backend::remove() {
+        removed.push("removed the interfaces for the local backend".to_owned());
     }
     if delete_legacy_rules() {
-        removed.push("the ip rule of health checks is gone".to_owned());
+        removed.push("removed the ip rule for health checks".to_owned());
     }
     Ok(removed)
 }
@@ -100,7 +100,7 @@ fn detach_all(config: &Config) -> Result<Vec<String>, DetachError> {
 fn detach_pins(directory: &Path) -> Result<Option<String>, DetachError> {
     let shown = printable(&directory.to_string_lossy());
     let was_there = retry_while_running(|| daemon::detach(directory)).map_err(DetachError::of(&shown))?;
-    Ok(was_there.then(|| format!("programs and tables of {shown} are gone")))
+    Ok(was_there.then(|| format!("removed the XDP programs and maps pinned in {shown}")))
 }
 
 /// Deletes the routing rules of version 0.1. Returns true if there were any.

@@ -50,7 +50,7 @@ pub fn start(config: &LogConfig) -> Logging {
         Err(_) => tracing::debug!("logging was already started"),
     }
     for env_warning in env_warnings {
-        tracing::warn!("PHALANX_LOG: {env_warning}");
+        tracing::warn!(detail = %env_warning, "problem with PHALANX_LOG");
     }
     Logging { _writer: guard }
 }
@@ -61,8 +61,10 @@ fn choose(wanted: Option<&str>, level: &str) -> (String, Vec<String>) {
         None => (level.to_owned(), Vec::new()),
         Some((_, Ok(levels))) => (levels.filter, levels.warnings),
         Some((text, Err(_))) => {
-            let env_warning =
-                format!("\"{}\" is no level, so log.level counts: give {EXPECTED}", shown(text));
+            let env_warning = format!(
+                "\"{}\" is not a log level, so log.level is used instead: expected {EXPECTED}",
+                shown(text)
+            );
             (level.to_owned(), vec![env_warning])
         }
     }

@@ -24,7 +24,7 @@ pub(crate) fn print(text: &str) -> ExitCode {
     match ignore_broken_pipe(io::stdout().write_all(text.as_bytes()).and_then(|()| io::stdout().flush())) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            print_error(&format!("phalanx: the output cannot be written: {error}"));
+            print_error(&format!("phalanx: cannot write the output: {error}"));
             ExitCode::FAILURE
         }
     }

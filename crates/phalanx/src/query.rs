@@ -36,10 +36,10 @@ fn sockets(admin: &str) -> anyhow::Result<Vec<SocketAddr>> {
     };
     let found: Vec<SocketAddr> = named
         .with_context(|| {
-            format!("--admin {}: give an address with a port, like 127.0.0.1:{PORT}", shown(admin))
+            format!("--admin {}: expected an address with a port, like 127.0.0.1:{PORT}", shown(admin))
         })?
         .collect();
-    ensure!(!found.is_empty(), "--admin {}: this name has no address", shown(admin));
+    ensure!(!found.is_empty(), "--admin {}: the name does not resolve to an address", shown(admin));
     Ok(found)
 }
 
@@ -65,16 +65,21 @@ pub(crate) fn ask<T: DeserializeOwned>(
     });
     let admin = if admin.trim().is_empty() { sockets[0].to_string() } else { shown(admin) };
     let (status, body) = asked.with_context(|| {
-        format!("no daemon answers on {admin}: is it running, and is that its admin.listen (--admin)?")
+        format!(
+            "cannot reach the daemon at {admin} (is it running, and does --admin match its admin.listen?)"
+        )
     })?;
     if status != 200 {
         let api_error = serde_json::from_slice::<ErrorBody>(&body).map(|body| body.error);
         bail!(
             "{}",
-            api_error.unwrap_or_else(|_| format!("{admin} answers with status {status}: is it Phalanx?"))
+            api_error.unwrap_or_else(|_| format!(
+                "{admin} returned HTTP status {status}: check that it is a Phalanx \
+                admin API"
+            ))
         );
     }
-    let unread = || format!("what {admin} answers cannot be read: is it Phalanx of this version?");
+    let unread = || format!("cannot parse the response from {admin} (is it the same version of Phalanx?)");
     let answer: T = serde_json::from_slice(&body).with_context(unread)?;
     if json {
         let value: serde_json::Value = serde_json::from_slice(&body).with_context(unread)?;
@@ -98,7 +103,8 @@ pub(crate) fn members(answer: &Members) -> String {
             dash(&member.site),
             if member.weight == 0 { "director".to_owned() } else { member.weight.to_string() },
             match &member.waits {
-                Some(what) => format!("{}, waits {what}", member.state),
+                Some(what) if what.starts_with("weight") => format!("{}, waiting for {what}", member.state),
+                Some(what) => format!("{}, waiting {what}", member.state),
                 None => member.state.clone(),
             },
             member.liveness.clone(),
@@ -118,14 +124,13 @@ pub(crate) fn members(answer: &Members) -> String {
         let waiting: Vec<String> = waiting.map(|member| member.id.to_string()).collect();
         let _ = writeln!(
             out,
-            "a change is planned, to view {pending}; not ready yet: {}",
+            "membership change pending, to view {pending}; members not ready: {}",
             dash(&waiting.join(", "))
         );
     }
     for member in answer.members.iter().filter(|member| !member.answers_for.is_empty()) {
         let addresses: Vec<String> = member.answers_for.iter().map(IpAddr::to_string).collect();
-        let _ =
-            writeln!(out, "neighbours who ask for {} are told member {}", addresses.join(", "), member.id);
+        let _ = writeln!(out, "member {} answers ARP/NDP for {}", member.id, addresses.join(", "));
     }
     for member in &answer.members {
         if let Some(set) = &member.overridden {
@@ -136,7 +141,7 @@ pub(crate) fn members(answer: &Members) -> String {
         let _ = writeln!(out, "warning: {warning}");
     }
     if answer.sites.len() > 1 {
-        let mut rows = vec![["site", "members", "its loss breaks"].map(str::to_owned).to_vec()];
+        let mut rows = vec![["site", "members", "flows at risk"].map(str::to_owned).to_vec()];
         for site in &answer.sites {
             rows.push(vec![site.name.clone(), site.members.to_string(), site.loss_breaks.to_string()]);
         }
@@ -155,15 +160,15 @@ fn overridden(set: &Override, now_ms: u64) -> String {
     let ago = time(now_ms.saturating_sub(set.at_ms));
     let mut out = format!("{}, set by {} on member {} {ago} ago", set.says, set.author, set.member);
     match set.resets_in_ms {
-        Some(0) => out += "; its connections end now",
-        Some(left) => out += &format!("; its connections end in {}", time(left)),
+        Some(0) => out += "; its connections are being reset",
+        Some(left) => out += &format!("; its connections are reset in {}", time(left)),
         None => {}
     }
     if let Some(left) = set.ends_in_ms {
-        out += &format!("; the files count again in {}", time(left));
+        out += &format!("; the override expires in {}", time(left));
     }
     if let Some(file) = set.file.as_ref().filter(|file| **file != set.says) {
-        out += &format!("; the file says {file}");
+        out += &format!("; the configuration file has {file}");
     }
     out
 }
@@ -177,7 +182,7 @@ pub(crate) fn services(answer: &Services) -> String {
     for service in &answer.services {
         for (index, backend) in service.backends.iter().enumerate() {
             let head = |text: String| if index == 0 { text } else { String::new() };
-            let open = if service.fail_open { " (fails open)" } else { "" };
+            let open = if service.fail_open { " (failing open)" } else { "" };
             rows.push(vec![
                 head(format!("{}{open}", service.name)),
                 head(format!("{} {}", service.protocol, SocketAddr::new(service.address, service.port))),
@@ -215,7 +220,7 @@ fn announcements(services: &[ServiceStatus]) -> String {
         .collect();
     let mut out = String::new();
     for (address, Announcement { announced, reason }) in all {
-        let state = if *announced { "is announced to routers" } else { "is not announced to routers" };
+        let state = if *announced { "is advertised to routers" } else { "is not advertised to routers" };
         let reason = reason.as_ref().map(|reason| format!(": {reason}")).unwrap_or_default();
         let _ = writeln!(out, "{address} {state}{reason}");
     }
@@ -244,11 +249,11 @@ pub(crate) fn explain(answer: &Explain) -> String {
     }
     if let Some(slot) = answer.slot {
         let backend = some(answer.consistent_backend.map(|ip| ip.to_string()));
-        line("consistent", format!("{backend} (slot {slot})"));
+        line("hashed", format!("{backend} (slot {slot})"));
     }
-    let note = if answer.deviates { " (deviates: only state keeps this flow alive)" } else { "" };
+    let note = if answer.deviates { " (deviates: this flow breaks if its record is lost)" } else { "" };
     line("recorded", format!("{}{note}", some(answer.recorded_backend.map(|ip| ip.to_string()))));
-    line("here", answer.verdict.clone());
+    line("verdict", answer.verdict.clone());
 
     let has_sites = answer.ranking.iter().any(|ranked| ranked.site.is_some());
     let mut rows = vec![["rank", "member", "score", "weight", "liveness"].map(str::to_owned).to_vec()];
@@ -287,7 +292,7 @@ pub(crate) fn explain(answer: &Explain) -> String {
     }
     if !answer.silent.is_empty() {
         let silent: Vec<String> = answer.silent.iter().map(u32::to_string).collect();
-        let _ = writeln!(out, "did not answer: {}", silent.join(", "));
+        let _ = writeln!(out, "no response from members: {}", silent.join(", "));
     }
     out
 }
@@ -367,13 +372,13 @@ mod tests {
         assert_eq!(lines[0], "cluster lab, view aa");
         assert!(lines[2].starts_with("1*") && lines[2].ends_with("same"), "{text}");
         assert!(lines[3].contains("director") && lines[3].ends_with("other"), "{text}");
-        assert!(lines[3].contains("active, waits to leave"), "{text}");
-        assert_eq!(lines[4], "a change is planned, to view cc; not ready yet: 2");
-        assert_eq!(lines[5], "neighbours who ask for 192.0.2.1 are told member 1");
+        assert!(lines[3].contains("active, waiting to leave"), "{text}");
+        assert_eq!(lines[4], "membership change pending, to view cc; members not ready: 2");
+        assert_eq!(lines[5], "member 1 answers ARP/NDP for 192.0.2.1");
         assert_eq!(lines[6], "warning: backends differ");
         assert_eq!(
             lines[7..],
-            ["", "site   members  its loss breaks", "oslo   2        3", "paris  2        0"]
+            ["", "site   members  flows at risk", "oslo   2        3", "paris  2        0"]
         );
     }
 
@@ -395,14 +400,14 @@ mod tests {
             backends: vec![],
         };
         let mut all = vec![
-            service("a", "192.0.2.2", Some("this member leaves")),
+            service("a", "192.0.2.2", Some("this member is leaving")),
             service("b", "192.0.2.1", None),
             service("c", "192.0.2.1", None),
         ];
         let text = announcements(&all);
         assert_eq!(
             text,
-            "192.0.2.1 is announced to routers\n192.0.2.2 is not announced to routers: this member leaves\n"
+            "192.0.2.1 is advertised to routers\n192.0.2.2 is not advertised to routers: this member is leaving\n"
         );
         all.iter_mut().for_each(|service| service.announcement = None);
         assert_eq!(announcements(&all), "");
@@ -421,7 +426,8 @@ mod tests {
         };
         assert_eq!(
             overridden(&set, 301_000),
-            "drain, set by alice on member 2 5m ago; its connections end in 1m; the files count again in 2h; the file says weight 100"
+            "drain, set by alice on member 2 5m ago; its connections are reset in 1m; the override expires in 2h; the \
+             configuration file has weight 100"
         );
         set = Override { file: Some("drain".into()), ends_in_ms: None, resets_in_ms: None, ..set };
         assert_eq!(overridden(&set, 0), "drain, set by alice on member 2 0s ago");
@@ -508,7 +514,7 @@ mod tests {
             "10.0.2.22 (deviates",
             "suspect",
             "1s 500ms",
-            "did not answer: 3",
+            "no response from members: 3",
         ] {
             assert!(text.contains(words), "{words} is missing in\n{text}");
         }

@@ -165,7 +165,7 @@ fn new_object_replaces_the_program_under_load() {
     lossless_with_a_third_deviating(options);
     upgrade.join().expect("the object was replaced");
     let log = log(keep.path(), 2);
-    assert!(log.contains(ADOPTED) && log.contains("in the place of the one before"), "{log}");
+    assert!(log.contains(ADOPTED) && log.contains("attached XDP program replaced"), "{log}");
 }
 
 /// Runs `phalanx detach` on member 1's host, with its configuration or its pin directory.
@@ -196,7 +196,10 @@ fn detach_is_refused_while_the_daemon_runs_and_cleans_up_afterwards() {
     let refused = detach(&lab, "--config", &configuration);
     let stderr_text = String::from_utf8_lossy(&refused.stderr).into_owned();
     assert_eq!(refused.status.code(), Some(2), "{stderr_text}");
-    assert!(stderr_text.contains("its daemon runs") && stderr_text.lines().count() == 1, "{stderr_text}");
+    assert!(
+        stderr_text.contains("the daemon is still running") && stderr_text.lines().count() == 1,
+        "{stderr_text}"
+    );
     assert!(is_pinned("link-eth0"));
 
     lab.carry_out(Action::Kill(1)).expect("kill");

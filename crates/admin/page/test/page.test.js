@@ -285,6 +285,6 @@ test("explain output matches the CLI's", () => {
     const { facts, ranking, holders, silent } = model.explanation(answer);
     const lines = facts.map(([name, value]) => `${name.padEnd(13)}${value}\n`).join("");
     const held = holders.length > 0 ? columns(holders) : "no member holds the flow\n";
-    assert.equal(`${lines}\n${columns(ranking)}\n${held}${silent ? `did not answer: ${silent}\n` : ""}`, expected);
+    assert.equal(`${lines}\n${columns(ranking)}\n${held}${silent ? `no response from members: ${silent}\n` : ""}`, expected);
   }
 });

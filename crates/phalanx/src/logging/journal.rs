@@ -65,13 +65,13 @@ mod tests {
             .event_format(JournalFormat::default())
             .finish();
         tracing::subscriber::with_default(subscriber, || {
-            tracing::warn!(target: "phalanx", "a backend is gone");
-            tracing::info!(target: "phalanx", member = 2, "is here");
+            tracing::warn!(target: "phalanx", "backend unhealthy");
+            tracing::info!(target: "phalanx", member = 2, "member joined");
         });
         let mut text = String::new();
         file.rewind().expect("rewind");
         file.read_to_string(&mut text).expect("text");
-        assert_eq!(text, "<4>phalanx: a backend is gone\n<6>phalanx: is here member=2\n");
+        assert_eq!(text, "<4>phalanx: backend unhealthy\n<6>phalanx: member joined member=2\n");
         assert!(!is_journal(&file), "this file is not a journal stream");
     }
 }

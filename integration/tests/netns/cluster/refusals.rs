@@ -74,7 +74,7 @@ fn error_message(from: &str, to: &str) -> String {
 #[test]
 fn configuration_errors_print_one_line_and_exit_with_2() {
     for (from, to, words) in [
-        ("\"2@127.0.0.2\"", "\"1@127.0.0.2\"", &["member.seeds", "id 1 stands for", "unique"][..]),
+        ("\"2@127.0.0.2\"", "\"1@127.0.0.2\"", &["member.seeds", "ID 1 is used for both", "unique"][..]),
         ("id = 1", "id = 1\nwieght = 5", &["member.wieght", "unknown field", "write weight"]),
         ("id = 1", "id = 1\nweight = -5", &["member.weight", "-5 is below 0", "from 0 to"]),
         (

@@ -232,12 +232,12 @@ fn drop_program_survives_sigkill_until_adopted_or_detached() {
     assert_eq!(copies(&wire, 5000, FRAMES, &|| 0), (FRAMES, 0));
     assert_eq!(wire.by_kernel(), by_kernel, "at no moment of the start did the kernel forward");
     let (is_done, text) = detach(&wire, directory.path());
-    assert!(!is_done && text.contains("its daemon runs"), "{text}");
+    assert!(!is_done && text.contains("the daemon is still running"), "{text}");
 
     member.signal(libc::SIGKILL);
     member.wait();
     let (is_done, text) = detach(&wire, directory.path());
-    assert!(is_done && text.contains("tc ingress of eth0 is gone"), "{text}");
+    assert!(is_done && text.contains("removed the tc ingress drop filter from eth0"), "{text}");
     assert_eq!(copies(&wire, 6000, 0, &|| 0), (0, FRAMES as u64), "the kernel has these packets again");
     let (is_done, text) = detach(&wire, directory.path());
     assert!(is_done && text.contains("nothing to detach"), "{text}");
@@ -264,6 +264,6 @@ fn drop_program_stays_after_leave_until_restart_or_detach() {
     member.signal(libc::SIGTERM);
     member.wait();
     let (is_done, text) = detach(&wire, directory.path());
-    assert!(is_done && text.contains("tc ingress of eth0 is gone"), "{text}");
+    assert!(is_done && text.contains("removed the tc ingress drop filter from eth0"), "{text}");
     assert_eq!(copies(&wire, 6000, 0, &|| 0), (0, FRAMES as u64), "the kernel has these packets again");
 }

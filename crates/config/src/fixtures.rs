@@ -1,4 +1,6 @@
 //! Small configurations for the unit tests of this and other crates.
+//!
+//! The module is always compiled. Behind a feature, `cargo test` would build this crate and its dependents a second time.
 
 use std::path::Path;
 
@@ -23,7 +25,8 @@ impl Environment for FakeHost {
     }
 }
 
-pub(crate) const SMALL: &str = r#"[member]
+/// The minimal configuration file.
+pub const SMALL: &str = r#"[member]
 id = 1
 address = "10.0.1.11"
 [cluster]
@@ -45,7 +48,8 @@ pub(crate) fn parse(text: &str) -> Result<Config, Vec<ConfigError>> {
     Config::parse(Path::new("/etc/phalanx/phalanx.toml"), text, &FakeHost)
 }
 
-pub(crate) fn good(text: &str) -> Config {
+/// Parses a file that must be valid.
+pub fn good(text: &str) -> Config {
     parse(text).unwrap_or_else(|errors| panic!("{errors:#?}"))
 }
 

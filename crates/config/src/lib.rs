@@ -17,7 +17,6 @@ mod digest;
 mod environment;
 mod error;
 mod file;
-#[cfg(any(test, feature = "fixtures"))]
 pub mod fixtures;
 mod host_checks;
 pub mod keys;

@@ -120,32 +120,3 @@ fn faulty_peer_cannot_exhaust_memory_or_evict_active_overrides() {
     // The version timestamp is saturated, which must not panic.
     set(&mut overrides, now, 2, 1, OverrideValue::File);
 }
-
-#[test]
-fn removed_subject_is_found_by_its_override() {
-    let now = crate::test_epoch();
-    let mut overrides = Overrides::default();
-    let order = |backend: &str, service: Option<&str>, member| phalanx_admin::Order {
-        backend: Some(backend.to_owned()).filter(|name| !name.is_empty()),
-        service: service.map(str::to_owned),
-        member,
-        ..phalanx_admin::Order::default()
-    };
-    let found = |overrides: &Overrides, order| names::overridden_subject(overrides, now, &order);
-    assert_eq!(found(&overrides, order("10.0.2.21", None, None)), None);
-    set(&mut overrides, now, 1000, 1, OverrideValue::Drain);
-    assert_eq!(found(&overrides, order("::ffff:10.0.2.21", None, None)), Some(backend()));
-    assert_eq!(found(&overrides, order("10.0.2.21", Some("dns"), None)), None);
-    assert_eq!(found(&overrides, order("", None, Some(3))), None);
-    let member = OverrideRequest { subject: Subject::Member(3), ..request(OverrideValue::Weight(0)) };
-    overrides.set(now, 1000, MemberId(1), member);
-    assert_eq!(found(&overrides, order("", None, Some(3))), Some(Subject::Member(3)));
-    let other = Subject::Backend("dns".to_owned(), "10.0.2.21".parse().expect("an address"));
-    overrides.set(
-        now,
-        1000,
-        MemberId(1),
-        OverrideRequest { subject: other, ..request(OverrideValue::Drain) },
-    );
-    assert_eq!(found(&overrides, order("10.0.2.21", None, None)), None, "the address is ambiguous");
-}

@@ -30,6 +30,7 @@ use std::time::{Duration, Instant};
 use phalanx::lab::netns::Netns;
 use phalanx::lab::world::{INTERFACE, SERVICE_PORT};
 use phalanx::lab::{Action, Event, Lab, LabOptions, metrics};
+use phalanx_netlink::classic_bpf::{JEQ, LD_B_ABS, RET};
 use phalanx_netlink::{BpfFilter, BpfInstruction};
 use phalanx_replication::codec;
 use rustls::pki_types::{CertificateDer, PrivatePkcs8KeyDer};
@@ -234,7 +235,8 @@ impl Site {
             self.tick()?;
             let all = self.lines()?;
             for (index, line) in all.iter().enumerate().skip(lines) {
-                let records = line.split_once("transfers begin records=").map(|(_, count)| count.trim());
+                let records =
+                    line.split_once("flow transfer started records=").map(|(_, count)| count.trim());
                 if let Some(records) = records.map(str::parse::<u64>).transpose()?
                     && records > 0
                 {
@@ -250,7 +252,7 @@ impl Site {
     /// Returns the duration of the transfer if it has finished.
     fn ended(&self, started: Started) -> Result<Option<Duration>> {
         let lines = self.lines()?;
-        let end = lines.iter().skip(started.line).find(|line| line.contains("transfers done"));
+        let end = lines.iter().skip(started.line).find(|line| line.contains("all flow transfers complete"));
         Ok(match end {
             Some(line) => Some(time_of(line)?.saturating_sub(started.at)),
             None => None,
@@ -503,7 +505,7 @@ fn datagram(service: Ipv4Addr, flow: u64) -> [u8; PACKET_BYTES] {
 /// reply with ICMP errors.
 fn discard_datagrams(backend: &Netns) -> Result<()> {
     let op = |code, jt, jf, k| BpfInstruction { code, jt, jf, k };
-    let program = vec![op(0x30, 0, 0, 23), op(0x15, 0, 1, 17), op(0x06, 0, 0, 2), op(0x06, 0, 0, u32::MAX)];
+    let program = vec![op(LD_B_ABS, 0, 0, 23), op(JEQ, 0, 1, 17), op(RET, 0, 0, 2), op(RET, 0, 0, u32::MAX)];
     let mut netlink = backend.netlink()?;
     let index = netlink.link(INTERFACE)?.index;
     netlink.ensure_clsact(index)?;

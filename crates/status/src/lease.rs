@@ -53,7 +53,7 @@ mod tests {
     #[test]
     fn repeated_revocation_keeps_the_expiry_time() {
         let lease = Lease { begin: Instant::now() - Duration::from_secs(100), ..Lease::default() };
-        assert!(lease.missing_for() >= Duration::from_secs(100), "there never was one");
+        assert!(lease.missing_for() >= Duration::from_secs(100), "the lease was never valid");
         lease.renew(Duration::from_secs(1000));
         assert_eq!(lease.missing_for(), Duration::ZERO);
         lease.renew(Duration::ZERO);

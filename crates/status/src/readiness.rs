@@ -79,7 +79,7 @@ impl Readiness {
         let status = self.report.load();
         let loops = [
             ("the forwarder", self.forwarder.idle_for()),
-            ("the membership", self.lease.idle_for()),
+            ("the membership thread", self.lease.idle_for()),
             ("the control task", status.at.elapsed()),
         ];
         Condition {
@@ -110,17 +110,17 @@ impl Readiness {
             reasons.push(format!("this member is {state}, not active{awaited}"));
         }
         if self.forwarder.idle_for() > FORWARDER_DEAD {
-            reasons.push("the forwarder stands still".to_owned());
+            reasons.push("the forwarder has stalled".to_owned());
         }
         // Until `confirm_after` has passed, the member cannot tell whether it is partitioned or the last one alive.
         if active && self.lease.missing_for() > self.confirm_after {
             reasons.push(
-                "this member has no lease, because no other member answers it: check its links to them"
+                "this member has no lease because no peer is responding; check its network links to the other members"
                     .to_owned(),
             );
         }
         if status.at.elapsed() > CONTROL_DEAD {
-            reasons.push("the control task stands still: restart this member".to_owned());
+            reasons.push("the control task has stalled; restart this member".to_owned());
         }
         reasons.extend(self.notices.of(Severity::NotReady));
         reasons
@@ -135,7 +135,7 @@ fn awaited(view: &View, local: MemberId) -> String {
     if others.is_empty() {
         String::new()
     } else {
-        format!(": it waits for what {} sends it", others.join(", "))
+        format!(": waiting for flow transfers from member {}", others.join(", member "))
     }
 }
 

@@ -81,7 +81,7 @@ fn assert_in_force(site: &Site, member: &Daemon, served: &str, absent: &str) {
     assert_served(site, served);
     assert_kernel_receives(site, absent);
     assert!(member.is_ready());
-    assert!(!member.log().contains("refused a plan"));
+    assert!(!member.log().contains("cannot update forwarding tables"));
 }
 
 /// Reloads the member with `config`, waits for the result, and returns whether it was accepted.

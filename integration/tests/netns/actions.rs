@@ -181,7 +181,7 @@ fn backend_drain_applies_to_all_members_until_undrained() {
     assert_eq!(backends(&old), [1, 2].into(), "both take connections before");
     let first = site.backend(1);
     let message = site.run_ok(1, &["drain", &first]);
-    assert!(message.contains("takes no new connections on any member"), "{message}");
+    assert!(message.contains("no member sends it new connections"), "{message}");
     old.extend(site.connect_often());
     assert_eq!(backends(&old[MANY..]), [2].into());
     old.iter_mut().for_each(Connection::assert_works);
@@ -196,13 +196,15 @@ fn backend_drain_applies_to_all_members_until_undrained() {
     site.until_ready(&[1, 2, 3]);
     assert_eq!(site.overridden(2)["says"], "drain");
     site.members[0].reload().expect("SIGHUP");
-    until("the log says so", || site.ask(1, "/v1/changes").to_string().contains("drain stays in force"));
+    until("the log says so", || {
+        site.ask(1, "/v1/changes").to_string().contains("takes precedence over the configuration file")
+    });
     assert_eq!(backends(&site.connect_often()), [2].into());
 
     // A refused action changes nothing.
     let message = site.run_refused(3, &["drain", "web", &site.backend(2)]);
     assert!(
-        message.contains("the last good backend of service web") && message.contains("--force"),
+        message.contains("the last usable backend of service web") && message.contains("--force"),
         "{message}"
     );
     let message = site.run_refused(3, &["drain", "10.9.9.9"]);
@@ -293,7 +295,7 @@ fn leave(replication: bool) -> (Site, Vec<Connection>, Output) {
 fn leave_with_wait_reports_that_it_was_safe() {
     let (mut site, mut old, output) = leave(true);
     assert!(output.status.success(), "{output:?}");
-    assert!(text(&output.stdout).contains("has left: safe, no connection broke"), "{output:?}");
+    assert!(text(&output.stdout).contains("has left the cluster; no connections broke"), "{output:?}");
     until("the daemon has ended", || {
         site.members[0].poll_exit().expect("poll");
         !site.members[0].has_process()
@@ -305,5 +307,5 @@ fn leave_with_wait_reports_that_it_was_safe() {
 fn leave_without_replication_reports_broken_connections() {
     let (_site, _old, output) = leave(false);
     assert_eq!(output.status.code(), Some(1), "{output:?}");
-    assert!(text(&output.stdout).contains("connections broke"), "{output:?}");
+    assert!(text(&output.stdout).contains("connections broke because"), "{output:?}");
 }

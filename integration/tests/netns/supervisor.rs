@@ -98,11 +98,13 @@ fn watchdog_is_not_fed_while_a_loop_is_stalled() {
     let process = std::fs::read_to_string(supervisor.directory.path().join("pid")).expect("a process");
     let process = Path::new("/proc").join(process.trim());
     supervisor.receive_until("READY=1");
-    for (thread, name) in
-        [("phalanx", "the control task"), ("membership", "the membership"), ("phalanx-rx-0", "the forwarder")]
-    {
+    for (thread, name) in [
+        ("phalanx", "the control task"),
+        ("membership", "the membership thread"),
+        ("phalanx-rx-0", "the forwarder"),
+    ] {
         let frozen = Frozen::thread(&process, thread);
-        supervisor.receive_until(&format!("STATUS=Stands still: {name}"));
+        supervisor.receive_until(&format!("STATUS=Stalled: {name}"));
         let received = supervisor.receive(WATCHDOG);
         assert_eq!(received, None, "no keep-alive is expected while {name} is stalled");
         drop(frozen);

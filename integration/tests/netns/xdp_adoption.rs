@@ -17,7 +17,7 @@ use phalanx_integration::{
 
 const CONNECTIONS: u32 = 300;
 /// The log message of a daemon that adopts pinned tables.
-const ADOPTED: &str = "going on with the pinned tables of an earlier start";
+const ADOPTED: &str = "resuming from pinned maps";
 
 fn xdp(events: &[Event], keep: &Path) -> LabOptions {
     LabOptions {
@@ -92,7 +92,7 @@ fn restarted_daemon_keeps_its_membership_and_flows() {
     let log = log(keep.path(), 2);
     assert!(log.contains(ADOPTED), "{log}");
     // The daemon must resume as the same member, rather than join as a new one and receive its flows by transfer.
-    assert!(!log.contains("their flows are forgotten"), "{log}");
+    assert!(!log.contains("discarding their flows"), "{log}");
 }
 
 #[test]

@@ -229,7 +229,7 @@ test("a refusal's --force hint is removed, and makes the action forcible", () =>
   const last = actions.refusal("10.0.2.1 is the last usable backend of service web; nothing was changed; use --force to drain it anyway");
   assert.deepEqual(last, { message: "10.0.2.1 is the last usable backend of service web; nothing was changed", forcible: true });
   assert.equal(actions.refusal("start another member first, or use --force").message, "start another member first");
-  assert.equal(actions.refusal("there is no member 9").forcible, false);
+  assert.equal(actions.refusal("unknown member 9").forcible, false);
 });
 
 test("a service shows how its VIP is advertised", () => {

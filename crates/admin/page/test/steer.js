@@ -84,7 +84,7 @@ async function drainByKeyboard({ browser, screenshot }, backend) {
   assert.equal(await browser.value("document.activeElement.id"), "author");
   await browser.call("Input.insertText", { text: "<b>alice</b>" });
   await browser.press("Enter", "\r");
-  await browser.until("#outcome", /10\.0\.1\.101.* takes no new connections on any member; those it has stay/);
+  await browser.until("#outcome", /10\.0\.1\.101.* is draining: no member sends it new connections; existing ones continue/);
   await browser.press("Enter", "\r");
   assert(!(await browser.value("document.getElementById('dialog').open")), "Enter closes the dialog after the result is shown");
   await browser.until("#service-list", /drained by <b>alice<\/b> .*drain, set by <b>alice<\/b> on member 1 at [0-9:]+; no expiry/);
@@ -104,7 +104,7 @@ async function checkLastBackendRefused({ browser, screenshot }, second, third) {
   await browser.setScreen(DESKTOP, "light");
   await openDialog(browser, "drain", third);
   await browser.value("document.getElementById('do').click()");
-  await browser.until("#outcome.bad", /is the last good backend of service web: .*nothing has changed$/);
+  await browser.until("#outcome.bad", /is the last usable backend of service web .*nothing was changed$/);
   assert(await browser.value("document.getElementById('force').checkVisibility()"), "the action can be forced");
   await screenshot("refused-phone", PHONE, "light");
   await browser.setScreen(DESKTOP, "light");
@@ -150,6 +150,6 @@ async function leave({ browser, screenshot }) {
   assert.equal(await browser.value("document.activeElement.id"), "close", "pressing Enter twice must not remove a member");
   await screenshot("leave-light", DESKTOP, "light");
   await browser.value("document.getElementById('do').click()");
-  await browser.until("#outcome", /member 1.* has left: safe, no connection broke/, 60);
+  await browser.until("#outcome", /member 1.* has left the cluster; no connections broke/, 60);
   await screenshot("left-light", DESKTOP, "light");
 }

@@ -39,7 +39,7 @@ async function checkEvents(browser, screenshot, phalanx) {
   await browser.until("#service-list", /1 of 3 backends down .* down: status 503 instead of 200/);
   await browser.until("#summary", /lost: 2|suspected: 2/);
   await browser.until("#summary", /2 of 3 alive lost: 2/);
-  await browser.until("#change-list", /member 2 \([0-9.]+\) does not answer/);
+  await browser.until("#change-list", /member 2 \([0-9.]+\) is not responding/);
   await browser.until("#announcer", /./);
   assert.match(await browser.value("document.title"), /^\(!\) lab, member 1/);
   await screenshot("lost-light", DESKTOP, "light");

@@ -59,7 +59,7 @@ impl AdminServer {
         let listener = std::net::TcpListener::bind(listen)
             .and_then(|listener| listener.set_nonblocking(true).map(|()| listener))
             .with_context(|| {
-                format!("admin.listen: cannot listen on {listen}: give a free port of this host")
+                format!("admin.listen: cannot listen on {listen}: choose a free port on one of this host's addresses")
             })?;
         let (actions, file) = open_socket(config.socket.as_deref())?.unzip();
         let socket = config.socket.as_deref().filter(|_| actions.is_some());
@@ -83,7 +83,7 @@ impl AdminServer {
                 io::Result::Ok(())
             });
             if let Err(error) = served {
-                tracing::error!("the admin API does not answer: {error}");
+                tracing::error!(%error, "admin API stopped");
             }
             runtime.shutdown_background();
         })?;
@@ -98,8 +98,10 @@ fn open_socket(path: Option<&Path>) -> anyhow::Result<Option<(UnixListener, Sock
         Ok(socket) => Ok(Some(socket)),
         Err(error) if path == Path::new(ADMIN_SOCKET) => {
             tracing::warn!(
-                "this member takes no actions (phalanx drain, leave and others), since it cannot listen on {ADMIN_SOCKET}: {error:#}; \
-                 mend that and start it again, or name another path in admin.socket"
+                path = ADMIN_SOCKET,
+                error = format!("{error:#}"),
+                hint = "fix the cause and restart, or set admin.socket to another path",
+                "cannot listen on the admin socket; actions such as drain and leave are unavailable"
             );
             Ok(None)
         }
@@ -223,7 +225,7 @@ mod tests {
         while http::get_from(address, "/", TIMEOUT).await.is_err() {}
         tokio::time::sleep(Duration::from_millis(50)).await;
         drop(stop);
-        let response = late.await.expect("a task").expect("an answer");
+        let response = late.await.expect("a task").expect("a response");
         assert_eq!(response, (200, b"late".to_vec()));
     }
 
@@ -234,7 +236,7 @@ mod tests {
         for _ in 0..=MAX_CONNECTIONS {
             idle.push(TcpStream::connect(address).await.expect("connects"));
         }
-        let response = http::get_from(address, "/", TIMEOUT).await.expect("an answer");
+        let response = http::get_from(address, "/", TIMEOUT).await.expect("a response");
         assert_eq!(response, (200, b"good".to_vec()));
         let mut closed = [0];
         let first = tokio::time::timeout(TIMEOUT, idle[0].read(&mut closed)).await.expect("it is closed");
@@ -243,7 +245,7 @@ mod tests {
         let last = idle.last_mut().expect("one");
         last.write_all(b"GET / HTTP/1.1\r\nhost: x\r\nconnection: close\r\n\r\n").await.expect("writes");
         let mut text = String::new();
-        last.read_to_string(&mut text).await.expect("an answer");
+        last.read_to_string(&mut text).await.expect("a response");
         assert!(text.starts_with("HTTP/1.1 200"), "{text}");
     }
 
@@ -254,7 +256,7 @@ mod tests {
         let mut stream = TcpStream::connect(address).await.expect("connects");
         stream.write_all(b"GET / HTTP/1.1\r\nhost: x\r\n\r\n").await.expect("writes");
         let mut buffer = [0; 1024];
-        let length = stream.read(&mut buffer).await.expect("an answer");
+        let length = stream.read(&mut buffer).await.expect("a response");
         assert!(buffer[..length].starts_with(b"HTTP/1.1 200"));
         let end = tokio::time::timeout(TIMEOUT, stream.read(&mut buffer)).await.expect("it is closed");
         assert!(matches!(end, Ok(0) | Err(_)), "{end:?}");

@@ -50,8 +50,8 @@ impl WallClock {
     pub(super) fn warning(&self) -> Option<String> {
         (self.ahead_at_start >= MAX_SKEW).then(|| {
             format!(
-                "this machine's clock was {} ahead when this member started, and other members do not follow the times it gave its \
-                 connections: restart this member",
+                "this host's clock was {} ahead when this member started, so other members cannot order the creation times of its \
+                 flows; restart this member",
                 days(self.ahead_at_start)
             )
         })
@@ -62,8 +62,8 @@ impl WallClock {
         let started = SystemTime::UNIX_EPOCH + Duration::from_micros(boot);
         let ahead = started.duration_since(self.wall).ok().filter(|ahead| *ahead >= MAX_SKEW)?;
         Some(format!(
-            "member {member} says that it started {} from now: the clock of its machine or of this one is wrong; set it (NTP does), then \
-             restart the member there",
+            "member {member} reports a start time {} in the future, so its clock or this host's is wrong; correct the clock \
+             (for example with NTP), then restart the member on that host",
             days(ahead)
         ))
     }

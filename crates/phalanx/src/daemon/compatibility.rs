@@ -4,10 +4,10 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant, SystemTime};
 
 use phalanx_flow::MemberId;
-use phalanx_membership::{Incompatibility, MemberState, Membership};
+use phalanx_membership::{Incompatibility, MemberState, Membership, Warning};
 
 use super::clock::{Step, WallClock};
-use phalanx_status::{Notices, Severity};
+use phalanx_status::{Notices, Severity, notice};
 
 /// A sample is discarded if the monotonic clock and the wall clock were read further apart than this.
 const MAX_SAMPLE_GAP: Duration = Duration::from_millis(50);
@@ -37,31 +37,37 @@ impl CompatibilityMonitor {
     /// Sets a notice for each current problem, and clears those that no longer apply.
     pub(super) fn update(&mut self, membership: &Membership, now: Instant) {
         let joins = membership.state() == MemberState::Joining;
-        let mut current = Vec::new();
+        let (notices, mut topics) = (&self.notices, BTreeSet::new());
         for peer in membership.incompatible_peers(now) {
             // A joining member cannot join while its settings differ.
             let cannot_join = joins && matches!(peer.why, Incompatibility::Differs(_));
             let severity = if cannot_join { Severity::NotReady } else { Severity::Warning };
-            current.push((format!("gossip with {}", peer.address), severity, peer.to_string()));
+            let (topic, detail) = (format!("gossip with {}", peer.address), peer.to_string());
+            notice!(notices, &topic, severity, "cannot form a cluster with peer", &detail, address = %peer.address);
+            topics.insert(topic);
         }
-        for differing in membership.differing() {
-            let message = differing.to_string();
-            current.push((message.clone(), Severity::Warning, message));
+        for warning in membership.differing() {
+            let Warning::SharedDiffers { id, field } = &warning else { continue };
+            let (topic, detail) = (format!("{} of member {id}", field.name()), warning.to_string());
+            let summary = "cluster-wide setting differs between members";
+            notice!(notices, &topic, Severity::Warning, summary, &detail, member = %id, field = field.name());
+            topics.insert(topic);
         }
         for member in membership.view().members.iter().filter(|member| member.id != self.local) {
-            if let Some(message) = self.clock.warning_about(member.id, member.boot) {
-                current.push((format!("clock of member {}", member.id), Severity::Warning, message));
+            if let Some(detail) = self.clock.warning_about(member.id, member.boot) {
+                let (topic, summary) =
+                    (format!("clock of member {}", member.id), "clocks differ between members");
+                notice!(notices, &topic, Severity::Warning, summary, &detail, member = %member.id);
+                topics.insert(topic);
             }
         }
-        if let Some(message) = self.clock.warning() {
-            current.push(("clock".to_owned(), Severity::Warning, message));
+        if let Some(detail) = self.clock.warning() {
+            let topic = "local clock";
+            notice!(notices, topic, Severity::Warning, "system clock was wrong at startup", &detail);
+            topics.insert(topic.to_owned());
         }
-        let topics: BTreeSet<String> = current.iter().map(|(topic, ..)| topic.clone()).collect();
         for ended in self.active_topics.difference(&topics) {
-            self.notices.clear(ended);
-        }
-        for (topic, severity, message) in &current {
-            self.notices.set(topic, *severity, message);
+            notices.clear(ended);
         }
         self.active_topics = topics;
     }

@@ -29,7 +29,7 @@ use super::peers::{Link, Peer, PeerEvent, Peers};
 use super::request::{FlowFacts, Reply, Request};
 use super::resume;
 use super::rpc::{HeldFlow, PeerRequest};
-use super::snapshot::{DriverCounters, Shared};
+use super::snapshot::{DaemonState, DriverCounters};
 use super::table_full::TableFullMonitor;
 use phalanx_advertise::L2Announcer;
 use phalanx_advertise::{Routes, VipInputs, WITHDRAWN_FOR};
@@ -83,7 +83,7 @@ pub struct ControlDriver {
     /// The metadata that this member gossips about itself.
     pub metadata: Metadata,
     /// The state shared with the admin API.
-    pub shared: Arc<Shared>,
+    pub shared: Arc<DaemonState>,
     /// Runs the backend health checks.
     pub checks: HealthDriver,
     /// The state of the services, from which VIP advertisement is computed.
@@ -112,6 +112,8 @@ pub struct State {
     reach: Reachability,
     /// Members that failed without leaving, and when they were confirmed dead.
     lost: BTreeMap<MemberId, Instant>,
+    /// When each peer's refusal of records was last logged.
+    peer_full_logged: HashMap<MemberId, Instant>,
     /// The addresses of all members seen, including those that are gone.
     addresses: HashMap<MemberId, IpAddr>,
     /// By service name, whether the service fails open because none of its backends is healthy.
@@ -154,7 +156,7 @@ impl ControlDriver {
         loop {
             let sleep = {
                 let _clock = clock.enter();
-                tokio::time::sleep(self.core.rest())
+                tokio::time::sleep(self.core.poll_interval())
             };
             tokio::select! {
                 Some(event) = inboxes.membership.recv() => {
@@ -214,7 +216,7 @@ impl ControlDriver {
         let broken = self.count_broken_on_exit();
         self.peers.shutdown().await;
         self.forwarder.renew_lease(Duration::ZERO);
-        self.forwarder.stand_in(Duration::ZERO);
+        self.forwarder.set_lease_grace(Duration::ZERO);
         if matches!(end, End::Left) {
             phalanx_host::leaving::install_drop_filter(&self.config, self.next_hops.peer_macs());
             self.notify_leave_waiters(broken);
@@ -237,7 +239,9 @@ impl ControlDriver {
                     let Ok(body) = postcard::to_stdvec(&PeerRequest::PushPull(request)) else { return };
                     match peers.request(with, &body).await {
                         Ok(reply) => drop(replies.send(reply)),
-                        Err(error) => tracing::debug!(%with, "push-pull: {error:#}"),
+                        Err(error) => {
+                            tracing::debug!(%with, error = format!("{error:#}"), "push-pull request failed")
+                        }
                     }
                 });
             }
@@ -279,7 +283,7 @@ impl ControlDriver {
         let now = Instant::now();
         match event {
             PeerEvent::Connected(peer, link) => {
-                tracing::debug!(%peer, "connected");
+                tracing::debug!(%peer, "peer connected");
                 self.state.links.insert(peer, link);
                 self.core.handle_connected(now, peer);
                 self.sync_new_peer(now, peer);
@@ -294,7 +298,7 @@ impl ControlDriver {
                 if self.state.links.get(&from) == Some(&link)
                     && let Err(error) = self.core.handle_data(now, from, &bytes)
                 {
-                    tracing::warn!(%from, "frames from a peer: {error}");
+                    tracing::warn!(%from, %error, "invalid replication data from peer; reconnecting");
                     self.peers.reset(from);
                 }
             }
@@ -324,7 +328,7 @@ impl ControlDriver {
                         let _ = reply.send(answer);
                     }
                 }
-                Err(error) => tracing::debug!("a peer's request: {error}"),
+                Err(error) => tracing::debug!(%error, "cannot decode peer request"),
             },
         }
     }
@@ -349,7 +353,7 @@ impl ControlDriver {
     fn leave(&mut self) {
         let is_repeated = self.core.leaving() || self.state.leaves_at.is_some();
         if is_repeated {
-            tracing::warn!("told to leave again: going without waiting for transfers");
+            tracing::warn!("second leave request; exiting without waiting for flow transfers");
             if !self.core.leaving() {
                 self.begin_leave();
             }
@@ -367,7 +371,7 @@ impl ControlDriver {
     }
 
     fn begin_leave(&mut self) {
-        tracing::info!("leaving the cluster");
+        tracing::info!("leaving the cluster; transferring flows to other members");
         self.state.leaves_at = None;
         self.membership.command(Command::BeginLeave);
         self.core.begin_leave(Instant::now());
@@ -392,7 +396,7 @@ impl ControlDriver {
             return;
         };
         if checkpoint != self.state.checkpoint {
-            self.forwarder.remember(&checkpoint);
+            self.forwarder.save_checkpoint(&checkpoint);
             self.state.checkpoint = checkpoint;
         }
     }

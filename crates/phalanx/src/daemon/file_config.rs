@@ -47,7 +47,7 @@ pub(super) fn with_overrides(
 /// Formats an override's value as the admin API shows it.
 pub fn format_value(value: OverrideValue) -> String {
     match value {
-        OverrideValue::File => "what the file says".to_owned(),
+        OverrideValue::File => "no override".to_owned(),
         OverrideValue::Drain => "drain".to_owned(),
         OverrideValue::Weight(weight) => format!("weight {weight}"),
     }

@@ -30,7 +30,7 @@ pub fn detach(directory: &Path) -> std::io::Result<bool> {
     #[cfg(not(feature = "xdp"))]
     {
         let _ = directory;
-        Err(std::io::Error::other("this program was built without the feature xdp"))
+        Err(std::io::Error::other("this binary was built without the `xdp` feature"))
     }
 }
 
@@ -54,14 +54,14 @@ pub(super) fn start(config: &Config, plan: Plan) -> anyhow::Result<Started> {
         #[cfg(not(feature = "rawsock"))]
         ForwarderKind::Rawsock => {
             let _ = plan;
-            anyhow::bail!("forwarder.kind = \"rawsock\": this program was built without the feature rawsock")
+            anyhow::bail!("forwarder.kind = \"rawsock\": this binary was built without the `rawsock` feature")
         }
         #[cfg(feature = "xdp")]
         ForwarderKind::Xdp => xdp::start(config, plan),
         #[cfg(not(feature = "xdp"))]
         ForwarderKind::Xdp => {
             let _ = plan;
-            anyhow::bail!("forwarder.kind = \"xdp\": this program was built without the feature xdp")
+            anyhow::bail!("forwarder.kind = \"xdp\": this binary was built without the `xdp` feature")
         }
     }
 }

@@ -19,8 +19,8 @@ use anyhow::Context as _;
 use phalanx_flow::{MemberId, MemberSlot};
 use phalanx_forwarder::Forwarder;
 use phalanx_membership::{
-    Config, Counters, Digest, Echoes, Event, KeyRing, Membership, Metadata, PushPullError, Refusal, Shared,
-    View, Warning,
+    Config, Counters, Digest, Echoes, Event, KeyRing, Membership, Metadata, PushPullError, Refusal,
+    SharedSettings, View, Warning,
 };
 use tokio::sync::{mpsc, oneshot};
 
@@ -60,7 +60,7 @@ pub enum Command {
     /// See [`Membership::begin_leave`].
     BeginLeave,
     /// See [`Membership::report_table_reserved`].
-    RoomMade,
+    Preallocated,
     /// See [`Membership::report_done`].
     Done(Digest),
     /// See [`Membership::leave`].
@@ -68,7 +68,7 @@ pub enum Command {
     /// See [`Membership::set_keys`].
     Keys(KeyRing),
     /// See [`Membership::set_shared`].
-    Shared(Shared),
+    SharedSettings(SharedSettings),
     /// A peer's push-pull request, and the channel for the reply.
     PushPull(Vec<u8>, oneshot::Sender<Vec<u8>>),
     /// A peer's reply to this member's push-pull request.
@@ -113,7 +113,7 @@ impl MembershipDriver {
     ) -> anyhow::Result<Self> {
         let socket = UdpSocket::bind(config.address).with_context(|| {
             format!(
-                "listen for gossip on {}: member.address must be an address of this host and cluster.gossip_port free",
+                "cannot listen for gossip on {} (member.address must be an address of this host, and cluster.gossip_port must be free)",
                 config.address
             )
         })?;
@@ -124,7 +124,7 @@ impl MembershipDriver {
         let echo_period = config.timing.probe_period;
         let local = config.id;
         let membership = Membership::new(config, u64::from_ne_bytes(seed), Instant::now())
-            .context("start the membership")?;
+            .context("cannot start the membership protocol")?;
         let (commands, inbox) = std_mpsc::channel();
         let mut worker = Worker {
             membership,
@@ -228,8 +228,8 @@ impl Worker {
         }
         if let Some(step) = self.compatibility.detect_clock_step() {
             match step {
-                Step::Forward(by) => tracing::info!(?by, "the clock of this machine was set forward"),
-                Step::Back(by) => tracing::info!(?by, "the clock of this machine was set back"),
+                Step::Forward(by) => tracing::info!(?by, "system clock stepped forward"),
+                Step::Back(by) => tracing::info!(?by, "system clock stepped back"),
             }
             self.membership.renew(Instant::now());
             let wall = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
@@ -251,15 +251,15 @@ impl Worker {
         match command {
             Command::Metadata(metadata) => {
                 if let Err(error) = self.membership.update_metadata(now, metadata) {
-                    tracing::error!("the member's metadata is refused: {error}");
+                    tracing::error!(%error, "cannot update gossip metadata");
                 }
             }
             Command::BeginLeave => self.membership.begin_leave(now),
-            Command::RoomMade => self.membership.report_table_reserved(now),
+            Command::Preallocated => self.membership.report_table_reserved(now),
             Command::Done(name) => self.membership.report_done(now, name),
             Command::Leave => self.membership.leave(now),
             Command::Keys(keys) => self.membership.set_keys(&keys),
-            Command::Shared(shared) => self.membership.set_shared(shared),
+            Command::SharedSettings(shared) => self.membership.set_shared(shared),
             Command::PushPull(request, reply) => match self.membership.handle_push_pull(now, &request) {
                 Ok(answer) => drop(reply.send(answer)),
                 Err(error) => Self::log_push_pull_error(&error),
@@ -275,7 +275,7 @@ impl Worker {
     }
 
     fn log_push_pull_error(error: &PushPullError) {
-        tracing::debug!("push-pull: {error}");
+        tracing::debug!(%error, "cannot apply push-pull message");
     }
 
     /// Ties liveness to the packet path: a member whose forwarder has stalled stops gossiping.
@@ -284,9 +284,9 @@ impl Worker {
         if alive != self.alive {
             self.alive = alive;
             if alive {
-                tracing::info!("the forwarder runs again");
+                tracing::info!("forwarder recovered");
             } else {
-                tracing::error!("the forwarder stands still: this member keeps silent until it runs again");
+                tracing::error!("forwarder stalled; suspending gossip so that peers fail over");
             }
         }
         self.membership.set_forwarder_alive(now, alive);
@@ -305,7 +305,7 @@ impl Worker {
             .unwrap_or_default();
         self.lease.renew(left);
         self.forwarder.renew_lease(left.min(self.longest_lease));
-        self.forwarder.stand_in(left.min(LATE_GRACE));
+        self.forwarder.set_lease_grace(left.min(LATE_GRACE));
     }
 
     fn echo(&mut self, now: Instant) {
@@ -339,12 +339,12 @@ impl Worker {
                 }
                 // The member keeps trying to join until the settings match. `compatibility` reports it meanwhile.
                 Event::Refused { by, reason: Refusal::Differs(field) } => {
-                    tracing::debug!(%by, field = field.name(), "refused");
+                    tracing::debug!(%by, field = field.name(), "join refused because a cluster-wide setting differs");
                 }
                 // `compatibility` keeps a notice for as long as the settings differ.
                 Event::Warning(Warning::SharedDiffers { .. }) => {}
                 Event::Stalled { late } => {
-                    tracing::warn!(?late, "this process did not run for longer than its lease");
+                    tracing::warn!(?late, "process was paused for longer than its lease");
                     self.forwarder.discard_backlog();
                     self.emit(MembershipEvent::Event(Event::Stalled { late }));
                 }
@@ -361,7 +361,7 @@ impl Worker {
     fn send(&self, to: SocketAddr, payload: &[u8]) {
         if let Err(error) = self.socket.send_to(payload, to) {
             // Gossip is retransmitted, and a member that stays unreachable is declared dead.
-            tracing::trace!(%to, "gossip: {error}");
+            tracing::trace!(%to, %error, "cannot send gossip");
         }
     }
 
@@ -388,7 +388,8 @@ fn raise_priority() {
     // SAFETY: the call takes no pointers.
     let status = unsafe { libc::setpriority(libc::PRIO_PROCESS, 0, MEMBERSHIP_NICE) };
     if status != 0 {
-        tracing::debug!("the membership thread keeps its priority: {}", std::io::Error::last_os_error());
+        let error = std::io::Error::last_os_error();
+        tracing::debug!(%error, "cannot raise the priority of the membership thread");
     }
 }
 
@@ -414,7 +415,7 @@ mod tests {
                     sender.send_to(b"more", to).unwrap();
                 }
             });
-            assert!(handled - before <= DATAGRAMS_AT_ONCE, "the rest waits for the next turn");
+            assert!(handled - before <= DATAGRAMS_AT_ONCE, "the batch exceeds its limit");
         }
     }
 }

@@ -45,7 +45,7 @@ use self::membership::{MembershipDriver, XDP_LEASE};
 use self::peers::{Identity, Peers};
 use self::resume::Resumed;
 pub use self::signals::hold_reloads;
-use self::snapshot::{DriverCounters, Shared, Status};
+use self::snapshot::{DaemonState, DriverCounters, Status};
 use self::status::Source;
 use crate::limits;
 use phalanx_advertise::{L2Announcer, Routes, VipInputs};
@@ -66,7 +66,7 @@ pub enum Ended {
 /// Runs a member until it is told to leave (SIGTERM or SIGINT). SIGHUP reloads the configuration from its file.
 pub fn run(config: Config) -> anyhow::Result<Ended> {
     if let Err(error) = limits::raise_open_files() {
-        tracing::warn!("the soft limit of open files stays as it is: {error}");
+        tracing::warn!(%error, "cannot raise the open file limit");
     }
     panics::abort_on_panic();
     let runtime = tokio::runtime::Builder::new_multi_thread()
@@ -74,7 +74,7 @@ pub fn run(config: Config) -> anyhow::Result<Ended> {
         .thread_name("phalanx")
         .enable_all()
         .build()
-        .context("start the runtime")?;
+        .context("cannot start the async runtime")?;
     // The control task wakes many times per second and may scan tables for a long time. It gets its own timer runtime
     // on this thread, so that its timers wake no other thread.
     let clock = tokio::runtime::Builder::new_current_thread().enable_time().build()?;
@@ -89,7 +89,7 @@ pub fn run(config: Config) -> anyhow::Result<Ended> {
 async fn run_in_runtime(config: Config, clock: &Handle) -> anyhow::Result<Ended> {
     let keys = KeyRing::new(config.cluster.keys.iter().map(|key| key.0).collect())
         .with_context(|| format!("cluster.key_file {}", config.cluster.key_file.display()))?;
-    let mut planner = Planner::new(fixed(&config, &keys)).context("cluster.scoring")?;
+    let mut planner = Planner::new(planner_settings(&config, &keys)).context("cluster.scoring")?;
     if config.cluster.handoff_fragment.is_none() {
         planner = planner.fragmenting();
     }
@@ -107,14 +107,14 @@ async fn run_in_runtime(config: Config, clock: &Handle) -> anyhow::Result<Ended>
     let adopted = started.adopted.is_some();
     let resumed = started.adopted.as_ref().and_then(|adopted| {
         let resumed = resume::resume(&config, &mut planner, adopted);
-        if let Err(message) = &resumed {
-            tracing::warn!("the pinned tables are of no use, their flows are forgotten: {message}");
+        if let Err(reason) = &resumed {
+            tracing::warn!(reason, "cannot resume from pinned maps; discarding their flows");
             phalanx_control::forget_flows(&*started.forwarder);
         }
         resumed.ok()
     });
     if let Some(Resumed { boot, .. }) = resumed {
-        tracing::info!(boot, "going on with the pinned tables of an earlier start");
+        tracing::info!(boot, "resuming from pinned maps");
         phalanx_control::mark_all_stale(&*started.forwarder);
     }
     let ended = run_member(config, keys, planner, Arc::clone(&started.forwarder), resumed, clock).await;
@@ -184,7 +184,7 @@ async fn run_member(
     readiness.update(status.at, Arc::clone(&status.view), snapshot::loss_risks(&status, config.member.id));
     let vip_inputs =
         Arc::new(VipInputs::new(Arc::clone(&readiness), health.board(), Arc::clone(&status.services)));
-    let shared = Arc::new(Shared {
+    let shared = Arc::new(DaemonState {
         status: arc_swap::ArcSwap::from_pointee(status),
         readiness: Arc::clone(&readiness),
         notices: notices.clone(),
@@ -223,8 +223,7 @@ async fn run_member(
         member = %config.member.id,
         address = %config.member.address,
         services = config.services.len(),
-        "phalanx {} runs",
-        env!("CARGO_PKG_VERSION")
+        version = env!("CARGO_PKG_VERSION"), "phalanx started"
     );
     let settings = phalanx_control::Settings {
         local: config.member.id,
@@ -269,11 +268,13 @@ struct Probes(Arc<dyn Forwarder>);
 
 impl ProbeSender for Probes {
     fn send_probe(&self, backend: BackendId, ip_packet: &[u8]) -> Result<(), SendError> {
-        self.0.send_probe(&backend, ip_packet)
+        self.0
+            .send_probe(&backend, ip_packet)
+            .inspect_err(|error| tracing::debug!(?backend, %error, "cannot send health check"))
     }
 }
 
-fn fixed(config: &Config, keys: &KeyRing) -> PlannerSettings {
+fn planner_settings(config: &Config, keys: &KeyRing) -> PlannerSettings {
     let cluster = &config.cluster;
     let mut cookies = keys.cookies();
     PlannerSettings {
@@ -302,7 +303,7 @@ fn fixed(config: &Config, keys: &KeyRing) -> PlannerSettings {
             cookie: cookies.next().unwrap_or_default(),
             old_cookie: cookies.next(),
             fragment: cluster.handoff_fragment == Some(true),
-            learns: config.member.cache != CacheMode::Off,
+            uses_cache_fill: config.member.cache != CacheMode::Off,
         },
         replicate_syn: cluster.replicate == Replicate::Syn,
     }

@@ -21,10 +21,10 @@ mod tests {
     fn a_panic_in_any_thread_ends_the_process() {
         const CHILD: &str = "PHALANX_TEST_PANIC";
         if let Some(value) = std::env::var_os(CHILD) {
-            if value == "whole" {
+            if value == "hook" {
                 abort_on_panic();
             }
-            let _ = std::thread::spawn(|| panic!("as by a fault of ours")).join();
+            let _ = std::thread::spawn(|| panic!("simulated bug")).join();
             std::process::exit(0);
         }
         let child = |value| {
@@ -34,9 +34,9 @@ mod tests {
             command.args(["--exact", name, "--nocapture"]).env(CHILD, value);
             command.output().expect("a process")
         };
-        let whole = child("whole");
-        assert_eq!(whole.status.signal(), Some(libc::SIGABRT), "{whole:?}");
-        assert!(String::from_utf8_lossy(&whole.stderr).contains("as by a fault of ours"), "{whole:?}");
-        assert!(child("twin").status.success(), "without the hook the process survives");
+        let hooked = child("hook");
+        assert_eq!(hooked.status.signal(), Some(libc::SIGABRT), "{hooked:?}");
+        assert!(String::from_utf8_lossy(&hooked.stderr).contains("simulated bug"), "{hooked:?}");
+        assert!(child("no hook").status.success(), "without the hook the process survives");
     }
 }

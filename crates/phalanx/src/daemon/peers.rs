@@ -157,11 +157,12 @@ impl Peers {
         address: SocketAddr,
         events: mpsc::UnboundedSender<PeerEvent>,
     ) -> anyhow::Result<Self> {
-        let listen = || format!("listen for QUIC on {address} (member.address, cluster.transfer_port)");
+        let listen =
+            || format!("cannot listen for QUIC on {address} (member.address, cluster.transfer_port)");
         let socket = std::net::UdpSocket::bind(address).with_context(listen)?;
         let mut settings = quinn::EndpointConfig::default();
         settings.max_udp_payload_size(PROBED_PAYLOAD)?;
-        let runtime = quinn::default_runtime().context("no runtime")?;
+        let runtime = quinn::default_runtime().context("no async runtime is available for QUIC")?;
         let mut endpoint = quinn::Endpoint::new(settings, Some(server_config(identity)?), socket, runtime)
             .with_context(listen)?;
         endpoint.set_default_client_config(client_config(identity)?);
@@ -233,7 +234,7 @@ impl Peers {
             Ok(receive.read_to_end(MAX_FRAME_BYTES).await?)
         })
         .await
-        .with_context(|| format!("member {to} did not answer in {REQUEST_TIMEOUT:?}"))?
+        .with_context(|| format!("member {to} did not reply within {REQUEST_TIMEOUT:?}"))?
     }
 
     /// Returns the path MTU to a peer in bytes, at most [`PROBED_MTU`], once QUIC has had time to discover it (RFC 8899).
@@ -272,7 +273,9 @@ async fn dial(shared: Arc<Inner>, peer: Peer) {
                 run_link(&shared, peer.id, connection, send, receive).await;
                 requests.abort();
             }
-            Err(error) => tracing::debug!(peer = %peer.id, address = %peer.address, "dial: {error:#}"),
+            Err(error) => {
+                tracing::debug!(peer = %peer.id, address = %peer.address, error = format!("{error:#}"), "cannot connect to peer")
+            }
         }
         tokio::time::sleep(pause).await;
         pause = (pause * 2).min(REDIAL_MAX);
@@ -286,7 +289,11 @@ async fn connect(
     let connection = shared.endpoint.connect(peer.address, "phalanx")?.await?;
     if peer_fingerprint(&connection)? != peer.fingerprint {
         connection.close(2_u32.into(), b"wrong certificate");
-        bail!("the certificate at {} is not the one member {} gossips", peer.address, peer.id);
+        bail!(
+            "the certificate at {} does not match the gossiped fingerprint of member {}",
+            peer.address,
+            peer.id
+        );
     }
     raise_limits(&connection);
     let (mut send, receive) = connection.open_bi().await?;
@@ -364,7 +371,7 @@ async fn accept(shared: Arc<Inner>) {
         tokio::spawn(async move {
             let address = incoming.remote_address();
             if let Err(error) = serve(shared, incoming, permit).await {
-                tracing::debug!(%address, "connection from peer ended: {error:#}");
+                tracing::debug!(%address, error = format!("{error:#}"), "incoming peer connection closed");
             }
         });
     }
@@ -396,7 +403,7 @@ async fn serve(
     }
     let Some(from) = from else {
         connection.close(2_u32.into(), b"unknown certificate");
-        bail!("a certificate nobody gossips");
+        bail!("the certificate matches no member's gossiped fingerprint");
     };
     drop(permit);
     raise_limits(&connection);

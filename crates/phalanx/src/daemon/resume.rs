@@ -14,7 +14,7 @@ const VERSION: u8 = 1;
 /// The state adopted from a pinned forwarder.
 pub(super) struct Adopted {
     /// The encoded checkpoint of the process that pinned it.
-    pub(super) note: Vec<u8>,
+    pub(super) checkpoint: Vec<u8>,
     /// The backends that its flows may refer to.
     pub(super) backends: Vec<BackendId>,
 }
@@ -52,16 +52,17 @@ pub(super) fn checkpoint(config: &Config, planner: &Planner, boot: u64) -> Optio
 
 /// Restores the planner from the adopted state. An error explains why the tables cannot be used.
 pub(super) fn resume(config: &Config, planner: &mut Planner, adopted: &Adopted) -> Result<Resumed, String> {
-    let checkpoint: Checkpoint = postcard::from_bytes(&adopted.note)
-        .map_err(|_| "the process that pinned them was in no cluster, or of another version".to_owned())?;
+    let checkpoint: Checkpoint = postcard::from_bytes(&adopted.checkpoint)
+        .map_err(|_| "the previous process had not joined a cluster, or ran another version".to_owned())?;
     if checkpoint.version != VERSION {
-        return Err("they were pinned by another version".to_owned());
+        return Err("the maps were pinned by another version".to_owned());
     }
     if MemberId(checkpoint.local) != config.member.id {
-        return Err(format!("they are member {}'s", checkpoint.local));
+        return Err(format!("the maps belong to member {}", checkpoint.local));
     }
     if checkpoint.meaning != settings_digest(config) {
-        return Err("the cluster's name, seed, scoring, backup_site or backups has changed".to_owned());
+        return Err("one of these settings has changed: cluster.name, cluster.hash_seed, cluster.scoring, cluster.backups, \
+                    cluster.backup_site, cluster.owner_site, member.address, or (with owner_site = entry) cluster.sites or member.site".to_owned());
     }
     planner.rows.restore(&checkpoint.snapshot).map_err(|error| error.to_string())?;
     for backend in &adopted.backends {

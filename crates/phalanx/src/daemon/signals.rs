@@ -72,7 +72,7 @@ fn reload_file(file: &Path) -> Option<Config> {
         }
         Err(errors) => {
             for error in errors {
-                tracing::error!("the configuration stays as it was: {error}");
+                tracing::error!(%error, "reload refused; keeping the previous configuration");
             }
             None
         }

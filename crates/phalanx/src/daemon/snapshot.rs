@@ -83,7 +83,7 @@ pub struct Status {
 }
 
 /// The state shared by the control task and the admin API.
-pub struct Shared {
+pub struct DaemonState {
     /// The latest status snapshot.
     pub status: ArcSwap<Status>,
     /// The member's current problems.
@@ -103,7 +103,7 @@ pub(super) fn loss_risks(status: &Status, local: MemberId) -> Vec<String> {
     let mut reasons = Vec::new();
     let owners = status.table.table.members();
     if owners.iter().all(|owner| owner.id == local) {
-        reasons.push("there is no other member to be the backup".to_owned());
+        reasons.push("no other member is available as a backup".to_owned());
     }
     if status.lacks_backups {
         let flows = counted(
@@ -115,14 +115,17 @@ pub(super) fn loss_risks(status: &Status, local: MemberId) -> Vec<String> {
     }
     let waiting: usize = status.transfers.iter().map(|transfer| transfer.total - transfer.acked).sum();
     if waiting > 0 {
-        let records = counted(waiting, "record of transfer tables is", "records of transfer tables are");
-        reasons.push(format!("{records} on their way"));
+        let records = counted(waiting, "flow record is", "flow records are");
+        reasons.push(format!("{records} still being transferred"));
     }
     if status.view.pending.is_some() {
-        reasons.push("a change of members is planned and not yet in force".to_owned());
+        reasons.push("a membership change is in progress".to_owned());
     }
     if let Some(suspect) = status.view.members.iter().find(|member| member.liveness != Liveness::Alive) {
-        reasons.push(format!("member {} is suspected: it may be the backup", suspect.id));
+        reasons.push(format!(
+            "member {} is suspected, and may be the backup of this member's flows",
+            suspect.id
+        ));
     }
     reasons
 }
@@ -132,8 +135,11 @@ pub(super) fn loss_risks(status: &Status, local: MemberId) -> Vec<String> {
 pub(super) fn notes(status: &Status) -> Vec<String> {
     let mut notes = Vec::new();
     if !status.unresolved.is_empty() {
-        let who: Vec<String> = status.unresolved.iter().map(IpAddr::to_string).collect();
-        notes.push(format!("no next hop for {}: switched off, or without a route", who.join(", ")));
+        let hosts: Vec<String> = status.unresolved.iter().map(IpAddr::to_string).collect();
+        notes.push(format!(
+            "no next hop for {}: the host is down, or there is no route to it",
+            hosts.join(", ")
+        ));
     }
     notes
 }

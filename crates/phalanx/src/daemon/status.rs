@@ -15,7 +15,7 @@ use tokio::sync::{mpsc, oneshot};
 use self::services::CachedFlows;
 use super::peers::Peers;
 use super::request::{Request, liveness_name};
-use super::snapshot::{Shared, Status, notes};
+use super::snapshot::{DaemonState, Status, notes};
 
 mod explain;
 mod members;
@@ -31,7 +31,7 @@ pub struct Source {
     local: MemberId,
     cluster: String,
     forwarder_kind: &'static str,
-    shared: Arc<Shared>,
+    shared: Arc<DaemonState>,
     forwarder: Arc<dyn Forwarder>,
     peers: Peers,
     requests: mpsc::UnboundedSender<Request>,
@@ -44,7 +44,7 @@ impl Source {
     /// Creates a source that reads from `shared`, and sends actions to the control task through `requests`.
     pub fn new(
         config: &Config,
-        shared: Arc<Shared>,
+        shared: Arc<DaemonState>,
         forwarder: Arc<dyn Forwarder>,
         peers: Peers,
         requests: mpsc::UnboundedSender<Request>,
@@ -109,7 +109,7 @@ impl AdminSource for Source {
         let (reply, answer) = oneshot::channel();
         // If the control task has ended, `reply` is dropped and the next line reports that.
         let _ = self.requests.send(Request::Act(action, reply));
-        answer.await.unwrap_or_else(|_| Err(Refusal::Conflict("this member is ending".to_owned())))
+        answer.await.unwrap_or_else(|_| Err(Refusal::Conflict("this member is shutting down".to_owned())))
     }
 
     async fn metrics(self: Arc<Self>) -> Vec<Sample> {

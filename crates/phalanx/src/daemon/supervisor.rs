@@ -26,7 +26,7 @@ pub(super) fn spawn(readiness: Arc<Readiness>) {
         Ok(Some(found)) => found,
         Ok(None) => return,
         Err(error) => {
-            tracing::warn!("NOTIFY_SOCKET: the supervisor hears nothing of this member: {error}");
+            tracing::warn!(%error, "cannot open NOTIFY_SOCKET; the service manager will get no notifications");
             return;
         }
     };
@@ -64,7 +64,7 @@ impl Notifier {
         }
         match socket.send(&notifications) {
             Ok(()) => *self = notifier,
-            Err(error) => tracing::debug!("the supervisor does not hear: {error}"),
+            Err(error) => tracing::debug!(%error, "cannot notify the service manager"),
         }
     }
 
@@ -104,15 +104,15 @@ impl Notifier {
 /// Summarizes the member's state in one line, for `systemctl status`.
 fn status_line(condition: &Condition) -> String {
     if !condition.stalled.is_empty() {
-        format!("Stands still: {}", condition.stalled.join(", "))
+        format!("Stalled: {}", condition.stalled.join(", "))
     } else if condition.leaving {
-        "Leaves: the others take over its connections".to_owned()
+        "Leaving: transferring connections to other members".to_owned()
     } else if !condition.obstacles.is_empty() {
         format!("Not ready: {}", condition.obstacles.join("; "))
     } else if condition.loss_risks.is_empty() {
-        "Ready, and safe to lose".to_owned()
+        "Ready; safe to lose".to_owned()
     } else {
-        "Ready, and not safe to lose now".to_owned()
+        "Ready; not safe to lose (connections could break if this member failed now)".to_owned()
     }
 }
 
@@ -123,7 +123,7 @@ mod tests {
     const WATCHDOG_TIMEOUT: Option<Duration> = Some(Duration::from_secs(8));
 
     fn joining() -> Condition {
-        Condition { obstacles: vec!["it joins".to_owned(), "no route".to_owned()], ..Condition::default() }
+        Condition { obstacles: vec!["joining".to_owned(), "no route".to_owned()], ..Condition::default() }
     }
 
     fn ready() -> Condition {
@@ -149,12 +149,12 @@ mod tests {
         assert_eq!(
             sent(&[joining(), joining(), ready(), joining(), ready(), leaving.clone(), leaving], None),
             [
-                vec![status("Not ready: it joins; no route")],
+                vec![status("Not ready: joining; no route")],
                 vec![],
-                vec![State::Ready, status("Ready, and safe to lose")],
-                vec![status("Not ready: it joins; no route")],
-                vec![status("Ready, and safe to lose")],
-                vec![State::Stopping, status("Leaves: the others take over its connections")],
+                vec![State::Ready, status("Ready; safe to lose")],
+                vec![status("Not ready: joining; no route")],
+                vec![status("Ready; safe to lose")],
+                vec![State::Stopping, status("Leaving: transferring connections to other members")],
                 vec![],
             ]
         );
@@ -162,7 +162,7 @@ mod tests {
 
     #[test]
     fn watchdog_is_pinged_four_times_per_timeout_unless_stalled() {
-        let stalled = Condition { stalled: vec!["the membership"], ..ready() };
+        let stalled = Condition { stalled: vec!["the membership thread"], ..ready() };
         let pings = |conditions: &[Condition], watchdog_timeout| -> Vec<bool> {
             sent(conditions, watchdog_timeout)
                 .iter()
@@ -183,11 +183,11 @@ mod tests {
         let socket = NotifySocket::open(path.as_os_str()).expect("a socket");
         let mut notifier = Notifier::default();
         notifier.update(&ready(), Instant::now(), None, &socket);
-        assert!(!notifier.ready, "nobody listened");
+        assert!(!notifier.ready, "no supervisor is listening yet");
         let supervisor = std::os::unix::net::UnixDatagram::bind(&path).expect("a supervisor");
         notifier.update(&ready(), Instant::now(), None, &socket);
         let mut buffer = [0; 100];
         let length = supervisor.recv(&mut buffer).expect("a message");
-        assert_eq!(&buffer[..length], b"READY=1\nSTATUS=Ready, and safe to lose\n");
+        assert_eq!(&buffer[..length], b"READY=1\nSTATUS=Ready; safe to lose\n");
     }
 }

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use phalanx_status::{Notices, Severity};
+use phalanx_status::{Notices, Severity, notice};
 
 /// The table counts as full for this long after the last refused flow. Peers retry refused records every few seconds.
 const FULL_FOR: Duration = Duration::from_secs(60);
@@ -22,12 +22,9 @@ impl TableFullMonitor {
         if refused > self.refused {
             self.refused = refused;
             self.last_refusal = Some(now);
-            notices.set(
-                TOPIC,
-                Severity::Warning,
-                "this member's flow table is full: raise forwarder.max_flows, which takes a restart. Connections that find no room work, \
-                 and break when backends or members change",
-            );
+            let detail = "this member's flow table is full: new connections are forwarded without a record, and can break when \
+                          backends or members change; raise forwarder.max_flows and restart";
+            notice!(notices, TOPIC, Severity::Warning, "flow table full", detail);
         } else if self.last_refusal.is_some_and(|last_refusal| now.duration_since(last_refusal) >= FULL_FOR) {
             self.last_refusal = None;
             notices.clear(TOPIC);

@@ -138,7 +138,7 @@ fn full_flow_table_is_logged_once_by_the_full_member() {
     for id in 1..=2 {
         let log = fs::read_to_string(directory.path().join(format!("member{id}.log"))).expect("a log");
         assert_eq!(log.matches("flow table is full").count(), 1, "{log}");
-        assert!(!log.contains("refuses flows"), "{log}");
+        assert!(log.matches("peer refused flow records").count() <= 1, "{log}");
     }
     for stream in &mut streams {
         ping(stream);

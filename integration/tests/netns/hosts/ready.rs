@@ -149,7 +149,10 @@ fn member_demotes_itself_only_if_it_alone_fails_all_checks() {
         lab.poll().expect("poll");
         assert_eq!(weights(&lab), [100, 100]);
         for (_, health) in [1, 2].iter().filter_map(|number| response(&lab, *number, "/healthz")) {
-            assert!(!health["reasons"].to_string().contains("reaches no backend"), "{health}");
+            assert!(
+                !health["reasons"].to_string().contains("cannot reach any backend of service"),
+                "{health}"
+            );
         }
         std::thread::sleep(Duration::from_millis(100));
     }

@@ -29,8 +29,10 @@ pub(super) fn listen(path: &Path) -> anyhow::Result<(UnixListener, SocketFile)> 
     remove_stale_socket(path, &address)?;
     let socket = Socket::new(Domain::UNIX, Type::STREAM, None)?;
     socket.bind(&address).with_context(|| match path.parent() {
-        Some(directory) if !directory.exists() => format!("there is no directory {}", directory.display()),
-        _ => "it cannot be made".to_owned(),
+        Some(directory) if !directory.exists() => {
+            format!("the directory {} does not exist", directory.display())
+        }
+        _ => "cannot create the socket".to_owned(),
     })?;
     let found = fs::symlink_metadata(path)?;
     let file = SocketFile { path: path.to_owned(), inode: (found.dev(), found.ino()) };
@@ -48,16 +50,16 @@ fn remove_stale_socket(path: &Path, address: &SockAddr) -> anyhow::Result<()> {
         Err(error) => return Err(error.into()),
     };
     if !found.file_type().is_socket() {
-        bail!("another file is there, and no socket");
+        bail!("the path exists and is not a socket");
     }
     // Connect without blocking: a daemon that is too busy to accept is still alive, and must not delay this one.
     let caller = Socket::new(Domain::UNIX, Type::STREAM.nonblocking(), None)?;
     match caller.connect(address) {
         Err(error) if error.kind() == ErrorKind::ConnectionRefused => {
-            fs::remove_file(path).context("what a dead daemon left there cannot be removed")
+            fs::remove_file(path).context("cannot remove the stale socket")
         }
         Err(error) if error.kind() == ErrorKind::PermissionDenied => Err(error.into()),
-        _ => bail!("another daemon listens there"),
+        _ => bail!("another daemon is listening on it"),
     }
 }
 
@@ -84,7 +86,7 @@ mod tests {
         // Leave the file behind, as SIGKILL would.
         drop(UnixListener::bind(&path).expect("a listener"));
         assert!(path.exists());
-        let (_listener, file) = listen(&path).expect("the dead one is replaced");
+        let (_listener, file) = listen(&path).expect("the stale socket is replaced");
         UnixStream::connect(&path).expect("it listens");
         let refused = listen(&path).expect_err("the socket is in use").to_string();
         assert!(refused.contains("another daemon"), "{refused}");
@@ -106,10 +108,10 @@ mod tests {
         let directory = tempfile::tempdir().expect("a directory");
         let path = directory.path().join("file");
         fs::write(&path, "precious").expect("write");
-        assert!(listen(&path).expect_err("a file").to_string().contains("another file"));
+        assert!(listen(&path).expect_err("a file").to_string().contains("not a socket"));
         assert_eq!(fs::read_to_string(&path).expect("read"), "precious");
         let nowhere = listen(&directory.path().join("no/admin.sock")).expect_err("no directory");
-        assert!(nowhere.to_string().contains("there is no directory"), "{nowhere}");
+        assert!(nowhere.to_string().contains("does not exist"), "{nowhere}");
     }
 
     #[test]

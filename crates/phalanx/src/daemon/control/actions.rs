@@ -13,6 +13,9 @@ use phalanx_config::counted;
 use phalanx_config::{MAX_WEIGHT, ServiceSpec};
 use phalanx_control::overrides::{MAX_DURATION, MAX_NAME, OverrideRequest, OverrideValue, Subject, names};
 
+/// Ends every refusal that `force` overrides. The web UI matches this text to offer its own button instead.
+const FORCE_HINT: &str = "use --force to proceed anyway";
+
 impl ControlDriver {
     /// Performs or refuses an action. The reply may be delayed until the action completes.
     pub(super) fn act(&mut self, action: Action, reply: Reply) {
@@ -34,14 +37,17 @@ impl ControlDriver {
     }
 
     fn prepare_drain(&self, order: &Order) -> Result<(OverrideRequest, Done), Refusal> {
-        refuse_if(order.weight.is_some(), "weight", "a drained one has no weight: leave it out")?;
+        refuse_if(order.weight.is_some(), "weight", "a drain takes no weight; omit it")?;
         self.prepare_override(order, OverrideValue::Drain)
     }
 
     fn prepare_weight(&self, order: &Order) -> Result<(OverrideRequest, Done), Refusal> {
-        refuse_if(order.deadline_ms.is_some(), "deadline_ms", "a deadline belongs to a drain: leave it out")?;
+        refuse_if(order.deadline_ms.is_some(), "deadline_ms", "only a drain takes a deadline; omit it")?;
         let weight = order.weight.filter(|weight| *weight <= MAX_WEIGHT).ok_or_else(|| {
-            Refusal::Invalid("weight", format!("give a weight from 0 to {MAX_WEIGHT}; the usual one is 100"))
+            Refusal::Invalid(
+                "weight",
+                format!("the weight must be from 0 to {MAX_WEIGHT} (the default is 100)"),
+            )
         })?;
         self.prepare_override(order, OverrideValue::Weight(weight))
     }
@@ -56,7 +62,7 @@ impl ControlDriver {
         refuse_if(
             is_late,
             "deadline_ms",
-            "the drain would be over before its deadline: give it a longer time, or an earlier deadline",
+            "the drain would expire before its deadline; use a longer duration or an earlier deadline",
         )?;
         let subject = self.subject(order)?;
         let takes_none = matches!(value, OverrideValue::Drain | OverrideValue::Weight(0));
@@ -65,7 +71,7 @@ impl ControlDriver {
                 refuse_if(
                     deadline.is_some(),
                     "deadline_ms",
-                    "a member's connections go to the other members, so there is nothing to reset: leave the deadline out",
+                    "a member drain takes no deadline, because its connections move to other members and are not reset; omit it",
                 )?;
                 if takes_none && !order.force {
                     self.refuse_last_member(MemberId(*id))?;
@@ -73,9 +79,11 @@ impl ControlDriver {
                 let name = self.name_of(MemberId(*id));
                 match value {
                     OverrideValue::Weight(weight) if weight > 0 => {
-                        format!("{name} has weight {weight}: it takes its share when the others are ready")
+                        format!(
+                            "{name} now has weight {weight}; it takes effect once flows have been transferred"
+                        )
                     }
-                    _ => format!("{name} hands its connections to the others, and then owns none"),
+                    _ => format!("{name} is draining: its connections are moving to other members"),
                 }
             }
             Subject::Backend(service, address) => {
@@ -86,16 +94,16 @@ impl ControlDriver {
                 let name = names::of(&subject);
                 match value {
                     OverrideValue::Weight(weight) if weight > 0 => {
-                        format!("{name} has weight {weight} on all members")
+                        format!("{name} now has weight {weight} on all members")
                     }
                     _ => {
                         let deadline_effect =
-                            service.map_or("end", |service| deadline_effect(service.protocol));
+                            service.map_or("are closed", |service| deadline_effect(service.protocol));
                         let then = deadline.map(|time| {
-                            format!(", and after {} {deadline_effect}", humantime::format_duration(time))
+                            format!(" for {}, and then {deadline_effect}", humantime::format_duration(time))
                         });
                         format!(
-                            "{name} takes no new connections on any member; those it has stay{}",
+                            "{name} is draining: no member sends it new connections; existing ones continue{}",
                             then.unwrap_or_default()
                         )
                     }
@@ -103,7 +111,7 @@ impl ControlDriver {
             }
         };
         if let Some(time) = lasts {
-            done += &format!("; the files count again in {}", humantime::format_duration(time));
+            done += &format!("; the override expires in {}", humantime::format_duration(time));
         }
         let request = OverrideRequest { subject, value, author: author(order), lasts, deadline };
         Ok((request, Done { done, ..Done::default() }))
@@ -118,7 +126,7 @@ impl ControlDriver {
             refuse_if(
                 is_present,
                 field,
-                "undrain gives the files their say back, and takes nothing else: leave it out",
+                "undrain only clears an override and does not take this field; omit it",
             )?;
         }
         let now = std::time::Instant::now();
@@ -131,12 +139,12 @@ impl ControlDriver {
         let is_set = overrides.get(now, &subject).is_some();
         if !is_set && file.as_deref() == Some("drain") {
             return Err(Refusal::Conflict(format!(
-                "{name} is drained by the file of this member, and by no command: set drain = false there, and reload"
+                "{name} is drained in this member's configuration file, not by an override; set drain = false there and reload"
             )));
         }
-        let file = file.map(|file| format!(", here {file}")).unwrap_or_default();
-        let already = if is_set { "again" } else { "as before" };
-        let done = format!("{name} goes by the files {already}{file}");
+        let file = file.map(|file| format!(" ({file} on this member)")).unwrap_or_default();
+        let result = if is_set { "override cleared" } else { "no override was set" };
+        let done = format!("{name}: {result}; the configuration file applies{file}");
         let request = OverrideRequest {
             subject,
             value: OverrideValue::File,
@@ -154,7 +162,7 @@ impl ControlDriver {
                 let member = names::member(self.core.view(), id)?;
                 if self.is_override_unsupported(member.id) {
                     return Err(Refusal::Conflict(format!(
-                        "{} runs version {}, which does not know this command: set member.weight in its file, and reload",
+                        "{} runs version {}, which does not support overrides; set member.weight in its configuration file and reload",
                         self.name_of(member.id),
                         member.metadata.version
                     )));
@@ -166,7 +174,7 @@ impl ControlDriver {
                     names::backend(&self.config.services, order.service.as_deref(), backend)?;
                 Ok(Subject::Backend(service.name.clone(), backend.address))
             }
-            _ => Err(Refusal::Invalid("backend", "name either a backend or a member".to_owned())),
+            _ => Err(Refusal::Invalid("backend", "specify either a backend or a member".to_owned())),
         }
     }
 
@@ -184,11 +192,11 @@ impl ControlDriver {
         };
         let why = match (has_other(true), has_other(false)) {
             (true, _) => return Ok(()),
-            (false, true) => "the others fail their checks",
-            (false, false) => "no other one takes new connections",
+            (false, true) => "the others are unhealthy",
+            (false, false) => "no other backend accepts new connections",
         };
         Err(Refusal::Conflict(format!(
-            "{address} is the last good backend of service {}: {why}; nothing has changed, and --force does it all the same",
+            "{address} is the last usable backend of service {} ({why}), so nothing was changed; {FORCE_HINT}",
             service.name
         )))
     }
@@ -207,7 +215,7 @@ impl ControlDriver {
             return Ok(());
         }
         Err(Refusal::Conflict(format!(
-            "{} is the last member that owns connections; nothing has changed, and --force does it all the same",
+            "{} is the last member that owns connections, so nothing was changed; {FORCE_HINT}",
             self.name_of(id)
         )))
     }
@@ -215,15 +223,16 @@ impl ControlDriver {
     fn handle_leave(&mut self, order: &LeaveOrder) -> Result<Done, Refusal> {
         let name = self.name_of(self.config.member.id);
         if self.core.leaving() || self.state.leaves_at.is_some() {
-            return Ok(Done { done: format!("{name} leaves already"), ..Done::default() });
+            return Ok(Done { done: format!("{name} is already leaving"), ..Done::default() });
         }
         if !order.force && !self.has_live_successor() {
             return Err(Refusal::Conflict(format!(
-                "no other member can take over from {name}, so its connections would break: start another one first, or use --force"
+                "no other member can take over from {name}, so leaving would break its connections and nothing was changed; start another member first; {FORCE_HINT}"
             )));
         }
         self.leave();
-        let done = format!("{name} leaves: it ends when the others have its connections");
+        let done =
+            format!("{name} is leaving: it will exit once its connections have moved to other members");
         Ok(Done { done, ..Done::default() })
     }
 
@@ -258,10 +267,12 @@ impl ControlDriver {
     pub(super) fn notify_leave_waiters(&mut self, broken: u64) {
         let name = self.name_of(self.config.member.id);
         let done = match broken {
-            0 => format!("{name} has left: safe, no connection broke"),
+            0 => format!("{name} has left the cluster; no connections broke"),
             _ => {
                 let connections = counted(broken as usize, "connection broke", "connections broke");
-                format!("{name} has left, and {connections}: no other member had their records")
+                format!(
+                    "{name} has left the cluster; {connections} because no other member had the flow records"
+                )
             }
         };
         for waiter in std::mem::take(&mut self.state.leave_waiters) {
@@ -280,7 +291,7 @@ fn time(ms: Option<u64>, field: &'static str) -> Result<Option<Duration>, Refusa
     refuse_if(
         time.is_some_and(|time| time.is_zero() || time > MAX_DURATION),
         field,
-        "give more than no time, and at most a year",
+        "the duration must be greater than zero and at most one year",
     )?;
     Ok(time)
 }
@@ -289,5 +300,5 @@ fn time(ms: Option<u64>, field: &'static str) -> Result<Option<Duration>, Refusa
 fn author(order: &Order) -> String {
     let name: String = order.author.chars().filter(|character| !character.is_control()).collect();
     let end = name.floor_char_boundary(MAX_NAME);
-    if name.trim().is_empty() { "somebody".to_owned() } else { name[..end].to_owned() }
+    if name.trim().is_empty() { "unknown".to_owned() } else { name[..end].to_owned() }
 }

@@ -12,7 +12,7 @@ use phalanx_flow::slots::RankedBackend;
 use super::ControlDriver;
 use phalanx_config::{BackendSpec, Config, OnFailure, OwnerSite, Protocol, ServiceSpec};
 use phalanx_health::{Candidate, HealthChange, usable_backends};
-use phalanx_status::Severity;
+use phalanx_status::{Severity, notice};
 
 /// Returns the backends for new flows that enter at `site`, and whether the service fails open because none is healthy.
 pub fn usable_of(
@@ -85,18 +85,25 @@ impl ControlDriver {
     pub(super) fn handle_health(&mut self, change: HealthChange) {
         let HealthChange { service, backend, healthy, reason } = change;
         let name = format!("backend {} of service {service}", backend.ip());
-        let before = self.health.get(&(service, backend)).copied();
-        let (level, message) = match (healthy, before) {
-            (true, _) => (ChangeLevel::Info, "passes its checks: it takes new connections".to_owned()),
-            (false, Some(false)) => (
-                ChangeLevel::Warning,
-                format!("is new and has not passed a check yet, so it takes no connections: {reason}"),
-            ),
+        let before = self.health.get(&(service.clone(), backend)).copied();
+        let (level, state) = match (healthy, before) {
+            (true, _) => {
+                tracing::info!(%service, ?backend, healthy, reason, "backend healthy");
+                (ChangeLevel::Info, "is healthy".to_owned())
+            }
+            (false, Some(false)) => {
+                tracing::warn!(%service, ?backend, healthy, reason, "new backend not healthy yet");
+                (
+                    ChangeLevel::Warning,
+                    format!("is new and gets no connections until it passes a health check: {reason}"),
+                )
+            }
             (false, _) => {
-                (ChangeLevel::Warning, format!("fails its checks and takes no new connections: {reason}"))
+                tracing::warn!(%service, ?backend, healthy, reason, "backend unhealthy");
+                (ChangeLevel::Warning, format!("is unhealthy and gets no new connections: {reason}"))
             }
         };
-        self.report(level, &format!("{name} {message}"));
+        self.add_to_history(level, &format!("{name} {state}"));
     }
 
     /// Returns the backends for new flows at this member's site, and whether the service fails open.
@@ -156,18 +163,29 @@ impl ControlDriver {
 
     fn report_fail_open(&mut self, fail_open: HashMap<String, bool>) {
         let topic = |service: &str| format!("backends of service {service}");
+        let notices = &self.shared.notices;
         for (service, open) in &fail_open {
             let before = self.state.fail_open.get(service).copied().unwrap_or_default();
             if *open && !before {
-                let message = format!(
-                    "no backend of service {service} passes its checks, so all of them are used: see whether they run"
+                let detail = format!(
+                    "service {service} has no healthy backend, so it fails open and uses all of them; check that the backends are running"
                 );
-                self.shared.notices.set(&topic(service), Severity::Warning, &message);
+                notice!(notices, &topic(service), Severity::Warning, "no healthy backend; failing open", &detail, %service);
             }
         }
         for (service, _) in self.state.fail_open.iter().filter(|(_, open)| **open) {
-            if !fail_open.get(service).copied().unwrap_or_default() {
-                self.shared.notices.clear(&topic(service));
+            if fail_open.get(service).copied().unwrap_or_default() {
+                continue;
+            }
+            let healthy_backends =
+                self.health.iter().filter(|((name, _), healthy)| name == service && **healthy).count();
+            if healthy_backends == 0 {
+                // The service or its health check was removed, or its backends were drained.
+                notices.clear(&topic(service));
+            } else if notices
+                .resolve(&topic(service), &format!("service {service} has a healthy backend again"))
+            {
+                tracing::info!(%service, healthy_backends, "service recovered");
             }
         }
         self.state.fail_open = Arc::new(fail_open);

@@ -1,5 +1,7 @@
 //! Handles the events of the membership and the control core, and reports them to the operator.
 
+use std::collections::hash_map::Entry;
+use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
 use phalanx_admin::ChangeLevel::{self, Info, Warning as Warn};
@@ -8,81 +10,73 @@ use phalanx_flow::MemberId;
 use phalanx_flow::member::Liveness;
 use phalanx_membership::{DownReason, Event as MemberEvent, MemberState, Warning};
 use phalanx_replication::Event as ReplicationEvent;
+use tracing::field::DisplayValue;
 
-use super::{ControlDriver, End};
+use super::{ControlDriver, End, names};
 use crate::daemon::membership::Command;
 use phalanx_config::counted;
-use phalanx_status::Severity;
+use phalanx_status::{Severity, notice};
 
 /// How long a dead member stays listed if it does not return.
 const LOST_KEPT: Duration = Duration::from_secs(24 * 3600);
 
 /// The notice topic for a plan that the forwarder refused.
-const REFUSED_PLAN: &str = "plan";
+const REFUSED_PLAN: &str = "forwarding tables";
+
+/// The minimum interval between log events about one peer's full table, which refuses records in every batch.
+const PEER_FULL_LOG_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Returns the notice topic for a member.
 fn topic_of(id: MemberId) -> String {
     format!("member {id}")
 }
 
+/// Returns the fixed log message for a membership warning, and the member that it is about.
+pub(super) const fn summarize(warning: &Warning) -> (&'static str, Option<MemberId>) {
+    match warning {
+        Warning::BackendsDiffer(id) => ("backends differ between members", Some(*id)),
+        Warning::SharedDiffers { id, .. } => ("cluster-wide setting differs between members", Some(*id)),
+        Warning::SlowPath { id, .. } => ("high round-trip time to member", Some(*id)),
+        Warning::EchoFails(id) => ("hand-off path to member is failing", Some(*id)),
+        Warning::NotReady(id) => ("membership change proceeded without member", Some(*id)),
+        Warning::LocalFaultAssumed => ("half or more of the peers are not responding", None),
+    }
+}
+
 impl ControlDriver {
     pub(super) fn handle_member_event(&mut self, event: MemberEvent) -> Option<End> {
         match event {
-            MemberEvent::Refused { by, reason } => return Some(End::Refused(reason.sentence(by))),
+            MemberEvent::Refused { by, reason } => return Some(End::Refused(reason.message(by))),
             MemberEvent::Left => return Some(End::Left),
             // Most of these clear before an operator could react. `report_view_problems` reports those that persist.
             MemberEvent::Warning(
-                Warning::BackendsDiffer(_) | Warning::EchoFails(_) | Warning::DistrustsItself,
+                Warning::BackendsDiffer(_) | Warning::EchoFails(_) | Warning::LocalFaultAssumed,
             ) => {}
             MemberEvent::Warning(warning) => {
-                tracing::warn!("{warning}");
-                self.state.warnings.insert(warning.to_string(), Instant::now());
+                let ((summary, member), detail) = (summarize(&warning), warning.to_string());
+                tracing::warn!(member = member.map(tracing::field::display), detail, "{summary}");
+                self.state.warnings.insert(detail, Instant::now());
             }
-            MemberEvent::MemberUp(id) => {
-                let name = self.name_of(id);
-                self.state.lost.remove(&id);
-                if !self.shared.notices.resolve(&topic_of(id), &format!("{name} is back")) {
-                    self.report(Info, &format!("{name} is here"));
-                }
-            }
+            MemberEvent::MemberUp(id) => self.handle_member_up(id),
             MemberEvent::MemberDown { id, reason } => self.handle_member_down(id, reason),
-            MemberEvent::Liveness { id, liveness: Liveness::Suspect } => {
-                let name = self.name_of(id);
-                self.report(
+            MemberEvent::Liveness { id, liveness } => self.report_liveness(id, liveness),
+            MemberEvent::StateChanged(state) => self.report_own_state(state),
+            MemberEvent::ProbesUnanswered => {
+                tracing::warn!("no peer is responding; this member may be partitioned");
+                self.add_to_history(
                     Warn,
-                    &format!("{name} does not answer: its backups serve its connections meanwhile"),
-                );
-            }
-            MemberEvent::Liveness { id, liveness: Liveness::Alive } => {
-                self.report(Info, &format!("{} answers again", self.name_of(id)));
-            }
-            MemberEvent::StateChanged(MemberState::Joining) => self.report(Info, "this member joins"),
-            MemberEvent::StateChanged(MemberState::Active) => {
-                self.report(Info, "this member is active: it takes its share of the connections");
-            }
-            MemberEvent::StateChanged(MemberState::Leaving) => {
-                self.report(Info, "this member is leaving: it owns no connections any more");
-            }
-            MemberEvent::Unheard => {
-                self.report(
-                    Warn,
-                    "no other member answers this one: it may be cut off, and asks what they know before it serves their connections",
+                    "no peer is responding: this member may be partitioned, so it asks its peers before it serves their connections",
                 );
                 self.core.handle_isolation(Instant::now());
             }
-            other => tracing::debug!(?other, "membership"),
+            other => tracing::debug!(?other, "membership event"),
         }
         None
     }
 
-    /// Logs a change and adds it to the history.
-    pub(super) fn report(&self, level: ChangeLevel, message: &str) {
-        match level {
-            Info => tracing::info!("{message}"),
-            Warn => tracing::warn!("{message}"),
-            ChangeLevel::Error => tracing::error!("{message}"),
-        }
-        self.shared.notices.history().add(level, message);
+    /// Adds a sentence to the history that `/v1/changes` serves. The caller logs the matching event.
+    pub(super) fn add_to_history(&self, level: ChangeLevel, text: &str) {
+        self.shared.notices.history().add(level, text);
     }
 
     /// Formats a member's ID and address for messages.
@@ -93,21 +87,82 @@ impl ControlDriver {
         }
     }
 
-    fn handle_member_down(&mut self, id: MemberId, reason: DownReason) {
+    /// Returns a member's address as a log field, which is omitted while the address is unknown.
+    fn address_of(&self, id: MemberId) -> Option<DisplayValue<IpAddr>> {
+        self.state.addresses.get(&id).copied().map(tracing::field::display)
+    }
+
+    fn handle_member_up(&mut self, id: MemberId) {
         let name = self.name_of(id);
+        self.state.lost.remove(&id);
+        let rejoined = self.shared.notices.resolve(&topic_of(id), &format!("{name} is up again"));
+        if !rejoined {
+            self.add_to_history(Info, &format!("{name} is up"));
+        }
+        tracing::info!(member = %id, address = self.address_of(id), rejoined, "member up");
+    }
+
+    fn handle_member_down(&mut self, id: MemberId, reason: DownReason) {
+        let (name, address) = (self.name_of(id), self.address_of(id));
         match reason {
-            DownReason::Left => self.report(Info, &format!("{name} has left, as it was told to")),
+            DownReason::Left => {
+                tracing::info!(member = %id, address, ?reason, "member left");
+                self.add_to_history(Info, &format!("{name} left the cluster gracefully"));
+            }
             DownReason::Restarted => {
-                self.report(Warn, &format!("{name} has started anew: its backups have its connections"));
+                tracing::warn!(member = %id, address, ?reason, "member restarted");
+                self.add_to_history(
+                    Warn,
+                    &format!("{name} restarted; its connections failed over to its backups"),
+                );
             }
             DownReason::Confirmed => {
                 self.state.lost.insert(id, Instant::now());
-                let message = format!(
-                    "{name} is down: its backups have taken over its connections; see whether its machine and its daemon run"
+                let detail = format!(
+                    "{name} is down, and its connections failed over to its backups; check its host and its daemon"
                 );
-                self.shared.notices.set(&topic_of(id), Severity::Warning, &message);
+                if self.shared.notices.set(&topic_of(id), Severity::Warning, "member down", &detail) {
+                    tracing::warn!(member = %id, address, ?reason, detail, "member down");
+                }
             }
         }
+    }
+
+    fn report_liveness(&self, id: MemberId, liveness: Liveness) {
+        let (name, address) = (self.name_of(id), self.address_of(id));
+        match liveness {
+            Liveness::Suspect => {
+                tracing::warn!(member = %id, address, ?liveness, "member not responding; failing over to its backups");
+                self.add_to_history(
+                    Warn,
+                    &format!("{name} is not responding; its backups are serving its connections"),
+                );
+            }
+            Liveness::Alive => {
+                tracing::info!(member = %id, address, ?liveness, "member responding again");
+                self.add_to_history(Info, &format!("{name} is responding again"));
+            }
+            // `handle_member_down` adds the history entry.
+            Liveness::Down => tracing::info!(member = %id, address, ?liveness, "member marked down"),
+        }
+    }
+
+    fn report_own_state(&self, state: MemberState) {
+        let text = match state {
+            MemberState::Joining => {
+                tracing::info!(?state, "this member is joining");
+                "this member is joining the cluster"
+            }
+            MemberState::Active => {
+                tracing::info!(?state, "this member is active");
+                "this member is active and owns its share of the connections"
+            }
+            MemberState::Leaving => {
+                tracing::info!(?state, "this member is leaving");
+                "this member is leaving and no longer owns connections"
+            }
+        };
+        self.add_to_history(Info, text);
     }
 
     /// Forgets members that have been dead for [`LOST_KEPT`]. One that was replaced under a new ID never returns.
@@ -131,82 +186,101 @@ impl ControlDriver {
             }
             ControlEvent::NotInstalled(error) => {
                 // Later plans will be refused too. A notice logs the error only once.
-                let message = format!("the forwarder refused a plan, the one before goes on: {error}");
-                self.shared.notices.set(REFUSED_PLAN, Severity::Warning, &message);
+                let detail =
+                    format!("the forwarder rejected new tables and keeps using the previous ones: {error}");
+                notice!(
+                    self.shared.notices,
+                    REFUSED_PLAN,
+                    Severity::Warning,
+                    "cannot update forwarding tables",
+                    &detail
+                );
             }
-            ControlEvent::Unranked(error) => tracing::error!("the view cannot be ranked: {error}"),
+            ControlEvent::Unranked(error) => {
+                tracing::error!(%error, "cannot assign flow owners for the cluster view")
+            }
             ControlEvent::ViewChanged => {
                 let view = self.core.view();
                 let digest = format!("{:016x}", view.digest.0);
-                let message = match view.ranked().count() {
+                let owners = view.ranked().count();
+                let message = match owners {
                     0 => "no member owns connections yet".to_owned(),
                     1 => "one member owns all connections".to_owned(),
                     count => format!("{count} members share the connections"),
                 };
-                tracing::info!(digest, "{message}");
-                self.shared.notices.history().add(Info, &message);
+                tracing::info!(members = view.members.len(), owners, digest, "cluster view changed");
+                self.add_to_history(Info, &message);
             }
             ControlEvent::Slots(slots) => self.membership.command(Command::Slots(slots)),
             ControlEvent::Planned(0) => {}
             ControlEvent::Planned(records) => {
-                tracing::debug!(records, "transfers begin");
-                let what = counted(records, "record of a connection goes", "records of connections go");
-                let message = format!("{what} to the members that are to hold them");
-                self.report(Info, &message);
+                tracing::info!(records, "flow transfer started");
+                let records = counted(records, "flow record", "flow records");
+                self.add_to_history(Info, &format!("transferring {records} to new owners and backups"));
             }
-            ControlEvent::RoomMade => self.membership.command(Command::RoomMade),
+            ControlEvent::Preallocated => self.membership.command(Command::Preallocated),
             ControlEvent::ReadyFor(name) => {
-                tracing::debug!(pending = format!("{:016x}", name.0), "ready for a planned change");
+                tracing::info!(pending = format!("{:016x}", name.0), "ready for membership change");
                 self.membership.command(Command::Done(name));
             }
             ControlEvent::StuckFor(name, peers) => {
-                let message = format!(
-                    "members {peers:?} do not acknowledge what they are sent for a planned change, which goes on without: \
-                     check the path to their transfer port"
+                let peers = names::list(&peers.iter().map(MemberId::to_string).collect::<Vec<_>>());
+                let detail = format!(
+                    "a membership change proceeded although these members did not acknowledge their flow transfers: {peers}; \
+                     check that their cluster.transfer_port is reachable"
                 );
-                tracing::warn!("{message}");
-                self.state.warnings.insert(message, Instant::now());
+                tracing::warn!(peers, detail, "flow transfer timed out");
+                self.state.warnings.insert(detail, Instant::now());
                 self.membership.command(Command::Done(name));
             }
             ControlEvent::Replication(event) => self.handle_replication(event),
-            ControlEvent::Refilled(peer, records) => {
-                tracing::warn!(%peer, records, "too much waited for a peer; it gets a table instead");
+            ControlEvent::Resynchronised(peer, records) => {
+                tracing::warn!(%peer, records, "replication queue overflowed; resynchronizing peer");
             }
             // A restart adopted a table whose flows were all replicated.
-            ControlEvent::Missed(0) => {}
-            ControlEvent::Missed(flows) => {
+            ControlEvent::EventsLost(0) => {}
+            ControlEvent::EventsLost(flows) => {
                 self.state.counters.found_by_scan += flows as u64;
-                tracing::warn!(flows, "flows that nobody may have been told of were found by a scan");
+                tracing::warn!(flows, "table scan found flows that may not be replicated");
             }
-            ControlEvent::Doubting(true) => {
+            ControlEvent::PartitionSuspected(true) => {
                 tracing::warn!(
-                    "half of the members or more are lost: asking them for unknown flows, in case we were cut off"
+                    "half or more of the members are down; handing unknown flows to them in case this member is partitioned"
                 );
             }
-            ControlEvent::Doubting(false) => {
-                tracing::info!("packets come and the lost members do not: serving their unknown flows");
+            ControlEvent::PartitionSuspected(false) => {
+                tracing::info!(
+                    "traffic is arriving and the lost members have not returned; serving their unknown flows"
+                );
             }
-            ControlEvent::WindowClosed(dropped) => tracing::debug!(dropped, "handover window closed"),
+            ControlEvent::HandoverEnded(dropped) => {
+                tracing::info!(dropped, "handover complete; released records now held by other members")
+            }
             ControlEvent::ReadyToLeave => self.membership.command(Command::Leave),
         }
     }
 
     pub(super) fn handle_replication(&mut self, event: ReplicationEvent) {
         match event {
-            ReplicationEvent::AllDone => tracing::debug!("transfers done"),
+            ReplicationEvent::AllDone => tracing::debug!("all flow transfers complete"),
             ReplicationEvent::TransferDone { to, .. } => {
                 self.state.counters.transfers_done += 1;
-                tracing::debug!(%to, "transfer done");
+                tracing::debug!(%to, "flow transfer complete");
             }
             ReplicationEvent::TransferDropped { to, records } => {
                 self.state.counters.transfers_given_up += 1;
-                tracing::info!(%to, records, "transfer given up: its receiver is gone");
+                tracing::info!(%to, records, "flow transfer cancelled; receiver is no longer a member");
             }
             ReplicationEvent::PeerFull { peer, refused } => {
-                // The peer warns about its own full table.
-                tracing::debug!(%peer, refused, "a peer's table refuses flows; they stay unprotected");
+                let now = Instant::now();
+                let logged = &mut self.state.peer_full_logged;
+                logged.retain(|_, at| now.duration_since(*at) < PEER_FULL_LOG_INTERVAL);
+                if let Entry::Vacant(entry) = logged.entry(peer) {
+                    entry.insert(now);
+                    tracing::warn!(%peer, refused, "peer refused flow records; those flows have no backup");
+                }
             }
-            // `Refilled` reports an overflow, and the core handles digests itself.
+            // `Resynchronised` reports an overflow, and the core handles digests itself.
             ReplicationEvent::Overflow { .. }
             | ReplicationEvent::Digests { .. }
             | ReplicationEvent::Time(_)

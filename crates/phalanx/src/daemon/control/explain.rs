@@ -36,7 +36,7 @@ impl FlowFacts {
                     .filter(|site| !site.is_empty()),
             })
             .collect();
-        let consistent = planner.consistent(key);
+        let consistent = planner.hashed_backend(key);
         Self {
             hash: flow_hash(control.config.cluster.hash_seed, key),
             row,

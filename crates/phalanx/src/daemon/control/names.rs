@@ -34,7 +34,7 @@ pub fn backend<'a>(
         services.iter().filter(|one| service.is_none_or(|name| one.name == name)).collect();
     if let (Some(service), true) = (service, of.is_empty()) {
         let all: Vec<String> = services.iter().map(|service| service.name.clone()).collect();
-        let message = format!("there is no service {}: there are {}", shown(service), list(&all));
+        let message = format!("unknown service {}; configured services: {}", shown(service), list(&all));
         return Err(Refusal::Unknown("service", message));
     }
     let address = backend.parse::<IpAddr>().map(|address| address.to_canonical()).ok();
@@ -52,13 +52,14 @@ pub fn backend<'a>(
             let pairs =
                 matching.iter().flat_map(|service| service.backends.iter().map(|one| (&service.name, one)));
             let all: Vec<String> = pairs.map(|(service, one)| format!("{service} {}", one.address)).collect();
-            let message = format!("{} is no backend's address: name one of {}", shown(backend), list(&all));
+            let message =
+                format!("{} is not a backend address; configured backends: {}", shown(backend), list(&all));
             Err(Refusal::Unknown("backend", message))
         }
         _ => {
             let all: Vec<String> = found.iter().map(|(service, _)| service.name.clone()).collect();
             let message = format!(
-                "{backend} is a backend of {}: name the service too, as in {} {backend}",
+                "{backend} is a backend of {}; specify the service too, for example: {} {backend}",
                 list(&all),
                 all[0]
             );
@@ -73,7 +74,7 @@ pub fn member(view: &View, id: u32) -> Result<&MemberView, Refusal> {
     let by_id = view.members.iter().find(|member| member.id.0 == id);
     by_id.or_else(|| view.members.iter().find(|member| member.address.ip() == address)).ok_or_else(|| {
         let all: Vec<String> = view.members.iter().map(|member| member.id.to_string()).collect();
-        Refusal::Unknown("member", format!("there is no member {id}: there are {}", list(&all)))
+        Refusal::Unknown("member", format!("unknown member {id}; current members: {}", list(&all)))
     })
 }
 
@@ -109,6 +110,9 @@ pub fn arguments(subject: &Subject) -> String {
 
 #[cfg(test)]
 mod tests {
+    use phalanx_control::overrides::{OverrideRequest, OverrideValue};
+    use phalanx_flow::MemberId;
+
     use super::*;
     use phalanx_config::fixtures::small;
 
@@ -132,7 +136,9 @@ mod tests {
         assert_eq!(found(None, "10.0.2.21"), web(21));
         assert_eq!(found(None, "::ffff:10.0.2.21"), web(21));
         assert_eq!(found(Some("web"), "10.0.2.22"), web(22));
-        let Err(Refusal::Invalid("service", error)) = found(None, "10.0.2.22") else { panic!("one of two") };
+        let Err(Refusal::Invalid("service", error)) = found(None, "10.0.2.22") else {
+            panic!("the address is ambiguous")
+        };
         assert!(error.contains("a backend of web and dns"), "{error}");
     }
 
@@ -140,10 +146,10 @@ mod tests {
     fn unknown_name_lists_the_valid_ones() {
         let services = services();
         for (service, address, field, expected) in [
-            (Some("wbe"), "10.0.2.21", "service", "there are web and dns"),
-            (Some("dns"), "10.0.2.21", "backend", "name one of dns 10.0.2.22"),
+            (Some("wbe"), "10.0.2.21", "service", "configured services: web and dns"),
+            (Some("dns"), "10.0.2.21", "backend", "configured backends: dns 10.0.2.22"),
             (None, "10.0.2.99", "backend", "web 10.0.2.21, web 10.0.2.22 and dns 10.0.2.22"),
-            (None, "dns", "backend", "dns is no backend's address: name one of dns 10.0.2.22"),
+            (None, "dns", "backend", "dns is not a backend address; configured backends: dns 10.0.2.22"),
         ] {
             match backend(&services, service, address) {
                 Err(Refusal::Unknown(parameter, error)) => {
@@ -152,5 +158,42 @@ mod tests {
                 other => panic!("{other:?}"),
             }
         }
+    }
+
+    #[test]
+    fn removed_subject_is_found_by_its_override() {
+        let now = Instant::now();
+        let mut overrides = Overrides::default();
+        let subject = Subject::Backend("web".to_owned(), [10, 0, 2, 21].into());
+        let request = |value| OverrideRequest {
+            subject: subject.clone(),
+            value,
+            author: "alice".to_owned(),
+            lasts: None,
+            deadline: None,
+        };
+        let order = |backend: &str, service: Option<&str>, member| Order {
+            backend: Some(backend.to_owned()).filter(|name| !name.is_empty()),
+            service: service.map(str::to_owned),
+            member,
+            ..Order::default()
+        };
+        let found = |overrides: &Overrides, order| overridden_subject(overrides, now, &order);
+        assert_eq!(found(&overrides, order("10.0.2.21", None, None)), None);
+        overrides.set(now, 1000, MemberId(1), request(OverrideValue::Drain));
+        assert_eq!(found(&overrides, order("::ffff:10.0.2.21", None, None)), Some(subject.clone()));
+        assert_eq!(found(&overrides, order("10.0.2.21", Some("dns"), None)), None);
+        assert_eq!(found(&overrides, order("", None, Some(3))), None);
+        let member = OverrideRequest { subject: Subject::Member(3), ..request(OverrideValue::Weight(0)) };
+        overrides.set(now, 1000, MemberId(1), member);
+        assert_eq!(found(&overrides, order("", None, Some(3))), Some(Subject::Member(3)));
+        let other = Subject::Backend("dns".to_owned(), "10.0.2.21".parse().expect("an address"));
+        overrides.set(
+            now,
+            1000,
+            MemberId(1),
+            OverrideRequest { subject: other, ..request(OverrideValue::Drain) },
+        );
+        assert_eq!(found(&overrides, order("10.0.2.21", None, None)), None, "the address is ambiguous");
     }
 }

@@ -4,6 +4,7 @@
 //! update was missed.
 
 use std::collections::BTreeSet;
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -12,6 +13,7 @@ use phalanx_admin::Done;
 use phalanx_flow::{BackendId, MemberId};
 use phalanx_forwarder::engine::wall_ms;
 use tokio::sync::mpsc;
+use tracing::field::{DisplayValue, display};
 
 use super::names;
 use super::{ControlDriver, PeerRequest, Reply};
@@ -86,12 +88,13 @@ impl ControlDriver {
                 match result {
                     SyncResult::Synced(_) => {}
                     SyncResult::Unsupported => done.warnings.push(format!(
-                        "{}, which does not know this command: it goes on by its file",
+                        "{}, which does not support overrides; it keeps using its configuration file",
                         others[index].1
                     )),
-                    SyncResult::NoReply => done
-                        .warnings
-                        .push(format!("{} does not answer now: it is told as soon as it does", names[index])),
+                    SyncResult::NoReply => done.warnings.push(format!(
+                        "{} did not respond; it will receive the change when it is reachable again",
+                        names[index]
+                    )),
                 }
             }
             let _ = reply.send(Ok(done));
@@ -119,11 +122,17 @@ impl ControlDriver {
             match due {
                 Due::Ends => self.report_override(now, &subject),
                 Due::Resets => {
-                    let message = format!(
-                        "{} had time to end its connections: those it still has end now",
-                        names::of(&subject)
+                    let (service, backend, _) = log_fields(&subject);
+                    tracing::info!(
+                        service,
+                        backend,
+                        "drain deadline reached; evicting remaining connections"
                     );
-                    self.report(Info, &message);
+                    let name = names::of(&subject);
+                    self.add_to_history(
+                        Info,
+                        &format!("{name} reached its drain deadline; evicting its remaining connections"),
+                    );
                 }
             }
         }
@@ -222,19 +231,16 @@ impl ControlDriver {
     /// Logs the override that now applies to `subject`, and its author.
     fn report_override(&self, now: Instant, subject: &Subject) {
         let name = names::of(subject);
-        let message = match self.state.exchange.overrides.get(now, subject) {
-            Some(set) => {
-                let what = match (set.value, subject) {
-                    (OverrideValue::Drain, Subject::Backend(..)) => "takes no new connections".to_owned(),
-                    (OverrideValue::Drain, Subject::Member(_)) => "owns no connections".to_owned(),
-                    (OverrideValue::Weight(weight), _) => format!("has weight {weight}"),
-                    (OverrideValue::File, _) => "goes by the files".to_owned(),
-                };
-                format!("{name} {what}, as {} has set it on member {}", set.author, set.version.member)
-            }
-            None => format!("{name} goes by the files"),
+        let (service, backend, member) = log_fields(subject);
+        let active = self.state.exchange.overrides.get(now, subject);
+        let Some(set) = active.filter(|set| !matches!(set.value, OverrideValue::File)) else {
+            tracing::info!(service, backend, member, "override cleared");
+            self.add_to_history(Info, &format!("{name} has no override; the configuration file applies"));
+            return;
         };
-        self.report(Info, &message);
+        let (value, author, origin) = (format_value(set.value), &set.author, set.version.member);
+        tracing::info!(service, backend, member, value, author, %origin, "override set");
+        self.add_to_history(Info, &format!("{name}: {value}, set by {author} on member {origin}"));
     }
 
     /// Warns after a reload about each active override that differs from the file.
@@ -243,15 +249,32 @@ impl ControlDriver {
             let Some(file) = self.file_config.value_of(self.config.member.id, subject) else { continue };
             let active = format_value(set.value);
             if file != active {
-                let message = format!(
-                    "{}: {active} stays in force, as {} has set it, and the file says {file}: `phalanx undrain {}` gives the file its say back",
+                let (service, backend, member) = log_fields(subject);
+                let detail = format!(
+                    "{}: the override ({active}, set by {}) takes precedence over the configuration file ({file}); \
+                     clear it with `phalanx undrain {}`",
                     names::of(subject),
                     set.author,
                     names::arguments(subject)
                 );
-                self.report(Warn, &message);
+                tracing::warn!(
+                    service,
+                    backend,
+                    member,
+                    detail,
+                    "override differs from the configuration file"
+                );
+                self.add_to_history(Warn, &detail);
             }
         }
+    }
+}
+
+/// Returns the log fields `service`, `backend` and `member` of a subject. Those that do not apply are omitted.
+fn log_fields(subject: &Subject) -> (Option<&str>, Option<DisplayValue<IpAddr>>, Option<DisplayValue<u32>>) {
+    match subject {
+        Subject::Backend(service, address) => (Some(service), Some(display(*address)), None),
+        Subject::Member(id) => (None, None, Some(display(*id))),
     }
 }
 
@@ -259,7 +282,7 @@ impl ControlDriver {
 pub(super) const fn deadline_effect(protocol: Protocol) -> &'static str {
     match protocol {
         Protocol::Tcp => "are reset",
-        Protocol::Udp => "go to other backends",
+        Protocol::Udp => "move to other backends",
     }
 }
 

@@ -17,7 +17,7 @@ use phalanx_control::self_demotion::{
 };
 use phalanx_health::BackendCheck;
 use phalanx_host::{Obstacle, Role};
-use phalanx_status::Severity;
+use phalanx_status::{Severity, notice};
 
 /// How long a backend must be unreachable to count. Shorter gaps occur at startup and while a route is replaced.
 const UNREACHABLE_GRACE: Duration = Duration::from_secs(1);
@@ -29,7 +29,7 @@ const QUERY_FANOUT: usize = 8;
 const QUERY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The notice topic for a demotion.
-const TOPIC: &str = "reach";
+const TOPIC: &str = "backend reachability";
 
 /// The replies to one query, by member.
 type Replies = Vec<(MemberId, PeerReply)>;
@@ -81,17 +81,18 @@ impl ControlDriver {
         let before = std::mem::replace(&mut self.state.reach.demotion, demotion);
         match (before, demotion) {
             (DemotionState::Serving, DemotionState::Demoted { better, .. }) => {
-                tracing::warn!("standing back: member {better} and others take over what this member owns");
+                tracing::warn!(peer = %better, "this member demoted itself; moving its flows to peers that can serve them");
             }
             (DemotionState::Demoted { .. }, DemotionState::Serving) => {
-                tracing::info!("this member serves again, and takes back its share");
+                tracing::info!("demotion ended; this member owns flows again");
             }
             _ => {}
         }
         match demotion {
             DemotionState::Demoted { better, .. } if !self.state.reach.outage.services.is_empty() => {
-                let message = self.demotion_message(better);
-                self.shared.notices.set(TOPIC, Severity::NotReady, &message);
+                let (summary, detail) =
+                    ("backends unreachable from this member", self.demotion_message(better));
+                notice!(self.shared.notices, TOPIC, Severity::NotReady, summary, &detail, peer = %better);
             }
             // The member stays demoted for a while, and the cause has already been reported.
             DemotionState::Demoted { .. } => {}
@@ -114,7 +115,7 @@ impl ControlDriver {
             .collect();
         let more = if unserved.len() > names.len() { " and others" } else { "" };
         format!(
-            "this member reaches no backend of {}{more}, and member {better} does: check this member's routes and links to the backends",
+            "this member cannot reach any backend of service {}{more}, but member {better} can; check this member's routes and links to the backends",
             names.join(", ")
         )
     }
@@ -183,14 +184,14 @@ impl ControlDriver {
         if reach.outage.is_empty() || others.is_empty() || reach.replies.is_some() || !due {
             return;
         }
-        let question = reach.outage.query(now);
+        let query = reach.outage.query(now);
         let count = others.len().min(QUERY_FANOUT);
         let asked = (0..count).map(|at| others[(reach.turn + at) % others.len()]).collect();
         reach.turn = (reach.turn + count) % others.len();
         let (sender, replies) = oneshot::channel();
         reach.replies = Some(replies);
-        tokio::spawn(query_all(self.peers.clone(), asked, question.services.clone(), sender));
-        reach.query = Some(question);
+        tokio::spawn(query_all(self.peers.clone(), asked, query.services.clone(), sender));
+        reach.query = Some(query);
     }
 
     /// Builds the reply to [`PeerRequest::Serves`].
@@ -243,12 +244,12 @@ async fn query_all(
     services: Vec<ServiceKey>,
     replies: oneshot::Sender<Replies>,
 ) {
-    let Ok(question) = postcard::to_stdvec(&PeerRequest::Serves(services)) else { return };
+    let Ok(query) = postcard::to_stdvec(&PeerRequest::Serves(services)) else { return };
     let mut asked = tokio::task::JoinSet::new();
     for member in members {
-        let (peers, question) = (peers.clone(), question.clone());
+        let (peers, query) = (peers.clone(), query.clone());
         asked.spawn(async move {
-            let answer = match peers.request(member, &question).await {
+            let answer = match peers.request(member, &query).await {
                 Ok(bytes) => PeerReply::Serves(postcard::from_bytes(&bytes).ok()?),
                 Err(error) if is_unsupported(&error) => PeerReply::Unknown,
                 Err(_) => return None,

@@ -33,25 +33,25 @@ impl ControlDriver {
             Err(error) => {
                 let error = format!("{error:#}");
                 self.state.counters.reloads_refused += 1;
-                tracing::error!(error, "reload refused; the previous configuration stays in force");
+                tracing::error!(error, "reload refused; keeping the previous configuration");
                 self.shared.notices.history().add(ChangeLevel::Error, &format!("reload refused: {error}"));
                 return;
             }
         };
         if !waiting.is_empty() {
             tracing::warn!(
-                "the new configuration changes {}: that takes a restart of this member; everything else is in force",
-                waiting.join(", ")
+                sections = waiting.join(", "),
+                "some configuration changes need a restart; all others were applied"
             );
         }
         self.config = new;
         if let Err(error) = self.checks.reload(&self.config) {
-            tracing::error!(%error, "health checks not reloaded although they were prepared");
+            tracing::error!(%error, "cannot reload health checks");
         }
         self.file_config = Arc::new(FileConfig::of(&self.config));
         self.apply_to_config(now);
         self.update_backends();
-        self.membership.command(Command::Shared(self.config.cluster_digests().shared()));
+        self.membership.command(Command::SharedSettings(self.config.cluster_digests().shared()));
         // Gossip first: it decrypts with every key of the file, so the order among members does not matter.
         self.membership.command(Command::Keys(keys.clone()));
         self.core.set_keys(&keys);

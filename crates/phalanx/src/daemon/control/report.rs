@@ -6,12 +6,13 @@ use std::time::{Duration, Instant};
 
 use phalanx_membership::{Digest, Warning};
 
+use super::events::summarize;
 use super::{ConfigSummary, ControlDriver};
 use crate::daemon::membership::Command;
 use crate::daemon::snapshot::{Status, loss_risks};
 use phalanx_advertise::L2Announcer;
 use phalanx_config::Config;
-use phalanx_status::Severity;
+use phalanx_status::{Severity, notice};
 
 /// How long a one-off warning stays in the status.
 const WARNING_KEPT: Duration = Duration::from_secs(60);
@@ -68,12 +69,12 @@ impl ControlDriver {
         let needed = CLIENT_MTU + phalanx_flow::encap::hand_off_overhead(family);
         for peer in self.state.links.keys() {
             let Some(mtu) = self.peers.path_mtu(*peer).filter(|mtu| *mtu < needed) else { continue };
-            let message = format!(
-                "the path to member {peer} takes packets of {mtu} bytes, and hand-offs of full-size packets need {needed}: \
-                 set the MTU between members to 1600, or leave cluster.handoff_fragment out"
+            let detail = format!(
+                "the path MTU to member {peer} is {mtu} bytes, but hand-offs of full-size packets need {needed}; \
+                 set the MTU between members to 1600, or remove cluster.handoff_fragment from the configuration"
             );
-            if self.state.warnings.insert(message.clone(), now).is_none() {
-                tracing::warn!("{message}");
+            if self.state.warnings.insert(detail.clone(), now).is_none() {
+                tracing::warn!(%peer, mtu, needed, detail, "path MTU too small for hand-offs");
             }
         }
     }
@@ -81,21 +82,21 @@ impl ControlDriver {
     /// Keeps a notice for each persistent problem that the view shows, and clears it when the problem ends.
     pub(super) fn report_view_problems(&mut self, now: Instant) {
         let view = Arc::clone(self.core.view());
-        let mut view_problems: BTreeMap<String, String> = BTreeMap::new();
+        let mut view_problems: BTreeMap<String, Warning> = BTreeMap::new();
         for member in view.members.iter().filter(|member| member.id != self.config.member.id && member.known)
         {
             if member.metadata.backends != self.metadata.backends {
-                let message = Warning::BackendsDiffer(member.id).to_string();
-                view_problems.insert(format!("backends of {}", member.id), message);
+                view_problems
+                    .insert(format!("backends of member {}", member.id), Warning::BackendsDiffer(member.id));
             }
             // A member that also fails gossip probes is reported as suspected instead.
             if member.echo_failing && !member.suspected {
                 view_problems
-                    .insert(format!("echoes of {}", member.id), Warning::EchoFails(member.id).to_string());
+                    .insert(format!("hand-offs to member {}", member.id), Warning::EchoFails(member.id));
             }
         }
         if view.assumes_isolated {
-            view_problems.insert("own links".to_owned(), Warning::DistrustsItself.to_string());
+            view_problems.insert("local network links".to_owned(), Warning::LocalFaultAssumed);
         }
         let notices = &self.shared.notices;
         self.state.view_problems.retain(|topic, _| {
@@ -105,10 +106,12 @@ impl ControlDriver {
             }
             still
         });
-        for (topic, message) in view_problems {
+        for (topic, warning) in view_problems {
             let since = self.state.view_problems.entry(topic.clone()).or_insert(now);
             if now.duration_since(*since) >= REPORT_AFTER {
-                notices.set(&topic, Severity::Warning, &message);
+                let (summary, member) = summarize(&warning);
+                let member = member.map(tracing::field::display);
+                notice!(notices, &topic, Severity::Warning, summary, &warning.to_string(), member);
             }
         }
     }

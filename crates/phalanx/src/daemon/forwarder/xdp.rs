@@ -41,8 +41,8 @@ pub(super) fn start(config: &Config, plan: Plan) -> anyhow::Result<Started> {
     let pins = pin_directory(config);
     if pins.is_none() && forwarder.pin_dir == PinDir::Usual {
         tracing::warn!(
-            "there is no BPF file system on /sys/fs/bpf and none can be mounted: nothing is pinned, so connections depend on the other \
-             members while this daemon does not run"
+            path = "/sys/fs/bpf",
+            "cannot mount the BPF file system; nothing is pinned, so this member stops forwarding whenever the daemon is down"
         );
     }
     let settings = Settings {
@@ -55,9 +55,10 @@ pub(super) fn start(config: &Config, plan: Plan) -> anyhow::Result<Started> {
     // The error's message already includes its causes, so drop the source chain.
     let started = XdpForwarder::start(&settings, plan).map_err(|error| anyhow::anyhow!("{error}"))?;
     let forwarder = Arc::new(started);
-    let adopted = forwarder
-        .adopted()
-        .map(|adopted| Adopted { note: adopted.note.clone(), backends: adopted.backends.clone() });
+    let adopted = forwarder.adopted().map(|adopted| Adopted {
+        checkpoint: adopted.checkpoint.clone(),
+        backends: adopted.backends.clone(),
+    });
     let handle = Arc::clone(&forwarder);
     let end = Box::new(move |keep: bool| if keep { handle.leave_attached() } else { handle.shutdown() });
     Ok(Started { forwarder, adopted, end })

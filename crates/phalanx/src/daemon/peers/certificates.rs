@@ -25,7 +25,7 @@ impl Identity {
     /// Makes a self-signed certificate.
     pub fn generate() -> anyhow::Result<Self> {
         let made = rcgen::generate_simple_self_signed(vec!["phalanx".to_owned()])
-            .context("make a QUIC certificate")?;
+            .context("cannot generate a QUIC certificate")?;
         Ok(Self { certificate: made.cert.der().clone(), key: made.signing_key.serialize_der().into() })
     }
 
@@ -42,10 +42,11 @@ fn fingerprint(certificate: &CertificateDer<'_>) -> Fingerprint {
 }
 
 pub(super) fn peer_fingerprint(connection: &quinn::Connection) -> anyhow::Result<Fingerprint> {
-    let identity = connection.peer_identity().context("no certificate")?;
-    let chain =
-        identity.downcast::<Vec<CertificateDer<'static>>>().map_err(|_| anyhow!("no X.509 certificate"))?;
-    Ok(fingerprint(chain.first().context("no certificate")?))
+    let identity = connection.peer_identity().context("the peer sent no certificate")?;
+    let chain = identity
+        .downcast::<Vec<CertificateDer<'static>>>()
+        .map_err(|_| anyhow!("the peer's certificate is not X.509"))?;
+    Ok(fingerprint(chain.first().context("the peer sent no certificate")?))
 }
 
 fn provider() -> Arc<rustls::crypto::CryptoProvider> {

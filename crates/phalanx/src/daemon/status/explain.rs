@@ -46,7 +46,7 @@ impl Source {
             deviates: false,
             holders: Vec::new(),
             silent: Vec::new(),
-            verdict: "source and destination are of different families: no such flow".to_owned(),
+            verdict: "no such flow: the source and destination have different address families".to_owned(),
         };
         let Some(key) = FlowKey::new(
             flow.protocol,
@@ -58,7 +58,7 @@ impl Source {
         let (reply, facts) = oneshot::channel();
         let _ = self.requests.send(Request::Explain(key, reply));
         let Ok(facts) = facts.await else {
-            explain.verdict = "the daemon is about to end".to_owned();
+            explain.verdict = "the daemon is shutting down".to_owned();
             return explain;
         };
         let own = self.forwarder.get(&key).map(|record| HeldFlow::of(&record));
@@ -103,7 +103,7 @@ impl Source {
         let reading = self.forwarder.read(&key);
         explain.verdict = verdict::describe(&reading, &key, !held.is_empty());
         if let Some(backend) = recorded.filter(|_| !held.contains_key(&self.local)) {
-            explain.verdict.push_str(&format!("; they reach {backend}"));
+            explain.verdict.push_str(&format!("; the recorded backend is {backend}"));
         }
         explain.service = facts.service;
         explain.hash = format!("{:016x}", facts.hash);

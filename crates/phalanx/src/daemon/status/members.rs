@@ -15,10 +15,10 @@ use phalanx_status::state_name;
 
 /// Describes the planned change that a member has requested, or the merge that it waits for.
 fn waits(member: &MemberView) -> Option<String> {
-    match (member.wish, member.state) {
-        (Some(wish), _) if !wish.active => Some("to leave".to_owned()),
+    match (member.change_request, member.state) {
+        (Some(change_request), _) if !change_request.active => Some("to leave".to_owned()),
         (Some(_), MemberState::Joining) => Some("to join".to_owned()),
-        (Some(wish), _) => Some(format!("weight {}", wish.weight)),
+        (Some(change_request), _) => Some(format!("weight {}", change_request.weight)),
         (None, _) => (!member.admitted).then(|| "to merge".to_owned()),
     }
 }
@@ -80,7 +80,7 @@ impl Source {
             pending_view: status.view.pending.map(|name| format!("{:016x}", name.0)),
             warnings: [Severity::NotReady, Severity::Warning]
                 .into_iter()
-                .flat_map(|weight| self.shared.notices.of(weight))
+                .flat_map(|severity| self.shared.notices.of(severity))
                 .chain(status.warnings.iter().cloned())
                 .collect(),
             members,

@@ -44,11 +44,11 @@ pub(super) fn describe(reading: &FlowSnapshot, key: &FlowKey, known: bool) -> St
     }
     let older = match next.0.outcome {
         Outcome::Asked if key.protocol == TCP => {
-            format!("; for a packet of an older connection {}", describe_decision(reading, &next))
+            format!("; for a packet of an existing connection, {}", describe_decision(reading, &next))
         }
         _ => String::new(),
     };
-    format!("nobody has the flow: {action}{older}")
+    format!("no member has a record of this flow: {action}{older}")
 }
 
 fn describe_decision(reading: &FlowSnapshot, (decision, context): &(Decision, PacketContext)) -> String {
@@ -81,49 +81,49 @@ fn describe_action(reading: &FlowSnapshot, decision: &Decision, hop_reason: Opti
     let member = |slot: MemberSlot| reading.plan.member(slot).map_or(MemberId(0), |member| member.id);
     match (decision.verdict, decision.outcome) {
         (Verdict::Forward(to), Outcome::Hit) => {
-            format!("this member has the flow and forwards its packets to {}", backend(to))
+            format!("this member has the flow's record and forwards its packets to {}", backend(to))
         }
         (Verdict::Forward(to), Outcome::CacheHit) => {
-            format!("this member's cache has the flow: it forwards its packets to {}", backend(to))
+            format!("this member has the flow in its cache and forwards its packets to {}", backend(to))
         }
         (Verdict::Forward(to), Outcome::New) => {
-            format!("this member, its owner, would send a new connection to {}", backend(to))
+            format!("this member is the owner and would send a new connection to {}", backend(to))
         }
         (Verdict::Forward(to), _) => format!(
-            "this member would send its packets to {}, where the service's table of backends has the flow",
+            "this member would send its packets to {}, the flow's hashed backend",
             backend(to)
         ),
         (Verdict::HandOff(hand_off), Outcome::Asked) => {
             let role = hop_reason.map_or("which may have the flow's record", role);
-            format!("this member asks member {}, {role}", member(hand_off.to))
+            format!("this member hands off to member {}, {role}", member(hand_off.to))
         }
         (Verdict::HandOff(hand_off), _) => {
             let owner = reading.row(reading.row_of(&decision.key, decision.hash, site_of(hand_off.meta))).owner();
             let instead = if owner == reading.plan.plan.local && !reading.leased {
-                ", since it has no lease itself".to_owned()
+                ", because this member has no lease".to_owned()
             } else if owner != hand_off.to && reading.liveness(owner) != Liveness::Alive {
-                format!(", since member {} does not answer", member(owner))
+                format!(", because member {} is not responding", member(owner))
             } else {
                 String::new()
             };
             format!("this member hands its packets off to member {}{instead}", member(hand_off.to))
         }
         (Verdict::Drop(reason), _) => match reason {
-            DropReason::NoService => "the address is a service's, but no service has this port: packets are dropped",
-            DropReason::NoBackend => "the service has no backend that takes connections: packets are dropped",
-            DropReason::Protocol => "the address is a service's, but not with this protocol: packets are dropped",
+            DropReason::NoService => "no service on this VIP uses this port: packets are dropped",
+            DropReason::NoBackend => "the service has no usable backend: packets are dropped",
+            DropReason::Protocol => "no service on this VIP uses this protocol: packets are dropped",
             DropReason::NotJoined => {
-                "this member may not decide, having no lease or no part in the cluster, and nobody else can be asked: packets are \
-                 dropped, and clients send them again"
+                "this member has no lease or has not joined, and has no other member to hand off to: packets are dropped, \
+                 and clients retransmit them"
             }
         }
         .to_owned(),
         (Verdict::Reset, _) => {
-            "the flow's backend has failed: this member answers its packets with a reset".to_owned()
+            "the flow's backend has failed: this member replies with a TCP reset".to_owned()
         }
-        (Verdict::Pass, _) => "no service has this address: packets are left to the kernel".to_owned(),
+        (Verdict::Pass, _) => "the destination is not a VIP: packets are passed to the kernel".to_owned(),
         // These cannot occur, because the synthetic packet is never a ping or a fragment.
-        (Verdict::EchoReply | Verdict::Hold, _) => "this member answers by itself".to_owned(),
+        (Verdict::EchoReply | Verdict::Hold, _) => "this member handles the packet itself".to_owned(),
     }
 }
 
@@ -144,7 +144,7 @@ mod tests {
         FlowSnapshot {
             plan: Arc::new(plan),
             leased: true,
-            stands_in: false,
+            in_lease_grace: false,
             now_ms: 10_000,
             flow: None,
             cached: None,
@@ -172,51 +172,56 @@ mod tests {
                 &owner,
                 FLOW,
                 None,
-                "nobody has the flow: this member, its owner, would send a new connection to 10.0.1.1 (rule 5); for a packet of an older connection this member asks member 2, a holder of the flow's row (rule 2)",
+                "no member has a record of this flow: this member is the owner and would send a new connection to 10.0.1.1 (rule 5); for a packet of an existing connection, this member hands off to member 2, a holder of the flow's row (rule 2)",
             ),
-            (&owner, FLOW, Some(0), "this member has the flow and forwards its packets to 10.0.1.2 (rule 1)"),
+            (
+                &owner,
+                FLOW,
+                Some(0),
+                "this member has the flow's record and forwards its packets to 10.0.1.2 (rule 1)",
+            ),
             // A stale record is not trusted.
             (
                 &owner,
                 FLOW,
                 Some(FlowFlags::STALE),
-                "this member asks member 2, a holder of the flow's row (rule 2)",
+                "this member hands off to member 2, a holder of the flow's row (rule 2)",
             ),
             (
                 &backup,
                 FLOW,
                 None,
-                "nobody has the flow: this member hands its packets off to member 2 (rule 2)",
+                "no member has a record of this flow: this member hands its packets off to member 2 (rule 2)",
             ),
             (
                 &suspected,
                 FLOW,
                 None,
-                "nobody has the flow: this member hands its packets off to member 3, since member 2 does not answer (rule 2)",
+                "no member has a record of this flow: this member hands its packets off to member 3, because member 2 is not responding (rule 2)",
             ),
             (
                 &owner,
                 "udp 10.9.0.1 40000 192.0.2.1 53",
                 None,
-                "nobody has the flow: this member, its owner, would send a new connection to 10.0.1.1 (rule 4)",
+                "no member has a record of this flow: this member is the owner and would send a new connection to 10.0.1.1 (rule 4)",
             ),
             (
                 &owner,
                 "tcp 10.9.0.1 40000 192.0.2.1 81",
                 None,
-                "the service has no backend that takes connections: packets are dropped (rule 5)",
+                "the service has no usable backend: packets are dropped (rule 5)",
             ),
             (
                 &owner,
                 "tcp 10.9.0.1 40000 192.0.2.1 82",
                 None,
-                "the address is a service's, but no service has this port: packets are dropped",
+                "no service on this VIP uses this port: packets are dropped",
             ),
             (
                 &owner,
                 "tcp 10.9.0.1 40000 203.0.113.1 80",
                 None,
-                "no service has this address: packets are left to the kernel",
+                "the destination is not a VIP: packets are passed to the kernel",
             ),
         ];
         for (world, line, flags, expected) in cases {
@@ -248,17 +253,17 @@ mod tests {
             )
         };
         assert_eq!(acting(Some(FlowEntry { created_at: 2, ..entry(0) })), Some(MemberId(2)));
-        assert_eq!(acting(None), Some(MemberId(1)), "a new one would begin here");
+        assert_eq!(acting(None), Some(MemberId(1)), "a new flow would enter at this site");
     }
 
     #[test]
     fn member_without_lease_hands_off_and_explains_why() {
         let leased = reading(&World::default());
-        assert!(describe(&leased, &key(FLOW), false).contains("this member, its owner, would send"));
+        assert!(describe(&leased, &key(FLOW), false).contains("this member is the owner and would send"));
         let without = FlowSnapshot { leased: false, ..leased };
         assert!(
             describe(&without, &key(FLOW), false)
-                .ends_with("off to member 2, since it has no lease itself (rule 2)")
+                .ends_with("off to member 2, because this member has no lease (rule 2)")
         );
     }
 }

@@ -47,7 +47,10 @@ impl NotifySocket {
             [b'@', name @ ..] => SocketAddr::from_abstract_name(name)?,
             [b'/', ..] => SocketAddr::from_pathname(name)?,
             _ => {
-                let message = format!("{} is neither an absolute path nor @ and a name", name.display());
+                let message = format!(
+                    "{} is neither an absolute path nor an abstract socket name (@name)",
+                    name.display()
+                );
                 return Err(io::Error::new(io::ErrorKind::InvalidInput, message));
             }
         };

@@ -23,7 +23,7 @@ use anyhow::Context as _;
 use arc_swap::ArcSwap;
 use phalanx_flow::MemberId;
 use phalanx_membership::View;
-use phalanx_netlink::{DiscoverySocket, Family, FrameSender, Heard, Netlink, Waker};
+use phalanx_netlink::{DiscoveryPacket, DiscoverySocket, Family, FrameSender, Netlink, Waker};
 use phalanx_status::ChangeLevel;
 
 use crate::vip_states::{POLL_INTERVAL, UNUSED_VIP, VipEvaluator, VipInputs, VipStates};
@@ -299,7 +299,7 @@ impl Worker {
         }
     }
 
-    fn handle(&mut self, now: Instant, received: &Heard, packet: &[u8]) {
+    fn handle(&mut self, now: Instant, received: &DiscoveryPacket, packet: &[u8]) {
         let parsed = match received.family {
             Family::V4 => packets::parse_arp(packet),
             Family::V6 => packets::parse_ndp(packet, received.from.0),

@@ -2,7 +2,7 @@
 
 use std::hash::Hasher;
 
-use phalanx_membership::{Digest, Shared};
+use phalanx_membership::{Digest, SharedSettings};
 use siphasher::sip::SipHasher24;
 
 use super::{BackupSite, Config, OwnerSite, ServiceSpec, method_name};
@@ -72,12 +72,12 @@ impl ClusterDigests {
 
     /// Returns the digests that the gossip protocol compares. It checks the cluster name and the profile by other
     /// means: the name is mixed into the keys, and the profile is part of the timing digest.
-    pub fn shared(&self) -> Shared {
+    pub fn shared(&self) -> SharedSettings {
         let field = |name| {
             let found = self.must_match.iter().find(|field| field.name == name);
             found.map_or(Digest::default(), |field| Digest(field.digest))
         };
-        Shared {
+        SharedSettings {
             hash_seed: field("cluster.hash_seed"),
             scoring: field("cluster.scoring"),
             rows: field("rows"),

@@ -4,7 +4,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use phalanx_flow::FlowSeed;
-use phalanx_membership::{Digest, Shared};
+use phalanx_membership::{Digest, SharedSettings};
 
 use super::*;
 use crate::fixtures::{FakeHost, SMALL, good, parse};
@@ -434,7 +434,7 @@ fn digests_identify_the_differing_field() {
     assert_eq!(ours.differences(&other("port = 53", "port = 54")), ["service"]);
     let (shared, sites) = (ours.shared(), other("backup_site = \"any\"", "backup_site = \"other\"").shared());
     assert_ne!(shared.backup_site, sites.backup_site);
-    assert_eq!(Shared { backup_site: shared.backup_site, ..sites }, shared);
+    assert_eq!(SharedSettings { backup_site: shared.backup_site, ..sites }, shared);
     assert_ne!(shared.services, other("port = 80", "port = 81").shared().services);
     assert!(
         ![shared.hash_seed, shared.scoring, shared.rows, shared.handoff_port].contains(&Digest::default())

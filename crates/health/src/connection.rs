@@ -47,9 +47,9 @@ const LINGER: Duration = Duration::from_secs(1);
 pub(super) type LastSendError = Arc<Mutex<Option<SendError>>>;
 
 /// An established connection. Dropping it resets it.
-pub(super) struct Connection(Arc<Shared>);
+pub(super) struct Connection(Arc<ConnectionState>);
 
-struct Shared {
+struct ConnectionState {
     stack: Mutex<Stack>,
     /// Wakes the connection's task after a read, a write or a close.
     changed: Notify,
@@ -78,7 +78,7 @@ impl Connection {
         let (sender, inbox) = mpsc::channel(INBOX);
         let port = ports.open(source, service, sender)?;
         let stack = Stack::connect(port.local, service)?;
-        let shared = Arc::new(Shared { stack: Mutex::new(stack), changed: Notify::new() });
+        let shared = Arc::new(ConnectionState { stack: Mutex::new(stack), changed: Notify::new() });
         // From here on, cancelling this future resets the connection.
         let connection = Self(Arc::clone(&shared));
         tokio::spawn(drive(shared, inbox, port, send_error, send));
@@ -111,7 +111,7 @@ impl Drop for Connection {
 
 /// Sends and receives a connection's packets until [`LINGER`] after it is dropped.
 async fn drive(
-    shared: Arc<Shared>,
+    shared: Arc<ConnectionState>,
     mut inbox: mpsc::Receiver<Vec<u8>>,
     _port: Port,
     send_error: LastSendError,

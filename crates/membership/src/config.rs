@@ -3,13 +3,13 @@
 use std::{net::SocketAddr, time::Duration};
 
 use phalanx_flow::MemberId;
-use ring::digest::{SHA256, digest};
 use serde::{Deserialize, Serialize};
 
-use crate::{crypto::KeyRing, item::Metadata};
-
-/// The maximum length of a site name or version, in bytes. Several metadata items must fit into one gossip datagram.
-pub const MAX_NAME_BYTES: usize = 64;
+use crate::{
+    crypto::KeyRing,
+    digest::Digest,
+    item::{MAX_EXCEPTIONS, MAX_NAME_BYTES, Metadata},
+};
 
 /// The maximum number of seeds. A cluster needs only a few well-known members.
 pub const MAX_SEEDS: usize = 256;
@@ -39,7 +39,7 @@ pub struct Config {
     /// The initial metadata that this member publishes.
     pub metadata: Metadata,
     /// Digests of the settings that must be equal on all members.
-    pub shared: Shared,
+    pub shared: SharedSettings,
     /// The interval at which an active member republishes its metadata (the ID message of claim 18). Default 5 s.
     ///
     /// Above 64 members the interval grows in proportion, so that ID messages do not fill the gossip datagrams.
@@ -71,7 +71,7 @@ impl Config {
             keys,
             timing: Timing::lan(),
             metadata: Metadata::default(),
-            shared: Shared::default(),
+            shared: SharedSettings::default(),
             id_interval: Duration::from_secs(5),
             bootstrap_wait: Duration::from_secs(2),
             resume: false,
@@ -95,6 +95,20 @@ impl Config {
     }
 }
 
+impl Metadata {
+    pub(crate) fn validate(&self) -> Result<(), ConfigError> {
+        for (field, name) in [("site", &self.site), ("version", &self.version)] {
+            if name.len() > MAX_NAME_BYTES {
+                return Err(ConfigError::NameTooLong { field, bytes: name.len() });
+            }
+        }
+        match self.answers.as_ref().map_or(0, Vec::len) {
+            0..=MAX_EXCEPTIONS => Ok(()),
+            count => Err(ConfigError::Exceptions(count)),
+        }
+    }
+}
+
 /// An invalid configuration. Nothing was started, and the message names the field to correct.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ConfigError {
@@ -114,7 +128,7 @@ pub enum ConfigError {
         /// The length of its value.
         bytes: usize,
     },
-    /// The metadata excludes more than [`MAX_EXCEPTIONS`](crate::MAX_EXCEPTIONS) VIPs from ARP and NDP replies.
+    /// The metadata excludes more than [`MAX_EXCEPTIONS`] VIPs from ARP and NDP replies.
     #[error("too many VIPs ({0}) are excluded from ARP and NDP replies")]
     Exceptions(usize),
     /// [`Config::id_interval`] is below 100 ms.
@@ -222,21 +236,9 @@ impl Timing {
     }
 }
 
-/// The first 64 bits of a SHA-256 hash. All traffic is authenticated, so it only has to detect accidental differences.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub struct Digest(pub u64);
-
-impl Digest {
-    /// Computes the digest of `bytes`.
-    pub fn of(bytes: &[u8]) -> Self {
-        let hash = digest(&SHA256, bytes);
-        Self(hash.as_ref().iter().take(8).fold(0, |sum, byte| sum << 8 | u64::from(*byte)))
-    }
-}
-
 /// Digests of the settings that must be equal on all members. Each has its own, so that errors can name the setting.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Shared {
+pub struct SharedSettings {
     /// The seed of the flow hash.
     pub hash_seed: Digest,
     /// The scoring function and its parameters.
@@ -253,7 +255,7 @@ pub struct Shared {
     pub services: Digest,
 }
 
-impl Shared {
+impl SharedSettings {
     /// Combines all digests with that of the timing, on which leases depend.
     pub(crate) fn digest(&self, timing: Digest) -> Digest {
         let fields = [
@@ -298,21 +300,21 @@ impl Shared {
 /// A setting that must be equal on all members.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum SharedField {
-    /// [`Shared::hash_seed`].
+    /// [`SharedSettings::hash_seed`].
     HashSeed,
-    /// [`Shared::scoring`].
+    /// [`SharedSettings::scoring`].
     Scoring,
-    /// [`Shared::rows`].
+    /// [`SharedSettings::rows`].
     Rows,
-    /// [`Shared::services`].
+    /// [`SharedSettings::services`].
     Services,
     /// [`Config::timing`].
     Timing,
-    /// [`Shared::backup_site`].
+    /// [`SharedSettings::backup_site`].
     BackupSite,
-    /// [`Shared::handoff_port`].
+    /// [`SharedSettings::handoff_port`].
     HandoffPort,
-    /// [`Shared::backups`].
+    /// [`SharedSettings::backups`].
     Backups,
 }
 
@@ -382,15 +384,15 @@ mod tests {
 
     #[test]
     fn shared_settings_are_compared_by_field() {
-        let base = Shared::default();
-        let fields: [(SharedField, Shared); 7] = [
-            (SharedField::HashSeed, Shared { hash_seed: Digest(1), ..base.clone() }),
-            (SharedField::Scoring, Shared { scoring: Digest(1), ..base.clone() }),
-            (SharedField::Rows, Shared { rows: Digest(1), ..base.clone() }),
-            (SharedField::BackupSite, Shared { backup_site: Digest(1), ..base.clone() }),
-            (SharedField::Backups, Shared { backups: Digest(1), ..base.clone() }),
-            (SharedField::HandoffPort, Shared { handoff_port: Digest(1), ..base.clone() }),
-            (SharedField::Services, Shared { services: Digest(1), ..base.clone() }),
+        let base = SharedSettings::default();
+        let fields: [(SharedField, SharedSettings); 7] = [
+            (SharedField::HashSeed, SharedSettings { hash_seed: Digest(1), ..base.clone() }),
+            (SharedField::Scoring, SharedSettings { scoring: Digest(1), ..base.clone() }),
+            (SharedField::Rows, SharedSettings { rows: Digest(1), ..base.clone() }),
+            (SharedField::BackupSite, SharedSettings { backup_site: Digest(1), ..base.clone() }),
+            (SharedField::Backups, SharedSettings { backups: Digest(1), ..base.clone() }),
+            (SharedField::HandoffPort, SharedSettings { handoff_port: Digest(1), ..base.clone() }),
+            (SharedField::Services, SharedSettings { services: Digest(1), ..base.clone() }),
         ];
         for (field, other) in fields {
             assert_eq!(base.first_difference(&other), Some(field));

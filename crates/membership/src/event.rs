@@ -4,11 +4,7 @@ use std::{fmt, net::SocketAddr, time::Duration};
 
 use phalanx_flow::{MemberId, member::Liveness};
 
-use crate::{
-    config::{Digest, SharedField},
-    item::MemberState,
-    wire::Refusal,
-};
+use crate::{config::SharedField, digest::Digest, item::MemberState, wire::Refusal};
 
 /// An encrypted datagram to send.
 #[derive(Clone, Debug, PartialEq, Eq)]

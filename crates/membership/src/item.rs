@@ -11,7 +11,7 @@ use phalanx_flow::MemberId;
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    config::{ConfigError, Digest, MAX_NAME_BYTES},
+    digest::Digest,
     identity::{Identity, member_id},
 };
 
@@ -25,13 +25,16 @@ pub const MAX_ITEMS: usize = 8192;
 /// The maximum number of VIPs that a member can exclude from its ARP and NDP replies. The list must fit into an item.
 pub const MAX_EXCEPTIONS: usize = 12;
 
+/// The maximum length of a site name or version, in bytes. Several metadata items must fit into one gossip datagram.
+pub const MAX_NAME_BYTES: usize = 64;
+
 /// The metadata that a member publishes. The driver provides it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Metadata {
     /// The member's relative share of the rows. A member with weight 0 is a director, which forwards but owns no rows.
     ///
     /// The driver sets the desired weight. In a view this field has the effective weight, and
-    /// [`crate::MemberView::wish`] has the desired one.
+    /// [`crate::MemberView::change_request`] has the desired one.
     pub weight: u32,
     /// The name of its site, at most [`MAX_NAME_BYTES`] bytes.
     pub site: String,
@@ -59,18 +62,6 @@ pub struct Metadata {
 }
 
 impl Metadata {
-    pub(crate) fn validate(&self) -> Result<(), ConfigError> {
-        for (field, name) in [("site", &self.site), ("version", &self.version)] {
-            if name.len() > MAX_NAME_BYTES {
-                return Err(ConfigError::NameTooLong { field, bytes: name.len() });
-            }
-        }
-        match self.answers.as_ref().map_or(0, Vec::len) {
-            0..=MAX_EXCEPTIONS => Ok(()),
-            count => Err(ConfigError::Exceptions(count)),
-        }
-    }
-
     /// Returns true if `other` differs in anything but the counters, which need not be published at once.
     pub(crate) fn differs_from(&self, other: &Self) -> bool {
         // The pattern is exhaustive, so that adding a field causes a compile error here.
@@ -115,7 +106,7 @@ pub enum MemberState {
 /// The member applies the change itself, once every active member has finished the resulting transfers
 /// (docs/design/membership.md).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub struct Wish {
+pub struct ChangeRequest {
     /// True for a join or a new weight, and false for a leave.
     pub active: bool,
     /// The requested weight.
@@ -129,9 +120,9 @@ pub struct Wish {
 pub(crate) struct Item {
     pub(crate) head: ItemHead,
     pub(crate) state: MemberState,
-    /// The serial of the last [`Wish`] that took effect.
+    /// The serial of the last [`ChangeRequest`] that took effect.
     pub(crate) serial: u64,
-    pub(crate) wish: Option<Wish>,
+    pub(crate) change_request: Option<ChangeRequest>,
     pub(crate) view_digest: Digest,
     /// The pending view for which the member has finished its transfers, or 0.
     pub(crate) done: Digest,
@@ -191,7 +182,7 @@ pub(crate) struct StoredItem {
     pub(crate) head: ItemHead,
     pub(crate) state: MemberState,
     pub(crate) serial: u64,
-    pub(crate) wish: Option<Wish>,
+    pub(crate) change_request: Option<ChangeRequest>,
     pub(crate) view_digest: Digest,
     pub(crate) done: Digest,
     pub(crate) metadata: Arc<Metadata>,
@@ -263,7 +254,7 @@ impl Items {
                 head,
                 state: item.state,
                 serial: item.serial,
-                wish: item.wish,
+                change_request: item.change_request,
                 view_digest: item.view_digest,
                 done: item.done,
                 metadata: Arc::new(item.metadata),
@@ -319,7 +310,7 @@ mod tests {
             head: ItemHead { id: MemberId(u32::MAX), boot: u64::MAX, session: u64::MAX, version: u64::MAX },
             state: MemberState::Leaving,
             serial: u64::MAX,
-            wish: Some(Wish { active: true, weight: u32::MAX, serial: u64::MAX }),
+            change_request: Some(ChangeRequest { active: true, weight: u32::MAX, serial: u64::MAX }),
             view_digest: Digest(u64::MAX),
             done: Digest(u64::MAX),
             metadata: Metadata {

@@ -10,6 +10,7 @@
 
 pub mod config;
 pub mod crypto;
+pub mod digest;
 pub mod echoes;
 pub mod event;
 pub mod harness;
@@ -21,13 +22,14 @@ pub mod trial;
 pub mod view;
 pub mod wire;
 
-pub use config::{Config, ConfigError, Digest, Shared, SharedField, Timing};
+pub use config::{Config, ConfigError, SharedField, SharedSettings, Timing};
 pub use crypto::{KeyError, KeyRing};
+pub use digest::Digest;
 pub use echoes::Echoes;
 pub use event::{Counters, DownReason, Event, Transmit, Warning};
 pub use identity::Identity;
 pub use incompatible_peers::{Incompatibility, IncompatiblePeer};
-pub use item::{MAX_EXCEPTIONS, MemberState, Metadata, Wish};
+pub use item::{ChangeRequest, MAX_EXCEPTIONS, MemberState, Metadata};
 pub use membership::{Input, Membership};
 pub use view::{MemberView, View};
 pub use wire::{PushPullError, Refusal};

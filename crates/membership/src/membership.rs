@@ -12,13 +12,14 @@ use rand::{RngExt, SeedableRng, rngs::StdRng};
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    config::{Config, ConfigError, Digest, Shared, SharedField, timing_digest},
+    config::{Config, ConfigError, SharedField, SharedSettings, timing_digest},
     crypto::{Crypto, KeyRing, SessionId},
+    digest::Digest,
     echoes::ECHO_LOSSES,
     event::{Counters, Event, Transmit, Warning},
     identity::Identity,
     incompatible_peers::IncompatiblePeers,
-    item::{MemberState, Metadata, SharedItems, Wish},
+    item::{ChangeRequest, MemberState, Metadata, SharedItems},
     view::View,
     wire::{KIND_CONTACT, MAX_PUSH_PULL_MEMBERS, PushPull, PushPullError},
 };
@@ -115,7 +116,7 @@ pub struct Membership {
     /// The effective weight and serial, and the requested change.
     weight: u32,
     serial: u64,
-    wish: Option<Wish>,
+    change_request: Option<ChangeRequest>,
     /// The pending view for which this member has finished its transfers.
     done: Digest,
     waiting: change::Waiting,
@@ -249,7 +250,7 @@ impl Membership {
             state: MemberState::Joining,
             weight: 0,
             serial: 0,
-            wish: None,
+            change_request: None,
             done: Digest::default(),
             waiting: change::Waiting::default(),
             met: BTreeMap::new(),
@@ -423,7 +424,7 @@ impl Membership {
 
     /// Replaces the shared settings during a rolling change. Existing members stay, and joiners must match the new
     /// settings.
-    pub fn set_shared(&mut self, shared: Shared) {
+    pub fn set_shared(&mut self, shared: SharedSettings) {
         self.shared_digest = shared.digest(self.timing_digest);
         self.config.shared = shared;
         self.warned_shared.clear();
@@ -473,10 +474,12 @@ impl Membership {
     pub fn begin_leave(&mut self, now: Instant) {
         match self.state {
             MemberState::Joining => {
-                self.wish = None;
+                self.change_request = None;
                 self.enter(now, MemberState::Leaving);
             }
-            MemberState::Active if self.wish.is_none_or(|wish| wish.active) => self.request_leave(now),
+            MemberState::Active if self.change_request.is_none_or(|change_request| change_request.active) => {
+                self.request_leave(now)
+            }
             MemberState::Active | MemberState::Leaving => return,
         }
         self.update(now);
@@ -487,7 +490,7 @@ impl Membership {
         // Announce the departure even if the forwarder is down.
         self.set_forwarder_alive(now, true);
         if self.state != MemberState::Leaving {
-            self.wish = None;
+            self.change_request = None;
             self.enter(now, MemberState::Leaving);
             self.update(now);
         }

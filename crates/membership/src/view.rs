@@ -5,8 +5,8 @@ use std::{collections::BTreeSet, net::SocketAddr, sync::Arc};
 use phalanx_flow::{MemberId, member::Liveness};
 
 use crate::{
-    config::Digest,
-    item::{MemberState, Metadata, Wish},
+    digest::Digest,
+    item::{ChangeRequest, MemberState, Metadata},
 };
 
 /// The members that are not confirmed down, including this one.
@@ -40,10 +40,10 @@ pub struct MemberView {
     pub state: MemberState,
     /// Its metadata, or the defaults (weight 0) until that is known.
     pub metadata: Arc<Metadata>,
-    /// The serial of its last [`Wish`] that took effect.
+    /// The serial of its last [`ChangeRequest`] that took effect.
     pub serial: u64,
     /// The change that it has requested.
-    pub wish: Option<Wish>,
+    pub change_request: Option<ChangeRequest>,
     /// False for an active member of another partition. Such a member is ranked only after both sides have exchanged
     /// their records.
     pub admitted: bool,
@@ -84,9 +84,11 @@ impl MemberView {
 
     /// Returns its weight and serial in the pending view.
     fn wanted(&self) -> Option<(u32, u64)> {
-        match (self.state, self.wish) {
+        match (self.state, self.change_request) {
             (MemberState::Leaving, _) | (MemberState::Joining, None) => None,
-            (_, Some(wish)) => wish.active.then_some((wish.weight, wish.serial)),
+            (_, Some(change_request)) => {
+                change_request.active.then_some((change_request.weight, change_request.serial))
+            }
             (MemberState::Active, None) => Some((self.metadata.weight, self.serial)),
         }
     }
@@ -271,7 +273,7 @@ pub(crate) mod tests {
             metadata: Arc::new(Metadata { weight: 1, ..Metadata::default() }),
             known: true,
             serial: 1,
-            wish: None,
+            change_request: None,
             admitted: true,
             done: Digest(0),
             view_digest: Digest(0),
@@ -333,10 +335,14 @@ pub(crate) mod tests {
 
     #[test]
     fn pending_digest_equals_digest_after_change() {
-        let wish = |active, weight, serial| Some(Wish { active, weight, serial });
-        let joiner = MemberView { state: MemberState::Joining, wish: wish(true, 5, 7), ..member(3) };
-        let leaver = MemberView { wish: wish(false, 1, 8), ..member(2) };
-        let heavier = MemberView { wish: wish(true, 9, 9), ..member(1) };
+        let change_request = |active, weight, serial| Some(ChangeRequest { active, weight, serial });
+        let joiner = MemberView {
+            state: MemberState::Joining,
+            change_request: change_request(true, 5, 7),
+            ..member(3)
+        };
+        let leaver = MemberView { change_request: change_request(false, 1, 8), ..member(2) };
+        let heavier = MemberView { change_request: change_request(true, 9, 9), ..member(1) };
         let before = View::new(vec![heavier, leaver, joiner.clone()], MemberId(1));
         assert_eq!(before.digest, View::new(vec![member(1), member(2)], MemberId(1)).digest);
         let pending: Vec<_> = before.pending_ranked().map(|(member, weight)| (member.id.0, weight)).collect();
@@ -354,7 +360,11 @@ pub(crate) mod tests {
         let between = View::new(vec![with(1, 9, 9), member(2), joiner], MemberId(1));
         assert_ne!(between.pending, before.pending, "this view has no leave request");
         let leaving = MemberView { state: MemberState::Leaving, ..member(2) };
-        let joiner = MemberView { state: MemberState::Joining, wish: wish(true, 5, 7), ..member(3) };
+        let joiner = MemberView {
+            state: MemberState::Joining,
+            change_request: change_request(true, 5, 7),
+            ..member(3)
+        };
         let between = View::new(vec![with(1, 9, 9), leaving, joiner], MemberId(1));
         assert_eq!(between.pending, before.pending);
     }
@@ -373,20 +383,20 @@ pub(crate) mod tests {
 
     #[test]
     fn suspicions_are_suppressed_if_half_of_peers_fail() {
-        let doubt = |ids: &[u32], count: u32| {
+        let suspecting = |ids: &[u32], count: u32| {
             let members =
                 (1..=count).map(|id| MemberView { suspected: ids.contains(&id), ..member(id) }).collect();
             View::new(members, MemberId(1))
         };
         for count in [2, 3, 10] {
-            let view = doubt(&[2], count);
+            let view = suspecting(&[2], count);
             assert!(!view.assumes_isolated);
             assert_eq!(view.get(MemberId(2)).map(|m| m.liveness), Some(Liveness::Suspect));
         }
-        let view = doubt(&[2, 3], 5);
+        let view = suspecting(&[2, 3], 5);
         assert!(view.assumes_isolated);
         assert!(view.members.iter().all(|m| m.liveness == Liveness::Alive));
-        assert!(!doubt(&[2, 3], 6).assumes_isolated);
+        assert!(!suspecting(&[2, 3], 6).assumes_isolated);
     }
 
     #[test]

@@ -6,7 +6,8 @@ use phalanx_flow::MemberId;
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    config::{Digest, Shared, SharedField},
+    config::{SharedField, SharedSettings},
+    digest::Digest,
     identity::{Identity, member_id},
     item::MemberState,
 };
@@ -42,7 +43,7 @@ pub(crate) struct Greeting {
     pub(crate) nonce: u64,
     pub(crate) identity: Identity,
     pub(crate) state: MemberState,
-    pub(crate) shared: Shared,
+    pub(crate) shared: SharedSettings,
     pub(crate) timing: Digest,
     /// The receiver's identity, if the sender knows one.
     pub(crate) you: Option<KnownAs>,

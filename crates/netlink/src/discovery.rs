@@ -46,7 +46,7 @@ pub struct DiscoverySocket {
 
 /// The metadata of a received packet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Heard {
+pub struct DiscoveryPacket {
     /// `V4`: an ARP packet; `V6`: an IPv6 packet with a neighbour solicitation or advertisement.
     pub family: Family,
     /// The index of the ingress interface.
@@ -107,7 +107,7 @@ impl DiscoverySocket {
     }
 
     /// The next packet, without waiting; `None` if there is none.
-    pub fn receive(&self, buffer: &mut [u8]) -> Option<Heard> {
+    pub fn receive(&self, buffer: &mut [u8]) -> Option<DiscoveryPacket> {
         receive(&self.arp, Family::V4, buffer).or_else(|| receive(&self.ipv6, Family::V6, buffer))
     }
 }
@@ -134,7 +134,7 @@ fn packet_socket(protocol: libc::c_int) -> io::Result<Socket> {
     if bound == 0 { Ok(socket) } else { Err(io::Error::last_os_error()) }
 }
 
-fn receive(socket: &Socket, family: Family, buffer: &mut [u8]) -> Option<Heard> {
+fn receive(socket: &Socket, family: Family, buffer: &mut [u8]) -> Option<DiscoveryPacket> {
     // SAFETY: all-zero is a valid `sockaddr_ll`.
     let mut address: libc::sockaddr_ll = unsafe { std::mem::zeroed() };
     let mut length = size_of_val(&address) as libc::socklen_t;
@@ -150,7 +150,7 @@ fn receive(socket: &Socket, family: Family, buffer: &mut [u8]) -> Option<Heard> 
         )
     };
     let [a, b, c, d, e, f, ..] = address.sll_addr;
-    Some(Heard {
+    Some(DiscoveryPacket {
         family,
         index: address.sll_ifindex.cast_unsigned(),
         from: Mac([a, b, c, d, e, f]),

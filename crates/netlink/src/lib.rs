@@ -30,7 +30,7 @@ mod tun;
 mod tunnel;
 
 pub use address::Address;
-pub use discovery::{DiscoverySocket, Heard};
+pub use discovery::{DiscoveryPacket, DiscoverySocket};
 pub use error::Error;
 pub use frame::FrameSender;
 pub use link::{Link, Mac, Veth, XdpProgram};

@@ -41,7 +41,7 @@ const XDP_TX: u32 = 3;
 
 /// Fixtures that cannot be run against an XDP program, each with the reason.
 const NOT_EXPRESSIBLE: &[(&str, &str)] = &[(
-    "a frame that ends in the Ethernet header is the kernel's",
+    "a frame that ends in the Ethernet header is passed to the kernel",
     "neither a link nor BPF_PROG_TEST_RUN takes a frame shorter than an Ethernet header (bpf_prog_test_run_xdp, packet_snd)",
 )];
 
@@ -222,9 +222,9 @@ fn packet_socket(interface: u32) -> Socket {
 }
 
 /// A forwarder that is shared by several cases.
-struct Shared(Rc<Xdp>);
+struct SharedHarness(Rc<Xdp>);
 
-impl Harness for Shared {
+impl Harness for SharedHarness {
     fn forwarder(&self) -> &dyn Forwarder {
         &self.0.forwarder
     }
@@ -308,14 +308,14 @@ fn xdp_program_matches_every_fixture() {
                     || case.frames.iter().any(|frame| frame.contains(" id="));
                 let played = fixtures::play(&case, &mut |plan, limits| match &running {
                     Some((same, xdp)) if *same == limits && !fragments && xdp.reset(plan.clone()) => {
-                        Box::new(Shared(Rc::clone(xdp)))
+                        Box::new(SharedHarness(Rc::clone(xdp)))
                     }
                     _ => {
                         // Drop the previous forwarder first, because the new one reuses its interface names.
                         running = None;
                         let xdp = Rc::new(Xdp::start(plan, limits, InputMethod::TestRun));
                         running = Some((limits, Rc::clone(&xdp)));
-                        Box::new(Shared(xdp))
+                        Box::new(SharedHarness(xdp))
                     }
                 });
                 (case != played).then_some((case, played))
@@ -343,7 +343,7 @@ fn corrupted_fixture_is_detected() {
         let mut case =
             cases().into_iter().find(|case| case.name.starts_with("a retransmitted SYN goes")).expect("it");
         let mut start = |plan, limits| -> Box<dyn Harness> {
-            Box::new(Shared(Rc::new(Xdp::start(plan, limits, InputMethod::TestRun))))
+            Box::new(SharedHarness(Rc::new(Xdp::start(plan, limits, InputMethod::TestRun))))
         };
         assert_eq!(fixtures::play(&case, &mut start), case);
         case.output[0].replace_range(0..2, "04");
@@ -357,7 +357,7 @@ fn corrupted_fixture_is_detected() {
 fn xdp_forwarder_conforms_with_live_frames() {
     in_namespace(|| {
         conformance::run(&mut |plan, limits| {
-            Box::new(Shared(Rc::new(Xdp::start(plan, limits, InputMethod::Live))))
+            Box::new(SharedHarness(Rc::new(Xdp::start(plan, limits, InputMethod::Live))))
         });
     });
 }

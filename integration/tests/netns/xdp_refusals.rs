@@ -114,7 +114,10 @@ fn low_file_limit_is_raised_or_reported() {
     };
     assert_eq!(start("64:1024").status.code(), RAN);
     let message = refusal(&start("64:64"));
-    assert_contains_all(&message, &["64 open files are too few for XDP", "ulimit -n", "LimitNOFILE"]);
+    assert_contains_all(
+        &message,
+        &["the limit on open files is 64, but XDP needs", "ulimit -n", "LimitNOFILE"],
+    );
 }
 
 #[test]
@@ -125,7 +128,7 @@ fn another_program_is_named_and_never_replaced() {
         netns.enter(|| phalanx_forwarder_xdp::attach_pass(eth0)).expect("enter").expect("attach");
     let text = configuration("[\"eth0\"]", "pin_dir = \"\"");
     let message = refusal(&start(&netns, &text, &[]));
-    assert_contains_all(&message, &["interfaces", "eth0", "another XDP program already", "id "]);
+    assert_contains_all(&message, &["interfaces", "eth0", "already has another XDP program", "id "]);
     let still = netns.enter(|| phalanx_forwarder_xdp::attach_pass(eth0)).expect("enter");
     assert!(still.is_err(), "the other program is still there");
     // Control: the same configuration starts once the other program is detached.
@@ -138,7 +141,7 @@ fn another_program_is_named_and_never_replaced() {
 fn mtu_too_large_for_native_xdp_is_named() {
     let text = configuration("[\"eth0\"]", "pin_dir = \"\"");
     let message = refusal(&start(&host(9000), &text, &[]));
-    assert_contains_all(&message, &["interfaces", "eth0", "takes no XDP program", "MTU"]);
+    assert_contains_all(&message, &["interfaces", "eth0", "cannot attach the XDP program", "MTU"]);
 }
 
 #[test]

@@ -65,7 +65,7 @@ mod tests {
             state: MemberState::Active,
             metadata: Arc::new(Metadata { answers: Some(vec![]), ..Metadata::default() }),
             serial: 1,
-            wish: None,
+            change_request: None,
             admitted: true,
             done: Digest(0),
             known: true,

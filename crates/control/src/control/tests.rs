@@ -15,7 +15,7 @@ use phalanx_forwarder::conformance::frames::frame;
 use phalanx_forwarder::engine::{Clock, TableLimits};
 use phalanx_forwarder::memory::MemoryForwarder;
 use phalanx_forwarder::{FlowTable as _, Handoff};
-use phalanx_membership::{MemberState, Metadata, Wish};
+use phalanx_membership::{ChangeRequest, MemberState, Metadata};
 use phalanx_replication::TransferPlan;
 
 use super::handover::{ORPHAN_GRACE, SWEEP_AFTER};
@@ -168,7 +168,7 @@ impl Cluster {
 
     /// Gives all members a view with these active and joining members, and with these current and pending digests.
     fn see(&mut self, active: &[u32], joining: &[u32], digest: u64, pending: Option<u64>) {
-        let member = |id: u32, state, wish| MemberView {
+        let member = |id: u32, state, change_request| MemberView {
             id: MemberId(id),
             address: ([10, 0, 0, id as u8], 7946).into(),
             boot: 1,
@@ -176,7 +176,7 @@ impl Cluster {
             state,
             metadata: Arc::new(Metadata { weight: 100, ..Metadata::default() }),
             serial: 1,
-            wish,
+            change_request,
             admitted: true,
             done: Digest(0),
             known: true,
@@ -185,9 +185,10 @@ impl Cluster {
             suspected: false,
             echo_failing: false,
         };
-        let wish = Some(Wish { active: true, weight: 100, serial: 2 });
+        let change_request = Some(ChangeRequest { active: true, weight: 100, serial: 2 });
         let members = active.iter().map(|&id| member(id, MemberState::Active, None));
-        let members = members.chain(joining.iter().map(|&id| member(id, MemberState::Joining, wish)));
+        let members =
+            members.chain(joining.iter().map(|&id| member(id, MemberState::Joining, change_request)));
         let mut members: Vec<_> = members.collect();
         members.sort_by_key(|member| member.id);
         let pending = pending.map(Digest);

@@ -2,7 +2,7 @@ use std::collections::BTreeSet;
 
 use phalanx_flow::Method;
 use phalanx_flow::key::{TCP, UDP};
-use phalanx_membership::{Digest, MemberState, MemberView, Metadata, View, Wish};
+use phalanx_membership::{ChangeRequest, Digest, MemberState, MemberView, Metadata, View};
 
 use phalanx_flow::member::Liveness;
 use phalanx_flow::{MemberSlot, Row};
@@ -36,7 +36,7 @@ fn member(id: u32, boot: u64, state: MemberState, liveness: Liveness) -> MemberV
         metadata: Arc::new(Metadata { weight: 100, ..Metadata::default() }),
         known: true,
         serial: 1,
-        wish: None,
+        change_request: None,
         admitted: true,
         done: Digest(0),
         view_digest: Digest(0),
@@ -55,8 +55,8 @@ fn view(digest: u64, members: Vec<MemberView>) -> View {
 }
 
 /// `member` with a request to become active with `weight`.
-fn wishing(member: MemberView, weight: u32) -> MemberView {
-    MemberView { wish: Some(Wish { active: true, weight, serial: 2 }), ..member }
+fn requesting(member: MemberView, weight: u32) -> MemberView {
+    MemberView { change_request: Some(ChangeRequest { active: true, weight, serial: 2 }), ..member }
 }
 
 fn pending(name: u64, members: Vec<MemberView>) -> View {
@@ -66,7 +66,7 @@ fn pending(name: u64, members: Vec<MemberView>) -> View {
 /// Member 1 among three, with a fourth that joins.
 fn joining() -> View {
     let joiner = member(4, 1, MemberState::Joining, Liveness::Alive);
-    pending(2, vec![active(1), active(2), active(3), wishing(joiner, 100)])
+    pending(2, vec![active(1), active(2), active(3), requesting(joiner, 100)])
 }
 
 /// A planner of member 1 that has seen members 1 to 3 active.
@@ -169,7 +169,7 @@ fn rows_move_on_confirmation_but_not_on_suspicion() {
 
 /// Member `id`, active on the other side of a partition.
 fn other_side(id: u32) -> MemberView {
-    MemberView { admitted: false, ..wishing(active(id), 100) }
+    MemberView { admitted: false, ..requesting(active(id), 100) }
 }
 
 /// The previous owners in member 1's plan, with `members` in its view.
@@ -202,7 +202,7 @@ fn joiner_is_never_asked_and_a_smaller_side_only_outside_a_handover() {
     let mut planner = of_three();
     let joiner = member(4, 1, MemberState::Joining, Liveness::Alive);
     assert!(
-        asked_among(&mut planner, vec![active(1), active(2), active(3), wishing(joiner, 100)]).is_empty()
+        asked_among(&mut planner, vec![active(1), active(2), active(3), requesting(joiner, 100)]).is_empty()
     );
     let one = BTreeSet::from([Some(MemberId(4))]);
     assert_eq!(asked_among(&mut planner, vec![active(1), active(2), active(3), other_side(4)]), one);

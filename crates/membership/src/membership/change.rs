@@ -8,7 +8,7 @@
 //!
 //!   other partition ── all are ready for the pending view, or PATIENCE ──► admitted
 //! ```
-//! A member publishes its request (a [`Wish`]) in its item and coordinates the change itself: it alone decides when the
+//! A member publishes its request (a [`ChangeRequest`]) in its item and coordinates the change itself: it alone decides when the
 //! change takes effect. If it dies, the request disappears with its item. A member is *ready* when it has finished its
 //! transfers for the pending view, and publishes that in its own item.
 
@@ -18,9 +18,9 @@ use phalanx_flow::MemberId;
 
 use super::Membership;
 use crate::{
-    config::Digest,
+    digest::Digest,
     event::{Event, Warning},
-    item::{MemberState, Wish},
+    item::{ChangeRequest, MemberState},
     view::MemberView,
 };
 
@@ -53,7 +53,7 @@ impl Membership {
 
     /// Returns the requested weight, or the effective one if there is no request.
     fn wanted_weight(&self) -> u32 {
-        self.wish.map_or(self.weight, |wish| wish.weight)
+        self.change_request.map_or(self.weight, |change_request| change_request.weight)
     }
 
     /// Requests to join, with the weight in the metadata.
@@ -69,14 +69,14 @@ impl Membership {
     /// Updates the request to match the weight in the metadata.
     pub(super) fn request_weight(&mut self, now: Instant) {
         let wanted = self.config.metadata.weight;
-        match (self.state, self.wish) {
+        match (self.state, self.change_request) {
             // The weight is irrelevant to a leave, and a joiner sends it with its join request.
-            (_, Some(Wish { active: false, .. }))
+            (_, Some(ChangeRequest { active: false, .. }))
             | (MemberState::Joining, None)
             | (MemberState::Leaving, _) => {}
             _ if wanted == self.wanted_weight() => {}
             (MemberState::Active, Some(_)) if wanted == self.weight => {
-                self.wish = None;
+                self.change_request = None;
                 self.publish(now);
             }
             _ => self.request_change(now, true, wanted),
@@ -84,7 +84,7 @@ impl Membership {
     }
 
     fn request_change(&mut self, now: Instant, active: bool, weight: u32) {
-        self.wish = Some(Wish { active, weight, serial: self.next_serial() });
+        self.change_request = Some(ChangeRequest { active, weight, serial: self.next_serial() });
         self.publish(now);
     }
 
@@ -95,7 +95,7 @@ impl Membership {
     /// session starts at the time of day in microseconds and no process publishes once per microsecond.
     fn next_serial(&self) -> u64 {
         let first = self.config.session == self.config.boot || self.is_resuming();
-        if first && self.state == MemberState::Joining && self.wish.is_none() {
+        if first && self.state == MemberState::Joining && self.change_request.is_none() {
             return self.config.boot;
         }
         self.crypto.encryptor.session_id().session.wrapping_add(self.version).wrapping_add(1)
@@ -103,18 +103,18 @@ impl Membership {
 
     /// Becomes active with the weight in the metadata, without a planned change.
     pub(super) fn activate_alone(&mut self, now: Instant) {
-        self.wish = None;
+        self.change_request = None;
         self.weight = self.config.metadata.weight;
         self.serial = self.next_serial();
         self.enter(now, MemberState::Active);
     }
 
     /// Applies this member's requested change.
-    fn switch(&mut self, now: Instant, wish: Wish) {
-        self.wish = None;
-        self.weight = wish.weight;
-        self.serial = wish.serial;
-        match (wish.active, self.state) {
+    fn switch(&mut self, now: Instant, change_request: ChangeRequest) {
+        self.change_request = None;
+        self.weight = change_request.weight;
+        self.serial = change_request.serial;
+        match (change_request.active, self.state) {
             (true, MemberState::Active) => self.publish(now),
             (true, _) => self.enter(now, MemberState::Active),
             (false, _) => self.enter(now, MemberState::Leaving),
@@ -128,7 +128,7 @@ impl Membership {
             return false;
         }
         let foreign = self.view.members.iter().any(|member| !member.admitted);
-        let Some(name) = self.view.pending.filter(|_| self.wish.is_some() || foreign) else {
+        let Some(name) = self.view.pending.filter(|_| self.change_request.is_some() || foreign) else {
             self.waiting = Waiting::default();
             return false;
         };
@@ -155,15 +155,15 @@ impl Membership {
         if foreign {
             self.admit_all();
         }
-        if let Some(wish) = self.wish {
-            self.switch(now, wish);
+        if let Some(change_request) = self.change_request {
+            self.switch(now, change_request);
         }
         true
     }
 
     /// Returns true if no member has become ready for too long, and warns about the `missing` one.
     fn has_timed_out(&mut self, now: Instant, name: Digest, ready: usize, missing: MemberId) -> bool {
-        let leaves = self.wish.is_some_and(|wish| !wish.active);
+        let leaves = self.change_request.is_some_and(|change_request| !change_request.active);
         let patience = if leaves { LEAVE_PATIENCE } else { PATIENCE };
         if self.waiting.seen != Some((name, ready)) {
             self.waiting.seen = Some((name, ready));

@@ -353,7 +353,7 @@ impl Membership {
             // replacing it.
             let has_heard =
                 !self.is_resuming() || waited >= self.config.timing.gossip_interval * RESUME_ROUNDS;
-            if self.wish.is_some() || !(all_known && has_heard || waited >= METADATA_WAIT) {
+            if self.change_request.is_some() || !(all_known && has_heard || waited >= METADATA_WAIT) {
                 return false;
             }
             if self.is_resuming() {
@@ -371,7 +371,7 @@ impl Membership {
             return is_table_reserved;
         }
         self.joining.met_active = None;
-        if self.wish.take().is_some() {
+        if self.change_request.take().is_some() {
             // All active members are gone, so withdraw the join request.
             self.publish(now);
         }

@@ -35,7 +35,7 @@ impl Membership {
             // To its peers, a resuming member has been active throughout.
             state: if self.is_resuming() { MemberState::Active } else { self.state },
             serial: if self.is_resuming() { self.config.boot } else { self.serial },
-            wish: self.wish,
+            change_request: self.change_request,
             view_digest: self.view.digest,
             done: self.done,
             metadata: Metadata {

@@ -7,7 +7,7 @@ use phalanx_flow::{MemberId, member::Liveness};
 
 use super::{Connectivity, ECHO_LOSSES, Membership, RECOVERY_INTERVALS, swim};
 use crate::{
-    config::Digest,
+    digest::Digest,
     event::{DownReason, Event, Warning},
     identity::Identity,
     item::{Items, MemberState, Metadata},
@@ -164,7 +164,7 @@ impl Membership {
             state: item.map_or(MemberState::Joining, |item| item.state),
             metadata: item.map_or_else(|| Arc::new(Metadata::default()), |item| Arc::clone(&item.metadata)),
             serial: item.map_or(0, |item| item.serial),
-            wish: item.and_then(|item| item.wish),
+            change_request: item.and_then(|item| item.change_request),
             admitted: identity.id == self.config.id
                 || self.met.get(&identity.id) == Some(&identity.boot)
                 || item.is_none_or(|item| item.state != MemberState::Active),
@@ -264,7 +264,7 @@ fn differs(before: &MemberView, after: &MemberView) -> bool {
     before.address != after.address
         || before.state != after.state
         || before.known != after.known
-        || before.wish != after.wish
+        || before.change_request != after.change_request
         || before.admitted != after.admitted
         || !Arc::ptr_eq(&before.metadata, &after.metadata) && before.metadata.differs_from(&after.metadata)
 }

@@ -15,13 +15,12 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use phalanx_admin::{Action, Done, Refusal};
 use phalanx_control::Control;
 use phalanx_flow::{BackendId, FlowKey, MemberId};
 use phalanx_forwarder::Forwarder;
 use phalanx_membership::{Digest, Metadata, View};
 use tokio::runtime::Handle;
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::mpsc;
 
 use super::file_config::FileConfig;
 use super::membership::{Command, MembershipDriver, MembershipEvent};

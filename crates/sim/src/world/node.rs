@@ -14,7 +14,7 @@ use phalanx_control::{
 use phalanx_flow::slots::RankedBackend;
 use phalanx_flow::{BackendId, MemberId, MemberSlot, Method};
 use phalanx_forwarder::Handoff;
-use phalanx_membership::{Config, Digest, Echoes, KeyRing, Membership, Metadata, Shared, View};
+use phalanx_membership::{Config, Digest, Echoes, KeyRing, Membership, Metadata, SharedSettings, View};
 use phalanx_replication::{Policy, Replicator};
 
 use super::event::Event;
@@ -340,7 +340,7 @@ pub(super) fn start(
         seeds: (0..(settings.members + settings.spares).min(SEEDS)).map(address).collect(),
         timing: settings.timing.clone(),
         metadata: metadata.clone(),
-        shared: Shared { rows: Digest(settings.rows as u64), ..Shared::default() },
+        shared: SharedSettings { rows: Digest(settings.rows as u64), ..SharedSettings::default() },
         waits_for_table_memory: true,
         ..Config::new(node.id, node.address, keys)
     };

@@ -56,7 +56,8 @@ fn members_with_different_keys_name_each_other_in_a_warning() {
     lab.carry_out(Action::Join(Some(2))).expect("start");
     let (first, second) = (address(&lab, 1), address(&lab, 2));
     poll_until(&mut lab, SOON, "a warning on both sides", |lab| {
-        warns(lab, 1, &[&second, "another key"]) && warns(lab, 2, &[&first, "another key"])
+        warns(lab, 1, &[&second, "different cluster key"])
+            && warns(lab, 2, &[&first, "different cluster key"])
     });
     assert_eq!(lab.problems(), [""; 0]);
 }

@@ -89,7 +89,7 @@ fn forwarding_resumes_on_a_recreated_interface() {
         // With IP forwarding on, any packet that the kernel handles too loops between the host and the router.
         lab.world().members[0].netns.sysctl(&[("net/ipv4/ip_forward", "1")]).expect("sysctl");
         let mac = remove(&lab);
-        until_not_ready_because(&mut lab, "there is no interface eth0");
+        until_not_ready_because(&mut lab, "interface eth0 does not exist");
         recreate_interface(&lab, mac);
         until_it_serves(&mut lab);
         let host = &lab.world().members[0].netns;

@@ -211,7 +211,7 @@ fn oversized_jumbo_packets_get_packet_too_big() {
 fn program_is_reattached_to_a_recreated_interface() {
     let (mut lab, _server) = start(site(0, &[]), |_| ());
     let mac = remove(&lab);
-    until_not_ready_because(&mut lab, "there is no interface eth0");
+    until_not_ready_because(&mut lab, "interface eth0 does not exist");
     recreate_interface(&lab, mac);
     until_it_serves(&mut lab);
 }

@@ -57,7 +57,7 @@ fn rawsock_forwarder_conforms() {
 }
 
 /// Fixtures that are shorter than an Ethernet header, which no interface delivers.
-const TOO_SHORT: &[&str] = &["a frame that ends in the Ethernet header is the kernel's"];
+const TOO_SHORT: &[&str] = &["a frame that ends in the Ethernet header is passed to the kernel"];
 
 #[test]
 fn every_fixture_matches_on_a_real_interface() {

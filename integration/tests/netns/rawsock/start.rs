@@ -41,7 +41,7 @@ fn unusable_interfaces_are_named() {
     assert_eq!(refusal(&wire, &on("eth7"), plan()), "interfaces: there is no interface eth7");
     assert_eq!(
         refusal(&wire, &Config { interfaces: Vec::new(), ..config() }, plan()),
-        "interfaces: name at least one"
+        "interfaces: at least one interface is required"
     );
     netlink.set_mtu(wire.index(), 1279).expect("mtu");
     assert_eq!(
@@ -80,7 +80,7 @@ fn foreign_or_busy_data_address_is_named() {
     assert!(message.starts_with("cannot receive hand-offs on 10.0.0.77 port 6081: "), "{message}");
     assert_eq!(
         refusal(&wire, &config(), plan),
-        "the data address 10.0.0.1 is not the one that the plan gives the local member"
+        "internal error: the data address 10.0.0.1 differs from this member's address in the forwarding plan"
     );
     let taken = wire.host().enter(|| UdpSocket::bind("10.0.0.1:6081")).expect("enter").expect("bind");
     let message = refusal(&wire, &config(), World::default().plan());
@@ -113,7 +113,7 @@ fn kernel_without_vnet_headers_is_refused() {
     };
     let message = wire.host().enter(|| start(true)).expect("enter").expect("the start is refused");
     for word in
-        ["open a packet socket on eth0", "how frames were merged", "PACKET_VNET_HDR", "Invalid argument"]
+        ["open a packet socket on eth0", "GRO and checksum offload state", "PACKET_VNET_HDR", "Invalid argument"]
     {
         assert!(message.contains(word), "{message:?} does not contain {word:?}");
     }

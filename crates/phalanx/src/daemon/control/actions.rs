@@ -8,10 +8,10 @@ use phalanx_flow::{FlowState, MemberId};
 use phalanx_forwarder::RowSet;
 
 use super::overrides::deadline_effect;
-use super::{ControlDriver, Reply};
+use super::{ControlDriver, Reply, names};
 use phalanx_config::counted;
 use phalanx_config::{MAX_WEIGHT, ServiceSpec};
-use phalanx_control::overrides::{MAX_DURATION, MAX_NAME, OverrideRequest, OverrideValue, Subject, names};
+use phalanx_control::overrides::{MAX_DURATION, MAX_NAME, OverrideRequest, OverrideValue, Subject};
 
 /// Ends every refusal that `force` overrides. The web UI matches this text to offer its own button instead.
 const FORCE_HINT: &str = "use --force to proceed anyway";

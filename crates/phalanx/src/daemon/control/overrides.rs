@@ -19,7 +19,7 @@ use super::names;
 use super::{ControlDriver, PeerRequest, Reply};
 use crate::daemon::file_config::{format_value, with_overrides};
 use crate::daemon::peers::{Peers, is_unsupported};
-use phalanx_config::{Config, Protocol, ServiceSpec};
+use phalanx_config::{Protocol, ServiceSpec};
 use phalanx_control::overrides::{Due, OverrideRequest, OverrideValue, Overrides, Subject, WireOverride};
 
 /// The interval of the periodic exchange, which goes to one peer at a time.

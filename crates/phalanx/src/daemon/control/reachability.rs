@@ -12,9 +12,8 @@ use tokio::sync::oneshot;
 
 use super::{ControlDriver, PeerRequest};
 use crate::daemon::peers::{Peers, is_unsupported};
-use phalanx_control::self_demotion::{
-    DemotionState, MAX_NAMED, Outage, PeerReply, Query, Serves, ServiceKey,
-};
+use phalanx_control::self_demotion::{DemotionState, MAX_NAMED, Outage, PeerReply, Query, Serves};
+use phalanx_forwarder::ServiceKey;
 use phalanx_health::BackendCheck;
 use phalanx_host::{Obstacle, Role};
 use phalanx_status::{Severity, notice};

@@ -1,18 +1,14 @@
 //! Implements `phalanx explain`: where a flow's packets go, and why.
 
 use std::collections::BTreeMap;
-use std::net::IpAddr;
 use std::sync::Arc;
 
-use phalanx_admin::{Explain, FlowQuery, Holder, Ranked};
-use phalanx_flow::entry::SITES;
-use phalanx_flow::member::Liveness;
-use phalanx_flow::{FlowKey, FlowState, MemberId, flow_hash};
-use phalanx_replication::Ranking as _;
+use phalanx_admin::{Explain, FlowQuery, Holder};
+use phalanx_flow::{FlowKey, FlowState, MemberId};
 use tokio::sync::oneshot;
 
+use super::Source;
 use super::verdict;
-use super::{Source, liveness_name};
 use crate::daemon::request::Request;
 use crate::daemon::rpc::{HeldFlow, PeerRequest};
 

@@ -13,7 +13,6 @@ use super::services::removed;
 use super::traffic::by_address;
 use super::{Source, Status, liveness_name};
 use crate::logging;
-use phalanx_forwarder::ServiceKey;
 
 impl Source {
     pub(super) fn samples(&self) -> Vec<Sample> {

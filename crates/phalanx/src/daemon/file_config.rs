@@ -45,7 +45,7 @@ pub(super) fn with_overrides(
 }
 
 /// Formats an override's value as the admin API shows it.
-pub fn format_value(value: OverrideValue) -> String {
+pub(super) fn format_value(value: OverrideValue) -> String {
     match value {
         OverrideValue::File => "no override".to_owned(),
         OverrideValue::Drain => "drain".to_owned(),

@@ -9,7 +9,7 @@ use phalanx_flow::{FlowKey, MemberId};
 use tokio::sync::oneshot;
 
 /// The channel for the result of an action.
-pub type Reply = oneshot::Sender<Result<Done, Refusal>>;
+pub(super) type Reply = oneshot::Sender<Result<Done, Refusal>>;
 
 /// A request from the operator.
 #[derive(Debug)]

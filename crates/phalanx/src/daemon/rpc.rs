@@ -7,7 +7,7 @@ use phalanx_forwarder::ServiceKey;
 
 /// A request sent with `Peers::request`.
 #[derive(Debug, serde::Serialize, serde::Deserialize)]
-pub enum PeerRequest {
+pub(super) enum PeerRequest {
     /// A membership push-pull exchange. It carries the sender's full state, and the reply carries the receiver's.
     PushPull(Vec<u8>),
     /// Asks for the receiver's record of a flow.
@@ -28,7 +28,7 @@ pub enum PeerRequest {
 
 /// A holder's reply to [`PeerRequest::Flow`].
 #[derive(Clone, Debug, serde::Serialize, serde::Deserialize)]
-pub struct HeldFlow {
+pub(super) struct HeldFlow {
     /// The flow's backend.
     pub backend: std::net::IpAddr,
     /// [`phalanx_flow::FlowState`] by number.
@@ -43,7 +43,7 @@ pub struct HeldFlow {
 
 impl HeldFlow {
     /// Builds the reply from a record.
-    pub fn of(record: &Record) -> Self {
+    pub(super) fn of(record: &Record) -> Self {
         Self {
             backend: record.backend.ip(),
             state: record.state as u8,

@@ -170,8 +170,13 @@ impl ControlDriver {
         let notices = &self.shared.notices;
         self.state.lost.retain(|id, at| {
             let kept = now.duration_since(*at) < LOST_KEPT;
-            if !kept {
-                notices.clear(&topic_of(*id));
+            if !kept
+                && notices.resolve(
+                    &topic_of(*id),
+                    &format!("member {id} has been down for a day and is no longer listed"),
+                )
+            {
+                tracing::info!(member = %id, "member down for a day; no longer listed");
             }
             kept
         });

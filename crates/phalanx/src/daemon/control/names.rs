@@ -13,7 +13,7 @@ use phalanx_control::overrides::{Overrides, Subject};
 const LISTED: usize = 12;
 
 /// Formats names as `a, b and c`, and truncates a long list.
-pub fn list(names: &[String]) -> String {
+pub(super) fn list(names: &[String]) -> String {
     match names {
         [] => "none".to_owned(),
         [one] => one.clone(),
@@ -25,7 +25,7 @@ pub fn list(names: &[String]) -> String {
 }
 
 /// Finds a backend by its address. `service` is required only if several services have that backend.
-pub fn backend<'a>(
+pub(super) fn backend<'a>(
     services: &'a [ServiceSpec],
     service: Option<&str>,
     backend: &str,
@@ -69,7 +69,7 @@ pub fn backend<'a>(
 }
 
 /// Finds a member by its ID, or by its IPv4 address, which arrives as a 32-bit number.
-pub fn member(view: &View, id: u32) -> Result<&MemberView, Refusal> {
+pub(super) fn member(view: &View, id: u32) -> Result<&MemberView, Refusal> {
     let address = IpAddr::V4(Ipv4Addr::from_bits(id));
     let by_id = view.members.iter().find(|member| member.id.0 == id);
     by_id.or_else(|| view.members.iter().find(|member| member.address.ip() == address)).ok_or_else(|| {
@@ -79,7 +79,7 @@ pub fn member(view: &View, id: u32) -> Result<&MemberView, Refusal> {
 }
 
 /// Finds the one active override that matches the request. Its subject may have left the configuration or the view.
-pub fn overridden_subject(overrides: &Overrides, now: Instant, order: &Order) -> Option<Subject> {
+pub(super) fn overridden_subject(overrides: &Overrides, now: Instant, order: &Order) -> Option<Subject> {
     let address =
         order.backend.as_ref().and_then(|name| name.parse::<IpAddr>().ok()).map(|name| name.to_canonical());
     let is_match = |subject: &&Subject| match subject {
@@ -93,7 +93,7 @@ pub fn overridden_subject(overrides: &Overrides, now: Instant, order: &Order) ->
 }
 
 /// Formats a subject for messages.
-pub fn of(subject: &Subject) -> String {
+pub(super) fn of(subject: &Subject) -> String {
     match subject {
         Subject::Backend(service, address) => format!("backend {address} of service {service}"),
         Subject::Member(id) => format!("member {id}"),
@@ -101,7 +101,7 @@ pub fn of(subject: &Subject) -> String {
 }
 
 /// Formats a subject as command-line arguments.
-pub fn arguments(subject: &Subject) -> String {
+pub(super) fn arguments(subject: &Subject) -> String {
     match subject {
         Subject::Backend(service, address) => format!("{service} {address}"),
         Subject::Member(id) => format!("--member {id}"),

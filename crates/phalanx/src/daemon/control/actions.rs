@@ -227,7 +227,8 @@ impl ControlDriver {
         }
         if !order.force && !self.has_live_successor() {
             return Err(Refusal::Conflict(format!(
-                "no other member can take over from {name}, so leaving would break its connections and nothing was changed; start another member first; {FORCE_HINT}"
+                "no other member can take over from {name}, so its connections would break; nothing was changed; \
+                 start another member first, or {FORCE_HINT}"
             )));
         }
         self.leave();

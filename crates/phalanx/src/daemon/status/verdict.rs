@@ -172,7 +172,8 @@ mod tests {
                 &owner,
                 FLOW,
                 None,
-                "no member has a record of this flow: this member is the owner and would send a new connection to 10.0.1.1 (rule 5); for a packet of an existing connection, this member hands off to member 2, a holder of the flow's row (rule 2)",
+                "no member has a record of this flow: this member is the owner and would send a new connection to 10.0.1.1 (rule 5); \
+                 for a packet of an existing connection, this member hands off to member 2, a holder of the flow's row (rule 2)",
             ),
             (
                 &owner,

@@ -1,5 +1,7 @@
 //! Tests the binary's output and exit status as an operator sees them. Needs neither root nor a network.
 
+mod surface;
+
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 

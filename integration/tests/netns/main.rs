@@ -17,6 +17,7 @@ mod netlink;
 mod rawsock;
 mod sites;
 mod supervisor;
+mod surface;
 mod tools;
 mod xdp;
 mod xdp_adoption;

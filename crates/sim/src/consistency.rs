@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crate::runner::run_schedule;
 use crate::schedule::{Change, PACED, Schedule};
 use crate::settings::{Balancer, Settings};
+use crate::world::run_schedule;
 
 /// A kind of change under test: its name and its steps.
 pub type Kind = (&'static str, fn(&Settings) -> Vec<Change>);

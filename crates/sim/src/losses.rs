@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use crate::consistency;
-use crate::runner::run_schedule;
 use crate::schedule::{Change, PACED};
 use crate::settings::{Balancer, Settings};
+use crate::world::run_schedule;
 
 /// A configuration under test: its name, the number of backups, the share of members with `cache = "all"`, and whether
 /// cache fill is on.

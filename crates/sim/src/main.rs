@@ -272,7 +272,7 @@ fn shrink_seed(seed: u64, options: Options) -> ExitCode {
         println!("{:>9.3} {change}", at.as_secs_f64());
     }
     println!("-- event log:");
-    let report = runner::run_schedule(settings, schedule, true);
+    let report = phalanx_sim::world::run_schedule(settings, schedule, true);
     for (at, line) in &report.event_log {
         println!("{:>9.3} {line}", at.as_secs_f64());
     }

@@ -2,7 +2,7 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, PoisonError};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use crate::checks::Violation;
 use crate::consistency;
@@ -10,7 +10,7 @@ use crate::faults::Fault;
 use crate::schedule::{Schedule, generate};
 use crate::settings::Settings;
 use crate::sites::{self, Incident};
-use crate::world::{Report, World};
+use crate::world::{Report, World, epoch};
 
 /// The options of a run.
 #[derive(Clone, Copy, Debug, Default)]
@@ -96,11 +96,6 @@ impl Options {
     }
 }
 
-#[expect(clippy::disallowed_methods, reason = "virtual time needs an arbitrary starting instant")]
-fn epoch() -> Instant {
-    Instant::now()
-}
-
 /// Runs one seed.
 pub fn run(seed: u64, options: Options) -> Report {
     let settings = options.settings(seed);
@@ -110,11 +105,6 @@ pub fn run(seed: u64, options: Options) -> Report {
     world.watched = options.watched;
     let report = world.run();
     Report { took: epoch().saturating_duration_since(started), ..report }
-}
-
-/// Runs a custom schedule.
-pub fn run_schedule(settings: Settings, schedule: Schedule, event_log: bool) -> Report {
-    World::new(settings, schedule, epoch(), event_log).run()
 }
 
 /// Runs `count` seeds starting at `from` on `threads` threads, and passes the reports to `each` in any order.

@@ -1,8 +1,8 @@
 //! Shrinks a failing schedule to the changes that cause the failure.
 
-use crate::runner::run_schedule;
 use crate::schedule::Schedule;
 use crate::settings::Settings;
+use crate::world::run_schedule;
 
 /// Removes changes as long as `checker` still reports a violation: halves first, then smaller parts, then single
 /// changes.

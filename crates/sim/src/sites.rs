@@ -4,10 +4,10 @@ use std::fmt;
 use std::time::Duration;
 
 use crate::consistency;
-use crate::runner::run_schedule;
 use crate::schedule::{Change, Schedule};
 use crate::settings::{Balancer, Settings};
 use crate::world::Report;
+use crate::world::run_schedule;
 
 /// The time by which the cluster has settled after its start.
 const AT_REST: Duration = Duration::from_secs(45);

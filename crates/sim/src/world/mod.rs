@@ -551,3 +551,13 @@ const TTL: usize = 16;
 
 /// The interval between calls of [`Checker::on_sample`].
 pub(super) const SAMPLE: Duration = Duration::from_millis(250);
+
+/// Runs a custom schedule.
+pub fn run_schedule(settings: Settings, schedule: Schedule, event_log: bool) -> Report {
+    World::new(settings, schedule, epoch(), event_log).run()
+}
+
+#[expect(clippy::disallowed_methods, reason = "virtual time needs an arbitrary starting instant")]
+pub(crate) fn epoch() -> Instant {
+    Instant::now()
+}

@@ -189,7 +189,7 @@ fn failing_schedule_is_shrunk() {
     schedule.push((std::time::Duration::from_secs(21), Change::Rehash));
     let short = shrink(&settings, schedule.clone(), "sticky");
     assert!(short.len() < schedule.len(), "{short:?}");
-    let report = runner::run_schedule(settings, short, false);
+    let report = phalanx_sim::world::run_schedule(settings, short, false);
     assert!(report.violations.iter().any(|violation| violation.checker == "sticky"));
 }
 

@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use phalanx_sim::faults::Fault;
-use phalanx_sim::runner::run_schedule;
 use phalanx_sim::schedule::Change;
 use phalanx_sim::settings::Settings;
+use phalanx_sim::world::run_schedule;
 
 const SECOND: Duration = Duration::from_secs(1);
 

@@ -25,7 +25,7 @@ pub fn install_drop_filter(config: &Config, peer_macs: Vec<[u8; 6]>) {
     ) {
         Ok(()) => tracing::info!(
             duration = %humantime::format_duration(DROP_DURATION),
-            "dropping VIP traffic while routers converge; run `phalanx detach` to stop early"
+            "this host keeps dropping VIP traffic that routers still send to it, so that its kernel resets no connections; `phalanx detach` ends that"
         ),
         Err(error) => tracing::warn!(
             %error,

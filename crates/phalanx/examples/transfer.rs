@@ -235,8 +235,9 @@ impl Site {
             self.tick()?;
             let all = self.lines()?;
             for (index, line) in all.iter().enumerate().skip(lines) {
-                let records =
-                    line.split_once("flow transfer started records=").map(|(_, count)| count.trim());
+                let records = line
+                    .split_once("copying flow records to their new owners and backups records=")
+                    .map(|(_, count)| count.trim());
                 if let Some(records) = records.map(str::parse::<u64>).transpose()?
                     && records > 0
                 {

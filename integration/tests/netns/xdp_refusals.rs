@@ -170,12 +170,12 @@ fn driver_without_native_xdp_falls_back_to_generic_mode() {
     let output = start(&netns, &configuration("[\"br0\"]", "pin_dir = \"\""), &[]);
     let stderr_text = String::from_utf8_lossy(&output.stderr).into_owned();
     assert_eq!(output.status.code(), RAN, "{stderr_text}");
-    assert_contains_all(&stderr_text, &["WARN", "br0", "generic mode"]);
-    // Control: a veth supports native mode and causes no warning.
+    assert_contains_all(&stderr_text, &["WARN", "br0", "generic mode", "does not support native XDP"]);
+    // Control: the veth driver supports native mode.
     let output = start(&netns, &configuration("[\"eth0\"]", "pin_dir = \"\""), &[]);
     let stderr_text = String::from_utf8_lossy(&output.stderr).into_owned();
     assert_eq!(output.status.code(), RAN, "{stderr_text}");
-    assert!(!stderr_text.contains("generic mode"), "{stderr_text}");
+    assert!(!stderr_text.contains("does not support native XDP"), "{stderr_text}");
 }
 
 #[test]

@@ -100,7 +100,7 @@ fn refused(from: &str, to: &str) -> String {
     poll_until(&mut lab, Duration::from_secs(10), "a refusal", |lab| !lab.problems().is_empty());
     let response = lab.problems()[0].clone();
     println!("{response}");
-    assert!(response.contains("member 4 ended with exit status 2"), "{response}");
+    assert!(response.contains("member 4 exited with exit status 2"), "{response}");
     assert!(agree(&lab, 3), "the others go on");
     response
 }

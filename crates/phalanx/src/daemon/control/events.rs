@@ -213,19 +213,27 @@ impl ControlDriver {
                     1 => "one member owns all connections".to_owned(),
                     count => format!("{count} members share the connections"),
                 };
-                tracing::info!(members = view.members.len(), owners, digest, "cluster view changed");
+                tracing::info!(
+                    members = view.members.len(),
+                    members_taking_connections = owners,
+                    digest,
+                    "cluster view changed"
+                );
                 self.add_to_history(Info, &message);
             }
             ControlEvent::Slots(slots) => self.membership.command(Command::Slots(slots)),
             ControlEvent::Planned(0) => {}
             ControlEvent::Planned(records) => {
-                tracing::info!(records, "flow transfer started");
+                tracing::info!(records, "copying flow records to their new owners and backups");
                 let records = counted(records, "flow record", "flow records");
                 self.add_to_history(Info, &format!("transferring {records} to new owners and backups"));
             }
             ControlEvent::Preallocated => self.membership.command(Command::Preallocated),
             ControlEvent::ReadyFor(name) => {
-                tracing::info!(pending = format!("{:016x}", name.0), "ready for membership change");
+                tracing::info!(
+                    pending = format!("{:016x}", name.0),
+                    "this member is ready for a pending join, leave or weight change"
+                );
                 self.membership.command(Command::Done(name));
             }
             ControlEvent::StuckFor(name, peers) => {

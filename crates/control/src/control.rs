@@ -4,46 +4,46 @@ use std::collections::{BTreeSet, HashMap, VecDeque};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use phalanx_flow::backend_slots::RankedBackend;
 use phalanx_flow::row_table::RankingError;
-use phalanx_flow::slots::RankedBackend;
 use phalanx_flow::{BackendId, FlowEvent, FlowEventKind, FlowKey, FlowState, MemberId, MemberSlot, Record};
 use phalanx_forwarder::{Forwarder, InstallError, RowSet, STALE_AFTER};
 use phalanx_membership::{Digest, KeyRing, MemberState, MemberView, View};
 use phalanx_replication::{Event as ReplicationEvent, PeerError, Policy, Ranking, Replicator, ViewInput};
 
-use crate::change::{Action, Input, Phase};
 use crate::partition_guard::Traffic;
+use crate::planned_change::{Action, Input, Phase};
 use crate::planner::{Destinations, Planner, Service, TableChange};
 
+mod anti_entropy;
 mod backend_gc;
 mod cache_recovery;
 mod flow_events;
-mod flows;
+mod flow_table_access;
+mod flow_table_preallocation;
+mod graceful_leave;
 mod handover;
-mod interval;
-mod leave;
-mod preallocation;
-mod repair;
-mod stale;
-mod switch;
+mod interval_timer;
+mod row_table_switch;
+mod stale_records;
 mod timers;
 mod udp_eviction;
 
+use anti_entropy::Repair;
+pub use anti_entropy::{REPAIR_EVERY, RepairCounters};
 use cache_recovery::CacheSnapshot;
+use flow_table_preallocation::Preallocation;
+use graceful_leave::Leave;
 use handover::HandoverTimers;
-use interval::Interval;
-use leave::Leave;
-use preallocation::Preallocation;
-use repair::Repair;
-pub use repair::{REPAIR_EVERY, RepairCounters};
-pub use stale::mark_all_stale;
+use interval_timer::Interval;
+pub use stale_records::mark_all_stale;
 
 /// Maximum number of forwarder events per call, so that a burst does not delay views and frames.
 const EVENT_BATCH: usize = 16_384;
 
-/// The driver's polling intervals. While flows open and close it polls every `BUSY_POLL_INTERVAL`, which is also the minimum
-/// time that a flow stays unprotected. After `BUSY_FOR` without flow activity it polls every `IDLE_POLL_INTERVAL` to save CPU,
-/// which delays only the first flow after the pause.
+/// How often the caller polls the control plane. While flows open and close it polls every `BUSY_POLL_INTERVAL`, which
+/// is also the minimum time that a flow stays unprotected. After `BUSY_FOR` without flow activity it polls every
+/// `IDLE_POLL_INTERVAL` to save CPU, which delays only the first flow after the pause.
 const BUSY_POLL_INTERVAL: Duration = Duration::from_millis(2);
 const IDLE_POLL_INTERVAL: Duration = Duration::from_millis(50);
 const BUSY_FOR: Duration = Duration::from_millis(200);
@@ -51,12 +51,12 @@ const BUSY_FOR: Duration = Duration::from_millis(200);
 /// Interval for reading the forwarder's counters, which show lost events and whether packets arrive.
 const COUNTERS_EVERY: Duration = Duration::from_millis(250);
 
-/// Interval and batch size for retransmitting stalled flows. They limit the retries to a peer whose table is full.
+/// Interval and batch size for retransmitting stalled flows. They limit the retries to a peer whose flow table is full.
 const RETRANSMIT_EVERY: Duration = Duration::from_secs(5);
 const RETRANSMIT_BATCH: usize = 4096;
 
-/// Drivers poll many times per second. After a gap this long, the process was paused and has not yet received what its
-/// peers sent.
+/// The daemon polls the control plane many times per second. After a gap this long, the process was paused and has not
+/// yet received what its peers sent.
 const PAUSE_THRESHOLD: Duration = Duration::from_secs(2);
 
 /// Settings that are fixed while a member runs.
@@ -66,7 +66,7 @@ pub struct Settings {
     pub local: MemberId,
     /// This member caches all flows (`cache = "all"`).
     pub cache: bool,
-    /// Flush a departed member's flows from the cache once they were offered to the new owners (claim 20, \[750\]).
+    /// Flush a departed member's flows from the flow cache once they were offered to the new owners (claim 20, \[750\]).
     pub flush_on_leave: bool,
     /// The point at which a new flow is replicated to its backup.
     pub policy: Policy,
@@ -74,18 +74,18 @@ pub struct Settings {
     pub replication: bool,
 }
 
-/// A notification from [`Control::poll_event`], which the driver acts on or logs.
+/// A notification from [`Control::poll_event`], which the caller acts on or logs.
 #[derive(Debug)]
 pub enum Event {
-    /// A plan was installed. The driver must resolve the next hops of these destinations.
+    /// A forwarding plan was installed. The caller must resolve the next hops of these destinations.
     Installed(Destinations),
-    /// The forwarder refused a plan, and keeps the previous one.
+    /// The forwarder refused a forwarding plan, and keeps the previous one.
     NotInstalled(InstallError),
-    /// The view cannot be ranked, so the current table stays.
+    /// The members of the membership view cannot be ranked, so the current row table stays.
     Unranked(RankingError),
-    /// The view has changed, and row ownership may have too.
+    /// The membership view has changed, and row ownership may have too.
     ViewChanged,
-    /// Each member's slot in the plan, for hand-off echoes.
+    /// Each member's slot (index in the forwarding plan's member list), for hand-off echoes.
     Slots(HashMap<MemberId, MemberSlot>),
     /// A change transfers this many records to other members.
     Planned(usize),
@@ -105,7 +105,8 @@ pub enum Event {
     /// At least half of the members were lost, so this member may be the partitioned one. `true` while it hands unknown
     /// flows to the lost members.
     PartitionSuspected(bool),
-    /// The handover has ended, and this many records of lost rows were dropped.
+    /// The handover has ended, and this many records were dropped because their rows (hash buckets) now belong to other
+    /// members.
     HandoverEnded(usize),
     /// This member's records are handed over, so the membership layer may announce its departure.
     ReadyToLeave,
@@ -140,7 +141,8 @@ pub struct Control {
     repair: Repair,
     cache_snapshot: Option<CacheSnapshot>,
     leave: Leave,
-    /// Set until the first view if we resumed the tables of an earlier process: the boot number that they belong to.
+    /// Set until the first membership view if we resumed the flow and row tables of an earlier process: the boot number
+    /// that they belong to.
     resumed: Option<u64>,
     /// The packets that the forwarder saw without a daemon have not been reported yet.
     has_unreported_packets: bool,
@@ -164,8 +166,8 @@ pub struct Control {
 }
 
 impl Control {
-    /// Creates the control plane of a member that has no view yet. The forwarder should have the planner's plan
-    /// installed.
+    /// Creates the control plane of a member that has no membership view yet. The forwarder should have the planner's
+    /// forwarding plan installed.
     pub fn new(
         settings: Settings,
         planner: Planner,
@@ -207,15 +209,15 @@ impl Control {
     }
 
     /// Resumes from an earlier process with the boot number `boot`. The forwarder has that process's flows and the
-    /// planner was [restored](crate::planner::Rows::restore), so the first view is treated as a change from that state.
-    /// Call [`mark_all_stale`] first.
+    /// planner was [restored](crate::planner::Rows::restore), so the first membership view is treated as a change from
+    /// that state. Call [`mark_all_stale`] first.
     #[must_use]
     pub const fn resumed(mut self, boot: u64) -> Self {
         self.resumed = Some(boot);
         self
     }
 
-    /// The current view.
+    /// The current membership view.
     pub const fn view(&self) -> &Arc<View> {
         &self.view
     }
@@ -235,7 +237,7 @@ impl Control {
         self.handover.is_sweeping()
     }
 
-    /// Whether a handover is in progress, so that previous tables still apply.
+    /// Whether a handover is in progress, so that previous row tables still apply.
     pub const fn in_handover(&self) -> bool {
         self.handover.in_handover()
     }
@@ -342,7 +344,7 @@ impl Control {
     }
 
     /// Handles the loss of contact with all peers for half of the lease, after which they may take over this member's
-    /// rows.
+    /// rows (hash buckets).
     pub fn handle_isolation(&mut self, now: Instant) {
         // With two members, it is more likely that the other one is down.
         if self.view.members.len() > 2 {
@@ -415,7 +417,8 @@ impl Control {
         self.note_new_services();
     }
 
-    /// [`Self::set_services`] and [`Self::set_usable`] in one step, which changes nothing if the forwarder refuses the plan.
+    /// [`Self::set_services`] and [`Self::set_usable`] in one step, which changes nothing if the forwarder refuses the
+    /// forwarding plan.
     pub fn reconfigure(
         &mut self,
         now: Instant,
@@ -440,7 +443,7 @@ impl Control {
         self.eviction_scan_at = self.ran;
     }
 
-    /// The system's clock was set: see [`Replicator::raise_clock`].
+    /// Handles a step of the system clock: see [`Replicator::raise_clock`].
     pub fn raise_clock(&mut self, now: Instant, wall_ms: u64) {
         self.replicator.raise_clock(now, wall_ms);
     }
@@ -451,8 +454,8 @@ impl Control {
         self.install();
     }
 
-    /// Sets the backends for new flows, with one list per service in configuration order. Half-open flows in remapped
-    /// slots are replicated first.
+    /// Sets the backends for new flows, with one list per service in configuration order. Half-open flows in hash slots
+    /// that change their backend are replicated first.
     pub fn set_usable(&mut self, now: Instant, usable: &[Vec<RankedBackend>]) {
         self.take_events(now);
         self.plan_usable(now, usable);
@@ -480,7 +483,8 @@ impl Control {
         }
     }
 
-    /// See [`Planner::set_usable_by_site`].
+    /// Sets the backends for new flows at every site: one entry per site in cluster order, each with one list per
+    /// service. See [`Planner::set_usable_by_site`].
     pub fn set_usable_by_site(&mut self, now: Instant, usable: &[Vec<Vec<RankedBackend>>]) {
         self.planner.set_usable_by_site(usable, now);
     }
@@ -508,19 +512,19 @@ impl Control {
         message
     }
 
-    /// The next event for the driver.
+    /// The next event for the caller.
     pub fn poll_event(&mut self) -> Option<Event> {
         self.events.pop_front()
     }
 
-    // Views and plans.
+    // Views and forwarding plans.
 
-    /// Installs the planner's plan in the forwarder.
+    /// Installs the planner's forwarding plan in the forwarder.
     fn install(&mut self) {
-        flows::install(&*self.forwarder, &self.planner, &mut self.events);
+        flow_table_access::install(&*self.forwarder, &self.planner, &mut self.events);
     }
 
-    /// Passes the current view and tables to the replicator.
+    /// Passes the current membership view and row tables to the replicator.
     fn update_replicator_view(&mut self, now: Instant) {
         let view = self.view_input();
         let (replicator, mut flows) = self.with_flows(now);
@@ -543,8 +547,8 @@ impl Control {
         }
     }
 
-    /// Restarts the idle timers of established flows if an owner has gone and no table change will follow. That happens
-    /// when it was the last owner, or belonged to another side of a partition that had not merged yet.
+    /// Restarts the idle timers of established flows if an owner has gone and no row table change will follow. That
+    /// happens when it was the last owner, or belonged to another side of a partition that had not merged yet.
     fn restart_idle_timers_if_unranked(&self, before: &View) {
         let is_last = self.view.ranked().next().is_none();
         let mut gone = before.members.iter().filter(|member| self.view.get(member.id).is_none());
@@ -560,7 +564,7 @@ impl Control {
         self.forwarder.touch(&flows);
     }
 
-    /// Reports readiness for the pending view once the transfers are done or stuck.
+    /// Reports readiness for the pending membership view once the transfers are done or stuck.
     fn report_if_due(&mut self, now: Instant) {
         let acked = self.replicator.transfers().map(|transfer| transfer.acked).sum();
         let progress = Input::Progress { done: !self.transferring, acked };
@@ -581,7 +585,7 @@ impl Control {
 
     /// Ends the handover once every active member has gossiped the new digest, our transfers are done, and the linger
     /// time has passed. The handover continues while a member is suspected or no member is ranked, because previous
-    /// holders may then have the only records.
+    /// owners and backups may then have the only records.
     fn end_handover_if_due(&mut self, now: Instant) {
         if !self.handover.linger_has_passed(now, self.linger)
             || self.view.ranked().next().is_none()
@@ -609,7 +613,7 @@ impl Control {
         self.forwarder.get(key).map_or(self.planner.site().into(), |record| record.created_at)
     }
 
-    /// Whether we hold the flow in the current, pending or a previous table.
+    /// Whether this member is the flow's owner or backup in the current, pending or a previous row table.
     fn is_held(&self, record: &Record) -> bool {
         self.planner.rows.is_holder_in_any_table(self.settings.local, &record.key, record.created_at)
     }
@@ -623,7 +627,7 @@ impl Control {
     }
 }
 
-/// Empties a forwarder's tables.
+/// Empties a forwarder's flow table and flow cache.
 pub fn forget_flows(forwarder: &dyn Forwarder) {
     let mut keys = Vec::new();
     forwarder.visit(&RowSet::All, &mut |record| keys.push(record.key));

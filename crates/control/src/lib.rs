@@ -4,7 +4,7 @@
 //! - [`Control`] is the state machine that a daemon or simulator drives. It takes views, bytes from peers and the time.
 //!   It applies plans and flow table changes directly to the [`Forwarder`](phalanx_forwarder::Forwarder), and produces
 //!   frames for peers.
-//! - [`change`] tracks this member's part in a planned change.
+//! - [`planned_change`] tracks this member's part in a planned change.
 //! - [`planner`] builds the forwarder's plan from views, services and usable backends.
 //! - [`overrides`] merges the drains and weights that operators set at runtime.
 //! - [`self_demotion`] decides when a member that cannot reach the backends gives up its flows.
@@ -18,20 +18,20 @@
 //! Invariant: the crate has no clocks, sockets or threads. `now` is an argument, and the forwarder is any
 //! implementation of the trait.
 
-pub mod change;
+mod compat_v0_1;
 pub mod control;
-mod legacy;
 pub mod overrides;
 mod partition_guard;
+pub mod planned_change;
 pub mod planner;
+pub mod row_table_cache;
 pub mod self_demotion;
-pub mod shared;
 
 pub use control::{Control, Event, REPAIR_EVERY, RepairCounters, Settings, forget_flows, mark_all_stale};
 pub use planner::{
     Destination, Destinations, Planner, PlannerSettings, Service, Snapshot, TableRanking, are_different_sites,
 };
-pub use shared::SharedTables;
+pub use row_table_cache::SharedTables;
 
 /// The start of virtual time.
 #[expect(

@@ -21,33 +21,33 @@ use phalanx_flow::{MemberId, Row};
 use phalanx_forwarder::Counters;
 
 /// The lost members are presumed down this long after the first packet, because their gossip would have arrived by
-/// then. A reachable member is back in the view after about 0.3 s.
+/// then. A reachable member is back in the membership view after about 0.3 s.
 pub(crate) const GUARD_TIME: Duration = Duration::from_secs(2);
 
 /// A member that receives no packet for this long may be partitioned. The time exceeds the first retransmission
-/// intervals of a connection that waits for its holder.
+/// intervals of a connection that waits for its holder (owner or backup).
 pub(crate) const TRAFFIC_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Ranked members that disappeared from the view without a graceful leave.
+/// Members that owned rows (hash buckets) and disappeared from the membership view without a graceful leave.
 #[derive(Default)]
 pub(crate) struct LostMembers {
     members: BTreeSet<MemberId>,
     /// `members`, plus those that have returned.
     ever: BTreeSet<MemberId>,
-    /// The table that included them, and its number of members.
+    /// The row table that still included the lost members, and its number of members.
     table: Option<(Arc<[Row]>, usize)>,
     suspected: bool,
 }
 
 impl LostMembers {
-    /// Adds lost members. `table` has the rows and the member count of the table that included them.
+    /// Adds lost members. `table` has the rows (hash buckets) and the member count of the row table that included them.
     pub(crate) fn add(&mut self, gone: impl Iterator<Item = MemberId>, table: (Arc<[Row]>, usize)) {
         let gone: Vec<MemberId> = gone.filter(|member| !self.members.contains(member)).collect();
         if gone.is_empty() {
             return;
         }
         if !self.suspected {
-            // The earlier losses are presumed down, and their table is outdated.
+            // The earlier losses are presumed down, and their row table is outdated.
             *self = Self::default();
         }
         self.ever.extend(&gone);
@@ -56,7 +56,7 @@ impl LostMembers {
         self.suspected = true;
     }
 
-    /// Removes the members that are back in the view with known metadata.
+    /// Removes the members that are back in the membership view with known metadata.
     pub(crate) fn remove(&mut self, live: impl Fn(MemberId) -> bool) {
         self.members.retain(|member| !live(*member));
         if self.members.is_empty() {
@@ -83,7 +83,8 @@ impl LostMembers {
         std::mem::replace(&mut self.suspected, suspected) != suspected
     }
 
-    /// The lost members to treat as suspected, and the rows by which to ask them, with `ranked` members left.
+    /// The lost members to treat as suspected, and the rows (hash buckets) by which to ask them, with `ranked` members
+    /// left.
     pub(crate) fn suspected(&self, ranked: usize) -> Option<(&BTreeSet<MemberId>, &Arc<[Row]>)> {
         let (rows, _) = self.table.as_ref()?;
         (self.suspected && self.is_half(ranked)).then_some((&self.members, rows))

@@ -6,31 +6,31 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use phalanx_flow::backend_slots::RankedBackend;
 use phalanx_flow::member::Liveness;
 use phalanx_flow::row_table::{RankingError, SiteRule};
 use phalanx_flow::score::Scoring;
-use phalanx_flow::slots::RankedBackend;
 use phalanx_flow::{BackendId, FlowKey, FlowSeed, MemberId, Method, flow_hash};
 use phalanx_forwarder::{Handoff, Plan, SlotSet};
 use phalanx_membership::{KeyRing, MemberView, View};
 use siphasher::sip::SipHasher24;
 
-use crate::shared::SharedTables;
+use crate::row_table_cache::SharedTables;
 
-mod backends;
-mod preferences;
-mod rows;
+mod backend_indexes;
+mod replicator_adapter;
+mod row_tables;
 mod services;
-mod table;
+mod site_backend_history;
 
-use backends::Backends;
-pub use rows::{Rows, Snapshot, are_different_sites};
+use backend_indexes::Backends;
+pub use replicator_adapter::{SentAhead, TableChange, TableRanking};
+pub use row_tables::{Rows, Snapshot, are_different_sites};
 pub use services::Service;
 use services::{ServiceName, Services, name_of};
-pub use table::{SentAhead, TableChange, TableRanking};
 
-/// SYNs in remapped slots are replicated immediately for this long, about as long as a client retransmits a SYN before
-/// it reports a failure to the application.
+/// SYNs in remapped hash slots (those whose backend has just changed) are replicated immediately for this long, about
+/// as long as a client retransmits a SYN before it reports a failure to the application.
 pub const REMAPPED: Duration = Duration::from_secs(10);
 
 /// A suspicion counts as new for this long. One caused by packet loss is usually refuted by then, even at 40 % loss.
@@ -47,26 +47,26 @@ pub struct PlannerSettings {
     pub seed: FlowSeed,
     /// The scoring function that ranks members.
     pub scoring: Scoring,
-    /// Number of rows.
+    /// Number of rows (hash buckets).
     pub rows: usize,
-    /// The rule for placing holders in sites.
+    /// The rule for placing holders (owner and backups) in sites.
     pub site_rule: SiteRule,
     /// All sites, numbered from 1, with [`SiteRule::Entry`]. Otherwise empty.
     pub sites: Arc<[String]>,
     /// Our site.
     pub site: String,
-    /// Backups of every row: 1 or 2.
+    /// Backups of every row (hash bucket): 1 or 2.
     pub backups: usize,
-    /// The hand-off settings.
+    /// The settings for hand-offs (packets passed between members).
     pub handoff: Handoff,
-    /// `replicate = "syn"`.
+    /// Whether flows are replicated at their first packet (`replicate = "syn"`).
     pub replicate_syn: bool,
 }
 
-/// The addresses whose next hops a plan needs, indexed as in the plan.
+/// The addresses whose next hops a forwarding plan needs, indexed as in the plan.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Destinations {
-    /// The members' data addresses. A departed member keeps its index.
+    /// The members' data addresses. A departed member keeps its position in this list.
     pub members: Vec<Destination>,
     /// The backends' addresses.
     pub backends: Vec<Destination>,
@@ -96,14 +96,15 @@ impl Destination {
     }
 }
 
-/// Keeps the rows, services and backends from which each [`Plan`] is built.
+/// Keeps the rows (hash buckets), services and backends from which each [`Plan`] is built.
 pub struct Planner {
     fixed: PlannerSettings,
-    /// The row tables, which assign flows to holders.
+    /// The row tables, which assign flows to holders (owner and backups).
     pub rows: Rows,
     services: Services,
     backends: Backends,
-    /// See [`Self::fragmenting`].
+    /// Enables fragmentation of hand-offs that exceed the path MTU, whenever all members support it. See
+    /// [`Self::fragmenting`].
     fragments: bool,
     /// The latest suspicion counts as new until this time.
     new_suspect: Option<Instant>,
@@ -156,7 +157,8 @@ impl Planner {
         Checkpoint { services: self.services.clone(), backends: self.backends.clone() }
     }
 
-    /// Undoes all changes of services and backends since the checkpoint. No plan may have been installed meanwhile.
+    /// Undoes all changes of services and backends since the checkpoint. No forwarding plan may have been installed
+    /// meanwhile.
     pub(crate) fn roll_back(&mut self, checkpoint: Checkpoint) {
         (self.services, self.backends) = (checkpoint.services, checkpoint.backends);
     }
@@ -166,7 +168,8 @@ impl Planner {
         self.services.iter().map(|plan| &plan.config)
     }
 
-    /// The slots that would be remapped if the usable backends were `usable`, which has one list per service.
+    /// The hash slots that would change their backend if the usable backends were `usable`, which has one list per
+    /// service.
     pub fn slots_that_would_change(&self, usable: &[Vec<RankedBackend>]) -> ChangedSlots<'_> {
         let mut changed = HashMap::new();
         for (plan, usable) in self.services.iter().zip(usable) {
@@ -177,7 +180,7 @@ impl Planner {
         ChangedSlots { planner: self, changed }
     }
 
-    /// Sets a service's backends for new flows. Slots that change count as remapped for [`REMAPPED`] from `now`.
+    /// Sets a service's backends for new flows. Hash slots that change count as remapped for [`REMAPPED`] from `now`.
     pub fn set_usable(&mut self, service: usize, usable: &[RankedBackend], now: Instant) {
         for backend in usable {
             self.backends.register(backend.id);
@@ -187,7 +190,7 @@ impl Planner {
         }
     }
 
-    /// Sets a service's failed backends, whose flows are evicted. Returns whether the plan changed.
+    /// Sets a service's failed backends, whose flows are evicted. Returns whether the forwarding plan changed.
     pub fn set_failed(&mut self, service: usize, failed: &[BackendId]) -> bool {
         let Some(plan) = self.services.get_mut(service) else { return false };
         let changes = plan.failed != failed;
@@ -196,7 +199,7 @@ impl Planner {
     }
 
     /// Sets the backends that a service's flows still use but its configuration lacks. Their flows are evicted. Returns
-    /// whether the plan changed.
+    /// whether the forwarding plan changed.
     pub fn set_removed(&mut self, service: usize, backends: &[BackendId]) -> bool {
         let Some(plan) = self.services.get_mut(service) else { return false };
         let changes = plan.removed_backends != backends;
@@ -229,7 +232,7 @@ impl Planner {
     /// connections then arrive here, and unknown ones are hashed over the backends that it preferred when it was last
     /// reachable. Call this after [`Self::note_missing`].
     pub fn note_lost_site(&mut self, before: &View, view: &View) {
-        let site_of = |member: &MemberView| rows::site_number(&self.fixed.sites, &member.metadata.site);
+        let site_of = |member: &MemberView| row_tables::site_number(&self.fixed.sites, &member.metadata.site);
         let goes_on = |was: &MemberView| {
             view.get(was.id).is_some_and(|is| is.boot == was.boot && is.liveness == Liveness::Alive)
         };
@@ -242,38 +245,40 @@ impl Planner {
         }
     }
 
-    /// Expires remapped slots, previous slot tables and the newness of a suspicion. Returns whether the plan changed.
+    /// Expires remapped hash slots, previous slot tables and the newness of a suspicion. Returns whether the forwarding
+    /// plan changed.
     pub fn expire(&mut self, now: Instant) -> bool {
         let has_aged = self.new_suspect.take_if(|until| *until <= now).is_some();
         self.services.expire(now) || has_aged
     }
 
-    /// Gives a backend from our or another member's configuration an index in the plan. Returns whether it is new.
+    /// Gives a backend from our or another member's configuration an index in the forwarding plan's backend list.
+    /// Returns whether it is new.
     pub fn register(&mut self, id: BackendId) -> bool {
         self.backends.register(id)
     }
 
-    /// Whether the plan has backends that belong to no service, and are kept only because flows may use them.
+    /// Whether the forwarding plan has backends that belong to no service, and are kept only because flows may use them.
     pub fn has_unlisted_backends(&self) -> bool {
         self.backends.ids().any(|id| !self.services.have(&id))
     }
 
     /// Frees the indexes of backends that belong to no service, and that neither a flow (`named`) nor a previous slot
-    /// table uses. Returns their number. The plan has changed unless it is zero.
+    /// table uses. Returns their number. The forwarding plan has changed unless it is zero.
     pub fn forget_backends(&mut self, named: &HashSet<BackendId>) -> usize {
         let slots = self.services.positions();
         let services = &self.services;
         self.backends.forget(|id, index| !services.have(id) && !named.contains(id) && !slots.contains(&index))
     }
 
-    /// The index of a flow's service, and the flow's hashed backend.
+    /// The index of a flow's service in the forwarding plan, and the flow's hashed backend.
     pub fn hashed_backend(&self, key: &FlowKey) -> Option<(usize, Option<BackendId>)> {
         let service = self.services.position(&name_of(key))?;
         let backend = self.services.get(service)?.slots.get(self.slot(key));
         Some((service, self.backends.get(backend)))
     }
 
-    /// The flow's slot in its service's backend table.
+    /// The flow's hash slot in its service's backend table.
     pub fn slot(&self, key: &FlowKey) -> u16 {
         flow_hash(self.fixed.seed, key) as u16
     }
@@ -285,10 +290,10 @@ impl Planner {
 
     /// Our site number with [`SiteRule::Entry`], and otherwise 0.
     pub fn site(&self) -> u8 {
-        rows::site_number(&self.fixed.sites, &self.fixed.site)
+        row_tables::site_number(&self.fixed.sites, &self.fixed.site)
     }
 
-    /// The plan to install now.
+    /// The forwarding plan to install now.
     pub fn plan(&self) -> Plan {
         let (members, previous) = self.rows.to_plan();
         Plan {
@@ -309,7 +314,7 @@ impl Planner {
         }
     }
 
-    /// The destinations that the next-hop driver must resolve for this plan.
+    /// The destinations that the next-hop resolver must resolve for this forwarding plan.
     pub fn destinations(&self) -> Destinations {
         Destinations {
             members: self.rows.destinations(),
@@ -319,13 +324,13 @@ impl Planner {
     }
 }
 
-/// See [`Planner::checkpoint`].
+/// The planner's saved services and backends, for undoing a change. See [`Planner::checkpoint`].
 pub(crate) struct Checkpoint {
     services: Services,
     backends: Backends,
 }
 
-/// Slots that change, by service.
+/// The hash slots whose backend changes, by service.
 pub struct ChangedSlots<'a> {
     planner: &'a Planner,
     changed: HashMap<ServiceName, SlotSet>,
@@ -337,7 +342,7 @@ impl ChangedSlots<'_> {
         self.changed.is_empty()
     }
 
-    /// Whether the flow is in a slot that changes.
+    /// Whether the flow is in a hash slot whose backend changes.
     pub fn has(&self, key: &FlowKey) -> bool {
         self.changed.get(&name_of(key)).is_some_and(|slots| slots.contains(self.planner.slot(key)))
     }

@@ -35,7 +35,7 @@ pub struct BackendId {
     pub address: [u8; 16],
     /// UDP port of the decapsulator for [`Method::Gue`], otherwise zero; network byte order.
     pub port: [u8; 2],
-    /// A [`Method`].
+    /// The forwarding [`Method`], as a number.
     pub method: u8,
     /// 4 or 6: the family of `address`.
     pub family: u8,

@@ -12,17 +12,18 @@ use crate::BackendIndex;
 use crate::entry::FlowEntry;
 use crate::member::MemberId;
 
-/// A record is fresh for this long after the flow's last packet passed this member. Clients normally take longer to
-/// reuse a tuple, and the owner invalidates cached records only if one reuses it sooner.
+/// A record counts as fresh (recently used) for this long after the flow's last packet passed this member. Clients
+/// normally take longer to reuse a tuple, and the owner invalidates cached records only if one reuses it sooner.
 pub const FRESH_MS: u64 = 2_000;
 
 /// An unanswered request is repeated with a new token after this time.
 const RETRY_MS: u16 = 1_000;
 
-/// A member receives a cache fill after it has handed a flow off for this long. Shorter flows are not worth one.
+/// A member receives a cache fill (a copy of a flow's record) after it has handed a flow off for this long. Shorter
+/// flows are not worth one.
 const CACHE_FILL_AFTER_MS: u16 = 100;
 
-/// The sender of a hand-off, and its request for a cache fill.
+/// The sender of a hand-off, and its request for a cache fill (a copy of the flow's record).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[repr(C)]
 pub struct Requester {
@@ -41,7 +42,7 @@ impl Requester {
     /// receive later packets.
     pub const SEVERAL: MemberId = MemberId(u32::MAX);
 
-    /// Whether a cache fill is requested.
+    /// Whether a cache fill (a copy of the flow's record) is requested.
     #[inline(always)]
     pub const fn is_some(self) -> bool {
         self.token != 0

@@ -3,18 +3,18 @@
 //! All functions rewrite the frame in place. They check the size before they change anything, so after
 //! [`EncapError::TooBig`] the frame can still be passed to [`too_big`].
 
+mod decapsulate;
 mod hand_off;
 mod headers;
 mod icmp;
-mod open;
 #[cfg(test)]
 mod tests;
 
+pub use decapsulate::{DecapError, open};
 pub use hand_off::{
     GENEVE_LENGTH, GENEVE_PORT, HandOffError, HandOffFlags, HandOffHeader, hand_off_bytes, parse_hand_off,
 };
 pub use icmp::{IcmpError, ReplyError, echo_reply, icmp_error, tcp_reset, too_big};
-pub use open::{DecapError, open};
 
 use crate::Method;
 use crate::checksum;
@@ -148,7 +148,7 @@ const fn ip_length(family: u8) -> usize {
 }
 
 /// The outer UDP source port for a flow with this hash, 49,152 to 65,535 (RFC 6335 §6). It uses bits that do not select
-/// the row.
+/// the row (hash bucket).
 #[inline(always)]
 pub const fn source_port(flow_hash: u64) -> u16 {
     0xc000 | (flow_hash >> 32) as u16 & 0x3fff

@@ -59,13 +59,14 @@ impl FlowFlags {
     /// record that a SYN created.
     pub const RECOVERED: u8 = 1;
     /// Reserved: the backend differed from the hashed backend when the record was created. This version never sets the
-    /// bit, but it is part of the wire format and of pinned tables, and is honoured when received.
+    /// bit, but it is part of the wire format and of pinned BPF maps, and is honoured when received.
     pub const DEVIATES: u8 = 2;
     /// The backup has acknowledged the current version of the record.
     pub const PROTECTED: u8 = 4;
-    /// Replication does not keep this member's record up to date, so the record is used only while it is fresh.
+    /// Replication does not keep this member's record up to date, so the record is used only while it is fresh
+    /// (recently used).
     pub const STALE: u8 = 8;
-    /// Occurs only in tables adopted from version 0.1: a guess by its packet path that was never replicated. Such
+    /// Occurs only in flow tables adopted from version 0.1: a guess by its packet path that was never replicated. Such
     /// entries are ignored.
     pub const PRESUMED: u8 = 16;
     /// The flags that describe one member's entry and not the flow. They are never sent, and are ignored when received.
@@ -113,7 +114,7 @@ pub const fn long_ago(now_ms: u64) -> u32 {
 }
 
 /// A value of the flow table, which the patent calls LTOC (claims 12 and 13). The member's role and the backup follow
-/// from the row.
+/// from the row (hash bucket).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(C)]
 pub struct FlowEntry {
@@ -132,12 +133,12 @@ pub struct FlowEntry {
     pub update: u32,
     /// The backend that has the connection.
     pub backend: BackendIndex,
-    /// A [`FlowState`].
+    /// The [`FlowState`], as a number.
     pub state: u8,
     /// Bits of [`FlowFlags`].
     pub flags: FlowFlags,
-    /// In the cache: the token of the last cache fill request ([`Requester::token`](crate::Requester::token)). In the flow
-    /// table: the time when another member began to hand the flow off, or last received a cache fill.
+    /// In the flow cache: the token of the last cache fill request ([`Requester::token`](crate::Requester::token)). In
+    /// the flow table: the time when another member began to hand the flow off, or last received a cache fill.
     pub token: u16,
     /// In the flow table: the member that hands the flow off.
     pub requester: MemberId,

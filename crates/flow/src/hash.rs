@@ -1,4 +1,4 @@
-//! The keyed flow hash, and the mapping from flows to rows.
+//! The keyed flow hash, and the mapping from flows to rows (hash buckets).
 
 use crate::crc8;
 use crate::key::{FlowKey, unmapped};
@@ -14,7 +14,7 @@ const GOLDEN: u64 = 0x9e37_79b9_7f4a_7c15;
 /// The two multipliers of the finaliser of splitmix64 (variant 13 of David Stafford's).
 const STAFFORD: [u64; 2] = [0xbf58_476d_1ce4_e5b9, 0x94d0_49bb_1331_11eb];
 
-/// A keyed 64-bit hash of a flow key. Its low 16 bits select the row and the slot.
+/// A keyed 64-bit hash of a flow key. Its low 16 bits select the row (for the owner) and the hash slot (for the backend).
 ///
 /// It uses only multiplications, shifts and XORs, so it is cheap in eBPF too: four multiplications for IPv4 and seven
 /// for IPv6. The key makes it hard to aim traffic at one row, but the hash is not a message authentication code.
@@ -61,24 +61,24 @@ const fn halves(octets: [u8; 16]) -> (u64, u64) {
     (u64::from_le_bytes([a, b, c, d, e, f, g, h]), u64::from_le_bytes([i, j, k, l, m, n, o, p]))
 }
 
-/// Maps a flow to its row. This is the only part of the scoring that a forwarder needs.
+/// Maps a flow to its row (hash bucket). This is the only part of the scoring that a forwarder needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RowFunction {
     /// The low bits of the flow hash.
     Rendezvous {
-        /// The number of rows minus one. That number is a power of two of at most 65,536.
+        /// The number of rows (hash buckets) minus one. That number is a power of two of at most 65,536.
         mask: u32,
         /// The bits of `mask` that hold the entry site: [`SITES`](crate::entry::SITES) with `owner_site = "entry"`, or
         /// else none.
         sites: u32,
     },
-    /// The CRC of degree 8 of the 12-byte tuple: 256 rows.
+    /// The CRC of degree 8 of the 12-byte tuple: 256 hash buckets.
     Crc8,
 }
 
 impl RowFunction {
-    /// The row of the flow `key`, whose [`flow_hash`] is `hash`. It is always below [`RowFunction::row_count`]. `site`
-    /// is the flow's entry site, or the low byte of its creation timestamp.
+    /// The row (hash bucket) of the flow `key`, whose [`flow_hash`] is `hash`. It is always below
+    /// [`RowFunction::row_count`]. `site` is the flow's entry site, or the low byte of its creation timestamp.
     #[inline(always)]
     pub fn row_of(&self, key: &FlowKey, hash: u64, site: u8) -> u32 {
         match *self {
@@ -88,7 +88,7 @@ impl RowFunction {
         }
     }
 
-    /// The number of rows, 1 to 65,536.
+    /// The number of rows (hash buckets), 1 to 65,536.
     #[inline(always)]
     pub const fn row_count(&self) -> u32 {
         match *self {

@@ -20,9 +20,9 @@ pub struct FlowKey {
     pub destination_port: [u8; 2],
     /// IP protocol number: 6 (TCP) or 17 (UDP).
     pub protocol: u8,
-    /// 4 or 6.
+    /// The IP version: 4 or 6.
     pub family: u8,
-    /// Zero.
+    /// Padding, always zero.
     pub reserved: [u8; 2],
 }
 

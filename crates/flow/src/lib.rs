@@ -29,23 +29,23 @@ extern crate alloc;
 extern crate std;
 
 mod backend;
+#[cfg(feature = "alloc")]
+pub mod backend_slots;
 pub mod cache_fill;
 pub mod checksum;
 pub mod crc8;
 pub mod decide;
 pub mod encap;
 pub mod entry;
-mod event;
+mod flow_record;
+mod forwarder_event;
 pub mod hash;
 pub mod key;
 pub mod member;
 pub mod microflow_cache;
-#[cfg(feature = "alloc")]
-pub mod offload;
 pub mod packet;
 #[cfg(feature = "alloc")]
-mod ranking;
-mod record;
+mod rendezvous_ranking;
 pub mod row;
 #[cfg(feature = "alloc")]
 pub mod row_table;
@@ -53,26 +53,26 @@ pub mod rules;
 #[cfg(feature = "alloc")]
 pub mod score;
 #[cfg(feature = "alloc")]
-pub mod siphash;
+pub mod segmentation_offload;
 #[cfg(feature = "alloc")]
-pub mod slots;
+pub mod siphash;
 mod wire_version;
 
 pub use backend::{BackendId, BackendIndex, Method};
+#[cfg(feature = "alloc")]
+pub use backend_slots::{BackendList, BackendTable, RankedBackend};
 pub use cache_fill::Requester;
 pub use decide::{Arrival, Decision, Verdict};
 pub use entry::{FlowEntry, FlowFlags, FlowState, TIMESTAMP_MS_BITS};
-pub use event::{FlowEvent, FlowEventKind};
+pub use flow_record::{Record, Upserted, Version};
+pub use forwarder_event::{FlowEvent, FlowEventKind};
 pub use hash::{FlowSeed, RowFunction, flow_hash};
 pub use key::FlowKey;
 pub use member::{MemberId, MemberSlot};
-pub use record::{Record, Upserted, Version};
 pub use row::Row;
 #[cfg(feature = "alloc")]
 pub use row_table::{RankedMember, RankingError, RowTable, SiteRule};
 pub use rules::{decide, decide_into};
 #[cfg(feature = "alloc")]
 pub use score::{Best, Score, Scoring};
-#[cfg(feature = "alloc")]
-pub use slots::{BackendList, BackendTable, RankedBackend};
 pub use wire_version::WireVersion;

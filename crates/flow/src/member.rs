@@ -14,16 +14,16 @@ impl fmt::Display for MemberId {
     }
 }
 
-/// A member's position in one plan's member list. It is local to that plan and never sent to another member.
+/// A member's position in one forwarding plan's member list. It is local to that plan and never sent to another member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[repr(transparent)]
 pub struct MemberSlot(pub u16);
 
 impl MemberSlot {
-    /// No member, as in a row that has more ranks than the cluster has members.
+    /// No member, as in a row (hash bucket) that has more positions than the cluster has members.
     pub const NONE: Self = Self(u16::MAX);
 
-    /// Whether the slot names a member.
+    /// Whether this slot refers to a member, unlike [`Self::NONE`].
     #[inline(always)]
     pub const fn is_some(self) -> bool {
         self.0 != Self::NONE.0
@@ -36,7 +36,8 @@ impl MemberSlot {
 pub enum Liveness {
     /// The member responds, or is not suspected yet.
     Alive = 0,
-    /// SWIM suspects the member. It keeps its rows, but their traffic goes to the next member in the ranking.
+    /// SWIM suspects the member. It keeps its rows (hash buckets), but their traffic goes to the next member in the
+    /// ranking.
     Suspect = 1,
     /// The member is confirmed down, has left, or is unknown.
     Down = 2,

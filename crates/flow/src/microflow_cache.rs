@@ -16,7 +16,7 @@ use crate::decide::{Action, Arrival, Decision, Outcome};
 use crate::entry::FlowState;
 use crate::packet::{Fragment, Packet, PacketKind, tcp_flags};
 
-/// The number of words in a line, which is the cache's associativity.
+/// The number of entries (one word each) in a line of the microflow cache, which is its associativity.
 pub const WORDS_PER_LINE: usize = 8;
 
 /// One set of the microflow cache, the size of a CPU cache line. An all-zero line is empty.
@@ -24,20 +24,20 @@ pub const WORDS_PER_LINE: usize = 8;
 #[repr(C, align(64))]
 pub struct Line(pub [u64; WORDS_PER_LINE]);
 
-/// The bit offsets of a word's fields.
+/// The bit offsets of the fields in a microflow cache entry, which is one word.
 const BACKEND_SHIFT: u32 = 8;
 const CACHED_SHIFT: u32 = 21;
 const TAG_SHIFT: u32 = 22;
-/// A word can hold backend indexes below this limit.
+/// A microflow cache entry can hold backend indexes below this limit.
 const MAX_BACKENDS: u32 = 1 << (CACHED_SHIFT - BACKEND_SHIFT);
 
 /// Time is counted in ticks of 64 ms. A word's time field holds the low bits, and the others are mixed into its tag.
 const TICK_SHIFT: u32 = 6;
 const TIME_MASK: u64 = (1 << BACKEND_SHIFT) - 1;
-/// A word is valid for this many ticks.
+/// A microflow cache entry is valid for this many ticks.
 const LIFETIME_TICKS: u64 = 16;
 
-/// The line that holds a connection, in a cache of `1 << bits` lines.
+/// The line that holds a connection, in a microflow cache of `1 << bits` lines.
 #[inline(always)]
 pub const fn line_of(hash: u64, bits: u8) -> u32 {
     ((hash >> 32) << (bits & 31) >> 32) as u32
@@ -52,12 +52,12 @@ pub struct MicroflowKey(u64);
 pub struct MicroflowEntry {
     /// The connection's backend, or [`BackendIndex::NONE`] for a miss.
     pub backend: BackendIndex,
-    /// The backend came from a record in the cache, and not from the flow table.
+    /// The backend came from a record in the flow cache, and not from the flow table.
     pub is_from_cache: bool,
 }
 
 impl MicroflowKey {
-    /// The key for the connection with this flow hash. `plans` counts the plans installed so far.
+    /// The key for the connection with this flow hash. `plans` counts the forwarding plans installed so far.
     #[inline(always)]
     pub const fn new(hash: u64, plans: u32, now_ms: u64) -> Self {
         let ticks = now_ms >> TICK_SHIFT;
@@ -122,7 +122,7 @@ impl MicroflowKey {
 }
 
 impl MicroflowEntry {
-    /// A miss.
+    /// The result of a lookup that found nothing.
     pub const MISS: Self = Self { backend: BackendIndex::NONE, is_from_cache: false };
 
     #[inline(always)]

@@ -5,7 +5,7 @@
 mod parse;
 mod reader;
 #[cfg(test)]
-pub(crate) mod samples;
+pub(crate) mod test_packets;
 #[cfg(test)]
 mod tests;
 
@@ -32,7 +32,7 @@ pub mod tcp_flags {
     pub const SYN: u8 = 2;
     /// Reset the connection.
     pub const RST: u8 = 4;
-    /// Push.
+    /// Push: deliver the data without waiting for more.
     pub const PSH: u8 = 8;
     /// The acknowledgment number is valid.
     pub const ACK: u8 = 16;

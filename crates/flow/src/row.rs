@@ -1,15 +1,15 @@
-//! A row: one hash bucket of flows, and the members that hold it.
+//! A row: one hash bucket of flows, and the members that are its owner and backups.
 
 use crate::member::{MemberId, MemberSlot};
 
-/// The number of ranks in a row: the owner, the backup and a third member.
+/// The number of ranked positions in a row (hash bucket): the owner, the backup and a third member.
 pub const RANKS: usize = 3;
 
-/// A row as a forwarder reads it: its three best-ranked members.
+/// A row (hash bucket) as a forwarder reads it: its three best-ranked members.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(C)]
 pub struct Row {
-    /// The members, best first. Ranks beyond the number of members hold [`MemberSlot::NONE`].
+    /// The members, best first. Positions beyond the number of members contain [`MemberSlot::NONE`].
     pub ranks: [MemberSlot; RANKS],
     /// Flag bits such as [`Row::SITE_STANDBY`], and the row's [name](Row::with_names).
     pub flags: u16,
@@ -21,19 +21,19 @@ impl Row {
     /// The third member is in the owner's site and the backup is not, so the third member is the next owner.
     pub const SITE_STANDBY: u16 = 1;
 
-    /// The third member is a second backup, and also holds the row's records (`backups = 2`).
+    /// The third member is a second backup, and also stores the row's records (`backups = 2`).
     pub const HAS_SECOND_BACKUP: u16 = 2;
 
     /// The bit position of the name in `flags`.
     const NAME_SHIFT: u32 = 4;
 
-    /// A row of a table without members.
+    /// A row (hash bucket) of a row table without members.
     pub const EMPTY: Self = Self { ranks: [MemberSlot::NONE; RANKS], flags: 0 };
 
     /// Adds the row's name, a 12-bit hash of its members' ids that is equal on all members. 0 means no name.
     ///
-    /// A hand-off refers to members by rank. The name lets its receiver find the matching row even if it uses another
-    /// table.
+    /// A hand-off refers to members by rank. The name lets its receiver find the matching row (hash bucket) even if it
+    /// uses another table.
     #[must_use]
     pub const fn with_names(self, [owner, backup, third]: [MemberId; RANKS]) -> Self {
         if owner.0 == 0 {
@@ -48,16 +48,16 @@ impl Row {
         Self { flags: self.flags | name << Self::NAME_SHIFT, ..self }
     }
 
-    /// The row's name: see [`Self::with_names`].
+    /// The row's name, a hash of its members' ids: see [`Self::with_names`].
     #[inline(always)]
     pub const fn name(&self) -> u16 {
         self.flags >> Self::NAME_SHIFT
     }
 
-    /// The ranks that `slot` has, as bits 0 to 2.
+    /// The positions that the member `slot` has in this row (hash bucket), as bits 0 to 2.
     ///
-    /// It compares the three 16-bit lanes of one word without branching. BPF has no instruction that turns a comparison into a bit,
-    /// and with a branch for each rank the verifier would follow every possible result separately.
+    /// It compares the three 16-bit lanes of one word without branching. BPF has no instruction that turns a comparison
+    /// into a bit, and with a branch for each rank the verifier would follow every possible result separately.
     #[inline(always)]
     pub const fn rank_mask(&self, slot: MemberSlot) -> u8 {
         const LANES: u64 = 0x0001_0001_0001;
@@ -90,7 +90,7 @@ impl Row {
         self.ranks[1]
     }
 
-    /// The third member of the ranking, if it is a holder.
+    /// The third member of the ranking, if the row has two backups.
     #[inline(always)]
     pub const fn second_backup(&self) -> MemberSlot {
         if self.flags & Self::HAS_SECOND_BACKUP == 0 { MemberSlot::NONE } else { self.ranks[2] }

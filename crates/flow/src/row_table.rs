@@ -12,11 +12,11 @@ use core::fmt;
 use crate::entry::SITES;
 use crate::hash::RowFunction;
 use crate::member::{MemberId, MemberSlot};
-use crate::ranking::{Candidate, Ranking};
+use crate::rendezvous_ranking::{Candidate, Ranking};
 use crate::row::{RANKS, Row};
 use crate::score::{Score, Scorer, Scoring};
 
-/// The influence of sites on the choice of a row's holders.
+/// The influence of sites on the choice of a row's holders (owner and backups).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub enum SiteRule {
     /// Sites do not change the ranking.
@@ -37,17 +37,18 @@ pub enum SiteRule {
 pub struct RankedMember {
     /// The member's id.
     pub id: MemberId,
-    /// The member's share of the rows, relative to the other members. 0 makes it a director, which never owns a row.
+    /// The member's share of the rows (hash buckets), relative to the other members. 0 makes it a director, which never
+    /// owns a row.
     pub weight: u32,
     /// The member's site. Sites are only compared for equality, except that [`SiteRule::Entry`] requires numbers from 1
     /// to 15.
     pub site: u32,
 }
 
-/// The reason why a table could not be built or changed. The table is unchanged.
+/// The reason why a row table could not be built or changed. The table is unchanged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RankingError {
-    /// The scoring does not support this number of rows, which is a configuration error.
+    /// The scoring does not support this number of rows (hash buckets), which is a configuration error.
     Rows(usize),
     /// Two members have this id. The code that builds the membership view must reject one of them.
     Duplicate(MemberId),
@@ -70,8 +71,8 @@ impl fmt::Display for RankingError {
 
 impl core::error::Error for RankingError {}
 
-/// The ranking of the members in every row. Members with the same view have the same table, whatever the order of the
-/// changes.
+/// The ranking of the members in every row (hash bucket). Members with the same view have the same row table, whatever
+/// the order of the changes.
 ///
 /// `add`, `remove` and `reweight` cost a few hashes per row, independent of the number of members. That takes
 /// milliseconds with 1,000 members, so call them on a thread that may block.
@@ -164,7 +165,7 @@ impl RowTable {
         new.into_iter().try_for_each(|member| self.add(member))
     }
 
-    /// The number of rows, 1 to 65,536.
+    /// The number of rows (hash buckets), 1 to 65,536.
     pub fn row_count(&self) -> usize {
         self.ranking.row_count()
     }
@@ -179,7 +180,7 @@ impl RowTable {
         self.site_rule
     }
 
-    /// The function that maps a flow to its row.
+    /// The function that maps a flow to its row (hash bucket).
     pub const fn row_function(&self) -> RowFunction {
         self.function
     }
@@ -195,12 +196,13 @@ impl RowTable {
         members
     }
 
-    /// A row's owner, backup and third member. Ranks are `None` if there are too few members or the row does not exist.
+    /// A row's owner, backup and third member. Ranks are `None` if there are too few members or the row (hash bucket)
+    /// does not exist.
     pub fn ranking(&self, row: u32) -> [Option<MemberId>; RANKS] {
         self.ranking.best(row as usize)
     }
 
-    /// Every member that can own the row, best first and with its score, for display to operators. With
+    /// Every member that can own the row (hash bucket), best first and with its score, for display to operators. With
     /// [`SiteRule::Other`] the backup comes second whatever its score.
     pub fn full_ranking(&self, row: u32) -> Vec<(MemberId, Score)> {
         let mut ranked: Vec<(MemberId, Score)> = self
@@ -226,16 +228,16 @@ impl RowTable {
         ranked
     }
 
-    /// The rows whose owner, backup or third member differ between the two tables. If their row functions differ, that
-    /// is all rows.
+    /// The rows (hash buckets) whose owner, backup or third member differ between the two row tables. If their row
+    /// functions differ, that is all rows.
     pub fn changed_rows<'a>(&'a self, other: &'a Self) -> impl Iterator<Item = u32> + 'a {
         let alike = self.function == other.function;
         let rows = self.function.row_count().max(other.function.row_count());
         (0..rows).filter(move |row| !alike || self.ranking(*row) != other.ranking(*row))
     }
 
-    /// The rows as a forwarder reads them. `slot_of` returns a member's slot in the plan, and is called once per
-    /// member.
+    /// The rows (hash buckets) as a forwarder reads them. `slot_of` returns a member's index in the forwarding plan,
+    /// and is called once per member.
     pub fn to_rows(&self, slot_of: impl Fn(MemberId) -> MemberSlot) -> Vec<Row> {
         let slots = self.ranking.map_positions(slot_of, || MemberSlot::NONE);
         let home_mask = self.ranking.home_mask();

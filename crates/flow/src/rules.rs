@@ -5,42 +5,42 @@
 //!
 //! | stage | module | writes |
 //! |---|---|---|
-//! | classify | `input`, `fragments` | the service, the ports and the received hand-off metadata |
-//! | look up | `records` | the local record, and the newest record known |
-//! | find holders | `holders` | the members that hold the flow's row, and which of them the packet has visited |
-//! | route | `route`, `sites` | the next hop, in case the packet is handed off |
-//! | choose | `step` | the rule that applies |
-//! | apply | `outcome` | the verdict and the table change, in the [`Decision`] |
+//! | classify | `classify_packet`, `fragments` | the service, the ports and the received hand-off metadata |
+//! | look up | `record_lookup` | the local record, and the newest record known |
+//! | find holders | `owner_and_backups` | the flow's owner and backups, and which of them the packet has visited |
+//! | route | `next_member`, `cross_site_hops` | the next hop, in case the packet is handed off |
+//! | choose | `select_rule` | the rule that applies |
+//! | apply | `apply_rule` | the verdict and the table change, in the [`Decision`] |
 //! | complete | `hand_off` | the header of an outgoing hand-off, in the [`Decision`] |
 
 use core::hint::black_box;
 
-pub use self::context::PacketContext;
-use self::facts::Facts;
-use self::input::Env;
-use self::outcome::Resolution;
-pub use self::route::HopReason;
-use self::step::Step;
-pub(crate) use self::timestamp::first_timestamp;
+use self::apply_rule::Resolution;
+use self::classify_packet::Env;
+pub use self::next_member::HopReason;
+pub use self::packet_context::PacketContext;
+pub(crate) use self::record_timestamp::first_timestamp;
+use self::select_rule::Step;
+use self::stage_results::Facts;
 use crate::decide::{Arrival, Decision, Tables};
 use crate::packet::Packet;
 
-mod context;
-mod facts;
+mod apply_rule;
+mod classify_packet;
+mod compat_v0_1;
+mod cross_site_hops;
 mod fragments;
 mod hand_off;
-mod holders;
-mod input;
-mod legacy;
-mod meta;
-mod outcome;
-mod records;
-mod route;
-mod sites;
-mod step;
+mod hand_off_metadata;
+mod next_member;
+mod owner_and_backups;
+mod packet_context;
+mod record_lookup;
+mod record_timestamp;
+mod select_rule;
+mod stage_results;
 #[cfg(test)]
 mod tests;
-mod timestamp;
 
 /// The hop limit for hand-offs. A packet may take one more hop if that returns it to its entry site.
 pub const MAX_HAND_OFFS: u8 = 4;

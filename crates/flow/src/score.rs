@@ -18,7 +18,7 @@ use crate::hash::RowFunction;
 use crate::member::MemberId;
 use crate::siphash::{siphash_8, siphash_12};
 
-/// The maximum number of rows, and the default for [`Scoring::Rendezvous`].
+/// The maximum number of rows (hash buckets), and the default for [`Scoring::Rendezvous`].
 pub const MAX_ROWS: usize = 65_536;
 
 /// Rows of [`Scoring::Crc8`]: one for each value of the tuple's CRC.
@@ -29,7 +29,8 @@ pub const CRC8_ROWS: usize = 256;
 pub enum Best {
     /// The highest value wins (claim 8). Weights multiply scores.
     Highest,
-    /// The lowest value wins (claim 9). Weights divide scores, so that a higher weight still wins more rows.
+    /// The lowest value wins (claim 9). Weights divide scores, so that a higher weight still wins more rows (hash
+    /// buckets).
     Lowest,
 }
 
@@ -52,8 +53,8 @@ pub enum Scoring {
 }
 
 impl Scoring {
-    /// The row function for a table of `rows` rows, or `None` if the scoring does not support that number. Rendezvous
-    /// takes a power of two of at most 65,536, and `crc8` exactly 256.
+    /// The row function for a table of `rows` rows (hash buckets), or `None` if the scoring does not support that
+    /// number. Rendezvous takes a power of two of at most 65,536, and `crc8` exactly 256.
     pub const fn row_function(&self, rows: usize) -> Option<RowFunction> {
         match self {
             Self::Rendezvous { .. } if rows.is_power_of_two() && rows <= MAX_ROWS => {
@@ -74,7 +75,7 @@ impl Scoring {
     }
 }
 
-/// A member's score for one row. A greater score is better.
+/// A member's score for one row (hash bucket). A greater score is better.
 ///
 /// Scores of different scorings are not comparable.
 #[derive(Clone, Copy, Debug)]
@@ -124,14 +125,15 @@ impl fmt::Display for Score {
     }
 }
 
-/// A scoring as the ranking uses it: it computes a value from a row and a name, and compares weighted values.
+/// A scoring as the ranking uses it: it computes a value from a row (hash bucket) and a name, and compares weighted
+/// values.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Scorer {
-    /// Members, rendezvous.
+    /// Ranks members by rendezvous hashing.
     Member([u64; 2]),
-    /// Members, CRC.
+    /// Ranks members by CRC-8.
     Crc8(Best),
-    /// Backends, rendezvous.
+    /// Ranks backends by rendezvous hashing.
     Backend([u64; 2]),
 }
 
@@ -234,8 +236,8 @@ const FRACTION_BITS: u32 = 48;
 const FRACTION_MASK: u64 = (1 << FRACTION_BITS) - 1;
 const ONE: u64 = 1 << FRACTION_BITS;
 
-/// log2 of the number of intervals in the table. 1,024 intervals keep the error of linear interpolation below 2e-7
-/// ((1/1024)² / 8 / ln 2), and the table small enough for the L1 cache.
+/// log2 of the number of intervals in the logarithm's lookup table. 1,024 intervals keep the error of linear
+/// interpolation below 2e-7 ((1/1024)² / 8 / ln 2), and the table small enough for the L1 cache.
 const TABLE_BITS: u32 = 10;
 const TABLE_LEN: usize = 1 << TABLE_BITS;
 

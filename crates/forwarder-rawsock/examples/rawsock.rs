@@ -42,7 +42,8 @@ const TARGET: f64 = 0.8;
 /// The default number of rounds. Each round measures both forwarders.
 const ROUNDS: usize = 24;
 
-/// The phases of a measurement: filling the 8 MB ring (50,000 frames for the reference), warming up, and counting.
+/// The phases of a measurement: filling the 8 MB receive ring (50,000 frames for the reference), warming up, and
+/// counting.
 const FILL: Duration = Duration::from_millis(200);
 const PAUSE: Duration = Duration::from_millis(5);
 const WINDOW: Duration = Duration::from_millis(150);
@@ -60,7 +61,7 @@ const FLOWS: usize = 1 << 16;
 /// Frames per `sendmmsg`.
 const BATCH: usize = 64;
 
-/// The block size and block count of the reference's ring, which match the forwarder's.
+/// The block size and block count of the reference's receive ring, which match the forwarder's.
 const BLOCK_BYTES: usize = 256 << 10;
 const BLOCKS: usize = Config::DEFAULT_RING_BYTES / BLOCK_BYTES;
 
@@ -233,7 +234,7 @@ impl Load {
         thread::sleep(window);
         let (t1, received1, sent1, ran1) = read()?;
         self.path.store(NO_PATH, Ordering::Relaxed);
-        // Let the ring drain before the next measurement.
+        // Let the receive ring drain before the next measurement.
         thread::sleep(Duration::from_millis(60));
         let seconds = (t1 - t0).as_secs_f64();
         let arrived = (received1 - received0) as f64;
@@ -433,7 +434,7 @@ fn frame(flow: usize, to: [u8; 6]) -> [u8; FRAME_BYTES] {
     frame
 }
 
-/// The reference forwarder: takes frames from a ring, rewrites both MAC addresses, and sends them in place.
+/// The reference forwarder: takes frames from a receive ring, rewrites both MAC addresses, and sends them in place.
 fn forward_without_deciding(
     load: &Load,
     ingress: u32,

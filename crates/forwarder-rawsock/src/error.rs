@@ -1,4 +1,4 @@
-//! Errors at the start of the forwarder.
+//! Errors that keep the forwarder from starting.
 
 use std::io;
 use std::net::IpAddr;
@@ -32,7 +32,7 @@ pub enum StartError {
     /// This NIC, which is one of the interfaces or lies below one, merges packets irreversibly (LRO).
     #[error("interfaces: {0} has large-receive-offload on; turn it off: ethtool -K {0} lro off")]
     LargeReceive(String),
-    /// The plan gives the local member an address other than the data address.
+    /// The forwarding plan gives the local member an address other than the data address.
     #[error("internal error: the data address {0} differs from this member's address in the forwarding plan")]
     OtherAddress(IpAddr),
     /// The data address does not belong to this host, or the port is in use.
@@ -45,7 +45,7 @@ pub enum StartError {
         /// The kernel's error.
         source: io::Error,
     },
-    /// The plan is inconsistent, or exceeds a limit.
+    /// The forwarding plan is inconsistent, or exceeds a limit.
     #[error(transparent)]
     Plan(#[from] phalanx_forwarder::InstallError),
     /// Another system call failed.

@@ -16,15 +16,15 @@ use phalanx_netlink::{Link, Netlink, has_lro, nics};
 use crate::error::StartError;
 use crate::filter::Selection;
 use crate::filter::ingress::Ingress;
-use crate::ring::{self, Ring};
+use crate::receive_ring::{self, Ring};
 
 /// The minimum MTU of an interface, which is that of IPv6 (RFC 8200 §5).
 const MIN_MTU: u32 = 1280;
 
-/// The rings of one thread, each with its interface index.
+/// The receive rings of one thread, each with its interface index.
 type ThreadRings = Vec<(u32, Ring)>;
 
-/// A replacement for the ring at `position` in a thread's list.
+/// A replacement for the receive ring at `position` in a thread's list.
 pub(crate) struct NewRing {
     pub(crate) position: usize,
     pub(crate) interface: u32,
@@ -35,26 +35,26 @@ pub(crate) struct NewRing {
 #[derive(Debug)]
 struct Interface {
     name: String,
-    /// The index of the interface that the rings are bound to.
+    /// The index of the interface that the receive rings are bound to.
     index: u32,
     /// One socket per thread.
     sockets: Vec<Arc<OwnedFd>>,
 }
 
-/// All ingress interfaces, in the order of the configuration. Each thread's rings have the same order.
+/// All ingress interfaces, in the order of the configuration. Each thread's receive rings have the same order.
 #[derive(Debug)]
 pub(crate) struct Interfaces {
     all: Vec<Interface>,
     ring_bytes: usize,
-    /// Sends replacement rings to each thread.
+    /// Sends replacement receive rings to each thread.
     new_rings: Vec<Sender<NewRing>>,
-    /// Receives the replaced rings. Closing a packet socket takes tens of milliseconds, too long for a forwarding
-    /// thread.
+    /// Receives the replaced receive rings. Closing a packet socket takes tens of milliseconds, too long for a
+    /// forwarding thread.
     old_rings: Receiver<Ring>,
 }
 
 impl Interfaces {
-    /// Binds to every interface. Also returns the rings of each thread.
+    /// Binds to every interface. Also returns the receive rings of each thread.
     pub(crate) fn open(
         netlink: &mut Netlink,
         names: &[String],
@@ -123,7 +123,7 @@ impl Interfaces {
 
     /// Rebinds to interfaces that were recreated. Returns those on which the forwarder cannot receive.
     pub(crate) fn follow(&mut self, ingress: &mut Ingress, selection: &Selection) -> Vec<InterfaceFault> {
-        // Close the rings that the threads have replaced.
+        // Close the receive rings that the threads have replaced.
         self.old_rings.try_iter().for_each(drop);
         let before: Vec<u32> = self.all.iter().map(|interface| interface.index).collect();
         let mut faults = Vec::new();
@@ -155,8 +155,10 @@ impl Interfaces {
         let link = usable(ingress.netlink(), &self.all[position].name).map_err(to_fault)?;
         // An interface that moved to another namespace and back has its old index, but the sockets are no longer bound
         // to it.
-        let is_bound =
-            self.all[position].sockets.iter().all(|socket| ring::interface_of(socket) == Some(link.index));
+        let is_bound = self.all[position]
+            .sockets
+            .iter()
+            .all(|socket| receive_ring::interface_of(socket) == Some(link.index));
         if !is_bound {
             self.rebind(position, &link, ingress, selection).map_err(to_fault)?;
             tracing::info!(
@@ -193,7 +195,7 @@ impl Interfaces {
     }
 }
 
-/// Opens one ring per thread on an interface, in a fanout group that distributes flows among them.
+/// Opens one receive ring per thread on an interface, in a fanout group that distributes flows among them.
 fn open_rings(
     link: &Link,
     threads: usize,
@@ -206,7 +208,7 @@ fn open_rings(
             .map_err(|error| StartError::system(format!("open a packet socket on {}", link.name), error))
     };
     let rings = (0..threads).map(open).collect::<Result<Vec<_>, _>>()?;
-    ring::fan_out(&rings)
+    receive_ring::fan_out(&rings)
         .map_err(|error| StartError::system(format!("set up packet fanout on {}", link.name), error))?;
     Ok(rings)
 }

@@ -11,7 +11,7 @@ mod error;
 mod filter;
 mod interfaces;
 mod offloads;
-mod ring;
+mod receive_ring;
 mod transmit;
 mod worker;
 
@@ -47,20 +47,21 @@ const UDP_NO_CHECK6_RX: libc::c_int = 102;
 pub struct Config {
     /// The interfaces to receive on. The next hops determine the interfaces to send on.
     pub interfaces: Vec<String>,
-    /// The number of forwarding threads, each with one ring per interface. More threads than CPUs do not help.
+    /// The number of forwarding threads, each with one receive ring per interface. More threads than CPUs do not help.
     pub threads: NonZeroUsize,
-    /// Sizes of the tables.
+    /// The capacities of the flow table and the flow cache.
     pub limits: TableLimits,
     /// The local end of the hand-off tunnels. It must be an address of this host, and the local member's address in
-    /// every plan.
+    /// every forwarding plan.
     pub data_address: IpAddr,
-    /// The size of each ring, rounded up to at least four blocks of 256 kB. It must absorb the traffic of a thread's
-    /// longest pause.
+    /// The size of each receive ring, rounded up to at least four blocks of 256 kB. It must absorb the traffic of a
+    /// thread's longest pause.
     pub ring_bytes: usize,
 }
 
 impl Config {
-    /// 8 MB, which holds 40 ms of traffic at a million packets per second and 200 bytes each.
+    /// The default size of a receive ring: 8 MB, which holds 40 ms of traffic at a million packets per second and 200
+    /// bytes each.
     pub const DEFAULT_RING_BYTES: usize = 8 << 20;
 
     /// A configuration with one thread and default sizes.
@@ -88,7 +89,7 @@ pub struct RawsockForwarder {
     threads: Mutex<Vec<JoinHandle<()>>>,
 }
 
-/// The receive-side state that changes with the plan and the interfaces.
+/// The receive-side state that changes with the forwarding plan and the interfaces.
 #[derive(Debug)]
 struct Reception {
     ingress: Ingress,
@@ -101,8 +102,8 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 impl RawsockForwarder {
-    /// Opens the sockets and rings, installs the drop filter on tc ingress, and starts forwarding by `plan`. It uses
-    /// the calling thread's network namespace.
+    /// Opens the sockets and receive rings, installs the drop filter on tc ingress, and starts forwarding by `plan`. It
+    /// uses the calling thread's network namespace.
     pub fn start(config: &Config, plan: Plan) -> Result<Self, StartError> {
         let local = plan.members.get(usize::from(plan.local.0));
         if local.is_some_and(|local| local.address != config.data_address) {
@@ -225,7 +226,7 @@ impl Reception {
 
     fn attach(&self, selection: &Selection) -> io::Result<()> {
         let program = selection.socket_program();
-        self.interfaces.sockets().iter().try_for_each(|socket| ring::attach_filter(socket, &program))
+        self.interfaces.sockets().iter().try_for_each(|socket| receive_ring::attach_filter(socket, &program))
     }
 
     fn set_drop(&mut self, selection: &Selection) -> io::Result<()> {
@@ -257,7 +258,7 @@ impl Forwarder for RawsockForwarder {
                 "changing the hand-off port requires a restart".to_owned(),
             ));
         }
-        // The kernel goes first: its filters can be rolled back, and the engine's plan cannot.
+        // The kernel goes first: its filters can be rolled back, and the engine's forwarding plan cannot.
         let previous = reception.selection.clone();
         reception.select(selection)?;
         self.engine.install(plan).inspect_err(|_| {
@@ -313,13 +314,13 @@ impl Forwarder for RawsockForwarder {
     }
 
     fn counters(&self) -> Counters {
-        let full = lock(&self.sockets).iter().map(|socket| ring::take_drops(socket)).sum();
+        let full = lock(&self.sockets).iter().map(|socket| receive_ring::take_drops(socket)).sum();
         self.engine.counters.add_drops(Reason::RingFull, full);
         self.engine.read_counters()
     }
 }
 
-/// The selection of frames for a plan. Fails if the plan has too many VIPs.
+/// The filter that selects this member's frames for a forwarding plan. Fails if the plan has too many VIPs.
 fn select(plan: &Plan, data_address: IpAddr) -> Result<Selection, InstallError> {
     let vips = plan.services.iter().map(|service| service.address);
     ForwarderKind::Rawsock.check_limits(vips.clone())?;
@@ -333,7 +334,7 @@ fn hand_off_socket(address: IpAddr, port: u16) -> Result<UdpSocket, StartError> 
         let socket = UdpSocket::bind((address, port))?;
         if address.is_ipv6() {
             // Hand-offs have no UDP checksum (RFC 6935 §5), which IPv6 sockets reject by default.
-            ring::set_option_at(&socket, libc::SOL_UDP, UDP_NO_CHECK6_RX, &1_i32)?;
+            receive_ring::set_option_at(&socket, libc::SOL_UDP, UDP_NO_CHECK6_RX, &1_i32)?;
         }
         socket.set_nonblocking(true)?;
         Ok(socket)

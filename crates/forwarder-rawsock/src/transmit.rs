@@ -17,7 +17,7 @@ use phalanx_forwarder::counters::SharedCounters;
 use phalanx_forwarder::engine::Engine;
 use phalanx_forwarder::rewrite::{Merged, Offload};
 
-use crate::ring::{self, VNET_HEADER, vnet_header};
+use crate::receive_ring::{self, VNET_HEADER, vnet_header};
 
 /// The most frames per system call. Larger batches gain nothing, and delay their first frames.
 const BATCH: usize = 64;
@@ -205,14 +205,16 @@ fn without_ethernet(offload: Offload) -> Offload {
 
 /// Opens a send-only packet socket, with or without virtio headers.
 fn sender(has_headers: bool) -> io::Result<OwnedFd> {
-    let socket = ring::packet_socket()?;
-    ring::set_option(&socket, libc::PACKET_VNET_HDR, &i32::from(has_headers))?;
+    let socket = receive_ring::packet_socket()?;
+    receive_ring::set_option(&socket, libc::PACKET_VNET_HDR, &i32::from(has_headers))?;
     // Exceeding the system's limit needs CAP_NET_ADMIN in the initial user namespace. Without it, accept the limit.
-    if ring::set_option_at(&socket, libc::SOL_SOCKET, libc::SO_SNDBUFFORCE, &SEND_BUFFER_BYTES).is_err() {
-        ring::set_option_at(&socket, libc::SOL_SOCKET, libc::SO_SNDBUF, &SEND_BUFFER_BYTES)?;
+    if receive_ring::set_option_at(&socket, libc::SOL_SOCKET, libc::SO_SNDBUFFORCE, &SEND_BUFFER_BYTES)
+        .is_err()
+    {
+        receive_ring::set_option_at(&socket, libc::SOL_SOCKET, libc::SO_SNDBUF, &SEND_BUFFER_BYTES)?;
     }
     let timeout = libc::timeval { tv_sec: 0, tv_usec: libc::suseconds_t::from(SEND_TIMEOUT.subsec_micros()) };
-    ring::set_option_at(&socket, libc::SOL_SOCKET, libc::SO_SNDTIMEO, &timeout)?;
+    receive_ring::set_option_at(&socket, libc::SOL_SOCKET, libc::SO_SNDTIMEO, &timeout)?;
     Ok(socket)
 }
 
@@ -250,9 +252,9 @@ impl Queue {
     /// Binds or rebinds the sockets to an interface.
     fn bind(&mut self, interface: u32) -> io::Result<()> {
         for socket in [&self.plain, &self.with_vnet_header] {
-            ring::bind(socket, interface, 0)?;
+            receive_ring::bind(socket, interface, 0)?;
         }
-        self.is_bare = !ring::is_ethernet(&self.plain);
+        self.is_bare = !receive_ring::is_ethernet(&self.plain);
         self.is_lost = false;
         for (address, protocol) in self.addresses.iter_mut().zip([libc::ETH_P_IP, libc::ETH_P_IPV6]) {
             address.sll_family = libc::AF_PACKET as u16;

@@ -21,13 +21,13 @@ use socket2::{Domain, Protocol, Socket, Type};
 
 use crate::interfaces::NewRing;
 use crate::offloads::big_tcp::BigTcp;
-use crate::ring::{Block, Ring};
+use crate::receive_ring::{Block, Ring};
 use crate::transmit::Transmit;
 
 /// An idle thread wakes at this interval to update its heartbeat and check the stop flag.
 const WAKE_MS: i32 = 100;
 
-/// The number of frames that share one reading of the plan, clock and lease.
+/// The number of frames that share one reading of the forwarding plan, clock and lease.
 const BATCH: usize = 64;
 
 /// A shorter delay never counts as a pause, however short the lease is.
@@ -45,7 +45,7 @@ pub(crate) struct WorkerState {
     pub(crate) stop: AtomicBool,
     /// Counts calls of `discard_backlog`.
     pub(crate) discards: AtomicU64,
-    /// The time of each thread's last heartbeat, by the engine's clock.
+    /// The time of each thread's last heartbeat, by the forwarding engine's clock.
     pub(crate) heartbeats: Vec<AtomicU64>,
 }
 
@@ -63,7 +63,8 @@ pub(crate) struct Worker {
     pub(crate) shared: Arc<WorkerState>,
     pub(crate) index: usize,
     pub(crate) rings: Vec<(u32, Ring)>,
-    /// `new_rings` delivers the rings of recreated interfaces, and `old_rings` returns the replaced ones to be closed.
+    /// `new_rings` delivers the receive rings of recreated interfaces, and `old_rings` returns the replaced ones to be
+    /// closed.
     pub(crate) new_rings: Receiver<NewRing>,
     pub(crate) old_rings: Sender<Ring>,
     /// Receives the hand-offs that the kernel reassembled. Only one thread has this socket.
@@ -129,7 +130,7 @@ impl Worker {
     fn discard(&mut self) {
         let mut stale = 0;
         for (_, ring) in &mut self.rings {
-            // Discard at most one ring's worth. Anything beyond that arrived after the pause.
+            // Discard at most one receive ring's worth. Anything beyond that arrived after the pause.
             for _ in 0..ring.blocks() {
                 match ring.next_block() {
                     Some(block) => stale += block.len() as u64,

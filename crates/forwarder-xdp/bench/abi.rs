@@ -1,4 +1,4 @@
-//! The types that the benchmark's BPF programs and its driver share. Both compile this file.
+//! The types that the benchmark's BPF programs and its user-space program share. Both compile this file.
 
 /// The number of header bytes that the harness restores in a plain frame: everything up to the TCP header's sixteenth
 /// byte.
@@ -52,7 +52,7 @@ pub(crate) struct Value {
     pub(crate) source: [u16; 2],
     /// Outer destination address.
     pub(crate) destination: [u16; 2],
-    /// Zero.
+    /// Padding, always zero.
     pub(crate) reserved: u32,
 }
 

@@ -5,38 +5,38 @@
 //! layout change requires a new [`VERSION`], because the loader adopts pinned maps only if their version matches.
 
 // The paths are explicit because the XDP program includes this file through `#[path]`.
-#[path = "abi/counts.rs"]
-mod counts;
+#[path = "abi/counters.rs"]
+mod counters;
 #[path = "abi/flows.rs"]
 mod flows;
 #[path = "abi/programs.rs"]
 mod programs;
-#[path = "abi/punts.rs"]
-mod punts;
+#[path = "abi/punted_packets.rs"]
+mod punted_packets;
 
-pub use counts::*;
+pub use counters::*;
 pub use flows::*;
 pub use programs::*;
-pub use punts::*;
+pub use punted_packets::*;
 
 /// The version of these layouts.
 pub const VERSION: u32 = 7;
 
-/// The number of plans in the maps: the active one, and the one being written.
+/// The number of forwarding plans in the maps: the active one, and the one being written.
 pub const PLANS: u32 = 2;
-/// The maximum number of members in a plan.
+/// The maximum number of members in a forwarding plan.
 pub const MAX_MEMBERS: u32 = 1024;
-/// The maximum number of backends in a plan.
+/// The maximum number of backends in a forwarding plan.
 pub const MAX_BACKENDS: u32 = 8192;
-/// The number of rows in a block of `ROW_TABLE`.
+/// The number of rows (hash buckets) in a block of `ROW_TABLE`.
 pub const ROWS: u32 = 65_536;
-/// The number of blocks in `ROW_TABLE`: a current and a previous table for each of the two plans.
+/// The number of blocks in `ROW_TABLE`: a current and a previous table for each of the two forwarding plans.
 pub const ROW_BLOCKS: u32 = 4;
-/// The number of slots in a block of `SLOT_TABLE`.
+/// The number of hash slots in a block of `SLOT_TABLE`.
 pub const SLOTS: u32 = 65_536;
 /// A block number that means "none".
 pub const NO_BLOCK: u32 = u32::MAX;
-/// The value of [`Header::row_mask`] that selects rows by the CRC of the tuple.
+/// The value of [`Header::row_mask`] that selects rows (hash buckets) by the CRC of the tuple.
 pub const CRC8_ROWS: u32 = u32::MAX;
 /// The bit offset in [`Header::row_mask`] of the mask that selects a row number's site bits.
 pub const SITE_MASK_SHIFT: u32 = 16;
@@ -46,8 +46,8 @@ pub const SITE_SHIFT: u32 = 24;
 pub const CACHE_FILL: u8 = 1;
 /// A bit of [`Header::flags`]: a member has only recently become suspected.
 pub const NEW_SUSPECT: u8 = 2;
-/// The bit that marks a remapped slot. The other bits of a slot hold the backend's index, or are all set if it has
-/// none.
+/// The bit that marks a hash slot whose backend has just changed. The other bits of a slot hold the backend's index, or
+/// are all set if it has none.
 pub const REMAPPED: u32 = 1 << 31;
 
 /// The maximum number of local MAC addresses, and therefore of receiving interfaces.
@@ -59,7 +59,7 @@ pub const MAC_BITS: u64 = 0xffff_ffff_ffff;
 /// The group bit of a MAC address in little-endian form. It is set for broadcast and multicast.
 pub const MAC_GROUP: u64 = 1;
 
-/// The scalar settings of a plan. The fields that every packet reads come first.
+/// The scalar settings of a forwarding plan. The fields that every packet reads come first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(C)]
 pub struct Header {
@@ -67,19 +67,20 @@ pub struct Header {
     pub seed: [u64; 2],
     /// The local end of the hand-off tunnels. An IPv4 address is IPv4-mapped.
     pub local_address: [u8; 16],
-    /// The block that holds the current row table.
+    /// The block of `ROW_TABLE` that holds the current row table.
     pub rows: u32,
-    /// The block that holds the previous row table, or [`NO_BLOCK`].
+    /// The block of `ROW_TABLE` that holds the previous row table, or [`NO_BLOCK`].
     pub previous: u32,
-    /// The number of rows minus one, combined with the fields at [`SITE_MASK_SHIFT`] and [`SITE_SHIFT`]; or [`CRC8_ROWS`].
+    /// The number of rows (hash buckets) minus one, combined with the fields at [`SITE_MASK_SHIFT`] and [`SITE_SHIFT`];
+    /// or [`CRC8_ROWS`].
     pub row_mask: u32,
-    /// This member's slot.
+    /// This member's slot: its index among the forwarding plan's members.
     pub local_slot: u16,
     /// The UDP port for hand-offs.
     pub handoff_port_be: [u8; 2],
     /// The family of `local_address`: 4 or 6.
     pub local_family: u8,
-    /// 1 if the cache may have entries. Otherwise the program skips the lookup.
+    /// 1 if the flow cache may have entries. Otherwise the program skips the lookup.
     pub caching: u8,
     /// [`CACHE_FILL`] and [`NEW_SUSPECT`].
     pub flags: u8,
@@ -111,7 +112,7 @@ pub struct Hop {
     pub source_mac: [u8; 6],
     /// The largest IP packet, in bytes.
     pub mtu: u16,
-    /// Zero.
+    /// Padding, always zero.
     pub reserved: [u8; 2],
 }
 
@@ -131,7 +132,7 @@ impl Hop {
     }
 }
 
-/// A member. `MEMBERS` is indexed by plan and slot.
+/// A member. `MEMBERS` is indexed by forwarding plan and member slot.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[repr(C)]
 pub struct Member {
@@ -147,13 +148,13 @@ pub struct Member {
     pub family: u8,
     /// 1 if the member is at a remote site.
     pub remote: u8,
-    /// Zero.
+    /// Padding, always zero.
     pub reserved: u8,
 }
 
 const _: () = assert!(size_of::<Member>() == 44);
 
-/// A backend. `BACKENDS` is indexed by plan and backend index.
+/// A backend. `BACKENDS` is indexed by forwarding plan and backend index.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[repr(C)]
 pub struct Backend {
@@ -173,7 +174,7 @@ pub struct Backend {
 
 const _: () = assert!(size_of::<Backend>() == 56);
 
-/// The cluster-wide name and rank of a backend. `BACKEND_NAMES` is indexed by plan and backend index.
+/// The cluster-wide name and rank of a backend. `BACKEND_NAMES` is indexed by forwarding plan and backend index.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[repr(C)]
 pub struct BackendName {
@@ -189,7 +190,7 @@ pub struct BackendName {
 pub struct NamedKey {
     /// The backend's short name.
     pub name: u32,
-    /// The plan: 0 or 1.
+    /// Which of the two forwarding plans in the maps this belongs to: 0 or 1.
     pub plan: u32,
 }
 
@@ -203,26 +204,26 @@ pub struct ServiceKey {
     pub port_be: [u8; 2],
     /// The IP protocol number.
     pub protocol: u8,
-    /// The plan: 0 or 1.
+    /// Which of the two forwarding plans in the maps this belongs to: 0 or 1.
     pub plan: u8,
 }
 
 const _: () = assert!(size_of::<ServiceKey>() == 20);
 
-/// A service.
+/// A service's settings: the value of the `SERVICES` map.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[repr(C)]
 pub struct ServiceValue {
     /// The service's block in `SLOT_TABLE`.
     pub block: u32,
-    /// The block with the service's slots as they were when a possibly lost member was last reachable. It equals
+    /// The block with the service's hash slots as they were when a possibly lost member was last reachable. It equals
     /// `block` if they have not changed since.
     pub earlier: u32,
     /// The idle timeout in milliseconds.
     pub idle_ms: u32,
     /// How long a closing flow is kept after its last packet, in milliseconds.
     pub linger_ms: u32,
-    /// The service's position in the plan.
+    /// The service's position in the forwarding plan.
     pub index: u32,
     /// 1 if flows are replicated at their first packet.
     pub replicate_syn: u32,
@@ -237,7 +238,7 @@ pub struct ServiceValue {
 pub struct FrontService {
     /// The VIP. An IPv4 address is IPv4-mapped.
     pub address: [u8; 16],
-    /// The port, protocol and plan of the [`ServiceKey`].
+    /// The port, protocol and forwarding plan of the [`ServiceKey`].
     pub rest: [u8; 4],
     /// The service.
     pub value: ServiceValue,
@@ -246,7 +247,7 @@ pub struct FrontService {
 const _: () = assert!(size_of::<FrontService>() == 48);
 
 impl FrontService {
-    /// An entry that matches no service, because its plan number is invalid.
+    /// An entry that matches no service, because its forwarding plan number is invalid.
     pub const EMPTY: Self = Self {
         address: [0; 16],
         rest: [0, 0, 0, u8::MAX],
@@ -262,7 +263,7 @@ impl FrontService {
     };
 }
 
-/// The number of entries per plan in `FRONT_SERVICES`.
+/// The number of entries per forwarding plan in `FRONT_SERVICES`.
 pub const FRONT: u32 = 256;
 
 /// Returns a service's position among the [`FRONT`] entries. The arguments are the two words of its VIP and its port,
@@ -277,21 +278,21 @@ pub fn front_index(first: u64, second: u64, port: u16) -> u32 {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(C)]
 pub struct FailedKey {
-    /// The service's position in the plan.
+    /// The service's position in the forwarding plan.
     pub service: u32,
-    /// The backend's index.
+    /// The backend's index in the `BACKENDS` map.
     pub backend: u32,
-    /// The plan: 0 or 1.
+    /// Which of the two forwarding plans in the maps this belongs to: 0 or 1.
     pub plan: u32,
 }
 
-/// The key of `MEMBER_SLOTS`, which maps a member's id to its slot.
+/// The key of `MEMBER_SLOTS`, which maps a member's id to its index in `MEMBERS`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(C)]
 pub struct MemberKey {
     /// The member's id.
     pub id: u32,
-    /// The plan: 0 or 1.
+    /// Which of the two forwarding plans in the maps this belongs to: 0 or 1.
     pub plan: u32,
 }
 

@@ -7,7 +7,7 @@ use aya::Ebpf;
 use aya::programs::Xdp;
 
 use crate::abi::{APPLY, Change, MAX_CHANGES};
-use crate::test_run::run;
+use crate::bpf_prog_test_run::run;
 
 /// The loaded `phalanx_apply` program.
 #[derive(Debug)]

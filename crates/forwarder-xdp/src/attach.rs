@@ -1,8 +1,8 @@
 //! Attaches the program to the configured interfaces, and reattaches it when necessary.
 //!
-//! The kernel attaches a program to an interface index. Restarting a bond, a VLAN or a driver creates a new interface
-//! with the old name and no program, so attachments are tracked by name. An operator may also detach the program or
-//! remove its pin.
+//! The kernel attaches a program to an interface index. Restarting a bond, a VLAN or a NIC driver creates a new
+//! interface with the old name and no program, so attachments are tracked by name. An operator may also detach the
+//! program or remove its pin.
 
 use std::collections::HashMap;
 use std::io;
@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 use phalanx_forwarder::{FaultCause, InterfaceFault, NextHop, NextHops, SlowInterface};
 use phalanx_netlink::{Link as Interface, Netdev, Netlink, has_gro, nics};
 
-use crate::link::{Link, Mode};
+use crate::bpf_link::{Link, Mode};
 use crate::{StartError, attached_program};
 
 /// The attachments of all interfaces, in configuration order.

@@ -7,7 +7,7 @@ use aya::programs::loaded_programs;
 use phalanx_netlink::{Netlink, XdpProgram};
 
 use crate::abi::ENTRY;
-use crate::link::Mode;
+use crate::bpf_link::Mode;
 
 /// The time to wait for a link that was just closed. The kernel detaches it asynchronously.
 const GRACE: Duration = Duration::from_millis(500);

@@ -32,7 +32,7 @@ impl BackendStats {
 /// 500 services.
 const BUCKET_BITS: u32 = 14;
 
-/// A perfect hash table from a plan's services to the start of their counters.
+/// A perfect hash table from a forwarding plan's services to the start of their counters.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(C)]
 pub struct RowStarts {

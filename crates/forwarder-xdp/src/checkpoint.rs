@@ -6,7 +6,7 @@ use std::os::fd::{AsRawFd as _, OwnedFd};
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::Path;
 
-use crate::map::{self, Map, Plain};
+use crate::map_syscalls::{self, Map, Plain};
 
 /// The maximum size in bytes. A cluster of [`crate::abi::MAX_MEMBERS`] members needs about half of it.
 pub(crate) const CHECKPOINT_BYTES: usize = 65_528;
@@ -33,11 +33,11 @@ impl Checkpoint {
     pub(crate) fn open(directory: &Path) -> io::Result<Self> {
         let path = directory.join(NAME);
         let c_path = CString::new(path.as_os_str().as_bytes())?;
-        let fd: OwnedFd = match map::open_pin(&c_path) {
+        let fd: OwnedFd = match map_syscalls::open_pin(&c_path) {
             Ok(fd) => fd,
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
-                let fd = map::create_array(size_of::<u32>() as u32, size_of::<Value>() as u32, 1)?;
-                map::pin(&fd, &c_path)?;
+                let fd = map_syscalls::create_array(size_of::<u32>() as u32, size_of::<Value>() as u32, 1)?;
+                map_syscalls::pin(&fd, &c_path)?;
                 fd
             }
             Err(error) => return Err(error),

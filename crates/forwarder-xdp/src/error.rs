@@ -42,7 +42,7 @@ pub enum StartError {
         /// The kernel's error.
         source: io::Error,
     },
-    /// The plan's local member does not have this forwarder's data address. This is a bug in the caller.
+    /// The forwarding plan's local member does not have this forwarder's data address. This is a bug in the caller.
     #[error("internal error: the data address {0} differs from this member's address in the forwarding plan")]
     OtherAddress(IpAddr),
     /// The data address is not this host's, or the port is taken.
@@ -108,7 +108,7 @@ pub enum StartError {
         /// The kernel's error.
         source: io::Error,
     },
-    /// The first plan could not be installed.
+    /// The first forwarding plan could not be installed.
     #[error(transparent)]
     Install(#[from] phalanx_forwarder::InstallError),
     /// A system call failed unexpectedly.

@@ -15,10 +15,10 @@ use phalanx_forwarder::{
 };
 
 use crate::abi::{self, Change, change};
-use crate::events::kind_of;
-use crate::map::Map;
+use crate::event_ring::kind_of;
+use crate::flow_tables::AnyFlows as _;
+use crate::map_syscalls::Map;
 use crate::maps::{Kind, now_ms};
-use crate::tables::AnyFlows as _;
 use crate::writer::Names;
 use crate::{XdpForwarder, check_limits, lock, read};
 
@@ -47,8 +47,8 @@ impl XdpForwarder {
         if let Some((current, _)) = &known {
             if !is_replaced(current, names.name(current.backend), record) {
                 if current.flags.has(FlowFlags::STALE) {
-                    // The sender treats this member as a holder and has no newer record, so the local one is up to
-                    // date.
+                    // The sender treats this member as an owner or backup and has no newer record, so the local one is
+                    // up to date.
                     self.set_stale(&[record.key], false);
                 }
                 return Upserted::Stale;
@@ -71,7 +71,7 @@ impl XdpForwarder {
         }
     }
 
-    /// Returns all cache entries, including those that still wait for a cache fill.
+    /// Returns all flow cache entries, including those that still wait for a cache fill.
     fn cache_entries(&self) -> HashMap<FlowKey, FlowEntry> {
         let mut found = HashMap::new();
         let _ = self.maps.cache.each(&mut |key, entry| {
@@ -98,7 +98,7 @@ impl XdpForwarder {
         changed
     }
 
-    /// Rewrites the active plan with the current next hops and interfaces.
+    /// Rewrites the active forwarding plan with the current next hops and interfaces.
     fn rewrite_plan(&self) {
         if let Err(error) = self.write() {
             tracing::error!(%error, "cannot write next hops to the BPF maps");
@@ -166,7 +166,8 @@ impl FlowTable for XdpForwarder {
     fn upsert_cache(&self, records: &[Record]) {
         if !self.caching.load(Ordering::Relaxed) {
             if !self.installed.load(Ordering::Relaxed) {
-                // The adopted plan, which has the cache disabled, stays active until this process installs its first.
+                // The adopted forwarding plan, which has the flow cache disabled, stays active until this process
+                // installs its first.
                 return;
             }
             self.caching.store(true, Ordering::Relaxed);
@@ -270,7 +271,7 @@ impl Forwarder for XdpForwarder {
             return Err(InstallError::Inconsistent(format!("more than {} members", abi::MAX_MEMBERS)));
         }
         check_limits(&plan)?;
-        // Hold the lock until the engine has the plan too, so that no other thread rewrites the previous one.
+        // Hold the lock until the engine has the forwarding plan too, so that no other thread rewrites the previous one.
         let mut writer = lock(&self.writer);
         if plan.services.len() > self.engine.plan().plan.services.len()
             || !self.installed.load(Ordering::Relaxed)
@@ -299,7 +300,7 @@ impl Forwarder for XdpForwarder {
     fn follow_interfaces(&self) -> Vec<InterfaceFault> {
         // The program must know a new interface's MAC address before it receives packets there.
         let macs_changed = lock(&self.links).refresh();
-        // An adopted plan stays active until this process installs its first.
+        // An adopted forwarding plan stays active until this process installs its first.
         let installed = self.installed.load(Ordering::Relaxed);
         if macs_changed && installed {
             self.rewrite_plan();

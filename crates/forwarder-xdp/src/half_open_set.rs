@@ -7,7 +7,7 @@ use phalanx_flow::{FlowEntry, FlowKey};
 /// The number of flows in a set.
 pub const SET_FLOWS: usize = 8;
 
-/// A flow in the table.
+/// A flow in the half-open table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(C)]
 pub struct HalfOpenFlow {
@@ -32,7 +32,7 @@ pub struct HalfOpenSet {
     pub order: u32,
     /// The number of insertions into this set. It skips 0 when it wraps around.
     pub count: u32,
-    /// Zero.
+    /// Padding, always zero.
     pub reserved: u32,
     /// The sequence number of each position: the value of `count` when its flow was inserted, or 0 while it is empty or
     /// being written. A read is valid only if the number is the same before and after it.
@@ -47,8 +47,8 @@ pub struct HalfOpenSet {
 const _: () = assert!(size_of::<HalfOpenSet>() == 11 * 64);
 const _: () = assert!(core::mem::offset_of!(HalfOpenSet, flows) == 64);
 
-/// Returns the set for a hash, out of `sets`. It uses other bits than the row and the slot, since a member's flows
-/// share those.
+/// Returns the set for a hash, out of `sets`. It uses other bits than those that select the owner and the backend,
+/// since a member's flows share those.
 #[inline(always)]
 pub const fn set_of(hash: u64, sets: u32) -> u32 {
     (((hash >> 32) * sets as u64) >> 32) as u32

@@ -19,7 +19,7 @@ struct Interface {
     name: String,
     index: u32,
     mac: Option<[u8; 6]>,
-    /// See [`port_macs`].
+    /// The MAC addresses of the ports of `balance-alb` bonds. See [`port_macs`].
     port_macs: Vec<[u8; 6]>,
     mtu: u32,
 }

@@ -17,32 +17,32 @@ mod apply;
 mod attach;
 mod attached_program;
 pub mod backend_stats;
+mod bpf_link;
+mod bpf_prog_test_run;
 mod checkpoint;
 mod error;
-mod events;
+mod event_ring;
+mod expiry_scan;
 mod fd_limit;
+mod flow_tables;
 mod forward;
-mod half_open;
 pub mod half_open_set;
+mod half_open_table;
 mod interfaces;
-mod link;
 mod load_error;
-mod map;
+mod map_syscalls;
 mod maps;
 pub mod object;
-mod offload;
-mod pass;
+mod pass_all_program;
 mod pins;
-mod punts;
+mod punted_packets;
 mod reinject;
-mod relink;
 mod running;
-mod scan;
+mod segmentation_offload;
 mod sender;
 mod slot_table;
+mod slot_table_swap;
 mod snapshot;
-mod tables;
-mod test_run;
 mod traffic_stats;
 mod writer;
 
@@ -63,19 +63,19 @@ use phalanx_netlink::{FrameSender, tunnel_socket};
 use abi::drops;
 use attach::Egresses;
 pub use attached_program::program_id as attached_program;
+use bpf_prog_test_run::run;
 pub use error::StartError;
-use events::Events;
+use event_ring::Events;
+use expiry_scan::{Counted, Scan};
+use flow_tables::AnyFlows;
 use interfaces::Interfaces;
 use maps::{Kind, Maps, now_ms};
-pub use pass::attach_pass;
+pub use pass_all_program::attach_pass;
 pub use pins::{default_pin_directory, detach, pinned_entries};
 use reinject::Reinjector;
-use relink::Relinker;
-use scan::{Counted, Scan};
 use sender::Sender;
 use slot_table::SlotTable;
-use tables::AnyFlows;
-use test_run::run;
+use slot_table_swap::Relinker;
 use writer::{HostState, Names, Writer};
 
 const _: () = assert!(
@@ -93,14 +93,14 @@ const _: () = assert!(
         && drops::TRANSMIT == Reason::Transmit as usize
 );
 
-/// The settings that an [`XdpForwarder`] needs before its first plan.
+/// The settings that an [`XdpForwarder`] needs before its first forwarding plan.
 #[derive(Clone, Debug)]
 pub struct Config {
     /// The interfaces to receive on. The forwarder sends on whichever interfaces the next hops name.
     pub interfaces: Vec<String>,
-    /// The sizes of the tables, which are fixed at startup.
+    /// The sizes of the flow tables, which are fixed at startup.
     pub limits: TableLimits,
-    /// The local end of the hand-off tunnels. It must be the local member's address in every plan.
+    /// The local end of the hand-off tunnels. It must be the local member's address in every forwarding plan.
     pub data_address: IpAddr,
     /// The member's own directory on a BPF file system, for pinned links and maps. With `None` they end with the
     /// process.
@@ -118,14 +118,15 @@ pub struct XdpForwarder {
     links: Arc<Mutex<Interfaces>>,
     egresses: Mutex<Egresses>,
     frames: Arc<FrameSender>,
-    /// True once this or an earlier process has put anything into the cache. Until then the program skips the lookup.
+    /// True once this or an earlier process has put anything into the flow cache. Until then the program skips the
+    /// lookup.
     caching: AtomicBool,
-    /// True if the active plan was written by this process, and false while it is an adopted one.
+    /// True if the active forwarding plan was written by this process, and false while it is an adopted one.
     installed: AtomicBool,
     events: Mutex<Events>,
     echoes: Mutex<Vec<u64>>,
     scan: Mutex<Scan>,
-    /// True if the tables are small enough to be counted on every request.
+    /// True if the flow tables are small enough to be counted on every request.
     is_small: bool,
     counted: Mutex<Counted>,
     cpus: usize,
@@ -279,7 +280,7 @@ impl XdpForwarder {
             .map_err(|error| StartError::system("open a packet socket for sending", error))?;
         let frames = Arc::new(frames);
         let entry = entry(&attached).map_err(|error| StartError::system("open the XDP program", error))?;
-        let worker = punts::Worker {
+        let worker = punted_packets::Worker {
             rings,
             hand_offs,
             reinjector: Reinjector::new(entry, Arc::clone(&engine), Arc::clone(&links)),
@@ -308,7 +309,7 @@ impl XdpForwarder {
             echoes: Mutex::default(),
             scan: Mutex::default(),
             counted: Mutex::default(),
-            is_small: scan::is_small(&config.limits),
+            is_small: expiry_scan::is_small(&config.limits),
             cpus: aya::util::nr_cpus().map_err(|(_, error)| StartError::system("count CPUs", error))?,
             adopted_hops: AdoptedHops {
                 until_ms: adopted.as_ref().map_or(0, |_| now_ms() + ADOPTED_HOPS_MS),
@@ -323,7 +324,7 @@ impl XdpForwarder {
         })
     }
 
-    /// Returns the state adopted from an earlier process, whose plan stays active until the first
+    /// Returns the state adopted from an earlier process, whose forwarding plan stays active until the first
     /// [`phalanx_forwarder::Forwarder::install`].
     pub fn adopted(&self) -> Option<&Adopted> {
         self.adopted.as_ref()
@@ -359,7 +360,7 @@ impl XdpForwarder {
         self.end(running::Attached::keep);
     }
 
-    /// Detaches the programs and discards the tables. Further calls do nothing.
+    /// Detaches the programs and discards the flow tables. Further calls do nothing.
     pub fn shutdown(&self) {
         self.end(running::Attached::remove);
     }
@@ -376,13 +377,14 @@ impl XdpForwarder {
         }
     }
 
-    /// Rewrites the active plan.
+    /// Rewrites the active forwarding plan.
     fn write(&self) -> Result<(), InstallError> {
         let mut writer = lock(&self.writer);
         self.write_plan(&mut writer, &self.engine.plan(), &self.engine.next_hops())
     }
 
-    /// Enlarges the slot table for this many services. If that fails, they are accepted as long as each can have one block.
+    /// Enlarges the slot table (hash slot to backend) for this many services. If that fails, they are accepted as long
+    /// as each can have one block.
     fn grow_slot_table(&self, writer: &mut Writer, services: usize) -> Result<(), InstallError> {
         if writer.slots().has_room_for(services) {
             return Ok(());

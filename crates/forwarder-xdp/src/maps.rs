@@ -12,9 +12,9 @@ use crate::abi::{
     NamedKey, Ports, ServiceKey, ServiceValue, change, written,
 };
 use crate::apply::Apply;
-use crate::half_open::HalfOpen;
-use crate::map::{Map, data};
-use crate::tables::{AnyFlows, Flows, Writes};
+use crate::flow_tables::{AnyFlows, Flows, Writes};
+use crate::half_open_table::HalfOpen;
+use crate::map_syscalls::{Map, data};
 use crate::traffic_stats::TrafficStats;
 
 /// The maps in [`PINNED_MAPS`] that can be recreated without discarding the others.
@@ -77,7 +77,7 @@ pub(crate) struct Maps {
     pub(crate) stats: Mutex<TrafficStats>,
     /// The program that changes flows for the daemon.
     pub(crate) apply: Arc<Apply>,
-    /// See [`Header::microflow_bits`].
+    /// The microflow cache has `1 << microflow_bits` lines, as in [`Header::microflow_bits`].
     pub(crate) microflow_bits: u8,
 }
 
@@ -136,7 +136,7 @@ impl Maps {
         ]
     }
 
-    /// Returns the table of this kind for the flow's address family.
+    /// Returns the flow table of this kind for the flow's address family.
     fn table(&self, kind: Kind, key: &FlowKey) -> &dyn AnyFlows {
         match (kind, key.family) {
             (Kind::Established, 4) => &self.flows4,
@@ -146,7 +146,7 @@ impl Maps {
         }
     }
 
-    /// Returns the entry of a held flow, and the kind of table that has it.
+    /// Returns the entry of a flow that is not merely cached, and the kind of table that has it.
     pub(crate) fn entry(&self, key: &FlowKey) -> Option<(FlowEntry, Kind)> {
         [Kind::Established, Kind::HalfOpen]
             .into_iter()
@@ -158,8 +158,8 @@ impl Maps {
         self.table(Kind::Established, key).get(key).is_ok_and(|entry| entry.is_some())
     }
 
-    /// Writes an entry to the table for its state, and returns false if that is full. `known` is the table that has the
-    /// flow now.
+    /// Writes an entry to the flow table for its state, and returns false if that is full. `known` is the table that
+    /// has the flow now.
     pub(crate) fn put(&self, key: &FlowKey, entry: &FlowEntry, known: Option<Kind>) -> bool {
         let kind = match entry.flow_state() {
             FlowState::HalfOpen => Kind::HalfOpen,
@@ -189,7 +189,7 @@ impl Maps {
     }
 }
 
-/// The kind of flow that a table holds.
+/// The kind of flow that a flow table holds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Kind {
     /// Flows that are not half-open.

@@ -132,7 +132,7 @@ pub fn map_sizes(limits: &TableLimits, slot_blocks: u32) -> [(&'static str, u32)
         ("HALF_OPEN", limit(limits.half_open.div_ceil(SET_FLOWS))),
         ("CACHE", limit(limits.cached)),
         ("SLOT_TABLE", slot_blocks * SLOTS),
-        // In each plan, a service has one key of its own and one for its VIP.
+        // In each forwarding plan, a service has one key of its own and one for its VIP.
         ("SERVICES", crate::abi::PLANS * 2 * limit(phalanx_forwarder::MAX_XDP_SERVICES)),
     ]
 }

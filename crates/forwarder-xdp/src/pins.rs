@@ -18,9 +18,9 @@ use std::path::{Path, PathBuf};
 use aya::maps::{MapData, MapInfo};
 
 use crate::abi::{CpuCounters, ServiceKey, ServiceValue, VERSION};
-use crate::map::Map;
+use crate::map_syscalls::Map;
 use crate::maps::{CACHE, COUNTERS, PINNED_MAPS};
-use crate::{StartError, checkpoint, map, slot_table};
+use crate::{StartError, checkpoint, map_syscalls, slot_table};
 
 /// The map of services, which has 1,024 entries in releases 0.1 and 0.2.
 const SERVICES: &str = "SERVICES";
@@ -128,15 +128,15 @@ pub(crate) fn prepare(directory: &Path, sizes: &[(&str, u32)]) -> Result<bool, S
     std::fs::create_dir_all(directory).map_err(failed)?;
     let wanted = |name: &str| sizes.iter().find(|(sized, _)| *sized == name).map(|(_, size)| *size);
     let fits = |name: &str| {
-        // These two can be enlarged: the services later in this function, and the slots when the first plan is
-        // installed.
+        // These two can be enlarged: the services later in this function, and the slots when the first forwarding plan
+        // is installed.
         let any_size = [SERVICES, slot_table::NAME].contains(&name);
         max_entries(&directory.join(name))
             .is_some_and(|entries| any_size || wanted(name).is_none_or(|wanted| entries == wanted))
     };
     if PINNED_MAPS.iter().filter(|name| ![CACHE, COUNTERS].contains(name)).all(|name| fits(name)) {
         if !fits(CACHE) {
-            // Losing the cache is harmless.
+            // Losing the flow cache is harmless.
             let _ = std::fs::remove_file(directory.join(CACHE));
         }
         let counters = directory.join(COUNTERS);
@@ -161,7 +161,7 @@ pub(crate) fn prepare(directory: &Path, sizes: &[(&str, u32)]) -> Result<bool, S
     }
     // The object's own slot table cannot be memory-mapped. If this fails, the loader creates that one, or reports why it cannot.
     if let Some(Ok(table)) = wanted(slot_table::NAME).map(slot_table::create) {
-        map::pin_at(table.fd(), &directory.join(slot_table::NAME)).map_err(failed)?;
+        map_syscalls::pin_at(table.fd(), &directory.join(slot_table::NAME)).map_err(failed)?;
     }
     Ok(false)
 }
@@ -180,10 +180,10 @@ fn enlarge_services(directory: &Path, entries: u32) -> io::Result<()> {
         keys.push(*key);
         values.push(*value);
     })?;
-    let larger = Map::create(map::HASH, SERVICES, entries, 0)?;
+    let larger = Map::create(map_syscalls::HASH, SERVICES, entries, 0)?;
     larger.put_all(&keys, &values)?;
     let _ = std::fs::remove_file(&staged);
-    map::pin_at(larger.fd(), &staged)?;
+    map_syscalls::pin_at(larger.fd(), &staged)?;
     std::fs::rename(staged, path)
 }
 

@@ -23,10 +23,10 @@ use phalanx_forwarder::Drop as Reason;
 use phalanx_forwarder::engine::{Engine, HeldFrame};
 use phalanx_forwarder::rewrite::Sink as _;
 
+use crate::bpf_prog_test_run::run;
 use crate::interfaces::Interfaces;
 use crate::lock;
 use crate::sender::Sender;
-use crate::test_run::run;
 
 /// The largest frame that the program gets untruncated: a page, minus the kernel's overhead (`bpf_prog_test_run_xdp` in
 /// net/bpf/test_run.c) and the hand-off headers.
@@ -34,8 +34,8 @@ const MAX_FRAME_BYTES: usize = 3_000;
 /// The bytes after the IP headers that a truncated packet keeps. It is a multiple of eight, as any fragment but the
 /// last must be.
 const PREFIX_BYTES: usize = 1_024;
-/// The maximum number of truncated packets that wait for their decision. Each decision is in the ring when the program
-/// returns.
+/// The maximum number of truncated packets that wait for their decision. Each decision is in the ring buffer when the
+/// program returns.
 const MAX_WAITING: usize = 64;
 
 /// `XDP_TX` (`enum xdp_action`): the program has turned the frame into a reply.

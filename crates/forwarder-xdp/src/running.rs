@@ -10,12 +10,12 @@ use aya::programs::Xdp;
 
 use crate::abi::ENTRY;
 use crate::attach::Attachments;
-use crate::map::Map;
+use crate::map_syscalls::Map;
 use crate::maps::PINNED_MAPS;
 use crate::object::Loaded;
 use crate::pins::{self, Lock, info, link_pin, new_stages, pinned_links, tables};
-use crate::relink::Relinker;
-use crate::{Config, StartError, checkpoint, map, slot_table};
+use crate::slot_table_swap::Relinker;
+use crate::{Config, StartError, checkpoint, map_syscalls, slot_table};
 
 /// The attached programs.
 pub(crate) struct Attached {
@@ -41,7 +41,7 @@ impl Attached {
         program(&self.ebpf, name)
     }
 
-    /// Makes the programs read another slot table. On an error they keep the previous one.
+    /// Makes the programs read another slot table (hash slot to backend). On an error they keep the previous one.
     pub(crate) fn switch_slot_table(&mut self, table: &Map<u32, u32>) -> io::Result<()> {
         let pins = self.pins.as_mut().ok_or_else(|| io::Error::other("the BPF maps are not pinned"))?;
         let relinker = pins.relinker.as_mut().map_err(|error| io::Error::other(error.to_string()))?;
@@ -65,7 +65,7 @@ impl Attached {
             return;
         }
         let renewed = std::fs::create_dir_all(tables(&pins.directory))
-            .and_then(|()| missing.iter().try_for_each(|(path, id)| map::pin_by_id(*id, path)));
+            .and_then(|()| missing.iter().try_for_each(|(path, id)| map_syscalls::pin_by_id(*id, path)));
         match renewed {
             Ok(()) => tracing::warn!(
                 directory = %pins.directory.display(),

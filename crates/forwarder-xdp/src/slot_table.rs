@@ -1,7 +1,7 @@
-//! `SLOT_TABLE`: blocks of 65,536 slots, each slot with the backend of its new flows.
+//! `SLOT_TABLE`: blocks of 65,536 hash slots, each slot with the backend of its new flows.
 //!
-//! A service reads one block, or two while it remembers earlier backends. A new plan writes only the blocks that have
-//! changed, and never one that the active plan reads.
+//! A service reads one block, or two while it remembers earlier backends. A new forwarding plan writes only the blocks
+//! that have changed, and never one that the active plan reads.
 
 mod block;
 
@@ -14,15 +14,15 @@ use phalanx_forwarder::{SlotSet, Slots};
 
 use crate::abi::{REMAPPED, SLOTS};
 use crate::lock;
-use crate::map::{self, Map};
+use crate::map_syscalls::{self, Map};
 
 /// The map's name in the object, and of its pin.
 pub(crate) const NAME: &str = "SLOT_TABLE";
 
-/// The blocks that a service may need at once: the active one, the one with its earlier backends, and one for the next
-/// plan.
+/// The slot table blocks that a service may need at once: the active one, the one with its earlier backends, and one
+/// for the next forwarding plan.
 const BLOCKS_PER_SERVICE: u32 = 3;
-/// Further blocks, so that not every added service makes the table grow.
+/// Spare blocks of the slot table, so that not every added service makes the table grow.
 const SPARE_BLOCKS: u32 = 8;
 
 /// The number of blocks to allocate for this many services. A block takes 512 KiB, since arrays align their values to eight bytes.
@@ -33,9 +33,9 @@ pub(crate) const fn blocks_for(services: usize) -> u32 {
 /// The most threads that compute one block. Each slot takes a hash for every backend, and the control task waits for them.
 const MAX_THREADS: usize = 8;
 
-/// Creates a table of this many slots whose blocks can be memory-mapped.
+/// Creates a table of this many hash slots whose blocks can be memory-mapped.
 pub(crate) fn create(entries: u32) -> io::Result<Map<u32, u32>> {
-    Map::create(map::ARRAY, NAME, entries, map::MMAPABLE)
+    Map::create(map_syscalls::ARRAY, NAME, entries, map_syscalls::MMAPABLE)
 }
 
 /// The map, and the contents of each of its blocks.
@@ -44,17 +44,17 @@ pub(crate) struct SlotTable {
     map: Map<u32, u32>,
     /// `None` if the block is free, or was written by an earlier process.
     contents: Vec<Option<Content>>,
-    /// Blocks that the active plan reads.
+    /// Blocks that the active forwarding plan reads.
     active: Vec<bool>,
-    /// Blocks that the plan being written will read.
+    /// Blocks that the forwarding plan being written will read.
     taken: Vec<bool>,
 }
 
 #[derive(Debug)]
 enum Content {
-    /// Every slot has this value. Services with the same single backend share such a block.
+    /// Every hash slot has this value. Services with the same single backend share such a block.
     Uniform(u32),
-    /// Slots and their remapped subset, identified by pointer.
+    /// Hash slots and their remapped subset, identified by pointer.
     Ranked(Arc<Slots>, Option<Arc<SlotSet>>),
 }
 
@@ -72,7 +72,7 @@ impl PartialEq for Content {
 
 impl SlotTable {
     pub(crate) fn open(ebpf: &Ebpf) -> io::Result<Self> {
-        let data = map::data(ebpf.map(NAME).ok_or(io::ErrorKind::NotFound)?)?;
+        let data = map_syscalls::data(ebpf.map(NAME).ok_or(io::ErrorKind::NotFound)?)?;
         let mut table =
             Self { map: Map::new(data)?, contents: Vec::new(), active: Vec::new(), taken: Vec::new() };
         table.resize(data.info().map_err(io::Error::other)?.max_entries() / SLOTS);
@@ -88,15 +88,16 @@ impl SlotTable {
         services * BLOCKS_PER_SERVICE as usize <= self.blocks()
     }
 
-    /// Records that the plan of an earlier process reads this block.
+    /// Records that the forwarding plan of an earlier process reads this block.
     pub(crate) fn adopt(&mut self, block: u32) {
         if let Some(active) = self.active.get_mut(block as usize) {
             *active = true;
         }
     }
 
-    /// Returns the block for these slots in the plan being written, or `None` if the table is full. `numbers` are the
-    /// kernel's indexes of the plan's backends. [`Self::commit`] or [`Self::abort`] must end the plan.
+    /// Returns the block for these hash slots in the forwarding plan being written, or `None` if the table is full.
+    /// `numbers` are the kernel's indexes of the plan's backends. [`Self::commit`] or [`Self::abort`] must end the
+    /// plan.
     pub(crate) fn place(
         &mut self,
         slots: &Arc<Slots>,
@@ -137,13 +138,13 @@ impl SlotTable {
         Ok(Some(block as u32))
     }
 
-    /// Records that the plan being written has become active.
+    /// Records that the forwarding plan being written has become active.
     pub(crate) fn commit(&mut self) {
         self.active.copy_from_slice(&self.taken);
         self.taken.fill(false);
     }
 
-    /// Abandons the plan being written. Its blocks are discarded, because its new backends lose their indexes.
+    /// Abandons the forwarding plan being written. Its blocks are discarded, because its new backends lose their indexes.
     pub(crate) fn abort(&mut self) {
         self.taken.fill(false);
         self.forget_unused();
@@ -180,7 +181,7 @@ impl SlotTable {
     }
 }
 
-/// The value of every slot, computed on several CPUs.
+/// The value of every hash slot, computed on several CPUs.
 fn compute(value: &(dyn Fn(u16) -> u32 + Sync)) -> Vec<u32> {
     const CHUNK: usize = 1024;
     let mut values = vec![0; SLOTS as usize];

@@ -5,19 +5,20 @@ use std::collections::HashSet;
 use phalanx_flow::{BackendId, BackendIndex, FlowEntry, FlowKey};
 use phalanx_forwarder::engine::FlowSnapshot;
 
-use crate::map::Map;
+use crate::flow_tables::AnyFlows as _;
+use crate::map_syscalls::Map;
 use crate::maps::now_ms;
-use crate::tables::AnyFlows as _;
 use crate::{XdpForwarder, read};
 
 impl XdpForwarder {
-    /// See [`phalanx_forwarder::FlowTable::referenced_backends`].
+    /// The backends that the flow table or the flow cache refers to. See
+    /// [`phalanx_forwarder::FlowTable::referenced_backends`].
     pub(crate) fn backends_in_entries(&self) -> HashSet<BackendId> {
         let mut named = HashSet::new();
         for (_, table) in self.maps.tables() {
             if let Err(error) = table.each(&mut |_, entry| named.extend([entry.backend])) {
                 tracing::error!(%error, "cannot read the flow table");
-                // The table's contents are unknown, so any backend may be in use.
+                // The flow table's contents are unknown, so any backend may be in use.
                 return read(&self.names).all().iter().copied().collect();
             }
         }
@@ -25,11 +26,12 @@ impl XdpForwarder {
         named.into_iter().filter_map(|index| names.name(index)).collect()
     }
 
-    /// See [`phalanx_forwarder::Forwarder::read`].
+    /// A snapshot of everything that `phalanx_flow::decide()` reads for this flow, so that the daemon can predict a
+    /// decision without a packet. See [`phalanx_forwarder::Forwarder::read`].
     pub(crate) fn snapshot(&self, key: &FlowKey) -> FlowSnapshot {
         let plan = self.engine.plan();
         let names = read(&self.names);
-        // The kernel's backend indexes differ from the plan's.
+        // The kernel's backend indexes differ from the forwarding plan's.
         let by_plan = |entry: FlowEntry| {
             let index = names.name(entry.backend).and_then(|name| plan.backend_index(&name));
             FlowEntry { backend: index.unwrap_or(BackendIndex::NONE), ..entry }

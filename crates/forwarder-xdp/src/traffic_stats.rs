@@ -13,14 +13,14 @@ use phalanx_forwarder::{PlanService, Route, Totals, Traffic};
 
 use crate::abi::ServiceKey;
 use crate::backend_stats::{BackendStats, RowStarts, UNCOUNTED, bucket_of};
-use crate::map::Map;
+use crate::map_syscalls::Map;
 
 /// The maximum number of counters. Each takes 24 bytes per CPU.
 const MAX_COUNTERS: usize = 1 << 16;
 /// The numbers of services and backends that reloads can add before the counters run out.
 const SPARE_SERVICES: usize = 8;
 const SPARE_BACKENDS: usize = 64;
-/// Row lengths are multiples of this, so that a new backend rarely moves the rows.
+/// The lengths of the services' rows of counters are multiples of this, so that a new backend rarely moves the rows.
 const STEP: usize = 64;
 /// The maximum number of hashes computed in the search for a multiplier. They take about ten milliseconds.
 const MAX_HASHES: usize = 1 << 19;
@@ -76,7 +76,7 @@ impl ServiceId {
 struct Row {
     service: ServiceId,
     start: usize,
-    /// The row has one counter for each possible backend index.
+    /// A service's row has one counter for each possible backend index.
     length: usize,
 }
 
@@ -88,7 +88,7 @@ pub(crate) struct TrafficStats {
     cpus: usize,
     /// The value of each counter at the last read.
     read: Vec<Traffic>,
-    /// The rows of each of the two plans.
+    /// The services' rows of counters in each of the two forwarding plans.
     rows: [Vec<Row>; 2],
     multiplier: u64,
     totals: Totals,
@@ -140,7 +140,8 @@ impl TrafficStats {
 }
 
 /// Allocates a row of `length` counters for each service, out of `room` counters. A service keeps its row in the active
-/// plan if the length is unchanged, and new rows avoid the active ones. A service that does not fit gets no row.
+/// forwarding plan if the length is unchanged, and new rows avoid the active ones. A service that does not fit gets no
+/// row.
 fn arrange(active: &[Row], services: &[ServiceId], length: usize, room: usize) -> Vec<Row> {
     let mut taken: Vec<&Row> = active.iter().collect();
     taken.sort_unstable_by_key(|row| row.start);
@@ -224,11 +225,11 @@ mod tests {
         let all = services(5);
         let first = arrange(&[], &all[..3], 64, 320);
         assert!(first.len() == 3 && !overlap(&first));
-        // One service is removed and two are added. The active plan still counts in the removed service's row.
+        // One service is removed and two are added. The active forwarding plan still counts in the removed service's row.
         let second = arrange(&first, &all[1..], 64, 320);
         assert_eq!(second[..2], first[1..]);
         assert!(second.len() == 4 && !overlap(&[&first[..1], &second].concat()));
-        // That row is free in the next plan. Longer rows must fit beside the active ones.
+        // That row is free in the next forwarding plan. Longer rows must fit beside the active ones.
         assert_eq!(arrange(&second, &all, 64, 320).len(), 5);
         let longer = arrange(&second, &all, 128, 320);
         assert!(longer.is_empty() && arrange(&longer, &all, 128, 640).len() == 5);

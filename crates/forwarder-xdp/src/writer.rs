@@ -23,15 +23,15 @@ use crate::abi::{
 };
 use crate::attach::Egresses;
 use crate::lock;
-use crate::map::Map;
+use crate::map_syscalls::Map;
 use crate::maps::{Maps, now_ms};
 use crate::slot_table::SlotTable;
 use crate::traffic_stats::ServiceId;
 
-/// The pairs of a service and a failed backend that `FAILED` holds for each plan.
+/// The pairs of a service and a failed backend that `FAILED` holds for each forwarding plan.
 const MAX_FAILED: usize = MAX_BACKENDS as usize;
 
-/// The mapping between backends and their indexes in the kernel.
+/// The mapping between backends and their indexes in the kernel's `BACKENDS` map.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Names {
     by_number: Vec<BackendId>,
@@ -52,7 +52,7 @@ impl Names {
         &self.by_number
     }
 
-    /// Reassigns an unused index to another backend.
+    /// Reassigns an unused backend index to another backend.
     fn rename(&mut self, number: u32, name: BackendId) {
         if let Some(known) = self.by_number.get_mut(number as usize) {
             self.by_name.remove(known);
@@ -61,7 +61,7 @@ impl Names {
         }
     }
 
-    /// Returns the indexes that neither the plan nor any flow refers to.
+    /// Returns the backend indexes that neither the forwarding plan nor any flow refers to.
     fn unused(&self, maps: &Maps, plan: &Plan) -> io::Result<Vec<u32>> {
         let mut used: HashSet<u32> =
             plan.backends.iter().filter_map(|backend| self.by_name.get(&backend.id).copied()).collect();
@@ -82,7 +82,7 @@ impl Names {
     }
 }
 
-/// The contents of a block.
+/// The contents of a block of `ROW_TABLE`.
 #[derive(Debug)]
 enum Block<T> {
     Free,
@@ -91,12 +91,12 @@ enum Block<T> {
     Holds(T),
 }
 
-/// The state of the host that is written together with a plan.
+/// The state of the host that is written together with a forwarding plan.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct HostState<'a> {
     /// The local MAC addresses.
     pub(crate) macs: [u64; MAX_MACS],
-    /// The cache may have entries.
+    /// The flow cache may have entries.
     pub(crate) caching: bool,
     /// Unresolved next hops keep their previous values.
     pub(crate) keep_hops: bool,
@@ -104,24 +104,24 @@ pub(crate) struct HostState<'a> {
     pub(crate) egresses: &'a Egresses,
 }
 
-/// Writes plans, and tracks the contents of the maps.
+/// Writes forwarding plans, and tracks the contents of the maps.
 #[derive(Debug)]
 pub(crate) struct Writer {
-    /// The number of plans activated so far. Its lowest bit selects the active plan.
+    /// The number of forwarding plans activated so far. Its lowest bit selects the active plan.
     plans: u32,
     rows: Vec<Block<Arc<[Row]>>>,
     slots: SlotTable,
-    /// The row blocks that the active plan reads.
+    /// The blocks of `ROW_TABLE` that the active forwarding plan reads.
     active_rows: Vec<u32>,
-    /// The thread that waits until no packet is reading the previous plan. `None` if that is already certain.
+    /// The thread that waits until no packet is reading the previous forwarding plan. `None` if that is already certain.
     grace: Option<JoinHandle<()>>,
     /// The amount by which creation timestamps are ahead of the wall clock.
     ahead_ms: u64,
-    /// The keys that each of the two plans has in the hash maps.
+    /// The keys that each of the two forwarding plans has in the hash maps.
     services: [Vec<ServiceKey>; 2],
     failed: [Vec<FailedKey>; 2],
     members: [Vec<MemberKey>; 2],
-    /// The backends whose short names each plan has, in index order.
+    /// The backends whose short names each forwarding plan has, in index order.
     named: [Vec<BackendId>; 2],
 }
 
@@ -146,10 +146,10 @@ impl Writer {
         }
     }
 
-    /// Creates a writer for the maps of an earlier process, whose plan stays active until the first write.
+    /// Creates a writer for the maps of an earlier process, whose forwarding plan stays active until the first write.
     pub(crate) fn adopt(maps: &Maps, slots: SlotTable) -> io::Result<(Self, Names, Header)> {
         let mut writer = Self::new(slots);
-        // The earlier process may have switched plans a moment ago.
+        // The earlier process may have switched forwarding plans a moment ago.
         wait_for_packets();
         writer.plans = maps.active.get(&0)?.unwrap_or(0);
         let header = maps.headers.get(&writer.active())?.ok_or(io::ErrorKind::NotFound)?;
@@ -186,7 +186,7 @@ impl Writer {
         Ok((writer, names, header))
     }
 
-    /// Returns the active plan: 0 or 1.
+    /// Returns the active forwarding plan: 0 or 1.
     const fn active(&self) -> u32 {
         self.plans & 1
     }
@@ -202,21 +202,21 @@ impl Writer {
         &self.slots
     }
 
-    /// See [`SlotTable::grow`].
+    /// Enlarges the slot table (hash slot to backend). See [`SlotTable::grow`].
     pub(crate) fn grow_slots(
         &mut self,
         blocks: u32,
         switch: impl FnOnce(&Map<u32, u32>) -> io::Result<()>,
     ) -> io::Result<()> {
-        // Only the active blocks are copied, so no packet may still be using the previous plan.
+        // Only the active blocks are copied, so no packet may still be using the previous forwarding plan.
         self.end_grace();
         self.slots.grow(blocks, switch)?;
-        // The next plan is written to the new table only, so no packet may still read the old one by then.
+        // The next forwarding plan is written to the new table only, so no packet may still read the old one by then.
         self.begin_grace();
         Ok(())
     }
 
-    /// Writes a plan and activates it. On an error, the active plan and `names` are unchanged.
+    /// Writes a forwarding plan and activates it. On an error, the active plan and `names` are unchanged.
     pub(crate) fn write(
         &mut self,
         maps: &Maps,
@@ -244,7 +244,7 @@ impl Writer {
         let HostState { macs, caching, .. } = host;
         let plan = &compiled.plan;
         let next = self.active() ^ 1;
-        // Wait until no packet is reading the plan that is about to be overwritten.
+        // Wait until no packet is reading the forwarding plan that is about to be overwritten.
         self.end_grace();
         // Read the counters first, because their values belong to the old assignment of backend indexes.
         let mut stats = lock(&maps.stats);
@@ -298,9 +298,9 @@ impl Writer {
         Ok(())
     }
 
-    /// Starts to wait for an RCU grace period in the background, after which no packet is reading the previous plan. It
-    /// has usually ended before the next plan overwrites that one. The wait can take seconds while the kernel verifies
-    /// other programs.
+    /// Starts to wait for an RCU grace period in the background, after which no packet is reading the previous
+    /// forwarding plan. It has usually ended before the next plan overwrites that one. The wait can take seconds while
+    /// the kernel verifies other programs.
     fn begin_grace(&mut self) {
         let thread = std::thread::Builder::new().name("phalanx-grace".to_owned()).spawn(wait_for_packets);
         self.grace = match thread {
@@ -319,7 +319,7 @@ impl Writer {
         }
     }
 
-    /// Returns the block that holds these rows, and writes them to a free block if none does.
+    /// Returns the block that holds these rows (hash buckets), and writes them to a free block if none does.
     fn rows_block(&mut self, maps: &Maps, rows: &Arc<[Row]>, taken: &[u32]) -> Result<u32, InstallError> {
         let held = |block: &Block<Arc<[Row]>>| matches!(block, Block::Holds(held) if Arc::ptr_eq(held, rows));
         if let Some(at) = self.rows.iter().position(held) {
@@ -335,7 +335,7 @@ impl Writer {
         Ok(at)
     }
 
-    /// Writes the backends, and returns the kernel's index for each backend of the plan.
+    /// Writes the backends, and returns the kernel's index for each backend of the forwarding plan.
     fn write_backends(
         &self,
         maps: &Maps,
@@ -345,7 +345,7 @@ impl Writer {
         next: u32,
         host: HostState<'_>,
     ) -> Result<Vec<u32>, InstallError> {
-        // Backends that the plan lacks keep their entries, because flows may still use them.
+        // Backends that the forwarding plan lacks keep their entries, because flows may still use them.
         let known = names.by_number.len() as u32;
         let mut table: Vec<Backend> = Vec::with_capacity(known as usize);
         for number in 0..known {
@@ -354,7 +354,7 @@ impl Writer {
             table.push(old.unwrap_or_default());
         }
         let mut numbers = Vec::with_capacity(plan.backends.len());
-        // Unused indexes are searched for only when no new ones are left.
+        // Unused backend indexes are searched for only when no new ones are left.
         let mut unused = None;
         for (index, backend) in plan.backends.iter().enumerate() {
             if backend.is_vacant() {
@@ -476,7 +476,7 @@ impl Writer {
             maps.member_slots.put(&key, &(slot as u32)).map_err(refused("MEMBER_SLOTS"))?;
             self.members[next as usize].push(key);
         }
-        // No row refers to a slot after the last member. As a precaution, the next slot is marked as down.
+        // No row refers to a member slot after the last member. As a precaution, the next slot is marked as down.
         if table.len() < MAX_MEMBERS as usize {
             table.push(Member { liveness: Liveness::Down as u8, ..Member::default() });
         }
@@ -484,7 +484,7 @@ impl Writer {
         maps.members.put_all(&keys, &table).map_err(refused("MEMBERS"))
     }
 
-    /// Returns a member's next hop in the active plan.
+    /// Returns a member's next hop in the active forwarding plan.
     fn old_hop(&self, maps: &Maps, id: u32, address: &[u8; 16]) -> io::Result<Hop> {
         let Some(slot) = maps.member_slots.get(&MemberKey { id, plan: self.active() })? else {
             return Ok(Hop::default());
@@ -527,7 +527,7 @@ impl Writer {
         for (index, service) in (0_u32..).zip(&plan.services) {
             let block = blocks[index as usize];
             let earlier = match &service.earlier {
-                // If there is no room for the earlier slots, unknown flows use the current ones.
+                // If there is no room for the service's earlier slot table, unknown flows use the current one.
                 Some(slots) => {
                     self.slots.place(slots, None, numbers).map_err(refused("SLOT_TABLE"))?.unwrap_or(block)
                 }

@@ -33,7 +33,7 @@ pub trait Harness {
     fn exchange(&mut self, frames: &[Vec<u8>], expected: usize) -> Vec<Emitted>;
 }
 
-/// Starts a new forwarder with a plan.
+/// Starts a new forwarder with a forwarding plan.
 pub type Start<'a> = dyn FnMut(Plan, TableLimits) -> Box<dyn Harness> + 'a;
 
 /// Runs the whole suite, and prints the name of each case before running it.

@@ -127,7 +127,7 @@ pub struct Counters {
     pub table_full: u64,
     /// Half-open flows evicted by newer ones.
     pub half_open_evicted: u64,
-    /// Events dropped because the queue was full. The daemon finds their flows by scanning the table.
+    /// Events dropped because the queue was full. The daemon finds their flows by scanning the flow table.
     pub events_lost: u64,
     /// Merged frames (GRO, TSO) that the forwarder segmented.
     pub segmented: u64,
@@ -146,7 +146,7 @@ pub struct Counters {
     pub flows: u64,
     /// Half-open flows. A gauge.
     pub half_open: u64,
-    /// Entries in the cache. A gauge.
+    /// Entries in the flow cache. A gauge.
     pub cached: u64,
 }
 
@@ -167,21 +167,21 @@ impl Counters {
 pub struct SharedCounters {
     outcomes: [AtomicU64; OUTCOMES],
     drops: [AtomicU64; DROPS],
-    /// See [`Counters::handoffs_in`].
+    /// Hand-offs received. See [`Counters::handoffs_in`].
     pub handoffs_in: AtomicU64,
-    /// See [`Counters::handoffs_cross_site`].
+    /// Packets handed off to members of other sites. See [`Counters::handoffs_cross_site`].
     pub handoffs_cross_site: AtomicU64,
-    /// See [`Counters::table_full`].
+    /// Flows that were not recorded because the flow table was full. See [`Counters::table_full`].
     pub table_full: AtomicU64,
-    /// See [`Counters::half_open_evicted`].
+    /// Half-open flows evicted by newer ones. See [`Counters::half_open_evicted`].
     pub half_open_evicted: AtomicU64,
-    /// See [`Counters::events_lost`].
+    /// Events dropped because the queue was full. See [`Counters::events_lost`].
     pub events_lost: AtomicU64,
-    /// See [`Counters::segmented`].
+    /// Merged frames (GRO, TSO) that the forwarder segmented. See [`Counters::segmented`].
     pub segmented: AtomicU64,
-    /// See [`Counters::fragmented`].
+    /// Packets sent in fragments, to backends and to members. See [`Counters::fragmented`].
     pub fragmented: AtomicU64,
-    /// See [`Counters::fragmented_handoffs`].
+    /// The hand-offs among the `fragmented` packets. See [`Counters::fragmented_handoffs`].
     pub fragmented_handoffs: AtomicU64,
 }
 

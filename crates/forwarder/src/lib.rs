@@ -10,9 +10,9 @@
 pub mod conformance;
 pub mod counters;
 pub mod engine;
-mod interface;
-mod kind;
-pub mod memory;
+mod forwarder_kind;
+pub mod in_memory;
+mod interface_problems;
 pub mod plan;
 pub mod rewrite;
 mod service_key;
@@ -26,8 +26,8 @@ use phalanx_flow::{BackendId, FlowEvent, FlowKey, MemberSlot, Record};
 
 pub use counters::{Counters, Drop};
 pub use engine::FlowSnapshot;
-pub use interface::{FaultCause, InterfaceFault, SlowInterface};
-pub use kind::{ForwarderKind, MAX_VIPS, MAX_XDP_SERVICES};
+pub use forwarder_kind::{ForwarderKind, MAX_VIPS, MAX_XDP_SERVICES};
+pub use interface_problems::{FaultCause, InterfaceFault, SlowInterface};
 pub use plan::{Handoff, NextHop, NextHops, Plan, PlanBackend, PlanMember, PlanService, SlotSet, Slots};
 pub use service_key::ServiceKey;
 pub use traffic::{Route, Totals, Traffic};
@@ -36,19 +36,19 @@ pub use traffic::{Route, Totals, Traffic};
 /// queued packets, because a queued SYN or first datagram would start its flow a second time, with a later timestamp.
 pub const STALE_AFTER: Duration = Duration::from_millis(800);
 
-/// The reason why a plan was refused. The previous plan stays in force.
+/// The reason why a forwarding plan was refused. The previous plan stays in force.
 #[derive(Debug, thiserror::Error)]
 pub enum InstallError {
-    /// The plan is inconsistent, which is a bug in the daemon.
+    /// The forwarding plan is inconsistent, which is a bug in the daemon.
     #[error("inconsistent forwarding plan: {0}")]
     Inconsistent(String),
-    /// The plan exceeds a limit of the forwarder, which the message names.
+    /// The forwarding plan exceeds a limit of the forwarder, which the message names.
     #[error("{0}")]
     Limit(String),
-    /// The kernel refused a table. The message gives the reason.
+    /// The kernel refused a BPF map. The message gives the reason.
     #[error("the kernel rejected an update to {table}: {source}")]
     Kernel {
-        /// The name of the table.
+        /// The name of the BPF map.
         table: &'static str,
         /// The kernel's error.
         source: std::io::Error,
@@ -58,7 +58,7 @@ pub enum InstallError {
 /// The reason why a probe or an echo could not be sent.
 #[derive(Debug, thiserror::Error)]
 pub enum SendError {
-    /// The backend or member is not in the plan.
+    /// The backend or member is not in the forwarding plan.
     #[error("the destination is not in the forwarding plan")]
     Unknown,
     /// The next hop is not resolved yet; try again.
@@ -75,9 +75,9 @@ pub enum SendError {
 /// Rows of the current table, for [`FlowTable::visit`].
 #[derive(Clone, Debug)]
 pub enum RowSet {
-    /// Every row.
+    /// Every row (hash bucket).
     All,
-    /// A bitmap with one bit per row, starting with row 0.
+    /// A bitmap with one bit per row (hash bucket), starting with row 0.
     Some(Vec<u64>),
 }
 
@@ -112,7 +112,8 @@ impl RowSet {
 pub trait FlowTable: Send + Sync {
     /// Writes records from other members or from the daemon to the flow table, unless it has newer ones.
     ///
-    /// Returns one result per record, in order. If a backend is unknown, the daemon adds it to the plan and retries.
+    /// Returns one result per record, in order. If a backend is unknown, the daemon adds it to the forwarding plan and
+    /// retries.
     fn upsert(&self, records: &[Record]) -> Vec<Upserted>;
 
     /// The creation time that a new connection would get now.
@@ -145,33 +146,34 @@ pub trait FlowTable: Send + Sync {
     /// that of an older record.
     fn set_stale(&self, keys: &[FlowKey], stale: bool);
 
-    /// Refreshes entries with the idle times, in milliseconds, that another holder reports. An entry's idle time never
-    /// grows.
+    /// Refreshes flow table entries with the idle times, in milliseconds, that another owner or backup reports. An
+    /// entry's idle time never grows.
     fn touch(&self, flows: &[(FlowKey, u32)]);
 
-    /// Writes records to the cache, unless the flow table has the flow or the cache has a newer record.
+    /// Writes records to the flow cache, unless the flow table has the flow or the cache has a newer record.
     fn upsert_cache(&self, records: &[Record]);
 
-    /// Applies cache fills ([`phalanx_flow::cache_fill`]). Each record is stored only if the flow's cache entry still
-    /// has its token.
+    /// Applies cache fills ([`phalanx_flow::cache_fill`]). Each record is stored only if the flow's entry in the flow
+    /// cache still has its token.
     fn fill_cache(&self, fills: &[(Record, u16)]);
 
-    /// Removes flows from the cache.
+    /// Removes flows from the flow cache.
     fn remove_cache(&self, keys: &[FlowKey]);
 
-    /// The records in the cache.
+    /// The records in the flow cache.
     fn cached(&self) -> Vec<Record>;
 
-    /// Empties the cache and returns its records.
+    /// Empties the flow cache and returns its records.
     fn flush_cache(&self) -> Vec<Record>;
 
     /// The flow table's record of a flow.
     fn get(&self, key: &FlowKey) -> Option<Record>;
 
-    /// The backends that the flow table or the cache refers to. The plan may reuse the indexes of all others.
+    /// The backends that the flow table or the flow cache refers to. The forwarding plan may reuse the indexes of all
+    /// others.
     fn referenced_backends(&self) -> HashSet<BackendId>;
 
-    /// Calls `visitor` for every flow of the given rows, including half-open ones, in no particular order.
+    /// Calls `visitor` for every flow of the given rows (hash buckets), including half-open ones, in no particular order.
     fn visit(&self, rows: &RowSet, visitor: &mut dyn FnMut(&Record));
 }
 
@@ -185,10 +187,10 @@ pub trait FlowTable: Send + Sync {
 /// All methods take `&self`, because forwarding continues while the daemon calls them. Each packet sees exactly one
 /// plan.
 pub trait Forwarder: FlowTable {
-    /// Installs a plan. The change is atomic for each packet.
+    /// Installs a forwarding plan. The change is atomic for each packet.
     fn install(&self, plan: Plan) -> Result<(), InstallError>;
 
-    /// Sets the next hops of the members and backends, by their indexes in the installed plan.
+    /// Sets the next hops of the members and backends, by their indexes in the installed forwarding plan.
     fn set_next_hops(&self, next_hops: NextHops);
 
     /// Rebinds to ingress interfaces that were recreated, and returns those on which the forwarder cannot receive.

@@ -1,6 +1,6 @@
-//! The plan: a forwarder's whole configuration as one immutable value.
+//! The forwarding plan: a forwarder's whole configuration as one immutable value.
 
-mod slots;
+mod backend_slots;
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -10,29 +10,30 @@ use phalanx_flow::hash::RowFunction;
 use phalanx_flow::member::Liveness;
 use phalanx_flow::{BackendId, BackendIndex, FlowSeed, MemberId, MemberSlot, Row};
 
-pub use slots::{SLOTS, SlotSet, Slots};
+pub use backend_slots::{SLOTS, SlotSet, Slots};
 
 /// Everything a forwarder needs to process packets.
 ///
-/// An unchanged table keeps its [`Arc`] from one plan to the next, so a forwarder can detect changes by comparing
-/// pointers.
+/// An unchanged table keeps its [`Arc`] from one forwarding plan to the next, so a forwarder can detect changes by
+/// comparing pointers.
 #[derive(Clone, Debug)]
 pub struct Plan {
-    /// The local member's slot in `members`.
+    /// The local member's slot: its index in `members`.
     pub local: MemberSlot,
     /// The number of the local site with `owner_site = "entry"`, or else 0.
     pub site: u8,
     /// Seed of the flow hash.
     pub seed: FlowSeed,
-    /// How a flow maps to a row.
+    /// How a flow maps to a row (hash bucket).
     pub row_function: RowFunction,
-    /// The members that any table of this plan refers to, indexed by [`MemberSlot`].
+    /// The members that any row table of this forwarding plan refers to, indexed by [`MemberSlot`].
     pub members: Vec<PlanMember>,
-    /// See [`Tables::has_new_suspect`](phalanx_flow::decide::Tables::has_new_suspect).
+    /// Whether a member has been suspected for so short a time that the suspicion may well be false. See
+    /// [`Tables::has_new_suspect`](phalanx_flow::decide::Tables::has_new_suspect).
     pub has_new_suspect: bool,
-    /// The current table.
+    /// The current row table.
     pub rows: Arc<[Row]>,
-    /// The previous table, during a handover. It has the same length as `rows`.
+    /// The previous row table, during a handover. It has the same length as `rows`.
     pub previous: Option<Arc<[Row]>>,
     /// How packets are handed off.
     pub handoff: Handoff,
@@ -79,20 +80,20 @@ pub struct Handoff {
 pub struct PlanService {
     /// The VIP.
     pub address: IpAddr,
-    /// Port.
+    /// The service's port.
     pub port: u16,
     /// IP protocol number: 6 or 17.
     pub protocol: u8,
-    /// The hashed backend of each slot.
+    /// The hashed backend of each hash slot.
     pub slots: Arc<Slots>,
-    /// The slots by which a lost member picked backends: `slots` when that member was last reachable, if it has changed
-    /// since, or the slots of a lost site. Connections without a record use them.
+    /// The hash slots by which a lost member picked backends: `slots` when that member was last reachable, if it has
+    /// changed since, or the slots of a lost site. Connections without a record use them.
     pub earlier: Option<Arc<Slots>>,
-    /// The slots whose backend is changing or has just changed. Their new flows are replicated at once.
+    /// The hash slots whose backend is changing or has just changed. Their new flows are replicated at once.
     pub remapped: Option<Arc<SlotSet>>,
     /// The failed backends whose TCP flows are reset (`on_failure = "reset"`). The list is short and unordered.
     pub failed: Arc<[BackendIndex]>,
-    /// The idle timeout: a flow expires when no holder has seen a packet for this long.
+    /// The idle timeout: a flow expires when no owner or backup has seen a packet for this long.
     pub idle: Duration,
     /// How long a closing flow is kept after its last packet.
     pub linger: Duration,
@@ -128,12 +129,12 @@ impl PlanBackend {
     }
 }
 
-/// The next hops of a plan's members and backends, by their indexes in that plan.
+/// The next hops of a forwarding plan's members and backends, by their indexes in that plan.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct NextHops {
-    /// Per [`MemberSlot`].
+    /// The members' next hops, indexed by [`MemberSlot`].
     pub members: Vec<Option<NextHop>>,
-    /// Per [`BackendIndex`].
+    /// The backends' next hops, indexed by [`BackendIndex`].
     pub backends: Vec<Option<NextHop>>,
     /// Per [`BackendIndex`]: an outer source address that overrides [`PlanBackend::source`]. It depends on the route, so it changes
     /// together with the next hop. The list may be shorter than `backends`.
@@ -141,7 +142,7 @@ pub struct NextHops {
 }
 
 impl NextHops {
-    /// `backend`, which is at position `index` of the plan, with the outer source address in force.
+    /// `backend`, which is at position `index` of the forwarding plan, with the outer source address in force.
     #[inline]
     pub fn with_source(&self, index: usize, backend: &PlanBackend) -> PlanBackend {
         let source = self.sources.get(index).copied().flatten();

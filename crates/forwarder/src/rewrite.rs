@@ -11,7 +11,7 @@
 //!
 //! Frames are rewritten in place, and the caller's [`Sink`] sends them.
 
-mod oversize;
+mod oversize_frames;
 mod probes;
 
 use std::sync::atomic::Ordering;
@@ -24,7 +24,7 @@ use phalanx_flow::encap::{
 use phalanx_flow::packet::{
     Fragment, Frame, FrameBuf, HEADROOM, Link, Packet, PacketKind, ParseError, parse,
 };
-use phalanx_flow::{Arrival, Decision, Method, Requester, Verdict, offload};
+use phalanx_flow::{Arrival, Decision, Method, Requester, Verdict, segmentation_offload};
 
 use crate::Drop;
 use crate::engine::{Batch, HeldFrame, Target, lock};
@@ -237,7 +237,7 @@ impl<S: Sink> Processor<'_, '_, S> {
             let mut segments = std::mem::take(&mut self.scratch.segments);
             let (batch, scratch, ingress) = (self.batch, &mut *self.scratch, self.ingress);
             let mut copies = CopySink(&mut *self.sink);
-            let result = offload::segment(ip, merged.size, HEADROOM, &mut segments, |bytes| {
+            let result = segmentation_offload::segment(ip, merged.size, HEADROOM, &mut segments, |bytes| {
                 with_headroom(bytes, |segment| {
                     process(batch, scratch, segment, Link::Ip, ingress, Offload::NONE, &mut copies);
                 });
@@ -558,8 +558,7 @@ fn with_headroom(bytes: &mut [u8], visit: impl FnOnce(&mut FrameBuf<'_>)) {
 fn finish(frame: &mut FrameBuf<'_>, packet: &Packet, offload: &mut Offload) -> bool {
     let Some((start, offset)) = offload.checksum.take() else { return true };
     let end = usize::from(packet.l3_offset) + usize::from(packet.l3_length);
-    frame
-        .bytes_mut()
-        .get_mut(..end)
-        .is_some_and(|bytes| offload::finish_checksum(bytes, usize::from(start), usize::from(offset)).is_ok())
+    frame.bytes_mut().get_mut(..end).is_some_and(|bytes| {
+        segmentation_offload::finish_checksum(bytes, usize::from(start), usize::from(offset)).is_ok()
+    })
 }

@@ -61,8 +61,8 @@ pub struct Route {
     pub backend: BackendId,
 }
 
-/// The most service and backend pairs that are tracked: eight times the backends of a plan. Without a limit, backends
-/// that come and go would leak memory.
+/// The most service and backend pairs that are tracked: eight times the backends of a forwarding plan. Without a limit,
+/// backends that come and go would leak memory.
 const MAX_ROUTES: usize = 1 << 16;
 
 /// The traffic of each service and backend since the start.

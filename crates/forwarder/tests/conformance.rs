@@ -3,7 +3,7 @@
 use phalanx_flow::packet::Link;
 use phalanx_forwarder::conformance::{self, Emitted, Harness, fixtures};
 use phalanx_forwarder::engine::TableLimits;
-use phalanx_forwarder::memory::{MemoryForwarder, Output};
+use phalanx_forwarder::in_memory::{MemoryForwarder, Output};
 use phalanx_forwarder::{Forwarder, Plan};
 
 const INTERFACE: u32 = 7;

@@ -553,7 +553,7 @@ mod tests {
     /// Uses the real backend table rather than the schedule's estimate.
     #[test]
     fn a_third_of_initial_connections_deviates_after_opening_steps() {
-        use phalanx_flow::slots::{BackendTable, RankedBackend};
+        use phalanx_flow::backend_slots::{BackendTable, RankedBackend};
         use phalanx_flow::{BackendId, Method};
         let id = |number: u32| {
             BackendId::new(format!("10.0.1.{}", 100 + number).parse().unwrap(), Method::L2, 6080)

@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 
 use phalanx_control::planner::service_key;
-use phalanx_flow::slots::{BackendTable, RankedBackend};
+use phalanx_flow::backend_slots::{BackendTable, RankedBackend};
 use phalanx_flow::{BackendId, FlowKey, FlowSeed, Method, flow_hash, key};
 
 use super::member::{BackendLine, HASH_SEED};

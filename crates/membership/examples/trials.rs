@@ -11,11 +11,11 @@ use std::{
 
 use phalanx_membership::{
     Timing,
+    detection_trial::{self, TrialError, quantile},
     harness::Network,
-    trial::{self, TrialError, quantile},
 };
 
-/// Trials per row of the kill table.
+/// Trials per row of the printed table of crash detection times.
 const TRIALS: u64 = 100;
 
 fn main() -> ExitCode {
@@ -73,7 +73,7 @@ fn kills(epoch: Instant, only: Option<u32>) -> Result<bool, TrialError> {
         for members in sizes(&[2, 3, 10, 100], only) {
             let (mut suspected, mut confirmed, mut first) = (Vec::new(), Vec::new(), Vec::new());
             for seed in 0..TRIALS {
-                let kill = trial::kill(epoch, &timing, network, members, seed)?;
+                let kill = detection_trial::kill(epoch, &timing, network, members, seed)?;
                 suspected.push(kill.suspected);
                 confirmed.push(kill.confirmed);
                 first.push(kill.first_confirmation);
@@ -111,7 +111,7 @@ fn stalls(epoch: Instant) -> Result<bool, TrialError> {
         for length in [timing.confirm_after / 2, timing.confirm_after * 5 / 2] {
             let (mut confirmed, mut suspected, mut slowest) = (0, usize::MAX, Duration::ZERO);
             for seed in 0..TRIALS {
-                let stall = trial::stall(epoch, &timing, network, 10, seed, length)?;
+                let stall = detection_trial::stall(epoch, &timing, network, 10, seed, length)?;
                 suspected = suspected.min(stall.suspected_by);
                 confirmed += u64::from(stall.confirmed_by > 0);
                 slowest = slowest.max(stall.recovered.unwrap_or(Duration::MAX));
@@ -139,7 +139,8 @@ fn quiets(epoch: Instant, only: Option<u32>) -> Result<bool, TrialError> {
     for loss in [0.05, 0.01] {
         for (timing, network) in profiles(loss) {
             for members in sizes(&[10, 100], only) {
-                let quiet = trial::quiet(epoch, &timing, network, members, 1, Duration::from_secs(3600))?;
+                let quiet =
+                    detection_trial::quiet(epoch, &timing, network, members, 1, Duration::from_secs(3600))?;
                 println!(
                     "| {} | {members} | {} % | 1 h | {} | {} | {} | {:.0} | {:.0} | {} s |",
                     timing.name,

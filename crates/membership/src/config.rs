@@ -243,7 +243,7 @@ pub struct SharedSettings {
     pub hash_seed: Digest,
     /// The scoring function and its parameters.
     pub scoring: Digest,
-    /// The number of rows.
+    /// The number of rows (hash buckets).
     pub rows: Digest,
     /// The rule for the backup's site, which affects the ranking.
     pub backup_site: Digest,
@@ -300,21 +300,21 @@ impl SharedSettings {
 /// A setting that must be equal on all members.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum SharedField {
-    /// [`SharedSettings::hash_seed`].
+    /// The seed of the flow hash. See [`SharedSettings::hash_seed`].
     HashSeed,
-    /// [`SharedSettings::scoring`].
+    /// The scoring function and its parameters. See [`SharedSettings::scoring`].
     Scoring,
-    /// [`SharedSettings::rows`].
+    /// The number of rows (hash buckets). See [`SharedSettings::rows`].
     Rows,
-    /// [`SharedSettings::services`].
+    /// The VIPs, ports and protocols of the services, without their backends. See [`SharedSettings::services`].
     Services,
-    /// [`Config::timing`].
+    /// The failure detector's timing, `Timing::lan` or `Timing::wan`. See [`Config::timing`].
     Timing,
-    /// [`SharedSettings::backup_site`].
+    /// The rule for the backup's site, which affects the ranking. See [`SharedSettings::backup_site`].
     BackupSite,
-    /// [`SharedSettings::handoff_port`].
+    /// The UDP port for hand-offs. See [`SharedSettings::handoff_port`].
     HandoffPort,
-    /// [`SharedSettings::backups`].
+    /// The number of backups per flow. See [`SharedSettings::backups`].
     Backups,
 }
 

@@ -32,7 +32,7 @@ const WINDOW: u64 = 1024;
 /// The maximum number of senders with a replay window. Only authenticated senders get one.
 const MAX_SENDERS: usize = 8192;
 
-/// The maximum number of keys in a ring. Rotation needs two.
+/// The maximum number of keys in a key ring. Rotation needs two.
 pub const MAX_KEYS: usize = 8;
 
 /// The format version, which is the third byte of a datagram.
@@ -80,7 +80,7 @@ pub enum KeyError {
 }
 
 impl KeyRing {
-    /// Creates a ring whose first key encrypts.
+    /// Creates a key ring. The first key encrypts, and all keys decrypt.
     pub fn new(keys: Vec<[u8; 32]>) -> Result<Self, KeyError> {
         match keys.len() {
             0 => Err(KeyError::Empty),
@@ -161,7 +161,7 @@ impl Ring {
         self.keys.iter().find(|(known, _)| *known == id).map(|(_, key)| key)
     }
 
-    /// Derives the key of one session. Returns `None` only if `ring` fails, which is not expected.
+    /// Derives the key of one session. Returns `None` only if the `ring` crate fails, which is not expected.
     fn derive(&self, key: &[u8; 32], session_id: SessionId) -> Option<LessSafeKey> {
         let (sender, session, salt) = (
             session_id.sender.0.to_be_bytes(),
@@ -232,15 +232,15 @@ impl Encryptor {
 /// The reason why a datagram was rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum DecryptError {
-    /// It is not Phalanx gossip.
+    /// The datagram is not Phalanx gossip.
     Foreign,
-    /// It has another format version.
+    /// The datagram has another format version.
     OtherVersion(u8),
-    /// Its key is not in the ring.
+    /// The datagram's key is not in our key ring.
     OtherKey,
-    /// It failed authentication.
+    /// The datagram failed authentication.
     Damaged,
-    /// It was received before.
+    /// The datagram was received before.
     Replayed,
     /// It is authentic, but belongs to an earlier session or is older than the replay window. `newest` is the sender's
     /// latest known session.

@@ -15,7 +15,7 @@ pub struct Transmit {
     pub payload: Vec<u8>,
 }
 
-/// An event for the driver. The view already reflects the change that an event reports.
+/// An event for the caller. The view already reflects the change that an event reports.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Event {
     /// A member has entered or re-entered the view, in any state.
@@ -38,8 +38,8 @@ pub enum Event {
     MemberChanged(MemberId),
     /// The set of ranked members or their weights has changed. The value is the new [`crate::View::digest`].
     ViewChanged(Digest),
-    /// [`crate::View::pending`] has changed. The driver calls [`crate::Membership::report_done`] once this member has
-    /// finished its transfers for the pending view.
+    /// [`crate::View::pending`] has changed. The caller must call [`crate::Membership::report_done`] once this member
+    /// has finished its transfers for the pending view.
     PendingChanged(Option<Digest>),
     /// This member's state has changed.
     StateChanged(MemberState),
@@ -54,7 +54,7 @@ pub enum Event {
     },
     /// A warning for the operator.
     Warning(Warning),
-    /// A full state exchange is due. The driver sends [`crate::Membership::push_pull_request`] to the peer on a stream.
+    /// A full state exchange is due. The caller sends [`crate::Membership::push_pull_request`] to the peer on a stream.
     PushPull {
         /// The peer.
         with: MemberId,
@@ -64,7 +64,7 @@ pub enum Event {
     /// No probe has been acknowledged for half of the lease, so peers may suspect this member and act in its place. The
     /// event is not repeated until another probe is acknowledged.
     ProbesUnanswered,
-    /// The process was paused for longer than its lease. The driver must discard the packets that queued up meanwhile.
+    /// The process was paused for longer than its lease. The caller must discard the packets that queued up meanwhile.
     Stalled {
         /// The length of the pause.
         late: Duration,
@@ -74,11 +74,11 @@ pub enum Event {
 /// The reason why a member is down.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum DownReason {
-    /// It did not refute a suspicion in time.
+    /// The member did not refute a suspicion in time.
     Confirmed,
-    /// It left gracefully.
+    /// The member left gracefully.
     Left,
-    /// It restarted with a new boot number, and has lost its flow table.
+    /// The member restarted with a new boot number, and has lost its flow table.
     Restarted,
 }
 

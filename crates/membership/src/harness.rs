@@ -110,7 +110,7 @@ pub fn address(id: u32) -> SocketAddr {
 
 /// Returns a valid configuration with weight 1, one key, and members 1 to 3 as seeds.
 pub fn config(id: u32, timing: &Timing) -> Config {
-    // A ring of one key is always valid.
+    // A key ring of one key is always valid.
     let keys = KeyRing::new(vec![[42; 32]]).unwrap_or_else(|error| unreachable!("{error}"));
     let mut transfer_address = address(id);
     transfer_address.set_port(7947);
@@ -345,7 +345,7 @@ impl Cluster {
                 if self.record {
                     entry.input_log.inputs.push((now, Input::Timeout));
                 }
-                // The deadline may have moved since, but a driver is allowed to wake early.
+                // The deadline may have moved since, but a caller is allowed to wake early.
                 membership.handle_timeout(now);
             }
             SimEvent::Arrival(Datagram { from, transmit }) => {
@@ -370,7 +370,7 @@ impl Cluster {
 
     fn resume(&mut self, node: usize) {
         let mut waiting = self.nodes[node].stalled.take().unwrap_or_default();
-        // A driver may check its timer or its socket first. Both orders must work.
+        // A caller may check its timer or its socket first. Both orders must work.
         if self.rng.random() {
             waiting.sort_by_key(|sim_event| !matches!(sim_event, SimEvent::Wake { .. }));
         }

@@ -35,7 +35,7 @@ const DATAGRAMS_PER_HELLO: u32 = 2;
 /// The reason why this member cannot communicate with a peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Incompatibility {
-    /// The peer encrypts with a key that is not in our ring.
+    /// The peer encrypts with a key that is not in our key ring.
     OtherKey,
     /// The key is known but decryption fails, which indicates another cluster name.
     OtherCluster,

@@ -10,6 +10,7 @@
 
 pub mod config;
 pub mod crypto;
+pub mod detection_trial;
 pub mod digest;
 pub mod echoes;
 pub mod event;
@@ -18,7 +19,6 @@ pub mod identity;
 pub mod incompatible_peers;
 pub mod item;
 pub mod membership;
-pub mod trial;
 pub mod view;
 pub mod wire;
 

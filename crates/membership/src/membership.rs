@@ -24,15 +24,15 @@ use crate::{
     wire::{KIND_CONTACT, MAX_PUSH_PULL_MEMBERS, PushPull, PushPullError},
 };
 
-mod change;
+mod cross_site_failures;
 mod join;
 mod lease;
-mod publish;
+mod periodic_tasks;
+mod planned_change;
+mod publish_metadata;
+mod rebuild_view;
 mod receive;
-mod refresh;
-mod sites;
 mod swim;
-mod tasks;
 
 use swim::{Io, Ping, Swim};
 
@@ -40,7 +40,7 @@ use swim::{Io, Ping, Swim};
 /// together, every join changes every member's view digest.
 const PUBLISH_SPACING: Duration = Duration::from_millis(250);
 
-/// See [`PUBLISH_SPACING`].
+/// The number of members per [`PUBLISH_SPACING`] of delay between metadata updates.
 const PUBLISH_SPACING_MEMBERS: usize = 16;
 
 /// Above this cluster size, the interval between ID messages grows in proportion.
@@ -79,7 +79,7 @@ const SLOW_ANSWERS: u8 = 8;
 ///      |                   begin_leave, leave                    v or leave
 ///      '----------------------------------------------------> Leaving ---> left (Event::Left)
 /// ```
-/// `membership/change.rs` has the diagram for planned changes.
+/// `membership/planned_change.rs` has the diagram for planned changes.
 ///
 /// - Getters: [`view`](Self::view), [`identity`](Self::identity), [`state`](Self::state),
 ///   [`is_resuming`](Self::is_resuming), [`lease_valid_until`](Self::lease_valid_until), [`counters`](Self::counters),
@@ -119,7 +119,7 @@ pub struct Membership {
     change_request: Option<ChangeRequest>,
     /// The pending view for which this member has finished its transfers.
     done: Digest,
-    waiting: change::Waiting,
+    waiting: planned_change::Waiting,
     /// The boot number of each admitted member. See [`crate::MemberView::admitted`].
     met: BTreeMap<MemberId, u64>,
     departed: bool,
@@ -185,36 +185,36 @@ enum Task {
     Leave(u8),
 }
 
-/// An input to a [`Membership`] as a value, so that a driver can record it and a test can replay it.
+/// An input to a [`Membership`] as a value, so that a caller can record it and a test can replay it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Input {
-    /// [`Membership::handle_datagram`].
+    /// A received gossip datagram, for [`Membership::handle_datagram`].
     Datagram {
         /// Its source address.
         from: SocketAddr,
         /// Its payload.
         bytes: Vec<u8>,
     },
-    /// [`Membership::handle_timeout`].
+    /// An expired timer, for [`Membership::handle_timeout`].
     Timeout,
-    /// [`Membership::handle_push_pull_reply`].
+    /// A peer's reply in a full state exchange, for [`Membership::handle_push_pull_reply`].
     PushPullReply(Vec<u8>),
-    /// [`Membership::handle_echo_result`].
+    /// The result of a hand-off echo, for [`Membership::handle_echo_result`].
     Echo {
         /// The ID of the member whose forwarder was tested.
         peer: u32,
         /// True if the reply arrived in time.
         ok: bool,
     },
-    /// [`Membership::set_forwarder_alive`].
+    /// Whether the local forwarder works, for [`Membership::set_forwarder_alive`].
     ForwarderAlive(bool),
-    /// [`Membership::update_metadata`].
+    /// New metadata of this member, for [`Membership::update_metadata`].
     Metadata(Metadata),
-    /// [`Membership::leave`].
+    /// A call of [`Membership::leave`], which leaves the cluster.
     Leave,
-    /// [`Membership::begin_leave`].
+    /// A call of [`Membership::begin_leave`], which starts a graceful leave.
     BeginLeave,
-    /// [`Membership::report_done`].
+    /// The transfers for this pending view have finished, for [`Membership::report_done`].
     Done(Digest),
 }
 
@@ -252,7 +252,7 @@ impl Membership {
             serial: 0,
             change_request: None,
             done: Digest::default(),
-            waiting: change::Waiting::default(),
+            waiting: planned_change::Waiting::default(),
             met: BTreeMap::new(),
             departed: false,
             started: now,
@@ -469,8 +469,8 @@ impl Membership {
         }
     }
 
-    /// Requests to leave the ranking, while staying in the cluster to hand over records. [`Event::StateChanged`]
-    /// follows when the peers are ready.
+    /// Requests to stop being an owner or backup, while staying in the cluster to hand over records.
+    /// [`Event::StateChanged`] follows when the peers are ready.
     pub fn begin_leave(&mut self, now: Instant) {
         match self.state {
             MemberState::Joining => {

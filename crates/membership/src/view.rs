@@ -55,7 +55,7 @@ pub struct MemberView {
     pub view_digest: Digest,
     /// The liveness that the forwarder should assume: `Alive` or `Suspect`.
     pub liveness: Liveness,
-    /// SWIM suspects it. Unlike `liveness`, this ignores [`View::assumes_isolated`].
+    /// SWIM suspects the member. Unlike `liveness`, this ignores [`View::assumes_isolated`].
     pub suspected: bool,
     /// Its hand-off echoes do not return.
     pub echo_failing: bool,
@@ -118,23 +118,24 @@ impl View {
             .collect()
     }
 
-    /// Returns the members that own rows, with their weights.
+    /// Returns the members that own rows (hash buckets), with their weights.
     pub fn ranked(&self) -> impl Iterator<Item = (&MemberView, u32)> {
         self.weighted(|member| member.in_force().map(|(weight, _)| weight))
     }
 
-    /// Returns the members that are handing over their rows. If no member is ranked, they still hold all flows.
+    /// Returns the members that are handing over their rows (hash buckets). If no member is ranked, they are still the
+    /// owners and backups of all flows.
     pub fn leaving(&self) -> impl Iterator<Item = (&MemberView, u32)> {
         self.weighted(|member| (member.state == MemberState::Leaving).then_some(member.metadata.weight))
     }
 
-    /// Returns the members that own rows in the pending view, with their weights there.
+    /// Returns the members that own rows (hash buckets) in the pending view, with their weights there.
     pub fn pending_ranked(&self) -> impl Iterator<Item = (&MemberView, u32)> {
         self.weighted(MemberView::pending_weight)
     }
 
-    /// Returns the members whose `weight` is above 0. If all weights are 0 they count as 1, because every flow needs a
-    /// holder.
+    /// Returns the members whose `weight` is above 0. If all weights are 0 they count as 1, because every flow needs an
+    /// owner.
     fn weighted(
         &self,
         weight: impl Fn(&MemberView) -> Option<u32>,

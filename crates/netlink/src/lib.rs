@@ -10,42 +10,42 @@
 //! names change with every release.
 
 mod address;
+mod change_monitor;
 pub mod classic_bpf;
 mod discovery;
 mod error;
-mod frame;
-mod groups;
+mod ethernet_sender;
 mod link;
-mod monitor;
+mod multicast_groups;
 mod neighbour;
-mod netdev;
-mod offload;
+mod nic_offloads;
 mod route;
-mod rule;
+mod routing_rule;
 mod socket;
-mod stack;
+mod stacked_interfaces;
 mod tc;
 mod tcx;
 mod tun;
-mod tunnel;
+mod udp_tunnel_socket;
+mod xdp_features;
 
 pub use address::Address;
+pub use change_monitor::{Changes, Monitor, Waker};
 pub use discovery::{DiscoveryPacket, DiscoverySocket};
 pub use error::Error;
-pub use frame::FrameSender;
+pub use ethernet_sender::FrameSender;
 pub use link::{Link, Mac, Veth, XdpProgram};
-pub use monitor::{Changes, Monitor, Waker};
 pub use neighbour::{Neighbour, Reachability};
-pub use netdev::Netdev;
-pub use offload::{has_gro, has_lro, merge_received, prepare_xdp_peer, switch_offloads_off};
+pub use nic_offloads::{has_gro, has_lro, merge_received, prepare_xdp_peer, switch_offloads_off};
 pub use route::{Family, Hop, Lookup, MAIN_TABLE, NextHop, Route, RouteKind, STATIC};
-pub use rule::Rule;
+pub use routing_rule::Rule;
 pub use socket::Netlink;
-pub use stack::{nics, stack};
+pub use stacked_interfaces::{nics, stack};
 pub use tc::{BpfFilter, BpfInstruction, Filter};
 pub use tcx::{AttachedProgram, LoadedProgram, Tcx};
 pub use tun::Tun;
-pub use tunnel::tunnel_socket;
+pub use udp_tunnel_socket::tunnel_socket;
+pub use xdp_features::Netdev;
 
 /// The result type of this crate's operations.
 pub type Result<T, E = Error> = std::result::Result<T, E>;

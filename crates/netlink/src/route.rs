@@ -45,16 +45,16 @@ impl Family {
 /// The action that a route takes on a packet.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub enum RouteKind {
-    /// Sends it to a next hop.
+    /// The route sends a packet to a next hop.
     #[default]
     Unicast,
-    /// Delivers it to this host.
+    /// The route delivers a packet to this host.
     Local,
-    /// Drops it silently.
+    /// The route drops a packet silently.
     Blackhole,
     /// Drops it and sends an ICMP error to the sender.
     Unreachable,
-    /// Anything else.
+    /// Any other type of route.
     Other,
 }
 
@@ -168,7 +168,7 @@ pub struct Hop {
 }
 
 impl Netlink {
-    /// Adds a route. Fails if the table has one to the same network.
+    /// Adds a route. Fails if the routing table has one to the same network.
     pub fn add_route(&mut self, route: &Route) -> Result<()> {
         self.change_route(route, NLM_F_CREATE | NLM_F_EXCL)
     }

@@ -52,11 +52,12 @@ pub struct BpfFilter {
 /// A filter found on a link's ingress.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Filter {
-    /// See [`BpfFilter::priority`].
+    /// The filter's priority: lower numbers run first. See [`BpfFilter::priority`].
     pub priority: u16,
-    /// See [`BpfFilter::handle`]. It is 0 in the entry that represents the priority as a whole.
+    /// The filter's id within its priority ([`BpfFilter::handle`]). It is 0 in the entry that represents the priority
+    /// as a whole.
     pub handle: u32,
-    /// "bpf", "flower", and so on.
+    /// "bpf", "flower" or another kind of tc classifier.
     pub kind: String,
     /// The classic program; `None` for an eBPF one and for other kinds.
     pub program: Option<Vec<BpfInstruction>>,

@@ -2,7 +2,7 @@
 //!
 //! A program stays attached until it is detached, even after the process that attached it has exited.
 
-mod translate;
+mod cbpf_to_ebpf;
 
 use std::fs::File;
 use std::io;
@@ -51,7 +51,7 @@ impl LoadedProgram {
     /// no process is left to detach it.
     pub fn load(name: &str, program: &[BpfInstruction], lifetime: Option<Duration>) -> io::Result<Self> {
         let end = lifetime.map(|lifetime| monotonic_now().saturating_add(lifetime).as_nanos() as u64);
-        let program = translate::translate(program, end).ok_or_else(|| {
+        let program = cbpf_to_ebpf::translate(program, end).ok_or_else(|| {
             io::Error::new(
                 io::ErrorKind::InvalidInput,
                 "the classic BPF program cannot be translated to eBPF",

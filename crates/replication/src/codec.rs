@@ -10,9 +10,9 @@ use bincode::config::{Configuration, Fixint, Limit, LittleEndian};
 use phalanx_flow::{FlowKey, Record};
 use serde::{Deserialize, Serialize};
 
-mod items;
+mod fixed_size_items;
 
-use items::{
+use fixed_size_items::{
     ASSOCIATE, BIT_CACHE, Fields, LINEAR_SEARCH_LEN, decode_item, decode_items, encode_items, key_of,
 };
 
@@ -24,21 +24,22 @@ pub const VERSION: u8 = 2;
 pub const HEADER_LEN: usize = 12;
 /// Maximum number of items in a frame, and so of records in a chunk of a transfer table.
 pub const MAX_ITEMS: usize = 4096;
-/// Size of an item in bytes.
+/// Size of an item (a message about one flow) in bytes.
 pub const ITEM_LEN: usize = 64;
-/// Size of a dictionary entry in bytes.
+/// Size of an entry of a frame's backend dictionary in bytes.
 const BACKEND_LEN: usize = 20;
 /// Size of the body's own header, which precedes the dictionary and the items.
 const BODY_HEADER_LEN: usize = 16;
 /// Maximum body size, reached when every item has a different backend.
 pub const MAX_BODY: usize = BODY_HEADER_LEN + MAX_ITEMS * (ITEM_LEN + BACKEND_LEN);
-/// The dictionary index of an item without a backend.
+/// The backend dictionary index of an item without a backend.
 const NO_BACKEND: u16 = u16::MAX;
 /// Maximum size of a control message. It fits an acknowledgement that refuses every item, with an index and a reason
 /// each.
 const MAX_CONTROL: usize = 64 * 1024;
 
-/// Maximum number of rows in one [`Signal::Digests`] or [`Signal::Differing`]. A row takes at most 16 bytes.
+/// Maximum number of rows (hash buckets) in one [`Signal::Digests`] or [`Signal::Differing`]. A row takes at most 16
+/// bytes.
 pub const MAX_ROWS: usize = 3072;
 
 const _: () = assert!(MAX_ROWS * 16 + 64 <= MAX_CONTROL);
@@ -73,7 +74,7 @@ pub enum Item {
     Associate {
         /// The sender's record.
         record: Record,
-        /// The record is for the receiver's cache instead of its flow table.
+        /// The record is for the receiver's flow cache instead of its flow table.
         cache: bool,
     },
     /// The flow with this creation time has ended, and so has any earlier use of its tuple.
@@ -85,7 +86,7 @@ pub enum Item {
         /// Milliseconds since the last packet that the sender knows of. A receiver that has seen a later one keeps the
         /// flow.
         idle_ms: u32,
-        /// The end applies to the receiver's cache instead of its flow table.
+        /// The end applies to the receiver's flow cache instead of its flow table.
         cache: bool,
     },
     /// The sender has seen a packet of the flow.
@@ -175,24 +176,24 @@ pub enum Signal {
     Differing {
         /// The request's [`Digests::round`].
         round: u64,
-        /// Rows whose digests differ. The receiver of this reply sends its records of those rows.
+        /// Rows whose digests differ. The receiver of this reply sends its records of those rows (hash buckets).
         rows: Vec<u32>,
     },
 }
 
-/// One member's digests for a range of rows.
+/// One member's digests for a range of rows (hash buckets).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Digests {
     /// Identifies the request.
     pub round: u64,
-    /// The sender is a previous holder of the rows. It only asks whether the receiver, a current holder, lacks any of
-    /// its records.
+    /// The sender is a previous holder (owner or backup) of the rows (hash buckets). It only asks whether the receiver,
+    /// a current holder, lacks any of its records.
     pub former: bool,
-    /// The first row of the range.
+    /// The first row (hash bucket) of the range.
     pub first: u32,
-    /// The last row of the range, inclusive.
+    /// The last row (hash bucket) of the range, inclusive.
     pub last: u32,
-    /// Row, record count and hash sum of each row in which the sender has records. At most [`MAX_ROWS`].
+    /// Row, record count and hash sum of each row (hash bucket) in which the sender has records. At most [`MAX_ROWS`].
     pub rows: Vec<(u32, u32, u64)>,
 }
 
@@ -203,16 +204,16 @@ pub enum Frame {
     Batch {
         /// Increases by one with every batch to this peer. The acknowledgement repeats it.
         seq: u64,
-        /// At most [`MAX_ITEMS`].
+        /// The messages about single flows, at most [`MAX_ITEMS`].
         items: Vec<Item>,
     },
     /// A part of a transfer table. On the wire, every item is an [`Item::Associate`].
     Chunk {
         /// Identifies the chunk. A retransmission after a reconnect has the same id.
         id: u64,
-        /// At most [`MAX_ITEMS`].
+        /// The flow records, at most [`MAX_ITEMS`].
         records: Vec<Record>,
-        /// Sorted indexes of the records that are for the receiver's cache instead of its flow table.
+        /// Sorted indexes of the records that are for the receiver's flow cache instead of its flow table.
         cached: Vec<u16>,
     },
     /// A control message.

@@ -6,7 +6,7 @@
 //!   calling order.
 //! - [`transfer`] has pure functions that decide which records move when the row table changes.
 //! - [`digest`] finds the rows in which two holders differ.
-//! - [`codec`] is the wire format, and [`hlc`] is the clock that assigns creation times.
+//! - [`codec`] is the wire format, and [`hybrid_logical_clock`] is the clock that assigns creation times.
 //!
 //! ```text
 //!   membership: a view ──► Change ──changed_rows──► the driver visits its flow table
@@ -24,8 +24,8 @@
 pub mod codec;
 pub mod digest;
 mod flow_map;
-pub mod flows;
-pub mod hlc;
+pub mod flow_table_trait;
+pub mod hybrid_logical_clock;
 pub mod ranking;
 pub mod replicator;
 pub mod transfer;
@@ -35,7 +35,7 @@ mod testing;
 
 pub use codec::Digests;
 pub use digest::{RowDigest, differing_rows, row_digests};
-pub use flows::{FlowVersion, Flows};
+pub use flow_table_trait::{FlowVersion, Flows};
 pub use ranking::{Holders, MAX_HOLDERS, Ranking, Survivors};
 pub use replicator::{
     Config, Counters, Event, PeerError, Policy, Replicator, TransferProgress, ViewInput, aged,

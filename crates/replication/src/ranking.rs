@@ -1,29 +1,31 @@
-//! This crate's interface to a view: which members hold which flow.
+//! This crate's interface to a membership view: which members are owner and backup of which flow.
 
 use std::collections::BTreeSet;
 
 use phalanx_flow::{FlowKey, MemberId};
 
-/// Maximum number of holders of a row: the owner and two backups (`backups = 2`).
+/// Maximum number of holders of a row (hash bucket): the owner and two backups (`backups = 2`).
 pub const MAX_HOLDERS: usize = 3;
 
-/// The holders of a row: the owner first, then the backups, padded with `None`.
+/// The holders of a row (hash bucket): the owner first, then the backups, padded with `None`.
 pub type Holders = [Option<MemberId>; MAX_HOLDERS];
 
-/// A row table as the replicator sees it: every row has an owner and one or two backups.
+/// A row table as the replicator sees it: every row (hash bucket) has an owner and one or two backups.
 ///
 /// The daemon, the simulator and the tests each provide one. It must not change after it is passed to the replicator.
 pub trait Ranking: Send + Sync {
-    /// The row of the flow with this key and creation time. It is less than [`Ranking::row_count`].
+    /// The row (hash bucket) of the flow with this key and creation time. It is less than [`Ranking::row_count`].
     fn row_of(&self, key: &FlowKey, created_at: u64) -> u32;
 
-    /// The holders of `row`, or none if the row does not exist. If there are too few members, all of them are holders.
+    /// The holders (owner and backups) of `row`, or none if the row (hash bucket) does not exist. If there are too few
+    /// members, all of them are holders.
     fn holders(&self, row: u32) -> Holders;
 
-    /// The number of rows, which is equal for all rankings of one cluster.
+    /// The number of rows (hash buckets), which is equal for all row tables of one cluster.
     fn row_count(&self) -> u32;
 
-    /// Whether a flow's row depends on the site where it began, so that two connections of one tuple may have different holders.
+    /// Whether a flow's row (hash bucket) depends on the site where it began, so that two connections of one tuple may
+    /// have different holders (owner and backups).
     fn is_by_site(&self) -> bool {
         false
     }
@@ -34,7 +36,7 @@ pub(crate) fn holders_of<'a>(ranking: &'a dyn Ranking, row: u32) -> impl Iterato
     ranking.holders(row).into_iter().flatten()
 }
 
-/// The live members, and which of them still have the records that they held under the old table.
+/// The live members, and which of them still have the records that they had as owner or backup under the old row table.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Survivors {
     /// Members that are not confirmed down, including suspected ones.

@@ -1,4 +1,5 @@
-//! The state machine that replicates records, ends and touches, and sends transfer tables. Each daemon has one.
+//! The state machine that replicates flow records, flow ends and touches (reports of recent packets), and sends
+//! transfer tables. Each daemon has one.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -9,42 +10,42 @@ use phalanx_flow::{FlowEvent, FlowEventKind, FlowKey, MemberId, Record, Requeste
 use crate::codec::{self, Digests, Frame, FrameDecoder, Item, Refusal, Signal};
 use crate::digest::RowDigest;
 use crate::flow_map::FlowMap;
-use crate::flows::{FlowVersion, Flows};
-use crate::hlc::Hlc;
+use crate::flow_table_trait::{FlowVersion, Flows};
+use crate::hybrid_logical_clock::Hlc;
 use crate::ranking::{Holders, MAX_HOLDERS};
 use crate::transfer::TransferPlan;
 
 mod cache_fill;
 mod expiry;
 mod fanout;
-mod idle;
+mod idle_records;
 mod inbound;
 mod outbox;
+mod outgoing_transfers;
 mod peer;
-mod protection;
 mod rate_limit;
-mod sending;
-mod stalled;
+mod retransmission;
 mod tombstones;
 mod tuple_reuse;
 mod types;
+mod unprotected_flows;
 
 use cache_fill::CacheFillGate;
-use idle::IdleFlows;
+use idle_records::IdleFlows;
+pub use outgoing_transfers::TransferProgress;
+use outgoing_transfers::{Chunk, Pacer, Transfer};
 use peer::Peer;
-use protection::Unprotected;
 use rate_limit::FirstPacketLimit;
-pub use sending::TransferProgress;
-use sending::{Chunk, Pacer, Transfer};
 use tombstones::CreationTimes;
 pub use types::{Config, Counters, Event, PeerError, Policy, ViewInput};
+use unprotected_flows::Unprotected;
 
 /// Maximum number of items in a batch (64 kB), so that acknowledgements return quickly and no batch blocks the stream
 /// for long.
 const BATCH_ITEMS: usize = 1024;
 /// Maximum number of unacknowledged batches per peer: enough for 160,000 items per second on a 100 ms path.
 const BATCH_WINDOW: usize = 16;
-/// Maximum number of flows queued for one peer, about 40 MB. Further flows stay unprotected, and the driver gets
+/// Maximum number of flows queued for one peer, about 40 MB. Further flows stay unprotected, and the caller gets
 /// [`Event::Overflow`].
 const MAX_BACKLOG: usize = 131_072;
 /// Maximum number of tombstones: two minutes at 2,000 ends per second. A higher rate shortens their lifetime, which is
@@ -80,7 +81,7 @@ const _: () = assert!(BATCH_ITEMS <= codec::MAX_ITEMS);
 ///               ▲  everything unacknowledged goes    │
 ///               └──back to its slot──handle_disconnected
 /// ```
-/// The states of idle flows are drawn in `replicator/idle.rs`.
+/// The states of idle flows are drawn in `replicator/idle_records.rs`.
 ///
 /// - **Inputs** (`handle_*`): call [`handle_view`](Self::handle_view) first and on every change. Then pass events,
 ///   connections, data and timeouts as they occur. `now` must be monotonic, and the [`Flows`] must always be the same
@@ -101,10 +102,10 @@ pub struct Replicator {
     last_served: Option<MemberId>,
     /// Flows owned here that a backup has not acknowledged.
     unprotected: FlowMap<Unprotected>,
-    /// Acknowledgements from members that are backups in the pending table. They are evaluated only at the switch,
+    /// Acknowledgements from members that are backups in the pending row table. They are evaluated only at the switch,
     /// because a million map updates would cost more than the rest of the transfer.
     ahead: Vec<(MemberId, FlowVersion)>,
-    /// Acknowledgements ahead of a switch that cover whole chunks of transfer tables.
+    /// Acknowledgements ahead of a row table switch that cover whole chunks of transfer tables.
     ahead_chunks: Vec<(MemberId, Chunk)>,
     /// The last stalled flow that was retransmitted, if the limit left others out. The next round continues after it.
     stalled_cursor: Option<FlowKey>,
@@ -127,7 +128,7 @@ pub fn aged(idle_ms: u32, at: Instant, now: Instant) -> u32 {
 }
 
 impl Replicator {
-    /// Creates a replicator without a view. `wall_ms` is Unix time in milliseconds.
+    /// Creates a replicator without a membership view. `wall_ms` is Unix time in milliseconds.
     ///
     /// After that the replicator uses only `now` and [`Self::raise_clock`], so a step of the system clock does not
     /// disturb creation times.
@@ -173,8 +174,8 @@ impl Replicator {
     /// The number of flows owned here whose current version some backup has not acknowledged, including flows without a
     /// backup.
     ///
-    /// With two backups, both must acknowledge: zero means that the cluster can lose as many members as a row has
-    /// backups.
+    /// With two backups, both must acknowledge: zero means that the cluster can lose as many members as a row (hash
+    /// bucket) has backups.
     pub fn unprotected(&self) -> usize {
         self.unprotected.len()
     }
@@ -184,7 +185,7 @@ impl Replicator {
         self.unprotected.contains_key(key)
     }
 
-    /// The number of idle records that await another holder's reply.
+    /// The number of idle records that await the reply of another holder (owner or backup).
     pub fn waiting_idle(&self) -> usize {
         self.idle.len()
     }
@@ -221,10 +222,10 @@ impl Replicator {
 
     // Inputs.
 
-    /// Applies a new view: the row tables, the live members and the members with a cache.
+    /// Applies a new membership view: the row tables, the live members and the members with a flow cache.
     ///
-    /// Data queued for members that are no longer live is dropped. The driver then scans the changed rows of its flow
-    /// table and calls [`Replicator::begin_transfer`].
+    /// Data queued for members that are no longer live is dropped. The caller then scans the changed rows (hash
+    /// buckets) of its flow table and calls [`Replicator::begin_transfer`].
     pub fn handle_view(&mut self, now: Instant, flows: &mut dyn Flows, view: ViewInput) {
         self.advance(now);
         for (&id, peer) in &mut self.peers {
@@ -243,7 +244,7 @@ impl Replicator {
         self.peers.retain(|id, peer| peer.connected || view.live.contains(id));
         let switched = self.view.as_ref().is_none_or(|old| !Arc::ptr_eq(&old.ranking, &view.ranking));
         if switched {
-            // Ownership can change only with the table.
+            // Ownership can change only with the row table.
             let local = Some(self.config.local);
             let owner = |key: &FlowKey, created_at: u64| {
                 view.ranking.holders(view.ranking.row_of(key, created_at))[0]
@@ -297,7 +298,7 @@ impl Replicator {
                 }
             }
             FlowEventKind::Cached if record.created_at == 0 => self.counters.misplaced += 1,
-            // This member is a holder but has the flow only in its cache: move it into the flow table.
+            // This member is an owner or backup but has the flow only in its flow cache: move it into the flow table.
             FlowEventKind::Cached
                 if self.holders(&record.key, record.created_at).contains(&Some(self.config.local)) =>
             {
@@ -397,7 +398,7 @@ impl Replicator {
         self.finish_transfers();
     }
 
-    /// Asks `peer` to compare its records of the rows `first..=last` with `held`, which must be the
+    /// Asks `peer` to compare its records of the rows (hash buckets) `first..=last` with `held`, which must be the
     /// [`crate::row_digests`] of exactly those rows. Returns the number of replies ([`Event::Differing`]) to expect for
     /// `round`, or 0 if the peer is not connected.
     pub fn compare(
@@ -428,7 +429,7 @@ impl Replicator {
         count
     }
 
-    /// Replies to a peer's [`Event::Digests`] with the rows that differ.
+    /// Replies to a peer's [`Event::Digests`] with the rows (hash buckets) that differ.
     pub fn answer(&mut self, peer: MemberId, round: u64, rows: Vec<u32>) {
         if let Some(peer) = self.peers.get_mut(&peer).filter(|peer| peer.connected) {
             peer.controls.push_back(Signal::Differing { round, rows });
@@ -457,7 +458,7 @@ impl Replicator {
         None
     }
 
-    /// The next event for the driver.
+    /// The next event for the caller.
     pub fn poll_event(&mut self) -> Option<Event> {
         self.events.pop_front()
     }
@@ -544,13 +545,13 @@ impl Replicator {
         self.view.as_ref().map_or_else(Holders::default, |view| view.ranking.holders(row))
     }
 
-    /// The holders of `row` in the pending table.
+    /// The owner and backups of `row` in the pending table.
     fn pending_holders(&self, row: u32) -> Holders {
         let pending = self.view.as_ref().and_then(|view| view.pending.as_ref());
         pending.map_or_else(Holders::default, |pending| pending.holders(row))
     }
 
-    /// The row of a flow. It is the same in all tables of a cluster.
+    /// The row (hash bucket) of a flow. It is the same in all row tables of a cluster.
     fn row_of(&self, key: &FlowKey, created_at: u64) -> u32 {
         self.view.as_ref().map_or(0, |view| view.ranking.row_of(key, created_at))
     }

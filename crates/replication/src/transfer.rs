@@ -32,9 +32,9 @@ use crate::ranking::{Holders, Ranking, Survivors, holders_of};
 pub struct Change<'a> {
     /// The local member.
     pub local: MemberId,
-    /// The table before the change.
+    /// The row table before the change.
     pub old: &'a dyn Ranking,
-    /// The table after the change.
+    /// The row table after the change.
     pub new: &'a dyn Ranking,
     /// The live members, and which of them have lost their flow tables.
     pub survivors: &'a Survivors,
@@ -47,9 +47,9 @@ pub struct Change<'a> {
 /// A transfer that was sent ahead of a planned change, and that replication has kept up to date since.
 #[derive(Clone, Copy)]
 pub struct Ahead<'a> {
-    /// The table that was current then. Each row's owner in it sent the row.
+    /// The row table that was current when the transfer was sent. Each row's owner in it sent the row's records.
     pub base: &'a dyn Ranking,
-    /// The pending table. Its holders received the records.
+    /// The pending row table. Its holders (owner and backups) received the records.
     pub ranking: &'a dyn Ranking,
     /// The members that have not restarted since.
     pub members: &'a BTreeSet<MemberId>,
@@ -61,7 +61,7 @@ impl Ahead<'_> {
     }
 }
 
-/// What the local member does with an entry of its flow table when the table changes.
+/// What the local member does with an entry of its flow table when the row table changes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum LocalAction {
     /// The member keeps its role as owner or backup. This also applies to a new holder whose record arrived before the
@@ -71,7 +71,8 @@ pub enum LocalAction {
     Promote,
     /// The owner becomes the backup \[662\].
     Demote,
-    /// The member loses the row, and keeps the record as a previous holder until the handover ends \[666\].
+    /// The member loses the row (hash bucket), and keeps the record as a previous owner or backup until the handover
+    /// ends \[666\].
     LoseRow,
 }
 
@@ -80,9 +81,9 @@ pub enum LocalAction {
 pub struct TransferPlan {
     /// The records for each new holder's flow table.
     pub holders: BTreeMap<MemberId, Vec<Record>>,
-    /// The records for the cache of each member that has one and is not a holder.
+    /// The records for the flow cache of each member that has one and is not an owner or backup.
     pub caches: BTreeMap<MemberId, Vec<Record>>,
-    /// The local action for each record of a changed row, in input order.
+    /// The local action for each record of a changed row (hash bucket), in input order.
     pub local: Vec<(FlowKey, LocalAction)>,
 }
 
@@ -99,21 +100,22 @@ impl TransferPlan {
 }
 
 impl Change<'_> {
-    /// Whether the flows of `row` may have to move: its holders or their order change, or a holder has lost its flow
-    /// table.
+    /// Whether the flows of `row` may have to move: its holders (owner and backups) or their order change, or a holder
+    /// has lost its flow table.
     pub fn affects(&self, row: u32) -> bool {
         let old = self.old.holders(row);
         let new = self.new.holders(row);
         old != new || new.iter().flatten().any(|member| self.survivors.without_flows.contains(member))
     }
 
-    /// The member that sends the flows of `row`: the first old holder that still has its flow table. If there is none,
-    /// every member sends the records that it has from an earlier table.
+    /// The member that sends the flows of `row`: the first old holder (owner or backup) that still has its flow table.
+    /// If there is none, every member sends the records that it has from an earlier row table.
     pub fn sender(&self, row: u32) -> Option<MemberId> {
         holders_of(self.old, row).find(|&member| self.survivors.keeps_state(member))
     }
 
-    /// Whether we send the flows of `row`, either as [`Self::sender`] or in place of suspected holders.
+    /// Whether we send the flows of `row`, either as [`Self::sender`] or in place of suspected holders (owners or
+    /// backups).
     fn sends(&self, row: u32) -> bool {
         let is_counted_on =
             |member: &MemberId| *member == self.local || !self.survivors.suspects.contains(member);
@@ -121,8 +123,8 @@ impl Change<'_> {
         self.sender(row).is_none() || holders.find(is_counted_on) == Some(self.local)
     }
 
-    /// The members that need the flows of `row`: new holders that did not hold it or have lost their flow table, unless
-    /// we sent it to them ahead of the change.
+    /// The members that need the flows of `row`: new owners and backups that did not hold it or have lost their flow
+    /// table, unless we sent it to them ahead of the change.
     pub fn receivers(&self, row: u32) -> impl Iterator<Item = MemberId> {
         let old = self.old.holders(row);
         holders_of(self.new, row).filter(move |&member| {
@@ -165,8 +167,8 @@ impl Change<'_> {
         }
     }
 
-    /// The members with a cache that are not holders of `row`. They receive its records when it moves (claim 20,
-    /// \[770\]).
+    /// The members with a flow cache that are not holders (owner and backups) of `row`. They receive its records when
+    /// it moves (claim 20, \[770\]).
     fn cache_receivers(&self, row: u32) -> impl Iterator<Item = MemberId> {
         let new = self.new.holders(row);
         self.caches.iter().copied().filter(move |&member| {
@@ -175,14 +177,14 @@ impl Change<'_> {
     }
 }
 
-/// The rows whose flows may have to move, sorted. The driver scans its flow table for these rows.
+/// The rows (hash buckets) whose flows may have to move, sorted. The caller scans its flow table for these rows.
 pub fn changed_rows(change: &Change<'_>) -> impl Iterator<Item = u32> {
     (0..change.new.row_count()).filter(|&row| change.affects(row))
 }
 
-/// Applies the transfer rule to the local records of the changed rows.
+/// Applies the transfer rule to the local records of the changed rows (hash buckets).
 ///
-/// Records of unchanged rows are skipped, so a driver may pass its whole flow table. If a record arrived before the
+/// Records of unchanged rows are skipped, so a caller may pass its whole flow table. If a record arrived before the
 /// local view changed, the new owner also sends it to the new backups, so that their acknowledgements protect it.
 pub fn plan(change: &Change<'_>, records: impl IntoIterator<Item = Record>) -> TransferPlan {
     let mut plan = TransferPlan::default();
@@ -215,7 +217,7 @@ pub fn plan(change: &Change<'_>, records: impl IntoIterator<Item = Record>) -> T
     plan
 }
 
-/// Plans a transfer of all local records that `to` should hold, for a peer that has missed some
+/// Plans a transfer of all local records of which `to` is owner or backup, for a peer that has missed some
 /// ([`crate::Event::Overflow`]).
 pub fn plan_refill(
     ranking: &dyn Ranking,
@@ -230,10 +232,10 @@ pub fn plan_refill(
     TransferPlan { holders, ..TransferPlan::default() }
 }
 
-/// Plans a transfer from the cache after members have left: the cached flows of rows that lost all their old holders go
-/// to the new holders. If an old holder survives, it sends the row instead.
+/// Plans a transfer from the flow cache after members have left: the cached flows of rows (hash buckets) that lost all
+/// their old holders (owner and backups) go to the new holders. If an old holder survives, it sends the row instead.
 ///
-/// `cached` is the cache's content. With `flush_on_leave`, the driver also flushes the departed members' entries (claim
+/// `cached` is the cache's content. With `flush_on_leave`, the caller also flushes the departed members' entries (claim
 /// 20, \[750\]).
 pub fn plan_cache_offers(change: &Change<'_>, cached: impl IntoIterator<Item = Record>) -> TransferPlan {
     let mut plan = TransferPlan::default();
@@ -261,8 +263,8 @@ pub fn cache_entries_of_departed(
     departed.map(|record| record.key)
 }
 
-/// Selects the flows, given by key and creation time, that `local` does not hold in `ranking`. A previous holder drops
-/// them when the handover ends.
+/// Selects the flows, given by key and creation time, of which `local` is neither owner nor backup in `ranking`. A
+/// previous holder drops them when the handover ends.
 pub fn orphaned_keys(
     local: MemberId,
     ranking: &dyn Ranking,

@@ -1,7 +1,7 @@
 //! Generates chaos runs like the lab's: one change after another, each as soon as the cluster can tolerate a failure.
 //!
-//! Every change is within the guarantee, so almost no broken connection is [excused](crate::checks::sticky). Handover
-//! windows overlap and previous tables accumulate, which rarely happens in an ordinary one-minute run.
+//! Every change is within the guarantee, so almost no broken connection is [excused](crate::checks::backend_stickiness).
+//! Handover windows overlap and previous row tables accumulate, which rarely happens in an ordinary one-minute run.
 
 use std::time::Duration;
 

@@ -15,7 +15,7 @@ use phalanx_replication::codec::{Frame, Item, Signal};
 /// A planted fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Fault {
-    /// One member swaps owner and backup in rows where one of their IDs is odd and the other even.
+    /// One member swaps owner and backup in rows (hash buckets) where one of their IDs is odd and the other even.
     WrongTieBreak,
     /// One member never acknowledges replication.
     DroppedAck,
@@ -41,7 +41,7 @@ pub enum Fault {
     HopsNotCounted,
     /// Suspected members are not bypassed.
     SuspicionIgnored,
-    /// Records of rows that a member no longer holds are never dropped.
+    /// Records of rows (hash buckets) of which a member is no longer owner or backup are never dropped.
     FormerKept,
     /// Idle queries never report activity, so owners expire flows that are active elsewhere.
     IdleNotAsked,
@@ -63,7 +63,7 @@ pub enum Fault {
     PickedUnasked,
     /// The member where a SYN enters creates the record, instead of the acting owner.
     SynTakenAnywhere,
-    /// The SYN of a reused tuple goes straight to its backend, bypassing the other holder.
+    /// The SYN of a reused tuple goes straight to its backend, bypassing the other holder (owner or backup).
     SynNotPassedOn,
     /// Caches are filled with flows whose packets arrive by several paths.
     SpreadTaught,
@@ -71,11 +71,12 @@ pub enum Fault {
     EndedUsedAnywhere,
     /// A member never reports the flows that it forwards without holding them.
     NoReports,
-    /// A member that becomes the holder of a cached flow does not move the record into its flow table.
+    /// A member that becomes the holder (owner or backup) of a cached flow does not move the record into its flow table.
     NotInherited,
     /// Cached records are not invalidated when their tuple moves to another backend.
     NotUntaught,
-    /// Records are never marked stale after a pause or the loss of a row. Only a dedicated schedule exposes this fault.
+    /// Records are never marked stale after a pause or the loss of a row (hash bucket). Only a dedicated schedule
+    /// exposes this fault.
     AbsenceIgnored,
 }
 
@@ -165,7 +166,7 @@ impl Fault {
     }
 }
 
-/// Applies a fault to a new view. `before` is the member's previous view.
+/// Applies a fault to a new membership view. `before` is the member's previous view.
 pub(crate) fn view(fault: Option<Fault>, view: Arc<View>, before: &View) -> Arc<View> {
     let change = |change: &dyn Fn(&mut MemberView)| {
         let mut view = View::clone(&view);

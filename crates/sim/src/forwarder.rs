@@ -27,7 +27,7 @@ pub struct SimForwarder {
     elapsed_ms: Arc<AtomicU64>,
     microflow_cache: MicroflowCache,
     installs: AtomicU64,
-    /// A copy of the cache, for [`Fault::CacheUsedForSyn`].
+    /// A copy of the flow cache, for [`Fault::CacheUsedForSyn`].
     cached: Mutex<std::collections::BTreeMap<FlowKey, BackendId>>,
 }
 
@@ -36,7 +36,7 @@ fn lock<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
 }
 
 impl SimForwarder {
-    /// Creates a forwarder with empty tables and its clock at 0.
+    /// Creates a forwarder with empty flow tables and its clock at 0.
     pub(crate) fn new(
         local: MemberId,
         plan: Plan,
@@ -63,7 +63,7 @@ impl SimForwarder {
         self.elapsed_ms.store(elapsed.as_millis() as u64, Ordering::Relaxed);
     }
 
-    /// Decides on one packet and updates the tables.
+    /// Decides on one packet and updates the flow tables.
     pub(crate) fn decide(&self, packet: &Packet, arrival: &Arrival) -> Decision {
         let mut arrival = *arrival;
         decision::corrupt_arrival(self.fault, &mut arrival);
@@ -87,7 +87,7 @@ impl SimForwarder {
         (self.fault == Some(Fault::CacheUsedForSyn)).then(|| lock(&self.cached).get(key).copied()).flatten()
     }
 
-    /// Returns the installed plan.
+    /// Returns the installed forwarding plan.
     pub fn plan(&self) -> Arc<CompiledPlan> {
         self.engine.plan()
     }

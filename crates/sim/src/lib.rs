@@ -17,15 +17,15 @@
 
 mod chaos;
 pub mod checks;
-pub mod consistency;
+pub mod consistency_comparison;
+pub mod double_failure;
+pub mod fault_detection;
 pub mod faults;
 pub mod forwarder;
-pub mod losses;
 mod microflow_cache;
-pub mod planted;
 pub mod runner;
 pub mod schedule;
 pub mod settings;
-pub mod shrink;
-pub mod sites;
+pub mod shrink_schedule;
+pub mod site_incidents;
 pub mod world;

@@ -9,10 +9,10 @@ use phalanx_sim::faults::Fault;
 use phalanx_sim::runner::{self, Options};
 use phalanx_sim::schedule::ROUND;
 use phalanx_sim::settings::Settings;
-use phalanx_sim::shrink::shrink;
-use phalanx_sim::sites::Totals;
+use phalanx_sim::shrink_schedule::shrink;
+use phalanx_sim::site_incidents::Totals;
 use phalanx_sim::world::Report;
-use phalanx_sim::{consistency, losses, planted, sites};
+use phalanx_sim::{consistency_comparison, double_failure, fault_detection, site_incidents};
 
 /// Simulate a cluster in virtual time, deterministically for each seed.
 #[derive(Debug, Parser)]
@@ -82,8 +82,8 @@ struct Cli {
     #[arg(long, requires = "sites")]
     incidents: bool,
     /// Run only this incident, named as in the output of --incidents.
-    #[arg(long, requires = "sites", value_parser = |name: &str| sites::Incident::named(name).ok_or("unknown incident"))]
-    incident: Option<sites::Incident>,
+    #[arg(long, requires = "sites", value_parser = |name: &str| site_incidents::Incident::named(name).ok_or("unknown incident"))]
+    incident: Option<site_incidents::Incident>,
     /// Backups per flow, 1 or 2.
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u8).range(1..=2))]
     backups: u8,
@@ -287,7 +287,7 @@ fn faults(cli: &Cli, options: Options) -> ExitCode {
     let mut missed = false;
     let faults = cli.fault.map_or_else(|| Fault::ALL.to_vec(), |fault| vec![fault]);
     let options = Options { fault: None, ..options };
-    planted::table(&faults, cli.from, cli.seeds, cli.threads, options, |row| {
+    fault_detection::table(&faults, cli.from, cli.seeds, cli.threads, options, |row| {
         let words: Vec<String> =
             row.caught.iter().map(|(checker, seeds)| format!("*{checker}* {seeds}")).collect();
         let words = if words.is_empty() { "none".to_owned() } else { words.join(", ") };
@@ -303,15 +303,15 @@ fn faults(cli: &Cli, options: Options) -> ExitCode {
 }
 
 fn consistency(cli: &Cli) {
-    let table = consistency::table(cli.from, cli.seeds);
+    let table = consistency_comparison::table(cli.from, cli.seeds);
     print!("| change |");
-    for (_, name) in consistency::BALANCERS {
+    for (_, name) in consistency_comparison::BALANCERS {
         print!(" {name} |");
     }
     println!("\n|---|---|---|---|");
-    for (row, (kind, _)) in consistency::KINDS.iter().enumerate() {
+    for (row, (kind, _)) in consistency_comparison::KINDS.iter().enumerate() {
         print!("| {kind} |");
-        for column in 0..consistency::BALANCERS.len() {
+        for column in 0..consistency_comparison::BALANCERS.len() {
             let cell = table.get(&(row, column)).copied().unwrap_or_default();
             print!(
                 " {} of {} ({:.1} %) |",
@@ -328,8 +328,8 @@ fn print_losses(cli: &Cli) {
     println!(
         "| configuration | open | owner and backup lost | of which saved | total broken |\n|---|---|---|---|---|"
     );
-    for case in losses::CASES {
-        let loss = losses::loss(case, cli.from, cli.seeds);
+    for case in double_failure::CASES {
+        let loss = double_failure::loss(case, cli.from, cli.seeds);
         let saved = loss.orphans - loss.broken_orphans;
         println!(
             "| {} | {} | {} | {saved} ({:.0} %) | {} |",
@@ -343,22 +343,23 @@ fn print_losses(cli: &Cli) {
 }
 
 fn print_incidents(cli: &Cli) {
-    let settings = || (cli.from..cli.from + cli.seeds).map(|seed| sites::settings(seed, cli.sites.into()));
+    let settings =
+        || (cli.from..cli.from + cli.seeds).map(|seed| site_incidents::settings(seed, cli.sites.into()));
     let print = |name: &str, run: &dyn Fn(Settings) -> Report| {
         let Totals { opened, broken, longest_stall, neighbours_suspected, undecided } =
-            sites::totals(cli.sites.into(), settings().map(run));
+            site_incidents::totals(cli.sites.into(), settings().map(run));
         println!(
             "| {name} | {broken} of {opened} | {longest_stall:.1?} | {neighbours_suspected} | {undecided} |"
         );
     };
     println!("| incident | broken | longest stall | neighbours suspected | packets dropped as not_joined |");
     println!("|---|---|---|---|---|");
-    for incident in sites::Incident::all() {
+    for incident in site_incidents::Incident::all() {
         print(&incident.to_string(), &|settings| incident.run(settings));
     }
     for (near, backends) in [(true, "backends with a site"), (false, "backends without")] {
         print(&format!("every SYN is retransmitted through another site, {backends}"), &|settings| {
-            sites::detour(settings, near)
+            site_incidents::detour(settings, near)
         });
     }
 }

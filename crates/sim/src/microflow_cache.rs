@@ -9,14 +9,14 @@ use phalanx_flow::packet::Packet;
 use phalanx_flow::{Arrival, FlowKey, Verdict, flow_hash};
 use phalanx_forwarder::engine::Engine;
 
-/// The cache is kept small, so that some lines fill up.
+/// The microflow cache is kept small, so that some lines fill up.
 const BITS: u8 = 5;
 
 /// The microflow cache of one simulated forwarder.
 pub(crate) struct MicroflowCache {
     lines: Mutex<Vec<Line>>,
     plans: AtomicU32,
-    /// A planted fault that stops the cache's clock.
+    /// A planted fault that stops the microflow cache's clock.
     never_ends: bool,
 }
 
@@ -25,12 +25,12 @@ impl MicroflowCache {
         Self { lines: Mutex::new(vec![Line::default(); 1 << BITS]), plans: AtomicU32::new(0), never_ends }
     }
 
-    /// Invalidates all entries, because a new plan was installed.
+    /// Invalidates all microflow cache entries, because a new forwarding plan was installed.
     pub(crate) fn start_plan(&self) {
         self.plans.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Calls `then` with the flow's cache line.
+    /// Calls `then` with the flow's line of the microflow cache.
     fn line<T>(&self, engine: &Engine, key: &FlowKey, then: impl FnOnce(MicroflowKey, &mut Line) -> T) -> T {
         let hash = flow_hash(engine.plan().plan.seed, key);
         let now_ms = if self.never_ends { 0 } else { engine.now_ms() };
@@ -44,7 +44,7 @@ impl MicroflowCache {
         self.line(engine, key, MicroflowKey::remove);
     }
 
-    /// Decides on one packet, from the cache if possible.
+    /// Decides on one packet, from the microflow cache if possible.
     pub(crate) fn decide(&self, engine: &Engine, packet: &Packet, arrival: &Arrival) -> Decision {
         if arrival.hops == 0 && is_eligible(packet) {
             let found = self.line(engine, &packet.key, |sought, line| sought.find(line));
@@ -53,7 +53,7 @@ impl MicroflowCache {
                 return Decision { verdict, outcome: Outcome::Hit, key: packet.key, ..Decision::PASS };
             }
         }
-        // A flow without a record has no cache entry, so the path for new connections skips the cache.
+        // A flow without a record has no microflow cache entry, so the path for new connections skips the cache.
         let is_new = arrival.hops == 0 && new_flow(packet, &engine.snapshot(&packet.key)).is_some();
         let decision = engine.batch().decide(packet, arrival);
         if !is_new {

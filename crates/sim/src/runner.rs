@@ -5,11 +5,11 @@ use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use crate::checks::Violation;
-use crate::consistency;
+use crate::consistency_comparison;
 use crate::faults::Fault;
 use crate::schedule::{Schedule, generate};
 use crate::settings::Settings;
-use crate::sites::{self, Incident};
+use crate::site_incidents::{self, Incident};
 use crate::world::{Report, World, epoch};
 
 /// The options of a run.
@@ -57,7 +57,7 @@ impl Options {
         let mut schedule = match self.incident {
             Some(incident) => incident.schedule(settings),
             None if self.rounds.is_some() => Schedule::new(),
-            None if self.chaos.is_some() => consistency::schedule(settings, Vec::new()),
+            None if self.chaos.is_some() => consistency_comparison::schedule(settings, Vec::new()),
             None => generate(settings),
         };
         schedule.retain(|(at, _)| self.until.is_none_or(|until| at.as_secs_f64() < until));
@@ -74,7 +74,7 @@ impl Options {
             None => settings,
         };
         let settings = if self.incident.is_some() {
-            sites::settings(seed, self.sites)
+            site_incidents::settings(seed, self.sites)
         } else {
             settings.over_sites(self.sites)
         };

@@ -34,7 +34,7 @@ pub enum Balancer {
     Ecmp,
     /// Members with consistent hashing and local flow tables, without replication.
     LocalTables,
-    /// Phalanx.
+    /// Phalanx: members with replicated flow tables.
     Phalanx,
 }
 
@@ -56,13 +56,13 @@ pub struct Settings {
     pub members: usize,
     /// The number of members that may join later.
     pub spares: usize,
-    /// The number of rows. Production uses 65,536.
+    /// The number of rows (hash buckets). Production uses 65,536.
     pub rows: usize,
-    /// The function that ranks members for each row.
+    /// The function that ranks members for each row (hash bucket).
     pub scoring: Scoring,
     /// The seed of the flow hash and the rankings.
     pub hash_seed: FlowSeed,
-    /// The rule that places holders in sites.
+    /// The rule that places holders (owner and backups) in sites.
     pub site_rule: SiteRule,
     /// The number of sites, each with its own clients. With 1, the entry site is irrelevant.
     pub sites: usize,
@@ -82,9 +82,9 @@ pub struct Settings {
     pub flows: usize,
     /// Idle timeout of both services.
     pub idle: Duration,
-    /// Linger after a FIN.
+    /// The time for which a record is kept after a FIN.
     pub linger: Duration,
-    /// Linger after a RST.
+    /// The time for which a record is kept after a RST.
     pub reset_linger: Duration,
     /// The timeout of half-open connections.
     pub half_open: Duration,
@@ -98,7 +98,7 @@ pub struct Settings {
     pub caches: f64,
     /// Enables cache fill.
     pub uses_cache_fill: bool,
-    /// `replicate = "syn"`.
+    /// Whether flows are replicated at their first packet (`replicate = "syn"`).
     pub replicate_syn: bool,
     /// Enables replication. Negative controls turn it off.
     pub replication: bool,
@@ -110,7 +110,7 @@ pub struct Settings {
     pub skew: Duration,
     /// The maximum drift of a monotonic clock, in parts per million.
     pub drift_ppm: i64,
-    /// The table sizes of ordinary members.
+    /// The flow table sizes of ordinary members.
     pub limits: TableLimits,
     /// If set, one member's flow table holds only this many flows.
     pub cramped: Option<usize>,
@@ -122,7 +122,7 @@ pub struct Settings {
     pub fault: Option<Fault>,
     /// The interval of the control task's timer while no events are waiting.
     pub idle_tick: Duration,
-    /// The delay before a changed view is applied. It coalesces changes, as the daemon's control task does.
+    /// The delay before a changed membership view is applied. It coalesces changes, as the daemon's control task does.
     pub view_pause: Duration,
     /// The share of connections over IPv6.
     pub ipv6: f64,

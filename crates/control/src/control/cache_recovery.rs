@@ -15,18 +15,18 @@ use phalanx_replication::{
 };
 
 use super::Control;
-use super::stale::is_suspected;
+use super::stale_records::is_suspected;
 use crate::planner::TableRanking;
 
 /// Members that fail together are confirmed down within this time: a few probe rounds, even under load. It is far
 /// shorter than a tombstone's lifetime (120 s), so no ended flow is restored.
 const SNAPSHOT_LIFETIME: Duration = Duration::from_secs(10);
 
-/// The cache's content when a member was lost.
+/// The flow cache's content when a member was lost.
 pub(super) struct CacheSnapshot {
     /// The time of the latest loss. The records' idle times are as of this time.
     at: Instant,
-    /// The table from before the first loss.
+    /// The row table from before the first member was lost.
     base: Arc<TableRanking>,
     records: HashMap<FlowKey, Record>,
 }
@@ -36,8 +36,8 @@ fn is_idle(record: &Record) -> bool {
 }
 
 impl Control {
-    /// Handles departed members: sends cached flows that lost all their holders to the new holders, and flushes the
-    /// flows that the departed members owned.
+    /// Handles departed members: sends cached flows that lost all their holders (owner and backups) to the new holders,
+    /// and flushes the flows that the departed members owned.
     pub(super) fn offer_cached(&mut self, now: Instant, old: &Arc<TableRanking>, change: &Change<'_>) {
         let mut kept = self.cache_snapshot.take().unwrap_or_else(|| CacheSnapshot {
             at: now,
@@ -49,8 +49,8 @@ impl Control {
         }
         kept.at = now;
         let cached = self.flush_departed(change, &kept.base);
-        // A cache is not notified of a reused tuple, so an ended record must not override a recovered one of the next
-        // connection. An idle record from a cache fill may have ended unnoticed.
+        // A flow cache is not notified of a reused tuple, so an ended record must not override a recovered one of the
+        // next connection. An idle record from a cache fill may have ended unnoticed.
         let counts = |record: &Record| record.state.is_live() && (self.settings.cache || !is_idle(record));
         kept.records.extend(cached.into_iter().map(|record| (record.key, record)));
         kept.records.retain(|_, record| counts(record));
@@ -58,7 +58,7 @@ impl Control {
         let mut records: Vec<Record> = kept.records.values().copied().collect();
         records.sort_by_key(|record| record.key);
         let offers = plan_cache_offers(&change, records.iter().copied());
-        // Store the records that we hold from now on directly.
+        // Records of which we are now owner or backup go directly into our flow table.
         let is_held = |record: &Record| {
             let row = change.new.row_of(&record.key, record.created_at);
             change.sender(row).is_none() && change.receivers(row).any(|member| member == change.local)
@@ -70,9 +70,9 @@ impl Control {
         self.cache_snapshot = Some(kept);
     }
 
-    /// Returns the cache's content, and with `flush_on_leave` flushes the flows that departed members owned. Fresh
-    /// entries stay (rule 1). So do entries that no member would send again: those of other owners, and those without a
-    /// reachable holder in `base`.
+    /// Returns the flow cache's content, and with `flush_on_leave` flushes the flows that departed members owned. Fresh
+    /// (recently used) entries stay (rule 1). So do entries that no member would send again: those of other owners, and
+    /// those without a reachable holder in `base`.
     fn flush_departed(&self, change: &Change<'_>, base: &TableRanking) -> Vec<Record> {
         let cached = self.forwarder.cached();
         if self.settings.flush_on_leave && self.settings.cache {
@@ -89,7 +89,7 @@ impl Control {
         cached
     }
 
-    /// Drops the cache snapshot once it has expired.
+    /// Drops the snapshot of the flow cache once it has expired.
     pub(super) fn forget_cached_if_due(&mut self, now: Instant) {
         self.cache_snapshot.take_if(|kept| now.saturating_duration_since(kept.at) >= SNAPSHOT_LIFETIME);
     }

@@ -21,7 +21,8 @@ impl Control {
             self.busy = Some(now);
         }
         for event in events {
-            // A flow that we record in place of a suspected owner is an orphan here: its holders keep it.
+            // A flow that we record in place of a suspected owner is an orphan here (not in our rows): its owner and
+            // backups keep it.
             if matches!(event.kind, FlowEventKind::New | FlowEventKind::Moved)
                 && event.record.flags.has(FlowFlags::STALE)
                 && !self.is_held(&event.record)
@@ -38,7 +39,7 @@ impl Control {
         replicator.handle_event(now, &mut flows, event);
     }
 
-    /// Starts a transfer.
+    /// Starts to send transfer tables (flow records in bulk) to peers.
     pub(super) fn send(&mut self, now: Instant, transfer: TransferPlan) {
         let (replicator, mut flows) = self.with_flows(now);
         replicator.begin_transfer(now, &mut flows, transfer);
@@ -81,7 +82,7 @@ impl Control {
     }
 
     /// Reports the packets that the forwarder saw without a daemon, once other members are active. An owner whose row
-    /// has not moved has no other source for them, and would expire the flow as idle.
+    /// (hash bucket) has not moved has no other source for them, and would expire the flow as idle.
     pub(super) fn report_seen_if_due(&mut self, now: Instant) {
         let local = self.settings.local;
         let is_back = self.view.get(local).is_some_and(MemberView::is_in_force);
@@ -134,7 +135,7 @@ impl Control {
             ReplicationEvent::Overflow { peer } => {
                 let mut records = Vec::new();
                 self.forwarder.visit(&RowSet::All, &mut |record| records.push(*record));
-                // Include the records that the peer holds in the pending table.
+                // Include the records of which the peer is owner or backup in the pending row table.
                 let tables: Vec<_> =
                     [self.planner.rows.current()].into_iter().chain(self.planner.rows.pending()).collect();
                 let mut records_sent = 0;

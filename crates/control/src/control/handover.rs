@@ -10,12 +10,12 @@
 
 use std::time::{Duration, Instant};
 
-/// Delay before a member drops records that it no longer holds, which gives the other members' transfers time to
-/// finish.
+/// Delay before a member drops records of which it is no longer owner or backup, which gives the other members'
+/// transfers time to finish.
 pub(super) const SWEEP_AFTER: Duration = Duration::from_secs(1);
 
-/// Grace period for orphans. Their sender may have a newer table that assigns them to us, and a returning member takes
-/// some seconds to learn that it was readmitted.
+/// Grace period for orphans, the records that none of our row tables assigns to us. Their sender may have a newer table
+/// that assigns them to us, and a returning member takes some seconds to learn that it was readmitted.
 pub(super) const ORPHAN_GRACE: Duration = Duration::from_secs(10);
 
 /// Time after our return within which peers have sent all records that they share with us, provided that no handover is
@@ -27,7 +27,7 @@ pub(super) const STALE_PERIOD: Duration = Duration::from_secs(10);
 pub(super) struct HandoverTimers {
     /// The start of the handover.
     started_at: Option<Instant>,
-    /// The time of the next sweep of orphans.
+    /// The time of the next removal of orphans (records that no row table assigns to us).
     pub(super) sweep: Option<Instant>,
     /// No record is swept before this time, because orphans have arrived.
     pub(super) orphans: Option<Instant>,
@@ -36,7 +36,7 @@ pub(super) struct HandoverTimers {
 }
 
 impl HandoverTimers {
-    /// Handles a table switch. A handover starts if there are previous tables (`has_previous`).
+    /// Handles a table switch. A handover starts if there are previous row tables (`has_previous`).
     pub(super) fn begin(&mut self, now: Instant, has_previous: bool) {
         self.started_at = has_previous.then_some(now);
         self.sweep_soon(now);
@@ -47,7 +47,8 @@ impl HandoverTimers {
         self.sweep = Some(now + SWEEP_AFTER);
     }
 
-    /// Keeps newly arrived orphans for [`ORPHAN_GRACE`], because our view may lag.
+    /// Keeps newly arrived orphans (records that no row table assigns to us) for [`ORPHAN_GRACE`], because our view may
+    /// lag.
     pub(super) fn defer_orphan_sweep(&mut self, now: Instant) {
         self.orphans = Some(now + ORPHAN_GRACE);
         self.sweep.get_or_insert(now + ORPHAN_GRACE);

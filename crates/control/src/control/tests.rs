@@ -13,25 +13,25 @@ use phalanx_flow::score::Scoring;
 use phalanx_flow::{FlowFlags, FlowSeed, Method, Record};
 use phalanx_forwarder::conformance::frames::frame;
 use phalanx_forwarder::engine::{Clock, TableLimits};
-use phalanx_forwarder::memory::MemoryForwarder;
+use phalanx_forwarder::in_memory::MemoryForwarder;
 use phalanx_forwarder::{FlowTable as _, Handoff};
 use phalanx_membership::{ChangeRequest, MemberState, Metadata};
 use phalanx_replication::TransferPlan;
 
+use super::flow_table_preallocation::expected_records;
 use super::handover::{ORPHAN_GRACE, SWEEP_AFTER};
-use super::preallocation::expected_records;
 use super::*;
 use crate::planner::PlannerSettings;
 
-mod aging;
 mod cache_recovery;
-mod clocks;
-mod floods;
+mod clock_skew;
 mod handover;
-mod load;
-mod missing;
-mod stale;
+mod missing_member;
+mod periodic_work_cost;
+mod record_aging;
+mod stale_records;
 mod udp_eviction;
+mod unknown_flow_floods;
 
 const FLOWS: u16 = 60;
 /// The capacity of a member's flow table.
@@ -166,7 +166,8 @@ impl Cluster {
         self.deliver();
     }
 
-    /// Gives all members a view with these active and joining members, and with these current and pending digests.
+    /// Gives all members a membership view with these active and joining members, and with these current and pending
+    /// digests.
     fn see(&mut self, active: &[u32], joining: &[u32], digest: u64, pending: Option<u64>) {
         let member = |id: u32, state, change_request| MemberView {
             id: MemberId(id),
@@ -253,7 +254,7 @@ impl Cluster {
         self.forwarder(id).get(&key(n)).is_some()
     }
 
-    /// Stores every flow at its holders.
+    /// Stores every flow at its holders (owner and backups).
     fn open(&self) {
         for n in 0..FLOWS {
             for holder in self.holders(n) {
@@ -262,7 +263,7 @@ impl Cluster {
         }
     }
 
-    /// The number of flows that are at all their holders and nowhere else.
+    /// The number of flows that are at all their holders (owner and backups) and nowhere else.
     fn held(&self) -> usize {
         let exactly = |n: &u16| {
             let holders = self.holders(*n);
@@ -290,7 +291,7 @@ fn planned_join_is_ready_only_when_its_transfers_are_acknowledged() {
     assert!(!cluster.ready_for(1, 2), "its transfer has not arrived");
     let before = (0..FLOWS).filter(|n| cluster.holders(*n).contains(&3)).count();
     assert_eq!(before, 0, "the current table is unchanged");
-    // The link is back: a new connection.
+    // The link is back, so the members open a new stream.
     cluster.cut.clear();
     for (a, b) in [(1, 3), (3, 1)] {
         let now = cluster.now;
@@ -323,7 +324,7 @@ fn transfer_to_an_unreachable_joiner_is_reported_as_stuck() {
     cluster.open();
     cluster.cut = vec![(1, 3)];
     cluster.see(&[1, 2], &[3], 1, Some(2));
-    cluster.pass(crate::change::STUCK_AFTER - TICK);
+    cluster.pass(crate::planned_change::STUCK_AFTER - TICK);
     let stuck = |cluster: &Cluster| {
         cluster.emitted.iter().any(|(who, event)| {
             matches!(event, Event::StuckFor(Digest(2), peers) if *who == 1 && *peers == [MemberId(3)])
@@ -354,7 +355,7 @@ fn next_comparison_restores_records_that_one_holder_lost() {
     // The comparison that follows a change finds nothing.
     cluster.pass(Duration::from_secs(4));
     for n in 0..FLOWS {
-        // Owners and backups in turn.
+        // Drop records at owners and backups alternately.
         let lost = cluster.holders(n)[usize::from(n % 2)];
         assert!(cluster.forwarder(lost).remove(&key(n), 0, Duration::ZERO));
     }
@@ -365,7 +366,7 @@ fn next_comparison_restores_records_that_one_holder_lost() {
     assert_eq!(cluster.held(), usize::from(FLOWS));
     let repaired: u64 = cluster.members.values().map(|(control, _)| control.repair_counters().records).sum();
     assert!(repaired >= u64::from(FLOWS));
-    // Once more: there is nothing to do.
+    // A second comparison finds nothing to repair.
     cluster.pass(REPAIR_EVERY + 4 * TICK);
     let again: u64 = cluster.members.values().map(|(control, _)| control.repair_counters().records).sum();
     assert_eq!(again, repaired);
@@ -406,8 +407,8 @@ fn unknown(cluster: &Cluster, port: u16) -> &'static str {
     }
 }
 
-/// A member that returns from a partition owns every row until gossip arrives. It must ask the lost members instead of
-/// guessing.
+/// A member that returns from a partition owns every row (hash bucket) until gossip arrives. It must ask the lost
+/// members instead of guessing.
 #[test]
 fn after_losing_half_of_the_members_they_are_asked_until_presumed_down() {
     let mut cluster = Cluster::new(&[1, 2, 3]);
@@ -437,7 +438,7 @@ fn after_losing_half_of_the_members_they_are_asked_until_presumed_down() {
     assert!(!cluster.members[&1].0.planner().rows.lost_half());
 }
 
-/// Members 3 and 4 are lost and presumed down, their rows move, and then another member is lost.
+/// Members 3 and 4 are lost and presumed down, their rows (hash buckets) move, and then another member is lost.
 #[test]
 fn members_presumed_down_are_not_asked_after_a_later_loss() {
     for presumed_down in [true, false] {
@@ -460,7 +461,7 @@ fn members_presumed_down_are_not_asked_after_a_later_loss() {
         let suspected = plan.members.iter().filter(|member| member.liveness == Liveness::Suspect);
         let suspected: Vec<u32> = suspected.map(|member| member.id.0).collect();
         assert_eq!(suspected, if presumed_down { vec![2] } else { vec![2, 3, 4, 5] });
-        // Members that are presumed down are not previous holders.
+        // Members that are presumed down are not asked as previous owners or backups.
         let asked = plan.previous.expect("rows");
         let slot_of_3 = cluster.members[&1].0.planner().rows.slot_of(MemberId(3));
         assert_eq!(asked.iter().any(|row| row.ranks.contains(&slot_of_3)), !presumed_down);
@@ -511,7 +512,7 @@ fn refused_flows_are_retransmitted_until_the_backup_has_room() {
     assert!(cluster.members[&1].0.replicator().counters().retransmitted > 0);
 }
 
-/// The holders of each row.
+/// The owner and backups of each row (hash bucket).
 struct Rows(Vec<[Option<MemberId>; 3]>);
 
 impl Ranking for Rows {

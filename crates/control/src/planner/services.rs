@@ -1,23 +1,23 @@
-//! The services of a plan, with their current and previous slot tables.
+//! The services of a forwarding plan, with their current and previous slot tables (hash slot to backend).
 
 use std::collections::{HashMap, HashSet, VecDeque};
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use phalanx_flow::slots::RankedBackend;
+use phalanx_flow::backend_slots::RankedBackend;
 use phalanx_flow::{BackendId, BackendIndex, BackendList, FlowKey, FlowSeed};
 use phalanx_forwarder::{PlanService, SlotSet, Slots};
 
-use super::backends::Backends;
-use super::preferences::Preferences;
+use super::backend_indexes::Backends;
+use super::site_backend_history::Preferences;
 use super::{REMAPPED, service_key};
 
 /// Time between the last contact with a member and its suspicion. The member may have missed backend changes made
 /// within this time.
 const SUSPICION_DELAY: Duration = Duration::from_secs(1);
 
-/// Maximum number of previous slot tables per service.
+/// Maximum number of previous slot tables (hash slot to backend) per service.
 const MAX_PREVIOUS_SLOTS: usize = 8;
 
 /// A configured service: its address, backends and flow timeouts.
@@ -25,13 +25,13 @@ const MAX_PREVIOUS_SLOTS: usize = 8;
 pub struct Service {
     /// The VIP.
     pub address: IpAddr,
-    /// Port.
+    /// The service's port.
     pub port: u16,
     /// IP protocol number: 6 or 17.
     pub protocol: u8,
     /// All its backends, including those that take no new flows.
     pub backends: Vec<BackendId>,
-    /// A flow that no holder has seen for this long is idle.
+    /// A flow that no owner or backup has seen for this long is idle.
     pub idle: Duration,
     /// How long a closing flow is kept after its last packet.
     pub linger: Duration,
@@ -61,7 +61,7 @@ impl Service {
     }
 }
 
-/// One service.
+/// The planner's state for one service.
 #[derive(Clone)]
 pub(super) struct ServicePlan {
     pub(super) config: Service,
@@ -73,7 +73,7 @@ pub(super) struct ServicePlan {
     /// used them.
     previous_slots: VecDeque<(Arc<Slots>, Instant)>,
     preferences: Preferences,
-    /// The slot table of the lost site.
+    /// The slot table (hash slot to backend) that the lost site used.
     lost_slots: Option<Arc<Slots>>,
     remapped: Option<Remapped>,
     pub(super) failed: Vec<BackendId>,
@@ -81,7 +81,7 @@ pub(super) struct ServicePlan {
     pub(super) removed_backends: Vec<BackendId>,
 }
 
-/// Recently remapped slots.
+/// The hash slots whose backend changed recently.
 #[derive(Clone)]
 struct Remapped {
     between: VecDeque<Arc<Slots>>,
@@ -106,13 +106,13 @@ impl ServicePlan {
         }
     }
 
-    /// Builds the slot table for `usable`, or returns `None` if those are the current backends.
+    /// Builds the slot table (hash slot to backend) for `usable`, or returns `None` if those are the current backends.
     pub(super) fn slots_of(&self, usable: &[RankedBackend], backends: &Backends) -> Option<Slots> {
         let index_of = |id: &BackendId| backends.index(id).unwrap_or(BackendIndex::NONE);
         (self.usable != usable).then(|| Slots::new(BackendList::new(self.key, usable), index_of))
     }
 
-    /// Builds the slot table that the lost site `site` used at `last_contact`.
+    /// Builds the slot table (hash slot to backend) that the lost site `site` used at `last_contact`.
     fn lose_site(&mut self, site: u8, last_contact: Instant, backends: &Backends) {
         // TCP only: an unknown datagram more likely starts a flow of a local client, and the lost site's backends may
         // be unreachable.
@@ -123,7 +123,7 @@ impl ServicePlan {
         self.lost_slots = usable.and_then(|usable| self.slots_of(usable, backends)).map(Arc::new);
     }
 
-    /// The slots that differ between the current table and `slots`.
+    /// The hash slots that differ between the current slot table and `slots`.
     pub(super) fn changes_to(&self, slots: &Arc<Slots>) -> SlotSet {
         SlotSet::differing([Arc::clone(&self.slots), Arc::clone(slots)])
     }
@@ -143,7 +143,7 @@ impl ServicePlan {
         }
         let set = Arc::new(SlotSet::differing(between.iter().cloned()));
         self.remapped = Some(Remapped { between, set, until: now + REMAPPED });
-        // A table without backends forwarded no flow.
+        // A slot table without backends forwarded no flow.
         if !previous.is_empty() {
             self.previous_slots.push_back((previous, now));
         }
@@ -152,7 +152,7 @@ impl ServicePlan {
         }
     }
 
-    /// The slot table at `time`, if it has been replaced since.
+    /// The slot table (hash slot to backend) at `time`, if it has been replaced since.
     fn slots_at(&self, time: Instant) -> Option<&Arc<Slots>> {
         self.previous_slots.iter().find(|(_, until)| *until > time).map(|(slots, _)| slots)
     }
@@ -228,7 +228,7 @@ impl Services {
         self.plans.get_mut(index)
     }
 
-    /// The index of the service `name`.
+    /// The position of the service `name` in the service list.
     pub(super) fn position(&self, name: &ServiceName) -> Option<usize> {
         self.indexes.get(name).copied()
     }
@@ -249,7 +249,8 @@ impl Services {
         slots.flat_map(|slots| slots.backends().to_vec()).collect()
     }
 
-    /// See [`Planner::set_usable_by_site`](super::Planner::set_usable_elsewhere).
+    /// Sets the backends for new flows at every site. See
+    /// [`Planner::set_usable_by_site`](super::Planner::set_usable_by_site).
     pub(super) fn set_usable_by_site(&mut self, usable: &[Vec<Vec<RankedBackend>>], now: Instant) {
         for (index, plan) in self.plans.iter_mut().enumerate() {
             let lists = usable.iter().map(|of_site| of_site.get(index).cloned().unwrap_or_default());
@@ -257,7 +258,8 @@ impl Services {
         }
     }
 
-    /// See [`Planner::note_lost_site`](super::Planner::note_lost_site).
+    /// Detects the loss of a remote site, whose last owners are suspected, gone or restarted without their flows. See
+    /// [`Planner::note_lost_site`](super::Planner::note_lost_site).
     pub(super) fn lose_site(&mut self, site: u8, backends: &Backends) {
         let Some((last_contact, _)) = self.last_contact else { return };
         for plan in &mut self.plans {
@@ -270,7 +272,7 @@ impl Services {
         self.plans.iter_mut().for_each(|plan| plan.lost_slots = None);
     }
 
-    /// See [`Planner::note_missing`](super::Planner::note_missing).
+    /// Notes that members are suspected or lost. See [`Planner::note_missing`](super::Planner::note_missing).
     pub(super) fn note_missing(&mut self, now: Instant, newly: bool, agreed: Option<Instant>) {
         let last_contact = match self.last_contact {
             Some((at, _)) if !newly => at,
@@ -282,7 +284,8 @@ impl Services {
         self.last_contact = Some((last_contact, now + REMAPPED));
     }
 
-    /// See [`Planner::expire`](super::Planner::expire).
+    /// Expires remapped hash slots, previous slot tables and the newness of a suspicion. See
+    /// [`Planner::expire`](super::Planner::expire).
     pub(super) fn expire(&mut self, now: Instant) -> bool {
         let mut changed = self.last_contact.take_if(|(_, until)| *until <= now).is_some();
         if changed {

@@ -172,7 +172,7 @@ fn other_side(id: u32) -> MemberView {
     MemberView { admitted: false, ..requesting(active(id), 100) }
 }
 
-/// The previous owners in member 1's plan, with `members` in its view.
+/// The previous owners in member 1's forwarding plan, with `members` in its view.
 fn asked_among(planner: &mut Planner, members: Vec<MemberView>) -> BTreeSet<Option<MemberId>> {
     let view = pending(2, members);
     planner.rows.set_view(&view, true).unwrap();
@@ -193,7 +193,7 @@ fn other_side_of_a_partition_is_asked_by_its_own_table_until_the_merge() {
     let alive =
         |plan: &Plan, id: u32| plan.members[usize::from(planner.rows.slot_of(MemberId(id)).0)].liveness;
     assert_eq!(alive(&planner.plan(), 2), Liveness::Alive);
-    // After the merge, the previous table is the one in which member 1 was alone.
+    // After the merge, the previous row table is the one in which member 1 was alone.
     assert_eq!(asked_among(&mut planner, vec![active(1), active(2), active(3)]), ids(&[1]));
 }
 
@@ -229,7 +229,7 @@ fn new_boot_moves_no_row_but_loses_the_flows() {
     assert!(planner.rows.set_view(&view(2, vec![active(1), renewed, active(3)]), true).unwrap().is_none());
 }
 
-/// The ids of a row's previous holders, in rank order.
+/// The ids of a row's previous owners and backups, in rank order.
 fn asked_in(plan: &Plan, row: usize) -> Vec<Option<MemberId>> {
     let ranks = plan.previous.as_ref().expect("a handover is in progress")[row].ranks;
     ranks.into_iter().filter(|slot| slot.is_some()).map(|slot| id_at(plan, slot)).collect()
@@ -401,12 +401,12 @@ fn slots_from_the_last_contact_apply_while_a_member_is_missing() {
     planner.set_services(std::slice::from_ref(&two));
     planner.set_usable(0, &ranked(&two), after(0));
     let before = planner.plan().services[0].slots.clone();
-    // The slot table for unknown flows: none besides the current one, `before`, or another.
+    // The slot table (hash slot to backend) for unknown flows: none besides the current one, `before`, or another.
     let earlier = |planner: &Planner| {
         let earlier = planner.plan().services[0].earlier.clone();
         earlier.map(|slots| if Arc::ptr_eq(&slots, &before) { "before" } else { "others" })
     };
-    // A service that has just got its first backends has no earlier table.
+    // A service that has just got its first backends has no earlier slot table.
     planner.note_missing(after(500), true, None);
     assert_eq!(earlier(&planner), None);
     assert!(planner.expire(after(20_000)));
@@ -649,7 +649,7 @@ fn holders_before(plan: &Plan) -> Vec<[Option<MemberId>; 2]> {
     rows.iter().map(|row| [id_at(plan, row.ranks[0]), id_at(plan, row.ranks[1])]).collect()
 }
 
-/// Connections would break if their packets went to previous holders that have long been gone.
+/// Connections would break if their packets went to previous owners and backups that have long been gone.
 #[test]
 fn next_table_is_asked_if_previous_owner_and_backup_are_gone() {
     let mut planner = of_three();
@@ -671,7 +671,7 @@ fn next_table_is_asked_if_previous_owner_and_backup_are_gone() {
     assert!(lost.iter().all(|row| !gone(&asked[*row])), "a live member is asked");
 }
 
-/// A returning member's table is unknown until its metadata arrives, so the guard must last until then.
+/// A returning member's row table is unknown until its metadata arrives, so the guard must last until then.
 #[test]
 fn lost_members_stay_suspected_until_their_metadata_returns() {
     let mut planner = of_three();

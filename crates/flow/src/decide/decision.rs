@@ -24,14 +24,14 @@ pub enum Verdict {
     Hold,
 }
 
-/// An outgoing hand-off.
+/// An outgoing hand-off: a packet that is passed to another member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct HandOff {
     /// The member that receives the packet.
     pub to: MemberSlot,
     /// The hop count to write into the header.
     pub hops: u8,
-    /// The member that a legacy receiver may return the packet to, or [`MemberSlot::NONE`].
+    /// The member that a legacy (version 0.1) receiver may return the packet to, or [`MemberSlot::NONE`].
     pub bypassed: MemberSlot,
     /// Becomes the receiver's [`Arrival::known`](super::Arrival::known).
     pub known: bool,
@@ -55,8 +55,8 @@ impl HandOff {
         Self { to, hops, bypassed, known: false, wire_version, meta: 0, rows: 0, ports, token: 0 }
     }
 
-    /// The hand-off as its receiver sees it. Slots are local to a member, so the caller supplies the ids of the sender
-    /// and of the member in the slot `bypassed`.
+    /// The hand-off as its receiver sees it. Member slots are local to a member, so the caller supplies the ids of the
+    /// sender and of the member in the slot `bypassed`.
     pub const fn arrival(&self, sender: MemberId, bypassed: Option<MemberId>) -> Arrival {
         let Self { hops, known, wire_version, meta, rows, ports, token, .. } = *self;
         let requester = Requester { member: sender, token };
@@ -82,7 +82,7 @@ pub enum DropReason {
     NotJoined = 3,
 }
 
-/// The change to the flow table or the cache.
+/// The change to the flow table or the flow cache.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Action {
     /// Change nothing.
@@ -91,9 +91,9 @@ pub enum Action {
     Insert,
     /// Overwrite the flow table entry that was read.
     Update,
-    /// Overwrite the cache entry that was read.
+    /// Overwrite the flow cache entry that was read.
     UpdateCache,
-    /// Insert the entry into the cache, replacing any existing one. It holds the token of a pending cache fill.
+    /// Insert the entry into the flow cache, replacing any existing one. It holds the token of a pending cache fill.
     Await,
 }
 
@@ -111,7 +111,7 @@ pub enum Outcome {
     New = 3,
     /// Forwarded by a record in the flow table.
     Hit = 4,
-    /// Forwarded by a record in the cache.
+    /// Forwarded by a record in the flow cache.
     CacheHit = 5,
     /// Forwarded to the hashed backend, because no member had a record of the flow.
     Recovered = 6,
@@ -143,9 +143,9 @@ pub struct Decision {
     pub key: FlowKey,
     /// The flow hash, which also selects the queue and the outer source port.
     pub hash: u64,
-    /// The index of the flow's service, whose timeouts apply.
+    /// The index of the flow's service in the forwarding plan, whose timeouts apply.
     pub service: u32,
-    /// The change to the flow table or the cache.
+    /// The change to the flow table or the flow cache.
     pub action: Action,
     /// The entry that `action` writes.
     pub entry: FlowEntry,
@@ -153,9 +153,9 @@ pub struct Decision {
     pub event: Option<FlowEventKind>,
     /// The event's [`FlowEvent::urgent`](crate::FlowEvent::urgent).
     pub urgent: bool,
-    /// Remove the key from the cache.
+    /// Remove the key from the flow cache.
     pub erase_cache: bool,
-    /// Store the ports of a fragmented packet under its fragment key.
+    /// Store the ports of a fragmented packet under the key that all its fragments share.
     pub store_fragment_ports: bool,
 }
 
@@ -210,7 +210,7 @@ impl Decision {
         self.end(Verdict::Drop(reason), Outcome::Dropped);
     }
 
-    /// Inserts `entry` into the flow table, replacing the flow's records there and in the cache.
+    /// Inserts `entry` into the flow table, replacing the flow's records there and in the flow cache.
     #[inline(always)]
     pub(crate) const fn insert(&mut self, entry: FlowEntry) {
         (self.entry, self.action, self.erase_cache) = (entry, Action::Insert, true);

@@ -60,7 +60,7 @@ pub fn hit<T: Tables>(packet: &Packet, tables: &T) -> Option<Hit> {
 pub struct Hit {
     /// The backend to forward the packet to.
     pub backend: BackendIndex,
-    /// The index of the flow's service.
+    /// The index of the flow's service in the forwarding plan.
     pub service: u32,
     /// A report of the flow was due and this member is its owner, so the caller also sets `last_reported_ms` to now.
     pub is_owner_report_due: bool,
@@ -87,7 +87,7 @@ pub fn new_flow<T: Tables>(packet: &Packet, tables: &T) -> Option<NewFlow> {
     if row.owner() != local.slot || !local.slot.is_some() || !local.leased {
         return None;
     }
-    // Read early, so that the memory accesses for the row, the slot and the flow table overlap.
+    // Read early, so that the memory accesses for the row, the backend's hash slot and the flow table overlap.
     #[expect(clippy::cast_possible_truncation, reason = "the slot is the low 16 bits of the hash")]
     let choice = tables.hashed_choice(service.index, hash as u16, Began::Now);
     let is_used = tables.flow(&packet.key).is_some() || tables.cached(&packet.key).is_some();
@@ -107,7 +107,8 @@ pub fn new_flow<T: Tables>(packet: &Packet, tables: &T) -> Option<NewFlow> {
 pub struct NewFlow {
     /// The entry to insert. Its backend receives the packet.
     pub entry: FlowEntry,
-    /// See [`Decision::urgent`](super::Decision::urgent).
+    /// Whether the record is replicated at once, without waiting for the client's ACK. See
+    /// [`Decision::urgent`](super::Decision::urgent).
     pub urgent: bool,
     /// The flow hash.
     pub hash: u64,

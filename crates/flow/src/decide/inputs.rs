@@ -23,8 +23,8 @@ pub struct Arrival {
     pub ports: Option<[[u8; 2]; 2]>,
     /// The hand-off's metadata: the members that the packet has visited and the newest record that it has met. 0: none.
     pub meta: u64,
-    /// The [names](crate::Row::with_names) of the rows that `meta` refers to, in the sender's current and previous table. 0:
-    /// the sender named no rows.
+    /// The [names](crate::Row::with_names) of the rows (hash buckets) that `meta` refers to, in the sender's current
+    /// and previous row table. 0: the sender named no rows.
     pub rows: u32,
     /// The sender, with a token if it requests a cache fill.
     pub requester: Requester,
@@ -47,10 +47,10 @@ impl Arrival {
 /// The local member's state, as far as the decision needs it.
 #[derive(Clone, Copy, Debug)]
 pub struct Local {
-    /// This member's slot in the plan.
+    /// This member's slot: its index in the forwarding plan's member list.
     pub slot: MemberSlot,
-    /// This member has its lease. Without one it hands packets off, and starts connections only in rows that have no
-    /// other holder.
+    /// This member has its lease (the right to act as an owner). Without one it hands packets off, and starts
+    /// connections only in rows (hash buckets) that have no other holder.
     pub leased: bool,
     /// This member's site number with `owner_site = "entry"`, or else 0.
     pub site: u8,
@@ -76,9 +76,9 @@ pub enum ServiceMatch {
 /// A service's settings, as far as the decision needs them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Service {
-    /// The service's index in the plan.
+    /// The service's index in the forwarding plan's service list.
     pub index: u32,
-    /// The idle timeout: a flow expires if no holder has seen it for this long.
+    /// The idle timeout: a flow expires if no owner or backup has seen it for this long.
     pub idle_ms: u32,
     /// The timeout of a flow whose client has sent a FIN.
     pub linger_ms: u32,
@@ -94,22 +94,23 @@ pub struct Service {
 pub enum Began {
     /// The connection begins with this packet.
     Now,
-    /// The connection began earlier, and its record was lost with a member. The table from the time when that member
-    /// was last reachable applies.
+    /// The connection began earlier, and its record was lost with a member. The backend table from the time when that
+    /// member was last reachable applies.
     Earlier,
 }
 
-/// The hashed backend of a slot.
+/// The backend that consistent hashing gives one hash slot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Choice {
     /// The backend, or [`BackendIndex::NONE`] if the service has none.
     pub backend: BackendIndex,
-    /// The slot's backend is changing, or changed within the last 10 s. Flows in such a slot are replicated
+    /// The hash slot's backend is changing, or changed within the last 10 s. Flows in such a slot are replicated
     /// immediately.
     pub remapped: bool,
 }
 
-/// The tables that the decision reads. They must present one snapshot for the duration of a packet.
+/// The row tables, backend tables and flow tables that the decision reads. They must present one snapshot for the
+/// duration of a packet.
 pub trait Tables {
     /// The local member.
     fn local(&self) -> Local;
@@ -124,24 +125,24 @@ pub trait Tables {
     }
     /// Looks up the key's destination address, port and protocol among the services.
     fn service(&self, key: &FlowKey) -> ServiceMatch;
-    /// The row number of a flow that entered at `site`.
+    /// The number of the row (hash bucket) of a flow that entered at `site`.
     fn row_of(&self, key: &FlowKey, hash: u64, site: u8) -> u32;
     /// [`Self::row_of`] for callers that have no other use for the flow hash.
     #[inline(always)]
     fn hashed_row_of(&self, key: &FlowKey, seed: FlowSeed, site: u8) -> u32 {
         self.row_of(key, flow_hash(seed, key), site)
     }
-    /// A row of the current table.
+    /// A row (hash bucket) of the current table.
     fn row(&self, row: u32) -> Row;
-    /// A row of the previous table, or `None` outside a handover.
+    /// A row (hash bucket) of the previous table, or `None` outside a handover.
     fn previous_row(&self, row: u32) -> Option<Row>;
     /// This member's view of another member's liveness.
     fn liveness(&self, slot: MemberSlot) -> Liveness;
-    /// A member's slot in the plan, or [`MemberSlot::NONE`] if the member is unknown.
+    /// A member's slot (index in the forwarding plan's member list), or [`MemberSlot::NONE`] if the member is unknown.
     fn slot_of(&self, id: MemberId) -> MemberSlot;
     /// Looks a flow up in the flow table, which includes half-open flows.
     fn flow(&self, key: &FlowKey) -> Option<FlowEntry>;
-    /// Looks a flow up in the cache.
+    /// Looks a flow up in the flow cache.
     fn cached(&self, key: &FlowKey) -> Option<FlowEntry>;
     /// Whether this service's flows must be evicted from the backend. Called only if [`Service::evict_failed`] is set.
     fn has_failed(&self, service: u32, backend: BackendIndex) -> bool;
@@ -149,7 +150,7 @@ pub trait Tables {
     fn hashed_choice(&self, service: u32, slot: u16, began: Began) -> Choice;
     /// The ports of a fragmented packet, by [`Packet::fragment_key`](crate::packet::Packet::fragment_key).
     fn fragment_ports(&self, key: &FlowKey) -> Option<[[u8; 2]; 2]>;
-    /// Whether a handover is in progress.
+    /// Whether a handover (the period after a membership change) is in progress.
     #[inline(always)]
     fn is_in_handover(&self) -> bool {
         self.previous_row(0).is_some()

@@ -126,7 +126,7 @@ impl HandOffHeader {
         Self { bypassed: sender.member, token: sender.token, ..self }
     }
 
-    /// Sets the names of the rows that the metadata refers to.
+    /// Sets the names of the rows (hash buckets) that the metadata refers to.
     #[inline(always)]
     #[must_use]
     pub const fn with_rows(self, rows: u32) -> Self {
@@ -218,7 +218,7 @@ pub enum HandOffError {
     UnknownOption,
     /// The hand-off option is missing, duplicated or of the wrong length.
     NoOption,
-    /// The cookie is not the cluster's.
+    /// The hand-off's cookie is not the cluster's.
     Cookie,
     /// A hop count of 0.
     Hops,

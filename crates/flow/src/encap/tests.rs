@@ -10,10 +10,10 @@ use proptest::prelude::*;
 use super::*;
 use crate::key::mapped;
 use crate::member::MemberId;
-use crate::packet::samples::{
+use crate::packet::tcp_flags::ACK;
+use crate::packet::test_packets::{
     self, CLIENT4, CLIENT6, MAC_A, MAC_B, SERVICE4, SERVICE6, checksum_error, ethernet,
 };
-use crate::packet::tcp_flags::ACK;
 use crate::packet::{FrameBuf, HEADROOM, Link, Packet, PacketKind, parse};
 
 const LOCAL4: [u8; 4] = [10, 0, 0, 1];
@@ -57,12 +57,12 @@ fn with_decremented_ttl(ip_packet: &[u8]) -> Vec<u8> {
 fn packets() -> Vec<Vec<u8>> {
     let mut all = Vec::new();
     for family in [4, 6] {
-        all.push(samples::tcp(family, ACK, b""));
-        all.push(samples::tcp(family, ACK, &[0x5a; 1379]));
-        all.push(samples::udp(family, b"odd"));
+        all.push(test_packets::tcp(family, ACK, b""));
+        all.push(test_packets::tcp(family, ACK, &[0x5a; 1379]));
+        all.push(test_packets::udp(family, b"odd"));
     }
-    all.push(samples::fragment4(3, true, &[1; 64]));
-    all.push(samples::fragment6(3, true, &[1; 64]));
+    all.push(test_packets::fragment4(3, true, &[1; 64]));
+    all.push(test_packets::fragment6(3, true, &[1; 64]));
     all
 }
 
@@ -141,7 +141,7 @@ fn l2_changes_the_macs_and_the_ttl_and_nothing_else() {
 
 #[test]
 fn type_of_service_and_df_follow_the_arguments() {
-    let mut bytes = samples::udp(6, b"x");
+    let mut bytes = test_packets::udp(6, b"x");
     bytes[0] = 0x6b;
     bytes[1] = 0x90;
     let mut clear = outer(Method::IpIp, 4);
@@ -158,7 +158,7 @@ fn type_of_service_and_df_follow_the_arguments() {
 
 #[test]
 fn oversized_packet_is_left_unchanged() {
-    let bytes = ethernet(0, &samples::tcp(4, ACK, &[0; 1448]));
+    let bytes = ethernet(0, &test_packets::tcp(4, ACK, &[0; 1448]));
     assert_eq!(bytes.len(), 1514);
     for (method, family, fits) in [
         (Method::L2, 4, 1500),
@@ -183,7 +183,7 @@ fn oversized_packet_is_left_unchanged() {
 #[test]
 fn expired_ttl_prevents_forwarding_but_not_a_hand_off() {
     for family in [4, 6] {
-        let mut bytes = samples::udp(family, b"x");
+        let mut bytes = test_packets::udp(family, b"x");
         let at = if family == 4 { 8 } else { 7 };
         for (ttl, dead) in [(0, true), (1, true), (2, false)] {
             bytes[at] = ttl;
@@ -203,7 +203,7 @@ fn expired_ttl_prevents_forwarding_but_not_a_hand_off() {
 
 #[test]
 fn encapsulation_fails_without_headroom() {
-    let mut bytes = ethernet(0, &samples::udp(4, b"x"));
+    let mut bytes = ethernet(0, &test_packets::udp(4, b"x"));
     let packet = parse(bytes.as_slice(), Link::Ethernet).unwrap();
     for (start, result) in [(19, Err(EncapError::NoRoom)), (20, Ok(()))] {
         let mut storage = [&vec![0; start], bytes.as_slice()].concat();
@@ -254,7 +254,7 @@ fn hand_off_round_trips() {
 /// The bytes after the UDP header in a hand-off of an IPv4 packet.
 fn geneve() -> Vec<u8> {
     let mut bytes = hand_off_bytes(&HandOffHeader::new(1, 2, COOKIE), 4).to_vec();
-    bytes.extend_from_slice(&samples::udp(4, b"x"));
+    bytes.extend_from_slice(&test_packets::udp(4, b"x"));
     bytes
 }
 
@@ -352,7 +352,7 @@ fn outer_congestion_mark_is_copied_to_the_inner_packet() {
     ];
     for family in [4, 6] {
         for (inside, outside, result) in table {
-            let mut bytes = samples::udp(family, b"x");
+            let mut bytes = test_packets::udp(family, b"x");
             let tos = 0xa0 | inside;
             if family == 4 {
                 let (mut header, rest) = etherparse::Ipv4Header::from_slice(&bytes).unwrap();
@@ -387,7 +387,7 @@ fn too_big_error_reports_the_mtu_to_the_client() {
         let source = if family == 4 { mapped(LOCAL4) } else { LOCAL6 };
         let (most, header) = if family == 4 { (548, 20) } else { (1232, 40) };
         for size in [0, 1, 700, 1400] {
-            let bytes = samples::tcp(family, ACK, &vec![0x5a; size]);
+            let bytes = test_packets::tcp(family, ACK, &vec![0x5a; size]);
             let quote = &bytes[..bytes.len().min(most)];
             for (tags, link) in [(0usize, None), (2, None), (1, Some(&LINK)), (9, None), (9, Some(&LINK))] {
                 let bare = tags == 9;
@@ -441,7 +441,7 @@ fn check_too_big(ip: &[u8]) {
 #[test]
 fn time_exceeded_has_its_type() {
     for (family, source, kind) in [(4, mapped(LOCAL4), 11), (6, LOCAL6, 3)] {
-        let bytes = samples::udp(family, b"x");
+        let bytes = test_packets::udp(family, b"x");
         let (result, frame) =
             on(&bytes, Link::Ip, |f, p| icmp_error(f, p, IcmpError::TimeExceeded, source, None));
         assert_eq!(result, Ok(()));
@@ -457,20 +457,20 @@ fn no_icmp_error_answers_errors_fragments_or_invalid_sources() {
         assert_eq!(result.is_err(), frame == bytes);
         result
     };
-    assert_eq!(try_error(&samples::udp(4, b"x")), Ok(()));
-    assert_eq!(try_error(&samples::ping(4)), Ok(()));
-    let error = samples::icmp(4, 3, 1, [0; 4], &samples::reply(4, UDP, b""));
+    assert_eq!(try_error(&test_packets::udp(4, b"x")), Ok(()));
+    assert_eq!(try_error(&test_packets::ping(4)), Ok(()));
+    let error = test_packets::icmp(4, 3, 1, [0; 4], &test_packets::reply(4, UDP, b""));
     assert_eq!(try_error(&error), Err(ReplyError::NotAllowed));
-    assert_eq!(try_error(&samples::icmp(4, 5, 1, [0; 4], &[0; 28])), Err(ReplyError::NotAllowed));
-    assert_eq!(try_error(&samples::fragment4(9, false, b"x")), Err(ReplyError::NotAllowed));
+    assert_eq!(try_error(&test_packets::icmp(4, 5, 1, [0; 4], &[0; 28])), Err(ReplyError::NotAllowed));
+    assert_eq!(try_error(&test_packets::fragment4(9, false, b"x")), Err(ReplyError::NotAllowed));
     for source in [[0, 0, 0, 0], [127, 0, 0, 1], [224, 0, 0, 1], [255; 4], SERVICE4] {
-        let mut bytes = samples::udp(4, b"x");
+        let mut bytes = test_packets::udp(4, b"x");
         bytes[12..16].copy_from_slice(&source);
         assert_eq!(try_error(&bytes), Err(ReplyError::NotAllowed), "{source:?}");
     }
     for (first, last, wrong) in [(0xff, 1, true), (0, 0, true), (0, 1, true), (0, 2, false), (0x20, 1, false)]
     {
-        let mut bytes = samples::udp(6, b"x");
+        let mut bytes = test_packets::udp(6, b"x");
         bytes[8..24].fill(0);
         bytes[8] = first;
         bytes[23] = last;
@@ -481,7 +481,7 @@ fn no_icmp_error_answers_errors_fragments_or_invalid_sources() {
 #[test]
 fn a_ping_is_answered() {
     for family in [4, 6] {
-        let bytes = samples::ping(family);
+        let bytes = test_packets::ping(family);
         let mut padded = ethernet(1, &bytes);
         padded.extend_from_slice(&[0xee; 9]);
         let (result, frame) = on(&padded, Link::Ethernet, |f, p| echo_reply(f, p, None));
@@ -509,8 +509,8 @@ fn a_ping_is_answered() {
         }
         let (result, _) = on(&bytes, Link::Ip, |f, p| echo_reply(f, p, Some(&LINK)));
         assert_eq!(result, Ok(()));
-        let (result, frame) = on(&samples::udp(family, b"x"), Link::Ip, |f, p| echo_reply(f, p, None));
-        assert_eq!((result, frame), (Err(ReplyError::NotAllowed), samples::udp(family, b"x")));
+        let (result, frame) = on(&test_packets::udp(family, b"x"), Link::Ip, |f, p| echo_reply(f, p, None));
+        assert_eq!((result, frame), (Err(ReplyError::NotAllowed), test_packets::udp(family, b"x")));
     }
 }
 
@@ -557,7 +557,7 @@ proptest! {
 
     #[test]
     fn ttl_decrement_keeps_checksums_valid(ttl in 2u8.., id: u16, payload in prop::collection::vec(any::<u8>(), 0..50)) {
-        let mut bytes = samples::udp(4, &payload);
+        let mut bytes = test_packets::udp(4, &payload);
         let (mut header, rest) = etherparse::Ipv4Header::from_slice(&bytes).unwrap();
         header.identification = id;
         header.time_to_live = ttl;

@@ -339,7 +339,7 @@ fn ipv6<R: Reader + ?Sized, const PLAIN: u8>(frame: &R, l3: usize) -> Result<Pac
 struct Chain {
     /// The type of the first header that is not skipped.
     next: u8,
-    /// The offset of that header.
+    /// The offset of the header after the extension headers.
     offset: usize,
     /// There was a fragment header.
     fragmented: bool,

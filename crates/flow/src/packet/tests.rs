@@ -4,8 +4,8 @@ use std::vec::Vec;
 use etherparse::{IpHeaders, Ipv4Header, Ipv6Header, SlicedPacket, TransportSlice};
 use proptest::prelude::*;
 
-use super::samples::{self, CLIENT_PORT, CLIENT4, CLIENT6, SERVICE_PORT, SERVICE4, SERVICE6, ethernet};
 use super::tcp_flags::{ACK, FIN, RST, SYN};
+use super::test_packets::{self, CLIENT_PORT, CLIENT4, CLIENT6, SERVICE_PORT, SERVICE4, SERVICE6, ethernet};
 use super::{Fragment, Frame, FrameBuf, Link, Packet, PacketKind, Reader, Reason, parse, parse_plain};
 use crate::key::{FlowKey, ICMP, ICMPV6, TCP, UDP, mapped};
 
@@ -38,7 +38,7 @@ fn reason(bytes: &[u8]) -> Reason {
 #[test]
 fn tcp_segment_is_parsed_after_any_link_header() {
     for family in [4, 6] {
-        let bytes = samples::tcp(family, ACK, b"hello");
+        let bytes = test_packets::tcp(family, ACK, b"hello");
         for (tags, l3) in [(0, 14), (1, 18), (2, 22)] {
             let packet = parse(ethernet(tags, &bytes).as_slice(), Link::Ethernet).unwrap();
             let header: u16 = if family == 4 { 20 } else { 40 };
@@ -72,18 +72,18 @@ fn tcp_segment_is_parsed_after_any_link_header() {
 #[test]
 fn only_a_syn_without_ack_opens_a_connection() {
     for family in [4, 6] {
-        assert_eq!(ip(&samples::tcp(family, SYN, b"")).kind, PacketKind::TcpSyn);
+        assert_eq!(ip(&test_packets::tcp(family, SYN, b"")).kind, PacketKind::TcpSyn);
         for flags in [SYN | ACK, ACK, FIN | ACK, RST, 0] {
-            assert_eq!(ip(&samples::tcp(family, flags, b"")).kind, PacketKind::Tcp { flags });
+            assert_eq!(ip(&test_packets::tcp(family, flags, b"")).kind, PacketKind::Tcp { flags });
         }
-        assert_eq!(reason(&samples::tcp(family, SYN | FIN, b"")), Reason::TcpFlags);
-        assert_eq!(reason(&samples::tcp(family, SYN | RST | ACK, b"")), Reason::TcpFlags);
+        assert_eq!(reason(&test_packets::tcp(family, SYN | FIN, b"")), Reason::TcpFlags);
+        assert_eq!(reason(&test_packets::tcp(family, SYN | RST | ACK, b"")), Reason::TcpFlags);
     }
 }
 
 #[test]
 fn padding_of_a_short_frame_is_not_payload() {
-    let mut frame = ethernet(0, &samples::tcp(4, ACK, b""));
+    let mut frame = ethernet(0, &test_packets::tcp(4, ACK, b""));
     frame.resize(80, 0xee);
     assert_eq!(parse(frame.as_slice(), Link::Ethernet).unwrap().payload_length, 0);
     assert_eq!(parse(frame.as_slice(), Link::Ethernet).unwrap().l3_length, 52);
@@ -95,14 +95,14 @@ fn padding_of_a_short_frame_is_not_payload() {
 #[test]
 fn every_truncation_has_a_reason_and_none_panics() {
     for bytes in [
-        samples::tcp(4, ACK, b"x"),
-        samples::tcp(6, ACK, b"x"),
-        samples::udp(4, b"x"),
-        samples::udp(6, b"x"),
-        samples::ping(4),
-        samples::ping(6),
-        samples::fragment4(100, false, b"x"),
-        samples::fragment6(100, false, b"x"),
+        test_packets::tcp(4, ACK, b"x"),
+        test_packets::tcp(6, ACK, b"x"),
+        test_packets::udp(4, b"x"),
+        test_packets::udp(6, b"x"),
+        test_packets::ping(4),
+        test_packets::ping(6),
+        test_packets::fragment4(100, false, b"x"),
+        test_packets::fragment6(100, false, b"x"),
     ] {
         let frame = ethernet(1, &bytes);
         for length in 0..frame.len() {
@@ -124,7 +124,7 @@ fn every_truncation_has_a_reason_and_none_panics() {
 
 #[test]
 fn invalid_ipv4_headers_have_a_reason() {
-    let good = samples::tcp(4, ACK, b"x");
+    let good = test_packets::tcp(4, ACK, b"x");
     let with = |at: usize, value: u8| {
         let mut bytes = good.clone();
         bytes[at] = value;
@@ -147,7 +147,7 @@ fn invalid_ipv4_headers_have_a_reason() {
 
 #[test]
 fn ethertype_must_match_the_ip_version() {
-    let mut frame = ethernet(0, &samples::tcp(4, ACK, b"padding to forty bytes and more"));
+    let mut frame = ethernet(0, &test_packets::tcp(4, ACK, b"padding to forty bytes and more"));
     frame[12..14].copy_from_slice(&[0x86, 0xdd]);
     assert_eq!(parse(frame.as_slice(), Link::Ethernet).unwrap_err().reason, Reason::IpVersion);
     frame[12..14].copy_from_slice(&[0x08, 0x06]);
@@ -165,7 +165,7 @@ fn ipv4_options_are_skipped() {
     header.dont_fragment = false;
     let mut bytes = Vec::new();
     etherparse::PacketBuilder::ip(IpHeaders::Ipv4(header, Default::default()))
-        .tcp_header(samples::tcp_header(SYN))
+        .tcp_header(test_packets::tcp_header(SYN))
         .write_to_vec(&mut bytes, b"abc")
         .unwrap();
     let packet = ip(&bytes);
@@ -176,7 +176,7 @@ fn ipv4_options_are_skipped() {
 
 #[test]
 fn the_traffic_class_is_read_across_two_bytes() {
-    let mut bytes = samples::udp(6, b"x");
+    let mut bytes = test_packets::udp(6, b"x");
     bytes[0] = 0x6b;
     bytes[1] = 0x93;
     assert_eq!(ip(&bytes).tos, 0xb9);
@@ -185,7 +185,7 @@ fn the_traffic_class_is_read_across_two_bytes() {
 #[test]
 fn udp_lengths_are_checked() {
     for family in [4, 6] {
-        let good = samples::udp(family, b"12345678");
+        let good = test_packets::udp(family, b"12345678");
         let packet = ip(&good);
         assert_eq!((packet.kind, packet.payload_length), (PacketKind::Datagram, 8));
         assert_eq!(packet.key, key(family, UDP));
@@ -202,7 +202,7 @@ fn udp_lengths_are_checked() {
 #[test]
 fn extension_headers_are_skipped() {
     let options = |next: u8| [next, 0, 1, 4, 0, 0, 0, 0];
-    let tcp = samples::tcp(6, SYN, b"");
+    let tcp = test_packets::tcp(6, SYN, b"");
     let mut rest = Vec::new();
     // Hop-by-hop, destination options, routing (no segments left), an atomic fragment, destination options, TCP.
     rest.extend(options(60));
@@ -211,23 +211,23 @@ fn extension_headers_are_skipped() {
     rest.extend([60, 0, 0, 0, 0, 0, 0, 9]);
     rest.extend(options(TCP));
     rest.extend(&tcp[40..]);
-    let packet = ip(&samples::ipv6(0, &rest));
+    let packet = ip(&test_packets::ipv6(0, &rest));
     assert_eq!((packet.kind, packet.l4_offset, packet.fragment), (PacketKind::TcpSyn, 80, Fragment::Whole));
     assert_eq!(packet.key, key(6, TCP));
 
     let mut left = rest.clone();
     left[19] = 1;
-    assert_eq!(reason(&samples::ipv6(0, &left)), Reason::Ipv6SegmentsLeft);
+    assert_eq!(reason(&test_packets::ipv6(0, &left)), Reason::Ipv6SegmentsLeft);
     let late = [&options(0)[..], &options(TCP), &tcp[40..]].concat();
-    assert_eq!(reason(&samples::ipv6(60, &late)), Reason::Ipv6ExtensionOrder);
+    assert_eq!(reason(&test_packets::ipv6(60, &late)), Reason::Ipv6ExtensionOrder);
     let twice = [&[44, 0, 0, 0, 0, 0, 0, 9], &[TCP, 0, 0, 0, 0, 0, 0, 9][..], &tcp[40..]].concat();
-    assert_eq!(reason(&samples::ipv6(44, &twice)), Reason::Ipv6ExtensionOrder);
-    assert_eq!(ip(&samples::ipv6(44, &twice[8..])).kind, PacketKind::TcpSyn);
+    assert_eq!(reason(&test_packets::ipv6(44, &twice)), Reason::Ipv6ExtensionOrder);
+    assert_eq!(ip(&test_packets::ipv6(44, &twice[8..])).kind, PacketKind::TcpSyn);
     let mut long = rest.clone();
     long[1] = 200;
-    assert_eq!(reason(&samples::ipv6(0, &long)), Reason::Ipv6ExtensionTruncated);
-    assert_eq!(reason(&samples::ipv6(60, &[60, 0, 0])), Reason::Ipv6ExtensionTruncated);
-    assert_eq!(reason(&samples::ipv6(0, &[])), Reason::Ipv6Jumbogram);
+    assert_eq!(reason(&test_packets::ipv6(0, &long)), Reason::Ipv6ExtensionTruncated);
+    assert_eq!(reason(&test_packets::ipv6(60, &[60, 0, 0])), Reason::Ipv6ExtensionTruncated);
+    assert_eq!(reason(&test_packets::ipv6(0, &[])), Reason::Ipv6Jumbogram);
 
     // The parser skips six extension headers, but not seven.
     for (count, wrong) in [(6usize, false), (7, true)] {
@@ -235,19 +235,19 @@ fn extension_headers_are_skipped() {
         let last = chain.len() - 8;
         chain[last] = TCP;
         chain.extend(&tcp[40..]);
-        let result = parse(samples::ipv6(60, &chain).as_slice(), Link::Ip).map_err(|error| error.reason);
+        let result = parse(test_packets::ipv6(60, &chain).as_slice(), Link::Ip).map_err(|error| error.reason);
         assert_eq!(result.err(), wrong.then_some(Reason::Ipv6ExtensionCount));
     }
 }
 
 #[test]
 fn all_fragments_of_a_datagram_share_a_key() {
-    let mut first = samples::udp_header(2000).to_vec();
+    let mut first = test_packets::udp_header(2000).to_vec();
     first.resize(1480, 7);
     let rest = vec![7; 520];
     for (first, later, id) in [
-        (samples::fragment4(0, true, &first), samples::fragment4(185, false, &rest), 0xbeef),
-        (samples::fragment6(0, true, &first), samples::fragment6(185, false, &rest), 0xdead_beef),
+        (test_packets::fragment4(0, true, &first), test_packets::fragment4(185, false, &rest), 0xbeef),
+        (test_packets::fragment6(0, true, &first), test_packets::fragment6(185, false, &rest), 0xdead_beef),
     ] {
         let (first, later) = (ip(&first), ip(&later));
         assert_eq!((first.kind, first.fragment), (PacketKind::Datagram, Fragment::First { id }));
@@ -259,21 +259,21 @@ fn all_fragments_of_a_datagram_share_a_key() {
         assert_eq!([shared.source_port, shared.destination_port].concat(), id.to_be_bytes());
     }
     let another = {
-        let mut bytes = samples::fragment4(185, false, &rest);
+        let mut bytes = test_packets::fragment4(185, false, &rest);
         bytes[5] ^= 1;
         ip(&bytes)
     };
-    assert_ne!(another.fragment_key(), ip(&samples::fragment4(185, false, &rest)).fragment_key());
+    assert_ne!(another.fragment_key(), ip(&test_packets::fragment4(185, false, &rest)).fragment_key());
 }
 
 #[test]
 fn ipv6_fragment_key_ignores_headers_of_the_first_fragment() {
     let fragment = |next: u8, field: u16, payload: &[u8]| {
         let [f0, f1] = field.to_be_bytes();
-        samples::ipv6(44, &[&[next, 0, f0, f1, 1, 2, 3, 4], payload].concat())
+        test_packets::ipv6(44, &[&[next, 0, f0, f1, 1, 2, 3, 4], payload].concat())
     };
     let first =
-        fragment(60, 1, &[&[UDP, 0, 1, 4, 0, 0, 0, 0], &samples::udp_header(100)[..], &[0; 8]].concat());
+        fragment(60, 1, &[&[UDP, 0, 1, 4, 0, 0, 0, 0], &test_packets::udp_header(100)[..], &[0; 8]].concat());
     let later = fragment(60, 24, &[0; 8]);
     assert_eq!(ip(&first).key.protocol, UDP);
     assert_eq!(ip(&later).key.protocol, 60);
@@ -284,22 +284,22 @@ fn ipv6_fragment_key_ignores_headers_of_the_first_fragment() {
 fn impossible_fragments_have_a_reason() {
     let sixteen = [0u8; 16];
     // A non-final fragment that is not a multiple of eight bytes, an empty one, and one that ends beyond 65,535.
-    assert_eq!(reason(&samples::fragment4(1, true, &sixteen[..15])), Reason::FragmentRange);
-    assert_eq!(reason(&samples::fragment4(1, false, &[])), Reason::FragmentRange);
-    assert_eq!(reason(&samples::fragment4(8190, false, &sixteen)), Reason::FragmentRange);
-    assert_eq!(reason(&samples::fragment6(1, true, &sixteen[..15])), Reason::FragmentRange);
-    assert_eq!(reason(&samples::fragment6(8191, false, &sixteen)), Reason::FragmentRange);
-    assert!(parse(samples::fragment4(8187, false, &sixteen[..15]).as_slice(), Link::Ip).is_ok());
+    assert_eq!(reason(&test_packets::fragment4(1, true, &sixteen[..15])), Reason::FragmentRange);
+    assert_eq!(reason(&test_packets::fragment4(1, false, &[])), Reason::FragmentRange);
+    assert_eq!(reason(&test_packets::fragment4(8190, false, &sixteen)), Reason::FragmentRange);
+    assert_eq!(reason(&test_packets::fragment6(1, true, &sixteen[..15])), Reason::FragmentRange);
+    assert_eq!(reason(&test_packets::fragment6(8191, false, &sixteen)), Reason::FragmentRange);
+    assert!(parse(test_packets::fragment4(8187, false, &sixteen[..15]).as_slice(), Link::Ip).is_ok());
     // A first fragment that ends within the headers.
-    let tcp = samples::tcp(6, ACK, b"");
+    let tcp = test_packets::tcp(6, ACK, b"");
     let mut rest = vec![TCP, 0, 0, 1, 0, 0, 0, 1];
     rest.extend(&tcp[40..56]);
-    assert_eq!(reason(&samples::ipv6(44, &rest)), Reason::FragmentTiny);
+    assert_eq!(reason(&test_packets::ipv6(44, &rest)), Reason::FragmentTiny);
     let mut rest = vec![60, 0, 0, 1, 0, 0, 0, 1];
     rest.extend([TCP, 1, 0, 0, 0, 0, 0, 0]);
-    assert_eq!(reason(&samples::ipv6(44, &rest)), Reason::FragmentTiny);
+    assert_eq!(reason(&test_packets::ipv6(44, &rest)), Reason::FragmentTiny);
     // A fragment that would overwrite the TCP flags.
-    let mut overlap = samples::fragment4(1, false, &sixteen);
+    let mut overlap = test_packets::fragment4(1, false, &sixteen);
     assert!(parse(overlap.as_slice(), Link::Ip).is_ok());
     overlap[9] = TCP;
     assert_eq!(reason(&overlap), Reason::FragmentTiny);
@@ -311,53 +311,56 @@ fn an_icmp_error_has_the_key_of_its_flow() {
         let (kinds, header): (&[u8], usize) =
             if family == 4 { (&[3, 11, 12], 20) } else { (&[1, 2, 3, 4], 40) };
         for protocol in [TCP, UDP] {
-            let whole = samples::reply(family, protocol, b"a response");
+            let whole = test_packets::reply(family, protocol, b"a response");
             for quoted in [&whole[..], &whole[..header + 8]] {
                 for kind in kinds {
-                    let packet = ip(&samples::icmp(family, *kind, 1, [0; 4], quoted));
+                    let packet = ip(&test_packets::icmp(family, *kind, 1, [0; 4], quoted));
                     assert_eq!(packet.kind, PacketKind::IcmpError);
                     assert_eq!(packet.key, key(family, protocol));
                 }
             }
-            let cut = samples::icmp(family, kinds[0], 0, [0; 4], &whole[..header + 3]);
+            let cut = test_packets::icmp(family, kinds[0], 0, [0; 4], &whole[..header + 3]);
             assert_eq!(reason(&cut), Reason::QuoteTruncated);
-            let cut = samples::icmp(family, kinds[0], 0, [0; 4], &whole[..header - 1]);
+            let cut = test_packets::icmp(family, kinds[0], 0, [0; 4], &whole[..header - 1]);
             assert_eq!(reason(&cut), Reason::QuoteTruncated);
             // Other ICMP types belong to no flow.
-            assert_eq!(ip(&samples::icmp(family, 200, 0, [0; 4], &whole)).kind, PacketKind::Other);
+            assert_eq!(ip(&test_packets::icmp(family, 200, 0, [0; 4], &whole)).kind, PacketKind::Other);
         }
         let kind = kinds[0];
-        let quote = samples::reply(family, TCP, b"");
+        let quote = test_packets::reply(family, TCP, b"");
         let mut foreign = quote.clone();
         foreign[if family == 4 { 15 } else { 23 }] ^= 1;
-        assert_eq!(reason(&samples::icmp(family, kind, 0, [0; 4], &foreign)), Reason::QuoteMismatch);
+        assert_eq!(reason(&test_packets::icmp(family, kind, 0, [0; 4], &foreign)), Reason::QuoteMismatch);
         let mut odd = quote.clone();
         odd[0] ^= 0x20;
-        assert_eq!(reason(&samples::icmp(family, kind, 0, [0; 4], &odd)), Reason::QuoteOdd);
+        assert_eq!(reason(&test_packets::icmp(family, kind, 0, [0; 4], &odd)), Reason::QuoteOdd);
         let mut other = quote.clone();
         other[if family == 4 { 9 } else { 6 }] = 132;
-        assert_eq!(reason(&samples::icmp(family, kind, 0, [0; 4], &other)), Reason::QuoteUnsupported);
+        assert_eq!(reason(&test_packets::icmp(family, kind, 0, [0; 4], &other)), Reason::QuoteUnsupported);
     }
-    let mut later = samples::reply(4, UDP, b"");
+    let mut later = test_packets::reply(4, UDP, b"");
     later[7] = 9;
-    assert_eq!(reason(&samples::icmp(4, 3, 4, [0; 4], &later)), Reason::QuoteUnsupported);
-    let error = parse(samples::icmp(4, 3, 4, [0; 4], &later).as_slice(), Link::Ip).unwrap_err();
+    assert_eq!(reason(&test_packets::icmp(4, 3, 4, [0; 4], &later)), Reason::QuoteUnsupported);
+    let error = parse(test_packets::icmp(4, 3, 4, [0; 4], &later).as_slice(), Link::Ip).unwrap_err();
     assert_eq!(error.destination, mapped(SERVICE4));
 }
 
 #[test]
 fn pings_and_neighbour_discovery_are_distinguished() {
-    assert_eq!(ip(&samples::ping(4)).kind, PacketKind::EchoRequest);
-    assert_eq!(ip(&samples::ping(6)).kind, PacketKind::EchoRequest);
-    assert_eq!(ip(&samples::ping(4)).key.protocol, ICMP);
-    assert_eq!(ip(&samples::ping(6)).key.protocol, ICMPV6);
+    assert_eq!(ip(&test_packets::ping(4)).kind, PacketKind::EchoRequest);
+    assert_eq!(ip(&test_packets::ping(6)).kind, PacketKind::EchoRequest);
+    assert_eq!(ip(&test_packets::ping(4)).key.protocol, ICMP);
+    assert_eq!(ip(&test_packets::ping(6)).key.protocol, ICMPV6);
     for kind in 133..=137 {
-        assert_eq!(ip(&samples::icmp(6, kind, 0, [0; 4], &[0; 16])).kind, PacketKind::NeighbourDiscovery);
+        assert_eq!(
+            ip(&test_packets::icmp(6, kind, 0, [0; 4], &[0; 16])).kind,
+            PacketKind::NeighbourDiscovery
+        );
     }
-    assert_eq!(ip(&samples::icmp(6, 132, 0, [0; 4], &[0; 16])).kind, PacketKind::Other);
-    assert_eq!(ip(&samples::icmp(4, 0, 0, [0; 4], &[0; 16])).kind, PacketKind::Other);
+    assert_eq!(ip(&test_packets::icmp(6, 132, 0, [0; 4], &[0; 16])).kind, PacketKind::Other);
+    assert_eq!(ip(&test_packets::icmp(4, 0, 0, [0; 4], &[0; 16])).kind, PacketKind::Other);
     // ICMP over the wrong IP version is just another protocol.
-    assert_eq!(ip(&samples::ipv6(ICMP, &[8, 0, 0, 0, 0, 0, 0, 0])).kind, PacketKind::Other);
+    assert_eq!(ip(&test_packets::ipv6(ICMP, &[8, 0, 0, 0, 0, 0, 0, 0])).kind, PacketKind::Other);
 }
 
 #[test]
@@ -395,41 +398,43 @@ fn parse_plain_accepts_only_simple_tcp_and_udp() {
             4 => parse_plain::<_, 4>(frame).is_some() && parse_plain::<_, 6>(frame).is_none(),
             _ => parse_plain::<_, 6>(frame).is_some() && parse_plain::<_, 4>(frame).is_none(),
         };
-        for packet in
-            [samples::tcp(family, SYN, b""), samples::tcp(family, ACK, b"x"), samples::udp(family, b"x")]
-        {
+        for packet in [
+            test_packets::tcp(family, SYN, b""),
+            test_packets::tcp(family, ACK, b"x"),
+            test_packets::udp(family, b"x"),
+        ] {
             assert!(is_plain(&ethernet(0, &packet)));
             assert!(!is_plain(&ethernet(1, &packet)), "a VLAN tag");
         }
-        assert!(!is_plain(&ethernet(0, &samples::ping(family))));
+        assert!(!is_plain(&ethernet(0, &test_packets::ping(family))));
     }
-    let later = [&samples::udp_header(300)[..], &[1; 64]].concat();
-    assert_eq!(parse_plain::<_, 4>(ethernet(0, &samples::fragment4(0, true, &later)).as_slice()), None);
-    assert_eq!(parse_plain::<_, 6>(ethernet(0, &samples::fragment6(0, true, &later)).as_slice()), None);
+    let later = [&test_packets::udp_header(300)[..], &[1; 64]].concat();
+    assert_eq!(parse_plain::<_, 4>(ethernet(0, &test_packets::fragment4(0, true, &later)).as_slice()), None);
+    assert_eq!(parse_plain::<_, 6>(ethernet(0, &test_packets::fragment6(0, true, &later)).as_slice()), None);
 }
 
 /// A valid packet of any kind, for tests to corrupt.
 fn any_packet() -> impl Strategy<Value = Vec<u8>> {
     (0..8usize, prop::sample::select(vec![4u8, 6]), prop::collection::vec(any::<u8>(), 0..200)).prop_map(
         |(which, family, payload)| match which {
-            0 => samples::tcp(family, SYN, &payload),
-            1 => samples::tcp(family, ACK, &payload),
-            2 => samples::udp(family, &payload),
-            3 => samples::ping(family),
-            4 => samples::icmp(
+            0 => test_packets::tcp(family, SYN, &payload),
+            1 => test_packets::tcp(family, ACK, &payload),
+            2 => test_packets::udp(family, &payload),
+            3 => test_packets::ping(family),
+            4 => test_packets::icmp(
                 family,
                 if family == 4 { 3 } else { 2 },
                 4,
                 [0; 4],
-                &samples::reply(family, TCP, &payload),
+                &test_packets::reply(family, TCP, &payload),
             ),
-            5 => samples::fragment4(0, true, &[&samples::udp_header(300)[..], &[1; 64]].concat()),
-            6 => samples::fragment6(3, false, &[&payload[..], b"x"].concat()),
-            _ => samples::ipv6(
+            5 => test_packets::fragment4(0, true, &[&test_packets::udp_header(300)[..], &[1; 64]].concat()),
+            6 => test_packets::fragment6(3, false, &[&payload[..], b"x"].concat()),
+            _ => test_packets::ipv6(
                 0,
                 &[
                     &[60, 0, 1, 4, 0, 0, 0, 0, UDP, 0, 1, 4, 0, 0, 0, 0][..],
-                    &samples::udp_header(8),
+                    &test_packets::udp_header(8),
                     &payload,
                 ]
                 .concat(),

@@ -330,7 +330,7 @@ fn rows_name_members_by_slot() {
         assert_eq!(found.owner().0, owner.unwrap().0 as u16 + 10);
         assert_eq!(found.backup().0, backup.unwrap().0 as u16 + 10);
         assert_eq!((third, found.ranks[2], found.site_standby()), (None, MemberSlot::NONE, MemberSlot::NONE));
-        // The name does not depend on the slots that a member assigns.
+        // A row's name does not depend on the order in which a member lists its peers.
         assert!(found.name() != 0 && elsewhere[row as usize].name() == found.name());
     }
     assert_eq!(rows.len(), ROWS);
@@ -427,7 +427,7 @@ fn figure_3(ids: &[u32], row: u32) -> [Option<u32>; 2] {
     [owner.map(|id| id.0), backup.map(|id| id.0)]
 }
 
-/// A row in which the members rank in the given order, best first.
+/// A row (hash bucket) in which the members rank in the given order, best first.
 fn row_where(ids: &[u32]) -> u32 {
     (0..ROWS as u32)
         .find(|row| {

@@ -1,11 +1,11 @@
 //! Finds the ports of a fragment.
 //!
-//! All fragments of a packet go to the acting owner of the row for hash(source, destination, protocol, id). That member learns the
-//! ports from the first fragment, and includes them in any further hand-off.
+//! All fragments of a packet go to the acting owner of the row (hash bucket) for hash(source, destination, protocol,
+//! id). That member learns the ports from the first fragment, and includes them in any further hand-off.
 
-use super::holders::{acting_pair, row_names};
-use super::input::Env;
-use super::meta::HandOffMeta;
+use super::classify_packet::Env;
+use super::hand_off_metadata::HandOffMeta;
+use super::owner_and_backups::{acting_pair, row_names};
 use crate::decide::{Decision, HandOff, Outcome, ServiceMatch, Tables, Verdict};
 use crate::hash::flow_hash;
 use crate::packet::Fragment;
@@ -49,7 +49,7 @@ impl<T: Tables> Env<'_, T> {
         if !collector.is_some() || self.is_local(collector) {
             return None;
         }
-        // This is not the flow's row, so no holder of the flow counts as visited.
+        // This is not the flow's row, so no owner or backup of the flow counts as visited.
         let (meta, wire_version) =
             HandOffMeta { is_present: true, entry_site: site, row_site: site, ..HandOffMeta::EMPTY }.encode();
         let rows = row_names(&row, &self.tables.previous_row(number).unwrap_or(Row::EMPTY));

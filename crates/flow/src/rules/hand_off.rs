@@ -1,9 +1,9 @@
 //! Stage 7: fills in the header of an outgoing hand-off.
 
-use super::holders::{OWNER_AND_BACKUP, PREVIOUS_SHIFT, row_names};
-use super::meta::HandOffMeta;
-use super::outcome::Resolution;
-use super::step::Step;
+use super::apply_rule::Resolution;
+use super::hand_off_metadata::HandOffMeta;
+use super::owner_and_backups::{OWNER_AND_BACKUP, PREVIOUS_SHIFT, row_names};
+use super::select_rule::Step;
 use crate::decide::{Decision, Tables, Verdict};
 use crate::{FlowEntry, MemberSlot};
 
@@ -16,7 +16,8 @@ impl<T: Tables> Resolution<'_, T> {
 
         let local = holders.holder_mask(input.local.slot);
         let abstains = self.step == Step::Return || !self.route.has_authority;
-        // A previous holder that has restarted has no records, and is missing from our row. The receiver may not know that yet.
+        // A previous owner or backup that has restarted has no records, and is missing from our row. The receiver may
+        // not know that yet.
         let restarted = if holders.in_handover {
             holders.holder_mask(MemberSlot::NONE) & OWNER_AND_BACKUP << PREVIOUS_SHIFT
         } else {
@@ -31,7 +32,7 @@ impl<T: Tables> Resolution<'_, T> {
         };
         (hand_off.meta, hand_off.wire_version) = meta_out.encode();
         hand_off.rows = row_names(&holders.row, &holders.previous);
-        // A legacy holder cannot store the record for a SYN, so it returns the packet.
+        // A legacy (version 0.1) holder cannot store the record for a SYN, so it returns the packet.
         if self.step == Step::Begin || self.facts.wants_packet_back() {
             (hand_off.bypassed, hand_off.known) = (input.local.slot, true);
         }

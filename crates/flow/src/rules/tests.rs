@@ -1,6 +1,6 @@
 //! A test for each rule of docs/design/decision.md, with its negative control.
 
-use super::meta::HandOffMeta;
+use super::hand_off_metadata::HandOffMeta;
 use super::*;
 use core::cmp::Ordering;
 
@@ -8,18 +8,18 @@ use crate::cache_fill::FRESH_MS;
 use crate::decide::{Action, Began, Choice, DropReason, Local, Outcome, Service, ServiceMatch, Verdict};
 use crate::entry::{FlowEntry, FlowState, TIMESTAMP_MS_BITS, low, picked};
 use crate::member::{Liveness, MemberId};
-use crate::packet::{Fragment, Link, parse, samples, tcp_flags};
+use crate::packet::{Fragment, Link, parse, tcp_flags, test_packets};
 use crate::{
     BackendIndex, FlowEventKind, FlowFlags, FlowKey, FlowSeed, MemberSlot, Requester, Row, WireVersion,
 };
 
-mod backups;
-mod claims;
-mod datagrams;
+mod differing_row_tables;
 mod fast_path;
-mod route;
+mod next_member;
+mod patent_claims;
+mod second_backup;
 mod sites;
-mod tables;
+mod udp_flows;
 
 const OWNER: MemberSlot = MemberSlot(0);
 const BACKUP: MemberSlot = MemberSlot(1);
@@ -36,7 +36,7 @@ const CREATED_AT: u64 = NOW - (60_000 << TIMESTAMP_MS_BITS);
 const ACK: u8 = tcp_flags::ACK;
 const FIN: u8 = tcp_flags::ACK | tcp_flags::FIN;
 
-/// One member's tables. All members share one row.
+/// One member's row table and flow table. All members share one row (hash bucket).
 #[derive(Clone, Debug)]
 struct World {
     ranks: [MemberSlot; 3],
@@ -49,19 +49,19 @@ struct World {
     down: &'static [MemberSlot],
     flow: Option<FlowEntry>,
     cached: Option<FlowEntry>,
-    /// The row in the previous table.
+    /// The row (hash bucket) in the previous table.
     previous: Option<[MemberSlot; 3]>,
-    /// A member that has restarted, and is therefore missing from the previous row.
+    /// A member that has restarted, and is therefore missing from the previous row (hash bucket).
     restarted: Option<MemberSlot>,
-    /// Rows have names.
+    /// Rows carry names (hashes of their members' ids), by which members with different row tables match them.
     named: bool,
     /// A backend that has failed, and a backend that this member does not know.
     failed: Option<BackendIndex>,
     unknown: Option<BackendIndex>,
     uses_cache_fill: bool,
-    /// The member's site with `owner_site = "entry"`, where each site has its own row. Otherwise 0.
+    /// The member's site with `owner_site = "entry"`, where each site has its own row (hash bucket). Otherwise 0.
     site: u8,
-    /// The flags of every row.
+    /// The flags of every row (hash bucket).
     flags: u16,
 }
 
@@ -178,12 +178,12 @@ impl World {
 
     fn decide(&self, arrival: &Arrival, flags: u8) -> Decision {
         let payload: &[u8] = if flags == ACK { b"data" } else { b"" };
-        let packet = parse(samples::tcp(4, flags, payload).as_slice(), Link::Ip).unwrap();
+        let packet = parse(test_packets::tcp(4, flags, payload).as_slice(), Link::Ip).unwrap();
         decide(&packet, arrival, self)
     }
 
     fn decide_datagram(&self, arrival: &Arrival) -> Decision {
-        decide(&parse(samples::udp(4, b"data").as_slice(), Link::Ip).unwrap(), arrival, self)
+        decide(&parse(test_packets::udp(4, b"data").as_slice(), Link::Ip).unwrap(), arrival, self)
     }
 
     /// Decides a packet from the wire.
@@ -245,7 +245,7 @@ fn rule_1_any_member_uses_a_fresh_record_and_holders_use_an_idle_one() {
         for holder in [OWNER, BACKUP] {
             let holder = World { flow: idle_for(ms), ..World::of(holder) };
             assert_eq!(holder.decide_wire(ACK).verdict, FORWARDED);
-            // Negative control: a holder does not use a stale record that is idle.
+            // Negative control: an owner or backup does not use a stale record that is idle.
             let with_stale_record = World { flow: stale(idle_for(ms)), ..holder };
             assert_eq!(with_stale_record.decide_wire(ACK).verdict == FORWARDED, cached == FORWARDED);
         }
@@ -520,7 +520,7 @@ fn failed_backend_resets_tcp_and_moves_udp() {
     assert_eq!((handed_to(&decide_wire(&third)), decide_wire(&third).erase_cache), (Some(OWNER), true));
 }
 
-/// Legacy members send only the creation time of a record.
+/// Legacy (version 0.1) members send only the creation time of a record.
 #[test]
 fn legacy_hand_offs_return_to_the_member_with_the_newer_record() {
     let from_legacy =
@@ -534,7 +534,7 @@ fn legacy_hand_offs_return_to_the_member_with_the_newer_record() {
         FORWARDED,
         "negative control: the local record is as new"
     );
-    // The legacy sender has recorded the connection, and hands the SYN on to notify this member.
+    // The legacy (version 0.1) sender has recorded the connection, and hands the SYN on to notify this member.
     let notified = asked(WireVersion(0), tcp_flags::SYN);
     assert_eq!((handed_to(&notified), notified.action), (Some(OWNER), Action::Update));
     assert!(notified.entry.flags.has(FlowFlags::STALE), "the local record is of the previous connection");
@@ -545,7 +545,7 @@ fn legacy_hand_offs_return_to_the_member_with_the_newer_record() {
         (FORWARDED, Action::Keep),
         "a legacy member returned this member's own SYN"
     );
-    // The fields that a legacy receiver reads.
+    // The fields that a legacy (version 0.1) receiver reads.
     let third = World { flow: stale(idle_for(FRESH_MS)), ..World::of(THIRD) }.decide_wire(ACK);
     let Verdict::HandOff(hand_off) = third.verdict else { panic!("{third:?}") };
     assert_eq!(

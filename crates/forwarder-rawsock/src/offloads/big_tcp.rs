@@ -145,8 +145,8 @@ impl BigTcp {
 
 #[cfg(test)]
 mod tests {
-    use phalanx_flow::offload::segment;
     use phalanx_flow::packet::{Link, PacketKind, parse};
+    use phalanx_flow::segmentation_offload::segment;
 
     use super::*;
 
@@ -208,7 +208,7 @@ mod tests {
                 let ip = part.bytes()[usize::from(packet.l3_offset)..].to_vec();
                 let mut finished = ip.clone();
                 let l4 = usize::from(packet.l4_offset - packet.l3_offset);
-                phalanx_flow::offload::finish_checksum(&mut finished, l4, 16).unwrap();
+                phalanx_flow::segmentation_offload::finish_checksum(&mut finished, l4, 16).unwrap();
                 let mut buffer = Vec::new();
                 segment(&ip, u16::MAX, 0, &mut buffer, |one| assert_eq!(one, finished)).unwrap();
                 have_cwr.push(packet.tcp_flags() & tcp_flags::CWR != 0);

@@ -11,25 +11,25 @@
 #![no_std]
 #![no_main]
 #![feature(asm_experimental_arch, core_intrinsics)]
-#![expect(internal_features, reason = "constant offsets need no mask: see `frame.rs`")]
+#![expect(internal_features, reason = "constant offsets need no mask: see `packet_access.rs`")]
 
 #[path = "../../src/abi.rs"]
 #[expect(dead_code, reason = "only the loader uses some items")]
 mod abi;
-mod apply;
 #[path = "../../src/backend_stats.rs"]
 #[expect(dead_code, reason = "only the loader uses some items")]
 mod backend_stats;
-mod flows;
-mod frame;
-mod half_open;
+mod decision_tables;
+mod flow_keys;
+mod flow_tables;
+mod flow_updates;
 #[path = "../../src/half_open_set.rs"]
 mod half_open_set;
-mod keys;
-mod lookups;
+mod half_open_table;
+mod lookup_results;
 mod maps;
+mod packet_access;
 mod stages;
-mod tables;
 
 #[cfg(not(test))]
 #[panic_handler]

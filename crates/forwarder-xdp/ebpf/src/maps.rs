@@ -15,9 +15,9 @@ use crate::abi::{
 };
 use crate::backend_stats::{BackendStats, RowStarts};
 use crate::half_open_set::HalfOpenSet;
-use crate::lookups::Lookups;
+use crate::lookup_results::Lookups;
 
-/// The number of plans activated so far. Its lowest bit selects the active plan.
+/// The number of forwarding plans activated so far. Its lowest bit selects the active plan.
 #[map]
 pub(crate) static ACTIVE: Array<u32> = Array::with_max_entries(1, 0);
 /// The end of this member's lease, in milliseconds of the program's clock.
@@ -27,37 +27,37 @@ pub(crate) static LEASE: Array<u64> = Array::with_max_entries(1, 0);
 /// late (rule 10). Not pinned.
 #[map]
 pub(crate) static STANDS_IN: Array<u64> = Array::with_max_entries(1, 0);
-/// The header of each plan.
+/// The header of each forwarding plan.
 #[map]
 pub(crate) static HEADERS: Array<Header> = Array::with_max_entries(PLANS, 0);
-/// The members, by plan and slot.
+/// The members, by forwarding plan and member slot.
 #[map]
 pub(crate) static MEMBERS: Array<Member> = Array::with_max_entries(PLANS * MAX_MEMBERS, 0);
-/// The members' slots, by plan and id.
+/// The members' slots (indexes into `MEMBERS`), by forwarding plan and id.
 #[map]
 pub(crate) static MEMBER_SLOTS: HashMap<MemberKey, u32> = HashMap::with_max_entries(PLANS * MAX_MEMBERS, 0);
-/// The backends, by plan and index.
+/// The backends, by forwarding plan and backend index.
 #[map]
 pub(crate) static BACKENDS: Array<Backend> = Array::with_max_entries(PLANS * MAX_BACKENDS, 0);
-/// The backends' short names and ranks, by plan and index. Not pinned.
+/// The backends' short names and ranks, by forwarding plan and index. Not pinned.
 #[map]
 pub(crate) static BACKEND_NAMES: Array<BackendName> = Array::with_max_entries(PLANS * MAX_BACKENDS, 0);
-/// The backends' indexes, by plan and short name. Not pinned.
+/// The backends' indexes, by forwarding plan and short name. Not pinned.
 #[map]
 pub(crate) static NAMED: HashMap<NamedKey, u32> = HashMap::with_max_entries(PLANS * MAX_BACKENDS, 0);
 /// The services and their VIPs.
 #[map]
 pub(crate) static SERVICES: HashMap<ServiceKey, ServiceValue> = HashMap::with_max_entries(1024, 0);
-/// A direct-mapped table in front of `SERVICES`, by plan and position.
+/// A direct-mapped table in front of `SERVICES`, by forwarding plan and position.
 #[map]
 pub(crate) static FRONT_SERVICES: Array<FrontService> = Array::with_max_entries(PLANS * FRONT, 0);
 /// The failed backends, whose flows are reset or moved.
 #[map]
 pub(crate) static FAILED: HashMap<FailedKey, u32> = HashMap::with_max_entries(PLANS * MAX_BACKENDS, 0);
-/// The row tables, by block and row.
+/// The row tables, by block and row (hash bucket).
 #[map]
 pub(crate) static ROW_TABLE: Array<Row> = Array::with_max_entries(ROW_BLOCKS * ROWS, 0);
-/// The hashed backends, by block and slot.
+/// The hashed backends, by block and hash slot.
 #[map]
 pub(crate) static SLOT_TABLE: Array<u32> = Array::with_max_entries(2 * SLOTS, 0);
 /// `BPF_F_NO_PREALLOC`: entries are allocated on demand. An IPv4 entry then occupies two adjacent cache lines in memory
@@ -71,7 +71,7 @@ pub(crate) static FLOWS4: HashMap<Key4, FlowEntry> = HashMap::with_max_entries(1
 pub(crate) static FLOWS6: HashMap<FlowKey, FlowEntry> = HashMap::with_max_entries(1024, NO_PREALLOC);
 /// `BPF_F_MMAPABLE`: the daemon can map the array into its memory.
 const MAPPABLE: u32 = 1 << 10;
-/// Half-open flows: see [`crate::half_open`].
+/// Half-open flows: see [`crate::half_open_table`].
 #[map]
 pub(crate) static HALF_OPEN: Array<HalfOpenSet> = Array::with_max_entries(128, MAPPABLE);
 /// The [`phalanx_flow::microflow_cache`] in front of the flow tables. It is mappable so that the kernel aligns it to a
@@ -84,10 +84,10 @@ pub(crate) static CACHE: LruHashMap<FlowKey, FlowEntry> = LruHashMap::with_max_e
 /// The ports of fragmented packets.
 #[map]
 pub(crate) static FRAGMENTS: LruHashMap<FlowKey, Ports> = LruHashMap::with_max_entries(4096, 0);
-/// [`crate::abi::RawEvent`]s.
+/// The ring buffer of flow events for the daemon ([`crate::abi::RawEvent`]).
 #[map]
 pub(crate) static EVENTS: RingBuf = RingBuf::with_byte_size(1 << 22, 0);
-/// [`crate::abi::Punt`]s.
+/// The ring buffer of packets that the daemon must handle ([`crate::abi::Punt`]).
 #[map]
 pub(crate) static PUNTS: RingBuf = RingBuf::with_byte_size(1 << 21, 0);
 /// Punts that are too large for `PUNTS`. Not pinned.
@@ -147,7 +147,7 @@ pub(crate) struct Work {
     pub(crate) lookups: Lookups,
     /// The clock reading that the whole decision uses.
     pub(crate) now_ms: u64,
-    /// The plan that all stages use for this packet: 0 or 1.
+    /// The forwarding plan that all stages use for this packet: 0 or 1.
     pub(crate) plan: u32,
     /// The value of `ACTIVE` when the packet arrived.
     pub(crate) plans: u32,

@@ -1,12 +1,12 @@
 //! The stages, each of which is a separate program, and their shared helpers.
 
 mod decide;
-mod entry;
-mod open;
-mod record;
+mod entry_point;
+mod receive_hand_off;
 mod reply;
 mod send;
-mod syn;
+mod syn_fast_path;
+mod write_flow_record;
 
 use core::arch::asm;
 

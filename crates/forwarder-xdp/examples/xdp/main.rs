@@ -39,7 +39,8 @@ const PACKETS: u32 = 60_000;
 /// sends them.
 const NEW_FLOWS: u32 = 40_000;
 /// The number of attempts at a measurement. On a busy machine the kernel may defer received frames to a thread, which
-/// this process starves until the ring is full. Frames are then missing at the sink, and the measurement is invalid.
+/// this process starves until the veth's receive ring is full. Frames are then missing at the sink, and the measurement
+/// is invalid.
 const TRIES: u32 = 5;
 /// Longer than the lifetime of a microflow cache entry.
 const IDLE_TIME: Duration = Duration::from_millis(1_100);

@@ -30,9 +30,9 @@ pub(crate) static OBJECT: &[u8] = aya::include_bytes_aligned!("../../phalanx-xdp
 /// The first source address of the recorded flows, and that of new flows.
 pub(crate) const CLIENTS: u32 = 0x0a80_0000;
 pub(crate) const NEW_CLIENTS: u32 = 0x0ac0_0000;
-/// The number of flows in the large table and in the minimal program's table.
+/// The number of flows in the large flow table and in the minimal program's table.
 const MANY: u32 = 1 << 20;
-/// The number of flows in the small tables.
+/// The number of flows in the small flow tables.
 const FEW: u32 = 1 << 16;
 /// Leaves room for the hand-off headers around the longest packet.
 const MTU: u32 = 2_000;
@@ -359,7 +359,8 @@ fn record(number: u32) -> Record {
     }
 }
 
-/// Returns the plan of the first of `members`. It owns every row if `ours` is true, and none otherwise.
+/// Returns the forwarding plan of the first of `members`. It owns every row (hash bucket) if `ours` is true, and none
+/// otherwise.
 fn plan(members: u32, ours: bool) -> Plan {
     let mut plan = World { backend: 1, uses_cache_fill: true, ..World::default() }.plan();
     plan.members = (1..=members)

@@ -19,7 +19,7 @@ pub struct Key4 {
     pub destination_port: [u8; 2],
     /// The IP protocol number.
     pub protocol: u8,
-    /// Zero.
+    /// Padding, always zero.
     pub reserved: [u8; 3],
 }
 
@@ -61,7 +61,7 @@ pub struct Ports {
     pub until_ms: u64,
     /// The source and destination port, in network byte order.
     pub ports: [[u8; 2]; 2],
-    /// Zero.
+    /// Padding, always zero.
     pub reserved: [u8; 4],
 }
 

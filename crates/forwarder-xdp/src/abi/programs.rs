@@ -2,7 +2,7 @@
 
 /// Indexes into the tail call table.
 pub mod stage {
-    /// The first half of the decision: looks up the flow's records and holders.
+    /// The first half of the decision: looks up the flow's records and holders (owner and backups).
     pub const GATHER: u32 = 0;
     /// Encapsulates towards a backend.
     pub const FORWARD: u32 = 1;
@@ -24,7 +24,7 @@ pub mod stage {
     pub const SYN4: u32 = 9;
     /// The fast path for new IPv6 connections.
     pub const SYN6: u32 = 10;
-    /// Writes the decision to the tables.
+    /// Writes the decision to the flow tables.
     pub const RECORD: u32 = 11;
     /// The number of stages.
     pub const COUNT: u32 = 12;

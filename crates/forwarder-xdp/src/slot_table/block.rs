@@ -8,7 +8,7 @@ use std::os::fd::AsRawFd as _;
 use std::sync::atomic::{AtomicU32, Ordering};
 
 use crate::abi::SLOTS;
-use crate::map::Map;
+use crate::map_syscalls::Map;
 
 /// An array pads each value to eight bytes (`array_map_alloc` in kernel/bpf/arraymap.c).
 type Element = [AtomicU32; 2];

@@ -93,7 +93,7 @@ pub fn write(preface: &str, cases: &[Case]) -> String {
     text
 }
 
-/// Enough flows to fill every shard of a table whose limit is one flow, however many shards it has.
+/// Enough flows to fill every shard of a flow table whose limit is one flow, however many shards it has.
 const FILL: u16 = 4096;
 
 fn other_flow(port: u16) -> FlowKey {
@@ -139,7 +139,7 @@ pub fn play(case: &Case, start: &mut Start<'_>) -> Case {
                 limits.flows = 1;
                 records.extend((1..=FILL).map(|port| record(other_flow(port), "established@0")));
             }
-            // The daemon marks a record as stale when no table assigns its row to the member.
+            // The daemon marks a record as stale when no row table assigns its row to the member.
             "stale" => stale.extend(subject),
             "flow" => records.push(record(subject.expect("a flow"), value)),
             "cache" => cached.push(record(subject.expect("a flow"), value)),
@@ -285,7 +285,7 @@ fn describe(record: &Record) -> String {
     text
 }
 
-/// Runs every case of a table. Returns a description of each failure, and the table with the actual results.
+/// Runs every case of a packet table. Returns a description of each failure, and the table with the actual results.
 pub fn run(text: &str, start: &mut Start<'_>) -> (Vec<String>, String) {
     let (preface, cases) = read(text);
     let played: Vec<Case> = cases.iter().map(|case| play(case, start)).collect();

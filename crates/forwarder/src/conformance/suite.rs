@@ -16,7 +16,7 @@ use crate::{Drop, Forwarder, InstallError, RowSet, SendError, Upserted};
 use phalanx_flow::decide::Outcome;
 
 mod cache_fill;
-mod traffic;
+mod traffic_counters;
 mod unknown_flows;
 
 type Test = fn(&mut Start<'_>);
@@ -50,7 +50,7 @@ pub(super) const ALL: &[(&str, Test)] = &[
     ("an echo request is answered, and an echo reply reaches the daemon", echoes),
     ("a probe takes the same path as client traffic", probes),
     ("every packet is counted once", counting),
-    ("forwarded traffic is counted by service and backend", traffic::by_service_and_backend),
+    ("forwarded traffic is counted by service and backend", traffic_counters::by_service_and_backend),
 ];
 
 const FLOW: &str = "tcp 10.9.0.1 40000 192.0.2.1 80";
@@ -109,7 +109,7 @@ fn plans_swap(start: &mut Start<'_>) {
     let mut harness = begin(start, &world);
     assert_eq!(destination(&mut *harness, SYN), ip("10.0.1.2"));
     harness.forwarder().install(World { backend: 2, ..world.clone() }.plan()).expect("a plan");
-    // A known flow keeps its backend. A new flow uses the new plan.
+    // A known flow keeps its backend. A new flow uses the new forwarding plan.
     assert_eq!(destination(&mut *harness, ACK), ip("10.0.1.2"));
     assert_eq!(destination(&mut *harness, "ip4 10.9.0.1>192.0.2.1 tcp 40001>80 S"), ip("10.0.1.3"));
     // A packet for a removed service is dropped.
@@ -173,7 +173,7 @@ fn full_table(start: &mut Start<'_>) {
     let records: Vec<Record> = (1..=1000).map(|n| record(flow(n), 2, FlowState::Established)).collect();
     let results = forwarder.upsert(&records);
     let applied = results.iter().filter(|result| **result == Upserted::Applied).count();
-    // Each shard may hold a little more than its share of the limit.
+    // Each shard of the flow table may hold a little more than its share of the limit.
     assert!((32..=128).contains(&applied), "{applied} of 1000 in a table of 64");
     assert!(results.iter().all(|result| matches!(result, Upserted::Applied | Upserted::Full)));
     for (record, result) in records.iter().zip(&results) {
@@ -349,8 +349,8 @@ fn stale_records(start: &mut Start<'_>) {
         (true, Some(1)),
         "for version 0.1"
     );
-    // A member that sends the record again, even an equal or older one, considers this member a holder. That clears the
-    // flag.
+    // A member that sends the record again, even an equal or older one, considers this member an owner or backup. That
+    // clears the flag.
     assert_eq!(harness.forwarder().upsert(&[record(flow, 1, FlowState::Established)]), [Upserted::Stale]);
     assert!(!is_stale(harness.forwarder()));
     assert_eq!(destination(&mut *harness, ACK), ip("10.0.1.2"));
@@ -358,7 +358,7 @@ fn stale_records(start: &mut Start<'_>) {
     harness.forwarder().set_stale(&[flow], true);
     let last = format!("{HANDED} hops=4 {{{ACK}}}");
     assert_eq!(destination(&mut *harness, &last), ip("10.0.1.2"));
-    // A packet returns to a legacy member that alone has its record.
+    // A packet returns to a legacy (version 0.1) member that alone has its record.
     let owner = World { row: vec![1, 2, 3], ..world };
     harness.forwarder().install(owner.plan()).expect("a plan");
     let unknown = format!("{HANDED} hops=1 knows=3 {{ip4 10.9.0.1>192.0.2.1 tcp 40011>80 A}}");
@@ -392,7 +392,7 @@ fn cache(start: &mut Start<'_>) {
         .forwarder()
         .upsert_cache(&[Record { created_at: 200, ..record(flow, 2, FlowState::Established) }]);
     assert_eq!(destination(&mut *harness, ACK), ip("10.0.1.3"));
-    // The flow table takes precedence, and an upsert removes the flow from the cache.
+    // The flow table takes precedence, and an upsert removes the flow from the flow cache.
     harness.forwarder().upsert(&[record(flow, 2, FlowState::Established)]);
     assert_eq!(harness.forwarder().counters().cached, 0);
     assert!(harness.forwarder().remove(&flow, 0, Duration::ZERO));
@@ -404,7 +404,7 @@ fn cache(start: &mut Start<'_>) {
     assert_eq!(flushed.iter().map(|record| record.key).collect::<Vec<_>>(), [flow]);
     assert_eq!(harness.forwarder().counters().cached, 0);
     assert_eq!(destination(&mut *harness, ACK), ip("10.0.0.2"));
-    // A SYN removes its tuple from the cache.
+    // A SYN removes its tuple from the flow cache.
     harness.forwarder().upsert_cache(&[record(flow, 1, FlowState::Established)]);
     assert_eq!(destination(&mut *harness, SYN), ip("10.0.0.2"));
     assert_eq!(harness.forwarder().counters().cached, 0);

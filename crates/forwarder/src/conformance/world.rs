@@ -26,19 +26,19 @@ pub const OUR_ADDRESS: &str = "10.0.0.1";
 /// The settings that vary between test cases.
 #[derive(Clone, Debug)]
 pub struct World {
-    /// The ranking of every row, by member id.
+    /// The owner and backups of every row (hash bucket), by member id.
     pub row: Vec<u32>,
-    /// The flags of every row, such as [`Row::HAS_SECOND_BACKUP`].
+    /// The flags of every row (hash bucket), such as [`Row::HAS_SECOND_BACKUP`].
     pub row_flags: u16,
-    /// The ranking of every row of the previous table, during a handover.
+    /// The owner and backups of every row (hash bucket) of the previous table, during a handover.
     pub previous: Option<Vec<u32>>,
     /// The liveness of the members that are not alive.
     pub liveness: Vec<(u32, Liveness)>,
-    /// The hashed backend of every slot.
+    /// The hashed backend of every hash slot.
     pub backend: u32,
-    /// The hashed backend of every slot before a member was lost.
+    /// The hashed backend of every hash slot before a member was lost.
     pub earlier: Option<u32>,
-    /// Marks every slot as remapped.
+    /// Marks every hash slot as having just changed its backend.
     pub remapped: bool,
     /// A backend that has failed and whose flows are reset.
     pub failed: Option<u32>,
@@ -48,7 +48,8 @@ pub struct World {
     pub fragment_hand_offs: bool,
     /// Request a cache fill for flows that are handed off.
     pub uses_cache_fill: bool,
-    /// See [`Plan::has_new_suspect`].
+    /// Whether a member has been suspected for so short a time that the suspicion may well be false. See
+    /// [`Plan::has_new_suspect`].
     pub has_new_suspect: bool,
     /// The path MTU to all members and backends.
     pub mtu: u16,
@@ -110,7 +111,7 @@ pub fn backends() -> Vec<BackendId> {
 }
 
 impl World {
-    /// The plan of member 1.
+    /// The forwarding plan of member 1.
     pub fn plan(&self) -> Plan {
         let slot = |id: u32| MemberSlot(id as u16 - 1);
         let row = |ids: &[u32]| {

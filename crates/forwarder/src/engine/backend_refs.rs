@@ -1,4 +1,4 @@
-//! Finds the backends that entries still refer to, so that the indexes of the others can be reused.
+//! Finds the backends that flow entries still refer to, so that the indexes of the others can be reused.
 
 use std::collections::HashSet;
 
@@ -8,7 +8,7 @@ use super::Engine;
 use crate::plan::PlanBackend;
 
 impl Engine {
-    /// The backend indexes that the flow table or the cache refers to.
+    /// The backend indexes that the flow table or the flow cache refers to.
     fn referenced_indexes(&self) -> HashSet<BackendIndex> {
         let mut referenced = HashSet::new();
         for shard in self.table.shards() {
@@ -18,7 +18,7 @@ impl Engine {
         referenced
     }
 
-    /// See [`crate::FlowTable::referenced_backends`].
+    /// The backends that the flow table or the flow cache refers to. See [`crate::FlowTable::referenced_backends`].
     pub fn referenced_backends(&self) -> HashSet<BackendId> {
         let plan = self.plan();
         self.referenced_indexes().into_iter().filter_map(|index| Some(plan.backend(index)?.id)).collect()

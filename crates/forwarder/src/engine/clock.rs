@@ -1,4 +1,4 @@
-//! The engine's monotonic clock, and the clock that provides creation times.
+//! The forwarding engine's monotonic clock, and the clock that provides creation times.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -44,7 +44,7 @@ const MAX_AHEAD_MS: u64 = 60_000;
 /// Members' clocks may differ, and the later of two connections of one tuple must get the later timestamp.
 #[derive(Debug)]
 pub(super) struct TimestampClock {
-    /// The time of day at which the engine's clock started.
+    /// The time of day at which the forwarding engine's clock started.
     wall_ms: AtomicU64,
     ahead_ms: AtomicU64,
 }

@@ -1,4 +1,4 @@
-//! Conversions between records and table entries, and the entry lifetimes. All forwarders share them.
+//! Conversions between records and flow table entries, and the entry lifetimes. All forwarders share them.
 
 use std::cmp::Ordering;
 use std::time::Duration;
@@ -15,7 +15,7 @@ const ORPHAN_LIFE: Duration = Duration::from_secs(60);
 /// The longest delay allowed for a report that a flow is still active.
 const LATE_REPORT: Duration = Duration::from_secs(1);
 
-/// Converts a record to an entry. `backend` is the index of the record's backend.
+/// Converts a record to a flow table entry. `backend` is the index of the record's backend.
 pub fn entry_of(record: &Record, backend: BackendIndex, now_ms: u64) -> FlowEntry {
     let seen_ms = now_ms.saturating_sub(u64::from(record.idle_ms));
     FlowEntry {
@@ -32,7 +32,7 @@ pub fn entry_of(record: &Record, backend: BackendIndex, now_ms: u64) -> FlowEntr
     }
 }
 
-/// Converts an entry to a record. `backend` is the backend that the entry's index refers to.
+/// Converts a flow table entry to a record. `backend` is the backend that the entry's index refers to.
 pub fn record_of(key: &FlowKey, entry: &FlowEntry, backend: BackendId, now_ms: u64) -> Record {
     Record {
         key: *key,
@@ -85,7 +85,7 @@ pub(super) fn shortest_lifetimes(services: &[PlanService]) -> [u64; FLOW_STATES]
 
 fn lifetime_in(service: &PlanService, state: FlowState) -> Duration {
     // Rule 12: a member reports a flow once per quarter of its timeout, so the last packet may be that much later than
-    // a holder knows.
+    // an owner or backup knows.
     let reported = |timeout: Duration| timeout + timeout / 4 + LATE_REPORT;
     match state {
         FlowState::HalfOpen => service.half_open,

@@ -54,7 +54,7 @@ impl WaitingFrames {
         (before - self.frames.len()) as u64
     }
 
-    /// The fragment key of each waiting frame. A key may appear more than once.
+    /// For each waiting frame, the key that identifies its fragmented packet. A key may appear more than once.
     pub fn waiting(&self) -> impl Iterator<Item = &FlowKey> {
         self.frames.iter().map(|frame| &frame.fragment)
     }

@@ -61,7 +61,7 @@ impl Page {
     }
 }
 
-/// The source of the memory for a table.
+/// The source of the memory for a hash table.
 enum Placement {
     Heap,
     Block(usize),

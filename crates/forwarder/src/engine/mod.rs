@@ -5,21 +5,21 @@
 //! frame.
 
 mod backend_refs;
-mod batch;
 mod clock;
-mod compiled;
+mod compiled_plan;
+mod decision_snapshot;
 pub mod entry;
-mod flows;
+mod flow_operations;
+mod flow_table;
 mod fragment_queue;
 mod huge_pages;
 mod miss_rate_limit;
+mod packet_batch;
 mod prefetch;
 mod rate_limiter;
-mod snapshot;
-mod table;
 #[cfg(test)]
 mod tests;
-mod traffic;
+mod traffic_counters;
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -32,20 +32,20 @@ use phalanx_flow::{FlowEntry, FlowEvent, FlowEventKind, FlowKey, Record, TIMESTA
 use crate::counters::SharedCounters;
 use crate::plan::{NextHops, Plan};
 use crate::{Counters, Drop, InstallError};
-use batch::Fragments;
-pub use batch::{Batch, Target};
 use clock::TimestampClock;
 pub use clock::{Clock, wall_ms};
-pub use compiled::CompiledPlan;
+pub use compiled_plan::CompiledPlan;
+pub use decision_snapshot::FlowSnapshot;
 use entry::{lifetime, record_of};
+use flow_table::FlowTable;
+pub use flow_table::GROUP;
+pub use flow_table::TableLimits;
 pub use fragment_queue::{HeldFrame, WaitingFrames};
 use miss_rate_limit::MISSES_PER_SECOND;
+use packet_batch::Fragments;
+pub use packet_batch::{Batch, Target};
 pub use prefetch::Prefetcher;
 use rate_limiter::RateLimiter;
-pub use snapshot::FlowSnapshot;
-use table::FlowTable;
-pub use table::GROUP;
-pub use table::TableLimits;
 
 /// The capacity of the event queue. Further events are counted as lost, and the daemon's scan finds their flows.
 const MAX_EVENTS: usize = 1 << 18;
@@ -60,10 +60,10 @@ const CLOCK_START_MS: u64 = 1 << 32;
 /// removed or refreshed it by then.
 const SCAN_EVERY_MS: u64 = 1_000;
 
-/// The tables, plan and events of one member in user space.
+/// The flow tables, forwarding plan and events of one member in user space.
 #[derive(Debug)]
 pub struct Engine {
-    /// The plan and the next hops are swapped together, because the next hops use the plan's indexes.
+    /// The forwarding plan and the next hops are swapped together, because the next hops use the plan's indexes.
     state: ArcSwap<State>,
     installing: Mutex<()>,
     table: FlowTable,
@@ -79,7 +79,7 @@ pub struct Engine {
     icmp_limiter: RateLimiter,
     miss_limiter: RateLimiter,
     next_identification: AtomicU64,
-    traffic: traffic::TrafficCounters,
+    traffic: traffic_counters::TrafficCounters,
     /// The counters. The forwarder adds the events that only it sees, such as a full ring.
     pub counters: SharedCounters,
 }
@@ -98,7 +98,7 @@ pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 const ERRORS_PER_SECOND: u32 = 1_000;
 
 impl Engine {
-    /// Creates an engine for `plan`, with empty tables and no lease.
+    /// Creates a forwarding engine for `plan`, with empty flow tables and no lease.
     pub fn new(plan: Plan, limits: TableLimits) -> Result<Self, InstallError> {
         Self::with_clock(plan, limits, Clock::started_now())
     }
@@ -124,7 +124,7 @@ impl Engine {
             icmp_limiter: RateLimiter::new(ERRORS_PER_SECOND),
             miss_limiter: RateLimiter::new(MISSES_PER_SECOND),
             next_identification: AtomicU64::new(0),
-            traffic: traffic::TrafficCounters::default(),
+            traffic: traffic_counters::TrafficCounters::default(),
             counters: SharedCounters::default(),
         })
     }
@@ -135,24 +135,25 @@ impl Engine {
         CLOCK_START_MS + self.clock.elapsed_ms()
     }
 
-    /// Sets the time of day at which the engine's clock started, in place of the host's. Creation times are based on
-    /// it.
+    /// Sets the time of day at which the forwarding engine's clock started, in place of the host's. Creation times are
+    /// based on it.
     pub fn set_wall_ms(&self, wall_ms: u64) {
         self.timestamps.start_at(wall_ms);
     }
 
-    /// See [`crate::FlowTable::timestamp`].
+    /// The creation time that a new connection would get now. See [`crate::FlowTable::timestamp`].
     pub fn timestamp(&self) -> u64 {
         self.timestamps.now_ms(self.clock.elapsed_ms()) << TIMESTAMP_MS_BITS
     }
 
+    /// Ensures that new connections get a later creation time than `created_at`, as an `upsert` of such a record does.
     /// See [`crate::FlowTable::follow_timestamp`]. Returns the new lead over the time of day in milliseconds, if it has
     /// grown.
     pub fn follow_timestamp(&self, created_at: u64) -> Option<u64> {
         self.timestamps.follow(created_at, self.clock.elapsed_ms())
     }
 
-    /// The plan in force.
+    /// The forwarding plan in force.
     pub fn plan(&self) -> Arc<CompiledPlan> {
         Arc::clone(&self.state.load().plan)
     }
@@ -162,15 +163,16 @@ impl Engine {
         Arc::clone(&self.state.load().next_hops)
     }
 
-    /// See [`crate::Forwarder::install`].
+    /// Installs a forwarding plan. See [`crate::Forwarder::install`].
     ///
-    /// Existing entries must stay valid. The engine therefore refuses a plan that changes the seed, the row function,
-    /// or the index of a backend in use.
+    /// Existing entries must stay valid. The forwarding engine therefore refuses a plan that changes the seed, the row
+    /// function, or the index of a backend in use.
     pub fn install(&self, plan: Plan) -> Result<(), InstallError> {
         self.install_with(plan, |_, _| Ok(()))
     }
 
-    /// Like [`Self::install`], but calls `commit` once the plan is known to be valid, and keeps the previous plan if that fails.
+    /// Like [`Self::install`], but calls `commit` once the forwarding plan is known to be valid, and keeps the previous
+    /// plan if that fails.
     pub fn install_with(
         &self,
         plan: Plan,
@@ -191,7 +193,8 @@ impl Engine {
                 "the index of a backend that is still in use changed".to_owned(),
             ));
         }
-        // Members may have moved to other slots. Their next hops move with them until the daemon sets new ones.
+        // Members may have moved to other positions in the member list. Their next hops move with them until the daemon
+        // sets new ones.
         let known = &state.next_hops.members;
         let members = compiled.plan.members.iter().map(|member| {
             let slot = old.slot_of(member.id);
@@ -204,20 +207,22 @@ impl Engine {
         Ok(())
     }
 
-    /// See [`crate::Forwarder::set_next_hops`].
+    /// Sets the next hops of the members and backends, by their indexes in the installed forwarding plan. See
+    /// [`crate::Forwarder::set_next_hops`].
     pub fn set_next_hops(&self, next_hops: NextHops) {
         let _one_at_a_time = lock(&self.installing);
         self.state.store(Arc::new(State { plan: self.plan(), next_hops: Arc::new(next_hops) }));
     }
 
-    /// See [`crate::Forwarder::renew_lease`].
+    /// Lets the local member own flows for `term` from now. See [`crate::Forwarder::renew_lease`].
     pub fn renew_lease(&self, term: Duration) {
         let until_ms = if term.is_zero() { 0 } else { self.now_ms() + term.as_millis() as u64 };
         self.lease_term_ms.store(term.as_millis() as u64, Ordering::Relaxed);
         self.lease_until_ms.store(until_ms, Ordering::Relaxed);
     }
 
-    /// See [`crate::Forwarder::set_lease_grace`].
+    /// For `term` from now, lets the member decide without a lease where no other member can (rule 10). See
+    /// [`crate::Forwarder::set_lease_grace`].
     pub fn set_lease_grace(&self, term: Duration) {
         let until_ms = if term.is_zero() { 0 } else { self.now_ms() + term.as_millis() as u64 };
         self.lease_grace_until_ms.store(until_ms, Ordering::Relaxed);
@@ -251,12 +256,12 @@ impl Engine {
         }
     }
 
-    /// See [`crate::Forwarder::poll_echoes`].
+    /// Appends the tokens of the echo replies that have arrived. See [`crate::Forwarder::poll_echoes`].
     pub fn poll_echoes(&self, tokens: &mut Vec<u64>) {
         tokens.append(&mut lock(&self.echoes));
     }
 
-    /// Whether the lease is valid.
+    /// Whether the member's lease (its right to act as an owner) is valid.
     pub fn is_leased(&self) -> bool {
         self.now_ms() < self.lease_until_ms.load(Ordering::Relaxed)
     }
@@ -270,7 +275,8 @@ impl Engine {
         }
     }
 
-    /// See [`crate::Forwarder::poll_events`].
+    /// Appends at most `limit` pending events, and returns whether more are waiting. See
+    /// [`crate::Forwarder::poll_events`].
     pub fn poll_events(&self, events: &mut Vec<FlowEvent>, limit: usize) -> bool {
         self.find_expired();
         let dropped = lock(&self.held).expire(self.now_ms());
@@ -281,7 +287,7 @@ impl Engine {
         !queue.is_empty()
     }
 
-    /// Scans the shards that are due. Reports expired flows to the daemon, and removes expired cache entries.
+    /// Scans the shards that are due. Reports expired flows to the daemon, and removes expired flow cache entries.
     fn find_expired(&self) {
         let now_ms = self.now_ms();
         let plan = self.plan();

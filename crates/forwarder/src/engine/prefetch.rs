@@ -11,7 +11,7 @@ use phalanx_flow::key::{TCP, UDP, mapped};
 use phalanx_flow::{FlowKey, FlowSeed, flow_hash};
 
 use super::Engine;
-use super::table::{CandidateSlots, GROUP};
+use super::flow_table::{CandidateSlots, GROUP};
 
 /// Collects upcoming frames and prefetches their entries. It affects only speed, never a decision.
 #[derive(Debug)]

@@ -122,7 +122,7 @@ pub(super) fn receive_echo<S: Sink>(
     let next_hop = member.and_then(|slot| batch.next_hops().members.get(slot).copied().flatten());
     let (interface, link, mtu) = match (next_hop, frame.read::<12>(0)) {
         (Some(next_hop), _) => (next_hop.interface, link_header(&next_hop), next_hop.mtu),
-        // The sender is not in the plan yet, or has no next hop. Reply to the frame's source MAC address.
+        // The sender is not in the forwarding plan yet, or has no next hop. Reply to the frame's source MAC address.
         (None, Some([d0, d1, d2, d3, d4, d5, s0, s1, s2, s3, s4, s5])) if packet.l3_offset > 0 => (
             ingress,
             LinkHeader { source: [d0, d1, d2, d3, d4, d5], destination: [s0, s1, s2, s3, s4, s5] },

@@ -45,8 +45,8 @@ const RESUME_ROUNDS: u32 = 4;
 /// How long a joiner waits for missing metadata of other members before it proceeds.
 const METADATA_WAIT: Duration = Duration::from_secs(1);
 
-/// How long a joiner waits for its table memory to be reserved. Kernels zero at least 400 MB, or two million flows, per
-/// second.
+/// How long a joiner waits for its flow table memory to be reserved. Kernels zero at least 400 MB, or two million
+/// flows, per second.
 const TABLE_MEMORY_WAIT: Duration = Duration::from_secs(10);
 
 /// A member that is alone starts a new session after this many unanswered hellos, in case peers drop its datagrams as
@@ -262,7 +262,7 @@ impl Membership {
         let mut space = CAPACITY;
         let items = self.items.lock();
         for item in items.iter().filter(|item| self.view.get(item.head.id).is_some()) {
-            // Each item has a length prefix of at most two bytes.
+            // Each metadata item has a length prefix of at most two bytes.
             let length = item.bytes.len() + 2;
             if length > space {
                 if batches.len() == MAX_STATE_DATAGRAMS {
@@ -303,8 +303,8 @@ impl Membership {
             self.counters.renewals += 1;
             self.change_identity(now, own.renewed_beyond(you.generation));
         } else if you.boot > own.boot && self.state == MemberState::Joining {
-            // An earlier start had a higher boot number. Either the clock ran backwards, or the adopted table predates
-            // that start and is useless.
+            // An earlier start had a higher boot number. Either the clock ran backwards, or the adopted flow table
+            // predates that start and is useless.
             self.config.boot = you.boot.saturating_add(1);
             self.config.resume = false;
             self.change_identity(now, Identity { boot: self.config.boot, generation: 0, ..own });
@@ -320,7 +320,7 @@ impl Membership {
         self.schedule(now, Task::Hello);
     }
 
-    /// Reports that table memory is reserved for the records that peers will transfer. See
+    /// Reports that flow table memory is reserved for the records that peers will transfer. See
     /// [`crate::Config::waits_for_table_memory`].
     pub fn report_table_reserved(&mut self, now: Instant) {
         if !std::mem::replace(&mut self.joining.is_table_reserved, true) {
@@ -349,7 +349,7 @@ impl Membership {
             }
             let met = self.joining.met_active.unwrap_or(now);
             let waited = now.saturating_duration_since(met);
-            // A resuming member's table covers the whole cluster, so it waits to learn about all members before
+            // A resuming member's row table covers the whole cluster, so it waits to learn about all members before
             // replacing it.
             let has_heard =
                 !self.is_resuming() || waited >= self.config.timing.gossip_interval * RESUME_ROUNDS;

@@ -11,7 +11,7 @@ use crate::echoes;
 use crate::event::{Event, Warning};
 
 impl Membership {
-    /// Adds fresh randomness from the operating system. The driver calls it whenever it wakes.
+    /// Adds fresh randomness from the operating system. Call it whenever it wakes.
     ///
     /// Restoring a VM snapshot also restores the random number generator. Without fresh input, each restore would
     /// derive the same datagram keys.
@@ -19,8 +19,7 @@ impl Membership {
         self.entropy = random;
     }
 
-    /// Switches to new datagram keys. The driver calls it when the clock jumps, which can indicate a restored VM
-    /// snapshot.
+    /// Switches to new datagram keys. Call it when the clock jumps, which can indicate a restored VM snapshot.
     pub fn renew(&mut self, now: Instant) {
         self.catch_up(now);
         self.renew_session(now, 0);

@@ -5,8 +5,8 @@ use std::time::{Duration, Instant};
 use phalanx_flow::MemberId;
 use phalanx_membership::{
     Config, Digest, Event, Incompatibility, KeyRing, MemberState, Membership, Refusal, SharedField, Timing,
+    detection_trial,
     harness::{Cluster, Network, address, config},
-    trial,
 };
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -274,7 +274,7 @@ fn renewal_after_clock_jump_reuses_no_nonce() {
 
 #[test]
 fn healed_partition_leaves_no_incompatible_peers() {
-    let mut cluster = trial::started(epoch(), &Timing::lan(), Network::lan(0.01), 4, 1).unwrap();
+    let mut cluster = detection_trial::started(epoch(), &Timing::lan(), Network::lan(0.01), 4, 1).unwrap();
     cluster.set_group(3, 1);
     cluster.run_for(30 * SECOND);
     cluster.heal();

@@ -4,9 +4,8 @@ use std::time::{Duration, Instant};
 use phalanx_flow::{MemberId, member::Liveness};
 use phalanx_membership::{
     Config, Digest, DownReason, Event, MemberState, Membership, Metadata, Refusal, SharedField, Timing,
-    Warning,
+    Warning, detection_trial,
     harness::{Cluster, Network, address, config},
-    trial,
 };
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -25,7 +24,8 @@ fn empty(seed: u64) -> Cluster {
 }
 
 fn started(members: u32, seed: u64) -> Cluster {
-    let mut cluster = trial::started(epoch(), &Timing::lan(), Network::lan(0.01), members, seed).unwrap();
+    let mut cluster =
+        detection_trial::started(epoch(), &Timing::lan(), Network::lan(0.01), members, seed).unwrap();
     clear_events(&mut cluster);
     cluster
 }
@@ -836,7 +836,8 @@ fn paused_peer_causes_no_slow_path_warning() {
 fn the_same_seed_gives_the_same_run() {
     let run = |seed| {
         let epoch = epoch();
-        let mut cluster = trial::started(epoch, &Timing::lan(), Network::lan(0.05), 5, seed).unwrap();
+        let mut cluster =
+            detection_trial::started(epoch, &Timing::lan(), Network::lan(0.05), 5, seed).unwrap();
         cluster.run_for(5 * SECOND);
         let counters: Vec<_> = (0..5).map(|node| *cluster.membership(node).unwrap().counters()).collect();
         (cluster.now() - epoch, counters)
@@ -913,7 +914,8 @@ fn resuming_member_stays_active_for_its_peers() {
     }
 }
 
-/// With a partial view, the member would hand off to the wrong peers and consider itself the owner of most rows.
+/// With a partial view, the member would hand off to the wrong peers and consider itself the owner of most rows (hash
+/// buckets).
 #[test]
 fn resuming_member_activates_with_complete_view() {
     // This network reorders and drops datagrams.
@@ -923,7 +925,7 @@ fn resuming_member_activates_with_complete_view() {
         loss: 0.1,
     };
     for seed in 0..40 {
-        let mut cluster = trial::started(epoch(), &Timing::lan(), busy, 5, seed).unwrap();
+        let mut cluster = detection_trial::started(epoch(), &Timing::lan(), busy, 5, seed).unwrap();
         cluster.kill(1);
         cluster.run_for(SECOND / 2);
         cluster.start(1, Config { resume: true, ..adopted(2) }).unwrap();

@@ -1,8 +1,8 @@
 //! Cluster tests on a simulated network, in virtual time. One binary links faster than several, and runs all tests in
 //! parallel.
 
-mod changes;
-mod datagrams;
-mod detection;
+mod failure_detection;
 mod incompatible_peers;
+mod invalid_datagrams;
 mod lifecycle;
+mod planned_changes;

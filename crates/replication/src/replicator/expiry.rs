@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use phalanx_flow::{FlowKey, FlowState, MemberId, Record};
 
-use super::idle::{BACKUP_WAIT, OWNER_WAIT};
+use super::idle_records::{BACKUP_WAIT, OWNER_WAIT};
 use super::tombstones::SEEN_SLACK;
 use super::{Flows, Item, Replicator, aged};
 
@@ -29,8 +29,8 @@ impl Replicator {
         }
     }
 
-    /// Sends the next idle query for a waiting flow, or removes the flow if no holder is left to ask or the wait has
-    /// timed out.
+    /// Sends the next idle query for a waiting flow, or removes the flow if no owner or backup is left to ask or the
+    /// wait has timed out.
     pub(super) fn query_idle(&mut self, flows: &mut dyn Flows, key: &FlowKey) {
         let Some(waiting) = self.idle.get(key).cloned() else { return };
         let own = self.is_own(key, waiting.record.created_at);

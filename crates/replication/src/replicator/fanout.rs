@@ -53,8 +53,8 @@ impl Replicator {
         }
     }
 
-    /// The recipients of a flow's records: its other holders in the current, pending and previous tables, and the other
-    /// members with `cache = "all"`.
+    /// The recipients of a flow's records: its other holders (owners or backups) in the current, pending and previous
+    /// row tables, and the other members with `cache = "all"`.
     pub(super) fn recipients(&self, key: &FlowKey, created_at: u64) -> (Vec<MemberId>, Vec<MemberId>) {
         let Some(view) = &self.view else { return Default::default() };
         let reachable = |member: &MemberId| *member != self.config.local && view.live.contains(member);
@@ -75,8 +75,8 @@ impl Replicator {
         (holders, caches)
     }
 
-    /// Reports a packet to the flow's owner in every table. The backups get the report too if the flow has ended, or if
-    /// the owner is suspected and so may not receive it.
+    /// Reports a packet to the flow's owner in every row table. The backups get the report too if the flow has ended,
+    /// or if the owner is suspected and so may not receive it.
     pub(super) fn touch(&mut self, record: &Record) {
         let Some(view) = &self.view else { return };
         let mut holders: Vec<MemberId> = Vec::with_capacity(4);

@@ -147,7 +147,7 @@ impl Replicator {
                 }
                 let has_cache =
                     self.view.as_ref().is_some_and(|view| view.caches.contains(&self.config.local));
-                // A member without `cache = "all"` receives an end for its cache only when the tuple is reused.
+                // A member without `cache = "all"` receives an end for its flow cache only when the tuple is reused.
                 if cache && !has_cache {
                     self.remove_earlier_connection(flows, &key, created_at);
                 }
@@ -167,7 +167,7 @@ impl Replicator {
                     .get(&key)
                     .filter(|record| record.created_at != 0 && record.created_at <= created_at);
                 let idle_ms = alive.map(|record| record.idle_ms);
-                // Only a holder replies that it has no record. Any other member may just have restarted.
+                // Only an owner or backup replies that it has no record. Any other member may just have restarted.
                 if alive.is_some() || self.holders(&key, created_at).contains(&Some(self.config.local)) {
                     self.push(from, Item::IdleReply { key, created_at, idle_ms });
                 }
@@ -178,8 +178,8 @@ impl Replicator {
         }
     }
 
-    /// Records the backend that a legacy member chose for an unknown flow. The record is always flagged as recovered,
-    /// and gets a new local creation time.
+    /// Records the backend that a legacy (version 0.1) member chose for an unknown flow. The record is always flagged
+    /// as recovered, and gets a new local creation time.
     fn apply_hint(
         &mut self,
         flows: &mut dyn Flows,
@@ -244,7 +244,7 @@ impl Replicator {
             Upserted::Stale => {
                 self.establish_from_peer(flows, record);
                 self.correct(flows, from, record);
-                // A backup holds the record that it sends, even if we received it from another member first.
+                // A backup that sends a record evidently has it, even if we received it from another member first.
                 if self.backups_of_own(&record.key, record.created_at).contains(&Some(from)) {
                     self.note_held(flows, from, version(record));
                 }
@@ -282,9 +282,9 @@ impl Replicator {
         }
     }
 
-    /// Sends our record to a holder that sent an older one with the same backend. The holder would otherwise wait for
-    /// the next comparison. No comparison helps a holder that has guessed the right backend for a flow from another
-    /// site, because it holds the flow in another row.
+    /// Sends our record to a holder (owner or backup) that sent an older one with the same backend. The holder would
+    /// otherwise wait for the next comparison. No comparison helps a holder that has guessed the right backend for a
+    /// flow from another site, because it holds the flow in another row (hash bucket).
     fn correct(&mut self, flows: &dyn Flows, peer: MemberId, theirs: &Record) {
         let is_better = |ours: &Record| ours.backend == theirs.backend && theirs.is_replaced_by(ours);
         if let Some(ours) = flows.get(&theirs.key).filter(is_better)

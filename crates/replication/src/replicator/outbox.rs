@@ -96,7 +96,7 @@ impl Outbox {
 
     /// Requeues an unacknowledged item at the front. Items queued for its flow since then take precedence.
     pub(super) fn push_back_unacknowledged(&mut self, at: Instant, item: Item) {
-        // No capacity check: the item had a slot before, and the window in flight is bounded.
+        // No capacity check: the item had a place in the queue before, and the window in flight is bounded.
         let slot = match self.slots.entry(*item.key()) {
             Entry::Occupied(slot) => slot.into_mut(),
             Entry::Vacant(slot) => {
@@ -119,7 +119,7 @@ impl Outbox {
     /// The next items, at most `max`, with idle times as of `now`.
     pub(super) fn take(&mut self, now: Instant, max: usize) -> Vec<Item> {
         let mut items = Vec::new();
-        // A slot has up to three items.
+        // A flow's slot in the queue has up to three items.
         while items.len() + 3 <= max
             && let Some(key) = self.order.pop_front()
         {

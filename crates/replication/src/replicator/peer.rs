@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::time::Instant;
 
 use super::outbox::Outbox;
-use super::sending::Transfer;
+use super::outgoing_transfers::Transfer;
 use super::{FrameDecoder, Item, MAX_BACKLOG, Signal};
 
 /// The connection state and send queues of one peer.

@@ -7,16 +7,16 @@ use phalanx_flow::{FlowEventKind, FlowFlags, FlowState, MemberId};
 use proptest::prelude::*;
 
 use super::expiry::IDLE_SLACK_MS;
-use super::idle::{BACKUP_WAIT, OWNER_WAIT};
+use super::idle_records::{BACKUP_WAIT, OWNER_WAIT};
 use super::*;
 use crate::codec::CodecError;
 use crate::testing::{TestRanking, backend, epoch, key, record};
 
-mod backups;
-mod corrections;
+mod outdated_records;
+mod second_backup;
+mod test_cluster;
 mod tuple_reuse;
-mod world;
-use world::{Node, World};
+use test_cluster::{Node, World};
 
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -131,7 +131,7 @@ fn unprotected_time_counts_from_the_first_version() {
         let then = world.now - ago;
         world.node(1).replicator.lacks_backups(then)
     };
-    assert!(lacks(&mut world, SECOND - protection::PROTECTED_WITHIN) && !lacks(&mut world, SECOND));
+    assert!(lacks(&mut world, SECOND - unprotected_flows::PROTECTED_WITHIN) && !lacks(&mut world, SECOND));
     world.connect(1, 2);
     world.exchange();
     assert!(!lacks(&mut world, Duration::ZERO));
@@ -337,7 +337,7 @@ fn older_or_recovered_record_never_replaces_one_from_a_syn() {
     world.exchange();
     let made_by_syn = world.record(1, n).unwrap();
 
-    // A legacy member that is not a holder sends a hint with another backend.
+    // A legacy (version 0.1) member that is not an owner or backup sends a hint with another backend.
     let mut hint = record(n, 9);
     hint.created_at = 0;
     world.hint(1, hint);
@@ -432,8 +432,8 @@ fn touches_reach_the_backup_only_for_ended_flows() {
     }
 }
 
-/// A member that forwards from its cache while partitioned from the owner is the only one that sees the flow. Without
-/// its touches, both holders would expire it.
+/// A member that forwards from its flow cache while partitioned from the owner is the only one that sees the flow.
+/// Without its touches, both holders would expire it.
 #[test]
 fn touches_reach_the_backup_while_the_owner_is_suspected() {
     for suspected in [true, false] {
@@ -634,7 +634,7 @@ fn records_reach_holders_of_both_tables_during_a_handover() {
     assert_eq!(world.has(2), [1, 2], "negative control: not after the handover");
 }
 
-/// Whether both holders have the same version of each of these flows.
+/// Whether both owner and backup have the same version of each of these flows.
 fn all_held(world: &World, flows: std::ops::Range<u16>) -> bool {
     flows.clone().all(|n| {
         let [owner, backup] = world.holders(n);
@@ -755,8 +755,8 @@ fn flows_queued_for_a_pending_backup_are_unprotected_after_the_switch() {
     assert!(all_held(&world, 0..40));
 }
 
-/// Member 1 cannot replicate to member 2, and a planned change makes member 3 the backup. Returns the world, the
-/// pending table and the flows.
+/// Member 1 cannot replicate to member 2, and a planned change makes member 3 the backup. Returns the test cluster, the
+/// pending row table and the flows.
 fn cut_off_backup_with_another_planned() -> (World, std::sync::Arc<TestRanking>, Vec<u16>) {
     let mut world = World::new(&[1, 2]);
     world.start(3);

@@ -34,13 +34,13 @@ pub struct Config {
 pub struct ViewInput {
     /// The current row table.
     pub ranking: Arc<dyn Ranking>,
-    /// The previous tables, during a handover.
+    /// The previous row tables, during a handover.
     pub previous: Vec<Arc<dyn Ranking>>,
-    /// The table of the pending view, while a change is planned.
+    /// The table of the pending membership view, while a change is planned.
     pub pending: Option<Arc<dyn Ranking>>,
     /// Members that are not confirmed down. The local member may be included or not.
     pub live: BTreeSet<MemberId>,
-    /// The live members that SWIM suspects. Touches also go to the holder after a suspected one.
+    /// The live members that SWIM suspects. Touches also go to the holder (owner or backup) after a suspected one.
     pub suspects: BTreeSet<MemberId>,
     /// Members with `cache = "all"`.
     pub caches: BTreeSet<MemberId>,
@@ -51,31 +51,31 @@ pub struct ViewInput {
 }
 
 impl ViewInput {
-    /// All tables whose holders receive a flow's records, the current one first.
+    /// All row tables whose holders (owner and backups) receive a flow's records, the current one first.
     pub(super) fn tables(&self) -> impl Iterator<Item = &dyn Ranking> {
         [&self.ranking].into_iter().chain(&self.pending).chain(&self.previous).map(|table| &**table)
     }
 }
 
-/// A notification for the driver.
+/// A notification for the caller.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Event {
     /// The creation time that a peer would give a connection now. Local creation times should be later.
     Time(u64),
-    /// A peer refused records: its table is full or it cannot reach their backend. The flows stay unprotected.
+    /// A peer refused records: its flow table is full or it cannot reach their backend. The flows stay unprotected.
     PeerFull {
         /// The peer.
         peer: MemberId,
         /// How many records.
         refused: usize,
     },
-    /// The queue for a peer overflowed and records were dropped. The driver should send it all records that it should
-    /// hold ([`crate::transfer::plan_refill`]).
+    /// The queue for a peer overflowed and records were dropped. The caller should send it all records of which it is
+    /// owner or backup ([`crate::transfer::plan_refill`]).
     Overflow {
         /// The peer.
         peer: MemberId,
     },
-    /// A peer sent its row digests. The driver should compare them, reply with
+    /// A peer sent its row digests. The caller should compare them, reply with
     /// [`Replicator::answer`](super::Replicator::answer), and send the records that the peer lacks.
     Digests {
         /// The peer.
@@ -83,13 +83,13 @@ pub enum Event {
         /// The peer's digests.
         digests: Digests,
     },
-    /// A peer's digests differ from ours in these rows. The driver should send it our records of them.
+    /// A peer's digests differ from ours in these rows (hash buckets). The caller should send it our records of them.
     Differing {
         /// The peer.
         from: MemberId,
         /// The [`Digests::round`] of the request.
         round: u64,
-        /// The rows.
+        /// The rows (hash buckets) whose digests differ.
         rows: Vec<u32>,
     },
     /// This member has acknowledged its whole transfer table.
@@ -99,7 +99,7 @@ pub enum Event {
         /// The final counts, including refused records.
         progress: TransferProgress,
     },
-    /// The receiver is no longer alive; the next view's plan replaces the transfer.
+    /// The receiver is no longer alive; the next membership view's transfer plan replaces the transfer.
     TransferDropped {
         /// The receiver.
         to: MemberId,
@@ -132,7 +132,7 @@ pub struct Counters {
     pub items_received: u64,
     /// Frames sent.
     pub frames_sent: u64,
-    /// Records received that made the local table newer.
+    /// Records received that made the local flow table newer.
     pub applied: u64,
     /// The part of `applied` that was in transfer tables.
     pub applied_of_transfers: u64,
@@ -148,7 +148,8 @@ pub struct Counters {
     pub overflowed: u64,
     /// Creation times that were more than a day ahead of our clock, and so were not followed.
     pub clock_ahead: u64,
-    /// Records that had no creation time, and hints for flows that we do not hold. Neither are applied.
+    /// Records that had no creation time, and hints for flows of which we are neither owner nor backup. Neither are
+    /// applied.
     pub misplaced: u64,
     /// Frames received while replication is disabled.
     pub ignored: u64,

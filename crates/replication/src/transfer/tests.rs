@@ -8,7 +8,8 @@ const X: u32 = 2;
 const Y: u32 = 3;
 const N: u32 = 9;
 
-/// Changes the holders of a single row. Returns the members that M sends to, and M's local action.
+/// Changes the owner and backups of a single row (hash bucket). Returns the members that M sends to, and M's local
+/// action.
 fn one_row(old: [u32; 2], new: [u32; 2], live: &[u32]) -> (Vec<u32>, LocalAction) {
     one_row_among(old, new, &Survivors::all(live.iter().map(|&id| MemberId(id))))
 }
@@ -283,7 +284,7 @@ proptest! {
             };
             prop_assert_eq!(has, should);
         }
-        // A flow is lost only if no old holder kept its table.
+        // A flow is lost only if no old holder kept its flow table.
         for key in &lost {
             prop_assert!(holders_of(&old, old.row_of(key, 0)).all(|holder| !survivors.keeps_state(holder)));
         }

@@ -1,12 +1,12 @@
 //! The checkers, one for each invariant.
 
-pub mod converges;
-pub mod diverts;
-pub mod held;
-pub mod loops;
-pub mod memory;
-pub mod owner;
-pub mod sticky;
+pub mod backend_stickiness;
+pub mod convergence;
+pub mod dead_peer_bypass;
+pub mod hand_off_loops;
+pub mod memory_leaks;
+pub mod record_placement;
+pub mod single_owner;
 
 use std::time::Duration;
 
@@ -30,7 +30,7 @@ pub struct Violation {
 pub struct Findings {
     /// The violations, at most `MAX_VIOLATIONS` per checker.
     pub violations: Vec<Violation>,
-    /// Flows that broke for a reason outside the guarantee, such as the loss of all holders.
+    /// Flows that broke for a reason outside the guarantee, such as the loss of all holders (owner and backups).
     pub excused: Vec<usize>,
     /// Flows whose last reachable record has just been lost unavoidably.
     pub lost: Vec<usize>,
@@ -86,18 +86,18 @@ pub trait Checker {
 /// Returns all checkers, in the order of `docs/testing.md`.
 pub fn all() -> Vec<Box<dyn Checker>> {
     vec![
-        Box::new(owner::OneOwner),
-        Box::new(loops::NoLoop),
-        Box::new(sticky::Sticky::default()),
-        Box::new(held::Held),
-        Box::new(converges::Converges),
-        Box::new(diverts::Diverts::default()),
-        Box::new(memory::NoGrowth::default()),
-        Box::new(memory::NoImmortal),
+        Box::new(single_owner::OneOwner),
+        Box::new(hand_off_loops::NoLoop),
+        Box::new(backend_stickiness::Sticky::default()),
+        Box::new(record_placement::Held),
+        Box::new(convergence::Converges),
+        Box::new(dead_peer_bypass::Diverts::default()),
+        Box::new(memory_leaks::NoGrowth::default()),
+        Box::new(memory_leaks::NoImmortal),
     ]
 }
 
-/// The names of all checkers, and of the errors that the simulated drivers report.
+/// The names of all checkers, and of the errors that the simulated daemons report.
 pub const NAMES: [&str; 10] = [
     "one-owner",
     "no-loop",

@@ -69,7 +69,7 @@ pub(crate) enum Event {
         node: usize,
         life: u64,
     },
-    /// Applies the view changes that have accumulated.
+    /// Applies the membership view changes that have accumulated.
     View {
         node: usize,
         life: u64,

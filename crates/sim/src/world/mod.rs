@@ -1,15 +1,15 @@
 //! The simulated world and its event loop: one thread, one ordered queue, and generators derived from one seed.
 
-mod changes;
+mod apply_changes;
 mod chaos;
-mod driver;
+mod daemon_driver;
 pub mod event;
+mod flow_trace;
 pub mod node;
+mod peer_streams;
 mod router;
 mod run;
-mod streams;
 pub mod traffic;
-mod watch;
 
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
 use std::hash::{DefaultHasher, Hash as _};
@@ -76,7 +76,7 @@ pub struct World {
     extra_loss: f64,
     /// A partition has healed, but not all members have reconnected yet.
     is_merging: bool,
-    links: BTreeMap<u64, streams::Link>,
+    links: BTreeMap<u64, peer_streams::Link>,
     pairs: BTreeMap<(usize, usize), u64>,
     next_link: u64,
     next_hops: Vec<usize>,
@@ -108,7 +108,7 @@ pub struct World {
 }
 
 impl World {
-    /// Creates a world at time zero. Its clocks start at `epoch`, whose value does not affect the run.
+    /// Creates a simulated world at time zero. Its clocks start at `epoch`, whose value does not affect the run.
     pub fn new(settings: Settings, schedule: Schedule, epoch: Instant, keep_log: bool) -> Self {
         let seed = settings.seed;
         let nodes = settings.members + settings.spares;

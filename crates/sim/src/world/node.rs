@@ -11,7 +11,7 @@ use phalanx_control::planner::REMAPPED;
 use phalanx_control::{
     Control, Planner, PlannerSettings, Service, Settings as ControlSettings, SharedTables, Snapshot,
 };
-use phalanx_flow::slots::RankedBackend;
+use phalanx_flow::backend_slots::RankedBackend;
 use phalanx_flow::{BackendId, MemberId, MemberSlot, Method};
 use phalanx_forwarder::Handoff;
 use phalanx_membership::{Config, Digest, Echoes, KeyRing, Membership, Metadata, SharedSettings, View};
@@ -48,7 +48,7 @@ pub struct Process {
     pub membership: Membership,
     /// The control plane.
     pub control: Control,
-    /// The view that was last applied.
+    /// The membership view that was last applied.
     pub last_view: Arc<View>,
     pub(super) slots: BTreeMap<MemberId, MemberSlot>,
     pub(super) echoes: Echoes,
@@ -97,7 +97,7 @@ pub struct Node {
     /// The backends that the other members' configurations have and this one lacks.
     pub(super) lacks: Range<usize>,
     pub(super) leaving: bool,
-    /// The checkpoint that the last daemon saved with its pinned tables.
+    /// The checkpoint that the last daemon saved with its pinned flow tables.
     pub(super) checkpoint: Option<Snapshot>,
     /// The time of the last start, or the end of the last pause.
     pub steady_since: Duration,

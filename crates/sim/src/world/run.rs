@@ -29,7 +29,7 @@ const COLD_START_LIMIT: Duration = Duration::from_secs(120);
 const REST: Duration = Duration::from_secs(2);
 
 /// All records must be gone this many idle timeouts after traffic ends. That covers the timeout itself, idle queries to
-/// other holders, and slack.
+/// other holders (owners or backups), and slack.
 const FORGOTTEN_AFTER: u32 = 5;
 
 /// The results of a run.
@@ -89,7 +89,8 @@ impl Report {
         self.broken_at.iter().filter(|at| **at >= from).count() as u64
     }
 
-    /// Returns the number of connections that broke unavoidably, for example because all holders were lost.
+    /// Returns the number of connections that broke unavoidably, for example because all holders (owner and backups)
+    /// were lost.
     pub fn lost(&self) -> u64 {
         self.broken_by.values().map(|[_, lost]| lost).sum()
     }
@@ -211,7 +212,7 @@ impl World {
         timestamps.map(|record| record.created_at).max().unwrap_or_default()
     }
 
-    /// Records the live flows whose owner and first backup in the current table are both dead. It runs after each
+    /// Records the live flows whose owner and first backup in the current row table are both dead. It runs after each
     /// crash.
     pub(super) fn note_orphans(&mut self) {
         let Some(table) = self
@@ -337,7 +338,7 @@ impl World {
         None
     }
 
-    /// Returns the number of members that own rows. If all weights are 0, every running member does.
+    /// Returns the number of members that own rows (hash buckets). If all weights are 0, every running member does.
     pub fn ranked(&self) -> usize {
         let running = || self.nodes.iter().filter(|node| node.process.is_some());
         let weighted = running().filter(|node| node.weight > 0).count();

@@ -1,6 +1,6 @@
 //! The simulator's tests. One binary links faster than several, and runs all tests in parallel.
 
 mod chaos;
-mod seeds;
+mod random_seeds;
 mod sites;
 mod stale_records;

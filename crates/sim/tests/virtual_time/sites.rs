@@ -6,7 +6,7 @@ use phalanx_membership::Timing;
 use phalanx_sim::runner::{self, Options};
 use phalanx_sim::schedule::Change;
 use phalanx_sim::settings::Settings;
-use phalanx_sim::sites::{Incident, detour, settings, totals};
+use phalanx_sim::site_incidents::{Incident, detour, settings, totals};
 
 /// With these seeds, sites prefer their own backends.
 const SEEDS: [u64; 2] = [1, 3];

@@ -1,4 +1,5 @@
-//! A holder is away while clients reuse their tuples with other backends, and returns before replication has caught up.
+//! An owner or backup is away while clients reuse their tuples with other backends, and returns before replication has
+//! caught up.
 
 use std::time::Duration;
 

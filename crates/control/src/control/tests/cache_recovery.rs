@@ -6,7 +6,8 @@ use phalanx_replication::Flows as _;
 use super::*;
 
 /// Members 2 and 3 are confirmed down `between` apart. Member 5 has their flows in `state`, with `cache = "all"` if
-/// `all` is set and otherwise from cache fills. Returns how many of the flows reach their new holders, and the total.
+/// `all` is set and otherwise from cache fills. Returns how many of the flows reach their new owners and backups, and
+/// the total.
 fn saved(between: Duration, state: FlowState, all: bool) -> (usize, usize) {
     let mut cluster = Cluster::new(&[1, 2, 3, 4, 5]);
     cluster.see(&[1, 2, 3, 4, 5], &[], 1, None);
@@ -41,7 +42,7 @@ fn cache_restores_flows_whose_owner_and_backup_fail_together() {
     let (count, all) = saved(4 * TICK, FlowState::Established, true);
     assert!(all > 2);
     assert_eq!(count, all);
-    // Negative control: the snapshot expires, because after a longer gap the flows normally have new holders.
+    // Negative control: the snapshot expires, because after a longer gap the flows normally have new owners and backups.
     let (count, all) = saved(Duration::from_secs(11), FlowState::Established, true);
     assert!(count < all, "{count} of {all}");
 }
@@ -84,8 +85,8 @@ fn cache_fill_records_are_offered_only_while_fresh() {
     assert_eq!(count, 0);
 }
 
-/// Returns a cluster that member 4 has joined, and the flows that member 3 no longer holds. `cache` is member 3's
-/// setting.
+/// Returns a cluster that member 4 has joined, and the flows of which member 3 is no longer owner or backup. `cache` is
+/// member 3's setting.
 fn joined(cache: bool) -> (Cluster, Vec<u16>) {
     let mut cluster = Cluster::new(&[1, 2, 3, 4]);
     cluster.members.get_mut(&3).expect("the member exists").0.settings.cache = cache;
@@ -109,7 +110,7 @@ fn established_flows_of_lost_rows_move_to_the_cache() {
     let cached: BTreeSet<FlowKey> =
         cluster.forwarder(3).flush_cache().iter().map(|record| record.key).collect();
     assert_eq!(cached, lost[1..].iter().map(|n| key(*n)).collect());
-    // Negative control: without a cache they are dropped.
+    // Negative control: without a flow cache the records are dropped.
     let (mut cluster, _) = joined(false);
     cluster.pass(LINGER + 4 * TICK);
     assert_eq!(cluster.forwarder(3).flush_cache(), []);

@@ -4,18 +4,18 @@ use std::vec::Vec;
 
 use super::*;
 use crate::decide::{Hit, hit, new_flow};
-use crate::packet::{Packet, samples};
+use crate::packet::{Packet, test_packets};
 
 /// Segments with every combination of flags, with and without payload, as well as datagrams and pings.
 fn packets() -> Vec<Packet> {
     let mut bytes = Vec::new();
     for family in [4, 6] {
         for flags in 0..=u8::MAX {
-            bytes.push(samples::tcp(family, flags, b"data"));
-            bytes.push(samples::tcp(family, flags, b""));
+            bytes.push(test_packets::tcp(family, flags, b"data"));
+            bytes.push(test_packets::tcp(family, flags, b""));
         }
-        bytes.push(samples::udp(family, b"data"));
-        bytes.push(samples::ping(family));
+        bytes.push(test_packets::udp(family, b"data"));
+        bytes.push(test_packets::ping(family));
     }
     bytes.iter().filter_map(|bytes| parse(bytes.as_slice(), Link::Ip).ok()).collect()
 }
@@ -51,7 +51,7 @@ fn hit_equals_the_full_decision() {
                         ..entry
                     });
                     for world in worlds(flow, failed) {
-                        // The records of a member that is not a holder are always stale.
+                        // The records of a member that is not an owner or backup are always stale.
                         if world.local == THIRD && flags != FlowFlags::STALE {
                             continue;
                         }
@@ -89,7 +89,7 @@ fn assert_equals_full_decision(packet: &Packet, world: &World, found: Hit) {
 fn established_data_is_a_hit_and_state_changes_are_not() {
     let world = World { flow: idle_for(FRESH_MS), ..World::of(OWNER) };
     let backend_of = |flags, world: &World| {
-        let packet = parse(samples::tcp(4, flags, b"data").as_slice(), Link::Ip).unwrap();
+        let packet = parse(test_packets::tcp(4, flags, b"data").as_slice(), Link::Ip).unwrap();
         hit(&packet, world).map(|found| found.backend)
     };
     assert_eq!(backend_of(ACK, &world), Some(RECORDED));
@@ -147,7 +147,7 @@ fn new_flow_equals_the_full_decision() {
 #[test]
 fn only_an_unknown_syn_at_the_owner_is_a_new_flow() {
     let new = |flags, world: &World| {
-        new_flow(&parse(samples::tcp(4, flags, b"").as_slice(), Link::Ip).unwrap(), world).is_some()
+        new_flow(&parse(test_packets::tcp(4, flags, b"").as_slice(), Link::Ip).unwrap(), world).is_some()
     };
     assert!(new(tcp_flags::SYN, &World::of(OWNER)));
     assert!(!new(tcp_flags::SYN | tcp_flags::ACK, &World::of(OWNER)));

@@ -43,7 +43,7 @@ fn owner_checks_an_idle_record_with_the_global_owner() {
     let again = FlowEntry { created_at: NOW | 3, ..picked(HASHED, NOW_MS) };
     let global_owner = World { flow: Some(again), ..member(SITE_1) };
     assert_eq!(global_owner.handed_off_by(&owner, ACK).verdict, Verdict::Forward(HASHED));
-    // A cache fill makes the owner's own record fresh.
+    // A cache fill makes the owner's own record count as recently used.
     let filled = World { cached: began_at(2, idle_for(0)), ..owner.clone() }.decide_wire(ACK);
     assert_eq!((filled.verdict, filled.action), (FORWARDED, Action::Update));
     let alone = World { suspect: Some(SITE_1), ..owner };

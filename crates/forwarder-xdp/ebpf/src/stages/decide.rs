@@ -9,9 +9,9 @@ use phalanx_flow::rules::{gather, resolve};
 
 use super::{count, counters, drop, header, tail_call, work};
 use crate::abi::{CpuCounters, drops, punt, stage};
-use crate::lookups::Lookups;
+use crate::decision_tables::{View, coarse_ms};
+use crate::lookup_results::Lookups;
 use crate::maps::Work;
-use crate::tables::{View, coarse_ms};
 
 /// Runs the first half of the decision.
 // Inlined into the wrapper that the macro generates: without BTF the kernel forbids tail calls in a subprogram.
@@ -29,7 +29,7 @@ pub fn phalanx_gather(ctx: XdpContext) -> u32 {
     finish(&ctx, counters, work)
 }
 
-/// Runs the second half, with the plan and the clock reading of the first.
+/// Runs the second half, with the forwarding plan and the clock reading of the first.
 #[xdp]
 #[inline(always)]
 pub fn phalanx_resolve(ctx: XdpContext) -> u32 {
@@ -40,7 +40,7 @@ pub fn phalanx_resolve(ctx: XdpContext) -> u32 {
     finish(&ctx, counters, work)
 }
 
-/// Counts a complete decision. [`super::record`] writes it to the tables if it changes them.
+/// Counts a complete decision. [`super::write_flow_record`] writes it to the flow tables if it changes them.
 #[inline(always)]
 fn finish(ctx: &XdpContext, counters: &mut CpuCounters, work: &mut Work) -> u32 {
     count(counters, work.decision.outcome);
@@ -50,8 +50,8 @@ fn finish(ctx: &XdpContext, counters: &mut CpuCounters, work: &mut Work) -> u32 
     execute(ctx, counters, work)
 }
 
-/// Returns true if the decision changes a table. Most packets arrive in the same clock tick as an earlier packet of
-/// their flow, and change nothing.
+/// Returns true if the decision changes a flow table. Most packets arrive in the same clock tick as an earlier packet
+/// of their flow, and change nothing.
 #[inline(always)]
 fn needs_recording(decision: &Decision, lookups: &Lookups) -> bool {
     let acts = match decision.action {

@@ -12,8 +12,8 @@ use phalanx_flow::{FlowKey, Method, Verdict};
 
 use super::{NO_WAKEUP, counters, drop, header, work};
 use crate::abi::{LARGE_PUNT_BYTES, PUNT_BYTES, Punt, PuntHeader, drops};
-use crate::frame::XdpFrame;
 use crate::maps::{LARGE_PUNTS, PUNTS, Work};
+use crate::packet_access::XdpFrame;
 
 /// Answers pings to a VIP and echoes from other members, through the ingress interface.
 #[xdp]
@@ -67,7 +67,7 @@ pub fn phalanx_punt(ctx: XdpContext) -> u32 {
     XDP_DROP
 }
 
-/// Copies the frame to `PUNTS`. Returns false if that fails, for example because the ring is full.
+/// Copies the frame to `PUNTS`. Returns false if that fails, for example because the ring buffer is full.
 #[inline(always)]
 fn punt_small(ctx: &XdpContext, work: &Work, length: usize) -> bool {
     if length == 0 {

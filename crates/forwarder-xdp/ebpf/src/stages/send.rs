@@ -13,9 +13,9 @@ use crate::abi::{
     BY_DAEMON, Backend, CpuCounters, FibLookup, Hop, LOOPBACK, MAX_BACKENDS, MAX_MEMBERS, Member, drops,
     punt, stage,
 };
-use crate::frame::{XdpFrame, load};
-use crate::keys::in_map;
+use crate::flow_keys::in_map;
 use crate::maps::{BACKENDS, MEMBERS, Work};
+use crate::packet_access::{XdpFrame, load};
 
 /// Sends the packet to its backend.
 #[xdp]
@@ -106,7 +106,7 @@ fn resolve_hop(
     {
         return false;
     }
-    // A packet that leaves through its ingress interface uses `XDP_TX`, which every driver supports.
+    // A packet that leaves through its ingress interface uses `XDP_TX`, which every NIC driver supports.
     if hop.interface & !BY_DAEMON == ingress {
         hop.interface = ingress;
     }
@@ -116,8 +116,8 @@ fn resolve_hop(
 /// `BPF_FIB_LKUP_RET_SUCCESS`.
 const FIB_SUCCESS: i64 = 0;
 
-/// Looks up a next hop that the plan lacks in the kernel's FIB, and returns true on success. This costs more than all
-/// other processing of a packet.
+/// Looks up a next hop that the forwarding plan lacks in the kernel's FIB, and returns true on success. This costs more
+/// than all other processing of a packet.
 #[inline(always)]
 fn fib_lookup(
     ctx: &XdpContext,

@@ -7,7 +7,7 @@ use std::time::Instant;
 use phalanx_admin::ChangeLevel;
 use phalanx_control::Service;
 use phalanx_flow::BackendId;
-use phalanx_flow::slots::RankedBackend;
+use phalanx_flow::backend_slots::RankedBackend;
 
 use super::ControlDriver;
 use phalanx_config::{BackendSpec, Config, OnFailure, OwnerSite, Protocol, ServiceSpec};

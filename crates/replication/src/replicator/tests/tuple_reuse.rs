@@ -1,6 +1,6 @@
 //! Tuples that are reused through another site. Each site has one member, and site 1 has the global owner.
 
-use super::world::WALL_MS;
+use super::test_cluster::WALL_MS;
 use super::*;
 use crate::testing::{TestRanking, record};
 

@@ -1,0 +1,169 @@
+//! The replicator's access to the flow table.
+//!
+//! A record's backend is added to the forwarding plan, if it is new, before the record is stored. If this member is
+//! neither owner nor backup of the flow, the record is marked stale (not kept up to date) and dropped later.
+
+use std::collections::VecDeque;
+use std::time::{Duration, Instant};
+
+use phalanx_flow::{FlowFlags, FlowKey, MemberId, Record, Upserted};
+use phalanx_forwarder::Forwarder;
+use phalanx_replication::{FlowVersion, Flows, Replicator};
+
+use super::handover::HandoverTimers;
+use super::{Control, Event};
+use crate::planner::Planner;
+
+/// The parts of a [`Control`] that the replicator needs to change flows.
+pub(super) struct OwnFlows<'a> {
+    now: Instant,
+    local: MemberId,
+    forwarder: &'a dyn Forwarder,
+    planner: &'a mut Planner,
+    events: &'a mut VecDeque<Event>,
+    /// The flow cache accepts records. It stops doing so when this member is about to leave.
+    caches: bool,
+    handover: &'a mut HandoverTimers,
+    busy: &'a mut Option<Instant>,
+}
+
+impl Control {
+    /// Borrows the replicator together with the flow table that it works on.
+    pub(super) fn with_flows(&mut self, now: Instant) -> (&mut Replicator, OwnFlows<'_>) {
+        let flows = OwnFlows {
+            now,
+            local: self.settings.local,
+            forwarder: &*self.forwarder,
+            planner: &mut self.planner,
+            events: &mut self.events,
+            caches: !self.leave.is_over(),
+            handover: &mut self.handover,
+            busy: &mut self.busy,
+        };
+        (&mut self.replicator, flows)
+    }
+}
+
+/// Installs the planner's forwarding plan in the forwarder.
+pub(super) fn install(forwarder: &dyn Forwarder, planner: &Planner, events: &mut VecDeque<Event>) {
+    events.push_back(match forwarder.install(planner.plan()) {
+        Ok(()) => Event::Installed(planner.destinations()),
+        Err(error) => Event::NotInstalled(error),
+    });
+}
+
+impl OwnFlows<'_> {
+    /// Notes flow activity and returns the forwarder.
+    fn change(&mut self) -> &dyn Forwarder {
+        *self.busy = Some(self.now);
+        self.forwarder
+    }
+
+    /// Adds the backends of these records to the forwarding plan.
+    fn register(&mut self, records: &[Record]) {
+        let mut is_new = false;
+        for record in records {
+            is_new |= self.planner.register(record.backend);
+        }
+        if is_new {
+            install(self.forwarder, self.planner, self.events);
+        }
+    }
+
+    /// Marks received records as stale unless we are their owner or backup in the current or pending row table.
+    /// Postpones the removal of records that no table at all assigns to us. A previous table does not keep a record up
+    /// to date, because members that update the flow may not know that table, especially one that has just started.
+    fn mark_unheld(&mut self, records: &[Record]) {
+        let mut stale = Vec::new();
+        let mut has_orphans = false;
+        for Record { key, created_at, .. } in records {
+            if !self.planner.rows.is_current_or_pending_holder(self.local, key, *created_at) {
+                stale.push(*key);
+                has_orphans |= !self.planner.rows.is_holder(self.local, key, *created_at);
+            }
+        }
+        if !stale.is_empty() {
+            self.forwarder.set_stale(&stale, true);
+        }
+        if has_orphans {
+            self.handover.defer_orphan_sweep(self.now);
+        }
+    }
+
+    /// Removes a stale record of a flow of which we are no longer owner or backup, if `is_over` accepts it. It could
+    /// otherwise override the cache update that has just arrived.
+    fn remove_stale(&self, key: &FlowKey, is_over: impl FnOnce(&Record) -> bool) {
+        if let Some(stale) = self.forwarder.get(key)
+            && stale.flags.has(FlowFlags::STALE)
+            && !self.planner.rows.is_current_or_pending_holder(self.local, key, stale.created_at)
+            && is_over(&stale)
+        {
+            self.forwarder.remove(key, stale.created_at, Duration::ZERO);
+        }
+    }
+}
+
+impl Flows for OwnFlows<'_> {
+    fn get(&self, key: &FlowKey) -> Option<Record> {
+        self.forwarder.get(key)
+    }
+
+    fn upsert(&mut self, records: &[Record]) -> Vec<Upserted> {
+        let mut answers = self.change().upsert(records);
+        if answers.contains(&Upserted::UnknownBackend) {
+            self.register(records);
+            let second = self.forwarder.upsert(records);
+            // Records that the first pass applied are `Stale` in the second, so keep their first result.
+            let is_unknown = |answer: &Upserted| *answer == Upserted::UnknownBackend;
+            answers = second
+                .into_iter()
+                .zip(answers)
+                .map(|(second, first)| if is_unknown(&first) { second } else { first })
+                .collect();
+        }
+        // The sender of an older record may have seen a later packet.
+        let stale = answers.iter().zip(records).filter(|(answer, _)| **answer == Upserted::Stale);
+        let seen: Vec<(FlowKey, u32)> = stale.map(|(_, record)| (record.key, record.idle_ms)).collect();
+        if !seen.is_empty() {
+            self.forwarder.touch(&seen);
+        }
+        self.mark_unheld(records);
+        answers
+    }
+
+    fn remove(&mut self, key: &FlowKey, created_at: u64, min_idle_ms: u32) -> bool {
+        self.change().remove(key, created_at, Duration::from_millis(min_idle_ms.into()))
+    }
+
+    fn touch(&mut self, key: &FlowKey, idle_ms: u32) {
+        self.change().touch(&[(*key, idle_ms)]);
+    }
+
+    fn stamp(&mut self, key: &FlowKey, created_at: u64) {
+        self.change().stamp(key, created_at);
+    }
+
+    fn protect(&mut self, (key, created_at, update): &FlowVersion) {
+        self.change().protect(key, *created_at, *update);
+    }
+
+    fn cache(&mut self, record: &Record) {
+        self.register(&[*record]);
+        if self.caches {
+            self.remove_stale(&record.key, |stale| stale.is_replaced_by(record));
+            self.change().upsert_cache(&[*record]);
+        }
+    }
+
+    fn fill_cache(&mut self, record: &Record, token: u16) {
+        self.register(&[*record]);
+        if self.caches {
+            self.change().fill_cache(&[(*record, token)]);
+        }
+    }
+
+    fn uncache(&mut self, key: &FlowKey, min_idle_ms: u32) {
+        self.remove_stale(key, |stale| stale.idle_ms >= min_idle_ms);
+        self.change().remove_cache(&[*key]);
+    }
+}

@@ -1,0 +1,157 @@
+//! Marks, clears and drops stale records, which replication does not keep up to date on this member
+//! (docs/design/decision.md).
+
+use std::time::{Duration, Instant};
+
+use phalanx_flow::member::Liveness;
+use phalanx_flow::{FlowFlags, FlowKey, FlowState};
+use phalanx_forwarder::{Forwarder, RowSet};
+use phalanx_membership::MemberView;
+use phalanx_replication::Ranking as _;
+
+use super::{Control, Event};
+use crate::planner::TableRanking;
+
+/// Marks all records in `forwarder` as stale, so that those of an earlier process are verified until peers have sent
+/// theirs. Call this before anything renews the lease. Without a lease, the forwarder does not trust them anyway.
+pub fn mark_all_stale(forwarder: &dyn Forwarder) {
+    set_stale(forwarder, &RowSet::All, true);
+}
+
+/// Sets or clears the stale mark of the records in `rows`.
+fn set_stale(forwarder: &dyn Forwarder, rows: &RowSet, stale: bool) {
+    let mut keys = Vec::new();
+    forwarder.visit(rows, &mut |record| {
+        if record.flags.has(FlowFlags::STALE) != stale {
+            keys.push(record.key);
+        }
+    });
+    forwarder.set_stale(&keys, stale);
+}
+
+/// Whether `member` is suspected, even if we suspect so many members that forwarding treats them as alive
+/// ([`View::assumes_isolated`](phalanx_membership::View::distrusts_itself)).
+pub(super) fn is_suspected(member: &MemberView) -> bool {
+    member.suspected || member.liveness == Liveness::Suspect
+}
+
+impl Control {
+    /// Whether any member is suspected, and so may be lost with its records.
+    pub(super) fn suspects(&self) -> bool {
+        self.view.members.iter().any(is_suspected)
+    }
+
+    /// Selects the rows (hash buckets) that we have lost: a previous row table, or `planned_before`, made us their
+    /// owner or backup, but neither the current nor the pending one does. We no longer receive their updates.
+    pub(super) fn lost_rows(&self, planned_before: Option<&TableRanking>) -> impl Fn(u32) -> bool {
+        let local = Some(self.settings.local);
+        let (current, pending) = (self.planner.rows.current(), self.planner.rows.pending());
+        let past: Vec<_> = self.planner.rows.previous().collect();
+        let is_holder = move |table: &TableRanking, row| table.holders(row).contains(&local);
+        move |row| {
+            !is_holder(&current, row)
+                && !pending.as_ref().is_some_and(|table| is_holder(table, row))
+                && past.iter().map(|table| &**table).chain(planned_before).any(|table| is_holder(table, row))
+        }
+    }
+
+    /// Handles the cancellation of a planned change.
+    pub(super) fn drop_planned(&mut self, now: Instant, planned_before: Option<&TableRanking>) {
+        let is_lost = self.lost_rows(planned_before);
+        let rows =
+            RowSet::from_rows((0..self.planner.rows.current().row_count()).filter(|row| is_lost(*row)));
+        set_stale(&*self.forwarder, &rows, true);
+        drop(is_lost);
+        // Any records that were sent ahead of the change are now orphans.
+        self.handover.sweep_soon(now);
+    }
+
+    /// Marks all records as stale after a restart (`resumed`) or a partition, during which peers may have ended our
+    /// flows and seen their tuples reused. The marks stay until the other holders (owners or backups) have sent their
+    /// records.
+    ///
+    /// Returns whether the other members had declared us down.
+    pub(super) fn mark_stale_on_return(&mut self, now: Instant, resumed: bool) -> bool {
+        let generation = self.view.get(self.settings.local).map_or(self.generation, |own| own.generation);
+        let was_absent = generation > self.generation && (resumed || self.handover.in_stale_period());
+        if resumed || generation > self.generation {
+            self.generation = generation;
+            self.begin_stale_period(now);
+        } else if self.handover.in_stale_period() && self.is_alone() {
+            self.handover.begin_stale_period(now);
+        }
+        was_absent
+    }
+
+    /// Makes the members that took over our rows (hash buckets) during our absence the previous owners and backups.
+    pub(super) fn note_absence(&mut self, now: Instant) {
+        match self.planner.rows.note_absence() {
+            Ok(true) => self.handover.begin(now, true),
+            Ok(false) => {}
+            Err(error) => self.events.push_back(Event::Unranked(error)),
+        }
+    }
+
+    /// Marks all records as stale. Only records received from now on are trusted.
+    pub(super) fn begin_stale_period(&mut self, now: Instant) {
+        mark_all_stale(&*self.forwarder);
+        self.handover.begin_stale_period(now);
+        // Members that took over our rows may have recorded guesses for flows that we know.
+        self.compare_soon(now);
+    }
+
+    /// Clears the stale marks once peers have had time to send their records.
+    pub(super) fn clear_stale_if_due(&mut self, now: Instant) {
+        if !self.transferring && !self.is_alone() && !self.suspects() && self.handover.end_stale_period(now) {
+            self.clear_stale_in_held_rows();
+        }
+    }
+
+    /// Whether the membership view has no other member.
+    fn is_alone(&self) -> bool {
+        self.view.members.len() <= 1
+    }
+
+    /// Clears the stale marks in the rows (hash buckets) of which we are owner or backup. At the end of a handover or
+    /// stale period, the other holders have replaced any outdated record.
+    pub(super) fn clear_stale_in_held_rows(&self) {
+        let (local, current) = (Some(self.settings.local), self.planner.rows.current());
+        let ours = (0..current.row_count()).filter(|row| current.holders(*row).contains(&local));
+        set_stale(&*self.forwarder, &RowSet::from_rows(ours), false);
+    }
+
+    /// Drops orphans once our transfers are done. They receive no updates, so they could misroute a reused tuple.
+    pub(super) fn sweep_if_due(&mut self, now: Instant) {
+        if !self.transferring && !self.suspects() && self.handover.sweep(now) {
+            self.drop_orphans(now);
+        }
+    }
+
+    /// Drops the records that no current, pending or previous row table assigns to us, and returns their number. With
+    /// `cache = "all"`, established flows move to the flow cache, because their packets may pass through here and no
+    /// member sends them again.
+    pub(super) fn drop_orphans(&mut self, now: Instant) -> usize {
+        let mut stale = Vec::new();
+        let mut cached = Vec::new();
+        self.forwarder.visit(&RowSet::All, &mut |record| {
+            if !self.is_held(record) {
+                stale.push((record.key, record.created_at));
+                if self.settings.cache && record.created_at != 0 && record.state == FlowState::Established {
+                    cached.push(*record);
+                }
+            }
+        });
+        if self.handover.keeps_orphans(now) {
+            // Mark the orphans (records that no row table assigns to us) as stale while they stay. A previous table
+            // that has just expired may have assigned them to us.
+            let keys: Vec<FlowKey> = stale.into_iter().map(|(key, _)| key).collect();
+            self.forwarder.set_stale(&keys, true);
+            return 0;
+        }
+        for (key, created_at) in &stale {
+            self.forwarder.remove(key, *created_at, Duration::ZERO);
+        }
+        self.forwarder.upsert_cache(&cached);
+        stale.len()
+    }
+}

@@ -1,0 +1,148 @@
+//! This member's part in a planned change: transfer the records that the pending table moves, and report when that is
+//! done (docs/design/membership.md).
+//!
+//! ```text
+//!                 a view is pending: send                 all sent, or STUCK_AFTER without progress: report
+//!   Idle ──────────────────────────────────► Sending ─────────────────────────────────► Reported
+//!      ▲                                       │  ▲                                        │
+//!      │     nothing is pending any more       │  │      another view is pending: send     │
+//!      └───────────────────────────────────────┴──┼────────────────────────────────────────┤
+//!                                                 └────────────────────────────────────────┘
+//! ```
+//! `phalanx_membership` handles the request for a change and its activation. This module never waits for another
+//! member.
+
+use std::time::{Duration, Instant};
+
+use phalanx_membership::Digest;
+
+/// A transfer that makes no progress for this long has a peer that gossip reaches but replication does not, and must
+/// not block the change. It continues, and its flows count as unprotected after the switch. The time is longer than it
+/// takes to detect a lost connection (6 s) and reconnect.
+pub const STUCK_AFTER: Duration = Duration::from_secs(10);
+
+/// This member's progress in a planned change. The module documentation has the state diagram.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Phase {
+    /// No change is planned.
+    Idle,
+    /// Transfer tables for the pending membership view are being sent.
+    Sending {
+        /// The digest of the pending membership view.
+        name: Digest,
+        /// Records acknowledged so far.
+        acked: usize,
+        /// The time when `acked` last changed.
+        since: Instant,
+    },
+    /// We have reported that we are ready for the pending membership view.
+    Reported {
+        /// The digest of the pending membership view.
+        name: Digest,
+    },
+}
+
+/// An input to [`Phase::after`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Input {
+    /// The digest of the pending membership view, or `None` if no change is planned.
+    Pending(Option<Digest>),
+    /// The periodic report on the transfers.
+    Progress {
+        /// No transfer is in progress.
+        done: bool,
+        /// Records acknowledged, summed over the transfers in progress.
+        acked: usize,
+    },
+}
+
+/// The action that a phase transition requires.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Action {
+    /// No action.
+    Nothing,
+    /// Report that we are ready for this pending membership view.
+    Report(Digest),
+    /// Report that we are ready for this pending membership view, although transfers are stuck.
+    ReportStuck(Digest),
+}
+
+impl Phase {
+    /// Returns the next phase and the required action. All phase transitions are in this function.
+    pub fn after(self, now: Instant, input: Input) -> (Self, Action) {
+        match (self, input) {
+            (Self::Sending { name, .. } | Self::Reported { name }, Input::Pending(Some(same)))
+                if name == same =>
+            {
+                (self, Action::Nothing)
+            }
+            (_, Input::Pending(Some(name))) => {
+                (Self::Sending { name, acked: 0, since: now }, Action::Nothing)
+            }
+            (_, Input::Pending(None)) => (Self::Idle, Action::Nothing),
+            (Self::Sending { name, .. }, Input::Progress { done: true, .. }) => {
+                (Self::Reported { name }, Action::Report(name))
+            }
+            (Self::Sending { name, acked, .. }, Input::Progress { acked: more, .. }) if more != acked => {
+                (Self::Sending { name, acked: more, since: now }, Action::Nothing)
+            }
+            (Self::Sending { name, since, .. }, Input::Progress { .. })
+                if now.saturating_duration_since(since) >= STUCK_AFTER =>
+            {
+                (Self::Reported { name }, Action::ReportStuck(name))
+            }
+            (Self::Idle | Self::Sending { .. } | Self::Reported { .. }, Input::Progress { .. }) => {
+                (self, Action::Nothing)
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[expect(
+        clippy::disallowed_methods,
+        reason = "there is no other way to get an Instant; only differences matter"
+    )]
+    fn start() -> Instant {
+        Instant::now()
+    }
+
+    #[test]
+    fn every_transition_matches_the_diagram() {
+        let now = start();
+        let (one, two) = (Digest(1), Digest(2));
+        let sending = |name, acked, since| Phase::Sending { name, acked, since };
+        let reported = |name| Phase::Reported { name };
+        let fresh = sending(one, 5, now);
+        let old = sending(one, 5, now - STUCK_AFTER);
+        let pending = Input::Pending;
+        let progress = |done, acked| Input::Progress { done, acked };
+        let nothing = Action::Nothing;
+        let table = [
+            (Phase::Idle, pending(None), Phase::Idle, nothing),
+            (Phase::Idle, pending(Some(one)), sending(one, 0, now), nothing),
+            (Phase::Idle, progress(true, 0), Phase::Idle, nothing),
+            (Phase::Idle, progress(false, 9), Phase::Idle, nothing),
+            (fresh, pending(None), Phase::Idle, nothing),
+            (fresh, pending(Some(one)), fresh, nothing),
+            (fresh, pending(Some(two)), sending(two, 0, now), nothing),
+            (fresh, progress(true, 5), reported(one), Action::Report(one)),
+            (fresh, progress(false, 6), sending(one, 6, now), nothing),
+            (fresh, progress(false, 5), fresh, nothing),
+            (old, progress(false, 6), sending(one, 6, now), nothing),
+            (old, progress(false, 5), reported(one), Action::ReportStuck(one)),
+            (old, progress(true, 5), reported(one), Action::Report(one)),
+            (reported(one), pending(None), Phase::Idle, nothing),
+            (reported(one), pending(Some(one)), reported(one), nothing),
+            (reported(one), pending(Some(two)), sending(two, 0, now), nothing),
+            (reported(one), progress(true, 5), reported(one), nothing),
+            (reported(one), progress(false, 9), reported(one), nothing),
+        ];
+        for (from, input, to, action) in table {
+            assert_eq!(from.after(now, input), (to, action), "{input:?} in {from:?}");
+        }
+    }
+}

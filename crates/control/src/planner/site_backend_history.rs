@@ -1,0 +1,35 @@
+//! The recent history of each site's preferred backends for a service. A lost site has missed all changes since it was
+//! last reachable.
+
+use std::collections::VecDeque;
+use std::time::Instant;
+
+use phalanx_flow::RankedBackend;
+
+/// One list of backends per site, in cluster order.
+type BySite = Vec<Vec<RankedBackend>>;
+
+/// The lists, oldest first, each with the time when it took effect.
+#[derive(Clone, Default)]
+pub(super) struct Preferences(VecDeque<(Instant, BySite)>);
+
+impl Preferences {
+    pub(super) fn set(&mut self, now: Instant, lists: BySite) {
+        if self.0.back().is_none_or(|(_, latest)| *latest != lists) {
+            self.0.push_back((now, lists));
+        }
+    }
+
+    /// The backends that site number `site` preferred at `time`, or else the earliest known ones.
+    pub(super) fn at(&self, time: Instant, site: u8) -> Option<&[RankedBackend]> {
+        let (_, lists) = self.0.iter().rfind(|(since, _)| *since <= time).or(self.0.front())?;
+        lists.get(usize::from(site).checked_sub(1)?).map(Vec::as_slice)
+    }
+
+    /// Drops the lists that were replaced at a time that `counts` rejects.
+    pub(super) fn expire(&mut self, counts: impl Fn(Instant) -> bool) {
+        while self.0.get(1).is_some_and(|(since, _)| !counts(*since)) {
+            self.0.pop_front();
+        }
+    }
+}

@@ -1,0 +1,147 @@
+//! A service's backend table, which maps each hash slot to a backend.
+//!
+//! It uses the same rendezvous ranking as the row table. Removing a backend therefore moves only that backend's slots,
+//! and members that disagree on one backend still agree on all others.
+
+mod on_demand;
+
+use alloc::vec::Vec;
+
+use crate::rendezvous_ranking::{Candidate, Ranking};
+use crate::score::Scorer;
+use crate::siphash::siphash;
+use crate::{BackendId, BackendIndex};
+pub use on_demand::BackendList;
+
+/// The number of hash slots per service. A flow's slot is the low 16 bits of its hash, which also select its rendezvous
+/// row (hash bucket).
+pub const SLOTS: usize = 65_536;
+
+/// A backend and its weight.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub struct RankedBackend {
+    /// The backend's id.
+    pub id: BackendId,
+    /// The backend's share of the hash slots, relative to the other backends. 0 drains it: it gets no new flows.
+    pub weight: u32,
+}
+
+/// The hashed backend of each hash slot, independent of the order in which backends are listed or changed.
+///
+/// Backends are ranked by SipHash-2-4 of `name ‖ slot u32` (little-endian), where the name is the SipHash-2-4 of the
+/// backend's id. Weights use the logarithmic method of [`Scoring::Rendezvous`](crate::score::Scoring::Rendezvous).
+#[derive(Clone, Debug)]
+pub struct BackendTable {
+    key: [u64; 2],
+    ranking: Ranking<BackendId, 1>,
+}
+
+impl BackendTable {
+    /// Ranks `backends`. A backend that is listed twice gets the larger weight.
+    pub fn new(key: [u64; 2], backends: &[RankedBackend]) -> Self {
+        let backends = by_id(backends);
+        let candidates = backends.iter().map(|backend| (backend.id, candidate(key, backend)));
+        Self { key, ranking: Ranking::new(Scorer::Backend(key), SLOTS, false, 0, candidates) }
+    }
+
+    /// The hash key, which makes the backend tables of different services differ.
+    pub const fn key(&self) -> [u64; 2] {
+        self.key
+    }
+
+    /// Adds a backend, or changes its weight if it is present.
+    pub fn add(&mut self, backend: RankedBackend) {
+        if !self.ranking.reweight(backend.id, backend.weight) {
+            self.ranking.add(backend.id, candidate(self.key, &backend));
+        }
+    }
+
+    /// Removes a backend. Returns `false` if it was not present.
+    pub fn remove(&mut self, id: &BackendId) -> bool {
+        self.ranking.remove(*id)
+    }
+
+    /// Changes a backend's weight; 0 drains it. Returns `false` if it was not present.
+    pub fn reweight(&mut self, id: &BackendId, weight: u32) -> bool {
+        self.ranking.reweight(*id, weight)
+    }
+
+    /// Replaces the backend list, by incremental changes or by a rebuild if that is cheaper.
+    pub fn set_backends(&mut self, backends: &[RankedBackend]) {
+        let wanted = by_id(backends);
+        let present = self.backends();
+        let find = |list: &[RankedBackend], id: BackendId| -> Option<RankedBackend> {
+            list.binary_search_by_key(&id, |backend| backend.id).ok().and_then(|at| list.get(at).copied())
+        };
+        let gone: Vec<BackendId> =
+            present.iter().map(|backend| backend.id).filter(|id| find(&wanted, *id).is_none()).collect();
+        let changed: Vec<RankedBackend> =
+            wanted.iter().copied().filter(|backend| find(&present, backend.id) != Some(*backend)).collect();
+        // Per slot, a change costs one or two hashes, and a rebuild one hash for each backend.
+        if gone.len().saturating_add(changed.len()) > wanted.len() {
+            *self = Self::new(self.key, &wanted);
+            return;
+        }
+        for id in gone {
+            self.remove(&id);
+        }
+        for backend in changed {
+            self.add(backend);
+        }
+    }
+
+    /// The backend of a hash slot; `None` if no backend has a weight.
+    pub fn best(&self, slot: u16) -> Option<BackendId> {
+        let [best] = self.ranking.best(slot.into());
+        best
+    }
+
+    /// All backends, including drained ones, sorted by id.
+    pub fn backends(&self) -> Vec<RankedBackend> {
+        let mut backends: Vec<RankedBackend> = self
+            .ranking
+            .candidates()
+            .map(|(id, candidate)| RankedBackend { id, weight: candidate.weight })
+            .collect();
+        backends.sort_unstable_by_key(|backend| backend.id);
+        backends
+    }
+
+    /// The hash slots whose backend differs between the two backend tables.
+    pub fn changed_slots<'a>(&'a self, other: &'a Self) -> impl Iterator<Item = u16> + 'a {
+        (0..=u16::MAX).filter(|slot| self.best(*slot) != other.best(*slot))
+    }
+
+    /// The [`SLOTS`] slots as a forwarder reads them. `index_of` returns a backend's index in the forwarding plan, and
+    /// is called once per backend. A slot without a backend gets [`BackendIndex::NONE`].
+    pub fn to_indexes(&self, index_of: impl Fn(&BackendId) -> BackendIndex) -> Vec<BackendIndex> {
+        let indexes = self.ranking.map_positions(|id| index_of(&id), || BackendIndex::NONE);
+        (0..SLOTS)
+            .map(|slot| {
+                let [position] = self.ranking.positions(slot);
+                indexes.get(position as usize).copied().unwrap_or(BackendIndex::NONE)
+            })
+            .collect()
+    }
+}
+
+/// Sorts backends by id. A backend that is listed twice keeps the larger weight.
+fn by_id(backends: &[RankedBackend]) -> Vec<RankedBackend> {
+    let mut backends = backends.to_vec();
+    backends.sort_unstable_by_key(|backend| (backend.id, core::cmp::Reverse(backend.weight)));
+    backends.dedup_by_key(|backend| backend.id);
+    backends
+}
+
+fn candidate(key: [u64; 2], backend: &RankedBackend) -> Candidate {
+    let BackendId { address, port, method, family } = backend.id;
+    let mut bytes = [0; 20];
+    let parts = address.into_iter().chain(port).chain([method, family]);
+    for (byte, part) in bytes.iter_mut().zip(parts) {
+        *byte = part;
+    }
+    Candidate { name: siphash(key, &bytes), weight: backend.weight, site: 0 }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,58 @@
+//! The events that a forwarder reports to its daemon.
+
+use crate::{Record, Requester};
+
+/// A flow event. Forwarders deliver these to the daemon in batches.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct FlowEvent {
+    /// The kind of event.
+    pub kind: FlowEventKind,
+    /// Replicate the record without waiting for the client's ACK, for example because it is a guess, its hash slot has
+    /// just changed its backend, or it replaced another record.
+    ///
+    /// For [`FlowEventKind::CacheFill`] it means instead that the flow's packets arrive by several paths.
+    pub urgent: bool,
+    /// The flow's record after the event.
+    pub record: Record,
+    /// For [`FlowEventKind::CacheFill`]: the member that requested the record.
+    pub requester: Requester,
+}
+
+impl FlowEvent {
+    /// An event without `urgent` and without a cache fill request.
+    pub const fn new(kind: FlowEventKind, record: Record) -> Self {
+        Self { kind, urgent: false, record, requester: Requester::NONE }
+    }
+}
+
+/// The kinds of [`FlowEvent`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[repr(u8)]
+pub enum FlowEventKind {
+    /// The acting owner recorded a flow, either half-open or as a guess.
+    New = 0,
+    /// The state changed: established, closing, reset, or live again.
+    Changed = 1,
+    /// A flow is still active, and a quarter of its timeout has passed since the last report (rule 12). The owner
+    /// raises this only for flows that have ended.
+    Touched = 2,
+    /// The state of a cached record changed. That record may have missed earlier updates.
+    Cached = 3,
+    /// The entry exceeded its idle timeout or linger time, or was evicted while half-open. The daemon decides whether
+    /// to remove it.
+    Expired = 5,
+    /// This member forwarded a hand-off whose sender is due a cache fill.
+    CacheFill = 6,
+    /// A new flow replaced a record that other members may still use: the tuple went to another backend a moment ago,
+    /// or its previous connection began at another site.
+    Moved = 7,
+}
+
+impl FlowEventKind {
+    /// Whether the forwarder queues the event for the daemon. A new flow that need not be replicated yet requires no
+    /// action, so it takes no queue space from other events.
+    #[inline(always)]
+    pub const fn is_queued(self, urgent: bool) -> bool {
+        urgent || !matches!(self, Self::New)
+    }
+}

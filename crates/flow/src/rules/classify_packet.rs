@@ -1,0 +1,171 @@
+//! Stage 1: finds the packet's flow and service, and decodes the metadata of its hand-off.
+
+use super::hand_off_metadata::HandOffMeta;
+use crate::decide::{Arrival, Decision, DropReason, Local, Outcome, Service, ServiceMatch, Tables, Verdict};
+use crate::hash::flow_hash;
+use crate::key::UDP;
+use crate::member::Liveness;
+use crate::packet::{Fragment, Packet, PacketKind, tcp_flags};
+use crate::row::Row;
+use crate::{FlowKey, FlowSeed, MemberSlot};
+
+/// The packet's flow, service and hand-off metadata, as stage 1 found them.
+#[derive(Clone, Copy, Debug)]
+#[repr(C)]
+pub(super) struct Input {
+    /// The flow's key. For a fragment it includes the ports.
+    pub(super) key: FlowKey,
+    pub(super) hash: u64,
+    pub(super) local: Local,
+    pub(super) service: Service,
+    /// The metadata that the packet arrived with.
+    pub(super) meta_in: HandOffMeta,
+    /// The source and destination ports, if the packet is a fragment.
+    pub(super) ports: Option<[[u8; 2]; 2]>,
+    /// The [`Local::site`] of the member that received the packet from a router.
+    pub(super) entry_site: u8,
+}
+
+impl Input {
+    pub(super) const EMPTY: Self = Self {
+        key: FlowKey::NONE,
+        hash: 0,
+        local: Local {
+            slot: MemberSlot::NONE,
+            leased: false,
+            site: 0,
+            seed: FlowSeed([0; 2]),
+            now_ms: 0,
+            uses_cache_fill: false,
+        },
+        service: Service { index: 0, idle_ms: 0, linger_ms: 0, replicate_syn: false, evict_failed: false },
+        meta_in: HandOffMeta::EMPTY,
+        ports: None,
+        entry_site: 0,
+    };
+
+    /// Returns whether the packet belongs to a flow of a service. If it does not, `decision` is complete.
+    #[inline(always)]
+    pub(super) fn classify<T: Tables>(
+        &mut self,
+        decision: &mut Decision,
+        packet: &Packet,
+        arrival: &Arrival,
+        tables: &T,
+    ) -> bool {
+        self.local = tables.local();
+        self.meta_in = HandOffMeta::decode(arrival);
+        self.ports = arrival.ports;
+        self.entry_site =
+            if self.meta_in.entry_site == 0 { self.local.site } else { self.meta_in.entry_site };
+        if matches!(packet.kind, PacketKind::NeighbourDiscovery) {
+            return false;
+        }
+        // The key of an ICMP error comes from the quoted packet, and has its ports already.
+        if !matches!(packet.fragment, Fragment::Whole) && !matches!(packet.kind, PacketKind::IcmpError) {
+            self.ports = Env { tables, packet, arrival, input: self }.fragment_ports(decision);
+            let Some([source, destination]) = self.ports else { return false };
+            decision.key.source_port = source;
+            decision.key.destination_port = destination;
+        }
+        match tables.service(&decision.key) {
+            ServiceMatch::Service(service) => self.service = service,
+            ServiceMatch::Foreign => return false,
+            ServiceMatch::AddressOnly => {
+                answer_without_service(decision, packet);
+                return false;
+            }
+        }
+        decision.service = self.service.index;
+        decision.hash = flow_hash(self.local.seed, &decision.key);
+        (self.key, self.hash) = (decision.key, decision.hash);
+        true
+    }
+}
+
+/// Decides on a packet to a VIP that has no service for the packet's protocol and port.
+#[inline(always)]
+const fn answer_without_service(decision: &mut Decision, packet: &Packet) {
+    decision.store_fragment_ports = false;
+    match packet.kind {
+        PacketKind::EchoRequest => decision.end(Verdict::EchoReply, Outcome::Echo),
+        PacketKind::Other | PacketKind::LaterFragment => decision.refuse(DropReason::Protocol),
+        _ => decision.refuse(DropReason::NoService),
+    }
+}
+
+/// What every stage after the first one reads.
+pub(super) struct Env<'a, T> {
+    pub(super) tables: &'a T,
+    pub(super) packet: &'a Packet,
+    pub(super) arrival: &'a Arrival,
+    pub(super) input: &'a Input,
+}
+
+impl<T: Tables> Env<'_, T> {
+    #[inline(always)]
+    pub(super) const fn is_syn(&self) -> bool {
+        matches!(self.packet.kind, PacketKind::TcpSyn)
+    }
+
+    #[inline(always)]
+    pub(super) const fn is_icmp_error(&self) -> bool {
+        matches!(self.packet.kind, PacketKind::IcmpError)
+    }
+
+    #[inline(always)]
+    pub(super) const fn is_fin_or_rst(&self) -> bool {
+        self.packet.tcp_flags() & (tcp_flags::RST | tcp_flags::FIN) != 0
+    }
+
+    /// The flow is UDP. The packet itself may be an ICMP error about that flow.
+    #[inline(always)]
+    pub(super) const fn is_udp(&self) -> bool {
+        self.packet.key.protocol == UDP
+    }
+
+    /// The packet has not reached the hop limit.
+    #[inline(always)]
+    pub(super) const fn has_hops_left(&self) -> bool {
+        self.arrival.hops < super::MAX_HAND_OFFS
+    }
+
+    #[inline(always)]
+    pub(super) const fn is_local(&self, slot: MemberSlot) -> bool {
+        slot.0 == self.input.local.slot.0
+    }
+
+    /// Whether a member can decide: it is not suspected or, if it is this member, it has its lease.
+    #[inline(always)]
+    pub(super) fn is_alive(&self, slot: MemberSlot) -> bool {
+        slot.is_some()
+            && if self.is_local(slot) {
+                self.input.local.leased
+            } else {
+                matches!(self.tables.liveness(slot), Liveness::Alive)
+            }
+    }
+
+    #[inline(always)]
+    pub(super) fn first_alive(&self, [first, second]: [MemberSlot; 2]) -> MemberSlot {
+        if self.is_alive(first) {
+            first
+        } else if self.is_alive(second) {
+            second
+        } else {
+            MemberSlot::NONE
+        }
+    }
+
+    /// The number of the flow's row (hash bucket) at `site`. The row at site 0 is owned by the global owner.
+    #[inline(always)]
+    pub(super) fn row_number(&self, site: u8) -> u32 {
+        self.tables.row_of(&self.input.key, self.input.hash, site)
+    }
+
+    /// The flow's row (hash bucket) at `site`, in the current table.
+    #[inline(always)]
+    pub(super) fn row_at(&self, site: u8) -> Row {
+        self.tables.row(self.row_number(site))
+    }
+}

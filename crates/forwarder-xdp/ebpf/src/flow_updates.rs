@@ -1,0 +1,127 @@
+//! Applies the daemon's changes to flows. They are made in place, field by field, so that no concurrent update by a
+//! packet is lost.
+
+use aya_ebpf::macros::xdp;
+use aya_ebpf::programs::XdpContext;
+use phalanx_flow::microflow_cache::MicroflowKey;
+use phalanx_flow::packet::{Frame, Reader};
+use phalanx_flow::{BackendIndex, FlowEntry, FlowFlags, FlowKey, FlowSeed, FlowState, flow_hash};
+
+use crate::abi::{Change, CpuCounters, Header, MAX_CHANGES, change};
+use crate::decision_tables::coarse_ms;
+use crate::flow_tables;
+use crate::half_open_table::{self, Changed};
+use crate::maps::ACTIVE;
+use crate::packet_access::XdpFrame;
+use crate::stages::{counters, header, line};
+
+/// Applies up to [`MAX_CHANGES`] [`Change`]s, which the daemon passes through `BPF_PROG_TEST_RUN`. Sets each one's
+/// `what` to 1 if it took effect, or else to 0.
+#[xdp]
+pub fn phalanx_apply(ctx: XdpContext) -> u32 {
+    let (Some(counters), Some(&plans)) = (counters(), ACTIVE.get(0)) else { return 0 };
+    let Some(header) = header(plans & 1) else { return 0 };
+    let mut frame = XdpFrame { ctx: &ctx };
+    let mut at = 0usize;
+    for _ in 0..MAX_CHANGES {
+        let Some(bytes) = frame.read::<{ size_of::<Change>() }>(at) else { break };
+        // SAFETY: `Change` consists of integers and is valid for any bit pattern.
+        let change: Change = unsafe { core::mem::transmute(bytes) };
+        let made = u32::from(apply(counters, header, plans, &change));
+        if !frame.write(at.wrapping_add(40), made.to_ne_bytes()) {
+            break;
+        }
+        at = at.wrapping_add(size_of::<Change>());
+    }
+    0
+}
+
+const _: () = assert!(core::mem::offset_of!(Change, what) == 40);
+
+#[inline(always)]
+fn apply(counters: &mut CpuCounters, header: &Header, plans: u32, change: &Change) -> bool {
+    if change.what == change::INVALIDATE_MICROFLOW {
+        invalidate_microflow(counters, header, plans, &change.key);
+        return true;
+    }
+    if !matches!(change.what, change::PUT | change::REMOVE_HALF_OPEN)
+        && let Some(entry) = flow_tables::find_in_map(&change.key)
+    {
+        // SAFETY: the pointer comes from a map lookup, which the verifier checks. Other CPUs write only individual
+        // fields.
+        return match apply_to(unsafe { &mut *entry }, change) {
+            Changed::Remove => {
+                invalidate_microflow(counters, header, plans, &change.key);
+                flow_tables::remove(&change.key)
+            }
+            changed => changed == Changed::Yes,
+        };
+    }
+    half_open_table::change(counters, header, &change.key, |known| match (change.what, known) {
+        (change::PUT, _) => Changed::Insert(FlowEntry {
+            created_at: change.created_at,
+            last_seen_ms: change.seen_ms,
+            last_reported_ms: change.reported_ms,
+            last_passed_ms: change.passed_ms,
+            update: change.update,
+            backend: BackendIndex(change.backend),
+            state: FlowState::HalfOpen as u8,
+            flags: FlowFlags(change.flags as u8),
+            token: 0,
+            requester: phalanx_flow::MemberId(0),
+        }),
+        (_, Some(entry)) => apply_to(entry, change),
+        (_, None) => Changed::No,
+    })
+}
+
+/// Removes a flow from the microflow cache. This happens whenever its record is removed, so a new connection, which has
+/// no record, need not check the microflow cache.
+#[inline(always)]
+fn invalidate_microflow(counters: &mut CpuCounters, header: &Header, plans: u32, key: &FlowKey) {
+    let hash = flow_hash(FlowSeed(header.seed), key);
+    if let Some(line) = line(hash, header) {
+        MicroflowKey::new(hash, plans, coarse_ms(counters)).remove(line);
+    }
+}
+
+#[inline(always)]
+fn apply_to(entry: &mut FlowEntry, change: &Change) -> Changed {
+    let changed = match change.what {
+        change::STAMP => {
+            let unstamped = entry.created_at == 0;
+            if unstamped {
+                entry.created_at = change.created_at;
+            }
+            unstamped
+        }
+        change::PROTECT => {
+            let same = entry.created_at == change.created_at && entry.update == change.update;
+            if same {
+                entry.flags = entry.flags.with(FlowFlags::PROTECTED, true);
+            }
+            same
+        }
+        change::TOUCH => {
+            if entry.last_seen_ms < change.seen_ms {
+                entry.last_seen_ms = change.seen_ms;
+            }
+            true
+        }
+        change::REMOVE => {
+            if (change.created_at == 0 || entry.created_at == change.created_at)
+                && entry.last_seen_ms <= change.seen_ms
+            {
+                return Changed::Remove;
+            }
+            false
+        }
+        change::REMOVE_HALF_OPEN => return Changed::Remove,
+        change::STALE => {
+            entry.flags = entry.flags.with(FlowFlags::STALE, change.update != 0);
+            true
+        }
+        _ => false,
+    };
+    if changed { Changed::Yes } else { Changed::No }
+}

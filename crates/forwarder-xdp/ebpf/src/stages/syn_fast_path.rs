@@ -1,0 +1,93 @@
+//! The fast path for new connections, which records and forwards a SYN in one program.
+
+use aya_ebpf::bindings::xdp_action::XDP_DROP;
+use aya_ebpf::macros::xdp;
+use aya_ebpf::programs::XdpContext;
+use phalanx_flow::decide::{Outcome, new_flow};
+use phalanx_flow::encap::{Outer, encapsulate, is_forwardable};
+use phalanx_flow::packet::{Packet, parse_plain};
+use phalanx_flow::{FlowEventKind, FlowKey, Method, Requester};
+
+use super::entry_point::start_work;
+use super::send::{backend, link_in_words, transmit};
+use super::write_flow_record::send_event;
+use super::{count, counters, drop, header, stats, tail_call};
+use crate::abi::{CpuCounters, Header, drops, stage};
+use crate::decision_tables::{View, coarse_ms};
+use crate::flow_keys::{Aligned, in_words, of_words};
+use crate::half_open_table::{self, Put};
+use crate::lookup_results::Lookups;
+use crate::maps::ACTIVE;
+use crate::packet_access::{XdpFrame, read};
+
+/// Handles an IPv4 SYN whose destination MAC address [`super::entry_point::phalanx`] has checked.
+#[xdp]
+pub fn phalanx_syn4(ctx: XdpContext) -> u32 {
+    syn::<4>(&ctx)
+}
+
+/// Handles an IPv6 SYN whose destination MAC address [`super::entry_point::phalanx`] has checked.
+#[xdp]
+pub fn phalanx_syn6(ctx: XdpContext) -> u32 {
+    syn::<6>(&ctx)
+}
+
+#[inline(always)]
+fn syn<const FAMILY: u8>(ctx: &XdpContext) -> u32 {
+    // Nothing has been decided yet, so it does not matter if the forwarding plan has changed since the previous stage.
+    let (Some(counters), Some(&plans)) = (counters(), ACTIVE.get(0)) else { return XDP_DROP };
+    let Some(header) = header(plans & 1) else { return XDP_DROP };
+    let Some(packet) = parse_plain::<_, FAMILY>(&XdpFrame { ctx }) else { return XDP_DROP };
+    let words = in_words(&packet.key);
+    let packet = Packet { key: of_words(words, FAMILY), ..packet };
+    if let Some(returned) = record_and_send(ctx, counters, header, plans & 1, &packet, words) {
+        return returned;
+    }
+    let Some(work) = start_work(plans) else { return XDP_DROP };
+    work.keep(&packet, words);
+    tail_call(ctx, stage::GATHER)
+}
+
+/// Records and forwards a new flow. Returns `None`, having changed nothing, if the full decision is needed.
+#[inline(always)]
+fn record_and_send(
+    ctx: &XdpContext,
+    counters: &mut CpuCounters,
+    header: &'static Header,
+    plan: u32,
+    packet: &Packet,
+    words: [u64; 5],
+) -> Option<u32> {
+    let lookups = Lookups::new();
+    let view = View::<true>::new(header, plan, coarse_ms(counters), words, &lookups);
+    let new = new_flow(packet, &view)?;
+    let backend = backend(plan, new.entry.backend)?;
+    let method = Method::from_u8(backend.method)?;
+    let hop = &backend.hop;
+    if !hop.is_direct() || !is_forwardable(packet, method, backend.family, hop.mtu) {
+        return None;
+    }
+    let key = Aligned(words);
+    // SAFETY: the words have the size and alignment of a `FlowKey`, which is valid for any bit pattern.
+    let key = unsafe { &*(&raw const key).cast::<FlowKey>() };
+    // The fast view reads only the main flow table. The insertion detects a half-open flow, which saves a second
+    // lookup.
+    if half_open_table::put_new(counters, header, new.hash, words, &new.entry) != Put::Done {
+        return None;
+    }
+    send_event(counters, FlowEventKind::New, new.urgent, Requester::NONE, key, &new.entry);
+    count(counters, Outcome::New);
+    let port = u16::from_be_bytes(backend.port_be);
+    let (source, destination) = (read(&backend.source), read(&backend.address));
+    let outer = Outer::new(method, backend.family, source, destination, port, new.hash);
+    let wrapped = encapsulate(&mut XdpFrame { ctx }, packet, &outer, hop.mtu, &link_in_words(hop));
+    // `is_forwardable` has ruled out every error except a lack of headroom.
+    if wrapped.is_err() {
+        return Some(drop(counters, drops::TRANSMIT));
+    }
+    if let Some(stats) = stats(plan, words, new.entry.backend) {
+        stats.count(packet.l3_length);
+        stats.connections = stats.connections.wrapping_add(1);
+    }
+    Some(transmit(ctx, hop))
+}

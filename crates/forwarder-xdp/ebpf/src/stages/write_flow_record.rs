@@ -1,0 +1,200 @@
+//! The stage that writes a decision to the flow tables.
+//!
+//! It is a separate program because the verifier would otherwise follow every path of the decision through the lock
+//! loop of the half-open table.
+
+use aya_ebpf::bindings::xdp_action::XDP_DROP;
+use aya_ebpf::macros::xdp;
+use aya_ebpf::programs::XdpContext;
+use phalanx_flow::decide::{Action, Decision, Outcome};
+use phalanx_flow::microflow_cache::{MicroflowEntry, MicroflowKey, is_cacheable};
+use phalanx_flow::{FlowEntry, FlowEventKind, FlowFlags, FlowKey, FlowState, Requester, Verdict};
+
+use super::decide::execute;
+use super::{NO_WAKEUP, counters, header, line, work};
+use crate::abi::{CpuCounters, FRAGMENT_LIFE_MS, Header, Ports, RawEvent};
+use crate::decision_tables::coarse_ms;
+use crate::flow_tables;
+use crate::half_open_table;
+use crate::lookup_results::FoundIn;
+use crate::maps::{CACHE, EVENTS, FRAGMENTS, Work};
+
+/// `BPF_ANY`: insert or overwrite.
+const ANY: u64 = 0;
+
+/// Writes the decision to the flow tables, and then carries out its verdict.
+#[xdp]
+#[inline(always)]
+pub fn phalanx_record(ctx: XdpContext) -> u32 {
+    let (Some(counters), Some(work)) = (counters(), work()) else { return XDP_DROP };
+    let Some(header) = header(work.plan) else { return XDP_DROP };
+    record(counters, header, work);
+    update_microflow_cache(counters, header, work);
+    execute(&ctx, counters, work)
+}
+
+#[inline(always)]
+fn record(counters: &mut CpuCounters, header: &Header, work: &Work) {
+    let decision = &work.decision;
+    if decision.store_fragment_ports
+        && let Some(key) = work.packet.fragment_key()
+    {
+        let ports = [decision.key.source_port, decision.key.destination_port];
+        let until_ms = coarse_ms(counters).wrapping_add(FRAGMENT_LIFE_MS);
+        let _ = FRAGMENTS.insert(&key, &Ports { until_ms, ports, reserved: [0; 4] }, ANY);
+    }
+    if decision.erase_cache && header.caching != 0 {
+        let _ = CACHE.remove(&decision.key);
+    }
+    let (mut full, mut promoted) = (false, false);
+    match decision.action {
+        Action::Keep => {}
+        // The record comes from another member.
+        Action::Insert if decision.entry.state != FlowState::HalfOpen as u8 => {
+            promoted = flow_tables::insert(&decision.key, &decision.entry);
+            full = !promoted;
+        }
+        Action::Insert => {
+            // A new connection reuses the tuple, so remove the old record. A hit in the flow cache implies a lookup in
+            // the flow table.
+            if matches!(work.lookups.found_in.get(), FoundIn::Flows | FoundIn::Cache) {
+                flow_tables::remove(&decision.key);
+            }
+            full = !half_open_table::put(counters, header, &decision.key, &decision.entry);
+        }
+        // The flow is no longer half-open. If the flow table is full, it stays in the half-open table and no event is
+        // sent.
+        Action::Update
+            if matches!(work.lookups.found_in.get(), FoundIn::HalfOpen)
+                && decision.entry.state != FlowState::HalfOpen as u8 =>
+        {
+            promoted = flow_tables::insert(&decision.key, &decision.entry);
+            full = !promoted;
+            if full {
+                update(header, decision, FoundIn::HalfOpen);
+            }
+        }
+        Action::Update => update(header, decision, work.lookups.found_in.get()),
+        Action::UpdateCache => update(header, decision, FoundIn::Cache),
+        Action::Await => flow_tables::cache(&decision.key, &decision.entry),
+    }
+    if promoted {
+        half_open_table::remove(counters, header, &decision.key);
+    }
+    if full {
+        counters.table_full = counters.table_full.wrapping_add(1);
+        return;
+    }
+    if let Some(kind) = decision.event {
+        send_event(counters, kind, decision.urgent, work.arrival.requester, &decision.key, &decision.entry);
+    }
+}
+
+/// Updates the microflow cache.
+#[inline(always)]
+fn update_microflow_cache(counters: &mut CpuCounters, header: &Header, work: &Work) {
+    let decision = &work.decision;
+    let Some(line) = line(decision.hash, header) else { return };
+    let microflow_key = MicroflowKey::new(decision.hash, work.plans, coarse_ms(counters));
+    match decision.verdict {
+        Verdict::Forward(backend) if is_cacheable(&work.packet, &work.arrival, decision) => {
+            microflow_key.insert(
+                line,
+                MicroflowEntry { backend, is_from_cache: matches!(decision.outcome, Outcome::CacheHit) },
+            );
+        }
+        _ => microflow_key.remove(line),
+    }
+}
+
+/// Updates the entry that the decision read. It is looked up again, because with a saved pointer the verifier would
+/// follow the whole decision once for each table. The creation time and backend are left alone, since the daemon may
+/// have changed them.
+#[inline(always)]
+fn update(header: &Header, decision: &Decision, found_in: FoundIn) {
+    let FlowEntry { last_seen_ms, last_reported_ms, last_passed_ms, flags, .. } = decision.entry;
+    let is_stale = flags.has(FlowFlags::STALE);
+    let found = match found_in {
+        FoundIn::Nowhere => None,
+        FoundIn::Flows => flow_tables::find_in_map(&decision.key),
+        FoundIn::Cache => CACHE.get_ptr_mut(&decision.key),
+        FoundIn::HalfOpen => {
+            // The entry may have been evicted since. For a flow that stays half-open, only these fields change.
+            if let Some((_, entry)) = half_open_table::find(header, &decision.key) {
+                // SAFETY: the pointer comes from a map lookup, which the verifier checks.
+                unsafe {
+                    (*entry).last_seen_ms = last_seen_ms;
+                    (*entry).last_reported_ms = last_reported_ms;
+                    (*entry).last_passed_ms = last_passed_ms;
+                    (*entry).flags = (*entry).flags.with(FlowFlags::STALE, is_stale);
+                }
+            }
+            None
+        }
+    };
+    if let Some(entry) = found {
+        // SAFETY: the pointer comes from a map lookup, which the verifier checks.
+        unsafe {
+            (*entry).last_seen_ms = last_seen_ms;
+            (*entry).last_reported_ms = last_reported_ms;
+            (*entry).last_passed_ms = last_passed_ms;
+            (*entry).token = decision.entry.token;
+            (*entry).requester = decision.entry.requester;
+            if decision.event.is_some() {
+                (*entry).update = decision.entry.update;
+                (*entry).state = decision.entry.state;
+                (*entry).flags = flags;
+            } else {
+                (*entry).flags = (*entry).flags.with(FlowFlags::STALE, is_stale);
+            }
+        }
+    }
+}
+
+/// Reports a flow event to the daemon.
+#[inline(always)]
+pub(super) fn send_event(
+    counters: &mut CpuCounters,
+    kind: FlowEventKind,
+    urgent: bool,
+    requester: Requester,
+    key: &FlowKey,
+    entry: &FlowEntry,
+) {
+    if !kind.is_queued(urgent) {
+        return;
+    }
+    let Some(mut event) = EVENTS.reserve::<RawEvent>(0) else {
+        counters.events_lost = counters.events_lost.wrapping_add(1);
+        return;
+    };
+    let ptr = event.as_mut_ptr();
+    // SAFETY: the reservation has the size of a `RawEvent`, and every byte of it is written.
+    unsafe {
+        copy(&raw mut (*ptr).key, key);
+        copy(&raw mut (*ptr).entry, entry);
+        // The last eight bytes: `kind`, `urgent`, `token` and `requester`.
+        let flags = kind as u64 | (urgent as u64) << 8;
+        let rest = flags | (requester.token as u64) << 16 | (requester.member.0 as u64) << 32;
+        (&raw mut (*ptr).kind).cast::<u64>().write(rest);
+    }
+    event.submit(NO_WAKEUP);
+}
+
+const _: () = assert!(core::mem::offset_of!(RawEvent, kind) == 80);
+
+/// Copies word by word, so that LLVM does not spill the words to the stack.
+///
+/// # Safety
+/// `to` must be valid for writes.
+#[inline(always)]
+unsafe fn copy<T>(to: *mut T, from: &T) {
+    const { assert!(size_of::<T>() == 40 && align_of::<T>() == 8) };
+    let (to, from) = (to.cast::<u64>(), core::ptr::from_ref(from).cast::<u64>());
+    let mut word = 0;
+    while word < 5 {
+        // SAFETY: both values have five words, and the caller guarantees that `to` is writable.
+        unsafe { to.add(word).write_volatile(from.add(word).read()) };
+        word += 1;
+    }
+}

@@ -1,0 +1,91 @@
+//! Packets that the program punts to the daemon.
+
+/// The reasons for a punt, as stored in [`PuntHeader::why`].
+pub mod punt {
+    /// The packet exceeds the path MTU. The daemon fragments it or sends an ICMP error.
+    pub const TOO_BIG: u8 = 1;
+    /// The packet's TTL has expired. The daemon sends an ICMP error.
+    pub const TTL: u8 = 2;
+    /// A later fragment arrived before the first one.
+    pub const HOLD: u8 = 3;
+    /// A ping that was handed off.
+    pub const ECHO: u8 = 4;
+    /// The program cannot send the packet: there is no route or neighbour yet, or XDP cannot transmit on the interface.
+    pub const NO_NEXT_HOP: u8 = 5;
+    /// The flow's backend has failed. The daemon answers the segment with a RST.
+    pub const RESET: u8 = 6;
+}
+
+/// The largest frame that fits the `PUNTS` ring, in bytes.
+pub const PUNT_BYTES: usize = 2048;
+/// The largest frame that fits the `LARGE_PUNTS` ring, in bytes. That ring takes jumbo frames, and the GRO-merged
+/// frames of generic mode, which have up to 64 kB plus a link header.
+pub const LARGE_PUNT_BYTES: usize = PUNT_BYTES + (1 << 16);
+
+/// A punted packet: the decision, followed by the frame in its current state.
+#[derive(Clone, Copy)]
+#[repr(C)]
+pub struct Punt<const BYTES: usize> {
+    /// The decision for the packet.
+    pub head: PuntHeader,
+    /// The frame.
+    pub frame: [u8; BYTES],
+}
+
+/// The decision for a packet that is punted (passed up) to the daemon.
+#[derive(Clone, Copy, Debug)]
+#[repr(C)]
+pub struct PuntHeader {
+    /// The flow's hash.
+    pub hash: u64,
+    /// The hand-off's metadata: the newest record met and the members visited. See
+    /// [`Arrival::meta`](phalanx_flow::Arrival::meta).
+    pub meta: u64,
+    /// The ingress interface.
+    pub ingress: u32,
+    /// The frame's length in bytes.
+    pub length: u32,
+    /// The backend's index in the `BACKENDS` map, if the packet goes to a backend.
+    pub backend: u32,
+    /// The position of the flow's service in the forwarding plan's service list.
+    pub service: u32,
+    /// The slot (index in `MEMBERS`) of the member that gets the hand-off, or 0xffff.
+    pub member: u16,
+    /// The slot (index in `MEMBERS`) of the bypassed member, or 0xffff.
+    pub bypassed: u16,
+    /// The hop count of the outgoing hand-off, or the one with which a held fragment arrived.
+    pub hops: u8,
+    /// The reason, one of the constants in [`punt`].
+    pub why: u8,
+    /// 1 if the frame starts with the IP header.
+    pub bare: u8,
+    /// 1 if `ports` is valid.
+    pub has_ports: u8,
+    /// The ports of a fragment.
+    pub ports: [[u8; 2]; 2],
+    /// 1 if the bypassed member has the flow. See [`Arrival::known`](phalanx_flow::Arrival::known).
+    pub known: u8,
+    /// Padding, always zero.
+    pub reserved: u8,
+    /// The token of a cache fill request, or 0. See [`HandOff::token`](phalanx_flow::decide::HandOff::token).
+    pub token: u16,
+    /// The compact version of the record that the hand-off refers to. See
+    /// [`Arrival::wire_version`](phalanx_flow::Arrival::wire_version).
+    pub wire_version: u32,
+    /// For an outgoing hand-off, [`HandOff::rows`](phalanx_flow::decide::HandOff::rows). For a held fragment, the id of
+    /// the member that its sender bypassed, or 0.
+    pub rows_or_bypassed: u32,
+}
+
+const _: () = assert!(size_of::<PuntHeader>() == 56 && core::mem::offset_of!(Punt<1>, frame) == 56);
+
+#[cfg(not(target_arch = "bpf"))]
+impl PuntHeader {
+    /// Splits a [`Punt`] of any size into its header and its frame. Returns `None` if `bytes` is too short.
+    pub fn from_bytes(bytes: &[u8]) -> Option<(Self, &[u8])> {
+        let (head, frame) = bytes.split_at_checked(size_of::<Self>())?;
+        // SAFETY: `head` has the size of `Self`, which consists of integers and is valid for any bit pattern.
+        let head: Self = unsafe { core::ptr::read_unaligned(head.as_ptr().cast()) };
+        Some((head, frame.get(..head.length as usize)?))
+    }
+}

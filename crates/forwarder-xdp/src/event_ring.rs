@@ -1,0 +1,69 @@
+//! Reads the ring buffer through which the XDP program reports events.
+
+use std::collections::VecDeque;
+
+use aya::maps::{MapData, RingBuf};
+use phalanx_flow::FlowEventKind;
+
+use crate::abi::{EVENT_ECHO, RawEvent};
+
+/// The maximum number of flow events that are buffered while searching for echo replies. Further events stay in the
+/// event ring buffer.
+const MAX_WAITING: usize = 1 << 16;
+
+/// The reader of the event ring buffer, which carries both flow events and echo replies.
+pub(crate) struct Events {
+    ring: RingBuf<MapData>,
+    /// Flow events that were read while searching for echo replies.
+    waiting: VecDeque<RawEvent>,
+}
+
+impl Events {
+    /// Discards the contents of an event ring buffer adopted from an earlier daemon. Those events were meant for that
+    /// daemon and may be arbitrarily old, but would be treated as new. The control plane scans the flow table for
+    /// anything that was not replicated.
+    pub(crate) fn new(mut ring: RingBuf<MapData>) -> Self {
+        while ring.next().is_some() {}
+        Self { ring, waiting: VecDeque::new() }
+    }
+
+    /// Returns the next flow event, and adds the tokens of any echo replies before it to `echoes`.
+    pub(crate) fn next(&mut self, echoes: &mut Vec<u64>) -> Option<RawEvent> {
+        self.waiting.pop_front().or_else(|| self.read(echoes))
+    }
+
+    /// Returns the next flow event from the kernel's ring buffer itself, bypassing the events that were read ahead.
+    fn read(&mut self, echoes: &mut Vec<u64>) -> Option<RawEvent> {
+        while let Some(item) = self.ring.next() {
+            match RawEvent::from_bytes(&item) {
+                Some(event) if event.kind == EVENT_ECHO => echoes.push(event.entry.created_at),
+                Some(event) => return Some(event),
+                None => {}
+            }
+        }
+        None
+    }
+
+    /// Collects the echo replies in the ring buffer, and buffers the flow events between them.
+    pub(crate) fn find_echoes(&mut self, echoes: &mut Vec<u64>) {
+        while self.waiting.len() < MAX_WAITING
+            && let Some(event) = self.read(echoes)
+        {
+            self.waiting.push_back(event);
+        }
+    }
+}
+
+pub(crate) fn kind_of(number: u8) -> Option<FlowEventKind> {
+    [
+        FlowEventKind::New,
+        FlowEventKind::Changed,
+        FlowEventKind::Touched,
+        FlowEventKind::Cached,
+        FlowEventKind::Expired,
+        FlowEventKind::CacheFill,
+        FlowEventKind::Moved,
+    ]
+    .into_iter()
+    .find(|kind| *kind as u8 == number)
+}

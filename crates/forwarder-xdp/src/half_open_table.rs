@@ -1,0 +1,173 @@
+//! User space access to the half-open table. The daemon reads it through a memory mapping, and only the XDP program
+//! writes it.
+//!
+//! A killed daemon therefore leaves no lock behind, and a lookup needs no system call.
+
+use std::io;
+use std::os::fd::{AsFd as _, AsRawFd as _};
+use std::ptr::NonNull;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU16, AtomicU32, AtomicU64, Ordering, fence};
+
+use aya::maps::MapData;
+use phalanx_flow::{FlowEntry, FlowKey, FlowSeed, flow_hash};
+
+use crate::abi::{Change, change};
+use crate::apply::Apply;
+use crate::flow_tables::Table;
+use crate::half_open_set::{HalfOpenFlow, HalfOpenSet, SET_FLOWS, set_of, tag_of};
+
+/// The number of sets in one batch of a scan.
+const BATCH: u32 = 512;
+/// The number of attempts to read an entry that changes concurrently. A change takes less than a microsecond, and a
+/// position is reused only after the seven others.
+const TRIES: u32 = 16;
+
+/// The memory-mapped half-open table.
+#[derive(Debug)]
+pub(crate) struct HalfOpen {
+    table: NonNull<HalfOpenSet>,
+    sets: u32,
+    seed: FlowSeed,
+    apply: Arc<Apply>,
+}
+
+// SAFETY: the mapping is not tied to a thread, and stays valid until `drop`.
+unsafe impl Send for HalfOpen {}
+// SAFETY: every access to the mapping is an atomic load.
+unsafe impl Sync for HalfOpen {}
+
+impl HalfOpen {
+    /// Maps the half-open table into memory. `seed` is the seed of the flow hash.
+    pub(crate) fn open(map: &MapData, seed: FlowSeed, apply: Arc<Apply>) -> io::Result<Self> {
+        let info = map.info().map_err(io::Error::other)?;
+        if info.key_size() != 4 || info.value_size() as usize != size_of::<HalfOpenSet>() {
+            return Err(io::Error::new(
+                io::ErrorKind::InvalidData,
+                "the BPF map has an unexpected key or value size",
+            ));
+        }
+        let sets = info.max_entries();
+        // SAFETY: the kernel chooses an unused address, so the mapping replaces no existing memory.
+        let table = unsafe {
+            libc::mmap(
+                std::ptr::null_mut(),
+                size_of::<HalfOpenSet>() * sets as usize,
+                libc::PROT_READ,
+                libc::MAP_SHARED,
+                map.fd().as_fd().as_raw_fd(),
+                0,
+            )
+        };
+        if table == libc::MAP_FAILED {
+            return Err(io::Error::last_os_error());
+        }
+        let table = NonNull::new(table.cast()).ok_or(io::ErrorKind::OutOfMemory)?;
+        Ok(Self { table, sets, seed, apply })
+    }
+
+    /// Returns the number of sets.
+    pub(crate) fn sets(&self) -> u32 {
+        self.sets
+    }
+
+    fn set(&self, number: u32) -> *mut HalfOpenSet {
+        debug_assert!(number < self.sets);
+        // SAFETY: callers pass a number below `self.sets`, so the pointer is within the mapping.
+        unsafe { self.table.as_ptr().add(number as usize) }
+    }
+
+    /// Reads the flow at one position of a set. The read is consistent if its sequence number is the same before and
+    /// after.
+    fn read(&self, set: *mut HalfOpenSet, position: usize) -> Option<HalfOpenFlow> {
+        const { assert!(size_of::<HalfOpenFlow>() == 80 && align_of::<HalfOpenFlow>() == 8) };
+        // SAFETY: both pointers are within the set, which the program writes word by word. Relaxed atomic loads are
+        // allowed on read-only memory.
+        let (number, words) = unsafe {
+            let number = AtomicU32::from_ptr((&raw mut (*set).numbers).cast::<u32>().add(position));
+            (number, (&raw mut (*set).flows).cast::<HalfOpenFlow>().add(position).cast::<u64>())
+        };
+        for _ in 0..TRIES {
+            let before = number.load(Ordering::Relaxed);
+            if before == 0 {
+                return None;
+            }
+            fence(Ordering::Acquire);
+            // SAFETY: the ten words are aligned and within the set, and relaxed loads are allowed on read-only memory.
+            let read: [u64; 10] = std::array::from_fn(|word| unsafe {
+                AtomicU64::from_ptr(words.add(word)).load(Ordering::Relaxed)
+            });
+            fence(Ordering::Acquire);
+            if number.load(Ordering::Relaxed) == before {
+                // SAFETY: `HalfOpenFlow` has the same size, and consists of integers that are valid for any bit
+                // pattern.
+                return Some(unsafe { std::mem::transmute::<[u64; 10], HalfOpenFlow>(read) });
+            }
+        }
+        None
+    }
+
+    fn make(&self, change: Change) -> bool {
+        self.apply.make(&[change]) == [true]
+    }
+}
+
+impl Drop for HalfOpen {
+    fn drop(&mut self) {
+        // SAFETY: this is the mapping from `open`, and no reference to it outlives `self`.
+        unsafe {
+            libc::munmap(self.table.as_ptr().cast(), size_of::<HalfOpenSet>() * self.sets as usize);
+        }
+    }
+}
+
+impl Table for HalfOpen {
+    fn get(&self, key: &FlowKey) -> io::Result<Option<FlowEntry>> {
+        let hash = flow_hash(self.seed, key);
+        let set = self.set(set_of(hash, self.sets));
+        let found = (0..SET_FLOWS).find_map(|position| {
+            // SAFETY: the tag is aligned and within the set, and relaxed loads are allowed on read-only memory.
+            let tag = unsafe { AtomicU16::from_ptr((&raw mut (*set).tags).cast::<u16>().add(position)) };
+            if tag.load(Ordering::Relaxed) != tag_of(hash) {
+                return None;
+            }
+            self.read(set, position).filter(|flow| flow.key == *key)
+        });
+        Ok(found.map(|flow| flow.entry))
+    }
+
+    fn put(&self, key: &FlowKey, entry: &FlowEntry) -> io::Result<()> {
+        let put = Change {
+            update: entry.update,
+            created_at: entry.created_at,
+            seen_ms: entry.last_seen_ms,
+            reported_ms: entry.last_reported_ms,
+            passed_ms: entry.last_passed_ms,
+            backend: entry.backend.0,
+            flags: u32::from(entry.flags.0),
+            ..Change::new(change::PUT, key)
+        };
+        if self.make(put) { Ok(()) } else { Err(io::ErrorKind::ResourceBusy.into()) }
+    }
+
+    fn delete(&self, key: &FlowKey) -> io::Result<bool> {
+        Ok(self.make(Change::new(change::REMOVE_HALF_OPEN, key)))
+    }
+
+    fn batch(
+        &self,
+        cursor: Option<u32>,
+        visitor: &mut dyn FnMut(&FlowKey, &FlowEntry),
+    ) -> io::Result<Option<u32>> {
+        let first = cursor.unwrap_or(0).min(self.sets);
+        let end = first.saturating_add(BATCH).min(self.sets);
+        for number in first..end {
+            for position in 0..SET_FLOWS {
+                if let Some(flow) = self.read(self.set(number), position) {
+                    visitor(&flow.key, &flow.entry);
+                }
+            }
+        }
+        Ok((end < self.sets).then_some(end))
+    }
+}

@@ -1,0 +1,259 @@
+//! Handles the packets that the XDP program punts to user space: packets that exceed the MTU or whose TTL has expired,
+//! handed-off pings, fragments that arrived before the first one, and packets whose next hop is unresolved or
+//! unreachable with XDP.
+//!
+//! ```text
+//!  PUNTS, LARGE_PUNTS ──► PuntHandler ──► segment if merged ──► rewrite::carry_out ──► packet socket
+//!                          └─► waits for a next hop, or for a first fragment ──► Reinjector
+//!  UDP socket: reassembled hand-offs ────────────────────────────────────────────►┘
+//! ```
+
+use std::collections::VecDeque;
+use std::net::UdpSocket;
+use std::os::fd::AsRawFd;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, PoisonError, RwLock};
+
+use aya::maps::{MapData, RingBuf};
+use phalanx_flow::decide::HandOff;
+use phalanx_flow::packet::{FrameBuf, HEADROOM, Link, parse};
+use phalanx_flow::{
+    Arrival, BackendIndex, Decision, FlowKey, MemberId, MemberSlot, Requester, Verdict, WireVersion,
+};
+use phalanx_forwarder::Drop as Reason;
+use phalanx_forwarder::engine::{Engine, HeldFrame, WaitingFrames};
+use phalanx_forwarder::rewrite::{self, Scratch};
+
+use crate::abi::{PuntHeader, punt};
+use crate::interfaces::Interfaces;
+use crate::maps::{Maps, now_ms};
+use crate::reinject::Reinjector;
+use crate::segmentation_offload;
+use crate::sender::Sender;
+use crate::writer::Names;
+
+/// The poll timeouts. The first bounds the time to notice a shutdown, and the second applies while packets are queued.
+const WAIT_MS: i32 = 100;
+const BUSY_WAIT_MS: i32 = 5;
+/// The maximum number of packets taken from one source before the others get a turn.
+const BATCH: usize = 256;
+
+/// The number of packets that may wait for a next hop, and for how long. Neighbours reply within milliseconds, and
+/// clients retransmit.
+const MAX_WAITING: usize = 256;
+const WAITING_MS: u64 = 1_000;
+
+/// The thread that carries out the decisions that the XDP program could not.
+pub(crate) struct Worker {
+    /// `PUNTS` and `LARGE_PUNTS`.
+    pub(crate) rings: [RingBuf<MapData>; 2],
+    /// Receives the hand-offs that the kernel reassembled from fragments.
+    pub(crate) hand_offs: UdpSocket,
+    pub(crate) reinjector: Reinjector,
+    pub(crate) maps: Arc<Maps>,
+    pub(crate) engine: Arc<Engine>,
+    pub(crate) names: Arc<RwLock<Names>>,
+    pub(crate) links: Arc<Mutex<Interfaces>>,
+    pub(crate) sender: Sender,
+    pub(crate) stop: Arc<AtomicBool>,
+}
+
+impl Worker {
+    pub(crate) fn run(self) {
+        let Self { mut rings, hand_offs, reinjector, maps, engine, names, links, sender, stop } = self;
+        let mut handler = PuntHandler {
+            reinjector,
+            maps,
+            engine,
+            names,
+            links,
+            sender,
+            scratch: Scratch::default(),
+            fragments: WaitingFrames::default(),
+            packets: VecDeque::new(),
+        };
+        let mut datagram = vec![0; usize::from(u16::MAX)];
+        while !stop.load(Ordering::Relaxed) {
+            let idle = handler.packets.is_empty() && handler.fragments.waiting().next().is_none();
+            let sources = [rings[0].as_raw_fd(), rings[1].as_raw_fd(), hand_offs.as_raw_fd()];
+            let mut ready = sources.map(|fd| libc::pollfd { fd, events: libc::POLLIN, revents: 0 });
+            let wait = if idle { WAIT_MS } else { BUSY_WAIT_MS };
+            // SAFETY: `ready` outlives the call, and the length passed is its own.
+            unsafe { libc::poll(ready.as_mut_ptr(), ready.len() as libc::nfds_t, wait) };
+            for ring in &mut rings {
+                for _ in 0..BATCH {
+                    let Some(item) = ring.next() else { break };
+                    if let Some((head, frame)) = PuntHeader::from_bytes(&item) {
+                        handler.take(head, frame);
+                    }
+                }
+            }
+            for _ in 0..BATCH {
+                let Ok((length, from)) = hand_offs.recv_from(&mut datagram) else { break };
+                handler.reinjector.hand_off(&datagram[..length], from.ip());
+            }
+            handler.release_fragments();
+            handler.release_packets();
+        }
+    }
+}
+
+/// Processes punted packets, and queues those that must wait.
+struct PuntHandler {
+    reinjector: Reinjector,
+    maps: Arc<Maps>,
+    engine: Arc<Engine>,
+    names: Arc<RwLock<Names>>,
+    links: Arc<Mutex<Interfaces>>,
+    sender: Sender,
+    scratch: Scratch,
+    /// Later fragments that wait for the first one.
+    fragments: WaitingFrames,
+    /// Packets that wait for a next hop, oldest first, each with its deadline.
+    packets: VecDeque<(u64, PuntHeader, Vec<u8>)>,
+}
+
+impl PuntHandler {
+    /// Processes or queues one packet.
+    fn take(&mut self, head: PuntHeader, frame: &[u8]) {
+        if head.why == punt::HOLD {
+            return self.hold(&head, frame);
+        }
+        let whole = self.reinjector.whole(frame);
+        let frame = whole.as_deref().unwrap_or(frame);
+        if self.is_reachable(&head) {
+            return self.execute(&head, frame);
+        }
+        if self.packets.len() >= MAX_WAITING {
+            self.packets.pop_front();
+            self.engine.counters.count_drop(Reason::NoNextHop);
+        }
+        self.packets.push_back((now_ms() + WAITING_MS, head, frame.to_vec()));
+    }
+
+    /// Sends the queued packets whose next hop is now known, and drops those that have expired.
+    fn release_packets(&mut self) {
+        for (until_ms, head, frame) in std::mem::take(&mut self.packets) {
+            if self.is_reachable(&head) {
+                self.execute(&head, &frame);
+            } else if now_ms() < until_ms {
+                self.packets.push_back((until_ms, head, frame));
+            } else {
+                self.engine.counters.count_drop(Reason::NoNextHop);
+            }
+        }
+    }
+
+    /// Reinjects the fragments whose first fragment has arrived.
+    fn release_fragments(&mut self) {
+        let now_ms = now_ms();
+        self.engine.counters.add_drops(Reason::Fragment, self.fragments.expire(now_ms));
+        let mut keys: Vec<FlowKey> = self.fragments.waiting().copied().collect();
+        keys.dedup();
+        for key in keys {
+            let known = self.maps.fragments.get(&key).ok().flatten();
+            let Some(ports) = known.filter(|ports| now_ms < ports.until_ms) else { continue };
+            for held in self.fragments.release(&key) {
+                self.reinjector.fragment(&held, ports.ports, &mut self.sender);
+            }
+        }
+    }
+
+    fn hold(&mut self, head: &PuntHeader, frame: &[u8]) {
+        let key = parse(frame, link(head)).ok().and_then(|packet| packet.fragment_key());
+        let Some(fragment) = key else { return self.engine.counters.count_drop(Reason::Malformed) };
+        let arrival = Arrival {
+            hops: head.hops,
+            bypassed: (head.rows_or_bypassed != 0).then_some(MemberId(head.rows_or_bypassed)),
+            known: head.known != 0,
+            wire_version: WireVersion(head.wire_version),
+            meta: head.meta,
+            rows: 0,
+            ports: None,
+            requester: Requester::NONE,
+        };
+        let held = HeldFrame {
+            fragment,
+            until_ms: 0,
+            bytes: frame.to_vec(),
+            link: link(head),
+            ingress: head.ingress,
+            arrival,
+        };
+        let abandoned = self.fragments.push(held, now_ms());
+        self.engine.counters.add_drops(Reason::Fragment, abandoned);
+    }
+
+    /// Translates the packet's backend from the kernel's index to that of the daemon's forwarding plan.
+    fn backend_of(&self, head: &PuntHeader) -> Option<BackendIndex> {
+        let names = self.names.read().unwrap_or_else(PoisonError::into_inner);
+        self.engine.plan().backend_index(&names.name(BackendIndex(head.backend))?)
+    }
+
+    /// Returns false if the packet should wait for its next hop. Any other packet is sent or dropped immediately.
+    fn is_reachable(&self, head: &PuntHeader) -> bool {
+        if head.why != punt::NO_NEXT_HOP {
+            return true;
+        }
+        let next_hops = self.engine.next_hops();
+        let hop = if head.member == u16::MAX {
+            let Some(index) = self.backend_of(head) else { return true };
+            next_hops.backends.get(index.0 as usize)
+        } else {
+            next_hops.members.get(usize::from(head.member))
+        };
+        hop.is_some_and(Option::is_some)
+    }
+
+    fn execute(&mut self, head: &PuntHeader, frame: &[u8]) {
+        let verdict = match head.why {
+            punt::ECHO => Verdict::EchoReply,
+            punt::RESET => Verdict::Reset,
+            _ if head.member != u16::MAX => Verdict::HandOff(HandOff {
+                to: MemberSlot(head.member),
+                hops: head.hops,
+                bypassed: MemberSlot(head.bypassed),
+                known: head.known != 0,
+                wire_version: WireVersion(head.wire_version),
+                meta: head.meta,
+                rows: head.rows_or_bypassed,
+                ports: (head.has_ports != 0).then_some(head.ports),
+                token: head.token,
+            }),
+            _ => match self.backend_of(head) {
+                Some(index) => Verdict::Forward(index),
+                None => return self.engine.counters.count_drop(Reason::NoNextHop),
+            },
+        };
+        let decision = Decision { verdict, hash: head.hash, service: head.service, ..Decision::PASS };
+        let batch = self.engine.batch();
+        let (scratch, sender) = (&mut self.scratch, &mut self.sender);
+        let mut process = |bytes: &mut [u8], link: Link| {
+            let length = bytes.len().saturating_sub(HEADROOM);
+            if let Some(mut frame) = FrameBuf::new(bytes, HEADROOM, length) {
+                rewrite::execute(&batch, scratch, &mut frame, link, head.ingress, &decision, sender);
+            }
+        };
+        let mtu = crate::lock(&self.links).mtu(head.ingress).unwrap_or(usize::MAX);
+        let mut bytes = vec![0; HEADROOM];
+        bytes.extend_from_slice(frame);
+        let (_, received) = bytes.split_at_mut(HEADROOM);
+        segmentation_offload::finish_checksum(received, link(head));
+        let segments =
+            segmentation_offload::segment_merged(&batch, &decision, received, link(head), mtu, |segment| {
+                process(segment, Link::Ip)
+            });
+        match segments {
+            Ok(0) => process(&mut bytes, link(head)),
+            Ok(_) => {
+                self.engine.counters.segmented.fetch_add(1, Ordering::Relaxed);
+            }
+            Err(_) => self.engine.counters.count_drop(Reason::Malformed),
+        }
+    }
+}
+
+/// Returns the kind of header with which the frame starts.
+fn link(head: &PuntHeader) -> Link {
+    if head.bare != 0 { Link::Ip } else { Link::Ethernet }
+}

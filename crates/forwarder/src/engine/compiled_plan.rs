@@ -1,0 +1,189 @@
+//! A forwarding plan with hash maps for the lookups of the user-space packet path.
+
+use std::cmp::Ordering;
+use std::sync::OnceLock;
+
+use hashbrown::HashMap;
+use phalanx_flow::decide::{Began, Choice, Service, ServiceMatch};
+use phalanx_flow::member::Liveness;
+use phalanx_flow::{BackendId, BackendIndex, FlowKey, MemberId, MemberSlot, Row};
+
+use super::entry::{FLOW_STATES, shortest_lifetimes};
+use crate::InstallError;
+use crate::plan::{Plan, PlanBackend, PlanMember, PlanService};
+
+/// Address, port and protocol of a service.
+pub(super) type ServiceName = ([u8; 16], [u8; 2], u8);
+
+/// A validated forwarding plan with its lookup maps.
+#[derive(Debug)]
+pub struct CompiledPlan {
+    /// The forwarding plan that the lookup maps were built from.
+    pub plan: Plan,
+    services: HashMap<ServiceName, Service>,
+    addresses: HashMap<[u8; 16], ()>,
+    local_address: ([u8; 16], u8),
+    slots: HashMap<MemberId, MemberSlot>,
+    backends: HashMap<BackendId, BackendIndex>,
+    /// Backends by their short name in hand-offs, built on first use. A name that several backends share maps to
+    /// [`BackendIndex::NONE`].
+    named: OnceLock<HashMap<u32, BackendIndex>>,
+    /// The shortest lifetime of an entry in any service, indexed by [`phalanx_flow::FlowState`].
+    pub(super) shortest_lifetime_ms: [u64; FLOW_STATES],
+}
+
+impl CompiledPlan {
+    /// Validates a forwarding plan and builds its lookup maps.
+    pub fn new(plan: Plan) -> Result<Self, InstallError> {
+        let wrong = |what: &str| Err(InstallError::Inconsistent(what.to_owned()));
+        let Some(local) = plan.members.get(usize::from(plan.local.0)) else {
+            return wrong("the local member is missing");
+        };
+        if plan.rows.len() != plan.row_function.row_count() as usize {
+            return wrong("the current table's row count does not match the row function");
+        }
+        if plan.previous.as_ref().is_some_and(|previous| previous.len() != plan.rows.len()) {
+            return wrong("the previous and current tables differ in row count");
+        }
+        let local_address = phalanx_flow::key::octets(local.address);
+        let mut services = HashMap::new();
+        let mut addresses = HashMap::new();
+        for (index, service) in (0_u32..).zip(&plan.services) {
+            let (address, _) = phalanx_flow::key::octets(service.address);
+            let read = Service {
+                index,
+                idle_ms: u32::try_from(service.idle.as_millis()).unwrap_or(u32::MAX),
+                linger_ms: u32::try_from(service.linger.as_millis()).unwrap_or(u32::MAX),
+                replicate_syn: service.replicate_syn,
+                evict_failed: !service.failed.is_empty(),
+            };
+            services.insert((address, service.port.to_be_bytes(), service.protocol), read);
+            addresses.insert(address, ());
+        }
+        let slots =
+            (0_u16..).zip(&plan.members).map(|(slot, member)| (member.id, MemberSlot(slot))).collect();
+        let backends = (0_u32..).zip(&plan.backends).filter(|(_, backend)| !backend.is_vacant());
+        let backends = backends.map(|(index, backend)| (backend.id, BackendIndex(index))).collect();
+        let shortest_lifetime_ms = shortest_lifetimes(&plan.services);
+        let named = OnceLock::new();
+        Ok(Self { plan, services, addresses, local_address, slots, backends, named, shortest_lifetime_ms })
+    }
+
+    /// The address at which this member receives hand-offs (IPv4-mapped for IPv4), and its family.
+    pub fn local_address(&self) -> ([u8; 16], u8) {
+        self.local_address
+    }
+
+    /// Whether `address` is a VIP.
+    pub fn is_service_address(&self, address: &[u8; 16]) -> bool {
+        self.addresses.contains_key(address)
+    }
+
+    /// A backend's index in the forwarding plan.
+    pub fn backend_index(&self, id: &BackendId) -> Option<BackendIndex> {
+        self.backends.get(id).copied()
+    }
+
+    /// The backend with this short name, as used in hand-offs. [`BackendIndex::NONE`] if there is none, or several.
+    pub fn backend_by_name(&self, name: u32) -> BackendIndex {
+        let named = self.named.get_or_init(|| {
+            let mut named = HashMap::new();
+            for (id, index) in &self.backends {
+                let place = named.entry(id.short_name());
+                place.and_modify(|named| *named = BackendIndex::NONE).or_insert(*index);
+            }
+            named
+        });
+        named.get(&name).copied().unwrap_or(BackendIndex::NONE)
+    }
+
+    /// A backend's short name for hand-offs, or 0 if another backend has the same one.
+    pub fn name_of(&self, index: BackendIndex) -> u32 {
+        let name = self.backend(index).map_or(0, |backend| backend.id.short_name());
+        if self.backend_by_name(name) == index { name } else { 0 }
+    }
+
+    /// Orders two backends in the same way on every member. An unknown backend sorts last.
+    pub(super) fn compare(&self, one: BackendIndex, other: BackendIndex) -> Ordering {
+        let id = |index| self.backend(index).map(|backend| backend.id);
+        match (id(one), id(other)) {
+            (Some(one), Some(other)) => one.cmp(&other),
+            (None, _) => Ordering::Greater,
+            (_, None) => Ordering::Less,
+        }
+    }
+
+    /// A backend by its index in the forwarding plan.
+    pub fn backend(&self, index: BackendIndex) -> Option<&PlanBackend> {
+        self.plan.backends.get(index.0 as usize)
+    }
+
+    /// A service by its index in the forwarding plan.
+    pub fn service(&self, index: u32) -> Option<&PlanService> {
+        self.plan.services.get(index as usize)
+    }
+
+    /// A member by its slot (index in the forwarding plan's member list).
+    pub fn member(&self, slot: MemberSlot) -> Option<&PlanMember> {
+        self.plan.members.get(usize::from(slot.0))
+    }
+
+    /// The service of a flow.
+    pub fn service_of(&self, key: &FlowKey) -> Option<&PlanService> {
+        let service = self.services.get(&(key.destination, key.destination_port, key.protocol))?;
+        self.service(service.index)
+    }
+
+    #[inline]
+    pub(super) fn row_of(&self, key: &FlowKey, hash: u64, site: u8) -> u32 {
+        self.plan.row_function.row_of(key, hash, site)
+    }
+
+    // The remaining methods serve the implementations of `phalanx_flow::decide::Tables`.
+
+    #[inline]
+    pub(super) fn match_service(&self, name: &ServiceName) -> ServiceMatch {
+        match self.services.get(name) {
+            Some(service) => ServiceMatch::Service(*service),
+            None if self.is_service_address(&name.0) => ServiceMatch::AddressOnly,
+            None => ServiceMatch::Foreign,
+        }
+    }
+
+    #[inline]
+    pub(super) fn row(&self, row: u32) -> Row {
+        self.plan.rows.get(row as usize).copied().unwrap_or(Row::EMPTY)
+    }
+
+    #[inline]
+    pub(super) fn previous_row(&self, row: u32) -> Option<Row> {
+        self.plan.previous.as_ref()?.get(row as usize).copied()
+    }
+
+    #[inline]
+    pub(super) fn liveness(&self, slot: MemberSlot) -> Liveness {
+        self.member(slot).map_or(Liveness::Down, |member| member.liveness)
+    }
+
+    pub(super) fn slot_of(&self, id: MemberId) -> MemberSlot {
+        self.slots.get(&id).copied().unwrap_or(MemberSlot::NONE)
+    }
+
+    pub(super) fn has_failed(&self, service: u32, backend: BackendIndex) -> bool {
+        self.service(service).is_some_and(|service| service.failed.contains(&backend))
+    }
+
+    pub(super) fn hashed_choice(&self, service: u32, slot: u16, began: Began) -> Choice {
+        let Some(service) = self.service(service) else {
+            return Choice { backend: BackendIndex::NONE, remapped: false };
+        };
+        let slots = match (began, &service.earlier) {
+            (Began::Earlier, Some(earlier)) => earlier,
+            _ => &service.slots,
+        };
+        Choice {
+            backend: slots.get(slot),
+            remapped: service.remapped.as_ref().is_some_and(|set| set.contains(slot)),
+        }
+    }
+}

@@ -1,0 +1,260 @@
+//! A forwarder without sockets, for tests and the simulator. Frames go in and out through function calls.
+
+use std::sync::{Mutex, PoisonError};
+use std::time::Duration;
+
+use phalanx_flow::packet::{FrameBuf, HEADROOM, Link};
+use phalanx_flow::{BackendId, MemberSlot};
+
+use crate::engine::{Clock, Engine, TableLimits};
+use crate::plan::Plan;
+use crate::rewrite::{self, LocalFrame, Offload, Scratch, Sink};
+use crate::{Counters, FlowTable, Forwarder, InstallError, SendError};
+
+/// An output of the forwarder for an injected frame.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Output {
+    /// An Ethernet frame to send.
+    Frame {
+        /// The index of the egress interface.
+        interface: u32,
+        /// The whole frame.
+        bytes: Vec<u8>,
+        /// The work that is left to the NIC.
+        offload: Offload,
+    },
+    /// An IP packet to a client, for the kernel to route.
+    ToClient(Vec<u8>),
+    /// The frame is left to the kernel.
+    Pass,
+}
+
+/// An [`Engine`] with packet rewriting, and no I/O.
+#[derive(Debug)]
+pub struct MemoryForwarder {
+    engine: Engine,
+    sent: Mutex<Vec<Output>>,
+}
+
+impl MemoryForwarder {
+    /// Creates a forwarder for `plan`, with empty flow tables and no lease.
+    pub fn new(plan: Plan, limits: TableLimits) -> Result<Self, InstallError> {
+        Self::with_clock(plan, limits, Clock::started_now())
+    }
+
+    /// Like [`Self::new`], but with the given clock.
+    pub fn with_clock(plan: Plan, limits: TableLimits, clock: Clock) -> Result<Self, InstallError> {
+        Ok(Self { engine: Engine::with_clock(plan, limits, clock)?, sent: Mutex::default() })
+    }
+
+    /// The forwarder's engine.
+    pub fn engine(&self) -> &Engine {
+        &self.engine
+    }
+
+    /// Processes a frame as if it had arrived on the interface `ingress`, and returns the outputs.
+    pub fn inject(&self, frame: &[u8], link: Link, ingress: u32) -> Vec<Output> {
+        self.inject_with_offload(frame, link, ingress, Offload::NONE)
+    }
+
+    /// Like [`Self::inject`], for a merged frame or one with a partial checksum.
+    pub fn inject_with_offload(
+        &self,
+        frame: &[u8],
+        link: Link,
+        ingress: u32,
+        offload: Offload,
+    ) -> Vec<Output> {
+        let mut bytes = vec![0; HEADROOM];
+        bytes.extend_from_slice(frame);
+        let mut outputs = Outputs(Vec::new());
+        if let Some(mut frame) = FrameBuf::new(&mut bytes, HEADROOM, frame.len()) {
+            let mut scratch = Scratch::default();
+            let batch = self.engine.batch();
+            rewrite::process(&batch, &mut scratch, &mut frame, link, ingress, offload, &mut outputs);
+        }
+        outputs.0
+    }
+
+    /// Takes the frames that [`Forwarder::send_echo`] and [`Forwarder::send_probe`] have sent since the last call.
+    pub fn take_sent(&self) -> Vec<Output> {
+        std::mem::take(&mut *self.sent.lock().unwrap_or_else(PoisonError::into_inner))
+    }
+
+    fn send(&self, frame: LocalFrame) {
+        let LocalFrame { interface, bytes } = frame;
+        let output = Output::Frame { interface, bytes, offload: Offload::NONE };
+        self.sent.lock().unwrap_or_else(PoisonError::into_inner).push(output);
+    }
+}
+
+struct Outputs(Vec<Output>);
+
+impl Sink for Outputs {
+    fn frame(&mut self, interface: u32, frame: &mut FrameBuf<'_>, offload: Offload) {
+        self.0.push(Output::Frame { interface, bytes: frame.bytes().to_vec(), offload });
+    }
+
+    fn copy(&mut self, interface: u32, frame: &[u8]) {
+        self.0.push(Output::Frame { interface, bytes: frame.to_vec(), offload: Offload::NONE });
+    }
+
+    fn to_client(&mut self, ip_packet: &[u8]) {
+        self.0.push(Output::ToClient(ip_packet.to_vec()));
+    }
+
+    fn pass(&mut self) {
+        self.0.push(Output::Pass);
+    }
+}
+
+/// Implements the [`Forwarder`](crate::Forwarder) methods that a user-space forwarder delegates to its engine.
+#[macro_export]
+macro_rules! delegate_forwarder {
+    ($engine:ident) => {
+        fn set_next_hops(&self, next_hops: $crate::NextHops) {
+            self.$engine.set_next_hops(next_hops);
+        }
+
+        fn renew_lease(&self, term: std::time::Duration) {
+            self.$engine.renew_lease(term);
+        }
+
+        fn set_lease_grace(&self, term: std::time::Duration) {
+            self.$engine.set_lease_grace(term);
+        }
+
+        fn read(&self, key: &phalanx_flow::FlowKey) -> $crate::engine::FlowSnapshot {
+            self.$engine.snapshot(key)
+        }
+
+        fn poll_events(&self, events: &mut Vec<phalanx_flow::FlowEvent>, limit: usize) -> bool {
+            self.$engine.poll_events(events, limit)
+        }
+
+        fn poll_echoes(&self, tokens: &mut Vec<u64>) {
+            self.$engine.poll_echoes(tokens);
+        }
+
+        fn traffic(&self) -> $crate::Totals {
+            self.$engine.traffic()
+        }
+    };
+}
+
+/// Implements all methods of [`FlowTable`](crate::FlowTable) by delegating to the forwarding engine.
+#[macro_export]
+macro_rules! delegate_flow_table {
+    ($engine:ident) => {
+        fn upsert(&self, records: &[phalanx_flow::Record]) -> Vec<$crate::Upserted> {
+            self.$engine.upsert(records)
+        }
+
+        fn timestamp(&self) -> u64 {
+            self.$engine.timestamp()
+        }
+
+        fn follow_timestamp(&self, created_at: u64) {
+            self.$engine.follow_timestamp(created_at);
+        }
+
+        fn preallocate(&self, records: usize) {
+            self.$engine.preallocate(records);
+        }
+
+        fn is_preallocated(&self) -> bool {
+            self.$engine.is_preallocated()
+        }
+
+        fn remove(
+            &self,
+            key: &phalanx_flow::FlowKey,
+            created_at: u64,
+            min_idle: std::time::Duration,
+        ) -> bool {
+            self.$engine.remove(key, created_at, min_idle)
+        }
+
+        fn stamp(&self, key: &phalanx_flow::FlowKey, created_at: u64) -> bool {
+            self.$engine.stamp(key, created_at)
+        }
+
+        fn protect(&self, key: &phalanx_flow::FlowKey, created_at: u64, update: u32) {
+            self.$engine.protect(key, created_at, update);
+        }
+
+        fn set_stale(&self, keys: &[phalanx_flow::FlowKey], stale: bool) {
+            self.$engine.set_stale(keys, stale);
+        }
+
+        fn touch(&self, flows: &[(phalanx_flow::FlowKey, u32)]) {
+            self.$engine.touch(flows);
+        }
+
+        fn upsert_cache(&self, records: &[phalanx_flow::Record]) {
+            self.$engine.upsert_cache(records);
+        }
+
+        fn fill_cache(&self, fills: &[(phalanx_flow::Record, u16)]) {
+            self.$engine.fill_cache(fills);
+        }
+
+        fn remove_cache(&self, keys: &[phalanx_flow::FlowKey]) {
+            self.$engine.remove_cache(keys);
+        }
+
+        fn cached(&self) -> Vec<phalanx_flow::Record> {
+            self.$engine.cached()
+        }
+
+        fn flush_cache(&self) -> Vec<phalanx_flow::Record> {
+            self.$engine.flush_cache()
+        }
+
+        fn get(&self, key: &phalanx_flow::FlowKey) -> Option<phalanx_flow::Record> {
+            self.$engine.get(key)
+        }
+
+        fn visit(&self, rows: &$crate::RowSet, visitor: &mut dyn FnMut(&phalanx_flow::Record)) {
+            self.$engine.visit(rows, visitor);
+        }
+
+        fn referenced_backends(&self) -> std::collections::HashSet<phalanx_flow::BackendId> {
+            self.$engine.referenced_backends()
+        }
+    };
+}
+
+impl FlowTable for MemoryForwarder {
+    delegate_flow_table!(engine);
+}
+
+impl Forwarder for MemoryForwarder {
+    delegate_forwarder!(engine);
+
+    fn install(&self, plan: Plan) -> Result<(), InstallError> {
+        self.engine.install(plan)
+    }
+
+    fn send_echo(&self, to: MemberSlot, token: u64) -> Result<(), SendError> {
+        let frame = rewrite::echo_frame(&self.engine.batch(), to, token)?;
+        self.send(frame);
+        Ok(())
+    }
+
+    fn send_probe(&self, backend: &BackendId, ip_packet: &[u8]) -> Result<(), SendError> {
+        let frame = rewrite::probe_frame(&self.engine.batch(), backend, ip_packet)?;
+        self.send(frame);
+        Ok(())
+    }
+
+    fn discard_backlog(&self) {}
+
+    fn idle_for(&self) -> Duration {
+        Duration::ZERO
+    }
+
+    fn counters(&self) -> Counters {
+        self.engine.read_counters()
+    }
+}

@@ -1,0 +1,296 @@
+//! Runs random seeds against the checkers, and tests that the simulator is deterministic and detects planted faults.
+
+use std::collections::BTreeSet;
+use std::ops::Range;
+
+use phalanx_sim::checks::Violation;
+use phalanx_sim::consistency_comparison;
+use phalanx_sim::double_failure;
+use phalanx_sim::fault_detection;
+use phalanx_sim::faults::Fault;
+use phalanx_sim::runner::{self, Options};
+use phalanx_sim::schedule::{Change, generate};
+use phalanx_sim::settings::{LARGE, Settings};
+use phalanx_sim::shrink_schedule::shrink;
+use phalanx_sim::world::Report;
+
+/// The number of seeds in `cargo test`. Use `cargo xtask sim` for more.
+const SEEDS: u64 = 300;
+
+/// The tests are sized for two CPUs.
+const THREADS: usize = 2;
+
+/// Seeds 0, 18 and 39 are sensitive to the iteration order of hash maps.
+#[test]
+fn the_same_seed_gives_the_same_run() {
+    let mut traces = BTreeSet::new();
+    let seeds = [0, 3, 17, 18, 39];
+    for seed in seeds {
+        let [one, other] = [(); 2].map(|()| runner::run(seed, Options::default()));
+        assert_eq!(
+            (one.trace, one.packets, one.opened),
+            (other.trace, other.packets, other.opened),
+            "{seed}"
+        );
+        traces.insert(one.trace);
+    }
+    assert_eq!(traces.len(), seeds.len(), "different seeds have different traces");
+}
+
+fn describe(report: &Report) -> Vec<String> {
+    let words =
+        |violation: &Violation| format!("seed {}: {}: {}", report.seed, violation.checker, violation.what);
+    report.violations.iter().map(words).collect()
+}
+
+/// Runs these seeds and asserts that there are no violations.
+#[track_caller]
+fn assert_no_violations(seeds: Range<u64>, options: Options) -> Vec<Report> {
+    let mut reports = Vec::new();
+    runner::run_many(seeds.start, seeds.end - seeds.start, THREADS, options, |report| reports.push(report));
+    let found: Vec<String> = reports.iter().flat_map(describe).collect();
+    assert!(found.is_empty(), "{options:?}\n{}", found.join("\n"));
+    reports
+}
+
+fn opened(reports: &[Report]) -> u64 {
+    reports.iter().map(|report| report.opened).sum()
+}
+
+#[test]
+fn random_seeds_pass_all_checkers() {
+    for report in assert_no_violations(0..SEEDS, Options::default()) {
+        assert!(
+            report.off_hash * 3 >= report.live && report.live > 20,
+            "seed {}: {} of {} off their hashed backend",
+            report.seed,
+            report.off_hash,
+            report.live
+        );
+    }
+}
+
+/// If one member leaves while the other restarts, only the leaving member has the flows for a moment.
+#[test]
+fn two_members_pass_all_checkers() {
+    assert_no_violations(100..200, Options { members: Some(2), ..Options::default() });
+}
+
+/// Negative control: the simulator must detect broken connections when replication is off.
+#[test]
+fn connections_break_only_without_replication() {
+    let broken = |twin: bool| {
+        let (mut broken, mut sticky) = (0, 0);
+        runner::run_many(0, 30, THREADS, Options { twin, ..Options::default() }, |report| {
+            broken += report.broken();
+            sticky += u64::from(report.violations.iter().any(|violation| violation.checker == "sticky"));
+        });
+        (broken, sticky)
+    };
+    // Count connections rather than seeds, because only one seed in three loses a member with unreplicated flows.
+    let ((twin, sticky), with) = (broken(true), broken(false));
+    assert!(twin >= 60 && sticky > 0, "without replication {twin} connections break, {sticky} seeds fail");
+    assert_eq!(with, (0, 0), "connections broken and seeds failed with replication");
+}
+
+/// Returns the options that expose a fault, and a seed to try first.
+fn exposing_run(fault: Fault) -> (Options, u64) {
+    let plain = Options::default();
+    let harsh = Options { harsh: true, ..plain };
+    match fault {
+        Fault::CacheUsedForSyn => (plain, 94),
+        Fault::NotUntaught => (harsh, 219),
+        Fault::NotInherited => (plain, 56),
+        Fault::RecoveredOverwrites => (plain, 65),
+        Fault::BootTakenForRefutation => (plain, 496),
+        // Transfers nearly always finish before a packet needs the handover window.
+        Fault::NoWindow => (plain, 393),
+        Fault::RecordNotForgotten => (harsh, 4),
+        Fault::SynTakenAnywhere => (harsh, 0),
+        Fault::SitesNotAsked | Fault::PickedUnasked => (Options { sites: 3, ..plain }, 5),
+        Fault::SynNotPassedOn | Fault::EndedUsedAnywhere => (harsh, 22),
+        // Every change flushes the microflow cache, so this fault needs long pauses.
+        Fault::IndexNeverEnds => (Options { pauses: true, ..plain }, 0),
+        Fault::SpreadTaught => (Options { sprays: true, ..plain }, 41),
+        _ => (plain, 0),
+    }
+}
+
+#[test]
+fn every_planted_fault_is_caught() {
+    let is_caught = |fault: Fault| {
+        let (options, promising) = exposing_run(fault);
+        let is_clean = |seed| runner::run(seed, options).violations.is_empty();
+        let shows = |seed| !fault_detection::caught_in(seed, fault, options).is_empty() && is_clean(seed);
+        [promising].into_iter().chain(0..150).any(shows)
+    };
+    let missed: Vec<&str> =
+        Fault::ALL.into_iter().filter(|fault| !is_caught(*fault)).map(Fault::name).collect();
+    assert!(missed.is_empty(), "no checker catches {missed:?}");
+}
+
+/// Only these checkers detect an owner without a valid lease, and hand-offs to a member that is long dead.
+#[test]
+fn checkers_cover_leases_and_suspicion() {
+    for (fault, checker) in [(Fault::NoLease, "one-owner"), (Fault::SuspicionIgnored, "diverts")] {
+        let caught = (0..150).map(|seed| fault_detection::caught_in(seed, fault, Options::default()));
+        assert!(
+            caught.into_iter().any(|caught| caught.contains(checker)),
+            "{} passes {checker}",
+            fault.name()
+        );
+    }
+}
+
+#[test]
+fn ipv6_icmp_and_differing_backend_lists_pass_all_checkers() {
+    let reports = assert_no_violations(0..60, Options { mixed: true, ..Options::default() });
+    let right: u64 = reports.iter().map(|report| report.errors[0]).sum();
+    assert!(right > 10_000, "only {right} ICMP errors reached their connection's backend");
+}
+
+/// Negative control: without replication, ICMP errors and IPv6 packets are misrouted too.
+#[test]
+fn icmp_and_ipv6_are_misrouted_without_replication() {
+    let mut misrouted = [0, 0];
+    let options = Options { mixed: true, twin: true, ..Options::default() };
+    runner::run_many(0, 50, THREADS, options, |report| {
+        for violation in report.violations.iter().filter(|violation| violation.checker == "sticky") {
+            misrouted[0] += u64::from(violation.what.contains("(IcmpError)"));
+            misrouted[1] += u64::from(violation.what.contains("2001:db8:"));
+        }
+    });
+    assert!(misrouted.iter().all(|misrouted| *misrouted > 2), "{misrouted:?}");
+}
+
+/// Use `cargo xtask sim --members 1000` for larger clusters.
+#[test]
+fn large_cluster_passes_all_checkers() {
+    let report = runner::run(0, Options { members: Some(LARGE + 6), ..Options::default() });
+    assert!(report.opened > 400 && report.off_hash * 3 >= report.live, "{} opened", report.opened);
+    assert!(report.violations.is_empty(), "{:?}", report.violations);
+}
+
+/// Runs two rounds of four hours. Use `cargo xtask sim --days 3` for longer runs.
+#[test]
+fn state_does_not_grow_over_hours() {
+    let options = Options { members: Some(2), rounds: Some(2), ..Options::default() };
+    let report = runner::run(1, options);
+    assert!(report.virtual_time.as_secs() >= 8 * 3_600, "only {:?} elapsed", report.virtual_time);
+    assert!(report.opened > 50 && report.off_hash * 3 >= report.live, "{report:?}");
+    assert!(report.violations.is_empty(), "{:?}", report.violations);
+}
+
+#[test]
+fn failing_schedule_is_shrunk() {
+    let settings = Settings { replication: false, ..Settings::from_seed(2, Some(3)) };
+    let mut schedule = generate(&settings);
+    schedule.push((std::time::Duration::from_secs(20), Change::Crash(1)));
+    schedule.push((std::time::Duration::from_secs(21), Change::Rehash));
+    let short = shrink(&settings, schedule.clone(), "sticky");
+    assert!(short.len() < schedule.len(), "{short:?}");
+    let report = phalanx_sim::world::run_schedule(settings, short, false);
+    assert!(report.violations.iter().any(|violation| violation.checker == "sticky"));
+}
+
+#[test]
+fn local_tables_break_connections_where_phalanx_does_not() {
+    let crash = consistency_comparison::KINDS
+        .iter()
+        .position(|(kind, _)| *kind == "member crashes")
+        .expect("in the table");
+    let [local, phalanx] = [1, 2].map(|balancer| consistency_comparison::cell(crash, balancer, 0, 5));
+    assert!(local.broken * 20 > local.open, "{local:?}");
+    assert!(phalanx.broken == 0 && phalanx.open > 150, "{phalanx:?}");
+}
+
+/// This is the worst case of two failures. One backup does not survive it, but two do.
+#[test]
+fn second_backup_survives_loss_of_owner_and_backup() {
+    let [one, learned, cached, two] = double_failure::CASES.map(|case| double_failure::loss(case, 0, 4));
+    for loss in [one, learned, cached, two] {
+        assert!(loss.orphans > 20 && loss.open > 150, "{loss:?}");
+    }
+    assert!(one.broken_orphans * 5 > one.orphans, "{one:?}");
+    for caching in [learned, cached] {
+        assert!(caching.broken_orphans * 10 < one.broken_orphans * 9, "{caching:?}, without caches {one:?}");
+    }
+    assert_eq!((two.broken_orphans, two.broken), (0, 0), "{two:?}");
+}
+
+/// Members must not cache records that a reuse of the tuple would make wrong.
+#[test]
+fn per_packet_ecmp_breaks_no_connection() {
+    let opened = opened(&assert_no_violations(0..60, Options { sprays: true, ..Options::default() }));
+    assert!(opened > 5_000, "{opened} connections");
+}
+
+/// A member with a cached record reports only some packets to the owner, possibly not the last ones before a pause.
+#[test]
+fn a_busy_connection_outlives_a_pause_of_nearly_the_idle_timeout() {
+    assert_no_violations(0..20, Options { pauses: true, ..Options::default() });
+}
+
+/// Whole sites crash or are partitioned, and clients' packets enter at other sites.
+#[test]
+fn over_several_sites_no_connection_breaks() {
+    for sites in [2, 3] {
+        let opened = opened(&assert_no_violations(0..40, Options { sites, ..Options::default() }));
+        assert!(opened > 4_000, "{opened} connections, {sites} sites");
+    }
+    let options = Options { sites: 3, twin: true, ..Options::default() };
+    let lost = (0..40).any(|seed| runner::run(seed, options).broken() > 0);
+    assert!(lost, "negative control: without replication");
+}
+
+/// Compares with a negative control that has cache fill turned off.
+#[test]
+fn cache_fill_reduces_hand_offs() {
+    let hand_offs = |unlearned| {
+        let mut sum = 0;
+        runner::run_many(0, 20, THREADS, Options { unlearned, ..Options::default() }, |report| {
+            sum += report.hand_offs
+        });
+        sum
+    };
+    let (with, without) = (hand_offs(false), hand_offs(true));
+    assert!(with * 5 < without * 4, "{with} and {without}");
+}
+
+#[test]
+fn two_backups_pass_all_checkers() {
+    assert_no_violations(0..30, Options { more_backups: 1, ..Options::default() });
+}
+
+#[test]
+fn regression_seeds_pass_all_checkers() {
+    let plain = Options::default();
+    let (sprays, mixed) = (Options { sprays: true, ..plain }, Options { mixed: true, ..plain });
+    let two_backups = Options { more_backups: 1, ..plain };
+    for (options, seed, scenario) in [
+        (plain, 231, "a backup's records are idle while its daemon restarts with pinned tables"),
+        (plain, 640, "a daemon restarts before it has dropped the records of lost rows"),
+        (plain, 3818, "a daemon restarts with pinned tables, and all peers have lost theirs"),
+        (plain, 3698, "a removed member returns as the other holder dies"),
+        (plain, 3917, "the last members leave"),
+        (sprays, 111, "a reused tuple is cached while the microflow cache has its old backend"),
+        (two_backups, 952, "a window closes while backups answer a comparison"),
+        (two_backups, 6670, "a row gets a new backup while its owner is suspected"),
+        (two_backups, 9803, "a cache uses a record that was delayed in transit"),
+        (two_backups, 7252, "a FIN meets the ended record of the tuple's previous connection"),
+        (two_backups, 1967, "the owner dies, and only the second backup knows that the tuple was reused"),
+        (two_backups, 1455, "on one side of a partition only a second backup has the record"),
+        (sprays, 6197, "a tuple is reused as a partition heals"),
+        (sprays, 873, "a segment waits at a paused member while the other holder is lost"),
+        (sprays, 1201, "a tuple is reused while the microflow cache still has its ended connection"),
+        (sprays, 4717, "a SYN is retransmitted to a new owner, and its ACK reaches the previous one"),
+        (mixed, 2123, "a backend fails and recovers while a cache still names it"),
+        (mixed, 8125, "the only member that has a backend in its list leaves"),
+        (mixed, 414, "a SYN reaches a backup that has lost most of the others"),
+        (mixed, 1135, "one holder is dead and the other suspected by mistake"),
+        (mixed, 2097, "an ICMP error is about datagrams that have left a failed backend"),
+    ] {
+        let report = runner::run(seed, options);
+        assert!(report.violations.is_empty(), "{scenario}: {:?}", report.violations);
+    }
+}

@@ -103,6 +103,19 @@ impl Selection {
         self.drop_program_of(&self.services)
     }
 
+    /// [`Self::drop_program`] for the frames from these MAC addresses only, of which there must be at least one.
+    pub(crate) fn drop_program_for(&self, senders: &[[u8; 6]]) -> Vec<BpfInstruction> {
+        let mut program = from_peer_macs(senders, TC_DROP);
+        // A match skips the verdict for other senders, instead of returning one.
+        let end = program.len();
+        for (at, instruction) in program.iter_mut().enumerate().filter(|(_, found)| found.code == RET) {
+            *instruction = ins(JUMP, 0, 0, (end - at) as u32);
+        }
+        program.push(ins(RET, 0, 0, TC_NEXT));
+        program.extend(self.drop_program());
+        program
+    }
+
     /// [`Self::drop_program`] as a chain of classic filters, each of which drops some of the VIPs. Any 32 VIPs fit one
     /// filter.
     pub(crate) fn drop_filters(&self) -> Vec<Vec<BpfInstruction>> {

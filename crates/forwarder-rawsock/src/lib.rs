@@ -35,7 +35,9 @@ use phalanx_netlink::FrameSender;
 pub use error::StartError;
 use filter::Selection;
 use filter::ingress::Ingress;
-pub use filter::ingress::{cancel_drop_after_leaving, detach, drop_after_leaving};
+pub use filter::ingress::{
+    cancel_drop_after_leaving, detach, drop_after_leaving, drop_senders_after_leaving,
+};
 use interfaces::Interfaces;
 use worker::{ClientSockets, Worker, WorkerState};
 

@@ -2,26 +2,54 @@
 //!
 //! Otherwise the kernel would route these packets back, or reset their connections if the host has the VIP. Other
 //! members now serve those connections. A client retransmits a dropped packet, but a reset is final.
+//!
+//! A host that is an `l2` backend must go on receiving from members, including those that join later. Their frames look
+//! like a router's, and their addresses are unknown. The routers' addresses are known, however: a router has resolved
+//! this host's address, which put it into the neighbour table. Such a host therefore drops by sender.
 
+use std::collections::BTreeSet;
+use std::net::IpAddr;
 use std::time::Duration;
 
 use phalanx_config::Config;
+use phalanx_forwarder_rawsock::{drop_after_leaving, drop_senders_after_leaving};
+use phalanx_netlink::{Neighbour, Netlink, Reachability};
 
 /// The longest that routers may take to notice. The default BGP hold time is 90 to 240 seconds.
 const DROP_DURATION: Duration = Duration::from_secs(300);
 
-/// Installs a filter that drops VIP traffic and expires by itself. It exempts the frames that `peer_macs` send to this
-/// host as a backend.
-pub fn install_drop_filter(config: &Config, peer_macs: Vec<[u8; 6]>) {
-    let services = config.services.iter().map(|service| service.address);
+/// The time for which an `l2` backend also drops frames from unknown senders. Those are clients on the LAN, which
+/// follow the next member's gratuitous ARP.
+const UNKNOWN_SENDER_DURATION: Duration = Duration::from_secs(3);
+
+/// Installs a filter that drops VIP traffic and expires by itself. If this host is an `l2` backend, `l2_peers` has the
+/// MAC addresses of the members that are known to send to it.
+pub fn install_drop_filter(config: &Config, l2_peers: Option<BTreeSet<[u8; 6]>>) {
+    let services = || config.services.iter().map(|service| service.address);
     let hand_off = (config.member.address, config.cluster.handoff_port);
     let interfaces = &config.forwarder.interfaces;
-    match phalanx_forwarder_rawsock::drop_after_leaving(
+    let drop_by_sender = |peers: &BTreeSet<[u8; 6]>| -> anyhow::Result<()> {
+        let seeds: Vec<IpAddr> = config.member.seeds.iter().map(|seed| seed.address.ip()).collect();
+        let senders = possible_routers(&Netlink::open()?.neighbours()?, peers, &seeds);
+        Ok(drop_senders_after_leaving(interfaces, services(), hand_off, &senders, DROP_DURATION)?)
+    };
+    let duration = match l2_peers.as_ref().map(drop_by_sender) {
+        Some(Ok(())) => UNKNOWN_SENDER_DURATION,
+        Some(Err(error)) => {
+            tracing::warn!(
+                %error,
+                "cannot drop VIP traffic by sender; new members may not reach this host's server until `phalanx detach`"
+            );
+            DROP_DURATION
+        }
+        None => DROP_DURATION,
+    };
+    match drop_after_leaving(
         interfaces,
-        services,
+        services(),
         hand_off,
-        peer_macs,
-        DROP_DURATION,
+        l2_peers.into_iter().flatten().collect(),
+        duration,
     ) {
         Ok(()) => tracing::info!(
             duration = %humantime::format_duration(DROP_DURATION),
@@ -42,5 +70,44 @@ pub fn remove_drop_filter(config: &Config) {
         config.cluster.handoff_port,
     )) {
         tracing::warn!(%error, "cannot remove the temporary drop filter of the previous run; it stays until it expires");
+    }
+}
+
+/// The MAC addresses of the neighbours that are neither members nor seeds.
+fn possible_routers(neighbours: &[Neighbour], peers: &BTreeSet<[u8; 6]>, seeds: &[IpAddr]) -> Vec<[u8; 6]> {
+    let macs = |seeds_only: bool| -> BTreeSet<[u8; 6]> {
+        let hosts = neighbours.iter().filter(|neighbour| neighbour.state != Reachability::NoArp);
+        let chosen = hosts.filter(|neighbour| !seeds_only || seeds.contains(&neighbour.address));
+        chosen.filter_map(|neighbour| Some(neighbour.mac?.0)).collect()
+    };
+    (&(&macs(false) - &macs(true)) - peers).into_iter().collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use phalanx_netlink::Mac;
+
+    use super::*;
+
+    #[test]
+    fn members_and_seeds_are_not_routers_under_any_of_their_addresses() {
+        let mac = |last| [2, 0, 0, 0, 0, last];
+        let neighbours = [
+            ("10.0.0.1", 1, Reachability::Stale),
+            ("fe80::1", 1, Reachability::Reachable),
+            ("10.0.0.11", 11, Reachability::Reachable),
+            ("10.0.0.12", 12, Reachability::Stale),
+            ("fe80::12", 12, Reachability::Stale),
+            ("224.0.0.1", 99, Reachability::NoArp),
+        ]
+        .map(|(address, last, state)| Neighbour {
+            index: 2,
+            address: address.parse().unwrap(),
+            mac: Some(Mac(mac(last))),
+            state,
+        });
+        let seeds = ["10.0.0.12".parse().unwrap()];
+        assert_eq!(possible_routers(&neighbours, &[mac(11)].into(), &seeds), [mac(1)]);
+        assert_eq!(possible_routers(&neighbours, &BTreeSet::new(), &[]), [1, 11, 12].map(mac));
     }
 }

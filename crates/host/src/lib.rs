@@ -5,10 +5,12 @@
 pub mod ingress;
 mod interfaces;
 pub mod leaving;
+mod local_delivery;
 mod next_hops;
 pub mod path_mtu;
 mod path_mtu_driver;
 
 pub use interfaces::InterfaceDriver;
-pub use next_hops::{NextHopDriver, Obstacle, PLACEHOLDER_ADDRESS, Role, Unreachable, own_backend};
+pub use local_delivery::{DeliveryDevice, PLACEHOLDER_ADDRESS, own_backend};
+pub use next_hops::{NextHopDriver, Obstacle, Role, Unreachable};
 pub use path_mtu_driver::PathMtuDriver;

@@ -4,11 +4,9 @@
 //! This runs on a dedicated thread because netlink requests are synchronous. It sleeps until the plan or the kernel's
 //! tables change.
 
+mod local_backend;
 mod obstacle;
-pub mod own_backend;
 mod resolver;
-
-pub use own_backend::PLACEHOLDER_ADDRESS;
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -22,11 +20,12 @@ use phalanx_control::Destinations;
 use phalanx_forwarder::Forwarder;
 use phalanx_netlink::{Changes, Monitor, Netlink, Reachability, Waker};
 
+use self::local_backend::LocalBackend;
 use self::obstacle::report_unreachable;
 pub use self::obstacle::{Obstacle, Role, Unreachable};
 use self::resolver::Resolver;
 use crate::path_mtu::learned::PathMtus;
-use phalanx_status::{Notices, Severity, notice};
+use phalanx_status::Notices;
 
 /// The interval at which neighbours are checked for due probes.
 const TICK: Duration = Duration::from_secs(1);
@@ -57,7 +56,7 @@ pub struct NextHopDriver {
 struct Published {
     unresolved: BTreeSet<IpAddr>,
     unreachable: BTreeSet<Unreachable>,
-    peer_macs: Vec<[u8; 6]>,
+    l2_peers: Option<BTreeSet<[u8; 6]>>,
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
@@ -88,6 +87,7 @@ impl NextHopDriver {
         let waker = monitor.waker();
         let task = Task {
             monitor,
+            local_backend: LocalBackend::start(waker.clone(), notices.clone())?,
             resolver: Resolver::new(netlink, Arc::clone(&path_mtus)),
             path_mtus,
             forwarder,
@@ -128,9 +128,9 @@ impl NextHopDriver {
         lock(&self.published).unreachable.clone()
     }
 
-    /// The MAC addresses of the members that send to this host as an L2 backend.
-    pub fn peer_macs(&self) -> Vec<[u8; 6]> {
-        lock(&self.published).peer_macs.clone()
+    /// The MAC addresses of the present and former members, if this host is an L2 backend.
+    pub fn l2_peers(&self) -> Option<BTreeSet<[u8; 6]>> {
+        lock(&self.published).l2_peers.clone()
     }
 }
 
@@ -148,6 +148,7 @@ impl Drop for NextHopDriver {
 struct Task {
     monitor: Monitor,
     resolver: Resolver,
+    local_backend: LocalBackend,
     path_mtus: Arc<PathMtus>,
     forwarder: Arc<dyn Forwarder>,
     notices: Notices,
@@ -173,6 +174,7 @@ impl Task {
             is_stale |= changes.links || changes.addresses || changes.routes || now >= latest;
             let paths = self.path_mtus.changes();
             let mut is_new = changes.overrun || paths != learned;
+            is_new |= self.local_backend.take_change();
             learned = paths;
             if changes.overrun {
                 self.resolver.reread_neighbours();
@@ -199,34 +201,18 @@ impl Task {
                 (is_stale, is_new) = (false, true);
             }
             if is_new {
-                let hops = self.resolver.resolve(&destinations, now);
+                let mut hops = self.resolver.resolve(&destinations, now);
+                self.local_backend.use_second_macs(&destinations, &mut hops.next_hops);
                 *lock(&self.resolved) = with_sources(&destinations, &hops.next_hops.sources);
                 self.forwarder.set_next_hops(hops.next_hops);
                 report_unreachable(&self.notices, &mut topics, &hops.unreachable, hops.reachable);
-                self.update_peer_macs(&hops.peer_macs);
+                self.local_backend.update(&*self.forwarder, &destinations, &hops.local);
                 *lock(&self.published) = Published {
                     unresolved: hops.unresolved,
                     unreachable: hops.unreachable,
-                    peer_macs: hops.peer_macs,
+                    l2_peers: self.local_backend.l2_peers(),
                 };
             }
-        }
-    }
-
-    fn update_peer_macs(&self, peer_macs: &[[u8; 6]]) {
-        const TOPIC: &str = "local l2 backend";
-        if self.forwarder.set_peer_macs(peer_macs) {
-            self.notices.clear(TOPIC);
-        } else {
-            let detail = "this host is an l2 backend of other members, but its forwarder cannot distinguish their \
-                          packets from client packets; use method ipip or gue, or set forwarder.kind = \"rawsock\"";
-            notice!(
-                self.notices,
-                TOPIC,
-                Severity::Warning,
-                "forwarder does not support a local l2 backend",
-                detail
-            );
         }
     }
 

@@ -214,7 +214,7 @@ impl Netlink {
         })
     }
 
-    fn set_attribute(
+    pub(crate) fn set_attribute(
         &mut self,
         index: u32,
         attribute: LinkAttribute,
@@ -226,7 +226,7 @@ impl Netlink {
     }
 }
 
-fn link_message(index: u32) -> LinkMessage {
+pub(crate) fn link_message(index: u32) -> LinkMessage {
     let mut message = LinkMessage::default();
     message.header.index = index;
     message

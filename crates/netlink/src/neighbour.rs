@@ -3,10 +3,10 @@
 use std::net::IpAddr;
 
 use netlink_packet_core::{NLM_F_CREATE, NLM_F_REPLACE};
-use netlink_packet_route::RouteNetlinkMessage;
 use netlink_packet_route::neighbour::{
     NeighbourAddress, NeighbourAttribute, NeighbourFlags, NeighbourMessage, NeighbourState,
 };
+use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
 
 use crate::{Family, Mac, Netlink, Result};
 
@@ -123,6 +123,32 @@ impl Netlink {
         )
         .map(drop)
     }
+
+    /// Makes a NIC receive frames for another unicast address (`bridge fdb add MAC dev NIC self`). Succeeds if it
+    /// already does.
+    pub fn add_unicast_address(&mut self, index: u32, mac: Mac) -> Result<()> {
+        let message = RouteNetlinkMessage::NewNeighbour(unicast_address_message(index, mac));
+        match self.request(&|| format!("add the address {mac} to link {index}"), message, NLM_F_CREATE) {
+            Err(error) if !error.is_exists() => Err(error),
+            Ok(_) | Err(_) => Ok(()),
+        }
+    }
+
+    /// Reverts [`Netlink::add_unicast_address`].
+    pub fn delete_unicast_address(&mut self, index: u32, mac: Mac) -> Result<()> {
+        let message = RouteNetlinkMessage::DelNeighbour(unicast_address_message(index, mac));
+        self.request(&|| format!("delete the address {mac} from link {index}"), message, 0).map(drop)
+    }
+}
+
+fn unicast_address_message(index: u32, mac: Mac) -> NeighbourMessage {
+    let mut message = NeighbourMessage::default();
+    message.header.family = AddressFamily::Bridge;
+    message.header.ifindex = index;
+    message.header.state = NeighbourState::Permanent;
+    message.header.flags = NeighbourFlags::Own;
+    message.attributes.push(NeighbourAttribute::LinkLayerAddress(mac.0.to_vec()));
+    message
 }
 
 fn neighbour_message(index: u32, address: IpAddr) -> NeighbourMessage {

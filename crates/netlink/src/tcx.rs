@@ -10,6 +10,7 @@ use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
 use std::os::unix::fs::MetadataExt as _;
 use std::time::Duration;
 
+use crate::Mac;
 use crate::tc::BpfInstruction;
 
 /// Commands and constants of `bpf(2)`, from include/uapi/linux/bpf.h.
@@ -57,6 +58,15 @@ impl LoadedProgram {
                 "the classic BPF program cannot be translated to eBPF",
             )
         })?;
+        Self::load_instructions(name, &program)
+    }
+
+    /// Loads a program that makes the network stack accept frames for `mac` as if they had the interface's address.
+    pub fn accepting(name: &str, mac: Mac) -> io::Result<Self> {
+        Self::load_instructions(name, &translate::accepting(mac.0))
+    }
+
+    fn load_instructions(name: &str, program: &[translate::Instruction]) -> io::Result<Self> {
         #[repr(C)]
         struct Attributes {
             kind: u32,

@@ -36,7 +36,7 @@ pub struct BackendSetupArgs {
     /// For gue: the service's gue_port [default: 6080]
     #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..))]
     gue_port: Option<u16>,
-    /// This server is also a member: accept its own health checks from the tunnel.
+    /// This server is also a member: accept its own health checks from the tunnel. A running member also sets this.
     #[arg(long)]
     member: bool,
     /// Print the steps as a shell script. Changes nothing and needs no root.

@@ -2,18 +2,21 @@
 //!
 //! It receives IP in IP (RFC 2003, RFC 2473, RFC 4213) and IP in UDP (GUE version 1, which has no header of its own:
 //! draft-ietf-intarea-gue-09 §3.2). It injects the inner packets into the kernel through a TUN device, or through a
-//! veth pair where TUN is unavailable, as in a user namespace. The host needs the VIP on loopback, and a loose reverse
-//! path filter on that device (docs/operating/backends.md).
+//! veth pair where TUN is unavailable, as in a user namespace. The host needs the VIP on loopback
+//! (docs/operating/backends.md).
 //!
 //! It does not copy the ECN field of the outer header (RFC 6040), and does no reassembly beyond the kernel's.
 
 use std::io::{self, Read as _};
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
-use std::os::fd::AsRawFd as _;
+use std::os::fd::{AsFd as _, AsRawFd as _};
 
 use anyhow::{Context as _, Result};
-use phalanx_netlink::{Netlink, Tun, Veth};
+use phalanx_host::DeliveryDevice;
+use phalanx_netlink::{Mac, Netlink, Tun, Veth, capture_ipv4};
 use socket2::{Domain, Protocol, Socket, Type};
+
+use crate::output::print_error;
 
 /// IP protocol numbers: IPv4 and IPv6 as payload.
 const IPPROTO_IPIP: i32 = 4;
@@ -82,6 +85,14 @@ pub fn run(args: &DecapArgs) -> Result<()> {
         sources.push(Source::new(socket, Header::None)?);
     }
     let mut sink = Sink::open(args)?;
+    let output = match &sink {
+        Sink::Tun(tun) => tun.as_fd().try_clone_to_owned()?,
+        Sink::Veth { address, .. } => capture_ipv4(address.sll_ifindex.cast_unsigned())?,
+    };
+    let device = DeliveryDevice::start(&args.device, output)?;
+    if let Some(problem) = device.ipv6_problem() {
+        print_error(&format!("phalanx decap: warning: {problem}"));
+    }
     pump(&mut sources, &mut sink)
 }
 
@@ -200,7 +211,7 @@ enum Sink {
 impl Sink {
     fn open(args: &DecapArgs) -> Result<Self> {
         let mut netlink = Netlink::open()?;
-        let sink = match args.kind {
+        Ok(match args.kind {
             DeviceKind::Tun => Self::Tun(Tun::open(&args.device)?),
             DeviceKind::Veth => Self::open_veth(&mut netlink, &args.device)?,
             DeviceKind::Auto => match Tun::open(&args.device) {
@@ -208,10 +219,7 @@ impl Sink {
                 Err(reason) => Self::open_veth(&mut netlink, &args.device)
                     .with_context(|| format!("neither TUN ({reason:#}) nor veth can be used"))?,
             },
-        };
-        let link = netlink.link(&args.device)?;
-        netlink.set_up(link.index)?;
-        Ok(sink)
+        })
     }
 
     fn open_veth(netlink: &mut Netlink, name: &str) -> Result<Self> {
@@ -222,7 +230,7 @@ impl Sink {
             peer: &feeder,
             peer_netns: None,
             mtu: Some(VETH_MTU),
-            mac: None,
+            mac: Some(VETH_MAC),
             peer_mac: None,
         }) {
             Err(error) if !error.is_exists() => return Err(error.into()),
@@ -268,6 +276,9 @@ impl Sink {
 
 /// The largest MTU of a veth device, in bytes, so that every decapsulated packet fits.
 const VETH_MTU: u32 = 65_535;
+
+/// The address of the receiving end of a veth pair. udev would replace a random one after this process has read it.
+const VETH_MAC: Mac = Mac(*b"\x02PHLX\x01");
 
 #[cfg(test)]
 mod tests {

@@ -62,10 +62,7 @@ fn pair(kind: DeviceKind) -> (Netns, Netns) {
         assert!(start.elapsed() < Duration::from_secs(5), "the decapsulator makes no device");
         std::thread::sleep(Duration::from_millis(10));
     }
-    // The manual's recipe for a host with a strict reverse path filter. Loose mode needs a route to the client.
-    let index = netlink.link(&device).expect("the device").index;
-    netlink.add_address(&Address { index, address: ip("127.0.80.1"), prefix: 32 }).expect("an address");
-    backend.sysctl(&[("net/ipv4/conf/decap/rp_filter", "2")]).expect("sysctl");
+    // The decapsulator has made its reverse path filter loose, which needs a route to the client.
     let uplink = netlink.link("eth0").expect("eth0").index;
     netlink.add_route(&Route::default_via(uplink, ip("10.0.0.1"))).expect("a default route");
     (sender, backend)

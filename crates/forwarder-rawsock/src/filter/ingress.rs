@@ -3,7 +3,6 @@
 //! It must run first, because an earlier program that accepts a packet gives it to the kernel as well. From Linux 6.6
 //! on it is a tcx program, which runs before all filters and can be attached before all other programs. On older
 //! kernels, or without `CAP_BPF`, it is a chain of classic clsact filters at the lowest free priority number.
-//! `CAP_BPF`) it is a chain of classic clsact filters with the least priority that is free.
 //!
 //! ```text
 //!  frame ─► packet sockets ─► tcx: [ours, others'] ─► clsact: [priority 1, …] ─► netfilter ─► the host
@@ -26,8 +25,12 @@ const HANDLES: [u32; 2] = [0x5048_4c58, 0x5048_4c59];
 const HANDLE_STEP: u32 = 0x100;
 /// The longest chain: twice what [`MAX_VIPS`](phalanx_forwarder::MAX_VIPS) unrelated IPv6 addresses need.
 const MAX_CHAIN: u32 = 128;
-/// The handle of the temporary filter that a member installs when it leaves.
+/// The handles of the temporary filters that a member installs when it leaves.
 const LEFT_HANDLE: u32 = 0x5048_4c5a;
+const LEFT_SENDERS_HANDLE: u32 = 0x5048_4c5b;
+/// The most senders in one filter, which compares them one by one. It is the kernel's default limit of neighbours
+/// (`gc_thresh3`).
+const MAX_SENDERS: usize = 1024;
 /// The last priority that is tried. Version 0.1 put its filter there.
 const LAST_PRIORITY: u16 = 0x5048;
 
@@ -44,6 +47,10 @@ fn is_member_handle(handle: u32) -> bool {
     HANDLES.into_iter().flat_map(chain).any(|ours| ours == handle)
 }
 
+const fn is_left_handle(handle: u32) -> bool {
+    matches!(handle, LEFT_HANDLE | LEFT_SENDERS_HANDLE)
+}
+
 /// The kind of a drop filter.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum DropKind {
@@ -51,7 +58,11 @@ enum DropKind {
     Member,
     /// The filter of a member that has left. It expires by itself.
     Left,
+    /// The same, for the frames of certain senders.
+    LeftSenders,
 }
+
+const ALL_KINDS: [DropKind; 3] = [DropKind::Member, DropKind::Left, DropKind::LeftSenders];
 
 /// Installs, finds and removes drop filters on tc ingress.
 #[derive(Debug)]
@@ -80,7 +91,7 @@ impl Ingress {
         match self.install_program(index, DropKind::Member, &program, None) {
             Ok(()) => {
                 // Delete any clsact filters from an earlier start that could not use tcx.
-                self.delete_filters(index, |handle| is_member_handle(handle) || handle == LEFT_HANDLE)
+                self.delete_filters(index, |handle| is_member_handle(handle) || is_left_handle(handle))
             }
             Err(error) => {
                 tracing::debug!(index, %error, "cannot attach tcx program; falling back to a clsact filter");
@@ -145,8 +156,8 @@ impl Ingress {
         let before = tcx.programs(index)?;
         tcx.attach_first(index, &LoadedProgram::load(&self.name(drop_kind), program, life)?)?;
         let replaced = match drop_kind {
-            DropKind::Member => [DropKind::Member, DropKind::Left].as_slice(),
-            DropKind::Left => &[DropKind::Left],
+            DropKind::Member => ALL_KINDS.as_slice(),
+            DropKind::Left | DropKind::LeftSenders => &[drop_kind],
         };
         let names: Vec<String> = replaced.iter().map(|drop_kind| self.name(*drop_kind)).collect();
         for old in before.iter().filter(|old| names.contains(&old.name)) {
@@ -177,7 +188,7 @@ impl Ingress {
         for old in previous.iter().filter(|old| !added.contains(&(old.priority, old.handle))) {
             self.delete_filter(index, old.priority, old.handle)?;
         }
-        self.delete_filters(index, |handle| handle == LEFT_HANDLE)
+        self.delete_filters(index, is_left_handle)
     }
 
     /// Adds a filter at the first priority, starting with `filter.priority`, that no other kind of filter uses, and
@@ -255,7 +266,11 @@ impl Ingress {
         let bytes = address.into_iter().chain(self.hand_off.1.to_be_bytes());
         let hash =
             bytes.fold(0x811c_9dc5_u32, |hash, byte| (hash ^ u32::from(byte)).wrapping_mul(0x0100_0193));
-        let label = if drop_kind == DropKind::Member { "drop" } else { "left" };
+        let label = match drop_kind {
+            DropKind::Member => "drop",
+            DropKind::Left => "left",
+            DropKind::LeftSenders => "from",
+        };
         format!("phx_{label}_{:06x}", (hash >> 8) ^ (hash & 0xff))
     }
 }
@@ -275,15 +290,43 @@ pub fn drop_after_leaving(
     life: Duration,
 ) -> io::Result<()> {
     let program = Selection::new(services, hand_off).with_peer_macs(peer_macs).drop_program();
+    install_temporary(interfaces, hand_off, (DropKind::Left, LEFT_HANDLE), &program, life)
+}
+
+/// Like [`drop_after_leaving`], but drops only the frames from these MAC addresses. Both filters can be in place at once.
+pub fn drop_senders_after_leaving(
+    interfaces: &[String],
+    services: impl IntoIterator<Item = IpAddr>,
+    hand_off: (IpAddr, u16),
+    senders: &[[u8; 6]],
+    life: Duration,
+) -> io::Result<()> {
+    if senders.is_empty() {
+        return Ok(());
+    }
+    if senders.len() > MAX_SENDERS {
+        return Err(io::Error::other(format!("there are more than {MAX_SENDERS} senders")));
+    }
+    let program = Selection::new(services, hand_off).drop_program_for(senders);
+    install_temporary(interfaces, hand_off, (DropKind::LeftSenders, LEFT_SENDERS_HANDLE), &program, life)
+}
+
+fn install_temporary(
+    interfaces: &[String],
+    hand_off: (IpAddr, u16),
+    (drop_kind, handle): (DropKind, u32),
+    program: &[BpfInstruction],
+    life: Duration,
+) -> io::Result<()> {
     let mut ingress = Ingress::open(hand_off).map_err(io::Error::other)?;
     for name in interfaces {
         // Skip an interface that no longer exists.
         let Ok(link) = ingress.netlink.link(name) else { continue };
-        if ingress.install_program(link.index, DropKind::Left, &program, Some(life)).is_err() {
-            let loaded = LoadedProgram::load(&ingress.name(DropKind::Left), &program, Some(life))?;
+        if ingress.install_program(link.index, drop_kind, program, Some(life)).is_err() {
+            let loaded = LoadedProgram::load(&ingress.name(drop_kind), program, Some(life))?;
             let netlink = &mut ingress.netlink;
             netlink.ensure_clsact(link.index).map_err(io::Error::other)?;
-            netlink.replace_loaded_filter(link.index, 1, LEFT_HANDLE, &loaded).map_err(io::Error::other)?;
+            netlink.replace_loaded_filter(link.index, 1, handle, &loaded).map_err(io::Error::other)?;
         }
     }
     Ok(())
@@ -291,7 +334,7 @@ pub fn drop_after_leaving(
 
 /// Removes the filters of [`drop_after_leaving`] from every interface, when the member starts again.
 pub fn cancel_drop_after_leaving(hand_off: (IpAddr, u16)) -> Result<()> {
-    clean(hand_off, &[DropKind::Left]).map(drop)
+    clean(hand_off, &[DropKind::Left, DropKind::LeftSenders]).map(drop)
 }
 
 /// Removes all tc ingress filters of the member at `hand_off`, and returns the names of the interfaces that had any.
@@ -301,7 +344,7 @@ pub fn detach(hand_off: (IpAddr, u16)) -> io::Result<Vec<String>> {
     if is_running(hand_off) {
         return Err(io::ErrorKind::WouldBlock.into());
     }
-    clean(hand_off, &[DropKind::Member, DropKind::Left]).map_err(io::Error::other)
+    clean(hand_off, &ALL_KINDS).map_err(io::Error::other)
 }
 
 /// Whether a member is running at this hand-off address. It keeps the UDP port bound until it exits.
@@ -327,7 +370,7 @@ fn clean(hand_off: (IpAddr, u16), drop_kind: &[DropKind]) -> Result<Vec<String>>
     for link in ingress.netlink.links()? {
         let had_program = ingress.detach_programs(link.index, drop_kind);
         let is_ours = |handle: u32| {
-            handle == LEFT_HANDLE || drop_kind.contains(&DropKind::Member) && is_member_handle(handle)
+            is_left_handle(handle) || drop_kind.contains(&DropKind::Member) && is_member_handle(handle)
         };
         let before = ingress.filters(link.index)?.len();
         ingress.delete_filters(link.index, is_ours)?;

@@ -296,6 +296,21 @@ fn only_hand_offs_are_selected_from_peer_macs() {
 }
 
 #[test]
+fn drop_program_for_senders_spares_other_senders_and_destinations() {
+    let mac = |last| [2, 0, 0, 0, 0, last];
+    let program = selection().drop_program_for(&[mac(1), mac(2)]);
+    for (sender, verdict) in [(1, TC_DROP), (2, TC_DROP), (3, TC_NEXT)] {
+        let from_sender = |mut frame: Vec<u8>| {
+            frame[6..12].copy_from_slice(&mac(sender));
+            run(&program, &frame)
+        };
+        assert_eq!(from_sender(v4("192.0.2.1", 6, 80)), verdict);
+        assert_eq!(from_sender(v6("2001:db8::2", 6, 80)), verdict);
+        assert_eq!(from_sender(v4("10.0.0.9", 6, 80)), TC_NEXT);
+    }
+}
+
+#[test]
 fn drop_filter_is_identified_by_hand_off_address() {
     for address in ["10.0.0.1", "fd00::1"].map(ip) {
         let program = Selection { hand_off: (address, 6081), ..selection() }.drop_program();

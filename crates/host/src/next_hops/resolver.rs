@@ -12,8 +12,9 @@ use phalanx_control::{Destination, Destinations};
 use phalanx_forwarder::{NextHop, NextHops};
 use phalanx_netlink::{Hop, Link, Lookup, Mac, Neighbour, Netlink, Reachability, RouteKind};
 
+use super::local_backend::LocalState;
 use super::obstacle::{Obstacle, Role, Unreachable};
-use super::own_backend::{OWN_TUNNEL_SOURCE, OwnBackend};
+use crate::own_backend::{OWN_TUNNEL_SOURCE, OwnBackend};
 use crate::path_mtu::learned::PathMtus;
 use phalanx_config::source_address::{self, NoSource};
 
@@ -97,8 +98,8 @@ pub(super) struct ResolvedHops {
     pub(super) unresolved: BTreeSet<IpAddr>,
     /// The number of reachable backends.
     pub(super) reachable: usize,
-    /// The MAC addresses of the members that send client packets to this host, unencapsulated, as an L2 backend.
-    pub(super) peer_macs: Vec<[u8; 6]>,
+    /// The backends on this host.
+    pub(super) local: LocalState,
 }
 
 pub(super) struct Resolver {
@@ -214,7 +215,12 @@ impl Resolver {
         };
         let members = of(&destinations.members, Role::Member);
         let backends = of(&destinations.backends, Role::Backend);
-        hops.peer_macs = self.peer_macs(destinations, &members);
+        let is_own = |backend: &Destination| matches!(self.found.get(backend), Some(RouteResult::Own(_)));
+        hops.local = LocalState {
+            backends: destinations.backends.iter().copied().filter(is_own).collect(),
+            member_macs: self.member_macs(destinations, &members),
+            ipv6_problem: self.own_backend.ipv6_problem().map(str::to_owned),
+        };
         // The list stays empty where all tunnels use `member.address`, which saves the packet path a cache line.
         let with_source = destinations.backends.iter().filter(|_| !self.sources.is_empty());
         let sources = with_source.map(|backend| self.sources.get(backend).copied()).collect();
@@ -222,13 +228,9 @@ impl Resolver {
         hops
     }
 
-    /// Returns the MAC addresses of the on-link members, if this host is an L2 backend. Members behind a router are
-    /// omitted, because their frames carry the router's address.
-    fn peer_macs(&self, destinations: &Destinations, next_hops: &[Option<NextHop>]) -> Vec<[u8; 6]> {
-        let is_own = |backend: &Destination| matches!(self.found.get(backend), Some(RouteResult::Own(_)));
-        if !destinations.backends.iter().any(|backend| backend.is_on_link() && is_own(backend)) {
-            return Vec::new();
-        }
+    /// Returns the MAC addresses of the on-link members. Members behind a router are omitted, because their frames carry
+    /// the router's address.
+    fn member_macs(&self, destinations: &Destinations, next_hops: &[Option<NextHop>]) -> Vec<[u8; 6]> {
         let is_neighbour = |member: &Destination| matches!(self.found.get(member), Some(RouteResult::Paths(paths)) if paths.iter().all(|path| !path.is_router));
         let members = destinations.members.iter().zip(next_hops);
         members

@@ -36,6 +36,8 @@ const PACKET_TYPE_AT: i16 = 4;
 
 /// `bpf_ktime_get_ns`.
 const GET_TIME: i32 = 5;
+/// `bpf_skb_change_type`.
+const CHANGE_TYPE: i32 = 32;
 /// `TC_ACT_UNSPEC`: the next program decides.
 const NEXT: i32 = -1;
 
@@ -119,6 +121,24 @@ pub(super) fn translate(program: &[BpfInstruction], end: Option<u64>) -> Option<
         }
     }
     Some(out)
+}
+
+/// A program that sets the type of frames for this destination address to `PACKET_HOST`, which classic BPF cannot do.
+/// It passes every frame on to the next program.
+pub(super) fn accepting([a, b, c, d, e, f]: [u8; 6]) -> [Instruction; 10] {
+    [
+        copy(PACKET, 1),
+        // Each comparison (`JNE`) jumps to the verdict.
+        ins(LD_W_ABS as u8, 0, 0, 0, 0),
+        ins(0x56, A, 0, 5, i32::from_be_bytes([a, b, c, d])),
+        ins(LD_H_ABS as u8, 0, 0, 0, 4),
+        ins(0x56, A, 0, 3, u16::from_be_bytes([e, f]).into()),
+        copy(1, PACKET),
+        ins(0xb7, 2, 0, 0, libc::PACKET_HOST.into()),
+        ins(0x85, 0, 0, 0, CHANGE_TYPE),
+        ins(0xb7, A, 0, 0, NEXT),
+        EXIT,
+    ]
 }
 
 /// The 32-bit eBPF jump that is taken when a classic comparison is false: `JNE`, `JLE` or `JLT`.

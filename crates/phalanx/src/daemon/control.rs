@@ -217,7 +217,7 @@ impl ControlDriver {
         self.forwarder.renew_lease(Duration::ZERO);
         self.forwarder.set_lease_grace(Duration::ZERO);
         if matches!(end, End::Left) {
-            phalanx_host::leaving::install_drop_filter(&self.config, self.next_hops.peer_macs());
+            phalanx_host::leaving::install_drop_filter(&self.config, self.next_hops.l2_peers());
             self.notify_leave_waiters(broken);
         }
         end

@@ -4,6 +4,7 @@ mod incompatible_peers;
 mod interfaces;
 mod load;
 mod local;
+mod local_delivery;
 mod next_hops;
 mod path_mtu;
 mod ready;

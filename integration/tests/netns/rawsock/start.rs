@@ -112,9 +112,12 @@ fn kernel_without_vnet_headers_is_refused() {
         RawsockForwarder::start(&config(), World::default().plan()).err().map(|error| error.to_string())
     };
     let message = wire.host().enter(|| start(true)).expect("enter").expect("the start is refused");
-    for word in
-        ["open a packet socket on eth0", "GRO and checksum offload state", "PACKET_VNET_HDR", "Invalid argument"]
-    {
+    for word in [
+        "open a packet socket on eth0",
+        "GRO and checksum offload state",
+        "PACKET_VNET_HDR",
+        "Invalid argument",
+    ] {
         assert!(message.contains(word), "{message:?} does not contain {word:?}");
     }
     assert_eq!(

@@ -1,0 +1,125 @@
+//! Keeps the paths to backends on members' hosts in step with the destinations, and reports what cannot be set up.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+
+use anyhow::Context as _;
+use phalanx_control::{Destination, Destinations};
+use phalanx_forwarder::{Forwarder, NextHops};
+use phalanx_netlink::{Mac, Netlink, Waker};
+use phalanx_status::{Notices, Severity, notice};
+
+use crate::local_delivery::second_mac::SecondMacs;
+use crate::own_backend::accept_own_checks_from_tunnels;
+
+/// The most MAC addresses of members that are remembered. Each adds to the filter that a leaving member installs.
+const MAX_REMEMBERED: usize = 512;
+
+/// What the resolver knows about backends on this host.
+#[derive(Debug, Default)]
+pub(super) struct LocalState {
+    /// The backends that have an address of this host.
+    pub(super) backends: Vec<Destination>,
+    /// The MAC addresses of the on-link members.
+    pub(super) member_macs: Vec<[u8; 6]>,
+    /// Why IPv6 packets do not reach these backends.
+    pub(super) ipv6_problem: Option<String>,
+}
+
+pub(super) struct LocalBackend {
+    netlink: Netlink,
+    notices: Notices,
+    second_macs: SecondMacs,
+    l2_peers: Option<BTreeSet<[u8; 6]>>,
+}
+
+impl LocalBackend {
+    /// `waker` is woken when [`Self::take_change`] has one.
+    pub(super) fn start(waker: Waker, notices: Notices) -> anyhow::Result<Self> {
+        let second_macs = SecondMacs::start(waker).context("cannot open a packet socket")?;
+        Ok(Self { netlink: Netlink::open()?, notices, second_macs, l2_peers: None })
+    }
+
+    /// Returns true once after the effect of [`Self::use_second_macs`] has changed.
+    pub(super) fn take_change(&self) -> bool {
+        self.second_macs.take_change()
+    }
+
+    /// Addresses each `l2` backend by its host's second MAC address, if it announces one.
+    pub(super) fn use_second_macs(&self, destinations: &Destinations, next_hops: &mut NextHops) {
+        for (backend, next_hop) in destinations.backends.iter().zip(&mut next_hops.backends) {
+            if let Some(hop) = next_hop.as_mut().filter(|_| backend.is_on_link()) {
+                hop.destination_mac = self.second_macs.of_backend(hop.interface, Mac(hop.destination_mac)).0;
+            }
+        }
+    }
+
+    /// The MAC addresses of the present and former members, if this host is an `l2` backend.
+    pub(super) fn l2_peers(&self) -> Option<BTreeSet<[u8; 6]>> {
+        self.l2_peers.clone()
+    }
+
+    /// Prepares this host for the packets that members send to its backends.
+    pub(super) fn update(
+        &mut self,
+        forwarder: &dyn Forwarder,
+        destinations: &Destinations,
+        local: &LocalState,
+    ) {
+        let (l2, tunnelled): (Vec<Destination>, Vec<Destination>) =
+            local.backends.iter().partition(|backend| backend.is_on_link());
+        let peer_macs = if l2.is_empty() { &[][..] } else { &local.member_macs };
+        let mut known = self.l2_peers.take().filter(|known| known.len() < MAX_REMEMBERED).unwrap_or_default();
+        known.extend(peer_macs);
+        self.l2_peers = (!l2.is_empty()).then_some(known);
+
+        // Raw sockets recognise members by their source address. XDP needs a second destination address.
+        let hidden = if forwarder.set_peer_macs(peer_macs) { &[][..] } else { &l2 };
+        let problem = self.accept_second_macs(hidden).err().map(|error| {
+            format!(
+                "other members cannot reach the l2 backend on this host, which needs a second MAC address with XDP: \
+                 {error:#}; use method ipip or gue, or set forwarder.kind = \"rawsock\""
+            )
+        });
+        self.report("local l2 backend", problem);
+
+        let needs_accept_local = !tunnelled.is_empty() && destinations.vips.iter().any(IpAddr::is_ipv4);
+        let result =
+            if needs_accept_local { accept_own_checks_from_tunnels(&mut self.netlink) } else { Ok(()) };
+        let problem = result.err().filter(|error| !error.is_not_found()).map(|error| {
+            format!(
+                "this member's health checks of its own server fail: {error}; set accept_local=1 on the tunnel device"
+            )
+        });
+        self.report("local tunnel backend", problem);
+
+        let needs_ipv6 = !local.backends.is_empty() && destinations.vips.iter().any(IpAddr::is_ipv6)
+            || tunnelled.iter().any(|backend| backend.address.is_ipv6());
+        self.report("local IPv6 backend", local.ipv6_problem.clone().filter(|_| needs_ipv6));
+    }
+
+    /// Gives a second MAC address to exactly the interfaces that have the addresses of `backends`.
+    fn accept_second_macs(&mut self, backends: &[Destination]) -> anyhow::Result<()> {
+        let addresses = if backends.is_empty() { Vec::new() } else { self.netlink.addresses()? };
+        let mut ports = BTreeSet::new();
+        for backend in backends {
+            let mut own = Vec::new();
+            for address in addresses.iter().filter(|address| address.address == backend.address) {
+                let link = self.netlink.link_by_index(address.index)?;
+                own.extend(link.mac.filter(|_| link.ethernet && !link.loopback).map(|mac| (link.index, mac)));
+            }
+            anyhow::ensure!(!own.is_empty(), "no Ethernet interface has the address {}", backend.address);
+            ports.extend(own);
+        }
+        self.second_macs.set_own(&mut self.netlink, &ports)
+    }
+
+    fn report(&self, topic: &str, problem: Option<String>) {
+        match problem {
+            Some(detail) => {
+                notice!(self.notices, topic, Severity::Warning, "local delivery is incomplete", &detail);
+            }
+            None => _ = self.notices.clear(topic),
+        }
+    }
+}

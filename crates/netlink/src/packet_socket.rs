@@ -1,0 +1,80 @@
+//! Non-blocking packet sockets for one ethertype (packet(7)).
+
+use std::io;
+use std::os::fd::{AsFd, AsRawFd as _, BorrowedFd, OwnedFd};
+
+use socket2::{Domain, Protocol, Socket, Type};
+
+const ADDRESS_BYTES: libc::socklen_t = size_of::<libc::sockaddr_ll>() as libc::socklen_t;
+
+/// Sends and receives whole Ethernet frames of one ethertype, on all interfaces.
+#[derive(Debug)]
+pub struct EthernetSocket {
+    socket: Socket,
+    ethertype: u16,
+}
+
+impl EthernetSocket {
+    /// Opens the socket in the calling thread's network namespace.
+    pub fn open(ethertype: u16) -> io::Result<Self> {
+        let protocol = Protocol::from(i32::from(ethertype.to_be()));
+        let socket = Socket::new(Domain::PACKET, Type::RAW.nonblocking(), Some(protocol))?;
+        Ok(Self { socket, ethertype })
+    }
+
+    /// Sends a frame as it is, including its source address.
+    pub fn send(&self, interface: u32, frame: &[u8]) -> io::Result<()> {
+        let to = address(interface, self.ethertype);
+        let fd = self.socket.as_raw_fd();
+        // SAFETY: `frame` and `to` outlive the call, and the lengths passed are their sizes.
+        let sent = unsafe {
+            libc::sendto(fd, frame.as_ptr().cast(), frame.len(), 0, (&raw const to).cast(), ADDRESS_BYTES)
+        };
+        if sent < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
+    }
+
+    /// Returns the next frame, cut to the size of `buffer`, and the index of the interface that received it.
+    pub fn receive<'a>(&self, buffer: &'a mut [u8]) -> io::Result<(u32, &'a [u8])> {
+        let (mut from, mut size) = (address(0, 0), ADDRESS_BYTES);
+        let (fd, room) = (self.socket.as_raw_fd(), buffer.len());
+        // SAFETY: the call writes at most `room` bytes to `buffer` and `size` bytes to `from`, which are their sizes.
+        let length = unsafe {
+            libc::recvfrom(fd, buffer.as_mut_ptr().cast(), room, 0, (&raw mut from).cast(), &raw mut size)
+        };
+        let length = usize::try_from(length).map_err(|_| io::Error::last_os_error())?;
+        Ok((from.sll_ifindex.cast_unsigned(), &buffer[..length]))
+    }
+}
+
+impl AsFd for EthernetSocket {
+    fn as_fd(&self) -> BorrowedFd<'_> {
+        self.socket.as_fd()
+    }
+}
+
+/// Opens a non-blocking socket from which each read returns one IPv4 packet that `interface` has received.
+pub fn capture_ipv4(interface: u32) -> io::Result<OwnedFd> {
+    /// Room for a burst of a few thousand packets. The kernel caps it at `net.core.rmem_max`.
+    const BUFFER_BYTES: usize = 4 << 20;
+    // With protocol 0 the socket receives nothing until it is bound.
+    let socket = Socket::new(Domain::PACKET, Type::DGRAM.nonblocking(), None)?;
+    socket.set_recv_buffer_size(BUFFER_BYTES)?;
+    let to = address(interface, libc::ETH_P_IP as u16);
+    // SAFETY: `to` outlives the call, and the length passed is its size.
+    if unsafe { libc::bind(socket.as_raw_fd(), (&raw const to).cast(), ADDRESS_BYTES) } < 0 {
+        return Err(io::Error::last_os_error());
+    }
+    Ok(socket.into())
+}
+
+const fn address(interface: u32, ethertype: u16) -> libc::sockaddr_ll {
+    libc::sockaddr_ll {
+        sll_family: libc::AF_PACKET as u16,
+        sll_protocol: ethertype.to_be(),
+        sll_ifindex: interface.cast_signed(),
+        sll_hatype: 0,
+        sll_pkttype: 0,
+        sll_halen: 0,
+        sll_addr: [0; 8],
+    }
+}

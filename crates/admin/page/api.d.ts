@@ -168,6 +168,8 @@ export interface BackendStatus {
   health: BackendHealth;
   /** The reason for the last failed check, while the backend is unhealthy. */
   reason: string | null;
+  /** When the backend became unhealthy, in milliseconds since the Unix epoch. Present only while it is unhealthy. */
+  down_since_ms?: number;
   /** The number of flows to the backend in this member's flow table. */
   flows: number;
   /** The service's traffic that this member forwarded to the backend. */
@@ -177,7 +179,7 @@ export interface BackendStatus {
 }
 
 /** The result of a backend's health checks. */
-export type BackendHealth = "unchecked" | "healthy" | "unhealthy";
+export type BackendHealth = "unchecked" | "unknown" | "healthy" | "unhealthy";
 
 /** The response of `/v1/changes`. */
 export interface Changes {

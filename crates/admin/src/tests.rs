@@ -64,6 +64,7 @@ impl AdminSource for Fake {
                     drain: false,
                     health: BackendHealth::Unhealthy,
                     reason: Some("status 503 instead of 200".into()),
+                    down_since_ms: Some(1_700_000_000_000),
                     flows: 7,
                     traffic: Some(Traffic {
                         packets: 3,

@@ -203,6 +203,9 @@ pub struct BackendStatus {
     /// The reason for the last failed check, while the backend is unhealthy.
     #[serde(default)]
     pub reason: Option<String>,
+    /// When the backend became unhealthy, in milliseconds since the Unix epoch. Present only while it is unhealthy.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub down_since_ms: Option<u64>,
     /// The number of flows to the backend in this member's flow table.
     pub flows: u64,
     /// The service's traffic that this member forwarded to the backend.
@@ -219,6 +222,8 @@ pub struct BackendStatus {
 pub enum BackendHealth {
     /// The service has no health checks.
     Unchecked,
+    /// The checks have not decided yet.
+    Unknown,
     /// The backend passes its checks.
     Healthy,
     /// The backend fails its checks.

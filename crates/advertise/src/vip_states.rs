@@ -1,13 +1,13 @@
 //! Decides which VIPs this member advertises, through routing daemons or through ARP and NDP.
 
-use std::collections::{BTreeMap, HashMap, HashSet};
+use std::collections::{BTreeMap, HashSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use phalanx_config::{AllDown, ServiceSpec};
-use phalanx_health::HealthStatusHandle;
+use phalanx_health::{HealthStatusHandle, HealthTable};
 use phalanx_status::Readiness;
 
 /// The evaluation interval, which equals the refresh interval of the status.
@@ -32,7 +32,7 @@ pub struct VipInputs {
 
 struct Services {
     services: Arc<Vec<ServiceSpec>>,
-    fail_open: Arc<HashMap<String, bool>>,
+    fail_open: Arc<HealthTable>,
 }
 
 impl VipInputs {
@@ -50,7 +50,7 @@ impl VipInputs {
     }
 
     /// Replaces the services, and the record of which of them have no healthy backend.
-    pub fn update(&self, services: Arc<Vec<ServiceSpec>>, fail_open: Arc<HashMap<String, bool>>) {
+    pub fn update(&self, services: Arc<Vec<ServiceSpec>>, fail_open: Arc<HealthTable>) {
         self.services.store(Arc::new(Services { services, fail_open }));
     }
 }
@@ -63,9 +63,9 @@ pub(crate) struct VipEvaluator {
     /// This field and the next two are the inputs of the cached result.
     ready: bool,
     services: Arc<Vec<ServiceSpec>>,
-    fail_open: Arc<HashMap<String, bool>>,
+    fail_open: Arc<HealthTable>,
     /// Services with a backend that has passed a check. Until then backends count as healthy without any evidence.
-    proven: HashSet<String>,
+    proven: HashSet<(IpAddr, u16, u8)>,
     /// Whether a service with `all_down = "withdraw"` still awaits its first passed check.
     awaits_first_check: bool,
     vip_states: VipStates,
@@ -83,7 +83,11 @@ impl VipEvaluator {
         let status = inputs.services.load();
         if self.awaits_first_check {
             let statuses = inputs.checks.statuses().into_iter();
-            self.proven.extend(statuses.filter(|check| check.good > 0).map(|check| check.service));
+            self.proven.extend(
+                statuses
+                    .filter(|check| check.good > 0)
+                    .map(|check| (check.service.address, check.service.port, check.service.protocol)),
+            );
         }
         let is_cached = ready == self.ready
             && Arc::ptr_eq(&self.services, &status.services)
@@ -96,10 +100,14 @@ impl VipEvaluator {
             self.awaits_first_check = self
                 .services
                 .iter()
-                .any(|service| may_withdraw(service) && !self.proven.contains(&service.name));
+                .any(|service| may_withdraw(service) && !self.proven.contains(&identity(service)));
         }
         &self.vip_states
     }
+}
+
+fn identity(service: &ServiceSpec) -> (IpAddr, u16, u8) {
+    (service.address, service.port, service.protocol.number())
 }
 
 fn may_withdraw(service: &ServiceSpec) -> bool {
@@ -110,17 +118,17 @@ fn may_withdraw(service: &ServiceSpec) -> bool {
 fn compute_states(
     services: &[ServiceSpec],
     ready: bool,
-    fail_open: &HashMap<String, bool>,
-    proven: &HashSet<String>,
+    fail_open: &HealthTable,
+    proven: &HashSet<(IpAddr, u16, u8)>,
 ) -> VipStates {
     let mut vip_states = VipStates::new();
     for service in services {
         let name = &service.name;
         let reason = if !ready {
             Some("this member is not ready".to_owned())
-        } else if may_withdraw(service) && fail_open.get(name) == Some(&true) {
+        } else if may_withdraw(service) && fail_open.fails_open(service.key()) {
             Some(format!("no backend of service {name} passes its health checks"))
-        } else if may_withdraw(service) && !proven.contains(name) {
+        } else if may_withdraw(service) && !proven.contains(&identity(service)) {
             Some(format!("no backend of service {name} has passed a health check yet"))
         } else {
             None
@@ -141,6 +149,7 @@ mod tests {
         let checked = phalanx_config::fixtures::checked();
         let service = |(index, all_down): (usize, &AllDown)| ServiceSpec {
             name: index.to_string(),
+            port: 80 + index as u16,
             all_down: *all_down,
             ..checked.services[0].clone()
         };
@@ -149,8 +158,12 @@ mod tests {
 
     /// Returns why the VIP is withdrawn. Services in `down` have no healthy backend, and those in `proven` have had one.
     fn reason(services: &[ServiceSpec], down: &[&str], proven: &[&str]) -> Option<String> {
-        let down = down.iter().map(|name| ((*name).to_owned(), true)).collect();
-        let proven = proven.iter().map(|name| (*name).to_owned()).collect();
+        let failing = services.iter().filter(|service| down.contains(&&*service.name));
+        let failing = failing
+            .map(|one| (one.key(), one.backend_id(&one.backends[0]), phalanx_health::Health::Unhealthy));
+        let down = HealthTable::default().next(services, failing);
+        let proven =
+            services.iter().filter(|service| proven.contains(&&*service.name)).map(identity).collect();
         let vip_states = compute_states(services, true, &down, &proven);
         let [reason] = &vip_states.into_values().collect::<Vec<_>>()[..] else { panic!("one address") };
         reason.clone()
@@ -175,7 +188,7 @@ mod tests {
     #[test]
     fn unready_member_advertises_nothing() {
         let config = small("");
-        let of = |ready| compute_states(&config.services, ready, &HashMap::new(), &HashSet::new());
+        let of = |ready| compute_states(&config.services, ready, &HealthTable::default(), &HashSet::new());
         assert!(of(false).values().all(Option::is_some) && of(true).values().all(Option::is_none));
         assert_eq!(of(false).len(), 1);
     }

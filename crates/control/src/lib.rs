@@ -24,6 +24,7 @@ mod legacy;
 pub mod overrides;
 mod partition_guard;
 pub mod planner;
+pub mod reset_agreement;
 pub mod self_demotion;
 pub mod shared;
 

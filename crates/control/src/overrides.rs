@@ -2,17 +2,26 @@
 //!
 //! An override is a small record about one backend or member. Members exchange all their records and keep the latest
 //! for each subject (last writer wins), so the order and repetition of exchanges do not matter. Neither a reload nor a
-//! restart removes an override. It ends when it expires, or when a later record restores the file's value.
+//! restart removes an override. It ends when it expires, or when a later record restores the file's value. A backend's
+//! record follows the identity of its service, so a rename does not affect it either.
 //!
 //! This module is sans-io: times are arguments. Deadlines are sent as remaining durations, because the members' clocks
 //! differ.
 
-use std::collections::BTreeMap;
+mod names;
+mod wire;
+
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
 use phalanx_flow::MemberId;
+use phalanx_forwarder::ServiceKey;
 use serde::{Deserialize, Serialize};
+
+use names::ServiceNames;
+use wire::WireSubject;
+pub use wire::{WireIdentity, WireOverride, WireOverrides};
 
 /// The most records kept, including inactive ones. Operators set only a few; this bounds the memory that a faulty peer
 /// can consume.
@@ -25,10 +34,10 @@ pub const MAX_NAME: usize = 64;
 pub const MAX_DURATION: Duration = Duration::from_secs(365 * 24 * 3600);
 
 /// The backend or member that an override applies to.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Subject {
-    /// A backend, by its service's name and its address.
-    Backend(String, IpAddr),
+    /// A backend, by its service's identity and its address.
+    Backend(ServiceKey, IpAddr),
     /// A member.
     Member(u32),
 }
@@ -54,20 +63,6 @@ pub struct Version {
     pub member: u32,
 }
 
-/// An override in the form that members exchange.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct WireOverride {
-    subject: Subject,
-    version: Version,
-    /// The override's value.
-    word: OverrideValue,
-    author: String,
-    /// The time left until the override expires.
-    ends_in_ms: Option<u64>,
-    /// Time left until the connections of a drained backend are reset.
-    resets_in_ms: Option<u64>,
-}
-
 /// An override as a member stores it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Override {
@@ -81,6 +76,8 @@ pub struct Override {
     pub ends: Option<Instant>,
     /// When the remaining connections of a drained backend are reset.
     pub resets: Option<Instant>,
+    /// See [`WireIdentity`].
+    is_inferred: bool,
 }
 
 impl Override {
@@ -108,35 +105,106 @@ pub struct OverrideRequest {
 /// All overrides that a member knows.
 ///
 /// **Getters**: [`get`](Self::get), [`active`](Self::active), [`to_wire`](Self::to_wire),
-/// [`weight_of`](Self::weight_of), [`overdue`](Self::overdue). **Inputs**: [`merge`](Self::merge). **Commands**:
-/// [`set`](Self::set). **Outputs**: [`poll_due`](Self::poll_due).
+/// [`weight_of`](Self::weight_of), [`overdue`](Self::overdue). **Inputs**: [`merge`](Self::merge),
+/// [`set_services`](Self::set_services). **Commands**: [`set`](Self::set).
+/// **Outputs**: [`poll_due`](Self::poll_due).
 #[derive(Clone, Debug, Default)]
 pub struct Overrides {
     records: BTreeMap<Subject, Override>,
+    names: ServiceNames,
     /// The time of the last [`Self::poll_due`]. All deadlines up to then have been reported.
     polled_at: Option<Instant>,
 }
 
+/// The result of [`Overrides::merge`].
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct Merged {
+    /// The subjects whose override changed.
+    pub changed: Vec<Subject>,
+    /// Active overrides from a member of version 0.2 that were ignored, because no service is known by their name.
+    pub unresolved: Vec<(String, IpAddr)>,
+}
+
 impl Overrides {
+    /// Sets the identities and names of the configured services.
+    pub fn set_services(&mut self, services: impl IntoIterator<Item = (ServiceKey, String)>) {
+        self.names.configure(services);
+        self.prune_names();
+    }
+
+    /// Returns a service's name. A removed service that still has records keeps its last name.
+    pub fn service_name(&self, service: ServiceKey) -> &str {
+        self.names.name(service)
+    }
+
+    /// Formats a subject for messages.
+    pub fn describe(&self, subject: &Subject) -> String {
+        match subject {
+            Subject::Backend(service, address) => {
+                format!("backend {address} of service {}", self.names.name(*service))
+            }
+            Subject::Member(id) => format!("member {id}"),
+        }
+    }
+
     /// Sets an override on an operator's request. `wall_ms` is the Unix time in milliseconds.
     pub fn set(&mut self, now: Instant, wall_ms: u64, member: MemberId, request: OverrideRequest) {
         let OverrideRequest { subject, value, author, lasts, deadline } = request;
         let newest = self.records.values().map(|record| record.version.at_ms).max().unwrap_or_default();
         let version = Version { at_ms: wall_ms.max(newest.saturating_add(1)), member: member.0 };
         let after = |time: Duration| now + time.min(MAX_DURATION);
-        let record = Override { version, value, author, ends: lasts.map(after), resets: deadline.map(after) };
+        let record = Override {
+            version,
+            value,
+            author,
+            ends: lasts.map(after),
+            resets: deadline.map(after),
+            is_inferred: false,
+        };
         self.records.insert(subject, record);
         self.evict(now);
     }
 
-    /// Merges another member's records. Returns the subjects for which it had a later version.
-    pub fn merge(&mut self, now: Instant, received: Vec<WireOverride>) -> Vec<Subject> {
-        let mut changed = Vec::new();
-        for WireOverride { subject, version, word: value, author, ends_in_ms, resets_in_ms } in received {
-            let is_later = self.records.get(&subject).is_none_or(|known| known.version < version);
-            let name = if let Subject::Backend(service, _) = &subject { service.len() } else { 0 };
-            if !is_later || name > MAX_NAME || author.len() > MAX_NAME {
+    /// Merges another member's records.
+    pub fn merge(&mut self, now: Instant, received: WireOverrides) -> Merged {
+        let mut merged = Merged::default();
+        let identities = received.identities.into_iter().chain(std::iter::repeat(None));
+        for (record, identity) in received.records.into_iter().zip(identities) {
+            let WireOverride { subject, version, word: value, author, ends_in_ms, resets_in_ms } = record;
+            let name = if let WireSubject::Backend(service, _) = &subject { service.len() } else { 0 };
+            if name > MAX_NAME || author.len() > MAX_NAME {
                 continue;
+            }
+            let (subject, is_inferred) = match (subject, identity) {
+                (WireSubject::Member(id), _) => (Subject::Member(id), false),
+                (WireSubject::Backend(name, address), Some(WireIdentity { service, is_inferred })) => {
+                    self.names.learn(service, &name);
+                    (Subject::Backend(service, address), is_inferred)
+                }
+                (WireSubject::Backend(name, address), None) => {
+                    let Some(service) = self.names.resolve(&name) else {
+                        let is_active = value != OverrideValue::File && ends_in_ms != Some(0);
+                        if is_active && self.subject_of(version, address).is_none() {
+                            merged.unresolved.push((name, address));
+                        }
+                        continue;
+                    };
+                    (Subject::Backend(service, address), true)
+                }
+            };
+            if let Some(known) = self.records.get_mut(&subject).filter(|known| known.version >= version) {
+                known.is_inferred &= is_inferred || known.version > version;
+                continue;
+            }
+            // One command yields one version. If another service has this one, a name was resolved in two ways.
+            if let Subject::Backend(_, address) = subject
+                && let Some(other) = self.subject_of(version, address)
+            {
+                if is_inferred || self.records.get(&other).is_some_and(|other| !other.is_inferred) {
+                    continue;
+                }
+                self.records.remove(&other);
+                merged.changed.push(other);
             }
             // Backdate deadlines that have already passed, so that `poll_due` does not report them as new.
             let over = self.polled_at.unwrap_or(now);
@@ -147,26 +215,43 @@ impl Overrides {
                 author,
                 ends: ends_in_ms.map(after),
                 resets: resets_in_ms.map(after),
+                is_inferred,
             };
             self.records.insert(subject.clone(), record);
-            changed.push(subject);
+            merged.changed.push(subject);
         }
         self.evict(now);
-        changed
+        merged
     }
 
-    /// Returns all records in the form that members exchange.
-    pub fn to_wire(&self, now: Instant) -> Vec<WireOverride> {
+    /// Returns all records in the form that members exchange. A renamed service's records appear under both names,
+    /// because a member of version 0.2 may have either.
+    pub fn to_wire(&self, now: Instant) -> WireOverrides {
         let left = |at: Instant| at.saturating_duration_since(now).as_millis() as u64;
-        let encode = |(subject, record): (&Subject, &Override)| WireOverride {
-            subject: subject.clone(),
-            version: record.version,
-            word: record.value,
-            author: record.author.clone(),
-            ends_in_ms: record.ends.map(left),
-            resets_in_ms: record.resets.map(left),
-        };
-        self.records.iter().map(encode).collect()
+        let mut wire = WireOverrides::default();
+        for (subject, record) in &self.records {
+            let mut push = |subject, identity| {
+                wire.identities.push(identity);
+                wire.records.push(WireOverride {
+                    subject,
+                    version: record.version,
+                    word: record.value,
+                    author: record.author.clone(),
+                    ends_in_ms: record.ends.map(left),
+                    resets_in_ms: record.resets.map(left),
+                });
+            };
+            match *subject {
+                Subject::Member(id) => push(WireSubject::Member(id), None),
+                Subject::Backend(service, address) => {
+                    for name in std::iter::once(self.names.name(service)).chain(self.names.alias(service)) {
+                        let identity = WireIdentity { service, is_inferred: record.is_inferred };
+                        push(WireSubject::Backend(name.to_owned(), address), Some(identity));
+                    }
+                }
+            }
+        }
+        wire
     }
 
     /// Returns the expiries and drain deadlines that have passed since the previous call.
@@ -211,14 +296,31 @@ impl Overrides {
     }
 
     /// Returns the service's backends whose drain deadline has passed, including those that the file no longer lists.
-    pub fn overdue(&self, now: Instant, service: &str) -> Vec<IpAddr> {
+    pub fn overdue(&self, now: Instant, service: ServiceKey) -> Vec<IpAddr> {
         let is_due = |record: &Override| record.resets.is_some_and(|at| at <= now);
         let due = self.active(now).filter(|(_, record)| is_due(record));
         due.filter_map(|(subject, _)| match subject {
-            Subject::Backend(name, address) if name == service => Some(*address),
+            Subject::Backend(key, address) if *key == service => Some(*address),
             _ => None,
         })
         .collect()
+    }
+
+    /// Finds the record of a backend address that has this version.
+    fn subject_of(&self, version: Version, address: IpAddr) -> Option<Subject> {
+        let same_version = self.records.iter().filter(|(_, record)| record.version == version);
+        same_version
+            .map(|(subject, _)| subject)
+            .find(|one| matches!(one, Subject::Backend(_, at) if *at == address))
+            .cloned()
+    }
+
+    fn prune_names(&mut self) {
+        let service = |subject: &Subject| {
+            if let Subject::Backend(service, _) = subject { Some(*service) } else { None }
+        };
+        let needed: BTreeSet<ServiceKey> = self.records.keys().filter_map(service).collect();
+        self.names.prune(|service| needed.contains(service));
     }
 
     /// Evicts the oldest records beyond [`MAX_RECORDS`], inactive ones first.
@@ -229,6 +331,7 @@ impl Overrides {
             let Some(subject) = oldest.map(|(subject, _)| subject.clone()) else { return };
             self.records.remove(&subject);
         }
+        self.prune_names();
     }
 }
 

@@ -1,28 +1,31 @@
 //! Schedules the health checks, with one task per backend, and publishes their results.
 
+use std::collections::{HashMap, HashSet};
 use std::io;
 use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::sync::{Arc, Mutex};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use arc_swap::ArcSwap;
+use phalanx_config::{Config, HealthSpec, source_address};
 use phalanx_flow::BackendId;
-use rand::rngs::StdRng;
-use rand::{RngExt as _, SeedableRng as _};
+use phalanx_forwarder::ServiceKey;
+use phalanx_status::Notices;
 use tokio::io::unix::AsyncFd;
-use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
-use tokio::time::Instant;
 
-use super::check::{CheckFailure, check};
 use super::connection::{Connection, LastSendError};
+use super::diagnosis::{self, OwnAddress};
 use super::local_error::LocalErrorReporter;
 use super::ports::Ports;
+use super::state::{Event, Thresholds, Tracker};
+use super::status::{BackendCheck, HealthChange, HealthStatusHandle};
+use super::task::{Network, Task};
 use super::{Health, ProbeSender, lock, tap};
-use phalanx_config::source_address;
-use phalanx_config::{Config, HealthKind, HealthSpec};
-use phalanx_status::Notices;
+
+/// After a reload, new checks start within this time even if their interval is longer, because new backends wait for
+/// them.
+const FIRST_CHECK_WITHIN: Duration = Duration::from_secs(1);
 
 /// The packet sockets for health checks could not be opened. No state was changed.
 #[derive(Debug, thiserror::Error)]
@@ -31,75 +34,13 @@ use phalanx_status::Notices;
 )]
 pub struct HealthError(io::Error);
 
-/// A backend became healthy or unhealthy, or a newly added backend has failed `fall` checks without passing any.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct HealthChange {
-    /// The service's name.
-    pub service: String,
-    /// The backend.
-    pub backend: BackendId,
-    /// The new state.
-    pub healthy: bool,
-    /// A short description of the last check's result.
-    pub reason: String,
-}
-
-/// The health state and check history of one backend.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct BackendCheck {
-    /// The service's name.
-    pub service: String,
-    /// The backend.
-    pub backend: BackendId,
-    /// True if the backend is healthy.
-    pub healthy: bool,
-    /// The number of successful checks.
-    pub good: u64,
-    /// The number of failed checks.
-    pub bad: u64,
-    /// The reason for the most recent failure. Empty if no check has failed.
-    pub last_bad: String,
-    /// The start of the last successful check, if any. The backend was alive at some point after this time.
-    pub last_success_at: Option<std::time::Instant>,
-    /// The end of the first failed check since the last success. `None` while checks succeed.
-    pub failing_since: Option<std::time::Instant>,
-}
-
-impl BackendCheck {
-    /// Counts a check that began at `began` and ends now.
-    fn count(&mut self, result: &Result<(), CheckFailure>, began: std::time::Instant) {
-        match result {
-            Ok(()) => {
-                self.good += 1;
-                self.last_success_at = Some(began);
-                self.failing_since = None;
-            }
-            Err(bad) => {
-                self.bad += 1;
-                self.last_bad = bad.to_string();
-                self.failing_since.get_or_insert_with(std::time::Instant::now);
-            }
-        }
-    }
-}
-
-/// A shared handle through which other tasks read the state of all checked backends.
-#[derive(Clone, Debug, Default)]
-pub struct HealthStatusHandle(Arc<ArcSwap<Vec<Arc<Mutex<BackendCheck>>>>>);
-
-impl HealthStatusHandle {
-    /// Returns the state of each checked backend, like [`HealthDriver::statuses`].
-    pub fn statuses(&self) -> Vec<BackendCheck> {
-        self.0.load().iter().map(|status| lock(status).clone()).collect()
-    }
-}
+/// Identifies a backend of a service. The service's name is not part of it.
+type TargetId = (ServiceKey, BackendId);
 
 /// A backend to check, with its check settings.
 #[derive(Clone, Debug, PartialEq)]
 struct Target {
-    service: String,
-    socket: SocketAddr,
-    backend: BackendId,
+    id: TargetId,
     health: HealthSpec,
 }
 
@@ -127,14 +68,16 @@ pub struct HealthDriver {
     address: IpAddr,
     local_errors: Arc<LocalErrorReporter>,
     ports: Arc<Ports>,
-    running: Vec<Running>,
+    running: HashMap<TargetId, Running>,
+    /// The backends of services without a check. They stay in use if a reload adds one.
+    unchecked: HashSet<TargetId>,
     board: HealthStatusHandle,
     /// The tasks that receive replies. Empty until a service has a health check.
     receivers: Vec<JoinHandle<()>>,
 }
 
 impl HealthDriver {
-    /// Starts the checks. Each backend counts as healthy until it rejects a check or times out `fall` times in a row.
+    /// Starts the checks. Each backend is in use until it rejects a check or times out `fall` times in a row.
     /// Local problems that prevent checks are reported in `notices`.
     pub fn start(
         config: &Config,
@@ -148,18 +91,29 @@ impl HealthDriver {
             address: config.member.address,
             local_errors: Arc::new(LocalErrorReporter::new(notices)),
             ports: Arc::default(),
-            running: Vec::new(),
+            running: HashMap::new(),
+            unchecked: HashSet::new(),
             board: HealthStatusHandle::default(),
             receivers: Vec::new(),
         };
-        driver.apply(config, Health::assumed)?;
+        driver.apply(config, true)?;
         Ok(driver)
     }
 
-    /// Applies a new configuration. Unchanged checks keep running, and a new backend counts as unhealthy until its
-    /// first successful check. After an error the old checks keep running.
+    /// Applies a new configuration. Unchanged checks keep running. After an error nothing has changed.
     pub fn reload(&mut self, config: &Config) -> Result<(), HealthError> {
-        self.apply(config, Health::added)
+        self.apply(config, false)
+    }
+
+    /// Returns the health that each checked backend would have after [`Self::reload`].
+    pub fn health_after_reload(&self, config: &Config) -> Vec<(ServiceKey, BackendId, Health)> {
+        let health = |target: Target| (target.id.0, target.id.1, self.status_after_reload(&target).health());
+        targets(config).map(health).collect()
+    }
+
+    /// Returns the health of each checked backend.
+    pub fn health(&self) -> impl Iterator<Item = (ServiceKey, BackendId, Health)> {
+        self.running.iter().map(|(id, running)| (id.0, id.1, lock(&running.status).health()))
     }
 
     /// Does the part of [`Self::reload`] that can fail, without changing any check.
@@ -180,8 +134,7 @@ impl HealthDriver {
         Ok(())
     }
 
-    /// Returns the state of each checked backend, in configuration order. Backends without a check are omitted, and
-    /// count as healthy.
+    /// Returns the state of each checked backend, in configuration order. Backends without a check are omitted.
     pub fn statuses(&self) -> Vec<BackendCheck> {
         self.board.statuses()
     }
@@ -191,73 +144,75 @@ impl HealthDriver {
         self.board.clone()
     }
 
-    fn apply(&mut self, config: &Config, first: fn(u32, u32) -> Health) -> Result<(), HealthError> {
+    fn apply(&mut self, config: &Config, is_start: bool) -> Result<(), HealthError> {
         self.prepare(config)?;
-        let mut old: Vec<Running> = std::mem::take(&mut self.running);
+        let (mut running, mut board) = (HashMap::new(), Vec::new());
         for target in targets(config) {
-            let kept = old.iter().position(|running| running.target == target);
-            let running = match kept {
-                Some(index) => old.swap_remove(index),
+            let (id, interval) = (target.id, target.health.interval);
+            let is_unchanged = self.running.get(&id).is_some_and(|running| running.target == target);
+            let check = match is_unchanged.then(|| self.running.remove(&id)).flatten() {
+                Some(check) => check,
+                None if is_start => {
+                    self.spawn(target, BackendCheck::new(id.0, id.1, Tracker::AT_START), interval)
+                }
                 None => {
-                    // A backend keeps its health state when only the check's settings change.
-                    let known = old
-                        .iter()
-                        .find(|running| {
-                            running.target.service == target.service
-                                && running.target.backend == target.backend
-                        })
-                        .map(|running| lock(&running.status).healthy);
-                    let (rise, fall) = (target.health.rise, target.health.fall);
-                    let health = match known {
-                        Some(true) => Health::healthy(rise, fall),
-                        Some(false) => Health::added(rise, fall),
-                        None => first(rise, fall),
-                    };
-                    self.spawn(target, health)
+                    let status = self.status_after_reload(&target);
+                    self.spawn(target, status, interval.min(FIRST_CHECK_WITHIN))
                 }
             };
-            self.running.push(running);
+            board.push(Arc::clone(&check.status));
+            running.insert(id, check);
         }
-        self.board
-            .0
-            .store(Arc::new(self.running.iter().map(|running| Arc::clone(&running.status)).collect()));
+        self.running = running;
+        self.board.0.store(Arc::new(board));
+        let unchecked = config.services.iter().filter(|service| service.health.is_none());
+        self.unchecked = unchecked
+            .flat_map(|service| {
+                service.backends.iter().map(|backend| (service.key(), service.backend_id(backend)))
+            })
+            .collect();
         Ok(())
     }
 
-    fn spawn(&self, target: Target, health: Health) -> Running {
-        let status = Arc::new(Mutex::new(BackendCheck {
-            service: target.service.clone(),
-            backend: target.backend,
-            healthy: health.is_healthy(),
-            good: 0,
-            bad: 0,
-            last_bad: String::new(),
-            last_success_at: None,
-            failing_since: None,
-        }));
-        let send_error = LastSendError::default();
-        let connect = {
-            let (ports, sender, send_error) =
-                (Arc::clone(&self.ports), Arc::clone(&self.sender), Arc::clone(&send_error));
-            let (member, service, backend) = (self.address, target.socket, target.backend);
-            move || {
-                let (ports, sender, send_error) =
-                    (Arc::clone(&ports), Arc::clone(&sender), Arc::clone(&send_error));
-                async move {
-                    let source = source(member, service, backend)?;
-                    let send = move |packet: &[u8]| sender.send_probe(backend, packet);
-                    Connection::open(&ports, source, service, send_error, send).await
-                }
-            }
+    /// Returns the state with which a reload starts `target`. A backend that was checked before keeps its counters.
+    fn status_after_reload(&self, target: &Target) -> BackendCheck {
+        let Some(running) = self.running.get(&target.id) else {
+            let tracker = if self.unchecked.contains(&target.id) { Tracker::IN_USE } else { Tracker::ADDED };
+            return BackendCheck::new(target.id.0, target.id.1, tracker);
         };
-        let reports = Reports {
+        let mut status = lock(&running.status).clone();
+        let (old, new) = (&running.target.health, &target.health);
+        if (&old.kind, old.port, old.timeout) != (&new.kind, new.port, new.timeout) {
+            status.tracker =
+                status.tracker.next(Event::CheckChanged, Thresholds { rise: new.rise, fall: new.fall });
+            status.own_address = None;
+        }
+        status
+    }
+
+    fn spawn(&self, target: Target, status: BackendCheck, first_within: Duration) -> Running {
+        let status = Arc::new(Mutex::new(status));
+        let socket = SocketAddr::new(target.id.0.address, target.health.port);
+        let send_error = LastSendError::default();
+        let network = ForwardingPath {
+            ports: Arc::clone(&self.ports),
+            sender: Arc::clone(&self.sender),
+            send_error: Arc::clone(&send_error),
+            member: self.address,
+            socket,
+            backend: target.id.1,
+            timeout: target.health.timeout,
+        };
+        let task = Task {
+            socket,
+            spec: target.health.clone(),
+            network: Arc::new(network),
             status: Arc::clone(&status),
             changes: self.changes.clone(),
             local_errors: Arc::clone(&self.local_errors),
             send_error,
         };
-        let task = tokio::spawn(run(target.clone(), health, reports, connect));
-        Running { target, status, task }
+        Running { target, status, task: tokio::spawn(task.run(first_within)) }
     }
 }
 
@@ -273,21 +228,44 @@ impl std::fmt::Debug for HealthDriver {
     }
 }
 
-/// The backends to check.
-fn targets(config: &Config) -> Vec<Target> {
-    let mut out = Vec::new();
-    for service in &config.services {
-        let Some(health) = &service.health else { continue };
-        for backend in &service.backends {
-            out.push(Target {
-                service: service.name.clone(),
-                socket: SocketAddr::new(service.address, health.port),
-                backend: service.backend_id(backend),
-                health: health.clone(),
-            });
-        }
+/// Reaches one backend as client packets do.
+struct ForwardingPath {
+    ports: Arc<Ports>,
+    sender: Arc<dyn ProbeSender>,
+    send_error: LastSendError,
+    member: IpAddr,
+    /// The VIP and the checked port.
+    socket: SocketAddr,
+    backend: BackendId,
+    timeout: Duration,
+}
+
+impl Network for ForwardingPath {
+    type Stream = Connection;
+
+    async fn connect(&self) -> io::Result<Connection> {
+        let (sender, backend) = (Arc::clone(&self.sender), self.backend);
+        let source = source(self.member, self.socket, backend)?;
+        let send = move |packet: &[u8]| sender.send_probe(backend, packet);
+        Connection::open(&self.ports, source, self.socket, Arc::clone(&self.send_error), send).await
     }
-    out
+
+    async fn probe_own_address(&self) -> OwnAddress {
+        diagnosis::probe(SocketAddr::new(self.backend.ip(), self.socket.port()), self.timeout).await
+    }
+
+    fn hide_from_firewall(&self) -> Result<Instant, String> {
+        self.ports.hide_from_firewall().map_err(|error| error.to_string())
+    }
+}
+
+/// The backends to check.
+fn targets(config: &Config) -> impl Iterator<Item = Target> {
+    config.services.iter().flat_map(|service| {
+        service.backends.iter().filter_map(|backend| {
+            Some(Target { id: (service.key(), service.backend_id(backend)), health: service.health.clone()? })
+        })
+    })
 }
 
 /// The source address of the next check of `service`, which follows the current routes.
@@ -305,75 +283,6 @@ fn source(member: IpAddr, service: SocketAddr, backend: BackendId) -> io::Result
             format!("this host has no source address for health checks to VIP {}", service.ip()),
         )
     })
-}
-
-/// The destinations of one backend's check results.
-struct Reports {
-    status: Arc<Mutex<BackendCheck>>,
-    changes: mpsc::UnboundedSender<HealthChange>,
-    local_errors: Arc<LocalErrorReporter>,
-    /// The error from the last attempt to send a packet, if it failed.
-    send_error: LastSendError,
-}
-
-/// Checks one backend periodically, until the task is aborted or the receiver of changes is dropped.
-async fn run<C, F, S>(target: Target, mut health: Health, reports: Reports, connect: C)
-where
-    C: Fn() -> F,
-    F: Future<Output = io::Result<S>>,
-    S: AsyncRead + AsyncWrite + Unpin,
-{
-    let Reports { status, changes, local_errors, send_error } = reports;
-    let HealthSpec { kind, interval, timeout, .. } = &target.health;
-    let host = match kind {
-        HealthKind::Http { .. } => target.socket.to_string(),
-        HealthKind::Tcp => String::new(),
-    };
-    let mut random = seeded();
-    // The first checks are spread over one interval.
-    let mut next = Instant::now() + interval.mul_f64(random.random::<f64>());
-    loop {
-        tokio::time::sleep_until(next).await;
-        let began = Instant::now();
-        next = began + jittered(*interval, &mut random);
-        *lock(&send_error) = None;
-        let result = check(kind, &host, *timeout, connect()).await;
-        let result = result.map_err(|bad| bad.explained(lock(&send_error).take()));
-        if let Err(CheckFailure::Local(cause)) = &result {
-            local_errors.record_error(Instant::now().into_std(), cause);
-            continue;
-        }
-        local_errors.record_check(Instant::now().into_std());
-        let answered = result.as_ref().err().is_none_or(CheckFailure::is_negative_reply);
-        let changed = health.handle_check(result.is_ok(), answered);
-        let never_passed = {
-            let mut status = lock(&status);
-            status.healthy = health.is_healthy();
-            status.count(&result, began.into_std());
-            !status.healthy && status.good == 0 && status.bad == u64::from(target.health.fall)
-        };
-        // A new backend that never passes has no state change. Report it once anyway, because an operator is waiting
-        // for it.
-        if let Some(healthy) = changed.or_else(|| never_passed.then_some(false)) {
-            let reason = result.map_or_else(|bad| bad.to_string(), |()| "health check passed".to_owned());
-            let (service, backend) = (target.service.clone(), target.backend);
-            if changes.send(HealthChange { service, backend, healthy, reason }).is_err() {
-                return;
-            }
-        }
-    }
-}
-
-/// Varies `interval` by up to 10 % in either direction, so that members do not check in step.
-fn jittered(interval: Duration, random: &mut StdRng) -> Duration {
-    interval.mul_f64(random.random_range(0.9..=1.1))
-}
-
-fn seeded() -> StdRng {
-    let mut seed = [0; 32];
-    // If `getrandom` fails, the only effect is that all members use the same jitter.
-    let _ = rustix::rand::getrandom(&mut seed, rustix::rand::GetRandomFlags::empty());
-    StdRng::from_seed(seed)
 }
 
 #[cfg(test)]

@@ -8,7 +8,7 @@
 //!   check task ──► Connection (smoltcp) ──► ProbeSender ──► l2, ipip, gue ──► backend
 //!   (one per backend)     ▲                                                      │
 //!        │                └── Ports ◄── packet sockets ◄── direct reply from the VIP
-//!        └─► Health (rise, fall) ──► HealthChange
+//!        └─► Tracker (rise, fall) ──► HealthChange
 //! ```
 //!
 //! Checks bypass the kernel's routing. The VIP may therefore be a local address, as it is with BIRD or keepalived, and
@@ -19,20 +19,27 @@
 
 mod check;
 mod connection;
+mod diagnosis;
 mod driver;
+mod firewall;
 pub mod http;
 mod local_error;
 mod ports;
 mod state;
+mod status;
+mod table;
 mod tap;
+mod task;
 mod tls;
 mod usable;
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-pub use driver::{BackendCheck, HealthChange, HealthDriver, HealthError, HealthStatusHandle};
+pub use driver::{HealthDriver, HealthError};
 pub use state::Health;
-pub use usable::{Candidate, Usable, usable_backends};
+pub use status::{BackendCheck, HealthChange, HealthStatusHandle};
+pub use table::HealthTable;
+pub use usable::Usable;
 
 use phalanx_flow::BackendId;
 use phalanx_forwarder::SendError;

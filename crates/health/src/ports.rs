@@ -9,6 +9,7 @@ use std::collections::hash_map::Entry;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, Mutex};
+use std::time::Instant;
 
 use phalanx_flow::FlowKey;
 use phalanx_flow::key::TCP;
@@ -17,6 +18,7 @@ use phalanx_netlink::classic_bpf::RET;
 use socket2::{Domain, Protocol, SockFilter, Socket, Type};
 use tokio::sync::mpsc;
 
+use super::firewall::ReplyFilter;
 use super::lock;
 
 /// The lowest source port. It is above Linux's default ephemeral range (32,768 to 60,999).
@@ -39,6 +41,8 @@ struct State {
     waiting: HashMap<FlowKey, mpsc::Sender<Vec<u8>>>,
     /// For each service, the port offset at which the next search starts.
     next: HashMap<SocketAddr, u16>,
+    /// The filter that hides all reserved ports from the firewall, and when it was installed.
+    filter: Option<(ReplyFilter, Instant)>,
 }
 
 /// A source port that is allocated to one connection until it is dropped.
@@ -59,7 +63,7 @@ impl Ports {
         inbox: mpsc::Sender<Vec<u8>>,
     ) -> io::Result<Port> {
         let mut state = lock(&self.0);
-        let State { listeners, waiting, next } = &mut *state;
+        let State { listeners, waiting, next, filter } = &mut *state;
         let next = next.entry(service).or_default();
         let start = *next;
         let usual = (0..PREFERRED_PORTS).map(|at| start.wrapping_add(at) % PREFERRED_PORTS);
@@ -69,7 +73,11 @@ impl Ports {
             let Some(reply_key) = key.filter(|key| !waiting.contains_key(key)) else { continue };
             if let Entry::Vacant(place) = listeners.entry(local) {
                 match reserve(local) {
-                    Ok(socket) => drop(place.insert(socket)),
+                    Ok(socket) => {
+                        place.insert(socket);
+                        // An incomplete filter is removed. The next interrupted check installs a new one.
+                        filter.take_if(|(filter, _)| filter.add(local).is_err());
+                    }
                     Err(error) if error.kind() == io::ErrorKind::AddrInUse => continue,
                     Err(error) => return Err(error),
                 }
@@ -82,6 +90,22 @@ impl Ports {
             io::ErrorKind::AddrNotAvailable,
             format!("all source ports from {FIRST_PORT} up are in use"),
         ))
+    }
+
+    /// Hides the replies to checks from the host's firewall, and returns since when they have been hidden. This is done
+    /// on demand, so that hosts whose checks are never interrupted get no nftables table.
+    pub(super) fn hide_from_firewall(&self) -> io::Result<Instant> {
+        let mut state = lock(&self.0);
+        if let Some((_, since)) = state.filter {
+            return Ok(since);
+        }
+        let filter = ReplyFilter::create()?;
+        state.listeners.keys().try_for_each(|local| filter.add(*local))?;
+        tracing::info!(
+            table = filter.table(),
+            "health check interrupted; hiding check replies from the host firewall"
+        );
+        Ok(state.filter.insert((filter, Instant::now())).1)
     }
 
     /// Delivers an IP packet to the connection that it belongs to, if any.

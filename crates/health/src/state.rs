@@ -1,72 +1,105 @@
-//! The rise/fall state machine that turns check results into a health state.
+//! The state machine that turns check results and reloads into a backend's health.
+//!
+//! ```text
+//!                     one success                       `fall` failures in a row
+//!   Unknown ───────────────────────────► Healthy ─────────────────────────────────► Unhealthy
+//!    │   ▲                                │   ▲                                      │    ▲
+//!    │   └──── a different check ─────────┘   └───── `rise` successes in a row ──────┘    │
+//!    └────────────────────────────── `fall` failures in a row ────────────────────────────┘
+//! ```
 
-/// The health of one backend, determined by counting consecutive check results.
-///
-/// ```text
-///               `fall` failures in a row
-///   Healthy ─────────────────────────► Unhealthy
-///      ▲                                   │
-///      └───────────────────────────────────┘
-///               `rise` successes in a row
-/// ```
-/// A result that agrees with the current state resets the count. Before the first success, a single negative reply is
-/// enough to make the backend unhealthy: no earlier result contradicts it, and a member that has just joined must not
-/// send new connections to a backend that all others avoid.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Health {
-    healthy: bool,
-    /// True while the backend is only assumed to be healthy, and no check has confirmed it.
-    assumed: bool,
-    /// Checks in a row that contradict the state.
-    contrary_count: u32,
-    rise: u32,
-    fall: u32,
+/// The health of a backend whose service has a health check.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Health {
+    /// The checks have not decided yet. This state never evicts a flow, withdraws a VIP or raises a warning.
+    Unknown {
+        /// True if the backend was already taking new flows, and so continues to. A new backend waits for its first
+        /// successful check.
+        in_use: bool,
+    },
+    /// The backend passes its checks.
+    Healthy,
+    /// The backend fails its checks.
+    Unhealthy,
 }
 
 impl Health {
-    /// A backend that checks have shown to be healthy.
-    pub const fn healthy(rise: u32, fall: u32) -> Self {
-        Self { healthy: true, assumed: false, contrary_count: 0, rise, fall }
+    /// Returns true if a backend in this state takes new flows.
+    pub const fn is_usable(self) -> bool {
+        matches!(self, Self::Healthy | Self::Unknown { in_use: true })
+    }
+}
+
+/// An input of the state machine.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Event {
+    /// A check passed.
+    Passed,
+    /// A check failed without a reply.
+    TimedOut,
+    /// The backend replied, and the reply failed the check.
+    Rejected,
+    /// A reload changed what the check tests, so earlier results no longer apply.
+    CheckChanged,
+}
+
+/// The numbers of consecutive results that change the state.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Thresholds {
+    pub(crate) rise: u32,
+    pub(crate) fall: u32,
+}
+
+/// Tracks the health of one backend.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Tracker {
+    health: Health,
+    /// Consecutive successes while unhealthy, and consecutive failures otherwise.
+    streak: u32,
+    /// The next reply from the backend decides, regardless of the thresholds.
+    next_reply_decides: bool,
+}
+
+impl Tracker {
+    /// A backend at daemon start. It may already have connections, so it is in use. One rejection makes it unhealthy,
+    /// because a member that has just joined must not send new connections to a backend that all others avoid.
+    pub(crate) const AT_START: Self = Self { next_reply_decides: true, ..Self::IN_USE };
+
+    /// A backend that was in use without a check, until a reload added one.
+    pub(crate) const IN_USE: Self = Self::new(Health::Unknown { in_use: true });
+
+    /// A backend that a reload added.
+    pub(crate) const ADDED: Self = Self::new(Health::Unknown { in_use: false });
+
+    const fn new(health: Health) -> Self {
+        Self { health, streak: 0, next_reply_decides: false }
     }
 
-    /// A backend that is assumed healthy until it rejects a check or fails `fall` checks in a row. This is the state at
-    /// daemon start, when no check has run but connections may already exist.
-    pub const fn assumed(rise: u32, fall: u32) -> Self {
-        Self { assumed: true, ..Self::healthy(rise, fall) }
+    pub(crate) const fn health(self) -> Health {
+        self.health
     }
 
-    /// A backend that is unhealthy until its first successful check. This is the state of a backend that a reload adds.
-    pub const fn added(rise: u32, fall: u32) -> Self {
-        Self { healthy: false, assumed: false, contrary_count: rise.saturating_sub(1), rise, fall }
-    }
-
-    /// Returns true if the backend is healthy.
-    pub const fn is_healthy(&self) -> bool {
-        self.healthy
-    }
-
-    /// Counts a check, and returns the new state if it changed. `answered` is true if a failure was a negative reply
-    /// and not a timeout.
-    pub fn handle_check(&mut self, good: bool, answered: bool) -> Option<bool> {
-        let denied = self.assumed && answered;
-        self.assumed &= !good;
-        if good == self.healthy {
-            self.contrary_count = 0;
-            return None;
-        }
-        self.contrary_count = self.contrary_count.saturating_add(1);
-        let needed = match self.healthy {
-            true if denied => 1,
-            true => self.fall,
-            false => self.rise,
+    /// Returns the state after `event`.
+    #[must_use]
+    pub(crate) fn next(self, event: Event, Thresholds { rise, fall }: Thresholds) -> Self {
+        use Event::{CheckChanged, Passed, Rejected, TimedOut};
+        use Health::{Healthy, Unhealthy, Unknown};
+        let count = |needed, then| match self.streak.saturating_add(1) {
+            streak if streak < needed => Self { streak, ..self },
+            _ => Self::new(then),
         };
-        if self.contrary_count < needed {
-            return None;
+        match (self.health, event) {
+            (Unknown { .. } | Healthy, Passed) => Self::new(Healthy),
+            (Unknown { .. }, Rejected) if self.next_reply_decides => Self::new(Unhealthy),
+            (Unknown { .. } | Healthy, TimedOut | Rejected) => count(fall, Unhealthy),
+            (Unknown { .. }, CheckChanged) => Self::new(self.health),
+            (Healthy, CheckChanged) => Self::IN_USE,
+            (Unhealthy, Passed) if self.next_reply_decides => Self::new(Healthy),
+            (Unhealthy, Passed) => count(rise, Healthy),
+            (Unhealthy, TimedOut | Rejected) => Self::new(Unhealthy),
+            // The operator may just have corrected the check, but the backend stays out until it passes.
+            (Unhealthy, CheckChanged) => Self { next_reply_decides: true, ..Self::new(Unhealthy) },
         }
-        self.healthy = good;
-        self.assumed = false;
-        self.contrary_count = 0;
-        Some(good)
     }
 }
 
@@ -74,72 +107,81 @@ impl Health {
 mod tests {
     use super::*;
 
-    /// Feeds `checks` to the state machine: `+` is a success, `-` a timeout and `x` a negative reply. In `expected`,
-    /// `H` and `U` are changes to healthy and unhealthy, and `.` is no change.
-    fn walk(mut health: Health, checks: &str, expected: &str) {
-        let changes: String = checks
-            .chars()
-            .map(|check| match health.handle_check(check == '+', check == 'x') {
-                Some(true) => 'H',
-                Some(false) => 'U',
-                None => '.',
-            })
-            .collect();
-        assert_eq!(changes, expected, "{checks}");
+    const HEALTHY: Tracker = Tracker::new(Health::Healthy);
+    const UNHEALTHY: Tracker = Tracker::new(Health::Unhealthy);
+
+    /// Returns the state after each event, with `rise = 2` and `fall = 3`. Events: `+` passed, `-` timed out, `x`
+    /// rejected, `c` check changed. States: `H` healthy, `U` unhealthy, `i` unknown and in use, `w` unknown and waiting.
+    fn walk(mut tracker: Tracker, events: &str) -> String {
+        let step = |event| {
+            let event = match event {
+                '+' => Event::Passed,
+                '-' => Event::TimedOut,
+                'x' => Event::Rejected,
+                _ => Event::CheckChanged,
+            };
+            tracker = tracker.next(event, Thresholds { rise: 2, fall: 3 });
+            match tracker.health() {
+                Health::Healthy => 'H',
+                Health::Unhealthy => 'U',
+                Health::Unknown { in_use: true } => 'i',
+                Health::Unknown { in_use: false } => 'w',
+            }
+        };
+        events.chars().map(step).collect()
     }
 
     #[test]
-    fn state_changes_after_fall_failures_or_rise_successes() {
-        walk(Health::healthy(2, 3), "---", "..U");
-        walk(Health::healthy(2, 3), "---++", "..U.H");
-        walk(Health::healthy(1, 1), "-+-+", "UHUH");
-        walk(Health::healthy(2, 3), "---++---", "..U.H..U");
+    fn each_state_handles_each_event() {
+        for (tracker, expected) in [
+            (Tracker::AT_START, ["HHH", "iiU", "UUU", "iii"]),
+            (Tracker::IN_USE, ["HHH", "iiU", "iiU", "iii"]),
+            (Tracker::ADDED, ["HHH", "wwU", "wwU", "www"]),
+            (HEALTHY, ["HHH", "HHU", "HHU", "iii"]),
+            (UNHEALTHY, ["UHH", "UUU", "UUU", "UUU"]),
+        ] {
+            assert_eq!(
+                ["+++", "---", "xxx", "ccc"].map(|events| walk(tracker, events)),
+                expected,
+                "{tracker:?}"
+            );
+        }
     }
 
     #[test]
     fn agreeing_check_resets_the_count() {
-        walk(Health::healthy(2, 3), "--+--+--+", ".........");
-        walk(Health::healthy(2, 3), "---+-+-+-", "..U......");
-        walk(Health::healthy(2, 3), "++++---", "......U");
+        assert_eq!(walk(HEALTHY, "--+--+--+"), "HHHHHHHHH");
+        assert_eq!(walk(UNHEALTHY, "+-+-++"), "UUUUUH");
     }
 
     #[test]
-    fn added_backend_needs_one_success_at_first_and_rise_later() {
-        assert!(!Health::added(3, 1).is_healthy());
-        walk(Health::added(3, 1), "+", "H");
-        walk(Health::added(3, 1), "-++++-+++", "...H.U..H");
-        walk(Health::added(1, 2), "-+--+", ".H.UH");
+    fn single_rejection_decides_only_before_the_first_success() {
+        assert_eq!(walk(Tracker::AT_START, "-x++xx"), "iUUHHH");
+        assert_eq!(walk(Tracker::AT_START, "+xxx"), "HHHU");
     }
 
     #[test]
-    fn assumed_backend_fails_on_first_rejection_but_not_first_timeout() {
-        walk(Health::assumed(2, 3), "x", "U");
-        walk(Health::assumed(2, 3), "-x++xx", ".U.H..");
-        walk(Health::assumed(2, 3), "---", "..U");
-        walk(Health::assumed(2, 3), "+xxx", "...U");
-        walk(Health::healthy(2, 3), "xxx", "..U");
+    fn changed_check_discards_earlier_results() {
+        assert_eq!(walk(HEALTHY, "--cxxx"), "HHiiiU");
+        assert_eq!(walk(Tracker::ADDED, "--c--+"), "wwwwwH");
+        assert_eq!(walk(UNHEALTHY, "c+"), "UH");
+        assert_eq!(walk(UNHEALTHY, "c-++"), "UUUH");
     }
 
     #[test]
     fn state_matches_reference_model_for_all_short_sequences() {
         for (rise, fall) in [(1, 1), (1, 3), (2, 2), (3, 1)] {
             for bits in 0u32..1 << 10 {
-                let checks: Vec<bool> = (0..10).map(|bit| bits >> bit & 1 == 1).collect();
-                let mut health = Health::healthy(rise, fall);
-                for end in 1..=checks.len() {
-                    let changed = health.handle_check(checks[end - 1], true);
+                let (mut tracker, mut healthy, mut run) = (HEALTHY, true, 0);
+                for passed in (0..10).map(|bit| bits >> bit & 1 == 1) {
+                    let event = if passed { Event::Passed } else { Event::Rejected };
+                    tracker = tracker.next(event, Thresholds { rise, fall });
                     // Reference model: the state follows the latest run of results that was long enough.
-                    let mut state = true;
-                    let mut run = 0;
-                    for &check in &checks[..end] {
-                        run = if check == state { 0 } else { run + 1 };
-                        if run == if state { fall } else { rise } {
-                            state = check;
-                            run = 0;
-                        }
+                    run = if passed == healthy { 0 } else { run + 1 };
+                    if run == if healthy { fall } else { rise } {
+                        (healthy, run) = (passed, 0);
                     }
-                    assert_eq!(health.is_healthy(), state, "{rise} {fall} {checks:?} {end}");
-                    assert!(changed.is_none_or(|now| now == state));
+                    assert_eq!(tracker.health() == Health::Healthy, healthy, "{rise} {fall} {bits:b}");
                 }
             }
         }

@@ -4,35 +4,115 @@ use std::io;
 use std::sync::{Arc, LazyLock};
 
 use phalanx_config::server_name;
+use rustls::client::Resumption;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
+use rustls::crypto::{ActiveKeyExchange, CipherSuiteCommon, SupportedKxGroup};
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
-use rustls::{ClientConfig, DigitallySignedStruct, SignatureScheme};
+use rustls::{
+    AlertDescription, ClientConfig, DigitallySignedStruct, NamedGroup, SignatureScheme, SupportedCipherSuite,
+    Tls12CipherSuite,
+};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
+
+/// The signature schemes that are offered after those of the crypto provider, by their IANA code points. No signature
+/// is verified, so none needs an implementation.
+const MORE_SCHEMES: [u16; 13] = [
+    0x0603, // ecdsa_secp521r1_sha512
+    0x0808, // ed448
+    0x0809, 0x080a, 0x080b, // rsa_pss_pss
+    0x081a, 0x081b, 0x081c, // ecdsa_brainpool, TLS 1.3
+    0x0904, 0x0905, 0x0906, // mldsa
+    0x0203, 0x0201, // ecdsa_sha1, rsa_pkcs1_sha1
+];
+
+/// secp521r1, secp256k1 and the three brainpool curves, by their IANA code points.
+static CERTIFICATE_CURVES: [CertificateCurve; 5] = [
+    CertificateCurve(25),
+    CertificateCurve(22),
+    CertificateCurve(26),
+    CertificateCurve(27),
+    CertificateCurve(28),
+];
+
+/// The curves that a handshake offers.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Curves {
+    /// Those that the crypto provider can use for the key exchange.
+    Implemented,
+    /// Also those of other certificates. A TLS 1.2 server uses an ECDSA certificate only if the client lists its curve
+    /// (RFC 8422 §5.1). It may then pick that curve for the key exchange too, so this is only the second attempt.
+    All,
+}
 
 /// Performs the TLS handshake, with the server name taken from `host`.
 pub(super) async fn connect<S: AsyncRead + AsyncWrite + Unpin>(
     stream: S,
     host: &str,
+    curves: Curves,
 ) -> io::Result<TlsStream<S>> {
+    static SETTINGS: LazyLock<[Result<Arc<ClientConfig>, rustls::Error>; 2]> =
+        LazyLock::new(|| [Curves::Implemented, Curves::All].map(settings));
     let name = server_name(host)
         .ok_or_else(|| io::Error::other(format!("{host} is not a valid TLS server name")))?;
-    let settings = SETTINGS.clone().map_err(io::Error::other)?;
+    let settings = SETTINGS[curves as usize].clone().map_err(io::Error::other)?;
     TlsConnector::from(settings).connect(name, stream).await
 }
 
-static SETTINGS: LazyLock<Result<Arc<ClientConfig>, rustls::Error>> = LazyLock::new(|| {
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
-    let schemes = provider.signature_verification_algorithms.supported_schemes();
-    let mut settings = ClientConfig::builder_with_provider(provider)
+/// Returns true if the server found no acceptable parameters in the client's offer.
+pub(super) fn is_handshake_failure(error: &io::Error) -> bool {
+    let error = error.get_ref().and_then(|error| error.downcast_ref());
+    matches!(error, Some(rustls::Error::AlertReceived(AlertDescription::HandshakeFailure)))
+}
+
+fn settings(curves: Curves) -> Result<Arc<ClientConfig>, rustls::Error> {
+    let mut provider = rustls::crypto::ring::default_provider();
+    let mut schemes = provider.signature_verification_algorithms.supported_schemes();
+    schemes.extend(MORE_SCHEMES.map(SignatureScheme::from));
+    provider.cipher_suites = provider.cipher_suites.into_iter().map(with_ed448).collect();
+    if curves == Curves::All {
+        provider.kx_groups.extend(CERTIFICATE_CURVES.iter().map(|curve| -> &dyn SupportedKxGroup { curve }));
+    }
+    let mut settings = ClientConfig::builder_with_provider(Arc::new(provider))
         .with_safe_default_protocol_versions()?
         .dangerous()
         .with_custom_certificate_verifier(Arc::new(AcceptAnyCertificate(schemes)))
         .with_no_client_auth();
     settings.alpn_protocols = vec![b"http/1.1".to_vec()];
+    // A resumed session does not use the server's key, so it would pass where new clients fail.
+    settings.resumption = Resumption::disabled();
     Ok(Arc::new(settings))
-});
+}
+
+/// Lets a TLS 1.2 ECDSA suite accept Ed448 signatures (RFC 8422 §2.1). rustls needs static suites, so the result is
+/// leaked, once per process.
+fn with_ed448(suite: SupportedCipherSuite) -> SupportedCipherSuite {
+    match suite {
+        SupportedCipherSuite::Tls12(suite) if suite.sign.contains(&SignatureScheme::ED25519) => {
+            SupportedCipherSuite::Tls12(Box::leak(Box::new(Tls12CipherSuite {
+                common: CipherSuiteCommon { ..suite.common },
+                sign: [suite.sign, &[SignatureScheme::ED448]].concat().leak(),
+                ..*suite
+            })))
+        }
+        other => other,
+    }
+}
+
+/// A curve that is offered for the server's certificate, but has no key exchange.
+#[derive(Debug)]
+struct CertificateCurve(u16);
+
+impl SupportedKxGroup for CertificateCurve {
+    fn start(&self) -> Result<Box<dyn ActiveKeyExchange>, rustls::Error> {
+        Err(rustls::Error::General(format!("key exchange on {:?} is not supported", self.name())))
+    }
+
+    fn name(&self) -> NamedGroup {
+        self.0.into()
+    }
+}
 
 /// Accepts any certificate. A check only tests whether the server responds, and an expired certificate must not take
 /// all backends out of service at once. Clients verify the certificate themselves, and a check sends no secret.

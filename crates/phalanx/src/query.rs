@@ -192,6 +192,7 @@ pub(crate) fn services(answer: &Services) -> String {
                 if backend.drain { "yes" } else { "no" }.to_owned(),
                 match backend.health {
                     BackendHealth::Unchecked => "-",
+                    BackendHealth::Unknown => "unknown",
                     BackendHealth::Healthy => "healthy",
                     BackendHealth::Unhealthy => "UNHEALTHY",
                 }

@@ -12,7 +12,7 @@ use phalanx_config::keys::KeyFileError;
 use phalanx_config::{ClusterKey, Config, Environment};
 use phalanx_flow::BackendId;
 use phalanx_forwarder::SendError;
-use phalanx_health::{HealthChange, HealthDriver, ProbeSender};
+use phalanx_health::{BackendCheck, Health, HealthChange, HealthDriver, ProbeSender};
 use phalanx_netlink::{Address, FrameSender, Mac, Netlink, Veth};
 use phalanx_status::Notices;
 use tokio::sync::mpsc;
@@ -169,8 +169,21 @@ fn resets() -> u64 {
     values.split(' ').nth(place).expect("a value").parse().expect("a number")
 }
 
+/// Returns the next change, other than the first success of a backend in use.
 async fn next(changes: &mut mpsc::UnboundedReceiver<HealthChange>) -> HealthChange {
-    timeout(Duration::from_secs(5), changes.recv()).await.expect("a change in time").expect("a change")
+    loop {
+        let change = timeout(Duration::from_secs(5), changes.recv())
+            .await
+            .expect("a change in time")
+            .expect("a change");
+        if !(change.healthy && change.before.is_usable()) {
+            return change;
+        }
+    }
+}
+
+fn is_healthy(check: &BackendCheck) -> bool {
+    check.health() == Health::Healthy
 }
 
 #[test]
@@ -194,8 +207,8 @@ fn check_reaches_only_its_own_backend_through_the_forwarder() {
         assert_eq!((change.backend.ip(), change.healthy), (ip("10.0.0.3"), false), "{change:?}");
         assert!(change.reason.contains("no response"), "{change:?}");
         let statuses = driver.statuses();
-        assert!(statuses[0].healthy && statuses[0].good > 0 && statuses[0].bad == 0, "{statuses:?}");
-        assert!(!statuses[1].healthy && statuses[1].good == 0, "{statuses:?}");
+        assert!(is_healthy(&statuses[0]) && statuses[0].good > 0 && statuses[0].bad == 0, "{statuses:?}");
+        assert!(!is_healthy(&statuses[1]) && statuses[1].good == 0, "{statuses:?}");
 
         // A wrong status makes the backend unhealthy, and the right one makes it healthy again.
         good.store(false, Ordering::Relaxed);
@@ -206,13 +219,12 @@ fn check_reaches_only_its_own_backend_through_the_forwarder() {
         let change = next(&mut changes).await;
         assert_eq!((change.backend.ip(), change.healthy), (ip("10.0.0.2"), true), "{change:?}");
 
-        // A reload with a different check keeps the health state, and forgets removed backends.
+        // A reload with a different check keeps the backend in use, and forgets removed backends.
         driver.reload(&config(&["10.0.0.2"], "kind = \"tcp\"")).expect("reload");
         let statuses = driver.statuses();
         assert_eq!(statuses.len(), 1);
-        assert!(statuses[0].healthy);
-        timeout(Duration::from_millis(500), changes.recv()).await.expect_err("tcp goes on being good");
-        assert!(driver.statuses()[0].good > 2, "{:?}", driver.statuses());
+        assert_eq!(statuses[0].health(), Health::Unknown { in_use: true });
+        until(|| is_healthy(&driver.statuses()[0])).await;
         assert_eq!(resets(), 0, "the kernel must not reset the checks");
     });
 }
@@ -230,8 +242,8 @@ async fn assert_only_dead_backend_fails() {
     }
     for driver in &drivers {
         let [living, dead] = &driver.statuses()[..] else { panic!("two backends") };
-        assert!(living.healthy && living.good > 0 && living.bad == 0, "{living:?}");
-        assert!(!dead.healthy && dead.good == 0, "{dead:?}");
+        assert!(is_healthy(living) && living.good > 0 && living.bad == 0, "{living:?}");
+        assert!(!is_healthy(dead) && dead.good == 0, "{dead:?}");
     }
     assert_eq!(resets(), 0, "the kernel must not reset the checks");
 }

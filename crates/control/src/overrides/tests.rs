@@ -2,8 +2,12 @@ use super::*;
 
 const SECOND: Duration = Duration::from_secs(1);
 
+fn service(port: u16) -> ServiceKey {
+    ServiceKey { address: [192, 0, 2, 1].into(), port, protocol: 6 }
+}
+
 fn backend() -> Subject {
-    Subject::Backend("web".to_owned(), "10.0.2.21".parse().expect("an address"))
+    Subject::Backend(service(80), "10.0.2.21".parse().expect("an address"))
 }
 
 fn request(value: OverrideValue) -> OverrideRequest {
@@ -25,7 +29,7 @@ fn conflicting_overrides_converge_in_any_order() {
     set(&mut all[0], now, 1000, 1, OverrideValue::Drain);
     set(&mut all[1], now, 1000, 2, OverrideValue::Weight(7));
     set(&mut all[2], now, 999, 3, OverrideValue::Weight(8));
-    let received: Vec<Vec<WireOverride>> = all.iter().map(|one| one.to_wire(now)).collect();
+    let received: Vec<WireOverrides> = all.iter().map(|one| one.to_wire(now)).collect();
     for (index, one) in all.iter_mut().enumerate() {
         // Deliver forwards, backwards, and with duplicates.
         for turn in 0..5 {
@@ -36,7 +40,7 @@ fn conflicting_overrides_converge_in_any_order() {
         assert_eq!(value(one, now), Some(OverrideValue::Weight(7)), "{index}");
     }
     assert_eq!(all[0].to_wire(now), all[2].to_wire(now));
-    assert_eq!(all[1].merge(now, received[0].clone()), [], "an older version changes nothing");
+    assert_eq!(all[1].merge(now, received[0].clone()).changed, [], "an older version changes nothing");
 }
 
 #[test]
@@ -46,12 +50,12 @@ fn later_override_wins_despite_a_slow_clock() {
     set(&mut ahead, now, 1_000_000, 9, OverrideValue::Drain);
     late.merge(now, ahead.to_wire(now));
     set(&mut late, now, 5, 1, OverrideValue::File);
-    assert_eq!(ahead.merge(now, late.to_wire(now)), [backend()]);
+    assert_eq!(ahead.merge(now, late.to_wire(now)).changed, [backend()]);
     assert_eq!((value(&ahead, now), value(&late, now)), (None, None));
     // A member that was away still has the old override, and must not revive it.
     let mut away = Overrides::default();
     set(&mut away, now, 1_000_000, 9, OverrideValue::Drain);
-    assert_eq!(late.merge(now, away.to_wire(now)), []);
+    assert_eq!(late.merge(now, away.to_wire(now)).changed, []);
     assert_eq!(value(&late, now), None);
 }
 
@@ -74,12 +78,15 @@ fn deadlines_fire_once_and_on_time_for_late_receivers() {
     for one in [&mut first, &mut second] {
         let at = |seconds: u32| now + seconds * SECOND;
         assert_eq!(one.poll_due(at(4)), []);
-        assert_eq!((one.overdue(at(4), "web"), one.overdue(at(5), "web")), (vec![], vec![address]));
-        assert_eq!(one.overdue(at(5), "dns"), Vec::<IpAddr>::new());
+        assert_eq!(
+            (one.overdue(at(4), service(80)), one.overdue(at(5), service(80))),
+            (vec![], vec![address])
+        );
+        assert_eq!(one.overdue(at(5), service(53)), Vec::<IpAddr>::new());
         assert_eq!(one.poll_due(at(5)), [(backend(), Due::Resets)]);
         assert_eq!(one.poll_due(at(6)), []);
         assert_eq!((value(one, at(9)), value(one, at(10))), (Some(OverrideValue::Drain), None));
-        assert_eq!(one.overdue(at(10), "web"), Vec::<IpAddr>::new());
+        assert_eq!(one.overdue(at(10), service(80)), Vec::<IpAddr>::new());
         assert_eq!(one.poll_due(at(11)), [(backend(), Due::Ends)]);
         assert_eq!(one.poll_due(at(12)), []);
     }
@@ -105,7 +112,7 @@ fn faulty_peer_cannot_exhaust_memory_or_evict_active_overrides() {
     let mut overrides = Overrides::default();
     set(&mut overrides, now, 1, 1, OverrideValue::Drain);
     let received = |number: u32, value, author: &str| WireOverride {
-        subject: Subject::Member(number),
+        subject: WireSubject::Member(number),
         version: Version { at_ms: u64::MAX, member: 2 },
         word: value,
         author: author.to_owned(),
@@ -113,10 +120,94 @@ fn faulty_peer_cannot_exhaust_memory_or_evict_active_overrides() {
         resets_in_ms: None,
     };
     let ended = (0..2 * MAX_RECORDS as u32).map(|number| received(number, OverrideValue::File, "")).collect();
-    overrides.merge(now, ended);
+    overrides.merge(now, WireOverrides { records: ended, identities: Vec::new() });
     assert_eq!(overrides.records.len(), MAX_RECORDS);
     assert_eq!(value(&overrides, now), Some(OverrideValue::Drain));
-    assert_eq!(overrides.merge(now, vec![received(9999, OverrideValue::Drain, &"a".repeat(65))]), []);
+    let records = vec![received(9999, OverrideValue::Drain, &"a".repeat(65))];
+    assert_eq!(overrides.merge(now, WireOverrides { records, identities: Vec::new() }).changed, []);
     // The version timestamp is saturated, which must not panic.
     set(&mut overrides, now, 2, 1, OverrideValue::File);
+}
+
+/// Names the services on ports 80 and 81.
+fn rename(overrides: &mut Overrides, names: [&str; 2]) {
+    overrides.set_services([80, 81].map(service).into_iter().zip(names.map(str::to_owned)));
+}
+
+fn member(names: [&str; 2]) -> Overrides {
+    let mut overrides = Overrides::default();
+    rename(&mut overrides, names);
+    overrides
+}
+
+/// Returns a member that has drained the backend on port 80, under the name `web`.
+fn drained(now: Instant) -> Overrides {
+    let mut overrides = member(["web", "api"]);
+    set(&mut overrides, now, 1, 1, OverrideValue::Drain);
+    overrides
+}
+
+/// Returns the records as a member of version 0.2 relays them.
+fn legacy(overrides: &Overrides, now: Instant) -> WireOverrides {
+    WireOverrides { identities: Vec::new(), ..overrides.to_wire(now) }
+}
+
+fn subjects(overrides: &Overrides, now: Instant) -> Vec<Subject> {
+    overrides.active(now).map(|(subject, _)| subject.clone()).collect()
+}
+
+#[test]
+fn override_follows_the_identity_whatever_the_receiver_calls_it() {
+    let now = crate::test_epoch();
+    for names in [["web", "api"], ["shop", "api"], ["api", "web"]] {
+        let (mut sender, mut receiver) = (drained(now), member(names));
+        receiver.merge(now, sender.to_wire(now));
+        assert_eq!(subjects(&receiver, now), [backend()], "{names:?}");
+        assert_eq!(receiver.describe(&backend()), format!("backend 10.0.2.21 of service {}", names[0]));
+        // A copy that passed through a member of version 0.2 changes nothing.
+        assert_eq!(receiver.merge(now, legacy(&sender, now)), Merged::default());
+        set(&mut receiver, now, 2, 2, OverrideValue::File);
+        sender.merge(now, receiver.to_wire(now));
+        assert_eq!(subjects(&sender, now), []);
+    }
+}
+
+#[test]
+fn legacy_record_is_resolved_by_the_current_or_the_previous_name() {
+    let now = crate::test_epoch();
+    let mut renamed = member(["web", "api"]);
+    rename(&mut renamed, ["shop", "api"]);
+    for mut receiver in [member(["web", "api"]), renamed] {
+        assert_eq!(receiver.merge(now, legacy(&drained(now), now)).changed, [backend()]);
+    }
+    // A member that never knew the name reports the record.
+    let merged = member(["shop", "api"]).merge(now, legacy(&drained(now), now));
+    assert_eq!(
+        (merged.changed, merged.unresolved),
+        (vec![], vec![("web".to_owned(), [10, 0, 2, 21].into())])
+    );
+}
+
+#[test]
+fn legacy_member_receives_both_names_unless_another_service_took_one() {
+    let now = crate::test_epoch();
+    for (names, expected) in [(["shop", "api"], &["shop", "web"][..]), (["api", "web"], &["api"])] {
+        let mut overrides = drained(now);
+        rename(&mut overrides, names);
+        let sent: Vec<WireSubject> =
+            overrides.to_wire(now).records.into_iter().map(|record| record.subject).collect();
+        let backend = |name: &&str| WireSubject::Backend((*name).to_owned(), [10, 0, 2, 21].into());
+        assert_eq!(sent, expected.iter().map(backend).collect::<Vec<_>>());
+    }
+}
+
+#[test]
+fn wrongly_inferred_service_is_corrected_and_does_not_spread() {
+    let now = crate::test_epoch();
+    let (mut origin, mut swapped) = (drained(now), member(["api", "web"]));
+    swapped.merge(now, legacy(&origin, now));
+    assert_ne!(subjects(&swapped, now), [backend()]);
+    assert_eq!(origin.merge(now, swapped.to_wire(now)), Merged::default());
+    swapped.merge(now, origin.to_wire(now));
+    assert_eq!(subjects(&swapped, now), [backend()]);
 }

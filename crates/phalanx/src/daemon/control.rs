@@ -16,7 +16,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use phalanx_control::Control;
-use phalanx_flow::{BackendId, FlowKey, MemberId};
+use phalanx_flow::{FlowKey, MemberId};
 use phalanx_forwarder::Forwarder;
 use phalanx_membership::{Digest, Metadata, View};
 use tokio::runtime::Handle;
@@ -33,7 +33,7 @@ use super::table_full::TableFullMonitor;
 use phalanx_advertise::L2Announcer;
 use phalanx_advertise::{Routes, VipInputs, WITHDRAWN_FOR};
 use phalanx_config::{Config, ServiceSpec};
-use phalanx_health::{HealthChange, HealthDriver};
+use phalanx_health::{HealthChange, HealthDriver, HealthTable};
 use phalanx_host::NextHopDriver;
 
 mod actions;
@@ -45,6 +45,7 @@ mod overrides;
 mod reachability;
 mod reload;
 mod report;
+mod resets;
 
 pub use backends::{services, usable_of};
 use overrides::OverrideSync;
@@ -91,8 +92,8 @@ pub struct ControlDriver {
     pub routes: Option<Routes>,
     /// The ARP and NDP responder for the VIPs, if `member.answer_arp` is set.
     pub l2_announcer: Option<L2Announcer>,
-    /// Health by service name and backend. A backend without an entry is not checked, and counts as healthy.
-    pub health: Arc<HashMap<(String, BackendId), bool>>,
+    /// The health of the backends.
+    pub health: Arc<HealthTable>,
     /// The task's private state.
     pub state: State,
 }
@@ -115,8 +116,11 @@ pub struct State {
     peer_full_logged: HashMap<MemberId, Instant>,
     /// The addresses of all members seen, including those that are gone.
     addresses: HashMap<MemberId, IpAddr>,
-    /// By service name, whether the service fails open because none of its backends is healthy.
-    fail_open: Arc<HashMap<String, bool>>,
+    /// A backend in use has passed its first check, which `health` does not show yet.
+    is_health_stale: bool,
+    /// The names under which services are reported as failing open.
+    fail_open_reported: HashMap<phalanx_forwarder::ServiceKey, String>,
+    resets: resets::Resets,
     /// Values derived from the configuration. A reload or an override clears this cache.
     config_summary: Option<ConfigSummary>,
     table_full: TableFullMonitor,
@@ -174,14 +178,8 @@ impl ControlDriver {
                     }
                 }
                 Some(reply) = replies.recv() => self.membership.command(Command::PushPullReply(reply)),
-                Some(change) = inboxes.health.recv() => {
-                    self.handle_health(change);
-                    // Batch the changes, so that the tables are rebuilt once when many backends fail together.
-                    while let Ok(change) = inboxes.health.try_recv() {
-                        self.handle_health(change);
-                    }
-                    self.update_backends();
-                }
+                Some(change) = inboxes.health.recv() => self.handle_health(change, &mut inboxes.health),
+                Some(replies) = self.state.resets.inbox.recv() => self.handle_votes(&replies),
                 Some(answers) = self.state.exchange.inbox.recv() => self.handle_sync_results(answers),
                 Some(request) = inboxes.requests.recv() => self.handle_request(request),
                 () = sleep => {}
@@ -196,6 +194,7 @@ impl ControlDriver {
             }
             if status_at <= now {
                 status_at = now + STATUS_EVERY;
+                self.poll_health(now);
                 self.update_reachability(now);
                 self.publish_status(now);
                 self.publish_offer();
@@ -318,7 +317,12 @@ impl ControlDriver {
                     }
                 }
                 Ok(PeerRequest::Overrides(records)) => {
-                    if let Ok(answer) = postcard::to_stdvec(&self.handle_peer_overrides(records)) {
+                    if let Ok(answer) = postcard::to_stdvec(&self.handle_peer_overrides(records, &body)) {
+                        let _ = reply.send(answer);
+                    }
+                }
+                Ok(PeerRequest::Health(backends)) => {
+                    if let Ok(answer) = postcard::to_stdvec(&self.votes(&backends)) {
                         let _ = reply.send(answer);
                     }
                 }

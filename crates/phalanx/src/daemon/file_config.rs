@@ -30,8 +30,8 @@ pub(super) fn with_overrides(
 ) -> Vec<ServiceSpec> {
     let mut services = configured.to_vec();
     for (subject, record) in overrides.active(now) {
-        let Subject::Backend(name, address) = subject else { continue };
-        let service = services.iter_mut().find(|service| service.name == *name);
+        let Subject::Backend(key, address) = subject else { continue };
+        let service = services.iter_mut().find(|service| service.key() == *key);
         let backends = service.into_iter().flat_map(|service| &mut service.backends);
         for backend in backends.filter(|backend| backend.address == *address) {
             match record.value {
@@ -58,8 +58,8 @@ impl FileConfig {
     pub fn value_of(&self, local: MemberId, subject: &Subject) -> Option<String> {
         match subject {
             Subject::Member(id) => (*id == local.0).then(|| format_value(OverrideValue::Weight(self.weight))),
-            Subject::Backend(name, address) => {
-                let service = self.services.iter().find(|service| service.name == *name)?;
+            Subject::Backend(key, address) => {
+                let service = self.services.iter().find(|service| service.key() == *key)?;
                 let backend = service.backends.iter().find(|backend| backend.address == *address)?;
                 Some(format_value(if backend.drain {
                     OverrideValue::Drain
@@ -83,7 +83,7 @@ mod tests {
         let (now, configured) = (Instant::now(), small("").services);
         let mut overrides = Overrides::default();
         let mut set = |value| {
-            let subject = Subject::Backend("web".to_owned(), configured[0].backends[0].address);
+            let subject = Subject::Backend(configured[0].key(), configured[0].backends[0].address);
             let request =
                 OverrideRequest { subject, value, author: "alice".to_owned(), lasts: None, deadline: None };
             overrides.set(now, 1, MemberId(1), request);

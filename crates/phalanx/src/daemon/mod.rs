@@ -50,7 +50,7 @@ use self::status::Source;
 use crate::limits;
 use phalanx_advertise::{L2Announcer, Routes, VipInputs};
 use phalanx_config::{BackupSite, CacheMode, Config, ForwarderKind, OwnerSite, Replicate, ScoringKind};
-use phalanx_health::{HealthDriver, ProbeSender};
+use phalanx_health::{HealthDriver, HealthTable, ProbeSender};
 use phalanx_host::{InterfaceDriver, NextHopDriver, PathMtuDriver, ingress, leaving};
 use phalanx_status::{Lease, Notices, Readiness};
 
@@ -97,7 +97,7 @@ async fn run_in_runtime(config: Config, clock: &Handle) -> anyhow::Result<Ended>
     // The forwarder handles packets as soon as it starts, so its first plan must have all backends.
     let now = Instant::now();
     for (index, service) in config.services.iter().enumerate() {
-        let usable = control::usable_of(&config, service, &config.member.site, |_| true).0;
+        let usable = control::usable_of(&config, service, &config.member.site, &HealthTable::default());
         planner.set_usable(index, &usable, now);
     }
     // No flows exist yet, so no slot of the first tables needs to count as remapped.
@@ -256,6 +256,7 @@ async fn run_member(
         health: Arc::default(),
         state: State::default(),
     };
+    control.name_services();
     control.update_backends();
     match control.run(inboxes, clock).await {
         End::Left => Ok(Ended::Left),
@@ -361,7 +362,6 @@ fn first_status(config: &Config, planner: &Planner) -> Status {
         file_config: Arc::new(FileConfig::of(config)),
         overrides: Arc::default(),
         health: Arc::default(),
-        fail_open: Arc::default(),
         unresolved: Vec::new(),
         table: planner.rows.current(),
         unprotected: 0,

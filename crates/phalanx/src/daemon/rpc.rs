@@ -2,7 +2,8 @@
 
 use phalanx_flow::Record;
 
-use phalanx_control::overrides::WireOverride;
+use phalanx_control::overrides::{WireOverride, WireOverrides};
+use phalanx_control::reset_agreement::ServiceBackend;
 use phalanx_forwarder::ServiceKey;
 
 /// A request sent with `Peers::request`.
@@ -22,8 +23,15 @@ pub(super) enum PeerRequest {
     /// Asks whether the receiver reaches backends of these services. Legacy members (0.1) end the stream without a reply.
     Serves(Vec<ServiceKey>),
     /// Carries all of the sender's overrides, and the reply carries the receiver's. Older versions end the stream
-    /// without a reply.
+    /// without a reply. In both directions the records are followed by their service identities: see [`WireOverrides`].
     Overrides(Vec<WireOverride>),
+    /// Asks for the receiver's vote on each of these backends. Versions 0.1 and 0.2 end the stream without a reply.
+    Health(Vec<ServiceBackend>),
+}
+
+/// Completes override records with the identities in the bytes that follow them. Version 0.2 sends none.
+pub(super) fn with_identities(records: Vec<WireOverride>, rest: &[u8]) -> WireOverrides {
+    WireOverrides { records, identities: postcard::from_bytes(rest).unwrap_or_default() }
 }
 
 /// A holder's reply to [`PeerRequest::Flow`].

@@ -1,6 +1,6 @@
 //! The snapshots of the daemon's state that the control task publishes for the admin API.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Instant;
@@ -10,9 +10,9 @@ use phalanx_advertise::Routes;
 use phalanx_config::{ServiceSpec, counted};
 use phalanx_control::TableRanking;
 use phalanx_control::overrides::Overrides;
+use phalanx_flow::MemberId;
 use phalanx_flow::member::Liveness;
-use phalanx_flow::{BackendId, MemberId};
-use phalanx_health::HealthStatusHandle;
+use phalanx_health::{HealthStatusHandle, HealthTable};
 use phalanx_membership::View;
 use phalanx_replication::TransferProgress;
 use phalanx_status::{Lease, Notices, Readiness};
@@ -54,10 +54,8 @@ pub struct Status {
     pub file_config: Arc<FileConfig>,
     /// The overrides that operators have set.
     pub overrides: Arc<Overrides>,
-    /// Health by service and backend.
-    pub health: Arc<HashMap<(String, BackendId), bool>>,
-    /// By service name, whether the service fails open because none of its backends is healthy.
-    pub fail_open: Arc<HashMap<String, bool>>,
+    /// The health of the backends.
+    pub health: Arc<HealthTable>,
     /// The members and backends that have no next hop.
     pub unresolved: Vec<IpAddr>,
     /// The current row table.

@@ -87,11 +87,11 @@ impl ControlDriver {
                 }
             }
             Subject::Backend(service, address) => {
-                let service = self.config.services.iter().find(|one| one.name == *service);
+                let service = self.config.services.iter().find(|one| one.key() == *service);
                 if let Some(service) = service.filter(|_| takes_none && !order.force) {
                     self.refuse_last_backend(service, *address)?;
                 }
-                let name = names::of(&subject);
+                let name = self.describe(&subject);
                 match value {
                     OverrideValue::Weight(weight) if weight > 0 => {
                         format!("{name} now has weight {weight} on all members")
@@ -134,7 +134,7 @@ impl ControlDriver {
         let subject = self
             .subject(order)
             .or_else(|refusal| names::overridden_subject(overrides, now, order).ok_or(refusal))?;
-        let name = names::of(&subject);
+        let name = self.describe(&subject);
         let file = self.file_config.value_of(self.config.member.id, &subject);
         let is_set = overrides.get(now, &subject).is_some();
         if !is_set && file.as_deref() == Some("drain") {
@@ -172,7 +172,7 @@ impl ControlDriver {
             (None, Some(backend)) => {
                 let (service, backend) =
                     names::backend(&self.config.services, order.service.as_deref(), backend)?;
-                Ok(Subject::Backend(service.name.clone(), backend.address))
+                Ok(Subject::Backend(service.key(), backend.address))
             }
             _ => Err(Refusal::Invalid("backend", "specify either a backend or a member".to_owned())),
         }
@@ -182,17 +182,13 @@ impl ControlDriver {
     fn refuse_last_backend(&self, service: &ServiceSpec, address: std::net::IpAddr) -> Result<(), Refusal> {
         let has_other = |healthy: bool| {
             service.backends.iter().any(|one| {
-                let is_healthy = self
-                    .health
-                    .get(&(service.name.clone(), service.backend_id(one)))
-                    .copied()
-                    .unwrap_or(true);
+                let is_healthy = self.health.is_usable(service.key(), service.backend_id(one));
                 one.address != address && one.effective_weight() > 0 && (is_healthy || !healthy)
             })
         };
         let why = match (has_other(true), has_other(false)) {
             (true, _) => return Ok(()),
-            (false, true) => "the others are unhealthy",
+            (false, true) => "the others are unhealthy or not checked yet",
             (false, false) => "no other backend accepts new connections",
         };
         Err(Refusal::Conflict(format!(

@@ -1,6 +1,6 @@
 //! Selects the backends that take new flows, by configuration and health.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -11,34 +11,29 @@ use phalanx_flow::slots::RankedBackend;
 
 use super::ControlDriver;
 use phalanx_config::{BackendSpec, Config, OnFailure, OwnerSite, Protocol, ServiceSpec};
-use phalanx_health::{Candidate, HealthChange, usable_backends};
+use phalanx_health::{Health, HealthChange, HealthTable};
 use phalanx_status::{Severity, notice};
+use tokio::sync::mpsc;
 
-/// Returns the backends for new flows that enter at `site`, and whether the service fails open because none is healthy.
+/// Returns the backends for new flows that enter at `site`.
 pub fn usable_of(
     config: &Config,
     service: &ServiceSpec,
     site: &str,
-    healthy: impl Fn(&BackendId) -> bool,
-) -> (Vec<RankedBackend>, bool) {
-    let ids: Vec<BackendId> = service.backends.iter().map(|backend| service.backend_id(backend)).collect();
-    let candidates: Vec<Candidate> = service
-        .backends
-        .iter()
-        .zip(&ids)
-        .map(|(backend, id)| Candidate { weight: backend.effective_weight(), healthy: healthy(id) })
-        .collect();
-    let mut usable = usable_backends(&candidates);
+    health: &HealthTable,
+) -> Vec<RankedBackend> {
+    let mut usable = health.usable(service);
     if prefers_site(config, service) && !usable.fail_open {
         prefer_local(site, service, &mut usable.weights);
     }
-    let backends = ids
-        .into_iter()
+    service
+        .backends
+        .iter()
+        .map(|backend| service.backend_id(backend))
         .zip(usable.weights)
         .filter(|(_, weight)| *weight > 0)
         .map(|(id, weight)| RankedBackend { id, weight })
-        .collect();
-    (backends, usable.fail_open)
+        .collect()
 }
 
 /// Returns true if the service's new flows prefer backends at their entry site.
@@ -81,17 +76,50 @@ pub fn services(config: &Config) -> Vec<Service> {
 }
 
 impl ControlDriver {
-    /// Reports a change in a backend's health. The caller must then call [`Self::update_backends`].
-    pub(super) fn handle_health(&mut self, change: HealthChange) {
-        let HealthChange { service, backend, healthy, reason } = change;
+    /// Handles a change in a backend's health, and all others that wait in `inbox`, so that the tables are rebuilt once
+    /// when many backends fail together.
+    pub(super) fn handle_health(
+        &mut self,
+        first: HealthChange,
+        inbox: &mut mpsc::UnboundedReceiver<HealthChange>,
+    ) {
+        let mut affects_tables = false;
+        for change in std::iter::once(first).chain(std::iter::from_fn(|| inbox.try_recv().ok())) {
+            // After a start every backend is confirmed in this way. That changes no table, so it can wait.
+            if change.healthy && change.before.is_usable() {
+                self.state.is_health_stale = true;
+            } else {
+                self.report_health(change);
+                affects_tables = true;
+            }
+        }
+        if affects_tables {
+            self.update_backends();
+        }
+    }
+
+    /// Applies deferred changes, and repeats the query about unhealthy backends. Called several times per second.
+    pub(super) fn poll_health(&mut self, now: Instant) {
+        if self.state.is_health_stale {
+            self.update_backends();
+        }
+        self.query_health(now);
+    }
+
+    fn report_health(&self, change: HealthChange) {
+        let HealthChange { service, backend, before, healthy, reason } = change;
+        // The change may have been queued before a reload removed the backend or its check.
+        if self.health.get(service, backend).is_none() {
+            return;
+        }
+        let service = self.service_name(service);
         let name = format!("backend {} of service {service}", backend.ip());
-        let before = self.health.get(&(service.clone(), backend)).copied();
         let (level, state) = match (healthy, before) {
             (true, _) => {
                 tracing::info!(%service, ?backend, healthy, reason, "backend healthy");
                 (ChangeLevel::Info, "is healthy".to_owned())
             }
-            (false, Some(false)) => {
+            (false, Health::Unknown { in_use: false }) => {
                 tracing::warn!(%service, ?backend, healthy, reason, "new backend not healthy yet");
                 (
                     ChangeLevel::Warning,
@@ -106,15 +134,8 @@ impl ControlDriver {
         self.add_to_history(level, &format!("{name} {state}"));
     }
 
-    /// Returns the backends for new flows at this member's site, and whether the service fails open.
-    pub(super) fn usable(&self, service: &ServiceSpec) -> (Vec<RankedBackend>, bool) {
-        self.usable_at(&self.config.member.site, service)
-    }
-
-    fn usable_at(&self, site: &str, service: &ServiceSpec) -> (Vec<RankedBackend>, bool) {
-        usable_of(&self.config, service, site, |id| {
-            self.health.get(&(service.name.clone(), *id)).copied().unwrap_or(true)
-        })
+    fn usable_at(&self, site: &str, service: &ServiceSpec) -> Vec<RankedBackend> {
+        usable_of(&self.config, service, site, &self.health)
     }
 
     /// See [`phalanx_control::Control::set_usable_by_site`].
@@ -123,63 +144,67 @@ impl ControlDriver {
         if !services.iter().any(|service| prefers_site(&self.config, service)) {
             return Vec::new();
         }
-        let at = |site: &String| services.iter().map(|service| self.usable_at(site, service).0).collect();
+        let at = |site: &String| services.iter().map(|service| self.usable_at(site, service)).collect();
         cluster.sites.iter().map(at).collect()
     }
 
-    /// Returns the backends whose flows are evicted: those whose drain deadline has passed, and those that fail their
-    /// checks, unless all do (fail open). A UDP flow can move to another backend. Eviction ends a TCP connection, so a
-    /// failed check causes it only with `on_failure = "reset"`.
-    pub(super) fn failed(&self, service: &ServiceSpec) -> Vec<BackendId> {
+    /// Returns the unhealthy backends whose flows this member would evict. A UDP flow can move to another backend.
+    /// Eviction ends a TCP connection, so a failed check causes it only with `on_failure = "reset"`.
+    fn evictable(&self, service: &ServiceSpec) -> Vec<BackendId> {
         let reset = service.health.as_ref().is_some_and(|health| health.on_failure == OnFailure::Reset);
-        let evict = reset || service.protocol == Protocol::Udp;
-        let mut failed = self.overdue(service);
-        if !evict || self.usable(service).1 {
-            return failed;
+        if !(reset || service.protocol == Protocol::Udp) || !self.health.usable(service).may_evict {
+            return Vec::new();
         }
         let ids = service.backends.iter().map(|backend| service.backend_id(backend));
-        let bad = ids.filter(|id| self.health.get(&(service.name.clone(), *id)) == Some(&false));
-        let bad: Vec<BackendId> = bad.filter(|id| !failed.contains(id)).collect();
-        failed.extend(bad);
+        ids.filter(|id| self.health.is_unhealthy(service.key(), *id)).collect()
+    }
+
+    /// Returns the backends whose flows are evicted: those whose drain deadline has passed, and the evictable ones. TCP
+    /// connections are reset only if the other members agree.
+    fn failed(&self, service: &ServiceSpec) -> Vec<BackendId> {
+        let mut failed = self.overdue(service);
+        for id in self.evictable(service) {
+            let is_agreed = self.state.resets.agreement.is_agreed(&(service.key(), id.ip()));
+            if (is_agreed || service.protocol == Protocol::Udp) && !failed.contains(&id) {
+                failed.push(id);
+            }
+        }
         failed
     }
 
     /// Updates the backend tables from configuration and health. Half-open flows in remapped slots are replicated first.
     pub fn update_backends(&mut self) {
         let now = Instant::now();
-        let statuses = self.checks.statuses().into_iter();
-        self.health =
-            Arc::new(statuses.map(|check| ((check.service, check.backend), check.healthy)).collect());
-        let (usable, open): (Vec<Vec<RankedBackend>>, Vec<bool>) =
-            self.config.services.iter().map(|service| self.usable(service)).unzip();
+        let Config { services, member, .. } = &self.config;
+        self.health = Arc::new(self.health.next(services, self.checks.health()));
+        self.state.is_health_stale = false;
+        let usable: Vec<_> = services.iter().map(|service| self.usable_at(&member.site, service)).collect();
         self.core.set_usable(now, &usable);
         self.core.set_usable_by_site(now, &self.usable_elsewhere());
-        let failed: Vec<Vec<BackendId>> =
-            self.config.services.iter().map(|service| self.failed(service)).collect();
+        let mut to_reset = BTreeSet::new();
+        for service in services.iter().filter(|service| service.protocol == Protocol::Tcp) {
+            to_reset.extend(self.evictable(service).iter().map(|id| (service.key(), id.ip())));
+        }
+        self.state.resets.agreement.handle_unhealthy(now, to_reset);
+        let failed: Vec<Vec<BackendId>> = services.iter().map(|service| self.failed(service)).collect();
         self.core.set_failed(&failed);
-        let names = self.config.services.iter().map(|service| service.name.clone());
-        self.report_fail_open(names.zip(open).collect());
+        self.query_health(now);
+        self.report_fail_open();
     }
 
-    fn report_fail_open(&mut self, fail_open: HashMap<String, bool>) {
+    fn report_fail_open(&mut self) {
         let topic = |service: &str| format!("backends of service {service}");
         let notices = &self.shared.notices;
-        for (service, open) in &fail_open {
-            let before = self.state.fail_open.get(service).copied().unwrap_or_default();
-            if *open && !before {
-                let detail = format!(
-                    "service {service} has no healthy backend, so it fails open and uses all of them; check that the backends are running"
-                );
-                notice!(notices, &topic(service), Severity::Warning, "no healthy backend; failing open", &detail, %service);
-            }
-        }
-        for (service, _) in self.state.fail_open.iter().filter(|(_, open)| **open) {
-            if fail_open.get(service).copied().unwrap_or_default() {
-                continue;
-            }
-            let healthy_backends =
-                self.health.iter().filter(|((name, _), healthy)| name == service && **healthy).count();
-            if healthy_backends == 0 {
+        let open = self.config.services.iter().filter(|service| self.health.fails_open(service.key()));
+        let open: HashMap<_, _> = open.map(|service| (service.key(), service.name.clone())).collect();
+        for (key, service) in
+            self.state.fail_open_reported.iter().filter(|(key, name)| open.get(key) != Some(name))
+        {
+            let healthy_backends = self.health.healthy_backends(*key);
+            if open.contains_key(key) {
+                // The service was renamed, and gets its notice again below.
+                let _ = notices.resolve(&topic(service), &format!("service {service} was renamed"));
+            } else if healthy_backends == 0 {
                 // The service or its health check was removed, or its backends were drained.
                 notices.clear(&topic(service));
             } else if notices
@@ -188,7 +213,13 @@ impl ControlDriver {
                 tracing::info!(%service, healthy_backends, "service recovered");
             }
         }
-        self.state.fail_open = Arc::new(fail_open);
+        for service in open.values() {
+            let detail = format!(
+                "service {service} has no healthy backend, so it fails open and uses all of them; check that the backends are running"
+            );
+            notice!(notices, &topic(service), Severity::Warning, "no healthy backend; failing open", &detail, %service);
+        }
+        self.state.fail_open_reported = open;
     }
 }
 
@@ -218,7 +249,12 @@ mod tests {
             std::net::IpAddr::V4(address) => address.octets()[3],
             std::net::IpAddr::V6(_) => 0,
         };
-        let (usable, _) = usable_of(&config, &config.services[0], site, |id| !bad.contains(&last(id)));
+        let service = &config.services[0];
+        let ids = service.backends.iter().map(|backend| service.backend_id(backend));
+        let unhealthy =
+            ids.filter(|id| bad.contains(&last(id))).map(|id| (service.key(), id, Health::Unhealthy));
+        let usable =
+            usable_of(&config, service, site, &HealthTable::default().next(&config.services, unhealthy));
         usable.iter().map(|backend| (last(&backend.id), backend.weight)).collect()
     }
 

@@ -85,25 +85,18 @@ pub(super) fn overridden_subject(overrides: &Overrides, now: Instant, order: &Or
     let is_match = |subject: &&Subject| match subject {
         Subject::Member(id) => order.member == Some(*id),
         Subject::Backend(service, at) => {
-            Some(*at) == address && order.service.as_ref().is_none_or(|name| name == service)
+            Some(*at) == address
+                && order.service.as_ref().is_none_or(|name| name == overrides.service_name(*service))
         }
     };
     let mut matching = overrides.active(now).map(|(subject, _)| subject).filter(is_match);
     matching.next().filter(|_| matching.next().is_none()).cloned()
 }
 
-/// Formats a subject for messages.
-pub(super) fn of(subject: &Subject) -> String {
-    match subject {
-        Subject::Backend(service, address) => format!("backend {address} of service {service}"),
-        Subject::Member(id) => format!("member {id}"),
-    }
-}
-
 /// Formats a subject as command-line arguments.
-pub(super) fn arguments(subject: &Subject) -> String {
+pub(super) fn arguments(overrides: &Overrides, subject: &Subject) -> String {
     match subject {
-        Subject::Backend(service, address) => format!("{service} {address}"),
+        Subject::Backend(service, address) => format!("{} {address}", overrides.service_name(*service)),
         Subject::Member(id) => format!("--member {id}"),
     }
 }
@@ -164,7 +157,10 @@ mod tests {
     fn removed_subject_is_found_by_its_override() {
         let now = Instant::now();
         let mut overrides = Overrides::default();
-        let subject = Subject::Backend("web".to_owned(), [10, 0, 2, 21].into());
+        let web = services()[0].key();
+        let dns = phalanx_forwarder::ServiceKey { port: 53, ..web };
+        overrides.set_services([(web, "web".to_owned()), (dns, "dns".to_owned())]);
+        let subject = Subject::Backend(web, [10, 0, 2, 21].into());
         let request = |value| OverrideRequest {
             subject: subject.clone(),
             value,
@@ -187,7 +183,7 @@ mod tests {
         let member = OverrideRequest { subject: Subject::Member(3), ..request(OverrideValue::Weight(0)) };
         overrides.set(now, 1000, MemberId(1), member);
         assert_eq!(found(&overrides, order("", None, Some(3))), Some(Subject::Member(3)));
-        let other = Subject::Backend("dns".to_owned(), "10.0.2.21".parse().expect("an address"));
+        let other = Subject::Backend(dns, "10.0.2.21".parse().expect("an address"));
         overrides.set(
             now,
             1000,

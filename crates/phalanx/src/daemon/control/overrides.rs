@@ -19,8 +19,11 @@ use super::names;
 use super::{ControlDriver, PeerRequest, Reply};
 use crate::daemon::file_config::{format_value, with_overrides};
 use crate::daemon::peers::{Peers, is_unsupported};
+use crate::daemon::rpc::with_identities;
 use phalanx_config::{Protocol, ServiceSpec};
-use phalanx_control::overrides::{Due, OverrideRequest, OverrideValue, Overrides, Subject, WireOverride};
+use phalanx_control::overrides::{
+    Due, Merged, OverrideRequest, OverrideValue, Overrides, Subject, WireOverride, WireOverrides,
+};
 
 /// The interval of the periodic exchange, which goes to one peer at a time.
 const EXCHANGE_EVERY: Duration = Duration::from_secs(5);
@@ -28,7 +31,7 @@ const EXCHANGE_EVERY: Duration = Duration::from_secs(5);
 /// The result of an exchange with one member.
 enum SyncResult {
     /// The member has our overrides, and replied with its own.
-    Synced(Vec<WireOverride>),
+    Synced(WireOverrides),
     /// The member's version does not support overrides.
     Unsupported,
     /// The member sent no valid reply.
@@ -40,6 +43,8 @@ pub(super) struct OverrideSync {
     pub(super) overrides: Arc<Overrides>,
     /// Members whose version does not support overrides.
     unsupported: BTreeSet<MemberId>,
+    /// The ignored overrides of version 0.2 that were last logged.
+    unresolved: Vec<(String, IpAddr)>,
     turn: usize,
     synced_at: Option<Instant>,
     results: mpsc::UnboundedSender<SyncResults>,
@@ -55,6 +60,7 @@ impl Default for OverrideSync {
         Self {
             overrides: Arc::default(),
             unsupported: BTreeSet::new(),
+            unresolved: Vec::new(),
             turn: 0,
             synced_at: None,
             results,
@@ -64,6 +70,25 @@ impl Default for OverrideSync {
 }
 
 impl ControlDriver {
+    /// Passes the names of the configured services to the overrides. Call this at the start and after each reload.
+    pub fn name_services(&mut self) {
+        let services = self.config.services.iter().map(|service| (service.key(), service.name.clone()));
+        Arc::make_mut(&mut self.state.exchange.overrides).set_services(services);
+        // Members of version 0.2 match overrides by name, so they need the new names, and theirs may now resolve.
+        let now = Instant::now();
+        self.state.links.keys().for_each(|peer| self.exchange_with(now, *peer));
+    }
+
+    /// Returns a service's name for messages.
+    pub(super) fn service_name(&self, service: phalanx_forwarder::ServiceKey) -> &str {
+        self.state.exchange.overrides.service_name(service)
+    }
+
+    /// Formats a subject for messages.
+    pub(super) fn describe(&self, subject: &Subject) -> String {
+        self.state.exchange.overrides.describe(subject)
+    }
+
     /// Sets an override, sends it to all members, and replies when each has answered or timed out.
     pub(super) fn set_override(&mut self, request: OverrideRequest, mut done: Done, reply: Reply) {
         let now = Instant::now();
@@ -122,13 +147,13 @@ impl ControlDriver {
             match due {
                 Due::Ends => self.report_override(now, &subject),
                 Due::Resets => {
-                    let (service, backend, _) = log_fields(&subject);
+                    let (service, backend, _) = log_fields(&self.state.exchange.overrides, &subject);
                     tracing::info!(
                         service,
                         backend,
                         "drain deadline reached; evicting remaining connections"
                     );
-                    let name = names::of(&subject);
+                    let name = self.describe(&subject);
                     self.add_to_history(
                         Info,
                         &format!("{name} reached its drain deadline; evicting its remaining connections"),
@@ -161,14 +186,21 @@ impl ControlDriver {
         now: Instant,
         members: Vec<MemberId>,
     ) -> impl Future<Output = Vec<(MemberId, SyncResult)>> + use<> {
-        let body = postcard::to_stdvec(&PeerRequest::Overrides(self.state.exchange.overrides.to_wire(now)));
+        let WireOverrides { records, identities } = self.state.exchange.overrides.to_wire(now);
+        let body = postcard::to_stdvec(&(PeerRequest::Overrides(records), identities));
         request_all(self.peers.clone(), members, body.unwrap_or_default())
     }
 
-    /// Merges a peer's overrides, and returns this member's as the reply.
-    pub(super) fn handle_peer_overrides(&mut self, records: Vec<WireOverride>) -> Vec<WireOverride> {
+    /// Merges a peer's overrides, and returns this member's as the reply. `request` is the encoded request.
+    pub(super) fn handle_peer_overrides(
+        &mut self,
+        records: Vec<WireOverride>,
+        request: &[u8],
+    ) -> WireOverrides {
         let now = Instant::now();
-        self.merge_overrides(now, records);
+        let rest =
+            postcard::take_from_bytes::<PeerRequest>(request).map(|(_, rest)| rest).unwrap_or_default();
+        self.merge_overrides(now, with_identities(records, rest));
         self.state.exchange.overrides.to_wire(now)
     }
 
@@ -182,13 +214,24 @@ impl ControlDriver {
         }
     }
 
-    fn merge_overrides(&mut self, now: Instant, records: Vec<WireOverride>) {
-        if records.is_empty() {
+    fn merge_overrides(&mut self, now: Instant, received: WireOverrides) {
+        if received.records.is_empty() {
             return;
         }
         let overrides = Arc::make_mut(&mut self.state.exchange.overrides);
         let before: BTreeSet<Subject> = overrides.active(now).map(|(subject, _)| subject.clone()).collect();
-        let changed = overrides.merge(now, records);
+        let Merged { changed, unresolved } = overrides.merge(now, received);
+        if !unresolved.is_empty() && unresolved != self.state.exchange.unresolved {
+            for (service, backend) in &unresolved {
+                let detail = format!(
+                    "a member of version 0.2 has an override for backend {backend} of service {service}, but this member \
+                     has no service of that name; if the service was renamed, repeat the command on this member"
+                );
+                tracing::warn!(service, %backend, detail, "override for unknown service ignored");
+                self.add_to_history(Warn, &detail);
+            }
+            self.state.exchange.unresolved = unresolved;
+        }
         if changed.is_empty() {
             return;
         }
@@ -224,14 +267,14 @@ impl ControlDriver {
 
     /// Returns the service's backends whose drain deadline has passed.
     pub(super) fn overdue(&self, service: &ServiceSpec) -> Vec<BackendId> {
-        let addresses = self.state.exchange.overrides.overdue(Instant::now(), &service.name).into_iter();
+        let addresses = self.state.exchange.overrides.overdue(Instant::now(), service.key()).into_iter();
         addresses.map(|address| BackendId::new(address, service.method, service.gue_port)).collect()
     }
 
     /// Logs the override that now applies to `subject`, and its author.
     fn report_override(&self, now: Instant, subject: &Subject) {
-        let name = names::of(subject);
-        let (service, backend, member) = log_fields(subject);
+        let name = self.describe(subject);
+        let (service, backend, member) = log_fields(&self.state.exchange.overrides, subject);
         let active = self.state.exchange.overrides.get(now, subject);
         let Some(set) = active.filter(|set| !matches!(set.value, OverrideValue::File)) else {
             tracing::info!(service, backend, member, "override cleared");
@@ -243,19 +286,40 @@ impl ControlDriver {
         self.add_to_history(Info, &format!("{name}: {value}, set by {author} on member {origin}"));
     }
 
+    /// Warns about each override that a reload leaves behind, because its service keeps its name but gets another VIP,
+    /// protocol or port. `old` is the previous configuration.
+    pub(super) fn warn_left_behind(&self, old: &[ServiceSpec]) {
+        let services = &self.config.services;
+        for (subject, _) in self.state.exchange.overrides.active(Instant::now()) {
+            let Subject::Backend(key, backend) = subject else { continue };
+            let Some(ServiceSpec { name: service, .. }) = old.iter().find(|one| one.key() == *key) else {
+                continue;
+            };
+            if services.iter().all(|one| one.key() != *key) && services.iter().any(|one| one.name == *service)
+            {
+                let detail = format!(
+                    "service {service} has a new VIP, protocol or port, so the drain or weight override of backend \
+                     {backend} no longer applies; repeat the command if it is still needed"
+                );
+                tracing::warn!(service, %backend, detail, "override no longer applies");
+                self.add_to_history(Warn, &detail);
+            }
+        }
+    }
+
     /// Warns after a reload about each active override that differs from the file.
     pub(super) fn warn_overridden(&self) {
         for (subject, set) in self.state.exchange.overrides.active(Instant::now()) {
             let Some(file) = self.file_config.value_of(self.config.member.id, subject) else { continue };
             let active = format_value(set.value);
             if file != active {
-                let (service, backend, member) = log_fields(subject);
+                let (service, backend, member) = log_fields(&self.state.exchange.overrides, subject);
                 let detail = format!(
                     "{}: the override ({active}, set by {}) takes precedence over the configuration file ({file}); \
                      clear it with `phalanx undrain {}`",
-                    names::of(subject),
+                    self.describe(subject),
                     set.author,
-                    names::arguments(subject)
+                    names::arguments(&self.state.exchange.overrides, subject)
                 );
                 tracing::warn!(
                     service,
@@ -271,9 +335,14 @@ impl ControlDriver {
 }
 
 /// Returns the log fields `service`, `backend` and `member` of a subject. Those that do not apply are omitted.
-fn log_fields(subject: &Subject) -> (Option<&str>, Option<DisplayValue<IpAddr>>, Option<DisplayValue<u32>>) {
+fn log_fields<'a>(
+    overrides: &'a Overrides,
+    subject: &Subject,
+) -> (Option<&'a str>, Option<DisplayValue<IpAddr>>, Option<DisplayValue<u32>>) {
     match subject {
-        Subject::Backend(service, address) => (Some(service), Some(display(*address)), None),
+        Subject::Backend(service, address) => {
+            (Some(overrides.service_name(*service)), Some(display(*address)), None)
+        }
         Subject::Member(id) => (None, None, Some(display(*id))),
     }
 }
@@ -294,7 +363,10 @@ async fn request_all(peers: Peers, members: Vec<MemberId>, body: Vec<u8>) -> Vec
             let outcome = match peers.request(member, &body).await {
                 // Some older versions finish the stream normally, without a reply.
                 Ok(bytes) if bytes.is_empty() => SyncResult::Unsupported,
-                Ok(bytes) => postcard::from_bytes(&bytes).map_or(SyncResult::NoReply, SyncResult::Synced),
+                Ok(bytes) => postcard::take_from_bytes(&bytes)
+                    .map_or(SyncResult::NoReply, |(records, rest)| {
+                        SyncResult::Synced(with_identities(records, rest))
+                    }),
                 Err(error) if is_unsupported(&error) => SyncResult::Unsupported,
                 Err(_) => SyncResult::NoReply,
             };

@@ -132,7 +132,7 @@ impl ControlDriver {
         }
         let mut services = BTreeMap::new();
         let mut serves_any = false;
-        let fails = self.state.fail_open.values().any(|open| *open);
+        let fails = self.health.any_fails_open();
         // In the common case every backend is reachable, and this scan is skipped.
         if fails || !unresolved.is_empty() {
             let checks = if fails { checks_by_service(&self.checks.statuses()) } else { HashMap::new() };
@@ -141,12 +141,12 @@ impl ControlDriver {
                 let missing = || used().map(|backend| unresolved.get(&backend.address).copied());
                 let no_route =
                     missing().all(|since| since.is_some_and(|since| now - since >= UNREACHABLE_GRACE));
-                let failing = self.state.fail_open.get(&service.name).copied().unwrap_or_default();
+                let failing = self.health.fails_open(service.key());
                 if used().next().is_none() {
                     continue;
                 }
                 if no_route || failing {
-                    let failed = checks.get(&service.name).and_then(|check| check.failing_since);
+                    let failed = checks.get(&service.key()).and_then(|check| check.failing_since);
                     let since = missing().max().flatten().max(failed).unwrap_or(now);
                     services.insert(service.key(), since);
                 } else {
@@ -206,7 +206,7 @@ impl ControlDriver {
             if service.health.is_none() {
                 return Some(0);
             }
-            let last = checks.get(&service.name)?.last_success_at?;
+            let last = checks.get(key)?.last_success_at?;
             Some(now.saturating_duration_since(last).as_micros().div_ceil(1000) as u64)
         };
         Serves {
@@ -227,10 +227,10 @@ struct ServiceChecks {
     failing_since: Option<Instant>,
 }
 
-fn checks_by_service(statuses: &[BackendCheck]) -> HashMap<String, ServiceChecks> {
-    let mut checks: HashMap<String, ServiceChecks> = HashMap::new();
+fn checks_by_service(statuses: &[BackendCheck]) -> HashMap<ServiceKey, ServiceChecks> {
+    let mut checks: HashMap<ServiceKey, ServiceChecks> = HashMap::new();
     for status in statuses {
-        let service = checks.entry(status.service.clone()).or_default();
+        let service = checks.entry(status.service).or_default();
         service.last_success_at = service.last_success_at.max(status.last_success_at);
         service.failing_since = service.failing_since.max(status.failing_since);
     }

@@ -1,6 +1,5 @@
 //! Reloads the configuration of a running member. A reload applies completely or not at all.
 
-use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -11,7 +10,7 @@ use phalanx_membership::KeyRing;
 use super::backends::{services, usable_of};
 use super::{ControlDriver, FileConfig};
 use crate::daemon::membership::Command;
-use phalanx_config::{ClusterConfig, Config, MemberConfig, ServiceSpec};
+use phalanx_config::{ClusterConfig, Config, MemberConfig};
 
 /// Merges the reloadable settings of `new` into `old`. Settings that need a restart keep their old values.
 fn reloaded(old: &Config, new: Config) -> Config {
@@ -44,7 +43,9 @@ impl ControlDriver {
                 "some configuration changes need a restart; all others were applied"
             );
         }
-        self.config = new;
+        let old = std::mem::replace(&mut self.config, new);
+        self.name_services();
+        self.warn_left_behind(&old.services);
         if let Err(error) = self.checks.reload(&self.config) {
             tracing::error!(%error, "cannot reload health checks");
         }
@@ -76,18 +77,8 @@ impl ControlDriver {
             ),
             ..new.clone()
         };
-        // As after `HealthDriver::reload`: checked backends keep their state, and added ones are unhealthy until they
-        // pass a check.
-        let checks = self.checks.statuses();
-        let healthy: HashSet<_> = checks
-            .iter()
-            .filter(|check| check.healthy)
-            .map(|check| (&check.service, check.backend))
-            .collect();
-        let usable = |service: &ServiceSpec| {
-            let is_healthy = |id: &_| service.health.is_none() || healthy.contains(&(&service.name, *id));
-            usable_of(&new, service, &new.member.site, is_healthy).0
-        };
+        let health = self.health.next(&new.services, self.checks.health_after_reload(&new));
+        let usable = |service| usable_of(&new, service, &new.member.site, &health);
         let usable: Vec<_> = new.services.iter().map(usable).collect();
         self.core.reconfigure(now, &services(&new), &usable)?;
         Ok(keys)

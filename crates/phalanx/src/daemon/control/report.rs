@@ -127,7 +127,6 @@ impl ControlDriver {
             file_config: Arc::clone(&self.file_config),
             overrides: Arc::clone(&self.state.exchange.overrides),
             health: Arc::clone(&self.health),
-            fail_open: Arc::clone(&self.state.fail_open),
             unresolved: self.next_hops.unresolved(),
             table: self.core.planner().rows.current(),
             unprotected: self.core.replicator().unprotected() as u64,
@@ -150,7 +149,7 @@ impl ControlDriver {
             Arc::clone(&status.view),
             loss_risks(&status, self.config.member.id),
         );
-        self.vip_inputs.update(Arc::clone(&status.services), Arc::clone(&status.fail_open));
+        self.vip_inputs.update(Arc::clone(&status.services), Arc::clone(&status.health));
         self.shared.status.store(Arc::new(status));
     }
 }

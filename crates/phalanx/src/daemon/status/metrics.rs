@@ -93,7 +93,7 @@ impl Source {
                 let id = service.backend_id(backend);
                 let flows = flows.get(&(service.key(), id)).copied().unwrap_or_default();
                 *flows_to.entry(backend.address).or_default() += flows;
-                let healthy = status.health.get(&(service.name.clone(), id)).copied().unwrap_or(true);
+                let healthy = !status.health.is_unhealthy(service.key(), id);
                 let address = backend.address.to_string();
                 push(&metrics::BACKEND_HEALTHY, &[&service.name, &address], u64::from(healthy));
             }
@@ -109,13 +109,16 @@ impl Source {
                 push(&metrics::BACKEND_BYTES, &labels, bytes);
                 push(&metrics::BACKEND_CONNECTIONS, &labels, connections);
             }
-            let open = status.fail_open.get(&service.name).copied().unwrap_or_default();
+            let open = status.health.fails_open(service.key());
             push(&metrics::SERVICE_FAIL_OPEN, &[&service.name], u64::from(open));
         }
+        let names: BTreeMap<_, _> =
+            status.services.iter().map(|service| (service.key(), &service.name)).collect();
         for check in self.shared.checks.statuses() {
+            let Some(service) = names.get(&check.service) else { continue };
             let address = check.backend.ip().to_string();
-            push(&metrics::HEALTH_CHECKS, &[&check.service, &address, "good"], check.good);
-            push(&metrics::HEALTH_CHECKS, &[&check.service, &address, "bad"], check.bad);
+            push(&metrics::HEALTH_CHECKS, &[service, &address, "good"], check.good);
+            push(&metrics::HEALTH_CHECKS, &[service, &address, "bad"], check.bad);
         }
         samples
     }

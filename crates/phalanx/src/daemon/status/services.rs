@@ -14,6 +14,7 @@ use phalanx_advertise::Candidates;
 use phalanx_config::ServiceSpec;
 use phalanx_control::overrides::Subject;
 use phalanx_forwarder::ServiceKey;
+use phalanx_health::{BackendCheck, Health};
 
 /// The minimum interval between counts of the flows per backend, because each count scans the flow table.
 const BACKEND_FLOWS_EVERY: Duration = Duration::from_secs(2);
@@ -51,36 +52,36 @@ impl Source {
         status: &Status,
         service: &ServiceSpec,
         flows: &BackendFlows,
-        reasons: &HashMap<(String, BackendId), String>,
+        checks: &HashMap<(ServiceKey, BackendId), BackendCheck>,
         candidates: &Candidates,
         traffic: &Readings,
     ) -> ServiceStatus {
-        let health = |id: &BackendId| {
-            if service.health.is_none() {
-                return BackendHealth::Unchecked;
-            }
-            match status.health.get(&(service.name.clone(), *id)) {
-                Some(false) => BackendHealth::Unhealthy,
-                _ => BackendHealth::Healthy,
-            }
-        };
         let key = service.key();
+        let health = |id: &BackendId| match status.health.get(key, *id) {
+            None => BackendHealth::Unchecked,
+            Some(Health::Unknown { .. }) => BackendHealth::Unknown,
+            Some(Health::Healthy) => BackendHealth::Healthy,
+            Some(Health::Unhealthy) => BackendHealth::Unhealthy,
+        };
         let flows_to = |id: &BackendId| flows.get(&(key, *id)).copied().unwrap_or_default();
         let mut backends: Vec<BackendStatus> = service
             .backends
             .iter()
             .map(|backend| {
                 let id = service.backend_id(backend);
+                let failed = checks.get(&(key, id)).filter(|_| status.health.is_unhealthy(key, id));
+                let down_since =
+                    failed.and_then(|check| check.down_since?.duration_since(std::time::UNIX_EPOCH).ok());
                 BackendStatus {
                     address: backend.address,
                     weight: backend.weight,
                     drain: backend.drain,
                     health: health(&id),
-                    reason: reasons.get(&(service.name.clone(), id)).cloned(),
+                    reason: failed.and_then(BackendCheck::reason),
+                    down_since_ms: down_since.map(|time| time.as_millis() as u64),
                     flows: flows_to(&id),
                     traffic: Some(traffic.to(key, id)),
-                    overridden: self
-                        .overridden(status, &Subject::Backend(service.name.clone(), backend.address)),
+                    overridden: self.overridden(status, &Subject::Backend(key, backend.address)),
                 }
             })
             .collect();
@@ -90,6 +91,7 @@ impl Source {
             drain: true,
             health: BackendHealth::Unchecked,
             reason: None,
+            down_since_ms: None,
             flows,
             traffic: Some(traffic.to(key, id)),
             overridden: None,
@@ -102,7 +104,7 @@ impl Source {
             method: phalanx_config::method_name(service.method).to_owned(),
             announcement: self.shared.routes.as_ref().map(|routes| routes.announcement(service.address)),
             answered_by: candidates.elected(service.address).map(|id| id.0),
-            fail_open: status.fail_open.get(&service.name).copied().unwrap_or_default(),
+            fail_open: status.health.fails_open(key),
             traffic: Some(traffic.of(key)),
             backends,
         }
@@ -112,17 +114,14 @@ impl Source {
         let status = self.shared.status.load();
         let flows = self.backend_flows();
         let checks = self.shared.checks.statuses().into_iter();
-        let reasons = checks
-            .filter(|check| !check.healthy && !check.last_bad.is_empty())
-            .map(|check| ((check.service, check.backend), check.last_bad))
-            .collect();
+        let checks = checks.map(|check| ((check.service, check.backend), check)).collect();
         let candidates = Candidates::of(&status.view);
         let traffic = self.traffic.read(self.forwarder.traffic());
         Services {
             services: status
                 .services
                 .iter()
-                .map(|service| self.service_status(&status, service, &flows, &reasons, &candidates, &traffic))
+                .map(|service| self.service_status(&status, service, &flows, &checks, &candidates, &traffic))
                 .collect(),
         }
     }

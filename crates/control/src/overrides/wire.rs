@@ -1,0 +1,49 @@
+//! The form in which members exchange overrides.
+//!
+//! Version 0.2 sends a list of records that identify a service by name. Later versions append a second list with each
+//! record's service identity, which 0.2 ignores as trailing bytes.
+
+use std::net::IpAddr;
+
+use phalanx_forwarder::ServiceKey;
+use serde::{Deserialize, Serialize};
+
+use super::{OverrideValue, Version};
+
+/// All overrides of a member.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
+pub struct WireOverrides {
+    /// The records, in the format of version 0.2.
+    pub records: Vec<WireOverride>,
+    /// One entry per record, which is `None` for a member's record. Empty if the sender runs version 0.2.
+    pub identities: Vec<Option<WireIdentity>>,
+}
+
+/// One override.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct WireOverride {
+    pub(super) subject: WireSubject,
+    pub(super) version: Version,
+    /// The override's value.
+    pub(super) word: OverrideValue,
+    pub(super) author: String,
+    /// The time left until the override expires.
+    pub(super) ends_in_ms: Option<u64>,
+    /// Time left until the connections of a drained backend are reset.
+    pub(super) resets_in_ms: Option<u64>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) enum WireSubject {
+    /// A backend, by its service's name and its address.
+    Backend(String, IpAddr),
+    Member(u32),
+}
+
+/// The service of a backend's record.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct WireIdentity {
+    pub(super) service: ServiceKey,
+    /// The record came from a member of version 0.2, and its service was inferred from the name.
+    pub(super) is_inferred: bool,
+}

@@ -1,0 +1,193 @@
+//! Decides when the connections of an unhealthy backend may be reset (`on_failure = "reset"`).
+//!
+//! A failed check may be this member's own fault, and a reset cannot be undone. The member therefore asks its peers, and
+//! resets only while all that can be asked find the backend unhealthy too. It keeps asking while the backend is
+//! unhealthy, so the agreement can also end.
+//!
+//! This module is sans-io: the caller sends each query to all live peers, and passes their replies back.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::time::{Duration, Instant};
+
+use phalanx_forwarder::ServiceKey;
+use serde::{Deserialize, Serialize};
+
+/// For this long after a backend fails, queries are frequent and a peer that does not reply blocks the agreement. The
+/// peers' checks usually fail within this time, and a peer that is only busy replies.
+const PATIENCE: Duration = Duration::from_secs(3);
+
+/// The interval between queries within [`PATIENCE`].
+const FAST_INTERVAL: Duration = Duration::from_millis(200);
+
+/// The interval between later queries.
+const SLOW_INTERVAL: Duration = Duration::from_secs(1);
+
+/// A backend of a service.
+pub type ServiceBackend = (ServiceKey, IpAddr);
+
+/// A member's opinion of a backend. The order of the variants is the wire format.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Vote {
+    /// The backend fails the member's checks.
+    Unhealthy,
+    /// The backend is healthy, unknown or not checked.
+    NotUnhealthy,
+    /// The member's configuration lacks the backend.
+    Abstain,
+}
+
+/// A peer's reply to a query.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Reply {
+    /// One vote for each backend of the query.
+    Votes(Vec<Vote>),
+    /// The peer's version does not support the query.
+    Unsupported,
+    /// The peer did not reply.
+    Silent,
+}
+
+/// The peers' agreement on each backend that this member would reset.
+#[derive(Debug, Default)]
+pub struct ResetAgreement {
+    backends: BTreeMap<ServiceBackend, Entry>,
+    /// The backends of the query that awaits its replies.
+    pending: Option<Vec<ServiceBackend>>,
+    queried_at: Option<Instant>,
+}
+
+#[derive(Debug)]
+struct Entry {
+    since: Instant,
+    is_agreed: bool,
+}
+
+impl ResetAgreement {
+    /// Returns true if the backend's connections may be reset.
+    pub fn is_agreed(&self, backend: &ServiceBackend) -> bool {
+        self.backends.get(backend).is_some_and(|entry| entry.is_agreed)
+    }
+
+    /// Sets the backends whose connections this member would reset, by its own checks.
+    pub fn handle_unhealthy(&mut self, now: Instant, unhealthy: BTreeSet<ServiceBackend>) {
+        self.backends.retain(|backend, _| unhealthy.contains(backend));
+        for backend in unhealthy {
+            self.backends.entry(backend).or_insert(Entry { since: now, is_agreed: false });
+        }
+    }
+
+    /// Returns the backends to ask all live peers about, if a query is due. [`Self::handle_replies`] must follow.
+    pub fn poll_query(&mut self, now: Instant) -> Option<Vec<ServiceBackend>> {
+        let is_urgent = |entry: &Entry| !entry.is_agreed && now < entry.since + PATIENCE;
+        let interval = if self.backends.values().any(is_urgent) { FAST_INTERVAL } else { SLOW_INTERVAL };
+        if self.backends.is_empty()
+            || self.pending.is_some()
+            || self.queried_at.is_some_and(|at| now < at + interval)
+        {
+            return None;
+        }
+        self.queried_at = Some(now);
+        self.pending = Some(self.backends.keys().copied().collect());
+        self.pending.clone()
+    }
+
+    /// Handles the replies of all queried peers. Returns the backends whose agreement began or ended.
+    pub fn handle_replies(&mut self, now: Instant, replies: &[Reply]) -> Vec<ServiceBackend> {
+        let mut changed = Vec::new();
+        for (index, backend) in self.pending.take().into_iter().flatten().enumerate() {
+            // Replies to a query from before the backend's latest failure do not count.
+            let entry = self.backends.get_mut(&backend).filter(|entry| Some(entry.since) <= self.queried_at);
+            let Some(entry) = entry else { continue };
+            let is_agreed = replies.iter().all(|reply| match reply {
+                Reply::Votes(votes) => matches!(votes.get(index), Some(Vote::Unhealthy | Vote::Abstain)),
+                Reply::Unsupported => true,
+                Reply::Silent => now >= entry.since + PATIENCE,
+            });
+            if std::mem::replace(&mut entry.is_agreed, is_agreed) != is_agreed {
+                changed.push(backend);
+            }
+        }
+        changed
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn backend(last: u8) -> ServiceBackend {
+        (ServiceKey { address: [192, 0, 2, 1].into(), port: 80, protocol: 6 }, [10, 0, 2, last].into())
+    }
+
+    fn failed(now: Instant) -> ResetAgreement {
+        let mut agreement = ResetAgreement::default();
+        agreement.handle_unhealthy(now, [backend(1)].into());
+        agreement
+    }
+
+    /// Runs one query, and returns whether backend 1 may then be reset.
+    fn ask(agreement: &mut ResetAgreement, now: Instant, replies: &[Reply]) -> bool {
+        agreement.poll_query(now).expect("a query is due");
+        agreement.handle_replies(now, replies);
+        agreement.is_agreed(&backend(1))
+    }
+
+    fn vote(vote: Vote) -> Reply {
+        Reply::Votes(vec![vote])
+    }
+
+    #[test]
+    fn every_peer_that_can_be_asked_must_agree() {
+        let now = crate::test_epoch();
+        assert!(!failed(now).is_agreed(&backend(1)), "no peer was asked yet");
+        assert!(ask(&mut failed(now), now, &[]), "a member that is alone decides alone");
+        for (reply, at_first, later) in [
+            (vote(Vote::Unhealthy), true, true),
+            (vote(Vote::Abstain), true, true),
+            (Reply::Unsupported, true, true),
+            (Reply::Silent, false, true),
+            (vote(Vote::NotUnhealthy), false, false),
+            (Reply::Votes(Vec::new()), false, false),
+        ] {
+            let (mut agreement, replies) = (failed(now), [vote(Vote::Unhealthy), reply]);
+            assert_eq!(ask(&mut agreement, now, &replies), at_first, "{replies:?}");
+            assert_eq!(ask(&mut agreement, now + PATIENCE, &replies), later, "{replies:?}");
+        }
+    }
+
+    #[test]
+    fn agreement_is_per_backend_and_can_end() {
+        let now = crate::test_epoch();
+        let mut agreement = failed(now);
+        agreement.handle_unhealthy(now, [backend(1), backend(2)].into());
+        assert!(ask(&mut agreement, now, &[Reply::Votes(vec![Vote::Unhealthy, Vote::NotUnhealthy])]));
+        assert!(!agreement.is_agreed(&backend(2)));
+        assert!(!ask(
+            &mut agreement,
+            now + SLOW_INTERVAL,
+            &[Reply::Votes(vec![Vote::NotUnhealthy, Vote::Unhealthy])]
+        ));
+        agreement.handle_unhealthy(now + SLOW_INTERVAL, BTreeSet::new());
+        assert!(!agreement.is_agreed(&backend(2)));
+        assert_eq!(agreement.poll_query(now + PATIENCE), None);
+    }
+
+    #[test]
+    fn replies_about_an_earlier_failure_are_ignored() {
+        let now = crate::test_epoch();
+        let mut agreement = failed(now);
+        agreement.poll_query(now);
+        let later = now + SLOW_INTERVAL;
+        agreement.handle_unhealthy(later, BTreeSet::new());
+        agreement.handle_unhealthy(later, [backend(1)].into());
+        assert_eq!(agreement.poll_query(later), None, "one query at a time");
+        assert_eq!(agreement.handle_replies(later, &[vote(Vote::Unhealthy)]), []);
+        assert!(ask(&mut agreement, later, &[vote(Vote::Unhealthy)]));
+        assert_eq!(
+            agreement.poll_query(later + FAST_INTERVAL),
+            None,
+            "queries slow down after the agreement"
+        );
+    }
+}

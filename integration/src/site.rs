@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use phalanx::lab::member::{BackendLine, CACHE, ClusterFile, SITE};
-use phalanx::lab::world::{Host, INNER_MTU, Topology, World, WorldOptions};
+use phalanx::lab::services::NAME;
+use phalanx::lab::world::{Host, INNER_MTU, INTERFACE, Topology, World, WorldOptions};
 use phalanx_forwarder::ForwarderKind;
 use tempfile::TempDir;
 
@@ -43,6 +44,8 @@ pub fn cluster_file(world: &World) -> ClusterFile {
         cache: CACHE.to_owned(),
         method: "l2".to_owned(),
         service: world.service(),
+        name: NAME.to_owned(),
+        added_services: Vec::new(),
         backends: world.backends.iter().map(backend).collect(),
         site: SITE.to_owned(),
         profile: "lan",
@@ -50,6 +53,7 @@ pub fn cluster_file(world: &World) -> ClusterFile {
         service_lines: String::new(),
         cluster_lines: String::new(),
         forwarder: ForwarderKind::Rawsock,
+        interfaces: &[INTERFACE],
         forwarder_lines: "max_flows = 65536".to_owned(),
         pin_dir: None,
         protocol: "tcp",

@@ -3,6 +3,8 @@
 use std::fmt;
 use std::time::Duration;
 
+use super::services::ServiceChange;
+
 /// A change or fault that the lab applies.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Action {
@@ -59,6 +61,11 @@ pub enum Action {
     CrashSite(u32),
     /// Routes the packets of a site's clients to another site for the given time.
     Reroute(u32, Duration),
+    /// Cuts the link on which clients' packets reach a member, for the given time. The member still reaches the other
+    /// members and the backends. `None` selects the member that answers ARP for the VIP.
+    CutClientLink(Option<u32>, Duration),
+    /// Changes the services or their health check, and reloads one member after another.
+    ChangeServices(ServiceChange),
 }
 
 /// An action and the time at which it is applied.
@@ -114,6 +121,13 @@ impl fmt::Display for Action {
             Self::Reroute(id, length) => {
                 write!(f, "reroute {id} for {}", humantime::format_duration(*length))
             }
+            Self::CutClientLink(Some(id), length) => {
+                write!(f, "cut client link {id} for {}", humantime::format_duration(*length))
+            }
+            Self::CutClientLink(None, length) => {
+                write!(f, "cut client link for {}", humantime::format_duration(*length))
+            }
+            Self::ChangeServices(change) => f.write_str(change.as_str()),
         }
     }
 }
@@ -146,13 +160,16 @@ impl Action {
             Self::MuteSite(..) => "mute site",
             Self::CrashSite(_) => "crash site",
             Self::Reroute(..) => "reroute",
+            Self::CutClientLink(..) => "cut client link",
+            Self::ChangeServices(change) => change.as_str(),
         }
     }
 
     /// Returns the kind of an action from its [`fmt::Display`] text.
     pub fn kind_of(words: &str) -> Option<&'static str> {
-        const KINDS: [&str; 24] = [
+        const KINDS: [&str; 25] = [
             "kill",
+            "cut client link",
             "cut site",
             "mute site",
             "crash site",
@@ -184,7 +201,7 @@ impl Action {
             "mend all backends" => return Some("mend backend"),
             _ => {}
         }
-        KINDS.into_iter().find(|kind| {
+        KINDS.into_iter().chain(ServiceChange::ALL.map(ServiceChange::as_str)).find(|kind| {
             words.strip_prefix(kind).is_some_and(|rest| rest.is_empty() || rest.starts_with(' '))
         })
     }
@@ -215,6 +232,8 @@ impl Action {
             | Self::Loss(..)
             | Self::FailBackend(_)
             | Self::MendBackend(_)
+            | Self::CutClientLink(..)
+            | Self::ChangeServices(_)
             | Self::Reroute(..) => false,
         }
     }
@@ -256,7 +275,12 @@ mod tests {
             Action::MuteSite(1, length),
             Action::CrashSite(1),
             Action::Reroute(1, length),
-        ] {
+            Action::CutClientLink(None, length),
+            Action::CutClientLink(Some(1), length),
+        ]
+        .into_iter()
+        .chain(ServiceChange::ALL.map(Action::ChangeServices))
+        {
             assert_eq!(Action::kind_of(&action.to_string()), Some(action.kind()), "{action}");
         }
         assert_eq!(Action::kind_of("opening"), None);

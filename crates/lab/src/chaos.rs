@@ -9,6 +9,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use super::action::Action;
+use super::services::{OnFailure, ServiceChange, Services};
 use super::world::Topology;
 
 /// The layout that a schedule is generated for.
@@ -85,6 +86,7 @@ pub struct Schedule {
     backends: BTreeSet<u32>,
     unused: BTreeSet<u32>,
     failing: BTreeSet<u32>,
+    services: Services,
     /// The opening steps, which change the backends. They are stored in reverse order.
     opening: Vec<Step>,
     /// The kinds that have not yet been drawn in the current round.
@@ -115,9 +117,11 @@ enum Kind {
     MuteSite,
     CrashSite,
     Reroute,
+    CutClientLink,
+    Services(ServiceChange),
 }
 
-const KINDS: [Kind; 16] = [
+const KINDS: [Kind; 25] = [
     Kind::Kill,
     Kind::Crash,
     Kind::Pause,
@@ -134,6 +138,15 @@ const KINDS: [Kind; 16] = [
     Kind::DrainBackend,
     Kind::FailBackend,
     Kind::MendBackend,
+    Kind::CutClientLink,
+    Kind::Services(ServiceChange::AddVip),
+    Kind::Services(ServiceChange::AddPort),
+    Kind::Services(ServiceChange::RemoveServices),
+    Kind::Services(ServiceChange::Rename),
+    Kind::Services(ServiceChange::AddCheck),
+    Kind::Services(ServiceChange::AddResetCheck),
+    Kind::Services(ServiceChange::ChangeCheck),
+    Kind::Services(ServiceChange::RemoveCheck),
 ];
 /// Additional kinds for labs with several sites.
 const SITE_KINDS: [Kind; 4] = [Kind::CutSite, Kind::MuteSite, Kind::CrashSite, Kind::Reroute];
@@ -159,6 +172,7 @@ impl Schedule {
             Topology::Lan => 1,
             Topology::Routed => 2,
             Topology::Bgp => 3,
+            Topology::Arp => 4,
         };
         let mut rng = SplitMix64(seed);
         // The number of sites is mixed in only if there are several, which keeps single-site schedules stable.
@@ -176,6 +190,7 @@ impl Schedule {
             backends: (1..=site.backends).collect(),
             unused: BTreeSet::new(),
             failing: BTreeSet::new(),
+            services: Services::new(true),
             opening: Vec::new(),
             due: Vec::new(),
             loss_made: false,
@@ -280,7 +295,12 @@ impl Schedule {
                 unused.insert(number);
                 self.deviates_enough(&unused).then_some(Action::DrainBackend(number))
             }
-            Kind::FailBackend if self.in_use() > 2 && self.failing.is_empty() => {
+            // Without a check the failure has no effect, and a check that resets is meant to break connections.
+            Kind::FailBackend
+                if self.in_use() > 2
+                    && self.failing.is_empty()
+                    && self.services.check() == Some(OnFailure::Keep) =>
+            {
                 let used: Vec<u32> = self.usable();
                 let number = self.rng.pick(&used)?;
                 let failing = BTreeSet::from([number]);
@@ -311,8 +331,26 @@ impl Schedule {
                 let number = self.rng.between(1, self.site.sites.into()) as u32;
                 Some(Action::Reroute(number, seconds(&mut self.rng, 500, 6000)))
             }
+            Kind::CutClientLink if enough => {
+                // With ARP only the answering member receives clients' packets, so it is the usual target.
+                let is_answering = self.site.topology == Topology::Arp && self.rng.between(0, 3) != 0;
+                let id = if is_answering { None } else { Some(self.rng.pick(&owners)?) };
+                Some(Action::CutClientLink(id, seconds(&mut self.rng, 200, 8000)))
+            }
+            Kind::Services(change) => self.allows(change).then_some(Action::ChangeServices(change)),
             _ => None,
         }
+    }
+
+    /// Returns true if a change of the services has an effect now, and is not meant to break connections.
+    fn allows(&self, change: ServiceChange) -> bool {
+        let is_harmless = match change {
+            // In a partition between sites, all members of a site agree that the remote backends are unhealthy.
+            ServiceChange::AddResetCheck => self.failing.is_empty() && self.site.sites == 1,
+            ServiceChange::RemoveCheck => self.failing.is_empty(),
+            _ => true,
+        };
+        is_harmless && self.services.after(change).is_ok()
     }
 
     fn usable(&self) -> Vec<u32> {
@@ -351,6 +389,9 @@ impl Schedule {
             }
             Action::MendBackend(Some(number)) => {
                 self.failing.remove(&number);
+            }
+            Action::ChangeServices(change) => {
+                self.services = self.services.after(change).unwrap_or(self.services)
             }
             _ => {}
         }
@@ -408,10 +449,12 @@ impl Iterator for Schedule {
         };
         let mut actions = vec![first];
         if self.rng.between(0, 99) < SECOND_CHANGE_PERCENT {
-            // The second change does not affect members, and does not undo the first.
+            // The second change does not affect members, and does not undo the first. A change of the services gets none,
+            // because a backend change would run before it, under the previous health check.
             let loss_made = self.loss_made;
             let gentle = |kind: Kind| kind.spares_members() && !(loss_made && kind == Kind::Loss);
             if !is_backend_change(first)
+                && !matches!(first, Action::ChangeServices(_))
                 && let Some(action) = self.draw(gentle)
             {
                 actions.insert(if is_backend_change(action) { 0 } else { 1 }, action);
@@ -485,6 +528,55 @@ mod tests {
         }
     }
 
+    /// Ten minutes have about 120 steps.
+    #[test]
+    fn ten_minutes_cut_client_links_and_make_every_service_change() {
+        for topology in [Topology::Lan, Topology::Routed, Topology::Bgp, Topology::Arp] {
+            for seed in 0..50 {
+                let actions: Vec<Action> =
+                    steps(seed, topology).into_iter().take(100).flat_map(|step| step.actions).collect();
+                for change in ServiceChange::ALL {
+                    assert!(actions.contains(&Action::ChangeServices(change)), "seed {seed}: no {change:?}");
+                }
+                assert!(
+                    actions.iter().any(|action| matches!(action, Action::CutClientLink(..))),
+                    "seed {seed}"
+                );
+            }
+        }
+    }
+
+    #[test]
+    fn answering_member_is_the_usual_target_only_with_arp() {
+        let targets = |topology| {
+            let actions = steps(1, topology).into_iter().flat_map(|step| step.actions);
+            let cuts = actions.filter_map(|action| match action {
+                Action::CutClientLink(id, _) => Some(id),
+                _ => None,
+            });
+            cuts.partition::<Vec<_>, _>(Option::is_none)
+        };
+        let (answering, named) = targets(Topology::Arp);
+        assert!(answering.len() > named.len(), "{answering:?}, {named:?}");
+        assert_eq!(targets(Topology::Lan).0, []);
+    }
+
+    #[test]
+    fn backends_fail_only_under_a_check_that_keeps_connections() {
+        for seed in 0..200 {
+            let (mut services, mut is_failing) = (Services::new(true), false);
+            for action in steps(seed, Topology::Arp).into_iter().flat_map(|step| step.actions) {
+                match action {
+                    Action::ChangeServices(change) => services = services.after(change).unwrap(),
+                    Action::FailBackend(_) => is_failing = true,
+                    Action::MendBackend(_) => is_failing = false,
+                    _ => {}
+                }
+                assert!(!is_failing || services.check() == Some(OnFailure::Keep), "seed {seed}: {action}");
+            }
+        }
+    }
+
     const SITES: ChaosSite = ChaosSite { sites: 3, members: 6, ..site(Topology::Routed) };
 
     #[test]
@@ -493,7 +585,8 @@ mod tests {
             let steps: Vec<Step> = Schedule::new(seed, SITES).take(100).collect();
             let kinds: BTreeSet<&str> =
                 steps.iter().flat_map(|step| &step.actions).map(Action::kind).collect();
-            assert_eq!(kinds.len(), KINDS.len() + SITE_KINDS.len(), "seed {seed}: only {kinds:?}");
+            assert!(!kinds.contains("add reset check"), "seed {seed}");
+            assert_eq!(kinds.len(), KINDS.len() - 1 + SITE_KINDS.len(), "seed {seed}: only {kinds:?}");
         }
     }
 

@@ -2,6 +2,7 @@
 
 use super::action::Action;
 use super::report::Report;
+use super::services::ServiceChange;
 use super::svg::{AXIS, BAD, DARK, GOOD, GREY, GRID, INK, PALE, Svg, thousands};
 
 const WIDTH: f64 = 1200.0;
@@ -21,9 +22,10 @@ const ROWS: [&str; 5] = ["crash, pause", "partition", "join, leave", "reload, lo
 fn row(kind: &str) -> usize {
     match kind {
         "kill" | "crash" | "pause" | "restart" => 0,
-        "partition" | "split" => 1,
+        "partition" | "split" | "cut client link" => 1,
         "join" | "leave" | "drain" | "undrain" => 2,
         "reload" | "loss" => 3,
+        _ if ServiceChange::ALL.iter().any(|change| change.as_str() == kind) => 3,
         _ => 4,
     }
 }

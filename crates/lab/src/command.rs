@@ -10,6 +10,7 @@ use phalanx_forwarder::ForwarderKind;
 
 use super::action::{Action, Event};
 use super::scenario::{self, ScenarioArgs};
+use super::services::ServiceChange;
 use super::world::{CLIENT_MTU, INNER_MTU, MAX_SITES, Topology};
 use super::{LabOptions, chart, member, print_error, privilege, run};
 
@@ -69,7 +70,8 @@ pub struct LabArgs {
     /// Length of the run once all long-lived connections are open; default: until 10 s after the last event.
     #[arg(long, value_parser = humantime::parse_duration)]
     duration: Option<Duration>,
-    /// Time that the router takes to detect a dead next hop. With --topology bgp, BIRD detects it instead.
+    /// Time that the router takes to detect a dead next hop. With --topology bgp, BIRD detects it instead, and
+    /// with --topology arp the members do.
     #[arg(long, default_value = "300ms", value_parser = humantime::parse_duration)]
     router_detect: Duration,
     /// MTU between members and backends; 1500 leaves no room for encapsulation, so hand-offs are fragmented.
@@ -189,7 +191,6 @@ impl LabArgs {
             },
         };
         let fragment = self.filter_icmp && self.server_mss.is_none();
-        let fails = |event: &Event| matches!(event.action, Action::FailBackend(_));
         let options = LabOptions {
             topology: match self.topology {
                 Topology::Lan if self.sites > 1 => Topology::Routed,
@@ -227,7 +228,7 @@ impl LabArgs {
             udp: false,
             log_level: self.log_level.clone(),
             chaos: None,
-            health_checks: self.health_checks || events.iter().any(fails),
+            health_checks: self.health_checks || needs_initial_check(&events),
             events,
             direct: self.direct,
             traffic: true,
@@ -242,6 +243,17 @@ impl LabArgs {
             None => options,
         })
     }
+}
+
+/// Returns true if an event depends on a health check that no earlier event has added.
+fn needs_initial_check(events: &[Event]) -> bool {
+    let needs_check = |event: &Event| match event.action {
+        Action::ChangeServices(ServiceChange::AddCheck | ServiceChange::AddResetCheck) => Some(false),
+        Action::ChangeServices(ServiceChange::ChangeCheck | ServiceChange::RemoveCheck)
+        | Action::FailBackend(_) => Some(true),
+        _ => None,
+    };
+    events.iter().find_map(needs_check).unwrap_or_default()
 }
 
 /// The result of `phalanx lab`.
@@ -358,6 +370,18 @@ mod tests {
         assert_eq!(options.duration(), Duration::from_secs(15));
         assert_eq!(options.events.len(), 2);
         assert_eq!(options.events[1].action, Action::Kill(2));
+    }
+
+    #[test]
+    fn each_service_change_has_a_flag() {
+        for change in ServiceChange::ALL {
+            let flag = format!("--{}", change.as_str().replace(' ', "-"));
+            let options = options(&[&flag, "1s"]).unwrap();
+            assert_eq!(options.events[0].action, Action::ChangeServices(change));
+            let needs_check = matches!(change, ServiceChange::ChangeCheck | ServiceChange::RemoveCheck);
+            assert_eq!(options.health_checks, needs_check, "{flag}");
+        }
+        assert!(!options(&["--add-check", "1s", "--remove-check", "2s"]).unwrap().health_checks);
     }
 
     #[test]

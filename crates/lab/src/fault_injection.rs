@@ -1,9 +1,10 @@
-//! Injects faults on the members' links: packet loss, isolation of a member, and partitions between members.
+//! Injects faults on the members' links: packet loss, isolation of a member, partitions between members, and the loss
+//! of the client-side link.
 //!
-//! The faults are classic BPF filters in tc's clsact hooks, in both directions, on the router's end of each link. Every
-//! packet passes there as an Ethernet frame, with any topology and forwarder. The member's own packet filter would not
-//! work, because XDP redirects and raw sockets bypass it. This needs no tools or kernel modules beyond those that
-//! members need.
+//! Except for the loss of carrier, the faults are classic BPF filters in tc's clsact hooks, in both directions,
+//! on the router's end of each link. Every packet passes there as an Ethernet frame, with any topology and forwarder.
+//! The member's own packet filter would not work, because XDP redirects and raw sockets bypass it. This needs no tools
+//! or kernel modules beyond those that members need.
 
 use std::net::{IpAddr, Ipv4Addr};
 
@@ -20,6 +21,15 @@ pub enum LinkFault {
     Cut,
     /// Drops all packets between the link's host and these addresses.
     Split(Vec<Ipv4Addr>),
+    /// Takes the router's end of the link down, so that the host loses its carrier.
+    NoCarrier,
+    /// Emulates the loss of the client-side link for a host that has only one link. Packets from the host still pass.
+    NoClients {
+        /// Packets to this VIP are dropped.
+        vip: IpAddr,
+        /// Packets from this BGP peer are dropped, which takes its BFD and BGP sessions down.
+        bgp_peer: Option<IpAddr>,
+    },
 }
 
 /// `TC_ACT_SHOT`, and `TC_ACT_UNSPEC` as a classic program returns it.
@@ -34,6 +44,8 @@ const RANDOM: u32 = (-0x1000_i32 + 56) as u32;
 const ETHER_TYPE: u32 = 12;
 const IPV4_SOURCE: u32 = 26;
 const IPV4_DESTINATION: u32 = 30;
+const IPV6_SOURCE: u32 = 22;
+const IPV6_DESTINATION: u32 = 38;
 
 const fn op(code: u16, jt: u8, jf: u8, k: u32) -> BpfInstruction {
     BpfInstruction { code, jt, jf, k }
@@ -45,11 +57,20 @@ impl LinkFault {
             Self::Loss(_) => 1,
             Self::Cut => 2,
             Self::Split(_) => 3,
+            Self::NoCarrier | Self::NoClients { .. } => 4,
         }
+    }
+
+    /// Returns true if the router's liveness checks of the link's host fail.
+    pub const fn cuts_off_router(&self) -> bool {
+        matches!(self, Self::Cut | Self::NoCarrier | Self::NoClients { .. })
     }
 
     /// Installs the fault on the router's interface `index`.
     pub fn begin(&self, netlink: &mut Netlink, index: u32) -> Result<()> {
+        if *self == Self::NoCarrier {
+            return Ok(netlink.set_down(index)?);
+        }
         netlink.ensure_clsact(index)?;
         let filter = |program| BpfFilter { index, priority: self.priority(), handle: HANDLE, program };
         // Ingress packets come from the member, so the peer is their destination. On egress it is their source.
@@ -59,6 +80,9 @@ impl LinkFault {
 
     /// Removes the fault from the router's interface `index`.
     pub fn end(&self, netlink: &mut Netlink, index: u32) -> Result<()> {
+        if *self == Self::NoCarrier {
+            return Ok(netlink.set_up(index)?);
+        }
         netlink.delete_bpf_filter(index, self.priority(), HANDLE)?;
         Ok(netlink.delete_bpf_filter_on_egress(index, self.priority(), HANDLE)?)
     }
@@ -75,7 +99,16 @@ impl LinkFault {
                     op(RET, 0, 0, DROP),
                 ]
             }
-            Self::Cut => vec![op(RET, 0, 0, DROP)],
+            Self::Cut | Self::NoCarrier => vec![op(RET, 0, 0, DROP)],
+            // With method `l2`, the member's packets to backends are addressed to the VIP too.
+            Self::NoClients { .. } if other == IPV4_DESTINATION => vec![op(RET, 0, 0, PASS)],
+            Self::NoClients { vip, bgp_peer } => {
+                let mut program = drop_address(*vip, IPV4_DESTINATION, IPV6_DESTINATION);
+                program
+                    .extend(bgp_peer.iter().flat_map(|peer| drop_address(*peer, IPV4_SOURCE, IPV6_SOURCE)));
+                program.push(op(RET, 0, 0, PASS));
+                program
+            }
             Self::Split(others) => {
                 let mut program = vec![
                     op(LD_H_ABS, 0, 0, ETHER_TYPE),
@@ -92,6 +125,24 @@ impl LinkFault {
             }
         }
     }
+}
+
+/// Returns instructions that drop a frame with `address` at its family's offset, and otherwise fall through.
+fn drop_address(address: IpAddr, v4_offset: u32, v6_offset: u32) -> Vec<BpfInstruction> {
+    let (ether_type, offset, words) = match address {
+        IpAddr::V4(address) => (0x0800, v4_offset, vec![address.to_bits()]),
+        IpAddr::V6(address) => {
+            (0x86dd, v6_offset, [96, 64, 32, 0].map(|shift| (address.to_bits() >> shift) as u32).to_vec())
+        }
+    };
+    // A mismatch skips the remaining comparisons, of two instructions each, and the return.
+    let skip = |compared: usize| (2 * (words.len() - compared) + 1) as u8;
+    let mut program = vec![op(LD_H_ABS, 0, 0, ETHER_TYPE), op(JEQ, 0, skip(0), ether_type)];
+    for (at, word) in words.iter().enumerate() {
+        program.extend([op(LD_W_ABS, 0, 0, offset + 4 * at as u32), op(JEQ, 0, skip(at + 1), *word)]);
+    }
+    program.push(op(RET, 0, 0, DROP));
+    program
 }
 
 /// Keeps only the IPv4 addresses.
@@ -153,6 +204,30 @@ mod tests {
         assert!((49..=51).contains(&lost), "{lost}");
         assert_eq!(verdict(&LinkFault::Loss(100), IPV4_SOURCE, &frame, u32::MAX - 1), DROP);
         assert_eq!(verdict(&LinkFault::Cut, IPV4_SOURCE, &frame, 0), DROP);
+    }
+
+    #[test]
+    fn lost_client_link_drops_only_packets_from_clients_and_the_bgp_peer() {
+        let [router, member, vip, client] = [1, 2, 3, 9].map(|last| Ipv4Addr::new(10, 0, 1, last));
+        let fault = LinkFault::NoClients { vip: vip.into(), bgp_peer: Some(router.into()) };
+        for (other, from, to, expected) in [
+            (IPV4_SOURCE, client, vip, DROP),
+            (IPV4_SOURCE, router, member, DROP),
+            (IPV4_SOURCE, vip, member, PASS),
+            (IPV4_DESTINATION, client, vip, PASS),
+        ] {
+            assert_eq!(verdict(&fault, other, &frame(0x0800, from, to), 0), expected, "{from} to {to}");
+        }
+        let vip: std::net::Ipv6Addr = "2001:db8::1".parse().unwrap();
+        let fault = LinkFault::NoClients { vip: vip.into(), bgp_peer: None };
+        let mut frame = frame(0x86dd, client, client);
+        frame[38..54].copy_from_slice(&vip.octets());
+        assert_eq!(verdict(&fault, IPV4_SOURCE, &frame, 0), DROP);
+        for at in [12, 38, 53] {
+            let mut other = frame.clone();
+            other[at] ^= 1;
+            assert_eq!(verdict(&fault, IPV4_SOURCE, &other, 0), PASS, "byte {at}");
+        }
     }
 
     #[test]

@@ -29,6 +29,7 @@ pub mod privilege;
 pub mod report;
 pub mod router;
 pub mod scenario;
+pub mod services;
 mod site;
 pub mod svg;
 pub mod traffic;
@@ -43,6 +44,7 @@ pub use action::{Action, Event};
 pub use command::{LabArgs, Outcome, command};
 pub use options::LabOptions;
 pub use report::Report;
+pub use services::ServiceChange;
 pub use site::Lab;
 pub use world::Topology;
 

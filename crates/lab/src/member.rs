@@ -3,7 +3,7 @@
 use std::fmt::Write as _;
 use std::fs::{self, File, OpenOptions};
 use std::io::Write as _;
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::os::unix::process::ExitStatusExt as _;
 use std::path::{Path, PathBuf};
@@ -17,7 +17,7 @@ use phalanx_forwarder::ForwarderKind;
 
 use super::metrics::ADMIN;
 use super::netns::Netns;
-use super::world::{INTERFACE, SERVICE_PORT};
+use super::world::SERVICE_PORT;
 
 /// The settings from which the members' configuration files are generated.
 #[derive(Clone, Debug)]
@@ -34,6 +34,10 @@ pub struct ClusterFile {
     pub method: String,
     /// The VIP.
     pub service: IpAddr,
+    /// The name of the service on that VIP.
+    pub name: String,
+    /// The names and addresses of further services, which have the same settings and backends.
+    pub added_services: Vec<(&'static str, SocketAddr)>,
     /// The backends.
     pub backends: Vec<BackendLine>,
     /// The member's site.
@@ -48,6 +52,8 @@ pub struct ClusterFile {
     pub cluster_lines: String,
     /// The members' forwarder.
     pub forwarder: ForwarderKind,
+    /// The value of `forwarder.interfaces`.
+    pub interfaces: &'static [&'static str],
     /// Extra lines for the `[forwarder]` section.
     pub forwarder_lines: String,
     /// The directory in which the member pins its BPF programs and maps.
@@ -111,19 +117,31 @@ impl ClusterFile {
             text,
             "[cluster]\nname = \"lab\"\nkey_file = \"{}\"\nhash_seed = \"{HASH_SEED}\"\nscoring = \"{}\"\n\
              profile = \"{}\"\nreplication = {}\n{}\n\n\
-             [forwarder]\nkind = \"{}\"\ninterfaces = [\"{INTERFACE}\"]\n{pin_dir}{}\n\n\
-             [admin]\nlisten = \"{ADMIN}\"\n\n[log]\nlevel = \"{}\"\n\n\
-             [[service]]\nname = \"web\"\naddress = \"{}\"\nport = {SERVICE_PORT}\nprotocol = \"{}\"\n\
-             method = \"{}\"\n{}\n",
+             [forwarder]\nkind = \"{}\"\ninterfaces = {:?}\n{pin_dir}{}\n\n\
+             [admin]\nlisten = \"{ADMIN}\"\n\n[log]\nlevel = \"{}\"\n",
             key_file.display(),
             self.scoring,
             self.profile,
             self.replication,
             self.cluster_lines,
             self.forwarder.as_str(),
+            self.interfaces,
             self.forwarder_lines,
             self.log_level,
-            self.service,
+        );
+        self.write_service(&mut text, &self.name, SocketAddr::new(self.service, SERVICE_PORT));
+        for (name, address) in &self.added_services {
+            self.write_service(&mut text, name, *address);
+        }
+        text
+    }
+
+    fn write_service(&self, text: &mut String, name: &str, address: SocketAddr) {
+        let _ = write!(
+            text,
+            "\n[[service]]\nname = \"{name}\"\naddress = \"{}\"\nport = {}\nprotocol = \"{}\"\nmethod = \"{}\"\n{}\n",
+            address.ip(),
+            address.port(),
             self.protocol,
             self.method,
             self.service_lines,
@@ -135,7 +153,6 @@ impl ClusterFile {
                 "\n[[service.backend]]\naddress = \"{address}\"\nweight = {weight}\ndrain = {drain}\n{site}"
             );
         }
-        text
     }
 }
 
@@ -355,6 +372,8 @@ mod tests {
             cache: "off".to_owned(),
             method: "l2".to_owned(),
             service: "192.0.2.1".parse().unwrap(),
+            name: "web".to_owned(),
+            added_services: vec![("other", "192.0.2.2:81".parse().unwrap())],
             backends: vec![BackendLine {
                 number: 1,
                 address: "10.0.1.101".parse().unwrap(),
@@ -368,6 +387,7 @@ mod tests {
             service_lines: "idle_timeout = \"10s\"".to_owned(),
             cluster_lines: String::new(),
             forwarder: ForwarderKind::Rawsock,
+            interfaces: &["eth0", "eth1"],
             forwarder_lines: "max_flows = 100".to_owned(),
             pin_dir: None,
             protocol: "udp",
@@ -387,5 +407,8 @@ mod tests {
         assert_eq!(file["service"][0]["protocol"].as_str(), Some("udp"));
         assert_eq!(file["service"][0]["idle_timeout"].as_str(), Some("10s"));
         assert_eq!(file["service"][0]["backend"][0]["drain"].as_bool(), Some(true));
+        assert_eq!(file["forwarder"]["interfaces"][1].as_str(), Some("eth1"));
+        assert_eq!(file["service"][1]["port"].as_integer(), Some(81));
+        assert_eq!(file["service"][1]["backend"], file["service"][0]["backend"]);
     }
 }

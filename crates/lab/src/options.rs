@@ -8,13 +8,10 @@ use std::time::Duration;
 use phalanx_flow::Method;
 use phalanx_forwarder::ForwarderKind;
 
-use super::action::Event;
+use super::action::{Action, Event};
 use super::member;
+use super::services::Services;
 use super::world::{INNER_MTU, Topology};
-
-/// The lab's servers answer health checks on the service's port.
-const HEALTH_CHECKS: &str =
-    "\n[service.health]\nkind = \"http\"\npath = \"/\"\ninterval = \"1s\"\ntimeout = \"3s\"\n";
 
 /// Longer than a busy machine may delay the other members' replies. A member that gave up and formed its own cluster
 /// could not ask them for records, and would break the connections that deviate from their hashed backend.
@@ -201,11 +198,27 @@ impl LabOptions {
         self.topology == Topology::Bgp && !self.direct
     }
 
-    /// Returns the extra lines for the `[[service]]` section, including the health checks.
-    pub fn service_lines(&self) -> String {
-        let withdrawn = if self.uses_bgp() { WITHDRAWN } else { "" };
-        let health = if self.health_checks || self.uses_bgp() { HEALTH_CHECKS } else { "" };
-        format!("{}{withdrawn}{health}", self.service_lines)
+    /// Returns true if members answer ARP and NDP for the VIP.
+    pub fn uses_arp(&self) -> bool {
+        self.topology == Topology::Arp && !self.direct
+    }
+
+    /// Returns true if the run may change the services.
+    pub fn changes_services(&self) -> bool {
+        self.chaos.is_some()
+            || self.events.iter().any(|event| matches!(event.action, Action::ChangeServices(_)))
+    }
+
+    /// Returns the services at the start.
+    pub fn services(&self) -> Services {
+        Services::new(self.health_checks || self.uses_bgp())
+    }
+
+    /// Returns the extra lines for each `[[service]]` section, including the health check of `services`.
+    pub fn service_lines(&self, services: &Services) -> String {
+        let withdraws = (self.uses_bgp() || self.uses_arp()) && services.check().is_some();
+        let withdrawn = if withdraws { WITHDRAWN } else { "" };
+        format!("{}{withdrawn}{}", self.service_lines, services.check_lines())
     }
 
     /// Turns the run into a chaos run, with idle and half-closed connections and with health checks.

@@ -8,6 +8,7 @@ use anyhow::{Context as _, Result, bail};
 use serde::Deserialize;
 
 use super::action::{Action, Event};
+use super::services::ServiceChange;
 
 /// The default length of a temporary fault.
 const DEFAULT_LENGTH: Duration = Duration::from_secs(5);
@@ -162,12 +163,40 @@ pub struct ScenarioArgs {
     /// Route the packets of a site's clients to another site for a length of time.
     #[arg(long, value_name = "SITE@TIME[+LENGTH]")]
     pub reroute: Vec<When>,
+    /// Cut the link on which clients' packets reach a member, for a length of time (default: 5 s). With --topology arp
+    /// and no ID, cut that of the member that answers ARP.
+    #[arg(long, value_name = "[ID@]TIME[+LENGTH]")]
+    pub cut_client_link: Vec<When>,
+    /// Add a service on a new VIP. Like the other changes of services and checks, this reloads one member after another.
+    #[arg(long, value_name = "TIME")]
+    pub add_vip: Vec<When>,
+    /// Add a service on a new port of the VIP in use.
+    #[arg(long, value_name = "TIME")]
+    pub add_port: Vec<When>,
+    /// Remove the added services.
+    #[arg(long, value_name = "TIME")]
+    pub remove_services: Vec<When>,
+    /// Rename the service that carries the traffic.
+    #[arg(long, value_name = "TIME")]
+    pub rename_service: Vec<When>,
+    /// Add a health check that keeps the connections of an unhealthy backend, or make the existing check keep them.
+    #[arg(long, value_name = "TIME")]
+    pub add_check: Vec<When>,
+    /// Add a health check that resets the connections of an unhealthy backend, or make the existing check reset them.
+    #[arg(long, value_name = "TIME")]
+    pub add_reset_check: Vec<When>,
+    /// Change the path and the interval of the health check.
+    #[arg(long, value_name = "TIME")]
+    pub change_check: Vec<When>,
+    /// Remove the health check.
+    #[arg(long, value_name = "TIME")]
+    pub remove_check: Vec<When>,
 }
 
 impl ScenarioArgs {
     /// Returns the events in chronological order.
     pub fn events(&self) -> Result<Vec<Event>> {
-        let lists: [(&str, &[When]); 24] = [
+        let lists: [(&str, &[When]); 33] = [
             ("kill", &self.kill),
             ("crash", &self.crash),
             ("pause", &self.pause),
@@ -192,6 +221,15 @@ impl ScenarioArgs {
             ("mute-site", &self.mute_site),
             ("crash-site", &self.crash_site),
             ("reroute", &self.reroute),
+            ("cut-client-link", &self.cut_client_link),
+            ("add-vip", &self.add_vip),
+            ("add-port", &self.add_port),
+            ("remove-services", &self.remove_services),
+            ("rename-service", &self.rename_service),
+            ("add-check", &self.add_check),
+            ("add-reset-check", &self.add_reset_check),
+            ("change-check", &self.change_check),
+            ("remove-check", &self.remove_check),
         ];
         let mut events = Vec::new();
         for (name, whens) in lists {
@@ -205,12 +243,18 @@ impl ScenarioArgs {
 }
 
 /// The events that take a length of time.
-const TEMPORARY_EVENTS: [&str; 7] =
-    ["pause", "partition", "split", "loss", "cut-sites", "mute-site", "reroute"];
+const TEMPORARY_EVENTS: [&str; 8] =
+    ["pause", "partition", "split", "loss", "cut-sites", "mute-site", "reroute", "cut-client-link"];
 
 fn event(name: &str, when: When) -> Result<Event> {
     if when.length.is_some() && !TEMPORARY_EVENTS.contains(&name) {
         bail!("{name} takes no duration; the events that do are: {}", TEMPORARY_EVENTS.join(", "));
+    }
+    if let Some(change) = ServiceChange::ALL.into_iter().find(|it| it.as_str().replace(' ', "-") == name) {
+        if when.target.is_some() {
+            bail!("{name} takes no target: give only the time, as in 5s");
+        }
+        return Ok(Event { at: when.at, action: Action::ChangeServices(change) });
     }
     let length = when.length.unwrap_or(DEFAULT_LENGTH);
     let target = when
@@ -244,10 +288,12 @@ fn event(name: &str, when: When) -> Result<Event> {
         "mute-site" => Action::MuteSite(target?, length),
         "crash-site" => Action::CrashSite(target?),
         "reroute" => Action::Reroute(target?, length),
+        "cut-client-link" => Action::CutClientLink(when.target, length),
         _ => bail!(
             "unknown event {name:?}: expected kill, crash, pause, join, leave, restart, upgrade, downgrade, add-backend, \
              drain-backend, crash-backend, fail-backend, mend-backend, reload, enter, partition, split, loss, drain, undrain, \
-             cut-sites, mute-site, crash-site or reroute"
+             cut-sites, mute-site, crash-site, reroute, cut-client-link, add-vip, add-port, remove-services, \
+             rename-service, add-check, add-reset-check, change-check or remove-check"
         ),
     };
     Ok(Event { at: when.at, action })
@@ -332,6 +378,7 @@ mod tests {
             ("[[event]]\nat = \"1s\"\ndo = \"kill\"\ntarget = 1\nwho = 2\n", "who"),
             ("[[event]]\nat = \"1s\"\ndo = \"downgrade\"\n", "needs a target"),
             ("[[event]]\nat = \"1s\"\ndo = \"loss\"\ntarget = 101\n", "1 to 100"),
+            ("[[event]]\nat = \"1s\"\ndo = \"add-vip\"\ntarget = 1\n", "no target"),
         ] {
             let error = format!("{:#}", parse(text).unwrap_err());
             assert!(error.contains(reason), "{error}");

@@ -18,8 +18,9 @@ use super::metrics::{Interest, Scraper};
 use super::pins::Pins;
 use super::report::EventReport;
 use super::router::Routers;
+use super::services::Services;
 use super::traffic::{Counts, Traffic};
-use super::world::{Topology, World, WorldOptions, next_hops};
+use super::world::{CLIENT_INTERFACE, INTERFACE, Topology, World, WorldOptions, next_hops};
 use super::{LabOptions, privilege};
 
 use decapsulator::Decapsulator;
@@ -28,10 +29,12 @@ use directory::Directory;
 mod actions;
 mod broken;
 mod chaos;
+mod client_link;
 mod decapsulator;
 mod deviating;
 mod directory;
 mod progress;
+mod rollout;
 mod run;
 mod site_faults;
 mod summary;
@@ -73,7 +76,10 @@ pub struct Lab {
     options: LabOptions,
     program: PathBuf,
     backends: Vec<BackendLine>,
+    services: Services,
     resumes: Vec<(Instant, u32)>,
+    /// Members that lost their client-side carrier, with the time by which another member must answer for the VIP.
+    failovers: Vec<(Instant, u32)>,
     link_faults: Vec<chaos::ActiveFault>,
     /// Active faults that affect whole sites.
     site_faults: Vec<site_faults::ActiveFault>,
@@ -154,7 +160,7 @@ impl Lab {
         let mut router = Routers::new(&world, options.router_detect)?;
         let birds = options.uses_bgp().then(|| Birds::start(&world, &directory.path)).transpose()?;
         let hops = if options.direct { &world.backends } else { &world.members };
-        for host in hops.iter().filter(|_| birds.is_none()) {
+        for host in hops.iter().filter(|_| birds.is_none() && !options.uses_arp()) {
             router.add(host, host.next_hop(options.ipv6));
         }
         let members = world
@@ -163,7 +169,7 @@ impl Lab {
             .map(|host| Member::new(host.number, host.netns.clone(), &first, &directory.path))
             .collect();
         let scraper = Scraper::start(world.members.iter().map(|host| host.netns.clone()))?;
-        let traffic = options.traffic.then(|| Traffic::new(world.listeners()?)).transpose()?;
+        let traffic = options.traffic.then(|| start_servers(&world, &options)).transpose()?;
         let mut lab = Self {
             members,
             decapsulators: Vec::new(),
@@ -176,7 +182,9 @@ impl Lab {
             world,
             program,
             backends: Vec::new(),
+            services: options.services(),
             resumes: Vec::new(),
+            failovers: Vec::new(),
             link_faults: Vec::new(),
             site_faults: Vec::new(),
             returning: Vec::new(),
@@ -261,6 +269,7 @@ impl Lab {
                     "{count} members found each other in {:.1} s",
                     start.elapsed().as_secs_f64()
                 ));
+                self.wait_until_answered()?;
                 return self.wait_until_advertised();
             }
             self.check_interrupt()?;
@@ -320,6 +329,17 @@ impl Lab {
     }
 
     fn configure_all(&self) -> Result<()> {
+        (0..self.members.len()).try_for_each(|index| self.configure(index))
+    }
+
+    /// Writes the configuration file of the member at `index`.
+    fn configure(&self, index: usize) -> Result<()> {
+        let (member, host) = (&self.members[index], &self.world.members[index]);
+        let member_lines = match self.options.topology {
+            Topology::Bgp => bird::MEMBER_LINES,
+            Topology::Arp => "answer_arp = true\n",
+            Topology::Lan | Topology::Routed => "",
+        };
         let file = ClusterFile {
             seeds: self
                 .world
@@ -333,30 +353,31 @@ impl Lab {
             cache: self.options.cache.clone(),
             method: method_name(self.options.method()).to_owned(),
             service: self.world.service(),
+            name: self.services.name(),
+            added_services: self.services.added(self.world.target()),
             backends: self.backends.clone(),
-            site: member::SITE.to_owned(),
+            site: if self.options.sites > 1 { member::site_name(host.site) } else { member::SITE.to_owned() },
             profile: self.options.profile(),
-            member_lines: if self.birds.is_some() { bird::MEMBER_LINES } else { "" }.to_owned(),
-            service_lines: self.options.service_lines(),
+            member_lines: member_lines.to_owned(),
+            service_lines: self.options.service_lines(&self.services),
             cluster_lines: self.options.cluster_lines(),
             forwarder: self.options.forwarder,
+            interfaces: if host.client_port.is_some() {
+                &[INTERFACE, CLIENT_INTERFACE]
+            } else {
+                &[INTERFACE]
+            },
             forwarder_lines: self.options.forwarder_lines.clone(),
-            pin_dir: None,
+            pin_dir: self.pins.as_ref().map(|pins| pins.of(member.id)),
             protocol: if self.options.udp { "udp" } else { "tcp" },
             log_level: self.options.log_level.clone(),
         };
         let key = self.directory.path.join("cluster.key");
-        self.members.iter().zip(&self.world.members).try_for_each(|(member, host)| {
-            let weight = if self.drained.contains(&member.id) { 0 } else { WEIGHT };
-            let pin_dir = self.pins.as_ref().map(|pins| pins.of(member.id));
-            let several = self.options.sites > 1;
-            let site = if several { member::site_name(host.site) } else { file.site.clone() };
-            let file = ClusterFile { pin_dir, site, ..file.clone() };
-            let text = file.to_toml(member.id, host.v4, weight, &key);
-            // Version 0.1 has no admin socket.
-            let has_admin_socket = self.options.upgrade_from.is_none();
-            member.configure(&if has_admin_socket { member.with_socket(&text) } else { text })
-        })
+        let weight = if self.drained.contains(&member.id) { 0 } else { WEIGHT };
+        let text = file.to_toml(member.id, host.v4, weight, &key);
+        // Version 0.1 has no admin socket.
+        let has_admin_socket = self.options.upgrade_from.is_none();
+        member.configure(&if has_admin_socket { member.with_socket(&text) } else { text })
     }
 
     fn member(&mut self, id: u32) -> Result<(usize, &mut Member)> {
@@ -382,6 +403,7 @@ impl Lab {
                 }
             }
         }
+        self.check_failovers(now)?;
         self.end_link_faults(now)?;
         self.end_site_faults(now);
         self.returning.retain(|(at, _)| *at > now);
@@ -437,6 +459,14 @@ impl Lab {
             sleep(TICK);
         }
     }
+}
+
+fn start_servers(world: &World, options: &LabOptions) -> Result<Traffic> {
+    let mut listeners = world.listeners()?;
+    if options.changes_services() {
+        listeners.extend(world.listeners_for_added_services()?);
+    }
+    Traffic::new(listeners)
 }
 
 const fn method_name(method: Method) -> &'static str {

@@ -25,9 +25,13 @@ use phalanx_netlink::{
 };
 
 use super::netns::Netns;
+use super::services::addable;
 use super::wan::Wan;
 
+mod client_lan;
 mod inter_site;
+
+pub use client_lan::CLIENT_INTERFACE;
 
 /// The interface of every host.
 pub const INTERFACE: &str = "eth0";
@@ -55,6 +59,8 @@ pub enum Topology {
     Routed,
     /// Like lan (or routed, with several sites), but members advertise the VIP over BGP, using BIRD.
     Bgp,
+    /// Like lan, but members have a second link to a client-side LAN, on which they answer ARP and NDP for the VIP.
+    Arp,
 }
 
 impl Topology {
@@ -64,6 +70,7 @@ impl Topology {
             Self::Lan => "lan",
             Self::Routed => "routed",
             Self::Bgp => "bgp",
+            Self::Arp => "arp",
         }
     }
 }
@@ -129,6 +136,8 @@ pub struct Host {
     router_link: u32,
     /// The router's end of the host's veth pair. On a shared segment this is a port of the bridge `router_link`.
     pub port: u32,
+    /// The router's end of a member's link to the client-side LAN, in the arp topology.
+    pub client_port: Option<u32>,
 }
 
 impl Host {
@@ -147,14 +156,19 @@ impl Host {
         NextHop::via(self.router_link, self.address(v6))
     }
 
-    /// Takes the host's link down.
+    /// Takes the host's links down.
     pub fn cut(&self) -> Result<()> {
         let mut netlink = self.netns.netlink()?;
         let index = netlink.link(INTERFACE)?.index;
-        Ok(netlink.set_down(index)?)
+        netlink.set_down(index)?;
+        if self.client_port.is_some() {
+            let index = netlink.link(CLIENT_INTERFACE)?.index;
+            netlink.set_down(index)?;
+        }
+        Ok(())
     }
 
-    /// Brings the host's link up, and restores the addresses and routes that taking it down removed.
+    /// Brings the host's links up, and restores the addresses and routes that taking them down removed.
     pub fn restore(&self) -> Result<()> {
         let mut netlink = self.netns.netlink()?;
         let index = netlink.link(INTERFACE)?.index;
@@ -166,7 +180,7 @@ impl Host {
             route.advmss = self.server_mss;
             netlink.replace_route(&route)?;
         }
-        Ok(())
+        self.restore_client_link()
     }
 }
 
@@ -214,7 +228,7 @@ impl World {
         if !(1..=MAX_SITES).contains(&options.sites) {
             bail!("the lab has 1 to {MAX_SITES} sites, not {}", options.sites);
         }
-        if options.sites > 1 && options.topology == Topology::Lan {
+        if options.sites > 1 && matches!(options.topology, Topology::Lan | Topology::Arp) {
             bail!("several sites need routed links between them: use the routed or bgp topology");
         }
         if let Some(number) = options.reserve_site
@@ -279,6 +293,7 @@ impl World {
         for number in (1..=options.backends).filter(here) {
             backends.push(builder.backend(number)?);
         }
+        builder.client_lan(members)?;
         passes.append(&mut builder.passes);
         Ok(SiteNamespaces { client, router })
     }
@@ -320,6 +335,25 @@ impl World {
             .map(|host| Ok((host.number, host.netns.listen(self.target(), BACKLOG)?)))
             .collect()
     }
+
+    /// Prepares all backends for the services that reloads may add, and returns their listening sockets.
+    pub(crate) fn listeners_for_added_services(&self) -> Result<Vec<(u32, TcpListener)>> {
+        let mut listeners = Vec::new();
+        for host in &self.backends {
+            add_to_loopback(&host.netns, added_vip(self.options.ipv6))?;
+            for address in addable(self.target()) {
+                listeners.push((host.number, host.netns.listen(address, BACKLOG)?));
+            }
+        }
+        Ok(listeners)
+    }
+}
+
+/// Gives a backend a VIP.
+fn add_to_loopback(netns: &Netns, vip: IpAddr) -> Result<()> {
+    let mut netlink = netns.netlink()?;
+    let index = netlink.link("lo")?.index;
+    Ok(netlink.add_address(&Address { index, address: vip, prefix: if vip.is_ipv4() { 32 } else { 128 } })?)
 }
 
 /// Returns a router's next hops for an advertised address.
@@ -343,12 +377,22 @@ fn steer_to_one_cpu(netns: &Netns, number: u32) -> Result<()> {
     netns.sysctl(&[(SETTING, &format!("{mask:x}"))])
 }
 
-/// Returns the VIP, which is in a documentation range (RFC 5737, RFC 3849).
+/// Returns the VIP that carries the traffic.
 const fn service_address(v6: bool) -> IpAddr {
+    vip_subnet(v6, 1)
+}
+
+/// Returns the VIP that a reload may add.
+pub(crate) const fn added_vip(v6: bool) -> IpAddr {
+    vip_subnet(v6, 2)
+}
+
+/// Returns an address in the VIPs' subnet, which is a documentation range (RFC 5737, RFC 3849).
+const fn vip_subnet(v6: bool, host: u8) -> IpAddr {
     if v6 {
-        IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1))
+        IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, host as u16))
     } else {
-        IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1))
+        IpAddr::V4(Ipv4Addr::new(192, 0, 2, host))
     }
 }
 
@@ -384,7 +428,7 @@ impl Builder<'_> {
             // a timeout would move the connection to another next hop, which a real router would not do.
             ("net/core/txrehash", "0"),
         ])?;
-        let link = self.link(&client, "client", CLIENT_MTU)?;
+        let link = self.link(&client, "client", INTERFACE, CLIENT_MTU)?;
         let (v4, v6) = clients_of(self.site);
         self.add_addresses(link, v4(1), 24, v6(1))?;
         let host = Host {
@@ -399,6 +443,7 @@ impl Builder<'_> {
             server_mss: None,
             router_link: link,
             port: link,
+            client_port: None,
         };
         host.restore()?;
         let client = Arc::into_inner(host.netns).context("the client's namespace is shared")?;
@@ -443,21 +488,14 @@ impl Builder<'_> {
             ("net/ipv4/tcp_max_syn_backlog", "65535"),
         ])?;
         steer_to_one_cpu(&netns, number)?;
-        let mut netlink = netns.netlink()?;
-        let loopback = netlink.link("lo")?.index;
-        let service = service_address(self.options.ipv6);
-        netlink.add_address(&Address {
-            index: loopback,
-            address: service,
-            prefix: if service.is_ipv4() { 32 } else { 128 },
-        })?;
+        add_to_loopback(&netns, service_address(self.options.ipv6))?;
         // On a LAN only DSR replies and unencapsulated packets use this link, so it has the client's MTU.
         let mtu = if self.options.has_segment() { CLIENT_MTU } else { self.options.mtu };
         self.host(netns, number, 2, 100, mtu)
     }
 
     fn host(&mut self, netns: Netns, number: u32, subnet: u8, first: u32, mtu: u32) -> Result<Host> {
-        let link = self.link(&netns, netns.name(), mtu)?;
+        let link = self.link(&netns, netns.name(), INTERFACE, mtu)?;
         let number_byte = u8::try_from(number).context("too many hosts")?;
         let (plan_v4, plan_v6, own, router_link) = match self.bridge {
             Some(bridge) => {
@@ -484,16 +522,17 @@ impl Builder<'_> {
             server_mss: self.options.server_mss.filter(|_| subnet == 2),
             router_link,
             port: link,
+            client_port: None,
         };
         host.restore()?;
         Ok(host)
     }
 
-    /// Creates a veth pair from the router to `INTERFACE` in `netns`, and returns the index of the router's end.
-    fn link(&mut self, netns: &Netns, name: &str, mtu: u32) -> Result<u32> {
+    /// Creates a veth pair from the router to `peer` in `netns`, and returns the index of the router's end.
+    fn link(&mut self, netns: &Netns, name: &str, peer: &str, mtu: u32) -> Result<u32> {
         self.netlink.create_veth(&Veth {
             name,
-            peer: INTERFACE,
+            peer,
             peer_netns: Some(netns.as_fd()),
             mtu: Some(mtu),
             mac: None,

@@ -11,6 +11,7 @@ mod each_change;
 mod health;
 mod hosts;
 mod lab_counters;
+mod lab_reloads;
 mod lab_self_test;
 mod lan;
 mod netlink;

@@ -86,6 +86,9 @@ impl Lab {
             Action::Enter(_) if self.birds.is_some() => {
                 bail!("cannot set the entry member: in the bgp topology, BIRD controls the routes");
             }
+            Action::Enter(_) if self.options.uses_arp() => {
+                bail!("cannot set the entry member: in the arp topology, the members elect it");
+            }
             Action::Enter(_) if self.options.sites > 1 => {
                 bail!(
                     "cannot set the entry member: with several sites, packets enter at their client's site; use --reroute instead"
@@ -125,6 +128,8 @@ impl Lab {
             Action::Reroute(number, length) => self.begin_site_fault(SiteFault::Reroute, number, length)?,
             Action::FailBackend(number) => self.set_failing(number, true)?,
             Action::MendBackend(number) => self.set_failing(number, false)?,
+            Action::CutClientLink(id, length) => self.cut_client_link(id, length)?,
+            Action::ChangeServices(change) => self.roll_out(change)?,
         }
         // Update the routers now rather than at the next tick.
         self.poll()

@@ -70,10 +70,7 @@ impl Lab {
             if !self.wait_until_protected()? {
                 break;
             }
-            let delay = Instant::now();
-            while delay.elapsed() < step.delay && !self.is_interrupted() {
-                self.step_and_sample()?;
-            }
+            self.run_for(step.delay)?;
             if self.start.elapsed() + LAST_STEP > duration || self.is_interrupted() {
                 break;
             }
@@ -104,9 +101,8 @@ impl Lab {
             if let Err(error) = self.carry_out(*action) {
                 self.problems.push(format!("cannot {action}: {error:#}"));
             }
-            let done = Instant::now();
-            while is_backend_change(*action) && done.elapsed() < BACKENDS_FIRST && !self.is_interrupted() {
-                self.step_and_sample()?;
+            if is_backend_change(*action) {
+                self.run_for(BACKENDS_FIRST)?;
             }
         }
         Ok(())
@@ -228,6 +224,15 @@ impl Lab {
         unprotected
     }
 
+    /// Keeps the lab running for `length`, or until it is interrupted.
+    pub(super) fn run_for(&mut self, length: Duration) -> Result<()> {
+        let begun = Instant::now();
+        while begun.elapsed() < length && !self.is_interrupted() {
+            self.step_and_sample()?;
+        }
+        Ok(())
+    }
+
     fn step_and_sample(&mut self) -> Result<()> {
         self.step()?;
         let now = Instant::now();
@@ -265,7 +270,7 @@ impl Lab {
         member: Option<u32>,
         length: Duration,
     ) -> Result<()> {
-        for (router, port) in self.ports(member) {
+        for (router, port) in self.ports(&fault, member) {
             fault.begin(&mut router.netlink()?, port)?;
         }
         self.link_faults.push(ActiveFault { until: Instant::now() + length, fault, member });
@@ -277,10 +282,10 @@ impl Lab {
         for at in (0..self.link_faults.len()).rev() {
             if self.link_faults[at].until <= now {
                 let over = self.link_faults.swap_remove(at);
-                if over.fault == LinkFault::Cut {
+                if over.fault.cuts_off_router() {
                     self.returning.extend(over.member.map(|id| (now + SESSION_UP, id)));
                 }
-                for (router, port) in self.ports(over.member) {
+                for (router, port) in self.ports(&over.fault, over.member) {
                     over.fault.end(&mut router.netlink()?, port)?;
                 }
             }
@@ -288,15 +293,19 @@ impl Lab {
         Ok(())
     }
 
-    /// Returns the router-side interface of one member's link, or of all if `None`.
-    fn ports(&self, member: Option<u32>) -> impl Iterator<Item = (&Netns, u32)> {
+    /// Returns the router-side interfaces that a fault affects, of one member's links or of all if `None`.
+    fn ports(&self, fault: &LinkFault, member: Option<u32>) -> Vec<(&Netns, u32)> {
         let hosts = self.world.members.iter().filter(move |host| member.is_none_or(|id| host.number == id));
-        hosts.map(|host| (self.world.router_of(host), host.port))
+        let ports = hosts.flat_map(|host| {
+            let port = (*fault != LinkFault::NoCarrier).then_some(host.port);
+            port.into_iter().chain(host.client_port).map(move |port| (self.world.router_of(host), port))
+        });
+        ports.collect()
     }
 
-    /// Returns true if a member is isolated from the whole network.
+    /// Returns true if a member cannot receive packets from the router.
     pub(super) fn is_cut(link_faults: &[ActiveFault], id: u32) -> bool {
-        link_faults.iter().any(|it| it.fault == LinkFault::Cut && it.member == Some(id))
+        link_faults.iter().any(|it| it.fault.cuts_off_router() && it.member == Some(id))
     }
 
     /// Scrapes more often, because flows stay unreplicated only for fractions of a second.

@@ -70,7 +70,7 @@ impl Lab {
         let mut events: VecDeque<Event> = self.options.events.iter().copied().collect();
         events.make_contiguous().sort_by_key(|event| event.at);
         let duration = self.options.duration();
-        // Later events are postponed by the time that an upgrade takes.
+        // Later events are postponed by the time that an upgrade or a rollout takes.
         let mut later = Duration::ZERO;
         while self.start.elapsed() < duration + later && !self.is_interrupted() {
             while events.front().is_some_and(|event| event.at + later <= self.start.elapsed()) {
@@ -85,7 +85,10 @@ impl Lab {
                 if let Err(error) = self.carry_out(event.action) {
                     self.problems.push(format!("cannot {}: {error:#}", event.action));
                 }
-                if matches!(event.action, Action::Upgrade(_) | Action::Downgrade(_)) {
+                if matches!(
+                    event.action,
+                    Action::Upgrade(_) | Action::Downgrade(_) | Action::ChangeServices(_)
+                ) {
                     later += begun.elapsed();
                 }
             }

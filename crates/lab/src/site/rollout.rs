@@ -1,0 +1,79 @@
+//! Rolls out a change of the services as an operator does: edits one member's file, reloads it, and goes on to the next.
+
+use std::time::{Duration, Instant};
+
+use anyhow::{Result, bail};
+
+use super::super::metrics;
+use super::super::services::ServiceChange;
+use super::Lab;
+
+/// The time between two members' reloads. It is longer than a connection's usual interval, so that most connections
+/// send while the members' configurations differ.
+const BETWEEN_MEMBERS: Duration = Duration::from_millis(500);
+/// The time limit for a member to apply a reload, and for the members to notice that a backend has recovered.
+const APPLIED_WITHIN: Duration = Duration::from_secs(15);
+/// How often the lab queries the members while it waits for them.
+const POLL_PERIOD: Duration = Duration::from_millis(50);
+/// The counter of applied reloads.
+const RELOADS: &str = "phalanx_reloads_total{result=\"done\"}";
+
+impl Lab {
+    /// Applies a change to every member's configuration in turn. Fails if a member does not apply its reload.
+    pub(super) fn roll_out(&mut self, change: ServiceChange) -> Result<()> {
+        let services = self.services.after(change)?;
+        // A backend that was mended a moment ago still counts as unhealthy, and its connections would rightly be reset.
+        if change == ServiceChange::AddResetCheck
+            && self.failing.is_empty()
+            && !self.wait_for(|lab| !lab.has_unhealthy_backend())?
+        {
+            bail!("a backend that passes its checks is still unhealthy after {APPLIED_WITHIN:?}");
+        }
+        self.services = services;
+        let mut late = Vec::new();
+        for index in 0..self.members.len() {
+            // A member that is down, paused or starting cannot confirm its reload.
+            let before = self.scraper.is_ready(index).then(|| self.reloads(index)).flatten();
+            self.configure(index)?;
+            self.members[index].reload()?;
+            let Some(before) = before else { continue };
+            let is_done = |lab: &Self| {
+                !lab.members[index].is_running() || lab.reloads(index).is_some_and(|reloads| reloads > before)
+            };
+            if !self.wait_for(is_done)? {
+                let member = &self.members[index];
+                late.push(format!("member {} did not apply the reload{}", member.id, member.log_tail()));
+            }
+            self.run_for(BETWEEN_MEMBERS)?;
+        }
+        if late.is_empty() { Ok(()) } else { bail!("{}", late.join("; ")) }
+    }
+
+    /// Keeps the lab running until `is_done` or an interrupt. Returns `false` on a timeout.
+    fn wait_for(&mut self, is_done: impl Fn(&Self) -> bool) -> Result<bool> {
+        let begun = Instant::now();
+        while !is_done(self) && !self.is_interrupted() {
+            if begun.elapsed() > APPLIED_WITHIN {
+                return Ok(false);
+            }
+            self.run_for(POLL_PERIOD)?;
+        }
+        Ok(true)
+    }
+
+    fn reloads(&self, index: usize) -> Option<f64> {
+        let (_, text) = metrics::get(&self.world.members[index].netns, "/metrics").ok()?;
+        metrics::samples(&text).find(|(name, _)| *name == RELOADS).map(|(_, value)| value)
+    }
+
+    fn has_unhealthy_backend(&self) -> bool {
+        (0..self.members.len()).filter(|index| self.scraper.is_ready(*index)).any(|index| {
+            let answer = metrics::ask::<serde_json::Value>(&self.world.members[index].netns, "/v1/services");
+            answer.is_none_or(|answer| {
+                let services = answer["services"].as_array().into_iter().flatten();
+                let mut backends = services.filter_map(|service| service["backends"].as_array()).flatten();
+                backends.any(|backend| backend["health"] == "unhealthy")
+            })
+        })
+    }
+}

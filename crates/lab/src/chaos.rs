@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use super::action::Action;
 use super::services::{OnFailure, ServiceChange, Services};
-use super::world::Topology;
+use super::topology::Topology;
 
 /// The layout that a schedule is generated for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

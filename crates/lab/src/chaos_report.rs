@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use serde::Serialize;
 
-use super::report::{EventReport, millis, share};
+use super::event_report::{EventReport, millis, share};
 use super::traffic::{Second, Window, percentile};
 
 /// The report lists at most this many broken connections. A negative control breaks hundreds.

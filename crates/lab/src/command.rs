@@ -11,7 +11,7 @@ use phalanx_forwarder::ForwarderKind;
 use super::action::{Action, Event};
 use super::scenario::{self, ScenarioArgs};
 use super::services::ServiceChange;
-use super::world::{CLIENT_MTU, INNER_MTU, MAX_SITES, Topology};
+use super::topology::{CLIENT_MTU, INNER_MTU, MAX_SITES, Topology};
 use super::{LabOptions, chart, member, print_error, privilege, run};
 
 /// The default number of members in a chaos run: one can be down and another drained while two still own flows.

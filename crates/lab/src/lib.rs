@@ -18,6 +18,7 @@ pub mod chaos;
 pub mod chaos_report;
 pub mod chart;
 mod command;
+mod event_report;
 pub mod fault_injection;
 pub mod hashed_backend;
 pub mod member;
@@ -32,6 +33,7 @@ pub mod scenario;
 pub mod services;
 mod site;
 pub mod svg;
+mod topology;
 pub mod traffic;
 pub mod wan;
 pub mod world;
@@ -46,7 +48,7 @@ pub use options::LabOptions;
 pub use report::Report;
 pub use services::ServiceChange;
 pub use site::Lab;
-pub use world::Topology;
+pub use topology::Topology;
 
 /// Builds the network, runs the scenario and returns the report.
 ///

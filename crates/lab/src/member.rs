@@ -17,7 +17,7 @@ use phalanx_forwarder::ForwarderKind;
 
 use super::metrics::ADMIN;
 use super::netns::Netns;
-use super::world::SERVICE_PORT;
+use super::topology::SERVICE_PORT;
 
 /// The settings from which the members' configuration files are generated.
 #[derive(Clone, Debug)]

@@ -11,7 +11,7 @@ use phalanx_forwarder::ForwarderKind;
 use super::action::{Action, Event};
 use super::member;
 use super::services::Services;
-use super::world::{INNER_MTU, Topology};
+use super::topology::{INNER_MTU, Topology};
 
 /// Longer than a busy machine may delay the other members' replies. A member that gave up and formed its own cluster
 /// could not ask them for records, and would break the connections that deviate from their hashed backend.

@@ -2,13 +2,13 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::time::Duration;
 
 use serde::Serialize;
 
 use super::chaos_report::ChaosReport;
-use super::traffic::{Window, percentile};
-use super::world::Topology;
+pub use super::event_report::EventReport;
+use super::event_report::{millis, share};
+use super::topology::Topology;
 
 /// The result of a run. Serialized it is the output of `--json`.
 #[derive(Clone, Debug, Default, Serialize)]
@@ -75,49 +75,6 @@ pub struct Report {
     pub chaos: Option<ChaosReport>,
 }
 
-/// Measurements from one event to the next.
-#[derive(Clone, Debug, Default, Serialize)]
-pub struct EventReport {
-    /// Seconds since all long-lived connections were open. Negative while they were being opened.
-    pub at_s: f64,
-    /// A description of the event, or "start" for the time before the first event.
-    pub what: String,
-    /// Open connections at the time of the event.
-    pub live: u64,
-    /// The share of deviating connections just before the event. See [`Report::deviating_share`].
-    pub deviating_share: Option<f64>,
-    /// 99th percentile over the connections of their longest gap, in milliseconds.
-    pub stall_p99_ms: Option<f64>,
-    /// The longest gap of any connection, in milliseconds.
-    pub stall_max_ms: Option<f64>,
-    /// The number of connections established.
-    pub connects: u64,
-    /// Median time to connect, in milliseconds.
-    pub connect_p50_ms: Option<f64>,
-    /// 99th percentile of the time to connect, in milliseconds.
-    pub connect_p99_ms: Option<f64>,
-    /// The longest time to connect, in milliseconds.
-    pub connect_max_ms: Option<f64>,
-    /// Connections that broke.
-    pub broken: u64,
-}
-
-impl EventReport {
-    /// Fills in the measurements from the event's window.
-    pub fn measure(&mut self, window: &Window) {
-        let ms = |duration: Option<Duration>| {
-            duration.map(|duration| (duration.as_secs_f64() * 1e6).round() / 1e3)
-        };
-        self.stall_p99_ms = ms(percentile(&window.stalls, 0.99));
-        self.stall_max_ms = ms(window.stalls.last().copied());
-        self.connects = window.connects.len() as u64;
-        self.connect_p50_ms = ms(percentile(&window.connects, 0.5));
-        self.connect_p99_ms = ms(percentile(&window.connects, 0.99));
-        self.connect_max_ms = ms(window.connects.last().copied());
-        self.broken = window.broken;
-    }
-}
-
 impl Report {
     /// Returns the average number of times that a client packet crossed between sites.
     pub fn crossings(&self) -> Option<f64> {
@@ -125,14 +82,6 @@ impl Report {
         let forwarded: u64 = forwarded.into_iter().flatten().sum();
         Some(self.crossed? as f64 / forwarded.max(1) as f64)
     }
-}
-
-pub(super) fn share(value: Option<f64>) -> String {
-    value.map_or_else(|| "-".to_owned(), |value| format!("{:.1} %", value * 100.0))
-}
-
-pub(super) fn millis(value: Option<f64>) -> String {
-    value.map_or_else(|| "-".to_owned(), |value| format!("{value:.1}"))
 }
 
 impl fmt::Display for Report {
@@ -215,7 +164,10 @@ impl fmt::Display for Report {
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use super::*;
+    use crate::traffic::Window;
 
     #[test]
     fn report_ends_with_the_broken_count() {

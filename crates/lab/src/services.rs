@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 
 use anyhow::{Result, ensure};
 
-use super::world::{SERVICE_PORT, added_vip};
+use super::topology::{SERVICE_PORT, added_vip};
 
 /// The initial name of the service that carries the traffic.
 pub const NAME: &str = "web";

@@ -19,6 +19,7 @@ use super::pins::Pins;
 use super::report::EventReport;
 use super::router::Routers;
 use super::services::Services;
+use super::topology::GUE_PORT;
 use super::traffic::{Counts, Traffic};
 use super::world::{CLIENT_INTERFACE, INTERFACE, Topology, World, WorldOptions, next_hops};
 use super::{LabOptions, privilege};
@@ -50,8 +51,6 @@ const LEAVE_TIMEOUT: Duration = Duration::from_millis(1500);
 const SPARE_FILES: u64 = 2048;
 /// Weight of every member and backend.
 const WEIGHT: u32 = 100;
-/// UDP port of method "gue" (the configuration's default).
-pub(crate) const GUE_PORT: u16 = 6080;
 /// Chaos needs this many members and backends, so that two remain when one is removed.
 const MIN_FOR_CHAOS: u32 = 3;
 

@@ -24,7 +24,7 @@ use phalanx_netlink::Tun;
 
 use super::chaos::SplitMix64;
 use super::netns::Netns;
-use super::site::GUE_PORT;
+use super::topology::GUE_PORT;
 
 /// The number of packets that a link queues while the relay waits for a CPU.
 pub(crate) const QUEUE: u32 = 10_000;

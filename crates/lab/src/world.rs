@@ -26,54 +26,17 @@ use phalanx_netlink::{
 
 use super::netns::Netns;
 use super::services::addable;
+use super::topology::{added_vip, service_address};
 use super::wan::Wan;
 
 mod client_lan;
 mod inter_site;
 
+pub use super::topology::{CLIENT_MTU, INNER_MTU, INTERFACE, MAX_HOSTS, MAX_SITES, SERVICE_PORT, Topology};
 pub use client_lan::CLIENT_INTERFACE;
 
-/// The interface of every host.
-pub const INTERFACE: &str = "eth0";
-/// The service's port.
-pub const SERVICE_PORT: u16 = 80;
-/// MTU of the client's link, and the smallest MTU that `--mtu` accepts.
-pub const CLIENT_MTU: u32 = 1500;
-/// The default MTU between members and backends. It leaves room for any encapsulation.
-pub const INNER_MTU: u32 = 1700;
-/// The maximum number of members, and of backends. On a LAN both are numbered within one byte of the address.
-pub const MAX_HOSTS: u32 = 99;
-/// The maximum number of sites.
-pub const MAX_SITES: u32 = 8;
 /// The servers' listen backlog.
 const BACKLOG: i32 = 4096;
-
-/// The network topology.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum, serde::Serialize)]
-#[serde(rename_all = "lowercase")]
-pub enum Topology {
-    /// Members and backends on one segment.
-    #[default]
-    Lan,
-    /// Every member and backend on its own subnet behind the router.
-    Routed,
-    /// Like lan (or routed, with several sites), but members advertise the VIP over BGP, using BIRD.
-    Bgp,
-    /// Like lan, but members have a second link to a client-side LAN, on which they answer ARP and NDP for the VIP.
-    Arp,
-}
-
-impl Topology {
-    /// The topology's name on the command line.
-    pub const fn as_str(self) -> &'static str {
-        match self {
-            Self::Lan => "lan",
-            Self::Routed => "routed",
-            Self::Bgp => "bgp",
-            Self::Arp => "arp",
-        }
-    }
-}
 
 /// The parameters of the network.
 #[derive(Clone, Copy, Debug)]
@@ -375,25 +338,6 @@ fn steer_to_one_cpu(netns: &Netns, number: u32) -> Result<()> {
     let processors = std::thread::available_parallelism().map_or(1, NonZero::get).min(32);
     let mask = 1u32 << (number as usize % processors);
     netns.sysctl(&[(SETTING, &format!("{mask:x}"))])
-}
-
-/// Returns the VIP that carries the traffic.
-const fn service_address(v6: bool) -> IpAddr {
-    vip_subnet(v6, 1)
-}
-
-/// Returns the VIP that a reload may add.
-pub(crate) const fn added_vip(v6: bool) -> IpAddr {
-    vip_subnet(v6, 2)
-}
-
-/// Returns an address in the VIPs' subnet, which is a documentation range (RFC 5737, RFC 3849).
-const fn vip_subnet(v6: bool, host: u8) -> IpAddr {
-    if v6 {
-        IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, host as u16))
-    } else {
-        IpAddr::V4(Ipv4Addr::new(192, 0, 2, host))
-    }
 }
 
 /// Sysctls for every host. They allow asymmetric routing, and make IPv6 addresses usable immediately.

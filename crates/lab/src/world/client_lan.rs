@@ -10,7 +10,8 @@ use std::net::IpAddr;
 use anyhow::{Context as _, Result};
 use phalanx_netlink::Address;
 
-use super::{Builder, Host, Topology, World, vip_subnet};
+use super::{Builder, Host, Topology, World};
+use crate::topology::vip_subnet;
 
 /// A member's interface on the client-side LAN.
 pub const CLIENT_INTERFACE: &str = "eth1";

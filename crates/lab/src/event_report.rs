@@ -1,0 +1,58 @@
+//! The measurements of one event, and the number formats that all reports share.
+
+use std::time::Duration;
+
+use serde::Serialize;
+
+use super::traffic::{Window, percentile};
+
+/// Measurements from one event to the next.
+#[derive(Clone, Debug, Default, Serialize)]
+pub struct EventReport {
+    /// Seconds since all long-lived connections were open. Negative while they were being opened.
+    pub at_s: f64,
+    /// A description of the event, or "start" for the time before the first event.
+    pub what: String,
+    /// Open connections at the time of the event.
+    pub live: u64,
+    /// The share of deviating connections just before the event. See [`Report::deviating_share`].
+    pub deviating_share: Option<f64>,
+    /// 99th percentile over the connections of their longest gap, in milliseconds.
+    pub stall_p99_ms: Option<f64>,
+    /// The longest gap of any connection, in milliseconds.
+    pub stall_max_ms: Option<f64>,
+    /// The number of connections established.
+    pub connects: u64,
+    /// Median time to connect, in milliseconds.
+    pub connect_p50_ms: Option<f64>,
+    /// 99th percentile of the time to connect, in milliseconds.
+    pub connect_p99_ms: Option<f64>,
+    /// The longest time to connect, in milliseconds.
+    pub connect_max_ms: Option<f64>,
+    /// Connections that broke.
+    pub broken: u64,
+}
+
+impl EventReport {
+    /// Fills in the measurements from the event's window.
+    pub fn measure(&mut self, window: &Window) {
+        let ms = |duration: Option<Duration>| {
+            duration.map(|duration| (duration.as_secs_f64() * 1e6).round() / 1e3)
+        };
+        self.stall_p99_ms = ms(percentile(&window.stalls, 0.99));
+        self.stall_max_ms = ms(window.stalls.last().copied());
+        self.connects = window.connects.len() as u64;
+        self.connect_p50_ms = ms(percentile(&window.connects, 0.5));
+        self.connect_p99_ms = ms(percentile(&window.connects, 0.99));
+        self.connect_max_ms = ms(window.connects.last().copied());
+        self.broken = window.broken;
+    }
+}
+
+pub(super) fn share(value: Option<f64>) -> String {
+    value.map_or_else(|| "-".to_owned(), |value| format!("{:.1} %", value * 100.0))
+}
+
+pub(super) fn millis(value: Option<f64>) -> String {
+    value.map_or_else(|| "-".to_owned(), |value| format!("{value:.1}"))
+}

@@ -1,0 +1,64 @@
+//! The lab's topologies, and the addresses, ports and limits that they share.
+
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+
+/// The interface of every host.
+pub const INTERFACE: &str = "eth0";
+/// The service's port.
+pub const SERVICE_PORT: u16 = 80;
+/// MTU of the client's link, and the smallest MTU that `--mtu` accepts.
+pub const CLIENT_MTU: u32 = 1500;
+/// The default MTU between members and backends. It leaves room for any encapsulation.
+pub const INNER_MTU: u32 = 1700;
+/// The maximum number of members, and of backends. On a LAN both are numbered within one byte of the address.
+pub const MAX_HOSTS: u32 = 99;
+/// The maximum number of sites.
+pub const MAX_SITES: u32 = 8;
+/// UDP port of method "gue" (the configuration's default).
+pub(crate) const GUE_PORT: u16 = 6080;
+
+/// The network topology.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum, serde::Serialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Topology {
+    /// Members and backends on one segment.
+    #[default]
+    Lan,
+    /// Every member and backend on its own subnet behind the router.
+    Routed,
+    /// Like lan (or routed, with several sites), but members advertise the VIP over BGP, using BIRD.
+    Bgp,
+    /// Like lan, but members have a second link to a client-side LAN, on which they answer ARP and NDP for the VIP.
+    Arp,
+}
+
+impl Topology {
+    /// The topology's name on the command line.
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Lan => "lan",
+            Self::Routed => "routed",
+            Self::Bgp => "bgp",
+            Self::Arp => "arp",
+        }
+    }
+}
+
+/// Returns the VIP that carries the traffic.
+pub(crate) const fn service_address(v6: bool) -> IpAddr {
+    vip_subnet(v6, 1)
+}
+
+/// Returns the VIP that a reload may add.
+pub(crate) const fn added_vip(v6: bool) -> IpAddr {
+    vip_subnet(v6, 2)
+}
+
+/// Returns an address in the VIPs' subnet, which is a documentation range (RFC 5737, RFC 3849).
+pub(crate) const fn vip_subnet(v6: bool, host: u8) -> IpAddr {
+    if v6 {
+        IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, host as u16))
+    } else {
+        IpAddr::V4(Ipv4Addr::new(192, 0, 2, host))
+    }
+}

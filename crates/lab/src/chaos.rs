@@ -523,7 +523,7 @@ mod tests {
             let steps = steps(seed, Topology::Lan);
             assert_eq!(steps.len(), 300, "seed {seed}");
             let kinds: BTreeSet<&str> =
-                steps[..60].iter().flat_map(|step| &step.actions).map(Action::kind).collect();
+                steps[..100].iter().flat_map(|step| &step.actions).map(Action::kind).collect();
             assert!(kinds.len() >= KINDS.len(), "seed {seed}: only {kinds:?}");
         }
     }

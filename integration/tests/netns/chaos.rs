@@ -6,7 +6,8 @@ use phalanx::lab::{LabOptions, Topology};
 use phalanx_forwarder::ForwarderKind;
 use phalanx_integration::{lossless, lossy, site, without_replication};
 
-const SEED: u64 = 4;
+/// On a LAN and over routed links, its first step after the opening ones kills a member's daemon.
+const SEED: u64 = 3;
 /// Time for about eight steps, including the opening ones that make connections deviate. Each step waits until the
 /// cluster is safe to lose a member, which can take nine seconds on a busy machine.
 const RUN: Duration = Duration::from_secs(40);

@@ -78,10 +78,9 @@ pub(super) fn build_with_known(file: &Path, text: &str, environment: &dyn Enviro
     }
     let mut root = Section::root(&source, document.get_ref());
     let (member, context) = section(&mut root, "member", |section| member(section, environment));
-    let MemberContext { mut host, seeds, site_line } = context;
+    let MemberContext { host, seeds, site_line } = context;
     let cluster = section(&mut root, "cluster", |section| cluster(section, file, environment));
     let forwarder = section(&mut root, "forwarder", |section| forwarder(section, &host, environment));
-    host.is_xdp = forwarder.kind == ForwarderKind::Xdp;
     let mut admin_section = root.section_or_empty("admin");
     let admin = admin(&mut admin_section);
     admin_section.finish();

@@ -27,8 +27,6 @@ pub(super) struct HostChecks<'a> {
     network: Option<&'a dyn Network>,
     /// True if this host lacks `member.address`, so the file is probably meant for another host.
     is_other_host: bool,
-    /// True if the XDP forwarder is configured.
-    pub(super) is_xdp: bool,
     /// Every backend with its line.
     backends: RefCell<Vec<(IpAddr, usize)>>,
 }
@@ -59,7 +57,6 @@ impl<'a> HostChecks<'a> {
             others,
             network,
             is_other_host,
-            is_xdp: false,
             backends: RefCell::default(),
         }
     }
@@ -170,9 +167,6 @@ impl<'a> HostChecks<'a> {
         {
             section.warn(line, FIELD, message);
         }
-        if let Some(message) = self.member_as_backend(network, address, method) {
-            section.warn(line, FIELD, message);
-        }
     }
 
     /// Warns about backends whose address is a VIP, which would create a loop. Call it after all services are read.
@@ -231,25 +225,6 @@ impl<'a> HostChecks<'a> {
                 warn(backend, message);
             }
         }
-    }
-
-    /// Returns a warning if the backend is on a member's host and the forwarding method cannot reach it there.
-    fn member_as_backend(
-        &self,
-        network: &dyn Network,
-        backend: IpAddr,
-        method: Option<Method>,
-    ) -> Option<String> {
-        let is_own = network.route_to(backend).is_some_and(|route| route.kind == RouteKind::Local);
-        if !is_own && !self.others.contains(&backend) {
-            return None;
-        }
-        (self.is_xdp && method == Some(Method::L2)).then(|| {
-            format!(
-                "{backend} is a member, and with forwarder.kind = \"xdp\" method \"l2\" cannot reach a backend on a \
-                 member: use \"ipip\" or \"gue\""
-            )
-        })
     }
 }
 
@@ -400,15 +375,13 @@ mod tests {
     }
 
     #[test]
-    fn member_can_be_a_backend_except_with_xdp_and_l2() {
+    fn member_can_be_a_backend_with_any_forwarder_and_method() {
         let own = ("10.0.2.21", "10.0.1.11");
         assert_eq!(warned(&[own]), "");
 
         let (xdp, l2) = (("interfaces", "kind = \"xdp\"\ninterfaces"), ("\"ipip\"", "\"l2\""));
         let other = [("id = 1", "id = 1\nseeds = [\"10.0.1.12\"]"), ("10.0.2.21", "10.0.1.12")];
-        assert!(warned(&[own, xdp, l2]).contains("10.0.1.11 is a member, and with forwarder.kind"));
-        assert!(warned(&[other[0], other[1], xdp, l2]).contains("10.0.1.12 is a member"));
-        for plain in [&[own, xdp][..], &[own, l2], &[xdp, l2], &[other[0], other[1], l2]] {
+        for plain in [&[own, xdp][..], &[own, l2], &[own, xdp, l2], &[other[0], other[1], xdp, l2]] {
             assert_eq!(warned(plain), "", "{plain:?}");
         }
     }

@@ -76,6 +76,7 @@ const ARROWS: &[(&str, &[&str])] = &[
             "phalanx-admin",
             "phalanx-config",
             "phalanx-flow",
+            "phalanx-forwarder",
             "phalanx-health",
             "phalanx-membership",
             "phalanx-netlink",

@@ -114,6 +114,22 @@ export interface Announcement {
 export interface Services {
   /** The services, in configuration order. */
   services: ServiceStatus[];
+  /** The VIPs of the services, sorted by address. */
+  vips: VipStatus[];
+}
+
+/** One VIP, and the members that advertise it. */
+export interface VipStatus {
+  /** The VIP. */
+  address: string;
+  /** The member that answers ARP or NDP requests for the VIP, or null if none does. */
+  answered_by: number | null;
+  /** The members that advertise the VIP by a route. Members before version 0.3 are not listed. */
+  routed_by: number[];
+  /** True if the responding member advertises the VIP, by ARP, NDP or a route. */
+  advertised: boolean;
+  /** The reason why the responding member does not advertise the VIP, or null if it does. */
+  reason: string | null;
 }
 
 /** One service. */

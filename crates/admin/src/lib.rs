@@ -38,7 +38,7 @@ pub use orders::{Actions, Done, LeaveOrder, Order};
 pub use problem::Problem;
 pub use routes::router;
 pub use source::{AdminSource, FlowQuery};
-pub use types::Announcement;
+pub use types::{Announcement, VipStatus};
 pub use types::{
     BackendHealth, BackendStatus, Change, ChangeLevel, Changes, ErrorBody, Explain, Health, Holder,
     LostMember, MemberStatus, Members, Override, Ranked, ServiceStatus, Services, SiteStatus, Traffic,

@@ -48,6 +48,13 @@ impl AdminSource for Fake {
 
     async fn services(self: Arc<Self>) -> Services {
         Services {
+            vips: vec![crate::VipStatus {
+                address: "192.0.2.1".parse().unwrap(),
+                answered_by: Some(1),
+                routed_by: vec![2],
+                advertised: false,
+                reason: Some("not ready".into()),
+            }],
             services: vec![ServiceStatus {
                 name: "web".into(),
                 address: "192.0.2.1".parse().unwrap(),

@@ -138,6 +138,25 @@ pub struct Announcement {
 pub struct Services {
     /// The services, in configuration order.
     pub services: Vec<ServiceStatus>,
+    /// The VIPs of the services, sorted by address.
+    #[serde(default)]
+    pub vips: Vec<VipStatus>,
+}
+
+/// One VIP, and the members that advertise it.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct VipStatus {
+    /// The VIP.
+    #[schema(value_type = String)]
+    pub address: IpAddr,
+    /// The member that answers ARP or NDP requests for the VIP, or null if none does.
+    pub answered_by: Option<u32>,
+    /// The members that advertise the VIP by a route. Members before version 0.3 are not listed.
+    pub routed_by: Vec<u32>,
+    /// True if the responding member advertises the VIP, by ARP, NDP or a route.
+    pub advertised: bool,
+    /// The reason why the responding member does not advertise the VIP, or null if it does.
+    pub reason: Option<String>,
 }
 
 /// One service.

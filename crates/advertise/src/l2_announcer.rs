@@ -1,21 +1,20 @@
 //! Answers ARP and NDP for the VIPs, so that a LAN needs no ECMP router. This is the job that VRRP usually does.
 //!
 //! ```text
-//!   control ── view ──► ┌────────────────────────┐ ◄── ARP, NDP ────────────── segment
-//!           ◄─ offer ── │ thread "neighbours"    │
-//!   status ── VIPs ───► │  Candidates: election  │ ── replies, announcements ► segment
-//!                       │  Responder: VIP states │
-//!                       └────────────────────────┘
+//!              ── election ──► ┌────────────────────────┐ ◄── ARP, NDP ────────────── segment
+//!   Advertiser                 │ thread "neighbours"    │
+//!              ◄── links ───── │  Responder: VIP states │ ── replies, announcements ► segment
+//!                              └────────────────────────┘
 //! ```
-//! Each member gossips its *offer*, which defines the VIPs it can answer for. All members compute the same ranking from
-//! the offers, and the first member answers. It hands off the packets that it receives as it would those from a router.
+//! The [`Advertiser`] elects one member for each VIP. That member answers, and hands off the packets that it receives
+//! as it would those from a router.
 //!
 //! A dedicated thread keeps replies from waiting for other work.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
@@ -26,21 +25,20 @@ use phalanx_membership::View;
 use phalanx_netlink::{DiscoveryPacket, DiscoverySocket, Family, FrameSender, Netlink, Waker};
 use phalanx_status::ChangeLevel;
 
-use crate::vip_states::{POLL_INTERVAL, UNUSED_VIP, VipEvaluator, VipInputs, VipStates};
+use crate::advertiser::{POLL_INTERVAL, UNUSED_VIP};
+use crate::{Advertisements, Advertiser, Link};
 use phalanx_config::Config;
 use phalanx_status::{Notices, Severity, notice};
 
 mod conflict_detection;
-mod election;
 mod offer;
 mod packets;
 mod responder;
 mod segments;
 
 use conflict_detection::ConflictDetector;
-pub use election::Candidates;
 pub use offer::obstacles;
-use offer::{off_link_warning, offer};
+use offer::off_link_warning;
 use responder::{Election, Responder};
 use segments::Segment;
 
@@ -72,22 +70,22 @@ pub struct L2Announcer {
 #[derive(Default)]
 struct ThreadState {
     view: ArcSwap<View>,
-    /// See [`phalanx_membership::Metadata::answers`].
-    offer: Mutex<Option<Vec<u32>>>,
-    /// Whether this member holds any VIP.
-    holds: AtomicBool,
-    leaving: AtomicBool,
     stop: AtomicBool,
 }
 
 impl L2Announcer {
     /// Starts the thread. Returns `None` unless `member.answer_arp` is set.
-    pub fn start(config: &Config, inputs: Arc<VipInputs>, notices: Notices) -> anyhow::Result<Option<Self>> {
+    pub fn start(
+        config: &Config,
+        advertiser: Arc<Advertiser>,
+        notices: Notices,
+    ) -> anyhow::Result<Option<Self>> {
         if !config.member.answer_arp {
             return Ok(None);
         }
         let socket = DiscoverySocket::open().context("cannot open the ARP and NDP sockets")?;
         let waker = socket.waker();
+        advertiser.wake_on_change(socket.waker());
         let state = Arc::<ThreadState>::default();
         let mut worker = Worker {
             local: config.member.id,
@@ -99,13 +97,12 @@ impl L2Announcer {
             netlink: Netlink::open()?,
             addresses: BTreeSet::new(),
             segments: BTreeMap::new(),
-            view: Arc::default(),
-            candidates: Candidates::default(),
+            advertiser,
+            advertisements: Arc::default(),
             responder: Responder::default(),
             conflicts: ConflictDetector::new(Instant::now()),
         };
-        let thread =
-            std::thread::Builder::new().name("neighbours".to_owned()).spawn(move || worker.run(&inputs))?;
+        let thread = std::thread::Builder::new().name("neighbours".to_owned()).spawn(move || worker.run())?;
         Ok(Some(Self { state, waker, thread: Some(thread) }))
     }
 
@@ -113,19 +110,6 @@ impl L2Announcer {
     pub fn set_view(&self, view: Arc<View>) {
         self.state.view.store(view);
         self.waker.wake();
-    }
-
-    /// Returns the offer to gossip: the hashes of the VIPs that this member cannot answer for, or `None` if it can
-    /// answer for none.
-    pub fn offer(&self) -> Option<Vec<u32>> {
-        self.state.offer.lock().unwrap_or_else(PoisonError::into_inner).clone()
-    }
-
-    /// Withdraws the offer, so that other members take over. Returns true if this member holds any VIP.
-    pub fn withdraw(&self) -> bool {
-        self.state.leaving.store(true, Ordering::Relaxed);
-        self.state.set_offer(None);
-        self.state.holds.load(Ordering::Relaxed)
     }
 }
 
@@ -136,13 +120,6 @@ impl Drop for L2Announcer {
         if let Some(thread) = self.thread.take() {
             let _ = thread.join();
         }
-    }
-}
-
-impl ThreadState {
-    fn set_offer(&self, offer: Option<Vec<u32>>) {
-        let offer = offer.filter(|_| !self.leaving.load(Ordering::Relaxed));
-        *self.offer.lock().unwrap_or_else(PoisonError::into_inner) = offer;
     }
 }
 
@@ -157,35 +134,29 @@ struct Worker {
     /// The VIPs of all services.
     addresses: BTreeSet<IpAddr>,
     segments: BTreeMap<IpAddr, Segment>,
-    /// The view from which `candidates` was computed.
-    view: Arc<View>,
-    candidates: Candidates,
+    advertiser: Arc<Advertiser>,
+    /// The election that `responder` follows.
+    advertisements: Arc<Advertisements>,
     responder: Responder,
     conflicts: ConflictDetector,
 }
 
 impl Worker {
-    fn run(&mut self, inputs: &VipInputs) {
-        let mut evaluator = VipEvaluator::default();
+    fn run(&mut self) {
         let mut poll_at = Instant::now();
         let mut segments_at = poll_at;
         while !self.state.stop.load(Ordering::Relaxed) {
             let now = Instant::now();
             if poll_at <= now {
                 poll_at = now + POLL_INTERVAL;
-                let vip_states = evaluator.evaluate(inputs);
-                let is_new = !vip_states.keys().eq(&self.addresses);
-                if is_new || segments_at <= now {
+                self.advertiser.poll(now);
+                if segments_at <= now {
                     segments_at = now + SEGMENTS_EVERY;
-                    self.refresh_segments(now, vip_states, is_new);
-                }
-                self.state.set_offer(offer(vip_states, &self.segments));
-                if is_new {
-                    self.assign(now);
+                    self.refresh_segments(now);
                 }
                 self.detect_conflicts(now);
             }
-            self.refresh_candidates(now);
+            self.follow_election(now);
             self.receive_packets(now);
             let is_busy = self.announce(now);
             let due = self.responder.poll_timeout().unwrap_or(poll_at).min(poll_at);
@@ -198,14 +169,8 @@ impl Worker {
         }
     }
 
-    /// Finds the segment of each VIP, and updates the socket's filter and multicast groups.
-    fn refresh_segments(&mut self, now: Instant, vip_states: &VipStates, is_new: bool) {
-        if is_new {
-            self.addresses = vip_states.keys().copied().collect();
-            if let Err(error) = self.socket.select(&self.addresses) {
-                tracing::error!(%error, "cannot set the socket filter; ARP and NDP requests for VIPs may be missed");
-            }
-        }
+    /// Finds the segment of each VIP, and updates the socket's multicast groups.
+    fn refresh_segments(&mut self, now: Instant) {
         let found = match segments::find(&mut self.netlink, &self.interfaces, &self.addresses) {
             Ok(found) => found,
             Err(error) => {
@@ -231,6 +196,7 @@ impl Worker {
             // The VIPs may now have a different MAC address.
             self.responder.reannounce(now);
         }
+        self.advertiser.set_links(self.links());
         match off_link_warning(&self.addresses, &self.segments) {
             Some(detail) => {
                 notice!(self.notices, TOPIC, Severity::Warning, "VIP is not on a local subnet", &detail)
@@ -239,20 +205,26 @@ impl Worker {
         }
     }
 
-    fn refresh_candidates(&mut self, now: Instant) {
-        let view = self.state.view.load_full();
-        if Arc::ptr_eq(&view, &self.view) {
+    fn links(&self) -> BTreeMap<IpAddr, Link> {
+        self.segments.keys().map(|address| (*address, Link::Up { unheard: BTreeSet::new() })).collect()
+    }
+
+    fn follow_election(&mut self, now: Instant) {
+        let advertisements = self.advertiser.current();
+        if Arc::ptr_eq(&advertisements, &self.advertisements) {
             return;
         }
-        let candidates = Candidates::of(&view);
-        self.view = view;
-        if candidates == self.candidates {
-            return;
+        if !advertisements.vips().eq(self.addresses.iter().copied()) {
+            self.addresses = advertisements.vips().collect();
+            if let Err(error) = self.socket.select(&self.addresses) {
+                tracing::error!(%error, "cannot set the socket filter; ARP and NDP requests for VIPs may be missed");
+            }
+            self.refresh_segments(now);
         }
-        if candidates.has_newcomers(&self.candidates) {
+        if advertisements.has_newcomers(&self.advertisements) {
             self.responder.reannounce(now);
         }
-        self.candidates = candidates;
+        self.advertisements = advertisements;
         self.assign(now);
     }
 
@@ -262,7 +234,7 @@ impl Worker {
             self.responder.addresses().into_iter().filter(|address| !self.addresses.contains(address));
         let all: Vec<IpAddr> = removed.chain(self.addresses.iter().copied()).collect();
         for address in all {
-            let elected = self.candidates.elected(address).filter(|_| self.addresses.contains(&address));
+            let elected = self.advertisements.elected(address);
             let election = match elected {
                 Some(elected) if elected == self.local => Election::Local,
                 Some(_) => Election::Peer,
@@ -273,7 +245,6 @@ impl Worker {
             self.conflicts = ConflictDetector::new(now);
             self.log_assignment(address, if is_taken { Some(self.local) } else { elected });
         }
-        self.state.holds.store(self.responder.holds(None), Ordering::Relaxed);
     }
 
     /// Logs that `holder` now answers for `vip`, or that no member does, and adds the change to the history.

@@ -1,10 +1,22 @@
 //! Makes VIPs reachable: the [`L2Announcer`] answers ARP and NDP on a LAN, and [`Routes`] installs the kernel routes that
-//! BIRD or FRR advertise. Both compute from [`VipInputs`] which VIPs this member can serve.
+//! BIRD or FRR advertise. Both follow the [`Advertiser`], which decides what this member can advertise
+//! (docs/design/advertising.md).
 
+mod advertisements;
+mod advertiser;
+mod backends;
+mod election;
+mod evaluator;
 mod l2_announcer;
+mod offer;
+mod open_connections;
 mod routes;
-mod vip_states;
+mod vip_state;
 
-pub use l2_announcer::{Candidates, L2Announcer, obstacles};
+pub use advertisements::Advertisements;
+pub use advertiser::{Advertiser, Fetch};
+pub use l2_announcer::{L2Announcer, obstacles};
+pub use offer::Offer;
+pub use open_connections::watch_connections;
 pub use routes::{Routes, WITHDRAWN_FOR};
-pub use vip_states::VipInputs;
+pub use vip_state::Link;

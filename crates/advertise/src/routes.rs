@@ -1,9 +1,7 @@
 //! Installs a kernel route for each advertised VIP, for a routing daemon (BIRD, FRR) to announce.
 //!
 //! ```text
-//!   ready? ────────┐
-//!   all_down ──────┼─► Routes ──► member.route_table ──► BIRD, FRR ──► routers
-//!   leaving ───────┘
+//!   Advertiser ──► Routes ──► member.route_table ──► BIRD, FRR ──► routers
 //! ```
 //! The routes point to a TUN device that this process owns. However the process ends, the kernel removes the device and
 //! its routes, so a dead daemon leaves none behind. No packet uses the routes, because no routing rule refers to their
@@ -18,7 +16,9 @@ use phalanx_admin::{Announcement, ChangeLevel};
 use phalanx_flow::MemberId;
 use phalanx_netlink::{Netlink, NextHop, Route, Tun};
 
-use crate::vip_states::{POLL_INTERVAL, UNUSED_VIP, VipEvaluator, VipInputs, VipStates};
+use crate::advertisements::Advertisements;
+use crate::advertiser::{Advertiser, POLL_INTERVAL, UNUSED_VIP};
+use crate::vip_state::Reason;
 use phalanx_config::Config;
 use phalanx_status::{Notices, Severity, notice};
 
@@ -37,6 +37,9 @@ pub const WITHDRAWN_FOR: Duration = Duration::from_secs(1);
 
 const TOPIC: &str = "VIP routes";
 
+/// Maps each VIP to the reason why it is withdrawn, or to `None` if it should have a route.
+type VipStates = BTreeMap<IpAddr, Option<String>>;
+
 /// The routes of this member. Clones share them.
 #[derive(Clone, Debug)]
 pub struct Routes(Arc<Mutex<Table>>);
@@ -51,12 +54,12 @@ struct Table {
     /// The VIPs that have a route.
     installed: BTreeSet<IpAddr>,
     /// The desired state at the last reconciliation.
-    vip_states: VipStates,
+    vip_states: Arc<VipStates>,
+    /// The source of `vip_states`.
+    advertisements: Arc<Advertisements>,
     /// The VIPs whose route the kernel refused, with the reasons.
     refused: BTreeMap<IpAddr, String>,
     renewed: Instant,
-    /// The member is leaving, and advertises nothing any more.
-    closed: bool,
 }
 
 impl Routes {
@@ -70,35 +73,30 @@ impl Routes {
             table,
             notices,
             installed: BTreeSet::new(),
-            vip_states: VipStates::new(),
+            vip_states: Arc::default(),
+            advertisements: Arc::default(),
             refused: BTreeMap::new(),
             renewed: Instant::now(),
-            closed: false,
         };
         Ok(Some(Self(Arc::new(Mutex::new(table)))))
     }
 
     /// Spawns the task that keeps the routes in step with the member's state. It ends with the runtime.
-    pub fn spawn(self, inputs: Arc<VipInputs>) {
+    pub fn spawn(self, advertiser: Arc<Advertiser>) {
         tokio::spawn(async move {
-            let mut evaluator = VipEvaluator::default();
             loop {
-                self.lock().reconcile(evaluator.evaluate(&inputs), Instant::now());
+                self.update(&advertiser);
                 tokio::time::sleep(POLL_INTERVAL).await;
             }
         });
     }
 
-    /// Withdraws all routes permanently. Returns true if there were any.
-    pub fn withdraw(&self) -> bool {
-        let mut table = self.lock();
-        let is_announced = !table.installed.is_empty();
-        let addresses = table.vip_states.keys().chain(&table.installed);
-        let vip_states =
-            addresses.map(|address| (*address, Some("this member is leaving".to_owned()))).collect();
-        table.reconcile(&vip_states, Instant::now());
-        table.closed = true;
-        is_announced
+    /// Adds and deletes routes now, without waiting for the task.
+    pub fn update(&self, advertiser: &Advertiser) {
+        // Poll under the table's lock, so that an earlier result is never applied after a later one.
+        let (mut table, now) = (self.lock(), Instant::now());
+        table.reconcile(advertiser.poll(now), now);
+        advertiser.set_refused_routes(table.refused.clone());
     }
 
     /// Reports whether a VIP has a route, and the reason if it has none.
@@ -118,14 +116,17 @@ impl Routes {
 }
 
 impl Table {
-    /// Adds and deletes routes to match `vip_states`. The next call retries what fails.
-    fn reconcile(&mut self, vip_states: &VipStates, now: Instant) {
-        if self.closed {
-            return;
+    /// Adds and deletes routes to match `advertisements`. The next call retries what fails.
+    fn reconcile(&mut self, advertisements: Arc<Advertisements>, now: Instant) {
+        if !Arc::ptr_eq(&self.advertisements, &advertisements) {
+            let states = advertisements.vips.iter().map(|(address, vip)| match &vip.route {
+                Some(Ok(()) | Err(Reason::RouteRefused(_))) | None => (*address, None),
+                Some(Err(reason)) => (*address, Some(reason.to_string())),
+            });
+            self.vip_states = Arc::new(states.collect());
+            self.advertisements = advertisements;
         }
-        if self.vip_states != *vip_states {
-            self.vip_states.clone_from(vip_states);
-        }
+        let vip_states = &*Arc::clone(&self.vip_states);
         let wanted = |address: &IpAddr| vip_states.get(address).is_some_and(Option::is_none);
         let is_due = now.saturating_duration_since(self.renewed) >= RENEW_EVERY;
         let count = vip_states.values().filter(|reason| reason.is_none()).count();

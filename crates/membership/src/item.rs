@@ -59,6 +59,19 @@ pub struct Metadata {
     // Encoded after the item, where version 0.1 ignores it.
     #[serde(skip)]
     pub answers: Option<Vec<u32>>,
+    /// Identifies its complete list of VIPs, which peers fetch over QUIC. `None` for versions before 0.3.
+    // Encoded after `answers`, where version 0.2 ignores it.
+    #[serde(skip)]
+    pub offer: Option<OfferSummary>,
+}
+
+/// The gossiped part of a member's offer, which lists the VIPs that it can advertise.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct OfferSummary {
+    /// Increases with each change of the offer, within one process.
+    pub serial: u32,
+    /// True if the member can answer ARP or NDP for at least one VIP.
+    pub answers_any: bool,
 }
 
 impl Metadata {
@@ -77,6 +90,7 @@ impl Metadata {
             flows: _,
             unprotected: _,
             answers,
+            offer,
         } = self;
         *weight != other.weight
             || *site != other.site
@@ -87,6 +101,7 @@ impl Metadata {
             || *version != other.version
             || *backends != other.backends
             || *answers != other.answers
+            || *offer != other.offer
     }
 }
 
@@ -134,8 +149,12 @@ impl Item {
     /// relay them unchanged.
     pub(crate) fn encode(&self) -> Vec<u8> {
         let mut bytes = postcard::to_stdvec(self).unwrap_or_default();
-        if self.metadata.answers.is_some() {
-            bytes.extend(postcard::to_stdvec(&self.metadata.answers).unwrap_or_default());
+        let Metadata { answers, offer, .. } = &self.metadata;
+        if answers.is_some() || offer.is_some() {
+            bytes.extend(postcard::to_stdvec(answers).unwrap_or_default());
+        }
+        if offer.is_some() {
+            bytes.extend(postcard::to_stdvec(offer).unwrap_or_default());
         }
         bytes
     }
@@ -143,8 +162,8 @@ impl Item {
     fn decode(bytes: &[u8]) -> Result<Self, ItemError> {
         let (mut item, more): (Self, &[u8]) = postcard::take_from_bytes(bytes).map_err(|_| ItemError)?;
         // Ignore trailing bytes that do not decode. They may come from a later version.
-        let answers =
-            postcard::take_from_bytes::<Option<Vec<u32>>>(more).ok().and_then(|(answers, _)| answers);
+        let (answers, more) = postcard::take_from_bytes::<Option<Vec<u32>>>(more).unwrap_or_default();
+        item.metadata.offer = postcard::from_bytes(more).unwrap_or_default();
         item.metadata.answers = answers.filter(|exceptions| exceptions.len() <= MAX_EXCEPTIONS);
         Ok(item)
     }
@@ -325,13 +344,31 @@ mod tests {
                 flows: u64::MAX,
                 unprotected: u64::MAX,
                 answers,
+                offer: None,
             },
+        }
+    }
+
+    fn with_offer(mut item: Item) -> Item {
+        item.metadata.offer = Some(OfferSummary { serial: u32::MAX, answers_any: true });
+        item
+    }
+
+    #[test]
+    fn items_are_compatible_with_version_0_2() {
+        for answers in [None, Some(vec![]), Some(vec![7, 8])] {
+            let published = with_offer(item(answers.clone()));
+            let bytes = published.encode();
+            assert_eq!(Item::decode(&bytes).unwrap(), published);
+            // Decode the way version 0.2 does.
+            let (_, more) = postcard::take_from_bytes::<Item>(&bytes).unwrap();
+            assert_eq!(postcard::take_from_bytes::<Option<Vec<u32>>>(more).unwrap().0, answers);
         }
     }
 
     #[test]
     fn the_longest_item_fits() {
-        let longest = item(Some(vec![u32::MAX; MAX_EXCEPTIONS]));
+        let longest = with_offer(item(Some(vec![u32::MAX; MAX_EXCEPTIONS])));
         assert!(longest.metadata.validate().is_ok());
         assert!(longest.encode().len() <= MAX_ITEM_BYTES, "{}", longest.encode().len());
         assert!(item(Some(vec![0; MAX_EXCEPTIONS + 1])).metadata.validate().is_err());

@@ -250,7 +250,8 @@ fn member_drain_moves_all_rows_and_is_refused_for_the_last_owner() {
     assert!(owned(3) > Some(0));
     site.run_ok(1, &["drain", "--member", "3"]);
     until("member 3 owns nothing", || owned(3) == Some(0));
-    site.run_ok(1, &["drain", "--member", "2"]);
+    let output = site.phalanx(1, &["drain", "--member", "2"]);
+    assert!(output.status.success() && text(&output.stderr).contains("have no backup"), "{output:?}");
     let message = site.run_refused(2, &["drain", "--member", "1"]);
     assert!(message.contains("the last member that owns connections"), "{message}");
     site.run_ok(2, &["undrain", "--member", "3"]);

@@ -95,7 +95,10 @@ impl Lan {
             world,
             _directory: directory,
         };
-        lan.until_safe();
+        // The only member that answers is never safe to lose.
+        if answering.len() > 1 {
+            lan.until_safe();
+        }
         lan
     }
 

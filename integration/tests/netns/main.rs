@@ -15,6 +15,7 @@ mod lab_reloads;
 mod lab_self_test;
 mod lan;
 mod netlink;
+mod offers;
 mod rawsock;
 mod sites;
 mod supervisor;

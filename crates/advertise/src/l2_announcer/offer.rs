@@ -1,29 +1,12 @@
-//! Computes which VIPs this member can answer for, and explains why it cannot answer for the others.
+//! Finds the host settings that prevent this member from answering ARP and NDP correctly.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use phalanx_membership::MAX_EXCEPTIONS;
 use phalanx_netlink::Netlink;
 
-use super::election;
 use super::segments::{self, Segment};
-use crate::vip_states::VipStates;
 use phalanx_config::Config;
-
-/// Returns the hashes of the VIPs that this member cannot answer for, because they are withdrawn or on none of its
-/// segments. Returns `None` if it can answer for no VIP.
-pub(super) fn offer(vip_states: &VipStates, segments: &BTreeMap<IpAddr, Segment>) -> Option<Vec<u32>> {
-    let (on_link, off_link): (Vec<_>, Vec<_>) =
-        vip_states.iter().partition(|(address, _)| segments.contains_key(*address));
-    let withdrawn: Vec<_> = on_link.iter().filter(|(_, reason)| reason.is_some()).collect();
-    if withdrawn.len() == on_link.len() {
-        return None;
-    }
-    // If the list is too long, truncate the off-link VIPs first. They are probably on no other member's segment either.
-    let exceptions = withdrawn.into_iter().chain(&off_link).take(MAX_EXCEPTIONS);
-    Some(exceptions.map(|(address, _)| election::vip_hash(**address)).collect())
-}
 
 /// Lists the host settings that currently prevent correct answers. Each message is one sentence without a full stop.
 pub fn obstacles(config: &Config) -> phalanx_netlink::Result<Vec<String>> {
@@ -67,24 +50,6 @@ pub(super) fn off_link_warning(
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn offer_excludes_withdrawn_and_off_link_vips() {
-        let address = |last: u8| IpAddr::from([192, 0, 2, last]);
-        let segment = Segment { index: 1, mac: [0; 6] };
-        let segments: BTreeMap<_, _> = (1..=40).map(|last| (address(last), segment)).collect();
-        let down = || Some("no backend".to_owned());
-        let vip_states = |list: &[(u8, Option<String>)]| -> VipStates {
-            list.iter().map(|(last, reason)| (address(*last), reason.clone())).collect()
-        };
-        let hashes = |list: &[u8]| Some(list.iter().map(|last| election::vip_hash(address(*last))).collect());
-        assert_eq!(offer(&vip_states(&[(1, None), (2, None)]), &segments), hashes(&[]));
-        assert_eq!(offer(&vip_states(&[(1, None), (2, down()), (99, None)]), &segments), hashes(&[2, 99]));
-        assert_eq!(offer(&vip_states(&[(1, down()), (2, down())]), &segments), None);
-        assert_eq!(offer(&vip_states(&[(99, None)]), &segments), None);
-        let many: VipStates = (1..=99).map(|last| (address(last), None)).collect();
-        assert_eq!(offer(&many, &segments).map(|hashes| hashes.len()), Some(MAX_EXCEPTIONS));
-    }
 
     #[test]
     fn off_link_vips_share_one_warning() {

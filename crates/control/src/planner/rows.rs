@@ -220,6 +220,12 @@ impl Rows {
         let old_members = self.current.table.members();
         // If no member is ranked, keep the current table, because its holders still have the flows.
         if ranked.is_empty() || same_members(&old_members, &ranked) && boots == self.boots {
+            // A member that restarts with weight 0 changes no table. As a previous holder it would be asked about flows
+            // that it has lost, and once it is suspected those packets would be dropped.
+            if view.members.iter().any(|member| member.is_in_force() && !boots.contains_key(&member.id)) {
+                let members = &self.members;
+                self.past.remove_restarted(view, |id| slot_of(members, id));
+            }
             return Ok(None);
         }
         let live: BTreeSet<MemberId> = view.members.iter().map(|member| member.id).collect();

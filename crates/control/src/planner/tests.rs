@@ -259,6 +259,22 @@ fn restarted_member_is_not_a_previous_holder_and_others_keep_their_ranks() {
 }
 
 #[test]
+fn member_that_restarts_drained_is_not_a_previous_holder() {
+    let is_asked = |boot| {
+        let drained = |boot| MemberView { boot, metadata: Arc::default(), ..active(2) };
+        let mut planner = of_three();
+        planner.rows.set_view(&view(2, vec![active(1), drained(1), active(3)]), true).unwrap().unwrap();
+        let change =
+            planner.rows.set_view(&view(3, vec![active(1), drained(boot), active(3)]), true).unwrap();
+        assert!(change.is_none(), "the table stays");
+        let plan = planner.plan();
+        (0..plan.rows.len()).any(|row| asked_in(&plan, row).contains(&Some(MemberId(2))))
+    };
+    assert!(!is_asked(2));
+    assert!(is_asked(1), "negative control: with its flows it is asked");
+}
+
+#[test]
 fn unknown_flows_go_to_suspects_if_half_of_the_members_are_suspected() {
     let asks = |third| {
         let mut planner = of_three();

@@ -687,6 +687,7 @@ fn metadata_reaches_all_members_with_or_without_push_pull() {
             site: "b".to_owned(),
             cache: true,
             answers: Some(vec![7]),
+            offer: Some(phalanx_membership::OfferSummary { serial: 3, answers_any: true }),
             ..lan(4).metadata
         };
         cluster.with(3, |membership, now| membership.update_metadata(now, changed.clone())).unwrap().unwrap();

@@ -10,7 +10,7 @@
 //! All channels are unbounded. Their senders are either infrequent (views, health changes) or limited by the
 //! replicator's windows (frames). Every arm of the `select!` is cancel-safe: each is a channel receive or a sleep.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -31,12 +31,13 @@ use super::rpc::{HeldFlow, PeerRequest};
 use super::snapshot::{DaemonState, DriverCounters};
 use super::table_full::TableFullMonitor;
 use phalanx_advertise::L2Announcer;
-use phalanx_advertise::{Routes, VipInputs, WITHDRAWN_FOR};
+use phalanx_advertise::{Routes, WITHDRAWN_FOR};
 use phalanx_config::{Config, ServiceSpec};
 use phalanx_health::{HealthChange, HealthDriver, HealthTable};
 use phalanx_host::NextHopDriver;
 
 mod actions;
+mod advertising;
 mod backends;
 mod events;
 mod explain;
@@ -86,8 +87,6 @@ pub struct ControlDriver {
     pub shared: Arc<DaemonState>,
     /// Runs the backend health checks.
     pub checks: HealthDriver,
-    /// The state of the services, from which VIP advertisement is computed.
-    pub vip_inputs: Arc<VipInputs>,
     /// The kernel routes that advertise the VIPs, if `member.route_table` is set.
     pub routes: Option<Routes>,
     /// The ARP and NDP responder for the VIPs, if `member.answer_arp` is set.
@@ -126,6 +125,8 @@ pub struct State {
     table_full: TableFullMonitor,
     /// When to begin leaving. It is set when the VIPs are withdrawn.
     leaves_at: Option<Instant>,
+    /// The VIPs that no other member could advertise when this one withdrew them.
+    abandoned_vips: BTreeSet<IpAddr>,
     /// Admin clients that wait for the result of the leave.
     leave_waiters: Vec<Reply>,
     exchange: OverrideSync,
@@ -156,6 +157,8 @@ impl ControlDriver {
         let (reply_sender, mut replies) = mpsc::unbounded_channel();
         let mut status_at = Instant::now();
         let mut metadata_at = Instant::now();
+        // The advertiser must know the backends before the first view can make this member active.
+        self.update_advertiser(status_at);
         loop {
             let sleep = {
                 let _clock = clock.enter();
@@ -197,8 +200,8 @@ impl ControlDriver {
                 self.poll_health(now);
                 self.update_reachability(now);
                 self.publish_status(now);
-                self.publish_offer();
             }
+            self.publish_offer();
             if metadata_at <= now {
                 metadata_at = now + METADATA_EVERY;
                 self.publish_metadata();
@@ -269,6 +272,8 @@ impl ControlDriver {
             .collect();
         self.peers.set_peers(&peers);
         self.state.addresses.extend(view.members.iter().map(|member| (member.id, member.address.ip())));
+        self.shared.advertiser.set_view(&view);
+        self.fetch_offers();
         if let Some(l2_announcer) = &self.l2_announcer {
             l2_announcer.set_view(Arc::clone(&view));
         }
@@ -331,6 +336,11 @@ impl ControlDriver {
                         let _ = reply.send(answer);
                     }
                 }
+                Ok(PeerRequest::Offer) => {
+                    if let Ok(answer) = postcard::to_stdvec(&**self.shared.advertiser.current().offer()) {
+                        let _ = reply.send(answer);
+                    }
+                }
                 Err(error) => tracing::debug!(%error, "cannot decode peer request"),
             },
         }
@@ -363,10 +373,7 @@ impl ControlDriver {
             self.core.begin_leave(Instant::now());
             return;
         }
-        let is_announced = self.routes.as_ref().is_some_and(Routes::withdraw);
-        let holds_vips = self.l2_announcer.as_ref().is_some_and(L2Announcer::withdraw);
-        self.publish_offer();
-        if is_announced || holds_vips {
+        if self.withdraw_vips() {
             self.state.leaves_at = Some(Instant::now() + WITHDRAWN_FOR);
         } else {
             self.begin_leave();

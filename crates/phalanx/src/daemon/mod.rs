@@ -48,7 +48,7 @@ pub use self::signals::hold_reloads;
 use self::snapshot::{DaemonState, DriverCounters, Status};
 use self::status::Source;
 use crate::limits;
-use phalanx_advertise::{L2Announcer, Routes, VipInputs};
+use phalanx_advertise::{Advertiser, L2Announcer, Routes};
 use phalanx_config::{BackupSite, CacheMode, Config, ForwarderKind, OwnerSite, Replicate, ScoringKind};
 use phalanx_health::{HealthDriver, HealthTable, ProbeSender};
 use phalanx_host::{InterfaceDriver, NextHopDriver, PathMtuDriver, ingress, leaving};
@@ -182,8 +182,8 @@ async fn run_member(
     ));
     let status = first_status(&config, &planner);
     readiness.update(status.at, Arc::clone(&status.view), snapshot::loss_risks(&status, config.member.id));
-    let vip_inputs =
-        Arc::new(VipInputs::new(Arc::clone(&readiness), health.board(), Arc::clone(&status.services)));
+    let advertiser = Arc::new(Advertiser::new(&config, Arc::clone(&readiness)));
+    phalanx_advertise::watch_connections(Arc::clone(&advertiser), &forwarder);
     let shared = Arc::new(DaemonState {
         status: arc_swap::ArcSwap::from_pointee(status),
         readiness: Arc::clone(&readiness),
@@ -191,6 +191,7 @@ async fn run_member(
         lease,
         checks: health.board(),
         routes: routes.clone(),
+        advertiser: Arc::clone(&advertiser),
     });
     let source =
         Source::new(&config, Arc::clone(&shared), Arc::clone(&forwarder), peers.clone(), requests.clone());
@@ -199,10 +200,10 @@ async fn run_member(
     let _admin = AdminServer::start(&config.admin, Arc::clone(&source))?;
     signals::spawn(config.file.clone(), requests)?;
     if let Some(routes) = &routes {
-        routes.clone().spawn(Arc::clone(&vip_inputs));
+        routes.clone().spawn(Arc::clone(&advertiser));
     }
     let l2_announcer =
-        L2Announcer::start(&config, Arc::clone(&vip_inputs), notices.clone()).context("member.answer_arp")?;
+        L2Announcer::start(&config, advertiser, notices.clone()).context("member.answer_arp")?;
     supervisor::spawn(readiness);
 
     let replicator = Replicator::new(
@@ -250,7 +251,6 @@ async fn run_member(
         metadata,
         shared,
         checks: health,
-        vip_inputs,
         routes,
         l2_announcer,
         health: Arc::default(),
@@ -323,6 +323,7 @@ fn metadata(config: &Config, identity: &Identity) -> Metadata {
         flows: 0,
         unprotected: 0,
         answers: None,
+        offer: Some(phalanx_advertise::Offer::default().summary()),
     }
 }
 

@@ -27,6 +27,8 @@ pub(super) enum PeerRequest {
     Overrides(Vec<WireOverride>),
     /// Asks for the receiver's vote on each of these backends. Versions 0.1 and 0.2 end the stream without a reply.
     Health(Vec<ServiceBackend>),
+    /// Asks for the receiver's [`Offer`](phalanx_advertise::Offer). It is sent only to members that gossip one.
+    Offer,
 }
 
 /// Completes override records with the identities in the bytes that follow them. Version 0.2 sends none.

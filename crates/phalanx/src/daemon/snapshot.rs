@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use arc_swap::ArcSwap;
-use phalanx_advertise::Routes;
+use phalanx_advertise::{Advertiser, Routes};
 use phalanx_config::{ServiceSpec, counted};
 use phalanx_control::TableRanking;
 use phalanx_control::overrides::Overrides;
@@ -94,6 +94,8 @@ pub struct DaemonState {
     pub checks: HealthStatusHandle,
     /// The kernel routes that advertise the VIPs, if `member.route_table` is set.
     pub routes: Option<Routes>,
+    /// Decides which VIPs this member advertises.
+    pub advertiser: Arc<Advertiser>,
 }
 
 /// Lists the reasons why connections could break if the member died now.

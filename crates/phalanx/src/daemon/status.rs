@@ -101,7 +101,10 @@ impl AdminSource for Source {
             ready: condition.obstacles.is_empty(),
             safe_to_lose: condition.active && condition.loss_risks.is_empty(),
             reasons: [condition.obstacles, condition.loss_risks].concat(),
-            notes: notes(&self.shared.status.load()),
+            notes: notes(&self.shared.status.load())
+                .into_iter()
+                .chain(self.shared.advertiser.current().note())
+                .collect(),
         }
     }
 

@@ -113,8 +113,14 @@ impl ControlDriver {
         if let Some(time) = lasts {
             done += &format!("; the override expires in {}", humantime::format_duration(time));
         }
+        let warnings = match subject {
+            Subject::Member(id) if takes_none => {
+                self.warn_of_single_owner(MemberId(id)).into_iter().collect()
+            }
+            _ => Vec::new(),
+        };
         let request = OverrideRequest { subject, value, author: author(order), lasts, deadline };
-        Ok((request, Done { done, ..Done::default() }))
+        Ok((request, Done { done, warnings, ..Done::default() }))
     }
 
     fn prepare_undrain(&self, order: &Order) -> Result<(OverrideRequest, Done), Refusal> {
@@ -197,17 +203,32 @@ impl ControlDriver {
         )))
     }
 
-    /// Refuses to drain the last member that owns connections.
-    fn refuse_last_member(&self, id: MemberId) -> Result<(), Refusal> {
+    /// Returns the live members that would own connections without member `id`.
+    fn owners_without(&self, id: MemberId) -> Vec<MemberId> {
         let now = std::time::Instant::now();
         let overrides = &self.state.exchange.overrides;
-        let others = self.core.view().pending_ranked().any(|(member, weight)| {
+        let others = self.core.view().pending_ranked().filter(|(member, weight)| {
             // A member that was just drained may not have gossiped its new weight yet.
             member.id != id
                 && member.liveness == Liveness::Alive
-                && overrides.weight_of(now, member.id, weight) > 0
+                && overrides.weight_of(now, member.id, *weight) > 0
         });
-        if others {
+        others.map(|(member, _)| member.id).collect()
+    }
+
+    /// Returns a warning if draining member `id` leaves connections without a backup.
+    fn warn_of_single_owner(&self, id: MemberId) -> Option<String> {
+        let [last] = self.owners_without(id)[..] else { return None };
+        Some(format!(
+            "only {} owns connections now, so they have no backup and can break if it fails; \
+             `phalanx undrain --member {id}` restores the backups",
+            self.name_of(last)
+        ))
+    }
+
+    /// Refuses to drain the last member that owns connections.
+    fn refuse_last_member(&self, id: MemberId) -> Result<(), Refusal> {
+        if !self.owners_without(id).is_empty() {
             return Ok(());
         }
         Err(Refusal::Conflict(format!(
@@ -225,6 +246,12 @@ impl ControlDriver {
             return Err(Refusal::Conflict(format!(
                 "no other member can take over from {name}, so its connections would break; nothing was changed; \
                  start another member first, or {FORCE_HINT}"
+            )));
+        }
+        if let Some(risk) = self.shared.advertiser.current().loss_risk().filter(|_| !order.force) {
+            return Err(Refusal::Conflict(format!(
+                "{risk}, so clients would lose it; nothing was changed; check member.answer_arp or member.route_table \
+                 and `phalanx status` on the other members, or {FORCE_HINT}"
             )));
         }
         self.leave();
@@ -251,7 +278,8 @@ impl ControlDriver {
         self.forwarder.visit(&RowSet::All, &mut |record| {
             if record.state == FlowState::Established {
                 held += 1;
-                unreplicated += u64::from(all || replicator.is_unprotected(&record.key));
+                let is_unreachable = self.state.abandoned_vips.contains(&record.key.destination_address());
+                unreplicated += u64::from(all || is_unreachable || replicator.is_unprotected(&record.key));
             }
         });
         // A record in transfer to two holders counts twice, so the sum is capped.
@@ -263,7 +291,12 @@ impl ControlDriver {
     /// Sends the result of the leave to the waiting clients.
     pub(super) fn notify_leave_waiters(&mut self, broken: u64) {
         let name = self.name_of(self.config.member.id);
+        let is_abandoned = !self.state.abandoned_vips.is_empty() && self.has_live_successor();
         let done = match broken {
+            _ if is_abandoned => {
+                let connections = counted(broken as usize, "connection broke", "connections broke");
+                format!("{name} has left the cluster; no other member advertises its VIPs, and {connections}")
+            }
             0 => format!("{name} has left the cluster; no connections broke"),
             _ => {
                 let connections = counted(broken as usize, "connection broke", "connections broke");

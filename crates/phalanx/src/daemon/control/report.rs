@@ -9,8 +9,8 @@ use phalanx_membership::{Digest, Warning};
 use super::events::summarize;
 use super::{ConfigSummary, ControlDriver};
 use crate::daemon::membership::Command;
-use crate::daemon::snapshot::{Status, loss_risks};
-use phalanx_advertise::L2Announcer;
+use crate::daemon::snapshot::{DaemonState, Status, loss_risks};
+use phalanx_advertise::Advertisements;
 use phalanx_config::Config;
 use phalanx_status::{Severity, notice};
 
@@ -35,18 +35,9 @@ impl ControlDriver {
         self.membership.command(Command::Metadata(self.metadata.clone()));
     }
 
-    /// Gossips at once when the set of VIPs that this member can answer ARP and NDP for has changed.
-    pub(super) fn publish_offer(&mut self) {
-        let offer = self.l2_announcer.as_ref().and_then(L2Announcer::offer);
-        if offer != self.metadata.answers {
-            self.metadata.answers = offer;
-            self.publish_metadata();
-        }
-    }
-
     /// Returns the values derived from the configuration. They are cached because a large configuration makes them slow
     /// to build.
-    fn config_summary(&mut self) -> ConfigSummary {
+    pub(super) fn config_summary(&mut self) -> ConfigSummary {
         let (config, file_config) = (&self.config, &self.file_config);
         let make = || ConfigSummary {
             services: Arc::new(config.services.clone()),
@@ -144,12 +135,15 @@ impl ControlDriver {
                 .map(|(id, at)| (*id, self.state.addresses.get(id).copied(), *at))
                 .collect(),
         };
-        self.shared.readiness.update(
-            now,
-            Arc::clone(&status.view),
-            loss_risks(&status, self.config.member.id),
-        );
-        self.vip_inputs.update(Arc::clone(&status.services), Arc::clone(&status.health));
+        self.update_advertiser(now);
+        let DaemonState { readiness, advertiser, .. } = &*self.shared;
+        let report = |vips: &Advertisements| {
+            let risks = loss_risks(&status, self.config.member.id).into_iter().chain(vips.loss_risk());
+            readiness.update(now, Arc::clone(&status.view), risks.collect());
+        };
+        // Advertising depends on the readiness, and the loss risks depend on advertising.
+        report(&advertiser.current());
+        report(&advertiser.poll(now));
         self.shared.status.store(Arc::new(status));
     }
 }

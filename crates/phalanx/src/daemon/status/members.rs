@@ -1,6 +1,6 @@
 //! Builds the admin API's list of members.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::HashMap;
 use std::net::IpAddr;
 
 use phalanx_admin::{LostMember, MemberStatus, Members};
@@ -8,7 +8,6 @@ use phalanx_flow::MemberId;
 use phalanx_membership::{MemberState, MemberView};
 
 use super::{Source, liveness_name};
-use phalanx_advertise::Candidates;
 use phalanx_control::overrides::Subject;
 use phalanx_status::Severity;
 use phalanx_status::state_name;
@@ -28,10 +27,9 @@ impl Source {
         let status = self.shared.status.load();
         let rows = status.rows();
         let mut answers: HashMap<MemberId, Vec<IpAddr>> = HashMap::new();
-        let candidates = Candidates::of(&status.view);
-        let addresses: BTreeSet<IpAddr> = status.services.iter().map(|service| service.address).collect();
-        for address in addresses {
-            if let Some(elected) = candidates.elected(address) {
+        let advertisements = self.shared.advertiser.current();
+        for address in advertisements.vips() {
+            if let Some(elected) = advertisements.elected(address) {
                 answers.entry(elected).or_default().push(address);
             }
         }

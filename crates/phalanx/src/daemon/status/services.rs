@@ -10,7 +10,7 @@ use phalanx_forwarder::RowSet;
 
 use super::traffic::Readings;
 use super::{Source, Status};
-use phalanx_advertise::Candidates;
+use phalanx_advertise::Advertisements;
 use phalanx_config::ServiceSpec;
 use phalanx_control::overrides::Subject;
 use phalanx_forwarder::ServiceKey;
@@ -53,7 +53,7 @@ impl Source {
         service: &ServiceSpec,
         flows: &BackendFlows,
         checks: &HashMap<(ServiceKey, BackendId), BackendCheck>,
-        candidates: &Candidates,
+        vips: &Advertisements,
         traffic: &Readings,
     ) -> ServiceStatus {
         let key = service.key();
@@ -103,7 +103,7 @@ impl Source {
             protocol: service.protocol.as_str().to_owned(),
             method: phalanx_config::method_name(service.method).to_owned(),
             announcement: self.shared.routes.as_ref().map(|routes| routes.announcement(service.address)),
-            answered_by: candidates.elected(service.address).map(|id| id.0),
+            answered_by: vips.elected(service.address).map(|id| id.0),
             fail_open: status.health.fails_open(key),
             traffic: Some(traffic.of(key)),
             backends,
@@ -115,13 +115,14 @@ impl Source {
         let flows = self.backend_flows();
         let checks = self.shared.checks.statuses().into_iter();
         let checks = checks.map(|check| ((check.service, check.backend), check)).collect();
-        let candidates = Candidates::of(&status.view);
+        let vips = self.shared.advertiser.current();
         let traffic = self.traffic.read(self.forwarder.traffic());
         Services {
+            vips: vips.statuses(),
             services: status
                 .services
                 .iter()
-                .map(|service| self.service_status(&status, service, &flows, &checks, &candidates, &traffic))
+                .map(|service| self.service_status(&status, service, &flows, &checks, &vips, &traffic))
                 .collect(),
         }
     }

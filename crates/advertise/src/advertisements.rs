@@ -1,0 +1,130 @@
+//! The result of one evaluation: for each VIP, what this member can advertise and which members do.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use phalanx_admin::VipStatus;
+use phalanx_flow::MemberId;
+
+use crate::offer::{Member, Offer};
+use crate::vip_state::Reason;
+
+/// The state of all VIPs at one time. ARP and NDP, routes, the admin API and `leave` all read this value.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct Advertisements {
+    pub(crate) offer: Arc<Offer>,
+    /// The members of the view, sorted by ID.
+    pub(crate) members: Vec<Member>,
+    pub(crate) vips: BTreeMap<IpAddr, Advertisement>,
+}
+
+/// The state of one VIP.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct Advertisement {
+    /// Whether this member can answer ARP or NDP. `None` without `member.answer_arp`.
+    pub(crate) l2: Option<Result<(), Reason>>,
+    /// Whether this member can advertise a route. `None` without `member.route_table`.
+    pub(crate) route: Option<Result<(), Reason>>,
+    pub(crate) elected: Option<MemberId>,
+    pub(crate) routed_by: Vec<MemberId>,
+    /// This member advertises the VIP.
+    pub(crate) advertised: bool,
+    /// This member advertises the VIP by a method that no other member can use for it.
+    pub(crate) irreplaceable: bool,
+}
+
+impl Advertisements {
+    /// This member's offer.
+    pub const fn offer(&self) -> &Arc<Offer> {
+        &self.offer
+    }
+
+    /// The VIPs of all services, in order.
+    pub fn vips(&self) -> impl Iterator<Item = IpAddr> + '_ {
+        self.vips.keys().copied()
+    }
+
+    /// Returns the member that answers ARP or NDP for `address`.
+    pub fn elected(&self, address: IpAddr) -> Option<MemberId> {
+        self.vips.get(&address)?.elected
+    }
+
+    /// Returns true if a member can answer ARP or NDP that could not in `before`.
+    pub fn has_newcomers(&self, before: &Self) -> bool {
+        let mut candidates = self.members.iter().filter(|member| member.is_candidate());
+        candidates.any(|member| !before.member(member.id).is_some_and(Member::is_candidate))
+    }
+
+    /// Returns true if `member` can answer ARP or NDP for `address`, whether or not it is heard on that LAN.
+    pub fn offers(&self, member: MemberId, address: IpAddr) -> bool {
+        self.member(member).is_some_and(|member| member.eligible && member.can_answer(address))
+    }
+
+    /// Returns true if this member advertises any VIP.
+    pub fn advertises_any(&self) -> bool {
+        self.vips.values().any(|vip| vip.advertised)
+    }
+
+    /// The VIPs that would become unreachable without this member.
+    pub fn irreplaceable(&self) -> impl Iterator<Item = IpAddr> + '_ {
+        self.vips.iter().filter(|(_, vip)| vip.irreplaceable).map(|(address, _)| *address)
+    }
+
+    /// Describes [`Self::irreplaceable`], as a reason why this member is not safe to lose.
+    pub fn loss_risk(&self) -> Option<String> {
+        let mut vips = self.irreplaceable();
+        let first = vips.next()?;
+        Some(format!("no other member can advertise VIP {first}{}", and_more(vips.count())))
+    }
+
+    /// Describes the VIPs that this member cannot advertise although it is ready, for `/healthz`.
+    pub fn note(&self) -> Option<String> {
+        let mut blocked = self.vips.iter().filter_map(|(address, vip)| Some((address, vip.obstacle()?)));
+        let (first, reason) =
+            blocked.next().filter(|(_, why)| !matches!(why, Reason::NotReady | Reason::Leaving))?;
+        Some(format!("this member cannot advertise VIP {first}{}: {reason}", and_more(blocked.count())))
+    }
+
+    /// Describes all VIPs for the admin API.
+    pub fn statuses(&self) -> Vec<VipStatus> {
+        let status = |(address, vip): (&IpAddr, &Advertisement)| VipStatus {
+            address: *address,
+            answered_by: vip.elected.map(|id| id.0),
+            routed_by: vip.routed_by.iter().map(|id| id.0).collect(),
+            advertised: vip.advertised,
+            reason: (!vip.advertised).then(|| self.explain(vip)),
+        };
+        self.vips.iter().map(status).collect()
+    }
+
+    fn member(&self, id: MemberId) -> Option<&Member> {
+        self.members.get(self.members.binary_search_by_key(&id, |member| member.id).ok()?)
+    }
+
+    fn explain(&self, vip: &Advertisement) -> String {
+        match (vip.obstacle(), &vip.l2, vip.elected) {
+            (Some(reason), ..) => reason.to_string(),
+            (None, None, _) => "this member has neither member.answer_arp nor member.route_table".to_owned(),
+            (None, Some(_), Some(other)) if self.offer.drained => {
+                format!("this member is drained, and member {other} answers for the VIP")
+            }
+            (None, Some(_), Some(other)) => format!("member {other} is elected to answer for the VIP"),
+            (None, Some(_), None) => Reason::NotReady.to_string(),
+        }
+    }
+}
+
+impl Advertisement {
+    /// Returns the reason why none of the configured methods can be used.
+    fn obstacle(&self) -> Option<&Reason> {
+        match (&self.l2, &self.route) {
+            (Some(Err(_)) | None, Some(Err(reason))) | (Some(Err(reason)), None) => Some(reason),
+            _ => None,
+        }
+    }
+}
+
+fn and_more(count: usize) -> String {
+    if count == 0 { String::new() } else { format!(" (and {count} more)") }
+}

@@ -1,0 +1,233 @@
+//! Collects the inputs of advertising from several threads, and publishes the result.
+//!
+//! ```text
+//!   control task ── view, services, offers, leave ──┐                  ┌──► ARP and NDP, routes
+//!   ARP and NDP thread ── links ────────────────────┼──► Evaluator ────┼──► gossip, peers
+//!   tasks ── refused routes, open connections ──────┘                  └──► admin API
+//! ```
+//! Each change is evaluated and published under one lock, so an earlier result never replaces a later one. Every caller
+//! of [`Advertiser::poll`] checks the readiness, so VIPs are withdrawn even if the control task hangs.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::time::{Duration, Instant};
+
+use arc_swap::ArcSwap;
+use phalanx_config::{Config, ServiceSpec};
+use phalanx_flow::MemberId;
+use phalanx_forwarder::ServiceKey;
+use phalanx_health::HealthTable;
+use phalanx_membership::{Digest, View};
+use phalanx_netlink::Waker;
+use phalanx_status::Readiness;
+
+use crate::advertisements::Advertisements;
+use crate::backends::{BackendMonitor, Watched};
+use crate::evaluator::{Evaluator, Inputs, service_digests};
+use crate::offer::{Member, Offer};
+use crate::vip_state::Link;
+
+/// The interval at which the drivers poll, which equals the refresh interval of the status.
+pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(250);
+
+/// How long the member must be seen not ready before it withdraws its VIPs. A short pause of the host must not move its
+/// clients to another site.
+const UNREADY_GRACE: Duration = Duration::from_millis(750);
+
+/// The withdrawal reason of a VIP that a reload has removed.
+pub(crate) const UNUSED_VIP: &str = "no service uses it any more";
+
+/// The source of this member's [`Advertisements`].
+pub struct Advertiser {
+    local: MemberId,
+    readiness: Arc<Readiness>,
+    state: Mutex<State>,
+    current: ArcSwap<Advertisements>,
+    /// Wakes the ARP and NDP thread.
+    waker: OnceLock<Waker>,
+}
+
+struct State {
+    inputs: Inputs,
+    evaluator: Evaluator,
+    backends: BackendMonitor,
+    /// The services that [`Inputs::services`] was computed from.
+    services: Arc<Vec<ServiceSpec>>,
+    unready_since: Option<Instant>,
+    /// The peers whose offers are being fetched.
+    fetching: BTreeSet<MemberId>,
+}
+
+/// A request to fetch a peer's offer. Pass it to [`Advertiser::handle_offer`], also if the fetch fails.
+#[derive(Debug)]
+pub struct Fetch {
+    /// The peer to ask.
+    pub member: MemberId,
+    fingerprint: [u8; 32],
+}
+
+impl Advertiser {
+    /// Creates the advertiser of a member that has not joined yet.
+    pub fn new(config: &Config, readiness: Arc<Readiness>) -> Self {
+        let inputs = Inputs {
+            services: service_digests(&config.services),
+            backends_digest: Digest(config.cluster_digests().backends),
+            links: config.member.answer_arp.then(BTreeMap::new),
+            refused_routes: config.member.route_table.map(|_| BTreeMap::new()),
+            ..Inputs::default()
+        };
+        let mut evaluator = Evaluator::new(config.member.id, inputs.services.clone());
+        let current = ArcSwap::from_pointee(evaluator.evaluate(&inputs));
+        let state = State {
+            inputs,
+            evaluator,
+            backends: BackendMonitor::default(),
+            services: Arc::default(),
+            unready_since: None,
+            fetching: BTreeSet::new(),
+        };
+        Self { local: config.member.id, readiness, state: Mutex::new(state), current, waker: OnceLock::new() }
+    }
+
+    /// Returns the latest result. It never blocks, and returns the same `Arc` until something changes.
+    pub fn current(&self) -> Arc<Advertisements> {
+        self.current.load_full()
+    }
+
+    /// Checks the member's readiness, and returns the result. Call it four times per second.
+    pub fn poll(&self, now: Instant) -> Arc<Advertisements> {
+        self.change(|state| {
+            let is_ready = self.readiness.condition().obstacles.is_empty();
+            state.unready_since = (!is_ready).then(|| state.unready_since.unwrap_or(now));
+            let in_grace = |since| state.inputs.ready && now.saturating_duration_since(since) < UNREADY_GRACE;
+            let ready = state.unready_since.is_none_or(in_grace);
+            replace(&mut state.inputs.ready, ready)
+        });
+        self.current()
+    }
+
+    /// Sets the services, with overrides applied, and reads the state of their backends. `digest` is the value of
+    /// [`phalanx_membership::Metadata::backends`] for the same services.
+    pub fn set_services(
+        &self,
+        now: Instant,
+        services: &Arc<Vec<ServiceSpec>>,
+        digest: Digest,
+        health: &HealthTable,
+    ) {
+        self.change(|state| {
+            let mut changed = replace(&mut state.inputs.backends_digest, digest);
+            if !Arc::ptr_eq(&state.services, services) {
+                state.services = Arc::clone(services);
+                changed |= replace(&mut state.inputs.services, service_digests(services));
+            }
+            let State { inputs, backends: monitor, .. } = state;
+            let is_open = |service| inputs.has_open_connections(service);
+            let backends = monitor.evaluate(now, services, |service, id| health.get(service, id), is_open);
+            changed |=
+                inputs.open.extract_if(.., |service, _| !monitor.watched.contains_key(service)).count() > 0;
+            changed | replace(&mut inputs.backends, backends)
+        });
+    }
+
+    /// Sets whether an override has drained this member.
+    pub fn set_drained(&self, drained: bool) {
+        self.change(|state| replace(&mut state.inputs.drained, drained));
+    }
+
+    /// Sets the membership view.
+    pub fn set_view(&self, view: &View) {
+        self.change(|state| {
+            let before = &state.inputs.members;
+            let members = view.members.iter().map(|member| {
+                let known =
+                    before.binary_search_by_key(&member.id, |known| known.id).ok().map(|at| &before[at]);
+                let same_process = known.filter(|known| known.fingerprint == member.metadata.fingerprint);
+                Member::new(member, same_process.and_then(|known| known.offer.clone()))
+            });
+            let members = members.collect();
+            replace(&mut state.inputs.members, members)
+        });
+    }
+
+    /// Returns the offers that are outdated and not being fetched.
+    pub fn poll_fetches(&self) -> Vec<Fetch> {
+        let State { inputs, fetching, .. } = &mut *self.lock();
+        let outdated = inputs.members.iter().filter(|member| member.id != self.local && member.is_outdated());
+        let due = outdated.filter(|member| fetching.insert(member.id));
+        due.map(|member| Fetch { member: member.id, fingerprint: member.fingerprint }).collect()
+    }
+
+    /// Handles the result of a fetch. [`Self::poll_fetches`] returns a failed one again.
+    pub fn handle_offer(&self, fetch: &Fetch, offer: Option<Offer>) {
+        self.change(|state| {
+            state.fetching.remove(&fetch.member);
+            let mut members = state.inputs.members.iter_mut();
+            let member =
+                members.find(|member| member.id == fetch.member && member.fingerprint == fetch.fingerprint);
+            member.zip(offer).is_some_and(|(member, offer)| replace(&mut member.offer, Some(Arc::new(offer))))
+        });
+    }
+
+    /// Withdraws all VIPs permanently, and returns the last result before that.
+    pub fn leave(&self) -> Arc<Advertisements> {
+        let mut state = self.lock();
+        let before = self.current();
+        state.inputs.leaving = true;
+        self.publish(&mut state);
+        before
+    }
+
+    /// Sets the link state of each VIP. A VIP without an entry is not offered by ARP or NDP.
+    pub(crate) fn set_links(&self, links: BTreeMap<IpAddr, Link>) {
+        self.change(|state| replace(&mut state.inputs.links, Some(links)));
+    }
+
+    pub(crate) fn set_refused_routes(&self, refused: BTreeMap<IpAddr, String>) {
+        self.change(|state| replace(&mut state.inputs.refused_routes, Some(refused)));
+    }
+
+    /// Returns the services whose connections must be counted.
+    pub(crate) fn watched(&self) -> Watched {
+        self.lock().backends.watched.clone()
+    }
+
+    pub(crate) fn set_open_connections(&self, open: BTreeMap<ServiceKey, bool>) {
+        self.change(|state| replace(&mut state.inputs.open, open));
+    }
+
+    /// Has `waker` woken at each new result.
+    pub(crate) fn wake_on_change(&self, waker: Waker) {
+        self.waker.get_or_init(|| waker);
+    }
+
+    /// Runs `change`, and evaluates the inputs if it returns true.
+    fn change(&self, change: impl FnOnce(&mut State) -> bool) {
+        let mut state = self.lock();
+        if change(&mut state) {
+            self.publish(&mut state);
+        }
+    }
+
+    fn publish(&self, state: &mut State) {
+        let result = state.evaluator.evaluate(&state.inputs);
+        if result != **self.current.load() {
+            self.current.store(Arc::new(result));
+            if let Some(waker) = self.waker.get() {
+                waker.wake();
+            }
+        }
+    }
+
+    fn lock(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Stores `value`, and returns true if that is a change.
+fn replace<T: PartialEq>(place: &mut T, value: T) -> bool {
+    let is_change = *place != value;
+    *place = value;
+    is_change
+}

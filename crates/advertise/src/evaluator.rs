@@ -1,0 +1,185 @@
+//! Runs the state machines of all VIPs, and combines their results with the peers' offers (sans-io).
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use phalanx_config::ServiceSpec;
+use phalanx_flow::MemberId;
+use phalanx_forwarder::ServiceKey;
+use phalanx_membership::Digest;
+
+use crate::advertisements::{Advertisement, Advertisements};
+use crate::backends::Backends;
+use crate::election::elect;
+use crate::offer::{Member, Offer, VipOffer};
+use crate::vip_state::{Facts, Link, Method, Reason, VipEvent, VipState, can_advertise};
+
+/// Everything that advertising depends on.
+#[derive(Debug, Default)]
+pub(crate) struct Inputs {
+    pub(crate) ready: bool,
+    pub(crate) leaving: bool,
+    pub(crate) drained: bool,
+    /// The VIPs, each with the [digest of its services](service_digests).
+    pub(crate) services: BTreeMap<IpAddr, Digest>,
+    /// The gossiped digest of the same services and their backends.
+    pub(crate) backends_digest: Digest,
+    /// The VIPs whose backends are not [`Backends::Up`].
+    pub(crate) backends: BTreeMap<IpAddr, Backends>,
+    /// The services whose connections this member has counted, and whether any is open.
+    pub(crate) open: BTreeMap<ServiceKey, bool>,
+    /// `None` without `member.answer_arp`.
+    pub(crate) links: Option<BTreeMap<IpAddr, Link>>,
+    /// The routes that the kernel refused, with its errors. `None` without `member.route_table`.
+    pub(crate) refused_routes: Option<BTreeMap<IpAddr, String>>,
+    /// The members of the view, including this one.
+    pub(crate) members: Vec<Member>,
+}
+
+impl Inputs {
+    /// Returns whether this member or a peer has an open connection of a service, or `None` before the first count.
+    pub(crate) fn has_open_connections(&self, service: ServiceKey) -> Option<bool> {
+        let mut offers = self.members.iter().filter_map(|member| member.offer.as_ref());
+        self.open.get(&service).map(|open| *open || offers.any(|offer| offer.open.contains(&service)))
+    }
+}
+
+/// The state that outlasts one evaluation.
+#[derive(Debug)]
+pub(crate) struct Evaluator {
+    local: MemberId,
+    /// The services that this member joined with. A cluster admits only members that have its services.
+    initial: BTreeMap<IpAddr, Digest>,
+    states: BTreeMap<IpAddr, VipState>,
+    offer: Arc<Offer>,
+}
+
+/// The results of [`can_advertise`] for ARP or NDP, and for a route.
+type Verdicts = [Option<Result<(), Reason>>; 2];
+
+impl Evaluator {
+    pub(crate) fn new(local: MemberId, initial: BTreeMap<IpAddr, Digest>) -> Self {
+        Self { local, initial, states: BTreeMap::new(), offer: Arc::default() }
+    }
+
+    pub(crate) fn evaluate(&mut self, inputs: &Inputs) -> Advertisements {
+        self.states.retain(|address, _| inputs.services.contains_key(address));
+        self.initial.retain(|address, _| inputs.services.contains_key(address));
+        let open = inputs.open.iter().filter_map(|(service, open)| open.then_some(*service)).collect();
+        let mut offer =
+            Offer { serial: self.offer.serial, drained: inputs.drained, vips: BTreeMap::new(), open };
+        let mut verdicts = Vec::with_capacity(inputs.services.len());
+        for (&address, &services) in &inputs.services {
+            let facts = self.advance(inputs, address, services);
+            let of_vip = judge(inputs, address, &facts);
+            let [l2, route] = of_vip.each_ref().map(|verdict| matches!(verdict, Some(Ok(()))));
+            offer
+                .vips
+                .insert(address, VipOffer { services, agreed: facts.state != VipState::New, l2, route });
+            verdicts.push((address, of_vip));
+        }
+        if offer != *self.offer {
+            self.offer = Arc::new(Offer { serial: offer.serial.saturating_add(1), ..offer });
+        }
+        let members: Vec<Member> = inputs.members.iter().map(|member| self.with_own_offer(member)).collect();
+        let combine = |(address, verdicts)| (address, self.combine(inputs, &members, address, verdicts));
+        let vips = verdicts.into_iter().map(combine).collect();
+        Advertisements { offer: Arc::clone(&self.offer), members, vips }
+    }
+
+    /// Passes the current events to a VIP's state machine.
+    fn advance<'a>(&mut self, inputs: &'a Inputs, address: IpAddr, services: Digest) -> Facts<'a> {
+        let backends = inputs.backends.get(&address).unwrap_or(&Backends::Up);
+        let awaited = self.awaited(inputs, address, services);
+        // A member that has not joined does not know the other members yet.
+        let has_joined = inputs.members.iter().any(|member| member.id == self.local && member.active);
+        let agreement = if has_joined && awaited.is_none() { VipEvent::Agreed } else { VipEvent::Disagreed };
+        let state = self.states.entry(address).or_default();
+        *state = state.next(agreement).next(VipEvent::Backends(backends));
+        Facts { leaving: inputs.leaving, ready: inputs.ready, state: *state, awaited, backends }
+    }
+
+    /// Returns an active member that lacks the services of a VIP, unless a peer already uses the VIP.
+    fn awaited(&self, inputs: &Inputs, address: IpAddr, services: Digest) -> Option<MemberId> {
+        let mut peers = inputs.members.iter().filter(|member| member.id != self.local && member.active);
+        if peers.clone().any(|peer| peer.vip(address).is_some_and(|vip| vip.agreed)) {
+            return None;
+        }
+        let has_services = |peer: &Member| {
+            peer.backends == inputs.backends_digest
+                || match peer.offer {
+                    Some(_) => peer.vip(address).is_some_and(|vip| vip.services == services),
+                    None => self.initial.contains_key(&address),
+                }
+        };
+        peers.find(|peer| !has_services(peer)).map(|peer| peer.id)
+    }
+
+    /// Replaces this member's gossiped offer, which lags behind, by the current one.
+    fn with_own_offer(&self, member: &Member) -> Member {
+        if member.id != self.local {
+            return member.clone();
+        }
+        let (exceptions, summary) = (self.offer.exceptions(), Some(self.offer.summary()));
+        Member { exceptions, summary, offer: Some(Arc::clone(&self.offer)), ..member.clone() }
+    }
+
+    fn combine(
+        &self,
+        inputs: &Inputs,
+        members: &[Member],
+        address: IpAddr,
+        verdicts: Verdicts,
+    ) -> Advertisement {
+        let [l2, route] = verdicts;
+        let unheard = match inputs.links.as_ref().and_then(|links| links.get(&address)) {
+            Some(Link::Up { unheard }) => unheard,
+            _ => &BTreeSet::new(),
+        };
+        // Members that do not hear each other serve different neighbours, so each elects among those that it hears.
+        let heard = members.iter().filter(|member| !unheard.contains(&member.id));
+        let elected = elect(address, heard.clone());
+        let is_successor = |member: &&Member| member.id != self.local && member.eligible;
+        let (answers, routes) = (elected == Some(self.local), route == Some(Ok(())));
+        let is_last_to_answer = answers && !heard.filter(is_successor).any(|peer| peer.can_answer(address));
+        let is_last_to_route =
+            routes && members.iter().filter(is_successor).all(|peer| peer.routes(address) == Some(false));
+        let routed_by =
+            members.iter().filter(|member| member.eligible && member.routes(address) == Some(true));
+        Advertisement {
+            l2,
+            route,
+            elected,
+            routed_by: routed_by.map(|member| member.id).collect(),
+            advertised: answers || routes,
+            irreplaceable: is_last_to_answer || is_last_to_route,
+        }
+    }
+}
+
+/// Applies [`can_advertise`] to each method that this member is configured for.
+fn judge(inputs: &Inputs, address: IpAddr, facts: &Facts<'_>) -> Verdicts {
+    let l2 = |links: &BTreeMap<IpAddr, Link>| {
+        can_advertise(facts, Method::L2(links.get(&address).unwrap_or(&Link::OffSubnet)))
+    };
+    let route = |refused: &BTreeMap<IpAddr, String>| {
+        can_advertise(facts, Method::Route)?;
+        refused.get(&address).map_or(Ok(()), |error| Err(Reason::RouteRefused(error.clone())))
+    };
+    [inputs.links.as_ref().map(l2), inputs.refused_routes.as_ref().map(route)]
+}
+
+/// Returns each VIP with a digest of its services' protocols and ports. Names and order do not affect it.
+pub(crate) fn service_digests(services: &[ServiceSpec]) -> BTreeMap<IpAddr, Digest> {
+    let mut vips: BTreeMap<IpAddr, BTreeSet<[u8; 3]>> = BTreeMap::new();
+    for service in services {
+        let [high, low] = service.port.to_be_bytes();
+        vips.entry(service.address).or_default().insert([service.protocol.number(), high, low]);
+    }
+    let digest = |ports: BTreeSet<[u8; 3]>| Digest::of(&ports.into_iter().flatten().collect::<Vec<u8>>());
+    vips.into_iter().map(|(address, ports)| (address, digest(ports))).collect()
+}
+
+#[cfg(test)]
+mod tests;

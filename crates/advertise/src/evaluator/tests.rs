@@ -1,0 +1,191 @@
+//! Tests of several evaluators that exchange their offers.
+
+use super::*;
+use crate::offer::tests::{address, member};
+
+/// Members 1 to `count`, which start with VIP 0 and can advertise by both methods.
+struct Cluster(Vec<(Evaluator, Inputs)>);
+
+impl Cluster {
+    fn new(count: u32) -> Self {
+        let start = |id| {
+            let inputs = Inputs {
+                ready: true,
+                services: [(address(0), Digest(80))].into(),
+                links: Some((0..2).map(|number| (address(number), heard_except(&[]))).collect()),
+                refused_routes: Some(BTreeMap::new()),
+                ..Inputs::default()
+            };
+            (Evaluator::new(MemberId(id), inputs.services.clone()), inputs)
+        };
+        let mut cluster = Self((1..=count).map(start).collect());
+        cluster.settle();
+        cluster
+    }
+
+    fn inputs(&mut self, id: usize) -> &mut Inputs {
+        &mut self.0[id - 1].1
+    }
+
+    /// Gives a member these VIPs, each with the digest of its ports.
+    fn reload(&mut self, id: usize, vips: &[(u16, u64)]) {
+        let inputs = self.inputs(id);
+        inputs.services = vips.iter().map(|(number, ports)| (address(*number), Digest(*ports))).collect();
+        // The backends differ on each member, so only the offers can show that the services agree.
+        inputs.backends_digest = Digest(id as u64);
+    }
+
+    fn round(&mut self) -> Vec<Advertisements> {
+        let published = |(evaluator, inputs): &(Evaluator, Inputs)| Member {
+            backends: inputs.backends_digest,
+            ..member(evaluator.local.0, Offer::clone(&evaluator.offer))
+        };
+        let members: Vec<Member> = self.0.iter().map(published).collect();
+        let evaluate = |(evaluator, inputs): &mut (Evaluator, Inputs)| {
+            inputs.members.clone_from(&members);
+            evaluator.evaluate(inputs)
+        };
+        self.0.iter_mut().map(evaluate).collect()
+    }
+
+    fn settle(&mut self) -> Vec<Advertisements> {
+        self.round();
+        self.round();
+        self.round()
+    }
+
+    /// Returns how many members answer for a VIP, and how many route it.
+    fn advertisers(&mut self, number: u16) -> (usize, usize) {
+        let all = self.settle();
+        let answers =
+            all.iter().zip(1..).filter(|(own, id)| own.elected(address(number)) == Some(MemberId(*id)));
+        let routes =
+            all.iter().filter(|own| own.offer.vips.get(&address(number)).is_some_and(|vip| vip.route));
+        (answers.count(), routes.count())
+    }
+
+    fn is_irreplaceable(&mut self, id: usize) -> bool {
+        self.settle()[id - 1].loss_risk().is_some()
+    }
+}
+
+fn heard_except(ids: &[u32]) -> Link {
+    Link::Up { unheard: ids.iter().copied().map(MemberId).collect() }
+}
+
+#[test]
+fn new_vip_waits_for_the_same_services_on_every_member() {
+    let mut cluster = Cluster::new(3);
+    cluster.reload(1, &[(0, 80), (1, 80)]);
+    cluster.reload(2, &[(0, 80), (1, 80)]);
+    assert_eq!((cluster.advertisers(0), cluster.advertisers(1)), ((1, 3), (0, 0)));
+    let note = cluster.settle()[0].note().expect("a note");
+    assert!(note.contains("198.18.0.1: the VIP is new, and member 3"), "{note}");
+    cluster.reload(3, &[(0, 80), (1, 81)]);
+    assert_eq!(cluster.advertisers(1), (0, 0), "member 3 has another port");
+    cluster.reload(3, &[(0, 80), (1, 80)]);
+    assert_eq!(cluster.advertisers(1), (1, 3));
+    assert_eq!(cluster.settle()[0].note(), None);
+}
+
+#[test]
+fn vip_in_use_survives_differing_services() {
+    let mut cluster = Cluster::new(3);
+    cluster.reload(1, &[(0, 81)]);
+    assert!(cluster.round().iter().all(|own| own.vips[&address(0)].advertised));
+    cluster.reload(2, &[]);
+    assert_eq!(cluster.advertisers(0), (1, 2));
+    // A restarted member learns from its peers that the VIP is in use.
+    cluster.0[0].0 = Evaluator::new(MemberId(1), BTreeMap::new());
+    assert_eq!(cluster.advertisers(0), (1, 2));
+}
+
+#[test]
+fn removed_vip_is_new_when_it_returns() {
+    let mut cluster = Cluster::new(2);
+    cluster.reload(1, &[]);
+    cluster.reload(2, &[]);
+    cluster.settle();
+    cluster.reload(1, &[(0, 80)]);
+    assert_eq!(cluster.advertisers(0), (0, 0));
+}
+
+#[test]
+fn version_0_2_has_a_new_vip_once_its_backends_are_equal() {
+    let mut cluster = Cluster::new(2);
+    cluster.reload(1, &[(0, 80), (1, 80)]);
+    let (mut evaluator, mut inputs) = cluster.0.remove(0);
+    evaluator.states.clear();
+    inputs.members[1] = Member { summary: None, offer: None, ..inputs.members[1].clone() };
+    let mut routed = |inputs: &Inputs| {
+        let all = evaluator.evaluate(inputs);
+        assert!(all.vips.values().all(|vip| !vip.irreplaceable), "the old member may have routes");
+        all.offer.vips.values().map(|vip| vip.route).collect::<Vec<_>>()
+    };
+    assert_eq!(routed(&inputs), [true, false]);
+    inputs.members[1].backends = inputs.backends_digest;
+    assert_eq!(routed(&inputs), [true, true]);
+}
+
+#[test]
+fn last_member_of_a_method_is_irreplaceable() {
+    let changes: [fn(&mut Inputs); 6] = [
+        |inputs| inputs.links = None,
+        |inputs| inputs.links = Some([(address(0), Link::Down { interface: "eth0".to_owned() })].into()),
+        |inputs| inputs.refused_routes = None,
+        |inputs| inputs.refused_routes = Some([(address(0), "no memory".to_owned())].into()),
+        |inputs| inputs.leaving = true,
+        |inputs| inputs.services.clear(),
+    ];
+    for change in changes {
+        let mut cluster = Cluster::new(2);
+        assert!(!cluster.is_irreplaceable(1), "negative control");
+        change(cluster.inputs(2));
+        assert!(cluster.is_irreplaceable(1) && !cluster.is_irreplaceable(2));
+    }
+    let mut cluster = Cluster::new(2);
+    cluster.inputs(2).drained = true;
+    assert!(!cluster.is_irreplaceable(1), "a drained member still takes over");
+}
+
+#[test]
+fn members_that_do_not_hear_each_other_both_answer() {
+    let mut cluster = Cluster::new(2);
+    assert_eq!(cluster.advertisers(0).0, 1);
+    cluster.inputs(1).links = Some([(address(0), heard_except(&[2]))].into());
+    cluster.inputs(2).links = Some([(address(0), heard_except(&[1]))].into());
+    assert_eq!(cluster.advertisers(0).0, 2);
+    assert!(cluster.is_irreplaceable(1));
+}
+
+#[test]
+fn connections_on_any_member_count() {
+    let service = ServiceKey { address: address(0), port: 80, protocol: 6 };
+    let mut cluster = Cluster::new(2);
+    assert_eq!(cluster.inputs(1).has_open_connections(service), None);
+    for open in [true, false] {
+        cluster.inputs(1).open = [(service, false)].into();
+        cluster.inputs(2).open = [(service, open)].into();
+        cluster.settle();
+        assert_eq!(cluster.inputs(1).has_open_connections(service), Some(open));
+    }
+}
+
+#[test]
+fn serial_changes_only_with_the_offer() {
+    let mut cluster = Cluster::new(1);
+    let before = cluster.settle()[0].offer.serial;
+    assert_eq!(cluster.settle()[0].offer.serial, before);
+    cluster.inputs(1).ready = false;
+    assert_eq!(cluster.settle()[0].offer.serial, before + 1);
+}
+
+#[test]
+fn service_digest_depends_only_on_protocols_and_ports() {
+    let web = crate::backends::tests::service(&[false]);
+    let other = ServiceSpec { port: 81, ..web.clone() };
+    let renamed = ServiceSpec { name: "api".to_owned(), ..web.clone() };
+    let both = service_digests(&[web.clone(), other.clone()]);
+    assert_eq!(both, service_digests(&[other, renamed]));
+    assert_ne!(both, service_digests(&[web]));
+}

@@ -1,0 +1,50 @@
+//! Finds out whether services that take no new connections still have open ones in this member's flow table.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use phalanx_flow::FlowState;
+use phalanx_forwarder::{Forwarder, RowSet, ServiceKey};
+
+use crate::Advertiser;
+use crate::backends::Watched;
+
+/// The pause between two scans. The table is scanned only while a service is watched.
+const SCAN_EVERY: Duration = Duration::from_secs(1);
+
+/// Spawns the task that reports open connections to `advertiser`. It ends with the runtime.
+pub fn watch_connections(advertiser: Arc<Advertiser>, forwarder: &Arc<dyn Forwarder>) {
+    // The task must not delay the forwarder's shutdown.
+    let forwarder = Arc::downgrade(forwarder);
+    tokio::spawn(async move {
+        loop {
+            tokio::time::sleep(SCAN_EVERY).await;
+            let watched = advertiser.watched();
+            if watched.is_empty() {
+                continue;
+            }
+            let Some(forwarder) = forwarder.upgrade() else { return };
+            let Ok(open) = tokio::task::spawn_blocking(move || scan(&*forwarder, &watched)).await else {
+                return;
+            };
+            advertiser.set_open_connections(open);
+        }
+    });
+}
+
+fn scan(forwarder: &dyn Forwarder, watched: &Watched) -> BTreeMap<ServiceKey, bool> {
+    let mut open: BTreeMap<ServiceKey, bool> = watched.keys().map(|service| (*service, false)).collect();
+    forwarder.visit(&RowSet::All, &mut |record| {
+        let service = ServiceKey {
+            address: record.key.destination_address(),
+            port: u16::from_be_bytes(record.key.destination_port),
+            protocol: record.key.protocol,
+        };
+        let counts = watched.get(&service).is_some_and(|dead| !dead.contains(&record.backend));
+        if counts && record.state == FlowState::Established {
+            open.insert(service, true);
+        }
+    });
+    open
+}

@@ -1,0 +1,186 @@
+//! Decides whether this member can advertise a VIP now, and if not, why (docs/design/advertising.md).
+//!
+//! [`VipState`] remembers whether a VIP is in use, because more is required to start advertising than to continue:
+//!
+//! ```text
+//!            Agreed                      Backends: Up
+//!   New ────────────────► Withheld ───────────────────────────► InUse
+//!                             ▲                                   │
+//!                             └───────────────────────────────────┘
+//!                                    Backends: Down or Drained
+//! ```
+//! All other events leave the state as it is. [`can_advertise`] combines the state with the member's own condition.
+
+use std::collections::BTreeSet;
+use std::fmt;
+
+use phalanx_flow::MemberId;
+
+use crate::backends::Backends;
+
+/// The life cycle of one VIP on this member.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum VipState {
+    /// Some active member may lack the VIP's services, and would drop its share of the connections.
+    #[default]
+    New,
+    /// The cluster has the services, but their backends do not allow advertising.
+    Withheld,
+    /// Clients may be using the VIP.
+    InUse,
+}
+
+/// An input of [`VipState`].
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum VipEvent<'a> {
+    /// Every active member has the VIP's services, or another member has already established that.
+    Agreed,
+    /// An active member has other services on the VIP, or none.
+    Disagreed,
+    /// The current state of the backends.
+    Backends(&'a Backends),
+}
+
+impl VipState {
+    /// Returns the state after `event`.
+    pub(crate) const fn next(self, event: VipEvent<'_>) -> Self {
+        match (self, event) {
+            (Self::New, VipEvent::Agreed)
+            | (Self::InUse, VipEvent::Backends(Backends::Down(_) | Backends::Drained(_))) => Self::Withheld,
+            (Self::Withheld, VipEvent::Backends(Backends::Up)) => Self::InUse,
+            (state, _) => state,
+        }
+    }
+}
+
+/// This member's connection to the LAN of one VIP.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Link {
+    /// A running interface is on the VIP's subnet.
+    Up {
+        /// The peers that are known not to be heard on that LAN.
+        unheard: BTreeSet<MemberId>,
+    },
+    /// The interface on the VIP's subnet is down or has no carrier.
+    Down {
+        /// The interface's name.
+        interface: String,
+    },
+    /// No interface is on the VIP's subnet.
+    OffSubnet,
+}
+
+/// A way to advertise a VIP, with the facts that only it depends on.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Method<'a> {
+    /// ARP or NDP.
+    L2(&'a Link),
+    /// A kernel route for a routing daemon.
+    Route,
+}
+
+/// The facts about one VIP that apply to every [`Method`].
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Facts<'a> {
+    pub(crate) leaving: bool,
+    pub(crate) ready: bool,
+    pub(crate) state: VipState,
+    /// The member that a [`VipState::New`] VIP waits for.
+    pub(crate) awaited: Option<MemberId>,
+    pub(crate) backends: &'a Backends,
+}
+
+/// The reason why this member cannot advertise a VIP.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Reason {
+    Leaving,
+    NotReady,
+    OffSubnet,
+    LinkDown(String),
+    Awaits(MemberId),
+    Backends(Backends),
+    /// The kernel refused the route, with this error.
+    RouteRefused(String),
+}
+
+/// Returns whether this member can advertise a VIP by `method` now.
+pub(crate) fn can_advertise(facts: &Facts<'_>, method: Method<'_>) -> Result<(), Reason> {
+    if facts.leaving {
+        return Err(Reason::Leaving);
+    }
+    if !facts.ready {
+        return Err(Reason::NotReady);
+    }
+    match method {
+        Method::L2(Link::OffSubnet) => return Err(Reason::OffSubnet),
+        Method::L2(Link::Down { interface }) => return Err(Reason::LinkDown(interface.clone())),
+        Method::L2(Link::Up { .. }) | Method::Route => {}
+    }
+    match facts.state {
+        VipState::New => Err(facts.awaited.map_or(Reason::NotReady, Reason::Awaits)),
+        VipState::Withheld => Err(Reason::Backends(facts.backends.clone())),
+        VipState::InUse => Ok(()),
+    }
+}
+
+impl fmt::Display for Reason {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Leaving => f.write_str("this member is leaving"),
+            Self::NotReady => f.write_str("this member is not ready"),
+            Self::OffSubnet => f.write_str("the VIP is in no subnet of forwarder.interfaces"),
+            Self::LinkDown(interface) => write!(f, "interface {interface} is down or has no carrier"),
+            Self::Awaits(member) => write!(
+                f,
+                "the VIP is new, and member {member} does not have the same services yet; update its configuration \
+                 file and reload it"
+            ),
+            Self::Backends(backends) => backends.fmt(f),
+            Self::RouteRefused(error) => f.write_str(error),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::VipState::{InUse, New, Withheld};
+    use super::*;
+
+    #[test]
+    fn each_state_handles_each_event() {
+        let web = || "web".to_owned();
+        let table = [
+            (VipEvent::Agreed, [Withheld, Withheld, InUse]),
+            (VipEvent::Disagreed, [New, Withheld, InUse]),
+            (VipEvent::Backends(&Backends::Up), [New, InUse, InUse]),
+            (VipEvent::Backends(&Backends::Unchecked(web())), [New, Withheld, InUse]),
+            (VipEvent::Backends(&Backends::Uncounted(web())), [New, Withheld, InUse]),
+            (VipEvent::Backends(&Backends::Drained(web())), [New, Withheld, Withheld]),
+            (VipEvent::Backends(&Backends::Down(web())), [New, Withheld, Withheld]),
+        ];
+        for (event, expected) in table {
+            assert_eq!([New, Withheld, InUse].map(|state| state.next(event)), expected, "{event:?}");
+        }
+    }
+
+    #[test]
+    fn each_obstacle_has_its_reason() {
+        let good =
+            Facts { leaving: false, ready: true, state: InUse, awaited: None, backends: &Backends::Up };
+        let up = Link::Up { unheard: BTreeSet::new() };
+        let down = Backends::Down("web".to_owned());
+        for method in [Method::L2(&up), Method::Route] {
+            let check = |facts| can_advertise(&facts, method);
+            assert_eq!(check(good), Ok(()));
+            assert_eq!(check(Facts { leaving: true, ready: false, ..good }), Err(Reason::Leaving));
+            assert_eq!(check(Facts { ready: false, ..good }), Err(Reason::NotReady));
+            let new = Facts { state: New, awaited: Some(MemberId(2)), ..good };
+            assert_eq!(check(new), Err(Reason::Awaits(MemberId(2))));
+            let withheld = Facts { state: Withheld, backends: &down, ..good };
+            assert_eq!(check(withheld), Err(Reason::Backends(down.clone())));
+        }
+        let unplugged = Link::Down { interface: "eth0".to_owned() };
+        assert_eq!(can_advertise(&good, Method::L2(&unplugged)), Err(Reason::LinkDown("eth0".to_owned())));
+        assert_eq!(can_advertise(&good, Method::L2(&Link::OffSubnet)), Err(Reason::OffSubnet));
+    }
+}

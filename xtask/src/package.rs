@@ -20,7 +20,7 @@ use std::process::{Command, Stdio};
 use anyhow::{Context as _, Result, bail};
 use clap::CommandFactory as _;
 use clap_complete::Shell;
-use phalanx::cli::Cli;
+use phalanx::cli::{Cli, completions};
 
 pub(crate) use self::manifest::metadata;
 
@@ -86,7 +86,7 @@ pub(crate) fn run(root: &Path, program: Option<&Path>) -> Result<()> {
     }
     fs::create_dir_all(&output).with_context(|| format!("cannot create {}", output.display()))?;
     let tree = output.join("root");
-    let mut staged = stage(root, &program, &manifest, &tree)?;
+    let mut staged = stage(root, &program, &tree)?;
     staged.sort();
 
     let deb = deb::build(root, &manifest, &output, &staged)?;
@@ -104,7 +104,7 @@ pub(crate) fn run(root: &Path, program: Option<&Path>) -> Result<()> {
 }
 
 /// Writes all files below `tree` as they will be installed, and returns their list.
-fn stage(root: &Path, program: &Path, manifest: &Manifest, tree: &Path) -> Result<Vec<Entry>> {
+fn stage(root: &Path, program: &Path, tree: &Path) -> Result<Vec<Entry>> {
     let mut staged = Vec::new();
     let mut put = |path: &str, bytes: &[u8], mode: u32| -> Result<()> {
         write(tree, path, bytes, mode)?;
@@ -116,9 +116,7 @@ fn stage(root: &Path, program: &Path, manifest: &Manifest, tree: &Path) -> Resul
         put(path, &fs::read(root.join(source)).with_context(|| format!("cannot read {source}"))?, *mode)?;
     }
     for (shell, path) in COMPLETIONS {
-        let mut script = Vec::new();
-        clap_complete::generate(*shell, &mut Cli::command(), manifest.name.as_str(), &mut script);
-        put(path, &script, 0o644)?;
+        put(path, completions(*shell).as_bytes(), 0o644)?;
     }
     for (name, page) in man_pages()? {
         put(&format!("{MAN}/{name}.gz"), &gzip(&page)?, 0o644)?;

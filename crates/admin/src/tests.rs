@@ -362,36 +362,49 @@ async fn open_metrics_is_served_only_on_request() {
 }
 
 #[tokio::test]
-async fn on_loopback_only_addresses_and_localhost_are_answered() {
+async fn on_loopback_only_local_hosts_are_answered_except_by_healthz() {
+    let names = ["lb1.example.org".to_owned()];
     let ask = async |target: &str, host: Option<&str>, guarded: bool| {
         let mut request = Request::get(target);
         if let Some(host) = host {
             request = request.header(header::HOST, host);
         }
         let router = router(Arc::new(Fake { ready: true }), &read_only());
-        let router = if guarded { local_names_only(router) } else { router };
+        let router = if guarded { local_names_only(router, &names) } else { router };
         answer(router, request.body(Body::empty()).unwrap()).await.0
     };
     for host in ["127.0.0.1:7980", "127.0.0.1", "[::1]:7980", "localhost:7980", "LocalHost", "10.0.1.11", ""]
     {
-        assert_eq!(ask("/healthz", Some(host), true).await, StatusCode::OK, "{host}");
+        assert_eq!(ask("/v1/members", Some(host), true).await, StatusCode::OK, "{host}");
     }
-    assert_eq!(ask("/healthz", None, true).await, StatusCode::OK, "HTTP/1.0 has no Host");
-    for host in ["phalanx.example:7980", "localhost.example", "127.0.0.1.example", "user@example", "a b"] {
+    for host in ["lb1.example.org", "LB1.example.org:8443", "lb1.example.org.:7980"] {
+        assert_eq!(ask("/v1/members", Some(host), true).await, StatusCode::OK, "{host}");
+    }
+    assert_eq!(ask("/v1/members", None, true).await, StatusCode::OK, "HTTP/1.0 has no Host");
+    for host in [
+        "phalanx.example:7980",
+        "localhost.example",
+        "127.0.0.1.example",
+        "user@example",
+        "a b",
+        "lb1.example.org.example",
+        "a.lb1.example.org",
+    ] {
+        assert_eq!(ask("/healthz", Some(host), true).await, StatusCode::OK, "{host}");
         let status = ask("/v1/members", Some(host), true).await;
         assert_eq!(status, StatusCode::MISDIRECTED_REQUEST, "{host}");
         assert_eq!(ask("/v1/members", Some(host), false).await, StatusCode::OK, "{host}");
     }
     // The error has the usual fields, and always the media type of problem details.
-    let foreign = Request::get("/healthz").header(header::HOST, "example").body(Body::empty()).unwrap();
-    let guarded = local_names_only(router(Arc::new(Fake { ready: true }), &read_only()));
+    let foreign = Request::get("/metrics").header(header::HOST, "example").body(Body::empty()).unwrap();
+    let guarded = local_names_only(router(Arc::new(Fake { ready: true }), &read_only()), &[]);
     let (_, kind, body) = answer(guarded, foreign).await;
     let problem: Problem = serde_json::from_str(&body).unwrap();
     assert_eq!((kind.as_str(), problem.status), ("application/problem+json", 421));
     assert_eq!(problem.detail, problem.body.error);
     // The check also covers unknown routes, and an absolute target whatever the `Host` header is.
     assert_eq!(ask("/no", Some("example"), true).await, StatusCode::MISDIRECTED_REQUEST);
-    let absolute = "http://phalanx.example/healthz";
+    let absolute = "http://phalanx.example/metrics";
     assert_eq!(ask(absolute, Some("127.0.0.1"), true).await, StatusCode::MISDIRECTED_REQUEST);
 }
 

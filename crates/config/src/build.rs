@@ -8,17 +8,17 @@ use std::time::Duration;
 use phalanx_flow::{FlowSeed, MemberId};
 use toml::de::DeTable;
 
-use super::characters::{describe_non_ascii, shown};
+use super::admin::admin;
+use super::characters::{describe_stray, shown};
 use super::environment::Environment;
 use super::error::{ConfigError, ConfigErrorKind as Kind};
 use super::host_checks::HostChecks;
 use super::reader::{At, Findings, Section, Source};
 use super::service::services;
 use super::{
-    ADMIN_PORT, ADMIN_SOCKET, AdminConfig, BackupSite, CacheMode, ClusterConfig, Config, DEFAULT_WEIGHT,
-    ForwarderConfig, ForwarderKind, GOSSIP_PORT, HANDOFF_PORT, LogConfig, LogFormat, MAX_SEEDS, MAX_WEIGHT,
-    MemberConfig, OwnerSite, PinDir, Profile, Replicate, ScoringKind, Seed, TRANSFER_PORT, id_of, syntax,
-    values,
+    BackupSite, CacheMode, ClusterConfig, Config, DEFAULT_WEIGHT, ForwarderConfig, ForwarderKind,
+    GOSSIP_PORT, HANDOFF_PORT, LogConfig, LogFormat, MAX_SEEDS, MAX_WEIGHT, MemberConfig, OwnerSite, PinDir,
+    Profile, Replicate, ScoringKind, Seed, TRANSFER_PORT, commented_headers, id_of, syntax, values,
 };
 use crate::counted;
 use crate::log_levels::{EXPECTED, Levels};
@@ -127,6 +127,7 @@ pub(super) fn build_with_known(file: &Path, text: &str, environment: &dyn Enviro
             source.warn(line, "member.seeds", message);
         }
     }
+    let orphans = commented_headers::find(&source);
     let mut findings = source.finish();
     if !broken.is_empty() {
         // Drop errors that may only follow from a syntax error: those on a broken line, and all missing or unknown
@@ -137,6 +138,7 @@ pub(super) fn build_with_known(file: &Path, text: &str, environment: &dyn Enviro
                     && !(broken.contains(&error.line) || matches!(error.kind, Kind::Missing | Kind::Unknown))
         });
     }
+    commented_headers::report(orphans, file, &mut findings.errors, &mut findings.warnings);
     config.warnings = std::mem::take(&mut findings.warnings);
     (config, findings)
 }
@@ -157,7 +159,7 @@ fn section<T>(
     read: impl FnOnce(&mut Section<'_, '_>) -> T,
 ) -> T {
     let mut section = root.section_or_empty(key);
-    if section.is_missing() {
+    if section.is_missing() && !root.is_malformed(key) {
         root.fail(1, key, Kind::Missing, format!("the section is missing: add [{key}] and its fields"));
     }
     let value = read(&mut section);
@@ -229,8 +231,12 @@ fn member<'a>(
         }
     }
     let others = seeds.iter().map(|seed| seed.value.address.ip()).collect();
+    let host = HostChecks::new(section, address.as_ref(), others, environment);
+    for At { value: seed, line } in &seeds {
+        host.warn_if_reserved(section, "seeds", seed.address.ip(), *line);
+    }
     let context = MemberContext {
-        host: HostChecks::new(section, address.as_ref(), others, environment),
+        host,
         seeds: seeds.iter().map(|seed| seed.line).collect(),
         site_line: site.as_ref().map_or(section.line(), |site| site.line),
     };
@@ -284,6 +290,10 @@ fn cluster(section: &mut Section<'_, '_>, file: &Path, environment: &dyn Environ
         let path = file.parent().unwrap_or(Path::new("")).join(written);
         match environment.read_keys(&path) {
             Ok(keys) => Ok((path, keys)),
+            Err(_) if written.trim() != written => {
+                let instead = Some(format!("\"{}\"", shown(written.trim())));
+                Err(values::wrong_with_suggestion("the path of a key file".to_owned(), value, instead))
+            }
             Err(error) => Err((Kind::Environment, format!("{} {error}", shown(&path.to_string_lossy())))),
         }
     });
@@ -294,7 +304,7 @@ fn cluster(section: &mut Section<'_, '_>, file: &Path, environment: &dyn Environ
         number.map(|number| FlowSeed([(number >> 64) as u64, number as u64])).ok_or_else(|| {
             // Do not quote the value: it is close to the secret seed, and errors are logged.
             let non_hex = text.chars().filter(|character| !character.is_ascii_hexdigit()).count();
-            let (digits, lookalike) = (text.chars().count() - non_hex, describe_non_ascii(text));
+            let (digits, lookalike) = (text.chars().count() - non_hex, describe_stray(text));
             let lookalike = lookalike.map(|lookalike| format!("; it contains {lookalike}")).unwrap_or_default();
             let message = format!(
                 "expected exactly 32 hexadecimal digits, the same on all members, but found {digits} digits and \
@@ -448,8 +458,8 @@ fn forwarder(
                     let message = format!("interface {} is listed twice: remove one", shown(&name));
                     section.fail(line, "interfaces", Kind::Duplicate, message);
                 } else if !environment.interface_exists(&name) {
-                    let lookalike = describe_non_ascii(&name).or_else(|| {
-                        (name.trim() != name).then(|| "a leading or trailing space: remove it".to_owned())
+                    let lookalike = describe_stray(&name).or_else(|| {
+                        values::as_items(&name).map(|items| format!("several names: write {items}"))
                     });
                     let lookalike =
                         lookalike.map(|lookalike| format!(" (it contains {lookalike})")).unwrap_or_default();
@@ -482,43 +492,10 @@ fn forwarder(
 }
 
 fn path(section: &mut Section<'_, '_>, field: &'static str) -> Option<PathBuf> {
-    section.take(field, |value| values::string(value).map(PathBuf::from)).map(|at| at.value)
+    let At { value: path, line } = section.take(field, |value| values::string(value).map(PathBuf::from))?;
+    section.warn_of_spaces(line, field, &path);
+    Some(path)
 }
-
-fn admin(section: &mut Section<'_, '_>) -> AdminConfig {
-    let default = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), ADMIN_PORT);
-    let listen = section.take("listen", values::socket).unwrap_or(At { value: default, line: 1 });
-    let allow_remote = section.boolean("allow_remote", false);
-    if !listen.value.ip().is_loopback() && !allow_remote {
-        let message = format!(
-            "{} is not a loopback address, and the admin API has no authentication: listen on 127.0.0.1, or set \
-             allow_remote = true behind a firewall",
-            listen.value.ip()
-        );
-        section.fail(listen.line, "listen", Kind::Conflict, message);
-    }
-    if listen.value.port() == 0 {
-        let message =
-            "port 0 selects an arbitrary free port, which is not reported: set a fixed port, such as 7980";
-        section.warn(listen.line, "listen", message);
-    }
-    let socket = section.take("socket", |value| {
-        let path = values::string(value)?;
-        let problem = if path.is_empty() || path.starts_with('/') && path.len() <= MAX_SOCKET_PATH {
-            return Ok(Some(PathBuf::from(path)).filter(|path| !path.as_os_str().is_empty()));
-        } else if path.starts_with('/') {
-            format!("is {} bytes long, but a socket path can have at most {MAX_SOCKET_PATH}", path.len())
-        } else {
-            "does not begin with /: use an absolute path, or \"\" to disable the socket".to_owned()
-        };
-        Err((Kind::Value, format!("{} {problem}", values::show(value))))
-    });
-    let socket = socket.map_or_else(|| Some(ADMIN_SOCKET.into()), |at| at.value);
-    AdminConfig { listen: listen.value, allow_remote, socket }
-}
-
-/// The size of `sun_path` without the terminating NUL (unix(7)).
-const MAX_SOCKET_PATH: usize = 107;
 
 fn log(section: &mut Section<'_, '_>) -> LogConfig {
     let format = section.choice("format", &[("text", LogFormat::Text), ("json", LogFormat::Json)]);
@@ -544,9 +521,8 @@ fn log(section: &mut Section<'_, '_>) -> LogConfig {
 /// known.
 fn seed(text: &str) -> Result<Seed, String> {
     let expected = || {
-        let lookalike = describe_non_ascii(text).map(|lookalike| format!("; it contains {lookalike}"));
-        let lookalike =
-            lookalike.or_else(|| text.contains(',').then(|| "; put each seed in its own quotes".to_owned()));
+        let lookalike = describe_stray(text).map(|lookalike| format!("; it contains {lookalike}"));
+        let lookalike = lookalike.or_else(|| Some(format!("; write {}", values::suggest_address(text)?)));
         let lookalike = lookalike.unwrap_or_default();
         format!(
             "expected a seed as \"address\", \"address:port\" or \"id@address\", not \"{}\"{lookalike}",

@@ -21,6 +21,12 @@ pub(super) fn describe_non_ascii(text: &str) -> Option<String> {
     })
 }
 
+/// Describes what is easy to overlook in a value: a character outside ASCII, or a space at either end.
+pub(super) fn describe_stray(text: &str) -> Option<String> {
+    describe_non_ascii(text)
+        .or_else(|| (text.trim() != text).then(|| "a leading or trailing space".to_owned()))
+}
+
 fn code(character: char) -> String {
     format!("U+{:04X}", u32::from(character))
 }

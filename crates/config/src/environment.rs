@@ -26,6 +26,8 @@ pub trait Environment {
 pub trait Network {
     /// Looks up the route to `destination`. Returns `None` if there is none.
     fn route_to(&self, destination: IpAddr) -> Option<RouteInfo>;
+    /// Returns the host's addresses, each with its prefix length.
+    fn addresses(&self) -> Vec<(IpAddr, u8)>;
 }
 
 /// The result of a route lookup.
@@ -112,6 +114,11 @@ impl Network for Kernel {
             self.route_cache.borrow_mut().insert(destination, route.clone());
             route
         })
+    }
+
+    fn addresses(&self) -> Vec<(IpAddr, u8)> {
+        let addresses = self.netlink.borrow_mut().addresses().unwrap_or_default();
+        addresses.into_iter().map(|own| (own.address, own.prefix)).collect()
     }
 }
 

@@ -15,7 +15,7 @@ use super::build::INVALID_ADDRESS;
 use super::environment::{Environment, Network, RouteInfo};
 use super::error::ConfigErrorKind as Kind;
 use super::reader::{At, Section};
-use super::{BackendSpec, ServiceSpec};
+use super::{BackendSpec, ServiceSpec, subnets};
 use crate::source_address::{self, NoSource};
 
 /// The member's addresses and its host's routes, against which services and backends are checked.
@@ -25,6 +25,8 @@ pub(super) struct HostChecks<'a> {
     others: Vec<IpAddr>,
     /// The host's routes, if this is the member's host.
     network: Option<&'a dyn Network>,
+    /// The network and broadcast addresses of the host's subnets, with their descriptions.
+    reserved: HashMap<IpAddr, String>,
     /// True if this host lacks `member.address`, so the file is probably meant for another host.
     is_other_host: bool,
     /// Every backend with its line.
@@ -56,6 +58,7 @@ impl<'a> HostChecks<'a> {
             member: member.map(|at| at.value),
             others,
             network,
+            reserved: network.map(|network| subnets::reserved(&network.addresses())).unwrap_or_default(),
             is_other_host,
             backends: RefCell::default(),
         }
@@ -64,6 +67,23 @@ impl<'a> HostChecks<'a> {
     /// Returns true for a single-host trial setup on loopback addresses.
     fn is_on_loopback(&self) -> bool {
         self.member.is_some_and(|member| member.is_loopback())
+    }
+
+    /// Warns if `address` is the network or broadcast address of one of the host's subnets.
+    pub(super) fn warn_if_reserved(
+        &self,
+        section: &Section<'_, '_>,
+        field: &str,
+        address: IpAddr,
+        line: usize,
+    ) {
+        if let Some(what) = self.reserved.get(&address) {
+            section.warn(
+                line,
+                field,
+                format!("{address} is {what}, which no host can have: correct the address"),
+            );
+        }
     }
 
     /// Reports a missing interface: as an error, or as a warning if the file is meant for another host.
@@ -87,6 +107,14 @@ impl<'a> HostChecks<'a> {
     /// Checks that a VIP does not take over the address of a member's host.
     pub(super) fn service(&self, section: &Section<'_, '_>, address: &At<IpAddr>) {
         let At { value: address, line } = *address;
+        self.warn_if_reserved(section, "address", address, line);
+        let default_route =
+            self.network.and_then(|network| network.route_to(source_address::outside(address)));
+        if default_route.is_some_and(|route| route.gateway == Some(address)) {
+            let message =
+                format!("{address} is this host's default gateway: use a dedicated address as the VIP");
+            section.warn(line, "address", message);
+        }
         let default_source_interface = || {
             let network = self.network?;
             let route = network.route_to(source_address::outside(address))?;
@@ -160,6 +188,9 @@ impl<'a> HostChecks<'a> {
                 section.fail(line, FIELD, Kind::Conflict, message);
             }
             return;
+        }
+        if self.reserved.contains_key(&address) {
+            return self.warn_if_reserved(section, FIELD, address, line);
         }
         let Some(network) = self.network else { return };
         if method == Some(Method::L2)
@@ -270,6 +301,17 @@ mod tests {
     }
 
     impl Network for Host {
+        fn addresses(&self) -> Vec<(IpAddr, u8)> {
+            let own = [
+                ("10.0.1.11", 24),
+                ("10.0.2.11", 24),
+                ("10.0.4.1", 31),
+                ("fd00:1::11", 64),
+                ("fd00:5::", 64),
+            ];
+            own.map(|(address, prefix)| (address.parse().unwrap(), prefix)).to_vec()
+        }
+
         fn route_to(&self, destination: IpAddr) -> Option<RouteInfo> {
             let text = destination.to_string();
             if destination.is_ipv6() {
@@ -358,6 +400,38 @@ mod tests {
         let reported = warned(&[("10.0.1.11", "127.0.0.1"), ("10.0.2.21", "127.0.0.1"), ("eth0", "lo")]);
         assert_eq!(reported.matches("warning").count(), 3, "{reported}");
         assert!(reported.contains("forwarder.interfaces: lo carries only"), "{reported}");
+    }
+
+    #[test]
+    fn reserved_address_of_a_local_subnet_is_a_warning() {
+        for (from, to, words) in [
+            (
+                "192.0.2.1",
+                "10.0.1.255",
+                "service.address: 10.0.1.255 is the broadcast address of 10.0.1.0/24",
+            ),
+            ("192.0.2.1", "10.0.2.0", "service.address: 10.0.2.0 is the network address of 10.0.2.0/24"),
+            (
+                "192.0.2.1",
+                "fd00:1::",
+                "fd00:1:: is the network address (subnet-router anycast) of fd00:1::/64",
+            ),
+            ("192.0.2.1", "10.0.1.1", "10.0.1.1 is this host's default gateway"),
+            ("10.0.2.21", "10.0.1.0", "service.backend.address: 10.0.1.0 is the network address"),
+            ("10.0.2.21", "10.0.2.255", "service.backend.address: 10.0.2.255 is the broadcast address"),
+            (
+                "id = 1",
+                "id = 1\nseeds = [\"10.0.1.255\"]",
+                "member.seeds: 10.0.1.255 is the broadcast address",
+            ),
+        ] {
+            let reported = warned(&[(from, to)]);
+            assert!(reported.contains(words) && reported.lines().count() == 1, "{to}: {reported}");
+        }
+        // Outside the host's subnets, in a /31, and an address that the host has.
+        for vip in ["192.0.2.0", "192.0.2.255", "10.0.4.0", "fd00:5::"] {
+            assert_eq!(warned(&[("192.0.2.1", vip)]), "", "{vip}");
+        }
     }
 
     #[test]

@@ -11,14 +11,18 @@ use std::path::{Path, PathBuf};
 
 use phalanx_flow::MemberId;
 
+mod admin;
 mod build;
 mod characters;
+mod commented_headers;
 mod digest;
 mod environment;
 mod error;
 mod file;
 pub mod fixtures;
+mod foreign_terms;
 mod host_checks;
+mod http_check;
 pub mod keys;
 pub mod log_levels;
 mod reader;
@@ -28,10 +32,12 @@ mod settings;
 mod show;
 pub mod source_address;
 mod spec;
+mod subnets;
 mod suggestions;
 mod syntax;
 #[cfg(test)]
 mod tests;
+mod url;
 mod values;
 
 pub use digest::{ClusterDigests, FieldDigest};

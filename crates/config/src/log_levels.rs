@@ -87,6 +87,7 @@ const MODULES: &[&str] = &[
     "path_mtu",
     "query",
     "sentences",
+    "wait",
 ];
 
 /// Log targets of releases 0.1 and 0.2 whose code has moved, each with its current target. A filter that selects the old

@@ -58,6 +58,10 @@ impl<'a> Source<'a> {
         self.starts.partition_point(|start| *start <= offset).max(1)
     }
 
+    pub(super) fn line_count(&self) -> usize {
+        self.starts.len()
+    }
+
     /// Returns the text of a line without its line ending.
     pub(super) fn line_text(&self, line: usize) -> &'a str {
         let start = self.starts.get(line.saturating_sub(1)).copied().unwrap_or(self.text.len());
@@ -128,6 +132,12 @@ impl<'a, 'i> Section<'a, 'i> {
         self.table.is_none()
     }
 
+    /// Returns true if a subsection that could not be read is present in another form, which was already reported.
+    pub(super) fn is_malformed(&self, key: &str) -> bool {
+        let value = self.table.and_then(|table| table.get(key));
+        value.is_some_and(|value| value.get_ref().as_array().is_none_or(|items| !items.is_empty()))
+    }
+
     /// The line of the section's header.
     pub(super) fn line(&self) -> usize {
         self.line
@@ -144,6 +154,16 @@ impl<'a, 'i> Section<'a, 'i> {
 
     pub(super) fn warn(&self, line: usize, key: &str, message: impl Into<String>) {
         self.source.warn(line, &self.field(key), message);
+    }
+
+    /// Warns about a path with a space at either end, which is valid but rarely intended.
+    pub(super) fn warn_of_spaces(&self, line: usize, key: &str, path: &Path) {
+        let path = path.to_string_lossy();
+        if path.trim() != path {
+            let message =
+                format!("the path has a leading or trailing space: write \"{}\"", shown(path.trim()));
+            self.warn(line, key, message);
+        }
     }
 
     fn ask(&mut self, key: &'static str) -> Option<(&'a DeValue<'i>, usize)> {
@@ -259,7 +279,12 @@ impl<'a, 'i> Section<'a, 'i> {
     ) -> Option<Vec<At<T>>> {
         let (value, line) = self.ask(key)?;
         let Some(array) = value.as_array() else {
-            let one = value.as_str().map(|text| format!("[\"{}\"]", shown(text)));
+            let one = value.as_str().map(|text| {
+                format!(
+                    "[{}]",
+                    values::as_items(text).unwrap_or_else(|| format!("\"{}\"", shown(text.trim())))
+                )
+            });
             let (kind, message) =
                 values::wrong_with_suggestion("a list of strings: [\"..\", \"..\"]".to_owned(), value, one);
             self.fail(line, key, kind, message);
@@ -271,7 +296,14 @@ impl<'a, 'i> Section<'a, 'i> {
             match item.get_ref().as_str() {
                 Some(text) => match read(text) {
                     Ok(value) => out.push(At { value, line }),
-                    Err(message) => self.fail(line, key, ConfigErrorKind::Value, message),
+                    Err(mut message) => {
+                        if let Some(items) = values::as_items(text)
+                            && values::items(text).all(|item| read(item).is_ok())
+                        {
+                            message = format!("each item needs its own quotes: write {items}");
+                        }
+                        self.fail(line, key, ConfigErrorKind::Value, message);
+                    }
                 },
                 None => {
                     let (kind, message) = wrong("a list of strings".to_owned(), item.get_ref());
@@ -299,7 +331,8 @@ impl<'a, 'i> Section<'a, 'i> {
         let table = value.as_table();
         if table.is_none() {
             let head = self.field(key);
-            self.fail(line, key, ConfigErrorKind::Value, format!("this is a section: write [{head}]"));
+            let what = if value.is_array() { "cannot be repeated" } else { "needs a header" };
+            self.fail(line, key, ConfigErrorKind::Value, format!("this section {what}: write [{head}]"));
         }
         table.map(|table| self.child(key, line, Some(table)))
     }

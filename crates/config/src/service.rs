@@ -4,8 +4,9 @@ use std::collections::HashMap;
 use std::net::IpAddr;
 
 use phalanx_flow::Method;
+use toml::de::DeValue;
 
-use crate::server_name;
+use crate::{foreign_terms, http_check, server_name};
 
 use super::build::{HOUR, INVALID_ADDRESS, MINUTE, MS, SECOND};
 use super::error::ConfigErrorKind as Kind;
@@ -19,7 +20,7 @@ use super::{
 
 pub(super) fn services(root: &mut Section<'_, '_>, host: &HostChecks<'_>) -> Vec<ServiceSpec> {
     let sections = root.sections("service");
-    if sections.is_empty() {
+    if sections.is_empty() && !root.is_malformed("service") {
         root.fail(1, "service", Kind::Missing, "no service is defined: add at least one [[service]]");
     }
     let mut names: HashMap<String, usize> = HashMap::new();
@@ -58,12 +59,14 @@ pub(super) fn services(root: &mut Section<'_, '_>, host: &HostChecks<'_>) -> Vec
 
 fn service(section: &mut Section<'_, '_>, host: &HostChecks<'_>) -> ServiceSpec {
     let name = section.require("name", "\"web\"", values::name).map(|at| at.value).unwrap_or_default();
-    let address = section.require("address", "\"192.0.2.1\"", values::unicast);
+    let address =
+        section.require("address", "\"192.0.2.1\"", |value| one_per_service(value, values::unicast));
     if let Some(address) = &address {
         host.service(section, address);
     }
     let address = address.map_or(INVALID_ADDRESS, |at| at.value);
-    let port = section.require("port", "80", values::port).map_or(0, |at| at.value);
+    let port =
+        section.require("port", "80", |value| one_per_service(value, values::port)).map_or(0, |at| at.value);
     let protocol = section.choice("protocol", &[("tcp", Protocol::Tcp), ("udp", Protocol::Udp)]);
     let method = section
         .require("method", "\"ipip\"", |value| {
@@ -126,6 +129,39 @@ fn service(section: &mut Section<'_, '_>, host: &HostChecks<'_>) -> ServiceSpec 
     }
 }
 
+/// Reads a service's VIP or port, and explains what to do with several.
+fn one_per_service<T>(value: &DeValue<'_>, read: fn(&DeValue<'_>) -> values::Read<T>) -> values::Read<T> {
+    read(value).map_err(|(kind, message)| {
+        let is_range = value.as_str().and_then(|text| text.split_once('-')).is_some_and(|(low, high)| {
+            low.trim().parse::<u16>().is_ok() && high.trim().parse::<u16>().is_ok()
+        });
+        if is_range || values::is_several(value) {
+            let advice = "a service has one VIP and one port, so write a [[service]] for each";
+            return (kind, format!("expected one value, not {}: {advice}", values::show(value)));
+        }
+        (kind, message)
+    })
+}
+
+/// Reads a backend's address, and explains what to do with several, or with a port.
+fn backend_address(value: &DeValue<'_>) -> values::Read<IpAddr> {
+    values::unicast(value).map_err(|(kind, message)| {
+        if value.as_str().and_then(values::address_before_port).is_some() {
+            (kind, format!("{message}; {}", foreign_terms::SAME_PORT))
+        } else if values::is_several(value) {
+            (
+                kind,
+                format!(
+                    "expected one address, not {}: write a [[service.backend]] for each",
+                    values::show(value)
+                ),
+            )
+        } else {
+            (kind, message)
+        }
+    })
+}
+
 fn backends(
     section: &mut Section<'_, '_>,
     name: &str,
@@ -133,14 +169,14 @@ fn backends(
     method: Option<Method>,
 ) -> Vec<(BackendSpec, usize)> {
     let sections = section.sections("backend");
-    if sections.is_empty() {
+    if sections.is_empty() && !section.is_malformed("backend") {
         let message = format!("service {name} has no backends: add at least one [[service.backend]]");
         section.fail(section.line(), "backend", Kind::Missing, message);
     }
     let mut lines: HashMap<IpAddr, usize> = HashMap::new();
     let mut out = Vec::new();
     for mut section in sections {
-        let address = section.require("address", "\"10.0.2.21\"", values::unicast);
+        let address = section.require("address", "\"10.0.2.21\"", backend_address);
         if let Some(At { value: address, line }) = address.clone() {
             if let Some(first) = lines.get(&address) {
                 let message = format!(
@@ -204,20 +240,8 @@ fn health(section: &mut Section<'_, '_>, protocol: Protocol, service_port: u16) 
             on, such as port = 53, or remove [service.health]";
         section.fail(at.line, "kind", Kind::Conflict, message);
     }
-    let path = section.take("path", |value| {
-        let text = values::string(value)?;
-        let plain = text.starts_with('/') && text.bytes().all(|byte| (0x21..0x7f).contains(&byte));
-        if plain {
-            Ok(text.to_owned())
-        } else {
-            Err(values::wrong("a path that starts with '/'".to_owned(), value))
-        }
-    });
-    let host = section.take("host", |value| {
-        let text = values::string(value)?;
-        let plain = !text.is_empty() && text.bytes().all(|byte| (0x21..0x7f).contains(&byte));
-        if plain { Ok(text.to_owned()) } else { Err(values::wrong("a host name".to_owned(), value)) }
-    });
+    let path = section.take("path", http_check::path);
+    let host = section.take("host", http_check::host);
     let expect_status = section.take("expect_status", |value| values::integer(value, 100..=599));
     if kind.is_some() && !http {
         for (key, line) in [
@@ -231,12 +255,19 @@ fn health(section: &mut Section<'_, '_>, protocol: Protocol, service_port: u16) 
             }
         }
     }
-    if let Some(At { value: host, line }) = &host
-        && tls
-        && server_name(host).is_none()
-    {
-        let message = "this is not a valid TLS server name (SNI): use a host name such as www.example.org";
-        section.fail(*line, "host", Kind::Value, message);
+    if let Some(At { value: host, line }) = &host {
+        let url = http_check::host_is_url(host);
+        if tls && server_name(host).is_none() {
+            let message =
+                "this is not a valid TLS server name (SNI): use a host name such as www.example.org";
+            section.fail(*line, "host", Kind::Value, url.unwrap_or_else(|| message.to_owned()));
+        } else if let Some(message) = url {
+            section.warn(*line, "host", message);
+        }
+    }
+    http_check::warn_of_request(section, path.as_ref(), expect_status.as_ref());
+    if let Some(kind) = kind.as_ref().filter(|_| http) {
+        http_check::warn_of_port(section, kind.line, tls, port.as_ref().map_or(service_port, |at| at.value));
     }
     let interval = section.duration("interval", 100 * MS..=10 * MINUTE, SECOND);
     let timeout = section.duration("timeout", 10 * MS..=MINUTE, interval.value.min(SECOND));

@@ -242,6 +242,9 @@ pub struct AdminConfig {
     pub listen: SocketAddr,
     /// Allows `listen` to be a non-loopback address, default false.
     pub allow_remote: bool,
+    /// Further names that a request's `Host` header may have on loopback and on the socket, default none. IP addresses,
+    /// `localhost` and the machine's host name are always accepted.
+    pub allowed_hosts: Vec<String>,
     /// The Unix socket, which also accepts actions; default [`ADMIN_SOCKET`](crate::ADMIN_SOCKET), and the empty string disables it. Any
     /// user who can open the socket may run actions. If the default socket cannot be created, the member runs without
     /// it.

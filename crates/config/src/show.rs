@@ -77,6 +77,7 @@ struct Forwarder<'a> {
 struct Admin<'a> {
     listen: String,
     allow_remote: bool,
+    allowed_hosts: &'a [String],
     socket: &'a Path,
 }
 
@@ -224,6 +225,7 @@ impl Config {
             admin: Admin {
                 listen: admin.listen.to_string(),
                 allow_remote: admin.allow_remote,
+                allowed_hosts: &admin.allowed_hosts,
                 socket: admin.socket.as_deref().unwrap_or(Path::new("")),
             },
             log: Log {

@@ -6,6 +6,7 @@ use std::sync::LazyLock;
 
 use super::build::build_with_known;
 use super::environment::EmptyEnvironment;
+use super::foreign_terms;
 use super::values::nearest;
 
 /// All valid fields and sections, as `section.field`. They are collected by reading a document that has every section.
@@ -15,10 +16,15 @@ static KNOWN: LazyLock<BTreeSet<String>> = LazyLock::new(|| {
 });
 
 /// The sections that may be repeated.
-const REPEATABLE: [&str; 2] = ["service", "service.backend"];
+pub(super) const REPEATABLE: [&str; 2] = ["service", "service.backend"];
+
+/// Returns true for a valid `section.field`.
+pub(super) fn is_known(field: &str) -> bool {
+    KNOWN.contains(field)
+}
 
 /// Formats a section's header.
-fn head(section: &str) -> String {
+pub(super) fn head(section: &str) -> String {
     if REPEATABLE.contains(&section) { format!("[[{section}]]") } else { format!("[{section}]") }
 }
 
@@ -33,8 +39,8 @@ pub(super) fn advice(section: &str, name: &str, asked: &BTreeSet<&'static str>) 
     {
         return format!("write {}", written(own));
     }
-    if let Some(elsewhere) = elsewhere(section, name) {
-        return elsewhere;
+    if let Some(advice) = foreign_terms::field(section, name).or_else(|| elsewhere(section, name)) {
+        return advice;
     }
     if let Some(own) = own {
         let form = if section.is_empty() { format!(", as {}", head(own)) } else { String::new() };

@@ -4,8 +4,9 @@
 //! "invalid float". This module searches the line itself for common mistakes.
 
 use super::characters::{lookalike, shown};
+use super::foreign_terms;
 use super::reader::Source;
-use super::suggestions::is_number;
+use super::suggestions::{REPEATABLE, head, is_number};
 use super::values::whole_number;
 
 /// If the error at `line` comes from an unclosed list, returns the line where that list begins. Later errors are then
@@ -39,7 +40,7 @@ pub(super) fn cause(source: &Source<'_>, line: usize, parser: &str) -> String {
     } else if let Some(lookalike) = lookalike(&outside_quotes(code)) {
         Some(format!("the line contains {lookalike}"))
     } else {
-        in_line(code.trim())
+        foreign_terms::line(code.trim()).or_else(|| in_line(code.trim()))
     };
     match diagnosis {
         Some(diagnosis) => diagnosis,
@@ -48,7 +49,7 @@ pub(super) fn cause(source: &Source<'_>, line: usize, parser: &str) -> String {
 }
 
 /// The line up to its comment.
-fn without_comment(line: &str) -> &str {
+pub(super) fn without_comment(line: &str) -> &str {
     let mut quote = None;
     let mut escaped = false;
     for (at, character) in line.char_indices() {
@@ -67,6 +68,13 @@ fn without_comment(line: &str) -> &str {
     line
 }
 
+/// Returns the section's name if `code` is a header, in single or double brackets.
+pub(super) fn header_name(code: &str) -> Option<&str> {
+    let name = code.strip_prefix('[')?.strip_suffix(']')?.trim_matches(['[', ']', ' ']);
+    let is_name = name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-".contains(&byte));
+    (is_name && !name.is_empty()).then_some(name)
+}
+
 /// Returns the parts of the line outside double quotes, where every character is syntax.
 fn outside_quotes(code: &str) -> String {
     let parts: Vec<&str> = code.split('"').collect();
@@ -76,6 +84,18 @@ fn outside_quotes(code: &str) -> String {
 
 fn duplicate(source: &Source<'_>, line: usize, code: &str) -> String {
     let code = code.trim();
+    if let Some(section) = header_name(code).filter(|name| REPEATABLE.contains(name)) {
+        let is_single = |line: &usize| {
+            let code = without_comment(source.line_text(*line)).trim();
+            header_name(code) == Some(section) && !code.starts_with("[[")
+        };
+        let earlier = (1..line).rev().find(is_single).filter(|_| code.starts_with("[["));
+        let place = earlier.map_or_else(|| "for each".to_owned(), |line| format!("on line {line} too"));
+        return format!(
+            "this section is repeatable and needs double brackets: write {} {place}",
+            head(section)
+        );
+    }
     let is_head = code.starts_with('[');
     let name = if is_head { code } else { code.split('=').next().unwrap_or(code).trim() };
     let same = |earlier: &usize| {
@@ -190,6 +210,10 @@ fn without_quotes(key: &str, value: &str) -> String {
     if is_number(key) {
         return match whole_number(value) {
             Some(number) => format!("a number must be plain digits: write {} = {number}", shown(key)),
+            None if key == "port" && value.contains([',', ' ', '-']) => format!(
+                "port takes one whole number, not {}: write a [[service]] for each port",
+                shown(value)
+            ),
             None => format!("{} takes one whole number, not {}", shown(key), shown(value)),
         };
     }

@@ -9,6 +9,8 @@ use phalanx_membership::{Digest, SharedSettings};
 use super::*;
 use crate::fixtures::{FakeHost, SMALL, good, parse};
 
+mod mistakes;
+
 pub(super) const EXAMPLE: &str = include_str!("../../../docs/operating/phalanx.toml");
 const MANUAL: &str = include_str!("../../../docs/operating/configuration.md");
 

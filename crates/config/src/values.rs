@@ -9,15 +9,15 @@ use std::time::Duration;
 use phalanx_flow::MemberId;
 use toml::de::DeValue;
 
-use super::characters::{describe_non_ascii, shown};
+use super::characters::{describe_stray, shown};
 use super::error::ConfigErrorKind as Kind;
-use super::id_of;
+use super::{foreign_terms, id_of, url};
 
 pub(super) type Read<T> = Result<T, (Kind, String)>;
 
 /// Builds the error for a value of the wrong type or form.
 pub(super) fn wrong(expected: String, value: &DeValue<'_>) -> (Kind, String) {
-    let lookalike = value.as_str().and_then(describe_non_ascii);
+    let lookalike = value.as_str().and_then(describe_stray);
     let lookalike = lookalike.map(|lookalike| format!("; it contains {lookalike}")).unwrap_or_default();
     (Kind::Value, format!("expected {expected}, not {}{lookalike}", show(value)))
 }
@@ -43,6 +43,28 @@ pub(super) fn show(value: &DeValue<'_>) -> String {
         DeValue::Array(_) => "a list".to_owned(),
         DeValue::Table(_) => "a section".to_owned(),
     }
+}
+
+/// Splits a string into the values that it may have been meant as.
+pub(super) fn items(text: &str) -> impl Iterator<Item = &str> {
+    let items = text.split(|character: char| character.is_whitespace() || ",;".contains(character));
+    items.filter(|item| !item.is_empty())
+}
+
+/// If a string holds several values, returns them as the items of a list: `"a", "b"`.
+pub(super) fn as_items(text: &str) -> Option<String> {
+    let items: Vec<String> = items(text).map(|item| format!("\"{}\"", shown(item))).collect();
+    (items.len() > 1).then(|| items.join(", "))
+}
+
+/// Returns true for a list of several values, or a string with several addresses or several ports.
+pub(super) fn is_several(value: &DeValue<'_>) -> bool {
+    let text = value.as_str().unwrap_or_default();
+    // Four numbers are more likely an IPv4 address with commas.
+    let are_ports = items(text).all(|item| item.parse::<u16>().is_ok_and(|port| port > 0))
+        && parse_ip(&text.replace(',', ".")).is_none();
+    value.as_array().is_some_and(|list| list.len() > 1)
+        || items(text).count() > 1 && (are_ports || items(text).all(|item| parse_ip(item).is_some()))
 }
 
 pub(super) fn string<'a>(value: &'a DeValue<'_>) -> Read<&'a str> {
@@ -113,8 +135,16 @@ pub(super) fn address(value: &DeValue<'_>) -> Read<IpAddr> {
     })
 }
 
+/// Returns the address of `address:port`, of a URL with a port, or of keepalived's `address port`.
+pub(super) fn address_before_port(text: &str) -> Option<IpAddr> {
+    match text.trim().split_once(' ') {
+        Some((address, port)) => port.trim().parse::<u16>().ok().and(parse_ip(address)),
+        None => parse_socket(url::split(text).0).map(|socket| socket.ip()),
+    }
+}
+
 /// Suggests the intended address, in quotes, with a note on what to change.
-fn suggest_address(text: &str) -> Option<String> {
+pub(super) fn suggest_address(text: &str) -> Option<String> {
     let trimmed = text.trim();
     let plain = trimmed.trim_matches(['[', ']', '"', '\'']);
     let found = |address: &str, why: &str| parse_ip(address).map(|address| format!("\"{address}\" ({why})"));
@@ -128,7 +158,8 @@ fn suggest_address(text: &str) -> Option<String> {
         .or_else(|| found(plain, "without the brackets or extra quotes"))
         .or_else(|| found(trimmed.split('/').next()?, "without the prefix length"))
         .or_else(|| found(trimmed.split('%').next()?, "without the interface"))
-        .or_else(|| found(&parse_socket(trimmed)?.ip().to_string(), "without the port"))
+        .or_else(|| found(&address_before_port(trimmed)?.to_string(), "without the port"))
+        .or_else(|| found(url::split(trimmed).0.trim_matches(['[', ']']), "not a URL"))
         .or_else(|| found(&trimmed.replace(',', "."), "with dots"))
         .or_else(|| found(&octets()?, "without leading zeros"))
         .or_else(|| {
@@ -162,8 +193,9 @@ pub fn parse_socket(text: &str) -> Option<SocketAddr> {
 pub(super) fn socket(value: &DeValue<'_>) -> Read<SocketAddr> {
     let text = string(value)?;
     parse_socket(text).ok_or_else(|| {
-        let example =
-            parse_ip(text.trim_matches(['[', ']'])).map(|ip| format!("\"{}\"", SocketAddr::new(ip, 7980)));
+        let bare = url::split(text).0;
+        let with_port = || parse_ip(bare.trim_matches(['[', ']'])).map(|ip| SocketAddr::new(ip, 7980));
+        let example = parse_socket(bare).or_else(with_port).map(|socket| format!("\"{socket}\""));
         wrong_with_suggestion("an address with a port like \"127.0.0.1:7980\"".to_owned(), value, example)
     })
 }
@@ -254,7 +286,12 @@ pub(super) fn choice<T: Copy>(value: &DeValue<'_>, choices: &[(&str, T)]) -> Rea
     let found = choices.iter().find(|(word, _)| *word == text);
     found.map(|(_, choice)| *choice).ok_or_else(|| {
         let words: Vec<String> = choices.iter().map(|(word, _)| format!("\"{word}\"")).collect();
-        let near = nearest(text, choices.iter().map(|(word, _)| *word));
+        let keywords: Vec<&str> = choices.iter().map(|(word, _)| *word).collect();
+        if let Some(advice) = foreign_terms::keyword(text, &keywords) {
+            let (kind, message) = wrong(words.join(" or "), value);
+            return (kind, format!("{message}; {advice}"));
+        }
+        let near = nearest(text, keywords.into_iter());
         wrong_with_suggestion(
             words.join(" or "),
             value,

@@ -4,16 +4,20 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
-use clap::{Parser, Subcommand};
+use clap::{CommandFactory as _, Parser, Subcommand};
+use clap_complete::Shell;
 
 use crate::check::Show;
 #[cfg(feature = "lab")]
 use crate::lab;
 use crate::messages::causes;
 use crate::output::{EXIT_USAGE, print, print_error, report_config_errors};
-use crate::{actions, backend_setup, check, daemon, decap, detach, logging, query};
+use crate::{actions, backend_setup, check, daemon, decap, detach, logging, query, wait};
 use phalanx_config::keys;
 use phalanx_config::{Config, parse_socket, printable};
+
+/// The default configuration file.
+const CONFIG_FILE: &str = "/etc/phalanx/phalanx.toml";
 
 /// A clustered L4 load balancer that keeps connections alive when a member crashes, joins or leaves.
 #[derive(Debug, Parser)]
@@ -30,7 +34,7 @@ pub enum Command {
     /// Run a cluster member until SIGTERM. SIGHUP reloads services, backends and the member's weight.
     Run {
         /// The configuration file.
-        #[arg(long, value_name = "FILE", default_value = "/etc/phalanx/phalanx.toml")]
+        #[arg(long, value_name = "FILE", default_value = CONFIG_FILE)]
         config: PathBuf,
         /// For the XDP forwarder: load this BPF object, overriding forwarder.bpf_object.
         #[arg(long, value_name = "PATH")]
@@ -39,10 +43,10 @@ pub enum Command {
     /// Remove the kernel state that a dead daemon left behind.
     ///
     /// Removes XDP programs, their maps and the tc ingress drop filter, so that this host receives packets for the VIPs
-    /// again. Refused while the daemon is running.
+    /// again. While the daemon is running, nothing is removed.
     Detach {
         /// The daemon's configuration file.
-        #[arg(long, value_name = "FILE", default_value = "/etc/phalanx/phalanx.toml")]
+        #[arg(long, value_name = "FILE", default_value = CONFIG_FILE)]
         config: PathBuf,
         /// Remove the BPF objects pinned in this directory, without reading a configuration file.
         #[arg(long, value_name = "DIR", conflicts_with = "config")]
@@ -50,9 +54,12 @@ pub enum Command {
     },
     /// Validate a configuration file, and print its errors with line numbers, then its warnings.
     Check {
+        /// The configuration file, as an alternative to --config.
+        #[arg(value_name = "FILE", conflicts_with = "config")]
+        file: Option<PathBuf>,
         /// The configuration file.
-        #[arg(value_name = "FILE")]
-        file: PathBuf,
+        #[arg(long, value_name = "FILE", default_value = CONFIG_FILE)]
+        config: PathBuf,
         /// Print the effective configuration, with defaults and without secrets. Warnings go to stderr.
         #[arg(long)]
         show: bool,
@@ -103,6 +110,8 @@ pub enum Command {
     Weight(actions::Weight),
     /// Make the local member hand over its connections, leave the cluster and exit.
     Leave(actions::Leave),
+    /// Wait until the member is ready for traffic, for example between the steps of a rolling restart.
+    Wait(wait::WaitArgs),
     /// Run a test cluster in network namespaces, inject faults under real traffic, and count broken connections.
     #[cfg(feature = "lab")]
     Lab(Box<lab::LabArgs>),
@@ -115,6 +124,13 @@ pub enum Command {
     BackendSetup(backend_setup::BackendSetupArgs),
     /// Decapsulate IP-in-IP and GUE in user space, on a backend whose kernel lacks the modules.
     Decap(decap::DecapArgs),
+    /// Print the completion script for a shell.
+    ///
+    /// For example, in bash: source <(phalanx completions bash)
+    Completions {
+        /// The shell.
+        shell: Shell,
+    },
 }
 
 /// The options of the read-only commands that query the daemon.
@@ -141,8 +157,8 @@ pub fn main() -> ExitCode {
     match cli.command {
         Command::Run { config, bpf_object } => run(&config, bpf_object),
         Command::Detach { config, pin_dir } => detach::command(&config, pin_dir),
-        Command::Check { file, show, json } => check::check(
-            &file,
+        Command::Check { file, config, show, json } => check::check(
+            &file.unwrap_or(config),
             match (show, json) {
                 (false, _) => Show::No,
                 (true, false) => Show::Toml,
@@ -169,6 +185,8 @@ pub fn main() -> ExitCode {
         Command::Undrain(order) => finish_action(actions::undrain(order)),
         Command::Weight(order) => finish_action(actions::weight(order)),
         Command::Leave(order) => finish_action(actions::leave(&order)),
+        Command::Wait(args) => print_response(wait::command(&args)),
+        Command::Completions { shell } => print(&completions(shell)),
         #[cfg(feature = "lab")]
         Command::Lab(args) => run_lab(&args),
         Command::BackendSetup(args) => backend_setup::command(&args),
@@ -177,6 +195,13 @@ pub fn main() -> ExitCode {
             Err(error) => fail(&causes(&error)),
         },
     }
+}
+
+/// Returns the completion script for `shell`. The packages install the same scripts.
+pub fn completions(shell: Shell) -> String {
+    let mut script = Vec::new();
+    clap_complete::generate(shell, &mut Cli::command(), env!("CARGO_PKG_NAME"), &mut script);
+    String::from_utf8_lossy(&script).into_owned()
 }
 
 /// Runs the daemon. Exits at once with status 2 if the configuration is invalid or the forwarder lacks its privileges.
@@ -257,8 +282,6 @@ fn fail(message: &str) -> ExitCode {
 
 #[cfg(test)]
 mod tests {
-    use clap::CommandFactory as _;
-
     use super::*;
 
     #[test]

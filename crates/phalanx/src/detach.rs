@@ -19,9 +19,12 @@ const LEGACY_RULE: Rule = Rule { family: Family::V4, mark: 0x5058_0001, table: 0
 /// The reason why detaching failed or is incomplete.
 #[derive(Debug, thiserror::Error)]
 enum DetachError {
-    /// The daemon is running and still uses its kernel state.
+    /// The daemon is running and still uses its pinned programs.
     #[error("{0}: the daemon is still running: stop it with SIGTERM, which also detaches it")]
     DaemonRunning(String),
+    /// The daemon is running and has pinned nothing. Version 0.1 exits with status 0 here, and so does this one.
+    #[error("{0}: the daemon is still running, so nothing was changed")]
+    NothingLeftOver(String),
     /// A system call failed.
     #[error("{0}: {1}")]
     System(String, io::Error),
@@ -48,6 +51,7 @@ pub(crate) fn command(file: &Path, pin_dir: Option<PathBuf>) -> ExitCode {
     match removed {
         Ok(removed) if removed.is_empty() => print("nothing to detach: no leftover kernel state was found\n"),
         Ok(removed) => print(&format!("detached: {}\n", removed.join("; "))),
+        Err(running @ DetachError::NothingLeftOver(_)) => print(&format!("nothing to detach: {running}\n")),
         Err(error) => {
             print_error(&format!("phalanx: {error}"));
             ExitCode::from(EXIT_USAGE)
@@ -80,8 +84,16 @@ fn detach_all(config: &Config) -> Result<Vec<String>, DetachError> {
     }
     let address = config.member.address;
     let hand_offs = (address, config.cluster.handoff_port);
-    let interfaces = retry_while_running(|| phalanx_forwarder_rawsock::detach(hand_offs))
-        .map_err(DetachError::of(format!("member {} at {address}", config.member.id)))?;
+    let member = format!("member {} at {address}", config.member.id);
+    let interfaces = match retry_while_running(|| phalanx_forwarder_rawsock::detach(hand_offs)) {
+        Ok(interfaces) => interfaces,
+        Err(error) if error.kind() != ErrorKind::WouldBlock => {
+            return Err(DetachError::System(member, error));
+        }
+        Err(_) if removed.is_empty() => return Err(DetachError::NothingLeftOver(member)),
+        // The pins were an earlier daemon's. Everything else is in use.
+        Err(_) => return Ok(removed),
+    };
     if !interfaces.is_empty() {
         removed.push(format!(
             "removed the tc ingress drop filter from {}, so this host receives packets for the VIPs again",

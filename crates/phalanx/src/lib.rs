@@ -12,6 +12,7 @@ pub mod logging;
 mod messages;
 pub(crate) mod output;
 mod query;
+mod wait;
 
 #[cfg(feature = "lab")]
 pub use phalanx_lab as lab;

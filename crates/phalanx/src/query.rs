@@ -23,7 +23,7 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 const PORT: u16 = phalanx_config::ADMIN_PORT;
 
 /// Resolves `admin`, which may be `localhost:7980`, `127.0.0.1` or a URL copied from a browser.
-fn sockets(admin: &str) -> anyhow::Result<Vec<SocketAddr>> {
+pub(crate) fn sockets(admin: &str) -> anyhow::Result<Vec<SocketAddr>> {
     let bare = admin.trim().trim_start_matches("http://").trim_end_matches('/');
     if let Ok(ip) = bare.trim_matches(['[', ']']).parse::<IpAddr>() {
         return Ok(vec![SocketAddr::new(ip, PORT)]);

@@ -86,6 +86,75 @@ fn config_errors_make_check_and_run_exit_with_status_2() {
 }
 
 #[test]
+fn check_takes_the_file_as_run_does() {
+    let directory = Directory::new("option");
+    assert!(phalanx(&["keygen", show(&directory.0.join("cluster.key"))]).status.success());
+    let file = directory.config("[member]", "[member]");
+    let checked = phalanx(&["check", "--config", show(&file)]);
+    assert!(checked.status.success(), "{checked:?}");
+    assert_eq!(checked.stdout, phalanx(&["check", show(&file)]).stdout);
+    assert_eq!(phalanx(&["check", show(&file), "--config", show(&file)]).status.code(), Some(2));
+    // The verdict names the default file, whether or not this host has one.
+    let default = phalanx(&["check"]);
+    assert!(text(&[default.stdout, default.stderr].concat()).contains("/etc/phalanx/phalanx.toml: "));
+}
+
+#[test]
+fn completions_cover_commands_and_flags() {
+    for shell in ["bash", "elvish", "fish", "powershell", "zsh"] {
+        let output = phalanx(&["completions", shell]);
+        let script = text(&output.stdout);
+        assert!(
+            output.status.success() && script.contains("undrain") && script.contains("pin-dir"),
+            "{shell}"
+        );
+    }
+    assert_eq!(phalanx(&["completions", "other"]).status.code(), Some(2));
+}
+
+/// Runs `phalanx wait` against a server that sends these `(ready, safe_to_lose)` states in turn. Also returns the number
+/// of requests.
+fn wait_through(states: &'static [(bool, bool)], flags: &[&str]) -> (Output, usize) {
+    use std::io::{BufRead as _, BufReader, Write as _};
+    use std::net::{TcpListener, TcpStream};
+
+    let listener = TcpListener::bind("127.0.0.1:0").expect("bind");
+    let address = listener.local_addr().expect("an address");
+    let server = std::thread::spawn(move || {
+        let serve = |(ready, safe): &&(bool, bool)| {
+            let (mut stream, _) = listener.accept().expect("a connection");
+            let head =
+                BufReader::new(&stream).lines().map_while(Result::ok).take_while(|line| !line.is_empty());
+            if head.count() == 0 {
+                return false;
+            }
+            let body = serde_json::json!({"ready": ready, "safe_to_lose": safe, "reasons": ["a reason"]})
+                .to_string();
+            let status = if *ready { "200 OK" } else { "503 Service Unavailable" };
+            write!(stream, "HTTP/1.1 {status}\r\ncontent-length: {}\r\n\r\n{body}", body.len()).is_ok()
+        };
+        let served = states.iter().take_while(serve).count();
+        (served, listener)
+    });
+    let output = phalanx(&[&["wait", "--admin", &address.to_string()], flags].concat());
+    // An empty request ends a server that has states left.
+    drop(TcpStream::connect(address));
+    (output, server.join().expect("a server").0)
+}
+
+#[test]
+fn wait_returns_at_the_requested_state_or_fails_with_the_reason() {
+    const JOIN: &[(bool, bool)] = &[(false, true), (true, false), (true, true)];
+    for (flags, requests) in [(&["--timeout", "20s"][..], 2), (&["--timeout", "20s", "--safe"], 3)] {
+        let (output, served) = wait_through(JOIN, flags);
+        assert_eq!((output.status.code(), served), (Some(0), requests), "{output:?}");
+    }
+    let (output, _) = wait_through(JOIN, &["--timeout", "0s"]);
+    assert_eq!(output.status.code(), Some(1));
+    assert!(text(&output.stderr).contains("not ready after 0s: a reason"), "{output:?}");
+}
+
+#[test]
 fn query_without_daemon_exits_with_status_1() {
     // A listener that is dropped at once leaves a port where nobody listens.
     let address = std::net::TcpListener::bind("127.0.0.1:0").expect("bind").local_addr().expect("address");

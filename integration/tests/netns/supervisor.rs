@@ -4,10 +4,14 @@ use std::io;
 use std::os::unix::fs::PermissionsExt;
 use std::os::unix::net::UnixDatagram;
 use std::path::Path;
+use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
+use phalanx::lab::member::{ClusterFile, write_key};
+use phalanx::lab::world::World;
 use phalanx::lab::{Lab, LabOptions, metrics};
 use phalanx_integration::program;
+use phalanx_integration::site::{cluster_file, hosts};
 
 /// A generous timeout, because the machine may be busy.
 const SOON: Duration = Duration::from_secs(20);
@@ -57,6 +61,7 @@ impl Supervisor {
             .is_some_and(|message: &String| message.lines().any(|candidate| candidate == line))
         {
             let left = SOON.saturating_sub(start.elapsed());
+            assert!(!left.is_zero(), "no {line} within {SOON:?}, but {received:?}");
             received.push(
                 self.receive(left).unwrap_or_else(|| panic!("no {line} within {SOON:?}, but {received:?}")),
             );
@@ -73,7 +78,7 @@ fn site(supervisor: &Supervisor) -> Lab {
 }
 
 #[test]
-fn ready_is_sent_only_once_the_member_is_ready() {
+fn ready_is_sent_when_the_member_is_ready() {
     let supervisor = Supervisor::new();
     let mut lab = site(&supervisor);
     let netns = lab.world().members[0].netns.try_clone().expect("a namespace");
@@ -88,6 +93,41 @@ fn ready_is_sent_only_once_the_member_is_ready() {
     assert_eq!(status.expect("an answer"), 200, "{received:?}");
     let joins = |message: &String| message.contains("STATUS=Not ready: this member is joining, not active");
     assert!(received.iter().any(joins), "{received:?}");
+}
+
+/// systemd queues reloads and delays the boot until it receives `READY=1`.
+#[test]
+fn startup_completes_although_the_member_is_not_ready() {
+    let supervisor = Supervisor::new();
+    let world = World::build(hosts(2, 1)).expect("a site");
+    let (host, directory) = (&world.members[0], supervisor.directory.path());
+    write_key(&directory.join("cluster.key")).expect("a key");
+    // The other member never starts, so this one keeps trying to join it.
+    let file = ClusterFile { cluster_lines: "bootstrap_wait = \"10m\"".to_owned(), ..cluster_file(&world) };
+    let text = file.to_toml(host.number, host.v4, 100, &directory.join("cluster.key"));
+    let text = text.replace("[admin]\n", "[admin]\nsocket = \"\"\n");
+    std::fs::write(directory.join("phalanx.toml"), text).expect("write");
+    let mut command = Command::new(directory.join("phalanx"));
+    command.args(["run", "--config"]).arg(directory.join("phalanx.toml"));
+    let _daemon = KillOnDrop(host.netns.spawn(&mut command).expect("start"));
+
+    let received = supervisor.receive_until("READY=1");
+    assert_eq!(metrics::get(&host.netns, "/healthz").expect("an answer").0, 503, "{received:?}");
+    assert!(!received.iter().any(|message| message.contains("STATUS=Ready")), "{received:?}");
+    let mut wait = Command::new(program());
+    wait.args(["wait", "--timeout", "500ms"]).env_remove("PHALANX_ADMIN").stderr(Stdio::piped());
+    let output = host.netns.spawn(&mut wait).expect("start").wait_with_output().expect("wait");
+    assert_eq!(output.status.code(), Some(1), "{output:?}");
+    assert!(String::from_utf8_lossy(&output.stderr).contains("joining"), "{output:?}");
+}
+
+struct KillOnDrop(Child);
+
+impl Drop for KillOnDrop {
+    fn drop(&mut self) {
+        let _ = self.0.kill();
+        let _ = self.0.wait();
+    }
 }
 
 #[test]

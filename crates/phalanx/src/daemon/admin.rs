@@ -7,6 +7,7 @@
 //! There are two listeners: a read-only one on TCP, and a Unix socket that also accepts actions.
 
 use std::collections::VecDeque;
+use std::ffi::CStr;
 use std::io;
 use std::os::unix::net::UnixListener;
 use std::path::Path;
@@ -65,10 +66,12 @@ impl AdminServer {
         let socket = config.socket.as_deref().filter(|_| actions.is_some());
         let access = AccessLevel::ReadOnly { socket: socket.map(|path| shown(&path.to_string_lossy())) };
         let router = phalanx_admin::router(Arc::clone(&source), &access);
-        let router = if listen.ip().is_loopback() { phalanx_admin::local_names_only(router) } else { router };
+        let names = [host_names(&host_name()), config.allowed_hosts.clone()].concat();
+        let router =
+            if listen.ip().is_loopback() { phalanx_admin::local_names_only(router, &names) } else { router };
         // Browsers reach the Unix socket through a tunnel that listens on loopback.
         let read_write =
-            phalanx_admin::local_names_only(phalanx_admin::router(source, &AccessLevel::ReadWrite));
+            phalanx_admin::local_names_only(phalanx_admin::router(source, &AccessLevel::ReadWrite), &names);
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         let (stop, stopped) = watch::channel(());
         let thread = std::thread::Builder::new().name("admin".to_owned()).spawn(move || {
@@ -89,6 +92,21 @@ impl AdminServer {
         })?;
         Ok(Self { stop: Some(stop), thread: Some(thread), _socket: file })
     }
+}
+
+/// Returns the machine's host name, or an empty string if it is unavailable.
+fn host_name() -> String {
+    // POSIX limits a host name to 255 bytes.
+    let mut name = [0u8; 256];
+    // SAFETY: the call writes at most `name.len()` bytes to `name`.
+    unsafe { libc::gethostname(name.as_mut_ptr().cast(), name.len()) };
+    CStr::from_bytes_until_nul(&name).unwrap_or_default().to_string_lossy().into_owned()
+}
+
+/// Returns a host name with and without its domain. DNS is not asked for further names, because it can be slow or down.
+fn host_names(host_name: &str) -> Vec<String> {
+    let short = host_name.split_once('.').map(|(short, _)| short);
+    [host_name].into_iter().chain(short).filter(|name| !name.is_empty()).map(str::to_owned).collect()
 }
 
 /// Opens the Unix socket for actions. Failure is only a warning at the default path, and an error at any other.
@@ -215,6 +233,13 @@ mod tests {
         let router = Router::new().route("/", get(async || "good")).route("/late", late);
         tokio::spawn(serve(listener, router, idle_timeout, stopped));
         (address, stop)
+    }
+
+    #[test]
+    fn host_name_counts_with_and_without_its_domain() {
+        assert_eq!(host_names("lb1.example.org"), ["lb1.example.org", "lb1"]);
+        assert_eq!(host_names("lb1"), ["lb1"]);
+        assert_eq!(host_names(""), [""; 0]);
     }
 
     #[tokio::test]

@@ -1,6 +1,9 @@
 //! Reports readiness, status and liveness to the service manager, such as systemd.
 //!
-//! Ready has the same meaning as in `/healthz`, so `systemctl restart` returns once routers may send packets again.
+//! Startup is reported as complete when `/healthz` reports the member ready, or after [`STARTUP_GRACE`] at the latest.
+//! Until then systemd queues every reload and delays the boot, and a reload may be just what the member needs to become
+//! ready. The status line always has the real state.
+//!
 //! Watchdog pings are sent only while no loop has stalled ([`Condition::stalled`]). A partly working member is worse
 //! than a dead one, so the supervisor then restarts it.
 
@@ -14,6 +17,10 @@ mod notify;
 
 /// The interval at which the member's state is polled.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
+
+/// The longest time for which a member that is not ready delays the end of startup. It covers an ordinary join and the
+/// default `cluster.bootstrap_wait`, so `systemctl start` normally returns with a member that serves traffic.
+const STARTUP_GRACE: Duration = Duration::from_secs(5);
 
 /// The number of pings per watchdog timeout. Two are usual (sd_watchdog_enabled(3)); four leave slack for a loop that
 /// was busy when it was polled.
@@ -31,7 +38,7 @@ pub(super) fn spawn(readiness: Arc<Readiness>) {
         }
     };
     tokio::spawn(async move {
-        let mut notifier = Notifier::default();
+        let mut notifier = Notifier::new(Instant::now());
         loop {
             notifier.update(&readiness.condition(), Instant::now(), watchdog_timeout, &socket);
             tokio::time::sleep(POLL_INTERVAL).await;
@@ -40,8 +47,11 @@ pub(super) fn spawn(readiness: Arc<Readiness>) {
 }
 
 /// The state last sent to the supervisor.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 struct Notifier {
+    /// When startup is reported as complete even if the member is not ready.
+    startup_deadline: Instant,
+    /// `READY=1` has been sent.
     ready: bool,
     stopping: bool,
     status: String,
@@ -50,6 +60,11 @@ struct Notifier {
 }
 
 impl Notifier {
+    fn new(now: Instant) -> Self {
+        let startup_deadline = now + STARTUP_GRACE;
+        Self { startup_deadline, ready: false, stopping: false, status: String::new(), last_ping: None }
+    }
+
     /// Sends what has changed. If that fails, the next call sends it again.
     fn update(
         &mut self,
@@ -76,7 +91,8 @@ impl Notifier {
         watchdog_timeout: Option<Duration>,
     ) -> (Vec<State>, Self) {
         let mut notifications = Vec::new();
-        let ready = self.ready || condition.obstacles.is_empty();
+        let ready =
+            self.ready || condition.obstacles.is_empty() || now >= self.startup_deadline && !self.stopping;
         if ready && !self.ready {
             notifications.push(State::Ready);
         }
@@ -97,7 +113,8 @@ impl Notifier {
             notifications.push(State::Watchdog);
         }
         let last_ping = if pings { Some(now) } else { self.last_ping };
-        (notifications, Self { ready, stopping: self.stopping || condition.leaving, status, last_ping })
+        let stopping = self.stopping || condition.leaving;
+        (notifications, Self { ready, stopping, status, last_ping, ..*self })
     }
 }
 
@@ -132,7 +149,8 @@ mod tests {
 
     /// Reports the conditions one second apart, and returns the notifications for each.
     fn sent(conditions: &[Condition], watchdog_timeout: Option<Duration>) -> Vec<Vec<State>> {
-        let (mut notifier, start) = (Notifier::default(), Instant::now());
+        let start = Instant::now();
+        let mut notifier = Notifier::new(start);
         let update = |(second, condition): (u64, &Condition)| {
             let (notifications, then) =
                 notifier.pending(condition, start + Duration::from_secs(second), watchdog_timeout);
@@ -161,6 +179,20 @@ mod tests {
     }
 
     #[test]
+    fn startup_completes_after_the_grace_period_without_readiness() {
+        let grace = STARTUP_GRACE.as_secs() as usize;
+        let mut conditions = vec![joining(); grace + 2];
+        conditions.push(ready());
+        let sent = sent(&conditions, None);
+        assert_eq!(sent[0], [State::Status("Not ready: joining; no route".to_owned())]);
+        assert!(sent[1..grace].iter().all(Vec::is_empty), "{sent:?}");
+        assert_eq!(
+            sent[grace..],
+            [vec![State::Ready], vec![], vec![State::Status("Ready; safe to lose".to_owned())]]
+        );
+    }
+
+    #[test]
     fn watchdog_is_pinged_four_times_per_timeout_unless_stalled() {
         let stalled = Condition { stalled: vec!["the membership thread"], ..ready() };
         let pings = |conditions: &[Condition], watchdog_timeout| -> Vec<bool> {
@@ -181,7 +213,7 @@ mod tests {
         let directory = tempfile::tempdir().expect("a directory");
         let path = directory.path().join("notify");
         let socket = NotifySocket::open(path.as_os_str()).expect("a socket");
-        let mut notifier = Notifier::default();
+        let mut notifier = Notifier::new(Instant::now());
         notifier.update(&ready(), Instant::now(), None, &socket);
         assert!(!notifier.ready, "no supervisor is listening yet");
         let supervisor = std::os::unix::net::UnixDatagram::bind(&path).expect("a supervisor");

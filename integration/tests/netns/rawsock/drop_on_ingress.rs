@@ -232,7 +232,8 @@ fn drop_program_survives_sigkill_until_adopted_or_detached() {
     assert_eq!(copies(&wire, 5000, FRAMES, &|| 0), (FRAMES, 0));
     assert_eq!(wire.by_kernel(), by_kernel, "at no moment of the start did the kernel forward");
     let (is_done, text) = detach(&wire, directory.path());
-    assert!(!is_done && text.contains("the daemon is still running"), "{text}");
+    assert!(is_done && text.contains("the daemon is still running"), "{text}");
+    assert_eq!(drops(&wire), ["drop"], "a running daemon keeps its filter");
 
     member.signal(libc::SIGKILL);
     member.wait();

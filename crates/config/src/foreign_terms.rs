@@ -1,0 +1,106 @@
+//! Translates the terms of keepalived, IPVS and other load balancers. They are never accepted: the error names the
+//! counterpart, or says that there is none.
+
+/// The reason why a backend has no port.
+pub(super) const SAME_PORT: &str = "with direct server return (DSR) packets keep the VIP and the service's port, so a \
+    backend must listen on that port";
+
+/// Keywords, each with its names elsewhere.
+const KEYWORDS: &[(&str, &[&str])] = &[
+    ("l2", &["dr", "dsr", "direct", "direct_routing", "droute", "route", "gate", "gatewaying", "g", "mac"]),
+    ("ipip", &["tun", "tunnel", "tunneling", "i", "ip_in_ip", "ipinip", "ip6ip6", "ipip6", "ip6tnl", "sit"]),
+    ("gue", &["fou"]),
+    ("tcp", &["tcp_check", "connect"]),
+    ("http", &["http_get", "httpchk"]),
+    ("https", &["ssl_get", "ssl", "tls"]),
+    ("rawsock", &["raw", "af_packet"]),
+    ("xdp", &["bpf", "ebpf"]),
+];
+
+/// Fields and sections of other load balancers, with the advice for them.
+const FIELDS: &[(&[&str], &str)] = &[
+    (&["virtual_server", "frontend"], "write [[service]]"),
+    (&["real_server", "real_servers"], "write a [[service.backend]] for each, below its [[service]]"),
+    (&["vip", "virtual_ip", "virtual_ipaddress"], "write address, in [[service]]"),
+    (&["lb_kind", "lvs_method", "forwarding_method"], "write method, in [[service]]"),
+    (&["tun_port"], "write gue_port, in [[service]]"),
+    (&["tun_type"], "write method = \"ipip\" or \"gue\", in [[service]]"),
+    (&["tcp_check"], "write [service.health] with kind = \"tcp\""),
+    (&["http_get", "httpchk"], "write [service.health] with kind = \"http\""),
+    (&["ssl_get"], "write [service.health] with kind = \"https\""),
+    (&["delay_loop", "inter"], "write interval, in [service.health]"),
+    (&["connect_timeout"], "write timeout, in [service.health]"),
+    (&["connect_port", "check_port", "checkport"], "write port, in [service.health]"),
+    (&["retry", "retries", "nb_get_retry"], "write fall, in [service.health]"),
+    (&["status_code"], "write expect_status, in [service.health]"),
+    (&["virtualhost"], "write host, in [service.health]"),
+    (&["url", "uri"], "write path and host, in [service.health]"),
+    (&["unicast_peer", "peers"], "write seeds, in [member]"),
+    (&["router_id"], "write id, in [member]"),
+    (
+        &["lb_algo", "lvs_sched", "scheduler", "balance", "algorithm"],
+        "remove it: backends are always chosen by a consistent hash, in proportion to their weight",
+    ),
+    (
+        &["persistence_timeout", "persistence_granularity", "persistent"],
+        "remove it: there is no client affinity, so each connection is balanced separately",
+    ),
+    (&["sorry_server"], "remove it: there are no spare backends; all_down sets what happens when all fail"),
+    (
+        &["inhibit_on_failure"],
+        "remove it: an unhealthy backend keeps its connections unless on_failure = \"reset\"",
+    ),
+    (
+        &["vrrp_instance", "virtual_router_id", "priority", "advert_int", "nopreempt"],
+        "remove it: there is no VRRP; with answer_arp = true in [member], members elect the one that answers for a VIP",
+    ),
+];
+
+/// Returns the advice for an invalid keyword, if it is known elsewhere. `choices` are the field's valid keywords.
+pub(super) fn keyword(text: &str, choices: &[&str]) -> Option<String> {
+    let text = normalise(text);
+    let is_nat =
+        ["nat", "dnat", "snat", "fullnat", "masq", "masquerade", "masquerading", "m"].contains(&&*text);
+    if is_nat && choices.contains(&"l2") {
+        return Some(format!(
+            "NAT is not supported: {SAME_PORT}, and have the VIP (see `phalanx backend-setup`)"
+        ));
+    }
+    let found = KEYWORDS.iter().find(|(own, others)| choices.contains(own) && others.contains(&&*text));
+    found.map(|(own, _)| format!("write \"{own}\""))
+}
+
+/// Returns the advice for the unknown field `name` in `section`, if it is known elsewhere.
+pub(super) fn field(section: &str, name: &str) -> Option<String> {
+    let name = normalise(name);
+    let is_backend_port = ["target_port", "targetport", "backend_port", "real_port"].contains(&&*name)
+        || section == "service.backend" && name == "port";
+    if is_backend_port {
+        return Some(format!(
+            "remove it: {SAME_PORT}; the service's port belongs in [[service]], and a port for checks in [service.health]"
+        ));
+    }
+    FIELDS.iter().find(|(names, _)| names.contains(&&*name)).map(|(_, advice)| (*advice).to_owned())
+}
+
+/// Returns the advice for a line that is not TOML, if it is from another load balancer's configuration.
+pub(super) fn line(code: &str) -> Option<String> {
+    let first = code.split_whitespace().next()?;
+    if code.contains('=') {
+        return None;
+    }
+    if first == "ipvsadm" || first.eq_ignore_ascii_case("-a") {
+        return Some(
+            "this is an ipvsadm rule: write a [[service]] for -A, and a [[service.backend]] for -a"
+                .to_owned(),
+        );
+    }
+    let advice = field("", first);
+    let advice =
+        advice.or_else(|| (first == "global_defs").then(|| "see docs/operating/phalanx.toml".to_owned()))?;
+    Some(format!("this is the syntax of keepalived or HAProxy, not TOML; {advice}"))
+}
+
+fn normalise(text: &str) -> String {
+    text.trim().trim_start_matches('-').to_ascii_lowercase().replace(['-', ' '], "_")
+}

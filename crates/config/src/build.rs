@@ -3,18 +3,19 @@
 use std::collections::{BTreeSet, HashMap};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
 use phalanx_flow::{FlowSeed, MemberId};
 use toml::de::DeTable;
 
 use super::admin::admin;
 use super::characters::{describe_stray, shown};
-use super::environment::Environment;
+use super::environment::{EmptyEnvironment, Environment};
 use super::error::{ConfigError, ConfigErrorKind as Kind};
 use super::host_checks::HostChecks;
 use super::reader::{At, Findings, Section, Source};
 use super::service::services;
+use super::suggestions::Schema;
+use super::values::{INVALID_ADDRESS, MINUTE, MS, SECOND};
 use super::{
     BackupSite, CacheMode, ClusterConfig, Config, DEFAULT_WEIGHT, ForwarderConfig, ForwarderKind,
     GOSSIP_PORT, HANDOFF_PORT, LogConfig, LogFormat, MAX_SEEDS, MAX_WEIGHT, MemberConfig, OwnerSite, PinDir,
@@ -23,13 +24,11 @@ use super::{
 use crate::counted;
 use crate::log_levels::{EXPECTED, Levels};
 
-pub(super) const MS: Duration = Duration::from_millis(1);
-pub(super) const SECOND: Duration = Duration::from_secs(1);
-pub(super) const MINUTE: Duration = Duration::from_secs(60);
-pub(super) const HOUR: Duration = Duration::from_secs(3600);
-
-/// A placeholder for an address that could not be parsed. The configuration is rejected anyway.
-pub(super) const INVALID_ADDRESS: IpAddr = IpAddr::V4(Ipv4Addr::UNSPECIFIED);
+/// All valid fields and sections, as `section.field`. They are collected by reading a document that has every section.
+pub(super) static SCHEMA: Schema = Schema::new(|| {
+    let all = "[[service]]\n[service.health]\n[[service.backend]]";
+    build_with_known(Path::new(""), all, &EmptyEnvironment).1.known
+});
 
 /// The most errors that are reported at once. More usually mean one repeated error, or the wrong file.
 const MAX_ERRORS: usize = 20;
@@ -56,7 +55,7 @@ pub(super) fn build(
 
 /// Returns the configuration, even if it is invalid, with its errors and the names of all known fields.
 pub(super) fn build_with_known(file: &Path, text: &str, environment: &dyn Environment) -> (Config, Findings) {
-    let source = Source::new(file, text);
+    let source = Source::new(file, text, &SCHEMA);
     let (document, syntax) = DeTable::parse_recoverable(text);
     let mut broken = BTreeSet::new();
     // The first line of an unclosed list. Errors from that line on are unreliable.

@@ -5,7 +5,7 @@ use std::path::Path;
 
 use super::error::{ConfigError, ConfigErrorKind, ConfigWarning};
 use super::reader::Source;
-use super::suggestions::{head, is_known};
+use super::suggestions::head;
 use super::syntax::{header_name, without_comment};
 
 /// Lines that follow a commented-out header of their own.
@@ -44,7 +44,7 @@ pub(super) fn find(source: &Source<'_>) -> Vec<Orphan> {
             (false, None) => {
                 let (Some((section, _)), Some((key, _))) = (latest, code.split_once('=')) else { continue };
                 let field = format!("{section}.{}", key.trim());
-                (latest.take_if(|_| is_known(&field)), field)
+                (latest.take_if(|_| source.schema.contains(&field)), field)
             }
         };
         if let Some((section, header_line)) = commented {

@@ -11,10 +11,10 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use phalanx_flow::Method;
 use phalanx_netlink::RouteKind;
 
-use super::build::INVALID_ADDRESS;
 use super::environment::{Environment, Network, RouteInfo};
 use super::error::ConfigErrorKind as Kind;
 use super::reader::{At, Section};
+use super::values::INVALID_ADDRESS;
 use super::{BackendSpec, ServiceSpec, subnets};
 use crate::source_address::{self, NoSource};
 

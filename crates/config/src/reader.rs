@@ -13,7 +13,7 @@ use toml::de::{DeTable, DeValue};
 
 use super::characters::{lookalike, shown};
 use super::error::{ConfigError, ConfigErrorKind, ConfigWarning};
-use super::suggestions;
+use super::suggestions::{self, Schema};
 use super::values::{self, Read, wrong};
 
 /// Beyond this many errors, unknown fields get no suggestion. Nobody would read them, and they are slow to compute.
@@ -23,6 +23,7 @@ const MAX_ERRORS_WITH_ADVICE: usize = 1000;
 pub(super) struct Source<'a> {
     file: &'a Path,
     text: &'a str,
+    pub(super) schema: &'a Schema,
     /// The byte offset at which each line starts, so that finding the line of a field does not read the file again.
     starts: Vec<usize>,
     errors: RefCell<Vec<ConfigError>>,
@@ -41,11 +42,12 @@ pub(super) struct Findings {
 }
 
 impl<'a> Source<'a> {
-    pub(super) fn new(file: &'a Path, text: &'a str) -> Self {
+    pub(super) fn new(file: &'a Path, text: &'a str, schema: &'a Schema) -> Self {
         let ends = text.bytes().enumerate().filter(|(_, byte)| *byte == b'\n');
         Self {
             file,
             text,
+            schema,
             starts: std::iter::once(0).chain(ends.map(|(at, _)| at + 1)).collect(),
             errors: RefCell::default(),
             warnings: RefCell::default(),
@@ -379,7 +381,7 @@ impl<'a, 'i> Section<'a, 'i> {
             } else if let Some(lookalike) = lookalike(name) {
                 format!("it contains {lookalike}")
             } else {
-                suggestions::advice(&self.name, name, &self.asked)
+                suggestions::advice(self.source.schema, &self.name, name, &self.asked)
             };
             let message = format!("unknown field; {message}");
             self.fail(self.source.line(key.span().start), &shown(name), ConfigErrorKind::Unknown, message);

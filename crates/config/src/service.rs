@@ -8,11 +8,10 @@ use toml::de::DeValue;
 
 use crate::{foreign_terms, http_check, server_name};
 
-use super::build::{HOUR, INVALID_ADDRESS, MINUTE, MS, SECOND};
 use super::error::ConfigErrorKind as Kind;
 use super::host_checks::HostChecks;
 use super::reader::{At, Section};
-use super::values;
+use super::values::{self, HOUR, INVALID_ADDRESS, MINUTE, MS, SECOND};
 use super::{
     AllDown, BackendSpec, DEFAULT_WEIGHT, GUE_PORT, HealthKind, HealthSpec, MAX_WEIGHT, OnFailure, Protocol,
     ServiceSpec, method_name,

@@ -1,27 +1,16 @@
 //! Suggests corrections for unknown and misplaced fields.
 
 use std::collections::BTreeSet;
-use std::path::Path;
 use std::sync::LazyLock;
 
-use super::build::build_with_known;
-use super::environment::EmptyEnvironment;
 use super::foreign_terms;
 use super::values::nearest;
 
-/// All valid fields and sections, as `section.field`. They are collected by reading a document that has every section.
-static KNOWN: LazyLock<BTreeSet<String>> = LazyLock::new(|| {
-    let all = "[[service]]\n[service.health]\n[[service.backend]]";
-    build_with_known(Path::new(""), all, &EmptyEnvironment).1.known
-});
+/// All valid fields and sections, as `section.field`. They are collected only when advice is needed.
+pub(super) type Schema = LazyLock<BTreeSet<String>>;
 
 /// The sections that may be repeated.
 pub(super) const REPEATABLE: [&str; 2] = ["service", "service.backend"];
-
-/// Returns true for a valid `section.field`.
-pub(super) fn is_known(field: &str) -> bool {
-    KNOWN.contains(field)
-}
 
 /// Formats a section's header.
 pub(super) fn head(section: &str) -> String {
@@ -30,7 +19,7 @@ pub(super) fn head(section: &str) -> String {
 
 /// Suggests a fix for the unknown field `name` in `section`, which is empty at the top level. `asked` lists the
 /// section's valid fields.
-pub(super) fn advice(section: &str, name: &str, asked: &BTreeSet<&'static str>) -> String {
+pub(super) fn advice(schema: &Schema, section: &str, name: &str, asked: &BTreeSet<&'static str>) -> String {
     // Every valid key at the top level is a section.
     let written = |field: &str| if section.is_empty() { head(field) } else { field.to_owned() };
     let own = nearest(name, asked.iter().copied());
@@ -39,15 +28,15 @@ pub(super) fn advice(section: &str, name: &str, asked: &BTreeSet<&'static str>) 
     {
         return format!("write {}", written(own));
     }
-    if let Some(advice) = foreign_terms::field(section, name).or_else(|| elsewhere(section, name)) {
+    if let Some(advice) = foreign_terms::field(section, name).or_else(|| elsewhere(schema, section, name)) {
         return advice;
     }
     if let Some(own) = own {
         let form = if section.is_empty() { format!(", as {}", head(own)) } else { String::new() };
         return format!("write {own} if you meant that{form}, or remove it");
     }
-    let all = KNOWN.iter().filter_map(|known| known.rsplit_once('.').map(|(_, field)| field));
-    if let Some(elsewhere) = nearest(name, all).and_then(|field| elsewhere(section, field)) {
+    let all = schema.iter().filter_map(|known| known.rsplit_once('.').map(|(_, field)| field));
+    if let Some(elsewhere) = nearest(name, all).and_then(|field| elsewhere(schema, section, field)) {
         return elsewhere;
     }
     let known: Vec<String> = asked.iter().map(|field| written(field)).collect();
@@ -55,13 +44,13 @@ pub(super) fn advice(section: &str, name: &str, asked: &BTreeSet<&'static str>) 
 }
 
 /// If `name` is valid in another section, returns advice to move it there.
-fn elsewhere(section: &str, name: &str) -> Option<String> {
+fn elsewhere(schema: &Schema, section: &str, name: &str) -> Option<String> {
     let sections =
-        KNOWN.iter().filter_map(|known| known.rsplit_once('.').filter(|(_, field)| *field == name));
+        schema.iter().filter_map(|known| known.rsplit_once('.').filter(|(_, field)| *field == name));
     let sections: Vec<&str> = sections.map(|(parent, _)| parent).collect();
     let full = |parent: &str| format!("{parent}.{name}");
     if let Some(parent) =
-        sections.iter().find(|parent| KNOWN.iter().any(|known| known.starts_with(&(full(parent) + "."))))
+        sections.iter().find(|parent| schema.iter().any(|known| known.starts_with(&(full(parent) + "."))))
     {
         return Some(format!("write {}, below its {}", head(&full(parent)), head(parent)));
     }
@@ -97,6 +86,7 @@ pub(super) fn is_number(field: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::build::SCHEMA;
 
     #[test]
     fn misplaced_field_is_directed_to_its_section() {
@@ -115,7 +105,7 @@ mod tests {
             ("service.backend", "fragmnet", "fragment belongs in [[service]]"),
             ("service.backend", "zzz", "remove it, or use one of address, drain, weight"),
         ] {
-            let message = advice(section, name, &backend);
+            let message = advice(&SCHEMA, section, name, &backend);
             assert!(message.contains(words), "{name}: {message}");
         }
         let root = asked(&["member", "cluster", "forwarder", "admin", "log", "service"]);
@@ -126,7 +116,7 @@ mod tests {
             ("interfaces", "interfaces belongs in [forwarder]"),
             ("Member", "write [member]"),
         ] {
-            let message = advice("", name, &root);
+            let message = advice(&SCHEMA, "", name, &root);
             assert!(message.contains(words), "{name}: {message}");
         }
     }
@@ -134,7 +124,7 @@ mod tests {
     #[test]
     fn numeric_fields_are_known_fields() {
         for field in ["weight", "max_flows", "rise"] {
-            assert!(is_number(field) && KNOWN.iter().any(|known| known.ends_with(&format!(".{field}"))));
+            assert!(is_number(field) && SCHEMA.iter().any(|known| known.ends_with(&format!(".{field}"))));
         }
         assert!(!is_number("linger"));
     }

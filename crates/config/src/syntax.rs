@@ -232,7 +232,7 @@ mod tests {
 
     /// Returns the number and the explanation of the first invalid line in `text`.
     fn diagnosis(text: &str) -> (usize, String) {
-        let source = Source::new(Path::new("x"), text);
+        let source = Source::new(Path::new("x"), text, &crate::build::SCHEMA);
         let (_, errors) = DeTable::parse_recoverable(text);
         let error = errors.first().unwrap_or_else(|| panic!("{text:?} is TOML"));
         let line = error.span().map_or(1, |span| source.line(span.start));

@@ -13,6 +13,14 @@ use super::characters::{describe_stray, shown};
 use super::error::ConfigErrorKind as Kind;
 use super::{foreign_terms, id_of, url};
 
+pub(super) const MS: Duration = Duration::from_millis(1);
+pub(super) const SECOND: Duration = Duration::from_secs(1);
+pub(super) const MINUTE: Duration = Duration::from_secs(60);
+pub(super) const HOUR: Duration = Duration::from_secs(3600);
+
+/// A placeholder for an address that could not be parsed. The configuration is rejected anyway.
+pub(super) const INVALID_ADDRESS: IpAddr = IpAddr::V4(Ipv4Addr::UNSPECIFIED);
+
 pub(super) type Read<T> = Result<T, (Kind, String)>;
 
 /// Builds the error for a value of the wrong type or form.

@@ -302,7 +302,7 @@ impl<'a, 'i> Section<'a, 'i> {
                         if let Some(items) = values::as_items(text)
                             && values::items(text).all(|item| read(item).is_ok())
                         {
-                            message = format!("each item needs its own quotes: write {items}");
+                            message = format!("{message}; for several items, write {items}");
                         }
                         self.fail(line, key, ConfigErrorKind::Value, message);
                     }

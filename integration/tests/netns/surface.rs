@@ -6,6 +6,7 @@
 mod inventory;
 
 use std::fs::File;
+use std::io::{Read as _, Write as _};
 use std::path::Path;
 use std::process::{Child, Command, Output, Stdio};
 use std::time::{Duration, Instant};
@@ -54,6 +55,8 @@ fn running_cluster_keeps_the_released_interface() {
     // The names of the JSON documents that were received, and their contents.
     let mut documents = vec![("/v1/explain".to_owned(), get(&explain))];
     documents.push(("/v1/explain:400".to_owned(), get("/v1/explain")));
+
+    assert_hosts(netns);
 
     let mut exposition = String::new();
     until("the metrics are served", || {
@@ -108,6 +111,24 @@ fn running_cluster_keeps_the_released_interface() {
 
     assert_documents(&documents);
     assert_log(&log());
+}
+
+/// Version 0.1 answered any `Host`. Today `/healthz` does, and other routes answer the names of this machine.
+fn assert_hosts(netns: &Netns) {
+    let host_name = std::fs::read_to_string("/proc/sys/kernel/hostname").expect("the host name");
+    for (target, host, status) in [
+        ("/healthz", "checker.example", "200"),
+        ("/metrics", host_name.trim(), "200"),
+        ("/metrics", "proxy.example", "200"),
+        ("/metrics", "checker.example", "421"),
+    ] {
+        let mut stream = netns.connect(metrics::ADMIN, SOON).expect("a connection");
+        let request = format!("GET {target} HTTP/1.1\r\nHost: {host}:7980\r\nConnection: close\r\n\r\n");
+        stream.write_all(request.as_bytes()).expect("write");
+        let mut response = String::new();
+        stream.read_to_string(&mut response).expect("read");
+        assert_eq!(response.split(' ').nth(1), Some(status), "{target} for {host}: {response}");
+    }
 }
 
 fn assert_documents(documents: &[(String, Value)]) {
@@ -168,6 +189,7 @@ impl Daemon {
         let text = file
             .to_toml(host.number, host.v4, 100, &directory.join("cluster.key"))
             .replace("[log]\n", "[log]\nformat = \"json\"\n")
+            .replace("[admin]\n", "[admin]\nallowed_hosts = [\"proxy.example\"]\n")
             .replace("[admin]\n", &format!("[admin]\nsocket = \"{}\"\n", path("sock").display()));
         std::fs::write(path("toml"), text).expect("write");
         let mut command = Command::new(program());

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use phalanx_admin::metrics::{self, Format};
 use phalanx_admin::{
     AccessLevel, Action, AdminSource, Changes, Done, Explain, FlowQuery, Health, Members, Refusal, Sample,
-    Services, router,
+    Services, local_names_only, router,
 };
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
@@ -24,6 +24,7 @@ fn released_routes_respond_as_before() {
         "tcp GET /v1/other 200 application/json",
         "tcp PUT /v1/members 200 application/json",
         "tcp GET /v1/members 200 text/plain",
+        "tcp GET /v1/members 200 application/json Host: checker.example",
         "socket POST /v1/drain 200 application/json {\"other\":1}",
     ];
     assert_kept("routes", &controls, |entry| {
@@ -129,7 +130,8 @@ impl Api {
         ] {
             let _context = runtime.enter();
             let listener = tokio::net::UnixListener::bind(directory.path().join(name)).expect("bind");
-            runtime.spawn(axum::serve(listener, router(Arc::new(Stub { ready }), &access)).into_future());
+            let router = local_names_only(router(Arc::new(Stub { ready }), &access), &[]);
+            runtime.spawn(axum::serve(listener, router).into_future());
         }
         Self { directory, _runtime: runtime }
     }
@@ -141,8 +143,9 @@ impl Api {
             body if body.starts_with('{') => (String::new(), body),
             header => (format!("{header}\r\n"), ""),
         };
+        let host = if header.starts_with("Host:") { "" } else { "Host: localhost\r\n" };
         let request = format!(
-            "{method} {target} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n{header}Content-Length: {}\r\n\r\n{body}",
+            "{method} {target} HTTP/1.1\r\n{host}Connection: close\r\n{header}Content-Length: {}\r\n\r\n{body}",
             body.len()
         );
         let mut stream = UnixStream::connect(self.directory.path().join(listener)).expect("connect");

@@ -19,7 +19,7 @@ use super::values::{INVALID_ADDRESS, MINUTE, MS, SECOND};
 use super::{
     BackupSite, CacheMode, ClusterConfig, Config, DEFAULT_WEIGHT, ForwarderConfig, ForwarderKind,
     GOSSIP_PORT, HANDOFF_PORT, LogConfig, LogFormat, MAX_SEEDS, MAX_WEIGHT, MemberConfig, OwnerSite, PinDir,
-    Profile, Replicate, ScoringKind, Seed, TRANSFER_PORT, commented_headers, id_of, syntax, values,
+    Profile, Replicate, ScoringKind, Seed, TRANSFER_PORT, commented_headers, id_of, syntax, url, values,
 };
 use crate::counted;
 use crate::log_levels::{EXPECTED, Levels};
@@ -68,8 +68,11 @@ pub(super) fn build_with_known(file: &Path, text: &str, environment: &dyn Enviro
             source.fail(open, "", Kind::Syntax, "the list that starts here has no closing ]");
             break;
         }
+        // The fields below a rejected header collide with those of the section that it repeats.
+        let is_follow_on = error.message().starts_with("duplicate key")
+            && syntax::header_above(&source, line).is_some_and(|header| broken.contains(&header));
         // Report one syntax error per line: any further ones follow from the first.
-        if broken.insert(line) {
+        if broken.insert(line) && !is_follow_on {
             let diagnose = broken.len() <= 2 * MAX_ERRORS;
             let cause = if diagnose { syntax::cause(&source, line, error.message()) } else { String::new() };
             source.fail(line, "", Kind::Syntax, cause);
@@ -521,7 +524,9 @@ fn log(section: &mut Section<'_, '_>) -> LogConfig {
 fn seed(text: &str) -> Result<Seed, String> {
     let expected = || {
         let lookalike = describe_stray(text).map(|lookalike| format!("; it contains {lookalike}"));
-        let lookalike = lookalike.or_else(|| Some(format!("; write {}", values::suggest_address(text)?)));
+        let in_url = values::parse_socket(url::split(text).0).filter(|_| text.contains("://"));
+        let instead = in_url.map(|socket| format!("\"{socket}\"")).or_else(|| values::suggest_address(text));
+        let lookalike = lookalike.or_else(|| Some(format!("; write {}", instead?)));
         let lookalike = lookalike.unwrap_or_default();
         format!(
             "expected a seed as \"address\", \"address:port\" or \"id@address\", not \"{}\"{lookalike}",

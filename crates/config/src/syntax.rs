@@ -68,6 +68,12 @@ pub(super) fn without_comment(line: &str) -> &str {
     line
 }
 
+/// Returns the line of the header to which `line` belongs, which is `line` itself for a header.
+pub(super) fn header_above(source: &Source<'_>, line: usize) -> Option<usize> {
+    let is_header = |line: &usize| header_name(without_comment(source.line_text(*line)).trim()).is_some();
+    (1..=line).rev().take(LONGEST_LIST).find(is_header)
+}
+
 /// Returns the section's name if `code` is a header, in single or double brackets.
 pub(super) fn header_name(code: &str) -> Option<&str> {
     let name = code.strip_prefix('[')?.strip_suffix(']')?.trim_matches(['[', ']', ' ']);

@@ -46,6 +46,7 @@ fn url_is_taken_apart() {
     assert_advice("10.0.2.21", "http://10.0.2.21/", "write \"10.0.2.21\" (not a URL)");
     assert_advice("192.0.2.1", "https://[2001:db8::1]", "write \"2001:db8::1\"");
     assert_advice("[forwarder]", &admin("listen = \"http://localhost:80/\""), "write \"127.0.0.1:80\"");
+    assert_advice("id = 1", "id = 1\nseeds = [\"http://10.0.1.12:8946\"]", "write \"10.0.1.12:8946\"");
     let plain = "host = \"example.org:8080\"\npath = \"/up?from=http://a\"";
     assert_eq!(warnings_for(BACKEND, &health("http", plain)), [""; 0]);
 }
@@ -153,7 +154,7 @@ fn wrong_brackets_are_corrected() {
         (two(BACKEND, single), "write [[service.backend]] for each"),
         (two(single, BACKEND), "write [[service.backend]] on line 15 too"),
     ] {
-        assert!(reported.contains(words) && !reported.contains("merge"), "{reported}");
+        assert!(reported.contains(words) && reported.lines().count() == 1, "{reported}");
     }
     assert_advice(BACKEND, single, "write [[service.backend]]");
     assert_advice("[[service]]", "[service]", "write [[service]]");

@@ -101,7 +101,7 @@ fn service(section: &mut Section<'_, '_>, host: &HostChecks<'_>) -> ServiceSpec 
     if let Some(At { value: AllDown::Withdraw, line }) = all_down
         && health.is_none()
     {
-        let message = "has no effect without health checks: add [service.health]";
+        let message = "cannot detect failed backends without health checks: add [service.health]";
         section.warn(line, "all_down", message);
     }
     let backends = backends(section, &name, address, method);

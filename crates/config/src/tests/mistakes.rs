@@ -154,7 +154,10 @@ fn wrong_brackets_are_corrected() {
         (two(BACKEND, single), "write [[service.backend]] for each"),
         (two(single, BACKEND), "write [[service.backend]] on line 15 too"),
     ] {
-        assert!(reported.contains(words) && reported.lines().count() == 1, "{reported}");
+        assert!(
+            reported.contains(words) && reported.lines().all(|line| line.contains("double brackets")),
+            "{reported}"
+        );
     }
     assert_advice(BACKEND, single, "write [[service.backend]]");
     assert_advice("[[service]]", "[service]", "write [[service]]");

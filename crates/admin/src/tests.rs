@@ -48,7 +48,7 @@ impl AdminSource for Fake {
 
     async fn services(self: Arc<Self>) -> Services {
         Services {
-            vips: vec![crate::VipStatus {
+            vips: vec![VipStatus {
                 address: "192.0.2.1".parse().unwrap(),
                 answered_by: Some(1),
                 routed_by: vec![2],

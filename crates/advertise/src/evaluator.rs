@@ -139,7 +139,12 @@ impl Evaluator {
         };
         // Members that do not hear each other serve different neighbours, so each elects among those that it hears.
         let heard = members.iter().filter(|member| !unheard.contains(&member.id));
-        let elected = elect(address, heard.clone());
+        // Version 0.2 wins elections for VIPs that it does not have yet, and then nobody answers.
+        let is_new = self.states.get(&address) == Some(&VipState::New);
+        let lacks_vip =
+            |member: &Member| is_new && member.summary.is_none() && member.backends != inputs.backends_digest;
+        let elected = elect(address, heard.clone())
+            .filter(|id| !members.iter().any(|member| member.id == *id && lacks_vip(member)));
         let is_successor = |member: &&Member| member.id != self.local && member.eligible;
         let (answers, routes) = (elected == Some(self.local), route == Some(Ok(())));
         let is_last_to_answer = answers && !heard.filter(is_successor).any(|peer| peer.can_answer(address));

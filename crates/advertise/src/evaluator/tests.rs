@@ -120,6 +120,7 @@ fn version_0_2_has_a_new_vip_once_its_backends_are_equal() {
     let mut routed = |inputs: &Inputs| {
         let all = evaluator.evaluate(inputs);
         assert!(all.vips.values().all(|vip| !vip.irreplaceable), "the old member may have routes");
+        assert!(all.vips.values().all(|vip| vip.elected.is_some() == vip.advertised));
         all.offer.vips.values().map(|vip| vip.route).collect::<Vec<_>>()
     };
     assert_eq!(routed(&inputs), [true, false]);

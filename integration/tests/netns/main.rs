@@ -3,6 +3,7 @@
 
 mod actions;
 mod advertising;
+mod backend_health;
 mod backend_setup;
 mod chaos;
 mod cluster;

@@ -1,0 +1,176 @@
+//! Backend health and overrides in a running cluster: across reloads, between members, and on unusual hosts.
+
+mod checks;
+mod reloads;
+
+use std::io::{Read as _, Write as _};
+use std::net::{SocketAddr, TcpStream, UdpSocket};
+use std::process::{Command, Stdio};
+use std::time::{Duration, Instant};
+
+use phalanx::lab::member::{ClusterFile, Member, write_key};
+use phalanx::lab::metrics;
+use phalanx::lab::netns::Netns;
+use phalanx::lab::router::Router;
+use phalanx::lab::world::{World, WorldOptions};
+use phalanx_forwarder::ForwarderKind;
+use phalanx_integration::site::{cluster_file, directory, hosts};
+use phalanx_integration::{PrintLogsOnPanic, SOON, program, until};
+use serde_json::Value;
+use tempfile::TempDir;
+
+/// Enough flows that each of two backends gets some, but for a chance of one in a billion.
+const FLOWS: usize = 32;
+
+/// Members and two backends behind a router.
+struct Site {
+    members: Vec<Member>,
+    file: ClusterFile,
+    _router: Router,
+    world: World,
+    _logs: PrintLogsOnPanic,
+    directory: TempDir,
+}
+
+impl Site {
+    /// Builds the network. No member or server runs yet.
+    fn new(members: u32, forwarder: ForwarderKind, ipv6: bool) -> Self {
+        let options = WorldOptions { ipv6, xdp: forwarder == ForwarderKind::Xdp, ..hosts(members, 2) };
+        let world = World::build(options).expect("a site: these tests need root");
+        let directory = directory();
+        write_key(&directory.path().join("cluster.key")).expect("a key");
+        let mut router = Router::new(&world.router, world.service(), Duration::ZERO).expect("a router");
+        let mut members = Vec::new();
+        for host in &world.members {
+            router.add(host.number, host.next_hop(ipv6));
+            router.handle_liveness(host.number, true, Instant::now());
+            members.push(Member::new(host.number, host.netns.clone(), &program(), directory.path()));
+        }
+        router.poll(Instant::now()).expect("a route");
+        let forwarder_lines = "max_flows = 4096\npin_dir = \"\"".to_owned();
+        let file = ClusterFile { forwarder, forwarder_lines, ..cluster_file(&world) };
+        let logs = PrintLogsOnPanic(directory.path().to_owned());
+        Self { members, file, _router: router, world, _logs: logs, directory }
+    }
+
+    fn vip(&self, port: u16) -> SocketAddr {
+        SocketAddr::new(self.world.service(), port)
+    }
+
+    /// Returns the configuration of a service on both backends. `lines` follow its required fields.
+    fn service(&self, name: &str, port: u16, lines: &str) -> String {
+        let vip = self.world.service();
+        let mut text = format!(
+            "[[service]]\nname = \"{name}\"\naddress = \"{vip}\"\nport = {port}\nmethod = \"l2\"\n{lines}\n"
+        );
+        for backend in &self.world.backends {
+            text += &format!("[[service.backend]]\naddress = \"{}\"\n", backend.address(vip.is_ipv6()));
+        }
+        text
+    }
+
+    /// Starts a TCP and a UDP server on a backend's VIP. Both answer each byte with the backend's index.
+    fn serve(&self, backend: usize, port: u16) {
+        let (netns, vip) = (&self.world.backends[backend].netns, self.vip(port));
+        let listener = netns.listen(vip, 128).expect("a listener");
+        listener.set_nonblocking(false).expect("a listener that waits");
+        std::thread::spawn(move || {
+            for mut stream in listener.incoming().flatten() {
+                std::thread::spawn(move || {
+                    while stream.read_exact(&mut [0]).is_ok() && stream.write_all(&[backend as u8]).is_ok() {}
+                });
+            }
+        });
+        let socket = netns.enter(|| UdpSocket::bind(vip)).expect("enter").expect("bind");
+        std::thread::spawn(move || {
+            while let Ok((_, client)) = socket.recv_from(&mut [0]) {
+                let _ = socket.send_to(&[backend as u8], client);
+            }
+        });
+    }
+
+    fn configure(&self, member: usize, services: &str) {
+        let host = &self.world.members[member];
+        let text = self.file.to_toml(host.number, host.v4, 100, &self.directory.path().join("cluster.key"));
+        let (head, _) = text.split_once("[[service]]").expect("a service");
+        self.members[member]
+            .configure(&self.members[member].with_socket(&format!("{head}{services}")))
+            .expect("write");
+    }
+
+    /// Starts all members, and waits until they are one cluster.
+    fn start(&mut self, services: &str) {
+        for member in 0..self.members.len() {
+            self.configure(member, services);
+            self.members[member].start().expect("start");
+        }
+        self.until_settled();
+    }
+
+    fn until_settled(&self) {
+        let field = if self.members.len() == 1 { "ready" } else { "safe_to_lose" };
+        until("the members are one cluster", || {
+            (0..self.members.len()).all(|member| self.ask(member, "/healthz")[field] == true)
+        });
+    }
+
+    /// Reloads one member, and waits until it has applied the file.
+    fn reload(&self, member: usize, services: &str) {
+        let reloads = || self.metric(member, "phalanx_reloads_total", "done");
+        let before = reloads();
+        self.configure(member, services);
+        self.members[member].reload().expect("SIGHUP");
+        until("the reload is applied", || reloads() > before);
+    }
+
+    fn ask(&self, member: usize, path: &str) -> Value {
+        metrics::ask(&self.world.members[member].netns, path).unwrap_or_default()
+    }
+
+    /// Returns the sum of a metric's samples that have a label with this value.
+    fn metric(&self, member: usize, name: &str, value: &str) -> f64 {
+        let mut response = None;
+        until("the member serves its metrics", || {
+            response = metrics::get(&self.world.members[member].netns, "/metrics").ok();
+            response.is_some()
+        });
+        let (_, text) = response.expect("a response");
+        let is_match = |sample: &str| sample.starts_with(name) && sample.contains(&format!("\"{value}\""));
+        metrics::samples(&text).filter(|(sample, _)| is_match(sample)).map(|(_, value)| value).sum()
+    }
+
+    /// Returns a member's status of a backend. Services and backends are in configuration order.
+    fn backend(&self, member: usize, service: usize, backend: usize) -> Value {
+        self.ask(member, "/v1/services")["services"][service]["backends"][backend].take()
+    }
+
+    /// Waits until a member reports this health for the two backends of a service.
+    fn until_health(&self, member: usize, service: usize, expected: [&str; 2]) {
+        until(&format!("the backends are {expected:?}"), || {
+            (0..2).all(|backend| self.backend(member, service, backend)["health"] == expected[backend])
+        });
+    }
+
+    fn connect(&self, port: u16) -> Vec<TcpStream> {
+        let connect = |_| self.world.client.connect(self.vip(port), SOON).expect("a connection");
+        (0..FLOWS).map(connect).collect()
+    }
+}
+
+/// Returns the index of the backend that answers on each connection, or `None` for one that is broken.
+fn answers(connections: &[TcpStream]) -> Vec<Option<u8>> {
+    let answer = |mut stream: &TcpStream| {
+        let mut byte = [0];
+        stream.set_read_timeout(Some(SOON)).expect("a timeout");
+        stream.write_all(&byte).and_then(|()| stream.read_exact(&mut byte)).ok().map(|()| byte[0])
+    };
+    connections.iter().map(answer).collect()
+}
+
+/// Runs a command in a namespace, asserts that it succeeds, and returns its output.
+fn run(netns: &Netns, command: &mut Command) -> String {
+    let child = netns.spawn(command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped()));
+    let output = child.expect("it is in PATH").wait_with_output().expect("an end");
+    assert!(output.status.success(), "{command:?}: {}", String::from_utf8_lossy(&output.stderr));
+    String::from_utf8_lossy(&output.stdout).into_owned()
+}

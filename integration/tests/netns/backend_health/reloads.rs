@@ -1,0 +1,149 @@
+//! Reloads that add or change checks and rename services, and the agreement on resets.
+
+use std::net::{SocketAddr, UdpSocket};
+use std::process::Command;
+use std::thread::sleep;
+use std::time::Duration;
+
+use phalanx_forwarder::ForwarderKind;
+use phalanx_integration::{SOON, program, until};
+
+use super::{FLOWS, Site, answers, run};
+
+/// Both backends serve this port.
+const PORT: u16 = 80;
+
+/// Only the first backend serves this port.
+const FIRST_ONLY: u16 = 81;
+
+/// No backend serves this port.
+const CLOSED: u16 = 82;
+
+fn site(forwarder: ForwarderKind, ipv6: bool) -> Site {
+    let site = Site::new(2, forwarder, ipv6);
+    for (backend, port) in [(0, PORT), (1, PORT), (0, FIRST_ONLY)] {
+        site.serve(backend, port);
+    }
+    site
+}
+
+/// Returns a TCP and a UDP service, which are checked on `check_port` if there is one.
+fn services(site: &Site, name: &str, check_port: Option<u16>) -> String {
+    let check = check_port.map_or_else(String::new, |port| {
+        format!("[service.health]\nkind = \"tcp\"\nport = {port}\ninterval = \"300ms\"\ntimeout = \"5s\"")
+    });
+    let reset = if check.is_empty() { "" } else { "on_failure = \"reset\"" };
+    site.service(name, PORT, &format!("{check}\n{reset}"))
+        + &site.service(&format!("{name}-udp"), PORT, &format!("protocol = \"udp\"\n{check}"))
+}
+
+/// Returns the index of the backend that answers on each UDP flow.
+fn udp_answers(sockets: &[UdpSocket]) -> Vec<u8> {
+    let answer = |socket: &UdpSocket| {
+        let mut byte = [0];
+        until("a datagram is answered", || socket.send(&[0]).and_then(|_| socket.recv(&mut byte)).is_ok());
+        byte[0]
+    };
+    sockets.iter().map(answer).collect()
+}
+
+fn only_agreed_failure_ends_flows(forwarder: ForwarderKind, ipv6: bool) {
+    let mut site = site(forwarder, ipv6);
+    site.start(&services(&site, "web", None));
+    let open = |_| {
+        let any: SocketAddr = if ipv6 { "[::]:0" } else { "0.0.0.0:0" }.parse().expect("an address");
+        let socket = site.world.client.enter(|| UdpSocket::bind(any)).expect("enter").expect("bind");
+        socket.connect(site.vip(PORT)).expect("connect");
+        socket.set_read_timeout(Some(SOON / 5)).expect("a timeout");
+        socket
+    };
+    let (tcp, udp): (_, Vec<UdpSocket>) = (site.connect(PORT), (0..FLOWS).map(open).collect());
+    let before = (answers(&tcp), udp_answers(&udp));
+    assert!(
+        before.0.contains(&Some(0)) && before.0.contains(&Some(1)) && before.1.contains(&1),
+        "{before:?}"
+    );
+
+    // A check is added, and the services are renamed. The flows are used throughout.
+    for name in ["web", "shop"] {
+        for member in 0..2 {
+            site.reload(member, &services(&site, name, Some(PORT)));
+            until("all backends have passed the check", || {
+                assert_eq!((answers(&tcp), udp_answers(&udp)), before);
+                (0..4).all(|at| site.backend(member, at / 2, at % 2)["health"] == "healthy")
+            });
+        }
+    }
+    assert!(!site.ask(0, "/v1/changes").to_string().contains("no healthy backend"));
+
+    // Only one member finds the second backend unhealthy.
+    site.reload(0, &services(&site, "shop", Some(FIRST_ONLY)));
+    site.until_health(0, 0, ["healthy", "unhealthy"]);
+    sleep(Duration::from_secs(1));
+    assert_eq!(answers(&tcp), before.0);
+
+    // Negative control: once the other member agrees, the connections are reset and the UDP flows move.
+    site.reload(1, &services(&site, "shop", Some(FIRST_ONLY)));
+    let survivors: Vec<_> = before.0.iter().map(|backend| backend.filter(|index| *index == 0)).collect();
+    until("the second backend's connections are reset", || answers(&tcp) == survivors);
+    until("the UDP flows move", || udp_answers(&udp) == [0; FLOWS]);
+}
+
+#[test]
+fn only_agreed_failure_ends_flows_with_raw_sockets() {
+    only_agreed_failure_ends_flows(ForwarderKind::Rawsock, false);
+}
+
+#[test]
+fn only_agreed_failure_ends_flows_with_xdp_and_ipv6() {
+    only_agreed_failure_ends_flows(ForwarderKind::Xdp, true);
+}
+
+#[test]
+fn check_that_fails_on_all_backends_resets_nothing() {
+    let mut site = site(ForwarderKind::Rawsock, false);
+    site.start(&services(&site, "web", Some(PORT)));
+    let tcp = site.connect(PORT);
+    let before = answers(&tcp);
+    (0..2).for_each(|member| site.reload(member, &services(&site, "web", Some(CLOSED))));
+    until("both members fail open", || {
+        assert_eq!(answers(&tcp), before);
+        (0..2).all(|member| site.ask(member, "/v1/services")["services"][0]["fail_open"] == true)
+    });
+}
+
+#[test]
+fn drain_survives_swapped_names_and_a_restart() {
+    let mut site = site(ForwarderKind::Rawsock, false);
+    let named = |site: &Site, [first, second]: [&str; 2]| {
+        site.service(first, PORT, "") + &site.service(second, FIRST_ONLY, "")
+    };
+    site.start(&named(&site, ["web", "api"]));
+    let act = |site: &Site, member: usize, verb: &str, service: &str| {
+        let mut command = Command::new(program());
+        command.args([verb, service, &site.world.backends[0].v4.to_string(), "--socket"]);
+        run(&site.world.members[member].netns, command.arg(site.members[member].socket()));
+    };
+    let until_drained = |site: &Site, expected: [bool; 2]| {
+        until(&format!("the first backend's drains are {expected:?}"), || {
+            (0..2).all(|member| {
+                (0..2).all(|service| site.backend(member, service, 0)["drain"] == expected[service])
+            })
+        });
+    };
+    act(&site, 0, "drain", "web");
+    site.reload(1, &named(&site, ["api", "web"]));
+    until_drained(&site, [true, false]);
+    assert_eq!(answers(&site.connect(PORT)), [Some(1); FLOWS]);
+
+    // The restarted member learns the drain from a peer that uses the other names.
+    site.members[1].kill().expect("SIGKILL");
+    site.members[1].start().expect("start");
+    site.until_settled();
+    until_drained(&site, [true, false]);
+
+    // Negative control: clearing the drain under its new name takes effect on both members.
+    act(&site, 1, "undrain", "api");
+    until_drained(&site, [false, false]);
+    assert!(answers(&site.connect(PORT)).contains(&Some(0)));
+}

@@ -114,6 +114,22 @@ export interface Announcement {
 export interface Services {
   /** The services, in configuration order. */
   services: ServiceStatus[];
+  /** The VIPs of the services, sorted by address. */
+  vips: VipStatus[];
+}
+
+/** One VIP, and the members that advertise it. */
+export interface VipStatus {
+  /** The VIP. */
+  address: string;
+  /** The member that answers ARP or NDP requests for the VIP, or null if none does. */
+  answered_by: number | null;
+  /** The members that advertise the VIP by a route. Members before version 0.3 are not listed. */
+  routed_by: number[];
+  /** True if the responding member advertises the VIP, by ARP, NDP or a route. */
+  advertised: boolean;
+  /** The reason why the responding member does not advertise the VIP, or null if it does. */
+  reason: string | null;
 }
 
 /** One service. */
@@ -168,6 +184,8 @@ export interface BackendStatus {
   health: BackendHealth;
   /** The reason for the last failed check, while the backend is unhealthy. */
   reason: string | null;
+  /** When the backend became unhealthy, in milliseconds since the Unix epoch. Present only while it is unhealthy. */
+  down_since_ms?: number;
   /** The number of flows to the backend in this member's flow table. */
   flows: number;
   /** The service's traffic that this member forwarded to the backend. */
@@ -177,7 +195,7 @@ export interface BackendStatus {
 }
 
 /** The result of a backend's health checks. */
-export type BackendHealth = "unchecked" | "healthy" | "unhealthy";
+export type BackendHealth = "unchecked" | "unknown" | "healthy" | "unhealthy";
 
 /** The response of `/v1/changes`. */
 export interface Changes {

@@ -138,6 +138,25 @@ pub struct Announcement {
 pub struct Services {
     /// The services, in configuration order.
     pub services: Vec<ServiceStatus>,
+    /// The VIPs of the services, sorted by address.
+    #[serde(default)]
+    pub vips: Vec<VipStatus>,
+}
+
+/// One VIP, and the members that advertise it.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct VipStatus {
+    /// The VIP.
+    #[schema(value_type = String)]
+    pub address: IpAddr,
+    /// The member that answers ARP or NDP requests for the VIP, or null if none does.
+    pub answered_by: Option<u32>,
+    /// The members that advertise the VIP by a route. Members before version 0.3 are not listed.
+    pub routed_by: Vec<u32>,
+    /// True if the responding member advertises the VIP, by ARP, NDP or a route.
+    pub advertised: bool,
+    /// The reason why the responding member does not advertise the VIP, or null if it does.
+    pub reason: Option<String>,
 }
 
 /// One service.
@@ -203,6 +222,9 @@ pub struct BackendStatus {
     /// The reason for the last failed check, while the backend is unhealthy.
     #[serde(default)]
     pub reason: Option<String>,
+    /// When the backend became unhealthy, in milliseconds since the Unix epoch. Present only while it is unhealthy.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub down_since_ms: Option<u64>,
     /// The number of flows to the backend in this member's flow table.
     pub flows: u64,
     /// The service's traffic that this member forwarded to the backend.
@@ -219,6 +241,8 @@ pub struct BackendStatus {
 pub enum BackendHealth {
     /// The service has no health checks.
     Unchecked,
+    /// The checks have not decided yet.
+    Unknown,
     /// The backend passes its checks.
     Healthy,
     /// The backend fails its checks.

@@ -11,11 +11,11 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use phalanx_flow::Method;
 use phalanx_netlink::RouteKind;
 
-use super::build::INVALID_ADDRESS;
 use super::environment::{Environment, Network, RouteInfo};
 use super::error::ConfigErrorKind as Kind;
 use super::reader::{At, Section};
-use super::{BackendSpec, ServiceSpec};
+use super::values::INVALID_ADDRESS;
+use super::{BackendSpec, ServiceSpec, subnets};
 use crate::source_address::{self, NoSource};
 
 /// The member's addresses and its host's routes, against which services and backends are checked.
@@ -25,10 +25,10 @@ pub(super) struct HostChecks<'a> {
     others: Vec<IpAddr>,
     /// The host's routes, if this is the member's host.
     network: Option<&'a dyn Network>,
+    /// The network and broadcast addresses of the host's subnets, with their descriptions.
+    reserved: HashMap<IpAddr, String>,
     /// True if this host lacks `member.address`, so the file is probably meant for another host.
     is_other_host: bool,
-    /// True if the XDP forwarder is configured.
-    pub(super) is_xdp: bool,
     /// Every backend with its line.
     backends: RefCell<Vec<(IpAddr, usize)>>,
 }
@@ -58,8 +58,8 @@ impl<'a> HostChecks<'a> {
             member: member.map(|at| at.value),
             others,
             network,
+            reserved: network.map(|network| subnets::reserved(&network.addresses())).unwrap_or_default(),
             is_other_host,
-            is_xdp: false,
             backends: RefCell::default(),
         }
     }
@@ -67,6 +67,23 @@ impl<'a> HostChecks<'a> {
     /// Returns true for a single-host trial setup on loopback addresses.
     fn is_on_loopback(&self) -> bool {
         self.member.is_some_and(|member| member.is_loopback())
+    }
+
+    /// Warns if `address` is the network or broadcast address of one of the host's subnets.
+    pub(super) fn warn_if_reserved(
+        &self,
+        section: &Section<'_, '_>,
+        field: &str,
+        address: IpAddr,
+        line: usize,
+    ) {
+        if let Some(what) = self.reserved.get(&address) {
+            section.warn(
+                line,
+                field,
+                format!("{address} is {what}, which no host can have: correct the address"),
+            );
+        }
     }
 
     /// Reports a missing interface: as an error, or as a warning if the file is meant for another host.
@@ -90,6 +107,14 @@ impl<'a> HostChecks<'a> {
     /// Checks that a VIP does not take over the address of a member's host.
     pub(super) fn service(&self, section: &Section<'_, '_>, address: &At<IpAddr>) {
         let At { value: address, line } = *address;
+        self.warn_if_reserved(section, "address", address, line);
+        let default_route =
+            self.network.and_then(|network| network.route_to(source_address::outside(address)));
+        if default_route.is_some_and(|route| route.gateway == Some(address)) {
+            let message =
+                format!("{address} is this host's default gateway: use a dedicated address as the VIP");
+            section.warn(line, "address", message);
+        }
         let default_source_interface = || {
             let network = self.network?;
             let route = network.route_to(source_address::outside(address))?;
@@ -164,13 +189,13 @@ impl<'a> HostChecks<'a> {
             }
             return;
         }
+        if self.reserved.contains_key(&address) {
+            return self.warn_if_reserved(section, FIELD, address, line);
+        }
         let Some(network) = self.network else { return };
         if method == Some(Method::L2)
             && let Some(message) = segment(address, network.route_to(address))
         {
-            section.warn(line, FIELD, message);
-        }
-        if let Some(message) = self.member_as_backend(network, address, method) {
             section.warn(line, FIELD, message);
         }
     }
@@ -232,25 +257,6 @@ impl<'a> HostChecks<'a> {
             }
         }
     }
-
-    /// Returns a warning if the backend is on a member's host and the forwarding method cannot reach it there.
-    fn member_as_backend(
-        &self,
-        network: &dyn Network,
-        backend: IpAddr,
-        method: Option<Method>,
-    ) -> Option<String> {
-        let is_own = network.route_to(backend).is_some_and(|route| route.kind == RouteKind::Local);
-        if !is_own && !self.others.contains(&backend) {
-            return None;
-        }
-        (self.is_xdp && method == Some(Method::L2)).then(|| {
-            format!(
-                "{backend} is a member, and with forwarder.kind = \"xdp\" method \"l2\" cannot reach a backend on a \
-                 member: use \"ipip\" or \"gue\""
-            )
-        })
-    }
 }
 
 /// Returns a warning if a backend is not on-link, which method `l2` requires.
@@ -295,6 +301,17 @@ mod tests {
     }
 
     impl Network for Host {
+        fn addresses(&self) -> Vec<(IpAddr, u8)> {
+            let own = [
+                ("10.0.1.11", 24),
+                ("10.0.2.11", 24),
+                ("10.0.4.1", 31),
+                ("fd00:1::11", 64),
+                ("fd00:5::", 64),
+            ];
+            own.map(|(address, prefix)| (address.parse().unwrap(), prefix)).to_vec()
+        }
+
         fn route_to(&self, destination: IpAddr) -> Option<RouteInfo> {
             let text = destination.to_string();
             if destination.is_ipv6() {
@@ -386,6 +403,38 @@ mod tests {
     }
 
     #[test]
+    fn reserved_address_of_a_local_subnet_is_a_warning() {
+        for (from, to, words) in [
+            (
+                "192.0.2.1",
+                "10.0.1.255",
+                "service.address: 10.0.1.255 is the broadcast address of 10.0.1.0/24",
+            ),
+            ("192.0.2.1", "10.0.2.0", "service.address: 10.0.2.0 is the network address of 10.0.2.0/24"),
+            (
+                "192.0.2.1",
+                "fd00:1::",
+                "fd00:1:: is the network address (subnet-router anycast) of fd00:1::/64",
+            ),
+            ("192.0.2.1", "10.0.1.1", "10.0.1.1 is this host's default gateway"),
+            ("10.0.2.21", "10.0.1.0", "service.backend.address: 10.0.1.0 is the network address"),
+            ("10.0.2.21", "10.0.2.255", "service.backend.address: 10.0.2.255 is the broadcast address"),
+            (
+                "id = 1",
+                "id = 1\nseeds = [\"10.0.1.255\"]",
+                "member.seeds: 10.0.1.255 is the broadcast address",
+            ),
+        ] {
+            let reported = warned(&[(from, to)]);
+            assert!(reported.contains(words) && reported.lines().count() == 1, "{to}: {reported}");
+        }
+        // Outside the host's subnets, in a /31, and an address that the host has.
+        for vip in ["192.0.2.0", "192.0.2.255", "10.0.4.0", "fd00:5::"] {
+            assert_eq!(warned(&[("192.0.2.1", vip)]), "", "{vip}");
+        }
+    }
+
+    #[test]
     fn l2_backend_must_be_on_link() {
         let l2 = ("\"ipip\"", "\"l2\"");
         let reported = warned(&[l2, ("10.0.2.21", "10.0.3.21")]);
@@ -400,15 +449,13 @@ mod tests {
     }
 
     #[test]
-    fn member_can_be_a_backend_except_with_xdp_and_l2() {
+    fn member_can_be_a_backend_with_any_forwarder_and_method() {
         let own = ("10.0.2.21", "10.0.1.11");
         assert_eq!(warned(&[own]), "");
 
         let (xdp, l2) = (("interfaces", "kind = \"xdp\"\ninterfaces"), ("\"ipip\"", "\"l2\""));
         let other = [("id = 1", "id = 1\nseeds = [\"10.0.1.12\"]"), ("10.0.2.21", "10.0.1.12")];
-        assert!(warned(&[own, xdp, l2]).contains("10.0.1.11 is a member, and with forwarder.kind"));
-        assert!(warned(&[other[0], other[1], xdp, l2]).contains("10.0.1.12 is a member"));
-        for plain in [&[own, xdp][..], &[own, l2], &[xdp, l2], &[other[0], other[1], l2]] {
+        for plain in [&[own, xdp][..], &[own, l2], &[own, xdp, l2], &[other[0], other[1], xdp, l2]] {
             assert_eq!(warned(plain), "", "{plain:?}");
         }
     }

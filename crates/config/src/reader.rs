@@ -13,7 +13,7 @@ use toml::de::{DeTable, DeValue};
 
 use super::characters::{lookalike, shown};
 use super::error::{ConfigError, ConfigErrorKind, ConfigWarning};
-use super::suggestions;
+use super::suggestions::{self, Schema};
 use super::values::{self, Read, wrong};
 
 /// Beyond this many errors, unknown fields get no suggestion. Nobody would read them, and they are slow to compute.
@@ -23,6 +23,7 @@ const MAX_ERRORS_WITH_ADVICE: usize = 1000;
 pub(super) struct Source<'a> {
     file: &'a Path,
     text: &'a str,
+    pub(super) schema: &'a Schema,
     /// The byte offset at which each line starts, so that finding the line of a field does not read the file again.
     starts: Vec<usize>,
     errors: RefCell<Vec<ConfigError>>,
@@ -41,11 +42,12 @@ pub(super) struct Findings {
 }
 
 impl<'a> Source<'a> {
-    pub(super) fn new(file: &'a Path, text: &'a str) -> Self {
+    pub(super) fn new(file: &'a Path, text: &'a str, schema: &'a Schema) -> Self {
         let ends = text.bytes().enumerate().filter(|(_, byte)| *byte == b'\n');
         Self {
             file,
             text,
+            schema,
             starts: std::iter::once(0).chain(ends.map(|(at, _)| at + 1)).collect(),
             errors: RefCell::default(),
             warnings: RefCell::default(),
@@ -56,6 +58,10 @@ impl<'a> Source<'a> {
     /// Returns the line number of a byte offset, starting at 1.
     pub(super) fn line(&self, offset: usize) -> usize {
         self.starts.partition_point(|start| *start <= offset).max(1)
+    }
+
+    pub(super) fn line_count(&self) -> usize {
+        self.starts.len()
     }
 
     /// Returns the text of a line without its line ending.
@@ -128,6 +134,12 @@ impl<'a, 'i> Section<'a, 'i> {
         self.table.is_none()
     }
 
+    /// Returns true if a subsection that could not be read is present in another form, which was already reported.
+    pub(super) fn is_malformed(&self, key: &str) -> bool {
+        let value = self.table.and_then(|table| table.get(key));
+        value.is_some_and(|value| value.get_ref().as_array().is_none_or(|items| !items.is_empty()))
+    }
+
     /// The line of the section's header.
     pub(super) fn line(&self) -> usize {
         self.line
@@ -144,6 +156,16 @@ impl<'a, 'i> Section<'a, 'i> {
 
     pub(super) fn warn(&self, line: usize, key: &str, message: impl Into<String>) {
         self.source.warn(line, &self.field(key), message);
+    }
+
+    /// Warns about a path with a space at either end, which is valid but rarely intended.
+    pub(super) fn warn_of_spaces(&self, line: usize, key: &str, path: &Path) {
+        let path = path.to_string_lossy();
+        if path.trim() != path {
+            let message =
+                format!("the path has a leading or trailing space: write \"{}\"", shown(path.trim()));
+            self.warn(line, key, message);
+        }
     }
 
     fn ask(&mut self, key: &'static str) -> Option<(&'a DeValue<'i>, usize)> {
@@ -259,7 +281,12 @@ impl<'a, 'i> Section<'a, 'i> {
     ) -> Option<Vec<At<T>>> {
         let (value, line) = self.ask(key)?;
         let Some(array) = value.as_array() else {
-            let one = value.as_str().map(|text| format!("[\"{}\"]", shown(text)));
+            let one = value.as_str().map(|text| {
+                format!(
+                    "[{}]",
+                    values::as_items(text).unwrap_or_else(|| format!("\"{}\"", shown(text.trim())))
+                )
+            });
             let (kind, message) =
                 values::wrong_with_suggestion("a list of strings: [\"..\", \"..\"]".to_owned(), value, one);
             self.fail(line, key, kind, message);
@@ -271,7 +298,14 @@ impl<'a, 'i> Section<'a, 'i> {
             match item.get_ref().as_str() {
                 Some(text) => match read(text) {
                     Ok(value) => out.push(At { value, line }),
-                    Err(message) => self.fail(line, key, ConfigErrorKind::Value, message),
+                    Err(mut message) => {
+                        if let Some(items) = values::as_items(text)
+                            && values::items(text).all(|item| read(item).is_ok())
+                        {
+                            message = format!("{message}; for several items, write {items}");
+                        }
+                        self.fail(line, key, ConfigErrorKind::Value, message);
+                    }
                 },
                 None => {
                     let (kind, message) = wrong("a list of strings".to_owned(), item.get_ref());
@@ -299,7 +333,8 @@ impl<'a, 'i> Section<'a, 'i> {
         let table = value.as_table();
         if table.is_none() {
             let head = self.field(key);
-            self.fail(line, key, ConfigErrorKind::Value, format!("this is a section: write [{head}]"));
+            let what = if value.is_array() { "cannot be repeated" } else { "needs a header" };
+            self.fail(line, key, ConfigErrorKind::Value, format!("this section {what}: write [{head}]"));
         }
         table.map(|table| self.child(key, line, Some(table)))
     }
@@ -346,7 +381,7 @@ impl<'a, 'i> Section<'a, 'i> {
             } else if let Some(lookalike) = lookalike(name) {
                 format!("it contains {lookalike}")
             } else {
-                suggestions::advice(&self.name, name, &self.asked)
+                suggestions::advice(self.source.schema, &self.name, name, &self.asked)
             };
             let message = format!("unknown field; {message}");
             self.fail(self.source.line(key.span().start), &shown(name), ConfigErrorKind::Unknown, message);

@@ -24,6 +24,7 @@ pub mod overrides;
 mod partition_guard;
 pub mod planned_change;
 pub mod planner;
+pub mod reset_agreement;
 pub mod row_table_cache;
 pub mod self_demotion;
 

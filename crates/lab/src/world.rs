@@ -25,48 +25,18 @@ use phalanx_netlink::{
 };
 
 use super::netns::Netns;
+use super::services::addable;
+use super::topology::{added_vip, service_address};
 use super::wan::Wan;
 
+mod client_lan;
 mod inter_site;
 
-/// The interface of every host.
-pub const INTERFACE: &str = "eth0";
-/// The service's port.
-pub const SERVICE_PORT: u16 = 80;
-/// MTU of the client's link, and the smallest MTU that `--mtu` accepts.
-pub const CLIENT_MTU: u32 = 1500;
-/// The default MTU between members and backends. It leaves room for any encapsulation.
-pub const INNER_MTU: u32 = 1700;
-/// The maximum number of members, and of backends. On a LAN both are numbered within one byte of the address.
-pub const MAX_HOSTS: u32 = 99;
-/// The maximum number of sites.
-pub const MAX_SITES: u32 = 8;
+pub use super::topology::{CLIENT_MTU, INNER_MTU, INTERFACE, MAX_HOSTS, MAX_SITES, SERVICE_PORT, Topology};
+pub use client_lan::CLIENT_INTERFACE;
+
 /// The servers' listen backlog.
 const BACKLOG: i32 = 4096;
-
-/// The network topology.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum, serde::Serialize)]
-#[serde(rename_all = "lowercase")]
-pub enum Topology {
-    /// Members and backends on one segment.
-    #[default]
-    Lan,
-    /// Every member and backend on its own subnet behind the router.
-    Routed,
-    /// Like lan (or routed, with several sites), but members advertise the VIP over BGP, using BIRD.
-    Bgp,
-}
-
-impl Topology {
-    /// The topology's name on the command line.
-    pub const fn as_str(self) -> &'static str {
-        match self {
-            Self::Lan => "lan",
-            Self::Routed => "routed",
-            Self::Bgp => "bgp",
-        }
-    }
-}
 
 /// The parameters of the network.
 #[derive(Clone, Copy, Debug)]
@@ -129,6 +99,8 @@ pub struct Host {
     router_link: u32,
     /// The router's end of the host's veth pair. On a shared segment this is a port of the bridge `router_link`.
     pub port: u32,
+    /// The router's end of a member's link to the client-side LAN, in the arp topology.
+    pub client_port: Option<u32>,
 }
 
 impl Host {
@@ -147,14 +119,19 @@ impl Host {
         NextHop::via(self.router_link, self.address(v6))
     }
 
-    /// Takes the host's link down.
+    /// Takes the host's links down.
     pub fn cut(&self) -> Result<()> {
         let mut netlink = self.netns.netlink()?;
         let index = netlink.link(INTERFACE)?.index;
-        Ok(netlink.set_down(index)?)
+        netlink.set_down(index)?;
+        if self.client_port.is_some() {
+            let index = netlink.link(CLIENT_INTERFACE)?.index;
+            netlink.set_down(index)?;
+        }
+        Ok(())
     }
 
-    /// Brings the host's link up, and restores the addresses and routes that taking it down removed.
+    /// Brings the host's links up, and restores the addresses and routes that taking them down removed.
     pub fn restore(&self) -> Result<()> {
         let mut netlink = self.netns.netlink()?;
         let index = netlink.link(INTERFACE)?.index;
@@ -166,7 +143,7 @@ impl Host {
             route.advmss = self.server_mss;
             netlink.replace_route(&route)?;
         }
-        Ok(())
+        self.restore_client_link()
     }
 }
 
@@ -214,7 +191,7 @@ impl World {
         if !(1..=MAX_SITES).contains(&options.sites) {
             bail!("the lab has 1 to {MAX_SITES} sites, not {}", options.sites);
         }
-        if options.sites > 1 && options.topology == Topology::Lan {
+        if options.sites > 1 && matches!(options.topology, Topology::Lan | Topology::Arp) {
             bail!("several sites need routed links between them: use the routed or bgp topology");
         }
         if let Some(number) = options.reserve_site
@@ -279,6 +256,7 @@ impl World {
         for number in (1..=options.backends).filter(here) {
             backends.push(builder.backend(number)?);
         }
+        builder.client_lan(members)?;
         passes.append(&mut builder.passes);
         Ok(SiteNamespaces { client, router })
     }
@@ -320,6 +298,25 @@ impl World {
             .map(|host| Ok((host.number, host.netns.listen(self.target(), BACKLOG)?)))
             .collect()
     }
+
+    /// Prepares all backends for the services that reloads may add, and returns their listening sockets.
+    pub(crate) fn listeners_for_added_services(&self) -> Result<Vec<(u32, TcpListener)>> {
+        let mut listeners = Vec::new();
+        for host in &self.backends {
+            add_to_loopback(&host.netns, added_vip(self.options.ipv6))?;
+            for address in addable(self.target()) {
+                listeners.push((host.number, host.netns.listen(address, BACKLOG)?));
+            }
+        }
+        Ok(listeners)
+    }
+}
+
+/// Gives a backend a VIP.
+fn add_to_loopback(netns: &Netns, vip: IpAddr) -> Result<()> {
+    let mut netlink = netns.netlink()?;
+    let index = netlink.link("lo")?.index;
+    Ok(netlink.add_address(&Address { index, address: vip, prefix: if vip.is_ipv4() { 32 } else { 128 } })?)
 }
 
 /// Returns a router's next hops for an advertised address.
@@ -341,15 +338,6 @@ fn steer_to_one_cpu(netns: &Netns, number: u32) -> Result<()> {
     let processors = std::thread::available_parallelism().map_or(1, NonZero::get).min(32);
     let mask = 1u32 << (number as usize % processors);
     netns.sysctl(&[(SETTING, &format!("{mask:x}"))])
-}
-
-/// Returns the VIP, which is in a documentation range (RFC 5737, RFC 3849).
-const fn service_address(v6: bool) -> IpAddr {
-    if v6 {
-        IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1))
-    } else {
-        IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1))
-    }
 }
 
 /// Sysctls for every host. They allow asymmetric routing, and make IPv6 addresses usable immediately.
@@ -384,7 +372,7 @@ impl Builder<'_> {
             // a timeout would move the connection to another next hop, which a real router would not do.
             ("net/core/txrehash", "0"),
         ])?;
-        let link = self.link(&client, "client", CLIENT_MTU)?;
+        let link = self.link(&client, "client", INTERFACE, CLIENT_MTU)?;
         let (v4, v6) = clients_of(self.site);
         self.add_addresses(link, v4(1), 24, v6(1))?;
         let host = Host {
@@ -399,6 +387,7 @@ impl Builder<'_> {
             server_mss: None,
             router_link: link,
             port: link,
+            client_port: None,
         };
         host.restore()?;
         let client = Arc::into_inner(host.netns).context("the client's namespace is shared")?;
@@ -443,21 +432,14 @@ impl Builder<'_> {
             ("net/ipv4/tcp_max_syn_backlog", "65535"),
         ])?;
         steer_to_one_cpu(&netns, number)?;
-        let mut netlink = netns.netlink()?;
-        let loopback = netlink.link("lo")?.index;
-        let service = service_address(self.options.ipv6);
-        netlink.add_address(&Address {
-            index: loopback,
-            address: service,
-            prefix: if service.is_ipv4() { 32 } else { 128 },
-        })?;
+        add_to_loopback(&netns, service_address(self.options.ipv6))?;
         // On a LAN only DSR replies and unencapsulated packets use this link, so it has the client's MTU.
         let mtu = if self.options.has_segment() { CLIENT_MTU } else { self.options.mtu };
         self.host(netns, number, 2, 100, mtu)
     }
 
     fn host(&mut self, netns: Netns, number: u32, subnet: u8, first: u32, mtu: u32) -> Result<Host> {
-        let link = self.link(&netns, netns.name(), mtu)?;
+        let link = self.link(&netns, netns.name(), INTERFACE, mtu)?;
         let number_byte = u8::try_from(number).context("too many hosts")?;
         let (plan_v4, plan_v6, own, router_link) = match self.bridge {
             Some(bridge) => {
@@ -484,16 +466,17 @@ impl Builder<'_> {
             server_mss: self.options.server_mss.filter(|_| subnet == 2),
             router_link,
             port: link,
+            client_port: None,
         };
         host.restore()?;
         Ok(host)
     }
 
-    /// Creates a veth pair from the router to `INTERFACE` in `netns`, and returns the index of the router's end.
-    fn link(&mut self, netns: &Netns, name: &str, mtu: u32) -> Result<u32> {
+    /// Creates a veth pair from the router to `peer` in `netns`, and returns the index of the router's end.
+    fn link(&mut self, netns: &Netns, name: &str, peer: &str, mtu: u32) -> Result<u32> {
         self.netlink.create_veth(&Veth {
             name,
-            peer: INTERFACE,
+            peer,
             peer_netns: Some(netns.as_fd()),
             mtu: Some(mtu),
             mac: None,

@@ -23,7 +23,7 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 const PORT: u16 = phalanx_config::ADMIN_PORT;
 
 /// Resolves `admin`, which may be `localhost:7980`, `127.0.0.1` or a URL copied from a browser.
-fn sockets(admin: &str) -> anyhow::Result<Vec<SocketAddr>> {
+pub(crate) fn sockets(admin: &str) -> anyhow::Result<Vec<SocketAddr>> {
     let bare = admin.trim().trim_start_matches("http://").trim_end_matches('/');
     if let Ok(ip) = bare.trim_matches(['[', ']']).parse::<IpAddr>() {
         return Ok(vec![SocketAddr::new(ip, PORT)]);
@@ -192,6 +192,7 @@ pub(crate) fn services(answer: &Services) -> String {
                 if backend.drain { "yes" } else { "no" }.to_owned(),
                 match backend.health {
                     BackendHealth::Unchecked => "-",
+                    BackendHealth::Unknown => "unknown",
                     BackendHealth::Healthy => "healthy",
                     BackendHealth::Unhealthy => "UNHEALTHY",
                 }

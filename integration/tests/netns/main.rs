@@ -3,6 +3,7 @@
 
 mod actions;
 mod advertising;
+mod backend_health;
 mod backend_setup;
 mod chaos;
 mod cluster;
@@ -11,9 +12,11 @@ mod each_change;
 mod health;
 mod hosts;
 mod lab_counters;
+mod lab_reloads;
 mod lab_self_test;
 mod lan;
 mod netlink;
+mod offers;
 mod rawsock;
 mod sites;
 mod supervisor;

@@ -10,13 +10,13 @@
 //! All channels are unbounded. Their senders are either infrequent (views, health changes) or limited by the
 //! replicator's windows (frames). Every arm of the `select!` is cancel-safe: each is a channel receive or a sleep.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use phalanx_control::Control;
-use phalanx_flow::{BackendId, FlowKey, MemberId};
+use phalanx_flow::{FlowKey, MemberId};
 use phalanx_forwarder::Forwarder;
 use phalanx_membership::{Digest, Metadata, View};
 use tokio::runtime::Handle;
@@ -31,12 +31,13 @@ use super::rpc::{HeldFlow, PeerRequest};
 use super::snapshot::{DaemonState, DriverCounters};
 use super::table_full::TableFullMonitor;
 use phalanx_advertise::L2Announcer;
-use phalanx_advertise::{Routes, VipInputs, WITHDRAWN_FOR};
+use phalanx_advertise::{Routes, WITHDRAWN_FOR};
 use phalanx_config::{Config, ServiceSpec};
-use phalanx_health::{HealthChange, HealthDriver};
+use phalanx_health::{HealthChange, HealthDriver, HealthTable};
 use phalanx_host::NextHopDriver;
 
 mod actions;
+mod advertising;
 mod backends;
 mod events;
 mod explain;
@@ -45,6 +46,7 @@ mod overrides;
 mod reachability;
 mod reload;
 mod report;
+mod resets;
 
 pub use backends::{services, usable_of};
 use overrides::OverrideSync;
@@ -85,14 +87,12 @@ pub struct ControlDriver {
     pub shared: Arc<DaemonState>,
     /// Runs the backend health checks.
     pub checks: HealthDriver,
-    /// The state of the services, from which VIP advertisement is computed.
-    pub vip_inputs: Arc<VipInputs>,
     /// The kernel routes that advertise the VIPs, if `member.route_table` is set.
     pub routes: Option<Routes>,
     /// The ARP and NDP responder for the VIPs, if `member.answer_arp` is set.
     pub l2_announcer: Option<L2Announcer>,
-    /// Health by service name and backend. A backend without an entry is not checked, and counts as healthy.
-    pub health: Arc<HashMap<(String, BackendId), bool>>,
+    /// The health of the backends.
+    pub health: Arc<HealthTable>,
     /// The task's private state.
     pub state: State,
 }
@@ -115,13 +115,18 @@ pub struct State {
     peer_full_logged: HashMap<MemberId, Instant>,
     /// The addresses of all members seen, including those that are gone.
     addresses: HashMap<MemberId, IpAddr>,
-    /// By service name, whether the service fails open because none of its backends is healthy.
-    fail_open: Arc<HashMap<String, bool>>,
+    /// A backend in use has passed its first check, which `health` does not show yet.
+    is_health_stale: bool,
+    /// The names under which services are reported as failing open.
+    fail_open_reported: HashMap<phalanx_forwarder::ServiceKey, String>,
+    resets: resets::Resets,
     /// Values derived from the configuration. A reload or an override clears this cache.
     config_summary: Option<ConfigSummary>,
     table_full: TableFullMonitor,
     /// When to begin leaving. It is set when the VIPs are withdrawn.
     leaves_at: Option<Instant>,
+    /// The VIPs that no other member could advertise when this one withdrew them.
+    abandoned_vips: BTreeSet<IpAddr>,
     /// Admin clients that wait for the result of the leave.
     leave_waiters: Vec<Reply>,
     exchange: OverrideSync,
@@ -152,6 +157,8 @@ impl ControlDriver {
         let (reply_sender, mut replies) = mpsc::unbounded_channel();
         let mut status_at = Instant::now();
         let mut metadata_at = Instant::now();
+        // The advertiser must know the backends before the first view can make this member active.
+        self.update_advertiser(status_at);
         loop {
             let sleep = {
                 let _clock = clock.enter();
@@ -174,14 +181,8 @@ impl ControlDriver {
                     }
                 }
                 Some(reply) = replies.recv() => self.membership.command(Command::PushPullReply(reply)),
-                Some(change) = inboxes.health.recv() => {
-                    self.handle_health(change);
-                    // Batch the changes, so that the tables are rebuilt once when many backends fail together.
-                    while let Ok(change) = inboxes.health.try_recv() {
-                        self.handle_health(change);
-                    }
-                    self.update_backends();
-                }
+                Some(change) = inboxes.health.recv() => self.handle_health(change, &mut inboxes.health),
+                Some(replies) = self.state.resets.inbox.recv() => self.handle_votes(&replies),
                 Some(answers) = self.state.exchange.inbox.recv() => self.handle_sync_results(answers),
                 Some(request) = inboxes.requests.recv() => self.handle_request(request),
                 () = sleep => {}
@@ -196,10 +197,11 @@ impl ControlDriver {
             }
             if status_at <= now {
                 status_at = now + STATUS_EVERY;
+                self.poll_health(now);
                 self.update_reachability(now);
                 self.publish_status(now);
-                self.publish_offer();
             }
+            self.publish_offer();
             if metadata_at <= now {
                 metadata_at = now + METADATA_EVERY;
                 self.publish_metadata();
@@ -217,7 +219,7 @@ impl ControlDriver {
         self.forwarder.renew_lease(Duration::ZERO);
         self.forwarder.set_lease_grace(Duration::ZERO);
         if matches!(end, End::Left) {
-            phalanx_host::leaving::install_drop_filter(&self.config, self.next_hops.peer_macs());
+            phalanx_host::leaving::install_drop_filter(&self.config, self.next_hops.l2_peers());
             self.notify_leave_waiters(broken);
         }
         end
@@ -270,6 +272,8 @@ impl ControlDriver {
             .collect();
         self.peers.set_peers(&peers);
         self.state.addresses.extend(view.members.iter().map(|member| (member.id, member.address.ip())));
+        self.shared.advertiser.set_view(&view);
+        self.fetch_offers();
         if let Some(l2_announcer) = &self.l2_announcer {
             l2_announcer.set_view(Arc::clone(&view));
         }
@@ -318,12 +322,22 @@ impl ControlDriver {
                     }
                 }
                 Ok(PeerRequest::Overrides(records)) => {
-                    if let Ok(answer) = postcard::to_stdvec(&self.handle_peer_overrides(records)) {
+                    if let Ok(answer) = postcard::to_stdvec(&self.handle_peer_overrides(records, &body)) {
+                        let _ = reply.send(answer);
+                    }
+                }
+                Ok(PeerRequest::Health(backends)) => {
+                    if let Ok(answer) = postcard::to_stdvec(&self.votes(&backends)) {
                         let _ = reply.send(answer);
                     }
                 }
                 Ok(PeerRequest::Serves(services)) => {
                     if let Ok(answer) = postcard::to_stdvec(&self.serves(&services)) {
+                        let _ = reply.send(answer);
+                    }
+                }
+                Ok(PeerRequest::Offer) => {
+                    if let Ok(answer) = postcard::to_stdvec(&**self.shared.advertiser.current().offer()) {
                         let _ = reply.send(answer);
                     }
                 }
@@ -359,10 +373,7 @@ impl ControlDriver {
             self.core.begin_leave(Instant::now());
             return;
         }
-        let is_announced = self.routes.as_ref().is_some_and(Routes::withdraw);
-        let holds_vips = self.l2_announcer.as_ref().is_some_and(L2Announcer::withdraw);
-        self.publish_offer();
-        if is_announced || holds_vips {
+        if self.withdraw_vips() {
             self.state.leaves_at = Some(Instant::now() + WITHDRAWN_FOR);
         } else {
             self.begin_leave();

@@ -48,9 +48,9 @@ pub use self::signals::hold_reloads;
 use self::snapshot::{DaemonState, DriverCounters, Status};
 use self::status::Source;
 use crate::limits;
-use phalanx_advertise::{L2Announcer, Routes, VipInputs};
+use phalanx_advertise::{Advertiser, L2Announcer, Routes};
 use phalanx_config::{BackupSite, CacheMode, Config, ForwarderKind, OwnerSite, Replicate, ScoringKind};
-use phalanx_health::{HealthDriver, ProbeSender};
+use phalanx_health::{HealthDriver, HealthTable, ProbeSender};
 use phalanx_host::{InterfaceDriver, NextHopDriver, PathMtuDriver, ingress, leaving};
 use phalanx_status::{Lease, Notices, Readiness};
 
@@ -97,7 +97,7 @@ async fn run_in_runtime(config: Config, clock: &Handle) -> anyhow::Result<Ended>
     // The forwarder handles packets as soon as it starts, so its first plan must have all backends.
     let now = Instant::now();
     for (index, service) in config.services.iter().enumerate() {
-        let usable = control::usable_of(&config, service, &config.member.site, |_| true).0;
+        let usable = control::usable_of(&config, service, &config.member.site, &HealthTable::default());
         planner.set_usable(index, &usable, now);
     }
     // No flows exist yet, so no slot of the first tables needs to count as remapped.
@@ -182,8 +182,8 @@ async fn run_member(
     ));
     let status = first_status(&config, &planner);
     readiness.update(status.at, Arc::clone(&status.view), snapshot::loss_risks(&status, config.member.id));
-    let vip_inputs =
-        Arc::new(VipInputs::new(Arc::clone(&readiness), health.board(), Arc::clone(&status.services)));
+    let advertiser = Arc::new(Advertiser::new(&config, Arc::clone(&readiness)));
+    phalanx_advertise::watch_connections(Arc::clone(&advertiser), &forwarder);
     let shared = Arc::new(DaemonState {
         status: arc_swap::ArcSwap::from_pointee(status),
         readiness: Arc::clone(&readiness),
@@ -191,6 +191,7 @@ async fn run_member(
         lease,
         checks: health.board(),
         routes: routes.clone(),
+        advertiser: Arc::clone(&advertiser),
     });
     let source =
         Source::new(&config, Arc::clone(&shared), Arc::clone(&forwarder), peers.clone(), requests.clone());
@@ -199,10 +200,10 @@ async fn run_member(
     let _admin = AdminServer::start(&config.admin, Arc::clone(&source))?;
     signals::spawn(config.file.clone(), requests)?;
     if let Some(routes) = &routes {
-        routes.clone().spawn(Arc::clone(&vip_inputs));
+        routes.clone().spawn(Arc::clone(&advertiser));
     }
     let l2_announcer =
-        L2Announcer::start(&config, Arc::clone(&vip_inputs), notices.clone()).context("member.answer_arp")?;
+        L2Announcer::start(&config, advertiser, notices.clone()).context("member.answer_arp")?;
     supervisor::spawn(readiness);
 
     let replicator = Replicator::new(
@@ -250,12 +251,12 @@ async fn run_member(
         metadata,
         shared,
         checks: health,
-        vip_inputs,
         routes,
         l2_announcer,
         health: Arc::default(),
         state: State::default(),
     };
+    control.name_services();
     control.update_backends();
     match control.run(inboxes, clock).await {
         End::Left => Ok(Ended::Left),
@@ -322,6 +323,7 @@ fn metadata(config: &Config, identity: &Identity) -> Metadata {
         flows: 0,
         unprotected: 0,
         answers: None,
+        offer: Some(phalanx_advertise::Offer::default().summary()),
     }
 }
 
@@ -361,7 +363,6 @@ fn first_status(config: &Config, planner: &Planner) -> Status {
         file_config: Arc::new(FileConfig::of(config)),
         overrides: Arc::default(),
         health: Arc::default(),
-        fail_open: Arc::default(),
         unresolved: Vec::new(),
         table: planner.rows.current(),
         unprotected: 0,

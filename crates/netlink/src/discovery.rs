@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
-use std::os::fd::AsRawFd as _;
+use std::os::fd::{AsRawFd, BorrowedFd};
 use std::time::Duration;
 
 use socket2::{Domain, SockFilter, Socket, Type};
@@ -20,9 +20,14 @@ const REJECT: u32 = 0;
 /// instruction; while one replaces another, both are.
 const MAX_INSTRUCTIONS: usize = 300;
 
+/// The offset at which a filter loads the packet type (include/uapi/linux/filter.h).
+const PACKET_TYPE: u32 = (libc::SKF_AD_OFF + libc::SKF_AD_PKTTYPE).cast_unsigned();
+
 /// The offsets of the sender's and the target's IPv4 address in an ARP packet (RFC 826).
 const ARP_SENDER: u32 = 14;
 const ARP_TARGET: u32 = 24;
+/// The offset of the first byte after an ARP packet, where a frame has its padding.
+const ARP_TRAILER: u32 = 28;
 /// Offsets and values in an IPv6 packet without extension headers: the next header, the ICMPv6 type, and the last word
 /// of the target address (RFC 4861 §4.3, §4.4).
 const NEXT_HEADER: u32 = 6;
@@ -35,7 +40,7 @@ const TARGET_END: u32 = 60;
 /// Receives ARP packets, neighbour solicitations and neighbour advertisements for selected addresses, on all
 /// interfaces.
 ///
-/// The kernel still receives these packets too.
+/// The kernel still receives these packets too. Frames for other hosts or other VLANs are ignored.
 #[derive(Debug)]
 pub struct DiscoverySocket {
     arp: Socket,
@@ -53,6 +58,8 @@ pub struct DiscoveryPacket {
     pub index: u32,
     /// The frame's source MAC address.
     pub from: Mac,
+    /// The frame was sent to this host alone, not by broadcast or multicast.
+    pub is_unicast: bool,
     /// The packet's length in the buffer.
     pub length: usize,
 }
@@ -74,10 +81,11 @@ impl DiscoverySocket {
         self.waker.clone()
     }
 
-    /// Replaces the set of addresses whose packets the socket receives.
-    pub fn select(&self, addresses: &BTreeSet<IpAddr>) -> io::Result<()> {
-        attach(&self.arp, &arp_program(addresses))?;
-        attach(&self.ipv6, &ipv6_program(addresses))
+    /// Replaces the set of addresses whose packets the socket receives. It also receives every ARP packet that is
+    /// followed by the bytes `trailer`.
+    pub fn select(&self, addresses: &BTreeSet<IpAddr>, trailer: [u8; 4]) -> io::Result<()> {
+        attach(&self.arp, &for_this_host(arp_program(addresses, trailer)))?;
+        attach(&self.ipv6, &for_this_host(ipv6_program(addresses)))
     }
 
     /// Joins the solicited-node group (RFC 4291 §2.7.1) of each address on the interface with that index, and leaves all others. NICs
@@ -89,12 +97,14 @@ impl DiscoverySocket {
             .set(&addresses.into_iter().map(|(index, address)| (index, solicited_node(address))).collect())
     }
 
-    /// Waits for a packet or a wake-up, at most for `timeout`.
-    pub fn wait(&self, timeout: Duration) -> io::Result<()> {
-        let descriptors = [self.arp.as_raw_fd(), self.ipv6.as_raw_fd(), self.waker.as_raw_fd()];
-        let mut polled = descriptors.map(|fd| libc::pollfd { fd, events: libc::POLLIN, revents: 0 });
+    /// Waits until there is a packet or a wake-up, or one of `others` is readable, at most for `timeout`.
+    pub fn wait(&self, others: &[BorrowedFd<'_>], timeout: Duration) -> io::Result<()> {
+        let own = [self.arp.as_raw_fd(), self.ipv6.as_raw_fd(), self.waker.as_raw_fd()];
+        let descriptors = own.into_iter().chain(others.iter().map(AsRawFd::as_raw_fd));
+        let mut polled: Vec<_> =
+            descriptors.map(|fd| libc::pollfd { fd, events: libc::POLLIN, revents: 0 }).collect();
         let milliseconds = i32::try_from(timeout.as_micros().div_ceil(1000)).unwrap_or(i32::MAX);
-        // SAFETY: the pointer and length are those of `polled`, whose descriptors are open as long as `self` lives.
+        // SAFETY: the pointer and length are those of `polled`, whose descriptors are borrowed for the call.
         let ready = unsafe { libc::poll(polled.as_mut_ptr(), polled.len() as libc::nfds_t, milliseconds) };
         if ready < 0 {
             let error = io::Error::last_os_error();
@@ -154,6 +164,7 @@ fn receive(socket: &Socket, family: Family, buffer: &mut [u8]) -> Option<Discove
         family,
         index: address.sll_ifindex.cast_unsigned(),
         from: Mac([a, b, c, d, e, f]),
+        is_unicast: address.sll_pkttype == libc::PACKET_HOST,
         length: usize::try_from(received).ok()?,
     })
 }
@@ -178,14 +189,27 @@ fn accept_any_of(program: &mut Program, offset: u32, words: &[u32]) {
     }
 }
 
-/// A filter that accepts ARP packets whose sender or target is one of the addresses.
-fn arp_program(addresses: &BTreeSet<IpAddr>) -> Program {
+/// Makes a filter reject frames of the type `PACKET_OTHERHOST`. The kernel gives that type to a frame whose VLAN has no
+/// interface here, and delivers it untagged on the parent (`__netif_receive_skb_core` in net/core/dev.c).
+fn for_this_host(program: Program) -> Program {
+    let check = [
+        instruction(LD_W_ABS, 0, 0, PACKET_TYPE),
+        instruction(JEQ, 0, 1, libc::PACKET_OTHERHOST.into()),
+        instruction(RET, 0, 0, REJECT),
+    ];
+    check.into_iter().chain(program).collect()
+}
+
+/// A filter that accepts ARP packets whose sender or target is one of the addresses, or that `trailer` follows.
+fn arp_program(addresses: &BTreeSet<IpAddr>, trailer: [u8; 4]) -> Program {
     let words: Vec<u32> = addresses.iter().filter_map(|address| Some(u32::from(v4(*address)?))).collect();
     let mut program = Program::new();
     for offset in [ARP_TARGET, ARP_SENDER] {
         accept_any_of(&mut program, offset, &words);
     }
-    finish_program(program, words.is_empty(), &[])
+    // This comes last, because a load beyond the end of a packet rejects it.
+    accept_any_of(&mut program, ARP_TRAILER, &[u32::from_be_bytes(trailer)]);
+    finish_program(program, addresses.is_empty(), &[])
 }
 
 /// A filter that accepts neighbour solicitations and advertisements whose target has the same last 32 bits as one of
@@ -258,7 +282,7 @@ mod tests {
 
     #[test]
     fn arp_filter_accepts_only_selected_senders_and_targets() {
-        let program = arp_program(&set(&["192.0.2.1", "192.0.2.2", "2001:db8::1"]));
+        let program = arp_program(&set(&["192.0.2.1", "192.0.2.2", "2001:db8::1"]), *b"mark");
         let packet = |sender: u8, target: u8| {
             let mut packet = [0; 28];
             packet[14..18].copy_from_slice(&[192, 0, 2, sender]);
@@ -267,7 +291,10 @@ mod tests {
         };
         assert!(run(&program, &packet(9, 1)) && run(&program, &packet(9, 2)) && run(&program, &packet(2, 9)));
         assert!(!run(&program, &packet(9, 8)) && !run(&program, &[0; 20]));
-        assert!(!run(&arp_program(&set(&["2001:db8::1"])), &packet(0, 0)));
+        assert!(!run(&arp_program(&set(&["2001:db8::1"]), *b"mark"), &packet(0, 0)));
+        let followed_by = |trailer: &[u8]| [&packet(9, 8), trailer].concat();
+        let ipv6_only = arp_program(&set(&["2001:db8::1"]), *b"mark");
+        assert!(run(&ipv6_only, &followed_by(b"mark")) && !run(&ipv6_only, &followed_by(&[0; 18])));
     }
 
     #[test]
@@ -289,7 +316,10 @@ mod tests {
             let v4 = (0..count).map(|number| Ipv4Addr::from(number).into());
             v4.chain((0..count).map(|number| Ipv6Addr::from(u128::from(number)).into())).collect()
         };
-        assert!(run(&arp_program(&many(1000)), &[0xff; 28]) && !run(&arp_program(&many(64)), &[0xff; 28]));
+        assert!(
+            run(&arp_program(&many(1000), *b"mark"), &[0xff; 28])
+                && !run(&arp_program(&many(64), *b"mark"), &[0xff; 28])
+        );
         let mut packet = [0xff; 72];
         (packet[6], packet[40]) = (58, 135);
         assert!(run(&ipv6_program(&many(1000)), &packet) && !run(&ipv6_program(&many(64)), &packet));

@@ -15,6 +15,7 @@ mod lab_counters;
 mod lab_reloads;
 mod lab_self_test;
 mod lan;
+mod lan_protocol;
 mod netlink;
 mod offers;
 mod rawsock;

@@ -1,90 +1,280 @@
-//! Detects other hosts that answer ARP for a VIP. A DSR backend without `arp_ignore` silently draws clients away from
-//! the members.
+//! Reports other hosts that claim a VIP (RFC 5227 §2.4), with the likely cause and its remedy.
 //!
-//! IPv6 needs no such check, because a host does not answer NDP for addresses on its loopback interface.
+//! Members also claim each other's VIPs for a moment whenever one moves. So a member's claim counts only if it is
+//! repeated, and an announcement only if this member still holds the VIP some time later.
 
 use std::collections::BTreeMap;
-use std::fmt::Write as _;
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
-use super::packets::Mac;
+use phalanx_flow::MemberId;
+use phalanx_netlink::Mac;
 
-/// The interval between probes. A backend may be reconfigured at any time.
-const PROBE_INTERVAL: Duration = Duration::from_secs(60);
-/// The delay before the first probe, because a VIP's previous holder still answers for a moment.
-const FIRST_PROBE_DELAY: Duration = Duration::from_secs(5);
-/// How long to wait for replies to a probe.
-const REPLY_TIMEOUT: Duration = Duration::from_secs(1);
+use super::packets::ClaimKind;
 
-/// Schedules probes and collects their replies. Call [`Self::poll_probe`] and [`Self::poll_verdict`] about once per
-/// second.
-#[derive(Debug)]
+/// The longest that two members claim a VIP when it moves.
+const HANDOVER: Duration = Duration::from_secs(3);
+/// A member that has not claimed a VIP for this long has stopped. Two holders defend it more often.
+const MEMBER_EXPIRY: Duration = Duration::from_secs(25);
+/// The same for other hosts. It spans two probes.
+const HOST_EXPIRY: Duration = Duration::from_secs(70);
+/// The most claims remembered, because any host can send them. Four hosts may claim each of 2,048 VIPs.
+const MAX_CLAIMS: usize = 8192;
+/// The most hosts reported at a time.
+const MAX_REPORTED: usize = 16;
+
+/// What is known about the host with a MAC address.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Claimant {
+    Member(MemberId),
+    /// Any other host, with its own address if that is known.
+    Host(Option<IpAddr>),
+}
+
+/// A host that claims a VIP.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Conflict {
+    /// The lowest VIP that the host claims.
+    pub(super) vip: IpAddr,
+    pub(super) mac: Mac,
+    pub(super) claimant: Claimant,
+    pub(super) kind: ClaimKind,
+}
+
+/// Collects foreign claims.
+#[derive(Debug, Default)]
 pub(super) struct ConflictDetector {
-    probe_at: Instant,
-    verdict_at: Option<Instant>,
-    replies: BTreeMap<IpAddr, Mac>,
+    claims: BTreeMap<(IpAddr, Mac), Claims>,
+    /// When each held VIP was acquired.
+    acquired: BTreeMap<IpAddr, Instant>,
+}
+
+/// One host's claims to one VIP.
+#[derive(Clone, Copy, Debug)]
+struct Claims {
+    first: Instant,
+    last: Instant,
+    /// The kind that says most about the cause.
+    kind: ClaimKind,
+    has_announced: bool,
+    /// The member whose hellos came from the same MAC address.
+    member: Option<MemberId>,
 }
 
 impl ConflictDetector {
-    /// Schedules the first probe after [`FIRST_PROBE_DELAY`].
-    pub(super) fn new(now: Instant) -> Self {
-        Self { probe_at: now + FIRST_PROBE_DELAY, verdict_at: None, replies: BTreeMap::new() }
+    /// Records that this member acquired or released `vip`.
+    pub(super) fn handle_assignment(&mut self, now: Instant, vip: IpAddr, is_held: bool) {
+        if is_held {
+            self.acquired.insert(vip, now);
+        } else {
+            self.acquired.remove(&vip);
+            let keys: Vec<_> = self.claims_to(vip).collect();
+            for key in keys {
+                self.claims.remove(&key);
+            }
+        }
     }
 
-    /// Returns true if the caller should now broadcast a probe for each VIP that it holds.
-    pub(super) fn poll_probe(&mut self, now: Instant) -> bool {
-        let is_due = self.probe_at <= now;
-        if is_due {
-            *self = Self {
-                probe_at: now + PROBE_INTERVAL,
-                verdict_at: Some(now + REPLY_TIMEOUT),
-                replies: BTreeMap::new(),
+    /// Records a claim. `member` is the member that sends hellos from `mac`.
+    pub(super) fn handle_claim(
+        &mut self,
+        now: Instant,
+        vip: IpAddr,
+        mac: Mac,
+        kind: ClaimKind,
+        member: Option<MemberId>,
+    ) {
+        // A member never sends a request from a VIP, so that is a conflict whoever holds the VIP.
+        let is_conflict =
+            kind == ClaimKind::Request || self.acquired.get(&vip).is_some_and(|at| now >= *at + HANDOVER);
+        if is_conflict && (self.claims.len() < MAX_CLAIMS || self.claims.contains_key(&(vip, mac))) {
+            let new = Claims { first: now, last: now, kind, has_announced: false, member };
+            let claims = self.claims.entry((vip, mac)).or_insert(new);
+            claims.last = now;
+            claims.kind = claims.kind.max(kind);
+            claims.has_announced |= kind == ClaimKind::Announcement;
+            claims.member = member.or(claims.member);
+        }
+    }
+
+    /// Returns true if another host has recently claimed `vip`.
+    pub(super) fn is_contested(&self, vip: IpAddr) -> bool {
+        self.claims_to(vip).next().is_some()
+    }
+
+    /// Returns true if there are no recent claims.
+    pub(super) fn is_empty(&self) -> bool {
+        self.claims.is_empty()
+    }
+
+    /// Forgets old claims, and returns one conflict per host. `identify` looks up a host that sends no hellos.
+    pub(super) fn poll_conflicts(
+        &mut self,
+        now: Instant,
+        identify: impl Fn(Mac) -> Claimant,
+    ) -> Vec<Conflict> {
+        let mut conflicts = BTreeMap::new();
+        self.claims.retain(|&(vip, mac), claims| {
+            let claimant = claims.member.map_or_else(|| identify(mac), Claimant::Member);
+            let kind = match (claimant, claims.kind) {
+                (Claimant::Member(_), ClaimKind::Reply) if claims.has_announced => ClaimKind::Announcement,
+                (_, kind) => kind,
             };
-        }
-        is_due
+            let (is_certain, expiry) = match (claimant, kind) {
+                (_, ClaimKind::Request) | (Claimant::Host(_), ClaimKind::Reply) => (true, HOST_EXPIRY),
+                (Claimant::Host(_), ClaimKind::Announcement) => (now >= claims.first + HANDOVER, HOST_EXPIRY),
+                // A member that holds the VIP would soon announce it. Otherwise it is its kernel that replies.
+                (Claimant::Member(_), ClaimKind::Reply) => (now >= claims.first + MEMBER_EXPIRY, HOST_EXPIRY),
+                (Claimant::Member(_), ClaimKind::Announcement) => {
+                    (claims.last >= claims.first + HANDOVER, MEMBER_EXPIRY)
+                }
+            };
+            let is_recent = now < claims.last + expiry;
+            if is_recent && is_certain && conflicts.len() < MAX_REPORTED {
+                conflicts.entry(mac).or_insert(Conflict { vip, mac, claimant, kind });
+            }
+            is_recent
+        });
+        conflicts.into_values().collect()
     }
 
-    /// Records another host's reply to a probe.
-    pub(super) fn handle_reply(&mut self, address: IpAddr, mac: Mac) {
-        self.replies.insert(address, mac);
+    fn claims_to(&self, vip: IpAddr) -> impl Iterator<Item = (IpAddr, Mac)> {
+        self.claims.range((vip, Mac([0; 6]))..=(vip, Mac([0xff; 6]))).map(|(key, _)| *key)
     }
+}
 
-    /// Returns the result of each probe once. An error is a warning for the operator that names a conflicting host.
-    pub(super) fn poll_verdict(&mut self, now: Instant) -> Option<Result<(), String>> {
-        self.verdict_at.take_if(|at| *at <= now)?;
-        let Some((address, mac)) = self.replies.first_key_value() else { return Some(Ok(())) };
-        let mut name = String::new();
-        for byte in mac {
-            // Writing to a String cannot fail.
-            let _ = write!(name, "{}{byte:02x}", if name.is_empty() { "" } else { ":" });
+impl Conflict {
+    /// Returns a fixed summary, and a sentence with the cause and the remedy.
+    pub(super) fn describe(&self) -> (&'static str, String) {
+        let Self { vip, mac, claimant, kind } = *self;
+        let host = match claimant {
+            Claimant::Member(member) => format!("member {member} with MAC address {mac}"),
+            Claimant::Host(Some(address)) => format!("host {address} with MAC address {mac}"),
+            Claimant::Host(None) => format!("another host with MAC address {mac}"),
+        };
+        match (claimant, kind, vip) {
+            (Claimant::Member(_), ClaimKind::Announcement, _) => (
+                "another member advertises the same VIP",
+                format!(
+                    "{host} also advertises {vip}, so the members are partitioned (split brain); check that gossip \
+                     passes between them in both directions, and that they have the same cluster key"
+                ),
+            ),
+            (_, ClaimKind::Request, IpAddr::V4(_)) => (
+                "another host claims a VIP",
+                format!(
+                    "{host} sends ARP requests from {vip}, so clients may bypass the load balancer; if that host is a \
+                     backend, set net.ipv4.conf.all.arp_announce = 2 on it, or run `phalanx backend-setup` there"
+                ),
+            ),
+            (_, ClaimKind::Reply, IpAddr::V4(_)) => (
+                "another host answers ARP for a VIP",
+                format!(
+                    "{host} answers ARP for {vip}, so clients may bypass the load balancer; if that host is a backend, \
+                     keep the VIP on lo and set net.ipv4.conf.all.arp_ignore = 1 on it; otherwise remove the address"
+                ),
+            ),
+            _ => (
+                "another host claims a VIP",
+                format!(
+                    "{host} claims {vip}, so clients may bypass the load balancer; remove the address from that \
+                     host's LAN interface (a backend keeps it on lo), or stop the load balancer that advertises it there"
+                ),
+            ),
         }
-        Some(Err(format!(
-            "another host with MAC address {name} answers ARP for {address}, so clients may bypass the load balancer; \
-             if that host is a backend, set net.ipv4.conf.all.arp_ignore = 1 on it"
-        )))
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use std::net::Ipv4Addr;
+
     use super::*;
 
+    const VIP: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1));
+    const MAC: Mac = Mac([2, 0, 0, 0, 0, 0xab]);
+    const PEER: MemberId = MemberId(2);
+
+    fn holder() -> (ConflictDetector, Instant) {
+        let (mut detector, now) = (ConflictDetector::default(), Instant::now());
+        detector.handle_assignment(now, VIP, true);
+        (detector, now + HANDOVER)
+    }
+
+    fn warnings(detector: &mut ConflictDetector, now: Instant) -> String {
+        detector.poll_conflicts(now, |_| Claimant::Host(None)).iter().map(|it| it.describe().1).collect()
+    }
+
     #[test]
-    fn conflicting_host_is_reported_until_it_stops_answering() {
-        let now = Instant::now();
-        let mut conflicts = ConflictDetector::new(now);
-        assert!(!conflicts.poll_probe(now) && conflicts.poll_verdict(now).is_none());
-        let now = now + FIRST_PROBE_DELAY;
-        assert!(conflicts.poll_probe(now) && !conflicts.poll_probe(now));
-        conflicts.handle_reply([192, 0, 2, 1].into(), [2, 0, 0, 0, 0, 0xab]);
-        assert_eq!(conflicts.poll_verdict(now), None, "others may still answer");
-        let Some(Err(message)) = conflicts.poll_verdict(now + REPLY_TIMEOUT) else {
-            panic!("no conflict is reported")
-        };
-        assert!(message.contains("02:00:00:00:00:ab answers ARP for 192.0.2.1"), "{message}");
-        assert_eq!(conflicts.poll_verdict(now + REPLY_TIMEOUT), None, "the result is returned once");
-        assert!(conflicts.poll_probe(now + PROBE_INTERVAL));
-        assert_eq!(conflicts.poll_verdict(now + PROBE_INTERVAL + REPLY_TIMEOUT), Some(Ok(())));
+    fn host_is_named_with_the_remedy_until_it_stops() {
+        for (kind, remedy) in [
+            (ClaimKind::Request, "arp_announce = 2"),
+            (ClaimKind::Reply, "arp_ignore = 1"),
+            (ClaimKind::Announcement, "remove the address"),
+        ] {
+            let (mut detector, now) = holder();
+            detector.handle_claim(now, VIP, MAC, kind, None);
+            let text = warnings(&mut detector, now + HANDOVER);
+            assert!(text.contains("02:00:00:00:00:ab") && text.contains(remedy), "{text}");
+            assert!(detector.is_contested(VIP) && !detector.is_contested([192, 0, 2, 2].into()));
+            assert_eq!(warnings(&mut detector, now + HOST_EXPIRY), "");
+            assert!(detector.is_empty());
+        }
+    }
+
+    #[test]
+    fn only_repeated_claims_of_a_member_are_a_partition() {
+        // The member is known by its hellos, or by its address if it sends none.
+        for (member, identity) in [(Some(PEER), Claimant::Host(None)), (None, Claimant::Member(PEER))] {
+            let (mut detector, now) = holder();
+            detector.handle_claim(now, VIP, MAC, ClaimKind::Announcement, member);
+            let now = now + HANDOVER;
+            assert_eq!(detector.poll_conflicts(now, |_| identity), []);
+            detector.handle_claim(now, VIP, MAC, ClaimKind::Announcement, member);
+            let (_, text) = detector.poll_conflicts(now, |_| identity)[0].describe();
+            assert!(text.starts_with("member 2 ") && text.contains("partitioned"), "{text}");
+            assert_eq!(detector.poll_conflicts(now + MEMBER_EXPIRY, |_| identity), []);
+        }
+    }
+
+    #[test]
+    fn member_that_only_replies_has_a_kernel_that_answers() {
+        for (second, cause) in [(ClaimKind::Reply, "arp_ignore"), (ClaimKind::Announcement, "partitioned")] {
+            let (mut detector, now) = holder();
+            detector.handle_claim(now, VIP, MAC, ClaimKind::Reply, Some(PEER));
+            assert_eq!(warnings(&mut detector, now + HANDOVER), "");
+            detector.handle_claim(now + HANDOVER, VIP, MAC, second, Some(PEER));
+            assert!(warnings(&mut detector, now + MEMBER_EXPIRY).contains(cause));
+        }
+    }
+
+    #[test]
+    fn handover_is_no_conflict() {
+        let (mut detector, now) = holder();
+        detector.handle_claim(now - HANDOVER, VIP, MAC, ClaimKind::Announcement, None);
+        assert!(detector.is_empty(), "the previous holder's last announcement");
+        detector.handle_claim(now, VIP, MAC, ClaimKind::Announcement, None);
+        assert_eq!(warnings(&mut detector, now), "", "gossip may yet move the VIP");
+        detector.handle_assignment(now, VIP, false);
+        detector.handle_claim(now, VIP, MAC, ClaimKind::Announcement, None);
+        assert_eq!(warnings(&mut detector, now + HANDOVER), "");
+    }
+
+    #[test]
+    fn request_from_a_vip_is_reported_by_every_member() {
+        let (mut detector, now) = (ConflictDetector::default(), Instant::now());
+        detector.handle_claim(now, VIP, MAC, ClaimKind::Request, None);
+        assert!(warnings(&mut detector, now).contains("arp_announce"));
+    }
+
+    #[test]
+    fn claims_and_reports_are_bounded() {
+        let (mut detector, now) = holder();
+        for number in 0..=u16::try_from(MAX_CLAIMS).unwrap() {
+            let [a, b] = number.to_be_bytes();
+            detector.handle_claim(now, VIP, Mac([2, 0, 0, 0, a, b]), ClaimKind::Reply, None);
+        }
+        assert_eq!(detector.claims.len(), MAX_CLAIMS);
+        assert_eq!(detector.poll_conflicts(now, |_| Claimant::Host(None)).len(), MAX_REPORTED);
     }
 }

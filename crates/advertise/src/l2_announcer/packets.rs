@@ -34,11 +34,22 @@ const ALL_NODES_MAC: Mac = [0x33, 0x33, 0, 0, 0, 1];
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Parsed {
     /// The address that the sender claims as its own.
-    pub(super) claim: Option<IpAddr>,
-    /// Whether the packet is a reply to a [`probe`].
+    pub(super) claim: Option<(IpAddr, ClaimKind)>,
+    /// Whether the packet is a reply to an ARP [`probe`].
     pub(super) is_probe_reply: bool,
     /// The address resolution request that the packet carries.
     pub(super) query: Option<Query>,
+}
+
+/// How a host claims an address (RFC 5227 §2.4).
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum ClaimKind {
+    /// A gratuitous ARP or an unsolicited neighbour advertisement.
+    Announcement,
+    /// An ARP reply or a solicited neighbour advertisement.
+    Reply,
+    /// A request for another address, with the claimed address as its sender.
+    Request,
 }
 
 /// An ARP request or neighbour solicitation.
@@ -49,6 +60,13 @@ pub(super) struct Query {
     /// The sender's address. It is unspecified during duplicate address detection (RFC 5227 §2.1.1, RFC 4862 §5.4).
     requester: IpAddr,
     mac: Mac,
+}
+
+impl Query {
+    /// Returns true if the sender only tests whether the address is in use.
+    pub(super) const fn is_probe(&self) -> bool {
+        self.requester.is_unspecified()
+    }
 }
 
 /// Parses an ARP packet.
@@ -62,9 +80,14 @@ pub(super) fn parse_arp(packet: &[u8]) -> Option<Parsed> {
         return None;
     }
     let (sender, target) = (Ipv4Addr::from(*sender), Ipv4Addr::from(*target));
-    let is_query = operation == REQUEST && sender != target;
+    let kind = match operation {
+        _ if sender == target => ClaimKind::Announcement,
+        REQUEST => ClaimKind::Request,
+        _ => ClaimKind::Reply,
+    };
+    let is_query = kind == ClaimKind::Request;
     Some(Parsed {
-        claim: (!sender.is_unspecified()).then_some(sender.into()),
+        claim: (!sender.is_unspecified()).then_some((sender.into(), kind)),
         is_probe_reply: operation == REPLY && target.is_unspecified(),
         query: is_query.then_some(Query { address: target.into(), requester: sender.into(), mac: *mac }),
     })
@@ -90,9 +113,14 @@ pub(super) fn parse_ndp(packet: &[u8], from: Mac) -> Option<Parsed> {
     match kind {
         SOLICITATION => {
             let query = Query { address: target.into(), requester: source.into(), mac: from };
-            Some(Parsed { query: Some(query), ..Parsed::default() })
+            let claim = (!source.is_unspecified()).then_some((source.into(), ClaimKind::Request));
+            Some(Parsed { claim, query: Some(query), ..Parsed::default() })
         }
-        ADVERTISEMENT => Some(Parsed { claim: Some(target.into()), ..Parsed::default() }),
+        ADVERTISEMENT => {
+            let is_solicited = message.get(4)? & SOLICITED != 0;
+            let kind = if is_solicited { ClaimKind::Reply } else { ClaimKind::Announcement };
+            Some(Parsed { claim: Some((target.into(), kind)), ..Parsed::default() })
+        }
         _ => None,
     }
 }
@@ -121,9 +149,24 @@ pub(super) fn announcement(address: IpAddr, mac: Mac) -> Vec<u8> {
     }
 }
 
-/// Builds an ARP probe, which asks for `address` without claiming any address (RFC 5227 §2.1.1).
-pub(super) fn probe(address: Ipv4Addr, mac: Mac) -> Vec<u8> {
-    arp(BROADCAST, REQUEST, (mac, Ipv4Addr::UNSPECIFIED), ([0; 6], address))
+/// Builds a request that any other host with `address` answers by unicast, so that no neighbour cache changes.
+///
+/// For IPv4 it is an ARP probe (RFC 5227 §2.1.1). For IPv6 it is an ordinary solicitation from `own`, this host's
+/// address, because duplicate address detection is answered to all nodes.
+pub(super) fn probe(address: IpAddr, mac: Mac, own: Option<IpAddr>) -> Option<Vec<u8>> {
+    match (address, own) {
+        (IpAddr::V4(address), _) => {
+            Some(arp(BROADCAST, REQUEST, (mac, Ipv4Addr::UNSPECIFIED), ([0; 6], address)))
+        }
+        (IpAddr::V6(address), Some(IpAddr::V6(own))) => {
+            // The solicited-node group (RFC 4291 §2.7.1) and its MAC address (RFC 2464 §7).
+            let [.., a, b, c] = address.octets();
+            let group = Ipv6Addr::from([0xff, 2, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1, 0xff, a, b, c]);
+            let message = ndp_message(SOLICITATION, 0, address, mac);
+            Some(icmpv6((mac, own), ([0x33, 0x33, 0xff, a, b, c], group), message))
+        }
+        _ => None,
+    }
 }
 
 fn arp(to: Mac, operation: u8, sender: (Mac, Ipv4Addr), target: (Mac, Ipv4Addr)) -> Vec<u8> {
@@ -138,18 +181,26 @@ fn arp(to: Mac, operation: u8, sender: (Mac, Ipv4Addr), target: (Mac, Ipv4Addr))
 }
 
 fn advertisement(to: Mac, requester: Ipv6Addr, address: Ipv6Addr, mac: Mac, flags: u8) -> Vec<u8> {
-    let mut message = vec![ADVERTISEMENT, 0, 0, 0, flags, 0, 0, 0];
-    message.extend(address.octets());
-    // The target link-layer address option, whose length is one unit of eight bytes (RFC 4861 §4.6.1).
-    message.extend([2, 1]);
+    icmpv6((mac, address), (to, requester), ndp_message(ADVERTISEMENT, flags, address, mac))
+}
+
+fn ndp_message(kind: u8, flags: u8, target: Ipv6Addr, mac: Mac) -> Vec<u8> {
+    let mut message = vec![kind, 0, 0, 0, flags, 0, 0, 0];
+    message.extend(target.octets());
+    // The source or target link-layer address option, whose length is one unit of eight bytes (RFC 4861 §4.6.1).
+    message.extend([if kind == SOLICITATION { 1 } else { 2 }, 1]);
     message.extend(mac);
-    let sum = icmpv6_checksum(address, requester, &message).to_be_bytes();
+    message
+}
+
+fn icmpv6(from: (Mac, Ipv6Addr), to: (Mac, Ipv6Addr), mut message: Vec<u8>) -> Vec<u8> {
+    let sum = icmpv6_checksum(from.1, to.1, &message).to_be_bytes();
     message[2..4].copy_from_slice(&sum);
 
-    let mut frame = ethernet(to, mac, ETHERTYPE_IPV6);
+    let mut frame = ethernet(to.0, from.0, ETHERTYPE_IPV6);
     frame.extend([0x60, 0, 0, 0, 0, message.len() as u8, ICMPV6, HOP_LIMIT]);
-    frame.extend(address.octets());
-    frame.extend(requester.octets());
+    frame.extend(from.1.octets());
+    frame.extend(to.1.octets());
     frame.extend(message);
     frame
 }
@@ -195,7 +246,7 @@ mod tests {
     #[test]
     fn arp_request_gets_a_unicast_reply() {
         let parsed = parse_arp(&request([192, 0, 2, 9], [192, 0, 2, 1])).unwrap();
-        assert_eq!(parsed.claim, Some(ip("192.0.2.9")));
+        assert_eq!(parsed.claim, Some((ip("192.0.2.9"), ClaimKind::Request)));
         let query = parsed.query.unwrap();
         assert_eq!(query.address, ip("192.0.2.1"));
         #[rustfmt::skip]
@@ -210,11 +261,12 @@ mod tests {
 
     #[test]
     fn duplicate_address_probe_is_answered() {
-        let parsed = parse_arp(&probe([192, 0, 2, 1].into(), THEIRS)[14..]).unwrap();
+        let parsed = parse_arp(&probe(ip("192.0.2.1"), THEIRS, None).unwrap()[14..]).unwrap();
         assert_eq!(parsed.claim, None);
         let frame = reply(&parsed.query.unwrap(), OURS);
         assert_eq!((&frame[..6], &frame[28..32]), (&THEIRS[..], &[192, 0, 2, 1][..]));
         assert!(parse_arp(&frame[14..]).is_some_and(|parsed| parsed.is_probe_reply));
+        assert_eq!(parse_arp(&frame[14..]).unwrap().claim, Some((ip("192.0.2.1"), ClaimKind::Reply)));
 
         let parsed = parse_ndp(&solicitation("::"), THEIRS).unwrap();
         let frame = reply(&parsed.query.unwrap(), OURS);
@@ -227,7 +279,10 @@ mod tests {
             let frame = announcement(address, OURS);
             let parsed =
                 if address.is_ipv4() { parse_arp(&frame[14..]) } else { parse_ndp(&frame[14..], OURS) };
-            assert_eq!(parsed, Some(Parsed { claim: Some(address), ..Parsed::default() }));
+            assert_eq!(
+                parsed,
+                Some(Parsed { claim: Some((address, ClaimKind::Announcement)), ..Parsed::default() })
+            );
         }
     }
 
@@ -235,11 +290,22 @@ mod tests {
     fn solicitation_gets_a_unicast_advertisement() {
         let parsed = parse_ndp(&solicitation("2001:db8::9"), THEIRS).unwrap();
         let query = parsed.query.unwrap();
-        assert_eq!((parsed.claim, query.address), (None, ip("2001:db8::1")));
+        assert_eq!(parsed.claim, Some((ip("2001:db8::9"), ClaimKind::Request)));
+        assert_eq!(query.address, ip("2001:db8::1"));
         let frame = reply(&query, OURS);
         assert_eq!((&frame[..6], frame[54], frame[58]), (&THEIRS[..], ADVERTISEMENT, SOLICITED | OVERRIDE));
         assert_eq!(&frame[78..], [2, 1, 2, 0, 0, 0, 0, 1]);
-        assert_eq!(parse_ndp(&frame[14..], OURS).unwrap().claim, Some(ip("2001:db8::1")));
+        assert_eq!(parse_ndp(&frame[14..], OURS).unwrap().claim, Some((ip("2001:db8::1"), ClaimKind::Reply)));
+    }
+
+    #[test]
+    fn ipv6_probe_is_a_solicitation_from_the_own_address() {
+        let (vip, own) = (ip("2001:db8::12:3456"), ip("2001:db8::9"));
+        let frame = probe(vip, OURS, Some(own)).unwrap();
+        assert_eq!((&frame[..6], frame[78]), (&[0x33, 0x33, 0xff, 0x12, 0x34, 0x56][..], 1));
+        let query = parse_ndp(&frame[14..], OURS).unwrap().query;
+        assert_eq!(query, Some(Query { address: vip, requester: own, mac: OURS }));
+        assert_eq!(probe(vip, OURS, None), None);
     }
 
     #[test]

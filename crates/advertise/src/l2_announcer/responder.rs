@@ -9,24 +9,33 @@
 //! ```
 //! When a VIP moves, an overlap is better than a gap. Either member can forward the packets, whereas an unanswered
 //! request is retried only after a second.
+//!
+//! Invariant: a held VIP always has an announcement scheduled, so one follows every foreign claim.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
 /// A member announces a new VIP at once, and again after each of these pauses. A frame may be lost, or neighbours may
-/// have heard the previous holder last. Three announcements are the most that RFC 4861 §7.2.6 allows.
-const PAUSES: [Duration; 2] = [Duration::from_secs(1), Duration::from_secs(3)];
+/// have heard the previous holder last. RFC 4861 §7.2.6 asks for at least a second between advertisements.
+const PAUSES: [Duration; 4] =
+    [Duration::from_secs(1), Duration::from_secs(1), Duration::from_secs(3), Duration::from_secs(5)];
+
+/// The interval between later announcements. They repair the caches of routers, which may not ask again for hours.
+const REFRESH_INTERVAL: Duration = Duration::from_secs(30);
+/// The minimum time between the refreshes of two VIPs. It spreads 2,048 VIPs over 20 s.
+const REFRESH_SPACING: Duration = Duration::from_millis(10);
+
+/// The most announcements in one burst, and the time between bursts. A member that takes over many VIPs must not
+/// overrun the switch's or the neighbours' queues.
+const BURST: usize = 64;
+const BURST_INTERVAL: Duration = Duration::from_millis(10);
+
+/// The time from acquiring a VIP to its first probe, because the previous holder still answers for a moment.
+const FIRST_PROBE_DELAY: Duration = Duration::from_secs(5);
 
 /// How long a member keeps answering for a VIP that has moved, unless it sees the new holder's announcement first.
 const OVERLAP: Duration = Duration::from_secs(1);
-
-/// The delay before the holder defends a VIP that another host claims. By then gossip has shown whether that host is
-/// the newly elected member.
-const DEFENCE_AFTER: Duration = Duration::from_secs(2);
-
-/// The minimum interval between defences (`DEFEND_INTERVAL`, RFC 5227 §1.1).
-const DEFENCE_EVERY: Duration = Duration::from_secs(10);
 
 /// The result of the election for one VIP.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -36,6 +45,34 @@ pub(super) enum Election {
     Vacant,
 }
 
+/// The kind of host that claims a VIP.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Rival {
+    Member,
+    Other,
+}
+
+impl Rival {
+    /// The delay of a defence, and the minimum interval between defences.
+    const fn defence_timing(self) -> (Duration, Duration) {
+        match self {
+            // A member forwards the traffic too, and gossip may be about to show that it was elected. Frequent
+            // defences would only make neighbours flap. If the member stops, its missing hellos trigger an announcement.
+            Self::Member => (Duration::from_secs(2), Duration::from_secs(15)),
+            // Traffic is lost or bypasses the load balancer, so the 10 s of RFC 5227 §2.4 would be too long.
+            Self::Other => (Duration::from_millis(100), Duration::from_secs(2)),
+        }
+    }
+}
+
+/// An announcement to send.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Announcement {
+    pub(super) address: IpAddr,
+    /// Also send a probe, to find other hosts that answer for the VIP.
+    pub(super) with_probe: bool,
+}
+
 /// The state machine in the module's diagram. Call [`Responder::assign`] whenever the ranking changes. Then call
 /// [`Responder::poll_announcement`] until it returns `None`, and again at [`Responder::poll_timeout`].
 #[derive(Debug, Default)]
@@ -43,29 +80,30 @@ pub(super) struct Responder {
     vips: BTreeMap<IpAddr, VipState>,
     /// The scheduled announcements, earliest first.
     due: BTreeSet<(Instant, IpAddr)>,
+    /// The end of the current burst's interval, and the number of announcements in it.
+    burst: Option<(Instant, usize)>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum VipState {
-    Held {
-        /// The number of announcements sent in the current series.
-        sent: usize,
-        due: Option<Instant>,
-        defended: Option<Instant>,
-    },
-    Yielding {
-        until: Instant,
-    },
+    Held(Held),
+    Yielding { until: Instant },
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct Held {
+    /// The number of announcements sent in the current series.
+    sent: usize,
+    due: Instant,
+    /// The time of the latest defence, which may be in the future.
+    defended: Option<Instant>,
+    probe_at: Instant,
 }
 
 impl Responder {
-    /// Returns true if this member holds `address`, or any VIP if `address` is `None`.
-    pub(super) fn holds(&self, address: Option<IpAddr>) -> bool {
-        let is_held = |state: &VipState| matches!(state, VipState::Held { .. });
-        match address {
-            Some(address) => self.vips.get(&address).is_some_and(is_held),
-            None => self.vips.values().any(is_held),
-        }
+    /// Returns true if this member holds `address`.
+    pub(super) fn holds(&self, address: IpAddr) -> bool {
+        matches!(self.vips.get(&address), Some(VipState::Held(_)))
     }
 
     /// The VIPs that this member holds or has yielded.
@@ -76,7 +114,7 @@ impl Responder {
     /// Returns true if this member should reply to a request for `address`.
     pub(super) fn answers(&self, now: Instant, address: IpAddr) -> bool {
         match self.vips.get(&address) {
-            Some(VipState::Held { .. }) => true,
+            Some(VipState::Held(_)) => true,
             Some(VipState::Yielding { until }) => now < *until,
             None => false,
         }
@@ -85,9 +123,12 @@ impl Responder {
     /// Applies an election result. Returns `Some(true)` if this member acquired the VIP, and `Some(false)` if it
     /// released it.
     pub(super) fn assign(&mut self, now: Instant, address: IpAddr, election: Election) -> Option<bool> {
-        match (self.holds(Some(address)), election) {
+        match (self.holds(address), election) {
             (false, Election::Local) => {
-                self.announce(address, 0, now, None);
+                self.hold(
+                    address,
+                    Held { sent: 0, due: now, defended: None, probe_at: now + FIRST_PROBE_DELAY },
+                );
                 Some(true)
             }
             (true, Election::Peer) => {
@@ -103,157 +144,217 @@ impl Responder {
         }
     }
 
-    /// Announces all held VIPs again, for example because a new member may have answered for them during a partition.
-    pub(super) fn reannounce(&mut self, now: Instant) {
-        for address in self.addresses() {
-            if self.holds(Some(address)) {
-                self.announce(address, 0, now, None);
+    /// Restarts the announcements of the held VIPs that `select` accepts, because neighbours may have another MAC
+    /// address for them.
+    pub(super) fn reannounce(&mut self, now: Instant, select: impl Fn(IpAddr) -> bool) {
+        for address in self.addresses().into_iter().filter(|address| select(*address)) {
+            if let Some(&VipState::Held(held)) = self.vips.get(&address) {
+                self.hold(address, Held { sent: 0, due: held.due.min(now), ..held });
             }
         }
     }
 
-    /// Handles another host's claim to `address`.
-    pub(super) fn handle_claim(&mut self, now: Instant, address: IpAddr) {
+    /// Handles another host's claim to `address`. The rate limit delays a defence, but never drops it.
+    pub(super) fn handle_claim(&mut self, now: Instant, address: IpAddr, rival: Rival) {
         match self.vips.get(&address) {
             Some(VipState::Yielding { .. }) => self.forget(address),
-            Some(VipState::Held { due, defended, .. }) => {
-                let is_rate_limited =
-                    defended.is_some_and(|at| now.saturating_duration_since(at) < DEFENCE_EVERY);
-                // An announcement that is already scheduled follows the claim, and so serves as the defence.
-                if due.is_none() && !is_rate_limited {
-                    self.announce(address, PAUSES.len(), now + DEFENCE_AFTER, Some(now));
+            Some(&VipState::Held(held)) => {
+                let (delay, interval) = rival.defence_timing();
+                let at = held.defended.map_or(now, |defended| defended + interval).max(now + delay);
+                // Otherwise an earlier announcement follows the claim, and so serves as the defence.
+                if at < held.due {
+                    self.hold(address, Held { due: at, defended: Some(at), ..held });
                 }
             }
             None => {}
         }
     }
 
-    /// Returns the next VIP whose announcement is due.
-    pub(super) fn poll_announcement(&mut self, now: Instant) -> Option<IpAddr> {
-        let (at, address) = self.due.first().copied().filter(|(at, _)| *at <= now)?;
-        self.due.remove(&(at, address));
-        if let Some(VipState::Held { sent, due, .. }) = self.vips.get_mut(&address) {
-            *due = PAUSES.get(*sent).map(|pause| now + *pause);
-            *sent += 1;
-            self.due.extend(due.map(|due| (due, address)));
-        }
-        Some(address)
+    /// Returns the next announcement that is due.
+    pub(super) fn poll_announcement(&mut self, now: Instant) -> Option<Announcement> {
+        self.poll_timeout().filter(|at| *at <= now)?;
+        let (_, address) = *self.due.first()?;
+        let VipState::Held(held) = *self.vips.get(&address)? else { return None };
+        self.burst = match self.burst {
+            Some((end, count)) if now < end => Some((end, count + 1)),
+            _ => Some((now + BURST_INTERVAL, 1)),
+        };
+        let due = PAUSES.get(held.sent).map_or_else(|| self.next_refresh(now), |pause| now + *pause);
+        let with_probe = held.probe_at <= now;
+        let probe_at = if with_probe { now + REFRESH_INTERVAL } else { held.probe_at };
+        self.hold(address, Held { sent: held.sent.saturating_add(1), due, probe_at, ..held });
+        Some(Announcement { address, with_probe })
     }
 
     /// Returns when the next announcement is due.
     pub(super) fn poll_timeout(&self) -> Option<Instant> {
-        self.due.first().map(|(at, _)| *at)
+        let (due, _) = *self.due.first()?;
+        Some(self.burst.filter(|(_, count)| *count >= BURST).map_or(due, |(end, _)| end.max(due)))
     }
 
-    fn announce(&mut self, address: IpAddr, sent: usize, at: Instant, defended: Option<Instant>) {
+    /// Returns a time for a refresh that is spaced from all others, and at most two intervals away.
+    fn next_refresh(&self, now: Instant) -> Instant {
+        let after_last = self.due.last().map_or(now, |(last, _)| *last + REFRESH_SPACING);
+        after_last.clamp(now + REFRESH_INTERVAL, now + 2 * REFRESH_INTERVAL)
+    }
+
+    fn hold(&mut self, address: IpAddr, held: Held) {
         self.forget(address);
-        self.vips.insert(address, VipState::Held { sent, due: Some(at), defended });
-        self.due.insert((at, address));
+        self.vips.insert(address, VipState::Held(held));
+        self.due.insert((held.due, address));
     }
 
     fn forget(&mut self, address: IpAddr) {
-        if let Some(VipState::Held { due: Some(due), .. }) = self.vips.remove(&address) {
-            self.due.remove(&(due, address));
+        if let Some(VipState::Held(held)) = self.vips.remove(&address) {
+            self.due.remove(&(held.due, address));
         }
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use std::net::Ipv4Addr;
+
     use super::*;
 
     const SECOND: Duration = Duration::from_secs(1);
+    const VIP: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1));
 
-    fn address() -> IpAddr {
-        IpAddr::from([192, 0, 2, 1])
-    }
-
-    /// Runs for `seconds`, and returns the times of the announcements in seconds.
-    fn announced(responder: &mut Responder, from: Instant, seconds: u64) -> Vec<u64> {
-        let mut times = Vec::new();
-        while let Some(at) = responder.poll_timeout().filter(|at| *at < from + Duration::from_secs(seconds)) {
-            assert_eq!(responder.poll_announcement(at), Some(address()));
-            times.push((at - from).as_secs());
+    /// Runs until `seconds` after `start`, and returns the announcements with their times in milliseconds.
+    fn run(responder: &mut Responder, start: Instant, seconds: u32) -> Vec<(u128, Announcement)> {
+        let mut sent = Vec::new();
+        let mut now = start;
+        while let Some(at) = responder.poll_timeout().filter(|at| *at < start + seconds * SECOND) {
+            now = now.max(at);
+            sent.push(((now - start).as_millis(), responder.poll_announcement(now).unwrap()));
         }
-        times
+        sent
     }
 
-    fn held(now: Instant) -> Responder {
-        let mut responder = Responder::default();
-        assert_eq!(responder.assign(now, address(), Election::Local), Some(true));
-        responder
+    fn times(responder: &mut Responder, start: Instant, seconds: u32) -> Vec<u128> {
+        run(responder, start, seconds).into_iter().map(|(at, _)| at).collect()
     }
 
-    #[test]
-    fn elected_member_answers_and_announces_three_times() {
-        let now = Instant::now();
-        let mut responder = held(now);
-        assert!(responder.answers(now, address()) && responder.holds(None));
-        assert_eq!(announced(&mut responder, now, 100), [0, 1, 4]);
-        assert_eq!(responder.assign(now, address(), Election::Local), None);
-        assert_eq!(responder.poll_timeout(), None, "nothing is new");
-        let mut responder = Responder::default();
-        assert_eq!(responder.assign(now, address(), Election::Peer), None);
-        assert!(!responder.answers(now, address()));
+    /// Returns a responder that has just finished the first series of announcements.
+    fn settled() -> (Responder, Instant) {
+        let (mut responder, start) = (Responder::default(), Instant::now());
+        responder.assign(start, VIP, Election::Local);
+        run(&mut responder, start, 11);
+        (responder, start + 10 * SECOND)
     }
 
     #[test]
-    fn previous_holder_answers_until_the_new_one_announces() {
+    fn every_state_handles_every_event() {
+        #[derive(Clone, Copy, Debug, PartialEq)]
+        enum State {
+            Nothing,
+            Held,
+            Yielding,
+        }
+        use State::{Held, Nothing, Yielding};
+        type Event = fn(&mut Responder, Instant) -> Option<bool>;
+        let claim: Event = |responder, now| {
+            responder.handle_claim(now, VIP, Rival::Member);
+            None
+        };
+        let reannounce: Event = |responder, now| {
+            responder.reannounce(now, |_| true);
+            None
+        };
+        // Each row has an event, and its result in the states Nothing, Held and Yielding.
+        let table: [(Event, _); 5] = [
+            (
+                |it, now| it.assign(now, VIP, Election::Local),
+                [(Held, Some(true)), (Held, None), (Held, Some(true))],
+            ),
+            (
+                |it, now| it.assign(now, VIP, Election::Peer),
+                [(Nothing, None), (Yielding, Some(false)), (Yielding, None)],
+            ),
+            (
+                |it, now| it.assign(now, VIP, Election::Vacant),
+                [(Nothing, None), (Nothing, Some(false)), (Nothing, None)],
+            ),
+            (claim, [(Nothing, None), (Held, None), (Nothing, None)]),
+            (reannounce, [(Nothing, None), (Held, None), (Yielding, None)]),
+        ];
         let now = Instant::now();
-        let mut responder = held(now);
-        assert_eq!(responder.assign(now, address(), Election::Peer), Some(false));
-        assert!(responder.answers(now, address()) && !responder.holds(None));
-        assert!(!responder.answers(now + OVERLAP, address()), "the overlap is limited");
-        assert_eq!(responder.poll_timeout(), None, "no announcement is scheduled");
-        responder.handle_claim(now, address());
-        assert!(!responder.answers(now, address()));
+        for (row, (event, results)) in table.into_iter().enumerate() {
+            for (steps, expected) in results.into_iter().enumerate() {
+                let mut responder = Responder::default();
+                for election in &[Election::Local, Election::Peer][..steps] {
+                    responder.assign(now, VIP, *election);
+                }
+                let change = event(&mut responder, now);
+                let state = match (responder.holds(VIP), responder.answers(now, VIP)) {
+                    (true, _) => Held,
+                    (false, true) => Yielding,
+                    (false, false) => Nothing,
+                };
+                assert_eq!((state, change), expected, "event {row} in state {steps}");
+                assert_eq!(responder.poll_timeout().is_some(), state == Held, "only a holder announces");
+                assert_eq!(responder.answers(now + OVERLAP, VIP), state == Held, "the overlap is limited");
+            }
+        }
     }
 
     #[test]
-    fn vip_without_candidate_is_released_at_once() {
-        let now = Instant::now();
-        let mut responder = held(now);
-        assert_eq!(responder.assign(now, address(), Election::Vacant), Some(false));
-        assert!(!responder.answers(now, address()));
+    fn announcements_are_repeated_and_then_refreshed_with_probes() {
+        let (mut responder, start) = (Responder::default(), Instant::now());
+        responder.assign(start, VIP, Election::Local);
+        let sent: Vec<_> = run(&mut responder, start, 71)
+            .into_iter()
+            .map(|(at, sent)| (at / 1000, sent.with_probe))
+            .collect();
         assert_eq!(
-            (responder.poll_timeout(), responder.assign(now, address(), Election::Vacant)),
-            (None, None)
+            sent,
+            [(0, false), (1, false), (2, false), (5, true), (10, false), (40, true), (70, true)]
         );
     }
 
     #[test]
-    fn only_held_vips_are_announced_again() {
-        let now = Instant::now();
-        let mut responder = held(now);
-        announced(&mut responder, now, 100);
-        responder.reannounce(now + 100 * SECOND);
-        assert_eq!(announced(&mut responder, now, 200), [100, 101, 104]);
-        responder.assign(now, address(), Election::Peer);
-        responder.reannounce(now);
-        assert_eq!(responder.poll_timeout(), None);
+    fn only_selected_vips_are_announced_again() {
+        let (mut responder, now) = settled();
+        responder.reannounce(now, |_| false);
+        assert_eq!(responder.poll_timeout(), Some(now + REFRESH_INTERVAL));
+        responder.reannounce(now, |_| true);
+        assert_eq!(times(&mut responder, now, 11), [0, 1000, 2000, 5000, 10_000]);
     }
 
     #[test]
-    fn vip_is_defended_at_most_every_ten_seconds() {
-        let now = Instant::now();
-        let mut responder = held(now);
-        announced(&mut responder, now, 100);
-        let mut times = Vec::new();
-        for second in 0..22 {
-            let now = now + second * SECOND;
-            responder.handle_claim(now, address());
-            times.extend(responder.poll_announcement(now).map(|_| second));
+    fn rate_limit_delays_a_defence_but_never_drops_it() {
+        for (rival, first, second) in [(Rival::Member, 2000, 17_000), (Rival::Other, 100, 2100)] {
+            let (mut responder, now) = settled();
+            responder.handle_claim(now, VIP, rival);
+            assert_eq!(times(&mut responder, now, 3), [first]);
+            for _ in 0..100 {
+                responder.handle_claim(now + rival.defence_timing().0, VIP, rival);
+            }
+            assert_eq!(times(&mut responder, now, 20), [second]);
         }
-        assert_eq!(times, [2, 12]);
     }
 
     #[test]
-    fn defence_is_cancelled_when_gossip_moves_the_vip() {
-        let now = Instant::now();
-        let mut responder = held(now);
-        announced(&mut responder, now, 100);
-        responder.handle_claim(now, address());
-        responder.assign(now + SECOND, address(), Election::Peer);
-        assert_eq!(responder.poll_timeout(), None);
+    fn continuous_claims_do_not_postpone_the_defence() {
+        let (mut responder, now) = settled();
+        let defences = (0..33).filter(|second| {
+            responder.handle_claim(now + *second * SECOND, VIP, Rival::Member);
+            responder.poll_announcement(now + *second * SECOND).is_some()
+        });
+        assert_eq!(defences.collect::<Vec<u32>>(), [2, 17, 32]);
+    }
+
+    #[test]
+    fn many_vips_are_announced_in_bursts_and_refreshed_one_by_one() {
+        let (mut responder, start) = (Responder::default(), Instant::now());
+        for number in 0..2048 {
+            responder.assign(start, Ipv4Addr::from(number).into(), Election::Local);
+        }
+        let first = times(&mut responder, start, 1);
+        assert_eq!((first.len(), first[BURST - 1], first[BURST], first[2047]), (2048, 0, 10, 310));
+        run(&mut responder, start, 20);
+        let refreshes = times(&mut responder, start, 130);
+        assert_eq!(refreshes.len(), 3 * 2048);
+        assert!(refreshes.windows(2).all(|pair| pair[1] - pair[0] >= REFRESH_SPACING.as_millis()));
     }
 }

@@ -7,11 +7,18 @@ use phalanx_netlink::{Address, Link, Lookup, Netlink, RouteKind};
 
 use super::packets::Mac;
 
-/// An interface's index and MAC address.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+/// The interface on which a VIP is on-link.
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Segment {
     pub(super) index: u32,
+    pub(super) name: String,
     pub(super) mac: Mac,
+    /// This host's address in the VIP's subnet, if it has one.
+    pub(super) own: Option<IpAddr>,
+    /// The VIP is assigned to this host, which is then a backend.
+    pub(super) is_assigned: bool,
+    /// The interface is up and has a carrier.
+    pub(super) is_running: bool,
 }
 
 /// Returns the segment of each address that is on-link on one of `interfaces`.
@@ -21,25 +28,42 @@ pub(super) fn find(
     addresses: &BTreeSet<IpAddr>,
 ) -> phalanx_netlink::Result<BTreeMap<IpAddr, Segment>> {
     let mut links = netlink.links()?;
-    links.retain(|link| interfaces.contains(&link.name) && link.up);
-    let own = netlink.addresses()?;
+    links.retain(|link| interfaces.contains(&link.name));
+    let mut own = netlink.addresses()?;
+    let assigned: BTreeSet<IpAddr> = own.iter().map(|own| own.address).collect();
+    own.retain(|own| links.iter().any(|link| link.index == own.index));
     let mut found = BTreeMap::new();
     for address in addresses {
-        let index = by_subnet(&own, &links, *address).or_else(|| by_route(netlink, *address));
+        let subnet = by_subnet(&own, &links, *address);
+        let index = subnet.map(|own| own.index).or_else(|| by_route(netlink, *address));
         let link = links.iter().find(|link| Some(link.index) == index);
-        if let Some(Link { index, mac: Some(mac), .. }) = link {
-            found.insert(*address, Segment { index: *index, mac: mac.0 });
+        if let Some(link @ Link { mac: Some(mac), .. }) = link {
+            let segment = Segment {
+                index: link.index,
+                name: link.name.clone(),
+                mac: mac.0,
+                own: subnet.map(|own| own.address).filter(|own| !addresses.contains(own)),
+                is_assigned: assigned.contains(address),
+                is_running: is_running(link),
+            };
+            found.insert(*address, segment);
         }
     }
     Ok(found)
 }
 
-/// Returns the interface with the longest prefix that contains the address.
-fn by_subnet(own: &[Address], links: &[Link], address: IpAddr) -> Option<u32> {
-    let subnets = own.iter().filter(|own| {
-        links.iter().any(|link| link.index == own.index) && subnet_contains(own.address, own.prefix, address)
+const fn is_running(link: &Link) -> bool {
+    link.up && link.running
+}
+
+/// Returns this host's address in the smallest subnet that contains `address`. Running interfaces are preferred.
+fn by_subnet(own: &[Address], links: &[Link], address: IpAddr) -> Option<Address> {
+    let subnets = own.iter().filter(|own| subnet_contains(own.address, own.prefix, address));
+    let ranked = subnets.filter_map(|own| {
+        let link = links.iter().find(|link| link.index == own.index)?;
+        Some(((is_running(link), own.prefix), *own))
     });
-    subnets.max_by_key(|own| own.prefix).map(|own| own.index)
+    ranked.max_by_key(|(rank, _)| *rank).map(|(_, own)| own)
 }
 
 /// Returns the interface of a direct route to the address. Router advertisements can make a prefix on-link without
@@ -88,7 +112,7 @@ mod tests {
     }
 
     #[test]
-    fn longest_prefix_on_a_configured_interface_wins() {
+    fn longest_prefix_on_a_running_configured_interface_wins() {
         let link = |index| Link {
             index,
             name: format!("eth{index}"),
@@ -109,7 +133,9 @@ mod tests {
             prefix,
         });
         let address = IpAddr::from([192, 0, 2, 1]);
-        assert_eq!(by_subnet(&own, &[link(1), link(2)], address), Some(2));
+        assert_eq!(by_subnet(&own, &[link(1), link(2)], address), Some(own[1]));
+        let without_carrier = Link { running: false, ..link(2) };
+        assert_eq!(by_subnet(&own, &[link(1), without_carrier], address), Some(own[0]));
         assert_eq!(by_subnet(&own, &[link(4)], address), None);
     }
 }

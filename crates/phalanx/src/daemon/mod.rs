@@ -151,7 +151,7 @@ async fn run_member(
 
     let metadata = metadata(&config, &identity);
     let (member_events, membership_inbox) = mpsc::unbounded_channel();
-    let settings = membership_config(&config, keys, metadata.clone(), resumed);
+    let settings = membership_config(&config, keys.clone(), metadata.clone(), resumed);
     let longest_lease = match config.forwarder.kind {
         // An XDP program outlives this process, so its lease must be short.
         ForwarderKind::Xdp => XDP_LEASE,
@@ -204,6 +204,9 @@ async fn run_member(
     }
     let l2_announcer =
         L2Announcer::start(&config, advertiser, notices.clone()).context("member.answer_arp")?;
+    if let Some(l2_announcer) = &l2_announcer {
+        l2_announcer.set_keys(&keys);
+    }
     supervisor::spawn(readiness);
 
     let replicator = Replicator::new(

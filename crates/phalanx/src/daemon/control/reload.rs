@@ -56,6 +56,9 @@ impl ControlDriver {
         // Gossip first: it decrypts with every key of the file, so the order among members does not matter.
         self.membership.command(Command::Keys(keys.clone()));
         self.core.set_keys(&keys);
+        if let Some(l2_announcer) = &self.l2_announcer {
+            l2_announcer.set_keys(&keys);
+        }
         self.publish_metadata();
         self.warn_overridden();
         self.state.counters.reloads += 1;

@@ -54,7 +54,10 @@ mod tests {
     #[test]
     fn off_link_vips_share_one_warning() {
         let address = |last: u8| IpAddr::from([192, 0, 2, last]);
-        let segments = BTreeMap::from([(address(1), Segment { index: 1, mac: [0; 6] })]);
+        let name = "eth0".to_owned();
+        let segment =
+            Segment { index: 1, name, mac: [0; 6], own: None, is_assigned: false, is_running: true };
+        let segments = BTreeMap::from([(address(1), segment)]);
         let warning =
             |list: &[u8]| off_link_warning(&list.iter().map(|last| address(*last)).collect(), &segments);
         assert_eq!(warning(&[1]), None);

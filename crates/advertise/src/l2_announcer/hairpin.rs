@@ -1,0 +1,145 @@
+//! Lets programs on the holder's host use a VIP when no other member can forward for them.
+//!
+//! ```text
+//!   program ─► host route ─► TUN device ─► hand-off over loopback ─► this member's forwarder ─► backend
+//! ```
+//! A forwarder sees only received frames, and a switch never returns a frame to its sender. The kernel removes the
+//! device and its routes however the process ends.
+
+use std::collections::BTreeMap;
+use std::net::{IpAddr, SocketAddr, UdpSocket};
+use std::os::fd::{AsFd as _, BorrowedFd};
+
+use phalanx_flow::encap::{GENEVE_LENGTH, HandOffHeader, hand_off_bytes};
+use phalanx_netlink::{Lookup, Netlink, NextHop, Route, RouteKind, Tun};
+
+/// The device's name. The kernel fills in the first free number.
+const DEVICE: &str = "phx-vip%d";
+/// `RT_TABLE_LOCAL`. Unlike the main table, routing daemons do not import it, and unlike any other, it needs no rule,
+/// which would outlive the process.
+const LOCAL_TABLE: u32 = 255;
+/// The MTU of a new TUN device.
+const PACKET_BYTES: usize = 1500;
+/// The most packets relayed per call, so that ARP requests do not wait.
+const PACKETS_AT_ONCE: usize = 64;
+
+/// The routes, and the device once one was needed.
+#[derive(Debug)]
+pub(super) struct Hairpin {
+    /// Where this member receives hand-offs.
+    hand_off: SocketAddr,
+    device: Option<Device>,
+    /// The routed VIPs, each with its source address.
+    routes: BTreeMap<IpAddr, IpAddr>,
+    has_failed: bool,
+}
+
+#[derive(Debug)]
+struct Device {
+    tun: Tun,
+    index: u32,
+    socket: UdpSocket,
+}
+
+impl Hairpin {
+    pub(super) const fn new(hand_off: SocketAddr) -> Self {
+        Self { hand_off, device: None, routes: BTreeMap::new(), has_failed: false }
+    }
+
+    /// The descriptor that is readable when [`Self::relay`] has work.
+    pub(super) fn descriptor(&self) -> Option<BorrowedFd<'_>> {
+        self.device.as_ref().map(|device| device.tun.as_fd())
+    }
+
+    /// Routes the `wanted` VIPs, each with its source address, and no others. The next call retries what fails.
+    pub(super) fn set_routes(&mut self, netlink: &mut Netlink, wanted: &BTreeMap<IpAddr, IpAddr>) {
+        if *wanted == self.routes {
+            return;
+        }
+        let result = self.change_routes(netlink, wanted);
+        if let Err(error) = &result
+            && !self.has_failed
+        {
+            tracing::info!(%error, "cannot route this host's own traffic to its VIPs");
+        }
+        self.has_failed = result.is_err();
+    }
+
+    /// Hands the host's packets to the forwarder. `cookie` authenticates hand-offs.
+    pub(super) fn relay(&mut self, cookie: u64) {
+        let Some(device) = &self.device else { return };
+        let mut datagram = [0; GENEVE_LENGTH + PACKET_BYTES];
+        for _ in 0..PACKETS_AT_ONCE {
+            let (header, packet) = datagram.split_at_mut(GENEVE_LENGTH);
+            let length = match device.tun.receive(packet) {
+                Ok(length) => length,
+                Err(error) if error.kind() == std::io::ErrorKind::WouldBlock => return,
+                // Somebody has deleted the device. The next call of `set_routes` recreates it.
+                Err(_) => return *self = Self::new(self.hand_off),
+            };
+            // The kernel also sends router solicitations and multicast reports through the device.
+            let Some(vip) = destination(&packet[..length]).filter(|vip| self.routes.contains_key(vip)) else {
+                continue;
+            };
+            let family = if vip.is_ipv4() { 4 } else { 6 };
+            header.copy_from_slice(&hand_off_bytes(&HandOffHeader::new(1, 0, cookie), family));
+            if let Err(error) = device.socket.send_to(&datagram[..GENEVE_LENGTH + length], self.hand_off) {
+                tracing::debug!(%vip, %error, "cannot hand off a local packet");
+            }
+        }
+    }
+
+    fn change_routes(
+        &mut self,
+        netlink: &mut Netlink,
+        wanted: &BTreeMap<IpAddr, IpAddr>,
+    ) -> anyhow::Result<()> {
+        let index = match &self.device {
+            Some(device) => device.index,
+            None => self.device.insert(Device::open(netlink, self.hand_off.ip())?).index,
+        };
+        let route = |vip: IpAddr| Route {
+            table: LOCAL_TABLE,
+            ..Route::new(vip, if vip.is_ipv4() { 32 } else { 128 }, vec![NextHop::direct(index)])
+        };
+        let mut result = Ok(());
+        self.routes.retain(|vip, source| {
+            wanted.get(vip) == Some(source)
+                || netlink.delete_route(&route(*vip)).is_err_and(|error| !error.is_not_found())
+        });
+        for (vip, source) in wanted {
+            // Leave a VIP alone that the operator routes differently, for example to this host.
+            let is_on_link = |netlink: &mut Netlink| {
+                let hop = netlink.lookup(&Lookup::to(*vip));
+                hop.is_ok_and(|hop| hop.kind == RouteKind::Unicast && hop.gateway.is_none())
+            };
+            if !self.routes.contains_key(vip) && is_on_link(netlink) {
+                match netlink.add_route(&Route { source: Some(*source), ..route(*vip) }) {
+                    Ok(()) => self.routes.extend([(*vip, *source)]),
+                    Err(error) => result = Err(error.into()),
+                }
+            }
+        }
+        result
+    }
+}
+
+impl Device {
+    fn open(netlink: &mut Netlink, address: IpAddr) -> anyhow::Result<Self> {
+        let socket = UdpSocket::bind((address, 0))?;
+        socket.set_nonblocking(true)?;
+        let tun = Tun::open(DEVICE)?;
+        let index = netlink.link(tun.name())?.index;
+        netlink.set_up(index)?;
+        Ok(Self { tun, index, socket })
+    }
+}
+
+/// Returns the destination address of an IP packet.
+fn destination(packet: &[u8]) -> Option<IpAddr> {
+    match packet.first()? >> 4 {
+        4 => Some(IpAddr::from(*packet.get(16..)?.first_chunk::<4>()?)),
+        6 => Some(IpAddr::from(*packet.get(24..)?.first_chunk::<16>()?)),
+        _ => None,
+    }
+}

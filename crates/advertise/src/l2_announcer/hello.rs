@@ -1,0 +1,112 @@
+//! The hello, a frame by which members find each other on a LAN.
+//!
+//! A hello is a gratuitous ARP for the member's own address, so that it passes wherever a VIP's announcement would. A
+//! trailer, which other hosts take for padding, identifies the member:
+//!
+//! ```text
+//!   ARP (28 bytes) │ "PHX1" │ cluster (4) │ member (4) │ members that the sender hears (16)
+//! ```
+//! Like ARP itself, it is not authenticated.
+
+use std::net::{IpAddr, Ipv4Addr};
+
+use phalanx_flow::MemberId;
+
+use super::packets::{self, Mac};
+
+/// The first bytes of the trailer.
+pub(super) const MAGIC: [u8; 4] = *b"PHX1";
+
+/// The length of an ARP packet for Ethernet and IPv4.
+const ARP_BYTES: usize = 28;
+
+/// The content of a hello.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Hello {
+    /// A hash of the cluster's name.
+    pub(super) cluster: u32,
+    pub(super) member: MemberId,
+    /// The members whose hellos the sender receives on this LAN.
+    pub(super) hears: MemberSet,
+}
+
+/// A set of members with a fixed size. IDs that are equal modulo 128 share a bit, which can hide a one-way link but
+/// never invent one.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct MemberSet(u128);
+
+impl Hello {
+    /// Reads the trailer of an ARP packet. Later versions may append to it.
+    pub(super) fn parse(packet: &[u8]) -> Option<Self> {
+        let rest = packet.get(ARP_BYTES..)?.strip_prefix(&MAGIC)?;
+        let (cluster, rest) = rest.split_first_chunk()?;
+        let (member, rest) = rest.split_first_chunk()?;
+        Some(Self {
+            cluster: u32::from_be_bytes(*cluster),
+            member: MemberId(u32::from_be_bytes(*member)),
+            hears: MemberSet(u128::from_be_bytes(*rest.first_chunk()?)),
+        })
+    }
+
+    /// Builds the frame. `own` is this host's IPv4 address on the LAN; without one, the frame claims no address.
+    pub(super) fn frame(&self, mac: Mac, own: Option<IpAddr>) -> Vec<u8> {
+        let own = own.filter(IpAddr::is_ipv4).unwrap_or(IpAddr::V4(Ipv4Addr::UNSPECIFIED));
+        let mut frame = packets::announcement(own, mac);
+        frame.extend(MAGIC);
+        frame.extend(self.cluster.to_be_bytes());
+        frame.extend(self.member.0.to_be_bytes());
+        frame.extend(self.hears.0.to_be_bytes());
+        frame
+    }
+}
+
+impl MemberSet {
+    pub(super) const fn contains(self, member: MemberId) -> bool {
+        self.0 & bit(member) != 0
+    }
+}
+
+impl FromIterator<MemberId> for MemberSet {
+    fn from_iter<I: IntoIterator<Item = MemberId>>(members: I) -> Self {
+        Self(members.into_iter().fold(0, |set, member| set | bit(member)))
+    }
+}
+
+const fn bit(member: MemberId) -> u128 {
+    1 << (member.0 % u128::BITS)
+}
+
+/// Returns true if a member of this software version sends hellos.
+pub(super) fn is_sent_by(version: &str) -> bool {
+    let mut numbers = version.split('.').map_while(|number| number.parse::<u32>().ok());
+    numbers.next().zip(numbers.next()).is_some_and(|version| version >= (0, 3))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn hello_round_trips_and_truncated_or_plain_arp_is_none() {
+        let hears = [MemberId(1), MemberId(u32::MAX)].into_iter().collect();
+        let hello = Hello { cluster: 7, member: MemberId(300), hears };
+        let packet = hello.frame([2; 6], Some([192, 0, 2, 11].into())).split_off(14);
+        assert_eq!(Hello::parse(&packet), Some(hello));
+        assert!(hears.contains(MemberId(u32::MAX)) && !hears.contains(MemberId(2)));
+        assert!((0..packet.len()).all(|length| Hello::parse(&packet[..length]).is_none()));
+        assert_eq!(Hello::parse(&[&packet[..ARP_BYTES], &[0; 40]].concat()), None);
+    }
+
+    #[test]
+    fn hello_without_an_ipv4_address_neither_claims_nor_asks() {
+        let hello = Hello { cluster: 7, member: MemberId(1), hears: MemberSet::default() };
+        let frame = hello.frame([2; 6], "2001:db8::11".parse().ok());
+        assert_eq!(packets::parse_arp(&frame[14..]), Some(packets::Parsed::default()));
+    }
+
+    #[test]
+    fn releases_before_0_3_send_no_hellos() {
+        assert!(["0.3.0", "0.10.1", "1.0.0-rc.1", env!("CARGO_PKG_VERSION")].into_iter().all(is_sent_by));
+        assert!(!["0.1.0", "0.2.9", "", "x"].into_iter().any(is_sent_by));
+    }
+}

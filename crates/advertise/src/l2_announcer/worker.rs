@@ -1,0 +1,317 @@
+//! The announcer's thread. It connects the [`Speaker`] to the sockets, the kernel's interfaces and the election.
+
+use std::collections::BTreeSet;
+use std::net::{IpAddr, SocketAddr};
+use std::os::fd::AsFd as _;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::{Duration, Instant};
+
+use anyhow::Context as _;
+use arc_swap::ArcSwap;
+use phalanx_config::Config;
+use phalanx_flow::MemberId;
+use phalanx_membership::View;
+use phalanx_netlink::{DiscoverySocket, FrameSender, Monitor, Netlink, Waker};
+use phalanx_status::{ChangeLevel, Notices, Severity, notice};
+
+use super::hairpin::Hairpin;
+use super::obstacles::off_link_warning;
+use super::speaker::{Elections, Speaker};
+use super::warnings::Warnings;
+use super::{hello, segments};
+use crate::advertiser::{POLL_INTERVAL, UNUSED_VIP};
+use crate::{Advertisements, Advertiser};
+
+/// The interval at which warnings and the host's own access to the VIPs are updated.
+const HOUSEKEEPING_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The interval at which interfaces are read without an event, because on-link routes are not monitored.
+const SEGMENTS_INTERVAL: Duration = Duration::from_secs(5);
+/// The minimum interval between two readings, on a host whose interfaces change constantly.
+const MIN_SEGMENTS_INTERVAL: Duration = Duration::from_millis(50);
+
+/// The most packets handled per round, so that a flood cannot starve the thread's other work.
+const PACKETS_AT_ONCE: usize = 256;
+/// The longest packet of interest is a solicitation with options.
+const PACKET_BYTES: usize = 512;
+
+const TOPIC: &str = "member.answer_arp";
+const GROUPS_TOPIC: &str = "multicast groups";
+
+/// The inputs that the control task passes to the thread.
+#[derive(Default)]
+pub(super) struct ThreadState {
+    pub(super) view: ArcSwap<View>,
+    /// The cookie of hand-offs.
+    pub(super) cookie: AtomicU64,
+    pub(super) stop: AtomicBool,
+}
+
+pub(super) struct Worker {
+    local: MemberId,
+    interfaces: Vec<String>,
+    state: Arc<ThreadState>,
+    advertiser: Arc<Advertiser>,
+    notices: Notices,
+    socket: DiscoverySocket,
+    sender: FrameSender,
+    netlink: Netlink,
+    monitor: Monitor,
+    /// The VIPs of all services.
+    vips: BTreeSet<IpAddr>,
+    view: Arc<View>,
+    advertisements: Arc<Advertisements>,
+    speaker: Speaker,
+    warnings: Warnings,
+    hairpin: Hairpin,
+    /// When the interfaces were last read, and when to read them next.
+    segments_read: Instant,
+    segments_at: Instant,
+    /// An event arrived before the next reading.
+    has_link_event: bool,
+    housekeeping_at: Instant,
+    /// The host's neighbour entries for held VIPs may point to a member that is gone.
+    has_stale_neighbours: bool,
+}
+
+impl Worker {
+    pub(super) fn open(
+        config: &Config,
+        state: Arc<ThreadState>,
+        advertiser: Arc<Advertiser>,
+        notices: Notices,
+    ) -> anyhow::Result<Self> {
+        let now = Instant::now();
+        Ok(Self {
+            local: config.member.id,
+            interfaces: config.forwarder.interfaces.clone(),
+            state,
+            advertisements: Arc::default(),
+            advertiser,
+            notices,
+            socket: DiscoverySocket::open().context("cannot open the ARP and NDP sockets")?,
+            sender: FrameSender::open().context("cannot open a packet socket")?,
+            netlink: Netlink::open()?,
+            monitor: Monitor::open_for_links()?,
+            vips: BTreeSet::new(),
+            view: Arc::default(),
+            speaker: Speaker::new(config.member.id, &config.cluster.name),
+            warnings: Warnings::default(),
+            hairpin: Hairpin::new(SocketAddr::new(config.member.address, config.cluster.handoff_port)),
+            segments_read: now,
+            segments_at: now,
+            has_link_event: false,
+            housekeeping_at: now,
+            has_stale_neighbours: false,
+        })
+    }
+
+    pub(super) fn waker(&self) -> Waker {
+        self.socket.waker()
+    }
+
+    pub(super) fn run(mut self) {
+        self.advertiser.wake_on_change(self.waker());
+        let mut poll_at = Instant::now();
+        while !self.state.stop.load(Ordering::Relaxed) {
+            let now = Instant::now();
+            self.follow_links(now);
+            self.follow_view(now);
+            self.receive_packets(now);
+            if poll_at <= now {
+                poll_at = now + POLL_INTERVAL;
+                self.speaker.handle_timeout(now);
+                self.advertiser.poll(now);
+            }
+            self.follow_election(now);
+            while let Some((index, frame)) = self.speaker.poll_transmit(now) {
+                // A lost frame is harmless: requests are retried, and announcements are repeated.
+                if let Err(error) = self.sender.send(index, &frame) {
+                    tracing::debug!(index, %error, "cannot send ARP or NDP frame");
+                }
+            }
+            if self.housekeeping_at <= now {
+                self.housekeeping_at = now + HOUSEKEEPING_INTERVAL;
+                self.report(now);
+                self.update_host_access();
+            } else if self.has_stale_neighbours {
+                self.update_host_access();
+            }
+            self.hairpin.relay(self.state.cookie.load(Ordering::Relaxed));
+            self.wait(poll_at.min(self.segments_at));
+        }
+    }
+
+    fn wait(&self, until: Instant) {
+        let due = self.speaker.poll_timeout().map_or(until, |due| due.min(until));
+        let others: Vec<_> = self.hairpin.descriptor().into_iter().chain([self.monitor.as_fd()]).collect();
+        if let Err(error) = self.socket.wait(&others, due.saturating_duration_since(Instant::now())) {
+            tracing::warn!(%error, "cannot poll the ARP and NDP sockets");
+            std::thread::sleep(POLL_INTERVAL);
+        }
+    }
+
+    fn follow_links(&mut self, now: Instant) {
+        if !self.monitor.poll().is_ok_and(|changes| !changes.any()) {
+            self.has_link_event = true;
+            self.segments_at = self.segments_at.min(self.segments_read + MIN_SEGMENTS_INTERVAL);
+        }
+        if self.segments_at <= now {
+            self.read_segments(now);
+        }
+    }
+
+    /// Finds the segment of each VIP, and updates the multicast groups.
+    fn read_segments(&mut self, now: Instant) {
+        // Read again soon after an event, because the kernel reports a deleted address before it removes its routes.
+        let interval =
+            if std::mem::take(&mut self.has_link_event) { POLL_INTERVAL } else { SEGMENTS_INTERVAL };
+        (self.segments_read, self.segments_at) = (now, now + interval);
+        let found = match segments::find(&mut self.netlink, &self.interfaces, &self.vips) {
+            Ok(found) => found,
+            Err(error) => {
+                tracing::warn!(%error, "cannot read interfaces and their addresses");
+                self.segments_at = now + HOUSEKEEPING_INTERVAL;
+                return;
+            }
+        };
+        let ipv6 = found.iter().filter_map(|(address, segment)| match address {
+            IpAddr::V4(_) => None,
+            IpAddr::V6(address) => Some((segment.index, *address)),
+        });
+        match self.socket.set_groups(ipv6) {
+            Ok(()) => self.notices.clear(GROUPS_TOPIC),
+            Err(error) => {
+                let detail = format!(
+                    "member.answer_arp: cannot join the multicast groups of all IPv6 VIPs, so neighbour solicitations may be missed: {error}"
+                );
+                notice!(self.notices, GROUPS_TOPIC, Severity::Warning, "cannot join multicast groups", &detail, %error);
+            }
+        }
+        match off_link_warning(&self.vips, &found) {
+            Some(detail) => {
+                notice!(self.notices, TOPIC, Severity::Warning, "VIP is not on a local subnet", &detail);
+            }
+            None => self.notices.clear(TOPIC),
+        }
+        self.speaker.set_segments(now, found);
+    }
+
+    fn follow_view(&mut self, now: Instant) {
+        let view = self.state.view.load_full();
+        if Arc::ptr_eq(&view, &self.view) {
+            return;
+        }
+        let peers = view.members.iter().filter(|member| member.id != self.local);
+        let peers = peers.filter(|member| hello::is_sent_by(&member.metadata.version));
+        self.speaker.set_peers(now, peers.map(|member| member.id).collect());
+        self.warnings.handle_view(&view);
+        self.view = view;
+    }
+
+    /// Passes the link states to the election, and applies its result.
+    fn follow_election(&mut self, now: Instant) {
+        if self.speaker.poll_links_changed() {
+            self.publish_links();
+        }
+        let advertisements = self.advertiser.current();
+        if Arc::ptr_eq(&advertisements, &self.advertisements) {
+            return;
+        }
+        // A new member may have answered for this member's VIPs during a partition.
+        if advertisements.has_newcomers(&self.advertisements) {
+            self.speaker.reannounce(now);
+        }
+        self.advertisements = advertisements;
+        self.follow_vips(now);
+    }
+
+    fn follow_vips(&mut self, now: Instant) {
+        let vips: BTreeSet<IpAddr> = self.advertisements.vips().collect();
+        if vips != self.vips {
+            self.vips = vips;
+            if let Err(error) = self.socket.select(&self.vips, hello::MAGIC) {
+                tracing::error!(%error, "cannot set the socket filter; ARP and NDP requests for VIPs may be missed");
+            }
+            self.read_segments(now);
+            self.publish_links();
+        }
+        for (vip, holder) in self.speaker.assign(now, &self.vips, &*self.advertisements) {
+            self.log_assignment(vip, holder);
+        }
+        self.has_stale_neighbours = true;
+    }
+
+    fn publish_links(&self) {
+        self.advertiser.set_links(self.vips.iter().map(|vip| (*vip, self.speaker.link(*vip))).collect());
+    }
+
+    /// Logs that `holder` now answers for `vip`, or that no member does, and adds the change to the history.
+    fn log_assignment(&self, vip: IpAddr, holder: Option<MemberId>) {
+        let (via, protocol) = if vip.is_ipv4() { ("arp", "ARP") } else { ("ndp", "NDP") };
+        let change = if let Some(member) = holder {
+            tracing::info!(%vip, %member, via, "VIP advertised");
+            format!("VIP {vip} is advertised by member {member} via {protocol}")
+        } else {
+            let reason = if self.vips.contains(&vip) { "no member can advertise it" } else { UNUSED_VIP };
+            tracing::info!(%vip, member = %self.local, via, reason, "VIP withdrawn");
+            format!("VIP {vip} is no longer advertised via {protocol}: {reason}")
+        };
+        self.notices.history().add(ChangeLevel::Info, &change);
+    }
+
+    fn receive_packets(&mut self, now: Instant) {
+        let mut buffer = [0; PACKET_BYTES];
+        for _ in 0..PACKETS_AT_ONCE {
+            let Some(received) = self.socket.receive(&mut buffer) else { return };
+            let packet = &buffer[..received.length.min(PACKET_BYTES)];
+            self.speaker.handle_packet(now, &received, packet, &*self.advertisements);
+        }
+    }
+
+    fn report(&mut self, now: Instant) {
+        self.warnings.report_unheard(&self.notices, self.speaker.unheard(&*self.advertisements));
+        self.warnings.report_conflicts(
+            &self.notices,
+            now,
+            self.speaker.conflicts(),
+            &mut self.netlink,
+            &self.vips,
+        );
+    }
+
+    /// Lets this host reach the VIPs that this member holds: through a peer if possible, and otherwise by the hairpin.
+    fn update_host_access(&mut self) {
+        let (speaker, elections) = (&self.speaker, &*self.advertisements);
+        let alone = speaker
+            .held()
+            .filter(|(vip, segment)| !segment.is_assigned && !speaker.has_proxy(*vip, None, elections));
+        let wanted = alone.filter_map(|(vip, segment)| Some((vip, segment.own?))).collect();
+        self.hairpin.set_routes(&mut self.netlink, &wanted);
+
+        // The kernel does not see this member's announcements, so it would keep sending to the previous holder.
+        if !std::mem::take(&mut self.has_stale_neighbours) || speaker.held().next().is_none() {
+            return;
+        }
+        let held: BTreeSet<_> = speaker.held().map(|(vip, segment)| (segment.index, vip)).collect();
+        for entry in self.netlink.neighbours().unwrap_or_default() {
+            let is_stale = held.contains(&(entry.index, entry.address))
+                && !entry.is_fixed()
+                && entry.mac.is_some_and(|mac| !speaker.has_proxy(entry.address, Some(mac.0), elections));
+            if is_stale && let Err(error) = self.netlink.delete_neighbour(entry.index, entry.address) {
+                tracing::debug!(vip = %entry.address, %error, "cannot delete neighbour entry");
+            }
+        }
+    }
+}
+
+impl Elections for Advertisements {
+    fn elected(&self, vip: IpAddr) -> Option<MemberId> {
+        Self::elected(self, vip)
+    }
+
+    fn offers(&self, member: MemberId, vip: IpAddr) -> bool {
+        Self::offers(self, member, vip)
+    }
+}

@@ -1,6 +1,6 @@
 // Builds the confirmation text and the request for each action. Does not use the DOM.
 
-import { counted, number } from "./units.js";
+import { counted } from "./units.js";
 
 /**
  * @typedef {"drain" | "undrain" | "weight" | "leave"} Verb
@@ -47,12 +47,13 @@ export function confirmation(snapshot, target) {
  * @param {number} id
  * @returns {Confirmation | null}
  */
-function confirmMember({ members }, verb, id) {
+function confirmMember({ members, status }, verb, id) {
   const member = members.members.find((member) => member.id === id);
   if (!member) return null;
   const { weight } = member;
   const name = `member ${id}`;
-  const connections = counted(member.flows, "connection");
+  const usage = status.members.find((member) => member.id === id)?.usage;
+  const connections = usage ? counted(usage.active, "connection") : "connections";
   switch (verb) {
     case "drain":
       return {
@@ -82,7 +83,7 @@ function confirmMember({ members }, verb, id) {
  * @param {{ verb: Verb, service: string, backend: string }} target
  * @returns {Confirmation | null}
  */
-function confirmBackend({ services, members }, { verb, service, backend }) {
+function confirmBackend({ services }, { verb, service, backend }) {
   const found = services.services.find(({ name }) => name === service);
   const status = found?.backends.find(({ address }) => address === backend);
   if (!found || !status) return null;
@@ -92,7 +93,7 @@ function confirmBackend({ services, members }, { verb, service, backend }) {
     case "drain":
       return {
         title: `Drain ${name}?`, button: "Drain", fields: ["deadline", "lasts", "author"], weight,
-        effects: ["All members stop sending it new connections.", `Member ${members.local} has ${counted(status.flows, "connection")} to it.`],
+        effects: ["All members stop sending it new connections.", ...(status.usage ? [`It has ${counted(status.usage.active, "active connection")}.`] : [])],
       };
     case "undrain":
       return { title: `Undrain ${name}?`, button: "Undrain", fields: ["author"], weight, effects: [undrainEffect(status.overridden)] };
@@ -100,7 +101,7 @@ function confirmBackend({ services, members }, { verb, service, backend }) {
     case "leave":
       return {
         title: `Weight of ${name}`, button: "Set weight", fields: ["weight", "lasts", "author"], weight,
-        effects: [`Its share of new connections is proportional to its weight, on all members. Existing connections (${number(status.flows)}) are not affected.`],
+        effects: ["Its share of new connections is proportional to its weight, on all members. Existing connections are not affected."],
       };
   }
 }

@@ -1,4 +1,4 @@
-// The API's JSON types. Generated from crates/admin/src/{types,orders}.rs by a test in src/page/tests.rs.
+// The API's JSON types. Generated from crates/admin/src/{types,orders,overview}.rs by a test in src/page/tests.rs.
 
 /** The response of `/v1/members`. */
 export interface Members {
@@ -112,6 +112,8 @@ export interface Announcement {
 
 /** The response of `/v1/services`. */
 export interface Services {
+  /** How current and complete the `usage` figures are. Absent if they have not been counted yet. */
+  coverage?: Coverage;
   /** The services, in configuration order. */
   services: ServiceStatus[];
   /** The VIPs of the services, sorted by address. */
@@ -152,6 +154,8 @@ export interface ServiceStatus {
   answered_by?: number;
   /** The traffic that this member forwarded to the service's backends, including removed ones. */
   traffic: Traffic | null;
+  /** The connections and rates of the service in the whole cluster. */
+  usage?: Usage;
   /** The configured backends in configuration order, followed by removed backends that still have flows. */
   backends: BackendStatus[];
 }
@@ -188,6 +192,8 @@ export interface BackendStatus {
   down_since_ms?: number;
   /** The number of flows to the backend in this member's flow table. */
   flows: number;
+  /** The connections and rates of the backend in the whole cluster. */
+  usage?: Usage;
   /** The service's traffic that this member forwarded to the backend. */
   traffic: Traffic | null;
   /** The operator's override of the configuration files, if any. */
@@ -312,6 +318,40 @@ export interface ErrorBody {
   parameter?: string;
 }
 
+/** Connections and rates. Each connection is counted once, although several members have its record. */
+export interface Usage {
+  /** TCP connections that are established or being established, and UDP flows that have not expired. */
+  active: number;
+  /** TCP connections that the client has closed or reset, and whose records linger. */
+  closing: number;
+  /** Those of the closing connections that carried a packet in the last 2 s, such as a download that continues after the client's FIN. */
+  finishing: number;
+  /** The rates over the last few seconds. */
+  rates: Rates;
+}
+
+/** Rates of the traffic from clients to backends. */
+export interface Rates {
+  /** New connections per second. */
+  connections_per_second: number;
+  /** Packets per second. */
+  packets_per_second: number;
+  /** Bytes per second. */
+  bytes_per_second: number;
+}
+
+/** How current and complete the cluster-wide figures are. */
+export interface Coverage {
+  /** The age of the oldest count that the figures include. */
+  age_ms: number;
+  /** False if connections may be uncounted: none of their holders could be asked, or they are moving between members. */
+  complete: boolean;
+  /** The members that could not be asked. Their backups count their connections, and their traffic is not included. */
+  missing: number[];
+  /** What the figures lack and why, one sentence each. */
+  warnings: string[];
+}
+
 /** The response of `/v1/actions`. */
 export interface Actions {
   /** Whether this listener accepts actions. */
@@ -357,3 +397,108 @@ export interface Done {
   /** After a leave with `wait`: the number of connections whose records were not replicated when the member exited. */
   broken?: number;
 }
+
+/** The response of `/v1/status`: an overview of the member and its cluster. */
+export interface Overview {
+  /** The cluster's name. */
+  cluster: string;
+  /** The id of the responding member. */
+  local: number;
+  /** The responding member's Phalanx version. */
+  version: string;
+  /** The responding member's forwarder: `rawsock` or `xdp`. */
+  forwarder: string;
+  /** The time since the responding member's daemon started. */
+  uptime_ms: number;
+  /** Whether the responding member is ready and safe to lose, as in `/healthz`. */
+  health: Health;
+  /** The responding member's current warnings, one sentence each. */
+  warnings: string[];
+  /** The members, sorted by id. */
+  members: MemberOverview[];
+  /** Members that disappeared without leaving in the last 24 hours and have not returned, sorted by id. */
+  lost: LostMember[];
+  /** The VIPs and the members that advertise them, sorted by address. */
+  vips: VipStatus[];
+  /** The number of services. */
+  services: number;
+  /** The number of backends, summed over the services. */
+  backends: number;
+  /** The backends that fail the responding member's health checks. */
+  unhealthy: UnhealthyBackend[];
+  /** The overrides in force. */
+  overrides: OverrideStatus[];
+  /** The result of the latest reload, or null if there has been none since the daemon started. */
+  last_reload: Reload | null;
+  /** The whole cluster's connections and rates, or null if they have not been counted yet. */
+  usage: Usage | null;
+  /** How current and complete the cluster-wide figures are, or null if they have not been counted yet. */
+  coverage: Coverage | null;
+  /** The whole cluster's rates in intervals of 5 s, over the last five minutes at most, oldest first. */
+  history: Rates[];
+}
+
+/** A member in the overview. */
+export interface MemberOverview {
+  /** The member's id. */
+  id: number;
+  /** The member's data address. */
+  address: string;
+  /** The state that the member reports: `joining`, `active` or `leaving`. */
+  state: string;
+  /** The member's liveness as the responding member sees it: `alive`, `suspect` or `down`. */
+  liveness: string;
+  /** The member's weight. */
+  weight: number;
+  /** The member's Phalanx version. */
+  version: string;
+  /** The time since the member's daemon started, or null if the member could not be asked. */
+  uptime_ms: number | null;
+  /** The connections that the member owns and the traffic that it forwards, or null if it could not be asked. */
+  usage: Usage | null;
+}
+
+/** A backend that fails its health checks. */
+export interface UnhealthyBackend {
+  /** The name of the backend's service. */
+  service: string;
+  /** The backend's address. */
+  address: string;
+  /** Why the check fails. */
+  reason: string | null;
+  /** When the backend became unhealthy, in milliseconds since the Unix epoch. */
+  down_since_ms: number | null;
+}
+
+/** An override, and the backend or member that it applies to. */
+export interface OverrideStatus {
+  /** The name of the backend's service, or null for a member. */
+  service: string | null;
+  /** The backend's address, or null for a member. */
+  backend: string | null;
+  /** The member's id, or null for a backend. */
+  member: number | null;
+  /** The override. */
+  overridden: Override;
+}
+
+/** The result of a reload of the configuration file. */
+export interface Reload {
+  /** True if the file is now in force. Otherwise the reload was refused, and nothing changed. */
+  applied: boolean;
+  /** The path of the configuration file. */
+  file: string;
+  /** The time of the reload by the member's clock, in milliseconds since the Unix epoch. */
+  at_ms: number;
+  /** What requested the reload. */
+  trigger: ReloadTrigger;
+  /** Why the reload was refused. An error in the file begins with `FILE:LINE`. */
+  errors: string[];
+  /** Settings that are valid but risky. Each begins with `FILE:LINE`. */
+  warnings: string[];
+  /** Changed settings, such as `admin.listen`, that keep their previous values until the daemon restarts. */
+  needs_restart: string[];
+}
+
+/** The source of a reload request. */
+export type ReloadTrigger = "signal" | "api";

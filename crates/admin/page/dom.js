@@ -89,8 +89,12 @@ function nodeFor(next, known, tree) {
   const key = tree.attributes["key"];
   const own = key === undefined ? next : known.get(key);
   const isSame = own instanceof Element && own.localName === tree.tag && (own.getAttribute("data-key") ?? undefined) === key;
-  return isSame ? own : document.createElement(tree.tag);
+  if (isSame) return own;
+  return SVG_TAGS.has(tree.tag) ? document.createElementNS("http://www.w3.org/2000/svg", tree.tag) : document.createElement(tree.tag);
 }
+
+/** The tags that are created in the SVG namespace. */
+const SVG_TAGS = new Set(["svg", "polygon", "polyline"]);
 
 /**
  * Updates a node's attributes. `open` is set only on creation, because the user toggles it.

@@ -5,8 +5,9 @@ import * as dialog from "./dialog.js";
 import { memberTable, ORDERS } from "./members.js";
 import * as model from "./model.js";
 import { serviceList } from "./services.js";
+import { trafficTiles } from "./traffic.js";
 import { byId, input, render } from "./dom.js";
-import { timeOfDay } from "./units.js";
+import { roughDuration, timeOfDay } from "./units.js";
 import * as view from "./view.js";
 
 /**
@@ -42,23 +43,23 @@ let polling = false;
 const filter = { words: "", problemsOnly: false, order: "id", reverse: false };
 
 /**
- * Returns the body of a successful response. For `/healthz`, status 503 also counts as success.
+ * Returns the body of a successful response.
  * @param {string} path
  */
 async function read(path) {
   const { status, text } = await request(path, TIMEOUT_MS);
-  if (status !== 200 && !(path === "healthz" && status === 503)) throw new Error(`${path}: status ${status}`);
+  if (status !== 200) throw new Error(`${path}: status ${status}`);
   return text;
 }
 
 /** @returns {Promise<Snapshot>} */
 async function readAll() {
-  const paths = ["v1/members", "v1/services", "healthz", "v1/changes", "v1/actions", "metrics"];
-  const [members = "", services = "", health = "", changes = "", actions = "", metrics = ""] = await Promise.all(paths.map(read));
+  const paths = ["v1/status", "v1/members", "v1/services", "v1/changes", "v1/actions", "metrics"];
+  const [status = "", members = "", services = "", changes = "", actions = "", metrics = ""] = await Promise.all(paths.map(read));
   return {
     members: JSON.parse(members),
     services: JSON.parse(services),
-    health: JSON.parse(health),
+    status: JSON.parse(status),
     changes: /** @type {model.Changes} */ (JSON.parse(changes)).changes,
     actions: JSON.parse(actions),
     metrics,
@@ -109,11 +110,12 @@ function announce(earlier, snapshot) {
 
 function show() {
   if (!now) return;
-  const { members } = now;
+  const { members, status } = now;
   const summary = view.summary(now);
-  render(byId("identity"), [`cluster ${members.cluster}, member ${members.local}`]);
+  render(byId("identity"), [`cluster ${members.cluster}, member ${members.local}, version ${status.version}, ${status.forwarder}, up ${roughDuration(status.uptime_ms)}`]);
   render(byId("updated"), answered ? [`as of ${timeOfDay(answered, answered)}`] : []);
   render(byId("summary"), summary);
+  render(byId("traffic"), trafficTiles(now));
   render(byId("read-only"), view.readOnlyNotice(now));
   render(byId("warnings"), view.warnings(now));
   render(byId("member-table"), memberTable(now, filter));

@@ -33,7 +33,9 @@ const WORST_FIRST = { bad: 0, warn: 1, idle: 2, good: 3 };
  * @property {string} site
  * @property {{ tone: Tone, text: string }} state
  * @property {number | null} share
- * @property {number | null} flows
+ * @property {number | null} flows the active connections that it owns
+ * @property {string} version
+ * @property {number | null} uptime_ms
  * @property {number | null} losses
  * @property {string[]} answers the VIPs for which it answers ARP or NDP
  * @property {model.MemberStatus | null} member `null` for a lost member
@@ -56,7 +58,8 @@ export const ORDERS = {
  * @param {Snapshot} snapshot
  * @returns {Row[]}
  */
-function rows({ members }) {
+function rows({ members, status }) {
+  const reports = new Map(status.members.map((member) => [member.id, member]));
   const all = members.members.reduce((sum, member) => sum + member.rows_owned, 0);
   return [
     ...members.members.map((member) => ({
@@ -66,7 +69,9 @@ function rows({ members }) {
       site: member.site,
       state: model.memberState(member, members),
       share: all > 0 ? member.rows_owned / all : 0,
-      flows: member.flows,
+      flows: reports.get(member.id)?.usage?.active ?? null,
+      version: member.version,
+      uptime_ms: reports.get(member.id)?.uptime_ms ?? null,
       losses: member.unprotected_flows,
       answers: member.answers_for ?? [],
       member,
@@ -79,6 +84,8 @@ function rows({ members }) {
       state: { tone: /** @type {Tone} */ ("bad"), text: `lost ${roughDuration(gone.lost_ms)} ago` },
       share: null,
       flows: null,
+      version: "",
+      uptime_ms: null,
       losses: null,
       answers: [],
       member: null,
@@ -95,7 +102,7 @@ function rows({ members }) {
 export function memberTable(snapshot, filter) {
   const shown = rows(snapshot)
     .filter((row) => !filter.problemsOnly || hasProblem(row.state.tone) || (row.losses ?? 0) > 0)
-    .filter((row) => model.matches(filter.words, [row.id, row.address, row.site, row.state.text]))
+    .filter((row) => model.matches(filter.words, [row.id, row.address, row.site, row.version, row.state.text]))
     .sort((a, b) => ORDERS[filter.order](a, b) * (filter.reverse ? -1 : 1));
   if (shown.length === 0) return [element("p", { class: "none" }, "No members match the filter.")];
   /**
@@ -113,7 +120,8 @@ export function memberTable(snapshot, filter) {
     "table",
     { class: "full" },
     element("thead", {}, element("tr", {}, head("id", "Member"), head("site", "Site"), head("state", "State"),
-      head("share", "Share", "number"), head("flows", "Connections", "number"), head("losses", "No backup", "number"),
+      element("th", { scope: "col", class: "unsorted" }, "Version"), element("th", { scope: "col", class: "number unsorted" }, "Uptime"),
+      head("share", "Share", "number"), head("flows", "Active", "number"), head("losses", "No backup", "number"),
       hasActions && element("th", { scope: "col" }, element("span", { class: "visually-hidden" }, "Actions")))),
     element("tbody", {}, ...shown.flatMap((row) => memberRow(row, hasActions))),
   )];
@@ -135,12 +143,14 @@ function memberRow(row, hasActions) {
       element("span", { class: `address ${nowrapClass(row.address)}` }, row.address)),
     element("td", { class: "site", "data-name": "Site" }, row.site || "-"),
     element("td", { class: "state-cell" }, badge(row.state)),
+    element("td", { class: "version", "data-name": "Version" }, row.version || "-"),
+    element("td", { class: "number", "data-name": "Uptime" }, row.uptime_ms === null ? "-" : roughDuration(row.uptime_ms)),
     share,
-    cell("Connections", row.flows),
+    cell("Active", row.flows),
     cell("No backup", row.losses),
     hasActions && (member === null ? element("td", { class: "controls" })
       : controls(`member ${row.id}`, { "data-member": String(row.id) }, [...verbs(member), ...(row.isLocal ? [/** @type {const} */ ("leave")] : [])])),
   );
   const answers = row.answers.length > 0 ? `answers ${protocol} for ${abbreviate(row.answers)}` : "";
-  return [shown, ...notes(String(row.id), hasActions ? 7 : 6, member?.overridden ?? null, answers)];
+  return [shown, ...notes(String(row.id), hasActions ? 9 : 8, member?.overridden ?? null, answers)];
 }

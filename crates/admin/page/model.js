@@ -1,6 +1,6 @@
 // Derives figures and status text from API responses. Does not use the DOM.
 
-import { counted, exactDuration, roughDuration } from "./units.js";
+import { counted, exactDuration, roughDuration, timeOfDay } from "./units.js";
 
 /**
  * @typedef {import('./api').Members} Members
@@ -9,6 +9,8 @@ import { counted, exactDuration, roughDuration } from "./units.js";
  * @typedef {import('./api').ServiceStatus} ServiceStatus
  * @typedef {import('./api').BackendStatus} BackendStatus
  * @typedef {import('./api').Traffic} Traffic
+ * @typedef {import('./api').Usage} Usage
+ * @typedef {import('./api').Overview} Overview
  * @typedef {import('./api').Override} Override
  * @typedef {import('./api').Actions} Actions
  * @typedef {import('./api').Health} Health
@@ -23,7 +25,7 @@ import { counted, exactDuration, roughDuration } from "./units.js";
  * @typedef {object} Snapshot
  * @property {Members} members
  * @property {Services} services
- * @property {Health} health
+ * @property {Overview} status
  * @property {Change[]} changes
  * @property {Actions} actions whether this listener accepts actions
  * @property {string} metrics the text of `/metrics`
@@ -116,18 +118,27 @@ export function memberState(member, members) {
 }
 
 /**
- * Summarises a backend's state, with the reason if it is down.
+ * Summarises a backend's state, with the time since when it is down.
  * @param {BackendStatus} backend
  * @returns {{ tone: Tone, text: string }}
  */
 export function backendState(backend) {
   const drained = backend.drain || backend.weight === 0;
   if (backend.health === "unhealthy") {
-    const why = backend.reason ?? "no check has passed yet";
-    return { tone: drained ? "warn" : "bad", text: `${drained ? "drained, " : ""}down: ${why}` };
+    const since = backend.down_since_ms ? ` since ${timeOfDay(new Date(backend.down_since_ms), new Date())}` : "";
+    return { tone: drained ? "warn" : "bad", text: `${drained ? "drained, " : ""}down${since}` };
   }
   if (drained) return { tone: "idle", text: backend.overridden ? `drained by ${backend.overridden.author}` : "drained" };
+  if (backend.health === "unknown") return { tone: "good", text: "not checked yet" };
   return { tone: "good", text: backend.health === "healthy" ? "healthy" : "not checked" };
+}
+
+/**
+ * Returns why a backend is down, or an empty string if it is not.
+ * @param {BackendStatus} backend
+ */
+export function downReason(backend) {
+  return backend.health === "unhealthy" ? backend.reason ?? "no check has passed yet" : "";
 }
 
 /**

@@ -31,7 +31,7 @@ export function serviceList({ services, actions }, filter) {
     const good = service.backends.filter((backend) => model.backendState(backend).tone === "good");
     const folded = good.length > HEALTHY_SHOWN ? good : [];
     const open = service.backends.filter((backend) => !folded.includes(backend));
-    const flows = folded.reduce((sum, backend) => sum + backend.flows, 0);
+    const flows = folded.reduce((sum, backend) => sum + (backend.usage?.active ?? 0), 0);
     return element(
       "article",
       { key: service.name, class: `service ${state.tone}` },
@@ -39,22 +39,26 @@ export function serviceList({ services, actions }, filter) {
       element("p", {}, `${service.protocol} ${model.socket(service.address, service.port)} via ${service.method}`),
       element("p", {}, badge(state)),
       ...model.advertisements(service).map((way) => element("p", {}, badge(way))),
-      (open.length > 0 || service.traffic !== null) && backendTable(service, open, true, actions.taken),
+      (open.length > 0 || service.usage !== undefined) && backendTable(service, open, true, actions.taken),
       folded.length > 0 && element("details", {},
-        element("summary", {}, `${folded.length} healthy backends with ${counted(flows, "connection")}`), backendTable(service, folded, false, actions.taken)),
+        element("summary", {}, `${folded.length} healthy backends with ${counted(flows, "active connection")}`), backendTable(service, folded, false, actions.taken)),
     );
   });
 }
 
-/** The title and the `Traffic` field of each rate column. */
+/** The title and the `Rates` field of each rate column. */
 const RATES = /** @type {const} */ ([["New/s", "connections_per_second"], ["Packets/s", "packets_per_second"], ["Bytes/s", "bytes_per_second"]]);
 
-/** @param {model.Traffic | null} traffic */
-function rateCells(traffic) {
-  return RATES.map(([name, field]) => {
-    const [digits, letter] = traffic === null ? ["-", ""] : short(traffic[field]);
+/**
+ * Renders the cluster's connections and rates.
+ * @param {model.Usage | undefined} usage
+ */
+function usageCells(usage) {
+  const rates = RATES.map(([name, field]) => {
+    const [digits, letter] = usage ? short(usage.rates[field]) : ["-", ""];
     return element("td", { class: "number rate", "data-name": name }, digits, element("span", { class: "letter" }, letter));
   });
+  return [cell("Active", usage?.active ?? null), cell("Closing", usage?.closing ?? null), ...rates];
 }
 
 /**
@@ -64,14 +68,11 @@ function rateCells(traffic) {
  * @param {boolean} hasActions whether to show action buttons
  */
 function backendTable(service, backends, showTotals, hasActions) {
-  const total = service.traffic;
-  const counts = total !== null || backends.some((backend) => backend.traffic !== null);
-  const titles = [["Backend", ""], ["State", ""], ["Weight", "number"], ["Connections", "number"], ...(counts ? RATES.map(([name]) => [name, "number rate"]) : [])];
+  const titles = [["Backend", ""], ["State", ""], ["Weight", "number"], ["Active", "number"], ["Closing", "number"], ...RATES.map(([name]) => [name, "number rate"])];
   const columns = titles.length + (hasActions ? 1 : 0);
-  const flows = service.backends.reduce((sum, backend) => sum + backend.flows, 0);
   return element(
     "table",
-    { "aria-label": `Backends of ${service.name}`, class: (hasActions || counts) && "full" },
+    { "aria-label": `Backends of ${service.name}`, class: "full" },
     element("thead", {}, element("tr", {}, ...titles.map(([title = "", kind = ""]) => element("th", { scope: "col", class: kind }, title)),
       hasActions && element("th", { scope: "col" }, element("span", { class: "visually-hidden" }, "Actions")))),
     element("tbody", {}, ...backends.flatMap((backend) => [
@@ -81,13 +82,12 @@ function backendTable(service, backends, showTotals, hasActions) {
         element("th", { scope: "row", class: nowrapClass(backend.address) }, backend.address),
         element("td", { class: "state-cell" }, badge(model.backendState(backend))),
         cell("Weight", backend.weight),
-        cell("Connections", backend.flows),
-        ...(counts ? rateCells(backend.traffic) : []),
+        ...usageCells(backend.usage),
         hasActions && controls(`${backend.address} of ${service.name}`, { "data-service": service.name, "data-backend": backend.address }, verbs(backend)),
       ),
-      ...notes(backend.address, columns, backend.overridden),
+      ...notes(backend.address, columns, backend.overridden, model.downReason(backend)),
     ])),
-    showTotals && total !== null && element("tfoot", {}, element("tr", {}, element("th", { scope: "row" }, "Total"), element("td", { class: "state-cell" }), element("td", {}),
-      cell("Connections", flows), ...rateCells(total), hasActions && element("td", {}))),
+    showTotals && service.usage !== undefined && element("tfoot", {}, element("tr", {}, element("th", { scope: "row" }, "Total"), element("td", { class: "state-cell" }), element("td", {}),
+      ...usageCells(service.usage), hasActions && element("td", {}))),
   );
 }

@@ -22,7 +22,8 @@ export function roughDuration(ms) {
   const seconds = Math.round(ms / 1000);
   if (seconds < 100) return `${seconds} s`;
   if (seconds < 5400) return `${Math.round(seconds / 60)} min`;
-  return `${Math.round(seconds / 3600)} h`;
+  if (seconds < 2 * 86_400) return `${Math.round(seconds / 3600)} h`;
+  return `${Math.round(seconds / 86_400)} days`;
 }
 
 /**

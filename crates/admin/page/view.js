@@ -16,7 +16,7 @@ import { timeOfDay, counted, number } from "./units.js";
  * @param {Snapshot} snapshot
  * @returns {Tree[]}
  */
-export function summary({ members, services, health }) {
+export function summary({ members, services, status: { health } }) {
   const suspects = members.members.filter((member) => member.liveness !== "alive");
   const lost = model.lost(members);
   const trouble = [
@@ -52,12 +52,19 @@ function tile(title, value, detail, tone) {
 }
 
 /**
- * Renders the member's warnings and the reasons why it is not ready.
+ * Renders the member's warnings, the reasons why it is not ready, and problems with its last reload.
  * @param {Snapshot} snapshot
  * @returns {Tree[]}
  */
-export function warnings({ members, health }) {
+export function warnings({ members, status: { health, coverage, last_reload } }) {
   const sentences = new Set([...(health.ready ? [] : health.reasons), ...members.warnings, ...health.notes]);
+  // Counts are briefly approximate during every membership change, which needs no warning.
+  if (coverage !== null && coverage.missing.length > 0) coverage.warnings.forEach((warning) => sentences.add(warning));
+  if (last_reload !== null) {
+    const reload = `the reload at ${timeOfDay(new Date(last_reload.at_ms), new Date())}`;
+    if (!last_reload.applied) sentences.add(`${reload} was refused: ${abbreviate(last_reload.errors)}`);
+    if (last_reload.needs_restart.length > 0) sentences.add(`${reload} changed settings that need a restart: ${last_reload.needs_restart.join(", ")}`);
+  }
   if (sentences.size === 0) return [];
   return [element("ul", {}, ...[...sentences].map((sentence) => element("li", {}, sentence)))];
 }

@@ -1,4 +1,4 @@
-//! The routes for operator actions: drain, undrain, weight and leave.
+//! The routes for operator actions: drain, undrain, weight, leave and reload.
 //!
 //! Only the daemon's Unix socket accepts actions ([`AccessLevel::ReadWrite`]). On other listeners these routes refuse, and name
 //! that socket.
@@ -12,58 +12,13 @@ use axum::routing::{MethodRouter, get, post};
 use axum::{Extension, Json, Router, middleware};
 use serde::de::DeserializeOwned;
 
+use crate::access::AccessLevel;
 use crate::orders::{Actions, Done, LeaveOrder, Order};
 use crate::origin::own_page_only;
+use crate::overview::Reload;
 use crate::problem::{ApiError, Problem};
-use crate::source::AdminSource;
+use crate::source::{Action, AdminSource, Refusal};
 use crate::types::ErrorBody;
-
-/// The rights of a listener's clients.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum AccessLevel {
-    /// Clients can read the status, and actions are refused.
-    ReadOnly {
-        /// The Unix socket that accepts actions, if there is one.
-        socket: Option<String>,
-    },
-    /// Clients can read the status and perform actions. This is for the Unix socket, whose file permissions restrict
-    /// access.
-    ReadWrite,
-}
-
-impl AccessLevel {
-    fn to_response(&self) -> Actions {
-        match self {
-            Self::ReadOnly { socket } => Actions { taken: false, socket: socket.clone() },
-            Self::ReadWrite => Actions { taken: true, socket: None },
-        }
-    }
-}
-
-/// An action that an operator requests.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Action {
-    /// Stop sending new connections to a backend, or move all connections off a member.
-    Drain(Order),
-    /// Clear a drain or weight override, so that the configuration files apply again.
-    Undrain(Order),
-    /// Override a weight.
-    Weight(Order),
-    /// Leave the cluster, and then exit.
-    Leave(LeaveOrder),
-}
-
-/// The reason why an action was refused. Nothing has changed.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Refusal {
-    /// The request is invalid. Holds the offending field and a message.
-    Invalid(&'static str, String),
-    /// The backend, service or member does not exist. Holds the offending field and a message that lists the valid
-    /// values.
-    Unknown(&'static str, String),
-    /// The action is unsafe, or impossible in the current state.
-    Conflict(String),
-}
 
 impl From<Refusal> for ApiError {
     fn from(refusal: Refusal) -> Self {
@@ -83,6 +38,7 @@ pub(crate) fn routes<S: AdminSource>(access: &AccessLevel) -> Router<Arc<S>> {
         ("/v1/undrain", post(undrain::<S>)),
         ("/v1/weight", post(weight::<S>)),
         ("/v1/leave", post(leave::<S>)),
+        ("/v1/reload", post(reload::<S>)),
     ];
     let status_route = Router::new().route("/v1/actions", get(taken).layer(Extension(access.to_response())));
     actions.into_iter().fold(status_route, |router, (path, action)| {
@@ -213,4 +169,23 @@ pub(crate) async fn leave<S: AdminSource>(
     body: Bytes,
 ) -> Result<Json<Done>, ApiError> {
     Ok(Json(source.act(Action::Leave(read(&body)?)).await?))
+}
+
+/// Makes the member read its configuration file again, as SIGHUP does, and reports the result.
+#[utoipa::path(
+    post,
+    tag = "actions",
+    path = "/v1/reload",
+    responses(
+        (status = 200, description = "The file is in force, except for the settings in `needs_restart`", body = Reload),
+        (status = 403, description = "The listener is read-only, or the request is cross-origin", body = Problem),
+        (status = 409, description = "The member is shutting down", body = Problem),
+        (status = 422, description = "The reload was refused for the reasons in `errors`; nothing was changed", body = Reload),
+    )
+)]
+pub(crate) async fn reload<S: AdminSource>(
+    State(source): State<Arc<S>>,
+) -> Result<(StatusCode, Json<Reload>), ApiError> {
+    let reload = source.reload().await?;
+    Ok((if reload.applied { StatusCode::OK } else { StatusCode::UNPROCESSABLE_ENTITY }, Json(reload)))
 }

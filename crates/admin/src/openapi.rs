@@ -14,6 +14,7 @@ use crate::{actions, routes};
         description = "The admin API of a Phalanx member: the status of the member and its cluster, and operator actions. Actions are accepted only on the member's Unix socket."
     ),
     paths(
+        routes::status,
         routes::members,
         routes::services,
         routes::changes,
@@ -24,7 +25,8 @@ use crate::{actions, routes};
         actions::drain,
         actions::undrain,
         actions::weight,
-        actions::leave
+        actions::leave,
+        actions::reload
     )
 )]
 pub(crate) struct Description;
@@ -70,7 +72,7 @@ fn name_formats(schema: &mut RefOr<Schema>) {
 mod tests {
     use serde_json::Value;
 
-    use crate::actions::AccessLevel;
+    use crate::AccessLevel;
     use crate::tests::{ask, order};
 
     /// Action requests, some of which succeed and some of which are refused.
@@ -80,6 +82,7 @@ mod tests {
         ("/v1/weight", "{\"member\": \"x\"}"),
         ("/v1/leave", "{\"force\": true, \"wait\": true}"),
         ("/v1/leave", ""),
+        ("/v1/reload", ""),
     ];
 
     /// Adds to `found` the path of everything in `value` that does not match the schema.
@@ -175,6 +178,7 @@ mod tests {
         );
         let mut found = Vec::new();
         for (path, query) in [
+            ("/v1/status", "?wait=true"),
             ("/v1/members", ""),
             ("/v1/services", ""),
             ("/v1/changes", ""),

@@ -26,6 +26,7 @@ pub(crate) const FILES: &[File] = &[
     File { path: "/page/actions.js", kind: SCRIPT, text: include_str!("../page/actions.js") },
     File { path: "/page/table.js", kind: SCRIPT, text: include_str!("../page/table.js") },
     File { path: "/page/services.js", kind: SCRIPT, text: include_str!("../page/services.js") },
+    File { path: "/page/traffic.js", kind: SCRIPT, text: include_str!("../page/traffic.js") },
     File { path: "/page/units.js", kind: SCRIPT, text: include_str!("../page/units.js") },
     File { path: "/page/view.js", kind: SCRIPT, text: include_str!("../page/view.js") },
     File { path: "/page/model.js", kind: SCRIPT, text: include_str!("../page/model.js") },

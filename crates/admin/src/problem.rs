@@ -1,14 +1,13 @@
 //! Error responses.
 
 use axum::extract::Request;
-use axum::http::{HeaderValue, StatusCode, header};
+use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 use axum::{Extension, Json};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use crate::routes::accepts;
 use crate::types::ErrorBody;
 
 /// An error as RFC 9457 problem details, plus the fields of version 0.1.
@@ -65,4 +64,14 @@ pub(crate) async fn negotiate_problem_type(request: Request, next: Next) -> Resp
 pub(crate) fn with_problem_type(mut answer: Response) -> Response {
     answer.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static(PROBLEM));
     answer
+}
+
+/// Returns the values of a request's `Accept` headers.
+pub(crate) fn accepted(headers: &HeaderMap) -> impl Iterator<Item = &str> {
+    headers.get_all(header::ACCEPT).iter().filter_map(|value| value.to_str().ok())
+}
+
+/// Returns true if a request's `Accept` headers list this media type explicitly.
+pub(crate) fn accepts(headers: &HeaderMap, kind: &str) -> bool {
+    accepted(headers).flat_map(|value| value.split([',', ';'])).any(|named| named.trim() == kind)
 }

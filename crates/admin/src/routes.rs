@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use axum::extract::rejection::QueryRejection;
-use axum::extract::{Query, State};
+use axum::extract::{Query, RawQuery, State};
 use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
 use axum::middleware;
 use axum::response::{IntoResponse as _, Response};
@@ -13,12 +13,14 @@ use axum::routing::get;
 use axum::{Json, Router};
 use utoipa::OpenApi as _;
 
-use crate::actions::{self, AccessLevel};
+use crate::access::AccessLevel;
+use crate::actions;
 use crate::metrics::{self, Format};
 use crate::openapi::Description;
+use crate::overview::Overview;
 use crate::page;
-use crate::problem::{ApiError, Problem, negotiate_problem_type};
-use crate::source::{AdminSource, FlowQuery};
+use crate::problem::{ApiError, Problem, accepted, accepts, negotiate_problem_type};
+use crate::source::{AdminSource, FlowQuery, Freshness};
 use crate::types::{Changes, ErrorBody, Explain, Health, Members, Services};
 
 /// Returns the admin API for `source`, on a listener with the rights in `access`.
@@ -29,6 +31,7 @@ pub fn router<S: AdminSource>(source: Arc<S>, access: &AccessLevel) -> Router {
     Router::new()
         .route("/", get(index))
         .merge(page)
+        .route("/v1/status", get(status::<S>))
         .route("/v1/members", get(members::<S>))
         .route("/v1/services", get(services::<S>))
         .route("/v1/changes", get(changes::<S>))
@@ -43,16 +46,6 @@ pub fn router<S: AdminSource>(source: Arc<S>, access: &AccessLevel) -> Router {
         .with_state(source)
 }
 
-/// Returns the values of a request's `Accept` headers.
-fn accepted(headers: &HeaderMap) -> impl Iterator<Item = &str> {
-    headers.get_all(header::ACCEPT).iter().filter_map(|value| value.to_str().ok())
-}
-
-/// Returns true if a request's `Accept` headers list this media type explicitly.
-pub(crate) fn accepts(headers: &HeaderMap, kind: &str) -> bool {
-    accepted(headers).flat_map(|value| value.split([',', ';'])).any(|named| named.trim() == kind)
-}
-
 /// Lists the members as this member sees them.
 #[utoipa::path(get, tag = "member", path = "/v1/members", responses((status = 200, description = "The members", body = Members)))]
 pub(crate) async fn members<S: AdminSource>(State(source): State<Arc<S>>) -> Json<Members> {
@@ -60,9 +53,36 @@ pub(crate) async fn members<S: AdminSource>(State(source): State<Arc<S>>) -> Jso
 }
 
 /// Lists the services and their backends.
-#[utoipa::path(get, tag = "member", path = "/v1/services", responses((status = 200, description = "The services", body = Services)))]
-pub(crate) async fn services<S: AdminSource>(State(source): State<Arc<S>>) -> Json<Services> {
-    Json(source.services().await)
+#[utoipa::path(
+    get,
+    tag = "member",
+    path = "/v1/services",
+    params(("wait" = Option<bool>, Query, description = "Wait for every member's current counts, which can take seconds")),
+    responses((status = 200, description = "The services", body = Services))
+)]
+pub(crate) async fn services<S: AdminSource>(
+    State(source): State<Arc<S>>,
+    query: RawQuery,
+) -> Json<Services> {
+    Json(source.services(freshness(&query)).await)
+}
+
+/// Summarises the member and its cluster: readiness, members, VIPs, unhealthy backends, overrides and the last reload.
+#[utoipa::path(
+    get,
+    tag = "member",
+    path = "/v1/status",
+    params(("wait" = Option<bool>, Query, description = "Wait for every member's current counts, which can take seconds")),
+    responses((status = 200, description = "The overview, also if the member is not ready", body = Overview))
+)]
+pub(crate) async fn status<S: AdminSource>(State(source): State<Arc<S>>, query: RawQuery) -> Json<Overview> {
+    Json(source.overview(freshness(&query)).await)
+}
+
+/// Reads the `wait` parameter. Others are ignored, as earlier versions did.
+fn freshness(RawQuery(query): &RawQuery) -> Freshness {
+    let waits = query.iter().flat_map(|query| query.split('&')).any(|parameter| parameter == "wait=true");
+    if waits { Freshness::Current } else { Freshness::Recent }
 }
 
 /// Lists the latest changes that this member noticed, oldest first.
@@ -144,13 +164,12 @@ async fn index(headers: HeaderMap) -> Response {
 }
 
 async fn no_route() -> ApiError {
-    let error = "no such route: GET /v1/members, /v1/services, /v1/changes, /v1/explain, /healthz, /metrics, /v1/actions or /openapi.json, or open / in a browser; for actions, POST to /v1/drain, /v1/undrain, /v1/weight or /v1/leave";
+    let error = "no such route: GET /v1/status, /v1/members, /v1/services, /v1/changes, /v1/explain, /healthz, /metrics, /v1/actions or /openapi.json, or open / in a browser; for actions, POST to /v1/drain, /v1/undrain, /v1/weight, /v1/leave or /v1/reload";
     ApiError(StatusCode::NOT_FOUND, ErrorBody { error: error.into(), parameter: None })
 }
 
 async fn no_method() -> ApiError {
-    let error =
-        "this route accepts only GET: to change settings, edit the configuration file and send SIGHUP";
+    let error = "this route accepts only GET: to change settings, edit the configuration file and run `phalanx reload`";
     ApiError(StatusCode::METHOD_NOT_ALLOWED, ErrorBody { error: error.into(), parameter: None })
 }
 

@@ -4,10 +4,44 @@ use std::future::Future;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use crate::actions::{Action, Refusal};
 use crate::metrics::Sample;
-use crate::orders::Done;
+use crate::orders::{Done, LeaveOrder, Order};
+use crate::overview::{Overview, Reload};
 use crate::types::{Changes, Explain, Health, Members, Services};
+
+/// An action that an operator requests.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Action {
+    /// Stop sending new connections to a backend, or move all connections off a member.
+    Drain(Order),
+    /// Clear a drain or weight override, so that the configuration files apply again.
+    Undrain(Order),
+    /// Override a weight.
+    Weight(Order),
+    /// Leave the cluster, and then exit.
+    Leave(LeaveOrder),
+}
+
+/// The reason why an action was refused. Nothing has changed.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Refusal {
+    /// The request is invalid. Holds the offending field and a message.
+    Invalid(&'static str, String),
+    /// The backend, service or member does not exist. Holds the offending field and a message that lists the valid
+    /// values.
+    Unknown(&'static str, String),
+    /// The action is unsafe, or impossible in the current state.
+    Conflict(String),
+}
+
+/// How long a request waits for the other members' counts.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Freshness {
+    /// Only briefly. If a member is slow, the response has earlier cluster-wide figures, or none.
+    Recent,
+    /// Until every member has replied or timed out, which can take seconds.
+    Current,
+}
 
 /// The flow in an explain request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -35,7 +69,11 @@ pub trait AdminSource: Send + Sync + 'static {
     /// Returns the members in this member's view, sorted by id.
     fn members(self: Arc<Self>) -> impl Future<Output = Members> + Send;
     /// Returns the services, in configuration order.
-    fn services(self: Arc<Self>) -> impl Future<Output = Services> + Send;
+    fn services(self: Arc<Self>, freshness: Freshness) -> impl Future<Output = Services> + Send;
+    /// Returns an overview of the member and its cluster.
+    fn overview(self: Arc<Self>, freshness: Freshness) -> impl Future<Output = Overview> + Send;
+    /// Reloads the configuration file, and returns the result, also if the file was refused.
+    fn reload(self: Arc<Self>) -> impl Future<Output = Result<Reload, Refusal>> + Send;
     /// Returns the latest changes, oldest first, without blocking.
     fn changes(&self) -> Changes;
     /// Explains a flow. It may query peers for their records, but must finish within a few seconds.

@@ -11,7 +11,71 @@ pub(crate) struct Fake {
     pub(crate) ready: bool,
 }
 
+fn usage() -> Usage {
+    Usage { active: 5, closing: 81, ..Usage::default() }
+}
+
+fn refused_reload() -> Reload {
+    Reload {
+        applied: false,
+        file: "phalanx.toml".into(),
+        at_ms: 240_000,
+        trigger: ReloadTrigger::Signal,
+        errors: vec!["phalanx.toml:7: member.wieght: unknown field".into()],
+        warnings: Vec::new(),
+        needs_restart: Vec::new(),
+    }
+}
+
 impl AdminSource for Fake {
+    async fn overview(self: Arc<Self>, _: Freshness) -> Overview {
+        let (version, uptime_ms) = ("0.3.0".to_owned(), 93_784_000);
+        Overview {
+            cluster: "lab".into(),
+            local: 1,
+            version: version.clone(),
+            forwarder: "xdp".into(),
+            uptime_ms,
+            health: self.health(),
+            warnings: Vec::new(),
+            members: vec![MemberOverview {
+                id: 1,
+                address: "10.0.1.11".parse().unwrap(),
+                state: "active".into(),
+                liveness: "alive".into(),
+                weight: 100,
+                version,
+                uptime_ms: Some(uptime_ms),
+                usage: Some(usage()),
+            }],
+            lost: vec![LostMember { id: 2, address: None, lost_ms: 5000 }],
+            vips: vec![VipStatus {
+                address: "192.0.2.1".parse().unwrap(),
+                answered_by: Some(1),
+                routed_by: vec![1, 3],
+                advertised: true,
+                reason: None,
+            }],
+            services: 1,
+            backends: 1,
+            unhealthy: vec![UnhealthyBackend {
+                service: "web".into(),
+                address: "10.0.2.21".parse().unwrap(),
+                reason: Some("status 503 instead of 200".into()),
+                down_since_ms: Some(1000),
+            }],
+            overrides: Vec::new(),
+            last_reload: Some(refused_reload()),
+            usage: Some(usage()),
+            coverage: Some(Coverage::default()),
+            history: vec![Rates::default()],
+        }
+    }
+
+    async fn reload(self: Arc<Self>) -> Result<Reload, Refusal> {
+        Ok(refused_reload())
+    }
+
     async fn members(self: Arc<Self>) -> Members {
         Members {
             cluster: "lab".into(),
@@ -46,7 +110,8 @@ impl AdminSource for Fake {
         }
     }
 
-    async fn services(self: Arc<Self>) -> Services {
+    async fn services(self: Arc<Self>, freshness: Freshness) -> Services {
+        let warnings = vec!["member 2 did not report its counts".to_owned()];
         Services {
             vips: vec![VipStatus {
                 address: "192.0.2.1".parse().unwrap(),
@@ -55,6 +120,7 @@ impl AdminSource for Fake {
                 advertised: false,
                 reason: Some("not ready".into()),
             }],
+            coverage: (freshness == Freshness::Current).then(|| Coverage { warnings, ..Coverage::default() }),
             services: vec![ServiceStatus {
                 name: "web".into(),
                 address: "192.0.2.1".parse().unwrap(),
@@ -65,6 +131,7 @@ impl AdminSource for Fake {
                 announcement: Some(Announcement { announced: false, reason: Some("not ready".into()) }),
                 answered_by: Some(1),
                 traffic: None,
+                usage: Some(usage()),
                 backends: vec![BackendStatus {
                     address: "10.0.2.21".parse().unwrap(),
                     weight: 100,
@@ -73,6 +140,7 @@ impl AdminSource for Fake {
                     reason: Some("status 503 instead of 200".into()),
                     down_since_ms: Some(1_700_000_000_000),
                     flows: 7,
+                    usage: Some(usage()),
                     traffic: Some(Traffic {
                         packets: 3,
                         bytes: 3000,
@@ -194,7 +262,9 @@ async fn refused(uri: &str) -> ErrorBody {
 async fn responses_round_trip_through_json() {
     let source = Arc::new(Fake { ready: true });
     assert_eq!(get::<Members>("/v1/members").await, Arc::clone(&source).members().await);
-    assert_eq!(get::<Services>("/v1/services").await, Arc::clone(&source).services().await);
+    assert_eq!(get::<Services>("/v1/services").await, Arc::clone(&source).services(Freshness::Recent).await);
+    assert!(get::<Services>("/v1/services?x&wait=true").await.coverage.is_some());
+    assert_eq!(get::<Overview>("/v1/status").await, Arc::clone(&source).overview(Freshness::Recent).await);
     assert_eq!(get::<Changes>("/v1/changes").await, source.changes());
     assert_eq!(get::<Health>("/healthz").await, source.health());
 }
@@ -273,6 +343,14 @@ async fn only_unix_socket_accepts_actions() {
         answer(router(Arc::new(Fake { ready: true }), &AccessLevel::ReadWrite), request).await.0,
         StatusCode::OK
     );
+}
+
+#[tokio::test]
+async fn reload_needs_the_socket_and_reports_a_refusal() {
+    assert_eq!(order(&read_only(), "/v1/reload", "").await.0, StatusCode::FORBIDDEN);
+    let (status, reply) = order(&AccessLevel::ReadWrite, "/v1/reload", "").await;
+    assert_eq!(status, StatusCode::UNPROCESSABLE_ENTITY);
+    assert_eq!(serde_json::from_str::<Reload>(&reply).unwrap(), refused_reload());
 }
 
 #[tokio::test]

@@ -136,6 +136,9 @@ pub struct Announcement {
 /// The response of `/v1/services`.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct Services {
+    /// How current and complete the `usage` figures are. Absent if they have not been counted yet.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub coverage: Option<Coverage>,
     /// The services, in configuration order.
     pub services: Vec<ServiceStatus>,
     /// The VIPs of the services, sorted by address.
@@ -184,6 +187,9 @@ pub struct ServiceStatus {
     /// The traffic that this member forwarded to the service's backends, including removed ones.
     #[serde(default)]
     pub traffic: Option<Traffic>,
+    /// The connections and rates of the service in the whole cluster.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub usage: Option<Usage>,
     /// The configured backends in configuration order, followed by removed backends that still have flows.
     pub backends: Vec<BackendStatus>,
 }
@@ -227,6 +233,9 @@ pub struct BackendStatus {
     pub down_since_ms: Option<u64>,
     /// The number of flows to the backend in this member's flow table.
     pub flows: u64,
+    /// The connections and rates of the backend in the whole cluster.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub usage: Option<Usage>,
     /// The service's traffic that this member forwarded to the backend.
     #[serde(default)]
     pub traffic: Option<Traffic>,
@@ -388,4 +397,42 @@ pub struct ErrorBody {
     /// The offending parameter, if there is one.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub parameter: Option<String>,
+}
+
+/// Connections and rates. Each connection is counted once, although several members have its record.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct Usage {
+    /// TCP connections that are established or being established, and UDP flows that have not expired.
+    pub active: u64,
+    /// TCP connections that the client has closed or reset, and whose records linger.
+    pub closing: u64,
+    /// Those of the closing connections that carried a packet in the last 2 s, such as a download that continues after
+    /// the client's FIN.
+    pub finishing: u64,
+    /// The rates over the last few seconds.
+    pub rates: Rates,
+}
+
+/// Rates of the traffic from clients to backends.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct Rates {
+    /// New connections per second.
+    pub connections_per_second: f64,
+    /// Packets per second.
+    pub packets_per_second: f64,
+    /// Bytes per second.
+    pub bytes_per_second: f64,
+}
+
+/// How current and complete the cluster-wide figures are.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct Coverage {
+    /// The age of the oldest count that the figures include.
+    pub age_ms: u64,
+    /// False if connections may be uncounted: none of their holders could be asked, or they are moving between members.
+    pub complete: bool,
+    /// The members that could not be asked. Their backups count their connections, and their traffic is not included.
+    pub missing: Vec<u32>,
+    /// What the figures lack and why, one sentence each.
+    pub warnings: Vec<String>,
 }

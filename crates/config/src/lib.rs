@@ -26,6 +26,7 @@ mod http_check;
 pub mod keys;
 pub mod log_levels;
 mod reader;
+mod restart;
 mod server_name;
 mod service;
 mod settings;

@@ -1,4 +1,5 @@
-//! `phalanx drain`, `undrain`, `weight` and `leave`: commands that the local daemon receives over its Unix socket.
+//! `phalanx drain`, `undrain`, `weight`, `leave` and `reload`: commands that the local daemon receives over its Unix
+//! socket.
 
 use std::io::ErrorKind;
 use std::net::Ipv4Addr;
@@ -7,12 +8,17 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::{Context as _, anyhow, bail};
-use phalanx_admin::{Done, ErrorBody, Health, LeaveOrder, Order};
+use phalanx_admin::{Done, ErrorBody, Health, LeaveOrder, Order, Reload, text};
 use serde::Serialize;
+use serde::de::DeserializeOwned;
 
-use crate::output::{print, print_error};
+use self::process::DaemonProcess;
+use crate::output::{EXIT_USAGE, print, print_error};
 use phalanx_config::{ADMIN_SOCKET, shown};
 use phalanx_health::http;
+
+mod drain_wait;
+mod process;
 
 /// The daemon applies an action and notifies all members within this time.
 const TIMEOUT: Duration = Duration::from_secs(10);
@@ -21,7 +27,10 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 /// expires first.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(3600);
 
-/// How often `leave --wait` polls the daemon for progress.
+/// The timeout of `reload`. Building the XDP tables of a thousand services takes many seconds.
+const RELOAD_TIMEOUT: Duration = Duration::from_secs(120);
+
+/// How often `--wait` polls the daemon for progress.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Options that select the daemon and the output format.
@@ -76,6 +85,9 @@ pub struct Drain {
     /// Reset the backend's remaining connections after this time, for example 30m.
     #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration)]
     pub deadline: Option<Duration>,
+    /// Show the progress, and return when no connection is active in the whole cluster or the deadline has passed.
+    #[arg(long)]
+    pub wait: bool,
     /// The expiry, `--force` and the daemon's socket.
     #[command(flatten)]
     pub bounds: Bounds,
@@ -121,9 +133,38 @@ pub struct Bounds {
 }
 
 /// Drains a backend or a member on the whole cluster.
-pub(crate) fn drain(Drain { subject, deadline, bounds }: Drain) -> anyhow::Result<ExitCode> {
+pub(crate) fn drain(Drain { subject, deadline, wait, bounds }: Drain) -> anyhow::Result<ExitCode> {
     let order = Order { deadline_ms: deadline.map(millis), ..bounds.order(subject) };
-    set("/v1/drain", &order, &bounds.daemon)
+    if !wait {
+        return set("/v1/drain", &order, &bounds.daemon);
+    }
+    let Daemon { socket, json } = &bounds.daemon;
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    let begun = runtime.block_on(post(socket, "/v1/drain", &order, TIMEOUT))?;
+    if !json {
+        print_result(&begun, false)?;
+    }
+    let done = runtime.block_on(drain_wait::wait(socket, &order))?;
+    print_result(&Done { done, warnings: if *json { begun.warnings } else { Vec::new() }, ..begun }, *json)
+}
+
+/// Makes the local daemon reload its configuration file.
+pub(crate) fn reload(Daemon { socket, json }: &Daemon) -> anyhow::Result<ExitCode> {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    let result: Reload = runtime.block_on(request(socket, "/v1/reload", Some(Vec::new()), RELOAD_TIMEOUT))?;
+    let (summary, details) = text::reload(&result);
+    let printed = if *json {
+        print(&format!("{}\n", serde_json::to_string_pretty(&result)?))
+    } else {
+        details.iter().for_each(|line| print_error(line));
+        if result.applied {
+            print(&format!("{summary}\n"))
+        } else {
+            print_error(&format!("phalanx: {summary}"));
+            ExitCode::from(EXIT_USAGE)
+        }
+    };
+    Ok(if result.applied { printed } else { ExitCode::from(EXIT_USAGE) })
 }
 
 /// Clears an override, so that the configuration files apply again.
@@ -154,7 +195,8 @@ fn set(path: &str, order: &Order, daemon: &Daemon) -> anyhow::Result<ExitCode> {
 /// The arguments of `phalanx leave`.
 #[derive(Clone, Debug, clap::Args)]
 pub struct Leave {
-    /// Wait until the member has left, and report how many connections broke. The exit status is 1 if any did.
+    /// Wait until the daemon has exited and released its ports, and report how many connections broke. The exit status
+    /// is 1 if any did.
     #[arg(long)]
     pub wait: bool,
     /// Leave even if no other member can take over the connections.
@@ -170,6 +212,7 @@ pub(crate) fn leave(leave: &Leave) -> anyhow::Result<ExitCode> {
     let Leave { wait, force, daemon } = leave;
     let order = LeaveOrder { wait: *wait, force: *force };
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    let process = wait.then(|| runtime.block_on(DaemonProcess::of(&daemon.socket)));
     let done = runtime.block_on(async {
         let order = post(&daemon.socket, "/v1/leave", &order, if *wait { LEAVE_TIMEOUT } else { TIMEOUT });
         if !wait {
@@ -181,6 +224,11 @@ pub(crate) fn leave(leave: &Leave) -> anyhow::Result<ExitCode> {
         }
     })?;
     let printed = print_result(&done, daemon.json)?;
+    if process.is_some_and(|process| !process.wait_for_exit()) {
+        bail!(
+            "the member has left, but its process has not exited and may still hold its ports: check its log"
+        );
+    }
     Ok(if done.broken.is_some_and(|broken| broken > 0) { ExitCode::FAILURE } else { printed })
 }
 
@@ -212,9 +260,18 @@ async fn print_progress(socket: &Path) {
 
 /// Posts a request to the daemon that listens on `socket`.
 async fn post(socket: &Path, path: &str, order: &impl Serialize, timeout: Duration) -> anyhow::Result<Done> {
-    let body = serde_json::to_vec(order)?;
+    request(socket, path, Some(serde_json::to_vec(order)?), timeout).await
+}
+
+/// Sends a POST of `body`, or else a GET, to the daemon that listens on `socket`.
+async fn request<T: DeserializeOwned>(
+    socket: &Path,
+    path: &str,
+    body: Option<Vec<u8>>,
+    timeout: Duration,
+) -> anyhow::Result<T> {
     let name = shown(&socket.to_string_lossy());
-    let (status, body) = http::request_unix(socket, path, Some(body), timeout).await.map_err(|error| {
+    let (status, body) = http::request_unix(socket, path, body, timeout).await.map_err(|error| {
         let why = match error.kind() {
             ErrorKind::NotFound | ErrorKind::ConnectionRefused => {
                 "cannot reach the daemon: is it running, and does --socket match its admin.socket?"
@@ -225,7 +282,11 @@ async fn post(socket: &Path, path: &str, order: &impl Serialize, timeout: Durati
         };
         anyhow!("{name}: {why}")
     })?;
-    if status != 200 {
+    if status == 404 && path == "/v1/reload" {
+        bail!("{name}: the running daemon is too old for this command: send it SIGHUP instead");
+    }
+    // A refused reload has status 422 and the usual body.
+    if status != 200 && status != 422 {
         let reported = serde_json::from_slice::<ErrorBody>(&body).map(|body| body.error);
         bail!(
             "{}",

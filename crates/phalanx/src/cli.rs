@@ -13,6 +13,7 @@ use crate::lab;
 use crate::messages::causes;
 use crate::output::{EXIT_USAGE, print, print_error, report_config_errors};
 use crate::{actions, backend_setup, check, daemon, decap, detach, logging, query, wait};
+use phalanx_admin::text;
 use phalanx_config::keys;
 use phalanx_config::{Config, parse_socket, printable};
 
@@ -73,6 +74,8 @@ pub enum Command {
         #[arg(value_name = "FILE")]
         file: PathBuf,
     },
+    /// Show readiness, members, VIPs, unhealthy backends, overrides and the last reload on one screen.
+    Status(Query),
     /// List the cluster's members, as the local daemon sees them.
     Members(Query),
     /// List the services and their backends, as the local daemon sees them.
@@ -102,6 +105,10 @@ pub enum Command {
         #[command(flatten)]
         query: Query,
     },
+    /// Make the local daemon reload its configuration file, and report the result.
+    ///
+    /// Exit status: 0 if the file was applied, 2 if it was refused and nothing changed, 1 if the daemon did not respond.
+    Reload(actions::Daemon),
     /// Drain a backend or a member across the cluster, without breaking its connections.
     Drain(actions::Drain),
     /// Clear a runtime drain or weight override, so that the configuration files apply again.
@@ -166,21 +173,25 @@ pub fn main() -> ExitCode {
             },
         ),
         Command::Keygen { file } => keygen(&file),
+        Command::Status(Query { admin, json }) => {
+            print_response(query::ask(&admin, "/v1/status?wait=true", json, text::status))
+        }
         Command::Members(Query { admin, json }) => {
-            print_response(query::ask(&admin, "/v1/members", json, query::members))
+            print_response(query::ask(&admin, "/v1/members", json, text::members))
         }
         Command::Services { rate, stats, query: Query { admin, json } } => {
             let table = match () {
-                () if rate => query::traffic::rates,
-                () if stats => query::traffic::stats,
-                () => query::services,
+                () if rate => text::rates,
+                () if stats => text::stats,
+                () => text::services,
             };
-            print_response(query::ask(&admin, "/v1/services", json, table))
+            print_response(query::ask(&admin, "/v1/services?wait=true", json, table))
         }
         Command::Explain { source, destination, protocol, query: Query { admin, json } } => {
             let path = format!("/v1/explain?src={source}&dst={destination}&protocol={protocol}");
-            print_response(query::ask(&admin, &path, json, query::explain))
+            print_response(query::ask(&admin, &path, json, text::explain))
         }
+        Command::Reload(daemon) => finish_action(actions::reload(&daemon)),
         Command::Drain(order) => finish_action(actions::drain(order)),
         Command::Undrain(order) => finish_action(actions::undrain(order)),
         Command::Weight(order) => finish_action(actions::weight(order)),
@@ -295,7 +306,7 @@ mod tests {
         for good in [
             "phalanx drain 10.0.2.21",
             "phalanx drain web 10.0.2.21 --deadline 30m --for 2h",
-            "phalanx drain --member 3 --force",
+            "phalanx drain --member 3 --force --wait",
             "phalanx undrain --member 10.0.1.12",
             "phalanx weight 50 web 10.0.2.21",
             "phalanx weight 0 --member 3",

@@ -1,16 +1,21 @@
 //! The state that a member's drivers share about the member itself: its [`Readiness`], its current problems
-//! ([`Notices`]) and the [`History`] of changes.
+//! ([`Notices`]), the [`History`] of changes, and its share of the cluster's connections ([`Census`]).
 //!
 //! Drivers write these values, and the admin API, the service manager and VIP advertisement read them. The crate knows
 //! neither side, so none of them has to import another.
 
+mod census;
 mod history;
 mod lease;
 mod notices;
+pub mod overview;
 mod readiness;
+mod trend;
 
+pub use census::{Absence, Census, Counts, FlowCounts, Report, ServiceBackend, WireRates};
 pub use history::History;
 pub use lease::Lease;
 pub use notices::{Notices, Severity};
 pub use phalanx_admin::ChangeLevel;
 pub use readiness::{Condition, FORWARDER_DEAD, Readiness, state_name};
+pub use trend::{ClusterTrend, Trend};

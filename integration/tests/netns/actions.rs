@@ -20,27 +20,27 @@ use tempfile::TempDir;
 const MEMBERS: u32 = 3;
 
 /// The number of connections opened to see which backends are in use. The chance of missing one of two is 2^-40.
-const MANY: usize = 40;
+pub(crate) const MANY: usize = 40;
 
 /// Both ends of a connection.
-struct Connection {
-    backend: u32,
-    client: TcpStream,
-    server: TcpStream,
+pub(crate) struct Connection {
+    pub(crate) backend: u32,
+    pub(crate) client: TcpStream,
+    pub(crate) server: TcpStream,
 }
 
 /// Three members, each with its own admin socket, and two backends.
-struct Site {
-    members: Vec<Member>,
+pub(crate) struct Site {
+    pub(crate) members: Vec<Member>,
     router: Router,
     servers: Vec<(u32, TcpListener)>,
-    world: World,
+    pub(crate) world: World,
     _logs: PrintLogsOnPanic,
     _directory: TempDir,
 }
 
 impl Site {
-    fn start(replication: bool) -> Self {
+    pub(crate) fn start(replication: bool) -> Self {
         let world = World::build(hosts(MEMBERS, 2)).expect("a site: these tests need root");
         let directory = directory();
         let path = directory.path();
@@ -70,7 +70,7 @@ impl Site {
         site
     }
 
-    fn ask(&self, member: u32, path: &str) -> Value {
+    pub(crate) fn ask(&self, member: u32, path: &str) -> Value {
         let netns = &self.world.members[member as usize - 1].netns;
         metrics::get(netns, path)
             .ok()
@@ -93,7 +93,7 @@ impl Site {
         });
     }
 
-    fn route(&mut self, members: &[u32]) {
+    pub(crate) fn route(&mut self, members: &[u32]) {
         let now = Instant::now();
         for id in 1..=MEMBERS {
             self.router.handle_liveness(id, members.contains(&id), now);
@@ -101,7 +101,7 @@ impl Site {
         self.router.poll(now).expect("a route");
     }
 
-    fn phalanx(&self, member: u32, words: &[&str]) -> Output {
+    pub(crate) fn phalanx(&self, member: u32, words: &[&str]) -> Output {
         let mut command = Command::new(program());
         command.args(words).arg("--socket").arg(self.members[member as usize - 1].socket());
         let output = command.env("SUDO_USER", "alice").output().expect("run");
@@ -141,11 +141,11 @@ impl Site {
         }
     }
 
-    fn connect_often(&self) -> Vec<Connection> {
+    pub(crate) fn connect_often(&self) -> Vec<Connection> {
         (0..MANY).map(|_| self.connect()).collect()
     }
 
-    fn backend(&self, number: usize) -> String {
+    pub(crate) fn backend(&self, number: usize) -> String {
         self.world.backends[number - 1].v4.to_string()
     }
 
@@ -166,11 +166,11 @@ impl Connection {
     }
 }
 
-fn backends(connections: &[Connection]) -> BTreeSet<u32> {
+pub(crate) fn backends(connections: &[Connection]) -> BTreeSet<u32> {
     connections.iter().map(|connection| connection.backend).collect()
 }
 
-fn text(bytes: &[u8]) -> String {
+pub(crate) fn text(bytes: &[u8]) -> String {
     String::from_utf8_lossy(bytes).into_owned()
 }
 

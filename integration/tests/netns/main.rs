@@ -18,6 +18,7 @@ mod lan;
 mod lan_protocol;
 mod netlink;
 mod offers;
+mod overview;
 mod rawsock;
 mod sites;
 mod supervisor;

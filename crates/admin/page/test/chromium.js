@@ -112,6 +112,8 @@ export class Browser {
     await this.call("Emulation.setEmulatedMedia", { features: [{ name: "prefers-color-scheme", value: scheme }] });
     const wide = await this.value("document.documentElement.scrollWidth");
     assert(wide <= size.width, `the page is ${wide} px wide on a screen of ${size.width} px`);
+    const blank = await this.value("document.documentElement.scrollHeight - Math.max(innerHeight, document.body.offsetHeight)");
+    assert(blank <= 1, `the page scrolls ${blank} px beyond its content`);
   }
 
   /**

@@ -10,6 +10,7 @@ declare module "node:assert/strict" {
     function equal(actual: unknown, expected: unknown, message?: string): void;
     function deepEqual(actual: unknown, expected: unknown, message?: string): void;
     function match(text: string, expected: RegExp, message?: string): void;
+    function rejects(promise: Promise<unknown>, error: RegExp): Promise<void>;
   }
   export default assert;
 }

@@ -7,6 +7,7 @@ import { memberTable } from "../members.js";
 import * as model from "../model.js";
 import * as actions from "../actions.js";
 import { serviceList } from "../services.js";
+import { trafficTiles } from "../traffic.js";
 import { element, textOf } from "../dom.js";
 import { short } from "../units.js";
 import * as view from "../view.js";
@@ -29,8 +30,13 @@ function member(id, other = {}) {
   };
 }
 
-/** The fields that a member reports if it does not count traffic. */
-const UNCOUNTED = { traffic: null };
+const IDLE = { connections_per_second: 0, packets_per_second: 0, bytes_per_second: 0 };
+
+/**
+ * @param {number} active
+ * @returns {model.Usage}
+ */
+const usage = (active, closing = 0, rates = IDLE) => ({ active, closing, finishing: 0, rates });
 
 /**
  * @param {string} address
@@ -38,7 +44,7 @@ const UNCOUNTED = { traffic: null };
  * @returns {model.BackendStatus}
  */
 function backend(address, other = {}) {
-  return { address, weight: 100, drain: false, health: "healthy", reason: null, flows: 5, overridden: null, ...UNCOUNTED, ...other };
+  return { address, weight: 100, drain: false, health: "healthy", reason: null, flows: 9, usage: usage(5), overridden: null, traffic: null, ...other };
 }
 
 /**
@@ -48,21 +54,26 @@ function backend(address, other = {}) {
  * @returns {model.ServiceStatus}
  */
 function service(name, backends, other = {}) {
-  return { name, address: "192.0.2.1", port: 80, protocol: "tcp", method: "l2", fail_open: false, backends, ...UNCOUNTED, ...other };
+  return { name, address: "192.0.2.1", port: 80, protocol: "tcp", method: "l2", fail_open: false, backends, traffic: null, ...other };
 }
 
 /**
  * Returns a snapshot of a healthy cluster, with the given fields replaced.
- * @param {{ members?: Partial<model.Members>, services?: model.ServiceStatus[], health?: Partial<model.Health>, actions?: Partial<model.Actions>, metrics?: string, at?: number }} other
+ * @param {{ members?: Partial<model.Members>, services?: model.ServiceStatus[], status?: Partial<model.Overview>, actions?: Partial<model.Actions>, metrics?: string, at?: number }} other
  * @returns {Snapshot}
  */
-function snapshot({ members, services, health, actions, metrics = "", at = 0 } = {}) {
+function snapshot({ members, services, status, actions, metrics = "", at = 0 } = {}) {
+  const listed = members?.members ?? [member(1), member(2), member(3)];
   return {
     members: {
-      cluster: "lab", local: 1, view_digest: "aa", pending_view: null, warnings: [], members: [member(1), member(2), member(3)], lost: [], sites: [], ...members,
+      cluster: "lab", local: 1, view_digest: "aa", pending_view: null, warnings: [], members: listed, lost: [], sites: [], ...members,
     },
-    services: { services: services ?? [service("web", [backend("10.0.2.1"), backend("10.0.2.2")])] },
-    health: { ready: true, safe_to_lose: true, reasons: [], notes: [], ...health },
+    services: { vips: [], services: services ?? [service("web", [backend("10.0.2.1"), backend("10.0.2.2")])] },
+    status: {
+      cluster: "lab", local: 1, version: "0.3.0", forwarder: "xdp", uptime_ms: 1000, health: { ready: true, safe_to_lose: true, reasons: [], notes: [] },
+      warnings: [], members: listed.map((member) => ({ ...member, uptime_ms: 3 * 86_400_000, usage: usage(member.flows) })), lost: [], vips: [],
+      services: 1, backends: 2, unhealthy: [], overrides: [], last_reload: null, usage: null, coverage: null, history: [], ...status,
+    },
     changes: [],
     actions: { taken: false, socket: "/run/phalanx/admin.sock", ...actions },
     metrics,
@@ -116,12 +127,12 @@ test("connections without a backup are counted per member", () => {
 });
 
 test("a service without a healthy backend is highlighted, and each backend shows why it is down", () => {
-  const down = { health: /** @type {const} */ ("unhealthy"), reason: "status 503 instead of 200" };
+  const down = { health: /** @type {const} */ ("unhealthy"), reason: "status 503 instead of 200", down_since_ms: Date.now() };
   const dead = service("dns", [backend("10.0.2.1", down), backend("10.0.2.2", { ...down, reason: null })], { fail_open: true });
   const half = service("web", [backend("10.0.2.1", down), backend("10.0.2.3")]);
   const list = serviceList(snapshot({ services: [dead, half, service("ok", [backend("10.0.2.3")])] }), ALL);
   assert.deepEqual(all(list, "service").map((card) => card.attributes["class"]), ["service bad", "service warn", "service good"]);
-  assert.match(text(list), /no healthy backend: failing open to all .* down: status 503 instead of 200 .* down: no check has passed yet/);
+  assert.match(text(list), /no healthy backend: failing open to all .* down since [0-9:]+ .* status 503 instead of 200 .* no check has passed yet/);
   const overridden = { says: "drain", file: "weight 100", author: "alice", member: 1, at_ms: 0, ends_in_ms: null, resets_in_ms: null };
   assert.equal(model.backendState(backend("10.0.2.1", { drain: true, overridden })).text, "drained by alice");
   const drained = service("old", [backend("10.0.2.1", { drain: true })]);
@@ -133,7 +144,7 @@ test("an unhealthy backend stays visible when the healthy ones are collapsed", (
   const list = serviceList(snapshot({ services: [service("web", backends)] }), ALL);
   const [folded] = all(list, "details");
   assert(folded);
-  assert.match(textOf(folded), /^99 healthy backends with 495 connections/);
+  assert.match(textOf(folded), /^99 healthy backends with 495 active connections/);
   assert(!textOf(folded).includes("10.0.2.70 ") && text(list).includes("10.0.2.70 "));
 });
 
@@ -208,10 +219,10 @@ test("a read-only listener shows tunnel instructions instead of action buttons",
 });
 
 test("the dialog describes the action, and the request has the form's values", () => {
-  const site = snapshot({ services: [service("web", [backend("10.0.2.1", { flows: 1234 })])] });
+  const site = snapshot({ services: [service("web", [backend("10.0.2.1", { usage: usage(1234) })])] });
   const choice = { weight: "50", deadline: "60000", lasts: "3600000", author: " alice " };
   const drain = { verb: /** @type {const} */ ("drain"), service: "web", backend: "10.0.2.1" };
-  assert.match(actions.confirmation(site, drain)?.effects.join(" ") ?? "", /stop sending it new connections\. Member 1 has 1,234 connections to it/);
+  assert.match(actions.confirmation(site, drain)?.effects.join(" ") ?? "", /stop sending it new connections\. It has 1,234 active connections/);
   assert.deepEqual(actions.request(drain, choice, false), {
     path: "v1/drain", order: { force: false, author: "alice", service: "web", backend: "10.0.2.1", deadline_ms: 60_000, for_ms: 3_600_000 },
   });
@@ -243,12 +254,36 @@ test("a service shows how its VIP is advertised", () => {
   assert.match(text(memberTable(snapshot({ members }), ALL)), /answers ARP for 192\.0\.2\.1, 192\.0\.2\.2, 192\.0\.2\.3, and 1 more/);
 });
 
-test("rates are shown in short form if the member counts traffic", () => {
-  const traffic = { packets: 1, bytes: 1, connections: 1, connections_per_second: 0, packets_per_second: 84_123, bytes_per_second: 1_234_567 };
-  const counted = { ...backend("10.0.2.1"), traffic };
-  const list = serviceList(snapshot({ services: [{ ...service("web", [counted, backend("10.0.2.2")]), ...{ traffic } }] }), ALL);
-  assert.match(text(list), /New\/s Packets\/s Bytes\/s 10\.0\.2\.1 healthy 100 5 0 84 k 1\.2 M 10\.0\.2\.2 healthy 100 5 - - - Total 10 0 84 k 1\.2 M$/);
-  assert.equal(all(serviceList(snapshot(), ALL), "rate").length, 0);
+test("the cluster's rates have graphs of the last minutes", () => {
+  const history = [0, 2000, 1000].map((packets_per_second) => ({ ...IDLE, packets_per_second }));
+  const tiles = trafficTiles(snapshot({ status: { usage: usage(1200, 81, history[2]), history } }));
+  assert.match(text(tiles), /^Active connections 1,200 81 closing .* Packets per second 1\.0 k last 15 s, peak 2\.0 k /);
+  const lines = all(tiles, "polyline").map((line) => line.attributes["points"]);
+  assert.deepEqual(lines.slice(0, 2), ["0.0,40.0 150.0,40.0 300.0,40.0", "0.0,40.0 150.0,0.0 300.0,20.0"]);
+  assert.equal(all(trafficTiles(snapshot({ status: { usage: usage(0) } })), "svg").length, 0);
+});
+
+test("members show their version and uptime, unless they cannot be asked", () => {
+  assert.match(text(memberTable(snapshot(), ALL)), /active 0\.1\.0 3 days 33\.3 % 10 0/);
+  const coverage = { age_ms: 0, complete: true, missing: [2], warnings: ["member 2 cannot be asked"] };
+  const old = snapshot({ status: { members: [], coverage } });
+  assert.match(text(memberTable(old, ALL)), /active 0\.1\.0 - 33\.3 % - 0/);
+  assert.equal(text(view.warnings(old)), "member 2 cannot be asked");
+});
+
+test("a refused reload is a warning", () => {
+  /** @type {import('../api').Reload} */
+  const applied = { applied: true, file: "a.toml", at_ms: Date.now(), trigger: "api", errors: [], warnings: [], needs_restart: [] };
+  assert.deepEqual(view.warnings(snapshot({ status: { last_reload: applied } })), []);
+  const last_reload = { ...applied, applied: false, errors: ["a.toml:7: unknown field"] };
+  assert.match(text(view.warnings(snapshot({ status: { last_reload } }))), /was refused: a\.toml:7: unknown field$/);
+});
+
+test("backends show the cluster's connections, and rates in short form", () => {
+  const busy = usage(7, 81, { connections_per_second: 0, packets_per_second: 84_123, bytes_per_second: 1_234_567 });
+  const { usage: _, ...uncounted } = backend("10.0.2.2");
+  const list = serviceList(snapshot({ services: [service("web", [backend("10.0.2.1", { usage: busy }), uncounted], { usage: busy })] }), ALL);
+  assert.match(text(list), /Active Closing New\/s Packets\/s Bytes\/s 10\.0\.2\.1 healthy 100 7 81 0 84 k 1\.2 M 10\.0\.2\.2 healthy 100 - - - - - Total 7 81 0 84 k 1\.2 M$/);
   const read = [0, 0.25, 7, 12.4, 999.4, 999.6, 9_949, 9_950, 123_456, 999_500, 5e9].map((value) => short(value).join(""));
   assert.deepEqual(read, ["0", "0.3", "7", "12", "999", "1.0k", "9.9k", "10k", "123k", "1.0M", "5.0G"]);
 });
@@ -277,7 +312,7 @@ function columns(rows) {
 }
 
 test("explain output matches the CLI's", () => {
-  // Generated by the CLI's tests, in crates/phalanx/src/query.rs.
+  // Generated by the CLI's tests, in crates/admin/src/text.rs.
   /** @type {{ answer: model.Explain, text: string }[]} */
   const cases = JSON.parse(readFileSync(new URL("explain.json", import.meta.url), "utf8"));
   assert(cases.length > 1);

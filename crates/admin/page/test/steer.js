@@ -73,7 +73,7 @@ async function drainByKeyboard({ browser, screenshot }, backend) {
   await browser.setScreen(DESKTOP, "light");
   await browser.value(`document.querySelector("[data-verb=drain][data-backend='${backend}']").focus()`);
   await browser.press("Enter", "\r");
-  await browser.until("#dialog", /Drain 10\.0\.1\.101 of web\? All members stop sending it new connections\. Member 1 has [1-9][0-9]* connections to it/);
+  await browser.until("#dialog", /Drain 10\.0\.1\.101 of web\? All members stop sending it new connections\. It has [1-9][0-9]* active connections/);
   await screenshot("dialog-light", DESKTOP, "light");
   await screenshot("dialog-dark", DESKTOP, "dark");
   await screenshot("dialog-phone", PHONE, "dark");

@@ -31,12 +31,15 @@ async function checkEvents(browser, screenshot, phalanx) {
   await browser.until("#summary", /3 of 3 alive/);
   await browser.until("#member-table tbody tr:first-child", /^1 ?this member/);
   await browser.until("#rates", /hit known connection [1-9]/);
+  await browser.until("#traffic", /^Active connections [1-9].* Packets per second [1-9].* last [0-9]+ s, peak [1-9]/);
+  await browser.until("#member-table tbody tr:last-child", / [0-9]+\.[0-9]+\.[0-9]+\S* [0-9]+ s /);
   await browser.setScreen(DESKTOP, "light");
+  assert(await browser.value("((box) => box.scrollWidth <= box.clientWidth)(document.getElementById('member-table'))"), "the member table is cut off");
   await checkNames(browser);
   phalanx("drain", "10.0.1.103");
   await browser.until("#service-list", /drain, set by alice on member 1/);
 
-  await browser.until("#service-list", /1 of 3 backends down .* down: status 503 instead of 200/);
+  await browser.until("#service-list", /1 of 3 backends down .* down since [0-9:]+ .*status 503 instead of 200/);
   await browser.until("#summary", /lost: 2|suspected: 2/);
   await browser.until("#summary", /2 of 3 alive lost: 2/);
   await browser.until("#change-list", /member 2 \([0-9.]+\) is not responding/);
@@ -140,6 +143,7 @@ async function checkLargeCluster(browser, screenshot) {
   const [backend] = service?.backends ?? [];
   assert(member && service && backend);
   const answers = {
+    changes: { changes: Array.from({ length: 200 }, (_, at) => ({ number: at + 1, at_ms: Date.now(), level: "warning", text: `warning ${at}` })) },
     members: {
       ...members,
       cluster: MARKUP,
@@ -158,13 +162,13 @@ async function checkLargeCluster(browser, screenshot) {
     },
   };
   browser.on("Fetch.requestPaused", ({ requestId, request }) => {
-    const answer = request.url.endsWith("members") ? answers.members : answers.services;
+    const answer = Object.entries(answers).find(([route]) => request.url.endsWith(route))?.[1];
     const body = btoa(JSON.stringify(answer));
     void browser.call("Fetch.fulfillRequest", {
       requestId, responseCode: 200, responseHeaders: [{ name: "content-type", value: "application/json" }], body,
     });
   });
-  await browser.call("Fetch.enable", { patterns: [{ urlPattern: "*/v1/members" }, { urlPattern: "*/v1/services" }] });
+  await browser.call("Fetch.enable", { patterns: Object.keys(answers).map((route) => ({ urlPattern: `*/v1/${route}` })) });
   await browser.until("#summary", /of 64 alive/);
   const text = await browser.value("document.querySelector('#service-list').textContent + document.querySelector('#member-table').textContent");
   // The markup occurs in one site name, one service name, and the reasons of eight backends.
@@ -176,5 +180,9 @@ async function checkLargeCluster(browser, screenshot) {
   await browser.value("document.getElementById('only').click()");
   assert.equal(await browser.value("document.querySelectorAll('#member-table tbody tr').length"), 1);
   assert.equal(await browser.value("document.querySelectorAll('.service').length"), 1);
+  await browser.setScreen(DESKTOP, "light");
+  // Negative control: without its containing block, the hidden text of the long list of changes extends the page.
+  await browser.value("document.getElementById('change-list').style.position = 'static'");
+  await assert.rejects(browser.setScreen(DESKTOP, "light"), /beyond its content/);
   console.log("ok   64 members and 50 services, with markup for names, on every screen");
 }

@@ -102,7 +102,11 @@ fn page_is_small_and_self_contained() {
 /// Regenerate it with `UPDATE_EXPECT=1 cargo test -p phalanx-admin`.
 #[test]
 fn typescript_types_match_rust_types() {
-    let made = typescript(concat!(include_str!("../types.rs"), include_str!("../orders.rs")));
+    let made = typescript(concat!(
+        include_str!("../types.rs"),
+        include_str!("../orders.rs"),
+        include_str!("../overview.rs")
+    ));
     let file = concat!(env!("CARGO_MANIFEST_DIR"), "/page/api.d.ts");
     if std::env::var_os("UPDATE_EXPECT").is_some() {
         std::fs::write(file, &made).unwrap();
@@ -116,7 +120,7 @@ fn typescript_types_match_rust_types() {
 
 /// Translates the structs and enums of a file like `types.rs` to TypeScript.
 fn typescript(rust: &str) -> String {
-    let mut out = "// The API's JSON types. Generated from crates/admin/src/{types,orders}.rs by a test in src/page/tests.rs.\n".to_owned();
+    let mut out = "// The API's JSON types. Generated from crates/admin/src/{types,orders,overview}.rs by a test in src/page/tests.rs.\n".to_owned();
     let (mut doc, mut absent, mut names) = (Vec::new(), false, None::<Vec<String>>);
     for line in rust.lines().map(str::trim) {
         let comment =

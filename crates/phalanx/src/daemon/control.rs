@@ -85,6 +85,8 @@ pub struct ControlDriver {
     pub metadata: Metadata,
     /// The state shared with the admin API.
     pub shared: Arc<DaemonState>,
+    /// Answers the peers that count connections.
+    pub source: Arc<super::status::Source>,
     /// Runs the backend health checks.
     pub checks: HealthDriver,
     /// The kernel routes that advertise the VIPs, if `member.route_table` is set.
@@ -341,6 +343,7 @@ impl ControlDriver {
                         let _ = reply.send(answer);
                     }
                 }
+                Ok(PeerRequest::Usage(absent)) => self.source.answer_census(absent, reply),
                 Err(error) => tracing::debug!(%error, "cannot decode peer request"),
             },
         }
@@ -350,8 +353,11 @@ impl ControlDriver {
 
     fn handle_request(&mut self, request: Request) {
         match request {
-            Request::Reload(config) => self.reload(*config),
-            Request::ReloadRefused => self.state.counters.reloads_refused += 1,
+            Request::Reload(config, reply) => drop(reply.send(self.reload(*config))),
+            Request::ReloadRefused(error) => {
+                self.state.counters.reloads_refused += 1;
+                self.add_to_history(phalanx_admin::ChangeLevel::Error, &format!("reload refused: {error}"));
+            }
             Request::Leave => self.leave(),
             Request::Act(action, reply) => self.act(action, reply),
             Request::Explain(key, reply) => {

@@ -12,6 +12,7 @@ mod forwarder;
 pub mod membership;
 mod panics;
 pub mod peers;
+mod reloader;
 mod request;
 mod resume;
 mod rpc;
@@ -193,12 +194,19 @@ async fn run_member(
         routes: routes.clone(),
         advertiser: Arc::clone(&advertiser),
     });
-    let source =
-        Source::new(&config, Arc::clone(&shared), Arc::clone(&forwarder), peers.clone(), requests.clone());
+    let reloader = reloader::Reloader::new(&config, requests.clone());
+    let source = Source::new(
+        &config,
+        Arc::clone(&shared),
+        Arc::clone(&forwarder),
+        peers.clone(),
+        requests.clone(),
+        Arc::clone(&reloader),
+    );
     let source = Arc::new(source);
     Source::spawn_meter(&source);
     let _admin = AdminServer::start(&config.admin, Arc::clone(&source))?;
-    signals::spawn(config.file.clone(), requests)?;
+    signals::spawn(reloader, requests)?;
     if let Some(routes) = &routes {
         routes.clone().spawn(Arc::clone(&advertiser));
     }
@@ -253,6 +261,7 @@ async fn run_member(
         membership,
         metadata,
         shared,
+        source,
         checks: health,
         routes,
         l2_announcer,

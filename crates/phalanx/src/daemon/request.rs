@@ -14,10 +14,10 @@ pub(super) type Reply = oneshot::Sender<Result<Done, Refusal>>;
 /// A request from the operator.
 #[derive(Debug)]
 pub enum Request {
-    /// Apply this configuration (SIGHUP).
-    Reload(Box<Config>),
-    /// The configuration file is invalid, so nothing changes. The errors have already been logged.
-    ReloadRefused,
+    /// Apply this configuration, and reply with the reason if it is refused.
+    Reload(Box<Config>, oneshot::Sender<Result<(), String>>),
+    /// The configuration file is invalid, so nothing changes. Holds the first error. All have already been logged.
+    ReloadRefused(String),
     /// Leave the cluster, then exit (SIGTERM).
     Leave,
     /// Perform an admin action and reply with its result.

@@ -29,6 +29,9 @@ pub(super) enum PeerRequest {
     Health(Vec<ServiceBackend>),
     /// Asks for the receiver's [`Offer`](phalanx_advertise::Offer). It is sent only to members that gossip one.
     Offer,
+    /// Asks for the receiver's [`phalanx_status::Report`], given the IDs of the members that send none. Versions before
+    /// 0.3 end the stream without a reply.
+    Usage(Vec<u32>),
 }
 
 /// Completes override records with the identities in the bytes that follow them. Version 0.2 sends none.

@@ -1,12 +1,13 @@
 //! The daemon's signal handling.
 
-use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
+use phalanx_admin::ReloadTrigger;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc;
 
+use super::reloader::Reloader;
 use super::request::Request;
-use phalanx_config::Config;
 
 /// Blocks SIGHUP until the daemon can handle it. A configuration rollout may signal members that are still starting,
 /// and an unhandled SIGHUP kills the process. Call this before any thread is spawned, because threads inherit the
@@ -29,25 +30,13 @@ fn mask_hangup(how: i32) {
 
 /// Spawns the signal handlers: SIGHUP reloads, and SIGTERM and SIGINT leave. Parsing a large configuration does not
 /// delay a leave.
-pub(super) fn spawn(file: PathBuf, requests: mpsc::UnboundedSender<Request>) -> anyhow::Result<()> {
+pub(super) fn spawn(reloader: Arc<Reloader>, requests: mpsc::UnboundedSender<Request>) -> anyhow::Result<()> {
     let mut hangup = signal(SignalKind::hangup())?;
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
     mask_hangup(libc::SIG_UNBLOCK);
-    let reloads = requests.clone();
     tokio::spawn(async move {
-        while hangup.recv().await.is_some() {
-            let file = file.clone();
-            let request = match tokio::task::spawn_blocking(move || reload_file(&file)).await {
-                Ok(Some(config)) => Request::Reload(Box::new(config)),
-                Ok(None) => Request::ReloadRefused,
-                // The runtime is shutting down.
-                Err(_) => return,
-            };
-            if reloads.send(request).is_err() {
-                return;
-            }
-        }
+        while hangup.recv().await.is_some() && reloader.reload(ReloadTrigger::Signal).await.is_some() {}
     });
     tokio::spawn(async move {
         loop {
@@ -63,22 +52,6 @@ pub(super) fn spawn(file: PathBuf, requests: mpsc::UnboundedSender<Request>) -> 
     Ok(())
 }
 
-/// Reads the configuration file again. If it is invalid, logs the errors and returns `None`.
-fn reload_file(file: &Path) -> Option<Config> {
-    match Config::load(file) {
-        Ok(config) => {
-            config.log_warnings();
-            Some(config)
-        }
-        Err(errors) => {
-            for error in errors {
-                tracing::error!(%error, "reload refused; keeping the previous configuration");
-            }
-            None
-        }
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -92,8 +65,10 @@ mod tests {
             // SAFETY: `pthread_self` is the ID of a live thread.
             assert_eq!(unsafe { libc::pthread_kill(libc::pthread_self(), libc::SIGHUP) }, 0);
             let (requests, mut received) = mpsc::unbounded_channel();
-            spawn(PathBuf::from("no such file"), requests).expect("signals");
-            assert!(matches!(received.recv().await, Some(Request::ReloadRefused)));
+            let config =
+                phalanx_config::Config { file: "no such file".into(), ..phalanx_config::fixtures::small("") };
+            spawn(Reloader::new(&config, requests.clone()), requests).expect("signals");
+            assert!(matches!(received.recv().await, Some(Request::ReloadRefused(_))));
         });
     }
 }

@@ -1,26 +1,30 @@
 //! The data behind the admin API: queries that read the control task's snapshots.
 
-use std::sync::{Arc, Mutex};
-use std::time::SystemTime;
+use std::sync::Arc;
+use std::time::{Instant, SystemTime};
 
 use phalanx_admin::metrics::Sample;
 use phalanx_admin::{
-    Action, AdminSource, Changes, Done, Explain, FlowQuery, Health, Members, Refusal, Services,
+    Action, AdminSource, Changes, Done, Explain, FlowQuery, Freshness, Health, Members, Overview, Refusal,
+    Reload, ReloadTrigger, Services,
 };
 use phalanx_config::Config;
 use phalanx_flow::MemberId;
 use phalanx_forwarder::Forwarder;
+use tokio::runtime::Handle;
 use tokio::sync::{mpsc, oneshot};
 
-use self::services::CachedFlows;
 use super::peers::Peers;
+use super::reloader::Reloader;
 use super::request::{Request, liveness_name};
 use super::snapshot::{DaemonState, Status, notes};
 
+mod census;
 mod explain;
 mod members;
 mod metrics;
 mod overrides;
+mod overview;
 mod services;
 mod sites;
 mod traffic;
@@ -35,9 +39,16 @@ pub struct Source {
     forwarder: Arc<dyn Forwarder>,
     peers: Peers,
     requests: mpsc::UnboundedSender<Request>,
-    backend_flows: Mutex<Option<CachedFlows>>,
+    reloader: Arc<Reloader>,
+    /// The daemon's main runtime, which runs the work that outlives a request.
+    runtime: Handle,
+    /// Whether backups have copies of the owners' records.
+    replication: bool,
+    counter: census::Counter,
     traffic: traffic::Meter,
     started: SystemTime,
+    /// The start on the monotonic clock, which steps of the wall clock do not affect.
+    running_since: Instant,
 }
 
 impl Source {
@@ -48,6 +59,7 @@ impl Source {
         forwarder: Arc<dyn Forwarder>,
         peers: Peers,
         requests: mpsc::UnboundedSender<Request>,
+        reloader: Arc<Reloader>,
     ) -> Self {
         Self {
             local: config.member.id,
@@ -57,9 +69,13 @@ impl Source {
             forwarder,
             peers,
             requests,
-            backend_flows: Mutex::new(None),
+            reloader,
+            runtime: Handle::current(),
+            replication: config.cluster.replication,
+            counter: census::Counter::default(),
             traffic: traffic::Meter::default(),
             started: SystemTime::now(),
+            running_since: Instant::now(),
         }
     }
 }
@@ -83,8 +99,22 @@ impl AdminSource for Source {
         self.run_blocking(Self::show_members).await
     }
 
-    async fn services(self: Arc<Self>) -> Services {
-        self.run_blocking(Self::show_services).await
+    async fn services(self: Arc<Self>, freshness: Freshness) -> Services {
+        let census = self.census(freshness).await;
+        let mut services = self.run_blocking(Self::show_services).await;
+        if let Some(census) = census {
+            phalanx_status::overview::add_usage(&mut services, &census, Instant::now());
+        }
+        services
+    }
+
+    async fn overview(self: Arc<Self>, freshness: Freshness) -> Overview {
+        let census = self.census(freshness).await;
+        self.run_blocking(move |source| source.show_overview(census.as_deref())).await
+    }
+
+    async fn reload(self: Arc<Self>) -> Result<Reload, Refusal> {
+        self.reloader.reload(ReloadTrigger::Api).await.ok_or_else(shutting_down)
     }
 
     fn changes(&self) -> Changes {
@@ -112,10 +142,14 @@ impl AdminSource for Source {
         let (reply, answer) = oneshot::channel();
         // If the control task has ended, `reply` is dropped and the next line reports that.
         let _ = self.requests.send(Request::Act(action, reply));
-        answer.await.unwrap_or_else(|_| Err(Refusal::Conflict("this member is shutting down".to_owned())))
+        answer.await.unwrap_or_else(|_| Err(shutting_down()))
     }
 
     async fn metrics(self: Arc<Self>) -> Vec<Sample> {
         self.run_blocking(Self::samples).await
     }
+}
+
+fn shutting_down() -> Refusal {
+    Refusal::Conflict("this member is shutting down".to_owned())
 }

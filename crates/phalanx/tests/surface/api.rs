@@ -6,8 +6,8 @@ use std::sync::Arc;
 
 use phalanx_admin::metrics::{self, Format};
 use phalanx_admin::{
-    AccessLevel, Action, AdminSource, Changes, Done, Explain, FlowQuery, Health, Members, Refusal, Sample,
-    Services, local_names_only, router,
+    AccessLevel, Action, AdminSource, Changes, Done, Explain, FlowQuery, Freshness, Health, Members,
+    Overview, Refusal, Reload, Sample, Services, local_names_only, router,
 };
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
@@ -174,7 +174,15 @@ impl AdminSource for Stub {
         released(json!({"cluster": "", "local": 1, "view_digest": "", "warnings": [], "members": []}))
     }
 
-    async fn services(self: Arc<Self>) -> Services {
+    async fn overview(self: Arc<Self>, _: Freshness) -> Overview {
+        unreachable!("no release has this route")
+    }
+
+    async fn reload(self: Arc<Self>) -> Result<Reload, Refusal> {
+        unreachable!("no release has this route")
+    }
+
+    async fn services(self: Arc<Self>, _: Freshness) -> Services {
         released(json!({"services": []}))
     }
 

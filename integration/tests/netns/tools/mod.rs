@@ -3,4 +3,4 @@
 
 mod generated_client;
 mod prometheus;
-mod site;
+pub(crate) mod site;

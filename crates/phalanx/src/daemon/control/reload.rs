@@ -23,7 +23,8 @@ fn reloaded(old: &Config, new: Config) -> Config {
 }
 
 impl ControlDriver {
-    pub(super) fn reload(&mut self, new: Config) {
+    /// Applies a configuration, or returns the reason why nothing was changed.
+    pub(super) fn reload(&mut self, new: Config) -> Result<(), String> {
         let now = Instant::now();
         let waiting = self.config.needs_restart(&new);
         let new = reloaded(&self.config, new);
@@ -34,7 +35,7 @@ impl ControlDriver {
                 self.state.counters.reloads_refused += 1;
                 tracing::error!(error, "reload refused; keeping the previous configuration");
                 self.shared.notices.history().add(ChangeLevel::Error, &format!("reload refused: {error}"));
-                return;
+                return Err(error);
             }
         };
         if !waiting.is_empty() {
@@ -64,6 +65,9 @@ impl ControlDriver {
         self.state.counters.reloads += 1;
         tracing::info!(services = self.config.services.len(), "configuration reloaded");
         self.shared.notices.history().add(ChangeLevel::Info, "configuration reloaded");
+        // Publish now, so that a client that reads the status right after its reload sees the change.
+        self.publish_status(Instant::now());
+        Ok(())
     }
 
     /// Runs every step of a reload that can fail, and returns the new keys. Only the last step changes anything: it

@@ -81,7 +81,7 @@ impl Source {
     }
 
     fn backend_samples(&self, status: &Status, traffic: &Totals) -> Vec<Sample> {
-        let flows = self.backend_flows();
+        let flows = std::sync::Arc::clone(&self.scan().flows);
         let traffic = by_address(traffic);
         let mut samples = Vec::new();
         let mut push = |metric, labels: &[&str], value| samples.push(Sample::new(metric, labels, value));

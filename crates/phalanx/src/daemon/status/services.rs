@@ -1,12 +1,10 @@
 //! Builds the admin API's list of services and backends.
 
 use std::collections::HashMap;
-use std::sync::{Arc, PoisonError};
-use std::time::{Duration, Instant};
+use std::sync::Arc;
 
 use phalanx_admin::{BackendHealth, BackendStatus, ServiceStatus, Services};
 use phalanx_flow::BackendId;
-use phalanx_forwarder::RowSet;
 
 use super::traffic::Readings;
 use super::{Source, Status};
@@ -16,37 +14,10 @@ use phalanx_control::overrides::Subject;
 use phalanx_forwarder::ServiceKey;
 use phalanx_health::{BackendCheck, Health};
 
-/// The minimum interval between counts of the flows per backend, because each count scans the flow table.
-const BACKEND_FLOWS_EVERY: Duration = Duration::from_secs(2);
-
 /// Flows per service and backend.
 pub(super) type BackendFlows = HashMap<(ServiceKey, BackendId), u64>;
 
-/// The cached flow counts, and when they were taken.
-pub(super) type CachedFlows = (Instant, Arc<BackendFlows>);
-
 impl Source {
-    pub(super) fn backend_flows(&self) -> Arc<BackendFlows> {
-        let mut counted = self.backend_flows.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some((at, flows)) = &*counted
-            && at.elapsed() < BACKEND_FLOWS_EVERY
-        {
-            return Arc::clone(flows);
-        }
-        let mut flows = BackendFlows::new();
-        self.forwarder.visit(&RowSet::All, &mut |record| {
-            let service = ServiceKey {
-                address: record.key.destination_address(),
-                port: u16::from_be_bytes(record.key.destination_port),
-                protocol: record.key.protocol,
-            };
-            *flows.entry((service, record.backend)).or_default() += 1;
-        });
-        let flows = Arc::new(flows);
-        *counted = Some((Instant::now(), Arc::clone(&flows)));
-        flows
-    }
-
     fn service_status(
         &self,
         status: &Status,
@@ -80,6 +51,7 @@ impl Source {
                     reason: failed.and_then(BackendCheck::reason),
                     down_since_ms: down_since.map(|time| time.as_millis() as u64),
                     flows: flows_to(&id),
+                    usage: None,
                     traffic: Some(traffic.to(key, id)),
                     overridden: self.overridden(status, &Subject::Backend(key, backend.address)),
                 }
@@ -93,6 +65,7 @@ impl Source {
             reason: None,
             down_since_ms: None,
             flows,
+            usage: None,
             traffic: Some(traffic.to(key, id)),
             overridden: None,
         }));
@@ -105,6 +78,7 @@ impl Source {
             announcement: self.shared.routes.as_ref().map(|routes| routes.announcement(service.address)),
             answered_by: vips.elected(service.address).map(|id| id.0),
             fail_open: status.health.fails_open(key),
+            usage: None,
             traffic: Some(traffic.of(key)),
             backends,
         }
@@ -112,12 +86,13 @@ impl Source {
 
     pub(super) fn show_services(&self) -> Services {
         let status = self.shared.status.load();
-        let flows = self.backend_flows();
+        let flows = Arc::clone(&self.scan().flows);
         let checks = self.shared.checks.statuses().into_iter();
         let checks = checks.map(|check| ((check.service, check.backend), check)).collect();
         let vips = self.shared.advertiser.current();
         let traffic = self.traffic.read(self.forwarder.traffic());
         Services {
+            coverage: None,
             vips: vips.statuses(),
             services: status
                 .services

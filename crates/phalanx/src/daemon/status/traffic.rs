@@ -11,6 +11,8 @@ use phalanx_control::are_different_sites;
 use phalanx_flow::BackendId;
 use phalanx_forwarder::{Route, Totals, Traffic};
 
+use phalanx_status::{ServiceBackend, Trend, WireRates};
+
 use super::Source;
 use phalanx_config::ServiceSpec;
 use phalanx_forwarder::ServiceKey;
@@ -31,6 +33,7 @@ struct Samples {
     readings: VecDeque<(Instant, Arc<Totals>)>,
     /// Packets sent to backends at remote sites, up to the latest sample.
     cross_site: u64,
+    trend: Trend,
 }
 
 /// The backends at remote sites, each with its service.
@@ -97,6 +100,7 @@ impl Meter {
     fn add(&self, at: Instant, totals: Totals, backends: &RemoteBackends) {
         let mut read = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         read.cross_site = read.cross_site_until(&totals, backends);
+        read.trend.add(at, totals.iter().fold(Traffic::default(), |sum, (_, traffic)| sum + *traffic));
         let readings = &mut read.readings;
         readings.push_back((at, Arc::new(totals)));
         if readings.len() > READINGS + 1 {
@@ -107,6 +111,27 @@ impl Meter {
     /// Returns the number of packets sent to remote `backends`, given the current totals.
     fn cross_site(&self, now: &Totals, backends: &RemoteBackends) -> u64 {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).cross_site_until(now, backends)
+    }
+
+    /// Returns the rates over the last few seconds, by service and backend.
+    pub(super) fn rates(&self) -> Vec<(ServiceBackend, WireRates)> {
+        let readings = self.0.lock().unwrap_or_else(PoisonError::into_inner).readings.clone();
+        let (Some((first, old)), Some((last, new))) = (readings.front(), readings.back()) else {
+            return Vec::new();
+        };
+        let (old, seconds) = (by_address(old), last.duration_since(*first).as_secs_f64());
+        let rates = by_address(new).into_iter().filter_map(|(backend, new)| {
+            let Traffic { packets, bytes, connections } =
+                new - old.get(&backend).copied().unwrap_or_default();
+            (packets > 0)
+                .then(|| (backend, [connections, packets, bytes].map(|count| count as f64 / seconds)))
+        });
+        rates.collect()
+    }
+
+    /// Returns the total rates over the last minutes.
+    pub(super) fn history(&self) -> Vec<WireRates> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).trend.history()
     }
 
     /// Combines the current totals with the samples of the last few seconds.

@@ -2,19 +2,18 @@
 
 use std::net::SocketAddr;
 
-use phalanx_admin::{Services, Traffic};
-
 use super::columns;
+use crate::{Services, Traffic};
 
 /// The totals since the daemon's start.
-pub(crate) fn stats(answer: &Services) -> String {
+pub fn stats(answer: &Services) -> String {
     table(answer, ["connections", "packets", "bytes"], |traffic| {
         [traffic.connections, traffic.packets, traffic.bytes]
     })
 }
 
 /// The rates over the last few seconds.
-pub(crate) fn rates(answer: &Services) -> String {
+pub fn rates(answer: &Services) -> String {
     table(answer, ["conns/s", "packets/s", "bytes/s"], |traffic| {
         [traffic.connections_per_second, traffic.packets_per_second, traffic.bytes_per_second]
             .map(|rate| rate.round() as u64)

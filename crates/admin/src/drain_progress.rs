@@ -1,0 +1,139 @@
+//! Decides from the API's responses whether a drain has finished, for `phalanx drain --wait`.
+
+use std::net::IpAddr;
+
+use crate::{Members, Services};
+
+/// The state of a drain. Each variant has a sentence for the operator.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum DrainProgress {
+    /// Connections remain, or have not been counted since the drain began.
+    Waiting(String),
+    /// No connection was counted, but some may be hidden.
+    Uncertain(String),
+    /// No connection remains.
+    Done(String),
+    /// Waiting is pointless.
+    Failed(String),
+}
+
+/// A backend, with the identity of its service, which survives a rename.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct DrainedBackend {
+    service: (IpAddr, u16, String),
+    address: IpAddr,
+}
+
+impl DrainedBackend {
+    /// Finds the backend that a drain request named.
+    pub fn find(services: &Services, service: Option<&str>, backend: &str) -> Option<Self> {
+        let address = backend.parse::<IpAddr>().ok()?.to_canonical();
+        let found = services.services.iter().find(|one| {
+            service.is_none_or(|name| one.name == name)
+                && one
+                    .backends
+                    .iter()
+                    .any(|backend| backend.address == address && backend.overridden.is_some())
+        })?;
+        Some(Self { service: (found.address, found.port, found.protocol.clone()), address })
+    }
+
+    /// Evaluates a response that was requested `elapsed_ms` after all members had applied the drain.
+    pub fn progress(&self, services: &Services, elapsed_ms: u64) -> DrainProgress {
+        let Self { service: (vip, port, protocol), address } = self;
+        let Some(coverage) = &services.coverage else {
+            return DrainProgress::Uncertain(
+                "the daemon does not count the cluster's connections: is it older than this command?"
+                    .to_owned(),
+            );
+        };
+        let mut services = services.services.iter();
+        let service = services.find(|one| (&one.address, &one.port, &one.protocol) == (vip, port, protocol));
+        let backend = service.and_then(|service| service.backends.iter().find(|one| one.address == *address));
+        if backend.is_some_and(|backend| !backend.drain && backend.weight > 0) {
+            return DrainProgress::Failed(format!(
+                "{address} takes new connections again: its drain was cleared or has expired"
+            ));
+        }
+        let usage = backend.and_then(|backend| backend.usage).unwrap_or_default();
+        let counts = format!("{address}: {} active, {} closing", usage.active, usage.closing);
+        let deadline = backend.and_then(|backend| backend.overridden.as_ref()?.resets_in_ms);
+        if usage.active > 0 && deadline == Some(0) {
+            let left = usage.active;
+            DrainProgress::Done(format!(
+                "{address} has reached its drain deadline; its remaining connections ({left}) end with their next packet"
+            ))
+        } else if usage.active > 0
+            || usage.finishing > 0 && deadline != Some(0)
+            || coverage.age_ms > elapsed_ms
+        {
+            DrainProgress::Waiting(counts)
+        } else if coverage.complete {
+            DrainProgress::Done(format!("{address} has no active connections ({} closing)", usage.closing))
+        } else {
+            DrainProgress::Uncertain(format!("{counts}, but {}", coverage.warnings.join("; ")))
+        }
+    }
+}
+
+impl DrainProgress {
+    /// Evaluates the drain of the member that has this ID or IPv4 address.
+    pub fn of_member(members: &Members, id: u32) -> Self {
+        let by_address =
+            || members.members.iter().find(|member| member.address == IpAddr::from(id.to_be_bytes()));
+        let Some(member) = members.members.iter().find(|member| member.id == id).or_else(by_address) else {
+            return Self::Failed("the member is no longer in the cluster".to_owned());
+        };
+        let id = member.id;
+        if member.weight == 0 && member.rows_owned == 0 && members.pending_view.is_none() {
+            Self::Done(format!("member {id} owns no connections"))
+        } else if member.overridden.is_none() {
+            Self::Failed(format!("the drain of member {id} was cleared or has expired"))
+        } else if members.members.iter().all(|member| member.weight == 0) {
+            Self::Failed(format!("member {id} keeps its connections, because no other member can own them"))
+        } else {
+            Self::Waiting(format!("member {id} is transferring its connections"))
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use super::*;
+    use crate::tests::Fake;
+    use crate::{AdminSource as _, Coverage, Freshness, Usage};
+
+    #[tokio::test]
+    async fn backend_is_drained_only_by_a_complete_and_later_count_of_zero() {
+        let mut idle = Arc::new(Fake { ready: true }).services(Freshness::Current).await;
+        idle.coverage = Some(Coverage { age_ms: 100, complete: true, ..Coverage::default() });
+        idle.services[0].backends[0].drain = true;
+        idle.services[0].backends[0].usage = Some(Usage { closing: 81, ..Usage::default() });
+        assert_eq!(DrainedBackend::find(&idle, Some("dns"), "10.0.2.21"), None);
+        let drained = DrainedBackend::find(&idle, None, "10.0.2.21").unwrap();
+        let progress = |change: fn(&mut Services)| {
+            let mut services = idle.clone();
+            change(&mut services);
+            format!("{:?}", drained.progress(&services, 500))
+        };
+        fn usage(services: &mut Services) -> &mut Usage {
+            services.services[0].backends[0].usage.as_mut().unwrap()
+        }
+        assert_eq!(progress(|_| {}), r#"Done("10.0.2.21 has no active connections (81 closing)")"#);
+        assert_eq!(progress(|all| usage(all).active = 2), r#"Waiting("10.0.2.21: 2 active, 81 closing")"#);
+        assert!(progress(|all| usage(all).finishing = 1).starts_with("Waiting"));
+        assert!(progress(|all| all.coverage.as_mut().unwrap().age_ms = 501).starts_with("Waiting"));
+        assert!(progress(|all| all.coverage.as_mut().unwrap().complete = false).starts_with("Uncertain"));
+        assert!(progress(|all| all.coverage = None).starts_with("Uncertain"));
+        assert!(progress(|all| all.services[0].backends[0].drain = false).starts_with("Failed"));
+        let renamed = progress(|all| (all.services[0].name, usage(all).active) = ("www".into(), 1));
+        assert!(renamed.starts_with("Waiting"), "{renamed}");
+        let overdue = progress(|all| {
+            usage(all).active = 1;
+            all.services[0].backends[0].overridden.as_mut().unwrap().resets_in_ms = Some(0);
+        });
+        assert!(overdue.starts_with("Done") && overdue.contains("deadline"), "{overdue}");
+    }
+}

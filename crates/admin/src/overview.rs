@@ -1,0 +1,128 @@
+//! The JSON types of `/v1/status` and `/v1/reload`.
+
+use std::net::IpAddr;
+
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+use crate::types::{Coverage, Health, LostMember, Override, Rates, Usage, VipStatus};
+
+/// The response of `/v1/status`: an overview of the member and its cluster.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct Overview {
+    /// The cluster's name.
+    pub cluster: String,
+    /// The id of the responding member.
+    pub local: u32,
+    /// The responding member's Phalanx version.
+    pub version: String,
+    /// The responding member's forwarder: `rawsock` or `xdp`.
+    pub forwarder: String,
+    /// The time since the responding member's daemon started.
+    pub uptime_ms: u64,
+    /// Whether the responding member is ready and safe to lose, as in `/healthz`.
+    pub health: Health,
+    /// The responding member's current warnings, one sentence each.
+    pub warnings: Vec<String>,
+    /// The members, sorted by id.
+    pub members: Vec<MemberOverview>,
+    /// Members that disappeared without leaving in the last 24 hours and have not returned, sorted by id.
+    pub lost: Vec<LostMember>,
+    /// The VIPs and the members that advertise them, sorted by address.
+    pub vips: Vec<VipStatus>,
+    /// The number of services.
+    pub services: u32,
+    /// The number of backends, summed over the services.
+    pub backends: u32,
+    /// The backends that fail the responding member's health checks.
+    pub unhealthy: Vec<UnhealthyBackend>,
+    /// The overrides in force.
+    pub overrides: Vec<OverrideStatus>,
+    /// The result of the latest reload, or null if there has been none since the daemon started.
+    pub last_reload: Option<Reload>,
+    /// The whole cluster's connections and rates, or null if they have not been counted yet.
+    pub usage: Option<Usage>,
+    /// How current and complete the cluster-wide figures are, or null if they have not been counted yet.
+    pub coverage: Option<Coverage>,
+    /// The whole cluster's rates in intervals of 5 s, over the last five minutes at most, oldest first.
+    pub history: Vec<Rates>,
+}
+
+/// A member in the overview.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct MemberOverview {
+    /// The member's id.
+    pub id: u32,
+    /// The member's data address.
+    #[schema(value_type = String)]
+    pub address: IpAddr,
+    /// The state that the member reports: `joining`, `active` or `leaving`.
+    pub state: String,
+    /// The member's liveness as the responding member sees it: `alive`, `suspect` or `down`.
+    pub liveness: String,
+    /// The member's weight.
+    pub weight: u32,
+    /// The member's Phalanx version.
+    pub version: String,
+    /// The time since the member's daemon started, or null if the member could not be asked.
+    pub uptime_ms: Option<u64>,
+    /// The connections that the member owns and the traffic that it forwards, or null if it could not be asked.
+    pub usage: Option<Usage>,
+}
+
+/// A backend that fails its health checks.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct UnhealthyBackend {
+    /// The name of the backend's service.
+    pub service: String,
+    /// The backend's address.
+    #[schema(value_type = String)]
+    pub address: IpAddr,
+    /// Why the check fails.
+    pub reason: Option<String>,
+    /// When the backend became unhealthy, in milliseconds since the Unix epoch.
+    pub down_since_ms: Option<u64>,
+}
+
+/// An override, and the backend or member that it applies to.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct OverrideStatus {
+    /// The name of the backend's service, or null for a member.
+    pub service: Option<String>,
+    /// The backend's address, or null for a member.
+    #[schema(value_type = Option<String>)]
+    pub backend: Option<IpAddr>,
+    /// The member's id, or null for a backend.
+    pub member: Option<u32>,
+    /// The override.
+    pub overridden: Override,
+}
+
+/// The result of a reload of the configuration file.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct Reload {
+    /// True if the file is now in force. Otherwise the reload was refused, and nothing changed.
+    pub applied: bool,
+    /// The path of the configuration file.
+    pub file: String,
+    /// The time of the reload by the member's clock, in milliseconds since the Unix epoch.
+    pub at_ms: u64,
+    /// What requested the reload.
+    pub trigger: ReloadTrigger,
+    /// Why the reload was refused. An error in the file begins with `FILE:LINE`.
+    pub errors: Vec<String>,
+    /// Settings that are valid but risky. Each begins with `FILE:LINE`.
+    pub warnings: Vec<String>,
+    /// Changed settings, such as `admin.listen`, that keep their previous values until the daemon restarts.
+    pub needs_restart: Vec<String>,
+}
+
+/// The source of a reload request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "lowercase")]
+pub enum ReloadTrigger {
+    /// SIGHUP.
+    Signal,
+    /// `POST /v1/reload`, which `phalanx reload` sends.
+    Api,
+}

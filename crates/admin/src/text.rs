@@ -1,0 +1,499 @@
+//! Formats the API's responses as the text that the command line prints.
+
+use std::collections::BTreeMap;
+use std::fmt::Write as _;
+use std::net::{IpAddr, SocketAddr};
+use std::time::{Duration, SystemTime};
+
+pub use self::overview::{reload, status};
+pub use self::traffic::{rates, stats};
+use crate::{Announcement, BackendHealth, Explain, Members, Override, ServiceStatus, Services};
+
+mod overview;
+mod traffic;
+
+/// Formats the output of `phalanx members`.
+pub fn members(answer: &Members) -> String {
+    let mut rows = vec![
+        ["id", "address", "site", "weight", "state", "liveness", "flows", "unprotected", "owns", "view"]
+            .map(str::to_owned)
+            .to_vec(),
+    ];
+    for member in &answer.members {
+        let here = if member.id == answer.local { "*" } else { "" };
+        rows.push(vec![
+            format!("{}{here}", member.id),
+            member.address.to_string(),
+            dash(&member.site),
+            if member.weight == 0 { "director".to_owned() } else { member.weight.to_string() },
+            match &member.waits {
+                Some(what) if what.starts_with("weight") => format!("{}, waiting for {what}", member.state),
+                Some(what) => format!("{}, waiting {what}", member.state),
+                None => member.state.clone(),
+            },
+            member.liveness.clone(),
+            member.flows.to_string(),
+            member.unprotected_flows.to_string(),
+            member.rows_owned.to_string(),
+            match member.view_digest.as_str() {
+                "" => "?".to_owned(),
+                digest if digest == answer.view_digest => "same".to_owned(),
+                _ => "other".to_owned(),
+            },
+        ]);
+    }
+    let mut out = format!("cluster {}, view {}\n{}", answer.cluster, answer.view_digest, columns(&rows));
+    if let Some(pending) = &answer.pending_view {
+        let waiting = answer.members.iter().filter(|member| member.state == "active" && !member.ready);
+        let waiting: Vec<String> = waiting.map(|member| member.id.to_string()).collect();
+        let _ = writeln!(
+            out,
+            "membership change pending, to view {pending}; members not ready: {}",
+            dash(&waiting.join(", "))
+        );
+    }
+    for member in answer.members.iter().filter(|member| !member.answers_for.is_empty()) {
+        let addresses: Vec<String> = member.answers_for.iter().map(IpAddr::to_string).collect();
+        let _ = writeln!(out, "member {} answers ARP/NDP for {}", member.id, addresses.join(", "));
+    }
+    for member in &answer.members {
+        if let Some(set) = &member.overridden {
+            let _ = writeln!(out, "member {}: {}", member.id, overridden(set, now_ms()));
+        }
+    }
+    for warning in &answer.warnings {
+        let _ = writeln!(out, "warning: {warning}");
+    }
+    if answer.sites.len() > 1 {
+        let mut rows = vec![["site", "members", "flows at risk"].map(str::to_owned).to_vec()];
+        for site in &answer.sites {
+            rows.push(vec![site.name.clone(), site.members.to_string(), site.loss_breaks.to_string()]);
+        }
+        let _ = write!(out, "\n{}", columns(&rows));
+    }
+    out
+}
+
+fn now_ms() -> u64 {
+    SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_millis() as u64
+}
+
+/// Describes an override. `now_ms` is the current Unix time in milliseconds.
+fn overridden(set: &Override, now_ms: u64) -> String {
+    let time = |ms: u64| humantime::format_duration(Duration::from_secs(ms / 1000)).to_string();
+    let ago = time(now_ms.saturating_sub(set.at_ms));
+    let mut out = format!("{}, set by {} on member {} {ago} ago", set.says, set.author, set.member);
+    match set.resets_in_ms {
+        Some(0) => out += "; its connections are being reset",
+        Some(left) => out += &format!("; its connections are reset in {}", time(left)),
+        None => {}
+    }
+    if let Some(left) = set.ends_in_ms {
+        out += &format!("; the override expires in {}", time(left));
+    }
+    if let Some(file) = set.file.as_ref().filter(|file| **file != set.says) {
+        out += &format!("; the configuration file has {file}");
+    }
+    out
+}
+
+/// Formats the output of `phalanx services`.
+pub fn services(answer: &Services) -> String {
+    // An older daemon reports only the records in its own flow table.
+    let counts: &[&str] = if answer.coverage.is_some() { &["active", "closing"] } else { &["flows"] };
+    let head = ["service", "address", "method", "backend", "weight", "drain", "health"];
+    let mut rows: Vec<Vec<String>> = vec![head.iter().chain(counts).map(|name| (*name).to_owned()).collect()];
+    for service in &answer.services {
+        for (index, backend) in service.backends.iter().enumerate() {
+            let head = |text: String| if index == 0 { text } else { String::new() };
+            let open = if service.fail_open { " (failing open)" } else { "" };
+            let mut row = vec![
+                head(format!("{}{open}", service.name)),
+                head(format!("{} {}", service.protocol, SocketAddr::new(service.address, service.port))),
+                head(service.method.clone()),
+                backend.address.to_string(),
+                backend.weight.to_string(),
+                if backend.drain { "yes" } else { "no" }.to_owned(),
+                match backend.health {
+                    BackendHealth::Unchecked => "-",
+                    BackendHealth::Unknown => "unknown",
+                    BackendHealth::Healthy => "healthy",
+                    BackendHealth::Unhealthy => "UNHEALTHY",
+                }
+                .to_owned(),
+            ];
+            match backend.usage {
+                Some(usage) => row.extend([usage.active, usage.closing].map(|count| count.to_string())),
+                None => row.push(backend.flows.to_string()),
+            }
+            rows.push(row);
+        }
+    }
+    let mut out = columns(&rows);
+    out += &announcements(&answer.services);
+    for service in &answer.services {
+        for backend in &service.backends {
+            if backend.health == BackendHealth::Unhealthy {
+                let down = down(backend.down_since_ms, backend.reason.as_deref(), now_ms());
+                let _ = writeln!(out, "{} {}: {down}", service.name, backend.address);
+            }
+            if let Some(set) = &backend.overridden {
+                let _ = writeln!(out, "{} {}: {}", service.name, backend.address, overridden(set, now_ms()));
+            }
+        }
+    }
+    for warning in answer.coverage.iter().flat_map(|coverage| &coverage.warnings) {
+        let _ = writeln!(out, "warning: {warning}");
+    }
+    out
+}
+
+/// Describes for how long and why a backend is unhealthy. The times are Unix times in milliseconds.
+fn down(since_ms: Option<u64>, reason: Option<&str>, now_ms: u64) -> String {
+    let time = since_ms.map(|since_ms| format!(" for {}", rough_duration(now_ms.saturating_sub(since_ms))));
+    format!("down{}: {}", time.unwrap_or_default(), reason.unwrap_or("no check has passed yet"))
+}
+
+/// Formats a duration in its two largest units, such as `3d 4h` or `5m 2s`.
+fn rough_duration(ms: u64) -> String {
+    let seconds = ms / 1000;
+    let parts =
+        [(seconds / 86_400, "d"), (seconds / 3600 % 24, "h"), (seconds / 60 % 60, "m"), (seconds % 60, "s")];
+    let largest = parts.iter().skip_while(|(count, _)| *count == 0).take(2).filter(|(count, _)| *count > 0);
+    let words: Vec<String> = largest.map(|(count, unit)| format!("{count}{unit}")).collect();
+    if words.is_empty() { "0s".to_owned() } else { words.join(" ") }
+}
+
+/// Lists each VIP once, with whether the member advertises it to routers and, if not, why.
+fn announcements(services: &[ServiceStatus]) -> String {
+    let all: BTreeMap<IpAddr, &Announcement> = services
+        .iter()
+        .filter_map(|service| Some((service.address, service.announcement.as_ref()?)))
+        .collect();
+    let mut out = String::new();
+    for (address, Announcement { announced, reason }) in all {
+        let state = if *announced { "is advertised to routers" } else { "is not advertised to routers" };
+        let reason = reason.as_ref().map(|reason| format!(": {reason}")).unwrap_or_default();
+        let _ = writeln!(out, "{address} {state}{reason}");
+    }
+    out
+}
+
+/// Formats the output of `phalanx explain`.
+pub fn explain(answer: &Explain) -> String {
+    let some = |value: Option<String>| value.unwrap_or_else(|| "none".to_owned());
+    let mut out = String::new();
+    let mut line = |name: &str, value: String| {
+        let _ = writeln!(out, "{name:<13}{value}");
+    };
+    line("flow", format!("{} {} -> {}", answer.protocol, answer.source, answer.destination));
+    line("service", some(answer.service.clone()));
+    line("row", format!("{} (flow hash {})", answer.row, answer.hash));
+    if let Some(site) = &answer.site {
+        line("entered at", site.clone());
+    }
+    line("owner", some(answer.owner.map(|id| id.to_string())));
+    line("backup", some(answer.backup.map(|id| id.to_string())));
+    if let Some(second) = answer.second_backup {
+        line("second backup", second.to_string());
+    }
+    if answer.acting_owner != answer.owner {
+        line("acting owner", some(answer.acting_owner.map(|id| id.to_string())));
+    }
+    if let Some(slot) = answer.slot {
+        let backend = some(answer.consistent_backend.map(|ip| ip.to_string()));
+        line("hashed", format!("{backend} (slot {slot})"));
+    }
+    let note = if answer.deviates { " (deviates: this flow breaks if its record is lost)" } else { "" };
+    line("recorded", format!("{}{note}", some(answer.recorded_backend.map(|ip| ip.to_string()))));
+    line("verdict", answer.verdict.clone());
+
+    let has_sites = answer.ranking.iter().any(|ranked| ranked.site.is_some());
+    let mut rows = vec![["rank", "member", "score", "weight", "liveness"].map(str::to_owned).to_vec()];
+    rows[0].extend(has_sites.then(|| "site".to_owned()));
+    for (rank, ranked) in (1..).zip(&answer.ranking) {
+        let mut row = vec![
+            format!("{rank}"),
+            ranked.member.to_string(),
+            ranked.score.clone(),
+            ranked.weight.to_string(),
+            ranked.liveness.clone(),
+        ];
+        row.extend(has_sites.then(|| dash(ranked.site.as_deref().unwrap_or_default())));
+        rows.push(row);
+    }
+    let _ = write!(out, "\n{}", columns(&rows));
+
+    if answer.holders.is_empty() {
+        out.push_str("\nno member holds the flow\n");
+    } else {
+        let head = ["holder", "role", "backend", "state", "idle", "protected", "recovered"];
+        let mut rows = vec![head.map(str::to_owned).to_vec()];
+        let yes = |value: bool| if value { "yes" } else { "no" }.to_owned();
+        for holder in &answer.holders {
+            rows.push(vec![
+                holder.member.to_string(),
+                holder.role.clone(),
+                holder.backend.to_string(),
+                holder.state.clone(),
+                humantime::format_duration(Duration::from_millis(holder.idle_ms)).to_string(),
+                yes(holder.protected),
+                yes(holder.recovered),
+            ]);
+        }
+        let _ = write!(out, "\n{}", columns(&rows));
+    }
+    if !answer.silent.is_empty() {
+        let silent: Vec<String> = answer.silent.iter().map(u32::to_string).collect();
+        let _ = writeln!(out, "no response from members: {}", silent.join(", "));
+    }
+    out
+}
+
+fn dash(text: &str) -> String {
+    if text.is_empty() { "-".to_owned() } else { text.to_owned() }
+}
+
+/// Formats rows as left-aligned columns, separated by two spaces.
+fn columns(rows: &[Vec<String>]) -> String {
+    let width = |column: usize| {
+        rows.iter().filter_map(|row| row.get(column)).map(|cell| cell.chars().count()).max().unwrap_or(0)
+    };
+    let widths: Vec<usize> = (0..rows.first().map_or(0, Vec::len)).map(width).collect();
+    let mut out = String::new();
+    for row in rows {
+        let mut line = String::new();
+        for (cell, width) in row.iter().zip(&widths) {
+            let _ = write!(line, "{cell:<width$}  ");
+        }
+        let _ = writeln!(out, "{}", line.trim_end());
+    }
+    out
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{AdminSource as _, Holder, MemberStatus, Ranked, SiteStatus};
+
+    #[test]
+    fn columns_line_up() {
+        let rows = [["id", "name"], ["10", "a"], ["7", "longer"]];
+        let rows: Vec<Vec<String>> = rows.iter().map(|row| row.map(str::to_owned).to_vec()).collect();
+        assert_eq!(columns(&rows), "id  name\n10  a\n7   longer\n");
+    }
+
+    #[test]
+    fn members_table_shows_arp_responder_and_view_mismatch() {
+        let member = |id: u32, digest: &str| MemberStatus {
+            id,
+            address: "10.0.1.11".parse().unwrap(),
+            site: String::new(),
+            weight: if id == 2 { 0 } else { 100 },
+            state: "active".into(),
+            liveness: "alive".into(),
+            boot: 1,
+            generation: 1,
+            cache: false,
+            version: "0.1.0".into(),
+            admin_address: None,
+            view_digest: digest.into(),
+            waits: (id == 2).then(|| "to leave".into()),
+            ready: id == 1,
+            flows: 5,
+            unprotected_flows: 0,
+            rows_owned: 9,
+            rows_backed_up: 9,
+            answers_for: if id == 1 { vec!["192.0.2.1".parse().unwrap()] } else { vec![] },
+            overridden: None,
+        };
+        let answer = Members {
+            cluster: "lab".into(),
+            local: 1,
+            view_digest: "aa".into(),
+            pending_view: Some("cc".into()),
+            warnings: vec!["backends differ".into()],
+            members: vec![member(1, "aa"), member(2, "bb")],
+            lost: vec![],
+            sites: [("oslo", 3), ("paris", 0)]
+                .map(|(name, loss_breaks)| SiteStatus { name: name.into(), members: 2, loss_breaks })
+                .into(),
+        };
+        let text = members(&answer);
+        let lines: Vec<&str> = text.lines().collect();
+        assert_eq!(lines[0], "cluster lab, view aa");
+        assert!(lines[2].starts_with("1*") && lines[2].ends_with("same"), "{text}");
+        assert!(lines[3].contains("director") && lines[3].ends_with("other"), "{text}");
+        assert!(lines[3].contains("active, waiting to leave"), "{text}");
+        assert_eq!(lines[4], "membership change pending, to view cc; members not ready: 2");
+        assert_eq!(lines[5], "member 1 answers ARP/NDP for 192.0.2.1");
+        assert_eq!(lines[6], "warning: backends differ");
+        assert_eq!(
+            lines[7..],
+            ["", "site   members  flows at risk", "oslo   2        3", "paris  2        0"]
+        );
+    }
+
+    #[test]
+    fn vip_is_shown_as_advertised_or_with_a_reason() {
+        let service = |name: &str, address: &str, reason: Option<&str>| ServiceStatus {
+            name: name.into(),
+            address: address.parse().unwrap(),
+            port: 80,
+            protocol: "tcp".into(),
+            method: "l2".into(),
+            fail_open: false,
+            answered_by: None,
+            announcement: Some(Announcement {
+                announced: reason.is_none(),
+                reason: reason.map(str::to_owned),
+            }),
+            traffic: None,
+            usage: None,
+            backends: vec![],
+        };
+        let mut all = vec![
+            service("a", "192.0.2.2", Some("this member is leaving")),
+            service("b", "192.0.2.1", None),
+            service("c", "192.0.2.1", None),
+        ];
+        let text = announcements(&all);
+        assert_eq!(
+            text,
+            "192.0.2.1 is advertised to routers\n192.0.2.2 is not advertised to routers: this member is leaving\n"
+        );
+        all.iter_mut().for_each(|service| service.announcement = None);
+        assert_eq!(announcements(&all), "");
+    }
+
+    #[test]
+    fn override_shows_author_expiry_and_file_value() {
+        let mut set = Override {
+            says: "drain".into(),
+            file: Some("weight 100".into()),
+            author: "alice".into(),
+            member: 2,
+            at_ms: 1000,
+            ends_in_ms: Some(7_200_999),
+            resets_in_ms: Some(60_000),
+        };
+        assert_eq!(
+            overridden(&set, 301_000),
+            "drain, set by alice on member 2 5m ago; its connections are reset in 1m; the override expires in 2h; the \
+             configuration file has weight 100"
+        );
+        set = Override { file: Some("drain".into()), ends_in_ms: None, resets_in_ms: None, ..set };
+        assert_eq!(overridden(&set, 0), "drain, set by alice on member 2 0s ago");
+    }
+
+    fn explained() -> Explain {
+        Explain {
+            source: "198.51.100.7:1234".parse().unwrap(),
+            destination: "192.0.2.1:80".parse().unwrap(),
+            protocol: "tcp".into(),
+            service: Some("web".into()),
+            hash: "00000000000000cd".into(),
+            row: 0xcd,
+            site: None,
+            ranking: vec![Ranked {
+                member: 3,
+                score: "ff".into(),
+                weight: 100,
+                liveness: "suspect".into(),
+                site: None,
+            }],
+            owner: Some(3),
+            backup: Some(1),
+            second_backup: None,
+            acting_owner: Some(1),
+            slot: Some(0xcd),
+            consistent_backend: Some("10.0.2.21".parse().unwrap()),
+            recorded_backend: Some("10.0.2.22".parse().unwrap()),
+            deviates: true,
+            holders: vec![Holder {
+                member: 1,
+                role: "backup".into(),
+                backend: "10.0.2.22".parse().unwrap(),
+                state: "established".into(),
+                recovered: false,
+                protected: true,
+                idle_ms: 1500,
+            }],
+            silent: vec![3],
+            verdict: "forwarded to 10.0.2.22".into(),
+        }
+    }
+
+    /// The web page's tests compare its output with this fixture. `UPDATE_EXPECT=1` regenerates the file.
+    #[test]
+    fn page_fixture_matches_explain_output() {
+        let unknown = Explain {
+            service: None,
+            owner: None,
+            second_backup: Some(2),
+            slot: None,
+            recorded_backend: None,
+            deviates: false,
+            holders: vec![],
+            silent: vec![],
+            ..explained()
+        };
+        let mut old = explained();
+        old.holders[0].idle_ms = 2 * 86_400_000 + 3_723_004;
+        let mut multi_site = Explain { site: Some("oslo".into()), ..explained() };
+        multi_site.ranking[0].site = Some("paris".into());
+        multi_site.ranking.extend(explained().ranking);
+        let cases = [explained(), unknown, old, multi_site].map(|answer| {
+            let text = explain(&answer);
+            serde_json::json!({ "answer": answer, "text": text })
+        });
+        let made = format!("{}\n", serde_json::to_string_pretty(&cases).unwrap());
+        let file = concat!(env!("CARGO_MANIFEST_DIR"), "/page/test/explain.json");
+        if std::env::var_os("UPDATE_EXPECT").is_some() {
+            std::fs::write(file, &made).unwrap();
+        }
+        let kept = std::fs::read_to_string(file).unwrap();
+        assert_eq!(kept, made, "{file} is out of date: run this with UPDATE_EXPECT=1, then cargo xtask page");
+    }
+
+    #[test]
+    fn explain_shows_ranking_holders_and_deviation() {
+        let mut answer = explained();
+        let text = explain(&answer);
+        for words in [
+            "tcp 198.51.100.7:1234 -> 192.0.2.1:80",
+            "acting owner 1",
+            "10.0.2.21 (slot 205)",
+            "10.0.2.22 (deviates",
+            "suspect",
+            "1s 500ms",
+            "no response from members: 3",
+        ] {
+            assert!(text.contains(words), "{words} is missing in\n{text}");
+        }
+        answer.holders.clear();
+        answer.deviates = false;
+        answer.acting_owner = answer.owner;
+        let text = explain(&answer);
+        assert!(text.contains("no member holds the flow"));
+        assert!(!text.contains("deviates") && !text.contains("acting"));
+    }
+
+    #[tokio::test]
+    async fn services_show_cluster_counts_and_why_a_backend_is_down() {
+        let source = std::sync::Arc::new(crate::tests::Fake { ready: true });
+        let mut answer = source.services(crate::Freshness::Current).await;
+        let text = services(&answer);
+        let lines: Vec<&str> = text.lines().collect();
+        assert!(lines[0].ends_with("active  closing") && lines[1].ends_with("5       81"), "{text}");
+        assert!(
+            text.contains("web 10.0.2.21: down for ") && text.contains(": status 503 instead of 200"),
+            "{text}"
+        );
+        assert!(text.ends_with("warning: member 2 did not report its counts\n"), "{text}");
+        // An older daemon has only its own number of records.
+        (answer.coverage, answer.services[0].backends[0].usage) = (None, None);
+        let text = services(&answer);
+        assert!(text.contains(" flows\n") && text.contains("UNHEALTHY  7\n"), "{text}");
+    }
+}

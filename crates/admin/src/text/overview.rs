@@ -1,0 +1,194 @@
+//! The output of `phalanx status` and `phalanx reload`.
+
+use std::fmt::Write as _;
+
+use super::{columns, dash, down, now_ms, overridden, rough_duration};
+use crate::{Overview, Reload, ReloadTrigger, VipStatus};
+
+/// The most lines of one list, so that the status of a large site still fits on a screen or two.
+const MAX_LINES: usize = 12;
+
+/// Formats the overview as one screen.
+pub fn status(overview: &Overview) -> String {
+    status_at(overview, now_ms())
+}
+
+/// Formats the result of a reload: a summary, and then one line per error, warning and ignored setting.
+pub fn reload(reload: &Reload) -> (String, Vec<String>) {
+    let summary = if reload.applied {
+        format!("reloaded {}", reload.file)
+    } else {
+        "reload refused; the previous configuration stays in force".to_owned()
+    };
+    let mut details = reload.errors.clone();
+    details.extend(reload.warnings.iter().map(|warning| format!("warning: {warning}")));
+    if !reload.needs_restart.is_empty() {
+        details.push(format!("warning: not applied until a restart: {}", reload.needs_restart.join(", ")));
+    }
+    (summary, details)
+}
+
+fn status_at(overview: &Overview, now_ms: u64) -> String {
+    let Overview { cluster, local, version, forwarder, health, .. } = overview;
+    let readiness = match (health.ready, health.safe_to_lose) {
+        (false, _) => "NOT READY",
+        (true, false) => "ready, not safe to lose",
+        (true, true) => "ready, safe to lose",
+    };
+    let mut out = format!("member {local} of cluster {cluster}: {readiness}\n");
+    for reason in &health.reasons {
+        let _ = writeln!(out, "  {reason}");
+    }
+    let _ =
+        writeln!(out, "version {version}, {forwarder} forwarder, up {}", rough_duration(overview.uptime_ms));
+    let _ = writeln!(out, "services: {}, backends: {}", overview.services, overview.backends);
+    if let Some(usage) = &overview.usage {
+        let _ = writeln!(
+            out,
+            "cluster connections: {} active, {} closing, {:.0} new per second",
+            usage.active, usage.closing, usage.rates.connections_per_second
+        );
+    }
+    let _ = write!(out, "\n{}\n{}\n", members(overview), vips(overview));
+
+    let unhealthy = overview.unhealthy.iter().map(|backend| {
+        let down = down(backend.down_since_ms, backend.reason.as_deref(), now_ms);
+        format!("{} {}: {down}", backend.service, backend.address)
+    });
+    out += &list("unhealthy backends", unhealthy.collect());
+    let overrides = overview.overrides.iter().map(|set| {
+        let subject = match (&set.service, set.backend) {
+            (Some(service), Some(backend)) => format!("{service} {backend}"),
+            _ => format!("member {}", set.member.unwrap_or_default()),
+        };
+        format!("{subject}: {}", overridden(&set.overridden, now_ms))
+    });
+    out += &list("overrides", overrides.collect());
+    match &overview.last_reload {
+        None => out += "last reload: none since the start\n",
+        Some(last) => {
+            let result = if last.applied { "applied" } else { "REFUSED" };
+            let ago = rough_duration(now_ms.saturating_sub(last.at_ms));
+            let by = if last.trigger == ReloadTrigger::Signal { "SIGHUP" } else { "admin socket" };
+            let _ = write!(out, "last reload: {result} {ago} ago ({by})\n{}", indented(&reload(last).1));
+        }
+    }
+    let uncounted = overview.coverage.iter().flat_map(|coverage| &coverage.warnings);
+    let warnings = overview.warnings.iter().chain(&health.notes).chain(uncounted);
+    let warnings: Vec<String> =
+        warnings.filter(|warning| !health.reasons.contains(warning)).cloned().collect();
+    if !warnings.is_empty() {
+        out += &list("warnings", warnings);
+    }
+    out
+}
+
+fn members(overview: &Overview) -> String {
+    let head = ["member", "address", "state", "weight", "version", "uptime", "active"];
+    let mut rows = vec![head.map(str::to_owned).to_vec()];
+    for member in &overview.members {
+        rows.push(vec![
+            format!("{}{}", member.id, if member.id == overview.local { "*" } else { "" }),
+            member.address.to_string(),
+            if member.liveness == "alive" { member.state.clone() } else { member.liveness.to_uppercase() },
+            member.weight.to_string(),
+            dash(&member.version),
+            member.uptime_ms.map_or_else(|| "?".to_owned(), rough_duration),
+            member.usage.map_or_else(|| "?".to_owned(), |usage| usage.active.to_string()),
+        ]);
+    }
+    for lost in overview.lost.iter().filter(|lost| overview.members.iter().all(|member| member.id != lost.id))
+    {
+        let address = lost.address.map_or_else(|| "?".to_owned(), |address| address.to_string());
+        rows.push(vec![lost.id.to_string(), address, format!("LOST {} ago", rough_duration(lost.lost_ms))]);
+    }
+    columns(&rows)
+}
+
+/// Lists the VIPs. If there are too many, those that no member advertises come first.
+fn vips(overview: &Overview) -> String {
+    let mut vips: Vec<&VipStatus> = overview.vips.iter().collect();
+    if vips.len() > MAX_LINES {
+        vips.sort_by_key(|vip| vip.answered_by.is_some() || !vip.routed_by.is_empty());
+    }
+    let mut rows = vec![vec!["VIP".to_owned(), "advertised by".to_owned()]];
+    rows.extend(vips.iter().take(MAX_LINES).map(|vip| vec![vip.address.to_string(), advertisers(vip)]));
+    columns(&rows) + &omitted(vips.len())
+}
+
+fn advertisers(vip: &VipStatus) -> String {
+    let protocol = if vip.address.is_ipv4() { "ARP" } else { "NDP" };
+    let mut ways: Vec<String> =
+        vip.answered_by.iter().map(|id| format!("member {id} ({protocol})")).collect();
+    if !vip.routed_by.is_empty() {
+        let ids: Vec<String> = vip.routed_by.iter().map(u32::to_string).collect();
+        ways.push(format!("member{} {} (routes)", if ids.len() == 1 { "" } else { "s" }, ids.join(", ")));
+    }
+    match (ways.is_empty(), &vip.reason) {
+        (false, _) => ways.join(", "),
+        (true, Some(reason)) => format!("no member ({reason})"),
+        (true, None) => "no member".to_owned(),
+    }
+}
+
+fn list(title: &str, lines: Vec<String>) -> String {
+    let count = if lines.is_empty() { "none".to_owned() } else { lines.len().to_string() };
+    format!("{title}: {count}\n{}", indented(&lines))
+}
+
+fn indented(lines: &[String]) -> String {
+    let shown = lines.iter().take(MAX_LINES).fold(String::new(), |out, line| out + "  " + line + "\n");
+    shown + &omitted(lines.len())
+}
+
+fn omitted(count: usize) -> String {
+    match count.saturating_sub(MAX_LINES) {
+        0 => String::new(),
+        more => format!("  and {more} more; --json lists all\n"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use super::*;
+    use crate::tests::Fake;
+    use crate::{AdminSource as _, Freshness};
+
+    #[tokio::test]
+    async fn status_is_one_screen() {
+        let mut overview = Arc::new(Fake { ready: false }).overview(Freshness::Current).await;
+        let expected = "\
+member 1 of cluster lab: NOT READY
+  the forwarder is not responding
+version 0.3.0, xdp forwarder, up 1d 2h
+services: 1, backends: 1
+cluster connections: 5 active, 81 closing, 0 new per second
+
+member  address    state        weight  version  uptime  active
+1*      10.0.1.11  active       100     0.3.0    1d 2h   5
+2       ?          LOST 5s ago
+
+VIP        advertised by
+192.0.2.1  member 1 (ARP), members 1, 3 (routes)
+
+unhealthy backends: 1
+  web 10.0.2.21: down for 4m 59s: status 503 instead of 200
+overrides: none
+last reload: REFUSED 1m ago (SIGHUP)
+  phalanx.toml:7: member.wieght: unknown field
+";
+        assert_eq!(status_at(&overview, 300_000), expected);
+
+        // A VIP that nobody advertises is not cut off by the limit.
+        overview.vips = vec![overview.vips[0].clone(); 1000];
+        overview.vips[999] =
+            VipStatus { answered_by: None, routed_by: Vec::new(), ..overview.vips[0].clone() };
+        let text = status_at(&overview, 300_000);
+        assert!(
+            text.contains("no member") && text.contains("and 988 more") && text.lines().count() < 40,
+            "{text}"
+        );
+    }
+}

@@ -1,0 +1,39 @@
+//! Builds the admin API's overview of the member and its cluster.
+
+use std::time::Instant;
+
+use phalanx_admin::{AdminSource as _, Overview};
+use phalanx_status::{Census, overview};
+
+use super::Source;
+
+impl Source {
+    pub(super) fn show_overview(&self, census: Option<&Census>) -> Overview {
+        let (members, services) = (self.show_members(), self.show_services());
+        let status = self.shared.status.load();
+        Overview {
+            local: members.local,
+            version: env!("CARGO_PKG_VERSION").to_owned(),
+            forwarder: self.forwarder_kind.to_owned(),
+            uptime_ms: self.uptime_ms(),
+            health: self.health(),
+            members: overview::member_overviews(&members, census),
+            services: status.services.len() as u32,
+            backends: status.services.iter().map(|service| service.backends.len() as u32).sum(),
+            unhealthy: overview::unhealthy_backends(&services),
+            overrides: overview::overrides(&members, &services),
+            last_reload: self.reloader.latest(),
+            usage: census.map(Census::total),
+            coverage: census.map(|census| census.coverage(Instant::now())),
+            history: self.cluster_history(),
+            vips: services.vips,
+            cluster: members.cluster,
+            warnings: members.warnings,
+            lost: members.lost,
+        }
+    }
+
+    pub(super) fn uptime_ms(&self) -> u64 {
+        self.running_since.elapsed().as_millis() as u64
+    }
+}

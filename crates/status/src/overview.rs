@@ -1,0 +1,90 @@
+//! Combines a member's own view with a [`Census`], for `/v1/services` and `/v1/status`.
+
+use std::time::Instant;
+
+use phalanx_admin::{
+    BackendHealth, BackendStatus, MemberOverview, Members, OverrideStatus, Services, UnhealthyBackend,
+};
+use phalanx_flow::MemberId;
+use phalanx_flow::key::{TCP, UDP};
+use phalanx_forwarder::ServiceKey;
+
+use crate::census::Census;
+
+/// Adds the cluster-wide figures to `services`. A backend that this member no longer lists is appended while other
+/// members have connections to it.
+pub fn add_usage(services: &mut Services, census: &Census, now: Instant) {
+    services.coverage = Some(census.coverage(now));
+    for service in &mut services.services {
+        let protocol = if service.protocol == "udp" { UDP } else { TCP };
+        let (total, mut backends) =
+            census.service(ServiceKey { address: service.address, port: service.port, protocol });
+        service.usage = Some(total);
+        for backend in &mut service.backends {
+            backend.usage = Some(backends.remove(&backend.address).unwrap_or_default());
+        }
+        let removed = backends.into_iter().filter(|(_, usage)| usage.active > 0);
+        service.backends.extend(removed.map(|(address, usage)| BackendStatus {
+            address,
+            weight: 0,
+            drain: true,
+            health: BackendHealth::Unchecked,
+            reason: None,
+            down_since_ms: None,
+            flows: 0,
+            traffic: None,
+            overridden: None,
+            usage: Some(usage),
+        }));
+    }
+}
+
+/// Lists the members, with the uptime and figures of those that reported.
+pub fn member_overviews(members: &Members, census: Option<&Census>) -> Vec<MemberOverview> {
+    let overviews = members.members.iter().map(|member| {
+        let (uptime_ms, usage) = census.and_then(|census| census.member(MemberId(member.id))).unzip();
+        MemberOverview {
+            id: member.id,
+            address: member.address,
+            state: member.state.clone(),
+            liveness: member.liveness.clone(),
+            weight: member.weight,
+            version: member.version.clone(),
+            uptime_ms,
+            usage,
+        }
+    });
+    overviews.collect()
+}
+
+/// Lists the unhealthy backends of all services.
+pub fn unhealthy_backends(services: &Services) -> Vec<UnhealthyBackend> {
+    let backends = backends(services).filter(|(_, backend)| backend.health == BackendHealth::Unhealthy);
+    let unhealthy = backends.map(|(service, backend)| UnhealthyBackend {
+        service: service.to_owned(),
+        address: backend.address,
+        reason: backend.reason.clone(),
+        down_since_ms: backend.down_since_ms,
+    });
+    unhealthy.collect()
+}
+
+/// Lists the overrides of members, and then those of backends.
+pub fn overrides(members: &Members, services: &Services) -> Vec<OverrideStatus> {
+    let of_members = members.members.iter().filter_map(|member| {
+        let overridden = member.overridden.clone()?;
+        Some(OverrideStatus { service: None, backend: None, member: Some(member.id), overridden })
+    });
+    let of_backends = backends(services).filter_map(|(service, backend)| {
+        let overridden = backend.overridden.clone()?;
+        let (service, backend) = (Some(service.to_owned()), Some(backend.address));
+        Some(OverrideStatus { service, backend, member: None, overridden })
+    });
+    of_members.chain(of_backends).collect()
+}
+
+/// Returns every backend with the name of its service.
+fn backends(services: &Services) -> impl Iterator<Item = (&str, &BackendStatus)> {
+    let services = services.services.iter();
+    services.flat_map(|service| service.backends.iter().map(|backend| (service.name.as_str(), backend)))
+}

@@ -88,7 +88,7 @@ impl ReplyFilter {
         let flags = libc::NLM_F_CREATE | libc::NLM_F_APPEND | libc::NLM_F_ACK;
         let batch = [
             message(libc::NFNL_MSG_BATCH_BEGIN, 0, libc::NFPROTO_UNSPEC, subsystem, &[]),
-            message(subsystem << 8 | kind, flags, libc::NFPROTO_INET, 0, &attributes.concat()),
+            message((subsystem << 8) | kind, flags, libc::NFPROTO_INET, 0, &attributes.concat()),
             message(libc::NFNL_MSG_BATCH_END, 0, libc::NFPROTO_UNSPEC, subsystem, &[]),
         ];
         self.socket.send(&batch.concat())?;

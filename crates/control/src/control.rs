@@ -259,7 +259,7 @@ impl Control {
     /// The order of the steps matters:
     /// 1. Records that may have missed updates are marked stale while the old tables still apply.
     /// 2. The new plan is installed before the replicator gets the view, so that replication never runs ahead of
-    /// forwarding.
+    ///    forwarding.
     /// 3. The transfers start last, when the replicator knows their receivers.
     pub fn handle_view(&mut self, now: Instant, view: Arc<View>) {
         let digest_changed = view.digest != self.view.digest;

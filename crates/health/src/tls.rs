@@ -153,3 +153,54 @@ impl ServerCertVerifier for AcceptAnyCertificate {
         self.0.clone()
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use rustls::SignatureAlgorithm;
+    use rustls::sign::{CertifiedKey, Signer, SigningKey, SingleCertAndKey};
+
+    use super::*;
+
+    /// A key that claims to sign with Ed448, if the client offers that.
+    #[derive(Debug)]
+    struct Ed448;
+
+    impl SigningKey for Ed448 {
+        fn choose_scheme(&self, offered: &[SignatureScheme]) -> Option<Box<dyn Signer>> {
+            offered.contains(&SignatureScheme::ED448).then(|| -> Box<dyn Signer> { Box::new(Self) })
+        }
+
+        fn algorithm(&self) -> SignatureAlgorithm {
+            SignatureAlgorithm::ED448
+        }
+    }
+
+    impl Signer for Ed448 {
+        fn sign(&self, _: &[u8]) -> Result<Vec<u8>, rustls::Error> {
+            Ok(vec![0; 114])
+        }
+
+        fn scheme(&self) -> SignatureScheme {
+            SignatureScheme::ED448
+        }
+    }
+
+    #[tokio::test]
+    async fn ed448_signature_and_unparsable_certificate_are_accepted() {
+        for version in [&rustls::version::TLS12, &rustls::version::TLS13] {
+            let key = CertifiedKey::new(vec![b"not X.509".to_vec().into()], Arc::new(Ed448));
+            let provider = Arc::clone(settings(Curves::Implemented).unwrap().crypto_provider());
+            let server = rustls::ServerConfig::builder_with_provider(provider)
+                .with_protocol_versions(&[version])
+                .unwrap()
+                .with_no_client_auth()
+                .with_cert_resolver(Arc::new(SingleCertAndKey::from(key)));
+            let (ours, theirs) = tokio::io::duplex(1 << 16);
+            let accept = tokio_rustls::TlsAcceptor::from(Arc::new(server)).accept(theirs);
+            let (connected, accepted) =
+                tokio::join!(connect(ours, "example.org", Curves::Implemented), accept);
+            connected.unwrap();
+            accepted.unwrap();
+        }
+    }
+}

@@ -63,10 +63,10 @@ impl LoadedProgram {
 
     /// Loads a program that makes the network stack accept frames for `mac` as if they had the interface's address.
     pub fn accepting(name: &str, mac: Mac) -> io::Result<Self> {
-        Self::load_instructions(name, &translate::accepting(mac.0))
+        Self::load_instructions(name, &cbpf_to_ebpf::accepting(mac.0))
     }
 
-    fn load_instructions(name: &str, program: &[translate::Instruction]) -> io::Result<Self> {
+    fn load_instructions(name: &str, program: &[cbpf_to_ebpf::Instruction]) -> io::Result<Self> {
         #[repr(C)]
         struct Attributes {
             kind: u32,

@@ -119,7 +119,7 @@ impl LocalBackend {
             Some(detail) => {
                 notice!(self.notices, topic, Severity::Warning, "local delivery is incomplete", &detail);
             }
-            None => _ = self.notices.clear(topic),
+            None => self.notices.clear(topic),
         }
     }
 }

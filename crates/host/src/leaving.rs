@@ -53,7 +53,7 @@ pub fn install_drop_filter(config: &Config, l2_peers: Option<BTreeSet<[u8; 6]>>)
     ) {
         Ok(()) => tracing::info!(
             duration = %humantime::format_duration(DROP_DURATION),
-            "this host keeps dropping VIP traffic that routers still send to it, so that its kernel resets no connections; `phalanx detach` ends that"
+            "left the cluster; temporarily dropping VIP traffic that routers still send here, so that the kernel resets no connections (undo with `phalanx detach`)"
         ),
         Err(error) => tracing::warn!(
             %error,

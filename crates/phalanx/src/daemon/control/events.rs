@@ -232,7 +232,7 @@ impl ControlDriver {
             ControlEvent::ReadyFor(name) => {
                 tracing::info!(
                     pending = format!("{:016x}", name.0),
-                    "this member is ready for a pending join, leave or weight change"
+                    "finished sending the flow records that a planned join or leave needs"
                 );
                 self.membership.command(Command::Done(name));
             }

@@ -4,8 +4,8 @@
 //! ones apart, or with `--test-threads=1`; `docs/testing.md` has the commands. A failing test prints the end of the members' logs,
 //! and `PHALANX_KEEP=DIR` keeps all logs and configurations, in one directory per test.
 
-pub mod site;
-pub mod wire;
+pub mod manual_cluster;
+pub mod veth_fixture;
 
 use std::net::TcpListener;
 use std::os::unix::fs::PermissionsExt;
@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use phalanx::lab::world::Host;
+use phalanx::lab::network::Host;
 use phalanx::lab::{self, Action, Event, Lab, LabOptions, Report};
 use phalanx_forwarder::ForwarderKind;
 
@@ -133,7 +133,7 @@ pub fn run(options: LabOptions) -> Report {
 
 /// Runs the lab, prints the report, and passes it to `check`. On a panic, also prints the end of each member's log.
 fn checked(mut options: LabOptions, check: impl FnOnce(&Report)) -> Report {
-    let temporary = site::directory();
+    let temporary = manual_cluster::directory();
     let keep = options.keep.get_or_insert_with(|| temporary.path().to_owned());
     let _logs = PrintLogsOnPanic(keep.clone());
     let report = lab::run(options).unwrap_or_else(|error| panic!("the lab failed: {error:#}"));

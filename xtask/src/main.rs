@@ -9,11 +9,11 @@ use clap::{Parser, Subcommand, ValueEnum};
 mod ebpf;
 mod membership;
 mod package;
-mod page;
-mod picture;
+mod readme_chart;
 mod sim;
 mod tidy;
 mod upgrade;
+mod web_ui;
 
 /// Development tasks for Phalanx.
 #[derive(Debug, Parser)]
@@ -66,7 +66,7 @@ enum Task {
     Page {
         /// Also test the page in Chromium against a lab cluster. Needs root, and takes two minutes or more.
         #[arg(long, value_name = "WHAT", num_args = 0..=1, default_missing_value = "all")]
-        browser: Option<page::Browser>,
+        browser: Option<web_ui::Browser>,
         /// Save screenshots in this directory.
         #[arg(long, requires = "browser", value_name = "DIR")]
         pictures: Option<PathBuf>,
@@ -128,9 +128,9 @@ fn run(task: &Task) -> Result<()> {
         Task::Membership { long } => membership::run(&root, *long),
         Task::Sim { arguments } => sim::run(&root, arguments),
         Task::Upgrade(options) => upgrade::run(&root, options),
-        Task::Page { browser, pictures } => page::run(&root, *browser, pictures.as_deref()),
+        Task::Page { browser, pictures } => web_ui::run(&root, *browser, pictures.as_deref()),
         Task::Bench { which, arguments } => bench(&root, *which, arguments),
-        Task::Picture { run, twin } => picture::run(&root, run.as_deref().zip(twin.as_deref())),
+        Task::Picture { run, twin } => readme_chart::run(&root, run.as_deref().zip(twin.as_deref())),
     }
 }
 

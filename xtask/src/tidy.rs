@@ -8,10 +8,10 @@ use std::path::{Component, Path, PathBuf};
 use anyhow::{Context as _, Result, bail};
 use toml::Table;
 
-mod claims;
-mod deny;
+mod dependency_policy;
 mod links;
-mod pages;
+mod manual;
+mod patent_claims;
 
 /// Problem messages, each with the location and the remedy.
 type Problems = Vec<String>;
@@ -156,15 +156,15 @@ pub(crate) fn run(root: &Path) -> Result<()> {
         ("crate dependencies follow the layering, and core crates do no I/O", dependencies(&manifests)),
         (
             "licences, sources and versions comply with deny.toml",
-            deny::check(&metadata, text_of("deny.toml")?)?,
+            dependency_policy::check(&metadata, text_of("deny.toml")?)?,
         ),
         ("core crates ban clocks, and every crate has the workspace's lints", lints(&manifests, &sources)),
         ("no test is ignored", ignored(&sources)),
         ("links between documents resolve", links::check(&sources, &paths)),
-        ("every claim is backed by tests", claims::check(claims)),
-        ("tests and files that the docs refer to exist", pages::named(&sources)),
-        ("the operating index links to every operating page", pages::indexed(&sources)),
-        ("the README's lab output matches the lab's format", pages::sample(text_of("README.md")?)),
+        ("every claim is backed by tests", patent_claims::check(claims)),
+        ("tests and files that the docs refer to exist", manual::named(&sources)),
+        ("the operating index links to every operating page", manual::indexed(&sources)),
+        ("the README's lab output matches the lab's format", manual::sample(text_of("README.md")?)),
         ("every drop reason and verdict is documented", documented(counters)),
     ];
     let mut count = 0;

@@ -12,12 +12,12 @@ use axum::routing::{MethodRouter, get, post};
 use axum::{Extension, Json, Router, middleware};
 use serde::de::DeserializeOwned;
 
-use crate::access::AccessLevel;
+use crate::access_level::AccessLevel;
+use crate::csrf_protection::own_page_only;
+use crate::daemon_interface::{Action, AdminSource, Refusal};
+use crate::error_response::{ApiError, Problem};
 use crate::orders::{Actions, Done, LeaveOrder, Order};
-use crate::origin::own_page_only;
 use crate::overview::Reload;
-use crate::problem::{ApiError, Problem};
-use crate::source::{Action, AdminSource, Refusal};
 use crate::types::ErrorBody;
 
 impl From<Refusal> for ApiError {

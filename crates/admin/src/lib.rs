@@ -20,33 +20,33 @@
 //!
 //! Invariant: this crate reads no flow table and contacts no peer. All its data comes from the [`AdminSource`].
 
-mod access;
+mod access_level;
 mod actions;
+mod csrf_protection;
+mod daemon_interface;
+mod dns_rebinding;
 mod drain_progress;
-mod host_check;
+mod error_response;
 pub mod metrics;
 mod openapi;
 mod orders;
-mod origin;
 mod overview;
 mod page;
-mod problem;
 mod routes;
-mod source;
 #[cfg(test)]
 mod tests;
 pub mod text;
 pub mod types;
 
-pub use access::AccessLevel;
+pub use access_level::AccessLevel;
+pub use daemon_interface::{Action, AdminSource, FlowQuery, Freshness, Refusal};
+pub use dns_rebinding::local_names_only;
 pub use drain_progress::{DrainProgress, DrainedBackend};
-pub use host_check::local_names_only;
+pub use error_response::Problem;
 pub use metrics::{Metric, MetricKind, Sample};
 pub use orders::{Actions, Done, LeaveOrder, Order};
 pub use overview::{MemberOverview, OverrideStatus, Overview, Reload, ReloadTrigger, UnhealthyBackend};
-pub use problem::Problem;
 pub use routes::router;
-pub use source::{Action, AdminSource, FlowQuery, Freshness, Refusal};
 pub use types::{Announcement, VipStatus};
 pub use types::{
     BackendHealth, BackendStatus, Change, ChangeLevel, Changes, ErrorBody, Explain, Health, Holder,

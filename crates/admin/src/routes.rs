@@ -13,14 +13,14 @@ use axum::routing::get;
 use axum::{Json, Router};
 use utoipa::OpenApi as _;
 
-use crate::access::AccessLevel;
+use crate::access_level::AccessLevel;
 use crate::actions;
+use crate::daemon_interface::{AdminSource, FlowQuery, Freshness};
+use crate::error_response::{ApiError, Problem, accepted, accepts, negotiate_problem_type};
 use crate::metrics::{self, Format};
 use crate::openapi::Description;
 use crate::overview::Overview;
 use crate::page;
-use crate::problem::{ApiError, Problem, accepted, accepts, negotiate_problem_type};
-use crate::source::{AdminSource, FlowQuery, Freshness};
 use crate::types::{Changes, ErrorBody, Explain, Health, Members, Services};
 
 /// Returns the admin API for `source`, on a listener with the rights in `access`.

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use phalanx_admin::VipStatus;
 use phalanx_flow::MemberId;
 
-use crate::offer::{Member, Offer};
+use crate::vip_offer::{Member, Offer};
 use crate::vip_state::Reason;
 
 /// The state of all VIPs at one time. ARP and NDP, routes, the admin API and `leave` all read this value.

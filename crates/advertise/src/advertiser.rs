@@ -23,9 +23,9 @@ use phalanx_netlink::Waker;
 use phalanx_status::Readiness;
 
 use crate::advertisements::Advertisements;
-use crate::backends::{BackendMonitor, Watched};
+use crate::backend_monitor::{BackendMonitor, Watched};
 use crate::evaluator::{Evaluator, Inputs, service_digests};
-use crate::offer::{Member, Offer};
+use crate::vip_offer::{Member, Offer};
 use crate::vip_state::Link;
 
 /// The interval at which the drivers poll, which equals the refresh interval of the status.

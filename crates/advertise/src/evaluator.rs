@@ -10,9 +10,9 @@ use phalanx_forwarder::ServiceKey;
 use phalanx_membership::Digest;
 
 use crate::advertisements::{Advertisement, Advertisements};
-use crate::backends::Backends;
-use crate::election::elect;
-use crate::offer::{Member, Offer, VipOffer};
+use crate::announcer_election::elect;
+use crate::backend_monitor::Backends;
+use crate::vip_offer::{Member, Offer, VipOffer};
 use crate::vip_state::{Facts, Link, Method, Reason, VipEvent, VipState, can_advertise};
 
 /// Everything that advertising depends on.

@@ -21,19 +21,19 @@ use phalanx_status::Notices;
 
 use crate::Advertiser;
 
-mod adjacency;
 mod conflict_detection;
 mod hairpin;
-mod hello;
-mod obstacles;
+mod hello_frame;
+mod host_settings_check;
+mod member_adjacency;
 mod packets;
+mod protocol;
 mod responder;
-mod segments;
-mod speaker;
+mod vip_interfaces;
 mod warnings;
 mod worker;
 
-pub use obstacles::obstacles;
+pub use host_settings_check::obstacles;
 use worker::{ThreadState, Worker};
 
 /// Owns the announcer thread.

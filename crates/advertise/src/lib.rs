@@ -4,19 +4,19 @@
 
 mod advertisements;
 mod advertiser;
-mod backends;
-mod election;
+mod announcer_election;
+mod backend_monitor;
 mod evaluator;
 mod l2_announcer;
-mod offer;
 mod open_connections;
 mod routes;
+mod vip_offer;
 mod vip_state;
 
 pub use advertisements::Advertisements;
 pub use advertiser::{Advertiser, Fetch};
 pub use l2_announcer::{L2Announcer, obstacles};
-pub use offer::Offer;
 pub use open_connections::watch_connections;
 pub use routes::{Routes, WITHDRAWN_FOR};
+pub use vip_offer::Offer;
 pub use vip_state::Link;

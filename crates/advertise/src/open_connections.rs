@@ -8,7 +8,7 @@ use phalanx_flow::FlowState;
 use phalanx_forwarder::{Forwarder, RowSet, ServiceKey};
 
 use crate::Advertiser;
-use crate::backends::Watched;
+use crate::backend_monitor::Watched;
 
 /// The pause between two scans. The table is scanned only while a service is watched.
 const SCAN_EVERY: Duration = Duration::from_secs(1);

@@ -16,7 +16,7 @@ use std::fmt;
 
 use phalanx_flow::MemberId;
 
-use crate::backends::Backends;
+use crate::backend_monitor::Backends;
 
 /// The life cycle of one VIP on this member.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

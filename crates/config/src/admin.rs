@@ -3,9 +3,9 @@
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 
-use super::characters::{describe_non_ascii, shown};
 use super::error::ConfigErrorKind as Kind;
-use super::reader::{At, Section};
+use super::lookalike_characters::{describe_non_ascii, shown};
+use super::toml_reader::{At, Section};
 use super::{ADMIN_PORT, ADMIN_SOCKET, AdminConfig, url, values};
 
 pub(super) fn admin(section: &mut Section<'_, '_>) -> AdminConfig {

@@ -4,9 +4,9 @@
 use std::path::Path;
 
 use super::error::{ConfigError, ConfigErrorKind, ConfigWarning};
-use super::reader::Source;
 use super::suggestions::head;
-use super::syntax::{header_name, without_comment};
+use super::syntax_errors::{header_name, without_comment};
+use super::toml_reader::Source;
 
 /// Lines that follow a commented-out header of their own.
 pub(super) struct Orphan {

@@ -3,7 +3,7 @@
 use std::fmt;
 use std::path::{Path, PathBuf};
 
-use super::characters;
+use super::lookalike_characters;
 
 /// One configuration error: its location, and one sentence with the remedy.
 ///
@@ -76,15 +76,15 @@ impl ConfigError {
 
 /// Writes `file:line`, or only the file if `line` is 0.
 fn place(f: &mut fmt::Formatter<'_>, file: &Path, line: usize) -> fmt::Result {
-    write!(f, "{}", characters::printable(&file.to_string_lossy()))?;
+    write!(f, "{}", lookalike_characters::printable(&file.to_string_lossy()))?;
     if line > 0 { write!(f, ":{line}") } else { Ok(()) }
 }
 
 fn sentence(f: &mut fmt::Formatter<'_>, field: &str, message: &str) -> fmt::Result {
     if !field.is_empty() {
-        write!(f, ": {}", characters::shown(field))?;
+        write!(f, ": {}", lookalike_characters::shown(field))?;
     }
-    write!(f, ": {}.", characters::message(message))
+    write!(f, ": {}.", lookalike_characters::message(message))
 }
 
 impl fmt::Display for ConfigError {

@@ -13,9 +13,9 @@ use phalanx_netlink::RouteKind;
 
 use super::environment::{Environment, Network, RouteInfo};
 use super::error::ConfigErrorKind as Kind;
-use super::reader::{At, Section};
+use super::toml_reader::{At, Section};
 use super::values::INVALID_ADDRESS;
-use super::{BackendSpec, ServiceSpec, subnets};
+use super::{BackendSpec, ServiceSpec, reserved_addresses};
 use crate::source_address::{self, NoSource};
 
 /// The member's addresses and its host's routes, against which services and backends are checked.
@@ -58,7 +58,9 @@ impl<'a> HostChecks<'a> {
             member: member.map(|at| at.value),
             others,
             network,
-            reserved: network.map(|network| subnets::reserved(&network.addresses())).unwrap_or_default(),
+            reserved: network
+                .map(|network| reserved_addresses::reserved(&network.addresses()))
+                .unwrap_or_default(),
             is_other_host,
             backends: RefCell::default(),
         }

@@ -2,8 +2,8 @@
 
 use toml::de::DeValue;
 
-use super::characters::shown;
-use super::reader::{At, Section};
+use super::lookalike_characters::shown;
+use super::toml_reader::{At, Section};
 use super::values::{self, Read};
 use super::{server_name, url};
 

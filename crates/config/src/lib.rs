@@ -12,48 +12,50 @@ use std::path::{Path, PathBuf};
 use phalanx_flow::MemberId;
 
 mod admin;
-mod build;
-mod characters;
 mod commented_headers;
-mod digest;
+mod effective_config;
 mod environment;
 mod error;
 mod file;
 pub mod fixtures;
-mod foreign_terms;
+mod from_toml;
 mod host_checks;
 mod http_check;
+mod keepalived_terms;
 pub mod keys;
 pub mod log_levels;
-mod reader;
-mod restart;
+mod lookalike_characters;
+mod reserved_addresses;
+mod restart_required;
 mod server_name;
 mod service;
+mod service_spec;
 mod settings;
-mod show;
+mod settings_digest;
 pub mod source_address;
-mod spec;
-mod subnets;
 mod suggestions;
-mod syntax;
+mod syntax_errors;
 #[cfg(test)]
 mod tests;
+mod toml_reader;
 mod url;
 mod values;
 
-pub use digest::{ClusterDigests, FieldDigest};
 pub use environment::{Environment, Network, RouteInfo, System};
 pub use error::{ConfigError, ConfigErrorKind, ConfigWarning};
 pub use phalanx_forwarder::ForwarderKind;
+pub use settings_digest::{ClusterDigests, FieldDigest};
 
-pub use characters::{counted, printable, shown};
 pub use keys::ClusterKey;
+pub use lookalike_characters::{counted, printable, shown};
 pub use server_name::server_name;
+pub use service_spec::{
+    AllDown, BackendSpec, HealthKind, HealthSpec, OnFailure, Protocol, ServiceSpec, method_name,
+};
 pub use settings::{
     AdminConfig, BackupSite, CacheMode, ClusterConfig, ForwarderConfig, LogConfig, LogFormat, MemberConfig,
     OwnerSite, PinDir, Profile, Replicate, ScoringKind, Seed,
 };
-pub use spec::{AllDown, BackendSpec, HealthKind, HealthSpec, OnFailure, Protocol, ServiceSpec, method_name};
 pub use values::{nearest, parse_socket};
 
 /// Default UDP port for gossip.
@@ -107,7 +109,7 @@ impl Config {
 
     /// Validates `text`, which was read from `path`, against the host that `environment` describes.
     pub fn parse(path: &Path, text: &str, environment: &dyn Environment) -> Result<Self, Vec<ConfigError>> {
-        build::build(path, text, environment)
+        from_toml::build(path, text, environment)
     }
 
     /// Logs the warnings that were found while loading the file.

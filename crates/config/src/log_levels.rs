@@ -95,9 +95,9 @@ const MODULES: &[&str] = &[
 const MOVED: [(&str, &str); 12] = [
     ("phalanx::config", "phalanx_config"),
     ("phalanx::health", "phalanx_health"),
-    ("phalanx::daemon::ingress", "phalanx_host::ingress"),
+    ("phalanx::daemon::ingress", "phalanx_host::tc_ingress_monitor"),
     ("phalanx::daemon::interfaces", "phalanx_host::interfaces"),
-    ("phalanx::daemon::leaving", "phalanx_host::leaving"),
+    ("phalanx::daemon::leaving", "phalanx_host::drop_after_leave"),
     ("phalanx::daemon::neighbours", "phalanx_advertise::l2_announcer"),
     ("phalanx::daemon::next_hops", "phalanx_host::next_hops"),
     ("phalanx::daemon::notices", "phalanx_status::notices"),

@@ -6,11 +6,11 @@ use std::net::IpAddr;
 use phalanx_flow::Method;
 use toml::de::DeValue;
 
-use crate::{foreign_terms, http_check, server_name};
+use crate::{http_check, keepalived_terms, server_name};
 
 use super::error::ConfigErrorKind as Kind;
 use super::host_checks::HostChecks;
-use super::reader::{At, Section};
+use super::toml_reader::{At, Section};
 use super::values::{self, HOUR, INVALID_ADDRESS, MINUTE, MS, SECOND};
 use super::{
     AllDown, BackendSpec, DEFAULT_WEIGHT, GUE_PORT, HealthKind, HealthSpec, MAX_WEIGHT, OnFailure, Protocol,
@@ -146,7 +146,7 @@ fn one_per_service<T>(value: &DeValue<'_>, read: fn(&DeValue<'_>) -> values::Rea
 fn backend_address(value: &DeValue<'_>) -> values::Read<IpAddr> {
     values::unicast(value).map_err(|(kind, message)| {
         if value.as_str().and_then(values::address_before_port).is_some() {
-            (kind, format!("{message}; {}", foreign_terms::SAME_PORT))
+            (kind, format!("{message}; {}", keepalived_terms::SAME_PORT))
         } else if values::is_several(value) {
             (
                 kind,

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::sync::LazyLock;
 
-use super::foreign_terms;
+use super::keepalived_terms;
 use super::values::nearest;
 
 /// All valid fields and sections, as `section.field`. They are collected only when advice is needed.
@@ -28,7 +28,8 @@ pub(super) fn advice(schema: &Schema, section: &str, name: &str, asked: &BTreeSe
     {
         return format!("write {}", written(own));
     }
-    if let Some(advice) = foreign_terms::field(section, name).or_else(|| elsewhere(schema, section, name)) {
+    if let Some(advice) = keepalived_terms::field(section, name).or_else(|| elsewhere(schema, section, name))
+    {
         return advice;
     }
     if let Some(own) = own {
@@ -86,7 +87,7 @@ pub(super) fn is_number(field: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::build::SCHEMA;
+    use crate::from_toml::SCHEMA;
 
     #[test]
     fn misplaced_field_is_directed_to_its_section() {

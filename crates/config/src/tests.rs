@@ -54,7 +54,7 @@ fn minimal_file_gets_documented_defaults() {
 #[test]
 fn example_and_manual_cover_every_field() {
     let path = Path::new("/etc/phalanx/phalanx.toml");
-    let (config, found) = build::build_with_known(path, EXAMPLE, &FakeHost);
+    let (config, found) = from_toml::build_with_known(path, EXAMPLE, &FakeHost);
     assert_eq!(found.errors, []);
     assert_eq!(config.services[1].idle_timeout, Duration::from_secs(60), "the default of UDP");
     assert_eq!(config.member.seeds[2].id, Some(MemberId(3)));

@@ -9,9 +9,9 @@ use std::time::Duration;
 use phalanx_flow::MemberId;
 use toml::de::DeValue;
 
-use super::characters::{describe_stray, shown};
 use super::error::ConfigErrorKind as Kind;
-use super::{foreign_terms, id_of, url};
+use super::lookalike_characters::{describe_stray, shown};
+use super::{id_of, keepalived_terms, url};
 
 pub(super) const MS: Duration = Duration::from_millis(1);
 pub(super) const SECOND: Duration = Duration::from_secs(1);
@@ -295,7 +295,7 @@ pub(super) fn choice<T: Copy>(value: &DeValue<'_>, choices: &[(&str, T)]) -> Rea
     found.map(|(_, choice)| *choice).ok_or_else(|| {
         let words: Vec<String> = choices.iter().map(|(word, _)| format!("\"{word}\"")).collect();
         let keywords: Vec<&str> = choices.iter().map(|(word, _)| *word).collect();
-        if let Some(advice) = foreign_terms::keyword(text, &keywords) {
+        if let Some(advice) = keepalived_terms::keyword(text, &keywords) {
             let (kind, message) = wrong(words.join(" or "), value);
             return (kind, format!("{message}; {advice}"));
         }

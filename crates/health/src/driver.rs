@@ -14,13 +14,13 @@ use tokio::io::unix::AsyncFd;
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 
+use super::check_results::{BackendCheck, HealthChange, HealthStatusHandle};
+use super::check_task::{Network, Task};
 use super::connection::{Connection, LastSendError};
-use super::diagnosis::{self, OwnAddress};
+use super::failure_diagnosis::{self, OwnAddress};
 use super::local_error::LocalErrorReporter;
 use super::ports::Ports;
-use super::state::{Event, Thresholds, Tracker};
-use super::status::{BackendCheck, HealthChange, HealthStatusHandle};
-use super::task::{Network, Task};
+use super::state_machine::{Event, Thresholds, Tracker};
 use super::{Health, ProbeSender, lock, tap};
 
 /// After a reload, new checks start within this time even if their interval is longer, because new backends wait for
@@ -251,7 +251,7 @@ impl Network for ForwardingPath {
     }
 
     async fn probe_own_address(&self) -> OwnAddress {
-        diagnosis::probe(SocketAddr::new(self.backend.ip(), self.socket.port()), self.timeout).await
+        failure_diagnosis::probe(SocketAddr::new(self.backend.ip(), self.socket.port()), self.timeout).await
     }
 
     fn hide_from_firewall(&self) -> Result<Instant, String> {

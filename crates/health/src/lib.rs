@@ -17,29 +17,29 @@
 //! The driver owns the packet sockets and one task per backend. It reports changes through an unbounded channel, which
 //! is safe because each backend changes at most twice per `interval × min(rise, fall)`.
 
+mod backend_health_table;
 mod check;
+mod check_results;
+mod check_task;
 mod connection;
-mod diagnosis;
 mod driver;
+mod failure_diagnosis;
 mod firewall;
 pub mod http;
 mod local_error;
 mod ports;
-mod state;
-mod status;
-mod table;
+mod state_machine;
 mod tap;
-mod task;
 mod tls;
-mod usable;
+mod usable_backends;
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
+pub use backend_health_table::HealthTable;
+pub use check_results::{BackendCheck, HealthChange, HealthStatusHandle};
 pub use driver::{HealthDriver, HealthError};
-pub use state::Health;
-pub use status::{BackendCheck, HealthChange, HealthStatusHandle};
-pub use table::HealthTable;
-pub use usable::Usable;
+pub use state_machine::Health;
+pub use usable_backends::Usable;
 
 use phalanx_flow::BackendId;
 use phalanx_forwarder::SendError;

@@ -2,15 +2,15 @@
 //!
 //! Each driver watches one part of the kernel's state, passes it to the forwarder, and reports problems as notices.
 
-pub mod ingress;
+pub mod drop_after_leave;
 mod interfaces;
-pub mod leaving;
 mod local_delivery;
 mod next_hops;
 pub mod path_mtu;
-mod path_mtu_driver;
+mod path_mtu_icmp_listener;
+pub mod tc_ingress_monitor;
 
 pub use interfaces::InterfaceDriver;
 pub use local_delivery::{DeliveryDevice, PLACEHOLDER_ADDRESS, own_backend};
 pub use next_hops::{NextHopDriver, Obstacle, Role, Unreachable};
-pub use path_mtu_driver::PathMtuDriver;
+pub use path_mtu_icmp_listener::PathMtuDriver;

@@ -24,7 +24,7 @@ use self::local_backend::LocalBackend;
 use self::obstacle::report_unreachable;
 pub use self::obstacle::{Obstacle, Role, Unreachable};
 use self::resolver::Resolver;
-use crate::path_mtu::learned::PathMtus;
+use crate::path_mtu::cache::PathMtus;
 use phalanx_status::Notices;
 
 /// The interval at which neighbours are checked for due probes.

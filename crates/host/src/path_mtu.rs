@@ -1,10 +1,10 @@
 //! Path MTU discovery (RFC 1191, RFC 8201).
 //!
 //! [`probe`] lets the kernel discover a path's MTU. The kernel does not track the packets that the forwarder sends, so
-//! [`report`] parses the ICMP errors about those, and [`learned`] stores the results.
+//! [`icmp_error`] parses the ICMP errors about those, and [`cache`] stores the results.
 
-pub mod learned;
-pub mod report;
+pub mod cache;
+pub mod icmp_error;
 
 use std::io;
 use std::net::{IpAddr, UdpSocket};

@@ -12,7 +12,7 @@ use std::process::{Child, Command, Stdio};
 use anyhow::{Context as _, Result};
 
 use super::netns::Netns;
-use super::world::{Host, World, clients_of};
+use super::network::{Host, World, clients_of};
 
 /// Lines that the `[member]` section needs for BGP.
 pub const MEMBER_LINES: &str = "route_table = 100\n";

@@ -7,8 +7,8 @@ use phalanx_flow::backend_slots::{BackendTable, RankedBackend};
 use phalanx_flow::{BackendId, FlowKey, FlowSeed, Method, flow_hash, key};
 
 use super::member::{BackendLine, HASH_SEED};
+use super::network::site_of_client;
 use super::traffic::Live;
-use super::world::site_of_client;
 
 /// The backend table that every member computes from the current configuration.
 #[derive(Debug)]

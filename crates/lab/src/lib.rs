@@ -14,6 +14,7 @@
 
 pub mod action;
 pub mod bird;
+pub mod bpffs;
 pub mod chaos;
 pub mod chaos_report;
 pub mod chart;
@@ -24,19 +25,18 @@ pub mod hashed_backend;
 pub mod member;
 pub mod metrics;
 pub mod netns;
+pub mod network;
 mod options;
-pub mod pins;
 pub mod privilege;
 pub mod report;
 pub mod router;
+mod runner;
 pub mod scenario;
 pub mod services;
-mod site;
 pub mod svg;
 mod topology;
 pub mod traffic;
 pub mod wan;
-pub mod world;
 
 use std::io::Write as _;
 
@@ -46,8 +46,8 @@ pub use action::{Action, Event};
 pub use command::{LabArgs, Outcome, command};
 pub use options::LabOptions;
 pub use report::Report;
+pub use runner::Lab;
 pub use services::ServiceChange;
-pub use site::Lab;
 pub use topology::Topology;
 
 /// Builds the network, runs the scenario and returns the report.

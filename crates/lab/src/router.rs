@@ -8,7 +8,7 @@ use anyhow::Result;
 use phalanx_netlink::{Netlink, NextHop, Route};
 
 use super::netns::Netns;
-use super::world::{Host, World};
+use super::network::{Host, World};
 
 /// The route to the VIP and the state of its next hops.
 #[derive(Debug)]

@@ -28,7 +28,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use phalanx::lab::netns::Netns;
-use phalanx::lab::world::{INTERFACE, SERVICE_PORT};
+use phalanx::lab::network::{INTERFACE, SERVICE_PORT};
 use phalanx::lab::{Action, Event, Lab, LabOptions, metrics};
 use phalanx_netlink::classic_bpf::{JEQ, LD_B_ABS, RET};
 use phalanx_netlink::{BpfFilter, BpfInstruction};

@@ -12,13 +12,13 @@ use phalanx_admin::{Done, ErrorBody, Health, LeaveOrder, Order, Reload, text};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use self::process::DaemonProcess;
+use self::wait_for_exit::DaemonProcess;
 use crate::output::{EXIT_USAGE, print, print_error};
 use phalanx_config::{ADMIN_SOCKET, shown};
 use phalanx_health::http;
 
 mod drain_wait;
-mod process;
+mod wait_for_exit;
 
 /// The daemon applies an action and notifies all members within this time.
 const TIMEOUT: Duration = Duration::from_secs(10);

@@ -1,12 +1,12 @@
 //! `phalanx backend-setup`: configures a Linux server to accept traffic from members.
 //!
 //! One list of steps (`steps.rs`) drives all four modes. `--print` writes the list as a script, `--check` compares it with the host
-//! (`host.rs`), and applying runs the missing steps. A journal (`journal.rs`) records the values they replace, for `--undo`.
+//! (`host.rs`), and applying runs the missing steps. A journal (`undo_log.rs`) records the values they replace, for `--undo`.
 
 mod apply;
 mod host;
-mod journal;
 mod steps;
+mod undo_log;
 
 use std::net::IpAddr;
 use std::path::PathBuf;

@@ -4,18 +4,18 @@
 //! Drivers write these values, and the admin API, the service manager and VIP advertisement read them. The crate knows
 //! neither side, so none of them has to import another.
 
-mod census;
-mod history;
+mod change_history;
+mod cluster_totals;
 mod lease;
 mod notices;
 pub mod overview;
 mod readiness;
-mod trend;
+mod traffic_history;
 
-pub use census::{Absence, Census, Counts, FlowCounts, Report, ServiceBackend, WireRates};
-pub use history::History;
+pub use change_history::History;
+pub use cluster_totals::{Absence, Census, Counts, FlowCounts, Report, ServiceBackend, WireRates};
 pub use lease::Lease;
 pub use notices::{Notices, Severity};
 pub use phalanx_admin::ChangeLevel;
 pub use readiness::{Condition, FORWARDER_DEAD, Readiness, state_name};
-pub use trend::{ClusterTrend, Trend};
+pub use traffic_history::{ClusterTrend, Trend};

@@ -9,7 +9,7 @@ use phalanx_flow::MemberId;
 use phalanx_flow::key::{TCP, UDP};
 use phalanx_forwarder::ServiceKey;
 
-use crate::census::Census;
+use crate::cluster_totals::Census;
 
 /// Adds the cluster-wide figures to `services`. A backend that this member no longer lists is appended while other
 /// members have connections to it.

@@ -3,7 +3,7 @@
 //! `backend_setup.rs` runs raw sockets on an IPv4 `member.address` and XDP on an IPv6 one. This file runs the other two pairs.
 
 use crate::backend_setup::{COMBINATIONS, backend_setup, harden, route_vip};
-use crate::site::{Site, service, within};
+use crate::network_fixture::{Site, service, within};
 
 /// Runs the eight tunnel combinations to a backend behind the router, and the same to the member's own server.
 fn uploads_and_health_checks_pass(kind: &str, member_address: &str) {

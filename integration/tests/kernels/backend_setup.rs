@@ -3,10 +3,10 @@
 use std::process::{Command, Output};
 
 use phalanx_integration::program;
-use phalanx_integration::wire::ip;
+use phalanx_integration::veth_fixture::ip;
 use phalanx_netlink::{NextHop, Route};
 
-use crate::site::{Daemon, Host, PORT, Site, VIP4, VIP6};
+use crate::network_fixture::{Daemon, Host, PORT, Site, VIP4, VIP6};
 
 const UPLOAD_BYTES: usize = 100_000;
 

@@ -7,11 +7,11 @@ use std::io::{self, Read as _, Write as _};
 use std::net::{Shutdown, SocketAddr, TcpStream};
 use std::time::{Duration, Instant};
 
-use phalanx_integration::wire::ip;
+use phalanx_integration::veth_fixture::ip;
 use phalanx_netlink::Mac;
 use serde_json::Value;
 
-use crate::site::{Daemon, Host, MTU, NEIGHBOUR4, PORT, Site, cable, service, within};
+use crate::network_fixture::{Daemon, Host, MTU, NEIGHBOUR4, PORT, Site, cable, service, within};
 
 /// In the LAN's subnet, so the router resolves it by ARP.
 const VIP: &str = "10.9.1.100";

@@ -8,7 +8,7 @@ use std::process::Command;
 
 use phalanx_netlink::{Mac, Netlink};
 
-use crate::site::{
+use crate::network_fixture::{
     Daemon, Host, MEMBER, MTU, NEIGHBOUR4, NEIGHBOUR6, Site, VIP4, VIP6, cable, unchecked_service, within,
 };
 

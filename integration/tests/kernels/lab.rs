@@ -5,14 +5,14 @@ use std::process::{Command, Stdio};
 use phalanx_integration::{PrintLogsOnPanic, program};
 use serde_json::Value;
 
-use crate::site::require_guest;
+use crate::network_fixture::require_guest;
 
 /// As many as the guest's single emulated CPU serves comfortably.
 const CONNECTIONS: u64 = 100;
 
 fn lab_breaks_nothing(forwarder: &str) {
     require_guest();
-    let directory = phalanx_integration::site::directory();
+    let directory = phalanx_integration::manual_cluster::directory();
     let _logs = PrintLogsOnPanic(directory.path().to_owned());
     let output = Command::new(program())
         .args(["lab", "--quiet", "--json", "--short-rate", "10", "--forwarder", forwarder])

@@ -12,7 +12,7 @@ mod failover;
 mod interfaces;
 mod lab;
 mod many_vips;
+mod network_fixture;
 mod reload;
-mod site;
 mod smoke;
 mod verifier;

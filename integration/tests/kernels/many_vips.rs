@@ -4,8 +4,8 @@ use std::net::{Ipv4Addr, Ipv6Addr};
 
 use phalanx_netlink::{BpfFilter, BpfInstruction};
 
+use crate::network_fixture::{MEMBER, NEIGHBOUR4, NEIGHBOUR6, Site, unchecked_service, within};
 use crate::reload::{Optmem, assert_kernel_receives, assert_served, reload, route_test_prefixes};
-use crate::site::{MEMBER, NEIGHBOUR4, NEIGHBOUR6, Site, unchecked_service, within};
 
 const VIPS: u32 = 1000;
 const OPTMEM: u32 = 20_480;

@@ -4,7 +4,7 @@ use std::io::ErrorKind;
 
 use phalanx::lab::metrics;
 
-use crate::site::{Daemon, Host, MEMBER, NEIGHBOUR4, NEIGHBOUR6, Site, unchecked_service, within};
+use crate::network_fixture::{Daemon, Host, MEMBER, NEIGHBOUR4, NEIGHBOUR6, Site, unchecked_service, within};
 
 const OLD_VIP: &str = "198.18.0.1";
 const NEW_VIP: &str = "2001:db8::2";

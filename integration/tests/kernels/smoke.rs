@@ -1,6 +1,6 @@
 //! The fixture itself: it carries traffic with a member, and none without.
 
-use crate::site::{MEMBER, NEIGHBOUR4, NEIGHBOUR6, Site, VIP4, VIP6, service};
+use crate::network_fixture::{MEMBER, NEIGHBOUR4, NEIGHBOUR6, Site, VIP4, VIP6, service};
 
 #[test]
 fn site_carries_uploads_only_while_a_member_runs() {

@@ -7,7 +7,7 @@ use aya::programs::{ProgramType, loaded_programs};
 use phalanx_forwarder_xdp::abi::STAGES;
 use phalanx_forwarder_xdp::object::OBJECT;
 
-use crate::site::{MEMBER, NEIGHBOUR4, NEIGHBOUR6, Site, VIP4, VIP6, service};
+use crate::network_fixture::{MEMBER, NEIGHBOUR4, NEIGHBOUR6, Site, VIP4, VIP6, service};
 
 /// The verifier refuses a program after 1,000,000 instructions (`BPF_COMPLEXITY_LIMIT_INSNS`). The margin is for other kernels.
 const BUDGET: u32 = 600_000;

@@ -10,9 +10,9 @@ use std::time::{Duration, Instant};
 
 use phalanx::lab::member::{ClusterFile, Member, write_key};
 use phalanx::lab::metrics;
+use phalanx::lab::network::World;
 use phalanx::lab::router::Router;
-use phalanx::lab::world::World;
-use phalanx_integration::site::{cluster_file, directory, hosts};
+use phalanx_integration::manual_cluster::{cluster_file, directory, hosts};
 use phalanx_integration::{PrintLogsOnPanic, SOON, program, until};
 use serde_json::Value;
 use tempfile::TempDir;

@@ -8,10 +8,10 @@ use std::time::Duration;
 
 use phalanx::lab::bird::{self, Birds};
 use phalanx::lab::member::{ClusterFile, Member, write_key};
-use phalanx::lab::world::{SERVICE_PORT, Topology, World, WorldOptions};
+use phalanx::lab::network::{SERVICE_PORT, Topology, World, WorldOptions};
 use phalanx::lab::{Action, LabOptions, metrics};
 use phalanx_forwarder::ForwarderKind;
-use phalanx_integration::site::{cluster_file, directory, hosts};
+use phalanx_integration::manual_cluster::{cluster_file, directory, hosts};
 use phalanx_integration::{PrintLogsOnPanic, at, lossless, program, site, until};
 use phalanx_netlink::{Address, Family, NextHop};
 use serde_json::Value;

@@ -7,9 +7,9 @@ use std::time::{Duration, Instant};
 
 use phalanx::lab::member::{BackendLine, ClusterFile, Member, write_key};
 use phalanx::lab::metrics;
-use phalanx::lab::world::{Host, INTERFACE, SERVICE_PORT, World, WorldOptions};
+use phalanx::lab::network::{Host, INTERFACE, SERVICE_PORT, World, WorldOptions};
 use phalanx_forwarder::ForwarderKind;
-use phalanx_integration::site::{cluster_file, directory, hosts};
+use phalanx_integration::manual_cluster::{cluster_file, directory, hosts};
 use phalanx_integration::{PrintLogsOnPanic, program, until};
 use phalanx_netlink::{Address, Family, FrameSender, Link, Mac, Netlink, Route, RouteKind, Veth};
 use tempfile::TempDir;

@@ -8,10 +8,10 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use phalanx::lab::member::{ClusterFile, write_key};
-use phalanx::lab::world::World;
+use phalanx::lab::network::World;
 use phalanx::lab::{Lab, LabOptions, metrics};
+use phalanx_integration::manual_cluster::{cluster_file, hosts};
 use phalanx_integration::program;
-use phalanx_integration::site::{cluster_file, hosts};
 
 /// A generous timeout, because the machine may be busy.
 const SOON: Duration = Duration::from_secs(20);

@@ -19,7 +19,7 @@ use phalanx_forwarder::conformance::{self, Emitted, Harness, world};
 use phalanx_forwarder::engine::TableLimits;
 use phalanx_forwarder::{Counters, FlowTable as _, Forwarder, Plan, RowSet};
 use phalanx_forwarder_xdp::{Config, XdpForwarder, attach_pass};
-use phalanx_integration::wire::receive_one;
+use phalanx_integration::veth_fixture::receive_one;
 use phalanx_netlink::{Address, Mac, Netlink, NextHop, Route, Veth};
 use socket2::{Domain, Protocol, Socket, Type};
 

@@ -5,7 +5,7 @@ use std::net::TcpListener;
 use std::path::Path;
 use std::time::Duration;
 
-use phalanx::lab::world::{Host, INTERFACE};
+use phalanx::lab::network::{Host, INTERFACE};
 use phalanx::lab::{Lab, metrics};
 use phalanx_integration::{open_directory, poll_until, xdp_site};
 

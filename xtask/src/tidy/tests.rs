@@ -106,9 +106,9 @@ fn broken_links_are_reported() {
 #[test]
 fn claim_without_test_is_reported() {
     let page: String = (1..=22).map(|claim| format!("## Claim {claim}: it\n- `a/b.rs::shown`\n")).collect();
-    assert!(claims::check(&page).is_empty());
-    assert_eq!(claims::check(&page.replacen("`a/b.rs::shown`", "", 1)).len(), 1);
-    assert_eq!(claims::check(&page.replacen("Claim 22", "Claim 23", 1)).len(), 1);
+    assert!(patent_claims::check(&page).is_empty());
+    assert_eq!(patent_claims::check(&page.replacen("`a/b.rs::shown`", "", 1)).len(), 1);
+    assert_eq!(patent_claims::check(&page.replacen("Claim 22", "Claim 23", 1)).len(), 1);
 }
 
 #[test]

@@ -1,7 +1,7 @@
 //! Tests of several evaluators that exchange their offers.
 
 use super::*;
-use crate::offer::tests::{address, member};
+use crate::vip_offer::tests::{address, member};
 
 /// Members 1 to `count`, which start with VIP 0 and can advertise by both methods.
 struct Cluster(Vec<(Evaluator, Inputs)>);
@@ -183,7 +183,7 @@ fn serial_changes_only_with_the_offer() {
 
 #[test]
 fn service_digest_depends_only_on_protocols_and_ports() {
-    let web = crate::backends::tests::service(&[false]);
+    let web = crate::backend_monitor::tests::service(&[false]);
     let other = ServiceSpec { port: 81, ..web.clone() };
     let renamed = ServiceSpec { name: "api".to_owned(), ..web.clone() };
     let both = service_digests(&[web.clone(), other.clone()]);

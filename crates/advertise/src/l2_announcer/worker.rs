@@ -16,10 +16,10 @@ use phalanx_netlink::{DiscoverySocket, FrameSender, Monitor, Netlink, Waker};
 use phalanx_status::{ChangeLevel, Notices, Severity, notice};
 
 use super::hairpin::Hairpin;
-use super::obstacles::off_link_warning;
-use super::speaker::{Elections, Speaker};
+use super::host_settings_check::off_link_warning;
+use super::protocol::{Elections, Speaker};
 use super::warnings::Warnings;
-use super::{hello, segments};
+use super::{hello_frame, vip_interfaces};
 use crate::advertiser::{POLL_INTERVAL, UNUSED_VIP};
 use crate::{Advertisements, Advertiser};
 
@@ -168,7 +168,7 @@ impl Worker {
         let interval =
             if std::mem::take(&mut self.has_link_event) { POLL_INTERVAL } else { SEGMENTS_INTERVAL };
         (self.segments_read, self.segments_at) = (now, now + interval);
-        let found = match segments::find(&mut self.netlink, &self.interfaces, &self.vips) {
+        let found = match vip_interfaces::find(&mut self.netlink, &self.interfaces, &self.vips) {
             Ok(found) => found,
             Err(error) => {
                 tracing::warn!(%error, "cannot read interfaces and their addresses");
@@ -204,7 +204,7 @@ impl Worker {
             return;
         }
         let peers = view.members.iter().filter(|member| member.id != self.local);
-        let peers = peers.filter(|member| hello::is_sent_by(&member.metadata.version));
+        let peers = peers.filter(|member| hello_frame::is_sent_by(&member.metadata.version));
         self.speaker.set_peers(now, peers.map(|member| member.id).collect());
         self.warnings.handle_view(&view);
         self.view = view;
@@ -231,7 +231,7 @@ impl Worker {
         let vips: BTreeSet<IpAddr> = self.advertisements.vips().collect();
         if vips != self.vips {
             self.vips = vips;
-            if let Err(error) = self.socket.select(&self.vips, hello::MAGIC) {
+            if let Err(error) = self.socket.select(&self.vips, hello_frame::MAGIC) {
                 tracing::error!(%error, "cannot set the socket filter; ARP and NDP requests for VIPs may be missed");
             }
             self.read_segments(now);

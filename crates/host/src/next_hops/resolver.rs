@@ -15,7 +15,7 @@ use phalanx_netlink::{Hop, Link, Lookup, Mac, Neighbour, Netlink, Reachability, 
 use super::local_backend::LocalState;
 use super::obstacle::{Obstacle, Role, Unreachable};
 use crate::own_backend::{OWN_TUNNEL_SOURCE, OwnBackend};
-use crate::path_mtu::learned::PathMtus;
+use crate::path_mtu::cache::PathMtus;
 use phalanx_config::source_address::{self, NoSource};
 
 /// The interval at which neighbours are probed. With DSR the member sees no replies, and would not notice a changed MAC

@@ -11,9 +11,9 @@ use tokio::net::TcpStream;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::pattern::{self, mix};
+use super::byte_pattern::{self, mix};
+use super::protocol::{BANNER_BYTES, Banner, Hello, MAX_LENGTH, REPLY_BYTES, Request, TRICKLE_BYTES, reply};
 use super::server::describe;
-use super::wire::{BANNER_BYTES, Banner, Hello, MAX_LENGTH, REPLY_BYTES, Request, TRICKLE_BYTES, reply};
 use super::{Broken, Kind, Ledger, TrafficOptions};
 
 /// A connection that makes no progress for this long counts as broken.
@@ -172,7 +172,7 @@ async fn converse(
     progress.backend = Some(banner.backend);
     ledger.note_backend(id, banner.backend);
 
-    let (own, server) = (pattern::client_seed(id), pattern::server_seed(id));
+    let (own, server) = (byte_pattern::client_seed(id), byte_pattern::server_seed(id));
     if kind == Kind::HalfClosed {
         return receive_half_closed(id, stream, progress).await;
     }
@@ -193,7 +193,7 @@ async fn converse(
         buffer.clear();
         buffer.extend_from_slice(&header);
         buffer.resize(header.len() + request.length as usize, 0);
-        pattern::fill(own, sent, &mut buffer[header.len()..]);
+        byte_pattern::fill(own, sent, &mut buffer[header.len()..]);
         sent += u64::from(request.length);
 
         let wanted = REPLY_BYTES + request.reply as usize;
@@ -207,7 +207,7 @@ async fn converse(
         if buffer[..REPLY_BYTES] != reply(id, number) {
             return Err(format!("client: wrong byte in the header of reply {number}"));
         }
-        if let Some(place) = pattern::first_difference(server, received, &buffer[REPLY_BYTES..wanted]) {
+        if let Some(place) = byte_pattern::first_difference(server, received, &buffer[REPLY_BYTES..wanted]) {
             return Err(format!("client: wrong byte at {place}"));
         }
         received += u64::from(request.reply);
@@ -249,7 +249,7 @@ async fn receive_half_closed(
     mut stream: TcpStream,
     progress: &mut Progress<'_>,
 ) -> Result<(), String> {
-    let (own, server) = (pattern::client_seed(id), pattern::server_seed(id));
+    let (own, server) = (byte_pattern::client_seed(id), byte_pattern::server_seed(id));
     let random = mix(own);
     let request = Request {
         length: (SMALL_REQUEST.0 + random % SMALL_REQUEST.1) as u32,
@@ -259,7 +259,7 @@ async fn receive_half_closed(
     let mut buffer = request.to_bytes(id, 0).to_vec();
     let header = buffer.len();
     buffer.resize(header + request.length as usize, 0);
-    pattern::fill(own, 0, &mut buffer[header..]);
+    byte_pattern::fill(own, 0, &mut buffer[header..]);
     let mut head = [0; REPLY_BYTES];
     progress
         .gap("client", async {
@@ -279,7 +279,7 @@ async fn receive_half_closed(
         if count == 0 {
             return Err("client: ended early".to_owned());
         }
-        if let Some(place) = pattern::first_difference(server, received, &buffer[..count]) {
+        if let Some(place) = byte_pattern::first_difference(server, received, &buffer[..count]) {
             return Err(format!("client: wrong byte at {place}"));
         }
         received += count as u64;

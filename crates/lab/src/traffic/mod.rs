@@ -12,11 +12,11 @@
 //! A connection is *broken* after a failed connect, any error, a wrong byte, or 30 s without progress. Clients never
 //! retry.
 
+mod byte_pattern;
 mod client;
-mod ledger;
-mod pattern;
+mod connection_log;
+mod protocol;
 mod server;
-mod wire;
 
 use std::net::{SocketAddr, TcpListener};
 use std::sync::Arc;
@@ -27,7 +27,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, anyhow};
 use tokio::sync::watch;
 
-pub use ledger::{Broken, Counts, Kind, Ledger, Live, Second, Window, percentile};
+pub use connection_log::{Broken, Counts, Kind, Ledger, Live, Second, Window, percentile};
 
 use super::netns::Netns;
 

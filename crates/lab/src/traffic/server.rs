@@ -13,8 +13,8 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 
-use super::pattern;
-use super::wire::{
+use super::byte_pattern;
+use super::protocol::{
     BANNER_BYTES, Banner, HEADER_BYTES, HEALTH_CHECK, HELLO_BYTES, Hello, REPLY_BYTES, Request,
     TRICKLE_BYTES, reply,
 };
@@ -92,7 +92,7 @@ async fn converse(
     let banner: [u8; BANNER_BYTES] = Banner { backend }.to_bytes();
     stream.write_all(&banner).await.map_err(|error| describe("server", &error))?;
 
-    let (client, own) = (pattern::client_seed(hello.id), pattern::server_seed(hello.id));
+    let (client, own) = (byte_pattern::client_seed(hello.id), byte_pattern::server_seed(hello.id));
     let (mut received, mut sent, mut number) = (0u64, 0u64, 0u64);
     let mut buffer = vec![0; BUFFER_BYTES.min(hello.largest as usize + REPLY_BYTES)];
     loop {
@@ -109,7 +109,7 @@ async fn converse(
             let part = left.min(buffer.len());
             let part = &mut buffer[..part];
             stream.read_exact(part).await.map_err(|error| describe("server", &error))?;
-            if let Some(place) = pattern::first_difference(client, received, part) {
+            if let Some(place) = byte_pattern::first_difference(client, received, part) {
                 return Err(format!("server: wrong byte at {place}"));
             }
             received += part.len() as u64;
@@ -120,7 +120,7 @@ async fn converse(
             buffer.resize(total, 0);
         }
         buffer[..REPLY_BYTES].copy_from_slice(&reply(hello.id, number));
-        pattern::fill(own, sent, &mut buffer[REPLY_BYTES..total]);
+        byte_pattern::fill(own, sent, &mut buffer[REPLY_BYTES..total]);
         let pieces = if request.pause_ms == 0 { total } else { TRICKLE_BYTES as usize };
         for piece in buffer[..total].chunks(pieces) {
             stream.write_all(piece).await.map_err(|error| describe("server", &error))?;

@@ -7,8 +7,8 @@ use std::path::Path;
 use anyhow::{Result, anyhow, bail};
 
 use super::host::{self, Host};
-use super::journal::{Change, Journal, JournalFile};
 use super::steps::{self, Action, Setup, Step};
+use super::undo_log::{Change, Journal, JournalFile};
 use crate::output::print;
 
 /// Applies the missing steps of `setups`. If one fails, the earlier ones are reverted.

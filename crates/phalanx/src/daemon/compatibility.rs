@@ -6,7 +6,7 @@ use std::time::{Duration, Instant, SystemTime};
 use phalanx_flow::MemberId;
 use phalanx_membership::{Incompatibility, MemberState, Membership, Warning};
 
-use super::clock::{Step, WallClock};
+use super::clock_steps::{Step, WallClock};
 use phalanx_status::{Notices, Severity, notice};
 
 /// A sample is discarded if the monotonic clock and the wall clock were read further apart than this.

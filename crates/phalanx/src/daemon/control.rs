@@ -24,11 +24,11 @@ use tokio::sync::mpsc;
 
 use super::file_config::FileConfig;
 use super::membership::{Command, MembershipDriver, MembershipEvent};
+use super::operator_request::{FlowFacts, Reply, Request};
+use super::peer_rpc::{HeldFlow, PeerRequest};
 use super::peers::{Link, Peer, PeerEvent, Peers};
-use super::request::{FlowFacts, Reply, Request};
-use super::resume;
-use super::rpc::{HeldFlow, PeerRequest};
-use super::snapshot::{DaemonState, DriverCounters};
+use super::restart_checkpoint;
+use super::state_snapshot::{DaemonState, DriverCounters};
 use super::table_full::TableFullMonitor;
 use phalanx_advertise::L2Announcer;
 use phalanx_advertise::{Routes, WITHDRAWN_FOR};
@@ -41,7 +41,7 @@ mod advertising;
 mod backends;
 mod events;
 mod explain;
-mod names;
+mod name_lookup;
 mod overrides;
 mod reachability;
 mod reload;
@@ -221,7 +221,7 @@ impl ControlDriver {
         self.forwarder.renew_lease(Duration::ZERO);
         self.forwarder.set_lease_grace(Duration::ZERO);
         if matches!(end, End::Left) {
-            phalanx_host::leaving::install_drop_filter(&self.config, self.next_hops.l2_peers());
+            phalanx_host::drop_after_leave::install_drop_filter(&self.config, self.next_hops.l2_peers());
             self.notify_leave_waiters(broken);
         }
         end
@@ -408,7 +408,8 @@ impl ControlDriver {
     /// Stores the checkpoint that a restart needs in order to adopt the pinned tables.
     fn store_checkpoint(&mut self) {
         let Some(own) = self.core.view().get(self.config.member.id) else { return };
-        let Some(checkpoint) = resume::checkpoint(&self.config, self.core.planner(), own.boot) else {
+        let Some(checkpoint) = restart_checkpoint::checkpoint(&self.config, self.core.planner(), own.boot)
+        else {
             return;
         };
         if checkpoint != self.state.checkpoint {

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use phalanx_config::{Config, ForwarderKind};
 use phalanx_forwarder::{Forwarder, Plan};
 
-use super::resume::Adopted;
+use super::restart_checkpoint::Adopted;
 
 /// Returns the directory where the member's BPF programs and maps are pinned, or `None` if nothing is pinned.
 pub fn pin_directory(config: &Config) -> Option<PathBuf> {

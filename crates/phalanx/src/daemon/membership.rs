@@ -24,7 +24,7 @@ use phalanx_membership::{
 };
 use tokio::sync::{mpsc, oneshot};
 
-use super::clock::Step;
+use super::clock_steps::Step;
 use super::compatibility::CompatibilityMonitor;
 use phalanx_status::Notices;
 use phalanx_status::{FORWARDER_DEAD, Lease};

@@ -4,20 +4,20 @@
 //! that order. It then runs the control task, which connects them, until the member has left.
 
 mod admin;
-mod clock;
+mod clock_steps;
 mod compatibility;
 pub mod control;
 mod file_config;
 mod forwarder;
 pub mod membership;
+mod operator_request;
 mod panics;
+mod peer_rpc;
 pub mod peers;
 mod reloader;
-mod request;
-mod resume;
-mod rpc;
+mod restart_checkpoint;
 mod signals;
-mod snapshot;
+mod state_snapshot;
 pub mod status;
 mod supervisor;
 mod table_full;
@@ -44,15 +44,15 @@ use self::file_config::FileConfig;
 pub use self::forwarder::{detach, pin_directory};
 use self::membership::{MembershipDriver, XDP_LEASE};
 use self::peers::{Identity, Peers};
-use self::resume::Resumed;
+use self::restart_checkpoint::Resumed;
 pub use self::signals::hold_reloads;
-use self::snapshot::{DaemonState, DriverCounters, Status};
+use self::state_snapshot::{DaemonState, DriverCounters, Status};
 use self::status::Source;
 use crate::limits;
 use phalanx_advertise::{Advertiser, L2Announcer, Routes};
 use phalanx_config::{BackupSite, CacheMode, Config, ForwarderKind, OwnerSite, Replicate, ScoringKind};
 use phalanx_health::{HealthDriver, HealthTable, ProbeSender};
-use phalanx_host::{InterfaceDriver, NextHopDriver, PathMtuDriver, ingress, leaving};
+use phalanx_host::{InterfaceDriver, NextHopDriver, PathMtuDriver, drop_after_leave, tc_ingress_monitor};
 use phalanx_status::{Lease, Notices, Readiness};
 
 /// The reason why the daemon exited.
@@ -104,10 +104,10 @@ async fn run_in_runtime(config: Config, clock: &Handle) -> anyhow::Result<Ended>
     // No flows exist yet, so no slot of the first tables needs to count as remapped.
     planner.expire(now + phalanx_control::planner::REMAPPED);
     let started = forwarder::start(&config, planner.plan())?;
-    leaving::remove_drop_filter(&config);
+    drop_after_leave::remove_drop_filter(&config);
     let adopted = started.adopted.is_some();
     let resumed = started.adopted.as_ref().and_then(|adopted| {
-        let resumed = resume::resume(&config, &mut planner, adopted);
+        let resumed = restart_checkpoint::resume(&config, &mut planner, adopted);
         if let Err(reason) = &resumed {
             tracing::warn!(reason, "cannot resume from pinned maps; discarding their flows");
             phalanx_control::forget_flows(&*started.forwarder);
@@ -135,7 +135,7 @@ async fn run_member(
 ) -> anyhow::Result<Ended> {
     let notices = Notices::default();
     let routes = Routes::open(&config, notices.clone()).context("member.route_table")?;
-    ingress::watch(&forwarder, notices.clone());
+    tc_ingress_monitor::watch(&forwarder, notices.clone());
     let _interfaces = InterfaceDriver::start(
         Arc::clone(&forwarder),
         config.forwarder.interfaces.len(),
@@ -182,7 +182,11 @@ async fn run_member(
         notices.clone(),
     ));
     let status = first_status(&config, &planner);
-    readiness.update(status.at, Arc::clone(&status.view), snapshot::loss_risks(&status, config.member.id));
+    readiness.update(
+        status.at,
+        Arc::clone(&status.view),
+        state_snapshot::loss_risks(&status, config.member.id),
+    );
     let advertiser = Arc::new(Advertiser::new(&config, Arc::clone(&readiness)));
     phalanx_advertise::watch_connections(Arc::clone(&advertiser), &forwarder);
     let shared = Arc::new(DaemonState {

@@ -8,7 +8,7 @@ use phalanx_config::{Config, first};
 use phalanx_forwarder::engine::wall_ms;
 use tokio::sync::{Mutex, mpsc, oneshot};
 
-use super::request::Request;
+use super::operator_request::Request;
 
 /// Performs the reloads that SIGHUP and the admin API request.
 pub struct Reloader {

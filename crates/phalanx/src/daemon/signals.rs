@@ -6,8 +6,8 @@ use phalanx_admin::ReloadTrigger;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc;
 
+use super::operator_request::Request;
 use super::reloader::Reloader;
-use super::request::Request;
 
 /// Blocks SIGHUP until the daemon can handle it. A configuration rollout may signal members that are still starting,
 /// and an unhandled SIGHUP kills the process. Call this before any thread is spawned, because threads inherit the

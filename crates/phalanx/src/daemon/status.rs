@@ -14,13 +14,14 @@ use phalanx_forwarder::Forwarder;
 use tokio::runtime::Handle;
 use tokio::sync::{mpsc, oneshot};
 
+use super::operator_request::{Request, liveness_name};
 use super::peers::Peers;
 use super::reloader::Reloader;
-use super::request::{Request, liveness_name};
-use super::snapshot::{DaemonState, Status, notes};
+use super::state_snapshot::{DaemonState, Status, notes};
 
-mod census;
+mod cluster_totals;
 mod explain;
+mod explain_decision;
 mod members;
 mod metrics;
 mod overrides;
@@ -28,7 +29,6 @@ mod overview;
 mod services;
 mod sites;
 mod traffic;
-mod verdict;
 
 /// The daemon's implementation of [`AdminSource`].
 pub struct Source {
@@ -44,7 +44,7 @@ pub struct Source {
     runtime: Handle,
     /// Whether backups have copies of the owners' records.
     replication: bool,
-    counter: census::Counter,
+    counter: cluster_totals::Counter,
     traffic: traffic::Meter,
     started: SystemTime,
     /// The start on the monotonic clock, which steps of the wall clock do not affect.
@@ -72,7 +72,7 @@ impl Source {
             reloader,
             runtime: Handle::current(),
             replication: config.cluster.replication,
-            counter: census::Counter::default(),
+            counter: cluster_totals::Counter::default(),
             traffic: traffic::Meter::default(),
             started: SystemTime::now(),
             running_since: Instant::now(),

@@ -1,6 +1,6 @@
 //! Reads the inventories in `releases/`, and checks their entries against JSON documents and metrics.
 //!
-//! `integration/tests/netns/surface.rs` includes this file too, and applies it to a running cluster.
+//! `integration/tests/netns/release_compatibility.rs` includes this file too, and applies it to a running cluster.
 
 use std::path::{Path, PathBuf};
 

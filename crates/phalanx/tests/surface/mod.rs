@@ -2,7 +2,7 @@
 //!
 //! `releases/VERSION/KIND.txt` lists what that release added, one entry per line. The entries were taken from the
 //! release, not from today's code. Each test describes the format of its kind, and passes made-up entries as negative
-//! controls. `integration/tests/netns/surface.rs` checks what needs a running cluster.
+//! controls. `integration/tests/netns/release_compatibility.rs` checks what needs a running cluster.
 
 mod api;
 mod command_line;

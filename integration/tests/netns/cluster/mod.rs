@@ -1,12 +1,12 @@
 //! Clusters of real processes under changes and faults. The library's documentation lists the prerequisites.
 
 mod backend_failures;
-mod changes;
 mod failover;
 mod formation;
+mod full_flow_table;
 mod http;
-mod limits;
+mod invalid_input;
+mod join_leave_reload;
 mod packets;
-mod refusals;
 mod rootless;
 mod udp;

@@ -5,7 +5,7 @@ use std::os::fd::AsFd as _;
 use std::time::Duration;
 
 use phalanx::lab::netns::Netns;
-use phalanx::lab::world::{INNER_MTU, INTERFACE};
+use phalanx::lab::network::{INNER_MTU, INTERFACE};
 use phalanx::lab::{Lab, LabOptions, metrics};
 use phalanx_integration::{poll_until, site, small_site};
 use phalanx_netlink::{Mac, Veth};

@@ -116,7 +116,7 @@ fn full_flow_table_is_logged_once_by_the_full_member() {
         keep: Some(directory.path().to_owned()),
         ..site(0, &[])
     });
-    let warns_table_full = |member: &phalanx::lab::world::Host| {
+    let warns_table_full = |member: &phalanx::lab::network::Host| {
         let members: Option<serde_json::Value> = metrics::ask(&member.netns, "/v1/members");
         members.is_some_and(|members| members["warnings"].to_string().contains("flow table is full"))
     };

@@ -11,9 +11,9 @@ use std::time::Duration;
 
 use phalanx::lab::member::{BackendLine, ClusterFile, Member, write_key};
 use phalanx::lab::metrics;
-use phalanx::lab::world::{Host, INTERFACE, World, WorldOptions};
+use phalanx::lab::network::{Host, INTERFACE, World, WorldOptions};
 use phalanx_forwarder::ForwarderKind::{self, Rawsock, Xdp};
-use phalanx_integration::site::{cluster_file, directory, hosts};
+use phalanx_integration::manual_cluster::{cluster_file, directory, hosts};
 use phalanx_integration::{PrintLogsOnPanic, program, until};
 use phalanx_netlink::{Address, NextHop, Route};
 use serde_json::Value;

@@ -3,13 +3,13 @@
 mod incompatible_peers;
 mod interfaces;
 mod load;
-mod local;
 mod local_delivery;
+mod member_as_backend;
 mod next_hops;
 mod path_mtu;
-mod ready;
-mod tc;
-mod traffic;
+mod readiness;
+mod tc_coexistence;
+mod traffic_counters;
 mod tunnel_source;
 mod wire_format;
 mod xdp;

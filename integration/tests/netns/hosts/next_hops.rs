@@ -8,7 +8,7 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use phalanx::lab::netns::Netns;
-use phalanx::lab::world::{Host, INTERFACE, Topology};
+use phalanx::lab::network::{Host, INTERFACE, Topology};
 use phalanx::lab::{Lab, LabOptions, metrics};
 use phalanx_integration::{poll_until, site, small_site};
 

@@ -5,7 +5,7 @@ use std::io::{Read as _, Write as _};
 use std::net::{IpAddr, Shutdown, SocketAddr, TcpListener, UdpSocket};
 use std::time::{Duration, Instant};
 
-use phalanx::lab::world::{Host, filter_icmp};
+use phalanx::lab::network::{Host, filter_icmp};
 use phalanx::lab::{Action, Lab, LabOptions, Topology};
 use phalanx_flow::Method;
 use phalanx_forwarder::ForwarderKind;

@@ -15,7 +15,7 @@ use phalanx_forwarder::engine::TableLimits;
 use phalanx_forwarder::{Forwarder, Plan};
 use phalanx_forwarder_rawsock::RawsockForwarder;
 use phalanx_forwarder_xdp::{XdpForwarder, attach_pass};
-use phalanx_integration::wire::{INTERFACE, Wire, ip};
+use phalanx_integration::veth_fixture::{INTERFACE, Wire, ip};
 use pnet_datalink::{Channel, DataLinkReceiver, DataLinkSender};
 use pnet_packet::Packet as _;
 use pnet_packet::ethernet::{EtherTypes, EthernetPacket};

@@ -5,7 +5,7 @@ use std::net::TcpListener;
 use std::os::fd::AsFd as _;
 use std::time::Duration;
 
-use phalanx::lab::world::{Host, INTERFACE};
+use phalanx::lab::network::{Host, INTERFACE};
 use phalanx::lab::{Action, Lab, LabOptions, Topology, metrics};
 use phalanx_flow::Method;
 use phalanx_forwarder::ForwarderKind;

@@ -6,7 +6,7 @@ use phalanx_forwarder::conformance::{self, Emitted, Harness, fixtures};
 use phalanx_forwarder::engine::TableLimits;
 use phalanx_forwarder::{Forwarder, Plan};
 use phalanx_forwarder_rawsock::{Config, RawsockForwarder};
-use phalanx_integration::wire::{INTERFACE, Wire, ip, seen};
+use phalanx_integration::veth_fixture::{INTERFACE, Wire, ip, seen};
 
 struct Rawsock {
     forwarder: RawsockForwarder,

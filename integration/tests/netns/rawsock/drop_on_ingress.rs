@@ -11,7 +11,7 @@ use phalanx_forwarder::conformance::frames::{ROUTER_MAC, frame};
 use phalanx_forwarder::conformance::world::World;
 use phalanx_forwarder::engine::TableLimits;
 use phalanx_forwarder_rawsock::{Config, RawsockForwarder};
-use phalanx_integration::wire::{INTERFACE, Wire, ip, seen};
+use phalanx_integration::veth_fixture::{INTERFACE, Wire, ip, seen};
 use phalanx_integration::{open_directory, program};
 use phalanx_netlink::{BpfFilter, BpfInstruction, Mac, Reachability, Tcx};
 

@@ -1,6 +1,6 @@
 //! The raw-socket forwarder over real sockets and real interfaces, in network namespaces.
 
-mod bulk;
+mod bulk_transfer;
 mod conformance;
 mod drop_on_ingress;
-mod start;
+mod startup_errors;

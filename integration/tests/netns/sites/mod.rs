@@ -7,7 +7,7 @@ use phalanx_forwarder::ForwarderKind;
 use phalanx_integration::{at, lossless, lossy, site, without_replication};
 
 mod bgp;
-mod crossings;
+mod cross_site_counters;
 mod wireguard;
 
 /// The one-way delay between sites.

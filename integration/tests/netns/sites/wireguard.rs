@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use std::process::{Child, Command, Stdio};
 
 use phalanx::lab::netns::Netns;
-use phalanx::lab::world::World;
+use phalanx::lab::network::World;
 use phalanx::lab::{Lab, LabOptions};
 use phalanx_integration::{assert_lossless, until};
 use phalanx_netlink::{NextHop, Route};

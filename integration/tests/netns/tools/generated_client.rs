@@ -5,7 +5,7 @@ use std::process::Command;
 
 use phalanx::lab::metrics;
 
-use super::site::{Site, output};
+use super::cluster_fixture::{Site, output};
 
 /// Runs a command that must succeed.
 fn run(site: &Site, command: &mut Command) {

@@ -7,7 +7,7 @@ use std::process::{Child, Command, Stdio};
 use phalanx_integration::until;
 use serde_json::Value;
 
-use super::site::{COUNT, Site, output};
+use super::cluster_fixture::{COUNT, Site, output};
 
 /// Prometheus listens here, in the router's namespace.
 const ADDRESS: &str = "127.0.0.1:9090";

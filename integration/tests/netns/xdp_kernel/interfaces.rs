@@ -6,8 +6,8 @@ use std::os::fd::OwnedFd;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+use phalanx::lab::bpffs::Pins;
 use phalanx::lab::netns::Netns;
-use phalanx::lab::pins::Pins;
 use phalanx_forwarder::Forwarder as _;
 use phalanx_forwarder::conformance::frames::OUR_MAC;
 use phalanx_forwarder::conformance::world::World;

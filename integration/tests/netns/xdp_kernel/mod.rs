@@ -13,8 +13,8 @@ use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
+use phalanx::lab::bpffs::Pins;
 use phalanx::lab::netns::Netns;
-use phalanx::lab::pins::Pins;
 use phalanx_flow::decide::Outcome;
 use phalanx_flow::{FlowEvent, FlowFlags, FlowKey, FlowState, Record};
 use phalanx_forwarder::conformance::frames::{OUR_MAC, frame};

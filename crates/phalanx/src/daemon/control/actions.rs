@@ -8,7 +8,7 @@ use phalanx_flow::{FlowState, MemberId};
 use phalanx_forwarder::RowSet;
 
 use super::overrides::deadline_effect;
-use super::{ControlDriver, Reply, names};
+use super::{ControlDriver, Reply, name_lookup};
 use phalanx_config::counted;
 use phalanx_config::{MAX_WEIGHT, ServiceSpec};
 use phalanx_control::overrides::{MAX_DURATION, MAX_NAME, OverrideRequest, OverrideValue, Subject};
@@ -139,7 +139,7 @@ impl ControlDriver {
         let overrides = &self.state.exchange.overrides;
         let subject = self
             .subject(order)
-            .or_else(|refusal| names::overridden_subject(overrides, now, order).ok_or(refusal))?;
+            .or_else(|refusal| name_lookup::overridden_subject(overrides, now, order).ok_or(refusal))?;
         let name = self.describe(&subject);
         let file = self.file_config.value_of(self.config.member.id, &subject);
         let is_set = overrides.get(now, &subject).is_some();
@@ -165,7 +165,7 @@ impl ControlDriver {
     fn subject(&self, order: &Order) -> Result<Subject, Refusal> {
         match (order.member, &order.backend) {
             (Some(id), None) if order.service.is_none() => {
-                let member = names::member(self.core.view(), id)?;
+                let member = name_lookup::member(self.core.view(), id)?;
                 if self.is_override_unsupported(member.id) {
                     return Err(Refusal::Conflict(format!(
                         "{} runs version {}, which does not support overrides; set member.weight in its configuration file and reload",
@@ -177,7 +177,7 @@ impl ControlDriver {
             }
             (None, Some(backend)) => {
                 let (service, backend) =
-                    names::backend(&self.config.services, order.service.as_deref(), backend)?;
+                    name_lookup::backend(&self.config.services, order.service.as_deref(), backend)?;
                 Ok(Subject::Backend(service.key(), backend.address))
             }
             _ => Err(Refusal::Invalid("backend", "specify either a backend or a member".to_owned())),

@@ -12,7 +12,7 @@ use phalanx_membership::{DownReason, Event as MemberEvent, MemberState, Warning}
 use phalanx_replication::Event as ReplicationEvent;
 use tracing::field::DisplayValue;
 
-use super::{ControlDriver, End, names};
+use super::{ControlDriver, End, name_lookup};
 use crate::daemon::membership::Command;
 use phalanx_config::counted;
 use phalanx_status::{Severity, notice};
@@ -237,7 +237,7 @@ impl ControlDriver {
                 self.membership.command(Command::Done(name));
             }
             ControlEvent::StuckFor(name, peers) => {
-                let peers = names::list(&peers.iter().map(MemberId::to_string).collect::<Vec<_>>());
+                let peers = name_lookup::list(&peers.iter().map(MemberId::to_string).collect::<Vec<_>>());
                 let detail = format!(
                     "a membership change proceeded although these members did not acknowledge their flow transfers: {peers}; \
                      check that their cluster.transfer_port is reachable"

@@ -8,7 +8,7 @@ use phalanx_flow::{FlowKey, MemberId, flow_hash};
 use phalanx_replication::Ranking as _;
 
 use super::ControlDriver;
-use crate::daemon::request::{FlowFacts, liveness_name};
+use crate::daemon::operator_request::{FlowFacts, liveness_name};
 
 impl FlowFacts {
     /// Looks the flow up in the current tables.

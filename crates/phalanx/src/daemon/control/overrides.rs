@@ -15,11 +15,11 @@ use phalanx_forwarder::engine::wall_ms;
 use tokio::sync::mpsc;
 use tracing::field::{DisplayValue, display};
 
-use super::names;
+use super::name_lookup;
 use super::{ControlDriver, PeerRequest, Reply};
 use crate::daemon::file_config::{format_value, with_overrides};
+use crate::daemon::peer_rpc::with_identities;
 use crate::daemon::peers::{Peers, is_unsupported};
-use crate::daemon::rpc::with_identities;
 use phalanx_config::{Protocol, ServiceSpec};
 use phalanx_control::overrides::{
     Due, Merged, OverrideRequest, OverrideValue, Overrides, Subject, WireOverride, WireOverrides,
@@ -319,7 +319,7 @@ impl ControlDriver {
                      clear it with `phalanx undrain {}`",
                     self.describe(subject),
                     set.author,
-                    names::arguments(&self.state.exchange.overrides, subject)
+                    name_lookup::arguments(&self.state.exchange.overrides, subject)
                 );
                 tracing::warn!(
                     service,

@@ -9,7 +9,7 @@ use phalanx_membership::{Digest, Warning};
 use super::events::summarize;
 use super::{ConfigSummary, ControlDriver};
 use crate::daemon::membership::Command;
-use crate::daemon::snapshot::{DaemonState, Status, loss_risks};
+use crate::daemon::state_snapshot::{DaemonState, Status, loss_risks};
 use phalanx_advertise::Advertisements;
 use phalanx_config::Config;
 use phalanx_status::{Severity, notice};

@@ -8,7 +8,7 @@ use phalanx_forwarder::engine::TableLimits;
 use phalanx_forwarder_xdp::{Config as Settings, XdpForwarder, default_pin_directory};
 
 use super::Started;
-use crate::daemon::resume::Adopted;
+use crate::daemon::restart_checkpoint::Adopted;
 use phalanx_config::{CacheMode, Config, PinDir};
 
 /// Returns the directory where the member's BPF programs and maps are pinned, or `None` if nothing is pinned.

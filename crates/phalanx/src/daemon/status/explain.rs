@@ -8,9 +8,9 @@ use phalanx_flow::{FlowKey, FlowState, MemberId};
 use tokio::sync::oneshot;
 
 use super::Source;
-use super::verdict;
-use crate::daemon::request::Request;
-use crate::daemon::rpc::{HeldFlow, PeerRequest};
+use super::explain_decision;
+use crate::daemon::operator_request::Request;
+use crate::daemon::peer_rpc::{HeldFlow, PeerRequest};
 
 fn flow_state_name(state: u8) -> &'static str {
     match FlowState::from_u8(state) {
@@ -97,7 +97,7 @@ impl Source {
         explain.recorded_backend = recorded;
         explain.deviates = recorded.is_some() && recorded != facts.consistent;
         let reading = self.forwarder.read(&key);
-        explain.verdict = verdict::describe(&reading, &key, !held.is_empty());
+        explain.verdict = explain_decision::describe(&reading, &key, !held.is_empty());
         if let Some(backend) = recorded.filter(|_| !held.contains_key(&self.local)) {
             explain.verdict.push_str(&format!("; the recorded backend is {backend}"));
         }
@@ -109,7 +109,7 @@ impl Source {
         explain.owner = facts.owner.map(|id| id.0);
         explain.backup = facts.backup.map(|id| id.0);
         explain.second_backup = facts.second_backup.map(|id| id.0);
-        explain.acting_owner = verdict::acting_owner(&reading, &key).or(facts.owner).map(|id| id.0);
+        explain.acting_owner = explain_decision::acting_owner(&reading, &key).or(facts.owner).map(|id| id.0);
         explain.slot = facts.slot;
         explain.consistent_backend = facts.consistent;
         explain

@@ -1,0 +1,418 @@
+//! The ARP and NDP protocol logic of a member, on all its LANs. It performs no I/O.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::net::IpAddr;
+use std::time::Instant;
+
+use phalanx_flow::MemberId;
+use phalanx_membership::Digest;
+use phalanx_netlink::{DiscoveryPacket, Family};
+
+use super::conflict_detection::ConflictDetector;
+use super::hello_frame::Hello;
+use super::member_adjacency::{Adjacencies, Changes};
+use super::packets::{self, ClaimKind, Mac, Query};
+use super::responder::{Election, Responder, Rival};
+use super::vip_interfaces::Segment;
+use crate::Link;
+
+/// The election's results.
+pub(super) trait Elections {
+    /// The member that answers for `vip`.
+    fn elected(&self, vip: IpAddr) -> Option<MemberId>;
+    /// Whether `member` can serve `vip`, regardless of whether it is heard.
+    fn offers(&self, member: MemberId, vip: IpAddr) -> bool;
+}
+
+/// Combines the [`Responder`], the [`ConflictDetector`] and each LAN's [`Adjacencies`].
+#[derive(Debug)]
+pub(super) struct Speaker {
+    local: MemberId,
+    /// A hash of the cluster's name.
+    cluster: u32,
+    segments: BTreeMap<IpAddr, Segment>,
+    /// The running interfaces that have VIPs, by index.
+    lans: BTreeMap<u32, Lan>,
+    /// The peers that send hellos.
+    peers: BTreeSet<MemberId>,
+    responder: Responder,
+    conflicts: ConflictDetector,
+    outgoing: VecDeque<(u32, Vec<u8>)>,
+    links_changed: bool,
+}
+
+#[derive(Debug)]
+struct Lan {
+    /// The segment of the interface's first VIP, which is an IPv4 one if there is any.
+    segment: Segment,
+    adjacencies: Adjacencies,
+}
+
+impl Speaker {
+    pub(super) fn new(local: MemberId, cluster_name: &str) -> Self {
+        Self {
+            local,
+            cluster: Digest::of(cluster_name.as_bytes()).0 as u32,
+            segments: BTreeMap::new(),
+            lans: BTreeMap::new(),
+            peers: BTreeSet::new(),
+            responder: Responder::default(),
+            conflicts: ConflictDetector::default(),
+            outgoing: VecDeque::new(),
+            links_changed: false,
+        }
+    }
+
+    pub(super) const fn conflicts(&mut self) -> &mut ConflictDetector {
+        &mut self.conflicts
+    }
+
+    /// The VIPs that this member holds, with their segments.
+    pub(super) fn held(&self) -> impl Iterator<Item = (IpAddr, &Segment)> {
+        self.segments
+            .iter()
+            .map(|(vip, segment)| (*vip, segment))
+            .filter(|(vip, _)| self.responder.holds(*vip))
+    }
+
+    /// Returns the state of the link on which `vip` would be advertised.
+    pub(super) fn link(&self, vip: IpAddr) -> Link {
+        let Some(segment) = self.segments.get(&vip) else { return Link::OffSubnet };
+        match self.lans.get(&segment.index) {
+            Some(lan) => Link::Up { unheard: lan.adjacencies.unheard() },
+            None => Link::Down { interface: segment.name.clone() },
+        }
+    }
+
+    /// Returns, by interface name, the peers that offer one of its VIPs but are not heard there.
+    pub(super) fn unheard(&self, elections: &impl Elections) -> BTreeMap<String, BTreeSet<MemberId>> {
+        let of_lan = |(index, lan): (&u32, &Lan)| {
+            let vips = self.segments.iter().filter(|(_, segment)| segment.index == *index);
+            let mut peers = lan.adjacencies.unheard();
+            peers.retain(|peer| vips.clone().any(|(vip, _)| elections.offers(*peer, *vip)));
+            (!peers.is_empty()).then(|| (lan.segment.name.clone(), peers))
+        };
+        self.lans.iter().filter_map(of_lan).collect()
+    }
+
+    /// Returns true if a peer answers this host's own requests for `vip`. With `mac`, it must be the peer at that address.
+    pub(super) fn has_proxy(&self, vip: IpAddr, mac: Option<Mac>, elections: &impl Elections) -> bool {
+        self.segments.get(&vip).and_then(|segment| self.lans.get(&segment.index)).is_some_and(|lan| {
+            let is_at_mac = |peer| mac.is_none_or(|mac| lan.adjacencies.member_at(mac) == Some(peer));
+            lan.adjacencies.heard().any(|peer| is_at_mac(peer) && elections.offers(peer, vip))
+        })
+    }
+
+    /// Replaces the segments, and announces the VIPs whose interface, MAC address or carrier has changed.
+    pub(super) fn set_segments(&mut self, now: Instant, segments: BTreeMap<IpAddr, Segment>) {
+        if segments == self.segments {
+            return;
+        }
+        self.responder.reannounce(now, |vip| segments.get(&vip) != self.segments.get(&vip));
+        let mut before = std::mem::take(&mut self.lans);
+        for segment in segments.values().filter(|segment| segment.is_running) {
+            self.lans.entry(segment.index).or_insert_with(|| {
+                let kept = before.remove(&segment.index).map(|lan| lan.adjacencies);
+                let mut adjacencies = kept.unwrap_or_else(|| Adjacencies::new(now, self.local));
+                adjacencies.set_peers(now, &self.peers);
+                Lan { segment: segment.clone(), adjacencies }
+            });
+        }
+        self.segments = segments;
+        self.links_changed = true;
+    }
+
+    /// Replaces the peers from which hellos are expected.
+    pub(super) fn set_peers(&mut self, now: Instant, peers: BTreeSet<MemberId>) {
+        if peers != self.peers {
+            self.lans.values_mut().for_each(|lan| lan.adjacencies.set_peers(now, &peers));
+            self.peers = peers;
+            self.links_changed = true;
+        }
+    }
+
+    /// Acquires and releases VIPs. Returns each VIP that this member acquired or released, with its new holder.
+    pub(super) fn assign(
+        &mut self,
+        now: Instant,
+        vips: &BTreeSet<IpAddr>,
+        elections: &impl Elections,
+    ) -> Vec<(IpAddr, Option<MemberId>)> {
+        let removed = self.responder.addresses().into_iter().filter(|vip| !vips.contains(vip));
+        let mut changes = Vec::new();
+        for vip in removed.chain(vips.iter().copied()) {
+            let elected = elections.elected(vip).filter(|_| vips.contains(&vip));
+            let election = match elected {
+                Some(elected) if elected == self.local => Election::Local,
+                Some(_) => Election::Peer,
+                None => Election::Vacant,
+            };
+            if let Some(is_held) = self.responder.assign(now, vip, election) {
+                self.conflicts.handle_assignment(now, vip, is_held);
+                changes.push((vip, elected));
+            }
+        }
+        changes
+    }
+
+    /// Announces all held VIPs again.
+    pub(super) fn reannounce(&mut self, now: Instant) {
+        self.responder.reannounce(now, |_| true);
+    }
+
+    /// Handles a received ARP or NDP packet.
+    pub(super) fn handle_packet(
+        &mut self,
+        now: Instant,
+        received: &DiscoveryPacket,
+        packet: &[u8],
+        elections: &impl Elections,
+    ) {
+        let (index, from) = (received.index, received.from.0);
+        let parsed = match received.family {
+            Family::V4 => packets::parse_arp(packet),
+            Family::V6 => packets::parse_ndp(packet, from),
+        };
+        let lan = self.lans.get_mut(&index).filter(|lan| lan.segment.mac != from);
+        let (Some(parsed), Some(lan)) = (parsed, lan) else { return };
+        if let Some(hello) = Hello::parse(packet).filter(|hello| hello.cluster == self.cluster) {
+            let changes = lan.adjacencies.handle_hello(now, from, &hello);
+            return self.apply(now, index, changes);
+        }
+        let member = lan.adjacencies.member_at(from);
+        let mac = lan.segment.mac;
+        let is_here = |vip| self.segments.get(&vip).is_some_and(|segment| segment.index == index);
+        let query = parsed.query.filter(|query| is_here(query.address));
+        if let Some((vip, kind)) = parsed.claim.filter(|(vip, _)| is_here(*vip)) {
+            let is_proxy_reply =
+                member.is_some() && kind == ClaimKind::Reply && received.is_unicast && !parsed.is_probe_reply;
+            if !is_proxy_reply {
+                self.responder.handle_claim(
+                    now,
+                    vip,
+                    if member.is_some() { Rival::Member } else { Rival::Other },
+                );
+                self.conflicts.handle_claim(now, vip, received.from, kind, member);
+            }
+        }
+        if let Some(query) = query
+            && self.should_reply(now, &query, member, elections)
+        {
+            self.outgoing.push_back((index, packets::reply(&query, mac)));
+            // The rival probably replies too, by unicast, where this member cannot see it.
+            if !received.is_unicast && !query.is_probe() && self.conflicts.is_contested(query.address) {
+                self.responder.handle_claim(now, query.address, Rival::Other);
+            }
+        }
+    }
+
+    /// Expires silent members. Call it several times per second.
+    pub(super) fn handle_timeout(&mut self, now: Instant) {
+        let changes: Vec<_> =
+            self.lans.iter_mut().map(|(index, lan)| (*index, lan.adjacencies.handle_timeout(now))).collect();
+        for (index, changes) in changes {
+            self.apply(now, index, changes);
+        }
+    }
+
+    /// Returns true once after the result of [`Self::link`] may have changed.
+    pub(super) fn poll_links_changed(&mut self) -> bool {
+        std::mem::take(&mut self.links_changed)
+    }
+
+    /// Returns the next frame to send, and the index of its interface.
+    pub(super) fn poll_transmit(&mut self, now: Instant) -> Option<(u32, Vec<u8>)> {
+        if let Some(reply) = self.outgoing.pop_front() {
+            return Some(reply);
+        }
+        for (index, Lan { segment, adjacencies }) in &mut self.lans {
+            if let Some(hears) = adjacencies.poll_hello(now) {
+                let hello = Hello { cluster: self.cluster, member: self.local, hears };
+                return Some((*index, hello.frame(segment.mac, segment.own)));
+            }
+        }
+        loop {
+            let due = self.responder.poll_announcement(now)?;
+            let Some(segment) = self.segments.get(&due.address) else { continue };
+            if due.with_probe {
+                let probe = packets::probe(due.address, segment.mac, segment.own);
+                self.outgoing.extend(probe.map(|frame| (segment.index, frame)));
+            }
+            return Some((segment.index, packets::announcement(due.address, segment.mac)));
+        }
+    }
+
+    /// Returns when the next frame is due.
+    pub(super) fn poll_timeout(&self) -> Option<Instant> {
+        self.lans
+            .values()
+            .map(|lan| lan.adjacencies.poll_timeout())
+            .chain(self.responder.poll_timeout())
+            .min()
+    }
+
+    /// The holder replies to every host but its own, whose requests it never receives. The other members reply to that
+    /// one, so that its programs reach the VIP through them.
+    fn should_reply(
+        &self,
+        now: Instant,
+        query: &Query,
+        from: Option<MemberId>,
+        elections: &impl Elections,
+    ) -> bool {
+        let vip = query.address;
+        let is_from_holder = from.is_some() && elections.elected(vip) == from;
+        self.responder.answers(now, vip)
+            || (is_from_holder && !query.is_probe() && elections.offers(self.local, vip))
+    }
+
+    fn apply(&mut self, now: Instant, index: u32, changes: Changes) {
+        self.links_changed |= changes.unheard;
+        if changes.senders {
+            let is_here = |vip| self.segments.get(&vip).is_some_and(|segment| segment.index == index);
+            self.responder.reannounce(now, is_here);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::Ipv4Addr;
+    use std::time::Duration;
+
+    use super::*;
+
+    const VIP: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 0, 2, 100));
+    const STEP: Duration = Duration::from_millis(50);
+
+    /// Elects member 1. Members up to this ID offer the VIP.
+    struct Offering(u32);
+
+    impl Elections for Offering {
+        fn elected(&self, _: IpAddr) -> Option<MemberId> {
+            Some(MemberId(1))
+        }
+
+        fn offers(&self, member: MemberId, _: IpAddr) -> bool {
+            member.0 <= self.0
+        }
+    }
+
+    fn segment(id: u8) -> Segment {
+        let own = Some([192, 0, 2, id].into());
+        Segment { index: 1, name: "eth0".to_owned(), mac: [id; 6], own, is_assigned: false, is_running: true }
+    }
+
+    /// Members 1 and 2 on one LAN.
+    struct Pair {
+        members: [Speaker; 2],
+        now: Instant,
+    }
+
+    impl Pair {
+        /// Returns a pair whose first announcements are over. `cluster` is the name of member 2's cluster.
+        fn settled(cluster: &str) -> Self {
+            let now = Instant::now();
+            let members = [(1_u8, "office"), (2, cluster)].map(|(id, cluster)| {
+                let mut speaker = Speaker::new(MemberId(id.into()), cluster);
+                speaker.set_peers(now, BTreeSet::from([MemberId((3 - id).into())]));
+                speaker.set_segments(now, BTreeMap::from([(VIP, segment(id))]));
+                speaker.assign(now, &BTreeSet::from([VIP]), &Offering(2));
+                speaker
+            });
+            let mut pair = Self { members, now };
+            pair.run(15, true);
+            pair
+        }
+
+        /// Runs for `seconds`, and returns the number of announcements.
+        fn run(&mut self, seconds: u32, is_connected: bool) -> usize {
+            let mut announcements = 0;
+            for _ in 0..seconds * 20 {
+                self.now += STEP;
+                for at in [0, 1] {
+                    self.members[at].handle_timeout(self.now);
+                    while let Some((_, frame)) = self.members[at].poll_transmit(self.now) {
+                        announcements += usize::from(frame == packets::announcement(VIP, [1; 6]));
+                        if is_connected {
+                            self.deliver(1 - at, &frame, &Offering(2));
+                        }
+                    }
+                }
+            }
+            announcements
+        }
+
+        fn deliver(&mut self, at: usize, frame: &[u8], elections: &Offering) {
+            let from = phalanx_netlink::Mac(frame[6..12].try_into().unwrap());
+            let (is_unicast, length) = (frame[0] != 0xff, frame.len() - 14);
+            let received = DiscoveryPacket { family: Family::V4, index: 1, from, is_unicast, length };
+            self.members[at].handle_packet(self.now, &received, &frame[14..], elections);
+        }
+    }
+
+    /// An ARP request for the VIP from host `id`.
+    fn request(id: u8) -> Vec<u8> {
+        let mut frame = packets::probe(VIP, [id; 6], None).unwrap();
+        frame[28..32].copy_from_slice(&[192, 0, 2, id]);
+        frame
+    }
+
+    #[test]
+    fn silent_peer_is_unheard_and_the_vip_is_announced_when_it_goes_and_returns() {
+        let mut pair = Pair::settled("office");
+        let heard = Link::Up { unheard: BTreeSet::new() };
+        assert_eq!((pair.run(3, true), pair.members[0].link(VIP)), (0, heard.clone()));
+        pair.members[0].poll_links_changed();
+        assert!(pair.run(3, false) > 0 && pair.members[0].poll_links_changed());
+        assert_eq!(pair.members[0].link(VIP), Link::Up { unheard: BTreeSet::from([MemberId(2)]) });
+        assert_eq!(pair.members[0].unheard(&Offering(2)).len(), 1);
+        assert!(pair.members[0].unheard(&Offering(1)).is_empty(), "a member of another LAN");
+        assert!(!pair.members[0].has_proxy(VIP, None, &Offering(2)));
+        pair.run(10, false);
+        assert!(pair.run(1, true) > 0);
+        assert_eq!(pair.members[0].link(VIP), heard);
+    }
+
+    #[test]
+    fn hellos_of_another_cluster_are_ignored() {
+        assert_eq!(Pair::settled("other").members[0].unheard(&Offering(2)).len(), 1);
+    }
+
+    #[test]
+    fn link_follows_the_segment_and_a_new_mac_is_announced_at_once() {
+        let Pair { members: [mut holder, _], now } = Pair::settled("office");
+        holder.set_segments(now, BTreeMap::from([(VIP, Segment { mac: [9; 6], ..segment(1) })]));
+        assert_eq!(holder.poll_transmit(now), Some((1, packets::announcement(VIP, [9; 6]))));
+        holder.set_segments(now, BTreeMap::from([(VIP, Segment { is_running: false, ..segment(1) })]));
+        assert_eq!(holder.link(VIP), Link::Down { interface: "eth0".to_owned() });
+        holder.set_segments(now, BTreeMap::new());
+        assert_eq!(holder.link(VIP), Link::OffSubnet);
+    }
+
+    #[test]
+    fn standby_replies_only_to_the_holder_which_takes_that_for_no_claim() {
+        let mut pair = Pair::settled("office");
+        pair.deliver(1, &request(7), &Offering(2));
+        pair.deliver(1, &request(1), &Offering(1));
+        pair.deliver(1, &packets::probe(VIP, [1; 6], None).unwrap(), &Offering(2));
+        assert!(pair.members[1].outgoing.is_empty());
+        pair.deliver(1, &request(1), &Offering(2));
+        assert_eq!(pair.members[1].outgoing.len(), 1);
+        assert_eq!(pair.run(5, true), 0);
+        assert!(pair.members[0].conflicts.is_empty());
+        let has_proxy = |mac| pair.members[0].has_proxy(VIP, mac, &Offering(2));
+        assert!(has_proxy(None) && has_proxy(Some([2; 6])) && !has_proxy(Some([7; 6])));
+    }
+
+    #[test]
+    fn request_for_a_contested_vip_is_followed_by_an_announcement() {
+        let mut pair = Pair::settled("office");
+        pair.deliver(0, &request(7), &Offering(2));
+        assert_eq!(pair.run(3, true), 0);
+        pair.deliver(0, &packets::announcement(VIP, [8; 6]), &Offering(2));
+        assert_eq!(pair.run(3, true), 1);
+        pair.deliver(0, &request(7), &Offering(2));
+        assert_eq!(pair.run(3, true), 1);
+    }
+}

@@ -1,0 +1,196 @@
+//! A member's *offer*, which lists the VIPs that it can advertise, and what this member knows of its peers' offers.
+//!
+//! An offer can have thousands of entries, so gossip carries only an [`OfferSummary`], and peers fetch the offer over
+//! QUIC. Gossip also carries the list of exceptions that version 0.2 elects by.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use phalanx_flow::MemberId;
+use phalanx_flow::member::Liveness;
+use phalanx_forwarder::ServiceKey;
+use phalanx_membership::{Digest, MAX_EXCEPTIONS, MemberState, MemberView, OfferSummary};
+use serde::{Deserialize, Serialize};
+
+use crate::announcer_election::vip_hash;
+
+/// The VIPs of one member. This is a wire format.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Offer {
+    /// Increases with each change, within one process.
+    pub(crate) serial: u32,
+    /// An operator has drained the member, so it answers ARP and NDP only if no other member can.
+    pub(crate) drained: bool,
+    pub(crate) vips: BTreeMap<IpAddr, VipOffer>,
+    /// The services that take no new connections, but have open ones in the member's flow table.
+    pub(crate) open: BTreeSet<ServiceKey>,
+}
+
+/// One VIP of an [`Offer`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct VipOffer {
+    /// The digest of the protocols and ports of the VIP's services.
+    pub(crate) services: Digest,
+    /// The VIP is no longer new on this member.
+    pub(crate) agreed: bool,
+    /// The member can answer ARP or NDP for the VIP.
+    pub(crate) l2: bool,
+    /// The member advertises the VIP by a route.
+    pub(crate) route: bool,
+}
+
+impl Offer {
+    /// Increases with each change of the offer.
+    pub const fn serial(&self) -> u32 {
+        self.serial
+    }
+
+    /// Returns the value of [`phalanx_membership::Metadata::offer`].
+    pub fn summary(&self) -> OfferSummary {
+        OfferSummary { serial: self.serial, answers_any: self.vips.values().any(|vip| vip.l2) }
+    }
+
+    /// Returns the value of [`phalanx_membership::Metadata::answers`]. It is `None` if that format cannot express the
+    /// offer, so that version 0.2 never relies on this member for a VIP that it will not answer for.
+    pub fn exceptions(&self) -> Option<Vec<u32>> {
+        let exceptions = || self.vips.iter().filter(|(_, vip)| !vip.l2);
+        let count = exceptions().count();
+        let fits = !self.drained && count < self.vips.len() && count <= MAX_EXCEPTIONS;
+        fits.then(|| exceptions().map(|(address, _)| vip_hash(*address)).collect())
+    }
+}
+
+/// The facts about one member that advertising depends on.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Member {
+    pub(crate) id: MemberId,
+    /// Identifies the member's process, and so the sequence of its serials.
+    pub(crate) fingerprint: [u8; 32],
+    pub(crate) active: bool,
+    /// It is active, admitted and not suspected.
+    pub(crate) eligible: bool,
+    /// The digest of its services and their backends.
+    pub(crate) backends: Digest,
+    pub(crate) exceptions: Option<Vec<u32>>,
+    /// `None` for versions before 0.3.
+    pub(crate) summary: Option<OfferSummary>,
+    /// The offer that was last fetched.
+    pub(crate) offer: Option<Arc<Offer>>,
+}
+
+impl Member {
+    pub(crate) fn new(member: &MemberView, offer: Option<Arc<Offer>>) -> Self {
+        Self {
+            id: member.id,
+            fingerprint: member.metadata.fingerprint,
+            active: member.state == MemberState::Active,
+            eligible: member.is_in_force() && member.liveness == Liveness::Alive,
+            backends: member.metadata.backends,
+            exceptions: member.metadata.answers.clone(),
+            summary: member.metadata.offer,
+            offer,
+        }
+    }
+
+    /// Returns true if the member has gossiped a later offer than the one that was fetched.
+    pub(crate) fn is_outdated(&self) -> bool {
+        self.summary
+            .is_some_and(|latest| self.offer.as_ref().is_none_or(|offer| offer.serial < latest.serial))
+    }
+
+    /// Returns true if the member can be elected for any VIP.
+    pub(crate) fn is_candidate(&self) -> bool {
+        self.eligible && self.summary.map_or(self.exceptions.is_some(), |offer| offer.answers_any)
+    }
+
+    pub(crate) fn is_drained(&self) -> bool {
+        self.offer.as_ref().is_some_and(|offer| offer.drained)
+    }
+
+    pub(crate) fn vip(&self, address: IpAddr) -> Option<&VipOffer> {
+        self.offer.as_ref()?.vips.get(&address)
+    }
+
+    /// Returns true if version 0.2 takes the member for a candidate.
+    pub(crate) fn answers_by_exceptions(&self, address: IpAddr) -> bool {
+        self.exceptions.as_ref().is_some_and(|list| list.is_empty() || !list.contains(&vip_hash(address)))
+    }
+
+    /// Returns true if the member can answer ARP or NDP for the VIP. Until its latest offer is fetched, gossip counts
+    /// as far as it goes, so that a failover does not wait for QUIC.
+    pub(crate) fn can_answer(&self, address: IpAddr) -> bool {
+        let Some(summary) = self.summary else { return self.answers_by_exceptions(address) };
+        let offered = self.vip(address).is_some_and(|vip| vip.l2);
+        match (self.is_outdated(), &self.exceptions) {
+            (false, _) => offered,
+            (true, None) => offered && summary.answers_any,
+            (true, Some(_)) => {
+                self.answers_by_exceptions(address) && (self.offer.is_none() || self.vip(address).is_some())
+            }
+        }
+    }
+
+    /// Returns whether the member has a route for the VIP, or `None` if its version does not report that.
+    pub(crate) fn routes(&self, address: IpAddr) -> Option<bool> {
+        self.summary.map(|_| self.vip(address).is_some_and(|vip| vip.route))
+    }
+}
+
+#[cfg(test)]
+pub(crate) mod tests {
+    use super::*;
+
+    pub(crate) fn address(number: u16) -> IpAddr {
+        let [high, low] = number.to_be_bytes();
+        IpAddr::from([198, 18, high, low])
+    }
+
+    /// Returns an offer of `count` VIPs, which can answer for those that `l2` selects.
+    pub(crate) fn offer(count: u16, l2: impl Fn(u16) -> bool) -> Offer {
+        let vip = |number| VipOffer { services: Digest(0), agreed: true, l2: l2(number), route: false };
+        Offer {
+            serial: 1,
+            vips: (0..count).map(|number| (address(number), vip(number))).collect(),
+            ..Offer::default()
+        }
+    }
+
+    /// Returns an eligible member whose offer has been fetched.
+    pub(crate) fn member(id: u32, offer: Offer) -> Member {
+        Member {
+            id: MemberId(id),
+            fingerprint: [0; 32],
+            active: true,
+            eligible: true,
+            backends: Digest(0),
+            exceptions: offer.exceptions(),
+            summary: Some(offer.summary()),
+            offer: Some(Arc::new(offer)),
+        }
+    }
+
+    #[test]
+    fn exceptions_are_exact_or_absent() {
+        assert_eq!(offer(3, |_| true).exceptions(), Some(vec![]));
+        assert_eq!(offer(3, |number| number != 1).exceptions(), Some(vec![vip_hash(address(1))]));
+        assert_eq!(offer(3, |_| false).exceptions(), None);
+        let except = |count| offer(99, |number| usize::from(number) >= count).exceptions();
+        assert_eq!(except(MAX_EXCEPTIONS).map(|list| list.len()), Some(MAX_EXCEPTIONS));
+        assert_eq!(except(MAX_EXCEPTIONS + 1), None);
+        assert_eq!(Offer { drained: true, ..offer(3, |_| true) }.exceptions(), None);
+    }
+
+    #[test]
+    fn gossip_corrects_an_outdated_offer() {
+        let answers = |latest: Offer| {
+            let fetched = Some(Arc::new(offer(99, |_| true)));
+            let member = Member { offer: fetched, ..member(1, Offer { serial: 2, ..latest }) };
+            assert!(member.is_outdated());
+            [0, 50, 99].map(|number| member.can_answer(address(number)))
+        };
+        assert_eq!(answers(offer(99, |number| number != 0)), [false, true, false]);
+        assert_eq!(answers(offer(99, |_| false)), [false, false, false]);
+        assert_eq!(answers(offer(99, |number| number > 20)), [true, true, false], "only the fetch can tell");
+    }
+}

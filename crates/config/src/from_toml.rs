@@ -1,0 +1,560 @@
+//! Builds a [`Config`] from a TOML document, field by field, and checks the constraints between fields.
+
+use std::collections::{BTreeSet, HashMap};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::path::{Path, PathBuf};
+
+use phalanx_flow::{FlowSeed, MemberId};
+use toml::de::DeTable;
+
+use super::admin::admin;
+use super::environment::{EmptyEnvironment, Environment};
+use super::error::{ConfigError, ConfigErrorKind as Kind};
+use super::host_checks::HostChecks;
+use super::lookalike_characters::{describe_stray, shown};
+use super::service::services;
+use super::suggestions::Schema;
+use super::toml_reader::{At, Findings, Section, Source};
+use super::values::{INVALID_ADDRESS, MINUTE, MS, SECOND};
+use super::{
+    BackupSite, CacheMode, ClusterConfig, Config, DEFAULT_WEIGHT, ForwarderConfig, ForwarderKind,
+    GOSSIP_PORT, HANDOFF_PORT, LogConfig, LogFormat, MAX_SEEDS, MAX_WEIGHT, MemberConfig, OwnerSite, PinDir,
+    Profile, Replicate, ScoringKind, Seed, TRANSFER_PORT, commented_headers, id_of, syntax_errors, url,
+    values,
+};
+use crate::counted;
+use crate::log_levels::{EXPECTED, Levels};
+
+/// All valid fields and sections, as `section.field`. They are collected by reading a document that has every section.
+pub(super) static SCHEMA: Schema = Schema::new(|| {
+    let all = "[[service]]\n[service.health]\n[[service.backend]]";
+    build_with_known(Path::new(""), all, &EmptyEnvironment).1.known
+});
+
+/// The most errors that are reported at once. More usually mean one repeated error, or the wrong file.
+const MAX_ERRORS: usize = 20;
+
+pub(super) fn build(
+    file: &Path,
+    text: &str,
+    environment: &dyn Environment,
+) -> Result<Config, Vec<ConfigError>> {
+    let (config, Findings { mut errors, .. }) = build_with_known(file, text, environment);
+    if errors.is_empty() {
+        return Ok(config);
+    }
+    if errors.len() > MAX_ERRORS {
+        let more = errors.len() - MAX_ERRORS;
+        errors.truncate(MAX_ERRORS);
+        let more = counted(more, "more error", "more errors");
+        let message = format!("{more} not shown: fix the ones above first");
+        let (file, field) = (file.to_owned(), String::new());
+        errors.push(ConfigError { file, line: 0, field, kind: Kind::More, message });
+    }
+    Err(errors)
+}
+
+/// Returns the configuration, even if it is invalid, with its errors and the names of all known fields.
+pub(super) fn build_with_known(file: &Path, text: &str, environment: &dyn Environment) -> (Config, Findings) {
+    let source = Source::new(file, text, &SCHEMA);
+    let (document, syntax) = DeTable::parse_recoverable(text);
+    let mut broken = BTreeSet::new();
+    // The first line of an unclosed list. Errors from that line on are unreliable.
+    let mut unreliable_from = usize::MAX;
+    for error in &syntax {
+        let line = error.span().map_or(1, |span| source.line(span.start));
+        if let Some(open) = syntax_errors::open_list(&source, line, error.message()) {
+            broken.insert(open);
+            unreliable_from = open;
+            source.fail(open, "", Kind::Syntax, "the list that starts here has no closing ]");
+            break;
+        }
+        // The fields below a rejected header collide with those of the section that it repeats.
+        let is_follow_on = error.message().starts_with("duplicate key")
+            && syntax_errors::header_above(&source, line).is_some_and(|header| broken.contains(&header));
+        // Report one syntax error per line: any further ones follow from the first.
+        if broken.insert(line) && !is_follow_on {
+            let diagnose = broken.len() <= 2 * MAX_ERRORS;
+            let cause =
+                if diagnose { syntax_errors::cause(&source, line, error.message()) } else { String::new() };
+            source.fail(line, "", Kind::Syntax, cause);
+        }
+    }
+    let mut root = Section::root(&source, document.get_ref());
+    let (member, context) = section(&mut root, "member", |section| member(section, environment));
+    let MemberContext { host, seeds, site_line } = context;
+    let cluster = section(&mut root, "cluster", |section| cluster(section, file, environment));
+    let forwarder = section(&mut root, "forwarder", |section| forwarder(section, &host, environment));
+    let mut admin_section = root.section_or_empty("admin");
+    let admin = admin(&mut admin_section);
+    admin_section.finish();
+    let mut log_section = root.section_or_empty("log");
+    let log = log(&mut log_section);
+    log_section.finish();
+    let services = services(&mut root, &host);
+    root.finish();
+
+    let mut config = Config {
+        file: file.to_owned(),
+        member,
+        cluster,
+        forwarder,
+        admin,
+        log,
+        services,
+        warnings: Vec::new(),
+    };
+    let ClusterConfig { owner_site, sites, .. } = &config.cluster;
+    if *owner_site == OwnerSite::Entry && !sites.is_empty() && !sites.contains(&config.member.site) {
+        let message = format!(
+            "{} is not in cluster.sites: set this member's site to one of those names",
+            shown(&config.member.site)
+        );
+        source.fail(site_line, "member.site", Kind::Conflict, message);
+    }
+    for seed in &mut config.member.seeds {
+        if seed.address.port() == 0 {
+            seed.address.set_port(config.cluster.gossip_port);
+        }
+    }
+    for (seed, line) in config.member.seeds.iter().zip(seeds) {
+        if let Some(id) = seed.id
+            && id != config.member.id
+            && seed.address == config.gossip_address()
+        {
+            let message = format!(
+                "{id}@{} has this member's address, but member.id is {}: if the file was copied from another member, \
+                 set member.id to {id}, because each member needs a unique ID",
+                seed.address.ip(),
+                config.member.id
+            );
+            source.warn(line, "member.seeds", message);
+        }
+    }
+    let orphans = commented_headers::find(&source);
+    let mut findings = source.finish();
+    if !broken.is_empty() {
+        // Drop errors that may only follow from a syntax error: those on a broken line, and all missing or unknown
+        // fields.
+        findings.errors.retain(|error| {
+            error.kind == Kind::Syntax
+                || error.line < unreliable_from
+                    && !(broken.contains(&error.line) || matches!(error.kind, Kind::Missing | Kind::Unknown))
+        });
+    }
+    commented_headers::report(orphans, file, &mut findings.errors, &mut findings.warnings);
+    config.warnings = std::mem::take(&mut findings.warnings);
+    (config, findings)
+}
+
+/// Details of `[member]` that later sections are checked against.
+struct MemberContext<'a> {
+    host: HostChecks<'a>,
+    /// The line of each seed.
+    seeds: Vec<usize>,
+    /// The line of `member.site`, or of the section header if the field is absent.
+    site_line: usize,
+}
+
+/// Reads a required section.
+fn section<T>(
+    root: &mut Section<'_, '_>,
+    key: &'static str,
+    read: impl FnOnce(&mut Section<'_, '_>) -> T,
+) -> T {
+    let mut section = root.section_or_empty(key);
+    if section.is_missing() && !root.is_malformed(key) {
+        root.fail(1, key, Kind::Missing, format!("the section is missing: add [{key}] and its fields"));
+    }
+    let value = read(&mut section);
+    section.finish();
+    value
+}
+
+fn member<'a>(
+    section: &mut Section<'_, '_>,
+    environment: &'a dyn Environment,
+) -> (MemberConfig, MemberContext<'a>) {
+    let id = section.require("id", "1", values::member_id);
+    let address = section.require("address", "\"10.0.1.11\"", values::unicast);
+    let weight = section.integer("weight", 0..=MAX_WEIGHT, DEFAULT_WEIGHT);
+    let site = section.take("site", values::site);
+    let cache = section.choice(
+        "cache",
+        &[("learned", CacheMode::Learned), ("off", CacheMode::Off), ("all", CacheMode::All)],
+    );
+    let seeds = section.list("seeds", seed).unwrap_or_default();
+    if seeds.len() > MAX_SEEDS {
+        let message = format!("too many seeds ({}): list at most {MAX_SEEDS}", seeds.len());
+        section.fail(section.line(), "seeds", Kind::Range, message);
+    }
+    let route_table = section.take("route_table", |value| {
+        let table = values::integer(value, 1..=u32::MAX)?;
+        if RESERVED_TABLES.contains(&table) {
+            return Err((
+                Kind::Value,
+                format!("table {table} is reserved by the kernel: use another, such as 100"),
+            ));
+        }
+        Ok(table)
+    });
+    let answer_arp = section.boolean("answer_arp", false);
+    let state_dir = section.take("state_dir", |value| values::string(value).map(PathBuf::from));
+
+    let mut ids: HashMap<MemberId, IpAddr> = HashMap::new();
+    if let (Some(id), Some(address)) = (&id, &address) {
+        ids.insert(id.value, address.value);
+    }
+    for At { value: seed, line } in &seeds {
+        if let Some(address) = &address
+            && seed.address.is_ipv4() != address.value.is_ipv4()
+        {
+            let message = format!(
+                "seed {} and member.address {} are in different address families: use IPv4 for both or IPv6 for both",
+                seed.address.ip(),
+                address.value
+            );
+            section.fail(*line, "seeds", Kind::Conflict, message);
+        }
+        if let Some(id) = seed.id {
+            let first = *ids.entry(id).or_insert(seed.address.ip());
+            if first != seed.address.ip() {
+                let message = format!(
+                    "ID {id} is used for both {first} and {}: member IDs must be unique, so change one",
+                    seed.address.ip()
+                );
+                section.fail(*line, "seeds", Kind::Duplicate, message);
+            }
+        }
+    }
+    if let Some(address) = &address {
+        loopback(section, address, &seeds);
+        if matches!(address.value, IpAddr::V6(v6) if v6.is_unicast_link_local()) {
+            let message = "a link-local address is ambiguous without its interface: use a routable address";
+            section.fail(address.line, "address", Kind::Conflict, message);
+        }
+    }
+    let others = seeds.iter().map(|seed| seed.value.address.ip()).collect();
+    let host = HostChecks::new(section, address.as_ref(), others, environment);
+    for At { value: seed, line } in &seeds {
+        host.warn_if_reserved(section, "seeds", seed.address.ip(), *line);
+    }
+    let context = MemberContext {
+        host,
+        seeds: seeds.iter().map(|seed| seed.line).collect(),
+        site_line: site.as_ref().map_or(section.line(), |site| site.line),
+    };
+    let member = MemberConfig {
+        id: id.map_or(MemberId(0), |at| at.value),
+        address: address.map_or(INVALID_ADDRESS, |at| at.value),
+        weight,
+        site: site.map(|at| at.value).unwrap_or_default(),
+        cache,
+        seeds: seeds.into_iter().map(|at| at.value).collect(),
+        route_table: route_table.map(|at| at.value),
+        answer_arp,
+        state_dir: state_dir.map(|at| at.value),
+    };
+    (member, context)
+}
+
+/// The kernel's `default` and `local` routing tables (`/etc/iproute2/rt_tables`).
+const RESERVED_TABLES: [u32; 2] = [253, 255];
+
+/// Rejects or warns about a loopback `member.address`, which other hosts cannot reach.
+fn loopback(section: &Section<'_, '_>, address: &At<IpAddr>, seeds: &[At<Seed>]) {
+    if !address.value.is_loopback() {
+        return;
+    }
+    let reach = "use an address that the other members and the backends can reach";
+    match seeds.iter().find(|seed| !seed.value.address.ip().is_loopback()) {
+        Some(seed) => {
+            let message = format!(
+                "{} is a loopback address, so the member at {} cannot reach it: {reach}",
+                address.value,
+                seed.value.address.ip()
+            );
+            section.fail(address.line, "address", Kind::Conflict, message);
+        }
+        None => {
+            let message =
+                format!("{} is a loopback address, suitable only for testing: {reach}", address.value);
+            section.warn(address.line, "address", message);
+        }
+    }
+}
+
+fn cluster(section: &mut Section<'_, '_>, file: &Path, environment: &dyn Environment) -> ClusterConfig {
+    let name = section.require("name", "\"site-a\"", values::name);
+    let key_file = section.require("key_file", "\"cluster.key\"", |value| {
+        let written = values::string(value)?;
+        if written.trim().is_empty() {
+            return Err((Kind::Value, "the path is empty: set it to the key file's path".to_owned()));
+        }
+        let path = file.parent().unwrap_or(Path::new("")).join(written);
+        match environment.read_keys(&path) {
+            Ok(keys) => Ok((path, keys)),
+            Err(_) if written.trim() != written => {
+                let instead = Some(format!("\"{}\"", shown(written.trim())));
+                Err(values::wrong_with_suggestion("the path of a key file".to_owned(), value, instead))
+            }
+            Err(error) => Err((Kind::Environment, format!("{} {error}", shown(&path.to_string_lossy())))),
+        }
+    });
+    let hash_seed = section.require("hash_seed", "\"<32 hexadecimal digits>\"", |value| {
+        let text = values::string(value)?;
+        let plain = text.len() == 32 && text.bytes().all(|byte| byte.is_ascii_hexdigit());
+        let number = plain.then(|| u128::from_str_radix(text, 16).ok()).flatten();
+        number.map(|number| FlowSeed([(number >> 64) as u64, number as u64])).ok_or_else(|| {
+            // Do not quote the value: it is close to the secret seed, and errors are logged.
+            let non_hex = text.chars().filter(|character| !character.is_ascii_hexdigit()).count();
+            let (digits, lookalike) = (text.chars().count() - non_hex, describe_stray(text));
+            let lookalike = lookalike.map(|lookalike| format!("; it contains {lookalike}")).unwrap_or_default();
+            let message = format!(
+                "expected exactly 32 hexadecimal digits, the same on all members, but found {digits} digits and \
+                 {non_hex} other characters{lookalike}"
+            );
+            (Kind::Value, message)
+        })
+    });
+    if let Some(at) = &hash_seed
+        && is_guessable(at.value)
+    {
+        let message = "this seed is easy to guess, which lets an attacker direct flows at one member: generate one \
+            with `phalanx keygen` (all members must change it at once, and every flow is rehashed)";
+        section.warn(at.line, "hash_seed", message);
+    }
+    if let Some(At { value: (_, keys), line }) = &key_file
+        && keys.len() > HANDOFF_KEYS
+    {
+        let message = format!(
+            "contains {} keys, but hand-offs accept only the first {HANDOFF_KEYS}: remove the keys that no member uses \
+             as its first key",
+            keys.len()
+        );
+        section.warn(*line, "key_file", message);
+    }
+    let gossip = section.port("gossip_port", GOSSIP_PORT);
+    let transfer = section.port("transfer_port", TRANSFER_PORT);
+    let handoff = section.port("handoff_port", HANDOFF_PORT);
+    for (later, earlier, at) in [
+        ("transfer_port", "gossip_port", (&transfer, &gossip)),
+        ("handoff_port", "gossip_port", (&handoff, &gossip)),
+        ("handoff_port", "transfer_port", (&handoff, &transfer)),
+    ] {
+        if at.0.value == at.1.value {
+            let message =
+                format!("port {} is already used by cluster.{earlier}: choose a different port", at.0.value);
+            section.fail(at.0.line, later, Kind::Duplicate, message);
+        }
+    }
+    let (key_file, keys) = key_file.map(|at| at.value).unwrap_or_default();
+    let scoring = section.choice(
+        "scoring",
+        &[
+            ("rendezvous", ScoringKind::Rendezvous),
+            ("crc8-highest", ScoringKind::Crc8Highest),
+            ("crc8-lowest", ScoringKind::Crc8Lowest),
+        ],
+    );
+    let (owner_site, sites) = sites(section, scoring);
+    ClusterConfig {
+        name: name.map(|at| at.value).unwrap_or_default(),
+        key_file,
+        keys,
+        hash_seed: hash_seed.map_or(FlowSeed([0; 2]), |at| at.value),
+        scoring,
+        profile: section.choice("profile", &[("lan", Profile::Lan), ("wan", Profile::Wan)]),
+        gossip_port: gossip.value,
+        transfer_port: transfer.value,
+        handoff_port: handoff.value,
+        handoff_fragment: section.optional_boolean("handoff_fragment"),
+        backup_site: section.choice("backup_site", &[("any", BackupSite::Any), ("other", BackupSite::Other)]),
+        owner_site,
+        sites,
+        backups: section.integer("backups", 1..=2, 1),
+        bootstrap_wait: section.duration("bootstrap_wait", 100 * MS..=10 * MINUTE, 2 * SECOND).value,
+        replication: section.boolean("replication", true),
+        replicate: section
+            .choice("replicate", &[("established", Replicate::Established), ("syn", Replicate::Syn)]),
+        transfer_rate: section.integer("transfer_rate", 100..=100_000_000, 100_000),
+        flush_on_leave: section.boolean("flush_on_leave", true),
+    }
+}
+
+/// The maximum number of sites. A hand-off has four bits for the site number.
+const MAX_SITES: usize = 15;
+
+/// Reads `owner_site` and `sites`.
+fn sites(section: &mut Section<'_, '_>, scoring: ScoringKind) -> (OwnerSite, Vec<String>) {
+    let owner_site = section.choice("owner_site", &[("any", OwnerSite::Any), ("entry", OwnerSite::Entry)]);
+    let mut names: Vec<String> = Vec::new();
+    let listed = section.list("sites", |name| {
+        let wrong = || format!("expected names of {}, not \"{}\"", values::NAME, shown(name));
+        if values::is_name(name) { Ok(name.to_owned()) } else { Err(wrong()) }
+    });
+    for At { value: name, line } in listed.unwrap_or_default() {
+        if names.contains(&name) {
+            section.fail(line, "sites", Kind::Duplicate, format!("site {} is listed twice", shown(&name)));
+        }
+        names.push(name);
+    }
+    if owner_site == OwnerSite::Entry {
+        if names.is_empty() || names.len() > MAX_SITES {
+            let message = format!(
+                "owner_site = \"entry\" needs the names of all sites (1 to {MAX_SITES}): [\"..\", \"..\"]"
+            );
+            section.fail(section.line(), "sites", Kind::Range, message);
+        }
+        if scoring != ScoringKind::Rendezvous {
+            let message =
+                "\"entry\" needs scoring = \"rendezvous\": crc8 has too few rows for multiple sites";
+            section.fail(section.line(), "owner_site", Kind::Conflict, message);
+        }
+    }
+    (owner_site, names)
+}
+
+/// The number of keys that a member accepts on hand-offs: the current one and the previous one
+/// (`phalanx_forwarder::Handoff`).
+const HANDOFF_KEYS: usize = 2;
+
+/// Returns true if a seed is clearly not random: its bytes rise in equal steps, as in the manual's example, or few are
+/// distinct.
+fn is_guessable(seed: FlowSeed) -> bool {
+    let bytes: Vec<u8> = seed.0.iter().flat_map(|half| half.to_be_bytes()).collect();
+    let steps: BTreeSet<u8> = bytes.windows(2).map(|pair| pair[1].wrapping_sub(pair[0])).collect();
+    let different: BTreeSet<&u8> = bytes.iter().collect();
+    // 16 random bytes nearly always have 15 or 16 distinct values. The chance of 8 or fewer is one in 30 million.
+    steps.len() == 1 || different.len() <= 8
+}
+
+fn forwarder(
+    section: &mut Section<'_, '_>,
+    host: &HostChecks<'_>,
+    environment: &dyn Environment,
+) -> ForwarderConfig {
+    let kinds = [("rawsock", ForwarderKind::Rawsock), ("xdp", ForwarderKind::Xdp)];
+    let kind = section.take("kind", |value| match values::choice(value, &kinds)? {
+        ForwarderKind::Rawsock if cfg!(feature = "rawsock") => Ok(ForwarderKind::Rawsock),
+        ForwarderKind::Xdp if cfg!(feature = "xdp") => Ok(ForwarderKind::Xdp),
+        _ => Err((
+            Kind::Environment,
+            format!(
+                "this binary was built without the {} forwarder: rebuild it with that Cargo feature, or choose \
+                 another kind",
+                values::show(value)
+            ),
+        )),
+    });
+    let mut interfaces: Vec<String> = Vec::new();
+    match section.require_list("interfaces", "[\"eth0\"]", |text| Ok(text.to_owned())) {
+        None => {}
+        Some(list) if list.is_empty() => section.fail(
+            section.line(),
+            "interfaces",
+            Kind::Range,
+            "the list is empty: add at least one interface to receive packets on",
+        ),
+        Some(list) => {
+            for At { value: name, line } in list {
+                if interfaces.contains(&name) {
+                    let message = format!("interface {} is listed twice: remove one", shown(&name));
+                    section.fail(line, "interfaces", Kind::Duplicate, message);
+                } else if !environment.interface_exists(&name) {
+                    let lookalike = describe_stray(&name).or_else(|| {
+                        values::as_items(&name).map(|items| format!("several names: write {items}"))
+                    });
+                    let lookalike =
+                        lookalike.map(|lookalike| format!(" (it contains {lookalike})")).unwrap_or_default();
+                    let message = format!(
+                        "there is no interface {}{lookalike} on this host (in this network namespace): run `ip link` \
+                         to list the interfaces",
+                        shown(&name)
+                    );
+                    host.no_interface(section, line, message);
+                } else {
+                    host.interface(section, &name, line);
+                }
+                interfaces.push(name);
+            }
+        }
+    }
+    ForwarderConfig {
+        kind: kind.map(|at| at.value).unwrap_or_default(),
+        interfaces,
+        threads: section.integer("threads", 1..=64, 1) as u16,
+        max_flows: section.integer("max_flows", 1024..=67_108_864, 1_000_000),
+        max_half_open: section.integer("max_half_open", 1024..=16_777_216, 65_536),
+        pin_dir: match path(section, "pin_dir") {
+            None => PinDir::Usual,
+            Some(text) if text.as_os_str().is_empty() => PinDir::Off,
+            Some(directory) => PinDir::At(directory),
+        },
+        bpf_object: path(section, "bpf_object"),
+    }
+}
+
+fn path(section: &mut Section<'_, '_>, field: &'static str) -> Option<PathBuf> {
+    let At { value: path, line } = section.take(field, |value| values::string(value).map(PathBuf::from))?;
+    section.warn_of_spaces(line, field, &path);
+    Some(path)
+}
+
+fn log(section: &mut Section<'_, '_>) -> LogConfig {
+    let format = section.choice("format", &[("text", LogFormat::Text), ("json", LogFormat::Json)]);
+    let level = section.take("level", |value| {
+        let text = values::string(value)?;
+        Levels::parse(text).map_err(|near| {
+            values::wrong_with_suggestion(
+                EXPECTED.to_owned(),
+                value,
+                near.map(|near| format!("\"{near}\" if you meant that")),
+            )
+        })
+    });
+    if let Some(At { value: levels, line }) = &level {
+        for warning in &levels.warnings {
+            section.warn(*line, "level", warning.clone());
+        }
+    }
+    LogConfig { format, level: level.map_or_else(|| "info".to_owned(), |at| at.value.filter) }
+}
+
+/// Parses `[id@]address[:port]`. A missing port is stored as 0, and replaced by `cluster.gossip_port` once that is
+/// known.
+fn seed(text: &str) -> Result<Seed, String> {
+    let expected = || {
+        let lookalike = describe_stray(text).map(|lookalike| format!("; it contains {lookalike}"));
+        let in_url = values::parse_socket(url::split(text).0).filter(|_| text.contains("://"));
+        let instead = in_url.map(|socket| format!("\"{socket}\"")).or_else(|| values::suggest_address(text));
+        let lookalike = lookalike.or_else(|| Some(format!("; write {}", instead?)));
+        let lookalike = lookalike.unwrap_or_default();
+        format!(
+            "expected a seed as \"address\", \"address:port\" or \"id@address\", not \"{}\"{lookalike}",
+            shown(text)
+        )
+    };
+    let (id, rest) = match text.split_once('@') {
+        Some((id, rest)) => {
+            let id = match id.parse::<Ipv4Addr>() {
+                Ok(address) => id_of(address),
+                Err(_) => MemberId(id.parse().map_err(|_| expected())?),
+            };
+            (Some(values::usable_id(id)?), rest)
+        }
+        None => (None, text),
+    };
+    let address = match (values::parse_socket(rest), values::parse_ip(rest)) {
+        (_, Some(address)) => SocketAddr::new(address, 0),
+        (Some(socket), _) if socket.port() != 0 => socket,
+        _ => return Err(expected()),
+    };
+    if !values::is_unicast(address.ip()) {
+        return Err(format!(
+            "seed {} is not a unicast address: use the address of a single host",
+            address.ip()
+        ));
+    }
+    Ok(Seed { id, address })
+}

@@ -1,0 +1,390 @@
+//! Reads fields from a TOML document and collects every error with its line number.
+//!
+//! `serde` stops at the first error, but an operator wants to see all of them. This reader therefore takes each field
+//! by name, and reports the fields that remain as unknown.
+
+use std::cell::RefCell;
+use std::collections::BTreeSet;
+use std::ops::RangeInclusive;
+use std::path::Path;
+use std::time::Duration;
+
+use toml::de::{DeTable, DeValue};
+
+use super::error::{ConfigError, ConfigErrorKind, ConfigWarning};
+use super::lookalike_characters::{lookalike, shown};
+use super::suggestions::{self, Schema};
+use super::values::{self, Read, wrong};
+
+/// Beyond this many errors, unknown fields get no suggestion. Nobody would read them, and they are slow to compute.
+const MAX_ERRORS_WITH_ADVICE: usize = 1000;
+
+/// The text of the file, and the errors and warnings found so far.
+pub(super) struct Source<'a> {
+    file: &'a Path,
+    text: &'a str,
+    pub(super) schema: &'a Schema,
+    /// The byte offset at which each line starts, so that finding the line of a field does not read the file again.
+    starts: Vec<usize>,
+    errors: RefCell<Vec<ConfigError>>,
+    warnings: RefCell<Vec<ConfigWarning>>,
+    known: RefCell<BTreeSet<String>>,
+}
+
+/// The results of reading a file.
+pub(super) struct Findings {
+    /// Sorted by line.
+    pub(super) errors: Vec<ConfigError>,
+    /// Sorted by line.
+    pub(super) warnings: Vec<ConfigWarning>,
+    /// Every field that the reader looked up.
+    pub(super) known: BTreeSet<String>,
+}
+
+impl<'a> Source<'a> {
+    pub(super) fn new(file: &'a Path, text: &'a str, schema: &'a Schema) -> Self {
+        let ends = text.bytes().enumerate().filter(|(_, byte)| *byte == b'\n');
+        Self {
+            file,
+            text,
+            schema,
+            starts: std::iter::once(0).chain(ends.map(|(at, _)| at + 1)).collect(),
+            errors: RefCell::default(),
+            warnings: RefCell::default(),
+            known: RefCell::default(),
+        }
+    }
+
+    /// Returns the line number of a byte offset, starting at 1.
+    pub(super) fn line(&self, offset: usize) -> usize {
+        self.starts.partition_point(|start| *start <= offset).max(1)
+    }
+
+    pub(super) fn line_count(&self) -> usize {
+        self.starts.len()
+    }
+
+    /// Returns the text of a line without its line ending.
+    pub(super) fn line_text(&self, line: usize) -> &'a str {
+        let start = self.starts.get(line.saturating_sub(1)).copied().unwrap_or(self.text.len());
+        let end = self.starts.get(line).copied().unwrap_or(self.text.len());
+        self.text[start..end].trim_end_matches(['\n', '\r'])
+    }
+
+    pub(super) fn fail(&self, line: usize, field: &str, kind: ConfigErrorKind, message: impl Into<String>) {
+        self.errors.borrow_mut().push(ConfigError {
+            file: self.file.to_owned(),
+            line,
+            field: field.to_owned(),
+            kind,
+            message: message.into(),
+        });
+    }
+
+    /// Records a warning, which does not reject the file.
+    pub(super) fn warn(&self, line: usize, field: &str, message: impl Into<String>) {
+        self.warnings.borrow_mut().push(ConfigWarning {
+            file: self.file.to_owned(),
+            line,
+            field: field.to_owned(),
+            message: message.into(),
+        });
+    }
+
+    pub(super) fn finish(self) -> Findings {
+        let (mut errors, mut warnings) = (self.errors.into_inner(), self.warnings.into_inner());
+        errors.sort_by_key(|error| error.line);
+        warnings.sort_by_key(|warning| warning.line);
+        Findings { errors, warnings, known: self.known.into_inner() }
+    }
+}
+
+/// One table of the document.
+pub(super) struct Section<'a, 'i> {
+    source: &'a Source<'a>,
+    name: String,
+    line: usize,
+    /// True for an element of an array of tables, `[[name]]`.
+    repeats: bool,
+    table: Option<&'a DeTable<'i>>,
+    asked: BTreeSet<&'static str>,
+}
+
+/// A value from the document, with its line number.
+#[derive(Clone, Debug)]
+pub(super) struct At<T> {
+    pub(super) value: T,
+    pub(super) line: usize,
+}
+
+impl<'a, 'i> Section<'a, 'i> {
+    pub(super) fn root(source: &'a Source<'a>, table: &'a DeTable<'i>) -> Self {
+        Self {
+            source,
+            name: String::new(),
+            line: 1,
+            repeats: false,
+            table: Some(table),
+            asked: BTreeSet::new(),
+        }
+    }
+
+    /// Returns true if the file lacks this section.
+    pub(super) fn is_missing(&self) -> bool {
+        self.table.is_none()
+    }
+
+    /// Returns true if a subsection that could not be read is present in another form, which was already reported.
+    pub(super) fn is_malformed(&self, key: &str) -> bool {
+        let value = self.table.and_then(|table| table.get(key));
+        value.is_some_and(|value| value.get_ref().as_array().is_none_or(|items| !items.is_empty()))
+    }
+
+    /// The line of the section's header.
+    pub(super) fn line(&self) -> usize {
+        self.line
+    }
+
+    /// Full name of a field.
+    pub(super) fn field(&self, key: &str) -> String {
+        if self.name.is_empty() { key.to_owned() } else { format!("{}.{key}", self.name) }
+    }
+
+    pub(super) fn fail(&self, line: usize, key: &str, kind: ConfigErrorKind, message: impl Into<String>) {
+        self.source.fail(line, &self.field(key), kind, message);
+    }
+
+    pub(super) fn warn(&self, line: usize, key: &str, message: impl Into<String>) {
+        self.source.warn(line, &self.field(key), message);
+    }
+
+    /// Warns about a path with a space at either end, which is valid but rarely intended.
+    pub(super) fn warn_of_spaces(&self, line: usize, key: &str, path: &Path) {
+        let path = path.to_string_lossy();
+        if path.trim() != path {
+            let message =
+                format!("the path has a leading or trailing space: write \"{}\"", shown(path.trim()));
+            self.warn(line, key, message);
+        }
+    }
+
+    fn ask(&mut self, key: &'static str) -> Option<(&'a DeValue<'i>, usize)> {
+        self.asked.insert(key);
+        self.source.known.borrow_mut().insert(self.field(key));
+        let (at, value) = self.table?.get_key_value(key)?;
+        Some((value.get_ref(), self.source.line(at.span().start)))
+    }
+
+    /// Reports that `key` is missing.
+    fn missing(&self, key: &str, example: &str) {
+        if self.table.is_none() {
+            // The whole section is missing, which was already reported.
+            return;
+        }
+        let section = match (self.name.as_str(), self.repeats) {
+            ("", _) => "the file".to_owned(),
+            (name, false) => format!("section [{name}]"),
+            (name, true) => format!("this [[{name}]]"),
+        };
+        self.fail(
+            self.line,
+            key,
+            ConfigErrorKind::Missing,
+            format!("{section} lacks this required field: add it, for example {key} = {example}"),
+        );
+    }
+
+    /// Reads an optional field of any type. `read` converts the value, or describes the expected form.
+    pub(super) fn take<T>(
+        &mut self,
+        key: &'static str,
+        read: impl FnOnce(&'a DeValue<'i>) -> Read<T>,
+    ) -> Option<At<T>> {
+        let (value, line) = self.ask(key)?;
+        match read(value) {
+            Ok(value) => Some(At { value, line }),
+            Err((kind, message)) => {
+                self.fail(line, key, kind, message);
+                None
+            }
+        }
+    }
+
+    /// Reads a required field.
+    pub(super) fn require<T>(
+        &mut self,
+        key: &'static str,
+        example: &str,
+        read: impl FnOnce(&'a DeValue<'i>) -> Read<T>,
+    ) -> Option<At<T>> {
+        if self.ask(key).is_none() {
+            self.missing(key, example);
+            return None;
+        }
+        self.take(key, read)
+    }
+
+    pub(super) fn integer(&mut self, key: &'static str, range: RangeInclusive<u32>, default: u32) -> u32 {
+        self.take(key, |value| values::integer(value, range)).map_or(default, |at| at.value)
+    }
+
+    pub(super) fn port(&mut self, key: &'static str, default: u16) -> At<u16> {
+        self.take(key, values::port).unwrap_or(At { value: default, line: self.line })
+    }
+
+    pub(super) fn boolean(&mut self, key: &'static str, default: bool) -> bool {
+        self.optional_boolean(key).unwrap_or(default)
+    }
+
+    /// Reads an optional boolean, for fields where an explicit value means something different from an absent one.
+    pub(super) fn optional_boolean(&mut self, key: &'static str) -> Option<bool> {
+        self.take(key, |value| {
+            value.as_bool().ok_or_else(|| wrong("true or false, without quotes".to_owned(), value))
+        })
+        .map(|at| at.value)
+    }
+
+    pub(super) fn duration(
+        &mut self,
+        key: &'static str,
+        range: RangeInclusive<Duration>,
+        default: Duration,
+    ) -> At<Duration> {
+        self.take(key, |value| values::duration(value, range))
+            .unwrap_or(At { value: default, line: self.line })
+    }
+
+    /// Reads one of several keywords.
+    pub(super) fn choice<T: Copy + Default>(&mut self, key: &'static str, choices: &[(&str, T)]) -> T {
+        self.take(key, |value| values::choice(value, choices)).map(|at| at.value).unwrap_or_default()
+    }
+
+    /// Reads a required list of strings, and converts each with `read`.
+    pub(super) fn require_list<T>(
+        &mut self,
+        key: &'static str,
+        example: &str,
+        read: impl FnMut(&str) -> Result<T, String>,
+    ) -> Option<Vec<At<T>>> {
+        if self.ask(key).is_none() {
+            self.missing(key, example);
+            return None;
+        }
+        self.list(key, read)
+    }
+
+    /// Reads an optional list of strings, and converts each with `read`.
+    pub(super) fn list<T>(
+        &mut self,
+        key: &'static str,
+        mut read: impl FnMut(&str) -> Result<T, String>,
+    ) -> Option<Vec<At<T>>> {
+        let (value, line) = self.ask(key)?;
+        let Some(array) = value.as_array() else {
+            let one = value.as_str().map(|text| {
+                format!(
+                    "[{}]",
+                    values::as_items(text).unwrap_or_else(|| format!("\"{}\"", shown(text.trim())))
+                )
+            });
+            let (kind, message) =
+                values::wrong_with_suggestion("a list of strings: [\"..\", \"..\"]".to_owned(), value, one);
+            self.fail(line, key, kind, message);
+            return None;
+        };
+        let mut out = Vec::new();
+        for item in array.iter() {
+            let line = self.source.line(item.span().start);
+            match item.get_ref().as_str() {
+                Some(text) => match read(text) {
+                    Ok(value) => out.push(At { value, line }),
+                    Err(mut message) => {
+                        if let Some(items) = values::as_items(text)
+                            && values::items(text).all(|item| read(item).is_ok())
+                        {
+                            message = format!("{message}; for several items, write {items}");
+                        }
+                        self.fail(line, key, ConfigErrorKind::Value, message);
+                    }
+                },
+                None => {
+                    let (kind, message) = wrong("a list of strings".to_owned(), item.get_ref());
+                    self.fail(line, key, kind, message);
+                }
+            }
+        }
+        Some(out)
+    }
+
+    fn child(&self, key: &str, line: usize, table: Option<&'a DeTable<'i>>) -> Self {
+        Self {
+            source: self.source,
+            name: self.field(key),
+            line,
+            repeats: false,
+            table,
+            asked: BTreeSet::new(),
+        }
+    }
+
+    /// Returns a subsection if the file has it.
+    pub(super) fn section(&mut self, key: &'static str) -> Option<Self> {
+        let (value, line) = self.ask(key)?;
+        let table = value.as_table();
+        if table.is_none() {
+            let head = self.field(key);
+            let what = if value.is_array() { "cannot be repeated" } else { "needs a header" };
+            self.fail(line, key, ConfigErrorKind::Value, format!("this section {what}: write [{head}]"));
+        }
+        table.map(|table| self.child(key, line, Some(table)))
+    }
+
+    /// Returns a subsection, or an empty one if the file lacks it.
+    pub(super) fn section_or_empty(&mut self, key: &'static str) -> Self {
+        self.section(key).unwrap_or_else(|| self.child(key, self.line, None))
+    }
+
+    /// Returns the elements of an array of tables, or none if the key is absent.
+    pub(super) fn sections(&mut self, key: &'static str) -> Vec<Self> {
+        let Some((value, line)) = self.ask(key) else { return Vec::new() };
+        let head = self.field(key);
+        let Some(array) = value.as_array() else {
+            let message = format!("this section is repeatable and needs double brackets: write [[{head}]]");
+            self.fail(line, key, ConfigErrorKind::Value, message);
+            return Vec::new();
+        };
+        let mut out = Vec::new();
+        for item in array.iter() {
+            let line = self.source.line(item.span().start);
+            match item.get_ref().as_table() {
+                Some(table) => out.push(Self { repeats: true, ..self.child(key, line, Some(table)) }),
+                None => self.fail(
+                    line,
+                    key,
+                    ConfigErrorKind::Value,
+                    format!("this is a section: write [[{head}]]"),
+                ),
+            }
+        }
+        out
+    }
+
+    /// Reports each field that was never looked up as unknown.
+    pub(super) fn finish(self) {
+        for (key, _) in self.table.into_iter().flat_map(DeTable::iter) {
+            let name: &str = key.get_ref();
+            if self.asked.contains(name) {
+                continue;
+            }
+            let message = if self.source.errors.borrow().len() > MAX_ERRORS_WITH_ADVICE {
+                "remove it".to_owned()
+            } else if let Some(lookalike) = lookalike(name) {
+                format!("it contains {lookalike}")
+            } else {
+                suggestions::advice(self.source.schema, &self.name, name, &self.asked)
+            };
+            let message = format!("unknown field; {message}");
+            self.fail(self.source.line(key.span().start), &shown(name), ConfigErrorKind::Unknown, message);
+        }
+    }
+}

@@ -1,0 +1,133 @@
+//! The results of one backend's checks, as the daemon and the admin API read them.
+
+use std::sync::{Arc, Mutex};
+use std::time::{Instant, SystemTime};
+
+use arc_swap::ArcSwap;
+use phalanx_flow::BackendId;
+use phalanx_forwarder::ServiceKey;
+
+use super::check::CheckFailure;
+use super::failure_diagnosis::{self, OwnAddress, Symptom};
+use super::state_machine::{Event, Thresholds, Tracker};
+use super::{Health, lock};
+
+/// A backend's health changed.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct HealthChange {
+    /// The service.
+    pub service: ServiceKey,
+    /// The backend.
+    pub backend: BackendId,
+    /// The previous state.
+    pub before: Health,
+    /// True if the backend is now healthy, and false if it is unhealthy.
+    pub healthy: bool,
+    /// A short description of the last check's result.
+    pub reason: String,
+}
+
+/// The health state and check history of one backend.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct BackendCheck {
+    /// The service.
+    pub service: ServiceKey,
+    /// The backend.
+    pub backend: BackendId,
+    /// The number of successful checks.
+    pub good: u64,
+    /// The number of failed checks.
+    pub bad: u64,
+    /// The most recent failure. Empty if no check has failed.
+    pub last_bad: String,
+    /// The start of the last successful check, if any. The backend was alive at some point after this time.
+    pub last_success_at: Option<Instant>,
+    /// The end of the first failed check since the last success. `None` while checks succeed.
+    pub failing_since: Option<Instant>,
+    /// When the backend became unhealthy. `None` in the other states.
+    pub down_since: Option<SystemTime>,
+    pub(crate) tracker: Tracker,
+    /// How the most recent failure looked, if it got no connection to the VIP.
+    pub(crate) symptom: Option<Symptom>,
+    /// How the backend responded on its own address, during the current run of failures.
+    pub(crate) own_address: Option<OwnAddress>,
+}
+
+impl BackendCheck {
+    pub(crate) const fn new(service: ServiceKey, backend: BackendId, tracker: Tracker) -> Self {
+        Self {
+            service,
+            backend,
+            good: 0,
+            bad: 0,
+            last_bad: String::new(),
+            last_success_at: None,
+            failing_since: None,
+            down_since: None,
+            tracker,
+            symptom: None,
+            own_address: None,
+        }
+    }
+
+    /// Returns the backend's health.
+    pub const fn health(&self) -> Health {
+        self.tracker.health()
+    }
+
+    /// Returns why the backend is unhealthy: the most recent failure, and its likely cause if that is known.
+    pub fn reason(&self) -> Option<String> {
+        if self.health() != Health::Unhealthy {
+            return None;
+        }
+        let evidence = self.symptom.zip(self.own_address);
+        Some(match evidence.and_then(|(symptom, own)| failure_diagnosis::cause(symptom, own, self.backend)) {
+            Some(cause) => format!("{}; {cause}", self.last_bad),
+            None => self.last_bad.clone(),
+        })
+    }
+
+    /// Records a check that began at `began` and ends now. Returns the change of health, if any.
+    pub(crate) fn record(
+        &mut self,
+        result: &Result<(), CheckFailure>,
+        symptom: Option<Symptom>,
+        began: Instant,
+        thresholds: Thresholds,
+    ) -> Option<HealthChange> {
+        let event = match result {
+            Ok(()) => {
+                self.good += 1;
+                self.last_success_at = Some(began);
+                (self.failing_since, self.own_address) = (None, None);
+                Event::Passed
+            }
+            Err(bad) => {
+                self.bad += 1;
+                (self.last_bad, self.symptom) = (bad.to_string(), symptom);
+                self.failing_since.get_or_insert_with(Instant::now);
+                if bad.is_negative_reply() { Event::Rejected } else { Event::TimedOut }
+            }
+        };
+        let before = self.health();
+        self.tracker = self.tracker.next(event, thresholds);
+        if self.health() == before {
+            return None;
+        }
+        let healthy = self.health() == Health::Healthy;
+        self.down_since = (!healthy).then(SystemTime::now);
+        let reason = self.reason().unwrap_or_else(|| "health check passed".to_owned());
+        Some(HealthChange { service: self.service, backend: self.backend, before, healthy, reason })
+    }
+}
+
+/// A shared handle through which other tasks read the state of all checked backends.
+#[derive(Clone, Debug, Default)]
+pub struct HealthStatusHandle(pub(crate) Arc<ArcSwap<Vec<Arc<Mutex<BackendCheck>>>>>);
+
+impl HealthStatusHandle {
+    /// Returns the state of each checked backend, in configuration order.
+    pub fn statuses(&self) -> Vec<BackendCheck> {
+        self.0.load().iter().map(|status| lock(status).clone()).collect()
+    }
+}

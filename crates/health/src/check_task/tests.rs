@@ -1,0 +1,167 @@
+use std::sync::OnceLock;
+
+use phalanx_config::fixtures::checked;
+use phalanx_status::{Notices, Severity};
+use tokio::io::DuplexStream;
+
+use super::*;
+use crate::Health;
+use crate::state_machine::Tracker;
+
+/// What happens to a connection to the VIP.
+#[derive(Clone, Copy)]
+enum Vip {
+    /// It is accepted, and closed at once.
+    Accepts,
+    Silent,
+    Fails(i32),
+}
+
+struct Mock {
+    vip: Mutex<Vip>,
+    own_address: OwnAddress,
+    connected_at: Mutex<Option<std::time::Instant>>,
+    /// `None` if the checks cannot be hidden from the firewall.
+    hidden_at: Option<OnceLock<std::time::Instant>>,
+    connections: Mutex<u64>,
+}
+
+impl Network for Mock {
+    type Stream = DuplexStream;
+
+    async fn connect(&self) -> io::Result<DuplexStream> {
+        *lock(&self.connected_at) = Some(std::time::Instant::now());
+        *lock(&self.connections) += 1;
+        let vip = *lock(&self.vip);
+        match vip {
+            Vip::Accepts => Ok(tokio::io::duplex(1).0),
+            Vip::Silent => std::future::pending().await,
+            Vip::Fails(number) => Err(io::Error::from_raw_os_error(number)),
+        }
+    }
+
+    async fn probe_own_address(&self) -> OwnAddress {
+        self.own_address
+    }
+
+    fn hide_from_firewall(&self) -> Result<std::time::Instant, String> {
+        Ok(*self.hidden_at.as_ref().ok_or("no nftables")?.get_or_init(std::time::Instant::now))
+    }
+}
+
+fn mock(vip: Vip) -> Mock {
+    Mock {
+        vip: Mutex::new(vip),
+        own_address: OwnAddress::Silent,
+        connected_at: Mutex::default(),
+        hidden_at: Some(OnceLock::new()),
+        connections: Mutex::default(),
+    }
+}
+
+/// A running task, with `rise = 2` and `fall = 3`. It ends with the test's runtime.
+struct Running {
+    network: Arc<Mock>,
+    status: Arc<Mutex<BackendCheck>>,
+    changes: mpsc::UnboundedReceiver<HealthChange>,
+    notices: Notices,
+}
+
+impl Running {
+    fn start(network: Mock, kind: HealthKind) -> Self {
+        let service = checked().services.remove(0);
+        let interval = Duration::from_millis(20);
+        let spec = HealthSpec {
+            kind,
+            interval,
+            timeout: interval,
+            rise: 2,
+            fall: 3,
+            ..service.health.clone().unwrap()
+        };
+        let backend = service.backend_id(&service.backends[0]);
+        let status = Arc::new(Mutex::new(BackendCheck::new(service.key(), backend, Tracker::IN_USE)));
+        let (network, notices, (sender, changes)) =
+            (Arc::new(network), Notices::default(), mpsc::unbounded_channel());
+        let task = Task {
+            socket: service.socket(),
+            spec,
+            network: Arc::clone(&network),
+            status: Arc::clone(&status),
+            changes: sender,
+            local_errors: Arc::new(LocalErrorReporter::new(notices.clone())),
+            send_error: LastSendError::default(),
+        };
+        tokio::spawn(task.run(interval));
+        Self { network, status, changes, notices }
+    }
+
+    async fn change(&mut self) -> HealthChange {
+        self.changes.recv().await.unwrap()
+    }
+}
+
+#[tokio::test]
+async fn each_change_is_reported_with_its_reason_and_time() {
+    let mut running = Running::start(mock(Vip::Accepts), HealthKind::Tcp);
+    let change = running.change().await;
+    assert_eq!((change.before, change.healthy), (Health::Unknown { in_use: true }, true));
+    let status = lock(&running.status).clone();
+    assert!(
+        status.last_success_at.is_some() && status.last_success_at <= *lock(&running.network.connected_at)
+    );
+
+    *lock(&running.network.vip) = Vip::Fails(libc::ECONNREFUSED);
+    let change = running.change().await;
+    assert!(!change.healthy && change.reason.starts_with("connection failed"), "{change:?}");
+    let status = lock(&running.status).clone();
+    assert!(status.bad >= 3 && status.down_since.is_some() && status.reason() == Some(change.reason));
+
+    *lock(&running.network.vip) = Vip::Accepts;
+    assert!(running.change().await.healthy);
+    let status = lock(&running.status).clone();
+    assert_eq!((status.down_since, status.reason()), (None, None));
+}
+
+#[tokio::test]
+async fn reason_names_the_vip_if_the_own_address_answers() {
+    for (own_address, is_named) in [(OwnAddress::Accepts, true), (OwnAddress::Silent, false)] {
+        let change =
+            Running::start(Mock { own_address, ..mock(Vip::Silent) }, HealthKind::Tcp).change().await;
+        assert!(change.reason.starts_with("no response within 20ms"), "{change:?}");
+        assert_eq!(change.reason.contains("phalanx backend-setup"), is_named, "{change:?}");
+    }
+}
+
+#[tokio::test]
+async fn interrupted_check_is_repeated_once_or_names_the_firewall() {
+    let http = HealthKind::Http { tls: false, path: "/".into(), host: None, expect_status: 200 };
+    let mut running = Running::start(mock(Vip::Accepts), http.clone());
+    assert!(!running.change().await.reason.contains("firewall"));
+    assert_eq!(*lock(&running.network.connections), lock(&running.status).bad + 1);
+    let change = Running::start(Mock { hidden_at: None, ..mock(Vip::Accepts) }, http).change().await;
+    assert!(change.reason.contains("firewall") && change.reason.contains("no nftables"), "{change:?}");
+}
+
+#[tokio::test]
+async fn local_error_does_not_change_backend_health() {
+    let mut running = Running::start(mock(Vip::Fails(libc::EMFILE)), HealthKind::Tcp);
+    while *lock(&running.network.connections) < 4 {
+        tokio::time::sleep(Duration::from_millis(5)).await;
+    }
+    running.changes.try_recv().unwrap_err();
+    assert_eq!(lock(&running.status).bad, 0);
+    assert!(running.notices.of(Severity::Warning)[0].contains("file descriptor"));
+    // Negative control: a refusal by the backend does make it unhealthy.
+    *lock(&running.network.vip) = Vip::Fails(libc::ECONNREFUSED);
+    assert!(!running.change().await.healthy);
+}
+
+#[test]
+fn jitter_stays_within_a_tenth() {
+    let mut random = StdRng::from_seed([1; 32]);
+    let all: Vec<f64> =
+        (0..1000).map(|_| jittered(Duration::from_secs(1), &mut random).as_secs_f64()).collect();
+    assert!(all.iter().all(|time| (0.9..=1.1).contains(time)));
+    assert!(all.iter().any(|time| *time < 0.92) && all.iter().any(|time| *time > 1.08));
+}

@@ -1,0 +1,208 @@
+//! Takes the cluster-wide count of connections and rates, and answers the peers that take one.
+//!
+//! A census is taken only on request. Flow tables are scanned on the blocking pool, never by the control task.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use phalanx_admin::{Freshness, Rates};
+use phalanx_flow::MemberId;
+use phalanx_flow::member::Liveness;
+use phalanx_forwarder::{RowSet, ServiceKey};
+use phalanx_replication::Ranking as _;
+use phalanx_status::{Absence, Census, ClusterTrend, FlowCounts, Report};
+use tokio::sync::{oneshot, watch};
+use tokio::task::JoinSet;
+
+use super::Source;
+use super::services::BackendFlows;
+use crate::daemon::peer_rpc::PeerRequest;
+use crate::daemon::peers::is_unsupported;
+
+/// A scan is reused for 20 times its duration, within these bounds.
+const SCAN_REUSE: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(2));
+
+/// A census is reused for this long, so that many clients cause no more work than one.
+const CENSUS_REUSE: Duration = Duration::from_millis(500);
+
+/// How long a request for [`Freshness::Recent`] figures waits for the peers.
+const SHORT_WAIT: Duration = Duration::from_millis(150);
+
+/// An older census is not shown.
+const MAX_AGE: Duration = Duration::from_secs(30);
+
+/// The result of one scan of the flow table.
+pub(super) struct Scan {
+    began: Instant,
+    reused_until: Instant,
+    /// See [`Report::settled_view`].
+    settled_view: Option<u64>,
+    /// All records, in any role and state.
+    pub(super) flows: Arc<BackendFlows>,
+    counts: FlowCounts,
+}
+
+/// The latest counts.
+#[derive(Default)]
+pub(super) struct Counter {
+    scan: Mutex<Option<Arc<Scan>>>,
+    census: watch::Sender<Latest>,
+    trend: Mutex<ClusterTrend>,
+}
+
+#[derive(Default)]
+struct Latest {
+    census: Option<Arc<Census>>,
+    is_counting: bool,
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+impl Source {
+    /// Scans the flow table, unless that was done a moment ago. Blocks.
+    pub(super) fn scan(&self) -> Arc<Scan> {
+        let mut latest = lock(&self.counter.scan);
+        let began = Instant::now();
+        if let Some(scan) = latest.as_ref().filter(|scan| began < scan.reused_until) {
+            return Arc::clone(scan);
+        }
+        let status = self.shared.status.load_full();
+        let (mut flows, mut counts) = (BackendFlows::new(), FlowCounts::default());
+        self.forwarder.visit(&RowSet::All, &mut |record| {
+            let service = ServiceKey {
+                address: record.key.destination_address(),
+                port: u16::from_be_bytes(record.key.destination_port),
+                protocol: record.key.protocol,
+            };
+            *flows.entry((service, record.backend)).or_default() += 1;
+            let row = status.table.row_of(&record.key, record.created_at);
+            counts.add(self.local, record, status.table.holders(row));
+        });
+        let is_settled = status.view.pending.is_none() && status.transfers.is_empty();
+        let scan = Scan {
+            began,
+            reused_until: Instant::now() + (began.elapsed() * 20).clamp(SCAN_REUSE.0, SCAN_REUSE.1),
+            settled_view: is_settled.then_some(status.view.digest.0),
+            flows: Arc::new(flows),
+            counts,
+        };
+        Arc::clone(latest.insert(Arc::new(scan)))
+    }
+
+    /// Builds this member's report, given the members that send none. Blocks.
+    fn report(&self, absent: &[MemberId]) -> Report {
+        let scan = self.scan();
+        let mut backends = scan.counts.share(absent);
+        for (backend, rates) in self.traffic.rates() {
+            backends.entry(backend).or_default().rates = rates;
+        }
+        Report {
+            uptime_ms: self.uptime_ms(),
+            age_ms: scan.began.elapsed().as_millis() as u64,
+            settled_view: scan.settled_view,
+            backends,
+            history: self.traffic.history(),
+        }
+    }
+
+    /// Answers a peer's [`PeerRequest::Usage`] in the background.
+    pub(in crate::daemon) fn answer_census(
+        self: &Arc<Self>,
+        absent: Vec<u32>,
+        reply: oneshot::Sender<Vec<u8>>,
+    ) {
+        let source = Arc::clone(self);
+        self.runtime.spawn_blocking(move || {
+            let absent: Vec<MemberId> = absent.into_iter().map(MemberId).collect();
+            if let Ok(answer) = postcard::to_stdvec(&source.report(&absent)) {
+                let _ = reply.send(answer);
+            }
+        });
+    }
+
+    /// Returns the latest census, after taking a new one if it is due. All waiting requests share that one.
+    pub(super) async fn census(self: &Arc<Self>, freshness: Freshness) -> Option<Arc<Census>> {
+        let younger =
+            |latest: &Latest, age| latest.census.clone().filter(|census| census.began().elapsed() < age);
+        let is_due = self.counter.census.send_if_modified(|latest| {
+            let is_due = !latest.is_counting && younger(latest, CENSUS_REUSE).is_none();
+            latest.is_counting |= is_due;
+            is_due
+        });
+        if is_due {
+            let source = Arc::clone(self);
+            self.runtime.spawn(async move {
+                let census = Some(Arc::new(source.take_census().await));
+                source.counter.census.send_replace(Latest { census, is_counting: false });
+            });
+        }
+        let wait = match freshness {
+            Freshness::Recent => SHORT_WAIT,
+            Freshness::Current => MAX_AGE,
+        };
+        let mut latest = self.counter.census.subscribe();
+        let _ = tokio::time::timeout(wait, latest.wait_for(|latest| !latest.is_counting)).await;
+        younger(&self.counter.census.borrow(), MAX_AGE)
+    }
+
+    /// The cluster's rates over the last minutes, up to the latest census.
+    pub(super) fn cluster_history(&self) -> Vec<Rates> {
+        lock(&self.counter.trend).history()
+    }
+
+    async fn take_census(self: &Arc<Self>) -> Census {
+        let (began, status) = (Instant::now(), self.shared.status.load_full());
+        let peers = || status.view.members.iter().filter(|member| member.id != self.local);
+        let suspected = peers().filter(|member| member.liveness != Liveness::Alive);
+        let mut absent: BTreeMap<_, _> = suspected.map(|member| (member.id, Absence::NoReply)).collect();
+        // If a member does not answer, the others are asked again, so that its backups count its connections.
+        let reports = loop {
+            let known: Vec<MemberId> = absent.keys().copied().collect();
+            let request = PeerRequest::Usage(known.iter().map(|id| id.0).collect());
+            let body = postcard::to_stdvec(&request).unwrap_or_default();
+            let mut requests = JoinSet::new();
+            for member in peers().filter(|member| !known.contains(&member.id)) {
+                let (peers, body, id) = (self.peers.clone(), body.clone(), member.id);
+                let unsupported = Absence::Unsupported(member.metadata.version.clone());
+                requests.spawn(async move {
+                    let report = match peers.request(id, &body).await {
+                        // Some older versions finish the stream normally, without a reply.
+                        Ok(bytes) if bytes.is_empty() => Err(unsupported),
+                        Ok(bytes) => postcard::from_bytes::<Report>(&bytes).map_err(|_| Absence::NoReply),
+                        Err(error) if is_unsupported(&error) => Err(unsupported),
+                        Err(_) => Err(Absence::NoReply),
+                    };
+                    (id, report)
+                });
+            }
+            let known_count = known.len();
+            let own = Arc::clone(self).run_blocking(move |source| source.report(&known)).await;
+            let mut reports = BTreeMap::from([(self.local, own)]);
+            while let Some(Ok((id, report))) = requests.join_next().await {
+                match report {
+                    Ok(report) => drop(reports.insert(id, report)),
+                    Err(absence) => drop(absent.insert(id, absence)),
+                }
+            }
+            if absent.len() == known_count {
+                break reports;
+            }
+        };
+        let copies = if self.replication { usize::MAX } else { 1 };
+        let is_hidden =
+            |row| status.table.holders(row).iter().take(copies).flatten().all(|id| absent.contains_key(id));
+        let has_hidden_rows = !absent.is_empty() && status.table.used_rows().any(is_hidden);
+        let census = Census::new(began, &reports, &absent, has_hidden_rows);
+        let mut trend = lock(&self.counter.trend);
+        for (id, report) in reports {
+            // A member is not in its own view until it has joined.
+            if let Some(member) = status.view.get(id) {
+                trend.update(began, id, member.boot, report.history);
+            }
+        }
+        census
+    }
+}

@@ -1,0 +1,221 @@
+//! The part of the releases' public interface that only a running cluster shows: real responses, metrics with their
+//! label values, the commands' output and the JSON log. The gate runs this module. The inventories and the other checks
+//! are in `crates/phalanx/tests/surface`.
+
+#[path = "../../../crates/phalanx/tests/surface/inventory.rs"]
+mod inventory;
+
+use std::fs::File;
+use std::io::{Read as _, Write as _};
+use std::path::Path;
+use std::process::{Child, Command, Output, Stdio};
+use std::time::{Duration, Instant};
+
+use inventory::{JsonField, LogEvent, assert_kept, check_metric, columns, ensure, json_type};
+use phalanx::lab::member::{ClusterFile, write_key};
+use phalanx::lab::metrics;
+use phalanx::lab::netns::Netns;
+use phalanx::lab::network::{Host, World};
+use phalanx::lab::router::Router;
+use phalanx_integration::manual_cluster::{cluster_file, directory, hosts};
+use phalanx_integration::{PrintLogsOnPanic, SOON, program, until};
+use serde_json::Value;
+
+const HEALTH_CHECK: &str =
+    "[service.health]\nkind = \"tcp\"\ninterval = \"200ms\"\ntimeout = \"2s\"\nfall = 2";
+
+/// Two members serve one connection. Then a backend fails, member 2 dies, and member 1 reloads and leaves.
+#[test]
+fn running_cluster_keeps_the_released_interface() {
+    let world = World::build(hosts(2, 2)).expect("a site: this test needs root");
+    let temporary = directory();
+    let directory = temporary.path();
+    let _logs = PrintLogsOnPanic(directory.to_owned());
+    let mut servers = world.listeners().expect("servers");
+    let mut router = Router::new(&world.router, world.service(), Duration::ZERO).expect("a router");
+    router.add(1, world.members[0].next_hop(false));
+    write_key(&directory.join("cluster.key")).expect("a key");
+    let [mut first, second] = [0, 1].map(|index| Daemon::start(&world, &world.members[index], directory));
+    let netns = &*world.members[0].netns;
+    let fetch = |target: &str| metrics::get(netns, target).map(|(_, body)| body).unwrap_or_default();
+    let get = |target: &str| serde_json::from_str::<Value>(&fetch(target)).unwrap_or_default();
+    until("both members are active", || {
+        let members = get("/v1/members");
+        (0..2).all(|index| members["members"][index]["state"] == "active") && get("/healthz")["ready"] == true
+    });
+
+    let now = Instant::now();
+    router.handle_liveness(1, true, now);
+    router.poll(now).expect("a route");
+    let connection = world.client.connect(world.target(), SOON).expect("a connection");
+    let (client, vip) = (connection.local_addr().expect("an address"), world.target());
+    let explain = format!("/v1/explain?src={client}&dst={vip}");
+    until("a member holds the connection", || get(&explain)["holders"][0].is_object());
+
+    // The names of the JSON documents that were received, and their contents.
+    let mut documents = vec![("/v1/explain".to_owned(), get(&explain))];
+    documents.push(("/v1/explain:400".to_owned(), get("/v1/explain")));
+
+    assert_hosts(netns);
+
+    let mut exposition = String::new();
+    until("the metrics are served", || {
+        exposition = fetch("/metrics");
+        !exposition.is_empty()
+    });
+    let controls = ["gauge phalanx_other", "gauge phalanx_flows other", "gauge phalanx_flows state=other"];
+    assert_kept("metrics", &controls, |entry| check_metric(&exposition, entry));
+
+    // Entries are `STATUS DOCUMENT ARGUMENTS`, and run in order. `DOCUMENT` names the JSON on stdout, or is `-`.
+    let backend = world.backends[1].v4.to_string();
+    assert_kept("cluster-commands", &["1 - members", "0 /v1/members members"], |entry| {
+        let [status, document, arguments] = columns(entry);
+        let arguments = arguments.replace("CLIENT", &client.to_string()).replace("VIP", &vip.to_string());
+        let output = run(netns, directory, &arguments.replace("BACKEND", &backend));
+        ensure(output.status.code() == Some(status.parse().expect("a status")), format!("{output:?}"))?;
+        if document != "-" {
+            let json = serde_json::from_slice(&output.stdout).map_err(|error| error.to_string())?;
+            documents.push((document.to_owned(), json));
+        }
+        Ok(())
+    });
+
+    // Operators find these events by their fields, whatever the message is.
+    let log = || read_log(&directory.join("member1.log"));
+    drop(servers.pop());
+    until("the log has the failed backend's `service`, `backend`, `healthy` and `reason`", || {
+        log().iter().any(|line| {
+            line["service"] == "web"
+                && line["backend"].as_str().is_some_and(|name| name.starts_with(&backend))
+                && line["healthy"] == false
+                && line["reason"].is_string()
+        })
+    });
+    drop(second);
+    until("the log has the lost member's `member` and `reason`", || {
+        log().iter().any(|line| line["member"] == "2" && line["reason"] == "Confirmed")
+    });
+    until("the API lists the lost member", || get("/v1/members")["lost"][0].is_object());
+    for route in ["/v1/members", "/v1/services", "/v1/changes", "/v1/actions", "/healthz"] {
+        documents.push((route.to_owned(), get(route)));
+    }
+
+    // SAFETY: `kill` takes no pointers. The child has not been reaped, so its PID has not been reused.
+    assert_eq!(unsafe { libc::kill(first.0.id().cast_signed(), libc::SIGHUP) }, 0);
+    until("the reload is logged", || log().iter().any(|line| line["message"] == "configuration reloaded"));
+    let left = run(netns, directory, "leave --force --json");
+    assert_eq!(left.status.code(), Some(0), "{left:?}");
+    documents.push(("/v1/leave".to_owned(), serde_json::from_slice(&left.stdout).expect("JSON")));
+    until("member 1 exits", || first.0.try_wait().expect("wait").is_some());
+    assert_eq!(first.0.wait().expect("wait").code(), Some(0), "the exit code of a member that has left");
+
+    assert_documents(&documents);
+    assert_log(&log());
+}
+
+/// Version 0.1 answered any `Host`. Today `/healthz` does, and other routes answer the names of this machine.
+fn assert_hosts(netns: &Netns) {
+    let host_name = std::fs::read_to_string("/proc/sys/kernel/hostname").expect("the host name");
+    for (target, host, status) in [
+        ("/healthz", "checker.example", "200"),
+        ("/metrics", host_name.trim(), "200"),
+        ("/metrics", "proxy.example", "200"),
+        ("/metrics", "checker.example", "421"),
+    ] {
+        let mut stream = netns.connect(metrics::ADMIN, SOON).expect("a connection");
+        let request = format!("GET {target} HTTP/1.1\r\nHost: {host}:7980\r\nConnection: close\r\n\r\n");
+        stream.write_all(request.as_bytes()).expect("write");
+        let mut response = String::new();
+        stream.read_to_string(&mut response).expect("read");
+        assert_eq!(response.split(' ').nth(1), Some(status), "{target} for {host}: {response}");
+    }
+}
+
+fn assert_documents(documents: &[(String, Value)]) {
+    let controls = [
+        "/v1/other local integer",
+        "/v1/members lost[].other integer",
+        "/v1/explain holders[].member string",
+        "/v1/members members[].state string = other",
+    ];
+    assert_kept("json", &controls, |entry| {
+        let field = JsonField::parse(entry);
+        let received: Vec<_> = documents.iter().filter(|(name, _)| name == field.document).collect();
+        ensure(!received.is_empty(), "the test did not request this document")?;
+        received.iter().try_for_each(|(_, document)| {
+            ensure(document.is_object(), "the response is not a JSON object")?;
+            field.check(document)
+        })
+    });
+}
+
+fn assert_log(log: &[Value]) {
+    for line in log {
+        for field in ["timestamp", "level", "message", "target"] {
+            assert!(line[field].is_string(), "no {field} in {line}");
+        }
+    }
+    let controls = [
+        "info services:integer live no such event",
+        "info other:integer live configuration reloaded",
+        "info services:string live configuration reloaded",
+    ];
+    assert_kept("log", &controls, |entry| {
+        let (event, [_, _, provoked, _]) = (LogEvent::parse(entry), columns(entry));
+        let lines: Vec<&Value> = log.iter().filter(|line| line["message"] == event.message).collect();
+        ensure(provoked != "live" || !lines.is_empty(), "the event was not logged")?;
+        for line in lines {
+            event.check_level(line["level"].as_str().expect("a level"))?;
+            for (name, kind) in &event.fields {
+                ensure(json_type(&line[name]) == *kind, format!("{name} is not of type {kind} in {line}"))?;
+            }
+        }
+        Ok(())
+    });
+}
+
+/// A member's process, which is killed when this is dropped.
+struct Daemon(Child);
+
+impl Daemon {
+    /// Starts a member with a JSON log. Its file turns logging off, so any line shows that `PHALANX_LOG` overrides it.
+    fn start(world: &World, host: &Host, directory: &Path) -> Self {
+        let path = |extension| directory.join(format!("member{}.{extension}", host.number));
+        let file = ClusterFile {
+            service_lines: HEALTH_CHECK.to_owned(),
+            log_level: "off".to_owned(),
+            ..cluster_file(world)
+        };
+        let text = file
+            .to_toml(host.number, host.v4, 100, &directory.join("cluster.key"))
+            .replace("[log]\n", "[log]\nformat = \"json\"\n")
+            .replace("[admin]\n", "[admin]\nallowed_hosts = [\"proxy.example\"]\n")
+            .replace("[admin]\n", &format!("[admin]\nsocket = \"{}\"\n", path("sock").display()));
+        std::fs::write(path("toml"), text).expect("write");
+        let mut command = Command::new(program());
+        command.args(["run", "--config"]).arg(path("toml")).env("PHALANX_LOG", "info,phalanx=debug");
+        Self(host.netns.spawn(command.stderr(File::create(path("log")).expect("a log"))).expect("start"))
+    }
+}
+
+impl Drop for Daemon {
+    fn drop(&mut self) {
+        let _ = self.0.kill();
+        let _ = self.0.wait();
+    }
+}
+
+/// Runs a command on member 1's host.
+fn run(netns: &Netns, directory: &Path, arguments: &str) -> Output {
+    let mut command = Command::new(program());
+    command.args(arguments.split(' ')).current_dir(directory).stdout(Stdio::piped()).stderr(Stdio::piped());
+    command.env_remove("PHALANX_ADMIN").env("PHALANX_SOCKET", directory.join("member1.sock"));
+    netns.spawn(&mut command).expect("start").wait_with_output().expect("run")
+}
+
+/// Parses the complete lines of a JSON log.
+fn read_log(path: &Path) -> Vec<Value> {
+    let text = std::fs::read_to_string(path).expect("the log");
+    let lines = text.split_inclusive('\n').filter(|line| line.ends_with('\n'));
+    lines.map(|line| serde_json::from_str(line).unwrap_or_else(|_| panic!("not JSON: {line}"))).collect()
+}

@@ -34,7 +34,7 @@ fn member_table(members: &[RankedMember], rule: SiteRule) -> RowTable {
 
 /// A name, and a function that returns the weight of entry `n`.
 type Weights = (&'static str, fn(u32) -> u32);
-/// A name, and a function that changes the table.
+/// A benchmark case: a name, and a function that changes the ranking table.
 type Change<'a, T> = (&'static str, &'a dyn Fn(&mut T));
 
 const WEIGHTS: [Weights; 2] = [("equal", |_| 1), ("distinct", |n| n)];

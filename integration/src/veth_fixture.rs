@@ -25,7 +25,7 @@ use socket2::{Domain, Protocol, SockAddr, Socket, Type};
 pub const CLIENTS_MAC: [u8; 6] = [2, 0, 0, 0, 0, 3];
 /// The next hop of the host's default routes, which also cover the VIPs.
 pub const KERNEL_MAC: [u8; 6] = [2, 0, 0, 0, 0, 4];
-/// The interface at both ends.
+/// The name of the interface at both ends of the veth pair.
 pub const INTERFACE: &str = "eth0";
 
 /// The largest frame that a packet socket can receive, which is one merged by GRO or GSO.

@@ -32,10 +32,10 @@ mod licences;
 mod manifest;
 mod rpm;
 
-/// Files from the repository, with their installed paths and modes.
+/// The files that packages take from the repository, with their installed paths and modes.
 const FILES: &[(&str, &str, u32)] = &[
     ("packaging/phalanx.service", "/usr/lib/systemd/system/phalanx.service", 0o644),
-    // Not world-readable, because it contains the hash seed.
+    // The configuration file is not world-readable, because it contains the hash seed.
     ("packaging/phalanx.toml", "/etc/phalanx/phalanx.toml", 0o640),
     ("docs/operating/phalanx.toml", "/usr/share/doc/phalanx/phalanx.toml", 0o644),
     ("docs/operating/configuration.md", "/usr/share/doc/phalanx/configuration.md", 0o644),
@@ -62,9 +62,9 @@ const CONFIGURATION: &str = "/etc/";
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Entry {
     path: String,
-    /// The mode as `ls -l` shows it.
+    /// The file's mode as `ls -l` shows it.
     mode: String,
-    /// `user/group`.
+    /// The file's owner, as `user/group`.
     owner: String,
     /// Whether an upgrade keeps the operator's changes to the file.
     is_configuration: bool,

@@ -20,7 +20,7 @@ const LANE: f64 = 176.0;
 const LANE_GAP: f64 = 40.0;
 const TOP: f64 = 96.0;
 
-/// The measurements between one event and the next.
+/// The measurements between one event of a lab run and the next.
 struct Window {
     from_s: f64,
     to_s: f64,
@@ -30,7 +30,7 @@ struct Window {
     broken: u64,
 }
 
-/// A run as the picture shows it.
+/// A lab run as the README's chart shows it.
 struct Run {
     title: &'static str,
     members: u64,
@@ -180,7 +180,7 @@ fn draw(runs: &[Run; 2]) -> String {
     svg.finish()
 }
 
-/// Width of a bar.
+/// The width of a bar in the README's chart.
 const BAR: f64 = 14.0;
 
 #[cfg(test)]

@@ -122,13 +122,13 @@ const ONLY_IN: &[(&str, &[&str])] = &[
     ("quinn", &["phalanx"]),
 ];
 
-/// The methods that the `clippy.toml` of a core crate must ban.
+/// The methods that the `clippy.toml` of a sans-io crate must ban.
 const BANNED_IN_CORES: &[&str] =
     &["std::time::Instant::now", "std::time::SystemTime::now", "std::thread::sleep"];
 
 /// A file and its text.
 struct Source {
-    /// Relative to the workspace.
+    /// The file's path, relative to the workspace.
     path: PathBuf,
     text: String,
 }
@@ -224,7 +224,7 @@ fn manifests(sources: &[Source]) -> Result<Manifests> {
             source.text.parse().with_context(|| format!("{} is not TOML", source.path.display()))?;
         let name =
             table.get("package").and_then(|package| package.get("name")).and_then(|name| name.as_str());
-        // Separate workspaces (fuzz, the BPF programs) are exempt from these rules.
+        // Separate workspaces (fuzz, the BPF programs) are exempt from the rules for manifests.
         if let Some(name) = name
             && !table.contains_key("workspace")
         {

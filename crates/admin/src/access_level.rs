@@ -1,8 +1,8 @@
-//! The rights of a listener.
+//! What the clients of an admin API listener are allowed to do.
 
 use crate::orders::Actions;
 
-/// The rights of a listener's clients.
+/// What the clients of one admin API listener are allowed to do.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum AccessLevel {
     /// Clients can read the status, and actions are refused.

@@ -66,7 +66,7 @@ mod tests {
             &[own, ("sec-fetch-site", "same-origin"), ("content-type", "application/json")],
             &[own],
             &[("sec-fetch-site", "none")],
-            // The content type of `curl -d`.
+            // The content type that `curl -d` sends.
             &[("content-type", "application/x-www-form-urlencoded")],
             &[("content-type", "text/plain")],
         ] {

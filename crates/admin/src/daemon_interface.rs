@@ -16,7 +16,7 @@ pub enum Action {
     Drain(Order),
     /// Clear a drain or weight override, so that the configuration files apply again.
     Undrain(Order),
-    /// Override a weight.
+    /// Override the weight of a backend or a member.
     Weight(Order),
     /// Leave the cluster, and then exit.
     Leave(LeaveOrder),
@@ -30,7 +30,7 @@ pub enum Refusal {
     /// The backend, service or member does not exist. Holds the offending field and a message that lists the valid
     /// values.
     Unknown(&'static str, String),
-    /// The action is unsafe, or impossible in the current state.
+    /// The operator's action is unsafe, or impossible in the cluster's current state.
     Conflict(String),
 }
 
@@ -43,10 +43,10 @@ pub enum Freshness {
     Current,
 }
 
-/// The flow in an explain request.
+/// The flow that `phalanx explain` asks about.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FlowQuery {
-    /// The client.
+    /// The client's address and port.
     pub source: SocketAddr,
     /// The VIP and port, of the same address family as `source`.
     pub destination: SocketAddr,
@@ -55,7 +55,7 @@ pub struct FlowQuery {
 }
 
 impl FlowQuery {
-    /// `tcp` or `udp`.
+    /// The name of the flow's protocol: `tcp` or `udp`.
     pub const fn protocol_name(&self) -> &'static str {
         if self.protocol == 17 { "udp" } else { "tcp" }
     }

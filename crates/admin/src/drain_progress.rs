@@ -11,9 +11,9 @@ pub enum DrainProgress {
     Waiting(String),
     /// No connection was counted, but some may be hidden.
     Uncertain(String),
-    /// No connection remains.
+    /// The drain has finished: no connection remains.
     Done(String),
-    /// Waiting is pointless.
+    /// The drain is not expected to finish, so waiting for it is pointless.
     Failed(String),
 }
 

@@ -15,7 +15,7 @@ use prometheus_client::registry::Registry;
 pub enum MetricKind {
     /// Only increases, and resets to zero when the daemon restarts. Its name gets the suffix `_total`.
     Counter,
-    /// Goes up and down.
+    /// A metric whose value can go up and down.
     Gauge,
 }
 
@@ -24,11 +24,11 @@ pub enum MetricKind {
 pub struct Metric {
     /// The name without `_total`. It ends with the unit, if there is one.
     pub name: &'static str,
-    /// The metric's type.
+    /// The metric's Prometheus type.
     pub kind: MetricKind,
-    /// The help text: one sentence without a full stop.
+    /// The metric's help text: one sentence without a full stop.
     pub help: &'static str,
-    /// The label names, in order.
+    /// The names of the metric's labels, in order.
     pub labels: &'static [&'static str],
 }
 
@@ -39,7 +39,7 @@ macro_rules! metrics {
             pub static $id: Metric =
                 Metric { name: $name, kind: MetricKind::$kind, help: $help, labels: &[$($label),*] };
         )*
-        /// All metrics.
+        /// All metrics that the admin API exports.
         pub static ALL: &[&Metric] = &[$(&$id),*];
     };
 }
@@ -92,11 +92,11 @@ metrics! {
 /// One value of a metric.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Sample {
-    /// The metric.
+    /// The metric that this sample belongs to.
     pub metric: &'static Metric,
     /// The label values, in the order of [`Metric::labels`].
     pub labels: Vec<String>,
-    /// The value.
+    /// The metric's value at the time of the scrape.
     pub value: u64,
 }
 
@@ -113,7 +113,7 @@ impl Sample {
 pub enum Format {
     /// The Prometheus text format, which every scraper supports.
     Prometheus,
-    /// OpenMetrics, for clients that request it.
+    /// The OpenMetrics format, for scrapers that request it.
     OpenMetrics,
 }
 
@@ -183,7 +183,7 @@ fn plain(open: &str) -> String {
     out
 }
 
-/// The samples of one scrape.
+/// The metric samples of one Prometheus scrape.
 #[derive(Debug)]
 struct Snapshot(Vec<Sample>);
 

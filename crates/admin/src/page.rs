@@ -3,7 +3,7 @@
 use axum::http::header::{self, HeaderName};
 use axum::response::{IntoResponse as _, Response};
 
-/// A file of the page.
+/// A static file of the web UI.
 pub(crate) struct File {
     /// The URL path. Only `/` is stable, and the other paths are internal to the page.
     pub(crate) path: &'static str,
@@ -11,13 +11,13 @@ pub(crate) struct File {
     text: &'static str,
 }
 
-/// The HTML document.
+/// The web UI's HTML document.
 pub(crate) const INDEX: File =
     File { path: "/", kind: "text/html; charset=utf-8", text: include_str!("../page/index.html") };
 
 const SCRIPT: &str = "text/javascript; charset=utf-8";
 
-/// The files that the document loads.
+/// The files that the web UI's HTML document loads.
 pub(crate) const FILES: &[File] = &[
     File { path: "/page/main.js", kind: SCRIPT, text: include_str!("../page/main.js") },
     File { path: "/page/http.js", kind: SCRIPT, text: include_str!("../page/http.js") },
@@ -48,7 +48,7 @@ const HEADERS: [(HeaderName, &str); 4] = [
     (header::CONTENT_SECURITY_POLICY, POLICY),
     (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
     (header::REFERRER_POLICY, "no-referrer"),
-    // The files change with an upgrade.
+    // The web UI's files change with an upgrade, so browsers must revalidate them.
     (header::CACHE_CONTROL, "no-cache"),
 ];
 

@@ -491,7 +491,7 @@ mod tests {
             "{text}"
         );
         assert!(text.ends_with("warning: member 2 did not report its counts\n"), "{text}");
-        // An older daemon has only its own number of records.
+        // An older daemon reports only its own number of flow records, not the cluster's.
         (answer.coverage, answer.services[0].backends[0].usage) = (None, None);
         let text = services(&answer);
         assert!(text.contains(" flows\n") && text.contains("UNHEALTHY  7\n"), "{text}");

@@ -14,17 +14,17 @@ use crate::vip_state::Reason;
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Advertisements {
     pub(crate) offer: Arc<Offer>,
-    /// The members of the view, sorted by ID.
+    /// The members of the membership view, sorted by ID.
     pub(crate) members: Vec<Member>,
     pub(crate) vips: BTreeMap<IpAddr, Advertisement>,
 }
 
-/// The state of one VIP.
+/// The advertising state of one VIP.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Advertisement {
-    /// Whether this member can answer ARP or NDP. `None` without `member.answer_arp`.
+    /// Whether this member can answer ARP or NDP for the VIP. `None` without `member.answer_arp`.
     pub(crate) l2: Option<Result<(), Reason>>,
-    /// Whether this member can advertise a route. `None` without `member.route_table`.
+    /// Whether this member can advertise a route to the VIP. `None` without `member.route_table`.
     pub(crate) route: Option<Result<(), Reason>>,
     pub(crate) elected: Option<MemberId>,
     pub(crate) routed_by: Vec<MemberId>,
@@ -35,7 +35,7 @@ pub(crate) struct Advertisement {
 }
 
 impl Advertisements {
-    /// This member's offer.
+    /// This member's offer: the list of VIPs that it can advertise.
     pub const fn offer(&self) -> &Arc<Offer> {
         &self.offer
     }

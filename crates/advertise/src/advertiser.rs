@@ -55,14 +55,14 @@ struct State {
     /// The services that [`Inputs::services`] was computed from.
     services: Arc<Vec<ServiceSpec>>,
     unready_since: Option<Instant>,
-    /// The peers whose offers are being fetched.
+    /// The peers whose offers (lists of VIPs that they can advertise) are being fetched.
     fetching: BTreeSet<MemberId>,
 }
 
 /// A request to fetch a peer's offer. Pass it to [`Advertiser::handle_offer`], also if the fetch fails.
 #[derive(Debug)]
 pub struct Fetch {
-    /// The peer to ask.
+    /// The peer to ask for the list of VIPs that it can advertise.
     pub member: MemberId,
     fingerprint: [u8; 32],
 }
@@ -170,7 +170,7 @@ impl Advertiser {
         });
     }
 
-    /// Withdraws all VIPs permanently, and returns the last result before that.
+    /// Withdraws all VIPs permanently, and returns the advertisements from just before the withdrawal.
     pub fn leave(&self) -> Arc<Advertisements> {
         let mut state = self.lock();
         let before = self.current();
@@ -197,7 +197,7 @@ impl Advertiser {
         self.change(|state| replace(&mut state.inputs.open, open));
     }
 
-    /// Has `waker` woken at each new result.
+    /// Registers `waker` to be woken whenever the VIP advertisements change.
     pub(crate) fn wake_on_change(&self, waker: Waker) {
         self.waker.get_or_init(|| waker);
     }

@@ -48,7 +48,7 @@ impl fmt::Display for Backends {
 /// dead backend stay until they time out, and must not keep a VIP advertised.
 pub(crate) type Watched = BTreeMap<ServiceKey, BTreeSet<BackendId>>;
 
-/// Computes [`Backends`] for each VIP.
+/// Computes the state of each VIP's backends, as [`Backends`].
 #[derive(Debug, Default)]
 pub(crate) struct BackendMonitor {
     pub(crate) watched: Watched,

@@ -15,7 +15,7 @@ use crate::backend_monitor::Backends;
 use crate::vip_offer::{Member, Offer, VipOffer};
 use crate::vip_state::{Facts, Link, Method, Reason, VipEvent, VipState, can_advertise};
 
-/// Everything that advertising depends on.
+/// Everything that determines which VIPs this member advertises.
 #[derive(Debug, Default)]
 pub(crate) struct Inputs {
     pub(crate) ready: bool,
@@ -23,17 +23,17 @@ pub(crate) struct Inputs {
     pub(crate) drained: bool,
     /// The VIPs, each with the [digest of its services](service_digests).
     pub(crate) services: BTreeMap<IpAddr, Digest>,
-    /// The gossiped digest of the same services and their backends.
+    /// The gossiped digest of the services in `services` and their backends.
     pub(crate) backends_digest: Digest,
     /// The VIPs whose backends are not [`Backends::Up`].
     pub(crate) backends: BTreeMap<IpAddr, Backends>,
     /// The services whose connections this member has counted, and whether any is open.
     pub(crate) open: BTreeMap<ServiceKey, bool>,
-    /// `None` without `member.answer_arp`.
+    /// This member's link to the LAN of each VIP. `None` without `member.answer_arp`.
     pub(crate) links: Option<BTreeMap<IpAddr, Link>>,
     /// The routes that the kernel refused, with its errors. `None` without `member.route_table`.
     pub(crate) refused_routes: Option<BTreeMap<IpAddr, String>>,
-    /// The members of the view, including this one.
+    /// The members of the membership view, including this member.
     pub(crate) members: Vec<Member>,
 }
 
@@ -45,7 +45,7 @@ impl Inputs {
     }
 }
 
-/// The state that outlasts one evaluation.
+/// The state of VIP advertising that is kept from one evaluation to the next.
 #[derive(Debug)]
 pub(crate) struct Evaluator {
     local: MemberId,
@@ -163,7 +163,7 @@ impl Evaluator {
     }
 }
 
-/// Applies [`can_advertise`] to each method that this member is configured for.
+/// Applies [`can_advertise`] to each advertising method (ARP and NDP, or routes) that this member is configured for.
 fn judge(inputs: &Inputs, address: IpAddr, facts: &Facts<'_>) -> Verdicts {
     let l2 = |links: &BTreeMap<IpAddr, Link>| {
         can_advertise(facts, Method::L2(links.get(&address).unwrap_or(&Link::OffSubnet)))

@@ -36,7 +36,7 @@ mod worker;
 pub use host_settings_check::obstacles;
 use worker::{ThreadState, Worker};
 
-/// Owns the announcer thread.
+/// Owns the thread that answers ARP and NDP for the VIPs.
 pub struct L2Announcer {
     state: Arc<ThreadState>,
     waker: Waker,
@@ -60,7 +60,7 @@ impl L2Announcer {
         Ok(Some(Self { state, waker, thread: Some(thread) }))
     }
 
-    /// Passes a new membership view to the thread.
+    /// Passes a new membership view to the thread that answers ARP and NDP.
     pub fn set_view(&self, view: Arc<View>) {
         self.state.view.store(view);
         self.waker.wake();

@@ -40,7 +40,7 @@ const TOPIC: &str = "VIP routes";
 /// Maps each VIP to the reason why it is withdrawn, or to `None` if it should have a route.
 type VipStates = BTreeMap<IpAddr, Option<String>>;
 
-/// The routes of this member. Clones share them.
+/// The kernel routes that this member installs for its VIPs. Clones share the same routes.
 #[derive(Clone, Debug)]
 pub struct Routes(Arc<Mutex<Table>>);
 
@@ -51,11 +51,11 @@ struct Table {
     device: Tun,
     table: u32,
     notices: Notices,
-    /// The VIPs that have a route.
+    /// The VIPs for which a kernel route is installed.
     installed: BTreeSet<IpAddr>,
-    /// The desired state at the last reconciliation.
+    /// The desired state of each VIP when the kernel's routes were last reconciled.
     vip_states: Arc<VipStates>,
-    /// The source of `vip_states`.
+    /// The VIP advertisements from which `vip_states` was computed.
     advertisements: Arc<Advertisements>,
     /// The VIPs whose route the kernel refused, with the reasons.
     refused: BTreeMap<IpAddr, String>,

@@ -15,10 +15,10 @@ use serde::{Deserialize, Serialize};
 
 use crate::announcer_election::vip_hash;
 
-/// The VIPs of one member. This is a wire format.
+/// The VIPs that one member can advertise. This is a wire format.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Offer {
-    /// Increases with each change, within one process.
+    /// A serial number that increases with each change of the VIP list, within one daemon process.
     pub(crate) serial: u32,
     /// An operator has drained the member, so it answers ARP and NDP only if no other member can.
     pub(crate) drained: bool,
@@ -27,7 +27,7 @@ pub struct Offer {
     pub(crate) open: BTreeSet<ServiceKey>,
 }
 
-/// One VIP of an [`Offer`].
+/// One VIP in an [`Offer`], the list of VIPs that a member can advertise.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct VipOffer {
     /// The digest of the protocols and ports of the VIP's services.
@@ -41,7 +41,7 @@ pub(crate) struct VipOffer {
 }
 
 impl Offer {
-    /// Increases with each change of the offer.
+    /// A serial number that increases with each change of the list of VIPs that the member can advertise.
     pub const fn serial(&self) -> u32 {
         self.serial
     }
@@ -61,21 +61,21 @@ impl Offer {
     }
 }
 
-/// The facts about one member that advertising depends on.
+/// The facts about one member that VIP advertising depends on.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Member {
     pub(crate) id: MemberId,
-    /// Identifies the member's process, and so the sequence of its serials.
+    /// Identifies the member's process, and so the sequence that the serial numbers of its VIP lists belong to.
     pub(crate) fingerprint: [u8; 32],
     pub(crate) active: bool,
-    /// It is active, admitted and not suspected.
+    /// The member is active, admitted to the cluster and not suspected of having failed.
     pub(crate) eligible: bool,
-    /// The digest of its services and their backends.
+    /// The digest of the member's services and their backends.
     pub(crate) backends: Digest,
     pub(crate) exceptions: Option<Vec<u32>>,
-    /// `None` for versions before 0.3.
+    /// The gossiped summary of the VIPs that the member can advertise. `None` for versions before 0.3.
     pub(crate) summary: Option<OfferSummary>,
-    /// The offer that was last fetched.
+    /// The list of VIPs that the member can advertise, as last fetched from it.
     pub(crate) offer: Option<Arc<Offer>>,
 }
 

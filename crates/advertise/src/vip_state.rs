@@ -30,19 +30,19 @@ pub(crate) enum VipState {
     InUse,
 }
 
-/// An input of [`VipState`].
+/// An input to the state machine [`VipState`].
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum VipEvent<'a> {
     /// Every active member has the VIP's services, or another member has already established that.
     Agreed,
     /// An active member has other services on the VIP, or none.
     Disagreed,
-    /// The current state of the backends.
+    /// The current state of the VIP's backends.
     Backends(&'a Backends),
 }
 
 impl VipState {
-    /// Returns the state after `event`.
+    /// Returns the VIP's state after `event`.
     pub(crate) const fn next(self, event: VipEvent<'_>) -> Self {
         match (self, event) {
             (Self::New, VipEvent::Agreed)
@@ -63,7 +63,7 @@ pub enum Link {
     },
     /// The interface on the VIP's subnet is down or has no carrier.
     Down {
-        /// The interface's name.
+        /// The name of the interface on the VIP's LAN.
         interface: String,
     },
     /// No interface is on the VIP's subnet.
@@ -73,7 +73,7 @@ pub enum Link {
 /// A way to advertise a VIP, with the facts that only it depends on.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Method<'a> {
-    /// ARP or NDP.
+    /// The VIP is advertised by ARP or NDP.
     L2(&'a Link),
     /// A kernel route for a routing daemon.
     Route,
@@ -99,7 +99,7 @@ pub(crate) enum Reason {
     LinkDown(String),
     Awaits(MemberId),
     Backends(Backends),
-    /// The kernel refused the route, with this error.
+    /// The kernel refused the VIP's route, with this error.
     RouteRefused(String),
 }
 

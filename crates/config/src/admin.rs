@@ -1,4 +1,4 @@
-//! Reads `[admin]`.
+//! Reads the `[admin]` section of the configuration file.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
@@ -48,7 +48,7 @@ pub(super) fn admin(section: &mut Section<'_, '_>) -> AdminConfig {
 /// The size of `sun_path` without the terminating NUL (unix(7)).
 const MAX_SOCKET_PATH: usize = 107;
 
-/// Reads one of `allowed_hosts`.
+/// Reads one host name of `admin.allowed_hosts`.
 fn host_name(text: &str) -> Result<String, String> {
     let is_valid = |name: &str| name.split_terminator('.').all(values::is_name) && !name.is_empty();
     if is_valid(text) || values::parse_ip(text).is_some() {

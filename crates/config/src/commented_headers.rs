@@ -8,9 +8,9 @@ use super::suggestions::head;
 use super::syntax_errors::{header_name, without_comment};
 use super::toml_reader::Source;
 
-/// Lines that follow a commented-out header of their own.
+/// Configuration lines that were left behind when their section's header was commented out.
 pub(super) struct Orphan {
-    /// The first such line.
+    /// The number of the first line that was left behind by the commented-out section header.
     line: usize,
     /// The line of the next header, or `usize::MAX`.
     end: usize,

@@ -83,7 +83,7 @@ impl Environment for EmptyEnvironment {
 /// Caches route lookups, because a file may name the same backend thousands of times.
 struct Kernel {
     netlink: RefCell<Netlink>,
-    /// Interface names by index.
+    /// The names of the host's interfaces, by interface index.
     links: HashMap<u32, String>,
     route_cache: RefCell<HashMap<IpAddr, Option<RouteInfo>>>,
 }

@@ -11,7 +11,7 @@ use super::lookalike_characters;
 /// when displayed, so it cannot inject escape codes or line breaks.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ConfigError {
-    /// The configuration file.
+    /// The path of the configuration file that contains the error.
     pub file: PathBuf,
     /// The line number, starting at 1, or 0 if the error concerns no particular line.
     pub line: usize,
@@ -19,7 +19,7 @@ pub struct ConfigError {
     pub field: String,
     /// The category of the error.
     pub kind: ConfigErrorKind,
-    /// One sentence: what is wrong and what to do.
+    /// The error message, in one sentence: what is wrong and what to do.
     pub message: String,
 }
 
@@ -30,17 +30,17 @@ pub enum ConfigErrorKind {
     File,
     /// The line is not valid TOML.
     Syntax,
-    /// No such field or section.
+    /// The configuration has no field or section of this name.
     Unknown,
     /// A required field or section is missing.
     Missing,
     /// The value has the wrong type or form.
     Value,
-    /// The value is outside its range.
+    /// A field's value is outside its allowed range.
     Range,
     /// Two values that must differ are equal.
     Duplicate,
-    /// Two fields contradict each other.
+    /// Two configuration fields contradict each other.
     Conflict,
     /// The host lacks what the field names: an interface, a key file or a forwarder.
     Environment,
@@ -52,13 +52,13 @@ pub enum ConfigErrorKind {
 /// warning.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ConfigWarning {
-    /// The configuration file.
+    /// The path of the configuration file that the warning is about.
     pub file: PathBuf,
     /// The line number, starting at 1, or 0 if the warning concerns no particular line.
     pub line: usize,
-    /// The field, as `section.field`.
+    /// The configuration field that the warning is about, as `section.field`.
     pub field: String,
-    /// One sentence: what is wrong and what to do.
+    /// The warning's message, in one sentence: what is wrong and what to do.
     pub message: String,
 }
 

@@ -150,13 +150,13 @@ pub(super) fn build_with_known(file: &Path, text: &str, environment: &dyn Enviro
 /// Details of `[member]` that later sections are checked against.
 struct MemberContext<'a> {
     host: HostChecks<'a>,
-    /// The line of each seed.
+    /// The line number of each entry of `member.seeds`.
     seeds: Vec<usize>,
     /// The line of `member.site`, or of the section header if the field is absent.
     site_line: usize,
 }
 
-/// Reads a required section.
+/// Reads a required section of the configuration file.
 fn section<T>(
     root: &mut Section<'_, '_>,
     key: &'static str,
@@ -385,7 +385,7 @@ fn cluster(section: &mut Section<'_, '_>, file: &Path, environment: &dyn Environ
 /// The maximum number of sites. A hand-off has four bits for the site number.
 const MAX_SITES: usize = 15;
 
-/// Reads `owner_site` and `sites`.
+/// Reads the settings `cluster.owner_site` and `cluster.sites`.
 fn sites(section: &mut Section<'_, '_>, scoring: ScoringKind) -> (OwnerSite, Vec<String>) {
     let owner_site = section.choice("owner_site", &[("any", OwnerSite::Any), ("entry", OwnerSite::Entry)]);
     let mut names: Vec<String> = Vec::new();

@@ -21,15 +21,15 @@ use crate::source_address::{self, NoSource};
 /// The member's addresses and its host's routes, against which services and backends are checked.
 pub(super) struct HostChecks<'a> {
     member: Option<IpAddr>,
-    /// The addresses of the seeds.
+    /// The addresses of the seeds: the members that are contacted to join the cluster.
     others: Vec<IpAddr>,
-    /// The host's routes, if this is the member's host.
+    /// The host's routes, if the configuration is being checked on the member's own host.
     network: Option<&'a dyn Network>,
     /// The network and broadcast addresses of the host's subnets, with their descriptions.
     reserved: HashMap<IpAddr, String>,
     /// True if this host lacks `member.address`, so the file is probably meant for another host.
     is_other_host: bool,
-    /// Every backend with its line.
+    /// Every backend's address, with its line number in the configuration file.
     backends: RefCell<Vec<(IpAddr, usize)>>,
 }
 

@@ -62,12 +62,12 @@ pub(super) fn warn_of_request(
     if let Some(At { value: path, line }) = path
         && let Some((before, _)) = path.split_once('#')
     {
-        // RFC 9110 §7.1.
+        // A request target has no fragment (RFC 9110 §7.1).
         let message = format!("a fragment (#) is not part of an HTTP request: write \"{}\"", shown(before));
         section.warn(*line, "path", message);
     }
     if let Some(At { value: status @ 100..200, line }) = status {
-        // RFC 9110 §15.2.
+        // A 1xx status is an interim response (RFC 9110 §15.2).
         let message = format!(
             "{status} is an interim status and never the final response to a check: use a status from 200 to 599"
         );

@@ -5,7 +5,7 @@
 pub(super) const SAME_PORT: &str = "with direct server return (DSR) packets keep the VIP and the service's port, so a \
     backend must listen on that port";
 
-/// Keywords, each with its names elsewhere.
+/// Phalanx's configuration keywords, each with the names that other load balancers use for it.
 const KEYWORDS: &[(&str, &[&str])] = &[
     ("l2", &["dr", "dsr", "direct", "direct_routing", "droute", "route", "gate", "gatewaying", "g", "mac"]),
     ("ipip", &["tun", "tunnel", "tunneling", "i", "ip_in_ip", "ipinip", "ip6ip6", "ipip6", "ip6tnl", "sit"]),

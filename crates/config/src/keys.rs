@@ -41,10 +41,10 @@ const MAX_FILE: u64 = 64 << 10;
 /// cluster.
 #[derive(Debug, thiserror::Error)]
 pub enum KeyFileError {
-    /// The file cannot be read or written.
+    /// The key file cannot be read or written.
     #[error("{}", io_message(.0))]
     Io(#[from] io::Error),
-    /// The path is a directory.
+    /// The key file's path is a directory.
     #[error("is a directory: specify the key file")]
     Directory,
     /// Users other than the owner have access to the file.
@@ -53,26 +53,26 @@ pub enum KeyFileError {
     /// The file is far too large to be a key file.
     #[error("is too large to be a key file: check that the path is correct")]
     TooLarge,
-    /// The file contains NUL bytes.
+    /// The key file contains NUL bytes.
     #[error("is not a text file: copy it again from another member")]
     NotText,
     /// A line is not a key.
     #[error("line {line} is not a key{reason}: copy the line again from another member")]
     Line {
-        /// The line number, starting at 1.
+        /// The line number in the key file, starting at 1.
         line: usize,
         /// A description of the problem. It never quotes the line, which may contain most of a key.
         reason: String,
     },
-    /// The key on this line is a duplicate.
+    /// The key on this line of the key file is a duplicate.
     #[error("line {0} repeats a key: remove it")]
     Repeated(usize),
-    /// The file contains no key.
+    /// The key file contains no key.
     #[error(
         "contains no key: copy the file again from another member; only a new cluster needs a new key (`phalanx keygen`)"
     )]
     Empty,
-    /// The file contains more than [`MAX_KEYS`] keys.
+    /// The key file contains more than [`MAX_KEYS`] keys.
     #[error("contains more than {MAX_KEYS} keys: remove the old ones")]
     TooMany,
 }
@@ -178,7 +178,7 @@ fn decode(word: &str) -> Result<ClusterKey, String> {
     let bytes = if hexadecimal.len() == 2 * KEY_BYTES {
         HEXLOWER_PERMISSIVE.decode(hexadecimal.as_bytes())
     } else {
-        // With or without its padding, in either alphabet (RFC 4648 §4 and §5).
+        // Accept Base64 with or without padding, in either alphabet (RFC 4648 §4 and §5).
         let word = word.trim_end_matches('=').replace('-', "+").replace('_', "/");
         BASE64_NOPAD.decode(word.as_bytes())
     };
@@ -201,7 +201,7 @@ pub fn generate(path: &Path) -> Result<(), KeyFileError> {
     Ok(())
 }
 
-/// A new value for `cluster.hash_seed`.
+/// Generates a random value for `cluster.hash_seed`.
 pub fn hash_seed() -> io::Result<String> {
     random::<16>().map(|seed| HEXLOWER_PERMISSIVE.encode(&seed))
 }
@@ -263,7 +263,7 @@ mod tests {
             let wide: Vec<u8> = format!("\u{feff}{B64}\r\n").encode_utf16().flat_map(order).collect();
             assert_eq!(parse(wide).unwrap(), expected);
         }
-        // A comment in Latin-1.
+        // A key file may contain a comment in Latin-1.
         let latin: Vec<u8> = [b"# Schl\xfcssel\n", B64.as_bytes()].concat();
         assert_eq!(parse(latin).unwrap(), expected);
 

@@ -87,13 +87,13 @@ pub struct Config {
     pub member: MemberConfig,
     /// Cluster-wide settings.
     pub cluster: ClusterConfig,
-    /// The packet path.
+    /// Settings of the packet forwarder.
     pub forwarder: ForwarderConfig,
-    /// The admin API.
+    /// Settings of the admin API.
     pub admin: AdminConfig,
-    /// Logging.
+    /// Settings of the daemon's log.
     pub log: LogConfig,
-    /// The services, in the order of the file; at least one.
+    /// The services, in the order of the configuration file; at least one.
     pub services: Vec<ServiceSpec>,
     /// Settings that are valid but risky, or that cannot work in the host's current state, ordered by line.
     pub warnings: Vec<ConfigWarning>,
@@ -119,12 +119,12 @@ impl Config {
         }
     }
 
-    /// The member's gossip socket.
+    /// The address and port on which the member gossips.
     pub fn gossip_address(&self) -> SocketAddr {
         SocketAddr::new(self.member.address, self.cluster.gossip_port)
     }
 
-    /// The member's QUIC socket.
+    /// The address and port on which the member accepts QUIC connections from peers.
     pub fn transfer_address(&self) -> SocketAddr {
         SocketAddr::new(self.member.address, self.cluster.transfer_port)
     }

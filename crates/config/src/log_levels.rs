@@ -9,11 +9,11 @@ use tracing_subscriber::filter::LevelFilter;
 
 use crate::{nearest, shown};
 
-/// The valid values, worded for error messages.
+/// The valid log levels and filters, worded for error messages.
 pub const EXPECTED: &str =
     "\"error\", \"warn\", \"info\", \"debug\" or \"trace\", or a filter like \"info,phalanx=debug\"";
 
-/// The accepted level names and aliases, each with its canonical name.
+/// The accepted log level names and aliases, each with its canonical name.
 const LEVELS: [(&str, &str); 14] = [
     ("off", "off"),
     ("error", "error"),
@@ -110,7 +110,7 @@ const MOVED: [(&str, &str); 12] = [
 /// A validated log filter.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Levels {
-    /// The filter in `tracing-subscriber` syntax.
+    /// The log filter in `tracing-subscriber` syntax.
     pub filter: String,
     /// Warnings about directives that have no effect or hide errors. Each is a sentence without the final full stop.
     pub warnings: Vec<String>,

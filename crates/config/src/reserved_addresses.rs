@@ -18,7 +18,7 @@ pub(super) fn reserved(addresses: &[(IpAddr, u8)]) -> HashMap<IpAddr, String> {
             }
             IpAddr::V6(address) if prefix < 127 => {
                 let network = Ipv6Addr::from_bits(address.to_bits() & !(u128::MAX >> prefix));
-                // RFC 4291 §2.6.1.
+                // The first address of an IPv6 subnet is its Subnet-Router anycast address (RFC 4291 §2.6.1).
                 let description =
                     format!("the network address (subnet-router anycast) of {network}/{prefix}");
                 reserved.insert(network.into(), description);

@@ -215,7 +215,7 @@ fn backends(
     out
 }
 
-/// `health.kind`.
+/// The values of `health.kind`: the protocol of a health check.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Check {
     Tcp,

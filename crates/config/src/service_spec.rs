@@ -12,11 +12,11 @@ pub struct ServiceSpec {
     /// The name in logs, metrics and the admin API. It must be unique, and has the same syntax as `cluster.name`.
     /// Required.
     pub name: String,
-    /// The VIP. Required.
+    /// The service's VIP. Required.
     pub address: IpAddr,
-    /// The port: 1 to 65535. Required.
+    /// The service's port: 1 to 65535. Required.
     pub port: u16,
-    /// TCP or UDP, default tcp.
+    /// The service's protocol: TCP (the default) or UDP.
     pub protocol: Protocol,
     /// The forwarding method by which packets reach the backends. Required.
     pub method: Method,
@@ -41,17 +41,17 @@ pub struct ServiceSpec {
     pub all_down: AllDown,
     /// The health check. By default there is none, and all backends count as healthy.
     pub health: Option<HealthSpec>,
-    /// The backends, in the order of the file; at least one.
+    /// The service's backends, in the order of the configuration file; at least one.
     pub backends: Vec<BackendSpec>,
 }
 
-/// `service.protocol`.
+/// The values of `service.protocol`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Protocol {
-    /// TCP.
+    /// A TCP service.
     #[default]
     Tcp,
-    /// UDP.
+    /// A UDP service.
     Udp,
 }
 
@@ -64,7 +64,7 @@ impl Protocol {
         }
     }
 
-    /// The name used in the configuration file.
+    /// The protocol's name in the configuration file.
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::Tcp => "tcp",
@@ -73,10 +73,10 @@ impl Protocol {
     }
 }
 
-/// `service.all_down`.
+/// The values of `service.all_down`: what happens when all of a service's backends are unhealthy.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum AllDown {
-    /// All backends are used.
+    /// All backends take new connections, although they are unhealthy.
     #[default]
     Use,
     /// The route to the VIP is withdrawn, which affects every service on it. Packets that still arrive use all
@@ -85,7 +85,7 @@ pub enum AllDown {
 }
 
 impl AllDown {
-    /// The name used in the configuration file.
+    /// This value's name in the configuration file.
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::Use => "use",
@@ -94,7 +94,7 @@ impl AllDown {
     }
 }
 
-/// `[[service.backend]]`.
+/// A `[[service.backend]]` section: one backend of a service.
 #[derive(Clone, Debug, PartialEq)]
 pub struct BackendSpec {
     /// The backend's own address. Required, and unique within the service.
@@ -110,7 +110,7 @@ pub struct BackendSpec {
 }
 
 impl BackendSpec {
-    /// Weight for new flows.
+    /// The backend's weight for new flows.
     pub const fn effective_weight(&self) -> u32 {
         if self.drain { 0 } else { self.weight }
     }
@@ -119,7 +119,7 @@ impl BackendSpec {
 /// `[service.health]`: checks that every member sends through the forwarding path.
 #[derive(Clone, Debug, PartialEq)]
 pub struct HealthSpec {
-    /// The kind of check and its success criterion.
+    /// The kind of health check and its success criterion.
     pub kind: HealthKind,
     /// The TCP port that is checked: 1 to 65535, default the service's. Required for UDP services.
     pub port: u16,
@@ -135,7 +135,7 @@ pub struct HealthSpec {
     pub on_failure: OnFailure,
 }
 
-/// `health.on_failure`.
+/// The values of `health.on_failure`: what happens to the connections of an unhealthy backend.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum OnFailure {
     /// Keep the connections, in case the backend recovers before the client gives up.
@@ -154,7 +154,7 @@ pub enum HealthKind {
     Http {
         /// True for kind `https`. The certificate is not verified.
         tls: bool,
-        /// The request's path and query, default `/`.
+        /// The path and query of the health check's HTTP request, default `/`.
         path: String,
         /// The Host header, which also supplies the TLS server name; default the VIP.
         host: Option<String>,
@@ -174,7 +174,7 @@ impl ServiceSpec {
         BackendId::new(backend.address, self.method, self.gue_port)
     }
 
-    /// The VIP and port.
+    /// The service's VIP and port.
     pub const fn socket(&self) -> SocketAddr {
         SocketAddr::new(self.address, self.port)
     }

@@ -10,7 +10,7 @@ use phalanx_membership::Timing;
 
 use crate::keys::ClusterKey;
 
-/// `[member]`: this member.
+/// The `[member]` section: the settings of this member.
 #[derive(Clone, Debug, PartialEq)]
 pub struct MemberConfig {
     /// The member's id: 1 to 4294967294, or an IPv4 address in quotes, which stands for its number (claims 5 and 6). Required.
@@ -46,11 +46,11 @@ pub struct MemberConfig {
 pub struct Seed {
     /// The ID that the member at this address should have. It is checked for duplicates.
     pub id: Option<MemberId>,
-    /// The seed's gossip address and port.
+    /// The gossip address and port of the seed, a member that is contacted to join the cluster.
     pub address: SocketAddr,
 }
 
-/// `member.cache`.
+/// The values of `member.cache`: which of other members' flow records this member caches.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum CacheMode {
     /// Cache the flows that this member hands off, so that it can forward their later packets itself.
@@ -112,20 +112,20 @@ pub struct ClusterConfig {
     pub flush_on_leave: bool,
 }
 
-/// `cluster.scoring`.
+/// The values of `cluster.scoring`: the function that ranks the members for a flow.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum ScoringKind {
-    /// Keyed SipHash-2-4, weighted logarithmically; 65,536 rows.
+    /// Members are ranked by keyed SipHash-2-4, weighted logarithmically, in 65,536 rows (hash buckets).
     #[default]
     Rendezvous,
     /// The patent application's CRC-8, where the highest score wins; 256 rows. It distributes flows unevenly.
     Crc8Highest,
-    /// CRC-8 where the lowest score wins; 256 rows.
+    /// Members are ranked by CRC-8, where the lowest score wins, in 256 rows (hash buckets).
     Crc8Lowest,
 }
 
 impl ScoringKind {
-    /// Number of rows.
+    /// The number of rows (hash buckets of flows) with this scoring function.
     pub const fn rows(self) -> u32 {
         match self {
             Self::Rendezvous => 65_536,
@@ -133,7 +133,7 @@ impl ScoringKind {
         }
     }
 
-    /// The name used in the configuration file.
+    /// The scoring function's name in the configuration file.
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::Rendezvous => "rendezvous",
@@ -143,7 +143,7 @@ impl ScoringKind {
     }
 }
 
-/// `cluster.profile`.
+/// The values of `cluster.profile`, which selects the gossip timers.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Profile {
     /// Round trips of a few milliseconds.
@@ -162,7 +162,7 @@ impl Profile {
         }
     }
 
-    /// The name used in the configuration file.
+    /// The gossip profile's name in the configuration file.
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::Lan => "lan",
@@ -171,20 +171,20 @@ impl Profile {
     }
 }
 
-/// `cluster.backup_site`.
+/// The values of `cluster.backup_site`: the site in which a flow's backup is placed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum BackupSite {
-    /// The second-ranked member, at any site.
+    /// A flow's backup is its second-ranked member, at any site.
     #[default]
     Any,
-    /// The best-ranked member outside the owner's site, if there is one.
+    /// A flow's backup is the best-ranked member outside its owner's site, if there is one.
     Other,
 }
 
-/// `cluster.owner_site`.
+/// The values of `cluster.owner_site`: the site in which a flow's owner is placed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum OwnerSite {
-    /// The best-ranked member, at any site.
+    /// A flow's owner is its best-ranked member, at any site.
     #[default]
     Any,
     /// The best-ranked member of the site where the connection enters. The backup is the best-ranked member of the
@@ -192,7 +192,7 @@ pub enum OwnerSite {
     Entry,
 }
 
-/// `cluster.replicate`.
+/// The values of `cluster.replicate`, which controls the replication of flow records to their backups.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Replicate {
     /// At the client's first packet with ACK and without SYN, so that a SYN flood causes no replication traffic.
@@ -202,7 +202,7 @@ pub enum Replicate {
     Syn,
 }
 
-/// `[forwarder]`: the packet path.
+/// The `[forwarder]` section: the settings of the packet forwarder.
 #[derive(Clone, Debug, PartialEq)]
 pub struct ForwarderConfig {
     /// The forwarder to use, default rawsock. It must be compiled in.
@@ -222,7 +222,7 @@ pub struct ForwarderConfig {
     pub bpf_object: Option<PathBuf>,
 }
 
-/// `forwarder.pin_dir`.
+/// The values of `forwarder.pin_dir`: where the XDP forwarder pins its programs and maps.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum PinDir {
     /// `/sys/fs/bpf/phalanx/CLUSTER-ID`, if a BPF file system is mounted or can be mounted.
@@ -234,7 +234,7 @@ pub enum PinDir {
     At(PathBuf),
 }
 
-/// `[admin]`: the admin API.
+/// The `[admin]` section: the settings of the admin API.
 #[derive(Clone, Debug, PartialEq)]
 pub struct AdminConfig {
     /// The listen address, default `127.0.0.1:7980`. The API has no authentication, so this must be a loopback address
@@ -251,21 +251,21 @@ pub struct AdminConfig {
     pub socket: Option<PathBuf>,
 }
 
-/// `[log]`.
+/// The `[log]` section: the settings of the daemon's log.
 #[derive(Clone, Debug, PartialEq)]
 pub struct LogConfig {
-    /// Plain text or one JSON object per line, default text.
+    /// The log format: plain text (the default) or one JSON object per line.
     pub format: LogFormat,
     /// A log level, or a `tracing-subscriber` filter such as `info,phalanx=debug`. Default `info`.
     pub level: String,
 }
 
-/// `log.format`.
+/// The values of `log.format`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum LogFormat {
-    /// Human-readable text.
+    /// Log lines are human-readable text.
     #[default]
     Text,
-    /// One JSON object per line.
+    /// Each log line is one JSON object.
     Json,
 }

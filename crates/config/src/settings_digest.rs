@@ -18,7 +18,7 @@ pub struct ClusterDigests {
     pub backends: u64,
 }
 
-/// Digest of one field.
+/// The digest of one configuration field that must be equal on all members.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FieldDigest {
     /// The field's name in the configuration file.

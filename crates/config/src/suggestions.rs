@@ -1,4 +1,4 @@
-//! Suggests corrections for unknown and misplaced fields.
+//! Suggests corrections for unknown and misplaced configuration fields.
 
 use std::collections::BTreeSet;
 use std::sync::LazyLock;
@@ -9,10 +9,10 @@ use super::values::nearest;
 /// All valid fields and sections, as `section.field`. They are collected only when advice is needed.
 pub(super) type Schema = LazyLock<BTreeSet<String>>;
 
-/// The sections that may be repeated.
+/// The configuration sections that may occur more than once.
 pub(super) const REPEATABLE: [&str; 2] = ["service", "service.backend"];
 
-/// Formats a section's header.
+/// Formats a section's name as a TOML header.
 pub(super) fn head(section: &str) -> String {
     if REPEATABLE.contains(&section) { format!("[[{section}]]") } else { format!("[{section}]") }
 }

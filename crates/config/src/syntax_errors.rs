@@ -48,7 +48,7 @@ pub(super) fn cause(source: &Source<'_>, line: usize, parser: &str) -> String {
     }
 }
 
-/// The line up to its comment.
+/// Returns a line of TOML without its trailing comment.
 pub(super) fn without_comment(line: &str) -> &str {
     let mut quote = None;
     let mut escaped = false;

@@ -528,7 +528,7 @@ fn seed_with_own_address_and_other_id_is_a_warning() {
         "{reported:?}"
     );
     assert_eq!(seeds("\"1@10.0.1.11\", \"10.0.1.11\", \"3@10.0.1.12\""), [""; 0]);
-    // Another member on the same machine.
+    // A seed may be another member on the same machine.
     assert_eq!(seeds("\"2@10.0.1.11:8946\""), [""; 0]);
 }
 

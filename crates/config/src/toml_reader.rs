@@ -31,11 +31,11 @@ pub(super) struct Source<'a> {
     known: RefCell<BTreeSet<String>>,
 }
 
-/// The results of reading a file.
+/// The errors and warnings found in a configuration file.
 pub(super) struct Findings {
-    /// Sorted by line.
+    /// The configuration errors, sorted by line.
     pub(super) errors: Vec<ConfigError>,
-    /// Sorted by line.
+    /// The configuration warnings, sorted by line.
     pub(super) warnings: Vec<ConfigWarning>,
     /// Every field that the reader looked up.
     pub(super) known: BTreeSet<String>,
@@ -99,7 +99,7 @@ impl<'a> Source<'a> {
     }
 }
 
-/// One table of the document.
+/// One table of the TOML document.
 pub(super) struct Section<'a, 'i> {
     source: &'a Source<'a>,
     name: String,
@@ -110,7 +110,7 @@ pub(super) struct Section<'a, 'i> {
     asked: BTreeSet<&'static str>,
 }
 
-/// A value from the document, with its line number.
+/// A value from the TOML document, with its line number.
 #[derive(Clone, Debug)]
 pub(super) struct At<T> {
     pub(super) value: T,
@@ -140,12 +140,12 @@ impl<'a, 'i> Section<'a, 'i> {
         value.is_some_and(|value| value.get_ref().as_array().is_none_or(|items| !items.is_empty()))
     }
 
-    /// The line of the section's header.
+    /// The line number of the TOML section's header.
     pub(super) fn line(&self) -> usize {
         self.line
     }
 
-    /// Full name of a field.
+    /// The full name of a configuration field, including its section.
     pub(super) fn field(&self, key: &str) -> String {
         if self.name.is_empty() { key.to_owned() } else { format!("{}.{key}", self.name) }
     }
@@ -175,7 +175,7 @@ impl<'a, 'i> Section<'a, 'i> {
         Some((value.get_ref(), self.source.line(at.span().start)))
     }
 
-    /// Reports that `key` is missing.
+    /// Reports that the required field `key` is missing from this section.
     fn missing(&self, key: &str, example: &str) {
         if self.table.is_none() {
             // The whole section is missing, which was already reported.
@@ -210,7 +210,7 @@ impl<'a, 'i> Section<'a, 'i> {
         }
     }
 
-    /// Reads a required field.
+    /// Reads a required configuration field.
     pub(super) fn require<T>(
         &mut self,
         key: &'static str,
@@ -254,7 +254,7 @@ impl<'a, 'i> Section<'a, 'i> {
             .unwrap_or(At { value: default, line: self.line })
     }
 
-    /// Reads one of several keywords.
+    /// Reads a configuration field whose value is one of several keywords.
     pub(super) fn choice<T: Copy + Default>(&mut self, key: &'static str, choices: &[(&str, T)]) -> T {
         self.take(key, |value| values::choice(value, choices)).map(|at| at.value).unwrap_or_default()
     }

@@ -331,7 +331,7 @@ pub(super) fn name(value: &DeValue<'_>) -> Read<String> {
 /// The syntax of a name, for error messages.
 pub(super) const NAME: &str = "1 to 64 letters, digits, '-', '_' or '.'";
 
-/// See [`name`].
+/// Returns true if `text` is valid for [`name`].
 pub(super) fn is_name(text: &str) -> bool {
     let plain = text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte));
     plain && (1..=64).contains(&text.len())

@@ -19,13 +19,13 @@ pub(super) enum CheckFailure {
     /// The backend did not reply, or its HTTP response took too long.
     #[error("no response within {}", humantime::format_duration(*.0))]
     Timeout(Duration),
-    /// The check timed out because its packets could not be sent.
+    /// The health check timed out because its packets could not be sent.
     #[error("cannot send to the backend: {0}")]
     Unsent(SendError),
     /// This host lacks a resource to run the check, so the result says nothing about the backend.
     #[error("check could not run: {0}")]
     Local(String),
-    /// The connection was refused or broke.
+    /// The health check's connection was refused or broke.
     #[error("connection failed: {0}")]
     Connect(io::Error),
     /// The TLS handshake failed.
@@ -37,9 +37,9 @@ pub(super) enum CheckFailure {
     /// The HTTP response had an unexpected status.
     #[error("status {found} instead of {expected}")]
     Status {
-        /// The status received.
+        /// The HTTP status that the backend returned.
         found: u16,
-        /// The configured status.
+        /// The HTTP status that the configuration expects.
         expected: u16,
     },
     /// The connection was interrupted, and the second field says why this host's firewall cannot be ruled out.

@@ -15,28 +15,28 @@ use super::{Health, lock};
 /// A backend's health changed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct HealthChange {
-    /// The service.
+    /// The service that the backend belongs to.
     pub service: ServiceKey,
-    /// The backend.
+    /// The backend whose health changed.
     pub backend: BackendId,
-    /// The previous state.
+    /// The backend's health before the change.
     pub before: Health,
     /// True if the backend is now healthy, and false if it is unhealthy.
     pub healthy: bool,
-    /// A short description of the last check's result.
+    /// A short description of the last health check's result.
     pub reason: String,
 }
 
 /// The health state and check history of one backend.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BackendCheck {
-    /// The service.
+    /// The service that the checked backend belongs to.
     pub service: ServiceKey,
-    /// The backend.
+    /// The backend that is checked.
     pub backend: BackendId,
-    /// The number of successful checks.
+    /// The number of health checks that the backend passed.
     pub good: u64,
-    /// The number of failed checks.
+    /// The number of health checks that the backend failed.
     pub bad: u64,
     /// The most recent failure. Empty if no check has failed.
     pub last_bad: String,

@@ -1,4 +1,4 @@
-//! The task that checks one backend periodically.
+//! The task that runs one backend's health checks periodically.
 
 use std::io;
 use std::net::SocketAddr;
@@ -25,7 +25,7 @@ use super::state_machine::Thresholds;
 /// The minimum interval between connections to a failing backend's own address.
 const DIAGNOSE_EVERY: Duration = Duration::from_secs(10);
 
-/// The network operations of a task. Tests replace them.
+/// The network operations of a health check task. Tests replace them with fakes.
 pub(crate) trait Network: Send + Sync + 'static {
     type Stream: AsyncRead + AsyncWrite + Unpin + Send;
 
@@ -39,9 +39,9 @@ pub(crate) trait Network: Send + Sync + 'static {
     fn hide_from_firewall(&self) -> Result<std::time::Instant, String>;
 }
 
-/// Checks one backend, and records the results.
+/// The task that runs one backend's health checks and records their results.
 pub(crate) struct Task<N> {
-    /// The VIP and the checked port.
+    /// The VIP and port that the health check connects to.
     pub(crate) socket: SocketAddr,
     pub(crate) spec: HealthSpec,
     pub(crate) network: Arc<N>,
@@ -57,7 +57,7 @@ impl<N: Network> Task<N> {
     /// `first_within`.
     pub(crate) async fn run(self, first_within: Duration) {
         let thresholds = Thresholds { rise: self.spec.rise, fall: self.spec.fall };
-        // Dropping the set aborts a diagnosis together with this task.
+        // Dropping this set of tasks aborts a running failure diagnosis together with the health check task.
         let mut diagnoses = JoinSet::new();
         let mut diagnosed_at: Option<Instant> = None;
         let mut random = seeded();

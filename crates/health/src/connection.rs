@@ -46,7 +46,7 @@ const LINGER: Duration = Duration::from_secs(1);
 /// The error from the most recent attempt to send a packet to a backend, if it failed.
 pub(super) type LastSendError = Arc<Mutex<Option<SendError>>>;
 
-/// An established connection. Dropping it resets it.
+/// A health check's established TCP connection. Dropping this value resets the connection.
 pub(super) struct Connection(Arc<ConnectionState>);
 
 struct ConnectionState {
@@ -55,7 +55,7 @@ struct ConnectionState {
     changed: Notify,
 }
 
-/// The TCP state of one connection, and its packet queues.
+/// The TCP state and packet queues of one health check's connection.
 struct Stack {
     interface: Interface,
     sockets: SocketSet<'static>,

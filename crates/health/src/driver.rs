@@ -37,7 +37,7 @@ pub struct HealthError(io::Error);
 /// Identifies a backend of a service. The service's name is not part of it.
 type TargetId = (ServiceKey, BackendId);
 
-/// A backend to check, with its check settings.
+/// A backend to health-check, with its health check settings.
 #[derive(Clone, Debug, PartialEq)]
 struct Target {
     id: TargetId,
@@ -228,13 +228,13 @@ impl std::fmt::Debug for HealthDriver {
     }
 }
 
-/// Reaches one backend as client packets do.
+/// The path by which a health check reaches one backend: through the forwarder, as client packets do.
 struct ForwardingPath {
     ports: Arc<Ports>,
     sender: Arc<dyn ProbeSender>,
     send_error: LastSendError,
     member: IpAddr,
-    /// The VIP and the checked port.
+    /// The VIP and port that the health check connects to.
     socket: SocketAddr,
     backend: BackendId,
     timeout: Duration,
@@ -259,7 +259,7 @@ impl Network for ForwardingPath {
     }
 }
 
-/// The backends to check.
+/// Lists the backends that have a health check.
 fn targets(config: &Config) -> impl Iterator<Item = Target> {
     config.services.iter().flat_map(|service| {
         service.backends.iter().filter_map(|backend| {

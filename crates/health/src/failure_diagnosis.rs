@@ -12,7 +12,7 @@ use tokio::net::TcpStream;
 /// How a check failed to connect to the VIP.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Symptom {
-    /// The SYN got no reply.
+    /// The health check's SYN got no reply.
     Silent,
     /// The SYN got a RST, so the backend has the VIP.
     Refused,

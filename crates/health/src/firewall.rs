@@ -53,12 +53,12 @@ impl ReplyFilter {
         Ok(filter)
     }
 
-    /// Returns the table's name.
+    /// Returns the name of the nftables table.
     pub(super) fn table(&self) -> &str {
         &self.table
     }
 
-    /// Drops TCP segments to `local`.
+    /// Makes the firewall drop TCP segments to the address and port `local`.
     pub(super) fn add(&self, local: SocketAddr) -> io::Result<()> {
         let (family, offset, address) = match local.ip() {
             IpAddr::V4(address) => (libc::NFPROTO_IPV4, 16, address.octets().to_vec()),
@@ -94,7 +94,7 @@ impl ReplyFilter {
         self.socket.send(&batch.concat())?;
         let mut reply = [0; 20];
         let mut result = None;
-        // Each reply is an `nlmsghdr` and an error code. The read discards the rest.
+        // Each netlink reply is an `nlmsghdr` and an error code. The read discards any further bytes.
         while (&self.socket).read(&mut reply).is_ok_and(|length| length == reply.len()) {
             let [.., a, b, c, d] = reply;
             result = result.filter(|code| *code != 0).or(Some(i32::from_ne_bytes([a, b, c, d])));
@@ -114,7 +114,7 @@ fn message(kind: i32, flags: i32, family: i32, resource: i32, attributes: &[u8])
         &length.to_ne_bytes()[..],
         &(kind as u16).to_ne_bytes(),
         &((libc::NLM_F_REQUEST | flags) as u16).to_ne_bytes(),
-        // The sequence number and the port ID.
+        // The netlink header's sequence number and port ID.
         &[0; 8],
         &[family as u8, libc::NFNETLINK_V0 as u8],
         &(resource as u16).to_be_bytes(),

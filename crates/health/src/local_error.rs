@@ -34,7 +34,7 @@ impl LocalErrorReporter {
         notice!(self.notices, TOPIC, Severity::Warning, "cannot run health checks", &detail, reason = cause);
     }
 
-    /// Records that a check ran, whatever its result.
+    /// Records that a health check ran, whatever its result.
     pub(super) fn record_check(&self, now: Instant) {
         let mut last = lock(&self.last);
         if last.is_some_and(|last| now.duration_since(last) >= QUIET_PERIOD) {

@@ -29,7 +29,7 @@ const PORTS: u16 = u16::MAX - FIRST_PORT + 1;
 /// are busy. Services share the ports, and each port costs a file descriptor.
 const PREFERRED_PORTS: u16 = 64;
 
-/// All ports in use.
+/// All source ports that health checks are using.
 #[derive(Debug, Default)]
 pub(super) struct Ports(Mutex<State>);
 
@@ -48,7 +48,7 @@ struct State {
 /// A source port that is allocated to one connection until it is dropped.
 #[derive(Debug)]
 pub(super) struct Port {
-    /// The address and port of this host.
+    /// The health check's source address and port on this host.
     pub(super) local: SocketAddr,
     reply_key: FlowKey,
     ports: Arc<Ports>,
@@ -128,7 +128,7 @@ impl Drop for Port {
 /// Reserves a port, and stops the kernel from answering packets that arrive on it.
 fn reserve(local: SocketAddr) -> io::Result<Socket> {
     let socket = Socket::new(Domain::for_address(local), Type::STREAM, Some(Protocol::TCP))?;
-    // This filter drops every packet.
+    // This socket filter drops every packet.
     socket.attach_filter(&[SockFilter::new(RET, 0, 0, 0)])?;
     socket.bind(&local.into())?;
     socket.listen(1)?;

@@ -30,10 +30,10 @@ impl Health {
     }
 }
 
-/// An input of the state machine.
+/// An input to the state machine of a backend's health.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Event {
-    /// A check passed.
+    /// A health check passed.
     Passed,
     /// A check failed without a reply.
     TimedOut,
@@ -43,7 +43,7 @@ pub(crate) enum Event {
     CheckChanged,
 }
 
-/// The numbers of consecutive results that change the state.
+/// The numbers of consecutive health check results that make a backend healthy or unhealthy.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Thresholds {
     pub(crate) rise: u32,
@@ -79,7 +79,7 @@ impl Tracker {
         self.health
     }
 
-    /// Returns the state after `event`.
+    /// Returns the backend's health state after `event`.
     #[must_use]
     pub(crate) fn next(self, event: Event, Thresholds { rise, fall }: Thresholds) -> Self {
         use Event::{CheckChanged, Passed, Rejected, TimedOut};

@@ -36,10 +36,10 @@ static CERTIFICATE_CURVES: [CertificateCurve; 5] = [
     CertificateCurve(28),
 ];
 
-/// The curves that a handshake offers.
+/// The elliptic curves that a health check's TLS handshake offers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Curves {
-    /// Those that the crypto provider can use for the key exchange.
+    /// The curves that the crypto provider can use for the key exchange.
     Implemented,
     /// Also those of other certificates. A TLS 1.2 server uses an ECDSA certificate only if the client lists its curve
     /// (RFC 8422 §5.1). It may then pick that curve for the key exchange too, so this is only the second attempt.

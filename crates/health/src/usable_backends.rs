@@ -11,7 +11,7 @@ pub(crate) struct Candidate {
     pub(crate) health: Health,
 }
 
-/// The use that a service makes of its backends.
+/// Which of a service's backends take new flows, given their health.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Usable {
     /// One weight per backend, in configuration order. A backend with weight 0 receives no new flows.

@@ -27,10 +27,10 @@ const PARTITION_AFTER: Duration = Duration::from_secs(1);
 /// before it has rejoined, and it would guess the backends of existing connections.
 const REJOIN_DELAY: Duration = Duration::from_secs(2);
 
-/// The notice topic for the member's own address.
+/// The topic of the operator warning about `member.address`.
 const ADDRESS_TOPIC: &str = "member.address";
 
-/// Owns the monitoring thread.
+/// Owns the thread that monitors the forwarder's interfaces.
 pub struct InterfaceDriver {
     stop: Arc<AtomicBool>,
     waker: Waker,
@@ -87,12 +87,12 @@ impl Drop for InterfaceDriver {
     }
 }
 
-/// The notices currently set about interfaces.
+/// The operator warnings about interfaces that are currently active.
 #[derive(Default)]
 struct InterfaceNotices {
     /// The interfaces that have a notice about a fault, or about rejoining after one.
     faulty: BTreeSet<String>,
-    /// The interfaces that have a notice about slow forwarding.
+    /// The interfaces that have an active operator warning about slow forwarding.
     slow: BTreeSet<String>,
     /// Unavailable interfaces, and since when.
     unavailable: BTreeMap<String, Instant>,

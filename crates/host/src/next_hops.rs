@@ -40,7 +40,7 @@ const PAUSE: u32 = 10;
 /// The corresponding multiple for the periodic refresh, when no event has arrived.
 const IDLE_PAUSE: u32 = 500;
 
-/// Owns the next-hop thread.
+/// Owns the thread that resolves the next hops to members and backends.
 pub struct NextHopDriver {
     wanted: Arc<Mutex<Destinations>>,
     resolved: Arc<Mutex<Destinations>>,

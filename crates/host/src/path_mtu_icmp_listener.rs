@@ -40,7 +40,7 @@ const PAUSE: Duration = Duration::from_millis(10);
 /// The read size, enough for a message's headers and the start of the quoted packet.
 const MESSAGE_BYTES: usize = 2048;
 
-/// Owns one listener task per address family.
+/// Owns the tasks that listen for ICMP errors about the path MTU, one per address family.
 pub struct PathMtuDriver(Vec<JoinHandle<()>>);
 
 impl PathMtuDriver {

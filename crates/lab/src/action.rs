@@ -68,12 +68,12 @@ pub enum Action {
     ChangeServices(ServiceChange),
 }
 
-/// An action and the time at which it is applied.
+/// A change or fault of a lab scenario, and the time at which it is applied.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Event {
     /// Time since all long-lived connections were open.
     pub at: Duration,
-    /// The action to apply.
+    /// The change or fault to apply to the cluster.
     pub action: Action,
 }
 
@@ -194,7 +194,7 @@ impl Action {
             "fail backend",
             "mend backend",
         ];
-        // These texts do not start with their kind.
+        // The descriptions of these actions do not start with the name of their kind.
         match words {
             "add a backend" => return Some("add backend"),
             "fail all backends" => return Some("fail backend"),

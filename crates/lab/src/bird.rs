@@ -87,7 +87,7 @@ impl Bird {
 
 impl Drop for Bird {
     fn drop(&mut self) {
-        // This fails only if the process has already exited.
+        // Killing fails only if the process has already exited.
         let _ = self.child.kill();
         let _ = self.child.wait();
     }

@@ -35,7 +35,7 @@ impl Pins {
         Ok(Self { path, directory })
     }
 
-    /// Returns a member's pin directory.
+    /// Returns the directory in which a member pins its BPF programs and maps.
     pub fn of(&self, member: u32) -> PathBuf {
         self.directory.join(format!("member{member}"))
     }

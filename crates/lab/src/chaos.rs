@@ -46,19 +46,19 @@ impl ChaosSite {
 /// One or two changes that are applied together, after the cluster has become safe to lose a member.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Step {
-    /// The delay between the cluster becoming safe and the step.
+    /// The delay before this chaos step, counted from when the cluster can safely lose a member.
     pub delay: Duration,
     /// The actions, in order. At most one affects members, and a backend change comes first.
     pub actions: Vec<Action>,
 }
 
 impl Step {
-    /// The kinds of change, as reports group them.
+    /// The kinds of cluster change in this chaos step, as reports group them.
     pub fn kind(&self) -> String {
         self.actions.iter().map(Action::kind).collect::<Vec<_>>().join(" + ")
     }
 
-    /// Describes the step's actions.
+    /// Describes the actions of this step of the chaos schedule.
     pub fn what(&self) -> String {
         self.actions.iter().map(Action::to_string).collect::<Vec<_>>().join(" + ")
     }
@@ -71,10 +71,10 @@ const MIN_OWNERS_AFTER_SITE_CRASH: usize = 2;
 /// A third of all open connections must deviate from their hashed backend. The target for the oldest connections is
 /// higher, because few short connections deviate and the hash never divides them exactly evenly.
 const MIN_DEVIATING_SHARE: f64 = 0.44;
-/// The percentage of steps that have a second change.
+/// The percentage of chaos steps that make a second cluster change.
 const SECOND_CHANGE_PERCENT: u64 = 30;
 
-/// The schedule: an endless iterator over steps.
+/// The chaos schedule: an endless iterator over cluster changes and faults.
 #[derive(Clone, Debug)]
 pub struct Schedule {
     site: ChaosSite,
@@ -528,7 +528,7 @@ mod tests {
         }
     }
 
-    /// Ten minutes have about 120 steps.
+    /// Ten minutes of the chaos schedule have about 120 steps.
     #[test]
     fn ten_minutes_cut_client_links_and_make_every_service_change() {
         for topology in [Topology::Lan, Topology::Routed, Topology::Bgp, Topology::Arp] {

@@ -15,10 +15,10 @@ const MAX_LISTED: usize = 200;
 /// The first steps change the backends. No connection deviates from its hashed backend before they are done.
 const OPENING_STEPS: usize = 3;
 
-/// Measurements of one change, recorded during the run.
+/// The measurements of one cluster change, recorded during a chaos run.
 #[derive(Clone, Debug, Default)]
 pub struct ChangeNote {
-    /// The index of the change's window in the ledger.
+    /// The index of the cluster change's measurement window in the lab's connection log.
     pub window: usize,
     /// The kind of change, or both kinds if two were applied together.
     pub kind: String,
@@ -26,7 +26,7 @@ pub struct ChangeNote {
     pub unprotected_s: f64,
     /// Seconds until every flow had two holders again and all members had the same view.
     pub protected_after_s: Option<f64>,
-    /// The hand-off counter before the change.
+    /// The number of packets passed between members (hand-offs) before the change.
     pub handed_off_before: u64,
     /// The counter of packets of unknown flows before the change.
     pub recovered_before: u64,
@@ -37,7 +37,7 @@ pub struct ChangeNote {
 pub struct Sample {
     /// Time since all long-lived connections were open, in seconds.
     pub at_s: f64,
-    /// Open connections.
+    /// The number of connections open at the time of the sample.
     pub live: u64,
     /// Connections that had broken by then.
     pub broken: u64,
@@ -45,18 +45,18 @@ pub struct Sample {
     pub unprotected: u64,
 }
 
-/// The stalls of one second.
+/// The connection stalls in one second of a chaos run.
 #[derive(Clone, Copy, Debug, Default, Serialize)]
 pub struct StallSecond {
     /// The start of the second, in seconds since all long-lived connections were open.
     pub at_s: f64,
-    /// The longest gap that ended in this second, in milliseconds.
+    /// The longest stall of a connection that ended in this second, in milliseconds.
     pub longest_ms: f64,
     /// The number of gaps of 200 ms or more that ended in this second.
     pub stalls: u64,
 }
 
-/// A connection that broke.
+/// A connection that broke during a chaos run.
 #[derive(Clone, Debug, Serialize)]
 pub struct BrokenReport {
     /// The connection's ID.
@@ -67,26 +67,26 @@ pub struct BrokenReport {
     pub source: Option<SocketAddr>,
     /// The backend that served the connection.
     pub backend: Option<u32>,
-    /// The cause of the failure.
+    /// Why the connection broke.
     pub cause: String,
     /// The most recent change before the connection broke.
     pub during: String,
 }
 
-/// Aggregated measurements of all changes of one kind.
+/// The aggregated measurements of all cluster changes of one kind in a chaos run.
 #[derive(Clone, Debug, Default, Serialize)]
 pub struct KindReport {
     /// The kind of change, or both kinds if two were applied together.
     pub kind: String,
-    /// The number of changes.
+    /// The number of cluster changes of this kind.
     pub changes: u64,
-    /// Connections that broke.
+    /// The number of connections that broke during changes of this kind.
     pub broken: u64,
     /// The median of the longest gap per connection and change, in milliseconds.
     pub stall_p50_ms: Option<f64>,
     /// The 99th percentile of the longest gap per connection and change, in milliseconds.
     pub stall_p99_ms: Option<f64>,
-    /// The longest gap, in milliseconds.
+    /// The longest stall of a connection, in milliseconds.
     pub stall_max_ms: Option<f64>,
     /// The number of connections established.
     pub connects: u64,
@@ -96,7 +96,7 @@ pub struct KindReport {
     pub connect_p99_ms: Option<f64>,
     /// The longest time to connect, in milliseconds.
     pub connect_max_ms: Option<f64>,
-    /// Packets handed off.
+    /// The number of packets passed between members (hand-offs).
     pub handed_off: u64,
     /// Packets of flows that no member knew, which were sent to the hashed backend.
     pub recovered: u64,
@@ -109,20 +109,20 @@ pub struct KindReport {
 /// The report of a chaos run.
 #[derive(Clone, Debug, Default, Serialize)]
 pub struct ChaosReport {
-    /// The seed of the schedule.
+    /// The random seed of the chaos schedule.
     pub seed: u64,
     /// The number of steps applied. Each step is one or two changes.
     pub steps: u64,
     /// The smallest share (0 to 1) of connections that were not on their hashed backend, at any step after the opening
     /// ones.
     pub least_deviating_share: Option<f64>,
-    /// Results by kind of change.
+    /// The results by kind of cluster change.
     pub kinds: Vec<KindReport>,
     /// The connections that broke, at most 200 of them.
     pub broken: Vec<BrokenReport>,
     /// The state of the cluster, sampled four times per second.
     pub samples: Vec<Sample>,
-    /// Stalls over time.
+    /// The connection stalls over the time of the run.
     pub stalls: Vec<StallSecond>,
 }
 

@@ -15,7 +15,7 @@ const CONNECTIONS: (f64, f64) = (232.0, 110.0);
 const STALLS: (f64, f64) = (388.0, 190.0);
 const HEIGHT: f64 = 640.0;
 
-/// Row labels in the lane of changes.
+/// The row labels in the part of the chaos chart that shows the cluster changes.
 const ROWS: [&str; 5] = ["crash, pause", "partition", "join, leave", "reload, loss", "backends"];
 
 /// Returns the row for a kind of change.
@@ -130,7 +130,7 @@ fn connections(svg: &mut Svg, report: &Report, x: impl Fn(f64) -> f64) {
 }
 
 fn stalls(svg: &mut Svg, report: &Report, x: impl Fn(f64) -> f64) {
-    /// Longer gaps are clipped, so that TCP's retransmission steps stay visible.
+    /// Longer stalls are clipped in the chart, so that the steps of TCP's retransmission backoff stay visible.
     const TALLEST_MS: f64 = 4000.0;
     let Some(chaos) = &report.chaos else { return };
     let (top, height) = STALLS;

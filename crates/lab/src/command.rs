@@ -259,7 +259,7 @@ fn needs_initial_check(events: &[Event]) -> bool {
 /// The result of `phalanx lab`.
 #[derive(Clone, Debug)]
 pub struct Outcome {
-    /// The report.
+    /// The lab's report, as it is printed.
     pub text: String,
     /// True if no connection broke, no other problem occurred, and the run was not interrupted.
     pub is_good: bool,

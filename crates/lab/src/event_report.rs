@@ -6,7 +6,7 @@ use serde::Serialize;
 
 use super::traffic::{Window, percentile};
 
-/// Measurements from one event to the next.
+/// The connection measurements from one event of a lab scenario to the next.
 #[derive(Clone, Debug, Default, Serialize)]
 pub struct EventReport {
     /// Seconds since all long-lived connections were open. Negative while they were being opened.
@@ -15,11 +15,12 @@ pub struct EventReport {
     pub what: String,
     /// Open connections at the time of the event.
     pub live: u64,
-    /// The share of deviating connections just before the event. See [`Report::deviating_share`].
+    /// The share of connections that were not on their hashed backend just before the event. See
+    /// [`Report::deviating_share`].
     pub deviating_share: Option<f64>,
-    /// 99th percentile over the connections of their longest gap, in milliseconds.
+    /// The 99th percentile of the connections' longest stalls, in milliseconds.
     pub stall_p99_ms: Option<f64>,
-    /// The longest gap of any connection, in milliseconds.
+    /// The longest stall of any connection, in milliseconds.
     pub stall_max_ms: Option<f64>,
     /// The number of connections established.
     pub connects: u64,
@@ -29,12 +30,12 @@ pub struct EventReport {
     pub connect_p99_ms: Option<f64>,
     /// The longest time to connect, in milliseconds.
     pub connect_max_ms: Option<f64>,
-    /// Connections that broke.
+    /// The number of connections that broke after this event.
     pub broken: u64,
 }
 
 impl EventReport {
-    /// Fills in the measurements from the event's window.
+    /// Fills in the measurements from the period between this event and the next.
     pub fn measure(&mut self, window: &Window) {
         let ms = |duration: Option<Duration>| {
             duration.map(|duration| (duration.as_secs_f64() * 1e6).round() / 1e3)

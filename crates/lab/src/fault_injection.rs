@@ -15,9 +15,9 @@ use phalanx_netlink::{BpfFilter, BpfInstruction, Netlink};
 /// A fault on a link. Different kinds can be active together, but two of the same kind on one link do not add up.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum LinkFault {
-    /// Drops this percentage of packets.
+    /// The link drops this percentage of packets.
     Loss(u32),
-    /// Drops all packets.
+    /// The link drops all packets.
     Cut,
     /// Drops all packets between the link's host and these addresses.
     Split(Vec<Ipv4Addr>),

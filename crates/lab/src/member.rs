@@ -26,19 +26,19 @@ pub struct ClusterFile {
     pub seeds: Vec<IpAddr>,
     /// The value of `cluster.replication`.
     pub replication: bool,
-    /// "rendezvous" or one of the CRCs.
+    /// The value of `cluster.scoring`: "rendezvous" or one of the CRC-8 variants.
     pub scoring: String,
     /// The value of `member.cache`.
     pub cache: String,
-    /// "l2", "ipip" or "gue".
+    /// The forwarding method to backends: "l2", "ipip" or "gue".
     pub method: String,
-    /// The VIP.
+    /// The service's VIP.
     pub service: IpAddr,
     /// The name of the service on that VIP.
     pub name: String,
     /// The names and addresses of further services, which have the same settings and backends.
     pub added_services: Vec<(&'static str, SocketAddr)>,
-    /// The backends.
+    /// The service's backends.
     pub backends: Vec<BackendLine>,
     /// The member's site.
     pub site: String,
@@ -58,13 +58,13 @@ pub struct ClusterFile {
     pub forwarder_lines: String,
     /// The directory in which the member pins its BPF programs and maps.
     pub pin_dir: Option<PathBuf>,
-    /// "tcp" or "udp".
+    /// The service's protocol: "tcp" or "udp".
     pub protocol: &'static str,
     /// The value of `log.level`.
     pub log_level: String,
 }
 
-/// One backend in the configuration.
+/// One backend in a lab member's configuration file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct BackendLine {
     /// The backend's number in the lab.
@@ -87,7 +87,7 @@ pub fn site_name(site: usize) -> String {
     format!("site{}", site + 1)
 }
 
-/// The default of a member's `cache`.
+/// The lab's default for `member.cache`.
 pub const CACHE: &str = "learned";
 
 /// The seed of the flow hash. It is fixed so that runs are comparable.
@@ -159,11 +159,11 @@ impl ClusterFile {
 /// The state of a member's process.
 #[derive(Debug)]
 pub enum ProcessState {
-    /// Not started, or dead.
+    /// The member's process has not been started, or is dead.
     Down,
-    /// Running.
+    /// The member's process is running.
     Running(Child),
-    /// Stopped by SIGSTOP.
+    /// The member's process is stopped by SIGSTOP.
     Paused(Child),
     /// Sent SIGTERM, and not yet exited.
     Leaving(Child),
@@ -263,7 +263,7 @@ impl Member {
         Ok(())
     }
 
-    /// Sends SIGSTOP.
+    /// Pauses the member's process with SIGSTOP.
     pub fn pause(&mut self) -> Result<()> {
         self.signal(libc::SIGSTOP)?;
         self.process_state = match std::mem::replace(&mut self.process_state, ProcessState::Down) {
@@ -273,7 +273,7 @@ impl Member {
         Ok(())
     }
 
-    /// Sends SIGCONT.
+    /// Resumes the member's process with SIGCONT.
     pub fn resume(&mut self) -> Result<()> {
         self.signal(libc::SIGCONT)?;
         self.process_state = match std::mem::replace(&mut self.process_state, ProcessState::Down) {
@@ -346,7 +346,7 @@ impl Member {
 
 impl Drop for Member {
     fn drop(&mut self) {
-        // If this fails, the process still dies with the lab's thread.
+        // If killing fails, the member's process still dies with the lab's thread.
         let _ = self.kill();
     }
 }

@@ -86,12 +86,12 @@ pub fn label<'a>(name: &'a str, label: &str) -> Option<&'a str> {
     })
 }
 
-/// One member's counters, accumulated across restarts.
+/// One member's metric counters, accumulated across restarts.
 #[derive(Clone, Debug, Default)]
 struct Counters {
-    /// Sums from earlier processes.
+    /// The counters' sums from the member's earlier processes, before it was restarted.
     before: BTreeMap<String, f64>,
-    /// Values from the current process.
+    /// The counters' values from the member's current process.
     now: BTreeMap<String, f64>,
 }
 
@@ -227,7 +227,7 @@ impl Scraper {
         self.targets()[index].counters.now.get(name).copied()
     }
 
-    /// Scrapes every ready member immediately.
+    /// Scrapes the metrics of every ready member immediately.
     pub fn refresh(&self) {
         self.round(Duration::ZERO, FINAL_SCRAPE_TIMEOUT);
     }

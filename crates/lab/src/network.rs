@@ -38,7 +38,7 @@ pub use client_lan::CLIENT_INTERFACE;
 /// The servers' listen backlog.
 const BACKLOG: i32 = 4096;
 
-/// The parameters of the network.
+/// The parameters of the lab's network.
 #[derive(Clone, Copy, Debug)]
 pub struct WorldOptions {
     /// The number of sites, 1 to 8. Members and backends are assigned to them round-robin.
@@ -276,7 +276,7 @@ impl World {
         self.routers().nth(host.site).unwrap_or(&self.router)
     }
 
-    /// The VIP.
+    /// The VIP of the lab's service.
     pub const fn service(&self) -> IpAddr {
         service_address(self.options.ipv6)
     }
@@ -312,7 +312,7 @@ impl World {
     }
 }
 
-/// Gives a backend a VIP.
+/// Adds a VIP to a backend's loopback interface.
 fn add_to_loopback(netns: &Netns, vip: IpAddr) -> Result<()> {
     let mut netlink = netns.netlink()?;
     let index = netlink.link("lo")?.index;

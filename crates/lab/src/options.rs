@@ -17,7 +17,7 @@ use super::topology::{INNER_MTU, Topology};
 /// could not ask them for records, and would break the connections that deviate from their hashed backend.
 const LONG_BOOTSTRAP_WAIT: &str = "bootstrap_wait = \"5s\"";
 
-/// Advertises the VIP only while it has a healthy backend.
+/// A configuration line that makes members advertise the VIP only while it has a healthy backend.
 const WITHDRAWN: &str = "\nall_down = \"withdraw\"";
 
 /// The options of a lab run. `LabOptions::default()` is the README's run without events.
@@ -43,7 +43,7 @@ pub struct LabOptions {
     pub members: u32,
     /// Backends at the start, 1 to 99.
     pub backends: u32,
-    /// Long-lived connections.
+    /// The number of long-lived connections.
     pub connections: u32,
     /// Additional long-lived connections that upload full-size segments.
     pub uploads: u32,
@@ -73,7 +73,7 @@ pub struct LabOptions {
     pub filter_icmp: bool,
     /// The MSS that the servers advertise, in bytes.
     pub server_mss: Option<u32>,
-    /// "rendezvous", "crc8-highest" or "crc8-lowest".
+    /// The function that ranks the members for a flow: "rendezvous", "crc8-highest" or "crc8-lowest".
     pub scoring: String,
     /// The value of `member.cache`.
     pub cache: String,
@@ -87,7 +87,7 @@ pub struct LabOptions {
     pub udp: bool,
     /// Log level of the members.
     pub log_level: String,
-    /// The events to apply, in chronological order.
+    /// The changes and faults to apply to the cluster, in chronological order.
     pub events: Vec<Event>,
     /// The seed of a chaos schedule, which replaces `events`.
     pub chaos: Option<u64>,
@@ -183,7 +183,7 @@ impl LabOptions {
 
     /// The profile of the members' gossip (docs/operating/membership.md).
     pub fn profile(&self) -> &'static str {
-        /// The largest one-way delay whose round trip the LAN profile tolerates.
+        /// The largest one-way delay whose round trip the gossip timers for a LAN tolerate.
         const LAN: Duration = Duration::from_micros(7_500);
         if self.sites > 1 && self.site_delay > LAN { "wan" } else { "lan" }
     }

@@ -22,23 +22,23 @@ pub struct Report {
     /// Client packets sent between sites. A packet that crosses twice counts twice.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub crossed: Option<u64>,
-    /// The SYNs among the packets in `crossed`.
+    /// The number of SYNs among the packets that crossed between sites (`crossed`).
     pub syns_crossed: Option<u64>,
     /// The members' forwarder.
     pub forwarder: String,
-    /// The versions that the members reported.
+    /// The Phalanx versions that the members reported.
     pub versions: Vec<String>,
-    /// Members at the start.
+    /// The number of members at the start of the run.
     pub members: u32,
-    /// Backends at the start.
+    /// The number of backends at the start of the run.
     pub backends: u32,
     /// True if replication was enabled.
     pub replication: bool,
     /// Length of the run after all long-lived connections were open, in seconds.
     pub duration_s: f64,
-    /// Connection attempts.
+    /// The number of connections that the clients tried to open.
     pub attempted: u64,
-    /// Connections opened.
+    /// The number of connections that the clients opened.
     pub opened: u64,
     /// Connections that finished normally, with every byte verified at both ends.
     pub completed: u64,

@@ -37,9 +37,9 @@ struct Hop {
 /// ```
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum State {
-    /// Not in the route.
+    /// The member is not a next hop of the router's ECMP route.
     Out,
-    /// In the route.
+    /// The member is a next hop of the router's ECMP route.
     In,
     /// Dead since this time, but still in the route because the failure has not been detected yet.
     Dying(Instant),

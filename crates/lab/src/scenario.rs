@@ -54,7 +54,7 @@ pub fn upgrade_scenario(backends: u32) -> Vec<Event> {
 /// An event's target and time in command-line syntax: `2@5s`, `5s` without a target, or `2@5s+3s` with a length.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct When {
-    /// The member or backend.
+    /// The number of the member or backend that the event affects.
     pub target: Option<u32>,
     /// Time since all long-lived connections were open.
     pub at: Duration,

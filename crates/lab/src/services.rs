@@ -18,7 +18,7 @@ pub enum ServiceChange {
     AddVip,
     /// Adds a service on a new port of the VIP in use.
     AddPort,
-    /// Removes the added services.
+    /// Removes the services that an earlier change added to the configuration.
     RemoveServices,
     /// Renames the service that carries the traffic.
     Rename,
@@ -28,12 +28,12 @@ pub enum ServiceChange {
     AddResetCheck,
     /// Changes the path and the interval of the health check.
     ChangeCheck,
-    /// Removes the health check.
+    /// Removes the health check from the members' configuration.
     RemoveCheck,
 }
 
 impl ServiceChange {
-    /// Every change.
+    /// Every kind of change to the services.
     pub const ALL: [Self; 8] = [
         Self::AddVip,
         Self::AddPort,

@@ -2,9 +2,9 @@
 
 use std::fmt::Write as _;
 
-/// A pale blue.
+/// A pale blue for charts.
 pub const PALE: &str = "#a9c4e6";
-/// A dark blue.
+/// A dark blue for charts.
 pub const DARK: &str = "#2f5d9b";
 /// Green, for good results.
 pub const GOOD: &str = "#177245";
@@ -24,7 +24,7 @@ pub const GRID: &str = "#e5e5e5";
 pub struct Svg(String);
 
 impl Svg {
-    /// A white page of this size.
+    /// Starts a white SVG page of this size.
     pub fn new(width: f64, height: f64) -> Self {
         Self(format!(
             "<svg xmlns=\"http://www.w3.org/2000/svg\" viewBox=\"0 0 {width} {height}\" font-family=\"Helvetica, Arial, sans-serif\" font-size=\"13\">\n\
@@ -32,7 +32,7 @@ impl Svg {
         ))
     }
 
-    /// Appends an element verbatim.
+    /// Appends an SVG element verbatim.
     pub fn put(&mut self, element: &str) {
         self.0.push_str(element);
         self.0.push('\n');
@@ -46,14 +46,14 @@ impl Svg {
         ));
     }
 
-    /// A filled rectangle.
+    /// Draws a filled rectangle.
     pub fn rect(&mut self, x: f64, y: f64, width: f64, height: f64, fill: &str) {
         self.put(&format!(
             "<rect x=\"{x:.1}\" y=\"{y:.1}\" width=\"{width:.1}\" height=\"{height:.1}\" fill=\"{fill}\"/>"
         ));
     }
 
-    /// A line from one point to another.
+    /// Draws a line from one point to another.
     pub fn line(&mut self, from: (f64, f64), to: (f64, f64), stroke: &str) {
         self.put(&format!(
             "<line x1=\"{:.1}\" y1=\"{:.1}\" x2=\"{:.1}\" y2=\"{:.1}\" stroke=\"{stroke}\"/>",
@@ -61,7 +61,7 @@ impl Svg {
         ));
     }
 
-    /// A dashed line.
+    /// Draws a dashed line.
     pub fn dashed(&mut self, from: (f64, f64), to: (f64, f64), stroke: &str) {
         self.put(&format!(
             "<line x1=\"{:.1}\" y1=\"{:.1}\" x2=\"{:.1}\" y2=\"{:.1}\" stroke=\"{stroke}\" stroke-dasharray=\"3 3\"/>",
@@ -69,7 +69,7 @@ impl Svg {
         ));
     }
 
-    /// A line through many points.
+    /// Draws a line through many points.
     pub fn path(&mut self, points: &[(f64, f64)], stroke: &str) {
         let mut list = String::new();
         for (x, y) in points {
@@ -82,7 +82,7 @@ impl Svg {
         ));
     }
 
-    /// Closes the document and returns it.
+    /// Closes the SVG document and returns its text.
     pub fn finish(mut self) -> String {
         self.0.push_str("</svg>\n");
         self.0

@@ -2,7 +2,7 @@
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-/// The interface of every host.
+/// The name of the network interface of every lab host.
 pub const INTERFACE: &str = "eth0";
 /// The service's port.
 pub const SERVICE_PORT: u16 = 80;

@@ -30,7 +30,7 @@ use super::topology::GUE_PORT;
 pub(crate) const QUEUE: u32 = 10_000;
 /// The maximum number of packets read from one link before moving to the next.
 const READ_BATCH: usize = 64;
-/// How often the relay checks whether it should stop.
+/// How often the thread that relays WAN packets checks whether it should stop.
 const STOP_POLL_PERIOD: Duration = Duration::from_millis(100);
 
 const IP_IN_IP: [u8; 2] = [4, 41];
@@ -38,7 +38,7 @@ const IP_IN_IP: [u8; 2] = [4, 41];
 /// Probes are shorter.
 const MIN_HAND_OFF_LENGTH: usize = 8 + GENEVE_LENGTH + 40;
 
-/// The relay thread. It stops on drop.
+/// The thread that relays packets over the simulated WAN links. It stops on drop.
 #[derive(Debug)]
 pub struct Wan {
     shared: Arc<RelayState>,

@@ -50,7 +50,7 @@ const BATCH: usize = 64;
 const PACKET_BYTES: usize = 32;
 /// The duration of one packet rate measurement.
 const WINDOW: Duration = Duration::from_secs(3);
-/// The limit for every wait.
+/// The timeout for every wait in this benchmark.
 const TIMEOUT: Duration = Duration::from_secs(120);
 /// The polling interval.
 const TICK: Duration = Duration::from_millis(10);
@@ -137,7 +137,7 @@ fn megabytes(records: u64) -> f64 {
     records as f64 * record_bytes() as f64 / 1e6
 }
 
-/// Bytes of one record in a transfer table.
+/// The size in bytes of one flow record when it is transferred to another member.
 fn record_bytes() -> usize {
     codec::ITEM_LEN
 }
@@ -332,7 +332,7 @@ impl Site {
     }
 }
 
-/// A transfer that has begun.
+/// A transfer of flow records to a joining member that has begun.
 #[derive(Clone, Copy)]
 struct Started {
     line: usize,

@@ -53,7 +53,7 @@ pub struct BackendSetupArgs {
     state_dir: PathBuf,
 }
 
-/// Runs the command.
+/// Runs `phalanx backend-setup`.
 pub fn command(args: &BackendSetupArgs) -> ExitCode {
     run(args).unwrap_or_else(|error| {
         print_error(&format!("phalanx backend-setup: {error:#}"));

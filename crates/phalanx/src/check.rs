@@ -23,11 +23,11 @@ const HANDOFF_MTU: u32 = 1600;
 /// The format in which `phalanx check` prints the effective configuration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Show {
-    /// Do not print it.
+    /// Do not print the effective configuration.
     No,
-    /// Print it as TOML.
+    /// Print the effective configuration as TOML.
     Toml,
-    /// Print it as JSON.
+    /// Print the effective configuration as JSON.
     Json,
 }
 

@@ -99,7 +99,7 @@ pub fn run(args: &DecapArgs) -> Result<()> {
 /// Lets an IPv6 UDP socket receive datagrams with a zero checksum. Tunnels send these (RFC 6935 §5), because the inner
 /// packet has its own.
 fn accept_zero_checksum(socket: &Socket) -> io::Result<()> {
-    /// include/uapi/linux/udp.h
+    /// The socket option's number is from include/uapi/linux/udp.h.
     const UDP_NO_CHECK6_RX: libc::c_int = 102;
     let on: libc::c_int = 1;
     // SAFETY: the pointer and length are those of `on`.
@@ -118,7 +118,7 @@ fn accept_zero_checksum(socket: &Socket) -> io::Result<()> {
 /// The header that precedes the inner packet in the data read from a socket.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Header {
-    /// The outer IPv4 header (raw(7)).
+    /// A received packet starts with the outer IPv4 header (raw(7)).
     V4,
     /// Raw IPv6 sockets and UDP sockets strip the outer headers.
     None,

@@ -32,7 +32,7 @@ pub fn start(config: &LogConfig) -> Logging {
     let (writer, guard) = NonBlockingBuilder::default().thread_name("log").finish(std::io::stderr());
     let dropped = writer.error_counter();
     let builder = tracing_subscriber::fmt()
-        // The level was checked with the configuration.
+        // The log level was validated when the configuration was read.
         .with_env_filter(
             EnvFilter::try_new(with_moved_targets(&filter)).unwrap_or_else(|_| EnvFilter::new("info")),
         )

@@ -52,7 +52,7 @@ fn example_with_a_new_key_is_valid() {
     let checked = phalanx(&["check", show(&directory.config("[member]", "[member]"))]);
     assert!(checked.status.success(), "{checked:?}");
     assert!(text(&checked.stdout).contains("OK: member 1 of cluster example, 2 services"));
-    // The key is not overwritten.
+    // A second `keygen` does not overwrite the key file.
     assert_eq!(phalanx(&["keygen", show(&key)]).status.code(), Some(2));
 }
 

@@ -9,7 +9,7 @@ use phalanx_admin::{Change, ChangeLevel};
 /// The number of changes kept: a few for every member and backend of a large site, in some tens of kilobytes.
 const KEPT: usize = 200;
 
-/// The latest changes. Clones share them.
+/// The latest changes that this member saw. Clones share the same list.
 #[derive(Clone, Debug, Default)]
 pub struct History(Arc<Mutex<VecDeque<Change>>>);
 
@@ -25,7 +25,7 @@ impl History {
         changes.push_back(Change { number, at_ms: at.as_millis() as u64, level, text: text.to_owned() });
     }
 
-    /// The changes that are kept, oldest first.
+    /// The recent changes that the history still holds, oldest first.
     pub fn latest(&self) -> Vec<Change> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).iter().cloned().collect()
     }

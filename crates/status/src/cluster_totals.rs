@@ -38,7 +38,7 @@ pub struct Counts {
     active: u64,
     closing: u64,
     finishing: u64,
-    /// The rates over the last few seconds.
+    /// The traffic rates over the last few seconds.
     pub rates: WireRates,
 }
 
@@ -57,16 +57,16 @@ pub struct Report {
     pub history: Vec<WireRates>,
 }
 
-/// A member that sent no report.
+/// Why a member sent no report of its connection counts.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Absence {
-    /// It runs this version, which does not know the request.
+    /// The member runs this Phalanx version, which does not support the request for connection counts.
     Unsupported(String),
-    /// It is suspected, or did not reply in time.
+    /// The member is suspected of having failed, or did not reply in time.
     NoReply,
 }
 
-/// The sum of the members' reports.
+/// The cluster's connection counts and traffic rates: the sum of the members' reports.
 #[derive(Clone, Debug)]
 pub struct Census {
     began: Instant,
@@ -178,7 +178,7 @@ impl Census {
         }
     }
 
-    /// When the reports were requested.
+    /// When the members were asked for their connection counts.
     pub const fn began(&self) -> Instant {
         self.began
     }
@@ -189,7 +189,7 @@ impl Census {
         Coverage { age_ms: self.coverage.age_ms.saturating_add(since), ..self.coverage.clone() }
     }
 
-    /// The figures of all services.
+    /// The connection counts and traffic rates of all services together.
     pub fn total(&self) -> Usage {
         Counts::sum(self.backends.values()).usage()
     }
@@ -202,7 +202,7 @@ impl Census {
         (total, backends.map(|((_, address), counts)| (*address, counts.usage())).collect())
     }
 
-    /// A member's uptime in milliseconds and its figures, if it reported.
+    /// A member's uptime in milliseconds, and its connection counts and traffic rates, if it reported them.
     pub fn member(&self, id: MemberId) -> Option<(u64, Usage)> {
         self.members.get(&id).map(|(uptime_ms, counts)| (*uptime_ms, counts.usage()))
     }

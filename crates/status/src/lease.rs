@@ -3,7 +3,7 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-/// The lease that the membership last granted.
+/// The member's latest lease: its time-limited right to act as the owner of flows.
 #[derive(Debug)]
 pub struct Lease {
     begin: Instant,
@@ -19,7 +19,7 @@ impl Default for Lease {
 }
 
 impl Lease {
-    /// Makes the lease valid for `left` from now. Zero revokes it.
+    /// Makes the member's lease, its right to own flows, valid for `left` from now. Zero revokes the lease.
     pub fn renew(&self, left: Duration) {
         let now = self.begin.elapsed().as_millis() as u64;
         if left.is_zero() {

@@ -11,7 +11,7 @@ use phalanx_admin::ChangeLevel;
 
 use super::change_history::History;
 
-/// The severity of a notice.
+/// The severity of a notice, which is a current problem reported to the operator.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Severity {
     /// The member works, but the operator should fix something.
@@ -53,7 +53,7 @@ struct Notice {
     detail: String,
 }
 
-/// The active notices, shared by all drivers. Reads are lock-free.
+/// The member's current problems, as messages for the operator. All tasks share them, and reads are lock-free.
 #[derive(Clone, Debug, Default)]
 pub struct Notices {
     active: Arc<ArcSwap<BTreeMap<String, Notice>>>,

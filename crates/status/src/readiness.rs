@@ -23,7 +23,7 @@ pub struct Condition {
     pub obstacles: Vec<String>,
     /// The reasons why connections could break if the member died now.
     pub loss_risks: Vec<String>,
-    /// The member is in the row table.
+    /// The member is in the row table, which assigns flows to their owners and backups.
     pub active: bool,
     /// The member is handing over its flows, and will then exit.
     pub leaving: bool,

@@ -9,7 +9,7 @@ use phalanx_forwarder::Traffic;
 
 use crate::cluster_totals::{WireRates, add_rates, api_rates};
 
-/// The length of one interval of a history.
+/// The length of one interval of the traffic rate history.
 const STEP: Duration = Duration::from_secs(5);
 
 /// The number of intervals in a history, which then spans five minutes.

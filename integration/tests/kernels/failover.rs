@@ -13,7 +13,7 @@ use serde_json::Value;
 
 use crate::network_fixture::{Daemon, Host, MTU, NEIGHBOUR4, PORT, Site, cable, service, within};
 
-/// In the LAN's subnet, so the router resolves it by ARP.
+/// The VIP is in the LAN's subnet, so the router resolves it by ARP.
 const VIP: &str = "10.9.1.100";
 const NEW_BACKEND: &str = "10.9.1.22";
 const CONNECTIONS: usize = 100;
@@ -136,7 +136,7 @@ fn advertised_mac(site: &Site) -> Option<Mac> {
 struct LanMember {
     daemon: Daemon,
     host: Host,
-    /// The router's ends of its cables.
+    /// The router's ends of the veth pairs that connect this member.
     ports: Vec<String>,
     /// Ends inside the section of the only backend.
     config: String,

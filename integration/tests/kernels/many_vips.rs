@@ -34,7 +34,7 @@ fn serve_a_thousand_vips(forwarder: &str) {
             assert_served(&site, vip);
         }
         assert_served(&site, "198.19.255.1");
-        // These lie between VIPs.
+        // These addresses lie between VIPs, so the forwarder must leave them to the kernel.
         assert_kernel_receives(&site, &ipv4(VIPS));
         assert_kernel_receives(&site, &ipv6(VIPS));
     };

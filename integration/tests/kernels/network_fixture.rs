@@ -96,7 +96,7 @@ pub(crate) struct Site {
     /// Numbers the members' files and pin directories.
     daemons: Cell<u32>,
     configs: Cell<u32>,
-    // Dropped in this order: the directory goes last.
+    // Fields are dropped in this order, so the logs are printed before their directory is deleted.
     _logs: PrintLogsOnPanic,
     pins: Pins,
     directory: TempDir,
@@ -157,7 +157,7 @@ impl Site {
         site
     }
 
-    /// The directory of configurations and logs.
+    /// The directory of the test's configuration files and logs.
     pub(crate) fn path(&self) -> &Path {
         self.directory.path()
     }
@@ -209,7 +209,7 @@ impl Site {
 pub(crate) struct Daemon {
     /// Reconfigures, reloads, stops or kills the process.
     pub(crate) process: Member,
-    /// Its configuration file.
+    /// The path of the daemon's configuration file.
     pub(crate) config: PathBuf,
     netns: Arc<Netns>,
 }

@@ -33,7 +33,7 @@ fn reload_beyond_a_limit_of_xdp_changes_nothing() {
         (1..50).map(|host| unchecked_service(&format!("198.18.1.{host}"), &[NEIGHBOUR4])).collect();
     assert_refused(&site, &member, &(head.clone() + &new_service() + &services), "forwarder.pin_dir");
 
-    // This is found while the plan is being written.
+    // The exceeded limit is only found while the forwarding plan is being written.
     let service = |number: u32| {
         let backends: Vec<String> =
             (0..1000).map(|host| format!("10.10{number}.{}.{}", host / 250, host % 250 + 1)).collect();
@@ -58,7 +58,7 @@ fn start(forwarder: &str, edit: impl Fn(&str) -> String) -> (Site, Daemon, Strin
     (site, member, head)
 }
 
-/// It replaces the old service, and has a backend that the member does not know yet.
+/// A service that replaces the old one, and has a backend that the member does not know yet.
 fn new_service() -> String {
     unchecked_service(NEW_VIP, &[NEIGHBOUR6])
 }
@@ -125,12 +125,12 @@ pub(crate) fn route_test_prefixes(site: &Site) {
     }
 }
 
-/// Requires [`route_test_prefixes`].
+/// Asserts that `vip` is served. Requires [`route_test_prefixes`].
 pub(crate) fn assert_served(site: &Site, vip: &str) {
     site.client.upload(vip, 100, 20).unwrap_or_else(|error| panic!("upload to {vip}: {error}"));
 }
 
-/// Requires [`route_test_prefixes`].
+/// Asserts that the member's kernel receives packets for `address`. Requires [`route_test_prefixes`].
 pub(crate) fn assert_kernel_receives(site: &Site, address: &str) {
     let result = site.client.upload(address, 100, 20).map_err(|error| error.kind());
     assert_eq!(result, Err(ErrorKind::ConnectionRefused), "connection to {address}");

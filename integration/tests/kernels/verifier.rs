@@ -52,7 +52,7 @@ fn a_refusal_names_the_running_kernel_and_the_verifiers_objection() {
     }
     let path = site.path().join("damaged.o");
     fs::write(&path, object).expect("write the object");
-    // These lines follow those of `[forwarder]`.
+    // These configuration lines are appended to the `[forwarder]` section.
     let rest = format!("bpf_object = {path:?}\n{}", service(VIP4, "l2", &[NEIGHBOUR4]));
     let mut member = site.spawn(&site.member, &site.config(MEMBER, "xdp", &["eth0"], &rest));
     member.wait_ready().expect_err("the member cannot start");

@@ -22,7 +22,7 @@ struct Fixture {
 impl Fixture {
     fn new() -> Self {
         let fixture = Self { world: World::build(hosts(2, 0)).expect("a world"), state: open_directory() };
-        // A new namespace inherits these from the machine.
+        // A new network namespace inherits these sysctls from the machine.
         fixture.set(ARP_IGNORE, "0");
         fixture.set(ARP_ANNOUNCE, "0");
         fixture

@@ -1,4 +1,4 @@
-//! Tests the lab's scraper.
+//! Tests how the lab scrapes the members' metrics.
 
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::sync::Arc;

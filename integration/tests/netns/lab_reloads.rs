@@ -44,7 +44,7 @@ fn every_service_change_breaks_nothing(forwarder: ForwarderKind) {
     };
     let changes =
         [AddResetCheck, AddPort, AddVip, Rename, ChangeCheck, AddCheck, RemoveServices, RemoveCheck];
-    // Each rollout postpones the next one.
+    // Each rollout of a configuration change postpones the next one.
     let events = changes.map(|change| at(SETTLED, Action::ChangeServices(change)));
     let report = lossless_with_a_third_deviating(options(forwarder, Topology::Arp, &events));
     for change in ServiceChange::ALL {

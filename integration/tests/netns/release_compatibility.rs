@@ -80,7 +80,7 @@ fn running_cluster_keeps_the_released_interface() {
         Ok(())
     });
 
-    // Operators find these events by their fields, whatever the message is.
+    // Operators find these log events by their fields, whatever the message is.
     let log = || read_log(&directory.join("member1.log"));
     drop(servers.pop());
     until("the log has the failed backend's `service`, `backend`, `healthy` and `reason`", || {

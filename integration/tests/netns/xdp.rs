@@ -52,7 +52,7 @@ enum InputMethod {
     Live,
 }
 
-/// The forwarder on `us`, and its router.
+/// The XDP forwarder on the interface `us`, and its router.
 struct Xdp {
     // Fields are dropped in this order: the forwarder before its interface.
     forwarder: XdpForwarder,
@@ -130,7 +130,7 @@ impl Xdp {
         let before = passed();
         let (returned, after) = match self.forwarder.test_run(self.interface, frame) {
             Ok(result) => result,
-            // Named in `NOT_EXPRESSIBLE`.
+            // Frames shorter than an Ethernet header cannot be tested this way, and are listed in `NOT_EXPRESSIBLE`.
             Err(error) if frame.len() < 14 => {
                 assert_eq!(error.kind(), io::ErrorKind::InvalidInput, "{error}");
                 return None;

@@ -23,7 +23,7 @@ fn xdp(events: &[Event], keep: &Path) -> LabOptions {
     LabOptions {
         forwarder: ForwarderKind::Xdp,
         keep: Some(keep.to_owned()),
-        // The default would allocate hundreds of megabytes.
+        // The default `max_flows` would allocate hundreds of megabytes.
         forwarder_lines: "max_flows = 65536".to_owned(),
         ..site(CONNECTIONS, events)
     }
@@ -156,7 +156,7 @@ fn new_object_replaces_the_program_under_load() {
                 assert!(begun.elapsed() < Duration::from_secs(60), "a member does not become active");
                 std::thread::sleep(Duration::from_millis(20));
             }
-            // Trailing bytes change the file but not the program in it.
+            // Trailing bytes change the BPF object file but not the program in it.
             let new = [phalanx_forwarder_xdp::object::OBJECT, b"another build"].concat();
             let draft = object.with_extension("new");
             std::fs::write(&draft, new).and_then(|()| std::fs::rename(&draft, &object)).expect("replace");

@@ -7,7 +7,7 @@ use phalanx::lab::Lab;
 use phalanx_integration::{poll_until, xdp_site};
 use phalanx_netlink::{Mac, NextHop, Route};
 
-/// One second, plus a margin for a busy machine.
+/// The time limit for following a next-hop change: one second, plus a margin for a busy machine.
 const WITHIN: Duration = Duration::from_millis(1_500);
 
 /// One member, and one backend that listens on the VIP.

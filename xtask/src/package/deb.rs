@@ -65,7 +65,7 @@ fn fields(manifest: &Manifest, architecture: &str, dependencies: &str, bytes: u6
         ("Section", "net"),
         ("Priority", "optional"),
         ("Depends", dependencies),
-        // In KiB. `apt install` reports this size.
+        // The installed size is in KiB. `apt install` reports it.
         ("Installed-Size", &bytes.div_ceil(1024).to_string()),
         ("Description", manifest.summary()),
     ] {

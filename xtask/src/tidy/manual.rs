@@ -7,7 +7,7 @@ use phalanx::lab::report::{EventReport, Report};
 
 use super::{Problems, Source, links, normalize};
 
-/// The most lines between a `#[test]` attribute and its function.
+/// The maximum number of lines between a `#[test]` attribute and its function.
 const REACH: usize = 6;
 
 fn pages(sources: &[Source]) -> impl Iterator<Item = &Source> {
@@ -55,7 +55,7 @@ pub(super) fn named(sources: &[Source]) -> Problems {
     problems
 }
 
-/// Every `path.rs::name` between backticks.
+/// Finds every reference to a test, written as `path.rs::name` between backticks, in a line of the manual.
 pub(super) fn tests_named(line: &str) -> impl Iterator<Item = (&str, &str)> {
     line.split('`').skip(1).step_by(2).filter_map(|code| {
         let (path, name) = code.rsplit_once("::")?;

@@ -3,7 +3,7 @@
 use super::Problems;
 use super::manual::tests_named;
 
-/// The number of claims.
+/// The number of claims in the patent application that Phalanx implements.
 const CLAIMS: usize = 22;
 
 pub(super) fn check(page: &str) -> Problems {

@@ -5,14 +5,14 @@ use std::net::SocketAddr;
 use super::columns;
 use crate::{Services, Traffic};
 
-/// The totals since the daemon's start.
+/// Formats the traffic totals since the daemon's start.
 pub fn stats(answer: &Services) -> String {
     table(answer, ["connections", "packets", "bytes"], |traffic| {
         [traffic.connections, traffic.packets, traffic.bytes]
     })
 }
 
-/// The rates over the last few seconds.
+/// Formats the traffic rates over the last few seconds.
 pub fn rates(answer: &Services) -> String {
     table(answer, ["conns/s", "packets/s", "bytes/s"], |traffic| {
         [traffic.connections_per_second, traffic.packets_per_second, traffic.bytes_per_second]

@@ -12,36 +12,36 @@ use phalanx_netlink::Mac;
 
 use super::packets::ClaimKind;
 
-/// The longest that two members claim a VIP when it moves.
+/// The longest time for which two members both claim a VIP while it moves from one to the other.
 const HANDOVER: Duration = Duration::from_secs(3);
 /// A member that has not claimed a VIP for this long has stopped. Two holders defend it more often.
 const MEMBER_EXPIRY: Duration = Duration::from_secs(25);
-/// The same for other hosts. It spans two probes.
+/// How long a VIP claim by a host that is not a member is remembered. It spans two probes.
 const HOST_EXPIRY: Duration = Duration::from_secs(70);
 /// The most claims remembered, because any host can send them. Four hosts may claim each of 2,048 VIPs.
 const MAX_CLAIMS: usize = 8192;
-/// The most hosts reported at a time.
+/// The maximum number of hosts that are reported at a time for claiming a VIP.
 const MAX_REPORTED: usize = 16;
 
 /// What is known about the host with a MAC address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Claimant {
     Member(MemberId),
-    /// Any other host, with its own address if that is known.
+    /// Any other host that claims a VIP, with that host's own address if it is known.
     Host(Option<IpAddr>),
 }
 
 /// A host that claims a VIP.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Conflict {
-    /// The lowest VIP that the host claims.
+    /// The lowest of the VIPs that the conflicting host claims.
     pub(super) vip: IpAddr,
     pub(super) mac: Mac,
     pub(super) claimant: Claimant,
     pub(super) kind: ClaimKind,
 }
 
-/// Collects foreign claims.
+/// Collects other hosts' ARP and NDP claims to the VIPs.
 #[derive(Debug, Default)]
 pub(super) struct ConflictDetector {
     claims: BTreeMap<(IpAddr, Mac), Claims>,
@@ -49,7 +49,7 @@ pub(super) struct ConflictDetector {
     acquired: BTreeMap<IpAddr, Instant>,
 }
 
-/// One host's claims to one VIP.
+/// One host's ARP or NDP claims to one VIP.
 #[derive(Clone, Copy, Debug)]
 struct Claims {
     first: Instant,
@@ -57,7 +57,7 @@ struct Claims {
     /// The kind that says most about the cause.
     kind: ClaimKind,
     has_announced: bool,
-    /// The member whose hellos came from the same MAC address.
+    /// The member whose hello frames came from the claiming host's MAC address.
     member: Option<MemberId>,
 }
 

@@ -23,10 +23,10 @@ const PACKET_BYTES: usize = 1500;
 /// The most packets relayed per call, so that ARP requests do not wait.
 const PACKETS_AT_ONCE: usize = 64;
 
-/// The routes, and the device once one was needed.
+/// The routes by which local programs reach VIPs, and their TUN device once it has been needed.
 #[derive(Debug)]
 pub(super) struct Hairpin {
-    /// Where this member receives hand-offs.
+    /// The address and port on which this member receives hand-offs (packets passed between members).
     hand_off: SocketAddr,
     device: Option<Device>,
     /// The routed VIPs, each with its source address.

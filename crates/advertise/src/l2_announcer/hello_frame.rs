@@ -14,19 +14,19 @@ use phalanx_flow::MemberId;
 
 use super::packets::{self, Mac};
 
-/// The first bytes of the trailer.
+/// The first bytes of a hello frame's trailer, which identify it as Phalanx's.
 pub(super) const MAGIC: [u8; 4] = *b"PHX1";
 
 /// The length of an ARP packet for Ethernet and IPv4.
 const ARP_BYTES: usize = 28;
 
-/// The content of a hello.
+/// The content of a hello frame, by which members find each other on a LAN.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Hello {
     /// A hash of the cluster's name.
     pub(super) cluster: u32,
     pub(super) member: MemberId,
-    /// The members whose hellos the sender receives on this LAN.
+    /// The members whose hello frames the sender receives on this LAN.
     pub(super) hears: MemberSet,
 }
 

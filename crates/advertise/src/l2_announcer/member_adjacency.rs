@@ -21,20 +21,20 @@ use super::hello_frame::{Hello, MemberSet};
 use super::packets::Mac;
 
 const HELLO_INTERVAL: Duration = Duration::from_millis(500);
-/// The minimum interval between hellos, when new members trigger them.
+/// The minimum interval between hello frames that are triggered by new members.
 const MIN_HELLO_INTERVAL: Duration = Duration::from_millis(100);
 /// How long a member may be silent. Three hellos in a row may be lost.
 const DEAD_INTERVAL: Duration = Duration::from_millis(2250);
 /// A longer gap between polls means that this process was paused, so that silence proves nothing.
 const MAX_POLL_GAP: Duration = Duration::from_millis(1250);
-/// The most senders remembered, because any host can send hellos.
+/// The maximum number of hello frame senders that are remembered, because any host can send such frames.
 const MAX_SENDERS: usize = 1024;
 
 /// The state machine in the module's diagram, for all peers on one interface.
 #[derive(Debug)]
 pub(super) struct Adjacencies {
     local: MemberId,
-    /// The peers that gossip knows and whose version sends hellos.
+    /// The peers that gossip knows and whose version sends hello frames on the LAN.
     peers: BTreeMap<MemberId, State>,
     /// The recent senders of hellos, including members that gossip has lost, and when each last sent one.
     senders: BTreeMap<Mac, (MemberId, Instant)>,
@@ -45,15 +45,15 @@ pub(super) struct Adjacencies {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum State {
-    /// Awaited or heard: the peer becomes unheard at this time.
+    /// The peer's hello frames are awaited or arriving. Without another one, the peer becomes unheard at this time.
     Until(Instant),
     Unheard,
 }
 
-/// The effects of an input.
+/// What an input changed in the set of members that this member can reach on the LAN.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Changes {
-    /// [`Adjacencies::unheard`] has changed.
+    /// The set of members whose hello frames do not arrive, [`Adjacencies::unheard`], has changed.
     pub(super) unheard: bool,
     /// A member appeared on the LAN or vanished from it. It may have answered for this member's VIPs.
     pub(super) senders: bool,
@@ -81,12 +81,12 @@ impl Adjacencies {
         self.peers.iter().filter(|(_, state)| **state != State::Unheard).map(|(id, _)| *id)
     }
 
-    /// The member that sends hellos from `mac`.
+    /// The member that sends hello frames from the MAC address `mac`.
     pub(super) fn member_at(&self, mac: Mac) -> Option<MemberId> {
         self.senders.get(&mac).map(|(id, _)| *id)
     }
 
-    /// Replaces the peers from which hellos are expected.
+    /// Replaces the set of peers from which hello frames are expected on the LAN.
     pub(super) fn set_peers(&mut self, now: Instant, peers: &BTreeSet<MemberId>) {
         self.peers.retain(|id, _| peers.contains(id));
         for id in peers {
@@ -94,7 +94,7 @@ impl Adjacencies {
         }
     }
 
-    /// Handles a hello of this cluster.
+    /// Handles a hello frame from a member of this cluster.
     pub(super) fn handle_hello(&mut self, now: Instant, from: Mac, hello: &Hello) -> Changes {
         let mut changes = Changes::default();
         if hello.member == self.local {

@@ -33,7 +33,7 @@ const ALL_NODES_MAC: Mac = [0x33, 0x33, 0, 0, 0, 1];
 /// The content of an ARP or NDP packet.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Parsed {
-    /// The address that the sender claims as its own.
+    /// The IP address that the sender of the ARP or NDP packet claims as its own.
     pub(super) claim: Option<(IpAddr, ClaimKind)>,
     /// Whether the packet is a reply to an ARP [`probe`].
     pub(super) is_probe_reply: bool,
@@ -55,7 +55,7 @@ pub(super) enum ClaimKind {
 /// An ARP request or neighbour solicitation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Query {
-    /// The target address.
+    /// The IP address that the ARP or NDP request asks for.
     pub(super) address: IpAddr,
     /// The sender's address. It is unspecified during duplicate address detection (RFC 5227 §2.1.1, RFC 4862 §5.4).
     requester: IpAddr,

@@ -16,11 +16,11 @@ use super::responder::{Election, Responder, Rival};
 use super::vip_interfaces::Segment;
 use crate::Link;
 
-/// The election's results.
+/// The results of electing, for each VIP, the member that answers ARP and NDP.
 pub(super) trait Elections {
-    /// The member that answers for `vip`.
+    /// The member that answers ARP or NDP for `vip`.
     fn elected(&self, vip: IpAddr) -> Option<MemberId>;
-    /// Whether `member` can serve `vip`, regardless of whether it is heard.
+    /// Whether `member` can serve `vip`, regardless of whether that member's hello frames arrive.
     fn offers(&self, member: MemberId, vip: IpAddr) -> bool;
 }
 
@@ -33,7 +33,7 @@ pub(super) struct Speaker {
     segments: BTreeMap<IpAddr, Segment>,
     /// The running interfaces that have VIPs, by index.
     lans: BTreeMap<u32, Lan>,
-    /// The peers that send hellos.
+    /// The peers that send hello frames on the LAN.
     peers: BTreeSet<MemberId>,
     responder: Responder,
     conflicts: ConflictDetector,
@@ -67,7 +67,7 @@ impl Speaker {
         &mut self.conflicts
     }
 
-    /// The VIPs that this member holds, with their segments.
+    /// The VIPs for which this member answers ARP or NDP, each with its LAN segment.
     pub(super) fn held(&self) -> impl Iterator<Item = (IpAddr, &Segment)> {
         self.segments
             .iter()
@@ -122,7 +122,7 @@ impl Speaker {
         self.links_changed = true;
     }
 
-    /// Replaces the peers from which hellos are expected.
+    /// Replaces the set of peers from which hello frames are expected on the LAN.
     pub(super) fn set_peers(&mut self, now: Instant, peers: BTreeSet<MemberId>) {
         if peers != self.peers {
             self.lans.values_mut().for_each(|lan| lan.adjacencies.set_peers(now, &peers));
@@ -155,7 +155,7 @@ impl Speaker {
         changes
     }
 
-    /// Announces all held VIPs again.
+    /// Announces again all VIPs for which this member answers ARP or NDP.
     pub(super) fn reannounce(&mut self, now: Instant) {
         self.responder.reannounce(now, |_| true);
     }
@@ -206,7 +206,7 @@ impl Speaker {
         }
     }
 
-    /// Expires silent members. Call it several times per second.
+    /// Expires the members whose hello frames have stopped. Call this several times per second.
     pub(super) fn handle_timeout(&mut self, now: Instant) {
         let changes: Vec<_> =
             self.lans.iter_mut().map(|(index, lan)| (*index, lan.adjacencies.handle_timeout(now))).collect();
@@ -285,7 +285,7 @@ mod tests {
     const VIP: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 0, 2, 100));
     const STEP: Duration = Duration::from_millis(50);
 
-    /// Elects member 1. Members up to this ID offer the VIP.
+    /// A test election that member 1 always wins. Members up to this ID can advertise the VIP.
     struct Offering(u32);
 
     impl Elections for Offering {

@@ -37,7 +37,7 @@ const FIRST_PROBE_DELAY: Duration = Duration::from_secs(5);
 /// How long a member keeps answering for a VIP that has moved, unless it sees the new holder's announcement first.
 const OVERLAP: Duration = Duration::from_secs(1);
 
-/// The result of the election for one VIP.
+/// The result of electing the member that answers ARP or NDP for one VIP.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Election {
     Local,
@@ -65,7 +65,7 @@ impl Rival {
     }
 }
 
-/// An announcement to send.
+/// A gratuitous ARP or unsolicited neighbour advertisement to send for a VIP.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Announcement {
     pub(super) address: IpAddr,
@@ -78,7 +78,7 @@ pub(super) struct Announcement {
 #[derive(Debug, Default)]
 pub(super) struct Responder {
     vips: BTreeMap<IpAddr, VipState>,
-    /// The scheduled announcements, earliest first.
+    /// The scheduled VIP announcements, earliest first.
     due: BTreeSet<(Instant, IpAddr)>,
     /// The end of the current burst's interval, and the number of announcements in it.
     burst: Option<(Instant, usize)>,
@@ -106,7 +106,7 @@ impl Responder {
         matches!(self.vips.get(&address), Some(VipState::Held(_)))
     }
 
-    /// The VIPs that this member holds or has yielded.
+    /// The VIPs for which this member answers ARP or NDP, or which it has yielded to another member.
     pub(super) fn addresses(&self) -> Vec<IpAddr> {
         self.vips.keys().copied().collect()
     }

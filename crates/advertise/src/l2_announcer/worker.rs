@@ -43,7 +43,7 @@ const GROUPS_TOPIC: &str = "multicast groups";
 #[derive(Default)]
 pub(super) struct ThreadState {
     pub(super) view: ArcSwap<View>,
-    /// The cookie of hand-offs.
+    /// The cluster's cookie, which every hand-off (a packet passed between members) carries.
     pub(super) cookie: AtomicU64,
     pub(super) stop: AtomicBool,
 }
@@ -210,7 +210,7 @@ impl Worker {
         self.view = view;
     }
 
-    /// Passes the link states to the election, and applies its result.
+    /// Passes the link states to the election of each VIP's ARP and NDP responder, and applies the result.
     fn follow_election(&mut self, now: Instant) {
         if self.speaker.poll_links_changed() {
             self.publish_links();

@@ -11,7 +11,7 @@ use crate::state_machine::Tracker;
 /// What happens to a connection to the VIP.
 #[derive(Clone, Copy)]
 enum Vip {
-    /// It is accepted, and closed at once.
+    /// A connection to the VIP is accepted, and closed at once.
     Accepts,
     Silent,
     Fails(i32),
@@ -152,7 +152,7 @@ async fn local_error_does_not_change_backend_health() {
     running.changes.try_recv().unwrap_err();
     assert_eq!(lock(&running.status).bad, 0);
     assert!(running.notices.of(Severity::Warning)[0].contains("file descriptor"));
-    // Negative control: a refusal by the backend does make it unhealthy.
+    // Negative control: a connection that the backend refuses does make the backend unhealthy.
     *lock(&running.network.vip) = Vip::Fails(libc::ECONNREFUSED);
     assert!(!running.change().await.healthy);
 }

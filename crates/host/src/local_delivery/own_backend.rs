@@ -51,7 +51,7 @@ impl OwnBackend {
         Ok(NextHop { interface: out.index, source_mac: source.0, destination_mac: destination.0, mtu: MTU })
     }
 
-    /// See [`DeliveryDevice::ipv6_problem`].
+    /// The delivery device's problem with IPv6, if any. See [`DeliveryDevice::ipv6_problem`].
     pub(crate) fn ipv6_problem(&self) -> Option<&str> {
         self.device.as_ref()?.ipv6_problem()
     }

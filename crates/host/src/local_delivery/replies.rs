@@ -19,7 +19,7 @@ use super::PLACEHOLDER_ADDRESS;
 /// The offset of the checksum in the UDP header (RFC 768).
 const CHECKSUM: usize = 6;
 
-/// A datagram to send, with the fields of its IP header.
+/// A server's UDP reply to send, with the fields of its IP header.
 #[derive(Debug, PartialEq, Eq)]
 struct Reply<'a> {
     source: Ipv4Addr,
@@ -39,7 +39,7 @@ struct Control<T> {
     data: T,
 }
 
-/// The control messages of one reply.
+/// The `sendmsg` control messages of one UDP reply.
 #[repr(C)]
 struct Controls(Control<libc::in_pktinfo>, Control<libc::c_int>, Control<libc::c_int>);
 
@@ -147,7 +147,7 @@ mod tests {
     #[test]
     fn other_packets_are_dropped() {
         assert_eq!(Reply::of(&mut datagram(1)), None);
-        // IPv6, a fragment and TCP.
+        // Turn the packet into IPv6, into a fragment and into TCP.
         for (offset, value) in [(0, 0x65), (6, 0x20), (9, 6)] {
             let mut packet = datagram(64);
             packet[offset] = value;

@@ -37,7 +37,7 @@ const MAX_HOSTS: usize = 4096;
 
 /// The tc filter comes after the member's drop filters, which leave frames for other MAC addresses alone.
 const PRIORITY: u16 = 0x5049;
-/// "PHLM".
+/// The tc filter's handle: "PHLM" in ASCII.
 const HANDLE: u32 = 0x5048_4c4d;
 
 /// An interface index, and the first MAC address of a host on that interface's LAN.
@@ -52,7 +52,7 @@ pub(crate) struct SecondMacs {
 
 #[derive(Debug, Default)]
 struct State {
-    /// This host's interfaces that accept a second address.
+    /// This host's interfaces that accept a second MAC address.
     own: BTreeSet<Port>,
     /// The time of each other host's last announcement.
     heard: BTreeMap<Port, Instant>,

@@ -15,14 +15,14 @@ use crate::own_backend::accept_own_checks_from_tunnels;
 /// The most MAC addresses of members that are remembered. Each adds to the filter that a leaving member installs.
 const MAX_REMEMBERED: usize = 512;
 
-/// What the resolver knows about backends on this host.
+/// What the next-hop resolver knows about backends on this host.
 #[derive(Debug, Default)]
 pub(super) struct LocalState {
     /// The backends that have an address of this host.
     pub(super) backends: Vec<Destination>,
     /// The MAC addresses of the on-link members.
     pub(super) member_macs: Vec<[u8; 6]>,
-    /// Why IPv6 packets do not reach these backends.
+    /// Why IPv6 packets do not reach the backends on this host.
     pub(super) ipv6_problem: Option<String>,
 }
 
@@ -34,7 +34,7 @@ pub(super) struct LocalBackend {
 }
 
 impl LocalBackend {
-    /// `waker` is woken when [`Self::take_change`] has one.
+    /// Starts the delivery to backends on this host. `waker` is woken when [`Self::take_change`] has a change to return.
     pub(super) fn start(waker: Waker, notices: Notices) -> anyhow::Result<Self> {
         let second_macs = SecondMacs::start(waker).context("cannot open a packet socket")?;
         Ok(Self { netlink: Netlink::open()?, notices, second_macs, l2_peers: None })

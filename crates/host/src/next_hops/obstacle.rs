@@ -10,10 +10,10 @@ use phalanx_status::{Notices, Severity, notice};
 /// The most addresses listed in one message. The rest are only counted.
 const MAX_LISTED: usize = 5;
 
-/// The notice topic for having no reachable backend at all.
+/// The topic of the operator warning that no backend at all is reachable.
 const NO_BACKEND: &str = "backend reachability";
 
-/// The reason why a destination is unreachable.
+/// The reason why a member or backend is unreachable.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Obstacle {
     /// The kernel is still resolving the MAC address. This is not a failure yet.
@@ -78,12 +78,12 @@ impl fmt::Display for Obstacle {
     }
 }
 
-/// The kind of a destination.
+/// Whether a destination of forwarded packets is a member or a backend.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Role {
-    /// Another member.
+    /// The destination is another member.
     Member,
-    /// A backend of a service.
+    /// The destination is a backend of a service.
     Backend,
 }
 
@@ -92,9 +92,9 @@ pub enum Role {
 pub struct Unreachable {
     /// Whether the destination is a member or a backend.
     pub role: Role,
-    /// The reason why it is unreachable.
+    /// The reason why the member or backend is unreachable.
     pub why: Obstacle,
-    /// The destination's address.
+    /// The address of the unreachable member or backend.
     pub address: IpAddr,
 }
 

@@ -27,11 +27,11 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// An interface index and a neighbour's address.
 type NeighbourKey = (u32, IpAddr);
 
-/// One path of a kernel route.
+/// One next hop of a kernel route, which may have several.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct RoutePath {
     interface: u32,
-    /// The interface's name, for messages.
+    /// The name of the route's egress interface, for messages.
     name: String,
     source: Mac,
     mtu: u16,
@@ -49,17 +49,17 @@ enum RouteResult {
     Own(NextHop),
     /// The route's paths, with the kernel's choice first. Others are looked up only if that one does not work.
     Paths(Vec<RoutePath>),
-    /// There is no usable route.
+    /// There is no usable route to the member or backend.
     Unusable(Obstacle),
 }
 
-/// The state of a neighbour that this member sends to.
+/// The ARP or NDP state of a neighbour that this member sends to.
 #[derive(Clone, Copy, Debug)]
 struct NeighbourState {
     /// The last valid MAC address. It is kept while the neighbour is probed or briefly does not answer.
     mac: Option<Mac>,
     resolution: Resolution,
-    /// The entry is static, and is never probed.
+    /// The kernel's neighbour entry is static, and is never probed.
     is_fixed: bool,
     probed_at: Option<Instant>,
 }

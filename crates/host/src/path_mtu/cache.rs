@@ -45,7 +45,7 @@ impl PathMtus {
         self.lock().get(&destination).filter(|path| path.until > now).map(|path| path.mtu)
     }
 
-    /// A counter that increases whenever a report changes a path's MTU.
+    /// A counter that increases whenever an ICMP error changes a path's MTU.
     pub fn changes(&self) -> u64 {
         self.changes.load(Ordering::Relaxed)
     }

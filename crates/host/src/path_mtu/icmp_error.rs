@@ -30,22 +30,22 @@ const FIRST_SOURCE_PORT: u16 = 0xc000;
 /// The payload that follows the outer IP header of a quoted packet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Payload {
-    /// An IP packet (`ipip`).
+    /// The tunnel carried an IP packet (method `ipip`).
     Packet,
-    /// UDP to this port (`gue`, hand-offs).
+    /// The packet was UDP to this port: a GUE tunnel, or a hand-off between members.
     Udp(u16),
 }
 
 /// A router's report that a packet exceeded the path MTU.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TooBig {
-    /// The source address of the quoted packet.
+    /// The source address of the packet that the ICMP error quotes.
     pub source: IpAddr,
-    /// The destination address of the quoted packet.
+    /// The destination address of the packet that the ICMP error quotes.
     pub destination: IpAddr,
-    /// The payload type of the quoted packet.
+    /// The payload type of the packet that the ICMP error quotes.
     pub carried: Payload,
-    /// The largest packet that fits, in bytes.
+    /// The path MTU that the ICMP error reports, in bytes.
     pub mtu: u16,
 }
 
@@ -77,7 +77,7 @@ impl TooBig {
             LaxNetSlice::Ipv4(ip) => {
                 let header = ip.header();
                 let length = header.total_len();
-                // Routers send this error only for packets with the DF bit.
+                // Routers send "fragmentation needed" only for packets with the DF bit.
                 header.dont_fragment().then_some(())?;
                 (header.source_addr().into(), header.destination_addr().into(), length, MIN_MTU_V4)
             }

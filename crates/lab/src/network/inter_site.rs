@@ -1,4 +1,4 @@
-//! Connects the sites to each other.
+//! Connects the sites (data centres) of the lab's network to each other.
 
 use std::net::{IpAddr, Ipv6Addr};
 

@@ -1,4 +1,4 @@
-//! Applies actions to a running lab.
+//! Applies changes and faults to the lab's running cluster.
 
 use std::time::Instant;
 
@@ -12,7 +12,7 @@ use super::Lab;
 use super::site_faults::SiteFault;
 
 impl Lab {
-    /// Applies an action.
+    /// Applies a change or fault to the running cluster.
     pub fn carry_out(&mut self, action: Action) -> Result<()> {
         match action {
             Action::Kill(id) => {

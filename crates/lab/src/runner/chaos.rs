@@ -112,7 +112,7 @@ impl Lab {
         self.scraper.totals().get(name).copied().unwrap_or_default() as u64
     }
 
-    /// Describes the most recent change.
+    /// Describes the most recent cluster change of the chaos run.
     pub(super) fn last_change(&self) -> &str {
         self.windows.last().map_or("the start", |window| &window.what)
     }

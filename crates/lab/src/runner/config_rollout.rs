@@ -15,7 +15,7 @@ const BETWEEN_MEMBERS: Duration = Duration::from_millis(500);
 const APPLIED_WITHIN: Duration = Duration::from_secs(15);
 /// How often the lab queries the members while it waits for them.
 const POLL_PERIOD: Duration = Duration::from_millis(50);
-/// The counter of applied reloads.
+/// The metric that counts successful configuration reloads.
 const RELOADS: &str = "phalanx_reloads_total{result=\"done\"}";
 
 impl Lab {

@@ -11,7 +11,7 @@ use super::{GUE_PORT, Lab, TICK};
 
 /// The time limit for a decapsulator to create its device.
 const DECAP_TIMEOUT: Duration = Duration::from_secs(5);
-/// The name of the decapsulator's device.
+/// The name of the network device that `phalanx decap` creates.
 const DECAP_DEVICE: &str = "phx-decap";
 
 /// A backend's `phalanx decap`, killed when dropped.
@@ -23,7 +23,7 @@ pub(super) struct Decapsulator {
 
 impl Drop for Decapsulator {
     fn drop(&mut self) {
-        // This fails only if the process has already exited.
+        // Killing fails only if the process has already exited.
         let _ = self.child.kill();
         let _ = self.child.wait();
     }

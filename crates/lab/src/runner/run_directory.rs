@@ -1,10 +1,10 @@
-//! The directory of a run.
+//! The directory that holds the configuration files and logs of a lab run.
 
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result};
 
-/// The directory that holds configurations and logs.
+/// The directory that holds the members' configuration files and logs during a lab run.
 #[derive(Debug)]
 pub(super) struct Directory {
     pub(super) path: PathBuf,

@@ -1,4 +1,4 @@
-//! Faults that affect whole sites.
+//! Lab faults that affect whole sites (data centres).
 
 use std::time::{Duration, Instant};
 

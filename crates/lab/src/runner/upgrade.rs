@@ -48,7 +48,7 @@ impl Lab {
         let is_protected = self.wait_until_protected()?;
         if is_protected {
             let what = format!("{how} {id}");
-            // An event for a single member has already opened its window.
+            // An upgrade event for a single member has already started its measurement window.
             if self.last_change() != what {
                 self.open_window(&what);
                 self.print_progress(&what);

@@ -18,7 +18,7 @@ use super::{Broken, Kind, Ledger, TrafficOptions};
 
 /// A connection that makes no progress for this long counts as broken.
 const NO_PROGRESS: Duration = Duration::from_secs(30);
-/// Requests of a short connection.
+/// The number of requests that a short connection sends.
 const SHORT_REQUESTS: u64 = 4;
 /// Sizes as (minimum, range). Requests have 32 to 511 bytes. Replies have up to 1,535, so that some need two segments.
 const SMALL_REQUEST: (u64, u64) = (32, 480);

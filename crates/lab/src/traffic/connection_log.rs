@@ -6,18 +6,18 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-/// The kind of connection.
+/// The kind of test connection that a lab client opens.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
     /// Lives to the end of the run.
     Long,
     /// Lives to the end of the run and sends full-size segments.
     Upload,
-    /// Closes after a few requests.
+    /// A connection that closes after a few requests.
     Short,
     /// Lives to the end of the run and is mostly idle.
     Idle,
-    /// The client closes its side and receives for several seconds.
+    /// A connection whose client closes its side and then receives for several seconds.
     HalfClosed,
 }
 
@@ -30,7 +30,7 @@ impl Kind {
         }
     }
 
-    /// The kind's name in reports.
+    /// The name of this kind of connection in reports.
     pub const fn name(self) -> &'static str {
         match self {
             Self::Long => "long",
@@ -47,7 +47,7 @@ impl Kind {
 pub struct Broken {
     /// The connection's ID.
     pub id: u64,
-    /// A short description of the cause. Reports group connections by it.
+    /// A short description of why the connection broke. Reports group connections by this text.
     pub cause: String,
     /// True if the server detected the failure, and false if the client did.
     pub by_server: bool,
@@ -55,7 +55,7 @@ pub struct Broken {
     pub backend: Option<u32>,
     /// The start of the wait that failed. If `None`, the failure is attributed to the time at which it was detected.
     pub since: Option<Instant>,
-    /// The connection's details, if it was open. The ledger fills this in.
+    /// The connection's details, if it was open. They are filled in when the failure is recorded.
     pub live: Option<Live>,
 }
 
@@ -77,20 +77,20 @@ pub struct Live {
     pub backend: Option<u32>,
 }
 
-/// Totals so far.
+/// The connection totals of the lab run so far.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Counts {
-    /// Connection attempts.
+    /// The number of connections that the clients tried to open.
     pub attempted: u64,
-    /// Connections that were opened.
+    /// The number of connections that were opened.
     pub opened: u64,
-    /// Connections that the servers accepted.
+    /// The number of connections that the servers accepted.
     pub accepted: u64,
     /// Connections that finished normally, with every byte verified at both ends.
     pub completed: u64,
-    /// Connections that broke.
+    /// The number of connections that broke.
     pub broken: u64,
-    /// Open connections.
+    /// The number of connections that are open now.
     pub live: u64,
     /// Open long-lived connections whose backend is known.
     pub long_live: u64,
@@ -98,23 +98,23 @@ pub struct Counts {
     pub bytes: u64,
 }
 
-/// Measurements between two events.
+/// The connection measurements between two events of a lab scenario.
 #[derive(Clone, Debug, Default)]
 pub struct Window {
     /// The longest gap of each connection, sorted. A gap is the time spent waiting for the peer.
     pub stalls: Vec<Duration>,
     /// The time that each connect took, sorted.
     pub connects: Vec<Duration>,
-    /// Connections that broke.
+    /// The number of connections that broke in this measurement window.
     pub broken: u64,
 }
 
-/// The gaps that ended in one second.
+/// The gaps in connections' traffic that ended within one second of the run.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Second {
-    /// The longest gap.
+    /// The longest gap in a connection's traffic that ended in this second.
     pub longest: Duration,
-    /// The number of gaps of at least `STALL`.
+    /// The number of gaps in connections' traffic that lasted at least `STALL`.
     pub stalls: u64,
 }
 
@@ -135,17 +135,17 @@ pub struct Ledger {
 
 #[derive(Debug)]
 struct State {
-    /// The start time of each window.
+    /// The start time of each measurement window.
     windows: Vec<Instant>,
     live: HashMap<u64, Live>,
     long_live: u64,
     opened: u64,
     completed: u64,
     broken: HashMap<u64, (usize, Broken)>,
-    /// Longest gap by window and connection.
+    /// The longest gap in each connection's traffic, by measurement window.
     gaps: Vec<HashMap<u64, Duration>>,
     connects: Vec<Vec<Duration>>,
-    /// Gaps by second since the ledger was created.
+    /// The gaps in connections' traffic, for each second since recording began.
     seconds: Vec<Second>,
 }
 
@@ -175,7 +175,7 @@ impl Ledger {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Opens a new window.
+    /// Starts a new measurement window.
     pub fn start_window(&self) {
         let mut state = self.state();
         state.windows.push(Instant::now());
@@ -272,7 +272,7 @@ impl Ledger {
         }
     }
 
-    /// Totals so far.
+    /// Returns the connection totals of the run so far.
     pub fn counts(&self) -> Counts {
         let state = self.state();
         Counts {
@@ -297,7 +297,7 @@ impl Ledger {
         self.state().broken.values().map(|(_, broken)| broken.clone()).collect()
     }
 
-    /// The connections that broke, each with the number of its window.
+    /// The connections that broke, each with the index of its measurement window.
     pub fn broken_by_window(&self) -> Vec<(usize, Broken)> {
         self.state().broken.values().cloned().collect()
     }

@@ -31,12 +31,12 @@ pub use connection_log::{Broken, Counts, Kind, Ledger, Live, Second, Window, per
 
 use super::netns::Netns;
 
-/// The traffic to generate.
+/// The test traffic that the lab generates.
 #[derive(Clone, Copy, Debug)]
 pub struct TrafficOptions {
-    /// The service.
+    /// The VIP and port that the clients connect to.
     pub target: SocketAddr,
-    /// Long-lived connections.
+    /// The number of long-lived connections.
     pub connections: u32,
     /// Additional long-lived connections that upload full-size segments.
     pub uploads: u32,
@@ -68,7 +68,7 @@ impl TrafficOptions {
     }
 }
 
-/// Running clients and servers.
+/// The lab's running clients and servers.
 #[derive(Debug)]
 pub struct Traffic {
     ledger: Arc<Ledger>,

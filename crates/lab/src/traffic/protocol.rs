@@ -12,19 +12,19 @@
 
 use super::byte_pattern::mix;
 
-/// Bytes of a banner.
+/// The size in bytes of the banner, a lab server's first message.
 pub(super) const BANNER_BYTES: usize = 8;
-/// Bytes of a hello.
+/// The size in bytes of the hello, a lab client's first message.
 pub(super) const HELLO_BYTES: usize = 16;
-/// Bytes of a request's header.
+/// The size in bytes of the header of a lab client's request.
 pub(super) const HEADER_BYTES: usize = 20;
-/// Bytes of a reply's header.
+/// The size in bytes of the header of a lab server's reply.
 pub(super) const REPLY_BYTES: usize = 8;
 /// Bytes of a reply between two pauses.
 pub(super) const TRICKLE_BYTES: u32 = 256;
-/// The first bytes of a health check.
+/// The first bytes of an HTTP health check, by which a lab server recognizes one.
 pub(super) const HEALTH_CHECK: &[u8] = b"GET ";
-/// Longest request or reply.
+/// The maximum length of a request or reply, in bytes.
 pub(super) const MAX_LENGTH: u32 = 1 << 20;
 
 const BANNER_MAGIC: [u8; 4] = *b"PHXB";
@@ -76,7 +76,7 @@ impl Hello {
     }
 }
 
-/// The header of a request.
+/// The header of a lab client's request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Request {
     pub(super) length: u32,

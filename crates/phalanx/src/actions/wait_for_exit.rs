@@ -19,14 +19,14 @@ const AFTER_SOCKET: Duration = Duration::from_secs(1);
 pub(super) enum DaemonProcess {
     /// A pidfd, which becomes readable once all threads have exited.
     Visible(OwnedFd),
-    /// It is in another PID namespace, so only its socket can be watched.
+    /// The daemon is in another PID namespace, so only its socket can be watched.
     Hidden(PathBuf),
-    /// It is the init process of this container. Its exit kills this command, which must therefore finish first.
+    /// The daemon is this container's init process. Its exit kills this command, which must therefore finish first.
     Init,
 }
 
 impl DaemonProcess {
-    /// Finds the process while it still listens on `socket`.
+    /// Finds the daemon's process while it still listens on `socket`.
     pub(super) async fn of(socket: &Path) -> Self {
         let stream = tokio::net::UnixStream::connect(socket).await;
         let credentials = stream.and_then(|stream| stream.peer_cred()).ok();

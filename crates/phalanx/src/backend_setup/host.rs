@@ -78,7 +78,7 @@ impl Host {
         }
     }
 
-    /// The current value of the setting, for steps that replace one.
+    /// The host's current value of the setting that `step` replaces, if it replaces one.
     pub(super) fn value(&self, step: &Step) -> Option<String> {
         match *step {
             Step::Sysctl(sysctl) => Some(fs::read_to_string(sysctl_path(sysctl)).ok()?.trim().to_owned()),

@@ -34,7 +34,7 @@ pub(super) enum Outer {
     Both,
 }
 
-/// One VIP, and how its packets arrive.
+/// One VIP of a backend, and the forwarding method by which its packets arrive.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Setup {
     pub(super) vip: IpAddr,
@@ -48,11 +48,11 @@ pub(super) struct Setup {
 /// A fallback tunnel device. Its module creates it, and it decapsulates packets from any sender.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(super) enum Tunnel {
-    /// IPv4 in IPv4.
+    /// The kernel's tunnel device for IPv4 in IPv4.
     Tunl0,
-    /// IPv6 in IPv4.
+    /// The kernel's tunnel device for IPv6 in IPv4.
     Sit0,
-    /// IPv4 or IPv6 in IPv6.
+    /// The kernel's tunnel device for IPv4 or IPv6 in IPv6.
     Ip6tnl0,
 }
 
@@ -68,7 +68,7 @@ pub(super) enum Sysctl {
     LooseReversePath(Tunnel),
     /// A member's health checks of its own server come from a local address.
     AcceptLocal(Tunnel),
-    /// New devices inherit `default.disable_ipv6`.
+    /// Enables IPv6 on a tunnel device, because new devices inherit `default.disable_ipv6`.
     EnableIpv6(Tunnel),
 }
 
@@ -76,9 +76,9 @@ pub(super) enum Sysctl {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(super) enum Step {
     Sysctl(Sysctl),
-    /// `ip6tnl0` accepts both inner families.
+    /// Makes the tunnel device `ip6tnl0` accept both inner IPv4 and inner IPv6.
     Ip6tnlModeAny,
-    /// See [`PLACEHOLDER_ADDRESS`].
+    /// Gives a tunnel device a placeholder address. See [`PLACEHOLDER_ADDRESS`].
     Placeholder(Tunnel),
     Up(Tunnel),
     GuePort {
@@ -93,7 +93,7 @@ pub(super) enum Step {
 pub(super) enum Action {
     /// Runs `ip` with these space-separated arguments.
     Ip(String),
-    /// Writes a value.
+    /// Writes a value to a sysctl.
     Sysctl(Sysctl, String),
 }
 
@@ -217,7 +217,7 @@ impl Sysctl {
 }
 
 impl Step {
-    /// The action that applies the step.
+    /// The change to the host that carries out this setup step.
     pub(super) fn action(self) -> Action {
         Action::Ip(match self {
             Self::Sysctl(sysctl) => return Action::Sysctl(sysctl, sysctl.values()[0].to_owned()),

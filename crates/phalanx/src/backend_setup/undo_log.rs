@@ -19,7 +19,7 @@ const SO_NETNS_COOKIE: libc::c_int = 71;
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(super) struct Journal {
-    /// The VIPs that are set up.
+    /// The VIPs that are set up on this backend.
     pub(super) setups: Vec<Setup>,
     /// The steps that this command applied, each with the value it replaced. Steps that were already in place are absent.
     pub(super) changes: Vec<Change>,
@@ -30,7 +30,7 @@ pub(super) struct Journal {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct Change {
     pub(super) step: Step,
-    /// Empty if the step adds something instead of replacing a value.
+    /// The value that the setup step replaced. Empty if the step adds something instead.
     pub(super) previous: String,
 }
 

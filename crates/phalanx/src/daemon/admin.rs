@@ -174,7 +174,7 @@ async fn serve(
         };
         open.retain(|connection| !connection.is_finished());
         if accepted.is_err() || open.len() >= MAX_CONNECTIONS {
-            // Aborting the task closes its connection.
+            // Aborting the oldest connection's task closes that connection.
             if let Some(oldest) = open.pop_front() {
                 oldest.abort();
             }

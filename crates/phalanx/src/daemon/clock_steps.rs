@@ -9,7 +9,7 @@ const MIN_STEP: Duration = Duration::from_millis(500);
 /// The largest tolerated clock error. Beyond it, the creation times of flows on two members can no longer be ordered.
 const MAX_SKEW: Duration = Duration::from_secs(24 * 3600);
 
-/// The direction and size of a clock step.
+/// The direction and size of a jump of the wall clock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Step {
     Forward(Duration),

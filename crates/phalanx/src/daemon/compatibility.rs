@@ -16,7 +16,7 @@ const MAX_SAMPLE_GAP: Duration = Duration::from_millis(50);
 pub(super) struct CompatibilityMonitor {
     local: MemberId,
     notices: Notices,
-    /// The topics of the active notices.
+    /// The topics of the active operator warnings about incompatible peers and wrong clocks.
     active_topics: BTreeSet<String>,
     clock: WallClock,
 }

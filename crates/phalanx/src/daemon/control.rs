@@ -73,13 +73,13 @@ pub struct ControlDriver {
     pub file_config: Arc<FileConfig>,
     /// The sans-io control logic.
     pub core: Control,
-    /// Forwards packets.
+    /// The forwarder, which handles the packets.
     pub forwarder: Arc<dyn Forwarder>,
-    /// Resolves next hops.
+    /// Resolves the next hops to members and backends.
     pub next_hops: NextHopDriver,
     /// The QUIC connections to other members.
     pub peers: Peers,
-    /// Drives the membership.
+    /// Runs the gossip protocol that tracks the cluster's members.
     pub membership: MembershipDriver,
     /// The metadata that this member gossips about itself.
     pub metadata: Metadata,
@@ -95,7 +95,7 @@ pub struct ControlDriver {
     pub l2_announcer: Option<L2Announcer>,
     /// The health of the backends.
     pub health: Arc<HealthTable>,
-    /// The task's private state.
+    /// The control task's private state.
     pub state: State,
 }
 
@@ -107,11 +107,11 @@ pub struct State {
     warnings: BTreeMap<String, Instant>,
     /// Problems that the view currently shows, by notice topic, and when each began.
     view_problems: BTreeMap<String, Instant>,
-    /// The checkpoint last stored with the forwarder.
+    /// The restart checkpoint that was last stored with the forwarder's flow table.
     checkpoint: Vec<u8>,
     counters: DriverCounters,
     reach: Reachability,
-    /// Members that failed without leaving, and when they were confirmed dead.
+    /// The members that failed without leaving gracefully, each with the time at which gossip confirmed it dead.
     lost: BTreeMap<MemberId, Instant>,
     /// When each peer's refusal of records was last logged.
     peer_full_logged: HashMap<MemberId, Instant>,
@@ -129,7 +129,7 @@ pub struct State {
     leaves_at: Option<Instant>,
     /// The VIPs that no other member could advertise when this one withdrew them.
     abandoned_vips: BTreeSet<IpAddr>,
-    /// Admin clients that wait for the result of the leave.
+    /// The admin API clients that wait for the result of this member's graceful leave.
     leave_waiters: Vec<Reply>,
     exchange: OverrideSync,
 }
@@ -143,13 +143,13 @@ struct ConfigSummary {
 
 /// The channels the control task listens on.
 pub struct Inboxes {
-    /// From the membership driver.
+    /// Events from the membership driver.
     pub membership: mpsc::UnboundedReceiver<MembershipEvent>,
-    /// From peers.
+    /// Messages and connection events from other members.
     pub peers: mpsc::UnboundedReceiver<PeerEvent>,
-    /// From the health checks.
+    /// Changes in the backends' health.
     pub health: mpsc::UnboundedReceiver<HealthChange>,
-    /// From the operator.
+    /// Requests from the operator.
     pub requests: mpsc::UnboundedReceiver<Request>,
 }
 
@@ -227,7 +227,7 @@ impl ControlDriver {
         end
     }
 
-    // Membership.
+    // Handling of membership events.
 
     fn handle_membership(
         &mut self,
@@ -282,7 +282,7 @@ impl ControlDriver {
         self.core.handle_view(Instant::now(), view);
     }
 
-    // Peers.
+    // Handling of events from other members.
 
     fn handle_peer(&mut self, event: PeerEvent) {
         let now = Instant::now();
@@ -349,7 +349,7 @@ impl ControlDriver {
         }
     }
 
-    // Operator requests.
+    // Handling of operator requests.
 
     fn handle_request(&mut self, request: Request) {
         match request {

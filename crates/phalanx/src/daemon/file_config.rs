@@ -9,9 +9,9 @@ use phalanx_flow::MemberId;
 /// The configuration file's values of the settings that overrides can change.
 #[derive(Clone, Debug, PartialEq)]
 pub struct FileConfig {
-    /// The services.
+    /// The services as the configuration file defines them, without runtime overrides.
     pub services: Vec<ServiceSpec>,
-    /// The member's weight.
+    /// The member's weight in the configuration file, without runtime overrides.
     pub weight: u32,
 }
 

@@ -37,7 +37,7 @@ pub fn detach(directory: &Path) -> std::io::Result<bool> {
 /// A running forwarder.
 pub(super) struct Started {
     pub(super) forwarder: Arc<dyn Forwarder>,
-    /// The pinned state adopted from an earlier process.
+    /// The pinned XDP state adopted from an earlier daemon process.
     pub(super) adopted: Option<Adopted>,
     /// Stops the forwarder. If the argument is true, the pinned programs and maps stay in place.
     pub(super) end: Box<dyn FnOnce(bool) + Send>,

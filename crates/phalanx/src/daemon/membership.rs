@@ -55,36 +55,36 @@ const DATAGRAMS_AT_ONCE: usize = 256;
 /// A command from the control task to the membership thread.
 #[derive(Debug)]
 pub enum Command {
-    /// See [`Membership::update_metadata`].
+    /// Updates this member's gossiped metadata. See [`Membership::update_metadata`].
     Metadata(Metadata),
-    /// See [`Membership::begin_leave`].
+    /// Starts a graceful leave. See [`Membership::begin_leave`].
     BeginLeave,
-    /// See [`Membership::report_table_reserved`].
+    /// Reports that flow table memory is reserved for transferred records. See [`Membership::report_table_reserved`].
     Preallocated,
-    /// See [`Membership::report_done`].
+    /// Reports that this member has done its part of a membership change. See [`Membership::report_done`].
     Done(Digest),
-    /// See [`Membership::leave`].
+    /// Leaves the cluster. See [`Membership::leave`].
     Leave,
-    /// See [`Membership::set_keys`].
+    /// Replaces the cluster keys. See [`Membership::set_keys`].
     Keys(KeyRing),
-    /// See [`Membership::set_shared`].
+    /// Replaces the settings that all members must share. See [`Membership::set_shared`].
     SharedSettings(SharedSettings),
     /// A peer's push-pull request, and the channel for the reply.
     PushPull(Vec<u8>, oneshot::Sender<Vec<u8>>),
-    /// A peer's reply to this member's push-pull request.
+    /// A peer's reply to this member's push-pull request, which exchanges the full membership state.
     PushPullReply(Vec<u8>),
     /// The members' slots in the current plan, which echoes are addressed to.
     Slots(HashMap<MemberId, MemberSlot>),
-    /// Ends the thread.
+    /// Ends the membership thread.
     Stop,
 }
 
 /// An event from the membership thread to the control task.
 #[derive(Debug)]
 pub enum MembershipEvent {
-    /// The view has changed.
+    /// This member's view of the cluster's membership has changed.
     View(Arc<View>),
-    /// An event of the membership.
+    /// An event that the membership protocol reported.
     Event(Event),
     /// Send this request to the member, and return its reply with [`Command::PushPullReply`].
     PushPull(MemberId, Vec<u8>),
@@ -295,7 +295,7 @@ impl Worker {
     fn renew_lease(&self) {
         self.lease.heartbeat();
         if self.membership.is_resuming() {
-            // The previous process's lease stays valid until it expires.
+            // The lease of the previous daemon process stays valid until it expires.
             return;
         }
         let left = self
@@ -341,7 +341,7 @@ impl Worker {
                 Event::Refused { by, reason: Refusal::Differs(field) } => {
                     tracing::debug!(%by, field = field.name(), "join refused because a cluster-wide setting differs");
                 }
-                // `compatibility` keeps a notice for as long as the settings differ.
+                // The `compatibility` module keeps a warning active for as long as the members' shared settings differ.
                 Event::Warning(Warning::SharedDiffers { .. }) => {}
                 Event::Stalled { late } => {
                     tracing::warn!(?late, "process was paused for longer than its lease");

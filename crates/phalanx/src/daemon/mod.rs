@@ -352,7 +352,7 @@ fn membership_config(
     let now_us =
         SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_micros() as u64;
     MembershipConfig {
-        // A start that adopts no flow table is a new boot.
+        // A daemon start that adopts no flow table counts as a new boot of the member.
         boot: resumed.map_or(now_us, |resumed| resumed.boot),
         resume: resumed.is_some(),
         session: now_us,

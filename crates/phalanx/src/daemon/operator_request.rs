@@ -8,7 +8,7 @@ use phalanx_flow::member::Liveness;
 use phalanx_flow::{FlowKey, MemberId};
 use tokio::sync::oneshot;
 
-/// The channel for the result of an action.
+/// The channel for the result of an operator's action, such as a drain.
 pub(super) type Reply = oneshot::Sender<Result<Done, Refusal>>;
 
 /// A request from the operator.
@@ -22,7 +22,7 @@ pub enum Request {
     Leave,
     /// Perform an admin action and reply with its result.
     Act(Action, Reply),
-    /// Look a flow up in the row and backend tables.
+    /// Look up a flow's owner, backups and hashed backend, for `phalanx explain`.
     Explain(FlowKey, oneshot::Sender<FlowFacts>),
 }
 

@@ -6,7 +6,7 @@ use phalanx_control::overrides::{WireOverride, WireOverrides};
 use phalanx_control::reset_agreement::ServiceBackend;
 use phalanx_forwarder::ServiceKey;
 
-/// A request sent with `Peers::request`.
+/// A request to another member, sent with `Peers::request`.
 #[derive(Debug, serde::Serialize, serde::Deserialize)]
 pub(super) enum PeerRequest {
     /// A membership push-pull exchange. It carries the sender's full state, and the reply carries the receiver's.
@@ -39,16 +39,16 @@ pub(super) fn with_identities(records: Vec<WireOverride>, rest: &[u8]) -> WireOv
     WireOverrides { records, identities: postcard::from_bytes(rest).unwrap_or_default() }
 }
 
-/// A holder's reply to [`PeerRequest::Flow`].
+/// The reply of a flow's owner or backup to [`PeerRequest::Flow`].
 #[derive(Clone, Debug, serde::Serialize, serde::Deserialize)]
 pub(super) struct HeldFlow {
     /// The flow's backend.
     pub backend: std::net::IpAddr,
-    /// [`phalanx_flow::FlowState`] by number.
+    /// The flow's [`phalanx_flow::FlowState`], as a number.
     pub state: u8,
     /// No member had a record, so the backend was picked by hash in mid-flow.
     pub recovered: bool,
-    /// The record is replicated: the backup has acknowledged it.
+    /// The flow record is replicated: the backup has acknowledged it.
     pub protected: bool,
     /// The flow's idle time in milliseconds.
     pub idle_ms: u32,

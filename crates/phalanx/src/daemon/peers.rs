@@ -33,7 +33,7 @@ use certificates::{client_config, peer_fingerprint, server_config};
 /// The size limit of a request or reply. A longer one is a fault or an attack, and the stream is reset.
 const MAX_FRAME_BYTES: usize = 4 << 20;
 
-/// The initial and the maximum redial backoff.
+/// The initial and the maximum delay before reconnecting to a peer.
 const REDIAL_MIN: Duration = Duration::from_millis(50);
 const REDIAL_MAX: Duration = Duration::from_secs(1);
 
@@ -54,7 +54,7 @@ const MTU_DISCOVERY_TIME: Duration = Duration::from_secs(10);
 /// long (quinn's `black_hole_cooldown`). Until then its MTU says nothing about the path.
 const BLACK_HOLE_COOLDOWN: Duration = Duration::from_secs(60);
 
-/// The timeout of a whole request, including its reply.
+/// The timeout of a whole request to another member, including its reply.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The flow control limits of a connection whose certificate is not recognized yet. Any host can open one, so they
@@ -74,9 +74,9 @@ const PEERS_STREAMS: u32 = 64;
 pub struct Peer {
     /// The member's ID.
     pub id: MemberId,
-    /// The address of its QUIC endpoint.
+    /// The address of the peer's QUIC endpoint.
     pub address: SocketAddr,
-    /// Its certificate's fingerprint.
+    /// The fingerprint of the peer's TLS certificate.
     pub fingerprint: Fingerprint,
 }
 
@@ -91,7 +91,7 @@ pub enum PeerEvent {
     Frame(MemberId, Link, Vec<u8>),
     /// A request from the peer. Dropping `reply` resets the stream.
     Request {
-        /// The sender.
+        /// The member that sent the request.
         from: MemberId,
         /// The encoded request.
         body: Vec<u8>,
@@ -103,7 +103,7 @@ pub enum PeerEvent {
 /// The number of a connection, unique within the process.
 pub type Link = u64;
 
-/// The first byte of a stream gives its type.
+/// The first byte of a QUIC stream gives the stream's type.
 const FRAMES: u8 = b'F';
 const REQUEST: u8 = b'R';
 
@@ -301,7 +301,7 @@ async fn connect(
     Ok((connection, send, receive))
 }
 
-/// Runs one link until its connection ends.
+/// Runs the link to one peer until its QUIC connection ends.
 async fn run_link(
     shared: &Inner,
     peer: MemberId,
@@ -393,7 +393,7 @@ async fn serve(
     let fingerprint = peer_fingerprint(&connection)?;
     let known = || lock(&shared.by_fingerprint).get(&fingerprint).copied();
     let mut from = known();
-    // A joining member may dial before gossip has delivered its fingerprint.
+    // A joining member may connect before gossip has delivered its certificate's fingerprint.
     for _ in 0..20 {
         if from.is_some() {
             break;

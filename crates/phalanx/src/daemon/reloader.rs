@@ -26,7 +26,7 @@ impl Reloader {
         Arc::new(Self { running, requests, turn: Mutex::default(), latest: ArcSwapOption::empty() })
     }
 
-    /// The result of the latest reload.
+    /// The result of the latest configuration reload.
     pub(super) fn latest(&self) -> Option<Reload> {
         self.latest.load().as_deref().cloned()
     }

@@ -11,11 +11,11 @@ use phalanx_config::{Config, OwnerSite};
 /// The format version of [`Checkpoint`]. Tables with another version are not resumed.
 const VERSION: u8 = 1;
 
-/// The state adopted from a pinned forwarder.
+/// The state adopted from an XDP forwarder that kept running while the daemon restarted.
 pub(super) struct Adopted {
-    /// The encoded checkpoint of the process that pinned it.
+    /// The encoded checkpoint of the daemon process that pinned the flow table.
     pub(super) checkpoint: Vec<u8>,
-    /// The backends that its flows may refer to.
+    /// The backends that the adopted flow records may refer to.
     pub(super) backends: Vec<BackendId>,
 }
 
@@ -32,7 +32,7 @@ struct Checkpoint {
 /// A start that resumes with the tables of an earlier process.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Resumed {
-    /// The boot that the tables belong to.
+    /// The boot of the member that the adopted flow tables belong to.
     pub(super) boot: u64,
     /// The tables rank no other member, so there is none to wait for.
     pub(super) alone: bool,

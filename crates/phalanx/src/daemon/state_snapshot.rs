@@ -19,20 +19,20 @@ use phalanx_status::{Lease, Notices, Readiness};
 
 use super::file_config::FileConfig;
 
-/// The counters that the drivers maintain.
+/// The counters that the daemon's tasks and threads maintain for the admin API.
 #[derive(Clone, Debug, Default)]
 pub struct DriverCounters {
     /// The gossip counters.
     pub membership: phalanx_membership::Counters,
-    /// Echoes lost, by peer.
+    /// The number of hand-off echoes (probes of the packet path between members) that were lost, by peer.
     pub echoes_lost: BTreeMap<MemberId, u64>,
-    /// Successful reloads.
+    /// The number of successful configuration reloads.
     pub reloads: u64,
-    /// Reloads that were refused.
+    /// The number of configuration reloads that were refused.
     pub reloads_refused: u64,
     /// Transfer tables that were fully acknowledged.
     pub transfers_done: u64,
-    /// Transfer tables that were abandoned because their receiver was gone.
+    /// The number of flow record transfers that were abandoned because the receiving member was gone.
     pub transfers_given_up: u64,
     /// Flows found by a scan, after events were lost or a restart.
     pub found_by_scan: u64,
@@ -46,7 +46,7 @@ pub struct Status {
     pub at: Instant,
     /// The membership view.
     pub view: Arc<View>,
-    /// Recent warnings.
+    /// The member's recent warnings for the operator.
     pub warnings: Vec<String>,
     /// The services, with overrides applied.
     pub services: Arc<Vec<ServiceSpec>>,
@@ -58,23 +58,23 @@ pub struct Status {
     pub health: Arc<HealthTable>,
     /// The members and backends that have no next hop.
     pub unresolved: Vec<IpAddr>,
-    /// The current row table.
+    /// The current row table, which gives the owner and backups of each hash bucket of flows.
     pub table: Arc<TableRanking>,
-    /// Flows whose backup has not acknowledged them.
+    /// The number of flows whose records their backup has not acknowledged.
     pub unprotected: u64,
     /// Whether some of the unacknowledged flows are no longer new.
     pub lacks_backups: bool,
-    /// The counters of record repair between holders.
+    /// The counters of flow record repair between owners and backups.
     pub repair: phalanx_control::RepairCounters,
     /// The replication counters.
     pub replication: phalanx_replication::Counters,
     /// Records waiting to be sent or acknowledged.
     pub replication_pending: u64,
-    /// Transfer tables under way.
+    /// The progress of the flow record transfers to other members that are under way.
     pub transfers: Vec<TransferProgress>,
-    /// The number of view changes since the start.
+    /// The number of membership view changes since the daemon started.
     pub view_changes: u64,
-    /// The drivers' counters.
+    /// The counters of the daemon's tasks and threads.
     pub counters: DriverCounters,
     /// Members that failed without leaving and have not returned, each with its address and the time of its failure.
     pub lost: Vec<(MemberId, Option<IpAddr>, Instant)>,

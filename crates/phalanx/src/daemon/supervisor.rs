@@ -46,12 +46,12 @@ pub(super) fn spawn(readiness: Arc<Readiness>) {
     });
 }
 
-/// The state last sent to the supervisor.
+/// The state last sent to the service manager, such as systemd.
 #[derive(Debug)]
 struct Notifier {
     /// When startup is reported as complete even if the member is not ready.
     startup_deadline: Instant,
-    /// `READY=1` has been sent.
+    /// `READY=1` has been sent to the service manager.
     ready: bool,
     stopping: bool,
     status: String,

@@ -18,7 +18,7 @@ pub(super) fn is_journal(stream: impl AsFd) -> bool {
     own.is_ok_and(|own| named == format!("{}:{}", own.dev(), own.ino()))
 }
 
-/// Writes lines for the journal.
+/// Formats log lines for the systemd journal.
 pub(super) struct JournalFormat(Format<Full, ()>);
 
 impl Default for JournalFormat {

@@ -1,4 +1,4 @@
-//! Commands, flags, environment variables and exit codes.
+//! Tests that the commands, flags, environment variables and exit codes of earlier releases still work.
 
 use std::net::SocketAddr;
 use std::process::Command;
@@ -10,7 +10,7 @@ use socket2::{Domain, Socket, Type};
 use super::configuration::directory;
 use super::inventory::{assert_kept, columns, ensure};
 
-/// Entries are command lines. They are parsed, but not run.
+/// The releases' inventories list command lines, which this test parses but does not run.
 #[test]
 fn released_commands_and_flags_are_accepted() {
     assert_kept("commands", &["no-such-command", "run --no-such-flag", "decap --kind other"], |entry| {
@@ -25,7 +25,7 @@ fn released_commands_and_flags_are_accepted() {
     });
 }
 
-/// Entries are `COMMAND FLAG default VALUE` or `COMMAND FLAG env VARIABLE`.
+/// The releases' inventories list `COMMAND FLAG default VALUE` or `COMMAND FLAG env VARIABLE`.
 #[test]
 fn released_flags_keep_their_defaults_and_environment_variables() {
     let cli = Cli::command();

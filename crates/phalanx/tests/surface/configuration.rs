@@ -1,4 +1,4 @@
-//! The configuration file's fields, values and defaults.
+//! Tests that the configuration fields, values and defaults of earlier releases still work.
 
 use phalanx_config::Config;
 use serde_json::Value;

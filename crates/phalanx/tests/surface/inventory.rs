@@ -27,7 +27,7 @@ pub(crate) fn entries(kind: &str) -> Vec<(String, String)> {
     releases.sort_by_key(std::fs::DirEntry::file_name);
     let mut entries = Vec::new();
     for release in releases {
-        // A release that added nothing of this kind has no file.
+        // A release that added nothing to this part of the public interface has no inventory file for it.
         let text = std::fs::read_to_string(release.path().join(format!("{kind}.txt"))).unwrap_or_default();
         let lines = text.lines().filter(|line| !line.is_empty() && !line.starts_with('#'));
         entries.extend(lines.map(|line| (release.file_name().display().to_string(), line.to_owned())));
@@ -51,7 +51,7 @@ pub(crate) fn assert_kept(kind: &str, controls: &[&str], mut check: impl FnMut(&
     }
 }
 
-/// Splits an entry at its first `N - 1` spaces. Missing columns are empty.
+/// Splits a line of a release's interface inventory at its first `N - 1` spaces. Missing columns are empty.
 pub(crate) fn columns<const N: usize>(entry: &str) -> [&str; N] {
     let mut columns = entry.splitn(N, ' ');
     std::array::from_fn(|_| columns.next().unwrap_or_default())
@@ -147,16 +147,16 @@ pub(crate) fn check_metric(exposition: &str, entry: &str) -> Checked {
 
 /// A log event: `LEVEL FIELD:TYPE,... live|source MESSAGE`. The cluster test provokes the `live` ones.
 pub(crate) struct LogEvent<'a> {
-    /// The level in the release.
+    /// The log event's level in the release.
     level: &'a str,
-    /// The names and JSON types of its fields.
+    /// The names and JSON types of the log event's fields.
     pub(crate) fields: Vec<(&'a str, &'a str)>,
     /// Today's message. It only locates the event, so it is updated when the message is reworded.
     pub(crate) message: &'a str,
 }
 
 impl<'a> LogEvent<'a> {
-    /// The levels, most severe first.
+    /// The log levels, most severe first.
     pub(crate) const LEVELS: [&'static str; 5] = ["error", "warn", "info", "debug", "trace"];
 
     pub(crate) fn parse(entry: &'a str) -> Self {

@@ -29,7 +29,7 @@ fn fields_are_found_in_every_form_of_call() {
 /// A call of a `tracing` macro.
 struct Call<'a> {
     level: &'static str,
-    /// The arguments before the message.
+    /// The log macro's arguments before the message: the event's fields.
     fields: Vec<&'a str>,
     message: String,
 }

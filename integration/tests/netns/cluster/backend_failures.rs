@@ -1,4 +1,4 @@
-//! Backends that fail their health checks.
+//! Tests a cluster whose backends fail their health checks.
 
 use phalanx::lab::{Action, LabOptions, Report};
 use phalanx_integration::{at, run, site};

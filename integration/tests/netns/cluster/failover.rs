@@ -6,7 +6,7 @@ use phalanx::lab::{Action, LabOptions, Topology};
 use phalanx_flow::Method;
 use phalanx_integration::{at, deviating, lossless_with_a_third_deviating, lossy, site, without_replication};
 
-/// The lab's default load.
+/// The lab's default number of long-lived connections.
 const CONNECTIONS: u32 = 2000;
 /// A lighter load, for tests in which the number of connections does not matter.
 const FEWER: u32 = 600;

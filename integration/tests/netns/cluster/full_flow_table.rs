@@ -1,4 +1,4 @@
-//! Full flow tables.
+//! Tests a cluster whose flow tables are full.
 
 use std::time::Duration;
 
@@ -16,7 +16,7 @@ fn full_flow_table_falls_back_to_hashed_backend_and_is_counted() {
         ..site(CONNECTIONS, &[at(1.0, Action::Kill(2))])
     });
     assert!(full.table_full > 0, "the table was never full: {full}");
-    // Negative control: nothing is counted if the table has room.
+    // Negative control: no flow is counted as unrecorded if the flow table has room.
     let roomy = lossless(LabOptions { duration: None, ..site(CONNECTIONS, &[]) });
     assert_eq!(roomy.table_full, 0);
 }
@@ -38,6 +38,6 @@ fn full_flow_table_evicts_no_established_flow() {
     let share = full.deviating_share_at_end.expect("a share");
     assert!(full.broken > 0, "connections beyond the table that deviate break");
     assert!(share > 0.1, "those in the table deviate and live: {full}");
-    // Control: nothing breaks if the table has room for all flows.
+    // Negative control: no connection breaks if the flow table has room for all flows.
     lossless(few_requests(""));
 }

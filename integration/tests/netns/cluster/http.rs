@@ -13,7 +13,7 @@ use phalanx::lab::{Action, Lab, LabOptions};
 use phalanx_integration::{at, site};
 use serde_json::Value;
 
-/// Bytes of the file that wrk fetches: more than one window.
+/// The size of the file that wrk fetches: more than one TCP window.
 const SMALL_BYTES: usize = 40_000;
 /// The size of the slow download, which exceeds all buffers on the path.
 const LARGE_BYTES: usize = 24 << 20;
@@ -53,7 +53,7 @@ struct Process(Child);
 
 impl Drop for Process {
     fn drop(&mut self) {
-        // This fails only if the process has already exited.
+        // Killing fails only if the process has already exited.
         let _ = self.0.kill();
         let _ = self.0.wait();
     }

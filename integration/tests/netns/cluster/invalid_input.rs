@@ -102,7 +102,7 @@ fn missing_raw_socket_permission_is_reported_with_exit_status_2() {
     let directory = directory();
     let run = |prepare: fn(&mut Command)| {
         start(directory.path(), GOOD, &["run", "--config"], |command| {
-            // Only its owner may read the key.
+            // Only the key file's owner may read it.
             let key = directory.path().join("cluster.key");
             chown(&key, Some(NOBODY), Some(NOBODY)).expect("chown");
             std::fs::set_permissions(&key, PermissionsExt::from_mode(0o600)).expect("chmod");

@@ -1,4 +1,4 @@
-//! Members with incompatible keys, IDs or services.
+//! Tests members with incompatible keys, IDs or services.
 
 use std::time::Duration;
 
@@ -62,7 +62,7 @@ fn members_with_different_keys_name_each_other_in_a_warning() {
     assert_eq!(lab.problems(), [""; 0]);
 }
 
-/// There is no third member that could report the conflict.
+/// A duplicate member ID is refused even when there is no third member that could report the conflict.
 #[test]
 fn duplicate_id_is_refused_by_the_member_that_has_it() {
     let (mut lab, keep) = cluster(1);

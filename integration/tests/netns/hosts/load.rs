@@ -1,4 +1,4 @@
-//! Full flow tables and packet floods.
+//! Tests members under load: full flow tables and packet floods.
 
 use std::fs;
 use std::io::{Read as _, Write as _};

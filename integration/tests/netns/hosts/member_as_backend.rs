@@ -14,7 +14,7 @@ use phalanx_netlink::Address;
 const CONNECTIONS: usize = 40;
 /// A generous timeout, because the machine may be busy.
 const TIMEOUT: Duration = Duration::from_secs(20);
-/// Larger than one frame merged by GRO.
+/// The upload's size in bytes: larger than one frame merged by GRO.
 const UPLOAD: usize = 200_000;
 
 /// Reads each connection to EOF, and replies with the server's number and the received data.

@@ -248,7 +248,7 @@ fn exported_metrics_match_the_manual() {
     let difference: Vec<_> = documented.symmetric_difference(&sent).collect();
     assert!(difference.is_empty(), "metrics that are only documented or only exported: {difference:?}");
 
-    // Operators watch this gauge while draining a backend.
+    // Operators watch the gauge of flows per backend while they drain a backend.
     let flows = |lab: &Lab| -> f64 {
         let of = |number: usize| {
             let (_, text) = metrics::get(&lab.world().members[number].netns, "/metrics").expect("metrics");

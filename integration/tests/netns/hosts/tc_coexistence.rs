@@ -69,7 +69,7 @@ fn third_party_accept_programs_cause_no_duplicates() {
 
 /// Permanently drops the capabilities that tcx needs from the calling thread.
 fn drop_bpf_capabilities() {
-    /// include/uapi/linux/capability.h
+    /// The capability numbers are from include/uapi/linux/capability.h.
     const SYS_ADMIN: u32 = 21;
     const BPF: u32 = 39;
     // _LINUX_CAPABILITY_VERSION_3, and 0 for the calling thread. The data is two records of effective, permitted and

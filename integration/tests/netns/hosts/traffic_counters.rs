@@ -11,7 +11,7 @@ use serde_json::Value;
 
 /// The port of a second service, which has the same backends.
 const OTHER: u16 = 443;
-/// Headers of IPv4 and UDP.
+/// The size in bytes of the IPv4 and UDP headers.
 const HEADERS: u64 = 20 + 8;
 
 /// The pause between sockets. The test interfaces queue only 256 frames and drop the rest.

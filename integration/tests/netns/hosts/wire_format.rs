@@ -32,11 +32,11 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 const MTU: u32 = 2_000;
 /// Time to live of outer packets (RFC 1700).
 const OUTER_TTL: u8 = 64;
-/// Dynamic ports (RFC 6335 §6).
+/// The start of the dynamic port range (RFC 6335 §6).
 const FIRST_SOURCE_PORT: u16 = 49_152;
 const ETHERNET: usize = 14;
 const UDP: usize = 8;
-/// Geneve's own header, before its options (RFC 8926 §3.1).
+/// The size of Geneve's own header, before its options (RFC 8926 §3.1).
 const GENEVE: usize = 8;
 
 /// The expected encapsulation of the client's packet.
@@ -46,7 +46,7 @@ enum Encapsulation {
     Plain,
     /// IP-in-IP.
     InIp,
-    /// UDP to this port.
+    /// The client's packet is encapsulated in UDP to this port.
     InUdp(u16),
     /// A hand-off to another member, in Geneve over UDP to this port.
     HandedOff(u16),
@@ -205,7 +205,7 @@ fn is_unchecked(at: usize, captured: &[u8], expected: Expected) -> bool {
     let udp = ETHERNET + if is_v6 { 40 } else { 20 };
     let geneve = udp + UDP;
     match expected.encapsulation {
-        // Traffic class and flow label.
+        // These bytes hold the IPv6 traffic class and flow label.
         _ if is_v6 && (ETHERNET..ETHERNET + 4).contains(&at) => true,
         Encapsulation::InUdp(_) | Encapsulation::HandedOff(_) if (udp..udp + 2).contains(&at) => true,
         Encapsulation::HandedOff(_) => {
@@ -216,7 +216,7 @@ fn is_unchecked(at: usize, captured: &[u8], expected: Expected) -> bool {
     }
 }
 
-/// The validator's end of the veth pair.
+/// The end of the veth pair on which the test captures the forwarder's output.
 struct Capture {
     sender: Box<dyn DataLinkSender>,
     receiver: Box<dyn DataLinkReceiver>,

@@ -32,19 +32,19 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 /// Payload of a full segment of 1,500 bytes.
 const SEGMENT: u64 = 1448;
 
-/// The parameters of a transfer.
+/// The parameters of a bulk TCP transfer.
 #[derive(Clone, Copy, Debug)]
 struct TransferOptions {
     method: Method,
     /// The backend's address.
     backend: &'static str,
-    /// Packets enter at a member that hands them off.
+    /// Packets enter at a member that is not the flow's owner, and are handed off to the owner.
     handed_off: bool,
     /// The client's interface has segmentation and checksum offloads enabled.
     offloads: bool,
 }
 
-/// A host on the segment.
+/// A host on the test's Ethernet segment.
 struct Host {
     netns: Netns,
     index: u32,
@@ -127,7 +127,7 @@ fn start(
 fn pattern(length: usize, seed: u32) -> Vec<u8> {
     let mut state = seed;
     let next = || {
-        // Xorshift (Marsaglia 2003).
+        // The xorshift random number generator (Marsaglia 2003).
         state ^= state << 13;
         state ^= state >> 17;
         state ^= state << 5;

@@ -171,10 +171,10 @@ fn missing_capabilities_are_named() {
         };
         wire.host().enter(start).expect("enter")
     };
-    /// include/uapi/linux/capability.h
+    /// The capability numbers are from include/uapi/linux/capability.h.
     const CAP_NET_ADMIN: u32 = 12;
     const CAP_NET_RAW: u32 = 13;
-    /// The kernel accepts this in place of `CAP_NET_ADMIN` for attaching programs.
+    /// The kernel accepts `CAP_SYS_ADMIN` in place of `CAP_NET_ADMIN` for attaching programs.
     const CAP_SYS_ADMIN: u32 = 21;
     for capabilities in [1 << CAP_NET_RAW, 1 << CAP_NET_ADMIN | 1 << CAP_SYS_ADMIN] {
         let message = refused(capabilities).expect("the start is refused");

@@ -19,7 +19,7 @@ use tempfile::TempDir;
 /// The number of members, and of backends.
 pub(crate) const COUNT: u32 = 2;
 
-/// Connections that stay open.
+/// The number of connections that stay open during the test.
 const CONNECTIONS: u32 = 50;
 
 /// Members and backends with continuous traffic.
@@ -93,7 +93,7 @@ impl Site {
         self.members[member as usize - 1].socket()
     }
 
-    /// Kills a member and removes it from the route.
+    /// Kills a member and removes it from the router's route to the VIP.
     pub(crate) fn kill(&mut self, member: u32) {
         self.members[member as usize - 1].kill().expect("SIGKILL");
         self.router.withdraw(member);

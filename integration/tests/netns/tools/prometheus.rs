@@ -81,7 +81,7 @@ fn queries() -> Vec<String> {
     expressions.map(|expression| expression.replace("$__rate_interval", "10s")).collect()
 }
 
-/// The names of metrics in a text.
+/// Extracts the names of the metrics that a text mentions.
 fn metrics(text: &str) -> impl Iterator<Item = &str> {
     text.split(|letter: char| !letter.is_ascii_alphanumeric() && letter != '_')
         .filter(|word| word.starts_with("phalanx_"))
@@ -100,7 +100,7 @@ fn dashboard_has_data_and_faults_raise_their_alerts() {
 
     let queries = queries();
     assert!(queries.len() >= 9, "{queries:?}");
-    // A rate needs two scrapes.
+    // Prometheus needs two scrapes to compute a rate.
     until("the dashboard has data", || queries.iter().all(|expression| query(&site, expression).is_ok()));
     for name in metrics(ALERTS) {
         query(&site, name).expect("a metric that an alert is about");

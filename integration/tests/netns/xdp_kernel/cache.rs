@@ -61,7 +61,7 @@ fn full_cache_evicts_its_oldest_entries_and_no_flows() {
     assert_eq!(run(cached.end - 1), (XDP_TX, Some(Outcome::CacheHit)));
     assert_ne!(run(cached.start).1, Some(Outcome::CacheHit), "the oldest");
 
-    // Almost all remaining entries are among the most recent ones.
+    // Almost all entries that remain in the flow cache are among the most recently added.
     let left: HashSet<_> = site.forwarder.flush_cache().into_iter().map(|record| record.key).collect();
     let last = (cached.end - CACHED..cached.end).filter(|number| left.contains(&key(*number))).count();
     assert!(last as u64 >= least, "{last} of {} entries are of the last {CACHED}", left.len());

@@ -104,7 +104,7 @@ const NEVER: Duration = Duration::from_millis(200);
 #[test]
 fn several_interfaces_are_attached_adopted_and_detached() {
     let keep = open_directory();
-    // The mount is private to this thread.
+    // The BPF file system's mount is private to this thread.
     let file_system = Pins::mount(keep.path()).expect("a BPF file system");
     let pins = file_system.of(1);
     let netns = Netns::new("host").expect("a namespace");

@@ -150,7 +150,7 @@ impl Site {
         self.process(numbers.map(syn));
     }
 
-    /// Installs a plan in which every SYN generates an event.
+    /// Installs a forwarding plan in which every SYN generates an event for the daemon.
     fn enable_syn_events(&self) {
         self.forwarder.install(World { replicate_syn: true, ..World::default() }.plan()).expect("a plan");
     }
@@ -249,7 +249,7 @@ fn only_evicted_half_open_flows_count_as_evicted() {
 
 #[test]
 fn full_half_open_set_evicts_its_oldest_flow() {
-    // One set of eight.
+    // The half-open table gets a single set of eight entries.
     let site = start(TableLimits { flows: 1024, half_open: 8, cached: 1024 });
     site.forwarder.set_next_hops(World::default().next_hops(site.interface));
     let evicted = || site.forwarder.counters().half_open_evicted;
@@ -257,7 +257,7 @@ fn full_half_open_set_evicts_its_oldest_flow() {
     assert_eq!((site.known(0..8).len(), evicted()), (8, 0));
     site.open(8..10);
     assert_eq!((site.known(0..10), evicted()), ((2..10).collect(), 2), "the oldest two");
-    // Establishing one flow and removing another frees two slots.
+    // Establishing one flow and removing another frees two slots in the half-open table.
     site.process(std::iter::once(ack(5)));
     assert!(site.forwarder.remove(&key(7), 0, Duration::ZERO));
     let counters = site.forwarder.counters();
@@ -363,7 +363,7 @@ fn concurrent_reader_sees_no_torn_record() {
 #[test]
 fn half_open_flows_survive_a_daemon_restart() {
     let keep = open_directory();
-    // The mount is private to this thread.
+    // The BPF file system's mount is private to this thread.
     let file_system = Pins::mount(keep.path()).expect("a BPF file system");
     let pins = file_system.of(1);
     let limits = TableLimits { flows: 1024, half_open: 1024, cached: 1024 };
@@ -443,7 +443,7 @@ fn frame_for_another_mac_is_passed_and_counted() {
 #[test]
 fn full_ring_counts_lost_events_and_a_scan_finds_every_flow() {
     const FLOWS: u32 = 60_000;
-    // With a smaller table, some sets would overflow.
+    // With a smaller half-open table, some of its sets would overflow.
     let site = start(TableLimits { flows: 1024, half_open: 1 << 19, ..TableLimits::default() });
     site.enable_syn_events();
     site.forwarder.set_next_hops(World::default().next_hops(site.interface));

@@ -19,7 +19,7 @@ const BACKLOG: i32 = 64;
 #[derive(Debug)]
 pub(super) struct SocketFile {
     path: PathBuf,
-    /// Device and inode.
+    /// The device and inode numbers of the socket file.
     inode: (u64, u64),
 }
 

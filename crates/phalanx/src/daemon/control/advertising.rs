@@ -16,7 +16,7 @@ impl ControlDriver {
         self.fetch_offers();
     }
 
-    /// Fetches the offers that peers have changed.
+    /// Fetches the list of advertisable VIPs from each peer whose list has changed.
     pub(super) fn fetch_offers(&self) {
         for fetch in self.shared.advertiser.poll_fetches() {
             let (peers, advertiser) = (self.peers.clone(), Arc::clone(&self.shared.advertiser));
@@ -28,7 +28,7 @@ impl ControlDriver {
         }
     }
 
-    /// Gossips at once if this member's offer has changed.
+    /// Gossips at once if the list of VIPs that this member can advertise has changed.
     pub(super) fn publish_offer(&mut self) {
         let current = self.shared.advertiser.current();
         let offer = current.offer();

@@ -58,7 +58,7 @@ fn prefer_local(site: &str, service: &ServiceSpec, weights: &mut [u32]) {
     }
 }
 
-/// Converts the configured services to the core's representation.
+/// Converts the configured services to the representation that `phalanx_control` uses.
 pub fn services(config: &Config) -> Vec<Service> {
     let service = |service: &ServiceSpec| Service {
         address: service.address,
@@ -138,7 +138,7 @@ impl ControlDriver {
         usable_of(&self.config, service, site, &self.health)
     }
 
-    /// See [`phalanx_control::Control::set_usable_by_site`].
+    /// The usable backends for each site. See [`phalanx_control::Control::set_usable_by_site`].
     fn usable_elsewhere(&self) -> Vec<Vec<Vec<RankedBackend>>> {
         let Config { cluster, services, .. } = &self.config;
         if !services.iter().any(|service| prefers_site(&self.config, service)) {
@@ -202,7 +202,7 @@ impl ControlDriver {
         {
             let healthy_backends = self.health.healthy_backends(*key);
             if open.contains_key(key) {
-                // The service was renamed, and gets its notice again below.
+                // The service was renamed. Its warning is raised again below, under the new name.
                 let _ = notices.resolve(&topic(service), &format!("service {service} was renamed"));
             } else if healthy_backends == 0 {
                 // The service or its health check was removed, or its backends were drained.

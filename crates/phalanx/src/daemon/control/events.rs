@@ -20,7 +20,7 @@ use phalanx_status::{Severity, notice};
 /// How long a dead member stays listed if it does not return.
 const LOST_KEPT: Duration = Duration::from_secs(24 * 3600);
 
-/// The notice topic for a plan that the forwarder refused.
+/// The topic of the operator warning that the forwarder refused a forwarding plan.
 const REFUSED_PLAN: &str = "forwarding tables";
 
 /// The minimum interval between log events about one peer's full table, which refuses records in every batch.
@@ -250,7 +250,7 @@ impl ControlDriver {
             ControlEvent::Resynchronised(peer, records) => {
                 tracing::warn!(%peer, records, "replication queue overflowed; resynchronizing peer");
             }
-            // A restart adopted a table whose flows were all replicated.
+            // A restart adopted a flow table whose flows were all replicated, so there is nothing to report.
             ControlEvent::EventsLost(0) => {}
             ControlEvent::EventsLost(flows) => {
                 self.state.counters.found_by_scan += flows as u64;
@@ -293,7 +293,7 @@ impl ControlDriver {
                     tracing::warn!(%peer, refused, "peer refused flow records; those flows have no backup");
                 }
             }
-            // `Resynchronised` reports an overflow, and the core handles digests itself.
+            // `Resynchronised` already reports a replication overflow, and `phalanx_control` handles digests itself.
             ReplicationEvent::Overflow { .. }
             | ReplicationEvent::Digests { .. }
             | ReplicationEvent::Time(_)

@@ -9,7 +9,7 @@ use phalanx_membership::{MemberView, View};
 use phalanx_config::{BackendSpec, ServiceSpec, shown};
 use phalanx_control::overrides::{Overrides, Subject};
 
-/// The most names listed in one message. The table of services shows the rest.
+/// The maximum number of backend or member names in one message. The table of services shows all of them.
 const LISTED: usize = 12;
 
 /// Formats names as `a, b and c`, and truncates a long list.
@@ -109,7 +109,7 @@ mod tests {
     use super::*;
     use phalanx_config::fixtures::small;
 
-    /// `web` with two backends and `dns` with one of them.
+    /// Two test services: `web` with two backends, and `dns` with one of those backends.
     fn services() -> Vec<ServiceSpec> {
         let mut web = small("").services.remove(0);
         let other = BackendSpec { address: [10, 0, 2, 22].into(), ..web.backends[0].clone() };

@@ -28,17 +28,17 @@ use phalanx_control::overrides::{
 /// The interval of the periodic exchange, which goes to one peer at a time.
 const EXCHANGE_EVERY: Duration = Duration::from_secs(5);
 
-/// The result of an exchange with one member.
+/// The result of exchanging runtime overrides (drains and weights) with one member.
 enum SyncResult {
     /// The member has our overrides, and replied with its own.
     Synced(WireOverrides),
     /// The member's version does not support overrides.
     Unsupported,
-    /// The member sent no valid reply.
+    /// The member sent no valid reply to the exchange of overrides.
     NoReply,
 }
 
-/// The overrides, and the state of their synchronization.
+/// The runtime overrides (drains and weights), and the state of their synchronization with other members.
 pub(super) struct OverrideSync {
     pub(super) overrides: Arc<Overrides>,
     /// Members whose version does not support overrides.
@@ -51,7 +51,7 @@ pub(super) struct OverrideSync {
     pub(super) inbox: mpsc::UnboundedReceiver<SyncResults>,
 }
 
-/// The results of one exchange, by member.
+/// The results of one exchange of runtime overrides (drains and weights), by member.
 pub(super) struct SyncResults(Vec<(MemberId, SyncResult)>);
 
 impl Default for OverrideSync {
@@ -84,7 +84,7 @@ impl ControlDriver {
         self.state.exchange.overrides.service_name(service)
     }
 
-    /// Formats a subject for messages.
+    /// Formats the backend or member that an override applies to, for messages.
     pub(super) fn describe(&self, subject: &Subject) -> String {
         self.state.exchange.overrides.describe(subject)
     }
@@ -271,7 +271,7 @@ impl ControlDriver {
         addresses.map(|address| BackendId::new(address, service.method, service.gue_port)).collect()
     }
 
-    /// Logs the override that now applies to `subject`, and its author.
+    /// Logs the runtime override that now applies to a backend or member, and who set it.
     fn report_override(&self, now: Instant, subject: &Subject) {
         let name = self.describe(subject);
         let (service, backend, member) = log_fields(&self.state.exchange.overrides, subject);

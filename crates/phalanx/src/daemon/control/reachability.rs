@@ -24,16 +24,16 @@ const UNREACHABLE_GRACE: Duration = Duration::from_secs(1);
 /// The number of members queried per round, in rotation, so that the cost does not grow with the cluster.
 const QUERY_FANOUT: usize = 8;
 
-/// The interval between queries while this member cannot serve something.
+/// The interval between queries to peers while this member cannot reach some service's backends.
 const QUERY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The notice topic for a demotion.
+/// The topic of the warning that this member has demoted itself because it cannot reach backends.
 const TOPIC: &str = "backend reachability";
 
-/// The replies to one query, by member.
+/// Each member's reply to one query about the services whose backends it reaches.
 type Replies = Vec<(MemberId, PeerReply)>;
 
-/// The control task's state for self-demotion.
+/// The state for deciding whether this member demotes itself because a peer reaches more backends.
 #[derive(Default)]
 pub(super) struct Reachability {
     demotion: DemotionState,

@@ -14,7 +14,7 @@ use phalanx_advertise::Advertisements;
 use phalanx_config::Config;
 use phalanx_status::{Severity, notice};
 
-/// How long a one-off warning stays in the status.
+/// How long a one-off warning stays in the member's status in the admin API.
 const WARNING_KEPT: Duration = Duration::from_secs(60);
 
 /// The largest packet expected from a client: the Ethernet MTU.

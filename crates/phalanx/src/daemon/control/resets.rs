@@ -10,7 +10,7 @@ use tokio::sync::mpsc;
 use super::{ControlDriver, PeerRequest};
 use crate::daemon::peers::is_unsupported;
 
-/// The agreement, and the channel for the replies to its queries.
+/// The members' agreement on resetting an unhealthy backend's connections, and the channel for peers' votes.
 pub(super) struct Resets {
     pub(super) agreement: ResetAgreement,
     replies: mpsc::UnboundedSender<Vec<Reply>>,

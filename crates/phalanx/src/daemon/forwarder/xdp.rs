@@ -20,7 +20,7 @@ pub(super) fn pin_directory(config: &Config) -> Option<PathBuf> {
     }
 }
 
-/// Returns the configured table sizes.
+/// Returns the configured sizes of the XDP forwarder's tables.
 fn limits(config: &Config) -> TableLimits {
     TableLimits {
         flows: config.forwarder.max_flows as usize,
@@ -29,7 +29,7 @@ fn limits(config: &Config) -> TableLimits {
             // The kernel preallocates all entries, at 128 bytes each.
             CacheMode::Learned => (config.forwarder.max_flows as usize / 8).max(128),
             CacheMode::All => TableLimits::default().cached,
-            // The cache stays empty.
+            // The flow cache stays empty, so a token size is enough.
             CacheMode::Off => 128,
         },
     }

@@ -29,21 +29,21 @@ const CENSUS_REUSE: Duration = Duration::from_millis(500);
 /// How long a request for [`Freshness::Recent`] figures waits for the peers.
 const SHORT_WAIT: Duration = Duration::from_millis(150);
 
-/// An older census is not shown.
+/// Cluster-wide connection counts that are older than this are not shown.
 const MAX_AGE: Duration = Duration::from_secs(30);
 
 /// The result of one scan of the flow table.
 pub(super) struct Scan {
     began: Instant,
     reused_until: Instant,
-    /// See [`Report::settled_view`].
+    /// The digest of the membership view during this flow table scan. See [`Report::settled_view`].
     settled_view: Option<u64>,
-    /// All records, in any role and state.
+    /// The number of flow records per backend, in any role and state.
     pub(super) flows: Arc<BackendFlows>,
     counts: FlowCounts,
 }
 
-/// The latest counts.
+/// The latest connection counts, cached for the admin API.
 #[derive(Default)]
 pub(super) struct Counter {
     scan: Mutex<Option<Arc<Scan>>>,

@@ -122,7 +122,7 @@ fn describe_action(reading: &FlowSnapshot, decision: &Decision, hop_reason: Opti
             "the flow's backend has failed: this member replies with a TCP reset".to_owned()
         }
         (Verdict::Pass, _) => "the destination is not a VIP: packets are passed to the kernel".to_owned(),
-        // These cannot occur, because the synthetic packet is never a ping or a fragment.
+        // These verdicts cannot occur, because the synthetic packet is never a ping or a fragment.
         (Verdict::EchoReply | Verdict::Hold, _) => "this member handles the packet itself".to_owned(),
     }
 }

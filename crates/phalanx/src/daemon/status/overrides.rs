@@ -1,4 +1,4 @@
-//! Converts overrides to their admin API form.
+//! Converts runtime overrides (drains and weights) to their admin API form.
 
 use std::time::Instant;
 

@@ -8,12 +8,12 @@ use phalanx_replication::Ranking as _;
 
 use super::Status;
 
-/// The number of rows that a member holds, by role.
+/// The number of rows (hash buckets of flows) in which a member is the owner or a backup.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Rows {
     pub(super) owned: u32,
     pub(super) backed_up: u32,
-    /// The owned rows that have no backup at another site.
+    /// The rows (hash buckets of flows) that the member owns and that have no backup at another site.
     single_site: u32,
 }
 
@@ -30,7 +30,7 @@ impl Rows {
 }
 
 impl Status {
-    /// Counts each member's rows in the current table.
+    /// Counts the rows (hash buckets of flows) in which each member is currently the owner or a backup.
     pub(super) fn rows(&self) -> HashMap<MemberId, Rows> {
         let members = self.view.members.iter();
         let sites: HashMap<MemberId, &str> =

@@ -29,7 +29,7 @@ pub(super) struct Meter(Mutex<Samples>);
 
 #[derive(Default)]
 struct Samples {
-    /// The latest totals, oldest first.
+    /// The latest readings of the traffic totals, oldest first.
     readings: VecDeque<(Instant, Arc<Totals>)>,
     /// Packets sent to backends at remote sites, up to the latest sample.
     cross_site: u64,
@@ -42,7 +42,7 @@ type RemoteBackends = HashSet<(ServiceKey, BackendId)>;
 /// The current totals, and the samples from which rates are computed.
 pub(super) struct Readings {
     now: Sums,
-    /// The oldest and the newest sample, and the time between them.
+    /// The oldest and the newest sample of the traffic totals, and the time between them.
     recent: Option<(Sums, Sums, Duration)>,
 }
 

@@ -8,12 +8,12 @@ use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
 use std::time::Duration;
 
-/// A notification to the supervisor.
+/// A notification to the service manager, such as systemd.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum State {
-    /// Startup is complete.
+    /// The daemon's startup is complete.
     Ready,
-    /// Shutdown has begun.
+    /// The daemon's shutdown has begun.
     Stopping,
     /// A human-readable status line.
     Status(String),
@@ -33,7 +33,7 @@ impl Display for State {
     }
 }
 
-/// The supervisor's notification socket.
+/// The notification socket of the service manager, such as systemd.
 #[derive(Debug)]
 pub(super) struct NotifySocket {
     socket: UnixDatagram,

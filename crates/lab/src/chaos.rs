@@ -2,7 +2,7 @@
 //!
 //! The guarantee is that no connection breaks while one of its holders is alive. The schedule therefore never removes a
 //! second member before the first one's flows have two holders again. The members report when that is (see
-//! `site/chaos.rs`), so the schedule is a list of steps without times. The actions, their targets and their order
+//! `runner/chaos.rs`), so the schedule is a list of steps without times. The actions, their targets and their order
 //! depend only on the seed and the layout.
 
 use std::collections::BTreeSet;

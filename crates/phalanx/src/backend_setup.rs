@@ -1,7 +1,7 @@
 //! `phalanx backend-setup`: configures a Linux server to accept traffic from members.
 //!
 //! One list of steps (`steps.rs`) drives all four modes. `--print` writes the list as a script, `--check` compares it with the host
-//! (`host.rs`), and applying runs the missing steps. A journal (`undo_log.rs`) records the values they replace, for `--undo`.
+//! (`host.rs`), and applying runs the missing steps. `undo_log.rs` records the values they replace, for `--undo`.
 
 mod apply;
 mod host;

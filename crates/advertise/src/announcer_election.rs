@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use phalanx_flow::MemberId;
 use phalanx_membership::Digest;
 
-use crate::vip_offer::Member;
+use crate::vip_offer::{Member, octets};
 
 /// Returns the one of `members` that answers for `address`. Each VIP has its own ranking, which spreads VIPs over the
 /// members.
@@ -28,21 +28,8 @@ pub(crate) fn elect<'a>(
     candidates.max_by_key(|member| (!member.is_drained(), rank(member))).map(|member| member.id)
 }
 
-/// Hashes a VIP to 32 bits, because the gossiped exception list ([`phalanx_membership::Metadata::answers`]) has little
-/// space.
-pub(crate) fn vip_hash(address: IpAddr) -> u32 {
-    Digest::of(&bytes(address)).0 as u32
-}
-
 fn score(address: IpAddr, member: MemberId) -> u64 {
-    Digest::of(&[bytes(address), member.0.to_be_bytes().to_vec()].concat()).0
-}
-
-fn bytes(address: IpAddr) -> Vec<u8> {
-    match address {
-        IpAddr::V4(address) => address.octets().to_vec(),
-        IpAddr::V6(address) => address.octets().to_vec(),
-    }
+    Digest::of(&[octets(address), member.0.to_be_bytes().to_vec()].concat()).0
 }
 
 #[cfg(test)]

@@ -13,8 +13,6 @@ use phalanx_forwarder::ServiceKey;
 use phalanx_membership::{Digest, MAX_EXCEPTIONS, MemberState, MemberView, OfferSummary};
 use serde::{Deserialize, Serialize};
 
-use crate::announcer_election::vip_hash;
-
 /// The VIPs that one member can advertise. This is a wire format.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Offer {
@@ -134,6 +132,19 @@ impl Member {
     /// Returns whether the member has a route for the VIP, or `None` if its version does not report that.
     pub(crate) fn routes(&self, address: IpAddr) -> Option<bool> {
         self.summary.map(|_| self.vip(address).is_some_and(|vip| vip.route))
+    }
+}
+
+/// Hashes a VIP to 32 bits, because the gossiped exception list ([`phalanx_membership::Metadata::answers`]) has little
+/// space.
+fn vip_hash(address: IpAddr) -> u32 {
+    Digest::of(&octets(address)).0 as u32
+}
+
+pub(crate) fn octets(address: IpAddr) -> Vec<u8> {
+    match address {
+        IpAddr::V4(address) => address.octets().to_vec(),
+        IpAddr::V6(address) => address.octets().to_vec(),
     }
 }
 

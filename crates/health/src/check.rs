@@ -7,8 +7,8 @@ use std::time::Duration;
 use phalanx_forwarder::SendError;
 use tokio::io::{AsyncRead, AsyncWrite};
 
+use super::FIRST_PORT;
 use super::local_error;
-use super::ports::FIRST_PORT;
 use super::tls::{self, Curves};
 use crate::http;
 use phalanx_config::HealthKind;

@@ -13,7 +13,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use socket2::{Domain, Protocol, Socket, Type};
 
-use super::ports::FIRST_PORT;
+use super::FIRST_PORT;
 
 const CHAIN: &str = "replies";
 

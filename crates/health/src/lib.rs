@@ -44,6 +44,9 @@ pub use usable_backends::Usable;
 use phalanx_flow::BackendId;
 use phalanx_forwarder::SendError;
 
+/// The lowest source port. It is above Linux's default ephemeral range (32,768 to 60,999).
+const FIRST_PORT: u16 = 61_440;
+
 /// Sends packets to a backend by its forwarding method. The forwarder implements this.
 pub trait ProbeSender: Send + Sync + 'static {
     /// Sends `ip_packet`, a complete IPv4 or IPv6 packet from this member to a VIP, to `backend` in the frame or tunnel

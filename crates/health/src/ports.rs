@@ -18,11 +18,10 @@ use phalanx_netlink::classic_bpf::RET;
 use socket2::{Domain, Protocol, SockFilter, Socket, Type};
 use tokio::sync::mpsc;
 
+use super::FIRST_PORT;
 use super::firewall::ReplyFilter;
 use super::lock;
 
-/// The lowest source port. It is above Linux's default ephemeral range (32,768 to 60,999).
-pub(super) const FIRST_PORT: u16 = 61_440;
 const PORTS: u16 = u16::MAX - FIRST_PORT + 1;
 
 /// A service's checks rotate through this many ports, so that a tuple is not reused at once, and use more only if all

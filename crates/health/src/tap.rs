@@ -11,7 +11,8 @@ use phalanx_netlink::classic_bpf::{JEQ, JGE, JSET, LD_B_ABS, LD_H_ABS, LD_H_IND,
 use socket2::{Domain, SockAddr, SockFilter, Socket, Type};
 use tokio::io::unix::AsyncFd;
 
-use super::ports::{FIRST_PORT, Ports};
+use super::FIRST_PORT;
+use super::ports::Ports;
 
 /// The capture size. A reply cannot exceed a connection's receive buffer, even after the NIC has merged segments.
 const PACKET_BYTES: usize = 16 << 10;

@@ -107,8 +107,8 @@ impl RowSet {
 /// The flow table and the cache of one member, in user space or in the kernel.
 ///
 /// - Commands: [`upsert`](Self::upsert), [`remove`](Self::remove), [`stamp`](Self::stamp), [`protect`](Self::protect),
-///   [`touch`](Self::touch), [`set_stale`](Self::set_former), and the cache's.
-/// - Queries: [`get`](Self::get), [`visit`](Self::visit), [`cached`](Self::cached), [`referenced_backends`](Self::named_backends).
+///   [`touch`](Self::touch), [`set_stale`](Self::set_stale), and the cache's.
+/// - Queries: [`get`](Self::get), [`visit`](Self::visit), [`cached`](Self::cached), [`referenced_backends`](Self::referenced_backends).
 pub trait FlowTable: Send + Sync {
     /// Writes records from other members or from the daemon to the flow table, unless it has newer ones.
     ///

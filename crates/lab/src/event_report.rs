@@ -16,7 +16,7 @@ pub struct EventReport {
     /// Open connections at the time of the event.
     pub live: u64,
     /// The share of connections that were not on their hashed backend just before the event. See
-    /// [`Report::deviating_share`].
+    /// [`Report::deviating_share`](crate::Report::deviating_share).
     pub deviating_share: Option<f64>,
     /// The 99th percentile of the connections' longest stalls, in milliseconds.
     pub stall_p99_ms: Option<f64>,

@@ -83,12 +83,12 @@ const SLOW_ANSWERS: u8 = 8;
 ///
 /// - Getters: [`view`](Self::view), [`identity`](Self::identity), [`state`](Self::state),
 ///   [`is_resuming`](Self::is_resuming), [`lease_valid_until`](Self::lease_valid_until), [`counters`](Self::counters),
-///   [`incompatible_peers`](Self::strangers), [`differing`](Self::differing).
+///   [`incompatible_peers`](Self::incompatible_peers), [`differing`](Self::differing).
 /// - Inputs: `handle_*`; each takes the time, which must not go backwards.
 /// - Commands: [`update_metadata`](Self::update_metadata), [`set_keys`](Self::set_keys), [`set_shared`](Self::set_shared),
 ///   [`change_address`](Self::change_address), [`set_forwarder_alive`](Self::set_forwarder_alive), [`activate`](Self::activate),
-///   [`begin_leave`](Self::begin_leave), [`leave`](Self::leave), [`report_table_reserved`](Self::report_room),
-///   [`report_done`](Self::report_done), [`push_pull_request`](Self::push_pull_request), [`add_entropy`](Self::stir), [`renew`](Self::renew).
+///   [`begin_leave`](Self::begin_leave), [`leave`](Self::leave), [`report_table_reserved`](Self::report_table_reserved),
+///   [`report_done`](Self::report_done), [`push_pull_request`](Self::push_pull_request), [`add_entropy`](Self::add_entropy), [`renew`](Self::renew).
 /// - Outputs: after each input or command, [`poll_event`](Self::poll_event) and [`poll_transmit`](Self::poll_transmit) until `None`,
 ///   then [`poll_timeout`](Self::poll_timeout).
 #[derive(Debug)]

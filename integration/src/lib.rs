@@ -5,6 +5,7 @@
 //! and `PHALANX_KEEP=DIR` keeps all logs and configurations, in one directory per test.
 
 pub mod manual_cluster;
+pub mod synthetic;
 pub mod veth_fixture;
 
 use std::net::TcpListener;
@@ -143,6 +144,7 @@ fn checked(mut options: LabOptions, check: impl FnOnce(&Report)) -> Report {
 }
 
 /// Prints the end of each log in a directory if it is dropped during a panic.
+#[derive(Debug)]
 pub struct PrintLogsOnPanic(pub PathBuf);
 
 impl Drop for PrintLogsOnPanic {

@@ -93,6 +93,9 @@ enum Task {
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
 enum Bench {
+    /// CPU time of a cluster's packet path and daemons beside nftables DNAT, its capacity, and its recovery from
+    /// overload. Needs root and nft. See `cargo xtask bench cluster -- --help`.
+    Cluster,
     /// Packets per second of the raw-socket forwarder, compared with a reference that makes no decisions. Needs root.
     Rawsock,
     /// Per-packet cost of the XDP program, compared with a reflector and a minimal program. Needs root. Add `-- --json`
@@ -187,6 +190,17 @@ fn features(root: &Path) -> Result<()> {
 
 fn bench(root: &Path, which: Bench, arguments: &[String]) -> Result<()> {
     match which {
+        Bench::Cluster => {
+            if !arguments.iter().any(|argument| argument.starts_with("--program")) {
+                execute(&mut cargo(root, &["build", "--release", "-p", "phalanx", "--bin", "phalanx"]))?;
+            }
+            let run = ["run", "--release", "-p", "phalanx-integration", "--example", "cluster", "--"];
+            execute(
+                cargo(root, &run)
+                    .args(arguments)
+                    .env("PHALANX_PROGRAM", target(root).join("release/phalanx")),
+            )
+        }
         Bench::Ranking => {
             let run = ["bench", "-p", "phalanx-integration", "--features", "criterion", "--bench", "ranking"];
             execute(cargo(root, &run).arg("--").args(arguments))

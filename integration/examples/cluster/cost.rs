@@ -1,0 +1,307 @@
+//! The workloads that compare a cluster's CPU time with DNAT's: short, busy, idle and dns.
+
+use std::thread::sleep;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, Result, ensure};
+use phalanx_integration::SOON;
+use phalanx_integration::synthetic::{
+    Cluster, Generator, Load, Metrics, Reference, Script, SoftirqThreads, Tally, Usage,
+};
+
+use crate::table::{self, at_most, median};
+use crate::{Candidate, Options};
+
+const MEMBERS: u32 = 4;
+/// The time between the packets of a handshake or of a short connection.
+pub(crate) const GAP: Duration = Duration::from_millis(10);
+/// The rate at which long-lived connections are opened. Every release keeps up with it.
+pub(crate) const OPEN_RATE: u32 = 10_000;
+/// A flow with a linger of 1 s expires after 2.25 s, and an XDP member of 0.2 takes up to 3 s to notice.
+const ENDS: Duration = Duration::from_millis(5500);
+/// How long a cluster's use at rest is measured. It spans the daemon's periodic work.
+const REST: Duration = Duration::from_secs(3);
+/// A turn that loses more than this share of its packets has not done the same work as the others.
+pub(crate) const MAX_LOSS: f64 = 0.001;
+
+/// A workload.
+#[derive(Debug)]
+pub(crate) struct Traffic {
+    title: String,
+    /// The first turn.
+    load: Load,
+    /// Whether each turn has new connections, which end. Otherwise it continues the same ones.
+    ends: bool,
+    settings: &'static [&'static str],
+    /// The highest cost relative to DNAT's: of everything, and of the daemons alone.
+    targets: (Option<f64>, Option<f64>),
+}
+
+impl Traffic {
+    pub(crate) fn short(options: &Options) -> Self {
+        let rate = options.rate.unwrap_or(5000);
+        let connections = 0..rate * u32::from(seconds(options));
+        Self {
+            title: format!("short: {rate} connections/s, each of 8 packets 10 ms apart"),
+            load: Load { connections, rate, script: Script::FinAt(6), steps: 0..8, gap: GAP },
+            ends: true,
+            settings: &[],
+            targets: (Some(1.1), Some(0.3)),
+        }
+    }
+
+    pub(crate) fn dns(options: &Options) -> Self {
+        let rate = options.rate.unwrap_or(20_000);
+        let connections = 0..rate * u32::from(seconds(options));
+        Self {
+            title: format!("dns: {rate} UDP flows/s, each of one datagram"),
+            load: Load { connections, rate, script: Script::Datagrams, steps: 0..1, gap: GAP },
+            ends: true,
+            settings: &["service.protocol=udp", "service.idle_timeout=1s", "service.half_open_timeout=1s"],
+            targets: (None, None),
+        }
+    }
+
+    pub(crate) fn busy(options: &Options) -> Self {
+        Self::long_lived("busy", options.connections.unwrap_or(2000), 50, options, 0.45)
+    }
+
+    pub(crate) fn idle(options: &Options) -> Self {
+        Self::long_lived("idle", options.connections.unwrap_or(60_000), 5000, options, 1.0)
+    }
+
+    fn long_lived(name: &str, count: u32, gap_ms: u32, options: &Options, target: f64) -> Self {
+        let packets = (u32::from(seconds(options)) * 1000).div_ceil(gap_ms) as u16;
+        let rate = (u64::from(count) * 1000 / u64::from(gap_ms)) as u32;
+        let gap = Duration::from_millis(gap_ms.into());
+        Self {
+            title: format!("{name}: {count} connections, each with a packet every {gap:?}"),
+            load: Load { connections: 0..count, rate, script: Script::Open, steps: 3..3 + packets, gap },
+            ends: false,
+            settings: &[],
+            targets: (Some(target), None),
+        }
+    }
+
+    /// Untimed traffic before the first turn. It resolves next hops, and opens the long-lived connections.
+    fn warm_up(&self) -> Load {
+        if self.ends {
+            let start = self.load.connections.end;
+            Load { connections: start..start + self.load.rate / 10, ..self.load.clone() }
+        } else {
+            Load { rate: OPEN_RATE, steps: 0..self.load.steps.start, gap: GAP, ..self.load.clone() }
+        }
+    }
+
+    fn turn(&self, round: u16) -> Load {
+        let mut load = self.load.clone();
+        if self.ends {
+            // Leave a gap after each turn's connections. The first one is for the warm-up.
+            let start = 2 * load.connections.end * u32::from(round);
+            load.connections = start..start + load.connections.end;
+        } else {
+            let shift = load.steps.len() as u16 * round;
+            load.steps = load.steps.start + shift..load.steps.end + shift;
+        }
+        load
+    }
+}
+
+/// What one turn cost.
+#[derive(Clone, Copy, Debug, Default)]
+struct Turn {
+    tally: Tally,
+    /// CPU seconds of the packet path.
+    path: f64,
+    /// CPU seconds of the daemons, without forwarding threads.
+    daemons: f64,
+    handoffs: f64,
+    items: f64,
+    bytes: f64,
+}
+
+impl Turn {
+    fn total(&self) -> f64 {
+        self.path + self.daemons
+    }
+
+    fn micros_per_packet(&self, seconds: f64) -> f64 {
+        seconds * 1e6 / self.tally.sent as f64
+    }
+}
+
+/// A cluster under measurement.
+struct Subject {
+    cluster: Cluster,
+    generator: Generator,
+    /// The use per second without traffic or flows.
+    at_rest: Usage,
+    turns: Vec<Turn>,
+}
+
+pub(crate) fn run(traffic: &Traffic, options: &Options, candidates: &[Candidate]) -> Result<()> {
+    let softirq = SoftirqThreads::find();
+    let mut references =
+        [("wires", Reference::wires()?, Vec::new()), ("DNAT", Reference::dnat()?, Vec::new())];
+    for (_, reference, _) in &mut references {
+        reference.generator.run(&traffic.warm_up())?;
+    }
+    let mut subjects: Vec<_> =
+        candidates.iter().map(|candidate| Subject::start(candidate, traffic)).collect::<Result<_>>()?;
+    for round in 0..options.rounds {
+        let load = traffic.turn(round);
+        for (name, reference, turns) in &mut references {
+            let turn = send(&mut reference.generator, &load, &softirq)?;
+            turns.push(checked(name, round, turn)?);
+        }
+        for (candidate, subject) in candidates.iter().zip(&mut subjects) {
+            eprintln!("round {}, {}: sending", round + 1, candidate.name);
+            let turn = subject.turn(&load, traffic.ends, &softirq).with_context(|| candidate.name.clone())?;
+            subject.turns.push(checked(&candidate.name, round, turn)?);
+        }
+    }
+    let [(_, _, wires), (_, _, dnat)] = &references;
+    report(traffic, wires, dnat, candidates, &subjects);
+    Ok(())
+}
+
+impl Subject {
+    fn start(candidate: &Candidate, traffic: &Traffic) -> Result<Self> {
+        let (mut cluster, mut generator) = candidate.start(MEMBERS, traffic.settings)?;
+        generator.run(&traffic.warm_up())?;
+        // Let the handover after the last join pass, and with it the warm-up's ends.
+        sleep(ENDS);
+        let protected = cluster.wait(SOON, |cluster| Ok(cluster.metrics()?.unprotected() == 0.0))?;
+        protected.with_context(|| format!("{} did not replicate the first connections", candidate.name))?;
+        let mut at_rest = Usage::default();
+        if traffic.ends {
+            at_rest = at_rest.plus(use_during(&cluster, REST)?, 1.0 / REST.as_secs_f64());
+        }
+        Ok(Self { cluster, generator, at_rest, turns: Vec::new() })
+    }
+
+    fn turn(&mut self, load: &Load, ends: bool, softirq: &SoftirqThreads) -> Result<Turn> {
+        let before = self.cluster.metrics()?;
+        let start = self.cluster.usage()?;
+        let turn = send(&mut self.generator, load, softirq)?;
+        let mut used = self.cluster.usage()?.plus(start, -1.0);
+        // Under continuous traffic, the daemons' work at rest is paid once per second of traffic, and not again for the
+        // time in which the flows end, or by which the generator was late.
+        let late = turn.tally.elapsed.saturating_sub(load.duration());
+        used = used.plus(self.at_rest, -late.as_secs_f64());
+        let (sent, mut wait) = (Instant::now(), ENDS);
+        let after = loop {
+            if ends {
+                used =
+                    used.plus(use_during(&self.cluster, wait)?, 1.0).plus(self.at_rest, -wait.as_secs_f64());
+            }
+            let metrics = self.cluster.metrics()?;
+            if !ends || metrics.records() == 0.0 {
+                break metrics;
+            }
+            ensure!(
+                sent.elapsed() < SOON,
+                "{} records remain {SOON:?} after the last packet",
+                metrics.records()
+            );
+            wait = Duration::from_secs(1);
+        };
+        Ok(Turn {
+            path: turn.path + used.forwarding,
+            daemons: used.daemons,
+            handoffs: growth(&before, &after, "phalanx_handoffs_total{direction=\"out\"}"),
+            items: growth(&before, &after, "phalanx_replicated_records_total{direction=\"out\"}"),
+            bytes: used.bytes,
+            ..turn
+        })
+    }
+}
+
+/// Sleeps for `time`, and returns what the members used meanwhile.
+pub(crate) fn use_during(cluster: &Cluster, time: Duration) -> Result<Usage> {
+    let start = cluster.usage()?;
+    sleep(time);
+    Ok(cluster.usage()?.plus(start, -1.0))
+}
+
+fn growth(before: &Metrics, after: &Metrics, name: &str) -> f64 {
+    after.sum(name) - before.sum(name)
+}
+
+fn seconds(options: &Options) -> u16 {
+    options.seconds.unwrap_or(5)
+}
+
+fn send(generator: &mut Generator, load: &Load, softirq: &SoftirqThreads) -> Result<Turn> {
+    let before = softirq.cpu();
+    let tally = generator.run(load)?;
+    Ok(Turn {
+        tally,
+        path: (tally.cpu + softirq.cpu().saturating_sub(before)).as_secs_f64(),
+        ..Turn::default()
+    })
+}
+
+/// Logs a turn, and fails if it moved a connection.
+fn checked(name: &str, round: u16, turn: Turn) -> Result<Turn> {
+    let Tally { sent, arrived, moved, .. } = turn.tally;
+    let (path, daemons) = (turn.micros_per_packet(turn.path), turn.micros_per_packet(turn.daemons));
+    eprintln!(
+        "round {}, {name}: {path:.2} + {daemons:.2} µs per packet; {arrived} of {sent} arrived",
+        round + 1
+    );
+    ensure!(moved == 0, "{name} sent {moved} packets to another backend than their connection's");
+    Ok(turn)
+}
+
+fn report(traffic: &Traffic, wires: &[Turn], dnat: &[Turn], candidates: &[Candidate], subjects: &[Subject]) {
+    let of_dnat = |turns: &[Turn], part: fn(&Turn) -> f64| {
+        median(turns.iter().zip(dnat).map(|(turn, dnat)| part(turn) / dnat.total()))
+    };
+    let row = |name: &str, turns: &[Turn], target: Option<f64>| {
+        let micros =
+            |part: fn(&Turn) -> f64| median(turns.iter().map(|turn| turn.micros_per_packet(part(turn))));
+        let loss = turns.iter().chain(dnat).map(|turn| turn.tally.loss()).fold(0.0, f64::max);
+        let ratio = if loss > MAX_LOSS {
+            format!("invalid: {:.1} % lost", loss * 100.0)
+        } else {
+            at_most(of_dnat(turns, Turn::total), target)
+        };
+        vec![
+            name.to_owned(),
+            format!("{:.2}", micros(|turn| turn.path)),
+            format!("{:.2}", micros(|turn| turn.daemons)),
+            ratio,
+        ]
+    };
+    let mut rows = vec![row("wires", wires, None), row("DNAT", dnat, None)];
+    for (candidate, Subject { turns, at_rest, .. }) in candidates.iter().zip(subjects) {
+        let (total, daemons) = candidate.target(traffic.targets).unwrap_or_default();
+        let mut row = row(&candidate.name, turns, total);
+        row.push(at_most(of_dnat(turns, |turn| turn.daemons), daemons));
+        row.push(format!(
+            "{:.0} %",
+            median(turns.iter().map(|turn| 100.0 * turn.handoffs / turn.tally.sent as f64))
+        ));
+        let each =
+            |part: fn(&Turn) -> f64| median(turns.iter().map(part)) / traffic.load.connections.len() as f64;
+        row.push(format!("{:.1}", each(|turn| turn.daemons) * 1e6));
+        row.push(format!("{:.2}", each(|turn| turn.items)));
+        row.push(format!("{:.0}", each(|turn| turn.bytes)));
+        row.push(format!("{:.1} %", at_rest.daemons * 100.0));
+        rows.push(row);
+    }
+    let head = [
+        "µs per client packet",
+        "packet path",
+        "daemons",
+        "÷ DNAT",
+        "daemons ÷ DNAT",
+        "handed off",
+        "per connection: daemons' µs",
+        "items",
+        "bytes",
+        "daemons at rest",
+    ];
+    table::print(&traffic.title, if traffic.ends { &head } else { &head[..6] }, &rows);
+}

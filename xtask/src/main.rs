@@ -6,6 +6,7 @@ use std::process::{Command, ExitCode};
 use anyhow::{Context as _, Result, bail};
 use clap::{Parser, Subcommand, ValueEnum};
 
+mod bench_checks;
 mod ebpf;
 mod membership;
 mod package;
@@ -101,6 +102,8 @@ enum Bench {
     /// Per-packet cost of the XDP program, compared with a reflector and a minimal program. Needs root. Add `-- --json`
     /// for JSON.
     Xdp,
+    /// CPU time and memory of a daemon's health checks. Needs root. See `-- --help`.
+    Checks,
     /// Time to apply one change among 1,000 members or backends, compared with a full rebuild.
     Ranking,
     /// Transfer of a million flows to a joining daemon, compared with a plain QUIC stream, and the packet rate
@@ -205,6 +208,7 @@ fn bench(root: &Path, which: Bench, arguments: &[String]) -> Result<()> {
             let run = ["bench", "-p", "phalanx-integration", "--features", "criterion", "--bench", "ranking"];
             execute(cargo(root, &run).arg("--").args(arguments))
         }
+        Bench::Checks => bench_checks::run(root, arguments),
         Bench::Xdp => {
             let run = ["run", "--release", "-p", "phalanx-forwarder-xdp", "--example", "xdp", "--"];
             execute(cargo(root, &run).args(arguments))

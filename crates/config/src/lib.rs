@@ -12,6 +12,7 @@ use std::path::{Path, PathBuf};
 use phalanx_flow::MemberId;
 
 mod admin;
+mod check_load;
 mod commented_headers;
 mod effective_config;
 mod environment;
@@ -41,6 +42,7 @@ mod toml_reader;
 mod url;
 mod values;
 
+pub use check_load::CheckKey;
 pub use environment::{Environment, Network, RouteInfo, System};
 pub use error::{ConfigError, ConfigErrorKind, ConfigWarning};
 pub use phalanx_forwarder::ForwarderKind;

@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use phalanx_flow::Method;
 use toml::de::DeValue;
 
-use crate::{http_check, keepalived_terms, server_name};
+use crate::{check_load, http_check, keepalived_terms, server_name};
 
 use super::error::ConfigErrorKind as Kind;
 use super::host_checks::HostChecks;
@@ -25,6 +25,7 @@ pub(super) fn services(root: &mut Section<'_, '_>, host: &HostChecks<'_>) -> Vec
     let mut names: HashMap<String, usize> = HashMap::new();
     let mut sockets: HashMap<(IpAddr, u16, Protocol), (String, usize)> = HashMap::new();
     let mut out = Vec::new();
+    let lines: Vec<usize> = sections.iter().map(Section::line).collect();
     for mut section in sections {
         let service = service(&mut section, host);
         let line = section.line();
@@ -53,6 +54,9 @@ pub(super) fn services(root: &mut Section<'_, '_>, host: &HostChecks<'_>) -> Vec
     }
     host.check_loops(root, &out);
     host.sources(root, &out);
+    if let Some((service, message)) = check_load::excess(&out) {
+        root.warn(lines[service], "service.health.interval", message);
+    }
     out
 }
 

@@ -146,7 +146,7 @@ pub enum OnFailure {
 }
 
 /// `health.kind` and the fields that depend on it.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum HealthKind {
     /// The check passes if the backend accepts a TCP connection.
     Tcp,

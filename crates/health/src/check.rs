@@ -100,17 +100,20 @@ pub(super) async fn check<S: AsyncRead + AsyncWrite + Unpin, F: Future<Output = 
             HealthKind::Tcp => Ok(()),
             HealthKind::Http { tls: is_tls, path, host: configured, expect_status } => {
                 let host = configured.as_deref().unwrap_or(host);
+                // Boxed, so that TCP checks do not carry the state of TLS and HTTP.
                 let status = if *is_tls {
-                    let stream = match tls::connect(stream, host, Curves::Implemented).await {
-                        Err(error) if tls::is_handshake_failure(&error) => {
-                            tls::connect(connect().await.map_err(failed)?, host, Curves::All).await
-                        }
-                        result => result,
-                    };
-                    let stream = stream.map_err(CheckFailure::Tls)?;
-                    http::status(stream, host, path).await
+                    Box::pin(async {
+                        let stream = match tls::connect(stream, host, Curves::Implemented).await {
+                            Err(error) if tls::is_handshake_failure(&error) => {
+                                tls::connect(connect().await.map_err(failed)?, host, Curves::All).await
+                            }
+                            result => result,
+                        };
+                        Ok(http::status(stream.map_err(CheckFailure::Tls)?, host, path).await)
+                    })
+                    .await?
                 } else {
-                    http::status(stream, host, path).await
+                    Box::pin(http::status(stream, host, path)).await
                 };
                 let found = status.map_err(CheckFailure::Http)?;
                 let expected = *expect_status;

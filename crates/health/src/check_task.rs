@@ -1,29 +1,34 @@
-//! The task that runs one backend's health checks periodically.
+//! The task that runs one health check periodically, and gives its results to every service that shares it.
 
 use std::io;
-use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use phalanx_config::{HealthKind, HealthSpec};
-use rand::rngs::StdRng;
-use rand::{RngExt as _, SeedableRng as _};
+use phalanx_config::{CheckKey, HealthKind};
+use phalanx_forwarder::SendError;
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::sync::mpsc;
+use tokio::sync::{Notify, mpsc};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use super::check::{CheckFailure, check};
 use super::check_results::{BackendCheck, HealthChange};
-use super::connection::LastSendError;
 use super::failure_diagnosis::{OwnAddress, Symptom};
 use super::local_error::LocalErrorReporter;
 use super::lock;
+use super::schedule::Schedule;
 use super::state_machine::Thresholds;
+
+/// After a reload, new checks start within this time even if their interval is longer, because new backends wait for
+/// them.
+pub(crate) const FIRST_CHECK_WITHIN: Duration = Duration::from_secs(1);
 
 /// The minimum interval between connections to a failing backend's own address.
 const DIAGNOSE_EVERY: Duration = Duration::from_secs(10);
+
+/// The error from the most recent attempt to send a packet to a backend, if it failed.
+pub(crate) type LastSendError = Arc<Mutex<Option<SendError>>>;
 
 /// The network operations of a health check task. Tests replace them with fakes.
 pub(crate) trait Network: Send + Sync + 'static {
@@ -39,13 +44,39 @@ pub(crate) trait Network: Send + Sync + 'static {
     fn hide_from_firewall(&self) -> Result<std::time::Instant, String>;
 }
 
-/// The task that runs one backend's health checks and records their results.
-pub(crate) struct Task<N> {
-    /// The VIP and port that the health check connects to.
-    pub(crate) socket: SocketAddr,
-    pub(crate) spec: HealthSpec,
-    pub(crate) network: Arc<N>,
+/// One service's state of a checked backend.
+#[derive(Debug)]
+pub(crate) struct Subscriber {
     pub(crate) status: Arc<Mutex<BackendCheck>>,
+    pub(crate) thresholds: Thresholds,
+}
+
+/// The services that share a check. A reload changes them without interrupting the check.
+#[derive(Debug, Default)]
+pub(crate) struct Subscribers {
+    list: Mutex<Vec<Subscriber>>,
+    joined: Notify,
+}
+
+impl Subscribers {
+    /// Replaces the subscribers. If one joins a running check, the next check starts within [`FIRST_CHECK_WITHIN`].
+    pub(crate) fn replace(&self, mut new: Vec<Subscriber>) {
+        let mut list = lock(&self.list);
+        let is_known = |new: &Subscriber| list.iter().any(|old| Arc::ptr_eq(&old.status, &new.status));
+        if !list.is_empty() && !new.iter().all(is_known) {
+            self.joined.notify_one();
+        }
+        new.shrink_to_fit();
+        *list = new;
+    }
+}
+
+/// The task that runs one health check and records its results.
+pub(crate) struct Task<N> {
+    pub(crate) key: Arc<CheckKey>,
+    pub(crate) network: Arc<N>,
+    pub(crate) subscribers: Arc<Subscribers>,
+    pub(crate) schedule: Arc<Schedule>,
     pub(crate) changes: mpsc::UnboundedSender<HealthChange>,
     pub(crate) local_errors: Arc<LocalErrorReporter>,
     /// The error from the last attempt to send a packet, if it failed.
@@ -56,36 +87,49 @@ impl<N: Network> Task<N> {
     /// Runs until it is aborted or the receiver of changes is dropped. The first check starts at a random time within
     /// `first_within`.
     pub(crate) async fn run(self, first_within: Duration) {
-        let thresholds = Thresholds { rise: self.spec.rise, fall: self.spec.fall };
-        // Dropping this set of tasks aborts a running failure diagnosis together with the health check task.
-        let mut diagnoses = JoinSet::new();
-        let mut diagnosed_at: Option<Instant> = None;
-        let mut random = seeded();
-        let mut next = Instant::now() + first_within.mul_f64(random.random());
+        // When the last failure diagnosis began, and its task. Dropping the set aborts the task.
+        let mut diagnosis: Option<(Instant, JoinSet<()>)> = None;
+        let first = |within| self.schedule.first(&self.key, Instant::now(), within, rand::random());
+        let mut next = first(first_within);
         loop {
-            tokio::time::sleep_until(next).await;
+            if tokio::time::timeout_at(next, self.subscribers.joined.notified()).await.is_ok() {
+                if next > Instant::now() + FIRST_CHECK_WITHIN {
+                    next = first(FIRST_CHECK_WITHIN);
+                }
+                // The new subscriber has no diagnosis yet.
+                diagnosis = None;
+                continue;
+            }
             let began = Instant::now();
-            let Some((result, symptom)) = self.check_once(began).await else { continue };
-            next = began + jittered(self.spec.interval, &mut random);
+            // Boxed, so that the task is small between checks.
+            let Some((result, symptom)) = Box::pin(self.check_once(began)).await else { continue };
+            next = self.schedule.next(&self.key, began, rand::random());
             if let Err(CheckFailure::Local(cause)) = &result {
                 self.local_errors.record_error(Instant::now().into_std(), cause);
                 continue;
             }
             self.local_errors.record_check(Instant::now().into_std());
-            let change = lock(&self.status).record(&result, symptom, began.into_std(), thresholds);
-            if change.is_some_and(|change| self.changes.send(change).is_err()) {
-                return;
+            for Subscriber { status, thresholds } in &*lock(&self.subscribers.list) {
+                let change = lock(status).record(&result, symptom, began.into_std(), *thresholds);
+                if change.is_some_and(|change| self.changes.send(change).is_err()) {
+                    return;
+                }
             }
             if result.is_ok() {
-                (diagnoses, diagnosed_at) = (JoinSet::new(), None);
-            } else if symptom.is_some() && diagnosed_at.is_none_or(|at| at.elapsed() >= DIAGNOSE_EVERY) {
-                diagnosed_at = Some(Instant::now());
-                while diagnoses.try_join_next().is_some() {}
-                let (network, status) = (Arc::clone(&self.network), Arc::clone(&self.status));
-                diagnoses.spawn(async move {
+                diagnosis = None;
+            } else if symptom.is_some()
+                && diagnosis.as_ref().is_none_or(|(at, _)| at.elapsed() >= DIAGNOSE_EVERY)
+            {
+                let mut tasks = diagnosis.map(|(_, tasks)| tasks).unwrap_or_default();
+                while tasks.try_join_next().is_some() {}
+                let (network, subscribers) = (Arc::clone(&self.network), Arc::clone(&self.subscribers));
+                tasks.spawn(async move {
                     let own_address = network.probe_own_address().await;
-                    lock(&status).own_address = Some(own_address);
+                    for subscriber in &*lock(&subscribers.list) {
+                        lock(&subscriber.status).own_address = Some(own_address);
+                    }
                 });
+                diagnosis = Some((Instant::now(), tasks));
             }
         }
     }
@@ -93,9 +137,9 @@ impl<N: Network> Task<N> {
     /// Runs one check. Returns `None` if the host's firewall may have spoiled it and no longer can, so that it must be
     /// repeated.
     async fn check_once(&self, began: Instant) -> Option<(Result<(), CheckFailure>, Option<Symptom>)> {
-        let HealthSpec { kind, timeout, .. } = &self.spec;
+        let CheckKey { socket, kind, timeout, .. } = &*self.key;
         let host = match kind {
-            HealthKind::Http { .. } => self.socket.to_string(),
+            HealthKind::Http { .. } => socket.to_string(),
             HealthKind::Tcp => String::new(),
         };
         let connected = AtomicBool::new(false);
@@ -116,18 +160,6 @@ impl<N: Network> Task<N> {
         };
         Some((Err(bad), symptom))
     }
-}
-
-/// Varies `interval` by up to 10 % in either direction, so that members do not check in step.
-fn jittered(interval: Duration, random: &mut StdRng) -> Duration {
-    interval.mul_f64(random.random_range(0.9..=1.1))
-}
-
-fn seeded() -> StdRng {
-    let mut seed = [0; 32];
-    // If `getrandom` fails, the only effect is that all members use the same jitter.
-    let _ = rustix::rand::getrandom(&mut seed, rustix::rand::GetRandomFlags::empty());
-    StdRng::from_seed(seed)
 }
 
 #[cfg(test)]

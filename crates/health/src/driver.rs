@@ -1,4 +1,4 @@
-//! Schedules the health checks, with one task per backend, and publishes their results.
+//! Starts one task for each distinct health check of a configuration, and publishes the results.
 
 use std::collections::{HashMap, HashSet};
 use std::io;
@@ -6,48 +6,65 @@ use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use phalanx_config::{Config, HealthSpec, source_address};
+use phalanx_config::{CheckKey, Config, HealthKind, source_address};
 use phalanx_flow::BackendId;
 use phalanx_forwarder::ServiceKey;
 use phalanx_status::Notices;
-use tokio::io::unix::AsyncFd;
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 
 use super::check_results::{BackendCheck, HealthChange, HealthStatusHandle};
-use super::check_task::{Network, Task};
-use super::connection::{Connection, LastSendError};
+use super::check_task::{FIRST_CHECK_WITHIN, LastSendError, Network, Subscriber, Subscribers, Task};
+use super::check_thread::CheckThread;
+use super::connection::Connection;
 use super::failure_diagnosis::{self, OwnAddress};
 use super::local_error::LocalErrorReporter;
 use super::ports::Ports;
+use super::schedule::Schedule;
 use super::state_machine::{Event, Thresholds, Tracker};
+use super::tcp_stack::Transmit;
 use super::{Health, ProbeSender, lock, tap};
 
-/// After a reload, new checks start within this time even if their interval is longer, because new backends wait for
-/// them.
-const FIRST_CHECK_WITHIN: Duration = Duration::from_secs(1);
+/// The size of an HTTP check's send and receive buffers, in bytes. It fits a request, or the start of a response.
+const HTTP_BUFFER: usize = 8 << 10;
 
-/// The packet sockets for health checks could not be opened. No state was changed.
+/// The size of a TCP check's buffers, in bytes. It exchanges no data, but should advertise a plausible window.
+const TCP_BUFFER: usize = 1 << 10;
+
+/// Health checks could not be started. No state was changed.
 #[derive(Debug, thiserror::Error)]
-#[error(
-    "cannot open packet sockets for health checks ({0}); run with CAP_NET_RAW, or remove [service.health]"
-)]
-pub struct HealthError(io::Error);
+pub enum HealthError {
+    /// The packet sockets could not be opened.
+    #[error(
+        "cannot open packet sockets for health checks ({0}); run with CAP_NET_RAW, or remove [service.health]"
+    )]
+    Sockets(io::Error),
+    /// The thread or its runtime could not be created.
+    #[error("cannot start the thread for health checks ({0}); raise the limits on threads and open files")]
+    Thread(io::Error),
+}
 
 /// Identifies a backend of a service. The service's name is not part of it.
 type TargetId = (ServiceKey, BackendId);
 
-/// A backend to health-check, with its health check settings.
-#[derive(Clone, Debug, PartialEq)]
+/// A backend of a service, with its health check settings.
 struct Target {
     id: TargetId,
-    health: HealthSpec,
+    key: CheckKey,
+    thresholds: Thresholds,
 }
 
+/// The state of a service's backend, and the check that updates it.
+#[derive(Debug)]
+struct Tracked {
+    key: Arc<CheckKey>,
+    status: Arc<Mutex<BackendCheck>>,
+}
+
+/// A running check. Dropping the value stops it.
 #[derive(Debug)]
 struct Running {
-    target: Target,
-    status: Arc<Mutex<BackendCheck>>,
+    subscribers: Arc<Subscribers>,
     task: JoinHandle<()>,
 }
 
@@ -59,7 +76,7 @@ impl Drop for Running {
 
 /// Checks the backends of a configuration.
 ///
-/// Call [`HealthDriver::start`] inside a tokio runtime, and [`HealthDriver::reload`] whenever the configuration
+/// Call [`HealthDriver::start`], and [`HealthDriver::reload`] whenever the configuration
 /// changes. [`HealthDriver::statuses`] may be called at any time. Dropping the driver stops all checks.
 pub struct HealthDriver {
     sender: Arc<dyn ProbeSender>,
@@ -68,12 +85,14 @@ pub struct HealthDriver {
     address: IpAddr,
     local_errors: Arc<LocalErrorReporter>,
     ports: Arc<Ports>,
-    running: HashMap<TargetId, Running>,
+    schedule: Arc<Schedule>,
+    running: HashMap<Arc<CheckKey>, Running>,
+    tracked: HashMap<TargetId, Tracked>,
     /// The backends of services without a check. They stay in use if a reload adds one.
     unchecked: HashSet<TargetId>,
     board: HealthStatusHandle,
-    /// The tasks that receive replies. Empty until a service has a health check.
-    receivers: Vec<JoinHandle<()>>,
+    /// `None` until a service has a health check.
+    thread: Option<CheckThread>,
 }
 
 impl HealthDriver {
@@ -91,10 +110,12 @@ impl HealthDriver {
             address: config.member.address,
             local_errors: Arc::new(LocalErrorReporter::new(notices)),
             ports: Arc::default(),
+            schedule: Arc::new(Schedule::new(tokio::time::Instant::now())),
             running: HashMap::new(),
+            tracked: HashMap::new(),
             unchecked: HashSet::new(),
             board: HealthStatusHandle::default(),
-            receivers: Vec::new(),
+            thread: None,
         };
         driver.apply(config, true)?;
         Ok(driver)
@@ -113,23 +134,17 @@ impl HealthDriver {
 
     /// Returns the health of each checked backend.
     pub fn health(&self) -> impl Iterator<Item = (ServiceKey, BackendId, Health)> {
-        self.running.iter().map(|(id, running)| (id.0, id.1, lock(&running.status).health()))
+        self.tracked.iter().map(|(id, tracked)| (id.0, id.1, lock(&tracked.status).health()))
     }
 
     /// Does the part of [`Self::reload`] that can fail, without changing any check.
     pub fn prepare(&mut self, config: &Config) -> Result<(), HealthError> {
         let is_checked =
             config.services.iter().any(|service| service.health.is_some() && !service.backends.is_empty());
-        if is_checked && self.receivers.is_empty() {
-            let register = |socket| {
-                // SAFETY: a `Socket` keeps the same descriptor open until it is dropped, and the `AsyncFd` owns the
-                // socket.
-                unsafe { AsyncFd::register(socket) }.map_err(|error| HealthError(error.into()))
-            };
-            let sockets = tap::open().map_err(HealthError)?.into_iter().map(register);
-            for socket in sockets.collect::<Result<Vec<_>, _>>()? {
-                self.receivers.push(tokio::spawn(tap::receive_replies(socket, Arc::clone(&self.ports))));
-            }
+        if is_checked && self.thread.is_none() {
+            let sockets = tap::open().map_err(HealthError::Sockets)?;
+            self.thread =
+                Some(CheckThread::start(sockets, Arc::clone(&self.ports)).map_err(HealthError::Thread)?);
         }
         Ok(())
     }
@@ -146,24 +161,35 @@ impl HealthDriver {
 
     fn apply(&mut self, config: &Config, is_start: bool) -> Result<(), HealthError> {
         self.prepare(config)?;
-        let (mut running, mut board) = (HashMap::new(), Vec::new());
+        let (mut tracked, mut board) = (HashMap::new(), Vec::new());
+        let mut checks: HashMap<Arc<CheckKey>, Vec<Subscriber>> = HashMap::new();
         for target in targets(config) {
-            let (id, interval) = (target.id, target.health.interval);
-            let is_unchanged = self.running.get(&id).is_some_and(|running| running.target == target);
-            let check = match is_unchanged.then(|| self.running.remove(&id)).flatten() {
-                Some(check) => check,
-                None if is_start => {
-                    self.spawn(target, BackendCheck::new(id.0, id.1, Tracker::AT_START), interval)
+            let status = match self.tracked.get(&target.id) {
+                Some(old) if *old.key == target.key => Arc::clone(&old.status),
+                _ if is_start => {
+                    Arc::new(Mutex::new(BackendCheck::new(target.id.0, target.id.1, Tracker::AT_START)))
                 }
-                None => {
-                    let status = self.status_after_reload(&target);
-                    self.spawn(target, status, interval.min(FIRST_CHECK_WITHIN))
-                }
+                _ => Arc::new(Mutex::new(self.status_after_reload(&target))),
             };
-            board.push(Arc::clone(&check.status));
-            running.insert(id, check);
+            let running = self.running.get_key_value(&target.key).map(|(key, _)| Arc::clone(key));
+            let check = checks.entry(running.unwrap_or_else(|| Arc::new(target.key)));
+            tracked.insert(target.id, Tracked { key: Arc::clone(check.key()), status: Arc::clone(&status) });
+            board.push(Arc::clone(&status));
+            let subscribers = check.or_insert_with(|| Vec::with_capacity(1));
+            subscribers.push(Subscriber { status, thresholds: target.thresholds });
         }
-        self.running = running;
+        self.tracked = tracked;
+        self.schedule.set_checks(checks.keys().map(Arc::as_ref));
+        self.running.retain(|key, _| checks.contains_key(key));
+        for (key, subscribers) in checks {
+            if let Some(running) = self.running.get(&key) {
+                running.subscribers.replace(subscribers);
+            } else if let Some(thread) = &self.thread {
+                let first_within = if is_start { key.interval } else { key.interval.min(FIRST_CHECK_WITHIN) };
+                let running = self.spawn(thread, &key, subscribers, first_within);
+                self.running.insert(key, running);
+            }
+        }
         self.board.0.store(Arc::new(board));
         let unchecked = config.services.iter().filter(|service| service.health.is_none());
         self.unchecked = unchecked
@@ -176,49 +202,46 @@ impl HealthDriver {
 
     /// Returns the state with which a reload starts `target`. A backend that was checked before keeps its counters.
     fn status_after_reload(&self, target: &Target) -> BackendCheck {
-        let Some(running) = self.running.get(&target.id) else {
+        let Some(tracked) = self.tracked.get(&target.id) else {
             let tracker = if self.unchecked.contains(&target.id) { Tracker::IN_USE } else { Tracker::ADDED };
             return BackendCheck::new(target.id.0, target.id.1, tracker);
         };
-        let mut status = lock(&running.status).clone();
-        let (old, new) = (&running.target.health, &target.health);
-        if (&old.kind, old.port, old.timeout) != (&new.kind, new.port, new.timeout) {
-            status.tracker =
-                status.tracker.next(Event::CheckChanged, Thresholds { rise: new.rise, fall: new.fall });
+        let mut status = lock(&tracked.status).clone();
+        let (old, new) = (&tracked.key, &target.key);
+        if (&old.kind, old.socket, old.timeout) != (&new.kind, new.socket, new.timeout) {
+            status.tracker = status.tracker.next(Event::CheckChanged, target.thresholds);
             status.own_address = None;
         }
         status
     }
 
-    fn spawn(&self, target: Target, status: BackendCheck, first_within: Duration) -> Running {
-        let status = Arc::new(Mutex::new(status));
-        let socket = SocketAddr::new(target.id.0.address, target.health.port);
+    fn spawn(
+        &self,
+        thread: &CheckThread,
+        key: &Arc<CheckKey>,
+        list: Vec<Subscriber>,
+        first_within: Duration,
+    ) -> Running {
+        let subscribers = Arc::new(Subscribers::default());
+        subscribers.replace(list);
         let send_error = LastSendError::default();
+        let (sender, backend, last_error) = (Arc::clone(&self.sender), key.backend, Arc::clone(&send_error));
         let network = ForwardingPath {
             ports: Arc::clone(&self.ports),
-            sender: Arc::clone(&self.sender),
-            send_error: Arc::clone(&send_error),
+            transmit: Arc::new(move |packet| *lock(&last_error) = sender.send_probe(backend, packet).err()),
             member: self.address,
-            socket,
-            backend: target.id.1,
-            timeout: target.health.timeout,
+            key: Arc::clone(key),
         };
         let task = Task {
-            socket,
-            spec: target.health.clone(),
+            key: Arc::clone(key),
             network: Arc::new(network),
-            status: Arc::clone(&status),
+            subscribers: Arc::clone(&subscribers),
+            schedule: Arc::clone(&self.schedule),
             changes: self.changes.clone(),
             local_errors: Arc::clone(&self.local_errors),
             send_error,
         };
-        Running { target, status, task: tokio::spawn(task.run(first_within)) }
-    }
-}
-
-impl Drop for HealthDriver {
-    fn drop(&mut self) {
-        self.receivers.iter().for_each(JoinHandle::abort);
+        Running { subscribers, task: thread.runtime.spawn(task.run(first_within)) }
     }
 }
 
@@ -231,27 +254,30 @@ impl std::fmt::Debug for HealthDriver {
 /// The path by which a health check reaches one backend: through the forwarder, as client packets do.
 struct ForwardingPath {
     ports: Arc<Ports>,
-    sender: Arc<dyn ProbeSender>,
-    send_error: LastSendError,
+    transmit: Transmit,
     member: IpAddr,
-    /// The VIP and port that the health check connects to.
-    socket: SocketAddr,
-    backend: BackendId,
-    timeout: Duration,
+    key: Arc<CheckKey>,
 }
 
 impl Network for ForwardingPath {
     type Stream = Connection;
 
     async fn connect(&self) -> io::Result<Connection> {
-        let (sender, backend) = (Arc::clone(&self.sender), self.backend);
-        let source = source(self.member, self.socket, backend)?;
-        let send = move |packet: &[u8]| sender.send_probe(backend, packet);
-        Connection::open(&self.ports, source, self.socket, Arc::clone(&self.send_error), send).await
+        let CheckKey { socket, backend, kind, .. } = &*self.key;
+        let buffer = if *kind == HealthKind::Tcp { TCP_BUFFER } else { HTTP_BUFFER };
+        Connection::open(
+            &self.ports,
+            source(self.member, *socket, *backend)?,
+            *socket,
+            buffer,
+            &self.transmit,
+        )
+        .await
     }
 
     async fn probe_own_address(&self) -> OwnAddress {
-        failure_diagnosis::probe(SocketAddr::new(self.backend.ip(), self.socket.port()), self.timeout).await
+        let CheckKey { socket, backend, timeout, .. } = *self.key;
+        failure_diagnosis::probe(SocketAddr::new(backend.ip(), socket.port()), timeout).await
     }
 
     fn hide_from_firewall(&self) -> Result<Instant, String> {
@@ -263,7 +289,9 @@ impl Network for ForwardingPath {
 fn targets(config: &Config) -> impl Iterator<Item = Target> {
     config.services.iter().flat_map(|service| {
         service.backends.iter().filter_map(|backend| {
-            Some(Target { id: (service.key(), service.backend_id(backend)), health: service.health.clone()? })
+            let (health, key) = (service.health.as_ref()?, service.check_key(backend)?);
+            let thresholds = Thresholds { rise: health.rise, fall: health.fall };
+            Some(Target { id: (service.key(), key.backend), key, thresholds })
         })
     })
 }

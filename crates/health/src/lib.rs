@@ -6,21 +6,23 @@
 //!
 //! ```text
 //!   check task ──► Connection (smoltcp) ──► ProbeSender ──► l2, ipip, gue ──► backend
-//!   (one per backend)     ▲                                                      │
+//!   (one per CheckKey)    ▲                                                      │
 //!        │                └── Ports ◄── packet sockets ◄── direct reply from the VIP
-//!        └─► Tracker (rise, fall) ──► HealthChange
+//!        └─► Tracker (rise, fall) of each service ──► HealthChange
 //! ```
 //!
 //! Checks bypass the kernel's routing. The VIP may therefore be a local address, as it is with BIRD or keepalived, and
 //! replies may arrive on any interface. No kernel state outlives the process.
 //!
-//! The driver owns the packet sockets and one task per backend. It reports changes through an unbounded channel, which
-//! is safe because each backend changes at most twice per `interval × min(rise, fall)`.
+//! The driver owns a thread with the packet sockets and one task per distinct check. Services whose checks have the same
+//! [`phalanx_config::CheckKey`] share a task, and each keeps its own state. The driver reports changes through an
+//! unbounded channel, which is safe because each backend changes at most twice per `interval × min(rise, fall)`.
 
 mod backend_health_table;
 mod check;
 mod check_results;
 mod check_task;
+mod check_thread;
 mod connection;
 mod driver;
 mod failure_diagnosis;
@@ -28,8 +30,10 @@ mod firewall;
 pub mod http;
 mod local_error;
 mod ports;
+mod schedule;
 mod state_machine;
 mod tap;
+mod tcp_stack;
 mod tls;
 mod usable_backends;
 

@@ -4,12 +4,12 @@
 //! listening socket therefore reserves each port, and its filter drops all packets before the kernel's TCP processes
 //! them (`tcp_filter` in net/ipv4/tcp_ipv4.c). The socket also keeps other programs from using the port.
 
-use std::collections::HashMap;
 use std::collections::hash_map::Entry;
+use std::collections::{HashMap, VecDeque};
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, Mutex};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use phalanx_flow::FlowKey;
 use phalanx_flow::key::TCP;
@@ -21,74 +21,81 @@ use tokio::sync::mpsc;
 use super::FIRST_PORT;
 use super::firewall::ReplyFilter;
 use super::lock;
-
-const PORTS: u16 = u16::MAX - FIRST_PORT + 1;
+use super::tcp_stack::{self, Transmit};
 
 /// A service's checks rotate through this many ports, so that a tuple is not reused at once, and use more only if all
 /// are busy. Services share the ports, and each port costs a file descriptor.
-const PREFERRED_PORTS: u16 = 64;
+const PREFERRED_PORTS: usize = 64;
+
+/// The time for which a closed connection keeps its port, to answer the backend's late packets with a RST.
+const LINGER: Duration = Duration::from_secs(1);
 
 /// All source ports that health checks are using.
-#[derive(Debug, Default)]
+#[derive(Default)]
 pub(super) struct Ports(Mutex<State>);
 
-#[derive(Debug, Default)]
+#[derive(Default)]
 struct State {
     /// The listening socket that reserves each local address and port.
     listeners: HashMap<SocketAddr, Socket>,
-    /// The receive queue of each open connection, by the tuple of its replies.
-    waiting: HashMap<FlowKey, mpsc::Sender<Vec<u8>>>,
-    /// For each service, the port offset at which the next search starts.
-    next: HashMap<SocketAddr, u16>,
+    /// The reserved ports of each local address, in the order of their reservation.
+    reserved: HashMap<IpAddr, Vec<u16>>,
+    /// The ports for connections from a local address to a service.
+    pools: HashMap<(IpAddr, SocketAddr), Pool>,
+    /// The open and lingering connections, by the tuple of their replies.
+    connections: HashMap<FlowKey, Recipient>,
+    /// The closed connections that still have their port, oldest first.
+    lingering: VecDeque<(Instant, Tuple)>,
     /// The filter that hides all reserved ports from the firewall, and when it was installed.
     filter: Option<(ReplyFilter, Instant)>,
 }
 
-/// A source port that is allocated to one connection until it is dropped.
-#[derive(Debug)]
-pub(super) struct Port {
-    /// The health check's source address and port on this host.
-    pub(super) local: SocketAddr,
+#[derive(Default)]
+struct Pool {
+    /// The number of the address's reserved ports that the pool has used.
+    used: usize,
+    /// The used ports that are free again, oldest first.
+    free: VecDeque<u16>,
+}
+
+/// Where the replies to a connection go.
+struct Recipient {
+    /// `None` once the connection is closed.
+    inbox: Option<mpsc::Sender<Vec<u8>>>,
+    source: IpAddr,
+    transmit: Transmit,
+}
+
+#[derive(Clone, Copy)]
+struct Tuple {
+    local: SocketAddr,
+    service: SocketAddr,
     reply_key: FlowKey,
+}
+
+/// A source port that is allocated to one connection until [`LINGER`] after it is dropped.
+pub(super) struct Port {
+    tuple: Tuple,
     ports: Arc<Ports>,
 }
 
 impl Ports {
-    /// Allocates a port on `source` that no other connection to `service` uses. Replies are delivered to `inbox`.
+    /// Allocates a port on `source` that no other connection to `service` uses. Replies are delivered to `inbox`, and
+    /// late ones are answered through `transmit`.
     pub(super) fn open(
         self: &Arc<Self>,
         source: IpAddr,
         service: SocketAddr,
         inbox: mpsc::Sender<Vec<u8>>,
+        transmit: Transmit,
     ) -> io::Result<Port> {
         let mut state = lock(&self.0);
-        let State { listeners, waiting, next, filter } = &mut *state;
-        let next = next.entry(service).or_default();
-        let start = *next;
-        let usual = (0..PREFERRED_PORTS).map(|at| start.wrapping_add(at) % PREFERRED_PORTS);
-        for at in usual.chain(PREFERRED_PORTS..PORTS) {
-            let local = SocketAddr::new(source, FIRST_PORT + at);
-            let key = FlowKey::new(TCP, (service.ip(), service.port()), (source, local.port()));
-            let Some(reply_key) = key.filter(|key| !waiting.contains_key(key)) else { continue };
-            if let Entry::Vacant(place) = listeners.entry(local) {
-                match reserve(local) {
-                    Ok(socket) => {
-                        place.insert(socket);
-                        // An incomplete filter is removed. The next interrupted check installs a new one.
-                        filter.take_if(|(filter, _)| filter.add(local).is_err());
-                    }
-                    Err(error) if error.kind() == io::ErrorKind::AddrInUse => continue,
-                    Err(error) => return Err(error),
-                }
-            }
-            *next = at.wrapping_add(1) % PREFERRED_PORTS;
-            waiting.insert(reply_key, inbox);
-            return Ok(Port { local, reply_key, ports: Arc::clone(self) });
-        }
-        Err(io::Error::new(
-            io::ErrorKind::AddrNotAvailable,
-            format!("all source ports from {FIRST_PORT} up are in use"),
-        ))
+        state.end_lingering(Instant::now());
+        let local = SocketAddr::new(source, state.allocate(source, service)?);
+        let reply_key = FlowKey::new(TCP, (service.ip(), service.port()), (source, local.port()))
+            .ok_or_else(|| io::Error::other("the source address and the VIP are of different families"))?;
+        state.connections.insert(reply_key, Recipient { inbox: Some(inbox), source, transmit });
+        Ok(Port { tuple: Tuple { local, service, reply_key }, ports: Arc::clone(self) })
     }
 
     /// Hides the replies to checks from the host's firewall, and returns since when they have been hidden. This is done
@@ -110,18 +117,82 @@ impl Ports {
     /// Delivers an IP packet to the connection that it belongs to, if any.
     pub(super) fn deliver(&self, packet: &[u8]) {
         let Ok(parsed) = parse(packet, Link::Ip) else { return };
-        let inbox = lock(&self.0).waiting.get(&parsed.key).cloned();
-        if let Some(inbox) = inbox {
+        match lock(&self.0).connections.get(&parsed.key) {
             // If the queue is full the packet is dropped, and the backend retransmits it.
-            let _ = inbox.try_send(packet.to_vec());
+            Some(Recipient { inbox: Some(inbox), .. }) => drop(inbox.try_send(packet.to_vec())),
+            Some(Recipient { inbox: None, source, transmit }) => tcp_stack::reset(*source, packet, transmit),
+            None => {}
         }
+    }
+}
+
+impl State {
+    fn end_lingering(&mut self, now: Instant) {
+        while let Some(&(closed_at, Tuple { local, service, reply_key })) = self.lingering.front()
+            && now - closed_at >= LINGER
+        {
+            self.lingering.pop_front();
+            self.connections.remove(&reply_key);
+            self.pools.entry((local.ip(), service)).or_default().free.push_back(local.port());
+        }
+    }
+
+    fn allocate(&mut self, source: IpAddr, service: SocketAddr) -> io::Result<u16> {
+        let Self { listeners, reserved, pools, filter, .. } = self;
+        let pool = pools.entry((source, service)).or_default();
+        if pool.used >= PREFERRED_PORTS
+            && let Some(port) = pool.free.pop_front()
+        {
+            return Ok(port);
+        }
+        let reserved = reserved.entry(source).or_default();
+        if pool.used == reserved.len() {
+            let local = match reserve_lowest(source, listeners) {
+                Ok(local) => local,
+                Err(error) => return pool.free.pop_front().ok_or(error),
+            };
+            reserved.push(local.port());
+            // An incomplete filter is removed. The next interrupted check installs a new one.
+            filter.take_if(|(filter, _)| filter.add(local).is_err());
+        }
+        pool.used += 1;
+        Ok(reserved[pool.used - 1])
+    }
+}
+
+impl Port {
+    /// The health check's source address and port on this host.
+    pub(super) const fn local(&self) -> SocketAddr {
+        self.tuple.local
     }
 }
 
 impl Drop for Port {
     fn drop(&mut self) {
-        lock(&self.ports.0).waiting.remove(&self.reply_key);
+        let mut state = lock(&self.ports.0);
+        state.connections.entry(self.tuple.reply_key).and_modify(|recipient| recipient.inbox = None);
+        state.lingering.push_back((Instant::now(), self.tuple));
     }
+}
+
+/// Reserves the lowest port on `source` that is still available, and adds it to `listeners`.
+fn reserve_lowest(source: IpAddr, listeners: &mut HashMap<SocketAddr, Socket>) -> io::Result<SocketAddr> {
+    for local in (FIRST_PORT..=u16::MAX).map(|port| SocketAddr::new(source, port)) {
+        if let Entry::Vacant(place) = listeners.entry(local) {
+            match reserve(local) {
+                Ok(socket) => {
+                    place.insert(socket);
+                    return Ok(local);
+                }
+                Err(error) if error.kind() == io::ErrorKind::AddrInUse => {}
+                Err(error) => return Err(error),
+            }
+        }
+    }
+    Err(io::Error::new(
+        io::ErrorKind::AddrNotAvailable,
+        format!("all source ports from {FIRST_PORT} up are in use"),
+    ))
 }
 
 /// Reserves a port, and stops the kernel from answering packets that arrive on it.
@@ -138,39 +209,51 @@ fn reserve(local: SocketAddr) -> io::Result<Socket> {
 mod tests {
     use std::io::ErrorKind;
     use std::net::TcpStream;
-    use std::time::Duration;
 
     use super::*;
 
-    fn service(last: u8) -> SocketAddr {
-        SocketAddr::from(([192, 0, 2, last], 80))
+    fn open(ports: &Arc<Ports>, last: u8) -> Port {
+        let service = SocketAddr::from(([192, 0, 2, last], 80));
+        ports.open([127, 0, 0, 1].into(), service, mpsc::channel(1).0, Arc::new(|_| ())).unwrap()
     }
 
-    #[tokio::test]
-    async fn ports_are_unique_per_service_and_shared_between_services() {
+    #[test]
+    fn ports_are_unique_per_service_and_shared_between_services() {
         let ports = Arc::new(Ports::default());
-        let open = |last| ports.open([127, 0, 0, 1].into(), service(last), mpsc::channel(1).0).unwrap();
+        let open = |last| open(&ports, last);
         let (first, second, other) = (open(1), open(1), open(2));
-        assert_ne!(first.local, second.local);
-        assert_eq!(first.local, other.local);
+        assert_ne!(first.local(), second.local());
+        assert_eq!(first.local(), other.local());
         // A port that was just freed is not reused next.
-        let before = second.local;
+        let before = second.local();
         drop(second);
-        assert_ne!(open(1).local, before);
+        lock(&ports.0).end_lingering(Instant::now() + LINGER);
+        assert_ne!(open(1).local(), before);
         // The allocator goes beyond the usual range if necessary.
         let many: Vec<Port> = (0..PREFERRED_PORTS + 9).map(|_| open(3)).collect();
-        let mut distinct: Vec<SocketAddr> = many.iter().map(|port| port.local).collect();
+        let mut distinct: Vec<SocketAddr> = many.iter().map(Port::local).collect();
         distinct.sort();
         distinct.dedup();
         assert_eq!(distinct.len(), many.len());
     }
 
-    #[tokio::test]
-    async fn kernel_does_not_answer_on_a_reserved_port() {
+    #[test]
+    fn port_is_reused_only_after_it_has_lingered() {
         let ports = Arc::new(Ports::default());
-        let port = ports.open([127, 0, 0, 1].into(), service(1), mpsc::channel(1).0).unwrap();
+        let mut open_ports: Vec<Port> = (0..PREFERRED_PORTS).map(|_| open(&ports, 1)).collect();
+        let closed = open_ports.remove(3).local();
+        open_ports.push(open(&ports, 1));
+        assert!(open_ports.iter().all(|port| port.local() != closed));
+        lock(&ports.0).end_lingering(Instant::now() + LINGER);
+        assert_eq!(lock(&ports.0).connections.len(), open_ports.len());
+        assert_eq!(open(&ports, 1).local(), closed);
+    }
+
+    #[test]
+    fn kernel_does_not_answer_on_a_reserved_port() {
+        let port = open(&Arc::default(), 1);
         let connect = |to: SocketAddr| TcpStream::connect_timeout(&to, Duration::from_millis(300));
-        assert_eq!(connect(port.local).unwrap_err().kind(), ErrorKind::TimedOut);
+        assert_eq!(connect(port.local()).unwrap_err().kind(), ErrorKind::TimedOut);
         // Negative control: an unreserved port refuses the connection.
         let nobody = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
         assert_eq!(connect(nobody).unwrap_err().kind(), ErrorKind::ConnectionRefused);

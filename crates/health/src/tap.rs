@@ -17,6 +17,10 @@ use super::ports::Ports;
 /// The capture size. A reply cannot exceed a connection's receive buffer, even after the NIC has merged segments.
 const PACKET_BYTES: usize = 16 << 10;
 
+/// The receive buffer, in bytes. The default holds fewer replies than a few batches of checks bring, and after a stall
+/// many batches start at once. The kernel allocates only what is queued.
+const RECEIVE_BUFFER: usize = 8 << 20;
+
 const TCP: u32 = phalanx_flow::key::TCP as u32;
 
 /// Opens one packet socket for IPv4 and one for IPv6.
@@ -55,6 +59,10 @@ fn listen(protocol: i32, filter: &[Instruction]) -> io::Result<Socket> {
     let socket = Socket::new(Domain::PACKET, Type::DGRAM, None)?;
     socket.attach_filter(&filter)?;
     socket.set_nonblocking(true)?;
+    // Only a process with CAP_NET_ADMIN in the initial user namespace may exceed `net.core.rmem_max`.
+    if rustix::net::sockopt::set_socket_recv_buffer_size_force(&socket, RECEIVE_BUFFER).is_err() {
+        socket.set_recv_buffer_size(RECEIVE_BUFFER)?;
+    }
     // SAFETY: the storage is zeroed, which is a valid `sockaddr_ll`, and the closure sets the family and the matching
     // length.
     let ((), address) = unsafe {

@@ -4,12 +4,12 @@ use std::io::{Read as _, Write as _};
 use std::net::{IpAddr, TcpListener};
 use std::path::Path;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use phalanx::lab::netns::Netns;
 use phalanx_config::keys::KeyFileError;
-use phalanx_config::{ClusterKey, Config, Environment};
+use phalanx_config::{ClusterKey, Config, Environment, ServiceSpec};
 use phalanx_flow::BackendId;
 use phalanx_forwarder::SendError;
 use phalanx_health::{BackendCheck, Health, HealthChange, HealthDriver, ProbeSender};
@@ -21,6 +21,9 @@ use tokio::time::timeout;
 /// The MAC addresses of the veth pair's two ends.
 const MEMBER: [u8; 6] = [2, 0, 0, 0, 0, 1];
 const BACKEND: [u8; 6] = [2, 0, 0, 0, 0, 2];
+
+/// The TCP flags of a connection's first packet.
+const SYN: u8 = 0x02;
 
 struct PermissiveEnvironment;
 
@@ -39,10 +42,13 @@ struct Link {
     backend: IpAddr,
     interface: u32,
     frames: FrameSender,
+    /// The number of IPv4 SYNs to any backend.
+    syns: AtomicU64,
 }
 
 impl ProbeSender for Link {
     fn send_probe(&self, backend: BackendId, ip_packet: &[u8]) -> Result<(), SendError> {
+        self.syns.fetch_add(u64::from(ip_packet[33] == SYN), Ordering::Relaxed);
         if backend.ip() == self.backend {
             let ethertype = if ip_packet[0] >> 4 == 4 { [0x08, 0x00] } else { [0x86, 0xdd] };
             let frame = [&BACKEND[..], &MEMBER, &ethertype, ip_packet].concat();
@@ -157,7 +163,8 @@ fn in_runtime<T: Send>(member: &Netns, body: impl AsyncFnOnce() -> T + Send) -> 
 
 fn link(backend: &str) -> Arc<Link> {
     let interface = Netlink::open().expect("open").link("eth0").expect("eth0").index;
-    Arc::new(Link { backend: ip(backend), interface, frames: FrameSender::open().expect("a packet socket") })
+    let frames = FrameSender::open().expect("a packet socket");
+    Arc::new(Link { backend: ip(backend), interface, frames, syns: AtomicU64::new(0) })
 }
 
 /// Returns the number of RSTs that the kernel has sent in the calling thread's namespace.
@@ -277,6 +284,38 @@ fn udp_service_is_checked_on_a_tcp_port() {
         driver.reload(&config_of(dns, &["10.0.0.2"], "kind = \"tcp\"\nport = 81")).expect("reload");
         until(|| driver.statuses()[0].last_bad.contains("refused")).await;
     });
+}
+
+#[test]
+fn services_share_a_check_only_on_the_same_vip() {
+    let (member, backend) = pair();
+    serve(&backend, Arc::new(AtomicBool::new(true)));
+    // Returns the SYNs on the wire, and the results of three services that check port 80 of `vips`.
+    let run = |vips: [&str; 3]| {
+        in_runtime(&member, async || {
+            let mut config = config(&["10.0.0.2"], "kind = \"tcp\"");
+            let web = config.services.remove(0);
+            for (vip, port) in vips.into_iter().zip(1000..) {
+                config.services.push(ServiceSpec { address: ip(vip), port, ..web.clone() });
+            }
+            let (link, (sender, _changes)) = (link("10.0.0.2"), mpsc::unbounded_channel());
+            let driver =
+                HealthDriver::start(&config, link.clone(), sender, Notices::default()).expect("start");
+            let board = driver.board();
+            until(|| board.statuses().iter().all(|check| check.good + check.bad >= 10)).await;
+            drop(driver);
+            (link.syns.load(Ordering::Relaxed), board.statuses())
+        })
+    };
+    let (syns, checks) = run(["192.0.2.1"; 3]);
+    for check in &checks {
+        // One more check may have been under way at the end.
+        assert!(check.good > 0 && (0..=1).contains(&(syns - check.good - check.bad)), "{syns} {check:?}");
+    }
+    // Negative control: the backend lacks the other VIPs, which only checks of their own can show.
+    let (syns, checks) = run(["192.0.2.1", "192.0.2.2", "192.0.2.3"]);
+    assert!(syns >= 30, "{syns}");
+    assert_eq!(checks.iter().map(|check| check.good > 0).collect::<Vec<_>>(), [true, false, false]);
 }
 
 /// Serves HTTPS on the VIP until the test ends. The status is 200 only if the SNI is `www.example.org`.

@@ -59,41 +59,53 @@ fn mock(vip: Vip) -> Mock {
     }
 }
 
+fn status() -> Arc<Mutex<BackendCheck>> {
+    let service = checked().services.remove(0);
+    let backend = service.backend_id(&service.backends[0]);
+    Arc::new(Mutex::new(BackendCheck::new(service.key(), backend, Tracker::IN_USE)))
+}
+
+fn subscriber(status: &Arc<Mutex<BackendCheck>>, fall: u32) -> Subscriber {
+    Subscriber { status: Arc::clone(status), thresholds: Thresholds { rise: 2, fall } }
+}
+
 /// A running task, with `rise = 2` and `fall = 3`. It ends with the test's runtime.
 struct Running {
     network: Arc<Mock>,
     status: Arc<Mutex<BackendCheck>>,
+    subscribers: Arc<Subscribers>,
     changes: mpsc::UnboundedReceiver<HealthChange>,
     notices: Notices,
 }
 
 impl Running {
     fn start(network: Mock, kind: HealthKind) -> Self {
+        Self::with_interval(network, kind, Duration::from_millis(20))
+    }
+
+    fn with_interval(network: Mock, kind: HealthKind, interval: Duration) -> Self {
         let service = checked().services.remove(0);
-        let interval = Duration::from_millis(20);
-        let spec = HealthSpec {
+        let key = CheckKey {
             kind,
             interval,
             timeout: interval,
-            rise: 2,
-            fall: 3,
-            ..service.health.clone().unwrap()
+            ..service.check_key(&service.backends[0]).unwrap()
         };
-        let backend = service.backend_id(&service.backends[0]);
-        let status = Arc::new(Mutex::new(BackendCheck::new(service.key(), backend, Tracker::IN_USE)));
+        let (status, subscribers) = (status(), Arc::new(Subscribers::default()));
+        subscribers.replace(vec![subscriber(&status, 3)]);
         let (network, notices, (sender, changes)) =
             (Arc::new(network), Notices::default(), mpsc::unbounded_channel());
         let task = Task {
-            socket: service.socket(),
-            spec,
+            key: Arc::new(key),
+            schedule: Arc::new(Schedule::new(Instant::now())),
             network: Arc::clone(&network),
-            status: Arc::clone(&status),
+            subscribers: Arc::clone(&subscribers),
             changes: sender,
             local_errors: Arc::new(LocalErrorReporter::new(notices.clone())),
             send_error: LastSendError::default(),
         };
-        tokio::spawn(task.run(interval));
-        Self { network, status, changes, notices }
+        tokio::spawn(task.run(Duration::ZERO));
+        Self { network, status, subscribers, changes, notices }
     }
 
     async fn change(&mut self) -> HealthChange {
@@ -157,11 +169,31 @@ async fn local_error_does_not_change_backend_health() {
     assert!(!running.change().await.healthy);
 }
 
-#[test]
-fn jitter_stays_within_a_tenth() {
-    let mut random = StdRng::from_seed([1; 32]);
-    let all: Vec<f64> =
-        (0..1000).map(|_| jittered(Duration::from_secs(1), &mut random).as_secs_f64()).collect();
-    assert!(all.iter().all(|time| (0.9..=1.1).contains(time)));
-    assert!(all.iter().any(|time| *time < 0.92) && all.iter().any(|time| *time > 1.08));
+#[tokio::test]
+async fn services_that_share_a_check_keep_their_own_thresholds() {
+    let mut running = Running::start(
+        Mock { own_address: OwnAddress::Accepts, ..mock(Vip::Fails(libc::ECONNREFUSED)) },
+        HealthKind::Tcp,
+    );
+    let patient = status();
+    running.subscribers.replace(vec![subscriber(&running.status, 3), subscriber(&patient, 30)]);
+    assert!(!running.change().await.healthy);
+    assert_eq!([&running.status, &patient].map(|status| lock(status).health().is_usable()), [false, true]);
+    assert!(running.change().await.reason.contains("not on the VIP"), "both get the diagnosis");
+    let connections = *lock(&running.network.connections);
+    assert_eq!([&running.status, &patient].map(|status| lock(status).bad), [connections; 2]);
+}
+
+#[tokio::test]
+async fn service_that_joins_a_check_does_not_wait_for_its_interval() {
+    let mut running = Running::with_interval(mock(Vip::Accepts), HealthKind::Tcp, Duration::from_secs(600));
+    running.change().await;
+    // Negative control: a reload that adds no service causes no check.
+    running.subscribers.replace(vec![subscriber(&running.status, 5)]);
+    tokio::time::sleep(FIRST_CHECK_WITHIN).await;
+    assert_eq!(*lock(&running.network.connections), 1);
+    let joined = status();
+    running.subscribers.replace(vec![subscriber(&running.status, 5), subscriber(&joined, 3)]);
+    tokio::time::timeout(FIRST_CHECK_WITHIN * 20, running.change()).await.unwrap();
+    assert_eq!((lock(&joined).good, *lock(&running.network.connections)), (1, 2));
 }

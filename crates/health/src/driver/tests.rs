@@ -21,8 +21,8 @@ fn start() -> HealthDriver {
 
 /// Reloads, and returns the health of the checked backends, which must be as predicted.
 fn reload(driver: &mut HealthDriver, config: &Config) -> Vec<Health> {
-    // With a receiver in place, `prepare` opens no packet socket, which would need privileges.
-    driver.receivers.push(tokio::spawn(async {}));
+    // With a thread in place, `prepare` opens no packet socket, which would need privileges.
+    driver.thread.get_or_insert_with(CheckThread::current);
     let predicted: Vec<Health> =
         driver.health_after_reload(config).into_iter().map(|(.., health)| health).collect();
     driver.reload(config).unwrap();
@@ -33,7 +33,7 @@ fn reload(driver: &mut HealthDriver, config: &Config) -> Vec<Health> {
 #[tokio::test]
 async fn driver_without_checks_opens_no_socket() {
     let driver = start();
-    assert!(driver.receivers.is_empty());
+    assert!(driver.thread.is_none());
     assert_eq!(driver.statuses(), []);
 }
 
@@ -56,8 +56,8 @@ async fn only_backends_that_were_in_use_stay_in_use_while_unknown() {
 async fn health_and_counters_follow_the_service_identity() {
     let (mut driver, mut config) = (start(), checked());
     reload(&mut driver, &config);
-    for running in driver.running.values() {
-        lock(&running.status).record(&Ok(()), None, Instant::now(), Thresholds { rise: 1, fall: 1 });
+    for tracked in driver.tracked.values() {
+        lock(&tracked.status).record(&Ok(()), None, Instant::now(), Thresholds { rise: 1, fall: 1 });
     }
     config.services[0].name = "renamed".to_owned();
     assert_eq!(reload(&mut driver, &config), [Health::Healthy]);
@@ -68,6 +68,23 @@ async fn health_and_counters_follow_the_service_identity() {
     // Negative control: the same name on another port is another service.
     config.services[0].port += 1;
     assert_eq!((reload(&mut driver, &config), driver.statuses()[0].good), (vec![NEW], 0));
+}
+
+#[tokio::test]
+async fn shared_check_keeps_running_while_any_service_uses_it() {
+    let (mut driver, mut config) = (start(), checked());
+    let tasks =
+        |driver: &HealthDriver| driver.running.values().map(|check| check.task.id()).collect::<Vec<_>>();
+    reload(&mut driver, &config);
+    let first = tasks(&driver);
+    config.services.push(ServiceSpec { name: "other".to_owned(), port: 81, ..config.services[0].clone() });
+    assert_eq!((reload(&mut driver, &config), tasks(&driver)), (vec![IN_USE, NEW], first.clone()));
+    config.services.remove(0);
+    assert_eq!((reload(&mut driver, &config), tasks(&driver)), (vec![NEW], first.clone()));
+    // Negative control: a check of another VIP is another check.
+    config.services[0].address = [192, 0, 2, 2].into();
+    reload(&mut driver, &config);
+    assert!(tasks(&driver).len() == 1 && tasks(&driver) != first);
 }
 
 #[test]

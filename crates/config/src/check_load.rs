@@ -1,0 +1,142 @@
+//! Determines which health checks services can share, and warns if the distinct ones need too much CPU time.
+
+use std::collections::HashSet;
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use phalanx_flow::BackendId;
+
+use crate::{BackendSpec, HealthKind, ServiceSpec};
+
+/// The share of a CPU core above which checks get a warning. They run on one thread, which needs headroom for slower
+/// CPUs and for the first checks after a reload.
+const MAX_CORE_SHARE: f64 = 0.25;
+
+/// Everything that determines a check's packets, timing and result. Services whose checks have equal keys share one.
+///
+/// The VIP is part of the key, because a backend may have one VIP and lack another. `rise`, `fall` and `on_failure` are
+/// not, because each service applies them to the results.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub struct CheckKey {
+    /// The VIP and port that the check connects to.
+    pub socket: SocketAddr,
+    /// The backend and its forwarding method.
+    pub backend: BackendId,
+    /// The request and its success criterion.
+    pub kind: HealthKind,
+    /// The time between checks.
+    pub interval: Duration,
+    /// The time limit of a check.
+    pub timeout: Duration,
+}
+
+impl ServiceSpec {
+    /// Returns the key of the service's check of `backend`, or `None` if the service has no check.
+    pub fn check_key(&self, backend: &BackendSpec) -> Option<CheckKey> {
+        self.health.as_ref().map(|health| CheckKey {
+            socket: SocketAddr::new(self.address, health.port),
+            backend: self.backend_id(backend),
+            kind: health.kind.clone(),
+            interval: health.interval,
+            timeout: health.timeout,
+        })
+    }
+}
+
+/// If the checks of `services` need too much CPU time, returns the index of the service that needs the most, and a
+/// warning.
+pub(super) fn excess(services: &[ServiceSpec]) -> Option<(usize, String)> {
+    let (mut seen, mut per_second) = (HashSet::new(), 0.0);
+    let mut shares = vec![0.0; services.len()];
+    for (service, share) in services.iter().zip(&mut shares) {
+        for key in service.backends.iter().filter_map(|backend| service.check_key(backend)) {
+            let (cost, interval) = (cost(&key.kind), key.interval);
+            if seen.insert(key) {
+                per_second += interval.as_secs_f64().recip();
+                *share += cost.div_duration_f64(interval);
+            }
+        }
+    }
+    let total: f64 = shares.iter().sum();
+    let (largest, _) = shares.iter().enumerate().rev().max_by(|a, b| a.1.total_cmp(b.1))?;
+    let message = format!(
+        "all services together need {per_second:.0} health checks per second from each member, which takes about \
+         {:.0} % of a CPU core: raise the intervals until that is at most {:.0} %",
+        total * 100.0,
+        MAX_CORE_SHARE * 100.0
+    );
+    (total > MAX_CORE_SHARE).then_some((largest, message))
+}
+
+/// The approximate CPU time of one check, from `cargo xtask bench checks`.
+const fn cost(kind: &HealthKind) -> Duration {
+    Duration::from_micros(match kind {
+        HealthKind::Tcp => 80,
+        HealthKind::Http { tls: false, .. } => 140,
+        HealthKind::Http { tls: true, .. } => 730,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::OnFailure;
+    use crate::fixtures::{SMALL, checked, good};
+
+    #[test]
+    fn key_differs_only_if_the_check_does() {
+        let key = |change: fn(&mut ServiceSpec)| {
+            let mut service = checked().services.remove(0);
+            change(&mut service);
+            service.check_key(&service.backends[0]).unwrap()
+        };
+        let same: [fn(&mut ServiceSpec); _] = [
+            |service| service.port += 1,
+            |service| service.protocol = crate::Protocol::Udp,
+            |service| service.backends[0].weight += 1,
+            |service| service.health.as_mut().unwrap().rise += 1,
+            |service| service.health.as_mut().unwrap().fall += 1,
+            |service| service.health.as_mut().unwrap().on_failure = OnFailure::Reset,
+        ];
+        let different: [fn(&mut ServiceSpec); _] = [
+            |service| service.address = [192, 0, 2, 2].into(),
+            |service| service.method = phalanx_flow::Method::L2,
+            |service| service.backends[0].address = [10, 0, 2, 22].into(),
+            |service| service.health.as_mut().unwrap().port += 1,
+            |service| service.health.as_mut().unwrap().interval *= 2,
+            |service| service.health.as_mut().unwrap().timeout /= 2,
+            |service| {
+                service.health.as_mut().unwrap().kind =
+                    HealthKind::Http { tls: false, path: "/".into(), host: None, expect_status: 200 }
+            },
+        ];
+        same.into_iter().for_each(|change| assert_eq!(key(change), key(|_| ())));
+        different.into_iter().for_each(|change| assert_ne!(key(change), key(|_| ())));
+    }
+
+    #[test]
+    fn only_distinct_checks_count_towards_the_warning() {
+        let warnings = |kind: &str, vips: u16| {
+            let mut text = SMALL.to_owned();
+            for service in 0..10 {
+                text += &format!(
+                    "[[service]]\nname = \"s{service}\"\naddress = \"192.0.2.{}\"\nport = {}\nmethod = \"ipip\"\n\
+                     [service.health]\nkind = \"{kind}\"\nport = 81\ninterval = \"100ms\"\n",
+                    1 + service % vips,
+                    1000 + service
+                );
+                text.extend(
+                    (1..=20).map(|last| format!("[[service.backend]]\naddress = \"10.0.2.{last}\"\n")),
+                );
+            }
+            let mut warnings = good(&text).warnings;
+            warnings.retain(|warning| warning.field == "service.health.interval");
+            warnings
+        };
+        let [warning] = &warnings("https", 10)[..] else { panic!("one warning") };
+        assert!(warning.message.contains("need 2000 health checks per second"), "{warning}");
+        assert_eq!(warning.line, SMALL.lines().count() + 1);
+        assert_eq!(warnings("https", 1), [], "the services share their checks");
+        assert_eq!(warnings("tcp", 10), [], "TCP checks are cheaper");
+    }
+}

@@ -19,6 +19,8 @@ pub(crate) const GAP: Duration = Duration::from_millis(10);
 pub(crate) const OPEN_RATE: u32 = 10_000;
 /// A flow with a linger of 1 s expires after 2.25 s, and an XDP member of 0.2 takes up to 3 s to notice.
 const ENDS: Duration = Duration::from_millis(5500);
+/// Busy connections pause while the others have their turns. This much untimed traffic makes them busy again.
+const LEAD_IN: Duration = Duration::from_secs(1);
 /// How long a cluster's use at rest is measured. It spans the daemon's periodic work.
 const REST: Duration = Duration::from_secs(3);
 /// A turn that loses more than this share of its packets has not done the same work as the others.
@@ -93,17 +95,18 @@ impl Traffic {
         }
     }
 
-    fn turn(&self, round: u16) -> Load {
-        let mut load = self.load.clone();
+    /// Returns a round's untimed lead-in, if it has one, and its timed load.
+    fn turn(&self, round: u16) -> (Option<Load>, Load) {
+        let Load { connections, steps, gap, .. } = &self.load;
         if self.ends {
             // Leave a gap after each turn's connections. The first one is for the warm-up.
-            let start = 2 * load.connections.end * u32::from(round);
-            load.connections = start..start + load.connections.end;
-        } else {
-            let shift = load.steps.len() as u16 * round;
-            load.steps = load.steps.start + shift..load.steps.end + shift;
+            let start = 2 * connections.end * u32::from(round);
+            return (None, Load { connections: start..start + connections.end, ..self.load.clone() });
         }
-        load
+        let (lead_in, timed) = (LEAD_IN.div_duration_f64(*gap) as u16, steps.len() as u16);
+        let start = steps.start + (lead_in + timed) * round;
+        let part = |steps| Load { steps, ..self.load.clone() };
+        ((lead_in > 0).then(|| part(start..start + lead_in)), part(start + lead_in..start + lead_in + timed))
     }
 }
 
@@ -146,15 +149,16 @@ pub(crate) fn run(traffic: &Traffic, options: &Options, candidates: &[Candidate]
     for (_, reference, _) in &mut references {
         reference.generator.run(&traffic.warm_up())?;
     }
-    let mut subjects: Vec<_> =
-        candidates.iter().map(|candidate| Subject::start(candidate, traffic)).collect::<Result<_>>()?;
+    let mut subjects = start(candidates, traffic)?;
     for round in 0..options.rounds {
-        let load = traffic.turn(round);
+        let (lead_in, load) = traffic.turn(round);
         for (name, reference, turns) in &mut references {
+            lead_in.iter().try_for_each(|load| reference.generator.run(load).map(drop))?;
             let turn = send(&mut reference.generator, &load, &softirq)?;
             turns.push(checked(name, round, turn)?);
         }
         for (candidate, subject) in candidates.iter().zip(&mut subjects) {
+            lead_in.iter().try_for_each(|load| subject.generator.run(load).map(drop))?;
             eprintln!("round {}, {}: sending", round + 1, candidate.name);
             let turn = subject.turn(&load, traffic.ends, &softirq).with_context(|| candidate.name.clone())?;
             subject.turns.push(checked(&candidate.name, round, turn)?);
@@ -165,21 +169,32 @@ pub(crate) fn run(traffic: &Traffic, options: &Options, candidates: &[Candidate]
     Ok(())
 }
 
-impl Subject {
-    fn start(candidate: &Candidate, traffic: &Traffic) -> Result<Self> {
-        let (mut cluster, mut generator) = candidate.start(MEMBERS, traffic.settings)?;
+/// Starts and warms up a cluster for each candidate, and measures their use at rest.
+fn start(candidates: &[Candidate], traffic: &Traffic) -> Result<Vec<Subject>> {
+    let mut subjects = Vec::new();
+    for candidate in candidates {
+        let (cluster, mut generator) = candidate.start(MEMBERS, traffic.settings)?;
         generator.run(&traffic.warm_up())?;
-        // Let the handover after the last join pass, and with it the warm-up's ends.
-        sleep(ENDS);
+        subjects.push(Subject { cluster, generator, at_rest: Usage::default(), turns: Vec::new() });
+    }
+    // Let the handover after the last join pass, and with it the warm-up's ends.
+    sleep(ENDS);
+    for (candidate, Subject { cluster, .. }) in candidates.iter().zip(&mut subjects) {
         let protected = cluster.wait(SOON, |cluster| Ok(cluster.metrics()?.unprotected() == 0.0))?;
         protected.with_context(|| format!("{} did not replicate the first connections", candidate.name))?;
-        let mut at_rest = Usage::default();
-        if traffic.ends {
-            at_rest = at_rest.plus(use_during(&cluster, REST)?, 1.0 / REST.as_secs_f64());
-        }
-        Ok(Self { cluster, generator, at_rest, turns: Vec::new() })
     }
+    if traffic.ends {
+        let before: Vec<_> = subjects.iter().map(|subject| subject.cluster.usage()).collect::<Result<_>>()?;
+        sleep(REST);
+        for (subject, before) in subjects.iter_mut().zip(before) {
+            let used = subject.cluster.usage()?.plus(before, -1.0);
+            subject.at_rest = Usage::default().plus(used, 1.0 / REST.as_secs_f64());
+        }
+    }
+    Ok(subjects)
+}
 
+impl Subject {
     fn turn(&mut self, load: &Load, ends: bool, softirq: &SoftirqThreads) -> Result<Turn> {
         let before = self.cluster.metrics()?;
         let start = self.cluster.usage()?;
@@ -189,6 +204,8 @@ impl Subject {
         // time in which the flows end, or by which the generator was late.
         let late = turn.tally.elapsed.saturating_sub(load.duration());
         used = used.plus(self.at_rest, -late.as_secs_f64());
+        // A lost FIN leaves a record at the owner and at the backup.
+        let leftover = before.records() + 2.0 * turn.tally.sent.saturating_sub(turn.tally.arrived) as f64;
         let (sent, mut wait) = (Instant::now(), ENDS);
         let after = loop {
             if ends {
@@ -196,7 +213,7 @@ impl Subject {
                     used.plus(use_during(&self.cluster, wait)?, 1.0).plus(self.at_rest, -wait.as_secs_f64());
             }
             let metrics = self.cluster.metrics()?;
-            if !ends || metrics.records() == 0.0 {
+            if !ends || metrics.records() <= leftover {
                 break metrics;
             }
             ensure!(
@@ -218,7 +235,7 @@ impl Subject {
 }
 
 /// Sleeps for `time`, and returns what the members used meanwhile.
-pub(crate) fn use_during(cluster: &Cluster, time: Duration) -> Result<Usage> {
+fn use_during(cluster: &Cluster, time: Duration) -> Result<Usage> {
     let start = cluster.usage()?;
     sleep(time);
     Ok(cluster.usage()?.plus(start, -1.0))
@@ -263,7 +280,7 @@ fn report(traffic: &Traffic, wires: &[Turn], dnat: &[Turn], candidates: &[Candid
             |part: fn(&Turn) -> f64| median(turns.iter().map(|turn| turn.micros_per_packet(part(turn))));
         let loss = turns.iter().chain(dnat).map(|turn| turn.tally.loss()).fold(0.0, f64::max);
         let ratio = if loss > MAX_LOSS {
-            format!("invalid: {:.1} % lost", loss * 100.0)
+            format!("{:.2} (invalid: {:.1} % lost)", of_dnat(turns, Turn::total), loss * 100.0)
         } else {
             at_most(of_dnat(turns, Turn::total), target)
         };

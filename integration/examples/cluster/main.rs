@@ -9,8 +9,14 @@
 //! Flows linger for 1 s. After a turn of connections that end, the benchmark waits until their records are gone, and
 //! charges what the daemons use meanwhile beyond their use at rest. Results are medians over the rounds, and a ratio is
 //! the median of each round's ratio.
+//!
+//! `capacity`, `overload` and `rest` measure clusters alone. On a small machine the generator can reach its limit before
+//! the daemons do; `--cpu` then compares programs at an equal, smaller CPU budget.
 
+mod capacity;
 mod cost;
+mod overload;
+mod rest;
 mod table;
 
 use std::path::PathBuf;
@@ -35,10 +41,10 @@ struct Options {
     /// release build.
     #[arg(long = "program", value_name = "FILE", env = "PHALANX_PROGRAM", required = true)]
     programs: Vec<PathBuf>,
-    /// The number of rounds.
+    /// The number of rounds. Capacity and overload have none.
     #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u16).range(1..=50))]
     rounds: u16,
-    /// The length of a turn [default: 5; 10 for capacity and rest].
+    /// The length of a turn, in seconds [default: 5; 10 for capacity, overload and rest].
     #[arg(long, value_parser = clap::value_parser!(u16).range(1..=60))]
     seconds: Option<u16>,
     /// Connections per second, instead of the workload's own rate. For capacity, the first rate to try.
@@ -47,9 +53,19 @@ struct Options {
     /// The number of open connections for busy, idle and rest, instead of the workload's own.
     #[arg(long, value_parser = clap::value_parser!(u32).range(100..=10_000_000))]
     connections: Option<u32>,
+    /// Limit each daemon to this share of one CPU, for capacity and during the burst of overload [default: none; 5 for
+    /// overload].
+    #[arg(long, value_name = "PERCENT", value_parser = clap::value_parser!(u8).range(1..=100))]
+    cpu: Option<u8>,
     /// Set a field of the members' configuration, such as service.linger=60s. With N:, only for the Nth program.
     #[arg(long = "set", value_name = "[N:]SECTION.FIELD=VALUE", value_parser = scoped_setting)]
     settings: Vec<(Option<usize>, Setting)>,
+}
+
+impl Options {
+    fn cpu_share(&self) -> Option<f64> {
+        self.cpu.map(|percent| f64::from(percent) / 100.0)
+    }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -62,6 +78,12 @@ enum Workload {
     Idle,
     /// 20,000 UDP flows per second, each of one datagram.
     Dns,
+    /// The highest connection rate at which two members keep the number of unprotected flows bounded.
+    Capacity,
+    /// The recovery of three starved members from a burst of connections.
+    Overload,
+    /// The CPU time of two members that hold a million flows and get no traffic.
+    Rest,
 }
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
@@ -118,6 +140,9 @@ fn run(options: &Options) -> Result<()> {
             Workload::Busy => cost::run(&cost::Traffic::busy(options), options, &candidates)?,
             Workload::Idle => cost::run(&cost::Traffic::idle(options), options, &candidates)?,
             Workload::Dns => cost::run(&cost::Traffic::dns(options), options, &candidates)?,
+            Workload::Capacity => capacity::run(options, &candidates)?,
+            Workload::Overload => overload::run(options, &candidates)?,
+            Workload::Rest => rest::run(options, &candidates)?,
         }
     }
     Ok(())

@@ -16,13 +16,13 @@ use serde_json::Value;
 use tempfile::TempDir;
 use toml::Table;
 
-use super::cpu;
 use super::generator::{Generator, backends, network};
+use super::{cpu, throttle};
 use crate::manual_cluster::{cluster_file, directory};
 use crate::{PrintLogsOnPanic, SOON};
 
 /// The start of the names of the raw-socket forwarder's threads.
-const FORWARDING_THREADS: &str = "phalanx-rx-";
+pub(super) const FORWARDING_THREADS: &str = "phalanx-rx-";
 /// The time between two polls of the admin API. Shorter ones would add noticeably to a daemon's work.
 const POLL: Duration = Duration::from_millis(250);
 
@@ -171,7 +171,7 @@ impl Cluster {
     /// Reads the members' use of resources, without involving them.
     pub fn usage(&self) -> Result<Usage> {
         self.pids().into_iter().try_fold(Usage::default(), |sum, pid| {
-            let forwarding = cpu::of_threads(pid, FORWARDING_THREADS).as_secs_f64();
+            let forwarding = cpu::of_tasks(&cpu::threads(pid, FORWARDING_THREADS)).as_secs_f64();
             let daemons = cpu::of_process(pid)?.as_secs_f64() - forwarding;
             Ok(sum.plus(Usage { forwarding, daemons, bytes: bytes_sent(pid)? }, 1.0))
         })
@@ -224,11 +224,17 @@ impl Cluster {
         Ok(None)
     }
 
-    /// Stops all members with SIGSTOP for `time`.
-    pub fn pause(&mut self, time: Duration) -> Result<()> {
-        self.members.iter_mut().try_for_each(Member::pause)?;
-        sleep(time);
-        self.members.iter_mut().try_for_each(Member::resume)
+    /// Runs `body` while each daemon gets at most `share` of one CPU, apart from forwarding, gossip and the admin API.
+    pub fn throttled<T>(&self, share: Option<f64>, body: impl FnOnce() -> Result<T>) -> Result<T> {
+        match share {
+            Some(share) => throttle::during(&self.pids(), share, body),
+            None => body(),
+        }
+    }
+
+    /// The first member, which [`kill_one`](Self::kill_one) spares. While it is paused, it is left out of scrapes.
+    pub fn first_member(&mut self) -> &mut Member {
+        &mut self.members[0]
     }
 
     /// Drains half of the backends by a reload. Their connections then break if their records are lost.
@@ -243,12 +249,12 @@ impl Cluster {
         self.wait(SOON, reloaded)?.context("the members did not reload").map(drop)
     }
 
-    /// Kills the last member, removes it from the generator's next hops, and waits until the others have dropped it.
+    /// Kills the last member, and removes it from the generator's next hops.
     pub fn kill_one(&mut self, generator: &mut Generator) -> Result<()> {
         let last = self.pids().len() - 1;
         self.members[last].kill()?;
         generator.withdraw(&self.world.members[last]);
-        self.wait_for_members()
+        Ok(())
     }
 
     fn configure(&self) -> Result<()> {
@@ -293,7 +299,7 @@ impl Cluster {
             stream.read_to_string(&mut response)?;
             Ok(response.split_once("\r\n\r\n").context("the response has no body")?.1.to_owned())
         };
-        let running = self.world.members.iter().zip(&self.members).filter(|(_, member)| member.has_process());
+        let running = self.world.members.iter().zip(&self.members).filter(|(_, member)| member.is_running());
         running
             .map(|(host, _)| get(host).with_context(|| format!("GET {path} of member {}", host.number)))
             .collect()

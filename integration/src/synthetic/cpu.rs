@@ -18,7 +18,7 @@ impl SoftirqThreads {
 
     /// Their CPU time since boot.
     pub fn cpu(&self) -> Duration {
-        self.0.iter().map(|task| of_task(task)).sum()
+        of_tasks(&self.0)
     }
 }
 
@@ -37,9 +37,14 @@ pub(super) fn of_process(pid: u32) -> Result<Duration> {
         .with_context(|| format!("cannot read the CPU time of process {pid}"))
 }
 
-/// The CPU time of those threads of a process whose names start with `prefix`.
-pub(super) fn of_threads(pid: u32, prefix: &str) -> Duration {
-    tasks_named(Path::new(&format!("/proc/{pid}/task")), prefix).iter().map(|task| of_task(task)).sum()
+/// The `/proc` directories of those threads of a process whose names start with `prefix`.
+pub(super) fn threads(pid: u32, prefix: &str) -> Vec<PathBuf> {
+    tasks_named(Path::new(&format!("/proc/{pid}/task")), prefix)
+}
+
+/// The CPU time of the threads with these `/proc` directories.
+pub(super) fn of_tasks(tasks: &[PathBuf]) -> Duration {
+    tasks.iter().map(|task| of_task(task)).sum()
 }
 
 fn tasks_named(directory: &Path, prefix: &str) -> Vec<PathBuf> {

@@ -44,12 +44,12 @@ impl Load {
         starts + self.gap * (self.steps.len() as u32).saturating_sub(1)
     }
 
-    /// The connections that have sent `step` by `time`.
-    fn due(&self, step: u16, time: Duration) -> Range<u32> {
+    /// The first connection that has not sent `step` by `time`.
+    fn due(&self, step: u16, time: Duration) -> u32 {
         let time = time.saturating_sub(self.gap * u32::from(step - self.steps.start));
         let count =
             (time.as_micros() * u128::from(self.rate) / 1_000_000).min(self.connections.len() as u128);
-        self.connections.start..self.connections.start + count as u32
+        self.connections.start + count as u32
     }
 }
 
@@ -85,6 +85,7 @@ struct Connection {
     /// The last byte of the address at which its first packet arrived.
     backend: u8,
     packets: u16,
+    moved: bool,
 }
 
 /// A link on which the generator sends.
@@ -110,6 +111,11 @@ impl Generator {
     pub fn run(&mut self, load: &Load) -> Result<Tally> {
         let known = self.connections.len().max(load.connections.end as usize);
         self.connections.resize(known, Connection::default());
+        self.run_renumbered(load, |connection| connection)
+    }
+
+    /// Like [`run`](Self::run), but `number` maps the load's connections to any that were sent before.
+    pub(super) fn run_renumbered(&mut self, load: &Load, number: impl Fn(u32) -> u32) -> Result<Tally> {
         // Stragglers of an earlier load must not count for this one.
         self.receive(load.script, &mut Tally::default())?;
         let mut tally = Tally::default();
@@ -119,7 +125,7 @@ impl Generator {
             sleep((time + TICK).saturating_sub(start.elapsed()));
             for step in load.steps.clone() {
                 let segment = load.script.request(step);
-                for connection in load.due(step, time).end..load.due(step, time + TICK).end {
+                for connection in (load.due(step, time)..load.due(step, time + TICK)).map(&number) {
                     let NextHop { interface, macs } = self.next_hops[ecmp(connection, self.next_hops.len())];
                     let ends = (frames::client(connection), (self.vip, SERVICE_PORT));
                     self.sender.push(interface, |frame| frames::write(frame, &macs, ends, step, segment));
@@ -144,8 +150,13 @@ impl Generator {
     }
 
     /// The number of a connection's packets that have reached a backend.
-    pub fn arrived(&self, connection: u32) -> u16 {
+    pub(super) fn arrived(&self, connection: u32) -> u16 {
         self.connections[connection as usize].packets
+    }
+
+    /// Returns true if a connection's packets have reached more than one backend.
+    pub(super) fn has_moved(&self, connection: u32) -> bool {
+        self.connections[connection as usize].moved
     }
 
     /// Creates a generator that spreads connections over the links of the member hosts. With `replies`, the servers
@@ -190,6 +201,7 @@ impl Generator {
                 }
                 seen.packets = seen.packets.saturating_add(1);
                 tally.arrived += 1;
+                seen.moved |= seen.backend != backend[3];
                 tally.moved += u64::from(seen.backend != backend[3]);
                 if self.replies
                     && let Some(segment) = script.reply(step)

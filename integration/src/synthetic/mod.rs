@@ -13,11 +13,14 @@ mod cluster;
 mod cpu;
 mod frames;
 mod generator;
+mod overload;
 mod references;
 mod sockets;
+mod throttle;
 
 pub use cluster::{Cluster, ClusterOptions, Metrics, Setting, Usage};
 pub use cpu::SoftirqThreads;
 pub use frames::Script;
 pub use generator::{Generator, Load, Tally};
+pub use overload::{BacklogReports, Broken, OpenConnections};
 pub use references::Reference;

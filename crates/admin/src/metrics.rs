@@ -59,6 +59,7 @@ metrics! {
     RECOVERED = Counter "phalanx_recovered" [] "Packets forwarded to the hashed backend because no member had a record of the flow";
     TABLE_FULL = Counter "phalanx_table_full" [] "Flows not recorded because the flow table was full";
     HALF_OPEN_EVICTED = Counter "phalanx_half_open_evicted" [] "Half-open flows evicted by newer ones";
+    SYNS_UNRECORDED = Counter "phalanx_syns_unrecorded" [] "SYNs forwarded without a record because their rate exceeded syn_flood_rate";
     EVENTS_LOST = Counter "phalanx_events_lost" [] "Forwarder events dropped because the queue was full";
     FOUND_BY_SCAN = Counter "phalanx_found_by_scan" [] "Flows found by a scan of the table after events were lost or a restart";
     OTHER_HOST = Counter "phalanx_other_host" [] "Frames that XDP ignored because they were for another host's MAC address";

@@ -68,6 +68,7 @@ struct Forwarder<'a> {
     threads: u16,
     max_flows: u32,
     max_half_open: u32,
+    syn_flood_rate: u32,
     pin_dir: String,
     #[serde(skip_serializing_if = "Option::is_none")]
     bpf_object: Option<&'a Path>,
@@ -215,6 +216,7 @@ impl Config {
                 threads: forwarder.threads,
                 max_flows: forwarder.max_flows,
                 max_half_open: forwarder.max_half_open,
+                syn_flood_rate: forwarder.syn_flood_rate,
                 pin_dir: match &forwarder.pin_dir {
                     PinDir::Usual => format!("/sys/fs/bpf/phalanx/{}-{}", cluster.name, member.id),
                     PinDir::Off => String::new(),

@@ -486,6 +486,7 @@ fn forwarder(
         threads: section.integer("threads", 1..=64, 1) as u16,
         max_flows: section.integer("max_flows", 1024..=67_108_864, 1_000_000),
         max_half_open: section.integer("max_half_open", 1024..=16_777_216, 65_536),
+        syn_flood_rate: section.integer("syn_flood_rate", 0..=100_000_000, 250_000),
         pin_dir: match path(section, "pin_dir") {
             None => PinDir::Usual,
             Some(text) if text.as_os_str().is_empty() => PinDir::Off,

@@ -146,11 +146,13 @@ impl Config {
             key_file: self.cluster.key_file.clone(),
             ..new.cluster.clone()
         };
+        let new_forwarder =
+            ForwarderConfig { syn_flood_rate: self.forwarder.syn_flood_rate, ..new.forwarder.clone() };
         let mut fields = Vec::new();
         for (same, field) in [
             (old_member == new_member, "[member]"),
             (self.cluster == new_cluster, "[cluster]"),
-            (self.forwarder == new.forwarder, "[forwarder]"),
+            (self.forwarder == new_forwarder, "[forwarder]"),
             (self.admin == new.admin, "[admin]"),
             (self.log == new.log, "[log]"),
         ] {

@@ -216,6 +216,9 @@ pub struct ForwarderConfig {
     pub max_flows: u32,
     /// The maximum number of half-open flows: 1024 to 16777216, default 65536. The oldest is evicted first.
     pub max_half_open: u32,
+    /// The new TCP connections per second above which SYNs are forwarded without a record: 0 (never) to 100000000,
+    /// default 250000. That is five times the rate that a member can replicate. Reloadable.
+    pub syn_flood_rate: u32,
     /// XDP only: the directory where programs and maps are pinned, so that they outlive the process.
     pub pin_dir: PinDir,
     /// XDP only: a BPF object to load instead of the embedded one, default none.

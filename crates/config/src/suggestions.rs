@@ -75,6 +75,7 @@ pub(super) fn is_number(field: &str) -> bool {
         "threads",
         "max_flows",
         "max_half_open",
+        "syn_flood_rate",
         "transfer_rate",
         "backups",
         "rise",

@@ -56,6 +56,7 @@ pub mod score;
 pub mod segmentation_offload;
 #[cfg(feature = "alloc")]
 pub mod siphash;
+pub mod syn_flood;
 mod wire_version;
 
 pub use backend::{BackendId, BackendIndex, Method};

@@ -4,6 +4,7 @@ use std::collections::{HashMap, HashSet};
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use phalanx_flow::syn_flood::SynMeter;
 use phalanx_flow::{
     BackendId, FlowEntry, FlowEvent, FlowFlags, FlowKey, MemberId, MemberSlot, Record, Requester, flow_hash,
 };
@@ -335,6 +336,12 @@ impl Forwarder for XdpForwarder {
         extend(&self.maps.lease_grace, term);
     }
 
+    fn set_syn_flood_rate(&self, per_second: u32) {
+        if let Err(error) = self.maps.syn_meter.put(&0, &SynMeter::new(per_second)) {
+            tracing::error!(%error, "cannot set the SYN flood rate in the XDP program; the previous rate stays in force");
+        }
+    }
+
     fn save_checkpoint(&self, checkpoint: &[u8]) {
         if let Some(kept) = &self.checkpoint
             && let Err(error) = kept.write(checkpoint)
@@ -424,6 +431,8 @@ impl Forwarder for XdpForwarder {
             counters.drops[Reason::RingFull as usize] += cpu.punts_lost;
             counters.drops[Reason::Transmit as usize] += cpu.faults;
         }
+        let syns = self.maps.cpu_syns.per_cpu(self.cpus).unwrap_or_default();
+        counters.syns_unrecorded += syns.iter().map(|cpu| cpu.unrecorded).sum::<u64>();
         counters.table_full += self.table_full.load(Ordering::Relaxed);
         let counted = self.counted();
         counters.flows = counted.flows;

@@ -9,11 +9,12 @@ use std::os::unix::ffi::OsStrExt as _;
 use std::path::Path;
 
 use aya::maps::{Map as AyaMap, MapData};
+use phalanx_flow::syn_flood::SynMeter;
 use phalanx_flow::{FlowEntry, FlowKey, Row};
 
 use crate::abi::{
-    Backend, BackendName, CpuCounters, FailedKey, FrontService, Header, Key4, Member, MemberKey, NamedKey,
-    Ports, ServiceKey, ServiceValue, Written,
+    Backend, BackendName, CpuCounters, CpuSyns, FailedKey, FrontService, Header, Key4, Member, MemberKey,
+    NamedKey, Ports, ServiceKey, ServiceValue, Written,
 };
 use crate::backend_stats::{BackendStats, RowStarts};
 
@@ -50,6 +51,8 @@ unsafe impl Plain for u32 {}
 unsafe impl Plain for u64 {}
 // SAFETY: an array of integers has no padding and is valid for any bit pattern.
 unsafe impl Plain for Written {}
+// SAFETY: this is a `#[repr(C)]` struct of three words.
+unsafe impl Plain for SynMeter<u64> {}
 
 macro_rules! plain {
     ($($name:ident)*) => {
@@ -59,7 +62,7 @@ macro_rules! plain {
         )*
     };
 }
-plain!(FlowKey FlowEntry Row Backend BackendName NamedKey CpuCounters FailedKey FrontService Header Key4 Member MemberKey Ports ServiceKey ServiceValue RowStarts BackendStats);
+plain!(FlowKey FlowEntry Row Backend BackendName NamedKey CpuCounters CpuSyns FailedKey FrontService Header Key4 Member MemberKey Ports ServiceKey ServiceValue RowStarts BackendStats);
 
 #[repr(C)]
 #[derive(Default)]

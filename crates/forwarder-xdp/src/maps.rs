@@ -5,11 +5,12 @@ use std::sync::{Arc, Mutex};
 
 use aya::Ebpf;
 use aya::maps::{MapData, RingBuf};
+use phalanx_flow::syn_flood::SynMeter;
 use phalanx_flow::{FlowEntry, FlowKey, FlowSeed, FlowState, Row};
 
 use crate::abi::{
-    Backend, BackendName, Change, CpuCounters, FailedKey, FrontService, Header, Key4, Member, MemberKey,
-    NamedKey, Ports, ServiceKey, ServiceValue, change, written,
+    Backend, BackendName, Change, CpuCounters, CpuSyns, FailedKey, FrontService, Header, Key4, Member,
+    MemberKey, NamedKey, Ports, ServiceKey, ServiceValue, change, written,
 };
 use crate::apply::Apply;
 use crate::flow_tables::{AnyFlows, Flows, Writes};
@@ -73,6 +74,8 @@ pub(crate) struct Maps {
     pub(crate) cache: Flows<Map<FlowKey, FlowEntry>>,
     pub(crate) fragments: Map<FlowKey, Ports>,
     pub(crate) counters: Map<u32, CpuCounters>,
+    pub(crate) syn_meter: Map<u32, SynMeter<u64>>,
+    pub(crate) cpu_syns: Map<u32, CpuSyns>,
     pub(crate) writes: Arc<Writes>,
     pub(crate) stats: Mutex<TrafficStats>,
     /// The program that changes flows for the daemon.
@@ -119,6 +122,8 @@ impl Maps {
             cache: Flows::new(Map::new(map("CACHE")?)?, &writes, written::CACHE),
             fragments: Map::new(map("FRAGMENTS")?)?,
             counters: Map::new(map("COUNTERS")?)?,
+            syn_meter: Map::new(map("SYN_METER")?)?,
+            cpu_syns: Map::new(map("CPU_SYNS")?)?,
             writes,
             stats: Mutex::new(stats),
             apply,

@@ -86,6 +86,8 @@ fn object_has_all_programs_and_maps() {
     for map in [
         "ACTIVE",
         "LEASE",
+        "SYN_METER",
+        "CPU_SYNS",
         "HEADERS",
         "MEMBERS",
         "MEMBER_SLOTS",

@@ -127,6 +127,8 @@ pub struct Counters {
     pub table_full: u64,
     /// Half-open flows evicted by newer ones.
     pub half_open_evicted: u64,
+    /// SYNs that the SYN flood guard forwarded without a record.
+    pub syns_unrecorded: u64,
     /// Events dropped because the queue was full. The daemon finds their flows by scanning the flow table.
     pub events_lost: u64,
     /// Merged frames (GRO, TSO) that the forwarder segmented.
@@ -175,6 +177,8 @@ pub struct SharedCounters {
     pub table_full: AtomicU64,
     /// Half-open flows evicted by newer ones. See [`Counters::half_open_evicted`].
     pub half_open_evicted: AtomicU64,
+    /// SYNs that the SYN flood guard forwarded without a record. See [`Counters::syns_unrecorded`].
+    pub syns_unrecorded: AtomicU64,
     /// Events dropped because the queue was full. See [`Counters::events_lost`].
     pub events_lost: AtomicU64,
     /// Merged frames (GRO, TSO) that the forwarder segmented. See [`Counters::segmented`].
@@ -218,6 +222,7 @@ impl SharedCounters {
             handoffs_cross_site: load(&self.handoffs_cross_site),
             table_full: load(&self.table_full),
             half_open_evicted: load(&self.half_open_evicted),
+            syns_unrecorded: load(&self.syns_unrecorded),
             events_lost: load(&self.events_lost),
             segmented: load(&self.segmented),
             fragmented: load(&self.fragmented),

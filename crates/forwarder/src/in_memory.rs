@@ -124,6 +124,10 @@ macro_rules! delegate_forwarder {
             self.$engine.set_lease_grace(term);
         }
 
+        fn set_syn_flood_rate(&self, per_second: u32) {
+            self.$engine.set_syn_flood_rate(per_second);
+        }
+
         fn read(&self, key: &phalanx_flow::FlowKey) -> $crate::engine::FlowSnapshot {
             self.$engine.snapshot(key)
         }

@@ -180,7 +180,8 @@ pub trait FlowTable: Send + Sync {
 /// Forwards packets according to a [`Plan`], and owns a [`FlowTable`].
 ///
 /// - Commands: [`install`](Self::install), [`set_next_hops`](Self::set_next_hops), [`follow_interfaces`](Self::follow_interfaces),
-///   [`renew_lease`](Self::renew_lease), [`set_lease_grace`](Self::set_lease_grace), [`save_checkpoint`](Self::save_checkpoint).
+///   [`renew_lease`](Self::renew_lease), [`set_lease_grace`](Self::set_lease_grace), [`save_checkpoint`](Self::save_checkpoint),
+///   [`set_syn_flood_rate`](Self::set_syn_flood_rate).
 /// - Queries: [`read`](Self::read), [`counters`](Self::counters), [`traffic`](Self::traffic).
 /// - Outputs: [`poll_events`](Self::poll_events), [`poll_echoes`](Self::poll_echoes).
 ///
@@ -211,6 +212,10 @@ pub trait Forwarder: FlowTable {
 
     /// For `term` from now, lets the member decide without a lease where no other member can (rule 10).
     fn set_lease_grace(&self, term: Duration);
+
+    /// Sets the rate of new TCP connections above which the SYN flood guard ([`phalanx_flow::syn_flood`]) is active, and
+    /// restarts its measurement. Zero disables the guard, which is how a forwarder starts.
+    fn set_syn_flood_rate(&self, per_second: u32);
 
     /// Stores the daemon's opaque checkpoint for as long as the flow table exists, replacing the previous one. Does
     /// nothing if the table ends with the process.

@@ -283,6 +283,10 @@ impl Forwarder for SimForwarder {
         self.engine.set_lease_grace(term);
     }
 
+    fn set_syn_flood_rate(&self, per_second: u32) {
+        self.engine.set_syn_flood_rate(per_second);
+    }
+
     fn read(&self, key: &FlowKey) -> FlowSnapshot {
         self.engine.snapshot(key)
     }

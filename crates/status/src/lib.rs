@@ -10,6 +10,7 @@ mod lease;
 mod notices;
 pub mod overview;
 mod readiness;
+mod syn_flood;
 mod traffic_history;
 
 pub use change_history::History;
@@ -18,4 +19,5 @@ pub use lease::Lease;
 pub use notices::{Notices, Severity};
 pub use phalanx_admin::ChangeLevel;
 pub use readiness::{Condition, FORWARDER_DEAD, Readiness, state_name};
+pub use syn_flood::SynFloodMonitor;
 pub use traffic_history::{ClusterTrend, Trend};

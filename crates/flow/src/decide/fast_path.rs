@@ -99,7 +99,7 @@ pub fn new_flow<T: Tables>(packet: &Packet, tables: &T) -> Option<NewFlow> {
         created_at: first_timestamp(tables) | u64::from(local.site),
         ..picked(choice.backend, local.now_ms)
     };
-    Some(NewFlow { entry, urgent, hash })
+    Some(NewFlow { entry, urgent, hash, service: service.index })
 }
 
 /// The result of [`new_flow`].
@@ -112,4 +112,6 @@ pub struct NewFlow {
     pub urgent: bool,
     /// The flow hash.
     pub hash: u64,
+    /// The index of the flow's service in the forwarding plan.
+    pub service: u32,
 }

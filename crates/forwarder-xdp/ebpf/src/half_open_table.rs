@@ -260,6 +260,12 @@ pub(crate) fn put_new(
     put
 }
 
+/// Returns false if the table certainly lacks the flow with this hash. It reads one cache line and takes no lock.
+#[inline(always)]
+pub(crate) fn may_contain(header: &Header, hash: u64) -> bool {
+    Set::of(header, hash, [0; 5]).is_none_or(|set| !set.candidates().is_empty())
+}
+
 /// Looks up a flow whose key is in a map. Returns a copy of its entry and a pointer to the original.
 #[inline(always)]
 pub(crate) fn find(header: &Header, key: &FlowKey) -> Option<(FlowEntry, *mut FlowEntry)> {

@@ -30,6 +30,7 @@ mod lookup_results;
 mod maps;
 mod packet_access;
 mod stages;
+mod syn_flood_guard;
 
 #[cfg(not(test))]
 #[panic_handler]

@@ -6,16 +6,18 @@ use phalanx_flow::decide::Decision;
 use phalanx_flow::microflow_cache::Line;
 use phalanx_flow::packet::Packet;
 use phalanx_flow::rules::PacketContext;
+use phalanx_flow::syn_flood::SynMeter;
 use phalanx_flow::{FlowEntry, FlowKey, Row};
 
 use crate::abi::{
-    Backend, BackendName, CpuCounters, FRONT, FailedKey, FrontService, Header, Key4, MAX_BACKENDS,
+    Backend, BackendName, CpuCounters, CpuSyns, FRONT, FailedKey, FrontService, Header, Key4, MAX_BACKENDS,
     MAX_MEMBERS, Member, MemberKey, NamedKey, PLANS, Ports, ROW_BLOCKS, ROWS, SLOTS, ServiceKey,
     ServiceValue, Written, stage,
 };
 use crate::backend_stats::{BackendStats, RowStarts};
 use crate::half_open_set::HalfOpenSet;
 use crate::lookup_results::Lookups;
+use crate::syn_flood_guard::Word;
 
 /// The number of forwarding plans activated so far. Its lowest bit selects the active plan.
 #[map]
@@ -96,6 +98,11 @@ pub(crate) static LARGE_PUNTS: RingBuf = RingBuf::with_byte_size(1 << 22, 0);
 /// The per-CPU counters.
 #[map]
 pub(crate) static COUNTERS: PerCpuArray<CpuCounters> = PerCpuArray::with_max_entries(1, 0);
+/// The rate of SYNs on all CPUs, and in `CPU_SYNS` each CPU's part: see [`crate::syn_flood_guard`]. Neither is pinned.
+#[map]
+pub(crate) static SYN_METER: Array<SynMeter<Word>> = Array::with_max_entries(1, 0);
+#[map]
+pub(crate) static CPU_SYNS: PerCpuArray<CpuSyns> = PerCpuArray::with_max_entries(1, 0);
 /// The per-CPU number of writes to each flow table. Not pinned.
 #[map]
 pub(crate) static WRITTEN: PerCpuArray<Written> = PerCpuArray::with_max_entries(1, 0);

@@ -52,6 +52,8 @@ const ACK: &str = "ip4 10.128.0.0>192.0.2.1 tcp 16384>80 A len=10";
 const SYN: &str = "ip4 10.128.0.0>192.0.2.1 tcp 16384>80 S len=10";
 /// The ACK inside a hand-off from another member.
 const HANDED: &str = "ip4 10.0.0.2>10.0.0.1 handoff 6081 {ip4 10.128.0.0>192.0.2.1 tcp 16384>80 A len=10}";
+const HANDED_SYN: &str =
+    "ip4 10.0.0.2>10.0.0.1 handoff 6081 {ip4 10.128.0.0>192.0.2.1 tcp 16384>80 S len=10}";
 
 /// The numbers of flows in a case, as exponents of two.
 const ONE: u32 = 0;
@@ -80,12 +82,24 @@ pub(crate) struct Case {
     /// True if another CPU concurrently receives hand-offs for the same flows, which evicts them from the microflow
     /// cache.
     contested: bool,
+    /// True if the SYNs exceed the rate of the SYN flood guard.
+    flood: bool,
     /// The name and flow count of the reference case, and the target ratio: a maximum, or with live frames a minimum.
     pub(crate) reference: Option<(&'static str, u32, Option<f64>)>,
 }
 
 const fn run(name: &'static str, subject: Subject, line: &'static str, flows: u32) -> Case {
-    Case { name, subject, line, flows, live: false, in_use: None, contested: false, reference: None }
+    Case {
+        name,
+        subject,
+        line,
+        flows,
+        live: false,
+        in_use: None,
+        contested: false,
+        flood: false,
+        reference: None,
+    }
 }
 
 impl Case {
@@ -101,13 +115,21 @@ impl Case {
         Self { contested: true, ..self }
     }
 
+    const fn flood(self) -> Self {
+        Self { flood: true, ..self }
+    }
+
     const fn live(self) -> Self {
         Self { live: true, ..self }
     }
 
     /// Whether the frame is one that another member handed off.
     pub(crate) fn handed_off(&self) -> bool {
-        self.line == HANDED
+        self.line == HANDED || self.line == HANDED_SYN
+    }
+
+    fn is_syn(&self) -> bool {
+        self.line == SYN || self.line == HANDED_SYN
     }
 }
 
@@ -129,6 +151,13 @@ const CASES: &[Case] = &[
         .beside("minimal", K64, None),
     run("new flow, 1,024 half-open", Subject::Small, SYN, K64).beside("minimal", ONE, Some(2.3)),
     run("new flow, 65,536 half-open", Subject::Owner, SYN, M16).beside("minimal", M1, None),
+    run("new flow, handed off", Subject::Owner, HANDED_SYN, M16).beside("minimal", M1, None),
+    run("SYN flood", Subject::Owner, SYN, M16).flood().beside("new flow, 65,536 half-open", M16, Some(0.45)),
+    run("SYN flood, handed off", Subject::Owner, HANDED_SYN, M16).flood().beside(
+        "new flow, handed off",
+        M16,
+        None,
+    ),
     run("hand-off out", Subject::Out, ACK, ONE).beside("minimal", ONE, None),
     run("hand-off out", Subject::Out, ACK, K64).beside("minimal", K64, None),
     run("hand-off out", Subject::Out, ACK, M1).beside("minimal", M1, None),
@@ -233,15 +262,18 @@ fn not_permitted(error: &(dyn Error + 'static)) -> bool {
     matches!(error.downcast_ref(), Some(ProgramError::SyscallError(call)) if call.io_error.kind() == ErrorKind::PermissionDenied)
 }
 
-/// Returns the test run cases with this name, and their references.
+/// Returns the test run cases whose name starts with `name`, and their references.
 fn only(name: &str) -> Vec<Case> {
-    let of_name = || CASES.iter().filter(|case| case.name == name && !case.live);
-    let needed = |case: &Case| {
-        case.name.starts_with("harness alone")
-            || case.name == name
-            || of_name().any(|named| matches!(named.reference, Some((other, ..)) if other == case.name))
-    };
-    CASES.iter().copied().filter(|case| !case.live && needed(case)).collect()
+    let test_runs = || CASES.iter().copied().filter(|case| !case.live);
+    let mut needed = vec!["harness alone", "harness alone, handed off"];
+    // A reference may have a reference of its own, which comes earlier in the list.
+    for case in test_runs().rev() {
+        if case.name.starts_with(name) || needed.contains(&case.name) {
+            needed.push(case.name);
+            needed.extend(case.reference.map(|(reference, ..)| reference));
+        }
+    }
+    test_runs().filter(|case| needed.contains(&case.name)).collect()
 }
 
 /// The result of one case in one round, in nanoseconds per packet.
@@ -286,7 +318,7 @@ impl TestInput {
 
 fn test_input(testbed: &Testbed, case: &Case) -> Result<TestInput> {
     let bytes = frame(case.line);
-    let new = case.line == SYN;
+    let new = case.is_syn();
     let mut config = Config {
         mask: (1 << case.flows) - 1,
         length: u32::try_from(bytes.len())?,
@@ -308,12 +340,15 @@ fn test_input(testbed: &Testbed, case: &Case) -> Result<TestInput> {
 }
 
 fn measure(testbed: &mut Testbed, case: &Case) -> Result<Measured> {
-    let packets = if case.line == SYN { NEW_FLOWS } else { PACKETS };
+    let packets = if case.is_syn() { NEW_FLOWS } else { PACKETS };
     let input = test_input(testbed, case)?;
     let config = input.config;
     testbed.enter()?;
     testbed.configure(config)?;
     testbed.drain_events();
+    // The guard measures the rate in every case, as it does by default.
+    testbed.set_syn_flood_rate(if case.flood { 1 } else { u32::MAX });
+    let unrecorded_before = case.flood.then(|| testbed.syns_unrecorded(case.subject));
     let name = match (case.live, case.handed_off()) {
         (false, false) => "harness",
         (false, true) => "harness_in",
@@ -348,6 +383,11 @@ fn measure(testbed: &mut Testbed, case: &Case) -> Result<Measured> {
         // Any result but XDP_TX means that the program did not take the path to be measured.
         if result.return_value != 3 {
             return Err(format!("{} returned {}", case.name, result.return_value).into());
+        }
+        if let Some(before) = unrecorded_before
+            && (testbed.syns_unrecorded(case.subject) - before) * 10 < u64::from(packets) * 9
+        {
+            return Err(format!("{}: the guard was not active", case.name).into());
         }
         return Ok(Measured { packet: nanoseconds, call });
     }

@@ -200,6 +200,14 @@ impl Testbed {
         Ok((arrived, (most.last_ns - most.first_ns) as f64 / most.last_count as f64))
     }
 
+    pub(crate) fn set_syn_flood_rate(&self, per_second: u32) {
+        self.forwarders.values().for_each(|forwarder| forwarder.set_syn_flood_rate(per_second));
+    }
+
+    pub(crate) fn syns_unrecorded(&self, subject: Subject) -> u64 {
+        self.forwarders[&subject].counters().syns_unrecorded
+    }
+
     /// Drains the event rings, as the daemon would.
     pub(crate) fn drain_events(&self) {
         let mut events = Vec::new();

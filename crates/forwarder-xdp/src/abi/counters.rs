@@ -42,6 +42,20 @@ pub struct CpuCounters {
     pub other_host: u64,
 }
 
+/// One CPU's part of the SYN flood guard. Each load starts at zero.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[repr(C)]
+pub struct CpuSyns {
+    /// The period ([`phalanx_flow::syn_flood::period_of`]) of this CPU's last SYN.
+    pub period: u64,
+    /// The SYNs of that period that have not been added to `SYN_METER` yet.
+    pub pending: u64,
+    /// The first period in which the guard is no longer active, as last read from `SYN_METER`.
+    pub active_until: u64,
+    /// SYNs forwarded without a record.
+    pub unrecorded: u64,
+}
+
 /// The number of writes by one CPU to each flow table, indexed by the constants in [`written`]. Each load starts at
 /// zero.
 pub type Written = [u64; 4];

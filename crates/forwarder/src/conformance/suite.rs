@@ -16,6 +16,7 @@ use crate::{Drop, Forwarder, InstallError, RowSet, SendError, Upserted};
 use phalanx_flow::decide::Outcome;
 
 mod cache_fill;
+mod syn_flood;
 mod traffic_counters;
 mod unknown_flows;
 
@@ -46,6 +47,16 @@ pub(super) const ALL: &[(&str, Test)] = &[
     ("an unknown datagram goes to a suspected member while the suspicion is new", unknown_flows::datagrams),
     ("the second backup is asked instead of a suspected holder", unknown_flows::second_backup),
     ("creation times follow a peer's clock that is ahead", unknown_flows::creation_times),
+    ("SYNs go unrecorded only above the flood rate", syn_flood::only_above_the_rate),
+    (
+        "a connection whose SYN was not recorded is recorded at its ACK",
+        syn_flood::ack_recovers_the_connection,
+    ),
+    ("a SYN that meets a record is recorded during a flood", syn_flood::reused_tuples_are_recorded),
+    (
+        "a SYN that hashing could not recover is recorded during a flood",
+        syn_flood::unrecoverable_syns_are_recorded,
+    ),
     ("a packet at the hop limit is not handed off again", hops),
     ("an echo request is answered, and an echo reply reaches the daemon", echoes),
     ("a probe takes the same path as client traffic", probes),

@@ -17,6 +17,7 @@ mod miss_rate_limit;
 mod packet_batch;
 mod prefetch;
 mod rate_limiter;
+mod syn_flood_guard;
 #[cfg(test)]
 mod tests;
 mod traffic_counters;
@@ -78,6 +79,7 @@ pub struct Engine {
     lease_term_ms: AtomicU64,
     icmp_limiter: RateLimiter,
     miss_limiter: RateLimiter,
+    syn_meter: syn_flood_guard::Meter,
     next_identification: AtomicU64,
     traffic: traffic_counters::TrafficCounters,
     /// The counters. The forwarder adds the events that only it sees, such as a full ring.
@@ -123,6 +125,7 @@ impl Engine {
             lease_term_ms: AtomicU64::new(0),
             icmp_limiter: RateLimiter::new(ERRORS_PER_SECOND),
             miss_limiter: RateLimiter::new(MISSES_PER_SECOND),
+            syn_meter: syn_flood_guard::Meter::default(),
             next_identification: AtomicU64::new(0),
             traffic: traffic_counters::TrafficCounters::default(),
             counters: SharedCounters::default(),

@@ -19,7 +19,7 @@ use phalanx_flow::packet::{Packet, PacketKind};
 use phalanx_flow::rules::PacketContext;
 use phalanx_flow::{
     Arrival, BackendIndex, FlowEntry, FlowEvent, FlowKey, MemberId, MemberSlot, Requester, Row,
-    TIMESTAMP_MS_BITS, Verdict, decide_into, flow_hash,
+    TIMESTAMP_MS_BITS, Verdict, decide_into, flow_hash, syn_flood,
 };
 
 use super::compiled_plan::ServiceName;
@@ -296,6 +296,12 @@ impl Batch<'_> {
         decide_into(&mut context, decision, packet, arrival, &view);
         if miss_rate_limit::is_miss(decision) && !self.engine.miss_limiter.admit(self.now_ms) {
             decide_locally(&mut context, decision, packet, arrival, &view);
+        }
+        if syn_flood::creates_record(packet, decision)
+            && self.engine.count_syn(self.now_ms)
+            && syn_flood::decline_record(decision, &view)
+        {
+            self.engine.counters.syns_unrecorded.fetch_add(1, Ordering::Relaxed);
         }
         self.engine.commit(
             packet,

@@ -125,6 +125,7 @@ pub struct State {
     /// Values derived from the configuration. A reload or an override clears this cache.
     config_summary: Option<ConfigSummary>,
     table_full: TableFullMonitor,
+    syn_flood: phalanx_status::SynFloodMonitor,
     /// When to begin leaving. It is set when the VIPs are withdrawn.
     leaves_at: Option<Instant>,
     /// The VIPs that no other member could advertise when this one withdrew them.

@@ -142,6 +142,7 @@ async fn run_member(
         config.member.address,
         notices.clone(),
     )?;
+    forwarder.set_syn_flood_rate(config.forwarder.syn_flood_rate);
     let path_mtus = Arc::default();
     let next_hops = NextHopDriver::start(Arc::clone(&forwarder), Arc::clone(&path_mtus), notices.clone())?;
     let _path_mtus = PathMtuDriver::start(&config, &next_hops, &path_mtus, &notices);

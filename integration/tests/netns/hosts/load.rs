@@ -3,15 +3,20 @@
 use std::fs;
 use std::io::{Read as _, Write as _};
 use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::ops::Range;
+use std::process::Command;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
 use phalanx::lab::{Lab, LabOptions, metrics};
+use phalanx_forwarder::ForwarderKind;
 use phalanx_forwarder::conformance::frames::frame;
-use phalanx_integration::site;
+use phalanx_integration::{program, site, until};
 use socket2::{Domain, Protocol, Socket, Type};
+
+use crate::tools::cluster_fixture::output;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 /// A flood ends after this time or after [`FLOOD_PACKETS`] packets.
@@ -58,8 +63,13 @@ fn ping(stream: &mut TcpStream) -> Duration {
     start.elapsed()
 }
 
-/// Sends one packet per flow until `stop` is set or [`FLOOD_PACKETS`] are sent. The thread returns the count.
-fn flood(lab: &Lab, what: &str, stop: &Arc<AtomicBool>) -> thread::JoinHandle<std::io::Result<u64>> {
+/// Sends one packet for each of the numbered `flows`, or until `stop` is set. The thread returns the count.
+fn flood(
+    lab: &Lab,
+    what: &str,
+    flows: Range<u64>,
+    stop: &Arc<AtomicBool>,
+) -> thread::JoinHandle<std::io::Result<u64>> {
     let template = frame(&format!("ip4 198.18.0.2>{} {what}", lab.world().service()))[14..].to_vec();
     let (to, stop) = (SocketAddr::new(lab.world().service(), 0), Arc::clone(stop));
     lab.world()
@@ -69,8 +79,8 @@ fn flood(lab: &Lab, what: &str, stop: &Arc<AtomicBool>) -> thread::JoinHandle<st
             let socket = Socket::new(Domain::IPV4, Type::RAW, Some(Protocol::from(libc::IPPROTO_RAW)))
                 .expect("a raw socket");
             let (mut packet, mut sent) = (template, 0_u64);
-            while !stop.load(Ordering::Relaxed) && sent < FLOOD_PACKETS {
-                let [.., a, b, c] = sent.to_be_bytes();
+            while !stop.load(Ordering::Relaxed) && flows.contains(&(flows.start + sent)) {
+                let [.., a, b, c] = (flows.start + sent).to_be_bytes();
                 packet[14..16].copy_from_slice(&[1, a]);
                 packet[20..22].copy_from_slice(&[b, c]);
                 if socket.send_to(&packet, &to.into()).is_ok() {
@@ -93,7 +103,7 @@ fn open_connections_survive_a_udp_flood_on_a_new_cluster() {
     let lab = quiet_site(LabOptions { forwarder_lines: datagrams, ..site(0, &[]) });
     let mut streams: Vec<TcpStream> = (0..10).map(|_| connect(&lab)).collect();
     let stop = Arc::<AtomicBool>::default();
-    let thread = flood(&lab, "udp 1>53 len=4", &stop);
+    let thread = flood(&lab, "udp 1>53 len=4", 0..FLOOD_PACKETS, &stop);
     let start = Instant::now();
     let mut longest = Duration::ZERO;
     while start.elapsed() < FLOOD && !thread.is_finished() {
@@ -105,6 +115,97 @@ fn open_connections_survive_a_udp_flood_on_a_new_cluster() {
     let sent = thread.join().expect("the thread").expect("the namespace");
     println!("{sent} datagrams in {:?}, the longest answer took {longest:?}", start.elapsed());
     assert!(sent > 1_000, "{sent} datagrams are too few for a flood");
+}
+
+#[test]
+fn connections_survive_a_reported_syn_flood_with_rawsock() {
+    connections_survive_a_reported_syn_flood(ForwarderKind::Rawsock);
+}
+
+#[test]
+fn connections_survive_a_reported_syn_flood_with_xdp() {
+    connections_survive_a_reported_syn_flood(ForwarderKind::Xdp);
+}
+
+fn connections_survive_a_reported_syn_flood(forwarder: ForwarderKind) {
+    const MEMBERS: u32 = 3;
+    const RATE: &str = "syn_flood_rate = 50";
+    /// The SYNs of one burst. Each member owns several times as many of them as its rate allows.
+    const BURST: u64 = 600;
+    let directory = tempfile::tempdir().expect("a directory");
+    let lab = quiet_site(LabOptions {
+        members: MEMBERS,
+        forwarder,
+        forwarder_lines: format!("{RATE}\nmax_flows = 4096"),
+        // The handover after the start lasts for the linger time, and SYNs are recorded until it ends.
+        service_lines: "linger = \"1s\"\n".to_owned(),
+        keep: Some(directory.path().to_owned()),
+        ..site(0, &[])
+    });
+    let file = |id: u32, extension: &str| directory.path().join(format!("member{id}.{extension}"));
+    let phalanx = |id: u32, words: &[&str]| {
+        let netns = &lab.world().members[id as usize - 1].netns;
+        let output = output(netns, Command::new(program()).args(words));
+        assert!(output.status.success(), "{output:?}");
+        String::from_utf8(output.stdout).expect("text")
+    };
+    let total = |name: &str| -> f64 {
+        let of = |member: &phalanx::lab::network::Host| {
+            let mut response = None;
+            until("the member serves its metrics", || {
+                response = metrics::get(&member.netns, "/metrics").ok();
+                response.is_some()
+            });
+            let (_, text) = response.expect("a response");
+            metrics::samples(&text).find(|(sample, _)| *sample == name).expect("the metric").1
+        };
+        lab.world().members.iter().take(MEMBERS as usize).map(of).sum()
+    };
+    let warning =
+        || (1..=MEMBERS).filter(|id| phalanx(*id, &["status"]).contains("SYNs arrive faster")).count();
+    let mut flows = 0..0;
+    let mut burst = || {
+        flows = flows.end..flows.end + BURST;
+        assert!(flows.end <= FLOOD_PACKETS / 2, "the flood did not have the expected effect");
+        flood(&lab, "tcp 1>80 S", flows.clone(), &Arc::default()).join().expect("the thread").expect("sent");
+        thread::sleep(Duration::from_millis(400));
+    };
+
+    let mut streams: Vec<TcpStream> = (0..10).map(|_| connect(&lab)).collect();
+    assert_eq!((warning(), total("phalanx_syns_unrecorded_total")), (0, 0.0));
+    while warning() < MEMBERS as usize {
+        burst();
+    }
+    // Open connections until some of them have had no record of their SYN.
+    let recovered = total("phalanx_recovered_total");
+    while total("phalanx_recovered_total") < recovered + 10.0 {
+        burst();
+        streams.extend((0..10).map(|_| connect(&lab)));
+        for stream in &mut streams {
+            ping(stream);
+        }
+    }
+    assert!(total("phalanx_syns_unrecorded_total") > 0.0);
+    until("every connection has a record on its owner and its backup", || {
+        total("phalanx_flows{state=\"established\"}") >= 2.0 * streams.len() as f64
+    });
+
+    // The flood goes on, but a reload disables the guard.
+    for id in 1..=MEMBERS {
+        let text = fs::read_to_string(file(id, "toml")).expect("a configuration");
+        fs::write(file(id, "toml"), text.replace(RATE, "syn_flood_rate = 0")).expect("write");
+        phalanx(id, &["reload", "--socket", file(id, "sock").to_str().expect("text")]);
+    }
+    while warning() > 0 {
+        burst();
+    }
+    for id in 1..=MEMBERS {
+        let log = fs::read_to_string(file(id, "log")).expect("a log");
+        assert!(log.contains("SYNs arrive faster") && log.contains("SYN flood ended"), "{log}");
+    }
+    for stream in &mut streams {
+        ping(stream);
+    }
 }
 
 #[test]

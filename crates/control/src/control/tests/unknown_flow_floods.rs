@@ -136,3 +136,44 @@ fn first_packets_are_not_replicated_in_steady_state() {
         assert!(hand_offs < 80_000, "only to their owners: {hand_offs}");
     }
 }
+
+#[test]
+fn connections_opened_during_a_syn_flood_become_protected() {
+    const CONNECTIONS: u16 = 50;
+    // A simultaneous flood of ACKs uses up the limits on asking the backup and on replicating first packets.
+    for stray_acks in [0, 150_000] {
+        let mut cluster = Cluster::serving(&[1, 2, 3]);
+        cluster.see(&[1, 2, 3], &[], 1, None);
+        cluster.pass(LINGER + 20 * TICK);
+        cluster.set_next_hops();
+        cluster.members.values().for_each(|(_, forwarder)| forwarder.set_syn_flood_rate(100));
+        for (kind, numbers) in [(Kind::Syn, 0..3_000), (Kind::Acknowledgement, 3_000..3_000 + stray_acks)] {
+            numbers.for_each(|n| assert!(cluster.carry(1 + n % 3, kind.packet(n)).1));
+        }
+        let asked = |cluster: &Cluster| -> u64 {
+            (1..=3).map(|id| cluster.forwarder(id).counters().outcome(Outcome::Asked)).sum()
+        };
+        let asked_before = asked(&cluster);
+        for n in 0..CONNECTIONS {
+            let arrives = |flags: &str| {
+                let packet = frame(&format!("ip4 198.51.100.7>192.0.2.1 tcp {}>80 {flags}", 1024 + n));
+                cluster.carry(1 + u32::from(n) % 3, packet).1
+            };
+            assert!(arrives("S"));
+            assert!((1..=3).all(|id| cluster.forwarder(id).get(&key(n)).is_none()), "the SYN has a record");
+            assert!(arrives("A") && arrives("A len=10"));
+        }
+        assert_eq!(asked(&cluster) == asked_before, stray_acks != 0, "whether the limit was reached");
+        cluster.pass(60 * TICK);
+        for n in 0..CONNECTIONS {
+            for holder in cluster.holders(n) {
+                let state = cluster.forwarder(holder).get(&key(n)).map(|record| record.state);
+                assert_eq!(
+                    state,
+                    Some(FlowState::Established),
+                    "{stray_acks} ACKs, flow {n}, member {holder}"
+                );
+            }
+        }
+    }
+}

@@ -1,17 +1,20 @@
 //! The full decision, as two programs.
 
+use core::hint::black_box;
+
 use aya_ebpf::bindings::xdp_action::{XDP_DROP, XDP_PASS};
 use aya_ebpf::macros::xdp;
 use aya_ebpf::programs::XdpContext;
-use phalanx_flow::Verdict;
 use phalanx_flow::decide::{Action, Decision, DropReason};
 use phalanx_flow::rules::{gather, resolve};
+use phalanx_flow::{Verdict, syn_flood};
 
 use super::{count, counters, drop, header, tail_call, work};
-use crate::abi::{CpuCounters, drops, punt, stage};
+use crate::abi::{CpuCounters, Header, drops, punt, stage};
 use crate::decision_tables::{View, coarse_ms};
-use crate::lookup_results::Lookups;
+use crate::lookup_results::{FoundIn, Lookups};
 use crate::maps::Work;
+use crate::syn_flood_guard::Guard;
 
 /// Runs the first half of the decision.
 // Inlined into the wrapper that the macro generates: without BTF the kernel forbids tail calls in a subprogram.
@@ -37,7 +40,25 @@ pub fn phalanx_resolve(ctx: XdpContext) -> u32 {
     let Some(header) = header(work.plan) else { return XDP_DROP };
     let view = View::<false>::new(header, work.plan, work.now_ms, [0; 5], &work.lookups);
     resolve(&mut work.context, &mut work.decision, &work.packet, &work.arrival, &view);
+    // The barrier lets the verifier merge the paths through the decision.
+    let work = black_box(work);
+    if syn_flood::creates_record(&work.packet, &work.decision) {
+        guard_syn(header, work);
+    }
     finish(&ctx, counters, work)
+}
+
+/// Applies the SYN flood guard to a SYN that the fast path left to the full decision, usually because it was handed off.
+#[inline(always)]
+fn guard_syn(header: &'static Header, work: &mut Work) {
+    let Some(mut guard) = Guard::of_this_cpu() else { return };
+    guard.count(work.now_ms);
+    let view = View::<false>::new(header, work.plan, work.now_ms, [0; 5], &work.lookups);
+    if guard.is_active(work.now_ms) && syn_flood::decline_record(&mut work.decision, &view) {
+        guard.count_unrecorded();
+        // Without a cache entry to erase, the packet skips the stage that records.
+        work.decision.erase_cache = work.lookups.found_in.get() != FoundIn::Nowhere;
+    }
 }
 
 /// Counts a complete decision. [`super::write_flow_record`] writes it to the flow tables if it changes them.
@@ -45,6 +66,8 @@ pub fn phalanx_resolve(ctx: XdpContext) -> u32 {
 fn finish(ctx: &XdpContext, counters: &mut CpuCounters, work: &mut Work) -> u32 {
     count(counters, work.decision.outcome);
     if needs_recording(&work.decision, &work.lookups) {
+        // Erasing takes a lock even if the cache lacks the flow, as it does for nearly every SYN.
+        work.decision.erase_cache &= work.lookups.found_in.get() != FoundIn::Nowhere;
         return tail_call(ctx, stage::RECORD);
     }
     execute(ctx, counters, work)

@@ -6,6 +6,7 @@ use aya_ebpf::programs::XdpContext;
 use phalanx_flow::decide::{Outcome, new_flow};
 use phalanx_flow::encap::{Outer, encapsulate, is_forwardable};
 use phalanx_flow::packet::{Packet, parse_plain};
+use phalanx_flow::syn_flood::is_recoverable;
 use phalanx_flow::{FlowEventKind, FlowKey, Method, Requester};
 
 use super::entry_point::start_work;
@@ -19,6 +20,7 @@ use crate::half_open_table::{self, Put};
 use crate::lookup_results::Lookups;
 use crate::maps::ACTIVE;
 use crate::packet_access::{XdpFrame, read};
+use crate::syn_flood_guard::Guard;
 
 /// Handles an IPv4 SYN whose destination MAC address [`super::entry_point::phalanx`] has checked.
 #[xdp]
@@ -48,7 +50,8 @@ fn syn<const FAMILY: u8>(ctx: &XdpContext) -> u32 {
     tail_call(ctx, stage::GATHER)
 }
 
-/// Records and forwards a new flow. Returns `None`, having changed nothing, if the full decision is needed.
+/// Forwards a new flow, and records it unless the SYN flood guard declines. Returns `None`, having changed nothing, if
+/// the full decision is needed.
 #[inline(always)]
 fn record_and_send(
     ctx: &XdpContext,
@@ -67,15 +70,26 @@ fn record_and_send(
     if !hop.is_direct() || !is_forwardable(packet, method, backend.family, hop.mtu) {
         return None;
     }
-    let key = Aligned(words);
-    // SAFETY: the words have the size and alignment of a `FlowKey`, which is valid for any bit pattern.
-    let key = unsafe { &*(&raw const key).cast::<FlowKey>() };
-    // The fast view reads only the main flow table. The insertion detects a half-open flow, which saves a second
-    // lookup.
-    if half_open_table::put_new(counters, header, new.hash, words, &new.entry) != Put::Done {
-        return None;
+    // The fast view reads only the main flow table, so both branches must detect a half-open flow.
+    let mut guard = Guard::of_this_cpu()?;
+    if guard.is_active(view.now_ms)
+        && !new.urgent
+        && is_recoverable(new.service, new.hash, new.entry.backend, &view)
+    {
+        if half_open_table::may_contain(header, new.hash) {
+            return None;
+        }
+        guard.count_unrecorded();
+    } else {
+        if half_open_table::put_new(counters, header, new.hash, words, &new.entry) != Put::Done {
+            return None;
+        }
+        let key = Aligned(words);
+        // SAFETY: the words have the size and alignment of a `FlowKey`, which is valid for any bit pattern.
+        let key = unsafe { &*(&raw const key).cast::<FlowKey>() };
+        send_event(counters, FlowEventKind::New, new.urgent, Requester::NONE, key, &new.entry);
     }
-    send_event(counters, FlowEventKind::New, new.urgent, Requester::NONE, key, &new.entry);
+    guard.count(view.now_ms);
     count(counters, Outcome::New);
     let port = u16::from_be_bytes(backend.port_be);
     let (source, destination) = (read(&backend.source), read(&backend.address));

@@ -10,7 +10,7 @@ use phalanx_membership::KeyRing;
 use super::backends::{services, usable_of};
 use super::{ControlDriver, FileConfig};
 use crate::daemon::membership::Command;
-use phalanx_config::{ClusterConfig, Config, MemberConfig};
+use phalanx_config::{ClusterConfig, Config, ForwarderConfig, MemberConfig};
 
 /// Merges the reloadable settings of `new` into `old`. Settings that need a restart keep their old values.
 fn reloaded(old: &Config, new: Config) -> Config {
@@ -18,6 +18,7 @@ fn reloaded(old: &Config, new: Config) -> Config {
         services: new.services,
         member: MemberConfig { weight: new.member.weight, ..old.member.clone() },
         cluster: ClusterConfig { keys: new.cluster.keys, ..old.cluster.clone() },
+        forwarder: ForwarderConfig { syn_flood_rate: new.forwarder.syn_flood_rate, ..old.forwarder.clone() },
         ..old.clone()
     }
 }
@@ -45,6 +46,9 @@ impl ControlDriver {
             );
         }
         let old = std::mem::replace(&mut self.config, new);
+        if old.forwarder.syn_flood_rate != self.config.forwarder.syn_flood_rate {
+            self.forwarder.set_syn_flood_rate(self.config.forwarder.syn_flood_rate);
+        }
         self.name_services();
         self.warn_left_behind(&old.services);
         if let Err(error) = self.checks.reload(&self.config) {
@@ -107,6 +111,7 @@ mod tests {
         new.cluster.gossip_port += 1;
         new.cluster.keys = vec![ClusterKey([9; 32])];
         new.forwarder.max_flows += 1;
+        new.forwarder.syn_flood_rate += 1;
         new.admin.listen.set_port(1);
         new.log.level = "error".to_owned();
         new.services[0].backends[0].weight += 1;
@@ -117,6 +122,7 @@ mod tests {
         assert_eq!(reloaded.member.address, old.member.address);
         assert_eq!(reloaded.member.weight, new.member.weight);
         assert_eq!(reloaded.cluster.keys, new.cluster.keys);
+        assert_eq!(reloaded.forwarder.syn_flood_rate, new.forwarder.syn_flood_rate);
         assert_eq!(reloaded.services, new.services);
     }
 }

@@ -28,6 +28,7 @@ impl ControlDriver {
     pub(super) fn publish_metadata(&mut self) {
         let counters = self.forwarder.counters();
         self.state.table_full.update(Instant::now(), counters.table_full, &self.shared.notices);
+        self.state.syn_flood.update(Instant::now(), counters.syns_unrecorded, &self.shared.notices);
         self.metadata.weight = self.state.reach.weight(self.config.member.weight);
         self.metadata.flows = counters.flows;
         self.metadata.unprotected = self.core.replicator().unprotected() as u64;

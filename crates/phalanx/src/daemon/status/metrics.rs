@@ -145,6 +145,7 @@ fn forwarder_samples(counters: &Counters) -> Vec<Sample> {
         (&metrics::RECOVERED, &[], counters.outcome(Outcome::Recovered)),
         (&metrics::TABLE_FULL, &[], counters.table_full),
         (&metrics::HALF_OPEN_EVICTED, &[], counters.half_open_evicted),
+        (&metrics::SYNS_UNRECORDED, &[], counters.syns_unrecorded),
         (&metrics::EVENTS_LOST, &[], counters.events_lost),
         (&metrics::FIB_LOOKUPS, &[], counters.fib_lookups),
         (&metrics::OTHER_HOST, &[], counters.other_host),

@@ -104,6 +104,9 @@ enum Bench {
     Xdp,
     /// CPU time and memory of a daemon's health checks. Needs root. See `-- --help`.
     Checks,
+    /// CPU time of a daemon with many services for its start, a drain and a reload, and how long its control task
+    /// stalls. Needs root. See `cargo xtask bench services -- --help`.
+    Services,
     /// Time to apply one change among 1,000 members or backends, compared with a full rebuild.
     Ranking,
     /// Transfer of a million flows to a joining daemon, compared with a plain QUIC stream, and the packet rate
@@ -193,11 +196,12 @@ fn features(root: &Path) -> Result<()> {
 
 fn bench(root: &Path, which: Bench, arguments: &[String]) -> Result<()> {
     match which {
-        Bench::Cluster => {
+        Bench::Cluster | Bench::Services => {
+            let example = if matches!(which, Bench::Cluster) { "cluster" } else { "services" };
             if !arguments.iter().any(|argument| argument.starts_with("--program")) {
                 execute(&mut cargo(root, &["build", "--release", "-p", "phalanx", "--bin", "phalanx"]))?;
             }
-            let run = ["run", "--release", "-p", "phalanx-integration", "--example", "cluster", "--"];
+            let run = ["run", "--release", "-p", "phalanx-integration", "--example", example, "--"];
             execute(
                 cargo(root, &run)
                     .args(arguments)

@@ -25,6 +25,7 @@ mod graceful_leave;
 mod handover;
 mod interval_timer;
 mod row_table_switch;
+mod slot_tables;
 mod stale_records;
 mod timers;
 mod udp_eviction;

@@ -11,7 +11,8 @@ use phalanx_flow::member::Liveness;
 use phalanx_flow::row_table::{RankingError, SiteRule};
 use phalanx_flow::score::Scoring;
 use phalanx_flow::{BackendId, FlowKey, FlowSeed, MemberId, Method, flow_hash};
-use phalanx_forwarder::{Handoff, Plan, SlotSet};
+use phalanx_forwarder::plan::Rankings;
+use phalanx_forwarder::{Draft, Handoff, Plan, SlotSet};
 use phalanx_membership::{KeyRing, MemberView, View};
 use siphasher::sip::SipHasher24;
 
@@ -19,12 +20,14 @@ use crate::row_table_cache::SharedTables;
 
 mod backend_indexes;
 mod replicator_adapter;
+mod row_counts;
 mod row_tables;
 mod services;
 mod site_backend_history;
 
 use backend_indexes::Backends;
 pub use replicator_adapter::{SentAhead, TableChange, TableRanking};
+pub use row_counts::RowCounts;
 pub use row_tables::{Rows, Snapshot, are_different_sites};
 pub use services::Service;
 use services::{ServiceName, Services, name_of};
@@ -103,6 +106,8 @@ pub struct Planner {
     pub rows: Rows,
     services: Services,
     backends: Backends,
+    /// Not part of a [`Checkpoint`], so that the rankings of a draft are found when it is applied.
+    rankings: Rankings,
     /// Enables fragmentation of hand-offs that exceed the path MTU, whenever all members support it. See
     /// [`Self::fragmenting`].
     fragments: bool,
@@ -117,6 +122,7 @@ impl Planner {
             rows: Rows::new(&fixed)?,
             services: Services::default(),
             backends: Backends::new(fixed.address),
+            rankings: Rankings::default(),
             fixed,
             fragments: false,
             new_suspect: None,
@@ -145,6 +151,7 @@ impl Planner {
     /// is called.
     pub fn set_services(&mut self, configs: &[Service]) {
         self.services.set(configs, self.fixed.seed);
+        self.rankings.prune();
         for config in configs {
             for backend in &config.backends {
                 self.backends.register(*backend);
@@ -163,6 +170,30 @@ impl Planner {
         (self.services, self.backends) = (checkpoint.services, checkpoint.backends);
     }
 
+    /// The forwarding plan that these services and backends would give, without changing anything. `None` keeps the
+    /// current services. The lists are those of [`Self::slots_that_would_change`] and [`Self::set_usable_by_site`].
+    ///
+    /// While the draft exists, applying the same lists reuses its slot tables.
+    pub fn draft(
+        &mut self,
+        now: Instant,
+        services: Option<&[Service]>,
+        usable: &[Vec<RankedBackend>],
+        by_site: &[Vec<Vec<RankedBackend>>],
+    ) -> Draft {
+        let checkpoint = self.checkpoint();
+        if let Some(services) = services {
+            self.set_services(services);
+        }
+        for (index, backends) in usable.iter().enumerate() {
+            self.set_usable(index, backends, now);
+        }
+        self.set_usable_by_site(by_site, now);
+        let draft = Draft { plan: self.plan(), standby: self.services.site_rankings() };
+        self.roll_back(checkpoint);
+        draft
+    }
+
     /// The configured services.
     pub fn services(&self) -> impl Iterator<Item = &Service> {
         self.services.iter().map(|plan| &plan.config)
@@ -173,8 +204,8 @@ impl Planner {
     pub fn slots_that_would_change(&self, usable: &[Vec<RankedBackend>]) -> ChangedSlots<'_> {
         let mut changed = HashMap::new();
         for (plan, usable) in self.services.iter().zip(usable) {
-            if let Some(slots) = plan.slots_of(usable, &self.backends) {
-                changed.insert(plan.config.name(), plan.changes_to(&Arc::new(slots)));
+            if let Some(slots) = plan.changes_to(usable, &self.backends, &self.rankings) {
+                changed.insert(plan.config.name(), slots);
             }
         }
         ChangedSlots { planner: self, changed }
@@ -186,7 +217,7 @@ impl Planner {
             self.backends.register(backend.id);
         }
         if let Some(plan) = self.services.get_mut(service) {
-            plan.set_usable(usable, &self.backends, now);
+            plan.set_usable(usable, &self.backends, &mut self.rankings, now);
         }
     }
 
@@ -225,7 +256,7 @@ impl Planner {
     /// Sets the backends for new flows at every site: one entry per site in cluster order, each with one list per
     /// service.
     pub fn set_usable_by_site(&mut self, usable: &[Vec<Vec<RankedBackend>>], now: Instant) {
-        self.services.set_usable_by_site(usable, now);
+        self.services.set_usable_by_site(usable, &mut self.rankings, now);
     }
 
     /// Detects the loss of a remote site, whose last owners are suspected, gone or restarted without their flows. Its

@@ -4,6 +4,7 @@
 //! and members that disagree on one backend still agree on all others.
 
 mod on_demand;
+mod whole_table;
 
 use alloc::vec::Vec;
 
@@ -12,6 +13,7 @@ use crate::score::Scorer;
 use crate::siphash::siphash;
 use crate::{BackendId, BackendIndex};
 pub use on_demand::BackendList;
+pub use whole_table::WholeTable;
 
 /// The number of hash slots per service. A flow's slot is the low 16 bits of its hash, which also select its rendezvous
 /// row (hash bucket).

@@ -58,6 +58,12 @@ impl<I: Copy + Ord> CandidateSet<I> {
         Self { scorer, candidates, ids, home_mask: 0 }
     }
 
+    /// The candidates, by position.
+    #[inline(always)]
+    pub(crate) fn candidates(&self) -> &[Candidate] {
+        &self.candidates
+    }
+
     /// The position of a row's best candidate, or `None` if all weights are 0.
     pub(crate) fn best(&self, row: u32) -> Option<u32> {
         let mut best = [Ranked::EMPTY];

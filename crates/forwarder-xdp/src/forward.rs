@@ -11,8 +11,8 @@ use phalanx_flow::{
 use phalanx_forwarder::engine::FlowSnapshot;
 use phalanx_forwarder::engine::entry::{entry_of, invalidates_microflow, is_replaced, is_visible, record_of};
 use phalanx_forwarder::{
-    Counters, Drop as Reason, FlowTable, Forwarder, InstallError, InterfaceFault, NextHops, Plan, RowSet,
-    SendError, SlowInterface, Totals, Upserted, rewrite,
+    Counters, Draft, Drop as Reason, FlowTable, Forwarder, InstallError, InterfaceFault, NextHops, Plan,
+    RowSet, SendError, SlowInterface, Totals, Upserted, rewrite,
 };
 
 use crate::abi::{self, Change, change};
@@ -267,18 +267,22 @@ impl FlowTable for XdpForwarder {
 }
 
 impl Forwarder for XdpForwarder {
+    fn prepare(&self, draft: &Draft) {
+        self.prepare_slots(draft);
+    }
+
     fn install(&self, plan: Plan) -> Result<(), InstallError> {
         if plan.members.len() > abi::MAX_MEMBERS as usize {
             return Err(InstallError::Inconsistent(format!("more than {} members", abi::MAX_MEMBERS)));
         }
         check_limits(&plan)?;
-        // Hold the lock until the engine has the forwarding plan too, so that no other thread rewrites the previous one.
-        let mut writer = lock(&self.writer);
         if plan.services.len() > self.engine.plan().plan.services.len()
             || !self.installed.load(Ordering::Relaxed)
         {
-            self.grow_slot_table(&mut writer, plan.services.len())?;
+            self.ensure_slot_room(plan.services.len())?;
         }
+        // Hold the lock until the engine has the forwarding plan too, so that no other thread rewrites the previous one.
+        let mut writer = lock(&self.writer);
         self.engine.install_with(plan, |plan, next_hops| self.write_plan(&mut writer, plan, next_hops))?;
         self.installed.store(true, Ordering::Relaxed);
         Ok(())

@@ -40,6 +40,7 @@ mod reinject;
 mod running;
 mod segmentation_offload;
 mod sender;
+mod slot_preparation;
 mod slot_table;
 mod slot_table_swap;
 mod snapshot;
@@ -115,6 +116,10 @@ pub struct XdpForwarder {
     maps: Arc<Maps>,
     names: Arc<RwLock<Names>>,
     writer: Mutex<Writer>,
+    /// Held while the slot table moves to a new map. It is taken before `writer`.
+    replacing_slot_table: Mutex<()>,
+    /// True once the slot table has been checked for whether it can be memory-mapped.
+    has_tried_mapping: AtomicBool,
     links: Arc<Mutex<Interfaces>>,
     egresses: Mutex<Egresses>,
     frames: Arc<FrameSender>,
@@ -300,6 +305,8 @@ impl XdpForwarder {
             maps,
             names,
             writer: Mutex::new(writer),
+            replacing_slot_table: Mutex::default(),
+            has_tried_mapping: AtomicBool::new(false),
             links,
             egresses: Mutex::new(egresses),
             frames,
@@ -381,34 +388,6 @@ impl XdpForwarder {
     fn write(&self) -> Result<(), InstallError> {
         let mut writer = lock(&self.writer);
         self.write_plan(&mut writer, &self.engine.plan(), &self.engine.next_hops())
-    }
-
-    /// Enlarges the slot table (hash slot to backend) for this many services. If that fails, they are accepted as long
-    /// as each can have one block.
-    fn grow_slot_table(&self, writer: &mut Writer, services: usize) -> Result<(), InstallError> {
-        if writer.slots().has_room_for(services) {
-            return Ok(());
-        }
-        let blocks = slot_table::blocks_for(services);
-        let grown = if lock(&self.attached).as_ref().is_some_and(running::Attached::is_pinned) {
-            writer.grow_slots(blocks, |table| {
-                lock(&self.attached).as_mut().ok_or(io::ErrorKind::NotConnected)?.switch_slot_table(table)
-            })
-        } else {
-            Err(io::Error::other("enlarging it needs a pin directory (forwarder.pin_dir) or a restart"))
-        };
-        match (grown, writer.slots().blocks()) {
-            (Ok(()), _) => tracing::info!(services, blocks, "slot table enlarged"),
-            (Err(error), room) if services <= room => {
-                tracing::warn!(services, %error, "cannot enlarge the slot table")
-            }
-            (Err(error), room) => {
-                return Err(InstallError::Limit(format!(
-                    "{services} services exceed the slot table's {room}, and it cannot be enlarged: {error}"
-                )));
-            }
-        }
-        Ok(())
     }
 
     fn write_plan(

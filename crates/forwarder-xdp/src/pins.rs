@@ -159,10 +159,6 @@ pub(crate) fn prepare(directory: &Path, sizes: &[(&str, u32)]) -> Result<bool, S
     for name in left {
         std::fs::remove_file(directory.join(name)).map_err(failed)?;
     }
-    // The object's own slot table cannot be memory-mapped. If this fails, the loader creates that one, or reports why it cannot.
-    if let Some(Ok(table)) = wanted(slot_table::NAME).map(slot_table::create) {
-        map_syscalls::pin_at(table.fd(), &directory.join(slot_table::NAME)).map_err(failed)?;
-    }
     Ok(false)
 }
 

@@ -3,6 +3,7 @@
 use std::io;
 use std::os::fd::AsFd as _;
 use std::path::PathBuf;
+use std::sync::Arc;
 
 use aya::Ebpf;
 use aya::maps::{MapData, ProgramArray};
@@ -10,11 +11,10 @@ use aya::programs::Xdp;
 
 use crate::abi::ENTRY;
 use crate::attach::Attachments;
-use crate::map_syscalls::Map;
 use crate::maps::PINNED_MAPS;
 use crate::object::Loaded;
 use crate::pins::{self, Lock, info, link_pin, new_stages, pinned_links, tables};
-use crate::slot_table_swap::Relinker;
+use crate::slot_table_swap::{NewStages, Relinker, StageLoader};
 use crate::{Config, StartError, checkpoint, map_syscalls, slot_table};
 
 /// The attached programs.
@@ -41,11 +41,17 @@ impl Attached {
         program(&self.ebpf, name)
     }
 
+    /// Returns the loader of the stages for [`Self::switch_slot_table`].
+    pub(crate) fn stage_loader(&self) -> io::Result<Arc<StageLoader>> {
+        let pins = self.pins.as_ref().ok_or_else(|| io::Error::other("the BPF maps are not pinned"))?;
+        pins.relinker.as_ref().map(Relinker::loader).map_err(|error| io::Error::other(error.to_string()))
+    }
+
     /// Makes the programs read another slot table (hash slot to backend). On an error they keep the previous one.
-    pub(crate) fn switch_slot_table(&mut self, table: &Map<u32, u32>) -> io::Result<()> {
+    pub(crate) fn switch_slot_table(&mut self, stages: NewStages) -> io::Result<()> {
         let pins = self.pins.as_mut().ok_or_else(|| io::Error::other("the BPF maps are not pinned"))?;
         let relinker = pins.relinker.as_mut().map_err(|error| io::Error::other(error.to_string()))?;
-        relinker.switch(&mut self.ebpf, &pins.directory, table)?;
+        relinker.switch(&mut self.ebpf, stages)?;
         let path = tables(&pins.directory).join(slot_table::NAME);
         pins.maps.retain(|(known, _)| *known != path);
         pins.maps.extend(info(&path).map(|info| (path, info.id())));

@@ -1,20 +1,22 @@
 //! `SLOT_TABLE`: blocks of 65,536 hash slots, each slot with the backend of its new flows.
 //!
-//! A service reads one block, or two while it remembers earlier backends. A new forwarding plan writes only the blocks
-//! that have changed, and never one that the active plan reads.
+//! A service reads one block, or two while it remembers earlier backends. The other blocks are a cache, whose contents
+//! are found by value: a forwarding plan writes only those that no block has, and never a block that packets may read.
+//! Another thread can [reserve](SlotTable::reserve) blocks and fill them ahead of the plan that needs them.
 
-mod block;
+pub(crate) mod block;
+mod content;
 
+use std::collections::HashMap;
 use std::io;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use aya::Ebpf;
-use phalanx_flow::BackendIndex;
-use phalanx_forwarder::{SlotSet, Slots};
 
-use crate::abi::{REMAPPED, SLOTS};
-use crate::lock;
+use crate::abi::SLOTS;
 use crate::map_syscalls::{self, Map};
+use content::Content;
+pub(crate) use content::Wanted;
 
 /// The map's name in the object, and of its pin.
 pub(crate) const NAME: &str = "SLOT_TABLE";
@@ -30,57 +32,79 @@ pub(crate) const fn blocks_for(services: usize) -> u32 {
     services as u32 * BLOCKS_PER_SERVICE + SPARE_BLOCKS
 }
 
-/// The most threads that compute one block. Each slot takes a hash for every backend, and the control task waits for them.
-const MAX_THREADS: usize = 8;
-
 /// Creates a table of this many hash slots whose blocks can be memory-mapped.
 pub(crate) fn create(entries: u32) -> io::Result<Map<u32, u32>> {
     Map::create(map_syscalls::ARRAY, NAME, entries, map_syscalls::MMAPABLE)
 }
 
-/// The map, and the contents of each of its blocks.
+/// The map, and the state of each of its blocks.
 #[derive(Debug)]
 pub(crate) struct SlotTable {
-    map: Map<u32, u32>,
+    map: Arc<Map<u32, u32>>,
+    blocks: Vec<Block>,
+    by_content: HashMap<Content, usize>,
+    /// Counts the uses of blocks.
+    clock: u64,
+    /// The number of blocks that a forwarding plan had to write itself.
+    written: u64,
+}
+
+#[derive(Debug, Default)]
+struct Block {
     /// `None` if the block is free, or was written by an earlier process.
-    contents: Vec<Option<Content>>,
-    /// Blocks that the active forwarding plan reads.
-    active: Vec<bool>,
-    /// Blocks that the forwarding plan being written will read.
-    taken: Vec<bool>,
+    content: Option<Content>,
+    /// The clock when the block was last written, and when it was last wanted.
+    written_at: u64,
+    wanted_at: u64,
+    /// The active forwarding plan reads it.
+    is_active: bool,
+    /// The previous forwarding plan read it, which packets may still use until the grace period ends.
+    is_retired: bool,
+    /// The forwarding plan being written will read it.
+    is_taken: bool,
+    /// Another thread is filling it.
+    is_reserved: bool,
 }
 
-#[derive(Debug)]
-enum Content {
-    /// Every hash slot has this value. Services with the same single backend share such a block.
-    Uniform(u32),
-    /// Hash slots and their remapped subset, identified by pointer.
-    Ranked(Arc<Slots>, Option<Arc<SlotSet>>),
+/// A block that the caller may write without holding a lock. [`SlotTable::release`] must end the reservation.
+pub(crate) struct Reserved {
+    pub(crate) map: Arc<Map<u32, u32>>,
+    pub(crate) block: usize,
 }
 
-impl PartialEq for Content {
-    fn eq(&self, other: &Self) -> bool {
-        match (self, other) {
-            (Self::Uniform(a), Self::Uniform(b)) => a == b,
-            (Self::Ranked(a, a_set), Self::Ranked(b, b_set)) => {
-                Arc::ptr_eq(a, b) && a_set.as_ref().map(Arc::as_ptr) == b_set.as_ref().map(Arc::as_ptr)
-            }
-            _ => false,
-        }
-    }
+/// The blocks that a copy of the table needs, as they were at one time.
+pub(crate) struct Inventory {
+    pub(crate) map: Arc<Map<u32, u32>>,
+    pub(crate) blocks: Vec<usize>,
+    clock: u64,
 }
 
 impl SlotTable {
     pub(crate) fn open(ebpf: &Ebpf) -> io::Result<Self> {
         let data = map_syscalls::data(ebpf.map(NAME).ok_or(io::ErrorKind::NotFound)?)?;
-        let mut table =
-            Self { map: Map::new(data)?, contents: Vec::new(), active: Vec::new(), taken: Vec::new() };
-        table.resize(data.info().map_err(io::Error::other)?.max_entries() / SLOTS);
-        Ok(table)
+        let blocks = data.info().map_err(io::Error::other)?.max_entries() / SLOTS;
+        Ok(Self {
+            map: Arc::new(Map::new(data)?),
+            blocks: (0..blocks).map(|_| Block::default()).collect(),
+            by_content: HashMap::new(),
+            clock: 0,
+            written: 0,
+        })
     }
 
     pub(crate) const fn blocks(&self) -> usize {
-        self.contents.len()
+        self.blocks.len()
+    }
+
+    /// The number of blocks that forwarding plans had to write because they were not prepared.
+    pub(crate) const fn written(&self) -> u64 {
+        self.written
+    }
+
+    /// A time that is later than every use of a block so far.
+    pub(crate) const fn tick(&mut self) -> u64 {
+        self.clock += 1;
+        self.clock
     }
 
     /// Whether this many services fit, whatever happens to their backends.
@@ -88,118 +112,126 @@ impl SlotTable {
         services * BLOCKS_PER_SERVICE as usize <= self.blocks()
     }
 
+    /// Whether blocks can be memory-mapped. Those of a table from release 0.1 or 0.2 cannot.
+    pub(crate) fn is_mappable(&self) -> bool {
+        block::is_mappable(&self.map)
+    }
+
     /// Records that the forwarding plan of an earlier process reads this block.
     pub(crate) fn adopt(&mut self, block: u32) {
-        if let Some(active) = self.active.get_mut(block as usize) {
-            *active = true;
+        if let Some(block) = self.blocks.get_mut(block as usize) {
+            block.is_active = true;
         }
     }
 
-    /// Returns the block for these hash slots in the forwarding plan being written, or `None` if the table is full.
-    /// `numbers` are the kernel's indexes of the plan's backends. [`Self::commit`] or [`Self::abort`] must end the
-    /// plan.
-    pub(crate) fn place(
-        &mut self,
-        slots: &Arc<Slots>,
-        remapped: Option<&Arc<SlotSet>>,
-        numbers: &[u32],
-    ) -> io::Result<Option<u32>> {
-        let value = |backend: BackendIndex, is_remapped: bool| {
-            numbers.get(backend.0 as usize).copied().unwrap_or(!REMAPPED)
-                | if is_remapped { REMAPPED } else { 0 }
-        };
-        let all_remapped = remapped.map_or(Some(false), |set| set.uniform());
-        let content = match slots.uniform().zip(all_remapped) {
-            Some((backend, is_remapped)) => Content::Uniform(value(backend, is_remapped)),
-            None => Content::Ranked(Arc::clone(slots), remapped.cloned()),
-        };
-        if let Some(block) = self.contents.iter().position(|held| held.as_ref() == Some(&content)) {
-            self.taken[block] = true;
-            return Ok(Some(block as u32));
-        }
-        let Some(block) = (0..self.blocks()).find(|block| !self.active[*block] && !self.taken[*block]) else {
-            return Ok(None);
-        };
-        let is_remapped =
-            |slot| all_remapped.unwrap_or_else(|| remapped.is_some_and(|set| set.contains(slot)));
-        let has_same_slots = |held: &Option<Content>| matches!(held, Some(Content::Ranked(held, _)) if Arc::ptr_eq(held, slots));
-        let values = match (&content, self.contents.iter().position(has_same_slots)) {
-            (Content::Uniform(value), _) => vec![*value; SLOTS as usize],
-            // Only the remapped flags have expired, so nothing has to be hashed again.
-            (Content::Ranked(_, None), Some(marked)) => {
-                block::read(&self.map, marked)?.into_iter().map(|value| value & !REMAPPED).collect()
+    /// Returns the block that has this content, and counts it as recently used.
+    pub(crate) fn find(&mut self, wanted: &Wanted<'_>) -> Option<usize> {
+        let block = *self.by_content.get(&wanted.content)?;
+        self.blocks[block].wanted_at = self.tick();
+        Some(block)
+    }
+
+    /// Returns the block for this content in the forwarding plan being written, or `None` if the table is full. No
+    /// packet may still use the previous plan. [`Self::commit`] or [`Self::abort`] must end the plan.
+    pub(crate) fn place(&mut self, wanted: Wanted<'_>) -> io::Result<Option<u32>> {
+        let block = match self.find(&wanted) {
+            Some(block) => block,
+            None => {
+                let Some(block) = self.evict(u64::MAX, true) else { return Ok(None) };
+                block::write(&self.map, block, &wanted.values())?;
+                self.written += 1;
+                self.record(block, wanted.content);
+                block
             }
-            (Content::Ranked(..), _) => compute(&|slot| value(slots.get(slot), is_remapped(slot))),
         };
-        self.contents[block] = None;
-        block::write(&self.map, block, &values)?;
-        self.contents[block] = Some(content);
-        self.taken[block] = true;
+        self.blocks[block].is_taken = true;
         Ok(Some(block as u32))
+    }
+
+    /// Reserves a block that has not been wanted since `since`. `is_grace_over` says that no packet uses the previous
+    /// forwarding plan any more.
+    pub(crate) fn reserve(&mut self, since: u64, is_grace_over: bool) -> Option<Reserved> {
+        let block = self.evict(since, is_grace_over)?;
+        self.blocks[block].is_reserved = true;
+        Some(Reserved { map: Arc::clone(&self.map), block })
+    }
+
+    /// Ends a reservation. `written` is what the block now holds, or `None` if the write failed.
+    pub(crate) fn release(&mut self, reserved: &Reserved, written: Option<Wanted<'_>>) {
+        self.blocks[reserved.block].is_reserved = false;
+        // Meanwhile the table may have been replaced, or a forwarding plan may have written the same content.
+        let is_current = Arc::ptr_eq(&reserved.map, &self.map);
+        if let Some(written) = written.filter(|written| is_current && self.find(written).is_none()) {
+            self.record(reserved.block, written.content);
+        }
     }
 
     /// Records that the forwarding plan being written has become active.
     pub(crate) fn commit(&mut self) {
-        self.active.copy_from_slice(&self.taken);
-        self.taken.fill(false);
-    }
-
-    /// Abandons the forwarding plan being written. Its blocks are discarded, because its new backends lose their indexes.
-    pub(crate) fn abort(&mut self) {
-        self.taken.fill(false);
-        self.forget_unused();
-    }
-
-    /// Copies the active blocks to a larger map, and keeps that map if `switch` succeeds in making the programs read
-    /// it.
-    pub(crate) fn grow(
-        &mut self,
-        blocks: u32,
-        switch: impl FnOnce(&Map<u32, u32>) -> io::Result<()>,
-    ) -> io::Result<()> {
-        let larger = create(blocks * SLOTS)?;
-        for index in (0..self.blocks()).filter(|index| self.active[*index]) {
-            block::write(&larger, index, &block::read(&self.map, index)?)?;
+        for block in &mut self.blocks {
+            block.is_retired = block.is_active;
+            block.is_active = std::mem::take(&mut block.is_taken);
+            // A set of remapped slots never returns, so its block is the first to be reused.
+            if block.is_retired
+                && !block.is_active
+                && block.content.as_ref().is_some_and(Content::has_remapped)
+            {
+                block.wanted_at = 0;
+            }
         }
-        switch(&larger)?;
-        self.map = larger;
-        self.forget_unused();
-        self.resize(blocks);
+    }
+
+    /// Abandons the forwarding plan being written.
+    pub(crate) fn abort(&mut self) {
+        self.blocks.iter_mut().for_each(|block| block.is_taken = false);
+    }
+
+    /// Lists the blocks to copy to a new table, which the caller can do without holding a lock.
+    pub(crate) fn inventory(&self) -> Inventory {
+        let is_needed = |block: &Block| block.is_active || block.is_retired || block.content.is_some();
+        let blocks = (0..self.blocks()).filter(|index| is_needed(&self.blocks[*index])).collect();
+        Inventory { map: Arc::clone(&self.map), blocks, clock: self.clock }
+    }
+
+    /// Replaces the map with `new`, which has `blocks` blocks and a copy of those in `copied`, if `switch` succeeds in
+    /// making the programs read it.
+    pub(crate) fn replace(
+        &mut self,
+        new: Map<u32, u32>,
+        blocks: u32,
+        copied: &Inventory,
+        switch: impl FnOnce() -> io::Result<()>,
+    ) -> io::Result<()> {
+        for index in (0..self.blocks()).filter(|index| self.blocks[*index].written_at > copied.clock) {
+            block::copy(&self.map, &new, index)?;
+        }
+        switch()?;
+        self.map = Arc::new(new);
+        self.blocks.resize_with(blocks as usize, Block::default);
         Ok(())
     }
 
-    fn forget_unused(&mut self) {
-        for (content, _) in self.contents.iter_mut().zip(&self.active).filter(|(_, active)| !**active) {
-            *content = None;
+    /// Empties the least recently wanted block that nothing reads, unless it has been wanted since `since`.
+    fn evict(&mut self, since: u64, is_grace_over: bool) -> Option<usize> {
+        let is_unread = |block: &Block| {
+            !block.is_active && !block.is_taken && !block.is_reserved && (is_grace_over || !block.is_retired)
+        };
+        let candidates = self.blocks.iter_mut().enumerate().filter(|(_, block)| is_unread(block));
+        let (index, block) = candidates.min_by_key(|(_, block)| block.wanted_at)?;
+        if block.wanted_at >= since {
+            return None;
         }
+        if let Some(content) = block.content.take() {
+            self.by_content.remove(&content);
+        }
+        block.wanted_at = 0;
+        Some(index)
     }
 
-    fn resize(&mut self, blocks: u32) {
-        self.contents.resize_with(blocks as usize, || None);
-        self.active.resize(blocks as usize, false);
-        self.taken.resize(blocks as usize, false);
+    fn record(&mut self, index: usize, content: Content) {
+        let now = self.tick();
+        self.by_content.insert(content.clone(), index);
+        let block = &mut self.blocks[index];
+        (block.content, block.written_at, block.wanted_at) = (Some(content), now, now);
     }
-}
-
-/// The value of every hash slot, computed on several CPUs.
-fn compute(value: &(dyn Fn(u16) -> u32 + Sync)) -> Vec<u32> {
-    const CHUNK: usize = 1024;
-    let mut values = vec![0; SLOTS as usize];
-    let chunks = Mutex::new(values.chunks_mut(CHUNK).enumerate());
-    let next = || lock(&chunks).next();
-    let work = || {
-        while let Some((number, chunk)) = next() {
-            for (slot, element) in (number * CHUNK..).zip(chunk) {
-                *element = value(slot as u16);
-            }
-        }
-    };
-    std::thread::scope(|scope| {
-        for _ in 1..std::thread::available_parallelism().map_or(1, usize::from).min(MAX_THREADS) {
-            // If a thread cannot be started, the others do its share.
-            let _ = std::thread::Builder::new().name("phalanx-slots".to_owned()).spawn_scoped(scope, work);
-        }
-        work();
-    });
-    values
 }

@@ -8,7 +8,8 @@
 use std::borrow::Cow;
 use std::io;
 use std::os::fd::{AsFd as _, AsRawFd as _, OwnedFd};
-use std::path::Path;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use aya::programs::Xdp;
 use aya::{Ebpf, EbpfLoader, VerifierLogLevel};
@@ -19,13 +20,34 @@ use crate::map_syscalls::{self, Map};
 use crate::object::Loaded;
 use crate::{pins, slot_table};
 
-/// The state needed to reload stages.
+/// The state needed to replace stages.
 pub(crate) struct Relinker {
-    object: Cow<'static, [u8]>,
-    /// Every map by name, except the slot table (hash slot to backend).
-    maps: Vec<(String, OwnedFd)>,
+    loader: Arc<StageLoader>,
     stages: Map<u32, u32>,
     readers: Vec<Stage>,
+}
+
+/// Loads the stages that read the slot table (hash slot to backend). That takes the verifier a while, and needs no lock.
+pub(crate) struct StageLoader {
+    object: Cow<'static, [u8]>,
+    /// Every map by name, except the slot table.
+    maps: Vec<(String, OwnedFd)>,
+    /// The stages' indexes in the tail call table, and their names.
+    readers: Vec<(u32, &'static str)>,
+    pins: PathBuf,
+}
+
+/// Stages that read a new slot table (hash slot to backend), but do not run yet.
+pub(crate) struct NewStages {
+    readers: Vec<Stage>,
+    /// The directory in which their maps are pinned meanwhile.
+    staging: PathBuf,
+}
+
+impl Drop for NewStages {
+    fn drop(&mut self) {
+        let _ = std::fs::remove_dir_all(&self.staging);
+    }
 }
 
 /// A tail-called BPF program that reads the slot table (hash slot to backend).
@@ -62,29 +84,26 @@ impl Relinker {
                 readers.push(Stage { index, name, program });
             }
         }
-        Ok(Self { object: loaded.bytes.clone(), maps, stages: Map::from_fd(stages), readers })
+        let loader = StageLoader {
+            object: loaded.bytes.clone(),
+            maps,
+            readers: readers.iter().map(|stage| (stage.index, stage.name)).collect(),
+            pins: pins.to_owned(),
+        };
+        Ok(Self { loader: Arc::new(loader), stages: Map::from_fd(stages), readers })
     }
 
-    /// Switches the stages and the pin in `pins` to `table`, and releases the previous table and stages from
-    /// `original`. On an error nothing has changed.
-    pub(crate) fn switch(
-        &mut self,
-        original: &mut Ebpf,
-        pins: &Path,
-        table: &Map<u32, u32>,
-    ) -> io::Result<()> {
-        // The loader can share maps only through pins.
-        let staging = pins.join("relink");
-        let _ = std::fs::remove_dir_all(&staging);
-        std::fs::create_dir(&staging)?;
-        let switched = self.load(&staging, table).and_then(|readers| {
-            self.enter(&readers)?;
-            std::fs::rename(staging.join(slot_table::NAME), pins::tables(pins).join(slot_table::NAME))?;
-            Ok(readers)
-        });
-        let _ = std::fs::remove_dir_all(&staging);
-        match switched {
-            Ok(readers) => self.readers = readers,
+    pub(crate) fn loader(&self) -> Arc<StageLoader> {
+        Arc::clone(&self.loader)
+    }
+
+    /// Switches to the new stages, pins their slot table, and releases the previous table and stages from `original`.
+    /// On an error nothing has changed.
+    pub(crate) fn switch(&mut self, original: &mut Ebpf, mut new: NewStages) -> io::Result<()> {
+        let pin = pins::tables(&self.loader.pins).join(slot_table::NAME);
+        match self.enter(&new.readers).and_then(|()| std::fs::rename(new.staging.join(slot_table::NAME), pin))
+        {
+            Ok(()) => self.readers = std::mem::take(&mut new.readers),
             Err(error) => return self.enter(&self.readers).and(Err(error)),
         }
         original.take_map(slot_table::NAME);
@@ -95,7 +114,22 @@ impl Relinker {
         Ok(())
     }
 
-    fn load(&self, staging: &Path, table: &Map<u32, u32>) -> io::Result<Vec<Stage>> {
+    /// Installs programs in the tail call table.
+    fn enter(&self, stages: &[Stage]) -> io::Result<()> {
+        stages
+            .iter()
+            .try_for_each(|stage| self.stages.put(&stage.index, &stage.program.as_raw_fd().cast_unsigned()))
+    }
+}
+
+impl StageLoader {
+    /// Loads the stages with `table`. Only one result may exist at a time.
+    pub(crate) fn load(&self, table: &Map<u32, u32>) -> io::Result<NewStages> {
+        // The loader can share maps only through pins.
+        let mut new = NewStages { readers: Vec::new(), staging: self.pins.join("relink") };
+        let staging = &new.staging;
+        let _ = std::fs::remove_dir_all(staging);
+        std::fs::create_dir(staging)?;
         let mut loader = EbpfLoader::new();
         loader.verifier_log_level(VerifierLogLevel::STATS);
         let maps = self.maps.iter().map(|(name, fd)| (name.as_str(), fd));
@@ -104,7 +138,7 @@ impl Relinker {
             loader.map_pin_path(name, staging.join(name));
         }
         let mut ebpf = loader.load(&self.object).map_err(|error| io::Error::other(chain(&error)))?;
-        let load = |&Stage { index, name, .. }: &Stage| {
+        let load = |&(index, name): &(u32, &'static str)| {
             let program = xdp(&mut ebpf, name)?;
             program
                 .load()
@@ -112,14 +146,8 @@ impl Relinker {
             let program = program.fd().map_err(io::Error::other)?.as_fd().try_clone_to_owned()?;
             Ok(Stage { index, name, program })
         };
-        self.readers.iter().map(load).collect()
-    }
-
-    /// Installs programs in the tail call table.
-    fn enter(&self, stages: &[Stage]) -> io::Result<()> {
-        stages
-            .iter()
-            .try_for_each(|stage| self.stages.put(&stage.index, &stage.program.as_raw_fd().cast_unsigned()))
+        new.readers = self.readers.iter().map(load).collect::<io::Result<_>>()?;
+        Ok(new)
     }
 }
 

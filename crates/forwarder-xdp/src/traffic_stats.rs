@@ -132,7 +132,10 @@ impl TrafficStats {
     pub(crate) fn write(&mut self, plan: u32, services: &[ServiceId], backends: usize) -> io::Result<()> {
         let active = &self.rows[plan as usize ^ 1];
         let rows = arrange(active, services, backends.next_multiple_of(STEP), self.read.len());
-        self.multiplier = multiplier(self.multiplier, &rows);
+        // With many services the search runs to its limit, which a failover must not wait for.
+        if rows != *active {
+            self.multiplier = multiplier(self.multiplier, &rows);
+        }
         self.starts.put(&plan, &starts(self.multiplier, &rows))?;
         self.rows[plan as usize] = rows;
         Ok(())

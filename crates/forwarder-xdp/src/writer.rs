@@ -1,6 +1,6 @@
 //! Installs plans in the kernel. A new plan is written beside the active one, and then activated by writing one word.
 //!
-//! Unchanged blocks of rows and slots are recognised by the plan's `Arc` pointers, and are not written again. The
+//! Unchanged blocks of rows and slots are not written again. The
 //! kernel has its own backend indexes, which are stable for the lifetime of the maps, so that the flows of an earlier
 //! process keep their backends.
 
@@ -25,7 +25,8 @@ use crate::attach::Egresses;
 use crate::lock;
 use crate::map_syscalls::Map;
 use crate::maps::{Maps, now_ms};
-use crate::slot_table::SlotTable;
+use crate::slot_preparation;
+use crate::slot_table::{Inventory, SlotTable, Wanted};
 use crate::traffic_stats::ServiceId;
 
 /// The pairs of a service and a failed backend that `FAILED` holds for each forwarding plan.
@@ -50,6 +51,16 @@ impl Names {
     /// Returns all backends, in index order.
     pub(crate) fn all(&self) -> &[BackendId] {
         &self.by_number
+    }
+
+    /// Returns the index that each backend of the forwarding plan would get if the plan were written next, or `None` if
+    /// the plan has too many backends. A backend that has to reuse an index gets none.
+    pub(crate) fn predict(mut self, plan: &Plan) -> Option<Vec<u32>> {
+        let count = plan.backends.iter().filter(|backend| !backend.is_vacant()).count();
+        let numbers = plan.backends.iter().map(|backend| {
+            if backend.is_vacant() { !REMAPPED } else { self.add(backend.id).unwrap_or(!REMAPPED) }
+        });
+        (count <= MAX_BACKENDS as usize).then(|| numbers.collect())
     }
 
     /// Reassigns an unused backend index to another backend.
@@ -198,19 +209,19 @@ impl Writer {
         maps.headers.put(&self.active(), &Header { wall_ms: wall_at_zero_ms() + ahead_ms, ..header })
     }
 
-    pub(crate) const fn slots(&self) -> &SlotTable {
-        &self.slots
+    pub(crate) const fn slots(&mut self) -> &mut SlotTable {
+        &mut self.slots
     }
 
-    /// Enlarges the slot table (hash slot to backend). See [`SlotTable::grow`].
-    pub(crate) fn grow_slots(
+    /// Moves the slot table (hash slot to backend) to a new map. See [`SlotTable::replace`].
+    pub(crate) fn replace_slots(
         &mut self,
+        new: Map<u32, u32>,
         blocks: u32,
-        switch: impl FnOnce(&Map<u32, u32>) -> io::Result<()>,
+        copied: &Inventory,
+        switch: impl FnOnce() -> io::Result<()>,
     ) -> io::Result<()> {
-        // Only the active blocks are copied, so no packet may still be using the previous forwarding plan.
-        self.end_grace();
-        self.slots.grow(blocks, switch)?;
+        self.slots.replace(new, blocks, copied, switch)?;
         // The next forwarding plan is written to the new table only, so no packet may still read the old one by then.
         self.begin_grace();
         Ok(())
@@ -312,6 +323,11 @@ impl Writer {
         };
     }
 
+    /// Whether no packet is reading the previous forwarding plan any more.
+    pub(crate) fn is_grace_over(&self) -> bool {
+        self.grace.as_ref().is_none_or(JoinHandle::is_finished)
+    }
+
     fn end_grace(&mut self) {
         if let Some(thread) = self.grace.take() {
             // The thread cannot panic.
@@ -346,13 +362,9 @@ impl Writer {
         host: HostState<'_>,
     ) -> Result<Vec<u32>, InstallError> {
         // Backends that the forwarding plan lacks keep their entries, because flows may still use them.
-        let known = names.by_number.len() as u32;
-        let mut table: Vec<Backend> = Vec::with_capacity(known as usize);
-        for number in 0..known {
-            let old =
-                maps.backends.get(&(self.active() * MAX_BACKENDS + number)).map_err(refused("BACKENDS"))?;
-            table.push(old.unwrap_or_default());
-        }
+        // An ordinary array reads like a per-CPU one with a single CPU.
+        let known = maps.backends.per_cpu_range(self.active() * MAX_BACKENDS, names.by_number.len(), 1);
+        let mut table: Vec<Backend> = known.map_err(refused("BACKENDS"))?;
         let mut numbers = Vec::with_capacity(plan.backends.len());
         // Unused backend indexes are searched for only when no new ones are left.
         let mut unused = None;
@@ -507,9 +519,10 @@ impl Writer {
         for key in std::mem::take(&mut self.failed[next as usize]) {
             maps.failed.delete(&key).map_err(refused("FAILED"))?;
         }
+        slot_preparation::compute(slot_preparation::rankings(plan));
         let mut blocks = Vec::with_capacity(plan.services.len());
         for service in &plan.services {
-            let block = self.slots.place(&service.slots, service.remapped.as_ref(), numbers);
+            let block = self.slots.place(Wanted::new(&service.slots, service.remapped.as_deref(), numbers));
             blocks.push(block.map_err(refused("SLOT_TABLE"))?.ok_or_else(|| {
                 InstallError::Limit("the slot table is full; restart the member to enlarge it".to_owned())
             })?);
@@ -528,9 +541,11 @@ impl Writer {
             let block = blocks[index as usize];
             let earlier = match &service.earlier {
                 // If there is no room for the service's earlier slot table, unknown flows use the current one.
-                Some(slots) => {
-                    self.slots.place(slots, None, numbers).map_err(refused("SLOT_TABLE"))?.unwrap_or(block)
-                }
+                Some(slots) => self
+                    .slots
+                    .place(Wanted::new(slots, None, numbers))
+                    .map_err(refused("SLOT_TABLE"))?
+                    .unwrap_or(block),
                 None => block,
             };
             let (address, _) = octets(service.address);
@@ -598,7 +613,7 @@ fn hop(next_hop: Option<NextHop>, egresses: &Egresses) -> Hop {
 }
 
 /// Blocks until all packets that are currently being processed are finished.
-fn wait_for_packets() {
+pub(crate) fn wait_for_packets() {
     // MEMBARRIER_CMD_GLOBAL waits for an RCU grace period (`kernel/sched/membarrier.c`), and a program runs within one.
     const GLOBAL: libc::c_int = 1;
     // SAFETY: the system call takes no pointers.

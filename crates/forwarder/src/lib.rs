@@ -28,7 +28,9 @@ pub use counters::{Counters, Drop};
 pub use engine::FlowSnapshot;
 pub use forwarder_kind::{ForwarderKind, MAX_VIPS, MAX_XDP_SERVICES};
 pub use interface_problems::{FaultCause, InterfaceFault, SlowInterface};
-pub use plan::{Handoff, NextHop, NextHops, Plan, PlanBackend, PlanMember, PlanService, SlotSet, Slots};
+pub use plan::{
+    Draft, Handoff, NextHop, NextHops, Plan, PlanBackend, PlanMember, PlanService, SlotSet, Slots,
+};
 pub use service_key::ServiceKey;
 pub use traffic::{Route, Totals, Traffic};
 
@@ -188,6 +190,12 @@ pub trait FlowTable: Send + Sync {
 /// All methods take `&self`, because forwarding continues while the daemon calls them. Each packet sees exactly one
 /// plan.
 pub trait Forwarder: FlowTable {
+    /// Does the slow part of installing new services or backends ahead of time, so that [`install`](Self::install) is
+    /// quick. It may take seconds, changes nothing for packets, and delays no other method that is called meanwhile.
+    ///
+    /// Calling it is optional: `install` does whatever is left, and reports the errors.
+    fn prepare(&self, _draft: &Draft) {}
+
     /// Installs a forwarding plan. The change is atomic for each packet.
     fn install(&self, plan: Plan) -> Result<(), InstallError>;
 

@@ -1,5 +1,6 @@
 //! The forwarding plan: a forwarder's whole configuration as one immutable value.
 
+mod backend_ranking;
 mod backend_slots;
 
 use std::net::IpAddr;
@@ -10,6 +11,7 @@ use phalanx_flow::hash::RowFunction;
 use phalanx_flow::member::Liveness;
 use phalanx_flow::{BackendId, BackendIndex, FlowSeed, MemberId, MemberSlot, Row};
 
+pub use backend_ranking::{BackendRanking, Rankings};
 pub use backend_slots::{SLOTS, SlotSet, Slots};
 
 /// Everything a forwarder needs to process packets.
@@ -45,6 +47,17 @@ pub struct Plan {
     /// A backend keeps its index while a flow may refer to it. The index is then [`PlanBackend::VACANT`] until it is
     /// reused.
     pub backends: Vec<PlanBackend>,
+}
+
+/// A forwarding plan that is about to be installed, for [`Forwarder::prepare`](crate::Forwarder::prepare).
+///
+/// Keep it until then: it keeps the prepared rankings alive.
+#[derive(Clone, Debug)]
+pub struct Draft {
+    /// The plan. Only its services and backends matter.
+    pub plan: Plan,
+    /// The rankings that a failover may need without notice: those by which other sites pick backends.
+    pub standby: Vec<Arc<BackendRanking>>,
 }
 
 /// A member, as the packet path sees it.

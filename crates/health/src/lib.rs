@@ -31,6 +31,7 @@ pub mod http;
 mod local_error;
 mod ports;
 mod schedule;
+mod site_preference;
 mod state_machine;
 mod tap;
 mod tcp_stack;
@@ -42,6 +43,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 pub use backend_health_table::HealthTable;
 pub use check_results::{BackendCheck, HealthChange, HealthStatusHandle};
 pub use driver::{HealthDriver, HealthError};
+pub use site_preference::prefers_site;
 pub use state_machine::Health;
 pub use usable_backends::Usable;
 

@@ -27,7 +27,7 @@ pub(super) fn of_this_thread() -> Duration {
 }
 
 /// The CPU time of all threads of a process, including those that have exited.
-pub(super) fn of_process(pid: u32) -> Result<Duration> {
+pub fn of_process(pid: u32) -> Result<Duration> {
     let mut clock = 0;
     // SAFETY: `clock` outlives the call.
     let found = unsafe { libc::clock_getcpuclockid(pid.cast_signed(), &raw mut clock) } == 0;

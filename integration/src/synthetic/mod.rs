@@ -10,7 +10,7 @@
 //! packet that reaches the sink, and checks that each connection stays on one backend.
 
 mod cluster;
-mod cpu;
+pub mod cpu;
 mod frames;
 mod generator;
 mod overload;

@@ -16,8 +16,8 @@ pub struct TableRanking {
     seed: FlowSeed,
     /// Each row's holders (owner and backups), as indexes into `ids`. With 65,536 rows (hash buckets) this fits in the
     /// CPU's L2 cache, which `table` does not. A transfer reads it several times for each of a million records.
-    holders: Box<[[u16; MAX_HOLDERS]]>,
-    ids: Box<[MemberId]>,
+    pub(super) holders: Box<[[u16; MAX_HOLDERS]]>,
+    pub(super) ids: Box<[MemberId]>,
 }
 
 /// Stands for "no member" where a row (hash bucket) has fewer members than positions. No cluster has this many members.

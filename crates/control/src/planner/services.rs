@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use phalanx_flow::backend_slots::RankedBackend;
 use phalanx_flow::{BackendId, BackendIndex, BackendList, FlowKey, FlowSeed};
+use phalanx_forwarder::plan::{BackendRanking, Rankings};
 use phalanx_forwarder::{PlanService, SlotSet, Slots};
 
 use super::backend_indexes::Backends;
@@ -106,32 +107,39 @@ impl ServicePlan {
         }
     }
 
-    /// Builds the slot table (hash slot to backend) for `usable`, or returns `None` if those are the current backends.
-    pub(super) fn slots_of(&self, usable: &[RankedBackend], backends: &Backends) -> Option<Slots> {
-        let index_of = |id: &BackendId| backends.index(id).unwrap_or(BackendIndex::NONE);
-        (self.usable != usable).then(|| Slots::new(BackendList::new(self.key, usable), index_of))
-    }
-
     /// Builds the slot table (hash slot to backend) that the lost site `site` used at `last_contact`.
     fn lose_site(&mut self, site: u8, last_contact: Instant, backends: &Backends) {
-        // TCP only: an unknown datagram more likely starts a flow of a local client, and the lost site's backends may
-        // be unreachable.
-        let usable = self
-            .preferences
-            .at(last_contact, site)
-            .filter(|_| self.config.protocol == phalanx_flow::key::TCP);
-        self.lost_slots = usable.and_then(|usable| self.slots_of(usable, backends)).map(Arc::new);
+        let ranking = self.preferences.at(last_contact, site);
+        let ranking = ranking.filter(|ranking| !Arc::ptr_eq(ranking, self.slots.ranking()));
+        self.lost_slots = ranking.map(|ranking| slots_of(Arc::clone(ranking), backends));
     }
 
-    /// The hash slots that differ between the current slot table and `slots`.
-    pub(super) fn changes_to(&self, slots: &Arc<Slots>) -> SlotSet {
-        SlotSet::differing([Arc::clone(&self.slots), Arc::clone(slots)])
+    /// The hash slots that would change with these backends, or `None` if they are the current ones.
+    pub(super) fn changes_to(
+        &self,
+        usable: &[RankedBackend],
+        backends: &Backends,
+        rankings: &Rankings,
+    ) -> Option<SlotSet> {
+        (self.usable != usable).then(|| {
+            let new = || Arc::new(BackendRanking::new(BackendList::new(self.key, usable)));
+            let slots = slots_of(rankings.find(self.key, usable).unwrap_or_else(new), backends);
+            SlotSet::differing([Arc::clone(&self.slots), slots])
+        })
     }
 
-    pub(super) fn set_usable(&mut self, usable: &[RankedBackend], backends: &Backends, now: Instant) {
-        let Some(slots) = self.slots_of(usable, backends) else { return };
+    pub(super) fn set_usable(
+        &mut self,
+        usable: &[RankedBackend],
+        backends: &Backends,
+        rankings: &mut Rankings,
+        now: Instant,
+    ) {
+        if self.usable == usable {
+            return;
+        }
         self.usable = usable.to_vec();
-        let slots = Arc::new(slots);
+        let slots = slots_of(rankings.find_or_create(self.key, usable), backends);
         let previous = std::mem::replace(&mut self.slots, Arc::clone(&slots));
         let mut between = match self.remapped.take() {
             Some(still) if still.until > now => still.between,
@@ -186,6 +194,11 @@ impl ServicePlan {
             fragment: config.fragment,
         }
     }
+}
+
+/// The slot table (hash slot to backend) of a ranking.
+fn slots_of(ranking: Arc<BackendRanking>, backends: &Backends) -> Arc<Slots> {
+    Arc::new(Slots::of(ranking, |id| backends.index(id).unwrap_or(BackendIndex::NONE)))
 }
 
 /// All services, in the order of the configuration.
@@ -251,11 +264,24 @@ impl Services {
 
     /// Sets the backends for new flows at every site. See
     /// [`Planner::set_usable_by_site`](super::Planner::set_usable_by_site).
-    pub(super) fn set_usable_by_site(&mut self, usable: &[Vec<Vec<RankedBackend>>], now: Instant) {
-        for (index, plan) in self.plans.iter_mut().enumerate() {
-            let lists = usable.iter().map(|of_site| of_site.get(index).cloned().unwrap_or_default());
-            plan.preferences.set(now, lists.collect());
+    pub(super) fn set_usable_by_site(
+        &mut self,
+        usable: &[Vec<Vec<RankedBackend>>],
+        rankings: &mut Rankings,
+        now: Instant,
+    ) {
+        // TCP only: after the loss of a site, an unknown datagram more likely starts a flow of a local client, and the
+        // lost site's backends may be unreachable.
+        let plans = self.plans.iter_mut().enumerate();
+        for (index, plan) in plans.filter(|(_, plan)| plan.config.protocol == phalanx_flow::key::TCP) {
+            let lists = usable.iter().map(|of_site| of_site.get(index).map_or(&[][..], Vec::as_slice));
+            plan.preferences.set(now, lists.map(|list| rankings.find_or_create(plan.key, list)).collect());
         }
+    }
+
+    /// The rankings by which the sites pick backends now.
+    pub(super) fn site_rankings(&self) -> Vec<Arc<BackendRanking>> {
+        self.plans.iter().flat_map(|plan| plan.preferences.latest()).cloned().collect()
     }
 
     /// Detects the loss of a remote site, whose last owners are suspected, gone or restarted without their flows. See

@@ -2,12 +2,13 @@
 //! last reachable.
 
 use std::collections::VecDeque;
+use std::sync::Arc;
 use std::time::Instant;
 
-use phalanx_flow::RankedBackend;
+use phalanx_forwarder::plan::BackendRanking;
 
-/// One list of backends per site, in cluster order.
-type BySite = Vec<Vec<RankedBackend>>;
+/// One ranking of backends per site, in cluster order.
+type BySite = Vec<Arc<BackendRanking>>;
 
 /// The lists, oldest first, each with the time when it took effect.
 #[derive(Clone, Default)]
@@ -15,15 +16,20 @@ pub(super) struct Preferences(VecDeque<(Instant, BySite)>);
 
 impl Preferences {
     pub(super) fn set(&mut self, now: Instant, lists: BySite) {
-        if self.0.back().is_none_or(|(_, latest)| *latest != lists) {
+        if !self.latest().iter().map(Arc::as_ptr).eq(lists.iter().map(Arc::as_ptr)) {
             self.0.push_back((now, lists));
         }
     }
 
+    /// The rankings that are in effect now.
+    pub(super) fn latest(&self) -> &[Arc<BackendRanking>] {
+        self.0.back().map_or(&[], |(_, latest)| latest)
+    }
+
     /// The backends that site number `site` preferred at `time`, or else the earliest known ones.
-    pub(super) fn at(&self, time: Instant, site: u8) -> Option<&[RankedBackend]> {
+    pub(super) fn at(&self, time: Instant, site: u8) -> Option<&Arc<BackendRanking>> {
         let (_, lists) = self.0.iter().rfind(|(since, _)| *since <= time).or(self.0.front())?;
-        lists.get(usize::from(site).checked_sub(1)?).map(Vec::as_slice)
+        lists.get(usize::from(site).checked_sub(1)?)
     }
 
     /// Drops the lists that were replaced at a time that `counts` rejects.

@@ -382,6 +382,33 @@ fn ranked(service: &Service) -> Vec<RankedBackend> {
 }
 
 #[test]
+fn draft_changes_nothing_and_its_tables_are_reused() {
+    let mut planner = of_three();
+    let now = start();
+    let (two, three, remote) = (service(&[1, 2]), service(&[1, 2, 3]), service(&[2, 3]));
+    planner.set_services(std::slice::from_ref(&two));
+    planner.set_usable(0, &ranked(&two), now);
+    let before = planner.plan();
+    let by_site = [vec![ranked(&three)], vec![ranked(&remote)]];
+    let draft = planner.draft(now, Some(std::slice::from_ref(&three)), &by_site[0], &by_site);
+    assert!(Arc::ptr_eq(&planner.plan().services[0].slots, &before.services[0].slots));
+    assert_eq!(planner.plan().backends, before.backends);
+    for ranking in &draft.standby {
+        assert!(ranking.compute() > 0);
+    }
+
+    planner.set_services(std::slice::from_ref(&three));
+    planner.set_usable(0, &ranked(&three), now);
+    planner.set_usable_by_site(&by_site, now);
+    assert_eq!(planner.plan().backends, draft.plan.backends);
+    assert!(!planner.plan().services[0].slots.ranking().is_pending());
+    let sites = planner.services.site_rankings();
+    assert!(sites.len() == 2 && sites.iter().all(|ranking| !ranking.is_pending()));
+    planner.set_usable(0, &ranked(&service(&[1, 3])), now);
+    assert!(planner.plan().services[0].slots.ranking().is_pending(), "negative control: not drafted");
+}
+
+#[test]
 fn only_changed_slots_are_remapped_and_only_for_a_while() {
     let mut planner = of_three();
     let now = start();

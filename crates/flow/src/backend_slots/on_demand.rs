@@ -4,13 +4,14 @@ use alloc::vec::Vec;
 
 use super::{RankedBackend, by_id, candidate};
 use crate::BackendId;
-use crate::rendezvous_ranking::CandidateSet;
+use crate::rendezvous_ranking::{Candidate, CandidateSet};
 use crate::score::Scorer;
 
 /// A service's backends without a precomputed table from hash slot to backend. It is cheap to build and store, and a
 /// lookup costs one hash per backend.
 #[derive(Clone, Debug)]
 pub struct BackendList {
+    key: [u64; 2],
     ids: Vec<BackendId>,
     candidate_set: CandidateSet<BackendId>,
 }
@@ -22,6 +23,7 @@ impl BackendList {
         backends.retain(|backend| backend.weight != 0);
         let candidates = backends.iter().map(|backend| (backend.id, candidate(key, backend)));
         Self {
+            key,
             ids: backends.iter().map(|backend| backend.id).collect(),
             candidate_set: CandidateSet::new(Scorer::Backend(key), candidates),
         }
@@ -35,5 +37,16 @@ impl BackendList {
     /// The position of a hash slot's backend in [`Self::ids`], or `None` if there is no backend.
     pub fn best(&self, slot: u16) -> Option<usize> {
         self.candidate_set.best(slot.into()).map(|index| index as usize)
+    }
+
+    #[inline(always)]
+    pub(super) const fn key(&self) -> [u64; 2] {
+        self.key
+    }
+
+    /// The backends' names and weights, in the order of [`Self::ids`].
+    #[inline(always)]
+    pub(super) fn candidates(&self) -> &[Candidate] {
+        self.candidate_set.candidates()
     }
 }

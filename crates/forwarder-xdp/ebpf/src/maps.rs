@@ -61,7 +61,7 @@ pub(crate) static FAILED: HashMap<FailedKey, u32> = HashMap::with_max_entries(PL
 pub(crate) static ROW_TABLE: Array<Row> = Array::with_max_entries(ROW_BLOCKS * ROWS, 0);
 /// The hashed backends, by block and hash slot.
 #[map]
-pub(crate) static SLOT_TABLE: Array<u32> = Array::with_max_entries(2 * SLOTS, 0);
+pub(crate) static SLOT_TABLE: Array<u32> = Array::with_max_entries(2 * SLOTS, MAPPABLE);
 /// `BPF_F_NO_PREALLOC`: entries are allocated on demand. An IPv4 entry then occupies two adjacent cache lines in memory
 /// that the kernel maps with huge pages, and a nearly empty table uses little memory.
 const NO_PREALLOC: u32 = 1;

@@ -1,7 +1,7 @@
 //! Reads and writes whole blocks of the slot table.
 //!
 //! A batch of `bpf(2)` handles each slot separately and takes over 10 ms for a block, so blocks are memory-mapped. The batch remains for
-//! tables that cannot be mapped: those adopted from release 0.2, and those of a member without pins.
+//! tables that cannot be mapped: those adopted from release 0.1 or 0.2, until they are replaced.
 
 use std::io;
 use std::os::fd::AsRawFd as _;
@@ -15,7 +15,16 @@ type Element = [AtomicU32; 2];
 /// A multiple of every page size.
 const BYTES: usize = SLOTS as usize * size_of::<Element>();
 
-pub(super) fn read(table: &Map<u32, u32>, block: usize) -> io::Result<Vec<u32>> {
+pub(super) fn is_mappable(table: &Map<u32, u32>) -> bool {
+    Mapping::open(table, 0).is_some()
+}
+
+/// Copies a block to the same place in another table.
+pub(crate) fn copy(from: &Map<u32, u32>, to: &Map<u32, u32>, block: usize) -> io::Result<()> {
+    write(to, block, &read(from, block)?)
+}
+
+fn read(table: &Map<u32, u32>, block: usize) -> io::Result<Vec<u32>> {
     match Mapping::open(table, block) {
         Some(mapping) => {
             Ok(mapping.elements().iter().map(|[value, _]| value.load(Ordering::Relaxed)).collect())
@@ -25,7 +34,7 @@ pub(super) fn read(table: &Map<u32, u32>, block: usize) -> io::Result<Vec<u32>> 
     }
 }
 
-pub(super) fn write(table: &Map<u32, u32>, block: usize, values: &[u32]) -> io::Result<()> {
+pub(crate) fn write(table: &Map<u32, u32>, block: usize, values: &[u32]) -> io::Result<()> {
     let Some(mapping) = Mapping::open(table, block) else {
         let keys: Vec<u32> = (block as u32 * SLOTS..).take(values.len()).collect();
         return table.put_all(&keys, values);

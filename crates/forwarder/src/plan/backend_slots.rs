@@ -1,52 +1,32 @@
 //! Maps a new flow's hash slot, the low 16 bits of its hash, to its backend.
-//!
-//! Slots are computed lazily. An unused service costs almost nothing, and a lookup costs at most one hash per backend.
 
-use std::array;
-use std::sync::atomic::{AtomicU16, Ordering};
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 
 use phalanx_flow::{BackendId, BackendIndex, BackendList, Method, RankedBackend};
+
+use super::BackendRanking;
 
 /// The number of hash slots of every service (2^16). A slot is the low 16 bits of the flow hash.
 pub const SLOTS: usize = 1 << 16;
 
-/// With fewer backends, hashing them again is cheaper than a CPU cache miss on the stored result.
-const MIN_BACKENDS_TO_CACHE: usize = 16;
-
-/// The number of hash slots that are allocated together (512 bytes).
-const CHUNK: usize = 256;
-
-/// The backend of every hash slot of a service.
+/// The backend of every hash slot of a service, by its index in the forwarding plan.
 #[derive(Debug)]
 pub struct Slots {
-    list: BackendList,
-    /// The forwarding plan's index of each backend in `list`.
+    ranking: Arc<BackendRanking>,
+    /// The forwarding plan's index of each backend of `ranking`.
     indexes: Box<[BackendIndex]>,
-    cache: Option<Box<SlotCache>>,
-}
-
-/// The hash slots computed so far: each holds the backend's position in the list plus one, or 0.
-#[derive(Debug)]
-struct SlotCache([OnceLock<Box<[AtomicU16; CHUNK]>>; SLOTS / CHUNK]);
-
-impl SlotCache {
-    #[inline]
-    fn of(&self, slot: u16) -> &AtomicU16 {
-        let chunk =
-            self.0[usize::from(slot) / CHUNK].get_or_init(|| Box::new(array::from_fn(|_| AtomicU16::new(0))));
-        &chunk[usize::from(slot) % CHUNK]
-    }
 }
 
 impl Slots {
     /// Creates the hash slots of a service with these backends. `index_of` returns a backend's index in the forwarding
     /// plan.
     pub fn new(list: BackendList, index_of: impl Fn(&BackendId) -> BackendIndex) -> Self {
-        let count = list.ids().len();
-        let is_cached = (MIN_BACKENDS_TO_CACHE..usize::from(u16::MAX)).contains(&count);
-        let cache = is_cached.then(|| Box::new(SlotCache(array::from_fn(|_| OnceLock::new()))));
-        Self { indexes: list.ids().iter().map(index_of).collect(), list, cache }
+        Self::of(Arc::new(BackendRanking::new(list)), index_of)
+    }
+
+    /// [`Self::new`] for a ranking that exists already.
+    pub fn of(ranking: Arc<BackendRanking>, index_of: impl Fn(&BackendId) -> BackendIndex) -> Self {
+        Self { indexes: ranking.backends().iter().map(index_of).collect(), ranking }
     }
 
     /// Creates hash slots that all map to `backend`.
@@ -58,23 +38,24 @@ impl Slots {
     /// The hash slot's backend, or [`BackendIndex::NONE`] if the service has none.
     #[inline]
     pub fn get(&self, slot: u16) -> BackendIndex {
-        let position = match &self.cache {
-            None => self.list.best(slot),
-            Some(cache) => {
-                let cache = cache.of(slot);
-                match usize::from(cache.load(Ordering::Relaxed)).checked_sub(1) {
-                    Some(position) => Some(position),
-                    None => {
-                        let position = self.list.best(slot);
-                        // The race is harmless: a concurrent lookup computes the same value.
-                        let found = position.and_then(|position| u16::try_from(position + 1).ok());
-                        cache.store(found.unwrap_or(0), Ordering::Relaxed);
-                        position
-                    }
-                }
-            }
-        };
+        let position = self.ranking.position(slot);
         position.and_then(|position| self.indexes.get(position)).copied().unwrap_or(BackendIndex::NONE)
+    }
+
+    /// The ranking behind the hash slots.
+    pub const fn ranking(&self) -> &Arc<BackendRanking> {
+        &self.ranking
+    }
+
+    /// The value of every hash slot's backend, in slot order. This computes the whole table if it is pending.
+    pub fn expand(&self, value_of: &dyn Fn(BackendIndex) -> u32) -> Vec<u32> {
+        if let Some(backend) = self.uniform() {
+            return vec![value_of(backend); SLOTS];
+        }
+        self.ranking.compute();
+        let Some(table) = self.ranking.table() else { return self.iter().map(value_of).collect() };
+        let values: Vec<u32> = self.indexes.iter().copied().map(value_of).collect();
+        table.iter().map(|position| values[usize::from(*position)]).collect()
     }
 
     /// The backends of all hash slots, in slot order.
@@ -119,6 +100,22 @@ impl SlotSet {
         self.0.iter().all(|slots| slots.uniform().is_some()).then(|| self.contains(0))
     }
 
+    /// The hash slots that are compared.
+    pub fn versions(&self) -> &[Arc<Slots>] {
+        &self.0
+    }
+
+    /// Sets `flag` in the values of the hash slots that are in the set. `values` is in slot order.
+    pub fn mark(&self, values: &mut [u32], flag: u32) {
+        let mut versions = self.0.iter().map(|slots| slots.expand(&|backend| backend.0));
+        let Some(first) = versions.next() else { return };
+        for other in versions {
+            for ((value, first), other) in values.iter_mut().zip(&first).zip(&other) {
+                *value |= if first == other { 0 } else { flag };
+            }
+        }
+    }
+
     /// Whether `slot` is in the set.
     #[inline]
     pub fn contains(&self, slot: u16) -> bool {
@@ -146,27 +143,19 @@ mod tests {
     }
 
     #[test]
-    fn cached_slots_equal_computed_slots() {
-        let cached = slots(MIN_BACKENDS_TO_CACHE + 4);
-        assert!(cached.cache.is_some() && slots(MIN_BACKENDS_TO_CACHE - 1).cache.is_none());
-        let computed: Vec<BackendIndex> = (0..=u16::MAX)
-            .map(|slot| cached.indexes[cached.list.best(slot).expect("there are backends")])
-            .collect();
-        assert!(cached.iter().eq(computed.iter().copied()));
-        assert!(cached.iter().eq(computed), "second lookup");
-    }
-
-    #[test]
-    fn chunks_are_allocated_on_first_use() {
-        let slots = slots(40);
-        let made = |slots: &Slots| {
-            slots.cache.as_ref().map(|cache| cache.0.iter().filter(|chunk| chunk.get().is_some()).count())
-        };
-        assert_eq!(made(&slots), Some(0));
-        for slot in 0..CHUNK as u16 {
-            slots.get(slot);
+    fn expanded_and_marked_slots_equal_single_lookups() {
+        const FLAG: u32 = 1 << 31;
+        for counts in [[5, 5, 6], [0, 1, 2], [1, 1, 1], [4, 2, 3]] {
+            let set = SlotSet::differing(counts.map(|count| Arc::new(slots(count))));
+            let last = &set.versions()[2];
+            // These lookups come first, while no whole table exists.
+            let expected: Vec<u32> = (0..=u16::MAX)
+                .map(|slot| last.get(slot).0 | if set.contains(slot) { FLAG } else { 0 })
+                .collect();
+            let mut values = last.expand(&|backend| backend.0);
+            set.mark(&mut values, FLAG);
+            assert!(values == expected, "{counts:?}");
         }
-        assert_eq!(made(&slots), Some(1));
     }
 
     #[test]

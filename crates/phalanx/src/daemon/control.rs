@@ -44,11 +44,12 @@ mod explain;
 mod name_lookup;
 mod overrides;
 mod reachability;
+mod rebuild;
 mod reload;
 mod report;
 mod resets;
 
-pub use backends::{services, usable_of};
+pub use backends::services;
 use overrides::OverrideSync;
 use reachability::Reachability;
 
@@ -122,6 +123,7 @@ pub struct State {
     /// The names under which services are reported as failing open.
     fail_open_reported: HashMap<phalanx_forwarder::ServiceKey, String>,
     resets: resets::Resets,
+    rebuilds: rebuild::Rebuilds,
     /// Values derived from the configuration. A reload or an override clears this cache.
     config_summary: Option<ConfigSummary>,
     table_full: TableFullMonitor,
@@ -187,6 +189,7 @@ impl ControlDriver {
                 Some(change) = inboxes.health.recv() => self.handle_health(change, &mut inboxes.health),
                 Some(replies) = self.state.resets.inbox.recv() => self.handle_votes(&replies),
                 Some(answers) = self.state.exchange.inbox.recv() => self.handle_sync_results(answers),
+                Some(Ok(rebuild)) = self.state.rebuilds.running.join_next() => self.finish_rebuild(rebuild),
                 Some(request) = inboxes.requests.recv() => self.handle_request(request),
                 () = sleep => {}
             }
@@ -324,11 +327,7 @@ impl ControlDriver {
                         let _ = reply.send(answer);
                     }
                 }
-                Ok(PeerRequest::Overrides(records)) => {
-                    if let Ok(answer) = postcard::to_stdvec(&self.handle_peer_overrides(records, &body)) {
-                        let _ = reply.send(answer);
-                    }
-                }
+                Ok(PeerRequest::Overrides(records)) => self.handle_peer_overrides(records, &body, reply),
                 Ok(PeerRequest::Health(backends)) => {
                     if let Ok(answer) = postcard::to_stdvec(&self.votes(&backends)) {
                         let _ = reply.send(answer);
@@ -354,7 +353,7 @@ impl ControlDriver {
 
     fn handle_request(&mut self, request: Request) {
         match request {
-            Request::Reload(config, reply) => drop(reply.send(self.reload(*config))),
+            Request::Reload(config, reply) => self.reload(*config, reply),
             Request::ReloadRefused(error) => {
                 self.state.counters.reloads_refused += 1;
                 self.add_to_history(phalanx_admin::ChangeLevel::Error, &format!("reload refused: {error}"));

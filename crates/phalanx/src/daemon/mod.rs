@@ -98,7 +98,7 @@ async fn run_in_runtime(config: Config, clock: &Handle) -> anyhow::Result<Ended>
     // The forwarder handles packets as soon as it starts, so its first plan must have all backends.
     let now = Instant::now();
     for (index, service) in config.services.iter().enumerate() {
-        let usable = control::usable_of(&config, service, &config.member.site, &HealthTable::default());
+        let usable = HealthTable::default().usable_at(&config, service, &config.member.site);
         planner.set_usable(index, &usable, now);
     }
     // No flows exist yet, so no slot of the first tables needs to count as remapped.
@@ -274,7 +274,7 @@ async fn run_member(
         state: State::default(),
     };
     control.name_services();
-    control.update_backends();
+    control.start_backends();
     match control.run(inboxes, clock).await {
         End::Left => Ok(Ended::Left),
         End::Refused(message) => Ok(Ended::Refused(message)),

@@ -9,4 +9,5 @@ mod invalid_input;
 mod join_leave_reload;
 mod packets;
 mod rootless;
+mod table_rebuild;
 mod udp;

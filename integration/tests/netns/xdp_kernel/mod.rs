@@ -3,6 +3,7 @@
 mod cache;
 mod interfaces;
 mod packets;
+mod slot_table;
 
 use std::collections::{HashMap, HashSet};
 use std::io::Read as _;

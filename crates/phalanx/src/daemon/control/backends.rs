@@ -10,51 +10,26 @@ use phalanx_flow::BackendId;
 use phalanx_flow::backend_slots::RankedBackend;
 
 use super::ControlDriver;
-use phalanx_config::{BackendSpec, Config, OnFailure, OwnerSite, Protocol, ServiceSpec};
-use phalanx_health::{Health, HealthChange, HealthTable};
+use phalanx_config::{Config, OnFailure, Protocol, ServiceSpec};
+use phalanx_health::{Health, HealthChange, HealthTable, prefers_site};
 use phalanx_status::{Severity, notice};
 use tokio::sync::mpsc;
 
-/// Returns the backends for new flows that enter at `site`.
-pub fn usable_of(
-    config: &Config,
-    service: &ServiceSpec,
-    site: &str,
-    health: &HealthTable,
-) -> Vec<RankedBackend> {
-    let mut usable = health.usable(service);
-    if prefers_site(config, service) && !usable.fail_open {
-        prefer_local(site, service, &mut usable.weights);
-    }
-    service
-        .backends
-        .iter()
-        .map(|backend| service.backend_id(backend))
-        .zip(usable.weights)
-        .filter(|(_, weight)| *weight > 0)
-        .map(|(id, weight)| RankedBackend { id, weight })
-        .collect()
+/// The backends for new flows at one time, with one list per service.
+pub(super) struct Selection {
+    health: HealthTable,
+    pub(super) usable: Vec<Vec<RankedBackend>>,
+    /// The lists of each site. See [`phalanx_control::Control::set_usable_by_site`].
+    pub(super) by_site: Vec<Vec<Vec<RankedBackend>>>,
 }
 
-/// Returns true if the service's new flows prefer backends at their entry site.
-fn prefers_site(config: &Config, service: &ServiceSpec) -> bool {
-    config.cluster.owner_site == OwnerSite::Entry
-        && service.backends.iter().any(|backend| !backend.site.is_empty())
-}
-
-/// Zeroes the weights of remote backends, if at least `local_percent` of the weight at `site` is usable.
-fn prefer_local(site: &str, service: &ServiceSpec, weights: &mut [u32]) {
-    let is_local = |backend: &BackendSpec| backend.site == site;
-    let local = || service.backends.iter().zip(&*weights).filter(|(backend, _)| is_local(backend));
-    // Draining backends count as missing capacity, like failed ones, because the others must take their share.
-    let all: u64 = local().map(|(backend, _)| u64::from(backend.weight)).sum();
-    let usable: u64 = local().map(|(_, weight)| u64::from(*weight)).sum();
-    if usable > 0 && usable * 100 >= all * u64::from(service.local_percent) {
-        for (weight, backend) in weights.iter_mut().zip(&service.backends) {
-            if !is_local(backend) {
-                *weight = 0;
-            }
-        }
+impl Selection {
+    pub(super) fn new(config: &Config, health: HealthTable) -> Self {
+        let at =
+            |site: &String| config.services.iter().map(|one| health.usable_at(config, one, site)).collect();
+        let has_preference = config.services.iter().any(|service| prefers_site(config, service));
+        let by_site = config.cluster.sites.iter().filter(|_| has_preference).map(at).collect();
+        Self { usable: at(&config.member.site), by_site, health }
     }
 }
 
@@ -89,7 +64,7 @@ impl ControlDriver {
             if change.healthy && change.before.is_usable() {
                 self.state.is_health_stale = true;
             } else {
-                self.report_health(change);
+                self.state.rebuilds.unreported.push(change);
                 affects_tables = true;
             }
         }
@@ -106,7 +81,7 @@ impl ControlDriver {
         self.query_health(now);
     }
 
-    fn report_health(&self, change: HealthChange) {
+    pub(super) fn report_health(&self, change: HealthChange) {
         let HealthChange { service, backend, before, healthy, reason } = change;
         // The change may have been queued before a reload removed the backend or its check.
         if self.health.get(service, backend).is_none() {
@@ -134,20 +109,6 @@ impl ControlDriver {
         self.add_to_history(level, &format!("{name} {state}"));
     }
 
-    fn usable_at(&self, site: &str, service: &ServiceSpec) -> Vec<RankedBackend> {
-        usable_of(&self.config, service, site, &self.health)
-    }
-
-    /// The usable backends for each site. See [`phalanx_control::Control::set_usable_by_site`].
-    fn usable_elsewhere(&self) -> Vec<Vec<Vec<RankedBackend>>> {
-        let Config { cluster, services, .. } = &self.config;
-        if !services.iter().any(|service| prefers_site(&self.config, service)) {
-            return Vec::new();
-        }
-        let at = |site: &String| services.iter().map(|service| self.usable_at(site, service)).collect();
-        cluster.sites.iter().map(at).collect()
-    }
-
     /// Returns the unhealthy backends whose flows this member would evict. A UDP flow can move to another backend.
     /// Eviction ends a TCP connection, so a failed check causes it only with `on_failure = "reset"`.
     fn evictable(&self, service: &ServiceSpec) -> Vec<BackendId> {
@@ -172,15 +133,28 @@ impl ControlDriver {
         failed
     }
 
-    /// Updates the backend tables from configuration and health. Half-open flows in remapped slots are replicated first.
-    pub fn update_backends(&mut self) {
-        let now = Instant::now();
-        let Config { services, member, .. } = &self.config;
-        self.health = Arc::new(self.health.next(services, self.checks.health()));
-        self.state.is_health_stale = false;
-        let usable: Vec<_> = services.iter().map(|service| self.usable_at(&member.site, service)).collect();
-        self.core.set_usable(now, &usable);
-        self.core.set_usable_by_site(now, &self.usable_elsewhere());
+    /// Selects the backends by the current configuration and health.
+    pub(super) fn select_backends(&self) -> Selection {
+        Selection::new(&self.config, self.health.next(&self.config.services, self.checks.health()))
+    }
+
+    /// Installs this process's first forwarding plan. Call this once, before the control task runs.
+    pub fn start_backends(&mut self) {
+        let selection = self.select_backends();
+        self.core.set_usable(Instant::now(), &selection.usable);
+        self.apply_backends(selection);
+        // This prepares the tables of the other sites.
+        self.update_backends();
+    }
+
+    /// Puts a selection of backends in force. Half-open flows in remapped slots are replicated first.
+    pub(super) fn apply_backends(&mut self, Selection { health, usable, by_site }: Selection) {
+        let (now, services) = (Instant::now(), &self.config.services);
+        self.health = Arc::new(health);
+        if !self.core.planner().slots_that_would_change(&usable).is_empty() {
+            self.core.set_usable(now, &usable);
+        }
+        self.core.set_usable_by_site(now, &by_site);
         let mut to_reset = BTreeSet::new();
         for service in services.iter().filter(|service| service.protocol == Protocol::Tcp) {
             to_reset.extend(self.evictable(service).iter().map(|id| (service.key(), id.ip())));
@@ -220,49 +194,5 @@ impl ControlDriver {
             notice!(notices, &topic(service), Severity::Warning, "no healthy backend; failing open", &detail, %service);
         }
         self.state.fail_open_reported = open;
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use phalanx_config::fixtures::FakeHost;
-
-    /// Returns the weights for new flows at `site`, with two backends in each of two sites and those in `bad` unhealthy.
-    fn weights(site: &str, owner_site: &str, bad: &[u8]) -> Vec<(u8, u32)> {
-        let backend = |last: u8, site: &str| {
-            format!("[[service.backend]]\naddress = \"10.0.2.{last}\"\nsite = \"{site}\"\n")
-        };
-        let text = format!(
-            "[member]\nid = 1\naddress = \"10.0.1.11\"\nsite = \"{site}\"\n[cluster]\nname = \"example\"\n\
-             key_file = \"cluster.key\"\nhash_seed = \"6b1f0a5d2c8e49738f1d3b7a90c2e4f6\"\n\
-             owner_site = \"{owner_site}\"\nsites = [\"a\", \"b\"]\n[forwarder]\ninterfaces = [\"eth0\"]\n\
-             [[service]]\nname = \"web\"\naddress = \"192.0.2.1\"\nport = 80\nmethod = \"ipip\"\n{}{}{}{}",
-            backend(21, "a"),
-            backend(22, "a"),
-            backend(23, "b"),
-            backend(24, "b")
-        );
-        let config = Config::parse("phalanx.toml".as_ref(), &text, &FakeHost);
-        let config = config.unwrap_or_else(|errors| panic!("{errors:?}"));
-        let last = |id: &BackendId| match id.ip() {
-            std::net::IpAddr::V4(address) => address.octets()[3],
-            std::net::IpAddr::V6(_) => 0,
-        };
-        let service = &config.services[0];
-        let ids = service.backends.iter().map(|backend| service.backend_id(backend));
-        let unhealthy =
-            ids.filter(|id| bad.contains(&last(id))).map(|id| (service.key(), id, Health::Unhealthy));
-        let usable =
-            usable_of(&config, service, site, &HealthTable::default().next(&config.services, unhealthy));
-        usable.iter().map(|backend| (last(&backend.id), backend.weight)).collect()
-    }
-
-    #[test]
-    fn local_backends_are_preferred_while_half_are_healthy() {
-        assert_eq!(weights("a", "entry", &[]), [(21, 100), (22, 100)]);
-        assert_eq!(weights("b", "entry", &[24]), [(23, 100)]);
-        assert_eq!(weights("b", "entry", &[23, 24]), [(21, 100), (22, 100)]);
-        assert_eq!(weights("a", "any", &[]).len(), 4, "negative control");
     }
 }

@@ -12,7 +12,7 @@ use phalanx_admin::ChangeLevel::{Info, Warning as Warn};
 use phalanx_admin::Done;
 use phalanx_flow::{BackendId, MemberId};
 use phalanx_forwarder::engine::wall_ms;
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, oneshot};
 use tracing::field::{DisplayValue, display};
 
 use super::name_lookup;
@@ -89,7 +89,8 @@ impl ControlDriver {
         self.state.exchange.overrides.describe(subject)
     }
 
-    /// Sets an override, sends it to all members, and replies when each has answered or timed out.
+    /// Sets an override, sends it to all members, and replies when it is in force here and each has answered or
+    /// timed out.
     pub(super) fn set_override(&mut self, request: OverrideRequest, mut done: Done, reply: Reply) {
         let now = Instant::now();
         let subject = request.subject.clone();
@@ -106,8 +107,10 @@ impl ControlDriver {
         let pending = self.send_overrides(now, others.iter().map(|(id, _)| *id).collect());
         let names: Vec<String> = others.iter().map(|(id, _)| self.name_of(*id)).collect();
         let results = self.state.exchange.results.clone();
+        let in_force = self.state.rebuilds.in_force();
         tokio::spawn(async move {
             let outcome = pending.await;
+            in_force.await;
             for (id, result) in &outcome {
                 let Some(index) = others.iter().position(|(other, _)| other == id) else { continue };
                 match result {
@@ -191,17 +194,23 @@ impl ControlDriver {
         request_all(self.peers.clone(), members, body.unwrap_or_default())
     }
 
-    /// Merges a peer's overrides, and returns this member's as the reply. `request` is the encoded request.
+    /// Merges a peer's overrides, and replies with this member's once they are in force. `request` is the encoded request.
     pub(super) fn handle_peer_overrides(
         &mut self,
         records: Vec<WireOverride>,
         request: &[u8],
-    ) -> WireOverrides {
+        reply: oneshot::Sender<Vec<u8>>,
+    ) {
         let now = Instant::now();
         let rest =
             postcard::take_from_bytes::<PeerRequest>(request).map(|(_, rest)| rest).unwrap_or_default();
         self.merge_overrides(now, with_identities(records, rest));
-        self.state.exchange.overrides.to_wire(now)
+        let Ok(answer) = postcard::to_stdvec(&self.state.exchange.overrides.to_wire(now)) else { return };
+        let in_force = self.state.rebuilds.in_force();
+        tokio::spawn(async move {
+            in_force.await;
+            let _ = reply.send(answer);
+        });
     }
 
     pub(super) fn handle_sync_results(&mut self, SyncResults(results): SyncResults) {
@@ -254,8 +263,6 @@ impl ControlDriver {
         self.apply_to_config(now);
         self.update_backends();
         self.publish_metadata();
-        // Publish now, so that a client that reads the status right after its action sees the change.
-        self.publish_status(now);
     }
 
     pub(super) fn apply_to_config(&mut self, now: Instant) {

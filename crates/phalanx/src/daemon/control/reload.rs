@@ -7,8 +7,9 @@ use anyhow::Context as _;
 use phalanx_admin::ChangeLevel;
 use phalanx_membership::KeyRing;
 
-use super::backends::{services, usable_of};
+use super::backends::{Selection, services};
 use super::{ControlDriver, FileConfig};
+use crate::daemon::file_config::with_overrides;
 use crate::daemon::membership::Command;
 use phalanx_config::{ClusterConfig, Config, ForwarderConfig, MemberConfig};
 
@@ -23,22 +24,41 @@ fn reloaded(old: &Config, new: Config) -> Config {
     }
 }
 
+/// A reload that only the forwarder can still refuse.
+pub(super) struct Reload {
+    pub(super) config: Config,
+    keys: KeyRing,
+    /// The sections whose changes need a restart.
+    waiting: Vec<&'static str>,
+}
+
 impl ControlDriver {
-    /// Applies a configuration, or returns the reason why nothing was changed.
-    pub(super) fn reload(&mut self, new: Config) -> Result<(), String> {
-        let now = Instant::now();
+    /// Runs the steps of a reload that can fail before its tables are built, and selects its backends. Changes nothing.
+    pub(super) fn begin_reload(&mut self, new: Config) -> anyhow::Result<(Reload, Selection)> {
         let waiting = self.config.needs_restart(&new);
-        let new = reloaded(&self.config, new);
-        let keys = match self.try_reload(now, &new) {
-            Ok(keys) => keys,
-            Err(error) => {
-                let error = format!("{error:#}");
-                self.state.counters.reloads_refused += 1;
-                tracing::error!(error, "reload refused; keeping the previous configuration");
-                self.shared.notices.history().add(ChangeLevel::Error, &format!("reload refused: {error}"));
-                return Err(error);
-            }
-        };
+        let config = reloaded(&self.config, new);
+        let keys = KeyRing::new(config.cluster.keys.iter().map(|key| key.0).collect())
+            .context("cluster.key_file")?;
+        self.checks.prepare(&config)?;
+        let services = with_overrides(&self.state.exchange.overrides, Instant::now(), &config.services);
+        let effective = Config { services, ..config.clone() };
+        let health = self.health.next(&effective.services, self.checks.health_after_reload(&effective));
+        Ok((Reload { config, keys, waiting }, Selection::new(&effective, health)))
+    }
+
+    /// Reports a reload that changed nothing, and returns the reason.
+    pub(super) fn refuse_reload(&mut self, error: &anyhow::Error) -> String {
+        let error = format!("{error:#}");
+        self.state.counters.reloads_refused += 1;
+        tracing::error!(error, "reload refused; keeping the previous configuration");
+        self.shared.notices.history().add(ChangeLevel::Error, &format!("reload refused: {error}"));
+        error
+    }
+
+    /// Puts a reload in force. After an error nothing has changed.
+    pub(super) fn finish_reload(&mut self, reload: Reload, selection: Selection) -> anyhow::Result<()> {
+        let (now, Reload { config: new, keys, waiting }) = (Instant::now(), reload);
+        self.core.reconfigure(now, &services(&new), &selection.usable)?;
         if !waiting.is_empty() {
             tracing::warn!(
                 sections = waiting.join(", "),
@@ -56,11 +76,13 @@ impl ControlDriver {
         }
         self.file_config = Arc::new(FileConfig::of(&self.config));
         self.apply_to_config(now);
-        self.update_backends();
+        self.apply_backends(selection);
         self.membership.command(Command::SharedSettings(self.config.cluster_digests().shared()));
         // Gossip first: it decrypts with every key of the file, so the order among members does not matter.
         self.membership.command(Command::Keys(keys.clone()));
-        self.core.set_keys(&keys);
+        if old.cluster.keys != self.config.cluster.keys {
+            self.core.set_keys(&keys);
+        }
         if let Some(l2_announcer) = &self.l2_announcer {
             l2_announcer.set_keys(&keys);
         }
@@ -69,30 +91,7 @@ impl ControlDriver {
         self.state.counters.reloads += 1;
         tracing::info!(services = self.config.services.len(), "configuration reloaded");
         self.shared.notices.history().add(ChangeLevel::Info, "configuration reloaded");
-        // Publish now, so that a client that reads the status right after its reload sees the change.
-        self.publish_status(Instant::now());
         Ok(())
-    }
-
-    /// Runs every step of a reload that can fail, and returns the new keys. Only the last step changes anything: it
-    /// puts the new services in force in the forwarder.
-    fn try_reload(&mut self, now: Instant, new: &Config) -> anyhow::Result<KeyRing> {
-        let keys =
-            KeyRing::new(new.cluster.keys.iter().map(|key| key.0).collect()).context("cluster.key_file")?;
-        self.checks.prepare(new)?;
-        let new = Config {
-            services: crate::daemon::file_config::with_overrides(
-                &self.state.exchange.overrides,
-                now,
-                &new.services,
-            ),
-            ..new.clone()
-        };
-        let health = self.health.next(&new.services, self.checks.health_after_reload(&new));
-        let usable = |service| usable_of(&new, service, &new.member.site, &health);
-        let usable: Vec<_> = new.services.iter().map(usable).collect();
-        self.core.reconfigure(now, &services(&new), &usable)?;
-        Ok(keys)
     }
 }
 

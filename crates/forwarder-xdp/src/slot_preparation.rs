@@ -1,0 +1,162 @@
+//! The slow part of installing services: computing their hash slots, enlarging the slot table and filling its blocks.
+//!
+//! All of it runs without the writer's lock, which is taken only for bookkeeping. Forwarding plans can therefore be
+//! installed meanwhile.
+
+use std::io;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use phalanx_forwarder::plan::BackendRanking;
+use phalanx_forwarder::{Draft, InstallError, Plan, PlanService};
+
+use crate::abi::SLOTS;
+use crate::running::Attached;
+use crate::slot_table::{self, Wanted, block};
+use crate::writer::wait_for_packets;
+use crate::{XdpForwarder, check_limits, lock, read};
+
+/// The most threads that compute hash slots. One CPU is always left to packets and the control task.
+const MAX_THREADS: usize = 4;
+
+impl XdpForwarder {
+    /// The number of slot table blocks that forwarding plans had to write because they were not
+    /// [prepared](phalanx_forwarder::Forwarder::prepare).
+    pub fn unprepared_blocks(&self) -> u64 {
+        lock(&self.writer).slots().written()
+    }
+
+    /// Fills the blocks that the draft will need. Whatever fails here is tried again, and reported, when it is installed.
+    pub(crate) fn prepare_slots(&self, Draft { plan, standby }: &Draft) {
+        // If other backends are added before the draft is installed, it gets other indexes and writes its blocks itself.
+        let names = read(&self.names).clone();
+        let Some(numbers) = names.predict(plan).filter(|_| check_limits(plan).is_ok()) else { return };
+        let services = plan.services.len();
+        let is_growing = services > self.engine.plan().plan.services.len();
+        if is_growing
+            && self.grow_slot_table(services).is_err()
+            && services > lock(&self.writer).slots().blocks()
+        {
+            return;
+        }
+        self.make_slot_table_mappable();
+        compute(rankings(plan).chain(standby.iter().map(|ranking| &**ranking)));
+        // The blocks without remapped slots are needed ten seconds later, so they get the room that is left.
+        let now = |service| wanted(service, true, &numbers);
+        let later = |service| wanted(service, false, &numbers);
+        let since = lock(&self.writer).slots().tick();
+        for wanted in plan.services.iter().map(now).chain(plan.services.iter().map(later)) {
+            if self.stop.load(Ordering::Relaxed) || self.stage(wanted, since).is_none() {
+                return;
+            }
+        }
+    }
+
+    /// Makes a block hold `wanted`. Returns `None` if that fails, or if all blocks are read or were wanted since `since`.
+    fn stage(&self, wanted: Wanted<'_>, since: u64) -> Option<()> {
+        let reserved = loop {
+            let mut writer = lock(&self.writer);
+            if writer.slots().find(&wanted).is_some() {
+                return Some(());
+            }
+            let is_grace_over = writer.is_grace_over();
+            match writer.slots().reserve(since, is_grace_over) {
+                Some(reserved) => break reserved,
+                None if is_grace_over => return None,
+                None => drop(writer),
+            }
+            wait_for_packets();
+        };
+        let written = block::write(&reserved.map, reserved.block, &wanted.values()).ok();
+        lock(&self.writer).slots().release(&reserved, written.map(|()| wanted));
+        written
+    }
+
+    /// Makes room for this many services. If the slot table cannot be enlarged, they are accepted as long as each can
+    /// have one block.
+    pub(crate) fn ensure_slot_room(&self, services: usize) -> Result<(), InstallError> {
+        let Err(error) = self.grow_slot_table(services) else { return Ok(()) };
+        let room = lock(&self.writer).slots().blocks();
+        if services > room {
+            return Err(InstallError::Limit(format!(
+                "{services} services exceed the slot table's {room}, and it cannot be enlarged: {error}"
+            )));
+        }
+        tracing::warn!(services, %error, "cannot enlarge the slot table");
+        Ok(())
+    }
+
+    fn grow_slot_table(&self, services: usize) -> io::Result<()> {
+        let blocks = slot_table::blocks_for(services);
+        let is_too_small = |table: &slot_table::SlotTable| (!table.has_room_for(services)).then_some(blocks);
+        if self.replace_slot_table(is_too_small)? {
+            tracing::info!(services, blocks, "slot table enlarged");
+        }
+        Ok(())
+    }
+
+    /// Replaces a table from release 0.1 or 0.2, whose blocks take fifty times as long to write.
+    fn make_slot_table_mappable(&self) {
+        let is_slow = |table: &slot_table::SlotTable| (!table.is_mappable()).then(|| table.blocks() as u32);
+        if self.installed.load(Ordering::Relaxed)
+            && !self.has_tried_mapping.swap(true, Ordering::Relaxed)
+            && let Err(error) = self.replace_slot_table(is_slow)
+        {
+            tracing::debug!(%error, "cannot make the slot table mappable");
+        }
+    }
+
+    /// Moves the slot table to a new map if `needed` returns the number of blocks for one. Returns whether it did.
+    fn replace_slot_table(&self, needed: impl Fn(&slot_table::SlotTable) -> Option<u32>) -> io::Result<bool> {
+        if needed(lock(&self.writer).slots()).is_none() {
+            return Ok(false);
+        }
+        let _one_at_a_time = lock(&self.replacing_slot_table);
+        let Some(blocks) = needed(lock(&self.writer).slots()) else { return Ok(false) };
+        if !lock(&self.attached).as_ref().is_some_and(Attached::is_pinned) {
+            return Err(io::Error::other(
+                "enlarging it needs a pin directory (forwarder.pin_dir) or a restart",
+            ));
+        }
+        let table = slot_table::create(blocks * SLOTS)?;
+        let inventory = lock(&self.writer).slots().inventory();
+        inventory.blocks.iter().try_for_each(|index| block::copy(&inventory.map, &table, *index))?;
+        let loader = lock(&self.attached).as_ref().ok_or(io::ErrorKind::NotConnected)?.stage_loader()?;
+        let stages = loader.load(&table)?;
+        lock(&self.writer).replace_slots(table, blocks, &inventory, || {
+            lock(&self.attached).as_mut().ok_or(io::ErrorKind::NotConnected)?.switch_slot_table(stages)
+        })?;
+        Ok(true)
+    }
+}
+
+fn wanted<'a>(service: &'a PlanService, with_remapped: bool, numbers: &'a [u32]) -> Wanted<'a> {
+    Wanted::new(&service.slots, service.remapped.as_deref().filter(|_| with_remapped), numbers)
+}
+
+/// The rankings of a forwarding plan's services.
+pub(crate) fn rankings(plan: &Plan) -> impl Iterator<Item = &BackendRanking> {
+    plan.services.iter().map(|service| &**service.slots.ranking())
+}
+
+/// Computes the whole tables of those rankings that lack theirs, on several CPUs.
+pub(crate) fn compute<'a>(rankings: impl Iterator<Item = &'a BackendRanking>) {
+    let pending: Vec<&BackendRanking> = rankings.filter(|ranking| ranking.is_pending()).collect();
+    if pending.is_empty() {
+        return;
+    }
+    let next = AtomicUsize::new(0);
+    let work = || {
+        while let Some(ranking) = pending.get(next.fetch_add(1, Ordering::Relaxed)) {
+            ranking.compute();
+        }
+    };
+    let spare_cpus = std::thread::available_parallelism().map_or(1, usize::from) - 1;
+    std::thread::scope(|scope| {
+        for _ in 0..spare_cpus.clamp(1, MAX_THREADS).min(pending.len()) {
+            if std::thread::Builder::new().name("phalanx-slots".to_owned()).spawn_scoped(scope, work).is_err()
+            {
+                work();
+            }
+        }
+    });
+}

@@ -1,0 +1,93 @@
+//! Prefers the backends at the site where a flow enters.
+
+use phalanx_config::{BackendSpec, Config, OwnerSite, ServiceSpec};
+use phalanx_flow::RankedBackend;
+
+use crate::HealthTable;
+
+impl HealthTable {
+    /// Returns the backends for new flows that enter at `site`.
+    pub fn usable_at(&self, config: &Config, service: &ServiceSpec, site: &str) -> Vec<RankedBackend> {
+        let mut usable = self.usable(service);
+        if prefers_site(config, service) && !usable.fail_open {
+            prefer_local(site, service, &mut usable.weights);
+        }
+        service
+            .backends
+            .iter()
+            .map(|backend| service.backend_id(backend))
+            .zip(usable.weights)
+            .filter(|(_, weight)| *weight > 0)
+            .map(|(id, weight)| RankedBackend { id, weight })
+            .collect()
+    }
+}
+
+/// Returns true if the service's new flows prefer backends at their entry site.
+pub fn prefers_site(config: &Config, service: &ServiceSpec) -> bool {
+    config.cluster.owner_site == OwnerSite::Entry
+        && service.backends.iter().any(|backend| !backend.site.is_empty())
+}
+
+/// Zeroes the weights of remote backends, if at least `local_percent` of the weight at `site` is usable.
+fn prefer_local(site: &str, service: &ServiceSpec, weights: &mut [u32]) {
+    let is_local = |backend: &BackendSpec| backend.site == site;
+    let local = || service.backends.iter().zip(&*weights).filter(|(backend, _)| is_local(backend));
+    // Draining backends count as missing capacity, like failed ones, because the others must take their share.
+    let all: u64 = local().map(|(backend, _)| u64::from(backend.weight)).sum();
+    let usable: u64 = local().map(|(_, weight)| u64::from(*weight)).sum();
+    if usable > 0 && usable * 100 >= all * u64::from(service.local_percent) {
+        for (weight, backend) in weights.iter_mut().zip(&service.backends) {
+            if !is_local(backend) {
+                *weight = 0;
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use phalanx_config::fixtures::FakeHost;
+    use phalanx_flow::BackendId;
+
+    use crate::Health;
+
+    /// Returns the weights for new flows at `site`, with two backends in each of two sites and those in `bad` unhealthy.
+    fn weights(site: &str, owner_site: &str, bad: &[u8]) -> Vec<(u8, u32)> {
+        let backend = |last: u8, site: &str| {
+            format!("[[service.backend]]\naddress = \"10.0.2.{last}\"\nsite = \"{site}\"\n")
+        };
+        let text = format!(
+            "[member]\nid = 1\naddress = \"10.0.1.11\"\nsite = \"{site}\"\n[cluster]\nname = \"example\"\n\
+             key_file = \"cluster.key\"\nhash_seed = \"6b1f0a5d2c8e49738f1d3b7a90c2e4f6\"\n\
+             owner_site = \"{owner_site}\"\nsites = [\"a\", \"b\"]\n[forwarder]\ninterfaces = [\"eth0\"]\n\
+             [[service]]\nname = \"web\"\naddress = \"192.0.2.1\"\nport = 80\nmethod = \"ipip\"\n{}{}{}{}",
+            backend(21, "a"),
+            backend(22, "a"),
+            backend(23, "b"),
+            backend(24, "b")
+        );
+        let config = Config::parse("phalanx.toml".as_ref(), &text, &FakeHost);
+        let config = config.unwrap_or_else(|errors| panic!("{errors:?}"));
+        let last = |id: &BackendId| match id.ip() {
+            std::net::IpAddr::V4(address) => address.octets()[3],
+            std::net::IpAddr::V6(_) => 0,
+        };
+        let service = &config.services[0];
+        let ids = service.backends.iter().map(|backend| service.backend_id(backend));
+        let unhealthy =
+            ids.filter(|id| bad.contains(&last(id))).map(|id| (service.key(), id, Health::Unhealthy));
+        let usable =
+            HealthTable::default().next(&config.services, unhealthy).usable_at(&config, service, site);
+        usable.iter().map(|backend| (last(&backend.id), backend.weight)).collect()
+    }
+
+    #[test]
+    fn local_backends_are_preferred_while_half_are_healthy() {
+        assert_eq!(weights("a", "entry", &[]), [(21, 100), (22, 100)]);
+        assert_eq!(weights("b", "entry", &[24]), [(23, 100)]);
+        assert_eq!(weights("b", "entry", &[23, 24]), [(21, 100), (22, 100)]);
+        assert_eq!(weights("a", "any", &[]).len(), 4, "negative control");
+    }
+}

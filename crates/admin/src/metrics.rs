@@ -77,6 +77,8 @@ metrics! {
     SERVICE_FAIL_OPEN = Gauge "phalanx_service_fail_open" ["service"] "1 while no backend of the service is healthy and all are used, else 0";
     HEALTH_CHECKS = Counter "phalanx_health_checks" ["service", "backend", "result"] "Health checks run, by result (good or bad)";
     REPLICATED_RECORDS = Counter "phalanx_replicated_records" ["direction"] "Flow records replicated to (out) and from (in) other members as flows change";
+    REPLICATION_BEHIND = Gauge "phalanx_replication_behind" [] "1 while connections open faster than they are replicated, and until the member has caught up";
+    FLOWS_EVICTED = Counter "phalanx_flows_evicted" [] "Closed flows removed before the end of their linger time, because the flow table was nearly full";
     REPLICATION_PENDING = Gauge "phalanx_replication_pending_records" [] "Flow records waiting to be sent or acknowledged";
     TRANSFER_RECORDS = Counter "phalanx_transfer_records" ["direction"] "Flow records in transfer tables, sent (out) and applied (in)";
     TRANSFER_PENDING = Gauge "phalanx_transfer_pending_records" ["member"] "Flow records in transfer tables that the member has not yet acknowledged";

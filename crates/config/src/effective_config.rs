@@ -57,6 +57,10 @@ struct Cluster<'a> {
     bootstrap_wait: Duration,
     replication: bool,
     replicate: &'static str,
+    #[serde(serialize_with = "time")]
+    replication_interval: Duration,
+    #[serde(serialize_with = "time")]
+    replicate_after: Duration,
     transfer_rate: u32,
     flush_on_leave: bool,
 }
@@ -207,6 +211,8 @@ impl Config {
                     Replicate::Established => "established",
                     Replicate::Syn => "syn",
                 },
+                replication_interval: cluster.replication_interval,
+                replicate_after: cluster.replicate_after,
                 transfer_rate: cluster.transfer_rate,
                 flush_on_leave: cluster.flush_on_leave,
             },

@@ -3,6 +3,7 @@
 use std::collections::{BTreeSet, HashMap};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use phalanx_flow::{FlowSeed, MemberId};
 use toml::de::DeTable;
@@ -377,6 +378,10 @@ fn cluster(section: &mut Section<'_, '_>, file: &Path, environment: &dyn Environ
         replication: section.boolean("replication", true),
         replicate: section
             .choice("replicate", &[("established", Replicate::Established), ("syn", Replicate::Syn)]),
+        replication_interval: section.duration("replication_interval", 2 * MS..=100 * MS, 20 * MS).value,
+        replicate_after: section
+            .duration("replicate_after", Duration::ZERO..=10 * SECOND, Duration::ZERO)
+            .value,
         transfer_rate: section.integer("transfer_rate", 100..=100_000_000, 100_000),
         flush_on_leave: section.boolean("flush_on_leave", true),
     }

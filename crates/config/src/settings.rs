@@ -105,6 +105,10 @@ pub struct ClusterConfig {
     pub replication: bool,
     /// The point at which a flow's record is sent to the backup, default established.
     pub replicate: Replicate,
+    /// The interval at which records that are not urgent are sent in one batch: 2 ms to 100 ms, default 20 ms.
+    pub replication_interval: Duration,
+    /// A connection on its hashed backend is replicated only if it lasts this long: up to 10 s, default zero.
+    pub replicate_after: Duration,
     /// Flow records per second that this member sends in transfer tables: 100 to 100000000, default 100000.
     pub transfer_rate: u32,
     /// If true (the default), caches drop the entries of a departed member once its flows have new owners (case \[750\]

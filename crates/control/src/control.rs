@@ -9,52 +9,54 @@ use phalanx_flow::row_table::RankingError;
 use phalanx_flow::{BackendId, FlowEvent, FlowEventKind, FlowKey, FlowState, MemberId, MemberSlot, Record};
 use phalanx_forwarder::{Forwarder, InstallError, RowSet, STALE_AFTER};
 use phalanx_membership::{Digest, KeyRing, MemberState, MemberView, View};
-use phalanx_replication::{Event as ReplicationEvent, PeerError, Policy, Ranking, Replicator, ViewInput};
+use phalanx_replication::{
+    Event as ReplicationEvent, FlowVersion, PeerError, Policy, Ranking, Replicator, ViewInput,
+};
 
 use crate::partition_guard::Traffic;
 use crate::planned_change::{Action, Input, Phase};
-use crate::planner::{Destinations, Planner, Service, TableChange};
+use crate::planner::{Destinations, Planner, REMAPPED, Service, TableChange};
 
 mod anti_entropy;
 mod backend_gc;
 mod cache_recovery;
+mod catch_up;
+mod ended_flows;
 mod flow_events;
 mod flow_table_access;
 mod flow_table_preallocation;
+mod flush_pacing;
 mod graceful_leave;
 mod handover;
 mod interval_timer;
+mod row_summary;
 mod row_table_switch;
 mod slot_tables;
 mod stale_records;
+mod table_scan;
 mod timers;
 mod udp_eviction;
+mod young_flows;
 
 use anti_entropy::Repair;
 pub use anti_entropy::{REPAIR_EVERY, RepairCounters};
 use cache_recovery::CacheSnapshot;
+use catch_up::CatchUp;
+use ended_flows::EndedFlows;
 use flow_table_preallocation::Preallocation;
+use flush_pacing::FlushPacer;
 use graceful_leave::Leave;
 use handover::HandoverTimers;
 use interval_timer::Interval;
 pub use stale_records::mark_all_stale;
+pub use table_scan::SCAN_SLICE;
+use young_flows::YoungFlows;
 
 /// Maximum number of forwarder events per call, so that a burst does not delay views and frames.
 const EVENT_BATCH: usize = 16_384;
 
-/// How often the caller polls the control plane. While flows open and close it polls every `BUSY_POLL_INTERVAL`, which
-/// is also the minimum time that a flow stays unprotected. After `BUSY_FOR` without flow activity it polls every
-/// `IDLE_POLL_INTERVAL` to save CPU, which delays only the first flow after the pause.
-const BUSY_POLL_INTERVAL: Duration = Duration::from_millis(2);
-const IDLE_POLL_INTERVAL: Duration = Duration::from_millis(50);
-const BUSY_FOR: Duration = Duration::from_millis(200);
-
 /// Interval for reading the forwarder's counters, which show lost events and whether packets arrive.
 const COUNTERS_EVERY: Duration = Duration::from_millis(250);
-
-/// Interval and batch size for retransmitting stalled flows. They limit the retries to a peer whose flow table is full.
-const RETRANSMIT_EVERY: Duration = Duration::from_secs(5);
-const RETRANSMIT_BATCH: usize = 4096;
 
 /// The daemon polls the control plane many times per second. After a gap this long, the process was paused and has not
 /// yet received what its peers sent.
@@ -73,6 +75,12 @@ pub struct Settings {
     pub policy: Policy,
     /// `false` disables replication, for the lab's `--no-replication` negative control.
     pub replication: bool,
+    /// The interval at which records are sent in batches, unless they are urgent.
+    pub flush_interval: Duration,
+    /// A connection on its hashed backend is replicated only if it lasts this long. Zero replicates all at once.
+    pub replicate_after: Duration,
+    /// The number of records that a background scan reads in one turn, normally [`SCAN_SLICE`].
+    pub scan_slice: usize,
 }
 
 /// A notification from [`Control::poll_event`], which the caller acts on or logs.
@@ -99,7 +107,7 @@ pub enum Event {
     StuckFor(Digest, Vec<MemberId>),
     /// An event of the replicator.
     Replication(ReplicationEvent),
-    /// The queue for a peer overflowed, so the peer gets a transfer table of this many records instead.
+    /// The queue for a peer overflowed, and a scan has since resent this many records.
     Resynchronised(MemberId, usize),
     /// The forwarder lost events, or an earlier process did not handle them. A scan found this many unprotected flows.
     EventsLost(usize),
@@ -154,7 +162,15 @@ pub struct Control {
     ran: Option<Instant>,
     /// The time of the last flow activity.
     busy: Option<Instant>,
+    pacer: FlushPacer,
+    catch_up: CatchUp,
+    ended: EndedFlows,
+    young: YoungFlows,
+    /// Flows that their backups have acknowledged. They are marked in the flow table in one batch.
+    acknowledged: Vec<FlowVersion>,
     retransmit_timer: Interval,
+    /// The replicator's count of refused records at the last retransmission, if that left stalled flows out.
+    refused_at_retransmission: Option<u64>,
     /// The time of the next scan for UDP flows whose backend was removed from the configuration.
     eviction_scan_at: Option<Instant>,
     /// A backend list that only a lost member had stays valid until this time.
@@ -199,7 +215,13 @@ impl Control {
             counters_timer: Interval::default(),
             ran: None,
             busy: None,
+            pacer: FlushPacer::default(),
+            catch_up: CatchUp::default(),
+            ended: EndedFlows::default(),
+            young: YoungFlows::default(),
+            acknowledged: Vec::new(),
             retransmit_timer: Interval::default(),
+            refused_at_retransmission: None,
             eviction_scan_at: None,
             lost_list_until: None,
             forget_backends: Interval::default(),
@@ -264,6 +286,9 @@ impl Control {
     /// 3. The transfers start last, when the replicator knows their receivers.
     pub fn handle_view(&mut self, now: Instant, view: Arc<View>) {
         let digest_changed = view.digest != self.view.digest;
+        if digest_changed || view.pending != self.view.pending || view.suspects() != self.view.suspects() {
+            self.expedite(now);
+        }
         let complete = !self.transferring && self.all_switched();
         let dropped = self.view.pending.is_some() && view.pending != self.view.pending;
         let planned_before = self.planner.rows.pending();
@@ -366,10 +391,20 @@ impl Control {
 
     /// Handles bytes from a peer's stream, which may be split anywhere. After an error, close the connection.
     pub fn handle_data(&mut self, now: Instant, from: MemberId, bytes: &[u8]) -> Result<(), PeerError> {
+        let applied = self.replicator.counters().applied;
         let (replicator, mut flows) = self.with_flows(now);
         let result = replicator.handle_data(now, &mut flows, from, bytes);
+        if self.replicator.counters().applied > applied {
+            self.evict_ended_flows(now);
+        }
         self.drain_replicator_events(now);
         result
+    }
+
+    /// Reports that the process was not paused for longer than `longest` since the last [`Self::handle_timeout`]. Any
+    /// further delay was this task's own work, during which peers had no reason to take over.
+    pub fn limit_pause(&mut self, now: Instant, longest: Duration) {
+        self.ran = self.ran.map(|ran| now.checked_sub(longest).map_or(ran, |earliest| ran.max(earliest)));
     }
 
     /// Handles the forwarder's events and runs the timers.
@@ -382,12 +417,15 @@ impl Control {
             self.begin_stale_period(now);
         }
         self.take_events(now);
+        self.release_young_flows(now);
+        self.expire_ended_flows(now);
         if self.replicator.poll_timeout().is_some_and(|due| due <= now) {
             let (replicator, mut flows) = self.with_flows(now);
             replicator.handle_timeout(now, &mut flows);
         }
         self.drain_replicator_events(now);
         self.run_timers(now);
+        self.pacer.handle_timeout(now);
     }
 
     /// Extends all flows and handover timers by the length of a pause, because we have not yet received what peers did
@@ -401,13 +439,6 @@ impl Control {
         self.forwarder.touch(&flows);
         self.handover.skip(by);
         self.traffic.begin();
-    }
-
-    /// The time until the next call of [`Self::handle_timeout`], unless another input arrives.
-    pub fn poll_interval(&self) -> Duration {
-        let since = self.ran.zip(self.busy).map(|(ran, busy)| ran.saturating_duration_since(busy));
-        let is_busy = since.is_some_and(|since| since < BUSY_FOR) || self.transferring;
-        if is_busy { BUSY_POLL_INTERVAL } else { IDLE_POLL_INTERVAL }
     }
 
     // Commands.
@@ -464,16 +495,11 @@ impl Control {
     }
 
     fn plan_usable(&mut self, now: Instant, usable: &[Vec<RankedBackend>]) {
-        let mut half_open = Vec::new();
         let changed = self.planner.slots_that_would_change(usable);
         if !changed.is_empty() {
-            self.forwarder.visit(&RowSet::All, &mut |record| {
-                if record.state == FlowState::HalfOpen && changed.has(&record.key) {
-                    half_open.push(*record);
-                }
-            });
-        }
-        if !half_open.is_empty() {
+            let mut half_open = self.forwarder.half_open();
+            half_open.retain(|record| changed.has(&record.key));
+            self.expedite(now);
             for record in half_open {
                 let event = FlowEvent { urgent: true, ..FlowEvent::new(FlowEventKind::Changed, record) };
                 self.handle_flow_event(now, event);
@@ -506,8 +532,14 @@ impl Control {
 
     /// The next frame for a peer. Do not call this while the peers' streams are full.
     pub fn poll_message(&mut self, now: Instant) -> Option<(MemberId, Vec<u8>)> {
+        if !self.pacer.is_open(now) && !self.replicator.should_flush() {
+            return None;
+        }
         let message = self.replicator.poll_message();
-        if message.is_none() {
+        if message.is_some() {
+            self.pacer.note_sent();
+        } else {
+            self.pacer.end_flush(now, self.settings.flush_interval);
             self.drain_replicator_events(now);
         }
         message
@@ -520,6 +552,13 @@ impl Control {
 
     // Views and forwarding plans.
 
+    /// Stops batching for a while, and replicates the connections that were held back. Hashing may not find a flow's
+    /// backend again while members or backends change.
+    fn expedite(&mut self, now: Instant) {
+        self.pacer.expedite_until(now + REMAPPED);
+        self.release_young_flows(now);
+    }
+
     /// Installs the planner's forwarding plan in the forwarder.
     fn install(&mut self) {
         flow_table_access::install(&*self.forwarder, &self.planner, &mut self.events);
@@ -530,6 +569,7 @@ impl Control {
         let view = self.view_input();
         let (replicator, mut flows) = self.with_flows(now);
         replicator.handle_view(now, &mut flows, view);
+        self.mark_acknowledged();
     }
 
     fn view_input(&self) -> ViewInput {
@@ -568,7 +608,7 @@ impl Control {
     /// Reports readiness for the pending membership view once the transfers are done or stuck.
     fn report_if_due(&mut self, now: Instant) {
         let acked = self.replicator.transfers().map(|transfer| transfer.acked).sum();
-        let progress = Input::Progress { done: !self.transferring, acked };
+        let progress = Input::Progress { done: !self.transferring && !self.catch_up.is_active(), acked };
         let (phase, action) = self.change.after(now, progress);
         self.change = phase;
         match action {

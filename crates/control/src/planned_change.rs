@@ -102,12 +102,8 @@ impl Phase {
 mod tests {
     use super::*;
 
-    #[expect(
-        clippy::disallowed_methods,
-        reason = "there is no other way to get an Instant; only differences matter"
-    )]
     fn start() -> Instant {
-        Instant::now()
+        crate::test_epoch()
     }
 
     #[test]

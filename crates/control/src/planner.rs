@@ -302,6 +302,11 @@ impl Planner {
         self.backends.forget(|id, index| !services.have(id) && !named.contains(id) && !slots.contains(&index))
     }
 
+    /// The service of a flow.
+    pub fn service_of(&self, key: &FlowKey) -> Option<&Service> {
+        Some(&self.services.get(self.services.position(&name_of(key))?)?.config)
+    }
+
     /// The index of a flow's service in the forwarding plan, and the flow's hashed backend.
     pub fn hashed_backend(&self, key: &FlowKey) -> Option<(usize, Option<BackendId>)> {
         let service = self.services.position(&name_of(key))?;

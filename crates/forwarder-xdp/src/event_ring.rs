@@ -7,15 +7,16 @@ use phalanx_flow::FlowEventKind;
 
 use crate::abi::{EVENT_ECHO, RawEvent};
 
-/// The maximum number of flow events that are buffered while searching for echo replies. Further events stay in the
-/// event ring buffer.
-const MAX_WAITING: usize = 1 << 16;
+/// The maximum number of flow events that are buffered while searching for echo replies. Further events are
+/// dropped, because a full ring buffer would lose echo replies too, and an overloaded member would suspect its peers.
+const MAX_WAITING: usize = 1 << 17;
 
 /// The reader of the event ring buffer, which carries both flow events and echo replies.
 pub(crate) struct Events {
     ring: RingBuf<MapData>,
     /// Flow events that were read while searching for echo replies.
     waiting: VecDeque<RawEvent>,
+    lost: u64,
 }
 
 impl Events {
@@ -24,7 +25,12 @@ impl Events {
     /// anything that was not replicated.
     pub(crate) fn new(mut ring: RingBuf<MapData>) -> Self {
         while ring.next().is_some() {}
-        Self { ring, waiting: VecDeque::new() }
+        Self { ring, waiting: VecDeque::new(), lost: 0 }
+    }
+
+    /// Returns the number of flow events that were dropped after they had been read from the ring buffer.
+    pub(crate) const fn lost(&self) -> u64 {
+        self.lost
     }
 
     /// Returns the next flow event, and adds the tokens of any echo replies before it to `echoes`.
@@ -46,10 +52,14 @@ impl Events {
 
     /// Collects the echo replies in the ring buffer, and buffers the flow events between them.
     pub(crate) fn find_echoes(&mut self, echoes: &mut Vec<u64>) {
-        while self.waiting.len() < MAX_WAITING
-            && let Some(event) = self.read(echoes)
-        {
-            self.waiting.push_back(event);
+        // The bound ends the call even if events arrive as fast as they are read.
+        for _ in 0..MAX_WAITING {
+            let Some(event) = self.read(echoes) else { return };
+            if self.waiting.len() < MAX_WAITING {
+                self.waiting.push_back(event);
+            } else {
+                self.lost += 1;
+            }
         }
     }
 }

@@ -1,77 +1,84 @@
-//! Scans the flow tables for expired entries, and counts the entries.
+//! Scans the flow tables for expired entries, one batch at a time.
+//!
+//! A walk takes milliseconds even if the table is empty, and tenths of a second if it is full. Each table therefore has
+//! its own schedule, and a large one is scanned rarely. The control plane removes ended flows on time without a scan.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use phalanx_flow::{FlowEvent, FlowEventKind};
-use phalanx_forwarder::engine::TableLimits;
 use phalanx_forwarder::engine::entry::{is_visible, lifetime};
 
 use crate::flow_tables::Walk;
 use crate::maps::{Kind, now_ms};
 use crate::{XdpForwarder, lock, read};
 
-/// The minimum interval between expiry scans.
-const SCAN_EVERY_MS: u64 = 1_000;
+/// The pause between two scans of the half-open table, and of any table if all are small.
+const SHORT_PAUSE_MS: u64 = 1_000;
 
-/// Walking a flow table takes milliseconds even if it is empty, and tenths of a second if it is full. The scan and the
-/// count each pause for 300 times as long as they worked, which limits their CPU use, but for no longer than
-/// `MAX_PAUSE`.
-const PAUSE_FACTOR: u32 = 300;
-const MAX_PAUSE: Duration = Duration::from_secs(3);
+/// The bounds of the pause between two scans of another table. Within them, it is one millisecond per entry.
+const MIN_PAUSE_MS: u64 = 3_000;
+const MAX_PAUSE_MS: u64 = 60_000;
 
-/// Flow tables with a smaller total capacity are counted on every request.
+/// Flow tables with a smaller total capacity are cheap to walk.
 const SMALL: usize = 1 << 16;
 
-pub(crate) const fn is_small(limits: &TableLimits) -> bool {
-    limits.flows.saturating_add(limits.half_open).saturating_add(limits.cached) < SMALL
-}
-
-/// Returns the pause after a scan or count that took `work`.
-fn pause_ms(work: Duration) -> u64 {
-    (work * PAUSE_FACTOR).min(MAX_PAUSE).as_millis() as u64
-}
-
-/// The progress of the expiry scan.
+/// The scans of the tables in [`Maps::tables`](crate::maps::Maps::tables).
 #[derive(Debug, Default)]
-pub(crate) struct Scan {
-    table: usize,
+pub(crate) struct Scan([TableScan; 4]);
+
+#[derive(Debug, Default)]
+struct TableScan {
     walk: Walk,
     next_ms: u64,
-    /// The time spent on the current scan.
-    work: Duration,
+    /// What the current scan has found so far.
+    found: Found,
+    /// The number of entries that the last complete scan found.
+    entries: u64,
 }
 
-#[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Counted {
-    until_ms: u64,
-    pub(crate) flows: u64,
-    pub(crate) half_open: u64,
-    pub(crate) cached: u64,
+#[derive(Debug, Default)]
+struct Found {
+    entries: u64,
+    expired: u64,
+    /// The shortest lifetime of a live flow.
+    shortest_life_ms: Option<u64>,
+}
+
+impl Found {
+    /// The pause before the next scan. It stays short relative to the flows' lifetimes, so that expired flows do not
+    /// fill the table, and while many flows expire.
+    fn pause_ms(&self) -> u64 {
+        let longest = self.shortest_life_ms.map_or(MAX_PAUSE_MS, |life_ms| MAX_PAUSE_MS.min(life_ms / 4));
+        let is_productive = self.expired > self.entries / 8;
+        if is_productive { MIN_PAUSE_MS } else { self.entries.min(longest).max(MIN_PAUSE_MS) }
+    }
 }
 
 impl XdpForwarder {
-    /// Scans one batch of a flow table for expired entries.
+    /// Scans one batch of a flow table whose scan is due.
     pub(crate) fn find_expired(&self, events: &mut Vec<FlowEvent>) {
-        let mut scan = lock(&self.scan);
+        let mut scans = lock(&self.scan);
         let now_ms = now_ms();
-        if now_ms < scan.next_ms {
-            return;
-        }
-        let started = Instant::now();
+        let due = scans.0.iter_mut().zip(self.maps.tables()).filter(|(scan, _)| scan.next_ms <= now_ms);
+        let Some((scan, (kind, table))) = due.min_by_key(|(scan, _)| scan.next_ms) else { return };
         let plan = self.engine.plan();
-        let names = read(&self.names);
-        let tables = self.maps.tables();
-        let (kind, table) = tables[scan.table];
-        let mut expired = Vec::new();
+        let (found, mut expired) = (&mut scan.found, Vec::new());
         let has_more = table.next_batch(&mut scan.walk, &mut |key, entry| {
             let lifetime = match kind {
                 Kind::Cached => plan.service_of(key).map_or(Duration::ZERO, |service| service.idle),
                 Kind::Established | Kind::HalfOpen => lifetime(&plan, key, entry),
             };
-            if now_ms.saturating_sub(entry.last_seen_ms) > lifetime.as_millis() as u64 {
+            let life_ms = lifetime.as_millis() as u64;
+            found.entries += 1;
+            if entry.flow_state().is_live() {
+                found.shortest_life_ms = Some(found.shortest_life_ms.unwrap_or(life_ms).min(life_ms));
+            }
+            if now_ms.saturating_sub(entry.last_seen_ms) > life_ms {
+                found.expired += 1;
                 expired.push((*key, *entry));
             }
         });
+        let names = read(&self.names);
         for (key, entry) in expired {
             // A flow that became established can leave its half-open entry behind, if another CPU held the set's lock
             // for too long. Such a flow has not expired.
@@ -85,38 +92,48 @@ impl XdpForwarder {
                 }
             }
         }
-        scan.work += started.elapsed();
+        // Tables that are due take turns.
+        scan.next_ms = now_ms;
         if !has_more.unwrap_or(false) {
-            scan.walk = Walk::default();
-            scan.table = (scan.table + 1) % tables.len();
-            if scan.table == 0 {
-                scan.next_ms = now_ms + SCAN_EVERY_MS.max(pause_ms(std::mem::take(&mut scan.work)));
-            }
+            let found = std::mem::take(&mut scan.found);
+            let is_cheap = kind == Kind::HalfOpen || self.is_small();
+            scan.next_ms += if is_cheap { SHORT_PAUSE_MS } else { found.pause_ms() };
+            (scan.walk, scan.entries) = (Walk::default(), found.entries - found.expired);
         }
     }
 
-    pub(crate) fn counted(&self) -> Counted {
-        let mut counted = lock(&self.counted);
-        let now_ms = now_ms();
-        if now_ms >= counted.until_ms {
-            let started = Instant::now();
-            let count = |wanted: Kind| {
-                let mut count = 0_u64;
-                for (_, table) in self.maps.tables().into_iter().filter(|(kind, _)| *kind == wanted) {
-                    let _ = table.each(&mut |_, _| count += 1);
-                }
-                count
-            };
-            *counted = Counted {
-                flows: count(Kind::Established),
-                half_open: count(Kind::HalfOpen),
-                cached: count(Kind::Cached),
-                until_ms: 0,
-            };
-            if !self.is_small {
-                counted.until_ms = now_ms + pause_ms(started.elapsed());
+    /// Returns the number of half-open or cached flows. The kernel evicts those without a count, so for large tables
+    /// this is the result of the last scan.
+    pub(crate) fn count(&self, wanted: Kind) -> u64 {
+        let mut count = 0;
+        for (scan, (kind, table)) in lock(&self.scan).0.iter().zip(self.maps.tables()) {
+            if kind == wanted && self.is_small() {
+                let _ = table.each(&mut |_, _| count += 1);
+            } else if kind == wanted {
+                count += scan.entries;
             }
         }
-        *counted
+        count
+    }
+
+    const fn is_small(&self) -> bool {
+        self.limits.flows.saturating_add(self.limits.half_open).saturating_add(self.limits.cached) < SMALL
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn pause_grows_with_the_table_unless_flows_expire_soon() {
+        let pause_ms = |entries, expired, life_s: u64| {
+            Found { entries, expired, shortest_life_ms: Some(life_s * 1_000) }.pause_ms()
+        };
+        assert_eq!(Found::default().pause_ms(), MIN_PAUSE_MS);
+        assert_eq!(pause_ms(20_000, 0, 900), 20_000);
+        assert_eq!(pause_ms(1_000_000, 0, 900), MAX_PAUSE_MS);
+        assert_eq!(pause_ms(1_000_000, 0, 40), 10_000);
+        assert_eq!(pause_ms(1_000_000, 200_000, 900), MIN_PAUSE_MS);
     }
 }

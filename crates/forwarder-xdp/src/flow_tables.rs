@@ -97,7 +97,7 @@ impl Writes {
             return None;
         }
         let counts = self.map.per_cpu(self.cpus).ok()?;
-        Some(counts.iter().map(|counts| counts[index]).sum())
+        Some(counts.iter().map(|counts| counts[index]).fold(0, u64::wrapping_add))
     }
 }
 
@@ -111,6 +111,8 @@ pub(crate) struct Flows<T> {
     index: usize,
     /// The number of writes by the daemon.
     ours: AtomicU64,
+    /// The number of entries that the program's count of the table's growth does not include, wrapping.
+    uncounted: AtomicU64,
     key_cache: Mutex<Option<KeyCache>>,
 }
 
@@ -129,14 +131,50 @@ pub(crate) struct Walk {
     found: Option<KeyCache>,
 }
 
+impl Walk {
+    /// Continues a walk at a position that [`Self::position`] returned.
+    pub(crate) const fn at(position: Option<u32>) -> Self {
+        Self { cursor: position, found: None }
+    }
+
+    pub(crate) const fn position(&self) -> Option<u32> {
+        self.cursor
+    }
+}
+
 impl<T: Table> Flows<T> {
     pub(crate) fn new(table: T, writes: &Arc<Writes>, index: usize) -> Self {
         let writes = Arc::clone(writes);
-        Self { table, writes, index, ours: AtomicU64::new(0), key_cache: Mutex::default() }
+        Self {
+            table,
+            writes,
+            index,
+            ours: AtomicU64::new(0),
+            uncounted: AtomicU64::new(0),
+            key_cache: Mutex::default(),
+        }
     }
 
     fn writes(&self) -> Option<u64> {
         Some(self.writes.of(self.index)? + self.ours.load(Ordering::Acquire))
+    }
+
+    /// The number of entries, given the index in [`Written`] at which the program counts this table's growth.
+    pub(crate) fn len(&self, growth: usize) -> usize {
+        let len = self.writes.of(growth).unwrap_or(0).wrapping_add(self.uncounted.load(Ordering::Relaxed));
+        // Concurrent changes of one flow by the program and the daemon can leave the count slightly off.
+        usize::try_from(len.cast_signed()).unwrap_or(0)
+    }
+
+    /// Sets the number of entries. `growth` is as in [`Self::len`].
+    pub(crate) fn set_len(&self, growth: usize, len: i64) {
+        let uncounted = len.cast_unsigned().wrapping_sub(self.writes.of(growth).unwrap_or(0));
+        self.uncounted.store(uncounted, Ordering::Relaxed);
+    }
+
+    /// Counts entries that the daemon added or, if `by` is negative, removed without the program.
+    pub(crate) fn add_to_len(&self, by: i64) {
+        self.uncounted.fetch_add(by.cast_unsigned(), Ordering::Relaxed);
     }
 }
 

@@ -137,16 +137,7 @@ impl Table for HalfOpen {
     }
 
     fn put(&self, key: &FlowKey, entry: &FlowEntry) -> io::Result<()> {
-        let put = Change {
-            update: entry.update,
-            created_at: entry.created_at,
-            seen_ms: entry.last_seen_ms,
-            reported_ms: entry.last_reported_ms,
-            passed_ms: entry.last_passed_ms,
-            backend: entry.backend.0,
-            flags: u32::from(entry.flags.0),
-            ..Change::new(change::PUT, key)
-        };
+        let put = Change::of_entry(change::PUT, key, entry);
         if self.make(put) { Ok(()) } else { Err(io::ErrorKind::ResourceBusy.into()) }
     }
 

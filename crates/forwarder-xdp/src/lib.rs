@@ -24,6 +24,7 @@ mod error;
 mod event_ring;
 mod expiry_scan;
 mod fd_limit;
+mod flow_operations;
 mod flow_tables;
 mod forward;
 pub mod half_open_set;
@@ -67,7 +68,7 @@ pub use attached_program::program_id as attached_program;
 use bpf_prog_test_run::run;
 pub use error::StartError;
 use event_ring::Events;
-use expiry_scan::{Counted, Scan};
+use expiry_scan::Scan;
 use flow_tables::AnyFlows;
 use interfaces::Interfaces;
 use maps::{Kind, Maps, now_ms};
@@ -131,9 +132,7 @@ pub struct XdpForwarder {
     events: Mutex<Events>,
     echoes: Mutex<Vec<u64>>,
     scan: Mutex<Scan>,
-    /// True if the flow tables are small enough to be counted on every request.
-    is_small: bool,
-    counted: Mutex<Counted>,
+    limits: TableLimits,
     cpus: usize,
     adopted: Option<Adopted>,
     checkpoint: Option<checkpoint::Checkpoint>,
@@ -274,8 +273,12 @@ impl XdpForwarder {
             port,
             source,
         })?;
+        let has_adopted_maps = loaded.adopted;
         let mut attached = running::attach(config, loaded, relinker)?;
         maps.writes.set_attached();
+        if has_adopted_maps {
+            maps.count_adopted_flows();
+        }
         let egresses = attached.interfaces.egresses();
         let maps = Arc::new(maps);
         let links = Arc::new(Mutex::new(links));
@@ -315,8 +318,7 @@ impl XdpForwarder {
             events: Mutex::new(Events::new(events)),
             echoes: Mutex::default(),
             scan: Mutex::default(),
-            counted: Mutex::default(),
-            is_small: expiry_scan::is_small(&config.limits),
+            limits: config.limits,
             cpus: aya::util::nr_cpus().map_err(|(_, error)| StartError::system("count CPUs", error))?,
             adopted_hops: AdoptedHops {
                 until_ms: adopted.as_ref().map_or(0, |_| now_ms() + ADOPTED_HOPS_MS),

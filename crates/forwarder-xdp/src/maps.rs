@@ -173,17 +173,44 @@ impl Maps {
         if self.table(kind, key).put(key, entry).is_err() {
             return false;
         }
-        if let Some(known) = known
-            && known != kind
-        {
-            self.delete(known, key);
+        if known != Some(kind) {
+            self.add_to_len(kind, key, 1);
+            if let Some(known) = known {
+                self.delete(known, key);
+            }
         }
         true
     }
 
+    fn add_to_len(&self, kind: Kind, key: &FlowKey, by: i64) {
+        match (kind, key.family) {
+            (Kind::Established, 4) => self.flows4.add_to_len(by),
+            (Kind::Established, _) => self.flows6.add_to_len(by),
+            (Kind::HalfOpen | Kind::Cached, _) => {}
+        }
+    }
+
+    /// Returns the number of IPv4 and of IPv6 flows that are not half-open, without a walk.
+    pub(crate) fn flow_counts(&self) -> [usize; 2] {
+        [self.flows4.len(written::GROWTH4), self.flows6.len(written::GROWTH6)]
+    }
+
+    /// Sets the [`Self::flow_counts`] by a walk. Adopted tables need that, once this load's program is attached.
+    pub(crate) fn count_adopted_flows(&self) {
+        let count = |table: &dyn AnyFlows| {
+            let mut count = 0_i64;
+            let _ = table.each(&mut |_, _| count += 1);
+            count
+        };
+        self.flows4.set_len(written::GROWTH4, count(&self.flows4));
+        self.flows6.set_len(written::GROWTH6, count(&self.flows6));
+    }
+
     /// Deletes an entry, and returns true if it existed.
     pub(crate) fn delete(&self, kind: Kind, key: &FlowKey) -> bool {
-        self.table(kind, key).delete(key).unwrap_or(false)
+        let existed = self.table(kind, key).delete(key).unwrap_or(false);
+        self.add_to_len(kind, key, -i64::from(existed));
+        existed
     }
 
     /// Removes flows from the microflow cache.

@@ -183,8 +183,8 @@ macro_rules! delegate_flow_table {
             self.$engine.stamp(key, created_at)
         }
 
-        fn protect(&self, key: &phalanx_flow::FlowKey, created_at: u64, update: u32) {
-            self.$engine.protect(key, created_at, update);
+        fn protect(&self, versions: &[$crate::FlowVersion]) {
+            self.$engine.protect(versions);
         }
 
         fn set_stale(&self, keys: &[phalanx_flow::FlowKey], stale: bool) {
@@ -221,6 +221,22 @@ macro_rules! delegate_flow_table {
 
         fn visit(&self, rows: &$crate::RowSet, visitor: &mut dyn FnMut(&phalanx_flow::Record)) {
             self.$engine.visit(rows, visitor);
+        }
+
+        fn visit_slice(
+            &self,
+            cursor: $crate::ScanCursor,
+            visitor: &mut dyn FnMut(&phalanx_flow::Record),
+        ) -> Option<$crate::ScanCursor> {
+            self.$engine.visit_slice(cursor, visitor)
+        }
+
+        fn half_open(&self) -> Vec<phalanx_flow::Record> {
+            self.$engine.half_open()
+        }
+
+        fn excess(&self) -> usize {
+            self.$engine.excess()
         }
 
         fn referenced_backends(&self) -> std::collections::HashSet<phalanx_flow::BackendId> {

@@ -10,6 +10,7 @@
 pub mod conformance;
 pub mod counters;
 pub mod engine;
+mod flow_table_trait;
 mod forwarder_kind;
 pub mod in_memory;
 mod interface_problems;
@@ -18,14 +19,14 @@ pub mod rewrite;
 mod service_key;
 pub mod traffic;
 
-use std::collections::HashSet;
 use std::time::Duration;
 
 pub use phalanx_flow::Upserted;
-use phalanx_flow::{BackendId, FlowEvent, FlowKey, MemberSlot, Record};
+use phalanx_flow::{BackendId, FlowEvent, FlowKey, MemberSlot};
 
 pub use counters::{Counters, Drop};
 pub use engine::FlowSnapshot;
+pub use flow_table_trait::{FlowTable, FlowVersion, RowSet, ScanCursor, eviction_threshold};
 pub use forwarder_kind::{ForwarderKind, MAX_VIPS, MAX_XDP_SERVICES};
 pub use interface_problems::{FaultCause, InterfaceFault, SlowInterface};
 pub use plan::{
@@ -72,111 +73,6 @@ pub enum SendError {
     /// The socket returned an error.
     #[error("cannot send: {0}")]
     Io(#[from] std::io::Error),
-}
-
-/// Rows of the current table, for [`FlowTable::visit`].
-#[derive(Clone, Debug)]
-pub enum RowSet {
-    /// Every row (hash bucket).
-    All,
-    /// A bitmap with one bit per row (hash bucket), starting with row 0.
-    Some(Vec<u64>),
-}
-
-impl RowSet {
-    /// The set of `rows`.
-    pub fn from_rows(rows: impl IntoIterator<Item = u32>) -> Self {
-        let mut bits = Vec::new();
-        for row in rows {
-            let word = row as usize / 64;
-            if bits.len() <= word {
-                bits.resize(word + 1, 0_u64);
-            }
-            bits[word] |= 1 << (row % 64);
-        }
-        Self::Some(bits)
-    }
-
-    /// Whether `row` is in the set.
-    pub fn contains(&self, row: u32) -> bool {
-        match self {
-            Self::All => true,
-            Self::Some(bits) => bits.get(row as usize / 64).is_some_and(|word| word & (1 << (row % 64)) != 0),
-        }
-    }
-}
-
-/// The flow table and the cache of one member, in user space or in the kernel.
-///
-/// - Commands: [`upsert`](Self::upsert), [`remove`](Self::remove), [`stamp`](Self::stamp), [`protect`](Self::protect),
-///   [`touch`](Self::touch), [`set_stale`](Self::set_stale), and the cache's.
-/// - Queries: [`get`](Self::get), [`visit`](Self::visit), [`cached`](Self::cached), [`referenced_backends`](Self::referenced_backends).
-pub trait FlowTable: Send + Sync {
-    /// Writes records from other members or from the daemon to the flow table, unless it has newer ones.
-    ///
-    /// Returns one result per record, in order. If a backend is unknown, the daemon adds it to the forwarding plan and
-    /// retries.
-    fn upsert(&self, records: &[Record]) -> Vec<Upserted>;
-
-    /// The creation time that a new connection would get now.
-    fn timestamp(&self) -> u64;
-
-    /// Ensures that new connections get a later creation time than `created_at`, as an [`upsert`](Self::upsert) of such
-    /// a record does.
-    fn follow_timestamp(&self, created_at: u64);
-
-    /// Hints that this many records may arrive soon, so that a growable table can preallocate memory.
-    /// [`is_preallocated`](Self::is_preallocated) reports when that has finished.
-    fn preallocate(&self, _records: usize) {}
-
-    /// Whether all requested preallocation has finished.
-    fn is_preallocated(&self) -> bool {
-        true
-    }
-
-    /// Removes a flow if it has this creation time (0 matches any) and has been idle for `min_idle`. Returns whether it
-    /// did.
-    fn remove(&self, key: &FlowKey, created_at: u64, min_idle: Duration) -> bool;
-
-    /// Sets the creation time of an entry that has none. Returns whether it did.
-    fn stamp(&self, key: &FlowKey, created_at: u64) -> bool;
-
-    /// Marks the entry as acknowledged by the backup, if it still has this creation time and update number.
-    fn protect(&self, key: &FlowKey, created_at: u64, update: u32);
-
-    /// Sets or clears [`STALE`](phalanx_flow::FlowFlags::STALE) in the flows' entries. Any upsert clears it too, even
-    /// that of an older record.
-    fn set_stale(&self, keys: &[FlowKey], stale: bool);
-
-    /// Refreshes flow table entries with the idle times, in milliseconds, that another owner or backup reports. An
-    /// entry's idle time never grows.
-    fn touch(&self, flows: &[(FlowKey, u32)]);
-
-    /// Writes records to the flow cache, unless the flow table has the flow or the cache has a newer record.
-    fn upsert_cache(&self, records: &[Record]);
-
-    /// Applies cache fills ([`phalanx_flow::cache_fill`]). Each record is stored only if the flow's entry in the flow
-    /// cache still has its token.
-    fn fill_cache(&self, fills: &[(Record, u16)]);
-
-    /// Removes flows from the flow cache.
-    fn remove_cache(&self, keys: &[FlowKey]);
-
-    /// The records in the flow cache.
-    fn cached(&self) -> Vec<Record>;
-
-    /// Empties the flow cache and returns its records.
-    fn flush_cache(&self) -> Vec<Record>;
-
-    /// The flow table's record of a flow.
-    fn get(&self, key: &FlowKey) -> Option<Record>;
-
-    /// The backends that the flow table or the flow cache refers to. The forwarding plan may reuse the indexes of all
-    /// others.
-    fn referenced_backends(&self) -> HashSet<BackendId>;
-
-    /// Calls `visitor` for every flow of the given rows (hash buckets), including half-open ones, in no particular order.
-    fn visit(&self, rows: &RowSet, visitor: &mut dyn FnMut(&Record));
 }
 
 /// Forwards packets according to a [`Plan`], and owns a [`FlowTable`].

@@ -31,6 +31,12 @@ impl RowDigest {
         self.sum = self.sum.wrapping_add(record_hash(record));
     }
 
+    /// The digest of the records of both digests.
+    #[must_use]
+    pub const fn union(self, other: Self) -> Self {
+        Self { count: self.count.wrapping_add(other.count), sum: self.sum.wrapping_add(other.sum) }
+    }
+
     /// Removes a record that was added before.
     pub fn remove(&mut self, record: &Record) {
         self.count = self.count.wrapping_sub(1);

@@ -8,3 +8,6 @@ use phalanx_flow::FlowKey;
 /// the memory accesses of consecutive lookups. Each map has its own random seed, because clients choose their tuples
 /// and could otherwise force collisions.
 pub(crate) type FlowMap<V> = HashMap<FlowKey, V, foldhash::quality::RandomState>;
+
+/// The capacity that a queue or map keeps after a backlog. It is enough for normal traffic.
+pub(crate) const KEPT_CAPACITY: usize = 4_096;

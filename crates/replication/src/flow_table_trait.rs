@@ -10,8 +10,13 @@ pub trait Flows {
     /// The flow table's record of a flow.
     fn get(&self, key: &FlowKey) -> Option<Record>;
 
+    /// Whether the record has exceeded its idle timeout or linger time.
+    fn has_expired(&self, _record: &Record) -> bool {
+        false
+    }
+
     /// Stores each record, unless the existing one wins by [`Record::is_replaced_by`]. Returns one result per record,
-    /// in order. A missing result counts as [`Upserted::Full`].
+    /// in order. A missing result counts as [`Upserted::Full`]. A record that loses still updates the idle time.
     fn upsert(&mut self, records: &[Record]) -> Vec<Upserted>;
 
     /// Removes the record if it has this creation time and has been idle for `min_idle_ms`. Returns whether it was

@@ -42,5 +42,5 @@ pub use replicator::{
 };
 pub use transfer::{
     Ahead, Change, LocalAction, TransferPlan, cache_entries_of_departed, changed_rows, orphaned_keys, plan,
-    plan_cache_offers, plan_refill,
+    plan_cache_offers,
 };

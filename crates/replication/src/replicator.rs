@@ -15,6 +15,7 @@ use crate::hybrid_logical_clock::Hlc;
 use crate::ranking::{Holders, MAX_HOLDERS};
 use crate::transfer::TransferPlan;
 
+mod backlog;
 mod cache_fill;
 mod expiry;
 mod fanout;
@@ -46,7 +47,7 @@ const BATCH_ITEMS: usize = 1024;
 /// Maximum number of unacknowledged batches per peer: enough for 160,000 items per second on a 100 ms path.
 const BATCH_WINDOW: usize = 16;
 /// Maximum number of flows queued for one peer, about 40 MB. Further flows stay unprotected, and the caller gets
-/// [`Event::Overflow`].
+/// [`Event::Overflow`] once the queue has drained.
 const MAX_BACKLOG: usize = 131_072;
 /// Maximum number of tombstones: two minutes at 2,000 ends per second. A higher rate shortens their lifetime, which is
 /// safe because records in flight are at most seconds old.
@@ -75,7 +76,7 @@ const _: () = assert!(BATCH_ITEMS <= codec::MAX_ITEMS);
 ///                                            ▲   │ refused: stays                   │
 ///                                            └───┴──────────────────────────────────┘
 ///                                              Changed, backup replaced by another
-///   From each: removed (idle everywhere, linger over) ► ENDED: End to all, a tombstone rejects older records
+///   From each: removed (idle everywhere, linger over) ► ENDED: a tombstone rejects older records
 ///
 ///  One peer:   DISCONNECTED ──handle_connected──► CONNECTED: at most 16 batches and 32 chunks unacknowledged
 ///               ▲  everything unacknowledged goes    │
@@ -185,20 +186,14 @@ impl Replicator {
         self.unprotected.contains_key(key)
     }
 
+    /// Whether this member owns the flow in the current row table.
+    pub fn is_own(&self, key: &FlowKey, created_at: u64) -> bool {
+        self.holders(key, created_at)[0] == Some(self.config.local)
+    }
+
     /// The number of idle records that await the reply of another holder (owner or backup).
     pub fn waiting_idle(&self) -> usize {
         self.idle.len()
-    }
-
-    /// The number of flows queued for `peer`, and the number of batches in flight to it.
-    pub fn backlog(&self, peer: MemberId) -> (usize, usize) {
-        self.peers.get(&peer).map_or((0, 0), |peer| (peer.outbox.len(), peer.inflight.len()))
-    }
-
-    /// The number of records that are queued for a peer or await its acknowledgement. [`Self::transfers`] counts those
-    /// of transfer tables.
-    pub fn pending(&self) -> usize {
-        self.peers.values().map(|peer| peer.outbox.len() + peer.unacknowledged()).sum()
     }
 
     /// The number of objects of any kind kept in memory, for detecting leaks.
@@ -288,7 +283,15 @@ impl Replicator {
             }
             FlowEventKind::Touched => {
                 self.ensure_timestamp(flows, &mut record);
-                self.touch(&record);
+                // The owner reports an ended flow by its record, which a backup may have evicted or never received.
+                if !record.state.is_live()
+                    && self.is_own(&record.key, record.created_at)
+                    && self.needs_replication(&record)
+                {
+                    self.replicate(record);
+                } else {
+                    self.touch(&record);
+                }
             }
             FlowEventKind::CacheFill => {
                 self.ensure_timestamp(flows, &mut record);
@@ -484,7 +487,9 @@ impl Replicator {
             let best_effort = peer.best_effort.len().min(BATCH_ITEMS / 2);
             let mut items: Vec<_> = peer.best_effort.drain(..best_effort).collect();
             items.extend(peer.outbox.take(self.now, BATCH_ITEMS - items.len()));
-            peer.overflowed &= peer.outbox.len() > 0;
+            if peer.outbox.len() == 0 && std::mem::take(&mut peer.overflowed) {
+                self.events.push_back(Event::Overflow { peer: id });
+            }
             let seq = peer.next_seq;
             peer.next_seq += 1;
             peer.inflight.insert(seq, (self.now, items.clone()));
@@ -533,6 +538,11 @@ impl Replicator {
         self.view.as_ref().is_none_or(|view| view.enabled)
     }
 
+    /// Whether no member is suspected and no other row table than the current one applies.
+    fn is_steady(&self) -> bool {
+        self.view.as_ref().is_some_and(|view| view.suspects.is_empty() && view.tables().count() == 1)
+    }
+
     fn is_live(&self, member: MemberId) -> bool {
         self.view.as_ref().is_some_and(|view| view.live.contains(&member))
     }
@@ -554,10 +564,6 @@ impl Replicator {
     /// The row (hash bucket) of a flow. It is the same in all row tables of a cluster.
     fn row_of(&self, key: &FlowKey, created_at: u64) -> u32 {
         self.view.as_ref().map_or(0, |view| view.ranking.row_of(key, created_at))
-    }
-
-    fn is_own(&self, key: &FlowKey, created_at: u64) -> bool {
-        self.holders(key, created_at)[0] == Some(self.config.local)
     }
 
     /// The backups of a flow if we own it.

@@ -217,21 +217,6 @@ pub fn plan(change: &Change<'_>, records: impl IntoIterator<Item = Record>) -> T
     plan
 }
 
-/// Plans a transfer of all local records of which `to` is owner or backup, for a peer that has missed some
-/// ([`crate::Event::Overflow`]).
-pub fn plan_refill(
-    ranking: &dyn Ranking,
-    to: MemberId,
-    records: impl IntoIterator<Item = Record>,
-) -> TransferPlan {
-    let missing: Vec<Record> = records
-        .into_iter()
-        .filter(|record| ranking.holders(ranking.row_of(&record.key, record.created_at)).contains(&Some(to)))
-        .collect();
-    let holders = if missing.is_empty() { BTreeMap::new() } else { BTreeMap::from([(to, missing)]) };
-    TransferPlan { holders, ..TransferPlan::default() }
-}
-
 /// Plans a transfer from the flow cache after members have left: the cached flows of rows (hash buckets) that lost all
 /// their old holders (owner and backups) go to the new holders. If an old holder survives, it sends the row instead.
 ///

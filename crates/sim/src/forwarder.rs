@@ -13,7 +13,8 @@ use phalanx_flow::{
 use phalanx_forwarder::engine::entry::invalidates_microflow;
 use phalanx_forwarder::engine::{Clock, CompiledPlan, Engine, FlowSnapshot, TableLimits};
 use phalanx_forwarder::{
-    Counters, FlowTable, Forwarder, InstallError, NextHops, Plan, RowSet, SendError, Upserted,
+    Counters, FlowTable, FlowVersion, Forwarder, InstallError, NextHops, Plan, RowSet, ScanCursor, SendError,
+    Upserted,
 };
 
 use crate::faults::{Fault, decision};
@@ -189,8 +190,8 @@ impl FlowTable for SimForwarder {
         self.engine.stamp(key, created_at)
     }
 
-    fn protect(&self, key: &FlowKey, created_at: u64, update: u32) {
-        self.engine.protect(key, created_at, update);
+    fn protect(&self, versions: &[FlowVersion]) {
+        self.engine.protect(versions);
     }
 
     fn set_stale(&self, keys: &[FlowKey], former: bool) {
@@ -243,6 +244,18 @@ impl FlowTable for SimForwarder {
 
     fn visit(&self, rows: &RowSet, show: &mut dyn FnMut(&Record)) {
         self.engine.visit(rows, show);
+    }
+
+    fn visit_slice(&self, cursor: ScanCursor, visitor: &mut dyn FnMut(&Record)) -> Option<ScanCursor> {
+        self.engine.visit_slice(cursor, visitor)
+    }
+
+    fn half_open(&self) -> Vec<Record> {
+        self.engine.half_open()
+    }
+
+    fn excess(&self) -> usize {
+        self.engine.excess()
     }
 }
 

@@ -57,6 +57,12 @@ struct Cli {
     /// Disable cache fill (`cache = "off"`).
     #[arg(long)]
     unlearned: bool,
+    /// The members' `cluster.replication_interval`, in milliseconds.
+    #[arg(long, value_name = "MS")]
+    replication_interval: Option<u64>,
+    /// The members' `cluster.replicate_after`, in milliseconds.
+    #[arg(long, value_name = "MS", default_value_t = 0)]
+    replicate_after: u64,
     /// Run each seed twice and report any that are not deterministic.
     #[arg(long)]
     twice: bool,
@@ -109,6 +115,8 @@ fn main() -> ExitCode {
         sprays: cli.sprays,
         pauses: cli.pauses,
         unlearned: cli.unlearned,
+        flush_interval: cli.replication_interval.map(Duration::from_millis),
+        replicate_after: Duration::from_millis(cli.replicate_after),
         twin: cli.twin,
         rounds: cli.days.map(|days| (days * 86_400.0 / ROUND.as_secs_f64()).ceil().max(2.0) as u32),
         chaos: cli.chaos.map(|minutes| Duration::from_secs(60) * minutes),
@@ -237,6 +245,12 @@ fn replay_arguments(options: &Options) -> String {
     }
     if let Some(length) = options.chaos {
         words += &format!(" --chaos {}", length.as_secs() / 60);
+    }
+    if let Some(interval) = options.flush_interval {
+        words += &format!(" --replication-interval {}", interval.as_millis());
+    }
+    if !options.replicate_after.is_zero() {
+        words += &format!(" --replicate-after {}", options.replicate_after.as_millis());
     }
     if options.mixed {
         words += " --mixed";

@@ -41,6 +41,10 @@ pub struct Options {
     pub pauses: bool,
     /// Disable cache fill.
     pub unlearned: bool,
+    /// Replaces the default of `cluster.replication_interval`.
+    pub flush_interval: Option<Duration>,
+    /// The members' `cluster.replicate_after`.
+    pub replicate_after: Duration,
     /// Record an event log.
     pub event_log: bool,
     /// Log every packet of this flow.
@@ -90,6 +94,8 @@ impl Options {
             fault: self.fault,
             sprays: self.sprays,
             pauses: self.pauses,
+            flush_interval: self.flush_interval.unwrap_or(settings.flush_interval),
+            replicate_after: self.replicate_after,
             uses_cache_fill: !self.unlearned,
             ..settings
         }

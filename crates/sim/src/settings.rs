@@ -12,6 +12,9 @@ use rand::{RngExt as _, SeedableRng as _};
 
 use crate::faults::Fault;
 
+/// The default of `cluster.replication_interval`.
+const DEFAULT_FLUSH_INTERVAL: Duration = Duration::from_millis(20);
+
 /// A cluster with more members than this finishes its cold start before the schedule begins.
 pub const LARGE: usize = 64;
 
@@ -139,6 +142,10 @@ pub struct Settings {
     pub sprays: bool,
     /// Busy clients occasionally pause for nearly the idle timeout, and the cluster settles for two idle timeouts.
     pub pauses: bool,
+    /// The members' `cluster.replication_interval`.
+    pub flush_interval: Duration,
+    /// The members' `cluster.replicate_after`.
+    pub replicate_after: Duration,
     /// The number of rounds, each [`schedule::ROUND`](crate::schedule::ROUND) long. An ordinary run has one, and ends
     /// as soon as its checks are done.
     pub rounds: u32,
@@ -208,6 +215,8 @@ impl Settings {
             changes: 1,
             sprays: false,
             pauses: false,
+            flush_interval: DEFAULT_FLUSH_INTERVAL,
+            replicate_after: Duration::ZERO,
             rounds: 1,
             chaos: None,
         }

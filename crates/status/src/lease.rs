@@ -10,11 +10,18 @@ pub struct Lease {
     /// The expiry time. Both times are in milliseconds since `begin`.
     until_ms: AtomicU64,
     heartbeat_ms: AtomicU64,
+    /// The longest time between two heartbeats since [`Self::take_longest_pause`].
+    longest_pause_ms: AtomicU64,
 }
 
 impl Default for Lease {
     fn default() -> Self {
-        Self { begin: Instant::now(), until_ms: AtomicU64::new(0), heartbeat_ms: AtomicU64::new(0) }
+        Self {
+            begin: Instant::now(),
+            until_ms: AtomicU64::new(0),
+            heartbeat_ms: AtomicU64::new(0),
+            longest_pause_ms: AtomicU64::new(0),
+        }
     }
 }
 
@@ -32,12 +39,21 @@ impl Lease {
 
     /// Records that the membership thread has completed a round, whether or not it renews the lease.
     pub fn heartbeat(&self) {
-        self.heartbeat_ms.store(self.begin.elapsed().as_millis() as u64, Ordering::Relaxed);
+        // The pause is stored first, so that a reader that sees the new heartbeat also sees the pause.
+        self.longest_pause_ms.fetch_max(self.idle_for().as_millis() as u64, Ordering::Relaxed);
+        self.heartbeat_ms.store(self.begin.elapsed().as_millis() as u64, Ordering::Release);
+    }
+
+    /// The longest time without a heartbeat since the last call. A pause of the whole process shows here, but a busy
+    /// control task does not.
+    pub fn take_longest_pause(&self) -> Duration {
+        let current = self.idle_for();
+        current.max(Duration::from_millis(self.longest_pause_ms.swap(0, Ordering::Relaxed)))
     }
 
     /// The time since the membership thread's last heartbeat.
     pub fn idle_for(&self) -> Duration {
-        self.begin.elapsed().saturating_sub(Duration::from_millis(self.heartbeat_ms.load(Ordering::Relaxed)))
+        self.begin.elapsed().saturating_sub(Duration::from_millis(self.heartbeat_ms.load(Ordering::Acquire)))
     }
 
     /// The time since the lease expired, or zero while it is valid.

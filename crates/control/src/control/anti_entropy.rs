@@ -10,19 +10,33 @@
 //! ```
 //! Repair only adds records. They are copied with their idle time, and the newer version wins. An ended flow is
 //! rejected for the lifetime of its tombstone (120 s), and its sender is notified of the end.
+//!
+//! The flow table is read in slices, and only while replication has no backlog.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
-use phalanx_flow::{FlowFlags, FlowState, MemberId, Record};
+use phalanx_flow::{FlowFlags, MemberId, Record};
 use phalanx_forwarder::RowSet;
 use phalanx_replication::{Digests, FlowVersion, Ranking, RowDigest, TransferPlan, row_digests};
 
 use super::Control;
+use super::row_summary::{RowSummary, is_compared};
+use super::table_scan::TableScan;
 
 /// Interval at which an owner compares its rows (hash buckets) with their backups. It is a quarter of a tombstone's
 /// lifetime, so that a lost end is repeated before the record could return.
 pub const REPAIR_EVERY: Duration = Duration::from_secs(30);
+
+/// A large flow table is compared less often, so that the scans' share of a CPU does not grow with it. With a million
+/// flows the interval is two minutes.
+const INTERVAL_PER_RECORD: Duration = Duration::from_micros(120);
+
+/// The records of differing rows are collected only while fewer than this many wait in transfers.
+const MAX_UNSENT: usize = 65_536;
+
+/// The version prefixes of the releases whose digests always include closing flows.
+const COMPARING_CLOSING_FLOWS: [&str; 2] = ["0.1.", "0.2."];
 
 /// Delay between a row table switch and the next digest comparison, which lets records in flight arrive.
 const AFTER_CHANGE: Duration = Duration::from_secs(2);
@@ -40,15 +54,34 @@ pub(super) struct Repair {
     next: Option<Instant>,
     pub(super) round: u64,
     asked: Vec<(MemberId, Digests)>,
-    differing: Vec<(MemberId, BTreeSet<u32>)>,
+    differing: BTreeMap<MemberId, BTreeSet<u32>>,
+    scan: Option<(TableScan, Purpose)>,
+    /// The result of the last scan for digests, and the time until which it may be reused.
+    summary: Option<(RowSummary, Instant)>,
     /// The round of the latest comparison with our backups. A final comparison may start before they reply.
     compared: u64,
-    /// The flows of the current digest comparison that are not known to be protected, by backup and with their rows
-    /// (hash buckets).
-    unconfirmed: BTreeMap<MemberId, Vec<(u32, FlowVersion)>>,
+    /// That round's comparison with each backup.
+    comparisons: BTreeMap<MemberId, Comparison>,
     /// The final comparison before the handover ends: its round, the number of missing replies, and its start.
     final_round: Option<(u64, usize, Instant)>,
     counters: RepairCounters,
+}
+
+/// A comparison with one backup.
+#[derive(Debug)]
+struct Comparison {
+    missing_replies: usize,
+    /// The flows that are not known to be protected, each with its row (hash bucket).
+    unconfirmed: Vec<(u32, FlowVersion)>,
+}
+
+/// The purpose of a scan of the flow table.
+#[derive(Debug)]
+enum Purpose {
+    /// Computing the digests of all rows.
+    Summarize(RowSummary),
+    /// Sending each peer our records of these rows.
+    Send(BTreeMap<MemberId, BTreeSet<u32>>),
 }
 
 /// Repair counters since startup.
@@ -62,9 +95,17 @@ pub struct RepairCounters {
     pub records: u64,
 }
 
-/// Whether a record takes part in comparisons. Half-open and reset flows are too short-lived.
-fn counts(record: &Record) -> bool {
-    record.created_at != 0 && matches!(record.state, FlowState::Established | FlowState::Closing)
+impl Repair {
+    /// Whether a scan of the flow table is in progress.
+    pub(super) const fn is_scanning(&self) -> bool {
+        self.scan.is_some()
+    }
+
+    fn note_differing(&mut self, peer: MemberId, rows: impl IntoIterator<Item = u32>) {
+        for row in rows {
+            self.differing.entry(peer).or_default().insert(row);
+        }
+    }
 }
 
 impl Control {
@@ -74,6 +115,9 @@ impl Control {
     }
 
     pub(super) fn handle_digests(&mut self, from: MemberId, digests: Digests) {
+        // A peer's new round supersedes one that a backlog has kept us from answering.
+        let is_superseded = |known: &Digests| known.former == digests.former && known.round != digests.round;
+        self.repair.asked.retain(|(peer, known)| *peer != from || !is_superseded(known));
         self.repair.asked.push((from, digests));
     }
 
@@ -87,134 +131,179 @@ impl Control {
         // A matching digest acknowledges the row's records, whichever member sent them to the backup.
         if round == self.repair.compared
             && rows.len() < phalanx_replication::codec::MAX_ROWS
-            && let Some(unconfirmed) = self.repair.unconfirmed.get(&from)
+            && let Some(comparison) = self.repair.comparisons.get_mut(&from)
         {
-            let held: Vec<FlowVersion> =
-                unconfirmed.iter().filter(|(row, _)| !rows.contains(row)).map(|(_, held)| *held).collect();
-            let (replicator, mut flows) = self.with_flows(now);
-            replicator.handle_compared(now, &mut flows, from, &held);
+            comparison.unconfirmed.retain(|(row, _)| !rows.contains(row));
+            comparison.missing_replies = comparison.missing_replies.saturating_sub(1);
+            // Each reply covers a range of rows, so only the last one shows which of them match.
+            if comparison.missing_replies == 0 {
+                let held: Vec<FlowVersion> = comparison.unconfirmed.drain(..).map(|(_, held)| held).collect();
+                let (replicator, mut flows) = self.with_flows(now);
+                replicator.handle_compared(now, &mut flows, from, &held);
+            }
         }
-        if !rows.is_empty() {
-            self.repair.differing.push((from, rows));
-        }
+        self.repair.note_differing(from, rows);
     }
 
     /// Replies to peers' digests, sends the records of differing rows (hash buckets), and starts a comparison if one is
     /// due.
     pub(super) fn repair_if_due(&mut self, now: Instant) {
-        self.answer_digests(now);
-        self.send_differing(now);
+        self.repair.summary.take_if(|(_, until)| *until <= now);
+        if self.has_backlog() || self.catch_up.is_active() {
+            return;
+        }
         let next = *self.repair.next.get_or_insert(now + REPAIR_EVERY);
-        if next > now {
-            return;
-        }
-        if self.transferring || self.view.pending.is_some() || !self.all_switched() {
+        if next <= now && !self.may_compare() {
             self.repair.next = Some(now + POSTPONE_BY);
-            return;
         }
-        self.repair.next = Some(now + REPAIR_EVERY);
-        self.repair.counters.rounds += 1;
+        let needs_summary = !self.repair.asked.is_empty() || next <= now && self.may_compare();
+        if needs_summary && self.repair.summary.is_none() && self.repair.scan.is_none() {
+            self.repair.scan = Some((TableScan::default(), Purpose::Summarize(RowSummary::default())));
+        }
+        self.summarize_slice(now);
+        if let Some((mut summary, until)) = self.repair.summary.take() {
+            self.answer_digests(&summary);
+            // Join a peer's round if ours is near, so that one scan serves both.
+            let interval = REPAIR_EVERY.max(INTERVAL_PER_RECORD * summary.records());
+            let is_large = summary.records() as usize > self.settings.scan_slice;
+            let early_by = if is_large && !self.is_changing() { interval / 2 } else { Duration::ZERO };
+            if next <= now + early_by && self.may_compare() {
+                self.repair.next = Some(now + interval);
+                self.compare_with_backups(&mut summary);
+            }
+            self.repair.summary = Some((summary, until));
+        }
+        if self.repair.scan.is_none() && !self.repair.differing.is_empty() {
+            let differing = std::mem::take(&mut self.repair.differing);
+            self.repair.scan = Some((TableScan::default(), Purpose::Send(differing)));
+        }
+        self.send_differing_slice(now);
+    }
+
+    /// Whether a comparison would find more than records in flight.
+    fn may_compare(&self) -> bool {
+        !self.transferring && self.view.pending.is_none() && self.all_switched()
+    }
+
+    /// Whether records may be missing because of a recent membership change.
+    fn is_changing(&self) -> bool {
+        self.handover.in_handover() || self.handover.in_stale_period() || self.leaving()
+    }
+
+    /// Whether comparisons include closing flows. In a stable cluster they do not: such flows come and go so fast that
+    /// most rows would differ, and the owner resends those that are still active.
+    fn compares_closing_flows(&self) -> bool {
+        let is_older =
+            |version: &str| COMPARING_CLOSING_FLOWS.iter().any(|prefix| version.starts_with(prefix));
+        self.is_changing() || self.view.members.iter().any(|member| is_older(&member.metadata.version))
+    }
+
+    /// Adds the next slice of the flow table to the summary, if one is being computed.
+    fn summarize_slice(&mut self, now: Instant) {
+        let includes_closing = self.repair.is_scanning() && self.compares_closing_flows();
+        let Some((scan, Purpose::Summarize(summary))) = &mut self.repair.scan else { return };
         let (local, table) = (self.settings.local, self.planner.rows.current());
-        let last = table.row_count().saturating_sub(1);
-        // Ask every backup of our rows, even if we have no records there, because it may have some that we lack.
-        let backups: BTreeSet<MemberId> = (0..table.row_count())
-            .map(|row| table.holders(row))
-            .filter(|holders| holders[0] == Some(local))
-            .flat_map(|[_, backups @ ..]| backups.into_iter().flatten())
-            .collect();
-        let mut held: BTreeMap<MemberId, Vec<Record>> = backups.iter().map(|&id| (id, Vec::new())).collect();
-        let mut unconfirmed: BTreeMap<MemberId, Vec<(u32, FlowVersion)>> = BTreeMap::new();
-        self.forwarder.visit(&RowSet::All, &mut |record| {
+        let is_complete = scan.advance(&*self.forwarder, self.settings.scan_slice, |record| {
             let row = table.row_of(&record.key, record.created_at);
-            let [owner, backups @ ..] = table.holders(row);
-            if owner == Some(local) && counts(record) {
-                let is_unconfirmed =
-                    !record.flags.has(FlowFlags::PROTECTED) || self.replicator.is_unprotected(&record.key);
-                for backup in backups.into_iter().flatten() {
-                    if is_unconfirmed {
-                        let version = (record.key, record.created_at, record.update);
-                        unconfirmed.entry(backup).or_default().push((row, version));
-                    }
-                    held.entry(backup).or_default().push(*record);
-                }
+            summary.add(table.row_count(), row, record);
+            if is_compared(record, includes_closing)
+                && table.holders(row)[0] == Some(local)
+                && (!record.flags.has(FlowFlags::PROTECTED) || self.replicator.is_unprotected(&record.key))
+            {
+                summary.unconfirmed.push((row, (record.key, record.created_at, record.update)));
             }
         });
-        self.repair.unconfirmed = unconfirmed;
-        self.repair.round += 1;
-        self.repair.compared = self.repair.round;
-        for (backup, records) in held {
-            let digests = row_digests(&*table, &records);
-            self.replicator.compare(backup, self.repair.round, false, [0, last], &digests);
+        if is_complete {
+            let until = summary.reusable_until(now);
+            self.repair.summary = Some((std::mem::take(summary), until));
+            self.repair.scan = None;
         }
     }
 
-    /// Replies to all queued digests, with one scan of the flow table.
-    fn answer_digests(&mut self, now: Instant) {
-        let asked = std::mem::take(&mut self.repair.asked);
-        if asked.is_empty() {
-            return;
-        }
+    /// Sends each backup of our rows (hash buckets) their digests.
+    fn compare_with_backups(&mut self, summary: &mut RowSummary) {
         let (local, table) = (self.settings.local, self.planner.rows.current());
-        let listed: Vec<BTreeSet<u32>> =
-            asked.iter().map(|(_, digests)| digests.rows.iter().map(|(row, ..)| *row).collect()).collect();
-        let concerns = |index: usize, row: u32| {
-            let (from, digests) = &asked[index];
-            let holders = table.holders(row);
-            if digests.former {
-                holders.contains(&Some(local)) && listed[index].contains(&row)
-            } else {
-                holders[0] == Some(*from)
-                    && holders[1..].contains(&Some(local))
-                    && (digests.first..=digests.last).contains(&row)
+        // Ask every backup of our rows, even if we have no records there, because it may have some that we lack.
+        let mut shared: BTreeMap<MemberId, Vec<u32>> = BTreeMap::new();
+        for row in 0..table.row_count() {
+            let [owner, backups @ ..] = table.holders(row);
+            for backup in backups.into_iter().flatten().filter(|_| owner == Some(local)) {
+                shared.entry(backup).or_default().push(row);
             }
-        };
-        let mut ours: Vec<BTreeMap<u32, RowDigest>> = vec![BTreeMap::new(); asked.len()];
-        self.forwarder.visit(&RowSet::All, &mut |record| {
-            if counts(record) {
-                let row = table.row_of(&record.key, record.created_at);
-                for (index, ours) in ours.iter_mut().enumerate() {
-                    if concerns(index, row) {
-                        ours.entry(row).or_default().add(record);
-                    }
+        }
+        self.repair.counters.rounds += 1;
+        self.repair.round += 1;
+        self.repair.compared = self.repair.round;
+        self.repair.comparisons.clear();
+        let unconfirmed = std::mem::take(&mut summary.unconfirmed);
+        for (backup, rows) in shared {
+            let digests = summary.digests(rows.into_iter(), self.compares_closing_flows());
+            let range = [0, table.row_count().saturating_sub(1)];
+            let missing_replies = self.replicator.compare(backup, self.repair.round, false, range, &digests);
+            let is_shared = |(row, _): &&(u32, FlowVersion)| table.holders(*row).contains(&Some(backup));
+            let unconfirmed = unconfirmed.iter().filter(is_shared).copied().collect();
+            self.repair.comparisons.insert(backup, Comparison { missing_replies, unconfirmed });
+        }
+    }
+
+    /// Replies to all queued digests.
+    fn answer_digests(&mut self, summary: &RowSummary) {
+        let (local, table) = (self.settings.local, self.planner.rows.current());
+        for (from, digests) in std::mem::take(&mut self.repair.asked) {
+            let range = digests.first..=digests.last;
+            let concerns = |row: &u32| {
+                let holders = table.holders(*row);
+                if digests.former {
+                    holders.contains(&Some(local))
+                } else {
+                    holders[0] == Some(from) && holders[1..].contains(&Some(local)) && range.contains(row)
                 }
-            }
-        });
-        for (index, ours) in ours.into_iter().enumerate() {
-            let (from, digests) = &asked[index];
-            let theirs: BTreeMap<u32, RowDigest> = digests
-                .rows
-                .iter()
-                .filter(|(row, ..)| concerns(index, *row))
-                .map(|&(row, count, sum)| (row, RowDigest { count, sum }))
-                .collect();
+            };
+            let theirs = digests.rows.iter().filter(|(row, ..)| concerns(row));
+            let theirs: BTreeMap<u32, RowDigest> =
+                theirs.map(|&(row, count, sum)| (row, RowDigest { count, sum })).collect();
+            let ours = if digests.former {
+                summary.digests(theirs.keys().copied(), true)
+            } else {
+                let rows = digests.first..summary.row_count().min(digests.last.saturating_add(1));
+                summary.digests(rows.filter(concerns), self.compares_closing_flows())
+            };
             let mut rows = phalanx_replication::differing_rows(&ours, &theirs);
             rows.truncate(phalanx_replication::codec::MAX_ROWS);
             self.repair.counters.rows += rows.len() as u64;
-            self.replicator.answer(*from, digests.round, rows.clone());
+            self.replicator.answer(from, digests.round, rows.clone());
             if !digests.former {
-                self.repair.differing.push((*from, rows.into_iter().collect()));
+                self.repair.note_differing(from, rows);
             }
         }
-        self.send_differing(now);
     }
 
-    /// Sends our records of the rows (hash buckets) in which a peer differs.
-    fn send_differing(&mut self, now: Instant) {
-        let differing = std::mem::take(&mut self.repair.differing);
-        if differing.iter().all(|(_, rows)| rows.is_empty()) {
+    /// Sends our records of the rows (hash buckets) in which a peer differs, from the next slice of the flow table.
+    fn send_differing_slice(&mut self, now: Instant) {
+        let includes_closing = self.repair.is_scanning() && self.compares_closing_flows();
+        let Some((scan, Purpose::Send(differing))) = &mut self.repair.scan else { return };
+        if self.replicator.transfers().map(|transfer| transfer.total - transfer.acked).sum::<usize>()
+            > MAX_UNSENT
+        {
             return;
         }
         let table = self.planner.rows.current();
         let mut holders: BTreeMap<MemberId, Vec<Record>> = BTreeMap::new();
-        self.forwarder.visit(&RowSet::All, &mut |record| {
+        let is_complete = scan.advance(&*self.forwarder, self.settings.scan_slice, |record| {
+            if !is_compared(record, includes_closing) {
+                return;
+            }
             let row = table.row_of(&record.key, record.created_at);
-            for (to, rows) in &differing {
-                // Skip a peer that is no longer the row's owner or backup.
-                if counts(record) && rows.contains(&row) && table.holders(row).contains(&Some(*to)) {
-                    holders.entry(*to).or_default().push(*record);
+            // A peer that is no longer the row's owner or backup gets nothing.
+            for to in table.holders(row).into_iter().flatten() {
+                if differing.get(&to).is_some_and(|rows| rows.contains(&row)) {
+                    holders.entry(to).or_default().push(*record);
                 }
             }
         });
+        if is_complete {
+            self.repair.scan = None;
+        }
         self.repair.counters.records += holders.values().map(Vec::len).sum::<usize>() as u64;
         if !holders.is_empty() {
             self.send(now, TransferPlan { holders, ..TransferPlan::default() });
@@ -228,7 +317,10 @@ impl Control {
     /// them only during the handover.
     pub(super) fn final_comparison_done(&mut self, now: Instant) -> bool {
         if let Some((_, missing, since)) = self.repair.final_round {
-            let answered = missing == 0 && self.repair.differing.is_empty() && !self.transferring;
+            let answered = missing == 0
+                && self.repair.differing.is_empty()
+                && !matches!(self.repair.scan, Some((_, Purpose::Send(_))))
+                && !self.transferring;
             if answered || now.saturating_duration_since(since) >= ANSWER_WAIT {
                 self.repair.final_round = None;
                 return true;
@@ -240,7 +332,7 @@ impl Control {
             self.replicator.late_peers(now).map(|peer| (peer, Vec::new())).collect();
         self.forwarder.visit(&RowSet::All, &mut |record| {
             let holders = table.holders(table.row_of(&record.key, record.created_at));
-            if counts(record) && !holders.contains(&Some(local)) {
+            if is_compared(record, true) && !holders.contains(&Some(local)) {
                 for holder in holders.into_iter().flatten() {
                     lost.entry(holder).or_default().push(*record);
                 }
@@ -263,7 +355,9 @@ impl Control {
     /// Handles a row table switch: abandons the digest comparisons in progress, whose peers may no longer hold the rows
     /// (hash buckets).
     pub(super) fn table_changed(&mut self, now: Instant) {
-        self.repair.unconfirmed.clear();
+        self.repair.comparisons.clear();
+        self.repair.summary = None;
+        self.repair.scan.take_if(|(_, purpose)| matches!(purpose, Purpose::Summarize(_)));
         self.repair.final_round = None;
         // If we are leaving, our rows may have other holders now.
         self.leave = self.leave.table_switched();

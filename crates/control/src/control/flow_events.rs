@@ -1,18 +1,25 @@
 //! Passes the forwarder's events to the replicator, and handles the replicator's events.
 
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
-use phalanx_flow::{FlowEvent, FlowEventKind, FlowFlags, FlowState};
+use phalanx_flow::{FlowEvent, FlowEventKind, FlowFlags, FlowState, Record};
 use phalanx_forwarder::RowSet;
 use phalanx_membership::MemberView;
-use phalanx_replication::{Event as ReplicationEvent, TransferPlan, plan_refill};
+use phalanx_replication::{Event as ReplicationEvent, TransferPlan};
 
-use super::{COUNTERS_EVERY, Control, EVENT_BATCH, Event, RETRANSMIT_BATCH, RETRANSMIT_EVERY};
+use super::{COUNTERS_EVERY, Control, EVENT_BATCH, Event};
+
+/// Interval and batch size for retransmitting stalled flows. They limit the retries to a peer whose flow table is full.
+pub(super) const RETRANSMIT_EVERY: Duration = Duration::from_secs(5);
+const RETRANSMIT_BATCH: usize = 4096;
+
+/// If peers refuse none of a batch and more flows are stalled, a larger batch follows after this time.
+const CONTINUE_RETRANSMISSION_AFTER: Duration = Duration::from_millis(250);
 
 impl Control {
     pub(super) fn take_events(&mut self, now: Instant) {
         let mut events = Vec::new();
-        self.forwarder.poll_events(&mut events, EVENT_BATCH);
+        self.catch_up.has_waiting_events = self.forwarder.poll_events(&mut events, EVENT_BATCH);
         if self.resumed.is_some() {
             // Before the first view there is no peer to send an idle query to. The flow will expire again.
             events.retain(|event| event.kind != FlowEventKind::Expired);
@@ -29,7 +36,17 @@ impl Control {
             {
                 self.handover.defer_orphan_sweep(now);
             }
-            self.handle_flow_event(now, event);
+            self.pacer.note_event(now, &event);
+            if event.kind == FlowEventKind::Changed {
+                let is_replicated = event.urgent || self.replicator.needs_replication(&event.record);
+                self.ended.schedule(now, &self.planner, &event.record, is_replicated);
+            }
+            if !self.holds_back(now, &event) {
+                self.handle_flow_event(now, event);
+            }
+        }
+        if self.busy == Some(now) {
+            self.evict_ended_flows(now);
         }
     }
 
@@ -46,7 +63,7 @@ impl Control {
         self.transferring = true;
     }
 
-    /// Reads the forwarder's counters. Updates the partition guard from the packet counts, and scans the flow table if
+    /// Reads the forwarder's counters. Updates the partition guard from the packet counts, and schedules a scan if
     /// events were lost.
     pub(super) fn read_counters_if_due(&mut self, now: Instant) {
         if !self.counters_timer.is_due(now, COUNTERS_EVERY) {
@@ -60,12 +77,11 @@ impl Control {
         }
         if counters.events_lost > self.events_lost {
             self.events_lost = counters.events_lost;
-            self.replay_unprotected(now);
-            self.drain_replicator_events(now);
+            self.catch_up.note_lost_events();
         }
     }
 
-    /// Recovers from lost events by replaying an event for every unprotected record.
+    /// Replays an event for every unprotected record, because an earlier process may not have handled its events.
     pub(super) fn replay_unprotected(&mut self, now: Instant) {
         let mut missed = Vec::new();
         self.forwarder.visit(&RowSet::All, &mut |record| {
@@ -75,10 +91,15 @@ impl Control {
         });
         self.events.push_back(Event::EventsLost(missed.len()));
         for record in missed {
-            let is_new = record.state == FlowState::HalfOpen;
-            let kind = if is_new { FlowEventKind::New } else { FlowEventKind::Changed };
-            self.handle_flow_event(now, FlowEvent::new(kind, record));
+            self.replay(now, record);
         }
+    }
+
+    /// Repeats the event that reported the record's current version.
+    pub(super) fn replay(&mut self, now: Instant, record: Record) {
+        let is_new = record.state == FlowState::HalfOpen;
+        let kind = if is_new { FlowEventKind::New } else { FlowEventKind::Changed };
+        self.handle_flow_event(now, FlowEvent::new(kind, record));
     }
 
     /// Reports the packets that the forwarder saw without a daemon, once other members are active. An owner whose row
@@ -95,6 +116,7 @@ impl Control {
         self.replay_unprotected(now);
         let mut seen = Vec::new();
         self.forwarder.visit(&RowSet::All, &mut |record| {
+            self.ended.schedule(now, &self.planner, record, self.replicator.needs_replication(record));
             if record.created_at != 0 && matches!(record.state, FlowState::Established | FlowState::Closing) {
                 seen.push(*record);
             }
@@ -109,11 +131,15 @@ impl Control {
 
     /// Retransmits unprotected flows that have nothing in flight.
     pub(super) fn retransmit_if_due(&mut self, now: Instant) {
-        if !self.retransmit_timer.is_due(now, RETRANSMIT_EVERY) {
+        let refused = self.replicator.counters().refused;
+        let is_accepted = self.refused_at_retransmission == Some(refused);
+        let period = if is_accepted { CONTINUE_RETRANSMISSION_AFTER } else { RETRANSMIT_EVERY };
+        if self.has_backlog() || !self.retransmit_timer.is_due(now, period) {
             return;
         }
         let (replicator, flows) = self.with_flows(now);
-        replicator.retransmit_stalled(&flows, RETRANSMIT_BATCH);
+        let batch = if is_accepted { 8 * RETRANSMIT_BATCH } else { RETRANSMIT_BATCH };
+        self.refused_at_retransmission = replicator.retransmit_stalled(&flows, batch).then_some(refused);
         self.drain_replicator_events(now);
     }
 
@@ -122,6 +148,7 @@ impl Control {
         while let Some(event) = self.replicator.poll_event() {
             self.handle_replication(event, now);
         }
+        self.mark_acknowledged();
     }
 
     pub(super) fn handle_replication(&mut self, event: ReplicationEvent, now: Instant) {
@@ -132,20 +159,7 @@ impl Control {
             ReplicationEvent::Differing { from, round, rows } => {
                 return self.handle_differing(now, from, round, rows);
             }
-            ReplicationEvent::Overflow { peer } => {
-                let mut records = Vec::new();
-                self.forwarder.visit(&RowSet::All, &mut |record| records.push(*record));
-                // Include the records of which the peer is owner or backup in the pending row table.
-                let tables: Vec<_> =
-                    [self.planner.rows.current()].into_iter().chain(self.planner.rows.pending()).collect();
-                let mut records_sent = 0;
-                for table in tables {
-                    let refill = plan_refill(&*table, peer, records.iter().copied());
-                    records_sent += refill.len();
-                    self.send(now, refill);
-                }
-                self.events.push_back(Event::Resynchronised(peer, records_sent));
-            }
+            ReplicationEvent::Overflow { peer } => self.catch_up.note_overflow(peer),
             _ => {}
         }
         self.events.push_back(Event::Replication(event));

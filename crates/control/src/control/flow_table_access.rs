@@ -6,10 +6,12 @@
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
-use phalanx_flow::{FlowFlags, FlowKey, MemberId, Record, Upserted};
+use phalanx_flow::{FlowFlags, FlowKey, FlowState, MemberId, Record, Upserted};
 use phalanx_forwarder::Forwarder;
+use phalanx_forwarder::engine::entry::with_report_delay;
 use phalanx_replication::{FlowVersion, Flows, Replicator};
 
+use super::ended_flows::EndedFlows;
 use super::handover::HandoverTimers;
 use super::{Control, Event};
 use crate::planner::Planner;
@@ -25,6 +27,8 @@ pub(super) struct OwnFlows<'a> {
     caches: bool,
     handover: &'a mut HandoverTimers,
     busy: &'a mut Option<Instant>,
+    ended: &'a mut EndedFlows,
+    acknowledged: &'a mut Vec<FlowVersion>,
 }
 
 impl Control {
@@ -39,8 +43,17 @@ impl Control {
             caches: !self.leave.is_over(),
             handover: &mut self.handover,
             busy: &mut self.busy,
+            ended: &mut self.ended,
+            acknowledged: &mut self.acknowledged,
         };
         (&mut self.replicator, flows)
+    }
+
+    /// Marks the flows that the replicator has reported as protected since the last call.
+    pub(super) fn mark_acknowledged(&mut self) {
+        if !self.acknowledged.is_empty() {
+            self.forwarder.protect(&std::mem::take(&mut self.acknowledged));
+        }
     }
 }
 
@@ -108,6 +121,15 @@ impl Flows for OwnFlows<'_> {
         self.forwarder.get(key)
     }
 
+    fn has_expired(&self, record: &Record) -> bool {
+        let idle = Duration::from_millis(record.idle_ms.into());
+        record.state == FlowState::Established
+            && self
+                .planner
+                .service_of(&record.key)
+                .is_some_and(|service| idle > with_report_delay(service.idle))
+    }
+
     fn upsert(&mut self, records: &[Record]) -> Vec<Upserted> {
         let mut answers = self.change().upsert(records);
         if answers.contains(&Upserted::UnknownBackend) {
@@ -128,6 +150,9 @@ impl Flows for OwnFlows<'_> {
             self.forwarder.touch(&seen);
         }
         self.mark_unheld(records);
+        for (record, _) in records.iter().zip(&answers).filter(|(_, answer)| **answer == Upserted::Applied) {
+            self.ended.schedule(self.now, self.planner, record, true);
+        }
         answers
     }
 
@@ -143,8 +168,8 @@ impl Flows for OwnFlows<'_> {
         self.change().stamp(key, created_at);
     }
 
-    fn protect(&mut self, (key, created_at, update): &FlowVersion) {
-        self.change().protect(key, *created_at, *update);
+    fn protect(&mut self, held: &FlowVersion) {
+        self.acknowledged.push(*held);
     }
 
     fn cache(&mut self, record: &Record) {

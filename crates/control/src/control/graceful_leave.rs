@@ -108,13 +108,9 @@ impl Control {
 mod tests {
     use super::*;
 
-    #[expect(
-        clippy::disallowed_methods,
-        reason = "there is no other way to get an Instant; only differences matter"
-    )]
     #[test]
     fn every_transition_matches_the_diagram() {
-        let now = Instant::now();
+        let now = crate::test_epoch();
         let (then, handing_over) = (now - LEAVE_GRACE, Leave::HandingOver { since: now });
         let ready = |since, at| Leave::Ready { since, at };
         for (from, after_request, table_switched) in [

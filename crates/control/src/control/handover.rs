@@ -119,12 +119,8 @@ mod tests {
 
     const SECOND: Duration = Duration::from_secs(1);
 
-    #[expect(
-        clippy::disallowed_methods,
-        reason = "there is no other way to get an Instant; only differences matter"
-    )]
     fn start() -> Instant {
-        Instant::now()
+        crate::test_epoch()
     }
 
     #[test]

@@ -68,11 +68,8 @@ impl Control {
         if !table_change.was_planned {
             self.send_moving(now, &change, moving);
         }
-        for (key, created_at, update) in ahead {
-            if !self.replicator.is_unprotected(&key) {
-                self.forwarder.protect(&key, created_at, update);
-            }
-        }
+        ahead.retain(|(key, ..)| !self.replicator.is_unprotected(key));
+        self.forwarder.protect(&ahead);
         if table_change.departed && (self.settings.cache || self.planner.uses_cache_fill()) {
             self.offer_cached(now, &table_change.old, &change);
         }

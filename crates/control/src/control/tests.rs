@@ -18,6 +18,7 @@ use phalanx_forwarder::{FlowTable as _, Handoff};
 use phalanx_membership::{ChangeRequest, MemberState, Metadata};
 use phalanx_replication::TransferPlan;
 
+use super::flow_events::RETRANSMIT_EVERY;
 use super::flow_table_preallocation::expected_records;
 use super::handover::{ORPHAN_GRACE, SWEEP_AFTER};
 use super::*;
@@ -27,8 +28,10 @@ mod cache_recovery;
 mod clock_skew;
 mod handover;
 mod missing_member;
+mod overload;
 mod periodic_work_cost;
 mod record_aging;
+mod short_connections;
 mod stale_records;
 mod udp_eviction;
 mod unknown_flow_floods;
@@ -91,12 +94,12 @@ impl Cluster {
         Self::with_backups(ids, 1)
     }
 
-    #[expect(
-        clippy::disallowed_methods,
-        reason = "there is no other way to get an Instant; only differences matter"
-    )]
     fn with_backups(ids: &[u32], backups: usize) -> Self {
-        let now = Instant::now();
+        Self::with_capacity(ids, backups, LIMIT)
+    }
+
+    fn with_capacity(ids: &[u32], backups: usize, flows: usize) -> Self {
+        let now = crate::test_epoch();
         let mut cluster = Self {
             now,
             elapsed_ms: Arc::default(),
@@ -128,7 +131,7 @@ impl Cluster {
             };
             let mut planner = Planner::new(fixed).expect("64 rows");
             planner.set_services(&[service()]);
-            let limits = TableLimits { flows: LIMIT, half_open: 1000, ..TableLimits::default() };
+            let limits = TableLimits { flows, half_open: 1000, ..TableLimits::default() };
             let clock = Clock::Manual(Arc::clone(&cluster.elapsed_ms));
             let forwarder =
                 Arc::new(MemoryForwarder::with_clock(planner.plan(), limits, clock).expect("a plan"));
@@ -141,6 +144,9 @@ impl Cluster {
                 flush_on_leave: true,
                 policy: Policy::Established,
                 replication: true,
+                flush_interval: Duration::ZERO,
+                replicate_after: Duration::ZERO,
+                scan_slice: SCAN_SLICE,
             };
             let control = Control::new(settings, planner, replicator, forwarder.clone());
             cluster.members.insert(id, (control, forwarder));
@@ -231,13 +237,18 @@ impl Cluster {
     fn pass(&mut self, time: Duration) {
         let until = self.now + time;
         while self.now < until {
-            self.now += TICK;
-            self.elapsed_ms.fetch_add(TICK.as_millis() as u64, Ordering::Relaxed);
-            for (control, _) in self.members.values_mut() {
-                control.handle_timeout(self.now);
-            }
-            self.deliver();
+            self.step(TICK);
         }
+    }
+
+    /// Advances the time, runs each member once, and delivers the frames.
+    fn step(&mut self, time: Duration) {
+        self.now += time;
+        self.elapsed_ms.fetch_add(time.as_millis() as u64, Ordering::Relaxed);
+        for (control, _) in self.members.values_mut() {
+            control.handle_timeout(self.now);
+        }
+        self.deliver();
     }
 
     fn holders(&self, n: u16) -> [u32; 2] {

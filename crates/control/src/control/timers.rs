@@ -4,11 +4,12 @@ use std::time::Instant;
 
 use super::Control;
 
-const TASKS: [fn(&mut Control, Instant); 13] = [
+const TASKS: [fn(&mut Control, Instant); 14] = [
     Control::report_if_due,
     |control, _| control.report_if_preallocated(),
     Control::read_counters_if_due,
     Control::expire_if_due,
+    Control::catch_up_if_due,
     Control::repair_if_due,
     Control::retransmit_if_due,
     Control::scan_for_eviction_if_due,

@@ -369,12 +369,8 @@ fn service(backends: &[u8]) -> Service {
 }
 
 /// The start of virtual time.
-#[expect(
-    clippy::disallowed_methods,
-    reason = "there is no other way to get an Instant; only differences matter"
-)]
 fn start() -> Instant {
-    Instant::now()
+    crate::test_epoch()
 }
 
 fn ranked(service: &Service) -> Vec<RankedBackend> {

@@ -11,6 +11,10 @@ use crate::maps::{CACHE, FLOWS4, FLOWS6, WRITTEN};
 
 /// `BPF_ANY`: insert or overwrite.
 const ANY: u64 = 0;
+/// `BPF_NOEXIST`: only insert.
+const NO_EXIST: u64 = 1;
+/// `BPF_EXIST`: only overwrite.
+const EXIST: u64 = 2;
 
 /// Builds an IPv4 key from the words of a [`FlowKey`]. Each address is the last four bytes of its IPv4-mapped form.
 #[inline(always)]
@@ -42,17 +46,42 @@ pub(crate) fn find_in_map(key: &FlowKey) -> Option<*mut FlowEntry> {
     if key.family == 4 { FLOWS4.get_ptr_mut(short(&key4(in_map(key)))) } else { FLOWS6.get_ptr_mut(key) }
 }
 
-/// Inserts a flow whose key is in a map. Returns false if the table is full.
+/// Inserts or overwrites a flow whose key is in a map. Returns false if the table is full.
 #[inline(always)]
 pub(crate) fn insert(key: &FlowKey, entry: &FlowEntry) -> bool {
+    insert_new(key, entry) || write(key, entry, EXIST)
+}
+
+/// Inserts a flow whose key is in a map. Returns false if it exists, or the table is full.
+#[inline(always)]
+pub(crate) fn insert_new(key: &FlowKey, entry: &FlowEntry) -> bool {
+    let done = write(key, entry, NO_EXIST);
+    if done {
+        count_growth(key, 1);
+    }
+    done
+}
+
+#[inline(always)]
+fn write(key: &FlowKey, entry: &FlowEntry, flags: u64) -> bool {
     if key.family == 4 {
-        let done = FLOWS4.insert(short(&key4(in_map(key))), entry, ANY).is_ok();
+        let done = FLOWS4.insert(short(&key4(in_map(key))), entry, flags).is_ok();
         count_written(written::FLOWS4);
         done
     } else {
-        let done = FLOWS6.insert(key, entry, ANY).is_ok();
+        let done = FLOWS6.insert(key, entry, flags).is_ok();
         count_written(written::FLOWS6);
         done
+    }
+}
+
+/// Keeps the number of flows in the key's table, so that the daemon need not count them.
+#[inline(always)]
+fn count_growth(key: &FlowKey, by: i64) {
+    if key.family == 4 {
+        add(written::GROWTH4, by.cast_unsigned());
+    } else {
+        add(written::GROWTH6, by.cast_unsigned());
     }
 }
 
@@ -68,12 +97,17 @@ pub(crate) fn cache(key: &FlowKey, entry: &FlowEntry) {
 /// sees a different count later.
 #[inline(always)]
 pub(crate) fn count_written(table: usize) {
+    add(table, 1);
+}
+
+#[inline(always)]
+fn add(index: usize, amount: u64) {
     if let Some(counts) = WRITTEN.get_ptr_mut(0) {
         // SAFETY: the pointer comes from a map lookup, which the verifier checks. The atomic addition is a full memory
         // barrier.
         unsafe {
-            let count = (&raw mut (*counts)[table]).cast::<u64>();
-            asm!("{0} = atomic_fetch_add((u64 *)({1} + 0), {0})", inout(reg) 1_u64 => _, in(reg) count, options(nostack));
+            let count = (&raw mut (*counts)[index]).cast::<u64>();
+            asm!("{0} = atomic_fetch_add((u64 *)({1} + 0), {0})", inout(reg) amount => _, in(reg) count, options(nostack));
         }
     }
 }
@@ -81,9 +115,13 @@ pub(crate) fn count_written(table: usize) {
 /// Removes a flow whose key is in a map. Returns true if it existed.
 #[inline(always)]
 pub(crate) fn remove(key: &FlowKey) -> bool {
-    if key.family == 4 {
+    let existed = if key.family == 4 {
         FLOWS4.remove(short(&key4(in_map(key)))).is_ok()
     } else {
         FLOWS6.remove(key).is_ok()
+    };
+    if existed {
+        count_growth(key, -1);
     }
+    existed
 }

@@ -5,13 +5,13 @@ use aya_ebpf::macros::xdp;
 use aya_ebpf::programs::XdpContext;
 use phalanx_flow::microflow_cache::MicroflowKey;
 use phalanx_flow::packet::{Frame, Reader};
-use phalanx_flow::{BackendIndex, FlowEntry, FlowFlags, FlowKey, FlowSeed, FlowState, flow_hash};
+use phalanx_flow::{BackendIndex, FlowEntry, FlowFlags, FlowKey, FlowSeed, FlowState, MemberId, flow_hash};
 
 use crate::abi::{Change, CpuCounters, Header, MAX_CHANGES, change};
 use crate::decision_tables::coarse_ms;
 use crate::flow_tables;
 use crate::half_open_table::{self, Changed};
-use crate::maps::ACTIVE;
+use crate::maps::{ACTIVE, CACHE};
 use crate::packet_access::XdpFrame;
 use crate::stages::{counters, header, line};
 
@@ -44,6 +44,9 @@ fn apply(counters: &mut CpuCounters, header: &Header, plans: u32, change: &Chang
         invalidate_microflow(counters, header, plans, &change.key);
         return true;
     }
+    if change.what == change::MERGE {
+        return merge(counters, header, plans, change);
+    }
     if !matches!(change.what, change::PUT | change::REMOVE_HALF_OPEN)
         && let Some(entry) = flow_tables::find_in_map(&change.key)
     {
@@ -58,21 +61,55 @@ fn apply(counters: &mut CpuCounters, header: &Header, plans: u32, change: &Chang
         };
     }
     half_open_table::change(counters, header, &change.key, |known| match (change.what, known) {
-        (change::PUT, _) => Changed::Insert(FlowEntry {
-            created_at: change.created_at,
-            last_seen_ms: change.seen_ms,
-            last_reported_ms: change.reported_ms,
-            last_passed_ms: change.passed_ms,
-            update: change.update,
-            backend: BackendIndex(change.backend),
-            state: FlowState::HalfOpen as u8,
-            flags: FlowFlags(change.flags as u8),
-            token: 0,
-            requester: phalanx_flow::MemberId(0),
-        }),
+        (change::PUT, _) => Changed::Insert(entry_of(change)),
         (_, Some(entry)) => apply_to(entry, change),
         (_, None) => Changed::No,
     })
+}
+
+#[inline(always)]
+fn entry_of(change: &Change) -> FlowEntry {
+    FlowEntry {
+        created_at: change.created_at,
+        last_seen_ms: change.seen_ms,
+        last_reported_ms: change.reported_ms,
+        last_passed_ms: change.passed_ms,
+        update: change.update,
+        backend: BackendIndex(change.backend),
+        state: change.state as u8,
+        flags: FlowFlags(change.flags as u8),
+        token: 0,
+        requester: MemberId(0),
+    }
+}
+
+/// Carries out [`change::MERGE`], and removes the flow from the flow cache.
+#[inline(always)]
+fn merge(counters: &mut CpuCounters, header: &Header, plans: u32, change: &Change) -> bool {
+    let mut has_ended = false;
+    if let Some(entry) = flow_tables::find_in_map(&change.key) {
+        // SAFETY: the pointer comes from a map lookup, which the verifier checks. Other CPUs write only individual
+        // fields.
+        let entry = unsafe { &mut *entry };
+        let flags = entry.flags.with(FlowFlags::PROTECTED | FlowFlags::STALE, false);
+        if entry.created_at != change.created_at
+            || entry.backend.0 != change.backend
+            || flags.0 != change.flags as u8
+            || entry.update >= change.update
+        {
+            return false;
+        }
+        (entry.update, entry.state, entry.flags) = (change.update, change.state as u8, flags);
+        (entry.last_reported_ms, entry.token, entry.requester) = (change.reported_ms, 0, MemberId(0));
+        entry.last_seen_ms = entry.last_seen_ms.max(change.seen_ms);
+        has_ended = change.state != FlowState::Established as u16;
+    } else if !flow_tables::insert_new(&change.key, &entry_of(change)) {
+        return false;
+    }
+    if CACHE.remove(&change.key).is_ok() || has_ended {
+        invalidate_microflow(counters, header, plans, &change.key);
+    }
+    true
 }
 
 /// Removes a flow from the microflow cache. This happens whenever its record is removed, so a new connection, which has
@@ -110,6 +147,15 @@ fn apply_to(entry: &mut FlowEntry, change: &Change) -> Changed {
         }
         change::REMOVE => {
             if (change.created_at == 0 || entry.created_at == change.created_at)
+                && entry.last_seen_ms <= change.seen_ms
+            {
+                return Changed::Remove;
+            }
+            false
+        }
+        change::REMOVE_VERSION => {
+            if entry.created_at == change.created_at
+                && entry.update == change.update
                 && entry.last_seen_ms <= change.seen_ms
             {
                 return Changed::Remove;

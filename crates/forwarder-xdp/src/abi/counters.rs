@@ -56,9 +56,9 @@ pub struct CpuSyns {
     pub unrecorded: u64,
 }
 
-/// The number of writes by one CPU to each flow table, indexed by the constants in [`written`]. Each load starts at
-/// zero.
-pub type Written = [u64; 4];
+/// The number of writes by one CPU to each flow table, and the growth of the main ones, indexed by the constants in
+/// [`written`]. Each load starts at zero.
+pub type Written = [u64; 6];
 
 /// Indexes into [`Written`].
 pub mod written {
@@ -70,6 +70,10 @@ pub mod written {
     pub const HALF_OPEN: usize = 2;
     /// Cached flows of other members.
     pub const CACHE: usize = 3;
+    /// Insertions minus removals of IPv4 flows, wrapping.
+    pub const GROWTH4: usize = 4;
+    /// Insertions minus removals of IPv6 flows, wrapping.
+    pub const GROWTH6: usize = 5;
 }
 
 /// The program's drop reasons. The loader asserts that they match `phalanx_forwarder::Drop`.

@@ -109,20 +109,22 @@ pub struct Change {
     pub key: FlowKey,
     /// The operation, one of the constants in [`change`].
     pub what: u32,
-    /// The record's update counter for PROTECT and PUT, or the flag's new value for STALE.
+    /// The record's update counter, or the flag's new value for STALE.
     pub update: u32,
-    /// The creation time, for STAMP, PROTECT, REMOVE and PUT.
+    /// The record's creation time.
     pub created_at: u64,
-    /// The time of the last packet in milliseconds of the program's clock, for TOUCH, REMOVE and PUT.
+    /// The time of the last packet in milliseconds of the program's clock.
     pub seen_ms: u64,
-    /// The entry's `last_reported_ms`, for PUT.
+    /// The entry's `last_reported_ms`, for PUT and MERGE.
     pub reported_ms: u32,
-    /// The entry's `last_passed_ms`, for PUT.
+    /// The entry's `last_passed_ms`, for PUT and MERGE.
     pub passed_ms: u32,
-    /// The entry's backend, for PUT.
+    /// The entry's backend, for PUT and MERGE.
     pub backend: u32,
-    /// The entry's flags, for PUT.
-    pub flags: u32,
+    /// The entry's flags, for PUT and MERGE.
+    pub flags: u16,
+    /// The entry's state, for MERGE.
+    pub state: u16,
 }
 
 const _: () = assert!(size_of::<Change>() == 80);
@@ -141,6 +143,23 @@ impl Change {
             passed_ms: 0,
             backend: 0,
             flags: 0,
+            state: 0,
+        }
+    }
+
+    /// Creates a PUT or MERGE of this entry.
+    pub fn of_entry(what: u32, key: &FlowKey, entry: &FlowEntry) -> Self {
+        Self {
+            key: *key,
+            what,
+            update: entry.update,
+            created_at: entry.created_at,
+            seen_ms: entry.last_seen_ms,
+            reported_ms: entry.last_reported_ms,
+            passed_ms: entry.last_passed_ms,
+            backend: entry.backend.0,
+            flags: entry.flags.0.into(),
+            state: entry.state.into(),
         }
     }
 }
@@ -163,6 +182,11 @@ pub mod change {
     pub const STALE: u32 = 7;
     /// Removes the flow from the microflow cache.
     pub const INVALIDATE_MICROFLOW: u32 = 8;
+    /// Like [`REMOVE`], but only if both the creation time and the update counter match.
+    pub const REMOVE_VERSION: u32 = 9;
+    /// Stores a record that is not half-open, if the flow is new or the record is a later update of its entry. In any
+    /// other case nothing changes, and the daemon compares the two.
+    pub const MERGE: u32 = 10;
 }
 
 /// The maximum number of changes in one run of [`APPLY`](super::APPLY).
@@ -172,8 +196,8 @@ pub const MAX_CHANGES: usize = 16;
 impl Change {
     /// Returns the change as bytes, in native byte order.
     pub fn to_bytes(self) -> [u8; size_of::<Self>()] {
-        // SAFETY: `Self` is `#[repr(C)]` and consists of integers without implicit padding: 40 + 2 × 4 + 2 × 8 + 4 × 4
-        // bytes.
+        // SAFETY: `Self` is `#[repr(C)]` and consists of integers without implicit padding: 40 + 2 × 4 + 2 × 8 + 3 × 4
+        // + 2 × 2 bytes.
         unsafe { core::mem::transmute(self) }
     }
 }

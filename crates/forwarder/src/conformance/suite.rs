@@ -15,6 +15,7 @@ use crate::engine::TableLimits;
 use crate::{Drop, Forwarder, InstallError, RowSet, SendError, Upserted};
 use phalanx_flow::decide::Outcome;
 
+mod batches;
 mod cache_fill;
 mod syn_flood;
 mod traffic_counters;
@@ -35,6 +36,9 @@ pub(super) const ALL: &[(&str, Test)] = &[
     ("a stale record is not used before the holders are asked", stale_records),
     ("the creation time is set once, and an acknowledgement covers one version", stamps),
     ("a flow is not removed if it is active or has another creation time", removal),
+    ("a later update replaces its record, and the number of flows is kept", batches::updates),
+    ("a batch removes only flows that still have the given version", batches::removal_by_version),
+    ("slices cover the table, and a nearly full table reports its excess", batches::slices_and_excess),
     ("the cache forwards flows, yields to the flow table, and can be flushed", cache),
     ("a replicated end takes effect with the flow's next packet", replicated_ends),
     (
@@ -323,10 +327,10 @@ fn stamps(start: &mut Start<'_>) {
     let protected = |forwarder: &dyn Forwarder| {
         forwarder.get(&flow).is_some_and(|record| record.flags.has(FlowFlags::PROTECTED))
     };
-    forwarder.protect(&flow, created_at - 1, 0);
-    forwarder.protect(&flow, created_at, 1);
+    forwarder.protect(&[(flow, created_at - 1, 0)]);
+    forwarder.protect(&[(flow, created_at, 1)]);
     assert!(!protected(forwarder));
-    forwarder.protect(&flow, created_at, 0);
+    forwarder.protect(&[(flow, created_at, 0)]);
     assert!(protected(forwarder));
     // The ACK establishes the flow, which is an update that the backup has not acknowledged.
     one(&mut *harness, ACK);

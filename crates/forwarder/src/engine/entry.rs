@@ -83,14 +83,17 @@ pub(super) fn shortest_lifetimes(services: &[PlanService]) -> [u64; FLOW_STATES]
     lives
 }
 
+/// The lifetime of a record with this idle timeout or linger time. A member reports a flow once per quarter of its
+/// timeout (rule 12), so the last packet may be that much later than an owner or backup knows.
+pub fn with_report_delay(timeout: Duration) -> Duration {
+    timeout + timeout / 4 + LATE_REPORT
+}
+
 fn lifetime_in(service: &PlanService, state: FlowState) -> Duration {
-    // Rule 12: a member reports a flow once per quarter of its timeout, so the last packet may be that much later than
-    // an owner or backup knows.
-    let reported = |timeout: Duration| timeout + timeout / 4 + LATE_REPORT;
     match state {
         FlowState::HalfOpen => service.half_open,
-        FlowState::Established => reported(service.idle),
-        FlowState::Closing => reported(service.linger),
+        FlowState::Established => with_report_delay(service.idle),
+        FlowState::Closing => with_report_delay(service.linger),
         FlowState::Reset => service.reset_linger,
     }
 }

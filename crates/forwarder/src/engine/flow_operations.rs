@@ -8,7 +8,7 @@ use phalanx_flow::{BackendId, BackendIndex, FlowEntry, FlowFlags, FlowKey, Recor
 use super::entry::{entry_of, is_replaced};
 use super::flow_table::{ByShard, Put, Shard};
 use super::{CompiledPlan, Engine, GROUP, record};
-use crate::{RowSet, Upserted};
+use crate::{FlowVersion, RowSet, ScanCursor, Upserted};
 
 impl Engine {
     /// Writes records from other members or from the daemon to the flow table, unless it has newer ones. See
@@ -123,14 +123,16 @@ impl Engine {
         .unwrap_or(false)
     }
 
-    /// Marks the entry as acknowledged by the backup, if it still has this creation time and update number. See
+    /// Marks each flow as acknowledged by its backups, if it still has the given version. See
     /// [`crate::FlowTable::protect`].
-    pub fn protect(&self, key: &FlowKey, created_at: u64, update: u32) {
-        self.with_entry(key, |entry| {
-            if entry.created_at == created_at && entry.update == update {
-                entry.flags = entry.flags.with(FlowFlags::PROTECTED, true);
-            }
-        });
+    pub fn protect(&self, versions: &[FlowVersion]) {
+        for (key, created_at, update) in versions {
+            self.with_entry(key, |entry| {
+                if (entry.created_at, entry.update) == (*created_at, *update) {
+                    entry.flags = entry.flags.with(FlowFlags::PROTECTED, true);
+                }
+            });
+        }
     }
 
     /// Sets or clears `STALE` in the flows' entries. See [`crate::FlowTable::set_stale`].
@@ -246,5 +248,31 @@ impl Engine {
                 }
             }
         }
+    }
+
+    /// Calls `visitor` for the flows of one shard. See [`crate::FlowTable::visit_slice`].
+    pub fn visit_slice(&self, cursor: ScanCursor, visitor: &mut dyn FnMut(&Record)) -> Option<ScanCursor> {
+        let (plan, now_ms) = (self.plan(), self.now_ms());
+        for (key, _, entry) in self.table.shard_at(cursor.part)?.iter() {
+            if let Some(record) = record(&plan, key, entry, now_ms) {
+                visitor(&record);
+            }
+        }
+        Some(ScanCursor { part: cursor.part + 1, position: None })
+    }
+
+    /// The records of the half-open flows. See [`crate::FlowTable::half_open`].
+    pub fn half_open(&self) -> Vec<Record> {
+        let (plan, now_ms) = (self.plan(), self.now_ms());
+        let mut records = Vec::new();
+        for shard in self.table.shards() {
+            records.extend(shard.half_open().filter_map(|(key, entry)| record(&plan, key, entry, now_ms)));
+        }
+        records
+    }
+
+    /// The number of flows by which the flow table is too full. See [`crate::FlowTable::excess`].
+    pub fn excess(&self) -> usize {
+        self.table.excess()
     }
 }

@@ -1,5 +1,5 @@
-//! The user-space flow table, sharded by flow hash. Established flows are bounded in number and never evicted.
-//! Half-open flows have a table of their own.
+//! The user-space flow table, sharded by flow hash. Flows are bounded in number, and only the daemon evicts
+//! them. Half-open flows have a table of their own.
 
 use std::collections::VecDeque;
 use std::num::NonZeroUsize;
@@ -12,6 +12,7 @@ use lru::LruCache;
 use phalanx_flow::{FlowEntry, FlowKey, FlowState};
 
 use super::huge_pages::Pages;
+use crate::eviction_threshold;
 
 /// Frames per prefetch group: enough loads to keep memory busy, and few enough entries to stay in the CPU caches until they are
 /// used.
@@ -54,6 +55,8 @@ pub(crate) struct Shard {
     half_open_order: VecDeque<(FlowKey, u64)>,
     pub(crate) cache: LruCache<FlowKey, FlowEntry>,
     max_flows: usize,
+    /// This shard's part of the table's [`eviction_threshold`].
+    eviction_threshold: usize,
     max_half_open: usize,
     /// The time at which the next scan for expired entries is due.
     pub(crate) next_scan_ms: u64,
@@ -84,6 +87,7 @@ impl Shard {
             cache: LruCache::new(cached),
             // Shards fill unevenly. An extra eighth lets the whole flow table get close to its limit.
             max_flows: share(limits.flows) + share(limits.flows) / 8,
+            eviction_threshold: share(eviction_threshold(limits.flows + limits.flows / 8)),
             max_half_open: share(limits.half_open),
             next_scan_ms: 0,
             pending_reserve: 0,
@@ -240,8 +244,8 @@ impl Shard {
         self.flows.iter().chain(self.half_open.iter()).map(|(key, hash, entry)| (key, *hash, entry))
     }
 
-    pub(crate) fn iter_mut(&mut self) -> impl Iterator<Item = (&FlowKey, u64, &mut FlowEntry)> {
-        self.flows.iter_mut().chain(self.half_open.iter_mut()).map(|(key, hash, entry)| (&*key, *hash, entry))
+    pub(crate) fn half_open(&self) -> impl Iterator<Item = (&FlowKey, &FlowEntry)> {
+        self.half_open.iter().map(|(key, _, entry)| (key, entry))
     }
 
     pub(crate) fn len(&self) -> (usize, usize, usize) {
@@ -454,6 +458,17 @@ impl FlowTable {
     /// Whether all preallocation threads have finished.
     pub(crate) fn is_preallocated(&self) -> bool {
         self.preallocating.load(Ordering::Acquire) == 0
+    }
+
+    /// The number of flows to evict. Evictions spread over all shards, so the fullest one determines their number.
+    pub(crate) fn excess(&self) -> usize {
+        let over = |shard: MutexGuard<'_, Shard>| shard.flows.len().saturating_sub(shard.eviction_threshold);
+        self.shards().map(over).max().unwrap_or_default() * SHARDS
+    }
+
+    /// Locks the shard with this index, if there is one.
+    pub(crate) fn shard_at(&self, index: usize) -> Option<MutexGuard<'_, Shard>> {
+        self.shards.get(index).map(ShardCell::lock)
     }
 
     pub(crate) fn shards(&self) -> impl Iterator<Item = MutexGuard<'_, Shard>> {

@@ -9,6 +9,7 @@ mod clock;
 mod compiled_plan;
 mod decision_snapshot;
 pub mod entry;
+mod expiry_scan;
 mod flow_operations;
 mod flow_table;
 mod fragment_queue;
@@ -28,7 +29,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
-use phalanx_flow::{FlowEntry, FlowEvent, FlowEventKind, FlowKey, Record, TIMESTAMP_MS_BITS};
+use phalanx_flow::{FlowEntry, FlowEvent, FlowKey, Record, TIMESTAMP_MS_BITS};
 
 use crate::counters::SharedCounters;
 use crate::plan::{NextHops, Plan};
@@ -37,7 +38,7 @@ use clock::TimestampClock;
 pub use clock::{Clock, wall_ms};
 pub use compiled_plan::CompiledPlan;
 pub use decision_snapshot::FlowSnapshot;
-use entry::{lifetime, record_of};
+use entry::record_of;
 use flow_table::FlowTable;
 pub use flow_table::GROUP;
 pub use flow_table::TableLimits;
@@ -56,10 +57,6 @@ const MAX_ECHOES: usize = 4096;
 
 /// The clock's initial value. It is large enough to subtract any record's 32-bit idle time.
 const CLOCK_START_MS: u64 = 1 << 32;
-
-/// The interval at which each shard is scanned for expired entries. An entry is reported again unless the daemon has
-/// removed or refreshed it by then.
-const SCAN_EVERY_MS: u64 = 1_000;
 
 /// The flow tables, forwarding plan and events of one member in user space.
 #[derive(Debug)]
@@ -288,40 +285,6 @@ impl Engine {
         let taken = queue.len().min(limit);
         events.extend(queue.drain(..taken));
         !queue.is_empty()
-    }
-
-    /// Scans the shards that are due. Reports expired flows to the daemon, and removes expired flow cache entries.
-    fn find_expired(&self) {
-        let now_ms = self.now_ms();
-        let plan = self.plan();
-        let mut expired = Vec::new();
-        for mut shard in self.table.shards() {
-            if now_ms < shard.next_scan_ms {
-                continue;
-            }
-            shard.next_scan_ms = now_ms + SCAN_EVERY_MS;
-            for (key, _, entry) in shard.iter_mut() {
-                let idle_ms = now_ms.saturating_sub(entry.last_seen_ms);
-                // Nearly all entries are younger than this, which saves the service lookup.
-                if idle_ms <= plan.shortest_lifetime_ms[entry.flow_state() as usize] {
-                    continue;
-                }
-                let lifetime = lifetime(&plan, key, entry);
-                if idle_ms > lifetime.as_millis() as u64 {
-                    expired.extend(record(&plan, key, entry, now_ms));
-                }
-            }
-            let life_ms =
-                |key: &FlowKey| plan.service_of(key).map_or(0, |service| service.idle.as_millis() as u64);
-            while let Some((key, entry)) = shard.cache.peek_lru()
-                && now_ms.saturating_sub(entry.last_seen_ms) > life_ms(key)
-            {
-                shard.cache.pop_lru();
-            }
-        }
-        for record in expired {
-            self.push_event(FlowEvent::new(FlowEventKind::Expired, record));
-        }
     }
 
     /// Reads the counters, including the gauges.

@@ -1,5 +1,6 @@
 //! Engine behaviour that the conformance suite cannot observe: eviction, expiry and races.
 
+use phalanx_flow::FlowEventKind;
 use phalanx_flow::FlowState;
 use phalanx_flow::packet::{Link, parse};
 
@@ -8,6 +9,7 @@ use super::miss_rate_limit::MISSES_PER_SECOND;
 use phalanx_flow::decide::{Decision, OUTCOMES, Outcome};
 use phalanx_flow::{Arrival, FlowFlags};
 
+use super::entry::lifetime;
 use super::*;
 use crate::Upserted;
 use crate::conformance::frames::frame;
@@ -163,13 +165,13 @@ fn state_change_clears_the_acknowledgement() {
         let record = engine.get(&key(FLOW)).expect("the flow");
         record.flags.has(FlowFlags::PROTECTED)
     };
-    engine.protect(&key(FLOW), created_at, 0);
+    engine.protect(&[(key(FLOW), created_at, 0)]);
     assert!(protected(&engine));
     decide(&engine, ACK);
     assert!(!protected(&engine), "the backup has not seen it established");
-    engine.protect(&key(FLOW), created_at, 0);
+    engine.protect(&[(key(FLOW), created_at, 0)]);
     assert!(!protected(&engine), "the acknowledgement is for the previous version");
-    engine.protect(&key(FLOW), created_at, 1);
+    engine.protect(&[(key(FLOW), created_at, 1)]);
     assert!(protected(&engine));
     decide(&engine, ACK);
     assert!(protected(&engine), "nothing changed");

@@ -29,12 +29,12 @@ use super::peer_rpc::{HeldFlow, PeerRequest};
 use super::peers::{Link, Peer, PeerEvent, Peers};
 use super::restart_checkpoint;
 use super::state_snapshot::{DaemonState, DriverCounters};
-use super::table_full::TableFullMonitor;
 use phalanx_advertise::L2Announcer;
 use phalanx_advertise::{Routes, WITHDRAWN_FOR};
 use phalanx_config::{Config, ServiceSpec};
 use phalanx_health::{HealthChange, HealthDriver, HealthTable};
 use phalanx_host::NextHopDriver;
+use phalanx_status::{OverloadMonitor, SynFloodMonitor, TableFullMonitor};
 
 mod actions;
 mod advertising;
@@ -127,7 +127,8 @@ pub struct State {
     /// Values derived from the configuration. A reload or an override clears this cache.
     config_summary: Option<ConfigSummary>,
     table_full: TableFullMonitor,
-    syn_flood: phalanx_status::SynFloodMonitor,
+    syn_flood: SynFloodMonitor,
+    overload: OverloadMonitor,
     /// When to begin leaving. It is set when the VIPs are withdrawn.
     leaves_at: Option<Instant>,
     /// The VIPs that no other member could advertise when this one withdrew them.
@@ -196,6 +197,7 @@ impl ControlDriver {
             // Send pending messages first, because the timers may scan every flow.
             self.drain(Instant::now());
             let now = Instant::now();
+            self.core.limit_pause(now, self.shared.lease.take_longest_pause());
             self.core.handle_timeout(now);
             self.drain(now);
             if self.state.leaves_at.is_some_and(|at| at <= now) {

@@ -20,7 +20,6 @@ mod signals;
 mod state_snapshot;
 pub mod status;
 mod supervisor;
-mod table_full;
 
 use std::num::NonZeroU32;
 use std::sync::Arc;
@@ -251,6 +250,9 @@ async fn run_member(
             Replicate::Syn => Policy::Syn,
         },
         replication: config.cluster.replication,
+        flush_interval: config.cluster.replication_interval,
+        replicate_after: config.cluster.replicate_after,
+        scan_slice: phalanx_control::SCAN_SLICE,
     };
     let core = Control::new(settings, planner, replicator, Arc::clone(&forwarder));
     let mut control = ControlDriver {

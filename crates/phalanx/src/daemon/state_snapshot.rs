@@ -38,6 +38,10 @@ pub struct DriverCounters {
     pub found_by_scan: u64,
     /// Members that failed without leaving, and have not returned.
     pub lost_members: u64,
+    /// Ended flows that were removed early to make room in the flow table.
+    pub evicted_flows: u64,
+    /// Replication lags behind the traffic.
+    pub is_behind: bool,
 }
 
 /// A snapshot of the daemon's state. Parts that change only by a reload or a health check are shared between snapshots.
@@ -104,6 +108,9 @@ pub(super) fn loss_risks(status: &Status, local: MemberId) -> Vec<String> {
     let owners = status.table.table.members();
     if owners.iter().all(|owner| owner.id == local) {
         reasons.push("no other member is available as a backup".to_owned());
+    }
+    if status.counters.is_behind {
+        reasons.push("replication is behind, so new connections may have no backup".to_owned());
     }
     if status.lacks_backups {
         let flows = counted(

@@ -1,8 +1,11 @@
-//! Flow expiry: the owner announces a flow's end when no holder has seen a packet of it.
+//! Flow expiry.
+//!
+//! Only the owner knows the packets of an established flow, so it announces the end once no holder has seen one. Every
+//! holder is notified of the packets of an ended flow, and removes that record on its own.
 
 use std::time::{Duration, Instant};
 
-use phalanx_flow::{FlowKey, FlowState, MemberId, Record};
+use phalanx_flow::{FlowFlags, FlowKey, FlowState, MemberId, Record};
 
 use super::idle_records::{BACKUP_WAIT, OWNER_WAIT};
 use super::tombstones::SEEN_SLACK;
@@ -11,19 +14,44 @@ use super::{Flows, Item, Replicator, aged};
 /// [`SEEN_SLACK`] in milliseconds.
 pub(super) const IDLE_SLACK_MS: u32 = SEEN_SLACK.as_millis() as u32;
 
+/// Maximum number of idle records that wait for a reply. The forwarder reports further ones again in its next scan.
+const MAX_WAITING: usize = 65_536;
+
 impl Replicator {
+    /// Notes that the caller has removed a flow that had ended and had been idle for `idle_ms`. Call this only for flows
+    /// that [need replication](Self::needs_replication).
+    pub fn handle_removal(&mut self, now: Instant, key: FlowKey, created_at: u64, idle_ms: u32) {
+        self.advance(now);
+        let is_protected = self.unprotected.remove(&key).is_none();
+        self.finish(key, created_at, self.seen(idle_ms, self.now), is_protected);
+    }
+
+    /// Adds the tombstone of an own flow that has ended. The end is announced only if some member may lack the flow's
+    /// last update, or keeps the flow in its cache.
+    fn finish(&mut self, key: FlowKey, created_at: u64, seen: Instant, is_protected: bool) {
+        if !self.is_own(&key, created_at) {
+            return;
+        }
+        if is_protected && self.is_steady() && self.view.as_ref().is_some_and(|view| view.caches.is_empty()) {
+            self.ended.insert(self.now, key, created_at, seen);
+        } else {
+            self.announce_end(key, created_at, seen);
+        }
+    }
+
     pub(super) fn expire(&mut self, flows: &mut dyn Flows, record: Record, urgent: bool) {
+        let Record { key, created_at, .. } = record;
         match record.state {
-            // Half-open records are numerous and of little value, and a reset is final. Remove both without an idle
-            // query.
-            FlowState::HalfOpen | FlowState::Reset => {
-                let announce = self.is_own(&record.key, record.created_at)
-                    && (urgent || self.needs_replication(&record));
-                self.remove(flows, &record, self.now, announce);
+            FlowState::Established => {
+                if self.idle.len() < MAX_WAITING && self.idle.insert(self.now, record) {
+                    self.query_idle(flows, &key);
+                }
             }
-            FlowState::Established | FlowState::Closing => {
-                if self.idle.insert(self.now, record) {
-                    self.query_idle(flows, &record.key);
+            FlowState::HalfOpen | FlowState::Closing | FlowState::Reset => {
+                if self.remove(flows, &record, self.now, false) && (urgent || self.needs_replication(&record))
+                {
+                    let is_protected = !record.state.is_live() && record.flags.has(FlowFlags::PROTECTED);
+                    self.finish(key, created_at, self.seen(record.idle_ms, self.now), is_protected);
                 }
             }
         }
@@ -99,17 +127,19 @@ impl Replicator {
         at.checked_sub(Duration::from_millis(idle_ms.into())).unwrap_or(self.started)
     }
 
-    /// Removes a record that was idle at `at`, unless it has seen a packet or its tuple was reused since.
-    fn remove(&mut self, flows: &mut dyn Flows, record: &Record, at: Instant, announce: bool) {
+    /// Removes a record that was idle at `at`, unless it has seen a packet or its tuple was reused since. Returns
+    /// whether it did.
+    fn remove(&mut self, flows: &mut dyn Flows, record: &Record, at: Instant, announce: bool) -> bool {
         let (key, created_at) = (record.key, record.created_at);
         if !flows.remove(&key, created_at, record.idle_ms) {
-            return;
+            return false;
         }
         // Remove it whatever its version: for UDP, an earlier record may have replaced the counted one.
         self.unprotected.remove(&key);
         if announce {
             self.announce_end(key, created_at, self.seen(record.idle_ms, at));
         }
+        true
     }
 
     fn announce_end(&mut self, key: FlowKey, created_at: u64, seen: Instant) {

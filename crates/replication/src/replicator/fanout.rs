@@ -2,7 +2,7 @@
 
 use phalanx_flow::{FlowFlags, FlowKey, FlowState, MemberId, Record};
 
-use super::{Event, Item, Peer, Policy, Replicator};
+use super::{Item, MAX_BACKLOG, Peer, Policy, Replicator};
 use crate::ranking::holders_of;
 
 /// A key that no flow has. A touch with this key carries the sender's clock, and earlier releases ignore it.
@@ -103,23 +103,21 @@ impl Replicator {
         }
         let peer = self.peers.entry(to).or_insert_with(Peer::new);
         if matches!(item, Item::IdleQuery { .. } | Item::IdleReply { .. } | Item::CacheFill { .. }) {
-            if peer.connected {
+            if peer.connected && peer.best_effort.len() < MAX_BACKLOG {
                 peer.best_effort.push_back(item);
             }
             return;
         }
         if !peer.outbox.push(self.now, item) {
             self.counters.overflowed += 1;
-            if !std::mem::replace(&mut peer.overflowed, true) {
-                self.events.push_back(Event::Overflow { peer: to });
-            }
+            peer.overflowed = true;
         }
     }
 
     /// Whether the flow needs to be replicated. A half-open flow does not, unless it is flagged as recovered or
     /// deviating, or the policy is [`Policy::Syn`]. Nor does one that was reset while half-open, because the spoofed
     /// addresses of a SYN flood may answer with RSTs.
-    pub(super) fn needs_replication(&self, record: &Record) -> bool {
+    pub fn needs_replication(&self, record: &Record) -> bool {
         if self.view.as_ref().is_some_and(|view| view.policy == Policy::Syn)
             || record.flags.has(FlowFlags::DEVIATES)
             || record.flags.has(FlowFlags::RECOVERED)

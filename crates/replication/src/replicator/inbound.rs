@@ -171,6 +171,12 @@ impl Replicator {
                 if alive.is_some() || self.holders(&key, created_at).contains(&Some(self.config.local)) {
                     self.push(from, Item::IdleReply { key, created_at, idle_ms });
                 }
+                // The owner's next scan of a large flow table may be far off, and the backup would keep asking.
+                if let Some(record) = alive.filter(|record| flows.has_expired(record))
+                    && self.is_own(&key, record.created_at)
+                {
+                    self.expire(flows, record, false);
+                }
             }
             Item::IdleReply { key, created_at, idle_ms } => {
                 self.handle_idle_reply(flows, from, &key, created_at, idle_ms);

@@ -11,7 +11,7 @@ use phalanx_flow::{FlowKey, Record};
 
 use super::aged;
 use crate::codec::Item;
-use crate::flow_map::FlowMap;
+use crate::flow_map::{FlowMap, KEPT_CAPACITY};
 
 /// The queued items of one flow, in sending order.
 #[derive(Debug, Default)]
@@ -125,6 +125,10 @@ impl Outbox {
         {
             let Some(slot) = self.slots.remove(&key) else { continue };
             slot.for_each_item(key, |at, item| items.push(aged_item(item, at, now)));
+        }
+        if self.order.is_empty() {
+            self.order.shrink_to(KEPT_CAPACITY);
+            self.slots.shrink_to(KEPT_CAPACITY);
         }
         items
     }

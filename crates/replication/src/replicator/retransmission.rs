@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use phalanx_flow::{FlowKey, MemberId, Record};
 
 use super::{Flows, Replicator, Unprotected};
+use crate::flow_map::KEPT_CAPACITY;
 
 /// A record is sent within this time unless the peer is overloaded. In that case a retransmission only replaces the
 /// queued record.
@@ -50,8 +51,10 @@ impl Replicator {
     }
 
     /// Retransmits up to `limit` stalled flows that have a backup. Flows that have left the flow table stop counting as
-    /// unprotected.
-    pub fn retransmit_stalled(&mut self, flows: &dyn Flows, limit: usize) {
+    /// unprotected. Returns whether the limit left some out, and the call made progress.
+    pub fn retransmit_stalled(&mut self, flows: &dyn Flows, limit: usize) -> bool {
+        self.unprotected.shrink_to(KEPT_CAPACITY.max(2 * self.unprotected.len()));
+        let mut has_progress = false;
         for key in self.stalled(limit) {
             let record =
                 flows.get(&key).filter(|record| record.created_at != 0 && self.needs_replication(record));
@@ -62,11 +65,13 @@ impl Replicator {
             if record.as_ref().is_some_and(has_no_backup) {
                 continue;
             }
+            has_progress = true;
             self.unprotected.remove(&key);
             if let Some(record) = record {
                 self.counters.retransmitted += 1;
                 self.replicate(record);
             }
         }
+        has_progress && self.stalled_cursor.is_some()
     }
 }

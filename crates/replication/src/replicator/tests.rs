@@ -574,7 +574,7 @@ fn changes_of_one_flow_share_a_slot_while_disconnected() {
 }
 
 #[test]
-fn backlog_is_bounded_and_reports_overflow() {
+fn backlog_is_bounded_and_overflow_is_reported_once_it_has_drained() {
     let mut world = World::ranked_by(&[1, 2], TestRanking::explicit(&[[1, 2]]), |_| {});
     world.disconnect(1, 2);
     for n in 0..MAX_BACKLOG as u32 + 10 {
@@ -589,6 +589,9 @@ fn backlog_is_bounded_and_reports_overflow() {
     world.exchange();
     assert_eq!(world.node(1).replicator.backlog(MemberId(2)), (MAX_BACKLOG, 0));
     assert_eq!(world.node(1).replicator.counters().overflowed, 10);
+    assert_eq!(world.node(1).events, [], "a replay would only overflow the queue again");
+    world.connect(1, 2);
+    world.exchange();
     assert_eq!(world.node(1).events, [Event::Overflow { peer: MemberId(2) }]);
 }
 

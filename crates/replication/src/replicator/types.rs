@@ -69,8 +69,8 @@ pub enum Event {
         /// How many records.
         refused: usize,
     },
-    /// The queue for a peer overflowed and records were dropped. The caller should send it all records of which it is
-    /// owner or backup ([`crate::transfer::plan_refill`]).
+    /// The queue for a peer overflowed, and has drained since. The caller should replay the events of the flows that
+    /// are not protected, because their records may have been dropped.
     Overflow {
         /// The peer.
         peer: MemberId,

@@ -17,8 +17,8 @@ use crate::faults::{self, Fault};
 use crate::schedule::Change;
 use crate::settings::Balancer;
 
-/// The interval at which the daemon's control task polls its forwarder. The simulator uses it only while events are
-/// waiting, and [`idle_tick`](crate::settings::Settings::idle_tick) otherwise.
+/// The shortest interval at which the daemon's control task polls its forwarder. The simulator polls only while there is
+/// work, and at [`idle_tick`](crate::settings::Settings::idle_tick) otherwise.
 const TICK: Duration = Duration::from_millis(2);
 
 /// The time from `Left` until the router withdraws the member's route.
@@ -360,9 +360,11 @@ impl World {
 
     // Control.
 
-    /// Schedules a prompt tick of the control task, to collect the forwarder's events.
+    /// Schedules the tick of a busy control task, to collect the forwarder's events.
     pub(super) fn tick_soon(&mut self, at: usize) {
-        self.schedule_tick(at, TICK);
+        if let Some(process) = &self.nodes[at].process {
+            self.schedule_tick(at, process.control.busy_poll_interval());
+        }
     }
 
     fn schedule_tick(&mut self, at: usize, within: Duration) {
@@ -415,7 +417,11 @@ impl World {
             }
         }
         let Some(process) = self.nodes[at].process.as_ref() else { return };
-        if let Some(due) = process.control.replicator().poll_timeout() {
+        let (timeout, work) = (process.control.replicator().poll_timeout(), process.control.work_interval());
+        if let Some(within) = work {
+            self.schedule_tick(at, within.max(TICK));
+        }
+        if let Some(due) = timeout {
             let due = self.nodes[at].when(epoch, due).max(now + TICK);
             self.schedule_tick(at, due - now);
         }

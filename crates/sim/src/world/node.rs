@@ -21,6 +21,9 @@ use super::event::Event;
 use crate::forwarder::SimForwarder;
 use crate::settings::Settings;
 
+/// Far fewer records than the daemon reads in one turn, so that scans of the simulator's small tables take several.
+const SCAN_SLICE: usize = 24;
+
 /// The IPv4 VIP of the TCP and UDP services.
 pub const VIP_V4: Ipv4Addr = Ipv4Addr::new(203, 0, 113, 1);
 
@@ -363,6 +366,9 @@ pub(super) fn start(
         flush_on_leave: true,
         policy: if settings.replicate_syn { Policy::Syn } else { Policy::Established },
         replication: settings.replication,
+        flush_interval: settings.flush_interval,
+        replicate_after: settings.replicate_after,
+        scan_slice: SCAN_SLICE,
     };
     let control = Control::new(control_settings, planner, replicator, forwarder);
     Ok(Process {

@@ -3,7 +3,7 @@
 use std::collections::HashSet;
 
 use super::*;
-use crate::control::{BUSY_POLL_INTERVAL, IDLE_POLL_INTERVAL};
+use crate::control::flush_pacing::{IDLE_POLL_INTERVAL, URGENT_POLL_INTERVAL};
 
 #[test]
 fn poll_interval_is_short_only_during_flow_activity() {
@@ -23,7 +23,7 @@ fn poll_interval_is_short_only_during_flow_activity() {
         cluster.forwarder(1).inject(&frame(&line), Link::Ethernet, 1);
         cluster.pass(TICK);
     }
-    assert_eq!(poll_interval(&cluster), BUSY_POLL_INTERVAL);
+    assert_eq!(poll_interval(&cluster), URGENT_POLL_INTERVAL);
     cluster.pass(2 * TICK);
     assert_eq!(poll_interval(&cluster), IDLE_POLL_INTERVAL);
 }

@@ -13,7 +13,7 @@ impl Cluster {
         self.members[&1].0.planner().rows.current()
     }
 
-    fn control(&mut self, id: u32) -> &mut Control {
+    pub(super) fn control(&mut self, id: u32) -> &mut Control {
         &mut self.members.get_mut(&id).expect("the member exists").0
     }
 

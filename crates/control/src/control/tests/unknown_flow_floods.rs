@@ -31,7 +31,11 @@ const BACKENDS: u8 = 255;
 impl Cluster {
     /// Creates members that serve TCP and UDP and have a lease.
     fn serving(ids: &[u32]) -> Self {
-        let mut cluster = Self::new(ids);
+        Self::new(ids).with_services()
+    }
+
+    pub(super) fn with_services(self) -> Self {
+        let mut cluster = self;
         let udp = Service { protocol: phalanx_flow::key::UDP, ..service() };
         for (control, forwarder) in cluster.members.values_mut() {
             control.set_services(&[service(), udp.clone()]);
@@ -47,7 +51,7 @@ impl Cluster {
         cluster
     }
 
-    fn set_next_hops(&self) {
+    pub(super) fn set_next_hops(&self) {
         let hop = |to: u8| {
             let destination_mac = [2, 0, 0, 0, 0, to];
             Some(NextHop { interface: 1, source_mac: [2; 6], destination_mac, mtu: 1600 })
@@ -61,7 +65,7 @@ impl Cluster {
     }
 
     /// Injects a packet at `member` and follows it. Returns the number of hand-offs, and whether it reached a backend.
-    fn carry(&self, member: u32, packet: Vec<u8>) -> (usize, bool) {
+    pub(super) fn carry(&self, member: u32, packet: Vec<u8>) -> (usize, bool) {
         let (mut at, mut packet, mut hand_offs) = (member, packet, 0);
         loop {
             let outputs = self.forwarder(at).inject(&packet, Link::Ethernet, 1);
@@ -76,7 +80,7 @@ impl Cluster {
     }
 
     /// The number of replication items that all members have sent.
-    fn items_sent(&self) -> u64 {
+    pub(super) fn items_sent(&self) -> u64 {
         self.members.values().map(|(control, _)| control.replicator().counters().items_sent).sum()
     }
 }

@@ -111,6 +111,9 @@ impl ControlDriver {
     pub(super) fn publish_status(&mut self, now: Instant) {
         self.state.warnings.retain(|_, at| now.duration_since(*at) < WARNING_KEPT);
         self.state.counters.lost_members = self.state.lost.len() as u64;
+        self.state.counters.evicted_flows = self.core.evicted_flows();
+        self.state.counters.is_behind =
+            self.state.overload.update(now, self.core.is_behind(now), &self.shared.notices);
         let status = Status {
             at: now,
             view: Arc::clone(self.core.view()),

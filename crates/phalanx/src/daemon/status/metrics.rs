@@ -44,6 +44,8 @@ impl Source {
         push(&metrics::REPLICATED_RECORDS, &["in"], {
             status.replication.applied - status.replication.applied_of_transfers
         });
+        push(&metrics::REPLICATION_BEHIND, &[], u64::from(status.counters.is_behind));
+        push(&metrics::FLOWS_EVICTED, &[], status.counters.evicted_flows);
         push(&metrics::REPLICATION_PENDING, &[], status.replication_pending);
         push(&metrics::TRANSFER_RECORDS, &["out"], status.replication.transferred);
         push(&metrics::TRANSFER_RECORDS, &["in"], status.replication.applied_of_transfers);

@@ -46,7 +46,10 @@ impl Table {
                 *known_seen = seen.max(*known_seen);
                 Upserted::Applied
             }
-            Some(_) => Upserted::Stale,
+            Some((_, known_seen)) => {
+                *known_seen = seen.max(*known_seen);
+                Upserted::Stale
+            }
             None if full => Upserted::Full,
             None => {
                 self.flows.insert(record.key, (record, seen));

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use phalanx_status::{Notices, Severity, notice};
+use crate::{Notices, Severity, notice};
 
 /// The table counts as full for this long after the last refused flow. Peers retry refused records every few seconds.
 const FULL_FOR: Duration = Duration::from_secs(60);
@@ -11,18 +11,18 @@ const TOPIC: &str = "flow table";
 
 /// Watches the forwarder's count of refused flows.
 #[derive(Debug, Default)]
-pub(super) struct TableFullMonitor {
+pub struct TableFullMonitor {
     refused: u64,
     last_refusal: Option<Instant>,
 }
 
 impl TableFullMonitor {
     /// Sets or clears the notice. `refused` is the total number of flows that did not fit in the table.
-    pub(super) fn update(&mut self, now: Instant, refused: u64, notices: &Notices) {
+    pub fn update(&mut self, now: Instant, refused: u64, notices: &Notices) {
         if refused > self.refused {
             self.refused = refused;
             self.last_refusal = Some(now);
-            let detail = "this member's flow table is full: new connections are forwarded without a record, and can break when \
+            let detail = "this member's flow table is full of open connections: new connections are forwarded without a record, and can break when \
                           backends or members change; raise forwarder.max_flows and restart";
             notice!(notices, TOPIC, Severity::Warning, "flow table full", detail);
         } else if self.last_refusal.is_some_and(|last_refusal| now.duration_since(last_refusal) >= FULL_FOR) {

@@ -1,0 +1,102 @@
+//! Decides when the control plane runs, and when it sends frames.
+//!
+//! A wake-up or a datagram costs as much as dozens of records. Records and acknowledgements therefore leave together,
+//! once per flush interval. The delay is harmless for a flow on its hashed backend, which a backup finds without a
+//! record. Other flows are urgent, and so is every flow while members or backends change.
+
+use std::time::{Duration, Instant};
+
+use phalanx_flow::{FlowEvent, FlowEventKind};
+
+use super::Control;
+
+/// The poll interval while there is urgent work. It is also the least time that a flow stays unprotected.
+pub(super) const URGENT_POLL_INTERVAL: Duration = Duration::from_millis(2);
+
+/// The poll interval after [`BUSY_FOR`] without flow activity. It delays only the first flow after the pause.
+pub(super) const IDLE_POLL_INTERVAL: Duration = Duration::from_millis(50);
+const BUSY_FOR: Duration = Duration::from_millis(200);
+
+/// Opens once per flush interval, and closes when the frames have been sent.
+#[derive(Debug, Default)]
+pub(super) struct FlushPacer {
+    /// The time of the next flush. `None` while frames may leave at once.
+    closed_until: Option<Instant>,
+    has_sent: bool,
+    /// Until this time, frames are never held back.
+    expedited_until: Option<Instant>,
+    /// Until this time, further urgent events are likely.
+    urgent_until: Option<Instant>,
+}
+
+impl FlushPacer {
+    pub(super) fn is_open(&self, now: Instant) -> bool {
+        self.closed_until.is_none() || self.is_expedited(now)
+    }
+
+    pub(super) fn is_expedited(&self, now: Instant) -> bool {
+        self.expedited_until.is_some_and(|until| now < until)
+    }
+
+    pub(super) fn expedite_until(&mut self, until: Instant) {
+        self.expedited_until = Some(until);
+    }
+
+    /// Opens at once if the event is urgent.
+    pub(super) fn note_event(&mut self, now: Instant, event: &FlowEvent) {
+        // For a cache fill the flag has another meaning.
+        if event.urgent && event.kind != FlowEventKind::CacheFill {
+            (self.closed_until, self.urgent_until) = (None, Some(now + BUSY_FOR));
+        }
+    }
+
+    /// Opens if the interval has passed. Call this after polling the forwarder, so that the flush includes its events.
+    pub(super) fn handle_timeout(&mut self, now: Instant) {
+        self.closed_until.take_if(|until| *until <= now);
+    }
+
+    pub(super) const fn note_sent(&mut self) {
+        self.has_sent = true;
+    }
+
+    /// Closes for `interval` if the flush sent anything.
+    pub(super) fn end_flush(&mut self, now: Instant, interval: Duration) {
+        if std::mem::take(&mut self.has_sent) && interval > URGENT_POLL_INTERVAL {
+            self.closed_until = Some(now + interval);
+        }
+    }
+}
+
+impl Control {
+    /// The time from the last call of [`Self::handle_timeout`] to the next one, unless another input arrives.
+    pub fn poll_interval(&self) -> Duration {
+        let since = self.ran.zip(self.busy).map(|(ran, busy)| ran.saturating_duration_since(busy));
+        let is_busy = self.transferring || since.is_some_and(|since| since < BUSY_FOR);
+        let otherwise = || if is_busy { self.busy_poll_interval() } else { IDLE_POLL_INTERVAL };
+        self.work_interval().unwrap_or_else(otherwise)
+    }
+
+    /// The [`Self::poll_interval`] if there is unfinished work: waiting events, a scan, or frames that are held back.
+    pub fn work_interval(&self) -> Option<Duration> {
+        if self.catch_up.has_waiting_events {
+            Some(Duration::ZERO)
+        } else if self.catch_up.is_active() || self.repair.is_scanning() || self.ended.is_late {
+            Some(URGENT_POLL_INTERVAL)
+        } else {
+            self.pacer.closed_until.map(|_| self.busy_poll_interval())
+        }
+    }
+
+    /// The [`Self::poll_interval`] while flows open and close.
+    pub fn busy_poll_interval(&self) -> Duration {
+        let Some(ran) = self.ran else { return URGENT_POLL_INTERVAL };
+        if self.transferring
+            || self.pacer.is_expedited(ran)
+            || self.pacer.urgent_until.is_some_and(|until| ran < until)
+        {
+            return URGENT_POLL_INTERVAL;
+        }
+        let until_flush = self.pacer.closed_until.map(|until| until.saturating_duration_since(ran));
+        until_flush.unwrap_or(self.settings.flush_interval).max(URGENT_POLL_INTERVAL)
+    }
+}

@@ -1,0 +1,309 @@
+//! The [`FlowTable`] implementation: the daemon's operations on the flow tables in the kernel.
+
+use std::collections::{HashMap, HashSet};
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use phalanx_flow::{BackendId, FlowEntry, FlowFlags, FlowKey, FlowState, Record, flow_hash};
+use phalanx_forwarder::engine::entry::{entry_of, invalidates_microflow, is_replaced, is_visible, record_of};
+use phalanx_forwarder::{FlowTable, FlowVersion, RowSet, ScanCursor, Upserted, eviction_threshold};
+
+use crate::abi::{Change, change};
+use crate::flow_tables::{AnyFlows as _, Walk};
+use crate::maps::{Kind, now_ms};
+use crate::writer::Names;
+use crate::{XdpForwarder, lock, read};
+
+impl XdpForwarder {
+    pub(crate) fn record(
+        &self,
+        names: &Names,
+        key: &FlowKey,
+        entry: &FlowEntry,
+        now_ms: u64,
+    ) -> Option<Record> {
+        Some(record_of(key, entry, names.name(entry.backend)?, now_ms))
+    }
+
+    /// Adds the flow to `replaced` if its microflow cache entry may now be outdated.
+    fn upsert_one(
+        &self,
+        names: &Names,
+        record: &Record,
+        now_ms: u64,
+        replaced: &mut Vec<FlowKey>,
+    ) -> Upserted {
+        let Some(backend) = names.number(&record.backend) else { return Upserted::UnknownBackend };
+        let mut entry = entry_of(record, backend, now_ms);
+        let known = self.maps.entry(&record.key);
+        if let Some((current, _)) = &known {
+            if !is_replaced(current, names.name(current.backend), record) {
+                if current.flags.has(FlowFlags::STALE) {
+                    // The sender treats this member as an owner or backup and has no newer record, so the local one is
+                    // up to date.
+                    self.set_stale(&[record.key], false);
+                }
+                return Upserted::Stale;
+            }
+            entry.last_seen_ms = entry.last_seen_ms.max(current.last_seen_ms);
+            if entry.created_at == current.created_at {
+                entry.last_passed_ms = current.last_passed_ms;
+            }
+        }
+        let is_outdated = known.as_ref().is_some_and(|(current, _)| invalidates_microflow(current, &entry));
+        let was_cached = self.maps.delete(Kind::Cached, &record.key);
+        if is_outdated || was_cached {
+            replaced.push(record.key);
+        }
+        if self.maps.put(&record.key, &entry, known.map(|(_, kind)| kind)) {
+            Upserted::Applied
+        } else {
+            self.table_full.fetch_add(1, Ordering::Relaxed);
+            Upserted::Full
+        }
+    }
+
+    /// Returns all flow cache entries, including those that still wait for a cache fill.
+    fn cache_entries(&self) -> HashMap<FlowKey, FlowEntry> {
+        let mut found = HashMap::new();
+        let _ = self.maps.cache.each(&mut |key, entry| {
+            found.insert(*key, *entry);
+        });
+        found
+    }
+
+    fn records_of(&self, entries: &HashMap<FlowKey, FlowEntry>) -> Vec<Record> {
+        let now_ms = now_ms();
+        let names = read(&self.names);
+        entries.iter().filter_map(|(key, entry)| self.record(&names, key, entry, now_ms)).collect()
+    }
+
+    /// Stores records in the kernel, in batches, where that needs no comparison by the daemon: the first record of a
+    /// flow and its later updates. Returns for each record whether it was stored.
+    fn merge(&self, names: &Names, records: &[Record], now_ms: u64) -> Vec<bool> {
+        let (mut changes, mut positions) = (Vec::with_capacity(records.len()), Vec::new());
+        for (position, record) in records.iter().enumerate() {
+            if record.state != FlowState::HalfOpen
+                && let Some(backend) = names.number(&record.backend)
+                && matches!(self.maps.half_open.get(&record.key), Ok(None))
+            {
+                changes.push(Change::of_entry(
+                    change::MERGE,
+                    &record.key,
+                    &entry_of(record, backend, now_ms),
+                ));
+                positions.push(position);
+            }
+        }
+        let mut merged = vec![false; records.len()];
+        for (position, made) in positions.into_iter().zip(self.maps.apply.make(&changes)) {
+            merged[position] = made;
+        }
+        merged
+    }
+}
+
+impl FlowTable for XdpForwarder {
+    fn timestamp(&self) -> u64 {
+        self.engine.timestamp()
+    }
+
+    fn follow_timestamp(&self, created_at: u64) {
+        if let Some(ahead_ms) = self.engine.follow_timestamp(created_at)
+            && let Err(error) = lock(&self.writer).set_ahead(&self.maps, ahead_ms)
+        {
+            tracing::warn!(%error, "cannot advance the XDP program's clock to match peers; new flows get local timestamps");
+        }
+    }
+
+    fn upsert(&self, records: &[Record]) -> Vec<Upserted> {
+        self.follow_timestamp(records.iter().map(|record| record.created_at).max().unwrap_or_default());
+        let now_ms = now_ms();
+        let names = read(&self.names);
+        let mut replaced = Vec::new();
+        let upsert = |(record, is_merged)| {
+            if is_merged { Upserted::Applied } else { self.upsert_one(&names, record, now_ms, &mut replaced) }
+        };
+        let upserted = records.iter().zip(self.merge(&names, records, now_ms)).map(upsert).collect();
+        self.maps.invalidate_microflows(&replaced);
+        upserted
+    }
+
+    fn remove(&self, key: &FlowKey, created_at: u64, min_idle: Duration) -> bool {
+        let seen_ms = now_ms().saturating_sub(min_idle.as_millis() as u64);
+        self.maps.apply.make(&[Change { created_at, seen_ms, ..Change::new(change::REMOVE, key) }]) == [true]
+    }
+
+    fn stamp(&self, key: &FlowKey, created_at: u64) -> bool {
+        self.maps.apply.make(&[Change { created_at, ..Change::new(change::STAMP, key) }]) == [true]
+    }
+
+    fn remove_versions(&self, flows: &[(FlowVersion, Duration)]) -> Vec<bool> {
+        let now_ms = now_ms();
+        let change = |&((key, created_at, update), min_idle): &(FlowVersion, Duration)| {
+            let seen_ms = now_ms.saturating_sub(min_idle.as_millis() as u64);
+            Change { update, created_at, seen_ms, ..Change::new(change::REMOVE_VERSION, &key) }
+        };
+        self.maps.apply.make(&flows.iter().map(change).collect::<Vec<_>>())
+    }
+
+    fn protect(&self, versions: &[FlowVersion]) {
+        let change = |&(key, created_at, update): &FlowVersion| Change {
+            update,
+            created_at,
+            ..Change::new(change::PROTECT, &key)
+        };
+        self.maps.apply.make(&versions.iter().map(change).collect::<Vec<_>>());
+    }
+
+    fn set_stale(&self, keys: &[FlowKey], stale: bool) {
+        let changes: Vec<Change> = keys
+            .iter()
+            .map(|key| Change { update: u32::from(stale), ..Change::new(change::STALE, key) })
+            .collect();
+        self.maps.apply.make(&changes);
+    }
+
+    fn touch(&self, flows: &[(FlowKey, u32)]) {
+        let now_ms = now_ms();
+        let changes: Vec<Change> = flows
+            .iter()
+            .map(|(key, idle_ms)| Change {
+                seen_ms: now_ms.saturating_sub(u64::from(*idle_ms)),
+                ..Change::new(change::TOUCH, key)
+            })
+            .collect();
+        self.maps.apply.make(&changes);
+    }
+
+    fn upsert_cache(&self, records: &[Record]) {
+        if !self.caching.load(Ordering::Relaxed) {
+            if !self.installed.load(Ordering::Relaxed) {
+                // The adopted forwarding plan, which has the flow cache disabled, stays active until this process
+                // installs its first.
+                return;
+            }
+            self.caching.store(true, Ordering::Relaxed);
+            if let Err(error) = self.write() {
+                tracing::error!(%error, "cannot enable the flow cache in the XDP program");
+                self.caching.store(false, Ordering::Relaxed);
+                return;
+            }
+        }
+        let now_ms = now_ms();
+        let names = read(&self.names);
+        let mut replaced = Vec::new();
+        for record in records {
+            let Some(backend) = names.number(&record.backend) else { continue };
+            if self.maps.entry(&record.key).is_some() {
+                continue;
+            }
+            let current = self.maps.cache.get(&record.key).ok().flatten();
+            if current.is_none_or(|current| is_replaced(&current, names.name(current.backend), record)) {
+                let entry = entry_of(record, backend, now_ms);
+                let _ = self.maps.cache.put(&record.key, &entry);
+                replaced.extend(current.filter(|old| invalidates_microflow(old, &entry)).map(|_| record.key));
+            }
+        }
+        self.maps.invalidate_microflows(&replaced);
+    }
+
+    fn fill_cache(&self, fills: &[(Record, u16)]) {
+        let mut replaced = Vec::new();
+        let now_ms = now_ms();
+        let names = read(&self.names);
+        for (record, token) in fills {
+            let Some(backend) = names.number(&record.backend) else { continue };
+            let known = self.maps.cache.get(&record.key).ok().flatten();
+            if known.is_some_and(|entry| entry.token == *token) {
+                let entry = FlowEntry { token: *token, ..entry_of(record, backend, now_ms) };
+                // If a SYN has removed the entry in the meantime, it must not be recreated.
+                let _ = self.maps.cache.table.replace(&record.key, &entry);
+                replaced.extend(known.filter(|old| invalidates_microflow(old, &entry)).map(|_| record.key));
+            }
+        }
+        self.maps.invalidate_microflows(&replaced);
+    }
+
+    fn remove_cache(&self, keys: &[FlowKey]) {
+        for key in keys {
+            self.maps.delete(Kind::Cached, key);
+        }
+        self.maps.invalidate_microflows(keys);
+    }
+
+    fn cached(&self) -> Vec<Record> {
+        self.records_of(&self.cache_entries())
+    }
+
+    fn flush_cache(&self) -> Vec<Record> {
+        let found = self.cache_entries();
+        let keys: Vec<FlowKey> = found.keys().copied().collect();
+        self.remove_cache(&keys);
+        self.records_of(&found)
+    }
+
+    fn referenced_backends(&self) -> HashSet<BackendId> {
+        self.backends_in_entries()
+    }
+
+    fn get(&self, key: &FlowKey) -> Option<Record> {
+        let names = read(&self.names);
+        let (entry, _) = self.maps.entry(key).filter(|(entry, _)| is_visible(entry))?;
+        self.record(&names, key, &entry, now_ms())
+    }
+
+    fn visit(&self, rows: &RowSet, visitor: &mut dyn FnMut(&Record)) {
+        let plan = self.engine.plan();
+        let is_wanted = |Record { key, created_at, .. }: &Record| {
+            matches!(rows, RowSet::All)
+                || rows.contains(plan.plan.row_function.row_of(
+                    key,
+                    flow_hash(plan.plan.seed, key),
+                    *created_at as u8,
+                ))
+        };
+        // Each slice takes the lock of the backends' names again, so a long walk does not hold up a new plan.
+        let mut next = Some(ScanCursor::default());
+        while let Some(cursor) = next {
+            next = self.visit_slice(cursor, &mut |record| {
+                if is_wanted(record) {
+                    visitor(record);
+                }
+            });
+        }
+    }
+
+    fn visit_slice(&self, cursor: ScanCursor, visitor: &mut dyn FnMut(&Record)) -> Option<ScanCursor> {
+        let mut tables = self.maps.tables().into_iter().filter(|(kind, _)| *kind != Kind::Cached);
+        let (_, table) = tables.nth(cursor.part)?;
+        let (names, now_ms) = (read(&self.names), now_ms());
+        let mut walk = Walk::at(cursor.position);
+        let has_more = table.next_batch(&mut walk, &mut |key, entry| {
+            if is_visible(entry)
+                && let Some(record) = self.record(&names, key, entry, now_ms)
+            {
+                visitor(&record);
+            }
+        });
+        match has_more.inspect_err(|error| tracing::error!(%error, "cannot read the flow table")) {
+            Ok(true) => Some(ScanCursor { position: walk.position(), ..cursor }),
+            _ => Some(ScanCursor { part: cursor.part + 1, position: None }),
+        }
+    }
+
+    fn half_open(&self) -> Vec<Record> {
+        let (names, now_ms) = (read(&self.names), now_ms());
+        let mut records = Vec::new();
+        self.visit_half_open(&mut |key, entry| {
+            records.extend(self.record(&names, key, entry, now_ms).filter(|_| is_visible(entry)));
+        });
+        records
+    }
+
+    fn excess(&self) -> usize {
+        // Each address family has a table of this capacity.
+        let threshold = eviction_threshold(self.limits.flows);
+        self.maps.flow_counts().iter().map(|count| count.saturating_sub(threshold)).sum()
+    }
+}

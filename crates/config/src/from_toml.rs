@@ -359,6 +359,8 @@ fn cluster(section: &mut Section<'_, '_>, file: &Path, environment: &dyn Environ
         ],
     );
     let (owner_site, sites) = sites(section, scoring);
+    // A route can move to another site during a handshake, so records must not wait there.
+    let replication_interval = if owner_site == OwnerSite::Entry { 2 * MS } else { 50 * MS };
     ClusterConfig {
         name: name.map(|at| at.value).unwrap_or_default(),
         key_file,
@@ -378,7 +380,9 @@ fn cluster(section: &mut Section<'_, '_>, file: &Path, environment: &dyn Environ
         replication: section.boolean("replication", true),
         replicate: section
             .choice("replicate", &[("established", Replicate::Established), ("syn", Replicate::Syn)]),
-        replication_interval: section.duration("replication_interval", 2 * MS..=100 * MS, 20 * MS).value,
+        replication_interval: section
+            .duration("replication_interval", 2 * MS..=100 * MS, replication_interval)
+            .value,
         replicate_after: section
             .duration("replicate_after", Duration::ZERO..=10 * SECOND, Duration::ZERO)
             .value,

@@ -105,7 +105,8 @@ pub struct ClusterConfig {
     pub replication: bool,
     /// The point at which a flow's record is sent to the backup, default established.
     pub replicate: Replicate,
-    /// The interval at which records that are not urgent are sent in one batch: 2 ms to 100 ms, default 20 ms.
+    /// The interval at which records that are not urgent are sent in one batch: 2 ms to 100 ms. The default is
+    /// 50 ms, or 2 ms with `owner_site = "entry"`.
     pub replication_interval: Duration,
     /// A connection on its hashed backend is replicated only if it lasts this long: up to 10 s, default zero.
     pub replicate_after: Duration,

@@ -12,8 +12,9 @@ use rand::{RngExt as _, SeedableRng as _};
 
 use crate::faults::Fault;
 
-/// The default of `cluster.replication_interval`.
-const DEFAULT_FLUSH_INTERVAL: Duration = Duration::from_millis(20);
+/// The defaults of `cluster.replication_interval`, with one site and with `owner_site = "entry"`.
+const FLUSH_INTERVAL: Duration = Duration::from_millis(50);
+const FLUSH_INTERVAL_BY_SITE: Duration = Duration::from_millis(2);
 
 /// A cluster with more members than this finishes its cold start before the schedule begins.
 pub const LARGE: usize = 64;
@@ -215,7 +216,7 @@ impl Settings {
             changes: 1,
             sprays: false,
             pauses: false,
-            flush_interval: DEFAULT_FLUSH_INTERVAL,
+            flush_interval: FLUSH_INTERVAL,
             replicate_after: Duration::ZERO,
             rounds: 1,
             chaos: None,
@@ -243,6 +244,7 @@ impl Settings {
             rows: self.rows.max(256),
             members: self.members.max(2 * sites),
             cramped: None,
+            flush_interval: FLUSH_INTERVAL_BY_SITE,
             ..self
         };
         let delay = Duration::from_millis(*pick(&mut stream(close.seed, 23), &[10, 20, 70]));

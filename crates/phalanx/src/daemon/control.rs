@@ -57,6 +57,9 @@ use reachability::Reachability;
 const STATUS_EVERY: Duration = Duration::from_millis(250);
 const METADATA_EVERY: Duration = Duration::from_secs(1);
 
+/// Frames for a peer are sent without waiting for the rest of the flush once they have this size.
+const JOINED_BYTES: usize = 16 << 10;
+
 /// The reason why the control task ended.
 #[derive(Debug)]
 pub enum End {
@@ -397,10 +400,19 @@ impl ControlDriver {
 
     /// Sends the core's pending messages to peers, and handles its events.
     fn drain(&mut self, now: Instant) {
+        // Small frames for one peer are joined, so that they share a datagram.
+        let mut joined: BTreeMap<MemberId, Vec<u8>> = BTreeMap::new();
+        let send = |to, bytes| self.state.links.get(&to).map(|link| self.peers.send(to, *link, bytes));
         while let Some((to, frame)) = self.core.poll_message(now) {
-            if let Some(link) = self.state.links.get(&to) {
-                self.peers.send(to, *link, frame);
+            let bytes = joined.remove(&to).map(|earlier| [&earlier[..], &frame].concat()).unwrap_or(frame);
+            if bytes.len() < JOINED_BYTES {
+                joined.insert(to, bytes);
+            } else {
+                send(to, bytes);
             }
+        }
+        for (to, bytes) in joined {
+            send(to, bytes);
         }
         while let Some(event) = self.core.poll_event() {
             self.handle_core(event);

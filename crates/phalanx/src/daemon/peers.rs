@@ -22,6 +22,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, anyhow, bail};
 use phalanx_flow::MemberId;
+use tokio::runtime::Handle;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use tokio::task::JoinHandle;
 
@@ -40,6 +41,11 @@ const REDIAL_MAX: Duration = Duration::from_secs(1);
 /// The connection to a dead peer closes after this long. Gossip detects the failure much earlier.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(6);
 const KEEP_ALIVE: Duration = Duration::from_secs(2);
+
+/// QUIC acknowledgements wait for this many packets, or for a little more than the default replication interval. Most
+/// then travel with the next batch instead of waking both members.
+const PACKETS_PER_ACK: u32 = 8;
+const MAX_ACK_DELAY: Duration = Duration::from_millis(60);
 
 /// The upper bound of path MTU probing: the size of a 1,500-byte packet handed off over IPv6, rounded up.
 pub const PROBED_MTU: u16 = 1600;
@@ -131,6 +137,7 @@ struct OpenLink {
 
 struct Inner {
     local: MemberId,
+    runtime: Handle,
     endpoint: quinn::Endpoint,
     by_fingerprint: Mutex<HashMap<Fingerprint, MemberId>>,
     wanted: Mutex<HashMap<MemberId, WantedPeer>>,
@@ -150,7 +157,8 @@ fn lock<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
 }
 
 impl Peers {
-    /// Listens on `address`. It must be called within a Tokio runtime.
+    /// Listens on `address`, on a thread of its own that ends after [`Self::shutdown`]. In a runtime with several workers,
+    /// each datagram would wake two of them.
     pub fn start(
         local: MemberId,
         identity: &Identity,
@@ -162,12 +170,17 @@ impl Peers {
         let socket = std::net::UdpSocket::bind(address).with_context(listen)?;
         let mut settings = quinn::EndpointConfig::default();
         settings.max_udp_payload_size(PROBED_PAYLOAD)?;
+        let (server, client) = (server_config(identity)?, client_config(identity)?);
+        let tasks = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+        let handle = tasks.handle().clone();
+        let _entered = handle.enter();
         let runtime = quinn::default_runtime().context("no async runtime is available for QUIC")?;
-        let mut endpoint = quinn::Endpoint::new(settings, Some(server_config(identity)?), socket, runtime)
-            .with_context(listen)?;
-        endpoint.set_default_client_config(client_config(identity)?);
+        let mut endpoint =
+            quinn::Endpoint::new(settings, Some(server), socket, runtime).with_context(listen)?;
+        endpoint.set_default_client_config(client);
         let shared = Arc::new(Inner {
             local,
+            runtime: handle.clone(),
             endpoint,
             by_fingerprint: Mutex::default(),
             wanted: Mutex::default(),
@@ -176,7 +189,11 @@ impl Peers {
             unauthenticated: Arc::new(Semaphore::new(MAX_UNAUTHENTICATED)),
             events,
         });
-        tokio::spawn(accept(Arc::clone(&shared)));
+        let served = Arc::clone(&shared);
+        std::thread::Builder::new().name("peers".to_owned()).spawn(move || {
+            tasks.block_on(accept(Arc::clone(&served)));
+            tasks.block_on(served.endpoint.wait_idle());
+        })?;
         Ok(Self(shared))
     }
 
@@ -196,8 +213,8 @@ impl Peers {
         });
         for peer in peers {
             wanted.entry(peer.id).or_insert_with(|| {
-                let dialer =
-                    (self.0.local < peer.id).then(|| tokio::spawn(dial(Arc::clone(&self.0), peer.clone())));
+                let dialer = (self.0.local < peer.id)
+                    .then(|| self.0.runtime.spawn(dial(Arc::clone(&self.0), peer.clone())));
                 (peer.clone(), dialer)
             });
         }
@@ -448,7 +465,10 @@ fn transport() -> anyhow::Result<Arc<quinn::TransportConfig>> {
     let mut transport = quinn::TransportConfig::default();
     let mut discovery = quinn::MtuDiscoveryConfig::default();
     discovery.upper_bound(PROBED_PAYLOAD);
+    let mut acks = quinn::AckFrequencyConfig::default();
+    acks.ack_eliciting_threshold(PACKETS_PER_ACK.into()).max_ack_delay(Some(MAX_ACK_DELAY));
     transport
+        .ack_frequency_config(Some(acks))
         .mtu_discovery_config(Some(discovery))
         .max_idle_timeout(Some(IDLE_TIMEOUT.try_into()?))
         .keep_alive_interval(Some(KEEP_ALIVE))

@@ -7,6 +7,7 @@ mod full_flow_table;
 mod http;
 mod invalid_input;
 mod join_leave_reload;
+mod overload;
 mod packets;
 mod rootless;
 mod table_rebuild;

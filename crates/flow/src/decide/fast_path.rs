@@ -87,7 +87,8 @@ pub fn new_flow<T: Tables>(packet: &Packet, tables: &T) -> Option<NewFlow> {
     if row.owner() != local.slot || !local.slot.is_some() || !local.leased {
         return None;
     }
-    // Read early, so that the memory accesses for the row, the backend's hash slot and the flow table overlap.
+    // Read early, so that the memory accesses for the row, the backend's hash slot and the half-open table overlap.
+    tables.prefetch_half_open(hash);
     #[expect(clippy::cast_possible_truncation, reason = "the slot is the low 16 bits of the hash")]
     let choice = tables.hashed_choice(service.index, hash as u16, Began::Now);
     let is_used = tables.flow(&packet.key).is_some() || tables.cached(&packet.key).is_some();

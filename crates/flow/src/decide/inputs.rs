@@ -142,6 +142,9 @@ pub trait Tables {
     fn slot_of(&self, id: MemberId) -> MemberSlot;
     /// Looks a flow up in the flow table, which includes half-open flows.
     fn flow(&self, key: &FlowKey) -> Option<FlowEntry>;
+    /// Hints that the half-open record of the flow with this hash is about to be looked up or inserted.
+    #[inline(always)]
+    fn prefetch_half_open(&self, _hash: u64) {}
     /// Looks a flow up in the flow cache.
     fn cached(&self, key: &FlowKey) -> Option<FlowEntry>;
     /// Whether this service's flows must be evicted from the backend. Called only if [`Service::evict_failed`] is set.

@@ -272,6 +272,11 @@ impl<const FAST: bool> Tables for View<'_, FAST> {
     }
 
     #[inline(always)]
+    fn prefetch_half_open(&self, hash: u64) {
+        half_open_table::prefetch(self.header, hash);
+    }
+
+    #[inline(always)]
     fn cached(&self, key: &FlowKey) -> Option<FlowEntry> {
         if self.header.caching == 0 {
             return None;

@@ -260,6 +260,15 @@ pub(crate) fn put_new(
     put
 }
 
+/// Starts loading the first cache line of a flow's set. BPF has no prefetch instruction, so this is an unused read.
+#[inline(always)]
+pub(crate) fn prefetch(header: &Header, hash: u64) {
+    if let Some(set) = Set::of(header, hash, [0; 5]) {
+        // SAFETY: `set.at` comes from a map lookup, which the verifier checks.
+        unsafe { (&raw const (*set.at).count).read_volatile() };
+    }
+}
+
 /// Returns false if the table certainly lacks the flow with this hash. It reads one cache line and takes no lock.
 #[inline(always)]
 pub(crate) fn may_contain(header: &Header, hash: u64) -> bool {

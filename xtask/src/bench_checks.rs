@@ -116,7 +116,7 @@ fn measure(options: &Options, forwarder: &str, kind: &str) -> Result<Vec<Figures
     let before = sites.iter().map(sample).collect::<Result<Vec<_>>>()?;
     sleep(Duration::from_secs(options.seconds));
     let after = sites.iter().map(sample).collect::<Result<Vec<_>>>()?;
-    let figures = |(site, (before, after)): (&Site, ((Instant, f64, f64), (Instant, f64, f64)))| {
+    let figures = |(site, (before, after)): (&Site, (Sample, Sample))| {
         let seconds = (after.0 - before.0).as_secs_f64();
         Ok(Figures {
             checks_per_second: (after.2 - before.2) / seconds,
@@ -128,6 +128,9 @@ fn measure(options: &Options, forwarder: &str, kind: &str) -> Result<Vec<Figures
     };
     sites.iter().zip(before.into_iter().zip(after)).map(figures).collect()
 }
+
+/// A time, with the CPU seconds that the daemon has used and the connections that the backends have accepted by then.
+type Sample = (Instant, f64, f64);
 
 /// A member, and one host that has the addresses of all backends and all VIPs.
 struct Site {

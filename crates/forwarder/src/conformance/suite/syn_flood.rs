@@ -84,8 +84,10 @@ pub(super) fn ack_recovers_the_connection(start: &mut Start<'_>) {
             assert_eq!(destination(&mut *harness, &path.segment(port, flags)), ip("10.0.1.2"));
         }
         let events = take_events(harness.forwarder());
-        let events = events.iter().filter(|event| event.record.key == path.flow(port));
-        let last = events.last().expect("the daemon learns of the connection");
+        let last = events
+            .iter()
+            .rfind(|event| event.record.key == path.flow(port))
+            .expect("the daemon learns of the connection");
         assert_eq!((last.kind, last.record.state), (FlowEventKind::Changed, FlowState::Established));
         assert_eq!(last.record.backend, backends()[1]);
     }

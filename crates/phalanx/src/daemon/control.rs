@@ -168,10 +168,11 @@ impl ControlDriver {
         let mut metadata_at = Instant::now();
         // The advertiser must know the backends before the first view can make this member active.
         self.update_advertiser(status_at);
+        let mut ran_at = Instant::now();
         loop {
             let sleep = {
                 let _clock = clock.enter();
-                tokio::time::sleep(self.core.poll_interval())
+                tokio::time::sleep_until((ran_at + self.core.poll_interval()).into())
             };
             tokio::select! {
                 Some(event) = inboxes.membership.recv() => {
@@ -188,6 +189,12 @@ impl ControlDriver {
                             Err(_) => break,
                         }
                     }
+                    // The forwarder's events are cheaper in one batch per poll interval.
+                    let now = Instant::now();
+                    if now < ran_at + self.core.poll_interval() {
+                        self.drain(now);
+                        continue;
+                    }
                 }
                 Some(reply) = replies.recv() => self.membership.command(Command::PushPullReply(reply)),
                 Some(change) = inboxes.health.recv() => self.handle_health(change, &mut inboxes.health),
@@ -202,6 +209,7 @@ impl ControlDriver {
             let now = Instant::now();
             self.core.limit_pause(now, self.shared.lease.take_longest_pause());
             self.core.handle_timeout(now);
+            ran_at = now;
             self.drain(now);
             if self.state.leaves_at.is_some_and(|at| at <= now) {
                 self.begin_leave();

@@ -19,6 +19,10 @@ const SLOT: Duration = Duration::from_millis(100);
 /// Time allowed for the packets that normally follow a FIN, so that they do not make a removal fail.
 const LAST_PACKETS: Duration = Duration::from_millis(500);
 
+/// A flow is evicted only if it has been silent for this long after [`LAST_PACKETS`]. Until then the client may
+/// retransmit its FIN, which must reach the same backend.
+const MIN_SILENCE: Duration = Duration::from_millis(500);
+
 /// The most flows that are removed in one turn, which takes about 10 ms.
 const REMOVAL_BATCH: usize = 16_384;
 
@@ -68,7 +72,11 @@ impl EndedFlows {
         let Some(lifetime) = lifetime(planner, &key, state).filter(|_| self.len < MAX_QUEUED) else { return };
         let left = (lifetime + LAST_PACKETS).saturating_sub(Duration::from_millis(idle_ms.into()));
         let slot = self.slot_of(now, left) + 1;
-        self.slots.entry(slot).or_default().push(Ended { key, created_at, update, state, is_replicated });
+        self.insert(slot, Ended { key, created_at, update, state, is_replicated });
+    }
+
+    fn insert(&mut self, slot: u64, flow: Ended) {
+        self.slots.entry(slot).or_default().push(flow);
         self.len += 1;
     }
 
@@ -113,15 +121,25 @@ impl Control {
     pub(super) fn evict_ended_flows(&mut self, now: Instant) {
         let mut excess = if self.ended.len > 0 { self.forwarder.excess() } else { 0 };
         let current = self.ended.slot_of(now, Duration::ZERO);
-        // Flows that are still active go back into the queue, so bound the attempts.
-        let mut attempts = self.ended.len.min(2 * REMOVAL_BATCH);
+        let (mut attempts, mut recent) = (self.ended.len.min(2 * REMOVAL_BATCH), Vec::new());
         while excess > 0 && attempts > 0 {
-            let oldest = self.ended.take(u64::MAX, excess.min(attempts));
+            let mut oldest = self.ended.take(u64::MAX, excess.min(attempts));
             attempts -= excess.min(attempts);
+            recent.extend(oldest.extract_if(.., |queued| self.silence(current, queued) < MIN_SILENCE));
             let removed = self.remove_ended(now, current, &oldest);
             self.ended.evicted += removed as u64;
             excess -= removed;
         }
+        for (slot, flow) in recent {
+            self.ended.insert(slot, flow);
+        }
+    }
+
+    /// The flow's idle time in the slot `current`, if it has had no packet since [`LAST_PACKETS`] after it was queued.
+    fn silence(&self, current: u64, (slot, flow): &(u64, Ended)) -> Duration {
+        let early_by = SLOT.saturating_mul(u32::try_from(slot.saturating_sub(current)).unwrap_or(u32::MAX));
+        let lifetime = lifetime(&self.planner, &flow.key, flow.state).unwrap_or(Duration::MAX);
+        lifetime.saturating_sub(early_by).min(MAX_IDLE)
     }
 
     /// Removes the flows that have had no packet since they were queued, and queues the others again. Returns the
@@ -130,11 +148,8 @@ impl Control {
         if flows.is_empty() {
             return 0;
         }
-        let removal = |&(slot, Ended { key, created_at, update, state, .. }): &(u64, Ended)| {
-            let early_by =
-                SLOT.saturating_mul(u32::try_from(slot.saturating_sub(current)).unwrap_or(u32::MAX));
-            let lifetime = lifetime(&self.planner, &key, state).unwrap_or(Duration::MAX);
-            ((key, created_at, update), lifetime.saturating_sub(early_by).min(MAX_IDLE))
+        let removal = |queued @ (_, flow): &(u64, Ended)| {
+            ((flow.key, flow.created_at, flow.update), self.silence(current, queued))
         };
         let removals: Vec<_> = flows.iter().map(removal).collect();
         let results = self.forwarder.remove_versions(&removals);

@@ -179,3 +179,20 @@ fn full_table_evicts_the_oldest_closed_flows_and_no_open_one() {
     assert!(refused > 0 && cluster.members[&1].0.evicted_flows() == 0, "negative control");
     assert!((0..OPEN).all(|n| cluster.copies(n) == 2));
 }
+
+#[test]
+fn flow_is_not_evicted_while_its_fin_may_be_retransmitted() {
+    let mut cluster = Cluster::settled(1_024);
+    let closed = 2_000;
+    cluster.send_segments(closed, &["S", "A"]);
+    (0..closed).for_each(|n| cluster.send_segments(n, &["S", "A"]));
+    cluster.step(TICK);
+    cluster.send_segments(closed, &["FA"]);
+    let mut is_kept_after = |time| {
+        cluster.step(time);
+        let (owner, now) = (cluster.owner_of(closed), cluster.now);
+        cluster.control(owner).evict_ended_flows(now);
+        cluster.forwarder(owner).get(&connection(closed)).is_some()
+    };
+    assert_eq!([TICK / 10, TICK, 2 * TICK].map(&mut is_kept_after), [true, true, false]);
+}

@@ -54,6 +54,8 @@ struct Ended {
     state: FlowState,
     /// Other members have a record of the flow.
     is_replicated: bool,
+    /// Packets have followed the last ones of a normal close, so the connection is only half closed. It is not evicted.
+    is_half_closed: bool,
 }
 
 /// How long a flow in this state is kept after its last packet. `None` if it is live, or its service is gone.
@@ -69,10 +71,18 @@ impl EndedFlows {
     /// Queues the record if its flow has ended.
     pub(super) fn schedule(&mut self, now: Instant, planner: &Planner, record: &Record, is_replicated: bool) {
         let Record { key, created_at, update, state, idle_ms, .. } = *record;
-        let Some(lifetime) = lifetime(planner, &key, state).filter(|_| self.len < MAX_QUEUED) else { return };
+        let flow = Ended { key, created_at, update, state, is_replicated, is_half_closed: false };
+        self.queue(now, planner, flow, idle_ms);
+    }
+
+    fn queue(&mut self, now: Instant, planner: &Planner, flow: Ended, idle_ms: u32) {
+        let Some(lifetime) = lifetime(planner, &flow.key, flow.state).filter(|_| self.len < MAX_QUEUED)
+        else {
+            return;
+        };
         let left = (lifetime + LAST_PACKETS).saturating_sub(Duration::from_millis(idle_ms.into()));
         let slot = self.slot_of(now, left) + 1;
-        self.insert(slot, Ended { key, created_at, update, state, is_replicated });
+        self.insert(slot, flow);
     }
 
     fn insert(&mut self, slot: u64, flow: Ended) {
@@ -121,16 +131,18 @@ impl Control {
     pub(super) fn evict_ended_flows(&mut self, now: Instant) {
         let mut excess = if self.ended.len > 0 { self.forwarder.excess() } else { 0 };
         let current = self.ended.slot_of(now, Duration::ZERO);
-        let (mut attempts, mut recent) = (self.ended.len.min(2 * REMOVAL_BATCH), Vec::new());
+        let (mut attempts, mut kept) = (self.ended.len.min(2 * REMOVAL_BATCH), Vec::new());
         while excess > 0 && attempts > 0 {
             let mut oldest = self.ended.take(u64::MAX, excess.min(attempts));
             attempts -= excess.min(attempts);
-            recent.extend(oldest.extract_if(.., |queued| self.silence(current, queued) < MIN_SILENCE));
+            kept.extend(oldest.extract_if(.., |queued| {
+                queued.1.is_half_closed || self.silence(current, queued) < MIN_SILENCE
+            }));
             let removed = self.remove_ended(now, current, &oldest);
             self.ended.evicted += removed as u64;
             excess -= removed;
         }
-        for (slot, flow) in recent {
+        for (slot, flow) in kept {
             self.ended.insert(slot, flow);
         }
     }
@@ -158,7 +170,12 @@ impl Control {
                 let is_same =
                     |record: &Record| (record.created_at, record.update) == (flow.created_at, flow.update);
                 if let Some(record) = self.forwarder.get(&flow.key).filter(is_same) {
-                    self.ended.schedule(now, &self.planner, &record, flow.is_replicated);
+                    self.ended.queue(
+                        now,
+                        &self.planner,
+                        Ended { is_half_closed: true, ..*flow },
+                        record.idle_ms,
+                    );
                 }
             } else if flow.is_replicated {
                 self.replicator.handle_removal(now, flow.key, flow.created_at, idle.as_millis() as u32);

@@ -181,18 +181,24 @@ fn full_table_evicts_the_oldest_closed_flows_and_no_open_one() {
 }
 
 #[test]
-fn flow_is_not_evicted_while_its_fin_may_be_retransmitted() {
-    let mut cluster = Cluster::settled(1_024);
-    let closed = 2_000;
-    cluster.send_segments(closed, &["S", "A"]);
-    (0..closed).for_each(|n| cluster.send_segments(n, &["S", "A"]));
-    cluster.step(TICK);
-    cluster.send_segments(closed, &["FA"]);
-    let mut is_kept_after = |time| {
-        cluster.step(time);
-        let (owner, now) = (cluster.owner_of(closed), cluster.now);
-        cluster.control(owner).evict_ended_flows(now);
-        cluster.forwarder(owner).get(&connection(closed)).is_some()
-    };
-    assert_eq!([TICK / 10, TICK, 2 * TICK].map(&mut is_kept_after), [true, true, false]);
+fn flow_is_not_evicted_just_after_its_fin_or_if_packets_follow() {
+    for is_half_closed in [false, true] {
+        let mut cluster = Cluster::settled(1_024);
+        let closed = 2_000;
+        cluster.send_segments(closed, &["S", "A"]);
+        (0..closed).for_each(|n| cluster.send_segments(n, &["S", "A"]));
+        cluster.step(TICK);
+        cluster.send_segments(closed, &["FA"]);
+        let is_kept_after = |cluster: &mut Cluster, time| {
+            cluster.step(time);
+            let (owner, now) = (cluster.owner_of(closed), cluster.now);
+            cluster.control(owner).evict_ended_flows(now);
+            cluster.forwarder(owner).get(&connection(closed)).is_some()
+        };
+        assert!(is_kept_after(&mut cluster, TICK / 10) && is_kept_after(&mut cluster, TICK * 3 / 2));
+        if is_half_closed {
+            cluster.send_segments(closed, &["A"]);
+        }
+        assert_eq!([TICK, 8 * TICK].map(|time| is_kept_after(&mut cluster, time)), [is_half_closed; 2]);
+    }
 }

@@ -42,11 +42,6 @@ const REDIAL_MAX: Duration = Duration::from_secs(1);
 const IDLE_TIMEOUT: Duration = Duration::from_secs(6);
 const KEEP_ALIVE: Duration = Duration::from_secs(2);
 
-/// QUIC acknowledgements wait for this many packets, or for a little more than the default replication interval. Most
-/// then travel with the next batch instead of waking both members.
-const PACKETS_PER_ACK: u32 = 8;
-const MAX_ACK_DELAY: Duration = Duration::from_millis(60);
-
 /// The upper bound of path MTU probing: the size of a 1,500-byte packet handed off over IPv6, rounded up.
 pub const PROBED_MTU: u16 = 1600;
 const PROBED_PAYLOAD: u16 = PROBED_MTU - 28;
@@ -465,10 +460,7 @@ fn transport() -> anyhow::Result<Arc<quinn::TransportConfig>> {
     let mut transport = quinn::TransportConfig::default();
     let mut discovery = quinn::MtuDiscoveryConfig::default();
     discovery.upper_bound(PROBED_PAYLOAD);
-    let mut acks = quinn::AckFrequencyConfig::default();
-    acks.ack_eliciting_threshold(PACKETS_PER_ACK.into()).max_ack_delay(Some(MAX_ACK_DELAY));
     transport
-        .ack_frequency_config(Some(acks))
         .mtu_discovery_config(Some(discovery))
         .max_idle_timeout(Some(IDLE_TIMEOUT.try_into()?))
         .keep_alive_interval(Some(KEEP_ALIVE))

@@ -25,6 +25,7 @@ const ARROWS: &[(&str, &[&str])] = &[
     ("phalanx-flow", &[]),
     ("phalanx-membership", &["phalanx-flow"]),
     ("phalanx-replication", &["phalanx-flow"]),
+    ("phalanx-catalog", &[]),
     ("phalanx-netlink", &[]),
     ("phalanx-admin", &[]),
     ("phalanx-forwarder", &["phalanx-flow"]),
@@ -110,7 +111,8 @@ const ARROWS: &[(&str, &[&str])] = &[
 const EVERYTHING: &[&str] = &["*"];
 
 /// The core crates, which do no I/O and take time and randomness as arguments.
-const CORES: &[&str] = &["phalanx-flow", "phalanx-membership", "phalanx-replication", "phalanx-control"];
+const CORES: &[&str] =
+    &["phalanx-flow", "phalanx-membership", "phalanx-replication", "phalanx-catalog", "phalanx-control"];
 
 /// Crates that a core crate must not depend on, even for tests.
 const NOT_IN_CORES: &[&str] = &["tokio", "quinn", "libc", "aya", "rustix", "socket2", "mio", "axum", "hyper"];

@@ -27,7 +27,7 @@ const ARROWS: &[(&str, &[&str])] = &[
     ("phalanx-replication", &["phalanx-flow"]),
     ("phalanx-catalog", &[]),
     ("phalanx-netlink", &[]),
-    ("phalanx-admin", &[]),
+    ("phalanx-admin", &["phalanx-config"]),
     ("phalanx-forwarder", &["phalanx-flow"]),
     ("phalanx-forwarder-rawsock", &["phalanx-flow", "phalanx-forwarder", "phalanx-netlink"]),
     ("phalanx-forwarder-xdp", &["phalanx-flow", "phalanx-forwarder", "phalanx-netlink"]),
@@ -120,7 +120,10 @@ const NOT_IN_CORES: &[&str] = &["tokio", "quinn", "libc", "aya", "rustix", "sock
 /// Dependencies that only the listed crates may have. The program uses tokio and QUIC, and the lab needs tokio for
 /// thousands of clients.
 const ONLY_IN: &[(&str, &[&str])] = &[
-    ("tokio", &["phalanx", "phalanx-host", "phalanx-health", "phalanx-advertise", "phalanx-lab"]),
+    (
+        "tokio",
+        &["phalanx", "phalanx-admin", "phalanx-host", "phalanx-health", "phalanx-advertise", "phalanx-lab"],
+    ),
     ("quinn", &["phalanx"]),
 ];
 

@@ -8,6 +8,7 @@ use axum::{Extension, Json};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
+use crate::catalog_types::FieldError;
 use crate::types::ErrorBody;
 
 /// An error as RFC 9457 problem details, plus the fields of version 0.1.
@@ -22,6 +23,9 @@ pub struct Problem {
     pub status: u16,
     /// One sentence that says what is wrong and what to do.
     pub detail: String,
+    /// With status 422, everything that is wrong with the definition.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub errors: Vec<FieldError>,
     /// The error in the format of version 0.1.
     #[serde(flatten)]
     pub body: ErrorBody,
@@ -38,6 +42,7 @@ impl IntoResponse for ApiError {
             title: status.canonical_reason().unwrap_or_default().into(),
             status: status.as_u16(),
             detail: body.error.clone(),
+            errors: Vec::new(),
             body,
         };
         (status, Extension(IsProblem), Json(problem)).into_response()

@@ -22,6 +22,8 @@
 
 mod access_level;
 mod actions;
+mod catalog_interface;
+mod catalog_types;
 mod csrf_protection;
 mod daemon_interface;
 mod dns_rebinding;
@@ -39,6 +41,11 @@ pub mod text;
 pub mod types;
 
 pub use access_level::AccessLevel;
+pub use catalog_interface::{CatalogSource, Document, Edit, EditRefusal, EditRequest, Tagged, Tags};
+pub use catalog_types::{
+    BackendChange, CatalogStatus, ChangeKind, EditResult, FieldChange, FieldError, LaggingMember,
+    ServiceChange, ServiceSource,
+};
 pub use daemon_interface::{Action, AdminSource, FlowQuery, Freshness, Refusal};
 pub use dns_rebinding::local_names_only;
 pub use drain_progress::{DrainProgress, DrainedBackend};

@@ -5,6 +5,7 @@ use std::net::IpAddr;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
+use crate::catalog_types::CatalogStatus;
 use crate::types::{Coverage, Health, LostMember, Override, Rates, Usage, VipStatus};
 
 /// The response of `/v1/status`: an overview of the member and its cluster.
@@ -34,6 +35,9 @@ pub struct Overview {
     pub services: u32,
     /// The number of backends, summed over the services.
     pub backends: u32,
+    /// The state of the service catalog. Absent before version 0.3.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub catalog: Option<CatalogStatus>,
     /// The backends that fail the responding member's health checks.
     pub unhealthy: Vec<UnhealthyBackend>,
     /// The overrides in force.

@@ -58,6 +58,7 @@ impl AdminSource for Fake {
             }],
             services: 1,
             backends: 1,
+            catalog: None,
             unhealthy: vec![UnhealthyBackend {
                 service: "web".into(),
                 address: "10.0.2.21".parse().unwrap(),
@@ -113,6 +114,7 @@ impl AdminSource for Fake {
     async fn services(self: Arc<Self>, freshness: Freshness) -> Services {
         let warnings = vec!["member 2 did not report its counts".to_owned()];
         Services {
+            catalog: None,
             vips: vec![VipStatus {
                 address: "192.0.2.1".parse().unwrap(),
                 answered_by: Some(1),
@@ -123,6 +125,7 @@ impl AdminSource for Fake {
             coverage: (freshness == Freshness::Current).then(|| Coverage { warnings, ..Coverage::default() }),
             services: vec![ServiceStatus {
                 name: "web".into(),
+                source: ServiceSource::File,
                 address: "192.0.2.1".parse().unwrap(),
                 port: 80,
                 protocol: "tcp".into(),

@@ -6,6 +6,8 @@ use std::net::{IpAddr, SocketAddr};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
+use crate::catalog_types::{CatalogStatus, ServiceSource};
+
 /// The response of `/v1/members`.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct Members {
@@ -144,6 +146,9 @@ pub struct Services {
     /// The VIPs of the services, sorted by address.
     #[serde(default)]
     pub vips: Vec<VipStatus>,
+    /// The state of the service catalog. Absent before version 0.3.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub catalog: Option<CatalogStatus>,
 }
 
 /// One VIP, and the members that advertise it.
@@ -167,6 +172,9 @@ pub struct VipStatus {
 pub struct ServiceStatus {
     /// The service's name.
     pub name: String,
+    /// Where the service is defined.
+    #[serde(default)]
+    pub source: ServiceSource,
     /// The VIP.
     #[schema(value_type = String)]
     pub address: IpAddr,

@@ -13,6 +13,7 @@ impl Source {
         let status = self.shared.status.load();
         Overview {
             local: members.local,
+            catalog: services.catalog.clone(),
             version: env!("CARGO_PKG_VERSION").to_owned(),
             forwarder: self.forwarder_kind.to_owned(),
             uptime_ms: self.uptime_ms(),

@@ -71,6 +71,7 @@ impl Source {
         }));
         ServiceStatus {
             name: service.name.clone(),
+            source: phalanx_admin::ServiceSource::File,
             address: service.address,
             port: service.port,
             protocol: service.protocol.as_str().to_owned(),
@@ -93,6 +94,7 @@ impl Source {
         let traffic = self.traffic.read(self.forwarder.traffic());
         Services {
             coverage: None,
+            catalog: None,
             vips: vips.statuses(),
             services: status
                 .services

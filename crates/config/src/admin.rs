@@ -1,21 +1,22 @@
 //! Reads the `[admin]` section of the configuration file.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use super::error::ConfigErrorKind as Kind;
 use super::lookalike_characters::{describe_non_ascii, shown};
 use super::toml_reader::{At, Section};
-use super::{ADMIN_PORT, ADMIN_SOCKET, AdminConfig, url, values};
+use super::{ADMIN_PORT, ADMIN_SOCKET, AdminConfig, AdminTls, url, values};
 
-pub(super) fn admin(section: &mut Section<'_, '_>) -> AdminConfig {
+pub(super) fn admin(section: &mut Section<'_, '_>, file: &Path) -> AdminConfig {
     let default = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), ADMIN_PORT);
     let listen = section.take("listen", values::socket).unwrap_or(At { value: default, line: 1 });
     let allow_remote = section.boolean("allow_remote", false);
-    if !listen.value.ip().is_loopback() && !allow_remote {
+    let tls = tls(section, file);
+    if !listen.value.ip().is_loopback() && !allow_remote && section.skip("token_file").is_none() {
         let message = format!(
-            "{} is not a loopback address, and the admin API has no authentication: listen on 127.0.0.1, or set \
-             allow_remote = true behind a firewall",
+            "{} is not a loopback address, and the admin API has no authentication: listen on 127.0.0.1, set \
+             token_file with tls_cert and tls_key, or set allow_remote = true behind a firewall",
             listen.value.ip()
         );
         section.fail(listen.line, "listen", Kind::Conflict, message);
@@ -42,7 +43,34 @@ pub(super) fn admin(section: &mut Section<'_, '_>) -> AdminConfig {
     let allowed_hosts = section.list("allowed_hosts", host_name).unwrap_or_default();
     let allowed_hosts = allowed_hosts.into_iter().map(|at| at.value).collect();
     let socket = socket.map_or_else(|| Some(ADMIN_SOCKET.into()), |at| at.value);
-    AdminConfig { listen: listen.value, allow_remote, allowed_hosts, socket }
+    AdminConfig { listen: listen.value, allow_remote, allowed_hosts, socket, tls }
+}
+
+/// Reads `tls_cert`, `tls_key` and `token_file`. The admin API reads the files themselves.
+fn tls(section: &mut Section<'_, '_>, file: &Path) -> Option<AdminTls> {
+    const FIELDS: [&str; 3] = ["tls_cert", "tls_key", "token_file"];
+    match FIELDS.map(|field| section.skip(field)) {
+        [Some(line), None, _] => {
+            section.fail(line, "tls_cert", Kind::Conflict, "needs its private key: also set tls_key");
+        }
+        [None, Some(line), _] => {
+            section.fail(line, "tls_key", Kind::Conflict, "needs its certificate: also set tls_cert");
+        }
+        [None, None, Some(line)] => {
+            let message = "tokens are never accepted without TLS: also set tls_cert and tls_key";
+            section.fail(line, "token_file", Kind::Conflict, message);
+        }
+        _ => {}
+    }
+    let [cert, key, token_file] = FIELDS.map(|field| {
+        let At { value: path, line } = section.take(field, |value| match values::string(value)? {
+            "" => Err((Kind::Value, "the path is empty: set it, or remove the field".to_owned())),
+            path => Ok(Path::new(path)),
+        })?;
+        section.warn_of_spaces(line, field, path);
+        Some(crate::file::beside(file, path))
+    });
+    Some(AdminTls { cert: cert?, key: key?, token_file })
 }
 
 /// The size of `sun_path` without the terminating NUL (unix(7)).

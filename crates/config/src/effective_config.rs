@@ -1,15 +1,13 @@
 //! Serialises the effective configuration: every field with its value or default, and no secrets.
 
-use std::net::{IpAddr, SocketAddr};
+use std::net::IpAddr;
 use std::path::Path;
 use std::time::Duration;
 
 use serde::{Serialize, Serializer};
 
-use super::{
-    BackendSpec, BackupSite, CacheMode, Config, HealthKind, HealthSpec, LogFormat, OnFailure, OwnerSite,
-    PinDir, Replicate, ServiceSpec, method_name,
-};
+use super::{BackupSite, CacheMode, Config, LogFormat, OwnerSite, PinDir, Replicate, ServiceSpec};
+use crate::definition::{ServiceDefinition, duration_text};
 
 /// The output of `phalanx check --show`, with sections in the manual's order.
 #[derive(Serialize)]
@@ -19,7 +17,7 @@ struct Shown<'a> {
     forwarder: Forwarder<'a>,
     admin: Admin<'a>,
     log: Log<'a>,
-    service: Vec<Service<'a>>,
+    service: Vec<ServiceDefinition>,
 }
 
 #[derive(Serialize)]
@@ -84,6 +82,12 @@ struct Admin<'a> {
     allow_remote: bool,
     allowed_hosts: &'a [String],
     socket: &'a Path,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    tls_cert: Option<&'a Path>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    tls_key: Option<&'a Path>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    token_file: Option<&'a Path>,
 }
 
 #[derive(Serialize)]
@@ -92,60 +96,8 @@ struct Log<'a> {
     level: &'a str,
 }
 
-#[derive(Serialize)]
-struct Service<'a> {
-    name: &'a str,
-    address: IpAddr,
-    port: u16,
-    protocol: &'static str,
-    method: &'static str,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    gue_port: Option<u16>,
-    #[serde(serialize_with = "time")]
-    idle_timeout: Duration,
-    #[serde(serialize_with = "time")]
-    linger: Duration,
-    #[serde(serialize_with = "time")]
-    reset_linger: Duration,
-    #[serde(serialize_with = "time")]
-    half_open_timeout: Duration,
-    fragment: bool,
-    local_percent: u32,
-    all_down: &'static str,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    health: Option<Health<'a>>,
-    backend: Vec<Backend<'a>>,
-}
-
-#[derive(Serialize)]
-struct Health<'a> {
-    kind: &'static str,
-    port: u16,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    path: Option<&'a str>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    host: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    expect_status: Option<u16>,
-    #[serde(serialize_with = "time")]
-    interval: Duration,
-    #[serde(serialize_with = "time")]
-    timeout: Duration,
-    rise: u32,
-    fall: u32,
-    on_failure: &'static str,
-}
-
-#[derive(Serialize)]
-struct Backend<'a> {
-    address: IpAddr,
-    weight: u32,
-    drain: bool,
-    site: &'a str,
-}
-
 fn time<S: Serializer>(time: &Duration, serializer: S) -> Result<S::Ok, S::Error> {
-    serializer.serialize_str(&humantime::format_duration(*time).to_string().replace(' ', ""))
+    serializer.serialize_str(&duration_text(*time))
 }
 
 impl Config {
@@ -235,6 +187,9 @@ impl Config {
                 allow_remote: admin.allow_remote,
                 allowed_hosts: &admin.allowed_hosts,
                 socket: admin.socket.as_deref().unwrap_or(Path::new("")),
+                tls_cert: admin.tls.as_ref().map(|tls| tls.cert.as_path()),
+                tls_key: admin.tls.as_ref().map(|tls| tls.key.as_path()),
+                token_file: admin.tls.as_ref().and_then(|tls| tls.token_file.as_deref()),
             },
             log: Log {
                 format: match log.format {
@@ -243,57 +198,8 @@ impl Config {
                 },
                 level: &log.level,
             },
-            service: services.iter().map(service).collect(),
+            service: services.iter().map(ServiceSpec::effective_definition).collect(),
         }
-    }
-}
-
-fn service(service: &ServiceSpec) -> Service<'_> {
-    fn backend(BackendSpec { address, weight, drain, site }: &BackendSpec) -> Backend<'_> {
-        Backend { address: *address, weight: *weight, drain: *drain, site }
-    }
-    Service {
-        name: &service.name,
-        address: service.address,
-        port: service.port,
-        protocol: service.protocol.as_str(),
-        method: method_name(service.method),
-        gue_port: (service.method == phalanx_flow::Method::Gue).then_some(service.gue_port),
-        idle_timeout: service.idle_timeout,
-        linger: service.linger,
-        reset_linger: service.reset_linger,
-        half_open_timeout: service.half_open_timeout,
-        fragment: service.fragment,
-        local_percent: service.local_percent,
-        all_down: service.all_down.as_str(),
-        health: service.health.as_ref().map(|checks| health(checks, service)),
-        backend: service.backends.iter().map(backend).collect(),
-    }
-}
-
-fn health<'a>(health: &'a HealthSpec, service: &ServiceSpec) -> Health<'a> {
-    let (kind, path, host, expect_status) = match &health.kind {
-        HealthKind::Tcp => ("tcp", None, None, None),
-        HealthKind::Http { tls, path, host, expect_status } => {
-            let checked = SocketAddr::new(service.address, health.port);
-            let host = host.clone().unwrap_or_else(|| checked.to_string());
-            (if *tls { "https" } else { "http" }, Some(path.as_str()), Some(host), Some(*expect_status))
-        }
-    };
-    Health {
-        kind,
-        port: health.port,
-        path,
-        host,
-        expect_status,
-        interval: health.interval,
-        timeout: health.timeout,
-        rise: health.rise,
-        fall: health.fall,
-        on_failure: match health.on_failure {
-            OnFailure::Keep => "keep",
-            OnFailure::Reset => "reset",
-        },
     }
 }
 

@@ -43,7 +43,7 @@ pub struct RouteInfo {
     pub kind: RouteKind,
 }
 
-/// The real host that this process runs on.
+/// The real host that this process runs on. It caches the addresses and routes, so create one for each validation.
 #[derive(Default)]
 pub struct System {
     kernel: OnceCell<Option<Kernel>>,
@@ -86,13 +86,16 @@ struct Kernel {
     /// The names of the host's interfaces, by interface index.
     links: HashMap<u32, String>,
     route_cache: RefCell<HashMap<IpAddr, Option<RouteInfo>>>,
+    addresses: Vec<(IpAddr, u8)>,
 }
 
 impl Kernel {
     fn open() -> Option<Self> {
         let mut netlink = Netlink::open().ok()?;
         let links = netlink.links().ok()?.into_iter().map(|link| (link.index, link.name)).collect();
-        Some(Self { netlink: RefCell::new(netlink), links, route_cache: RefCell::default() })
+        let addresses = netlink.addresses().unwrap_or_default();
+        let addresses = addresses.into_iter().map(|own| (own.address, own.prefix)).collect();
+        Some(Self { netlink: RefCell::new(netlink), links, route_cache: RefCell::default(), addresses })
     }
 
     fn ask(&self, destination: IpAddr) -> Option<RouteInfo> {
@@ -117,8 +120,7 @@ impl Network for Kernel {
     }
 
     fn addresses(&self) -> Vec<(IpAddr, u8)> {
-        let addresses = self.netlink.borrow_mut().addresses().unwrap_or_default();
-        addresses.into_iter().map(|own| (own.address, own.prefix)).collect()
+        self.addresses.clone()
     }
 }
 

@@ -11,7 +11,7 @@ use super::lookalike_characters;
 /// when displayed, so it cannot inject escape codes or line breaks.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ConfigError {
-    /// The path of the configuration file that contains the error.
+    /// The path of the configuration file that contains the error. Empty for a document that came from the API.
     pub file: PathBuf,
     /// The line number, starting at 1, or 0 if the error concerns no particular line.
     pub line: usize,
@@ -28,7 +28,7 @@ pub struct ConfigError {
 pub enum ConfigErrorKind {
     /// The file could not be read: wrong path, permission, size or encoding.
     File,
-    /// The line is not valid TOML.
+    /// The line is not valid TOML or JSON.
     Syntax,
     /// The configuration has no field or section of this name.
     Unknown,
@@ -74,23 +74,31 @@ impl ConfigError {
     }
 }
 
-/// Writes `file:line`, or only the file if `line` is 0.
-fn place(f: &mut fmt::Formatter<'_>, file: &Path, line: usize) -> fmt::Result {
-    write!(f, "{}", lookalike_characters::printable(&file.to_string_lossy()))?;
-    if line > 0 { write!(f, ":{line}") } else { Ok(()) }
-}
-
-fn sentence(f: &mut fmt::Formatter<'_>, field: &str, message: &str) -> fmt::Result {
-    if !field.is_empty() {
-        write!(f, ": {}", lookalike_characters::shown(field))?;
+/// Writes the parts of a message that are not empty, with colons between them.
+fn sentence(
+    f: &mut fmt::Formatter<'_>,
+    (file, line): (&Path, usize),
+    label: &str,
+    field: &str,
+    message: &str,
+) -> fmt::Result {
+    let file = lookalike_characters::printable(&file.to_string_lossy());
+    let place = match line {
+        0 => file,
+        _ if file.is_empty() => format!("line {line}"),
+        _ => format!("{file}:{line}"),
+    };
+    for part in [&place, label, &lookalike_characters::shown(field)] {
+        if !part.is_empty() {
+            write!(f, "{part}: ")?;
+        }
     }
-    write!(f, ": {}.", lookalike_characters::message(message))
+    write!(f, "{}.", lookalike_characters::message(message))
 }
 
 impl fmt::Display for ConfigError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        place(f, &self.file, self.line)?;
-        sentence(f, &self.field, &self.message)
+        sentence(f, (&self.file, self.line), "", &self.field, &self.message)
     }
 }
 
@@ -98,10 +106,7 @@ impl std::error::Error for ConfigError {}
 
 impl fmt::Display for ConfigWarning {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        place(f, &self.file, self.line)?;
-        if f.alternate() {
-            f.write_str(": warning")?;
-        }
-        sentence(f, &self.field, &self.message)
+        let label = if f.alternate() { "warning" } else { "" };
+        sentence(f, (&self.file, self.line), label, &self.field, &self.message)
     }
 }

@@ -2,7 +2,7 @@
 
 use std::fs::File;
 use std::io::Read as _;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use super::error::{ConfigError, ConfigErrorKind};
 
@@ -23,6 +23,11 @@ pub(super) fn read(path: &Path) -> Result<String, ConfigError> {
         kind: ConfigErrorKind::File,
         message,
     })
+}
+
+/// Resolves a path in the configuration file `file`. A relative one starts at that file's directory.
+pub(super) fn beside(file: &Path, path: &Path) -> PathBuf {
+    file.parent().unwrap_or(Path::new("")).join(path)
 }
 
 /// Decodes `bytes` as text. An error has the line number (0 for the whole file) and a message with the remedy.

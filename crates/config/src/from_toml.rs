@@ -20,10 +20,9 @@ use super::values::{INVALID_ADDRESS, MINUTE, MS, SECOND};
 use super::{
     BackupSite, CacheMode, ClusterConfig, Config, DEFAULT_WEIGHT, ForwarderConfig, ForwarderKind,
     GOSSIP_PORT, HANDOFF_PORT, LogConfig, LogFormat, MAX_SEEDS, MAX_WEIGHT, MemberConfig, OwnerSite, PinDir,
-    Profile, Replicate, ScoringKind, Seed, TRANSFER_PORT, commented_headers, id_of, syntax_errors, url,
-    values,
+    Profile, Replicate, ScoringKind, Seed, TRANSFER_PORT, id_of, url, values,
 };
-use crate::counted;
+use crate::document::{self, DocumentFormat, TopLevel};
 use crate::log_levels::{EXPECTED, Levels};
 
 /// All valid fields and sections, as `section.field`. They are collected by reading a document that has every section.
@@ -32,62 +31,32 @@ pub(super) static SCHEMA: Schema = Schema::new(|| {
     build_with_known(Path::new(""), all, &EmptyEnvironment).1.known
 });
 
-/// The most errors that are reported at once. More usually mean one repeated error, or the wrong file.
-const MAX_ERRORS: usize = 20;
-
 pub(super) fn build(
     file: &Path,
     text: &str,
     environment: &dyn Environment,
 ) -> Result<Config, Vec<ConfigError>> {
-    let (config, Findings { mut errors, .. }) = build_with_known(file, text, environment);
-    if errors.is_empty() {
-        return Ok(config);
-    }
-    if errors.len() > MAX_ERRORS {
-        let more = errors.len() - MAX_ERRORS;
-        errors.truncate(MAX_ERRORS);
-        let more = counted(more, "more error", "more errors");
-        let message = format!("{more} not shown: fix the ones above first");
-        let (file, field) = (file.to_owned(), String::new());
-        errors.push(ConfigError { file, line: 0, field, kind: Kind::More, message });
-    }
-    Err(errors)
+    let (config, Findings { errors, .. }) = build_with_known(file, text, environment);
+    if errors.is_empty() { Ok(config) } else { Err(document::first_errors(errors)) }
 }
 
 /// Returns the configuration, even if it is invalid, with its errors and the names of all known fields.
 pub(super) fn build_with_known(file: &Path, text: &str, environment: &dyn Environment) -> (Config, Findings) {
-    let source = Source::new(file, text, &SCHEMA);
-    let (document, syntax) = DeTable::parse_recoverable(text);
-    let mut broken = BTreeSet::new();
-    // The first line of an unclosed list. Errors from that line on are unreliable.
-    let mut unreliable_from = usize::MAX;
-    for error in &syntax {
-        let line = error.span().map_or(1, |span| source.line(span.start));
-        if let Some(open) = syntax_errors::open_list(&source, line, error.message()) {
-            broken.insert(open);
-            unreliable_from = open;
-            source.fail(open, "", Kind::Syntax, "the list that starts here has no closing ]");
-            break;
-        }
-        // The fields below a rejected header collide with those of the section that it repeats.
-        let is_follow_on = error.message().starts_with("duplicate key")
-            && syntax_errors::header_above(&source, line).is_some_and(|header| broken.contains(&header));
-        // Report one syntax error per line: any further ones follow from the first.
-        if broken.insert(line) && !is_follow_on {
-            let diagnose = broken.len() <= 2 * MAX_ERRORS;
-            let cause =
-                if diagnose { syntax_errors::cause(&source, line, error.message()) } else { String::new() };
-            source.fail(line, "", Kind::Syntax, cause);
-        }
-    }
-    let mut root = Section::root(&source, document.get_ref());
+    let syntax = (DocumentFormat::Toml, TopLevel::Object);
+    let (mut config, mut findings) =
+        document::read(file, text, syntax, |source, table| config(source, table, file, environment));
+    config.warnings = std::mem::take(&mut findings.warnings);
+    (config, findings)
+}
+
+fn config(source: &Source<'_>, table: &DeTable<'_>, file: &Path, environment: &dyn Environment) -> Config {
+    let mut root = Section::root(source, "", table);
     let (member, context) = section(&mut root, "member", |section| member(section, environment));
     let MemberContext { host, seeds, site_line } = context;
     let cluster = section(&mut root, "cluster", |section| cluster(section, file, environment));
     let forwarder = section(&mut root, "forwarder", |section| forwarder(section, &host, environment));
     let mut admin_section = root.section_or_empty("admin");
-    let admin = admin(&mut admin_section);
+    let admin = admin(&mut admin_section, file);
     admin_section.finish();
     let mut log_section = root.section_or_empty("log");
     let log = log(&mut log_section);
@@ -132,20 +101,7 @@ pub(super) fn build_with_known(file: &Path, text: &str, environment: &dyn Enviro
             source.warn(line, "member.seeds", message);
         }
     }
-    let orphans = commented_headers::find(&source);
-    let mut findings = source.finish();
-    if !broken.is_empty() {
-        // Drop errors that may only follow from a syntax error: those on a broken line, and all missing or unknown
-        // fields.
-        findings.errors.retain(|error| {
-            error.kind == Kind::Syntax
-                || error.line < unreliable_from
-                    && !(broken.contains(&error.line) || matches!(error.kind, Kind::Missing | Kind::Unknown))
-        });
-    }
-    commented_headers::report(orphans, file, &mut findings.errors, &mut findings.warnings);
-    config.warnings = std::mem::take(&mut findings.warnings);
-    (config, findings)
+    config
 }
 
 /// Details of `[member]` that later sections are checked against.
@@ -292,7 +248,7 @@ fn cluster(section: &mut Section<'_, '_>, file: &Path, environment: &dyn Environ
         if written.trim().is_empty() {
             return Err((Kind::Value, "the path is empty: set it to the key file's path".to_owned()));
         }
-        let path = file.parent().unwrap_or(Path::new("")).join(written);
+        let path = crate::file::beside(file, Path::new(written));
         match environment.read_keys(&path) {
             Ok(keys) => Ok((path, keys)),
             Err(_) if written.trim() != written => {

@@ -4,7 +4,6 @@
 //! A setting that can never work is an error. One that depends on the host's current routes and settings is a warning,
 //! because a member must be able to start before its network is fully up.
 
-use std::cell::RefCell;
 use std::collections::{HashMap, HashSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -14,8 +13,7 @@ use phalanx_netlink::RouteKind;
 use super::environment::{Environment, Network, RouteInfo};
 use super::error::ConfigErrorKind as Kind;
 use super::toml_reader::{At, Section};
-use super::values::INVALID_ADDRESS;
-use super::{BackendSpec, ServiceSpec, reserved_addresses};
+use super::{ServiceSpec, reserved_addresses};
 use crate::source_address::{self, NoSource};
 
 /// The member's addresses and its host's routes, against which services and backends are checked.
@@ -29,8 +27,6 @@ pub(super) struct HostChecks<'a> {
     reserved: HashMap<IpAddr, String>,
     /// True if this host lacks `member.address`, so the file is probably meant for another host.
     is_other_host: bool,
-    /// Every backend's address, with its line number in the configuration file.
-    backends: RefCell<Vec<(IpAddr, usize)>>,
 }
 
 impl<'a> HostChecks<'a> {
@@ -54,15 +50,19 @@ impl<'a> HostChecks<'a> {
             );
             section.warn(member.line, "address", message);
         }
+        Self { is_other_host, ..Self::on(member.map(|at| at.value), others, network) }
+    }
+
+    /// Prepares the checks for a member whose host has the routes of `network`.
+    pub(super) fn on(member: Option<IpAddr>, others: Vec<IpAddr>, network: Option<&'a dyn Network>) -> Self {
         Self {
-            member: member.map(|at| at.value),
+            member,
             others,
             network,
             reserved: network
                 .map(|network| reserved_addresses::reserved(&network.addresses()))
                 .unwrap_or_default(),
-            is_other_host,
-            backends: RefCell::default(),
+            is_other_host: false,
         }
     }
 
@@ -134,7 +134,7 @@ impl<'a> HostChecks<'a> {
             section.fail(line, "address", Kind::Conflict, message);
         } else if self.others.contains(&address) {
             let message = format!(
-                "{address} is also a member (member.seeds), and members intercept all packets to a VIP: that host \
+                "{address} is also a member's address, and members intercept all packets to a VIP: that host \
                  would become unreachable, even by SSH; use a dedicated address as the VIP"
             );
             section.fail(line, "address", Kind::Conflict, message);
@@ -165,19 +165,10 @@ impl<'a> HostChecks<'a> {
             .then_some(route.interface)
     }
 
-    /// Checks that the member can reach a backend, which is given with its line number.
-    pub(super) fn backend(
-        &self,
-        section: &Section<'_, '_>,
-        (backend, line): &(BackendSpec, usize),
-        method: Option<Method>,
-    ) {
-        const FIELD: &str = "backend.address";
-        let (address, line) = (backend.address, *line);
-        if address == INVALID_ADDRESS {
-            return;
-        }
-        self.backends.borrow_mut().push((address, line));
+    /// Checks that the member can reach a backend.
+    pub(super) fn backend(&self, section: &Section<'_, '_>, address: &At<IpAddr>, method: Option<Method>) {
+        const FIELD: &str = "address";
+        let At { value: address, line } = *address;
         if address.is_loopback() {
             let own = self.member.filter(|member| !member.is_loopback());
             let own = own.map(|member| format!(" ({member}, if it is this host)")).unwrap_or_default();
@@ -202,11 +193,11 @@ impl<'a> HostChecks<'a> {
         }
     }
 
-    /// Warns about backends whose address is a VIP, which would create a loop. Call it after all services are read.
-    pub(super) fn check_loops(&self, root: &Section<'_, '_>, services: &[ServiceSpec]) {
+    /// Warns about backends whose address is a VIP, which would create a loop. `lines` has every backend's address.
+    pub(super) fn check_loops(root: &Section<'_, '_>, services: &[ServiceSpec], lines: &[At<IpAddr>]) {
         let names: HashMap<IpAddr, &str> =
             services.iter().map(|service| (service.address, service.name.as_str())).collect();
-        for (address, line) in self.backends.borrow().iter() {
+        for At { value: address, line } in lines {
             if let Some(name) = names.get(address) {
                 let message = format!(
                     "{address} is the VIP of service {name}, so packets would loop back to the members: use the \
@@ -218,9 +209,9 @@ impl<'a> HostChecks<'a> {
     }
 
     /// Warns about tunnels and health checks that need a source address of the other address family, and find none.
-    pub(super) fn sources(&self, root: &Section<'_, '_>, services: &[ServiceSpec]) {
+    pub(super) fn sources(&self, root: &Section<'_, '_>, services: &[ServiceSpec], lines: &[At<IpAddr>]) {
         let (Some(member), Some(network)) = (self.member, self.network) else { return };
-        let lines: HashMap<IpAddr, usize> = self.backends.borrow().iter().rev().copied().collect();
+        let lines: HashMap<IpAddr, usize> = lines.iter().rev().map(|at| (at.value, at.line)).collect();
         let warn = |backend: IpAddr, message: String| {
             if let Some(line) = lines.get(&backend) {
                 root.warn(*line, "service.backend.address", message);

@@ -14,6 +14,8 @@ use phalanx_flow::MemberId;
 mod admin;
 mod check_load;
 mod commented_headers;
+mod definition;
+mod document;
 mod effective_config;
 mod environment;
 mod error;
@@ -22,6 +24,7 @@ pub mod fixtures;
 mod from_toml;
 mod host_checks;
 mod http_check;
+mod json;
 mod keepalived_terms;
 pub mod keys;
 pub mod log_levels;
@@ -30,6 +33,7 @@ mod reserved_addresses;
 mod restart_required;
 mod server_name;
 mod service;
+mod service_rules;
 mod service_spec;
 mod settings;
 mod settings_digest;
@@ -40,9 +44,15 @@ mod syntax_errors;
 mod tests;
 mod toml_reader;
 mod url;
+mod validator;
 mod values;
 
 pub use check_load::CheckKey;
+pub use definition::{
+    BackendDefinition, CheckProtocol, ForwardingMethod, HealthDefinition, ServiceDefinition,
+    ServiceDefinitions,
+};
+pub use document::DocumentFormat;
 pub use environment::{Environment, Network, RouteInfo, System};
 pub use error::{ConfigError, ConfigErrorKind, ConfigWarning};
 pub use phalanx_forwarder::ForwarderKind;
@@ -55,9 +65,10 @@ pub use service_spec::{
     AllDown, BackendSpec, HealthKind, HealthSpec, OnFailure, Protocol, ServiceSpec, method_name,
 };
 pub use settings::{
-    AdminConfig, BackupSite, CacheMode, ClusterConfig, ForwarderConfig, LogConfig, LogFormat, MemberConfig,
-    OwnerSite, PinDir, Profile, Replicate, ScoringKind, Seed,
+    AdminConfig, AdminTls, BackupSite, CacheMode, ClusterConfig, ForwarderConfig, LogConfig, LogFormat,
+    MemberConfig, OwnerSite, PinDir, Profile, Replicate, ScoringKind, Seed,
 };
+pub use validator::{Validated, Validator};
 pub use values::{nearest, parse_socket};
 
 /// Default UDP port for gossip.
@@ -95,7 +106,7 @@ pub struct Config {
     pub admin: AdminConfig,
     /// Settings of the daemon's log.
     pub log: LogConfig,
-    /// The services, in the order of the configuration file; at least one.
+    /// The services, in the order of the configuration file.
     pub services: Vec<ServiceSpec>,
     /// Settings that are valid but risky, or that cannot work in the host's current state, ordered by line.
     pub warnings: Vec<ConfigWarning>,

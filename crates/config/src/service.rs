@@ -6,7 +6,10 @@ use std::net::IpAddr;
 use phalanx_flow::Method;
 use toml::de::DeValue;
 
-use crate::{check_load, http_check, keepalived_terms, server_name};
+use crate::definition::CheckProtocol;
+use crate::service_rules::{self, Identities, Lines};
+use crate::service_spec::defaults;
+use crate::{http_check, keepalived_terms, server_name};
 
 use super::error::ConfigErrorKind as Kind;
 use super::host_checks::HostChecks;
@@ -17,51 +20,28 @@ use super::{
     ServiceSpec, method_name,
 };
 
+/// Reads the `[[service]]` sections of a document, and checks them against each other.
 pub(super) fn services(root: &mut Section<'_, '_>, host: &HostChecks<'_>) -> Vec<ServiceSpec> {
-    let sections = root.sections("service");
-    if sections.is_empty() && !root.is_malformed("service") {
-        root.fail(1, "service", Kind::Missing, "no service is defined: add at least one [[service]]");
-    }
-    let mut names: HashMap<String, usize> = HashMap::new();
-    let mut sockets: HashMap<(IpAddr, u16, Protocol), (String, usize)> = HashMap::new();
-    let mut out = Vec::new();
-    let lines: Vec<usize> = sections.iter().map(Section::line).collect();
-    for mut section in sections {
-        let service = service(&mut section, host);
-        let line = section.line();
-        if let Some(first) = names.get(&service.name).filter(|_| !service.name.is_empty()) {
-            let message =
-                format!("two services are named {} (also on line {first}): rename one", service.name);
-            section.fail(line, "name", Kind::Duplicate, message);
-        }
-        names.entry(service.name.clone()).or_insert(line);
-        if service.address != INVALID_ADDRESS && service.port != 0 {
-            let key = (service.address, service.port, service.protocol);
-            if let Some((other, first)) = sockets.get(&key) {
-                let message = format!(
-                    "{} port {} over {} is already service {other} (line {first}): merge their backends or \
-                     change one",
-                    service.address,
-                    service.port,
-                    service.protocol.as_str()
-                );
-                section.fail(line, "address", Kind::Duplicate, message);
-            }
-            sockets.entry(key).or_insert((service.name.clone(), line));
-        }
+    let (mut identities, mut lines, mut out) = (Identities::default(), Lines::default(), Vec::new());
+    for mut section in root.sections("service") {
+        let name = section.require("name", "\"web\"", values::name).map(|at| at.value).unwrap_or_default();
+        let service = service(&mut section, name, host, &mut lines);
+        identities.insert(&section, &service, section.line());
         section.finish();
         out.push(service);
     }
-    host.check_loops(root, &out);
-    host.sources(root, &out);
-    if let Some((service, message)) = check_load::excess(&out) {
-        root.warn(lines[service], "service.health.interval", message);
-    }
+    service_rules::warn_across(root, &out, host, &lines);
     out
 }
 
-fn service(section: &mut Section<'_, '_>, host: &HostChecks<'_>) -> ServiceSpec {
-    let name = section.require("name", "\"web\"", values::name).map(|at| at.value).unwrap_or_default();
+/// Reads a service's fields except its name, and adds its line numbers to `lines`.
+pub(super) fn service(
+    section: &mut Section<'_, '_>,
+    name: String,
+    host: &HostChecks<'_>,
+    lines: &mut Lines,
+) -> ServiceSpec {
+    lines.services.push(section.line());
     let address =
         section.require("address", "\"192.0.2.1\"", |value| one_per_service(value, values::unicast));
     if let Some(address) = &address {
@@ -84,16 +64,12 @@ fn service(section: &mut Section<'_, '_>, host: &HostChecks<'_>) -> ServiceSpec 
             format!("applies only with method = \"gue\", not \"{}\": remove it", method_name(method));
         section.fail(at.line, "gue_port", Kind::Conflict, message);
     }
-    let idle = match protocol {
-        Protocol::Tcp => 15 * MINUTE,
-        Protocol::Udp => MINUTE,
-    };
-    let idle = section.duration("idle_timeout", SECOND..=7 * 24 * HOUR, idle);
-    let linger = section.duration("linger", SECOND..=HOUR, MINUTE);
-    let reset_linger = section.duration("reset_linger", 100 * MS..=10 * MINUTE, 5 * SECOND);
-    let half_open = section.duration("half_open_timeout", SECOND..=5 * MINUTE, 10 * SECOND);
+    let idle = section.duration("idle_timeout", SECOND..=7 * 24 * HOUR, defaults::idle_timeout(protocol));
+    let linger = section.duration("linger", SECOND..=HOUR, defaults::LINGER);
+    let reset_linger = section.duration("reset_linger", 100 * MS..=10 * MINUTE, defaults::RESET_LINGER);
+    let half_open = section.duration("half_open_timeout", SECOND..=5 * MINUTE, defaults::HALF_OPEN_TIMEOUT);
     let fragment = section.boolean("fragment", false);
-    let local_percent = section.integer("local_percent", 1..=100, 50);
+    let local_percent = section.integer("local_percent", 1..=100, defaults::LOCAL_PERCENT);
     let all_down = section.take("all_down", |value| {
         values::choice(value, &[("use", AllDown::Use), ("withdraw", AllDown::Withdraw)])
     });
@@ -108,11 +84,7 @@ fn service(section: &mut Section<'_, '_>, host: &HostChecks<'_>) -> ServiceSpec 
         let message = "cannot detect failed backends without health checks: add [service.health]";
         section.warn(line, "all_down", message);
     }
-    let backends = backends(section, &name, address, method);
-    for backend in &backends {
-        host.backend(section, backend, method);
-    }
-    let backends = backends.into_iter().map(|(backend, _)| backend).collect();
+    let backends = backends(section, &Parent { name: &name, address, method }, host, lines);
     ServiceSpec {
         name,
         address,
@@ -147,7 +119,7 @@ fn one_per_service<T>(value: &DeValue<'_>, read: fn(&DeValue<'_>) -> values::Rea
 }
 
 /// Reads a backend's address, and explains what to do with several, or with a port.
-fn backend_address(value: &DeValue<'_>) -> values::Read<IpAddr> {
+pub(super) fn backend_address(value: &DeValue<'_>) -> values::Read<IpAddr> {
     values::unicast(value).map_err(|(kind, message)| {
         if value.as_str().and_then(values::address_before_port).is_some() {
             (kind, format!("{message}; {}", keepalived_terms::SAME_PORT))
@@ -165,75 +137,77 @@ fn backend_address(value: &DeValue<'_>) -> values::Read<IpAddr> {
     })
 }
 
+/// The fields of a service against which its backends are checked.
+pub(super) struct Parent<'a> {
+    pub(super) name: &'a str,
+    pub(super) address: IpAddr,
+    /// `None` if the field is invalid.
+    pub(super) method: Option<Method>,
+}
+
 fn backends(
     section: &mut Section<'_, '_>,
-    name: &str,
-    service: IpAddr,
-    method: Option<Method>,
-) -> Vec<(BackendSpec, usize)> {
+    service: &Parent<'_>,
+    host: &HostChecks<'_>,
+    lines: &mut Lines,
+) -> Vec<BackendSpec> {
+    let name = service.name;
     let sections = section.sections("backend");
-    if sections.is_empty() && !section.is_malformed("backend") {
-        let message = format!("service {name} has no backends: add at least one [[service.backend]]");
-        section.fail(section.line(), "backend", Kind::Missing, message);
+    if sections.is_empty() {
+        let message = format!("service {name} has no backends, so its packets are dropped: add one");
+        section.warn(section.line(), "backend", message);
     }
-    let mut lines: HashMap<IpAddr, usize> = HashMap::new();
+    let mut seen: HashMap<IpAddr, usize> = HashMap::new();
     let mut out = Vec::new();
     for mut section in sections {
         let address = section.require("address", "\"10.0.2.21\"", backend_address);
-        if let Some(At { value: address, line }) = address.clone() {
-            if let Some(first) = lines.get(&address) {
+        if let Some(At { value: address, line }) = address {
+            if let Some(first) = seen.get(&address) {
                 let message = format!(
                     "service {name} has backend {address} twice (also on line {first}): remove one, and add its weight \
                      to the other"
                 );
                 section.fail(line, "address", Kind::Duplicate, message);
             }
-            lines.entry(address).or_insert(line);
-            if address == service {
-                let message = format!("this is the VIP of service {name}: use the backend's own address");
-                section.fail(line, "address", Kind::Conflict, message);
-            }
-            let families_differ = service != INVALID_ADDRESS && address.is_ipv4() != service.is_ipv4();
-            if method == Some(Method::L2) && families_differ {
-                let message = format!(
-                    "method \"l2\" needs service {service} and backend {address} in the same family: use an \
-                     address of the other family, or method \"ipip\" or \"gue\""
-                );
-                section.fail(line, "address", Kind::Conflict, message);
-            }
+            seen.entry(address).or_insert(line);
+            lines.backends.push(At { value: address, line });
         }
-        let weight = section.integer("weight", 0..=MAX_WEIGHT, DEFAULT_WEIGHT);
-        let drain = section.boolean("drain", false);
-        let site = section.take("site", values::site).map(|at| at.value).unwrap_or_default();
-        let section_line = section.line();
+        out.push(backend(&mut section, address.as_ref(), service, host));
         section.finish();
-        let line = address.as_ref().map_or(section_line, |at| at.line);
-        let address = address.map_or(INVALID_ADDRESS, |at| at.value);
-        out.push((BackendSpec { address, weight, drain, site }, line));
     }
-    if !out.is_empty() && out.iter().all(|(backend, _)| backend.weight == 0 && !backend.drain) {
-        let message =
-            format!("every backend of service {name} has weight 0: set a positive weight on at least one");
-        section.fail(section.line(), "backend", Kind::Conflict, message);
-    }
+    service_rules::check_weights(section, section.line(), name, &out);
     out
 }
 
-/// The values of `health.kind`: the protocol of a health check.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Check {
-    Tcp,
-    Http,
-    Https,
+/// Reads a backend's fields except its address, which is `None` if it is invalid.
+pub(super) fn backend(
+    section: &mut Section<'_, '_>,
+    address: Option<&At<IpAddr>>,
+    service: &Parent<'_>,
+    host: &HostChecks<'_>,
+) -> BackendSpec {
+    if let Some(address) = address {
+        service_rules::check_backend(section, address, service);
+        host.backend(section, address, service.method);
+    }
+    BackendSpec {
+        address: address.map_or(INVALID_ADDRESS, |at| at.value),
+        weight: section.integer("weight", 0..=MAX_WEIGHT, DEFAULT_WEIGHT),
+        drain: section.boolean("drain", false),
+        site: section.take("site", values::site).map(|at| at.value).unwrap_or_default(),
+    }
 }
 
 /// Reads `[service.health]`. The checked port defaults to `service_port`.
 fn health(section: &mut Section<'_, '_>, protocol: Protocol, service_port: u16) -> HealthSpec {
     let kind = section.require("kind", "\"tcp\"", |value| {
-        values::choice(value, &[("tcp", Check::Tcp), ("http", Check::Http), ("https", Check::Https)])
+        values::choice(
+            value,
+            &[("tcp", CheckProtocol::Tcp), ("http", CheckProtocol::Http), ("https", CheckProtocol::Https)],
+        )
     });
-    let http = kind.as_ref().is_some_and(|at| at.value != Check::Tcp);
-    let tls = kind.as_ref().is_some_and(|at| at.value == Check::Https);
+    let http = kind.as_ref().is_some_and(|at| at.value != CheckProtocol::Tcp);
+    let tls = kind.as_ref().is_some_and(|at| at.value == CheckProtocol::Https);
     let port = section.take("port", values::port);
     if let Some(at) = &kind
         && protocol == Protocol::Udp
@@ -272,15 +246,15 @@ fn health(section: &mut Section<'_, '_>, protocol: Protocol, service_port: u16) 
     if let Some(kind) = kind.as_ref().filter(|_| http) {
         http_check::warn_of_port(section, kind.line, tls, port.as_ref().map_or(service_port, |at| at.value));
     }
-    let interval = section.duration("interval", 100 * MS..=10 * MINUTE, SECOND);
-    let timeout = section.duration("timeout", 10 * MS..=MINUTE, interval.value.min(SECOND));
+    let interval = section.duration("interval", 100 * MS..=10 * MINUTE, defaults::CHECK_INTERVAL);
+    let timeout = section.duration("timeout", 10 * MS..=MINUTE, defaults::check_timeout(interval.value));
     HealthSpec {
         kind: if http {
             HealthKind::Http {
                 tls,
-                path: path.map_or_else(|| "/".to_owned(), |at| at.value),
+                path: path.map_or_else(|| defaults::CHECK_PATH.to_owned(), |at| at.value),
                 host: host.map(|at| at.value),
-                expect_status: expect_status.map_or(200, |at| at.value as u16),
+                expect_status: expect_status.map_or(defaults::EXPECT_STATUS, |at| at.value as u16),
             }
         } else {
             HealthKind::Tcp
@@ -288,8 +262,8 @@ fn health(section: &mut Section<'_, '_>, protocol: Protocol, service_port: u16) 
         port: port.map_or(service_port, |at| at.value),
         interval: interval.value,
         timeout: timeout.value,
-        rise: section.integer("rise", 1..=100, 2),
-        fall: section.integer("fall", 1..=100, 3),
+        rise: section.integer("rise", 1..=100, defaults::RISE),
+        fall: section.integer("fall", 1..=100, defaults::FALL),
         on_failure: section
             .take("on_failure", |value| {
                 values::choice(value, &[("keep", OnFailure::Keep), ("reset", OnFailure::Reset)])

@@ -5,8 +5,36 @@ use std::time::Duration;
 
 use phalanx_flow::{BackendId, Method};
 use phalanx_forwarder::ServiceKey;
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
 
-/// `[[service]]`: one VIP, protocol and port. The set of services must be *equal* on all members.
+/// The defaults of a service's fields, where they differ from those of the fields' types.
+pub(crate) mod defaults {
+    use super::{Duration, Protocol};
+
+    pub(crate) const LINGER: Duration = Duration::from_secs(60);
+    pub(crate) const RESET_LINGER: Duration = Duration::from_secs(5);
+    pub(crate) const HALF_OPEN_TIMEOUT: Duration = Duration::from_secs(10);
+    pub(crate) const LOCAL_PERCENT: u32 = 50;
+    pub(crate) const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+    pub(crate) const CHECK_PATH: &str = "/";
+    pub(crate) const EXPECT_STATUS: u16 = 200;
+    pub(crate) const RISE: u32 = 2;
+    pub(crate) const FALL: u32 = 3;
+
+    pub(crate) const fn idle_timeout(protocol: Protocol) -> Duration {
+        Duration::from_secs(match protocol {
+            Protocol::Tcp => 15 * 60,
+            Protocol::Udp => 60,
+        })
+    }
+
+    pub(crate) fn check_timeout(interval: Duration) -> Duration {
+        interval.min(Duration::from_secs(1))
+    }
+}
+
+/// `[[service]]`: one VIP, protocol and port.
 #[derive(Clone, Debug, PartialEq)]
 pub struct ServiceSpec {
     /// The name in logs, metrics and the admin API. It must be unique, and has the same syntax as `cluster.name`.
@@ -41,12 +69,16 @@ pub struct ServiceSpec {
     pub all_down: AllDown,
     /// The health check. By default there is none, and all backends count as healthy.
     pub health: Option<HealthSpec>,
-    /// The service's backends, in the order of the configuration file; at least one.
+    /// The service's backends, in the order of their definition. Without any, its packets are dropped.
     pub backends: Vec<BackendSpec>,
 }
 
 /// The values of `service.protocol`.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(
+    Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, ToSchema,
+)]
+#[serde(rename_all = "lowercase")]
+#[schema(as = ServiceProtocol)]
 pub enum Protocol {
     /// A TCP service.
     #[default]
@@ -74,7 +106,8 @@ impl Protocol {
 }
 
 /// The values of `service.all_down`: what happens when all of a service's backends are unhealthy.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "lowercase")]
 pub enum AllDown {
     /// All backends take new connections, although they are unhealthy.
     #[default]
@@ -136,7 +169,8 @@ pub struct HealthSpec {
 }
 
 /// The values of `health.on_failure`: what happens to the connections of an unhealthy backend.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "lowercase")]
 pub enum OnFailure {
     /// Keep the connections, in case the backend recovers before the client gives up.
     #[default]

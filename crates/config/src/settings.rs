@@ -245,10 +245,10 @@ pub enum PinDir {
 /// The `[admin]` section: the settings of the admin API.
 #[derive(Clone, Debug, PartialEq)]
 pub struct AdminConfig {
-    /// The listen address, default `127.0.0.1:7980`. The API has no authentication, so this must be a loopback address
-    /// unless `allow_remote` is set.
+    /// The listen address, default `127.0.0.1:7980`. It must be a loopback address unless there is a token file or
+    /// `allow_remote` is set.
     pub listen: SocketAddr,
-    /// Allows `listen` to be a non-loopback address, default false.
+    /// Allows `listen` to be a non-loopback address without a token file, default false.
     pub allow_remote: bool,
     /// Further names that a request's `Host` header may have on loopback and on the socket, default none. IP addresses,
     /// `localhost` and the machine's host name are always accepted.
@@ -257,6 +257,20 @@ pub struct AdminConfig {
     /// user who can open the socket may run actions. If the default socket cannot be created, the member runs without
     /// it.
     pub socket: Option<PathBuf>,
+    /// The files with which `listen` serves HTTPS instead of HTTP, default none.
+    pub tls: Option<AdminTls>,
+}
+
+/// The files that secure the admin API's TCP listener. Relative paths are already resolved against the configuration
+/// file's directory.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct AdminTls {
+    /// `admin.tls_cert`: the certificate chain, as PEM.
+    pub cert: PathBuf,
+    /// `admin.tls_key`: the private key, as PEM.
+    pub key: PathBuf,
+    /// `admin.token_file`: the bearer tokens. Without it the listener is read-only and has no authentication.
+    pub token_file: Option<PathBuf>,
 }
 
 /// The `[log]` section: the settings of the daemon's log.

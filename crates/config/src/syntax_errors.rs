@@ -238,7 +238,8 @@ mod tests {
 
     /// Returns the number and the explanation of the first invalid line in `text`.
     fn diagnosis(text: &str) -> (usize, String) {
-        let source = Source::new(Path::new("x"), text, &crate::from_toml::SCHEMA);
+        let source =
+            Source::new(Path::new("x"), text, crate::DocumentFormat::Toml, &crate::from_toml::SCHEMA);
         let (_, errors) = DeTable::parse_recoverable(text);
         let error = errors.first().unwrap_or_else(|| panic!("{text:?} is TOML"));
         let line = error.span().map_or(1, |span| source.line(span.start));

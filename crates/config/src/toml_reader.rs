@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use toml::de::{DeTable, DeValue};
 
+use super::document::DocumentFormat;
 use super::error::{ConfigError, ConfigErrorKind, ConfigWarning};
 use super::lookalike_characters::{lookalike, shown};
 use super::suggestions::{self, Schema};
@@ -23,6 +24,7 @@ const MAX_ERRORS_WITH_ADVICE: usize = 1000;
 pub(super) struct Source<'a> {
     file: &'a Path,
     text: &'a str,
+    format: DocumentFormat,
     pub(super) schema: &'a Schema,
     /// The byte offset at which each line starts, so that finding the line of a field does not read the file again.
     starts: Vec<usize>,
@@ -42,11 +44,12 @@ pub(super) struct Findings {
 }
 
 impl<'a> Source<'a> {
-    pub(super) fn new(file: &'a Path, text: &'a str, schema: &'a Schema) -> Self {
+    pub(super) fn new(file: &'a Path, text: &'a str, format: DocumentFormat, schema: &'a Schema) -> Self {
         let ends = text.bytes().enumerate().filter(|(_, byte)| *byte == b'\n');
         Self {
             file,
             text,
+            format,
             schema,
             starts: std::iter::once(0).chain(ends.map(|(at, _)| at + 1)).collect(),
             errors: RefCell::default(),
@@ -108,6 +111,8 @@ pub(super) struct Section<'a, 'i> {
     repeats: bool,
     table: Option<&'a DeTable<'i>>,
     asked: BTreeSet<&'static str>,
+    /// The service and backend that the section belongs to. It is set only for JSON, which is often a single line.
+    owner: String,
 }
 
 /// A value from the TOML document, with its line number.
@@ -118,15 +123,22 @@ pub(super) struct At<T> {
 }
 
 impl<'a, 'i> Section<'a, 'i> {
-    pub(super) fn root(source: &'a Source<'a>, table: &'a DeTable<'i>) -> Self {
+    /// The document's top level, which holds the fields of section `name`. The name is empty for a whole file.
+    pub(super) fn root(source: &'a Source<'a>, name: &str, table: &'a DeTable<'i>) -> Self {
         Self {
             source,
-            name: String::new(),
+            name: name.to_owned(),
             line: 1,
             repeats: false,
             table: Some(table),
             asked: BTreeSet::new(),
+            owner: String::new(),
         }
+    }
+
+    /// Accepts `key` without reading its value. Returns its line number if it is present.
+    pub(super) fn skip(&mut self, key: &'static str) -> Option<usize> {
+        self.ask(key).map(|(_, line)| line)
     }
 
     /// Returns true if the file lacks this section.
@@ -151,11 +163,19 @@ impl<'a, 'i> Section<'a, 'i> {
     }
 
     pub(super) fn fail(&self, line: usize, key: &str, kind: ConfigErrorKind, message: impl Into<String>) {
-        self.source.fail(line, &self.field(key), kind, message);
+        self.source.fail(line, &self.field(key), kind, self.with_owner(message.into()));
     }
 
     pub(super) fn warn(&self, line: usize, key: &str, message: impl Into<String>) {
-        self.source.warn(line, &self.field(key), message);
+        self.source.warn(line, &self.field(key), self.with_owner(message.into()));
+    }
+
+    fn with_owner(&self, message: String) -> String {
+        if self.owner.is_empty() { message } else { format!("in {}: {message}", self.owner) }
+    }
+
+    fn is_json(&self) -> bool {
+        self.source.format == DocumentFormat::Json
     }
 
     /// Warns about a path with a space at either end, which is valid but rarely intended.
@@ -182,15 +202,18 @@ impl<'a, 'i> Section<'a, 'i> {
             return;
         }
         let section = match (self.name.as_str(), self.repeats) {
+            _ if self.is_json() => "the object".to_owned(),
             ("", _) => "the file".to_owned(),
             (name, false) => format!("section [{name}]"),
             (name, true) => format!("this [[{name}]]"),
         };
+        let example =
+            if self.is_json() { format!("\"{key}\": {example}") } else { format!("{key} = {example}") };
         self.fail(
             self.line,
             key,
             ConfigErrorKind::Missing,
-            format!("{section} lacks this required field: add it, for example {key} = {example}"),
+            format!("{section} lacks this required field: add it, for example {example}"),
         );
     }
 
@@ -324,6 +347,7 @@ impl<'a, 'i> Section<'a, 'i> {
             repeats: false,
             table,
             asked: BTreeSet::new(),
+            owner: self.owner.clone(),
         }
     }
 
@@ -334,7 +358,7 @@ impl<'a, 'i> Section<'a, 'i> {
         if table.is_none() {
             let head = self.field(key);
             let what = if value.is_array() { "cannot be repeated" } else { "needs a header" };
-            self.fail(line, key, ConfigErrorKind::Value, format!("this section {what}: write [{head}]"));
+            self.fail_shape(line, key, "an object", format!("this section {what}: write [{head}]"));
         }
         table.map(|table| self.child(key, line, Some(table)))
     }
@@ -346,27 +370,44 @@ impl<'a, 'i> Section<'a, 'i> {
 
     /// Returns the elements of an array of tables, or none if the key is absent.
     pub(super) fn sections(&mut self, key: &'static str) -> Vec<Self> {
+        const LIST: &str = "a list of objects";
         let Some((value, line)) = self.ask(key) else { return Vec::new() };
         let head = self.field(key);
         let Some(array) = value.as_array() else {
             let message = format!("this section is repeatable and needs double brackets: write [[{head}]]");
-            self.fail(line, key, ConfigErrorKind::Value, message);
+            self.fail_shape(line, key, LIST, message);
             return Vec::new();
         };
         let mut out = Vec::new();
-        for item in array.iter() {
+        for (index, item) in array.iter().enumerate() {
             let line = self.source.line(item.span().start);
             match item.get_ref().as_table() {
-                Some(table) => out.push(Self { repeats: true, ..self.child(key, line, Some(table)) }),
-                None => self.fail(
-                    line,
-                    key,
-                    ConfigErrorKind::Value,
-                    format!("this is a section: write [[{head}]]"),
-                ),
+                Some(table) => {
+                    let owner = self.owner_of(key, index, table);
+                    out.push(Self { repeats: true, owner, ..self.child(key, line, Some(table)) });
+                }
+                None => self.fail_shape(line, key, LIST, format!("this is a section: write [[{head}]]")),
             }
         }
         out
+    }
+
+    /// Identifies an element of the array `key` by its name, else by its address, else by its position.
+    fn owner_of(&self, key: &str, index: usize, table: &DeTable<'_>) -> String {
+        if !self.is_json() {
+            return String::new();
+        }
+        let label = ["name", "address"].into_iter().find_map(|field| table.get(field)?.get_ref().as_str());
+        let label =
+            label.filter(|label| !label.is_empty()).map_or_else(|| format!("number {}", index + 1), shown);
+        let separator = if self.owner.is_empty() { "" } else { ", " };
+        format!("{}{separator}{key} {label}", self.owner)
+    }
+
+    /// Reports that `key` does not hold a section, in the terms of the document's format.
+    fn fail_shape(&self, line: usize, key: &str, json_shape: &str, toml_message: String) {
+        let message = if self.is_json() { format!("expected {json_shape}") } else { toml_message };
+        self.fail(line, key, ConfigErrorKind::Value, message);
     }
 
     /// Reports each field that was never looked up as unknown.

@@ -139,6 +139,7 @@ impl AdminSource for Fake {
                     address: "10.0.2.21".parse().unwrap(),
                     weight: 100,
                     drain: false,
+                    removed: false,
                     health: BackendHealth::Unhealthy,
                     reason: Some("status 503 instead of 200".into()),
                     down_since_ms: Some(1_700_000_000_000),

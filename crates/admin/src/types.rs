@@ -231,6 +231,9 @@ pub struct BackendStatus {
     /// True if the backend gets no new flows, because it is drained by the configuration or an override, or was
     /// removed.
     pub drain: bool,
+    /// True if the backend no longer belongs to the service, and is listed only because it still has flows.
+    #[serde(default)]
+    pub removed: bool,
     /// The result of this member's health checks.
     pub health: BackendHealth,
     /// The reason for the last failed check, while the backend is unhealthy.

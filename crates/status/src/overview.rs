@@ -28,6 +28,7 @@ pub fn add_usage(services: &mut Services, census: &Census, now: Instant) {
             address,
             weight: 0,
             drain: true,
+            removed: true,
             health: BackendHealth::Unchecked,
             reason: None,
             down_since_ms: None,

@@ -85,6 +85,19 @@ const ARROWS: &[(&str, &[&str])] = &[
         ],
     ),
     (
+        "phalanx-services",
+        &[
+            "phalanx-admin",
+            "phalanx-catalog",
+            "phalanx-config",
+            "phalanx-control",
+            "phalanx-flow",
+            "phalanx-forwarder",
+            "phalanx-membership",
+            "phalanx-status",
+        ],
+    ),
+    (
         "phalanx",
         &[
             "phalanx-admin",
@@ -101,6 +114,7 @@ const ARROWS: &[(&str, &[&str])] = &[
             "phalanx-membership",
             "phalanx-netlink",
             "phalanx-replication",
+            "phalanx-services",
             "phalanx-status",
         ],
     ),
@@ -122,7 +136,15 @@ const NOT_IN_CORES: &[&str] = &["tokio", "quinn", "libc", "aya", "rustix", "sock
 const ONLY_IN: &[(&str, &[&str])] = &[
     (
         "tokio",
-        &["phalanx", "phalanx-admin", "phalanx-host", "phalanx-health", "phalanx-advertise", "phalanx-lab"],
+        &[
+            "phalanx",
+            "phalanx-admin",
+            "phalanx-host",
+            "phalanx-health",
+            "phalanx-advertise",
+            "phalanx-services",
+            "phalanx-lab",
+        ],
     ),
     ("quinn", &["phalanx"]),
 ];

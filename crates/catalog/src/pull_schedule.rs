@@ -1,6 +1,9 @@
 //! Decides from which peer a replica pulls next.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
+
+/// The number of its own earlier digests that a replica remembers. Gossip lags behind by only a few changes.
+const EARLIER_DIGESTS: usize = 32;
 
 /// Selects the peers to pull from, by the digests that they gossip.
 ///
@@ -9,6 +12,8 @@ use std::collections::BTreeMap;
 pub struct PullSchedule {
     /// For each peer, its digest and ours after the last pull. While both stay the same, only the peer has to act.
     pulled: BTreeMap<u32, (u64, u64)>,
+    /// Our latest digests. A peer that gossips one of them has nothing new.
+    earlier: VecDeque<u64>,
     /// The peer that was selected last. Peers take turns, so one that fails does not starve the others.
     last: Option<u32>,
 }
@@ -18,9 +23,13 @@ impl PullSchedule {
     /// the reachable peers, sorted by ID.
     pub fn poll_peer(&mut self, own: u64, peers: &[(u32, u64)]) -> Option<u32> {
         self.pulled.retain(|id, _| peers.binary_search_by_key(id, |(peer, _)| *peer).is_ok());
-        let due = peers
-            .iter()
-            .filter(|(id, digest)| *digest != own && self.pulled.get(id) != Some(&(*digest, own)));
+        if self.earlier.front() != Some(&own) {
+            self.earlier.push_front(own);
+            self.earlier.truncate(EARLIER_DIGESTS);
+        }
+        let is_known =
+            |id, digest| self.earlier.contains(&digest) || self.pulled.get(&id) == Some(&(digest, own));
+        let due = peers.iter().filter(|(id, digest)| !is_known(*id, *digest));
         let due: Vec<u32> = due.map(|(id, _)| *id).collect();
         let next = due.iter().find(|id| Some(**id) > self.last).or(due.first()).copied();
         self.last = next.or(self.last);
@@ -34,6 +43,8 @@ impl PullSchedule {
 
     /// Returns true if this replica has what each of these peers had at some time since it started.
     pub fn has_caught_up(&self, own: u64, peers: &[(u32, u64)]) -> bool {
-        peers.iter().all(|(id, digest)| *digest == own || self.pulled.contains_key(id))
+        peers.iter().all(|(id, digest)| {
+            *digest == own || self.earlier.contains(digest) || self.pulled.contains_key(id)
+        })
     }
 }

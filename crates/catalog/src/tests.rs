@@ -189,4 +189,5 @@ fn schedule_takes_turns_and_skips_peers_that_are_only_behind() {
     assert!(schedule.has_caught_up(20, &peers));
     assert_eq!(schedule.poll_peer(20, &peers), None);
     assert_eq!(schedule.poll_peer(20, &[(1, 11), (2, 20), (3, 30)]), Some(1));
+    assert_eq!(schedule.poll_peer(21, &[(2, 20)]), None);
 }

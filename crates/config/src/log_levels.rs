@@ -32,7 +32,7 @@ const LEVELS: [(&str, &str); 14] = [
 ];
 
 /// The crates in this program that log, by their target names.
-const CRATES: [&str; 28] = [
+const CRATES: [&str; 30] = [
     "aya",
     "aya_obj",
     "netlink_packet_route",
@@ -40,6 +40,7 @@ const CRATES: [&str; 28] = [
     "phalanx",
     "phalanx_admin",
     "phalanx_advertise",
+    "phalanx_catalog",
     "phalanx_config",
     "phalanx_control",
     "phalanx_flow",
@@ -54,6 +55,7 @@ const CRATES: [&str; 28] = [
     // The name of `phalanx_replication` in version 0.1. Filters that use it remain valid.
     "phalanx_rebalancer",
     "phalanx_replication",
+    "phalanx_services",
     "phalanx_sim",
     "phalanx_status",
     "quinn",

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use crate::{
     crypto::KeyRing,
     digest::Digest,
-    item::{MAX_EXCEPTIONS, MAX_NAME_BYTES, Metadata},
+    item::{MAX_EXCEPTIONS, MAX_NAME_BYTES, MAX_VERSION_BYTES, Metadata},
 };
 
 /// The maximum number of seeds. A cluster needs only a few well-known members.
@@ -97,9 +97,11 @@ impl Config {
 
 impl Metadata {
     pub(crate) fn validate(&self) -> Result<(), ConfigError> {
-        for (field, name) in [("site", &self.site), ("version", &self.version)] {
-            if name.len() > MAX_NAME_BYTES {
-                return Err(ConfigError::NameTooLong { field, bytes: name.len() });
+        for (field, name, limit) in
+            [("site", &self.site, MAX_NAME_BYTES), ("version", &self.version, MAX_VERSION_BYTES)]
+        {
+            if name.len() > limit {
+                return Err(ConfigError::NameTooLong { field, bytes: name.len(), limit });
             }
         }
         match self.answers.as_ref().map_or(0, Vec::len) {
@@ -120,13 +122,15 @@ pub enum ConfigError {
     /// There are more than [`MAX_SEEDS`] seeds.
     #[error("too many seeds ({0}); list at most {MAX_SEEDS}")]
     Seeds(usize),
-    /// A name is longer than [`MAX_NAME_BYTES`].
-    #[error("{field} is {bytes} bytes long; the limit is {MAX_NAME_BYTES}")]
+    /// A site name or version is too long.
+    #[error("{field} is {bytes} bytes long; the limit is {limit}")]
     NameTooLong {
         /// The name of the field.
         field: &'static str,
         /// The length of its value.
         bytes: usize,
+        /// The most bytes that it may have.
+        limit: usize,
     },
     /// The metadata excludes more than [`MAX_EXCEPTIONS`] VIPs from ARP and NDP replies.
     #[error("too many VIPs ({0}) are excluded from ARP and NDP replies")]

@@ -25,8 +25,11 @@ pub const MAX_ITEMS: usize = 8192;
 /// The maximum number of VIPs that a member can exclude from its ARP and NDP replies. The list must fit into an item.
 pub const MAX_EXCEPTIONS: usize = 12;
 
-/// The maximum length of a site name or version, in bytes. Several metadata items must fit into one gossip datagram.
+/// The maximum length of a site name, in bytes. Several metadata items must fit into one gossip datagram.
 pub const MAX_NAME_BYTES: usize = 64;
+
+/// The maximum length of a version, in bytes, with which the longest item is within [`MAX_ITEM_BYTES`].
+pub const MAX_VERSION_BYTES: usize = 24;
 
 /// The metadata that a member publishes. The driver provides it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -46,7 +49,7 @@ pub struct Metadata {
     pub fingerprint: [u8; 32],
     /// True if it caches the records of all flows (`cache = "all"`).
     pub cache: bool,
-    /// Its software version; at most [`MAX_NAME_BYTES`] bytes.
+    /// Its software version; at most [`MAX_VERSION_BYTES`] bytes.
     pub version: String,
     /// The digest of its backend lists. A difference causes a warning on every member.
     pub backends: Digest,
@@ -63,6 +66,25 @@ pub struct Metadata {
     // Encoded after `answers`, where version 0.2 ignores it.
     #[serde(skip)]
     pub offer: Option<OfferSummary>,
+    /// The state of its service catalog. `None` for versions before 0.3.
+    // Encoded after `offer`.
+    #[serde(skip)]
+    pub catalog: Option<CatalogSummary>,
+}
+
+/// The gossiped state of a member's service catalog, whose records peers fetch over QUIC.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CatalogSummary {
+    /// Members with equal digests have the same catalog.
+    pub digest: u64,
+    /// The Unix time of the latest change that the member has.
+    pub latest_ms: u64,
+    /// False if the member could not put the catalog's services in force.
+    pub is_in_force: bool,
+    /// True if the member could not write the catalog to its state directory.
+    pub is_store_failing: bool,
+    /// True once the member has had the active members' catalog in force. It does not request to join before.
+    pub has_caught_up: bool,
 }
 
 /// The gossiped part of a member's offer, which lists the VIPs that it can advertise.
@@ -91,6 +113,7 @@ impl Metadata {
             unprotected: _,
             answers,
             offer,
+            catalog,
         } = self;
         *weight != other.weight
             || *site != other.site
@@ -102,6 +125,7 @@ impl Metadata {
             || *backends != other.backends
             || *answers != other.answers
             || *offer != other.offer
+            || *catalog != other.catalog
     }
 }
 
@@ -149,13 +173,13 @@ impl Item {
     /// relay them unchanged.
     pub(crate) fn encode(&self) -> Vec<u8> {
         let mut bytes = postcard::to_stdvec(self).unwrap_or_default();
-        let Metadata { answers, offer, .. } = &self.metadata;
-        if answers.is_some() || offer.is_some() {
-            bytes.extend(postcard::to_stdvec(answers).unwrap_or_default());
-        }
-        if offer.is_some() {
-            bytes.extend(postcard::to_stdvec(offer).unwrap_or_default());
-        }
+        let Metadata { answers, offer, catalog, .. } = &self.metadata;
+        let fields = [postcard::to_stdvec(answers), postcard::to_stdvec(offer), postcard::to_stdvec(catalog)];
+        // Absent fields at the end are left out.
+        let last = [answers.is_some(), offer.is_some(), catalog.is_some()]
+            .iter()
+            .rposition(|is_present| *is_present);
+        bytes.extend(fields.into_iter().take(last.map_or(0, |last| last + 1)).flatten().flatten());
         bytes
     }
 
@@ -163,7 +187,9 @@ impl Item {
         let (mut item, more): (Self, &[u8]) = postcard::take_from_bytes(bytes).map_err(|_| ItemError)?;
         // Ignore trailing bytes that do not decode. They may come from a later version.
         let (answers, more) = postcard::take_from_bytes::<Option<Vec<u32>>>(more).unwrap_or_default();
-        item.metadata.offer = postcard::from_bytes(more).unwrap_or_default();
+        let (offer, more) = postcard::take_from_bytes(more).unwrap_or_default();
+        item.metadata.offer = offer;
+        item.metadata.catalog = postcard::from_bytes(more).unwrap_or_default();
         item.metadata.answers = answers.filter(|exceptions| exceptions.len() <= MAX_EXCEPTIONS);
         Ok(item)
     }
@@ -334,30 +360,38 @@ mod tests {
             done: Digest(u64::MAX),
             metadata: Metadata {
                 weight: u32::MAX,
-                site: name.clone(),
+                site: name,
                 admin_address: socket,
                 transfer_address: socket,
                 fingerprint: [0xff; 32],
                 cache: true,
-                version: name,
+                version: "v".repeat(MAX_VERSION_BYTES),
                 backends: Digest(u64::MAX),
                 flows: u64::MAX,
                 unprotected: u64::MAX,
                 answers,
                 offer: None,
+                catalog: None,
             },
         }
     }
 
-    fn with_offer(mut item: Item) -> Item {
+    fn with_summaries(mut item: Item) -> Item {
         item.metadata.offer = Some(OfferSummary { serial: u32::MAX, answers_any: true });
+        item.metadata.catalog = Some(CatalogSummary {
+            digest: u64::MAX,
+            latest_ms: u64::MAX,
+            is_in_force: true,
+            is_store_failing: true,
+            has_caught_up: true,
+        });
         item
     }
 
     #[test]
     fn items_are_compatible_with_version_0_2() {
         for answers in [None, Some(vec![]), Some(vec![7, 8])] {
-            let published = with_offer(item(answers.clone()));
+            let published = with_summaries(item(answers.clone()));
             let bytes = published.encode();
             assert_eq!(Item::decode(&bytes).unwrap(), published);
             // Decode the way version 0.2 does.
@@ -368,7 +402,7 @@ mod tests {
 
     #[test]
     fn the_longest_item_fits() {
-        let longest = with_offer(item(Some(vec![u32::MAX; MAX_EXCEPTIONS])));
+        let longest = with_summaries(item(Some(vec![u32::MAX; MAX_EXCEPTIONS])));
         assert!(longest.metadata.validate().is_ok());
         assert!(longest.encode().len() <= MAX_ITEM_BYTES, "{}", longest.encode().len());
         assert!(item(Some(vec![0; MAX_EXCEPTIONS + 1])).metadata.validate().is_err());

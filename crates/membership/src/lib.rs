@@ -29,7 +29,9 @@ pub use echoes::Echoes;
 pub use event::{Counters, DownReason, Event, Transmit, Warning};
 pub use identity::Identity;
 pub use incompatible_peers::{Incompatibility, IncompatiblePeer};
-pub use item::{ChangeRequest, MAX_EXCEPTIONS, MemberState, Metadata, OfferSummary};
+pub use item::{
+    CatalogSummary, ChangeRequest, MAX_EXCEPTIONS, MAX_VERSION_BYTES, MemberState, Metadata, OfferSummary,
+};
 pub use membership::{Input, Membership};
 pub use view::{MemberView, View};
 pub use wire::{PushPullError, Refusal};

@@ -1,4 +1,4 @@
-//! The form in which members exchange overrides.
+//! The form in which members exchange and store overrides. The names of the fields are part of the stored format.
 //!
 //! Version 0.2 sends a list of records that identify a service by name. Later versions append a second list with each
 //! record's service identity, which 0.2 ignores as trailing bytes.
@@ -11,12 +11,25 @@ use serde::{Deserialize, Serialize};
 use super::{OverrideValue, Version};
 
 /// All overrides of a member.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WireOverrides {
     /// The records, in the format of version 0.2.
     pub records: Vec<WireOverride>,
     /// One entry per record, which is `None` for a member's record. Empty if the sender runs version 0.2.
     pub identities: Vec<Option<WireIdentity>>,
+}
+
+impl WireOverrides {
+    /// Shortens the remaining durations by the time that has passed since they were encoded.
+    #[must_use]
+    pub fn aged(mut self, elapsed_ms: u64) -> Self {
+        for record in &mut self.records {
+            for left in [&mut record.ends_in_ms, &mut record.resets_in_ms].into_iter().flatten() {
+                *left = left.saturating_sub(elapsed_ms);
+            }
+        }
+        self
+    }
 }
 
 /// One override.

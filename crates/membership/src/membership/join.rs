@@ -365,10 +365,12 @@ impl Membership {
             let is_table_reserved = !self.config.waits_for_table_memory
                 || self.joining.is_table_reserved
                 || waited >= TABLE_MEMORY_WAIT;
-            if is_table_reserved {
+            let is_ready =
+                is_table_reserved && self.config.metadata.catalog.is_none_or(|own| own.has_caught_up);
+            if is_ready {
                 self.request_join(now);
             }
-            return is_table_reserved;
+            return is_ready;
         }
         self.joining.met_active = None;
         if self.change_request.take().is_some() {

@@ -80,6 +80,28 @@ fn joiner_is_ranked_only_when_all_are_ready() {
 }
 
 #[test]
+fn joiner_waits_for_the_catalog() {
+    let metadata = |has_caught_up| {
+        let catalog = phalanx_membership::CatalogSummary {
+            digest: 1,
+            latest_ms: 1,
+            is_in_force: true,
+            is_store_failing: false,
+            has_caught_up,
+        };
+        phalanx_membership::Metadata { catalog: Some(catalog), ..lan(4).metadata }
+    };
+    let mut cluster = held(3, 4);
+    let joiner = cluster.add(Config { metadata: metadata(false), ..lan(4) }).unwrap();
+    let pending = |cluster: &Cluster| cluster.membership(0).unwrap().view().pending;
+    cluster.run_for(20 * SECOND);
+    assert_eq!((state(&cluster, joiner), pending(&cluster)), (MemberState::Joining, None));
+    cluster.with(joiner, |membership, now| membership.update_metadata(now, metadata(true))).unwrap().unwrap();
+    cluster.run_for(SECOND / 2);
+    assert_ne!(pending(&cluster), None);
+}
+
+#[test]
 fn joiner_waits_up_to_ten_seconds_for_table_memory() {
     for told in [true, false] {
         let mut cluster = held(3, 4);

@@ -22,10 +22,9 @@ use phalanx_membership::{Digest, Metadata, View};
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 
-use super::file_config::FileConfig;
 use super::membership::{Command, MembershipDriver, MembershipEvent};
 use super::operator_request::{FlowFacts, Reply, Request};
-use super::peer_rpc::{HeldFlow, PeerRequest};
+use super::peer_rpc::{HeldFlow, PeerRequest, answer};
 use super::peers::{Link, Peer, PeerEvent, Peers};
 use super::restart_checkpoint;
 use super::state_snapshot::{DaemonState, DriverCounters};
@@ -34,6 +33,7 @@ use phalanx_advertise::{Routes, WITHDRAWN_FOR};
 use phalanx_config::{Config, ServiceSpec};
 use phalanx_health::{HealthChange, HealthDriver, HealthTable};
 use phalanx_host::NextHopDriver;
+use phalanx_services::{CatalogHandle, Configured, OverrideStore};
 use phalanx_status::{OverloadMonitor, SynFloodMonitor, TableFullMonitor};
 
 mod actions;
@@ -52,6 +52,7 @@ mod resets;
 pub use backends::services;
 use overrides::OverrideSync;
 use reachability::Reachability;
+use reload::NewSource;
 
 /// The refresh intervals of the admin API's status and of the gossiped metadata.
 const STATUS_EVERY: Duration = Duration::from_millis(250);
@@ -73,8 +74,12 @@ pub enum End {
 pub struct ControlDriver {
     /// The effective configuration, with overrides applied.
     pub config: Config,
-    /// The file's values of the settings that overrides can change.
-    pub file_config: Arc<FileConfig>,
+    /// The values of the configuration file and the catalog, without overrides.
+    pub configured: Arc<Configured>,
+    /// The service catalog.
+    pub catalog: CatalogHandle,
+    /// Writes the overrides to the state directory.
+    pub override_store: OverrideStore,
     /// The sans-io control logic.
     pub core: Control,
     /// The forwarder, which handles the packets.
@@ -201,6 +206,7 @@ impl ControlDriver {
                 Some(replies) = self.state.resets.inbox.recv() => self.handle_votes(&replies),
                 Some(answers) = self.state.exchange.inbox.recv() => self.handle_sync_results(answers),
                 Some(Ok(rebuild)) = self.state.rebuilds.running.join_next() => self.finish_rebuild(rebuild),
+                () = self.catalog.changed() => self.publish_metadata(),
                 Some(request) = inboxes.requests.recv() => self.handle_request(request),
                 () = sleep => {}
             }
@@ -292,6 +298,7 @@ impl ControlDriver {
         self.peers.set_peers(&peers);
         self.state.addresses.extend(view.members.iter().map(|member| (member.id, member.address.ip())));
         self.shared.advertiser.set_view(&view);
+        self.catalog.set_view(Arc::clone(&view));
         self.fetch_offers();
         if let Some(l2_announcer) = &self.l2_announcer {
             l2_announcer.set_view(Arc::clone(&view));
@@ -324,7 +331,7 @@ impl ControlDriver {
                     self.peers.reset(from);
                 }
             }
-            PeerEvent::Request { body, reply, .. } => match postcard::from_bytes(&body) {
+            PeerEvent::Request { from, body, reply } => match postcard::from_bytes(&body) {
                 Ok(PeerRequest::PushPull(request)) => {
                     self.membership.command(Command::PushPull(request, reply))
                 }
@@ -336,27 +343,14 @@ impl ControlDriver {
                     )
                     .and_then(|key| self.forwarder.get(&key))
                     .map(|record| HeldFlow::of(&record));
-                    if let Ok(answer) = postcard::to_stdvec(&held) {
-                        let _ = reply.send(answer);
-                    }
+                    answer(reply, &held);
                 }
                 Ok(PeerRequest::Overrides(records)) => self.handle_peer_overrides(records, &body, reply),
-                Ok(PeerRequest::Health(backends)) => {
-                    if let Ok(answer) = postcard::to_stdvec(&self.votes(&backends)) {
-                        let _ = reply.send(answer);
-                    }
-                }
-                Ok(PeerRequest::Serves(services)) => {
-                    if let Ok(answer) = postcard::to_stdvec(&self.serves(&services)) {
-                        let _ = reply.send(answer);
-                    }
-                }
-                Ok(PeerRequest::Offer) => {
-                    if let Ok(answer) = postcard::to_stdvec(&**self.shared.advertiser.current().offer()) {
-                        let _ = reply.send(answer);
-                    }
-                }
+                Ok(PeerRequest::Health(backends)) => answer(reply, &self.votes(&backends)),
+                Ok(PeerRequest::Serves(services)) => answer(reply, &self.serves(&services)),
+                Ok(PeerRequest::Offer) => answer(reply, &**self.shared.advertiser.current().offer()),
                 Ok(PeerRequest::Usage(absent)) => self.source.answer_census(absent, reply),
+                Ok(PeerRequest::Catalog(request)) => self.catalog.handle_request(from, request, reply),
                 Err(error) => tracing::debug!(%error, "cannot decode peer request"),
             },
         }
@@ -366,7 +360,8 @@ impl ControlDriver {
 
     fn handle_request(&mut self, request: Request) {
         match request {
-            Request::Reload(config, reply) => self.reload(*config, reply),
+            Request::Reload(config, reply) => self.reload(NewSource::File(config), reply),
+            Request::Install(applied, reply) => self.reload(NewSource::Applied(applied), reply),
             Request::ReloadRefused(error) => {
                 self.state.counters.reloads_refused += 1;
                 self.add_to_history(phalanx_admin::ChangeLevel::Error, &format!("reload refused: {error}"));

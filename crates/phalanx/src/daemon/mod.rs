@@ -7,7 +7,6 @@ mod admin;
 mod clock_steps;
 mod compatibility;
 pub mod control;
-mod file_config;
 mod forwarder;
 pub mod membership;
 mod operator_request;
@@ -19,6 +18,7 @@ mod restart_checkpoint;
 mod signals;
 mod state_snapshot;
 pub mod status;
+mod stored_state;
 mod supervisor;
 
 use std::num::NonZeroU32;
@@ -39,7 +39,6 @@ use tokio::sync::mpsc;
 
 use self::admin::AdminServer;
 use self::control::{ControlDriver, End, Inboxes, State};
-use self::file_config::FileConfig;
 pub use self::forwarder::{detach, pin_directory};
 use self::membership::{MembershipDriver, XDP_LEASE};
 use self::peers::{Identity, Peers};
@@ -47,12 +46,14 @@ use self::restart_checkpoint::Resumed;
 pub use self::signals::hold_reloads;
 use self::state_snapshot::{DaemonState, DriverCounters, Status};
 use self::status::Source;
+use self::stored_state::StoredState;
 use crate::limits;
 use phalanx_advertise::{Advertiser, L2Announcer, Routes};
 use phalanx_config::{BackupSite, CacheMode, Config, ForwarderKind, OwnerSite, Replicate, ScoringKind};
 use phalanx_health::{HealthDriver, HealthTable, ProbeSender};
 use phalanx_host::{InterfaceDriver, NextHopDriver, PathMtuDriver, drop_after_leave, tc_ingress_monitor};
-use phalanx_status::{Lease, Notices, Readiness};
+use phalanx_services::Configured;
+use phalanx_status::{Lease, Readiness};
 
 /// The reason why the daemon exited.
 #[derive(Debug)]
@@ -86,23 +87,22 @@ pub fn run(config: Config) -> anyhow::Result<Ended> {
     ended
 }
 
-async fn run_in_runtime(config: Config, clock: &Handle) -> anyhow::Result<Ended> {
-    let keys = KeyRing::new(config.cluster.keys.iter().map(|key| key.0).collect())
-        .with_context(|| format!("cluster.key_file {}", config.cluster.key_file.display()))?;
-    let mut planner = Planner::new(planner_settings(&config, &keys)).context("cluster.scoring")?;
-    if config.cluster.handoff_fragment.is_none() {
-        planner = planner.fragmenting();
-    }
-    planner.set_services(&control::services(&config));
-    // The forwarder handles packets as soon as it starts, so its first plan must have all backends.
-    let now = Instant::now();
-    for (index, service) in config.services.iter().enumerate() {
-        let usable = HealthTable::default().usable_at(&config, service, &config.member.site);
-        planner.set_usable(index, &usable, now);
-    }
-    // No flows exist yet, so no slot of the first tables needs to count as remapped.
-    planner.expire(now + phalanx_control::planner::REMAPPED);
-    let started = forwarder::start(&config, planner.plan())?;
+async fn run_in_runtime(file: Config, clock: &Handle) -> anyhow::Result<Ended> {
+    let keys = KeyRing::new(file.cluster.keys.iter().map(|key| key.0).collect())
+        .with_context(|| format!("cluster.key_file {}", file.cluster.key_file.display()))?;
+    let stored = StoredState::load(&file);
+    let start = |applied| {
+        let (config, configured) = stored.effective(&file, applied);
+        let planner = first_planner(&config, &keys)?;
+        let started = forwarder::start(&config, planner.plan())?;
+        anyhow::Ok((config, configured, planner, started))
+    };
+    let applied = stored.catalog_driver.services();
+    let (config, configured, mut planner, started) = match start(Arc::clone(&applied)) {
+        // Stored services must not keep the member from starting. The catalog's driver tries again, and reports why.
+        Err(_) if !applied.is_empty() => start(Arc::default())?,
+        result => result?,
+    };
     drop_after_leave::remove_drop_filter(&config);
     let adopted = started.adopted.is_some();
     let resumed = started.adopted.as_ref().and_then(|adopted| {
@@ -117,22 +117,50 @@ async fn run_in_runtime(config: Config, clock: &Handle) -> anyhow::Result<Ended>
         tracing::info!(boot, "resuming from pinned maps");
         phalanx_control::mark_all_stale(&*started.forwarder);
     }
-    let ended = run_member(config, keys, planner, Arc::clone(&started.forwarder), resumed, clock).await;
+    let ended = run_member(
+        (config, configured),
+        stored,
+        keys,
+        planner,
+        Arc::clone(&started.forwarder),
+        resumed,
+        clock,
+    )
+    .await;
     // A member that has left is in no table, so its pins are removed. After any other exit, adopted programs keep
     // running as they did before this start.
     (started.end)(adopted && !matches!(ended, Ok(Ended::Left)));
     ended
 }
 
+/// Creates the planner with the member's first forwarding plan.
+fn first_planner(config: &Config, keys: &KeyRing) -> anyhow::Result<Planner> {
+    let mut planner = Planner::new(planner_settings(config, keys)).context("cluster.scoring")?;
+    if config.cluster.handoff_fragment.is_none() {
+        planner = planner.fragmenting();
+    }
+    planner.set_services(&control::services(config));
+    // The forwarder handles packets as soon as it starts, so its first plan must have all backends.
+    let now = Instant::now();
+    for (index, service) in config.services.iter().enumerate() {
+        let usable = HealthTable::default().usable_at(config, service, &config.member.site);
+        planner.set_usable(index, &usable, now);
+    }
+    // No flows exist yet, so no slot of the first tables needs to count as remapped.
+    planner.expire(now + phalanx_control::planner::REMAPPED);
+    Ok(planner)
+}
+
 async fn run_member(
-    config: Config,
+    (config, configured): (Config, Arc<Configured>),
+    stored: StoredState,
     keys: KeyRing,
     planner: Planner,
     forwarder: Arc<dyn Forwarder>,
     resumed: Option<Resumed>,
     clock: &Handle,
 ) -> anyhow::Result<Ended> {
-    let notices = Notices::default();
+    let StoredState { notices, catalog, catalog_driver, overrides, override_store } = stored;
     let routes = Routes::open(&config, notices.clone()).context("member.route_table")?;
     tc_ingress_monitor::watch(&forwarder, notices.clone());
     let _interfaces = InterfaceDriver::start(
@@ -150,7 +178,7 @@ async fn run_member(
     let identity = Identity::generate()?;
     let peers = Peers::start(config.member.id, &identity, config.transfer_address(), peer_events)?;
 
-    let metadata = metadata(&config, &identity);
+    let metadata = Metadata { catalog: Some(catalog.summary()), ..metadata(&config, &identity) };
     let (member_events, membership_inbox) = mpsc::unbounded_channel();
     let settings = membership_config(&config, keys.clone(), metadata.clone(), resumed);
     let longest_lease = match config.forwarder.kind {
@@ -181,7 +209,7 @@ async fn run_member(
         Arc::clone(&lease),
         notices.clone(),
     ));
-    let status = first_status(&config, &planner);
+    let status = first_status(&config, Arc::clone(&configured), &planner);
     readiness.update(
         status.at,
         Arc::clone(&status.view),
@@ -206,9 +234,11 @@ async fn run_member(
         peers.clone(),
         requests.clone(),
         Arc::clone(&reloader),
+        catalog.clone(),
     );
     let source = Arc::new(source);
     Source::spawn_meter(&source);
+    tokio::spawn(catalog_driver.run(Arc::clone(&source)));
     let _admin = AdminServer::start(&config.admin, Arc::clone(&source))?;
     signals::spawn(reloader, requests)?;
     if let Some(routes) = &routes {
@@ -260,7 +290,9 @@ async fn run_member(
             Some(Resumed { boot, .. }) => core.resumed(boot),
             None => core,
         },
-        file_config: Arc::new(FileConfig::of(&config)),
+        configured,
+        catalog,
+        override_store,
         config,
         forwarder,
         next_hops,
@@ -275,7 +307,7 @@ async fn run_member(
         health: Arc::default(),
         state: State::default(),
     };
-    control.name_services();
+    control.restore_overrides(overrides);
     control.start_backends();
     match control.run(inboxes, clock).await {
         End::Left => Ok(Ended::Left),
@@ -343,6 +375,7 @@ fn metadata(config: &Config, identity: &Identity) -> Metadata {
         unprotected: 0,
         answers: None,
         offer: Some(phalanx_advertise::Offer::default().summary()),
+        catalog: None,
     }
 }
 
@@ -373,13 +406,13 @@ fn membership_config(
     }
 }
 
-fn first_status(config: &Config, planner: &Planner) -> Status {
+fn first_status(config: &Config, configured: Arc<Configured>, planner: &Planner) -> Status {
     Status {
         at: Instant::now(),
         view: Arc::default(),
         warnings: Vec::new(),
         services: Arc::new(config.services.clone()),
-        file_config: Arc::new(FileConfig::of(config)),
+        configured,
         overrides: Arc::default(),
         health: Arc::default(),
         unresolved: Vec::new(),

@@ -1,9 +1,10 @@
-//! The requests that signals and the admin API send to the control task.
+//! The requests that signals, the admin API and the catalog send to the control task.
 
 use std::net::IpAddr;
+use std::sync::Arc;
 
 use phalanx_admin::{Action, Done, Ranked, Refusal};
-use phalanx_config::Config;
+use phalanx_config::{Config, ServiceSpec};
 use phalanx_flow::member::Liveness;
 use phalanx_flow::{FlowKey, MemberId};
 use tokio::sync::oneshot;
@@ -16,6 +17,8 @@ pub(super) type Reply = oneshot::Sender<Result<Done, Refusal>>;
 pub enum Request {
     /// Apply this configuration, and reply with the reason if it is refused.
     Reload(Box<Config>, oneshot::Sender<Result<(), String>>),
+    /// Put these applied services in force, and reply with the reason if they are refused.
+    Install(Arc<Vec<ServiceSpec>>, oneshot::Sender<Result<(), String>>),
     /// The configuration file is invalid, so nothing changes. Holds the first error. All have already been logged.
     ReloadRefused(String),
     /// Leave the cluster, then exit (SIGTERM).

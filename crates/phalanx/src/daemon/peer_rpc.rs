@@ -32,6 +32,15 @@ pub(super) enum PeerRequest {
     /// Asks for the receiver's [`phalanx_status::Report`], given the IDs of the members that send none. Versions before
     /// 0.3 end the stream without a reply.
     Usage(Vec<u32>),
+    /// Synchronizes the service catalog. It is sent only to members that gossip a catalog.
+    Catalog(phalanx_services::CatalogRequest),
+}
+
+/// Encodes and sends the reply to a peer's request.
+pub(super) fn answer(reply: tokio::sync::oneshot::Sender<Vec<u8>>, value: &impl serde::Serialize) {
+    if let Ok(bytes) = postcard::to_stdvec(value) {
+        let _ = reply.send(bytes);
+    }
 }
 
 /// Completes override records with the identities in the bytes that follow them. Version 0.2 sends none.

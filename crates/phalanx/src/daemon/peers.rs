@@ -234,19 +234,30 @@ impl Peers {
 
     /// Sends a request to a connected peer, and returns its reply.
     pub async fn request(&self, to: MemberId, body: &[u8]) -> anyhow::Result<Vec<u8>> {
+        self.request_within(to, body, REQUEST_TIMEOUT, MAX_FRAME_BYTES).await
+    }
+
+    /// Like [`Self::request`], for a reply that takes up to `timeout` and has up to `max_bytes`.
+    pub async fn request_within(
+        &self,
+        to: MemberId,
+        body: &[u8],
+        timeout: Duration,
+        max_bytes: usize,
+    ) -> anyhow::Result<Vec<u8>> {
         let connection = lock(&self.0.open)
             .get(&to)
             .map(|open| open.connection.clone())
             .ok_or_else(|| anyhow!("member {to} is not connected"))?;
-        tokio::time::timeout(REQUEST_TIMEOUT, async {
+        tokio::time::timeout(timeout, async {
             let (mut send, mut receive) = connection.open_bi().await?;
             send.write_all(&[REQUEST]).await?;
             send.write_all(body).await?;
             send.finish()?;
-            Ok(receive.read_to_end(MAX_FRAME_BYTES).await?)
+            Ok(receive.read_to_end(max_bytes).await?)
         })
         .await
-        .with_context(|| format!("member {to} did not reply within {REQUEST_TIMEOUT:?}"))?
+        .with_context(|| format!("member {to} did not reply within {timeout:?}"))?
     }
 
     /// Returns the path MTU to a peer in bytes, at most [`PROBED_MTU`], once QUIC has had time to discover it (RFC 8899).

@@ -17,7 +17,7 @@ use phalanx_membership::View;
 use phalanx_replication::TransferProgress;
 use phalanx_status::{Lease, Notices, Readiness};
 
-use super::file_config::FileConfig;
+use phalanx_services::Configured;
 
 /// The counters that the daemon's tasks and threads maintain for the admin API.
 #[derive(Clone, Debug, Default)]
@@ -54,8 +54,8 @@ pub struct Status {
     pub warnings: Vec<String>,
     /// The services, with overrides applied.
     pub services: Arc<Vec<ServiceSpec>>,
-    /// The configuration file's values, without overrides.
-    pub file_config: Arc<FileConfig>,
+    /// The values of the configuration file and the catalog, without overrides.
+    pub configured: Arc<Configured>,
     /// The overrides that operators have set.
     pub overrides: Arc<Overrides>,
     /// The health of the backends.

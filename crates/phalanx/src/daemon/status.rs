@@ -11,6 +11,7 @@ use phalanx_admin::{
 use phalanx_config::Config;
 use phalanx_flow::MemberId;
 use phalanx_forwarder::Forwarder;
+use phalanx_services::CatalogHandle;
 use tokio::runtime::Handle;
 use tokio::sync::{mpsc, oneshot};
 
@@ -19,6 +20,7 @@ use super::peers::Peers;
 use super::reloader::Reloader;
 use super::state_snapshot::{DaemonState, Status, notes};
 
+mod catalog;
 mod cluster_totals;
 mod explain;
 mod explain_decision;
@@ -40,6 +42,7 @@ pub struct Source {
     peers: Peers,
     requests: mpsc::UnboundedSender<Request>,
     reloader: Arc<Reloader>,
+    catalog: CatalogHandle,
     /// The daemon's main runtime, which runs the work that outlives a request.
     runtime: Handle,
     /// Whether backups have copies of the owners' records.
@@ -60,6 +63,7 @@ impl Source {
         peers: Peers,
         requests: mpsc::UnboundedSender<Request>,
         reloader: Arc<Reloader>,
+        catalog: CatalogHandle,
     ) -> Self {
         Self {
             local: config.member.id,
@@ -70,6 +74,7 @@ impl Source {
             peers,
             requests,
             reloader,
+            catalog,
             runtime: Handle::current(),
             replication: config.cluster.replication,
             counter: cluster_totals::Counter::default(),
@@ -86,11 +91,15 @@ impl Source {
         self: Arc<Self>,
         query: impl FnOnce(&Self) -> T + Send + 'static,
     ) -> T {
-        match tokio::task::spawn_blocking(move || query(&self)).await {
-            Ok(result) => result,
-            // The runtime is shutting down, and will drop the caller.
-            Err(_) => std::future::pending().await,
-        }
+        run_blocking(move || query(&self)).await
+    }
+}
+
+async fn run_blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
+    match tokio::task::spawn_blocking(work).await {
+        Ok(result) => result,
+        // The runtime is shutting down, and will drop the caller.
+        Err(_) => std::future::pending().await,
     }
 }
 

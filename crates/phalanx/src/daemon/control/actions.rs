@@ -141,11 +141,11 @@ impl ControlDriver {
             .subject(order)
             .or_else(|refusal| name_lookup::overridden_subject(overrides, now, order).ok_or(refusal))?;
         let name = self.describe(&subject);
-        let file = self.file_config.value_of(self.config.member.id, &subject);
+        let file = self.configured.value_of(self.config.member.id, &subject);
         let is_set = overrides.get(now, &subject).is_some();
         if !is_set && file.as_deref() == Some("drain") {
             return Err(Refusal::Conflict(format!(
-                "{name} is drained in this member's configuration file, not by an override; set drain = false there and reload"
+                "{name} is drained in its service's definition, not by an override; set drain = false there, and reload or apply it"
             )));
         }
         let file = file.map(|file| format!(" ({file} on this member)")).unwrap_or_default();

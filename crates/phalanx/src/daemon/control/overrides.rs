@@ -17,13 +17,13 @@ use tracing::field::{DisplayValue, display};
 
 use super::name_lookup;
 use super::{ControlDriver, PeerRequest, Reply};
-use crate::daemon::file_config::{format_value, with_overrides};
 use crate::daemon::peer_rpc::with_identities;
 use crate::daemon::peers::{Peers, is_unsupported};
 use phalanx_config::{Protocol, ServiceSpec};
 use phalanx_control::overrides::{
     Due, Merged, OverrideRequest, OverrideValue, Overrides, Subject, WireOverride, WireOverrides,
 };
+use phalanx_services::{format_value, with_overrides};
 
 /// The interval of the periodic exchange, which goes to one peer at a time.
 const EXCHANGE_EVERY: Duration = Duration::from_secs(5);
@@ -70,8 +70,16 @@ impl Default for OverrideSync {
 }
 
 impl ControlDriver {
+    /// Takes over the overrides from the state directory. The configuration must already have them applied.
+    pub fn restore_overrides(&mut self, overrides: Overrides) {
+        let (now, overrides) = (Instant::now(), Arc::new(overrides));
+        self.state.exchange.overrides = Arc::clone(&overrides);
+        self.name_services();
+        overrides.active(now).for_each(|(subject, _)| self.report_override(now, subject));
+    }
+
     /// Passes the names of the configured services to the overrides. Call this at the start and after each reload.
-    pub fn name_services(&mut self) {
+    pub(super) fn name_services(&mut self) {
         let services = self.config.services.iter().map(|service| (service.key(), service.name.clone()));
         Arc::make_mut(&mut self.state.exchange.overrides).set_services(services);
         // Members of version 0.2 match overrides by name, so they need the new names, and theirs may now resolve.
@@ -107,10 +115,14 @@ impl ControlDriver {
         let pending = self.send_overrides(now, others.iter().map(|(id, _)| *id).collect());
         let names: Vec<String> = others.iter().map(|(id, _)| self.name_of(*id)).collect();
         let results = self.state.exchange.results.clone();
-        let in_force = self.state.rebuilds.in_force();
+        let (in_force, saved) = (self.state.rebuilds.in_force(), self.override_store.saved());
         tokio::spawn(async move {
             let outcome = pending.await;
             in_force.await;
+            if let Err(error) = saved.await {
+                done.warnings
+                    .push(format!("the change is in force, but this member has not stored it: {error}"));
+            }
             for (id, result) in &outcome {
                 let Some(index) = others.iter().position(|(other, _)| other == id) else { continue };
                 match result {
@@ -194,7 +206,7 @@ impl ControlDriver {
         request_all(self.peers.clone(), members, body.unwrap_or_default())
     }
 
-    /// Merges a peer's overrides, and replies with this member's once they are in force. `request` is the encoded request.
+    /// Merges a peer's overrides, and replies with this member's once they are in force and stored. `request` is the encoded request.
     pub(super) fn handle_peer_overrides(
         &mut self,
         records: Vec<WireOverride>,
@@ -206,9 +218,11 @@ impl ControlDriver {
             postcard::take_from_bytes::<PeerRequest>(request).map(|(_, rest)| rest).unwrap_or_default();
         self.merge_overrides(now, with_identities(records, rest));
         let Ok(answer) = postcard::to_stdvec(&self.state.exchange.overrides.to_wire(now)) else { return };
-        let in_force = self.state.rebuilds.in_force();
+        let (in_force, saved) = (self.state.rebuilds.in_force(), self.override_store.saved());
         tokio::spawn(async move {
             in_force.await;
+            // A failure is reported by this member's own notice.
+            let _ = saved.await;
             let _ = reply.send(answer);
         });
     }
@@ -258,8 +272,9 @@ impl ControlDriver {
         self.state.exchange.unsupported.contains(&member)
     }
 
-    /// Recomputes the effective configuration from the file and the overrides, and applies it.
+    /// Stores the overrides, recomputes the effective configuration, and applies it.
     pub(super) fn apply_overrides(&mut self, now: Instant) {
+        self.override_store.save(Arc::clone(&self.state.exchange.overrides));
         self.apply_to_config(now);
         self.update_backends();
         self.publish_metadata();
@@ -267,8 +282,8 @@ impl ControlDriver {
 
     pub(super) fn apply_to_config(&mut self, now: Instant) {
         let overrides = &self.state.exchange.overrides;
-        self.config.services = with_overrides(overrides, now, &self.file_config.services);
-        self.config.member.weight = overrides.weight_of(now, self.config.member.id, self.file_config.weight);
+        self.config.services = with_overrides(overrides, now, &self.configured.services);
+        self.config.member.weight = overrides.weight_of(now, self.config.member.id, self.configured.weight);
         self.state.config_summary = None;
     }
 
@@ -317,7 +332,7 @@ impl ControlDriver {
     /// Warns after a reload about each active override that differs from the file.
     pub(super) fn warn_overridden(&self) {
         for (subject, set) in self.state.exchange.overrides.active(Instant::now()) {
-            let Some(file) = self.file_config.value_of(self.config.member.id, subject) else { continue };
+            let Some(file) = self.configured.value_of(self.config.member.id, subject) else { continue };
             let active = format_value(set.value);
             if file != active {
                 let (service, backend, member) = log_fields(&self.state.exchange.overrides, subject);

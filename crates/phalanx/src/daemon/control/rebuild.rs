@@ -11,7 +11,6 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Instant;
 
-use phalanx_config::Config;
 use phalanx_forwarder::Draft;
 use phalanx_health::HealthChange;
 use tokio::sync::{oneshot, watch};
@@ -19,7 +18,7 @@ use tokio::task::JoinSet;
 
 use super::ControlDriver;
 use super::backends::{Selection, services};
-use super::reload::Reload;
+use super::reload::{NewSource, Reload};
 
 /// The rebuild in progress, and what waits for the next one.
 #[derive(Default)]
@@ -30,7 +29,7 @@ pub(super) struct Rebuilds {
     applied: watch::Sender<u64>,
     /// Changes of health, which are reported when they take effect.
     pub(super) unreported: Vec<HealthChange>,
-    reloads: VecDeque<(Config, oneshot::Sender<Result<(), String>>)>,
+    reloads: VecDeque<(NewSource, oneshot::Sender<Result<(), String>>)>,
 }
 
 /// A rebuild whose tables are prepared.
@@ -60,7 +59,7 @@ impl ControlDriver {
     }
 
     /// Has a configuration applied, and replies when it is in force or with the reason why nothing was changed.
-    pub(super) fn reload(&mut self, new: Config, reply: oneshot::Sender<Result<(), String>>) {
+    pub(super) fn reload(&mut self, new: NewSource, reply: oneshot::Sender<Result<(), String>>) {
         self.state.rebuilds.reloads.push_back((new, reply));
         self.begin_rebuild();
     }
@@ -68,13 +67,16 @@ impl ControlDriver {
     fn begin_rebuild(&mut self) {
         while self.state.rebuilds.running.is_empty() {
             let (selection, reload) = match self.state.rebuilds.reloads.pop_front() {
-                Some((new, reply)) => match self.begin_reload(new) {
-                    Ok((reload, selection)) => (selection, Some((reload, reply))),
-                    Err(error) => {
-                        let _ = reply.send(Err(self.refuse_reload(&error)));
-                        continue;
+                Some((new, reply)) => {
+                    let is_of_file = matches!(new, NewSource::File(_));
+                    match self.begin_reload(new) {
+                        Ok((reload, selection)) => (selection, Some((reload, reply))),
+                        Err(error) => {
+                            let _ = reply.send(Err(self.refuse_reload(is_of_file, &error)));
+                            continue;
+                        }
                     }
-                },
+                }
                 None if *self.state.rebuilds.applied.borrow() == self.state.rebuilds.requested => return,
                 None => (self.select_backends(), None),
             };
@@ -96,7 +98,10 @@ impl ControlDriver {
         unreported.into_iter().for_each(|change| self.report_health(change));
         let (reload, reply) = reload.unzip();
         let result = match reload {
-            Some(reload) => self.finish_reload(reload, selection).map_err(|error| self.refuse_reload(&error)),
+            Some(reload) => {
+                let is_of_file = reload.is_of_file;
+                self.finish_reload(reload, selection).map_err(|error| self.refuse_reload(is_of_file, &error))
+            }
             None => {
                 self.apply_backends(selection);
                 Ok(())

@@ -1,4 +1,5 @@
-//! Reloads the configuration of a running member. A reload applies completely or not at all.
+//! Reloads the configuration of a running member, after its file or the catalog has changed. A reload applies
+//! completely or not at all.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -8,10 +9,10 @@ use phalanx_admin::ChangeLevel;
 use phalanx_membership::KeyRing;
 
 use super::backends::{Selection, services};
-use super::{ControlDriver, FileConfig};
-use crate::daemon::file_config::with_overrides;
+use super::{Configured, ControlDriver};
 use crate::daemon::membership::Command;
-use phalanx_config::{ClusterConfig, Config, ForwarderConfig, MemberConfig};
+use phalanx_config::{ClusterConfig, Config, ForwarderConfig, MemberConfig, ServiceSpec};
+use phalanx_services::with_overrides;
 
 /// Merges the reloadable settings of `new` into `old`. Settings that need a restart keep their old values.
 fn reloaded(old: &Config, new: Config) -> Config {
@@ -24,9 +25,17 @@ fn reloaded(old: &Config, new: Config) -> Config {
     }
 }
 
+/// The new contents of one of the sources of the configuration.
+pub(super) enum NewSource {
+    File(Box<Config>),
+    Applied(Arc<Vec<ServiceSpec>>),
+}
+
 /// A reload that only the forwarder can still refuse.
 pub(super) struct Reload {
     pub(super) config: Config,
+    configured: Configured,
+    pub(super) is_of_file: bool,
     keys: KeyRing,
     /// The sections whose changes need a restart.
     waiting: Vec<&'static str>,
@@ -34,21 +43,41 @@ pub(super) struct Reload {
 
 impl ControlDriver {
     /// Runs the steps of a reload that can fail before its tables are built, and selects its backends. Changes nothing.
-    pub(super) fn begin_reload(&mut self, new: Config) -> anyhow::Result<(Reload, Selection)> {
-        let waiting = self.config.needs_restart(&new);
-        let config = reloaded(&self.config, new);
+    pub(super) fn begin_reload(&mut self, new: NewSource) -> anyhow::Result<(Reload, Selection)> {
+        let is_of_file = matches!(new, NewSource::File(_));
+        let (file, applied) = match new {
+            NewSource::File(file) => (*file, Arc::clone(&self.configured.applied)),
+            NewSource::Applied(applied) => {
+                let member = MemberConfig { weight: self.configured.weight, ..self.config.member.clone() };
+                (
+                    Config {
+                        member,
+                        services: self.configured.file_services().to_vec(),
+                        ..self.config.clone()
+                    },
+                    applied,
+                )
+            }
+        };
+        let waiting = self.config.needs_restart(&file);
+        let mut config = reloaded(&self.config, file);
+        let configured = Configured::new(&config, applied);
+        config.services.clone_from(&configured.services);
         let keys = KeyRing::new(config.cluster.keys.iter().map(|key| key.0).collect())
             .context("cluster.key_file")?;
         self.checks.prepare(&config)?;
         let services = with_overrides(&self.state.exchange.overrides, Instant::now(), &config.services);
         let effective = Config { services, ..config.clone() };
         let health = self.health.next(&effective.services, self.checks.health_after_reload(&effective));
-        Ok((Reload { config, keys, waiting }, Selection::new(&effective, health)))
+        Ok((Reload { config, configured, is_of_file, keys, waiting }, Selection::new(&effective, health)))
     }
 
-    /// Reports a reload that changed nothing, and returns the reason.
-    pub(super) fn refuse_reload(&mut self, error: &anyhow::Error) -> String {
+    /// Returns the reason why a reload changed nothing. For the file it is also reported here.
+    pub(super) fn refuse_reload(&mut self, is_of_file: bool, error: &anyhow::Error) -> String {
         let error = format!("{error:#}");
+        if !is_of_file {
+            return error;
+        }
         self.state.counters.reloads_refused += 1;
         tracing::error!(error, "reload refused; keeping the previous configuration");
         self.shared.notices.history().add(ChangeLevel::Error, &format!("reload refused: {error}"));
@@ -57,7 +86,7 @@ impl ControlDriver {
 
     /// Puts a reload in force. After an error nothing has changed.
     pub(super) fn finish_reload(&mut self, reload: Reload, selection: Selection) -> anyhow::Result<()> {
-        let (now, Reload { config: new, keys, waiting }) = (Instant::now(), reload);
+        let (now, Reload { config: new, configured, is_of_file, keys, waiting }) = (Instant::now(), reload);
         self.core.reconfigure(now, &services(&new), &selection.usable)?;
         if !waiting.is_empty() {
             tracing::warn!(
@@ -69,15 +98,22 @@ impl ControlDriver {
         if old.forwarder.syn_flood_rate != self.config.forwarder.syn_flood_rate {
             self.forwarder.set_syn_flood_rate(self.config.forwarder.syn_flood_rate);
         }
-        self.name_services();
+        let name = |service: &ServiceSpec| (service.key(), service.name.clone());
+        if is_of_file || !old.services.iter().map(name).eq(self.config.services.iter().map(name)) {
+            self.name_services();
+        }
         self.warn_left_behind(&old.services);
         if let Err(error) = self.checks.reload(&self.config) {
             tracing::error!(%error, "cannot reload health checks");
         }
-        self.file_config = Arc::new(FileConfig::of(&self.config));
+        self.configured = Arc::new(configured);
         self.apply_to_config(now);
         self.apply_backends(selection);
         self.membership.command(Command::SharedSettings(self.config.cluster_digests().shared()));
+        if !is_of_file {
+            self.publish_metadata();
+            return Ok(());
+        }
         // Gossip first: it decrypts with every key of the file, so the order among members does not matter.
         self.membership.command(Command::Keys(keys.clone()));
         if old.cluster.keys != self.config.cluster.keys {

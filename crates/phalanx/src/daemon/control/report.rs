@@ -33,20 +33,19 @@ impl ControlDriver {
         self.metadata.flows = counters.flows;
         self.metadata.unprotected = self.core.replicator().unprotected() as u64;
         self.metadata.backends = self.config_summary().backends;
+        self.metadata.catalog = Some(self.catalog.summary());
         self.membership.command(Command::Metadata(self.metadata.clone()));
     }
 
     /// Returns the values derived from the configuration. They are cached because a large configuration makes them slow
     /// to build.
     pub(super) fn config_summary(&mut self) -> ConfigSummary {
-        let (config, file_config) = (&self.config, &self.file_config);
+        let (config, configured) = (&self.config, &self.configured);
         let make = || ConfigSummary {
             services: Arc::new(config.services.clone()),
-            // Digest the file's values, so that members with equal files report no mismatch while an override spreads.
+            // Digest the configured values, so that members with equal services report no mismatch while an override spreads.
             backends: Digest(
-                Config { services: file_config.services.clone(), ..config.clone() }
-                    .cluster_digests()
-                    .backends,
+                Config { services: configured.services.clone(), ..config.clone() }.cluster_digests().backends,
             ),
         };
         self.state.config_summary.get_or_insert_with(make).clone()
@@ -119,7 +118,7 @@ impl ControlDriver {
             view: Arc::clone(self.core.view()),
             warnings: self.state.warnings.keys().cloned().collect(),
             services: self.config_summary().services,
-            file_config: Arc::clone(&self.file_config),
+            configured: Arc::clone(&self.configured),
             overrides: Arc::clone(&self.state.exchange.overrides),
             health: Arc::clone(&self.health),
             unresolved: self.next_hops.unresolved(),

@@ -17,7 +17,7 @@ use tokio::task::JoinSet;
 
 use super::Source;
 use super::services::BackendFlows;
-use crate::daemon::peer_rpc::PeerRequest;
+use crate::daemon::peer_rpc::{PeerRequest, answer};
 use crate::daemon::peers::is_unsupported;
 
 /// A scan is reused for 20 times its duration, within these bounds.
@@ -117,9 +117,7 @@ impl Source {
         let source = Arc::clone(self);
         self.runtime.spawn_blocking(move || {
             let absent: Vec<MemberId> = absent.into_iter().map(MemberId).collect();
-            if let Ok(answer) = postcard::to_stdvec(&source.report(&absent)) {
-                let _ = reply.send(answer);
-            }
+            answer(reply, &source.report(&absent));
         });
     }
 

@@ -5,8 +5,8 @@ use std::time::Instant;
 use phalanx_admin::Override;
 
 use super::{Source, Status};
-use crate::daemon::file_config::format_value;
 use phalanx_control::overrides::Subject;
+use phalanx_services::format_value;
 
 impl Source {
     /// Returns the active override of `subject`.
@@ -16,7 +16,7 @@ impl Source {
         let left = |at: Instant| at.saturating_duration_since(now).as_millis() as u64;
         Some(Override {
             says: format_value(set.value),
-            file: status.file_config.value_of(self.local, subject),
+            file: status.configured.value_of(self.local, subject),
             author: set.author.clone(),
             member: set.version.member,
             at_ms: set.version.at_ms,

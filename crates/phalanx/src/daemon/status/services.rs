@@ -21,7 +21,7 @@ impl Source {
     fn service_status(
         &self,
         status: &Status,
-        service: &ServiceSpec,
+        (index, service): (usize, &ServiceSpec),
         flows: &BackendFlows,
         checks: &HashMap<(ServiceKey, BackendId), BackendCheck>,
         vips: &Advertisements,
@@ -73,7 +73,7 @@ impl Source {
         }));
         ServiceStatus {
             name: service.name.clone(),
-            source: phalanx_admin::ServiceSource::File,
+            source: status.configured.source(index),
             address: service.address,
             port: service.port,
             protocol: service.protocol.as_str().to_owned(),
@@ -96,11 +96,12 @@ impl Source {
         let traffic = self.traffic.read(self.forwarder.traffic());
         Services {
             coverage: None,
-            catalog: None,
+            catalog: Some(self.catalog.status(&status.configured)),
             vips: vips.statuses(),
             services: status
                 .services
                 .iter()
+                .enumerate()
                 .map(|service| self.service_status(&status, service, &flows, &checks, &vips, &traffic))
                 .collect(),
         }

@@ -1,0 +1,85 @@
+//! Connects the service catalog to the admin API, the control task and the peers.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use phalanx_admin::{
+    CatalogSource, EditRefusal, EditRequest, EditResult, Freshness, Refusal, ServiceSource, Tagged,
+};
+use phalanx_config::{ServiceDefinition, ServiceDefinitions, ServiceSpec};
+use phalanx_flow::MemberId;
+use phalanx_forwarder::ServiceKey;
+use phalanx_services::{CatalogRequest, Configured, Daemon};
+use tokio::sync::oneshot;
+
+use super::{Source, shutting_down};
+use crate::daemon::operator_request::Request;
+use crate::daemon::peer_rpc::PeerRequest;
+
+/// The time that a peer may take to fetch, install and store a large catalog. A dead peer is detected much earlier.
+const SYNC_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The size limit of a catalog on the wire, which is about a million records.
+const MAX_CATALOG_BYTES: usize = 128 << 20;
+
+/// Connections are counted again at this interval until the count is recent and complete, or the time is up.
+const RECOUNT_EVERY: Duration = Duration::from_millis(100);
+const COUNT_TIMEOUT: Duration = Duration::from_secs(4);
+
+impl CatalogSource for Source {
+    async fn edit(&self, request: EditRequest) -> Result<Tagged<EditResult>, EditRefusal> {
+        let mut result =
+            self.catalog.edit(request).await.ok_or_else(|| EditRefusal::Other(shutting_down()))??;
+        if !result.value.dry_run && !result.value.changes.is_empty() {
+            let status = self.shared.status.load();
+            let lost = status
+                .lost
+                .iter()
+                .map(|(id, ..)| format!("member {id} is down, and gets the change when it returns"));
+            result.value.warnings.extend(phalanx_config::first(lost));
+        }
+        Ok(result)
+    }
+
+    async fn export(&self, sources: &[ServiceSource]) -> Tagged<ServiceDefinitions> {
+        let (catalog, configured, sources) = (self.catalog.clone(), self.configured(), sources.to_vec());
+        super::run_blocking(move || catalog.export(&configured, &sources)).await
+    }
+
+    fn definition(&self, service: &str) -> Result<Tagged<ServiceDefinition>, Refusal> {
+        self.catalog.definition(&self.configured(), service)
+    }
+}
+
+impl Daemon for Source {
+    async fn request(&self, to: MemberId, request: CatalogRequest) -> anyhow::Result<Vec<u8>> {
+        let body = postcard::to_stdvec(&PeerRequest::Catalog(request))?;
+        self.peers.request_within(to, &body, SYNC_TIMEOUT, MAX_CATALOG_BYTES).await
+    }
+
+    async fn install(&self, applied: Arc<Vec<ServiceSpec>>) -> Result<(), String> {
+        let (reply, result) = oneshot::channel();
+        // If the control task has ended, `reply` is dropped and the next line reports that.
+        let _ = self.requests.send(Request::Install(applied, reply));
+        result.await.unwrap_or_else(|_| Err("it is shutting down".to_owned()))
+    }
+
+    async fn connections(self: Arc<Self>, services: Vec<ServiceKey>) -> Option<Vec<u64>> {
+        let asked = Instant::now();
+        while asked.elapsed() < COUNT_TIMEOUT {
+            let census = self.census(Freshness::Current).await?;
+            let coverage = census.coverage(Instant::now());
+            // A count from before the request may lack a connection that the operator has just seen.
+            if coverage.complete && Duration::from_millis(coverage.age_ms) <= asked.elapsed() {
+                let usage = services.iter().map(|service| census.service(*service).0);
+                return Some(usage.map(|usage| usage.active + usage.finishing).collect());
+            }
+            tokio::time::sleep(RECOUNT_EVERY).await;
+        }
+        None
+    }
+
+    fn configured(&self) -> Arc<Configured> {
+        Arc::clone(&self.shared.status.load().configured)
+    }
+}

@@ -1,0 +1,43 @@
+//! Loads what the state directory has, so that a member's first forwarding plan already includes it.
+
+use std::sync::Arc;
+use std::time::Instant;
+
+use phalanx_config::{Config, ServiceSpec};
+use phalanx_control::overrides::Overrides;
+use phalanx_services::{
+    CatalogDriver, CatalogHandle, Configured, OverrideStore, StateDirectory, with_overrides,
+};
+use phalanx_status::Notices;
+
+/// The stored catalog and overrides, with the parts that keep them stored.
+pub(super) struct StoredState {
+    pub(super) notices: Notices,
+    pub(super) catalog: CatalogHandle,
+    pub(super) catalog_driver: CatalogDriver,
+    pub(super) overrides: Overrides,
+    pub(super) override_store: OverrideStore,
+}
+
+impl StoredState {
+    pub(super) fn load(file: &Config) -> Self {
+        let notices = Notices::default();
+        let directory = StateDirectory::open(file, &notices);
+        let (catalog_driver, catalog) = CatalogDriver::load(file, directory.clone(), notices.clone());
+        let (override_store, overrides) = OverrideStore::start(directory);
+        Self { notices, catalog, catalog_driver, overrides, override_store }
+    }
+
+    /// Combines the file with `applied` and the overrides. Returns the effective configuration, and its values without
+    /// the overrides.
+    pub(super) fn effective(
+        &self,
+        file: &Config,
+        applied: Arc<Vec<ServiceSpec>>,
+    ) -> (Config, Arc<Configured>) {
+        let (now, configured, mut config) = (Instant::now(), Configured::new(file, applied), file.clone());
+        config.services = with_overrides(&self.overrides, now, &configured.services);
+        config.member.weight = self.overrides.weight_of(now, file.member.id, file.member.weight);
+        (config, Arc::new(configured))
+    }
+}

@@ -1,0 +1,144 @@
+//! Converts between the catalog's records and services. A record's value is the JSON form of its definition.
+
+use std::collections::{BTreeMap, HashSet};
+use std::hash::Hasher as _;
+use std::sync::Arc;
+
+use phalanx_catalog::{Catalog, Definition, Service};
+use phalanx_config::DocumentFormat::Json;
+use phalanx_config::{BackendSpec, ConfigError, ServiceSpec, Validator};
+use siphasher::sip::SipHasher13;
+
+/// The part of a name that [`distinct_name`] keeps, so that the result is within the limit of 64 bytes.
+const KEPT_NAME_BYTES: usize = 55;
+
+/// A catalog, with its services parsed.
+#[derive(Clone, Debug)]
+pub(crate) struct Applied {
+    pub(crate) catalog: Catalog,
+    /// The valid services, sorted by identity and with unique names.
+    pub(crate) services: Arc<Vec<ServiceSpec>>,
+    /// One sentence for each record that is not in `services` as written.
+    pub(crate) problems: Vec<String>,
+    parsed: BTreeMap<String, Arc<Parsed>>,
+}
+
+#[derive(Debug)]
+struct Parsed {
+    records: Arc<Service>,
+    spec: Option<ServiceSpec>,
+    problems: Vec<String>,
+}
+
+impl Applied {
+    /// Parses a catalog. Services that have not changed since `previous` are not parsed again.
+    pub(crate) fn new(catalog: Catalog, previous: Option<&Self>) -> Self {
+        let parse_changed = |(identity, records): (&str, &Arc<Service>)| {
+            let known = previous.and_then(|previous| previous.parsed.get(identity));
+            let known = known.filter(|known| Arc::ptr_eq(&known.records, records)).cloned();
+            (identity.to_owned(), known.unwrap_or_else(|| Arc::new(parse(identity, records))))
+        };
+        let parsed: BTreeMap<String, Arc<Parsed>> = catalog.services().map(parse_changed).collect();
+        let mut problems: Vec<String> = parsed.values().flat_map(|one| one.problems.clone()).collect();
+        let mut services: Vec<ServiceSpec> = parsed.values().filter_map(|one| one.spec.clone()).collect();
+        problems.extend(make_names_unique(&mut services));
+        Self { catalog, services: Arc::new(services), problems, parsed }
+    }
+
+    /// Finds a service by the name under which it was applied or is shown.
+    pub(crate) fn find(&self, name: &str) -> Option<&ServiceSpec> {
+        let exact = self.services.iter().find(|service| service.name == name);
+        exact.or_else(|| self.services.iter().find(|service| distinct_name(service) == name))
+    }
+
+    /// The entity tag of the whole catalog.
+    pub(crate) fn etag(&self) -> String {
+        format!("{:016x}", self.catalog.content_digest())
+    }
+
+    /// The entity tag of a service, unless it was removed.
+    pub(crate) fn etag_of(&self, identity: &str) -> Option<String> {
+        self.parsed.get(identity).map(|parsed| format!("{:016x}", parsed.records.digest()))
+    }
+}
+
+/// A service's key in the catalog, such as `tcp 192.0.2.1:80`. It is stored, so its form must not change.
+pub(crate) fn identity(service: &ServiceSpec) -> String {
+    format!("{} {}", service.protocol.as_str(), service.socket())
+}
+
+/// A backend's key within its service. It is stored, so its form must not change.
+pub(crate) fn backend_identity(backend: &BackendSpec) -> String {
+    backend.address.to_string()
+}
+
+/// Returns the records' values for a service. Defaults are omitted, so equal services have equal values.
+pub(crate) fn definition(service: &ServiceSpec) -> Definition {
+    let mut settings = service.definition();
+    let backends = std::mem::take(&mut settings.backend);
+    let backends = service.backends.iter().zip(&backends);
+    Definition {
+        settings: serde_json::to_string(&settings).unwrap_or_default(),
+        backends: backends
+            .map(|(spec, backend)| {
+                (backend_identity(spec), serde_json::to_string(backend).unwrap_or_default())
+            })
+            .collect(),
+    }
+}
+
+/// The name in a service's record.
+pub(crate) fn name_in(settings: &str) -> String {
+    let settings: serde_json::Value = serde_json::from_str(settings).unwrap_or_default();
+    settings["name"].as_str().unwrap_or_default().to_owned()
+}
+
+/// Gives a distinct name to each service whose name an earlier one has, and returns a sentence for each. Both sides of
+/// a partition can use one name, and so can a file and the catalog.
+pub(crate) fn make_names_unique(services: &mut [ServiceSpec]) -> Vec<String> {
+    let (mut taken, mut renamed) = (HashSet::new(), Vec::new());
+    for service in services {
+        if !taken.insert(service.name.clone()) {
+            let shown = distinct_name(service);
+            renamed.push(format!(
+                "two services are named {}, so the applied one on {} is shown as {shown}: rename or remove one",
+                service.name,
+                identity(service)
+            ));
+            service.name = shown;
+        }
+    }
+    renamed
+}
+
+fn distinct_name(service: &ServiceSpec) -> String {
+    let mut hasher = SipHasher13::new();
+    hasher.write(identity(service).as_bytes());
+    format!("{:.KEPT_NAME_BYTES$}-{:08x}", service.name, hasher.finish() as u32)
+}
+
+/// Parses a service. Each write was valid, but concurrent ones may not fit together, such as a change to method `l2`
+/// and a backend of the other address family. Then only that backend is left out.
+fn parse(identity: &str, records: &Arc<Service>) -> Parsed {
+    let (validator, settings) = (Validator::default(), records.settings().unwrap_or_default());
+    let (name, mut problems) = (name_in(settings), Vec::new());
+    let mut note = |what: String, errors: Vec<ConfigError>| {
+        let reason = errors.first().map(|error| format!("{}: {}", error.field, error.message));
+        problems.push(format!("{what} is not in force: {}", reason.unwrap_or_default()));
+    };
+    let service = validator.service(&name, settings, Json);
+    let mut spec = service
+        .map_err(|errors| note(format!("service {name} ({identity})"), errors))
+        .ok()
+        .map(|valid| valid.value);
+    if let Some(spec) = &mut spec {
+        for (address, backend) in records.backends() {
+            match validator.backend(spec, address, backend, Json) {
+                Ok(backend) => spec.backends.push(backend.value),
+                Err(errors) => note(format!("backend {address} of service {name}"), errors),
+            }
+        }
+        spec.backends.sort_by_key(|backend| backend.address);
+    }
+    Parsed { records: Arc::clone(records), spec, problems }
+}

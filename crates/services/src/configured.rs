@@ -1,0 +1,147 @@
+//! The union of the file's services and the applied ones, and the effect of overrides on it.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::Instant;
+
+use phalanx_admin::ServiceSource;
+use phalanx_config::{Config, ServiceSpec};
+use phalanx_control::overrides::{OverrideValue, Overrides, Subject};
+use phalanx_flow::MemberId;
+
+use crate::applied::{identity, make_names_unique};
+
+/// The configured values of the settings that overrides can change.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Configured {
+    /// The file's services, followed by the applied ones that are in force.
+    pub services: Vec<ServiceSpec>,
+    /// The member's weight in the configuration file.
+    pub weight: u32,
+    /// All applied services, including those that are not in force here.
+    pub applied: Arc<Vec<ServiceSpec>>,
+    /// One sentence for each applied service that is not in force as written.
+    pub conflicts: Vec<String>,
+    /// The number of services that are from the file.
+    from_file: usize,
+}
+
+impl Configured {
+    /// Combines a configuration, as read from its file, with the applied services. The file wins a conflict, so a
+    /// service can move to the catalog without an outage: it is applied first, and then deleted from the files.
+    pub fn new(file: &Config, applied: Arc<Vec<ServiceSpec>>) -> Self {
+        let in_file: HashMap<_, _> =
+            file.services.iter().map(|service| (service.key(), &service.name)).collect();
+        let (mut services, mut conflicts) = (file.services.clone(), Vec::new());
+        for service in applied.iter() {
+            let name = &service.name;
+            if let Some(other) = in_file.get(&service.key()) {
+                conflicts.push(format!(
+                    "applied service {name} is not in force, because the configuration file defines {} as service \
+                     {other}: delete it from the file and reload, or remove the applied one",
+                    identity(service)
+                ));
+            } else if service.address == file.member.address {
+                conflicts.push(format!(
+                    "applied service {name} is not in force, because its VIP is this member's address: change one"
+                ));
+            } else {
+                services.push(service.clone());
+            }
+        }
+        conflicts.extend(make_names_unique(&mut services));
+        Self { services, weight: file.member.weight, applied, conflicts, from_file: file.services.len() }
+    }
+
+    /// The services of the configuration file.
+    pub fn file_services(&self) -> &[ServiceSpec] {
+        &self.services[..self.from_file]
+    }
+
+    /// The source of the service at this index of `services`.
+    pub const fn source(&self, index: usize) -> ServiceSource {
+        if index < self.from_file { ServiceSource::File } else { ServiceSource::Api }
+    }
+
+    /// Formats the configured value for `subject` like an override's value. Returns `None` if there is no such subject.
+    pub fn value_of(&self, local: MemberId, subject: &Subject) -> Option<String> {
+        match subject {
+            Subject::Member(id) => (*id == local.0).then(|| format_value(OverrideValue::Weight(self.weight))),
+            Subject::Backend(key, address) => {
+                let service = self.services.iter().find(|service| service.key() == *key)?;
+                let backend = service.backends.iter().find(|backend| backend.address == *address)?;
+                Some(format_value(if backend.drain {
+                    OverrideValue::Drain
+                } else {
+                    OverrideValue::Weight(backend.weight)
+                }))
+            }
+        }
+    }
+}
+
+/// Returns the configured services with the active overrides applied.
+pub fn with_overrides(overrides: &Overrides, now: Instant, configured: &[ServiceSpec]) -> Vec<ServiceSpec> {
+    let mut services = configured.to_vec();
+    for (subject, record) in overrides.active(now) {
+        let Subject::Backend(key, address) = subject else { continue };
+        let service = services.iter_mut().find(|service| service.key() == *key);
+        let backends = service.into_iter().flat_map(|service| &mut service.backends);
+        for backend in backends.filter(|backend| backend.address == *address) {
+            match record.value {
+                OverrideValue::File => {}
+                OverrideValue::Drain => backend.drain = true,
+                OverrideValue::Weight(weight) => (backend.weight, backend.drain) = (weight, false),
+            }
+        }
+    }
+    services
+}
+
+/// Formats an override's value as the admin API shows it.
+pub fn format_value(value: OverrideValue) -> String {
+    match value {
+        OverrideValue::File => "no override".to_owned(),
+        OverrideValue::Drain => "drain".to_owned(),
+        OverrideValue::Weight(weight) => format!("weight {weight}"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use phalanx_config::fixtures::small;
+    use phalanx_control::overrides::OverrideRequest;
+
+    use super::*;
+
+    #[test]
+    fn overrides_apply_on_top_of_the_file() {
+        let (now, configured) = (Instant::now(), small("").services);
+        let mut overrides = Overrides::default();
+        let mut set = |value| {
+            let subject = Subject::Backend(configured[0].key(), configured[0].backends[0].address);
+            let request =
+                OverrideRequest { subject, value, author: "alice".to_owned(), lasts: None, deadline: None };
+            overrides.set(now, 1, MemberId(1), request);
+            with_overrides(&overrides, now, &configured)
+        };
+        assert_eq!(set(OverrideValue::Drain)[0].backends[0].effective_weight(), 0);
+        assert_eq!(set(OverrideValue::Weight(7))[0].backends[0].effective_weight(), 7);
+        assert_eq!(set(OverrideValue::File), configured);
+    }
+
+    #[test]
+    fn file_wins_an_identity_and_keeps_a_name() {
+        let file = small("");
+        let web = &file.services[0];
+        let same_identity = ServiceSpec { name: "moved".to_owned(), ..web.clone() };
+        let same_name = ServiceSpec { port: 9, ..web.clone() };
+        let own_address = ServiceSpec { name: "own".to_owned(), address: file.member.address, ..web.clone() };
+        let configured = Configured::new(&file, Arc::new(vec![same_identity, same_name, own_address]));
+        assert_eq!(configured.file_services(), file.services);
+        let [applied] = &configured.services[file.services.len()..] else { panic!("{configured:?}") };
+        assert!(applied.port == 9 && applied.name.starts_with(&format!("{}-", web.name)), "{applied:?}");
+        assert_eq!(configured.source(file.services.len()), ServiceSource::Api);
+        assert_eq!(configured.conflicts.len(), 3);
+    }
+}

@@ -1,0 +1,266 @@
+//! Validates an operator's edit, and computes the catalog that results from it. Nothing here changes any state.
+
+use std::collections::{BTreeMap, HashMap, HashSet};
+
+use phalanx_admin::{Document, Edit, EditRefusal, EditRequest, FieldError, Refusal, Tags};
+use phalanx_catalog::Author;
+use phalanx_config::{
+    ConfigError, ConfigWarning, DocumentFormat, ServiceSpec, Validated, Validator, first, nearest, shown,
+};
+
+use crate::applied::{Applied, backend_identity, definition, identity};
+
+#[cfg(test)]
+mod tests;
+
+/// What an edit is validated against.
+pub(crate) struct Editor<'a> {
+    pub(crate) applied: &'a Applied,
+    /// The services of this member's configuration file.
+    pub(crate) file: &'a [ServiceSpec],
+    pub(crate) validator: Validator<'a>,
+    pub(crate) member: u32,
+    pub(crate) wall_ms: u64,
+}
+
+/// The outcome of a valid edit.
+#[derive(Debug)]
+pub(crate) struct Edited {
+    pub(crate) applied: Applied,
+    /// The identity of the one service that the edit addresses, or `None` if it addresses the catalog.
+    pub(crate) target: Option<String>,
+    /// The services in force whose connections the edit puts at risk, as they were before it.
+    pub(crate) at_risk: Vec<(ServiceSpec, Risk)>,
+    pub(crate) warnings: Vec<String>,
+}
+
+/// Why an edit needs `force` if the service has connections.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Risk {
+    /// The service is removed, or gets another VIP, protocol or port.
+    Removed,
+    /// The service loses its last backend.
+    Emptied,
+}
+
+/// The desired services by identity. `None` removes one.
+type Desired = BTreeMap<String, Option<ServiceSpec>>;
+
+impl Editor<'_> {
+    pub(crate) fn edit(&self, request: &EditRequest) -> Result<Edited, EditRefusal> {
+        self.check_preconditions(request)?;
+        let mut warnings = Vec::new();
+        let (desired, target) = self.desired(&request.edit, &mut warnings)?;
+
+        let mut catalog = self.applied.catalog.clone();
+        let updates = desired.iter().flat_map(|(identity, service)| {
+            catalog.updates_to(identity, service.as_ref().map(definition).as_ref())
+        });
+        let updates = updates.collect();
+        catalog.write(self.wall_ms, &Author { name: request.author.clone(), member: self.member }, updates);
+        let applied = Applied::new(catalog, Some(self.applied));
+
+        let in_file: HashSet<String> = self.file.iter().map(identity).collect();
+        self.check_together(&applied, &desired, &in_file, &mut warnings)?;
+        let in_force = self.applied.services.iter().filter(|service| !in_file.contains(&identity(service)));
+        let at_risk = in_force.filter_map(|service| match desired.get(&identity(service))? {
+            None => Some((service.clone(), Risk::Removed)),
+            Some(new) => (new.backends.is_empty() && !service.backends.is_empty())
+                .then(|| (service.clone(), Risk::Emptied)),
+        });
+        Ok(Edited { at_risk: at_risk.collect(), applied, target, warnings: first(warnings.into_iter()) })
+    }
+
+    /// Evaluates `If-Match` and `If-None-Match` (RFC 9110 §13.2.2).
+    fn check_preconditions(&self, request: &EditRequest) -> Result<(), EditRefusal> {
+        let (what, etag) = match &request.edit {
+            Edit::Apply { .. } => ("the catalog".to_owned(), Some(self.applied.etag())),
+            Edit::PutService { service, .. }
+            | Edit::RemoveService { service }
+            | Edit::PutBackend { service, .. }
+            | Edit::RemoveBackend { service, .. } => {
+                let etag =
+                    self.applied.find(service).and_then(|found| self.applied.etag_of(&identity(found)));
+                (format!("service {}", shown(service)), etag)
+            }
+        };
+        let matches = |tags: &Tags| match (tags, &etag) {
+            (_, None) => false,
+            (Tags::Any, Some(_)) => true,
+            (Tags::OneOf(tags), Some(etag)) => tags.contains(etag),
+        };
+        if request.if_match.as_ref().is_some_and(|tags| !matches(tags)) {
+            let state = if etag.is_some() { "has changed since it was read" } else { "does not exist" };
+            return Err(EditRefusal::Precondition(format!(
+                "{what} {state}: read it again, and repeat the change"
+            )));
+        }
+        if request.if_none_match.as_ref().is_some_and(matches) {
+            return Err(EditRefusal::Precondition(format!(
+                "{what} already exists: use `phalanx apply` to change it"
+            )));
+        }
+        Ok(())
+    }
+
+    /// Returns the desired state of the services that an edit touches, and the identity of the one that it addresses.
+    fn desired(
+        &self,
+        edit: &Edit,
+        warnings: &mut Vec<String>,
+    ) -> Result<(Desired, Option<String>), EditRefusal> {
+        let service = match edit {
+            Edit::Apply { document: Document { text, format }, prune } => {
+                let services = accept(self.validator.services(text, *format), warnings)?;
+                let mut desired = self.replacing(services);
+                if *prune {
+                    for (identity, _) in self.applied.catalog.services() {
+                        desired.entry(identity.to_owned()).or_default();
+                    }
+                }
+                return Ok((desired, None));
+            }
+            Edit::RemoveService { service } => {
+                let identity = identity(self.existing(service)?);
+                return Ok((Desired::from([(identity.clone(), None)]), Some(identity)));
+            }
+            Edit::PutService { service, document: Document { text, format } } => {
+                let service = accept(self.validator.service(service, text, *format), warnings)?;
+                let identity = identity(&service);
+                // The preconditions referred to this name, so they do not protect a service with another one.
+                let mut others = self.applied.services.iter().filter(|other| other.name != service.name);
+                if let Some(other) = others.find(|other| other.key() == service.key()) {
+                    let message = format!(
+                        "{identity} is already service {}: change that service, or rename it with `phalanx apply`",
+                        other.name
+                    );
+                    return Err(invalid("service.address", message));
+                }
+                return Ok((self.replacing(vec![service]), Some(identity)));
+            }
+            Edit::PutBackend { service, backend, document: Document { text, format } } => {
+                let mut service = self.existing(service)?.clone();
+                let backend = accept(self.validator.backend(&service, backend, text, *format), warnings)?;
+                service.backends.retain(|other| backend_identity(other) != backend_identity(&backend));
+                service.backends.push(backend);
+                service
+            }
+            Edit::RemoveBackend { service, backend } => {
+                let mut service = self.existing(service)?.clone();
+                let named = Validator::default().backend(&service, backend, "", DocumentFormat::Toml);
+                let named = backend_identity(&accept(named, &mut Vec::new())?);
+                let Some(index) = service.backends.iter().position(|other| backend_identity(other) == named)
+                else {
+                    let message =
+                        format!("service {} has no backend {named}: see `phalanx services`", service.name);
+                    return Err(EditRefusal::Other(Refusal::Unknown("backend", message)));
+                };
+                service.backends.remove(index);
+                service
+            }
+        };
+        let identity = identity(&service);
+        Ok((Desired::from([(identity.clone(), Some(service))]), Some(identity)))
+    }
+
+    /// Returns `services`, and the removal of each applied service whose name one of them takes.
+    fn replacing(&self, services: Vec<ServiceSpec>) -> Desired {
+        let names: HashSet<&str> = services.iter().map(|service| service.name.as_str()).collect();
+        let replaced = self.applied.services.iter().filter(|old| names.contains(old.name.as_str()));
+        let mut desired: Desired = replaced.map(|old| (identity(old), None)).collect();
+        desired.extend(services.into_iter().map(|service| (identity(&service), Some(service))));
+        desired
+    }
+
+    fn existing(&self, name: &str) -> Result<&ServiceSpec, EditRefusal> {
+        self.applied.find(name).ok_or_else(|| {
+            EditRefusal::Other(if self.file.iter().any(|service| service.name == name) {
+                Refusal::Conflict(format!(
+                    "service {name} is defined in the configuration file: edit the file on each member, or move the \
+                     service to the catalog with `phalanx apply`"
+                ))
+            } else {
+                unknown_service(name, self.applied.services.iter().chain(self.file))
+            })
+        })
+    }
+
+    /// Checks the desired services against the file's, and against the rules that span services.
+    fn check_together(
+        &self,
+        applied: &Applied,
+        desired: &Desired,
+        in_file: &HashSet<String>,
+        warnings: &mut Vec<String>,
+    ) -> Result<(), EditRefusal> {
+        let file_names: HashMap<&str, &ServiceSpec> =
+            self.file.iter().map(|one| (one.name.as_str(), one)).collect();
+        for (identity, service) in desired {
+            let Some(ServiceSpec { name, .. }) = service else { continue };
+            if in_file.contains(identity) {
+                warnings.push(format!(
+                    "the configuration file also defines {identity}, and stays in force: delete it there and reload, so \
+                     that applied service {name} takes over"
+                ));
+            } else if let Some(other) = file_names.get(name.as_str()) {
+                let other = self::identity(other);
+                let message =
+                    format!("the configuration file has a service {name} on {other}: choose another name");
+                return Err(invalid("service.name", message));
+            }
+        }
+        let check = |applied: &Applied| {
+            let in_force = applied.services.iter().filter(|service| !in_file.contains(&identity(service)));
+            self.validator.together(&self.file.iter().chain(in_force).cloned().collect::<Vec<_>>())
+        };
+        // Only what this edit causes is reported. Concurrent writes can leave an error, which must not block others.
+        match check(applied) {
+            Ok(found) if found.is_empty() => {}
+            Ok(found) => {
+                let known = check(self.applied).unwrap_or_default();
+                let new = found.iter().filter(|warning| !known.contains(warning)).map(sentence);
+                let new: Vec<String> =
+                    new.filter(|text| !warnings.iter().any(|one| one.ends_with(text))).collect();
+                warnings.extend(new);
+            }
+            Err(mut errors) => {
+                let known = check(self.applied).err().unwrap_or_default();
+                errors.retain(|error| !known.contains(error));
+                if !errors.is_empty() && desired.values().any(Option::is_some) {
+                    return Err(refusal(errors));
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+/// The refusal for a name that none of `services` has.
+pub(crate) fn unknown_service<'a>(name: &str, services: impl Iterator<Item = &'a ServiceSpec>) -> Refusal {
+    let advice = nearest(name, services.map(|service| service.name.as_str()))
+        .map_or_else(|| "see `phalanx services`".to_owned(), |other| format!("did you mean {other}?"));
+    Refusal::Unknown("service", format!("there is no service {}: {advice}", shown(name)))
+}
+
+fn accept<T>(
+    result: Result<Validated<T>, Vec<ConfigError>>,
+    warnings: &mut Vec<String>,
+) -> Result<T, EditRefusal> {
+    let valid = result.map_err(refusal)?;
+    warnings.extend(valid.warnings.iter().map(sentence));
+    Ok(valid.value)
+}
+
+fn sentence(ConfigWarning { line, field, message, .. }: &ConfigWarning) -> String {
+    let place = if *line > 0 { format!("line {line}: ") } else { String::new() };
+    format!("{place}{field}: {message}")
+}
+
+fn refusal(errors: Vec<ConfigError>) -> EditRefusal {
+    let field = |ConfigError { field, line, message, .. }| FieldError { field, line, message };
+    EditRefusal::Invalid(errors.into_iter().map(field).collect())
+}
+
+fn invalid(field: &str, message: String) -> EditRefusal {
+    EditRefusal::Invalid(vec![FieldError { field: field.to_owned(), line: 0, message }])
+}

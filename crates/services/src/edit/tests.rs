@@ -1,0 +1,189 @@
+use phalanx_admin::ChangeKind;
+use phalanx_catalog::{Catalog, ReplicaId};
+use phalanx_config::fixtures::small;
+
+use super::*;
+use crate::difference;
+
+const MAIL: &str = r#"[[service]]
+name = "mail"
+address = "192.0.2.2"
+port = 25
+method = "ipip"
+[[service.backend]]
+address = "10.0.2.21"
+"#;
+
+/// A member whose file has service `web`, and whose catalog has [`MAIL`].
+struct Member(Applied);
+
+impl Member {
+    fn new(replica: u64) -> Self {
+        let mut member = Self(Applied::new(Catalog::new(ReplicaId(replica)), None));
+        member.commit(apply(MAIL, false));
+        member
+    }
+
+    fn try_request(&self, request: &EditRequest) -> Result<Edited, EditRefusal> {
+        let file = small("").services;
+        Editor { applied: &self.0, file: &file, validator: Validator::default(), member: 1, wall_ms: 1 }
+            .edit(request)
+    }
+
+    fn try_edit(&self, edit: Edit) -> Result<Edited, EditRefusal> {
+        self.try_request(&request(edit))
+    }
+
+    /// Makes an edit, and returns a line for each changed service.
+    fn commit(&mut self, edit: Edit) -> Vec<String> {
+        let applied = self.try_edit(edit).unwrap().applied;
+        let changes = difference::between(&self.0.catalog, &applied.catalog);
+        self.0 = applied;
+        let line = |(change, _): &(phalanx_admin::ServiceChange, _)| {
+            let detail =
+                if change.kind == ChangeKind::Updated { difference::summary(change) } else { String::new() };
+            format!("{} {} {detail}", change.service, difference::verb(change.kind)).trim().to_owned()
+        };
+        changes.iter().map(line).collect()
+    }
+
+    fn risks(&self, edit: Edit) -> Vec<Risk> {
+        self.try_edit(edit).unwrap().at_risk.into_iter().map(|(_, risk)| risk).collect()
+    }
+
+    fn invalid_field(&self, edit: Edit) -> String {
+        let Err(EditRefusal::Invalid(errors)) = self.try_edit(edit) else { panic!("not refused as invalid") };
+        errors[0].field.clone()
+    }
+}
+
+fn request(edit: Edit) -> EditRequest {
+    EditRequest {
+        edit,
+        dry_run: false,
+        force: false,
+        author: "alice".to_owned(),
+        if_match: None,
+        if_none_match: None,
+    }
+}
+
+fn toml(text: &str) -> Document {
+    Document { text: text.to_owned(), format: DocumentFormat::Toml }
+}
+
+fn apply(text: &str, prune: bool) -> Edit {
+    Edit::Apply { document: toml(text), prune }
+}
+
+fn put_backend(service: &str, backend: &str, text: &str) -> Edit {
+    Edit::PutBackend { service: service.to_owned(), backend: backend.to_owned(), document: toml(text) }
+}
+
+fn remove_backend(backend: &str) -> Edit {
+    Edit::RemoveBackend { service: "mail".to_owned(), backend: backend.to_owned() }
+}
+
+#[test]
+fn equal_definition_in_another_spelling_changes_nothing() {
+    let mut member = Member::new(1);
+    let digest = member.0.catalog.digest();
+    let explicit = MAIL.replace("port = 25", "port = 25\nlinger = \"60s\"") + "weight = 100";
+    assert_eq!(member.commit(apply(&explicit, true)), [""; 0]);
+    assert_eq!(member.commit(put_backend("mail", "10.0.2.21", "")), [""; 0]);
+    assert_eq!(member.0.catalog.digest(), digest);
+}
+
+#[test]
+fn edits_report_their_difference() {
+    let mut member = Member::new(1);
+    assert_eq!(
+        member.commit(put_backend("mail", "2001:DB8:0::1", "")),
+        ["mail updated backend 2001:db8::1 added"]
+    );
+    assert_eq!(
+        member.commit(put_backend("mail", "10.0.2.21", "weight = 5")),
+        ["mail updated backend 10.0.2.21 weight = 5"]
+    );
+    assert_eq!(
+        member.commit(remove_backend("2001:db8:0:0::1")),
+        ["mail updated backend 2001:db8::1 removed"]
+    );
+    assert_eq!(
+        member.commit(apply(&MAIL.replace("mail", "smtp"), false)),
+        ["smtp updated name = \"smtp\", backend 10.0.2.21 weight = default"]
+    );
+    let other = MAIL.replace("25", "587");
+    assert_eq!(member.commit(apply(&other, false)), ["mail added"]);
+    assert_eq!(member.commit(apply(&other, true)), ["smtp removed"]);
+}
+
+#[test]
+fn removal_new_port_and_last_backend_are_risks_unless_the_file_serves() {
+    let mut member = Member::new(1);
+    let remove = |service: &str| Edit::RemoveService { service: service.to_owned() };
+    assert_eq!(member.risks(remove("mail")), [Risk::Removed]);
+    assert_eq!(member.risks(apply(&MAIL.replace("25", "587"), false)), [Risk::Removed]);
+    assert_eq!(member.risks(remove_backend("10.0.2.21")), [Risk::Emptied]);
+    assert_eq!(member.risks(apply(&MAIL.replace("mail", "smtp"), true)), []);
+    member.commit(apply(&MAIL.replace("mail", "web").replace("2.2\"", "2.1\"").replace("25", "80"), false));
+    assert_eq!(member.risks(remove("web")), []);
+}
+
+#[test]
+fn refusals_name_the_field() {
+    let member = Member::new(1);
+    assert_eq!(
+        member.invalid_field(put_backend("mail", "10.0.2.22", "weight = -1")),
+        "service.backend.weight"
+    );
+    assert_eq!(member.invalid_field(put_backend("mail", "10.0.2.21", "weight = 0")), "service.backend");
+    assert_eq!(member.invalid_field(apply(&MAIL.replace("mail", "web"), false)), "service.name");
+    let document = toml("address = \"192.0.2.2\"\nport = 25\nmethod = \"l2\"");
+    assert_eq!(
+        member.invalid_field(Edit::PutService { service: "smtp".to_owned(), document }),
+        "service.address"
+    );
+    let other = |edit| match member.try_edit(edit) {
+        Err(EditRefusal::Other(refusal)) => refusal,
+        result => panic!("{result:?}"),
+    };
+    assert!(matches!(other(put_backend("web", "10.0.2.22", "")), Refusal::Conflict(_)));
+    assert!(matches!(other(put_backend("mial", "10.0.2.22", "")), Refusal::Unknown("service", _)));
+    assert!(matches!(other(remove_backend("10.0.2.22")), Refusal::Unknown("backend", _)));
+}
+
+#[test]
+fn precondition_fails_only_after_a_change_of_its_resource() {
+    let mut member = Member::new(1);
+    let tagged = |edit, etag| EditRequest { if_match: Some(Tags::OneOf(vec![etag])), ..request(edit) };
+    let of_service =
+        tagged(put_backend("mail", "10.0.2.22", ""), member.0.etag_of("tcp 192.0.2.2:25").unwrap());
+    let of_catalog = tagged(apply(MAIL, false), member.0.etag());
+    let holds = |member: &Member| {
+        [&of_service, &of_catalog]
+            .map(|request| !matches!(member.try_request(request), Err(EditRefusal::Precondition(_))))
+    };
+    assert_eq!(holds(&member), [true, true]);
+    member.commit(apply(&MAIL.replace("mail", "other").replace("25", "587"), false));
+    assert_eq!(holds(&member), [true, false]);
+    member.commit(remove_backend("10.0.2.21"));
+    assert_eq!(holds(&member), [false, false]);
+}
+
+#[test]
+fn concurrent_writes_that_do_not_fit_together_lose_as_little_as_possible() {
+    let (mut a, mut b) = (Member::new(1), Member::new(2));
+    a.commit(put_backend("mail", "2001:db8::1", ""));
+    a.commit(apply(&MAIL.replace("mail", "twin").replace("25", "1"), false));
+    b.commit(apply(&MAIL.replace("ipip", "l2"), false));
+    b.commit(apply(&MAIL.replace("mail", "twin").replace("25", "2"), false));
+    let mut catalog = a.0.catalog.clone();
+    catalog.merge(b.0.catalog.snapshot());
+    let merged = Applied::new(catalog, Some(&a.0));
+    assert_eq!(merged.problems.len(), 2, "{:?}", merged.problems);
+    assert_eq!(merged.find("mail").unwrap().backends.len(), 1);
+    let names: HashSet<&str> = merged.services.iter().map(|service| service.name.as_str()).collect();
+    assert_eq!(names.len(), 3);
+    assert!(names.iter().all(|name| merged.find(name).is_some()));
+}

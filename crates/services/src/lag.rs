@@ -1,0 +1,67 @@
+//! Finds and describes the members whose catalog is not current.
+
+use phalanx_admin::{EditResult, LaggingMember};
+use phalanx_flow::MemberId;
+use phalanx_membership::{CatalogSummary, MemberState, MemberView, View};
+
+use crate::protocol::Progress;
+
+/// Names a member for messages.
+pub(crate) fn describe(member: &MemberView) -> String {
+    format!("member {} ({})", member.id, member.address.ip())
+}
+
+/// Lists the active members that lag, by what they gossip. `own` is this member's summary, which may be more recent
+/// than the view.
+pub(crate) fn lagging(view: &View, local: MemberId, own: CatalogSummary) -> Vec<LaggingMember> {
+    let summary = |member: &MemberView| if member.id == local { Some(own) } else { member.metadata.catalog };
+    let active = || view.members.iter().filter(|member| member.known && member.state == MemberState::Active);
+    let latest = active().filter_map(summary).fold(own, |a, b| if b.latest_ms > a.latest_ms { b } else { a });
+    if latest.latest_ms == 0 {
+        return Vec::new();
+    }
+    let lag = |member: &MemberView| {
+        let lack = match summary(member) {
+            None => format!("runs version {}, which has no catalog", member.metadata.version),
+            Some(its) if its.digest != latest.digest => "has not received the latest changes".to_owned(),
+            Some(its) if !its.is_in_force => "cannot put the catalog in force; see its log".to_owned(),
+            Some(its) if its.is_store_failing => "cannot store the catalog; see its log".to_owned(),
+            Some(_) => return None,
+        };
+        Some(LaggingMember { member: member.id.0, reason: format!("{} {lack}", describe(member)) })
+    };
+    active().filter_map(lag).collect()
+}
+
+/// Adds each member's answer to the result of an edit. A member is given by its ID and its description.
+pub(crate) fn report(result: &mut EditResult, answers: Vec<(MemberId, String, anyhow::Result<Progress>)>) {
+    let (mut unstored, members) = (Vec::new(), answers.len());
+    for (id, name, answer) in answers {
+        let reason = match answer {
+            Err(error) => {
+                format!("{name} did not confirm the change ({error:#}); it gets it when it is reachable")
+            }
+            Ok(Progress { not_in_force: Some(why), .. }) => {
+                format!("{name} does not have the change in force: {why}")
+            }
+            Ok(Progress { not_stored: Some(why), .. }) => {
+                format!("{name} has the change in force, but not on disk: {why}")
+            }
+            Ok(Progress { has_state_directory, .. }) => {
+                unstored.extend((!has_state_directory).then_some(name));
+                continue;
+            }
+        };
+        result.lagging.push(LaggingMember { member: id.0, reason });
+    }
+    if unstored.len() == members {
+        let warning = "nothing is stored, because no member has a member.state_dir: applied services are lost when all \
+                       members stop";
+        result.warnings.push(warning.to_owned());
+    } else if !unstored.is_empty() {
+        let names = unstored.join(", ");
+        result
+            .warnings
+            .push(format!("nothing is stored on {names}, because member.state_dir is not set there"));
+    }
+}

@@ -1,0 +1,28 @@
+//! The services in force on a member, and how operators change them without editing files.
+//!
+//! ```text
+//!   admin API ─► CatalogHandle ─► CatalogDriver ◄─► the peers' drivers
+//!                                   │        │
+//!                      state directory       applied services ─┐
+//!                                            file's services ──┴─► Configured ─► overrides ─► control task
+//! ```
+//! [`CatalogDriver`] owns the member's replica of the catalog (`phalanx-catalog`), and sees the rest of the daemon only
+//! through [`Daemon`]. `docs/design/catalog.md` describes the design.
+
+mod applied;
+mod configured;
+mod difference;
+mod driver;
+mod edit;
+mod handle;
+mod lag;
+mod override_store;
+mod protocol;
+mod store;
+
+pub use configured::{Configured, format_value, with_overrides};
+pub use driver::{CatalogDriver, Daemon};
+pub use handle::CatalogHandle;
+pub use override_store::OverrideStore;
+pub use protocol::CatalogRequest;
+pub use store::StateDirectory;

@@ -1,0 +1,94 @@
+use std::time::Instant;
+
+use phalanx_catalog::{Catalog, ReplicaId};
+use phalanx_config::fixtures::small;
+use tempfile::TempDir;
+
+use super::*;
+use crate::applied::Applied;
+use crate::override_store;
+
+fn open(directory: &TempDir, cluster: &str) -> Arc<StateDirectory> {
+    let mut config = small("");
+    (config.member.state_dir, config.cluster.name) = (Some(directory.path().to_owned()), cluster.to_owned());
+    StateDirectory::open(&config, &Notices::default()).unwrap()
+}
+
+fn saved() -> (TempDir, Arc<StateDirectory>) {
+    let directory = TempDir::new().unwrap();
+    let store = open(&directory, "lab");
+    store.save("list", &[1, 2, 3]).unwrap();
+    (directory, store)
+}
+
+#[test]
+fn any_truncation_or_changed_byte_is_set_aside_and_the_copy_is_used() {
+    let (directory, store) = saved();
+    let path = directory.path().join("list");
+    let intact = fs::read(&path).unwrap();
+    assert_eq!(store.load::<Vec<u8>>("list"), [[1, 2, 3]; 2]);
+    for at in 0..intact.len() {
+        let mut changed = intact.clone();
+        changed[at] ^= 1;
+        for damaged in [&intact[..at], &changed] {
+            fs::write(&path, damaged).unwrap();
+            assert_eq!(store.load::<Vec<u8>>("list"), [[1, 2, 3]], "byte {at}");
+            assert_eq!(fs::read(directory.path().join("list.damaged")).unwrap(), damaged);
+        }
+    }
+}
+
+#[test]
+fn failed_write_keeps_the_old_contents_and_raises_a_notice_until_one_succeeds() {
+    let (directory, store) = saved();
+    let obstacle = directory.path().join("list.new");
+    fs::create_dir(&obstacle).unwrap();
+    assert!(store.save("list", &[4]).is_err());
+    assert_eq!(store.load::<Vec<u8>>("list"), [[1, 2, 3]; 2]);
+    assert_eq!(store.notices.of(Severity::Warning).len(), 1);
+    fs::remove_dir(&obstacle).unwrap();
+    store.save("list", &[4]).unwrap();
+    assert_eq!(store.notices.of(Severity::Warning), [""; 0]);
+}
+
+#[test]
+fn files_of_another_cluster_or_a_later_format_are_kept_but_not_used() {
+    let (directory, store) = saved();
+    drop(store);
+    fs::write(directory.path().join("list.copy"), "phalanx-state 2 anything\n[]").unwrap();
+    assert!(open(&directory, "other").load::<Vec<u8>>("list").is_empty());
+    assert!(["list.ignored", "list.copy.ignored"].iter().all(|name| directory.path().join(name).exists()));
+}
+
+#[test]
+fn second_member_neither_reads_nor_writes_a_locked_directory() {
+    let (directory, _first) = saved();
+    let second = open(&directory, "lab");
+    assert!(second.load::<Vec<u8>>("list").is_empty());
+    assert!(second.save("list", &[4]).unwrap_err().contains("another member"));
+}
+
+/// The fixtures were written by a daemon. They must never be regenerated: every release has to read them.
+#[test]
+fn format_1_is_read() {
+    let directory = TempDir::new().unwrap();
+    fs::write(directory.path().join("catalog"), include_bytes!("../../tests/fixtures/format-1/catalog"))
+        .unwrap();
+    fs::write(directory.path().join("overrides"), include_bytes!("../../tests/fixtures/format-1/overrides"))
+        .unwrap();
+    let store = open(&directory, "lab");
+
+    let mut catalog = Catalog::new(ReplicaId(1));
+    catalog.merge(store.load("catalog").pop().unwrap());
+    let applied = Applied::new(catalog, None);
+    assert_eq!(applied.problems, [""; 0]);
+    let expected = include_str!("../../tests/fixtures/format-1/services.toml");
+    let expected =
+        phalanx_config::Validator::default().services(expected, phalanx_config::DocumentFormat::Toml);
+    assert_eq!(*applied.services, expected.unwrap().value);
+
+    // One drain lasts, and one weight ends an hour after it was stored.
+    let active = |wall_ms| override_store::load(&store, wall_ms).active(Instant::now()).count();
+    let stored_ms = applied.catalog.latest_ms();
+    assert_eq!([active(stored_ms + 1_800_000), active(stored_ms + 7_200_000)], [2, 1]);
+}

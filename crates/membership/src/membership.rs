@@ -81,14 +81,15 @@ const SLOW_ANSWERS: u8 = 8;
 /// ```
 /// `membership/planned_change.rs` has the diagram for planned changes.
 ///
-/// - Getters: [`view`](Self::view), [`identity`](Self::identity), [`state`](Self::state),
+/// - Getters: [`view`](Self::view), [`view_revision`](Self::view_revision), [`identity`](Self::identity), [`state`](Self::state),
 ///   [`is_resuming`](Self::is_resuming), [`lease_valid_until`](Self::lease_valid_until), [`counters`](Self::counters),
 ///   [`incompatible_peers`](Self::incompatible_peers), [`differing`](Self::differing).
 /// - Inputs: `handle_*`; each takes the time, which must not go backwards.
 /// - Commands: [`update_metadata`](Self::update_metadata), [`set_keys`](Self::set_keys), [`set_shared`](Self::set_shared),
 ///   [`change_address`](Self::change_address), [`set_forwarder_alive`](Self::set_forwarder_alive), [`activate`](Self::activate),
 ///   [`begin_leave`](Self::begin_leave), [`leave`](Self::leave), [`report_table_reserved`](Self::report_table_reserved),
-///   [`report_done`](Self::report_done), [`push_pull_request`](Self::push_pull_request), [`add_entropy`](Self::add_entropy), [`renew`](Self::renew).
+///   [`report_done`](Self::report_done), [`push_pull_request`](Self::push_pull_request), [`set_entropy_source`](Self::set_entropy_source),
+///   [`renew`](Self::renew).
 /// - Outputs: after each input or command, [`poll_event`](Self::poll_event) and [`poll_transmit`](Self::poll_transmit) until `None`,
 ///   then [`poll_timeout`](Self::poll_timeout).
 #[derive(Debug)]
@@ -102,8 +103,8 @@ pub struct Membership {
     io: Io,
     items: SharedItems,
     rng: StdRng,
-    /// The latest value passed to [`Self::add_entropy`].
-    entropy: u64,
+    /// See [`Self::set_entropy_source`].
+    entropy: fn() -> u64,
     crypto: Crypto,
     incompatible_peers: IncompatiblePeers,
     tasks: BTreeMap<(Instant, u64), Task>,
@@ -129,6 +130,7 @@ pub struct Membership {
     publish_soon: bool,
 
     view: View,
+    view_revision: u64,
     signature: u64,
     rebuild: bool,
     connectivity: Connectivity,
@@ -239,7 +241,7 @@ impl Membership {
             io: Io::default(),
             items,
             rng,
-            entropy: 0,
+            entropy: || 0,
             crypto,
             incompatible_peers: IncompatiblePeers::default(),
             tasks: BTreeMap::new(),
@@ -260,6 +262,7 @@ impl Membership {
             published: None,
             publish_soon: false,
             view: View::default(),
+            view_revision: 0,
             signature: 0,
             rebuild: true,
             connectivity: Connectivity::Healthy,
@@ -295,6 +298,12 @@ impl Membership {
     /// Returns the members that are not confirmed down, including this one.
     pub fn view(&self) -> &View {
         &self.view
+    }
+
+    /// Returns a number that increases whenever [`Self::view`] may have changed, so that a driver need not compare views
+    /// after every input.
+    pub fn view_revision(&self) -> u64 {
+        self.view_revision
     }
 
     /// Returns this member's current identity.

@@ -11,12 +11,12 @@ use crate::echoes;
 use crate::event::{Event, Warning};
 
 impl Membership {
-    /// Adds fresh randomness from the operating system. Call it whenever it wakes.
+    /// Sets a source of fresh randomness from the operating system, which is called for each new session.
     ///
     /// Restoring a VM snapshot also restores the random number generator. Without fresh input, each restore would
     /// derive the same datagram keys.
-    pub fn add_entropy(&mut self, random: u64) {
-        self.entropy = random;
+    pub fn set_entropy_source(&mut self, source: fn() -> u64) {
+        self.entropy = source;
     }
 
     /// Switches to new datagram keys. Call it when the clock jumps, which can indicate a restored VM snapshot.
@@ -92,7 +92,7 @@ impl Membership {
         let session = newest.max(self.crypto.encryptor.session_id().session).saturating_add(1);
         // The elapsed nanoseconds differ between two processes restored from the same snapshot.
         let passed = now.saturating_duration_since(self.started).as_nanos() as u64;
-        let salt = self.rng.random::<u64>() ^ self.entropy ^ passed.wrapping_mul(0x9e37_79b9_7f4a_7c15);
+        let salt = self.rng.random::<u64>() ^ (self.entropy)() ^ passed.wrapping_mul(0x9e37_79b9_7f4a_7c15);
         self.crypto.renew(session, salt);
         self.publish(now);
     }

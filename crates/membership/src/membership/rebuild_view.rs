@@ -56,6 +56,7 @@ impl Membership {
                 self.replace(*id);
             }
         }
+        self.view_revision += 1;
         if before.2 != self.view.pending {
             self.events.push_back(Event::PendingChanged(self.view.pending));
             if self.view.pending != Some(self.done) {

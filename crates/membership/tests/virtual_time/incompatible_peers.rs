@@ -232,23 +232,24 @@ fn restored_snapshot_rejoins_with_new_key() {
 #[test]
 fn two_restores_of_one_snapshot_use_different_salts() {
     let start = epoch();
-    let salt_after = |entropy: u64, passed: Duration| {
+    let salt_after = |entropy: fn() -> u64, passed: Duration| {
         let mut membership = Membership::new(lan(1), 7, start).unwrap();
         while membership.poll_transmit().is_some() {}
-        membership.add_entropy(entropy);
+        membership.set_entropy_source(entropy);
         membership.renew(start + passed);
         membership.handle_timeout(start + passed + SECOND / 100);
         let encrypted = std::iter::from_fn(|| membership.poll_transmit()).last().expect("a hello");
         (encrypted.payload[12..20].to_vec(), encrypted.payload[20..28].to_vec())
     };
-    let (session, salt) = salt_after(1, SECOND / 100);
+    let (session, salt) = salt_after(|| 1, SECOND / 100);
     assert_eq!(
-        salt_after(1, SECOND / 100),
+        salt_after(|| 1, SECOND / 100),
         (session.clone(), salt.clone()),
         "negative control: equal inputs"
     );
-    for (entropy, passed) in [(2, SECOND / 100), (1, SECOND / 100 + Duration::from_nanos(1))] {
-        let (same, other) = salt_after(entropy, passed);
+    for (same, other) in
+        [salt_after(|| 2, SECOND / 100), salt_after(|| 1, SECOND / 100 + Duration::from_nanos(1))]
+    {
         assert_eq!(same, session);
         assert_ne!(other, salt);
     }
@@ -264,7 +265,7 @@ fn renewal_after_clock_jump_reuses_no_nonce() {
     cluster.run_until(10 * SECOND, Cluster::agrees).unwrap();
     let before = nonces(&mut cluster).pop().unwrap();
     cluster.with(1, |membership, now| {
-        membership.add_entropy(1);
+        membership.set_entropy_source(|| 1);
         membership.renew(now);
     });
     cluster.run_for(5 * SECOND);

@@ -119,12 +119,11 @@ impl MembershipDriver {
         })?;
         socket.set_nonblocking(true)?;
         let _ = rustix::net::sockopt::set_socket_recv_buffer_size(&socket, SOCKET_BUFFER_BYTES);
-        let mut seed = [0; 8];
-        rustix::rand::getrandom(&mut seed, rustix::rand::GetRandomFlags::empty())?;
         let echo_period = config.timing.probe_period;
         let local = config.id;
-        let membership = Membership::new(config, u64::from_ne_bytes(seed), Instant::now())
+        let mut membership = Membership::new(config, random()?, Instant::now())
             .context("cannot start the membership protocol")?;
+        membership.set_entropy_source(|| random().unwrap_or_default());
         let (commands, inbox) = std_mpsc::channel();
         let mut worker = Worker {
             membership,
@@ -135,6 +134,7 @@ impl MembershipDriver {
             events,
             inbox,
             last_view: Arc::default(),
+            view_revision: 0,
             slots: HashMap::new(),
             echoes: Echoes::new(local, echo_period, Instant::now()),
             echoes_lost: HashMap::new(),
@@ -169,6 +169,8 @@ struct Worker {
     events: mpsc::UnboundedSender<MembershipEvent>,
     inbox: std_mpsc::Receiver<Command>,
     last_view: Arc<View>,
+    /// The revision of the view that was last compared with `last_view`.
+    view_revision: u64,
     slots: HashMap<MemberId, MemberSlot>,
     echoes: Echoes,
     echoes_lost: HashMap<MemberId, u64>,
@@ -184,7 +186,7 @@ impl Worker {
         let mut report_at = tick_at;
         loop {
             let has_datagrams = self.wait(tick_at);
-            self.reseed_and_check_clock();
+            self.check_clock();
             if has_datagrams {
                 receive(&self.socket, &mut buffer, |from, datagram| {
                     self.membership.handle_datagram(Instant::now(), from, datagram);
@@ -219,13 +221,8 @@ impl Worker {
         }
     }
 
-    /// Adds fresh entropy and checks for clock steps. A VM restored from a snapshot resumes with an old clock and RNG
-    /// state.
-    fn reseed_and_check_clock(&mut self) {
-        let mut random = [0; 8];
-        if rustix::rand::getrandom(&mut random, rustix::rand::GetRandomFlags::empty()).is_ok() {
-            self.membership.add_entropy(u64::from_ne_bytes(random));
-        }
+    /// Checks for clock steps. A VM restored from a snapshot resumes with an old clock and RNG state.
+    fn check_clock(&mut self) {
         if let Some(step) = self.compatibility.detect_clock_step() {
             match step {
                 Step::Forward(by) => tracing::info!(?by, "system clock stepped forward"),
@@ -352,7 +349,11 @@ impl Worker {
             }
         }
         // While resuming, the adopted tables are more accurate than a view that still lacks the other members.
-        if !self.membership.is_resuming() && *self.membership.view() != *self.last_view {
+        if self.membership.is_resuming() || self.membership.view_revision() == self.view_revision {
+            return;
+        }
+        self.view_revision = self.membership.view_revision();
+        if *self.membership.view() != *self.last_view {
             self.last_view = Arc::new(self.membership.view().clone());
             self.emit(MembershipEvent::View(Arc::clone(&self.last_view)));
         }
@@ -368,6 +369,13 @@ impl Worker {
     fn emit(&self, event: MembershipEvent) {
         let _ = self.events.send(event);
     }
+}
+
+/// Returns a random number from the kernel.
+fn random() -> rustix::io::Result<u64> {
+    let mut bytes = [0; 8];
+    rustix::rand::getrandom(&mut bytes, rustix::rand::GetRandomFlags::empty())?;
+    Ok(u64::from_ne_bytes(bytes))
 }
 
 /// Passes up to [`DATAGRAMS_AT_ONCE`] queued datagrams to `handle`.

@@ -146,8 +146,12 @@ impl ControlDriver {
             readiness.update(now, Arc::clone(&status.view), risks.collect());
         };
         // Advertising depends on the readiness, and the loss risks depend on advertising.
-        report(&advertiser.current());
-        report(&advertiser.poll(now));
+        let before = advertiser.current();
+        report(&before);
+        let after = advertiser.poll(now);
+        if !Arc::ptr_eq(&before, &after) {
+            report(&after);
+        }
         self.shared.status.store(Arc::new(status));
     }
 }

@@ -25,6 +25,7 @@ pub const fn hosts(members: u32, backends: u32) -> WorldOptions {
         xdp: false,
         filter_icmp: false,
         server_mss: None,
+        backend_rps: true,
     }
 }
 

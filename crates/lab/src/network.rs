@@ -69,6 +69,8 @@ pub struct WorldOptions {
     pub filter_icmp: bool,
     /// The MSS that the servers advertise, in bytes. Operators lower it to cope with filtered ICMP.
     pub server_mss: Option<u32>,
+    /// Processes all packets of a backend on one CPU (RPS), which real TCP servers need.
+    pub backend_rps: bool,
 }
 
 impl WorldOptions {
@@ -431,7 +433,9 @@ impl Builder<'_> {
             ("net/core/somaxconn", "65535"),
             ("net/ipv4/tcp_max_syn_backlog", "65535"),
         ])?;
-        steer_to_one_cpu(&netns, number)?;
+        if self.options.backend_rps {
+            steer_to_one_cpu(&netns, number)?;
+        }
         add_to_loopback(&netns, service_address(self.options.ipv6))?;
         // On a LAN only DSR replies and unencapsulated packets use this link, so it has the client's MTU.
         let mtu = if self.options.has_segment() { CLIENT_MTU } else { self.options.mtu };

@@ -141,6 +141,7 @@ impl Lab {
             xdp: options.forwarder == ForwarderKind::Xdp,
             filter_icmp: options.filter_icmp,
             server_mss: options.server_mss,
+            backend_rps: true,
         })?;
         let program = match &options.program {
             Some(program) => program.clone(),

@@ -236,7 +236,9 @@ pub(super) fn network(members: u32, xdp: bool) -> Result<World> {
     /// `TC_ACT_SHOT`, and `TC_ACT_UNSPEC` as a classic program returns it.
     const DROP: u32 = 2;
     const PASS: u32 = u32::MAX;
-    let world = World::build(WorldOptions { xdp, ..hosts(members, 1) })?;
+    // With RPS a packet would cost the sender an IPI or not, depending on its CPU, and the sink's work would be charged
+    // to whichever thread it interrupts.
+    let world = World::build(WorldOptions { xdp, backend_rps: false, ..hosts(members, 1) })?;
     // The bridge stands for a switch, which has no firewall. The setting exists only with the br_netfilter module.
     let _ = world.router.sysctl(&[("net/bridge/bridge-nf-call-iptables", "0")]);
     let mut netlink = world.backends[0].netns.netlink()?;

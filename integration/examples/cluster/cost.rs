@@ -37,6 +37,8 @@ pub(crate) struct Traffic {
     settings: &'static [&'static str],
     /// The highest cost relative to DNAT's: of everything, and of the daemons alone.
     targets: (Option<f64>, Option<f64>),
+    /// The highest cost relative to that of the first program, which is meant to be release 0.2.
+    baseline_target: Option<f64>,
 }
 
 impl Traffic {
@@ -49,6 +51,7 @@ impl Traffic {
             ends: true,
             settings: &[],
             targets: (Some(1.1), Some(0.3)),
+            baseline_target: None,
         }
     }
 
@@ -61,18 +64,21 @@ impl Traffic {
             ends: true,
             settings: &["service.protocol=udp", "service.idle_timeout=1s", "service.half_open_timeout=1s"],
             targets: (None, None),
+            baseline_target: None,
         }
     }
 
     pub(crate) fn busy(options: &Options) -> Self {
-        Self::long_lived("busy", options.connections.unwrap_or(2000), 50, options, 0.45)
+        let count = options.connections.unwrap_or(2000);
+        Self { baseline_target: Some(1.0), ..Self::long_lived("busy", count, 50, options) }
     }
 
     pub(crate) fn idle(options: &Options) -> Self {
-        Self::long_lived("idle", options.connections.unwrap_or(60_000), 5000, options, 1.0)
+        let count = options.connections.unwrap_or(60_000);
+        Self { targets: (Some(1.0), None), ..Self::long_lived("idle", count, 5000, options) }
     }
 
-    fn long_lived(name: &str, count: u32, gap_ms: u32, options: &Options, target: f64) -> Self {
+    fn long_lived(name: &str, count: u32, gap_ms: u32, options: &Options) -> Self {
         let packets = (u32::from(seconds(options)) * 1000).div_ceil(gap_ms) as u16;
         let rate = (u64::from(count) * 1000 / u64::from(gap_ms)) as u32;
         let gap = Duration::from_millis(gap_ms.into());
@@ -81,7 +87,8 @@ impl Traffic {
             load: Load { connections: 0..count, rate, script: Script::Open, steps: 3..3 + packets, gap },
             ends: false,
             settings: &[],
-            targets: (Some(target), None),
+            targets: (None, None),
+            baseline_target: None,
         }
     }
 
@@ -271,10 +278,13 @@ fn checked(name: &str, round: u16, turn: Turn) -> Result<Turn> {
     Ok(turn)
 }
 
+/// The median over the rounds of a part of a turn's cost, relative to the whole cost of the reference's turn.
+fn ratio(turns: &[Turn], part: fn(&Turn) -> f64, reference: &[Turn]) -> f64 {
+    median(turns.iter().zip(reference).map(|(turn, reference)| part(turn) / reference.total()))
+}
+
 fn report(traffic: &Traffic, wires: &[Turn], dnat: &[Turn], candidates: &[Candidate], subjects: &[Subject]) {
-    let of_dnat = |turns: &[Turn], part: fn(&Turn) -> f64| {
-        median(turns.iter().zip(dnat).map(|(turn, dnat)| part(turn) / dnat.total()))
-    };
+    let of_dnat = |turns: &[Turn], part: fn(&Turn) -> f64| ratio(turns, part, dnat);
     let row = |name: &str, turns: &[Turn], target: Option<f64>| {
         let micros =
             |part: fn(&Turn) -> f64| median(turns.iter().map(|turn| turn.micros_per_packet(part(turn))));
@@ -295,6 +305,14 @@ fn report(traffic: &Traffic, wires: &[Turn], dnat: &[Turn], candidates: &[Candid
     for (candidate, Subject { turns, at_rest, .. }) in candidates.iter().zip(subjects) {
         let (total, daemons) = candidate.target(traffic.targets).unwrap_or_default();
         let mut row = row(&candidate.name, turns, total);
+        let first = candidates.iter().zip(subjects).find(|(other, _)| other.forwarder == candidate.forwarder);
+        row.push(first.filter(|(first, _)| first.name != candidate.name).map_or_else(
+            String::new,
+            |(_, baseline)| {
+                let target = candidate.target(traffic.baseline_target).flatten();
+                at_most(ratio(turns, Turn::total, &baseline.turns), target)
+            },
+        ));
         row.push(at_most(of_dnat(turns, |turn| turn.daemons), daemons));
         row.push(format!(
             "{:.0} %",
@@ -313,6 +331,7 @@ fn report(traffic: &Traffic, wires: &[Turn], dnat: &[Turn], candidates: &[Candid
         "packet path",
         "daemons",
         "÷ DNAT",
+        "÷ first program",
         "daemons ÷ DNAT",
         "handed off",
         "per connection: daemons' µs",
@@ -320,5 +339,5 @@ fn report(traffic: &Traffic, wires: &[Turn], dnat: &[Turn], candidates: &[Candid
         "bytes",
         "daemons at rest",
     ];
-    table::print(&traffic.title, if traffic.ends { &head } else { &head[..6] }, &rows);
+    table::print(&traffic.title, if traffic.ends { &head } else { &head[..7] }, &rows);
 }

@@ -13,7 +13,7 @@ use crate::score::Scorer;
 use crate::siphash::siphash;
 use crate::{BackendId, BackendIndex};
 pub use on_demand::BackendList;
-pub use whole_table::WholeTable;
+pub use whole_table::{Contest, WholeTable, Winners};
 
 /// The number of hash slots per service. A flow's slot is the low 16 bits of its hash, which also select its rendezvous
 /// row (hash bucket).

@@ -1,7 +1,8 @@
 //! Computes all hash slots of a service at once, from scratch or by the difference from a known table.
 //!
-//! The result always equals [`BackendList::best`]. The loops hash one backend for many slots, so that the compiler can
-//! vectorise them. Everything is inlined, so that a caller can compile it for the instruction set of its CPU.
+//! The result always equals [`BackendList::best`]. The loops hash one backend for many slots, which suits vector
+//! instructions. The caller supplies the innermost loop as a [`Contest`]. Everything else is inlined, so that the caller
+//! can compile it for the instruction set of its CPU.
 
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
@@ -13,6 +14,9 @@ use crate::siphash::siphash_12;
 
 /// The number of hash slots that are scored together. Their intermediate results fit in the L1 cache.
 const BATCH: usize = 256;
+
+/// A function with the same result as [`Winners::among`].
+pub type Contest<'a> = &'a dyn Fn([u64; 2], &[u16], &[(u64, u16)]) -> Winners;
 
 /// A service's table: for each hash slot, the position of its backend in [`BackendList::ids`].
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -43,7 +47,7 @@ impl BackendList {
     /// Computes every hash slot. `base` is another list with the same key, and the positions of its table. Returns
     /// `None` if there is no backend, or more than a position can name.
     #[inline(always)]
-    pub fn whole_table(&self, base: Option<(&Self, &[u16])>) -> Option<WholeTable> {
+    pub fn whole_table(&self, base: Option<(&Self, &[u16])>, contest: Contest<'_>) -> Option<WholeTable> {
         u16::try_from(self.ids().len().checked_sub(1)?).ok()?;
         let mut table = WholeTable { positions: alloc::vec![0; SLOTS], hashes: 0 };
         let (mut open, mut contested) = (Vec::new(), Vec::new());
@@ -69,7 +73,7 @@ impl BackendList {
         let all = ByWeight::of((0..=u16::MAX).zip(self.candidates()));
         for (slots, candidates, is_defended) in [(open, all, false), (contested, challengers, true)] {
             for batch in slots.chunks(BATCH) {
-                self.score(batch, &candidates, is_defended, &mut table.positions);
+                self.score(batch, &candidates, is_defended, contest, &mut table.positions);
             }
             let per_slot = candidates.len.saturating_add(is_defended.into());
             table.hashes = table.hashes.saturating_add(slots.len().saturating_mul(per_slot));
@@ -80,34 +84,32 @@ impl BackendList {
     /// Gives each of at most [`BATCH`] slots to the best of `candidates`. With `is_defended`, the backend that a slot
     /// has in `positions` competes too.
     #[inline(always)]
-    fn score(&self, slots: &[u16], candidates: &ByWeight, is_defended: bool, positions: &mut [u16]) {
+    fn score(
+        &self,
+        slots: &[u16],
+        candidates: &ByWeight,
+        is_defended: bool,
+        contest: Contest<'_>,
+        positions: &mut [u16],
+    ) {
         let (key, scorer) = (self.key(), Scorer::Backend(self.key()));
+        if !is_defended
+            && candidates.groups.len() == 1
+            && let Some(group) = candidates.groups.values().next()
+        {
+            let winners = contest(key, slots, group);
+            return assign(positions, slots, winners.positions.iter().map(|position| *position as u16));
+        }
         let mut leaders =
             if is_defended { self.defenders(slots, positions) } else { [Leader::none(); BATCH] };
-        let is_one_contest = !is_defended && candidates.groups.len() == 1;
         for (weight, group) in &candidates.groups {
-            let mut winners = Winners { hashes: [0; BATCH], positions: [0; BATCH] };
-            // Two independent hashes keep the CPU's vector units busier than one.
-            let (pairs, rest) = group.as_chunks::<2>();
-            for pair in pairs {
-                winners.offer(key, slots, pair);
-            }
-            for single in rest {
-                winners.offer(key, slots, &[*single]);
-            }
-            for ((leader, hash), position) in leaders.iter_mut().zip(winners.hashes).zip(winners.positions) {
-                if is_one_contest {
-                    leader.position = position as u16;
-                } else {
-                    leader.offer(scorer, (hash, *weight), position as u16);
-                }
+            let winners = contest(key, slots, group);
+            for ((leader, hash), position) in leaders.iter_mut().zip(&winners.hashes).zip(&winners.positions)
+            {
+                leader.offer(scorer, (*hash, *weight), *position as u16);
             }
         }
-        for (slot, leader) in slots.iter().zip(&leaders) {
-            if let Some(position) = positions.get_mut(usize::from(*slot)) {
-                *position = leader.position;
-            }
-        }
+        assign(positions, slots, leaders.iter().map(|leader| leader.position));
     }
 
     /// The backends that `slots` have in `positions`, with their scores.
@@ -127,6 +129,16 @@ impl BackendList {
             *leader = Leader::new((hash, leader.score.1), leader.position);
         }
         leaders
+    }
+}
+
+/// Gives each of `slots` to its winner.
+#[inline(always)]
+fn assign(positions: &mut [u16], slots: &[u16], winners: impl Iterator<Item = u16>) {
+    for (slot, winner) in slots.iter().zip(winners) {
+        if let Some(position) = positions.get_mut(usize::from(*slot)) {
+            *position = winner;
+        }
     }
 }
 
@@ -178,24 +190,30 @@ impl ByWeight {
 }
 
 /// The best backend of one weight for each slot of a batch. Both arrays have the width of a vector lane.
-struct Winners {
-    hashes: [u64; BATCH],
-    positions: [u64; BATCH],
+#[derive(Debug)]
+#[repr(align(64))]
+pub struct Winners {
+    /// The greatest hash of each slot.
+    pub hashes: [u64; BATCH],
+    /// The position of the backend with that hash.
+    pub positions: [u64; BATCH],
 }
 
 impl Winners {
-    /// Lets `N` backends compete for the slots. They must come in ascending order, because the higher id wins a tie.
-    #[inline(always)]
-    fn offer<const N: usize>(&mut self, key: [u64; 2], slots: &[u16], backends: &[(u64, u16); N]) {
-        let backends = *backends;
-        for ((slot, best), winner) in slots.iter().zip(&mut self.hashes).zip(&mut self.positions) {
-            let mut leader = (*best, *winner);
-            for (name, position) in &backends {
-                let hash = siphash_12(key, *name, (*slot).into());
-                leader = if hash >= leader.0 { (hash, (*position).into()) } else { leader };
+    /// The state before any backend has competed.
+    pub const NONE: Self = Self { hashes: [0; BATCH], positions: [0; BATCH] };
+
+    /// Lets `backends`, each a name and a position, compete for a batch of slots. The later one wins a tie. Entries
+    /// beyond the number of slots are unspecified.
+    pub fn among(key: [u64; 2], slots: &[u16], backends: &[(u64, u16)]) -> Self {
+        let mut winners = Self::NONE;
+        for &(name, position) in backends {
+            for ((slot, best), winner) in slots.iter().zip(&mut winners.hashes).zip(&mut winners.positions) {
+                let hash = siphash_12(key, name, (*slot).into());
+                (*best, *winner) = if hash >= *best { (hash, position.into()) } else { (*best, *winner) };
             }
-            (*best, *winner) = leader;
         }
+        winners
     }
 }
 

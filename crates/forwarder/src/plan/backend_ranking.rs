@@ -3,12 +3,15 @@
 //! Slots are computed lazily, so an unused service costs almost nothing and a lookup costs at most one hash per backend.
 //! A forwarder that needs every slot computes the whole table, from that of a related ranking where it can.
 
+#[cfg(target_arch = "x86_64")]
+mod x86;
+
 use std::array;
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicU16, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 
-use phalanx_flow::backend_slots::WholeTable;
+use phalanx_flow::backend_slots::{WholeTable, Winners};
 use phalanx_flow::{BackendId, BackendList, RankedBackend};
 
 use super::SLOTS;
@@ -122,24 +125,16 @@ impl BackendRanking {
 fn whole_table(list: &BackendList, base: Option<(&BackendList, &[u16])>) -> Option<WholeTable> {
     #[cfg(target_arch = "x86_64")]
     {
-        #[target_feature(enable = "avx512f")]
-        fn avx512(list: &BackendList, base: Option<(&BackendList, &[u16])>) -> Option<WholeTable> {
-            list.whole_table(base)
-        }
-        #[target_feature(enable = "avx2")]
-        fn avx2(list: &BackendList, base: Option<(&BackendList, &[u16])>) -> Option<WholeTable> {
-            list.whole_table(base)
-        }
         if is_x86_feature_detected!("avx512f") {
             // SAFETY: the CPU has the feature that the function is compiled for.
-            return unsafe { avx512(list, base) };
+            return unsafe { x86::avx512::whole_table(list, base) };
         }
         if is_x86_feature_detected!("avx2") {
             // SAFETY: the CPU has the feature that the function is compiled for.
-            return unsafe { avx2(list, base) };
+            return unsafe { x86::avx2::whole_table(list, base) };
         }
     }
-    list.whole_table(base)
+    list.whole_table(base, &Winners::among)
 }
 
 /// The rankings that are in use, by their service's hash key. Equal lists of backends get the same ranking, so a table

@@ -53,7 +53,7 @@ struct Options {
 enum Layout {
     /// 100 services with the same 100 backends, then 1,000 with the same 10.
     Shared,
-    /// 100 services with 80 backends of their own each, then 1,000 with 8. XDP holds 8,192 backends.
+    /// 100 services with 80 backends of their own each, then 1,000 with 8.
     Own,
 }
 

@@ -1,11 +1,11 @@
 //! The microflow cache: the backends of connections forwarded in the last second, found with one cache line access.
 //!
 //! ```text
-//!  a line: 8 words of    |        42         |    1    |   13    |  8   |
+//!  a line: 8 words of    |        42         |    1    |   15    |  6   |
 //!                        | connection's tag  | cached  | backend | time |
 //! ```
 //! A record that was used within the last second is fresh (rule 1 in docs/design/decision.md), so words need no
-//! updates. A word expires after a second. The next packet then goes through the full tables, which refreshes the
+//! updates. A word expires within a second. The next packet then goes through the full tables, which refreshes the
 //! flow's record and picks up any changes. A new plan invalidates all words.
 //!
 //! A packet that starts or ends a connection, or arrives in a hand-off, removes the connection's word. Tags are bits of
@@ -25,17 +25,17 @@ pub const WORDS_PER_LINE: usize = 8;
 pub struct Line(pub [u64; WORDS_PER_LINE]);
 
 /// The bit offsets of the fields in a microflow cache entry, which is one word.
-const BACKEND_SHIFT: u32 = 8;
+const BACKEND_SHIFT: u32 = 6;
 const CACHED_SHIFT: u32 = 21;
 const TAG_SHIFT: u32 = 22;
 /// A microflow cache entry can hold backend indexes below this limit.
 const MAX_BACKENDS: u32 = 1 << (CACHED_SHIFT - BACKEND_SHIFT);
 
-/// Time is counted in ticks of 64 ms. A word's time field holds the low bits, and the others are mixed into its tag.
-const TICK_SHIFT: u32 = 6;
+/// Time is counted in ticks of 256 ms. A word's time field holds the low bits, and the others are mixed into its tag.
+const TICK_SHIFT: u32 = 8;
 const TIME_MASK: u64 = (1 << BACKEND_SHIFT) - 1;
 /// A microflow cache entry is valid for this many ticks.
-const LIFETIME_TICKS: u64 = 16;
+const LIFETIME_TICKS: u64 = 4;
 
 /// The line that holds a connection, in a microflow cache of `1 << bits` lines.
 #[inline(always)]
@@ -167,7 +167,8 @@ pub const fn is_cacheable(packet: &Packet, arrival: &Arrival, decision: &Decisio
 mod tests {
     use super::*;
 
-    const TO: MicroflowEntry = MicroflowEntry { backend: BackendIndex(8191), is_from_cache: true };
+    const TO: MicroflowEntry =
+        MicroflowEntry { backend: BackendIndex(MAX_BACKENDS - 1), is_from_cache: true };
     const NOW_MS: u64 = 1_234_567_890;
 
     fn filled_line() -> Line {
@@ -180,7 +181,7 @@ mod tests {
     fn connection_is_found_for_one_second_only() {
         let line = filled_line();
         assert_eq!(MicroflowKey::new(77, 5, NOW_MS).find(&line), TO);
-        assert_eq!(MicroflowKey::new(77, 5, NOW_MS + 900).find(&line), TO);
+        assert_eq!(MicroflowKey::new(77, 5, NOW_MS + 768).find(&line), TO);
         // The time field wraps every 16 s.
         for later_ms in (1_024..60_000).step_by(32) {
             assert!(!MicroflowKey::new(77, 5, NOW_MS + later_ms).find(&line).is_some(), "{later_ms} ms");

@@ -26,14 +26,23 @@ pub const VERSION: u32 = 7;
 pub const PLANS: u32 = 2;
 /// The maximum number of members in a forwarding plan.
 pub const MAX_MEMBERS: u32 = 1024;
-/// The maximum number of backends in a forwarding plan.
-pub const MAX_BACKENDS: u32 = 8192;
+/// The maximum number of backends that forwarding plans and flows refer to. A hash slot has 15 bits for the index.
+pub const MAX_BACKENDS: u32 = NO_BACKEND as u32;
+/// The number of one forwarding plan's backends that are adjacent in `BACKENDS`. Releases 0.1 and 0.2 have only one
+/// such run for each plan, so their map is a prefix of this one.
+pub const BACKEND_RUN: u32 = 8192;
+/// The number of entries in the maps that [`backend_key`] indexes.
+pub const BACKEND_KEYS: u32 = PLANS * MAX_BACKENDS.next_multiple_of(BACKEND_RUN);
 /// The number of rows (hash buckets) in a block of `ROW_TABLE`.
 pub const ROWS: u32 = 65_536;
 /// The number of blocks in `ROW_TABLE`: a current and a previous table for each of the two forwarding plans.
 pub const ROW_BLOCKS: u32 = 4;
-/// The number of hash slots in a block of `SLOT_TABLE`.
+/// The number of hash slots in a block of `SLOT_BLOCKS`.
 pub const SLOTS: u32 = 65_536;
+/// The number of hash slots in an element of `SLOT_BLOCKS`. The kernel pads an array's elements to eight bytes.
+pub const SLOTS_PER_WORD: u32 = 4;
+/// The number of elements in a block of `SLOT_BLOCKS`.
+pub const BLOCK_WORDS: u32 = SLOTS / SLOTS_PER_WORD;
 /// A block number that means "none".
 pub const NO_BLOCK: u32 = u32::MAX;
 /// The value of [`Header::row_mask`] that selects rows (hash buckets) by the CRC of the tuple.
@@ -46,9 +55,23 @@ pub const SITE_SHIFT: u32 = 24;
 pub const CACHE_FILL: u8 = 1;
 /// A bit of [`Header::flags`]: a member has only recently become suspected.
 pub const NEW_SUSPECT: u8 = 2;
-/// The bit that marks a hash slot whose backend has just changed. The other bits of a slot hold the backend's index, or
-/// are all set if it has none.
+/// The bit that marks a hash slot whose backend has just changed, in the 32-bit form that [`pack_slot`] takes. The other
+/// bits hold the backend's index, or are all set if the slot has none.
 pub const REMAPPED: u32 = 1 << 31;
+/// The index in a packed hash slot that has no backend. It also masks the index; the remaining bit is [`REMAPPED`].
+pub const NO_BACKEND: u16 = 0x7fff;
+
+/// Converts a hash slot to the 16 bits that `SLOT_BLOCKS` stores.
+#[inline(always)]
+pub const fn pack_slot(slot: u32) -> u16 {
+    slot as u16 & NO_BACKEND | ((slot & REMAPPED) >> 16) as u16
+}
+
+/// Returns the key of a backend in `BACKENDS` and `BACKEND_NAMES`. The runs of the two forwarding plans alternate.
+#[inline(always)]
+pub const fn backend_key(plan: u32, index: u32) -> u32 {
+    index.wrapping_add(index & !(BACKEND_RUN - 1)).wrapping_add(plan.wrapping_mul(BACKEND_RUN))
+}
 
 /// The maximum number of local MAC addresses, and therefore of receiving interfaces.
 pub const MAX_MACS: usize = 8;
@@ -185,7 +208,7 @@ pub struct BackendName {
 }
 
 /// The key of `NAMED`, which maps a short name to a backend index.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[repr(C)]
 pub struct NamedKey {
     /// The backend's short name.
@@ -195,7 +218,7 @@ pub struct NamedKey {
 }
 
 /// The key of a service. With port and protocol zero, it is the key of a VIP.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[repr(C)]
 pub struct ServiceKey {
     /// The VIP. An IPv4 address is IPv4-mapped.
@@ -214,7 +237,7 @@ const _: () = assert!(size_of::<ServiceKey>() == 20);
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[repr(C)]
 pub struct ServiceValue {
-    /// The service's block in `SLOT_TABLE`.
+    /// The service's block in `SLOT_BLOCKS`.
     pub block: u32,
     /// The block with the service's hash slots as they were when a possibly lost member was last reachable. It equals
     /// `block` if they have not changed since.
@@ -275,7 +298,7 @@ pub fn front_index(first: u64, second: u64, port: u16) -> u32 {
 }
 
 /// The key of `FAILED`: a failed backend of a service.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[repr(C)]
 pub struct FailedKey {
     /// The service's position in the forwarding plan.

@@ -3,6 +3,7 @@
 //! ```text
 //!  STARTS, per plan    a multiplier that hashes the services without collisions, and the start of each one's row
 //!  TALLIES, per CPU    a row of counters for each service, with one counter per backend index
+//!  PAIRS, per CPU      a hash map with the counters of the services that have no row
 //! ```
 //! The microflow cache yields a packet's backend, but not its service. The program finds the service's row with one
 //! multiplication and one load. It need not compare keys, because every forwarded packet belongs to a service.
@@ -28,6 +29,21 @@ impl BackendStats {
     }
 }
 
+/// The most pairs of a service and a backend in `PAIRS`.
+pub const MAX_PAIRS: u32 = 1 << 16;
+
+/// The key of `PAIRS`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[repr(C)]
+pub struct Pair {
+    /// The two words of the service's VIP, in memory order.
+    pub address: [u64; 2],
+    /// The port, protocol and address family, as in a flow key.
+    pub rest: u32,
+    /// The backend's index.
+    pub backend: u32,
+}
+
 /// The hash table of services has `1 << BUCKET_BITS` buckets: enough to quickly find a multiplier that separates about
 /// 500 services.
 const BUCKET_BITS: u32 = 14;
@@ -38,12 +54,12 @@ const BUCKET_BITS: u32 = 14;
 pub struct RowStarts {
     /// The hash function's multiplier, an odd number.
     pub multiplier: u64,
-    /// The start of a row for each bucket, or [`UNCOUNTED`] if the bucket has no service or several.
+    /// The start of a row for each bucket, or [`NO_ROW`] if the bucket has no service or several.
     pub starts: [u32; 1 << BUCKET_BITS],
 }
 
-/// A start that lies beyond all counters, whichever backend index is added to it.
-pub const UNCOUNTED: u32 = 1 << 31;
+/// A start that sends the program to `PAIRS`.
+pub const NO_ROW: u32 = 1 << 31;
 
 /// Returns a service's bucket. The arguments are the two words of its VIP and the part of a flow key after the source
 /// port, in memory order.

@@ -201,7 +201,7 @@ impl FlowTable for XdpForwarder {
             let current = self.maps.cache.get(&record.key).ok().flatten();
             if current.is_none_or(|current| is_replaced(&current, names.name(current.backend), record)) {
                 let entry = entry_of(record, backend, now_ms);
-                let _ = self.maps.cache.put(&record.key, &entry);
+                let _ = self.maps.filter.with_key(&record.key, || self.maps.cache.put(&record.key, &entry));
                 replaced.extend(current.filter(|old| invalidates_microflow(old, &entry)).map(|_| record.key));
             }
         }

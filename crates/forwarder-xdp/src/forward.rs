@@ -113,6 +113,7 @@ impl Forwarder for XdpForwarder {
     }
 
     fn set_syn_flood_rate(&self, per_second: u32) {
+        lock(&self.filter_builder).stop();
         if let Err(error) = self.maps.syn_meter.put(&0, &SynMeter::new(per_second)) {
             tracing::error!(%error, "cannot set the SYN flood rate in the XDP program; the previous rate stays in force");
         }
@@ -133,6 +134,7 @@ impl Forwarder for XdpForwarder {
     fn poll_events(&self, events: &mut Vec<FlowEvent>, limit: usize) -> bool {
         let before = events.len();
         self.find_expired(events);
+        lock(&self.filter_builder).poll(&self.maps, self.cpus);
         let names = read(&self.names);
         let mut reader = lock(&self.events);
         let mut echoes = lock(&self.echoes);

@@ -14,6 +14,7 @@
 
 pub mod abi;
 mod apply;
+mod array_mapping;
 mod attach;
 mod attached_program;
 pub mod backend_stats;
@@ -33,6 +34,8 @@ mod interfaces;
 mod load_error;
 mod map_syscalls;
 mod maps;
+mod migration;
+mod mirror;
 pub mod object;
 mod pass_all_program;
 mod pins;
@@ -46,6 +49,8 @@ mod slot_table;
 mod slot_table_swap;
 mod snapshot;
 mod traffic_stats;
+mod tuple_filter;
+mod tuple_filter_layout;
 mod writer;
 
 use std::io;
@@ -78,6 +83,7 @@ use reinject::Reinjector;
 use sender::Sender;
 use slot_table::SlotTable;
 use slot_table_swap::Relinker;
+use tuple_filter::FilterBuilder;
 use writer::{HostState, Names, Writer};
 
 const _: () = assert!(
@@ -119,8 +125,7 @@ pub struct XdpForwarder {
     writer: Mutex<Writer>,
     /// Held while the slot table moves to a new map. It is taken before `writer`.
     replacing_slot_table: Mutex<()>,
-    /// True once the slot table has been checked for whether it can be memory-mapped.
-    has_tried_mapping: AtomicBool,
+    filter_builder: Mutex<FilterBuilder>,
     links: Arc<Mutex<Interfaces>>,
     egresses: Mutex<Egresses>,
     frames: Arc<FrameSender>,
@@ -309,7 +314,7 @@ impl XdpForwarder {
             names,
             writer: Mutex::new(writer),
             replacing_slot_table: Mutex::default(),
-            has_tried_mapping: AtomicBool::new(false),
+            filter_builder: Mutex::default(),
             links,
             egresses: Mutex::new(egresses),
             frames,
@@ -337,6 +342,11 @@ impl XdpForwarder {
     /// [`phalanx_forwarder::Forwarder::install`].
     pub fn adopted(&self) -> Option<&Adopted> {
         self.adopted.as_ref()
+    }
+
+    /// Whether the program consults the tuple filter, as it does during a SYN flood.
+    pub fn has_tuple_filter(&self) -> bool {
+        self.maps.filter.is_complete()
     }
 
     /// Calls `visitor` for each entry of the half-open table, in no particular order.
@@ -376,6 +386,7 @@ impl XdpForwarder {
 
     fn end(&self, how: fn(running::Attached)) {
         self.stop.store(true, Ordering::Relaxed);
+        lock(&self.filter_builder).stop();
         if let Some(thread) = lock(&self.punts).take()
             && thread.join().is_err()
         {
@@ -415,6 +426,8 @@ impl Drop for XdpForwarder {
 }
 
 fn check_limits(plan: &Plan) -> Result<(), InstallError> {
+    const { assert!(phalanx_forwarder::MAX_XDP_BACKENDS == abi::MAX_BACKENDS as usize) };
+    ForwarderKind::Xdp.check_backends(plan.backends.iter().filter(|backend| !backend.is_vacant()).count())?;
     ForwarderKind::Xdp.check_limits(plan.services.iter().map(|service| service.address))
 }
 

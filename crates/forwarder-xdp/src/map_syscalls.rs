@@ -16,7 +16,7 @@ use crate::abi::{
     Backend, BackendName, CpuCounters, CpuSyns, FailedKey, FrontService, Header, Key4, Member, MemberKey,
     NamedKey, Ports, ServiceKey, ServiceValue, Written,
 };
-use crate::backend_stats::{BackendStats, RowStarts};
+use crate::backend_stats::{BackendStats, Pair, RowStarts};
 
 /// Commands of `bpf(2)` (`include/uapi/linux/bpf.h`).
 const MAP_CREATE: libc::c_int = 0;
@@ -62,7 +62,7 @@ macro_rules! plain {
         )*
     };
 }
-plain!(FlowKey FlowEntry Row Backend BackendName NamedKey CpuCounters CpuSyns FailedKey FrontService Header Key4 Member MemberKey Ports ServiceKey ServiceValue RowStarts BackendStats);
+plain!(FlowKey FlowEntry Row Backend BackendName NamedKey CpuCounters CpuSyns FailedKey FrontService Header Key4 Member MemberKey Ports ServiceKey ServiceValue RowStarts BackendStats Pair);
 
 #[repr(C)]
 #[derive(Default)]
@@ -164,6 +164,7 @@ pub(crate) fn data(map: &AyaMap) -> io::Result<&MapData> {
         | AyaMap::HashMap(data)
         | AyaMap::LruHashMap(data)
         | AyaMap::PerCpuArray(data)
+        | AyaMap::PerCpuHashMap(data)
         | AyaMap::ProgramArray(data)
         | AyaMap::RingBuf(data) => Ok(data),
         _ => Err(io::Error::new(io::ErrorKind::InvalidData, "the BPF map has an unexpected type")),
@@ -296,10 +297,20 @@ impl<K: Plain, V: Plain> Map<K, V> {
         cursor: Option<u32>,
         visitor: &mut dyn FnMut(&K, &V),
     ) -> io::Result<Option<u32>> {
+        self.per_cpu_batch(cursor, 1, |key, values| visitor(key, &values[0]))
+    }
+
+    /// [`Self::batch`] for a map that has a value for each of `cpus`.
+    pub(crate) fn per_cpu_batch(
+        &self,
+        cursor: Option<u32>,
+        cpus: usize,
+        mut visitor: impl FnMut(&K, &[V]),
+    ) -> io::Result<Option<u32>> {
         let mut room = BATCH;
         loop {
             let mut keys = Vec::<K>::with_capacity(room);
-            let mut values = Vec::<V>::with_capacity(room);
+            let mut values = Vec::<V>::with_capacity(room * cpus);
             let from = cursor.unwrap_or(0);
             let mut next = 0_u32;
             let mut attribute = BatchAttr {
@@ -324,10 +335,10 @@ impl<K: Plain, V: Plain> Map<K, V> {
             // SAFETY: the kernel wrote `count` keys and values, whose sizes `new` has checked.
             unsafe {
                 keys.set_len(count);
-                values.set_len(count);
+                values.set_len(count * cpus);
             }
-            for (key, value) in keys.iter().zip(&values) {
-                visitor(key, value);
+            for (key, values) in keys.iter().zip(values.chunks_exact(cpus)) {
+                visitor(key, values);
             }
             return Ok((!ended).then_some(next));
         }

@@ -17,6 +17,7 @@ use crate::flow_tables::{AnyFlows, Flows, Writes};
 use crate::half_open_table::HalfOpen;
 use crate::map_syscalls::{Map, data};
 use crate::traffic_stats::TrafficStats;
+use crate::tuple_filter::TupleFilter;
 
 /// The maps in [`PINNED_MAPS`] that can be recreated without discarding the others.
 pub(crate) const CACHE: &str = "CACHE";
@@ -35,7 +36,7 @@ pub(crate) const PINNED_MAPS: [&str; 19] = [
     "FRONT_SERVICES",
     "FAILED",
     "ROW_TABLE",
-    "SLOT_TABLE",
+    "SLOT_BLOCKS",
     "FLOWS4",
     "FLOWS6",
     "HALF_OPEN",
@@ -72,6 +73,7 @@ pub(crate) struct Maps {
     flows6: Flows<Map<FlowKey, FlowEntry>>,
     pub(crate) half_open: Flows<HalfOpen>,
     pub(crate) cache: Flows<Map<FlowKey, FlowEntry>>,
+    pub(crate) filter: TupleFilter,
     pub(crate) fragments: Map<FlowKey, Ports>,
     pub(crate) counters: Map<u32, CpuCounters>,
     pub(crate) syn_meter: Map<u32, SynMeter<u64>>,
@@ -99,7 +101,8 @@ impl Maps {
         let writes = Arc::new(Writes::new(Map::new(map("WRITTEN")?)?)?);
         let stats = map("TALLIES")?;
         let room = stats.info().map_err(io::Error::other)?.max_entries();
-        let stats = TrafficStats::new(Map::new(stats)?, room, Map::new(map("STARTS")?)?)?;
+        let stats =
+            TrafficStats::new(Map::new(stats)?, room, Map::new(map("STARTS")?)?, Map::new(map("PAIRS")?)?)?;
         let microflow_bits =
             map("INDEX")?.info().map_err(io::Error::other)?.max_entries().max(1).ilog2() as u8;
         Ok(Self {
@@ -120,6 +123,7 @@ impl Maps {
             flows6: Flows::new(Map::new(map("FLOWS6")?)?, &writes, written::FLOWS6),
             half_open: Flows::new(half_open, &writes, written::HALF_OPEN),
             cache: Flows::new(Map::new(map("CACHE")?)?, &writes, written::CACHE),
+            filter: TupleFilter::open(map("FILTER")?)?,
             fragments: Map::new(map("FRAGMENTS")?)?,
             counters: Map::new(map("COUNTERS")?)?,
             syn_meter: Map::new(map("SYN_METER")?)?,
@@ -170,7 +174,7 @@ impl Maps {
             FlowState::HalfOpen => Kind::HalfOpen,
             _ => Kind::Established,
         };
-        if self.table(kind, key).put(key, entry).is_err() {
+        if self.filter.with_key(key, || self.table(kind, key).put(key, entry)).is_err() {
             return false;
         }
         if known != Some(kind) {

@@ -12,11 +12,11 @@ use phalanx_flow::microflow_cache;
 use phalanx_flow::siphash::siphash;
 use phalanx_forwarder::engine::TableLimits;
 
-use crate::abi::{APPLY, ENTRY, SLOTS, STAGES};
+use crate::abi::{APPLY, BLOCK_WORDS, ENTRY, STAGES};
 use crate::half_open_set::SET_FLOWS;
 use crate::load_error::{chain, kernel_release, refused};
 use crate::maps::PINNED_MAPS;
-use crate::{Config, StartError, pins};
+use crate::{Config, StartError, pins, slot_table, tuple_filter};
 
 /// The little-endian object file that `cargo xtask ebpf build` produces.
 pub static OBJECT: &[u8] = aya::include_bytes_aligned!("../phalanx-xdp.o");
@@ -32,6 +32,7 @@ pub fn source_digest(root: &Path) -> io::Result<String> {
         ours.join("src/abi.rs"),
         ours.join("src/half_open_set.rs"),
         ours.join("src/backend_stats.rs"),
+        ours.join("src/tuple_filter_layout.rs"),
         ours.join("ebpf/Cargo.toml"),
         ours.join("ebpf/Cargo.lock"),
         ours.join("ebpf/.cargo/config.toml"),
@@ -131,7 +132,7 @@ pub fn map_sizes(limits: &TableLimits, slot_blocks: u32) -> [(&'static str, u32)
         ("FLOWS6", limit(limits.flows)),
         ("HALF_OPEN", limit(limits.half_open.div_ceil(SET_FLOWS))),
         ("CACHE", limit(limits.cached)),
-        ("SLOT_TABLE", slot_blocks * SLOTS),
+        (slot_table::NAME, slot_blocks * BLOCK_WORDS),
         // In each forwarding plan, a service has one key of its own and one for its VIP.
         ("SERVICES", crate::abi::PLANS * 2 * limit(phalanx_forwarder::MAX_XDP_SERVICES)),
     ]
@@ -177,6 +178,7 @@ pub(crate) fn load(
         loader.map_max_entries(name, size);
     }
     loader.map_max_entries("INDEX", microflow_lines(&config.limits));
+    loader.map_max_entries("FILTER", tuple_filter::entries(&config.limits));
     loader.map_max_entries("TALLIES", stats_counters);
     if let Some(directory) = &directory {
         for name in PINNED_MAPS {

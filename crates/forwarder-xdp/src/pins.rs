@@ -17,10 +17,10 @@ use std::path::{Path, PathBuf};
 
 use aya::maps::{MapData, MapInfo};
 
-use crate::abi::{CpuCounters, ServiceKey, ServiceValue, VERSION};
-use crate::map_syscalls::Map;
+use crate::abi::{CpuCounters, VERSION};
 use crate::maps::{CACHE, COUNTERS, PINNED_MAPS};
-use crate::{StartError, checkpoint, map_syscalls, slot_table};
+use crate::migration::{WIDE_SLOT_TABLE, migrate};
+use crate::{StartError, checkpoint, slot_table};
 
 /// The map of services, which has 1,024 entries in releases 0.1 and 0.2.
 const SERVICES: &str = "SERVICES";
@@ -131,7 +131,9 @@ pub(crate) fn prepare(directory: &Path, sizes: &[(&str, u32)]) -> Result<bool, S
         // These two can be enlarged: the services later in this function, and the slots when the first forwarding plan
         // is installed.
         let any_size = [SERVICES, slot_table::NAME].contains(&name);
+        let wide = || max_entries(&directory.join(WIDE_SLOT_TABLE)).filter(|_| name == slot_table::NAME);
         max_entries(&directory.join(name))
+            .or_else(wide)
             .is_some_and(|entries| any_size || wanted(name).is_none_or(|wanted| entries == wanted))
     };
     if PINNED_MAPS.iter().filter(|name| ![CACHE, COUNTERS].contains(name)).all(|name| fits(name)) {
@@ -143,14 +145,12 @@ pub(crate) fn prepare(directory: &Path, sizes: &[(&str, u32)]) -> Result<bool, S
         if info(&counters).is_some_and(|info| info.value_size() as usize != size_of::<CpuCounters>()) {
             std::fs::remove_file(counters).map_err(failed)?;
         }
-        if let Some(entries) = wanted(SERVICES) {
-            enlarge_services(directory, entries).map_err(failed)?;
-        }
+        migrate(directory, wanted(SERVICES).unwrap_or(0)).map_err(failed)?;
         return Ok(true);
     }
     let left: Vec<&str> = PINNED_MAPS
         .into_iter()
-        .chain([checkpoint::NAME])
+        .chain([checkpoint::NAME, WIDE_SLOT_TABLE])
         .filter(|name| directory.join(name).exists())
         .collect();
     if !left.is_empty() {
@@ -162,29 +162,8 @@ pub(crate) fn prepare(directory: &Path, sizes: &[(&str, u32)]) -> Result<bool, S
     Ok(false)
 }
 
-/// Replaces the pinned `SERVICES` with a copy that has room for `entries`, if it is smaller. Programs that are still
-/// attached keep the original, and neither map is written until they have been replaced.
-fn enlarge_services(directory: &Path, entries: u32) -> io::Result<()> {
-    let (path, staged) = (directory.join(SERVICES), directory.join("SERVICES-new"));
-    if max_entries(&path).is_some_and(|present| present >= entries) {
-        return Ok(());
-    }
-    let original =
-        Map::<ServiceKey, ServiceValue>::new(&MapData::from_pin(&path).map_err(io::Error::other)?)?;
-    let (mut keys, mut values) = (Vec::new(), Vec::new());
-    original.each(&mut |key, value| {
-        keys.push(*key);
-        values.push(*value);
-    })?;
-    let larger = Map::create(map_syscalls::HASH, SERVICES, entries, 0)?;
-    larger.put_all(&keys, &values)?;
-    let _ = std::fs::remove_file(&staged);
-    map_syscalls::pin_at(larger.fd(), &staged)?;
-    std::fs::rename(staged, path)
-}
-
 /// Returns the capacity of a pinned map.
-fn max_entries(pin: &Path) -> Option<u32> {
+pub(crate) fn max_entries(pin: &Path) -> Option<u32> {
     info(pin).map(|info| info.max_entries())
 }
 

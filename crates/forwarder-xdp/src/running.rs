@@ -12,6 +12,7 @@ use aya::programs::Xdp;
 use crate::abi::ENTRY;
 use crate::attach::Attachments;
 use crate::maps::PINNED_MAPS;
+use crate::migration::WIDE_SLOT_TABLE;
 use crate::object::Loaded;
 use crate::pins::{self, Lock, info, link_pin, new_stages, pinned_links, tables};
 use crate::slot_table_swap::{NewStages, Relinker, StageLoader};
@@ -116,6 +117,10 @@ pub(crate) fn attach(
         let failed = |path: PathBuf| move |source| StartError::Pin { path, source };
         let path = directory.join("stages");
         std::fs::rename(new_stages(directory), &path).map_err(failed(path.clone()))?;
+        let wide = tables(directory).join(WIDE_SLOT_TABLE);
+        if wide.exists() {
+            std::fs::remove_file(&wide).map_err(failed(wide))?;
+        }
         // Remove the maps of other layout versions, and the links of interfaces that are no longer configured.
         for entry in std::fs::read_dir(directory).map_err(failed(directory.clone()))?.flatten() {
             let path = entry.path();

@@ -9,7 +9,6 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use phalanx_forwarder::plan::BackendRanking;
 use phalanx_forwarder::{Draft, InstallError, Plan, PlanService};
 
-use crate::abi::SLOTS;
 use crate::running::Attached;
 use crate::slot_table::{self, Wanted, block};
 use crate::writer::wait_for_packets;
@@ -38,7 +37,6 @@ impl XdpForwarder {
         {
             return;
         }
-        self.make_slot_table_mappable();
         compute(rankings(plan).chain(standby.iter().map(|ranking| &**ranking)));
         // The blocks without remapped slots are needed ten seconds later, so they get the room that is left.
         let now = |service| wanted(service, true, &numbers);
@@ -94,17 +92,6 @@ impl XdpForwarder {
         Ok(())
     }
 
-    /// Replaces a table from release 0.1 or 0.2, whose blocks take fifty times as long to write.
-    fn make_slot_table_mappable(&self) {
-        let is_slow = |table: &slot_table::SlotTable| (!table.is_mappable()).then(|| table.blocks() as u32);
-        if self.installed.load(Ordering::Relaxed)
-            && !self.has_tried_mapping.swap(true, Ordering::Relaxed)
-            && let Err(error) = self.replace_slot_table(is_slow)
-        {
-            tracing::debug!(%error, "cannot make the slot table mappable");
-        }
-    }
-
     /// Moves the slot table to a new map if `needed` returns the number of blocks for one. Returns whether it did.
     fn replace_slot_table(&self, needed: impl Fn(&slot_table::SlotTable) -> Option<u32>) -> io::Result<bool> {
         if needed(lock(&self.writer).slots()).is_none() {
@@ -117,7 +104,7 @@ impl XdpForwarder {
                 "enlarging it needs a pin directory (forwarder.pin_dir) or a restart",
             ));
         }
-        let table = slot_table::create(blocks * SLOTS)?;
+        let table = slot_table::create(blocks)?;
         let inventory = lock(&self.writer).slots().inventory();
         inventory.blocks.iter().try_for_each(|index| block::copy(&inventory.map, &table, *index))?;
         let loader = lock(&self.attached).as_ref().ok_or(io::ErrorKind::NotConnected)?.stage_loader()?;

@@ -1,4 +1,4 @@
-//! `SLOT_TABLE`: blocks of 65,536 hash slots, each slot with the backend of its new flows.
+//! `SLOT_BLOCKS`: blocks of 65,536 hash slots, each slot with the backend of its new flows.
 //!
 //! A service reads one block, or two while it remembers earlier backends. The other blocks are a cache, whose contents
 //! are found by value: a forwarding plan writes only those that no block has, and never a block that packets may read.
@@ -13,13 +13,16 @@ use std::sync::Arc;
 
 use aya::Ebpf;
 
-use crate::abi::SLOTS;
+use crate::abi::BLOCK_WORDS;
 use crate::map_syscalls::{self, Map};
 use content::Content;
 pub(crate) use content::Wanted;
 
+/// The map, with four hash slots in each element.
+pub(crate) type SlotMap = Map<u32, u64>;
+
 /// The map's name in the object, and of its pin.
-pub(crate) const NAME: &str = "SLOT_TABLE";
+pub(crate) const NAME: &str = "SLOT_BLOCKS";
 
 /// The slot table blocks that a service may need at once: the active one, the one with its earlier backends, and one
 /// for the next forwarding plan.
@@ -27,20 +30,20 @@ const BLOCKS_PER_SERVICE: u32 = 3;
 /// Spare blocks of the slot table, so that not every added service makes the table grow.
 const SPARE_BLOCKS: u32 = 8;
 
-/// The number of blocks to allocate for this many services. A block takes 512 KiB, since arrays align their values to eight bytes.
+/// The number of blocks to allocate for this many services. A block takes 128 KiB.
 pub(crate) const fn blocks_for(services: usize) -> u32 {
     services as u32 * BLOCKS_PER_SERVICE + SPARE_BLOCKS
 }
 
-/// Creates a table of this many hash slots whose blocks can be memory-mapped.
-pub(crate) fn create(entries: u32) -> io::Result<Map<u32, u32>> {
-    Map::create(map_syscalls::ARRAY, NAME, entries, map_syscalls::MMAPABLE)
+/// Creates a table of this many blocks.
+pub(crate) fn create(blocks: u32) -> io::Result<SlotMap> {
+    Map::create(map_syscalls::ARRAY, NAME, blocks * BLOCK_WORDS, map_syscalls::MMAPABLE)
 }
 
 /// The map, and the state of each of its blocks.
 #[derive(Debug)]
 pub(crate) struct SlotTable {
-    map: Arc<Map<u32, u32>>,
+    map: Arc<SlotMap>,
     blocks: Vec<Block>,
     by_content: HashMap<Content, usize>,
     /// Counts the uses of blocks.
@@ -68,13 +71,13 @@ struct Block {
 
 /// A block that the caller may write without holding a lock. [`SlotTable::release`] must end the reservation.
 pub(crate) struct Reserved {
-    pub(crate) map: Arc<Map<u32, u32>>,
+    pub(crate) map: Arc<SlotMap>,
     pub(crate) block: usize,
 }
 
 /// The blocks that a copy of the table needs, as they were at one time.
 pub(crate) struct Inventory {
-    pub(crate) map: Arc<Map<u32, u32>>,
+    pub(crate) map: Arc<SlotMap>,
     pub(crate) blocks: Vec<usize>,
     clock: u64,
 }
@@ -82,7 +85,7 @@ pub(crate) struct Inventory {
 impl SlotTable {
     pub(crate) fn open(ebpf: &Ebpf) -> io::Result<Self> {
         let data = map_syscalls::data(ebpf.map(NAME).ok_or(io::ErrorKind::NotFound)?)?;
-        let blocks = data.info().map_err(io::Error::other)?.max_entries() / SLOTS;
+        let blocks = data.info().map_err(io::Error::other)?.max_entries() / BLOCK_WORDS;
         Ok(Self {
             map: Arc::new(Map::new(data)?),
             blocks: (0..blocks).map(|_| Block::default()).collect(),
@@ -110,11 +113,6 @@ impl SlotTable {
     /// Whether this many services fit, whatever happens to their backends.
     pub(crate) const fn has_room_for(&self, services: usize) -> bool {
         services * BLOCKS_PER_SERVICE as usize <= self.blocks()
-    }
-
-    /// Whether blocks can be memory-mapped. Those of a table from release 0.1 or 0.2 cannot.
-    pub(crate) fn is_mappable(&self) -> bool {
-        block::is_mappable(&self.map)
     }
 
     /// Records that the forwarding plan of an earlier process reads this block.
@@ -197,7 +195,7 @@ impl SlotTable {
     /// making the programs read it.
     pub(crate) fn replace(
         &mut self,
-        new: Map<u32, u32>,
+        new: SlotMap,
         blocks: u32,
         copied: &Inventory,
         switch: impl FnOnce() -> io::Result<()>,

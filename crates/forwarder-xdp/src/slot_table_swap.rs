@@ -124,7 +124,7 @@ impl Relinker {
 
 impl StageLoader {
     /// Loads the stages with `table`. Only one result may exist at a time.
-    pub(crate) fn load(&self, table: &Map<u32, u32>) -> io::Result<NewStages> {
+    pub(crate) fn load(&self, table: &slot_table::SlotMap) -> io::Result<NewStages> {
         // The loader can share maps only through pins.
         let mut new = NewStages { readers: Vec::new(), staging: self.pins.join("relink") };
         let staging = &new.staging;

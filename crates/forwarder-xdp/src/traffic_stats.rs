@@ -4,6 +4,7 @@
 //! service and backend that own the counter at that time. Nothing is lost or counted twice when a row of counters
 //! passes to another service.
 
+use std::collections::{HashMap, HashSet};
 use std::io;
 use std::net::IpAddr;
 
@@ -12,12 +13,15 @@ use phalanx_flow::key::{address, mapped, octets, unmapped};
 use phalanx_forwarder::{PlanService, Route, Totals, Traffic};
 
 use crate::abi::ServiceKey;
-use crate::backend_stats::{BackendStats, RowStarts, UNCOUNTED, bucket_of};
+use crate::backend_stats::{BackendStats, NO_ROW, Pair, RowStarts, bucket_of};
 use crate::map_syscalls::Map;
 
 /// The maximum number of counters. Each takes 24 bytes per CPU.
 const MAX_COUNTERS: usize = 1 << 16;
-/// The numbers of services and backends that reloads can add before the counters run out.
+/// If rows for all services would take more counters, few services would get one, and reading those rows at each change
+/// would cost more than they save.
+const MAX_WANTED: usize = 4 * MAX_COUNTERS;
+/// The numbers of services and backends that reloads can add before the rows run out.
 const SPARE_SERVICES: usize = 8;
 const SPARE_BACKENDS: usize = 64;
 /// The lengths of the services' rows of counters are multiples of this, so that a new backend rarely moves the rows.
@@ -27,12 +31,15 @@ const MAX_HASHES: usize = 1 << 19;
 
 /// Returns the number of counters to allocate for a member that starts with this many services and backends.
 pub(crate) fn room(services: usize, backends: usize) -> u32 {
+    if services * backends > MAX_WANTED {
+        return 1;
+    }
     let wanted = (services + SPARE_SERVICES) * (backends + backends / 2 + SPARE_BACKENDS);
     wanted.next_power_of_two().min(MAX_COUNTERS) as u32
 }
 
 /// The fields by which packets identify a service.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct ServiceId {
     pub(crate) address: IpAddr,
     pub(crate) port: u16,
@@ -55,6 +62,16 @@ impl ServiceId {
             port,
             protocol: key.protocol,
         })
+    }
+
+    fn of_pair(pair: &Pair) -> Self {
+        let octets = std::array::from_fn(|byte| pair.address[byte / 8].to_ne_bytes()[byte % 8]);
+        let [high, low, protocol, family] = pair.rest.to_ne_bytes();
+        Self { address: address(octets, family), port: u16::from_be_bytes([high, low]), protocol }
+    }
+
+    const fn route(self, backend: BackendId) -> Route {
+        Route { address: self.address, port: self.port, protocol: self.protocol, backend }
     }
 
     fn bucket(&self, multiplier: u64) -> usize {
@@ -85,9 +102,12 @@ struct Row {
 pub(crate) struct TrafficStats {
     map: Map<u32, BackendStats>,
     starts: Map<u32, RowStarts>,
+    pairs: Map<Pair, BackendStats>,
     cpus: usize,
     /// The value of each counter at the last read.
     read: Vec<Traffic>,
+    /// The value of each counter in `PAIRS` at the last read.
+    pairs_read: HashMap<Pair, Traffic>,
     /// The services' rows of counters in each of the two forwarding plans.
     rows: [Vec<Row>; 2],
     multiplier: u64,
@@ -99,11 +119,22 @@ impl TrafficStats {
         map: Map<u32, BackendStats>,
         room: u32,
         starts: Map<u32, RowStarts>,
+        pairs: Map<Pair, BackendStats>,
     ) -> io::Result<Self> {
         let cpus = aya::util::nr_cpus().map_err(|(_, error)| error)?;
         let read = vec![Traffic::default(); room as usize];
         let rows = [Vec::new(), Vec::new()];
-        Ok(Self { map, starts, cpus, read, rows, multiplier: 1, totals: Totals::default() })
+        Ok(Self {
+            map,
+            starts,
+            pairs,
+            cpus,
+            read,
+            pairs_read: HashMap::new(),
+            rows,
+            multiplier: 1,
+            totals: Totals::default(),
+        })
     }
 
     /// Adds the increase since the last read to the totals. `backends` is indexed by the kernel's backend index.
@@ -115,31 +146,59 @@ impl TrafficStats {
             let counted = self.map.per_cpu_range(row.start as u32, known, self.cpus)?;
             let per_cpu = counted.chunks_exact(self.cpus).zip(&mut self.read[row.start..]);
             for ((per_cpu, read), backend) in per_cpu.zip(backends) {
-                let now = per_cpu.iter().fold(Traffic::default(), |sum, stats| {
-                    let BackendStats { packets, bytes, connections } = *stats;
-                    sum + Traffic { packets, bytes, connections }
-                });
-                let ServiceId { address, port, protocol } = row.service;
-                self.totals.add(Route { address, port, protocol, backend: *backend }, now - *read);
+                let now = sum(per_cpu);
+                self.totals.add(row.service.route(*backend), now - *read);
                 *read = now;
             }
         }
+        let mut add = |pair: &Pair, per_cpu: &[BackendStats]| {
+            let now = sum(per_cpu);
+            let before = self.pairs_read.insert(*pair, now).unwrap_or_default();
+            if let Some(backend) = backends.get(pair.backend as usize) {
+                self.totals.add(ServiceId::of_pair(pair).route(*backend), now - before);
+            }
+        };
+        let mut cursor = self.pairs.per_cpu_batch(None, self.cpus, &mut add)?;
+        while cursor.is_some() {
+            cursor = self.pairs.per_cpu_batch(cursor, self.cpus, &mut add)?;
+        }
         Ok(&self.totals)
+    }
+
+    /// Frees the counters in `PAIRS` unless both their service and their backend index are among these. Call
+    /// [`Self::read`] first.
+    pub(crate) fn retain_pairs(&mut self, services: &[ServiceId], backends: &[u32]) {
+        if self.pairs_read.is_empty() {
+            return;
+        }
+        let (services, backends): (HashSet<_>, HashSet<_>) =
+            (services.iter().collect(), backends.iter().collect());
+        self.pairs_read.retain(|pair, _| {
+            backends.contains(&pair.backend) && services.contains(&ServiceId::of_pair(pair))
+                || self.pairs.delete(pair).is_err()
+        });
     }
 
     /// Assigns counters to the services of `plan`, which must not be active yet. `backends` is the number of backend
     /// indexes in use. Call [`Self::read`] first, so that no counts are misattributed.
     pub(crate) fn write(&mut self, plan: u32, services: &[ServiceId], backends: usize) -> io::Result<()> {
         let active = &self.rows[plan as usize ^ 1];
-        let rows = arrange(active, services, backends.next_multiple_of(STEP), self.read.len());
+        let room = if services.len() * backends > MAX_WANTED { 0 } else { self.read.len() };
+        let rows = arrange(active, services, backends.next_multiple_of(STEP), room);
         // With many services the search runs to its limit, which a failover must not wait for.
         if rows != *active {
             self.multiplier = multiplier(self.multiplier, &rows);
         }
-        self.starts.put(&plan, &starts(self.multiplier, &rows))?;
+        self.starts.put(&plan, &starts(self.multiplier, services, &rows))?;
         self.rows[plan as usize] = rows;
         Ok(())
     }
+}
+
+fn sum(per_cpu: &[BackendStats]) -> Traffic {
+    per_cpu.iter().fold(Traffic::default(), |sum, &BackendStats { packets, bytes, connections }| {
+        sum + Traffic { packets, bytes, connections }
+    })
 }
 
 /// Allocates a row of `length` counters for each service, out of `room` counters. A service keeps its row in the active
@@ -165,20 +224,18 @@ fn arrange(active: &[Row], services: &[ServiceId], length: usize, room: usize) -
     services.iter().filter_map(row_of).collect()
 }
 
-/// Builds the table in which the program finds the rows. Services that collide are not counted, since it cannot tell
-/// them apart.
-fn starts(multiplier: u64, rows: &[Row]) -> Box<RowStarts> {
-    let mut starts = Box::new(RowStarts { multiplier, starts: [UNCOUNTED; _] });
-    let mut shared = Vec::new();
+/// Builds the table in which the program finds the rows. The services in a bucket with a collision use `PAIRS`, since it
+/// cannot tell them apart.
+fn starts(multiplier: u64, services: &[ServiceId], rows: &[Row]) -> Box<RowStarts> {
+    let mut starts = Box::new(RowStarts { multiplier, starts: [NO_ROW; _] });
     for row in rows {
-        let bucket = row.service.bucket(multiplier);
-        if starts.starts[bucket] != UNCOUNTED {
-            shared.push(bucket);
-        }
-        starts.starts[bucket] = row.start as u32;
+        starts.starts[row.service.bucket(multiplier)] = row.start as u32;
     }
-    for bucket in shared {
-        starts.starts[bucket] = UNCOUNTED;
+    let mut taken = HashSet::new();
+    for bucket in services.iter().map(|service| service.bucket(multiplier)) {
+        if !taken.insert(bucket) {
+            starts.starts[bucket] = NO_ROW;
+        }
     }
     starts
 }
@@ -239,18 +296,20 @@ mod tests {
     }
 
     #[test]
-    fn services_get_distinct_buckets_or_are_not_counted() {
+    fn services_get_distinct_buckets_or_no_row() {
         for count in [1, 50, 300] {
             let rows = arrange(&[], &services(count), 64, usize::from(count) * 64);
             let multiplier = multiplier(1, &rows);
-            let starts = starts(multiplier, &rows);
+            let starts = starts(multiplier, &services(count), &rows);
             for row in &rows {
                 assert_eq!(starts.starts[row.service.bucket(multiplier)], row.start as u32, "{count}");
             }
-            assert_eq!(starts.starts.iter().filter(|start| **start != UNCOUNTED).count(), rows.len());
+            assert_eq!(starts.starts.iter().filter(|start| **start != NO_ROW).count(), rows.len());
         }
         // Negative control: with a multiplier of 0, all services collide.
-        let rows = arrange(&[], &services(2), 64, 128);
-        assert!(starts(0, &rows).starts.iter().all(|start| *start == UNCOUNTED));
+        for room in [128, 64] {
+            let rows = arrange(&[], &services(2), 64, room);
+            assert!(starts(0, &services(2), &rows).starts.iter().all(|start| *start == NO_ROW), "{room}");
+        }
     }
 }

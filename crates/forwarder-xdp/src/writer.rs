@@ -1,6 +1,6 @@
 //! Installs plans in the kernel. A new plan is written beside the active one, and then activated by writing one word.
 //!
-//! Unchanged blocks of rows and slots are not written again. The
+//! Unchanged backends, services and blocks of rows and slots are not written again. The
 //! kernel has its own backend indexes, which are stable for the lifetime of the maps, so that the flows of an earlier
 //! process keep their backends.
 
@@ -19,14 +19,14 @@ use phalanx_forwarder::{InstallError, NextHop, NextHops, Plan};
 use crate::abi::{
     BY_DAEMON, Backend, BackendName, CACHE_FILL, CRC8_ROWS, FRONT, FailedKey, FrontService, Header, Hop,
     MAX_BACKENDS, MAX_MACS, MAX_MEMBERS, Member, MemberKey, NEW_SUSPECT, NO_BLOCK, NamedKey, REMAPPED,
-    ROW_BLOCKS, ROWS, SITE_MASK_SHIFT, SITE_SHIFT, ServiceKey, ServiceValue, front_index,
+    ROW_BLOCKS, ROWS, SITE_MASK_SHIFT, SITE_SHIFT, ServiceKey, ServiceValue, backend_key, front_index,
 };
 use crate::attach::Egresses;
 use crate::lock;
-use crate::map_syscalls::Map;
 use crate::maps::{Maps, now_ms};
+use crate::mirror::{BackendMirror, HashMirror};
 use crate::slot_preparation;
-use crate::slot_table::{Inventory, SlotTable, Wanted};
+use crate::slot_table::{Inventory, SlotMap, SlotTable, Wanted};
 use crate::traffic_stats::ServiceId;
 
 /// The pairs of a service and a failed backend that `FAILED` holds for each forwarding plan.
@@ -128,9 +128,12 @@ pub(crate) struct Writer {
     grace: Option<JoinHandle<()>>,
     /// The amount by which creation timestamps are ahead of the wall clock.
     ahead_ms: u64,
-    /// The keys that each of the two forwarding plans has in the hash maps.
-    services: [Vec<ServiceKey>; 2],
-    failed: [Vec<FailedKey>; 2],
+    /// What each of the two forwarding plans has in the maps.
+    backends: [BackendMirror<Backend>; 2],
+    backend_names: [BackendMirror<BackendName>; 2],
+    by_short_name: [HashMirror<NamedKey, u32>; 2],
+    services: [HashMirror<ServiceKey, ServiceValue>; 2],
+    failed: [HashMirror<FailedKey, u32>; 2],
     members: [Vec<MemberKey>; 2],
     /// The backends whose short names each forwarding plan has, in index order.
     named: [Vec<BackendId>; 2],
@@ -150,8 +153,11 @@ impl Writer {
             active_rows: Vec::new(),
             grace: None,
             ahead_ms: 0,
-            services: [Vec::new(), Vec::new()],
-            failed: [Vec::new(), Vec::new()],
+            backends: Default::default(),
+            backend_names: Default::default(),
+            by_short_name: Default::default(),
+            services: Default::default(),
+            failed: Default::default(),
             members: [Vec::new(), Vec::new()],
             named: [Vec::new(), Vec::new()],
         }
@@ -167,28 +173,29 @@ impl Writer {
         writer.active_rows =
             [header.rows, header.previous].into_iter().filter(|block| *block < ROW_BLOCKS).collect();
         maps.services.each(&mut |key, value| {
-            writer.services[usize::from(key.plan & 1)].push(*key);
+            writer.services[usize::from(key.plan & 1)].adopt(*key, *value);
             if u32::from(key.plan) == writer.active() && value.block != NO_BLOCK {
                 writer.slots.adopt(value.block);
                 writer.slots.adopt(value.earlier);
             }
         })?;
-        maps.failed.each(&mut |key, _| writer.failed[(key.plan & 1) as usize].push(*key))?;
+        maps.failed.each(&mut |key, value| writer.failed[(key.plan & 1) as usize].adopt(*key, *value))?;
         maps.member_slots.each(&mut |key, _| writer.members[(key.plan & 1) as usize].push(*key))?;
         for block in &writer.active_rows {
             writer.rows[*block as usize] = Block::Unknown;
         }
         let mut names = Names::default();
         for index in 0..MAX_BACKENDS {
-            let Some(backend) = maps.backends.get(&(writer.active() * MAX_BACKENDS + index))? else { break };
+            let Some(backend) = maps.backends.get(&backend_key(writer.active(), index))? else { break };
             if backend.family == 0 {
                 break;
             }
             names.add(name_of(&backend));
+            writer.backends[writer.active() as usize].0.push(backend);
         }
         writer.write_names(maps, &names, writer.active())?;
         let services: Vec<ServiceId> =
-            writer.services[writer.active() as usize].iter().filter_map(ServiceId::of_key).collect();
+            writer.services[writer.active() as usize].keys().filter_map(ServiceId::of_key).collect();
         lock(&maps.stats).write(writer.active(), &services, names.by_number.len())?;
         maps.headers.put(
             &writer.active(),
@@ -216,7 +223,7 @@ impl Writer {
     /// Moves the slot table (hash slot to backend) to a new map. See [`SlotTable::replace`].
     pub(crate) fn replace_slots(
         &mut self,
-        new: Map<u32, u32>,
+        new: SlotMap,
         blocks: u32,
         copied: &Inventory,
         switch: impl FnOnce() -> io::Result<()>,
@@ -274,6 +281,7 @@ impl Writer {
         if let Err(error) = read.and_then(|()| stats.write(next, &services, names.by_number.len())) {
             tracing::error!(%error, "cannot update per-backend traffic counters; they may be inaccurate");
         }
+        stats.retain_pairs(&services, &numbers);
         drop(stats);
 
         let (local_address, local_family) = compiled.local_address();
@@ -353,7 +361,7 @@ impl Writer {
 
     /// Writes the backends, and returns the kernel's index for each backend of the forwarding plan.
     fn write_backends(
-        &self,
+        &mut self,
         maps: &Maps,
         names: &mut Names,
         plan: &Plan,
@@ -362,9 +370,8 @@ impl Writer {
         host: HostState<'_>,
     ) -> Result<Vec<u32>, InstallError> {
         // Backends that the forwarding plan lacks keep their entries, because flows may still use them.
-        // An ordinary array reads like a per-CPU one with a single CPU.
-        let known = maps.backends.per_cpu_range(self.active() * MAX_BACKENDS, names.by_number.len(), 1);
-        let mut table: Vec<Backend> = known.map_err(refused("BACKENDS"))?;
+        let mut table = self.backends[self.active() as usize].0.clone();
+        table.truncate(names.by_number.len());
         let mut numbers = Vec::with_capacity(plan.backends.len());
         // Unused backend indexes are searched for only when no new ones are left.
         let mut unused = None;
@@ -416,8 +423,7 @@ impl Writer {
             table[number as usize] = written;
             numbers.push(number);
         }
-        let keys: Vec<u32> = (next * MAX_BACKENDS..).take(table.len()).collect();
-        maps.backends.put_all(&keys, &table).map_err(refused("BACKENDS"))?;
+        self.backends[next as usize].write(&maps.backends, next, table).map_err(refused("BACKENDS"))?;
         Ok(numbers)
     }
 
@@ -427,29 +433,29 @@ impl Writer {
         if self.named[plan_index] == names.by_number {
             return Ok(());
         }
-        let key = |id: &BackendId| NamedKey { name: id.short_name(), plan };
-        for id in std::mem::take(&mut self.named[plan_index]) {
-            maps.named.delete(&key(&id))?;
+        self.named[plan_index].clear();
+        let mut written: Vec<BackendName> =
+            names.by_number.iter().map(|id| BackendName { name: id.short_name(), rank: 0 }).collect();
+        let mut by_short_name = HashMap::with_capacity(written.len());
+        let mut colliding = Vec::new();
+        for (number, BackendName { name, .. }) in (0_u32..).zip(&written) {
+            let key = NamedKey { name: *name, plan };
+            colliding.extend(by_short_name.insert(key, number).map(|other| (key, [number, other])));
         }
-        let mut numbers = HashMap::<u32, Vec<usize>>::new();
-        for (number, id) in names.by_number.iter().enumerate() {
-            numbers.entry(id.short_name()).or_default().push(number);
-        }
-        let mut written = vec![BackendName::default(); names.by_number.len()];
-        for (name, numbers) in numbers {
-            // Backends whose short names collide get none.
-            if let [number] = numbers[..] {
-                written[number].name = name;
-                maps.named.put(&NamedKey { name, plan }, &(number as u32))?;
+        // Backends whose short names collide get none.
+        for (key, numbers) in colliding {
+            by_short_name.remove(&key);
+            for number in numbers {
+                written[number as usize].name = 0;
             }
         }
+        self.by_short_name[plan_index].write(&maps.named, &by_short_name)?;
         let mut order: Vec<usize> = (0..names.by_number.len()).collect();
         order.sort_unstable_by_key(|number| names.by_number[*number]);
         for (rank, number) in (0..).zip(order) {
             written[number].rank = rank;
         }
-        let keys: Vec<u32> = (plan * MAX_BACKENDS..).take(written.len()).collect();
-        maps.backend_names.put_all(&keys, &written)?;
+        self.backend_names[plan_index].write(&maps.backend_names, plan, written)?;
         self.named[plan_index].clone_from(&names.by_number);
         Ok(())
     }
@@ -513,17 +519,11 @@ impl Writer {
         numbers: &[u32],
         next: u32,
     ) -> Result<(), InstallError> {
-        for key in std::mem::take(&mut self.services[next as usize]) {
-            maps.services.delete(&key).map_err(refused("SERVICES"))?;
-        }
-        for key in std::mem::take(&mut self.failed[next as usize]) {
-            maps.failed.delete(&key).map_err(refused("FAILED"))?;
-        }
         slot_preparation::compute(slot_preparation::rankings(plan));
         let mut blocks = Vec::with_capacity(plan.services.len());
         for service in &plan.services {
             let block = self.slots.place(Wanted::new(&service.slots, service.remapped.as_deref(), numbers));
-            blocks.push(block.map_err(refused("SLOT_TABLE"))?.ok_or_else(|| {
+            blocks.push(block.map_err(refused("SLOT_BLOCKS"))?.ok_or_else(|| {
                 InstallError::Limit("the slot table is full; restart the member to enlarge it".to_owned())
             })?);
         }
@@ -536,6 +536,7 @@ impl Writer {
                 "too many failed backends; flows on some are not reset or moved"
             );
         }
+        let (mut services, mut failed) = (HashMap::new(), HashMap::new());
         let mut front = vec![FrontService::EMPTY; FRONT as usize];
         for (index, service) in (0_u32..).zip(&plan.services) {
             let block = blocks[index as usize];
@@ -544,7 +545,7 @@ impl Writer {
                 Some(slots) => self
                     .slots
                     .place(Wanted::new(slots, None, numbers))
-                    .map_err(refused("SLOT_TABLE"))?
+                    .map_err(refused("SLOT_BLOCKS"))?
                     .unwrap_or(block),
                 None => block,
             };
@@ -570,19 +571,15 @@ impl Writer {
                 let [port0, port1] = key.port_be;
                 *entry = FrontService { address, rest: [port0, port1, key.protocol, key.plan], value };
             }
-            let room = MAX_FAILED.saturating_sub(self.failed[next as usize].len());
-            for backend in service.failed.iter().filter_map(|index| numbers.get(index.0 as usize)).take(room)
-            {
-                let key = FailedKey { service: index, backend: *backend, plan: next };
-                maps.failed.put(&key, &1).map_err(refused("FAILED"))?;
-                self.failed[next as usize].push(key);
-            }
+            let backends = service.failed.iter().filter_map(|index| numbers.get(index.0 as usize));
+            let keys =
+                backends.map(|backend| (FailedKey { service: index, backend: *backend, plan: next }, 1));
+            failed.extend(keys.take(MAX_FAILED - failed.len()));
             let vip_key = ServiceKey { port_be: [0; 2], protocol: 0, ..key };
-            for (key, value) in [(key, value), (vip_key, ServiceValue { block: NO_BLOCK, ..value })] {
-                maps.services.put(&key, &value).map_err(refused("SERVICES"))?;
-                self.services[next as usize].push(key);
-            }
+            services.extend([(key, value), (vip_key, ServiceValue { block: NO_BLOCK, ..value })]);
         }
+        self.failed[next as usize].write(&maps.failed, &failed).map_err(refused("FAILED"))?;
+        self.services[next as usize].write(&maps.services, &services).map_err(refused("SERVICES"))?;
         let keys: Vec<u32> = (next * FRONT..).take(front.len()).collect();
         maps.front_services.put_all(&keys, &front).map_err(refused("FRONT_SERVICES"))
     }

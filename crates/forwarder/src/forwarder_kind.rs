@@ -7,8 +7,10 @@ use crate::InstallError;
 
 /// The most VIPs of a member. With this many unrelated IPv6 addresses, the jumps in its program on tc ingress still fit 16 bits.
 pub const MAX_VIPS: usize = 2048;
-/// The most services of a member with XDP. Their slot tables then take 3 GiB of kernel memory.
+/// The most services of a member with XDP. Their slot tables then take 770 MiB of kernel memory.
 pub const MAX_XDP_SERVICES: usize = 2048;
+/// The most distinct backends of a member with XDP, whose hash slots have 15 bits for a backend.
+pub const MAX_XDP_BACKENDS: usize = 32_767;
 
 /// A member's forwarder, as set by `forwarder.kind` in its configuration.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -27,6 +29,16 @@ impl ForwarderKind {
             Self::Rawsock => "rawsock",
             Self::Xdp => "xdp",
         }
+    }
+
+    /// Checks the number of distinct backends against this forwarder's limit.
+    pub fn check_backends(self, count: usize) -> Result<(), InstallError> {
+        if self == Self::Xdp && count > MAX_XDP_BACKENDS {
+            return Err(InstallError::Limit(format!(
+                "{count} backends exceed XDP's limit of {MAX_XDP_BACKENDS}"
+            )));
+        }
+        Ok(())
     }
 
     /// Checks the number of services and VIPs against this forwarder's limits. `vips` has one item for each service.

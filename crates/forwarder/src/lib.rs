@@ -27,7 +27,7 @@ use phalanx_flow::{BackendId, FlowEvent, FlowKey, MemberSlot};
 pub use counters::{Counters, Drop};
 pub use engine::FlowSnapshot;
 pub use flow_table_trait::{FlowTable, FlowVersion, RowSet, ScanCursor, eviction_threshold};
-pub use forwarder_kind::{ForwarderKind, MAX_VIPS, MAX_XDP_SERVICES};
+pub use forwarder_kind::{ForwarderKind, MAX_VIPS, MAX_XDP_BACKENDS, MAX_XDP_SERVICES};
 pub use interface_problems::{FaultCause, InterfaceFault, SlowInterface};
 pub use plan::{
     Draft, Handoff, NextHop, NextHops, Plan, PlanBackend, PlanMember, PlanService, SlotSet, Slots,

@@ -170,9 +170,13 @@ fn host_warnings(config: &Config) -> Vec<String> {
     if let Err(reason) = permission(config) {
         out.push(format!("forwarder.kind: {reason}"));
     }
-    if let Err(error) =
-        config.forwarder.kind.check_limits(config.services.iter().map(|service| service.address))
-    {
+    let backends: BTreeSet<_> = config
+        .services
+        .iter()
+        .flat_map(|service| service.backends.iter().map(|backend| service.backend_id(backend)))
+        .collect();
+    let (kind, vips) = (config.forwarder.kind, config.services.iter().map(|service| service.address));
+    if let Err(error) = kind.check_limits(vips).and_then(|()| kind.check_backends(backends.len())) {
         out.push(format!("a member would refuse this file: {error}"));
     }
     if config.member.route_table.is_some()

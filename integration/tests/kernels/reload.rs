@@ -33,17 +33,16 @@ fn reload_beyond_a_limit_of_xdp_changes_nothing() {
         (1..50).map(|host| unchecked_service(&format!("198.18.1.{host}"), &[NEIGHBOUR4])).collect();
     assert_refused(&site, &member, &(head.clone() + &new_service() + &services), "forwarder.pin_dir");
 
-    // The exceeded limit is only found while the forwarding plan is being written.
     let service = |number: u32| {
         let backends: Vec<String> =
-            (0..1000).map(|host| format!("10.10{number}.{}.{}", host / 250, host % 250 + 1)).collect();
+            (0..1000).map(|host| format!("10.{}.{}.{}", 100 + number, host / 250, host % 250 + 1)).collect();
         unchecked_service(
             &format!("198.18.1.{number}"),
             &backends.iter().map(String::as_str).collect::<Vec<_>>(),
         )
     };
-    let services: String = (1..10).map(service).collect();
-    assert_refused(&site, &member, &(head.clone() + &new_service() + &services), "8192 backends");
+    let services: String = (1..=33).map(service).collect();
+    assert_refused(&site, &member, &(head.clone() + &new_service() + &services), "limit of 32767");
 
     assert_accepted(&site, &member, &head);
 }

@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use super::Control;
 
-/// Scan interval while there are unconfigured backends to free. Backend indexes are plentiful (8,192 with XDP), and a
+/// Scan interval while there are unconfigured backends to free. Backend indexes are plentiful (32,767 with XDP), and a
 /// scan of a populated flow table takes tenths of a second.
 const FORGET_EVERY: Duration = Duration::from_secs(60);
 

@@ -13,9 +13,9 @@ use phalanx_flow::{
 };
 
 use crate::abi::{
-    BackendName, CACHE_FILL, CRC8_ROWS, CpuCounters, FRONT, FailedKey, Header, MAX_BACKENDS, MAX_MEMBERS,
-    MemberKey, NEW_SUSPECT, NO_BLOCK, NamedKey, REMAPPED, ROWS, SITE_MASK_SHIFT, SITE_SHIFT, SLOTS,
-    ServiceKey, ServiceValue, front_index,
+    BLOCK_WORDS, BackendName, CACHE_FILL, CRC8_ROWS, CpuCounters, FRONT, FailedKey, Header, MAX_BACKENDS,
+    MAX_MEMBERS, MemberKey, NEW_SUSPECT, NO_BACKEND, NO_BLOCK, NamedKey, ROWS, SITE_MASK_SHIFT, SITE_SHIFT,
+    SLOTS_PER_WORD, ServiceKey, ServiceValue, backend_key, front_index,
 };
 use crate::flow_keys::{Aligned, halves, in_map, of_words, opaque};
 use crate::flow_tables;
@@ -23,9 +23,10 @@ use crate::half_open_table;
 use crate::lookup_results::{FoundIn, Lookups};
 use crate::maps::{
     BACKEND_NAMES, CACHE, FAILED, FRAGMENTS, FRONT_SERVICES, LEASE, MEMBER_SLOTS, MEMBERS, NAMED, ROW_TABLE,
-    SERVICES, SLOT_TABLE, STANDS_IN,
+    SERVICES, SLOT_BLOCKS, STANDS_IN,
 };
 use crate::packet_access::read;
+use crate::tuple_filter;
 
 /// The maps as one packet sees them. `FAST` is for the fast paths, whose flow table leaves out half-open flows.
 pub(crate) struct View<'a, const FAST: bool> {
@@ -36,6 +37,8 @@ pub(crate) struct View<'a, const FAST: bool> {
     words: [u64; 5],
     /// With `FAST`, the entry that was found, so that it can be updated in place.
     found: Cell<Option<*mut FlowEntry>>,
+    /// With `FAST`, the tuple filter has ruled out an entry in the main flow tables and the flow cache.
+    is_ruled_out: bool,
     lookups: &'a Lookups,
 }
 
@@ -62,7 +65,18 @@ impl<'a, const FAST: bool> View<'a, FAST> {
         words: [u64; 5],
         lookups: &'a Lookups,
     ) -> Self {
-        Self { header, plan, now_ms, words, found: Cell::new(None), lookups }
+        Self { header, plan, now_ms, words, found: Cell::new(None), is_ruled_out: false, lookups }
+    }
+
+    /// Consults the tuple filter, for a fast path that expects no entry.
+    #[inline(always)]
+    pub(crate) fn filtered(self) -> Self {
+        Self { is_ruled_out: tuple_filter::rules_out(self.words), ..self }
+    }
+
+    #[inline(always)]
+    fn is_ruled_out(&self, key: &FlowKey) -> bool {
+        if FAST { self.is_ruled_out } else { tuple_filter::rules_out(in_map(key)) }
     }
 
     /// Rebuilds the packet's key. With the original key, LLVM would split it into bytes early, for a use that is rare.
@@ -120,7 +134,7 @@ impl<'a, const FAST: bool> View<'a, FAST> {
         if backend.0 >= MAX_BACKENDS {
             return unknown;
         }
-        match BACKEND_NAMES.get(self.plan.wrapping_mul(MAX_BACKENDS).wrapping_add(backend.0)) {
+        match BACKEND_NAMES.get(backend_key(self.plan, backend.0)) {
             Some(name) => *name,
             None => unknown,
         }
@@ -252,7 +266,9 @@ impl<const FAST: bool> Tables for View<'_, FAST> {
 
     #[inline(always)]
     fn flow(&self, key: &FlowKey) -> Option<FlowEntry> {
-        let found = match if FAST {
+        let found = match if self.is_ruled_out(key) {
+            None
+        } else if FAST {
             flow_tables::find(key.family, self.words)
         } else {
             flow_tables::find_in_map(key)
@@ -278,7 +294,7 @@ impl<const FAST: bool> Tables for View<'_, FAST> {
 
     #[inline(always)]
     fn cached(&self, key: &FlowKey) -> Option<FlowEntry> {
-        if self.header.caching == 0 {
+        if self.header.caching == 0 || self.is_ruled_out(key) {
             return None;
         }
         let words = Aligned(self.words);
@@ -303,10 +319,11 @@ impl<const FAST: bool> Tables for View<'_, FAST> {
         // The decision always asks about the service that it looked up last, whose blocks are in `lookups`.
         let block =
             if matches!(began, Began::Now) { self.lookups.block.get() } else { self.lookups.earlier.get() };
-        let at = block.wrapping_mul(SLOTS).wrapping_add(u32::from(slot));
-        match SLOT_TABLE.get(at) {
-            Some(&value) if value | REMAPPED != u32::MAX => {
-                Choice { backend: BackendIndex(value & !REMAPPED), remapped: value & REMAPPED != 0 }
+        let slot = u32::from(slot);
+        let word = SLOT_BLOCKS.get(block.wrapping_mul(BLOCK_WORDS).wrapping_add(slot / SLOTS_PER_WORD));
+        match word.map(|word| (word >> (slot % SLOTS_PER_WORD * u16::BITS)) as u16) {
+            Some(value) if value & NO_BACKEND != NO_BACKEND => {
+                Choice { backend: BackendIndex((value & NO_BACKEND).into()), remapped: value > NO_BACKEND }
             }
             _ => Choice { backend: BackendIndex::NONE, remapped: false },
         }

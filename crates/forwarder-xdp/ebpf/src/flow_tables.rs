@@ -8,11 +8,12 @@ use phalanx_flow::{FlowEntry, FlowKey};
 use crate::abi::{Key4, written};
 use crate::flow_keys::{Aligned, in_map};
 use crate::maps::{CACHE, FLOWS4, FLOWS6, WRITTEN};
+use crate::tuple_filter;
 
 /// `BPF_ANY`: insert or overwrite.
 const ANY: u64 = 0;
 /// `BPF_NOEXIST`: only insert.
-const NO_EXIST: u64 = 1;
+pub(crate) const NO_EXIST: u64 = 1;
 /// `BPF_EXIST`: only overwrite.
 const EXIST: u64 = 2;
 
@@ -64,7 +65,7 @@ pub(crate) fn insert_new(key: &FlowKey, entry: &FlowEntry) -> bool {
 
 #[inline(always)]
 fn write(key: &FlowKey, entry: &FlowEntry, flags: u64) -> bool {
-    if key.family == 4 {
+    let done = if key.family == 4 {
         let done = FLOWS4.insert(short(&key4(in_map(key))), entry, flags).is_ok();
         count_written(written::FLOWS4);
         done
@@ -72,7 +73,11 @@ fn write(key: &FlowKey, entry: &FlowEntry, flags: u64) -> bool {
         let done = FLOWS6.insert(key, entry, flags).is_ok();
         count_written(written::FLOWS6);
         done
+    };
+    if done {
+        tuple_filter::add(key);
     }
+    done
 }
 
 /// Keeps the number of flows in the key's table, so that the daemon need not count them.
@@ -91,6 +96,7 @@ pub(crate) fn cache(key: &FlowKey, entry: &FlowEntry) {
     // If the flow cache is full, the kernel evicts a least recently used entry.
     let _ = CACHE.insert(key, entry, ANY);
     count_written(written::CACHE);
+    tuple_filter::add(key);
 }
 
 /// Counts a write to a flow table. Call it after the write, so that a reader of the count either finds the entry or

@@ -17,7 +17,6 @@
 #[expect(dead_code, reason = "only the loader uses some items")]
 mod abi;
 #[path = "../../src/backend_stats.rs"]
-#[expect(dead_code, reason = "only the loader uses some items")]
 mod backend_stats;
 mod decision_tables;
 mod flow_keys;
@@ -31,6 +30,9 @@ mod maps;
 mod packet_access;
 mod stages;
 mod syn_flood_guard;
+mod tuple_filter;
+#[path = "../../src/tuple_filter_layout.rs"]
+mod tuple_filter_layout;
 
 #[cfg(not(test))]
 #[panic_handler]

@@ -1,7 +1,7 @@
 //! The BPF maps. The loader overrides the sizes that depend on the configuration.
 
 use aya_ebpf::macros::map;
-use aya_ebpf::maps::{Array, HashMap, LruHashMap, PerCpuArray, ProgramArray, RingBuf};
+use aya_ebpf::maps::{Array, HashMap, LruHashMap, PerCpuArray, PerCpuHashMap, ProgramArray, RingBuf};
 use phalanx_flow::decide::Decision;
 use phalanx_flow::microflow_cache::Line;
 use phalanx_flow::packet::Packet;
@@ -10,11 +10,11 @@ use phalanx_flow::syn_flood::SynMeter;
 use phalanx_flow::{FlowEntry, FlowKey, Row};
 
 use crate::abi::{
-    Backend, BackendName, CpuCounters, CpuSyns, FRONT, FailedKey, FrontService, Header, Key4, MAX_BACKENDS,
-    MAX_MEMBERS, Member, MemberKey, NamedKey, PLANS, Ports, ROW_BLOCKS, ROWS, SLOTS, ServiceKey,
+    BACKEND_KEYS, BLOCK_WORDS, Backend, BackendName, CpuCounters, CpuSyns, FRONT, FailedKey, FrontService,
+    Header, Key4, MAX_MEMBERS, Member, MemberKey, NamedKey, PLANS, Ports, ROW_BLOCKS, ROWS, ServiceKey,
     ServiceValue, Written, stage,
 };
-use crate::backend_stats::{BackendStats, RowStarts};
+use crate::backend_stats::{BackendStats, MAX_PAIRS, Pair, RowStarts};
 use crate::half_open_set::HalfOpenSet;
 use crate::lookup_results::Lookups;
 use crate::syn_flood_guard::Word;
@@ -40,13 +40,13 @@ pub(crate) static MEMBERS: Array<Member> = Array::with_max_entries(PLANS * MAX_M
 pub(crate) static MEMBER_SLOTS: HashMap<MemberKey, u32> = HashMap::with_max_entries(PLANS * MAX_MEMBERS, 0);
 /// The backends, by forwarding plan and backend index.
 #[map]
-pub(crate) static BACKENDS: Array<Backend> = Array::with_max_entries(PLANS * MAX_BACKENDS, 0);
+pub(crate) static BACKENDS: Array<Backend> = Array::with_max_entries(BACKEND_KEYS, 0);
 /// The backends' short names and ranks, by forwarding plan and index. Not pinned.
 #[map]
-pub(crate) static BACKEND_NAMES: Array<BackendName> = Array::with_max_entries(PLANS * MAX_BACKENDS, 0);
+pub(crate) static BACKEND_NAMES: Array<BackendName> = Array::with_max_entries(BACKEND_KEYS, 0);
 /// The backends' indexes, by forwarding plan and short name. Not pinned.
 #[map]
-pub(crate) static NAMED: HashMap<NamedKey, u32> = HashMap::with_max_entries(PLANS * MAX_BACKENDS, 0);
+pub(crate) static NAMED: HashMap<NamedKey, u32> = HashMap::with_max_entries(BACKEND_KEYS, NO_PREALLOC);
 /// The services and their VIPs.
 #[map]
 pub(crate) static SERVICES: HashMap<ServiceKey, ServiceValue> = HashMap::with_max_entries(1024, 0);
@@ -55,13 +55,13 @@ pub(crate) static SERVICES: HashMap<ServiceKey, ServiceValue> = HashMap::with_ma
 pub(crate) static FRONT_SERVICES: Array<FrontService> = Array::with_max_entries(PLANS * FRONT, 0);
 /// The failed backends, whose flows are reset or moved.
 #[map]
-pub(crate) static FAILED: HashMap<FailedKey, u32> = HashMap::with_max_entries(PLANS * MAX_BACKENDS, 0);
+pub(crate) static FAILED: HashMap<FailedKey, u32> = HashMap::with_max_entries(BACKEND_KEYS, NO_PREALLOC);
 /// The row tables, by block and row (hash bucket).
 #[map]
 pub(crate) static ROW_TABLE: Array<Row> = Array::with_max_entries(ROW_BLOCKS * ROWS, 0);
-/// The hashed backends, by block and hash slot.
+/// The hashed backends, by block and hash slot: see [`crate::abi::pack_slot`].
 #[map]
-pub(crate) static SLOT_TABLE: Array<u32> = Array::with_max_entries(2 * SLOTS, MAPPABLE);
+pub(crate) static SLOT_BLOCKS: Array<u64> = Array::with_max_entries(2 * BLOCK_WORDS, MAPPABLE);
 /// `BPF_F_NO_PREALLOC`: entries are allocated on demand. An IPv4 entry then occupies two adjacent cache lines in memory
 /// that the kernel maps with huge pages, and a nearly empty table uses little memory.
 const NO_PREALLOC: u32 = 1;
@@ -80,6 +80,9 @@ pub(crate) static HALF_OPEN: Array<HalfOpenSet> = Array::with_max_entries(128, M
 /// page, which makes each line one CPU cache line. Not pinned.
 #[map]
 pub(crate) static INDEX: Array<Line> = Array::with_max_entries(1, MAPPABLE);
+/// The [`crate::tuple_filter`]. Not pinned.
+#[map]
+pub(crate) static FILTER: Array<u64> = Array::with_max_entries(1, MAPPABLE);
 /// Cached flows of other members.
 #[map]
 pub(crate) static CACHE: LruHashMap<FlowKey, FlowEntry> = LruHashMap::with_max_entries(1024, 0);
@@ -112,6 +115,10 @@ pub(crate) static WRITTEN: PerCpuArray<Written> = PerCpuArray::with_max_entries(
 pub(crate) static TALLIES: PerCpuArray<BackendStats> = PerCpuArray::with_max_entries(1, 0);
 #[map]
 pub(crate) static STARTS: Array<RowStarts> = Array::with_max_entries(PLANS, 0);
+/// The per-CPU traffic counters of services without a row. Not pinned.
+#[map]
+pub(crate) static PAIRS: PerCpuHashMap<Pair, BackendStats> =
+    PerCpuHashMap::with_max_entries(MAX_PAIRS, NO_PREALLOC);
 /// The state that stages pass to each other.
 #[map]
 pub(crate) static WORK: PerCpuArray<Work> = PerCpuArray::with_max_entries(1, 0);

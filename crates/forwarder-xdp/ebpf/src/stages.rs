@@ -17,8 +17,9 @@ use phalanx_flow::decide::Outcome;
 use phalanx_flow::microflow_cache::{Line, line_of};
 
 use crate::abi::{CpuCounters, DROP_REASONS, Header, OUTCOME_COUNTERS};
-use crate::backend_stats::{BackendStats, bucket_of};
-use crate::maps::{COUNTERS, HEADERS, INDEX, STAGES, STARTS, TALLIES, WORK, Work};
+use crate::backend_stats::{BackendStats, NO_ROW, Pair, bucket_of};
+use crate::flow_tables::NO_EXIST;
+use crate::maps::{COUNTERS, HEADERS, INDEX, PAIRS, STAGES, STARTS, TALLIES, WORK, Work};
 
 /// `BPF_RB_NO_WAKEUP`: the daemon polls for events and need not be woken.
 const NO_WAKEUP: u64 = 1;
@@ -93,8 +94,25 @@ fn stats(plan: u32, words: [u64; 5], backend: BackendIndex) -> Option<&'static m
     let starts = STARTS.get(plan)?;
     let [_, _, first, second, tail] = words;
     let start = starts.starts.get(bucket_of(starts.multiplier, first, second, tail >> 16))?;
-    // SAFETY: the map is per-CPU, and an XDP program runs to completion on one CPU.
-    TALLIES.get_ptr_mut(start.wrapping_add(backend.0)).map(|stats| unsafe { &mut *stats })
+    let stats = if *start == NO_ROW {
+        core::hint::cold_path();
+        pair_stats(&Pair { address: [first, second], rest: (tail >> 16) as u32, backend: backend.0 })
+    } else {
+        TALLIES.get_ptr_mut(start.wrapping_add(backend.0))
+    };
+    // SAFETY: both maps are per-CPU, and an XDP program runs to completion on one CPU.
+    stats.map(|stats| unsafe { &mut *stats })
+}
+
+/// Returns the counters in `PAIRS`, which a pair's first packet creates.
+#[inline(always)]
+fn pair_stats(pair: &Pair) -> Option<*mut BackendStats> {
+    if let Some(stats) = PAIRS.get_ptr_mut(pair) {
+        return Some(stats);
+    }
+    // If another CPU was faster, the second lookup finds its entry.
+    let _ = PAIRS.insert(pair, BackendStats::default(), NO_EXIST);
+    PAIRS.get_ptr_mut(pair)
 }
 
 #[inline(always)]

@@ -44,6 +44,8 @@ const NEW_FLOWS: u32 = 40_000;
 const TRIES: u32 = 5;
 /// Longer than the lifetime of a microflow cache entry.
 const IDLE_TIME: Duration = Duration::from_millis(1_100);
+/// Far longer than the forwarder needs to build its tuple filter.
+const FILTER_TIMEOUT: Duration = Duration::from_secs(20);
 /// The number of live frames that the kernel sends per batch.
 const BATCH: u32 = 64;
 
@@ -339,6 +341,17 @@ fn test_input(testbed: &Testbed, case: &Case) -> Result<TestInput> {
     Ok(TestInput { bytes, config, context })
 }
 
+fn wait_until(what: &str, is_done: impl Fn() -> Result<bool>) -> Result<()> {
+    let started = Instant::now();
+    while !is_done()? {
+        if started.elapsed() > FILTER_TIMEOUT {
+            return Err(format!("timed out before {what}").into());
+        }
+        std::thread::sleep(Duration::from_millis(50));
+    }
+    Ok(())
+}
+
 fn measure(testbed: &mut Testbed, case: &Case) -> Result<Measured> {
     let packets = if case.is_syn() { NEW_FLOWS } else { PACKETS };
     let input = test_input(testbed, case)?;
@@ -348,13 +361,22 @@ fn measure(testbed: &mut Testbed, case: &Case) -> Result<Measured> {
     testbed.drain_events();
     // The guard measures the rate in every case, as it does by default.
     testbed.set_syn_flood_rate(if case.flood { 1 } else { u32::MAX });
-    let unrecorded_before = case.flood.then(|| testbed.syns_unrecorded(case.subject));
     let name = match (case.live, case.handed_off()) {
         (false, false) => "harness",
         (false, true) => "harness_in",
         (true, false) => "generate",
         (true, true) => "generate_in",
     };
+    // Setting the rate ends the tuple filter of an earlier case. A flood is measured once it has its own.
+    wait_until("the tuple filter is off", || Ok(!testbed.has_tuple_filter(Subject::Owner)))?;
+    if case.flood {
+        wait_until("the tuple filter is on", || {
+            testbed.program(name)?.test_run(input.options(packets))?;
+            testbed.drain_events();
+            Ok(testbed.has_tuple_filter(case.subject))
+        })?;
+    }
+    let unrecorded_before = case.flood.then(|| testbed.syns_unrecorded(case.subject));
     testbed.empty_sinks()?;
     if let Some(in_use) = case.in_use {
         // Let the microflow cache entries of the previous case expire, or they would do so during this one.
@@ -388,6 +410,9 @@ fn measure(testbed: &mut Testbed, case: &Case) -> Result<Measured> {
             && (testbed.syns_unrecorded(case.subject) - before) * 10 < u64::from(packets) * 9
         {
             return Err(format!("{}: the guard was not active", case.name).into());
+        }
+        if testbed.has_tuple_filter(Subject::Owner) != case.flood {
+            return Err(format!("{}: the tuple filter changed its state", case.name).into());
         }
         return Ok(Measured { packet: nanoseconds, call });
     }

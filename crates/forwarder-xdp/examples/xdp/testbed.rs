@@ -208,6 +208,10 @@ impl Testbed {
         self.forwarders[&subject].counters().syns_unrecorded
     }
 
+    pub(crate) fn has_tuple_filter(&self, subject: Subject) -> bool {
+        self.forwarders[&subject].has_tuple_filter()
+    }
+
     /// Drains the event rings, as the daemon would.
     pub(crate) fn drain_events(&self) {
         let mut events = Vec::new();

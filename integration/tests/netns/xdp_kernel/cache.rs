@@ -1,26 +1,16 @@
 //! The cache of other members' flows is a separate table with its own size limit.
 
 use std::collections::HashSet;
-use std::ops::Range;
 
 use phalanx_flow::decide::Outcome;
-use phalanx_flow::{FlowState, Record};
 use phalanx_forwarder::conformance::world::World;
 use phalanx_forwarder::engine::TableLimits;
 use phalanx_forwarder::{FlowTable as _, Forwarder as _, Upserted};
 
-use super::{XDP_TX, ack, half_open, key, start};
+use super::{XDP_TX, ack, established, key, records, start};
 
 /// Differs from the default in the BPF source, which shows that the configured size is applied.
 const CACHED: u32 = 2_048;
-
-fn established(number: u32) -> Record {
-    Record { state: FlowState::Established, ..half_open(number) }
-}
-
-fn records(numbers: Range<u32>) -> Vec<Record> {
-    numbers.map(established).collect()
-}
 
 #[test]
 fn full_cache_evicts_its_oldest_entries_and_no_flows() {

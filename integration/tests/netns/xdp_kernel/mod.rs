@@ -2,8 +2,11 @@
 
 mod cache;
 mod interfaces;
+mod many_backends;
+mod migration;
 mod packets;
 mod slot_table;
+mod tuple_filter;
 
 use std::collections::{HashMap, HashSet};
 use std::io::Read as _;
@@ -143,6 +146,14 @@ fn half_open(number: u32) -> Record {
         flags: FlowFlags(0),
         idle_ms: 0,
     }
+}
+
+fn established(number: u32) -> Record {
+    Record { state: FlowState::Established, ..half_open(number) }
+}
+
+fn records(numbers: Range<u32>) -> Vec<Record> {
+    numbers.map(established).collect()
 }
 
 impl Site {
@@ -408,7 +419,7 @@ fn kernel_maps_have_the_configured_sizes() {
     let pins = file_system.of(1);
     let limits = TableLimits { flows: 1_000_000, half_open: 65_536, cached: 3_000 };
     let _site = start_pinned(limits, Some(pins.clone()));
-    for (name, entries) in map_sizes(&limits, 1).into_iter().filter(|(name, _)| *name != "SLOT_TABLE") {
+    for (name, entries) in map_sizes(&limits, 1).into_iter().filter(|(name, _)| *name != "SLOT_BLOCKS") {
         assert_eq!(pinned_entries(&pins, name), Some(entries), "{name}");
     }
     assert_eq!(pinned_entries(&pins, "FLOWS4"), Some(1_000_000));

@@ -11,7 +11,7 @@ use super::*;
 const SAMPLE: u32 = 200;
 
 /// The hash slots of service `number` with the first `count` backends.
-fn slots(number: u64, count: usize) -> Arc<Slots> {
+pub(super) fn slots(number: u64, count: usize) -> Arc<Slots> {
     let all = backends();
     let ranked: Vec<_> = all[..count].iter().map(|id| RankedBackend { id: *id, weight: 1 }).collect();
     let index_of = |id: &_| BackendIndex(all.iter().position(|one| one == id).expect("a backend") as u32);
@@ -19,7 +19,7 @@ fn slots(number: u64, count: usize) -> Arc<Slots> {
 }
 
 /// A plan with one service for each of `slots`, from port 80 up. With `before`, the slots that differ are remapped.
-fn plan(slots: &[Arc<Slots>], before: Option<&[Arc<Slots>]>) -> Plan {
+pub(super) fn plan(slots: &[Arc<Slots>], before: Option<&[Arc<Slots>]>) -> Plan {
     let plan = World::default().plan();
     let service = |(index, slots): (usize, &Arc<Slots>)| PlanService {
         port: 80 + index as u16,
@@ -32,7 +32,7 @@ fn plan(slots: &[Arc<Slots>], before: Option<&[Arc<Slots>]>) -> Plan {
 
 /// Opens new connections to the first service, and asserts that each gets its backend among the first `count`. Returns
 /// those that raised an event, as a SYN in a remapped slot does.
-fn assert_picks(site: &Site, round: u32, count: usize) -> HashSet<FlowKey> {
+pub(super) fn assert_picks(site: &Site, round: u32, count: usize) -> HashSet<FlowKey> {
     let numbers = round * SAMPLE..(round + 1) * SAMPLE;
     site.open(numbers.clone());
     for key in numbers.map(key) {

@@ -10,7 +10,7 @@ use phalanx_flow::encap::{HandOffFlags, HandOffHeader, LinkHeader, Outer, echo_r
 use phalanx_flow::packet::{Packet, PacketKind, Reader as _};
 use phalanx_flow::{FlowKey, Method, Verdict};
 
-use super::{NO_WAKEUP, counters, drop, header, work};
+use super::{counters, drop, header, work};
 use crate::abi::{LARGE_PUNT_BYTES, PUNT_BYTES, Punt, PuntHeader, drops};
 use crate::maps::{LARGE_PUNTS, PUNTS, Work};
 use crate::packet_access::XdpFrame;
@@ -83,7 +83,8 @@ fn punt_small(ctx: &XdpContext, work: &Work, length: usize) -> bool {
     if copied {
         reserved.submit(0);
     } else {
-        reserved.discard(NO_WAKEUP);
+        // The kernel wakes the daemon only for the first unread record, even if that is a discarded one.
+        reserved.discard(0);
     }
     copied
 }
@@ -108,7 +109,7 @@ fn punt_large(ctx: &XdpContext, work: &Work, length: usize) -> bool {
     if copied {
         reserved.submit(0);
     } else {
-        reserved.discard(NO_WAKEUP);
+        reserved.discard(0);
     }
     copied
 }

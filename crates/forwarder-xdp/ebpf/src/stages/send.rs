@@ -10,8 +10,8 @@ use phalanx_flow::{BackendIndex, MemberId, MemberSlot, Method, Requester, Verdic
 
 use super::{counters, drop, header, stats, tail_call, work};
 use crate::abi::{
-    BY_DAEMON, Backend, CpuCounters, FibLookup, Hop, LOOPBACK, MAX_BACKENDS, MAX_MEMBERS, Member, drops,
-    punt, stage,
+    BY_DAEMON, Backend, CpuCounters, FibLookup, Hop, LOOPBACK, MAX_BACKENDS, MAX_MEMBERS, Member,
+    backend_key, drops, punt, stage,
 };
 use crate::flow_keys::in_map;
 use crate::maps::{BACKENDS, MEMBERS, Work};
@@ -175,7 +175,7 @@ pub(super) fn backend(plan: u32, index: BackendIndex) -> Option<&'static Backend
     if index.0 >= MAX_BACKENDS {
         return None;
     }
-    BACKENDS.get(plan.wrapping_mul(MAX_BACKENDS).wrapping_add(index.0))
+    BACKENDS.get(backend_key(plan, index.0))
 }
 
 #[inline(always)]

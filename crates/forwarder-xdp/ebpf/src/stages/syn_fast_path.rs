@@ -62,7 +62,7 @@ fn record_and_send(
     words: [u64; 5],
 ) -> Option<u32> {
     let lookups = Lookups::new();
-    let view = View::<true>::new(header, plan, coarse_ms(counters), words, &lookups);
+    let view = View::<true>::new(header, plan, coarse_ms(counters), words, &lookups).filtered();
     let new = new_flow(packet, &view)?;
     let backend = backend(plan, new.entry.backend)?;
     let method = Method::from_u8(backend.method)?;

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use phalanx_catalog::{Author, Catalog, PullSchedule, ReplicaId};
-use phalanx_config::{Config, ServiceSpec};
+use phalanx_config::{Config, ForwarderKind, ServiceSpec};
 use phalanx_flow::MemberId;
 use phalanx_forwarder::ServiceKey;
 use phalanx_forwarder::engine::wall_ms;
@@ -66,6 +66,7 @@ pub struct CatalogDriver {
     local: MemberId,
     address: IpAddr,
     seeds: Vec<IpAddr>,
+    forwarder: ForwarderKind,
     store: Option<Arc<StateDirectory>>,
     notices: Notices,
     applied: Arc<Applied>,
@@ -100,6 +101,7 @@ impl CatalogDriver {
             local,
             address: config.member.address,
             seeds: config.member.seeds.iter().map(|seed| seed.address.ip()).collect(),
+            forwarder: config.forwarder.kind,
             store,
             notices,
             applied,

@@ -5,7 +5,8 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 use phalanx_admin::{Document, Edit, EditRefusal, EditRequest, FieldError, Refusal, Tags};
 use phalanx_catalog::Author;
 use phalanx_config::{
-    ConfigError, ConfigWarning, DocumentFormat, ServiceSpec, Validated, Validator, first, nearest, shown,
+    ConfigError, ConfigWarning, DocumentFormat, ForwarderKind, ServiceSpec, Validated, Validator, first,
+    nearest, shown,
 };
 
 use crate::applied::{Applied, backend_identity, definition, identity};
@@ -19,6 +20,7 @@ pub(crate) struct Editor<'a> {
     /// The services of this member's configuration file.
     pub(crate) file: &'a [ServiceSpec],
     pub(crate) validator: Validator<'a>,
+    pub(crate) forwarder: ForwarderKind,
     pub(crate) member: u32,
     pub(crate) wall_ms: u64,
 }
@@ -209,10 +211,15 @@ impl Editor<'_> {
                 return Err(invalid("service.name", message));
             }
         }
-        let check = |applied: &Applied| {
-            let in_force = applied.services.iter().filter(|service| !in_file.contains(&identity(service)));
-            self.validator.together(&self.file.iter().chain(in_force).cloned().collect::<Vec<_>>())
+        let in_force = |applied: &Applied| -> Vec<ServiceSpec> {
+            let applied = applied.services.iter().filter(|service| !in_file.contains(&identity(service)));
+            self.file.iter().chain(applied).cloned().collect()
         };
+        let check = |applied| self.validator.together(&in_force(applied));
+        let only_removes = desired.values().all(Option::is_none);
+        if !only_removes {
+            check_limits(self.forwarder, &in_force(applied)).map_err(|error| invalid("service", error))?;
+        }
         // Only what this edit causes is reported. Concurrent writes can leave an error, which must not block others.
         match check(applied) {
             Ok(found) if found.is_empty() => {}
@@ -226,13 +233,21 @@ impl Editor<'_> {
             Err(mut errors) => {
                 let known = check(self.applied).err().unwrap_or_default();
                 errors.retain(|error| !known.contains(error));
-                if !errors.is_empty() && desired.values().any(Option::is_some) {
+                if !errors.is_empty() && !only_removes {
                     return Err(refusal(errors));
                 }
             }
         }
         Ok(())
     }
+}
+
+fn check_limits(forwarder: ForwarderKind, services: &[ServiceSpec]) -> Result<(), String> {
+    let backends =
+        services.iter().flat_map(|service| service.backends.iter().map(|one| service.backend_id(one)));
+    let limits = forwarder.check_limits(services.iter().map(|service| service.address));
+    let limits = limits.and_then(|()| forwarder.check_backends(backends.collect::<HashSet<_>>().len()));
+    limits.map_err(|error| error.to_string())
 }
 
 /// The refusal for a name that none of `services` has.

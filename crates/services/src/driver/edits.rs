@@ -82,6 +82,7 @@ impl CatalogDriver {
             applied: &self.applied,
             file: configured.file_services(),
             validator: Validator { member: Some(self.address), others, environment: Some(&host) },
+            forwarder: self.forwarder,
             member: self.local.0,
             wall_ms: wall_ms(),
         };

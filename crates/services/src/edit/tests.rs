@@ -26,8 +26,15 @@ impl Member {
 
     fn try_request(&self, request: &EditRequest) -> Result<Edited, EditRefusal> {
         let file = small("").services;
-        Editor { applied: &self.0, file: &file, validator: Validator::default(), member: 1, wall_ms: 1 }
-            .edit(request)
+        Editor {
+            applied: &self.0,
+            file: &file,
+            validator: Validator::default(),
+            forwarder: ForwarderKind::Xdp,
+            member: 1,
+            wall_ms: 1,
+        }
+        .edit(request)
     }
 
     fn try_edit(&self, edit: Edit) -> Result<Edited, EditRefusal> {

@@ -86,6 +86,15 @@ impl Advertisements {
         Some(format!("this member cannot advertise VIP {first}{}: {reason}", and_more(blocked.count())))
     }
 
+    /// Returns a VIP on which `member` has other services than this member, or none. It is `None` for versions before
+    /// 0.3, which do not publish their VIPs.
+    pub fn vip_with_other_services(&self, member: MemberId) -> Option<IpAddr> {
+        let (ours, theirs) = (&self.offer, self.member(member)?.offer.as_ref()?);
+        let services = |offer: &Offer, address: &IpAddr| offer.vips.get(address).map(|vip| vip.services);
+        let mut vips = ours.vips.keys().chain(theirs.vips.keys());
+        vips.find(|address| services(ours, address) != services(theirs, address)).copied()
+    }
+
     /// Describes all VIPs for the admin API.
     pub fn statuses(&self) -> Vec<VipStatus> {
         let status = |(address, vip): (&IpAddr, &Advertisement)| VipStatus {

@@ -49,7 +49,7 @@ impl Inputs {
 #[derive(Debug)]
 pub(crate) struct Evaluator {
     local: MemberId,
-    /// The services that this member joined with. A cluster admits only members that have its services.
+    /// The services that this member joined with. Members of 0.1 and 0.2 admit it only if they have the same.
     initial: BTreeMap<IpAddr, Digest>,
     states: BTreeMap<IpAddr, VipState>,
     offer: Arc<Offer>,
@@ -110,7 +110,7 @@ impl Evaluator {
             peer.backends == inputs.backends_digest
                 || match peer.offer {
                     Some(_) => peer.vip(address).is_some_and(|vip| vip.services == services),
-                    None => self.initial.contains_key(&address),
+                    None => peer.summary.is_none() && self.initial.contains_key(&address),
                 }
         };
         peers.find(|peer| !has_services(peer)).map(|peer| peer.id)

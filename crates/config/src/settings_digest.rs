@@ -11,10 +11,9 @@ use super::{BackupSite, Config, OwnerSite, ServiceSpec, method_name};
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ClusterDigests {
     /// Fields that must be equal on all members. A joining member that differs is refused, and the error names the
-    /// field.
+    /// field. The services count only if a member of version 0.1 or 0.2 is involved.
     pub must_match: Vec<FieldDigest>,
-    /// The digest of all backend lists. A mismatch is only a warning, because such members still serve each other's
-    /// flows.
+    /// The digest of all services and their backend lists. A mismatch is only a warning.
     pub backends: u64,
 }
 
@@ -55,7 +54,7 @@ impl ClusterDigests {
         .into_iter()
         .map(|(name, value)| FieldDigest { name, digest: digest(name, value) })
         .collect();
-        let backends = lines(config.services.iter().flat_map(|of| {
+        let backends = config.services.iter().flat_map(|of| {
             of.backends.iter().map(move |backend| {
                 format!(
                     "{} {} {} {} {}",
@@ -66,7 +65,9 @@ impl ClusterDigests {
                     backend.effective_weight(),
                 )
             })
-        }));
+        });
+        let without_backends = config.services.iter().filter(|of| of.backends.is_empty()).map(service);
+        let backends = lines(backends.chain(without_backends));
         Self { must_match, backends: digest("backends", &backends) }
     }
 

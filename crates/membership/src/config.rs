@@ -251,7 +251,8 @@ pub struct SharedSettings {
     pub backups: Digest,
     /// The UDP port for hand-offs.
     pub handoff_port: Digest,
-    /// The VIPs, ports and protocols of the services, without their backends.
+    /// The VIPs, ports and protocols of the services, without their backends. They must be equal only if a member of
+    /// version 0.1 or 0.2 is involved.
     pub services: Digest,
 }
 
@@ -275,7 +276,7 @@ impl SharedSettings {
         Digest::of(&bytes)
     }
 
-    /// Returns the first field in which `other` differs.
+    /// Returns the first field in which `other` differs. The services come last, so they never hide another difference.
     pub(crate) fn first_difference(&self, other: &Self) -> Option<SharedField> {
         if self.hash_seed != other.hash_seed {
             Some(SharedField::HashSeed)

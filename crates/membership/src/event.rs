@@ -87,6 +87,13 @@ pub enum DownReason {
 pub enum Warning {
     /// The member's backend lists differ from ours, so new connections may go to different backends.
     BackendsDiffer(MemberId),
+    /// A member has other services on a VIP, or none.
+    ServicesDiffer {
+        /// The member.
+        id: MemberId,
+        /// The first VIP that differs.
+        vip: std::net::IpAddr,
+    },
     /// A member differs in a setting that must be equal, as happens during a rolling configuration change.
     SharedDiffers {
         /// The member.
@@ -122,6 +129,10 @@ impl fmt::Display for Warning {
                     "the backends of member {id} differ from this member's; reload both with the same configuration"
                 )
             }
+            Self::ServicesDiffer { id, vip } => write!(
+                f,
+                "the services of member {id} on VIP {vip} differ from this member's, and a member drops its share of the connections of a service that it lacks; give both the same [[service]] sections and reload them, or use `phalanx apply`"
+            ),
             Self::SharedDiffers { id, field } => write!(
                 f,
                 "{} of member {id} differs from this member's; finish rolling out the change, because that member could not rejoin with its current value",

@@ -25,6 +25,7 @@ use crate::{
 };
 
 mod cross_site_failures;
+mod differing_services;
 mod join;
 mod lease;
 mod periodic_tasks;
@@ -504,7 +505,7 @@ impl Membership {
         let members = self.swim.0.iter_members().take(MAX_PUSH_PULL_MEMBERS - 1).cloned();
         let items = self.items.lock();
         let message = PushPull {
-            shared: self.shared_digest,
+            shared: self.digest_for_members(),
             from: self.identity(),
             // Down members are omitted. Otherwise both sides of a healing partition would declare each other down
             // again.
@@ -538,7 +539,7 @@ impl Membership {
     }
 
     fn send(&mut self, to: SocketAddr, kind: u8, body: &[u8]) {
-        let digest = self.shared_digest.0.to_be_bytes();
+        let digest = self.digest_for(to).0.to_be_bytes();
         if let Some(payload) = self.crypto.encryptor.encrypt(&[&[kind], &digest, body]) {
             self.counters.sent += 1;
             self.counters.sent_bytes += payload.len() as u64;

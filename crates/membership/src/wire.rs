@@ -47,6 +47,13 @@ pub(crate) struct Greeting {
     pub(crate) timing: Digest,
     /// The receiver's identity, if the sender knows one.
     pub(crate) you: Option<KnownAs>,
+    /// True if the sender accepts a peer with other services. Versions 0.1 and 0.2 neither send nor read this last byte.
+    #[serde(deserialize_with = "false_if_absent")]
+    pub(crate) admits_other_services: bool,
+}
+
+fn false_if_absent<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<bool, D::Error> {
+    Ok(bool::deserialize(deserializer).unwrap_or(false))
 }
 
 /// Messages that can be exchanged with a process that is not a member.
@@ -130,5 +137,31 @@ impl PushPull {
             return Err(PushPullError::Malformed);
         }
         Ok(message)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn greetings_are_compatible_with_version_0_2() {
+        let address = ([10, 0, 0, 1], 7946).into();
+        let greeting = Greeting {
+            nonce: 1,
+            identity: Identity { id: MemberId(1), address, boot: 2, generation: 3 },
+            state: MemberState::Active,
+            shared: SharedSettings::default(),
+            timing: Digest(4),
+            you: None,
+            admits_other_services: true,
+        };
+        let bytes = postcard::to_stdvec(&greeting).unwrap();
+        assert_eq!(postcard::from_bytes::<Greeting>(&bytes).unwrap(), greeting);
+        // Decode and encode the way version 0.2 does.
+        let old: (u64, Identity, MemberState, SharedSettings, Digest, Option<KnownAs>) =
+            postcard::from_bytes(&bytes).unwrap();
+        let decoded: Greeting = postcard::from_bytes(&postcard::to_stdvec(&old).unwrap()).unwrap();
+        assert_eq!(decoded, Greeting { admits_other_services: false, ..greeting });
     }
 }

@@ -89,6 +89,20 @@ fn new_vip_waits_for_the_same_services_on_every_member() {
 }
 
 #[test]
+fn joiner_withholds_a_vip_until_it_has_its_peers_offers() {
+    let mut cluster = Cluster::new(2);
+    cluster.reload(1, &[(0, 80), (1, 80)]);
+    let all = cluster.settle();
+    let differing =
+        [all[0].vip_with_other_services(MemberId(2)), all[1].vip_with_other_services(MemberId(1))];
+    assert_eq!(differing, [Some(address(1)); 2]);
+    let (_, mut inputs) = cluster.0.remove(0);
+    inputs.members[1].offer = None;
+    let joined = Evaluator::new(MemberId(1), inputs.services.clone()).evaluate(&inputs);
+    assert!(!joined.vips[&address(1)].advertised);
+}
+
+#[test]
 fn vip_in_use_survives_differing_services() {
     let mut cluster = Cluster::new(3);
     cluster.reload(1, &[(0, 81)]);

@@ -1,7 +1,7 @@
 //! Peer discovery: the hello handshake, refusals, cluster bootstrap, and rejoining after a partition.
 
 use std::{
-    collections::VecDeque,
+    collections::{BTreeSet, VecDeque},
     net::SocketAddr,
     time::{Duration, Instant},
 };
@@ -64,6 +64,8 @@ pub(super) struct Joining {
     is_table_reserved: bool,
     /// The number of hellos sent since a peer was last known.
     hellos_alone: u32,
+    /// The peers whose latest greeting admitted other services.
+    pub(super) admits_other_services: BTreeSet<SocketAddr>,
 }
 
 impl Joining {
@@ -80,6 +82,7 @@ impl Joining {
 impl Membership {
     pub(super) fn handle_hello(&mut self, now: Instant, from: SocketAddr, hello: &Greeting) {
         let peer = hello.identity;
+        self.note_tolerance(hello);
         if let Some(field) = self.difference(hello) {
             if self.is_member(peer.id) {
                 self.warn_shared(peer.id, field);
@@ -109,6 +112,7 @@ impl Membership {
             return;
         }
         self.incompatible_peers.record_reply(from);
+        self.note_tolerance(welcome);
         if let Some(field) = self.difference(welcome) {
             if !self.is_member(welcome.identity.id) {
                 self.record_incompatible(now, from, Incompatibility::Differs(field));
@@ -253,6 +257,7 @@ impl Membership {
             shared: self.config.shared.clone(),
             timing: self.timing_digest,
             you,
+            admits_other_services: self.admits_other_services(),
         }
     }
 
@@ -284,7 +289,9 @@ impl Membership {
 
     fn difference(&self, greeting: &Greeting) -> Option<SharedField> {
         let timing = (greeting.timing != self.timing_digest).then_some(SharedField::Timing);
-        self.config.shared.first_difference(&greeting.shared).or(timing)
+        let ignores_services = greeting.admits_other_services && self.admits_other_services();
+        let field = self.config.shared.first_difference(&greeting.shared);
+        field.filter(|field| *field != SharedField::Services || !ignores_services).or(timing)
     }
 
     fn warn_shared(&mut self, id: MemberId, field: SharedField) {

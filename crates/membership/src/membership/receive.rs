@@ -13,6 +13,7 @@ use super::{
 use crate::{
     config::SharedField,
     crypto::{DecryptError, Decrypted},
+    digest::Digest,
     event::Warning,
     identity::Identity,
     incompatible_peers::{Incompatibility, IncompatiblePeer},
@@ -98,12 +99,13 @@ impl Membership {
             return;
         }
         self.crypto.accept(&mut decrypted);
-        if u64::from_be_bytes(digest) == self.shared_digest.0 {
+        let is_compatible = self.is_compatible(Digest(u64::from_be_bytes(digest)));
+        if is_compatible {
             self.warned_shared.remove(&sender);
         }
         match kind {
             // Existing members may differ during a rolling change. Other senders get a refusal in reply to their hello.
-            KIND_FOCA if u64::from_be_bytes(digest) != self.shared_digest.0 && !self.is_member(sender) => {
+            KIND_FOCA if !is_compatible && !self.is_member(sender) => {
                 self.counters.refused += 1;
             }
             KIND_FOCA => {

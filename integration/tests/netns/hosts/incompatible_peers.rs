@@ -78,22 +78,20 @@ fn duplicate_id_is_refused_by_the_member_that_has_it() {
 }
 
 #[test]
-fn member_with_different_services_joins_once_the_others_match() {
+fn member_with_different_services_joins_and_both_sides_warn() {
     let (mut lab, keep) = cluster(2);
     configuration(keep.path(), 3, "port = 80", "port = 8080");
     lab.carry_out(Action::Join(Some(3))).expect("start");
-    poll_until(&mut lab, SOON, "a reason", |lab| {
-        ask(lab, 3, "/healthz")
-            .is_some_and(|(status, response)| status == 503 && response.to_string().contains("[[service]]"))
+    poll_until(&mut lab, SOON, "three members", |lab| (1..=3).all(|number| active(lab, number) == 3));
+    poll_until(&mut lab, SOON, "a warning on both sides", |lab| {
+        warns(lab, 1, &["services of member 3 on VIP", "drops"]) && warns(lab, 3, &["services of member 1"])
     });
-    poll_until(&mut lab, SOON, "the others go on", |lab| active(lab, 1) == 2);
-    assert_eq!(lab.problems(), [""; 0], "it waits");
     for number in 1..=2 {
         configuration(keep.path(), number, "port = 80", "port = 8080");
         lab.carry_out(Action::Reload(Some(number))).expect("SIGHUP");
     }
-    poll_until(&mut lab, SOON, "three members", |lab| (1..=3).all(|number| active(lab, number) == 3));
-    poll_until(&mut lab, SOON, "ready", |lab| {
-        ask(lab, 3, "/healthz").is_some_and(|(status, _)| status == 200)
+    poll_until(&mut lab, SOON, "no warning", |lab| {
+        (1..=3).all(|number| !warns(lab, number, &["services of"]))
     });
+    assert_eq!(lab.problems(), [""; 0]);
 }

@@ -35,6 +35,7 @@ fn topic_of(id: MemberId) -> String {
 pub(super) const fn summarize(warning: &Warning) -> (&'static str, Option<MemberId>) {
     match warning {
         Warning::BackendsDiffer(id) => ("backends differ between members", Some(*id)),
+        Warning::ServicesDiffer { id, .. } => ("services differ between members", Some(*id)),
         Warning::SharedDiffers { id, .. } => ("cluster-wide setting differs between members", Some(*id)),
         Warning::SlowPath { id, .. } => ("high round-trip time to member", Some(*id)),
         Warning::EchoFails(id) => ("hand-off path to member is failing", Some(*id)),

@@ -77,7 +77,12 @@ impl ControlDriver {
         let mut view_problems: BTreeMap<String, Warning> = BTreeMap::new();
         for member in view.members.iter().filter(|member| member.id != self.config.member.id && member.known)
         {
-            if member.metadata.backends != self.metadata.backends {
+            if member.metadata.backends == self.metadata.backends {
+                // Equal digests also mean equal services.
+            } else if let Some(vip) = self.shared.advertiser.current().vip_with_other_services(member.id) {
+                let warning = Warning::ServicesDiffer { id: member.id, vip };
+                view_problems.insert(format!("services of member {}", member.id), warning);
+            } else {
                 view_problems
                     .insert(format!("backends of member {}", member.id), Warning::BackendsDiffer(member.id));
             }

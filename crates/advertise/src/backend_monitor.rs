@@ -1,4 +1,5 @@
-//! Determines what the backends of services with `all_down = "withdraw"` mean for their VIPs (sans-io).
+//! Determines what the backends of services mean for their VIPs (sans-io). Only a service with `all_down = "withdraw"`
+//! can withdraw its VIP.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -20,6 +21,8 @@ const IDLE_AFTER: Duration = Duration::from_secs(3);
 pub(crate) enum Backends {
     /// A backend takes new connections, connections are still open, or the service fails open.
     Up,
+    /// No service of the VIP has a backend. Advertising it could only take traffic away from where it is served now.
+    Missing(String),
     /// No backend has passed a health check, and some have not been checked yet.
     Unchecked(String),
     /// No backend takes new connections, and some member may still report open ones.
@@ -34,10 +37,11 @@ impl fmt::Display for Backends {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Up => f.write_str("the backends are up"),
+            Self::Missing(name) => write!(f, "service {name} has no backends"),
             Self::Unchecked(name) => write!(f, "no backend of service {name} has passed a health check yet"),
             Self::Uncounted(name) => write!(f, "no backend of service {name} takes new connections"),
             Self::Drained(name) => {
-                write!(f, "all backends of service {name} are drained, and no connection is open")
+                write!(f, "all backends of service {name} are drained or removed, and no connection is open")
             }
             Self::Down(name) => write!(f, "no backend of service {name} passes its health checks"),
         }
@@ -69,7 +73,7 @@ impl BackendMonitor {
         is_open: impl Fn(ServiceKey) -> Option<bool>,
     ) -> BTreeMap<IpAddr, Backends> {
         let before = std::mem::take(self);
-        let mut vips = BTreeMap::new();
+        let mut vips = without_backends(services);
         for service in services.iter().filter(|service| service.all_down == AllDown::Withdraw) {
             let key = service.key();
             let mut state = state_when_idle(service, |backend| health(key, backend));
@@ -77,7 +81,8 @@ impl BackendMonitor {
                 let ids = service.backends.iter().map(|backend| service.backend_id(backend));
                 let dead: BTreeSet<_> =
                     ids.filter(|id| health(key, *id) == Some(Health::Unhealthy)).collect();
-                if dead.len() < service.backends.len() {
+                // Connections outlive the removal of their backend.
+                if dead.len() < service.backends.len() || service.backends.is_empty() {
                     self.watched.insert(key, dead);
                     let since = before.idle_since.get(&key).copied().unwrap_or(now);
                     let open = is_open(key);
@@ -95,6 +100,17 @@ impl BackendMonitor {
         }
         vips
     }
+}
+
+/// Returns the VIPs that are [`Backends::Missing`].
+fn without_backends(services: &[ServiceSpec]) -> BTreeMap<IpAddr, Backends> {
+    let empty = services.iter().filter(|service| service.backends.is_empty());
+    let mut vips: BTreeMap<_, _> =
+        empty.map(|service| (service.address, Backends::Missing(service.name.clone()))).collect();
+    for service in services.iter().filter(|service| !service.backends.is_empty()) {
+        vips.remove(&service.address);
+    }
+    vips
 }
 
 /// Returns the state that a service has if no connection is open.
@@ -180,6 +196,20 @@ pub(crate) mod tests {
             |services: &[_]| state(&mut BackendMonitor::default(), Instant::now(), services, &[BAD], None);
         assert_eq!(of(std::slice::from_ref(&fails_open)), Backends::Up);
         assert_eq!(of(&[withdraws, fails_open]), Backends::Down("api".to_owned()));
+    }
+
+    #[test]
+    fn vip_without_backends_is_withdrawn_only_on_request_and_after_its_last_connection() {
+        let of = |services: &[ServiceSpec], open| {
+            let (now, mut monitor) = (Instant::now(), BackendMonitor::default());
+            state(&mut monitor, now, services, &[GOOD], Some(open));
+            state(&mut monitor, now + IDLE_AFTER, services, &[GOOD], Some(open))
+        };
+        let stays = || ServiceSpec { all_down: AllDown::Use, ..service(&[]) };
+        assert_eq!(of(&[stays()], false), Backends::Missing("web".to_owned()));
+        assert_eq!(of(&[stays(), ServiceSpec { port: 81, ..service(&[false]) }], false), Backends::Up);
+        assert_eq!(of(&[service(&[])], true), Backends::Missing("web".to_owned()));
+        assert_eq!(of(&[service(&[])], false), Backends::Drained("web".to_owned()));
     }
 
     #[test]

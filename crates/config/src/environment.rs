@@ -2,10 +2,12 @@
 
 use std::cell::{OnceCell, RefCell};
 use std::collections::HashMap;
+use std::io;
 use std::net::IpAddr;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use phalanx_netlink::{Lookup, Netlink, RouteKind};
+use rustix::fs::Access;
 
 use crate::keys::{self, ClusterKey, KeyFileError};
 
@@ -19,6 +21,14 @@ pub trait Environment {
     fn network(&self) -> Option<&dyn Network> {
         None
     }
+    /// Returns the default of `member.state_dir`.
+    fn state_directory(&self) -> Option<PathBuf> {
+        None
+    }
+    /// Checks that this process can write to a directory, or can create it in its parent.
+    fn check_directory(&self, _path: &Path) -> io::Result<()> {
+        Ok(())
+    }
 }
 
 /// The host's current routes. They can change at any moment, so they only cause a file to be rejected if it would cut
@@ -28,6 +38,8 @@ pub trait Network {
     fn route_to(&self, destination: IpAddr) -> Option<RouteInfo>;
     /// Returns the host's addresses, each with its prefix length.
     fn addresses(&self) -> Vec<(IpAddr, u8)>;
+    /// Returns the name of the interface that has `address`.
+    fn interface_with(&self, address: IpAddr) -> Option<String>;
 }
 
 /// The result of a route lookup.
@@ -65,6 +77,20 @@ impl Environment for System {
     fn network(&self) -> Option<&dyn Network> {
         self.kernel.get_or_init(Kernel::open).as_ref().map(|kernel| kernel as &dyn Network)
     }
+
+    fn state_directory(&self) -> Option<PathBuf> {
+        // systemd sets this from `StateDirectory=`, and separates several directories by colons (systemd.exec(5)).
+        std::env::split_paths(&std::env::var_os("STATE_DIRECTORY")?).find(|path| path.is_absolute())
+    }
+
+    fn check_directory(&self, path: &Path) -> io::Result<()> {
+        // The final dot makes the call fail for a file.
+        let check = |path: &Path| rustix::fs::access(path.join("."), Access::WRITE_OK | Access::EXEC_OK);
+        match (check(path), path.parent()) {
+            (Err(rustix::io::Errno::NOENT), Some(parent)) => Ok(check(parent)?),
+            (result, _) => Ok(result?),
+        }
+    }
 }
 
 /// An environment without interfaces, keys or routes.
@@ -86,7 +112,8 @@ struct Kernel {
     /// The names of the host's interfaces, by interface index.
     links: HashMap<u32, String>,
     route_cache: RefCell<HashMap<IpAddr, Option<RouteInfo>>>,
-    addresses: Vec<(IpAddr, u8)>,
+    /// The host's addresses, each with its prefix length and its interface's index.
+    addresses: Vec<(IpAddr, u8, u32)>,
 }
 
 impl Kernel {
@@ -94,7 +121,7 @@ impl Kernel {
         let mut netlink = Netlink::open().ok()?;
         let links = netlink.links().ok()?.into_iter().map(|link| (link.index, link.name)).collect();
         let addresses = netlink.addresses().unwrap_or_default();
-        let addresses = addresses.into_iter().map(|own| (own.address, own.prefix)).collect();
+        let addresses = addresses.into_iter().map(|own| (own.address, own.prefix, own.index)).collect();
         Some(Self { netlink: RefCell::new(netlink), links, route_cache: RefCell::default(), addresses })
     }
 
@@ -120,7 +147,12 @@ impl Network for Kernel {
     }
 
     fn addresses(&self) -> Vec<(IpAddr, u8)> {
-        self.addresses.clone()
+        self.addresses.iter().map(|(address, prefix, _)| (*address, *prefix)).collect()
+    }
+
+    fn interface_with(&self, address: IpAddr) -> Option<String> {
+        let holders = self.addresses.iter().filter(|(own, ..)| *own == address);
+        holders.filter_map(|(.., index)| self.links.get(index)).min_by_key(|name| *name == "lo").cloned()
     }
 }
 

@@ -1,11 +1,10 @@
 //! Builds a [`Config`] from a TOML document, field by field, and checks the constraints between fields.
 
-use std::collections::{BTreeSet, HashMap};
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use phalanx_flow::{FlowSeed, MemberId};
+use phalanx_flow::FlowSeed;
 use toml::de::DeTable;
 
 use super::admin::admin;
@@ -13,14 +12,14 @@ use super::environment::{EmptyEnvironment, Environment};
 use super::error::{ConfigError, ConfigErrorKind as Kind};
 use super::host_checks::HostChecks;
 use super::lookalike_characters::{describe_stray, shown};
+use super::member::{MemberContext, member};
 use super::service::services;
 use super::suggestions::Schema;
 use super::toml_reader::{At, Findings, Section, Source};
-use super::values::{INVALID_ADDRESS, MINUTE, MS, SECOND};
+use super::values::{MINUTE, MS, SECOND};
 use super::{
-    BackupSite, CacheMode, ClusterConfig, Config, DEFAULT_WEIGHT, ForwarderConfig, ForwarderKind,
-    GOSSIP_PORT, HANDOFF_PORT, LogConfig, LogFormat, MAX_SEEDS, MAX_WEIGHT, MemberConfig, OwnerSite, PinDir,
-    Profile, Replicate, ScoringKind, Seed, TRANSFER_PORT, id_of, url, values,
+    BackupSite, ClusterConfig, Config, ForwarderConfig, ForwarderKind, GOSSIP_PORT, HANDOFF_PORT, LogConfig,
+    LogFormat, OwnerSite, PinDir, Profile, Replicate, ScoringKind, TRANSFER_PORT, values,
 };
 use crate::document::{self, DocumentFormat, TopLevel};
 use crate::log_levels::{EXPECTED, Levels};
@@ -28,33 +27,62 @@ use crate::log_levels::{EXPECTED, Levels};
 /// All valid fields and sections, as `section.field`. They are collected by reading a document that has every section.
 pub(super) static SCHEMA: Schema = Schema::new(|| {
     let all = "[[service]]\n[service.health]\n[[service.backend]]";
-    build_with_known(Path::new(""), all, &EmptyEnvironment).1.known
+    build_with_known(Path::new(""), all, &EmptyEnvironment, Purpose::Start).1.known
 });
+
+/// The reason for reading a file. It decides what happens if the host does not reveal the member's address or interface.
+#[derive(Clone, Copy)]
+pub(super) enum Purpose<'a> {
+    /// A member starts, so that is an error.
+    Start,
+    /// The file may be for other hosts, so it is checked as the first seed's.
+    Check,
+    /// The member runs with this configuration, and keeps its values.
+    Reload(&'a Config),
+}
 
 pub(super) fn build(
     file: &Path,
     text: &str,
     environment: &dyn Environment,
+    purpose: Purpose<'_>,
 ) -> Result<Config, Vec<ConfigError>> {
-    let (config, Findings { errors, .. }) = build_with_known(file, text, environment);
+    let (config, Findings { errors, .. }) = build_with_known(file, text, environment, purpose);
     if errors.is_empty() { Ok(config) } else { Err(document::first_errors(errors)) }
 }
 
 /// Returns the configuration, even if it is invalid, with its errors and the names of all known fields.
-pub(super) fn build_with_known(file: &Path, text: &str, environment: &dyn Environment) -> (Config, Findings) {
+pub(super) fn build_with_known(
+    file: &Path,
+    text: &str,
+    environment: &dyn Environment,
+    purpose: Purpose<'_>,
+) -> (Config, Findings) {
     let syntax = (DocumentFormat::Toml, TopLevel::Object);
     let (mut config, mut findings) =
-        document::read(file, text, syntax, |source, table| config(source, table, file, environment));
+        document::read(file, text, syntax, |source, table| config(source, table, file, environment, purpose));
     config.warnings = std::mem::take(&mut findings.warnings);
     (config, findings)
 }
 
-fn config(source: &Source<'_>, table: &DeTable<'_>, file: &Path, environment: &dyn Environment) -> Config {
+fn config(
+    source: &Source<'_>,
+    table: &DeTable<'_>,
+    file: &Path,
+    environment: &dyn Environment,
+    purpose: Purpose<'_>,
+) -> Config {
     let mut root = Section::root(source, "", table);
-    let (member, context) = section(&mut root, "member", |section| member(section, environment));
-    let MemberContext { host, seeds, site_line } = context;
-    let cluster = section(&mut root, "cluster", |section| cluster(section, file, environment));
-    let forwarder = section(&mut root, "forwarder", |section| forwarder(section, &host, environment));
+    let mut member_section = required(&mut root, "member");
+    let mut cluster_section = required(&mut root, "cluster");
+    let cluster = cluster(&mut cluster_section, file, environment);
+    cluster_section.finish();
+    let (member, MemberContext { host, site_line }) =
+        member(&mut member_section, file, cluster.gossip_port, environment, purpose);
+    member_section.finish();
+    let mut forwarder_section = root.section_or_empty("forwarder");
+    let forwarder = forwarder(&mut forwarder_section, &host, environment, purpose);
+    forwarder_section.finish();
     let mut admin_section = root.section_or_empty("admin");
     let admin = admin(&mut admin_section, file);
     admin_section.finish();
@@ -62,9 +90,14 @@ fn config(source: &Source<'_>, table: &DeTable<'_>, file: &Path, environment: &d
     let log = log(&mut log_section);
     log_section.finish();
     let services = services(&mut root, &host);
+    if services.is_empty() && member.state_dir.is_none() {
+        let message = "no service is defined: add a [[service]], or use `phalanx apply` and set member.state_dir to \
+            store what it applies";
+        root.warn(0, "service", message);
+    }
     root.finish();
 
-    let mut config = Config {
+    let config = Config {
         file: file.to_owned(),
         member,
         cluster,
@@ -82,163 +115,16 @@ fn config(source: &Source<'_>, table: &DeTable<'_>, file: &Path, environment: &d
         );
         source.fail(site_line, "member.site", Kind::Conflict, message);
     }
-    for seed in &mut config.member.seeds {
-        if seed.address.port() == 0 {
-            seed.address.set_port(config.cluster.gossip_port);
-        }
-    }
-    for (seed, line) in config.member.seeds.iter().zip(seeds) {
-        if let Some(id) = seed.id
-            && id != config.member.id
-            && seed.address == config.gossip_address()
-        {
-            let message = format!(
-                "{id}@{} has this member's address, but member.id is {}: if the file was copied from another member, \
-                 set member.id to {id}, because each member needs a unique ID",
-                seed.address.ip(),
-                config.member.id
-            );
-            source.warn(line, "member.seeds", message);
-        }
-    }
     config
 }
 
-/// Details of `[member]` that later sections are checked against.
-struct MemberContext<'a> {
-    host: HostChecks<'a>,
-    /// The line number of each entry of `member.seeds`.
-    seeds: Vec<usize>,
-    /// The line of `member.site`, or of the section header if the field is absent.
-    site_line: usize,
-}
-
-/// Reads a required section of the configuration file.
-fn section<T>(
-    root: &mut Section<'_, '_>,
-    key: &'static str,
-    read: impl FnOnce(&mut Section<'_, '_>) -> T,
-) -> T {
-    let mut section = root.section_or_empty(key);
+/// Returns a required section of the configuration file.
+fn required<'a, 'i>(root: &mut Section<'a, 'i>, key: &'static str) -> Section<'a, 'i> {
+    let section = root.section_or_empty(key);
     if section.is_missing() && !root.is_malformed(key) {
         root.fail(1, key, Kind::Missing, format!("the section is missing: add [{key}] and its fields"));
     }
-    let value = read(&mut section);
-    section.finish();
-    value
-}
-
-fn member<'a>(
-    section: &mut Section<'_, '_>,
-    environment: &'a dyn Environment,
-) -> (MemberConfig, MemberContext<'a>) {
-    let id = section.require("id", "1", values::member_id);
-    let address = section.require("address", "\"10.0.1.11\"", values::unicast);
-    let weight = section.integer("weight", 0..=MAX_WEIGHT, DEFAULT_WEIGHT);
-    let site = section.take("site", values::site);
-    let cache = section.choice(
-        "cache",
-        &[("learned", CacheMode::Learned), ("off", CacheMode::Off), ("all", CacheMode::All)],
-    );
-    let seeds = section.list("seeds", seed).unwrap_or_default();
-    if seeds.len() > MAX_SEEDS {
-        let message = format!("too many seeds ({}): list at most {MAX_SEEDS}", seeds.len());
-        section.fail(section.line(), "seeds", Kind::Range, message);
-    }
-    let route_table = section.take("route_table", |value| {
-        let table = values::integer(value, 1..=u32::MAX)?;
-        if RESERVED_TABLES.contains(&table) {
-            return Err((
-                Kind::Value,
-                format!("table {table} is reserved by the kernel: use another, such as 100"),
-            ));
-        }
-        Ok(table)
-    });
-    let answer_arp = section.boolean("answer_arp", false);
-    let state_dir = section.take("state_dir", |value| values::string(value).map(PathBuf::from));
-
-    let mut ids: HashMap<MemberId, IpAddr> = HashMap::new();
-    if let (Some(id), Some(address)) = (&id, &address) {
-        ids.insert(id.value, address.value);
-    }
-    for At { value: seed, line } in &seeds {
-        if let Some(address) = &address
-            && seed.address.is_ipv4() != address.value.is_ipv4()
-        {
-            let message = format!(
-                "seed {} and member.address {} are in different address families: use IPv4 for both or IPv6 for both",
-                seed.address.ip(),
-                address.value
-            );
-            section.fail(*line, "seeds", Kind::Conflict, message);
-        }
-        if let Some(id) = seed.id {
-            let first = *ids.entry(id).or_insert(seed.address.ip());
-            if first != seed.address.ip() {
-                let message = format!(
-                    "ID {id} is used for both {first} and {}: member IDs must be unique, so change one",
-                    seed.address.ip()
-                );
-                section.fail(*line, "seeds", Kind::Duplicate, message);
-            }
-        }
-    }
-    if let Some(address) = &address {
-        loopback(section, address, &seeds);
-        if matches!(address.value, IpAddr::V6(v6) if v6.is_unicast_link_local()) {
-            let message = "a link-local address is ambiguous without its interface: use a routable address";
-            section.fail(address.line, "address", Kind::Conflict, message);
-        }
-    }
-    let others = seeds.iter().map(|seed| seed.value.address.ip()).collect();
-    let host = HostChecks::new(section, address.as_ref(), others, environment);
-    for At { value: seed, line } in &seeds {
-        host.warn_if_reserved(section, "seeds", seed.address.ip(), *line);
-    }
-    let context = MemberContext {
-        host,
-        seeds: seeds.iter().map(|seed| seed.line).collect(),
-        site_line: site.as_ref().map_or(section.line(), |site| site.line),
-    };
-    let member = MemberConfig {
-        id: id.map_or(MemberId(0), |at| at.value),
-        address: address.map_or(INVALID_ADDRESS, |at| at.value),
-        weight,
-        site: site.map(|at| at.value).unwrap_or_default(),
-        cache,
-        seeds: seeds.into_iter().map(|at| at.value).collect(),
-        route_table: route_table.map(|at| at.value),
-        answer_arp,
-        state_dir: state_dir.map(|at| at.value),
-    };
-    (member, context)
-}
-
-/// The kernel's `default` and `local` routing tables (`/etc/iproute2/rt_tables`).
-const RESERVED_TABLES: [u32; 2] = [253, 255];
-
-/// Rejects or warns about a loopback `member.address`, which other hosts cannot reach.
-fn loopback(section: &Section<'_, '_>, address: &At<IpAddr>, seeds: &[At<Seed>]) {
-    if !address.value.is_loopback() {
-        return;
-    }
-    let reach = "use an address that the other members and the backends can reach";
-    match seeds.iter().find(|seed| !seed.value.address.ip().is_loopback()) {
-        Some(seed) => {
-            let message = format!(
-                "{} is a loopback address, so the member at {} cannot reach it: {reach}",
-                address.value,
-                seed.value.address.ip()
-            );
-            section.fail(address.line, "address", Kind::Conflict, message);
-        }
-        None => {
-            let message =
-                format!("{} is a loopback address, suitable only for testing: {reach}", address.value);
-            section.warn(address.line, "address", message);
-        }
-    }
+    section
 }
 
 fn cluster(section: &mut Section<'_, '_>, file: &Path, environment: &dyn Environment) -> ClusterConfig {
@@ -398,6 +284,7 @@ fn forwarder(
     section: &mut Section<'_, '_>,
     host: &HostChecks<'_>,
     environment: &dyn Environment,
+    purpose: Purpose<'_>,
 ) -> ForwarderConfig {
     let kinds = [("rawsock", ForwarderKind::Rawsock), ("xdp", ForwarderKind::Xdp)];
     let kind = section.take("kind", |value| match values::choice(value, &kinds)? {
@@ -413,8 +300,9 @@ fn forwarder(
         )),
     });
     let mut interfaces: Vec<String> = Vec::new();
-    match section.require_list("interfaces", "[\"eth0\"]", |text| Ok(text.to_owned())) {
-        None => {}
+    match section.list("interfaces", |text| Ok(text.to_owned())) {
+        None if section.skip("interfaces").is_some() => {}
+        None => interfaces = default_interfaces(section, host, purpose),
         Some(list) if list.is_empty() => section.fail(
             section.line(),
             "interfaces",
@@ -461,6 +349,23 @@ fn forwarder(
     }
 }
 
+/// Returns the interface that has the member's address.
+fn default_interfaces(section: &Section<'_, '_>, host: &HostChecks<'_>, purpose: Purpose<'_>) -> Vec<String> {
+    let problem = match (host.member_interface(), purpose) {
+        (Some(name), _) if name != "lo" => return vec![name],
+        (_, Purpose::Reload(running)) => return running.forwarder.interfaces.clone(),
+        // The member's address already has an error.
+        _ if host.lacks_member() => return Vec::new(),
+        (None, Purpose::Check) if host.may_be_other_host() => return Vec::new(),
+        (Some(_), _) => "the member's address is on lo",
+        (None, _) => "no interface has the member's address",
+    };
+    let message =
+        format!("this field has no default, because {problem}: add it, for example interfaces = [\"eth0\"]");
+    section.fail(section.line(), "interfaces", Kind::Missing, message);
+    Vec::new()
+}
+
 fn path(section: &mut Section<'_, '_>, field: &'static str) -> Option<PathBuf> {
     let At { value: path, line } = section.take(field, |value| values::string(value).map(PathBuf::from))?;
     section.warn_of_spaces(line, field, &path);
@@ -485,42 +390,4 @@ fn log(section: &mut Section<'_, '_>) -> LogConfig {
         }
     }
     LogConfig { format, level: level.map_or_else(|| "info".to_owned(), |at| at.value.filter) }
-}
-
-/// Parses `[id@]address[:port]`. A missing port is stored as 0, and replaced by `cluster.gossip_port` once that is
-/// known.
-fn seed(text: &str) -> Result<Seed, String> {
-    let expected = || {
-        let lookalike = describe_stray(text).map(|lookalike| format!("; it contains {lookalike}"));
-        let in_url = values::parse_socket(url::split(text).0).filter(|_| text.contains("://"));
-        let instead = in_url.map(|socket| format!("\"{socket}\"")).or_else(|| values::suggest_address(text));
-        let lookalike = lookalike.or_else(|| Some(format!("; write {}", instead?)));
-        let lookalike = lookalike.unwrap_or_default();
-        format!(
-            "expected a seed as \"address\", \"address:port\" or \"id@address\", not \"{}\"{lookalike}",
-            shown(text)
-        )
-    };
-    let (id, rest) = match text.split_once('@') {
-        Some((id, rest)) => {
-            let id = match id.parse::<Ipv4Addr>() {
-                Ok(address) => id_of(address),
-                Err(_) => MemberId(id.parse().map_err(|_| expected())?),
-            };
-            (Some(values::usable_id(id)?), rest)
-        }
-        None => (None, text),
-    };
-    let address = match (values::parse_socket(rest), values::parse_ip(rest)) {
-        (_, Some(address)) => SocketAddr::new(address, 0),
-        (Some(socket), _) if socket.port() != 0 => socket,
-        _ => return Err(expected()),
-    };
-    if !values::is_unicast(address.ip()) {
-        return Err(format!(
-            "seed {} is not a unicast address: use the address of a single host",
-            address.ip()
-        ));
-    }
-    Ok(Seed { id, address })
 }

@@ -16,6 +16,17 @@ use super::toml_reader::{At, Section};
 use super::{ServiceSpec, reserved_addresses};
 use crate::source_address::{self, NoSource};
 
+/// How the member's address was determined.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Origin {
+    /// The file names it, as `member.address` or as a seed.
+    Named,
+    /// It is the source address towards the seeds, which a host that is no member also has.
+    Route,
+    /// It could not be derived, which was already reported.
+    Assumed,
+}
+
 /// The member's addresses and its host's routes, against which services and backends are checked.
 pub(super) struct HostChecks<'a> {
     member: Option<IpAddr>,
@@ -25,7 +36,7 @@ pub(super) struct HostChecks<'a> {
     network: Option<&'a dyn Network>,
     /// The network and broadcast addresses of the host's subnets, with their descriptions.
     reserved: HashMap<IpAddr, String>,
-    /// True if this host lacks `member.address`, so the file is probably meant for another host.
+    /// True if the file names no address of this host, so it may be meant for another host.
     is_other_host: bool,
 }
 
@@ -34,13 +45,15 @@ impl<'a> HostChecks<'a> {
     pub(super) fn new(
         section: &Section<'_, '_>,
         member: Option<&At<IpAddr>>,
+        origin: Origin,
         others: Vec<IpAddr>,
         environment: &'a dyn Environment,
     ) -> Self {
         let mut network = environment.network();
-        let mut is_other_host = false;
+        let mut is_other_host = origin != Origin::Named;
         if let (Some(member), Some(asked)) = (member, network)
             && asked.route_to(member.value).is_none_or(|route| route.kind != RouteKind::Local)
+            && asked.interface_with(member.value).is_none()
         {
             (network, is_other_host) = (None, true);
             let message = format!(
@@ -48,7 +61,9 @@ impl<'a> HostChecks<'a> {
                  another host, also run the check there to verify its interfaces and routes",
                 member.value
             );
-            section.warn(member.line, "address", message);
+            if origin == Origin::Named {
+                section.warn(member.line, "address", message);
+            }
         }
         Self { is_other_host, ..Self::on(member.map(|at| at.value), others, network) }
     }
@@ -64,6 +79,20 @@ impl<'a> HostChecks<'a> {
                 .unwrap_or_default(),
             is_other_host: false,
         }
+    }
+
+    /// Returns true if the member's address is invalid or unknown.
+    pub(super) fn lacks_member(&self) -> bool {
+        self.member.is_none()
+    }
+
+    pub(super) fn may_be_other_host(&self) -> bool {
+        self.is_other_host
+    }
+
+    /// Returns the interface that has the member's address.
+    pub(super) fn member_interface(&self) -> Option<String> {
+        self.network?.interface_with(self.member?)
     }
 
     /// Returns true for a single-host trial setup on loopback addresses.
@@ -303,6 +332,10 @@ mod tests {
                 ("fd00:5::", 64),
             ];
             own.map(|(address, prefix)| (address.parse().unwrap(), prefix)).to_vec()
+        }
+
+        fn interface_with(&self, _: IpAddr) -> Option<String> {
+            None
         }
 
         fn route_to(&self, destination: IpAddr) -> Option<RouteInfo> {

@@ -193,12 +193,13 @@ fn decode(word: &str) -> Result<ClusterKey, String> {
 }
 
 /// Creates a file with one new key, readable only by its owner. Fails if the file exists.
-pub fn generate(path: &Path) -> Result<(), KeyFileError> {
-    let mut file = std::fs::OpenOptions::new().write(true).create_new(true).mode(0o600).open(path)?;
+pub fn generate(path: &Path) -> io::Result<()> {
     let key: [u8; KEY_BYTES] = random()?;
-    writeln!(file, "# Phalanx cluster keys: the first encrypts, and all decrypt.\n{}", BASE64.encode(&key))?;
-    file.sync_all()?;
-    Ok(())
+    let mut file = std::fs::OpenOptions::new().write(true).create_new(true).mode(0o600).open(path)?;
+    writeln!(file, "# Phalanx cluster keys: the first encrypts, and all decrypt.\n{}", BASE64.encode(&key))
+        .and_then(|()| file.sync_all())
+        // A partial file would make the next attempt refuse.
+        .inspect_err(|_| drop(std::fs::remove_file(path)))
 }
 
 /// Generates a random value for `cluster.hash_seed`.

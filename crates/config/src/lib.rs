@@ -1,4 +1,4 @@
-//! The configuration: one TOML file per member.
+//! The configuration: one TOML file, which all members can share.
 //!
 //! [`Config::load`] reads the file and reports all errors at once, each with its line number, so later code needs no
 //! further validation. The fields are documented here for developers and in `docs/operating/configuration.md` for
@@ -10,6 +10,8 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 
 use phalanx_flow::MemberId;
+
+use crate::from_toml::Purpose;
 
 mod admin;
 mod check_load;
@@ -24,11 +26,14 @@ pub mod fixtures;
 mod from_toml;
 mod host_checks;
 mod http_check;
+pub mod init;
 mod json;
 mod keepalived_terms;
 pub mod keys;
 pub mod log_levels;
 mod lookalike_characters;
+mod member;
+mod member_identity;
 mod reserved_addresses;
 mod restart_required;
 mod server_name;
@@ -116,13 +121,28 @@ impl Config {
     /// Reads and validates `path`, including the interfaces and the key file that it names on this host. Returns all
     /// errors at once.
     pub fn load(path: &Path) -> Result<Self, Vec<ConfigError>> {
+        Self::load_for(path, Purpose::Start)
+    }
+
+    /// Like [`Self::load`], but also accepts the file on a host that cannot be a member, with a warning.
+    pub fn check(path: &Path) -> Result<Self, Vec<ConfigError>> {
+        Self::load_for(path, Purpose::Check)
+    }
+
+    /// Reads the file of this running configuration again. A derived address or interface that the host has lost keeps
+    /// its value.
+    pub fn reload(&self) -> Result<Self, Vec<ConfigError>> {
+        Self::load_for(&self.file, Purpose::Reload(self))
+    }
+
+    fn load_for(path: &Path, purpose: Purpose<'_>) -> Result<Self, Vec<ConfigError>> {
         let text = file::read(path).map_err(|error| vec![error])?;
-        Self::parse(path, &text, &System::default())
+        from_toml::build(path, &text, &System::default(), purpose)
     }
 
     /// Validates `text`, which was read from `path`, against the host that `environment` describes.
     pub fn parse(path: &Path, text: &str, environment: &dyn Environment) -> Result<Self, Vec<ConfigError>> {
-        from_toml::build(path, text, environment)
+        from_toml::build(path, text, environment, Purpose::Start)
     }
 
     /// Logs the warnings that were found while loading the file.

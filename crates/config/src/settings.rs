@@ -13,10 +13,11 @@ use crate::keys::ClusterKey;
 /// The `[member]` section: the settings of this member.
 #[derive(Clone, Debug, PartialEq)]
 pub struct MemberConfig {
-    /// The member's id: 1 to 4294967294, or an IPv4 address in quotes, which stands for its number (claims 5 and 6). Required.
-    /// Unique in the cluster.
+    /// The member's id: 1 to 4294967294, or an IPv4 address in quotes, which stands for its number (claims 5 and 6).
+    /// Unique in the cluster. By default it follows from the address.
     pub id: MemberId,
-    /// The address for gossip, hand-offs and QUIC, and the outer source address of tunnels. Required.
+    /// The address for gossip, hand-offs and QUIC, and the outer source address of tunnels. By default it is the seed
+    /// that the host has, or else the host's source address towards the seeds.
     pub address: IpAddr,
     /// The member's share of the flows, relative to the other members: 0 to 65535, default 100. A member with weight 0
     /// is a director: it dispatches packets but never owns a flow.
@@ -36,8 +37,8 @@ pub struct MemberConfig {
     /// If true, the member answers ARP requests and neighbour solicitations for a VIP on its segments, provided that it
     /// ranks first among the members that have this setting. Default false.
     pub answer_arp: bool,
-    /// Has no effect, because peers now tell a member when its boot number is too low. Accepted for compatibility with
-    /// version 0.1.
+    /// The directory that stores applied services and overrides, default `$STATE_DIRECTORY`. A relative path is already
+    /// resolved against the file's directory. With `None`, written as the empty string, nothing is stored.
     pub state_dir: Option<PathBuf>,
 }
 
@@ -212,7 +213,7 @@ pub enum Replicate {
 pub struct ForwarderConfig {
     /// The forwarder to use, default rawsock. It must be compiled in.
     pub kind: ForwarderKind,
-    /// The interfaces on which packets are received; at least one. Required.
+    /// The interfaces on which packets are received; at least one. By default the one with the member's address.
     pub interfaces: Vec<String>,
     /// Threads of the packet path: 1 to 64, default 1.
     pub threads: u16,

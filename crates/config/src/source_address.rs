@@ -66,7 +66,7 @@ pub const fn outside(address: IpAddr) -> IpAddr {
     }
 }
 
-fn is_routable(address: IpAddr) -> bool {
+pub(crate) fn is_routable(address: IpAddr) -> bool {
     match address {
         IpAddr::V4(v4) => !v4.is_unspecified() && !v4.is_loopback(),
         // `ip6tnl0` rejects link-local sources even from its own segment (`ip6_tnl_get_cap` in net/ipv6/ip6_tunnel.c). `to_ipv4`

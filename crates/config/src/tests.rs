@@ -9,7 +9,9 @@ use phalanx_membership::{Digest, SharedSettings};
 use super::*;
 use crate::fixtures::{FakeHost, SMALL, good, parse};
 
+mod definitions;
 mod mistakes;
+mod shared_file;
 
 pub(super) const EXAMPLE: &str = include_str!("../../../docs/operating/phalanx.toml");
 const MANUAL: &str = include_str!("../../../docs/operating/configuration.md");
@@ -54,15 +56,15 @@ fn minimal_file_gets_documented_defaults() {
 #[test]
 fn example_and_manual_cover_every_field() {
     let path = Path::new("/etc/phalanx/phalanx.toml");
-    let (config, found) = from_toml::build_with_known(path, EXAMPLE, &FakeHost);
+    let (config, found) = from_toml::build_with_known(path, EXAMPLE, &FakeHost, Purpose::Start);
     assert_eq!(found.errors, []);
     assert_eq!(config.services[1].idle_timeout, Duration::from_secs(60), "the default of UDP");
     assert_eq!(config.member.seeds[2].id, Some(MemberId(3)));
     assert_eq!(config.member.seeds[2].address, "10.0.1.13:7946".parse().unwrap());
-    // The example omits the field that has no effect.
-    for field in found.known.into_iter().filter(|field| field != "member.state_dir") {
+    for field in found.known {
         let name = field.rsplit('.').next().unwrap();
-        let shown = EXAMPLE.contains(&format!("\n{name} = ")) || EXAMPLE.contains(&format!("{name}]"));
+        let shown = [format!("\n{name} = "), format!("\n#{name} = "), format!("{name}]")];
+        let shown = shown.iter().any(|form| EXAMPLE.contains(form));
         assert!(shown, "the example lacks {field}");
         assert!(
             MANUAL.contains(&format!("`{name}`")) || MANUAL.contains(&format!("{name}]")),
@@ -118,18 +120,43 @@ fn unknown_field_gets_a_suggestion() {
 }
 
 #[test]
-fn service_without_backends_is_rejected() {
-    let text = SMALL.split("[[service.backend]]").next().unwrap();
-    let errors = parse(text).unwrap_err();
-    assert_eq!(errors.len(), 1);
-    assert_error(
-        &errors[0].to_string(),
-        10,
-        &["service.backend", "service web has no backends", "[[service.backend]]"],
+fn missing_backends_or_services_give_a_warning() {
+    let backend = &SMALL[SMALL.find("[[service.backend]]").unwrap()..];
+    let service = &SMALL[SMALL.find("[[service]]").unwrap()..];
+    for (from, to, words) in [
+        (backend, "", ":10: service.backend: service web has no backends"),
+        (backend, "backend = []", "service web has no backends"),
+        (service, "", "service: no service is defined"),
+    ] {
+        let warnings = warnings_for(from, to);
+        assert!(warnings.len() == 1 && warnings[0].contains(words), "{warnings:?}");
+    }
+    let digest = |removed| good(&SMALL.replace(removed, "")).cluster_digests().backends;
+    assert_ne!(digest(backend), digest(service), "peers must see a service that has no backends");
+}
+
+#[test]
+fn tokens_need_tls_and_allow_a_remote_listener() {
+    const TLS: &str = "tls_cert = \"admin.crt\"\ntls_key = \"/keys/admin.key\"";
+    const REMOTE: &str = "listen = \"0.0.0.0:7980\"";
+    let admin = |lines: &str| format!("[admin]\n{lines}\n[forwarder]");
+    let tls = |lines: &str| good(&SMALL.replace("[forwarder]", &admin(lines))).admin.tls;
+    let read_only =
+        AdminTls { cert: "/etc/phalanx/admin.crt".into(), key: "/keys/admin.key".into(), token_file: None };
+    assert_eq!(tls(TLS), Some(read_only.clone()));
+    assert_eq!(
+        tls(&format!("{TLS}\n{REMOTE}\ntoken_file = \"tokens\"")),
+        Some(AdminTls { token_file: Some("/etc/phalanx/tokens".into()), ..read_only })
     );
-    let errors = parse(SMALL.split("[[service]]").next().unwrap()).unwrap_err();
-    assert_eq!(errors.len(), 1);
-    assert!(errors[0].to_string().contains("add at least one [[service]]"));
+    for (lines, words) in [
+        ("token_file = \"tokens\"", "admin.token_file: tokens are never accepted without TLS"),
+        ("tls_cert = \"a\"", "also set tls_key"),
+        ("tls_key = \"a\"\ntoken_file = \"b\"", "also set tls_cert"),
+        (&format!("token_file = \"\"\n{TLS}\n{REMOTE}"), "admin.token_file: the path is empty"),
+        (&format!("{REMOTE}\n{TLS}"), "allow_remote"),
+    ] {
+        assert_error(&single_error("[forwarder]", &admin(lines)), 9, &[words]);
+    }
 }
 
 #[test]

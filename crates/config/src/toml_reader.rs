@@ -282,20 +282,6 @@ impl<'a, 'i> Section<'a, 'i> {
         self.take(key, |value| values::choice(value, choices)).map(|at| at.value).unwrap_or_default()
     }
 
-    /// Reads a required list of strings, and converts each with `read`.
-    pub(super) fn require_list<T>(
-        &mut self,
-        key: &'static str,
-        example: &str,
-        read: impl FnMut(&str) -> Result<T, String>,
-    ) -> Option<Vec<At<T>>> {
-        if self.ask(key).is_none() {
-            self.missing(key, example);
-            return None;
-        }
-        self.list(key, read)
-    }
-
     /// Reads an optional list of strings, and converts each with `read`.
     pub(super) fn list<T>(
         &mut self,

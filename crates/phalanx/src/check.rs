@@ -13,7 +13,7 @@ use rustix::net::{AddressFamily, SocketType, socket};
 use crate::output::report_config_errors;
 use crate::output::{print, print_error};
 use phalanx_config::{
-    AllDown, Config, ConfigErrorKind, ForwarderKind, OwnerSite, ScoringKind, first, printable,
+    AllDown, BackendSpec, Config, ConfigErrorKind, ForwarderKind, OwnerSite, ScoringKind, first, printable,
 };
 use phalanx_host::path_mtu;
 
@@ -33,7 +33,7 @@ pub enum Show {
 
 /// Checks a configuration file. The exit status is 0 if it is valid and 2 if not.
 pub fn check(file: &Path, show: Show) -> ExitCode {
-    let config = match Config::load(file) {
+    let config = match Config::check(file) {
         Ok(config) => config,
         Err(errors) => {
             let status = report_config_errors(&errors);
@@ -88,11 +88,6 @@ pub fn warnings(config: &Config) -> Vec<String> {
                 .to_owned(),
         );
     }
-    if config.member.state_dir.is_some() {
-        out.push(
-            "member.state_dir: has no effect, because a member stores nothing on disk: remove it".to_owned(),
-        );
-    }
     if !config.cluster.replication {
         out.push(
             "cluster.replication: is off, so connections break when a member fails: set it to true"
@@ -140,7 +135,7 @@ pub fn warnings(config: &Config) -> Vec<String> {
                 service.name
             ));
         }
-        if service.backends.iter().all(|backend| backend.effective_weight() == 0) {
+        if service.backends.iter().map(BackendSpec::effective_weight).max() == Some(0) {
             out.push(format!(
                 "service {}: every backend is drained, so it accepts no new flows",
                 service.name
@@ -284,36 +279,21 @@ pub(crate) fn raw_socket_permission() -> Result<(), String> {
 mod tests {
     use super::*;
     use phalanx_config::fixtures::FakeHost;
+    use phalanx_config::{DocumentFormat, Validator};
 
     const EXAMPLE: &str = include_str!("../../../docs/operating/phalanx.toml");
 
-    /// The file that the packages install.
-    const INSTALLED: &str = include_str!("../../../packaging/phalanx.toml");
-
     #[test]
-    fn packaged_config_is_valid_only_after_editing() {
-        let parse = |text: &str| Config::parse("phalanx.toml".as_ref(), text, &FakeHost);
-        assert!(parse(INSTALLED).is_err());
-        let in_use = |line: &str| match line.strip_prefix('#') {
-            Some(setting) if !setting.starts_with(' ') => setting.to_owned() + "\n",
-            _ => line.to_owned() + "\n",
-        };
-        let text: String = INSTALLED.lines().map(in_use).collect();
-        assert!(parse(&text).is_err(), "the placeholder for the hash seed must be rejected");
-        let text = text.replace("PRINTED BY phalanx keygen", "6b1f0a5d2c8e49738f1d3b7a90c2e4f6");
-        let config = parse(&text).unwrap_or_else(|errors| panic!("{errors:?}"));
-        assert_eq!((warnings(&config), config.warnings.len()), (vec![], 0), "{:?}", config.warnings);
-    }
-
-    #[test]
-    fn lan_example_is_valid() {
-        let manual = include_str!("../../../docs/operating/lan.md");
-        let example = manual.split("```toml\n").nth(1).and_then(|rest| rest.split("```").next()).unwrap();
-        let text = example.replace("PRINTED BY phalanx keygen", "6b1f0a5d2c8e49738f1d3b7a90c2e4f6");
-        let config = Config::parse("phalanx.toml".as_ref(), &text, &FakeHost);
-        let config = config.unwrap_or_else(|errors| panic!("{errors:?}"));
-        assert!(config.member.answer_arp);
-        assert_eq!((warnings(&config), config.warnings.len()), (vec![], 0), "{:?}", config.warnings);
+    fn services_in_the_manual_are_valid() {
+        for page in [
+            include_str!("../../../README.md"),
+            include_str!("../../../docs/operating/start.md"),
+            include_str!("../../../docs/operating/lan.md"),
+        ] {
+            let example = page.split("```toml\n").nth(1).and_then(|rest| rest.split("```").next()).unwrap();
+            let validated = Validator::default().services(example, DocumentFormat::Toml).unwrap();
+            assert_eq!((validated.value.len(), validated.warnings), (1, vec![]));
+        }
     }
 
     fn warnings_with(from: &str, to: &str) -> Vec<String> {
@@ -332,7 +312,6 @@ mod tests {
     fn risky_setting_gives_one_warning_that_names_the_field() {
         for (from, to, words) in [
             ("replication = true", "replication = false", "cluster.replication"),
-            ("weight = 100 ", "state_dir = \"/run/phalanx\"\nweight = 100 ", "member.state_dir"),
             ("\"rendezvous\"", "\"crc8-lowest\"", "cluster.scoring"),
             (
                 "seeds = [\"10.0.1.11\", \"10.0.1.12:7946\", \"3@10.0.1.13\"]",

@@ -18,7 +18,7 @@ use phalanx_config::keys;
 use phalanx_config::{Config, parse_socket, printable};
 
 /// The default configuration file.
-const CONFIG_FILE: &str = "/etc/phalanx/phalanx.toml";
+pub(crate) const CONFIG_FILE: &str = "/etc/phalanx/phalanx.toml";
 
 /// A clustered L4 load balancer that keeps connections alive when a member crashes, joins or leaves.
 #[derive(Debug, Parser)]
@@ -68,6 +68,10 @@ pub enum Command {
         #[arg(long, requires = "show")]
         json: bool,
     },
+    /// Create the configuration file and the key of a new cluster.
+    ///
+    /// Run it once, and copy both files to the other members. It never overwrites a configuration or a key.
+    Init(crate::init::InitArgs),
     /// Generate a cluster key file, and print a new hash seed.
     Keygen {
         /// The key file to create. It must not exist yet.
@@ -172,6 +176,7 @@ pub fn main() -> ExitCode {
                 (true, true) => Show::Json,
             },
         ),
+        Command::Init(args) => crate::init::command(args),
         Command::Keygen { file } => keygen(&file),
         Command::Status(Query { admin, json }) => {
             print_response(query::ask(&admin, "/v1/status?wait=true", json, text::status))
@@ -261,15 +266,14 @@ fn run_lab(args: &lab::LabArgs) -> ExitCode {
 
 fn keygen(file: &Path) -> ExitCode {
     let shown = printable(&file.to_string_lossy());
-    match keys::generate(file).and_then(|()| Ok(keys::hash_seed()?)) {
+    match keys::generate(file).and_then(|()| keys::hash_seed()) {
         Ok(seed) => print(&format!(
             "wrote {shown}: copy it to every member, and keep it readable only by its owner\nhash_seed = \"{seed}\"\n"
         )),
-        Err(keys::KeyFileError::Io(error)) => {
+        Err(error) => {
             print_error(&format!("{shown}: cannot write the key file ({error}): choose another path"));
             ExitCode::from(EXIT_USAGE)
         }
-        Err(error) => fail(&error.to_string()),
     }
 }
 

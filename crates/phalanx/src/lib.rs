@@ -7,6 +7,7 @@ pub mod cli;
 pub mod daemon;
 pub mod decap;
 mod detach;
+mod init;
 mod limits;
 pub mod logging;
 mod messages;

@@ -57,6 +57,44 @@ fn example_with_a_new_key_is_valid() {
 }
 
 #[test]
+fn init_writes_valid_private_files_and_overwrites_nothing() {
+    use std::os::unix::fs::PermissionsExt as _;
+
+    let directory = Directory::new("init");
+    let [file, key] = ["etc/phalanx.toml", "etc/cluster.key"].map(|name| directory.0.join(name));
+    let init = |name: &str| {
+        let flags = ["--seeds", "7@127.0.0.1", "--interfaces", "lo", "--state-dir", "state", "--name", name];
+        phalanx(&[&["init", "--config", show(&file)], &flags[..]].concat())
+    };
+    let contents = || [&file, &key].map(|path| std::fs::read_to_string(path).ok());
+    let assert_refused = |name: &str, words: &str| {
+        let (before, output) = (contents(), init(name));
+        assert!(output.status.code() == Some(2) && text(&output.stderr).contains(words), "{output:?}");
+        assert_eq!(contents(), before);
+    };
+    let assert_created = || {
+        let output = init("office");
+        assert!(output.status.success() && text(&output.stdout).contains("phalanx apply"), "{output:?}");
+        let modes = [&file, &key].map(|path| path.metadata().expect("a file").permissions().mode() & 0o777);
+        assert_eq!(modes, [0o600; 2]);
+        let checked = phalanx(&["check", show(&file)]);
+        assert!(text(&checked.stdout).contains("OK: member 7 of cluster office, 0 services"), "{checked:?}");
+    };
+    assert_refused("a\"b", "cluster.name: expected");
+    assert_created();
+    assert_refused("office", "phalanx.toml already exists");
+    std::fs::remove_file(&file).expect("remove");
+    assert_refused("office", "cluster.key already exists");
+    std::fs::remove_file(&key).expect("remove");
+    std::fs::write(&file, "# An operator's notes.\n").expect("write");
+    assert_refused("office", "phalanx.toml already exists");
+    // The package's placeholder is no configuration, and may be replaced.
+    std::fs::write(&file, phalanx_config::init::PLACEHOLDER).expect("write");
+    assert_eq!(phalanx(&["check", show(&file)]).status.code(), Some(2));
+    assert_created();
+}
+
+#[test]
 fn config_errors_make_check_and_run_exit_with_status_2() {
     let directory = Directory::new("bad");
     let file = directory.config("weight = 100", "weight = -1\nwieght = 1");

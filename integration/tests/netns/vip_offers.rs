@@ -254,6 +254,71 @@ fn drained_service_is_withdrawn(forwarder: ForwarderKind) {
 }
 
 #[test]
+fn cluster_starts_from_one_file_without_services() {
+    starts_without_services(ForwarderKind::Rawsock);
+}
+
+#[test]
+fn cluster_starts_from_one_file_without_services_with_xdp() {
+    starts_without_services(ForwarderKind::Xdp);
+}
+
+fn starts_without_services(forwarder: ForwarderKind) {
+    let mut site = Site::start(forwarder, false, [BOTH_METHODS; 2]);
+    let listener = site.serve(1);
+    let file = ClusterFile { member_lines: BOTH_METHODS.to_owned(), ..site.file.clone() };
+    let text = file.to_toml(1, site.world.members[0].v4, 100, &site.key);
+    let is_shared = |line: &&str| !["id ", "address ", "interfaces "].iter().any(|key| line.starts_with(key));
+    let lines = text.split_inclusive('\n').take_while(|line| !line.starts_with("[[service]]"));
+    let shared: String = lines.filter(is_shared).collect();
+    for member in &mut site.members {
+        member.kill().expect("kill");
+        member.configure(&member.with_socket(&shared)).expect("write");
+    }
+    site.members.iter_mut().for_each(|member| member.start().expect("start"));
+    site.until_safe();
+    let reload = |services: &str| {
+        for (id, member) in (1..).zip(&site.members) {
+            member.configure(&member.with_socket(&(shared.clone() + services))).expect("write");
+            let output = site.phalanx(id, &["reload"]);
+            assert!(output.status.success(), "{output:?}");
+        }
+    };
+    let with_backend = site.service(1, SERVICE_PORT, "[service.health]\nkind = \"tcp\"\n");
+    let without_backend = with_backend.split("[[service.backend]]").next().expect("a service");
+
+    reload(without_backend);
+    site.until_reason(1, 0, "has no backends");
+    assert!(!site.has_route(1, 1));
+
+    reload(&with_backend);
+    site.until_routes(1, true);
+    until("a member answers", || site.connect(1, Duration::from_secs(1)).is_some());
+    let mut client = site.connect(1, SOON).expect("a connection");
+    let is_client = |(_, from): &(TcpStream, SocketAddr)| client.local_addr().is_ok_and(|own| own == *from);
+    let (mut server, _) =
+        std::iter::from_fn(|| listener.accept().ok()).find(is_client).expect("a connection");
+    server.set_read_timeout(Some(SOON)).expect("a timeout");
+
+    reload(without_backend);
+    until("new connections are dropped and counted", || {
+        let is_counted = |host: &phalanx::lab::network::Host| {
+            let (_, text) = metrics::get(&host.netns, "/metrics").expect("metrics");
+            metrics::samples(&text).any(|(name, value)| name.contains("no_backend") && value > 0.0)
+        };
+        site.connect(1, Duration::from_millis(200)).is_none()
+            && site.world.members[..2].iter().any(is_counted)
+    });
+    assert_eq!(site.ask(1, "/v1/services")["services"][0]["fail_open"], false);
+    assert!(site.has_route(1, 1) && site.has_route(2, 1));
+    client.write_all(b"x").and_then(|()| server.read_exact(&mut [0])).expect("the connection works");
+
+    reload("");
+    site.until_routes(1, false);
+    site.until_safe();
+}
+
+#[test]
 fn last_member_that_answers_arp_refuses_to_leave() {
     last_advertiser_refuses_to_leave("route_table = 100");
 }

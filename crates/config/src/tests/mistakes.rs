@@ -162,8 +162,6 @@ fn wrong_brackets_are_corrected() {
     assert_advice(BACKEND, single, "write [[service.backend]]");
     assert_advice("[[service]]", "[service]", "write [[service]]");
     assert_advice("[cluster]", "[[cluster]]", "cannot be repeated: write [cluster]");
-    // An empty list is well-formed, but still defines no backend.
-    assert_advice(&format!("{BACKEND}\n{LAST_LINE}"), "backend = []", "has no backends");
 }
 
 #[test]

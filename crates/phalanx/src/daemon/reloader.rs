@@ -39,17 +39,17 @@ impl Reloader {
 
     async fn run(self: Arc<Self>, trigger: ReloadTrigger) -> Option<Reload> {
         let _turn = self.turn.lock().await;
-        let file = self.running.file.clone();
+        let reloader = Arc::clone(&self);
         let mut result = Reload {
             applied: false,
-            file: file.to_string_lossy().into_owned(),
+            file: self.running.file.to_string_lossy().into_owned(),
             at_ms: wall_ms(),
             trigger,
             errors: Vec::new(),
             warnings: Vec::new(),
             needs_restart: Vec::new(),
         };
-        match tokio::task::spawn_blocking(move || Config::load(&file)).await.ok()? {
+        match tokio::task::spawn_blocking(move || reloader.running.reload()).await.ok()? {
             Ok(config) => {
                 config.log_warnings();
                 result.warnings = first(config.warnings.iter().map(ToString::to_string));

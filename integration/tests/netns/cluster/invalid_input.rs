@@ -82,11 +82,6 @@ fn configuration_errors_print_one_line_and_exit_with_2() {
             "\"127.0.0.3\"\nweight = -1",
             &["service.backend.weight", "-1 is below 0", "from 0 to"],
         ),
-        (
-            "[[service.backend]]\naddress = \"127.0.0.3\"\n",
-            "",
-            &["service.backend", "service web has no backends", "[[service.backend]]"],
-        ),
         ("\"lo\"", "\"nothere0\"", &["forwarder.interfaces", "no interface nothere0", "ip link"]),
         ("cluster.key", "nothere.key", &["cluster.key_file", "phalanx keygen"]),
     ] {

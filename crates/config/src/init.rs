@@ -1,0 +1,174 @@
+//! Creates the configuration file and the key file of a new cluster.
+
+use std::fs::{self, File};
+use std::io::{self, Write as _};
+use std::os::unix::fs::{OpenOptionsExt as _, PermissionsExt as _};
+use std::path::{Path, PathBuf};
+
+use crate::from_toml::{self, Purpose};
+use crate::keys::{self, ClusterKey, KEY_BYTES, KeyFileError};
+use crate::{ConfigError, ConfigWarning, Environment, Network, file};
+
+/// The file that the packages install. It has no settings, and is the only file that [`NewCluster::create`] replaces.
+pub const PLACEHOLDER: &str = include_str!("../../../packaging/phalanx.toml");
+
+/// The name of the key file, beside the configuration file.
+const KEY_FILE: &str = "cluster.key";
+
+/// Both files hold secrets.
+const OWNER_ONLY: u32 = 0o600;
+
+/// The settings of a new cluster, as the operator gave them. Each is the value of the field of the same name.
+#[derive(Clone, Debug, Default)]
+pub struct NewCluster {
+    /// `cluster.name`.
+    pub name: String,
+    /// `member.seeds`.
+    pub seeds: Vec<String>,
+    /// `member.answer_arp`.
+    pub answer_arp: bool,
+    /// `member.route_table`.
+    pub route_table: Option<u32>,
+    /// `member.state_dir`.
+    pub state_dir: String,
+    /// `forwarder.kind`, or `None` for the default.
+    pub forwarder: Option<String>,
+    /// `forwarder.interfaces`, or empty for the default.
+    pub interfaces: Vec<String>,
+}
+
+/// The result of [`NewCluster::create`].
+#[derive(Debug)]
+pub struct Created {
+    /// The path of the new key file.
+    pub key_file: PathBuf,
+    /// The warnings about the new configuration file.
+    pub warnings: Vec<ConfigWarning>,
+}
+
+/// The reason why no file was created.
+#[derive(Debug, thiserror::Error)]
+pub enum InitError {
+    /// The settings are invalid. The errors have no file or line.
+    #[error("the settings are invalid")]
+    Invalid(Vec<ConfigError>),
+    /// One of the two files exists.
+    #[error(
+        "{} already exists, so nothing was written: to add a member, copy both files from another member; for a new \
+         cluster, remove them first",
+        .0.display()
+    )]
+    Exists(PathBuf),
+    /// A file or its directory cannot be written.
+    #[error("cannot write {} ({}): run this command as root, or choose another path with --config", .0.display(), .1)]
+    Io(PathBuf, io::Error),
+}
+
+impl NewCluster {
+    /// Writes the configuration to `path`, and a new key beside it. It writes both files or neither.
+    pub fn create(&self, path: &Path, host: &dyn Environment) -> Result<Created, InitError> {
+        let failed = |path: &Path, error: io::Error| match error.kind() {
+            io::ErrorKind::AlreadyExists => InitError::Exists(path.to_owned()),
+            _ => InitError::Io(path.to_owned(), error),
+        };
+        let text = self.to_toml(&keys::hash_seed().map_err(|error| failed(path, error))?);
+        let config = from_toml::build(path, &text, &WithKey(host), Purpose::Check).map_err(|errors| {
+            let without_place = |error| ConfigError { file: PathBuf::new(), line: 0, ..error };
+            InitError::Invalid(errors.into_iter().map(without_place).collect())
+        })?;
+        let is_placeholder = file::read(path).is_ok_and(|text| text == PLACEHOLDER);
+        if path.symlink_metadata().is_ok() && !is_placeholder {
+            return Err(InitError::Exists(path.to_owned()));
+        }
+        let (key_file, directory) = (config.cluster.key_file, file::beside(path, Path::new("")));
+        fs::create_dir_all(&directory).map_err(|error| InitError::Io(directory, error))?;
+        keys::generate(&key_file).map_err(|error| failed(&key_file, error))?;
+        if let Err(error) = write(path, &text, is_placeholder) {
+            // The error that matters is the first one.
+            let _ = fs::remove_file(&key_file);
+            return Err(failed(path, error));
+        }
+        Ok(Created { key_file, warnings: config.warnings })
+    }
+
+    fn to_toml(&self, hash_seed: &str) -> String {
+        let (name, seeds) = (toml::Value::from(self.name.as_str()), toml::Value::from(self.seeds.clone()));
+        let state_dir = toml::Value::from(self.state_dir.as_str());
+        let answer_arp = setting("answer_arp", self.answer_arp.then_some(true), "true");
+        let route_table = setting("route_table", self.route_table, "100");
+        let kind = setting("kind", self.forwarder.as_deref(), "\"xdp\"");
+        let interfaces = Some(self.interfaces.clone()).filter(|names| !names.is_empty());
+        let interfaces = setting("interfaces", interfaces, "[\"eth0\"]");
+        format!(
+            r#"# Phalanx configuration. Every member can use this same file, with {KEY_FILE} beside it.
+# Both files are secret. Validate changes with `phalanx check`, and add services with `phalanx apply`.
+# The configuration reference (configuration.md) describes all fields.
+
+[member]
+# The members to contact. A member's own address is the seed that its host has, or else the
+# host's address towards the seeds. Its ID follows from that address.
+seeds = {seeds}
+
+# The directory that keeps applied services and overrides across restarts.
+state_dir = {state_dir}
+
+# On a LAN: one member answers ARP and NDP for each VIP.
+{answer_arp}
+
+# With ECMP: the kernel routing table from which BIRD or FRR advertises the VIPs.
+{route_table}
+
+[cluster]
+name = {name}
+key_file = "{KEY_FILE}"
+
+# The seed of the flow hash. It must be the same on all members.
+hash_seed = "{hash_seed}"
+
+[forwarder]
+# "rawsock" (the default) forwards in user space, and "xdp" in the kernel.
+{kind}
+
+# The interfaces that receive packets for the VIPs. The default is the one with the member's address.
+{interfaces}
+"#
+        )
+    }
+}
+
+/// Formats a field, or an example of it as a comment.
+fn setting(key: &str, value: Option<impl Into<toml::Value>>, example: &str) -> String {
+    value.map_or_else(|| format!("#{key} = {example}"), |value| format!("{key} = {}", value.into()))
+}
+
+fn write(path: &Path, text: &str, replaces: bool) -> io::Result<()> {
+    let mut file =
+        File::options().write(true).create_new(!replaces).truncate(replaces).mode(OWNER_ONLY).open(path)?;
+    let written = file
+        .set_permissions(fs::Permissions::from_mode(OWNER_ONLY))
+        .and_then(|()| file.write_all(text.as_bytes()))
+        .and_then(|()| file.sync_all());
+    // A partial file would make the next attempt refuse.
+    written.inspect_err(|_| drop(fs::remove_file(path)))
+}
+
+/// A host as it will be once the key file exists.
+struct WithKey<'a>(&'a dyn Environment);
+
+impl Environment for WithKey<'_> {
+    fn interface_exists(&self, name: &str) -> bool {
+        self.0.interface_exists(name)
+    }
+
+    fn read_keys(&self, _: &Path) -> Result<Vec<ClusterKey>, KeyFileError> {
+        Ok(vec![ClusterKey([0; KEY_BYTES])])
+    }
+
+    fn network(&self) -> Option<&dyn Network> {
+        self.0.network()
+    }
+
+    fn check_directory(&self, path: &Path) -> io::Result<()> {
+        self.0.check_directory(path)
+    }
+}

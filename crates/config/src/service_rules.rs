@@ -61,7 +61,7 @@ impl Identities {
 
 /// Checks a backend's address against its service.
 pub(super) fn check_backend(section: &Section<'_, '_>, address: &At<IpAddr>, service: &Parent<'_>) {
-    let (At { value: address, line }, vip) = (*address, service.address);
+    let (address, line, vip) = (address.value, address.line, service.address);
     if address == vip {
         let message = format!("this is the VIP of service {}: use the backend's own address", service.name);
         section.fail(line, "address", Kind::Conflict, message);

@@ -28,6 +28,7 @@ const ARROWS: &[(&str, &[&str])] = &[
     ("phalanx-catalog", &[]),
     ("phalanx-netlink", &[]),
     ("phalanx-admin", &["phalanx-config"]),
+    ("phalanx-admin-server", &["phalanx-admin", "phalanx-config"]),
     ("phalanx-forwarder", &["phalanx-flow"]),
     ("phalanx-forwarder-rawsock", &["phalanx-flow", "phalanx-forwarder", "phalanx-netlink"]),
     ("phalanx-forwarder-xdp", &["phalanx-flow", "phalanx-forwarder", "phalanx-netlink"]),
@@ -88,6 +89,7 @@ const ARROWS: &[(&str, &[&str])] = &[
         "phalanx",
         &[
             "phalanx-admin",
+            "phalanx-admin-server",
             "phalanx-advertise",
             "phalanx-config",
             "phalanx-control",
@@ -122,7 +124,15 @@ const NOT_IN_CORES: &[&str] = &["tokio", "quinn", "libc", "aya", "rustix", "sock
 const ONLY_IN: &[(&str, &[&str])] = &[
     (
         "tokio",
-        &["phalanx", "phalanx-admin", "phalanx-host", "phalanx-health", "phalanx-advertise", "phalanx-lab"],
+        &[
+            "phalanx",
+            "phalanx-admin",
+            "phalanx-admin-server",
+            "phalanx-host",
+            "phalanx-health",
+            "phalanx-advertise",
+            "phalanx-lab",
+        ],
     ),
     ("quinn", &["phalanx"]),
 ];

@@ -17,7 +17,9 @@ pub(crate) enum Browser {
     Steer,
     /// Show a member's failure, and then a large cluster.
     Story,
-    /// Run both scenarios.
+    /// Sign in with a token over TLS, and add and remove backends.
+    Catalog,
+    /// Run all scenarios.
     All,
 }
 
@@ -29,7 +31,8 @@ pub(crate) fn run(root: &Path, browser: Option<Browser>, pictures: Option<&Path>
     execute(Command::new("node").arg("--test").arg(page.join("test/page.test.js")))?;
     let Some(browser) = browser else { return Ok(()) };
     execute(&mut cargo(root, &["build", "--bin", "phalanx"]))?;
-    for (which, name) in [(Browser::Steer, "steer"), (Browser::Story, "story")] {
+    for (which, name) in [(Browser::Steer, "steer"), (Browser::Story, "story"), (Browser::Catalog, "catalog")]
+    {
         if browser != Browser::All && browser != which {
             continue;
         }

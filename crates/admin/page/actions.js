@@ -3,14 +3,16 @@
 import { counted } from "./units.js";
 
 /**
- * @typedef {"drain" | "undrain" | "weight" | "leave"} Verb
+ * @typedef {"drain" | "undrain" | "weight" | "leave" | "add" | "remove"} Verb
  * @typedef {import('./api').Order} Order
  * @typedef {import('./api').LeaveOrder} LeaveOrder
  * @typedef {import('./model.js').Snapshot} Snapshot
+ * @typedef {import('./http.js').Call} Call
+ * @typedef {(call: Call) => Promise<{ status: number, etag: string, text: string }>} Send
  */
 
 /**
- * An action and its target: a member, or a backend of a service.
+ * An action and its target: a member, or a backend of a service. The backend to add is entered in the form instead.
  * @typedef {{ verb: Verb, member: number } | { verb: Verb, service: string, backend: string }} Target
  */
 
@@ -24,12 +26,20 @@ import { counted } from "./units.js";
  * @property {number} weight the current weight
  */
 
-/** @typedef {"weight" | "deadline" | "lasts" | "author"} Field */
+/** @typedef {"address" | "weight" | "deadline" | "lasts" | "author"} Field */
 
 /**
  * The form's values. An empty string means no time limit.
  * @typedef {Record<Field, string>} Choice
  */
+
+/**
+ * The result of an action. `stage` is the dialog's next stage.
+ * @typedef {{ stage: "confirm" | "refused" | "done", tone: string, sentences: string[] }} Outcome
+ */
+
+/** The weight of a backend whose definition has none. */
+const DEFAULT_WEIGHT = 100;
 
 /**
  * Returns the confirmation for a target, or `null` if the target no longer exists.
@@ -75,6 +85,9 @@ function confirmMember({ members, status }, verb, id) {
           "Remove it from the router's next hops first, unless it withdraws its own routes.",
         ],
       };
+    case "add":
+    case "remove":
+      return null;
   }
 }
 
@@ -85,20 +98,34 @@ function confirmMember({ members, status }, verb, id) {
  */
 function confirmBackend({ services }, { verb, service, backend }) {
   const found = services.services.find(({ name }) => name === service);
+  if (found && verb === "add") {
+    return {
+      title: `Add a backend to ${service}`, button: "Add", fields: ["address", "weight", "author"], weight: DEFAULT_WEIGHT,
+      effects: ["All members give it a share of the new connections. Existing connections are not affected."],
+    };
+  }
   const status = found?.backends.find(({ address }) => address === backend);
   if (!found || !status) return null;
   const { weight } = status;
   const name = `${backend} of ${service}`;
+  const connections = status.usage ? [`It has ${counted(status.usage.active, "active connection")}.`] : [];
   switch (verb) {
     case "drain":
       return {
         title: `Drain ${name}?`, button: "Drain", fields: ["deadline", "lasts", "author"], weight,
-        effects: ["All members stop sending it new connections.", ...(status.usage ? [`It has ${counted(status.usage.active, "active connection")}.`] : [])],
+        effects: ["All members stop sending it new connections.", ...connections],
+      };
+    case "remove":
+      return {
+        title: `Remove ${name}?`, button: "Remove", fields: ["author"], weight,
+        effects: ["It is removed from the service on all members. Its existing connections continue until they close.", ...connections],
       };
     case "undrain":
       return { title: `Undrain ${name}?`, button: "Undrain", fields: ["author"], weight, effects: [undrainEffect(status.overridden)] };
-    case "weight":
+    case "add":
     case "leave":
+      return null;
+    case "weight":
       return {
         title: `Weight of ${name}`, button: "Set weight", fields: ["weight", "lasts", "author"], weight,
         effects: ["Its share of new connections is proportional to its weight, on all members. Existing connections are not affected."],
@@ -109,7 +136,7 @@ function confirmBackend({ services }, { verb, service, backend }) {
 /** @param {import('./model.js').Override | null} override */
 function undrainEffect(override) {
   const configured = override !== null && override.file !== null ? ` (on this member: ${override.file})` : "";
-  return `The override is cleared, and each member uses its configuration file again${configured}.`;
+  return `The override is cleared, and each member uses the configured value again${configured}.`;
 }
 
 /**
@@ -117,11 +144,17 @@ function undrainEffect(override) {
  * @param {Target} target
  * @param {Choice} choice
  * @param {boolean} force proceed even if the action is unsafe
- * @returns {{ path: string, order: Order | LeaveOrder }}
+ * @returns {Call}
  */
 export function request(target, choice, force) {
+  if ("service" in target && (target.verb === "add" || target.verb === "remove")) {
+    const backend = target.verb === "add" ? choice.address.trim() : target.backend;
+    const query = new URLSearchParams({ force: String(force), author: choice.author.trim() });
+    const path = `v1/services/${encodeURIComponent(target.service)}/backends/${encodeURIComponent(backend)}?${query}`;
+    return target.verb === "add" ? { method: "PUT", path, body: { weight: Number(choice.weight) } } : { method: "DELETE", path };
+  }
   const path = `v1/${target.verb}`;
-  if (target.verb === "leave") return { path, order: { wait: true, force } };
+  if (target.verb === "leave") return { method: "POST", path, body: /** @type {LeaveOrder} */ ({ wait: true, force }) };
   /** @type {Order} */
   const order = { force, author: choice.author.trim() };
   if ("member" in target) order.member = target.member;
@@ -129,7 +162,48 @@ export function request(target, choice, force) {
   if (target.verb === "weight") order.weight = Number(choice.weight);
   if (target.verb === "drain" && !("member" in target) && choice.deadline) order.deadline_ms = Number(choice.deadline);
   if (target.verb !== "undrain" && choice.lasts) order.for_ms = Number(choice.lasts);
-  return { path, order };
+  return { method: "POST", path, body: order };
+}
+
+/**
+ * Performs an action, and describes its result.
+ * @param {Call} call a result of `request`
+ * @param {Send} send
+ * @returns {Promise<Outcome>}
+ */
+export async function perform(call, send) {
+  if (call.method !== "PUT") return outcome(await send(call));
+  // A PUT would replace all settings of an existing backend, so a dry run first checks that it adds one.
+  const trial = await send({ ...call, path: `${call.path}&dry_run=true` });
+  if (trial.status !== 200) return outcome(trial);
+  /** @type {import('./api').EditResult} */
+  const { changes } = JSON.parse(trial.text);
+  if (!changes.some(({ backends }) => backends.some(({ kind }) => kind === "added"))) {
+    return { stage: "confirm", tone: "bad", sentences: ["The service already has this backend. Nothing was changed."] };
+  }
+  return outcome(await send({ ...call, ifMatch: trial.etag }));
+}
+
+/**
+ * @param {{ status: number, text: string }} response
+ * @returns {Outcome}
+ */
+function outcome({ status, text }) {
+  if (status !== 200) {
+    /** @type {import('./api').ErrorBody & { errors?: import('./api').FieldError[] }} */
+    const { error, errors } = JSON.parse(text);
+    if (errors) return { stage: "confirm", tone: "bad", sentences: errors.map(({ field, message }) => (field ? `${field}: ${message}` : message)) };
+    const { message, forcible } = refusal(error);
+    return { stage: forcible ? "refused" : "confirm", tone: "bad", sentences: [message] };
+  }
+  /** @type {import('./api').Done | import('./api').EditResult} */
+  const result = JSON.parse(text);
+  if ("done" in result) {
+    return { stage: "done", tone: result.warnings.length > 0 || (result.broken ?? 0) > 0 ? "warn" : "good", sentences: [result.done, ...result.warnings] };
+  }
+  const changes = result.changes.flatMap(({ service, backends }) => backends.map(({ backend, kind }) => `Backend ${backend} of ${service} was ${kind}.`));
+  const problems = [...result.lagging.map(({ reason }) => reason), ...result.warnings];
+  return { stage: "done", tone: problems.length > 0 ? "warn" : "good", sentences: [...changes, ...problems] };
 }
 
 /**

@@ -1,4 +1,4 @@
-// The API's JSON types. Generated from crates/admin/src/{types,orders,overview}.rs by a test in src/page/tests.rs.
+// The API's JSON types. Generated from crates/admin/src/{types,orders,overview,catalog_types}.rs by a test in src/page/tests.rs.
 
 /** The response of `/v1/members`. */
 export interface Members {
@@ -118,6 +118,8 @@ export interface Services {
   services: ServiceStatus[];
   /** The VIPs of the services, sorted by address. */
   vips: VipStatus[];
+  /** The state of the service catalog. Absent before version 0.3. */
+  catalog?: CatalogStatus;
 }
 
 /** One VIP, and the members that advertise it. */
@@ -138,6 +140,8 @@ export interface VipStatus {
 export interface ServiceStatus {
   /** The service's name. */
   name: string;
+  /** Where the service is defined. */
+  source: ServiceSource;
   /** The VIP. */
   address: string;
   /** The service's port. */
@@ -184,6 +188,8 @@ export interface BackendStatus {
   weight: number;
   /** True if the backend gets no new flows, because it is drained by the configuration or an override, or was removed. */
   drain: boolean;
+  /** True if the backend no longer belongs to the service, and is listed only because it still has flows. */
+  removed: boolean;
   /** The result of this member's health checks. */
   health: BackendHealth;
   /** The reason for the last failed check, while the backend is unhealthy. */
@@ -354,10 +360,12 @@ export interface Coverage {
 
 /** The response of `/v1/actions`. */
 export interface Actions {
-  /** Whether this listener accepts actions. */
+  /** Whether this listener accepts actions from the client. */
   taken: boolean;
-  /** If this listener does not accept actions, the Unix socket that does. Null if the member has none. */
+  /** If this listener accepts no actions at all, the Unix socket that does. Null if the member has none. */
   socket: string | null;
+  /** The name of the client's token. Present only if this listener needs one. */
+  token?: string;
 }
 
 /** The request for `/v1/drain`, `/v1/undrain` and `/v1/weight`. It names a backend or a member, and applies to the whole cluster. */
@@ -376,7 +384,7 @@ export interface Order {
   for_ms?: number;
   /** Proceed even if no backend or member would be left to take new connections. */
   force: boolean;
-  /** The name of the operator, which is shown with the override. */
+  /** The name of the operator, which is shown with the override, after the name of the token if there is one. */
   author: string;
 }
 
@@ -424,6 +432,8 @@ export interface Overview {
   services: number;
   /** The number of backends, summed over the services. */
   backends: number;
+  /** The state of the service catalog. Absent before version 0.3. */
+  catalog?: CatalogStatus;
   /** The backends that fail the responding member's health checks. */
   unhealthy: UnhealthyBackend[];
   /** The overrides in force. */
@@ -502,3 +512,81 @@ export interface Reload {
 
 /** The source of a reload request. */
 export type ReloadTrigger = "signal" | "api";
+
+/** Where a service is defined. */
+export type ServiceSource = "file" | "api";
+
+/** The result of a change to the catalog. */
+export interface EditResult {
+  /** True if nothing was changed, because the request was a dry run. */
+  dry_run: boolean;
+  /** The services that the request changes. Empty if the catalog already had the requested state. */
+  changes: ServiceChange[];
+  /** The active members that do not yet have the change in force and on disk. They get it as soon as they can. */
+  lagging: LaggingMember[];
+  /** Warnings of one sentence each. */
+  warnings: string[];
+}
+
+/** The difference in one service. */
+export interface ServiceChange {
+  /** The service's name. */
+  service: string;
+  /** What happens to the service. */
+  kind: ChangeKind;
+  /** The settings that differ. For an added service, all that are not defaults. */
+  fields: FieldChange[];
+  /** The backends that differ. */
+  backends: BackendChange[];
+}
+
+/** The difference in one backend. */
+export interface BackendChange {
+  /** The backend's address. */
+  backend: string;
+  /** What happens to the backend. */
+  kind: ChangeKind;
+  /** The settings that differ, apart from the address. */
+  fields: FieldChange[];
+}
+
+/** What happens to a service or backend. */
+export type ChangeKind = "added" | "updated" | "removed";
+
+/** The difference in one setting. */
+export interface FieldChange {
+  /** The setting's name within its service or backend, such as `weight` or `health.interval`. */
+  field: string;
+  /** The old value as written in TOML, or null for the default. */
+  old: string | null;
+  /** The new value as written in TOML, or null for the default. */
+  new: string | null;
+}
+
+/** A member whose catalog is not current. */
+export interface LaggingMember {
+  /** The member's id. */
+  member: number;
+  /** What the member lacks, as a sentence that names it. */
+  reason: string;
+}
+
+/** The state of the catalog, as the responding member sees it. */
+export interface CatalogStatus {
+  /** The catalog's entity tag, without quotes. It is equal on all members that have the same catalog. */
+  etag: string;
+  /** The active members that do not have the latest catalog in force and on disk. */
+  lagging: LaggingMember[];
+  /** The applied services that are not in force as written, with one sentence each. For example, the configuration file defines the same VIP, protocol and port. */
+  conflicts: string[];
+}
+
+/** One reason why a definition was refused. */
+export interface FieldError {
+  /** The field as the configuration file names it, such as `service.backend.weight`. Empty for a syntax error. */
+  field: string;
+  /** The line in the request body, starting at 1, or 0 if the error concerns no particular line. */
+  line: number;
+  /** What is wrong and what to do. */
+  message: string;
+}

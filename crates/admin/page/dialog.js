@@ -16,7 +16,7 @@ const TIMEOUT_MS = 15_000;
 const LEAVE_TIMEOUT_MS = 3_600_000;
 
 /** @type {Field[]} */
-const FIELDS = ["weight", "deadline", "lasts", "author"];
+const FIELDS = ["address", "weight", "deadline", "lasts", "author"];
 
 /** The `localStorage` key of the operator's name. */
 const AUTHOR_KEY = "phalanx-author";
@@ -57,13 +57,14 @@ export function open(snapshot, about) {
     input(field).disabled = !confirmation.fields.includes(field);
   }
   input("weight").value = String(confirmation.weight);
+  input("address").value = "";
   input("deadline").value = "";
   input("lasts").value = "";
   input("author").value = author();
   stage("confirm");
   dialog().showModal();
-  // Focus Cancel, so that an accidental Enter does not stop the member.
-  if (about.verb === "leave") byId("close").focus();
+  // Focus Cancel, so that an accidental Enter does not stop a member or remove a backend.
+  if (about.verb === "leave" || about.verb === "remove") byId("close").focus();
 }
 
 /**
@@ -88,12 +89,12 @@ async function send(force) {
   if (sent === null) return;
   /** @param {Field} field */
   const chosen = (field) => input(field).value;
-  const choice = { weight: chosen("weight"), deadline: chosen("deadline"), lasts: chosen("lasts"), author: chosen("author") };
+  const choice = { address: chosen("address"), weight: chosen("weight"), deadline: chosen("deadline"), lasts: chosen("lasts"), author: chosen("author") };
   if (!input("author").disabled) author(choice.author);
-  const { path, order } = actions.request(sent, choice, force);
+  const call = actions.request(sent, choice, force);
   stage("pending");
   showOutcome("", [sent.verb === "leave" ? "Transferring connections. The member continues to leave if you close this dialog." : "Notifying the other members..."]);
-  const outcome = await submit(path, order, sent.verb === "leave" ? LEAVE_TIMEOUT_MS : TIMEOUT_MS);
+  const outcome = await submit(call, sent.verb === "leave" ? LEAVE_TIMEOUT_MS : TIMEOUT_MS);
   // The operator may have closed the dialog or opened another one in the meantime.
   if (target !== sent || !dialog().open) return;
   stage(outcome.stage);
@@ -102,21 +103,13 @@ async function send(force) {
 }
 
 /**
- * @param {string} path
- * @param {object} order
+ * @param {import('./http.js').Call} call
  * @param {number} timeout_ms
- * @returns {Promise<{ stage: "confirm" | "refused" | "done", tone: string, sentences: string[] }>}
+ * @returns {Promise<actions.Outcome>}
  */
-async function submit(path, order, timeout_ms) {
+async function submit(call, timeout_ms) {
   try {
-    const { status, text } = await request(path, timeout_ms, order);
-    if (status === 200) {
-      /** @type {import('./api').Done} */
-      const { done, warnings, broken } = JSON.parse(text);
-      return { stage: "done", tone: warnings.length > 0 || (broken ?? 0) > 0 ? "warn" : "good", sentences: [done, ...warnings] };
-    }
-    const { message, forcible } = actions.refusal(/** @type {import('./api').ErrorBody} */ (JSON.parse(text)).error);
-    return { stage: forcible ? "refused" : "confirm", tone: "bad", sentences: [message] };
+    return await actions.perform(call, (each) => request(each, timeout_ms));
   } catch {
     return { stage: "confirm", tone: "bad", sentences: ["The member did not respond. Check Changes on this page or the member's log to see whether the action was applied."] };
   }

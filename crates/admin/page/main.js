@@ -5,6 +5,7 @@ import * as dialog from "./dialog.js";
 import { memberTable, ORDERS } from "./members.js";
 import * as model from "./model.js";
 import { serviceList } from "./services.js";
+import * as token from "./token.js";
 import { trafficTiles } from "./traffic.js";
 import { byId, input, render } from "./dom.js";
 import { roughDuration, timeOfDay } from "./units.js";
@@ -47,7 +48,8 @@ const filter = { words: "", problemsOnly: false, order: "id", reverse: false };
  * @param {string} path
  */
 async function read(path) {
-  const { status, text } = await request(path, TIMEOUT_MS);
+  const { status, text } = await request({ path }, TIMEOUT_MS);
+  if (status === 401) throw new token.Unauthorized();
   if (status !== 200) throw new Error(`${path}: status ${status}`);
   return text;
 }
@@ -79,13 +81,16 @@ async function poll() {
     announce(now, snapshot);
     [before, now] = [now, snapshot];
     answered = new Date();
+    token.showForm(false);
     show();
     showUnresponsive(false);
-  } catch {
-    // Keep showing the last known status.
-    showUnresponsive(true);
+  } catch (error) {
+    // Keep showing the last known status of a member that does not respond.
+    showUnresponsive(!(error instanceof token.Unauthorized));
+    if (error instanceof token.Unauthorized) return token.ask();
+  } finally {
+    polling = false;
   }
-  polling = false;
   if (!document.hidden) timer = setTimeout(poll, pause);
 }
 
@@ -135,7 +140,7 @@ async function explain() {
   /** @type {ReturnType<typeof view.explanation>} */
   let shown = { facts: [], holders: [] };
   try {
-    const { status, text } = await request(`v1/explain?${query}`, EXPLAIN_TIMEOUT_MS);
+    const { status, text } = await request({ path: `v1/explain?${query}` }, EXPLAIN_TIMEOUT_MS);
     if (status === 200) {
       shown = view.explanation(JSON.parse(text));
     } else {
@@ -173,4 +178,5 @@ document.addEventListener("visibilitychange", () => {
   else void poll();
 });
 dialog.start(() => now, () => void poll());
+token.start(() => void poll());
 void poll();

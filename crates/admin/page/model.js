@@ -123,6 +123,7 @@ export function memberState(member, members) {
  * @returns {{ tone: Tone, text: string }}
  */
 export function backendState(backend) {
+  if (backend.removed) return { tone: "idle", text: "removed, draining" };
   const drained = backend.drain || backend.weight === 0;
   if (backend.health === "unhealthy") {
     const since = backend.down_since_ms ? ` since ${timeOfDay(new Date(backend.down_since_ms), new Date())}` : "";
@@ -145,12 +146,13 @@ export function downReason(backend) {
  * Describes an override: its value, author and expiry, and the value in the configuration file.
  * @param {Override} override
  * @param {string} when
+ * @param {ServiceStatus["source"]} [source] where the overridden value is defined
  */
-export function overridden(override, when) {
+export function overridden(override, when, source = "file") {
   const parts = [`${override.says}, set by ${override.author} on member ${override.member} at ${when}`];
   if (override.resets_in_ms !== null) parts.push(`connections are reset ${override.resets_in_ms > 0 ? `in ${roughDuration(override.resets_in_ms)}` : "now"}`);
   parts.push(override.ends_in_ms === null ? "no expiry" : `expires in ${roughDuration(override.ends_in_ms)}`);
-  if (override.file !== null) parts.push(`this member's configuration file has ${override.file}`);
+  if (override.file !== null) parts.push(`${source === "api" ? "the catalog" : "this member's configuration file"} has ${override.file}`);
   return parts.join("; ");
 }
 
@@ -180,7 +182,8 @@ export function advertisements(service) {
  * @returns {{ tone: Tone, text: string }}
  */
 export function serviceState(service) {
-  const tones = service.backends.map((backend) => backendState(backend).tone);
+  const tones = service.backends.filter((backend) => !backend.removed).map((backend) => backendState(backend).tone);
+  if (tones.length === 0) return { tone: "bad", text: "no backends" };
   const good = tones.filter((tone) => tone === "good").length;
   if (service.fail_open) return { tone: "bad", text: "no healthy backend: failing open to all" };
   if (good === 0) return { tone: "bad", text: "no backend accepts new connections" };

@@ -1,7 +1,7 @@
 // Renders the services and their backends.
 
 import * as model from "./model.js";
-import { badge, cell, controls, hasProblem, notes, verbs, nowrapClass } from "./table.js";
+import { actionButton, badge, cell, controls, hasProblem, notes, verbs, nowrapClass } from "./table.js";
 import { element } from "./dom.js";
 import { counted, short } from "./units.js";
 
@@ -14,6 +14,9 @@ import { counted, short } from "./units.js";
 /** If a service has more healthy backends than this, they are collapsed so that the others stay visible. */
 const HEALTHY_SHOWN = 8;
 
+/** @type {Record<model.ServiceStatus["source"], string>} */
+const SOURCES = { file: "Defined in this member's configuration file", api: "Defined in the cluster's catalog" };
+
 /**
  * Renders one card per service.
  * @param {Snapshot} snapshot
@@ -21,6 +24,7 @@ const HEALTHY_SHOWN = 8;
  * @returns {Tree[]}
  */
 export function serviceList({ services, actions }, filter) {
+  if (services.services.length === 0) return [element("p", { class: "none" }, "No services yet. Add one with ", element("code", {}, "phalanx apply"), ".")];
   const shown = services.services
     .filter((service) => !filter.problemsOnly || hasProblem(model.serviceState(service).tone))
     .filter((service) => model.matches(filter.words,
@@ -34,8 +38,11 @@ export function serviceList({ services, actions }, filter) {
     const flows = folded.reduce((sum, backend) => sum + (backend.usage?.active ?? 0), 0);
     return element(
       "article",
-      { key: service.name, class: `service ${state.tone}` },
-      element("h3", {}, service.name),
+      { key: service.name, class: `service ${state.tone}`, "data-source": service.source },
+      element("div", { class: "heading" },
+        element("h3", {}, service.name),
+        element("span", { class: "source", title: SOURCES[service.source] }, `source: ${service.source}`),
+        actions.taken && service.source === "api" && element("span", { class: "controls" }, actionButton(`to ${service.name}`, { "data-service": service.name }, "add"))),
       element("p", {}, `${service.protocol} ${model.socket(service.address, service.port)} via ${service.method}`),
       element("p", {}, badge(state)),
       ...model.advertisements(service).map((way) => element("p", {}, badge(way))),
@@ -83,11 +90,22 @@ function backendTable(service, backends, showTotals, hasActions) {
         element("td", { class: "state-cell" }, badge(model.backendState(backend))),
         cell("Weight", backend.weight),
         ...usageCells(backend.usage),
-        hasActions && controls(`${backend.address} of ${service.name}`, { "data-service": service.name, "data-backend": backend.address }, verbs(backend)),
+        hasActions && controls(`${backend.address} of ${service.name}`, { "data-service": service.name, "data-backend": backend.address }, backendVerbs(service, backend)),
       ),
-      ...notes(backend.address, columns, backend.overridden, model.downReason(backend)),
+      ...notes(backend.address, columns, backend.overridden, model.downReason(backend), service.source),
     ])),
     showTotals && service.usage !== undefined && element("tfoot", {}, element("tr", {}, element("th", { scope: "row" }, "Total"), element("td", { class: "state-cell" }), element("td", {}),
       ...usageCells(service.usage), hasActions && element("td", {}))),
   );
+}
+
+/**
+ * Returns the actions that apply to a backend. Only the backends of applied services can be removed here.
+ * @param {model.ServiceStatus} service
+ * @param {model.BackendStatus} backend
+ * @returns {import('./actions.js').Verb[]}
+ */
+function backendVerbs(service, backend) {
+  if (backend.removed) return [];
+  return service.source === "api" ? [...verbs(backend), "remove"] : verbs(backend);
 }

@@ -47,10 +47,11 @@ export const cell = (name, value) => element("td", { class: "number", "data-name
  * @param {number} columns
  * @param {import('./model.js').Override | null} override
  * @param {string} [more]
+ * @param {import('./api').ServiceSource} [source] where the overridden value is defined
  * @returns {Tree[]}
  */
-export function notes(key, columns, override, more = "") {
-  const text = override === null ? "" : overridden(override, timeOfDay(new Date(override.at_ms), new Date()));
+export function notes(key, columns, override, more = "", source = "file") {
+  const text = override === null ? "" : overridden(override, timeOfDay(new Date(override.at_ms), new Date()), source);
   if (text === "" && more === "") return [];
   const lines = [more !== "" && element("p", {}, more), text !== "" && element("p", { class: "override" }, text)];
   return [element("tr", { key: `${key} notes`, class: "note" }, element("td", { colspan: String(columns) }, ...lines))];
@@ -63,13 +64,21 @@ export function notes(key, columns, override, more = "") {
  * @param {Verb[]} verbs
  */
 export function controls(name, target, verbs) {
-  // The buttons have no key, so that keyboard focus stays in place when Drain turns into Undrain.
-  const buttons = verbs.map((verb) => element("button", { type: "button", "data-verb": verb, "aria-label": `${TITLES[verb]} ${name}`, ...target }, TITLES[verb]));
-  return element("td", { class: "controls" }, ...buttons);
+  return element("td", { class: "controls" }, ...verbs.map((verb) => actionButton(name, target, verb)));
+}
+
+/**
+ * Renders a button that opens the dialog. It has no key, so that keyboard focus stays in place when Drain turns into Undrain.
+ * @param {string} name
+ * @param {Record<string, string>} target
+ * @param {Verb} verb
+ */
+export function actionButton(name, target, verb) {
+  return element("button", { type: "button", "data-verb": verb, "aria-label": `${TITLES[verb]} ${name}`, ...target }, TITLES[verb]);
 }
 
 /** @type {Record<Verb, string>} */
-export const TITLES = { drain: "Drain", undrain: "Undrain", weight: "Weight", leave: "Leave" };
+export const TITLES = { drain: "Drain", undrain: "Undrain", weight: "Weight", leave: "Leave", add: "Add backend", remove: "Remove" };
 
 /**
  * Returns the actions that apply to a member or backend in its current state.

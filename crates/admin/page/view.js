@@ -33,7 +33,7 @@ export function summary({ members, services, status: { health } }) {
       lost.length > 0 ? "bad" : suspects.length > 0 ? "warn" : "good"),
     tile("Services", dead.length > 0 ? `${dead.length} of ${services.services.length} without a healthy backend`
       : counted(services.services.length, "service"),
-      dead.length > 0 ? abbreviate(dead.map((service) => service.name)) : "each has a healthy backend", dead.length > 0 ? "bad" : "good"),
+      dead.length > 0 ? abbreviate(dead.map((service) => service.name)) : services.services.length > 0 ? "each has a healthy backend" : "none configured", dead.length > 0 ? "bad" : "good"),
     tile("Connections without a backup", number(total),
       total === 0 ? "No single member failure breaks a connection." : areOnlyNew ? "New connections, being replicated." : `At risk if their member fails: ${abbreviate(breaks)}.`, areOnlyNew ? "good" : "warn"),
     tile(`This member (${members.local})`, ready, health.reasons[0] ?? "no problems",
@@ -52,12 +52,13 @@ function tile(title, value, detail, tone) {
 }
 
 /**
- * Renders the member's warnings, the reasons why it is not ready, and problems with its last reload.
+ * Renders the member's warnings, the reasons why it is not ready, and problems with the catalog or its last reload.
  * @param {Snapshot} snapshot
  * @returns {Tree[]}
  */
-export function warnings({ members, status: { health, coverage, last_reload } }) {
+export function warnings({ members, status: { health, coverage, last_reload, catalog } }) {
   const sentences = new Set([...(health.ready ? [] : health.reasons), ...members.warnings, ...health.notes]);
+  for (const sentence of catalog ? [...catalog.lagging.map(({ reason }) => reason), ...catalog.conflicts] : []) sentences.add(sentence);
   // Counts are briefly approximate during every membership change, which needs no warning.
   if (coverage !== null && coverage.missing.length > 0) coverage.warnings.forEach((warning) => sentences.add(warning));
   if (last_reload !== null) {
@@ -76,10 +77,11 @@ export function warnings({ members, status: { health, coverage, last_reload } })
  */
 export function readOnlyNotice({ actions, members }) {
   if (actions.taken) return [];
+  if (actions.token !== undefined) return [`The token ${actions.token} is read-only. To make changes, reload the page and enter a read-write token.`];
   if (actions.socket === null) return ["Read-only. This member has no admin socket for actions; see its log for the cause."];
   const host = members.members.find((member) => member.id === members.local)?.address ?? "HOST";
   const tunnel = element("code", {}, `ssh -L ${TUNNEL}:${actions.socket} root@${host}`);
-  return ["Read-only. To drain, set weights or remove a member, run ", tunnel, `, then open localhost:${TUNNEL}.`];
+  return ["Read-only. To make changes, run ", tunnel, `, then open localhost:${TUNNEL}.`];
 }
 
 /** The local port to suggest for the SSH tunnel. The default admin port may be in use for this page. */

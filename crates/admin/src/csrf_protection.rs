@@ -10,7 +10,6 @@ use axum::middleware::Next;
 use axum::response::{IntoResponse as _, Response};
 
 use crate::error_response::ApiError;
-use crate::types::ErrorBody;
 
 /// The header that browsers send to trustworthy origins, such as loopback (W3C Fetch Metadata §2.2).
 const SITE: &str = "sec-fetch-site";
@@ -26,7 +25,7 @@ pub(crate) async fn own_page_only(request: Request, next: Next) -> Response {
         return next.run(request).await;
     }
     let error = "cross-origin request from another web page refused, nothing was changed: use this member's web UI, the phalanx command or a client other than a browser";
-    ApiError(StatusCode::FORBIDDEN, ErrorBody { error: error.into(), parameter: None }).into_response()
+    ApiError::new(StatusCode::FORBIDDEN, error).into_response()
 }
 
 /// Returns true if `origin` matches the request's `Host`. Browsers send `Origin` with every POST (RFC 6454 §7), as
@@ -103,8 +102,8 @@ mod tests {
             assert_eq!(status, StatusCode::OK);
             serde_json::from_str(&body).expect("an answer")
         };
-        assert_eq!(ask(&AccessLevel::ReadWrite).await, Actions { taken: true, socket: None });
+        assert_eq!(ask(&AccessLevel::ReadWrite).await, Actions { taken: true, socket: None, token: None });
         let socket = Some("/run/phalanx/admin.sock".to_owned());
-        assert_eq!(ask(&read_only()).await, Actions { taken: false, socket });
+        assert_eq!(ask(&read_only()).await, Actions { taken: false, socket, token: None });
     }
 }

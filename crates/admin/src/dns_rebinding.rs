@@ -14,7 +14,6 @@ use axum::middleware::{self, Next};
 use axum::response::{IntoResponse as _, Response};
 
 use crate::error_response::{ApiError, with_problem_type};
-use crate::types::ErrorBody;
 
 /// Makes `router` reject requests whose host is not an IP address, `localhost` or one of `names`. Requests without a
 /// host, which HTTP/1.0 allows, are accepted.
@@ -37,9 +36,8 @@ async fn check(State(names): State<Arc<[String]>>, request: Request, next: Next)
     }
     let error = "the Host header must be an IP address, localhost or this machine's host name: use a URL such as \
         http://127.0.0.1:7980, or add the name to admin.allowed_hosts";
-    let body = ErrorBody { error: error.into(), parameter: None };
     // Version 0.1 never sent this error, so no client expects it as `application/json`.
-    with_problem_type(ApiError(StatusCode::MISDIRECTED_REQUEST, body).into_response())
+    with_problem_type(ApiError::new(StatusCode::MISDIRECTED_REQUEST, error).into_response())
 }
 
 fn is_local(authority: &Authority, names: &[String]) -> bool {

@@ -1,7 +1,7 @@
 //! The admin API: routes, types and metrics.
 //!
-//! The daemon implements [`AdminSource`] and serves [`router`]. The CLI deserialises the same types, and formats them with
-//! [`text`].
+//! The daemon implements [`AdminSource`] and [`CatalogSource`], and serves [`router`]. The CLI deserialises the same
+//! types, and formats them with [`text`]. Each listener's [`AccessLevel`] decides who may read and who may act.
 //!
 //! | route | response |
 //! |---|---|
@@ -13,34 +13,44 @@
 //! | `GET /healthz` | [`Health`]; status 503 while the member is not ready |
 //! | `GET /metrics` | [`metrics::text`], in the requested [`metrics::Format`] |
 //! | `GET /v1/actions` | [`Actions`]: whether this listener accepts the POST routes |
-//! | `POST /v1/drain`, `/v1/undrain`, `/v1/weight`, `/v1/leave` | [`Done`]; only with [`AccessLevel::ReadWrite`] |
-//! | `POST /v1/reload` | [`Reload`]; status 422 if refused; only with [`AccessLevel::ReadWrite`] |
+//! | `POST /v1/drain`, `/v1/undrain`, `/v1/weight`, `/v1/leave` | [`Done`] |
+//! | `POST /v1/reload` | [`Reload`]; status 422 if refused |
+//! | `GET /v1/services/-/export`, `/v1/services/{name}` | the definitions of services |
+//! | `POST /v1/services`; `PUT`, `DELETE /v1/services/{name}[/backends/{address}]` | [`EditResult`] |
 //! | `GET /openapi.json` | an OpenAPI document of these routes, generated from the code |
 //! | `GET /`, for a browser | the web page (`page/`), which displays the other routes' data |
 //!
-//! Invariant: this crate reads no flow table and contacts no peer. All its data comes from the [`AdminSource`].
+//! Invariant: this crate reads no flow table and contacts no peer. All its data comes from those two traits.
 
 mod access_level;
 mod actions;
+mod bodies;
+mod caller;
 mod catalog_interface;
+mod catalog_routes;
 mod catalog_types;
 mod csrf_protection;
 mod daemon_interface;
 mod dns_rebinding;
 mod drain_progress;
+mod edit_request;
 mod error_response;
 pub mod metrics;
 mod openapi;
 mod orders;
 mod overview;
 mod page;
+mod preconditions;
 mod routes;
 #[cfg(test)]
 mod tests;
 pub mod text;
+mod tokens;
 pub mod types;
 
 pub use access_level::AccessLevel;
+pub use bodies::MAX_DOCUMENT_BYTES;
+pub use caller::Peer;
 pub use catalog_interface::{CatalogSource, Document, Edit, EditRefusal, EditRequest, Tagged, Tags};
 pub use catalog_types::{
     BackendChange, CatalogStatus, ChangeKind, EditResult, FieldChange, FieldError, LaggingMember,
@@ -53,7 +63,8 @@ pub use error_response::Problem;
 pub use metrics::{Metric, MetricKind, Sample};
 pub use orders::{Actions, Done, LeaveOrder, Order};
 pub use overview::{MemberOverview, OverrideStatus, Overview, Reload, ReloadTrigger, UnhealthyBackend};
-pub use routes::router;
+pub use routes::{health_only_router, router};
+pub use tokens::{TokenError, Tokens};
 pub use types::{Announcement, VipStatus};
 pub use types::{
     BackendHealth, BackendStatus, Change, ChangeLevel, Changes, ErrorBody, Explain, Health, Holder,

@@ -1,17 +1,24 @@
 //! The OpenAPI document, generated from the routes and types.
 
-use utoipa::openapi::schema::{ArrayItems, KnownFormat, Schema, SchemaFormat};
-use utoipa::openapi::{self, RefOr};
-use utoipa::{Modify, OpenApi};
+#![allow(unused_qualifications, reason = "the code that `IntoResponses` derives has them")]
 
-use crate::{actions, routes};
+use utoipa::openapi::schema::{ArrayItems, KnownFormat, Schema, SchemaFormat};
+use utoipa::openapi::security::{Http, HttpAuthScheme, SecurityScheme};
+use utoipa::openapi::{self, Content, Ref, RefOr, ResponseBuilder};
+use utoipa::{IntoParams, IntoResponses, Modify, OpenApi};
+
+use crate::catalog_types::EditResult;
+use crate::error_response::{PROBLEM, Problem, is_always_problem};
+use crate::{actions, catalog_routes, routes};
 
 #[derive(OpenApi)]
 #[openapi(
-    modifiers(&FormatNames),
+    modifiers(&FormatNames, &BearerScheme, &CommonErrors),
+    security((), ("token" = [])),
+    components(schemas(EditResult)),
     info(
         title = "Phalanx",
-        description = "The admin API of a Phalanx member: the status of the member and its cluster, and operator actions. Actions are accepted only on the member's Unix socket."
+        description = "The admin API of a Phalanx member: the status of the member and its cluster, operator actions, and the cluster's service catalog. Changes are accepted on the member's Unix socket, and over TLS with a read-write token."
     ),
     paths(
         routes::status,
@@ -26,10 +33,120 @@ use crate::{actions, routes};
         actions::undrain,
         actions::weight,
         actions::leave,
-        actions::reload
+        actions::reload,
+        catalog_routes::apply,
+        catalog_routes::export,
+        catalog_routes::get_service,
+        catalog_routes::put_service,
+        catalog_routes::remove_service,
+        catalog_routes::put_backend,
+        catalog_routes::remove_backend,
     )
 )]
 pub(crate) struct Description;
+
+/// The query parameters of every change to the catalog.
+#[derive(IntoParams)]
+#[into_params(parameter_in = Query)]
+#[expect(dead_code, reason = "the type only describes the parameters")]
+pub(crate) struct EditParameters {
+    /// Validate the change and report the difference, but change nothing.
+    dry_run: Option<bool>,
+    /// Proceed even if connections break, or if a service loses its last backend.
+    force: Option<bool>,
+    /// The name that is logged with the change, after the name of the token if there is one.
+    author: Option<String>,
+}
+
+/// The headers of a conditional request.
+#[derive(IntoParams)]
+#[into_params(parameter_in = Header)]
+#[expect(dead_code, reason = "the type only describes the headers")]
+pub(crate) struct ConditionalHeaders {
+    /// Proceed only if the resource still has this `ETag`, or, with `*`, if it exists.
+    #[param(rename = "If-Match", nullable = false)]
+    if_match: Option<String>,
+    /// Proceed only if the resource does not have this `ETag`, or, with `*`, if it does not exist.
+    #[param(rename = "If-None-Match", nullable = false)]
+    if_none_match: Option<String>,
+}
+
+/// The responses to every change to the catalog.
+#[derive(IntoResponses)]
+#[expect(dead_code, reason = "the type only describes the responses")]
+pub(crate) enum EditResponses {
+    /// Accepted, and in force on all active members except those in `lagging`
+    #[response(status = 200, headers(("ETag" = String, description = "The entity tag of the resource to which preconditions refer")))]
+    Accepted(EditResult),
+    /// The request is malformed, or has an unknown parameter
+    #[response(status = 400)]
+    Malformed(Problem),
+    /// The listener or the token is read-only, or the request is cross-origin
+    #[response(status = 403)]
+    Forbidden(Problem),
+    /// There is no such service or backend
+    #[response(status = 404)]
+    Unknown(Problem),
+    /// The change is unsafe or not possible now; nothing was changed
+    #[response(status = 409)]
+    Conflict(Problem),
+    /// A precondition is false; nothing was changed
+    #[response(status = 412)]
+    Precondition(Problem),
+    /// The definition is invalid for the reasons in `errors`; nothing was changed
+    #[response(status = 422)]
+    Invalid(Problem),
+}
+
+/// Defines the security scheme `token`.
+struct BearerScheme;
+
+impl Modify for BearerScheme {
+    fn modify(&self, description: &mut openapi::OpenApi) {
+        let mut scheme = Http::new(HttpAuthScheme::Bearer);
+        scheme.description =
+            Some("A secret from `admin.token_file`. Only a listener with TLS needs one.".into());
+        description
+            .components
+            .get_or_insert_default()
+            .add_security_scheme("token", SecurityScheme::Http(scheme));
+    }
+}
+
+/// Adds the errors of authentication and of reading a body, and labels those that are always problem details.
+struct CommonErrors;
+
+impl Modify for CommonErrors {
+    fn modify(&self, description: &mut openapi::OpenApi) {
+        let problem = || Content::new(Some(Ref::from_schema_name("Problem")));
+        for (path, item) in &mut description.paths.paths {
+            let operations = [&mut item.get, &mut item.post, &mut item.put, &mut item.delete];
+            for operation in operations.into_iter().flatten() {
+                let has_body = operation.request_body.is_some();
+                let errors = [
+                    (
+                        operation.security.is_none(),
+                        "401",
+                        "The listener needs a token, which is missing or unknown",
+                    ),
+                    (has_body, "408", "The request body did not arrive in time"),
+                    (has_body, "413", "The request body is too large"),
+                ];
+                let responses = &mut operation.responses.responses;
+                for (_, status, text) in errors.into_iter().filter(|(applies, ..)| *applies) {
+                    responses.insert(status.to_owned(), ResponseBuilder::new().description(text).into());
+                }
+                for (status, response) in responses {
+                    let is_problem =
+                        status.parse().is_ok_and(|status| status >= 400 && is_always_problem(path, status));
+                    if let (true, RefOr::T(response)) = (is_problem, response) {
+                        response.content = [(PROBLEM.to_owned(), problem().into())].into();
+                    }
+                }
+            }
+        }
+    }
+}
 
 /// Renames the unsigned integer formats to their registered names (`uint64`), from which generators pick a type. utoipa
 /// 6.0 writes `u-int64`.
@@ -64,6 +181,7 @@ fn name_formats(schema: &mut RefOr<Schema>) {
             }
         }
         Schema::AllOf(parts) => parts.items.iter_mut().for_each(name_formats),
+        Schema::OneOf(parts) => parts.items.iter_mut().for_each(name_formats),
         _ => {}
     }
 }
@@ -73,6 +191,7 @@ mod tests {
     use serde_json::Value;
 
     use crate::AccessLevel;
+    use crate::catalog_routes::tests::send;
     use crate::tests::{ask, order};
 
     /// Action requests, some of which succeed and some of which are refused.
@@ -166,7 +285,7 @@ mod tests {
             assert!(route_list.contains(path.as_str()), "{path} is not a route");
         }
         // The document describes neither itself nor the web page.
-        assert_eq!(route_list.matches('/').count() - route_list.matches("/v1/").count() - 2, paths.len());
+        assert_eq!(route_list.matches(" /").count() - 2, paths.len());
         let methods = paths.iter().filter_map(|path| description["paths"][path].as_object()).flatten();
         let answers = methods.filter_map(|(_, method)| method["responses"].as_object());
         // Client generators reject a response without a description.
@@ -204,7 +323,25 @@ mod tests {
                 &mut found,
             );
         }
+        for (method, path, target) in [
+            ("post", "/v1/services", "/v1/services"),
+            ("post", "/v1/services", "/v1/services?other"),
+            ("get", "/v1/services/-/export", "/v1/services/-/export"),
+            ("get", "/v1/services/{name}", "/v1/services/web"),
+            ("get", "/v1/services/{name}", "/v1/services/other"),
+            ("put", "/v1/services/{name}", "/v1/services/invalid"),
+            ("delete", "/v1/services/{name}", "/v1/services/stale"),
+            ("put", "/v1/services/{name}/backends/{address}", "/v1/services/web/backends/10.0.2.21"),
+            ("delete", "/v1/services/{name}/backends/{address}", "/v1/services/busy/backends/10.0.2.21"),
+        ] {
+            let reply =
+                send(&AccessLevel::ReadWrite, &format!("{} {target}", method.to_uppercase()), &[], "").await;
+            let response = &description["paths"][path][method]["responses"][reply.status.to_string()];
+            let schema = &response["content"][reply.header("content-type")]["schema"];
+            find_mismatches(&description, schema, &reply.json(), target, &mut found);
+        }
         assert!(found.is_empty(), "{found:#?}");
+        assert_eq!(description["components"]["securitySchemes"]["token"]["scheme"], "bearer");
         // Negative control: an undocumented field and a wrong type are both detected.
         let members = &description["components"]["schemas"]["Members"];
         find_mismatches(

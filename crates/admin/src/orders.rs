@@ -6,10 +6,13 @@ use utoipa::ToSchema;
 /// The response of `/v1/actions`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Actions {
-    /// Whether this listener accepts actions.
+    /// Whether this listener accepts actions from the client.
     pub taken: bool,
-    /// If this listener does not accept actions, the Unix socket that does. Null if the member has none.
+    /// If this listener accepts no actions at all, the Unix socket that does. Null if the member has none.
     pub socket: Option<String>,
+    /// The name of the client's token. Present only if this listener needs one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub token: Option<String>,
 }
 
 /// The request for `/v1/drain`, `/v1/undrain` and `/v1/weight`. It names a backend or a member, and applies to the
@@ -37,7 +40,7 @@ pub struct Order {
     pub for_ms: Option<u64>,
     /// Proceed even if no backend or member would be left to take new connections.
     pub force: bool,
-    /// The name of the operator, which is shown with the override.
+    /// The name of the operator, which is shown with the override, after the name of the token if there is one.
     pub author: String,
 }
 

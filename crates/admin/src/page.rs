@@ -21,6 +21,7 @@ const SCRIPT: &str = "text/javascript; charset=utf-8";
 pub(crate) const FILES: &[File] = &[
     File { path: "/page/main.js", kind: SCRIPT, text: include_str!("../page/main.js") },
     File { path: "/page/http.js", kind: SCRIPT, text: include_str!("../page/http.js") },
+    File { path: "/page/token.js", kind: SCRIPT, text: include_str!("../page/token.js") },
     File { path: "/page/dialog.js", kind: SCRIPT, text: include_str!("../page/dialog.js") },
     File { path: "/page/members.js", kind: SCRIPT, text: include_str!("../page/members.js") },
     File { path: "/page/actions.js", kind: SCRIPT, text: include_str!("../page/actions.js") },

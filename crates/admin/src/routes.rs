@@ -13,35 +13,50 @@ use axum::routing::get;
 use axum::{Json, Router};
 use utoipa::OpenApi as _;
 
-use crate::access_level::AccessLevel;
-use crate::actions;
+use crate::access_level::{AccessLevel, Authenticator, authenticate};
+use crate::bodies::large_response;
+use crate::catalog_interface::CatalogSource;
 use crate::daemon_interface::{AdminSource, FlowQuery, Freshness};
 use crate::error_response::{ApiError, Problem, accepted, accepts, negotiate_problem_type};
 use crate::metrics::{self, Format};
 use crate::openapi::Description;
 use crate::overview::Overview;
-use crate::page;
-use crate::types::{Changes, ErrorBody, Explain, Health, Members, Services};
+use crate::preconditions::with_etag;
+use crate::types::{Changes, Explain, Health, Members, Services};
+use crate::{actions, catalog_routes, page};
 
 /// Returns the admin API for `source`, on a listener with the rights in `access`.
-pub fn router<S: AdminSource>(source: Arc<S>, access: &AccessLevel) -> Router {
-    let page = page::FILES.iter().fold(Router::new(), |router, file| {
-        router.route(file.path, get(move || std::future::ready(file.answer())))
-    });
+pub fn router<S: AdminSource + CatalogSource>(source: Arc<S>, access: &AccessLevel) -> Router {
+    // Routers poll `/healthz`, and the page must load before it can ask for a token.
+    let public = Router::new().route("/", get(index)).route("/healthz", get(health::<S>));
+    let public = page::FILES
+        .iter()
+        .fold(public, |router, file| router.route(file.path, get(move || std::future::ready(file.answer()))));
     Router::new()
-        .route("/", get(index))
-        .merge(page)
         .route("/v1/status", get(status::<S>))
         .route("/v1/members", get(members::<S>))
-        .route("/v1/services", get(services::<S>))
         .route("/v1/changes", get(changes::<S>))
         .route("/v1/explain", get(explain::<S>))
-        .route("/healthz", get(health::<S>))
         .route("/metrics", get(metrics_text::<S>))
         .route("/openapi.json", get(description))
-        .merge(actions::routes(access))
+        .merge(actions::routes())
+        .merge(catalog_routes::routes())
+        .route_layer(middleware::from_fn_with_state(Authenticator::new(access), authenticate))
+        .merge(public)
         .fallback(no_route)
         .method_not_allowed_fallback(no_method)
+        .layer(middleware::from_fn(negotiate_problem_type))
+        .with_state(source)
+}
+
+/// Returns the routes for plain HTTP on a listener that has TLS. Only `/healthz` is answered, so that routers and
+/// supervisors need no change when TLS is turned on.
+pub fn health_only_router<S: AdminSource>(source: Arc<S>) -> Router {
+    let error = "this listener answers only /healthz without TLS: use https://, or the Unix socket on the \
+                 member's host";
+    Router::new()
+        .route("/healthz", get(health::<S>).fallback(no_method))
+        .fallback(async move || ApiError::new(StatusCode::FORBIDDEN, error))
         .layer(middleware::from_fn(negotiate_problem_type))
         .with_state(source)
 }
@@ -58,13 +73,12 @@ pub(crate) async fn members<S: AdminSource>(State(source): State<Arc<S>>) -> Jso
     tag = "member",
     path = "/v1/services",
     params(("wait" = Option<bool>, Query, description = "Wait for every member's current counts, which can take seconds")),
-    responses((status = 200, description = "The services", body = Services))
+    responses((status = 200, description = "The services", body = Services, headers(("ETag" = String, description = "The catalog's entity tag"))))
 )]
-pub(crate) async fn services<S: AdminSource>(
-    State(source): State<Arc<S>>,
-    query: RawQuery,
-) -> Json<Services> {
-    Json(source.services(freshness(&query)).await)
+pub(crate) async fn services<S: AdminSource>(State(source): State<Arc<S>>, query: RawQuery) -> Response {
+    let services = source.services(freshness(&query)).await;
+    let etag = services.catalog.as_ref().map(|catalog| catalog.etag.clone());
+    with_etag(large_response(|| Json(services)).await, etag.as_deref())
 }
 
 /// Summarises the member and its cluster: readiness, members, VIPs, unhealthy backends, overrides and the last reload.
@@ -110,7 +124,7 @@ pub(crate) async fn explain<S: AdminSource>(
     State(source): State<Arc<S>>,
     query: Result<Query<HashMap<String, String>>, QueryRejection>,
 ) -> Result<Json<Explain>, ApiError> {
-    let Query(query) = query.map_err(|_| bad_request(None, "invalid query string: use the form /v1/explain?src=198.51.100.7:1234&dst=192.0.2.1:80&protocol=tcp"))?;
+    let Query(query) = query.map_err(|_| ApiError::new(StatusCode::BAD_REQUEST, "invalid query string: use the form /v1/explain?src=198.51.100.7:1234&dst=192.0.2.1:80&protocol=tcp"))?;
     let flow = flow(&query)?;
     Ok(Json(source.explain(flow).await))
 }
@@ -120,6 +134,7 @@ pub(crate) async fn explain<S: AdminSource>(
     get,
     tag = "member",
     path = "/healthz",
+    security(()),
     responses(
         (status = 200, description = "The member is ready", body = Health),
         (status = 503, description = "The member is not ready; `reasons` lists why", body = Health),
@@ -144,10 +159,7 @@ pub(crate) async fn metrics_text<S: AdminSource>(
             let headers = [(header::CONTENT_TYPE, format.content_type()), (header::VARY, "accept")];
             Ok((headers, text).into_response())
         }
-        Err(_) => Err(ApiError(
-            StatusCode::INTERNAL_SERVER_ERROR,
-            ErrorBody { error: "cannot encode the metrics: please report this bug".into(), parameter: None },
-        )),
+        Err(_) => Err(ApiError::bug("cannot encode the metrics")),
     }
 }
 
@@ -164,33 +176,28 @@ async fn index(headers: HeaderMap) -> Response {
 }
 
 async fn no_route() -> ApiError {
-    let error = "no such route: GET /v1/status, /v1/members, /v1/services, /v1/changes, /v1/explain, /healthz, /metrics, /v1/actions or /openapi.json, or open / in a browser; for actions, POST to /v1/drain, /v1/undrain, /v1/weight, /v1/leave or /v1/reload";
-    ApiError(StatusCode::NOT_FOUND, ErrorBody { error: error.into(), parameter: None })
+    let error = "no such route: GET /v1/status, /v1/members, /v1/services, /v1/changes, /v1/explain, /healthz, /metrics, /v1/actions or /openapi.json, or open / in a browser; for actions, POST to /v1/drain, /v1/undrain, /v1/weight, /v1/leave or /v1/reload; for the service catalog, use /v1/services/-/export, /v1/services/{name} or /v1/services/{name}/backends/{address}";
+    ApiError::new(StatusCode::NOT_FOUND, error)
 }
 
 async fn no_method() -> ApiError {
-    let error = "this route accepts only GET: to change settings, edit the configuration file and run `phalanx reload`";
-    ApiError(StatusCode::METHOD_NOT_ALLOWED, ErrorBody { error: error.into(), parameter: None })
-}
-
-fn bad_request(parameter: Option<&str>, error: impl Into<String>) -> ApiError {
-    let body = ErrorBody { error: error.into(), parameter: parameter.map(str::to_owned) };
-    ApiError(StatusCode::BAD_REQUEST, body)
+    let error = "this route accepts only GET: to change services, run `phalanx apply`; for other settings, edit the configuration file and run `phalanx reload`";
+    ApiError::new(StatusCode::METHOD_NOT_ALLOWED, error)
 }
 
 fn flow(query: &HashMap<String, String>) -> Result<FlowQuery, ApiError> {
     let known = ["src", "dst", "protocol"];
     if let Some(unknown) = query.keys().find(|key| !known.contains(&key.as_str())) {
-        return Err(bad_request(
-            Some(unknown),
+        return Err(ApiError::bad_parameter(
+            unknown,
             format!("unknown parameter {unknown}: use src, dst and protocol"),
         ));
     }
     let source = socket(query, "src", "198.51.100.7:1234")?;
     let destination = socket(query, "dst", "192.0.2.1:80")?;
     if source.is_ipv4() != destination.is_ipv4() {
-        return Err(bad_request(
-            Some("dst"),
+        return Err(ApiError::bad_parameter(
+            "dst",
             "src and dst have different address families: give both as IPv4 or both as IPv6",
         ));
     }
@@ -198,7 +205,10 @@ fn flow(query: &HashMap<String, String>) -> Result<FlowQuery, ApiError> {
         None | Some("tcp") => 6,
         Some("udp") => 17,
         Some(other) => {
-            return Err(bad_request(Some("protocol"), format!("unknown protocol {other}: use tcp or udp")));
+            return Err(ApiError::bad_parameter(
+                "protocol",
+                format!("unknown protocol {other}: use tcp or udp"),
+            ));
         }
     };
     Ok(FlowQuery { source, destination, protocol })
@@ -206,16 +216,16 @@ fn flow(query: &HashMap<String, String>) -> Result<FlowQuery, ApiError> {
 
 fn socket(query: &HashMap<String, String>, parameter: &str, example: &str) -> Result<SocketAddr, ApiError> {
     let Some(text) = query.get(parameter) else {
-        return Err(bad_request(
-            Some(parameter),
+        return Err(ApiError::bad_parameter(
+            parameter,
             format!("{parameter} is missing: add, for example, {parameter}={example}"),
         ));
     };
     // Servers that listen on IPv6 log their IPv4 clients as ::ffff:198.51.100.7 (RFC 4291 §2.5.5.2).
     let parsed = text.parse::<SocketAddr>();
     parsed.map(|socket| SocketAddr::new(socket.ip().to_canonical(), socket.port())).map_err(|_| {
-        bad_request(
-            Some(parameter),
+        ApiError::bad_parameter(
+            parameter,
             format!(
                 "{parameter} is not an address with a port: use the form {example} or [2001:db8::7]:1234"
             ),

@@ -114,7 +114,7 @@ impl AdminSource for Fake {
     async fn services(self: Arc<Self>, freshness: Freshness) -> Services {
         let warnings = vec!["member 2 did not report its counts".to_owned()];
         Services {
-            catalog: None,
+            catalog: Some(CatalogStatus { etag: "c1".into(), ..CatalogStatus::default() }),
             vips: vec![VipStatus {
                 address: "192.0.2.1".parse().unwrap(),
                 answered_by: Some(1),

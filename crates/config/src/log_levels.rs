@@ -32,13 +32,14 @@ const LEVELS: [(&str, &str); 14] = [
 ];
 
 /// The crates in this program that log, by their target names.
-const CRATES: [&str; 28] = [
+const CRATES: [&str; 29] = [
     "aya",
     "aya_obj",
     "netlink_packet_route",
     "netlink_sys",
     "phalanx",
     "phalanx_admin",
+    "phalanx_admin_server",
     "phalanx_advertise",
     "phalanx_config",
     "phalanx_control",
@@ -92,9 +93,10 @@ const MODULES: &[&str] = &[
 
 /// Log targets of releases 0.1 and 0.2 whose code has moved, each with its current target. A filter that selects the old
 /// target also selects the new one.
-const MOVED: [(&str, &str); 12] = [
+const MOVED: [(&str, &str); 13] = [
     ("phalanx::config", "phalanx_config"),
     ("phalanx::health", "phalanx_health"),
+    ("phalanx::daemon::admin", "phalanx_admin_server"),
     ("phalanx::daemon::ingress", "phalanx_host::tc_ingress_monitor"),
     ("phalanx::daemon::interfaces", "phalanx_host::interfaces"),
     ("phalanx::daemon::leaving", "phalanx_host::drop_after_leave"),

@@ -6,6 +6,7 @@ use std::net::IpAddr;
 use std::path::Path;
 use std::process::ExitCode;
 
+use phalanx_admin_server::Credentials;
 use phalanx_netlink::Netlink;
 use rustix::io::Errno;
 use rustix::net::{AddressFamily, SocketType, socket};
@@ -13,7 +14,8 @@ use rustix::net::{AddressFamily, SocketType, socket};
 use crate::output::report_config_errors;
 use crate::output::{print, print_error};
 use phalanx_config::{
-    AllDown, BackendSpec, Config, ConfigErrorKind, ForwarderKind, OwnerSite, ScoringKind, first, printable,
+    AllDown, BackendSpec, Config, ConfigError, ConfigErrorKind, ForwarderKind, OwnerSite, ScoringKind, first,
+    printable,
 };
 use phalanx_host::path_mtu;
 
@@ -31,9 +33,15 @@ pub enum Show {
     Json,
 }
 
+/// Returns the configuration if the admin API's certificate, key and tokens are valid.
+pub fn credentials(config: Config) -> Result<Config, Vec<ConfigError>> {
+    Credentials::of(&config.admin)?;
+    Ok(config)
+}
+
 /// Checks a configuration file. The exit status is 0 if it is valid and 2 if not.
 pub fn check(file: &Path, show: Show) -> ExitCode {
-    let config = match Config::check(file) {
+    let config = match Config::check(file).and_then(credentials) {
         Ok(config) => config,
         Err(errors) => {
             let status = report_config_errors(&errors);

@@ -223,7 +223,7 @@ pub fn completions(shell: Shell) -> String {
 /// Runs the daemon. Exits at once with status 2 if the configuration is invalid or the forwarder lacks its privileges.
 fn run(file: &Path, bpf_object: Option<PathBuf>) -> ExitCode {
     daemon::hold_reloads();
-    let mut config = match Config::load(file) {
+    let mut config = match Config::load(file).and_then(check::credentials) {
         Ok(config) => config,
         Err(errors) => return report_config_errors(&errors),
     };

@@ -1,14 +1,15 @@
-// Tests the page in Chromium against a lab cluster. Run by `cargo xtask page --browser`.
+// Tests the page in Chromium against running members. Run by `cargo xtask page --browser`.
 //
-//   node browser.js PHALANX steer|story [DIRECTORY]     PHALANX is the binary; screenshots go to DIRECTORY
+//   node browser.js PHALANX steer|story|catalog [DIRECTORY]     PHALANX is the binary; screenshots go to DIRECTORY
 //
-// The browser runs in the network namespace of the lab's member 1 and reaches nothing else.
+// The browser runs in the network namespace of member 1 and reaches nothing else.
 
 import assert from "node:assert/strict";
 import { Buffer } from "node:buffer";
 import { execFileSync, spawn } from "node:child_process";
 import { mkdirSync, mkdtempSync, readFileSync, readdirSync, rmSync, writeFileSync } from "node:fs";
 import process from "node:process";
+import * as catalog from "./catalog.js";
 import { Browser, sleep } from "./chromium.js";
 import * as steer from "./steer.js";
 import * as story from "./story.js";
@@ -30,14 +31,15 @@ const LIMIT_MS = 180_000;
 const TUNNEL = new URL("tunnel.js", import.meta.url).pathname;
 
 /**
- * Waits for a process with this file among its arguments, and returns its PID.
+ * Waits for the daemon with this configuration file, and returns its PID.
  * @param {string} file
  */
 async function processOf(file) {
   for (let tries = 0; tries < 300; tries++) {
     for (const pid of readdirSync("/proc").filter((name) => /^\d+$/.test(name))) {
       try {
-        if (readFileSync(`/proc/${pid}/cmdline`, "utf8").split("\0").includes(file)) return pid;
+        const words = readFileSync(`/proc/${pid}/cmdline`, "utf8").split("\0");
+        if (words[1] === "run" && words.includes(file)) return pid;
       } catch {
         // The process has exited.
       }
@@ -49,8 +51,8 @@ async function processOf(file) {
 
 async function main() {
   const [, , program, which, directory] = process.argv;
-  assert(program && (which === "steer" || which === "story"), "usage: node browser.js PHALANX steer|story [DIRECTORY]");
-  const { LAB_ARGUMENTS, run } = which === "steer" ? steer : story;
+  assert(program && (which === "steer" || which === "story" || which === "catalog"), "usage: node browser.js PHALANX steer|story|catalog [DIRECTORY]");
+  const scenario = { steer, story, catalog }[which];
   if (directory) mkdirSync(directory, { recursive: true });
   const files = mkdtempSync("/tmp/phalanx-page-");
   const env = { ...process.env, PHALANX_SOCKET: `${files}/lab/member1.sock`, SUDO_USER: "alice" };
@@ -62,8 +64,8 @@ async function main() {
     process.exit(1);
   }, LIMIT_MS);
   try {
-    const lab = spawn(program, ["lab", ...LAB_ARGUMENTS, "--keep", `${files}/lab`], { stdio: ["ignore", "ignore", "inherit"] });
-    children.push(lab);
+    children.push("start" in scenario ? scenario.start(program, `${files}/lab`)
+      : spawn(program, ["lab", ...scenario.LAB_ARGUMENTS, "--keep", `${files}/lab`], { stdio: ["ignore", "ignore", "inherit"] }));
     const member = await processOf(`${files}/lab/member1.toml`);
     const inside = ["--net", "--target", member];
     children.unshift(spawn("nsenter", [...inside, process.execPath, TUNNEL, "7981", env.PHALANX_SOCKET], { stdio: ["ignore", "inherit", "inherit"] }));
@@ -96,7 +98,7 @@ async function main() {
     };
     /** @type {Site["phalanx"]} */
     const phalanx = (...args) => execFileSync("nsenter", [...inside, program, ...args], { encoding: "utf8", env });
-    await run({ browser, screenshot, phalanx });
+    await scenario.run({ browser, screenshot, phalanx });
     assert.deepEqual(errors, [], "the browser logged errors");
     console.log("ok   the browser logged no errors");
   } finally {

@@ -44,7 +44,7 @@ const usage = (active, closing = 0, rates = IDLE) => ({ active, closing, finishi
  * @returns {model.BackendStatus}
  */
 function backend(address, other = {}) {
-  return { address, weight: 100, drain: false, health: "healthy", reason: null, flows: 9, usage: usage(5), overridden: null, traffic: null, ...other };
+  return { address, weight: 100, drain: false, removed: false, health: "healthy", reason: null, flows: 9, usage: usage(5), overridden: null, traffic: null, ...other };
 }
 
 /**
@@ -54,7 +54,7 @@ function backend(address, other = {}) {
  * @returns {model.ServiceStatus}
  */
 function service(name, backends, other = {}) {
-  return { name, address: "192.0.2.1", port: 80, protocol: "tcp", method: "l2", fail_open: false, backends, traffic: null, ...other };
+  return { name, source: "file", address: "192.0.2.1", port: 80, protocol: "tcp", method: "l2", fail_open: false, backends, traffic: null, ...other };
 }
 
 /**
@@ -220,20 +220,85 @@ test("a read-only listener shows tunnel instructions instead of action buttons",
 
 test("the dialog describes the action, and the request has the form's values", () => {
   const site = snapshot({ services: [service("web", [backend("10.0.2.1", { usage: usage(1234) })])] });
-  const choice = { weight: "50", deadline: "60000", lasts: "3600000", author: " alice " };
+  const choice = { address: "", weight: "50", deadline: "60000", lasts: "3600000", author: " alice " };
   const drain = { verb: /** @type {const} */ ("drain"), service: "web", backend: "10.0.2.1" };
   assert.match(actions.confirmation(site, drain)?.effects.join(" ") ?? "", /stop sending it new connections\. It has 1,234 active connections/);
   assert.deepEqual(actions.request(drain, choice, false), {
-    path: "v1/drain", order: { force: false, author: "alice", service: "web", backend: "10.0.2.1", deadline_ms: 60_000, for_ms: 3_600_000 },
+    method: "POST", path: "v1/drain", body: { force: false, author: "alice", service: "web", backend: "10.0.2.1", deadline_ms: 60_000, for_ms: 3_600_000 },
   });
   // Draining a member has no deadline, because its connections move to other members. An undrain has no expiry.
   const member = { member: 2, verb: /** @type {const} */ ("drain") };
-  assert.deepEqual(actions.request(member, { ...choice, lasts: "" }, true), { path: "v1/drain", order: { force: true, author: "alice", member: 2 } });
-  assert.deepEqual(actions.request({ ...member, verb: "undrain" }, choice, false).order, { force: false, author: "alice", member: 2 });
-  assert.deepEqual(actions.request({ ...member, verb: "weight" }, choice, false).order, { force: false, author: "alice", member: 2, weight: 50, for_ms: 3_600_000 });
-  assert.deepEqual(actions.request({ ...member, verb: "leave" }, choice, false), { path: "v1/leave", order: { wait: true, force: false } });
+  assert.deepEqual(actions.request(member, { ...choice, lasts: "" }, true), { method: "POST", path: "v1/drain", body: { force: true, author: "alice", member: 2 } });
+  assert.deepEqual(actions.request({ ...member, verb: "undrain" }, choice, false).body, { force: false, author: "alice", member: 2 });
+  assert.deepEqual(actions.request({ ...member, verb: "weight" }, choice, false).body, { force: false, author: "alice", member: 2, weight: 50, for_ms: 3_600_000 });
+  assert.deepEqual(actions.request({ ...member, verb: "leave" }, choice, false), { method: "POST", path: "v1/leave", body: { wait: true, force: false } });
   assert.equal(actions.confirmation(site, { ...drain, backend: "10.0.2.9" }), null);
   assert.equal(actions.confirmation(site, { ...member, member: 9 }), null);
+});
+
+test("only applied services can gain and lose backends, and each service shows its source", () => {
+  const backends = [backend("10.0.2.1"), backend("10.0.2.2", { removed: true, drain: true, weight: 0 })];
+  const services = [service("web", backends), service("shop", backends, { source: "api" }), service("new", [], { source: "api" })];
+  /** @param {boolean} taken */
+  const cards = (taken) => serviceList(snapshot({ services, actions: { taken } }), ALL);
+  /** @param {Tree} card */
+  const verbs = (card) => all([card], "button").map(({ attributes }) => attributes["data-verb"]);
+  assert.deepEqual(cards(true).map(verbs), [["drain", "weight"], ["add", "drain", "weight", "remove"], ["add"]]);
+  assert.deepEqual(cards(false).map(verbs), [[], [], []]);
+  assert.match(text(cards(false)), /^web source: file .* shop source: api .* 1 backend Backend .* 10\.0\.2\.2 removed, draining .* new source: api .* no backends$/);
+  assert.match(text(serviceList(snapshot({ services: [] }), ALL)), /^No services yet/);
+});
+
+test("lagging members, conflicts and a read-only token are shown", () => {
+  const catalog = { etag: "a", lagging: [{ member: 2, reason: "member 2 cannot store the catalog" }], conflicts: ["the file overrides web"] };
+  assert.deepEqual(all(view.warnings(snapshot({ status: { catalog } })), "li").map(textOf), ["member 2 cannot store the catalog", "the file overrides web"]);
+  assert.match(text(view.readOnlyNotice(snapshot({ actions: { socket: null, token: "grafana" } }))), /^The token grafana is read-only/);
+});
+
+/**
+ * Adds or removes a backend on a member that answers every request like this, and returns the requests and the outcome.
+ * @param {"add" | "remove"} verb
+ * @param {number} status
+ * @param {object} body
+ */
+async function edit(verb, status, body) {
+  /** @type {import('../http.js').Call[]} */
+  const calls = [];
+  const choice = { address: " 2001:db8::9 ", weight: "50", deadline: "", lasts: "", author: "a&b" };
+  const outcome = await actions.perform(actions.request({ verb, service: "a/b", backend: "10.0.2.1" }, choice, false), async (call) => {
+    calls.push(call);
+    return { status, etag: '"s1"', text: JSON.stringify(body) };
+  });
+  return { calls, ...outcome };
+}
+
+/**
+ * @param {import('../api').ChangeKind} kind
+ * @returns {import('../api').EditResult}
+ */
+const edited = (kind) => ({
+  dry_run: false, lagging: [], warnings: [], changes: [{ service: "a/b", kind: "updated", fields: [], backends: [{ backend: "2001:db8::9", kind, fields: [] }] }],
+});
+
+test("adding a backend never replaces an existing one", async () => {
+  const put = { method: "PUT", path: "v1/services/a%2Fb/backends/2001%3Adb8%3A%3A9?force=false&author=a%26b", body: { weight: 50 } };
+  const trial = { ...put, path: `${put.path}&dry_run=true` };
+  assert.deepEqual(await edit("add", 200, edited("added")), {
+    calls: [trial, { ...put, ifMatch: '"s1"' }], stage: "done", tone: "good", sentences: ["Backend 2001:db8::9 of a/b was added."],
+  });
+  for (const result of [edited("updated"), { ...edited("added"), changes: [] }]) {
+    const { calls, tone } = await edit("add", 200, result);
+    assert.deepEqual([calls, tone], [[trial], "bad"]);
+  }
+  const invalid = await edit("add", 422, { error: "invalid", errors: [{ field: "service.backend.address", line: 0, message: "is the VIP" }] });
+  assert.deepEqual([invalid.calls, invalid.sentences], [[trial], ["service.backend.address: is the VIP"]]);
+});
+
+test("removing a backend reports lagging members, and can be forced if it is refused", async () => {
+  const lagging = await edit("remove", 200, { ...edited("removed"), lagging: [{ member: 2, reason: "member 2 did not reply" }] });
+  assert.deepEqual(lagging.calls, [{ method: "DELETE", path: "v1/services/a%2Fb/backends/10.0.2.1?force=false&author=a%26b" }]);
+  assert.deepEqual([lagging.tone, lagging.sentences.at(-1)], ["warn", "member 2 did not reply"]);
+  assert.equal((await edit("remove", 409, { error: "this is the last backend; use --force to remove it" })).stage, "refused");
 });
 
 test("a refusal's --force hint is removed, and makes the action forcible", () => {

@@ -3,7 +3,6 @@
 //! [`run`] starts the forwarder, the next-hop driver, QUIC, the membership, the health checks and the admin API, in
 //! that order. It then runs the control task, which connects them, until the member has left.
 
-mod admin;
 mod clock_steps;
 mod compatibility;
 pub mod control;
@@ -26,6 +25,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
 use anyhow::Context as _;
+use phalanx_admin_server::AdminServer;
 use phalanx_control::{Control, Planner, PlannerSettings};
 use phalanx_flow::BackendId;
 use phalanx_flow::row_table::SiteRule;
@@ -37,7 +37,6 @@ use phalanx_replication::{Policy, Replicator};
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 
-use self::admin::AdminServer;
 use self::control::{ControlDriver, End, Inboxes, State};
 use self::file_config::FileConfig;
 pub use self::forwarder::{detach, pin_directory};
@@ -198,7 +197,7 @@ async fn run_member(
         routes: routes.clone(),
         advertiser: Arc::clone(&advertiser),
     });
-    let reloader = reloader::Reloader::new(&config, requests.clone());
+    let reloader = reloader::Reloader::new(&config, requests.clone())?;
     let source = Source::new(
         &config,
         Arc::clone(&shared),
@@ -209,7 +208,7 @@ async fn run_member(
     );
     let source = Arc::new(source);
     Source::spawn_meter(&source);
-    let _admin = AdminServer::start(&config.admin, Arc::clone(&source))?;
+    let _admin = AdminServer::start(&config.admin, reloader.credentials(), &source)?;
     signals::spawn(reloader, requests)?;
     if let Some(routes) = &routes {
         routes.clone().spawn(Arc::clone(&advertiser));

@@ -1,10 +1,11 @@
-//! Reads the configuration file again, has the control task apply it, and keeps the result.
+//! Reads the configuration file and the admin API's credentials again, puts them in force, and keeps the result.
 
 use std::sync::Arc;
 
 use arc_swap::ArcSwapOption;
 use phalanx_admin::{Reload, ReloadTrigger};
-use phalanx_config::{Config, first};
+use phalanx_admin_server::Credentials;
+use phalanx_config::{Config, ConfigError, first};
 use phalanx_forwarder::engine::wall_ms;
 use tokio::sync::{Mutex, mpsc, oneshot};
 
@@ -14,6 +15,8 @@ use super::operator_request::Request;
 pub struct Reloader {
     /// The configuration at startup without its services, which has the settings that need a restart.
     running: Config,
+    /// The admin API's certificate and tokens, if it has TLS.
+    credentials: Option<Credentials>,
     requests: mpsc::UnboundedSender<Request>,
     /// Held during a reload, so that an earlier read of the file is never applied after a later one.
     turn: Mutex<()>,
@@ -21,9 +24,21 @@ pub struct Reloader {
 }
 
 impl Reloader {
-    pub(super) fn new(config: &Config, requests: mpsc::UnboundedSender<Request>) -> Arc<Self> {
+    pub(super) fn new(
+        config: &Config,
+        requests: mpsc::UnboundedSender<Request>,
+    ) -> anyhow::Result<Arc<Self>> {
+        let credentials = Credentials::of(&config.admin).map_err(|errors| {
+            anyhow::anyhow!(errors.iter().map(ToString::to_string).collect::<Vec<_>>().join(" "))
+        })?;
         let running = Config { services: Vec::new(), ..config.clone() };
-        Arc::new(Self { running, requests, turn: Mutex::default(), latest: ArcSwapOption::empty() })
+        let (turn, latest) = Default::default();
+        Ok(Arc::new(Self { running, credentials, requests, turn, latest }))
+    }
+
+    /// The admin API's credentials, which each reload updates.
+    pub(super) fn credentials(&self) -> Option<Credentials> {
+        self.credentials.clone()
     }
 
     /// The result of the latest configuration reload.
@@ -39,7 +54,6 @@ impl Reloader {
 
     async fn run(self: Arc<Self>, trigger: ReloadTrigger) -> Option<Reload> {
         let _turn = self.turn.lock().await;
-        let reloader = Arc::clone(&self);
         let mut result = Reload {
             applied: false,
             file: self.running.file.to_string_lossy().into_owned(),
@@ -49,15 +63,21 @@ impl Reloader {
             warnings: Vec::new(),
             needs_restart: Vec::new(),
         };
-        match tokio::task::spawn_blocking(move || reloader.running.reload()).await.ok()? {
-            Ok(config) => {
+        let reloader = Arc::clone(&self);
+        match tokio::task::spawn_blocking(move || reloader.read_files()).await.ok()? {
+            Ok((config, credentials)) => {
                 config.log_warnings();
                 result.warnings = first(config.warnings.iter().map(ToString::to_string));
                 let needs_restart = self.running.settings_that_need_restart(&config);
                 let (reply, outcome) = oneshot::channel();
                 self.requests.send(Request::Reload(Box::new(config), reply)).ok()?;
                 match outcome.await.ok()? {
-                    Ok(()) => (result.applied, result.needs_restart) = (true, needs_restart),
+                    Ok(()) => {
+                        if let Some((current, new)) = self.credentials.as_ref().zip(credentials) {
+                            current.replace(&new);
+                        }
+                        (result.applied, result.needs_restart) = (true, needs_restart);
+                    }
                     Err(error) => result.errors.push(error),
                 }
             }
@@ -72,5 +92,10 @@ impl Reloader {
         }
         self.latest.store(Some(Arc::new(result.clone())));
         Some(result)
+    }
+
+    /// Reads the credentials from the paths that the daemon started with, because `[admin]` needs a restart.
+    fn read_files(&self) -> Result<(Config, Option<Credentials>), Vec<ConfigError>> {
+        Ok((self.running.reload()?, Credentials::of(&self.running.admin)?))
     }
 }

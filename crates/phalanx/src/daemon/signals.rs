@@ -67,7 +67,7 @@ mod tests {
             let (requests, mut received) = mpsc::unbounded_channel();
             let config =
                 phalanx_config::Config { file: "no such file".into(), ..phalanx_config::fixtures::small("") };
-            spawn(Reloader::new(&config, requests.clone()), requests).expect("signals");
+            spawn(Reloader::new(&config, requests.clone()).expect("a reloader"), requests).expect("signals");
             assert!(matches!(received.recv().await, Some(Request::ReloadRefused(_))));
         });
     }

@@ -6,9 +6,11 @@ use std::sync::Arc;
 
 use phalanx_admin::metrics::{self, Format};
 use phalanx_admin::{
-    AccessLevel, Action, AdminSource, Changes, Done, Explain, FlowQuery, Freshness, Health, Members,
-    Overview, Refusal, Reload, Sample, Services, local_names_only, router,
+    AccessLevel, Action, AdminSource, CatalogSource, Changes, Done, EditRefusal, EditRequest, EditResult,
+    Explain, FlowQuery, Freshness, Health, Members, Overview, Refusal, Reload, Sample, ServiceSource,
+    Services, Tagged, local_names_only, router,
 };
+use phalanx_config::{ServiceDefinition, ServiceDefinitions};
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use tempfile::TempDir;
@@ -213,5 +215,19 @@ impl AdminSource for Stub {
 
     async fn metrics(self: Arc<Self>) -> Vec<Sample> {
         Vec::new()
+    }
+}
+
+impl CatalogSource for Stub {
+    async fn edit(&self, _: EditRequest) -> Result<Tagged<EditResult>, EditRefusal> {
+        unreachable!("no release has this route")
+    }
+
+    async fn export(&self, _: &[ServiceSource]) -> Tagged<ServiceDefinitions> {
+        unreachable!("no release has this route")
+    }
+
+    fn definition(&self, _: &str) -> Result<Tagged<ServiceDefinition>, Refusal> {
+        unreachable!("no release has this route")
     }
 }

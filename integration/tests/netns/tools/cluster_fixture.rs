@@ -1,7 +1,7 @@
 //! A cluster with traffic, whose members are reachable as in production: over the network and through their Unix
 //! sockets.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
 use std::time::{Duration, Instant};
 
@@ -34,6 +34,11 @@ pub(crate) struct Site {
 
 impl Site {
     pub(crate) fn start() -> Self {
+        Self::start_with(|_, _| String::new())
+    }
+
+    /// Starts a site whose last member has further `[admin]` settings. `admin_lines` can put files in the directory.
+    pub(crate) fn start_with(admin_lines: impl Fn(&World, &Path) -> String) -> Self {
         let world = World::build(hosts(COUNT, COUNT)).expect("a site: these tests need root");
         let directory = directory();
         let key = directory.path().join("cluster.key");
@@ -51,15 +56,17 @@ impl Site {
             let mut member = Member::new(host.number, host.netns.clone(), &program(), directory.path());
             let text = member.with_socket(&file.to_toml(host.number, host.v4, 100, &key));
             // Replace the lab's loopback listener with one that is reachable from other hosts.
-            let reachable = "listen = \"0.0.0.0:7980\"\nallow_remote = true";
-            member.configure(&text.replacen(&format!("listen = \"{ADMIN}\""), reachable, 1)).expect("write");
+            let more =
+                if host.number == COUNT { admin_lines(&world, directory.path()) } else { String::new() };
+            let reachable = format!("listen = \"0.0.0.0:7980\"\nallow_remote = true\n{more}");
+            member.configure(&text.replacen(&format!("listen = \"{ADMIN}\""), &reachable, 1)).expect("write");
             member.start().expect("start");
             members.push(member);
         }
         until("the members are one cluster", || {
             world.members.iter().all(|host| {
                 let health: Option<Value> = metrics::ask(&host.netns, "/healthz");
-                let seen: Option<Value> = metrics::ask(&host.netns, "/v1/members");
+                let seen: Option<Value> = metrics::ask(&world.members[0].netns, "/v1/members");
                 health.is_some_and(|health| health["safe_to_lose"] == true)
                     && seen
                         .is_some_and(|seen| seen["members"].as_array().map(Vec::len) == Some(COUNT as usize))

@@ -1,11 +1,18 @@
 //! Tests a client that is generated from a running member's `/openapi.json`.
 
 use std::fs;
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::Path;
 use std::process::Command;
 
 use phalanx::lab::metrics;
+use phalanx::lab::network::World;
+use phalanx_integration::program;
 
 use super::cluster_fixture::{Site, output};
+
+/// The secrets of the tokens `ci` and `monitor`.
+const SECRETS: [&str; 2] = ["secret-of-the-writer", "secret-of-the-reader"];
 
 /// Runs a command that must succeed.
 fn run(site: &Site, command: &mut Command) {
@@ -14,19 +21,24 @@ fn run(site: &Site, command: &mut Command) {
     assert!(output.status.success(), "{command:?}: {}", String::from_utf8_lossy(&output.stderr));
 }
 
-#[test]
-fn generated_client_reads_state_and_errors_and_drains_a_backend() {
-    let site = Site::start();
+/// Generates the package `phalanx_client` in the site's directory.
+fn generate(site: &Site) {
     let (status, description) =
         metrics::get(&site.world.members[0].netns, "/openapi.json").expect("an answer");
     assert_eq!(status, 200);
     fs::write(site.directory.path().join("openapi.json"), description).expect("write");
     run(
-        &site,
+        site,
         Command::new("openapi-python-client")
             .args(["generate", "--path", "openapi.json", "--output-path", "phalanx_client", "--meta", "none"])
             .arg("--fail-on-warning"),
     );
+}
+
+#[test]
+fn generated_client_reads_state_and_errors_and_drains_a_backend() {
+    let site = Site::start();
+    generate(&site);
     run(
         &site,
         Command::new("python")
@@ -35,5 +47,57 @@ fn generated_client_reads_state_and_errors_and_drains_a_backend() {
             .arg(site.world.target().to_string())
             .arg(site.world.backends[0].v4.to_string()),
     );
+    site.finish();
+}
+
+/// Creates the second member's certificate, as the manual does, and its token file. Returns the settings for them.
+fn credentials(world: &World, directory: &Path) -> String {
+    let openssl = Command::new("openssl")
+        .args(
+            "req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -days 365 -subj /CN=phalanx"
+                .split(' '),
+        )
+        .args(
+            "-addext basicConstraints=critical,CA:FALSE -keyout admin.key -out admin.crt -addext".split(' '),
+        )
+        .arg(format!("subjectAltName=IP:{}", world.members[1].v4))
+        .current_dir(directory)
+        .output();
+    assert!(openssl.expect("openssl is in PATH").status.success());
+    let ([writer, reader], tokens) = (SECRETS, directory.join("tokens"));
+    fs::write(&tokens, format!("ci read-write {writer}\nmonitor read-only {reader}\n")).expect("write");
+    fs::set_permissions(tokens, fs::Permissions::from_mode(0o600)).expect("chmod");
+    "tls_cert = \"admin.crt\"\ntls_key = \"admin.key\"\ntoken_file = \"tokens\"".to_owned()
+}
+
+#[test]
+fn generated_client_changes_the_catalog_over_tls() {
+    let site = Site::start_with(credentials);
+    let (directory, member) = (site.directory.path(), &site.world.members[1]);
+    generate(&site);
+    run(
+        &site,
+        Command::new("python")
+            .args(["-c", include_str!("client_tls.py")])
+            .args([format!("{}:7980", member.v4), site.world.backends[0].v4.to_string()])
+            .args(SECRETS),
+    );
+    let log = fs::read_to_string(directory.join("member2.log")).expect("the log");
+    for (event, author) in [("service changed", "ci (alice)"), ("override set", "ci"), ("reload", "ci")] {
+        let author = format!("\"{author}\"");
+        assert!(
+            log.lines().any(|line| line.contains(event) && line.contains(&author)),
+            "{event} by {author}"
+        );
+    }
+    assert!(!SECRETS.iter().any(|secret| log.contains(secret)), "a secret is in the log");
+
+    let check =
+        || output(&member.netns, Command::new(program()).arg("check").arg(directory.join("member2.toml")));
+    assert!(check().status.success());
+    fs::write(directory.join("admin.crt"), "").expect("write");
+    let refused = check();
+    assert_eq!(refused.status.code(), Some(2));
+    assert!(String::from_utf8_lossy(&refused.stderr).contains("admin.crt: admin.tls_cert"));
     site.finish();
 }

@@ -17,14 +17,14 @@ const BACKLOG: i32 = 64;
 
 /// The file of a listening socket. It is removed on drop, unless another file has replaced it.
 #[derive(Debug)]
-pub(super) struct SocketFile {
+pub(crate) struct SocketFile {
     path: PathBuf,
     /// The device and inode numbers of the socket file.
     inode: (u64, u64),
 }
 
 /// Listens on `path`. Replaces a socket left by a dead daemon, but never a live socket or another kind of file.
-pub(super) fn listen(path: &Path) -> anyhow::Result<(UnixListener, SocketFile)> {
+pub(crate) fn listen(path: &Path) -> anyhow::Result<(UnixListener, SocketFile)> {
     let address = SockAddr::unix(path)?;
     remove_stale_socket(path, &address)?;
     let socket = Socket::new(Domain::UNIX, Type::STREAM, None)?;

@@ -1,0 +1,173 @@
+use std::cell::Cell;
+use std::io;
+use std::net::SocketAddr;
+
+use axum::http::StatusCode;
+use axum::routing::{get, post};
+use axum::{Extension, Router};
+use phalanx_admin::Peer;
+use rustls::pki_types::CertificateDer;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::{TcpListener, TcpStream, UnixListener, UnixStream};
+
+use super::*;
+use crate::Credentials;
+use crate::credentials::tests::valid_files;
+use crate::listeners::{Stream, Tcp, Unix};
+
+const TIMEOUT: Duration = Duration::from_secs(30);
+
+thread_local! {
+    /// Set when the server has begun to handle `/late`. A test's server runs on the test's thread.
+    static LATE_BEGAN: Cell<bool> = const { Cell::new(false) };
+}
+
+/// Starts a server that answers `/` at once and `/late` at shutdown. Dropping the returned sender stops it.
+async fn server(idle_timeout: Duration, credentials: Option<Credentials>) -> (SocketAddr, watch::Sender<()>) {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = listener.local_addr().unwrap();
+    let (stop, stopped) = watch::channel(());
+    let mut shutdown = stopped.clone();
+    let late = get(async move || {
+        LATE_BEGAN.set(true);
+        let _ = shutdown.changed().await;
+        "late"
+    });
+    let plain = Router::new().route("/", get(async || "plain")).route("/late", late);
+    let plain = plain.route("/refuse", post(async || (StatusCode::PAYLOAD_TOO_LARGE, "refused")));
+    let tls = credentials.map(|credentials| (credentials, Router::new().route("/", get(async || "secure"))));
+    tokio::spawn(serve(Tcp { listener, plain, tls }, idle_timeout, stopped));
+    (address, stop)
+}
+
+async fn connect(address: SocketAddr) -> TcpStream {
+    TcpStream::connect(address).await.unwrap()
+}
+
+async fn connect_tls(address: SocketAddr, trusted: &CertificateDer<'static>) -> io::Result<impl Stream> {
+    let mut roots = rustls::RootCertStore::empty();
+    roots.add(trusted.clone()).unwrap();
+    let config = rustls::ClientConfig::builder_with_provider(rustls::crypto::ring::default_provider().into());
+    let config = config.with_safe_default_protocol_versions().unwrap().with_root_certificates(roots);
+    let connector = tokio_rustls::TlsConnector::from(Arc::new(config.with_no_client_auth()));
+    connector.connect("localhost".try_into().unwrap(), connect(address).await).await
+}
+
+async fn send_get(stream: &mut impl Stream, path: &str) {
+    stream
+        .write_all(format!("GET {path} HTTP/1.1\r\nhost: x\r\nconnection: close\r\n\r\n").as_bytes())
+        .await
+        .unwrap();
+    stream.flush().await.unwrap();
+}
+
+/// Reads until the server closes the connection, and returns the body of the response, if any.
+async fn body_at_close(mut stream: impl Stream) -> String {
+    let mut bytes = Vec::new();
+    let _ = timeout(TIMEOUT, stream.read_to_end(&mut bytes)).await.expect("the server closes the connection");
+    String::from_utf8_lossy(&bytes)
+        .split_once("\r\n\r\n")
+        .map(|(_, body)| body.to_owned())
+        .unwrap_or_default()
+}
+
+async fn get_root(mut stream: impl Stream) -> String {
+    send_get(&mut stream, "/").await;
+    body_at_close(stream).await
+}
+
+/// Returns a connection whose request is being handled.
+async fn in_flight(address: SocketAddr) -> TcpStream {
+    let mut stream = connect(address).await;
+    send_get(&mut stream, "/late").await;
+    while !LATE_BEGAN.take() {
+        tokio::time::sleep(Duration::from_millis(1)).await;
+    }
+    stream
+}
+
+#[tokio::test]
+async fn long_request_outlasts_the_idle_timeout_and_is_answered_at_shutdown() {
+    let (address, stop) = server(Duration::from_millis(300), None).await;
+    let late = in_flight(address).await;
+    let mut idle = connect(address).await;
+    idle.write_all(b"GET / HTTP/1.1\r\nhost: x\r\n\r\n").await.unwrap();
+    assert_eq!(body_at_close(idle).await, "plain");
+    drop(stop);
+    assert_eq!(body_at_close(late).await, "late");
+}
+
+#[tokio::test]
+async fn connection_limit_closes_the_oldest_idle_connection() {
+    let (address, stop) = server(2 * TIMEOUT, None).await;
+    let late = in_flight(address).await;
+    let mut idle = VecDeque::new();
+    for _ in 0..=MAX_CONNECTIONS {
+        idle.push_back(connect(address).await);
+    }
+    assert_eq!(get_root(connect(address).await).await, "plain");
+    assert_eq!(body_at_close(idle.pop_front().unwrap()).await, "");
+    assert_eq!(get_root(idle.pop_back().unwrap()).await, "plain");
+    drop(stop);
+    assert_eq!(body_at_close(late).await, "late");
+}
+
+#[tokio::test]
+async fn new_connection_is_served_when_all_others_are_busy() {
+    let (address, _stop) = server(2 * TIMEOUT, None).await;
+    let mut busy = VecDeque::new();
+    for _ in 0..MAX_CONNECTIONS {
+        busy.push_back(in_flight(address).await);
+    }
+    assert_eq!(get_root(connect(address).await).await, "plain");
+    assert_eq!(body_at_close(busy.pop_front().unwrap()).await, "");
+}
+
+#[tokio::test]
+async fn client_that_sends_a_refused_body_receives_the_refusal() {
+    let (address, _stop) = server(TIMEOUT, None).await;
+    let mut stream = connect(address).await;
+    // The body is larger than the socket buffers.
+    let body = vec![b' '; 20_000_000];
+    let head = format!("POST /refuse HTTP/1.1\r\nhost: x\r\ncontent-length: {}\r\n\r\n", body.len());
+    stream.write_all(&[head.as_bytes(), &body].concat()).await.expect("the connection is not reset");
+    assert_eq!(body_at_close(stream).await, "refused");
+}
+
+#[tokio::test]
+async fn one_port_serves_tls_and_plain_http_and_takes_a_new_certificate() {
+    let directory = tempfile::tempdir().unwrap();
+    let (files, first) = valid_files(directory.path());
+    let credentials = Credentials::load(&files).unwrap();
+    let (address, _stop) = server(TIMEOUT, Some(credentials.clone())).await;
+    assert_eq!(get_root(connect(address).await).await, "plain");
+    let established = connect_tls(address, &first).await.unwrap();
+    let (files, second) = valid_files(directory.path());
+    assert!(connect_tls(address, &second).await.is_err());
+    credentials.replace(&Credentials::load(&files).unwrap());
+    assert_eq!(get_root(connect_tls(address, &second).await.unwrap()).await, "secure");
+    assert_eq!(get_root(established).await, "secure");
+}
+
+#[tokio::test]
+async fn silent_client_and_stalled_handshake_time_out() {
+    let directory = tempfile::tempdir().unwrap();
+    let credentials = Credentials::load(&valid_files(directory.path()).0).ok();
+    let (address, _stop) = server(Duration::from_millis(100), credentials).await;
+    for sent in [&[][..], &[22, 3, 1]] {
+        let mut stream = connect(address).await;
+        stream.write_all(sent).await.unwrap();
+        assert_eq!(body_at_close(stream).await, "");
+    }
+}
+
+#[tokio::test]
+async fn unix_socket_identifies_the_user() {
+    let directory = tempfile::tempdir().unwrap();
+    let path = directory.path().join("admin.sock");
+    let router = Router::new().route("/", get(async |Extension(peer): Extension<Peer>| peer.to_string()));
+    let (_stop, stopped) = watch::channel(());
+    tokio::spawn(serve(Unix { listener: UnixListener::bind(&path).unwrap(), router }, TIMEOUT, stopped));
+    let peer = get_root(UnixStream::connect(&path).await.unwrap()).await;
+    assert!(peer.ends_with(" on the Unix socket"), "{peer}");
+}

@@ -1,0 +1,105 @@
+//! The two kinds of listener. Each identifies its clients, and picks the routes that a connection may use.
+
+use std::io;
+use std::sync::Arc;
+
+use axum::Router;
+use phalanx_admin::Peer;
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::net::{TcpListener, TcpStream, UnixListener, UnixStream};
+
+use crate::credentials::Credentials;
+
+/// The first byte that a TLS client sends (RFC 8446 §5.1). No HTTP request begins with it.
+const TLS_HANDSHAKE: u8 = 22;
+
+/// A connection's byte stream.
+pub(crate) trait Stream: AsyncRead + AsyncWrite + Unpin + Send {}
+
+impl<T: AsyncRead + AsyncWrite + Unpin + Send> Stream for T {}
+
+/// A connection that is ready for HTTP.
+pub(crate) struct Client {
+    pub(crate) stream: Box<dyn Stream>,
+    pub(crate) peer: Peer,
+    pub(crate) router: Router,
+}
+
+/// A TCP or Unix listener.
+pub(crate) trait Listener: Send + Sync + 'static {
+    type Accepted: Send + 'static;
+    fn accept(&self) -> impl Future<Output = io::Result<Self::Accepted>> + Send;
+    /// Prepares a connection for HTTP. It runs in the connection's own task, because it waits for the client.
+    fn prepare(self: Arc<Self>, accepted: Self::Accepted) -> impl Future<Output = io::Result<Client>> + Send;
+}
+
+/// The listener on `admin.listen`. With TLS, the same port serves both HTTPS and plain HTTP.
+pub(crate) struct Tcp {
+    pub(crate) listener: TcpListener,
+    /// The routes for plain HTTP.
+    pub(crate) plain: Router,
+    /// The credentials and the routes for HTTPS.
+    pub(crate) tls: Option<(Credentials, Router)>,
+}
+
+impl Listener for Tcp {
+    type Accepted = TcpStream;
+
+    async fn accept(&self) -> io::Result<TcpStream> {
+        Ok(self.listener.accept().await?.0)
+    }
+
+    async fn prepare(self: Arc<Self>, stream: TcpStream) -> io::Result<Client> {
+        let peer = Peer::Tcp(stream.peer_addr()?);
+        if let Some((credentials, router)) = &self.tls {
+            let mut first = [0];
+            stream.peek(&mut first).await?;
+            if first == [TLS_HANDSHAKE] {
+                // Nagle's algorithm would hold the first response back until the session tickets are acknowledged.
+                stream.set_nodelay(true)?;
+                let stream = credentials.acceptor().accept(stream).await?;
+                return Ok(Client { stream: Box::new(stream), peer, router: router.clone() });
+            }
+        }
+        Ok(Client { stream: Box::new(stream), peer, router: self.plain.clone() })
+    }
+}
+
+/// The listener on `admin.socket`.
+pub(crate) struct Unix {
+    pub(crate) listener: UnixListener,
+    pub(crate) router: Router,
+}
+
+impl Listener for Unix {
+    type Accepted = UnixStream;
+
+    async fn accept(&self) -> io::Result<UnixStream> {
+        Ok(self.listener.accept().await?.0)
+    }
+
+    async fn prepare(self: Arc<Self>, stream: UnixStream) -> io::Result<Client> {
+        // Only local accounts are looked up, because a directory service can be slow or down.
+        let accounts = tokio::fs::read_to_string("/etc/passwd").await.unwrap_or_default();
+        let user = stream.peer_cred().ok().map(|peer| user_name(&accounts, peer.uid()));
+        Ok(Client { stream: Box::new(stream), peer: Peer::Unix { user }, router: self.router.clone() })
+    }
+}
+
+/// Returns the name of a user in the text of passwd(5), or else the number.
+fn user_name(accounts: &str, uid: u32) -> String {
+    let uid = uid.to_string();
+    let account = accounts.lines().find(|account| account.split(':').nth(2) == Some(&uid));
+    account.and_then(|account| account.split(':').next()).map_or_else(|| format!("uid {uid}"), str::to_owned)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn user_without_a_local_account_is_named_by_uid() {
+        let accounts = "root:x:0:0::/root:/bin/sh\nalice:x:1000:7::/home/alice:/bin/sh\n";
+        assert_eq!([0, 1000, 7].map(|uid| user_name(accounts, uid)), ["root", "alice", "uid 7"]);
+    }
+}

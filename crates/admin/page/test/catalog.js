@@ -1,0 +1,112 @@
+// Tests signing in with a token, and adding and removing backends, on a single member with TLS.
+
+import assert from "node:assert/strict";
+import { execFileSync, spawn } from "node:child_process";
+import { mkdirSync, writeFileSync } from "node:fs";
+import process from "node:process";
+import { DESKTOP, PHONE } from "./chromium.js";
+
+/**
+ * @typedef {import('./chromium.js').Browser} Browser
+ * @typedef {import('./browser.js').Site} Site
+ */
+
+const [WRITER, READER] = ["secret-of-the-writer", "secret-of-the-reader"];
+
+/**
+ * Starts a member in a network namespace of its own. The lab's members have no TLS.
+ * @param {string} program
+ * @param {string} directory
+ */
+export function start(program, directory) {
+  mkdirSync(directory, { recursive: true });
+  writeFileSync(`${directory}/member1.toml`, `
+    [member]
+    id = 1
+    address = "10.0.1.11"
+    state_dir = "${directory}"
+    [cluster]
+    name = "shop"
+    key_file = "cluster.key"
+    [forwarder]
+    kind = "rawsock"
+    interfaces = ["eth0"]
+    [admin]
+    socket = "${directory}/member1.sock"
+    tls_cert = "admin.crt"
+    tls_key = "admin.key"
+    token_file = "tokens"
+    [log]
+    level = "error"
+    [[service]]
+    name = "web"
+    address = "192.0.2.1"
+    port = 80
+    protocol = "tcp"
+    method = "ipip"
+    backend = [{ address = "10.0.1.101" }]
+  `);
+  const prepare = `cd "$1" && umask 077 && "$0" keygen cluster.key &&
+    printf 'ops read-write ${WRITER}\\nwall read-only ${READER}\\n' > tokens &&
+    openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=localhost -keyout admin.key -out admin.crt 2>&1`;
+  execFileSync("sh", ["-c", prepare, program, directory], { encoding: "utf8", env: process.env });
+  const network = `ip link add eth0 type veth peer name eth1 && ip address add 10.0.1.11/24 dev eth0 &&
+    for link in lo eth0 eth1; do ip link set $link up; done && exec "$0" run --config "$1"`;
+  return spawn("unshare", ["--net", "sh", "-c", network, program, `${directory}/member1.toml`], { stdio: ["ignore", "ignore", "inherit"] });
+}
+
+/** @param {Site} site */
+export async function run({ browser, screenshot, phalanx }) {
+  await browser.call("Security.setIgnoreCertificateErrors", { ignore: true });
+  await signIn(browser, "secret-of-a-stranger");
+  await browser.until("#token-error", /does not accept the token/);
+  await screenshot("token-light", DESKTOP, "light");
+  await signIn(browser, READER);
+  await browser.until("#read-only", /The token wall is read-only/);
+  await browser.until("#summary", /This member \(1\) ready/);
+  phalanx("service", "add", "shop", "192.0.2.2:443", "--method", "ipip", "--backend", "10.0.1.101");
+  await browser.until("#service-list", /^(?=.*web source: file)(?=.*shop source: api)/);
+  assert.equal(await browser.value("document.querySelectorAll('[data-verb]').length"), 0, "a read-only token must have no action buttons");
+
+  await signIn(browser, WRITER);
+  await browser.until("[data-source=api]", /Add backend/);
+  await add(browser, "10.0.1.102", /Backend 10\.0\.1\.102 of shop was added/);
+  await browser.until("[data-source=api]", /10\.0\.1\.102 .*not checked 100/);
+  await add(browser, "10.0.1.102", /already has this backend/);
+  await add(browser, "10.0.1.999", /address/);
+  await browser.until("#change-list", /by ops/);
+  await screenshot("catalog-light", DESKTOP, "light");
+  await screenshot("catalog-phone", PHONE, "dark");
+  await browser.setScreen(DESKTOP, "light");
+
+  await browser.value("document.querySelector('[data-verb=remove][data-backend=\"10.0.1.101\"]').click()");
+  await browser.value("document.getElementById('do').click()");
+  await browser.until("#outcome", /Backend 10\.0\.1\.101 of shop was removed/);
+  assert.deepEqual(phalanx("export").match(/10\.0\.1\.\d+/g), ["10.0.1.102"]);
+}
+
+/**
+ * Loads the page, and enters a token by keyboard.
+ * @param {Browser} browser
+ * @param {string} secret
+ */
+async function signIn(browser, secret) {
+  await browser.open("https://localhost:7980/");
+  await browser.until("#token-form:not([hidden])", /needs a token/);
+  await browser.call("Input.insertText", { text: secret });
+  await browser.press("Enter", "\r");
+}
+
+/**
+ * Adds a backend by keyboard, and closes the dialog when it shows the expected outcome.
+ * @param {Browser} browser
+ * @param {string} address
+ * @param {RegExp} outcome
+ */
+async function add(browser, address, outcome) {
+  await browser.value("document.querySelector('[data-verb=add]').click()");
+  await browser.call("Input.insertText", { text: address });
+  await browser.press("Enter", "\r");
+  await browser.until("#outcome", outcome);
+  await browser.value("document.getElementById('close').click()");
+}

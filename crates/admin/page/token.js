@@ -1,0 +1,32 @@
+// The form that asks for a token, on a listener that needs one.
+
+import { hasToken, setToken } from "./http.js";
+import { byId, input, render } from "./dom.js";
+
+/** Thrown when the member refuses a request because its token is missing or unknown. */
+export class Unauthorized extends Error {}
+
+/** Replaces the member's status with the form. */
+export function ask() {
+  render(byId("token-error"), hasToken() ? ["This member does not accept the token."] : []);
+  setToken("");
+  if (!byId("token-form").hidden) return;
+  showForm(true);
+  input("token").focus();
+}
+
+/** @param {boolean} isShown */
+export function showForm(isShown) {
+  byId("token-form").hidden = !isShown;
+  document.body.classList.toggle("locked", isShown);
+}
+
+/** @param {() => void} entered called when the operator has entered a token */
+export function start(entered) {
+  byId("token-form").addEventListener("submit", (event) => {
+    event.preventDefault();
+    setToken(input("token").value.trim());
+    input("token").value = "";
+    entered();
+  });
+}

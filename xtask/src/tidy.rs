@@ -28,6 +28,7 @@ const ARROWS: &[(&str, &[&str])] = &[
     ("phalanx-catalog", &[]),
     ("phalanx-netlink", &[]),
     ("phalanx-admin", &["phalanx-config"]),
+    ("phalanx-admin-server", &["phalanx-admin", "phalanx-config"]),
     ("phalanx-forwarder", &["phalanx-flow"]),
     ("phalanx-forwarder-rawsock", &["phalanx-flow", "phalanx-forwarder", "phalanx-netlink"]),
     ("phalanx-forwarder-xdp", &["phalanx-flow", "phalanx-forwarder", "phalanx-netlink"]),
@@ -101,6 +102,7 @@ const ARROWS: &[(&str, &[&str])] = &[
         "phalanx",
         &[
             "phalanx-admin",
+            "phalanx-admin-server",
             "phalanx-advertise",
             "phalanx-config",
             "phalanx-control",
@@ -143,6 +145,7 @@ const ONLY_IN: &[(&str, &[&str])] = &[
             "phalanx-health",
             "phalanx-advertise",
             "phalanx-services",
+            "phalanx-admin-server",
             "phalanx-lab",
         ],
     ),

@@ -16,7 +16,7 @@ use aya::Ebpf;
 use crate::abi::BLOCK_WORDS;
 use crate::map_syscalls::{self, Map};
 use content::Content;
-pub(crate) use content::Wanted;
+pub(crate) use content::{Wanted, replicates_every_syn};
 
 /// The map, with four hash slots in each element.
 pub(crate) type SlotMap = Map<u32, u64>;

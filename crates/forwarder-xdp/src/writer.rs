@@ -26,7 +26,7 @@ use crate::lock;
 use crate::maps::{Maps, now_ms};
 use crate::mirror::{BackendMirror, HashMirror};
 use crate::slot_preparation;
-use crate::slot_table::{Inventory, SlotMap, SlotTable, Wanted};
+use crate::slot_table::{Inventory, SlotMap, SlotTable, Wanted, replicates_every_syn};
 use crate::traffic_stats::ServiceId;
 
 /// The pairs of a service and a failed backend that `FAILED` holds for each forwarding plan.
@@ -562,7 +562,7 @@ impl Writer {
                 idle_ms: u32::try_from(service.idle.as_millis()).unwrap_or(u32::MAX),
                 linger_ms: u32::try_from(service.linger.as_millis()).unwrap_or(u32::MAX),
                 index,
-                replicate_syn: u32::from(service.replicate_syn),
+                replicate_syn: u32::from(replicates_every_syn(service)),
                 resets: u32::from(!service.failed.is_empty()),
             };
             let word = |at: usize| address[at..].first_chunk().copied().map_or(0, u64::from_ne_bytes);

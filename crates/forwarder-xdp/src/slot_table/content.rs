@@ -1,7 +1,7 @@
 //! Describes what a block of the slot table holds, so that equal blocks are recognised without computing them.
 
 use phalanx_flow::BackendIndex;
-use phalanx_forwarder::{SlotSet, Slots};
+use phalanx_forwarder::{PlanService, SlotSet, Slots};
 
 use crate::abi::REMAPPED;
 
@@ -9,7 +9,8 @@ use crate::abi::REMAPPED;
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) struct Content {
     slots: Source,
-    remapped: Remapped,
+    /// The hash slots in which any two of these differ are marked as remapped.
+    remapped: Vec<Source>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -20,17 +21,9 @@ enum Source {
     Ranked(u64, Vec<u32>),
 }
 
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
-enum Remapped {
-    None,
-    All,
-    /// The hash slots in which any two of these differ.
-    Between(Vec<Source>),
-}
-
 impl Content {
-    pub(super) fn has_remapped(&self) -> bool {
-        self.remapped != Remapped::None
+    pub(super) const fn has_remapped(&self) -> bool {
+        !self.remapped.is_empty()
     }
 }
 
@@ -43,7 +36,8 @@ pub(crate) struct Wanted<'a> {
 }
 
 impl<'a> Wanted<'a> {
-    /// `numbers` are the kernel's indexes of the forwarding plan's backends.
+    /// `numbers` are the kernel's indexes of the forwarding plan's backends. If all slots are remapped, none is marked:
+    /// see [`replicates_every_syn`].
     pub(crate) fn new(slots: &'a Slots, remapped: Option<&'a SlotSet>, numbers: &'a [u32]) -> Self {
         let source = |slots: &Slots| match slots.uniform() {
             Some(backend) => Source::Uniform(number(numbers, backend)),
@@ -52,23 +46,25 @@ impl<'a> Wanted<'a> {
                 Source::Ranked(slots.ranking().id(), backends.collect())
             }
         };
-        let flags = remapped.map_or(Remapped::None, |set| match set.uniform() {
-            Some(false) => Remapped::None,
-            Some(true) => Remapped::All,
-            None => Remapped::Between(set.versions().iter().map(|slots| source(slots)).collect()),
-        });
-        Self { content: Content { slots: source(slots), remapped: flags }, slots, remapped, numbers }
+        let remapped = remapped.filter(|set| set.uniform().is_none());
+        let versions = remapped.iter().flat_map(|set| set.versions()).map(|slots| source(slots)).collect();
+        Self { content: Content { slots: source(slots), remapped: versions }, slots, remapped, numbers }
     }
 
     /// The value of every hash slot.
     pub(crate) fn values(&self) -> Vec<u32> {
-        let flag = if self.content.remapped == Remapped::All { REMAPPED } else { 0 };
-        let mut values = self.slots.expand(&|backend| number(self.numbers, backend) | flag);
-        if let (Remapped::Between(_), Some(set)) = (&self.content.remapped, self.remapped) {
+        let mut values = self.slots.expand(&|backend| number(self.numbers, backend));
+        if let Some(set) = self.remapped {
             set.mark(&mut values, REMAPPED);
         }
         values
     }
+}
+
+/// Whether the program must replicate every SYN of the service. A remapped slot has the same effect, so a service whose
+/// slots are all remapped, as a new one's are, needs no block with marks.
+pub(crate) fn replicates_every_syn(service: &PlanService) -> bool {
+    service.replicate_syn || service.remapped.as_ref().is_some_and(|set| set.uniform() == Some(true))
 }
 
 fn number(numbers: &[u32], backend: BackendIndex) -> u32 {

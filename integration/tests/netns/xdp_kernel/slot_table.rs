@@ -90,3 +90,15 @@ fn prepared_plans_are_installed_without_writing_a_block() {
     assert_eq!(written_by(plan(&with(3), None)), SERVICES, "negative control: not prepared");
     assert_picks(&site, 5, 3);
 }
+
+#[test]
+fn new_service_replicates_every_syn_with_a_single_block() {
+    let site = start_pinned(TableLimits { flows: 4096, half_open: 65_536, cached: 1024 }, None);
+    site.forwarder.set_next_hops(World::default().next_hops(site.interface));
+    let (before, three) = (site.forwarder.unprepared_blocks(), [slots(0, 3)]);
+    site.forwarder.install(plan(&three, Some(&[slots(0, 0)]))).expect("a plan");
+    assert_eq!(assert_picks(&site, 0, 3).len(), SAMPLE as usize);
+    site.forwarder.install(plan(&three, None)).expect("a plan");
+    assert!(assert_picks(&site, 1, 3).is_empty(), "the remapping has ended");
+    assert_eq!(site.forwarder.unprepared_blocks() - before, 1);
+}

@@ -1,7 +1,6 @@
 //! A snapshot of the health of all backends, by service identity.
 
-use std::collections::{HashMap, HashSet};
-
+use foldhash::{HashMap, HashSet};
 use phalanx_config::{BackendSpec, ServiceSpec};
 use phalanx_flow::BackendId;
 use phalanx_forwarder::ServiceKey;
@@ -25,7 +24,7 @@ impl HealthTable {
         services: &[ServiceSpec],
         checked: impl IntoIterator<Item = (ServiceKey, BackendId, Health)>,
     ) -> Self {
-        let mut next = Self { backends: HashMap::new(), failing_open: self.failing_open.clone() };
+        let mut next = Self { backends: HashMap::default(), failing_open: self.failing_open.clone() };
         for (service, backend, health) in checked {
             next.backends.entry(service).or_default().insert(backend, health);
         }

@@ -4,7 +4,7 @@
 //! ```text
 //!   check ──► Connection (AsyncRead, AsyncWrite) ──► Stack ──► ProbeSender ──► backend
 //!                                                      ▲                          │
-//!                                                      └── inbox ◄── Ports ◄── tap
+//!                                                      └── Port ◄── Ports ◄── tap
 //! ```
 //!
 //! The kernel's TCP cannot be used: the VIP may be a local address, and the kernel never sends packets for one to the
@@ -18,24 +18,19 @@ use std::task::{Context, Poll, ready};
 
 use smoltcp::socket::tcp::{RecvError, Socket, State};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
-use tokio::sync::mpsc;
 use tokio::time::Sleep;
 
 use super::ports::{Port, Ports};
 use super::tcp_stack::{Stack, Transmit};
 
-/// The capacity of a connection's receive queue: a full window of small packets.
-const INBOX: usize = 32;
-
 /// A health check's established TCP connection. Dropping this value resets the connection.
 pub(super) struct Connection {
     stack: Box<Stack>,
-    inbox: mpsc::Receiver<Vec<u8>>,
     /// The timer for retransmissions and delayed acknowledgements.
     timer: Option<Pin<Box<Sleep>>>,
     /// True from the backend's SYN-ACK until the first write. If nothing is written, the ACK may still be unsent.
     owes_handshake_ack: bool,
-    _port: Port,
+    port: Port,
 }
 
 impl Connection {
@@ -47,11 +42,10 @@ impl Connection {
         buffer: usize,
         transmit: &Transmit,
     ) -> io::Result<Self> {
-        let (sender, inbox) = mpsc::channel(INBOX);
-        let port = ports.open(source, service, sender, Arc::clone(transmit))?;
+        let port = ports.open(source, service, Arc::clone(transmit))?;
         let stack = Box::new(Stack::connect(port.local(), service, buffer, Arc::clone(transmit))?);
         // From here on, cancelling this future resets the connection.
-        let mut connection = Self { stack, inbox, timer: None, owes_handshake_ack: false, _port: port };
+        let mut connection = Self { stack, timer: None, owes_handshake_ack: false, port };
         let is_answered =
             |socket: &Socket<'_>| !matches!(socket.state(), State::SynSent | State::SynReceived);
         std::future::poll_fn(|context| connection.poll_until(context, is_answered)).await;
@@ -65,7 +59,7 @@ impl Connection {
     /// Receives and sends packets until `is_done` returns true.
     fn poll_until(&mut self, context: &mut Context<'_>, is_done: impl Fn(&Socket<'_>) -> bool) -> Poll<()> {
         while !is_done(self.stack.socket()) {
-            let Poll::Ready(Some(packet)) = self.inbox.poll_recv(context) else {
+            let Poll::Ready(packet) = self.port.poll_reply(context) else {
                 self.flush(context);
                 return Poll::Pending;
             };

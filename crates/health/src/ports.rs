@@ -4,19 +4,20 @@
 //! listening socket therefore reserves each port, and its filter drops all packets before the kernel's TCP processes
 //! them (`tcp_filter` in net/ipv4/tcp_ipv4.c). The socket also keeps other programs from using the port.
 
+use std::collections::VecDeque;
 use std::collections::hash_map::Entry;
-use std::collections::{HashMap, VecDeque};
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, Mutex};
+use std::task::{Context, Poll, Waker};
 use std::time::{Duration, Instant};
 
+use foldhash::HashMap;
 use phalanx_flow::FlowKey;
 use phalanx_flow::key::TCP;
 use phalanx_flow::packet::{Link, parse};
 use phalanx_netlink::classic_bpf::RET;
 use socket2::{Domain, Protocol, SockFilter, Socket, Type};
-use tokio::sync::mpsc;
 
 use super::FIRST_PORT;
 use super::firewall::ReplyFilter;
@@ -29,6 +30,9 @@ const PREFERRED_PORTS: usize = 64;
 
 /// The time for which a closed connection keeps its port, to answer the backend's late packets with a RST.
 const LINGER: Duration = Duration::from_secs(1);
+
+/// The capacity of a connection's receive queue: a full window of small packets.
+const INBOX: usize = 32;
 
 /// All source ports that health checks are using.
 #[derive(Default)]
@@ -61,9 +65,16 @@ struct Pool {
 /// Where the replies to a connection go.
 struct Recipient {
     /// `None` once the connection is closed.
-    inbox: Option<mpsc::Sender<Vec<u8>>>,
+    inbox: Option<Inbox>,
     source: IpAddr,
     transmit: Transmit,
+}
+
+/// The replies that a connection has not read yet. A channel for each check would cost several large allocations.
+#[derive(Default)]
+struct Inbox {
+    packets: VecDeque<Vec<u8>>,
+    reader: Option<Waker>,
 }
 
 #[derive(Clone, Copy)]
@@ -80,13 +91,12 @@ pub(super) struct Port {
 }
 
 impl Ports {
-    /// Allocates a port on `source` that no other connection to `service` uses. Replies are delivered to `inbox`, and
-    /// late ones are answered through `transmit`.
+    /// Allocates a port on `source` that no other connection to `service` uses. Replies that arrive after the
+    /// port is dropped are answered through `transmit`.
     pub(super) fn open(
         self: &Arc<Self>,
         source: IpAddr,
         service: SocketAddr,
-        inbox: mpsc::Sender<Vec<u8>>,
         transmit: Transmit,
     ) -> io::Result<Port> {
         let mut state = lock(&self.0);
@@ -94,7 +104,7 @@ impl Ports {
         let local = SocketAddr::new(source, state.allocate(source, service)?);
         let reply_key = FlowKey::new(TCP, (service.ip(), service.port()), (source, local.port()))
             .ok_or_else(|| io::Error::other("the source address and the VIP are of different families"))?;
-        state.connections.insert(reply_key, Recipient { inbox: Some(inbox), source, transmit });
+        state.connections.insert(reply_key, Recipient { inbox: Some(Inbox::default()), source, transmit });
         Ok(Port { tuple: Tuple { local, service, reply_key }, ports: Arc::clone(self) })
     }
 
@@ -117,11 +127,22 @@ impl Ports {
     /// Delivers an IP packet to the connection that it belongs to, if any.
     pub(super) fn deliver(&self, packet: &[u8]) {
         let Ok(parsed) = parse(packet, Link::Ip) else { return };
-        match lock(&self.0).connections.get(&parsed.key) {
-            // If the queue is full the packet is dropped, and the backend retransmits it.
-            Some(Recipient { inbox: Some(inbox), .. }) => drop(inbox.try_send(packet.to_vec())),
+        match lock(&self.0).connections.get_mut(&parsed.key) {
+            Some(Recipient { inbox: Some(inbox), .. }) => inbox.push(packet),
             Some(Recipient { inbox: None, source, transmit }) => tcp_stack::reset(*source, packet, transmit),
             None => {}
+        }
+    }
+}
+
+impl Inbox {
+    /// If the queue is full the packet is dropped, and the backend retransmits it.
+    fn push(&mut self, packet: &[u8]) {
+        if self.packets.len() < INBOX {
+            self.packets.push_back(packet.to_vec());
+        }
+        if let Some(reader) = self.reader.take() {
+            reader.wake();
         }
     }
 }
@@ -164,6 +185,19 @@ impl Port {
     /// The health check's source address and port on this host.
     pub(super) const fn local(&self) -> SocketAddr {
         self.tuple.local
+    }
+
+    /// Takes the next reply, or has the task woken when one arrives.
+    pub(super) fn poll_reply(&self, context: &Context<'_>) -> Poll<Vec<u8>> {
+        let mut state = lock(&self.ports.0);
+        let recipient = state.connections.get_mut(&self.tuple.reply_key);
+        // The inbox exists as long as the port does.
+        let Some(Recipient { inbox: Some(inbox), .. }) = recipient else { return Poll::Pending };
+        let packet = inbox.packets.pop_front();
+        if packet.is_none() {
+            inbox.reader = Some(context.waker().clone());
+        }
+        packet.map_or(Poll::Pending, Poll::Ready)
     }
 }
 
@@ -214,7 +248,7 @@ mod tests {
 
     fn open(ports: &Arc<Ports>, last: u8) -> Port {
         let service = SocketAddr::from(([192, 0, 2, last], 80));
-        ports.open([127, 0, 0, 1].into(), service, mpsc::channel(1).0, Arc::new(|_| ())).unwrap()
+        ports.open([127, 0, 0, 1].into(), service, Arc::new(|_| ())).unwrap()
     }
 
     #[test]

@@ -132,9 +132,10 @@ impl RxToken for Received<'_> {
 
 impl TxToken for ToSend<'_> {
     fn consume<R, F: FnOnce(&mut [u8]) -> R>(self, length: usize, write: F) -> R {
-        let mut packet = vec![0; length];
-        let result = write(&mut packet);
-        (self.0)(&packet);
+        // smoltcp sends no more than the MTU of `capabilities`.
+        let packet = &mut [0; MTU][..length];
+        let result = write(packet);
+        (self.0)(packet);
         result
     }
 }

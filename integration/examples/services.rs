@@ -53,16 +53,17 @@ struct Options {
 enum Layout {
     /// 100 services with the same 100 backends, then 1,000 with the same 10.
     Shared,
-    /// 100 services with 80 backends of their own each, then 1,000 with 8.
+    /// 100 services with 100 backends of their own each, then 1,000 with 10. Releases before 0.3 refuse that with XDP.
     Own,
 }
 
 impl Layout {
     /// The configuration of `count` services, of which the first `drained` have their first backend drained.
     fn services(self, count: u32, drained: u32) -> String {
-        let (each, stride) = match self {
-            Self::Shared => (10_000 / count, 0),
-            Self::Own => (8_000 / count, 8_000 / count),
+        let each = 10_000 / count;
+        let stride = match self {
+            Self::Shared => 0,
+            Self::Own => each,
         };
         let address = |second: u8, n: u32| Ipv4Addr::new(198, second, (n / 250) as u8, (n % 250 + 1) as u8);
         let mut text = String::new();

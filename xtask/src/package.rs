@@ -177,9 +177,10 @@ fn strip(program: &Path, tree: &Path) -> Result<Vec<u8>> {
 fn man_pages() -> Result<Vec<(String, Vec<u8>)>> {
     let mut command = Cli::command().disable_help_subcommand(true);
     command.build();
-    let subcommands: Vec<_> = command.get_subcommands().cloned().collect();
+    let mut commands = vec![command];
     let mut pages = Vec::new();
-    for command in std::iter::once(command).chain(subcommands) {
+    while let Some(command) = commands.pop() {
+        commands.extend(command.get_subcommands().cloned());
         let man = clap_mangen::Man::new(command);
         let mut page = Vec::new();
         man.render(&mut page)?;
@@ -267,6 +268,7 @@ mod tests {
             ("phalanx-backend-setup.1", "reboot"),
             ("phalanx-run.1", "phalanx.toml"),
             ("phalanx-lab.1", "members"),
+            ("phalanx-backend-remove.1", "connections"),
         ] {
             let page = pages.iter().find(|(page, _)| page == name).unwrap_or_else(|| panic!("no {name}"));
             assert!(String::from_utf8_lossy(&page.1).contains(words), "{name}");

@@ -54,6 +54,7 @@ const ARROWS: &[(&str, &[&str])] = &[
         ],
     ),
     ("phalanx-config", &["phalanx-flow", "phalanx-forwarder", "phalanx-membership", "phalanx-netlink"]),
+    ("phalanx-commands", &["phalanx-admin", "phalanx-config"]),
     ("phalanx-status", &["phalanx-admin", "phalanx-flow", "phalanx-forwarder", "phalanx-membership"]),
     (
         "phalanx-host",
@@ -89,6 +90,7 @@ const ARROWS: &[(&str, &[&str])] = &[
         &[
             "phalanx-admin",
             "phalanx-advertise",
+            "phalanx-commands",
             "phalanx-config",
             "phalanx-control",
             "phalanx-flow",
@@ -122,7 +124,15 @@ const NOT_IN_CORES: &[&str] = &["tokio", "quinn", "libc", "aya", "rustix", "sock
 const ONLY_IN: &[(&str, &[&str])] = &[
     (
         "tokio",
-        &["phalanx", "phalanx-admin", "phalanx-host", "phalanx-health", "phalanx-advertise", "phalanx-lab"],
+        &[
+            "phalanx",
+            "phalanx-admin",
+            "phalanx-commands",
+            "phalanx-host",
+            "phalanx-health",
+            "phalanx-advertise",
+            "phalanx-lab",
+        ],
     ),
     ("quinn", &["phalanx"]),
 ];

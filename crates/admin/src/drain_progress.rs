@@ -38,6 +38,13 @@ impl DrainedBackend {
         Some(Self { service: (found.address, found.port, found.protocol.clone()), address })
     }
 
+    /// Identifies a backend that was removed from `service`, and is therefore listed only while it has connections.
+    pub fn removed(services: &Services, service: &str, backend: &str) -> Option<Self> {
+        let address = backend.parse::<IpAddr>().ok()?.to_canonical();
+        let found = services.services.iter().find(|one| one.name == service)?;
+        Some(Self { service: (found.address, found.port, found.protocol.clone()), address })
+    }
+
     /// Evaluates a response that was requested `elapsed_ms` after all members had applied the drain.
     pub fn progress(&self, services: &Services, elapsed_ms: u64) -> DrainProgress {
         let Self { service: (vip, port, protocol), address } = self;

@@ -5,12 +5,18 @@ use std::fmt::Write as _;
 use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, SystemTime};
 
+pub use self::catalog::{Detail, changes};
 pub use self::overview::{reload, status};
 pub use self::traffic::{rates, stats};
-use crate::{Announcement, BackendHealth, Explain, Members, Override, ServiceStatus, Services};
+use crate::{
+    Announcement, BackendHealth, Explain, Members, Override, ServiceSource, ServiceStatus, Services,
+};
 
+mod catalog;
 mod overview;
 mod traffic;
+
+const NO_SERVICES: &str = "no services: add some with `phalanx apply` or `phalanx service add`\n";
 
 /// Formats the output of `phalanx members`.
 pub fn members(answer: &Members) -> String {
@@ -101,16 +107,27 @@ fn overridden(set: &Override, now_ms: u64) -> String {
 pub fn services(answer: &Services) -> String {
     // An older daemon reports only the records in its own flow table.
     let counts: &[&str] = if answer.coverage.is_some() { &["active", "closing"] } else { &["flows"] };
-    let head = ["service", "address", "method", "backend", "weight", "drain", "health"];
+    let head = ["service", "address", "method", "source", "backend", "weight", "drain", "health"];
     let mut rows: Vec<Vec<String>> = vec![head.iter().chain(counts).map(|name| (*name).to_owned()).collect()];
     for service in &answer.services {
-        for (index, backend) in service.backends.iter().enumerate() {
-            let head = |text: String| if index == 0 { text } else { String::new() };
-            let open = if service.fail_open { " (failing open)" } else { "" };
-            let mut row = vec![
-                head(format!("{}{open}", service.name)),
-                head(format!("{} {}", service.protocol, SocketAddr::new(service.address, service.port))),
-                head(service.method.clone()),
+        let open = if service.fail_open { " (failing open)" } else { "" };
+        // Only a service's first row has these cells.
+        let mut cells = [
+            format!("{}{open}", service.name),
+            format!("{} {}", service.protocol, SocketAddr::new(service.address, service.port)),
+            service.method.clone(),
+            match service.source {
+                ServiceSource::File => "file",
+                ServiceSource::Api => "api",
+            }
+            .to_owned(),
+        ];
+        if service.backends.is_empty() {
+            rows.push([&cells[..], &["none".to_owned()]].concat());
+        }
+        for backend in &service.backends {
+            let mut row = std::mem::take(&mut cells).to_vec();
+            row.extend([
                 backend.address.to_string(),
                 backend.weight.to_string(),
                 if backend.drain { "yes" } else { "no" }.to_owned(),
@@ -121,7 +138,7 @@ pub fn services(answer: &Services) -> String {
                     BackendHealth::Unhealthy => "UNHEALTHY",
                 }
                 .to_owned(),
-            ];
+            ]);
             match backend.usage {
                 Some(usage) => row.extend([usage.active, usage.closing].map(|count| count.to_string())),
                 None => row.push(backend.flows.to_string()),
@@ -129,7 +146,7 @@ pub fn services(answer: &Services) -> String {
             rows.push(row);
         }
     }
-    let mut out = columns(&rows);
+    let mut out = if answer.services.is_empty() { NO_SERVICES.to_owned() } else { columns(&rows) };
     out += &announcements(&answer.services);
     for service in &answer.services {
         for backend in &service.backends {
@@ -140,6 +157,14 @@ pub fn services(answer: &Services) -> String {
             if let Some(set) = &backend.overridden {
                 let _ = writeln!(out, "{} {}: {}", service.name, backend.address, overridden(set, now_ms()));
             }
+        }
+    }
+    if let Some(catalog) = &answer.catalog {
+        for member in &catalog.lagging {
+            let _ = writeln!(out, "lagging: {}", member.reason);
+        }
+        for conflict in &catalog.conflicts {
+            let _ = writeln!(out, "conflict: {conflict}");
         }
     }
     for warning in answer.coverage.iter().flat_map(|coverage| &coverage.warnings) {
@@ -478,6 +503,35 @@ mod tests {
         let text = explain(&answer);
         assert!(text.contains("no member holds the flow"));
         assert!(!text.contains("deviates") && !text.contains("acting"));
+    }
+
+    /// A catalog with one lagging member and one conflict.
+    pub(super) fn troubled_catalog() -> crate::CatalogStatus {
+        crate::CatalogStatus {
+            etag: "7".into(),
+            lagging: vec![crate::LaggingMember { member: 3, reason: "member 3 has a full disk".into() }],
+            conflicts: vec!["the file also defines web".into()],
+        }
+    }
+
+    #[tokio::test]
+    async fn services_show_sources_lag_and_conflicts() {
+        let source = std::sync::Arc::new(crate::tests::Fake { ready: true });
+        let mut answer = source.services(crate::Freshness::Current).await;
+        answer.services[0].source = ServiceSource::File;
+        let applied =
+            ServiceStatus { source: ServiceSource::Api, backends: vec![], ..answer.services[0].clone() };
+        answer.services.push(applied);
+        answer.catalog = Some(troubled_catalog());
+        let text = services(&answer);
+        let lines: Vec<&str> = text.lines().collect();
+        assert!(lines[1].contains("  file    10.0.2.21") && lines[2].ends_with("  api     none"), "{text}");
+        assert!(
+            text.contains("lagging: member 3 has a full disk\nconflict: the file also defines web\n"),
+            "{text}"
+        );
+        answer.services.clear();
+        assert!(services(&answer).starts_with("no services: "));
     }
 
     #[tokio::test]

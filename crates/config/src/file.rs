@@ -1,7 +1,7 @@
 //! Reads a configuration file, and checks its size, encoding and line endings.
 
 use std::fs::File;
-use std::io::Read as _;
+use std::io::Read;
 use std::path::{Path, PathBuf};
 
 use super::error::{ConfigError, ConfigErrorKind};
@@ -11,11 +11,14 @@ use super::error::{ConfigError, ConfigErrorKind};
 pub(super) const MAX_BYTES: u64 = 16_000_000;
 
 /// Reads a configuration file as text.
-pub(super) fn read(path: &Path) -> Result<String, ConfigError> {
+pub fn read(path: &Path) -> Result<String, ConfigError> {
+    read_from(path, File::open(path).map_err(|error| ConfigError::file(path, &error))?)
+}
+
+/// Reads the text of a configuration file from `reader`. Errors call the file `path`.
+pub fn read_from(path: &Path, reader: impl Read) -> Result<String, ConfigError> {
     let mut bytes = Vec::new();
-    File::open(path)
-        .and_then(|file| file.take(MAX_BYTES + 1).read_to_end(&mut bytes))
-        .map_err(|error| ConfigError::file(path, &error))?;
+    reader.take(MAX_BYTES + 1).read_to_end(&mut bytes).map_err(|error| ConfigError::file(path, &error))?;
     text(bytes).map_err(|(line, message)| ConfigError {
         file: path.to_owned(),
         line,

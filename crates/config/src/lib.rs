@@ -55,6 +55,7 @@ pub use definition::{
 pub use document::DocumentFormat;
 pub use environment::{Environment, Network, RouteInfo, System};
 pub use error::{ConfigError, ConfigErrorKind, ConfigWarning};
+pub use file::{read as read_text, read_from as read_text_from};
 pub use phalanx_forwarder::ForwarderKind;
 pub use settings_digest::{ClusterDigests, FieldDigest};
 

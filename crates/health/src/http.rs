@@ -1,29 +1,28 @@
-//! A minimal HTTP client that sends one request per connection, for the command line and for health checks.
+//! A minimal HTTP client that sends one request per connection, for health checks.
 
 use std::io;
 use std::net::SocketAddr;
-use std::path::Path;
 use std::time::Duration;
 
-use http_body_util::{BodyExt as _, Full, Limited};
+use http_body_util::{BodyExt as _, Empty, Limited};
 use hyper::body::Bytes;
-use hyper::{Method, Request, header};
+use hyper::{Request, header};
 use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::{TcpStream, UnixStream};
+use tokio::net::TcpStream;
 
 /// The maximum size of a response body, in bytes. The metrics of a thousand backends need less than 1 MB.
 const MAX_BODY: usize = 16 << 20;
 
 /// GETs `path` over `stream`, and returns the status and the whole body. The caller must apply a timeout.
 pub async fn get(stream: TcpStream, host: &str, path: &str) -> io::Result<(u16, Vec<u8>)> {
-    let (status, body) = exchange(stream, host, path, None, true).await?;
+    let (status, body) = exchange(stream, host, path, true).await?;
     Ok((status, body))
 }
 
 /// GETs `path` over `stream`, and returns the status without reading the body. The caller must apply a timeout.
 pub async fn status(stream: impl AsyncRead + AsyncWrite + Unpin, host: &str, path: &str) -> io::Result<u16> {
-    exchange(stream, host, path, None, false).await.map(|(status, _)| status)
+    exchange(stream, host, path, false).await.map(|(status, _)| status)
 }
 
 /// GETs `path` from `server` within `timeout`.
@@ -32,34 +31,18 @@ pub async fn get_from(server: SocketAddr, path: &str, timeout: Duration) -> io::
     tokio::time::timeout(timeout, send).await.map_err(|_| io::Error::from(io::ErrorKind::TimedOut))?
 }
 
-/// Sends a request for `path` to the Unix socket `server` within `timeout`: a POST of `post_body` if there is one, or else
-/// a GET.
-pub async fn request_unix(
-    server: &Path,
-    path: &str,
-    post_body: Option<Vec<u8>>,
-    timeout: Duration,
-) -> io::Result<(u16, Vec<u8>)> {
-    let send =
-        async { exchange(UnixStream::connect(server).await?, "localhost", path, post_body, true).await };
-    tokio::time::timeout(timeout, send).await.map_err(|_| io::Error::from(io::ErrorKind::TimedOut))?
-}
-
 async fn exchange(
     stream: impl AsyncRead + AsyncWrite + Unpin,
     host: &str,
     path: &str,
-    post_body: Option<Vec<u8>>,
     body: bool,
 ) -> io::Result<(u16, Vec<u8>)> {
-    let method = if post_body.is_some() { Method::POST } else { Method::GET };
     let request = Request::builder()
-        .method(method)
         .uri(path)
         .header(header::HOST, host)
         .header(header::USER_AGENT, concat!("phalanx/", env!("CARGO_PKG_VERSION")))
         .header(header::CONNECTION, "close")
-        .body(Full::new(Bytes::from(post_body.unwrap_or_default())))
+        .body(Empty::<Bytes>::new())
         .map_err(|error| io::Error::new(io::ErrorKind::InvalidInput, error))?;
     let (mut sender, connection) =
         hyper::client::conn::http1::handshake(TokioIo::new(stream)).await.map_err(io::Error::other)?;

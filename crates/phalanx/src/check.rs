@@ -10,11 +10,8 @@ use phalanx_netlink::Netlink;
 use rustix::io::Errno;
 use rustix::net::{AddressFamily, SocketType, socket};
 
-use crate::output::report_config_errors;
-use crate::output::{print, print_error};
-use phalanx_config::{
-    AllDown, Config, ConfigErrorKind, ForwarderKind, OwnerSite, ScoringKind, first, printable,
-};
+use crate::output::{print, print_error, report_invalid_file};
+use phalanx_config::{AllDown, Config, ForwarderKind, OwnerSite, ScoringKind, first, printable};
 use phalanx_host::path_mtu;
 
 /// The MTU between members, in bytes, that fits a client's 1,500-byte packet plus the hand-off headers.
@@ -35,17 +32,7 @@ pub enum Show {
 pub fn check(file: &Path, show: Show) -> ExitCode {
     let config = match Config::load(file) {
         Ok(config) => config,
-        Err(errors) => {
-            let status = report_config_errors(&errors);
-            let more = errors.last().is_some_and(|error| error.kind == ConfigErrorKind::More);
-            let (count, plural) = match errors.len() {
-                1 => ("1".to_owned(), ""),
-                _ if more => (format!("more than {}", errors.len() - 1), "s"),
-                count => (count.to_string(), "s"),
-            };
-            print_error(&format!("{}: {count} error{plural}", printable(&file.to_string_lossy())));
-            return status;
-        }
+        Err(errors) => return report_invalid_file(file, &errors),
     };
     let shown = printable(&file.to_string_lossy());
     let own = warnings(&config).into_iter().chain(host_warnings(&config));

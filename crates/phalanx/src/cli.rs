@@ -1,6 +1,5 @@
 //! Defines the command line and dispatches its subcommands.
 
-use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
@@ -11,11 +10,10 @@ use crate::check::Show;
 #[cfg(feature = "lab")]
 use crate::lab;
 use crate::messages::causes;
-use crate::output::{EXIT_USAGE, print, print_error, report_config_errors};
-use crate::{actions, backend_setup, check, daemon, decap, detach, logging, query, wait};
-use phalanx_admin::text;
+use crate::output::{EXIT_USAGE, fail, print, print_error, report_config_errors};
+use crate::{backend_setup, check, daemon, decap, detach, logging};
 use phalanx_config::keys;
-use phalanx_config::{Config, parse_socket, printable};
+use phalanx_config::{Config, printable};
 
 /// The default configuration file.
 const CONFIG_FILE: &str = "/etc/phalanx/phalanx.toml";
@@ -74,51 +72,9 @@ pub enum Command {
         #[arg(value_name = "FILE")]
         file: PathBuf,
     },
-    /// Show readiness, members, VIPs, unhealthy backends, overrides and the last reload on one screen.
-    Status(Query),
-    /// List the cluster's members, as the local daemon sees them.
-    Members(Query),
-    /// List the services and their backends, as the local daemon sees them.
-    Services {
-        /// Show this member's connections, packets and bytes per second, over the last few seconds.
-        #[arg(long)]
-        rate: bool,
-        /// Show this member's total connections, packets and bytes since it started.
-        #[arg(long, conflicts_with = "rate")]
-        stats: bool,
-        /// The admin API's address and the output format.
-        #[command(flatten)]
-        query: Query,
-    },
-    /// Explain how a flow is handled: its row, owner, backup and backend, and the members that store its record.
-    Explain {
-        /// The client's address and port.
-        #[arg(value_name = "SRC", value_parser = endpoint)]
-        source: SocketAddr,
-        /// The service's VIP and port.
-        #[arg(value_name = "DST", value_parser = endpoint)]
-        destination: SocketAddr,
-        /// The transport protocol.
-        #[arg(long, default_value = "tcp", value_parser = ["tcp", "udp"])]
-        protocol: String,
-        /// The admin API's address and the output format.
-        #[command(flatten)]
-        query: Query,
-    },
-    /// Make the local daemon reload its configuration file, and report the result.
-    ///
-    /// Exit status: 0 if the file was applied, 2 if it was refused and nothing changed, 1 if the daemon did not respond.
-    Reload(actions::Daemon),
-    /// Drain a backend or a member across the cluster, without breaking its connections.
-    Drain(actions::Drain),
-    /// Clear a runtime drain or weight override, so that the configuration files apply again.
-    Undrain(actions::Undrain),
-    /// Override the weight of a backend or a member across the cluster.
-    Weight(actions::Weight),
-    /// Make the local member hand over its connections, leave the cluster and exit.
-    Leave(actions::Leave),
-    /// Wait until the member is ready for traffic, for example between the steps of a rolling restart.
-    Wait(wait::WaitArgs),
+    /// The commands that talk to a daemon.
+    #[command(flatten)]
+    Operator(Box<phalanx_commands::Command>),
     /// Run a test cluster in network namespaces, inject faults under real traffic, and count broken connections.
     #[cfg(feature = "lab")]
     Lab(Box<lab::LabArgs>),
@@ -140,24 +96,6 @@ pub enum Command {
     },
 }
 
-/// The options of the read-only commands that query the daemon.
-#[derive(Clone, Debug, clap::Args)]
-pub struct Query {
-    /// Address or host name of the daemon's admin API, with its port.
-    #[arg(long, value_name = "ADDR", default_value = "127.0.0.1:7980", env = "PHALANX_ADMIN")]
-    pub admin: String,
-    /// Print the API response as JSON.
-    #[arg(long)]
-    pub json: bool,
-}
-
-/// Parses an address with a port, including the forms that appear in server logs.
-fn endpoint(text: &str) -> Result<SocketAddr, String> {
-    parse_socket(text).ok_or_else(|| {
-        "expected an address with a port, like 198.51.100.7:1234 or [2001:db8::7]:1234".to_owned()
-    })
-}
-
 /// Parses the command line and runs the subcommand.
 pub fn main() -> ExitCode {
     let cli = Cli::parse();
@@ -173,30 +111,7 @@ pub fn main() -> ExitCode {
             },
         ),
         Command::Keygen { file } => keygen(&file),
-        Command::Status(Query { admin, json }) => {
-            print_response(query::ask(&admin, "/v1/status?wait=true", json, text::status))
-        }
-        Command::Members(Query { admin, json }) => {
-            print_response(query::ask(&admin, "/v1/members", json, text::members))
-        }
-        Command::Services { rate, stats, query: Query { admin, json } } => {
-            let table = match () {
-                () if rate => text::rates,
-                () if stats => text::stats,
-                () => text::services,
-            };
-            print_response(query::ask(&admin, "/v1/services?wait=true", json, table))
-        }
-        Command::Explain { source, destination, protocol, query: Query { admin, json } } => {
-            let path = format!("/v1/explain?src={source}&dst={destination}&protocol={protocol}");
-            print_response(query::ask(&admin, &path, json, text::explain))
-        }
-        Command::Reload(daemon) => finish_action(actions::reload(&daemon)),
-        Command::Drain(order) => finish_action(actions::drain(order)),
-        Command::Undrain(order) => finish_action(actions::undrain(order)),
-        Command::Weight(order) => finish_action(actions::weight(order)),
-        Command::Leave(order) => finish_action(actions::leave(&order)),
-        Command::Wait(args) => print_response(wait::command(&args)),
+        Command::Operator(command) => command.run(),
         Command::Completions { shell } => print(&completions(shell)),
         #[cfg(feature = "lab")]
         Command::Lab(args) => run_lab(&args),
@@ -273,24 +188,6 @@ fn keygen(file: &Path) -> ExitCode {
     }
 }
 
-/// Prints the result of a query.
-fn print_response(response: anyhow::Result<String>) -> ExitCode {
-    match response {
-        Ok(text) => print(&text),
-        Err(error) => fail(&causes(&error)),
-    }
-}
-
-/// Returns the exit status of an action, and prints its error if it failed.
-fn finish_action(result: anyhow::Result<ExitCode>) -> ExitCode {
-    result.unwrap_or_else(|error| fail(&causes(&error)))
-}
-
-fn fail(message: &str) -> ExitCode {
-    print_error(&format!("phalanx: {message}"));
-    ExitCode::FAILURE
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -330,13 +227,7 @@ mod tests {
         let parse = |words: &[&str]| Cli::try_parse_from(["phalanx", "explain"].iter().chain(words));
         assert!(parse(&["198.51.100.7:1234", "192.0.2.1:80"]).is_ok());
         assert!(parse(&["[2001:db8::7]:1234", "[2001:db8::1]:80", "--protocol", "udp", "--json"]).is_ok());
-        // Servers that listen on IPv6 log IPv4 clients in this form.
-        let Ok(Cli { command: Command::Explain { source, .. } }) =
-            parse(&["::ffff:198.51.100.7:1234", "[::ffff:192.0.2.1]:80"])
-        else {
-            panic!("refused")
-        };
-        assert_eq!(source, "198.51.100.7:1234".parse().unwrap());
+        assert!(parse(&["::ffff:198.51.100.7:1234", "[::ffff:192.0.2.1]:80"]).is_ok());
         assert!(parse(&["198.51.100.7", "192.0.2.1:80"]).is_err());
         assert!(parse(&["198.51.100.7:1", "192.0.2.1:80", "--protocol", "sctp"]).is_err());
     }

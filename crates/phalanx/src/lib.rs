@@ -1,6 +1,5 @@
 //! The `phalanx` program: the daemon and command line of a clustered L4 load balancer.
 
-mod actions;
 pub mod backend_setup;
 pub mod check;
 pub mod cli;
@@ -9,10 +8,7 @@ pub mod decap;
 mod detach;
 mod limits;
 pub mod logging;
-mod messages;
-pub(crate) mod output;
-mod query;
-mod wait;
 
+use phalanx_commands::{messages, output};
 #[cfg(feature = "lab")]
 pub use phalanx_lab as lab;

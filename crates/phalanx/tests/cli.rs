@@ -1,5 +1,6 @@
 //! Tests the binary's output and exit status as an operator sees them. Needs neither root nor a network.
 
+mod daemon_commands;
 mod surface;
 
 use std::path::{Path, PathBuf};

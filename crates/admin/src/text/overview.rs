@@ -64,6 +64,17 @@ fn status_at(overview: &Overview, now_ms: u64) -> String {
         format!("{subject}: {}", overridden(&set.overridden, now_ms))
     });
     out += &list("overrides", overrides.collect());
+    if let Some(catalog) = &overview.catalog {
+        if !catalog.lagging.is_empty() {
+            out += &list(
+                "lagging members",
+                catalog.lagging.iter().map(|member| member.reason.clone()).collect(),
+            );
+        }
+        if !catalog.conflicts.is_empty() {
+            out += &list("service conflicts", catalog.conflicts.clone());
+        }
+    }
     match &overview.last_reload {
         None => out += "last reload: none since the start\n",
         Some(last) => {
@@ -180,6 +191,12 @@ last reload: REFUSED 1m ago (SIGHUP)
   phalanx.toml:7: member.wieght: unknown field
 ";
         assert_eq!(status_at(&overview, 300_000), expected);
+
+        overview.catalog = Some(crate::text::tests::troubled_catalog());
+        let text = status_at(&overview, 300_000);
+        let lists = "lagging members: 1\n  member 3 has a full disk\nservice conflicts: 1\n  the file also defines web\n";
+        assert!(text.contains(lists), "{text}");
+        overview.catalog = None;
 
         // A VIP that nobody advertises is not cut off by the limit.
         overview.vips = vec![overview.vips[0].clone(); 1000];

@@ -1,15 +1,16 @@
 //! `phalanx wait`: blocks until a member is ready, for scripts such as a rolling restart.
 
-use std::net::SocketAddr;
+use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use anyhow::bail;
 use phalanx_admin::Health;
 use phalanx_config::printable;
-use phalanx_health::http;
 
-use crate::output::print_error;
-use crate::query;
+use crate::Connection;
+use crate::client::{Client, Request};
+use crate::messages::causes;
+use crate::output::{print, print_error};
 
 /// The interval between requests to `/healthz`.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -22,33 +23,31 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The arguments of `phalanx wait`.
 #[derive(Debug, clap::Args)]
-pub struct WaitArgs {
+pub struct Wait {
     /// Also wait until the member is safe to lose.
     #[arg(long)]
     safe: bool,
     /// Give up after this time, with exit status 1.
     #[arg(long, value_name = "DURATION", default_value = "5m", value_parser = humantime::parse_duration)]
     timeout: Duration,
-    /// Address or host name of the daemon's admin API, with its port.
-    #[arg(long, value_name = "ADDR", default_value = "127.0.0.1:7980", env = "PHALANX_ADMIN")]
-    admin: String,
+    #[command(flatten)]
+    connection: Connection,
 }
 
-/// Polls the member until it has the requested state, and returns the line to print. Progress goes to stderr.
-pub(crate) fn command(args: &WaitArgs) -> anyhow::Result<String> {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    let sockets = query::sockets(&args.admin)?;
+/// Polls the member until it has the requested state. Progress goes to stderr.
+pub(crate) async fn wait(args: &Wait) -> anyhow::Result<ExitCode> {
+    let client = args.connection.for_query()?;
     let goal = if args.safe { "ready and safe to lose" } else { "ready" };
     let started = Instant::now();
     let (mut reported, mut reported_at) = (String::new(), started);
     loop {
-        let obstacle = match runtime.block_on(health(&sockets)) {
+        let obstacle = match health(&client).await {
             Ok(health) if health.ready && (health.safe_to_lose || !args.safe) => {
-                return Ok(format!("the member is {goal}\n"));
+                return Ok(print(&format!("the member is {goal}\n")));
             }
             Ok(health) => printable(&health.reasons.join("; ")),
             // The daemon may still be starting.
-            Err(error) => error,
+            Err(error) => causes(&error),
         };
         if started.elapsed() >= args.timeout {
             bail!("the member is not {goal} after {}: {obstacle}", humantime::format_duration(args.timeout));
@@ -57,21 +56,12 @@ pub(crate) fn command(args: &WaitArgs) -> anyhow::Result<String> {
             print_error(&format!("waiting: {obstacle}"));
             (reported, reported_at) = (obstacle, Instant::now());
         }
-        std::thread::sleep(POLL_INTERVAL);
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
-/// Returns the `/healthz` response of the first address that has one, or the reason why the last one has none.
-async fn health(sockets: &[SocketAddr]) -> Result<Health, String> {
-    let mut failure = String::new();
-    for socket in sockets {
-        failure = match http::get_from(*socket, "/healthz", REQUEST_TIMEOUT).await {
-            Ok((status, body)) => match serde_json::from_slice(&body) {
-                Ok(health) => return Ok(health),
-                Err(_) => format!("{socket} returned HTTP status {status}, but is not a Phalanx admin API"),
-            },
-            Err(error) => format!("cannot reach the daemon at {socket} ({error})"),
-        };
-    }
-    Err(failure)
+/// Returns the response of `/healthz`, which has the same body with status 200 and 503.
+pub(crate) async fn health(client: &Client) -> anyhow::Result<Health> {
+    let response = client.send(Request::get("/healthz").timeout(REQUEST_TIMEOUT)).await?;
+    client.parse(&response).map_err(|_| client.refusal(&response))
 }

@@ -16,7 +16,7 @@ const EXIT_TIMEOUT: Duration = Duration::from_secs(60);
 const AFTER_SOCKET: Duration = Duration::from_secs(1);
 
 /// The process that listens on an admin socket.
-pub(super) enum DaemonProcess {
+pub(crate) enum DaemonProcess {
     /// A pidfd, which becomes readable once all threads have exited.
     Visible(OwnedFd),
     /// The daemon is in another PID namespace, so only its socket can be watched.
@@ -27,7 +27,7 @@ pub(super) enum DaemonProcess {
 
 impl DaemonProcess {
     /// Finds the daemon's process while it still listens on `socket`.
-    pub(super) async fn of(socket: &Path) -> Self {
+    pub(crate) async fn of(socket: &Path) -> Self {
         let stream = tokio::net::UnixStream::connect(socket).await;
         let credentials = stream.and_then(|stream| stream.peer_cred()).ok();
         match credentials.and_then(|peer| Pid::from_raw(peer.pid()?)) {
@@ -39,7 +39,7 @@ impl DaemonProcess {
     }
 
     /// Blocks until the process has exited. Returns false if it has not done so in time.
-    pub(super) fn wait_for_exit(&self) -> bool {
+    pub(crate) fn wait_for_exit(&self) -> bool {
         let deadline = Instant::now() + EXIT_TIMEOUT;
         while Instant::now() < deadline {
             match self {

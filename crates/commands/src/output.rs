@@ -4,23 +4,46 @@
 //! success, while other errors, such as a full disk, are failures.
 
 use std::io::{self, Write as _};
+use std::path::Path;
 use std::process::ExitCode;
 
-use phalanx_config::ConfigError;
+use phalanx_config::{ConfigError, ConfigErrorKind, counted, printable};
 
 /// The exit status when the configuration or the host must be fixed first.
-pub(crate) const EXIT_USAGE: u8 = 2;
+pub const EXIT_USAGE: u8 = 2;
 
 /// Prints each configuration error on its own line, and returns the exit status.
-pub(crate) fn report_config_errors(errors: &[ConfigError]) -> ExitCode {
+pub fn report_config_errors(errors: &[ConfigError]) -> ExitCode {
     for error in errors {
         print_error(&error.to_string());
     }
     ExitCode::from(EXIT_USAGE)
 }
 
+/// Prints the errors in a file and then their number, and returns the exit status.
+pub fn report_invalid_file(file: &Path, errors: &[ConfigError]) -> ExitCode {
+    let status = report_config_errors(errors);
+    let count = match errors.last() {
+        Some(last) if last.kind == ConfigErrorKind::More => format!("more than {} errors", errors.len() - 1),
+        _ => counted(errors.len(), "error", "errors"),
+    };
+    print_error(&format!("{}: {count}", printable(&file.to_string_lossy())));
+    status
+}
+
+/// Prints why a command failed, and returns the exit status.
+pub fn fail(message: &str) -> ExitCode {
+    print_error(&format!("phalanx: {message}"));
+    ExitCode::FAILURE
+}
+
+/// Writes a value to stdout as indented JSON.
+pub(crate) fn print_json(value: &impl serde::Serialize) -> anyhow::Result<ExitCode> {
+    Ok(print(&format!("{}\n", serde_json::to_string_pretty(value)?)))
+}
+
 /// Writes to stdout. A broken pipe counts as success.
-pub(crate) fn print(text: &str) -> ExitCode {
+pub fn print(text: &str) -> ExitCode {
     match ignore_broken_pipe(io::stdout().write_all(text.as_bytes()).and_then(|()| io::stdout().flush())) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
@@ -31,7 +54,7 @@ pub(crate) fn print(text: &str) -> ExitCode {
 }
 
 /// Writes a line to stderr in one piece. Errors are ignored, because there is nowhere left to report them.
-pub(crate) fn print_error(line: &str) {
+pub fn print_error(line: &str) {
     let _ = io::stderr().write_all(format!("{line}\n").as_bytes());
 }
 

@@ -3,7 +3,7 @@
 use std::fmt::Write as _;
 
 /// Formats an error with its chain of causes. A cause is skipped if the message already ends with it.
-pub(crate) fn causes(error: &anyhow::Error) -> String {
+pub fn causes(error: &anyhow::Error) -> String {
     let mut text = error.to_string();
     for cause in error.chain().skip(1).map(ToString::to_string) {
         if !text.ends_with(&cause) {

@@ -1,0 +1,242 @@
+//! `phalanx drain`, `undrain`, `weight`, `leave` and `reload`.
+
+use std::net::Ipv4Addr;
+use std::process::ExitCode;
+use std::time::Duration;
+
+use anyhow::bail;
+use hyper::{Method, StatusCode};
+use phalanx_admin::{Done, Health, LeaveOrder, Order, Reload, text};
+
+use crate::client::{Client, Request, lacks_route};
+use crate::output::{EXIT_USAGE, print, print_error, print_json};
+use crate::wait_for_exit::DaemonProcess;
+use crate::{Daemon, drain_wait, wait};
+
+/// The timeout of `leave --wait`. Handing over millions of connections is slow, and the supervisor's stop timeout
+/// expires first.
+const LEAVE_TIMEOUT: Duration = Duration::from_secs(3600);
+
+/// The timeout of `reload`. Building the XDP tables of a thousand services takes many seconds.
+const RELOAD_TIMEOUT: Duration = Duration::from_secs(120);
+
+/// How often `--wait` polls the daemon for progress.
+pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+/// The backend or member that a command applies to.
+#[derive(Clone, Debug, clap::Args)]
+struct Subject {
+    /// The backend's address. If it belongs to several services, give the service name first.
+    #[arg(value_name = "BACKEND", num_args = 1..=2, required_unless_present = "member", conflicts_with = "member")]
+    backend: Vec<String>,
+    /// Apply the command to a member instead, given by its ID or IPv4 address.
+    #[arg(long, value_name = "ID", value_parser = member)]
+    member: Option<u32>,
+}
+
+/// Parses a member ID as the configuration does: a number, or an IPv4 address that stands for one.
+fn member(text: &str) -> Result<u32, String> {
+    let number = text.parse().ok().or_else(|| text.parse().ok().map(Ipv4Addr::to_bits));
+    number.ok_or_else(|| "expected a member ID, as shown by `phalanx members`".to_owned())
+}
+
+impl Subject {
+    fn order(self) -> Order {
+        let mut names = self.backend.into_iter();
+        let (first, second) = (names.next(), names.next());
+        let (service, backend) = if second.is_some() { (first, second) } else { (None, first) };
+        Order { service, backend, member: self.member, author: author(), ..Order::default() }
+    }
+}
+
+/// The name of the user who runs the command. It is shown to other operators and is not authenticated.
+pub(crate) fn author() -> String {
+    let names = ["SUDO_USER", "USER", "LOGNAME"].into_iter().filter_map(|name| std::env::var(name).ok());
+    names.into_iter().find(|name| !name.is_empty()).unwrap_or_default()
+}
+
+/// The arguments of `phalanx drain`.
+#[derive(Clone, Debug, clap::Args)]
+pub struct Drain {
+    #[command(flatten)]
+    subject: Subject,
+    /// Reset the backend's remaining connections after this time, for example 30m.
+    #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration)]
+    deadline: Option<Duration>,
+    /// Show the progress, and return when no connection is active in the whole cluster or the deadline has passed.
+    #[arg(long)]
+    wait: bool,
+    #[command(flatten)]
+    bounds: Bounds,
+}
+
+/// The arguments of `phalanx undrain`.
+#[derive(Clone, Debug, clap::Args)]
+pub struct Undrain {
+    #[command(flatten)]
+    subject: Subject,
+    #[command(flatten)]
+    daemon: Daemon,
+}
+
+/// The arguments of `phalanx weight`.
+#[derive(Clone, Debug, clap::Args)]
+pub struct Weight {
+    /// The new weight, relative to the other backends or members. 0 drains it.
+    #[arg(value_name = "WEIGHT")]
+    weight: u32,
+    #[command(flatten)]
+    subject: Subject,
+    #[command(flatten)]
+    bounds: Bounds,
+}
+
+/// The options that `drain` and `weight` share.
+#[derive(Clone, Debug, clap::Args)]
+struct Bounds {
+    /// Clear the override after this time, for example 2h.
+    #[arg(long = "for", value_name = "TIME", value_parser = humantime::parse_duration)]
+    lasts: Option<Duration>,
+    /// Proceed even if no other backend or member is left to take new connections.
+    #[arg(long)]
+    force: bool,
+    #[command(flatten)]
+    daemon: Daemon,
+}
+
+/// Drains a backend or a member on the whole cluster.
+pub(crate) async fn drain(Drain { subject, deadline, wait, bounds }: Drain) -> anyhow::Result<ExitCode> {
+    let order = Order { deadline_ms: deadline.map(millis), ..bounds.order(subject) };
+    if !wait {
+        return set("/v1/drain", &order, &bounds.daemon).await;
+    }
+    let Daemon { connection, json } = &bounds.daemon;
+    let client = connection.for_action()?;
+    let begun: Done = client.call(post("/v1/drain").json(&order)?).await?;
+    if !json {
+        print_result(&begun, false)?;
+    }
+    let done = drain_wait::after_order(&client, &order).await?;
+    print_result(&Done { done, warnings: if *json { begun.warnings } else { Vec::new() }, ..begun }, *json)
+}
+
+/// Makes the daemon reload its configuration file.
+pub(crate) async fn reload(Daemon { connection, json }: &Daemon) -> anyhow::Result<ExitCode> {
+    let client = connection.for_action()?;
+    let response = client.send(post("/v1/reload").timeout(RELOAD_TIMEOUT)).await?;
+    let result: Reload = match response.status() {
+        // A refused reload has status 422 and the usual body.
+        StatusCode::OK | StatusCode::UNPROCESSABLE_ENTITY => client.parse(&response)?,
+        _ if lacks_route(&response) => {
+            bail!("{}: the running daemon is too old for this command: send it SIGHUP instead", client.name())
+        }
+        _ => return Err(client.refusal(&response)),
+    };
+    let (summary, details) = text::reload(&result);
+    let printed = if *json {
+        print_json(&result)?
+    } else {
+        details.iter().for_each(|line| print_error(line));
+        if result.applied {
+            print(&format!("{summary}\n"))
+        } else {
+            print_error(&format!("phalanx: {summary}"));
+            ExitCode::from(EXIT_USAGE)
+        }
+    };
+    Ok(if result.applied { printed } else { ExitCode::from(EXIT_USAGE) })
+}
+
+/// Clears an override, so that the configured values apply again.
+pub(crate) async fn undrain(Undrain { subject, daemon }: Undrain) -> anyhow::Result<ExitCode> {
+    set("/v1/undrain", &subject.order(), &daemon).await
+}
+
+/// Sets a weight on the whole cluster.
+pub(crate) async fn weight(Weight { weight, subject, bounds }: Weight) -> anyhow::Result<ExitCode> {
+    set("/v1/weight", &Order { weight: Some(weight), ..bounds.order(subject) }, &bounds.daemon).await
+}
+
+impl Bounds {
+    fn order(&self, subject: Subject) -> Order {
+        Order { for_ms: self.lasts.map(millis), force: self.force, ..subject.order() }
+    }
+}
+
+pub(crate) fn millis(time: Duration) -> u64 {
+    u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
+}
+
+fn post(path: &str) -> Request {
+    Request::new(Method::POST, path)
+}
+
+async fn set(path: &str, order: &Order, daemon: &Daemon) -> anyhow::Result<ExitCode> {
+    let done = daemon.connection.for_action()?.call(post(path).json(order)?).await?;
+    print_result(&done, daemon.json)
+}
+
+/// The arguments of `phalanx leave`.
+#[derive(Clone, Debug, clap::Args)]
+pub struct Leave {
+    /// Wait until the daemon has exited and released its ports, and report how many connections broke. The exit status
+    /// is 1 if any did. Over TCP, wait only until the member has left.
+    #[arg(long)]
+    wait: bool,
+    /// Leave even if no other member can take over the connections.
+    #[arg(long)]
+    force: bool,
+    #[command(flatten)]
+    daemon: Daemon,
+}
+
+/// Asks the member to leave the cluster.
+pub(crate) async fn leave(leave: &Leave) -> anyhow::Result<ExitCode> {
+    let Leave { wait, force, daemon } = leave;
+    let client = daemon.connection.for_action()?;
+    let request = post("/v1/leave").json(&LeaveOrder { wait: *wait, force: *force })?;
+    let process = match client.socket() {
+        Some(socket) if *wait => Some(DaemonProcess::of(socket).await),
+        _ => None,
+    };
+    let done: Done = if *wait {
+        tokio::select! {
+            done = client.call(request.timeout(LEAVE_TIMEOUT)) => done?,
+            () = print_progress(&client) => bail!("progress reporting stopped before the member left"),
+        }
+    } else {
+        client.call(request).await?
+    };
+    let printed = print_result(&done, daemon.json)?;
+    if process.is_some_and(|process| !process.wait_for_exit()) {
+        bail!(
+            "the member has left, but its process has not exited and may still hold its ports: check its log"
+        );
+    }
+    Ok(if done.broken.is_some_and(|broken| broken > 0) { ExitCode::FAILURE } else { printed })
+}
+
+/// Prints the result of an action to stdout and its warnings to stderr.
+fn print_result(done: &Done, json: bool) -> anyhow::Result<ExitCode> {
+    if json {
+        return print_json(done);
+    }
+    for warning in &done.warnings {
+        print_error(&format!("warning: {warning}"));
+    }
+    Ok(print(&format!("{}\n", done.done)))
+}
+
+/// Polls `/healthz` and prints each new reason why the member has not left yet. Never returns.
+async fn print_progress(client: &Client) {
+    let mut reported = Vec::new();
+    loop {
+        tokio::time::sleep(POLL_INTERVAL).await;
+        // Ignore errors here: the leave request itself reports them.
+        let Ok(Health { reasons, .. }) = wait::health(client).await else { continue };
+        for reason in reasons.iter().filter(|reason| !reported.contains(*reason)) {
+            print_error(reason);
+        }
+        reported = reasons;
+    }
+}

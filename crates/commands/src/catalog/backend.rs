@@ -1,0 +1,101 @@
+//! `phalanx backend add` and `phalanx backend remove`.
+
+use std::process::ExitCode;
+
+use clap::builder::NonEmptyStringValueParser;
+use hyper::Method;
+use serde::Serialize;
+
+use super::edit::{EXIT_STATUS, EditOptions, service_path};
+use crate::client::{Request, escaped};
+use crate::drain_wait;
+use crate::output::print;
+
+/// The subcommands of `phalanx backend`.
+#[derive(Debug, clap::Subcommand)]
+pub enum BackendCommand {
+    /// Add a backend. If the service already has it, replace its settings.
+    #[command(after_long_help = EXIT_STATUS)]
+    Add(AddBackend),
+    /// Remove a backend. It keeps its connections until they end, and gets no new ones.
+    #[command(after_long_help = EXIT_STATUS)]
+    Remove(RemoveBackend),
+}
+
+/// The arguments of `phalanx backend add`.
+#[derive(Debug, clap::Args)]
+pub struct AddBackend {
+    #[command(flatten)]
+    backend: Backend,
+    #[command(flatten)]
+    settings: Settings,
+    #[command(flatten)]
+    options: EditOptions,
+}
+
+/// The arguments of `phalanx backend remove`.
+#[derive(Debug, clap::Args)]
+pub struct RemoveBackend {
+    #[command(flatten)]
+    backend: Backend,
+    /// Show the progress, and return when the backend has no active connection in the whole cluster.
+    #[arg(long, conflicts_with = "dry_run")]
+    wait: bool,
+    #[command(flatten)]
+    options: EditOptions,
+}
+
+#[derive(Debug, clap::Args)]
+struct Backend {
+    /// The service's name.
+    #[arg(value_name = "SERVICE", value_parser = NonEmptyStringValueParser::new())]
+    service: String,
+    /// The backend's address.
+    #[arg(value_name = "ADDR", value_parser = NonEmptyStringValueParser::new())]
+    address: String,
+}
+
+// The flags are also the fields of the request's body.
+#[derive(Debug, clap::Args, Serialize)]
+struct Settings {
+    /// The backend's share of new connections, relative to the service's other backends. The default is 100.
+    #[arg(long)]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    weight: Option<u32>,
+    /// The site whose connections prefer this backend.
+    #[arg(long)]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    site: Option<String>,
+    /// Give the backend no new connections.
+    #[arg(long)]
+    drain: bool,
+}
+
+impl Backend {
+    fn request(&self, method: Method) -> Request {
+        Request::new(method, format!("{}/backends/{}", service_path(&self.service), escaped(&self.address)))
+    }
+}
+
+pub(crate) async fn backend(command: &BackendCommand) -> anyhow::Result<ExitCode> {
+    match command {
+        BackendCommand::Add(AddBackend { backend, settings, options }) => {
+            let client = options.daemon.connection.for_action()?;
+            let response = options.send(&client, backend.request(Method::PUT).json(settings)?).await?;
+            options.report(&client, &response, None)
+        }
+        BackendCommand::Remove(args) => remove(args).await,
+    }
+}
+
+async fn remove(RemoveBackend { backend, wait, options }: &RemoveBackend) -> anyhow::Result<ExitCode> {
+    let client = options.daemon.connection.for_action()?;
+    let response = options.send(&client, backend.request(Method::DELETE)).await?;
+    let status = options.report(&client, &response, None)?;
+    // A member that lags may still send new connections to the backend, so a count of 0 would prove nothing.
+    if !wait || status != ExitCode::SUCCESS {
+        return Ok(status);
+    }
+    let done = drain_wait::after_removal(&client, &backend.service, &backend.address).await?;
+    Ok(if options.daemon.json { status } else { print(&format!("{done}\n")) })
+}

@@ -1,0 +1,44 @@
+//! `phalanx export`: prints services in the form that `phalanx apply` accepts.
+
+use std::path::PathBuf;
+use std::process::ExitCode;
+
+use anyhow::Context as _;
+use hyper::header;
+use phalanx_config::printable;
+
+use crate::Daemon;
+use crate::client::Request;
+use crate::output::{print, print_json};
+
+/// The arguments of `phalanx export`.
+#[derive(Debug, clap::Args)]
+pub struct Export {
+    /// The services to print: the applied ones (api), those of the daemon's configuration file, or all that are in force.
+    #[arg(long, default_value = "api", value_parser = ["api", "file", "all"])]
+    source: String,
+    /// Write the catalog's entity tag to this file, for `phalanx apply --if-match`.
+    #[arg(long, value_name = "FILE")]
+    etag_file: Option<PathBuf>,
+    #[command(flatten)]
+    daemon: Daemon,
+}
+
+pub(crate) async fn export(Export { source, etag_file, daemon }: &Export) -> anyhow::Result<ExitCode> {
+    let client = daemon.connection.for_query()?;
+    // The daemon writes the document, so that it keeps fields that this program is too old to know.
+    let request = Request::get("/v1/services/-/export")
+        .parameter("source", source)
+        .header(header::ACCEPT, if daemon.json { "application/json" } else { "application/toml" });
+    let response = client.fetch(request).await?;
+    if let Some(file) = etag_file {
+        let tag = response.headers().get(header::ETAG).context("the response has no entity tag")?;
+        std::fs::write(file, format!("{}\n", tag.to_str()?.trim_matches('"')))
+            .with_context(|| format!("cannot write {}", printable(&file.to_string_lossy())))?;
+    }
+    if daemon.json {
+        print_json(&client.parse::<serde_json::Value>(&response)?)
+    } else {
+        Ok(print(str::from_utf8(response.body()).context("the response is not UTF-8")?))
+    }
+}

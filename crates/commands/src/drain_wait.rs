@@ -1,0 +1,79 @@
+//! `phalanx drain --wait` and `backend remove --wait`: polls the daemon and prints the progress until a drain has finished.
+
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, bail};
+use phalanx_admin::{DrainProgress, DrainedBackend, Order};
+use serde::de::DeserializeOwned;
+
+use crate::actions::{POLL_INTERVAL, millis};
+use crate::client::{Client, Request};
+use crate::output::print_error;
+
+/// How long the count may stay incomplete before the command gives up. A membership change takes less.
+const UNCERTAIN_TIMEOUT: Duration = Duration::from_secs(30);
+
+const SERVICES: &str = "/v1/services?wait=true";
+
+/// What is being drained.
+enum Drained {
+    Backend(DrainedBackend),
+    Member(u32),
+}
+
+/// Waits for the drain that `order` has just begun, and returns a sentence that describes its end.
+pub(crate) async fn after_order(client: &Client, order: &Order) -> anyhow::Result<String> {
+    let began = Instant::now();
+    let drained = match &order.backend {
+        Some(backend) => {
+            let found =
+                DrainedBackend::find(&get(client, SERVICES).await?, order.service.as_deref(), backend);
+            Drained::Backend(
+                found.with_context(|| format!("the drain of {backend} was cleared or has expired"))?,
+            )
+        }
+        None => Drained::Member(order.member.unwrap_or_default()),
+    };
+    wait(client, &drained, began).await
+}
+
+/// Waits for the connections of a backend that was just removed, and returns a sentence that describes their end.
+pub(crate) async fn after_removal(client: &Client, service: &str, backend: &str) -> anyhow::Result<String> {
+    let began = Instant::now();
+    let found = DrainedBackend::removed(&get(client, SERVICES).await?, service, backend);
+    let found =
+        found.with_context(|| format!("cannot wait for {backend}: service {service} is not in force"))?;
+    wait(client, &Drained::Backend(found), began).await
+}
+
+async fn wait(client: &Client, drained: &Drained, began: Instant) -> anyhow::Result<String> {
+    let (mut printed, mut certain_at) = (String::new(), began);
+    loop {
+        let elapsed_ms = millis(began.elapsed());
+        let progress = match drained {
+            Drained::Backend(backend) => backend.progress(&get(client, SERVICES).await?, elapsed_ms),
+            Drained::Member(id) => DrainProgress::of_member(&get(client, "/v1/members").await?, *id),
+        };
+        let line = match progress {
+            DrainProgress::Done(done) => return Ok(done),
+            DrainProgress::Failed(why) => bail!("{why}"),
+            DrainProgress::Uncertain(why) if certain_at.elapsed() > UNCERTAIN_TIMEOUT => {
+                bail!("{why}; the drain stays in force: check `phalanx services` on each member")
+            }
+            DrainProgress::Uncertain(line) => line,
+            DrainProgress::Waiting(line) => {
+                certain_at = Instant::now();
+                line
+            }
+        };
+        if line != printed {
+            print_error(&line);
+            printed = line;
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+async fn get<T: DeserializeOwned>(client: &Client, path: &str) -> anyhow::Result<T> {
+    client.call(Request::get(path)).await.context("stopped waiting; the drain stays in force")
+}

@@ -1,0 +1,92 @@
+//! The commands that talk to a daemon, such as `phalanx status`, `drain` and `apply`, and their client of the admin API.
+//!
+//! The program flattens [`Command`] into its command line. Each command turns its [`Connection`] options into a client,
+//! sends requests, and prints the responses with `phalanx_admin::text`.
+//!
+//! Invariant: this crate knows a daemon only through the admin API.
+
+use std::process::ExitCode;
+
+mod actions;
+mod catalog;
+mod client;
+mod connection;
+mod drain_wait;
+pub mod messages;
+pub mod output;
+mod query;
+mod wait;
+mod wait_for_exit;
+
+pub use connection::{Connection, Daemon};
+
+/// The subcommands of `phalanx` that talk to a daemon.
+#[derive(Debug, clap::Subcommand)]
+pub enum Command {
+    /// Show readiness, members, VIPs, unhealthy backends, overrides and the last reload on one screen.
+    Status(Daemon),
+    /// List the cluster's members, as the daemon sees them.
+    Members(Daemon),
+    /// List the services, their sources and their backends, as the daemon sees them.
+    Services(query::Services),
+    /// Explain how a flow is handled: its row, owner, backup and backend, and the members that store its record.
+    Explain(query::Explain),
+    /// Create or update the services of a file on the whole cluster.
+    ///
+    /// Each service in the file replaces the applied service with the same VIP, protocol and port. Backends that the file
+    /// lacks are removed, and keep their connections. Applying the same file again changes nothing.
+    #[command(after_long_help = catalog::EXIT_STATUS)]
+    Apply(catalog::Apply),
+    /// Add or remove one service on the whole cluster.
+    #[command(subcommand)]
+    Service(catalog::ServiceCommand),
+    /// Add or remove one backend of an applied service on the whole cluster.
+    #[command(subcommand)]
+    Backend(catalog::BackendCommand),
+    /// Print the services in the form that `phalanx apply` accepts.
+    Export(catalog::Export),
+    /// Make the daemon reload its configuration file, and report the result.
+    ///
+    /// Exit status: 0 if the file was applied, 2 if it was refused and nothing changed, 1 if the daemon did not respond.
+    Reload(Daemon),
+    /// Drain a backend or a member across the cluster, without breaking its connections.
+    Drain(actions::Drain),
+    /// Clear a runtime drain or weight override, so that the configured values apply again.
+    Undrain(actions::Undrain),
+    /// Override the weight of a backend or a member across the cluster.
+    Weight(actions::Weight),
+    /// Make the member hand over its connections, leave the cluster and exit.
+    Leave(actions::Leave),
+    /// Wait until the member is ready for traffic, for example between the steps of a rolling restart.
+    Wait(wait::Wait),
+}
+
+impl Command {
+    /// Runs the command, prints its output and errors, and returns its exit status.
+    pub fn run(self) -> ExitCode {
+        let result = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
+            Ok(runtime) => runtime.block_on(self.dispatch()),
+            Err(error) => Err(error.into()),
+        };
+        result.unwrap_or_else(|error| output::fail(&messages::causes(&error)))
+    }
+
+    async fn dispatch(self) -> anyhow::Result<ExitCode> {
+        match self {
+            Self::Status(daemon) => query::status(&daemon).await,
+            Self::Members(daemon) => query::members(&daemon).await,
+            Self::Services(args) => query::services(&args).await,
+            Self::Explain(args) => query::explain(&args).await,
+            Self::Apply(args) => catalog::apply(&args).await,
+            Self::Service(command) => catalog::service(&command).await,
+            Self::Backend(command) => catalog::backend(&command).await,
+            Self::Export(args) => catalog::export(&args).await,
+            Self::Reload(daemon) => actions::reload(&daemon).await,
+            Self::Drain(args) => actions::drain(args).await,
+            Self::Undrain(args) => actions::undrain(args).await,
+            Self::Weight(args) => actions::weight(args).await,
+            Self::Leave(args) => actions::leave(&args).await,
+            Self::Wait(args) => wait::wait(&args).await,
+        }
+    }
+}

@@ -1,0 +1,100 @@
+//! The read-only commands: `phalanx status`, `members`, `services` and `explain`.
+
+use std::net::SocketAddr;
+use std::process::ExitCode;
+
+use phalanx_admin::text;
+use phalanx_config::parse_socket;
+use serde::de::DeserializeOwned;
+
+use crate::Daemon;
+use crate::client::Request;
+use crate::output::{print, print_json};
+
+/// The arguments of `phalanx services`.
+#[derive(Debug, clap::Args)]
+pub struct Services {
+    /// Show this member's connections, packets and bytes per second, over the last few seconds.
+    #[arg(long)]
+    rate: bool,
+    /// Show this member's total connections, packets and bytes since it started.
+    #[arg(long, conflicts_with = "rate")]
+    stats: bool,
+    #[command(flatten)]
+    daemon: Daemon,
+}
+
+/// The arguments of `phalanx explain`.
+#[derive(Debug, clap::Args)]
+pub struct Explain {
+    /// The client's address and port.
+    #[arg(value_name = "SRC", value_parser = endpoint)]
+    source: SocketAddr,
+    /// The service's VIP and port.
+    #[arg(value_name = "DST", value_parser = endpoint)]
+    destination: SocketAddr,
+    /// The transport protocol.
+    #[arg(long, default_value = "tcp", value_parser = ["tcp", "udp"])]
+    protocol: String,
+    #[command(flatten)]
+    daemon: Daemon,
+}
+
+/// Parses an address with a port, including the forms that appear in server logs.
+pub(crate) fn endpoint(text: &str) -> Result<SocketAddr, String> {
+    parse_socket(text).ok_or_else(|| {
+        "expected an address with a port, like 198.51.100.7:1234 or [2001:db8::7]:1234".to_owned()
+    })
+}
+
+pub(crate) async fn status(daemon: &Daemon) -> anyhow::Result<ExitCode> {
+    show(daemon, "/v1/status?wait=true", text::status).await
+}
+
+pub(crate) async fn members(daemon: &Daemon) -> anyhow::Result<ExitCode> {
+    show(daemon, "/v1/members", text::members).await
+}
+
+pub(crate) async fn services(Services { rate, stats, daemon }: &Services) -> anyhow::Result<ExitCode> {
+    let table = match () {
+        () if *rate => text::rates,
+        () if *stats => text::stats,
+        () => text::services,
+    };
+    show(daemon, "/v1/services?wait=true", table).await
+}
+
+pub(crate) async fn explain(args: &Explain) -> anyhow::Result<ExitCode> {
+    let Explain { source, destination, protocol, daemon } = args;
+    show(daemon, &format!("/v1/explain?src={source}&dst={destination}&protocol={protocol}"), text::explain)
+        .await
+}
+
+/// GETs `target`, and prints the response as JSON or formatted by `table`.
+async fn show<T: DeserializeOwned>(
+    daemon: &Daemon,
+    target: &str,
+    table: fn(&T) -> String,
+) -> anyhow::Result<ExitCode> {
+    let client = daemon.connection.for_query()?;
+    let response = client.fetch(Request::get(target)).await?;
+    let answer: T = client.parse(&response)?;
+    if daemon.json {
+        print_json(&client.parse::<serde_json::Value>(&response)?)
+    } else {
+        Ok(print(&table(&answer)))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Servers that listen on IPv6 log IPv4 clients in this form.
+    #[test]
+    fn ipv4_mapped_endpoint_is_ipv4() {
+        for text in ["::ffff:198.51.100.7:1234", "[::ffff:198.51.100.7]:1234"] {
+            assert_eq!(endpoint(text), Ok("198.51.100.7:1234".parse().unwrap()));
+        }
+    }
+}

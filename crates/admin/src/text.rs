@@ -98,7 +98,7 @@ fn overridden(set: &Override, now_ms: u64) -> String {
         out += &format!("; the override expires in {}", time(left));
     }
     if let Some(file) = set.file.as_ref().filter(|file| **file != set.says) {
-        out += &format!("; the configuration file has {file}");
+        out += &format!("; the configured value is {file}");
     }
     out
 }
@@ -130,7 +130,12 @@ pub fn services(answer: &Services) -> String {
             row.extend([
                 backend.address.to_string(),
                 backend.weight.to_string(),
-                if backend.drain { "yes" } else { "no" }.to_owned(),
+                match (backend.removed, backend.drain) {
+                    (true, _) => "removed",
+                    (false, true) => "yes",
+                    (false, false) => "no",
+                }
+                .to_owned(),
                 match backend.health {
                     BackendHealth::Unchecked => "-",
                     BackendHealth::Unknown => "unknown",
@@ -406,7 +411,7 @@ mod tests {
         assert_eq!(
             overridden(&set, 301_000),
             "drain, set by alice on member 2 5m ago; its connections are reset in 1m; the override expires in 2h; the \
-             configuration file has weight 100"
+             configured value is weight 100"
         );
         set = Override { file: Some("drain".into()), ends_in_ms: None, resets_in_ms: None, ..set };
         assert_eq!(overridden(&set, 0), "drain, set by alice on member 2 0s ago");

@@ -228,3 +228,36 @@ pub(crate) fn lacks_route(response: &Response) -> bool {
         status => status == StatusCode::METHOD_NOT_ALLOWED,
     })
 }
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+    use tokio::net::TcpListener;
+
+    use super::*;
+
+    /// Returns the client of a server that answers one request.
+    async fn client_of(status: u16, body: &'static str) -> Client {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let addresses = vec![listener.local_addr().unwrap()];
+        tokio::spawn(async move {
+            let (mut stream, _) = listener.accept().await.unwrap();
+            assert!(stream.read(&mut [0; 1024]).await.unwrap() > 0);
+            let response = format!("HTTP/1.1 {status} X\r\ncontent-length: {}\r\n\r\n{body}", body.len());
+            stream.write_all(response.as_bytes()).await.unwrap();
+        });
+        Client::new("it".to_owned(), Transport::Tcp { addresses, tls: None }, None)
+    }
+
+    #[tokio::test]
+    async fn only_a_forbidden_request_goes_to_the_fallback() {
+        for (status, expected) in [(403, Ok(7)), (400, Err("refused".to_owned()))] {
+            let client =
+                client_of(status, r#"{"error": "refused"}"#).await.with_fallback(client_of(200, "7").await);
+            assert_eq!(
+                client.call::<u32>(Request::get("/")).await.map_err(|error| error.to_string()),
+                expected
+            );
+        }
+    }
+}

@@ -104,6 +104,39 @@ fn drain_waits_for_active_connections_only() {
 }
 
 #[test]
+fn backend_removal_waits_for_its_connections_after_a_move_to_the_catalog() {
+    let site = Site::start(true);
+    let mut open = site.connect_often();
+    let directory = tempfile::tempdir().expect("a directory");
+    let exported = directory.path().join("services.toml");
+    fs::write(&exported, site.phalanx(1, &["export", "--source", "file"]).stdout).expect("write");
+    assert!(site.phalanx(1, &["apply", &exported.to_string_lossy()]).status.success());
+    assert!(query(&site, 2, &["status"]).contains("service conflicts: 1"));
+    for (id, member) in (1..).zip(&site.members) {
+        let file = fs::read_to_string(member.socket().with_extension("toml")).expect("its file");
+        member.configure(file.split("[[service]]").next().expect("a start")).expect("write");
+        assert!(site.phalanx(id, &["reload"]).status.success());
+    }
+    assert_eq!(query_json(&site, 3, "services")["services"][0]["source"], "api");
+
+    let mut command = Command::new(program());
+    command
+        .args(["backend", "remove", "web", &site.backend(1), "--wait", "--socket"])
+        .arg(site.members[0].socket());
+    let mut child = command.stdout(Stdio::piped()).spawn().expect("run");
+    until("the backend is removed", || query(&site, 2, &["services"]).contains("removed"));
+    sleep(Duration::from_secs(3));
+    assert!(child.try_wait().expect("poll").is_none(), "the backend still has connections");
+    open.retain(|connection| connection.backend != 1);
+    until("the command returns", || child.try_wait().expect("poll").is_some());
+    let output = child.wait_with_output().expect("its output");
+    assert!(
+        output.status.success() && text(&output.stdout).contains("has no active connections"),
+        "{output:?}"
+    );
+}
+
+#[test]
 fn waiting_drain_and_leave_return_when_the_member_is_done() {
     let mut site = Site::start(true);
     let _open = site.connect_often();

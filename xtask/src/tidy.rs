@@ -55,6 +55,7 @@ const ARROWS: &[(&str, &[&str])] = &[
         ],
     ),
     ("phalanx-config", &["phalanx-flow", "phalanx-forwarder", "phalanx-membership", "phalanx-netlink"]),
+    ("phalanx-commands", &["phalanx-admin", "phalanx-config"]),
     ("phalanx-status", &["phalanx-admin", "phalanx-flow", "phalanx-forwarder", "phalanx-membership"]),
     (
         "phalanx-host",
@@ -104,6 +105,7 @@ const ARROWS: &[(&str, &[&str])] = &[
             "phalanx-admin",
             "phalanx-admin-server",
             "phalanx-advertise",
+            "phalanx-commands",
             "phalanx-config",
             "phalanx-control",
             "phalanx-flow",
@@ -146,6 +148,7 @@ const ONLY_IN: &[(&str, &[&str])] = &[
             "phalanx-advertise",
             "phalanx-services",
             "phalanx-admin-server",
+            "phalanx-commands",
             "phalanx-lab",
         ],
     ),

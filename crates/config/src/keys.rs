@@ -310,7 +310,7 @@ mod tests {
         let _ = std::fs::remove_file(&path);
         generate(&path).unwrap();
         let first = read(&path).unwrap();
-        assert!(matches!(generate(&path), Err(KeyFileError::Io(_))));
+        assert_eq!(generate(&path).unwrap_err().kind(), io::ErrorKind::AlreadyExists);
         assert_eq!(read(&path).unwrap(), first);
         std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o640)).unwrap();
         assert!(matches!(read(&path), Err(KeyFileError::TooOpen(0o640))));

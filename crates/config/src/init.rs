@@ -167,8 +167,4 @@ impl Environment for WithKey<'_> {
     fn network(&self) -> Option<&dyn Network> {
         self.0.network()
     }
-
-    fn check_directory(&self, path: &Path) -> io::Result<()> {
-        self.0.check_directory(path)
-    }
 }

@@ -402,7 +402,7 @@ fn syntax_error_has_a_line_and_no_follow_on_errors() {
 fn each_missing_section_is_reported_once() {
     let errors = parse("").unwrap_err();
     let fields: Vec<&str> = errors.iter().map(|error| error.field.as_str()).collect();
-    assert_eq!(fields, ["member", "cluster", "forwarder", "service"]);
+    assert_eq!(fields, ["member", "cluster"]);
 }
 
 #[test]

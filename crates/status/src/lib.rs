@@ -6,6 +6,7 @@
 
 mod change_history;
 mod cluster_totals;
+mod hold_down;
 mod lease;
 mod notices;
 mod overload;

@@ -2,6 +2,7 @@
 
 use std::time::{Duration, Instant};
 
+use crate::hold_down::HoldDown;
 use crate::{Notices, Severity, notice};
 
 /// The warning stays for this long after the last backlog, so that a member at its limit does not flap.
@@ -12,21 +13,21 @@ const TOPIC: &str = "replication backlog";
 /// Turns samples of the replication backlog into one notice.
 #[derive(Debug, Default)]
 pub struct OverloadMonitor {
-    behind_until: Option<Instant>,
+    behind: HoldDown,
 }
 
 impl OverloadMonitor {
     /// Sets or clears the notice, and returns whether it is set.
     pub fn update(&mut self, now: Instant, is_behind: bool, notices: &Notices) -> bool {
         if is_behind {
-            self.behind_until = Some(now + BEHIND_FOR);
+            self.behind.restart(now, BEHIND_FOR);
             let detail = "replication is behind: connections open faster than this member and its peers can replicate \
                           them, so the newest have no backup; it catches up when the load falls, or add members or CPUs";
             notice!(notices, TOPIC, Severity::Warning, "replication is behind", detail);
-        } else if self.behind_until.take_if(|until| *until <= now).is_some() {
+        } else if self.behind.expire(now) {
             notices.clear(TOPIC);
         }
-        self.behind_until.is_some()
+        self.behind.is_running()
     }
 }
 

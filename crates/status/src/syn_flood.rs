@@ -2,6 +2,7 @@
 
 use std::time::{Duration, Instant};
 
+use crate::hold_down::HoldDown;
 use crate::{Notices, Severity, notice};
 
 /// A flood counts as over this long after the last unrecorded SYN, so that one with short pauses is reported once.
@@ -13,13 +14,9 @@ const TOPIC: &str = "SYN flood";
 #[derive(Debug, Default)]
 pub struct SynFloodMonitor {
     unrecorded: u64,
-    flood: Option<Flood>,
-}
-
-#[derive(Debug)]
-struct Flood {
+    /// The count at the end of the last flood.
     unrecorded_before: u64,
-    last_seen: Instant,
+    flood: HoldDown,
 }
 
 impl SynFloodMonitor {
@@ -27,15 +24,13 @@ impl SynFloodMonitor {
     pub fn update(&mut self, now: Instant, unrecorded: u64, notices: &Notices) {
         let before = std::mem::replace(&mut self.unrecorded, unrecorded);
         if unrecorded > before {
-            self.flood.get_or_insert(Flood { unrecorded_before: before, last_seen: now }).last_seen = now;
+            self.flood.restart(now, OVER_AFTER);
             let detail = "SYNs arrive faster than forwarder.syn_flood_rate: new connections are recorded only after \
                           their handshake, and established ones are unaffected; filter the flood upstream, or raise \
                           the rate if this traffic is legitimate";
             notice!(notices, TOPIC, Severity::Warning, "SYN flood", detail);
-        } else if let Some(flood) =
-            self.flood.take_if(|flood| now.duration_since(flood.last_seen) >= OVER_AFTER)
-        {
-            let syns = unrecorded.saturating_sub(flood.unrecorded_before);
+        } else if self.flood.expire(now) {
+            let syns = unrecorded.saturating_sub(std::mem::replace(&mut self.unrecorded_before, unrecorded));
             if notices
                 .resolve(TOPIC, &format!("SYN flood ended: {syns} SYNs were forwarded without a record"))
             {

@@ -2,6 +2,7 @@
 
 use std::time::{Duration, Instant};
 
+use crate::hold_down::HoldDown;
 use crate::{Notices, Severity, notice};
 
 /// The table counts as full for this long after the last refused flow. Peers retry refused records every few seconds.
@@ -13,7 +14,7 @@ const TOPIC: &str = "flow table";
 #[derive(Debug, Default)]
 pub struct TableFullMonitor {
     refused: u64,
-    last_refusal: Option<Instant>,
+    full: HoldDown,
 }
 
 impl TableFullMonitor {
@@ -21,12 +22,11 @@ impl TableFullMonitor {
     pub fn update(&mut self, now: Instant, refused: u64, notices: &Notices) {
         if refused > self.refused {
             self.refused = refused;
-            self.last_refusal = Some(now);
+            self.full.restart(now, FULL_FOR);
             let detail = "this member's flow table is full of open connections: new connections are forwarded without a record, and can break when \
                           backends or members change; raise forwarder.max_flows and restart";
             notice!(notices, TOPIC, Severity::Warning, "flow table full", detail);
-        } else if self.last_refusal.is_some_and(|last_refusal| now.duration_since(last_refusal) >= FULL_FOR) {
-            self.last_refusal = None;
+        } else if self.full.expire(now) {
             notices.clear(TOPIC);
         }
     }

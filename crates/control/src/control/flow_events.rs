@@ -24,9 +24,10 @@ impl Control {
             // Before the first view there is no peer to send an idle query to. The flow will expire again.
             events.retain(|event| event.kind != FlowEventKind::Expired);
         }
-        if !events.is_empty() {
-            self.busy = Some(now);
+        if events.is_empty() {
+            return;
         }
+        self.busy = Some(now);
         for event in events {
             // A flow that we record in place of a suspected owner is an orphan here (not in our rows): its owner and
             // backups keep it.
@@ -45,9 +46,7 @@ impl Control {
                 self.handle_flow_event(now, event);
             }
         }
-        if self.busy == Some(now) {
-            self.evict_ended_flows(now);
-        }
+        self.evict_ended_flows(now);
     }
 
     /// Passes a flow event to the replicator, which notifies the members concerned.

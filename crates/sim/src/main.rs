@@ -11,7 +11,7 @@ use phalanx_sim::schedule::ROUND;
 use phalanx_sim::settings::Settings;
 use phalanx_sim::shrink_schedule::shrink;
 use phalanx_sim::site_incidents::Totals;
-use phalanx_sim::world::Report;
+use phalanx_sim::world::{Crashes, Report};
 use phalanx_sim::{consistency_comparison, double_failure, fault_detection, site_incidents};
 
 /// Simulate a cluster in virtual time, deterministically for each seed.
@@ -54,6 +54,9 @@ struct Cli {
     /// Make busy clients pause occasionally for nearly the idle timeout.
     #[arg(long)]
     pauses: bool,
+    /// Crash a member long after the last change, while it batches the records of new connections.
+    #[arg(long)]
+    calm: bool,
     /// Disable cache fill (`cache = "off"`).
     #[arg(long)]
     unlearned: bool,
@@ -114,6 +117,7 @@ fn main() -> ExitCode {
         harsh: cli.harsh,
         sprays: cli.sprays,
         pauses: cli.pauses,
+        calm: cli.calm,
         unlearned: cli.unlearned,
         flush_interval: cli.replication_interval.map(Duration::from_millis),
         replicate_after: Duration::from_millis(cli.replicate_after),
@@ -155,6 +159,7 @@ fn main() -> ExitCode {
     let mut slowest = Duration::ZERO;
     let (mut changes, mut longest_stall) = (0, (Duration::ZERO, 0));
     let mut failed = Vec::new();
+    let mut crashes = Crashes::default();
     runner::run_many(cli.from, cli.seeds, cli.threads, options, |report| {
         opened += report.opened;
         broken += report.broken();
@@ -162,6 +167,7 @@ fn main() -> ExitCode {
             println!("seed {}: trace {:016x}", report.seed, report.trace);
         }
         lost += report.lost();
+        crashes += report.crashes;
         live += report.live;
         off += report.off_hash;
         packets += report.packets;
@@ -189,6 +195,10 @@ fn main() -> ExitCode {
          their hashed backend; {packets} packet decisions, {hand_offs} hand-offs; slowest to converge {slowest:.1?}",
         cli.seeds,
         failed.len()
+    );
+    println!(
+        "  {} crashes, {} of them while batching, with the only record of {} connections",
+        crashes.all, crashes.while_batching, crashes.unreplicated
     );
     if options.chaos.is_some() {
         println!(
@@ -259,6 +269,7 @@ fn replay_arguments(options: &Options) -> String {
         (options.harsh, " --harsh"),
         (options.sprays, " --sprays"),
         (options.pauses, " --pauses"),
+        (options.calm, " --calm"),
         (options.unlearned, " --unlearned"),
     ] {
         if given {

@@ -7,7 +7,7 @@ use std::time::Duration;
 use crate::checks::Violation;
 use crate::consistency_comparison;
 use crate::faults::Fault;
-use crate::schedule::{Schedule, generate};
+use crate::schedule::{Schedule, calm_crash, generate};
 use crate::settings::Settings;
 use crate::site_incidents::{self, Incident};
 use crate::world::{Report, World, epoch};
@@ -39,6 +39,8 @@ pub struct Options {
     pub sprays: bool,
     /// Make busy clients pause for nearly the idle timeout.
     pub pauses: bool,
+    /// Crash a member long after the last change, instead of applying random changes.
+    pub calm: bool,
     /// Disable cache fill.
     pub unlearned: bool,
     /// Replaces the default of `cluster.replication_interval`.
@@ -62,6 +64,7 @@ impl Options {
             Some(incident) => incident.schedule(settings),
             None if self.rounds.is_some() => Schedule::new(),
             None if self.chaos.is_some() => consistency_comparison::schedule(settings, Vec::new()),
+            None if self.calm => calm_crash(settings),
             None => generate(settings),
         };
         schedule.retain(|(at, _)| self.until.is_none_or(|until| at.as_secs_f64() < until));

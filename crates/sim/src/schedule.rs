@@ -3,6 +3,7 @@
 use std::fmt;
 use std::time::Duration;
 
+use phalanx_control::planner::REMAPPED;
 use rand::rngs::StdRng;
 use rand::{RngExt as _, seq::SliceRandom as _};
 
@@ -174,6 +175,20 @@ pub fn generate(settings: &Settings) -> Schedule {
         at += pause;
     }
     builder.schedule.sort_by_key(|(at, _)| *at);
+    builder.schedule
+}
+
+/// Generates a schedule in which a member crashes just after connections have opened, and so long after the last change
+/// that it batches their records. In [`generate`], most crashes come too soon after another change for that.
+pub fn calm_crash(settings: &Settings) -> Schedule {
+    let mut rng = stream(settings.seed, 2);
+    let mut builder = ScheduleBuilder::new(settings);
+    builder.remap_backends(&mut rng);
+    let crash_at = CHANGES_FROM + REMAPPED + Duration::from_secs(2);
+    for age_ms in [900, 300, 60] {
+        builder.add(crash_at - Duration::from_millis(age_ms), Change::Burst(20));
+    }
+    builder.add(crash_at, Change::Crash(rng.random_range(0..settings.members)));
     builder.schedule
 }
 

@@ -68,6 +68,11 @@ impl FlushPacer {
 }
 
 impl Control {
+    /// Whether records may be held back, which they are not for a while after a change of members or backends.
+    pub fn is_batching(&self, now: Instant) -> bool {
+        !self.pacer.is_expedited(now)
+    }
+
     /// The time from the last call of [`Self::handle_timeout`] to the next one, unless another input arrives.
     pub fn poll_interval(&self) -> Duration {
         let since = self.ran.zip(self.busy).map(|(ran, busy)| ran.saturating_duration_since(busy));

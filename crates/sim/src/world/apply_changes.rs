@@ -31,6 +31,7 @@ impl World {
     fn apply_change(&mut self, change: &Change) {
         match *change {
             Change::Crash(node) => {
+                self.count_crash(node);
                 self.crash(node);
                 self.note_orphans();
             }

@@ -2,6 +2,7 @@
 
 mod apply_changes;
 mod chaos;
+mod crash_counts;
 mod daemon_driver;
 pub mod event;
 mod flow_trace;
@@ -26,6 +27,7 @@ use rand::rngs::StdRng;
 use crate::checks::{self, Checker, Findings};
 use crate::schedule::Schedule;
 use crate::settings::{Balancer, Settings, stream};
+pub use crash_counts::Crashes;
 use event::{Event, Packet, Timed};
 use node::Node;
 pub use run::Report;
@@ -94,6 +96,7 @@ pub struct World {
     longest_stall: Duration,
     /// Flows whose owner and backup both died before either failure was detected.
     orphans: BTreeSet<usize>,
+    crashes: Crashes,
     checkers: Vec<Box<dyn Checker>>,
     findings: Findings,
     event_log: Option<Vec<(Duration, String)>>,
@@ -193,6 +196,7 @@ impl World {
             suspicions: Vec::new(),
             longest_stall: Duration::ZERO,
             orphans: BTreeSet::new(),
+            crashes: Crashes::default(),
             findings: Findings::default(),
             event_log: keep_log.then(Vec::new),
             watched: None,

@@ -13,7 +13,7 @@ use rand::RngExt as _;
 use super::event::Event;
 use super::node::Node;
 use super::traffic::Phase;
-use super::{SAMPLE, World};
+use super::{Crashes, SAMPLE, World};
 use crate::checks::Violation;
 use crate::schedule::{self, Change, FLOWS_FROM, ROUND, ROUND_FROM, Schedule};
 use crate::settings::Balancer;
@@ -56,6 +56,8 @@ pub struct Report {
     /// The number of flows whose owner and first backup died before either failure was detected, and of those that
     /// broke.
     pub orphans: [u64; 2],
+    /// The crashes of members.
+    pub crashes: Crashes,
     /// The number of live flows when the changes under test began.
     pub live: usize,
     /// The number of those live flows that were not on their hashed backend.
@@ -128,6 +130,7 @@ impl World {
         report.broken_at = self.broken_at;
         let broken = self.orphans.iter().filter(|flow| self.flows[**flow].broken).count();
         report.orphans = [self.orphans.len() as u64, broken as u64];
+        report.crashes = self.crashes;
         report.packets = self.packets;
         report.undecided_at = self.undecided_at;
         report.hand_offs = self.hand_offs;

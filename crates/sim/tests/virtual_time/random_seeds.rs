@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::ops::Range;
+use std::time::Duration;
 
 use phalanx_sim::checks::Violation;
 use phalanx_sim::consistency_comparison;
@@ -74,6 +75,16 @@ fn random_seeds_pass_all_checkers() {
 #[test]
 fn two_members_pass_all_checkers() {
     assert_no_violations(100..200, Options { members: Some(2), ..Options::default() });
+}
+
+#[test]
+fn crash_with_batched_or_held_back_records_passes_all_checkers() {
+    let [batched, held_back] = [Duration::ZERO, Duration::from_secs(1)].map(|replicate_after| {
+        let reports =
+            assert_no_violations(0..30, Options { calm: true, replicate_after, ..Options::default() });
+        reports.iter().map(|report| report.crashes.unreplicated).sum::<usize>()
+    });
+    assert!(batched > 20 && held_back > 2 * batched, "only record lost: {batched} and {held_back}");
 }
 
 /// Negative control: the simulator must detect broken connections when replication is off.

@@ -150,7 +150,7 @@ impl<'a> Subject<'a> {
         let connections = *opened..*opened + count;
         *opened += count;
         let load = Load { connections, rate, script: Script::FinAt(2), steps: 0..3, gap: GAP };
-        let (before, start) = (cluster.metrics()?, cluster.usage()?);
+        let (before, start) = (cluster.metrics()?, cluster.limited_cpu());
         let (tally, backlog) = cluster.throttled(options.cpu_share(), || {
             thread::scope(|scope| {
                 let traffic = scope.spawn(|| generator.run(&load));
@@ -158,7 +158,8 @@ impl<'a> Subject<'a> {
                 Ok((traffic.join().map_err(|_| anyhow!("the generator panicked"))??, backlog?))
             })
         })?;
-        let daemon_micros = cluster.usage()?.plus(start, -1.0).daemons * 1e6 / f64::from(count);
+        let daemon_micros =
+            cluster.limited_cpu().saturating_sub(start).as_secs_f64() * 1e6 / f64::from(count);
         let after = cluster.metrics()?;
         let has_grown = |name| after.sum(name) > before.sum(name);
         let [earlier, unprotected] = backlog.levels();

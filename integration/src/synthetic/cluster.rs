@@ -232,6 +232,11 @@ impl Cluster {
         }
     }
 
+    /// The CPU time of the threads that [`throttled`](Self::throttled) limits.
+    pub fn limited_cpu(&self) -> Duration {
+        self.pids().into_iter().map(|pid| cpu::of_tasks(&throttle::limited_threads(pid))).sum()
+    }
+
     /// The first member, which [`kill_one`](Self::kill_one) spares. While it is paused, it is left out of scrapes.
     pub fn first_member(&mut self) -> &mut Member {
         &mut self.members[0]

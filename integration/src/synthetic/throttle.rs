@@ -14,8 +14,9 @@ use super::cluster::FORWARDING_THREADS;
 use super::cpu;
 
 /// The threads that keep running and are not charged. Without gossip a starved member would be taken for dead, and
-/// without the admin API it could not be observed.
-const EXEMPT: [&str; 3] = [FORWARDING_THREADS, "membership", "admin"];
+/// without the admin API it could not be observed. The admin API's blocking pool has tokio's default name; it walks the
+/// flow table for each scrape.
+const EXEMPT: [&str; 4] = [FORWARDING_THREADS, "membership", "admin", "tokio-"];
 /// How often the budgets are checked.
 const PERIOD: Duration = Duration::from_millis(4);
 /// The unused CPU time that a daemon may save up, in seconds.
@@ -27,7 +28,7 @@ pub(super) fn during<T>(pids: &[u32], share: f64, body: impl FnOnce() -> Result<
         // Dropping the sender ends the thread, also if `body` panics. The kernel resumes a thread whose tracer exits.
         let (running, ended) = mpsc::channel::<()>();
         let tracer = scope.spawn(move || {
-            let mut budgets: Vec<_> = pids.iter().map(|&pid| Budget::new(pid)).collect::<Result<_>>()?;
+            let mut budgets: Vec<_> = pids.iter().map(|&pid| Budget::new(pid)).collect();
             let mut last = Instant::now();
             while ended.recv_timeout(PERIOD) == Err(RecvTimeoutError::Timeout) {
                 let now = Instant::now();
@@ -43,36 +44,39 @@ pub(super) fn during<T>(pids: &[u32], share: f64, body: impl FnOnce() -> Result<
     })
 }
 
+/// The `/proc` directories of the threads to which a limit applies.
+pub(super) fn limited_threads(pid: u32) -> Vec<PathBuf> {
+    let mut threads = cpu::threads(pid, "");
+    let exempt: Vec<_> = EXEMPT.iter().flat_map(|prefix| cpu::threads(pid, prefix)).collect();
+    threads.retain(|thread| !exempt.contains(thread));
+    threads
+}
+
 /// One daemon's token bucket of CPU seconds.
 struct Budget {
-    pid: u32,
-    exempt: Vec<PathBuf>,
-    limited: Vec<libc::pid_t>,
+    limited: Vec<PathBuf>,
     stopped: Vec<libc::pid_t>,
     used: f64,
     credit: f64,
 }
 
 impl Budget {
-    fn new(pid: u32) -> Result<Self> {
-        let exempt: Vec<_> = EXEMPT.iter().flat_map(|prefix| cpu::threads(pid, prefix)).collect();
-        let others = cpu::threads(pid, "").into_iter().filter(|thread| !exempt.contains(thread));
-        let limited = others.filter_map(|thread| thread.file_name()?.to_str()?.parse().ok()).collect();
-        let mut budget = Self { pid, exempt, limited, stopped: Vec::new(), used: 0.0, credit: 0.0 };
-        budget.used = budget.read_used()?;
-        Ok(budget)
+    fn new(pid: u32) -> Self {
+        let limited = limited_threads(pid);
+        Self { used: cpu::of_tasks(&limited).as_secs_f64(), limited, stopped: Vec::new(), credit: 0.0 }
     }
 
     fn grant(&mut self, seconds: f64) -> Result<()> {
-        let used = self.read_used()?;
-        self.credit = (self.credit + seconds - (used - self.used)).min(MAX_CREDIT);
+        let used = cpu::of_tasks(&self.limited).as_secs_f64();
+        self.credit = (self.credit + seconds - (used - self.used).max(0.0)).min(MAX_CREDIT);
         self.used = used;
         if self.credit >= 0.0 {
             for thread in self.stopped.drain(..) {
                 trace(libc::PTRACE_DETACH as u16, thread).context("cannot resume a daemon's thread")?;
             }
         } else if self.stopped.is_empty() {
-            for &thread in &self.limited {
+            for thread in self.limited.iter().filter_map(|thread| thread.file_name()?.to_str()?.parse().ok())
+            {
                 match stop(thread) {
                     Ok(()) => self.stopped.push(thread),
                     // The thread has exited.
@@ -82,10 +86,6 @@ impl Budget {
             }
         }
         Ok(())
-    }
-
-    fn read_used(&self) -> Result<f64> {
-        Ok(cpu::of_process(self.pid)?.as_secs_f64() - cpu::of_tasks(&self.exempt).as_secs_f64())
     }
 }
 

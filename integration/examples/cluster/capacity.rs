@@ -132,9 +132,11 @@ impl<'a> Subject<'a> {
 
     /// Waits until the cluster is steady and empty. Replaces it if an earlier trial has left records behind.
     fn prepare(&mut self) -> Result<()> {
+        // A lost FIN leaves a record at the owner and at the backup.
+        let leftover = 2.0 * MAX_LOSS * f64::from(self.opened);
         let is_empty = |cluster: &Cluster| {
             let metrics = cluster.metrics()?;
-            Ok(metrics.unprotected() + metrics.records() == 0.0)
+            Ok(metrics.unprotected() == 0.0 && metrics.records() <= leftover)
         };
         if self.opened > MAX_OPENED || self.cluster.wait(STEADY_AFTER, is_empty)?.is_none() {
             *self = Self::start(self.candidate)?;

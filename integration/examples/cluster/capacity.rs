@@ -1,8 +1,8 @@
 //! Searches for the highest connection rate that two members replicate without a growing backlog.
 //!
 //! The first third of a trial is a warm-up, in which connections also begin to expire. The backlog is bounded if
-//! `unprotected` does not grow from the second third to the last, and is 0 soon after the traffic, at the same CPU
-//! limit. The second condition finds events that wait in the forwarder, which `unprotected` does not count.
+//! the minimum of `unprotected` does not grow from the second third to the last, and it is 0 soon after the traffic, at
+//! the same CPU limit. The second condition finds events that wait in the forwarder, which `unprotected` does not count.
 
 use std::thread::{self, sleep};
 use std::time::{Duration, Instant};
@@ -11,7 +11,7 @@ use anyhow::{Result, anyhow};
 use phalanx_integration::synthetic::{Cluster, Generator, Load, Script};
 
 use crate::cost::{GAP, MAX_LOSS};
-use crate::table::{self, median, verdict};
+use crate::table::{self, verdict};
 use crate::{Candidate, Options};
 
 /// The backlog grows if it gains more than this share of the connections that open meanwhile. Less may be noise.
@@ -118,7 +118,14 @@ pub(crate) fn run(options: &Options, candidates: &[Candidate]) -> Result<()> {
     let limit = options.cpu.map(|percent| format!(", {percent} % of a CPU per daemon")).unwrap_or_default();
     table::print(
         &format!("capacity: two members, 3 packets per connection{limit}"),
-        &["", "connections/s", "÷ first program", "unprotected", "daemons' µs per connection", "fails at"],
+        &[
+            "",
+            "connections/s",
+            "÷ first program",
+            "least unprotected",
+            "daemons' µs per connection",
+            "fails at",
+        ],
         &rows,
     );
     Ok(())
@@ -164,7 +171,7 @@ impl<'a> Subject<'a> {
             cluster.limited_cpu().saturating_sub(start).as_secs_f64() * 1e6 / f64::from(count);
         let after = cluster.metrics()?;
         let has_grown = |name| after.sum(name) > before.sum(name);
-        let [earlier, unprotected] = backlog.levels();
+        let [earlier, unprotected] = backlog.minima();
         // Flows whose events were lost, or which were never recorded, are not counted as unprotected.
         let limits = [
             (tally.elapsed > load.duration() + MAX_DELAY, GENERATOR_LIMIT),
@@ -210,9 +217,9 @@ impl Backlog {
         Ok(Self { samples, is_cleared: sample_at(traffic + CLEARED_WITHIN)? == 0.0 })
     }
 
-    /// The medians of the second and the last third of the traffic.
-    fn levels(&self) -> [f64; 2] {
+    /// The minima of the second and the last third of the traffic. Periodic work makes a bounded backlog rise and fall.
+    fn minima(&self) -> [f64; 2] {
         let (second, last) = self.samples.split_at(SAMPLES as usize);
-        [second, last].map(|samples| median(samples.iter().copied()))
+        [second, last].map(|samples| samples.iter().copied().fold(f64::INFINITY, f64::min))
     }
 }

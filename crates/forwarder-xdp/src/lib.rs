@@ -54,8 +54,9 @@ mod tuple_filter_layout;
 mod writer;
 
 use std::io;
-use std::net::IpAddr;
+use std::net::{IpAddr, Shutdown};
 use std::os::fd::{AsFd as _, OwnedFd};
+use std::os::unix::net::UnixStream;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard};
@@ -143,9 +144,10 @@ pub struct XdpForwarder {
     checkpoint: Option<checkpoint::Checkpoint>,
     /// Adopted next hops stay in use for a while, until the daemon has resolved its own.
     adopted_hops: AdoptedHops,
-    stop: Arc<AtomicBool>,
+    stop: AtomicBool,
     table_full: AtomicU64,
-    punts: Mutex<Option<JoinHandle<()>>>,
+    /// The thread that handles punted packets, and the socket that ends it.
+    punts: Mutex<Option<(JoinHandle<()>, UnixStream)>>,
     attached: Mutex<Option<running::Attached>>,
 }
 
@@ -288,7 +290,8 @@ impl XdpForwarder {
         let maps = Arc::new(maps);
         let links = Arc::new(Mutex::new(links));
         let names = Arc::new(RwLock::new(names));
-        let stop = Arc::new(AtomicBool::new(false));
+        let (stop_punts, stop) =
+            UnixStream::pair().map_err(|error| StartError::system("open a socket pair", error))?;
         let frames = FrameSender::open()
             .map_err(|error| StartError::system("open a packet socket for sending", error))?;
         let frames = Arc::new(frames);
@@ -302,7 +305,7 @@ impl XdpForwarder {
             names: Arc::clone(&names),
             links: Arc::clone(&links),
             sender: Sender::open(Arc::clone(&frames), Arc::clone(&engine)),
-            stop: Arc::clone(&stop),
+            stop,
         };
         let punts = std::thread::Builder::new()
             .name("phalanx-punts".to_owned())
@@ -331,9 +334,9 @@ impl XdpForwarder {
             },
             adopted,
             checkpoint,
-            stop,
+            stop: AtomicBool::new(false),
             table_full: AtomicU64::new(0),
-            punts: Mutex::new(Some(punts)),
+            punts: Mutex::new(Some((punts, stop_punts))),
             attached: Mutex::new(Some(attached)),
         })
     }
@@ -387,10 +390,12 @@ impl XdpForwarder {
     fn end(&self, how: fn(running::Attached)) {
         self.stop.store(true, Ordering::Relaxed);
         lock(&self.filter_builder).stop();
-        if let Some(thread) = lock(&self.punts).take()
-            && thread.join().is_err()
-        {
-            tracing::error!("the thread that handles packets punted by XDP panicked");
+        if let Some((thread, stop)) = lock(&self.punts).take() {
+            // Closing alone would not suffice while a forked child has a copy of the descriptor.
+            let _ = stop.shutdown(Shutdown::Both);
+            if thread.join().is_err() {
+                tracing::error!("the thread that handles packets punted by XDP panicked");
+            }
         }
         if let Some(attached) = lock(&self.attached).take() {
             how(attached);

@@ -11,7 +11,8 @@
 use std::collections::VecDeque;
 use std::net::UdpSocket;
 use std::os::fd::AsRawFd;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::os::unix::net::UnixStream;
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
 
 use aya::maps::{MapData, RingBuf};
@@ -32,8 +33,7 @@ use crate::segmentation_offload;
 use crate::sender::Sender;
 use crate::writer::Names;
 
-/// The poll timeouts. The first bounds the time to notice a shutdown, and the second applies while packets are queued.
-const WAIT_MS: i32 = 100;
+/// The poll timeout while packets are queued. Otherwise there is none.
 const BUSY_WAIT_MS: i32 = 5;
 /// The maximum number of packets taken from one source before the others get a turn.
 const BATCH: usize = 256;
@@ -55,7 +55,8 @@ pub(crate) struct Worker {
     pub(crate) names: Arc<RwLock<Names>>,
     pub(crate) links: Arc<Mutex<Interfaces>>,
     pub(crate) sender: Sender,
-    pub(crate) stop: Arc<AtomicBool>,
+    /// The thread ends when the other end of this socket is shut down.
+    pub(crate) stop: UnixStream,
 }
 
 impl Worker {
@@ -73,13 +74,18 @@ impl Worker {
             packets: VecDeque::new(),
         };
         let mut datagram = vec![0; usize::from(u16::MAX)];
-        while !stop.load(Ordering::Relaxed) {
+        loop {
             let idle = handler.packets.is_empty() && handler.fragments.waiting().next().is_none();
-            let sources = [rings[0].as_raw_fd(), rings[1].as_raw_fd(), hand_offs.as_raw_fd()];
+            let sources =
+                [rings[0].as_raw_fd(), rings[1].as_raw_fd(), hand_offs.as_raw_fd(), stop.as_raw_fd()];
             let mut ready = sources.map(|fd| libc::pollfd { fd, events: libc::POLLIN, revents: 0 });
-            let wait = if idle { WAIT_MS } else { BUSY_WAIT_MS };
+            let wait = if idle { -1 } else { BUSY_WAIT_MS };
             // SAFETY: `ready` outlives the call, and the length passed is its own.
             unsafe { libc::poll(ready.as_mut_ptr(), ready.len() as libc::nfds_t, wait) };
+            let [.., stopped] = ready;
+            if stopped.revents != 0 {
+                return;
+            }
             for ring in &mut rings {
                 for _ in 0..BATCH {
                     let Some(item) = ring.next() else { break };

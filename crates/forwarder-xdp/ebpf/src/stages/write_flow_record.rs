@@ -76,7 +76,7 @@ fn record(counters: &mut CpuCounters, header: &Header, work: &Work) {
         }
         Action::Update => update(header, decision, work.lookups.found_in.get()),
         Action::UpdateCache => update(header, decision, FoundIn::Cache),
-        Action::Await => flow_tables::cache(&decision.key, &decision.entry),
+        Action::Await => await_record(decision, work.lookups.found_in.get()),
     }
     if promoted {
         half_open_table::remove(counters, header, &decision.key);
@@ -104,6 +104,18 @@ fn update_microflow_cache(counters: &mut CpuCounters, header: &Header, work: &Wo
             );
         }
         _ => microflow_key.remove(line),
+    }
+}
+
+/// Stores the token of a requested cache fill. An entry that is already cached is changed in place, because replacing
+/// an element of an LRU map costs several times as much.
+#[inline(always)]
+fn await_record(decision: &Decision, found_in: FoundIn) {
+    let cached = if found_in == FoundIn::Cache { CACHE.get_ptr_mut(&decision.key) } else { None };
+    match cached {
+        // SAFETY: the pointer comes from a map lookup, which the verifier checks.
+        Some(entry) => unsafe { (*entry).token = decision.entry.token },
+        None => flow_tables::cache(&decision.key, &decision.entry),
     }
 }
 

@@ -50,7 +50,7 @@ mod slot_table_swap;
 mod snapshot;
 mod traffic_stats;
 mod tuple_filter;
-mod tuple_filter_layout;
+pub mod tuple_filter_layout;
 mod writer;
 
 use std::io;
@@ -196,7 +196,8 @@ impl XdpForwarder {
         }
         check_limits(&plan)?;
         fd_limit::ensure_fd_limit()?;
-        let slot_blocks = slot_table::blocks_for(plan.services.len());
+        let least = if config.pins.is_some() { 0 } else { slot_table::UNPINNED_SERVICES };
+        let slot_blocks = slot_table::blocks_for(plan.services.len().max(least));
         let stats_counters = traffic_stats::room(plan.services.len(), plan.backends.len());
         let engine = Arc::new(Engine::new(plan, config.limits)?);
         let claimed = config.pins.as_deref().map(pins::claim).transpose()?;

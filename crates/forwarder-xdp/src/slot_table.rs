@@ -30,6 +30,9 @@ const BLOCKS_PER_SERVICE: u32 = 3;
 /// Spare blocks of the slot table, so that not every added service makes the table grow.
 const SPARE_BLOCKS: u32 = 8;
 
+/// Without pins the table cannot grow, so it has room for this many services even if the member starts with none.
+pub(crate) const UNPINNED_SERVICES: usize = 64;
+
 /// The number of blocks to allocate for this many services. A block takes 128 KiB.
 pub(crate) const fn blocks_for(services: usize) -> u32 {
     services as u32 * BLOCKS_PER_SERVICE + SPARE_BLOCKS

@@ -30,7 +30,7 @@ fn reload_beyond_a_limit_of_xdp_changes_nothing() {
 
     // Without pins the slot table cannot grow. This is found before anything is written.
     let services: String =
-        (1..50).map(|host| unchecked_service(&format!("198.18.1.{host}"), &[NEIGHBOUR4])).collect();
+        (1..250).map(|host| unchecked_service(&format!("198.18.1.{host}"), &[NEIGHBOUR4])).collect();
     assert_refused(&site, &member, &(head.clone() + &new_service() + &services), "forwarder.pin_dir");
 
     let service = |number: u32| {

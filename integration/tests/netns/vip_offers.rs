@@ -177,7 +177,6 @@ fn new_vips_wait_for_every_member() {
 
 #[test]
 fn new_vips_wait_for_every_member_with_xdp_and_ipv6() {
-    // Without a pin directory, a reload cannot enlarge the XDP tables.
     new_vips_wait(ForwarderKind::Xdp, true, 4);
 }
 

@@ -27,7 +27,7 @@ fn slots(indexes: Range<u32>) -> Arc<Slots> {
 /// A plan with this many backends, and one service for each of `slots`, from port 80 up.
 fn plan(backends: u32, slots: &[Arc<Slots>]) -> Plan {
     let backends = (0..backends).map(|index| PlanBackend { id: backend(index), source: ip(OUR_ADDRESS) });
-    Plan { backends: backends.collect(), ..super::slot_table::plan(slots, None) }
+    Plan { backends: backends.collect(), ..slot_table::plan(slots, None) }
 }
 
 fn install(site: &Site, plan: &Plan) {

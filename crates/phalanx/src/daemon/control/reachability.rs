@@ -198,13 +198,19 @@ impl ControlDriver {
         let Outage { blocked, services, .. } = &self.state.reach.outage;
         let now = Instant::now();
         let checks = checks_by_service(&self.checks.statuses());
+        let unresolved: HashSet<IpAddr> = self.next_hops.unresolved().into_iter().collect();
         let answered = |key: &ServiceKey| {
             let service = self.config.services.iter().find(|service| service.key() == *key)?;
             if services.contains_key(key) {
                 return None;
             }
             if service.health.is_none() {
-                return Some(0);
+                // A service that has just been added is not in `services` yet, even if no backend is reachable.
+                return service
+                    .backends
+                    .iter()
+                    .any(|backend| !unresolved.contains(&backend.address))
+                    .then_some(0);
             }
             let last = checks.get(key)?.last_success_at?;
             Some(now.saturating_duration_since(last).as_micros().div_ceil(1000) as u64)

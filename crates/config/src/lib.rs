@@ -62,7 +62,7 @@ pub use environment::{Environment, Network, RouteInfo, System};
 pub use error::{ConfigError, ConfigErrorKind, ConfigWarning};
 pub use file::{read as read_text, read_from as read_text_from};
 pub use phalanx_forwarder::ForwarderKind;
-pub use settings_digest::{ClusterDigests, FieldDigest};
+pub use settings_digest::{ClusterDigests, FieldDigest, backends_digest};
 
 pub use keys::ClusterKey;
 pub use lookalike_characters::{counted, printable, shown};
@@ -166,6 +166,11 @@ impl Config {
     /// Returns digests of the settings that must or should be equal on all members.
     pub fn cluster_digests(&self) -> ClusterDigests {
         ClusterDigests::of(self)
+    }
+
+    /// Returns the digests that gossip compares: see [`ClusterDigests::shared`].
+    pub fn shared_settings(&self) -> phalanx_membership::SharedSettings {
+        ClusterDigests::without_backends(self).shared()
     }
 
     /// Returns the sections in which `new` has changes that a reload (SIGHUP) cannot apply. A reload changes only

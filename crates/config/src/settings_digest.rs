@@ -28,6 +28,11 @@ pub struct FieldDigest {
 
 impl ClusterDigests {
     pub(super) fn of(config: &Config) -> Self {
+        Self { backends: backends_digest(&config.services), ..Self::without_backends(config) }
+    }
+
+    /// Leaves out the digest of the backends, which takes by far the longest.
+    pub(super) fn without_backends(config: &Config) -> Self {
         let cluster = &config.cluster;
         let rows = cluster.scoring.rows().to_string();
         let seed = format!("{:016x}{:016x}", cluster.hash_seed.0[0], cluster.hash_seed.0[1]);
@@ -54,21 +59,7 @@ impl ClusterDigests {
         .into_iter()
         .map(|(name, value)| FieldDigest { name, digest: digest(name, value) })
         .collect();
-        let backends = config.services.iter().flat_map(|of| {
-            of.backends.iter().map(move |backend| {
-                format!(
-                    "{} {} {} {} {}",
-                    service(of),
-                    backend.address,
-                    method_name(of.method),
-                    of.backend_id(backend).port.map(|byte| format!("{byte:02x}")).concat(),
-                    backend.effective_weight(),
-                )
-            })
-        });
-        let without_backends = config.services.iter().filter(|of| of.backends.is_empty()).map(service);
-        let backends = lines(backends.chain(without_backends));
-        Self { must_match, backends: digest("backends", &backends) }
+        Self { must_match, backends: 0 }
     }
 
     /// Returns the digests that the gossip protocol compares. It checks the cluster name and the profile by other
@@ -99,6 +90,25 @@ impl ClusterDigests {
             .map(|field| field.name)
             .collect()
     }
+}
+
+/// Returns [`ClusterDigests::backends`] for these services.
+pub fn backends_digest(services: &[ServiceSpec]) -> u64 {
+    let backends = services.iter().flat_map(|of| {
+        of.backends.iter().map(move |backend| {
+            format!(
+                "{} {} {} {} {}",
+                service(of),
+                backend.address,
+                method_name(of.method),
+                of.backend_id(backend).port.map(|byte| format!("{byte:02x}")).concat(),
+                backend.effective_weight(),
+            )
+        })
+    });
+    let without_backends = services.iter().filter(|of| of.backends.is_empty()).map(service);
+    let backends = lines(backends.chain(without_backends));
+    digest("backends", &backends)
 }
 
 fn service(service: &ServiceSpec) -> String {

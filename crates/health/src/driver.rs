@@ -90,6 +90,8 @@ pub struct HealthDriver {
     tracked: HashMap<TargetId, Tracked>,
     /// The backends of services without a check. They stay in use if a reload adds one.
     unchecked: HashSet<TargetId>,
+    /// See [`Self::set_joining`].
+    is_joining: bool,
     board: HealthStatusHandle,
     /// `None` until a service has a health check.
     thread: Option<CheckThread>,
@@ -114,11 +116,18 @@ impl HealthDriver {
             running: HashMap::new(),
             tracked: HashMap::new(),
             unchecked: HashSet::new(),
+            is_joining: false,
             board: HealthStatusHandle::default(),
             thread: None,
         };
         driver.apply(config, true)?;
         Ok(driver)
+    }
+
+    /// Sets whether the member is joining. Backends that a reload adds meanwhile are treated as at the start, because
+    /// the active members already use them.
+    pub const fn set_joining(&mut self, is_joining: bool) {
+        self.is_joining = is_joining;
     }
 
     /// Applies a new configuration. Unchanged checks keep running. After an error nothing has changed.
@@ -203,7 +212,11 @@ impl HealthDriver {
     /// Returns the state with which a reload starts `target`. A backend that was checked before keeps its counters.
     fn status_after_reload(&self, target: &Target) -> BackendCheck {
         let Some(tracked) = self.tracked.get(&target.id) else {
-            let tracker = if self.unchecked.contains(&target.id) { Tracker::IN_USE } else { Tracker::ADDED };
+            let tracker = match (self.is_joining, self.unchecked.contains(&target.id)) {
+                (true, _) => Tracker::AT_START,
+                (false, true) => Tracker::IN_USE,
+                (false, false) => Tracker::ADDED,
+            };
             return BackendCheck::new(target.id.0, target.id.1, tracker);
         };
         let mut status = lock(&tracked.status).clone();

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, HashSet};
 use std::hash::Hasher as _;
 use std::sync::Arc;
+use std::time::Instant;
 
 use phalanx_catalog::{Catalog, Definition, Service};
 use phalanx_config::DocumentFormat::Json;
@@ -20,6 +21,7 @@ pub(crate) struct Applied {
     pub(crate) services: Arc<Vec<ServiceSpec>>,
     /// One sentence for each record that is not in `services` as written.
     pub(crate) problems: Vec<String>,
+    pub(crate) parsed_at: Instant,
     parsed: BTreeMap<String, Arc<Parsed>>,
 }
 
@@ -42,7 +44,7 @@ impl Applied {
         let mut problems: Vec<String> = parsed.values().flat_map(|one| one.problems.clone()).collect();
         let mut services: Vec<ServiceSpec> = parsed.values().filter_map(|one| one.spec.clone()).collect();
         problems.extend(make_names_unique(&mut services));
-        Self { catalog, services: Arc::new(services), problems, parsed }
+        Self { catalog, services: Arc::new(services), problems, parsed_at: Instant::now(), parsed }
     }
 
     /// Finds a service by the name under which it was applied or is shown.

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use phalanx_admin::ServiceSource;
-use phalanx_config::{Config, ServiceSpec};
+use phalanx_config::{Config, ServiceSpec, backends_digest};
 use phalanx_control::overrides::{OverrideValue, Overrides, Subject};
 use phalanx_flow::MemberId;
 
@@ -22,6 +22,9 @@ pub struct Configured {
     pub applied: Arc<Vec<ServiceSpec>>,
     /// One sentence for each applied service that is not in force as written.
     pub conflicts: Vec<String>,
+    /// The digest of `services`, which the member gossips. It ignores overrides, so that members with equal services
+    /// report no mismatch while one spreads.
+    pub backends_digest: u64,
     /// The number of services that are from the file.
     from_file: usize,
 }
@@ -50,7 +53,14 @@ impl Configured {
             }
         }
         conflicts.extend(make_names_unique(&mut services));
-        Self { services, weight: file.member.weight, applied, conflicts, from_file: file.services.len() }
+        Self {
+            backends_digest: backends_digest(&services),
+            services,
+            weight: file.member.weight,
+            applied,
+            conflicts,
+            from_file: file.services.len(),
+        }
     }
 
     /// The services of the configuration file.

@@ -268,7 +268,7 @@ fn accept<T>(
 
 fn sentence(ConfigWarning { line, field, message, .. }: &ConfigWarning) -> String {
     let place = if *line > 0 { format!("line {line}: ") } else { String::new() };
-    format!("{place}{field}: {message}")
+    if field.is_empty() { format!("{place}{message}") } else { format!("{place}{field}: {message}") }
 }
 
 fn refusal(errors: Vec<ConfigError>) -> EditRefusal {

@@ -84,7 +84,7 @@ impl CatalogHandle {
         let (applied, view) = (self.applied(), Arc::clone(&self.view.borrow()));
         CatalogStatus {
             etag: applied.etag(),
-            lagging: lag::lagging(&view, self.local, self.summary()),
+            lagging: lag::lagging(&view, self.local, self.summary(), applied.parsed_at.elapsed()),
             conflicts: [&applied.problems[..], &configured.conflicts].concat(),
         }
     }

@@ -1,10 +1,15 @@
 //! Finds and describes the members whose catalog is not current.
 
+use std::time::Duration;
+
 use phalanx_admin::{EditResult, LaggingMember};
 use phalanx_flow::MemberId;
 use phalanx_membership::{CatalogSummary, MemberState, MemberView, View};
 
 use crate::protocol::Progress;
+
+/// The time that gossip may need to show that a member has a change, which that member may already have confirmed.
+const GOSSIP_DELAY: Duration = Duration::from_secs(2);
 
 /// Names a member for messages.
 pub(crate) fn describe(member: &MemberView) -> String {
@@ -12,8 +17,13 @@ pub(crate) fn describe(member: &MemberView) -> String {
 }
 
 /// Lists the active members that lag, by what they gossip. `own` is this member's summary, which may be more recent
-/// than the view.
-pub(crate) fn lagging(view: &View, local: MemberId, own: CatalogSummary) -> Vec<LaggingMember> {
+/// than the view, and `age` is the time since its catalog changed.
+pub(crate) fn lagging(
+    view: &View,
+    local: MemberId,
+    own: CatalogSummary,
+    age: Duration,
+) -> Vec<LaggingMember> {
     let summary = |member: &MemberView| if member.id == local { Some(own) } else { member.metadata.catalog };
     let active = || view.members.iter().filter(|member| member.known && member.state == MemberState::Active);
     let latest = active().filter_map(summary).fold(own, |a, b| if b.latest_ms > a.latest_ms { b } else { a });
@@ -23,6 +33,9 @@ pub(crate) fn lagging(view: &View, local: MemberId, own: CatalogSummary) -> Vec<
     let lag = |member: &MemberView| {
         let lack = match summary(member) {
             None => format!("runs version {}, which has no catalog", member.metadata.version),
+            Some(its) if its.digest != latest.digest && age < GOSSIP_DELAY && !member.suspected => {
+                return None;
+            }
             Some(its) if its.digest != latest.digest => "has not received the latest changes".to_owned(),
             Some(its) if !its.is_in_force => "cannot put the catalog in force; see its log".to_owned(),
             Some(its) if its.is_store_failing => "cannot store the catalog; see its log".to_owned(),

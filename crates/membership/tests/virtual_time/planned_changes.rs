@@ -89,7 +89,7 @@ fn joiner_waits_for_the_catalog() {
             is_store_failing: false,
             has_caught_up,
         };
-        phalanx_membership::Metadata { catalog: Some(catalog), ..lan(4).metadata }
+        Metadata { catalog: Some(catalog), ..lan(4).metadata }
     };
     let mut cluster = held(3, 4);
     let joiner = cluster.add(Config { metadata: metadata(false), ..lan(4) }).unwrap();

@@ -18,7 +18,7 @@ use std::time::{Duration, Instant};
 use phalanx_control::Control;
 use phalanx_flow::{FlowKey, MemberId};
 use phalanx_forwarder::Forwarder;
-use phalanx_membership::{Digest, Metadata, View};
+use phalanx_membership::{Metadata, View};
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 
@@ -132,8 +132,8 @@ pub struct State {
     fail_open_reported: HashMap<phalanx_forwarder::ServiceKey, String>,
     resets: resets::Resets,
     rebuilds: rebuild::Rebuilds,
-    /// Values derived from the configuration. A reload or an override clears this cache.
-    config_summary: Option<ConfigSummary>,
+    /// A copy of the services for other tasks. A reload or an override clears it.
+    shared_services: Option<Arc<Vec<ServiceSpec>>>,
     table_full: TableFullMonitor,
     syn_flood: SynFloodMonitor,
     overload: OverloadMonitor,
@@ -144,13 +144,6 @@ pub struct State {
     /// The admin API clients that wait for the result of this member's graceful leave.
     leave_waiters: Vec<Reply>,
     exchange: OverrideSync,
-}
-
-/// The services that the admin API shows, and the digest of their backends that this member gossips.
-#[derive(Clone)]
-struct ConfigSummary {
-    services: Arc<Vec<ServiceSpec>>,
-    backends: Digest,
 }
 
 /// The channels the control task listens on.

@@ -177,7 +177,7 @@ async fn run_member(
     let identity = Identity::generate()?;
     let peers = Peers::start(config.member.id, &identity, config.transfer_address(), peer_events)?;
 
-    let metadata = Metadata { catalog: Some(catalog.summary()), ..metadata(&config, &identity) };
+    let metadata = Metadata { catalog: Some(catalog.summary()), ..metadata(&config, &configured, &identity) };
     let (member_events, membership_inbox) = mpsc::unbounded_channel();
     let settings = membership_config(&config, keys.clone(), metadata.clone(), resumed);
     let longest_lease = match config.forwarder.kind {
@@ -360,7 +360,7 @@ fn planner_settings(config: &Config, keys: &KeyRing) -> PlannerSettings {
     }
 }
 
-fn metadata(config: &Config, identity: &Identity) -> Metadata {
+fn metadata(config: &Config, configured: &Configured, identity: &Identity) -> Metadata {
     Metadata {
         weight: config.member.weight,
         site: config.member.site.clone(),
@@ -369,7 +369,7 @@ fn metadata(config: &Config, identity: &Identity) -> Metadata {
         fingerprint: identity.fingerprint(),
         cache: config.member.cache == CacheMode::All,
         version: env!("CARGO_PKG_VERSION").to_owned(),
-        backends: Digest(config.cluster_digests().backends),
+        backends: Digest(configured.backends_digest),
         flows: 0,
         unprotected: 0,
         answers: None,
@@ -395,7 +395,7 @@ fn membership_config(
         seeds: config.member.seeds.iter().map(|seed| seed.address).collect(),
         timing: config.cluster.profile.timing(),
         metadata,
-        shared: config.cluster_digests().shared(),
+        shared: config.shared_settings(),
         bootstrap_wait: match resumed {
             Some(Resumed { alone: true, .. }) => Duration::ZERO,
             _ => config.cluster.bootstrap_wait,

@@ -3,14 +3,16 @@
 use std::sync::Arc;
 use std::time::Instant;
 
+use phalanx_membership::Digest;
+
 use super::{ControlDriver, PeerRequest};
 
 impl ControlDriver {
     /// Passes the services, their health and this member's drain to the advertiser.
     pub(super) fn update_advertiser(&mut self, now: Instant) {
-        let summary = self.config_summary();
+        let (services, digest) = (self.shared_services(), Digest(self.configured.backends_digest));
         let advertiser = &self.shared.advertiser;
-        advertiser.set_services(now, &summary.services, summary.backends, &self.health);
+        advertiser.set_services(now, &services, digest, &self.health);
         // A weight of 0 in the file makes a director, whose purpose is to receive traffic.
         advertiser.set_drained(self.state.exchange.overrides.weight_of(now, self.config.member.id, 1) == 0);
         self.fetch_offers();

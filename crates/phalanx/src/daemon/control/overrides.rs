@@ -17,11 +17,12 @@ use tracing::field::{DisplayValue, display};
 
 use super::name_lookup;
 use super::{ControlDriver, PeerRequest, Reply};
-use crate::daemon::peer_rpc::with_identities;
+use crate::daemon::peer_rpc::{answer, with_identities};
 use crate::daemon::peers::{Peers, is_unsupported};
 use phalanx_config::{Protocol, ServiceSpec};
 use phalanx_control::overrides::{
-    Due, Merged, OverrideRequest, OverrideValue, Overrides, Subject, WireOverride, WireOverrides,
+    Due, Merged, OverrideRequest, OverrideValue, Overrides, Subject, WireIdentity, WireOverride,
+    WireOverrides,
 };
 use phalanx_services::{format_value, with_overrides};
 
@@ -30,8 +31,8 @@ const EXCHANGE_EVERY: Duration = Duration::from_secs(5);
 
 /// The result of exchanging runtime overrides (drains and weights) with one member.
 enum SyncResult {
-    /// The member has our overrides, and replied with its own.
-    Synced(WireOverrides),
+    /// The member has our overrides, and replied with its own. Holds the reason if it could not store them.
+    Synced(WireOverrides, Option<String>),
     /// The member's version does not support overrides.
     Unsupported,
     /// The member sent no valid reply to the exchange of overrides.
@@ -120,13 +121,15 @@ impl ControlDriver {
             let outcome = pending.await;
             in_force.await;
             if let Err(error) = saved.await {
-                done.warnings
-                    .push(format!("the change is in force, but this member has not stored it: {error}"));
+                done.warnings.push(not_stored("this member", &error));
             }
             for (id, result) in &outcome {
                 let Some(index) = others.iter().position(|(other, _)| other == id) else { continue };
                 match result {
-                    SyncResult::Synced(_) => {}
+                    SyncResult::Synced(_, None) => {}
+                    SyncResult::Synced(_, Some(error)) => {
+                        done.warnings.push(not_stored(&names[index], error))
+                    }
                     SyncResult::Unsupported => done.warnings.push(format!(
                         "{}, which does not support overrides; it keeps using its configuration file",
                         others[index].1
@@ -217,20 +220,18 @@ impl ControlDriver {
         let rest =
             postcard::take_from_bytes::<PeerRequest>(request).map(|(_, rest)| rest).unwrap_or_default();
         self.merge_overrides(now, with_identities(records, rest));
-        let Ok(answer) = postcard::to_stdvec(&self.state.exchange.overrides.to_wire(now)) else { return };
+        let overrides = self.state.exchange.overrides.to_wire(now);
         let (in_force, saved) = (self.state.rebuilds.in_force(), self.override_store.saved());
         tokio::spawn(async move {
             in_force.await;
-            // A failure is reported by this member's own notice.
-            let _ = saved.await;
-            let _ = reply.send(answer);
+            answer(reply, &(overrides, saved.await.err()));
         });
     }
 
     pub(super) fn handle_sync_results(&mut self, SyncResults(results): SyncResults) {
         for (member, outcome) in results {
             match outcome {
-                SyncResult::Synced(records) => self.merge_overrides(Instant::now(), records),
+                SyncResult::Synced(records, _) => self.merge_overrides(Instant::now(), records),
                 SyncResult::Unsupported => drop(self.state.exchange.unsupported.insert(member)),
                 SyncResult::NoReply => {}
             }
@@ -284,7 +285,7 @@ impl ControlDriver {
         let overrides = &self.state.exchange.overrides;
         self.config.services = with_overrides(overrides, now, &self.configured.services);
         self.config.member.weight = overrides.weight_of(now, self.config.member.id, self.configured.weight);
-        self.state.config_summary = None;
+        self.state.shared_services = None;
     }
 
     /// Returns the service's backends whose drain deadline has passed.
@@ -369,6 +370,10 @@ fn log_fields<'a>(
     }
 }
 
+fn not_stored(member: &str, error: &str) -> String {
+    format!("{member} has the change in force, but not on disk: {error}")
+}
+
 /// Describes what happens to a backend's connections at its drain deadline.
 pub(super) const fn deadline_effect(protocol: Protocol) -> &'static str {
     match protocol {
@@ -385,10 +390,16 @@ async fn request_all(peers: Peers, members: Vec<MemberId>, body: Vec<u8>) -> Vec
             let outcome = match peers.request(member, &body).await {
                 // Some older versions finish the stream normally, without a reply.
                 Ok(bytes) if bytes.is_empty() => SyncResult::Unsupported,
-                Ok(bytes) => postcard::take_from_bytes(&bytes)
-                    .map_or(SyncResult::NoReply, |(records, rest)| {
-                        SyncResult::Synced(with_identities(records, rest))
-                    }),
+                Ok(bytes) => {
+                    postcard::take_from_bytes(&bytes).map_or(SyncResult::NoReply, |(records, rest)| {
+                        let stored =
+                            postcard::from_bytes::<(Vec<Option<WireIdentity>>, Option<String>)>(rest);
+                        SyncResult::Synced(
+                            with_identities(records, rest),
+                            stored.ok().and_then(|(_, error)| error),
+                        )
+                    })
+                }
                 Err(error) if is_unsupported(&error) => SyncResult::Unsupported,
                 Err(_) => SyncResult::NoReply,
             };

@@ -6,7 +6,7 @@ use std::time::Instant;
 
 use anyhow::Context as _;
 use phalanx_admin::ChangeLevel;
-use phalanx_membership::KeyRing;
+use phalanx_membership::{KeyRing, MemberState};
 
 use super::backends::{Selection, services};
 use super::{Configured, ControlDriver};
@@ -66,6 +66,8 @@ impl ControlDriver {
         let keys = KeyRing::new(config.cluster.keys.iter().map(|key| key.0).collect())
             .context("cluster.key_file")?;
         self.checks.prepare(&config)?;
+        let own = self.core.view().get(config.member.id);
+        self.checks.set_joining(own.is_none_or(|own| own.state == MemberState::Joining));
         let services = with_overrides(&self.state.exchange.overrides, Instant::now(), &config.services);
         let effective = Config { services, ..config.clone() };
         let health = self.health.next(&effective.services, self.checks.health_after_reload(&effective));
@@ -109,7 +111,7 @@ impl ControlDriver {
         self.configured = Arc::new(configured);
         self.apply_to_config(now);
         self.apply_backends(selection);
-        self.membership.command(Command::SharedSettings(self.config.cluster_digests().shared()));
+        self.membership.command(Command::SharedSettings(self.config.shared_settings()));
         if !is_of_file {
             self.publish_metadata();
             return Ok(());

@@ -6,12 +6,12 @@ use std::time::{Duration, Instant};
 
 use phalanx_membership::{Digest, Warning};
 
+use super::ControlDriver;
 use super::events::summarize;
-use super::{ConfigSummary, ControlDriver};
 use crate::daemon::membership::Command;
 use crate::daemon::state_snapshot::{DaemonState, Status, loss_risks};
 use phalanx_advertise::Advertisements;
-use phalanx_config::Config;
+use phalanx_config::ServiceSpec;
 use phalanx_status::{Severity, notice};
 
 /// How long a one-off warning stays in the member's status in the admin API.
@@ -32,23 +32,14 @@ impl ControlDriver {
         self.metadata.weight = self.state.reach.weight(self.config.member.weight);
         self.metadata.flows = counters.flows;
         self.metadata.unprotected = self.core.replicator().unprotected() as u64;
-        self.metadata.backends = self.config_summary().backends;
+        self.metadata.backends = Digest(self.configured.backends_digest);
         self.metadata.catalog = Some(self.catalog.summary());
         self.membership.command(Command::Metadata(self.metadata.clone()));
     }
 
-    /// Returns the values derived from the configuration. They are cached because a large configuration makes them slow
-    /// to build.
-    pub(super) fn config_summary(&mut self) -> ConfigSummary {
-        let (config, configured) = (&self.config, &self.configured);
-        let make = || ConfigSummary {
-            services: Arc::new(config.services.clone()),
-            // Digest the configured values, so that members with equal services report no mismatch while an override spreads.
-            backends: Digest(
-                Config { services: configured.services.clone(), ..config.clone() }.cluster_digests().backends,
-            ),
-        };
-        self.state.config_summary.get_or_insert_with(make).clone()
+    /// Returns the services with the overrides applied. They are cached because a large configuration is slow to copy.
+    pub(super) fn shared_services(&mut self) -> Arc<Vec<ServiceSpec>> {
+        Arc::clone(self.state.shared_services.get_or_insert_with(|| Arc::new(self.config.services.clone())))
     }
 
     /// Warns if the path MTU to a peer is too small for hand-offs of full-size packets.
@@ -122,7 +113,7 @@ impl ControlDriver {
             at: now,
             view: Arc::clone(self.core.view()),
             warnings: self.state.warnings.keys().cloned().collect(),
-            services: self.config_summary().services,
+            services: self.shared_services(),
             configured: Arc::clone(&self.configured),
             overrides: Arc::clone(&self.state.exchange.overrides),
             health: Arc::clone(&self.health),

@@ -28,6 +28,7 @@ export function start(program, directory) {
     [cluster]
     name = "shop"
     key_file = "cluster.key"
+    hash_seed = "5f2a8c41d97e03b6a1c4e8f20b7d3965"
     [forwarder]
     kind = "rawsock"
     interfaces = ["eth0"]

@@ -368,7 +368,7 @@ mod tests {
     fn vip_is_shown_as_advertised_or_with_a_reason() {
         let service = |name: &str, address: &str, reason: Option<&str>| ServiceStatus {
             name: name.into(),
-            source: crate::ServiceSource::File,
+            source: ServiceSource::File,
             address: address.parse().unwrap(),
             port: 80,
             protocol: "tcp".into(),

@@ -97,7 +97,8 @@ pub fn warnings(config: &Config) -> Vec<String> {
                 .to_owned(),
         );
     }
-    if !config.admin.listen.ip().is_loopback() {
+    let has_tokens = config.admin.tls.as_ref().is_some_and(|tls| tls.token_file.is_some());
+    if !config.admin.listen.ip().is_loopback() && !has_tokens {
         out.push("admin.listen: anyone who can reach this address can read the admin API".to_owned());
     }
     if config.cluster.backup_site == phalanx_config::BackupSite::Other && config.member.site.is_empty() {

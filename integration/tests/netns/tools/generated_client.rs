@@ -94,7 +94,8 @@ fn generated_client_changes_the_catalog_over_tls() {
 
     let check =
         || output(&member.netns, Command::new(program()).arg("check").arg(directory.join("member2.toml")));
-    assert!(check().status.success());
+    let accepted = check();
+    assert!(accepted.status.success() && !String::from_utf8_lossy(&accepted.stdout).contains("admin.listen"));
     fs::write(directory.join("admin.crt"), "").expect("write");
     let refused = check();
     assert_eq!(refused.status.code(), Some(2));

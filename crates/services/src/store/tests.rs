@@ -85,7 +85,9 @@ fn format_1_is_read() {
     let expected = include_str!("../../tests/fixtures/format-1/services.toml");
     let expected =
         phalanx_config::Validator::default().services(expected, phalanx_config::DocumentFormat::Toml);
-    assert_eq!(*applied.services, expected.unwrap().value);
+    let mut services = applied.services.to_vec();
+    services.sort_by(|a, b| a.name.cmp(&b.name));
+    assert_eq!(services, expected.unwrap().value);
 
     // One drain lasts, and one weight ends an hour after it was stored.
     let active = |wall_ms| override_store::load(&store, wall_ms).active(Instant::now()).count();

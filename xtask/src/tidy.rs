@@ -41,6 +41,7 @@ const ARROWS: &[(&str, &[&str])] = &[
             "phalanx-replication",
             "phalanx-forwarder",
             "phalanx-control",
+            "phalanx-catalog",
         ],
     ),
     (

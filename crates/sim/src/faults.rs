@@ -78,6 +78,18 @@ pub enum Fault {
     /// Records are never marked stale after a pause or the loss of a row (hash bucket). Only a dedicated schedule
     /// exposes this fault.
     AbsenceIgnored,
+    /// A member keeps its replica ID across restarts, even if it has lost its disk.
+    ReplicaIdReused,
+    /// A member that has joined does not pull when a peer's digest differs.
+    DigestsIgnored,
+    /// A member that has missed an expired removal does not pull a snapshot.
+    SnapshotNotPulled,
+    /// The last write to the disk is lost in a crash.
+    StoreNotFlushed,
+    /// A member confirms a change that its full disk has refused.
+    FullDiskIgnored,
+    /// Versions count writes, and ignore the wall clock.
+    WallClockIgnored,
 }
 
 impl Fault {
@@ -115,6 +127,16 @@ impl Fault {
         Self::NotUntaught,
     ];
 
+    /// The faults that runs with a catalog expose.
+    pub const CATALOG: [Self; 6] = [
+        Self::ReplicaIdReused,
+        Self::DigestsIgnored,
+        Self::SnapshotNotPulled,
+        Self::StoreNotFlushed,
+        Self::FullDiskIgnored,
+        Self::WallClockIgnored,
+    ];
+
     /// Returns the name used in reports and on the command line.
     pub fn name(self) -> &'static str {
         match self {
@@ -149,12 +171,22 @@ impl Fault {
             Self::NotInherited => "not-inherited",
             Self::NotUntaught => "not-untaught",
             Self::AbsenceIgnored => "absence-ignored",
+            Self::ReplicaIdReused => "replica-id-reused",
+            Self::DigestsIgnored => "digests-ignored",
+            Self::SnapshotNotPulled => "snapshot-not-pulled",
+            Self::StoreNotFlushed => "store-not-flushed",
+            Self::FullDiskIgnored => "full-disk-ignored",
+            Self::WallClockIgnored => "wall-clock-ignored",
         }
     }
 
     /// Looks up a fault by name.
     pub fn named(name: &str) -> Option<Self> {
-        Self::ALL.into_iter().chain([Self::AbsenceIgnored]).find(|fault| fault.name() == name)
+        Self::ALL
+            .into_iter()
+            .chain(Self::CATALOG)
+            .chain([Self::AbsenceIgnored])
+            .find(|fault| fault.name() == name)
     }
 
     /// Returns true if the fault affects `member`. Single-member faults affect member 2, which every cluster has.

@@ -1,6 +1,6 @@
 //! A deterministic simulator of a whole cluster: members, router, clients and backends in virtual time.
 //!
-//! All decisions are made by the real code: `membership`, `control`, `replication`, the forwarder engine and
+//! All decisions are made by the real code: `membership`, `control`, `replication`, `catalog`, the forwarder engine and
 //! `flow::decide`. Clocks, datagrams, streams, the router, clients and backends are simulated. Checkers verify
 //! invariants, and a failing run can be replayed and shrunk from its seed.
 //!
@@ -15,6 +15,7 @@
 //! - There is one thread and one queue, and all randomness derives from the seed, so the same seed gives the same run.
 //! - Members see the world only through the core crates' inputs. Checkers see all of it and change nothing.
 
+pub mod catalog_schedule;
 mod chaos;
 pub mod checks;
 pub mod consistency_comparison;

@@ -42,6 +42,9 @@ struct Cli {
     /// Apply one change after another for this many minutes, like the lab's chaos mode.
     #[arg(long, value_name = "MINUTES", conflicts_with_all = ["days", "incident", "incidents", "shrink", "until"], value_parser = clap::value_parser!(u32).range(1..))]
     chaos: Option<u32>,
+    /// Change the service catalog during crashes, partitions, lost and full disks and wrong clocks, without traffic.
+    #[arg(long, conflicts_with_all = ["days", "chaos", "incident", "incidents", "mixed"])]
+    catalog: bool,
     /// Add IPv6 and ICMP errors, and in half of the seeds a member with an outdated backend list.
     #[arg(long)]
     mixed: bool,
@@ -113,6 +116,7 @@ fn main() -> ExitCode {
         members: cli.members,
         sites: cli.sites.into(),
         more_backups: usize::from(cli.backups) - 1,
+        catalog: cli.catalog,
         mixed: cli.mixed,
         harsh: cli.harsh,
         sprays: cli.sprays,
@@ -154,6 +158,7 @@ fn main() -> ExitCode {
     }
     let mut by_checker: BTreeMap<&'static str, (u64, u64)> = BTreeMap::new();
     let mut errors = [0, 0];
+    let mut writes = phalanx_sim::world::catalog_history::WriteCounts::default();
     let (mut opened, mut broken, mut lost, mut live, mut off, mut packets, mut hand_offs) =
         (0, 0, 0, 0, 0, 0, 0);
     let mut slowest = Duration::ZERO;
@@ -174,6 +179,7 @@ fn main() -> ExitCode {
         hand_offs += report.hand_offs;
         errors = [errors[0] + report.errors[0], errors[1] + report.errors[1]];
         slowest = slowest.max(report.converged_in.unwrap_or_default());
+        writes += report.catalog_writes;
         changes += report.schedule.len();
         longest_stall = longest_stall.max((report.longest_stall, report.seed));
         let mut seen = std::collections::BTreeSet::new();
@@ -204,6 +210,12 @@ fn main() -> ExitCode {
         println!(
             "  {changes} changes; the longest stall is {:.1?}, in seed {}",
             longest_stall.0, longest_stall.1
+        );
+    }
+    if options.catalog {
+        println!(
+            "  {} writes to the catalog, {} acknowledged for a surviving disk; {} reports of an overwritten write",
+            writes.accepted, writes.acknowledged, writes.overwritten
         );
     }
     if options.mixed {
@@ -266,6 +278,7 @@ fn replay_arguments(options: &Options) -> String {
         words += " --mixed";
     }
     for (given, word) in [
+        (options.catalog, " --catalog"),
         (options.harsh, " --harsh"),
         (options.sprays, " --sprays"),
         (options.pauses, " --pauses"),
@@ -310,7 +323,8 @@ fn faults(cli: &Cli, options: Options) -> ExitCode {
         cli.seeds
     );
     let mut missed = false;
-    let faults = cli.fault.map_or_else(|| Fault::ALL.to_vec(), |fault| vec![fault]);
+    let all: &[Fault] = if cli.catalog { &Fault::CATALOG } else { &Fault::ALL };
+    let faults = cli.fault.map_or_else(|| all.to_vec(), |fault| vec![fault]);
     let options = Options { fault: None, ..options };
     fault_detection::table(&faults, cli.from, cli.seeds, cli.threads, options, |row| {
         let words: Vec<String> =

@@ -4,6 +4,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
+use crate::catalog_schedule;
 use crate::checks::Violation;
 use crate::consistency_comparison;
 use crate::faults::Fault;
@@ -31,6 +32,8 @@ pub struct Options {
     pub rounds: Option<u32>,
     /// Apply changes for this long, each as soon as all connections are replicated.
     pub chaos: Option<Duration>,
+    /// Change the service catalog, instead of sending traffic.
+    pub catalog: bool,
     /// Add IPv6, ICMP errors and a member with an outdated backend list.
     pub mixed: bool,
     /// Reuse most tuples repeatedly, and apply more changes.
@@ -62,6 +65,7 @@ impl Options {
     pub fn schedule(&self, settings: &Settings) -> Schedule {
         let mut schedule = match self.incident {
             Some(incident) => incident.schedule(settings),
+            None if self.catalog => catalog_schedule::generate(settings),
             None if self.rounds.is_some() => Schedule::new(),
             None if self.chaos.is_some() => consistency_comparison::schedule(settings, Vec::new()),
             None if self.calm => calm_crash(settings),
@@ -89,6 +93,7 @@ impl Options {
             Some(length) => settings.for_chaos(length),
             None => settings,
         };
+        let settings = if self.catalog { settings.for_catalog() } else { settings };
         let settings = if self.mixed { settings.mixed() } else { settings };
         let settings = if self.harsh { settings.harsh() } else { settings };
         Settings {

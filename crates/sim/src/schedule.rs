@@ -7,6 +7,7 @@ use phalanx_control::planner::REMAPPED;
 use rand::rngs::StdRng;
 use rand::{RngExt as _, seq::SliceRandom as _};
 
+use crate::catalog_schedule::CatalogChange;
 use crate::settings::{Settings, pick, stream};
 
 /// A change to the cluster, the network or the traffic. A change that does not apply, such as the crash of a dead
@@ -59,6 +60,8 @@ pub enum Change {
     Rehash,
     /// This many connections open at once.
     Burst(usize),
+    /// The service catalog, a disk or a wall clock changes.
+    Catalog(CatalogChange),
 }
 
 impl Change {
@@ -97,6 +100,7 @@ impl Change {
             Self::BackendBack(_) => "backend back",
             Self::Rehash => "router rehash",
             Self::Burst(_) => "burst",
+            Self::Catalog(_) => "catalog",
         }
     }
 }
@@ -135,6 +139,7 @@ impl fmt::Display for Change {
             Self::BackendBack(backend) => write!(f, "b{backend} recovers"),
             Self::Rehash => write!(f, "the router rehashes all flows"),
             Self::Burst(flows) => write!(f, "{flows} connections are opened"),
+            Self::Catalog(change) => change.fmt(f),
         }
     }
 }

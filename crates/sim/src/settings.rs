@@ -152,6 +152,8 @@ pub struct Settings {
     pub rounds: u32,
     /// Apply changes for this long, each as soon as all connections are replicated. The router probes the daemons.
     pub chaos: Option<Duration>,
+    /// The members have a service catalog.
+    pub catalog: bool,
 }
 
 impl Settings {
@@ -220,6 +222,7 @@ impl Settings {
             replicate_after: Duration::ZERO,
             rounds: 1,
             chaos: None,
+            catalog: false,
         }
     }
 
@@ -316,6 +319,13 @@ impl Settings {
             weights: 1,
             ..self
         }
+    }
+
+    /// Adapts the settings for a run that changes the catalog. It has no traffic and few rows, which keeps it fast.
+    #[must_use]
+    pub fn for_catalog(self) -> Self {
+        let scoring = Scoring::Rendezvous { key: self.hash_seed.0 };
+        Self { catalog: true, flows: 0, rows: 16, scoring, cramped: None, ..self }
     }
 
     /// Returns the factor by which failure detection is slower than with the LAN profile.

@@ -1,6 +1,7 @@
 //! The checkers, one for each invariant.
 
 pub mod backend_stickiness;
+pub mod catalog_durability;
 pub mod convergence;
 pub mod dead_peer_bypass;
 pub mod hand_off_loops;
@@ -94,11 +95,12 @@ pub fn all() -> Vec<Box<dyn Checker>> {
         Box::new(dead_peer_bypass::Diverts::default()),
         Box::new(memory_leaks::NoGrowth::default()),
         Box::new(memory_leaks::NoImmortal),
+        Box::new(catalog_durability::Durable),
     ]
 }
 
 /// The names of all checkers, and of the errors that the simulated daemons report.
-pub const NAMES: [&str; 10] = [
+pub const NAMES: [&str; 11] = [
     "one-owner",
     "no-loop",
     "sticky",
@@ -107,6 +109,7 @@ pub const NAMES: [&str; 10] = [
     "diverts",
     "no-growth",
     "no-immortal",
+    "durable",
     "install",
     "streams",
 ];

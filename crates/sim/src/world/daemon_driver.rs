@@ -71,6 +71,9 @@ impl World {
         let life = self.nodes[at].life;
         self.push_in(Duration::from_secs(1), Event::Second { node: at, life });
         self.push_in(self.settings.timing.probe_period, Event::EchoTurn { node: at, life });
+        if self.settings.catalog {
+            self.start_catalog(at);
+        }
         self.after_membership(at);
         self.after_control(at);
         self.schedule_tick(at, self.settings.idle_tick);
@@ -78,7 +81,7 @@ impl World {
 
     // Membership inputs.
 
-    fn with_membership<R>(
+    pub(super) fn with_membership<R>(
         &mut self,
         at: usize,
         act: impl FnOnce(&mut Membership, std::time::Instant) -> R,

@@ -6,6 +6,8 @@ use std::time::Duration;
 
 use phalanx_flow::Arrival;
 
+use super::catalog_driver;
+
 /// The kind of a client's packet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
@@ -137,6 +139,11 @@ pub(crate) enum Event {
         backend: usize,
         usable: bool,
     },
+    Catalog {
+        node: usize,
+        life: u64,
+        input: Box<catalog_driver::Input>,
+    },
 
     // Traffic.
     RouterSees {
@@ -201,6 +208,7 @@ impl Event {
             | Self::Up { node, .. }
             | Self::Lost { node, .. }
             | Self::Health { node, .. }
+            | Self::Catalog { node, .. }
             | Self::AtMember { node, .. } => Some(*node),
             Self::Datagram { to, .. }
             | Self::Echo { to, .. }

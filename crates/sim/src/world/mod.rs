@@ -1,6 +1,9 @@
 //! The simulated world and its event loop: one thread, one ordered queue, and generators derived from one seed.
 
 mod apply_changes;
+mod catalog_driver;
+pub mod catalog_history;
+mod catalog_hosts;
 mod chaos;
 mod crash_counts;
 mod daemon_driver;
@@ -70,6 +73,7 @@ pub struct World {
     pub nodes: Vec<Node>,
     /// The backends.
     pub backends: Vec<Backend>,
+    pub(crate) catalog: catalog_hosts::CatalogHosts,
     /// The connections.
     pub flows: Vec<Flow>,
     by_key: BTreeMap<FlowKey, usize>,
@@ -164,6 +168,7 @@ impl World {
         }
         let mut world = Self {
             checkers: checks::all(),
+            catalog: catalog_hosts::CatalogHosts::new(&settings),
             local_tables: vec![BTreeMap::new(); nodes.len()],
             nodes,
             backends,
@@ -372,6 +377,7 @@ impl World {
             Event::Flush { link } => self.flush(link),
             Event::Bytes { link, from, to, bytes } => self.bytes(link, from, to, bytes),
             Event::Health { node, backend, usable } => self.health(node, backend, usable),
+            Event::Catalog { node, life, input } => self.catalog_input(node, life, *input),
             Event::RouterSees { node, up, life } => self.router_sees(node, up, life),
             Event::AtRouter(packet) => self.at_router(packet),
             Event::AtMember { node, packet, arrival } => self.at_member(node, packet, &arrival),

@@ -17,6 +17,7 @@ use phalanx_forwarder::Handoff;
 use phalanx_membership::{Config, Digest, Echoes, KeyRing, Membership, Metadata, SharedSettings, View};
 use phalanx_replication::{Policy, Replicator};
 
+use super::catalog_driver;
 use super::event::Event;
 use crate::forwarder::SimForwarder;
 use crate::settings::Settings;
@@ -63,6 +64,7 @@ pub struct Process {
     /// An [`Event::View`] is scheduled.
     pub(super) view_due: bool,
     pub(super) metadata: Metadata,
+    pub(super) catalog: Option<catalog_driver::Driver>,
 }
 
 /// A member's host.
@@ -386,5 +388,6 @@ pub(super) fn start(
         tick: None,
         view_due: false,
         metadata,
+        catalog: None,
     })
 }

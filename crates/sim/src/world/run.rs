@@ -10,6 +10,7 @@ use phalanx_membership::MemberState;
 use phalanx_replication::Ranking as _;
 use rand::RngExt as _;
 
+use super::catalog_history::WriteCounts;
 use super::event::Event;
 use super::node::Node;
 use super::traffic::Phase;
@@ -70,6 +71,8 @@ pub struct Report {
     pub hand_offs: u64,
     /// The number of ICMP errors that reached the right backend, and the wrong one.
     pub errors: [u64; 2],
+    /// The writes to the service catalog.
+    pub catalog_writes: WriteCounts,
     /// A hash of the whole run: the time of every event, and every byte sent between members.
     pub trace: u64,
     /// The run's length in virtual time.
@@ -134,6 +137,7 @@ impl World {
         report.packets = self.packets;
         report.undecided_at = self.undecided_at;
         report.hand_offs = self.hand_offs;
+        report.catalog_writes = WriteCounts::from(&self.catalog.history);
         report.errors = self.errors;
         report.event_log = self.event_log.unwrap_or_default();
         report
@@ -279,7 +283,9 @@ impl World {
             }
             control.is_sweeping().then(|| format!("m{name} has entries to sweep"))
         };
-        self.why_not_protected().or_else(|| self.nodes.iter().find_map(is_busy))
+        self.why_not_protected()
+            .or_else(|| self.nodes.iter().find_map(is_busy))
+            .or_else(|| self.catalog_disagreement())
     }
 
     /// Returns the reason why the cluster cannot tolerate the loss of a member yet.

@@ -66,6 +66,8 @@ pub enum Action {
     CutClientLink(Option<u32>, Duration),
     /// Changes the services or their health check, and reloads one member after another.
     ChangeServices(ServiceChange),
+    /// Makes this many random changes to the services and backends in the catalog, each through another member.
+    ChangeCatalog(u32),
 }
 
 /// A change or fault of a lab scenario, and the time at which it is applied.
@@ -128,6 +130,7 @@ impl fmt::Display for Action {
                 write!(f, "cut client link for {}", humantime::format_duration(*length))
             }
             Self::ChangeServices(change) => f.write_str(change.as_str()),
+            Self::ChangeCatalog(count) => write!(f, "change catalog {count} times"),
         }
     }
 }
@@ -162,12 +165,13 @@ impl Action {
             Self::Reroute(..) => "reroute",
             Self::CutClientLink(..) => "cut client link",
             Self::ChangeServices(change) => change.as_str(),
+            Self::ChangeCatalog(_) => "change catalog",
         }
     }
 
     /// Returns the kind of an action from its [`fmt::Display`] text.
     pub fn kind_of(words: &str) -> Option<&'static str> {
-        const KINDS: [&str; 25] = [
+        const KINDS: [&str; 26] = [
             "kill",
             "cut client link",
             "cut site",
@@ -193,6 +197,7 @@ impl Action {
             "undrain",
             "fail backend",
             "mend backend",
+            "change catalog",
         ];
         // The descriptions of these actions do not start with the name of their kind.
         match words {
@@ -234,6 +239,7 @@ impl Action {
             | Self::MendBackend(_)
             | Self::CutClientLink(..)
             | Self::ChangeServices(_)
+            | Self::ChangeCatalog(_)
             | Self::Reroute(..) => false,
         }
     }
@@ -277,6 +283,7 @@ mod tests {
             Action::Reroute(1, length),
             Action::CutClientLink(None, length),
             Action::CutClientLink(Some(1), length),
+            Action::ChangeCatalog(1),
         ]
         .into_iter()
         .chain(ServiceChange::ALL.map(Action::ChangeServices))

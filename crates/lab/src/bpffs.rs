@@ -21,15 +21,10 @@ impl Pins {
         std::fs::create_dir_all(&directory)
             .with_context(|| format!("cannot create {}", directory.display()))?;
         let path = CString::new(directory.as_os_str().as_bytes())?;
-        let (bpf, root) = (c"bpf".as_ptr(), c"/".as_ptr());
-        let none = std::ptr::null;
+        enter_private_mount_namespace()?;
+        let bpf = c"bpf".as_ptr();
         // SAFETY: every pointer is null or points to a NUL-terminated string that outlives the call.
-        let mounted = unsafe {
-            libc::unshare(libc::CLONE_NEWNS) == 0
-                && libc::mount(none(), root, none(), libc::MS_REC | libc::MS_PRIVATE, none().cast()) == 0
-                && libc::mount(bpf, path.as_ptr(), bpf, 0, none().cast()) == 0
-        };
-        if !mounted {
+        if unsafe { libc::mount(bpf, path.as_ptr(), bpf, 0, std::ptr::null()) } != 0 {
             return Err(std::io::Error::last_os_error()).context("cannot mount a BPF file system");
         }
         Ok(Self { path, directory })
@@ -46,5 +41,20 @@ impl Drop for Pins {
         // SAFETY: `path` is NUL-terminated. `MNT_DETACH` defers the cleanup until the last user is gone.
         unsafe { libc::umount2(self.path.as_ptr(), libc::MNT_DETACH) };
         let _ = std::fs::remove_dir(&self.directory);
+    }
+}
+
+/// Moves the calling thread into a new mount namespace, whose mounts do not propagate to the host.
+pub fn enter_private_mount_namespace() -> Result<()> {
+    let none = std::ptr::null;
+    // SAFETY: every pointer is null or points to a static NUL-terminated string.
+    let entered = unsafe {
+        libc::unshare(libc::CLONE_NEWNS) == 0
+            && libc::mount(none(), c"/".as_ptr(), none(), libc::MS_REC | libc::MS_PRIVATE, none().cast()) == 0
+    };
+    if entered {
+        Ok(())
+    } else {
+        Err(std::io::Error::last_os_error()).context("cannot create a mount namespace")
     }
 }

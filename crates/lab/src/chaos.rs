@@ -488,7 +488,7 @@ impl SplitMix64 {
         from + self.next() % (to - from + 1)
     }
 
-    fn pick<T: Copy>(&mut self, among: &[T]) -> Option<T> {
+    pub(crate) fn pick<T: Copy>(&mut self, among: &[T]) -> Option<T> {
         if among.is_empty() { None } else { Some(among[(self.next() % among.len() as u64) as usize]) }
     }
 }

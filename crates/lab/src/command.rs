@@ -126,6 +126,9 @@ pub struct LabArgs {
     /// Enable health checks of the backends.
     #[arg(long)]
     health_checks: bool,
+    /// Apply the services and their changes through the API, instead of writing them into the members' files.
+    #[arg(long)]
+    catalog: bool,
     /// Apply no events. If this flag, events and --duration are all absent, the lab adds a backend after 2 s, drains
     /// backend 1 after 5 s, and kills member 2 after 9 s. With --topology bgp, member 3 also leaves after 14 s, and all
     /// backends fail their health checks from 19 s to 25 s.
@@ -230,6 +233,7 @@ impl LabArgs {
             chaos: None,
             health_checks: self.health_checks || needs_initial_check(&events),
             events,
+            catalog: self.catalog,
             direct: self.direct,
             traffic: true,
             program: None,

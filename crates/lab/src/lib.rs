@@ -13,6 +13,7 @@
 //! are in one temporary directory. Nothing keeps running after the lab exits, however it exits.
 
 pub mod action;
+pub mod admin_socket;
 pub mod bird;
 pub mod bpffs;
 pub mod chaos;

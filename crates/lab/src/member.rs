@@ -79,6 +79,15 @@ pub struct BackendLine {
     pub site: Option<usize>,
 }
 
+impl BackendLine {
+    /// Renders the fields of the backend's section.
+    pub fn to_toml(self) -> String {
+        let Self { address, weight, drain, site, .. } = self;
+        let site = site.map(|site| format!("site = \"{}\"\n", site_name(site))).unwrap_or_default();
+        format!("address = \"{address}\"\nweight = {weight}\ndrain = {drain}\n{site}")
+    }
+}
+
 /// The site name in a lab with a single site.
 pub const SITE: &str = "lab";
 
@@ -96,6 +105,11 @@ pub const HASH_SEED: &str = "00112233445566778899aabbccddeeff";
 impl ClusterFile {
     /// Renders one member's configuration file.
     pub fn to_toml(&self, id: u32, address: IpAddr, weight: u32, key_file: &Path) -> String {
+        self.settings_toml(id, address, weight, key_file) + &self.services_toml()
+    }
+
+    /// Renders one member's configuration file without the services.
+    pub fn settings_toml(&self, id: u32, address: IpAddr, weight: u32, key_file: &Path) -> String {
         let pin_dir = self
             .pin_dir
             .as_ref()
@@ -129,6 +143,12 @@ impl ClusterFile {
             self.forwarder_lines,
             self.log_level,
         );
+        text
+    }
+
+    /// Renders the `[[service]]` sections.
+    pub fn services_toml(&self) -> String {
+        let mut text = String::new();
         self.write_service(&mut text, &self.name, SocketAddr::new(self.service, SERVICE_PORT));
         for (name, address) in &self.added_services {
             self.write_service(&mut text, name, *address);
@@ -146,12 +166,8 @@ impl ClusterFile {
             self.method,
             self.service_lines,
         );
-        for BackendLine { address, weight, drain, site, .. } in &self.backends {
-            let site = site.map(|site| format!("site = \"{}\"\n", site_name(site))).unwrap_or_default();
-            let _ = write!(
-                text,
-                "\n[[service.backend]]\naddress = \"{address}\"\nweight = {weight}\ndrain = {drain}\n{site}"
-            );
+        for backend in &self.backends {
+            let _ = write!(text, "\n[[service.backend]]\n{}", backend.to_toml());
         }
     }
 }
@@ -216,6 +232,21 @@ impl Member {
         text.replacen("[admin]\n", &format!("[admin]\nsocket = \"{path}\"\n"), 1)
     }
 
+    /// The directory that [`with_state_dir`](Self::with_state_dir) configures.
+    pub fn state_dir(&self) -> PathBuf {
+        self.socket().with_extension("state")
+    }
+
+    /// Adds a `member.state_dir` next to the member's files to a configuration.
+    pub fn with_state_dir(&self, text: &str) -> String {
+        text.replacen("[member]\n", &format!("[member]\nstate_dir = \"{}\"\n", self.state_dir().display()), 1)
+    }
+
+    /// The path of the member's log.
+    pub fn log_path(&self) -> &Path {
+        &self.log
+    }
+
     /// Sets the binary for the next start.
     pub fn set_program(&mut self, program: &Path) {
         program.clone_into(&mut self.program);
@@ -234,6 +265,8 @@ impl Member {
         let log = OpenOptions::new().create(true).append(true).open(&self.log)?;
         let mut command = Command::new(&self.program);
         command.arg("run").arg("--config").arg(&self.config);
+        // The lab may itself run as a service, whose state directory the members must not use.
+        command.env_remove("STATE_DIRECTORY");
         // The log goes to a file that the lab quotes in its messages, so it must have no colour codes.
         command.env("NO_COLOR", "1").stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
         self.process_state = ProcessState::Running(self.netns.spawn(&mut command)?);

@@ -1,7 +1,7 @@
 //! Queries the members' admin API from inside their namespaces.
 
 use std::collections::BTreeMap;
-use std::io::{Read as _, Write as _};
+use std::io::{Read, Write as _};
 use std::net::{Ipv4Addr, SocketAddr, TcpStream};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -40,7 +40,7 @@ pub fn ask<T: DeserializeOwned>(netns: &Netns, path: &str) -> Option<T> {
 }
 
 /// Like [`ask`] with a custom timeout, for requests that make the daemon query other members.
-pub(crate) fn ask_within<T: DeserializeOwned>(netns: &Netns, path: &str, timeout: Duration) -> Option<T> {
+pub fn ask_within<T: DeserializeOwned>(netns: &Netns, path: &str, timeout: Duration) -> Option<T> {
     let (status, body) = get_within(netns, path, timeout).ok()?;
     (status == 200).then(|| serde_json::from_str(&body).ok())?
 }
@@ -49,6 +49,11 @@ fn exchange(mut stream: TcpStream, path: &str, timeout: Duration) -> Result<(u16
     stream.set_read_timeout(Some(timeout))?;
     stream.set_write_timeout(Some(TIMEOUT))?;
     write!(stream, "GET {path} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n")?;
+    read_response(stream)
+}
+
+/// Reads a response up to the end of the stream, and returns its status and body.
+pub(crate) fn read_response(stream: impl Read) -> Result<(u16, String)> {
     let mut answer = Vec::new();
     stream.take(MAX_RESPONSE_BYTES).read_to_end(&mut answer)?;
     parse(&answer)

@@ -93,6 +93,8 @@ pub struct LabOptions {
     pub chaos: Option<u64>,
     /// Enable health checks of the backends.
     pub health_checks: bool,
+    /// Apply the services through the API, instead of writing them into the members' files.
+    pub catalog: bool,
     /// Start no members, and let the router use ECMP directly over the backends. This tests the lab itself.
     pub direct: bool,
     /// Runs the lab's own servers and clients. If false, the caller provides them.
@@ -147,6 +149,7 @@ impl Default for LabOptions {
             events: Vec::new(),
             chaos: None,
             health_checks: false,
+            catalog: false,
             direct: false,
             traffic: true,
             program: None,
@@ -206,7 +209,18 @@ impl LabOptions {
     /// Returns true if the run may change the services.
     pub fn changes_services(&self) -> bool {
         self.chaos.is_some()
+            || self.changes_catalog()
             || self.events.iter().any(|event| matches!(event.action, Action::ChangeServices(_)))
+    }
+
+    /// Returns true if the run makes random changes to the catalog.
+    pub fn changes_catalog(&self) -> bool {
+        self.events.iter().any(|event| matches!(event.action, Action::ChangeCatalog(_)))
+    }
+
+    /// Returns true if the services are in the catalog.
+    pub fn uses_catalog(&self) -> bool {
+        self.catalog || self.changes_catalog()
     }
 
     /// Returns the services at the start.

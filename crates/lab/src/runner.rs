@@ -14,9 +14,9 @@ use phalanx_forwarder::ForwarderKind;
 use super::action::Action;
 use super::bird::{self, Birds};
 use super::bpffs::Pins;
-use super::member::{self, BackendLine, ClusterFile, Member, write_key};
+use super::member::{BackendLine, Member, write_key};
 use super::metrics::{Interest, Scraper};
-use super::network::{CLIENT_INTERFACE, INTERFACE, Topology, World, WorldOptions, next_hops};
+use super::network::{Topology, World, WorldOptions, next_hops};
 use super::report::EventReport;
 use super::router::Routers;
 use super::services::Services;
@@ -29,9 +29,11 @@ use run_directory::Directory;
 
 mod actions;
 mod broken_connections;
+mod catalog;
 mod chaos;
 mod client_link;
 mod config_rollout;
+mod configuration;
 mod decapsulator;
 mod deviating_connections;
 mod progress;
@@ -76,6 +78,8 @@ pub struct Lab {
     program: PathBuf,
     backends: Vec<BackendLine>,
     services: Services,
+    /// The number of requests so far that changed the catalog.
+    catalog_edits: usize,
     resumes: Vec<(Instant, u32)>,
     /// Members that lost their client-side carrier, with the time by which another member must answer for the VIP.
     failovers: Vec<(Instant, u32)>,
@@ -108,6 +112,9 @@ impl Lab {
                 "method l2 needs members and backends on one segment: use ipip or gue, or the lan topology"
             );
         }
+        if options.uses_catalog() && (options.direct || options.upgrade_from.is_some()) {
+            bail!("the catalog needs members of the current version");
+        }
         privilege::raise_file_limit(2 * options.long_lived() + SPARE_FILES)?;
         let mut highest = (options.members, options.backends);
         for event in &options.events {
@@ -116,6 +123,7 @@ impl Lab {
                 Action::Join(Some(id)) => highest.0 = highest.0.max(id),
                 Action::AddBackend(None) => highest.1 += 1,
                 Action::AddBackend(Some(id)) => highest.1 = highest.1.max(id),
+                Action::ChangeCatalog(_) => highest.1 = highest.1.max(2 * options.backends),
                 _ => {}
             }
         }
@@ -163,11 +171,15 @@ impl Lab {
         for host in hops.iter().filter(|_| birds.is_none() && !options.uses_arp()) {
             router.add(host, host.next_hop(options.ipv6));
         }
-        let members = world
+        let members: Vec<Member> = world
             .members
             .iter()
             .map(|host| Member::new(host.number, host.netns.clone(), &first, &directory.path))
             .collect();
+        // A kept directory may have the state of an earlier run.
+        for member in &members {
+            let _ = std::fs::remove_dir_all(member.state_dir());
+        }
         let scraper = Scraper::start(world.members.iter().map(|host| host.netns.clone()))?;
         let traffic = options.traffic.then(|| start_servers(&world, &options)).transpose()?;
         let mut lab = Self {
@@ -183,6 +195,7 @@ impl Lab {
             program,
             backends: Vec::new(),
             services: options.services(),
+            catalog_edits: 0,
             resumes: Vec::new(),
             failovers: Vec::new(),
             link_faults: Vec::new(),
@@ -269,6 +282,9 @@ impl Lab {
                     "{count} members found each other in {:.1} s",
                     start.elapsed().as_secs_f64()
                 ));
+                if self.options.uses_catalog() {
+                    self.apply_services().context("cannot apply the services")?;
+                }
                 self.wait_until_answered()?;
                 return self.wait_until_advertised();
             }
@@ -328,56 +344,10 @@ impl Lab {
         if self.options.interrupt.load(Ordering::Relaxed) { bail!("interrupted") } else { Ok(()) }
     }
 
-    fn configure_all(&self) -> Result<()> {
-        (0..self.members.len()).try_for_each(|index| self.configure(index))
-    }
-
-    /// Writes the configuration file of the member at `index`.
-    fn configure(&self, index: usize) -> Result<()> {
-        let (member, host) = (&self.members[index], &self.world.members[index]);
-        let member_lines = match self.options.topology {
-            Topology::Bgp => bird::MEMBER_LINES,
-            Topology::Arp => "answer_arp = true\n",
-            Topology::Lan | Topology::Routed => "",
-        };
-        let file = ClusterFile {
-            seeds: self
-                .world
-                .members
-                .iter()
-                .take(self.options.members as usize)
-                .map(|host| host.v4)
-                .collect(),
-            replication: self.options.replication,
-            scoring: self.options.scoring.clone(),
-            cache: self.options.cache.clone(),
-            method: method_name(self.options.method()).to_owned(),
-            service: self.world.service(),
-            name: self.services.name(),
-            added_services: self.services.added(self.world.target()),
-            backends: self.backends.clone(),
-            site: if self.options.sites > 1 { member::site_name(host.site) } else { member::SITE.to_owned() },
-            profile: self.options.profile(),
-            member_lines: member_lines.to_owned(),
-            service_lines: self.options.service_lines(&self.services),
-            cluster_lines: self.options.cluster_lines(),
-            forwarder: self.options.forwarder,
-            interfaces: if host.client_port.is_some() {
-                &[INTERFACE, CLIENT_INTERFACE]
-            } else {
-                &[INTERFACE]
-            },
-            forwarder_lines: self.options.forwarder_lines.clone(),
-            pin_dir: self.pins.as_ref().map(|pins| pins.of(member.id)),
-            protocol: if self.options.udp { "udp" } else { "tcp" },
-            log_level: self.options.log_level.clone(),
-        };
-        let key = self.directory.path.join("cluster.key");
-        let weight = if self.drained.contains(&member.id) { 0 } else { WEIGHT };
-        let text = file.to_toml(member.id, host.v4, weight, &key);
-        // Version 0.1 has no admin socket.
-        let has_admin_socket = self.options.upgrade_from.is_none();
-        member.configure(&if has_admin_socket { member.with_socket(&text) } else { text })
+    /// Iterates once over the members' indexes, starting at `first` modulo their number.
+    fn members_from(&self, first: usize) -> impl Iterator<Item = usize> + use<> {
+        let count = self.members.len();
+        (first..first + count).map(move |index| index % count)
     }
 
     fn member(&mut self, id: u32) -> Result<(usize, &mut Member)> {

@@ -191,12 +191,16 @@ pub struct ScenarioArgs {
     /// Remove the health check.
     #[arg(long, value_name = "TIME")]
     pub remove_check: Vec<When>,
+    /// Add, remove and reweight backends, and add and remove services, this many times through the API. Implies
+    /// --catalog.
+    #[arg(long, value_name = "COUNT@TIME")]
+    pub change_catalog: Vec<When>,
 }
 
 impl ScenarioArgs {
     /// Returns the events in chronological order.
     pub fn events(&self) -> Result<Vec<Event>> {
-        let lists: [(&str, &[When]); 33] = [
+        let lists: [(&str, &[When]); 34] = [
             ("kill", &self.kill),
             ("crash", &self.crash),
             ("pause", &self.pause),
@@ -230,6 +234,7 @@ impl ScenarioArgs {
             ("add-reset-check", &self.add_reset_check),
             ("change-check", &self.change_check),
             ("remove-check", &self.remove_check),
+            ("change-catalog", &self.change_catalog),
         ];
         let mut events = Vec::new();
         for (name, whens) in lists {
@@ -289,11 +294,12 @@ fn event(name: &str, when: When) -> Result<Event> {
         "crash-site" => Action::CrashSite(target?),
         "reroute" => Action::Reroute(target?, length),
         "cut-client-link" => Action::CutClientLink(when.target, length),
+        "change-catalog" => Action::ChangeCatalog(target?),
         _ => bail!(
             "unknown event {name:?}: expected kill, crash, pause, join, leave, restart, upgrade, downgrade, add-backend, \
              drain-backend, crash-backend, fail-backend, mend-backend, reload, enter, partition, split, loss, drain, undrain, \
              cut-sites, mute-site, crash-site, reroute, cut-client-link, add-vip, add-port, remove-services, \
-             rename-service, add-check, add-reset-check, change-check or remove-check"
+             rename-service, add-check, add-reset-check, change-check, remove-check or change-catalog"
         ),
     };
     Ok(Event { at: when.at, action })

@@ -130,6 +130,7 @@ impl Lab {
             Action::MendBackend(number) => self.set_failing(number, false)?,
             Action::CutClientLink(id, length) => self.cut_client_link(id, length)?,
             Action::ChangeServices(change) => self.roll_out(change)?,
+            Action::ChangeCatalog(count) => self.change_catalog(count)?,
         }
         // Update the routers now rather than at the next tick.
         self.poll()
@@ -153,7 +154,10 @@ impl Lab {
         Ok(())
     }
 
-    fn reconfigure(&self) -> Result<()> {
+    fn reconfigure(&mut self) -> Result<()> {
+        if self.options.uses_catalog() {
+            return self.apply_services();
+        }
         self.configure_all()?;
         self.reload_all()
     }

@@ -117,7 +117,7 @@ impl Lab {
         self.windows.last().map_or("the start", |window| &window.what)
     }
 
-    fn has_active_fault(&self) -> bool {
+    pub(super) fn has_active_fault(&self) -> bool {
         !self.resumes.is_empty()
             || !self.link_faults.is_empty()
             || !self.site_faults.is_empty()

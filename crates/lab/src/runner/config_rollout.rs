@@ -19,7 +19,7 @@ const POLL_PERIOD: Duration = Duration::from_millis(50);
 const RELOADS: &str = "phalanx_reloads_total{result=\"done\"}";
 
 impl Lab {
-    /// Applies a change to every member's configuration in turn. Fails if a member does not apply its reload.
+    /// Applies a change to every member's configuration in turn, or to the catalog. Fails if a member does not apply it.
     pub(super) fn roll_out(&mut self, change: ServiceChange) -> Result<()> {
         let services = self.services.after(change)?;
         // A backend that was mended a moment ago still counts as unhealthy, and its connections would rightly be reset.
@@ -30,6 +30,9 @@ impl Lab {
             bail!("a backend that passes its checks is still unhealthy after {APPLIED_WITHIN:?}");
         }
         self.services = services;
+        if self.options.uses_catalog() {
+            return self.apply_services();
+        }
         let mut late = Vec::new();
         for index in 0..self.members.len() {
             // A member that is down, paused or starting cannot confirm its reload.

@@ -1,7 +1,7 @@
 //! Measures the share of *deviating* connections. These are not on their hashed backend, so they depend on flow
 //! records.
 
-use std::net::{IpAddr, SocketAddr};
+use std::net::IpAddr;
 
 use super::super::hashed_backend::HashedBackendTable;
 use super::super::member::BackendLine;
@@ -15,48 +15,50 @@ const CROSS_CHECKS: usize = 4;
 impl Lab {
     /// Returns the share of open connections that are not on their current hashed backend.
     pub fn deviating_share(&mut self) -> Option<f64> {
+        let (table, live) = (self.hashed_backends()?, self.traffic.as_ref()?.ledger().live());
+        if !std::mem::replace(&mut self.cross_checked, true) {
+            self.cross_check(0);
+        }
+        table.deviating_share(&live)
+    }
+
+    /// Reports a problem if a member disagrees with the lab on the hashed backend of some connections. The members take
+    /// turns, starting with the one at index `first`.
+    pub(super) fn cross_check(&mut self, first: usize) {
+        let (Some(table), Some(traffic)) = (self.hashed_backends(), &self.traffic) else { return };
         let target = self.world.target();
+        for (turn, live) in traffic.ledger().live().iter().take(CROSS_CHECKS).enumerate() {
+            let source = live.source;
+            let enters = |index: &usize| {
+                !self.options.has_owners_at_entry()
+                    || self.world.members[*index].site == site_of_client(source.ip())
+            };
+            let ready = |index: &usize| self.scraper.is_ready(*index);
+            let Some(index) = self.members_from(first + turn).filter(enters).find(ready) else { continue };
+            let path = format!("/v1/explain?src={source}&dst={target}&protocol=tcp");
+            let answer = metrics::ask::<serde_json::Value>(&self.world.members[index].netns, &path);
+            let theirs =
+                answer.and_then(|answer| answer["consistent_backend"].as_str()?.parse::<IpAddr>().ok());
+            let ours = table.backend_of(source).map(|number| self.backend_address(number));
+            if theirs.is_some() && theirs != ours {
+                self.problems.push(format!(
+                    "the lab and member {} disagree on the hashed backend of {source}: {ours:?}, {theirs:?}",
+                    index + 1
+                ));
+                break;
+            }
+        }
+    }
+
+    /// Returns the members' current backend table, unless there are no members or no usable backends.
+    fn hashed_backends(&self) -> Option<HashedBackendTable> {
         // An unhealthy backend gets no new flows, like a drained one.
         let usable: Vec<BackendLine> = self
             .backends
             .iter()
             .map(|line| BackendLine { drain: line.drain || self.failing.contains(&line.number), ..*line })
             .collect();
-        if usable.iter().all(|line| line.drain) {
-            return None;
-        }
-        let table = HashedBackendTable::new(target, self.options.method(), GUE_PORT, &usable);
-        let live = self.traffic.as_ref()?.ledger().live();
-        if self.options.direct {
-            return None;
-        }
-        if !self.cross_checked {
-            self.cross_checked = true;
-            let sources = live.iter().take(CROSS_CHECKS).map(|live| live.source);
-            let sources: Vec<SocketAddr> = sources.collect();
-            for source in sources {
-                let enters = |index: &usize| {
-                    !self.options.has_owners_at_entry()
-                        || self.world.members[*index].site == site_of_client(source.ip())
-                };
-                let ready = |index: &usize| self.scraper.is_ready(*index);
-                let Some(index) = (0..self.members.len()).filter(enters).find(ready) else { continue };
-                let netns = &self.world.members[index].netns;
-                let path = format!("/v1/explain?src={source}&dst={target}&protocol=tcp");
-                let Ok((200, body)) = metrics::get(netns, &path) else { continue };
-                let theirs = serde_json::from_str::<serde_json::Value>(&body).ok().and_then(|answer| {
-                    answer["consistent_backend"].as_str().and_then(|text| text.parse::<IpAddr>().ok())
-                });
-                let ours = table.backend_of(source).map(|number| self.backend_address(number));
-                if theirs.is_some() && theirs != ours {
-                    self.problems.push(format!(
-                        "the lab and member {} disagree on the hashed backend of {source}: {ours:?}, {theirs:?}",
-                        index + 1
-                    ));
-                    break;
-                }
-            }
-        }
-        table.deviating_share(&live)
+        (!self.options.direct && usable.iter().any(|line| !line.drain))
+            .then(|| HashedBackendTable::new(self.world.target(), self.options.method(), GUE_PORT, &usable))
     }
 }

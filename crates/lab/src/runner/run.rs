@@ -87,7 +87,10 @@ impl Lab {
                 }
                 if matches!(
                     event.action,
-                    Action::Upgrade(_) | Action::Downgrade(_) | Action::ChangeServices(_)
+                    Action::Upgrade(_)
+                        | Action::Downgrade(_)
+                        | Action::ChangeServices(_)
+                        | Action::ChangeCatalog(_)
                 ) {
                     later += begun.elapsed();
                 }

@@ -1,0 +1,72 @@
+//! Writes the members' configuration files.
+
+use anyhow::Result;
+
+use super::super::bird;
+use super::super::member::{self, ClusterFile};
+use super::super::network::{CLIENT_INTERFACE, INTERFACE, Topology};
+use super::{Lab, WEIGHT, method_name};
+
+impl Lab {
+    pub(super) fn configure_all(&self) -> Result<()> {
+        (0..self.members.len()).try_for_each(|index| self.configure(index))
+    }
+
+    /// Writes the configuration file of the member at `index`.
+    pub(super) fn configure(&self, index: usize) -> Result<()> {
+        let (member, file) = (&self.members[index], self.cluster_file(index));
+        let key = self.directory.path.join("cluster.key");
+        let weight = if self.drained.contains(&member.id) { 0 } else { WEIGHT };
+        let text = file.settings_toml(member.id, self.world.members[index].v4, weight, &key);
+        let text = if self.options.uses_catalog() {
+            member.with_state_dir(&text)
+        } else {
+            text + &file.services_toml()
+        };
+        // Version 0.1 has no admin socket.
+        let has_admin_socket = self.options.upgrade_from.is_none();
+        member.configure(&if has_admin_socket { member.with_socket(&text) } else { text })
+    }
+
+    /// Returns the current settings and services of the member at `index`.
+    pub(super) fn cluster_file(&self, index: usize) -> ClusterFile {
+        let (member, host) = (&self.members[index], &self.world.members[index]);
+        let member_lines = match self.options.topology {
+            Topology::Bgp => bird::MEMBER_LINES,
+            Topology::Arp => "answer_arp = true\n",
+            Topology::Lan | Topology::Routed => "",
+        };
+        ClusterFile {
+            seeds: self
+                .world
+                .members
+                .iter()
+                .take(self.options.members as usize)
+                .map(|host| host.v4)
+                .collect(),
+            replication: self.options.replication,
+            scoring: self.options.scoring.clone(),
+            cache: self.options.cache.clone(),
+            method: method_name(self.options.method()).to_owned(),
+            service: self.world.service(),
+            name: self.services.name(),
+            added_services: self.services.added(self.world.target()),
+            backends: self.backends.clone(),
+            site: if self.options.sites > 1 { member::site_name(host.site) } else { member::SITE.to_owned() },
+            profile: self.options.profile(),
+            member_lines: member_lines.to_owned(),
+            service_lines: self.options.service_lines(&self.services),
+            cluster_lines: self.options.cluster_lines(),
+            forwarder: self.options.forwarder,
+            interfaces: if host.client_port.is_some() {
+                &[INTERFACE, CLIENT_INTERFACE]
+            } else {
+                &[INTERFACE]
+            },
+            forwarder_lines: self.options.forwarder_lines.clone(),
+            pin_dir: self.pins.as_ref().map(|pins| pins.of(member.id)),
+            protocol: if self.options.udp { "udp" } else { "tcp" },
+            log_level: self.options.log_level.clone(),
+        }
+    }
+}

@@ -4,9 +4,7 @@
 //! time that the control task took to answer. It measures that by asking `/v1/explain`, which the control task serves,
 //! every [`PROBE_EVERY`]; the CPU times include those requests. The services have no health checks.
 
-use std::fmt::Write as _;
 use std::io::{Read as _, Write as _};
-use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
@@ -20,6 +18,7 @@ use phalanx::lab::netns::Netns;
 use phalanx::lab::network::{World, WorldOptions};
 use phalanx_forwarder::ForwarderKind;
 use phalanx_integration::manual_cluster::{cluster_file, directory, hosts};
+use phalanx_integration::many_services;
 use phalanx_integration::synthetic::cpu;
 
 /// The interval between requests to the control task. A stall can be this much longer than reported.
@@ -65,24 +64,7 @@ impl Layout {
             Self::Shared => 0,
             Self::Own => each,
         };
-        let address = |second: u8, n: u32| Ipv4Addr::new(198, second, (n / 250) as u8, (n % 250 + 1) as u8);
-        let mut text = String::new();
-        for service in 0..count {
-            let vip = address(18, service);
-            let _ = write!(
-                text,
-                "[[service]]\nname = \"s{service}\"\naddress = \"{vip}\"\nport = 80\nmethod = \"ipip\"\n"
-            );
-            for n in 0..each {
-                let drain = if n == 0 && service < drained { "drain = true\n" } else { "" };
-                let _ = write!(
-                    text,
-                    "[[service.backend]]\naddress = \"{}\"\n{drain}",
-                    address(19, service * stride + n)
-                );
-            }
-        }
-        text
+        many_services::to_toml(count, each, stride, drained)
     }
 }
 

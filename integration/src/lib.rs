@@ -5,6 +5,7 @@
 //! and `PHALANX_KEEP=DIR` keeps all logs and configurations, in one directory per test.
 
 pub mod manual_cluster;
+pub mod many_services;
 pub mod synthetic;
 pub mod veth_fixture;
 

@@ -107,6 +107,8 @@ enum Bench {
     /// CPU time of a daemon with many services for its start, a drain and a reload, and how long its control task
     /// stalls. Needs root. See `cargo xtask bench services -- --help`.
     Services,
+    /// Time, CPU time and bytes to apply 1,000 services to ten members, and to change one backend. Needs root.
+    Catalog,
     /// Time to apply one change among 1,000 members or backends, compared with a full rebuild.
     Ranking,
     /// Transfer of a million flows to a joining daemon, compared with a plain QUIC stream, and the packet rate
@@ -196,8 +198,12 @@ fn features(root: &Path) -> Result<()> {
 
 fn bench(root: &Path, which: Bench, arguments: &[String]) -> Result<()> {
     match which {
-        Bench::Cluster | Bench::Services => {
-            let example = if matches!(which, Bench::Cluster) { "cluster" } else { "services" };
+        Bench::Cluster | Bench::Services | Bench::Catalog => {
+            let example = match which {
+                Bench::Cluster => "cluster",
+                Bench::Services => "services",
+                _ => "catalog",
+            };
             if !arguments.iter().any(|argument| argument.starts_with("--program")) {
                 execute(&mut cargo(root, &["build", "--release", "-p", "phalanx", "--bin", "phalanx"]))?;
             }

@@ -1,177 +1,21 @@
 //! Operator commands: one that is sent to any member takes effect on all of them, and breaks no connection. Needs root.
 
-use std::collections::BTreeSet;
 use std::io::{ErrorKind, Read as _, Write as _};
-use std::net::{TcpListener, TcpStream};
 use std::os::unix::net::UnixStream;
-use std::process::{Command, Output};
+use std::process::Output;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use phalanx::lab::member::{ClusterFile, Member, write_key};
-use phalanx::lab::metrics;
-use phalanx::lab::network::World;
-use phalanx::lab::router::Router;
-use phalanx_integration::manual_cluster::{cluster_file, directory, hosts};
-use phalanx_integration::{PrintLogsOnPanic, SOON, program, until};
+use phalanx_integration::until;
 use serde_json::Value;
-use tempfile::TempDir;
 
-const MEMBERS: u32 = 3;
-
-/// The number of connections opened to see which backends are in use. The chance of missing one of two is 2^-40.
-pub(crate) const MANY: usize = 40;
-
-/// Both ends of a connection.
-pub(crate) struct Connection {
-    pub(crate) backend: u32,
-    pub(crate) client: TcpStream,
-    pub(crate) server: TcpStream,
-}
-
-/// Three members, each with its own admin socket, and two backends.
-pub(crate) struct Site {
-    pub(crate) members: Vec<Member>,
-    router: Router,
-    servers: Vec<(u32, TcpListener)>,
-    pub(crate) world: World,
-    _logs: PrintLogsOnPanic,
-    _directory: TempDir,
-}
+use crate::operator_site::{Connection, MANY, MEMBERS, Site, backends, text};
 
 impl Site {
-    pub(crate) fn start(replication: bool) -> Self {
-        let world = World::build(hosts(MEMBERS, 2)).expect("a site: these tests need root");
-        let directory = directory();
-        let path = directory.path();
-        let file = ClusterFile { replication, ..cluster_file(&world) };
-        let key = path.join("cluster.key");
-        write_key(&key).expect("a key");
-        let mut router = Router::new(&world.router, world.service(), Duration::ZERO).expect("a router");
-        let mut members = Vec::new();
-        for host in &world.members {
-            router.add(host.number, host.next_hop(false));
-            let mut member = Member::new(host.number, host.netns.clone(), &program(), path);
-            let text = member.with_socket(&file.to_toml(host.number, host.v4, 100, &key));
-            member.configure(&text).expect("write");
-            member.start().expect("start");
-            members.push(member);
-        }
-        let servers = world.listeners().expect("servers");
-        let mut site = Self {
-            members,
-            router,
-            servers,
-            world,
-            _logs: PrintLogsOnPanic(path.to_owned()),
-            _directory: directory,
-        };
-        site.until_ready(&[1, 2, 3]);
-        site
-    }
-
-    pub(crate) fn ask(&self, member: u32, path: &str) -> Value {
-        let netns = &self.world.members[member as usize - 1].netns;
-        metrics::get(netns, path)
-            .ok()
-            .and_then(|(_, body)| serde_json::from_str(&body).ok())
-            .unwrap_or_default()
-    }
-
-    /// Routes to exactly these members, and waits until they see each other and are safe to lose.
-    fn until_ready(&mut self, members: &[u32]) {
-        self.route(members);
-        until("the members are one cluster", || {
-            members.iter().all(|id| {
-                let active = self.ask(*id, "/v1/members")["members"].as_array().map_or(0, |all| {
-                    all.iter()
-                        .filter(|member| member["state"] == "active" && member["liveness"] == "alive")
-                        .count()
-                });
-                active == members.len() && self.ask(*id, "/healthz")["safe_to_lose"] == true
-            })
-        });
-    }
-
-    pub(crate) fn route(&mut self, members: &[u32]) {
-        let now = Instant::now();
-        for id in 1..=MEMBERS {
-            self.router.handle_liveness(id, members.contains(&id), now);
-        }
-        self.router.poll(now).expect("a route");
-    }
-
-    pub(crate) fn phalanx(&self, member: u32, words: &[&str]) -> Output {
-        let mut command = Command::new(program());
-        command.args(words).arg("--socket").arg(self.members[member as usize - 1].socket());
-        let output = command.env("SUDO_USER", "alice").output().expect("run");
-        println!("phalanx {}: {}{}", words.join(" "), text(&output.stdout), text(&output.stderr));
-        output
-    }
-
-    /// Runs a command that must succeed without warnings, and returns its output.
-    fn run_ok(&self, member: u32, words: &[&str]) -> String {
-        let output = self.phalanx(member, words);
-        assert!(output.status.success() && output.stderr.is_empty(), "{output:?}");
-        text(&output.stdout)
-    }
-
-    /// Runs a command that must be refused, and returns its error output.
-    fn run_refused(&self, member: u32, words: &[&str]) -> String {
-        let output = self.phalanx(member, words);
-        assert_eq!(output.status.code(), Some(1), "{output:?}");
-        text(&output.stderr)
-    }
-
-    fn connect(&self) -> Connection {
-        let client = self.world.client.connect(self.world.target(), SOON).expect("a connection");
-        let start = Instant::now();
-        loop {
-            for (backend, server) in &self.servers {
-                if let Ok((server, _)) = server.accept() {
-                    server.set_nonblocking(false).expect("a blocking socket");
-                    for stream in [&client, &server] {
-                        stream.set_read_timeout(Some(SOON)).expect("a timeout");
-                    }
-                    return Connection { backend: *backend, client, server };
-                }
-            }
-            assert!(start.elapsed() < SOON, "no backend has it");
-            sleep(Duration::from_millis(1));
-        }
-    }
-
-    pub(crate) fn connect_often(&self) -> Vec<Connection> {
-        (0..MANY).map(|_| self.connect()).collect()
-    }
-
-    pub(crate) fn backend(&self, number: usize) -> String {
-        self.world.backends[number - 1].v4.to_string()
-    }
-
     /// Returns the override of the first backend, as a member reports it.
     fn overridden(&self, member: u32) -> Value {
         self.ask(member, "/v1/services")["services"][0]["backends"][0]["overridden"].clone()
     }
-}
-
-impl Connection {
-    /// Asserts that data flows in both directions.
-    fn assert_works(&mut self) {
-        let mut buffer = [0; 4];
-        self.client.write_all(b"ping").expect("the client writes");
-        self.server.read_exact(&mut buffer).expect("the server reads");
-        self.server.write_all(b"pong").expect("the server writes");
-        self.client.read_exact(&mut buffer).expect("the client reads");
-    }
-}
-
-pub(crate) fn backends(connections: &[Connection]) -> BTreeSet<u32> {
-    connections.iter().map(|connection| connection.backend).collect()
-}
-
-pub(crate) fn text(bytes: &[u8]) -> String {
-    String::from_utf8_lossy(bytes).into_owned()
 }
 
 #[test]

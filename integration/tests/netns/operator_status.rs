@@ -10,7 +10,7 @@ use std::time::Duration;
 use phalanx_integration::{program, until};
 use serde_json::Value;
 
-use crate::actions::{MANY, Site, backends, text};
+use crate::operator_site::{MANY, Site, backends, text};
 use crate::tools::cluster_fixture::output;
 
 /// Runs a read-only command on a member's host, and returns its output.

@@ -1,0 +1,50 @@
+//! A cluster with a member of release 0.2, which has no catalog. `PHALANX_OLD_PROGRAM` names that release's program.
+
+use std::path::{Path, PathBuf};
+
+use phalanx_forwarder::ForwarderKind;
+use phalanx_integration::program;
+
+use super::stored;
+use crate::operator_site::{Connection, MEMBERS, Site};
+
+fn old_program() -> PathBuf {
+    let built = Path::new(env!("CARGO_MANIFEST_DIR")).join("../target/upgrade/c7b7256/phalanx");
+    let path = std::env::var_os("PHALANX_OLD_PROGRAM").map_or(built, PathBuf::from);
+    path.canonicalize().expect("release 0.2: run `cargo xtask upgrade --from 0.2 --build-only`")
+}
+
+#[test]
+fn apply_is_refused_until_the_old_member_is_upgraded_and_everything_else_works() {
+    let mut site = Site::stopped(MEMBERS, ForwarderKind::Rawsock);
+    for id in 1..=MEMBERS {
+        site.configure(id, |member, settings| stored(member, settings) + &site.file.services_toml());
+    }
+    site.member(3).set_program(&old_program());
+    site.restart_all();
+    let mut old = site.connect_often();
+
+    let add = ["service", "add", "other", "192.0.2.99:80", "--method", "l2"];
+    for words in [&["apply", &site.document(&[2])][..], &add] {
+        let message = site.run_refused(1, words);
+        assert!(message.contains("member 3"), "{message}");
+    }
+    assert!(site.exported(1).as_array().is_none_or(Vec::is_empty), "a refused change changes nothing");
+
+    for words in [&["status"][..], &["members"], &["services"], &["reload"], &["export", "--source", "file"]]
+    {
+        assert!(site.phalanx(1, words).status.success());
+    }
+    site.run_ok(1, &["drain", &site.backend(1)]);
+    assert_eq!(site.backends_in_use(), [2].into());
+    old.iter_mut().for_each(Connection::assert_works);
+
+    site.route(&[1, 2]);
+    site.member(3).kill().expect("SIGKILL");
+    site.member(3).set_program(&program());
+    site.member(3).start().expect("start");
+    site.until_ready(&[1, 2, 3]);
+    assert!(site.phalanx(1, &add).status.success());
+    assert_eq!(site.exported(3)[0]["name"], "other");
+    old.iter_mut().for_each(Connection::assert_works);
+}

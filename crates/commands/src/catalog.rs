@@ -6,12 +6,8 @@ mod edit;
 mod export;
 mod service;
 
-pub use apply::Apply;
-pub(crate) use apply::apply;
-pub use backend::BackendCommand;
-pub(crate) use backend::backend;
+pub(crate) use apply::{Apply, apply};
+pub(crate) use backend::{BackendCommand, backend};
 pub(crate) use edit::EXIT_STATUS;
-pub use export::Export;
-pub(crate) use export::export;
-pub use service::ServiceCommand;
-pub(crate) use service::service;
+pub(crate) use export::{Export, export};
+pub(crate) use service::{ServiceCommand, service};

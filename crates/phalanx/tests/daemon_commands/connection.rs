@@ -85,6 +85,17 @@ fn token_file_takes_precedence_and_is_never_shown() {
 }
 
 #[test]
+fn token_is_not_sent_in_plain_text_beyond_loopback() {
+    let directory = tempfile::tempdir().expect("a directory");
+    let server = Server::plain(200, "service = []\n");
+    // The unspecified address is not a loopback address, but Linux connects it to this host.
+    let line = format!("export --admin 0.0.0.0:{}", server.port);
+    run(directory.path(), &line, &[("PHALANX_TOKEN", SECRET)], "").assert_failed(1, "over plain HTTP");
+    assert_eq!(server.request(), None);
+    assert_eq!(run(directory.path(), &line, &[], "").status, 0);
+}
+
+#[test]
 fn old_daemon_is_reported_even_if_it_does_not_read_the_body() {
     let directory = tempfile::tempdir().expect("a directory");
     let here = directory.path();

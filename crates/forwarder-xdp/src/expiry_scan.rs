@@ -15,9 +15,12 @@ use crate::{XdpForwarder, lock, read};
 /// The pause between two scans of the half-open table, and of any table if all are small.
 const SHORT_PAUSE_MS: u64 = 1_000;
 
-/// The bounds of the pause between two scans of another table. Within them, it is one millisecond per entry.
+/// The bounds of the pause between two scans of another table.
 const MIN_PAUSE_MS: u64 = 3_000;
 const MAX_PAUSE_MS: u64 = 60_000;
+
+/// Within those bounds, the pause for each entry. Reading an entry takes about a microsecond.
+const PAUSE_PER_ENTRY_MS: u64 = 4;
 
 /// Flow tables with a smaller total capacity are cheap to walk.
 const SMALL: usize = 1 << 16;
@@ -50,7 +53,11 @@ impl Found {
     fn pause_ms(&self) -> u64 {
         let longest = self.shortest_life_ms.map_or(MAX_PAUSE_MS, |life_ms| MAX_PAUSE_MS.min(life_ms / 4));
         let is_productive = self.expired > self.entries / 8;
-        if is_productive { MIN_PAUSE_MS } else { self.entries.min(longest).max(MIN_PAUSE_MS) }
+        if is_productive {
+            MIN_PAUSE_MS
+        } else {
+            (self.entries * PAUSE_PER_ENTRY_MS).min(longest).max(MIN_PAUSE_MS)
+        }
     }
 }
 
@@ -131,7 +138,7 @@ mod tests {
             Found { entries, expired, shortest_life_ms: Some(life_s * 1_000) }.pause_ms()
         };
         assert_eq!(Found::default().pause_ms(), MIN_PAUSE_MS);
-        assert_eq!(pause_ms(20_000, 0, 900), 20_000);
+        assert_eq!(pause_ms(5_000, 0, 900), 20_000);
         assert_eq!(pause_ms(1_000_000, 0, 900), MAX_PAUSE_MS);
         assert_eq!(pause_ms(1_000_000, 0, 40), 10_000);
         assert_eq!(pause_ms(1_000_000, 200_000, 900), MIN_PAUSE_MS);

@@ -146,8 +146,14 @@ impl Advertiser {
                 let same_process = known.filter(|known| known.fingerprint == member.metadata.fingerprint);
                 Member::new(member, same_process.and_then(|known| known.offer.clone()))
             });
-            let members = members.collect();
-            replace(&mut state.inputs.members, members)
+            let members: Vec<Member> = members.collect();
+            // Every change of a backend changes each member's digest in turn, and an evaluation visits all VIPs.
+            let is_same =
+                |(old, new): (&Member, &Member)| *old == Member { backends: old.backends, ..new.clone() };
+            let only_digests_differ =
+                before.len() == members.len() && before.iter().zip(&members).all(is_same);
+            let matters = !only_digests_differ || state.evaluator.has_new_vips();
+            replace(&mut state.inputs.members, members) && matters
         });
     }
 

@@ -88,10 +88,16 @@ impl Evaluator {
         Advertisements { offer: Arc::clone(&self.offer), members, vips }
     }
 
+    /// Returns true if a VIP is [`VipState::New`]. Only then does the result depend on the members' backend digests.
+    pub(crate) fn has_new_vips(&self) -> bool {
+        self.states.values().any(|state| *state == VipState::New)
+    }
+
     /// Passes the current events to a VIP's state machine.
     fn advance<'a>(&mut self, inputs: &'a Inputs, address: IpAddr, services: Digest) -> Facts<'a> {
         let backends = inputs.backends.get(&address).unwrap_or(&Backends::Up);
-        let awaited = self.awaited(inputs, address, services);
+        let is_new = self.states.get(&address).is_none_or(|state| *state == VipState::New);
+        let awaited = if is_new { self.awaited(inputs, address, services) } else { None };
         // A member that has not joined does not know the other members yet.
         let has_joined = inputs.members.iter().any(|member| member.id == self.local && member.active);
         let agreement = if has_joined && awaited.is_none() { VipEvent::Agreed } else { VipEvent::Disagreed };

@@ -1,10 +1,11 @@
 //! `cargo xtask bench catalog`: what a large service catalog costs a cluster of real daemons.
 //!
 //! Each step reports the time until the request has returned, which is when every member has the change in force and on
-//! disk. It also reports the members' mean CPU time, and the bytes that all of them sent, both over [`WINDOW`] or the
-//! longer time that the step takes. The step without a change shows what gossip adds to those figures.
+//! disk. It also reports the members' mean CPU time, and the bytes that all of them sent over QUIC, both over [`WINDOW`] or the
+//! longer time that the step takes. The step without a change shows the share of the periodic work.
 
 use std::path::PathBuf;
+use std::process::{Command, Stdio};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
@@ -14,7 +15,8 @@ use phalanx::lab::admin_socket::Edit;
 use phalanx::lab::bpffs::Pins;
 use phalanx::lab::member::{ClusterFile, Member, ProcessState, write_key};
 use phalanx::lab::metrics;
-use phalanx::lab::network::{INTERFACE, World, WorldOptions};
+use phalanx::lab::netns::Netns;
+use phalanx::lab::network::{World, WorldOptions};
 use phalanx_forwarder::ForwarderKind;
 use phalanx_integration::manual_cluster::{cluster_file, directory, hosts};
 use phalanx_integration::synthetic::cpu;
@@ -27,9 +29,12 @@ const WINDOW: Duration = Duration::from_secs(3);
 const SETTLE: Duration = Duration::from_secs(1);
 /// The number of backends of each service.
 const BACKENDS: u32 = 10;
+/// Counts the packets that a member sends from `cluster.transfer_port`.
+const COUNT_QUIC: &str = "add table ip bench; add counter ip bench quic; \
+    add chain ip bench out { type filter hook output priority 0; }; add rule ip bench out udp sport 7947 counter name quic";
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Applies many services to a cluster in network namespaces. Needs root.
+/// Applies many services to a cluster in network namespaces. Needs root and nft.
 #[derive(Debug, Parser)]
 #[command(bin_name = "cargo xtask bench catalog --")]
 struct Options {
@@ -68,6 +73,7 @@ fn main() -> Result<()> {
         let mut member = Member::new(host.number, host.netns.clone(), &program, directory);
         let settings = file.settings_toml(host.number, host.v4, 100, &key);
         member.configure(&member.with_state_dir(&member.with_socket(&settings)))?;
+        nft(&host.netns, COUNT_QUIC)?;
         member.start()?;
         members.push(member);
     }
@@ -76,7 +82,7 @@ fn main() -> Result<()> {
 
     let apply = Edit::apply(many_services::to_toml(options.services, BACKENDS, options.own_backends, 0));
     let reweight = Edit::put_backend("s0", &many_services::backend(0).to_string(), "weight = 50".to_owned());
-    println!("{:<40}{:>10}{:>16}{:>12}", "", "elapsed s", "CPU s a member", "kB sent");
+    println!("{:<40}{:>10}{:>16}{:>12}", "", "elapsed s", "CPU s a member", "QUIC kB");
     cluster.step("no change, no services", |_| Ok(()))?;
     cluster.step(&format!("apply {} services", options.services), |cluster| cluster.edit(&apply))?;
     cluster.step("no change", |_| Ok(()))?;
@@ -154,22 +160,28 @@ impl Cluster {
         Ok(())
     }
 
-    /// Returns the CPU time that all members have used, and the bytes that they have sent.
+    /// Returns the CPU time that all members have used, and the bytes that they have sent over QUIC.
     fn usage(&self) -> Result<(Duration, u64)> {
-        /// The column of sent bytes in `/proc/net/dev`.
-        const SENT: usize = 8;
         let mut total = (Duration::ZERO, 0);
-        for member in &self.members {
+        for (member, host) in self.members.iter().zip(&self.world.members) {
             let ProcessState::Running(child) = &member.process_state else {
                 bail!("member {} is down", member.id)
             };
-            let devices = std::fs::read_to_string(format!("/proc/{}/net/dev", child.id()))?;
-            let counters =
-                devices.lines().find_map(|line| line.trim().strip_prefix(INTERFACE)?.strip_prefix(':'));
-            let sent =
-                counters.and_then(|counters| counters.split_whitespace().nth(SENT)).context("no counters")?;
+            let counter = nft(&host.netns, "list counter ip bench quic")?;
+            let sent = counter
+                .split_whitespace()
+                .skip_while(|word| *word != "bytes")
+                .nth(1)
+                .context("no counter")?;
             total = (total.0 + cpu::of_process(child.id())?, total.1 + sent.parse::<u64>()?);
         }
         Ok(total)
     }
+}
+
+/// Runs nftables commands in a namespace, and returns their output.
+fn nft(netns: &Netns, commands: &str) -> Result<String> {
+    let output = netns.spawn(Command::new("nft").arg(commands).stdout(Stdio::piped()))?.wait_with_output()?;
+    ensure!(output.status.success(), "nft {commands} failed");
+    Ok(String::from_utf8(output.stdout)?)
 }

@@ -107,7 +107,7 @@ enum Bench {
     /// CPU time of a daemon with many services for its start, a drain and a reload, and how long its control task
     /// stalls. Needs root. See `cargo xtask bench services -- --help`.
     Services,
-    /// Time, CPU time and bytes to apply 1,000 services to ten members, and to change one backend. Needs root.
+    /// Time, CPU time and bytes to apply 1,000 services to ten members, and to change one backend. Needs root and nft.
     Catalog,
     /// Time to apply one change among 1,000 members or backends, compared with a full rebuild.
     Ranking,

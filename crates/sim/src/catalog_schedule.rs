@@ -1,7 +1,6 @@
 //! Schedules that change the service catalog while members, disks, clocks and the network fail.
 
 use std::fmt;
-use std::ops::Range;
 use std::time::Duration;
 
 use phalanx_catalog::TOMBSTONE_LIFETIME;
@@ -78,7 +77,7 @@ pub fn generate(settings: &Settings) -> Schedule {
         // The shortest pauses let a fault hit a change that is not yet stored or replicated.
         at += Duration::from_millis(*pick(&mut rng, &[1, 5, 20, 100, 400, 1_000, 2_500]));
         let changes = if rng.random_bool(0.65) {
-            vec![(0, random_edit(&mut rng, 0..nodes))]
+            vec![(0, random_edit(&mut rng, nodes))]
         } else {
             fault(&mut rng, nodes)
         };
@@ -90,14 +89,14 @@ pub fn generate(settings: &Settings) -> Schedule {
     schedule
 }
 
-fn random_edit(rng: &mut StdRng, nodes: Range<usize>) -> Change {
+fn random_edit(rng: &mut StdRng, nodes: usize) -> Change {
     let edit = match rng.random_range(0..10) {
         0..=2 => Edit::Apply((0..BACKENDS).filter(|_| rng.random()).collect()),
         3 => Edit::Remove,
         4..=7 => Edit::PutBackend(rng.random_range(0..BACKENDS)),
         _ => Edit::RemoveBackend(rng.random_range(0..BACKENDS)),
     };
-    let (node, service) = (rng.random_range(nodes), rng.random_range(0..SERVICES));
+    let (node, service) = (rng.random_range(0..nodes), rng.random_range(0..SERVICES));
     Change::Catalog(CatalogChange::Edit { node, service, edit })
 }
 
@@ -107,6 +106,7 @@ fn fault(rng: &mut StdRng, nodes: usize) -> Vec<(u64, Change)> {
     let ms = *pick(rng, &[50, 500, 3_000, 10_000]);
     let length = Duration::from_millis(ms);
     let now = |change| vec![(0, Change::Catalog(change))];
+    let apply = |service| Change::Catalog(CatalogChange::Edit { node, service, edit: Edit::Apply(vec![0]) });
     match rng.random_range(0..20) {
         0..=2 => vec![(0, Change::Crash(node)), (ms, Change::Start(node))],
         3 => vec![(0, Change::CrashDaemon(node)), (ms, Change::Adopt(node))],
@@ -119,12 +119,12 @@ fn fault(rng: &mut StdRng, nodes: usize) -> Vec<(u64, Change)> {
         ],
         // A member returns with an empty disk and cannot reach the others, so it forms its own cluster.
         8 => vec![
-            (0, random_edit(rng, node..node + 1)),
+            (0, apply(0)),
             (100, Change::Crash(node)),
             (100, Change::Catalog(CatalogChange::LoseDisk(node))),
             (100, Change::Partition(vec![node])),
             (100, Change::Start(node)),
-            (3_000, random_edit(rng, node..node + 1)),
+            (3_000, apply(1)),
             (3_000 + ms, Change::Heal),
         ],
         // A power cut, after which the members return one by one.

@@ -71,9 +71,11 @@ impl Site {
             router.add(host.number, host.next_hop(false));
             members.push(Member::new(host.number, host.netns.clone(), &program(), path));
         }
+        // A single member need not wait for peers.
+        let cluster_lines = if members.len() == 1 { "bootstrap_wait = \"100ms\"" } else { "" }.to_owned();
         Self {
             members,
-            file: ClusterFile { forwarder, ..cluster_file(&world) },
+            file: ClusterFile { forwarder, cluster_lines, ..cluster_file(&world) },
             router,
             servers: world.listeners().expect("servers"),
             world,

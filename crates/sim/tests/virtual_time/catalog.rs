@@ -25,10 +25,12 @@ fn every_planted_fault_is_caught() {
         // The checker that must notice, and a seed to try first.
         let (checker, promising) = match fault {
             Fault::DigestsIgnored => ("converges", 0),
-            Fault::SnapshotNotPulled => ("converges", 0),
+            Fault::SnapshotNotPulled => ("converges", 14),
+            Fault::ReplicaIdReused => ("durable", 4),
+            Fault::FullDiskIgnored => ("durable", 10),
             _ => ("durable", 0),
         };
         let shows = |seed| fault_detection::caught_in(seed, fault, catalog()).contains(checker);
-        assert!([promising].into_iter().chain(0..1000).any(shows), "{} passes {checker}", fault.name());
+        assert!([promising].into_iter().chain(0..150).any(shows), "{} passes {checker}", fault.name());
     }
 }

@@ -43,14 +43,15 @@ pub struct Merged {
     pub needs_snapshot: bool,
 }
 
-/// Two members wrote different values to one record, and neither had seen the other's write.
+/// Two members wrote different values to one record, or one wrote a backend and the other removed its service. Neither
+/// had seen the other's write.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Overwritten {
-    /// The record that both wrote.
+    /// The record that lost.
     pub key: Key,
-    /// The earlier write.
+    /// The write that is not in force.
     pub loser: Record,
-    /// The later write, which is in force.
+    /// The write that is in force.
     pub winner: Record,
 }
 
@@ -84,7 +85,7 @@ impl Catalog {
     /// any order.
     pub fn merge(&mut self, delta: Delta) -> Merged {
         let mut changes = if delta.is_snapshot { self.removed_from(&delta) } else { Vec::new() };
-        let mut overwritten = Vec::new();
+        let (mut overwritten, ours_before) = (Vec::new(), self.seen.clone());
         for (key, theirs) in delta.records {
             let is_new = !self.seen.covers(theirs.version);
             let Some(ours) = self.record(&key) else {
@@ -104,9 +105,32 @@ impl Catalog {
             changes.extend(theirs_wins.then_some((key, Some(theirs))));
         }
         self.replace(changes);
+        overwritten.extend(self.hidden_by_removal([&ours_before, &delta.seen]));
         self.seen.merge(&delta.seen);
         let differs = self.seen == delta.seen && self.content_digest() != delta.content_digest;
         Merged { overwritten, needs_snapshot: differs && !delta.is_snapshot }
+    }
+
+    /// Lists the backends that one side of a merge wrote while the other removed their service. `sides` are the writes
+    /// that each had seen before.
+    fn hidden_by_removal(&self, sides: [&VersionVector; 2]) -> Vec<Overwritten> {
+        let seen_by = |record: &Record| sides.map(|seen| seen.covers(record.version));
+        let mut hidden = Vec::new();
+        for (identity, service) in &self.services {
+            let Some(removal) = service.records.get(&None).filter(|record| record.value.is_none()) else {
+                continue;
+            };
+            let [ours, theirs] = seen_by(removal);
+            let concurrent = service.records.iter().filter(|(_, record)| {
+                record.value.is_some() && ours != theirs && seen_by(record) == [theirs, ours]
+            });
+            hidden.extend(concurrent.map(|(backend, record)| Overwritten {
+                key: Key { service: identity.clone(), backend: backend.clone() },
+                loser: record.clone(),
+                winner: removal.clone(),
+            }));
+        }
+        hidden
     }
 
     /// Lists our records that the sender of a snapshot has seen, but no longer has.

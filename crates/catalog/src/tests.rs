@@ -90,6 +90,20 @@ fn later_update_restores_a_removed_service_with_its_backends() {
 }
 
 #[test]
+fn backend_that_a_concurrent_removal_hides_is_reported_on_either_side() {
+    let [mut a, mut b] = replicas();
+    set(&mut a, 10, "web", Some(&definition("v1", &["x"])));
+    pull(&mut b, &a);
+    set(&mut a, 20, "web", None);
+    set(&mut b, 30, "web", Some(&definition("v1", &["x", "y"])));
+    for (mut to, from) in [(a.clone(), &b), (b.clone(), &a)] {
+        let [Overwritten { key, .. }] = &pull(&mut to, from)[..] else { panic!("one conflict") };
+        assert_eq!((key.backend.as_deref(), get(&to, "web")), (Some("y"), None));
+        assert_eq!(pull(&mut to, from), []);
+    }
+}
+
+#[test]
 fn recreated_service_has_only_its_new_backends_whether_or_not_a_peer_expired_it() {
     let [mut a, mut b] = replicas();
     set(&mut a, 10, "web", Some(&definition("v1", &["x", "y"])));

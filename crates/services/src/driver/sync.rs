@@ -115,7 +115,7 @@ impl CatalogDriver {
             let what =
                 key.backend.as_ref().map(|backend| format!("backend {backend} of ")).unwrap_or_default();
             let detail = format!(
-                "the change to {what}service {service} by {} on member {} was overwritten by a later one by {} on \
+                "the change to {what}service {service} by {} on member {} was overwritten by one by {} on \
                  member {}; the lost change was: {}",
                 loser.author.name,
                 loser.author.member,

@@ -21,8 +21,8 @@ impl OverloadMonitor {
     pub fn update(&mut self, now: Instant, is_behind: bool, notices: &Notices) -> bool {
         if is_behind {
             self.behind.restart(now, BEHIND_FOR);
-            let detail = "replication is behind: connections open faster than this member and its peers can replicate \
-                          them, so the newest have no backup; it catches up when the load falls, or add members or CPUs";
+            let detail = "replication is behind, so the newest connections have no backup: a peer is slow to respond, or \
+                          connections open faster than the members can replicate them; if this lasts, add members or CPUs";
             notice!(notices, TOPIC, Severity::Warning, "replication is behind", detail);
         } else if self.behind.expire(now) {
             notices.clear(TOPIC);

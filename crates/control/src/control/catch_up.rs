@@ -14,7 +14,6 @@
 use std::collections::BTreeSet;
 use std::time::Instant;
 
-use phalanx_flow::member::Liveness;
 use phalanx_flow::{FlowFlags, MemberId};
 
 use super::table_scan::TableScan;
@@ -62,9 +61,7 @@ impl CatchUp {
 impl Control {
     /// Whether replication lags behind the traffic, or has not yet made up for an overload.
     pub fn is_behind(&self, now: Instant) -> bool {
-        // A peer that does not respond at all has failed, which is not an overload.
-        let is_alive = |id| self.view.get(id).is_some_and(|member| member.liveness == Liveness::Alive);
-        self.has_backlog() || self.catch_up.is_active() || self.replicator.lagging_peers(now).any(is_alive)
+        self.has_backlog() || self.catch_up.is_active() || self.replicator.has_lagging_peer(now)
     }
 
     /// Whether events or records are waiting, so that background work must wait too.

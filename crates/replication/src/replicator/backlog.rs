@@ -32,14 +32,12 @@ impl Replicator {
         self.peers.values().any(|peer| peer.connected && peer.outbox.len() + peer.best_effort.len() > BACKLOG)
     }
 
-    /// The peers whose acknowledgements are overdue, or whose queue has overflowed and not drained since.
-    pub fn lagging_peers(&self, now: Instant) -> impl Iterator<Item = MemberId> {
-        let is_overdue =
-            move |(sent, _): &(Instant, _)| now.saturating_duration_since(*sent) >= OVERDUE_AFTER;
+    /// Whether some peer's acknowledgements are overdue, or its queue has overflowed and not drained since.
+    pub fn has_lagging_peer(&self, now: Instant) -> bool {
+        let is_overdue = |(sent, _): &(Instant, _)| now.saturating_duration_since(*sent) >= OVERDUE_AFTER;
         self.peers
-            .iter()
-            .filter(move |(_, peer)| peer.overflowed || peer.inflight.values().next().is_some_and(is_overdue))
-            .map(|(id, _)| *id)
+            .values()
+            .any(|peer| peer.overflowed || peer.inflight.values().next().is_some_and(is_overdue))
     }
 
     /// Whether [`Self::poll_message`] has something that gains nothing by waiting for further items: a full batch, a

@@ -196,8 +196,8 @@ fn state_does_not_grow_over_hours() {
 fn failing_schedule_is_shrunk() {
     let settings = Settings { replication: false, ..Settings::from_seed(2, Some(3)) };
     let mut schedule = generate(&settings);
-    schedule.push((std::time::Duration::from_secs(20), Change::Crash(1)));
-    schedule.push((std::time::Duration::from_secs(21), Change::Rehash));
+    schedule.push((Duration::from_secs(20), Change::Crash(1)));
+    schedule.push((Duration::from_secs(21), Change::Rehash));
     let short = shrink(&settings, schedule.clone(), "sticky");
     assert!(short.len() < schedule.len(), "{short:?}");
     let report = phalanx_sim::world::run_schedule(settings, short, false);

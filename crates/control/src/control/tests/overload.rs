@@ -52,16 +52,6 @@ fn overflowed_queue_is_made_up_for_once_the_peer_is_back() {
 }
 
 #[test]
-fn overdue_acknowledgements_of_a_suspected_peer_are_no_overload() {
-    let mut cluster = Cluster::settled(LIMIT);
-    cluster.cut = vec![(1, 2)];
-    cluster.burst(1, |cluster| cluster.pass(Duration::from_millis(1500)));
-    assert!(cluster.is_behind(1));
-    cluster.suspect(2, true);
-    assert!(!cluster.is_behind(1));
-}
-
-#[test]
 fn lost_events_are_made_up_for_by_one_scan_after_the_backlog() {
     let mut cluster = Cluster::settled(300_000);
     let connections = cluster.burst(270_000, |_| {});

@@ -95,7 +95,8 @@ fn kills_during_writes_lose_nothing_that_was_acknowledged() {
 fn damaged_file_is_replaced_by_its_copy() {
     let mut site = drained(1);
     let (before, state_dir) = (site.exported(1), site.member(1).state_dir());
-    let damages: [(&str, fn(&mut Vec<u8>)); 4] = [
+    type Damage = fn(&mut Vec<u8>);
+    let damages: [(&str, Damage); 4] = [
         ("", |bytes| bytes.truncate(bytes.len() / 2)),
         (".copy", Vec::clear),
         ("", |bytes| {

@@ -72,6 +72,8 @@ pub struct CatalogDriver {
     applied: Arc<Applied>,
     progress: Progress,
     schedule: PullSchedule,
+    /// The member has pulled from an active one before joining.
+    has_pulled: bool,
     has_caught_up: bool,
     commands: mpsc::UnboundedReceiver<Command>,
     published: watch::Sender<Published>,
@@ -107,6 +109,7 @@ impl CatalogDriver {
             applied,
             progress,
             schedule: PullSchedule::default(),
+            has_pulled: false,
             has_caught_up: false,
             commands,
             published,
@@ -137,10 +140,13 @@ impl CatalogDriver {
                     // A joining member does not wait, because its join does.
                     let delay = if self.has_caught_up { COMPARE_AFTER } else { Duration::ZERO };
                     compare_at = Some(compare_at.unwrap_or(retry_at).min(Instant::now() + delay));
-                    self.note_caught_up();
                 }
                 () = tokio::time::sleep_until(wake_at) => {
-                    compare_at = self.pull_from_next(&*daemon).await.map(|delay| Instant::now() + delay);
+                    let delay = match self.catch_up(&*daemon).await {
+                        None => self.pull_from_next(&*daemon).await,
+                        delay => delay,
+                    };
+                    compare_at = delay.map(|delay| Instant::now() + delay);
                     if retry_at <= Instant::now() {
                         if self.progress.not_in_force.is_some() || self.progress.not_stored.is_some() {
                             self.install_and_store(&*daemon).await;

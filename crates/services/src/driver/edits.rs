@@ -34,6 +34,7 @@ impl CatalogDriver {
         daemon: &Arc<impl Daemon>,
         request: &EditRequest,
     ) -> Result<Tagged<EditResult>, EditRefusal> {
+        self.catch_up(&**daemon).await;
         self.pull_latest(&**daemon).await;
         let view = Arc::clone(&self.view.borrow());
         let Edited { mut applied, target, at_risk, mut warnings } =

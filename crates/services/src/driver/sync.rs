@@ -1,5 +1,6 @@
 //! Pulls changes from the peers.
 
+use std::cmp::Reverse;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -17,6 +18,9 @@ use crate::applied::{Applied, name_in};
 use crate::difference;
 use crate::protocol::{CatalogRequest, Progress};
 
+/// The delay before a joining member pulls again, usually because its connections were not open yet.
+const RECONNECT_WAIT: Duration = Duration::from_millis(20);
+
 impl CatalogDriver {
     /// Pulls from one peer whose digest differs. Returns the delay until the next pull, or `None` if none was due.
     pub(super) async fn pull_from_next(&mut self, daemon: &impl Daemon) -> Option<Duration> {
@@ -31,7 +35,6 @@ impl CatalogDriver {
                 Err(error) => tracing::debug!(peer, error = format!("{error:#}"), "cannot pull the catalog"),
             }
         }
-        self.note_caught_up();
         delay
     }
 
@@ -61,19 +64,37 @@ impl CatalogDriver {
     }
 
     /// Lets a joining member go on once it has the active members' catalog in force. Until then it would drop the
-    /// connections of the services that it lacks.
-    pub(super) fn note_caught_up(&mut self) {
+    /// connections of the services that it lacks. Returns the delay until the next attempt if no active member
+    /// could be asked.
+    ///
+    /// It always pulls from one of them, because their gossiped digests may be older than the last change.
+    pub(super) async fn catch_up(&mut self, daemon: &impl Daemon) -> Option<Duration> {
         let view = Arc::clone(&self.view.borrow());
         let is_active = |member: &MemberView| member.known && member.state != MemberState::Joining;
-        let active = digests(self.peers(&view).filter(|(member, _)| is_active(member)));
-        if !self.has_caught_up
-            && view.members.iter().any(is_active)
-            && self.schedule.has_caught_up(self.applied.catalog.digest(), &active)
-            && self.progress.not_in_force.is_none()
-        {
-            self.has_caught_up = true;
-            self.publish();
+        if self.has_caught_up || !view.members.iter().any(is_active) {
+            return None;
         }
+        let has_source =
+            view.members.iter().any(|member| is_active(member) && member.metadata.catalog.is_some());
+        let mut sources: Vec<_> = self.peers(&view).filter(|(member, _)| is_active(member)).collect();
+        let active = digests(sources.iter().copied());
+        if has_source && !view.get(self.local).is_some_and(is_active) {
+            sources.sort_by_key(|(_, summary)| Reverse(summary.latest_ms));
+            for (source, _) in sources {
+                self.has_pulled = self.has_pulled || self.pull(daemon, source.id).await.is_ok();
+            }
+            if !self.has_pulled {
+                return Some(RECONNECT_WAIT);
+            }
+        }
+        if self.progress.not_in_force.is_some()
+            || !self.schedule.has_caught_up(self.applied.catalog.digest(), &active)
+        {
+            return None;
+        }
+        self.has_caught_up = true;
+        self.publish();
+        None
     }
 
     /// Iterates over the reachable peers that have a catalog.

@@ -112,12 +112,6 @@ fn joiner_with_different_hash_seed_waits_and_names_it() {
 }
 
 #[test]
-fn joiner_with_different_services_waits_and_names_them() {
-    let response = wait_reason("port = 80", "port = 8080");
-    assert!(response.contains("[[service]]"), "{response}");
-}
-
-#[test]
 fn joiner_with_different_scoring_waits_and_names_it() {
     let response = wait_reason("\"rendezvous\"", "\"crc8-lowest\"");
     assert!(response.contains("cluster.scoring"), "{response}");

@@ -144,6 +144,7 @@ const ONLY_IN: &[(&str, &[&str])] = &[
         &[
             "phalanx",
             "phalanx-admin",
+            "phalanx-status",
             "phalanx-host",
             "phalanx-health",
             "phalanx-advertise",

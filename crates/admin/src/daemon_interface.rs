@@ -4,6 +4,7 @@ use std::future::Future;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use crate::connection_types::{ConnectionQuery, Connections};
 use crate::metrics::Sample;
 use crate::orders::{Done, LeaveOrder, Order};
 use crate::overview::{Overview, Reload};
@@ -72,6 +73,11 @@ pub trait AdminSource: Send + Sync + 'static {
     fn services(self: Arc<Self>, freshness: Freshness) -> impl Future<Output = Services> + Send;
     /// Returns an overview of the member and its cluster.
     fn overview(self: Arc<Self>, freshness: Freshness) -> impl Future<Output = Overview> + Send;
+    /// Lists the cluster's connections that match `query`. It waits until every member has replied or timed out.
+    fn connections(
+        self: Arc<Self>,
+        query: ConnectionQuery,
+    ) -> impl Future<Output = Result<Connections, Refusal>> + Send;
     /// Reloads the configuration file, and returns the result, also if the file was refused.
     fn reload(self: Arc<Self>) -> impl Future<Output = Result<Reload, Refusal>> + Send;
     /// Returns the latest changes, oldest first, without blocking.

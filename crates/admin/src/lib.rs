@@ -8,6 +8,7 @@
 //! | `GET /v1/status` | [`Overview`] |
 //! | `GET /v1/members` | [`Members`] |
 //! | `GET /v1/services` | [`Services`] |
+//! | `GET /v1/connections` | [`Connections`] |
 //! | `GET /v1/changes` | [`Changes`] |
 //! | `GET /v1/explain?src=IP:PORT&dst=IP:PORT&protocol=tcp` | [`Explain`] |
 //! | `GET /healthz` | [`Health`]; status 503 while the member is not ready |
@@ -29,6 +30,8 @@ mod caller;
 mod catalog_interface;
 mod catalog_routes;
 mod catalog_types;
+mod connection_route;
+mod connection_types;
 mod csrf_protection;
 mod daemon_interface;
 mod dns_rebinding;
@@ -55,6 +58,10 @@ pub use catalog_interface::{CatalogSource, Document, Edit, EditRefusal, EditRequ
 pub use catalog_types::{
     BackendChange, CatalogStatus, ChangeKind, EditResult, FieldChange, FieldError, LaggingMember,
     ServiceChange, ServiceSource,
+};
+pub use connection_types::{
+    ConnectionBackend, ConnectionClient, ConnectionQuery, ConnectionService, ConnectionState,
+    ConnectionStatus, Connections,
 };
 pub use daemon_interface::{Action, AdminSource, FlowQuery, Freshness, Refusal};
 pub use dns_rebinding::local_names_only;

@@ -9,7 +9,7 @@ use utoipa::{IntoParams, IntoResponses, Modify, OpenApi};
 
 use crate::catalog_types::EditResult;
 use crate::error_response::{PROBLEM, Problem, is_always_problem};
-use crate::{actions, catalog_routes, routes};
+use crate::{actions, catalog_routes, connection_route, routes};
 
 #[derive(OpenApi)]
 #[openapi(
@@ -24,6 +24,7 @@ use crate::{actions, catalog_routes, routes};
         routes::status,
         routes::members,
         routes::services,
+        connection_route::connections,
         routes::changes,
         routes::explain,
         routes::health,
@@ -157,6 +158,12 @@ impl Modify for FormatNames {
         let schemas =
             description.components.iter_mut().flat_map(|components| components.schemas.values_mut());
         schemas.for_each(name_formats);
+        let reads = description.paths.paths.values_mut().filter_map(|item| item.get.as_mut());
+        for parameter in reads.flat_map(|operation| operation.parameters.iter_mut().flatten()) {
+            if let RefOr::T(parameter) = parameter {
+                parameter.schema.iter_mut().for_each(name_formats);
+            }
+        }
     }
 }
 
@@ -300,6 +307,8 @@ mod tests {
             ("/v1/status", "?wait=true"),
             ("/v1/members", ""),
             ("/v1/services", ""),
+            ("/v1/connections", ""),
+            ("/v1/connections", "?limit=x"),
             ("/v1/changes", ""),
             ("/v1/explain", "?src=198.51.100.7:1&dst=192.0.2.1:80"),
             ("/v1/explain", ""),

@@ -23,7 +23,7 @@ use crate::openapi::Description;
 use crate::overview::Overview;
 use crate::preconditions::with_etag;
 use crate::types::{Changes, Explain, Health, Members, Services};
-use crate::{actions, catalog_routes, page};
+use crate::{actions, catalog_routes, connection_route, page};
 
 /// Returns the admin API for `source`, on a listener with the rights in `access`.
 pub fn router<S: AdminSource + CatalogSource>(source: Arc<S>, access: &AccessLevel) -> Router {
@@ -35,6 +35,7 @@ pub fn router<S: AdminSource + CatalogSource>(source: Arc<S>, access: &AccessLev
     Router::new()
         .route("/v1/status", get(status::<S>))
         .route("/v1/members", get(members::<S>))
+        .route("/v1/connections", get(connection_route::connections::<S>))
         .route("/v1/changes", get(changes::<S>))
         .route("/v1/explain", get(explain::<S>))
         .route("/metrics", get(metrics_text::<S>))
@@ -176,7 +177,7 @@ async fn index(headers: HeaderMap) -> Response {
 }
 
 async fn no_route() -> ApiError {
-    let error = "no such route: GET /v1/status, /v1/members, /v1/services, /v1/changes, /v1/explain, /healthz, /metrics, /v1/actions or /openapi.json, or open / in a browser; for actions, POST to /v1/drain, /v1/undrain, /v1/weight, /v1/leave or /v1/reload; for the service catalog, use /v1/services/-/export, /v1/services/{name} or /v1/services/{name}/backends/{address}";
+    let error = "no such route: GET /v1/status, /v1/members, /v1/services, /v1/connections, /v1/changes, /v1/explain, /healthz, /metrics, /v1/actions or /openapi.json, or open / in a browser; for actions, POST to /v1/drain, /v1/undrain, /v1/weight, /v1/leave or /v1/reload; for the service catalog, use /v1/services/-/export, /v1/services/{name} or /v1/services/{name}/backends/{address}";
     ApiError::new(StatusCode::NOT_FOUND, error)
 }
 

@@ -27,7 +27,26 @@ fn refused_reload() -> Reload {
     }
 }
 
+pub(crate) fn connections() -> Connections {
+    let connection = ConnectionStatus {
+        protocol: "tcp".into(),
+        client: ConnectionClient { address: [198, 51, 100, 7].into(), port: 1234 },
+        service: ConnectionService { name: Some("web".into()), address: [192, 0, 2, 1].into(), port: 80 },
+        backend: ConnectionBackend { address: [10, 0, 2, 21].into() },
+        state: ConnectionState::Established,
+        idle_ms: 65_000,
+        owner: 1,
+        backup: Some(2),
+        second_backup: Some(3),
+    };
+    Connections { connections: vec![connection], matched: 86, coverage: Coverage::default() }
+}
+
 impl AdminSource for Fake {
+    async fn connections(self: Arc<Self>, _: ConnectionQuery) -> Result<Connections, Refusal> {
+        Ok(connections())
+    }
+
     async fn overview(self: Arc<Self>, _: Freshness) -> Overview {
         let (version, uptime_ms) = ("0.3.0".to_owned(), 93_784_000);
         Overview {

@@ -6,6 +6,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, SystemTime};
 
 pub use self::catalog::{Detail, changes};
+pub use self::connections::connections;
 pub use self::overview::{reload, status};
 pub use self::traffic::{rates, stats};
 use crate::{
@@ -13,6 +14,7 @@ use crate::{
 };
 
 mod catalog;
+mod connections;
 mod overview;
 mod traffic;
 

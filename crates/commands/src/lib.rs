@@ -12,6 +12,7 @@ mod catalog;
 mod client;
 mod connection;
 mod drain_wait;
+mod list_connections;
 pub mod messages;
 pub mod output;
 mod query;
@@ -29,6 +30,8 @@ pub enum Command {
     Members(Daemon),
     /// List the services, their sources and their backends, as the daemon sees them.
     Services(query::Services),
+    /// List the connections of the whole cluster, each with its client, service, backend, state, owner and backup.
+    Connections(list_connections::Connections),
     /// Explain how a flow is handled: its row, owner, backup and backend, and the members that store its record.
     Explain(query::Explain),
     /// Create or update the services of a file on the whole cluster.
@@ -76,6 +79,7 @@ impl Command {
             Self::Status(daemon) => query::status(&daemon).await,
             Self::Members(daemon) => query::members(&daemon).await,
             Self::Services(args) => query::services(&args).await,
+            Self::Connections(args) => list_connections::connections(&args).await,
             Self::Explain(args) => query::explain(&args).await,
             Self::Apply(args) => catalog::apply(&args).await,
             Self::Service(command) => catalog::service(&command).await,

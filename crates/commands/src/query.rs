@@ -76,8 +76,17 @@ async fn show<T: DeserializeOwned>(
     target: &str,
     table: fn(&T) -> String,
 ) -> anyhow::Result<ExitCode> {
+    show_response(daemon, Request::get(target), table).await
+}
+
+/// Sends a request that only reads, and prints the response as JSON or formatted by `table`.
+pub(crate) async fn show_response<T: DeserializeOwned>(
+    daemon: &Daemon,
+    request: Request,
+    table: fn(&T) -> String,
+) -> anyhow::Result<ExitCode> {
     let client = daemon.connection.for_query()?;
-    let response = client.fetch(Request::get(target)).await?;
+    let response = client.fetch(request).await?;
     let answer: T = client.parse(&response)?;
     if daemon.json {
         print_json(&client.parse::<serde_json::Value>(&response)?)

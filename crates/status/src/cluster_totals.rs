@@ -2,9 +2,6 @@
 //!
 //! Each member scans its flow table into [`FlowCounts`], and answers a peer with a [`Report`]. The asking member adds
 //! the reports up to a [`Census`].
-//!
-//! Several members have a connection's record, so only the first of its holders that can be asked counts it. That is
-//! the owner, or the backup if the owner is suspected or too old to report.
 
 use std::collections::{BTreeMap, HashMap};
 use std::net::IpAddr;
@@ -15,15 +12,21 @@ use phalanx_flow::{FlowState, MemberId, Record};
 use phalanx_forwarder::ServiceKey;
 use serde::{Deserialize, Serialize};
 
+use crate::member_reports::{Holders, Predecessors, Reports, Wording};
+
 /// A closing connection that was idle for less than this may still carry a reply. It exceeds TCP's longest delayed ACK
 /// and its initial retransmission timeout.
 const FINISHING_MS: u32 = 2000;
 
+const WORDING: Wording = Wording {
+    subject: "counts",
+    covered: "its backups count its connections, and its traffic is not included",
+    hidden: "its traffic and some of its connections are not included",
+    moving: "their counts are approximate",
+};
+
 /// A service and the address of one of its backends.
 pub type ServiceBackend = (ServiceKey, IpAddr);
-
-/// The holders that rank before this member in a flow's row. A row has at most three holders.
-type Predecessors = [Option<MemberId>; 2];
 
 /// New connections, packets and bytes per second, in the wire format.
 pub type WireRates = [f64; 3];
@@ -57,15 +60,6 @@ pub struct Report {
     pub history: Vec<WireRates>,
 }
 
-/// Why a member sent no report of its connection counts.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Absence {
-    /// The member runs this Phalanx version, which does not support the request for connection counts.
-    Unsupported(String),
-    /// The member is suspected of having failed, or did not reply in time.
-    NoReply,
-}
-
 /// The cluster's connection counts and traffic rates: the sum of the members' reports.
 #[derive(Clone, Debug)]
 pub struct Census {
@@ -76,18 +70,21 @@ pub struct Census {
     coverage: Coverage,
 }
 
+/// Returns the service of a record's flow.
+pub const fn service_of(record: &Record) -> ServiceKey {
+    ServiceKey {
+        address: record.key.destination_address(),
+        port: u16::from_be_bytes(record.key.destination_port),
+        protocol: record.key.protocol,
+    }
+}
+
 impl FlowCounts {
     /// Counts a record of member `local`, given the holders of its row in rank order. A record that the member no longer
     /// holds is ignored.
-    pub fn add(&mut self, local: MemberId, record: &Record, holders: [Option<MemberId>; 3]) {
-        let Some(rank) = holders.iter().position(|holder| *holder == Some(local)) else { return };
-        let predecessors = [0, 1].map(|other| holders[other].filter(|_| other < rank));
-        let service = ServiceKey {
-            address: record.key.destination_address(),
-            port: u16::from_be_bytes(record.key.destination_port),
-            protocol: record.key.protocol,
-        };
-        let counts = self.0.entry(((service, record.backend.ip()), predecessors)).or_default();
+    pub fn add(&mut self, local: MemberId, record: &Record, holders: Holders) {
+        let Some(predecessors) = Predecessors::of(local, holders) else { return };
+        let counts = self.0.entry(((service_of(record), record.backend.ip()), predecessors)).or_default();
         if record.state.is_live() {
             counts.active += 1;
         } else {
@@ -101,7 +98,7 @@ impl FlowCounts {
     pub fn share(&self, absent: &[MemberId]) -> BTreeMap<ServiceBackend, Counts> {
         let mut share: BTreeMap<ServiceBackend, Counts> = BTreeMap::new();
         for ((backend, predecessors), counts) in &self.0 {
-            if predecessors.iter().flatten().all(|holder| absent.contains(holder)) {
+            if predecessors.are_among(absent) {
                 share.entry(*backend).or_default().add(counts);
             }
         }
@@ -130,51 +127,18 @@ impl Counts {
 }
 
 impl Census {
-    /// Adds up the reports that were requested at `began`. `has_hidden_rows` is true if all members that have the
-    /// records of some row are absent.
-    pub fn new(
-        began: Instant,
-        reports: &BTreeMap<MemberId, Report>,
-        absent: &BTreeMap<MemberId, Absence>,
-        has_hidden_rows: bool,
-    ) -> Self {
+    /// Adds up the reports that were requested at `began`.
+    pub fn new(began: Instant, reports: &Reports<Report>) -> Self {
         let mut backends: BTreeMap<ServiceBackend, Counts> = BTreeMap::new();
-        for (backend, counts) in reports.values().flat_map(|report| &report.backends) {
+        for (backend, counts) in reports.received.values().flat_map(|report| &report.backends) {
             backends.entry(*backend).or_default().add(counts);
-        }
-        let view = reports.values().next().and_then(|report| report.settled_view);
-        let is_settled = view.is_some() && reports.values().all(|report| report.settled_view == view);
-        let effect = if has_hidden_rows {
-            "its traffic and some of its connections are not included"
-        } else {
-            "its backups count its connections, and its traffic is not included"
-        };
-        let mut warnings: Vec<String> = absent
-            .iter()
-            .map(|(id, absence)| match absence {
-                Absence::Unsupported(version) => {
-                    format!(
-                        "member {id} runs version {version}, which cannot be asked for its counts; {effect}"
-                    )
-                }
-                Absence::NoReply => format!("member {id} did not report its counts; {effect}"),
-            })
-            .collect();
-        if !is_settled {
-            warnings
-                .push("connections are moving between members, so their counts are approximate".to_owned());
         }
         let totals = |report: &Report| (report.uptime_ms, Counts::sum(report.backends.values()));
         Self {
             began,
             backends,
-            members: reports.iter().map(|(id, report)| (*id, totals(report))).collect(),
-            coverage: Coverage {
-                age_ms: reports.values().map(|report| report.age_ms).max().unwrap_or_default(),
-                complete: is_settled && !has_hidden_rows,
-                missing: absent.keys().map(|id| id.0).collect(),
-                warnings,
-            },
+            members: reports.received.iter().map(|(id, report)| (*id, totals(report))).collect(),
+            coverage: reports.coverage(&WORDING, |report| (report.age_ms, report.settled_view)),
         }
     }
 
@@ -221,6 +185,7 @@ mod tests {
     use phalanx_flow::{BackendId, FlowFlags, FlowKey, Method};
 
     use super::*;
+    use crate::Absence;
 
     const WEB: ServiceKey =
         ServiceKey { address: IpAddr::V4(std::net::Ipv4Addr::new(192, 0, 2, 1)), port: 80, protocol: 6 };
@@ -254,7 +219,9 @@ mod tests {
             (id, report(&counts, &absent))
         });
         let old = absent.iter().map(|id| (*id, Absence::Unsupported("0.2.0".to_owned())));
-        Census::new(Instant::now(), &reports.collect(), &old.collect(), absent.len() > 1)
+        let reports =
+            Reports { received: reports.collect(), absent: old.collect(), has_hidden_rows: absent.len() > 1 };
+        Census::new(Instant::now(), &reports)
     }
 
     #[test]
@@ -298,8 +265,9 @@ mod tests {
             [([Some(7), Some(7)], true), ([Some(7), Some(8)], false), ([None, None], false)]
         {
             let reports = views.map(|settled_view| Report { settled_view, ..Report::default() });
-            let reports = (1..).map(MemberId).zip(reports).collect();
-            let census = Census::new(Instant::now(), &reports, &BTreeMap::new(), false);
+            let received = (1..).map(MemberId).zip(reports).collect();
+            let reports = Reports { received, absent: BTreeMap::new(), has_hidden_rows: false };
+            let census = Census::new(Instant::now(), &reports);
             assert_eq!(census.coverage.complete, complete, "{views:?}");
         }
     }

@@ -1,13 +1,15 @@
 //! The state that a member's drivers share about the member itself: its [`Readiness`], its current problems
-//! ([`Notices`]), the [`History`] of changes, and its share of the cluster's connections ([`Census`]).
+//! ([`Notices`]), the [`History`] of changes, and its share of the cluster's connections ([`Census`], [`Lister`]).
 //!
 //! Drivers write these values, and the admin API, the service manager and VIP advertisement read them. The crate knows
 //! neither side, so none of them has to import another.
 
 mod change_history;
 mod cluster_totals;
+mod connection_list;
 mod hold_down;
 mod lease;
+mod member_reports;
 mod notices;
 mod overload;
 pub mod overview;
@@ -17,8 +19,10 @@ mod table_full;
 mod traffic_history;
 
 pub use change_history::History;
-pub use cluster_totals::{Absence, Census, Counts, FlowCounts, Report, ServiceBackend, WireRates};
+pub use cluster_totals::{Census, Counts, FlowCounts, Report, ServiceBackend, WireRates, service_of};
+pub use connection_list::{Lister, RowTable, Scanner, Selection, Share, connection_state};
 pub use lease::Lease;
+pub use member_reports::{Absence, Holders, Reports};
 pub use notices::{Notices, Severity};
 pub use overload::OverloadMonitor;
 pub use phalanx_admin::ChangeLevel;

@@ -8,6 +8,7 @@ mod backend_setup;
 mod catalog;
 mod chaos;
 mod cluster;
+mod connection_list;
 mod decap;
 mod each_change;
 mod health;

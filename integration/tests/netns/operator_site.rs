@@ -47,7 +47,12 @@ pub(crate) struct Site {
 impl Site {
     /// Starts three members that have the service in their files.
     pub(crate) fn start(replication: bool) -> Self {
-        let mut site = Self::stopped(MEMBERS, ForwarderKind::Rawsock);
+        Self::start_with(replication, ForwarderKind::Rawsock)
+    }
+
+    /// Like [`Self::start`], with this forwarder.
+    pub(crate) fn start_with(replication: bool, forwarder: ForwarderKind) -> Self {
+        let mut site = Self::stopped(MEMBERS, forwarder);
         site.file.replication = replication;
         for id in 1..=MEMBERS {
             site.configure(id, |_, settings| settings + &site.file.services_toml());

@@ -344,6 +344,9 @@ impl ControlDriver {
                 Ok(PeerRequest::Offer) => answer(reply, &**self.shared.advertiser.current().offer()),
                 Ok(PeerRequest::Usage(absent)) => self.source.answer_census(absent, reply),
                 Ok(PeerRequest::Catalog(request)) => self.catalog.handle_request(from, request, reply),
+                Ok(PeerRequest::Connections(absent, selection)) => {
+                    self.source.answer_connections(absent, selection, reply)
+                }
                 Err(error) => tracing::debug!(%error, "cannot decode peer request"),
             },
         }

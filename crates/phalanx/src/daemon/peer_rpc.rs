@@ -34,6 +34,9 @@ pub(super) enum PeerRequest {
     Usage(Vec<u32>),
     /// Synchronizes the service catalog. It is sent only to members that gossip a catalog.
     Catalog(phalanx_services::CatalogRequest),
+    /// Asks for the receiver's [`phalanx_status::Share`] of a selection, given the IDs of the members that send none. The
+    /// reply is `None` if the receiver is busy. Versions before 0.3 end the stream without a reply.
+    Connections(Vec<u32>, phalanx_status::Selection),
 }
 
 /// Encodes and sends the reply to a peer's request.

@@ -32,7 +32,7 @@ pub use certificates::{Fingerprint, Identity};
 use certificates::{client_config, peer_fingerprint, server_config};
 
 /// The size limit of a request or reply. A longer one is a fault or an attack, and the stream is reset.
-const MAX_FRAME_BYTES: usize = 4 << 20;
+pub const MAX_FRAME_BYTES: usize = 4 << 20;
 
 /// The initial and the maximum delay before reconnecting to a peer.
 const REDIAL_MIN: Duration = Duration::from_millis(50);
@@ -56,7 +56,7 @@ const MTU_DISCOVERY_TIME: Duration = Duration::from_secs(10);
 const BLACK_HOLE_COOLDOWN: Duration = Duration::from_secs(60);
 
 /// The timeout of a whole request to another member, including its reply.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
+pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The flow control limits of a connection whose certificate is not recognized yet. Any host can open one, so they
 /// allow only the first bytes of one stream.

@@ -10,12 +10,12 @@ use phalanx_advertise::{Advertiser, Routes};
 use phalanx_config::{ServiceSpec, counted};
 use phalanx_control::TableRanking;
 use phalanx_control::overrides::Overrides;
-use phalanx_flow::MemberId;
 use phalanx_flow::member::Liveness;
+use phalanx_flow::{MemberId, Record};
 use phalanx_health::{HealthStatusHandle, HealthTable};
 use phalanx_membership::View;
-use phalanx_replication::TransferProgress;
-use phalanx_status::{Lease, Notices, Readiness};
+use phalanx_replication::{Ranking as _, TransferProgress};
+use phalanx_status::{Holders, Lease, Notices, Readiness};
 
 use phalanx_services::Configured;
 
@@ -82,6 +82,18 @@ pub struct Status {
     pub counters: DriverCounters,
     /// Members that failed without leaving and have not returned, each with its address and the time of its failure.
     pub lost: Vec<(MemberId, Option<IpAddr>, Instant)>,
+}
+
+impl Status {
+    /// The digest of the view, or `None` while the member sends or awaits transfer tables.
+    pub(super) fn settled_view(&self) -> Option<u64> {
+        (self.view.pending.is_none() && self.transfers.is_empty()).then_some(self.view.digest.0)
+    }
+
+    /// The owner and the backups of a record's flow.
+    pub(super) fn holders(&self, record: &Record) -> Holders {
+        self.table.holders(self.table.row_of(&record.key, record.created_at))
+    }
 }
 
 /// The state shared by the control task and the admin API.

@@ -5,13 +5,14 @@ use std::time::{Instant, SystemTime};
 
 use phalanx_admin::metrics::Sample;
 use phalanx_admin::{
-    Action, AdminSource, Changes, Done, Explain, FlowQuery, Freshness, Health, Members, Overview, Refusal,
-    Reload, ReloadTrigger, Services,
+    Action, AdminSource, Changes, ConnectionQuery, Connections, Done, Explain, FlowQuery, Freshness, Health,
+    Members, Overview, Refusal, Reload, ReloadTrigger, Services,
 };
 use phalanx_config::Config;
 use phalanx_flow::MemberId;
 use phalanx_forwarder::Forwarder;
 use phalanx_services::CatalogHandle;
+use phalanx_status::{Lister, Scanner};
 use tokio::runtime::Handle;
 use tokio::sync::{mpsc, oneshot};
 
@@ -22,8 +23,10 @@ use super::state_snapshot::{DaemonState, Status, notes};
 
 mod catalog;
 mod cluster_totals;
+mod connections;
 mod explain;
 mod explain_decision;
+mod member_reports;
 mod members;
 mod metrics;
 mod overrides;
@@ -48,6 +51,8 @@ pub struct Source {
     /// Whether backups have copies of the owners' records.
     replication: bool,
     counter: cluster_totals::Counter,
+    scanner: Scanner,
+    lister: Lister,
     traffic: traffic::Meter,
     started: SystemTime,
     /// The start on the monotonic clock, which steps of the wall clock do not affect.
@@ -69,6 +74,8 @@ impl Source {
             local: config.member.id,
             cluster: config.cluster.name.clone(),
             forwarder_kind: config.forwarder.kind.as_str(),
+            scanner: connections::scanner(config.member.id, Arc::clone(&forwarder), Arc::clone(&shared)),
+            lister: Lister::default(),
             shared,
             forwarder,
             peers,
@@ -120,6 +127,10 @@ impl AdminSource for Source {
     async fn overview(self: Arc<Self>, freshness: Freshness) -> Overview {
         let census = self.census(freshness).await;
         self.run_blocking(move |source| source.show_overview(census.as_deref())).await
+    }
+
+    async fn connections(self: Arc<Self>, query: ConnectionQuery) -> Result<Connections, Refusal> {
+        self.list_connections(query).await
     }
 
     async fn reload(self: Arc<Self>) -> Result<Reload, Refusal> {

@@ -6,9 +6,9 @@ use std::sync::Arc;
 
 use phalanx_admin::metrics::{self, Format};
 use phalanx_admin::{
-    AccessLevel, Action, AdminSource, CatalogSource, Changes, Done, EditRefusal, EditRequest, EditResult,
-    Explain, FlowQuery, Freshness, Health, Members, Overview, Refusal, Reload, Sample, ServiceSource,
-    Services, Tagged, local_names_only, router,
+    AccessLevel, Action, AdminSource, CatalogSource, Changes, ConnectionQuery, Connections, Done,
+    EditRefusal, EditRequest, EditResult, Explain, FlowQuery, Freshness, Health, Members, Overview, Refusal,
+    Reload, Sample, ServiceSource, Services, Tagged, local_names_only, router,
 };
 use phalanx_config::{ServiceDefinition, ServiceDefinitions};
 use serde::de::DeserializeOwned;
@@ -177,6 +177,10 @@ impl AdminSource for Stub {
     }
 
     async fn overview(self: Arc<Self>, _: Freshness) -> Overview {
+        unreachable!("no release has this route")
+    }
+
+    async fn connections(self: Arc<Self>, _: ConnectionQuery) -> Result<Connections, Refusal> {
         unreachable!("no release has this route")
     }
 

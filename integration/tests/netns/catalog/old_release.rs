@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use phalanx_forwarder::ForwarderKind;
-use phalanx_integration::program;
+use phalanx_integration::{program, until};
 
 use super::stored;
 use crate::operator_site::{Connection, MEMBERS, Site};
@@ -35,6 +35,10 @@ fn apply_is_refused_until_the_old_member_is_upgraded_and_everything_else_works()
     {
         assert!(site.phalanx(1, words).status.success());
     }
+    until("the backups list the old member's connections", || {
+        let list = site.run_ok(1, &["connections", "--limit", "0"]);
+        list.starts_with(&format!("{} connections\nwarning: member 3 runs version 0.2", old.len()))
+    });
     site.run_ok(1, &["drain", &site.backend(1)]);
     assert_eq!(site.backends_in_use(), [2].into());
     old.iter_mut().for_each(Connection::assert_works);

@@ -2,23 +2,19 @@
 //!
 //! A census is taken only on request. Flow tables are scanned on the blocking pool, never by the control task.
 
-use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use phalanx_admin::{Freshness, Rates};
 use phalanx_flow::MemberId;
-use phalanx_flow::member::Liveness;
-use phalanx_forwarder::{RowSet, ServiceKey};
-use phalanx_replication::Ranking as _;
-use phalanx_status::{Absence, Census, ClusterTrend, FlowCounts, Report};
+use phalanx_forwarder::RowSet;
+use phalanx_status::{Census, ClusterTrend, FlowCounts, Report, service_of};
 use tokio::sync::{oneshot, watch};
-use tokio::task::JoinSet;
 
 use super::Source;
 use super::services::BackendFlows;
 use crate::daemon::peer_rpc::{PeerRequest, answer};
-use crate::daemon::peers::is_unsupported;
+use crate::daemon::peers::REQUEST_TIMEOUT;
 
 /// A scan is reused for 20 times its duration, within these bounds.
 const SCAN_REUSE: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(2));
@@ -72,20 +68,13 @@ impl Source {
         let status = self.shared.status.load_full();
         let (mut flows, mut counts) = (BackendFlows::new(), FlowCounts::default());
         self.forwarder.visit(&RowSet::All, &mut |record| {
-            let service = ServiceKey {
-                address: record.key.destination_address(),
-                port: u16::from_be_bytes(record.key.destination_port),
-                protocol: record.key.protocol,
-            };
-            *flows.entry((service, record.backend)).or_default() += 1;
-            let row = status.table.row_of(&record.key, record.created_at);
-            counts.add(self.local, record, status.table.holders(row));
+            *flows.entry((service_of(record), record.backend)).or_default() += 1;
+            counts.add(self.local, record, status.holders(record));
         });
-        let is_settled = status.view.pending.is_none() && status.transfers.is_empty();
         let scan = Scan {
             began,
             reused_until: Instant::now() + (began.elapsed() * 20).clamp(SCAN_REUSE.0, SCAN_REUSE.1),
-            settled_view: is_settled.then_some(status.view.digest.0),
+            settled_view: status.settled_view(),
             flows: Arc::new(flows),
             counts,
         };
@@ -153,49 +142,20 @@ impl Source {
 
     async fn take_census(self: &Arc<Self>) -> Census {
         let (began, status) = (Instant::now(), self.shared.status.load_full());
-        let peers = || status.view.members.iter().filter(|member| member.id != self.local);
-        let suspected = peers().filter(|member| member.liveness != Liveness::Alive);
-        let mut absent: BTreeMap<_, _> = suspected.map(|member| (member.id, Absence::NoReply)).collect();
-        // If a member does not answer, the others are asked again, so that its backups count its connections.
-        let reports = loop {
-            let known: Vec<MemberId> = absent.keys().copied().collect();
-            let request = PeerRequest::Usage(known.iter().map(|id| id.0).collect());
-            let body = postcard::to_stdvec(&request).unwrap_or_default();
-            let mut requests = JoinSet::new();
-            for member in peers().filter(|member| !known.contains(&member.id)) {
-                let (peers, body, id) = (self.peers.clone(), body.clone(), member.id);
-                let unsupported = Absence::Unsupported(member.metadata.version.clone());
-                requests.spawn(async move {
-                    let report = match peers.request(id, &body).await {
-                        // Some older versions finish the stream normally, without a reply.
-                        Ok(bytes) if bytes.is_empty() => Err(unsupported),
-                        Ok(bytes) => postcard::from_bytes::<Report>(&bytes).map_err(|_| Absence::NoReply),
-                        Err(error) if is_unsupported(&error) => Err(unsupported),
-                        Err(_) => Err(Absence::NoReply),
-                    };
-                    (id, report)
-                });
-            }
-            let known_count = known.len();
-            let own = Arc::clone(self).run_blocking(move |source| source.report(&known)).await;
-            let mut reports = BTreeMap::from([(self.local, own)]);
-            while let Some(Ok((id, report))) = requests.join_next().await {
-                match report {
-                    Ok(report) => drop(reports.insert(id, report)),
-                    Err(absence) => drop(absent.insert(id, absence)),
+        let ask = |id: MemberId, absent: Vec<MemberId>| {
+            let source = Arc::clone(self);
+            async move {
+                if id == source.local {
+                    return Ok(source.run_blocking(move |source| source.report(&absent)).await);
                 }
-            }
-            if absent.len() == known_count {
-                break reports;
+                let request = PeerRequest::Usage(absent.iter().map(|id| id.0).collect());
+                source.ask_peer(id, &request, REQUEST_TIMEOUT).await
             }
         };
-        let copies = if self.replication { usize::MAX } else { 1 };
-        let is_hidden =
-            |row| status.table.holders(row).iter().take(copies).flatten().all(|id| absent.contains_key(id));
-        let has_hidden_rows = !absent.is_empty() && status.table.used_rows().any(is_hidden);
-        let census = Census::new(began, &reports, &absent, has_hidden_rows);
+        let reports = self.collect_reports(ask).await;
+        let census = Census::new(began, &reports);
         let mut trend = lock(&self.counter.trend);
-        for (id, report) in reports {
+        for (id, report) in reports.received {
             // A member is not in its own view until it has joined.
             if let Some(member) = status.view.get(id) {
                 trend.update(began, id, member.boot, report.history);

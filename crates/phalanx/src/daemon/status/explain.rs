@@ -13,12 +13,7 @@ use crate::daemon::operator_request::Request;
 use crate::daemon::peer_rpc::{HeldFlow, PeerRequest};
 
 fn flow_state_name(state: u8) -> &'static str {
-    match FlowState::from_u8(state) {
-        Some(FlowState::Established) => "established",
-        Some(FlowState::Closing) => "closing",
-        Some(FlowState::Reset) => "reset",
-        Some(FlowState::HalfOpen) | None => "half-open",
-    }
+    phalanx_status::connection_state(FlowState::from_u8(state).unwrap_or(FlowState::HalfOpen)).as_str()
 }
 
 impl Source {

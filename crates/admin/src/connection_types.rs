@@ -1,0 +1,157 @@
+//! The query and the JSON types of `/v1/connections`.
+
+use std::net::IpAddr;
+use std::str::FromStr;
+
+use ipnet::IpNet;
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+use crate::types::Coverage;
+
+/// The connections that a client asks for. A connection must match all filters.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ConnectionQuery {
+    /// The service's name.
+    pub service: Option<String>,
+    /// The backend's address.
+    pub backend: Option<IpAddr>,
+    /// A prefix that contains the client's address.
+    pub client: Option<IpNet>,
+    /// The accepted states. An empty list accepts all.
+    pub states: Vec<ConnectionState>,
+    /// The owner's id.
+    pub member: Option<u32>,
+    /// The most connections to list, up to [`Self::MAX_LIMIT`].
+    pub limit: u32,
+}
+
+/// The response of `/v1/connections`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct Connections {
+    /// The first matching connections, sorted by the client's address and port.
+    pub connections: Vec<ConnectionStatus>,
+    /// The number of matching connections in the whole cluster, including those beyond the limit.
+    pub matched: u64,
+    /// How current and complete the list is.
+    pub coverage: Coverage,
+}
+
+/// One TCP connection or UDP flow.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct ConnectionStatus {
+    /// `tcp` or `udp`.
+    pub protocol: String,
+    /// The client.
+    pub client: ConnectionClient,
+    /// The service to which the client connected.
+    pub service: ConnectionService,
+    /// The backend that receives the client's packets.
+    pub backend: ConnectionBackend,
+    /// The connection's state.
+    pub state: ConnectionState,
+    /// The time since the reporting member last saw a packet of the connection, or was notified of one.
+    pub idle_ms: u64,
+    /// The id of the owner, also while it is suspected.
+    pub owner: u32,
+    /// The id of the backup, or null if there is none.
+    pub backup: Option<u32>,
+    /// The id of the second backup, if there is one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub second_backup: Option<u32>,
+}
+
+/// The client of a connection.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct ConnectionClient {
+    /// The client's address.
+    #[schema(value_type = String)]
+    pub address: IpAddr,
+    /// The client's port.
+    pub port: u16,
+}
+
+/// The service of a connection.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct ConnectionService {
+    /// The service's name, or null if the responding member does not have the service.
+    pub name: Option<String>,
+    /// The VIP.
+    #[schema(value_type = String)]
+    pub address: IpAddr,
+    /// The port to which the client connected.
+    pub port: u16,
+}
+
+/// The backend of a connection.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct ConnectionBackend {
+    /// The backend's address.
+    #[schema(value_type = String)]
+    pub address: IpAddr,
+}
+
+/// The state of a connection, as the client's packets show it.
+// Members exchange the variants by position, so new ones are appended.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "kebab-case")]
+pub enum ConnectionState {
+    /// The client has sent a SYN or a first datagram.
+    HalfOpen,
+    /// The client has answered the backend.
+    Established,
+    /// The client has sent a FIN.
+    Closing,
+    /// The client has sent a RST.
+    Reset,
+}
+
+impl ConnectionQuery {
+    /// The limit of a request that has none.
+    pub const DEFAULT_LIMIT: u32 = 100;
+    /// The highest limit. It keeps a member's reply below 1 MB, and the response below 3 MB.
+    pub const MAX_LIMIT: u32 = 10_000;
+
+    /// Parses a limit.
+    pub fn parse_limit(text: &str) -> Result<u32, String> {
+        let limit = text.parse().ok().filter(|limit| *limit <= Self::MAX_LIMIT);
+        limit.ok_or_else(|| format!("expected a number from 0 to {}", Self::MAX_LIMIT))
+    }
+
+    /// Parses an address. Servers that listen on IPv6 log IPv4 hosts as IPv4-mapped addresses (RFC 4291 §2.5.5.2).
+    pub fn parse_address(text: &str) -> Result<IpAddr, String> {
+        let address = text.parse().map(|address: IpAddr| address.to_canonical());
+        address.map_err(|_| "expected an address without a port, like 10.0.1.21 or 2001:db8::21".to_owned())
+    }
+
+    /// Parses a prefix, or an address as the prefix that contains only it.
+    pub fn parse_prefix(text: &str) -> Result<IpNet, String> {
+        let prefix = Self::parse_address(text).map(IpNet::from).or_else(|_| text.parse());
+        prefix.map_err(|_| {
+            "expected an address without a port, or a prefix like 198.51.100.0/24 or 2001:db8::/32".to_owned()
+        })
+    }
+}
+
+impl ConnectionState {
+    /// The state's name in the API and on the command line.
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::HalfOpen => "half-open",
+            Self::Established => "established",
+            Self::Closing => "closing",
+            Self::Reset => "reset",
+        }
+    }
+}
+
+impl FromStr for ConnectionState {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let all = [Self::HalfOpen, Self::Established, Self::Closing, Self::Reset];
+        // `ipvsadm` prints states in capitals.
+        let state = all.into_iter().find(|state| state.as_str().eq_ignore_ascii_case(text));
+        state.ok_or_else(|| "expected half-open, established, closing or reset".to_owned())
+    }
+}

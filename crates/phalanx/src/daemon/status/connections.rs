@@ -1,0 +1,61 @@
+//! Connects the list of the cluster's connections to the forwarder and the peers.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+
+use phalanx_admin::{ConnectionQuery, Connections, Refusal};
+use phalanx_flow::MemberId;
+use phalanx_forwarder::Forwarder;
+use phalanx_status::{Absence, RowTable, Scanner, Selection};
+use tokio::sync::oneshot;
+
+use super::{DaemonState, Source};
+use crate::daemon::peer_rpc::{PeerRequest, answer};
+
+/// Starts the scanner of this member's flow table.
+pub(super) fn scanner(local: MemberId, forwarder: Arc<dyn Forwarder>, shared: Arc<DaemonState>) -> Scanner {
+    let rows = move || {
+        let status = shared.status.load_full();
+        RowTable {
+            settled_view: status.settled_view(),
+            holders: Box::new(move |record| status.holders(record)),
+        }
+    };
+    Scanner::start(local, move |cursor, visitor| forwarder.visit_slice(cursor, visitor), rows)
+}
+
+impl Source {
+    pub(super) async fn list_connections(
+        self: Arc<Self>,
+        query: ConnectionQuery,
+    ) -> Result<Connections, Refusal> {
+        let status = self.shared.status.load_full();
+        let names: HashMap<_, _> =
+            status.services.iter().map(|service| (service.key(), service.name.clone())).collect();
+        let selection = Selection::new(query, &names, |id| status.view.get(id).is_some())?;
+        let ask = |id: MemberId, absent: Vec<MemberId>| {
+            let (source, selection) = (Arc::clone(&self), selection.clone());
+            async move {
+                let share = if id == source.local {
+                    source.scanner.share(selection, absent).await
+                } else {
+                    let request = PeerRequest::Connections(absent.iter().map(|id| id.0).collect(), selection);
+                    source.ask_peer(id, &request, Scanner::TIMEOUT).await?
+                };
+                share.ok_or(Absence::NoReply)
+            }
+        };
+        Ok(self.lister.list(&selection, names, self.collect_reports(ask)).await)
+    }
+
+    /// Answers a peer's [`PeerRequest::Connections`] in the background.
+    pub(in crate::daemon) fn answer_connections(
+        self: &Arc<Self>,
+        absent: Vec<u32>,
+        selection: Selection,
+        reply: oneshot::Sender<Vec<u8>>,
+    ) {
+        let (source, absent) = (Arc::clone(self), absent.into_iter().map(MemberId).collect());
+        self.runtime.spawn(async move { answer(reply, &source.scanner.share(selection, absent).await) });
+    }
+}

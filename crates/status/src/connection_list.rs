@@ -1,0 +1,233 @@
+//! Lists the connections of the whole cluster.
+//!
+//! The responding member sends a [`Selection`] to all members. The [`Scanner`] of each filters and limits its own share
+//! of the connections, and returns a [`Share`]. The [`Lister`] merges the shares.
+//!
+//! Every member keeps the first connections in the same order, so the first of the merged shares are the first of the
+//! cluster.
+
+use std::collections::{BTreeMap, HashMap};
+use std::future::Future;
+use std::net::{IpAddr, SocketAddr};
+use std::sync::{Arc, Mutex, PoisonError, Weak};
+
+use ipnet::IpNet;
+use phalanx_admin::{
+    ConnectionBackend, ConnectionClient, ConnectionQuery, ConnectionService, ConnectionState,
+    ConnectionStatus, Connections, Refusal,
+};
+use phalanx_flow::key::UDP;
+use phalanx_flow::{FlowState, MemberId, Record};
+use phalanx_forwarder::ServiceKey;
+use serde::{Deserialize, Serialize};
+use tokio::sync::{OnceCell, Semaphore};
+
+pub use self::scanner::{RowTable, Scanner};
+use crate::cluster_totals::service_of;
+use crate::member_reports::{Reports, Wording};
+
+mod scanner;
+#[cfg(test)]
+mod tests;
+
+/// The most selections for which one member asks the cluster at a time. Further requests wait.
+const MAX_LISTINGS: usize = 4;
+
+const WORDING: Wording = Wording {
+    subject: "connections",
+    covered: "its backups list those that were replicated",
+    hidden: "some of its connections are not included",
+    moving: "some may be missing or counted twice",
+};
+
+/// The filters and the limit of a [`ConnectionQuery`]. The order of the fields is the wire format.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Selection {
+    service: Option<ServiceKey>,
+    backend: Option<IpAddr>,
+    client: Option<IpNet>,
+    states: Vec<ConnectionState>,
+    owner: Option<u32>,
+    limit: u32,
+}
+
+/// The matching connections that one member reports. The order of the fields is the wire format, and readers ignore
+/// appended ones.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Share {
+    /// The duration of the scan.
+    age_ms: u64,
+    /// See [`RowTable::settled_view`].
+    settled_view: Option<u64>,
+    /// The number of matching connections, including those beyond the limit.
+    matched: u64,
+    first: Vec<(Identity, Details)>,
+}
+
+/// Identifies a connection. Lists are sorted by it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+struct Identity {
+    client: SocketAddr,
+    service: ServiceKey,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+struct Details {
+    backend: IpAddr,
+    state: ConnectionState,
+    idle_ms: u32,
+    holders: [Option<u32>; 3],
+}
+
+/// The first connections of those that were added, each once.
+struct FirstConnections {
+    limit: usize,
+    entries: BTreeMap<Identity, Details>,
+}
+
+/// The result of asking the cluster for one selection, for which several requests may wait.
+type Listing = OnceCell<Connections>;
+
+/// Answers the requests for a list of connections. Concurrent requests for the same selection share one listing.
+#[derive(Debug)]
+pub struct Lister {
+    running: Mutex<Vec<(Selection, Weak<Listing>)>>,
+    permits: Semaphore,
+}
+
+/// Converts a flow's state to the admin API's type.
+pub const fn connection_state(state: FlowState) -> ConnectionState {
+    match state {
+        FlowState::HalfOpen => ConnectionState::HalfOpen,
+        FlowState::Established => ConnectionState::Established,
+        FlowState::Closing => ConnectionState::Closing,
+        FlowState::Reset => ConnectionState::Reset,
+    }
+}
+
+impl Selection {
+    /// Resolves a query. It is refused if it names a service or a member that does not exist.
+    pub fn new(
+        query: ConnectionQuery,
+        names: &HashMap<ServiceKey, String>,
+        is_member: impl FnOnce(MemberId) -> bool,
+    ) -> Result<Self, Refusal> {
+        let ConnectionQuery { service, backend, client, mut states, member, limit } = query;
+        let key_of = |name: String| {
+            let key = names.iter().find(|(_, known)| **known == name).map(|(key, _)| *key);
+            let error = || format!("there is no service {name:?}: `phalanx services` lists them");
+            key.ok_or_else(|| Refusal::Unknown("service", error()))
+        };
+        if let Some(id) = member.filter(|id| !is_member(MemberId(*id))) {
+            let error = format!("there is no member {id}: `phalanx members` lists them");
+            return Err(Refusal::Unknown("member", error));
+        }
+        // Each record is compared with every entry.
+        states.sort_unstable_by_key(|state| *state as u8);
+        states.dedup();
+        Ok(Self { service: service.map(key_of).transpose()?, backend, client, states, owner: member, limit })
+    }
+
+    /// Applies the filters that do not depend on the connection's row.
+    fn accepts(&self, Identity { client, service }: &Identity, record: &Record) -> bool {
+        self.service.is_none_or(|wanted| wanted == *service)
+            && self.backend.is_none_or(|wanted| wanted == record.backend.ip())
+            && self.client.is_none_or(|prefix| prefix.contains(&client.ip()))
+            && (self.states.is_empty() || self.states.contains(&connection_state(record.state)))
+    }
+}
+
+impl Identity {
+    fn of(record: &Record) -> Self {
+        let client = SocketAddr::new(record.key.source_address(), u16::from_be_bytes(record.key.source_port));
+        Self { client, service: service_of(record) }
+    }
+}
+
+impl FirstConnections {
+    fn new(limit: u32) -> Self {
+        Self { limit: limit.min(ConnectionQuery::MAX_LIMIT) as usize, entries: BTreeMap::new() }
+    }
+
+    fn add(&mut self, identity: Identity, details: Details) {
+        let is_full = self.entries.len() >= self.limit;
+        if is_full && self.entries.last_key_value().is_none_or(|(last, _)| *last < identity) {
+            return;
+        }
+        self.entries.entry(identity).or_insert(details);
+        if self.entries.len() > self.limit {
+            self.entries.pop_last();
+        }
+    }
+}
+
+impl Default for Lister {
+    fn default() -> Self {
+        Self { running: Mutex::default(), permits: Semaphore::new(MAX_LISTINGS) }
+    }
+}
+
+impl Lister {
+    /// Lists the selected connections. `collect` asks the members, and is dropped unused if another request is doing so.
+    pub async fn list(
+        &self,
+        selection: &Selection,
+        names: HashMap<ServiceKey, String>,
+        collect: impl Future<Output = Reports<Share>>,
+    ) -> Connections {
+        let (listing, limit) = (self.listing_of(selection), selection.limit);
+        // If the client that runs the listing disconnects, a waiting one takes over.
+        let run = || async move {
+            let _permit = self.permits.acquire().await;
+            let reports = collect.await;
+            // Merging can take milliseconds, which would delay `/healthz`.
+            match tokio::task::spawn_blocking(move || merge(reports, limit, &names)).await {
+                Ok(connections) => connections,
+                // The runtime is shutting down, and will drop the caller.
+                Err(_) => std::future::pending().await,
+            }
+        };
+        listing.get_or_init(run).await.clone()
+    }
+
+    /// Returns the unfinished listing of `selection`, or a new one.
+    fn listing_of(&self, selection: &Selection) -> Arc<Listing> {
+        let mut running = self.running.lock().unwrap_or_else(PoisonError::into_inner);
+        running.retain(|(_, listing)| listing.upgrade().is_some_and(|listing| !listing.initialized()));
+        let same = running.iter().find(|(other, _)| other == selection);
+        same.and_then(|(_, listing)| listing.upgrade()).unwrap_or_else(|| {
+            let listing = Arc::default();
+            running.push((selection.clone(), Arc::downgrade(&listing)));
+            listing
+        })
+    }
+}
+
+fn merge(reports: Reports<Share>, limit: u32, names: &HashMap<ServiceKey, String>) -> Connections {
+    let coverage = reports.coverage(&WORDING, |share| (share.age_ms, share.settled_view));
+    let (mut first, mut matched) = (FirstConnections::new(limit), 0_u64);
+    for share in reports.received.into_values() {
+        matched = matched.saturating_add(share.matched);
+        share.first.into_iter().for_each(|(identity, details)| first.add(identity, details));
+    }
+    // Members whose views differ may report the same connection. Below the limit, the list has the exact number.
+    if first.entries.len() < first.limit {
+        matched = first.entries.len() as u64;
+    }
+    let status = |(Identity { client, service }, details): (Identity, Details)| {
+        let Details { backend, state, idle_ms, holders: [owner, backup, second_backup] } = details;
+        let name = names.get(&service).cloned();
+        ConnectionStatus {
+            protocol: if service.protocol == UDP { "udp" } else { "tcp" }.to_owned(),
+            client: ConnectionClient { address: client.ip(), port: client.port() },
+            service: ConnectionService { name, address: service.address, port: service.port },
+            backend: ConnectionBackend { address: backend },
+            state,
+            idle_ms: idle_ms.into(),
+            owner: owner.unwrap_or_default(),
+            backup,
+            second_backup,
+        }
+    };
+    Connections { connections: first.entries.into_iter().map(status).collect(), matched, coverage }
+}

@@ -1,0 +1,163 @@
+//! Asks all members for a report on their connections, so that each connection is in exactly one report.
+//!
+//! Several members have a connection's record, so only the first of its holders that can be asked reports it. That is
+//! the owner, or the backup if the owner is suspected, does not reply, or is too old to report.
+
+use std::collections::BTreeMap;
+use std::future::Future;
+
+use phalanx_admin::Coverage;
+use phalanx_flow::MemberId;
+use phalanx_flow::member::Liveness;
+use phalanx_membership::View;
+use tokio::task::JoinSet;
+
+/// The owner and the backups of a row, in rank order.
+pub type Holders = [Option<MemberId>; 3];
+
+/// The holders that rank before a member in a flow's row.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub(crate) struct Predecessors([Option<MemberId>; 2]);
+
+/// Why a member sent no report.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Absence {
+    /// The member runs this Phalanx version, which does not support the request.
+    Unsupported(String),
+    /// The member is suspected of having failed, or did not reply in time.
+    NoReply,
+}
+
+/// The members' replies to one request.
+#[derive(Clone, Debug)]
+pub struct Reports<T> {
+    /// The reports that arrived.
+    pub received: BTreeMap<MemberId, T>,
+    /// The members that sent none.
+    pub absent: BTreeMap<MemberId, Absence>,
+    /// True if all members that have the records of some row are absent.
+    pub has_hidden_rows: bool,
+}
+
+/// The words with which warnings describe one kind of report.
+pub(crate) struct Wording {
+    /// What the members are asked for.
+    pub(crate) subject: &'static str,
+    /// The effect of a member's absence if its backups report in its place.
+    pub(crate) covered: &'static str,
+    /// The effect of a member's absence if they cannot.
+    pub(crate) hidden: &'static str,
+    /// The effect of connections that move between members.
+    pub(crate) moving: &'static str,
+}
+
+impl Predecessors {
+    /// Returns the holders before `local`, or `None` if `local` is not a holder.
+    pub(crate) fn of(local: MemberId, holders: Holders) -> Option<Self> {
+        let rank = holders.iter().position(|holder| *holder == Some(local))?;
+        Some(Self([0, 1].map(|other| holders[other].filter(|_| other < rank))))
+    }
+
+    /// Returns true if none of them reports, so that the member has to.
+    pub(crate) fn are_among(self, absent: &[MemberId]) -> bool {
+        self.0.iter().flatten().all(|holder| absent.contains(holder))
+    }
+}
+
+impl<T: Send + 'static> Reports<T> {
+    /// Asks `local` and the live members of `view`. `ask` takes the member to ask and the members that are absent, and
+    /// `hides_rows` determines [`Self::has_hidden_rows`].
+    pub async fn collect<F>(
+        local: MemberId,
+        view: &View,
+        ask: impl Fn(MemberId, Vec<MemberId>) -> F,
+        hides_rows: impl FnOnce(&[MemberId]) -> bool,
+    ) -> Self
+    where
+        F: Future<Output = Result<T, Absence>> + Send + 'static,
+    {
+        // A member is not in its own view until it has joined.
+        let (mut members, mut absent) = (vec![local], BTreeMap::new());
+        for member in view.members.iter().filter(|member| member.id != local) {
+            members.push(member.id);
+            if member.liveness != Liveness::Alive {
+                absent.insert(member.id, Absence::NoReply);
+            }
+        }
+        Self::ask_until_stable(&members, absent, ask, hides_rows).await
+    }
+
+    /// Asks the other members again whenever one does not answer, so that its backups report its connections.
+    async fn ask_until_stable<F>(
+        members: &[MemberId],
+        mut absent: BTreeMap<MemberId, Absence>,
+        ask: impl Fn(MemberId, Vec<MemberId>) -> F,
+        hides_rows: impl FnOnce(&[MemberId]) -> bool,
+    ) -> Self
+    where
+        F: Future<Output = Result<T, Absence>> + Send + 'static,
+    {
+        loop {
+            let known: Vec<MemberId> = absent.keys().copied().collect();
+            let (mut requests, mut received) = (JoinSet::new(), BTreeMap::new());
+            for &id in members.iter().filter(|id| !known.contains(id)) {
+                let reply = ask(id, known.clone());
+                requests.spawn(async move { (id, reply.await) });
+            }
+            while let Some(Ok((id, reply))) = requests.join_next().await {
+                match reply {
+                    Ok(report) => drop(received.insert(id, report)),
+                    Err(absence) => drop(absent.insert(id, absence)),
+                }
+            }
+            if absent.len() == known.len() {
+                return Self { received, absent, has_hidden_rows: !known.is_empty() && hides_rows(&known) };
+            }
+        }
+    }
+}
+
+impl<T> Reports<T> {
+    /// Describes what the reports lack. `scan_of` returns the age of a report's scan and the view that it had settled on.
+    pub(crate) fn coverage(&self, wording: &Wording, scan_of: impl Fn(&T) -> (u64, Option<u64>)) -> Coverage {
+        let (ages, views): (Vec<u64>, Vec<Option<u64>>) = self.received.values().map(scan_of).unzip();
+        let is_settled =
+            views.first().is_some_and(|first| first.is_some() && views.iter().all(|view| view == first));
+        let Wording { subject, covered, hidden, moving } = wording;
+        let effect = if self.has_hidden_rows { hidden } else { covered };
+        let warning = |(id, absence): (&MemberId, &Absence)| match absence {
+            Absence::Unsupported(version) => {
+                format!(
+                    "member {id} runs version {version}, which cannot be asked for its {subject}; {effect}"
+                )
+            }
+            Absence::NoReply => format!("member {id} did not report its {subject}; {effect}"),
+        };
+        let mut warnings: Vec<String> = self.absent.iter().map(warning).collect();
+        if !is_settled {
+            warnings.push(format!("connections are moving between members, so {moving}"));
+        }
+        Coverage {
+            age_ms: ages.into_iter().max().unwrap_or_default(),
+            complete: is_settled && !self.has_hidden_rows,
+            missing: self.absent.keys().map(|id| id.0).collect(),
+            warnings,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn others_are_asked_again_after_a_member_does_not_reply() {
+        let [one, two, three] = [1, 2, 3].map(MemberId);
+        let ask = |id, absent| std::future::ready(if id == two { Err(Absence::NoReply) } else { Ok(absent) });
+        let suspected = BTreeMap::from([(three, Absence::NoReply)]);
+        let reports =
+            Reports::ask_until_stable(&[one, two, three], suspected, ask, |absent| absent.len() == 2).await;
+        assert_eq!(reports.received, BTreeMap::from([(one, vec![two, three])]));
+        assert!(reports.has_hidden_rows);
+    }
+}

@@ -10,11 +10,12 @@
 //! charges what the daemons use meanwhile beyond their use at rest. Results are medians over the rounds, and a ratio is
 //! the median of each round's ratio.
 //!
-//! `capacity`, `overload` and `rest` measure clusters alone. On a small machine the generator can reach its limit before
+//! `capacity`, `overload`, `rest` and `listing` measure clusters alone. On a small machine the generator can reach its limit before
 //! the daemons do; `--cpu` then compares programs at an equal, smaller CPU budget.
 
 mod capacity;
 mod cost;
+mod listing;
 mod overload;
 mod rest;
 mod table;
@@ -50,9 +51,12 @@ struct Options {
     /// Connections per second, instead of the workload's own rate. For capacity, the first rate to try.
     #[arg(long, value_parser = clap::value_parser!(u32).range(100..=1_000_000))]
     rate: Option<u32>,
-    /// The number of open connections for busy, idle and rest, instead of the workload's own.
+    /// The number of open connections for busy, idle, rest and listing, instead of the workload's own.
     #[arg(long, value_parser = clap::value_parser!(u32).range(100..=10_000_000))]
     connections: Option<u32>,
+    /// The number of clients that list connections at once, for listing.
+    #[arg(long, default_value_t = 8, value_parser = clap::value_parser!(u32).range(1..=32))]
+    clients: u32,
     /// Limit each daemon to this share of one CPU, for capacity and during the burst of overload [default: none; 5 for
     /// overload].
     #[arg(long, value_name = "PERCENT", value_parser = clap::value_parser!(u8).range(1..=100))]
@@ -84,6 +88,8 @@ enum Workload {
     Overload,
     /// The CPU time of two members that hold a million flows and get no traffic.
     Rest,
+    /// The replication delay of two members with a million flows, while clients list the connections.
+    Listing,
 }
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
@@ -142,6 +148,7 @@ fn run(options: &Options) -> Result<()> {
             Workload::Dns => cost::run(&cost::Traffic::dns(options), options, &candidates)?,
             Workload::Capacity => capacity::run(options, &candidates)?,
             Workload::Overload => overload::run(options, &candidates)?,
+            Workload::Listing => listing::run(options, &candidates)?,
             Workload::Rest => rest::run(options, &candidates)?,
         }
     }

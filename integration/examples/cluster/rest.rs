@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use phalanx_integration::SOON;
-use phalanx_integration::synthetic::{Cluster, Load, Script};
+use phalanx_integration::synthetic::{Cluster, Generator, Load, Script};
 
 use crate::cost::{GAP, MAX_LOSS, OPEN_RATE};
 use crate::table::{self, at_most, median};
@@ -18,12 +18,11 @@ const TARGET: f64 = 2.0;
 const SETTLE: Duration = Duration::from_secs(5);
 
 pub(crate) fn run(options: &Options, candidates: &[Candidate]) -> Result<()> {
-    let count = options.connections.unwrap_or(1_000_000);
+    let load = open_connections(options);
+    let count = load.connections.end;
     let time = Duration::from_secs(options.seconds.unwrap_or(10).into());
-    let rate = options.rate.unwrap_or(OPEN_RATE);
-    let load = Load { connections: 0..count, rate, script: Script::Open, steps: 0..2, gap: GAP };
     let clusters: Vec<_> =
-        candidates.iter().map(|candidate| fill(candidate, &load)).collect::<Result<_>>()?;
+        candidates.iter().map(|candidate| Ok(fill(candidate, &load)?.0)).collect::<Result<_>>()?;
     sleep(SETTLE);
     // Without traffic the clusters hardly compete for the CPUs, so all are measured at once.
     let usage = || clusters.iter().map(Cluster::usage).collect::<Result<Vec<_>>>();
@@ -56,8 +55,14 @@ pub(crate) fn run(options: &Options, candidates: &[Candidate]) -> Result<()> {
     Ok(())
 }
 
+/// The load that opens the connections which the members hold.
+pub(crate) fn open_connections(options: &Options) -> Load {
+    let (count, rate) = (options.connections.unwrap_or(1_000_000), options.rate.unwrap_or(OPEN_RATE));
+    Load { connections: 0..count, rate, script: Script::Open, steps: 0..2, gap: GAP }
+}
+
 /// Starts a cluster, and returns it once both members hold the connections of `load`.
-fn fill(candidate: &Candidate, load: &Load) -> Result<Cluster> {
+pub(crate) fn fill(candidate: &Candidate, load: &Load) -> Result<(Cluster, Generator)> {
     let count = load.connections.end;
     // The table has room to spare, and no flow expires while the other clusters fill.
     let max_flows = format!("forwarder.max_flows={}", (count + count / 4).max(1_000_000));
@@ -73,5 +78,5 @@ fn fill(candidate: &Candidate, load: &Load) -> Result<Cluster> {
     })?;
     replicated
         .with_context(|| format!("{} did not replicate all connections: lower --rate", candidate.name))?;
-    Ok(cluster)
+    Ok((cluster, generator))
 }

@@ -295,7 +295,7 @@ impl Cluster {
     }
 
     /// Returns each running member's response body. Unlike the lab's client, this waits for an overloaded daemon.
-    fn get(&self, path: &str) -> Result<Vec<String>> {
+    pub fn get(&self, path: &str) -> Result<Vec<String>> {
         let get = |host: &Host| -> Result<String> {
             let mut stream = host.netns.connect(ADMIN, SOON)?;
             stream.set_read_timeout(Some(SOON))?;

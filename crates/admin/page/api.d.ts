@@ -152,6 +152,8 @@ export interface ServiceStatus {
   method: string;
   /** True if no backend is healthy, so that all of them are used. */
   fail_open: boolean;
+  /** True if new flows go to the spare backends, because no regular one is usable. */
+  uses_spares: boolean;
   /** Whether this member advertises the VIP to routers. Present only if `route_table` is configured. */
   announcement?: Announcement;
   /** The member that answers ARP and NDP requests for the VIP, if any (`answer_arp`). */
@@ -190,6 +192,8 @@ export interface BackendStatus {
   drain: boolean;
   /** True if the backend no longer belongs to the service, and is listed only because it still has flows. */
   removed: boolean;
+  /** True if the backend gets new flows only while no regular backend is usable. */
+  spare: boolean;
   /** The result of this member's health checks. */
   health: BackendHealth;
   /** The reason for the last failed check, while the backend is unhealthy. */
@@ -264,6 +268,8 @@ export interface Explain {
   recorded_backend: string | null;
   /** True if the recorded backend is not the hashed backend, so that the flow depends on its record. */
   deviates: boolean;
+  /** The service's spare backends. Present only if it has any. */
+  spares?: string[];
   /** The members that have a record of the flow. */
   holders: Holder[];
   /** Members that did not answer the query in time, and may also have a record. */

@@ -123,6 +123,15 @@ export function memberState(member, members) {
  * @returns {{ tone: Tone, text: string }}
  */
 export function backendState(backend) {
+  const state = healthState(backend);
+  return backend.spare ? { ...state, text: `spare, ${state.text}` } : state;
+}
+
+/**
+ * @param {BackendStatus} backend
+ * @returns {{ tone: Tone, text: string }}
+ */
+function healthState(backend) {
   if (backend.removed) return { tone: "idle", text: "removed, draining" };
   const drained = backend.drain || backend.weight === 0;
   if (backend.health === "unhealthy") {
@@ -187,10 +196,12 @@ export function serviceState(service) {
   const good = tones.filter((tone) => tone === "good").length;
   if (service.fail_open) return { tone: "bad", text: "no healthy backend: failing open to all" };
   if (good === 0) return { tone: "bad", text: "no backend accepts new connections" };
+  if (service.uses_spares) return { tone: "warn", text: "no usable regular backend: using spares" };
   const down = tones.filter((tone) => tone === "bad" || tone === "warn").length;
   if (down > 0) return { tone: "warn", text: `${down} of ${tones.length} backends down` };
   const drained = tones.length - good;
-  return { tone: "good", text: counted(good, "backend") + (drained > 0 ? `, and ${drained} drained` : "") };
+  const spares = service.backends.filter((backend) => backend.spare && backendState(backend).tone === "good").length;
+  return { tone: "good", text: counted(good - spares, "backend") + (spares > 0 ? `, ${counted(spares, "spare")}` : "") + (drained > 0 ? `, and ${drained} drained` : "") };
 }
 
 /**
@@ -231,6 +242,8 @@ export function matches(words, texts) {
 export function explanation(answer) {
   /** @param {string | number | null | undefined} value */
   const orNone = (value) => (value === null || value === undefined ? "none" : String(value));
+  /** @param {string | null} address */
+  const label = (address) => orNone(address) + (answer.spares?.some((spare) => spare === address) ? " (spare)" : "");
   /** @type {[string, string][]} */
   const facts = [
     ["flow", `${answer.protocol} ${answer.source} -> ${answer.destination}`],
@@ -241,9 +254,9 @@ export function explanation(answer) {
   facts.push(["owner", orNone(answer.owner)], ["backup", orNone(answer.backup)]);
   if (answer.second_backup !== undefined) facts.push(["second backup", String(answer.second_backup)]);
   if (answer.acting_owner !== answer.owner) facts.push(["acting owner", orNone(answer.acting_owner)]);
-  if (answer.slot !== null) facts.push(["hashed", `${orNone(answer.consistent_backend)} (slot ${answer.slot})`]);
+  if (answer.slot !== null) facts.push(["hashed", `${label(answer.consistent_backend)} (slot ${answer.slot})`]);
   const note = answer.deviates ? " (deviates: this flow breaks if its record is lost)" : "";
-  facts.push(["recorded", `${orNone(answer.recorded_backend)}${note}`], ["verdict", answer.verdict]);
+  facts.push(["recorded", `${label(answer.recorded_backend)}${note}`], ["verdict", answer.verdict]);
   const sites = answer.ranking.some((ranked) => ranked.site !== undefined);
   const ranking = answer.ranking.map((ranked, index) =>
     [index + 1, ranked.member, ranked.score, ranked.weight, ranked.liveness, ...(sites ? [ranked.site ?? "-"] : [])].map(String));

@@ -112,7 +112,11 @@ pub fn services(answer: &Services) -> String {
     let head = ["service", "address", "method", "source", "backend", "weight", "drain", "health"];
     let mut rows: Vec<Vec<String>> = vec![head.iter().chain(counts).map(|name| (*name).to_owned()).collect()];
     for service in &answer.services {
-        let open = if service.fail_open { " (failing open)" } else { "" };
+        let open = match (service.fail_open, service.uses_spares) {
+            (true, _) => " (failing open)",
+            (false, true) => " (on spares)",
+            (false, false) => "",
+        };
         // Only a service's first row has these cells.
         let mut cells = [
             format!("{}{open}", service.name),
@@ -130,7 +134,7 @@ pub fn services(answer: &Services) -> String {
         for backend in &service.backends {
             let mut row = std::mem::take(&mut cells).to_vec();
             row.extend([
-                backend.address.to_string(),
+                backend_label(backend.address, backend.spare),
                 backend.weight.to_string(),
                 match (backend.removed, backend.drain) {
                     (true, _) => "removed",
@@ -180,6 +184,10 @@ pub fn services(answer: &Services) -> String {
     out
 }
 
+fn backend_label(address: IpAddr, is_spare: bool) -> String {
+    if is_spare { format!("{address} (spare)") } else { address.to_string() }
+}
+
 /// Describes for how long and why a backend is unhealthy. The times are Unix times in milliseconds.
 fn down(since_ms: Option<u64>, reason: Option<&str>, now_ms: u64) -> String {
     let time = since_ms.map(|since_ms| format!(" for {}", rough_duration(now_ms.saturating_sub(since_ms))));
@@ -214,6 +222,7 @@ fn announcements(services: &[ServiceStatus]) -> String {
 /// Formats the output of `phalanx explain`.
 pub fn explain(answer: &Explain) -> String {
     let some = |value: Option<String>| value.unwrap_or_else(|| "none".to_owned());
+    let label = |address| backend_label(address, answer.spares.contains(&address));
     let mut out = String::new();
     let mut line = |name: &str, value: String| {
         let _ = writeln!(out, "{name:<13}{value}");
@@ -233,11 +242,11 @@ pub fn explain(answer: &Explain) -> String {
         line("acting owner", some(answer.acting_owner.map(|id| id.to_string())));
     }
     if let Some(slot) = answer.slot {
-        let backend = some(answer.consistent_backend.map(|ip| ip.to_string()));
+        let backend = some(answer.consistent_backend.map(label));
         line("hashed", format!("{backend} (slot {slot})"));
     }
     let note = if answer.deviates { " (deviates: this flow breaks if its record is lost)" } else { "" };
-    line("recorded", format!("{}{note}", some(answer.recorded_backend.map(|ip| ip.to_string()))));
+    line("recorded", format!("{}{note}", some(answer.recorded_backend.map(label))));
     line("verdict", answer.verdict.clone());
 
     let has_sites = answer.ranking.iter().any(|ranked| ranked.site.is_some());
@@ -376,6 +385,7 @@ mod tests {
             protocol: "tcp".into(),
             method: "l2".into(),
             fail_open: false,
+            uses_spares: false,
             answered_by: None,
             announcement: Some(Announcement {
                 announced: reason.is_none(),
@@ -443,6 +453,7 @@ mod tests {
             consistent_backend: Some("10.0.2.21".parse().unwrap()),
             recorded_backend: Some("10.0.2.22".parse().unwrap()),
             deviates: true,
+            spares: Vec::new(),
             holders: vec![Holder {
                 member: 1,
                 role: "backup".into(),
@@ -467,6 +478,7 @@ mod tests {
             slot: None,
             recorded_backend: None,
             deviates: false,
+            spares: Vec::new(),
             holders: vec![],
             silent: vec![],
             ..explained()

@@ -186,6 +186,9 @@ pub struct ServiceStatus {
     pub method: String,
     /// True if no backend is healthy, so that all of them are used.
     pub fail_open: bool,
+    /// True if new flows go to the spare backends, because no regular one is usable.
+    #[serde(default)]
+    pub uses_spares: bool,
     /// Whether this member advertises the VIP to routers. Present only if `route_table` is configured.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub announcement: Option<Announcement>,
@@ -234,6 +237,9 @@ pub struct BackendStatus {
     /// True if the backend no longer belongs to the service, and is listed only because it still has flows.
     #[serde(default)]
     pub removed: bool,
+    /// True if the backend gets new flows only while no regular backend is usable.
+    #[serde(default)]
+    pub spare: bool,
     /// The result of this member's health checks.
     pub health: BackendHealth,
     /// The reason for the last failed check, while the backend is unhealthy.
@@ -342,6 +348,10 @@ pub struct Explain {
     pub recorded_backend: Option<IpAddr>,
     /// True if the recorded backend is not the hashed backend, so that the flow depends on its record.
     pub deviates: bool,
+    /// The service's spare backends. Present only if it has any.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[schema(value_type = Vec<String>)]
+    pub spares: Vec<IpAddr>,
     /// The members that have a record of the flow.
     pub holders: Vec<Holder>,
     /// Members that did not answer the query in time, and may also have a record.

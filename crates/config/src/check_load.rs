@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use phalanx_flow::BackendId;
 
-use crate::{BackendSpec, HealthKind, ServiceSpec};
+use crate::{BackendSpec, CheckTarget, HealthKind, ServiceSpec};
 
 /// The share of a CPU core above which checks get a warning. They run on one thread, which needs headroom for slower
 /// CPUs and for the first checks after a reload.
@@ -14,12 +14,14 @@ const MAX_CORE_SHARE: f64 = 0.25;
 
 /// Everything that determines a check's packets, timing and result. Services whose checks have equal keys share one.
 ///
-/// The VIP is part of the key, because a backend may have one VIP and lack another. `rise`, `fall` and `on_failure` are
+/// A checked VIP is part of the key, because a backend may have one VIP and lack another. `rise`, `fall` and `on_failure` are
 /// not, because each service applies them to the results.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct CheckKey {
-    /// The VIP and port that the check connects to.
+    /// The address and port that the check is sent to. For a script, the address is the VIP.
     pub socket: SocketAddr,
+    /// Whether `socket` has the VIP or the backend's own address.
+    pub target: CheckTarget,
     /// The backend and its forwarding method.
     pub backend: BackendId,
     /// The request and its success criterion.
@@ -31,10 +33,14 @@ pub struct CheckKey {
 }
 
 impl ServiceSpec {
-    /// Returns the key of the service's check of `backend`, or `None` if the service has no check.
+    /// Returns the key of the service's check of `backend`, or `None` if the backend has no check.
     pub fn check_key(&self, backend: &BackendSpec) -> Option<CheckKey> {
-        self.health.as_ref().map(|health| CheckKey {
-            socket: SocketAddr::new(self.address, health.port),
+        self.health_of(backend).map(|health| CheckKey {
+            socket: match health.target {
+                CheckTarget::Vip => SocketAddr::new(self.address, health.port),
+                CheckTarget::Backend => SocketAddr::new(backend.address, health.port),
+            },
+            target: health.target,
             backend: self.backend_id(backend),
             kind: health.kind.clone(),
             interval: health.interval,
@@ -68,11 +74,13 @@ pub(super) fn excess(services: &[ServiceSpec]) -> Option<(usize, String)> {
     (total > MAX_CORE_SHARE).then_some((largest, message))
 }
 
-/// The approximate CPU time of one check, from `cargo xtask bench checks`.
+/// The approximate CPU time of one check, from `cargo xtask bench checks`. DNS counts as HTTP, and the figure
+/// for scripts is an allowance for starting a small program.
 const fn cost(kind: &HealthKind) -> Duration {
     Duration::from_micros(match kind {
         HealthKind::Tcp => 80,
-        HealthKind::Http { tls: false, .. } => 140,
+        HealthKind::Http { tls: false, .. } | HealthKind::Dns(_) => 140,
+        HealthKind::Script { .. } => 2000,
         HealthKind::Http { tls: true, .. } => 730,
     })
 }
@@ -103,11 +111,16 @@ mod tests {
             |service| service.method = phalanx_flow::Method::L2,
             |service| service.backends[0].address = [10, 0, 2, 22].into(),
             |service| service.health.as_mut().unwrap().port += 1,
+            |service| service.health.as_mut().unwrap().target = CheckTarget::Backend,
             |service| service.health.as_mut().unwrap().interval *= 2,
             |service| service.health.as_mut().unwrap().timeout /= 2,
             |service| {
-                service.health.as_mut().unwrap().kind =
-                    HealthKind::Http { tls: false, path: "/".into(), host: None, expect_status: 200 }
+                service.health.as_mut().unwrap().kind = HealthKind::Http {
+                    tls: false,
+                    path: "/".into(),
+                    host: None,
+                    expect: crate::ExpectedResponse::default(),
+                }
             },
         ];
         same.into_iter().for_each(|change| assert_eq!(key(change), key(|_| ())));

@@ -4,15 +4,19 @@
 //! reports every error.
 
 use std::net::{IpAddr, SocketAddr};
+use std::ops::RangeInclusive;
 use std::time::Duration;
 
+use data_encoding::HEXLOWER;
 use phalanx_flow::Method;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
+use crate::expected_response::range_text;
 use crate::service_spec::defaults;
 use crate::{
-    AllDown, BackendSpec, DEFAULT_WEIGHT, GUE_PORT, HealthKind, HealthSpec, OnFailure, Protocol, ServiceSpec,
+    AllDown, BackendSpec, CheckTarget, DEFAULT_WEIGHT, GUE_PORT, HealthKind, HealthSpec, OnFailure, Protocol,
+    RecordType, ServiceSpec, Statuses,
 };
 
 /// A document with service definitions, as `phalanx apply` accepts it.
@@ -72,22 +76,40 @@ pub struct ServiceDefinition {
 }
 
 /// A health check, with the fields of `[service.health]` in the configuration file.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct HealthDefinition {
     /// The protocol of the check.
     pub kind: CheckProtocol,
-    /// The TCP port that is checked, default the service's. Required for UDP services.
+    /// The address that is checked, default `vip`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub target: Option<CheckTarget>,
+    /// The port that is checked, default the service's. Required for a check over TCP of a UDP service.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub port: Option<u16>,
     /// The path of the HTTP request, default `/`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub path: Option<String>,
-    /// The Host header and TLS server name, default the VIP.
+    /// The Host header and TLS server name, default the checked address and port.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub host: Option<String>,
-    /// The expected HTTP status, default 200.
+    /// The accepted HTTP statuses, default 200.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub expect_status: Option<u16>,
+    pub expect_status: Option<StatusList>,
+    /// A text that the first MiB of the response's body must contain.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub expect_body: Option<String>,
+    /// The MD5 digest of the response's body, as 32 hexadecimal digits. The body may have up to 1 MiB.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub expect_md5: Option<String>,
+    /// The name in the DNS query, default `.`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub query_name: Option<String>,
+    /// The record type in the DNS query, default `SOA`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub query_type: Option<RecordType>,
+    /// A script's program and arguments. Only exported: the API refuses script checks.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub command: Option<Vec<String>>,
     /// The time between checks, default `1s`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub interval: Option<String>,
@@ -118,9 +140,35 @@ pub struct BackendDefinition {
     /// If true, the backend keeps its flows but takes no new ones. Default false.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub drain: Option<bool>,
+    /// If true, the backend takes new flows only while no regular backend is usable. Default false.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub spare: Option<bool>,
     /// The backend's site, default none.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub site: Option<String>,
+    /// The health check that replaces the service's for this backend.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub health: Option<HealthDefinition>,
+}
+
+/// The value of `health.expect_status`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(untagged)]
+pub enum StatusList {
+    /// One status or range.
+    One(StatusRange),
+    /// Several statuses or ranges.
+    Several(Vec<StatusRange>),
+}
+
+/// An HTTP status, or a range of them.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(untagged)]
+pub enum StatusRange {
+    /// A status from 100 to 599.
+    Status(u16),
+    /// A range that includes both ends, such as `200-299`.
+    Range(String),
 }
 
 /// The values of `service.method`: how packets reach the backends.
@@ -136,15 +184,20 @@ pub enum ForwardingMethod {
 }
 
 /// The values of `health.kind`: the protocol of a health check.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum CheckProtocol {
     /// The backend must accept a TCP connection.
+    #[default]
     Tcp,
-    /// The backend must answer a GET request with the expected status.
+    /// The backend must answer a GET request with the expected response.
     Http,
     /// Like `http`, over TLS. The certificate is not verified.
     Https,
+    /// The backend must answer a DNS query with NOERROR, over the service's protocol.
+    Dns,
+    /// A program on the member must exit with status 0. Only the configuration file can define it.
+    Script,
 }
 
 impl ServiceDefinitions {
@@ -166,16 +219,23 @@ impl ServiceSpec {
     }
 }
 
-impl BackendSpec {
-    /// Returns the canonical definition, which omits defaults. Validating it gives an equal backend.
-    pub fn definition(&self) -> BackendDefinition {
-        Defaults::Omitted.backend(self)
-    }
-}
-
 /// Formats a duration as it is written in the configuration file.
 pub(crate) fn duration_text(time: Duration) -> String {
     humantime::format_duration(time).to_string().replace(' ', "")
+}
+
+fn status_list(statuses: &Statuses) -> StatusList {
+    let item = |range: &RangeInclusive<u16>| {
+        if range.start() == range.end() {
+            StatusRange::Status(*range.start())
+        } else {
+            StatusRange::Range(range_text(range))
+        }
+    };
+    match statuses.ranges() {
+        [one] => StatusList::One(item(one)),
+        several => StatusList::Several(several.iter().map(item).collect()),
+    }
 }
 
 /// Whether a definition has the fields whose value is the default.
@@ -214,46 +274,65 @@ impl Defaults {
             local_percent: self.field(service.local_percent, defaults::LOCAL_PERCENT),
             all_down: self.field(service.all_down, AllDown::default()),
             health: service.health.as_ref().map(|health| self.health(health, service)),
-            backend: service.backends.iter().map(|backend| self.backend(backend)).collect(),
+            backend: service.backends.iter().map(|backend| self.backend(backend, service)).collect(),
         }
     }
 
     fn health(self, health: &HealthSpec, service: &ServiceSpec) -> HealthDefinition {
-        let (kind, path, host, expect_status) = match &health.kind {
-            HealthKind::Tcp => (CheckProtocol::Tcp, None, None, None),
-            HealthKind::Http { tls, path, host, expect_status } => {
-                let checked = SocketAddr::new(service.address, health.port);
-                (
-                    if *tls { CheckProtocol::Https } else { CheckProtocol::Http },
-                    self.field(path.as_str(), defaults::CHECK_PATH).map(str::to_owned),
-                    host.clone().or_else(|| (self == Self::Written).then(|| checked.to_string())),
-                    self.field(*expect_status, defaults::EXPECT_STATUS),
-                )
-            }
-        };
-        HealthDefinition {
-            kind,
-            port: match service.protocol {
-                Protocol::Tcp => self.field(health.port, service.port),
-                Protocol::Udp => Some(health.port),
+        let target = self.field(health.target, CheckTarget::default());
+        let common = HealthDefinition {
+            kind: CheckProtocol::Tcp,
+            target,
+            port: match (service.protocol, &health.kind) {
+                (Protocol::Udp, HealthKind::Tcp | HealthKind::Http { .. }) => Some(health.port),
+                _ => self.field(health.port, service.port),
             },
-            path,
-            host,
-            expect_status,
             interval: self.duration(health.interval, defaults::CHECK_INTERVAL),
             timeout: self.duration(health.timeout, defaults::check_timeout(health.interval)),
             rise: self.field(health.rise, defaults::RISE),
             fall: self.field(health.fall, defaults::FALL),
             on_failure: self.field(health.on_failure, OnFailure::default()),
+            ..HealthDefinition::default()
+        };
+        match &health.kind {
+            HealthKind::Tcp => common,
+            HealthKind::Http { tls, path, host, expect } => {
+                // With another target, the default differs between the backends.
+                let default_host = (self == Self::Written && health.uses_vip())
+                    .then(|| SocketAddr::new(service.address, health.port).to_string());
+                HealthDefinition {
+                    kind: if *tls { CheckProtocol::Https } else { CheckProtocol::Http },
+                    path: self.field(path.as_str(), defaults::CHECK_PATH).map(str::to_owned),
+                    host: host.clone().or(default_host),
+                    expect_status: self.field(&expect.statuses, &Statuses::default()).map(status_list),
+                    expect_body: expect.text.clone(),
+                    expect_md5: expect.md5.map(|digest| HEXLOWER.encode(&digest)),
+                    ..common
+                }
+            }
+            HealthKind::Dns(query) => HealthDefinition {
+                kind: CheckProtocol::Dns,
+                query_name: self.field(query.name.as_str(), defaults::QUERY_NAME).map(str::to_owned),
+                query_type: self.field(query.record_type, RecordType::default()),
+                ..common
+            },
+            HealthKind::Script { command } => HealthDefinition {
+                kind: CheckProtocol::Script,
+                target: None,
+                command: Some(command.clone()),
+                ..common
+            },
         }
     }
 
-    fn backend(self, backend: &BackendSpec) -> BackendDefinition {
+    fn backend(self, backend: &BackendSpec, service: &ServiceSpec) -> BackendDefinition {
         BackendDefinition {
             address: Some(backend.address),
             weight: self.field(backend.weight, DEFAULT_WEIGHT),
             drain: self.field(backend.drain, false),
+            spare: self.field(backend.spare, false),
             site: self.field(backend.site.as_str(), "").map(str::to_owned),
+            health: backend.health.as_deref().map(|health| self.health(health, service)),
         }
     }
 }

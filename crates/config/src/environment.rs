@@ -29,6 +29,10 @@ pub trait Environment {
     fn check_directory(&self, _path: &Path) -> io::Result<()> {
         Ok(())
     }
+    /// Returns why the daemon cannot or should not run a program, worded to follow its path.
+    fn program_problem(&self, _path: &Path) -> Option<String> {
+        None
+    }
 }
 
 /// The host's current routes. They can change at any moment, so they only cause a file to be rejected if it would cut
@@ -90,6 +94,10 @@ impl Environment for System {
             (Err(rustix::io::Errno::NOENT), Some(parent)) => Ok(check(parent)?),
             (result, _) => Ok(result?),
         }
+    }
+
+    fn program_problem(&self, path: &Path) -> Option<String> {
+        crate::script_check::problem_on_this_host(path)
     }
 }
 

@@ -13,7 +13,7 @@ use phalanx_netlink::RouteKind;
 use super::environment::{Environment, Network, RouteInfo};
 use super::error::ConfigErrorKind as Kind;
 use super::toml_reader::{At, Section};
-use super::{ServiceSpec, reserved_addresses};
+use super::{HealthSpec, ServiceSpec, reserved_addresses};
 use crate::source_address::{self, NoSource};
 
 /// How the member's address was determined.
@@ -38,6 +38,8 @@ pub(super) struct HostChecks<'a> {
     reserved: HashMap<IpAddr, String>,
     /// True if the file names no address of this host, so it may be meant for another host.
     is_other_host: bool,
+    /// See [`Self::host_of_file`].
+    host_of_file: Option<&'a dyn Environment>,
 }
 
 impl<'a> HostChecks<'a> {
@@ -65,7 +67,11 @@ impl<'a> HostChecks<'a> {
                 section.warn(member.line, "address", message);
             }
         }
-        Self { is_other_host, ..Self::on(member.map(|at| at.value), others, network) }
+        Self {
+            is_other_host,
+            host_of_file: Some(environment),
+            ..Self::on(member.map(|at| at.value), others, network)
+        }
     }
 
     /// Prepares the checks for a member whose host has the routes of `network`.
@@ -78,7 +84,13 @@ impl<'a> HostChecks<'a> {
                 .map(|network| reserved_addresses::reserved(&network.addresses()))
                 .unwrap_or_default(),
             is_other_host: false,
+            host_of_file: None,
         }
+    }
+
+    /// Returns the host whose configuration file is being read, or `None` if the definitions have another source.
+    pub(super) fn host_of_file(&self) -> Option<&'a dyn Environment> {
+        self.host_of_file
     }
 
     /// Returns true if the member's address is invalid or unknown.
@@ -267,9 +279,11 @@ impl<'a> HostChecks<'a> {
                 let route_source = |to| network.route_to(to)?.source;
                 source_address::for_health_check(member, service.address, *backend, route_source).is_none()
             };
-            if service.health.is_some()
-                && let Some(backend) = backends().find(is_unchecked)
-            {
+            let checked_on_vip = service
+                .backends
+                .iter()
+                .filter(|backend| service.health_of(backend).is_some_and(HealthSpec::uses_vip));
+            if let Some(backend) = checked_on_vip.map(|backend| backend.address).find(is_unchecked) {
                 let message = format!(
                     "health checks of service {} cannot run: they need a source address of the VIP's address family, and \
                      this host has no route that selects one",

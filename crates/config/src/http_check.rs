@@ -1,11 +1,11 @@
-//! Reads the request and the expected response of an HTTP or HTTPS health check.
+//! Reads the request of an HTTP or HTTPS health check.
 
 use toml::de::DeValue;
 
 use super::lookalike_characters::shown;
 use super::toml_reader::{At, Section};
 use super::values::{self, Read};
-use super::{server_name, url};
+use super::{Statuses, server_name, url};
 
 /// Reads `health.path`.
 pub(super) fn path(value: &DeValue<'_>) -> Read<String> {
@@ -57,7 +57,7 @@ pub(super) fn host_is_url(host: &str) -> Option<String> {
 pub(super) fn warn_of_request(
     section: &Section<'_, '_>,
     path: Option<&At<String>>,
-    status: Option<&At<u32>>,
+    status: Option<&At<Statuses>>,
 ) {
     if let Some(At { value: path, line }) = path
         && let Some((before, _)) = path.split_once('#')
@@ -66,7 +66,9 @@ pub(super) fn warn_of_request(
         let message = format!("a fragment (#) is not part of an HTTP request: write \"{}\"", shown(before));
         section.warn(*line, "path", message);
     }
-    if let Some(At { value: status @ 100..200, line }) = status {
+    if let Some(At { value: status, line }) = status
+        && status.ranges().iter().all(|range| *range.end() < 200)
+    {
         // A 1xx status is an interim response (RFC 9110 §15.2).
         let message = format!(
             "{status} is an interim status and never the final response to a check: use a status from 200 to 599"

@@ -13,6 +13,9 @@ const KEYWORDS: &[(&str, &[&str])] = &[
     ("tcp", &["tcp_check", "connect"]),
     ("http", &["http_get", "httpchk"]),
     ("https", &["ssl_get", "ssl", "tls"]),
+    ("dns", &["dns_check"]),
+    ("script", &["misc_check", "misc", "exec", "external", "external_check", "command"]),
+    ("backend", &["real_server", "real", "rip"]),
     ("rawsock", &["raw", "af_packet"]),
     ("xdp", &["bpf", "ebpf"]),
 ];
@@ -28,8 +31,18 @@ const FIELDS: &[(&[&str], &str)] = &[
     (&["tcp_check"], "write [service.health] with kind = \"tcp\""),
     (&["http_get", "httpchk"], "write [service.health] with kind = \"http\""),
     (&["ssl_get"], "write [service.health] with kind = \"https\""),
+    (&["dns_check"], "write [service.health] with kind = \"dns\", query_name and query_type"),
+    (&["misc_check"], "write [service.health] with kind = \"script\" and command"),
+    (
+        &["misc_path", "script"],
+        "write command, as a list of the program and its arguments, in [service.health]",
+    ),
+    (&["misc_dynamic"], "remove it: a script passes with exit status 0, and cannot set a weight"),
+    (&["digest"], "write expect_md5, in [service.health]"),
+    (&["regex", "receive"], "write expect_body, which takes plain text, in [service.health]"),
+    (&["connect_ip"], "write target = \"backend\" in [service.health] to check the backend's own address"),
     (&["delay_loop", "inter"], "write interval, in [service.health]"),
-    (&["connect_timeout"], "write timeout, in [service.health]"),
+    (&["connect_timeout", "misc_timeout"], "write timeout, in [service.health]"),
     (&["connect_port", "check_port", "checkport"], "write port, in [service.health]"),
     (&["retry", "retries", "nb_get_retry"], "write fall, in [service.health]"),
     (&["status_code"], "write expect_status, in [service.health]"),
@@ -45,7 +58,7 @@ const FIELDS: &[(&[&str], &str)] = &[
         &["persistence_timeout", "persistence_granularity", "persistent"],
         "remove it: there is no client affinity, so each connection is balanced separately",
     ),
-    (&["sorry_server"], "remove it: there are no spare backends; all_down sets what happens when all fail"),
+    (&["sorry_server", "fallback"], "write a [[service.backend]] with spare = true"),
     (
         &["inhibit_on_failure"],
         "remove it: an unhealthy backend keeps its connections unless on_failure = \"reset\"",
@@ -79,6 +92,12 @@ pub(super) fn field(section: &str, name: &str) -> Option<String> {
         return Some(format!(
             "remove it: {SAME_PORT}; the service's port belongs in [[service]], and a port for checks in [service.health]"
         ));
+    }
+    if section.ends_with(".health") && ["name", "type"].contains(&&*name) {
+        return Some(format!("kind selects the type of check; for a DNS query, write query_{name}"));
+    }
+    if section == "service.backend" && name == "backup" {
+        return Some("write spare = true".to_owned());
     }
     FIELDS.iter().find(|(names, _)| names.contains(&&*name)).map(|(_, advice)| (*advice).to_owned())
 }

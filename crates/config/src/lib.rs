@@ -17,13 +17,16 @@ mod admin;
 mod check_load;
 mod commented_headers;
 mod definition;
+mod dns_check;
 mod document;
 mod effective_config;
 mod environment;
 mod error;
+mod expected_response;
 mod file;
 pub mod fixtures;
 mod from_toml;
+mod health_check;
 mod host_checks;
 mod http_check;
 pub mod init;
@@ -36,6 +39,7 @@ mod member;
 mod member_identity;
 mod reserved_addresses;
 mod restart_required;
+mod script_check;
 mod server_name;
 mod service;
 mod service_rules;
@@ -55,11 +59,13 @@ mod values;
 pub use check_load::CheckKey;
 pub use definition::{
     BackendDefinition, CheckProtocol, ForwardingMethod, HealthDefinition, ServiceDefinition,
-    ServiceDefinitions,
+    ServiceDefinitions, StatusList, StatusRange,
 };
+pub use dns_check::{DnsQuery, RecordType};
 pub use document::DocumentFormat;
 pub use environment::{Environment, Network, RouteInfo, System};
 pub use error::{ConfigError, ConfigErrorKind, ConfigWarning};
+pub use expected_response::{ExpectedResponse, Statuses};
 pub use file::{read as read_text, read_from as read_text_from};
 pub use phalanx_forwarder::ForwarderKind;
 pub use settings_digest::{ClusterDigests, FieldDigest, backends_digest};
@@ -68,7 +74,7 @@ pub use keys::ClusterKey;
 pub use lookalike_characters::{counted, printable, shown};
 pub use server_name::server_name;
 pub use service_spec::{
-    AllDown, BackendSpec, HealthKind, HealthSpec, OnFailure, Protocol, ServiceSpec, method_name,
+    AllDown, BackendSpec, CheckTarget, HealthKind, HealthSpec, OnFailure, Protocol, ServiceSpec, method_name,
 };
 pub use settings::{
     AdminConfig, AdminTls, BackupSite, CacheMode, ClusterConfig, ForwarderConfig, LogConfig, LogFormat,

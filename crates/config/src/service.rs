@@ -1,4 +1,4 @@
-//! Reads the services, their health checks and their backends.
+//! Reads the services and their backends.
 
 use std::collections::HashMap;
 use std::net::IpAddr;
@@ -6,19 +6,15 @@ use std::net::IpAddr;
 use phalanx_flow::Method;
 use toml::de::DeValue;
 
-use crate::definition::CheckProtocol;
 use crate::service_rules::{self, Identities, Lines};
 use crate::service_spec::defaults;
-use crate::{http_check, keepalived_terms, server_name};
+use crate::{health_check, keepalived_terms};
 
 use super::error::ConfigErrorKind as Kind;
 use super::host_checks::HostChecks;
 use super::toml_reader::{At, Section};
 use super::values::{self, HOUR, INVALID_ADDRESS, MINUTE, MS, SECOND};
-use super::{
-    AllDown, BackendSpec, DEFAULT_WEIGHT, GUE_PORT, HealthKind, HealthSpec, MAX_WEIGHT, OnFailure, Protocol,
-    ServiceSpec, method_name,
-};
+use super::{AllDown, BackendSpec, DEFAULT_WEIGHT, GUE_PORT, MAX_WEIGHT, Protocol, ServiceSpec, method_name};
 
 /// Reads the `[[service]]` sections of a document, and checks them against each other.
 pub(super) fn services(root: &mut Section<'_, '_>, host: &HostChecks<'_>) -> Vec<ServiceSpec> {
@@ -73,19 +69,10 @@ pub(super) fn service(
     let all_down = section.take("all_down", |value| {
         values::choice(value, &[("use", AllDown::Use), ("withdraw", AllDown::Withdraw)])
     });
-    let health = section.section("health").map(|mut inner| {
-        let health = health(&mut inner, protocol, port);
-        inner.finish();
-        health
-    });
-    if let Some(At { value: AllDown::Withdraw, line }) = all_down
-        && health.is_none()
-    {
-        let message = "cannot detect failed backends without health checks: add [service.health]";
-        section.warn(line, "all_down", message);
-    }
-    let backends = backends(section, &Parent { name: &name, address, method }, host, lines);
-    ServiceSpec {
+    let parent = Parent { name: &name, address, port, protocol, method };
+    let health = health_check::read(section, &parent, host);
+    let backends = backends(section, &parent, host, lines);
+    let service = ServiceSpec {
         name,
         address,
         port,
@@ -98,10 +85,18 @@ pub(super) fn service(
         half_open_timeout: half_open.value,
         fragment,
         local_percent,
-        all_down: all_down.map_or(AllDown::Use, |at| at.value),
+        all_down: all_down.as_ref().map_or(AllDown::Use, |at| at.value),
         health,
         backends,
+    };
+    if let Some(At { value: AllDown::Withdraw, line }) = all_down
+        && service.health.is_none()
+        && service.backends.iter().all(|backend| backend.health.is_none())
+    {
+        let message = "cannot detect failed backends without health checks: add [service.health]";
+        section.warn(line, "all_down", message);
     }
+    service
 }
 
 /// Reads a service's VIP or port, and explains what to do with several.
@@ -137,10 +132,12 @@ pub(super) fn backend_address(value: &DeValue<'_>) -> values::Read<IpAddr> {
     })
 }
 
-/// The fields of a service against which its backends are checked.
+/// The fields of a service against which its backends and health checks are validated.
 pub(super) struct Parent<'a> {
     pub(super) name: &'a str,
     pub(super) address: IpAddr,
+    pub(super) port: u16,
+    pub(super) protocol: Protocol,
     /// `None` if the field is invalid.
     pub(super) method: Option<Method>,
 }
@@ -194,80 +191,8 @@ pub(super) fn backend(
         address: address.map_or(INVALID_ADDRESS, |at| at.value),
         weight: section.integer("weight", 0..=MAX_WEIGHT, DEFAULT_WEIGHT),
         drain: section.boolean("drain", false),
+        spare: section.boolean("spare", false),
         site: section.take("site", values::site).map(|at| at.value).unwrap_or_default(),
-    }
-}
-
-/// Reads `[service.health]`. The checked port defaults to `service_port`.
-fn health(section: &mut Section<'_, '_>, protocol: Protocol, service_port: u16) -> HealthSpec {
-    let kind = section.require("kind", "\"tcp\"", |value| {
-        values::choice(
-            value,
-            &[("tcp", CheckProtocol::Tcp), ("http", CheckProtocol::Http), ("https", CheckProtocol::Https)],
-        )
-    });
-    let http = kind.as_ref().is_some_and(|at| at.value != CheckProtocol::Tcp);
-    let tls = kind.as_ref().is_some_and(|at| at.value == CheckProtocol::Https);
-    let port = section.take("port", values::port);
-    if let Some(at) = &kind
-        && protocol == Protocol::Udp
-        && port.is_none()
-    {
-        let message = "health checks use TCP, but this service is UDP: set a TCP port that its backends also listen \
-            on, such as port = 53, or remove [service.health]";
-        section.fail(at.line, "kind", Kind::Conflict, message);
-    }
-    let path = section.take("path", http_check::path);
-    let host = section.take("host", http_check::host);
-    let expect_status = section.take("expect_status", |value| values::integer(value, 100..=599));
-    if kind.is_some() && !http {
-        for (key, line) in [
-            ("path", path.as_ref().map(|at| at.line)),
-            ("host", host.as_ref().map(|at| at.line)),
-            ("expect_status", expect_status.as_ref().map(|at| at.line)),
-        ] {
-            if let Some(line) = line {
-                let message = "applies only with kind = \"http\" or \"https\": remove it or change the kind";
-                section.fail(line, key, Kind::Conflict, message);
-            }
-        }
-    }
-    if let Some(At { value: host, line }) = &host {
-        let url = http_check::host_is_url(host);
-        if tls && server_name(host).is_none() {
-            let message =
-                "this is not a valid TLS server name (SNI): use a host name such as www.example.org";
-            section.fail(*line, "host", Kind::Value, url.unwrap_or_else(|| message.to_owned()));
-        } else if let Some(message) = url {
-            section.warn(*line, "host", message);
-        }
-    }
-    http_check::warn_of_request(section, path.as_ref(), expect_status.as_ref());
-    if let Some(kind) = kind.as_ref().filter(|_| http) {
-        http_check::warn_of_port(section, kind.line, tls, port.as_ref().map_or(service_port, |at| at.value));
-    }
-    let interval = section.duration("interval", 100 * MS..=10 * MINUTE, defaults::CHECK_INTERVAL);
-    let timeout = section.duration("timeout", 10 * MS..=MINUTE, defaults::check_timeout(interval.value));
-    HealthSpec {
-        kind: if http {
-            HealthKind::Http {
-                tls,
-                path: path.map_or_else(|| defaults::CHECK_PATH.to_owned(), |at| at.value),
-                host: host.map(|at| at.value),
-                expect_status: expect_status.map_or(defaults::EXPECT_STATUS, |at| at.value as u16),
-            }
-        } else {
-            HealthKind::Tcp
-        },
-        port: port.map_or(service_port, |at| at.value),
-        interval: interval.value,
-        timeout: timeout.value,
-        rise: section.integer("rise", 1..=100, defaults::RISE),
-        fall: section.integer("fall", 1..=100, defaults::FALL),
-        on_failure: section
-            .take("on_failure", |value| {
-                values::choice(value, &[("keep", OnFailure::Keep), ("reset", OnFailure::Reset)])
-            })
-            .map_or(OnFailure::Keep, |at| at.value),
+        health: health_check::read(section, service, host).map(Box::new),
     }
 }

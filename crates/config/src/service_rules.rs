@@ -85,7 +85,7 @@ pub(super) fn check_weights(section: &Section<'_, '_>, line: usize, name: &str, 
     }
 }
 
-/// Warns about loops, missing source addresses and the CPU time of health checks.
+/// Warns about loops, missing source addresses, ineffective spares and the CPU time of health checks.
 pub(super) fn warn_across(
     root: &Section<'_, '_>,
     services: &[ServiceSpec],
@@ -94,6 +94,21 @@ pub(super) fn warn_across(
 ) {
     HostChecks::check_loops(root, services, &lines.backends);
     host.sources(root, services, &lines.backends);
+    for (service, line) in services.iter().zip(&lines.services) {
+        let is_always_usable = |backend: &BackendSpec| {
+            !backend.spare && backend.weight > 0 && service.health_of(backend).is_none()
+        };
+        if service.backends.iter().any(|backend| backend.spare)
+            && service.backends.iter().any(is_always_usable)
+        {
+            let message = format!(
+                "service {} has regular backends without a health check, so its spares are used only while those are \
+                 drained: add [service.health]",
+                service.name
+            );
+            root.warn(*line, "service.backend.spare", message);
+        }
+    }
     if let Some((service, message)) = check_load::excess(services) {
         root.warn(lines.services[service], "service.health.interval", message);
     }

@@ -8,6 +8,8 @@ use phalanx_forwarder::ServiceKey;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
+use crate::{DnsQuery, ExpectedResponse};
+
 /// The defaults of a service's fields, where they differ from those of the fields' types.
 pub(crate) mod defaults {
     use super::{Duration, Protocol};
@@ -18,7 +20,7 @@ pub(crate) mod defaults {
     pub(crate) const LOCAL_PERCENT: u32 = 50;
     pub(crate) const CHECK_INTERVAL: Duration = Duration::from_secs(1);
     pub(crate) const CHECK_PATH: &str = "/";
-    pub(crate) const EXPECT_STATUS: u16 = 200;
+    pub(crate) const QUERY_NAME: &str = ".";
     pub(crate) const RISE: u32 = 2;
     pub(crate) const FALL: u32 = 3;
 
@@ -67,7 +69,7 @@ pub struct ServiceSpec {
     pub local_percent: u32,
     /// The behaviour when no backend is healthy, default use.
     pub all_down: AllDown,
-    /// The health check. By default there is none, and all backends count as healthy.
+    /// The health check of the backends that have none of their own. Unchecked backends count as healthy.
     pub health: Option<HealthSpec>,
     /// The service's backends, in the order of their definition. Without any, its packets are dropped.
     pub backends: Vec<BackendSpec>,
@@ -137,9 +139,13 @@ pub struct BackendSpec {
     /// If true, the backend keeps its flows but takes no new ones; default false. This acts like weight 0, but
     /// preserves the configured weight.
     pub drain: bool,
+    /// If true, the backend takes new flows only while no regular backend is usable; default false.
+    pub spare: bool,
     /// The backend's site, default empty. With `cluster.owner_site = "entry"`, connections that enter at this site
     /// prefer the backend: see [`ServiceSpec::local_percent`].
     pub site: String,
+    /// The health check that replaces the service's for this backend. It is boxed because few backends have one.
+    pub health: Option<Box<HealthSpec>>,
 }
 
 impl BackendSpec {
@@ -149,12 +155,14 @@ impl BackendSpec {
     }
 }
 
-/// `[service.health]`: checks that every member sends through the forwarding path.
+/// `[service.health]` or `[service.backend.health]`: a check that every member runs.
 #[derive(Clone, Debug, PartialEq)]
 pub struct HealthSpec {
     /// The kind of health check and its success criterion.
     pub kind: HealthKind,
-    /// The TCP port that is checked: 1 to 65535, default the service's. Required for UDP services.
+    /// The address that is checked, default the VIP. Scripts ignore it.
+    pub target: CheckTarget,
+    /// The port that is checked: 1 to 65535, default the service's. Required for a check over TCP of a UDP service.
     pub port: u16,
     /// Time between checks of one backend: 100 ms to 10 min, default 1 s; jittered by up to a tenth.
     pub interval: Duration,
@@ -166,6 +174,24 @@ pub struct HealthSpec {
     pub fall: u32,
     /// The treatment of an unhealthy backend's existing connections, default keep. New connections always go elsewhere.
     pub on_failure: OnFailure,
+}
+
+impl HealthSpec {
+    /// Returns true if the check is sent to the VIP, through the forwarder.
+    pub const fn uses_vip(&self) -> bool {
+        matches!(self.target, CheckTarget::Vip) && !matches!(self.kind, HealthKind::Script { .. })
+    }
+}
+
+/// The values of `health.target`: the address that a check is sent to.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "lowercase")]
+pub enum CheckTarget {
+    /// The VIP on the backend, by the service's forwarding method.
+    #[default]
+    Vip,
+    /// The backend's own address, by the kernel's routes.
+    Backend,
 }
 
 /// The values of `health.on_failure`: what happens to the connections of an unhealthy backend.
@@ -184,16 +210,23 @@ pub enum OnFailure {
 pub enum HealthKind {
     /// The check passes if the backend accepts a TCP connection.
     Tcp,
-    /// The check passes if a GET request returns the expected status.
+    /// The check passes if a GET request returns the expected response.
     Http {
         /// True for kind `https`. The certificate is not verified.
         tls: bool,
         /// The path and query of the health check's HTTP request, default `/`.
         path: String,
-        /// The Host header, which also supplies the TLS server name; default the VIP.
+        /// The Host header, which also supplies the TLS server name; default the checked address.
         host: Option<String>,
-        /// The expected status: 100 to 599, default 200.
-        expect_status: u16,
+        /// The conditions on the response.
+        expect: ExpectedResponse,
+    },
+    /// The check passes if the response to a DNS query has the code NOERROR.
+    Dns(DnsQuery),
+    /// The check passes if a program exits with status 0. Only the configuration file can define it.
+    Script {
+        /// The program's absolute path, followed by its arguments.
+        command: Vec<String>,
     },
 }
 
@@ -206,6 +239,16 @@ impl ServiceSpec {
     /// Returns the ID that identifies one of the service's backends on the wire.
     pub fn backend_id(&self, backend: &BackendSpec) -> BackendId {
         BackendId::new(backend.address, self.method, self.gue_port)
+    }
+
+    /// Returns the health check of one of the service's backends.
+    pub fn health_of<'a>(&'a self, backend: &'a BackendSpec) -> Option<&'a HealthSpec> {
+        backend.health.as_deref().or(self.health.as_ref())
+    }
+
+    /// Returns true if a regular backend has a weight and is not drained, so that only health can bring in the spares.
+    pub fn has_regular_backend(&self) -> bool {
+        self.backends.iter().any(|backend| !backend.spare && backend.effective_weight() > 0)
     }
 
     /// The service's VIP and port.

@@ -97,12 +97,14 @@ pub fn backends_digest(services: &[ServiceSpec]) -> u64 {
     let backends = services.iter().flat_map(|of| {
         of.backends.iter().map(move |backend| {
             format!(
-                "{} {} {} {} {}",
+                "{} {} {} {} {}{}",
                 service(of),
                 backend.address,
                 method_name(of.method),
                 of.backend_id(backend).port.map(|byte| format!("{byte:02x}")).concat(),
                 backend.effective_weight(),
+                // Without spares, the digest is that of earlier releases.
+                if backend.spare { " spare" } else { "" },
             )
         })
     });

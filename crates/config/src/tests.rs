@@ -10,6 +10,7 @@ use super::*;
 use crate::fixtures::{FakeHost, SMALL, good, parse};
 
 mod definitions;
+mod health_checks;
 mod mistakes;
 mod shared_file;
 
@@ -300,7 +301,7 @@ fn health_check_fields_are_validated() {
     assert_eq!(health.timeout, Duration::from_millis(500), "the interval bounds the default");
     assert_eq!(
         health.kind,
-        HealthKind::Http { tls: false, path: "/up".into(), host: None, expect_status: 200 }
+        HealthKind::Http { tls: false, path: "/up".into(), host: None, expect: ExpectedResponse::default() }
     );
     assert_error(
         &with("kind = \"tcp\"\npath = \"/up\"", "tcp").unwrap_err()[0].to_string(),

@@ -23,7 +23,8 @@ pub struct Validated<T> {
     pub warnings: Vec<ConfigWarning>,
 }
 
-/// Validates service definitions as `phalanx check` does. The default makes no checks against a host.
+/// Validates service definitions as `phalanx check` does. The default makes no checks against a host. Script
+/// checks are always refused.
 ///
 /// Errors and warnings have an empty file name. Their line is 0 if they concern an argument instead of the text.
 #[derive(Default)]
@@ -134,7 +135,8 @@ fn validate<T>(
 }
 
 fn parent(service: &ServiceSpec) -> Parent<'_> {
-    Parent { name: &service.name, address: service.address, method: Some(service.method) }
+    let ServiceSpec { ref name, address, port, protocol, method, .. } = *service;
+    Parent { name, address, port, protocol, method: Some(method) }
 }
 
 /// Accepts the sections that a configuration file has besides its services, with one warning.

@@ -1,18 +1,20 @@
 //! A snapshot of the health of all backends, by service identity.
 
-use foldhash::{HashMap, HashSet};
+use foldhash::HashMap;
 use phalanx_config::{BackendSpec, ServiceSpec};
 use phalanx_flow::BackendId;
 use phalanx_forwarder::ServiceKey;
 
 use super::Health;
-use super::usable_backends::{Candidate, Usable, usable_backends};
+use super::usable_backends::{Candidate, Fallback, Usable, usable_backends};
 
-/// The health of every checked backend, and the services that fail open. In the default table nothing is checked.
+/// The health of every checked backend, and the services that fail open or use spares. In the default table nothing
+/// is checked.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct HealthTable {
     backends: HashMap<ServiceKey, HashMap<BackendId, Health>>,
-    failing_open: HashSet<ServiceKey>,
+    /// Services with the default are omitted.
+    fallbacks: HashMap<ServiceKey, Fallback>,
 }
 
 impl HealthTable {
@@ -24,12 +26,12 @@ impl HealthTable {
         services: &[ServiceSpec],
         checked: impl IntoIterator<Item = (ServiceKey, BackendId, Health)>,
     ) -> Self {
-        let mut next = Self { backends: HashMap::default(), failing_open: self.failing_open.clone() };
+        let mut next = Self { backends: HashMap::default(), fallbacks: self.fallbacks.clone() };
         for (service, backend, health) in checked {
             next.backends.entry(service).or_default().insert(backend, health);
         }
-        next.failing_open =
-            services.iter().filter(|service| next.usable(service).fail_open).map(ServiceSpec::key).collect();
+        let fallbacks = services.iter().map(|service| (service.key(), next.usable(service).fallback));
+        next.fallbacks = fallbacks.filter(|(_, fallback)| *fallback != Fallback::default()).collect();
         next
     }
 
@@ -56,21 +58,31 @@ impl HealthTable {
 
     /// Returns true if the service uses unhealthy backends because it has no others.
     pub fn fails_open(&self, service: ServiceKey) -> bool {
-        self.failing_open.contains(&service)
+        self.fallback(service).fail_open
     }
 
-    /// Returns true if any service fails open.
-    pub fn any_fails_open(&self) -> bool {
-        !self.failing_open.is_empty()
+    /// Returns true if the service's new flows go to its spares.
+    pub fn uses_spares(&self, service: ServiceKey) -> bool {
+        self.fallback(service).spares
+    }
+
+    /// Returns true if any service fails open or uses spares.
+    pub fn any_falls_back(&self) -> bool {
+        !self.fallbacks.is_empty()
     }
 
     /// Selects the service's backends for new flows.
     pub fn usable(&self, service: &ServiceSpec) -> Usable {
         let candidate = |backend: &BackendSpec| Candidate {
             weight: backend.effective_weight(),
+            spare: backend.spare,
             health: self.get(service.key(), service.backend_id(backend)).unwrap_or(Health::Healthy),
         };
         let candidates: Vec<Candidate> = service.backends.iter().map(candidate).collect();
-        usable_backends(&candidates, self.fails_open(service.key()))
+        usable_backends(&candidates, self.fallback(service.key()))
+    }
+
+    fn fallback(&self, service: ServiceKey) -> Fallback {
+        self.fallbacks.get(&service).copied().unwrap_or_default()
     }
 }

@@ -9,9 +9,10 @@ use tokio::io::{AsyncRead, AsyncWrite};
 
 use super::FIRST_PORT;
 use super::local_error;
+use super::network::Network;
 use super::tls::{self, Curves};
-use crate::http;
-use phalanx_config::HealthKind;
+use crate::{dns, http, response_check};
+use phalanx_config::{DnsQuery, HealthKind, Statuses};
 
 /// The reason why a check failed, worded for the log.
 #[derive(Debug, thiserror::Error)]
@@ -39,9 +40,18 @@ pub(super) enum CheckFailure {
     Status {
         /// The HTTP status that the backend returned.
         found: u16,
-        /// The HTTP status that the configuration expects.
-        expected: u16,
+        /// The HTTP statuses that the configuration accepts.
+        expected: Statuses,
     },
+    /// The connection broke or ended before the DNS response.
+    #[error("no DNS response: {0}")]
+    Dns(io::Error),
+    /// A body, a DNS response or a script's exit status was not the expected one. The text names both.
+    #[error("{0}")]
+    Content(String),
+    /// A script was killed at its time limit. The second field quotes its output.
+    #[error("script did not exit within {}{output}", humantime::format_duration(*.0), output = .1)]
+    ScriptTimeout(Duration, String),
     /// The connection was interrupted, and the second field says why this host's firewall cannot be ruled out.
     #[error(
         "{0}; if this member's firewall rejects with RST, make it accept TCP from the VIP to ports {FIRST_PORT} and \
@@ -51,6 +61,11 @@ pub(super) enum CheckFailure {
 }
 
 impl CheckFailure {
+    /// Classifies the error of a connection attempt or a UDP exchange.
+    fn of_connect(error: io::Error) -> Self {
+        local_error::cause(&error).map_or(Self::Connect(error), Self::Local)
+    }
+
     /// Replaces a timeout with the real cause if the check's last packet could not be sent.
     pub(super) fn explained(self, unsent: Option<SendError>) -> Self {
         match (self, unsent) {
@@ -65,11 +80,11 @@ impl CheckFailure {
     /// Returns true if the backend replied and the reply failed the check.
     pub(super) fn is_negative_reply(&self) -> bool {
         match self {
-            Self::Timeout(_) | Self::Unsent(_) | Self::Local(_) => false,
+            Self::Timeout(_) | Self::ScriptTimeout(..) | Self::Unsent(_) | Self::Local(_) => false,
             Self::Connect(error) => {
                 matches!(error.kind(), io::ErrorKind::ConnectionRefused | io::ErrorKind::ConnectionReset)
             }
-            Self::Tls(_) | Self::Http(_) | Self::Status { .. } => true,
+            Self::Tls(_) | Self::Http(_) | Self::Status { .. } | Self::Dns(_) | Self::Content(_) => true,
             Self::MaybeFirewall(bad, _) => bad.is_negative_reply(),
         }
     }
@@ -77,15 +92,20 @@ impl CheckFailure {
     /// Returns true if an established connection could fail in this way because the backend received a RST.
     pub(super) fn is_interruption(&self) -> bool {
         match self {
-            Self::Timeout(_) | Self::Connect(_) | Self::Http(_) => true,
+            Self::Timeout(_) | Self::Connect(_) | Self::Http(_) | Self::Dns(_) => true,
             // rustls reports protocol errors and alerts as invalid data.
             Self::Tls(error) => error.kind() != io::ErrorKind::InvalidData,
-            Self::Unsent(_) | Self::Local(_) | Self::Status { .. } | Self::MaybeFirewall(..) => false,
+            Self::Unsent(_)
+            | Self::Local(_)
+            | Self::Status { .. }
+            | Self::Content(_)
+            | Self::ScriptTimeout(..)
+            | Self::MaybeFirewall(..) => false,
         }
     }
 }
 
-/// Runs a check over the connection that `connect` opens, all within `timeout`. `host` is the default Host header.
+/// Runs a check over the TCP connection that `connect` opens, all within `timeout`. `host` is the default Host header.
 pub(super) async fn check<S: AsyncRead + AsyncWrite + Unpin, F: Future<Output = io::Result<S>>>(
     kind: &HealthKind,
     host: &str,
@@ -93,34 +113,58 @@ pub(super) async fn check<S: AsyncRead + AsyncWrite + Unpin, F: Future<Output = 
     connect: impl Fn() -> F,
 ) -> Result<(), CheckFailure> {
     let steps = async {
-        let failed =
-            |error| local_error::cause(&error).map_or(CheckFailure::Connect(error), CheckFailure::Local);
-        let stream = connect().await.map_err(failed)?;
+        let stream = connect().await.map_err(CheckFailure::of_connect)?;
         match kind {
             HealthKind::Tcp => Ok(()),
-            HealthKind::Http { tls: is_tls, path, host: configured, expect_status } => {
+            HealthKind::Http { tls: is_tls, path, host: configured, expect } => {
                 let host = configured.as_deref().unwrap_or(host);
+                let verify = |response| response_check::verify(response, expect);
                 // Boxed, so that TCP checks do not carry the state of TLS and HTTP.
-                let status = if *is_tls {
+                let verdict = if *is_tls {
                     Box::pin(async {
                         let stream = match tls::connect(stream, host, Curves::Implemented).await {
                             Err(error) if tls::is_handshake_failure(&error) => {
-                                tls::connect(connect().await.map_err(failed)?, host, Curves::All).await
+                                let stream = connect().await.map_err(CheckFailure::of_connect)?;
+                                tls::connect(stream, host, Curves::All).await
                             }
                             result => result,
                         };
-                        Ok(http::status(stream.map_err(CheckFailure::Tls)?, host, path).await)
+                        Ok(http::exchange(stream.map_err(CheckFailure::Tls)?, host, path, verify).await)
                     })
                     .await?
                 } else {
-                    Box::pin(http::status(stream, host, path)).await
+                    Box::pin(http::exchange(stream, host, path, verify)).await
                 };
-                let found = status.map_err(CheckFailure::Http)?;
-                let expected = *expect_status;
-                if found == expected { Ok(()) } else { Err(CheckFailure::Status { found, expected }) }
+                verdict.map_err(CheckFailure::Http)?
             }
+            HealthKind::Dns(query) => {
+                let request = dns::Request::new(query)?;
+                request.verify(&Box::pin(request.exchange(stream)).await.map_err(CheckFailure::Dns)?)
+            }
+            HealthKind::Script { .. } => Err(CheckFailure::Local("a script uses no connection".to_owned())),
         }
     };
+    within(timeout, steps).await
+}
+
+/// Runs a DNS check over UDP. The query is sent once, because `fall` already allows for lost packets.
+pub(super) async fn check_over_udp(
+    query: &DnsQuery,
+    timeout: Duration,
+    network: &impl Network,
+) -> Result<(), CheckFailure> {
+    let request = dns::Request::new(query)?;
+    let steps = async {
+        let reply = network.exchange(&request.message, |reply| request.has_id_of(reply)).await;
+        request.verify(&reply.map_err(CheckFailure::of_connect)?)
+    };
+    within(timeout, steps).await
+}
+
+async fn within(
+    timeout: Duration,
+    steps: impl Future<Output = Result<(), CheckFailure>>,
+) -> Result<(), CheckFailure> {
     tokio::time::timeout(timeout, steps).await.unwrap_or(Err(CheckFailure::Timeout(timeout)))
 }
 
@@ -128,6 +172,7 @@ pub(super) async fn check<S: AsyncRead + AsyncWrite + Unpin, F: Future<Output = 
 mod tests {
     use std::net::SocketAddr;
 
+    use phalanx_config::ExpectedResponse;
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
     use tokio::net::{TcpListener, TcpStream};
 
@@ -155,11 +200,16 @@ mod tests {
     }
 
     fn http() -> HealthKind {
-        HealthKind::Http { tls: false, path: "/up".into(), host: None, expect_status: 200 }
+        HealthKind::Http { tls: false, path: "/up".into(), host: None, expect: ExpectedResponse::default() }
     }
 
     fn https(host: &str) -> HealthKind {
-        HealthKind::Http { tls: true, path: "/up".into(), host: Some(host.into()), expect_status: 200 }
+        HealthKind::Http {
+            tls: true,
+            path: "/up".into(),
+            host: Some(host.into()),
+            expect: ExpectedResponse::default(),
+        }
     }
 
     /// A TLS server with a self-signed certificate for another name. It returns 200 if the SNI is `www.example.org`
@@ -233,6 +283,21 @@ mod tests {
         let address = server("HTTP/1.1 503 Busy\r\ncontent-length: 0\r\n\r\n").await;
         let bad = check(&http(), "h", TIMEOUT, || TcpStream::connect(address)).await.unwrap_err();
         assert_eq!(bad.to_string(), "status 503 instead of 200");
+    }
+
+    #[tokio::test]
+    async fn body_is_read_only_as_far_as_needed() {
+        let check = async |response, text: &str| {
+            let expect = ExpectedResponse { text: Some(text.to_owned()), ..ExpectedResponse::default() };
+            let kind = HealthKind::Http { tls: false, path: "/".into(), host: None, expect };
+            let address = server(response).await;
+            check(&kind, "h", TIMEOUT, || TcpStream::connect(address)).await.map_err(|bad| bad.to_string())
+        };
+        let unfinished = "HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n\r\n2\r\nre\r\n3\r\nady\r\n";
+        assert_eq!(check(unfinished, "ready").await, Ok(()));
+        assert_eq!(check(unfinished, "other").await.unwrap_err(), "no response within 300ms");
+        let complete = "HTTP/1.1 200 OK\r\ncontent-length: 4\r\n\r\nbusy";
+        assert_eq!(check(complete, "OK").await.unwrap_err(), "body lacks \"OK\" (4 bytes: \"busy\")");
     }
 
     #[tokio::test]

@@ -1,23 +1,23 @@
 //! The task that runs one health check periodically, and gives its results to every service that shares it.
 
-use std::io;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use phalanx_config::{CheckKey, HealthKind};
+use phalanx_config::{CheckKey, CheckTarget, DnsQuery, HealthKind, Protocol};
 use phalanx_forwarder::SendError;
-use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::{Notify, mpsc};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-use super::check::{CheckFailure, check};
+use super::check::{CheckFailure, check, check_over_udp};
 use super::check_results::{BackendCheck, HealthChange};
-use super::failure_diagnosis::{OwnAddress, Symptom};
+use super::failure_diagnosis::Symptom;
 use super::local_error::LocalErrorReporter;
 use super::lock;
+use super::network::Network;
 use super::schedule::Schedule;
+use super::script::Scripts;
 use super::state_machine::Thresholds;
 
 /// After a reload, new checks start within this time even if their interval is longer, because new backends wait for
@@ -29,20 +29,6 @@ const DIAGNOSE_EVERY: Duration = Duration::from_secs(10);
 
 /// The error from the most recent attempt to send a packet to a backend, if it failed.
 pub(crate) type LastSendError = Arc<Mutex<Option<SendError>>>;
-
-/// The network operations of a health check task. Tests replace them with fakes.
-pub(crate) trait Network: Send + Sync + 'static {
-    type Stream: AsyncRead + AsyncWrite + Unpin + Send;
-
-    /// Connects to the VIP on the backend.
-    fn connect(&self) -> impl Future<Output = io::Result<Self::Stream>> + Send;
-
-    /// Connects to the backend's own address.
-    fn probe_own_address(&self) -> impl Future<Output = OwnAddress> + Send;
-
-    /// Hides the checks from the host's firewall, and returns since when they have been hidden.
-    fn hide_from_firewall(&self) -> Result<std::time::Instant, String>;
-}
 
 /// One service's state of a checked backend.
 #[derive(Debug)]
@@ -77,6 +63,7 @@ pub(crate) struct Task<N> {
     pub(crate) network: Arc<N>,
     pub(crate) subscribers: Arc<Subscribers>,
     pub(crate) schedule: Arc<Schedule>,
+    pub(crate) scripts: Scripts,
     pub(crate) changes: mpsc::UnboundedSender<HealthChange>,
     pub(crate) local_errors: Arc<LocalErrorReporter>,
     /// The error from the last attempt to send a packet, if it failed.
@@ -137,18 +124,30 @@ impl<N: Network> Task<N> {
     /// Runs one check. Returns `None` if the host's firewall may have spoiled it and no longer can, so that it must be
     /// repeated.
     async fn check_once(&self, began: Instant) -> Option<(Result<(), CheckFailure>, Option<Symptom>)> {
-        let CheckKey { socket, kind, timeout, .. } = &*self.key;
+        let CheckKey { socket, target, kind, timeout, .. } = &*self.key;
+        *lock(&self.send_error) = None;
         let host = match kind {
             HealthKind::Http { .. } => socket.to_string(),
-            HealthKind::Tcp => String::new(),
+            HealthKind::Tcp | HealthKind::Dns(DnsQuery { protocol: Protocol::Tcp, .. }) => String::new(),
+            HealthKind::Dns(query) => {
+                let result = check_over_udp(query, *timeout, &*self.network).await;
+                return Some((result.map_err(|bad| bad.explained(lock(&self.send_error).take())), None));
+            }
+            HealthKind::Script { command } => {
+                return Some((
+                    Box::pin(self.scripts.run(command, &self.key, &self.local_errors)).await,
+                    None,
+                ));
+            }
         };
         let connected = AtomicBool::new(false);
         let connect =
             || async { self.network.connect().await.inspect(|_| connected.store(true, Ordering::Relaxed)) };
-        *lock(&self.send_error) = None;
         let Err(bad) = check(kind, &host, *timeout, connect).await else { return Some((Ok(()), None)) };
         let bad = bad.explained(lock(&self.send_error).take());
         let (bad, symptom) = match (connected.into_inner(), bad) {
+            // The firewall tracks the kernel's connections, and there is no second address to compare with.
+            (_, bad) if *target == CheckTarget::Backend => (bad, None),
             (false, bad @ CheckFailure::Timeout(_)) => (bad, Some(Symptom::Silent)),
             (false, bad) if bad.is_negative_reply() => (bad, Some(Symptom::Refused)),
             (true, bad) if bad.is_interruption() => match self.network.hide_from_firewall() {

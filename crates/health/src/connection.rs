@@ -16,6 +16,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
+use phalanx_config::Protocol;
 use smoltcp::socket::tcp::{RecvError, Socket, State};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::Sleep;
@@ -42,7 +43,7 @@ impl Connection {
         buffer: usize,
         transmit: &Transmit,
     ) -> io::Result<Self> {
-        let port = ports.open(source, service, Arc::clone(transmit))?;
+        let port = ports.open(Protocol::Tcp, source, service, Arc::clone(transmit))?;
         let stack = Box::new(Stack::connect(port.local(), service, buffer, Arc::clone(transmit))?);
         // From here on, cancelling this future resets the connection.
         let mut connection = Self { stack, timer: None, owes_handshake_ack: false, port };

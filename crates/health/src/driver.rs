@@ -2,11 +2,11 @@
 
 use std::collections::{HashMap, HashSet};
 use std::io;
-use std::net::{IpAddr, SocketAddr, UdpSocket};
+use std::net::IpAddr;
 use std::sync::{Arc, Mutex};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use phalanx_config::{CheckKey, Config, HealthKind, source_address};
+use phalanx_config::{CheckKey, CheckTarget, Config};
 use phalanx_flow::BackendId;
 use phalanx_forwarder::ServiceKey;
 use phalanx_status::Notices;
@@ -14,22 +14,15 @@ use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 
 use super::check_results::{BackendCheck, HealthChange, HealthStatusHandle};
-use super::check_task::{FIRST_CHECK_WITHIN, LastSendError, Network, Subscriber, Subscribers, Task};
+use super::check_task::{FIRST_CHECK_WITHIN, LastSendError, Subscriber, Subscribers, Task};
 use super::check_thread::CheckThread;
-use super::connection::Connection;
-use super::failure_diagnosis::{self, OwnAddress};
 use super::local_error::LocalErrorReporter;
+use super::network::{ForwardingPath, KernelPath, Network};
 use super::ports::Ports;
 use super::schedule::Schedule;
+use super::script::Scripts;
 use super::state_machine::{Event, Thresholds, Tracker};
-use super::tcp_stack::Transmit;
 use super::{Health, ProbeSender, lock, tap};
-
-/// The size of an HTTP check's send and receive buffers, in bytes. It fits a request, or the start of a response.
-const HTTP_BUFFER: usize = 8 << 10;
-
-/// The size of a TCP check's buffers, in bytes. It exchanges no data, but should advertise a plausible window.
-const TCP_BUFFER: usize = 1 << 10;
 
 /// Health checks could not be started. No state was changed.
 #[derive(Debug, thiserror::Error)]
@@ -86,9 +79,10 @@ pub struct HealthDriver {
     local_errors: Arc<LocalErrorReporter>,
     ports: Arc<Ports>,
     schedule: Arc<Schedule>,
+    scripts: Scripts,
     running: HashMap<Arc<CheckKey>, Running>,
     tracked: HashMap<TargetId, Tracked>,
-    /// The backends of services without a check. They stay in use if a reload adds one.
+    /// The backends without a check. They stay in use if a reload adds one.
     unchecked: HashSet<TargetId>,
     /// See [`Self::set_joining`].
     is_joining: bool,
@@ -113,6 +107,7 @@ impl HealthDriver {
             local_errors: Arc::new(LocalErrorReporter::new(notices)),
             ports: Arc::default(),
             schedule: Arc::new(Schedule::new(tokio::time::Instant::now())),
+            scripts: Scripts::default(),
             running: HashMap::new(),
             tracked: HashMap::new(),
             unchecked: HashSet::new(),
@@ -148,9 +143,7 @@ impl HealthDriver {
 
     /// Does the part of [`Self::reload`] that can fail, without changing any check.
     pub fn prepare(&mut self, config: &Config) -> Result<(), HealthError> {
-        let is_checked =
-            config.services.iter().any(|service| service.health.is_some() && !service.backends.is_empty());
-        if is_checked && self.thread.is_none() {
+        if self.thread.is_none() && targets(config).next().is_some() {
             let sockets = tap::open().map_err(HealthError::Sockets)?;
             self.thread =
                 Some(CheckThread::start(sockets, Arc::clone(&self.ports)).map_err(HealthError::Thread)?);
@@ -200,10 +193,13 @@ impl HealthDriver {
             }
         }
         self.board.0.store(Arc::new(board));
-        let unchecked = config.services.iter().filter(|service| service.health.is_none());
-        self.unchecked = unchecked
+        self.unchecked = config
+            .services
+            .iter()
             .flat_map(|service| {
-                service.backends.iter().map(|backend| (service.key(), service.backend_id(backend)))
+                let unchecked =
+                    service.backends.iter().filter(|backend| service.health_of(backend).is_none());
+                unchecked.map(|backend| (service.key(), service.backend_id(backend)))
             })
             .collect();
         Ok(())
@@ -238,23 +234,45 @@ impl HealthDriver {
         let subscribers = Arc::new(Subscribers::default());
         subscribers.replace(list);
         let send_error = LastSendError::default();
-        let (sender, backend, last_error) = (Arc::clone(&self.sender), key.backend, Arc::clone(&send_error));
-        let network = ForwardingPath {
-            ports: Arc::clone(&self.ports),
-            transmit: Arc::new(move |packet| *lock(&last_error) = sender.send_probe(backend, packet).err()),
-            member: self.address,
-            key: Arc::clone(key),
+        let task = match key.target {
+            CheckTarget::Vip => {
+                let (sender, backend, last_error) =
+                    (Arc::clone(&self.sender), key.backend, Arc::clone(&send_error));
+                let network = ForwardingPath {
+                    ports: Arc::clone(&self.ports),
+                    transmit: Arc::new(move |packet| {
+                        *lock(&last_error) = sender.send_probe(backend, packet).err()
+                    }),
+                    member: self.address,
+                    key: Arc::clone(key),
+                };
+                thread.runtime.spawn(self.task(key, network, &subscribers, send_error).run(first_within))
+            }
+            CheckTarget::Backend => {
+                let network = KernelPath(Arc::clone(key));
+                thread.runtime.spawn(self.task(key, network, &subscribers, send_error).run(first_within))
+            }
         };
-        let task = Task {
+        Running { subscribers, task }
+    }
+
+    fn task<N: Network>(
+        &self,
+        key: &Arc<CheckKey>,
+        network: N,
+        subscribers: &Arc<Subscribers>,
+        send_error: LastSendError,
+    ) -> Task<N> {
+        Task {
             key: Arc::clone(key),
             network: Arc::new(network),
-            subscribers: Arc::clone(&subscribers),
+            subscribers: Arc::clone(subscribers),
             schedule: Arc::clone(&self.schedule),
+            scripts: self.scripts.clone(),
             changes: self.changes.clone(),
             local_errors: Arc::clone(&self.local_errors),
             send_error,
-        };
-        Running { subscribers, task: thread.runtime.spawn(task.run(first_within)) }
+        }
     }
 }
 
@@ -264,65 +282,14 @@ impl std::fmt::Debug for HealthDriver {
     }
 }
 
-/// The path by which a health check reaches one backend: through the forwarder, as client packets do.
-struct ForwardingPath {
-    ports: Arc<Ports>,
-    transmit: Transmit,
-    member: IpAddr,
-    key: Arc<CheckKey>,
-}
-
-impl Network for ForwardingPath {
-    type Stream = Connection;
-
-    async fn connect(&self) -> io::Result<Connection> {
-        let CheckKey { socket, backend, kind, .. } = &*self.key;
-        let buffer = if *kind == HealthKind::Tcp { TCP_BUFFER } else { HTTP_BUFFER };
-        Connection::open(
-            &self.ports,
-            source(self.member, *socket, *backend)?,
-            *socket,
-            buffer,
-            &self.transmit,
-        )
-        .await
-    }
-
-    async fn probe_own_address(&self) -> OwnAddress {
-        let CheckKey { socket, backend, timeout, .. } = *self.key;
-        failure_diagnosis::probe(SocketAddr::new(backend.ip(), socket.port()), timeout).await
-    }
-
-    fn hide_from_firewall(&self) -> Result<Instant, String> {
-        self.ports.hide_from_firewall().map_err(|error| error.to_string())
-    }
-}
-
 /// Lists the backends that have a health check.
 fn targets(config: &Config) -> impl Iterator<Item = Target> {
     config.services.iter().flat_map(|service| {
         service.backends.iter().filter_map(|backend| {
-            let (health, key) = (service.health.as_ref()?, service.check_key(backend)?);
+            let (health, key) = (service.health_of(backend)?, service.check_key(backend)?);
             let thresholds = Thresholds { rise: health.rise, fall: health.fall };
             Some(Target { id: (service.key(), key.backend), key, thresholds })
         })
-    })
-}
-
-/// The source address of the next check of `service`, which follows the current routes.
-fn source(member: IpAddr, service: SocketAddr, backend: BackendId) -> io::Result<IpAddr> {
-    let any = if service.is_ipv4() { IpAddr::from([0; 4]) } else { IpAddr::from([0_u16; 8]) };
-    let route_source = |to: IpAddr| {
-        // Nothing is sent: the kernel only looks for a route.
-        let socket = UdpSocket::bind((any, 0)).ok()?;
-        socket.connect((to, service.port())).ok()?;
-        Some(socket.local_addr().ok()?.ip())
-    };
-    source_address::for_health_check(member, service.ip(), backend.ip(), route_source).ok_or_else(|| {
-        io::Error::new(
-            io::ErrorKind::AddrNotAvailable,
-            format!("this host has no source address for health checks to VIP {}", service.ip()),
-        )
     })
 }
 

@@ -5,8 +5,8 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use http_body_util::{BodyExt as _, Empty, Limited};
-use hyper::body::Bytes;
-use hyper::{Request, header};
+use hyper::body::{Bytes, Incoming};
+use hyper::{Request, Response, header};
 use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
@@ -16,13 +16,12 @@ const MAX_BODY: usize = 16 << 20;
 
 /// GETs `path` over `stream`, and returns the status and the whole body. The caller must apply a timeout.
 pub async fn get(stream: TcpStream, host: &str, path: &str) -> io::Result<(u16, Vec<u8>)> {
-    let (status, body) = exchange(stream, host, path, true).await?;
-    Ok((status, body))
-}
-
-/// GETs `path` over `stream`, and returns the status without reading the body. The caller must apply a timeout.
-pub async fn status(stream: impl AsyncRead + AsyncWrite + Unpin, host: &str, path: &str) -> io::Result<u16> {
-    exchange(stream, host, path, false).await.map(|(status, _)| status)
+    let read = |response: Response<Incoming>| async {
+        let status = response.status().as_u16();
+        let body = Limited::new(response.into_body(), MAX_BODY).collect().await;
+        Ok((status, body.map_err(io::Error::other)?.to_bytes().to_vec()))
+    };
+    exchange(stream, host, path, read).await?
 }
 
 /// GETs `path` from `server` within `timeout`.
@@ -31,12 +30,13 @@ pub async fn get_from(server: SocketAddr, path: &str, timeout: Duration) -> io::
     tokio::time::timeout(timeout, send).await.map_err(|_| io::Error::from(io::ErrorKind::TimedOut))?
 }
 
-async fn exchange(
+/// GETs `path` over `stream`, and passes the response to `read`. The caller must apply a timeout.
+pub(crate) async fn exchange<F: Future>(
     stream: impl AsyncRead + AsyncWrite + Unpin,
     host: &str,
     path: &str,
-    body: bool,
-) -> io::Result<(u16, Vec<u8>)> {
+    read: impl FnOnce(Response<Incoming>) -> F,
+) -> io::Result<F::Output> {
     let request = Request::builder()
         .uri(path)
         .header(header::HOST, host)
@@ -46,17 +46,7 @@ async fn exchange(
         .map_err(|error| io::Error::new(io::ErrorKind::InvalidInput, error))?;
     let (mut sender, connection) =
         hyper::client::conn::http1::handshake(TokioIo::new(stream)).await.map_err(io::Error::other)?;
-    let response = async {
-        let response = sender.send_request(request).await.map_err(io::Error::other)?;
-        let status = response.status().as_u16();
-        let bytes = if body {
-            let body = Limited::new(response.into_body(), MAX_BODY).collect().await;
-            body.map_err(io::Error::other)?.to_bytes().to_vec()
-        } else {
-            Vec::new()
-        };
-        Ok((status, bytes))
-    };
+    let response = async { Ok(read(sender.send_request(request).await.map_err(io::Error::other)?).await) };
     // The connection makes progress only while it is polled, and dropping it closes it. Skip the shutdown, because the
     // side that sends the first FIN keeps a port in TIME_WAIT.
     let connection = connection.without_shutdown();
@@ -126,7 +116,8 @@ mod tests {
     async fn status_does_not_wait_for_the_body() {
         let (address, _request) = server(b"HTTP/1.1 503 Busy\r\ncontent-length: 900\r\n\r\n").await;
         let stream = TcpStream::connect(address).await.unwrap();
-        assert_eq!(status(stream, "h", "/").await.unwrap(), 503);
+        let status = exchange(stream, "h", "/", |response| async move { response.status() });
+        assert_eq!(status.await.unwrap(), 503);
     }
 
     #[tokio::test]

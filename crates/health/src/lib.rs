@@ -1,6 +1,6 @@
 //! Backend health checks, which every member sends through the forwarding path.
 //!
-//! A check is a TCP connection from the member's address to the VIP. The forwarder sends its packets to the checked
+//! A check is a TCP connection or a UDP exchange with the VIP. The forwarder sends its packets to the checked
 //! backend as it would a client's, and the backend replies directly to the member. A backend that is up but lacks the
 //! VIP or its decapsulator therefore fails the check, just as it would fail clients.
 //!
@@ -14,6 +14,8 @@
 //! Checks bypass the kernel's routing. The VIP may therefore be a local address, as it is with BIRD or keepalived, and
 //! replies may arrive on any interface. No kernel state outlives the process.
 //!
+//! The exceptions are checks of a backend's own address, which use ordinary sockets, and scripts.
+//!
 //! The driver owns a thread with the packet sockets and one task per distinct check. Services whose checks have the same
 //! [`phalanx_config::CheckKey`] share a task, and each keeps its own state. The driver reports changes through an
 //! unbounded channel, which is safe because each backend changes at most twice per `interval × min(rise, fall)`.
@@ -24,13 +26,18 @@ mod check_results;
 mod check_task;
 mod check_thread;
 mod connection;
+mod datagram;
+mod dns;
 mod driver;
 mod failure_diagnosis;
 mod firewall;
 pub mod http;
 mod local_error;
+mod network;
 mod ports;
+mod response_check;
 mod schedule;
+mod script;
 mod site_preference;
 mod state_machine;
 mod tap;
@@ -45,7 +52,7 @@ pub use check_results::{BackendCheck, HealthChange, HealthStatusHandle};
 pub use driver::{HealthDriver, HealthError};
 pub use site_preference::prefers_site;
 pub use state_machine::Health;
-pub use usable_backends::Usable;
+pub use usable_backends::{Fallback, Usable};
 
 use phalanx_flow::BackendId;
 use phalanx_forwarder::SendError;

@@ -3,6 +3,7 @@
 //! The kernel does not know a check's user-space connection, and would answer the backend's packets with a RST. A
 //! listening socket therefore reserves each port, and its filter drops all packets before the kernel's TCP processes
 //! them (`tcp_filter` in net/ipv4/tcp_ipv4.c). The socket also keeps other programs from using the port.
+//! A UDP port is reserved in the same way, which prevents ICMP errors.
 
 use std::collections::VecDeque;
 use std::collections::hash_map::Entry;
@@ -13,11 +14,12 @@ use std::task::{Context, Poll, Waker};
 use std::time::{Duration, Instant};
 
 use foldhash::HashMap;
+use phalanx_config::Protocol;
 use phalanx_flow::FlowKey;
 use phalanx_flow::key::TCP;
 use phalanx_flow::packet::{Link, parse};
 use phalanx_netlink::classic_bpf::RET;
-use socket2::{Domain, Protocol, SockFilter, Socket, Type};
+use socket2::{Domain, SockFilter, Socket, Type};
 
 use super::FIRST_PORT;
 use super::firewall::ReplyFilter;
@@ -36,8 +38,12 @@ const INBOX: usize = 32;
 
 /// All source ports that health checks are using.
 #[derive(Default)]
-pub(super) struct Ports(Mutex<State>);
+pub(super) struct Ports {
+    tcp: Mutex<State>,
+    udp: Mutex<State>,
+}
 
+/// The ports of one protocol.
 #[derive(Default)]
 struct State {
     /// The listening socket that reserves each local address and port.
@@ -86,32 +92,37 @@ struct Tuple {
 
 /// A source port that is allocated to one connection until [`LINGER`] after it is dropped.
 pub(super) struct Port {
+    protocol: Protocol,
     tuple: Tuple,
     ports: Arc<Ports>,
 }
 
 impl Ports {
-    /// Allocates a port on `source` that no other connection to `service` uses. Replies that arrive after the
+    /// Allocates a port on `source` that no other connection to `service` uses. TCP segments that arrive after the
     /// port is dropped are answered through `transmit`.
     pub(super) fn open(
         self: &Arc<Self>,
+        protocol: Protocol,
         source: IpAddr,
         service: SocketAddr,
         transmit: Transmit,
     ) -> io::Result<Port> {
-        let mut state = lock(&self.0);
+        let mut state = lock(self.of(protocol));
         state.end_lingering(Instant::now());
-        let local = SocketAddr::new(source, state.allocate(source, service)?);
-        let reply_key = FlowKey::new(TCP, (service.ip(), service.port()), (source, local.port()))
-            .ok_or_else(|| io::Error::other("the source address and the VIP are of different families"))?;
+        let local = SocketAddr::new(source, state.allocate(protocol, source, service)?);
+        let reply_key =
+            FlowKey::new(protocol.number(), (service.ip(), service.port()), (source, local.port()))
+                .ok_or_else(|| {
+                    io::Error::other("the source address and the VIP are of different families")
+                })?;
         state.connections.insert(reply_key, Recipient { inbox: Some(Inbox::default()), source, transmit });
-        Ok(Port { tuple: Tuple { local, service, reply_key }, ports: Arc::clone(self) })
+        Ok(Port { protocol, tuple: Tuple { local, service, reply_key }, ports: Arc::clone(self) })
     }
 
     /// Hides the replies to checks from the host's firewall, and returns since when they have been hidden. This is done
     /// on demand, so that hosts whose checks are never interrupted get no nftables table.
     pub(super) fn hide_from_firewall(&self) -> io::Result<Instant> {
-        let mut state = lock(&self.0);
+        let mut state = lock(&self.tcp);
         if let Some((_, since)) = state.filter {
             return Ok(since);
         }
@@ -127,10 +138,20 @@ impl Ports {
     /// Delivers an IP packet to the connection that it belongs to, if any.
     pub(super) fn deliver(&self, packet: &[u8]) {
         let Ok(parsed) = parse(packet, Link::Ip) else { return };
-        match lock(&self.0).connections.get_mut(&parsed.key) {
+        let protocol = if parsed.key.protocol == TCP { Protocol::Tcp } else { Protocol::Udp };
+        match lock(self.of(protocol)).connections.get_mut(&parsed.key) {
             Some(Recipient { inbox: Some(inbox), .. }) => inbox.push(packet),
-            Some(Recipient { inbox: None, source, transmit }) => tcp_stack::reset(*source, packet, transmit),
-            None => {}
+            Some(Recipient { inbox: None, source, transmit }) if protocol == Protocol::Tcp => {
+                tcp_stack::reset(*source, packet, transmit)
+            }
+            _ => {}
+        }
+    }
+
+    const fn of(&self, protocol: Protocol) -> &Mutex<State> {
+        match protocol {
+            Protocol::Tcp => &self.tcp,
+            Protocol::Udp => &self.udp,
         }
     }
 }
@@ -158,7 +179,7 @@ impl State {
         }
     }
 
-    fn allocate(&mut self, source: IpAddr, service: SocketAddr) -> io::Result<u16> {
+    fn allocate(&mut self, protocol: Protocol, source: IpAddr, service: SocketAddr) -> io::Result<u16> {
         let Self { listeners, reserved, pools, filter, .. } = self;
         let pool = pools.entry((source, service)).or_default();
         if pool.used >= PREFERRED_PORTS
@@ -168,7 +189,7 @@ impl State {
         }
         let reserved = reserved.entry(source).or_default();
         if pool.used == reserved.len() {
-            let local = match reserve_lowest(source, listeners) {
+            let local = match reserve_lowest(protocol, source, listeners) {
                 Ok(local) => local,
                 Err(error) => return pool.free.pop_front().ok_or(error),
             };
@@ -189,7 +210,7 @@ impl Port {
 
     /// Takes the next reply, or has the task woken when one arrives.
     pub(super) fn poll_reply(&self, context: &Context<'_>) -> Poll<Vec<u8>> {
-        let mut state = lock(&self.ports.0);
+        let mut state = lock(self.ports.of(self.protocol));
         let recipient = state.connections.get_mut(&self.tuple.reply_key);
         // The inbox exists as long as the port does.
         let Some(Recipient { inbox: Some(inbox), .. }) = recipient else { return Poll::Pending };
@@ -203,17 +224,21 @@ impl Port {
 
 impl Drop for Port {
     fn drop(&mut self) {
-        let mut state = lock(&self.ports.0);
+        let mut state = lock(self.ports.of(self.protocol));
         state.connections.entry(self.tuple.reply_key).and_modify(|recipient| recipient.inbox = None);
         state.lingering.push_back((Instant::now(), self.tuple));
     }
 }
 
 /// Reserves the lowest port on `source` that is still available, and adds it to `listeners`.
-fn reserve_lowest(source: IpAddr, listeners: &mut HashMap<SocketAddr, Socket>) -> io::Result<SocketAddr> {
+fn reserve_lowest(
+    protocol: Protocol,
+    source: IpAddr,
+    listeners: &mut HashMap<SocketAddr, Socket>,
+) -> io::Result<SocketAddr> {
     for local in (FIRST_PORT..=u16::MAX).map(|port| SocketAddr::new(source, port)) {
         if let Entry::Vacant(place) = listeners.entry(local) {
-            match reserve(local) {
+            match reserve(protocol, local) {
                 Ok(socket) => {
                     place.insert(socket);
                     return Ok(local);
@@ -230,12 +255,15 @@ fn reserve_lowest(source: IpAddr, listeners: &mut HashMap<SocketAddr, Socket>) -
 }
 
 /// Reserves a port, and stops the kernel from answering packets that arrive on it.
-fn reserve(local: SocketAddr) -> io::Result<Socket> {
-    let socket = Socket::new(Domain::for_address(local), Type::STREAM, Some(Protocol::TCP))?;
+fn reserve(protocol: Protocol, local: SocketAddr) -> io::Result<Socket> {
+    let kind = if protocol == Protocol::Tcp { Type::STREAM } else { Type::DGRAM };
+    let socket = Socket::new(Domain::for_address(local), kind, None)?;
     // This socket filter drops every packet.
     socket.attach_filter(&[SockFilter::new(RET, 0, 0, 0)])?;
     socket.bind(&local.into())?;
-    socket.listen(1)?;
+    if protocol == Protocol::Tcp {
+        socket.listen(1)?;
+    }
     Ok(socket)
 }
 
@@ -248,7 +276,7 @@ mod tests {
 
     fn open(ports: &Arc<Ports>, last: u8) -> Port {
         let service = SocketAddr::from(([192, 0, 2, last], 80));
-        ports.open([127, 0, 0, 1].into(), service, Arc::new(|_| ())).unwrap()
+        ports.open(Protocol::Tcp, [127, 0, 0, 1].into(), service, Arc::new(|_| ())).unwrap()
     }
 
     #[test]
@@ -261,7 +289,7 @@ mod tests {
         // A port that was just freed is not reused next.
         let before = second.local();
         drop(second);
-        lock(&ports.0).end_lingering(Instant::now() + LINGER);
+        lock(&ports.tcp).end_lingering(Instant::now() + LINGER);
         assert_ne!(open(1).local(), before);
         // The allocator goes beyond the usual range if necessary.
         let many: Vec<Port> = (0..PREFERRED_PORTS + 9).map(|_| open(3)).collect();
@@ -278,8 +306,8 @@ mod tests {
         let closed = open_ports.remove(3).local();
         open_ports.push(open(&ports, 1));
         assert!(open_ports.iter().all(|port| port.local() != closed));
-        lock(&ports.0).end_lingering(Instant::now() + LINGER);
-        assert_eq!(lock(&ports.0).connections.len(), open_ports.len());
+        lock(&ports.tcp).end_lingering(Instant::now() + LINGER);
+        assert_eq!(lock(&ports.tcp).connections.len(), open_ports.len());
         assert_eq!(open(&ports, 1).local(), closed);
     }
 

@@ -9,8 +9,8 @@ impl HealthTable {
     /// Returns the backends for new flows that enter at `site`.
     pub fn usable_at(&self, config: &Config, service: &ServiceSpec, site: &str) -> Vec<RankedBackend> {
         let mut usable = self.usable(service);
-        if prefers_site(config, service) && !usable.fail_open {
-            prefer_local(site, service, &mut usable.weights);
+        if prefers_site(config, service) && !usable.fallback.fail_open {
+            prefer_local(site, service, usable.fallback.spares, &mut usable.weights);
         }
         service
             .backends
@@ -29,9 +29,10 @@ pub fn prefers_site(config: &Config, service: &ServiceSpec) -> bool {
         && service.backends.iter().any(|backend| !backend.site.is_empty())
 }
 
-/// Zeroes the weights of remote backends, if at least `local_percent` of the weight at `site` is usable.
-fn prefer_local(site: &str, service: &ServiceSpec, weights: &mut [u32]) {
-    let is_local = |backend: &BackendSpec| backend.site == site;
+/// Zeroes the weights of remote backends, if at least `local_percent` of the weight at `site` is usable. Only the
+/// spares count while `spares` is true, and otherwise only the regular backends.
+fn prefer_local(site: &str, service: &ServiceSpec, spares: bool, weights: &mut [u32]) {
+    let is_local = |backend: &BackendSpec| backend.site == site && backend.spare == spares;
     let local = || service.backends.iter().zip(&*weights).filter(|(backend, _)| is_local(backend));
     // Draining backends count as missing capacity, like failed ones, because the others must take their share.
     let all: u64 = local().map(|(backend, _)| u64::from(backend.weight)).sum();
@@ -53,20 +54,26 @@ mod tests {
 
     use crate::Health;
 
-    /// Returns the weights for new flows at `site`, with two backends in each of two sites and those in `bad` unhealthy.
+    /// Returns the weights for new flows at `site`, with two backends and a spare in each of two sites, and those in
+    /// `bad` unhealthy.
     fn weights(site: &str, owner_site: &str, bad: &[u8]) -> Vec<(u8, u32)> {
         let backend = |last: u8, site: &str| {
-            format!("[[service.backend]]\naddress = \"10.0.2.{last}\"\nsite = \"{site}\"\n")
+            format!(
+                "[[service.backend]]\naddress = \"10.0.2.{last}\"\nsite = \"{site}\"\nspare = {}\n",
+                last > 90
+            )
         };
         let text = format!(
             "[member]\nid = 1\naddress = \"10.0.1.11\"\nsite = \"{site}\"\n[cluster]\nname = \"example\"\n\
              key_file = \"cluster.key\"\nhash_seed = \"6b1f0a5d2c8e49738f1d3b7a90c2e4f6\"\n\
              owner_site = \"{owner_site}\"\nsites = [\"a\", \"b\"]\n[forwarder]\ninterfaces = [\"eth0\"]\n\
-             [[service]]\nname = \"web\"\naddress = \"192.0.2.1\"\nport = 80\nmethod = \"ipip\"\n{}{}{}{}",
+             [[service]]\nname = \"web\"\naddress = \"192.0.2.1\"\nport = 80\nmethod = \"ipip\"\n{}{}{}{}{}{}",
             backend(21, "a"),
             backend(22, "a"),
             backend(23, "b"),
-            backend(24, "b")
+            backend(24, "b"),
+            backend(91, "a"),
+            backend(92, "b")
         );
         let config = Config::parse("phalanx.toml".as_ref(), &text, &FakeHost);
         let config = config.unwrap_or_else(|errors| panic!("{errors:?}"));
@@ -89,5 +96,12 @@ mod tests {
         assert_eq!(weights("b", "entry", &[24]), [(23, 100)]);
         assert_eq!(weights("b", "entry", &[23, 24]), [(21, 100), (22, 100)]);
         assert_eq!(weights("a", "any", &[]).len(), 4, "negative control");
+    }
+
+    #[test]
+    fn local_spare_is_preferred_only_to_remote_spares() {
+        assert_eq!(weights("b", "entry", &[21, 23, 24]), [(22, 100)]);
+        assert_eq!(weights("b", "entry", &[21, 22, 23, 24]), [(92, 100)]);
+        assert_eq!(weights("b", "entry", &[21, 22, 23, 24, 92]), [(91, 100)]);
     }
 }

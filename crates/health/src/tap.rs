@@ -22,6 +22,7 @@ const PACKET_BYTES: usize = 16 << 10;
 const RECEIVE_BUFFER: usize = 8 << 20;
 
 const TCP: u32 = phalanx_flow::key::TCP as u32;
+const UDP: u32 = phalanx_flow::key::UDP as u32;
 
 /// Opens one packet socket for IPv4 and one for IPv6.
 pub(super) fn open() -> io::Result<Vec<Socket>> {
@@ -32,12 +33,13 @@ pub(super) fn open() -> io::Result<Vec<Socket>> {
 /// A classic BPF instruction: the opcode, the jump offsets if true and if false, and the operand.
 type Instruction = (u16, u8, u8, u32);
 
-/// The IPv4 and IPv6 filters. They accept unfragmented TCP segments addressed to a health check port.
+/// The IPv4 and IPv6 filters. They accept unfragmented TCP and UDP packets addressed to a health check port.
 fn filters() -> [Vec<Instruction>; 2] {
     let ours = u32::from(FIRST_PORT);
     let end = [(RET, 0, 0, PACKET_BYTES as u32), (RET, 0, 0, 0)];
     let mut v4 = vec![
         (LD_B_ABS, 0, 0, 9),
+        (JEQ, 1, 0, UDP),
         (JEQ, 0, 6, TCP),
         (LD_H_ABS, 0, 0, 6),
         (JSET, 4, 0, 0x3fff),
@@ -45,7 +47,13 @@ fn filters() -> [Vec<Instruction>; 2] {
         (LD_H_IND, 0, 0, 2),
         (JGE, 0, 1, ours),
     ];
-    let mut v6 = vec![(LD_B_ABS, 0, 0, 6), (JEQ, 0, 3, TCP), (LD_H_ABS, 0, 0, 42), (JGE, 0, 1, ours)];
+    let mut v6 = vec![
+        (LD_B_ABS, 0, 0, 6),
+        (JEQ, 1, 0, UDP),
+        (JEQ, 0, 3, TCP),
+        (LD_H_ABS, 0, 0, 42),
+        (JGE, 0, 1, ours),
+    ];
     v4.extend(end);
     v6.extend(end);
     [v4, v6]
@@ -105,9 +113,10 @@ mod tests {
     fn every_failed_comparison_jumps_to_reject() {
         for filter in filters() {
             let refuses = filter.len() - 1;
-            for (at, &(code, jt, jf, _)) in filter.iter().enumerate() {
+            for (at, &(code, jt, jf, operand)) in filter.iter().enumerate() {
                 let missed = if code == JSET { jt } else { jf };
-                if matches!(code, JEQ | JGE | JSET) {
+                // The comparison with TCP follows that with UDP.
+                if matches!(code, JEQ | JGE | JSET) && operand != UDP {
                     assert_eq!(at + 1 + usize::from(missed), refuses);
                 }
             }

@@ -7,8 +7,19 @@ use super::Health;
 pub(crate) struct Candidate {
     /// Weight for new flows: 0 for a backend that is drained.
     pub(crate) weight: u32,
-    /// The result of the health checks. Healthy if the service has none.
+    /// True if the backend is used only while no regular one is usable.
+    pub(crate) spare: bool,
+    /// The result of the health checks. Healthy if the backend has none.
     pub(crate) health: Health,
+}
+
+/// How a service makes up for a lack of usable regular backends. By default it does not need to.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Fallback {
+    /// The backends that take new flows are unhealthy, and are used all the same.
+    pub fail_open: bool,
+    /// The backends that take new flows are spares.
+    pub spares: bool,
 }
 
 /// Which of a service's backends take new flows, given their health.
@@ -16,9 +27,9 @@ pub(crate) struct Candidate {
 pub struct Usable {
     /// One weight per backend, in configuration order. A backend with weight 0 receives no new flows.
     pub weights: Vec<u32>,
-    /// The backends that take new flows are unhealthy, and are used all the same.
-    pub fail_open: bool,
-    /// Flows may be evicted from unhealthy backends. This is false until another backend has passed its check, because
+    /// Whether the backends with a weight are unhealthy, or spares.
+    pub fallback: Fallback,
+    /// Flows may be evicted from unhealthy backends. This is false until a backend in use has passed its check, because
     /// a wrong check fails on all backends, one after the other.
     pub may_evict: bool,
 }
@@ -27,23 +38,34 @@ pub struct Usable {
 ///
 /// Unhealthy and new backends get none, unless no backend would remain. If all are unhealthy, health is ignored (fail
 /// open): the checking itself is probably broken, and a backend that may be dead is no worse than none. A new backend
-/// neither starts nor ends failing open before it is checked, so `was_open` then stays in force. Drained backends
-/// never get new flows.
-pub(crate) fn usable_backends(candidates: &[Candidate], was_open: bool) -> Usable {
-    let any = |test: fn(Health) -> bool| candidates.iter().any(|one| one.weight > 0 && test(one.health));
+/// neither starts nor ends failing open before it is checked, so the fallback from `before` then stays in force.
+/// Drained backends never get new flows.
+///
+/// Of the backends that these rules select, spares are used only if there is no regular one. A new regular backend
+/// neither starts nor ends their use either, so a new service does not begin on a spare that happens to be checked first.
+pub(crate) fn usable_backends(candidates: &[Candidate], before: Fallback) -> Usable {
     let is_new = |health| health == Health::Unknown { in_use: false };
     let is_unhealthy = |health| health == Health::Unhealthy;
-    let (is_used, fail_open): (fn(Health) -> bool, bool) = if any(Health::is_usable) {
+    let any_regular = |test: fn(Health) -> bool| {
+        candidates.iter().any(|one| one.weight > 0 && !one.spare && test(one.health))
+    };
+    let awaits_regular = before == Fallback::default() && any_regular(is_new);
+    let is_eligible = |one: &Candidate| one.weight > 0 && !(one.spare && awaits_regular);
+    let any = |test: fn(Health) -> bool| candidates.iter().any(|one| is_eligible(one) && test(one.health));
+    let (is_selected, fail_open): (fn(Health) -> bool, bool) = if any(Health::is_usable) {
         (Health::is_usable, false)
-    } else if any(is_unhealthy) && (was_open || !any(is_new)) {
+    } else if any(is_unhealthy) && (before.fail_open || !any(is_new)) {
         (is_unhealthy, true)
     } else {
-        (is_new, was_open && any(is_new))
+        (is_new, before.fail_open && any(is_new))
     };
+    let spares = any(is_selected) && !any_regular(is_selected);
+    let is_used = |one: &Candidate| one.weight > 0 && one.spare == spares && is_selected(one.health);
     Usable {
-        weights: candidates.iter().map(|one| if is_used(one.health) { one.weight } else { 0 }).collect(),
-        fail_open,
-        may_evict: any(|health| health == Health::Healthy) || !any(|_| true),
+        weights: candidates.iter().map(|one| if is_used(one) { one.weight } else { 0 }).collect(),
+        fallback: Fallback { fail_open, spares },
+        may_evict: candidates.iter().any(|one| is_used(one) && one.health == Health::Healthy)
+            || !any(|_| true),
     }
 }
 
@@ -57,13 +79,13 @@ mod tests {
 
     fn select(candidates: &[(u32, Health)], was_open: bool) -> Usable {
         let candidates: Vec<Candidate> =
-            candidates.iter().map(|&(weight, health)| Candidate { weight, health }).collect();
-        usable_backends(&candidates, was_open)
+            candidates.iter().map(|&(weight, health)| Candidate { weight, spare: false, health }).collect();
+        usable_backends(&candidates, Fallback { fail_open: was_open, spares: false })
     }
 
     fn usable(candidates: &[(u32, Health)], was_open: bool) -> (Vec<u32>, bool) {
-        let Usable { weights, fail_open, .. } = select(candidates, was_open);
-        (weights, fail_open)
+        let Usable { weights, fallback, .. } = select(candidates, was_open);
+        (weights, fallback.fail_open)
     }
 
     #[test]
@@ -97,6 +119,70 @@ mod tests {
     fn fully_drained_service_does_not_fail_open() {
         assert_eq!(usable(&[(0, Healthy), (0, Unhealthy)], true), (vec![0, 0], false));
         assert_eq!(usable(&[], false), (vec![], false));
+    }
+
+    const NONE: Fallback = Fallback { fail_open: false, spares: false };
+    const OPEN: Fallback = Fallback { fail_open: true, spares: false };
+    const SPARES: Fallback = Fallback { fail_open: false, spares: true };
+    const OPEN_SPARES: Fallback = Fallback { fail_open: true, spares: true };
+
+    /// Selects among regular backends, followed by one spare.
+    fn with_spare(regular: &[(u32, Health)], (weight, health): (u32, Health), before: Fallback) -> Usable {
+        let regular = regular.iter().map(|&(weight, health)| Candidate { weight, spare: false, health });
+        usable_backends(
+            &regular.chain([Candidate { weight, spare: true, health }]).collect::<Vec<_>>(),
+            before,
+        )
+    }
+
+    #[test]
+    fn spare_is_used_only_without_a_usable_regular_backend() {
+        for (regular, spare, before, weights, after) in [
+            ((9, Healthy), (1, Healthy), SPARES, [9, 0], NONE),
+            ((9, IN_USE), (1, Healthy), NONE, [9, 0], NONE),
+            ((9, Unhealthy), (1, Healthy), NONE, [0, 1], SPARES),
+            ((9, Unhealthy), (1, IN_USE), NONE, [0, 1], SPARES),
+            ((9, Unhealthy), (1, NEW), NONE, [0, 1], SPARES),
+            ((0, Healthy), (1, Healthy), NONE, [0, 1], SPARES),
+            ((9, NEW), (1, NEW), NONE, [9, 0], NONE),
+            ((9, NEW), (1, Healthy), NONE, [9, 0], NONE),
+            ((9, NEW), (1, Healthy), SPARES, [0, 1], SPARES),
+            ((9, Unhealthy), (1, Unhealthy), SPARES, [9, 0], OPEN),
+            ((9, Unhealthy), (0, Healthy), SPARES, [9, 0], OPEN),
+            ((0, Healthy), (1, Unhealthy), NONE, [0, 1], OPEN_SPARES),
+            ((0, Healthy), (0, Healthy), SPARES, [0, 0], NONE),
+        ] {
+            let usable = with_spare(&[regular], spare, before);
+            assert_eq!((usable.weights, usable.fallback), (weights.to_vec(), after), "{regular:?} {spare:?}");
+        }
+    }
+
+    #[test]
+    fn selection_is_stable_and_never_mixes_spares_with_regular_backends() {
+        let states: Vec<_> = [0, 1]
+            .iter()
+            .flat_map(|weight| [Healthy, Unhealthy, IN_USE, NEW].map(|health| (*weight, health)))
+            .collect();
+        for case in 0..states.len().pow(3) {
+            let [a, b, spare] = [1, 8, 64].map(|step| states[case / step % 8]);
+            for before in [NONE, OPEN, SPARES, OPEN_SPARES] {
+                let usable = with_spare(&[a, b], spare, before);
+                assert_eq!(
+                    with_spare(&[a, b], spare, usable.fallback),
+                    usable,
+                    "{a:?} {b:?} {spare:?} {before:?}"
+                );
+                let [regular, spares] =
+                    [usable.weights[0] + usable.weights[1], usable.weights[2]].map(|sum| sum > 0);
+                assert_eq!(regular != spares, a.0 + b.0 + spare.0 > 0);
+            }
+        }
+    }
+
+    #[test]
+    fn idle_spare_does_not_allow_eviction() {
+        let may_evict = |other| with_spare(&[(9, Unhealthy), (9, other)], (1, Healthy), NONE).may_evict;
+        assert_eq!([IN_USE, Unhealthy].map(may_evict), [false, true]);
     }
 
     #[test]

@@ -144,9 +144,8 @@ pub fn warnings(config: &Config) -> Vec<String> {
                 service.name
             ));
         }
-        if let Some(health) = &service.health
-            && health.timeout > health.interval
-        {
+        let own_checks = service.backends.iter().filter_map(|backend| backend.health.as_deref());
+        if service.health.iter().chain(own_checks).any(|health| health.timeout > health.interval) {
             out.push(format!(
                 "service {}: health.timeout is longer than health.interval, so checks can run less often than configured",
                 service.name

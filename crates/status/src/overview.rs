@@ -29,6 +29,7 @@ pub fn add_usage(services: &mut Services, census: &Census, now: Instant) {
             weight: 0,
             drain: true,
             removed: true,
+            spare: false,
             health: BackendHealth::Unchecked,
             reason: None,
             down_since_ms: None,

@@ -44,7 +44,7 @@ const usage = (active, closing = 0, rates = IDLE) => ({ active, closing, finishi
  * @returns {model.BackendStatus}
  */
 function backend(address, other = {}) {
-  return { address, weight: 100, drain: false, removed: false, health: "healthy", reason: null, flows: 9, usage: usage(5), overridden: null, traffic: null, ...other };
+  return { address, weight: 100, drain: false, removed: false, spare: false, health: "healthy", reason: null, flows: 9, usage: usage(5), overridden: null, traffic: null, ...other };
 }
 
 /**
@@ -54,7 +54,7 @@ function backend(address, other = {}) {
  * @returns {model.ServiceStatus}
  */
 function service(name, backends, other = {}) {
-  return { name, source: "file", address: "192.0.2.1", port: 80, protocol: "tcp", method: "l2", fail_open: false, backends, traffic: null, ...other };
+  return { name, source: "file", address: "192.0.2.1", port: 80, protocol: "tcp", method: "l2", fail_open: false, uses_spares: false, backends, traffic: null, ...other };
 }
 
 /**
@@ -124,6 +124,16 @@ test("connections without a backup are counted per member", () => {
   assert.match(text(view.summary(snapshot())), /without a backup 0 No single member failure breaks a connection\./);
   const busy = { members: [member(1, { flows: 9_900, unprotected_flows: 99 }), member(2, { flows: 0 })] };
   assert.match(text(view.summary(snapshot({ members: busy }))), /without a backup 99 New connections, being replicated\./);
+});
+
+test("spare backends are marked, and a service that uses them is highlighted", () => {
+  const spare = backend("10.0.2.9", { spare: true });
+  const idle = service("idle", [backend("10.0.2.1"), spare]);
+  const used = service("used", [backend("10.0.2.1", { drain: true }), spare], { uses_spares: true });
+  const cards = all(serviceList(snapshot({ services: [idle, used] }), ALL), "service");
+  const card = (/** @type {string} */ tone) => text(cards.filter(({ attributes }) => attributes["class"] === `service ${tone}`));
+  assert.match(card("good"), /^idle .* 1 backend, 1 spare .* 10\.0\.2\.9 spare, healthy/);
+  assert.match(card("warn"), /^used .* no usable regular backend: using spares/);
 });
 
 test("a service without a healthy backend is highlighted, and each backend shows why it is down", () => {

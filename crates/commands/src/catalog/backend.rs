@@ -69,6 +69,10 @@ struct Settings {
     /// Give the backend no new connections.
     #[arg(long)]
     drain: bool,
+    /// Use the backend only while no regular backend is usable.
+    #[arg(long)]
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    spare: bool,
 }
 
 impl Backend {

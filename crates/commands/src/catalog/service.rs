@@ -41,12 +41,12 @@ pub struct AddService {
     #[arg(long, value_name = "ADDR", value_delimiter = ',')]
     backend: Vec<String>,
     /// Check the backends' health in this way. By default, they are not checked.
-    #[arg(long, value_name = "KIND", value_parser = ["tcp", "http", "https"])]
+    #[arg(long, value_name = "KIND", value_parser = ["tcp", "http", "https", "dns"])]
     health: Option<String>,
     /// The path that an HTTP or HTTPS check requests, instead of /.
     #[arg(long, value_name = "PATH", requires = "health")]
     health_path: Option<String>,
-    /// The TCP port that is checked, instead of the service's.
+    /// The port that is checked, instead of the service's.
     #[arg(long, value_name = "PORT", requires = "health")]
     health_port: Option<u16>,
     #[command(flatten)]

@@ -25,8 +25,8 @@ half_open_timeout = "61s"
 fragment = true
 local_percent = 7
 all_down = "withdraw"
-health = { kind = "https", port = 53, path = "/a\"b", host = "x.example", expect_status = 204, interval = "300ms", timeout = "1s", rise = 7, fall = 7, on_failure = "reset" }
-backend = [{ address = "10.0.2.21", weight = 0, drain = true, site = "a" }]
+health = { kind = "https", port = 53, path = "/a\"b", host = "x.example", target = "backend", expect_status = [204, "300-399"], expect_body = "o\nk", expect_md5 = "D41D8CD98F00B204E9800998ECF8427E", interval = "300ms", timeout = "1s", rise = 7, fall = 7, on_failure = "reset" }
+backend = [{ address = "10.0.2.21", weight = 0, drain = true, spare = true, site = "a", health = { kind = "dns", query_name = "example.org", query_type = "AAAA" } }]
 "#;
 
 fn web() -> Value {
@@ -64,7 +64,9 @@ fn definition_has_exactly_the_fields_that_differ_from_their_defaults() {
     let unusual = define(&Validator::default().services(UNUSUAL, Toml).unwrap().value[0]);
     for field in SCHEMA.iter().filter_map(|field| field.strip_prefix("service.")) {
         let pointer = format!("/{}", field.replace("backend.", "backend/0/").replace('.', "/"));
-        assert!(unusual.pointer(&pointer).is_some(), "the definition or UNUSUAL lacks {field}");
+        let value = unusual.pointer(&pointer).or(unusual["backend"][0].pointer(&pointer));
+        // Only the configuration file may have a command.
+        assert_eq!(value.is_some(), field != "health.command", "{field}");
     }
 }
 

@@ -1,11 +1,14 @@
+use std::io;
 use std::sync::OnceLock;
 
+use phalanx_config::ExpectedResponse;
 use phalanx_config::fixtures::checked;
 use phalanx_status::{Notices, Severity};
 use tokio::io::DuplexStream;
 
 use super::*;
 use crate::Health;
+use crate::failure_diagnosis::OwnAddress;
 use crate::state_machine::Tracker;
 
 /// What happens to a connection to the VIP.
@@ -38,6 +41,10 @@ impl Network for Mock {
             Vip::Silent => std::future::pending().await,
             Vip::Fails(number) => Err(io::Error::from_raw_os_error(number)),
         }
+    }
+
+    async fn exchange(&self, _: &[u8], _: impl Fn(&[u8]) -> bool + Send) -> io::Result<Vec<u8>> {
+        std::future::pending().await
     }
 
     async fn probe_own_address(&self) -> OwnAddress {
@@ -100,6 +107,7 @@ impl Running {
             schedule: Arc::new(Schedule::new(Instant::now())),
             network: Arc::clone(&network),
             subscribers: Arc::clone(&subscribers),
+            scripts: Scripts::default(),
             changes: sender,
             local_errors: Arc::new(LocalErrorReporter::new(notices.clone())),
             send_error: LastSendError::default(),
@@ -147,7 +155,8 @@ async fn reason_names_the_vip_if_the_own_address_answers() {
 
 #[tokio::test]
 async fn interrupted_check_is_repeated_once_or_names_the_firewall() {
-    let http = HealthKind::Http { tls: false, path: "/".into(), host: None, expect_status: 200 };
+    let http =
+        HealthKind::Http { tls: false, path: "/".into(), host: None, expect: ExpectedResponse::default() };
     let mut running = Running::start(mock(Vip::Accepts), http.clone());
     assert!(!running.change().await.reason.contains("firewall"));
     assert_eq!(*lock(&running.network.connections), lock(&running.status).bad + 1);

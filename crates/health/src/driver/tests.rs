@@ -1,7 +1,10 @@
+use std::time::Instant;
+
 use phalanx_config::fixtures::{checked, small};
 use phalanx_config::{BackendSpec, OnFailure, ServiceSpec};
 
 use super::*;
+use crate::network::source;
 
 const IN_USE: Health = Health::Unknown { in_use: true };
 const NEW: Health = Health::Unknown { in_use: false };

@@ -130,6 +130,8 @@ pub struct State {
     is_health_stale: bool,
     /// The names under which services are reported as failing open.
     fail_open_reported: HashMap<phalanx_forwarder::ServiceKey, String>,
+    /// The names of the services that have a warning because they use their spares.
+    spares_reported: BTreeSet<String>,
     resets: resets::Resets,
     rebuilds: rebuild::Rebuilds,
     /// A copy of the services for other tasks. A reload or an override clears it.

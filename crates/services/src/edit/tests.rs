@@ -194,3 +194,23 @@ fn concurrent_writes_that_do_not_fit_together_lose_as_little_as_possible() {
     assert_eq!(names.len(), 3);
     assert!(names.iter().all(|name| merged.find(name).is_some()));
 }
+
+#[test]
+fn script_check_in_a_record_is_not_in_force() {
+    let Member(applied) = Member::new(1);
+    let (mut mail, mut catalog) = (applied.services[0].clone(), applied.catalog.clone());
+    let mut script = phalanx_config::fixtures::checked().services.remove(0).health.unwrap();
+    script.kind = phalanx_config::HealthKind::Script { command: vec!["/bin/true".to_owned()] };
+    // These writes bypass the validation of edits, as a peer's records do.
+    let mut write = |service: &ServiceSpec| {
+        let updates = catalog.updates_to(&identity(service), Some(&definition(service)));
+        catalog.write(2, &Author { name: "peer".to_owned(), member: 2 }, updates);
+        let applied = Applied::new(catalog.clone(), None);
+        assert!(applied.problems[0].contains("only the configuration file"), "{:?}", applied.problems);
+        applied.services
+    };
+    mail.backends[0].health = Some(Box::new(script.clone()));
+    assert_eq!(write(&mail)[0].backends, []);
+    mail.health = Some(script);
+    assert_eq!(*write(&mail), []);
+}

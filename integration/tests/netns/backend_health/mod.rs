@@ -1,7 +1,9 @@
 //! Backend health and overrides in a running cluster: across reloads, between members, and on unusual hosts.
 
 mod checks;
+mod kinds;
 mod reloads;
+mod spares;
 
 use std::io::{Read as _, Write as _};
 use std::net::{SocketAddr, TcpStream, UdpSocket};
@@ -155,6 +157,29 @@ impl Site {
         let connect = |_| self.world.client.connect(self.vip(port), SOON).expect("a connection");
         (0..FLOWS).map(connect).collect()
     }
+
+    fn udp_flows(&self, port: u16) -> Vec<UdpSocket> {
+        let any = if self.vip(port).is_ipv6() { "[::]:0" } else { "0.0.0.0:0" };
+        let open = |_| {
+            let socket = self.world.client.enter(|| UdpSocket::bind(any)).expect("enter").expect("bind");
+            socket.connect(self.vip(port)).expect("connect");
+            socket.set_read_timeout(Some(SOON / 5)).expect("a timeout");
+            socket
+        };
+        (0..FLOWS).map(open).collect()
+    }
+
+    /// Returns a command of the program that talks to the first member.
+    fn command(&self, arguments: &[&str]) -> Command {
+        let mut command = Command::new(program());
+        command.args(arguments).arg("--socket").arg(self.members[0].socket());
+        command
+    }
+
+    /// Runs a command that must succeed, and returns its output.
+    fn phalanx(&self, arguments: &[&str]) -> String {
+        run(&self.world.members[0].netns, &mut self.command(arguments))
+    }
 }
 
 /// Returns the index of the backend that answers on each connection, or `None` for one that is broken.
@@ -165,6 +190,16 @@ fn answers(connections: &[TcpStream]) -> Vec<Option<u8>> {
         stream.write_all(&byte).and_then(|()| stream.read_exact(&mut byte)).ok().map(|()| byte[0])
     };
     connections.iter().map(answer).collect()
+}
+
+/// Returns the index of the backend that answers on each UDP flow.
+fn udp_answers(sockets: &[UdpSocket]) -> Vec<u8> {
+    let answer = |socket: &UdpSocket| {
+        let mut byte = [0];
+        until("a datagram is answered", || socket.send(&[0]).and_then(|_| socket.recv(&mut byte)).is_ok());
+        byte[0]
+    };
+    sockets.iter().map(answer).collect()
 }
 
 /// Runs a command in a namespace, asserts that it succeeds, and returns its output.

@@ -1,14 +1,13 @@
 //! Reloads that add or change checks and rename services, and the agreement on resets.
 
-use std::net::{SocketAddr, UdpSocket};
 use std::process::Command;
 use std::thread::sleep;
 use std::time::Duration;
 
 use phalanx_forwarder::ForwarderKind;
-use phalanx_integration::{SOON, program, until};
+use phalanx_integration::{program, until};
 
-use super::{FLOWS, Site, answers, run};
+use super::{FLOWS, Site, answers, run, udp_answers};
 
 /// Both backends serve this port.
 const PORT: u16 = 80;
@@ -37,27 +36,10 @@ fn services(site: &Site, name: &str, check_port: Option<u16>) -> String {
         + &site.service(&format!("{name}-udp"), PORT, &format!("protocol = \"udp\"\n{check}"))
 }
 
-/// Returns the index of the backend that answers on each UDP flow.
-fn udp_answers(sockets: &[UdpSocket]) -> Vec<u8> {
-    let answer = |socket: &UdpSocket| {
-        let mut byte = [0];
-        until("a datagram is answered", || socket.send(&[0]).and_then(|_| socket.recv(&mut byte)).is_ok());
-        byte[0]
-    };
-    sockets.iter().map(answer).collect()
-}
-
 fn only_agreed_failure_ends_flows(forwarder: ForwarderKind, ipv6: bool) {
     let mut site = site(forwarder, ipv6);
     site.start(&services(&site, "web", None));
-    let open = |_| {
-        let any: SocketAddr = if ipv6 { "[::]:0" } else { "0.0.0.0:0" }.parse().expect("an address");
-        let socket = site.world.client.enter(|| UdpSocket::bind(any)).expect("enter").expect("bind");
-        socket.connect(site.vip(PORT)).expect("connect");
-        socket.set_read_timeout(Some(SOON / 5)).expect("a timeout");
-        socket
-    };
-    let (tcp, udp): (_, Vec<UdpSocket>) = (site.connect(PORT), (0..FLOWS).map(open).collect());
+    let (tcp, udp) = (site.connect(PORT), site.udp_flows(PORT));
     let before = (answers(&tcp), udp_answers(&udp));
     assert!(
         before.0.contains(&Some(0)) && before.0.contains(&Some(1)) && before.1.contains(&1),

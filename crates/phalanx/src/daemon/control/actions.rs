@@ -117,6 +117,10 @@ impl ControlDriver {
             Subject::Member(id) if takes_none => {
                 self.warn_of_single_owner(MemberId(id)).into_iter().collect()
             }
+            Subject::Backend(key, address) if takes_none => {
+                let service = self.config.services.iter().find(|one| one.key() == key);
+                service.and_then(|service| self.warn_of_spares(service, address)).into_iter().collect()
+            }
             _ => Vec::new(),
         };
         let request = OverrideRequest { subject, value, author: author(order), lasts, deadline };
@@ -201,6 +205,18 @@ impl ControlDriver {
             "{address} is the last usable backend of service {} ({why}), so nothing was changed; {FORCE_HINT}",
             service.name
         )))
+    }
+
+    /// Returns a warning if draining the backend `address` sends the service's new connections to its spares.
+    fn warn_of_spares(&self, service: &ServiceSpec, address: std::net::IpAddr) -> Option<String> {
+        let mut drained = service.clone();
+        drained.backends.retain(|backend| backend.address != address);
+        (self.health.usable(&drained).fallback.spares && !self.health.uses_spares(service.key())).then(|| {
+            format!(
+                "service {} has no other usable regular backend, so its new connections go to its spares",
+                service.name
+            )
+        })
     }
 
     /// Returns the live members that would own connections without member `id`.

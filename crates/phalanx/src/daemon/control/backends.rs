@@ -10,7 +10,7 @@ use phalanx_flow::BackendId;
 use phalanx_flow::backend_slots::RankedBackend;
 
 use super::ControlDriver;
-use phalanx_config::{Config, OnFailure, Protocol, ServiceSpec};
+use phalanx_config::{BackendSpec, Config, OnFailure, Protocol, ServiceSpec};
 use phalanx_health::{Health, HealthChange, HealthTable, prefers_site};
 use phalanx_status::{Severity, notice};
 use tokio::sync::mpsc;
@@ -112,12 +112,15 @@ impl ControlDriver {
     /// Returns the unhealthy backends whose flows this member would evict. A UDP flow can move to another backend.
     /// Eviction ends a TCP connection, so a failed check causes it only with `on_failure = "reset"`.
     fn evictable(&self, service: &ServiceSpec) -> Vec<BackendId> {
-        let reset = service.health.as_ref().is_some_and(|health| health.on_failure == OnFailure::Reset);
-        if !(reset || service.protocol == Protocol::Udp) || !self.health.usable(service).may_evict {
-            return Vec::new();
-        }
-        let ids = service.backends.iter().map(|backend| service.backend_id(backend));
-        ids.filter(|id| self.health.is_unhealthy(service.key(), *id)).collect()
+        let is_evictable = |backend: &&BackendSpec| {
+            let reset =
+                service.health_of(backend).is_some_and(|health| health.on_failure == OnFailure::Reset);
+            (reset || service.protocol == Protocol::Udp)
+                && self.health.is_unhealthy(service.key(), service.backend_id(backend))
+        };
+        let ids: Vec<_> =
+            service.backends.iter().filter(is_evictable).map(|one| service.backend_id(one)).collect();
+        if ids.is_empty() || self.health.usable(service).may_evict { ids } else { Vec::new() }
     }
 
     /// Returns the backends whose flows are evicted: those whose drain deadline has passed, and the evictable ones. TCP
@@ -164,6 +167,36 @@ impl ControlDriver {
         self.core.set_failed(&failed);
         self.query_health(now);
         self.report_fail_open();
+        self.report_spares();
+    }
+
+    fn report_spares(&mut self) {
+        let topic = |service: &str| format!("spares of service {service}");
+        let (notices, services, health) = (&self.shared.notices, &self.config.services, &*self.health);
+        let names = |spares: bool| {
+            let services = services.iter().filter(move |service| {
+                health.uses_spares(service.key()) == spares && !health.fails_open(service.key())
+            });
+            services.map(|service| &service.name)
+        };
+        let on_spares: BTreeSet<String> = names(true).cloned().collect();
+        for service in self.state.spares_reported.difference(&on_spares) {
+            if !names(false).any(|name| name == service) {
+                // The service fails open, or was renamed or removed.
+                notices.clear(&topic(service));
+            } else if notices
+                .resolve(&topic(service), &format!("service {service} no longer uses its spare backends"))
+            {
+                tracing::info!(%service, "spare backends no longer in use");
+            }
+        }
+        for service in &on_spares {
+            let detail = format!(
+                "service {service} has no usable regular backend, so new connections go to its spares; check that the regular backends are running and not drained"
+            );
+            notice!(notices, &topic(service), Severity::Warning, "spare backends in use", &detail, %service);
+        }
+        self.state.spares_reported = on_spares;
     }
 
     fn report_fail_open(&mut self) {

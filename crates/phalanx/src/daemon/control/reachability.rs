@@ -12,6 +12,7 @@ use tokio::sync::oneshot;
 
 use super::{ControlDriver, PeerRequest};
 use crate::daemon::peers::{Peers, is_unsupported};
+use phalanx_config::{BackendSpec, ServiceSpec};
 use phalanx_control::self_demotion::{DemotionState, MAX_NAMED, Outage, PeerReply, Query, Serves};
 use phalanx_forwarder::ServiceKey;
 use phalanx_health::BackendCheck;
@@ -113,8 +114,9 @@ impl ControlDriver {
             .take(3)
             .collect();
         let more = if unserved.len() > names.len() { " and others" } else { "" };
+        let regular = if unserved.keys().any(|key| self.health.uses_spares(*key)) { "regular " } else { "" };
         format!(
-            "this member cannot reach any backend of service {}{more}, but member {better} can; check this member's routes and links to the backends",
+            "this member cannot reach any {regular}backend of service {}{more}, but member {better} can; check this member's routes and links to the backends",
             names.join(", ")
         )
     }
@@ -130,18 +132,20 @@ impl ControlDriver {
         for address in missing {
             unresolved.entry(address).or_insert(now);
         }
+        let unresolved = &self.state.reach.unresolved;
         let mut services = BTreeMap::new();
         let mut serves_any = false;
-        let fails = self.health.any_fails_open();
+        let fails = self.health.any_falls_back();
         // In the common case every backend is reachable, and this scan is skipped.
         if fails || !unresolved.is_empty() {
-            let checks = if fails { checks_by_service(&self.checks.statuses()) } else { HashMap::new() };
+            let checks = if fails { self.checks_by_service() } else { HashMap::new() };
             for service in &self.config.services {
-                let used = || service.backends.iter().filter(|backend| backend.effective_weight() > 0);
+                let used = || first_choice(service).filter(|backend| backend.effective_weight() > 0);
                 let missing = || used().map(|backend| unresolved.get(&backend.address).copied());
                 let no_route =
                     missing().all(|since| since.is_some_and(|since| now - since >= UNREACHABLE_GRACE));
-                let failing = self.health.fails_open(service.key());
+                let failing = self.health.fails_open(service.key())
+                    || self.health.uses_spares(service.key()) && service.has_regular_backend();
                 if used().next().is_none() {
                     continue;
                 }
@@ -197,20 +201,17 @@ impl ControlDriver {
     pub(super) fn serves(&self, asked: &[ServiceKey]) -> Serves {
         let Outage { blocked, services, .. } = &self.state.reach.outage;
         let now = Instant::now();
-        let checks = checks_by_service(&self.checks.statuses());
+        let checks = self.checks_by_service();
         let unresolved: HashSet<IpAddr> = self.next_hops.unresolved().into_iter().collect();
         let answered = |key: &ServiceKey| {
             let service = self.config.services.iter().find(|service| service.key() == *key)?;
             if services.contains_key(key) {
                 return None;
             }
-            if service.health.is_none() {
-                // A service that has just been added is not in `services` yet, even if no backend is reachable.
-                return service
-                    .backends
-                    .iter()
-                    .any(|backend| !unresolved.contains(&backend.address))
-                    .then_some(0);
+            // A service that has just been added is not in `services` yet, even if no backend is reachable.
+            let mut unchecked = first_choice(service).filter(|backend| service.health_of(backend).is_none());
+            if unchecked.any(|backend| !unresolved.contains(&backend.address)) {
+                return Some(0);
             }
             let last = checks.get(key)?.last_success_at?;
             Some(now.saturating_duration_since(last).as_micros().div_ceil(1000) as u64)
@@ -222,6 +223,25 @@ impl ControlDriver {
             lacks_more: services.len() > MAX_NAMED,
         }
     }
+
+    /// Combines the check results of each service's [`first_choice`].
+    fn checks_by_service(&self) -> HashMap<ServiceKey, ServiceChecks> {
+        let mut spares = HashSet::new();
+        for service in self.config.services.iter().filter(|service| service.has_regular_backend()) {
+            let own = service.backends.iter().filter(|backend| backend.spare);
+            spares.extend(own.map(|backend| (service.key(), service.backend_id(backend))));
+        }
+        let mut statuses = self.checks.statuses();
+        statuses.retain(|status| !spares.contains(&(status.service, status.backend)));
+        combine(&statuses)
+    }
+}
+
+/// Returns the backends by which members compare what they serve. Spares count only if there is no regular backend, so
+/// a member that reaches only the spares yields to one that reaches more.
+fn first_choice(service: &ServiceSpec) -> impl Iterator<Item = &BackendSpec> {
+    let has_regular = service.has_regular_backend();
+    service.backends.iter().filter(move |backend| !(backend.spare && has_regular))
 }
 
 /// The combined health check results of a service's backends.
@@ -233,7 +253,7 @@ struct ServiceChecks {
     failing_since: Option<Instant>,
 }
 
-fn checks_by_service(statuses: &[BackendCheck]) -> HashMap<ServiceKey, ServiceChecks> {
+fn combine(statuses: &[BackendCheck]) -> HashMap<ServiceKey, ServiceChecks> {
     let mut checks: HashMap<ServiceKey, ServiceChecks> = HashMap::new();
     for status in statuses {
         let service = checks.entry(status.service).or_default();

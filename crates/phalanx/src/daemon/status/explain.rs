@@ -35,6 +35,7 @@ impl Source {
             consistent_backend: None,
             recorded_backend: None,
             deviates: false,
+            spares: Vec::new(),
             holders: Vec::new(),
             silent: Vec::new(),
             verdict: "no such flow: the source and destination have different address families".to_owned(),
@@ -91,6 +92,11 @@ impl Source {
             .map(|held| held.backend);
         explain.recorded_backend = recorded;
         explain.deviates = recorded.is_some() && recorded != facts.consistent;
+        let status = self.shared.status.load_full();
+        let service = status.services.iter().find(|service| Some(&service.name) == facts.service.as_ref());
+        let spares =
+            service.into_iter().flat_map(|service| &service.backends).filter(|backend| backend.spare);
+        explain.spares = spares.map(|backend| backend.address).collect();
         let reading = self.forwarder.read(&key);
         explain.verdict = explain_decision::describe(&reading, &key, !held.is_empty());
         if let Some(backend) = recorded.filter(|_| !held.contains_key(&self.local)) {

@@ -1,0 +1,147 @@
+//! Tests the fields of the kinds of health checks, and of spare backends.
+
+use std::os::unix::fs::PermissionsExt as _;
+
+use serde_json::json;
+
+use super::{single_error, warnings_for};
+use crate::DocumentFormat::{Json, Toml};
+use crate::fixtures::{SMALL, good};
+use crate::{
+    HealthKind, Protocol, ServiceDefinitions, ServiceSpec, Validator, backends_digest, script_check,
+};
+
+const BACKEND: &str = "[[service.backend]]";
+const SCRIPT: &str = "kind = \"script\"\ncommand = [\"/bin/check\", \"a b\"]";
+
+fn with_health(lines: &str) -> String {
+    format!("[service.health]\n{lines}\n{BACKEND}")
+}
+
+fn service(health: &str) -> ServiceSpec {
+    good(&SMALL.replace(BACKEND, &with_health(health))).services.remove(0)
+}
+
+#[test]
+fn statuses_are_a_number_a_range_or_a_list() {
+    for (written, exported, accepted) in [
+        ("204", json!(204), vec![204]),
+        ("\"200-202\"", json!("200-202"), vec![200, 201, 202]),
+        ("[404, \"301-302\", 404]", json!(["301-302", 404]), vec![301, 302, 404]),
+    ] {
+        let service = service(&format!("kind = \"http\"\nexpect_status = {written}"));
+        assert_eq!(json!(service.definition())["health"]["expect_status"], exported);
+        let HealthKind::Http { expect, .. } = service.health.unwrap().kind else { panic!("HTTP") };
+        assert_eq!(
+            (0..1000).filter(|status| expect.statuses.contains(*status)).collect::<Vec<_>>(),
+            accepted
+        );
+    }
+}
+
+#[test]
+fn invalid_fields_get_advice() {
+    for (kind, line, words) in [
+        ("http", "expect_status = []", "the list is empty"),
+        ("http", "expect_status = \"200\"", "write 200"),
+        ("http", "expect_status = \"299-200\"", "a range such as"),
+        ("http", "expect_status = \"200 204\"", "a list such as"),
+        ("http", "expect_status = [\"200-600\"]", "from 100 to 599"),
+        ("http", "expect_status = [200, 99]", "99 is below 100"),
+        ("http", "expect_body = \"\"", "1 to 1024 bytes"),
+        ("http", "expect_md5 = \"d41d8c\"", "32 hexadecimal digits"),
+        ("http", "digest = \"d41d8c\"", "write expect_md5"),
+        ("http", "command = [\"/bin/true\"]", "only with kind = \"script\""),
+        ("tcp", "expect_body = \"ok\"", "only with kind = \"http\" or \"https\""),
+        ("tcp", "query_name = \"a\"", "only with kind = \"dns\""),
+        ("dns", "query_name = \"a..b\"", "a domain name"),
+        ("dns", "query_name = \"\"", "a domain name"),
+        ("dns", "query_type = \"aaaa\"", "\"A\" or \"AAAA\""),
+        ("dns", "name = \"example.org\"", "write query_name"),
+        ("MISC_CHECK", "", "write \"script\""),
+        ("script", "", "lacks this required field"),
+        ("script", "command = []", "a list with the program"),
+        ("script", "command = \"/bin/check -v\"", "write [\"/bin/check\", \"-v\"]"),
+        ("script", "command = [\"check\"]", "absolute path"),
+        ("script", "command = [\"/bin/check\", \"\\u0000\"]", "NUL"),
+        ("script", "command = [\"/bin/check\"]\ntarget = \"vip\"", "target: applies only"),
+    ] {
+        let error = single_error(BACKEND, &with_health(&format!("kind = \"{kind}\"\n{line}")));
+        assert!(error.contains(words), "{line}: {error}");
+    }
+}
+
+#[test]
+fn dns_check_uses_the_protocol_and_port_of_the_service() {
+    for protocol in [Protocol::Tcp, Protocol::Udp] {
+        let lines = format!("protocol = \"{}\"\n{}", protocol.as_str(), with_health("kind = \"dns\""));
+        let health = good(&SMALL.replace(BACKEND, &lines)).services.remove(0).health.unwrap();
+        let HealthKind::Dns(query) = health.kind else { panic!("DNS") };
+        assert_eq!((query.to_string().as_str(), query.protocol, health.port), (". SOA", protocol, 80));
+    }
+}
+
+#[test]
+fn script_is_accepted_only_from_the_file() {
+    let on_backend = good(&format!("{SMALL}[service.backend.health]\n{SCRIPT}")).services.remove(0);
+    let (validator, mut refusals) = (Validator::default(), Vec::new());
+    let backend = json!(on_backend.definition().backend[0]).to_string();
+    refusals.push(validator.backend(&on_backend, "10.0.2.21", &backend, Json).unwrap_err());
+    for service in [service(SCRIPT), on_backend] {
+        let command = vec!["/bin/check".to_owned(), "a b".to_owned()];
+        assert_eq!(service.check_key(&service.backends[0]).unwrap().kind, HealthKind::Script { command });
+        let exported = ServiceDefinitions { service: vec![service.effective_definition()] }.to_toml();
+        let (head, _) = SMALL.split_once("[[service]]").unwrap();
+        assert_eq!(good(&format!("{head}{exported}")).services[0], service);
+        refusals.push(validator.services(&exported, Toml).unwrap_err());
+        refusals.push(validator.service("web", &json!(service.definition()).to_string(), Json).unwrap_err());
+    }
+    for errors in refusals {
+        assert!(
+            errors.len() == 1 && errors[0].message.contains("keep service web in the file"),
+            "{errors:?}"
+        );
+    }
+}
+
+#[test]
+fn unsuitable_program_gets_a_warning() {
+    let warnings = |path| warnings_for(BACKEND, &with_health(&SCRIPT.replace("/bin", path)));
+    assert!(warnings("/root/bin")[0].contains("is in /root, which the systemd unit hides"));
+    assert_eq!(warnings("/rootless"), [""; 0]);
+
+    let path = std::env::temp_dir().join(format!("phalanx-script-{}", std::process::id()));
+    let missing = script_check::problem_on_this_host(&path);
+    std::fs::write(&path, "").unwrap();
+    let [plain, writable, good] = [0o644, 0o757, 0o755].map(|mode| {
+        let _ = std::fs::set_permissions(&path, std::fs::Permissions::from_mode(mode));
+        script_check::problem_on_this_host(&path)
+    });
+    std::fs::remove_file(&path).unwrap();
+    assert!(missing.unwrap().contains("cannot be run") && plain.unwrap().contains("chmod +x"));
+    assert!(writable.unwrap().contains("other users can change it"));
+    assert_eq!(good, None);
+}
+
+#[test]
+fn checks_of_the_own_address_are_shared_between_vips() {
+    let service = service("kind = \"tcp\"\ntarget = \"backend\"");
+    let other = ServiceSpec { address: [192, 0, 2, 2].into(), ..service.clone() };
+    let key = service.check_key(&service.backends[0]).unwrap();
+    assert_eq!(key.socket.to_string(), "10.0.2.21:80");
+    assert_eq!(other.check_key(&other.backends[0]), Some(key));
+}
+
+#[test]
+fn spare_changes_the_digest() {
+    let digest = |line: &str| backends_digest(&good(&format!("{SMALL}{line}")).services);
+    assert_eq!(digest("spare = false"), digest(""));
+    assert_ne!(digest("spare = true"), digest(""));
+}
+
+#[test]
+fn spare_behind_unchecked_backends_gets_a_warning() {
+    let spare = format!("{BACKEND}\naddress = \"10.0.2.99\"\nspare = true\n{BACKEND}");
+    assert!(warnings_for(BACKEND, &spare)[0].contains("spares are used only while those are drained"));
+    assert_eq!(warnings_for(BACKEND, &format!("[service.health]\nkind = \"tcp\"\n{spare}")), [""; 0]);
+}

@@ -1,0 +1,145 @@
+//! The two paths from a check to its backend: through the forwarder to the VIP, or through the kernel to the backend's
+//! own address.
+
+use std::io;
+use std::net::{IpAddr, SocketAddr, UdpSocket};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use phalanx_config::{CheckKey, HealthKind, source_address};
+use phalanx_flow::BackendId;
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::net::TcpStream;
+
+use super::connection::Connection;
+use super::datagram;
+use super::failure_diagnosis::{self, OwnAddress};
+use super::ports::Ports;
+use super::tcp_stack::Transmit;
+
+/// The size of an HTTP check's send and receive buffers, in bytes. It fits a request, or the start of a response.
+const HTTP_BUFFER: usize = 8 << 10;
+
+/// The size of a TCP check's buffers, in bytes. It exchanges no data, but should advertise a plausible window.
+const TCP_BUFFER: usize = 1 << 10;
+
+/// The bytes of a UDP reply that are read, which is all that DNS allows without EDNS.
+const UDP_BUFFER: usize = 512;
+
+/// The network operations of a health check task. Tests replace them with fakes.
+pub(crate) trait Network: Send + Sync + 'static {
+    type Stream: AsyncRead + AsyncWrite + Unpin + Send;
+
+    /// Connects to the checked address.
+    fn connect(&self) -> impl Future<Output = io::Result<Self::Stream>> + Send;
+
+    /// Sends a UDP datagram to the checked address, and waits for one for which `is_reply` is true.
+    fn exchange(
+        &self,
+        request: &[u8],
+        is_reply: impl Fn(&[u8]) -> bool + Send,
+    ) -> impl Future<Output = io::Result<Vec<u8>>> + Send;
+
+    /// Connects to the backend's own address.
+    fn probe_own_address(&self) -> impl Future<Output = OwnAddress> + Send;
+
+    /// Hides the checks from the host's firewall, and returns since when they have been hidden.
+    fn hide_from_firewall(&self) -> Result<Instant, String>;
+}
+
+/// The path of client packets: through the forwarder, to the VIP on one backend.
+pub(crate) struct ForwardingPath {
+    pub(crate) ports: Arc<Ports>,
+    pub(crate) transmit: Transmit,
+    pub(crate) member: IpAddr,
+    pub(crate) key: Arc<CheckKey>,
+}
+
+impl Network for ForwardingPath {
+    type Stream = Connection;
+
+    async fn connect(&self) -> io::Result<Connection> {
+        let CheckKey { socket, backend, kind, .. } = &*self.key;
+        let buffer = if *kind == HealthKind::Tcp { TCP_BUFFER } else { HTTP_BUFFER };
+        Connection::open(
+            &self.ports,
+            source(self.member, *socket, *backend)?,
+            *socket,
+            buffer,
+            &self.transmit,
+        )
+        .await
+    }
+
+    async fn exchange(&self, request: &[u8], is_reply: impl Fn(&[u8]) -> bool + Send) -> io::Result<Vec<u8>> {
+        let CheckKey { socket, backend, .. } = *self.key;
+        let ends = (source(self.member, socket, backend)?, socket);
+        datagram::exchange(&self.ports, ends, &self.transmit, request, is_reply).await
+    }
+
+    async fn probe_own_address(&self) -> OwnAddress {
+        let CheckKey { socket, backend, timeout, .. } = *self.key;
+        failure_diagnosis::probe(SocketAddr::new(backend.ip(), socket.port()), timeout).await
+    }
+
+    fn hide_from_firewall(&self) -> Result<Instant, String> {
+        self.ports.hide_from_firewall().map_err(|error| error.to_string())
+    }
+}
+
+/// Ordinary sockets to a backend's own address.
+pub(crate) struct KernelPath(pub(crate) Arc<CheckKey>);
+
+impl Network for KernelPath {
+    type Stream = TcpStream;
+
+    async fn connect(&self) -> io::Result<TcpStream> {
+        let stream = TcpStream::connect(self.0.socket).await?;
+        stream.set_nodelay(true)?;
+        // Close with a RST, so that frequent checks leave no ports in TIME_WAIT.
+        socket2::SockRef::from(&stream).set_linger(Some(Duration::ZERO))?;
+        Ok(stream)
+    }
+
+    async fn exchange(&self, request: &[u8], is_reply: impl Fn(&[u8]) -> bool + Send) -> io::Result<Vec<u8>> {
+        let socket = tokio::net::UdpSocket::bind(any_address(self.0.socket)).await?;
+        socket.connect(self.0.socket).await?;
+        socket.send(request).await?;
+        let mut buffer = vec![0; UDP_BUFFER];
+        loop {
+            let length = socket.recv(&mut buffer).await?;
+            if is_reply(&buffer[..length]) {
+                return Ok(buffer[..length].to_vec());
+            }
+        }
+    }
+
+    async fn probe_own_address(&self) -> OwnAddress {
+        failure_diagnosis::probe(self.0.socket, self.0.timeout).await
+    }
+
+    fn hide_from_firewall(&self) -> Result<Instant, String> {
+        Err("the check uses the kernel's sockets".to_owned())
+    }
+}
+
+/// The source address of the next check of `service`, which follows the current routes.
+pub(crate) fn source(member: IpAddr, service: SocketAddr, backend: BackendId) -> io::Result<IpAddr> {
+    let route_source = |to: IpAddr| {
+        // Nothing is sent: the kernel only looks for a route.
+        let socket = UdpSocket::bind(any_address(service)).ok()?;
+        socket.connect((to, service.port())).ok()?;
+        Some(socket.local_addr().ok()?.ip())
+    };
+    source_address::for_health_check(member, service.ip(), backend.ip(), route_source).ok_or_else(|| {
+        io::Error::new(
+            io::ErrorKind::AddrNotAvailable,
+            format!("this host has no source address for health checks to VIP {}", service.ip()),
+        )
+    })
+}
+
+/// The unspecified address and port of the family of `peer`.
+fn any_address(peer: SocketAddr) -> SocketAddr {
+    if peer.is_ipv4() { ([0; 4], 0).into() } else { ([0_u16; 8], 0).into() }
+}

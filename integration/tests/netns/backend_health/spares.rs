@@ -1,0 +1,136 @@
+//! Spare backends in a cluster. The first backend is regular, and the second one is the spare.
+
+use std::net::TcpStream;
+use std::path::PathBuf;
+
+use phalanx_forwarder::ForwarderKind;
+use phalanx_integration::until;
+
+use super::{FLOWS, Site, answers, udp_answers};
+
+const PORT: u16 = 80;
+const REGULAR: u8 = 0;
+const SPARE: u8 = 1;
+
+fn site(members: u32, forwarder: ForwarderKind, ipv6: bool) -> Site {
+    let site = Site::new(members, forwarder, ipv6);
+    (0..2).for_each(|backend| site.serve(backend, PORT));
+    site
+}
+
+/// Returns a TCP and a UDP service, and the file whose existence makes their regular backend fail its check.
+fn services(site: &Site, flag: &str) -> (String, PathBuf) {
+    let flag = site.directory.path().join(flag);
+    let services = ["tcp", "udp"].map(|protocol| {
+        let check = format!(
+            "protocol = \"{protocol}\"\n[service.health]\nkind = \"script\"\ninterval = \"200ms\"\ntimeout = \"10s\"\n\
+             command = [\"/usr/bin/test\", \"!\", \"-e\", {flag:?}]"
+        );
+        site.service(protocol, PORT, &check)
+            + "spare = true\n[service.backend.health]\nkind = \"tcp\"\nport = 80\ntimeout = \"10s\"\n"
+    });
+    (services.concat(), flag)
+}
+
+fn until_spares_are_used(site: &Site, expected: bool) {
+    until(&format!("uses_spares is {expected} on all members"), || {
+        (0..site.members.len()).all(|member| {
+            let services = site.ask(member, "/v1/services");
+            services["services"]
+                .as_array()
+                .is_some_and(|all| all.iter().all(|one| one["uses_spares"] == expected))
+        })
+    });
+}
+
+/// Opens connections, and asserts that they all reach `backend`.
+#[track_caller]
+fn connect_to(site: &Site, backend: u8) -> Vec<TcpStream> {
+    let connections = site.connect(PORT);
+    assert_eq!(answers(&connections), [Some(backend); FLOWS]);
+    connections
+}
+
+fn spare_stands_in(forwarder: ForwarderKind, ipv6: bool) {
+    let mut site = site(2, forwarder, ipv6);
+    let (services, flag) = services(&site, "down");
+    site.start(&services);
+    let (early_tcp, early_udp) = (connect_to(&site, REGULAR), site.udp_flows(PORT));
+    assert_eq!(udp_answers(&early_udp), [REGULAR; FLOWS]);
+
+    std::fs::write(&flag, "").expect("write");
+    until_spares_are_used(&site, true);
+    let on_spare = connect_to(&site, SPARE);
+    until("the UDP flows move", || udp_answers(&early_udp) == [SPARE; FLOWS]);
+    let spare = format!("{} (spare)", site.world.backends[1].address(ipv6));
+    let table = site.phalanx(&["services"]);
+    assert!(table.contains("tcp (on spares)") && table.contains(&spare), "{table}");
+    let ends = [on_spare[0].local_addr().expect("an address"), site.vip(PORT)].map(|end| end.to_string());
+    let explained = site.phalanx(&["explain", &ends[0], &ends[1]]);
+    assert!(explained.contains(&format!("recorded     {spare}")), "{explained}");
+    let warns =
+        || site.ask(0, "/v1/status")["warnings"].to_string().contains("new connections go to its spares");
+    assert!(warns());
+
+    std::fs::remove_file(&flag).expect("remove");
+    until_spares_are_used(&site, false);
+    connect_to(&site, REGULAR);
+    assert_eq!(udp_answers(&site.udp_flows(PORT)), [REGULAR; FLOWS]);
+    assert_eq!(answers(&early_tcp), [Some(REGULAR); FLOWS]);
+    assert_eq!(answers(&on_spare), [Some(SPARE); FLOWS]);
+    assert_eq!(udp_answers(&early_udp), [SPARE; FLOWS]);
+    assert!(!warns());
+}
+
+#[test]
+fn spare_stands_in_with_raw_sockets() {
+    for ipv6 in [false, true] {
+        spare_stands_in(ForwarderKind::Rawsock, ipv6);
+    }
+}
+
+#[test]
+fn spare_stands_in_with_xdp() {
+    for ipv6 in [false, true] {
+        spare_stands_in(ForwarderKind::Xdp, ipv6);
+    }
+}
+
+#[test]
+fn applied_spare_takes_over_from_a_drained_backend() {
+    let mut site = site(1, ForwarderKind::Rawsock, false);
+    site.start("");
+    let [regular, spare] = [0, 1].map(|index| site.world.backends[index].v4.to_string());
+    site.phalanx(&[
+        "service",
+        "add",
+        "web",
+        &site.vip(PORT).to_string(),
+        "--method",
+        "l2",
+        "--backend",
+        &regular,
+    ]);
+    site.phalanx(&["backend", "add", "web", &spare, "--spare"]);
+    assert!(site.phalanx(&["export"]).contains("spare = true"));
+    connect_to(&site, REGULAR);
+
+    assert!(site.phalanx(&["drain", &regular, "--json"]).contains("new connections go to its spares"));
+    until_spares_are_used(&site, true);
+    connect_to(&site, SPARE);
+    let refusal = site.command(&["drain", &spare]).output().expect("the program");
+    assert!(String::from_utf8_lossy(&refusal.stderr).contains("last usable backend"), "{refusal:?}");
+}
+
+#[test]
+fn member_that_reaches_only_the_spare_yields() {
+    let mut site = site(2, ForwarderKind::Rawsock, false);
+    let [(common, _), (own, flag)] = ["never", "down"].map(|flag| services(&site, flag));
+    site.start(&common);
+    site.reload(0, &own);
+    std::fs::write(flag, "").expect("write");
+    until("the member is demoted", || {
+        site.ask(0, "/v1/status")["health"].to_string().contains("any regular backend")
+    });
+    until("the other member decides", || answers(&site.connect(PORT)) == [Some(REGULAR); FLOWS]);
+}

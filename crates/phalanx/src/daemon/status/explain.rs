@@ -13,12 +13,7 @@ use crate::daemon::operator_request::Request;
 use crate::daemon::peer_rpc::{HeldFlow, PeerRequest};
 
 fn flow_state_name(state: u8) -> &'static str {
-    match FlowState::from_u8(state) {
-        Some(FlowState::Established) => "established",
-        Some(FlowState::Closing) => "closing",
-        Some(FlowState::Reset) => "reset",
-        Some(FlowState::HalfOpen) | None => "half-open",
-    }
+    phalanx_status::connection_state(FlowState::from_u8(state).unwrap_or(FlowState::HalfOpen)).as_str()
 }
 
 impl Source {
@@ -40,6 +35,7 @@ impl Source {
             consistent_backend: None,
             recorded_backend: None,
             deviates: false,
+            spares: Vec::new(),
             holders: Vec::new(),
             silent: Vec::new(),
             verdict: "no such flow: the source and destination have different address families".to_owned(),
@@ -96,6 +92,11 @@ impl Source {
             .map(|held| held.backend);
         explain.recorded_backend = recorded;
         explain.deviates = recorded.is_some() && recorded != facts.consistent;
+        let status = self.shared.status.load_full();
+        let service = status.services.iter().find(|service| Some(&service.name) == facts.service.as_ref());
+        let spares =
+            service.into_iter().flat_map(|service| &service.backends).filter(|backend| backend.spare);
+        explain.spares = spares.map(|backend| backend.address).collect();
         let reading = self.forwarder.read(&key);
         explain.verdict = explain_decision::describe(&reading, &key, !held.is_empty());
         if let Some(backend) = recorded.filter(|_| !held.contains_key(&self.local)) {

@@ -42,7 +42,8 @@ fn released_routes_respond_as_before() {
 fn released_json_fields_are_in_the_openapi_document() {
     let (_, body) = Api::start().request("tcp", "GET", "/openapi.json", "");
     let openapi: Value = serde_json::from_str(&body).expect("JSON");
-    let source = super::source(|name| ["phalanx", "status", "config"].contains(&name));
+    let source = super::source(|name| ["phalanx", "status", "config"].contains(&name))
+        + include_str!("../../../admin/src/connection_types.rs");
     let controls = [
         "/v1/other local integer",
         "/v1/members members[].other integer",

@@ -251,7 +251,10 @@ impl Cluster {
             Ok(cluster.metrics()?.sum("phalanx_reloads_total{result=\"done\"}")
                 >= cluster.pids().len() as f64)
         };
-        self.wait(SOON, reloaded)?.context("the members did not reload").map(drop)
+        self.wait(SOON, reloaded)?.context("the members did not reload")?;
+        // If a member is lost within a second of the change, the others still guess by the previous backends.
+        sleep(Duration::from_millis(1500));
+        Ok(())
     }
 
     /// Kills the last member, and removes it from the generator's next hops.

@@ -61,6 +61,9 @@ fn each_connection_is_listed_once(forwarder: ForwarderKind) {
         listed(&list(&site, 1, "--state closing,reset")) == closed
     });
 
+    // The ends reach the backups with the next batch.
+    std::thread::sleep(std::time::Duration::from_secs(1));
+
     // The first listing begins before member 3 is suspected, and has to ask the others again.
     let expected = backends_by_port(&site, &open);
     site.member(3).pause().expect("SIGSTOP");

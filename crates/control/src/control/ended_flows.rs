@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use phalanx_flow::{FlowKey, FlowState, Record};
+use phalanx_flow::{BackendId, FlowKey, FlowState, Record};
 use phalanx_forwarder::engine::entry::with_report_delay;
 
 use super::Control;
@@ -26,7 +26,7 @@ const MIN_SILENCE: Duration = Duration::from_millis(500);
 /// The most flows that are removed in one turn, which takes about 10 ms.
 const REMOVAL_BATCH: usize = 16_384;
 
-/// The most entries, 56 bytes each. Only clients that keep reusing their tuples fill the queue before the flow table.
+/// The most entries, 80 bytes each. Only clients that keep reusing their tuples fill the queue before the flow table.
 const MAX_QUEUED: usize = 1 << 21;
 
 /// The longest idle time that a record can have.
@@ -37,9 +37,9 @@ const MAX_IDLE: Duration = Duration::from_millis(u32::MAX as u64);
 pub(super) struct EndedFlows {
     /// The time of slot 0.
     epoch: Option<Instant>,
-    /// The flows by the slot in which they expire.
-    slots: BTreeMap<u64, Vec<Ended>>,
-    len: usize,
+    evictable: Deadlines,
+    /// The flows that keep their records for the whole linger time. Eviction never has to step over them.
+    needed: Deadlines,
     /// The last turn left flows that are due.
     pub(super) is_late: bool,
     evicted: u64,
@@ -54,45 +54,28 @@ struct Ended {
     state: FlowState,
     /// Other members have a record of the flow.
     is_replicated: bool,
-    /// Packets have followed the last ones of a normal close, so the connection is only half closed. It is not evicted.
-    is_half_closed: bool,
+    backend: BackendId,
 }
 
-/// How long a flow in this state is kept after its last packet. `None` if it is live, or its service is gone.
-fn lifetime(planner: &Planner, key: &FlowKey, state: FlowState) -> Option<Duration> {
-    match state {
-        FlowState::HalfOpen | FlowState::Established => None,
-        FlowState::Closing => Some(with_report_delay(planner.service_of(key)?.linger)),
-        FlowState::Reset => Some(planner.service_of(key)?.reset_linger),
+impl Ended {
+    /// Whether the connection may be only half closed, and would reach another backend without its record.
+    fn depends_on_record(&self, planner: &Planner) -> bool {
+        self.state == FlowState::Closing
+            && planner.hashed_backend(&self.key).is_some_and(|(_, hashed)| hashed != Some(self.backend))
     }
 }
 
-impl EndedFlows {
-    /// Queues the record if its flow has ended.
-    pub(super) fn schedule(&mut self, now: Instant, planner: &Planner, record: &Record, is_replicated: bool) {
-        let Record { key, created_at, update, state, idle_ms, .. } = *record;
-        let flow = Ended { key, created_at, update, state, is_replicated, is_half_closed: false };
-        self.queue(now, planner, flow, idle_ms);
-    }
+/// Flows by the slot in which they expire.
+#[derive(Debug, Default)]
+struct Deadlines {
+    slots: BTreeMap<u64, Vec<Ended>>,
+    len: usize,
+}
 
-    fn queue(&mut self, now: Instant, planner: &Planner, flow: Ended, idle_ms: u32) {
-        let Some(lifetime) = lifetime(planner, &flow.key, flow.state).filter(|_| self.len < MAX_QUEUED)
-        else {
-            return;
-        };
-        let left = (lifetime + LAST_PACKETS).saturating_sub(Duration::from_millis(idle_ms.into()));
-        let slot = self.slot_of(now, left) + 1;
-        self.insert(slot, flow);
-    }
-
+impl Deadlines {
     fn insert(&mut self, slot: u64, flow: Ended) {
         self.slots.entry(slot).or_default().push(flow);
         self.len += 1;
-    }
-
-    fn slot_of(&mut self, now: Instant, after: Duration) -> u64 {
-        let elapsed = now.saturating_duration_since(*self.epoch.get_or_insert(now)) + after;
-        elapsed.as_millis() as u64 / SLOT.as_millis() as u64
     }
 
     /// Takes at most `limit` flows that expire in slots up to `last`, the earliest first, each with its slot.
@@ -113,6 +96,38 @@ impl EndedFlows {
     }
 }
 
+/// How long a flow in this state is kept after its last packet. `None` if it is live, or its service is gone.
+fn lifetime(planner: &Planner, key: &FlowKey, state: FlowState) -> Option<Duration> {
+    match state {
+        FlowState::HalfOpen | FlowState::Established => None,
+        FlowState::Closing => Some(with_report_delay(planner.service_of(key)?.linger)),
+        FlowState::Reset => Some(planner.service_of(key)?.reset_linger),
+    }
+}
+
+impl EndedFlows {
+    /// Queues the record if its flow has ended.
+    pub(super) fn schedule(&mut self, now: Instant, planner: &Planner, record: &Record, is_replicated: bool) {
+        let Record { key, created_at, update, state, backend, .. } = *record;
+        if let Some(slot) = self.deadline(now, planner, record) {
+            self.evictable.insert(slot, Ended { key, created_at, update, state, is_replicated, backend });
+        }
+    }
+
+    /// The slot in which the record expires. `None` if its flow has not ended, or the queue is full.
+    fn deadline(&mut self, now: Instant, planner: &Planner, record: &Record) -> Option<u64> {
+        let has_room = self.evictable.len + self.needed.len < MAX_QUEUED;
+        let lifetime = lifetime(planner, &record.key, record.state).filter(|_| has_room)?;
+        let left = (lifetime + LAST_PACKETS).saturating_sub(Duration::from_millis(record.idle_ms.into()));
+        Some(self.slot_of(now, left) + 1)
+    }
+
+    fn slot_of(&mut self, now: Instant, after: Duration) -> u64 {
+        let elapsed = now.saturating_duration_since(*self.epoch.get_or_insert(now)) + after;
+        elapsed.as_millis() as u64 / SLOT.as_millis() as u64
+    }
+}
+
 impl Control {
     /// The number of ended flows that were removed early, to make room in the flow table.
     pub const fn evicted_flows(&self) -> u64 {
@@ -122,28 +137,30 @@ impl Control {
     /// Removes the flows whose linger time is over.
     pub(super) fn expire_ended_flows(&mut self, now: Instant) {
         let current = self.ended.slot_of(now, Duration::ZERO);
-        let due = self.ended.take(current, REMOVAL_BATCH);
+        let mut due = self.ended.needed.take(current, REMOVAL_BATCH);
+        due.append(&mut self.ended.evictable.take(current, REMOVAL_BATCH - due.len()));
         self.ended.is_late = due.len() == REMOVAL_BATCH;
         self.remove_ended(now, current, &due);
     }
 
     /// Removes the ended flows that would expire first, until the flow table has room again.
     pub(super) fn evict_ended_flows(&mut self, now: Instant) {
-        let mut excess = if self.ended.len > 0 { self.forwarder.excess() } else { 0 };
+        let mut excess = if self.ended.evictable.len > 0 { self.forwarder.excess() } else { 0 };
         let current = self.ended.slot_of(now, Duration::ZERO);
-        let (mut attempts, mut kept) = (self.ended.len.min(2 * REMOVAL_BATCH), Vec::new());
+        let (mut attempts, mut kept) = (self.ended.evictable.len.min(2 * REMOVAL_BATCH), Vec::new());
         while excess > 0 && attempts > 0 {
-            let mut oldest = self.ended.take(u64::MAX, excess.min(attempts));
+            let mut oldest = self.ended.evictable.take(u64::MAX, excess.min(attempts));
             attempts -= excess.min(attempts);
-            kept.extend(oldest.extract_if(.., |queued| {
-                queued.1.is_half_closed || self.silence(current, queued) < MIN_SILENCE
-            }));
+            kept.extend(oldest.extract_if(.., |queued| self.silence(current, queued) < MIN_SILENCE));
+            for (slot, flow) in oldest.extract_if(.., |(_, flow)| flow.depends_on_record(&self.planner)) {
+                self.ended.needed.insert(slot, flow);
+            }
             let removed = self.remove_ended(now, current, &oldest);
             self.ended.evicted += removed as u64;
             excess -= removed;
         }
         for (slot, flow) in kept {
-            self.ended.insert(slot, flow);
+            self.ended.evictable.insert(slot, flow);
         }
     }
 
@@ -169,13 +186,11 @@ impl Control {
             if !is_removed {
                 let is_same =
                     |record: &Record| (record.created_at, record.update) == (flow.created_at, flow.update);
-                if let Some(record) = self.forwarder.get(&flow.key).filter(is_same) {
-                    self.ended.queue(
-                        now,
-                        &self.planner,
-                        Ended { is_half_closed: true, ..*flow },
-                        record.idle_ms,
-                    );
+                // Packets have followed the last ones of a normal close, so the connection is only half closed.
+                if let Some(record) = self.forwarder.get(&flow.key).filter(is_same)
+                    && let Some(slot) = self.ended.deadline(now, &self.planner, &record)
+                {
+                    self.ended.needed.insert(slot, *flow);
                 }
             } else if flow.is_replicated {
                 self.replicator.handle_removal(now, flow.key, flow.created_at, idle.as_millis() as u32);

@@ -292,6 +292,7 @@ fn regression_seeds_pass_all_checkers() {
         (plain, 640, "a daemon restarts before it has dropped the records of lost rows"),
         (plain, 3818, "a daemon restarts with pinned tables, and all peers have lost theirs"),
         (plain, 3698, "a removed member returns as the other holder dies"),
+        (plain, 1991, "a full table has a half-closed connection whose backend is drained"),
         (plain, 3917, "the last members leave"),
         (sprays, 111, "a reused tuple is cached while the microflow cache has its old backend"),
         (two_backups, 6670, "a row gets a new backup while its owner is suspected"),

@@ -202,3 +202,26 @@ fn flow_is_not_evicted_just_after_its_fin_or_if_packets_follow() {
         assert_eq!([TICK, 8 * TICK].map(|time| is_kept_after(&mut cluster, time)), [is_half_closed; 2]);
     }
 }
+
+#[test]
+fn closed_flow_is_evicted_only_if_the_hash_finds_its_backend() {
+    for is_drained in [false, true] {
+        let mut cluster = Cluster::settled(1_024);
+        let closed = 2_000;
+        cluster.send_segments(closed, &["S", "A"]);
+        (0..closed).for_each(|n| cluster.send_segments(n, &["S", "A"]));
+        cluster.step(TICK);
+        cluster.send_segments(closed, &["FA"]);
+        if is_drained {
+            cluster.replace_backend();
+        }
+        let owner = cluster.owner_of(closed);
+        let is_kept = |cluster: &Cluster| cluster.forwarder(owner).get(&connection(closed)).is_some();
+        cluster.pass(8 * TICK);
+        let now = cluster.now;
+        cluster.control(owner).evict_ended_flows(now);
+        assert_eq!(is_kept(&cluster), is_drained);
+        cluster.pass(EXPIRED);
+        assert!(!is_kept(&cluster));
+    }
+}

@@ -22,9 +22,11 @@ pub struct Advertisements {
 /// The advertising state of one VIP.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Advertisement {
-    /// Whether this member can answer ARP or NDP for the VIP. `None` without `member.answer_arp`.
+    /// The address is the floating gateway of NAT backends.
+    pub(crate) is_gateway: bool,
+    /// Whether this member can answer ARP or NDP for the VIP. `None` without `member.answer_arp`, except for a gateway.
     pub(crate) l2: Option<Result<(), Reason>>,
-    /// Whether this member can advertise a route to the VIP. `None` without `member.route_table`.
+    /// Whether this member can advertise a route to the VIP. `None` without `member.route_table`, and for a gateway.
     pub(crate) route: Option<Result<(), Reason>>,
     pub(crate) elected: Option<MemberId>,
     pub(crate) routed_by: Vec<MemberId>,
@@ -40,9 +42,15 @@ impl Advertisements {
         &self.offer
     }
 
-    /// The VIPs of all services, in order.
+    /// The VIPs and gateways of all services, in order.
     pub fn vips(&self) -> impl Iterator<Item = IpAddr> + '_ {
         self.vips.keys().copied()
+    }
+
+    /// The addresses for which this member is configured to answer ARP or NDP, each with whether it is a gateway.
+    pub(crate) fn l2_addresses(&self) -> BTreeMap<IpAddr, bool> {
+        let answered = self.vips.iter().filter(|(_, vip)| vip.l2.is_some());
+        answered.map(|(address, vip)| (*address, vip.is_gateway)).collect()
     }
 
     /// Returns the member that answers ARP or NDP for `address`.
@@ -66,7 +74,7 @@ impl Advertisements {
         self.vips.values().any(|vip| vip.advertised)
     }
 
-    /// The VIPs that would become unreachable without this member.
+    /// The VIPs and gateways that would become unreachable without this member.
     pub fn irreplaceable(&self) -> impl Iterator<Item = IpAddr> + '_ {
         self.vips.iter().filter(|(_, vip)| vip.irreplaceable).map(|(address, _)| *address)
     }
@@ -75,7 +83,7 @@ impl Advertisements {
     pub fn loss_risk(&self) -> Option<String> {
         let mut vips = self.irreplaceable();
         let first = vips.next()?;
-        Some(format!("no other member can advertise VIP {first}{}", and_more(vips.count())))
+        Some(format!("no other member can advertise {}{}", self.name(first), and_more(vips.count())))
     }
 
     /// Describes the VIPs that this member cannot advertise although it is ready, for `/healthz`.
@@ -83,7 +91,11 @@ impl Advertisements {
         let mut blocked = self.vips.iter().filter_map(|(address, vip)| Some((address, vip.obstacle()?)));
         let (first, reason) =
             blocked.next().filter(|(_, why)| !matches!(why, Reason::NotReady | Reason::Leaving))?;
-        Some(format!("this member cannot advertise VIP {first}{}: {reason}", and_more(blocked.count())))
+        Some(format!(
+            "this member cannot advertise {}{}: {reason}",
+            self.name(*first),
+            and_more(blocked.count())
+        ))
     }
 
     /// Returns a VIP on which `member` has other services than this member, or none. It is `None` for versions before
@@ -99,6 +111,7 @@ impl Advertisements {
     pub fn statuses(&self) -> Vec<VipStatus> {
         let status = |(address, vip): (&IpAddr, &Advertisement)| VipStatus {
             address: *address,
+            gateway: vip.is_gateway,
             answered_by: vip.elected.map(|id| id.0),
             routed_by: vip.routed_by.iter().map(|id| id.0).collect(),
             advertised: vip.advertised,
@@ -107,18 +120,23 @@ impl Advertisements {
         self.vips.iter().map(status).collect()
     }
 
+    fn name(&self, address: IpAddr) -> String {
+        format!("{} {address}", noun(self.vips.get(&address).is_some_and(|vip| vip.is_gateway)))
+    }
+
     fn member(&self, id: MemberId) -> Option<&Member> {
         self.members.get(self.members.binary_search_by_key(&id, |member| member.id).ok()?)
     }
 
     fn explain(&self, vip: &Advertisement) -> String {
+        let noun = noun(vip.is_gateway);
         match (vip.obstacle(), &vip.l2, vip.elected) {
             (Some(reason), ..) => reason.to_string(),
             (None, None, _) => "this member has neither member.answer_arp nor member.route_table".to_owned(),
             (None, Some(_), Some(other)) if self.offer.drained => {
-                format!("this member is drained, and member {other} answers for the VIP")
+                format!("this member is drained, and member {other} answers for the {noun}")
             }
-            (None, Some(_), Some(other)) => format!("member {other} is elected to answer for the VIP"),
+            (None, Some(_), Some(other)) => format!("member {other} is elected to answer for the {noun}"),
             (None, Some(_), None) => Reason::NotReady.to_string(),
         }
     }
@@ -134,6 +152,11 @@ impl Advertisement {
     }
 }
 
-fn and_more(count: usize) -> String {
+/// Returns what messages call an advertised address.
+pub(crate) const fn noun(is_gateway: bool) -> &'static str {
+    if is_gateway { "gateway" } else { "VIP" }
+}
+
+pub(crate) fn and_more(count: usize) -> String {
     if count == 0 { String::new() } else { format!(" (and {count} more)") }
 }

@@ -24,7 +24,7 @@ use phalanx_status::Readiness;
 
 use crate::advertisements::Advertisements;
 use crate::backend_monitor::{BackendMonitor, Watched};
-use crate::evaluator::{Evaluator, Inputs, service_digests};
+use crate::evaluator::{Evaluator, Inputs, gateways, service_digests};
 use crate::vip_offer::{Member, Offer};
 use crate::vip_state::Link;
 
@@ -68,12 +68,14 @@ pub struct Fetch {
 }
 
 impl Advertiser {
-    /// Creates the advertiser of a member that has not joined yet.
-    pub fn new(config: &Config, readiness: Arc<Readiness>) -> Self {
+    /// Creates the advertiser of a member that has not joined yet. `digest` is as for [`Self::set_services`].
+    pub fn new(config: &Config, digest: Digest, readiness: Arc<Readiness>) -> Self {
         let inputs = Inputs {
             services: service_digests(&config.services),
-            backends_digest: Digest(config.cluster_digests().backends),
-            links: config.member.answer_arp.then(BTreeMap::new),
+            gateways: gateways(&config.services),
+            backends_digest: digest,
+            disabled: !config.member.advertise,
+            answer_arp: config.member.answer_arp,
             refused_routes: config.member.route_table.map(|_| BTreeMap::new()),
             ..Inputs::default()
         };
@@ -121,6 +123,7 @@ impl Advertiser {
             if !Arc::ptr_eq(&state.services, services) {
                 state.services = Arc::clone(services);
                 changed |= replace(&mut state.inputs.services, service_digests(services));
+                changed |= replace(&mut state.inputs.gateways, gateways(services));
             }
             let State { inputs, backends: monitor, .. } = state;
             let is_open = |service| inputs.has_open_connections(service);
@@ -134,6 +137,17 @@ impl Advertiser {
     /// Sets whether an override has drained this member.
     pub fn set_drained(&self, drained: bool) {
         self.change(|state| replace(&mut state.inputs.drained, drained));
+    }
+
+    /// Applies `member.advertise`. While it is false, all VIPs and gateways are withdrawn.
+    pub fn set_enabled(&self, enabled: bool) {
+        self.change(|state| replace(&mut state.inputs.disabled, !enabled));
+    }
+
+    /// Returns true if the member is configured to answer ARP or NDP for VIPs, or has a gateway.
+    pub(crate) fn needs_l2_announcer(&self) -> bool {
+        let State { inputs, .. } = &*self.lock();
+        inputs.answer_arp || !inputs.gateways.is_empty()
     }
 
     /// Sets the membership view.
@@ -187,16 +201,17 @@ impl Advertiser {
 
     /// Sets the link state of each VIP. A VIP without an entry is not offered by ARP or NDP.
     pub(crate) fn set_links(&self, links: BTreeMap<IpAddr, Link>) {
-        self.change(|state| replace(&mut state.inputs.links, Some(links)));
+        self.change(|state| replace(&mut state.inputs.links, links));
     }
 
     pub(crate) fn set_refused_routes(&self, refused: BTreeMap<IpAddr, String>) {
         self.change(|state| replace(&mut state.inputs.refused_routes, Some(refused)));
     }
 
-    /// Returns the services whose connections must be counted.
-    pub(crate) fn watched(&self) -> Watched {
-        self.lock().backends.watched.clone()
+    /// Returns the services whose connections must be counted, and all services.
+    pub(crate) fn watched(&self) -> (Watched, Arc<Vec<ServiceSpec>>) {
+        let state = self.lock();
+        (state.backends.watched.clone(), Arc::clone(&state.services))
     }
 
     pub(crate) fn set_open_connections(&self, open: BTreeMap<ServiceKey, bool>) {

@@ -191,7 +191,7 @@ pub(crate) mod tests {
     #[test]
     fn only_withdrawing_services_affect_their_vip() {
         let fails_open = ServiceSpec { all_down: AllDown::Use, ..service(&[false]) };
-        let withdraws = ServiceSpec { name: "api".to_owned(), port: 81, ..service(&[false]) };
+        let withdraws = ServiceSpec { name: "api".to_owned(), ..service(&[false]).with_port(81) };
         let of =
             |services: &[_]| state(&mut BackendMonitor::default(), Instant::now(), services, &[BAD], None);
         assert_eq!(of(std::slice::from_ref(&fails_open)), Backends::Up);
@@ -207,7 +207,7 @@ pub(crate) mod tests {
         };
         let stays = || ServiceSpec { all_down: AllDown::Use, ..service(&[]) };
         assert_eq!(of(&[stays()], false), Backends::Missing("web".to_owned()));
-        assert_eq!(of(&[stays(), ServiceSpec { port: 81, ..service(&[false]) }], false), Backends::Up);
+        assert_eq!(of(&[stays(), service(&[false]).with_port(81)], false), Backends::Up);
         assert_eq!(of(&[service(&[])], true), Backends::Missing("web".to_owned()));
         assert_eq!(of(&[service(&[])], false), Backends::Drained("web".to_owned()));
     }

@@ -21,16 +21,22 @@ pub(crate) struct Inputs {
     pub(crate) ready: bool,
     pub(crate) leaving: bool,
     pub(crate) drained: bool,
+    /// `member.advertise` is false.
+    pub(crate) disabled: bool,
+    /// `member.answer_arp`. Gateways are advertised without it.
+    pub(crate) answer_arp: bool,
     /// The VIPs, each with the [digest of its services](service_digests).
     pub(crate) services: BTreeMap<IpAddr, Digest>,
+    /// The floating gateways of NAT backends.
+    pub(crate) gateways: BTreeSet<IpAddr>,
     /// The gossiped digest of the services in `services` and their backends.
     pub(crate) backends_digest: Digest,
     /// The VIPs whose backends are not [`Backends::Up`].
     pub(crate) backends: BTreeMap<IpAddr, Backends>,
     /// The services whose connections this member has counted, and whether any is open.
     pub(crate) open: BTreeMap<ServiceKey, bool>,
-    /// This member's link to the LAN of each VIP. `None` without `member.answer_arp`.
-    pub(crate) links: Option<BTreeMap<IpAddr, Link>>,
+    /// This member's link to the LAN of each VIP and gateway.
+    pub(crate) links: BTreeMap<IpAddr, Link>,
     /// The routes that the kernel refused, with its errors. `None` without `member.route_table`.
     pub(crate) refused_routes: Option<BTreeMap<IpAddr, String>>,
     /// The members of the membership view, including this member.
@@ -38,6 +44,13 @@ pub(crate) struct Inputs {
 }
 
 impl Inputs {
+    /// Returns the VIPs with the digests of their services, followed by the gateways that are not VIPs too.
+    fn addresses(&self) -> impl Iterator<Item = (IpAddr, Option<Digest>)> {
+        let gateways = self.gateways.iter().filter(|gateway| !self.services.contains_key(gateway));
+        let vips = self.services.iter().map(|(vip, services)| (*vip, Some(*services)));
+        vips.chain(gateways.map(|gateway| (*gateway, None)))
+    }
+
     /// Returns whether this member or a peer has an open connection of a service, or `None` before the first count.
     pub(crate) fn has_open_connections(&self, service: ServiceKey) -> Option<bool> {
         let mut offers = self.members.iter().filter_map(|member| member.offer.as_ref());
@@ -64,16 +77,18 @@ impl Evaluator {
     }
 
     pub(crate) fn evaluate(&mut self, inputs: &Inputs) -> Advertisements {
-        self.states.retain(|address, _| inputs.services.contains_key(address));
+        self.states
+            .retain(|address, _| inputs.services.contains_key(address) || inputs.gateways.contains(address));
         self.initial.retain(|address, _| inputs.services.contains_key(address));
         let open = inputs.open.iter().filter_map(|(service, open)| open.then_some(*service)).collect();
         let mut offer =
             Offer { serial: self.offer.serial, drained: inputs.drained, vips: BTreeMap::new(), open };
         let mut verdicts = Vec::with_capacity(inputs.services.len());
-        for (&address, &services) in &inputs.services {
+        for (address, services) in inputs.addresses() {
             let facts = self.advance(inputs, address, services);
             let of_vip = judge(inputs, address, &facts);
             let [l2, route] = of_vip.each_ref().map(|verdict| matches!(verdict, Some(Ok(()))));
+            let services = services.unwrap_or(Digest(0));
             offer
                 .vips
                 .insert(address, VipOffer { services, agreed: facts.state != VipState::New, l2, route });
@@ -93,17 +108,26 @@ impl Evaluator {
         self.states.values().any(|state| *state == VipState::New)
     }
 
-    /// Passes the current events to a VIP's state machine.
-    fn advance<'a>(&mut self, inputs: &'a Inputs, address: IpAddr, services: Digest) -> Facts<'a> {
+    /// Passes the current events to a VIP's state machine. A gateway has no `services`, and waits for no peer, because
+    /// its holder translates the replies itself.
+    fn advance<'a>(&mut self, inputs: &'a Inputs, address: IpAddr, services: Option<Digest>) -> Facts<'a> {
         let backends = inputs.backends.get(&address).unwrap_or(&Backends::Up);
         let is_new = self.states.get(&address).is_none_or(|state| *state == VipState::New);
-        let awaited = if is_new { self.awaited(inputs, address, services) } else { None };
+        let awaited =
+            services.filter(|_| is_new).and_then(|services| self.awaited(inputs, address, services));
         // A member that has not joined does not know the other members yet.
         let has_joined = inputs.members.iter().any(|member| member.id == self.local && member.active);
         let agreement = if has_joined && awaited.is_none() { VipEvent::Agreed } else { VipEvent::Disagreed };
         let state = self.states.entry(address).or_default();
         *state = state.next(agreement).next(VipEvent::Backends(backends));
-        Facts { leaving: inputs.leaving, ready: inputs.ready, state: *state, awaited, backends }
+        Facts {
+            leaving: inputs.leaving,
+            ready: inputs.ready,
+            disabled: inputs.disabled,
+            state: *state,
+            awaited,
+            backends,
+        }
     }
 
     /// Returns an active member that lacks the services of a VIP, unless a peer already uses the VIP.
@@ -139,7 +163,7 @@ impl Evaluator {
         verdicts: Verdicts,
     ) -> Advertisement {
         let [l2, route] = verdicts;
-        let unheard = match inputs.links.as_ref().and_then(|links| links.get(&address)) {
+        let unheard = match inputs.links.get(&address) {
             Some(Link::Up { unheard }) => unheard,
             _ => &BTreeSet::new(),
         };
@@ -159,6 +183,7 @@ impl Evaluator {
         let routed_by =
             members.iter().filter(|member| member.eligible && member.routes(address) == Some(true));
         Advertisement {
+            is_gateway: inputs.gateways.contains(&address),
             l2,
             route,
             elected,
@@ -170,25 +195,38 @@ impl Evaluator {
 }
 
 /// Applies [`can_advertise`] to each advertising method (ARP and NDP, or routes) that this member is configured for.
+/// A gateway always uses the first, and never the second.
 fn judge(inputs: &Inputs, address: IpAddr, facts: &Facts<'_>) -> Verdicts {
-    let l2 = |links: &BTreeMap<IpAddr, Link>| {
-        can_advertise(facts, Method::L2(links.get(&address).unwrap_or(&Link::OffSubnet)))
-    };
+    let l2 = || can_advertise(facts, Method::L2(inputs.links.get(&address).unwrap_or(&Link::OffSubnet)));
     let route = |refused: &BTreeMap<IpAddr, String>| {
         can_advertise(facts, Method::Route)?;
         refused.get(&address).map_or(Ok(()), |error| Err(Reason::RouteRefused(error.clone())))
     };
-    [inputs.links.as_ref().map(l2), inputs.refused_routes.as_ref().map(route)]
+    [
+        (inputs.answer_arp || inputs.gateways.contains(&address)).then(l2),
+        inputs.refused_routes.as_ref().filter(|_| inputs.services.contains_key(&address)).map(route),
+    ]
+}
+
+/// Returns the floating gateways of the services' backends.
+pub(crate) fn gateways(services: &[ServiceSpec]) -> BTreeSet<IpAddr> {
+    services.iter().filter_map(|service| service.gateway).collect()
 }
 
 /// Returns each VIP with a digest of its services' protocols and ports. Names and order do not affect it.
 pub(crate) fn service_digests(services: &[ServiceSpec]) -> BTreeMap<IpAddr, Digest> {
-    let mut vips: BTreeMap<IpAddr, BTreeSet<[u8; 3]>> = BTreeMap::new();
+    let mut vips: BTreeMap<IpAddr, BTreeSet<Vec<u8>>> = BTreeMap::new();
     for service in services {
-        let [high, low] = service.port.to_be_bytes();
-        vips.entry(service.address).or_default().insert([service.protocol.number(), high, low]);
+        let mut ports = [&[service.protocol.number()][..], &service.port.to_be_bytes()].concat();
+        // Peers compare the digest, so that of single ports must stay as earlier versions compute it. No protocol has
+        // the number 0, which marks the end of a range.
+        if service.last_port != service.port {
+            ports.push(0);
+            ports.extend(service.last_port.to_be_bytes());
+        }
+        vips.entry(service.address).or_default().insert(ports);
     }
-    let digest = |ports: BTreeSet<[u8; 3]>| Digest::of(&ports.into_iter().flatten().collect::<Vec<u8>>());
+    let digest = |ports: BTreeSet<Vec<u8>>| Digest::of(&ports.into_iter().flatten().collect::<Vec<u8>>());
     vips.into_iter().map(|(address, ports)| (address, digest(ports))).collect()
 }
 

@@ -6,7 +6,7 @@
 //!              ◄── links ───── └─────────────────────┘ ◄── link and address events ───────── kernel
 //! ```
 //! The [`Advertiser`] elects one member for each VIP. That member answers, and hands off the packets that it receives
-//! as it would those from a router.
+//! as it would those from a router. The same holds for the floating gateway of NAT backends.
 //!
 //! A dedicated thread (`worker`) keeps replies from waiting for other work. The protocol logic (`speaker`) is sans-io.
 
@@ -44,17 +44,17 @@ pub struct L2Announcer {
 }
 
 impl L2Announcer {
-    /// Starts the thread. Returns `None` unless `member.answer_arp` is set.
+    /// Starts the thread. Returns `None` unless `member.answer_arp` is set or a service has a gateway.
     pub fn start(
         config: &Config,
-        advertiser: Arc<Advertiser>,
-        notices: Notices,
+        advertiser: &Arc<Advertiser>,
+        notices: &Notices,
     ) -> anyhow::Result<Option<Self>> {
-        if !config.member.answer_arp {
+        if !advertiser.needs_l2_announcer() {
             return Ok(None);
         }
         let state = Arc::<ThreadState>::default();
-        let worker = Worker::open(config, Arc::clone(&state), advertiser, notices)?;
+        let worker = Worker::open(config, Arc::clone(&state), Arc::clone(advertiser), notices.clone())?;
         let waker = worker.waker();
         let thread = std::thread::Builder::new().name("neighbours".to_owned()).spawn(move || worker.run())?;
         Ok(Some(Self { state, waker, thread: Some(thread) }))

@@ -4,8 +4,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use phalanx_config::ServiceSpec;
 use phalanx_flow::FlowState;
-use phalanx_forwarder::{Forwarder, RowSet, ServiceKey};
+use phalanx_forwarder::{Forwarder, RowSet, ServiceKey, ServiceLookup};
 
 use crate::Advertiser;
 use crate::backend_monitor::Watched;
@@ -20,12 +21,13 @@ pub fn watch_connections(advertiser: Arc<Advertiser>, forwarder: &Arc<dyn Forwar
     tokio::spawn(async move {
         loop {
             tokio::time::sleep(SCAN_EVERY).await;
-            let watched = advertiser.watched();
+            let (watched, services) = advertiser.watched();
             if watched.is_empty() {
                 continue;
             }
             let Some(forwarder) = forwarder.upgrade() else { return };
-            let Ok(open) = tokio::task::spawn_blocking(move || scan(&*forwarder, &watched)).await else {
+            let Ok(open) = tokio::task::spawn_blocking(move || scan(&*forwarder, &services, &watched)).await
+            else {
                 return;
             };
             advertiser.set_open_connections(open);
@@ -33,14 +35,15 @@ pub fn watch_connections(advertiser: Arc<Advertiser>, forwarder: &Arc<dyn Forwar
     });
 }
 
-fn scan(forwarder: &dyn Forwarder, watched: &Watched) -> BTreeMap<ServiceKey, bool> {
+fn scan(
+    forwarder: &dyn Forwarder,
+    services: &[ServiceSpec],
+    watched: &Watched,
+) -> BTreeMap<ServiceKey, bool> {
     let mut open: BTreeMap<ServiceKey, bool> = watched.keys().map(|service| (*service, false)).collect();
+    let lookup: ServiceLookup = services.iter().map(|service| (service.key(), service.last_port)).collect();
     forwarder.visit(&RowSet::All, &mut |record| {
-        let service = ServiceKey {
-            address: record.key.destination_address(),
-            port: u16::from_be_bytes(record.key.destination_port),
-            protocol: record.key.protocol,
-        };
+        let Some(service) = lookup.of_flow(&record.key).map(|at| services[at].key()) else { return };
         let counts = watched.get(&service).is_some_and(|dead| !dead.contains(&record.backend));
         if counts && record.state == FlowState::Established {
             open.insert(service, true);

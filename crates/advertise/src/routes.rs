@@ -119,10 +119,11 @@ impl Table {
     /// Adds and deletes routes to match `advertisements`. The next call retries what fails.
     fn reconcile(&mut self, advertisements: Arc<Advertisements>, now: Instant) {
         if !Arc::ptr_eq(&self.advertisements, &advertisements) {
-            let states = advertisements.vips.iter().map(|(address, vip)| match &vip.route {
-                Some(Ok(()) | Err(Reason::RouteRefused(_))) | None => (*address, None),
-                Some(Err(reason)) => (*address, Some(reason.to_string())),
-            });
+            let states =
+                advertisements.vips.iter().filter_map(|(address, vip)| match vip.route.as_ref()? {
+                    Ok(()) | Err(Reason::RouteRefused(_)) => Some((*address, None)),
+                    Err(reason) => Some((*address, Some(reason.to_string()))),
+                });
             self.vip_states = Arc::new(states.collect());
             self.advertisements = advertisements;
         }

@@ -84,6 +84,8 @@ pub(crate) enum Method<'a> {
 pub(crate) struct Facts<'a> {
     pub(crate) leaving: bool,
     pub(crate) ready: bool,
+    /// `member.advertise` is false.
+    pub(crate) disabled: bool,
     pub(crate) state: VipState,
     /// The member that a [`VipState::New`] VIP waits for.
     pub(crate) awaited: Option<MemberId>,
@@ -95,6 +97,7 @@ pub(crate) struct Facts<'a> {
 pub(crate) enum Reason {
     Leaving,
     NotReady,
+    Disabled,
     OffSubnet,
     LinkDown(String),
     Awaits(MemberId),
@@ -110,6 +113,9 @@ pub(crate) fn can_advertise(facts: &Facts<'_>, method: Method<'_>) -> Result<(),
     }
     if !facts.ready {
         return Err(Reason::NotReady);
+    }
+    if facts.disabled {
+        return Err(Reason::Disabled);
     }
     match method {
         Method::L2(Link::OffSubnet) => return Err(Reason::OffSubnet),
@@ -128,7 +134,8 @@ impl fmt::Display for Reason {
         match self {
             Self::Leaving => f.write_str("this member is leaving"),
             Self::NotReady => f.write_str("this member is not ready"),
-            Self::OffSubnet => f.write_str("the VIP is in no subnet of forwarder.interfaces"),
+            Self::Disabled => f.write_str("member.advertise is false; set it to true and reload"),
+            Self::OffSubnet => f.write_str("the address is in no subnet of forwarder.interfaces"),
             Self::LinkDown(interface) => write!(f, "interface {interface} is down or has no carrier"),
             Self::Awaits(member) => write!(
                 f,
@@ -165,8 +172,14 @@ mod tests {
 
     #[test]
     fn each_obstacle_has_its_reason() {
-        let good =
-            Facts { leaving: false, ready: true, state: InUse, awaited: None, backends: &Backends::Up };
+        let good = Facts {
+            leaving: false,
+            ready: true,
+            disabled: false,
+            state: InUse,
+            awaited: None,
+            backends: &Backends::Up,
+        };
         let up = Link::Up { unheard: BTreeSet::new() };
         let down = Backends::Down("web".to_owned());
         for method in [Method::L2(&up), Method::Route] {
@@ -174,6 +187,7 @@ mod tests {
             assert_eq!(check(good), Ok(()));
             assert_eq!(check(Facts { leaving: true, ready: false, ..good }), Err(Reason::Leaving));
             assert_eq!(check(Facts { ready: false, ..good }), Err(Reason::NotReady));
+            assert_eq!(check(Facts { disabled: true, ..good }), Err(Reason::Disabled));
             let new = Facts { state: New, awaited: Some(MemberId(2)), ..good };
             assert_eq!(check(new), Err(Reason::Awaits(MemberId(2))));
             let withheld = Facts { state: Withheld, backends: &down, ..good };

@@ -12,7 +12,8 @@ impl Cluster {
             let inputs = Inputs {
                 ready: true,
                 services: [(address(0), Digest(80))].into(),
-                links: Some((0..2).map(|number| (address(number), heard_except(&[]))).collect()),
+                answer_arp: true,
+                links: (0..2).map(|number| (address(number), heard_except(&[]))).collect(),
                 refused_routes: Some(BTreeMap::new()),
                 ..Inputs::default()
             };
@@ -144,9 +145,10 @@ fn version_0_2_has_a_new_vip_once_its_backends_are_equal() {
 
 #[test]
 fn last_member_of_a_method_is_irreplaceable() {
-    let changes: [fn(&mut Inputs); 6] = [
-        |inputs| inputs.links = None,
-        |inputs| inputs.links = Some([(address(0), Link::Down { interface: "eth0".to_owned() })].into()),
+    let changes: [fn(&mut Inputs); 7] = [
+        |inputs| inputs.answer_arp = false,
+        |inputs| inputs.disabled = true,
+        |inputs| inputs.links = [(address(0), Link::Down { interface: "eth0".to_owned() })].into(),
         |inputs| inputs.refused_routes = None,
         |inputs| inputs.refused_routes = Some([(address(0), "no memory".to_owned())].into()),
         |inputs| inputs.leaving = true,
@@ -164,11 +166,40 @@ fn last_member_of_a_method_is_irreplaceable() {
 }
 
 #[test]
+fn gateway_is_answered_without_answer_arp_or_agreement_and_is_never_routed() {
+    let mut cluster = Cluster::new(2);
+    for id in [1, 2] {
+        cluster.inputs(id).answer_arp = false;
+    }
+    cluster.inputs(1).gateways.insert(address(1));
+    cluster.inputs(1).backends_digest = Digest(1);
+    assert_eq!((cluster.advertisers(0), cluster.advertisers(1)), ((0, 2), (1, 0)));
+    let risk = cluster.settle()[0].loss_risk();
+    assert_eq!(risk.as_deref(), Some("no other member can advertise gateway 198.18.0.1"));
+    cluster.inputs(2).gateways.insert(address(1));
+    assert_eq!(cluster.advertisers(1), (1, 0));
+    assert!(!cluster.is_irreplaceable(1) && !cluster.is_irreplaceable(2));
+}
+
+#[test]
+fn disabled_members_advertise_neither_vips_nor_gateways() {
+    let mut cluster = Cluster::new(2);
+    for id in [1, 2] {
+        cluster.inputs(id).gateways.insert(address(1));
+        cluster.inputs(id).disabled = true;
+    }
+    assert_eq!((cluster.advertisers(0), cluster.advertisers(1)), ((0, 0), (0, 0)));
+    assert!(cluster.settle()[0].note().is_some_and(|note| note.contains("member.advertise is false")));
+    cluster.inputs(2).disabled = false;
+    assert_eq!((cluster.advertisers(0), cluster.advertisers(1)), ((1, 1), (1, 0)));
+}
+
+#[test]
 fn members_that_do_not_hear_each_other_both_answer() {
     let mut cluster = Cluster::new(2);
     assert_eq!(cluster.advertisers(0).0, 1);
-    cluster.inputs(1).links = Some([(address(0), heard_except(&[2]))].into());
-    cluster.inputs(2).links = Some([(address(0), heard_except(&[1]))].into());
+    cluster.inputs(1).links = [(address(0), heard_except(&[2]))].into();
+    cluster.inputs(2).links = [(address(0), heard_except(&[1]))].into();
     assert_eq!(cluster.advertisers(0).0, 2);
     assert!(cluster.is_irreplaceable(1));
 }
@@ -198,9 +229,13 @@ fn serial_changes_only_with_the_offer() {
 #[test]
 fn service_digest_depends_only_on_protocols_and_ports() {
     let web = crate::backend_monitor::tests::service(&[false]);
-    let other = ServiceSpec { port: 81, ..web.clone() };
+    let other = web.clone().with_port(81);
     let renamed = ServiceSpec { name: "api".to_owned(), ..web.clone() };
     let both = service_digests(&[web.clone(), other.clone()]);
     assert_eq!(both, service_digests(&[other, renamed]));
-    assert_ne!(both, service_digests(&[web]));
+    let range = ServiceSpec { last_port: web.port + 1, ..web.clone() };
+    let single = service_digests(std::slice::from_ref(&web));
+    assert!(single != both && single != service_digests(&[range]));
+    let [high, low] = web.port.to_be_bytes();
+    assert_eq!(single[&web.address], Digest::of(&[6, high, low]), "as earlier versions compute it");
 }

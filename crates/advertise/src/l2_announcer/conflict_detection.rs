@@ -145,7 +145,7 @@ impl ConflictDetector {
 
 impl Conflict {
     /// Returns a fixed summary, and a sentence with the cause and the remedy.
-    pub(super) fn describe(&self) -> (&'static str, String) {
+    pub(super) fn describe(&self, is_gateway: bool) -> (&'static str, String) {
         let Self { vip, mac, claimant, kind } = *self;
         let host = match claimant {
             Claimant::Member(member) => format!("member {member} with MAC address {mac}"),
@@ -158,6 +158,13 @@ impl Conflict {
                 format!(
                     "{host} also advertises {vip}, so the members are partitioned (split brain); check that gossip \
                      passes between them in both directions, and that they have the same cluster key"
+                ),
+            ),
+            _ if is_gateway => (
+                "another host claims a gateway",
+                format!(
+                    "{host} claims the gateway {vip}, so replies from NAT backends may not be translated; remove the \
+                     address from that host, or stop the load balancer that advertises it there"
                 ),
             ),
             (_, ClaimKind::Request, IpAddr::V4(_)) => (
@@ -202,7 +209,7 @@ mod tests {
     }
 
     fn warnings(detector: &mut ConflictDetector, now: Instant) -> String {
-        detector.poll_conflicts(now, |_| Claimant::Host(None)).iter().map(|it| it.describe().1).collect()
+        detector.poll_conflicts(now, |_| Claimant::Host(None)).iter().map(|it| it.describe(false).1).collect()
     }
 
     #[test]
@@ -231,7 +238,7 @@ mod tests {
             let now = now + HANDOVER;
             assert_eq!(detector.poll_conflicts(now, |_| identity), []);
             detector.handle_claim(now, VIP, MAC, ClaimKind::Announcement, member);
-            let (_, text) = detector.poll_conflicts(now, |_| identity)[0].describe();
+            let (_, text) = detector.poll_conflicts(now, |_| identity)[0].describe(false);
             assert!(text.starts_with("member 2 ") && text.contains("partitioned"), "{text}");
             assert_eq!(detector.poll_conflicts(now + MEMBER_EXPIRY, |_| identity), []);
         }

@@ -51,7 +51,7 @@ impl Hello {
     /// Builds the frame. `own` is this host's IPv4 address on the LAN; without one, the frame claims no address.
     pub(super) fn frame(&self, mac: Mac, own: Option<IpAddr>) -> Vec<u8> {
         let own = own.filter(IpAddr::is_ipv4).unwrap_or(IpAddr::V4(Ipv4Addr::UNSPECIFIED));
-        let mut frame = packets::announcement(own, mac);
+        let mut frame = packets::announcement(own, mac, false);
         frame.extend(MAGIC);
         frame.extend(self.cluster.to_be_bytes());
         frame.extend(self.member.0.to_be_bytes());

@@ -1,27 +1,44 @@
 //! Finds the host settings that prevent this member from answering ARP and NDP correctly.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use phalanx_netlink::Netlink;
 
 use super::vip_interfaces::{self, Segment};
+use crate::advertisements::and_more;
+use crate::evaluator::gateways;
 use phalanx_config::Config;
 
 /// Lists the host settings that currently prevent correct answers. Each message is one sentence without a full stop.
 pub fn obstacles(config: &Config) -> phalanx_netlink::Result<Vec<String>> {
-    let addresses: BTreeSet<IpAddr> = config.services.iter().map(|service| service.address).collect();
+    let vips =
+        config.services.iter().filter(|_| config.member.answer_arp).map(|service| (service.address, false));
+    let gateways = gateways(&config.services).into_iter().map(|gateway| (gateway, true));
+    let addresses: BTreeMap<IpAddr, bool> = vips.chain(gateways).collect();
+    if addresses.is_empty() {
+        return Ok(Vec::new());
+    }
     let mut netlink = Netlink::open()?;
     let found = vip_interfaces::find(&mut netlink, &config.forwarder.interfaces, &addresses)?;
     let own = netlink.addresses()?;
-    let own = own.into_iter().map(|own| own.address).find(|own| own.is_ipv4() && addresses.contains(own));
-    let kernel_answers = own.filter(|_| !ignores_arp()).map(|address| {
+    let assigned = |is_gateway: bool| {
+        own.iter().map(|own| own.address).filter(|own| addresses.get(own) == Some(&is_gateway)).min()
+    };
+    let vip_assigned = assigned(false).filter(|vip| vip.is_ipv4() && !ignores_arp()).map(|address| {
         format!(
             "member.answer_arp: VIP {address} is assigned to this host, so its kernel answers ARP for it even while \
              another member advertises it; set net.ipv4.conf.all.arp_ignore = 1"
         )
     });
-    Ok(off_link_warning(&addresses, &found).into_iter().chain(kernel_answers).collect())
+    let gateway_assigned = assigned(true).map(|address| {
+        format!(
+            "service.gateway: {address} is assigned to this host, so its kernel answers for it even while another \
+             member advertises it; remove the address from the interface"
+        )
+    });
+    let off_link = [false, true].map(|gateways| off_link_warning(&addresses, &found, gateways));
+    Ok(off_link.into_iter().chain([vip_assigned, gateway_assigned]).flatten().collect())
 }
 
 /// Returns true if the kernel answers ARP only on the interface that has the address (`arp_ignore` in
@@ -30,20 +47,27 @@ fn ignores_arp() -> bool {
     std::fs::read_to_string("/proc/sys/net/ipv4/conf/all/arp_ignore").is_ok_and(|value| value.trim() != "0")
 }
 
-/// Returns a warning about the VIPs that are on none of this member's segments.
+/// Returns a warning about the `gateways`, or else the VIPs, that are on none of this member's segments.
 pub(super) fn off_link_warning(
-    addresses: &BTreeSet<IpAddr>,
+    addresses: &BTreeMap<IpAddr, bool>,
     segments: &BTreeMap<IpAddr, Segment>,
+    gateways: bool,
 ) -> Option<String> {
-    let mut off_link = addresses.iter().filter(|address| !segments.contains_key(*address));
-    let first = off_link.next()?;
-    let more = match off_link.count() {
-        0 => String::new(),
-        more => format!(" (and {more} more)"),
+    let mut off_link = addresses
+        .iter()
+        .filter(|(address, is_gateway)| **is_gateway == gateways && !segments.contains_key(address));
+    let (first, _) = off_link.next()?;
+    let (setting, remedy) = if gateways {
+        ("service.gateway:", "list the interface on the backends' network there")
+    } else {
+        (
+            "member.answer_arp: VIP",
+            "give an interface an address in the VIP's subnet, or route the VIP to the members",
+        )
     };
     Some(format!(
-        "member.answer_arp: VIP {first}{more} is in no subnet of forwarder.interfaces, so it cannot be advertised by \
-         ARP or NDP; give an interface an address in the VIP's subnet, or route the VIP to the members"
+        "{setting} {first}{} is in no subnet of forwarder.interfaces, so it cannot be advertised by ARP or NDP; {remedy}",
+        and_more(off_link.count())
     ))
 }
 
@@ -55,12 +79,29 @@ mod tests {
     fn off_link_vips_share_one_warning() {
         let address = |last: u8| IpAddr::from([192, 0, 2, last]);
         let name = "eth0".to_owned();
-        let segment =
-            Segment { index: 1, name, mac: [0; 6], own: None, is_assigned: false, is_running: true };
+        let segment = Segment {
+            index: 1,
+            name,
+            mac: [0; 6],
+            own: None,
+            is_assigned: false,
+            is_running: true,
+            is_gateway: false,
+        };
         let segments = BTreeMap::from([(address(1), segment)]);
-        let warning =
-            |list: &[u8]| off_link_warning(&list.iter().map(|last| address(*last)).collect(), &segments);
-        assert_eq!(warning(&[1]), None);
+        let warning = |list: &[u8]| {
+            off_link_warning(
+                &list.iter().map(|last| (address(*last), *last == 9)).collect(),
+                &segments,
+                false,
+            )
+        };
+        assert_eq!(warning(&[1, 9]), None);
+        let of_gateways =
+            off_link_warning(&[(address(2), false), (address(9), true)].into(), &segments, true);
+        assert!(
+            of_gateways.is_some_and(|text| text.starts_with("service.gateway: 192.0.2.9 is in no subnet"))
+        );
         assert!(warning(&[1, 2]).is_some_and(|text| text.contains("192.0.2.2 is in no subnet")));
         assert!(warning(&[1, 2, 3]).is_some_and(|text| text.contains("192.0.2.2 (and 1 more) is")));
     }

@@ -23,6 +23,7 @@ const REPLY: u8 = 2;
 const SOLICITATION: u8 = 135;
 const ADVERTISEMENT: u8 = 136;
 /// Flags of an advertisement (RFC 4861 §4.4).
+const ROUTER: u8 = 0x80;
 const SOLICITED: u8 = 0x40;
 const OVERRIDE: u8 = 0x20;
 /// The required hop limit. A lower value means that a router forwarded the packet (RFC 4861 §7.1).
@@ -126,26 +127,26 @@ pub(super) fn parse_ndp(packet: &[u8], from: Mac) -> Option<Parsed> {
 }
 
 /// Builds the reply that maps the requested address to `mac`.
-pub(super) fn reply(query: &Query, mac: Mac) -> Vec<u8> {
+pub(super) fn reply(query: &Query, mac: Mac, is_router: bool) -> Vec<u8> {
     match (query.address, query.requester) {
         (IpAddr::V4(address), IpAddr::V4(requester)) => {
             arp(query.mac, REPLY, (mac, address), (query.mac, requester))
         }
         (IpAddr::V6(address), IpAddr::V6(requester)) if !requester.is_unspecified() => {
-            advertisement(query.mac, requester, address, mac, SOLICITED | OVERRIDE)
+            advertisement(query.mac, requester, address, mac, SOLICITED | flags(is_router))
         }
         // A sender without an address gets its reply by all-nodes multicast (RFC 4861 §7.2.4).
-        _ => announcement(query.address, mac),
+        _ => announcement(query.address, mac, is_router),
     }
 }
 
 /// Builds a gratuitous ARP or unsolicited advertisement that maps `address` to `mac` in all neighbour caches
 /// (RFC 5227 §3, RFC 4861 §7.2.6).
-pub(super) fn announcement(address: IpAddr, mac: Mac) -> Vec<u8> {
+pub(super) fn announcement(address: IpAddr, mac: Mac, is_router: bool) -> Vec<u8> {
     match address {
         // Use a request, because some hosts ignore unsolicited replies.
         IpAddr::V4(address) => arp(BROADCAST, REQUEST, (mac, address), ([0; 6], address)),
-        IpAddr::V6(address) => advertisement(ALL_NODES_MAC, ALL_NODES, address, mac, OVERRIDE),
+        IpAddr::V6(address) => advertisement(ALL_NODES_MAC, ALL_NODES, address, mac, flags(is_router)),
     }
 }
 
@@ -167,6 +168,12 @@ pub(super) fn probe(address: IpAddr, mac: Mac, own: Option<IpAddr>) -> Option<Ve
         }
         _ => None,
     }
+}
+
+/// Returns the flags of all advertisements for an address. A host stops using a router whose advertisement lacks the
+/// router flag (RFC 4861 §7.2.5).
+const fn flags(is_router: bool) -> u8 {
+    if is_router { ROUTER | OVERRIDE } else { OVERRIDE }
 }
 
 fn arp(to: Mac, operation: u8, sender: (Mac, Ipv4Addr), target: (Mac, Ipv4Addr)) -> Vec<u8> {
@@ -256,27 +263,27 @@ mod tests {
             2, 0, 0, 0, 0, 1, 192, 0, 2, 1,
             2, 0, 0, 0, 0, 2, 192, 0, 2, 9,
         ];
-        assert_eq!(reply(&query, OURS), expected);
+        assert_eq!(reply(&query, OURS, false), expected);
     }
 
     #[test]
     fn duplicate_address_probe_is_answered() {
         let parsed = parse_arp(&probe(ip("192.0.2.1"), THEIRS, None).unwrap()[14..]).unwrap();
         assert_eq!(parsed.claim, None);
-        let frame = reply(&parsed.query.unwrap(), OURS);
+        let frame = reply(&parsed.query.unwrap(), OURS, false);
         assert_eq!((&frame[..6], &frame[28..32]), (&THEIRS[..], &[192, 0, 2, 1][..]));
         assert!(parse_arp(&frame[14..]).is_some_and(|parsed| parsed.is_probe_reply));
         assert_eq!(parse_arp(&frame[14..]).unwrap().claim, Some((ip("192.0.2.1"), ClaimKind::Reply)));
 
         let parsed = parse_ndp(&solicitation("::"), THEIRS).unwrap();
-        let frame = reply(&parsed.query.unwrap(), OURS);
+        let frame = reply(&parsed.query.unwrap(), OURS, false);
         assert_eq!((&frame[..6], frame[58]), (&ALL_NODES_MAC[..], OVERRIDE));
     }
 
     #[test]
     fn announcement_is_a_claim_without_a_query() {
         for address in ["192.0.2.1", "2001:db8::1"].map(ip) {
-            let frame = announcement(address, OURS);
+            let frame = announcement(address, OURS, false);
             let parsed =
                 if address.is_ipv4() { parse_arp(&frame[14..]) } else { parse_ndp(&frame[14..], OURS) };
             assert_eq!(
@@ -292,10 +299,17 @@ mod tests {
         let query = parsed.query.unwrap();
         assert_eq!(parsed.claim, Some((ip("2001:db8::9"), ClaimKind::Request)));
         assert_eq!(query.address, ip("2001:db8::1"));
-        let frame = reply(&query, OURS);
+        let frame = reply(&query, OURS, false);
         assert_eq!((&frame[..6], frame[54], frame[58]), (&THEIRS[..], ADVERTISEMENT, SOLICITED | OVERRIDE));
         assert_eq!(&frame[78..], [2, 1, 2, 0, 0, 0, 0, 1]);
         assert_eq!(parse_ndp(&frame[14..], OURS).unwrap().claim, Some((ip("2001:db8::1"), ClaimKind::Reply)));
+    }
+
+    #[test]
+    fn all_advertisements_of_a_gateway_have_the_router_flag() {
+        let reply = |from| reply(&parse_ndp(&solicitation(from), THEIRS).unwrap().query.unwrap(), OURS, true);
+        let frames = [reply("2001:db8::9"), reply("::"), announcement(ip("2001:db8::1"), OURS, true)];
+        assert_eq!(frames.map(|frame| frame[58]), [0xe0, 0xa0, 0xa0]);
     }
 
     #[test]

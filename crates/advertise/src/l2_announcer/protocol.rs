@@ -198,7 +198,8 @@ impl Speaker {
         if let Some(query) = query
             && self.should_reply(now, &query, member, elections)
         {
-            self.outgoing.push_back((index, packets::reply(&query, mac)));
+            let is_router = self.segments.get(&query.address).is_some_and(|segment| segment.is_gateway);
+            self.outgoing.push_back((index, packets::reply(&query, mac, is_router)));
             // The rival probably replies too, by unicast, where this member cannot see it.
             if !received.is_unicast && !query.is_probe() && self.conflicts.is_contested(query.address) {
                 self.responder.handle_claim(now, query.address, Rival::Other);
@@ -238,7 +239,10 @@ impl Speaker {
                 let probe = packets::probe(due.address, segment.mac, segment.own);
                 self.outgoing.extend(probe.map(|frame| (segment.index, frame)));
             }
-            return Some((segment.index, packets::announcement(due.address, segment.mac)));
+            return Some((
+                segment.index,
+                packets::announcement(due.address, segment.mac, segment.is_gateway),
+            ));
         }
     }
 
@@ -300,7 +304,15 @@ mod tests {
 
     fn segment(id: u8) -> Segment {
         let own = Some([192, 0, 2, id].into());
-        Segment { index: 1, name: "eth0".to_owned(), mac: [id; 6], own, is_assigned: false, is_running: true }
+        Segment {
+            index: 1,
+            name: "eth0".to_owned(),
+            mac: [id; 6],
+            own,
+            is_assigned: false,
+            is_running: true,
+            is_gateway: false,
+        }
     }
 
     /// Members 1 and 2 on one LAN.
@@ -333,7 +345,7 @@ mod tests {
                 for at in [0, 1] {
                     self.members[at].handle_timeout(self.now);
                     while let Some((_, frame)) = self.members[at].poll_transmit(self.now) {
-                        announcements += usize::from(frame == packets::announcement(VIP, [1; 6]));
+                        announcements += usize::from(frame == packets::announcement(VIP, [1; 6], false));
                         if is_connected {
                             self.deliver(1 - at, &frame, &Offering(2));
                         }
@@ -383,7 +395,7 @@ mod tests {
     fn link_follows_the_segment_and_a_new_mac_is_announced_at_once() {
         let Pair { members: [mut holder, _], now } = Pair::settled("office");
         holder.set_segments(now, BTreeMap::from([(VIP, Segment { mac: [9; 6], ..segment(1) })]));
-        assert_eq!(holder.poll_transmit(now), Some((1, packets::announcement(VIP, [9; 6]))));
+        assert_eq!(holder.poll_transmit(now), Some((1, packets::announcement(VIP, [9; 6], false))));
         holder.set_segments(now, BTreeMap::from([(VIP, Segment { is_running: false, ..segment(1) })]));
         assert_eq!(holder.link(VIP), Link::Down { interface: "eth0".to_owned() });
         holder.set_segments(now, BTreeMap::new());
@@ -410,7 +422,7 @@ mod tests {
         let mut pair = Pair::settled("office");
         pair.deliver(0, &request(7), &Offering(2));
         assert_eq!(pair.run(3, true), 0);
-        pair.deliver(0, &packets::announcement(VIP, [8; 6]), &Offering(2));
+        pair.deliver(0, &packets::announcement(VIP, [8; 6], false), &Offering(2));
         assert_eq!(pair.run(3, true), 1);
         pair.deliver(0, &request(7), &Offering(2));
         assert_eq!(pair.run(3, true), 1);

@@ -19,13 +19,16 @@ pub(super) struct Segment {
     pub(super) is_assigned: bool,
     /// The interface is up and has a carrier.
     pub(super) is_running: bool,
+    /// The address is the floating gateway of NAT backends.
+    pub(super) is_gateway: bool,
 }
 
-/// Returns the segment of each address that is on-link on one of `interfaces`.
+/// Returns the segment of each address that is on-link on one of `interfaces`. `addresses` says whether each is a
+/// gateway.
 pub(super) fn find(
     netlink: &mut Netlink,
     interfaces: &[String],
-    addresses: &BTreeSet<IpAddr>,
+    addresses: &BTreeMap<IpAddr, bool>,
 ) -> phalanx_netlink::Result<BTreeMap<IpAddr, Segment>> {
     let mut links = netlink.links()?;
     links.retain(|link| interfaces.contains(&link.name));
@@ -33,7 +36,7 @@ pub(super) fn find(
     let assigned: BTreeSet<IpAddr> = own.iter().map(|own| own.address).collect();
     own.retain(|own| links.iter().any(|link| link.index == own.index));
     let mut found = BTreeMap::new();
-    for address in addresses {
+    for (address, &is_gateway) in addresses {
         let subnet = by_subnet(&own, &links, *address);
         let index = subnet.map(|own| own.index).or_else(|| by_route(netlink, *address));
         let link = links.iter().find(|link| Some(link.index) == index);
@@ -42,9 +45,10 @@ pub(super) fn find(
                 index: link.index,
                 name: link.name.clone(),
                 mac: mac.0,
-                own: subnet.map(|own| own.address).filter(|own| !addresses.contains(own)),
+                own: subnet.map(|own| own.address).filter(|own| !addresses.contains_key(own)),
                 is_assigned: assigned.contains(address),
                 is_running: is_running(link),
+                is_gateway,
             };
             found.insert(*address, segment);
         }

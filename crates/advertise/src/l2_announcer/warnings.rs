@@ -51,25 +51,25 @@ impl Warnings {
         self.unheard = unheard;
     }
 
-    /// Warns about each host that claims one of the `vips`.
+    /// Warns about each host that claims one of the `vips`, which also says whether each is a gateway.
     pub(super) fn report_conflicts(
         &mut self,
         notices: &Notices,
         now: Instant,
         detector: &mut ConflictDetector,
         netlink: &mut Netlink,
-        vips: &BTreeSet<IpAddr>,
+        vips: &BTreeMap<IpAddr, bool>,
     ) {
         // Without the neighbour table, a host is still named by its MAC address.
         let mut neighbours =
             if detector.is_empty() { Vec::new() } else { netlink.neighbours().unwrap_or_default() };
-        neighbours.retain(|neighbour| !vips.contains(&neighbour.address));
+        neighbours.retain(|neighbour| !vips.contains_key(&neighbour.address));
         let conflicts = detector.poll_conflicts(now, |mac| match self.claimants.get(&mac) {
             None | Some(Claimant::Host(None)) => self.identify(mac, &neighbours),
             Some(known) => *known,
         });
         for conflict in &conflicts {
-            let (summary, detail) = conflict.describe();
+            let (summary, detail) = conflict.describe(vips.get(&conflict.vip) == Some(&true));
             let (vip, mac) = (conflict.vip, conflict.mac);
             notice!(notices, &conflict_topic(mac), Severity::Warning, summary, &detail, %vip, %mac);
         }

@@ -1,6 +1,6 @@
 //! The announcer's thread. It connects the [`Speaker`] to the sockets, the kernel's interfaces and the election.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::os::fd::AsFd as _;
 use std::sync::Arc;
@@ -20,6 +20,7 @@ use super::host_settings_check::off_link_warning;
 use super::protocol::{Elections, Speaker};
 use super::warnings::Warnings;
 use super::{hello_frame, vip_interfaces};
+use crate::advertisements::noun;
 use crate::advertiser::{POLL_INTERVAL, UNUSED_VIP};
 use crate::{Advertisements, Advertiser};
 
@@ -37,6 +38,7 @@ const PACKETS_AT_ONCE: usize = 256;
 const PACKET_BYTES: usize = 512;
 
 const TOPIC: &str = "member.answer_arp";
+const GATEWAY_TOPIC: &str = "service.gateway";
 const GROUPS_TOPIC: &str = "multicast groups";
 
 /// The inputs that the control task passes to the thread.
@@ -58,8 +60,8 @@ pub(super) struct Worker {
     sender: FrameSender,
     netlink: Netlink,
     monitor: Monitor,
-    /// The VIPs of all services.
-    vips: BTreeSet<IpAddr>,
+    /// The addresses to answer for, each with whether it is a gateway.
+    vips: BTreeMap<IpAddr, bool>,
     view: Arc<View>,
     advertisements: Arc<Advertisements>,
     speaker: Speaker,
@@ -94,7 +96,7 @@ impl Worker {
             sender: FrameSender::open().context("cannot open a packet socket")?,
             netlink: Netlink::open()?,
             monitor: Monitor::open_for_links()?,
-            vips: BTreeSet::new(),
+            vips: BTreeMap::new(),
             view: Arc::default(),
             speaker: Speaker::new(config.member.id, &config.cluster.name),
             warnings: Warnings::default(),
@@ -184,16 +186,28 @@ impl Worker {
             Ok(()) => self.notices.clear(GROUPS_TOPIC),
             Err(error) => {
                 let detail = format!(
-                    "member.answer_arp: cannot join the multicast groups of all IPv6 VIPs, so neighbour solicitations may be missed: {error}"
+                    "cannot join the multicast groups of all IPv6 VIPs and gateways, so neighbour solicitations may be missed: {error}"
                 );
                 notice!(self.notices, GROUPS_TOPIC, Severity::Warning, "cannot join multicast groups", &detail, %error);
             }
         }
-        match off_link_warning(&self.vips, &found) {
+        match off_link_warning(&self.vips, &found, false) {
             Some(detail) => {
                 notice!(self.notices, TOPIC, Severity::Warning, "VIP is not on a local subnet", &detail);
             }
             None => self.notices.clear(TOPIC),
+        }
+        match off_link_warning(&self.vips, &found, true) {
+            Some(detail) => {
+                notice!(
+                    self.notices,
+                    GATEWAY_TOPIC,
+                    Severity::Warning,
+                    "gateway is not on a local subnet",
+                    &detail
+                );
+            }
+            None => self.notices.clear(GATEWAY_TOPIC),
         }
         self.speaker.set_segments(now, found);
     }
@@ -228,35 +242,36 @@ impl Worker {
     }
 
     fn follow_vips(&mut self, now: Instant) {
-        let vips: BTreeSet<IpAddr> = self.advertisements.vips().collect();
-        if vips != self.vips {
-            self.vips = vips;
-            if let Err(error) = self.socket.select(&self.vips, hello_frame::MAGIC) {
+        let before = std::mem::replace(&mut self.vips, self.advertisements.l2_addresses());
+        let addresses: BTreeSet<IpAddr> = self.vips.keys().copied().collect();
+        if before != self.vips {
+            if let Err(error) = self.socket.select(&addresses, hello_frame::MAGIC) {
                 tracing::error!(%error, "cannot set the socket filter; ARP and NDP requests for VIPs may be missed");
             }
             self.read_segments(now);
             self.publish_links();
         }
-        for (vip, holder) in self.speaker.assign(now, &self.vips, &*self.advertisements) {
-            self.log_assignment(vip, holder);
+        for (vip, holder) in self.speaker.assign(now, &addresses, &*self.advertisements) {
+            self.log_assignment(vip, self.vips.get(&vip).or_else(|| before.get(&vip)) == Some(&true), holder);
         }
         self.has_stale_neighbours = true;
     }
 
     fn publish_links(&self) {
-        self.advertiser.set_links(self.vips.iter().map(|vip| (*vip, self.speaker.link(*vip))).collect());
+        self.advertiser.set_links(self.vips.keys().map(|vip| (*vip, self.speaker.link(*vip))).collect());
     }
 
     /// Logs that `holder` now answers for `vip`, or that no member does, and adds the change to the history.
-    fn log_assignment(&self, vip: IpAddr, holder: Option<MemberId>) {
+    fn log_assignment(&self, vip: IpAddr, is_gateway: bool, holder: Option<MemberId>) {
+        let noun = noun(is_gateway);
         let (via, protocol) = if vip.is_ipv4() { ("arp", "ARP") } else { ("ndp", "NDP") };
         let change = if let Some(member) = holder {
-            tracing::info!(%vip, %member, via, "VIP advertised");
-            format!("VIP {vip} is advertised by member {member} via {protocol}")
+            tracing::info!(%vip, %member, via, "{noun} advertised");
+            format!("{noun} {vip} is advertised by member {member} via {protocol}")
         } else {
-            let reason = if self.vips.contains(&vip) { "no member can advertise it" } else { UNUSED_VIP };
-            tracing::info!(%vip, member = %self.local, via, reason, "VIP withdrawn");
-            format!("VIP {vip} is no longer advertised via {protocol}: {reason}")
+            let reason = if self.vips.contains_key(&vip) { "no member can advertise it" } else { UNUSED_VIP };
+            tracing::info!(%vip, member = %self.local, via, reason, "{noun} withdrawn");
+            format!("{noun} {vip} is no longer advertised via {protocol}: {reason}")
         };
         self.notices.history().add(ChangeLevel::Info, &change);
     }
@@ -284,9 +299,9 @@ impl Worker {
     /// Lets this host reach the VIPs that this member holds: through a peer if possible, and otherwise by the hairpin.
     fn update_host_access(&mut self) {
         let (speaker, elections) = (&self.speaker, &*self.advertisements);
-        let alone = speaker
-            .held()
-            .filter(|(vip, segment)| !segment.is_assigned && !speaker.has_proxy(*vip, None, elections));
+        let alone = speaker.held().filter(|(vip, segment)| {
+            !segment.is_assigned && !segment.is_gateway && !speaker.has_proxy(*vip, None, elections)
+        });
         let wanted = alone.filter_map(|(vip, segment)| Some((vip, segment.own?))).collect();
         self.hairpin.set_routes(&mut self.netlink, &wanted);
 
